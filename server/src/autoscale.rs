@@ -154,7 +154,7 @@ impl Autoscaler {
                 .map(|keyspace| keyspace.settings())
                 .find(|settings| settings.engine == "local")
                 .map(|settings| settings.name.clone()),
-            is_moving: state.cluster.is_moving(),
+            is_moving: state.is_rebalancing(),
         }
     }
 

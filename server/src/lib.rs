@@ -2,7 +2,8 @@
 //! binary, `treering`.
 //!
 //! Applications should use the [`treering_client`] crate. To run a node inside your own program,
-//! pass [`settings::Settings`] to [`serve::serve`].
+//! pass [`settings::Settings`] to [`serve::serve`]. To build the `treering` program with your own
+//! replication engine, call [`register_engine`] and then [`run_command_line`].
 //!
 //! The other modules are internal, and hidden here. `docs/internals/architecture.md` lists them.
 
@@ -25,3 +26,6 @@ pub mod serve;
 #[doc(hidden)]
 pub mod service;
 pub mod settings;
+
+pub use command::run_command_line;
+pub use node::engines::register_engine;

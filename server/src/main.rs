@@ -3,7 +3,6 @@
 mod allocator;
 
 use allocator::Allocator;
-use clap::Parser;
 
 #[global_allocator]
 static ALLOCATOR: Allocator = Allocator;
@@ -14,5 +13,5 @@ fn main() -> std::process::ExitCode {
     if let Some(code) = treering_server::base::planted::enable_from_environment() {
         return code;
     }
-    treering_server::command::Program::parse().run()
+    treering_server::run_command_line()
 }

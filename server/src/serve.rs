@@ -38,10 +38,8 @@ use tonic::server::NamedService;
 use tonic_health::ServingStatus;
 use tonic_health::server::HealthReporter;
 use treering_replication::base::ids::NodeId;
-use treering_replication::local::Local;
-use treering_replication::node::{Node, create_engine};
-use treering_replication::quorum::{Quorum, SLOPPY_QUORUM};
-use treering_replication::store::{LARGE_RECORD_BYTES, LsmStore, record_options};
+use treering_replication::node::Node;
+use treering_replication::store::{LsmStore, record_options};
 
 /// How long in-flight requests may take to finish during shutdown.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
@@ -128,13 +126,7 @@ pub async fn serve_with(
     let links = links.with_runtimes(&runtimes);
     let fence = Arc::clone(meta.fence());
     let links = Arc::new(links.with_plan(&admission.plan).with_stamp(move || fence.stamp()));
-    let mut node = Node::new(identity.node, incarnation, |name| match name {
-        "quorum" | SLOPPY_QUORUM => Some(Box::new(
-            Quorum::new().reporting_full_disks().with_record_heads(LARGE_RECORD_BYTES),
-        )),
-        "local" => Some(Box::new(Local::new().reporting_full_disks())),
-        _ => create_engine(name),
-    });
+    let mut node = Node::new(identity.node, incarnation, crate::node::engines::create);
     node.limit_substitute_space(crate::node::substitute_space::limit_bytes(&settings.data)?);
     let store = Arc::new(LsmStore::new(db.clone(), record_options()));
     let (driver, proposals) = Driver::start_with(node, store, links.clone(), admission, &runtimes)

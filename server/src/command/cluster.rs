@@ -32,13 +32,13 @@ const COMPARE_POLL_INTERVAL: Duration = Duration::from_millis(500);
 pub(super) enum ClusterCommand {
     /// Show the state of the cluster, its nodes and its keyspaces
     ///
-    /// "state" is up, draining, drained, DEGRADED or DOWN. A DEGRADED node has a storage fault or a
-    /// clock skew above 500 ms, which the line below it describes. "owns" is the node's share of
-    /// all tablet replicas. "on disk" is the size of its SST and blob files, without the WAL.
-    /// "repair age" is the longest time since anti-entropy repair last found one of its tablets
-    /// equal on all replicas. "cpu" is the share of its CPU capacity in use, and "requests/s"
-    /// counts the reads and writes that it serves as a replica. Hot tablets and hot keys are listed
-    /// last.
+    /// "state" is up, draining, drained, DEGRADED or DOWN. A DEGRADED node has a storage fault,
+    /// raft replicas without a leader, or a clock skew above 500 ms, which the line below it
+    /// describes. "owns" is the node's share of all tablet replicas. "on disk" is the size of its
+    /// SST and blob files, without the WAL. "repair age" is the longest time since anti-entropy
+    /// repair last found one of its tablets equal on all replicas. "cpu" is the share of its CPU
+    /// capacity in use, and "requests/s" counts the reads and writes that it serves as a replica.
+    /// Hot tablets and hot keys are listed last.
     Status {
         #[command(flatten)]
         target: Target,
@@ -50,7 +50,8 @@ pub(super) enum ClusterCommand {
     ///
     /// Compares the Merkle roots of the replicas in all keyspaces that use the quorum engine. It
     /// repairs nothing; anti-entropy repair runs continuously in the background. The exit code is 1
-    /// if replicas differ or are unreachable.
+    /// if replicas differ or are unreachable. Raft keyspaces have no Merkle trees, and are listed
+    /// as not compared.
     Compare {
         #[command(flatten)]
         target: Target,
@@ -121,7 +122,9 @@ pub(super) enum KeyspaceCommand {
         /// number of nodes if there are fewer]
         #[arg(long = "replication-factor", visible_alias = "factor")]
         factor: Option<String>,
-        /// Replication engine: quorum, or local (no replication)
+        /// Replication engine: quorum (leaderless, with a consistency level per request), raft
+        /// (linearizable, with conditional writes, counters, transactions and watches), or local
+        /// (no replication). It cannot be changed later
         #[arg(long, default_value = "quorum")]
         engine: String,
         /// Number of tablets, the units of replication and rebalancing: a power of two up to 65536.
@@ -129,11 +132,11 @@ pub(super) enum KeyspaceCommand {
         #[arg(long, default_value_t = 256)]
         tablets: u32,
         /// Resolve concurrent writes by timestamp and discard the older values, instead of keeping
-        /// them as siblings
+        /// them as siblings. Not for the raft engine
         #[arg(long)]
         last_writer_wins: bool,
         /// Use sloppy quorums by default: other nodes substitute for unavailable replicas, and
-        /// reads can miss acknowledged writes
+        /// reads can miss acknowledged writes. Only for the quorum engine
         #[arg(long)]
         sloppy: bool,
     },
@@ -219,7 +222,8 @@ pub(super) enum NodeCommand {
         /// Node ID, as shown by `treering status`
         id: u64,
         /// Remove a permanently dead node without draining it. Its replicas are rebuilt from the
-        /// others, and writes that only this node stored are lost
+        /// others, and writes that only this node stored are lost. Refused if a raft tablet would
+        /// lose its majority
         #[arg(long)]
         dead: bool,
     },

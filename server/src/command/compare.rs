@@ -36,23 +36,31 @@ struct KeyspaceComparison {
     differences: Vec<Difference>,
 }
 
-/// The result of the comparison, for each keyspace.
-pub(super) struct Comparison(Vec<KeyspaceComparison>);
+/// The result of the comparison.
+pub(super) struct Comparison {
+    compared: Vec<KeyspaceComparison>,
+    /// The name and engine of each replicated keyspace that has no Merkle trees.
+    skipped: Vec<(String, String)>,
+}
 
 impl Comparison {
-    /// Compares the roots in `status`. Skips keyspaces whose replication engine has no Merkle
-    /// trees.
+    /// Compares the roots in `status`.
     pub(super) fn of(status: &StatusResponse) -> Comparison {
-        let keyspaces = status.keyspaces.iter().filter(|keyspace| keyspace.engine == "quorum");
-        Comparison(keyspaces.map(|keyspace| KeyspaceComparison::of(status, keyspace)).collect())
+        let replicated = status.keyspaces.iter().filter(|keyspace| keyspace.engine != "local");
+        let (compared, skipped): (Vec<_>, Vec<_>) =
+            replicated.partition(|it| it.engine == "quorum");
+        Comparison {
+            compared: compared.iter().map(|it| KeyspaceComparison::of(status, it)).collect(),
+            skipped: skipped.iter().map(|it| (it.name.clone(), it.engine.clone())).collect(),
+        }
     }
 
     pub(super) fn is_equal(&self) -> bool {
-        self.0.iter().all(|keyspace| keyspace.differences.is_empty())
+        self.compared.iter().all(|keyspace| keyspace.differences.is_empty())
     }
 
     pub(super) fn json(&self) -> Value {
-        let keyspaces = self.0.iter().map(|keyspace| {
+        let keyspaces = self.compared.iter().map(|keyspace| {
             let list = |has_mismatch| -> Vec<Value> {
                 let differences = keyspace.differences.iter();
                 differences
@@ -66,7 +74,11 @@ impl Comparison {
                 "keyspace": name, "tablets": tablets, "differ": mismatched, "silent": unreachable
             })
         });
-        json!({ "is_equal": self.is_equal(), "keyspaces": keyspaces.collect::<Vec<_>>() })
+        json!({
+            "is_equal": self.is_equal(),
+            "keyspaces": keyspaces.collect::<Vec<_>>(),
+            "not_compared": self.skipped.iter().map(|(name, _)| name).collect::<Vec<_>>(),
+        })
     }
 }
 
@@ -99,7 +111,7 @@ impl KeyspaceComparison {
 
 impl fmt::Display for Comparison {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for KeyspaceComparison { name, tablet_count, differences } in &self.0 {
+        for KeyspaceComparison { name, tablet_count, differences } in &self.compared {
             let name = escape(name);
             if differences.is_empty() {
                 writeln!(f, "{name}: the replicas of all {tablet_count} tablets are equal")?;
@@ -124,6 +136,10 @@ impl fmt::Display for Comparison {
             if differences.len() > LISTED_TABLET_COUNT_MAX {
                 writeln!(f, "  and {} more", differences.len() - LISTED_TABLET_COUNT_MAX)?;
             }
+        }
+        for (name, engine) in &self.skipped {
+            let [name, engine] = [name, engine].map(escape);
+            writeln!(f, "{name}: not compared, because the {engine} engine has no Merkle trees")?;
         }
         Ok(())
     }

@@ -4,6 +4,7 @@ use super::output::json_line;
 use crate::base::text::escape;
 use crate::base::wire::v1::KeyspaceStatus;
 use serde_json::json;
+use treering_replication::cluster::RAFT;
 
 /// Returns a table with a heading and one line per keyspace.
 pub(super) fn table(keyspaces: &[KeyspaceStatus]) -> String {
@@ -28,12 +29,17 @@ fn row(keyspace: &KeyspaceStatus) -> [String; 5] {
         .map(|(name, replica_count)| format!("{}={replica_count}", escape(name)))
         .collect();
     factors.sort();
+    let conflicts = match keyspace.last_writer_wins {
+        _ if keyspace.engine == RAFT => "none",
+        true => "last-writer-wins",
+        false => "siblings",
+    };
     [
         escape(&keyspace.name).to_string(),
         if factors.is_empty() { keyspace.replicas.to_string() } else { factors.join(",") },
         format!("{}{}", escape(&keyspace.engine), if keyspace.sloppy { " (sloppy)" } else { "" }),
         keyspace.tablets.len().to_string(),
-        if keyspace.last_writer_wins { "last-writer-wins" } else { "siblings" }.to_owned(),
+        conflicts.to_owned(),
     ]
 }
 

@@ -109,6 +109,13 @@ impl Serve {
     }
 }
 
+/// Runs the `treering` program with the arguments of this process: a node, or any other command.
+/// Returns the exit code, after printing any error to standard error. For invalid arguments and for
+/// `--help`, it exits the process instead.
+pub fn run_command_line() -> ExitCode {
+    Program::parse().run()
+}
+
 impl Program {
     /// Runs the command and returns the exit code. Errors are printed to standard error.
     pub fn run(self) -> ExitCode {

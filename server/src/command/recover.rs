@@ -17,11 +17,13 @@ const LISTED_TABLET_COUNT_MAX: usize = 32;
 
 #[derive(Debug, clap::Subcommand)]
 pub(super) enum RecoverCommand {
-    /// Recover a cluster that has permanently lost a majority of its metadata voters
+    /// Recover a cluster that has permanently lost a majority of its metadata voters, or of the
+    /// voters of raft tablets
     ///
-    /// Shows what may be lost and asks for confirmation. Then it re-forms the metadata group from
-    /// the surviving nodes, removes the dead nodes for good, and rebuilds their replicas in the
-    /// background. Start all surviving nodes first. The command can safely be repeated.
+    /// Shows what may be lost and asks for confirmation. Then it removes the dead nodes for good,
+    /// re-forms the groups that have lost their majority from the surviving nodes, and rebuilds the
+    /// missing replicas in the background. Start all surviving nodes first. The command can safely
+    /// be repeated.
     Recover {
         #[command(flatten)]
         target: Target,
@@ -125,9 +127,14 @@ fn plan_text(plan: &RecoveryPlan) -> String {
     lines.push("Keyspaces:".to_owned());
     lines.extend(plan.keyspaces.iter().flat_map(keyspace_lines));
     lines.extend([
-        format!("The metadata restarts from epoch {} of node {}.", plan.epoch, plan.source),
-        "Later metadata changes, and writes that only the removed nodes stored, are lost."
-            .to_owned(),
+        match plan.keeps_metadata {
+            true => "The metadata group has a leader, and loses nothing.".to_owned(),
+            false => format!(
+                "The metadata restarts from epoch {} of node {}, and later changes are lost.",
+                plan.epoch, plan.source
+            ),
+        },
+        "Writes that only the removed nodes stored are lost.".to_owned(),
         "That includes their entries in keyspaces with the `local` engine.".to_owned(),
         "Tablets that lose a majority may lack writes and deletes acknowledged at QUORUM."
             .to_owned(),
@@ -139,14 +146,26 @@ fn plan_text(plan: &RecoveryPlan) -> String {
 }
 
 fn keyspace_lines(keyspace: &PlannedKeyspace) -> Vec<String> {
-    let PlannedKeyspace { name, tablet_count, old_factor, new_factor, lost_majority, lost_all } =
-        keyspace;
+    let PlannedKeyspace {
+        name,
+        tablet_count,
+        old_factor,
+        new_factor,
+        lost_majority,
+        lost_all,
+        uses_consensus,
+    } = keyspace;
     let mut lines = vec![format!(
         "  {}: of {tablet_count} tablets, {} lose a majority of their replicas and {} lose all",
         escape(name),
         lost_majority.len(),
         lost_all.len()
     )];
+    if *uses_consensus && !lost_majority.is_empty() {
+        let note =
+            "    their Raft groups restart from the best survivor, and may undo committed writes";
+        lines.push(note.to_owned());
+    }
     if !lost_all.is_empty() {
         let (listed, rest) = lost_all.split_at(lost_all.len().min(LISTED_TABLET_COUNT_MAX));
         let more = if rest.is_empty() { "" } else { ", ... (--json lists all)" };
@@ -194,12 +213,14 @@ fn plan_json(plan: &RecoveryPlan, state: &str) -> Value {
             "new_factor": keyspace.new_factor,
             "lost_majority": keyspace.lost_majority,
             "lost_all": keyspace.lost_all,
+            "is_raft": keyspace.uses_consensus,
         })
     });
     json!({
         "state": state,
         "epoch": plan.epoch,
         "source": plan.source,
+        "keeps_metadata": plan.keeps_metadata,
         "survivors": survivors.collect::<Vec<_>>(),
         "down": ids(plan, Fate::Down),
         "dead": ids(plan, Fate::Dead),

@@ -1,8 +1,8 @@
 //! Renders the cluster status as text and as JSON.
 //!
 //! In the status messages, a tablet is a token range of a keyspace, `members` are its replicas, and
-//! a move is its migration to other nodes. `trouble` describes a node's storage fault, if it has
-//! one.
+//! a move is its migration to other nodes. `trouble` describes a node's storage or Raft fault, if
+//! it has one.
 //!
 //! Names, addresses and error messages come from users and from other nodes, so the text forms
 //! escape them.
@@ -11,7 +11,7 @@ mod load;
 
 use crate::base::text::escape;
 use crate::base::wire::v1::{KeyspaceStatus, NodeLoad, NodeStatus, StatusResponse};
-use crate::node::health::{describe_skew, is_skewed};
+use crate::node::health::{RAFT_COPYING, RAFT_LEADERS, describe_skew, is_skewed};
 use serde_json::{Value, json};
 use std::fmt::Write;
 use treering_replication::quorum::metrics::{
@@ -162,6 +162,8 @@ fn node_notes(node: &NodeStatus) -> Vec<String> {
         [HINTS_STORED, HINTS_DELIVERED].map(|name| fold_gauge(node, name, u64::saturating_add));
     let [held_count, held_bytes] =
         [HELD_RECORDS, HELD_BYTES].map(|name| fold_gauge(node, name, u64::saturating_add));
+    let [leader_count, copying_count] =
+        [RAFT_LEADERS, RAFT_COPYING].map(|name| fold_gauge(node, name, u64::saturating_add));
     let skew = is_skewed(node.clock_skew_ms).then(|| describe_skew(node.clock_skew_ms));
     let rejected_per_s = node.load.as_ref().map_or(0, |load| load.rejected_per_s);
     let notes = [
@@ -172,6 +174,10 @@ fn node_notes(node: &NodeStatus) -> Vec<String> {
             let remainder = format_duration(node.balancing_paused_s);
             format!("suspends balancing by load for another {remainder}, after stop-rebalancing")
         }),
+        (leader_count > 0)
+            .then(|| format!("leads {}", pluralize(leader_count as usize, "raft tablet"))),
+        (copying_count > 0)
+            .then(|| format!("receives {}", pluralize(copying_count as usize, "raft snapshot"))),
         (held_count > 0).then(|| {
             let records = pluralize(held_count as usize, "record");
             format!("holds {records} ({}) as a substitute", format_bytes(held_bytes))

@@ -1,16 +1,23 @@
 //! The Raft leader's handling of proposals: checks them against the limits, and commits them.
 
 use super::log::Log;
-use super::peers::{Peers, SCALING_PROTOCOL};
+use super::peers::{Peers, RAFT_PROTOCOL, SCALING_PROTOCOL};
 use super::state::{Change, MetaState, Outcome};
 use super::voters::Voters;
-use super::{LogTypes, MetaError, Payload, limits};
+use super::{LogTypes, MetaError, Payload, RETRY_DELAY, limits, raft_keyspaces};
 use openraft::{Raft, ServerState};
+use std::collections::BTreeSet;
 use std::sync::Arc;
-use tokio::sync::{Mutex, watch};
+use tokio::sync::{Mutex, RwLock, watch};
 use treering_replication::autoscale::Record;
-use treering_replication::base::ids::NodeId;
+use treering_replication::base::ids::{Epoch, NodeId};
 use treering_replication::cluster::Command;
+
+/// How often a leader waits for [`RETRY_DELAY`] to learn the version of every node.
+const VERSION_POLL_COUNT: u32 = 40;
+
+pub(super) const PLAN_IS_OUTDATED: &str =
+    "the metadata has changed since the plan was made; run the command again";
 
 /// The outcome of a committed entry, and its index in the log.
 pub(super) type CommitResult = Result<(Outcome, u64), MetaError>;
@@ -27,11 +34,21 @@ pub(super) struct Leader {
     /// Held from a check until the commit that depends on it, so that no other checked change
     /// intervenes.
     pub(super) change_lock: Mutex<()>,
+    /// Held exclusively while dead nodes are removed, so that no report changes the voters of a
+    /// tablet between the check and the commit. It is taken before `change_lock`.
+    pub(super) tablet_lock: RwLock<()>,
 }
 
 impl Leader {
-    /// Commits and applies a proposal. Waits indefinitely if there is no quorum.
-    pub(super) async fn commit(&self, payload: Payload) -> CommitResult {
+    /// Commits and applies a proposal. `protocol` is that of its proposer. Waits indefinitely if
+    /// there is no quorum.
+    pub(super) async fn commit(&self, payload: Payload, protocol: u32) -> CommitResult {
+        let _guards = match &payload {
+            Payload::Change(change) if raft_keyspaces::dead_node(change).is_some() => {
+                (Some(self.tablet_lock.write().await), None)
+            }
+            _ => (None, Some(self.tablet_lock.read().await)),
+        };
         let mut change = match payload {
             Payload::Reports(reports) => return self.commit_reports(reports).await,
             Payload::Swaps(_) if !self.all_support(SCALING_PROTOCOL) => {
@@ -41,8 +58,8 @@ impl Leader {
             }
             Payload::Swaps(_) => return self.write(payload).await,
             Payload::ConfigureAutoscale(change) => return self.configure_autoscale(&change).await,
-            Payload::Autoscale { .. } => {
-                let reason = "only the leader can update the autoscaler's state";
+            Payload::Autoscale { .. } | Payload::Recover(_) => {
+                let reason = "only the leader can create this kind of entry";
                 return Err(MetaError::Refused(reason.to_owned()));
             }
             Payload::Change(change) => change,
@@ -55,11 +72,46 @@ impl Leader {
         let _guard = self.change_lock.lock().await;
         let (term, state) = self.latest_state().await?;
         limits::check(&state, &change).map_err(MetaError::Refused)?;
+        raft_keyspaces::check(&state, &change, protocol >= RAFT_PROTOCOL)
+            .map_err(MetaError::Refused)?;
+        // If there is a raft keyspace, every node has been checked, even those that are down now.
+        if raft_keyspaces::is_creation(&change)
+            && raft_keyspaces::of(&state.cluster).next().is_none()
+        {
+            self.await_raft_support().await?;
+        }
         self.adapt_join(term, &state, &mut change).await?;
         if let Some(node) = removed_node {
             self.demote(node, &state, &change).await?;
         }
         self.write(Payload::Change(change)).await
+    }
+
+    /// Checks that every node has the `raft` engine. A node that has just joined may need a moment
+    /// to report its version.
+    async fn await_raft_support(&self) -> Result<(), MetaError> {
+        for _ in 0..VERSION_POLL_COUNT {
+            if self.all_support(RAFT_PROTOCOL) {
+                return Ok(());
+            }
+            // This adds the nodes that have joined to the group, which otherwise needs the lock.
+            let state = self.state.borrow().clone();
+            if let Err(error) = self.voters().maintain(&state).await {
+                tracing::debug!(error, "cannot change the metadata voters");
+            }
+            tokio::time::sleep(RETRY_DELAY).await;
+        }
+        Err(MetaError::Refused(raft_keyspaces::UNSUPPORTED.to_owned()))
+    }
+
+    /// Commits a confirmed recovery, unless the cluster has changed since `epoch`. The cluster must
+    /// have a raft keyspace in that epoch, which proves that every node can apply the entry.
+    pub(super) async fn recover(&self, dead: BTreeSet<NodeId>, epoch: Epoch) -> CommitResult {
+        let _guards = (self.tablet_lock.write().await, self.change_lock.lock().await);
+        match self.latest_state().await?.1.cluster.epoch() == epoch {
+            true => self.write(Payload::Recover(dead)).await,
+            false => Err(MetaError::Refused(PLAN_IS_OUTDATED.to_owned())),
+        }
     }
 
     /// Moves the Raft membership one step closer to the node list in the cluster metadata.

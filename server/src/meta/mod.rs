@@ -7,8 +7,8 @@
 //! Losing a majority blocks metadata changes, but not reads or writes.
 //!
 //! Raft is implemented by openraft. Its log and state are stored in a keyspace of the storage
-//! engine. The `protocol` numbers in this module are versions of the peer protocol: 0 is the first
-//! release, 1 adds batched log entries, and 2 adds fencing and recovery.
+//! engine. The `protocol` numbers in this module are versions of the peer protocol, which
+//! `peers::PROTOCOL` lists. 0 is the first release.
 
 mod addresses;
 mod autoscale;
@@ -22,6 +22,7 @@ mod log;
 mod marks;
 mod network;
 mod peers;
+mod raft_keyspaces;
 mod recovery;
 mod reports;
 mod state;
@@ -52,17 +53,17 @@ use marks::Marks;
 use network::{CALL_TIMEOUT, Network};
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
 use openraft::{BasicNode, Config, Raft, ServerState, SnapshotPolicy};
-use peers::Peers;
+use peers::{Peers, RAFT_PROTOCOL};
 use serde::{Deserialize, Serialize};
 use state_machine::StateMachine;
 use state_store::StateStore;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::io::Cursor;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
-use tokio::sync::{Mutex, mpsc, oneshot, watch};
+use tokio::sync::{Mutex, RwLock, mpsc, oneshot, watch};
 use treering_lsm::Db;
 use treering_replication::autoscale::{ConfigChange, Update};
 use treering_replication::base::ids::{Epoch, NodeId};
@@ -99,6 +100,9 @@ enum Payload {
     Autoscale { term: u64, update: Box<Update> },
     /// New settings for the autoscaler. It is only proposed: the leader appends an update instead.
     ConfigureAutoscale(ConfigChange),
+    /// Removes dead nodes at once, and lowers the replication factors that no longer fit. Requires
+    /// protocol 4 on every node.
+    Recover(BTreeSet<NodeId>),
     /// One change, encoded as in protocol 0.
     #[serde(untagged)]
     Change(Change),
@@ -242,6 +246,7 @@ impl Meta {
             state: state.clone(),
             autoscale,
             change_lock: Mutex::default(),
+            tablet_lock: RwLock::default(),
         };
         Ok(Meta {
             node,
@@ -422,7 +427,7 @@ impl Meta {
     async fn propose_with_retry(&self, payload: Payload) -> CommitResult {
         let attempts = async {
             loop {
-                match self.propose_once(payload.clone(), 0).await {
+                match self.propose_once(payload.clone(), 0, PROTOCOL).await {
                     Err(MetaError::NoLeader) => tokio::time::sleep(RETRY_DELAY).await,
                     result => return result,
                 }
@@ -431,7 +436,8 @@ impl Meta {
         tokio::time::timeout(CHANGE_TIMEOUT, attempts).await.unwrap_or(Err(MetaError::NoLeader))
     }
 
-    async fn propose_once(&self, payload: Payload, hops: u32) -> CommitResult {
+    /// `protocol` is that of the node that first proposed `payload`.
+    async fn propose_once(&self, payload: Payload, hops: u32, protocol: u32) -> CommitResult {
         let leader = self.proposal_target().ok_or(MetaError::NoLeader)?;
         if leader == self.node {
             let disk_full = async {
@@ -440,13 +446,22 @@ impl Meta {
                 }
             };
             return tokio::select! {
-                committed = self.leader.commit(payload) => committed,
+                committed = self.leader.commit(payload, protocol) => committed,
                 // The entry cannot be written; the caller retries with the next leader.
                 () = disk_full => Err(MetaError::NoLeader),
             };
         }
         if hops >= HOPS_MAX {
             return Err(MetaError::NoLeader);
+        }
+        if self.leader_protocol() < RAFT_PROTOCOL
+            && matches!(&payload, Payload::Change(change) if raft_keyspaces::is_creation(change))
+        {
+            // The version of the leader is known only once it has sent an append.
+            return Err(match self.has_leader() {
+                true => MetaError::Refused(raft_keyspaces::UNSUPPORTED.to_owned()),
+                false => MetaError::NoLeader,
+            });
         }
         if self.leader_protocol() == 0 {
             // A leader of protocol 0 checks no limits and cannot decode a batch.
@@ -458,7 +473,8 @@ impl Meta {
             membership.membership().get_node(&leader.0).map(|member| &member.addr[..]);
         let change = Bytes::from(encode(&payload));
         let stamp = Some(self.fence().stamp());
-        let request = ProposeRequest { cluster: self.cluster, change, hops: hops + 1, stamp };
+        let request =
+            ProposeRequest { cluster: self.cluster, change, hops: hops + 1, stamp, protocol };
         let call = self.peers.call(leader, initial_address, |mut client| async move {
             client.propose(request).await
         });
@@ -508,7 +524,7 @@ impl Meta {
             let outcome = Bytes::from(encode(&Outcome::Refused(reason)));
             return Some(ProposeResponse { outcome, index: 0 });
         }
-        let proposing = self.propose_once(payload, request.hops);
+        let proposing = self.propose_once(payload, request.hops, request.protocol);
         let proposed = tokio::time::timeout(CHANGE_TIMEOUT, proposing).await;
         let (outcome, index) = match proposed.unwrap_or(Err(MetaError::NoLeader)) {
             Ok(proposed) => proposed,

@@ -26,7 +26,10 @@ use treering_replication::base::ids::NodeId;
 /// - 1: adds batched log entries and the epochs in `Hello`.
 /// - 2: adds stamps and recovery.
 /// - 3: adds replica swaps, autoscaling and slower heartbeats to learners.
-pub(crate) const PROTOCOL: u32 = 3;
+/// - 4: adds the `raft` engine.
+pub(crate) const PROTOCOL: u32 = 4;
+/// The first version that has the `raft` engine.
+pub(super) const RAFT_PROTOCOL: u32 = 4;
 /// The first version that can apply replica swaps and autoscaler steps.
 pub(super) const SCALING_PROTOCOL: u32 = 3;
 /// The first version that fences the old voters after a recovery.

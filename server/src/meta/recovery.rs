@@ -4,10 +4,16 @@
 //! its own Raft instance as a snapshot of a new [`Generation`] in which it is the only voter. That
 //! one write is the whole recovery. The node then elects itself, replicates the snapshot to the
 //! other nodes whenever they are reachable, and promotes voters as usual.
+//!
+//! If only raft keyspaces need a recovery, the metadata leader commits the same removal as an entry
+//! of its log instead.
 
 mod state;
 
+pub(super) use state::recovered;
+
 use super::generation::Generation;
+use super::leader::PLAN_IS_OUTDATED;
 use super::peers::RECOVERY_PROTOCOL;
 use super::state_machine::encode_snapshot;
 use super::{CHANGE_TIMEOUT, Meta, MetaError, MetaState};
@@ -32,10 +38,13 @@ const NO_LEADER: u64 = 0;
 pub(crate) struct Survivors(BTreeMap<NodeId, HelloResponse>);
 
 impl Survivors {
-    /// Returns the survivor with the newest metadata. The epoch counts first, because a node may
-    /// have received a committed state from a peer before its log did.
+    /// Returns the metadata leader, or else the survivor with the newest metadata. The epoch counts
+    /// first, because a node may have received a committed state from a peer before its log did.
     pub(crate) fn most_advanced(&self) -> Option<NodeId> {
-        let newest = self.0.iter().max_by_key(|(_, hello)| (hello.epoch, hello.log_index));
+        let newest = self
+            .0
+            .iter()
+            .max_by_key(|(node, hello)| (hello.leader == node.0, hello.epoch, hello.log_index));
         newest.map(|(node, _)| *node)
     }
 }
@@ -98,11 +107,18 @@ impl Meta {
             nodes: self.planned_nodes(&old, survivors, &dead),
             ..RecoveryPlan::default()
         };
-        if let Err(error) = self.check_majority_is_lost(&old, survivors, &dead) {
+        let is_for_raft = state::blocks_removal(&old.cluster, &dead);
+        plan.keeps_metadata = is_for_raft
+            && self.leader_and_voters().0 == Some(self.node)
+            && self.has_majority(|node| survivors.0.contains_key(&node));
+        if !plan.keeps_metadata
+            && let Err(error) = self.check_majority_is_lost(&old, survivors, &dead, is_for_raft)
+        {
             let is_working = survivors.0.values().any(|hello| hello.leader != 0)
                 || plan.nodes.iter().all(|node| !node.is_voter || node.fate() == Fate::Survivor);
-            let is_repeated =
-                is_working && dead.is_empty() && Generation::of(old.cluster.epoch()).0 > 0;
+            let was_recovered =
+                Generation::of(old.cluster.epoch()).0 > 0 || !request.dead.is_empty();
+            let is_repeated = is_working && dead.is_empty() && was_recovered;
             return if is_repeated {
                 Ok(RecoveryPlan { is_done: true, ..plan })
             } else {
@@ -112,22 +128,27 @@ impl Meta {
         if survivors.0.values().any(|hello| hello.epoch > plan.epoch)
             || request.confirmed_epoch.is_some_and(|epoch| epoch != plan.epoch)
         {
-            return refuse(
-                "the metadata has changed since the plan was made; run the command again",
-            );
+            return refuse(PLAN_IS_OUTDATED);
         }
         plan.keyspaces = state::plan_keyspaces(&old.cluster, &dead);
-        if request.confirmed_epoch.is_some() {
+        if request.confirmed_epoch.is_none() {
+            return Ok(plan);
+        }
+        if plan.keeps_metadata {
+            let committing = self.leader.recover(dead, old.cluster.epoch());
+            let committed = tokio::time::timeout(CHANGE_TIMEOUT, committing).await;
+            committed.unwrap_or(Err(MetaError::NoLeader))?;
+        } else {
             let highest = survivors.0.values().map(|hello| hello.term).fold(plan.epoch, u64::max);
             let generation = Generation::after(highest, self.node);
             // Placement takes seconds in a large cluster.
-            let new = tokio::task::spawn_blocking(move || state::recovered(old, &dead, generation));
+            let new = tokio::task::spawn_blocking(move || recovered(old, &dead, Some(generation)));
             let new = new.await.map_err(|error| error.to_string()).and_then(|new| new);
             self.install(&new.map_err(MetaError::Refused)?, generation).await?;
-            log_recovery(&plan);
-            // A survivor that is slow to follow receives the state later.
-            let _ = tokio::time::timeout(CHANGE_TIMEOUT, self.await_all_nodes()).await;
         }
+        log_recovery(&plan);
+        // A survivor that is slow to follow receives the state later.
+        let _ = tokio::time::timeout(CHANGE_TIMEOUT, self.await_all_nodes()).await;
         Ok(plan)
     }
 
@@ -176,14 +197,29 @@ impl Meta {
         planned.collect()
     }
 
-    /// Checks that the nodes that stay cannot elect a leader without a recovery.
+    /// Returns whether the nodes for which `counts` holds are a majority of the metadata voters.
+    fn has_majority(&self, counts: impl Fn(NodeId) -> bool) -> bool {
+        let metrics = self.raft.metrics().borrow().clone();
+        let configs = metrics.membership_config.membership().get_joint_config();
+        let is_majority = |voters: &BTreeSet<u64>| {
+            2 * voters.iter().filter(|id| counts(NodeId(**id))).count() > voters.len()
+        };
+        !configs.is_empty() && configs.iter().all(is_majority)
+    }
+
+    /// Checks that the nodes that stay cannot elect a leader without a recovery. `is_for_raft` is
+    /// whether a raft keyspace needs the recovery anyway.
     fn check_majority_is_lost(
         &self,
         state: &MetaState,
         survivors: &Survivors,
         dead: &BTreeSet<NodeId>,
+        is_for_raft: bool,
     ) -> Result<(), MetaError> {
-        let remedy = "remove dead nodes with `treering node remove ID --dead` instead";
+        let remedy = match is_for_raft {
+            true => "wait until a leader is established and run the command again",
+            false => "remove dead nodes with `treering node remove ID --dead` instead",
+        };
         if let Some(hello) = survivors.0.values().find(|hello| hello.leader != 0) {
             return refuse(format!(
                 "node {} reports that node {} is the metadata leader; {remedy}, or retry if the \
@@ -191,20 +227,12 @@ impl Meta {
                 hello.node, hello.leader
             ));
         }
-        let metrics = self.raft.metrics().borrow().clone();
-        let configs = metrics.membership_config.membership().get_joint_config();
-        let has_majority = |counts: &dyn Fn(NodeId) -> bool| {
-            let is_majority = |voters: &BTreeSet<u64>| {
-                2 * voters.iter().filter(|id| counts(NodeId(**id))).count() > voters.len()
-            };
-            !configs.is_empty() && configs.iter().all(is_majority)
-        };
-        if has_majority(&|node| survivors.0.contains_key(&node)) {
+        if self.has_majority(|node| survivors.0.contains_key(&node)) {
             return refuse(format!(
                 "a majority of the metadata voters responds, and can elect a leader; {remedy}"
             ));
         }
-        if has_majority(&|node| state.addresses.contains_key(&node) && !dead.contains(&node)) {
+        if self.has_majority(|node| state.addresses.contains_key(&node) && !dead.contains(&node)) {
             return refuse(
                 "the voters that are not named in --dead are a majority; start those that are \
                  down, or add them to --dead if they are permanently lost",
@@ -268,7 +296,7 @@ fn dead_nodes(
 fn log_recovery(plan: &RecoveryPlan) {
     let dead = plan.nodes.iter().filter(|node| node.fate() == Fate::Dead);
     let dead: Vec<u64> = dead.map(|node| node.id).collect();
-    tracing::warn!(?dead, epoch = plan.epoch, "recovered the metadata from this node's state");
+    tracing::warn!(?dead, epoch = plan.epoch, "recovered the cluster from this node's metadata");
     for keyspace in plan.keyspaces.iter().filter(|keyspace| !keyspace.lost_all.is_empty()) {
         tracing::error!(
             keyspace = ?keyspace.name,

@@ -149,6 +149,12 @@ impl MetaState {
         self.cluster.node(node).is_none() && node.0 <= highest_id.max(self.last_node)
     }
 
+    /// Returns true if a tablet is not at its target replicas. Unlike [`Cluster::is_moving`], this
+    /// includes raft tablets that cannot move until their group is founded or recovered.
+    pub(crate) fn is_rebalancing(&self) -> bool {
+        self.cluster.keyspaces().any(|(_, keyspace)| keyspace.moves_left() > 0)
+    }
+
     /// Applies `change` atomically. A rejected change leaves the state unmodified.
     pub fn apply(&mut self, change: &Change) -> Outcome {
         let mut next = self.clone();

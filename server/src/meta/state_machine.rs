@@ -80,6 +80,15 @@ fn apply_entries(
                     Err(error) => Outcome::Refused(error.to_string()),
                 }
             }
+            EntryPayload::Normal(Payload::Recover(dead)) => {
+                match super::recovery::recovered(state.clone(), &dead, None) {
+                    Ok(recovered) => {
+                        state = recovered;
+                        Outcome::Done
+                    }
+                    Err(reason) => Outcome::Refused(reason),
+                }
+            }
             EntryPayload::Normal(Payload::Autoscale { term, update })
                 if term == entry.log_id.leader_id.term =>
             {

@@ -57,10 +57,10 @@ impl Balancer {
             let (leader, _) = self.meta.leader_and_voters();
             let inspect = |node: &Node| (Some(node.id()) == leader).then(|| live_loads(node))?;
             let Some(loads) = driver.upgrade().map(|it| it.inspect(inspect)) else { return };
-            let cluster = &self.meta.state().cluster;
-            let is_unbalanced = loads.is_some_and(|loads| needs_balancing(cluster, &loads));
+            let state = self.meta.state();
+            let is_unbalanced = loads.is_some_and(|loads| needs_balancing(&state.cluster, &loads));
             // Followers track the moves too, so that a new leader pauses after them.
-            let is_moving = cluster.is_moving();
+            let is_moving = state.is_rebalancing();
             if schedule.is_due(self.clock.now().steady_us, is_moving, is_unbalanced)
                 && let Err(reason) = self.balance(&mut schedule).await
             {

@@ -11,7 +11,7 @@ use crate::base::error::{Error, Result};
 use crate::base::wire::MESSAGE_BYTES_MAX;
 use crate::base::wire::peer::{HelloRequest, HelloResponse};
 use crate::base::wire::v1::admin_client::AdminClient;
-use crate::base::wire::v1::{StatusRequest, StatusResponse};
+use crate::base::wire::v1::{StatusRequest, StatusResponse, TabletStatus};
 use crate::meta::StoredMeta;
 use crate::net::dial::Dialer;
 use crate::net::hello::hello;
@@ -20,6 +20,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
+use treering_replication::cluster::RAFT;
 
 /// Once a peer has accepted this node, the check waits this long for each further response.
 const STRAGGLER_TIMEOUT: Duration = Duration::from_millis(500);
@@ -125,7 +126,8 @@ impl CopyCheck<'_> {
         Some(status.ok()?.ok()?.into_inner())
     }
 
-    /// Checks that every tablet of this node has a replica among `peers`.
+    /// Checks that every tablet of this node has a replica among `peers`, and that no raft tablet
+    /// needs it for a majority.
     fn plan_rebuild(
         &self,
         status: &StatusResponse,
@@ -153,6 +155,25 @@ impl CopyCheck<'_> {
                     keyspace.name
                 )));
             }
+        }
+        // The leader would refuse the join too, but only after the files have been set aside.
+        let stays = |id: &&u64| **id != own_id && status.nodes.iter().any(|node| node.id == **id);
+        let needs_node = |voters: &[u64]| {
+            voters.contains(&own_id) && 2 * voters.iter().filter(stays).count() <= voters.len()
+        };
+        let loses_majority = |tablet: &TabletStatus| {
+            needs_node(&tablet.members) || tablet.is_switched && needs_node(&tablet.moves_to)
+        };
+        let mut raft_keyspaces = status.keyspaces.iter().filter(|it| it.engine == RAFT);
+        if let Some(keyspace) = raft_keyspaces.find(|it| it.tablets.iter().any(loses_majority)) {
+            return Err(Error::Refused(format!(
+                "{} is an older copy of the data of node {own_id}, and cannot be rebuilt because \
+                 tablets of the raft keyspace {:?} would lose the majority of their voters; start \
+                 the node from its current data, or run `treering recover --dead {own_id}` and \
+                 add a node with an empty data directory",
+                self.settings.data.display(),
+                keyspace.name
+            )));
         }
         let settings = self.settings;
         Ok(Rebuild {

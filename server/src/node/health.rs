@@ -3,6 +3,12 @@
 use treering_lsm::{Degradation, HealthReport, HealthState};
 use treering_replication::membership::SKEW_MAX_MS;
 
+// The gauges of the `raft` engine that `status` shows.
+pub(crate) const RAFT_LEADERS: &str = "raft leaders";
+pub(crate) const RAFT_LEADERLESS: &str = "raft leaderless";
+pub(crate) const RAFT_COPYING: &str = "raft copying";
+pub(crate) const RAFT_UNUSABLE: &str = "raft unusable";
+
 /// A storage fault that needs an operator. Write throttling is not one.
 #[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]
 pub(crate) enum StorageFault {
@@ -28,6 +34,20 @@ impl StorageFault {
             _ if report.accepts_writes() => None,
             _ => Some(StorageFault::Failed(report.to_string())),
         }
+    }
+}
+
+/// Describes the faults of a node's Raft replicas. `total` sums a gauge over all keyspaces.
+pub(crate) fn describe_raft_fault(total: impl Fn(&str) -> u64) -> Option<String> {
+    match (total(RAFT_UNUSABLE), total(RAFT_LEADERLESS)) {
+        (0, 0) => None,
+        (0, count) => Some(format!(
+            "raft replicas without a leader: {count}; unless an election is in progress, a \
+             majority of their voters is down or unreachable"
+        )),
+        (count, _) => Some(format!(
+            "unusable raft replicas: {count}; check the disk, and replace the node if this lasts"
+        )),
     }
 }
 

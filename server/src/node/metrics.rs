@@ -5,6 +5,8 @@
 //! The metrics are served at `/metrics` on the client port. If the node uses access tokens, a
 //! scrape needs one with read permission on all keyspaces.
 
+mod raft;
+
 use crate::base::clock::Clock;
 use crate::base::text::is_unprintable;
 use crate::driver::Driver;
@@ -62,10 +64,13 @@ struct ReplicationMetric {
     kind: MetricType,
 }
 
-/// The replication metrics. Each has one series per keyspace whose engine reports it.
-///
+/// Returns the replication metrics. Each has one series per keyspace whose engine reports it.
+fn replication_metrics() -> impl Iterator<Item = &'static ReplicationMetric> {
+    QUORUM_METRICS.iter().chain(&raft::METRICS)
+}
+
 /// Dashboards and alerts depend on the names, so they must not change.
-static REPLICATION_METRICS: [ReplicationMetric; 19] = [
+static QUORUM_METRICS: [ReplicationMetric; 19] = [
     ReplicationMetric {
         label: quorum::REQUESTS_IN_FLIGHT,
         name: "replication_requests_in_work",
@@ -446,7 +451,7 @@ impl Collector for ScrapeCollector {
                 Some(([("keyspace", keyspace.as_str())], *value))
             })
         };
-        for &ReplicationMetric { label, name, help, kind } in &REPLICATION_METRICS {
+        for &ReplicationMetric { label, name, help, kind } in replication_metrics() {
             if samples(label).next().is_none() {
                 continue;
             }
@@ -523,13 +528,10 @@ mod tests {
     #[test]
     fn every_engine_label_is_exported_with_its_type() {
         let kind = |label: &str| {
-            REPLICATION_METRICS
-                .iter()
-                .find(|metric| metric.label == label)
-                .map(|metric| metric.kind)
+            replication_metrics().find(|metric| metric.label == label).map(|metric| metric.kind)
         };
         let mut label_count = 0;
-        for name in ["quorum", "local"] {
+        for name in ["quorum", "raft", "local"] {
             let engine = create_engine(name).unwrap();
             for (label, _) in engine.gauges() {
                 assert!(matches!(kind(label), Some(MetricType::Gauge)), "{name}: {label}");
@@ -540,7 +542,11 @@ mod tests {
                 label_count += 1;
             }
         }
-        assert_eq!(label_count, REPLICATION_METRICS.len(), "no engine reports one of the metrics");
+        assert_eq!(
+            label_count,
+            replication_metrics().count(),
+            "no engine reports one of the metrics"
+        );
     }
 
     #[test]

@@ -7,12 +7,13 @@
 //! | `copy_check` | Detects at startup that the data directory is a copy. |
 //! | `rebuild` | Sets a stale copy aside, so that the node can join again. |
 //! | [`peer_discovery`] | Finds the addresses of peers while there is no metadata leader. |
+//! | `engines` | Creates the built-in and the registered replication engines. |
 //! | [`keyspace_names`] | Resolves the keyspace names in client requests to IDs. |
 //! | [`checkpoint`] | Creates checkpoints, and prevents unsafe restores from them. |
 //! | [`backup_streamer`] | Streams a checkpoint to `treering backup`. |
 //! | [`metrics`] | Exports Prometheus metrics. |
 //! | [`events`] | Logs the cluster and health changes that concern an operator. |
-//! | `health` | Classifies storage faults and clock skew. |
+//! | `health` | Classifies storage faults, Raft faults and clock skew. |
 //! | `load_sampler`, `cpu`, `disk_usage` | Measure the node's load. |
 //! | `balancer` | Swaps replicas between busy and quiet nodes. |
 //! | `space_reclaimer` | Frees the disk space of tablets that have moved away. |
@@ -24,6 +25,7 @@ pub mod checkpoint;
 pub(crate) mod copy_check;
 mod cpu;
 pub(crate) mod disk_usage;
+pub(crate) mod engines;
 pub mod events;
 pub(crate) mod health;
 pub mod identity;

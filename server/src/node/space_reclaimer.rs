@@ -24,7 +24,7 @@ pub(super) async fn run(meta: Meta, driver: Weak<Driver>, clock: Clock) {
         let Some(store) = driver.upgrade().map(|it| Arc::clone(it.store())) else { return };
         let count = store.span_delete_count();
         let is_quiet = std::mem::replace(&mut previous_count, count) == count
-            && !meta.state().cluster.is_moving();
+            && !meta.state().is_rebalancing();
         if reclaimed_count != Some(count) {
             if !is_quiet && clock.elapsed() < deadline {
                 continue;

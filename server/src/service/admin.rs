@@ -26,7 +26,8 @@ use crate::net::tokens::{Right, Tokens};
 use crate::node::backup_streamer::BackupStreamer;
 use crate::node::checkpoint;
 use crate::node::disk_usage::disk_used_bytes;
-use crate::node::health::StorageFault;
+use crate::node::engines;
+use crate::node::health::{StorageFault, describe_raft_fault};
 use crate::node::rebalance_progress::RebalanceProgress;
 use std::collections::HashMap;
 use std::path::PathBuf;
@@ -175,6 +176,27 @@ impl AdminService {
         }
     }
 
+    /// Refuses to lower the factor of a raft keyspace while a replica is down. Placement ignores
+    /// liveness, so the remaining voters of a tablet could lack a live majority.
+    fn check_factor_change(&self, id: KeyspaceId, new: &ReplicationFactor) -> Result<(), Status> {
+        let state = self.meta.state();
+        let keyspace = state.cluster.keyspace(id).ok().filter(|keyspace| {
+            let settings = keyspace.settings();
+            settings.uses_consensus() && new.replica_count() < settings.factor.replica_count()
+        });
+        let Some(keyspace) = keyspace else { return Ok(()) };
+        let down: Vec<NodeId> = self.driver.inspect(|node| node.down().collect());
+        let Some(NodeId(node)) = down.into_iter().find(|node| keyspace.is_held_by(*node)) else {
+            return Ok(());
+        };
+        let message = format!(
+            "node {node} is down, so a lower replication factor could leave tablets of this raft \
+             keyspace without a live majority; start or replace the node first. To shrink the \
+             cluster by a dead node, run `treering recover --dead {node}`"
+        );
+        Err(to_status(new_error(Code::FailedPrecondition, ErrorReason::Invalid, message)))
+    }
+
     fn find_keyspace(
         &self,
         name: &str,
@@ -196,8 +218,11 @@ impl AdminService {
              that are down"
                 .to_owned()
         });
-        let fault_message =
-            fault.map(|fault| fault.to_string()).or(substitute_fault).unwrap_or_default();
+        let raft_fault = describe_raft_fault(|name| {
+            let values = gauges.iter().flat_map(|(_, gauges)| gauges);
+            values.filter(|(label, _)| *label == name).map(|(_, value)| value).sum()
+        });
+        let fault = fault.map(|fault| fault.to_string()).or(substitute_fault).or(raft_fault);
         let gauges = gauges.into_iter().flat_map(|(id, gauges)| {
             let name = state.cluster.keyspace(id).map(|keyspace| keyspace.settings().name.clone());
             let keyspace = name.unwrap_or_else(|_| id.to_string());
@@ -211,7 +236,7 @@ impl AdminService {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             uptime_s: self.clock.elapsed().as_secs(),
             bytes: disk_used_bytes(&stats),
-            trouble: fault_message,
+            trouble: fault.unwrap_or_default(),
             gauges: gauges.collect(),
             balancing_paused_s: self.driver.balancing_pause().as_secs(),
             load: load::local_load(&self.driver, &state.cluster, with_tablet_loads),
@@ -237,7 +262,7 @@ impl AdminService {
     }
 
     /// Returns this node's status and, if requested, the Merkle root of each tablet.
-    /// Keyspaces whose roots cannot be read are omitted.
+    /// Keyspaces that have no roots, or whose roots cannot be read, are omitted.
     async fn local_status_with_roots(&self, request: StatusRequest) -> NodeStatus {
         let service = self.clone();
         // Reading the storage engine's statistics can block on a manifest write.
@@ -252,7 +277,9 @@ impl AdminService {
                     let by_tablet = roots(&*store, id, keyspace.settings().tablets).ok()?;
                     Some(Roots { keyspace: keyspace.settings().name.clone(), by_tablet })
                 };
-                state.cluster.keyspaces().filter_map(read_roots).collect()
+                let keyspaces = state.cluster.keyspaces();
+                let keyspaces = keyspaces.filter(|(_, it)| !it.settings().uses_consensus());
+                keyspaces.filter_map(read_roots).collect()
             });
             status.roots = reading.await.unwrap_or_default();
         }
@@ -264,7 +291,7 @@ impl AdminService {
     async fn cluster_status(&self, request: &StatusRequest) -> Result<StatusResponse, Status> {
         if request.at_rest {
             let mut states = self.meta.watch();
-            let rebalanced = states.wait_for(|state| !state.cluster.is_moving()).await;
+            let rebalanced = states.wait_for(|state| !state.is_rebalancing()).await;
             rebalanced.map_err(|_| Status::unavailable("the node is shutting down"))?;
         }
         let state = self.meta.state();
@@ -404,9 +431,9 @@ impl Admin for AdminService {
             settings.factor = factor;
         }
         if !request.engine.is_empty() {
-            if treering_replication::node::create_engine(&request.engine).is_none() {
-                let engine = request.engine;
-                let message = format!("unknown replication engine {engine:?}; use quorum or local");
+            if engines::create(&request.engine).is_none() {
+                let (engine, names) = (request.engine, engines::names().join(", "));
+                let message = format!("unknown replication engine {engine:?}; use one of {names}");
                 return Err(invalid_argument(message));
             }
             settings.engine = request.engine;
@@ -428,6 +455,12 @@ impl Admin for AdminService {
                 .map_err(|error| invalid_argument(error.to_string()))?;
         }
         if request.last_writer_wins {
+            if settings.uses_consensus() {
+                return Err(invalid_argument(
+                    "last-writer-wins does not apply to the raft engine, which orders all writes \
+                     and has no conflicts",
+                ));
+            }
             settings.conflict = Conflict::LastWriterWins;
         }
         self.change(Command::CreateKeyspace(settings)).await?;
@@ -454,6 +487,7 @@ impl Admin for AdminService {
         let factor = parse_factor(request.replicas, request.datacenters)?;
         let factor =
             factor.ok_or_else(|| invalid_argument("the replication factor must be at least 1"))?;
+        self.check_factor_change(keyspace, &factor)?;
         self.change(Command::SetFactor { keyspace, factor }).await?;
         Ok(Response::new(SetFactorResponse {}))
     }

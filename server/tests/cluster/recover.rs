@@ -101,14 +101,14 @@ fn id_list(ids: &[u64]) -> String {
 }
 
 /// Kills the nodes and takes them out of `nodes`.
-fn lose(nodes: &mut Nodes, ids: &[u64]) -> Vec<Node> {
+pub(crate) fn lose(nodes: &mut Nodes, ids: &[u64]) -> Vec<Node> {
     let mut lost: Vec<Node> = ids.iter().map(|id| nodes.remove(id).unwrap()).collect();
     lost.iter_mut().for_each(Node::kill);
     lost
 }
 
 /// Recovers as soon as the survivors have noticed the loss of the leader. Returns the plan.
-fn recover(node: &Node, dead: &[u64]) -> Value {
+pub(crate) fn recover(node: &Node, dead: &[u64]) -> Value {
     let dead = id_list(dead);
     let dry_run = ["recover", "--dead", &dead, "--dry-run"];
     wait_until("a recovery can be planned", || node.cli(&dry_run).status.success());

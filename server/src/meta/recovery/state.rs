@@ -1,12 +1,12 @@
 //! Derives the recovered cluster state, and the losses that it implies, from the last known state.
 
 use crate::base::wire::peer::PlannedKeyspace;
-use crate::meta::MetaState;
 use crate::meta::generation::Generation;
+use crate::meta::{MetaState, raft_keyspaces};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use treering_replication::base::ids::{Epoch, KeyspaceId, NodeId};
-use treering_replication::cluster::{Cluster, Command, Keyspace};
+use treering_replication::cluster::{Cluster, Command, Keyspace, Phase};
 use treering_replication::placement::{Node, ReplicationFactor};
 
 /// A recovery skips this many node IDs and keyspace IDs, because lost changes may have used them.
@@ -78,14 +78,23 @@ pub(super) fn plan_keyspaces(cluster: &Cluster, dead: &BTreeSet<NodeId>) -> Vec<
             tablet_count: settings.tablets.count(),
             old_factor: format_factor(&settings.factor),
             new_factor: format_factor(&feasible_factor(&settings.factor, &nodes)),
+            uses_consensus: settings.uses_consensus(),
             ..PlannedKeyspace::default()
         };
         for (id, tablet) in keyspace.tablets() {
             let replicas = tablet.members().read;
-            match replicas.iter().filter(stays).count() {
-                0 => planned.lost_all.push(id.0),
-                count if 2 * count < replicas.len() => planned.lost_majority.push(id.0),
-                _ => {}
+            let mut count = replicas.iter().filter(stays).count();
+            let mut loses_majority = 2 * count < replicas.len();
+            if planned.uses_consensus {
+                loses_majority = tablet.has_lost_majority(|node| stays(&&node));
+                if tablet.phase() == Phase::Switched {
+                    count += tablet.sources().iter().filter(stays).count();
+                }
+            }
+            if count == 0 {
+                planned.lost_all.push(id.0);
+            } else if loses_majority {
+                planned.lost_majority.push(id.0);
             }
         }
         planned
@@ -93,22 +102,37 @@ pub(super) fn plan_keyspaces(cluster: &Cluster, dead: &BTreeSet<NodeId>) -> Vec<
     cluster.keyspaces().map(|(_, keyspace)| plan(keyspace)).collect()
 }
 
-/// Returns the first state of `generation`: `state` without the `dead` nodes, with migrations that
-/// replace their replicas.
-pub(super) fn recovered(
+/// Returns whether a raft keyspace rules out an ordinary removal of `dead`: a tablet would lose its
+/// majority, or the factor would have to be lowered while a replica is down.
+pub(super) fn blocks_removal(cluster: &Cluster, dead: &BTreeSet<NodeId>) -> bool {
+    let (nodes, is_dead) = (remaining_nodes(cluster, dead), |node| dead.contains(&node));
+    raft_keyspaces::of(cluster).any(|keyspace| {
+        let factor = &keyspace.settings().factor;
+        feasible_factor(factor, &nodes) != *factor
+            || keyspace.tablets().any(|it| raft_keyspaces::loses_majority(cluster, it.1, is_dead))
+    })
+}
+
+/// Returns `state` without the `dead` nodes, with migrations that replace their replicas. It is the
+/// first state of `generation`, if there is one.
+///
+/// Without a generation this applies a log entry, so every version must compute the same result.
+pub(in crate::meta) fn recovered(
     mut state: MetaState,
     dead: &BTreeSet<NodeId>,
-    generation: Generation,
+    generation: Option<Generation>,
 ) -> Result<MetaState, String> {
     let nodes = remaining_nodes(&state.cluster, dead);
     // All dead nodes leave at once. If commands removed them one by one, or lowered a factor first,
     // a tablet could move from its last live replica to a node that is about to be removed.
     let mut stored: StoredCluster = transcode(&state.cluster)?;
-    stored.epoch = Epoch(generation.base());
     stored.nodes = nodes.iter().map(|node| (node.id, node.clone())).collect();
     stored.adopted.retain(|node, _| !dead.contains(node));
-    stored.last_node += u64::from(SKIPPED_ID_COUNT);
-    stored.last_keyspace += SKIPPED_ID_COUNT;
+    if let Some(generation) = generation {
+        stored.epoch = Epoch(generation.base());
+        stored.last_node += u64::from(SKIPPED_ID_COUNT);
+        stored.last_keyspace += SKIPPED_ID_COUNT;
+    }
     state.cluster = transcode(&stored)?;
     for (id, keyspace) in &stored.keyspaces {
         // This recomputes the placement even if the factor stays the same.
@@ -125,6 +149,39 @@ pub(super) fn recovered(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::meta::raft_keyspaces::tests::state_with;
+    use treering_replication::base::ids::TabletId;
+    use treering_replication::cluster::RAFT;
+
+    /// Returns how many tablets of "locks" lose a majority, and how many lose all replicas.
+    fn losses(state: &MetaState, dead: &[u64]) -> (usize, usize) {
+        let dead = dead.iter().copied().map(NodeId).collect();
+        let planned = plan_keyspaces(&state.cluster, &dead).pop().unwrap();
+        (planned.lost_majority.len(), planned.lost_all.len())
+    }
+
+    #[test]
+    fn half_of_the_replicas_is_a_loss_only_for_raft() {
+        assert_eq!(losses(&state_with("quorum", 4), &[3, 4]), (0, 0));
+        assert_eq!(losses(&state_with(RAFT, 4), &[3, 4]), (2, 0));
+        assert_eq!(losses(&state_with(RAFT, 4), &[4]), (0, 0));
+    }
+
+    #[test]
+    fn old_and_new_voters_count_after_a_switch() {
+        let mut state = state_with(RAFT, 3);
+        let keyspace = state.cluster.find_keyspace("locks").unwrap();
+        let factor = ReplicationFactor::Total(2);
+        state.cluster.apply(&Command::SetFactor { keyspace, factor }).unwrap();
+        // The group of tablet 0 reports that it exists, which lets it move.
+        let (tablet, node, since) = (TabletId(0), NodeId(0), Epoch(0));
+        state.cluster.apply(&Command::Copied { keyspace, tablet, node, since }).unwrap();
+        let tablet = state.cluster.keyspace(keyspace).unwrap().tablet(tablet);
+        assert_eq!(tablet.phase(), Phase::Switched);
+        let new: Vec<u64> = tablet.members().read.iter().map(|node| node.0).collect();
+        assert_eq!(losses(&state, &new[..1]), (1, 0));
+        assert_eq!(losses(&state, &new), (2, 0), "the old replica still has the data");
+    }
 
     #[test]
     fn factor_is_lowered_only_where_nodes_are_missing() {

@@ -7,7 +7,7 @@ use crate::base::wire::peer::peer_client::PeerClient;
 use crate::base::wire::peer::{HelloResponse, ProposeRequest};
 use crate::base::wire::v1::admin_client::AdminClient;
 use crate::base::wire::v1::{StatusRequest, StatusResponse};
-use crate::meta::{Address, Outcome, decode, encode};
+use crate::meta::{Address, Outcome, PROTOCOL, decode, encode};
 use crate::net::hello::describe_failure;
 use crate::settings::Settings;
 use bytes::Bytes;
@@ -79,7 +79,8 @@ impl Join<'_> {
 
     async fn send_with(&self, settings: &Settings) -> std::result::Result<Identity, JoinError> {
         let change = Bytes::from(encode(&joining(self.ticket, settings, self.address)));
-        let request = ProposeRequest { cluster: self.cluster, change, hops: 0, stamp: None };
+        let (cluster, protocol) = (self.cluster, PROTOCOL);
+        let request = ProposeRequest { cluster, change, hops: 0, stamp: None, protocol };
         let response = call(PeerClient::new(self.channel.clone()).propose(request)).await?;
         match decode(&response.outcome) {
             Some(Outcome::Node(node)) => {

@@ -29,6 +29,7 @@ pub(crate) fn assert_generated(page: &str, text: &str) {
 fn metrics_page_lists_what_a_node_exports() {
     let shell = Shell::new(1);
     shell.run("examples/cluster/start 1 && treering put oak 600");
+    shell.run("treering keyspace create locks --engine raft --tablets 1");
     let mut stream = TcpStream::connect((shell.host.as_str(), 4200)).unwrap();
     stream.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").unwrap();
     let mut response = String::new();
