@@ -6,6 +6,11 @@ mod siblings;
 mod tests;
 
 use crate::history::{Action, Id, Operation, Outcome, Workload};
+use porcupine_rs::{CheckResult, Model};
+use std::time::Duration;
+
+/// The time limit of the search for one key. It usually takes milliseconds.
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A guarantee that a history can violate.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -21,13 +26,17 @@ pub(crate) enum Check {
     /// A read returned an older state than an earlier read.
     NotMonotonic,
     NotLinearizable,
+    /// A response contradicts its request or itself.
+    BadResponse,
+    /// The balances of a bank do not add up to its total.
+    WrongTotal,
 }
 
 #[derive(Debug, Eq, PartialEq)]
 pub(crate) enum Verdict {
     Valid,
     Violated(Check, String),
-    /// The linearizability checker ran out of time.
+    /// The linearizability checker ran out of time, or the history is incomplete.
     Undecided,
 }
 
@@ -41,6 +50,27 @@ pub(crate) fn check(workload: Workload, operations: &[Operation]) -> Verdict {
         Workload::Mixed | Workload::Causal => siblings::check(operations, |_| true),
         // A sloppy read may be stale or empty, so only the final state is guaranteed.
         Workload::Sloppy => siblings::check(operations, |read| read.action == Action::FinalRead),
+    }
+}
+
+/// Searches for a legal order of the steps. Each has its earliest and its latest time.
+pub(crate) fn linearize<M: Model>(steps: Vec<(Duration, Duration, M::Op)>) -> Verdict {
+    let nanos = |time: Duration| time.as_nanos().min(1 << 62) as i64;
+    let operations = steps.into_iter().map(|(start, end, op)| porcupine_rs::Operation::<M> {
+        client_id: None,
+        call_time: nanos(start),
+        // The return must follow the call, even for an instant.
+        return_time: nanos(end) + 1,
+        op,
+        metadata: None,
+    });
+    match porcupine_rs::check_operations_timeout(&operations.collect::<Vec<_>>(), TIMEOUT) {
+        CheckResult::Ok => Verdict::Valid,
+        CheckResult::Unknown => Verdict::Undecided,
+        CheckResult::Illegal => Verdict::Violated(
+            Check::NotLinearizable,
+            "no order of the operations explains the responses".to_owned(),
+        ),
     }
 }
 

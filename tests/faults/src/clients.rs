@@ -1,96 +1,54 @@
-//! The clients: they send random operations to random nodes, and record them in the history.
-//!
-//! Operations start at a fixed rate, whether or not earlier ones have completed, so a stopped node
-//! does not stop the load. They come in bursts on one key, which makes them race.
+//! The clients of the quorum keyspace, which record their operations in a history.
 
-use crate::cluster::KEYSPACE;
-use crate::connection::Connection;
-use crate::history::{Action, Context, History, Id, Key, Outcome, Workload};
-use crate::network::MACHINE_COUNT;
+use crate::check::check;
+use crate::cluster::Engine;
+use crate::connection::{Request, Response};
+use crate::dispatch::{Dispatcher, Event, Failure};
+use crate::findings::Findings;
+use crate::history::{Action, Context, History, Id, Key, Operation, Outcome, Workload};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
-use std::time::Duration;
-use tokio::task::JoinSet;
-use treering_client::proto::pipe_request::Operation as Request;
-use treering_client::proto::pipe_response::Outcome as Response;
+use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 use treering_client::proto::{
-    DeleteRequest, ErrorReason, GetRequest, Level, PutRequest, ReadOptions, WriteOptions,
+    DeleteRequest, GetRequest, Level, PutRequest, ReadOptions, WriteOptions,
 };
 use treering_random::Random;
 
 /// The first bytes of every value, by which data blocks are found in table and blob files.
 pub(crate) const VALUE_MARKER: &str = "#value#";
-/// Each workload uses this many keys at a time. They change every [`GENERATION`], so that histories
-/// stay short and most keys have to keep their state through many faults.
-const ACTIVE_KEY_COUNT: u64 = 3;
-const GENERATION: Duration = Duration::from_secs(4);
-const BURST_COUNT_MAX: u64 = 3;
-const IN_FLIGHT_COUNT_MAX: usize = 256;
-const ATTEMPT_COUNT_MAX: u64 = 5;
-/// A client abandons an operation if an attempt has no response for this long.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(crate) struct Clients {
+    dispatcher: Arc<Dispatcher>,
     pub(crate) history: History,
-    connections: Vec<Connection>,
-    /// The machines that receive requests.
-    pub(crate) targets: Mutex<Vec<usize>>,
     /// The causal contexts that have been received for each key, oldest first.
     contexts: Mutex<BTreeMap<Key, Vec<(Id, Bytes)>>>,
     /// The largest `time` of any response.
     time: AtomicU64,
-    is_stopped: AtomicBool,
     /// Counts responses in which substitutes took part.
-    pub(crate) substitute_count: AtomicU64,
+    substitute_count: AtomicU64,
 }
 
 impl Clients {
-    /// Call this inside a Tokio runtime.
-    pub(crate) fn new() -> Arc<Clients> {
+    pub(crate) fn new(dispatcher: Arc<Dispatcher>) -> Arc<Clients> {
         Arc::new(Clients {
-            history: History::new(),
-            connections: (0..MACHINE_COUNT).map(Connection::new).collect(),
-            targets: Mutex::default(),
+            dispatcher,
+            history: History::default(),
             contexts: Mutex::default(),
             time: AtomicU64::new(0),
-            is_stopped: AtomicBool::new(false),
             substitute_count: AtomicU64::new(0),
         })
     }
 
-    /// Starts about `rate` operations per second until [`Clients::stop`], then waits for them.
-    pub(crate) async fn generate(self: Arc<Self>, rate: u32, mut random: Random) {
-        let mut tasks = JoinSet::new();
-        while !self.is_stopped.load(SeqCst) {
-            let count = 1 + random.below(BURST_COUNT_MAX);
-            tokio::time::sleep(Duration::from_secs(count) / rate).await;
-            while let Some(result) = tasks.try_join_next() {
-                result.expect("a client does not panic");
-            }
-            let newest = self.history.now().as_secs() / GENERATION.as_secs();
-            let generation = if random.one_in(5) { random.below(newest + 1) } else { newest };
-            let number = generation * ACTIVE_KEY_COUNT + random.below(ACTIVE_KEY_COUNT);
-            let key = Key { workload: *random.pick(&Workload::ALL), number };
-            for _ in 0..count.min((IN_FLIGHT_COUNT_MAX - tasks.len()) as u64) {
-                let (action, context) = self.choose_action(key, &mut random);
-                let (clients, mut random) =
-                    (Arc::clone(&self), Random::scrambled(random.next_u64()));
-                tasks
-                    .spawn(async move { clients.execute(key, action, context, &mut random).await });
-            }
-        }
-        tasks.join_all().await;
-    }
-
-    pub(crate) fn stop(&self) {
-        self.is_stopped.store(true, SeqCst);
-    }
-
-    pub(crate) fn stray_response_count(&self) -> u64 {
-        self.connections.iter().map(Connection::stray_response_count).sum()
+    /// Runs the workloads until the dispatcher stops.
+    pub(crate) async fn generate(self: Arc<Self>, rate: u32, random: Random) {
+        let operation = |workload, number, mut random| {
+            let (clients, key) = (Arc::clone(&self), Key { workload, number });
+            let (action, context) = self.choose_action(key, &mut random);
+            async move { clients.execute(key, action, context, &mut random).await }
+        };
+        self.dispatcher.generate(rate, &Workload::ALL, random, operation).await;
     }
 
     fn choose_action(&self, key: Key, random: &mut Random) -> (Action, Option<Bytes>) {
@@ -112,8 +70,7 @@ impl Clients {
         (if random.one_in(6) { Action::Delete(context) } else { Action::Put(context) }, bytes)
     }
 
-    /// Executes and records one operation, with retries as in `docs/clients.md`. Returns true if it
-    /// succeeded.
+    /// Executes and records one operation. Returns true if it succeeded.
     pub(crate) async fn execute(
         &self,
         key: Key,
@@ -123,71 +80,39 @@ impl Clients {
     ) -> bool {
         let (history, is_write) =
             (&self.history, matches!(action, Action::Put(_) | Action::Delete(_)));
-        let (id, start) = (history.begin(key, action), history.now());
-        let mut options = WriteOptions {
-            level: match (action, key.workload) {
-                (Action::FinalRead, _) => Level::All,
-                (_, Workload::Register) => Level::Linearizable,
-                _ => Level::Quorum,
-            } as i32,
-            sloppy: key.workload == Workload::Sloppy && action != Action::FinalRead,
-            operation: random.next_u64().max(1),
-            // A register must be ordered without the help of its clients.
-            after: if key.workload == Workload::Register { 0 } else { self.time.load(SeqCst) },
-            ..WriteOptions::default()
+        let id = history.begin(key, action, self.dispatcher.now());
+        let level = match (action, key.workload) {
+            (Action::FinalRead, _) => Level::All,
+            (_, Workload::Register) => Level::Linearizable,
+            _ => Level::Quorum,
+        } as i32;
+        let sloppy = key.workload == Workload::Sloppy && action != Action::FinalRead;
+        // A register must be ordered without the help of its clients.
+        let after = if key.workload == Workload::Register { 0 } else { self.time.load(SeqCst) };
+        let request = |options| {
+            let options = WriteOptions { level, sloppy, after, ..options };
+            build_request(key, id, action, context.clone(), options)
         };
-        let (mut outcome, mut is_unknown) = (Outcome::Rejected, false);
-        for attempt in 0..=random.below(ATTEMPT_COUNT_MAX) {
-            if attempt > 0 {
-                tokio::time::sleep(Duration::from_millis(random.below(200))).await;
-            }
-            let targets = self.targets.lock().clone();
-            if targets.is_empty() {
-                continue;
-            }
-            if is_unknown {
-                let now = history.now();
-                options.age_ms = (now - start).as_millis() as u32 + 1;
-                history.update(key, id, |it| it.retried_at = it.retried_at.or(Some(now)));
-            }
-            // Short timeouts cause unknown outcomes and retries.
-            options.timeout_ms = random.weighted(&[(2, 1), (50, 2), (1000, 7)]);
-            let request = build_request(key, id, action, context.clone(), options);
-            let (machine, is_piped) = (*random.pick(&targets), random.one_in(2));
-            let route = format!("{} {machine}", if is_piped { "pipe" } else { "unary" });
-            let sending = async {
-                match is_piped {
-                    true => self.connections[machine].send(request).await,
-                    false => self.connections[machine].call(request).await,
-                }
-            };
-            let Ok(response) = tokio::time::timeout(RESPONSE_TIMEOUT, sending).await else {
-                history.update(key, id, |it| it.attempts.push(format!("{route}: abandoned")));
-                return false;
-            };
-            let result = self.accept(key, id, response);
-            let description = result.as_ref().map_or_else(|it| format!("{it:?}"), |_| "ok".into());
-            history.update(key, id, |it| it.attempts.push(format!("{route}: {description}")));
-            match result {
-                Ok(success) => {
-                    outcome = success;
-                    break;
-                }
-                Err(
-                    ErrorReason::UnknownOutcome | ErrorReason::Forgotten | ErrorReason::Unspecified,
-                ) if is_write => (outcome, is_unknown) = (Outcome::Unknown, true),
-                Err(_) => {}
-            }
-        }
+        let record = |event| {
+            history.update(key, id, |it| match event {
+                Event::Retry(now) => it.retried_at = it.retried_at.or(Some(now)),
+                Event::Attempt(description) => it.attempts.push(description),
+            });
+        };
+        let outcome = match self.dispatcher.send(is_write, request, record, random).await {
+            Ok(response) => self.accept(key, id, response),
+            Err(Failure::Rejected) => Outcome::Rejected,
+            Err(Failure::Unknown) => Outcome::Unknown,
+            Err(Failure::Abandoned) => return false,
+        };
         let is_success = !matches!(outcome, Outcome::Rejected | Outcome::Unknown);
-        history.update(key, id, |it| (it.outcome, it.end) = (outcome, history.now()));
+        history.update(key, id, |it| (it.outcome, it.end) = (outcome, self.dispatcher.now()));
         is_success
     }
 
     /// Converts a response to an outcome, and keeps its context and time for later writes.
-    fn accept(&self, key: Key, id: Id, response: Response) -> Result<Outcome, ErrorReason> {
+    fn accept(&self, key: Key, id: Id, response: Response) -> Outcome {
         let (outcome, context, time, substitutes) = match response {
-            Response::Error(error) => return Err(error.reason()),
             Response::Found(found) => {
                 let values = found.values.iter().map(|it| decode_value(key, &it.value)).collect();
                 (Outcome::Values(values), Some(found.context), found.time, found.substitutes)
@@ -195,12 +120,38 @@ impl Clients {
             Response::Written(mut it) => {
                 (Outcome::Acknowledged, it.contexts.pop(), it.time, it.substitutes)
             }
-            Response::Scanned(_) => unreachable!("the workloads do not scan"),
+            Response::Transacted(_) => unreachable!("these workloads send no transactions"),
         };
         self.time.fetch_max(time, SeqCst);
         self.substitute_count.fetch_add((substitutes > 0).into(), SeqCst);
         self.contexts.lock().entry(key).or_default().extend(context.map(|bytes| (id, bytes)));
-        Ok(outcome)
+        outcome
+    }
+
+    /// Checks the history so far.
+    pub(crate) fn check(&self, findings: &mut Findings) {
+        let history = self.history.snapshot();
+        for (key, operations) in &history {
+            findings.add(key, operations, check(key.workload, operations));
+        }
+        for workload in Workload::ALL {
+            let count = |is_counted: fn(&Operation) -> bool| {
+                let keys = history.iter().filter(|(key, _)| key.workload == workload);
+                keys.flat_map(|(_, operations)| operations).filter(|it| is_counted(it)).count()
+            };
+            let reads = count(|it| it.action == Action::Read && it.values().is_some());
+            let writes = count(|it| it.outcome == Outcome::Acknowledged);
+            findings.statistics.push(format!(
+                "{workload:?}: {reads} reads and {writes} writes succeeded, {} rejected, {} \
+                 unknown, {} retried",
+                count(|it| it.outcome == Outcome::Rejected),
+                count(|it| it.outcome == Outcome::Unknown),
+                count(|it| it.retried_at.is_some()),
+            ));
+            findings.require_successes(format!("{workload:?} operations"), reads.min(writes));
+        }
+        let substitute_count = self.substitute_count.load(SeqCst);
+        findings.statistics.push(format!("{substitute_count} responses with substitutes"));
     }
 }
 
@@ -211,7 +162,8 @@ fn build_request(
     context: Option<Bytes>,
     options: WriteOptions,
 ) -> Request {
-    let (keyspace, name, sort) = (KEYSPACE.to_owned(), key.to_string().into(), Bytes::new());
+    let keyspace = Engine::Quorum.name().to_owned();
+    let (name, sort) = (key.to_string().into(), Bytes::new());
     let WriteOptions { level, timeout_ms, sloppy, .. } = options;
     let options = Some(options);
     match action {
@@ -237,15 +189,19 @@ fn build_request(
     }
 }
 
-/// Returns the value of a put: its key and ID, and up to 512 bytes that depend on them. One in 8
-/// has 2.5 KiB more, and so is stored in a blob file.
-fn encode_value(key: Key, id: Id) -> String {
-    let mut random = Random::scrambled(key.number << 32 | id as u64);
+/// Returns up to 512 bytes that depend on the arguments. One result in 8 has 2.5 KiB more, so that
+/// its value is stored in a blob file.
+pub(crate) fn padding(key_number: u64, id: Id) -> String {
+    let mut random = Random::scrambled(key_number << 32 | id as u64);
     let word_count = random.below(32) + if random.below(8) == 0 { 160 } else { 0 };
-    let padding: String = (0..word_count).map(|_| format!("{:x}", random.next_u64())).collect();
+    (0..word_count).map(|_| format!("{:x}", random.next_u64())).collect()
+}
+
+/// Returns the value of a put, which names its key and its ID.
+fn encode_value(key: Key, id: Id) -> String {
     // A node cannot rebuild what it holds as a substitute, so those values must not be corrupted.
     let marker = if key.workload == Workload::Sloppy { "-" } else { VALUE_MARKER };
-    format!("{marker} {key} {id} {padding}")
+    format!("{marker} {key} {id} {}", padding(key.number, id))
 }
 
 /// Returns the ID of the put that wrote `value`, or `Id::MAX` if no put writes these bytes.

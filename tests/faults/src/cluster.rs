@@ -1,7 +1,7 @@
 //! The cluster under test, as its operator sees it: starts it, inspects it and waits for it.
 
-use crate::clients::Clients;
 use crate::connection::channel;
+use crate::dispatch::Dispatcher;
 use crate::machine::{Admission, Machine, Program};
 use crate::network::MACHINE_COUNT;
 use crate::system::{PATIENCE, Result, poll};
@@ -12,17 +12,36 @@ use tonic::Status;
 use tonic::transport::Channel;
 use treering_client::proto::admin_client::AdminClient;
 use treering_client::proto::kv_client::KvClient;
+use treering_client::proto::scan_response::Entry;
 use treering_client::proto::{
     CreateKeyspaceRequest, DropKeyspaceRequest, Level, NodeStatus, ReadOptions, ScanRequest,
     StatusRequest, StatusResponse,
 };
 
-pub(crate) const KEYSPACE: &str = "faults";
 pub(crate) const REPLICATION_FACTOR: usize = 3;
 pub(crate) const TABLET_COUNT: u32 = 8;
 pub(crate) const REBUILD_GAUGE: &str = "tablets begun anew after damage";
 const SUBSTITUTE_GAUGE: &str = "records held as substitute";
+/// The gauges that are 0 while every Raft replica of a node is complete and knows its leader.
+const RAFT_TROUBLE_GAUGES: [&str; 3] = ["raft leaderless", "raft copying", "raft unusable"];
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// A replication engine. The cluster has one keyspace for each engine under test.
+#[derive(Clone, Copy, Debug, Eq, PartialEq, clap::ValueEnum)]
+pub(crate) enum Engine {
+    Quorum,
+    Raft,
+}
+
+impl Engine {
+    /// Returns the name of the engine, which is also the name of its keyspace.
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Engine::Quorum => "quorum",
+            Engine::Raft => "raft",
+        }
+    }
+}
 
 /// A condition that holds, or the reason why it does not hold yet.
 pub(crate) type Progress = std::result::Result<(), String>;
@@ -36,9 +55,26 @@ pub(crate) fn gauge(node: &NodeStatus, name: &str) -> u64 {
     node.gauges.iter().filter(|gauge| gauge.name == name).map(|gauge| gauge.value).sum()
 }
 
+fn are_equal_replicas<T: PartialEq>(replicas: &[T]) -> bool {
+    replicas.len() == REPLICATION_FACTOR && replicas.iter().all(|it| *it == replicas[0])
+}
+
+/// Returns the digest of one tablet on each of `nodes`.
+fn merkle_roots<'a>(
+    status: &'a StatusResponse,
+    keyspace: &str,
+    nodes: &[u64],
+    tablet: usize,
+) -> Vec<&'a impl PartialEq> {
+    let replicas = status.nodes.iter().filter(|it| nodes.contains(&it.id));
+    let roots = replicas.filter_map(|node| node.roots.iter().find(|it| it.keyspace == keyspace));
+    roots.filter_map(|it| it.by_tablet.get(tablet)).collect()
+}
+
 pub(crate) struct Cluster {
     pub(crate) machines: Vec<Machine>,
-    clients: Arc<Clients>,
+    pub(crate) engines: Vec<Engine>,
+    dispatcher: Arc<Dispatcher>,
     runtime: Handle,
     /// What happened to the cluster, for the report of a failure.
     pub(crate) timeline: Vec<String>,
@@ -48,15 +84,22 @@ impl Cluster {
     /// Creates the machines, without any nodes. Call this inside a Tokio runtime.
     pub(crate) fn new(
         datacenter_count: usize,
+        engines: Vec<Engine>,
         program: &Program,
-        clients: Arc<Clients>,
+        dispatcher: Arc<Dispatcher>,
     ) -> Result<Cluster> {
         let machine = |index| Machine::new(index, index % datacenter_count, program.clone());
         let machines = (0..MACHINE_COUNT).map(machine).collect::<Result<_>>()?;
-        Ok(Cluster { machines, clients, runtime: Handle::current(), timeline: Vec::new() })
+        Ok(Cluster {
+            machines,
+            engines,
+            dispatcher,
+            runtime: Handle::current(),
+            timeline: Vec::new(),
+        })
     }
 
-    /// Starts `node_count` nodes and creates the keyspace.
+    /// Starts `node_count` nodes and creates the keyspaces.
     pub(crate) fn start(&mut self, node_count: usize) -> Result<()> {
         self.machines[0].install(Admission::Found)?;
         self.await_serving()?;
@@ -70,22 +113,27 @@ impl Cluster {
             machine.install(Admission::Join)?;
         }
         self.await_serving()?;
-        self.wait("the keyspace to be created", |cluster| {
-            let request = CreateKeyspaceRequest {
-                name: KEYSPACE.to_owned(),
-                replicas: REPLICATION_FACTOR as u32,
-                tablets: TABLET_COUNT,
-                ..CreateKeyspaceRequest::default()
-            };
-            let result = cluster.admin(0, async |mut admin| admin.create_keyspace(request).await);
-            require(!cluster.status(0)?.keyspaces.is_empty(), format!("{result:?}"))
-        })?;
+        for name in self.engines.clone().into_iter().map(Engine::name) {
+            self.wait("a keyspace to be created", |cluster| {
+                let request = CreateKeyspaceRequest {
+                    name: name.to_owned(),
+                    engine: name.to_owned(),
+                    replicas: REPLICATION_FACTOR as u32,
+                    tablets: TABLET_COUNT,
+                    ..CreateKeyspaceRequest::default()
+                };
+                let result =
+                    cluster.admin(0, async |mut admin| admin.create_keyspace(request).await);
+                let keyspaces = cluster.status(0)?.keyspaces;
+                require(keyspaces.iter().any(|it| it.name == name), format!("{result:?}"))
+            })?;
+        }
         self.await_redundancy()
     }
 
     /// Adds an event to the timeline.
     pub(crate) fn note(&mut self, event: impl std::fmt::Display) {
-        self.timeline.push(format!("{:8.3}  {event}", self.clients.history.now().as_secs_f64()));
+        self.timeline.push(format!("{:8.3}  {event}", self.dispatcher.now().as_secs_f64()));
     }
 
     /// Returns the machines whose nodes have joined the cluster.
@@ -102,7 +150,7 @@ impl Cluster {
         for (index, machine) in self.machines.iter_mut().enumerate() {
             serving.extend(machine.supervise()?.then_some(index));
         }
-        self.clients.targets.lock().clone_from(&serving);
+        self.dispatcher.targets.lock().clone_from(&serving);
         Ok(serving)
     }
 
@@ -132,43 +180,68 @@ impl Cluster {
     /// Waits until every node serves.
     pub(crate) fn await_serving(&mut self) -> Result<()> {
         self.wait("all nodes to serve", |cluster| {
-            let serving = cluster.clients.targets.lock();
+            let serving = cluster.dispatcher.targets.lock();
             let mut installed =
                 (0..MACHINE_COUNT).filter(|it| cluster.machines[*it].is_installed());
             require(installed.all(|it| serving.contains(&it)), format!("only {serving:?} do"))
         })
     }
 
-    /// Waits until the cluster can lose another disk: it is at rest, and all replicas have read
-    /// all records, which also repairs them. The clients may keep writing.
+    /// Waits until the cluster can lose another disk: it is at rest, and every tablet serves a
+    /// scan at `ALL`, which also repairs the replicas of a quorum keyspace. The clients may keep
+    /// writing.
     pub(crate) fn await_redundancy(&mut self) -> Result<()> {
         self.wait("the cluster to come to rest", |cluster| cluster.status_at_rest().map(drop))?;
+        self.engines.clone().into_iter().try_for_each(|it| self.read_keyspace(it).map(drop))
+    }
+
+    /// Returns all entries of a keyspace, from a scan of each tablet at `ALL`.
+    pub(crate) fn read_keyspace(&mut self, engine: Engine) -> Result<Vec<Entry>> {
+        let mut entries = Vec::new();
         for tablet in 0..TABLET_COUNT {
-            self.wait(&format!("a scan of tablet {tablet} at ALL"), |cluster| {
+            self.wait(&format!("a scan of {} tablet {tablet} at ALL", engine.name()), |cluster| {
                 let members = cluster.members();
-                cluster.scan(members[0], tablet, Level::All).map_err(|reason| {
+                let result = cluster.scan(members[0], engine, tablet, Level::All);
+                result.map(|found| entries.extend(found)).map_err(|reason| {
                     let count = |it| Some(gauge(&cluster.local_status(it)?.0, REBUILD_GAUGE));
                     let count: u64 = members.into_iter().filter_map(count).sum();
                     format!("{reason}; the nodes have started {count} rebuilds")
                 })
             })?;
         }
-        Ok(())
+        Ok(entries)
     }
 
-    /// Waits until the cluster is at rest, and has made all replicas equal without any reads.
+    /// Waits until the cluster is at rest, and has made all replicas equal without read repair.
     pub(crate) fn await_convergence(&mut self) -> Result<()> {
         self.wait("the replicas to converge", |cluster| {
             let status = cluster.status_at_rest()?;
-            let tablets = status.keyspaces.iter().flat_map(|it| it.tablets.iter().enumerate());
-            tablets.into_iter().try_for_each(|(index, tablet)| {
-                let replicas = status.nodes.iter().filter(|it| tablet.members.contains(&it.id));
-                let roots: Vec<_> =
-                    replicas.filter_map(|it| it.roots.first()?.by_tablet.get(index)).collect();
-                let is_equal = roots.first().is_some_and(|it| roots == [*it; REPLICATION_FACTOR]);
-                require(is_equal, format!("nodes {:?} differ in tablet {index}", tablet.members))
-            })
+            for keyspace in &status.keyspaces {
+                for (index, tablet) in keyspace.tablets.iter().enumerate() {
+                    let (name, members) = (&keyspace.name, &tablet.members);
+                    let is_equal = match name == Engine::Raft.name() {
+                        true => are_equal_replicas(&cluster.raft_replicas(members, index)?),
+                        false => are_equal_replicas(&merkle_roots(&status, name, members, index)),
+                    };
+                    require(
+                        is_equal,
+                        format!("nodes {members:?} differ in {name} tablet {index}"),
+                    )?;
+                }
+            }
+            Ok(())
         })
+    }
+
+    /// Returns the entries that each of `nodes` has applied to its replica of a Raft tablet.
+    fn raft_replicas(
+        &self,
+        nodes: &[u64],
+        tablet: usize,
+    ) -> std::result::Result<Vec<Vec<Entry>>, String> {
+        let is_replica = |it: &usize| self.machines[*it].node.is_some_and(|id| nodes.contains(&id));
+        let machines = (0..MACHINE_COUNT).filter(is_replica);
+        machines.map(|it| self.scan(it, Engine::Raft, tablet as u32, Level::One)).collect()
     }
 
     /// Returns the status if all nodes are healthy, and no data or vote is about to move.
@@ -187,8 +260,10 @@ impl Cluster {
         for node @ NodeStatus { id, trouble, .. } in &status.nodes {
             require(!node.is_down, format!("node {id} is down"))?;
             require(trouble.is_empty(), format!("node {id} reports: {trouble}"))?;
-            let held_count = gauge(node, SUBSTITUTE_GAUGE);
-            require(held_count == 0, format!("node {id} has {held_count} {SUBSTITUTE_GAUGE}"))?;
+            for name in RAFT_TROUBLE_GAUGES.into_iter().chain([SUBSTITUTE_GAUGE]) {
+                let count = gauge(node, name);
+                require(count == 0, format!("node {id} has {count} {name}"))?;
+            }
         }
         Ok(status)
     }
@@ -208,17 +283,26 @@ impl Cluster {
     }
 
     /// Reads a whole tablet through the node on `machine`.
-    pub(crate) fn scan(&self, machine: usize, tablet: u32, level: Level) -> Progress {
+    pub(crate) fn scan(
+        &self,
+        machine: usize,
+        engine: Engine,
+        tablet: u32,
+        level: Level,
+    ) -> std::result::Result<Vec<Entry>, String> {
         let request = ScanRequest {
-            keyspace: KEYSPACE.to_owned(),
+            keyspace: engine.name().to_owned(),
             tablet: Some(tablet),
             options: Some(ReadOptions { level: level.into(), ..ReadOptions::default() }),
             ..ScanRequest::default()
         };
         self.call(machine, async |channel| {
             let mut pages = KvClient::new(channel).scan(request).await?.into_inner();
-            while pages.message().await?.is_some() {}
-            Ok(())
+            let mut entries = Vec::new();
+            while let Some(page) = pages.message().await? {
+                entries.extend(page.entries);
+            }
+            Ok(entries)
         })
     }
 

@@ -13,9 +13,25 @@ use tonic::Status;
 use tonic::transport::{Channel, Endpoint};
 use tonic_types::StatusExt;
 use treering_client::proto::kv_client::KvClient;
-use treering_client::proto::pipe_request::Operation;
-use treering_client::proto::pipe_response::Outcome;
-use treering_client::proto::{Error, ErrorReason, PipeRequest};
+use treering_client::proto::pipe_request::{ExtendedOperation, Operation};
+use treering_client::proto::pipe_response::{ExtendedOutcome, Outcome};
+use treering_client::proto::{
+    DeleteRequest, ErrorReason, GetRequest, GetResponse, PipeRequest, PipeResponse, PutRequest,
+    TransactRequest, TransactResponse, WriteResponse,
+};
+
+pub(crate) enum Request {
+    Get(GetRequest),
+    Put(PutRequest),
+    Delete(DeleteRequest),
+    Transact(TransactRequest),
+}
+
+pub(crate) enum Response {
+    Found(GetResponse),
+    Written(WriteResponse),
+    Transacted(TransactResponse),
+}
 
 /// Returns a channel that connects to a machine on demand. Call this inside a Tokio runtime.
 pub(crate) fn channel(machine: usize) -> Channel {
@@ -26,7 +42,7 @@ pub(crate) fn channel(machine: usize) -> Channel {
 /// An open `Pipe` stream.
 struct Pipe {
     requests: mpsc::UnboundedSender<PipeRequest>,
-    pending: HashMap<u64, oneshot::Sender<Outcome>>,
+    pending: HashMap<u64, oneshot::Sender<Result<Response, ErrorReason>>>,
     last_id: u64,
 }
 
@@ -48,21 +64,22 @@ impl Connection {
     }
 
     /// Sends a unary call. A transport failure is an error with an unspecified reason.
-    pub(crate) async fn call(&self, operation: Operation) -> Outcome {
+    pub(crate) async fn call(&self, request: Request) -> Result<Response, ErrorReason> {
         let mut client = self.client.clone();
-        let written = |response: tonic::Response<_>| Outcome::Written(response.into_inner());
-        let outcome = match operation {
-            Operation::Get(get) => client.get(get).await.map(|it| Outcome::Found(it.into_inner())),
-            Operation::Put(put) => client.put(put).await.map(written),
-            Operation::Delete(delete) => client.delete(delete).await.map(written),
-            Operation::Write(write) => client.write(write).await.map(written),
-            Operation::Scan(_) => unreachable!("the workloads do not scan"),
+        let written = |response: tonic::Response<_>| Response::Written(response.into_inner());
+        let result = match request {
+            Request::Get(get) => client.get(get).await.map(|it| Response::Found(it.into_inner())),
+            Request::Put(put) => client.put(put).await.map(written),
+            Request::Delete(delete) => client.delete(delete).await.map(written),
+            Request::Transact(it) => {
+                client.transact(it).await.map(|it| Response::Transacted(it.into_inner()))
+            }
         };
-        outcome.unwrap_or_else(|status| Outcome::Error(to_error(&status)))
+        result.map_err(|status| reason_of(&status))
     }
 
     /// Like [`Connection::call`], on the `Pipe` stream.
-    pub(crate) async fn send(&self, operation: Operation) -> Outcome {
+    pub(crate) async fn send(&self, request: Request) -> Result<Response, ErrorReason> {
         let (sender, outcome) = oneshot::channel();
         {
             let mut pipe = self.pipe.lock();
@@ -70,10 +87,9 @@ impl Connection {
             pipe.last_id += 1;
             pipe.pending.insert(pipe.last_id, sender);
             // If the stream has ended, its reader is about to fail all pending requests.
-            let _ =
-                pipe.requests.send(PipeRequest { id: pipe.last_id, operation: Some(operation) });
+            let _ = pipe.requests.send(to_pipe(pipe.last_id, request));
         }
-        outcome.await.unwrap_or_else(|_| Outcome::Error(Error::default()))
+        outcome.await.unwrap_or(Err(ErrorReason::Unspecified))
     }
 
     fn open_pipe(&self) -> Pipe {
@@ -85,7 +101,7 @@ impl Connection {
                 while let Ok(Some(response)) = responses.get_mut().message().await {
                     let sender =
                         pipe.lock().as_mut().and_then(|it| it.pending.remove(&response.id));
-                    match sender.zip(response.outcome) {
+                    match sender.zip(from_pipe(response)) {
                         // Sending fails only if the caller has stopped waiting.
                         Some((sender, outcome)) => drop(sender.send(outcome)),
                         None => drop(stray_count.fetch_add(1, Ordering::Relaxed)),
@@ -99,8 +115,28 @@ impl Connection {
     }
 }
 
-fn to_error(status: &Status) -> Error {
+fn to_pipe(id: u64, request: Request) -> PipeRequest {
+    let (operation, extended_operation) = match request {
+        Request::Get(get) => (Some(Operation::Get(get)), None),
+        Request::Put(put) => (Some(Operation::Put(put)), None),
+        Request::Delete(delete) => (Some(Operation::Delete(delete)), None),
+        Request::Transact(it) => (None, Some(ExtendedOperation::Transact(it))),
+    };
+    PipeRequest { id, operation, extended_operation }
+}
+
+/// Returns `None` for a response that no [`Request`] can have.
+fn from_pipe(response: PipeResponse) -> Option<Result<Response, ErrorReason>> {
+    Some(match (response.outcome, response.extended_outcome) {
+        (Some(Outcome::Found(it)), None) => Ok(Response::Found(it)),
+        (Some(Outcome::Written(it)), None) => Ok(Response::Written(it)),
+        (Some(Outcome::Error(error)), None) => Err(error.reason()),
+        (None, Some(ExtendedOutcome::Transacted(it))) => Ok(Response::Transacted(it)),
+        _ => return None,
+    })
+}
+
+fn reason_of(status: &Status) -> ErrorReason {
     let name = status.get_details_error_info().map(|info| format!("ERROR_REASON_{}", info.reason));
-    let reason = name.and_then(|name| ErrorReason::from_str_name(&name)).unwrap_or_default();
-    Error { reason: reason.into(), ..Error::default() }
+    name.and_then(|name| ErrorReason::from_str_name(&name)).unwrap_or_default()
 }

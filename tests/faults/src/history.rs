@@ -3,7 +3,7 @@
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::fmt;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// Identifies an operation within the history of its key. A put stores its own ID as its value.
 pub(crate) type Id = usize;
@@ -120,27 +120,19 @@ pub(crate) type Operations = BTreeMap<Key, Vec<Operation>>;
 
 /// The operations of a run. An operation is recorded before it is sent, so the history can be
 /// checked at any time.
+#[derive(Default)]
 pub(crate) struct History {
-    started_at: Instant,
     operations: Mutex<Operations>,
 }
 
 impl History {
-    pub(crate) fn new() -> History {
-        History { started_at: Instant::now(), operations: Mutex::default() }
-    }
-
-    pub(crate) fn now(&self) -> Duration {
-        self.started_at.elapsed()
-    }
-
-    pub(crate) fn begin(&self, key: Key, action: Action) -> Id {
+    pub(crate) fn begin(&self, key: Key, action: Action, start: Duration) -> Id {
         let mut operations = self.operations.lock();
         let operations = operations.entry(key).or_default();
         operations.push(Operation {
             action,
             outcome: Outcome::Unknown,
-            start: self.now(),
+            start,
             end: Duration::MAX,
             retried_at: None,
             attempts: Vec::new(),

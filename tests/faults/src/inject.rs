@@ -1,9 +1,7 @@
 //! Injects the faults of a round, heals them, and verifies that each took effect.
 
 use crate::clients::VALUE_MARKER;
-use crate::cluster::{
-    Cluster, KEYSPACE, REBUILD_GAUGE, REPLICATION_FACTOR, TABLET_COUNT, gauge, require,
-};
+use crate::cluster::{Cluster, REBUILD_GAUGE, REPLICATION_FACTOR, TABLET_COUNT, gauge, require};
 use crate::machine::Admission;
 use crate::network::{MACHINE_COUNT, Network};
 use crate::schedule::{Change, MachineFault, NetworkFault, Round, name, shuffled};
@@ -165,7 +163,8 @@ impl Injector<'_> {
         let is_reported = self.cluster.watch(EFFECT_TIMEOUT, |cluster| {
             // The node frees space when it deletes files.
             cluster.machines[victim].fill_disk();
-            let (keyspace, key) = (KEYSPACE.to_owned(), format!("filler-{}", random.below(64)));
+            let keyspace = random.pick(&cluster.engines).name().to_owned();
+            let key = format!("filler-{}", random.below(64));
             let delete = DeleteRequest {
                 keyspace: keyspace.clone(),
                 key: key.clone().into(),
@@ -272,7 +271,9 @@ impl Injector<'_> {
         }
         let is_detected = self.cluster.watch(EFFECT_TIMEOUT, |cluster| {
             // A scan at ONE reads the local replica, and may fail when it finds the corruption.
-            (0..TABLET_COUNT).for_each(|tablet| drop(cluster.scan(victim, tablet, Level::One)));
+            for &engine in &cluster.engines {
+                (0..TABLET_COUNT).for_each(|it| drop(cluster.scan(victim, engine, it, Level::One)));
+            }
             cluster.local_status(victim).is_some_and(|(node, _)| gauge(&node, REBUILD_GAUGE) > 0)
         })?;
         self.count(Change::Corruption, is_detected);

@@ -4,18 +4,22 @@ mod check;
 mod clients;
 mod cluster;
 mod connection;
+mod dispatch;
 #[allow(dead_code, unreachable_pub, reason = "shared with the stress tests of the engine")]
 #[path = "../../../fuzz/hunt/src/workload/ext4_image.rs"]
 mod ext4_image;
+mod findings;
 mod history;
 mod inject;
 mod machine;
 mod network;
+mod raft;
 mod run;
 mod schedule;
 mod system;
 
 use clap::Parser;
+use cluster::Engine;
 use machine::Program;
 use parking_lot::Mutex;
 use std::path::PathBuf;
@@ -39,10 +43,13 @@ struct Arguments {
     /// End each run after --secs, even if some kinds of fault have not fired
     #[arg(long)]
     quick: bool,
+    /// Test only the keyspace with this engine [default: both, in one cluster]
+    #[arg(long)]
+    engine: Option<Engine>,
     /// Number of runs at a time
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..))]
     jobs: u8,
-    /// Operations per second in each run
+    /// Operations per second in each keyspace
     #[arg(long, default_value_t = 200, value_parser = clap::value_parser!(u32).range(1..=2000))]
     rate: u32,
     /// Leave out this change, to isolate a failure
@@ -70,6 +77,10 @@ struct Arguments {
 }
 
 impl Arguments {
+    fn engines(&self) -> Vec<Engine> {
+        self.engine.map_or(vec![Engine::Quorum, Engine::Raft], |engine| vec![engine])
+    }
+
     fn log_directory(&self) -> PathBuf {
         self.logs.join(format!("{}-{}", self.bug.as_deref().unwrap_or("seed"), self.seed))
     }
@@ -163,7 +174,7 @@ impl Suite<'_> {
 
     /// Executes one run, and returns its result and its report.
     fn run(&self, seed: u64, bug: Option<&str>) -> (Exit, String) {
-        let Arguments { secs, rate, logs, keep_logs, without, quick, .. } = self.arguments;
+        let Arguments { secs, rate, logs, keep_logs, without, quick, engine, .. } = self.arguments;
         let mut command = system::isolated(&self.own_path);
         command.args(format!("--isolated --seed={seed} --secs={secs} --rate={rate}").split(' '));
         command.arg("--server").arg(&self.server).arg("--logs").arg(logs);
@@ -171,6 +182,7 @@ impl Suite<'_> {
             .args(bug.map(|bug| format!("--bug={bug}")))
             .args(keep_logs.then_some("--keep-logs"));
         command.args(without.map(|change| format!("--without={change:?}").to_lowercase()));
+        command.args(engine.map(|engine| format!("--engine={}", engine.name())));
         command.args(quick.then_some("--quick"));
         match command.stderr(Stdio::inherit()).output() {
             Ok(output) if !output.stdout.is_empty() => {

@@ -1,35 +1,71 @@
 //! One run: starts a cluster, injects faults under load, and checks and reports the history.
 
-use crate::check::{Verdict, check};
 use crate::clients::Clients;
-use crate::cluster::{Cluster, require};
-use crate::history::{Action, Operation, Operations, Outcome, Workload};
+use crate::cluster::{Cluster, Engine, require};
+use crate::dispatch::Dispatcher;
+use crate::findings::Findings;
+use crate::history::Action;
 use crate::inject::Injector;
 use crate::machine::{Program, log_path};
 use crate::network::{MACHINE_COUNT, Network};
 use crate::schedule::draw_cycle;
 use crate::system::{self, Result};
-use crate::{Arguments, Exit};
+use crate::{Arguments, Exit, raft};
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::runtime::Runtime;
+use tokio::task::JoinHandle;
 use treering_random::Random;
 
 /// After its time is up, a run draws up to this many more cycles for faults that have not fired.
 const EXTRA_CYCLE_COUNT_MAX: u32 = 4;
-/// A run is inconclusive if a workload has fewer successful reads or writes than this.
-const SUCCESS_COUNT_MIN: usize = 50;
 
 struct Run<'a> {
     arguments: &'a Arguments,
     runtime: &'a Runtime,
-    clients: Arc<Clients>,
+    load: Load,
     cluster: Cluster,
     fired: BTreeMap<String, u32>,
+}
+
+/// The clients of the keyspaces under test.
+struct Load {
+    dispatcher: Arc<Dispatcher>,
+    quorum: Option<Arc<Clients>>,
+    raft: Option<Arc<raft::Clients>>,
+}
+
+impl Load {
+    fn new(engines: &[Engine]) -> Load {
+        let dispatcher = Dispatcher::new();
+        let shared = |engine| engines.contains(&engine).then(|| Arc::clone(&dispatcher));
+        let quorum = shared(Engine::Quorum).map(Clients::new);
+        let raft = shared(Engine::Raft).map(raft::Clients::new);
+        Load { dispatcher, quorum, raft }
+    }
+
+    /// Starts the clients. The tasks end after the dispatcher has stopped.
+    fn start(&self, rate: u32, mut random: Random) -> Vec<JoinHandle<()>> {
+        let mut split = || Random::scrambled(random.next_u64());
+        let quorum = self.quorum.clone().map(|it| tokio::spawn(it.generate(rate, split())));
+        let raft = self.raft.clone().map(|it| tokio::spawn(it.generate(rate, split())));
+        quorum.into_iter().chain(raft).collect()
+    }
+
+    /// Checks the histories so far.
+    fn check(&self) -> Findings {
+        let mut findings = Findings::default();
+        self.quorum.iter().for_each(|clients| clients.check(&mut findings));
+        self.raft.iter().for_each(|clients| clients.check(&mut findings));
+        if let count @ 1.. = self.dispatcher.stray_response_count() {
+            let violation = format!("StrayResponse: {count} Pipe responses had no request");
+            findings.violations.push(violation);
+        }
+        findings
+    }
 }
 
 /// Runs the seed in `arguments`, in an isolated process, and prints the result. The first line
@@ -41,12 +77,14 @@ pub(crate) fn run(arguments: &Arguments, program: &Program) -> Result<Exit> {
     let _context = runtime.enter();
     let mut random = Random::scrambled(arguments.seed);
     let [node_count, datacenter_count] = [3 + random.below(3), 2 + random.below(2)];
-    let (network, clients) = (Network::create()?, Clients::new());
-    let cluster = Cluster::new(datacenter_count as usize, program, Arc::clone(&clients))?;
-    let mut run = Run { arguments, runtime: &runtime, clients, cluster, fired: BTreeMap::new() };
+    let (network, load) = (Network::create()?, Load::new(&arguments.engines()));
+    let dispatcher = Arc::clone(&load.dispatcher);
+    let cluster =
+        Cluster::new(datacenter_count as usize, arguments.engines(), program, dispatcher)?;
+    let mut run = Run { arguments, runtime: &runtime, load, cluster, fired: BTreeMap::new() };
     run.cluster.note(format!("starting {node_count} nodes in {datacenter_count} datacenters"));
     let result = run.exercise(node_count as usize, network, random);
-    run.clients.stop();
+    run.load.dispatcher.stop();
     run.cluster.machines.iter_mut().try_for_each(|machine| machine.kill().map(drop))?;
     run.report(result)
 }
@@ -55,17 +93,17 @@ impl Run<'_> {
     fn exercise(&mut self, node_count: usize, network: Network, mut random: Random) -> Result<()> {
         self.cluster.start(node_count)?;
         let [load, victims] = [(); 2].map(|()| Random::scrambled(random.next_u64()));
-        let load =
-            self.runtime.spawn(Arc::clone(&self.clients).generate(self.arguments.rate, load));
-        let deadline = self.clients.history.now() + Duration::from_secs(self.arguments.secs);
+        let tasks = self.load.start(self.arguments.rate, load);
+        let dispatcher = &self.load.dispatcher;
+        let deadline = dispatcher.now() + Duration::from_secs(self.arguments.secs);
         let (cluster, fired) = (&mut self.cluster, &mut self.fired);
         let mut injector = Injector { cluster, network, random: victims, fired, change: None };
         let mut extra_cycle_count = 0;
         while extra_cycle_count < EXTRA_CYCLE_COUNT_MAX {
-            extra_cycle_count += u32::from(self.clients.history.now() > deadline);
+            extra_cycle_count += u32::from(dispatcher.now() > deadline);
             for mut round in draw_cycle(&mut random) {
                 round.change.take_if(|change| Some(*change) == self.arguments.without);
-                if self.clients.history.now() > deadline && round.change.is_some() {
+                if dispatcher.now() > deadline && round.change.is_some() {
                     // A change counts only when it is complete.
                     injector.finish_change()?;
                 }
@@ -73,26 +111,31 @@ impl Run<'_> {
                 for name in round.names() {
                     is_new |= *injector.fired.entry(name).or_default() == 0;
                 }
-                if is_new && !self.arguments.quick || self.clients.history.now() < deadline {
+                if is_new && !self.arguments.quick || dispatcher.now() < deadline {
                     injector.run(round)?;
-                    if self.arguments.bug.is_some() && Findings::of(&self.clients).has_violation() {
+                    if self.arguments.bug.is_some() && !self.load.check().violations.is_empty() {
                         return Ok(());
                     }
                 }
             }
         }
         injector.finish_change()?;
-        self.clients.stop();
-        self.cluster.watch(system::PATIENCE, |_| load.is_finished())?;
-        self.runtime.block_on(load)?;
+        dispatcher.stop();
+        self.cluster.watch(system::PATIENCE, |_| tasks.iter().all(JoinHandle::is_finished))?;
+        tasks.into_iter().try_for_each(|task| self.runtime.block_on(task))?;
         self.cluster.note("clients stopped");
         self.cluster.await_convergence()?;
         self.cluster.note("converged");
-        self.read_everything(&mut random)
+        if let Some(clients) = &self.load.raft {
+            let start = dispatcher.now();
+            clients.record_final_scan(start, &self.cluster.read_keyspace(Engine::Raft)?);
+        }
+        self.read_quorum_keys(&mut random)
     }
 
-    fn read_everything(&mut self, random: &mut Random) -> Result<()> {
-        let keys = self.clients.history.snapshot().into_keys();
+    fn read_quorum_keys(&mut self, random: &mut Random) -> Result<()> {
+        let Some(clients) = &self.load.quorum else { return Ok(()) };
+        let keys = clients.history.snapshot().into_keys();
         let mut reads: Vec<_> =
             keys.flat_map(|key| [(key, Action::FinalRead), (key, Action::Read)]).collect();
         self.cluster.wait("the final reads", |_| {
@@ -100,7 +143,7 @@ impl Run<'_> {
                 .iter()
                 .map(|&(key, action)| {
                     let (clients, mut random) =
-                        (Arc::clone(&self.clients), Random::scrambled(random.next_u64()));
+                        (Arc::clone(clients), Random::scrambled(random.next_u64()));
                     self.runtime
                         .spawn(async move { clients.execute(key, action, None, &mut random).await })
                 })
@@ -112,7 +155,7 @@ impl Run<'_> {
     }
 
     fn report(&self, result: Result<()>) -> Result<Exit> {
-        let findings = Findings::of(&self.clients);
+        let findings = self.load.check();
         let mut failures = findings.violations.clone();
         for machine in 0..MACHINE_COUNT {
             // A machine that never had a node has no log.
@@ -134,7 +177,7 @@ impl Run<'_> {
             let timeline = self.cluster.timeline.join("\n");
             println!("Timeline, in seconds:\n{timeline}\n{}", findings.evidence);
             let directory = self.arguments.log_directory();
-            save_logs(&directory, &timeline, &findings.operations)?;
+            save_logs(&directory, &timeline, &findings.history)?;
             println!("The logs and the whole history are in {}", directory.display());
         }
         Ok(exit)
@@ -142,7 +185,7 @@ impl Run<'_> {
 
     /// Returns the statistics of the run, and the reasons why it would prove too little.
     fn summarize(&self, findings: &Findings) -> (String, Vec<String>) {
-        let mut gaps = findings.undecided.clone();
+        let mut gaps = findings.gaps.clone();
         if !self.arguments.quick || self.fired.values().all(|count| *count == 0) {
             let unfired = self.fired.iter().filter(|(_, count)| **count == 0);
             gaps.extend(unfired.map(|(name, _)| format!("{name} never fired")));
@@ -150,82 +193,15 @@ impl Run<'_> {
         let fired: Vec<_> = self.fired.iter().map(|(name, it)| format!("{name} {it}")).collect();
         let mut lines: Vec<_> =
             fired.chunks(5).map(|it| format!("  fired: {}", it.join(", "))).collect();
-        for workload in Workload::ALL {
-            let count = |is_counted: fn(&Operation) -> bool| {
-                let keys = findings.operations.iter().filter(|(key, _)| key.workload == workload);
-                keys.flat_map(|(_, operations)| operations).filter(|it| is_counted(it)).count()
-            };
-            let reads = count(|it| it.action == Action::Read && it.values().is_some());
-            let writes = count(|it| it.outcome == Outcome::Acknowledged);
-            lines.push(format!(
-                "  {workload:?}: {reads} reads and {writes} writes succeeded, {} rejected, {} \
-                 unknown, {} retried",
-                count(|it| it.outcome == Outcome::Rejected),
-                count(|it| it.outcome == Outcome::Unknown),
-                count(|it| it.retried_at.is_some()),
-            ));
-            if reads.min(writes) < SUCCESS_COUNT_MIN {
-                gaps.push(format!("too few {workload:?} operations succeeded"));
-            }
-        }
-        lines.push(format!(
-            "  {} responses with substitutes, {} checker timeouts, {} s",
-            self.clients.substitute_count.load(Ordering::SeqCst),
-            findings.undecided.len(),
-            self.clients.history.now().as_secs(),
-        ));
+        lines.extend(findings.statistics.iter().map(|line| format!("  {line}")));
+        lines.push(format!("  {} s in all", self.load.dispatcher.now().as_secs()));
         (lines.join("\n"), gaps)
     }
 }
 
-/// The result of checking the history so far.
-#[derive(Default)]
-struct Findings {
-    operations: Operations,
-    violations: Vec<String>,
-    /// The history of the first key with a violation.
-    evidence: String,
-    undecided: Vec<String>,
-}
-
-impl Findings {
-    fn of(clients: &Clients) -> Findings {
-        let mut findings =
-            Findings { operations: clients.history.snapshot(), ..Findings::default() };
-        for (key, operations) in &findings.operations {
-            match check(key.workload, operations) {
-                Verdict::Valid => {}
-                Verdict::Undecided => findings.undecided.push(format!("checking {key} timed out")),
-                Verdict::Violated(check, description) => {
-                    if findings.violations.is_empty() {
-                        findings.evidence = describe(key, operations);
-                    }
-                    findings.violations.push(format!("{check:?}: {key}: {description}"));
-                }
-            }
-        }
-        if let count @ 1.. = clients.stray_response_count() {
-            findings
-                .violations
-                .push(format!("StrayResponse: {count} Pipe responses had no request"));
-        }
-        findings
-    }
-
-    fn has_violation(&self) -> bool {
-        !self.violations.is_empty()
-    }
-}
-
-fn describe(key: impl std::fmt::Display, operations: &[Operation]) -> String {
-    let lines = operations.iter().enumerate().map(|(id, it)| format!("{id:4} {it}\n"));
-    format!("History of {key}:\n{}", lines.collect::<String>())
-}
-
-fn save_logs(directory: &Path, timeline: &str, operations: &Operations) -> Result<()> {
+fn save_logs(directory: &Path, timeline: &str, history: &str) -> Result<()> {
     fs::create_dir_all(directory)?;
     fs::write(directory.join("timeline"), format!("{timeline}\n"))?;
-    let history: String = operations.iter().map(|(key, it)| describe(key, it)).collect();
     fs::write(directory.join("history"), history)?;
     for log in (0..MACHINE_COUNT).map(log_path).filter(|log| log.exists()) {
         fs::copy(&log, directory.join(log.file_name().unwrap_or_default()))?;

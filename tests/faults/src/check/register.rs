@@ -11,13 +11,9 @@
 //! The search is also exponential in the number of concurrent reads. A read is omitted if a read
 //! with the same result ran entirely within it, because both can take effect at the same instant.
 
-use super::{Check, Verdict, reads};
+use super::{Check, Verdict, linearize, reads};
 use crate::history::{Action, Id, Operation, Outcome};
-use porcupine_rs::{CheckResult, Model};
-use std::time::Duration;
-
-/// The time limit of the search for one key. It usually takes milliseconds.
-const TIMEOUT: Duration = Duration::from_secs(30);
+use porcupine_rs::Model;
 
 #[derive(Clone, Debug)]
 enum Step {
@@ -74,21 +70,7 @@ pub(super) fn check(operations: &[Operation]) -> Verdict {
             (Action::Delete(_), Outcome::Unknown) => (Step::UnknownDelete, start),
             (Action::Delete(_), _) => (Step::Write(None), end),
         };
-        Some(porcupine_rs::Operation::<Register> {
-            client_id: None,
-            call_time: start.as_nanos() as i64,
-            // The return must follow the call, even for a credit.
-            return_time: end.as_nanos() as i64 + 1,
-            op: step,
-            metadata: None,
-        })
+        Some((start, end, step))
     });
-    match porcupine_rs::check_operations_timeout(&steps.collect::<Vec<_>>(), TIMEOUT) {
-        CheckResult::Ok => Verdict::Valid,
-        CheckResult::Unknown => Verdict::Undecided,
-        CheckResult::Illegal => Verdict::Violated(
-            Check::NotLinearizable,
-            "no order of the operations explains the reads".to_owned(),
-        ),
-    }
+    linearize::<Register>(steps.collect())
 }

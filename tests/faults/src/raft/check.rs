@@ -1,0 +1,273 @@
+//! Checks that a partition behaves as one linearizable object, with porcupine-rs.
+//!
+//! Writes must take effect in the order of their versions. A session read may take effect before
+//! it began, but not before a write that its token covers.
+//!
+//! A write with an unknown outcome may take effect at any later time. The search is exponential in
+//! the number of such writes, so most of them are resolved first:
+//!
+//! - If a response has shown one of its values, the write has committed with that version.
+//! - Otherwise, a write with a value of its own is omitted. The final read would have shown its
+//!   marker, and a put of a register has no effect unless a response shows it.
+//! - The rest are *anonymous* increments and deletes, whose number the workloads limit.
+//!
+//! The search is also exponential in the number of concurrent reads. Entries never return to an
+//! earlier version, so of the reads that found the same ones, only the first to end and the last to
+//! start are kept.
+
+#[cfg(test)]
+mod tests;
+
+use super::history::{
+    Consistency, Entry, Expectation, Id, Key, Operation, Outcome, Request, Step, Value, Version,
+    Workload,
+};
+use crate::check::{Check, Verdict, linearize};
+use porcupine_rs::Model;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+/// A stored value and its version, which is not known after an anonymous write.
+type Stored = (Value, Option<Version>);
+
+#[derive(Clone, Debug, Default, Eq, Hash, PartialEq)]
+struct State {
+    entries: BTreeMap<Key, Stored>,
+    /// The latest version that is known.
+    version: Version,
+}
+
+impl State {
+    fn contains(&self, key: Key, entry: Option<Entry>) -> bool {
+        match (self.entries.get(&key), entry) {
+            (Some(&(value, version)), Some(entry)) => {
+                value == entry.value && version.is_none_or(|it| it == entry.version)
+            }
+            (stored, entry) => stored.is_none() && entry.is_none(),
+        }
+    }
+
+    fn satisfies(&self, conditions: &[(Key, Expectation)]) -> bool {
+        conditions.iter().all(|(key, it)| holds(*it, self.entries.get(key).copied()))
+    }
+
+    /// Executes a step, and returns its key if it has a result.
+    fn execute(&mut self, step: Step, version: Option<Version>) -> Option<Key> {
+        match step {
+            Step::Get(key) => return Some(key),
+            Step::Put(key, value) => drop(self.entries.insert(key, (value, version))),
+            Step::Delete(key) => drop(self.entries.remove(&key)),
+            Step::Increment(key, delta) => {
+                let sum = match self.entries.get(&key) {
+                    None => Value::Number(delta),
+                    Some((Value::Number(count), _)) => Value::Number(count.wrapping_add(delta)),
+                    Some(_) => Value::Garbage,
+                };
+                self.entries.insert(key, (sum, version));
+                return Some(key);
+            }
+        }
+        None
+    }
+}
+
+fn holds(expectation: Expectation, stored: Option<Stored>) -> bool {
+    match expectation {
+        Expectation::Absent => stored.is_none(),
+        Expectation::Present => stored.is_some(),
+        Expectation::Version(version) => stored.is_some_and(|it| it.1 == Some(version)),
+        Expectation::Value(value) => stored.is_some_and(|it| it.0 == value),
+    }
+}
+
+/// The entries that a read or a failed condition found, and the bounds of the state's version.
+#[derive(Clone, Debug, Eq, Ord, PartialEq, PartialOrd)]
+struct Observation {
+    entries: Vec<(Key, Option<Entry>)>,
+    oldest: Version,
+    newest: Version,
+}
+
+#[derive(Clone, Debug)]
+enum Action {
+    Read(Observation),
+    /// A committed write, which follows the version `previous`. Its results may be unknown.
+    Write {
+        request: Request,
+        previous: Version,
+        version: Version,
+        results: Vec<Option<Entry>>,
+    },
+    Anonymous(Request),
+}
+
+#[derive(Clone)]
+struct Partition;
+
+impl Model for Partition {
+    type State = State;
+    type Op = Action;
+    type Metadata = ();
+
+    fn init() -> State {
+        State::default()
+    }
+
+    fn step(state: &State, action: &Action) -> (bool, State) {
+        let is_enabled = match action {
+            Action::Read(Observation { entries, oldest, newest }) => {
+                (*oldest..=*newest).contains(&state.version)
+                    && entries.iter().all(|(key, entry)| state.contains(*key, *entry))
+            }
+            Action::Write { request, previous, .. } => {
+                state.version == *previous && state.satisfies(&request.conditions)
+            }
+            Action::Anonymous(_) => true,
+        };
+        if !is_enabled {
+            return (false, State::default());
+        }
+        let (mut next, mut is_legal) = (state.clone(), true);
+        match action {
+            Action::Write { request, version, results, .. } => {
+                next.version = *version;
+                for (index, step) in request.steps.iter().enumerate() {
+                    let result = next.execute(*step, Some(*version)).zip(results.get(index));
+                    is_legal &= result.is_none_or(|(key, entry)| next.contains(key, *entry));
+                }
+            }
+            Action::Anonymous(request) if state.satisfies(&request.conditions) => {
+                for step in &request.steps {
+                    next.execute(*step, None);
+                }
+            }
+            Action::Read(_) | Action::Anonymous(_) => {}
+        }
+        (is_legal, next)
+    }
+}
+
+/// Checks the operations on one partition. Without a final read, the verdict is never `Valid`.
+pub(super) fn check(workload: Workload, operations: &[Operation]) -> Verdict {
+    for (id, operation) in operations.iter().enumerate() {
+        if let Some(problem) = find_inconsistency(operation) {
+            return Verdict::Violated(Check::BadResponse, format!("operation {id} {problem}"));
+        }
+        if workload == Workload::Bank && !operation.request.is_write() {
+            let total = total(operation);
+            if total != 0 {
+                let description = format!("read {id} found a total of {total} instead of 0");
+                return Verdict::Violated(Check::WrongTotal, description);
+            }
+        }
+    }
+    let is_complete = operations.iter().any(|it| it.request.consistency == Consistency::Final);
+    if !is_complete && workload != Workload::CompareAndSet {
+        return Verdict::Undecided;
+    }
+    match linearize::<Partition>(actions(operations)) {
+        Verdict::Valid if !is_complete => Verdict::Undecided,
+        verdict => verdict,
+    }
+}
+
+/// Describes how a response contradicts its request or itself.
+fn find_inconsistency(operation: &Operation) -> Option<&'static str> {
+    let Request { conditions, steps, .. } = &operation.request;
+    let is_matching = match &operation.outcome {
+        Outcome::Unknown | Outcome::Rejected => true,
+        Outcome::Committed { results, .. } => results.len() == steps.len(),
+        Outcome::ConditionFailed { index, current, .. } => {
+            let mut pairs = conditions.iter().zip(current);
+            let first = pairs.position(|((_, expectation), entry)| {
+                !holds(*expectation, entry.map(|it| (it.value, Some(it.version))))
+            });
+            current.len() == conditions.len() && first == Some(*index)
+        }
+    };
+    let newest = operation.entries().into_iter().filter_map(|it| Some(it.1?.version)).max();
+    match is_matching {
+        false => Some("has a response that does not match its request"),
+        true if newest > operation.version() => Some("returned a version beyond its session token"),
+        true => None,
+    }
+}
+
+fn total(read: &Operation) -> i128 {
+    let balances = read.entries().into_iter().filter_map(|(_, entry)| match entry?.value {
+        Value::Number(balance) => Some(i128::from(balance)),
+        Value::Of(_) | Value::Garbage => None,
+    });
+    balances.sum()
+}
+
+/// Returns the version of each write that is known to have committed.
+fn committed_writes(operations: &[Operation]) -> BTreeMap<Id, Version> {
+    let mut versions = BTreeMap::new();
+    for (id, operation) in operations.iter().enumerate() {
+        if operation.request.is_write() && operation.is_committed() {
+            versions.extend(operation.version().map(|version| (id, version)));
+        }
+        for entry in operation.entries().into_iter().filter_map(|it| it.1) {
+            if let Value::Of(writer) = entry.value
+                && operations.get(writer).is_some_and(|it| it.outcome == Outcome::Unknown)
+            {
+                versions.insert(writer, entry.version);
+            }
+        }
+    }
+    versions
+}
+
+/// Returns the actions to order, each with its earliest and its latest time.
+fn actions(operations: &[Operation]) -> Vec<(Duration, Duration, Action)> {
+    let writes = committed_writes(operations);
+    let versions: BTreeSet<Version> = writes.values().copied().collect();
+    let latest_up_to = |version| versions.range(..=version).next_back().copied().unwrap_or(0);
+    let mut actions = Vec::new();
+    let mut reads: BTreeMap<Observation, Vec<(Duration, Duration)>> = BTreeMap::new();
+    for (id, operation) in operations.iter().enumerate() {
+        let Operation { ref request, ref outcome, start, end, .. } = *operation;
+        if let Some(&version) = writes.get(&id) {
+            let (results, end) = match outcome {
+                Outcome::Committed { results, .. } => (results.clone(), end),
+                _ => (Vec::new(), Duration::MAX),
+            };
+            let (request, previous) = (request.clone(), latest_up_to(version.saturating_sub(1)));
+            actions.push((start, end, Action::Write { request, previous, version, results }));
+        } else if let Some(token) = operation.version() {
+            let (start, oldest) = match request.consistency {
+                Consistency::Session(token) => (Duration::ZERO, latest_up_to(token)),
+                Consistency::Linearizable | Consistency::Final => (start, 0),
+            };
+            let (entries, newest) = (operation.entries(), latest_up_to(token));
+            reads.entry(Observation { entries, oldest, newest }).or_default().push((start, end));
+        } else if *outcome == Outcome::Unknown && request.is_anonymous() {
+            actions.push((start, Duration::MAX, Action::Anonymous(request.clone())));
+        }
+    }
+    for (observation, intervals) in reads {
+        // A key can become absent more than once.
+        let can_recur = observation.entries.iter().any(|it| it.1.is_none());
+        let intervals = if can_recur { innermost(&intervals) } else { extremes(&intervals) };
+        actions.extend(
+            intervals.into_iter().map(|it| (it.0, it.1, Action::Read(observation.clone()))),
+        );
+    }
+    actions
+}
+
+type Interval = (Duration, Duration);
+
+/// Returns the intervals that contain no other. Nested reads can take effect at the same instant.
+fn innermost(intervals: &[Interval]) -> BTreeSet<Interval> {
+    let contains = |outer: &Interval, it: &Interval| outer.0 <= it.0 && it.1 <= outer.1;
+    let is_innermost = |outer| intervals.iter().all(|it| it == outer || !contains(outer, it));
+    intervals.iter().filter(|it| is_innermost(*it)).copied().collect()
+}
+
+/// Returns the first interval to end and the last to start.
+fn extremes(intervals: &[Interval]) -> BTreeSet<Interval> {
+    let first = intervals.iter().min_by_key(|it| it.1);
+    first.into_iter().chain(intervals.iter().max_by_key(|it| it.0)).copied().collect()
+}
