@@ -9,10 +9,12 @@
 
 mod keys;
 mod load;
+mod ordered;
 mod records;
 mod report;
 mod run;
 mod settings;
+mod tablets;
 mod target;
 mod threads;
 mod workload;
@@ -55,6 +57,7 @@ fn benchmark(settings: &Settings) -> Result<(), BoxError> {
     for &workload in &settings.workload {
         let report = match workload {
             Workload::ReadAll => run::read_all(settings, &threads)?,
+            Workload::EachTablet => tablets::write_each(settings, &threads)?,
             _ => run::run(settings, &threads, workload, zipf.clone(), &mut record_count)?,
         };
         report.print(settings);

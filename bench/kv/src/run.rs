@@ -1,12 +1,14 @@
 //! Runs one workload, and checks that every operation returns the records that it should.
 
 use crate::keys::Zipf;
+use crate::ordered::{OwnedKeys, unique_prefix, verify_counter};
 use crate::records::{hashed_key, partition_of, random_value, scan_count_min, sorted_key};
 use crate::report::{Histograms, Report, progress_bar};
 use crate::settings::Settings;
 use crate::target::{BoxError, Target};
 use crate::threads::Threads;
 use crate::workload::{Operation, Workload};
+use bytes::Bytes;
 use hdrhistogram::Histogram;
 use indicatif::ProgressBar;
 use std::collections::btree_map::Entry;
@@ -26,6 +28,8 @@ struct Run {
     workload: Workload,
     /// Number of records that exist. Inserts increase it.
     record_count: AtomicU64,
+    /// The key of the counter, and the prefix of the keys that the clients own.
+    prefix: String,
     next_operation: AtomicU64,
     start: Instant,
     deadline: Instant,
@@ -49,6 +53,7 @@ pub(crate) fn run(
         zipf,
         workload,
         record_count: AtomicU64::new(*record_count),
+        prefix: unique_prefix()?,
         next_operation: AtomicU64::new(0),
         start,
         deadline: start + duration,
@@ -68,6 +73,10 @@ pub(crate) fn run(
     let mut histograms = Histograms::new();
     for (operation, histogram) in per_thread.into_iter().flatten() {
         histogram_of(&mut histograms, operation)?.add(histogram)?;
+    }
+    if workload == Workload::Increments {
+        let count = histograms.values().map(Histogram::len).sum();
+        threads.run_one(async |target| verify_counter(target, run.counter(), count).await)?;
     }
     Ok(Report::of_operations(&name, histograms, elapsed))
 }
@@ -99,6 +108,10 @@ fn histogram_of<'a>(
 }
 
 impl Run {
+    fn counter(&self) -> Bytes {
+        self.prefix.clone().into()
+    }
+
     /// Runs one client until the workload ends. With `--rate`, the client claims the next scheduled
     /// operation and waits for its start time.
     async fn run_client(
@@ -108,6 +121,7 @@ impl Run {
         histograms: Arc<Mutex<Histograms>>,
     ) -> Result<(), BoxError> {
         let mut rng = Random::new((self.settings.seed << 32).wrapping_add(client));
+        let mut owned = OwnedKeys::new(&self.prefix, client);
         loop {
             let scheduled_at = match self.settings.rate {
                 None => Instant::now(),
@@ -125,7 +139,7 @@ impl Run {
             let record_count = self.record_count.load(Ordering::Relaxed);
             let operation =
                 self.workload.random_operation(self.zipf.as_ref(), record_count, &mut rng);
-            self.execute(&target, operation, &mut rng).await?;
+            self.execute(&target, operation, &mut owned, &mut rng).await?;
             let latency_us = scheduled_at.elapsed().as_micros() as u64;
             histogram_of(&mut lock(&histograms), operation.name())?.record(latency_us.max(1))?;
             if client == 0 {
@@ -138,6 +152,7 @@ impl Run {
         &self,
         target: &Target,
         operation: Operation,
+        owned: &mut OwnedKeys,
         rng: &mut Random,
     ) -> Result<(), BoxError> {
         let mut value = || random_value(self.settings.value_bytes, rng);
@@ -153,6 +168,11 @@ impl Run {
             Operation::ReadModifyWrite(record) => {
                 require_found(target.read(hashed_key(record)).await?, record)?;
                 target.write(hashed_key(record), value()).await
+            }
+            Operation::CompareAndSet(index) => owned.compare_and_set(target, index, value()).await,
+            Operation::Increment => {
+                target.keyspace()?.increment(self.counter(), 1).await?;
+                Ok(())
             }
             Operation::Scan(record, limit) => {
                 let count = target.scan(partition_of(record), sorted_key(record), limit).await?;

@@ -7,7 +7,7 @@ use clap::ValueEnum;
 use std::time::Duration;
 use tonic::transport::{Channel, Endpoint};
 use treering_client::proto::{self as v1, kv_client::KvClient as TreeringClient};
-use treering_client::{Client, Keyspace, Mutation, Options, Scan};
+use treering_client::{Client, Expected, Keyspace, Mutation, Options, Scan};
 
 #[allow(missing_docs, unreachable_pub, clippy::all, reason = "generated from etcd.proto")]
 mod etcd {
@@ -94,6 +94,14 @@ impl Target {
         Ok(targets)
     }
 
+    /// Returns the handle of the Treering client, for workloads that no other target supports.
+    pub(crate) fn keyspace(&self) -> Result<&Keyspace, BoxError> {
+        match self {
+            Target::Treering(keyspace) => Ok(keyspace),
+            _ => Err("this workload requires --target treering".into()),
+        }
+    }
+
     /// Reads a record and returns whether it exists.
     pub(crate) async fn read(&self, key: Bytes) -> Result<bool, BoxError> {
         Ok(match self {
@@ -134,6 +142,37 @@ impl Target {
             }
         }
         Ok(())
+    }
+
+    /// Writes a record that must have `version`, or be absent for `None`, and returns its new
+    /// version. A failed condition is an error.
+    pub(crate) async fn compare_and_set(
+        &self,
+        key: Bytes,
+        version: Option<u64>,
+        value: Bytes,
+    ) -> Result<u64, BoxError> {
+        match self {
+            Target::Treering(keyspace) => {
+                let expected = version.map_or(Expected::Absent, Expected::Version);
+                Ok(keyspace.put_if(key, value, expected).await?)
+            }
+            Target::Etcd(client) => {
+                let compare = etcd::Compare {
+                    target: etcd::compare::CompareTarget::Mod.into(),
+                    key: key.clone(),
+                    mod_revision: Some(version.unwrap_or(0) as i64),
+                };
+                let put = etcd::RequestOp { request_put: Some(etcd::PutRequest { key, value }) };
+                let request = etcd::TxnRequest { compare: vec![compare], success: vec![put] };
+                let response = client.clone().txn(request).await?.into_inner();
+                let header = response.header.filter(|_| response.succeeded);
+                Ok(header.ok_or("the condition of a compare-and-set failed")?.revision as u64)
+            }
+            Target::Calls(..) | Target::Redis(_) => {
+                Err("workload compare-and-set requires --target treering or --target etcd".into())
+            }
+        }
     }
 
     /// Writes several records: with one command in Redis, and otherwise one after another.
@@ -195,10 +234,7 @@ impl Target {
     /// Reads the whole keyspace with one scan. Returns the number of entries whose newest value has
     /// `value_bytes` bytes.
     pub(crate) async fn read_all(&self, value_bytes: usize) -> Result<u64, BoxError> {
-        let Target::Treering(keyspace) = self else {
-            return Err("workload read-all requires --target treering".into());
-        };
-        let (mut pages, mut count) = (keyspace.scan_pages(Scan::keyspace()), 0);
+        let (mut pages, mut count) = (self.keyspace()?.scan_pages(Scan::keyspace()), 0);
         while let Some(page) = pages.next_page().await? {
             let newest = page.entries.iter().filter_map(|entry| entry.values.first());
             count += newest.filter(|newest| newest.value.len() == value_bytes).count() as u64;
@@ -207,7 +243,7 @@ impl Target {
     }
 }
 
-async fn connect_channel(node: &str) -> Result<Channel, BoxError> {
+pub(crate) async fn connect_channel(node: &str) -> Result<Channel, BoxError> {
     let endpoint = Endpoint::from_shared(format!("http://{node}"))?.tcp_nodelay(true);
     Ok(endpoint.connect().await.map_err(|error| format!("cannot connect to {node}: {error}"))?)
 }

@@ -1,6 +1,7 @@
 //! The YCSB core workloads (Cooper et al., "Benchmarking Cloud Serving Systems with YCSB", 2010).
 
 use crate::keys::{Zipf, uniform};
+use crate::ordered::OWNED_KEY_COUNT;
 use clap::ValueEnum;
 use treering_random::Random;
 
@@ -30,6 +31,12 @@ pub(crate) enum Workload {
     ShortScans,
     /// One scan of the whole keyspace, regardless of --seconds (not a YCSB workload)
     ReadAll,
+    /// 100% conditional writes of keys that the client owns; needs a raft keyspace or etcd
+    CompareAndSet,
+    /// 100% increments of one counter, whose total is then verified; needs a raft keyspace
+    Increments,
+    /// One write to every tablet, regardless of --seconds and --clients
+    EachTablet,
 }
 
 /// One operation of a workload. The first field is the record number.
@@ -45,6 +52,10 @@ pub(crate) enum Operation {
     Scan(u64, u64),
     /// Reads a record and then overwrites it.
     ReadModifyWrite(u64),
+    /// Overwrites the client's own key with this index, if its version has not changed.
+    CompareAndSet(u64),
+    /// Adds 1 to the counter that all clients share.
+    Increment,
 }
 
 impl Operation {
@@ -56,6 +67,8 @@ impl Operation {
             Operation::Insert => "insert",
             Operation::Scan(..) => "scan",
             Operation::ReadModifyWrite(_) => "read-modify-write",
+            Operation::CompareAndSet(_) => "compare-and-set",
+            Operation::Increment => "increment",
         }
     }
 }
@@ -81,6 +94,8 @@ impl Workload {
         };
         match self {
             Workload::Puts => Operation::Update(random_record(rng)),
+            Workload::CompareAndSet => Operation::CompareAndSet(rng.below(OWNED_KEY_COUNT)),
+            Workload::Increments => Operation::Increment,
             Workload::A if sample < 0.5 => Operation::Update(random_record(rng)),
             Workload::B if sample < 0.05 => Operation::Update(random_record(rng)),
             Workload::D | Workload::E if sample < 0.05 => Operation::Insert,
@@ -116,6 +131,8 @@ mod tests {
             (Workload::D, "insert", 0.05),
             (Workload::E, "scan", 0.95),
             (Workload::ShortScans, "scan", 1.0),
+            (Workload::CompareAndSet, "compare-and-set", 1.0),
+            (Workload::Increments, "increment", 1.0),
             (Workload::F, "read-modify-write", 0.5),
         ] {
             assert!((fraction_of(workload, name) - expected).abs() < 0.02, "{workload:?}");

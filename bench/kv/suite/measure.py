@@ -13,7 +13,9 @@ from pathlib import Path
 import page_cache
 from plan import (
     C_ALL,
+    CURRENT,
     E_QUORUM,
+    IDLE_KEYSPACE_COUNT,
     JOIN,
     LOAD,
     READ_ALL,
@@ -27,7 +29,7 @@ from plan import (
 )
 from programs import KV_BENCH, Program, run
 from results import Sample
-from systems import KINDS, Client, System, Treering, running, wait_until_idle
+from systems import KINDS, Client, RaftTreering, System, Treering, running, wait_until_idle
 
 # The number of operations in flight during a load.
 LOAD_CLIENT_COUNT = 256
@@ -48,7 +50,12 @@ class Session:
 
     def run(self, schedule: Schedule) -> Outcomes:
         """Yields each sample as soon as it is taken. A failure yields a sample with its error."""
-        return self.run_bulk(schedule) if self.setup is Setup.BULK else self.run_timed(schedule)
+        special = {
+            Setup.BULK: self.run_bulk,
+            Setup.FAILOVER: self.run_failover,
+            Setup.IDLE: self.run_idle,
+        }
+        return special.get(self.setup, self.run_timed)(schedule)
 
     def run_timed(self, schedule: Schedule) -> Outcomes:
         """Loads every system once. The systems then take turns, while the others are idle."""
@@ -59,21 +66,14 @@ class Session:
         clients: dict[Step, Client] = {}
         with contextlib.ExitStack() as stack:
             for name in dict.fromkeys(name for _, name in steps):
-                system = KINDS[name](
-                    self.programs[name].path, self.directory / name, self.parameters
-                )
+                kind = RaftTreering if self.setup.uses_raft and name == CURRENT else KINDS[name]
+                system = kind(self.programs[name].path, self.directory / name, self.parameters)
                 try:
                     stack.enter_context(running(system, 1 if self.setup is Setup.SINGLE else 3))
                     systems[name] = system
                     # At `ALL`, so that reads at `ONE` find every record.
-                    flags = (
-                        "--level",
-                        "all",
-                        "--unsynced",
-                        "--workload",
-                        "e" if has_scans else "c",
-                    )
-                    self.load_with_client(system, *flags)
+                    flags = () if self.setup.uses_raft else ("--level", "all", "--unsynced")
+                    self.load_with_client(system, *flags, "--workload", "e" if has_scans else "c")
                 except FAILURES as error:
                     errors[name] = str(error)
             self.settle(list(systems.values()))
@@ -112,6 +112,59 @@ class Session:
                 except FAILURES as error:
                     for measurement in pending:
                         yield round_index, (measurement, name), Sample(error=str(error))
+
+    def run_failover(self, schedule: Schedule) -> Outcomes:
+        """Starts a new cluster in each round."""
+        for round_index, (step,) in schedule.items():
+            system = self.raft_cluster()
+            try:
+                with running(system, 3):
+                    sample = self.fail_over(system)
+            except FAILURES as error:
+                sample = Sample(error=str(error))
+            yield round_index, step, sample
+
+    def run_idle(self, schedule: Schedule) -> Outcomes:
+        """Observes one cluster in all rounds."""
+        system, pending = self.raft_cluster(), schedule.copy()
+        system.keyspace_count = IDLE_KEYSPACE_COUNT
+        try:
+            with running(system, 3):
+                tablet_count = system.tablet_count()
+                wait_until_idle([system], 2 * self.parameters.seconds)
+                for round_index, (step,) in schedule.items():
+                    sample = replace(self.idle(system), count=tablet_count)
+                    del pending[round_index]
+                    yield round_index, step, sample
+        except FAILURES as error:
+            for round_index, (step,) in pending.items():
+                yield round_index, step, Sample(error=str(error))
+
+    def raft_cluster(self) -> RaftTreering:
+        return RaftTreering(self.programs[CURRENT].path, self.directory / CURRENT, self.parameters)
+
+    def fail_over(self, system: RaftTreering) -> Sample:
+        def write_each_tablet(client: Client) -> Sample:
+            # The workload chooses its own keys.
+            return self.kv_bench(client, "--loaded", "--workload", "each-tablet", records=1)
+
+        write_each_tablet(system.clients()[0])
+        leader_counts = system.leader_counts()
+        victim = leader_counts.index(max(leader_counts))
+        start = time.monotonic()
+        system.processes[victim].kill()
+        system.processes[victim].wait()
+        sample = write_each_tablet(system.client_without(victim))
+        return replace(sample, seconds=round(time.monotonic() - start, 6))
+
+    def idle(self, system: System) -> Sample:
+        """Returns the CPU time of the busiest node."""
+        start, before_s = time.monotonic(), system.cpu_s_by_node()
+        time.sleep(2 * self.parameters.seconds)
+        seconds, after_s = time.monotonic() - start, system.cpu_s_by_node()
+        system.check_running()
+        cpu_s = max(after - before for before, after in zip(before_s, after_s, strict=True))
+        return Sample(round(seconds, 6), cpu_s=round(cpu_s, 2))
 
     def transfer(
         self, system: Treering, measurements: list[Measurement]
@@ -158,9 +211,9 @@ class Session:
             cpu_s, read_bytes = system.cpu_s() - cpu_s, system.disk_read_bytes() - read_bytes
         return replace(sample, cpu_s=round(cpu_s, 2), disk_read_bytes=read_bytes)
 
-    def kv_bench(self, client: Client, *flags: str) -> Sample:
-        records, value_bytes = str(self.parameters.records), str(self.parameters.value_bytes)
-        command = ("--json", "--records", records, "--value-bytes", value_bytes, *flags)
+    def kv_bench(self, client: Client, *flags: str, records: int | None = None) -> Sample:
+        sizes = ("--records", str(records or self.parameters.records))
+        command = ("--json", *sizes, "--value-bytes", str(self.parameters.value_bytes), *flags)
         report = json.loads(run(self.programs[KV_BENCH].path, *client.arguments, *command))
         if not report["completed"]:
             raise BenchmarkError("no operation completed; raise --seconds")

@@ -5,7 +5,7 @@ import textwrap
 from collections.abc import Callable, Iterable, Sequence
 
 from plan import CURRENT, DATA_SETS, MIB, RELEASE, ROWS, DataSet, Ratio, Row, Setup, Step
-from results import Entry, Origin, Results
+from results import Entry, Origin, Results, Sample
 
 NAMES = {
     CURRENT: "Treering",
@@ -73,7 +73,21 @@ shows the bytes that the servers then read from the device. Valkey and etcd skip
 command, so it receives concurrent puts. The client's `scan_pages` then streams the whole
 keyspace. The join lasts from the start of the fourth process until no tablet moves, with no
 bandwidth limit and no other load. That node takes 75% of the records, and `treering compare` must
-then find all replicas equal."""
+then find all replicas equal.
+
+**Raft.** These rows use keyspaces with the `raft` engine, 3 replicas and the default number of
+tablets. The release has no such engine. For compare-and-set, each client owns 16 keys and requires
+the version that its last write returned; etcd gets a `Txn` on `mod_revision`. A failed condition
+fails the measurement. All clients increment one counter, which must then equal the number of
+increments. Reads are linearizable in both systems. The targets for p99 latency, failover time and
+idle CPU are upper bounds.
+
+**Failover.** Each round starts a new cluster, and kills the node that leads the most tablets. A new
+client then writes to every tablet at once, through the other nodes. The time lasts from the kill
+until that client exits, so it includes the client's start and its delays between retries.
+
+**Idle CPU.** The figure is that of the busiest of 3 nodes, once every tablet has a leader. The
+cluster also has its default keyspace. A round lasts twice as long as a timed workload."""
 
 
 def render(results: Results) -> str:
@@ -82,7 +96,11 @@ def render(results: Results) -> str:
         entries = [(it, entry) for it in DATA_SETS if (entry := results.get(row, it))]
         if entries:
             entries.sort(key=lambda it: it[0].value_bytes)
-            sections += [f"## {row.title}", ratios(row, entries), details(row, entries)]
+            sections.append(f"## {row.title}")
+            if row.setup.has_records:
+                sections += [ratios(row, entries), details(row, entries)]
+            else:
+                sections.append(figures(row, entries))
     return "\n\n".join([*sections, METHOD]) + "\n"
 
 
@@ -103,7 +121,7 @@ def describe(origins: list[Origin]) -> str:
         for it in origins
         if name != CURRENT and name in it.versions
     )
-    text = f"Measured {period}: {origins[0].machine}. Compared: {', '.join(compared)}."
+    text = f"Measured {period}: {origins[0].machine}. Compared: {', '.join(compared) or 'none'}."
     return textwrap.fill(f"{text} The results file has the commit of each row.", 100)
 
 
@@ -111,16 +129,15 @@ def summary(results: Results) -> str:
     lines = []
     for row in ROWS:
         data_set = next(it for it in DATA_SETS if it.name == row.data_set)
-        entry, ratio = results.get(row, data_set), row.ratios[0]
-        old, new = (entry.ratios(ratio, build) if entry else [] for build in (RELEASE, CURRENT))
-        show = ratio_format(ratio)
-        verdict = (
-            "-" if not new else "yes" if row.meets_target(statistics.median(new)) else "**no**"
-        )
+        entry = results.get(row, data_set)
         data = f"{data_set.title}, {size(entry)}" if entry else data_set.title
-        lines.append(
-            [row.title, data, spread(old, show), spread(new, show), show(row.target), verdict]
-        )
+        for title, ratio, target in row.summary_lines():
+            old, new = (entry.ratios(ratio, it) if entry else [] for it in (RELEASE, CURRENT))
+            show, verdict = ratio_format(ratio), "-"
+            if new and target:
+                verdict = "yes" if ratio.meets(target, statistics.median(new)) else "**no**"
+            cells = [spread(old, show), spread(new, show), show(target) if target else "-", verdict]
+            lines.append([title, data if row.setup.has_records else "-", *cells])
     return table(["Row", "Data", "Release", "Treering", "Target", "Met"], lines)
 
 
@@ -133,12 +150,29 @@ def ratios(row: Row, entries: list[tuple[DataSet, Entry]]) -> str:
             load(row, entry),
         ]
         + [ratio.title]
-        + [spread(entry.ratios(ratio, it), ratio_format(ratio)) for it in (RELEASE, CURRENT)]
+        + [spread(entry.ratios(ratio, it), ratio_format(ratio)) for it in row.builds]
         for data_set, entry in entries
         for ratio in row.ratios
         if set(ratio.steps(CURRENT)) <= set(row.steps(data_set))
     ]
-    return table(["Values", "Data", "Memory", "Rounds", "Ratio", "Release", "Treering"], lines)
+    builds = [NAMES[it] for it in row.builds]
+    return table(["Values", "Data", "Memory", "Rounds", "Ratio", *builds], lines)
+
+
+def figures(row: Row, entries: list[tuple[DataSet, Entry]]) -> str:
+    """Renders a row whose only figure is not a ratio."""
+    (figure,), lines = row.ratios, []
+    for _, entry in entries:
+        attempts = entry.samples(*figure.steps(CURRENT))
+        tablets = [f"{it.count:,}" for it in attempts if not it.error] or ["-"]
+        rounds = f"{len(attempts)}{failures(attempts)}"
+        lines.append([tablets[0], rounds, spread(entry.ratios(figure, CURRENT), number)])
+    return table(["Tablets", "Rounds", figure.title], lines)
+
+
+def failures(attempts: list[Sample]) -> str:
+    count = sum(bool(it.error) for it in attempts)
+    return f" (**failed in {count} of {len(attempts)} rounds**)" if count else ""
 
 
 def details(row: Row, entries: list[tuple[DataSet, Entry]]) -> str:
@@ -156,9 +190,7 @@ def details(row: Row, entries: list[tuple[DataSet, Entry]]) -> str:
 def detail(entry: Entry, step: Step, is_bulk: bool) -> list[str]:
     attempts = entry.samples(step)
     samples = [it for it in attempts if not it.error]
-    name = NAMES[step[1]]
-    if len(samples) < len(attempts):
-        name += f" (**failed in {len(attempts) - len(samples)} of {len(attempts)} rounds**)"
+    name = NAMES[step[1]] + failures(attempts)
     rates = [it.get("rate") for it in samples]
     if is_bulk:
         cells = [spread([it.seconds for it in samples], number), median(rates)]

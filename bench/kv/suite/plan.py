@@ -9,6 +9,7 @@ GIB = 1 << 30
 
 CURRENT, RELEASE, VALKEY, KVROCKS, ETCD = "current", "release", "valkey", "kvrocks", "etcd"
 BUILDS = (CURRENT, RELEASE)
+IDLE_KEYSPACE_COUNT = 10
 
 
 class BenchmarkError(Exception):
@@ -22,6 +23,17 @@ class Setup(Enum):
     DURABLE = "3 nodes with few keys"
     YCSB = "3 nodes with YCSB records"
     BULK = "3 nodes with bulk data"
+    RAFT = "3 nodes with a raft keyspace"
+    FAILOVER = "3 nodes with a raft keyspace, of which one is killed"
+    IDLE = "3 idle nodes with raft keyspaces"
+
+    @property
+    def uses_raft(self) -> bool:
+        return self in (Setup.RAFT, Setup.FAILOVER, Setup.IDLE)
+
+    @property
+    def has_records(self) -> bool:
+        return self not in (Setup.FAILOVER, Setup.IDLE)
 
 
 @dataclass(frozen=True)
@@ -54,12 +66,15 @@ class Parameters:
 def size_of(setup: Setup, data_set: DataSet, scale: float, is_quick: bool) -> tuple[int, int]:
     """Returns the number of records, and the memory of each server in bytes."""
     value_bytes = data_set.value_bytes
+    if not setup.has_records:
+        return 0, GIB
     if data_set.exceeds_memory:
         data_bytes = 32 * MIB if is_quick else max(int(2 * GIB * scale), 128 * MIB)
         return data_bytes // value_bytes, min(data_bytes // 4 // MIB, 256) * MIB
     records = {
         Setup.SINGLE: min(100_000, 10**8 // value_bytes),
         Setup.DURABLE: 10_000,
+        Setup.RAFT: 10_000,
         Setup.YCSB: int(scale * 10**9 / max(value_bytes, 1000)),
         Setup.BULK: int(scale * 2 * GIB / max(value_bytes, 1000)),
     }[setup]
@@ -85,12 +100,20 @@ PUTS = Measurement("puts", "Synced puts", ("--workload", "puts"))
 LOAD = Measurement("load", "Load")
 READ_ALL = Measurement("read-all", "Scan")
 JOIN = Measurement("join", "Join")
+LINEARIZABLE_READS = Measurement("linearizable", "Linearizable reads", ("--workload", "c"))
+COMPARE_AND_SET = Measurement("cas", "Compare-and-set", ("--workload", "compare-and-set"))
+INCREMENTS = Measurement("increments", "Increments of one key", ("--workload", "increments"))
+FAILOVER = Measurement("failover", "Failover")
+IDLE = Measurement("idle", "Idle")
 # In the order in which a round takes them.
-MEASUREMENTS = (C_QUORUM, C_ONE, C_UNARY, SHORT_SCANS, E_QUORUM, READS, PUTS, LOAD, READ_ALL, JOIN)
+MEASUREMENTS = (
+    *(C_QUORUM, C_ONE, C_UNARY, SHORT_SCANS, E_QUORUM, READS, PUTS, LOAD, READ_ALL, JOIN),
+    *(INCREMENTS, COMPARE_AND_SET, LINEARIZABLE_READS, FAILOVER, IDLE),
+)
 
 # A measurement on a system.
 Step = tuple[Measurement, str]
-Quantity = Literal["rate", "cpu", "seconds"]
+Quantity = Literal["rate", "cpu", "seconds", "p99", "core_percent"]
 
 
 @dataclass(frozen=True)
@@ -100,12 +123,20 @@ class Ratio:
     title: str
     quantity: Quantity
     numerator: tuple[Measurement, str | None]
-    denominator: tuple[Measurement, str | None]
+    # If `None`, the figure is the numerator itself.
+    denominator: tuple[Measurement, str | None] | None = None
     # Shown as 1/N if it is below 1.
     is_fraction: bool = False
+    # If set, a ratio that is not the first of its row gets its own line in the summary.
+    target: float | None = None
 
     def steps(self, build: str) -> list[Step]:
-        return [(it, system or build) for it, system in (self.numerator, self.denominator)]
+        terms = filter(None, (self.numerator, self.denominator))
+        return [(it, system or build) for it, system in terms]
+
+    def meets(self, target: float, value: float) -> bool:
+        is_upper_bound = self.quantity in ("cpu", "p99") or not self.denominator
+        return value <= target if is_upper_bound else value >= target
 
 
 @dataclass(frozen=True)
@@ -116,18 +147,28 @@ class Row:
     title: str
     setup: Setup
     data_set: str
-    target: float
+    target: float | None
     ratios: tuple[Ratio, ...]
+
+    @property
+    def builds(self) -> tuple[str, ...]:
+        """The builds to measure, oldest first. The release has no Raft engine."""
+        return (CURRENT,) if self.setup.uses_raft else (RELEASE, CURRENT)
 
     def steps(self, data_set: DataSet) -> list[Step]:
         """Returns the steps of one round. Valkey and etcd require that the data fits in memory."""
+        if self.setup.uses_raft and data_set.name != self.data_set:
+            return []
         excluded = {VALKEY, ETCD} if data_set.exceeds_memory else set()
-        pairs = [ratio.steps(build) for ratio in self.ratios for build in BUILDS]
+        pairs = [ratio.steps(build) for ratio in self.ratios for build in self.builds]
         possible = [pair for pair in pairs if not excluded & {system for _, system in pair}]
         return list(dict.fromkeys(step for pair in possible for step in pair))
 
-    def meets_target(self, value: float) -> bool:
-        return value <= self.target if self.ratios[0].quantity == "cpu" else value >= self.target
+    def summary_lines(self) -> list[tuple[str, Ratio, float | None]]:
+        """Returns the title, the ratio and the target of each line in the summary."""
+        first, *others = self.ratios
+        further = [(f"{self.title}: {it.title}", it, it.target) for it in others if it.target]
+        return [(self.title, first, self.target), *further]
 
 
 def speedup(measurement: Measurement) -> tuple[Ratio, ...]:
@@ -139,6 +180,11 @@ def against(measurement: Measurement, *peers: tuple[str, str]) -> tuple[Ratio, .
         Ratio(f"Rate relative to {title}", "rate", (measurement, None), (measurement, peer))
         for peer, title in peers
     )
+
+
+def rate_and_p99(measurement: Measurement, p99_target: float | None) -> tuple[Ratio, ...]:
+    p99 = Ratio("p99 latency", "p99", (measurement, None), (measurement, ETCD), target=p99_target)
+    return (*against(measurement, (ETCD, "etcd")), p99)
 
 
 RESP_PEERS = (VALKEY, "Valkey"), (KVROCKS, "Kvrocks")
@@ -196,5 +242,46 @@ ROWS = (
         "100b",
         6.5,
         against(PUTS, (ETCD, "etcd")),
+    ),
+    Row("raft-puts", "Raft puts relative to etcd", Setup.RAFT, "100b", 3, rate_and_p99(PUTS, 1)),
+    Row(
+        "raft-cas",
+        "Raft compare-and-set relative to etcd",
+        Setup.RAFT,
+        "100b",
+        3,
+        rate_and_p99(COMPARE_AND_SET, 1),
+    ),
+    Row(
+        "raft-increments",
+        "Raft increments of one key relative to etcd's puts",
+        Setup.RAFT,
+        "100b",
+        3,
+        (Ratio("Rate relative to etcd's puts", "rate", (INCREMENTS, None), (PUTS, ETCD)),),
+    ),
+    Row(
+        "raft-reads",
+        "Raft linearizable reads relative to etcd",
+        Setup.RAFT,
+        "100b",
+        None,
+        rate_and_p99(LINEARIZABLE_READS, None),
+    ),
+    Row(
+        "raft-failover",
+        "Seconds from `kill -9` until every Raft tablet accepts writes",
+        Setup.FAILOVER,
+        "100b",
+        3,
+        (Ratio("Seconds", "seconds", (FAILOVER, None)),),
+    ),
+    Row(
+        "raft-idle",
+        f"CPU of an idle node with {IDLE_KEYSPACE_COUNT} Raft keyspaces, in % of a core",
+        Setup.IDLE,
+        "100b",
+        5,
+        (Ratio("% of a core", "core_percent", (IDLE, None)),),
     ),
 )

@@ -57,7 +57,7 @@ def find_programs(
             raise BenchmarkError(f"{path} is not an executable file")
         if path:
             paths[name] = path.resolve()
-    if RELEASE not in paths:
+    if RELEASE in systems and RELEASE not in paths:
         paths[RELEASE] = build(export_release(), "treering-server", "treering", profile)
     if CURRENT not in paths:
         paths[CURRENT] = build(REPOSITORY, "treering-server", "treering", profile)

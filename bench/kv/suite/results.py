@@ -1,6 +1,7 @@
 """The results file: the samples of each row and data set, by round."""
 
 import json
+import math
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 
@@ -12,7 +13,7 @@ class Sample:
     """One measurement. If it failed, only `error` is set."""
 
     seconds: float = 0
-    # Operations that succeeded, or records of a bulk transfer.
+    # Operations that succeeded, records of a bulk transfer, or tablets.
     count: int = 0
     cpu_s: float = 0
     disk_read_bytes: int = 0
@@ -25,6 +26,10 @@ class Sample:
     def get(self, quantity: Quantity) -> float:
         if quantity == "seconds":
             return self.seconds
+        if quantity == "p99":
+            return self.p99_us
+        if quantity == "core_percent":
+            return 100 * self.cpu_s / self.seconds
         return self.count / self.seconds if quantity == "rate" else self.cpu_s / self.count
 
 
@@ -64,12 +69,13 @@ class Entry:
         return [it for index in range(len(self.rounds)) if (it := self.get(index, step))]
 
     def ratios(self, ratio: Ratio, build: str) -> list[float]:
-        """Returns the ratio of each round in which both of its measurements succeeded."""
+        """Returns the ratio of each round in which all of its measurements succeeded."""
         values = []
         for index in range(len(self.rounds)):
-            top, bottom = (self.succeeded(index, step) for step in ratio.steps(build))
-            if top and bottom and bottom.get(ratio.quantity):
-                values.append(top.get(ratio.quantity) / bottom.get(ratio.quantity))
+            samples = [self.succeeded(index, step) for step in ratio.steps(build)]
+            terms = [it.get(ratio.quantity) for it in samples if it]
+            if len(terms) == len(samples) and all(terms[1:]):
+                values.append(terms[0] / math.prod(terms[1:]))
         return values
 
 

@@ -32,7 +32,7 @@ from plan import (
     size_of,
 )
 from programs import KV_BENCH, REPOSITORY, Program, describe_commit, describe_machine, find_programs
-from results import Entry, Origin, Results, write_atomically
+from results import Entry, Origin, Results, Sample, write_atomically
 
 RESULTS = REPOSITORY / "bench" / "kv" / "results.json"
 PAGE = REPOSITORY / "docs" / "benchmarks-server.md"
@@ -155,13 +155,24 @@ def schedule_of(entries: dict[Row, Entry], data_set: DataSet, round_count: int) 
     return schedule
 
 
+def describe(sample: Sample, setup: Setup) -> str:
+    if sample.error:
+        return f"FAILED: {sample.error}"
+    if setup is Setup.IDLE:
+        return f"{sample.get('core_percent'):.1f}% of a core"
+    if setup is Setup.FAILOVER:
+        return f"{sample.seconds:.2f} s"
+    return f"{sample.get('rate'):,.0f}/s for {sample.seconds:.2f} s"
+
+
 def measure(arguments: argparse.Namespace, results: Results) -> int:
     """Takes the selected measurements, and returns the number that failed."""
     groups, programs = plan_groups(arguments, results)
     start, failure_count = time.monotonic(), 0
     for setup, data_set, entries in groups:
         parameters = next(iter(entries.values())).parameters
-        print(f"{setup.value}: {parameters.records:,} records of {data_set.title}", flush=True)
+        records = f": {parameters.records:,} records of {data_set.title}"
+        print(f"{setup.value}{records if setup.has_records else ''}", flush=True)
         with tempfile.TemporaryDirectory(dir=arguments.dir) as directory:
             session = Session(setup, data_set, parameters, programs, Path(directory))
             schedule = schedule_of(entries, data_set, arguments.rounds)
@@ -174,14 +185,9 @@ def measure(arguments: argparse.Namespace, results: Results) -> int:
                     results.save()
                     write_atomically(arguments.out, page.render(results))
                     failure_count += bool(sample.error)
-                    outcome = (
-                        f"FAILED: {sample.error}"
-                        if sample.error
-                        else (f"{sample.get('rate'):,.0f}/s for {sample.seconds:.2f} s")
-                    )
                     elapsed_s = time.monotonic() - start
                     label = f"round {index + 1}, {step[0].name}, {step[1]}"
-                    print(f"{elapsed_s:6.0f} s  {label}: {outcome}", flush=True)
+                    print(f"{elapsed_s:6.0f} s  {label}: {describe(sample, setup)}", flush=True)
                     if arguments.minutes and elapsed_s > 60 * arguments.minutes:
                         print("stopped at the time limit; add --resume to continue")
                         return failure_count

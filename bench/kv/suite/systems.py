@@ -96,8 +96,11 @@ class System:
 
     def cpu_s(self) -> float:
         """Returns the user and system time of all servers so far."""
+        return sum(self.cpu_s_by_node())
+
+    def cpu_s_by_node(self) -> list[float]:
         fields = (it.rpartition(")")[2].split() for it in self.read_proc("stat"))
-        return sum(int(it[11]) + int(it[12]) for it in fields) / os.sysconf("SC_CLK_TCK")
+        return [(int(it[11]) + int(it[12])) / os.sysconf("SC_CLK_TCK") for it in fields]
 
     def disk_read_bytes(self) -> int:
         """Returns the bytes that the servers have read from the device, not the page cache."""
@@ -171,6 +174,42 @@ class Treering(System):
             Client(threads_title(count), ("--nodes", self.addresses(), "--threads", str(count)))
             for count in self.thread_counts()
         ]
+
+
+class RaftTreering(Treering):
+    """A cluster whose clients use the first of its keyspaces with the Raft engine."""
+
+    keyspace_count = 1
+
+    def start(self, node_count: int) -> None:
+        super().start(node_count)
+        for index in range(self.keyspace_count):
+            self.cli("keyspace", "create", f"raft{index}", "--engine", "raft")
+
+        def has_leaders() -> bool:
+            counts, total = self.leader_counts(), self.tablet_count()
+            return sum(counts) == total and min(counts) > total // (2 * node_count)
+
+        self.wait_until(has_leaders)
+
+    def tablet_count(self) -> int:
+        keyspaces = self.status()["keyspaces"]
+        return sum(len(it["tablets"]) for it in keyspaces if it["engine"] == "raft")
+
+    def leader_counts(self) -> list[int]:
+        """Returns the number of tablets that each node leads."""
+        return [
+            sum(it["value"] for it in node["gauges"] if it["name"] == "raft leaders")
+            for node in self.status()["nodes"]
+        ]
+
+    def clients(self) -> list[Client]:
+        flags = ("--keyspace", "raft0")
+        return [Client(it.title, it.arguments + flags) for it in super().clients()]
+
+    def client_without(self, victim: int) -> Client:
+        nodes = (self.address(it) for it in range(len(self.processes)) if it != victim)
+        return Client(threads_title(1), ("--nodes", ",".join(nodes), "--keyspace", "raft0"))
 
 
 class RespServer(System):

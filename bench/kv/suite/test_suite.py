@@ -9,12 +9,17 @@ import page
 from plan import (
     CURRENT,
     DATA_SETS,
+    ETCD,
+    FAILOVER,
+    IDLE,
     LOAD,
+    PUTS,
     RELEASE,
     ROWS,
     BenchmarkError,
     Parameters,
     Setup,
+    Step,
     size_of,
 )
 from results import Entry, Origin, Results, Sample
@@ -61,6 +66,29 @@ class SuiteTest(unittest.TestCase):
         for scale, is_quick in ((10, False), (1, False), (0.001, False), (1, True)):
             records, memory_bytes = size_of(Setup.YCSB, large, scale, is_quick)
             self.assertGreaterEqual((records + 1) * large.value_bytes, 4 * memory_bytes)
+
+    def render_round(self, name: str, samples: dict[Step, Sample]) -> str:
+        """Renders one round of a row, which must consist of exactly these steps."""
+        row = next(it for it in ROWS if it.name == name)
+        (data_set,) = [it for it in DATA_SETS if row.steps(it)]
+        self.assertCountEqual(row.steps(data_set), samples)
+        entry = replace(self.entry, rounds=[])
+        for step, sample in samples.items():
+            entry.put(0, step, sample)
+        self.results.put(row, data_set, entry)
+        return page.render(self.results)
+
+    def test_raft_rate_and_p99_have_separate_verdicts(self) -> None:
+        ours, theirs = Sample(1, 4000, p99_us=30), Sample(1, 1000, p99_us=20)
+        text = self.render_round("raft-puts", {(PUTS, CURRENT): ours, (PUTS, ETCD): theirs})
+        self.assertRegex(text, r"Raft puts relative to etcd \|.*\| - \| 4 \| 3 \| yes")
+        self.assertRegex(text, r"p99 latency \|.*\| - \| 1.5 \| 1 \| \*\*no")
+
+    def test_targets_of_failover_and_idle_cpu_are_upper_bounds(self) -> None:
+        text = self.render_round("raft-failover", {(FAILOVER, CURRENT): Sample(3.5, 256)})
+        self.assertIn("accepts writes | - | - | 3.5 | 3 | **no** |", text)
+        text = self.render_round("raft-idle", {(IDLE, CURRENT): Sample(5, 2560, cpu_s=0.1)})
+        self.assertIn("of a core | - | - | 2 | 5 | yes |", text)
 
     def test_page_matches_the_recorded_results(self) -> None:
         self.assertEqual(PAGE.read_text(), page.render(Results(RESULTS)), "run: run.py --render")
