@@ -21,9 +21,10 @@ use treering_client::proto::{
 pub(crate) const REPLICATION_FACTOR: usize = 3;
 pub(crate) const TABLET_COUNT: u32 = 8;
 pub(crate) const REBUILD_GAUGE: &str = "tablets begun anew after damage";
+pub(crate) const UNUSABLE_GAUGE: &str = "raft unusable";
 const SUBSTITUTE_GAUGE: &str = "records held as substitute";
 /// The gauges that are 0 while every Raft replica of a node is complete and knows its leader.
-const RAFT_TROUBLE_GAUGES: [&str; 3] = ["raft leaderless", "raft copying", "raft unusable"];
+const RAFT_TROUBLE_GAUGES: [&str; 3] = ["raft leaderless", "raft copying", UNUSABLE_GAUGE];
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A replication engine. The cluster has one keyspace for each engine under test.

@@ -1,7 +1,10 @@
 //! Injects the faults of a round, heals them, and verifies that each took effect.
 
 use crate::clients::VALUE_MARKER;
-use crate::cluster::{Cluster, REBUILD_GAUGE, REPLICATION_FACTOR, TABLET_COUNT, gauge, require};
+use crate::cluster::{
+    Cluster, Engine, REBUILD_GAUGE, REPLICATION_FACTOR, TABLET_COUNT, UNUSABLE_GAUGE, gauge,
+    require,
+};
 use crate::machine::Admission;
 use crate::network::{MACHINE_COUNT, Network};
 use crate::schedule::{Change, MachineFault, NetworkFault, Round, name, shuffled};
@@ -16,6 +19,8 @@ use treering_random::Random;
 
 /// How long a fault may take to show its effect. After that it does not count as fired.
 const EFFECT_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long the Raft replicas of a node may take to repair themselves before it is replaced.
+const REPAIR_TIMEOUT: Duration = Duration::from_secs(3);
 /// The size of the values that use up the space that a node has preallocated.
 const FILLER_BYTES: usize = 512 << 10;
 
@@ -274,7 +279,8 @@ impl Injector<'_> {
             for &engine in &cluster.engines {
                 (0..TABLET_COUNT).for_each(|it| drop(cluster.scan(victim, engine, it, Level::One)));
             }
-            cluster.local_status(victim).is_some_and(|(node, _)| gauge(&node, REBUILD_GAUGE) > 0)
+            let count = |node| gauge(&node, REBUILD_GAUGE) + gauge(&node, UNUSABLE_GAUGE);
+            cluster.local_status(victim).is_some_and(|(node, _)| count(node) > 0)
         })?;
         self.count(Change::Corruption, is_detected);
         Ok(())
@@ -283,8 +289,10 @@ impl Injector<'_> {
     /// Completes the change in progress, if any, and waits for full redundancy.
     pub(crate) fn finish_change(&mut self) -> Result<()> {
         let Some((change, index)) = self.change.take() else { return Ok(()) };
-        if change == Change::Drain {
-            self.remove(index)?;
+        match change {
+            Change::Drain => self.remove(index)?,
+            Change::Corruption => self.replace_if_unusable(index)?,
+            Change::Join | Change::Replacement => {}
         }
         // This also verifies that the cluster consists of exactly the expected nodes.
         self.cluster.await_redundancy()?;
@@ -294,6 +302,22 @@ impl Injector<'_> {
         let nodes: Vec<_> = self.cluster.machines.iter().map(|it| it.node.unwrap_or(0)).collect();
         self.cluster.note(format!("{change:?} complete; the node IDs by machine are {nodes:?}"));
         Ok(())
+    }
+
+    /// Replaces a node whose Raft log is corrupt, as the manual describes.
+    fn replace_if_unusable(&mut self, index: usize) -> Result<()> {
+        let is_usable = self.cluster.watch(REPAIR_TIMEOUT, |cluster| {
+            cluster.local_status(index).is_some_and(|(node, _)| gauge(&node, UNUSABLE_GAUGE) == 0)
+        })?;
+        if is_usable || !self.cluster.engines.contains(&Engine::Raft) {
+            return Ok(());
+        }
+        self.cluster.note(format!("machine {index} has unusable Raft replicas, and is replaced"));
+        let machine = &mut self.cluster.machines[index];
+        let node = machine.node.ok_or("the machine has no node")?;
+        machine.destroy()?;
+        machine.install(Admission::Replace(node))?;
+        self.cluster.await_serving()
     }
 
     /// Drains and removes a node as the manual describes.

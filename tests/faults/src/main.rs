@@ -110,8 +110,10 @@ fn execute(arguments: &Arguments) -> Result<Exit> {
         return run::run(arguments, &Program { path: server, bug: arguments.bug.clone() });
     }
     let mut missing = system::missing_requirements();
-    // A server without planted bugs ignores the variable, and fails for lack of a command.
-    let known_bugs = match Command::new(&server).env("TREERING_PLANTED", "list").output() {
+    // A server without planted bugs ignores the variable, and fails on the unknown command. Without
+    // a command it would start to serve.
+    let listing = Command::new(&server).arg("planted").env("TREERING_PLANTED", "list").output();
+    let known_bugs = match listing {
         Ok(output) if output.status.success() => String::from_utf8(output.stdout)?,
         Ok(_) if arguments.planted.is_none() => String::new(),
         Ok(_) => {
