@@ -186,6 +186,11 @@ fn backups_of_the_cluster_and_of_its_nodes_are_restored() {
     assert_eq!((&merged["oak3"]["value"], &merged["oak5"]), (&json!("newer"), &rows["oak5"]));
     assert!(merged["oak4"]["expires"].as_str().unwrap().starts_with("2099-01-01T12:"));
 
+    let file = format!("{}/siblings.csv", directory.path().display());
+    std::fs::write(&file, "key,value,sibling\nash,1,\nash,2,yes\n").unwrap();
+    let error = target.cli_err(&["import", &file, "-k", KEYSPACE]);
+    assert!(error.contains("a raft keyspace cannot store"), "{error}");
+
     // Older copies must not bring back the deleted key, or hide later writes.
     nodes.values_mut().for_each(Node::kill);
     let [crashed, removed] = [&nodes[&2], &lost[0]].map(|node| node.data_path().to_str().unwrap());

@@ -208,10 +208,10 @@ impl Writer {
         indexes: &[usize],
         response: BatchWriteResponse,
     ) -> Option<Failure> {
-        use ErrorReason::{Forgotten, Overloaded, UnknownOutcome, Unspecified};
+        use ErrorReason::{Forgotten, Invalid, Overloaded, UnknownOutcome, Unspecified};
         let (mut outcomes, mut failure) = (response.outcomes.into_iter(), None);
         for &index in indexes {
-            let error = match outcomes.next().and_then(|outcome| outcome.outcome) {
+            let mut error = match outcomes.next().and_then(|outcome| outcome.outcome) {
                 Some(Outcome::Written(receipt)) => {
                     batch.on_written(index);
                     self.last_time = self.last_time.max(receipt.time);
@@ -227,7 +227,14 @@ impl Writer {
             if !matches!(error.reason(), UnknownOutcome | Forgotten | Unspecified) {
                 batch.on_rejected(index);
             }
-            let described = describe(batch.entries()[index].first_line, &error);
+            let entry = &batch.entries()[index];
+            let has_siblings = entry.is_continued || entry.values.len() > 1;
+            if has_siblings && self.session.routes.is_raft && error.reason() == Invalid {
+                error.message = "the entry has siblings, which a raft keyspace cannot store; keep \
+                                 only one of its rows"
+                    .to_owned();
+            }
+            let described = describe(entry.first_line, &error);
             match (error.retry_after_ms, error.reason(), &failure) {
                 (0, ..) => batch.fail(index, described),
                 (_, Overloaded, None) => failure = Some(Failure::Overloaded(described)),
