@@ -8,7 +8,8 @@
 use std::collections::BTreeMap;
 use treering_replication::quorum::metrics::{DIGEST_MISMATCHES, HEAD_FALLBACKS, HEAD_UPDATES};
 use treering_replication::sim::{
-    MemoryStores, NetworkConditions, Plan, Report, Stores, WorkloadKind, run, run_raft, run_sloppy,
+    Fault, MemoryStores, NetworkConditions, Plan, Report, Stores, WorkloadKind, run, run_raft,
+    run_raft_recovery, run_sloppy,
 };
 
 /// Returns the seed range from `TREERING_SEEDS=FIRST..END`, or `default_seeds` if it is not set.
@@ -82,6 +83,18 @@ fn raft_is_linearizable_under_random_faults() {
 }
 
 #[test]
+fn raft_converges_after_losing_majorities() {
+    let plan_of = |seed| {
+        let mut plan = Plan::raft_from_seed(seed);
+        plan.faults.retain(|fault| *fault != Fault::Damage);
+        plan.faults.extend(vec![Fault::Replace; 1 + plan.faults.len() / 2]);
+        plan
+    };
+    let counts = run_seeds(0..20, plan_of, run_raft_recovery);
+    assert!(std::env::var_os("TREERING_SEEDS").is_some() || counts["raft recoveries"] > 0);
+}
+
+#[test]
 fn raft_simulation_is_deterministic() {
     let run = |seed| run_raft(&Plan::raft_from_seed(seed), &mut MemoryStores::default()).unwrap();
     (1..6).for_each(|seed| assert_eq!(run(seed), run(seed)));
@@ -106,7 +119,8 @@ fn run_seeds(
     for seed in seeds(default_seeds) {
         let mut plan = plan_of(seed);
         plan.watch = traced_key();
-        match run(&plan, &mut MemoryStores::default()) {
+        let result = std::panic::catch_unwind(|| run(&plan, &mut MemoryStores::default()));
+        match result.unwrap_or_else(|_| Err("the run panicked".to_owned())) {
             Ok(report) => {
                 for (fault, count) in report.fired.into_iter().chain(report.gauges) {
                     *fault_counts.entry(fault).or_default() += count;

@@ -1,9 +1,7 @@
 //! Simulates corrupt records on top of any store.
 
 use super::SimRandom;
-use crate::store::{
-    Change, ColumnFamily, Key, Span, Store, StoreError, StoreRequest, StoreResponse,
-};
+use crate::store::{Change, ColumnFamily, Span, Store, StoreError, StoreRequest, StoreResponse};
 use bytes::Bytes;
 use std::collections::BTreeSet;
 
@@ -15,13 +13,13 @@ pub(super) struct CorruptRecords {
 }
 
 impl CorruptRecords {
-    /// Marks a random record in `column_families` as corrupt. If `key` is given, only its records
+    /// Marks a random record in `column_families` as corrupt. If a stored `key` is given, only its records
     /// are candidates. Returns the record's key, or `None` if there is no candidate.
     pub(super) fn corrupt_random_record(
         &mut self,
         store: &dyn Store,
         column_families: &[ColumnFamily],
-        key: Option<&Key>,
+        key: Option<&Bytes>,
         seed: u64,
     ) -> Option<Bytes> {
         let mut records = Vec::new();
@@ -31,7 +29,7 @@ impl CorruptRecords {
                 store.carry_out(&StoreRequest::Scan(*column_family, full_span, usize::MAX))
             {
                 let keys = entries.into_iter().map(|(key, _)| key);
-                let keys = keys.filter(|candidate| key.is_none_or(|key| candidate == key.stored()));
+                let keys = keys.filter(|candidate| key.is_none_or(|key| candidate == key));
                 records.extend(keys.map(|key| (*column_family, key)));
             }
         }

@@ -279,7 +279,7 @@ impl Simulation<'_> {
         self.machines.get_mut(&node).is_some_and(|machine| match machine.store.as_deref() {
             Some(store) => machine
                 .corrupt_records
-                .corrupt_random_record(store, &column_families, key, seed)
+                .corrupt_random_record(store, &column_families, key.map(Key::stored), seed)
                 .is_some(),
             None => false,
         })

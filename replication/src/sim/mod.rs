@@ -45,7 +45,7 @@ pub use history::{Operation, Outcome, WorkloadKind, WriteId};
 pub use memory::MemoryStores;
 pub use mini_cluster::{MiniCluster, Sent};
 pub use network::NetworkConditions;
-pub use raft::run_raft;
+pub use raft::{run_raft, run_raft_recovery};
 pub use run::{Plan, Report, run, run_sloppy};
 
 use crate::base::ids::NodeId;

@@ -48,6 +48,12 @@ impl Process {
         shards.filter_map(|(index, shard)| Some((shard.next_us()?, index))).min()
     }
 
+    /// Returns the sum of a gauge over all keyspaces.
+    pub(super) fn gauge(&self, name: &str) -> u64 {
+        let gauges = self.gauges().into_iter().flat_map(|(_, list)| list);
+        gauges.filter(|gauge| gauge.0 == name).map(|gauge| gauge.1).sum()
+    }
+
     pub(super) fn gauges(&self) -> Gauges {
         combine_gauges(self.shards.iter().map(Shard::gauges))
     }

@@ -568,6 +568,9 @@ impl<'a> Simulation<'a> {
             }
             Action::Store { ticket, mut call } => {
                 self.log_store_request(id, &call);
+                if self.protocol == Protocol::Raft {
+                    self.raft_events.extend(RaftEvent::of_store_request(id, &call));
+                }
                 // In a Raft run, a synced write becomes durable only just before its response. The
                 // recorded seeds of the other runs depend on an immediate sync.
                 let syncs_later = match &mut call {

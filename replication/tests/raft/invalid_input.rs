@@ -9,9 +9,12 @@ use treering_replication::engine::{
     VALUE_BYTES_MAX, Version,
 };
 use treering_replication::node::create_engine;
-use treering_replication::sim::Sent;
+use treering_replication::sim::{Sent, SimRandom};
 use treering_replication::store::Span;
 use treering_replication::version::CausalContext;
+
+/// The epoch, and the keyspace, which is 0 for messages that are not for an engine.
+const ENVELOPE_BYTES: usize = 2;
 
 #[test]
 fn transactions_beyond_the_limits_are_refused() {
@@ -95,4 +98,21 @@ fn truncated_messages_are_dropped() {
     it.settle();
     let count: u64 = it.get(1, &oak()).unwrap().parse().unwrap();
     assert!((1..=40).contains(&count), "{count} of 40 increments");
+}
+
+#[test]
+fn corrupt_messages_do_not_crash_a_node() {
+    for seed in 0..20 {
+        let mut random = SimRandom::new(seed);
+        let mut it = run_with_corruption(|message| {
+            let mut copy = message.to_vec();
+            let index =
+                ENVELOPE_BYTES + random.below((copy.len() - ENVELOPE_BYTES) as u64) as usize;
+            copy[index] = [0, 1, 0x7f, 0xff, random.below(256) as u8][random.below(5) as usize];
+            // Rare corruption lets the protocol reach its later stages.
+            let is_due = random.below(1 + seed) == 0;
+            if is_due && message[1] != 0 { vec![copy.into()] } else { Vec::new() }
+        });
+        it.heal();
+    }
 }

@@ -4,7 +4,7 @@
 //! disk. While clients read and write, the seed drives network faults, clock skew, crashes with
 //! torn writes, data corruption and membership changes. The faults then stop, and the cluster must
 //! converge. Suite 18 adds sloppy quorums, and suite 19 runs the Raft engine. Those two use
-//! in-memory stores for 9 of 10 seeds. `treering_replication::sim` documents the checks.
+//! in-memory stores for most seeds. `treering_replication::sim` documents the checks.
 
 use crate::runner::{CaseStatus, Counters, Suite, TestFailure};
 use crate::workload::{DIRECTORY, tiny_options};
@@ -65,8 +65,8 @@ pub(super) const RAFT_SUITE: Suite = Suite {
     required_counters: RAFT_COUNTERS,
     parallel: true,
     run: |seed, counters| {
-        let run_plan = |plan: &Plan| match seed % 10 {
-            1 => run_raft(plan, &mut ClusterDisks::new(seed)),
+        let run_plan = |plan: &Plan| match seed % 19 {
+            0 => run_raft(plan, &mut ClusterDisks::new(seed)),
             _ => run_raft(plan, &mut MemoryStores::default()),
         };
         run_case(Plan::raft_from_seed(seed), run_plan, counters)

@@ -74,6 +74,8 @@ pub(super) struct Clients {
     clients: Vec<Client>,
     open_requests: BTreeMap<RequestId, OpenRequest>,
     last_id: u64,
+    /// A retry may return another result than the first attempt.
+    pub(super) expects_lost_writes: bool,
     /// The operations that have ended, in that order.
     pub(super) history: Vec<Call>,
     /// How often clients met the cases that a run is meant to reach.
@@ -89,6 +91,7 @@ impl Clients {
             clients: Vec::new(),
             open_requests: BTreeMap::new(),
             last_id: 0,
+            expects_lost_writes: false,
             history: Vec::new(),
             counts: BTreeMap::new(),
         };
@@ -294,7 +297,10 @@ impl Clients {
                     false => Some(Outcome::Refused),
                 }
             }
-            response if pending.discarded.as_ref().is_some_and(|first| *first != response) => {
+            response
+                if !self.expects_lost_writes
+                    && pending.discarded.as_ref().is_some_and(|first| *first != response) =>
+            {
                 let first = &pending.discarded;
                 return fail(format!("a retry returned {response:?} instead of {first:?}"));
             }

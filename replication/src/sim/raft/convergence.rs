@@ -15,7 +15,6 @@ pub(super) fn check(sim: &Simulation<'_>, id: KeyspaceId) -> Result<(), String> 
     for (node, machine) in &sim.machines {
         let process = machine.node.as_ref().filter(|it| it.epoch() == sim.cluster.epoch());
         let process = process.ok_or_else(|| format!("{node} is not at the current epoch"))?;
-        let gauges: Vec<_> = process.gauges().into_iter().flat_map(|(_, list)| list).collect();
         let lists = || keyspace.tablets().map(|(_, tablet)| tablet.members().read);
         for (name, expected) in [
             ("raft leaders", lists().filter(|list| list[0] == *node).count()),
@@ -24,7 +23,7 @@ pub(super) fn check(sim: &Simulation<'_>, id: KeyspaceId) -> Result<(), String> 
             ("raft copying", 0),
             ("raft unusable", 0),
         ] {
-            let value = gauges.iter().find(|it| it.0 == name).map_or(0, |it| it.1);
+            let value = process.gauge(name);
             if value != expected as u64 {
                 return Err(format!("{node} has {value} {name} instead of {expected}"));
             }

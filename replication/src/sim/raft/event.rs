@@ -3,7 +3,7 @@
 use super::history::Partition;
 use crate::base::ids::NodeId;
 use crate::engine::{OrderedResponse, RequestId, Response};
-use crate::store::ColumnFamily;
+use crate::store::{Change, ColumnFamily, StoreRequest};
 use bytes::Bytes;
 
 /// An event that the simulator passes to [`run_raft`](super::run_raft).
@@ -25,6 +25,20 @@ pub(in crate::sim) enum RaftEvent {
     WriteThrough(Partition, Vec<NodeId>),
     /// A witness reads that register through the node.
     ReadThrough(Partition, NodeId),
+    /// A node has deleted the records of a tablet, because it leaves or starts a snapshot.
+    RecordsDeleted(NodeId),
+    /// A witness scans a partition through the node, at level `ONE`.
+    ScanThrough(Partition, NodeId),
     /// A node's scrub reaches a key, which may still be corrupt.
     Scrub(NodeId, ColumnFamily, Bytes),
+}
+
+impl RaftEvent {
+    /// Returns the event that a store request of `node` triggers, if any.
+    pub(in crate::sim) fn of_store_request(node: NodeId, request: &StoreRequest) -> Option<Self> {
+        let StoreRequest::Write { changes, .. } = request else { return None };
+        let deletes_records =
+            |it: &Change| matches!(it, Change::DeleteSpan(ColumnFamily::Records(_), _));
+        changes.iter().any(deletes_records).then_some(RaftEvent::RecordsDeleted(node))
+    }
 }

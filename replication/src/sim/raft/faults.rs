@@ -7,10 +7,11 @@
 //! | a write is acknowledged | the leader crashes | a new leader that lacks the write |
 //! | a linearizable read | the leader is paused and deposed, then gets old messages | stale reads |
 //! | a tablet switches | its old and new replicas are partitioned | unsafe changes of the voters |
+//! | a snapshot starts | witnesses scan through its receiver | reads of incomplete data |
 
 use super::event::RaftEvent;
 use super::history::{Call, Partition};
-use super::workload::EXPIRING;
+use super::workload::{EXPIRING, PARTITIONS};
 use crate::base::ids::{Epoch, KeyspaceId, NodeId, TabletId};
 use crate::cluster::{Command, Keyspace, Phase};
 use crate::placement::ReplicationFactor;
@@ -35,6 +36,9 @@ pub(super) struct Faults {
     /// The epoch up to which tablets have been inspected for switches.
     epoch: Epoch,
     next_targeted_us: u64,
+    /// A node has a corrupt log or other corrupt state, which may make a replica unusable.
+    has_corrupt_state: bool,
+    pub(super) removes_majorities: bool,
 }
 
 fn count(sim: &mut Simulation<'_>, name: &'static str) {
@@ -50,7 +54,14 @@ impl Faults {
     pub(super) fn start(sim: &mut Simulation<'_>, keyspace: KeyspaceId) -> Faults {
         sim.schedule(1_500_000, SimEvent::Raft(RaftEvent::InjectFault));
         sim.schedule(sim.plan.chaos_us, SimEvent::Heal);
-        Faults { keyspace, recent_messages: VecDeque::new(), epoch: Epoch(0), next_targeted_us: 0 }
+        Faults {
+            keyspace,
+            recent_messages: VecDeque::new(),
+            epoch: Epoch(0),
+            next_targeted_us: 0,
+            has_corrupt_state: false,
+            removes_majorities: false,
+        }
     }
 
     fn keyspace<'a>(&self, sim: &'a Simulation<'_>) -> &'a Keyspace {
@@ -58,14 +69,16 @@ impl Faults {
     }
 
     /// Injects a random fault from the plan, and schedules the next injection.
-    pub(super) fn inject_random(&self, sim: &mut Simulation<'_>) {
+    pub(super) fn inject_random(&mut self, sim: &mut Simulation<'_>) {
         let pause_us = 100_000 + sim.random.below(1_400_000);
         sim.schedule(pause_us, SimEvent::Raft(RaftEvent::InjectFault));
         let Some(&fault) = sim.random.pick(&sim.plan.faults) else { return };
         let node = sim.random_node();
         sim.log_event(|| format!("fault: {} may hit {node}", fault.name()));
         let (name, was_injected) = match fault {
-            Fault::Replace => (fault.name(), self.replace(sim, node)),
+            Fault::Replace => {
+                (fault.name(), sim.corrupted_node.is_none() && self.replace(sim, node))
+            }
             Fault::Damage => (fault.name(), self.damage(sim, node)),
             Fault::Reweigh | Fault::Join if sim.random.per_mille(400) => {
                 ("factor change", self.change_factor(sim))
@@ -86,20 +99,42 @@ impl Faults {
             && sim.apply_command(&Command::SetFactor { keyspace: self.keyspace, factor })
     }
 
-    /// Destroys `node` and adds a replacement, if every tablet keeps its majority.
+    /// Destroys `node` and adds a replacement, unless a tablet would lose a majority that it must keep.
     fn replace(&self, sim: &mut Simulation<'_>, node: NodeId) -> bool {
         let remains = |other| other != node && sim.cluster.node(other).is_some();
         let is_fatal = self.keyspace(sim).tablets().any(|(_, it)| it.has_lost_majority(remains));
-        if is_fatal || sim.corrupted_node.is_some() {
+        if is_fatal && !self.removes_majorities {
             return false;
         }
         let datacenter = DATACENTERS[sim.datacenter(node)];
-        if !sim.apply_command(&Command::RemoveNode { node, is_dead: true }) {
+        // The replication factor may leave no node to spare.
+        let remove = Command::RemoveNode { node, is_dead: true };
+        let joins_first = sim.cluster.clone().apply(&remove).is_err();
+        if joins_first {
+            sim.join(datacenter);
+        }
+        if !sim.apply_command(&remove) {
             return false;
         }
         sim.crash(node, true); // With a power loss.
         sim.machines.remove(&node);
-        sim.join(datacenter).is_some()
+        joins_first || sim.join(datacenter).is_some()
+    }
+
+    /// Replaces the corrupted node if it has restarted with an unusable replica, as an operator
+    /// must. Corruption that is found while a replica runs is repaired without help.
+    pub(super) fn replace_unusable(&self, sim: &mut Simulation<'_>) {
+        let Some(node) = sim.corrupted_node.filter(|_| self.has_corrupt_state) else { return };
+        let process = sim.machines.get(&node).and_then(|machine| machine.node.as_ref());
+        let Some(process) = process else { return };
+        let tablets = self.keyspace(sim).tablets();
+        let expected = tablets.filter(|(_, it)| it.members().contains(node)).count() as u64;
+        if process.gauge("raft unusable") > 0
+            && process.gauge("raft replicas") < expected
+            && self.replace(sim, node)
+        {
+            count(sim, "unusable node replaced");
+        }
     }
 
     fn remove_drained(&self, sim: &mut Simulation<'_>) -> bool {
@@ -115,9 +150,9 @@ impl Faults {
         is_removed
     }
 
-    /// Corrupts a record on `node`, if every tablet has 2 other replicas. Only one node per run is
+    /// Corrupts a record, a log entry or other state on `node`, if every tablet has 2 other replicas. Only one node per run is
     /// corrupted.
-    fn damage(&self, sim: &mut Simulation<'_>, node: NodeId) -> bool {
+    fn damage(&mut self, sim: &mut Simulation<'_>, node: NodeId) -> bool {
         let keyspace = self.keyspace(sim);
         if keyspace.moves_left() > 0
             || keyspace.settings().factor.replica_count() < 3
@@ -125,14 +160,31 @@ impl Faults {
         {
             return false;
         }
-        let family = ColumnFamily::Records(self.keyspace);
+        let family = match sim.random.per_mille(400) {
+            true => ColumnFamily::engine_state(self.keyspace),
+            false => ColumnFamily::Records(self.keyspace),
+        };
+        // The first key of a tablet's state holds its votes, which are read only by a restart.
+        let hits_votes =
+            family != ColumnFamily::Records(self.keyspace) && sim.random.per_mille(400);
+        let votes_key = hits_votes.then(|| Bytes::from_static(&[0; 5]));
         let (seed, delay_us) = (sim.random.next_u64(), sim.random.below(4_000_000));
         let key = sim.machines.get_mut(&node).and_then(|machine| {
             let store = machine.store.as_deref()?;
-            machine.corrupt_records.corrupt_random_record(store, &[family], None, seed)
+            machine.corrupt_records.corrupt_random_record(
+                store,
+                &[family],
+                votes_key.as_ref(),
+                seed,
+            )
         });
         let Some(key) = key else { return false };
         sim.corrupted_node = Some(node);
+        if hits_votes {
+            sim.crash(node, false);
+            sim.schedule(10_000, SimEvent::Start(node));
+        }
+        self.has_corrupt_state |= family != ColumnFamily::Records(self.keyspace);
         sim.schedule(delay_us, SimEvent::Raft(RaftEvent::Scrub(node, family, key)));
         true
     }
@@ -188,6 +240,13 @@ impl Faults {
         sim.schedule(delay_us, SimEvent::Raft(RaftEvent::Isolate(old)));
         sim.schedule(delay_us + duration_us, SimEvent::RestoreNetwork);
         count(sim, "partition after switch");
+    }
+
+    pub(super) fn scan_during_snapshot(sim: &mut Simulation<'_>, node: NodeId) {
+        for partition in PARTITIONS {
+            let delay_us = 500 << sim.random.below(6);
+            sim.schedule(delay_us, SimEvent::Raft(RaftEvent::ScanThrough(partition, node)));
+        }
     }
 
     pub(super) fn isolate(sim: &mut Simulation<'_>, nodes: &[NodeId]) {

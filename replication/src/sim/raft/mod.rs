@@ -31,7 +31,7 @@ use crate::version::Conflict;
 use clients::Clients;
 use faults::Faults;
 use history::{Call, Partition};
-use workload::{PARTITIONS, get_register, put_register, scan, span};
+use workload::{PARTITIONS, at_level_one, get_register, put_register, scan, span};
 
 /// How often convergence is checked.
 const POLL_US: u64 = 500_000;
@@ -43,8 +43,8 @@ impl Plan {
         let is_busy = plan.pause_us < 100_000;
         Plan {
             nodes: plan.nodes.min(6),
-            chaos_us: plan.chaos_us + 3_000_000,
-            pause_us: if is_busy { 30_000 } else { 200_000 },
+            chaos_us: plan.chaos_us * 3 / 4 + 3_000_000,
+            pause_us: if is_busy { 40_000 } else { 200_000 },
             fault_us: plan.fault_us / 2 + 1_000_000,
             retry_ms: 3000 + random.below(3000) as u32,
             ..plan
@@ -62,20 +62,36 @@ impl Plan {
 /// Describes the guarantee that was violated, with the operations involved. [`Plan::watch`] can
 /// trace the partition that the error names.
 pub fn run_raft(plan: &Plan, stores: &mut dyn Stores) -> Result<Report, String> {
-    let mut sim = Simulation::new(plan, stores, Protocol::Raft)?;
+    run_simulation(Simulation::new(plan, stores, Protocol::Raft)?, false)
+}
+
+/// Like [`run_raft`], but [`Fault::Replace`] also removes the majorities of tablets. Their recovery
+/// can lose writes, so the history is not checked. The cluster must converge and accept writes.
+///
+/// # Errors
+/// As for [`run_raft`].
+pub fn run_raft_recovery(plan: &Plan, stores: &mut dyn Stores) -> Result<Report, String> {
+    run_simulation(Simulation::new(plan, stores, Protocol::Raft)?, true)
+}
+
+fn run_simulation(mut sim: Simulation<'_>, loses_majorities: bool) -> Result<Report, String> {
     let keyspace = create_keyspace(&mut sim)?;
     let (clients, faults) = (Clients::start(&mut sim, keyspace), Faults::start(&mut sim, keyspace));
     let mut run = RaftRun { sim, keyspace, clients, faults };
+    (run.faults.removes_majorities, run.clients.expects_lost_writes) =
+        (loses_majorities, loses_majorities);
     run.run_and_check().map_err(|failure| run.sim.append_log(failure))
 }
 
 fn create_keyspace(sim: &mut Simulation<'_>) -> Result<KeyspaceId, String> {
     let factor = [1, 2, 5, 5].get(sim.random.below(16) as usize).copied().unwrap_or(3);
+    // With 16 tablets, most groups are idle.
+    let tablet_count = if sim.random.per_mille(70) { 16 } else { 1 << sim.random.below(3) };
     let settings = Settings {
         name: RAFT.to_owned(),
         engine: RAFT.to_owned(),
         factor: ReplicationFactor::Total(factor.min(sim.plan.nodes as u16)),
-        tablets: Tablets::new(1 << sim.random.below(3)).map_err(|error| error.to_string())?,
+        tablets: Tablets::new(tablet_count).map_err(|error| error.to_string())?,
         conflict: Conflict::LastWriterWins,
         retry_ms: sim.plan.retry_ms,
     };
@@ -123,7 +139,9 @@ impl RaftRun<'_> {
         self.converge()?;
         self.clients.check_responses(&self.sim)?;
         let history = &self.clients.history;
-        checks::check(history, !self.sim.plan.faults.contains(&Fault::ClockJump))?;
+        if !self.clients.expects_lost_writes {
+            checks::check(history, !self.sim.plan.faults.contains(&Fault::ClockJump))?;
+        }
         let mut report = self.sim.report(convergence_us);
         report.operations = history.len() as u64;
         report.done = history.iter().filter_map(Call::response).count() as u64;
@@ -162,6 +180,11 @@ impl RaftRun<'_> {
             RaftEvent::Start(client) => clients.start_next(sim, client),
             RaftEvent::Repeat(index) => clients.repeat(sim, index),
             RaftEvent::InjectFault => faults.inject_random(sim),
+            RaftEvent::RecordsDeleted(node) => Faults::scan_during_snapshot(sim, node),
+            RaftEvent::ScanThrough(partition, node) => {
+                clients
+                    .probe(sim, partition, vec![node], |_| at_level_one(scan(span(partition, ""))));
+            }
             RaftEvent::Isolate(nodes) => Faults::isolate(sim, &nodes),
             RaftEvent::WriteThrough(partition, nodes) => {
                 clients.probe(sim, partition, nodes, |id| put_register(partition, id));
@@ -186,7 +209,7 @@ impl RaftRun<'_> {
                     self.sim.log_node_states();
                     return Err(format!("the cluster did not converge: {reason}"));
                 }
-                Err(_) => {}
+                Err(_) => self.faults.replace_unusable(&mut self.sim),
             }
         }
     }

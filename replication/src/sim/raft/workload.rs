@@ -92,6 +92,15 @@ pub(super) fn scan(span: Span) -> OrderedRequest {
     read(ReadTarget::Span { span, bytes_max: PAGE_BYTES_MAX })
 }
 
+pub(super) fn at_level_one(mut request: OrderedRequest) -> OrderedRequest {
+    match &mut request {
+        OrderedRequest::Read { read, .. } => read.level = Level::ONE,
+        OrderedRequest::Transaction(transaction) => transaction.level = Level::ONE,
+        OrderedRequest::Changes(_) => {}
+    }
+    request
+}
+
 /// The generator, and the values on which it bases conditions.
 #[derive(Debug)]
 pub(super) struct Workload {
@@ -114,19 +123,13 @@ impl Workload {
     /// Returns a random request for the operation `id`, without a session token.
     pub(super) fn next(&mut self, id: u64, wall_ms: u64) -> (Partition, OrderedRequest) {
         let partition = PARTITIONS[self.random.below(PARTITIONS.len() as u64) as usize];
-        let (partition, mut request) = match self.random.below(20) {
+        let (partition, request) = match self.random.below(20) {
             0..9 => (partition, self.write(partition, id)),
             9..18 => (partition, self.read(partition, id)),
             _ => (EXPIRING, self.expiring(id, wall_ms)),
         };
-        if !request.has_writes() && self.random.per_mille(450) {
-            match &mut request {
-                OrderedRequest::Read { read, .. } => read.level = Level::ONE,
-                OrderedRequest::Transaction(transaction) => transaction.level = Level::ONE,
-                OrderedRequest::Changes(_) => {}
-            }
-        }
-        (partition, request)
+        let is_session_read = !request.has_writes() && self.random.per_mille(450);
+        (partition, if is_session_read { at_level_one(request) } else { request })
     }
 
     fn pick(&mut self, partition: Partition, prefix: char, count: u64) -> Key {
