@@ -100,7 +100,10 @@ impl Leadership {
         }
         let expires_ms = self.proposer.on_applied(io, replica.visible_index);
         self.note_expiry(expires_ms);
-        while let Some(calls) = self.reads.release(replica.visible_index) {
+        // A read must see all changes up to its version, or a watch from there would miss some.
+        while replica.visible_index >= replica.applied.position.index
+            && let Some(calls) = self.reads.release(replica.visible_index)
+        {
             calls.into_iter().for_each(|call| reads::start(io, call, replica.applied.version));
         }
         self.reads.start_round(io, consensus);

@@ -2,9 +2,10 @@
 
 use super::{KEYSPACE, connect, describe, grpc, receive};
 use crate::node::Node;
+use futures_util::future::join_all;
 use std::time::Instant;
 use treering_server::base::wire::v1::{self, GetRequest, ReadOptions, RouteRequest};
-use treering_server::client::{Level, Watch};
+use treering_server::client::{Keyspace, Level, Transaction, Watch};
 
 /// Starts 3 nodes with a raft keyspace of one tablet. Returns them in the order of its members.
 async fn start_cluster() -> Vec<Node> {
@@ -24,10 +25,37 @@ async fn start_cluster() -> Vec<Node> {
     nodes
 }
 
+/// Asserts that each read has seen exactly the writes up to its tablet version. A watch that starts
+/// there then misses no change.
+async fn check_tablet_versions(ledger: &Keyspace) {
+    let write = async |_| {
+        let mut versions = Vec::new();
+        for _ in 0..100 {
+            let increment = Transaction::new("rings").increment("", 1);
+            versions.push(ledger.transact(increment).await.unwrap().version());
+        }
+        versions
+    };
+    let read = async |_| {
+        let mut reads = Vec::new();
+        for _ in 0..100 {
+            reads.push(ledger.get("rings").await.unwrap());
+        }
+        reads
+    };
+    let (versions, reads) = tokio::join!(join_all((0..8).map(write)), join_all((0..8).map(read)));
+    let versions = versions.concat();
+    for read in reads.concat() {
+        let latest = versions.iter().filter(|version| **version <= read.tablet_version()).max();
+        assert_eq!(read.version(), latest.copied());
+    }
+}
+
 #[tokio::test]
 async fn a_majority_continues_and_a_minority_serves_only_level_one() {
     let mut nodes = start_cluster().await;
     let ledger = connect(&nodes[2]).await.keyspace(KEYSPACE);
+    check_tablet_versions(&ledger).await;
     let session = ledger.session();
     for count in 1..=50 {
         session.put("oak", count.to_string()).await.unwrap();
