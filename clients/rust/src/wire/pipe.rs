@@ -87,6 +87,14 @@ mod tests {
     use crate::proto::{self, pipe_request, pipe_response};
     use prost::Message;
 
+    // Released code may match on all variants of these enums, so they must not gain any.
+    const _: fn(pipe_request::Operation, pipe_response::Outcome) = |operation, outcome| {
+        use pipe_request::Operation::{Delete, Get, Put, Write};
+        use pipe_response::Outcome::{Error, Found, Written};
+        let (Get(_) | Put(_) | Delete(_) | Write(_)) = operation;
+        let (Found(_) | Written(_) | Error(_)) = outcome;
+    };
+
     #[test]
     fn requests_have_the_encoding_of_the_generated_message() {
         use pipe_request::{ExtendedOperation as Extended, Operation as Released};

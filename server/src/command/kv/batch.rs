@@ -48,6 +48,8 @@ struct Write {
     attempts: Attempts,
     /// The last error, or `None` once the write is acknowledged.
     error: Option<Error>,
+    /// The version of an acknowledged write in a raft keyspace, or 0.
+    version: u64,
 }
 
 impl Write {
@@ -121,7 +123,8 @@ impl Batch {
                 )));
             }
             let attempts = Attempts::new(batch_operation(batch, writes.len()));
-            writes.push(Write { line, request, attempts, error: Some(no_response("no response")) });
+            let error = Some(no_response("no response"));
+            writes.push(Write { line, request, attempts, error, version: 0 });
         }
         Ok(writes)
     }
@@ -190,7 +193,11 @@ impl Batch {
             let error = write.error.as_ref().map(|error| &error.message);
             match (self.common.target.json, error) {
                 (true, _) => {
-                    output::print_json(&json!({ "line": line, "outcome": outcome, "error": error }))
+                    let mut document = json!({ "line": line, "outcome": outcome, "error": error });
+                    if write.version != 0 {
+                        document["version"] = write.version.into();
+                    }
+                    output::print_json(&document)
                 }
                 (false, None) => output::print_line(&format!("line {line}: {outcome}")),
                 (false, Some(error)) => {
@@ -214,7 +221,9 @@ fn record_outcomes(writes: Vec<&mut Write>, response: BatchWriteResponse) {
     use ErrorReason::{Forgotten, UnknownOutcome, Unspecified};
     for (write, outcome) in writes.into_iter().zip(response.outcomes) {
         match outcome.outcome {
-            Some(Outcome::Written(_)) => write.error = None,
+            Some(Outcome::Written(receipt)) => {
+                (write.error, write.version) = (None, receipt.version)
+            }
             Some(Outcome::Error(error)) => {
                 if !matches!(error.reason(), UnknownOutcome | Forgotten | Unspecified) {
                     write.attempts.on_rejected();

@@ -72,4 +72,6 @@ fn commands_report_results_and_failed_conditions() {
     let changes: Vec<Value> = watched.lines().map(|line| json(line.to_owned())).collect();
     assert_eq!((&changes[0]["value"], &changes[1]["is_deleted"]), (&json!("7"), &json!(true)));
     assert_eq!(json(ok("scan ada --json"))["version"], changes[0]["version"]);
+    let written = json(expect(0, "batch --json", r#"{"key":"elm","value":"1"}"#).0);
+    ok(&format!("delete elm --if-version {}", written["version"]));
 }
