@@ -13,8 +13,8 @@ pub(super) struct CorruptRecords {
 }
 
 impl CorruptRecords {
-    /// Marks a random record in `column_families` as corrupt. If a stored `key` is given, only its records
-    /// are candidates. Returns the record's key, or `None` if there is no candidate.
+    /// Marks a random record in `column_families` as corrupt. If a stored `key` is given, only its
+    /// records are candidates. Returns the record's key, or `None` if there is no candidate.
     pub(super) fn corrupt_random_record(
         &mut self,
         store: &dyn Store,

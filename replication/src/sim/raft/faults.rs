@@ -99,7 +99,7 @@ impl Faults {
             && sim.apply_command(&Command::SetFactor { keyspace: self.keyspace, factor })
     }
 
-    /// Destroys `node` and adds a replacement, unless a tablet would lose a majority that it must keep.
+    /// Destroys `node` and adds a replacement, unless a tablet would lose a required majority.
     fn replace(&self, sim: &mut Simulation<'_>, node: NodeId) -> bool {
         let remains = |other| other != node && sim.cluster.node(other).is_some();
         let is_fatal = self.keyspace(sim).tablets().any(|(_, it)| it.has_lost_majority(remains));
@@ -138,9 +138,8 @@ impl Faults {
     }
 
     fn remove_drained(&self, sim: &mut Simulation<'_>) -> bool {
-        let mut drained = sim.cluster.nodes().filter(|it| it.weight == 0).map(|it| it.id);
-        let node = drained.find(|node| !self.keyspace(sim).is_held_by(*node));
-        drop(drained);
+        let drained = sim.cluster.nodes().filter(|it| it.weight == 0).map(|it| it.id);
+        let node = drained.filter(|node| !self.keyspace(sim).is_held_by(*node)).min();
         let Some(node) = node else { return false };
         let is_removed = sim.apply_command(&Command::RemoveNode { node, is_dead: false });
         if is_removed {
@@ -150,8 +149,8 @@ impl Faults {
         is_removed
     }
 
-    /// Corrupts a record, a log entry or other state on `node`, if every tablet has 2 other replicas. Only one node per run is
-    /// corrupted.
+    /// Corrupts a record, a log entry or other state on `node`, if every tablet has 2 other
+    /// replicas. Only one node per run is corrupted.
     fn damage(&mut self, sim: &mut Simulation<'_>, node: NodeId) -> bool {
         let keyspace = self.keyspace(sim);
         if keyspace.moves_left() > 0
@@ -223,10 +222,10 @@ impl Faults {
         let previous = std::mem::replace(&mut self.epoch, sim.cluster.epoch());
         if previous != self.epoch && sim.plan.faults.contains(&Fault::Partition) {
             let tablets = self.keyspace(sim).tablets().map(|(_, tablet)| tablet);
-            let mut switched = tablets.filter(|it| it.phase() == Phase::Switched);
-            let old =
-                switched.find(|it| it.members().since > previous).map(|it| it.sources().to_vec());
-            drop(switched);
+            let old = tablets
+                .filter(|it| it.phase() == Phase::Switched)
+                .find(|it| it.members().since > previous)
+                .map(|it| it.sources().to_vec());
             if let Some(old) = old.filter(|_| sim.random.per_mille(400)) {
                 Faults::partition_after_switch(sim, old);
             }
