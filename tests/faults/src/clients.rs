@@ -130,10 +130,14 @@ impl Clients {
 
     /// Checks the history so far.
     pub(crate) fn check(&self, findings: &mut Findings) {
-        let history = self.history.snapshot();
-        for (key, operations) in &history {
+        for (key, operations) in &self.history.snapshot() {
             findings.add(key, operations, check(key.workload, operations));
         }
+    }
+
+    /// Counts the operations so far, and requires that enough have succeeded.
+    pub(crate) fn count(&self, findings: &mut Findings) {
+        let history = self.history.snapshot();
         for workload in Workload::ALL {
             let count = |is_counted: fn(&Operation) -> bool| {
                 let keys = history.iter().filter(|(key, _)| key.workload == workload);

@@ -40,7 +40,8 @@ struct Arguments {
     /// Seconds of faults in each run. A run goes on until every kind of fault has fired
     #[arg(long, default_value_t = 60, value_parser = clap::value_parser!(u64).range(..=3600))]
     secs: u64,
-    /// End each run after --secs, even if some kinds of fault have not fired
+    /// End each run after --secs if enough operations have succeeded, even if some kinds of fault
+    /// have not fired
     #[arg(long)]
     quick: bool,
     /// Test only the keyspace with this engine [default: both, in one cluster]

@@ -20,7 +20,8 @@ use tokio::runtime::Runtime;
 use tokio::task::JoinHandle;
 use treering_random::Random;
 
-/// After its time is up, a run draws up to this many more cycles for faults that have not fired.
+/// After its time is up, a run draws up to this many more cycles for faults that have not fired, or
+/// while too few operations have succeeded.
 const EXTRA_CYCLE_COUNT_MAX: u32 = 4;
 
 struct Run<'a> {
@@ -55,9 +56,17 @@ impl Load {
         quorum.into_iter().chain(raft).collect()
     }
 
-    /// Checks the histories so far.
-    fn check(&self) -> Findings {
+    /// Counts the operations so far. The result has gaps if too few have succeeded.
+    fn count(&self) -> Findings {
         let mut findings = Findings::default();
+        self.quorum.iter().for_each(|clients| clients.count(&mut findings));
+        self.raft.iter().for_each(|clients| clients.count(&mut findings));
+        findings
+    }
+
+    /// Counts and checks the operations so far.
+    fn check(&self) -> Findings {
+        let mut findings = self.count();
         self.quorum.iter().for_each(|clients| clients.check(&mut findings));
         self.raft.iter().for_each(|clients| clients.check(&mut findings));
         if let count @ 1.. = self.dispatcher.stray_response_count() {
@@ -111,7 +120,8 @@ impl Run<'_> {
                 for name in round.names() {
                     is_new |= *injector.fired.entry(name).or_default() == 0;
                 }
-                if is_new && !self.arguments.quick || dispatcher.now() < deadline {
+                let is_due = is_new && !self.arguments.quick || dispatcher.now() < deadline;
+                if is_due || !self.load.count().gaps.is_empty() {
                     injector.run(round)?;
                     if self.arguments.bug.is_some() && !self.load.check().violations.is_empty() {
                         return Ok(());

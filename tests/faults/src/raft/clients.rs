@@ -94,6 +94,11 @@ impl Clients {
         for (partition, operations) in &history {
             findings.add(partition, operations, check(partition.workload, operations));
         }
+    }
+
+    /// Counts the operations so far, and requires that enough have succeeded.
+    pub(crate) fn count(&self, findings: &mut Findings) {
+        let history = self.history.lock();
         for workload in Workload::ALL {
             let count = |is_counted: fn(&Operation) -> bool| {
                 let partitions = history.iter().filter(|it| it.0.workload == workload);
