@@ -91,8 +91,10 @@ fn to_json(common: &KvOptions, response: &TransactResponse) -> serde_json::Value
         results.iter().map(|it| it.value.as_ref().map(|value| common.value_fields(value))).collect()
     };
     let verdict = response.verdict().as_str_name().trim_start_matches("VERDICT_").to_lowercase();
-    let mut document = json!({ "verdict": verdict, "version": response.version });
+    let mut document = json!({ "verdict": verdict, "tablet_version": response.version });
     if response.verdict() == Verdict::Committed {
+        // A failure has none, so that a script cannot mistake another client's version for its own.
+        document["version"] = response.version.into();
         document["results"] = values(&response.results);
     } else {
         document["failed_index"] = response.failed_index.into();

@@ -34,7 +34,8 @@ fn commands_report_results_and_failed_conditions() {
     assert_eq!(read["values"][0]["version"], version);
     assert!(read["values"][0]["expires_ms"].is_u64() && read["tablet_version"].is_u64());
     let (stdout, stderr) = expect(8, "put lock you --if-absent --json", "");
-    assert_eq!(json(stdout)["current"], read["values"]);
+    let failure = json(stdout);
+    assert_eq!((&failure["current"], &failure["version"]), (&read["values"], &Value::Null));
     assert!(stderr.contains(&format!("has a value with version {version}")), "{stderr}");
     expect(8, "delete lock --if-value you", "");
     expect(2, "put lock you --if-absent --if-version 1", "");
