@@ -31,8 +31,8 @@ enum Role {
     LoadFailed,
     /// The node has no replica. If it had one, it deleted it in this epoch.
     Absent(Option<Epoch>),
-    /// The replica's votes or log are corrupt, so it could break its promises. It stays silent until
-    /// the tablet moves away.
+    /// The replica's votes or log are corrupt, so it could break its promises. It stays silent
+    /// until the tablet moves away.
     Unusable,
     Replica(Box<Replica>),
 }
@@ -217,7 +217,11 @@ impl Group {
                 }
             }
             (Purpose::Sync(write), _) => self.writer.on_synced(io, write, response.err()),
-            (Purpose::Read(call, version), _) => {
+            (Purpose::Read(call, mut version), role) => {
+                // The data lacks the entries of a failed write.
+                if let (Role::Replica(replica), true) = (role, self.writer.has_failed_write()) {
+                    version = version.min(replica.visible_version());
+                }
                 match response.and_then(|it| reads::finish(io, &call.request, version, it)) {
                     Ok(response) => io.respond(call, response),
                     Err(error) => {

@@ -43,6 +43,11 @@ impl Writer {
         self.error
     }
 
+    /// Returns whether the last write has failed, and has not been repeated yet.
+    pub(super) fn has_failed_write(&self) -> bool {
+        self.write_retry_us.is_some()
+    }
+
     /// Returns whether a change has yet to be written.
     pub(super) fn is_busy(&self) -> bool {
         self.in_flight.is_some() || !self.queued.is_empty() || self.sync_needed > self.last_started

@@ -12,30 +12,30 @@ use std::collections::VecDeque;
 
 /// Identifies a log entry.
 #[derive(Clone, Copy, Debug, Default, Deserialize, Eq, Ord, PartialEq, PartialOrd, Serialize)]
-pub(in crate::raft) struct Position {
-    pub(in crate::raft) term: u64,
-    pub(in crate::raft) index: u64,
+pub(crate) struct Position {
+    pub(crate) term: u64,
+    pub(crate) index: u64,
 }
 
 /// A log entry. The first entry of each leader has no data.
 #[derive(Clone, Debug)]
-pub(in crate::raft) struct Entry {
-    pub(in crate::raft) position: Position,
+pub(crate) struct Entry {
+    pub(crate) position: Position,
     /// The data is a configuration, not a batch.
-    pub(in crate::raft) is_config: bool,
-    pub(in crate::raft) data: Bytes,
+    pub(crate) is_config: bool,
+    pub(crate) data: Bytes,
 }
 
 impl Entry {
     /// Appends the stored encoding: `term varint | is_config u8 | data`.
-    pub(in crate::raft) fn encode(&self, bytes: &mut Vec<u8>) {
+    pub(crate) fn encode(&self, bytes: &mut Vec<u8>) {
         bytes.reserve(11 + self.data.len());
         put_varint(bytes, self.position.term);
         bytes.push(self.is_config.into());
         bytes.extend_from_slice(&self.data);
     }
 
-    pub(in crate::raft) fn decode(index: u64, bytes: &Bytes) -> Option<Entry> {
+    pub(crate) fn decode(index: u64, bytes: &Bytes) -> Option<Entry> {
         let mut rest = &bytes[..];
         let (term, kind) = (take_varint(&mut rest)?, take_u8(&mut rest).filter(|it| *it <= 1)?);
         let data = bytes.slice(bytes.len() - rest.len()..);
@@ -59,7 +59,7 @@ impl Entry {
 
 /// The durable Raft state of a replica, apart from its entries.
 #[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
-pub(in crate::raft) struct StoredLog {
+pub(crate) struct StoredLog {
     pub(super) term: u64,
     pub(super) vote: u64,
     /// A lower bound of the commit index.

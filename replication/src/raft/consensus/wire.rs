@@ -32,7 +32,7 @@ const DECLINES_LEADERSHIP: u8 = 4;
 
 /// The classes of messages that the engine treats differently.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub(in crate::raft) enum Class {
+pub(crate) enum Class {
     Append,
     Heartbeat,
     /// The response to an append or a heartbeat.
@@ -46,13 +46,13 @@ pub(in crate::raft) enum Class {
 
 /// A message of the Raft protocol.
 #[derive(Debug)]
-pub(in crate::raft) struct RaftMessage {
+pub(crate) struct RaftMessage {
     pub(super) inner: eraftpb::Message,
     /// The message is an empty append at the start of the sender's log. A follower that cannot
     /// match it needs a snapshot.
     pub(super) starts_log: bool,
     /// The sender should not become the leader now.
-    pub(in crate::raft) declines_leadership: bool,
+    pub(crate) declines_leadership: bool,
 }
 
 impl RaftMessage {
@@ -66,30 +66,31 @@ impl RaftMessage {
         RaftMessage { inner, starts_log, declines_leadership: false }
     }
 
-    pub(in crate::raft) fn sender(&self) -> Member {
+    pub(crate) fn sender(&self) -> Member {
         Member(self.inner.from)
     }
 
-    pub(in crate::raft) fn recipient(&self) -> Member {
+    pub(crate) fn recipient(&self) -> Member {
         Member(self.inner.to)
     }
 
-    pub(in crate::raft) fn term(&self) -> u64 {
+    pub(crate) fn term(&self) -> u64 {
         self.inner.term
     }
 
     /// Returns the position at which the sender's log starts, if the recipient seems to lack it.
-    pub(in crate::raft) fn log_start(&self) -> Option<Position> {
+    pub(crate) fn log_start(&self) -> Option<Position> {
         self.starts_log.then_some(Position { term: self.inner.log_term, index: self.inner.index })
     }
 
-    /// Returns whether this only tells a deposed leader of the newer term, and acknowledges nothing.
-    pub(in crate::raft) fn is_term_notice(&self) -> bool {
+    /// Returns whether this only reports a newer term to a deposed leader. It
+    /// acknowledges nothing.
+    pub(crate) fn is_term_notice(&self) -> bool {
         let it = &self.inner;
         it.msg_type == MessageType::MsgAppendResponse && it.index == 0 && !it.reject
     }
 
-    pub(in crate::raft) fn class(&self) -> Class {
+    pub(crate) fn class(&self) -> Class {
         match self.inner.msg_type {
             MessageType::MsgAppend => Class::Append,
             MessageType::MsgHeartbeat => Class::Heartbeat,
@@ -101,7 +102,7 @@ impl RaftMessage {
         }
     }
 
-    pub(in crate::raft) fn encode(&self, bytes: &mut Vec<u8>) {
+    pub(crate) fn encode(&self, bytes: &mut Vec<u8>) {
         let it = &self.inner;
         let kind = KINDS.iter().position(|kind| *kind == it.msg_type);
         bytes.reserve(64 + it.entries.iter().map(|entry| entry.data.len() + 16).sum::<usize>());
@@ -125,7 +126,7 @@ impl RaftMessage {
     }
 
     /// Decodes a message without copying its entries. Returns `None` if it is malformed.
-    pub(in crate::raft) fn decode(bytes: &Bytes) -> Option<RaftMessage> {
+    pub(crate) fn decode(bytes: &Bytes) -> Option<RaftMessage> {
         let rest = &mut &bytes[..];
         let (msg_type, flags) = (*KINDS.get(usize::from(take_u8(rest)?))?, take_u8(rest)?);
         let reject = flags & IS_REJECTION != 0;

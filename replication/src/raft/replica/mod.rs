@@ -122,7 +122,7 @@ impl Replica {
         })
     }
 
-    /// Creates an empty replica. Without the group's first configuration, it starts from a snapshot.
+    /// Creates an empty replica. Without the first configuration, it starts from a snapshot.
     pub(super) fn create(
         io: &Io<'_, '_>,
         writer: &mut Writer,
@@ -154,6 +154,10 @@ impl Replica {
 
     pub(super) fn is_damaged(&self) -> bool {
         self.is_damaged
+    }
+
+    pub(super) fn visible_version(&self) -> Version {
+        self.visible.version
     }
 
     pub(super) fn recency(&self) -> Recency {

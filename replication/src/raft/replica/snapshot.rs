@@ -93,8 +93,8 @@ impl Download {
         Some(Snapshot { applied, config, consistent_index: self.end_index })
     }
 
-    /// Requests the next page from `source` if that is due. A new copy must start at `min_position` or
-    /// later. Any replica can continue a copy, because all apply the same log.
+    /// Requests the next page from `source` if that is due. A new copy must start at `min_position`
+    /// or later. Any replica can continue a copy, because all apply the same log.
     pub(super) fn request_page(
         &mut self,
         io: &mut Io<'_, '_>,

@@ -124,7 +124,7 @@ impl Watchers {
 }
 
 /// Decodes the result of a scan of the log. Returns `None` if an entry is malformed or missing.
-pub(in crate::raft) fn decode_entries(stored: &[(Bytes, Bytes)]) -> Option<Vec<Entry>> {
+pub(crate) fn decode_entries(stored: &[(Bytes, Bytes)]) -> Option<Vec<Entry>> {
     let entries = stored.iter().map(|(key, entry)| Entry::decode(split_key(key)?.0, entry));
     let entries: Vec<Entry> = entries.collect::<Option<_>>()?;
     let follows = |pair: &[Entry]| pair[0].position.index + 1 == pair[1].position.index;
