@@ -154,7 +154,7 @@ impl ScanPages {
                 let key = self.request.key.clone();
                 if !key.is_empty() {
                     let token = self.keyspace.session_token(&key).await?;
-                    self.request.options.get_or_insert_default().min_version = token;
+                    self.raise_min_version(token);
                 }
                 let page = self.pages.next(inner, &self.request, self.can_resume).await?;
                 let Some(page) = page else { return Ok(None) };
@@ -169,12 +169,21 @@ impl ScanPages {
         };
         (self.has_started, self.can_resume) = (true, !page.cursor.is_empty());
         self.is_done = page.is_last;
+        self.raise_min_version(page.tablet_version);
         self.request.cursor = page.cursor.clone();
         if self.request.limit > 0 {
             self.request.limit = self.request.limit.saturating_sub(page.entries.len() as u64);
             self.is_done |= self.request.limit == 0;
         }
         Ok(Some(page))
+    }
+
+    /// Keeps the later pages of a partition from being read at an older state than `version`.
+    fn raise_min_version(&mut self, version: u64) {
+        if !self.request.key.is_empty() {
+            let options = self.request.options.get_or_insert_default();
+            options.min_version = options.min_version.max(version);
+        }
     }
 
     /// Returns the first page of a short scan, or `None` if the scan needs a stream.

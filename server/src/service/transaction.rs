@@ -124,7 +124,7 @@ fn no_memory(admission: &Admission, has_writes: bool) -> Error {
         return rejection;
     }
     let message = "the node has no memory for the result of the transaction, which may have been \
-        applied; retry with the same operation id to get the result";
+        applied; if it had an operation id, retry with that id to get the result";
     let unknown = new_error(Code::DeadlineExceeded, ErrorReason::UnknownOutcome, message);
     Error { retry_after_ms: rejection.retry_after_ms, ..unknown }
 }

@@ -128,6 +128,9 @@ impl Scan {
             return Ok(false);
         }
         request.cursor = page.cursor;
+        if let Some(options) = request.options.as_mut().filter(|_| !request.key.is_empty()) {
+            options.min_version = options.min_version.max(page.tablet_version);
+        }
         request.limit = request.limit.saturating_sub(page.entries.len() as u64);
         let is_at_limit = self.limit > 0 && request.limit == 0;
         if is_at_limit && self.print_cursor {
