@@ -1,8 +1,9 @@
 //! Reads a replica's records for a client. The caller has decided that the replica may serve them.
 
 use super::evaluate::{Values, evaluate, is_live, read_set};
-use super::io::{Call, Io, Purpose};
+use super::io::{Call, Io, Purpose, timeline_version};
 use super::layout::decode_record;
+use crate::base::planted::{Bug, planted};
 use crate::engine::{
     OrderedRequest, OrderedResponse, Page, Read, ReadEntry, ReadTarget, RequestError,
     TransactionResult, Value, Version, VersionedValue,
@@ -48,6 +49,16 @@ pub(super) fn finish(
     version: Version,
     response: StoreResponse,
 ) -> Result<OrderedResponse, StoreError> {
+    // Only a leader that has confirmed its leadership reads without having reached the token.
+    if let Some(token) = timeline_version(request).filter(|token| *token > version)
+        && !planted(Bug::RaftSessionTokenIgnored)
+    {
+        return Ok(OrderedResponse::Refused(RequestError::invalid(format!(
+            "the session token {} is ahead of the tablet's latest version {}, so it belongs to \
+             another partition or its write was lost in a recovery; start a new session",
+            token.0, version.0
+        ))));
+    }
     let now_ms = io.wall_us() / 1000;
     let entry = |key, record| {
         let live = decode(record)?.filter(|value| is_live(value, now_ms));

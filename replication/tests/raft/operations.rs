@@ -6,8 +6,9 @@ use bytes::Bytes;
 use treering_replication::base::ids::NodeId;
 use treering_replication::cluster::{Command, RAFT, RETRY_MS};
 use treering_replication::engine::{
-    ChangePage, ChangesRequest, Condition, Engine, Expectation, OrderedRequest, OrderedResponse,
-    RequestError, Step, Transaction, VALUE_BYTES_MAX, Verdict, Version, VersionedValue,
+    ChangePage, ChangesRequest, Condition, Engine, Expectation, Level, OrderedRequest,
+    OrderedResponse, RequestError, Step, Transaction, VALUE_BYTES_MAX, Verdict, Version,
+    VersionedValue,
 };
 use treering_replication::raft::{Raft, RaftLimits};
 use treering_replication::store::{ColumnFamily, Span};
@@ -175,5 +176,16 @@ fn dropping_the_keyspace_ends_its_requests_and_deletes_its_data() {
     for node in 1..=3 {
         assert_eq!(it.records(node), []);
         assert_eq!(it.stored(node, ColumnFamily::engine_state(it.keyspace)), []);
+    }
+}
+
+#[test]
+fn session_token_that_the_tablet_never_reached_is_rejected() {
+    let mut it = Fixture::new(3);
+    let version = it.put(1, &oak(), "leaf").unwrap();
+    for node in 1..=3 {
+        assert_eq!(it.read(node, &oak(), (Level::ONE, version)).unwrap().1, version);
+        let error = it.read(node, &oak(), (Level::ONE, Version(version.0 + 1))).unwrap_err();
+        assert!(error.to_string().contains("is ahead of the tablet"), "{error}");
     }
 }

@@ -227,7 +227,7 @@ impl Replica {
                 return reads::start(io, call, self.applied.version);
             }
         }
-        // A session can be ahead of the leader after a recovery, and then reads the latest state.
+        // A leader that is behind a session confirms that no later version exists.
         if let Some(leadership) = &mut self.leadership
             && !is_watch
             && knows_time
