@@ -87,7 +87,7 @@ client then writes to every tablet at once, through the other nodes. The time la
 until that client exits, so it includes the client's start and its delays between retries.
 
 **Idle CPU.** The figure is that of the busiest of 3 nodes, once every tablet has a leader. The
-cluster also has its default keyspace. A round lasts twice as long as a timed workload."""
+cluster has no other keyspace. A round lasts twice as long as a timed workload."""
 
 
 def render(results: Results) -> str:

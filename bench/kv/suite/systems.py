@@ -130,7 +130,10 @@ class Treering(System):
         for _ in range(node_count):
             self.add_node()
         self.wait_for_moves()
-        voter_count = min(node_count, 3)
+        self.wait_for_voters()
+
+    def wait_for_voters(self) -> None:
+        voter_count = min(len(self.processes), 3)
         self.wait_until(lambda: sum(it["is_voter"] for it in self.status()["nodes"]) == voter_count)
 
     def add_node(self) -> None:
@@ -177,12 +180,16 @@ class Treering(System):
 
 
 class RaftTreering(Treering):
-    """A cluster whose clients use the first of its keyspaces with the Raft engine."""
+    """A cluster that has only keyspaces with the Raft engine. Its clients use the first."""
 
     keyspace_count = 1
 
     def start(self, node_count: int) -> None:
-        super().start(node_count)
+        self.add_node()
+        self.cli("keyspace", "drop", "default")
+        for _ in range(1, node_count):
+            self.add_node()
+        self.wait_for_voters()
         for index in range(self.keyspace_count):
             self.cli("keyspace", "create", f"raft{index}", "--engine", "raft")
 
