@@ -247,6 +247,9 @@ impl Replica {
             return;
         }
         match class {
+            // A pre-vote names the term after its sender's. If the sender's is later than this one,
+            // the leader is outdated, and may not know the sender or any other live member.
+            Class::PreVote if term > self.consensus.term() + 1 => self.consensus.step_down(),
             // A replica that cannot reach a working leader must not depose it.
             Class::PreVote if self.consensus.is_leader() => {
                 return self.consensus.send_heartbeats();
