@@ -7,7 +7,7 @@ use std::net::TcpListener;
 use std::path::Path;
 use std::process::{Child, Command, Output, Stdio};
 use std::sync::Mutex;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use tempfile::{NamedTempFile, TempDir};
 
 /// The number of polls after which [`wait_until`] fails. A poll typically takes 10 ms or more.
@@ -275,8 +275,15 @@ impl Transcript {
     }
 }
 
-/// Polls `condition` until it returns true. It does not sleep, so `condition` should make a real
-/// call. Panics after [`POLL_COUNT_MAX`] polls.
+/// Polls `condition` until it returns true. Panics after [`POLL_COUNT_MAX`] polls.
 pub(crate) fn wait_until(description: &str, mut condition: impl FnMut() -> bool) {
-    assert!((0..POLL_COUNT_MAX).any(|_| condition()), "gave up waiting until {description}");
+    for _ in 0..POLL_COUNT_MAX {
+        let start = Instant::now();
+        if condition() {
+            return;
+        }
+        // Most polls start a process, so without a pause they would occupy a core.
+        std::thread::sleep(Duration::from_millis(50).min(3 * start.elapsed()));
+    }
+    panic!("gave up waiting until {description}");
 }
