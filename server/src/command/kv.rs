@@ -4,6 +4,7 @@
 mod batch;
 mod conditional;
 mod delete_range;
+mod json;
 mod range;
 mod scan;
 mod transact;
@@ -231,14 +232,18 @@ impl KvCommand {
 
 /// Converts a TTL in seconds to milliseconds, or to 0 if there is none.
 fn parse_ttl_ms(seconds: Option<f64>) -> Result<u64> {
-    let ttl = seconds.map(Duration::try_from_secs_f64).transpose();
-    match ttl.map_err(|error| Error::setting("ttl", error.to_string()))? {
-        Some(ttl) if ttl.as_millis() == 0 => {
-            let detail = "must be at least 0.001 (1 millisecond); omit --ttl for a value that does \
-                not expire";
-            Err(Error::setting("ttl", detail).into())
-        }
-        ttl => Ok(ttl.map_or(0, |ttl| u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX))),
+    let ttl_ms = seconds.map_or(Ok(0), ttl_to_ms).map_err(|cause| {
+        Error::setting("ttl", format!("{cause}; omit --ttl for a value that does not expire"))
+    });
+    Ok(ttl_ms?)
+}
+
+/// Converts a TTL in seconds to milliseconds, or returns what is wrong with it.
+fn ttl_to_ms(seconds: f64) -> std::result::Result<u64, &'static str> {
+    match Duration::try_from_secs_f64(seconds).map(|ttl| ttl.as_millis()) {
+        Ok(ttl_ms @ 1..) => Ok(u64::try_from(ttl_ms).unwrap_or(u64::MAX)),
+        Err(_) if seconds > 0.0 => Err("is too large"),
+        _ => Err("must be at least 0.001 (1 millisecond)"),
     }
 }
 

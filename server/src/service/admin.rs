@@ -83,6 +83,20 @@ fn invalid_argument(message: impl Into<String>) -> Status {
     to_status(new_error(Code::InvalidArgument, ErrorReason::Invalid, message))
 }
 
+/// Names the commands to run if a node was not removed because it holds data. A refusal arrives
+/// from the metadata leader as text.
+fn suggest_drain(status: Status, id: u64) -> Status {
+    let holds_data = treering_replication::Error::NodeHoldsData { node: NodeId(id) };
+    if !status.message().contains(&holds_data.to_string()) {
+        return status;
+    }
+    let message = format!(
+        "node {id} still holds data; run `treering node drain {id}` and `treering status --wait` \
+         first, or add --dead if the node is permanently lost"
+    );
+    to_status(new_error(Code::FailedPrecondition, ErrorReason::Invalid, message))
+}
+
 fn store_failed(cause: impl ToString) -> Status {
     to_status(new_error(Code::FailedPrecondition, ErrorReason::StoreFailed, cause.to_string()))
 }
@@ -522,7 +536,8 @@ impl Admin for AdminService {
         self.authorize(&request, Right::Admin)?;
         let RemoveNodeRequest { id, is_dead } = request.into_inner();
         let was_unreachable = is_dead || !self.check_handed_back(NodeId(id)).await?;
-        self.change(Command::RemoveNode { node: NodeId(id), is_dead }).await?;
+        let removed = self.change(Command::RemoveNode { node: NodeId(id), is_dead }).await;
+        removed.map_err(|status| suggest_drain(status, id))?;
         Ok(Response::new(RemoveNodeResponse { was_unreachable }))
     }
 

@@ -100,7 +100,11 @@ impl Deleter {
         let read = request::for_page(target, options, timeout_ms, is_raft)?;
         let mode = request::write_mode(Some(self.options))?;
         let convert = |Completion { response, substitute_count, version }| {
-            Ok((response::into_page(response)?, substitute_count, version.unwrap_or_default().0))
+            Ok((
+                response::into_page(response, version)?,
+                substitute_count,
+                version.unwrap_or_default().0,
+            ))
         };
         let (page, substitute_count, version) =
             self.execute(Method::Scan, read, Cost::Scan, convert).await?;

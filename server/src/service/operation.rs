@@ -377,5 +377,5 @@ fn read_completion(response: OrderedResponse) -> Completion {
         OrderedResponse::Refused(error) => error,
         _ => RequestError::invalid("internal error: the response to a read has no entries"),
     };
-    Response::Refused(error).into()
+    Completion { version: Some(Version(0)), ..Response::Refused(error).into() }
 }

@@ -273,7 +273,8 @@ impl PendingOperation {
         let outcome = match prepared {
             Ok((mut scan, Some(read))) => {
                 let callback = move |Completion { response, substitute_count, version }| {
-                    let page = response::into_page(response).map(|page| scan.advance(page));
+                    let page =
+                        response::into_page(response, version).map(|page| scan.advance(page));
                     let page = page.map(|page| to_scan_response(page, substitute_count, version));
                     self.complete(page.map(Outcome::Scanned));
                 };

@@ -101,6 +101,54 @@ pub(super) fn from_request_error(cause: &RequestError) -> Error {
     Error { retry_after_ms, ..new_error(code, reason, cause.to_string()) }
 }
 
+/// The kind of a request to a raft keyspace, which determines the remedy for its failure.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub(super) enum Access {
+    Read,
+    Write,
+    Watch,
+}
+
+/// Like [`from_request_error`], for a raft keyspace. Its requests depend on a leader and a
+/// majority, and not on a number of responses.
+pub(super) fn from_raft_error(cause: &RequestError, access: Access) -> Error {
+    const NO_LEADER: &str = "the tablet is overloaded or has no reachable leader, which needs a \
+        majority of its replicas";
+    let error = from_request_error(cause);
+    let message = match (cause, access) {
+        (RequestError::Unavailable { reachable, members }, _) => {
+            let can_read_one = access == Access::Read && *reachable > 0;
+            format!(
+                "only {reachable} of {members} replicas are reachable, and a raft keyspace needs \
+                 a majority; retry later{}",
+                if can_read_one { " or use level ONE" } else { "" }
+            )
+        }
+        (RequestError::TimedOut { .. }, Access::Read) => format!(
+            "the read timed out, probably because {NO_LEADER}. At level ONE, the likely cause is \
+             that no reachable replica has reached the session token"
+        ),
+        (RequestError::TimedOut { .. }, Access::Write) => {
+            format!("the write timed out and was not applied, probably because {NO_LEADER}")
+        }
+        (RequestError::TimedOut { .. }, Access::Watch) => {
+            format!("the watch timed out, probably because {NO_LEADER}")
+        }
+        (RequestError::Unknown { .. }, _) => {
+            "the write may or may not have been applied: a majority of the replicas did not \
+             confirm it in time; read the key to find out, or retry with the same operation id"
+                .to_owned()
+        }
+        _ => return error,
+    };
+    Error { message, ..error }
+}
+
+/// Converts the error of a [`Completion`], which has a `version` only in a raft keyspace.
+fn from_refusal(cause: &RequestError, version: Option<Version>, access: Access) -> Error {
+    if version.is_some() { from_raft_error(cause, access) } else { from_request_error(cause) }
+}
+
 /// Returns the error for a write whose node shuts down before it responds.
 pub(super) fn shutdown_error() -> Error {
     from_request_error(&RequestError::Unknown { operation: OperationId::NONE, acknowledged: 0 })
@@ -176,16 +224,16 @@ pub(super) fn mismatched_response_error() -> Error {
 
 /// Converts the response to a point read, which is a page with one entry.
 pub(super) fn into_get_response(completion: Completion) -> Result<GetResponse, Error> {
-    let page = into_page(completion.response)?;
+    let page = into_page(completion.response, completion.version)?;
     let entry = page.entries.into_iter().next().ok_or_else(mismatched_response_error)?;
     Ok(to_get_response(entry, page.replica_count, completion.substitute_count, completion.version))
 }
 
 /// Extracts the page of entries from the response to a point read or a scan.
-pub(super) fn into_page(response: Response) -> Result<Page, Error> {
+pub(super) fn into_page(response: Response, version: Option<Version>) -> Result<Page, Error> {
     match response {
         Response::Read(page) => Ok(page),
-        Response::Refused(cause) => Err(from_request_error(&cause)),
+        Response::Refused(cause) => Err(from_refusal(&cause, version, Access::Read)),
         Response::Written(_) => Err(mismatched_response_error()),
     }
 }
@@ -196,7 +244,7 @@ pub(super) fn into_write_response(completion: Completion) -> Result<WriteRespons
         Response::Written(receipt) => {
             Ok(to_write_response(&receipt, completion.substitute_count, completion.version))
         }
-        Response::Refused(cause) => Err(from_request_error(&cause)),
+        Response::Refused(cause) => Err(from_refusal(&cause, completion.version, Access::Write)),
         Response::Read(_) => Err(mismatched_response_error()),
     }
 }

@@ -164,7 +164,7 @@ impl Scanner {
         let (response_memory, admission) =
             (Arc::clone(&self.response_memory), Arc::clone(self.service.admission()));
         let reserve = move |Completion { response, substitute_count, version }| {
-            let page = response::into_page(response)?;
+            let page = response::into_page(response, version)?;
             let bytes = page_bytes(&page) + (page.entries.len() + 1) * ENTRY_BYTES;
             match response_memory.try_reserve_for_stream(bytes) {
                 Some(reservation) => Ok((page, substitute_count, version, reservation)),

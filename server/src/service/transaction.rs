@@ -4,7 +4,7 @@ use super::kv::{KvService, draining_error};
 use super::operation::Timing;
 use super::outbox::RESPONSE_OVERHEAD_BYTES;
 use super::request::{self, build_key, expiry_ms, invalid_argument};
-use super::response::{self, new_error, reject_overloaded, to_status};
+use super::response::{self, Access, new_error, reject_overloaded, to_status};
 use crate::admission::{Admission, Cost, Reservation, ResponseMemory};
 use crate::base::planted::{Bug, planted};
 use crate::base::semaphore::Permit;
@@ -95,7 +95,8 @@ impl KvService {
         let (admission, has_writes) = (Arc::clone(self.admission()), transaction.has_writes());
         let request = OrderedRequest::Transaction(transaction);
         self.driver.enqueue_ordered(keyspace.id, request, move |response| {
-            let result = into_transact_response(response).map(|it| (it.encoded_len(), it));
+            let access = if has_writes { Access::Write } else { Access::Read };
+            let result = into_transact_response(response, access).map(|it| (it.encoded_len(), it));
             admission.window.complete_transaction(
                 cost,
                 permit,
@@ -192,10 +193,13 @@ pub(super) fn to_proto_value(stored: VersionedValue) -> v1::Value {
     v1::Value { value, written_ms, expires_ms, version: version.0 }
 }
 
-fn into_transact_response(response: OrderedResponse) -> Result<TransactResponse, Error> {
+fn into_transact_response(
+    response: OrderedResponse,
+    access: Access,
+) -> Result<TransactResponse, Error> {
     let TransactionResult { verdict, version } = match response {
         OrderedResponse::Transaction(result) => result,
-        OrderedResponse::Refused(cause) => return Err(response::from_request_error(&cause)),
+        OrderedResponse::Refused(cause) => return Err(response::from_raft_error(&cause, access)),
         _ => return Err(response::mismatched_response_error()),
     };
     let to_results = |values: Vec<Option<VersionedValue>>| {

@@ -7,7 +7,7 @@ use super::framing;
 use super::kv::{KvService, draining_error};
 use super::outbox::{Outbox, RESPONSE_OVERHEAD_BYTES};
 use super::request::{build_key, invalid_argument};
-use super::response::{self, DOMAIN, reject_overloaded, to_status};
+use super::response::{self, Access, DOMAIN, reject_overloaded, to_status};
 use super::streaming::AbortConditions;
 use super::transaction::to_proto_value;
 use crate::admission::{Reservation, ResponseMemory};
@@ -154,7 +154,9 @@ impl Watcher {
                 }
             }
             OrderedResponse::Gap { oldest } => Ok(Polled::Gap(oldest)),
-            OrderedResponse::Refused(cause) => Err(response::from_request_error(&cause)),
+            OrderedResponse::Refused(cause) => {
+                Err(response::from_raft_error(&cause, Access::Watch))
+            }
             _ => Err(response::mismatched_response_error()),
         };
         let (sender, result) = oneshot::channel();

@@ -1,5 +1,6 @@
 //! `treering batch`.
 
+use super::json::Json;
 use super::{INPUT_BYTES_MAX, KvOptions, client, explain_unimplemented, read_input};
 use crate::base::clock::Clock;
 use crate::base::wire::v1::batch_write_response::outcome::Outcome;
@@ -136,14 +137,18 @@ impl Batch {
                 r#"{cause}; each line must be one JSON object, such as {{"key":"k","value":"v"}}"#
             ))
         };
+        let parse_error = |error: serde_json::Error| match error.is_data() {
+            true => malformed(&error.to_string()),
+            false => malformed(&format!("invalid JSON at column {}", error.column())),
+        };
         // The parser would take the items of an array for the fields.
         if !text.trim_ascii_start().starts_with(b"{") {
             return Err(malformed("not an object"));
         }
-        let row: Row = serde_json::from_slice(text).map_err(|error| match error.is_data() {
-            true => malformed(&error.to_string()),
-            false => malformed(&format!("invalid JSON at column {}", error.column())),
-        })?;
+        let row: Row = serde_json::from_slice(text).map_err(parse_error)?;
+        // It also takes a null for an absent field.
+        let json: Json = serde_json::from_slice(text).map_err(parse_error)?;
+        json.into_object(&["key", "sort", "value", "delete", "ttl"])?;
         if row.delete == row.value.is_some() || row.ttl.is_some_and(|ttl| row.delete || ttl == 0) {
             return Err(Exit::Failed.with_message(
                 r#"write either a "value", optionally with a "ttl" above 0, or "delete":true"#,

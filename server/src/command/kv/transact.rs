@@ -2,6 +2,7 @@
 
 use super::{KvOptions, client, explain_unimplemented};
 use crate::base::clock::Clock;
+use crate::base::wire::v1::condition::Expected;
 use crate::base::wire::v1::{
     Condition, Step, StepResult, TransactRequest, TransactResponse, Verdict,
 };
@@ -39,12 +40,18 @@ pub(super) async fn commit(
     let (exit, cause) = match response.verdict() {
         Verdict::Committed => return Ok(response),
         Verdict::ConditionFailed => {
-            let key = name(request.conditions.get(index).map(|condition| &condition.sort));
-            let state = match response.current.get(index).and_then(|it| it.value.as_ref()) {
-                Some(value) => format!("has a value with version {}", value.version),
-                None => "has no value".to_owned(),
+            let condition = request.conditions.get(index);
+            let key = name(condition.map(|it| &it.sort));
+            let current = response.current.get(index).and_then(|it| it.value.as_ref());
+            let state = describe_mismatch(
+                condition.and_then(|it| it.expected.as_ref()),
+                current.map(|it| it.version),
+            );
+            let subject = match request.conditions.len() {
+                1 => "the condition".to_owned(),
+                _ => format!("condition {}", index + 1),
             };
-            (Exit::ConditionFailed, format!("the condition does not hold: key \"{key}\" {state}"))
+            (Exit::ConditionFailed, format!("{subject} does not hold: key \"{key}\" {state}"))
         }
         Verdict::NotACounter => {
             let key = counter();
@@ -56,6 +63,20 @@ pub(super) async fn commit(
         Verdict::Unspecified => (Exit::Failed, "the node returned an unknown verdict".to_owned()),
     };
     Err(exit.with_message(format!("{cause}; nothing was written")))
+}
+
+/// Describes how an entry differs from the `expected` state. `version` is that of its value.
+fn describe_mismatch(expected: Option<&Expected>, version: Option<u64>) -> String {
+    match (expected, version) {
+        (_, None) => "has no value".to_owned(),
+        (Some(Expected::Version(expected)), Some(version)) => {
+            format!("has version {version}, which differs from the expected version {expected}")
+        }
+        (Some(Expected::Value(_)), Some(version)) => {
+            format!("has a value that differs from the expected one (its version is {version})")
+        }
+        (_, Some(version)) => format!("already has a value with version {version}"),
+    }
 }
 
 /// Sends the request, and repeats it with the same operation ID while its outcome is unknown.

@@ -1,13 +1,15 @@
 //! `treering transaction`.
 
+use super::json::{Json, Object, mistake};
 use super::transact::commit;
-use super::{INPUT_BYTES_MAX, KvOptions, parse_ttl_ms, read_input};
+use super::{INPUT_BYTES_MAX, KvOptions, read_input, ttl_to_ms};
 use crate::base::wire::v1::condition::Expected;
 use crate::base::wire::v1::step::{self, Action};
 use crate::base::wire::v1::{Condition, Step};
-use crate::command::exit::{CommandError, Exit, Result};
+use crate::command::exit::{CommandError, Result};
 use crate::command::output;
-use serde::Deserialize;
+use bytes::Bytes;
+use serde_json::Value;
 use std::ffi::OsString;
 
 /// The arguments of `treering transaction`.
@@ -22,42 +24,10 @@ pub(in crate::command) struct Transaction {
     min_version: Option<u64>,
 }
 
-/// The document on standard input.
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Input {
-    #[serde(default, rename = "if")]
-    conditions: Vec<ConditionInput>,
-    #[serde(default, rename = "then")]
-    steps: Vec<StepInput>,
-}
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct ConditionInput {
-    #[serde(default)]
-    sort: String,
-    exists: Option<bool>,
-    version: Option<u64>,
-    value: Option<String>,
-}
-
-/// A step. The member that names its action holds the sort key.
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct StepInput {
-    get: Option<String>,
-    put: Option<String>,
-    delete: Option<String>,
-    increment: Option<String>,
-    value: Option<String>,
-    by: Option<i64>,
-    ttl: Option<f64>,
-}
-
-fn invalid(cause: impl std::fmt::Display) -> CommandError {
-    Exit::Failed.with_message(format!(
-        "invalid transaction: {cause}; `treering transaction --help` shows the format"
+fn invalid(error: CommandError) -> CommandError {
+    error.exit.with_message(format!(
+        "invalid transaction: {}; `treering transaction --help` shows the format",
+        error.message
     ))
 }
 
@@ -65,11 +35,7 @@ impl Transaction {
     pub(super) async fn run(self) -> Result<()> {
         let common = &self.common;
         let key = common.decode_key("key", self.key.clone())?;
-        let input = parse(&read_input()?)?;
-        let conditions = input.conditions.into_iter().map(|it| self.decode_condition(it));
-        let conditions = conditions.collect::<Result<_>>()?;
-        let steps: Vec<Step> =
-            input.steps.into_iter().map(|it| self.decode_step(it)).collect::<Result<_>>()?;
+        let (conditions, steps) = self.parse(&read_input()?).map_err(invalid)?;
         let min_version = self.min_version.unwrap_or(0);
         let response = commit(common, key.clone(), conditions, steps.clone(), min_version).await?;
         if common.target.json {
@@ -88,52 +54,81 @@ impl Transaction {
         output::print(lines.collect::<String>())
     }
 
-    fn decode_condition(&self, input: ConditionInput) -> Result<Condition> {
-        let expected = match (input.exists, input.version, input.value) {
-            (Some(exists), None, None) => Expected::Exists(exists),
-            (None, Some(version), None) => Expected::Version(version),
-            (None, None, Some(it)) => Expected::Value(self.common.decode_value(Some(it.into()))?),
-            _ => {
-                return Err(invalid(r#"a condition needs one of "exists", "version" and "value""#));
-            }
-        };
-        let sort = self.common.decode_key("sort", input.sort.into())?;
-        Ok(Condition { sort, expected: Some(expected) })
+    fn parse(&self, input: &[u8]) -> Result<(Vec<Condition>, Vec<Step>)> {
+        if input.len() > INPUT_BYTES_MAX {
+            return Err(mistake(format!("the input exceeds {} MiB", INPUT_BYTES_MAX >> 20)));
+        }
+        let input = input.strip_prefix("\u{feff}".as_bytes()).unwrap_or(input);
+        let input: Json = serde_json::from_slice(input)
+            .map_err(|error| mistake(format!("standard input is not valid JSON: {error}")))?;
+        let mut input = input.into_object(&["if", "then"])?;
+        Ok((
+            decode_each(input.take_array("if")?, "condition", |it| self.decode_condition(it))?,
+            decode_each(input.take_array("then")?, "step", |it| self.decode_step(it))?,
+        ))
     }
 
-    fn decode_step(&self, input: StepInput) -> Result<Step> {
-        let StepInput { get, put, delete, increment, value, by, ttl } = input;
-        let ttl_ms = parse_ttl_ms(ttl).map_err(|_| invalid(r#"a "ttl" must be at least 0.001"#))?;
-        let (sort, action) = match ([get, put, delete, increment], value, by, ttl) {
-            ([Some(sort), None, None, None], None, None, None) => (sort, Action::Get(step::Get {})),
-            ([None, Some(sort), None, None], Some(value), None, _) => {
-                let value = self.common.decode_value(Some(value.into()))?;
-                (sort, Action::Put(step::Put { value, ttl_ms }))
+    fn decode_condition(&self, input: Json) -> Result<Condition> {
+        let mut input = input.into_object(&["sort", "exists", "version", "value"])?;
+        let expected = match input.one_of(&["exists", "version", "value"])? {
+            "exists" => {
+                input.take_scalar("exists", "true or false", Value::as_bool)?.map(Expected::Exists)
             }
-            ([None, None, Some(sort), None], None, None, None) => {
-                (sort, Action::Delete(step::Delete {}))
-            }
-            ([None, None, None, Some(sort)], None, by, _) => {
-                (sort, Action::Increment(step::Increment { delta: by.unwrap_or(1), ttl_ms }))
+            "version" => input
+                .take_scalar("version", "an integer from 0 to 2^64 - 1", Value::as_u64)?
+                .map(Expected::Version),
+            _ => self.take_value(&mut input)?.map(Expected::Value),
+        };
+        let sort = input.take_string("sort")?.unwrap_or_default();
+        Ok(Condition { sort: self.common.decode_key("sort", sort.into())?, expected })
+    }
+
+    /// Decodes a step. The member that names its action holds the sort key.
+    fn decode_step(&self, input: Json) -> Result<Step> {
+        let verbs = ["get", "put", "delete", "increment"];
+        let mut input = input.into_object(&[&verbs[..], &["value", "by", "ttl"]].concat())?;
+        let verb = input.one_of(&verbs)?;
+        let sort = input.take_string(verb)?.unwrap_or_default();
+        let action = match verb {
+            "get" => Action::Get(step::Get {}),
+            "delete" => Action::Delete(step::Delete {}),
+            "put" => {
+                let value = self.take_value(&mut input)?;
+                let value = value.ok_or_else(|| mistake(r#""put" requires a "value""#))?;
+                Action::Put(step::Put { value, ttl_ms: take_ttl_ms(&mut input)? })
             }
             _ => {
-                return Err(invalid(
-                    r#"a step is a "get", a "put" with a "value", a "delete" or an "increment""#,
-                ));
+                let kind = "an integer from -2^63 to 2^63 - 1";
+                let delta = input.take_scalar("by", kind, Value::as_i64)?.unwrap_or(1);
+                Action::Increment(step::Increment { delta, ttl_ms: take_ttl_ms(&mut input)? })
             }
         };
+        if let Some(name) = input.remaining() {
+            return Err(mistake(format!("{verb:?} takes no {name:?}")));
+        }
         Ok(Step { sort: self.common.decode_key("sort", sort.into())?, action: Some(action) })
+    }
+
+    fn take_value(&self, input: &mut Object) -> Result<Option<Bytes>> {
+        input.take_string("value")?.map(|it| self.common.decode_value(Some(it.into()))).transpose()
     }
 }
 
-fn parse(input: &[u8]) -> Result<Input> {
-    if input.len() > INPUT_BYTES_MAX {
-        return Err(invalid(format_args!("the input exceeds {} MiB", INPUT_BYTES_MAX >> 20)));
-    }
-    let input = input.strip_prefix("\u{feff}".as_bytes()).unwrap_or(input);
-    // The parser would take the items of an array for the fields.
-    if !input.trim_ascii_start().starts_with(b"{") {
-        return Err(invalid("standard input is not a JSON object"));
-    }
-    serde_json::from_slice(input).map_err(invalid)
+/// Decodes the items of an array. An error names the item by `noun` and its number, from 1.
+fn decode_each<T>(
+    items: Vec<Json>,
+    noun: &str,
+    decode: impl Fn(Json) -> Result<T>,
+) -> Result<Vec<T>> {
+    let decode_item = |(index, item): (usize, Json)| {
+        decode(item).map_err(|error| {
+            error.exit.with_message(format!("{noun} {}: {}", index + 1, error.message))
+        })
+    };
+    items.into_iter().enumerate().map(decode_item).collect()
+}
+
+fn take_ttl_ms(input: &mut Object) -> Result<u64> {
+    let seconds = input.take_scalar("ttl", "a number of seconds", Value::as_f64)?;
+    seconds.map_or(Ok(0), ttl_to_ms).map_err(|cause| mistake(format!(r#""ttl" {cause}"#)))
 }

@@ -52,11 +52,16 @@ impl Watch {
             after_version: self.after,
         };
         let result = self.print_all(&mut request).await;
-        result.map_err(|error| match (error.exit, request.after_version) {
-            (Exit::Unreachable | Exit::Unavailable, Some(version)) => error
-                .exit
-                .with_message(format!("{}. To continue, add --after {version}", error.message)),
-            _ => error,
+        result.map_err(|mut error| {
+            if matches!(error.exit, Exit::Unreachable | Exit::Unavailable) {
+                if common.target.addresses().count() == 1 {
+                    error.message += ". For failover, list several addresses in --node";
+                }
+                if let Some(version) = request.after_version {
+                    error.message += &format!(". To continue, add --after {version}");
+                }
+            }
+            error
         })
     }
 

@@ -1,6 +1,6 @@
 //! A raft keyspace on three nodes, of which first one and then two are down.
 
-use super::{KEYSPACE, connect, describe, grpc, receive};
+use super::{KEYSPACE, cli, connect, describe, grpc, receive};
 use crate::node::Node;
 use futures_util::future::join_all;
 use std::time::Instant;
@@ -55,6 +55,7 @@ async fn check_tablet_versions(ledger: &Keyspace) {
 async fn a_majority_continues_and_a_minority_serves_only_level_one() {
     let mut nodes = start_cluster().await;
     let ledger = connect(&nodes[2]).await.keyspace(KEYSPACE);
+    cli::check_remove_suggests_drain(&nodes[2]);
     check_tablet_versions(&ledger).await;
     let session = ledger.session();
     for count in 1..=50 {
@@ -110,4 +111,5 @@ async fn a_majority_continues_and_a_minority_serves_only_level_one() {
     survivor.get(get(v1::Level::Unspecified, 0, 500)).await.unwrap_err();
     survivor.get(get(v1::Level::One, min_version + 3_600_000_000, 500)).await.unwrap_err();
     assert_eq!(ledger.at(Level::One).get("hits").await.unwrap().value(), Some(&b"4"[..]));
+    cli::check_errors_without_majority(&nodes[2]);
 }
