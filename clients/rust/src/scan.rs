@@ -143,9 +143,8 @@ impl ScanPages {
     /// Fails on an error that is not retryable, or if no node delivers the page within the timeout.
     /// Calling the method again then retries that page, unless the node runs Treering 0.1.0.
     pub async fn next_page(&mut self) -> Result<Option<ScanPage>, Error> {
-        let inner = &self.keyspace.client.0;
         if self.is_done {
-            self.pages.close(inner).await;
+            self.pages.close(&self.keyspace.client.0).await;
             return Ok(None);
         }
         let page = match self.first_page_from_pipe().await? {
@@ -156,6 +155,7 @@ impl ScanPages {
                     let token = self.keyspace.session_token(&key).await?;
                     self.raise_min_version(token);
                 }
+                let inner = &self.keyspace.client.0;
                 let page = self.pages.next(inner, &self.request, self.can_resume).await?;
                 let Some(page) = page else { return Ok(None) };
                 if let Ok(routes) = inner.routes(&self.request.keyspace).await {
