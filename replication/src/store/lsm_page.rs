@@ -54,7 +54,6 @@ fn read_within(
         lower_bound: Some(span.start.to_vec()),
         upper_bound: span.end.as_deref().map(<[u8]>::to_vec),
         read_ahead: true,
-        ..ReadOptions::default()
     };
     let mut cursor = match limits.reads_heads {
         true => keyspace.inline_only().cursor(&options)?,
