@@ -21,6 +21,9 @@ PUBLIC_PATHS = [
 UNSTABLE_TRAITS = {"Freeze", "StructuralPartialEq", "UnsafeUnpin", "Drop"}
 # Generated protobuf types may gain fields and variants.
 PROTOBUF_MODULE = "treering_server::base::wire::v1::"
+PROTOBUF_REEXPORTS = {
+    f"treering_server::client::{it}" for it in ("Mutation", "ScannedEntry", "Value")
+}
 
 
 def tagged(value: Any) -> tuple[str, Any]:
@@ -181,7 +184,7 @@ class Crate:
 
     def data_type(self, path: str, item: Any) -> Iterator[str]:
         kind, it = tagged(item["inner"])
-        is_protobuf = path.startswith(PROTOBUF_MODULE)
+        is_protobuf = path.startswith(PROTOBUF_MODULE) or path in PROTOBUF_REEXPORTS
         is_open = is_protobuf or "non_exhaustive" in item["attrs"]
         parameters, clause = self.generics(it["generics"])
         self.self_type = path + angled([x["name"] for x in it["generics"]["params"]])
