@@ -5,6 +5,8 @@ pub mod imports;
 /// Compiles the Rust examples in the manual.
 #[cfg(doctest)]
 #[doc = include_str!("../../../README.md")]
+#[doc = include_str!("../../../clients/rust/README.md")]
+#[doc = include_str!("../../../lsm/README.md")]
 #[doc = include_str!("../../../docs/clients.md")]
 #[doc = include_str!("../../../docs/embedding.md")]
 #[doc = include_str!("../../../docs/transactions.md")]
