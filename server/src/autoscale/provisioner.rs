@@ -3,6 +3,7 @@
 mod exec;
 pub(crate) mod kubernetes;
 mod local;
+mod none;
 
 pub(crate) use treering_replication::autoscale::{Inventory, Machine};
 
@@ -32,6 +33,7 @@ pub(crate) fn prepare(settings: &Settings, scaling: &Scaling) -> SetupResult<Pre
     let opened = match scaling.provisioner.split_once(':') {
         Some(("kubernetes", target)) => kubernetes::open(target),
         Some(("exec", path)) => exec::open(path),
+        None if scaling.provisioner == "none" => Ok(Box::new(none::NoProvisioner) as _),
         // `PartialScaling::complete` accepts only `local` besides these.
         other => {
             let root = other.map(|(_, directory)| directory.into());

@@ -6,6 +6,7 @@ mod autoscale;
 mod backup;
 mod cluster;
 mod compare;
+mod demo;
 mod encoding;
 mod exit;
 mod interchange;
@@ -13,6 +14,7 @@ mod keyspaces;
 mod kv;
 mod level;
 mod log;
+mod manual;
 mod output;
 mod recover;
 mod render;
@@ -24,7 +26,7 @@ use crate::base::error::Error;
 use crate::base::text::escape_message;
 use crate::serve;
 use crate::settings::{PartialScaling, PartialSettings, Scaling, Settings, available_memory_bytes};
-use clap::{Args, Parser, Subcommand};
+use clap::{Args, CommandFactory, Parser, Subcommand};
 use exit::{CommandError, Exit, Result};
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -49,6 +51,12 @@ enum Command {
     /// dashes. SIGTERM and SIGINT shut the node down, giving in-flight requests up to 10 seconds.
     /// TLS certificates and the token file are reloaded every 10 seconds and on SIGHUP.
     Serve(Serve),
+    /// Run a temporary cluster on this machine, to try Treering
+    ///
+    /// Starts the nodes as child processes, and prints their addresses, process IDs and console
+    /// URLs. Ctrl-C, SIGTERM or SIGHUP stops them and removes their data, which is in a new
+    /// directory under TMPDIR. After SIGKILL, the nodes end too, but that directory remains.
+    Demo(demo::DemoCommand),
     /// Print the effective settings of `serve` as a TOML configuration file
     Config(Serve),
     /// Generate an access token for a client
@@ -84,6 +92,8 @@ enum Command {
     Interchange(interchange::InterchangeCommand),
     #[command(flatten)]
     Recover(recover::RecoverCommand),
+    #[command(flatten)]
+    Manual(manual::ManualCommand),
 }
 
 #[derive(Args, Debug)]
@@ -126,6 +136,8 @@ impl Program {
                 Exit::Usage => error,
                 _ => Exit::Negative.with_message(error.message),
             }),
+            Some(Command::Demo(command)) => block_on(command.run()),
+            Some(Command::Manual(command)) => command.run(Program::command()),
             Some(Command::Config(serve)) => print_config(serve),
             Some(Command::Token { name, rights }) => generate_token(&name, &rights),
             Some(Command::Call(command)) => block_on(command.run()),

@@ -35,8 +35,8 @@ pub struct PartialScaling {
     #[arg(long, env = "TREERING_CPU_LIMIT", value_name = "CORES")]
     pub cpu_limit: Option<f64>,
     /// Source of machines for `treering autoscale`: local or local:DIRECTORY (processes on this
-    /// machine), kubernetes:NAMESPACE/STATEFULSET, or exec:PROGRAM. Use the same value on every
-    /// node [default: local]
+    /// machine), kubernetes:NAMESPACE/STATEFULSET, exec:PROGRAM, or none. Use the same value on
+    /// every node [default: local]
     #[arg(long, env = "TREERING_PROVISIONER", value_name = "NAME")]
     pub provisioner: Option<String>,
 }
@@ -141,12 +141,12 @@ impl PartialScaling {
         let provisioner = self.provisioner.unwrap_or_else(|| "local".to_owned());
         let is_known = match provisioner.split_once(':') {
             Some(("local" | "kubernetes" | "exec", argument)) => !argument.is_empty(),
-            _ => provisioner == "local",
+            _ => provisioner == "local" || provisioner == "none",
         };
         if !is_known {
             let detail = format!(
                 "{provisioner:?} is not a provisioner; use local, local:DIRECTORY, \
-                 kubernetes:NAMESPACE/STATEFULSET or exec:PROGRAM"
+                 kubernetes:NAMESPACE/STATEFULSET, exec:PROGRAM or none"
             );
             return Err(Error::setting("provisioner", detail));
         }

@@ -77,15 +77,25 @@ fn describe(parent: &str, command: &Command, shared: &[&Arg], page: &mut String)
     // A visible alias is the preferred name of a command that was released under another one.
     let preferred = command.get_visible_aliases().next();
     let name = format!("{parent} {}", preferred.unwrap_or(command.get_name()));
-    if command.has_subcommands() {
-        return command.get_subcommands().for_each(|child| describe(&name, child, shared, page));
+    if !command.is_subcommand_required_set() {
+        describe_section(parent, &name, command, shared, page);
     }
+    command.get_subcommands().for_each(|child| describe(&name, child, shared, page));
+}
+
+fn describe_section(
+    parent: &str,
+    name: &str,
+    command: &Command,
+    shared: &[&Arg],
+    page: &mut String,
+) {
     *page += &format!("### {name}\n\n");
     let about = command.get_long_about().or(command.get_about()).unwrap().to_string();
     for paragraph in about.split("\n\n") {
         *page += &format!("{}\n\n", wrap(&format!("{}.", paragraph.trim_end_matches('.'))));
     }
-    if preferred.is_some() {
+    if command.get_visible_aliases().next().is_some() {
         *page += &format!("Also available as `{parent} {}`.\n\n", command.get_name());
     }
     if ["serve", "config"].contains(&command.get_name()) {
