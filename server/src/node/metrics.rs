@@ -5,12 +5,17 @@
 //! The metrics are served at `/metrics` on the client port. If the node uses access tokens, a
 //! scrape needs one with read permission on all keyspaces.
 
+mod errors;
 mod raft;
+mod resources;
+mod topology;
 
 use crate::base::clock::Clock;
 use crate::base::text::is_unprintable;
+use crate::base::wire::v1::Error;
 use crate::driver::Driver;
 use crate::meta::Meta;
+use errors::ErrorCounters;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric, text::encode};
 use prometheus_client::metrics::MetricType;
@@ -195,6 +200,7 @@ pub struct Metrics {
     registry: Registry,
     /// The latency histograms of successful and failed requests, indexed by [`MethodLabel`].
     latencies: Vec<[Histogram; 2]>,
+    errors: ErrorCounters,
     pipe_direct_reads: Counter,
     clock: Clock,
 }
@@ -217,12 +223,13 @@ impl Metrics {
             Unit::Seconds,
             family,
         );
+        let errors = ErrorCounters::register(&mut registry);
         let pipe_direct_reads = Counter::default();
         let help = "Reads on Pipe streams that were served directly from memory; these are not \
             included in treering_call_seconds";
         registry.register("pipe_direct_reads", help, pipe_direct_reads.clone());
         registry.register_collector(Box::new(ScrapeCollector { driver, meta, clock }));
-        Metrics { registry, latencies, pipe_direct_reads, clock }
+        Metrics { registry, latencies, errors, pipe_direct_reads, clock }
     }
 
     /// Returns the start time of a request, to be passed to [`Metrics::end`].
@@ -232,11 +239,28 @@ impl Metrics {
 
     /// Records the latency and outcome of a request that started at `started_at`.
     pub fn end(&self, method: Method, started_at: Duration, is_ok: bool) {
-        self.end_labelled(method.into(), started_at, is_ok);
+        self.observe(method.into(), started_at, is_ok);
     }
 
-    /// Like [`Metrics::end`], for any method.
-    pub(crate) fn end_labelled(&self, method: MethodLabel, started_at: Duration, is_ok: bool) {
+    /// Like [`Metrics::end`], for any method. It also counts the reason of a failure.
+    pub(crate) fn end_with(
+        &self,
+        method: impl Into<MethodLabel>,
+        started_at: Duration,
+        error: Option<&Error>,
+    ) {
+        self.observe(method.into(), started_at, error.is_none());
+        self.count_error(error);
+    }
+
+    /// Counts the reason of a request's error, if it has one.
+    pub(crate) fn count_error(&self, error: Option<&Error>) {
+        if let Some(error) = error {
+            self.errors.count(error.reason());
+        }
+    }
+
+    fn observe(&self, method: MethodLabel, started_at: Duration, is_ok: bool) {
         let latency = self.clock.elapsed().saturating_sub(started_at);
         self.latencies[method.0][usize::from(!is_ok)].observe(latency.as_secs_f64());
     }
@@ -327,6 +351,7 @@ impl fmt::Debug for ScrapeCollector {
 impl Collector for ScrapeCollector {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
         let stats = self.driver.store().db().stats();
+        let health = self.driver.store().db().health();
         let admission = self.driver.admission();
         let (in_flight_bytes, window_bytes) = admission.window.usage();
         let counters = [
@@ -405,7 +430,7 @@ impl Collector for ScrapeCollector {
             (
                 "engine_failed",
                 "1 if the storage engine rejects writes, otherwise 0",
-                u64::from(!self.driver.store().db().health().accepts_writes()),
+                u64::from(!health.accepts_writes()),
             ),
             ("uptime_seconds", "Seconds since the node started", self.clock.elapsed().as_secs()),
             (
@@ -432,6 +457,8 @@ impl Collector for ScrapeCollector {
         let node_id = self.driver.inspect(|node| node.id());
         let load = self.driver.inspect(|node| node.load(node_id)).unwrap_or_default();
         encode_load(&mut encoder, load)?;
+        resources::encode(&mut encoder, &stats, &health)?;
+        topology::encode(&mut encoder, &state, node_id)?;
         let skew_ms = self.driver.clock_skews_ms().get(&node_id).copied().unwrap_or(0);
         let help =
             "Seconds by which this node's clock is ahead of the cluster time; negative if behind";

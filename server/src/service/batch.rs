@@ -64,7 +64,7 @@ impl KvService {
                 Ok(receiver) => receiver.await.unwrap_or_else(|_| Err(shutdown_error())),
                 Err(error) => Err(error),
             };
-            self.metrics.end(Method::Write, started_at, result.is_ok());
+            self.metrics.end_with(Method::Write, started_at, result.as_ref().err());
             let outcome = result.map_or_else(outcome::Outcome::Error, outcome::Outcome::Written);
             outcomes.push(Outcome { outcome: Some(outcome) });
         }

@@ -135,7 +135,7 @@ impl Deleter {
             let submitted =
                 service.submit_when_admitted(self.keyspace, request.clone(), cost, convert);
             let result = submitted.await?.result().await;
-            service.metrics.end(method, started_at, result.is_ok());
+            service.metrics.end_with(method, started_at, result.as_ref().err());
             match result {
                 Ok(result) => return Ok(result),
                 Err(error) => retries.pause(error).await?,

@@ -258,7 +258,7 @@ impl KvService {
             })
         };
         let result = executing.await;
-        self.metrics.end(method, started_at, result.is_ok());
+        self.metrics.end_with(method, started_at, result.as_ref().err());
         result.map(Response::new).map_err(to_status)
     }
 
@@ -393,6 +393,10 @@ impl Kv for KvService {
             outcomes.push(Outcome { outcome: Some(outcome) });
         }
         self.metrics.end(Method::MultiGet, started_at, true);
+        self.metrics.count_error(outcomes.iter().find_map(|it| match &it.outcome {
+            Some(outcome::Outcome::Error(error)) => Some(error),
+            _ => None,
+        }));
         Ok(Response::new(MultiGetResponse { outcomes }))
     }
 

@@ -184,11 +184,11 @@ impl PendingOperation {
         let reservation = reservation.unwrap_or_else(|| {
             outbox.response_memory.reserve(RESPONSE_OVERHEAD_BYTES + response.encoded_len())
         });
-        service.metrics.end_labelled(
-            self.method,
-            self.started_at,
-            !matches!(response.outcome, Some(Outcome::Error(_))),
-        );
+        let error = match &response.outcome {
+            Some(Outcome::Error(error)) => Some(error),
+            _ => None,
+        };
+        service.metrics.end_with(self.method, self.started_at, error);
         outbox.send(response, reservation);
     }
 

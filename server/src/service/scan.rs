@@ -131,7 +131,7 @@ impl Scanner {
                 break Err(error);
             }
         };
-        self.service.metrics.end(Method::Scan, started_at, result.is_ok());
+        self.service.metrics.end_with(Method::Scan, started_at, result.as_ref().err());
         let (page, substitute_count, version, reservation) = result?;
         if let Some(Version(token)) = version {
             // Another replica may serve the next page, which must not be older than this one.

@@ -68,7 +68,7 @@ impl KvService {
             result.await.unwrap_or_else(|_| Err(lost()))
         };
         let result = executing.await;
-        self.metrics.end_labelled(MethodLabel::TRANSACT, started_at, result.is_ok());
+        self.metrics.end_with(MethodLabel::TRANSACT, started_at, result.as_ref().err());
         let (response, reservation) = result.map_err(to_status)?;
         call.keep_reservation(reservation);
         Ok(Response::new(response))
