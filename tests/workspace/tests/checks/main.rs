@@ -6,5 +6,6 @@ mod getting_started;
 mod layers;
 mod line_width;
 mod links;
+mod monitoring;
 mod process;
 mod reference;

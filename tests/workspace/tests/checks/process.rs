@@ -1,8 +1,9 @@
 //! Runs the workspace's binaries.
 
-use std::net::TcpListener;
+use std::io::{Read, Write};
+use std::net::{TcpListener, TcpStream};
 use std::os::unix::process::CommandExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
 /// Returns the path of a binary. `cargo test --workspace` builds them all.
@@ -37,7 +38,8 @@ pub(crate) fn private_host(index: u8) -> String {
     host
 }
 
-/// A working directory for `examples/cluster/start`. Dropping it stops the nodes.
+/// A working directory and a loopback address for `treering demo` or `examples/cluster/start`.
+/// Dropping it stops the nodes of that script.
 pub(crate) struct Shell {
     directory: tempfile::TempDir,
     pub(crate) host: String,
@@ -66,18 +68,40 @@ impl Shell {
             .env("PATH", format!("{}:{path}", treering.parent().unwrap().display()))
             .env("TREERING", &treering)
             .env("TREERING_NODE", format!("{}:4200", self.host))
+            .env("TREERING_DEMO_HOST", &self.host)
+            .env("TMPDIR", self.directory.path())
             .env("FOREST", "forest")
             .env("FOREST_HOST", &self.host);
         bash
     }
 
+    pub(crate) fn path(&self) -> &Path {
+        self.directory.path()
+    }
+
+    /// Returns a command that runs `line` with a time limit, and forwards signals to it.
+    pub(crate) fn command(&self, line: &str) -> Command {
+        self.bash(line, "600")
+    }
+
     /// Runs a command line that must succeed, and returns its standard output.
     pub(crate) fn run(&self, line: &str) -> String {
-        let output = self.bash(line, "300").output().unwrap();
+        let output = self.command(line).output().unwrap();
         let stdout = String::from_utf8(output.stdout).unwrap();
         let stderr = String::from_utf8_lossy(&output.stderr);
         assert!(output.status.success(), "`{line}`: {}\n{stdout}{stderr}", output.status);
         stdout
+    }
+
+    /// Returns the body of the response to a GET request for `path` on node 1.
+    pub(crate) fn get(&self, path: &str) -> String {
+        let mut stream = TcpStream::connect((self.host.as_str(), 4200)).unwrap();
+        stream.write_all(format!("GET {path} HTTP/1.0\r\n\r\n").as_bytes()).unwrap();
+        let mut response = String::new();
+        stream.read_to_string(&mut response).unwrap();
+        let (head, body) = response.split_once("\r\n\r\n").unwrap();
+        assert_eq!(head.split(' ').nth(1), Some("200"), "{path}: {response}");
+        body.to_owned()
     }
 }
 

@@ -2,8 +2,6 @@
 
 use crate::process::Shell;
 use std::collections::{BTreeMap, BTreeSet};
-use std::io::{Read, Write};
-use std::net::TcpStream;
 use treering_client::ErrorReason;
 use treering_workspace_tests::{files, read, repository};
 
@@ -30,10 +28,7 @@ fn metrics_page_lists_what_a_node_exports() {
     let shell = Shell::new(1);
     shell.run("examples/cluster/start 1 && treering put oak 600");
     shell.run("treering keyspace create locks --engine raft --tablets 1");
-    let mut stream = TcpStream::connect((shell.host.as_str(), 4200)).unwrap();
-    stream.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").unwrap();
-    let mut response = String::new();
-    stream.read_to_string(&mut response).unwrap();
+    let response = shell.get("/metrics");
 
     let described = |prefix: &'static str| -> BTreeMap<&str, &str> {
         response.lines().filter_map(|line| line.strip_prefix(prefix)?.split_once(' ')).collect()
