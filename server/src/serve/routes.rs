@@ -42,6 +42,8 @@ pub(super) fn services(
         tonic_reflection::server::Builder::configure()
             .register_encoded_file_descriptor_set(DESCRIPTORS)
             .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
+            // The google.rpc types, which tools need to decode error details.
+            .register_encoded_file_descriptor_set(tonic_types::pb::FILE_DESCRIPTOR_SET)
     };
     let to_error = |error: tonic_reflection::server::Error| Error::Refused(error.to_string());
     let control_limit = control::REQUEST_BYTES_MAX;

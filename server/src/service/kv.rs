@@ -429,7 +429,11 @@ impl Kv for KvService {
         });
         let (epoch, tablets) = (state.cluster.epoch().0, tablets.unwrap_or_default());
         let is_local = state.cluster.keyspace(id).is_ok_and(|it| it.settings().engine == "local");
+        let nodes = state.cluster.nodes();
+        let datacenters = nodes.map(|node| (node.id.0, node.datacenter.clone())).collect();
         let cluster = self.cluster;
-        Ok(Response::new(RouteResponse { epoch, addresses, tablets, cluster, is_local, is_raft }))
+        let routes =
+            RouteResponse { epoch, addresses, tablets, cluster, is_local, is_raft, datacenters };
+        Ok(Response::new(routes))
     }
 }
