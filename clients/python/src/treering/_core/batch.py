@@ -1,0 +1,150 @@
+"""Reads and writes of many partitions.
+
+The items are grouped by their preferred node, and sent in chunks, one after another. Each item has
+its own outcome and operation ID, and a retry contains only the items that are still undecided.
+"""
+
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from time import monotonic
+from typing import Any
+
+from .._errors import TreeringError, UnavailableError
+from .._proto import kv_pb2 as pb
+from .executor import Request
+from .failure import Failure, Kind, from_message
+from .nodes import Node
+from .pool import Connection
+from .retry import History, new_operation_id
+from .runtime import Metadata
+from .scope import Scope, Settings
+
+_CHUNK_ENTRIES_MAX = 512
+_CHUNK_BYTES_MAX = 1 << 20
+# Smaller groups share a chunk, because an extra hop costs less than a call of their own.
+_GROUP_ITEMS_MIN = 32
+
+
+class _Item:
+    __slots__ = ("history", "message", "result", "size_bytes")
+
+    def __init__(self, message: pb.KeyRef | pb.WriteRequest, is_write: bool) -> None:
+        self.message: Any = message
+        self.size_bytes = message.ByteSize()
+        self.history = History(is_write=is_write)
+        # The response or the error, once the item is decided.
+        self.result: Any = None
+
+
+class _Chunk(Request[None]):
+    def __init__(self, scope: Scope, items: list[_Item], is_write: bool) -> None:
+        super().__init__(is_write=is_write, size_bytes=sum(item.size_bytes for item in items))
+        # Whether a write may have been applied is a property of each item.
+        self.history = History(is_write=False)
+        self._scope, self._items = scope, items
+        for item in items:
+            if is_write:
+                scope.set_options(item.message.options)
+                item.message.options.operation = new_operation_id()
+            else:
+                item.message.min_version = scope.session_token(item.message.key)
+
+    async def attempt(self, connection: Connection, timeout: float, metadata: Metadata) -> None:
+        pending = [item for item in self._items if item.result is None]
+        method, message = self._build(pending)
+        try:
+            response = await connection.channel.call(method, message, timeout, metadata)
+        except Failure as failure:
+            for item in pending:
+                item.history.record(failure)
+            raise
+        retryable = None
+        for item, outcome in zip(pending, response.outcomes, strict=True):
+            if outcome.HasField("error"):
+                rejection = from_message(connection.address, outcome.error)
+                item.history.record(rejection)
+                if rejection.kind is Kind.PERMANENT:
+                    item.result = item.history.error()
+                else:
+                    retryable = rejection
+            else:
+                item.result = outcome.written if self.is_write else outcome.found
+                self._scope.observe(item.message.key, item.result)
+        if retryable is not None:
+            raise retryable
+
+    def _build(self, items: list[_Item]) -> tuple[str, Any]:
+        keyspace, messages = self._scope.settings.keyspace, [item.message for item in items]
+        if not self.is_write:
+            request = pb.MultiGetRequest(keyspace=keyspace, keys=messages)
+            self._scope.set_options(request.options)
+            return "MultiGet", request
+        now = monotonic()
+        for item in items:
+            item.message.options.age_ms = item.history.begin_attempt(now)
+        return "BatchWrite", pb.BatchWriteRequest(keyspace=keyspace, writes=messages)
+
+
+def _split(scope: Scope, items: list[_Item], is_write: bool) -> Iterator[list[_Item]]:
+    by_node: dict[Node, list[_Item]] = defaultdict(list)
+    for item in items:
+        plan = scope.plan(item.message.key, is_write=is_write)
+        by_node[next(node for group in plan for node in group)].append(item)
+    groups = [group for group in by_node.values() if len(group) >= _GROUP_ITEMS_MIN]
+    rest = [item for group in by_node.values() if len(group) < _GROUP_ITEMS_MIN for item in group]
+    for group in [*groups, rest]:
+        chunk: list[_Item] = []
+        entry_count = size_bytes = 0
+        for item in group:
+            entries = max(len(item.message.mutations), 1) if is_write else 1
+            entry_count, size_bytes = entry_count + entries, size_bytes + item.size_bytes
+            if chunk and (entry_count > _CHUNK_ENTRIES_MAX or size_bytes > _CHUNK_BYTES_MAX):
+                yield chunk
+                chunk, entry_count, size_bytes = [], entries, item.size_bytes
+            chunk.append(item)
+        if chunk:
+            yield chunk
+
+
+async def _send(scope: Scope, items: list[_Item], is_write: bool) -> TreeringError | None:
+    """Decides every item of a chunk. Returns the error if it had to give up on some."""
+    try:
+        plan = scope.plan(items[0].message.key, is_write=is_write)
+        deadline = monotonic() + scope.settings.timeout
+        await scope.executor.run(_Chunk(scope, items, is_write), plan, deadline)
+    except TreeringError as error:
+        for item in items:
+            if item.result is None:
+                item.result = item.history.error() if item.history.failure else error
+        return error
+    return None
+
+
+async def read(settings: Settings, keys: Sequence[pb.KeyRef]) -> list[pb.GetResponse]:
+    """Returns the response for each key, or raises the first error."""
+    items = [_Item(key, is_write=False) for key in keys]
+    scope = await settings.enter()
+    for chunk in _split(scope, items, is_write=False):
+        await _send(scope, chunk, is_write=False)
+        for item in chunk:
+            if isinstance(item.result, TreeringError):
+                raise item.result
+    return [item.result for item in items]
+
+
+async def write(
+    settings: Settings, writes: Sequence[pb.WriteRequest]
+) -> list[pb.WriteResponse | TreeringError]:
+    """Returns the outcome of each write. It stops early if the cluster is unavailable."""
+    items = [_Item(message, is_write=True) for message in writes]
+    scope = await settings.enter()
+    for chunk in _split(scope, items, is_write=True):
+        error = await _send(scope, chunk, is_write=True)
+        is_outage = isinstance(error, UnavailableError) or (
+            error is not None and error.reason == "UNKNOWN_OUTCOME"
+        )
+        # Without this, an outage would cost one timeout for each chunk.
+        if is_outage and all(isinstance(item.result, TreeringError) for item in chunk):
+            unsent = UnavailableError(f"not sent, because earlier writes failed with: {error}")
+            return [unsent if item.result is None else item.result for item in items]
+    return [item.result for item in items]

@@ -1,0 +1,122 @@
+"""Runs a request on one node after another, until it succeeds or must be given up."""
+
+import abc
+import logging
+from time import monotonic
+from typing import Generic, TypeVar
+
+from .._errors import InvalidRequestError
+from .failure import Failure, Kind
+from .nodes import Node, Plan, choose, has_untried
+from .pool import Connection, Pool
+from .retry import ATTEMPT_TIMEOUT_S, History, Schedule
+from .runtime import MESSAGE_BYTES_MAX, PROBE, Metadata, Runtime
+
+T = TypeVar("T")
+
+_log = logging.getLogger("treering")
+# A shorter timeout that expires says more about the caller than about the node.
+_FAILURE_THRESHOLD_S = ATTEMPT_TIMEOUT_S / 4
+# Leaves room for the options that each attempt sets.
+_REQUEST_BYTES_MAX = MESSAGE_BYTES_MAX - 1024
+
+
+class Request(abc.ABC, Generic[T]):
+    """A request that can be attempted on any node."""
+
+    def __init__(self, *, is_write: bool, size_bytes: int = 0) -> None:
+        if size_bytes > _REQUEST_BYTES_MAX:
+            raise InvalidRequestError(
+                f"the request has {size_bytes} bytes, and the limit is {_REQUEST_BYTES_MAX}; "
+                "split it into smaller requests"
+            )
+        self.is_write = is_write
+        self.history = History(is_write=is_write)
+        # Allows 1 microsecond per byte for the transfer.
+        self.attempt_timeout = ATTEMPT_TIMEOUT_S + size_bytes / 1e6
+
+    def cached_result(self) -> T | None:
+        """Returns the result if another task has obtained it while this one was waiting."""
+        return None
+
+    @abc.abstractmethod
+    async def attempt(self, connection: Connection, timeout: float, metadata: Metadata) -> T:
+        """Sends the request once. Raises `Failure` if that fails."""
+
+
+class Executor:
+    """Executes requests with retries. It is thread-safe."""
+
+    def __init__(self, runtime: Runtime, metadata: Metadata) -> None:
+        self.runtime = runtime
+        self.pool = Pool(runtime)
+        self.metadata = metadata
+
+    async def run(self, request: Request[T], plan: Plan, deadline: float) -> T:
+        """Returns the first successful result, or raises a `TreeringError`."""
+        schedule = Schedule(deadline, request.attempt_timeout)
+        tried: set[Node] = set()
+        while await self.runtime.acquire_slot(schedule.remaining(monotonic())):
+            try:
+                if (cached := request.cached_result()) is not None:
+                    return cached
+                if schedule.remaining(monotonic()) <= 0:
+                    break
+                node = choose(plan, tried, monotonic())
+                return await self._attempt(request, node, schedule)
+            except Failure as caught:
+                # A traceback would form a reference cycle that holds the request's data.
+                failure = caught.with_traceback(None)
+            finally:
+                self.runtime.release_slot()
+            _log.debug("an attempt on %s failed: %r", node.address, failure.error)
+            request.history.record(failure)
+            tried.add(node)
+            has_tried_all = not has_untried(plan, tried)
+            if has_tried_all:
+                tried.clear()
+                if request.history.failure is failure and failure.kind is Kind.UNSUPPORTED:
+                    break
+            delay = schedule.delay_after(failure, has_tried_all=has_tried_all, now=monotonic())
+            if delay is None:
+                break
+            if delay:
+                await self.runtime.sleep(delay)
+        raise request.history.error()
+
+    async def _attempt(self, request: Request[T], node: Node, schedule: Schedule) -> T:
+        connection = self.pool.acquire(node.address)
+        started_at = monotonic()
+        try:
+            if request.is_write and not connection.has_responded:
+                await _connect(connection, schedule.attempt_timeout(started_at))
+            timeout = schedule.attempt_timeout(monotonic())
+            result = await request.attempt(connection, timeout, self.metadata)
+        except Failure as failure:
+            if not failure.is_timeout or monotonic() - started_at >= _FAILURE_THRESHOLD_S:
+                self.record_failure(node, connection, failure, is_write=request.is_write)
+            raise
+        finally:
+            await self.pool.release(connection)
+        connection.has_responded = True
+        node.record(None, is_write=request.is_write, now=monotonic())
+        return result
+
+    def record_failure(
+        self, node: Node, connection: Connection, failure: Failure, *, is_write: bool
+    ) -> None:
+        """Avoids a node that has failed, and replaces its connection if it did not respond."""
+        node.record(failure, is_write=is_write, now=monotonic())
+        if failure.is_unreachable:
+            self.pool.retire(connection)
+
+
+async def _connect(connection: Connection, timeout: float) -> None:
+    """Connects before a write, so that a failure to connect is not an unknown outcome."""
+    try:
+        await connection.channel.call(PROBE, None, timeout, ())
+    except Failure as failure:
+        if failure.is_unreachable:
+            raise Failure(Kind.NOT_SENT, failure.error, is_timeout=failure.is_timeout) from None
+        # Any error response proves the connection too.
+    connection.has_responded = True

@@ -1,0 +1,99 @@
+"""The retry policy: when to try again, how to mark the retry, and which error to report."""
+
+import random
+import secrets
+
+from .._errors import TimedOutError, TreeringError, UnknownOutcomeError
+from .failure import Failure, Kind
+
+ATTEMPT_TIMEOUT_S = 1.0
+"""The timeout of the first attempt. It doubles after each attempt that times out."""
+# A retry with less time would probably replace a definite error with an unknown outcome.
+_ATTEMPT_MIN_S = 0.05
+_UNREACHABLE_DELAY_S = 0.05
+# This many nodes are tried before the client honours a retry delay.
+_IMMEDIATE_ATTEMPT_COUNT = 3
+
+
+def new_operation_id() -> int:
+    """Returns a random ID. A counter would repeat its IDs in a forked process."""
+    return secrets.randbits(64) or 1
+
+
+class History:
+    """What the failed attempts of one read or write imply."""
+
+    __slots__ = ("_first_sent_at", "_is_write", "failure", "may_be_applied")
+
+    def __init__(self, *, is_write: bool) -> None:
+        self._is_write = is_write
+        self._first_sent_at: float | None = None
+        self.failure: Failure | None = None
+        self.may_be_applied = False
+
+    def begin_attempt(self, now: float) -> int:
+        """Returns `age_ms` for a write that is sent now.
+
+        It is 0 after plain rejections, because a marked retry can fail with FORGOTTEN.
+        """
+        if self._first_sent_at is None:
+            self._first_sent_at = now
+        age_ms = int((now - self._first_sent_at) * 1000) + 1
+        return min(age_ms, 2**32 - 1) if self.may_be_applied else 0
+
+    def record(self, failure: Failure) -> None:
+        """Adds a failed attempt."""
+        self.may_be_applied |= self._is_write and failure.is_outcome_unknown
+        if self.failure is None or failure.kind >= self.failure.kind:
+            self.failure = failure
+
+    def error(self) -> TreeringError:
+        """Returns the error for the caller.
+
+        A rejection does not prove that an earlier attempt failed. INVALID does, because it applies
+        to all attempts.
+        """
+        if self.failure is None:
+            return TimedOutError("the timeout expired before the request could be sent")
+        error = self.failure.error
+        if not self.may_be_applied or error.reason == "INVALID":
+            return error
+        if error.reason in ("UNKNOWN_OUTCOME", "FORGOTTEN"):
+            return UnknownOutcomeError(str(error), reason=error.reason)
+        message = f"the write may or may not have been applied; an attempt failed with: {error}"
+        return UnknownOutcomeError(message, reason="UNKNOWN_OUTCOME")
+
+
+class Schedule:
+    """The timing of the attempts of one request."""
+
+    __slots__ = ("_attempt_timeout", "_deadline", "_failure_count")
+
+    def __init__(self, deadline: float, attempt_timeout: float) -> None:
+        self._deadline = deadline
+        self._attempt_timeout = attempt_timeout
+        self._failure_count = 0
+
+    def remaining(self, now: float) -> float:
+        """Returns the time until the deadline."""
+        return self._deadline - now
+
+    def attempt_timeout(self, now: float) -> float:
+        """Returns the timeout of an attempt that starts now."""
+        return min(self._attempt_timeout, self._deadline - now)
+
+    def delay_after(self, failure: Failure, *, has_tried_all: bool, now: float) -> float | None:
+        """Returns the pause before the next attempt, or None if there must be none."""
+        if failure.kind is Kind.PERMANENT:
+            return None
+        self._failure_count += 1
+        if failure.is_timeout:
+            self._attempt_timeout = min(2 * self._attempt_timeout, self.remaining(now))
+        delay = 0.0
+        if has_tried_all:
+            delay = failure.retry_delay or _UNREACHABLE_DELAY_S
+        elif self._failure_count >= _IMMEDIATE_ATTEMPT_COUNT:
+            delay = failure.retry_delay
+        # The jitter keeps clients that were rejected together from returning together.
+        delay *= random.uniform(1.0, 1.25)
+        return delay if delay + _ATTEMPT_MIN_S <= self.remaining(now) else None

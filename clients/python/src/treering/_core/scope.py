@@ -1,0 +1,103 @@
+"""The settings of a handle, and their application to one operation."""
+
+import threading
+from dataclasses import dataclass
+from time import monotonic
+from typing import Any
+
+from .._arguments import Level, Resolver
+from .._proto import kv_pb2 as pb
+from .cluster import Cluster, KeyspaceState
+from .nodes import Plan
+
+_LEVELS = {level: pb.Level.Value(f"LEVEL_{level.name}") for level in Level}
+
+
+class Session:
+    """The largest version that a session has seen of each tablet. It is thread-safe."""
+
+    def __init__(self) -> None:
+        self._tokens: dict[tuple[str, int], int] = {}
+        self._lock = threading.Lock()
+
+    def token(self, keyspace: str, tablet: int) -> int:
+        """Returns the version that a read must have reached."""
+        return self._tokens.get((keyspace, tablet), 0)
+
+    def observe(self, keyspace: str, tablet: int, version: int) -> None:
+        """Raises the token of a tablet."""
+        with self._lock:
+            self._tokens[keyspace, tablet] = max(self.token(keyspace, tablet), version)
+
+
+@dataclass(frozen=True, slots=True)
+class Settings:
+    """The cluster, the keyspace and the options that an operation uses."""
+
+    cluster: Cluster
+    keyspace: str
+    level: Level | int
+    timeout: float
+    resolver: Resolver | None
+    sloppy: bool | None = None
+    synced: bool = True
+    session: Session | None = None
+
+    async def enter(self) -> "Scope":
+        """Starts an operation, and its timeout."""
+        deadline = monotonic() + self.timeout
+        return Scope(self, await self.cluster.keyspace(self.keyspace, deadline), deadline)
+
+
+class Scope:
+    """One operation's view of its keyspace."""
+
+    __slots__ = ("_state", "deadline", "executor", "routes", "settings")
+
+    def __init__(self, settings: Settings, state: KeyspaceState, deadline: float) -> None:
+        self.settings = settings
+        self.executor = settings.cluster.executor
+        self.routes = state.routes
+        self.deadline = deadline
+        self._state = state
+
+    def plan(self, key: bytes, *, is_write: bool) -> Plan:
+        """Returns the nodes for a partition, or for the whole keyspace if `key` is empty."""
+        level = self.settings.level
+        return self.routes.plan(
+            self.routes.tablet_of(key) if key else None,
+            needs_leader=self.routes.is_raft and (is_write or level is not Level.ONE),
+            must_be_local=level is Level.LOCAL_QUORUM,
+        )
+
+    def set_options(self, options: pb.ReadOptions | pb.WriteOptions) -> None:
+        """Fills in the level, the quorum mode and, for a write, its durability and order."""
+        settings = self.settings
+        if isinstance(settings.level, Level):
+            options.level = _LEVELS[settings.level]  # type: ignore[assignment]
+        else:
+            options.replicas = settings.level
+        if settings.sloppy is not None:
+            options.sloppy, options.strict = settings.sloppy, not settings.sloppy
+        if isinstance(options, pb.WriteOptions):
+            options.unsynced, options.after = not settings.synced, self._state.latest_timestamp
+
+    def session_token(self, key: bytes) -> int:
+        """Returns `min_version` for a read of a partition. The leader needs none."""
+        session = self.settings.session
+        if session is None or not key or self.settings.level is not Level.ONE:
+            return 0
+        return session.token(self.settings.keyspace, self.routes.tablet_of(key))
+
+    def observe(self, key: bytes, response: Any) -> None:
+        """Orders later operations after a response for the partition `key`."""
+        self._state.observe_timestamp(getattr(response, "time", 0))
+        if self.settings.session is not None:
+            version = getattr(response, "tablet_version", 0) or getattr(response, "version", 0)
+            self.observe_version(key, version)
+
+    def observe_version(self, key: bytes, version: int) -> None:
+        """Extends the session, if there is one."""
+        if self.settings.session is not None and key and version:
+            tablet = self.routes.tablet_of(key)
+            self.settings.session.observe(self.settings.keyspace, tablet, version)

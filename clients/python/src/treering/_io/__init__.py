@@ -1,0 +1,1 @@
+"""The two implementations of `_core.runtime` on grpcio: blocking and asyncio."""

@@ -1,0 +1,207 @@
+"""The results of operations, and their conversion from protobuf messages."""
+
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+
+from ._arguments import Resolver, to_bytes
+from ._errors import ConditionFailedError, CounterOverflowError, NotACounterError, TreeringError
+from ._proto import kv_pb2 as pb
+
+
+@dataclass(frozen=True, slots=True)
+class Value:
+    """One stored value.
+
+    Attributes:
+        value: The data.
+        written_at: The time of the write, in seconds since the Unix epoch.
+        expires_at: The expiry time in the same unit, or None if the value does not expire.
+        version: The version of the write in a raft keyspace, and 0 elsewhere.
+    """
+
+    value: bytes
+    written_at: float
+    expires_at: float | None
+    version: int
+
+
+@dataclass(frozen=True, slots=True)
+class Entry:
+    """The result of a read. It is false if the entry does not exist.
+
+    Attributes:
+        key: The partition key.
+        sort: The sort key.
+        value: The value, or None if there is none. If there are siblings, it is the result of the
+            resolver, or else the newest one.
+        exists: False if the entry was deleted, has expired or was never written.
+        siblings: All values, newest first. There are several after concurrent writes.
+        context: The causal context. A write that passes it replaces exactly `siblings`.
+        tablet_version: In a raft keyspace, the version of the tablet that the read has seen, for
+            `watch(after=...)` and `observe`.
+        substitutes: The number of substitutes that responded in a sloppy quorum. If it is not 0,
+            the result can lack acknowledged writes.
+    """
+
+    key: bytes
+    sort: bytes
+    value: bytes | None
+    exists: bool = field(repr=False)
+    siblings: tuple[Value, ...] = field(repr=False)
+    context: bytes = field(repr=False)
+    tablet_version: int = field(repr=False)
+    substitutes: int = field(repr=False)
+
+    def __bool__(self) -> bool:
+        return self.exists
+
+    @property
+    def text(self) -> str | None:
+        """The value, decoded as UTF-8."""
+        return None if self.value is None else self.value.decode()
+
+    @property
+    def version(self) -> int:
+        """The version of the value in a raft keyspace, or 0 if there is no value."""
+        return self.siblings[0].version if self.siblings else 0
+
+
+@dataclass(frozen=True, slots=True)
+class Page:
+    """Consecutive entries of a scan, and the cursor that continues after them."""
+
+    entries: list[Entry]
+    cursor: bytes
+
+
+@dataclass(frozen=True, slots=True)
+class Receipt:
+    """The acknowledgement of a write.
+
+    Attributes:
+        replicas: The number of replicas that had acknowledged the write.
+        synced: The number of those that had synced it to disk.
+        racks: The number of racks that they are in.
+        substitutes: The number of those that were substitutes in a sloppy quorum.
+        version: In a raft keyspace, the version of the written entries.
+        is_deferred: True if no replica has the write yet, which only `Level.ANY` allows.
+        is_superseded: True if the write lost to a later one under last-writer-wins.
+        contexts: The causal context of each written entry.
+    """
+
+    replicas: int
+    synced: int
+    racks: int
+    substitutes: int
+    version: int
+    is_deferred: bool
+    is_superseded: bool
+    contexts: tuple[bytes, ...] = field(repr=False)
+
+    @property
+    def context(self) -> bytes:
+        """The causal context of the first entry. A write that passes it replaces this one."""
+        return self.contexts[0] if self.contexts else b""
+
+
+@dataclass(frozen=True, slots=True)
+class Committed:
+    """The result of a transaction whose steps have run.
+
+    Attributes:
+        version: The version of the written entries, or that of the tablet if there are none.
+        results: For each step, the value that it read or produced. It is None for a put, a delete
+            and a read of an absent entry.
+    """
+
+    version: int
+    results: tuple[Value | None, ...]
+
+    def value(self, step: int) -> bytes | None:
+        """Returns the data of `results[step]`."""
+        result = self.results[step]
+        return None if result is None else result.value
+
+    def counter(self, step: int) -> int:
+        """Returns `value(step)` as a number. An absent counter is 0."""
+        value = self.value(step)
+        return 0 if value is None else int(value)
+
+
+@dataclass(frozen=True, slots=True)
+class Change:
+    """A write that a watch has observed. `value` is None after a delete or an expiry."""
+
+    key: bytes
+    sort: bytes
+    value: bytes | None
+    version: int
+
+
+def _to_value(value: pb.Value) -> Value:
+    expires_at = value.expires_ms / 1000 if value.expires_ms else None
+    return Value(value.value, value.written_ms / 1000, expires_at, value.version)
+
+
+def _resolve(siblings: tuple[Value, ...], resolver: Resolver | None) -> bytes | None:
+    if len(siblings) > 1 and resolver is not None:
+        return to_bytes(resolver([it.value for it in siblings]), "the result of the resolver")
+    return siblings[0].value if siblings else None
+
+
+def to_entry(key: bytes, sort: bytes, found: pb.GetResponse, resolver: Resolver | None) -> Entry:
+    """Converts the response to a read."""
+    siblings = tuple(map(_to_value, found.values))
+    value = _resolve(siblings, resolver)
+    version, substitutes = found.tablet_version, found.substitutes
+    return Entry(key, sort, value, bool(siblings), siblings, found.context, version, substitutes)
+
+
+def to_entries(page: pb.ScanResponse, resolver: Resolver | None) -> Iterable[Entry]:
+    """Converts a response of a scan."""
+    version, substitutes = page.tablet_version, page.substitutes
+    for entry in page.entries:
+        siblings = tuple(map(_to_value, entry.values))
+        value = _resolve(siblings, resolver)
+        yield Entry(
+            entry.key, entry.sort, value, True, siblings, entry.context, version, substitutes
+        )
+
+
+def to_receipt(written: pb.WriteResponse) -> Receipt:
+    """Converts the response to a write."""
+    return Receipt(
+        replicas=written.replicas,
+        synced=written.synced,
+        racks=written.racks,
+        substitutes=written.substitutes,
+        version=written.version,
+        is_deferred=written.is_deferred,
+        is_superseded=written.is_superseded,
+        contexts=tuple(written.contexts),
+    )
+
+
+def _to_step_values(results: Iterable[pb.StepResult]) -> tuple[Value | None, ...]:
+    return tuple(_to_value(it.value) if it.HasField("value") else None for it in results)
+
+
+def to_committed(response: pb.TransactResponse) -> Committed:
+    """Converts the response to a transaction, and raises an error unless it has committed."""
+    verdict, index = response.verdict, response.failed_index
+    if verdict == pb.VERDICT_COMMITTED:
+        return Committed(response.version, _to_step_values(response.results))
+    if verdict == pb.VERDICT_CONDITION_FAILED:
+        raise ConditionFailedError(
+            f"the condition at index {index} does not hold",
+            index=index,
+            current=_to_step_values(response.current),
+            tablet_version=response.version,
+        )
+    if verdict == pb.VERDICT_NOT_A_COUNTER:
+        message = f"the value to increment is not a signed 64-bit decimal integer (step {index})"
+        raise NotACounterError(message, step=index)
+    if verdict == pb.VERDICT_OVERFLOW:
+        message = f"the increment would overflow a signed 64-bit integer (step {index})"
+        raise CounterOverflowError(message, step=index)
+    raise TreeringError(f"the transaction has the unknown verdict {verdict}; upgrade the client")

@@ -1,0 +1,86 @@
+"""The cluster that the tests share, and clients of both kinds."""
+
+import contextlib
+import os
+import uuid
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import pytest
+from bridge import Bridge
+from nodes import PROGRAM, TIMEOUT, Node
+from proxy import Proxy
+
+from treering import AsyncClient, Client
+
+KEYSPACES = {
+    "trees": "--factor 3 --tablets 4",
+    "ledger": "--factor 3 --tablets 1 --engine raft",
+    "single": "--factor 1 --tablets 16",
+    "latest": "--factor 3 --tablets 1 --last-writer-wins",
+    "regional": "--factor east=2,west=1 --tablets 2",
+    "cache": "--tablets 1 --engine local",
+}
+
+
+@pytest.fixture(scope="session")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Node]]:
+    """Two nodes in the datacenter east, and one in west."""
+    assert os.access(PROGRAM, os.X_OK), f"{PROGRAM} is missing; run cargo build, or set TREERING"
+    with contextlib.ExitStack() as stack:
+        nodes: list[Node] = []
+        for datacenter in ["east", "east", "west"]:
+            join = ["--join", nodes[0].peer_address] if nodes else []
+            nodes.append(Node(tmp_path_factory.mktemp("node"), "--datacenter", datacenter, *join))
+            stack.callback(nodes[-1].kill)
+            nodes[-1].start()
+        # Replaces the default keyspace, whose 256 tablets would take a while to replicate.
+        nodes[0].cli("keyspace", "drop", "default")
+        for name, flags in {"default": "--factor 3 --tablets 2", **KEYSPACES}.items():
+            nodes[0].cli("keyspace", "create", name, *flags.split())
+        nodes[0].cli("status", "--wait")
+        yield nodes
+
+
+@pytest.fixture(params=["blocking", "asyncio"])
+def connect(request: pytest.FixtureRequest) -> Iterator[Callable[..., Client]]:
+    """Creates clients of one kind, and closes them after the test."""
+    with contextlib.ExitStack() as stack:
+
+        def create(*args: Any, **options: Any) -> Client:
+            options.setdefault("timeout", TIMEOUT)
+            if request.param == "blocking":
+                return stack.enter_context(Client(*args, **options))
+            return stack.enter_context(Bridge(AsyncClient(*args, **options)))
+
+        yield create
+
+
+@pytest.fixture
+def trees(cluster: list[Node], connect: Callable[..., Client]) -> Client:
+    """A quorum keyspace."""
+    return connect(cluster[0].address, keyspace="trees")
+
+
+@pytest.fixture
+def ledger(trees: Client) -> Client:
+    """A raft keyspace."""
+    return trees.keyspace("ledger")
+
+
+@pytest.fixture
+def proxy(cluster: list[Node]) -> Iterator[Proxy]:
+    with contextlib.closing(Proxy(cluster[0].address)) as proxy:
+        yield proxy
+
+
+@pytest.fixture
+def proxied(proxy: Proxy, connect: Callable[..., Client]) -> Client:
+    """A client of the quorum keyspace that sends everything through `proxy`."""
+    return connect(proxy.address, keyspace="trees", discovery=False)
+
+
+@pytest.fixture
+def key() -> bytes:
+    """A partition key that no other test uses."""
+    return uuid.uuid4().hex.encode()
