@@ -8,9 +8,11 @@
 //! escape them.
 
 mod load;
+mod problems;
 
 use crate::base::text::escape;
 use crate::base::wire::v1::{KeyspaceStatus, NodeLoad, NodeStatus, StatusResponse};
+use crate::node::diagnosis::{fold_gauge, is_degraded, node_state};
 use crate::node::health::{RAFT_COPYING, RAFT_LEADERS, describe_skew, is_skewed};
 use serde_json::{Value, json};
 use std::fmt::Write;
@@ -39,11 +41,6 @@ fn format_duration(seconds: u64) -> String {
     }
 }
 
-/// Combines the values of the gauge `name` over all keyspaces of a node with `fold`.
-fn fold_gauge(node: &NodeStatus, name: &str, fold: fn(u64, u64) -> u64) -> u64 {
-    node.gauges.iter().filter(|gauge| gauge.name == name).map(|gauge| gauge.value).fold(0, fold)
-}
-
 /// Returns the number of tablets of `keyspace` that have a replica on `node`.
 fn count_replicas(keyspace: &KeyspaceStatus, node: u64) -> usize {
     keyspace.tablets.iter().filter(|tablet| tablet.members.contains(&node)).count()
@@ -52,10 +49,6 @@ fn count_replicas(keyspace: &KeyspaceStatus, node: u64) -> usize {
 /// Returns "1 node" or "3 nodes".
 fn pluralize(count: usize, noun: &str) -> String {
     format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
-}
-
-fn is_degraded(node: &NodeStatus) -> bool {
-    !node.trouble.is_empty() || is_skewed(node.clock_skew_ms)
 }
 
 fn voters(status: &StatusResponse) -> impl Iterator<Item = u64> {
@@ -78,7 +71,8 @@ fn faults(status: &StatusResponse) -> Vec<String> {
 /// Renders the output of `treering status`.
 pub(super) fn status(status: &StatusResponse) -> String {
     let keyspaces: String = status.keyspaces.iter().map(keyspace_line).collect();
-    format!("{}\n{}\n{keyspaces}{}", heading(status), node_table(status), load::hot_spots(status))
+    let notes = load::hot_spots(status) + &problems::problems(status);
+    format!("{}\n{}\n{keyspaces}{notes}", heading(status), node_table(status))
 }
 
 fn heading(status: &StatusResponse) -> String {
@@ -132,13 +126,7 @@ fn node_row(status: &StatusResponse, node: &NodeStatus) -> [String; 11] {
         status.keyspaces.iter().map(|it| count_replicas(it, node.id)).sum();
     let tablets = status.keyspaces.iter().flat_map(|it| &it.tablets);
     let total_replica_count: usize = tablets.map(|it| it.members.len()).sum();
-    let state = match (node.weight, node_replica_count) {
-        _ if node.is_down => "DOWN",
-        _ if is_degraded(node) => "DEGRADED",
-        (0, 0) if fold_gauge(node, HELD_RECORDS, u64::max) == 0 => "drained",
-        (0, _) => "draining",
-        _ => "up",
-    };
+    let state = node_state(node, node_replica_count);
     let if_up = |text: String| if node.is_down { "-".to_owned() } else { text };
     let load = |text: fn(&NodeLoad) -> String| node.load.as_ref().map_or("-".to_owned(), text);
     [

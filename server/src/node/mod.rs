@@ -14,6 +14,7 @@
 //! | [`metrics`] | Exports Prometheus metrics. |
 //! | [`events`] | Logs the cluster and health changes that concern an operator. |
 //! | `health` | Classifies storage faults, Raft faults and clock skew. |
+//! | `diagnosis`, `hot_spots` | Derive problems, remedies and hot keys from a cluster status. |
 //! | `load_sampler`, `cpu`, `disk_usage` | Measure the node's load. |
 //! | `balancer` | Swaps replicas between busy and quiet nodes. |
 //! | `space_reclaimer` | Frees the disk space of tablets that have moved away. |
@@ -24,10 +25,12 @@ pub(crate) mod balancer;
 pub mod checkpoint;
 pub(crate) mod copy_check;
 mod cpu;
+pub(crate) mod diagnosis;
 pub(crate) mod disk_usage;
 pub(crate) mod engines;
 pub mod events;
 pub(crate) mod health;
+pub(crate) mod hot_spots;
 pub mod identity;
 pub mod keyspace_names;
 mod load_sampler;

@@ -3,71 +3,26 @@
 use super::format_bytes;
 use crate::base::text::escape;
 use crate::base::wire::v1::{HotKey, NodeLoad, StatusResponse, TabletLoad};
+use crate::node::hot_spots::{HotSpot, hot_keys, hot_tablets, is_truncated};
 use serde_json::{Value, json};
-use std::collections::BTreeMap;
 
 /// The maximum number of hot tablets, and of hot keys, in the text form.
 const LINE_COUNT_MAX: usize = 5;
 
-/// A hot tablet or key, summed over the nodes that report it.
-struct HotSpot<'a, T> {
-    first: &'a T,
-    requests_per_s: f64,
-    nodes: Vec<String>,
-}
-
-/// Sums the items of all nodes by the ID that `describe` returns with each item's rate. Returns the
-/// busiest ones first.
-fn busiest<'a, T, Id: Ord>(
-    status: &'a StatusResponse,
-    items_of: fn(&NodeLoad) -> &Vec<T>,
-    describe: impl Fn(&'a T) -> (Id, f64),
-) -> Vec<HotSpot<'a, T>> {
-    let mut spots = BTreeMap::new();
-    for node in &status.nodes {
-        for item in node.load.iter().flat_map(items_of) {
-            let (id, requests_per_s) = describe(item);
-            let new_spot = HotSpot { first: item, requests_per_s: 0.0, nodes: Vec::new() };
-            let spot = spots.entry(id).or_insert(new_spot);
-            spot.requests_per_s += requests_per_s;
-            spot.nodes.push(node.id.to_string());
-        }
-    }
-    let mut spots: Vec<_> = spots.into_values().collect();
-    spots.sort_by(|one, other| other.requests_per_s.total_cmp(&one.requests_per_s));
-    spots.truncate(LINE_COUNT_MAX);
-    spots
-}
-
-impl<T> HotSpot<'_, T> {
-    fn rate(&self) -> String {
-        let noun = if self.nodes.len() == 1 { "node" } else { "nodes" };
-        format!("{:.0} requests/s on {noun} {}", self.requests_per_s, self.nodes.join(", "))
-    }
-}
-
-fn is_truncated(key: &HotKey) -> bool {
-    key.key_bytes as usize > key.key_prefix.len()
+fn rate<T>(spot: &HotSpot<'_, T>) -> String {
+    let noun = if spot.nodes.len() == 1 { "node" } else { "nodes" };
+    let nodes: Vec<String> = spot.nodes.iter().map(u64::to_string).collect();
+    format!("{:.0} requests/s on {noun} {}", spot.requests_per_s, nodes.join(", "))
 }
 
 /// Returns a line for each of the hottest tablets and keys.
 pub(super) fn hot_spots(status: &StatusResponse) -> String {
-    let tablets = busiest(
-        status,
-        |load| &load.hot_tablets,
-        |tablet| ((&tablet.keyspace, tablet.tablet), tablet.requests_per_s),
-    );
-    let tablets = tablets.iter().map(|spot| {
+    let tablets = hot_tablets(status).into_iter().take(LINE_COUNT_MAX).map(|spot| {
         let TabletLoad { keyspace, tablet, disk_bytes, .. } = spot.first;
         let (keyspace, size) = (escape(keyspace), format_bytes(*disk_bytes));
-        format!("  hot tablet {tablet} of \"{keyspace}\" ({size} on disk): {}\n", spot.rate())
+        format!("  hot tablet {tablet} of \"{keyspace}\" ({size} on disk): {}\n", rate(&spot))
     });
-    let keys = busiest(
-        status,
-        |load| &load.hot_keys,
-        |key| ((&key.keyspace, key.token), key.requests_per_s),
-    );
-    let keys = keys.iter().map(|spot| {
+    let keys = hot_keys(status).into_iter().take(LINE_COUNT_MAX).map(|spot| {
         let key = spot.first;
         format!(
             "  hot key \"{}\"{} in tablet {} of \"{}\": {}\n",
@@ -75,7 +30,7 @@ pub(super) fn hot_spots(status: &StatusResponse) -> String {
             if is_truncated(key) { "..." } else { "" },
             key.tablet,
             escape(&key.keyspace),
-            spot.rate()
+            rate(&spot)
         )
     });
     tablets.chain(keys).collect()
