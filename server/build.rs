@@ -12,6 +12,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "treering/v1/autoscale.proto",
         "treering/peer/v1/peer.proto",
         "treering/peer/v1/recovery.proto",
+        "treering/peer/v1/telemetry.proto",
     ];
     let descriptors = protox::compile(files, ["proto"])?;
     let directory = std::env::var("OUT_DIR")?;

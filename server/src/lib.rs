@@ -14,6 +14,7 @@ pub mod client;
 #[doc(hidden)]
 pub mod command;
 mod compat;
+mod console;
 #[doc(hidden)]
 pub mod driver;
 #[doc(hidden)]

@@ -12,6 +12,7 @@ use crate::autoscale::{Activity, Autoscaler, provisioner};
 use crate::base::clock::Clock;
 use crate::base::error::{Error, Result};
 use crate::base::wire::v1::kv_server::KvServer;
+use crate::console::Console;
 use crate::driver::Driver;
 use crate::meta::{Address, Change, Meta, MetaState};
 use crate::net::accept;
@@ -196,7 +197,9 @@ pub async fn serve_with(
         identity.cluster,
         incarnation,
     );
-    let (health, services) = routes::services(kv, admin, autoscale, peer, metrics, tokens.clone())?;
+    let console = Console::new(&settings, &admin, &autoscale, Arc::clone(&metrics));
+    let (health, services) =
+        routes::services(kv, admin, autoscale, peer, &console, metrics, tokens.clone())?;
     set_health(&health, ServingStatus::NotServing).await;
 
     let (shutdown_sender, shutdown) = watch::channel(false);
@@ -215,7 +218,10 @@ pub async fn serve_with(
         driver.wait_for_cluster_time().await;
         set_health(&health, ServingStatus::Serving).await;
         started(&settings, identity);
-        Ok::<Infallible, Error>(autoscaler.run().await)
+        Ok::<Infallible, Error>(tokio::select! {
+            never = autoscaler.run() => never,
+            never = console.run() => never,
+        })
     };
     let mut startup_error = None;
     tokio::select! {
@@ -233,7 +239,7 @@ pub async fn serve_with(
     let _ = shutdown_sender.send(true);
     threads.join().await;
     meta.stop().await;
-    drop((state_sync, driver));
+    drop((state_sync, console, driver));
     db.close().map_err(|source| Error::Database { path: settings.data, source })?;
     match run_state {
         RunState::Serving => startup_error.map_or(Ok(()), Err),

@@ -196,6 +196,7 @@ fn run(serve: Serve) -> Result<()> {
             format!("treering node {} of cluster {:?}", identity.node.0, settings.cluster),
             format!("  clients  {}", settings.listen),
             format!("  peers    {}", settings.peer_listen),
+            format!("  console  {}", crate::console::url(settings)),
             format!("  data     {}", escape_message(&settings.data.display().to_string())),
             "  try      treering put oak '600 years'; treering get oak; treering status".to_owned(),
         ];

@@ -270,6 +270,16 @@ impl Metrics {
         self.pipe_direct_reads.inc_by(count as u64);
     }
 
+    /// Returns the number of reads that [`Metrics::count_direct_reads`] has counted.
+    pub(crate) fn direct_read_count(&self) -> u64 {
+        self.pipe_direct_reads.get()
+    }
+
+    /// Returns each method's latency histograms of successful and of failed requests.
+    pub(crate) fn latencies(&self) -> impl Iterator<Item = (&'static str, &[Histogram; 2])> {
+        METHODS.into_iter().zip(&self.latencies)
+    }
+
     /// Returns all metrics in the Prometheus text format.
     pub fn page(&self) -> String {
         let mut page = String::new();

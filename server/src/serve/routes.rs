@@ -7,12 +7,13 @@ use crate::base::wire::peer::recovery_server::RecoveryServer;
 use crate::base::wire::v1::admin_server::AdminServer;
 use crate::base::wire::v1::autoscale_server::AutoscaleServer;
 use crate::base::wire::{DESCRIPTORS, MESSAGE_BYTES_MAX};
+use crate::console::Console;
 use crate::net::tokens::{Right, Tokens};
 use crate::node::metrics::Metrics;
 use crate::service::{AdminService, AutoscaleService, KvService, PeerService, RecoveryService};
 use axum::Router;
 use axum::extract::Request;
-use axum::http::{HeaderMap, Method, StatusCode, header};
+use axum::http::{HeaderMap, Method, StatusCode, Version, header};
 use axum::middleware::from_fn;
 use axum::response::{IntoResponse, Response};
 use axum::routing::{MethodRouter, get};
@@ -33,6 +34,7 @@ pub(super) fn services(
     admin: AdminService,
     autoscale: AutoscaleService,
     peer: PeerService,
+    console: &Console,
     metrics: Arc<Metrics>,
     tokens: Option<Arc<Tokens>>,
 ) -> Result<(HealthReporter, [Routes; 2])> {
@@ -75,6 +77,7 @@ pub(super) fn services(
     let admit = move |request, next| control::admit(Arc::clone(&admission), request, next);
     let control_routes = control_routes.into_axum_router().route_layer(from_fn(admit));
     let client_routes = grpc_only(control_routes.merge(kv.routes()))
+        .merge(console.routes())
         .route("/metrics", metrics_page(metrics, tokens))
         .route("/healthz", get(|| async { "ok\n" }))
         .route("/readyz", readiness(health.clone()));
@@ -84,6 +87,7 @@ pub(super) fn services(
             .max_decoding_message_size(2 * limit)
             .max_encoding_message_size(2 * limit),
     )
+    .add_service(console.telemetry_service().max_decoding_message_size(control_limit))
     // Peers authenticate with certificates, not tokens.
     .add_service(RecoveryServer::new(RecoveryService {
         tokens: None,
@@ -103,7 +107,8 @@ pub(super) fn services(
 /// Restricts the routes added so far to gRPC requests, and handles unknown paths.
 ///
 /// A browser sends a cross-origin POST with a form or text content type without a preflight, so
-/// any web page could otherwise call a node on localhost.
+/// any web page could otherwise call a node on localhost. After DNS rebinding, a page can send any
+/// content type, but its POST has an `Origin` header, and uses HTTP/1.1 unless there is TLS.
 fn grpc_only(router: Router) -> Router {
     router.route_layer(axum::middleware::map_request(require_grpc)).fallback(unknown_path)
 }
@@ -115,6 +120,9 @@ async fn require_grpc(request: Request) -> std::result::Result<Request, Response
     }
     if request.method() != Method::POST {
         return Err((StatusCode::METHOD_NOT_ALLOWED, [(header::ALLOW, "POST")]).into_response());
+    }
+    if request.version() < Version::HTTP_2 && request.headers().contains_key(header::ORIGIN) {
+        return Err((StatusCode::FORBIDDEN, "web pages cannot call the gRPC API\n").into_response());
     }
     Ok(request)
 }

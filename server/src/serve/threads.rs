@@ -149,7 +149,7 @@ const PEER_PING_INTERVAL: Duration = Duration::from_secs(300);
 /// Returns the HTTP settings that both ports share.
 fn server() -> Server {
     Server::builder()
-        // Needed for `/metrics`, `/healthz` and `/readyz`.
+        // Needed for the console, `/metrics`, `/healthz` and `/readyz`.
         .accept_http1(true)
         .http2_keepalive_interval(Some(Duration::from_secs(10)))
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)

@@ -47,7 +47,7 @@ use treering_replication::version::Conflict;
 use until_revoked::UntilRevoked;
 
 /// The timeout for a peer's status. It covers a new TLS connection at 500 ms round trips.
-const STATUS_TIMEOUT: Duration = Duration::from_secs(3);
+pub(crate) const STATUS_TIMEOUT: Duration = Duration::from_secs(3);
 /// The timeout for a peer's status if it includes the Merkle roots of the peer's tablets.
 const ROOTS_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -221,7 +221,7 @@ impl AdminService {
     }
 
     /// Returns this node's status, including its storage statistics and gauges.
-    fn local_status(&self, with_tablet_loads: bool) -> NodeStatus {
+    pub(crate) fn local_status(&self, with_tablet_loads: bool) -> NodeStatus {
         let state = self.meta.state();
         let stats = self.driver.store().db().stats();
         let fault = StorageFault::of(&self.driver.store().db().health());
@@ -259,7 +259,7 @@ impl AdminService {
     }
 
     /// Returns the part of a node's status that comes from the cluster metadata.
-    fn status_from_metadata(&self, state: &MetaState, id: NodeId) -> NodeStatus {
+    pub(crate) fn status_from_metadata(&self, state: &MetaState, id: NodeId) -> NodeStatus {
         let address = state.addresses.get(&id).cloned().unwrap_or_default();
         let (_, voters) = self.meta.leader_and_voters();
         let node_info = state.cluster.node(id);
@@ -308,22 +308,13 @@ impl AdminService {
             let rebalanced = states.wait_for(|state| !state.is_rebalancing()).await;
             rebalanced.map_err(|_| Status::unavailable("the node is shutting down"))?;
         }
-        let state = self.meta.state();
-        let (leader, _) = self.meta.leader_and_voters();
-        let mut response = StatusResponse {
-            cluster: state.name.clone(),
-            epoch: state.cluster.epoch().0,
-            node: self.node.0,
-            leader: leader.map_or(0, |leader| leader.0),
-            ..StatusResponse::default()
-        };
-        let request = *request;
+        let (state, request) = (self.meta.state(), *request);
         if request.is_local {
+            let mut response = self.empty_response(&state);
             response.nodes.push(self.local_status_with_roots(request).await);
             self.set_clock_skews(&mut response.nodes);
             return Ok(response);
         }
-        let down: Vec<NodeId> = self.driver.inspect(|node| node.down().collect());
         let mut addresses = self.meta.addresses();
         addresses.retain(|id, _| *id != self.node && state.addresses.contains_key(id));
         let requests = addresses.into_iter().map(|(id, address)| {
@@ -331,10 +322,36 @@ impl AdminService {
             (id, tokio::spawn(async move { service.fetch_status(address, request).await }))
         });
         let requests: Vec<_> = requests.collect();
-        response.nodes.push(self.local_status_with_roots(request).await);
+        let mut reported = vec![(self.node, Some(self.local_status_with_roots(request).await))];
         for (id, task) in requests {
-            let from_metadata = self.status_from_metadata(&state, id);
-            let reported = task.await.ok().flatten();
+            reported.push((id, task.await.ok().flatten()));
+        }
+        Ok(self.combine(&state, reported))
+    }
+
+    /// Returns a response without nodes and keyspaces.
+    fn empty_response(&self, state: &MetaState) -> StatusResponse {
+        let (leader, _) = self.meta.leader_and_voters();
+        StatusResponse {
+            cluster: state.name.clone(),
+            epoch: state.cluster.epoch().0,
+            node: self.node.0,
+            leader: leader.map_or(0, |leader| leader.0),
+            ..StatusResponse::default()
+        }
+    }
+
+    /// Builds the cluster status from the metadata and from the status that each node reported,
+    /// which is `None` if the node did not respond.
+    pub(crate) fn combine(
+        &self,
+        state: &MetaState,
+        reported: impl IntoIterator<Item = (NodeId, Option<NodeStatus>)>,
+    ) -> StatusResponse {
+        let mut response = self.empty_response(state);
+        let down: Vec<NodeId> = self.driver.inspect(|node| node.down().collect());
+        for (id, reported) in reported {
+            let from_metadata = self.status_from_metadata(state, id);
             let is_down = reported.is_none() || down.contains(&id);
             let is_voter = from_metadata.is_voter;
             response.nodes.push(NodeStatus {
@@ -352,7 +369,7 @@ impl AdminService {
                 keyspace_status(id, keyspace, self.moves.time_left(self.clock.elapsed(), id))
             })
             .collect();
-        Ok(response)
+        response
     }
 
     /// Fills in the clock skews that this node measured. They also cover peers that run an older

@@ -52,6 +52,12 @@ impl AutoscaleService {
         if let Ok(Some(response)) = tokio::time::timeout(LEADER_TIMEOUT, fetching).await {
             return response.into_inner();
         }
+        self.local_status()
+    }
+
+    /// Returns the part of the status that this node knows. Only the leader knows all of it.
+    pub(crate) fn local_status(&self) -> AutoscaleStatus {
+        let (leader, _) = self.meta.leader_and_voters();
         let (record, state) = (self.meta.autoscale(), self.meta.state());
         let history = record.history.iter().cloned().map(|event| autoscale_status::Event {
             time_ms: event.time_ms,

@@ -25,6 +25,7 @@ mod transaction;
 mod watch;
 
 pub use admin::AdminService;
+pub(crate) use admin::STATUS_TIMEOUT;
 pub(crate) use autoscale::AutoscaleService;
 pub use kv::KvService;
 pub use peer::PeerService;

@@ -14,6 +14,7 @@ mod balancing;
 mod bulk;
 mod cli;
 mod configuration;
+mod console;
 mod custom_engine;
 mod demo;
 mod founders;

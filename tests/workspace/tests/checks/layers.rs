@@ -13,8 +13,8 @@ const LAYERS: [(&str, &str); 3] = [
     ),
     (
         "server",
-        "base admission net client settings driver meta node autoscale service serve command \
-         compat allocator",
+        "base admission net client settings driver meta node autoscale service console serve \
+         command compat allocator",
     ),
 ];
 
