@@ -49,13 +49,13 @@ export const plural = (number, noun) => `${count(number)} ${noun}${number === 1 
 export const sum = (numbers) => numbers.reduce((total, number) => total + number, 0);
 
 /**
- * Returns the style that gives an element the colour of a node. Steps of the golden ratio keep
- * nearby IDs apart, and the range of hues omits red, which marks faults.
+ * Returns the style that gives an element the colour of a node. The hues omit red, which marks
+ * faults. After the chosen ones, steps of the golden ratio keep nearby IDs apart.
  * @param {number} id
  */
 export function nodeStyle(id) {
-  const hue = 70 + ((185 + (id - 1) * 0.618034 * 270) % 270);
-  return `--node: oklch(${[0.62, 0.72, 0.68][(id - 1) % 3]} 0.13 ${hue.toFixed(0)})`;
+  const hue = [255, 155, 320, 70, 205, 115, 290, 345][id - 1] ?? 70 + ((id * 0.618034) % 1) * 270;
+  return `--node: oklch(${[0.62, 0.72, 0.66, 0.76, 0.78][(id - 1) % 5]} 0.13 ${hue.toFixed(0)})`;
 }
 
 /** @param {number} id */

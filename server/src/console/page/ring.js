@@ -57,13 +57,17 @@ function drawing({ keyspace, ring, down, selectedNode, markedTablet }) {
   /** One path per node keeps the number of elements small.
    * @type {Map<number, string>} */
   const paths = new Map();
-  let moving = "";
+  let [moving, borders] = ["", ""];
   segments.forEach((tablet, index) => {
     const [from, to] = [index / segments.length, (index + 1) / segments.length];
-    tablet.replicas.forEach((id, position) => {
-      const outer = OUTER_RADIUS - position * band;
-      paths.set(id, (paths.get(id) ?? "") + sector(outer - band * 0.88, outer, from, to));
-    });
+    // Sorting keeps a node in the same band wherever possible, which makes its share visible.
+    tablet.replicas
+      .toSorted((one, other) => one - other)
+      .forEach((id, position) => {
+        const outer = OUTER_RADIUS - position * band;
+        paths.set(id, (paths.get(id) ?? "") + sector(outer - band * 0.88, outer, from, to));
+      });
+    borders += `M${point(INNER_RADIUS, from)}L${point(OUTER_RADIUS, from)}`;
     if (tablet.moves_to.length > 0) moving += sector(OUTER_RADIUS + 3, OUTER_RADIUS + 9, from, to);
   });
   const arcs = [...paths].map(([id, d]) => {
@@ -89,6 +93,11 @@ function drawing({ keyspace, ring, down, selectedNode, markedTablet }) {
       svg("rect", { width: 1.5, height: 5 }),
     ),
     arcs,
+    svg("path", {
+      d: borders,
+      class: "borders",
+      "stroke-width": Math.min(1.5, 80 / segments.length),
+    }),
     svg("path", { d: moving, class: "moving" }),
     tablet && ["needle-halo", "needle"].map((name) => svg("path", { d: needle, class: name })),
     svg("text", { class: "heading", y: -2 }, heading),
