@@ -1,0 +1,53 @@
+"""The page with 100 synthetic nodes: the keyboard, narrow windows and both themes."""
+
+from playwright.sync_api import Page, expect
+
+import synthetic
+from cluster import Cluster
+
+
+def test_100_nodes_are_usable_by_keyboard_and_in_a_narrow_window(
+    page: Page, cluster: Cluster
+) -> None:
+    node = cluster.add()
+    real = page.request.get(f"{node.url}api/snapshot").json()
+    snapshot = synthetic.enlarge(real)
+    # The synthetic data must not drift from what a node sends.
+    sample, real_sample = snapshot["nodes"][0], real["nodes"][0]
+    assert sample.keys() == real_sample.keys()
+    assert real_sample["report"] is None or sample["report"].keys() == real_sample["report"].keys()
+    page.route("**/api/snapshot", lambda route: route.fulfill(json=snapshot))
+    page.route("**/ring", lambda route: route.fulfill(json=synthetic.ring()))
+    page.goto(node.url)
+
+    rows = page.locator("#nodes tbody .node-name")
+    expect(rows).to_have_count(100)
+    assert rows.all_inner_texts()[:3] == ["Node 17", "Node 58", "Node 42"], "faults come first"
+    expect(page.locator("#moves")).to_contain_text("96 tablets to move")
+    expect(page.locator("#moves li").first).to_contain_text("from 99 to 100")
+
+    page.get_by_role("button", name="Find").focus()
+    for key in ["Tab", "ArrowRight", "Enter"]:
+        page.keyboard.press(key)
+    expect(page.locator("#topology [aria-pressed=true]")).to_be_focused()
+    expect(page.locator("#ring .arc:not(.dimmed)")).to_have_count(1)
+    expect(page.locator("#nodes tr.selected")).to_have_count(1)
+    page.keyboard.press("Tab")
+    expect(page.get_by_label("Filter nodes")).to_be_focused()
+    page.keyboard.type("down")
+    expect(rows).to_have_text(["Node 17", "Node 58"])
+    page.get_by_label("Filter nodes").clear()
+    page.get_by_role("button", name="CPU", exact=True).press("Enter")
+    expect(rows.first).to_have_text("Node 64")
+    page.get_by_role("slider").first.press("ArrowLeft")
+    expect(page.locator("#charts .cursor")).to_have_count(3)
+
+    page.set_viewport_size({"width": 360, "height": 700})
+    assert page.evaluate("document.documentElement.scrollWidth") <= 360
+
+    light = page.evaluate("getComputedStyle(document.body).backgroundColor")
+    page.emulate_media(color_scheme="dark")
+    expect(page.locator("body")).not_to_have_css("background-color", light)
+    page.get_by_label("Theme").select_option("light")
+    page.reload()
+    expect(page.locator("body")).to_have_css("background-color", light)
