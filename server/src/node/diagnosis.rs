@@ -148,8 +148,8 @@ fn outage(status: &StatusResponse) -> Option<Problem> {
 
 /// Returns the alternatives for the case that the node `lost`, one of `down`, never returns.
 fn remedies_for_loss(status: &StatusResponse, down: &BTreeSet<u64>, lost: u64) -> Vec<Remedy> {
-    let mut raft_keyspaces = status.keyspaces.iter().filter(|keyspace| keyspace.engine == "raft");
-    if raft_keyspaces.any(|keyspace| count_unavailable(keyspace, down) > 0) {
+    let unavailable = || status.keyspaces.iter().filter(|it| count_unavailable(it, down) > 0);
+    if unavailable().any(|keyspace| keyspace.engine == "raft") {
         return vec![plan_recovery(down)];
     }
     let mut remedies = vec![remedy(
@@ -166,6 +166,9 @@ fn remedies_for_loss(status: &StatusResponse, down: &BTreeSet<u64>, lost: u64) -
     if status.keyspaces.iter().all(fits_without_it) {
         let command = format!("treering node remove {lost} --dead");
         remedies.push(remedy("Or remove it, and let the others rebuild its replicas", command));
+    }
+    if unavailable().next().is_some() {
+        remedies.iter_mut().for_each(|it| it.purpose += " (this can lose acknowledged writes)");
     }
     remedies
 }

@@ -61,6 +61,18 @@ fn lost_voter_majority_is_critical_and_suggests_a_dry_run() {
 }
 
 #[test]
+fn remedies_warn_of_data_loss_only_if_a_tablet_lacks_a_majority() {
+    let warnings = |members: &[u64]| {
+        let mut status = with_down(cluster(5), &[4, 5]);
+        status.keyspaces[0].tablets[0].members = members.to_vec();
+        let remedies = diagnose(&status).remove(0).remedies;
+        remedies.iter().map(|remedy| remedy.purpose.contains("can lose")).collect::<Vec<_>>()
+    };
+    assert_eq!(warnings(&[1, 2, 4]), [false, false, false]);
+    assert_eq!(warnings(&[1, 4, 5]), [false, true, true]);
+}
+
+#[test]
 fn raft_tablet_without_a_majority_needs_a_recovery() {
     let mut status = with_down(cluster(5), &[4, 5]);
     status.keyspaces[0].engine = "raft".to_owned();
