@@ -46,13 +46,16 @@ use group::Group;
 use io::{Call, Caller, Io, Purpose, Shared, TABLET_TOKEN_BASE, is_suspect};
 use message::{Incoming, Message};
 use requests::{Client, LocalAttempt, Requests};
+use xxhash_rust::xxh3::xxh3_64;
 
 const TICK_TOKEN: u64 = 0;
 const REQUESTS_TOKEN: u64 = 1;
 /// The interval at which groups with work in progress are visited.
 const TICK_US: u64 = 100_000;
-/// Idle groups are visited, and send a heartbeat, once in this many ticks.
-const IDLE_TICK_COUNT: usize = 50;
+/// The idle groups are divided into this many parts. In each interval, the groups of one part are
+/// visited and send a heartbeat.
+const IDLE_PART_COUNT: usize = 10;
+const IDLE_INTERVAL_US: u64 = 500_000;
 /// The number of groups that load their state at a time.
 const LOAD_COUNT_MAX: usize = 64;
 
@@ -64,7 +67,9 @@ pub struct Raft {
     owned: Vec<TabletId>,
     /// The groups for the next tick.
     active: Vec<TabletId>,
-    tick_count: usize,
+    /// The part of the idle groups that is visited next, and when.
+    idle_part: usize,
+    next_idle_us: u64,
     /// How many groups of `owned` have started loading, and how many have finished.
     load_counts: (usize, usize),
     /// The nodes that were suspect at the last tick, and whether each was also unreachable.
@@ -146,15 +151,20 @@ impl Raft {
     }
 
     fn tick(&mut self, cx: &mut EngineContext<'_>) {
-        cx.wake_after(TICK_US, TICK_TOKEN);
+        cx.wake_after(until_next_us(cx, TICK_US), TICK_TOKEN);
         let suspects = cx.cluster.nodes().filter(|node| is_suspect(cx, node.id));
         let suspects: Vec<_> = suspects.map(|it| (it.id, !cx.is_reachable(it.id))).collect();
-        // A failure or a recovery of a node may concern any group.
-        let (first, stride) = match suspects == self.suspects {
-            true => (self.tick_count % IDLE_TICK_COUNT, IDLE_TICK_COUNT),
-            false => (0, 1),
+        let (first, stride) = if suspects != self.suspects {
+            // A failure or a recovery of a node may concern any group.
+            self.suspects = suspects;
+            (0, 1)
+        } else if cx.now.steady_us >= self.next_idle_us {
+            self.next_idle_us = cx.now.steady_us + until_next_us(cx, IDLE_INTERVAL_US);
+            self.idle_part = (self.idle_part + 1) % IDLE_PART_COUNT;
+            (self.idle_part, IDLE_PART_COUNT)
+        } else {
+            (self.owned.len(), 1)
         };
-        (self.suspects, self.tick_count) = (suspects, self.tick_count + 1);
         let checked = self.owned.iter().skip(first).step_by(stride).map(|it| (*it, false));
         let mut due: Vec<_> = checked.chain(self.active.drain(..).map(|it| (it, true))).collect();
         due.sort_unstable();
@@ -170,6 +180,13 @@ impl Raft {
     fn count(&self, counts: impl Fn(&Group) -> bool) -> u64 {
         self.groups.iter().flatten().filter(|group| counts(group)).count() as u64
     }
+}
+
+/// Returns the time until the next multiple of `interval_us`, with an offset for each node. All
+/// engines of a node thus wake together, and their heartbeats share packets.
+fn until_next_us(cx: &EngineContext<'_>, interval_us: u64) -> u64 {
+    let offset_us = xxh3_64(&cx.node.0.to_le_bytes()) % IDLE_INTERVAL_US;
+    interval_us - (cx.now.steady_us + offset_us) % interval_us
 }
 
 impl Engine for Raft {

@@ -36,7 +36,7 @@ pub(super) struct ReplicaView<'a> {
     /// When the replica applied the start of the current generation of receipts, or later.
     pub(super) generation_since_us: u64,
     /// The replica's data is complete and not known to be corrupt.
-    pub(super) is_fit: bool,
+    pub(super) is_intact: bool,
 }
 
 #[derive(Debug)]
@@ -215,7 +215,8 @@ impl Leadership {
             self.proposer.advance_generation(consensus, applied);
         }
         let is_moving = self.change_members(io, consensus, replica);
-        let is_misplaced = self.steward.place_leader(io, consensus, replica.config, replica.is_fit);
+        let is_misplaced =
+            self.steward.place_leader(io, consensus, replica.config, replica.is_intact);
         let (last, committed) = (consensus.last().index, consensus.committed());
         let has_lagging_follower = consensus
             .followers()

@@ -34,6 +34,8 @@ const CACHED_COUNT_MAX: u64 = 8;
 /// A recovery skips this many terms, which the lost replicas may have used.
 const SKIPPED_TERM_COUNT: u64 = 1 << 20;
 const REPORT_INTERVAL_US: u64 = 500_000;
+/// The delay before a failed read of the log is repeated.
+const FETCH_RETRY_US: u64 = 500_000;
 
 #[derive(Debug)]
 pub(super) struct Replica {
@@ -71,7 +73,7 @@ macro_rules! view {
             applied: &$replica.applied,
             visible_index: $replica.visible.position.index,
             generation_since_us: $replica.generation_since_us,
-            is_fit: !$replica.is_damaged && !$replica.state.lacks_data,
+            is_intact: !$replica.is_damaged && !$replica.state.lacks_data,
         }
     };
 }
@@ -377,8 +379,7 @@ impl Replica {
                     }
                 }
                 Err(error) => {
-                    (log_error, self.next_fetch_us) =
-                        (Some(error), io.now_us() + REPORT_INTERVAL_US)
+                    (log_error, self.next_fetch_us) = (Some(error), io.now_us() + FETCH_RETRY_US)
                 }
             },
             Purpose::Changes(call, after) => {
