@@ -47,8 +47,6 @@ use store::CacheStore;
 const ENTRY_OVERHEAD_BYTES: usize = 2 * SLOT_BYTES;
 /// The typical block size, used to choose the number of slots.
 const BLOCK_BYTES_TYPICAL: u64 = 4 << 10;
-/// The doorkeeper remembers one miss for this many bytes of the memory limit.
-const DOORKEEPER_BYTES_PER_SLOT: u64 = 4 << 10;
 /// Hit and miss counters are striped over this many cache lines to reduce contention.
 const COUNTER_STRIPES: usize = 16;
 /// The maximum number of sets that `make_room` sweeps per block. A bound is needed because other
@@ -151,7 +149,7 @@ impl BlockCache {
         // Small values use up the slots before the bytes.
         let has_room =
             self.used_bytes() < self.capacity() / 8 * 7 && self.store.sets.has_empty_slot(key);
-        if has_room || self.store.doorkeeper.admits(key.id) {
+        if has_room || self.store.doorkeeper.admits(key.id, block.byte_length()) {
             self.insert(file, offset, Arc::clone(block));
         }
     }

@@ -4,7 +4,7 @@ use super::doorkeeper::Doorkeeper;
 use super::loads::InFlightLoads;
 use super::sets::CacheSets;
 use super::shared_pool::SharedBufferPool;
-use super::{BLOCK_BYTES_TYPICAL, DOORKEEPER_BYTES_PER_SLOT, weigh};
+use super::{BLOCK_BYTES_TYPICAL, weigh};
 use crate::base::sync::Mutex;
 use crate::mem::budget::{CapacityListener, MemoryBudget};
 use std::collections::BTreeSet;
@@ -30,7 +30,7 @@ impl CacheStore {
             sets: CacheSets::new(budget.limit() / BLOCK_BYTES_TYPICAL, weigh),
             loads: InFlightLoads::default(),
             shared_pool: SharedBufferPool::default(),
-            doorkeeper: Doorkeeper::new((budget.limit() / DOORKEEPER_BYTES_PER_SLOT) as usize),
+            doorkeeper: Doorkeeper::new(budget.limit()),
             capacity: AtomicU64::new(budget.cache_capacity()),
             namespaces: Mutex::default(),
             budget,
