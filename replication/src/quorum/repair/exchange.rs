@@ -35,6 +35,10 @@ pub(crate) struct FinishedExchange {
     pub(super) request: ExchangeRequest,
     /// The peer's watermark if the exchange succeeded, `None` if it failed.
     pub(super) watermark: Option<Watermark>,
+    /// The number of stored leaf digests that each side has read.
+    pub(super) leaf_count: usize,
+    /// Records were compared, because the trees differed.
+    pub(super) has_compared_records: bool,
 }
 
 /// The continuation of a store call for the exchange `id`.
@@ -85,7 +89,19 @@ struct Exchange {
     /// Differing leaves that wait to be compared.
     queued_leaves: Vec<Leaf>,
     active_leaf_count: usize,
+    has_compared_records: bool,
     has_failed: bool,
+}
+
+impl Exchange {
+    fn finish(self) -> FinishedExchange {
+        FinishedExchange {
+            request: self.request,
+            watermark: (!self.has_failed).then_some(self.peer_watermark),
+            leaf_count: self.digests.iter().filter(|digest| **digest != 0).count(),
+            has_compared_records: self.has_compared_records,
+        }
+    }
 }
 
 /// The exchanges that this node has started, by id.
@@ -123,6 +139,7 @@ impl Exchanges {
             peer_watermark: Watermark::NONE,
             queued_leaves: Vec::new(),
             active_leaf_count: 0,
+            has_compared_records: false,
             has_failed: false,
         };
         self.running.insert(id, exchange);
@@ -256,6 +273,7 @@ impl Exchanges {
                 let first_leaf = Leaf::first(exchange.request.tablet).0;
                 exchange.queued_leaves =
                     differing.map(|(leaf, _)| Leaf(first_leaf + u32::from(leaf))).collect();
+                exchange.has_compared_records = !exchange.queued_leaves.is_empty();
                 self.start_leaves(cx, io, id)
             }
             (
@@ -422,8 +440,7 @@ impl Exchanges {
     }
 
     fn finish(&mut self, id: u64) -> Option<FinishedExchange> {
-        let Exchange { request, peer_watermark, has_failed, .. } = self.running.remove(&id)?;
-        Some(FinishedExchange { request, watermark: (!has_failed).then_some(peer_watermark) })
+        self.running.remove(&id).map(Exchange::finish)
     }
 
     /// Marks the exchanges of a tablet as failed, because its local records are being dropped.
@@ -440,8 +457,6 @@ impl Exchanges {
         });
         let ids: Vec<u64> = outdated.map(|(id, _)| *id).collect();
         let aborted = ids.iter().filter_map(|id| self.running.remove(id));
-        aborted
-            .map(|exchange| FinishedExchange { request: exchange.request, watermark: None })
-            .collect()
+        aborted.map(|exchange| Exchange { has_failed: true, ..exchange }.finish()).collect()
     }
 }

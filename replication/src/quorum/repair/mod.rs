@@ -205,6 +205,9 @@ impl Repair {
         }
         match owner {
             ExchangeOwner::Round(id) => {
+                if !finished.has_compared_records {
+                    self.rounds.on_digests_equal(finished.leaf_count);
+                }
                 let request = self.rounds.on_exchanged(cx, io, replica, id, is_equal);
                 self.exchanges.start(cx, io, request);
                 None

@@ -32,6 +32,7 @@ use crate::quorum::io::Io;
 use crate::quorum::message::{Message, Records};
 use crate::quorum::peer_requests::{Requester, RoundReport};
 use crate::quorum::replica::{JobOwner, Replica};
+use crate::store::LEAVES_PER_TABLET;
 use crate::version::{Dot, Watermark};
 use std::collections::BTreeMap;
 
@@ -86,6 +87,8 @@ pub(crate) struct Rounds {
     next_round_us: u64,
     /// The pause after the current round.
     pause_us: u64,
+    /// The leaf digests that the current round has read without finding a difference.
+    equal_leaf_count: u64,
     history: BTreeMap<TabletId, TabletHistory>,
     /// When each tablet was last equal on all replicas, or when this node became its leader.
     verified_us: BTreeMap<TabletId, u64>,
@@ -102,6 +105,12 @@ impl Rounds {
     pub(super) fn invalidate(&mut self, tablet: TabletId) {
         self.pending_watermarks.remove(&tablet);
         self.current.take_if(|round| round.tablet == tablet);
+    }
+
+    /// Records that an exchange has read `leaf_count` digests and found no difference. Each full
+    /// tree adds one more pause after the round, which limits the CPU use of an idle cluster.
+    pub(super) fn on_digests_equal(&mut self, leaf_count: usize) {
+        self.equal_leaf_count += leaf_count as u64;
     }
 
     /// Returns the longest time since any tablet was verified to be equal on all replicas.
@@ -355,7 +364,9 @@ impl Rounds {
         let Round { tablet, replica_set_epoch, mut watermark, is_handoff_complete, .. } = round;
         watermark.merge(&round.confirmed_sloppy_dots.unwrap_or_default());
         let now_us = cx.now.steady_us;
-        self.next_round_us = now_us + self.pause_us;
+        let leaf_count = std::mem::take(&mut self.equal_leaf_count);
+        let extra_us = self.pause_us * leaf_count / u64::from(LEAVES_PER_TABLET);
+        self.next_round_us = now_us + self.pause_us + extra_us;
         // A failed tablet also moves to the back of the queue.
         self.history.entry(tablet).or_default().ended_us = now_us;
         if !has_succeeded || !round.has_all_replicas {
