@@ -231,6 +231,8 @@ pub(super) struct Simulation<'a> {
     pub(super) lost_node: Option<NodeId>,
     /// The only node on which this run corrupts records.
     pub(super) corrupted_node: Option<NodeId>,
+    /// By how much a node's cluster time was ever behind its own wall clock.
+    pub(super) time_lag_ms_max: u64,
     pub(super) is_fault_phase: bool,
     /// If not empty, the next request goes to one of these nodes.
     pub(super) next_targets: Vec<NodeId>,
@@ -358,6 +360,7 @@ impl<'a> Simulation<'a> {
             violation: None,
             key_log: Vec::new(),
             substituted_count: 0,
+            time_lag_ms_max: 0,
             message_count: 0,
             message_bytes: 0,
             trace_hash: 0,
@@ -519,6 +522,10 @@ impl<'a> Simulation<'a> {
         let (mut actions, mut transfers) = (Vec::new(), Vec::new());
         let shard = &mut process.shards[index];
         step(shard, now, &mut actions);
+        if let Some(node) = shard.node() {
+            let lag_us = wall_us.saturating_sub(node.peers().wall_us(now.steady_us, wall_us));
+            self.time_lag_ms_max = self.time_lag_ms_max.max(lag_us / 1000);
+        }
         shard.take_transfers(&mut transfers);
         let responses = shard.take_ordered_responses();
         self.raft_events.extend(responses.map(|(id, it)| RaftEvent::Response(id, it)));

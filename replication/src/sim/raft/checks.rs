@@ -11,16 +11,16 @@ use std::collections::BTreeMap;
 /// The error of the time by which a node decides expiry, if no clock jumps.
 const EXPIRY_SLACK_MS: u64 = 20;
 
-/// Checks each partition. An error starts with the partition's name.
-pub(super) fn check(history: &[Call], has_correct_clocks: bool) -> Result<(), String> {
+/// Checks each partition. An error starts with the partition's name. Values may expire late by
+/// `time_lag_ms`, and expiry is not checked without it.
+pub(super) fn check(history: &[Call], time_lag_ms: Option<u64>) -> Result<(), String> {
     let mut partitions: BTreeMap<Partition, Vec<&Call>> = BTreeMap::new();
     for call in history {
         partitions.entry(call.partition).or_default().push(call);
     }
     for (partition, calls) in partitions {
         let result = match partition {
-            EXPIRING if has_correct_clocks => check_expiry(&calls),
-            EXPIRING => Ok(()),
+            EXPIRING => time_lag_ms.map_or(Ok(()), |lag_ms| check_expiry(&calls, lag_ms)),
             _ => calls.iter().try_for_each(|call| check_total(call)).and_then(|()| {
                 let model = linearizability::check(&calls)?;
                 calls.iter().try_for_each(|call| check_changes(&model, call))
@@ -72,7 +72,7 @@ fn check_changes(model: &Model, call: &Call) -> Result<(), String> {
 
 /// Checks that a key that is written once is visible from its acknowledgement to its expiry, and
 /// never after that.
-fn check_expiry(calls: &[&Call]) -> Result<(), String> {
+fn check_expiry(calls: &[&Call], time_lag_ms: u64) -> Result<(), String> {
     let mut writes = BTreeMap::new();
     for call in calls {
         if let OrderedRequest::Transaction(transaction) = &call.request
@@ -84,7 +84,7 @@ fn check_expiry(calls: &[&Call]) -> Result<(), String> {
     for read in calls.iter().filter(|call| !call.request.has_writes()) {
         for (key, value) in read.observations() {
             let Some((write, expires)) = writes.get(&key) else { continue };
-            let is_expired = wall_ms(read.begin_us) > expires + EXPIRY_SLACK_MS;
+            let is_expired = wall_ms(read.begin_us) > expires + EXPIRY_SLACK_MS + time_lag_ms;
             let is_live = write.committed_version().is_some()
                 && write.end_us < read.begin_us
                 && wall_ms(read.end_us) + EXPIRY_SLACK_MS < *expires;
@@ -163,15 +163,15 @@ mod tests {
 
     #[track_caller]
     fn assert_fails(history: &[Call], reason: &str) {
-        let failure = check(history, true).unwrap_err();
+        let failure = check(history, Some(0)).unwrap_err();
         assert!(failure.contains(reason), "{failure}");
     }
 
     #[test]
     fn concurrent_and_unknown_writes_may_take_effect_or_not() {
         let unknown = |at_us| unfinished(put(at_us), Outcome::Unknown);
-        check(&[put(10), put(20), get(21, 10), get(22, 20)], true).unwrap();
-        check(&[put(10), unknown(20), unknown(30), get(40, 10), get(50, 20)], true).unwrap();
+        check(&[put(10), put(20), get(21, 10), get(22, 20)], Some(0)).unwrap();
+        check(&[put(10), unknown(20), unknown(30), get(40, 10), get(50, 20)], Some(0)).unwrap();
     }
 
     #[test]
@@ -191,7 +191,7 @@ mod tests {
 
     #[test]
     fn session_read_may_miss_only_the_operations_of_other_clients() {
-        check(&[put(10), put(20), session_get(1, 30, 10)], true).unwrap();
+        check(&[put(10), put(20), session_get(1, 30, 10)], Some(0)).unwrap();
         assert_fails(&[put(10), put(20), session_get(20, 30, 10)], "session read is stale");
         let reads = [session_get(1, 30, 20), session_get(1, 40, 10)];
         assert_fails(&[&[put(10), put(20)], &reads[..]].concat(), "session read is stale");
@@ -231,7 +231,7 @@ mod tests {
                 Call { request: OrderedRequest::Changes(request), outcome, ..put(30) },
             ]
         };
-        check(&history(&[10, 20]), true).unwrap();
+        check(&history(&[10, 20]), Some(0)).unwrap();
         assert_fails(&history(&[20]), "does not return");
         assert_fails(&history(&[10, 10, 20]), "does not return");
         assert_fails(&history(&[20, 10]), "backwards");

@@ -140,13 +140,26 @@ impl RaftRun<'_> {
         self.clients.check_responses(&self.sim)?;
         let history = &self.clients.history;
         if !self.clients.expects_lost_writes {
-            checks::check(history, !self.sim.plan.faults.contains(&Fault::ClockJump))?;
+            checks::check(history, self.time_lag_ms()?)?;
         }
         let mut report = self.sim.report(convergence_us);
         report.operations = history.len() as u64;
         report.done = history.iter().filter_map(Call::response).count() as u64;
         report.gauges.extend(&self.clients.counts);
         Ok(report)
+    }
+
+    /// Returns by how much the cluster time has lagged, or `None` if clocks have jumped. A node
+    /// that starts estimates the time from its first heartbeats, so it lags by their delay.
+    fn time_lag_ms(&self) -> Result<Option<u64>, String> {
+        let lag_ms = self.sim.time_lag_ms_max;
+        // A message may also wait for a paused process.
+        let delay_ms_max = self.sim.network.message_age_max_us / 1000 + 1000;
+        match self.sim.plan.faults.contains(&Fault::ClockJump) {
+            true => Ok(None),
+            false if lag_ms <= delay_ms_max => Ok(Some(lag_ms)),
+            false => Err(format!("the cluster time lags by {lag_ms} ms, more than any message")),
+        }
     }
 
     /// Processes the next event of the simulator, and all that it makes due here.
