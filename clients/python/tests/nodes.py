@@ -1,13 +1,15 @@
 """Runs `treering` nodes as processes on loopback."""
 
+import contextlib
 import json
 import os
 import re
+import signal
 import socket
 import subprocess
 import time
 import urllib.request
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -60,6 +62,15 @@ class Node:
             self.process.kill()
             self.process.wait()
             self.process = None
+
+    @contextlib.contextmanager
+    def frozen(self) -> Iterator[None]:
+        assert self.process is not None
+        self.process.send_signal(signal.SIGSTOP)
+        try:
+            yield
+        finally:
+            self.process.send_signal(signal.SIGCONT)
 
     def cli(self, *arguments: str) -> str:
         command = [PROGRAM, *arguments, "--node", self.address]

@@ -2,6 +2,7 @@
 
 import contextlib
 import threading
+import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 
@@ -59,7 +60,12 @@ def test_increments_apply_once_when_the_leader_is_killed(
             # The clients send the writes of the only tablet to its leader.
             calls = [it.call_count("transact") - n for it, n in zip(nodes, before, strict=True)]
             leader = nodes[calls.index(max(calls))]
-            leader.kill()
+            # The frozen followers receive increments that the leader can no longer acknowledge.
+            with contextlib.ExitStack() as stack:
+                for follower in set(nodes) - {leader}:
+                    stack.enter_context(follower.frozen())
+                time.sleep(0.1)
+                leader.kill()
             wait_for_more(200)
         finally:
             stop.set()
@@ -70,17 +76,28 @@ def test_increments_apply_once_when_the_leader_is_killed(
     assert f"an attempt on {leader.address} failed" in caplog.text
 
 
-def test_scans_and_watches_resume_when_their_node_is_killed(nodes: list[Node], key: bytes) -> None:
+def test_scans_and_watches_resume_when_their_node_is_killed(
+    nodes: list[Node], key: bytes, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level("DEBUG", "treering")
     # The only node of the datacenter west is the contact point, and serves every stream.
     victim, sorts = nodes[2], [b"%03d" % number for number in range(300)]
     with both_clients(victim.address, keyspace="trees", datacenter="west") as clients:
         ledger = clients[0].keyspace("ledger")
         clients[0].write(key, [Put(sort, sort) for sort in sorts])
-        scan_calls = victim.call_count("scan")
-        scans = [client.scan(key, page_size=50) for client in clients]
-        scanned = [[next(scan).sort for _ in range(75)] for scan in scans]
-        assert victim.call_count("scan") > scan_calls
-        watches = [client.keyspace("ledger").watch(key) for client in clients]
+        scans, watches = [], []
+        for client in clients:
+            # A slow response on a loaded machine sends the client to another node for a while.
+            while (scan := client.scan(key, page_size=50)) and next(scan):
+                if scan._scanner._stream._last_node.address == victim.address:
+                    break
+            while watch := client.keyspace("ledger").watch(key):
+                if watch._watcher._stream._last_node.address == victim.address:
+                    break
+                watch.close()
+            scans.append(scan)
+            watches.append(watch)
+        scanned = [[next(scan).sort for _ in range(25)] for scan in scans]
         versions = [ledger.put(key, "before").version for _ in range(5)]
         watched = [[next(watch).version for _ in range(3)] for watch in watches]
 
@@ -88,6 +105,7 @@ def test_scans_and_watches_resume_when_their_node_is_killed(nodes: list[Node], k
 
         versions += [ledger.put(key, "after").version for _ in range(5)]
         for scan, found in zip(scans, scanned, strict=True):
-            assert found + [entry.sort for entry in scan] == sorts
+            assert found + [entry.sort for entry in scan] == sorts[1:]
         for watch, found in zip(watches, watched, strict=True):
             assert found + [next(watch).version for _ in range(7)] == versions
+    assert f"a Watch on {victim.address} broke" in caplog.text

@@ -14,7 +14,7 @@ from .runtime import MESSAGE_BYTES_MAX, PROBE, Metadata, Runtime
 
 T = TypeVar("T")
 
-_log = logging.getLogger("treering")
+log = logging.getLogger("treering")
 # A shorter timeout that expires says more about the caller than about the node.
 _FAILURE_THRESHOLD_S = ATTEMPT_TIMEOUT_S / 4
 # Leaves room for the options that each attempt sets.
@@ -69,7 +69,7 @@ class Executor:
                 failure = caught.with_traceback(None)
             finally:
                 self.runtime.release_slot()
-            _log.debug("an attempt on %s failed: %r", node.address, failure.error)
+            log.debug("an attempt on %s failed: %r", node.address, failure.error)
             request.history.record(failure)
             tried.add(node)
             has_tried_all = not has_untried(plan, tried)

@@ -5,7 +5,7 @@ from time import monotonic
 from typing import Any, NamedTuple, TypeAlias
 
 from .._proto import kv_pb2 as pb
-from .executor import Request
+from .executor import Request, log
 from .failure import Failure, Kind, timed_out, unsupported
 from .nodes import Node
 from .pool import Connection, Pool
@@ -85,6 +85,7 @@ class Stream:
                 if self.is_closed:
                     return None
                 self.disconnect()
+                log.debug("a %s on %s broke: %r", self._method, call.node.address, failure.error)
                 self._executor.record_failure(call.node, call.connection, failure, is_write=False)
                 if failure.kind is Kind.PERMANENT:
                     history = History(is_write=self._is_write)
@@ -133,7 +134,12 @@ class Stream:
             token = scope.session_token(message.key)
             message.options.min_version = max(message.options.min_version, token)
         opening = _Opening(self._executor.pool, self._method, message)
-        plan = scope.plan(message.key, is_write=self._is_write)
+        if isinstance(message, pb.WatchRequest):
+            # Any replica serves a watch, so a local one is preferred to the leader.
+            tablet = scope.routes.tablet_of(message.key)
+            plan = scope.routes.plan(tablet, needs_leader=False, must_be_local=False)
+        else:
+            plan = scope.plan(message.key, is_write=self._is_write)
         if self._last_node is not None:
             opening.history.may_be_applied = self._is_write
             # The cursor of a `local` keyspace is valid only on the node that returned it.
