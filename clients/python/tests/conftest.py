@@ -14,6 +14,7 @@ from proxy import Proxy
 from treering import AsyncClient, Client
 
 KEYSPACES = {
+    "default": "--factor 3 --tablets 2",
     "trees": "--factor 3 --tablets 4",
     "ledger": "--factor 3 --tablets 1 --engine raft",
     "single": "--factor 1 --tablets 16",
@@ -34,9 +35,10 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Node]]:
             nodes.append(Node(tmp_path_factory.mktemp("node"), "--datacenter", datacenter, *join))
             stack.callback(nodes[-1].kill)
             nodes[-1].start()
-        # Replaces the default keyspace, whose 256 tablets would take a while to replicate.
-        nodes[0].cli("keyspace", "drop", "default")
-        for name, flags in {"default": "--factor 3 --tablets 2", **KEYSPACES}.items():
+            if not join:
+                # Its 256 tablets would take a while to move to the other nodes.
+                nodes[0].cli("keyspace", "drop", "default")
+        for name, flags in KEYSPACES.items():
             nodes[0].cli("keyspace", "create", name, *flags.split())
         nodes[0].cli("status", "--wait")
         yield nodes

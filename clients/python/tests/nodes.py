@@ -20,6 +20,8 @@ PROGRAM = os.environ.get("TREERING") or str(
 # Long enough for a heavily loaded machine. No passing test waits for it.
 TIMEOUT = 120.0
 
+# Unreachable, unavailable and unknown outcome, which a loaded machine can cause.
+_RETRYABLE_EXIT_CODES = (3, 5, 6)
 _used_ports: set[int] = set()
 
 
@@ -74,9 +76,16 @@ class Node:
 
     def cli(self, *arguments: str) -> str:
         command = [PROGRAM, *arguments, "--node", self.address]
-        result = subprocess.run(command, capture_output=True, text=True, check=False)
-        assert result.returncode == 0, result.stderr
-        return result.stdout
+        deadline, is_retry = time.monotonic() + TIMEOUT, False
+        while True:
+            result = subprocess.run(command, capture_output=True, text=True, check=False)
+            # An earlier attempt may have created or dropped the keyspace.
+            if result.returncode == 0 or (is_retry and "exist" in result.stderr):
+                return result.stdout
+            assert result.returncode in _RETRYABLE_EXIT_CODES, result.stderr
+            assert time.monotonic() < deadline, result.stderr
+            print("retrying after:", result.stderr)
+            is_retry = True
 
     def status(self) -> Any:
         return json.loads(self.cli("status", "--json"))
