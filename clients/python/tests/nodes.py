@@ -50,7 +50,7 @@ class Node:
     def start(self) -> "Node":
         command = [PROGRAM, "serve", "--data", str(self.directory / "data"), *self.flags]
         command += ["--listen", self.address, "--peer-listen", self.peer_address]
-        command += ["--memory", "512MiB", "--threads", "1", "--log", "error,openraft=off"]
+        command += ["--memory", "512MiB", "--threads", "1", "--log", "info,openraft=warn"]
         self.directory.mkdir(exist_ok=True)
         log = self.directory / "log"
         with log.open("w") as output:
@@ -83,7 +83,7 @@ class Node:
             if result.returncode == 0 or (is_retry and "exist" in result.stderr):
                 return result.stdout
             assert result.returncode in _RETRYABLE_EXIT_CODES, result.stderr
-            assert time.monotonic() < deadline, result.stderr
+            assert time.monotonic() < deadline, result.stderr + (self.directory / "log").read_text()
             print("retrying after:", result.stderr)
             is_retry = True
 
