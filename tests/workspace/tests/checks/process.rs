@@ -96,7 +96,8 @@ impl Shell {
     /// Returns the body of the response to a GET request for `path` on node 1.
     pub(crate) fn get(&self, path: &str) -> String {
         let mut stream = TcpStream::connect((self.host.as_str(), 4200)).unwrap();
-        stream.write_all(format!("GET {path} HTTP/1.0\r\n\r\n").as_bytes()).unwrap();
+        let request = format!("GET {path} HTTP/1.0\r\nHost: {}\r\n\r\n", self.host);
+        stream.write_all(request.as_bytes()).unwrap();
         let mut response = String::new();
         stream.read_to_string(&mut response).unwrap();
         let (head, body) = response.split_once("\r\n\r\n").unwrap();
