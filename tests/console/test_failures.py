@@ -36,7 +36,8 @@ def test_console_follows_the_loss_and_return_of_a_peer_and_of_its_own_node(
     expect(page).to_have_title(re.compile("^Node 3 is down"))
     expect(page.locator("#ring .arc.down")).to_have_count(1)
     expect(page.locator("#location li", has_text="Node 3")).to_contain_text("Down")
-    commands = health.locator("code").all_inner_texts()
+    banner = health.locator(".banner", has_text="Node 3 is down")
+    commands = banner.locator("code").all_inner_texts()
     text = first.cli("status")
     assert "--replace 3" in commands[1] and all(command in text for command in commands)
     # The write goes to another node than the one that serves the page.

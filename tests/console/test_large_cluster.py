@@ -10,12 +10,14 @@ def test_100_nodes_are_usable_by_keyboard_and_in_a_narrow_window(
     page: Page, cluster: Cluster
 ) -> None:
     node = cluster.add()
-    real = page.request.get(f"{node.url}api/snapshot").json()
+    # On a loaded machine, the first snapshots can lack the node's report.
+    responses = (page.request.get(f"{node.url}api/snapshot") for _ in range(10_000))
+    real = next(it.json() for it in responses if it.ok and it.json()["nodes"][0]["report"])
     snapshot = synthetic.enlarge(real)
     # The synthetic data must not drift from what a node sends.
     sample, real_sample = snapshot["nodes"][0], real["nodes"][0]
     assert sample.keys() == real_sample.keys()
-    assert real_sample["report"] is None or sample["report"].keys() == real_sample["report"].keys()
+    assert sample["report"].keys() == real_sample["report"].keys()
     page.route("**/api/snapshot", lambda route: route.fulfill(json=snapshot))
     page.route("**/ring", lambda route: route.fulfill(json=synthetic.ring()))
     page.goto(node.url)
