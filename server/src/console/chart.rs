@@ -13,7 +13,7 @@ use std::ops::Range;
 const SPAN_SLOTS: u64 = 150;
 /// The size of a drawing in SVG units. The page scales it.
 const SIZE: (u32, u32) = (420, 150);
-/// The blue values of the colours that stand for the classes `grid` and `series-0`.
+/// The blue values of the colours that represent the classes `grid` and `series-0`.
 const GRID_BLUE: u8 = 1;
 const SERIES_BLUE: u8 = 2;
 
@@ -69,7 +69,7 @@ pub(super) fn render(traffic: &History, last_slot: u64) -> Value {
             // Rounding shortens the JSON.
             let round = |value: f64| (value * 1e6).round() / 1e6;
             let values = samples.iter().map(|sample| sample.and_then(measure));
-            values.map(|value| value.filter(|it| it.is_finite()).map(round)).collect()
+            values.map(|value| value.map(round).filter(|it| it.is_finite())).collect()
         };
         let values: Vec<_> = chart.series.iter().map(measure).collect();
         let (svg, plot) = draw(chart, &values)

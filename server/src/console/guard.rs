@@ -40,7 +40,7 @@ const RESPONSE_HEADERS: [(&str, &str); 7] = [
 /// The settings that decide who may use the console.
 pub(super) struct Guard {
     tokens: Option<Arc<Tokens>>,
-    /// The advertised host, if only the `Host` check stands against DNS rebinding. A page under a
+    /// The advertised host, if only the `Host` check prevents DNS rebinding. A page under a
     /// foreign name has no token, and a browser rejects the node's certificate for that name.
     checked_host: Option<String>,
     admission: Arc<Admission>,

@@ -10,6 +10,7 @@ use crate::base::wire::v1::{
 };
 use serde::Serialize;
 use std::collections::BTreeSet;
+use std::net::SocketAddr;
 use treering_replication::quorum::metrics::HELD_RECORDS;
 
 /// A disk counts as nearly full once this percentage of the available space is used.
@@ -17,6 +18,8 @@ const DISK_WARNING_PERCENT: u64 = 90;
 /// A title names at most this many nodes.
 const NAMED_NODE_COUNT_MAX: usize = 5;
 const RESTART_COMMAND: &str = "systemctl restart treering";
+/// The name of the cluster that `treering demo` runs.
+pub(crate) const DEMO_CLUSTER: &str = "demo";
 
 /// How urgent a problem is. The more urgent value sorts first.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd, Serialize)]
@@ -75,15 +78,24 @@ pub(crate) fn node_state(node: &NodeStatus, replica_count: usize) -> &'static st
 
 /// Counts the tablets of `keyspace` that have no majority of replicas outside `down`.
 pub(crate) fn count_unavailable(keyspace: &KeyspaceStatus, down: &BTreeSet<u64>) -> usize {
+    count_tablets(keyspace, down, |live_count, count| 2 * live_count <= count)
+}
+
+/// Counts the tablets for whose numbers of live replicas and of all replicas `counts` holds.
+fn count_tablets(
+    keyspace: &KeyspaceStatus,
+    down: &BTreeSet<u64>,
+    counts: fn(usize, usize) -> bool,
+) -> usize {
     // Every node serves its own entries of a local keyspace.
     if keyspace.engine == "local" || down.is_empty() {
         return 0;
     }
-    let lacks_majority = |tablet: &&TabletStatus| {
+    let is_counted = |tablet: &&TabletStatus| {
         let replicas = if tablet.is_switched { &tablet.moves_to } else { &tablet.members };
-        2 * replicas.iter().filter(|id| !down.contains(id)).count() <= replicas.len()
+        counts(replicas.iter().filter(|id| !down.contains(id)).count(), replicas.len())
     };
-    keyspace.tablets.iter().filter(lacks_majority).count()
+    keyspace.tablets.iter().filter(is_counted).count()
 }
 
 /// Returns the IDs of the nodes that are down.
@@ -116,18 +128,8 @@ pub(crate) fn diagnose_autoscaler(status: &AutoscaleStatus) -> Option<Problem> {
 fn outage(status: &StatusResponse) -> Option<Problem> {
     let down = down_nodes(status);
     let first = *down.first()?;
-    let describe = |keyspace: &KeyspaceStatus| {
-        let (count, total) = (count_unavailable(keyspace, &down), keyspace.tablets.len());
-        let effect = match keyspace.sloppy {
-            true => "only sloppy quorums can serve them",
-            false => "requests that need a majority fail",
-        };
-        (count > 0).then(|| {
-            let name = &keyspace.name;
-            format!("{count} of {total} tablets of \"{name}\" lack a majority, so {effect}.")
-        })
-    };
-    let mut effects: Vec<String> = status.keyspaces.iter().filter_map(describe).collect();
+    let mut effects: Vec<String> =
+        status.keyspaces.iter().filter_map(|it| describe_outage(it, &down)).collect();
     let severity = if effects.is_empty() { Severity::Warning } else { Severity::Critical };
     if effects.is_empty() {
         effects.push(
@@ -136,14 +138,59 @@ fn outage(status: &StatusResponse) -> Option<Problem> {
                 .to_owned(),
         );
     }
-    let purpose = format!("Start node {first} again. With systemd, run on its host");
-    let mut remedies = vec![remedy(purpose, RESTART_COMMAND)];
+    let title = title(down.iter().copied(), "is down", "are down");
+    let mut problem = Problem { severity, title, effects, reports: Vec::new(), remedies: vec![] };
+    if let Some(flags) = demo_flags(status) {
+        let restart = |id| {
+            remedy(format!("Start node {id} again"), format!("treering demo restart {id}{flags}"))
+        };
+        problem.remedies.extend(down.iter().map(restart));
+        return Some(problem);
+    }
+    let purpose = match down.len() {
+        1 => format!("Start node {first} again. With systemd, run on its host"),
+        _ => "Start the nodes again. With systemd, run on each host".to_owned(),
+    };
+    problem.remedies.push(remedy(purpose, RESTART_COMMAND));
     // Replacements and removals need the metadata majority, which `missing_leader` covers.
     if has_voter_majority(status) {
-        remedies.extend(remedies_for_loss(status, &down, first));
+        problem.remedies.extend(remedies_for_loss(status, &down, first));
     }
-    let title = title(down.iter().copied(), "is down", "are down");
-    Some(Problem { severity, title, effects, reports: Vec::new(), remedies })
+    Some(problem)
+}
+
+/// Describes the requests to `keyspace` that fail while the nodes `down` are.
+fn describe_outage(keyspace: &KeyspaceStatus, down: &BTreeSet<u64>) -> Option<String> {
+    let (name, total) = (&keyspace.name, keyspace.tablets.len());
+    if keyspace.engine == "local" {
+        return Some(format!("The entries of \"{name}\" on a node that is down are unavailable."));
+    }
+    let (count, dead_count) = (count_unavailable(keyspace, down), count_dead(keyspace, down));
+    let effect = match keyspace.sloppy {
+        true => "only sloppy quorums can serve them",
+        false => "requests that need a majority fail",
+    };
+    let mut text =
+        format!("{count} of {total} tablets of \"{name}\" lack a majority, so {effect}.");
+    if dead_count > 0 {
+        text +=
+            &format!(" {dead_count} of them have no live replica, so their data is unreadable.");
+    }
+    (count > 0).then_some(text)
+}
+
+fn count_dead(keyspace: &KeyspaceStatus, down: &BTreeSet<u64>) -> usize {
+    count_tablets(keyspace, down, |live_count, _| live_count == 0)
+}
+
+/// Returns the flags that select this cluster in `treering demo`, or `None` if it is no demo.
+fn demo_flags(status: &StatusResponse) -> Option<String> {
+    let first = status.nodes.iter().find(|node| node.id == 1 && status.cluster == DEMO_CLUSTER)?;
+    let address = first.address.parse().ok().filter(|it: &SocketAddr| it.ip().is_loopback())?;
+    Some(match first.address.as_str() {
+        "127.0.0.1:4200" => String::new(),
+        _ => format!(" --host {} --port {}", address.ip(), address.port()),
+    })
 }
 
 /// Returns the alternatives for the case that the node `lost`, one of `down`, never returns.
@@ -152,9 +199,13 @@ fn remedies_for_loss(status: &StatusResponse, down: &BTreeSet<u64>, lost: u64) -
     if unavailable().any(|keyspace| keyspace.engine == "raft") {
         return vec![plan_recovery(down)];
     }
+    let location = location_flags(status, lost);
     let mut remedies = vec![remedy(
-        format!("If node {lost} is lost for good, start a replacement with an empty directory"),
-        format!("treering serve --join {} --replace {lost}", seed(status)),
+        format!(
+            "If node {lost} is lost for good, start a replacement with its settings and an empty \
+             directory"
+        ),
+        format!("treering serve --join {} --replace {lost}{location}", seed(status)),
     )];
     let fits_without_it = |keyspace: &KeyspaceStatus| {
         let rest = || status.nodes.iter().filter(|node| node.id != lost && node.weight > 0);
@@ -167,9 +218,15 @@ fn remedies_for_loss(status: &StatusResponse, down: &BTreeSet<u64>, lost: u64) -
         let command = format!("treering node remove {lost} --dead");
         remedies.push(remedy("Or remove it, and let the others rebuild its replicas", command));
     }
-    if unavailable().next().is_some() {
-        remedies.iter_mut().for_each(|it| it.purpose += " (this can lose acknowledged writes)");
-    }
+    let has_last_copies = |it: &KeyspaceStatus| it.engine == "local" || count_dead(it, down) > 0;
+    let warning = if status.keyspaces.iter().any(has_last_copies) {
+        " (this discards data that no live node has)"
+    } else if unavailable().next().is_some() {
+        " (this can lose acknowledged writes)"
+    } else {
+        " (this loses writes at level ONE or ANY that only it has)"
+    };
+    remedies.iter_mut().for_each(|it| it.purpose += warning);
     remedies
 }
 
@@ -296,13 +353,27 @@ fn title(ids: impl Iterator<Item = u64>, singular: &str, plural: &str) -> String
     }
 }
 
-/// Returns the peer address of a live node, unless a shell would interpret its characters.
-fn seed(status: &StatusResponse) -> &str {
-    let is_plain = |address: &&str| {
-        address.chars().all(|it| it.is_ascii_alphanumeric() || ".:-_[]".contains(it))
+/// Returns `text` as one word for a shell, or `None` if it has unusual characters.
+fn shell_word(text: &str) -> Option<String> {
+    let is_plain = text.starts_with(|it: char| it.is_ascii_alphanumeric() || it == '[')
+        && text.chars().all(|it| it.is_ascii_alphanumeric() || ".:-_[]".contains(it));
+    is_plain.then(|| if text.contains(['[', ']']) { format!("'{text}'") } else { text.to_owned() })
+}
+
+/// Returns the peer address of a live node, or a placeholder.
+fn seed(status: &StatusResponse) -> String {
+    let mut live = status.nodes.iter().filter(|node| !node.is_down);
+    live.find_map(|node| shell_word(&node.peer_address)).unwrap_or_else(|| "HOST:PORT".to_owned())
+}
+
+/// Returns the flags that place a new node in the datacenter and the rack of the node `id`.
+fn location_flags(status: &StatusResponse, id: u64) -> String {
+    let nodes = status.nodes.iter().filter(|node| node.id == id);
+    let names = nodes.flat_map(|node| [("datacenter", &node.datacenter), ("rack", &node.rack)]);
+    let flag = |(flag, name): (&str, &String)| {
+        format!(" --{flag} {}", shell_word(name).unwrap_or_else(|| flag.to_uppercase()))
     };
-    let live = status.nodes.iter().filter(|node| !node.is_down);
-    live.map(|node| node.peer_address.as_str()).find(is_plain).unwrap_or("HOST:PORT")
+    names.filter(|(_, name)| !name.is_empty()).map(flag).collect()
 }
 
 #[cfg(test)]

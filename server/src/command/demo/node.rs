@@ -1,5 +1,6 @@
 //! The process of one demo node.
 
+use crate::node::diagnosis::DEMO_CLUSTER;
 use std::fs::File;
 use std::io;
 use std::net::SocketAddr;
@@ -57,7 +58,7 @@ impl Node {
         let log = File::options().create(true).append(true).open(&self.log)?;
         let mut command = Command::new(std::env::current_exe()?);
         command.arg("serve").arg("--data").arg(&self.data);
-        command.args(["--listen", &self.address.to_string(), "--cluster", "demo"]);
+        command.args(["--listen", &self.address.to_string(), "--cluster", DEMO_CLUSTER]);
         // Nodes that the autoscaler started would outlive the demo.
         command.args(["--memory", "256MiB", "--threads", "2", "--provisioner", "none"]);
         if let Some(seed) = self.seed {

@@ -29,10 +29,14 @@ export async function lookUp(keyspaceId, query) {
   }
 }
 
-/** @param {Lookup | null} lookup @param {ClusterNode[]} nodes */
-export function renderLookup(lookup, nodes) {
+/** @param {Lookup | null} lookup @param {ClusterNode[]} nodes @param {string} [engine] */
+export function renderLookup(lookup, nodes, engine) {
   if (lookup === null || "error" in lookup) {
     return update(byId("location"), lookup && html("p", { class: "error" }, lookup.error));
+  }
+  if (engine === "local") {
+    const text = "Each node has its own entries of this keyspace.";
+    return update(byId("location"), html("p", {}, text));
   }
   const { token, tablet } = lookup.location;
   const replicas = tablet.replicas.map((id) => {

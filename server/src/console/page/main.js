@@ -56,7 +56,8 @@ function render() {
   renderTopology(snapshot, selectedNode);
   renderNodeTables(snapshot, state);
   renderClusterTables(snapshot);
-  renderLookup(lookup, snapshot.nodes);
+  const selected = snapshot.keyspaces.find(({ id }) => id === state.keyspaceId);
+  renderLookup(lookup, snapshot.nodes, selected?.engine);
   update(
     keyspaceSelect,
     snapshot.keyspaces.map(({ id, name }) => html("option", { value: id }, name)),

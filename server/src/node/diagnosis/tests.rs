@@ -61,15 +61,42 @@ fn lost_voter_majority_is_critical_and_suggests_a_dry_run() {
 }
 
 #[test]
-fn remedies_warn_of_data_loss_only_if_a_tablet_lacks_a_majority() {
-    let warnings = |members: &[u64]| {
+fn replacement_and_removal_name_the_data_that_they_lose() {
+    for (engine, members, warning) in [
+        ("quorum", &[1, 2, 4][..], "level ONE or ANY"),
+        ("quorum", &[1, 4, 5], "can lose acknowledged writes"),
+        ("quorum", &[4], "discards data"),
+        ("local", &[1, 2, 3], "discards data"),
+    ] {
         let mut status = with_down(cluster(5), &[4, 5]);
+        status.keyspaces[0].engine = engine.to_owned();
         status.keyspaces[0].tablets[0].members = members.to_vec();
         let remedies = diagnose(&status).remove(0).remedies;
-        remedies.iter().map(|remedy| remedy.purpose.contains("can lose")).collect::<Vec<_>>()
-    };
-    assert_eq!(warnings(&[1, 2, 4]), [false, false, false]);
-    assert_eq!(warnings(&[1, 4, 5]), [false, true, true]);
+        let warns: Vec<_> = remedies.iter().map(|it| it.purpose.contains(warning)).collect();
+        assert_eq!(warns, [false, true, true], "{remedies:?}");
+    }
+}
+
+#[test]
+fn replacement_keeps_the_location() {
+    let mut status = with_down(cluster(3), &[3]);
+    status.nodes[0].peer_address = "[::1]:4201".to_owned();
+    (status.nodes[2].datacenter, status.nodes[2].rack) = ("east".to_owned(), "$(a)".to_owned());
+    let expected = "treering serve --join '[::1]:4201' --replace 3 --datacenter east --rack RACK";
+    assert_eq!(commands(&diagnose(&status)[0])[1], expected);
+}
+
+#[test]
+fn demo_node_is_restarted_by_the_demo() {
+    for (address, expected) in [
+        ("127.0.0.1:4200", "treering demo restart 2"),
+        ("127.0.0.1:5000", "treering demo restart 2 --host 127.0.0.1 --port 5000"),
+        ("db1:4200", RESTART_COMMAND),
+    ] {
+        let mut status = with_down(cluster(3), &[2]);
+        (status.cluster, status.nodes[0].address) = (DEMO_CLUSTER.to_owned(), address.to_owned());
+        assert_eq!(commands(&diagnose(&status)[0])[0], expected);
+    }
 }
 
 #[test]
