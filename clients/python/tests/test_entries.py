@@ -122,3 +122,12 @@ def test_batch_reports_the_outcome_of_each_write(trees: Client, key: bytes) -> N
     kinds = [type(result) for result in caught.value.results]
     assert kinds == [treering.Receipt, treering.InvalidRequestError, treering.Receipt]
     assert [entry.value for entry in trees.scan(key)] == [b"1", b"3"]
+
+
+def test_put_many_has_a_result_for_each_pair(trees: Client, key: bytes) -> None:
+    assert len(trees.put_many([(key, "1"), (key, "2")])) == 2
+    with pytest.raises(treering.BatchError, match="1 of 4") as caught:
+        trees.put_many([(key, "3"), (key, "4"), ("k" * 40_000, ""), ((key, "other"), "")])
+    has_failed = [isinstance(it, treering.TreeringError) for it in caught.value.results]
+    assert has_failed == [False, False, True, False]
+    assert trees.get(key).text == "4"

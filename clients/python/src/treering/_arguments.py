@@ -5,9 +5,12 @@ import math
 import re
 from collections.abc import Callable, Iterable
 from datetime import timedelta
-from typing import TypeAlias
+from typing import TypeAlias, TypeVar
 
 from ._errors import InvalidRequestError
+
+T = TypeVar("T")
+U = TypeVar("U")
 
 Data: TypeAlias = str | bytes | bytearray | memoryview
 """A key or value. Text is encoded as UTF-8."""
@@ -48,7 +51,10 @@ LevelLike: TypeAlias = Level | str | int
 def to_bytes(data: Data, name: str) -> bytes:
     """Converts a key or value."""
     if isinstance(data, str):
-        return data.encode()
+        try:
+            return data.encode()
+        except UnicodeEncodeError as error:
+            raise InvalidRequestError(f"{name} cannot be encoded: {error}; pass bytes") from None
     if isinstance(data, (bytes, bytearray, memoryview)):
         return bytes(data)
     raise TypeError(f"{name} must be str or bytes, not {type(data).__name__}")
@@ -69,6 +75,16 @@ def to_key_pair(key: Key) -> tuple[bytes, bytes]:
     if len(key) != 2:
         raise TypeError(f"a key tuple must be (key, sort), but has {len(key)} items")
     return to_key(key[0]), to_bytes(key[1], "sort")
+
+
+def to_pair(pair: tuple[T, U], name: str, form: str) -> tuple[T, U]:
+    """Unpacks a pair. It rejects a string, whose 2 characters would unpack too."""
+    if isinstance(pair, (str, bytes, bytearray, memoryview)) or not isinstance(pair, Iterable):
+        raise TypeError(f"{name} must be {form}, not {type(pair).__name__}")
+    pair = tuple(pair)  # type: ignore[assignment]
+    if len(pair) != 2:
+        raise TypeError(f"{name} must be {form}, but has {len(pair)} items")
+    return pair
 
 
 def to_opaque(data: bytes | None, name: str) -> bytes | None:

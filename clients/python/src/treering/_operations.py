@@ -17,6 +17,7 @@ from ._arguments import (
     to_key,
     to_key_pair,
     to_opaque,
+    to_pair,
     to_ttl_ms,
 )
 from ._core import batch, stream, unary
@@ -235,16 +236,19 @@ async def write_batch(
 ) -> list[Receipt]:
     """Applies any number of writes, each a partition key with its mutations as for `write`.
 
-    Each write is atomic and is applied once, but the batch is not atomic. The writes are applied in
-    any order, so no two should change the same entry. The timeout applies to each request of up to
-    512 mutations.
+    Each write is atomic and is applied at most once, but the batch is not atomic. The writes are
+    applied in any order, so no two should change the same entry. The timeout applies to each
+    request of up to 512 mutations. If a whole request fails in an outage, the rest are not sent.
 
     Raises:
         BatchError: Some writes failed. Its `results` has the outcome of each.
     """
     check_collection(writes, "writes")
-    messages = [to_write_request(key, mutations) for key, mutations in writes]
-    outcomes = await batch.write(self._override(level, timeout), messages)
+    messages = [to_write_request(*to_pair(it, "a write", "(key, mutations)")) for it in writes]
+    return _to_receipts(await batch.write(self._override(level, timeout), messages))
+
+
+def _to_receipts(outcomes: Iterable[pb.WriteResponse | TreeringError]) -> list[Receipt]:
     results = [it if isinstance(it, TreeringError) else to_receipt(it) for it in outcomes]
     errors = [it for it in results if isinstance(it, TreeringError)]
     if errors:
@@ -262,16 +266,22 @@ async def put_many(
     level: LevelLike | None = None,
     timeout: Duration | None = None,
 ) -> list[Receipt]:
-    """Writes a mapping, or pairs of a key and a value, with `write_batch`.
+    """Writes a mapping, or pairs of a key and a value, as `write_batch` does.
 
     Each key is a partition key, or a tuple of a partition key and a sort key. If a key repeats, its
-    last value is written.
+    last value is written, and all of its pairs have the outcome of that write.
     """
     check_collection(items, "items")
     pairs = items.items() if isinstance(items, Mapping) else items
-    values = {to_key_pair(key): value for key, value in pairs}
-    writes = [(key, [Put(sort, value, ttl=ttl)]) for (key, sort), value in values.items()]
-    return await write_batch(self, writes, level=level, timeout=timeout)
+    checked = (to_pair(pair, "an item", "(key, value)") for pair in pairs)
+    entries = [(to_key_pair(key), value) for key, value in checked]
+    messages = {
+        (key, sort): to_write_request(key, [Put(sort, value, ttl=ttl)])
+        for (key, sort), value in entries
+    }
+    outcomes = await batch.write(self._override(level, timeout), list(messages.values()))
+    outcome_by_key = dict(zip(messages, outcomes, strict=True))
+    return _to_receipts(outcome_by_key[key] for key, _ in entries)
 
 
 async def delete_many(
@@ -334,7 +344,7 @@ def scan(
     if key is None and (message.sort_prefix or message.sort_from or message.sort_to):
         raise InvalidRequestError("prefix, start and end select sort keys, so they require a key")
     if segment is not None:
-        index, count = segment
+        index, count = to_pair(segment, "segment", "(index, count)")
         message.segment.count = to_integer(count, "the segment count", 1, 2**32 - 1)
         message.segment.index = to_integer(index, "the segment index", 0, count - 1)
     limit = None if limit is None else to_integer(limit, "limit")
