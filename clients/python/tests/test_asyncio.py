@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import inspect
 
+import pytest
 from nodes import TIMEOUT, Node
 
 from treering import AsyncClient, Client, Put
@@ -54,6 +55,21 @@ def test_cancelled_iteration_loses_nothing(cluster: list[Node], key: bytes) -> N
                 with contextlib.suppress(asyncio.CancelledError):
                     found += [it.sort for it in [await fetching] if it]
             assert found == sorts and cancel_count > 0
+
+    asyncio.run(main())
+
+
+def test_iterator_rejects_a_second_consumer(cluster: list[Node], key: bytes) -> None:
+    async def main() -> None:
+        async with AsyncClient(cluster[0].address, keyspace="ledger", timeout=TIMEOUT) as client:
+            watch = await client.watch(key)
+            await client.write(key, [Put("a", ""), Put("b", "")])
+            for iterator in [watch, client.scan(key)]:
+                first = asyncio.ensure_future(anext(iterator))
+                await asyncio.sleep(0)
+                with pytest.raises(RuntimeError, match="another thread or task"):
+                    await anext(iterator)
+                assert [(await first).sort, (await anext(iterator)).sort] == [b"a", b"b"]
 
     asyncio.run(main())
 

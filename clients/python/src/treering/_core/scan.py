@@ -8,6 +8,7 @@ from collections import deque
 
 from .._proto import kv_pb2 as pb
 from .._results import Entry, Page, to_entries
+from .consumer import SingleConsumer
 from .scope import Settings
 from .stream import Stream
 
@@ -23,6 +24,7 @@ class Scanner:
     ) -> None:
         self._message = message
         self._stream = Stream(settings, "Scan", message)
+        self._consumer = SingleConsumer("scan")
         self._resolver = settings.resolver
         self._remaining = limit
         self._page_size_max = self._page_size = page_size
@@ -38,18 +40,20 @@ class Scanner:
 
     async def next_entry(self) -> Entry | None:
         """Returns the next entry, or None at the limit or the end."""
-        await self._fill()
-        entry = self._entries.popleft() if self._entries else None
-        self._advance_cursor()
-        return entry
+        with self._consumer:
+            await self._fill()
+            entry = self._entries.popleft() if self._entries else None
+            self._advance_cursor()
+            return entry
 
     async def next_page(self) -> Page | None:
         """Returns the next entries, or None at the limit or the end."""
-        await self._fill()
-        entries = list(self._entries)
-        self._entries.clear()
-        self._advance_cursor()
-        return Page(entries, self._message.cursor) if entries else None
+        with self._consumer:
+            await self._fill()
+            entries = list(self._entries)
+            self._entries.clear()
+            self._advance_cursor()
+            return Page(entries, self._message.cursor) if entries else None
 
     def _advance_cursor(self) -> None:
         if not self._entries:

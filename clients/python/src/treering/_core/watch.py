@@ -6,6 +6,7 @@ from time import monotonic
 from .._arguments import Duration, to_seconds
 from .._proto import kv_pb2 as pb
 from .._results import Change
+from .consumer import SingleConsumer
 from .scope import Settings
 from .stream import Stream
 
@@ -19,6 +20,7 @@ class Watcher:
     def __init__(self, settings: Settings, message: pb.WatchRequest) -> None:
         self._message = message
         self._stream = Stream(settings, "Watch", message, pause=_PROGRESS_INTERVAL_S)
+        self._consumer = SingleConsumer("watch")
         # The changes up to `message.after_version` that the caller has not received yet.
         self._changes: deque[Change] = deque()
         self._has_started = False
@@ -31,20 +33,23 @@ class Watcher:
     async def start(self) -> None:
         """Waits for the first response, which fixes the version that the watch starts at."""
         if not self._has_started:
-            await self._receive(float("inf"))
+            with self._consumer:
+                await self._receive(float("inf"))
 
     async def next_change(self) -> Change | None:
         """Waits for a change. Returns None once the watch is closed."""
-        return self._changes.popleft() if await self._fill(float("inf")) else None
+        with self._consumer:
+            return self._changes.popleft() if await self._fill(float("inf")) else None
 
     async def poll(self, timeout: Duration | None) -> list[Change]:
         """Waits for changes. Returns none after `timeout`, or once the watch is closed."""
         wait = float("inf") if timeout is None else to_seconds(timeout, "timeout", may_be_zero=True)
-        if not await self._fill(monotonic() + wait):
-            return []
-        changes = list(self._changes)
-        self._changes.clear()
-        return changes
+        with self._consumer:
+            if not await self._fill(monotonic() + wait):
+                return []
+            changes = list(self._changes)
+            self._changes.clear()
+            return changes
 
     def close(self) -> None:
         """Ends the watch."""
