@@ -1,10 +1,12 @@
 """The retry rules, with faults at exact points between a client and a real node."""
 
+import time
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
-from nodes import free_address
+from nodes import free_address, wait_until
 from proxy import (
     Forward,
     Proxy,
@@ -52,6 +54,20 @@ def test_batch_retries_only_undecided_writes(proxied: Client, proxy: Proxy, key:
     retried = {write.options.operation: write.options.age_ms for write in last.writes}
     assert len(set(ids)) == 3 and retried[ids[1]] > 0 and not proxy.faults["BatchWrite"]
     assert [len(entry.siblings) for entry in proxied.scan(key)] == [1, 1, 1]
+
+
+def test_write_to_a_local_keyspace_is_not_repeated(
+    proxied: Client, proxy: Proxy, key: bytes
+) -> None:
+    cache = proxied.keyspace("cache")
+    proxy.faults["Put"] += [reject("OVERLOADED", 1), lose_response]
+    with pytest.raises(treering.UnknownOutcomeError):
+        cache.put(key, "once")
+    proxy.faults["BatchWrite"] += [reject("OVERLOADED", 1), lose_response]
+    with pytest.raises(treering.BatchError) as caught:
+        cache.put_many({key: "once"})
+    assert isinstance(caught.value.results[0], treering.UnknownOutcomeError)
+    assert len(proxy.requests["Put"]) == len(proxy.requests["BatchWrite"]) == 2
 
 
 def test_batch_stops_during_an_outage(proxied: Client, proxy: Proxy, key: bytes) -> None:
@@ -152,6 +168,59 @@ def test_watch_leaves_a_silent_node(proxied: Client, proxy: Proxy, key: bytes) -
             continue
     assert [change.value for change in changes] == [b"after"]
     assert len(proxy.requests["Watch"]) > 1
+
+
+def test_polling_without_waiting_leaves_a_silent_node(
+    proxied: Client, proxy: Proxy, key: bytes
+) -> None:
+    ledger = proxied.keyspace("ledger")
+    version = ledger.get(key).tablet_version
+
+    def fall_silent(forward: Forward, context: Any) -> Iterator[bytes]:
+        yield pb.WatchResponse(version=version).SerializeToString()
+        yield from hang(forward, context)
+
+    proxy.faults["Watch"].append(fall_silent)
+    with ledger.watch(key, timeout=3) as watch:
+        ledger.put(key, "after")
+        # Far less than the 4 s of silence would pass within these calls.
+        for _ in range(200):
+            if changes := watch.poll(0):
+                break
+            time.sleep(0.1)
+    assert [change.value for change in changes] == [b"after"]
+
+
+def test_polling_without_waiting_drains_progress_reports(
+    proxied: Client, proxy: Proxy, key: bytes
+) -> None:
+    def backlog(forward: Forward, context: Any) -> Iterator[bytes]:
+        yield from [pb.WatchResponse(version=1).SerializeToString()] * 300
+        yield pb.WatchResponse(version=2, changes=[{"version": 2}]).SerializeToString()
+        yield from hang(forward, context)
+
+    proxy.faults["Watch"].append(backlog)
+    with proxied.keyspace("ledger").watch(key) as watch:
+        poll_count = 1
+        while not watch.poll(0):
+            poll_count += 1
+            time.sleep(0.05)
+    assert poll_count < 50
+
+
+def test_closing_ends_a_watch_that_is_reconnecting(
+    proxied: Client, proxy: Proxy, key: bytes
+) -> None:
+    proxy.faults["Watch"] += [break_after_first, *[reject("UNAVAILABLE", 10)] * 200]
+    # Ends the retries if closing does not.
+    proxy.faults["Watch"].append(reject("NOT_ALLOWED"))
+    watch = proxied.keyspace("ledger").watch(key)
+    with ThreadPoolExecutor() as threads:
+        changes = threads.submit(list, watch)
+        wait_until(lambda: len(proxy.requests["Watch"]) > 2)
+        watch.close()
+        assert changes.result() == []
+    assert proxy.faults["Watch"]
 
 
 def test_watch_reports_a_gap(proxied: Client, proxy: Proxy, key: bytes) -> None:

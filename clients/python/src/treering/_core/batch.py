@@ -49,6 +49,9 @@ class _Chunk(Request[None]):
             else:
                 item.message.min_version = scope.session_token(item.message.key)
 
+    def may_retry(self) -> bool:
+        return any(item.result is None for item in self._items)
+
     async def attempt(self, connection: Connection, timeout: float, metadata: Metadata) -> None:
         pending = [item for item in self._items if item.result is None]
         method, message = self._build(pending)
@@ -57,13 +60,15 @@ class _Chunk(Request[None]):
         except Failure as failure:
             for item in pending:
                 item.history.record(failure)
+                if not self._scope.is_retry_safe(item.history):
+                    item.result = item.history.error()
             raise
         retryable = None
         for item, outcome in zip(pending, response.outcomes, strict=True):
             if outcome.HasField("error"):
                 rejection = from_message(connection.address, outcome.error)
                 item.history.record(rejection)
-                if rejection.kind is Kind.PERMANENT:
+                if rejection.kind is Kind.PERMANENT or not self._scope.is_retry_safe(item.history):
                     item.result = item.history.error()
                 else:
                     retryable = rejection

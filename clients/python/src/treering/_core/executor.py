@@ -39,6 +39,10 @@ class Request(abc.ABC, Generic[T]):
         """Returns the result if another task has obtained it while this one was waiting."""
         return None
 
+    def may_retry(self) -> bool:
+        """Returns false if a failed attempt must be the last, even though time remains."""
+        return True
+
     @abc.abstractmethod
     async def attempt(self, connection: Connection, timeout: float, metadata: Metadata) -> T:
         """Sends the request once. Raises `Failure` if that fails."""
@@ -78,7 +82,7 @@ class Executor:
                 if request.history.failure is failure and failure.kind is Kind.UNSUPPORTED:
                     break
             delay = schedule.delay_after(failure, has_tried_all=has_tried_all, now=monotonic())
-            if delay is None:
+            if delay is None or not request.may_retry():
                 break
             if delay:
                 await self.runtime.sleep(delay)

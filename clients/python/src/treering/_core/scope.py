@@ -9,6 +9,7 @@ from .._arguments import Level, Resolver
 from .._proto import kv_pb2 as pb
 from .cluster import Cluster, KeyspaceState
 from .nodes import Plan
+from .retry import History
 
 _LEVELS = {level: pb.Level.Value(f"LEVEL_{level.name}") for level in Level}
 
@@ -69,6 +70,10 @@ class Scope:
             needs_leader=self.routes.is_raft and (is_write or level is not Level.ONE),
             must_be_local=level is Level.LOCAL_QUORUM,
         )
+
+    def is_retry_safe(self, history: History) -> bool:
+        """Returns false if a retry could apply a write twice. `local` ignores operation IDs."""
+        return not (history.may_be_applied and self.routes.is_local)
 
     def set_options(self, options: pb.ReadOptions | pb.WriteOptions) -> None:
         """Fills in the level, the quorum mode and, for a write, its durability and order."""

@@ -1,9 +1,11 @@
 """A streaming call that continues on another node when it breaks."""
 
 import contextlib
+from collections.abc import Callable
 from time import monotonic
 from typing import Any, NamedTuple, TypeAlias
 
+from .._errors import TreeringError
 from .._proto import kv_pb2 as pb
 from .executor import Request, log
 from .failure import Failure, Kind, timed_out, unsupported
@@ -17,6 +19,8 @@ StreamRequest: TypeAlias = pb.ScanRequest | pb.DeleteRangeRequest | pb.WatchRequ
 
 # How long to wait for the status after the last response.
 _END_TIMEOUT_S = 0.1
+# gRPC needs a moment to deliver even a response that has already arrived.
+_DELIVERY_TIMEOUT_S = 0.02
 
 
 class _Call(NamedTuple):
@@ -29,10 +33,16 @@ class _Call(NamedTuple):
 class _Opening(Request[tuple[Connection, Responses, Any]]):
     """Starts a call, and waits for its first response."""
 
-    def __init__(self, pool: Pool, method: str, message: StreamRequest) -> None:
+    def __init__(
+        self, pool: Pool, method: str, message: StreamRequest, is_closed: Callable[[], bool]
+    ) -> None:
         is_write = isinstance(message, pb.DeleteRangeRequest)
         super().__init__(is_write=is_write, size_bytes=message.ByteSize())
         self._pool, self._method, self._message = pool, method, message
+        self._is_closed = is_closed
+
+    def may_retry(self) -> bool:
+        return not self._is_closed()
 
     async def attempt(
         self, connection: Connection, timeout: float, metadata: Metadata
@@ -67,7 +77,8 @@ class Stream:
         self._executor = settings.cluster.executor
         self._is_write = isinstance(message, pb.DeleteRangeRequest)
         self._silence_max = settings.timeout + pause
-        self._silence = 0.0
+        # When the pending read began. It continues between calls of `receive`.
+        self._reading_since: float | None = None
         self._call: _Call | None = None
         self._last_node: Node | None = None
         self.is_closed = False
@@ -92,7 +103,13 @@ class Stream:
                     history.may_be_applied = self._is_write
                     history.record(failure)
                     raise history.error() from None
-        return None if self.is_closed else await self._open()
+        try:
+            return None if self.is_closed else await self._open()
+        except TreeringError:
+            # The owner has closed the stream meanwhile, and expects no more from it.
+            if self.is_closed:
+                return None
+            raise
 
     async def finish(self) -> None:
         """Waits for the status after the last response, so that the call need not be reset."""
@@ -113,13 +130,13 @@ class Stream:
         self.disconnect()
 
     async def _receive_from(self, call: _Call, wait: float) -> Any | None:
-        started_at, patience = monotonic(), max(self._silence_max - self._silence, 0.0)
-        try:
-            response = await call.responses.receive(min(wait, patience))
-        finally:
-            self._silence += monotonic() - started_at
+        now = monotonic()
+        if self._reading_since is None:
+            self._reading_since, wait = now, max(wait, _DELIVERY_TIMEOUT_S)
+        patience = self._reading_since + self._silence_max - now
+        response = await call.responses.receive(min(wait, max(patience, _DELIVERY_TIMEOUT_S)))
         if response is not None:
-            self._silence = 0.0
+            self._reading_since = None
             call.scope.observe(self._message.key, response)
         elif patience <= wait:
             raise timed_out(call.node.address)
@@ -133,7 +150,7 @@ class Stream:
         if isinstance(message, pb.ScanRequest):
             token = scope.session_token(message.key)
             message.options.min_version = max(message.options.min_version, token)
-        opening = _Opening(self._executor.pool, self._method, message)
+        opening = _Opening(self._executor.pool, self._method, message, lambda: self.is_closed)
         if isinstance(message, pb.WatchRequest):
             # Any replica serves a watch, so a local one is preferred to the leader.
             tablet = scope.routes.tablet_of(message.key)
@@ -151,7 +168,7 @@ class Stream:
         connection, responses, first = await self._executor.run(opening, plan, scope.deadline)
         node = next(it for group in plan for it in group if it.address == connection.address)
         self._call, self._last_node = _Call(node, connection, responses, scope), node
-        self._silence = 0.0
+        self._reading_since = None
         if self.is_closed:
             self.disconnect()
             return None

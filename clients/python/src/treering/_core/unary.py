@@ -14,9 +14,12 @@ Write: TypeAlias = pb.PutRequest | pb.DeleteRequest | pb.WriteRequest | pb.Trans
 
 
 class _Call(Request[Any]):
-    def __init__(self, method: str, message: Any, *, is_write: bool) -> None:
+    def __init__(self, scope: Scope, method: str, message: Any, *, is_write: bool) -> None:
         super().__init__(is_write=is_write, size_bytes=message.ByteSize())
-        self._method, self._message = method, message
+        self._scope, self._method, self._message = scope, method, message
+
+    def may_retry(self) -> bool:
+        return self._scope.is_retry_safe(self.history)
 
     async def attempt(self, connection: Connection, timeout: float, metadata: Metadata) -> Any:
         if self.is_write:
@@ -27,7 +30,7 @@ class _Call(Request[Any]):
 async def _call(scope: Scope, method: str, message: pb.GetRequest | Write, is_write: bool) -> Any:
     message.keyspace = scope.settings.keyspace
     scope.set_options(message.options)
-    request = _Call(method, message, is_write=is_write)
+    request = _Call(scope, method, message, is_write=is_write)
     plan = scope.plan(message.key, is_write=is_write)
     response = await scope.executor.run(request, plan, scope.deadline)
     scope.observe(message.key, response)
