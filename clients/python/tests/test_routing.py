@@ -63,6 +63,15 @@ def test_local_datacenter_is_preferred(
         assert sum(calls) >= len(keys) and not any(calls[remote])
 
 
+def test_local_keyspace_is_that_of_the_contact_point(
+    cluster: list[Node], connect: Callable[..., Client], key: bytes
+) -> None:
+    for node in cluster:
+        connect(node.address, keyspace="cache", discovery=False).put(key, node.address)
+    for node in cluster * 3:
+        assert connect(node.address, keyspace="cache").get(key).text == node.address
+
+
 def test_datacenter_mistakes_are_reported(
     cluster: list[Node], connect: Callable[..., Client], trees: Client
 ) -> None:

@@ -55,6 +55,9 @@ class Routes:
 
     def plan(self, tablet: int | None, *, needs_leader: bool, must_be_local: bool) -> Plan:
         """Returns the plan for a request to a tablet, or to the whole keyspace."""
+        if self.is_local:
+            # Each node has its own entries, so clients must agree on the node.
+            return (self._contact_points,)
         replicas, local_replicas = ([], []) if tablet is None else self._replicas_of(tablet)
         if needs_leader:
             return replicas, *self.any_node()
