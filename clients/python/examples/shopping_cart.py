@@ -1,9 +1,10 @@
-"""A shopping cart that loses no item when two devices change it at the same time.
+"""A shopping cart that merges the changes that two devices make at the same time.
 
 Usage: python shopping_cart.py [HOST:PORT]
 
 Each item has a count of additions and a count of removals, and both only grow. Merging siblings
-takes the larger of each, so a removed item does not come back, as it would in a union of sets.
+takes the larger of each, so a removed item does not come back, as it would in a union of sets. If
+one device adds and removes an item while the other adds it, the removal wins.
 """
 
 import json
