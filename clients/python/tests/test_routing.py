@@ -112,14 +112,15 @@ def test_failed_node_gets_single_probes_with_exponential_backoff() -> None:
     first, second = nodes.Node("first"), nodes.Node("second")
     failure = disconnected("first", "refused")
 
-    def choices(now: float) -> list[nodes.Node]:
-        return [nodes.choose([[first, second]], (), now) for _ in range(2)]
+    def choices(now: float, is_write: bool = True) -> list[nodes.Node]:
+        return [nodes.choose([[first, second]], (), now, is_write=is_write) for _ in range(2)]
 
     for _ in range(9):
         first.record(failure, is_write=True, now=100)
     assert choices(100.9) == [second, second]
     now = 101
     for backoff in [2, 4, 8, 16, 32, 32]:
+        assert choices(now, is_write=False) == [second, second]
         assert choices(now) == [first, second]
         now += backoff
         assert choices(now - 0.1) == [second, second]

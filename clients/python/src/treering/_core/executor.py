@@ -66,7 +66,7 @@ class Executor:
                     return cached
                 if schedule.remaining(monotonic()) <= 0:
                     break
-                node = choose(plan, tried, monotonic())
+                node = choose(plan, tried, monotonic(), is_write=request.is_write)
                 return await self._attempt(request, node, schedule)
             except Failure as caught:
                 # A traceback would form a reference cycle that holds the request's data.

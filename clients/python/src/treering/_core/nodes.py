@@ -30,12 +30,13 @@ class Node:
         self._has_failed_write = False
         self._lock = threading.Lock()
 
-    def try_use(self, now: float) -> bool:
+    def try_use(self, now: float, *, is_write: bool) -> bool:
         """Returns true if the node is healthy, or if the caller has claimed the probe."""
         if not self._avoided_until:
             return True
         with self._lock:
-            if now < self._avoided_until:
+            # A read must not use up a probe whose result it cannot record.
+            if now < self._avoided_until or (self._has_failed_write and not is_write):
                 return False
             if self.failure_count:
                 self.failure_count += 1
@@ -65,13 +66,13 @@ Plan: TypeAlias = Sequence[Sequence[Node]]
 """The nodes that may serve a request, as groups in order of preference. Groups may overlap."""
 
 
-def choose(plan: Plan, tried: Collection[Node], now: float) -> Node:
+def choose(plan: Plan, tried: Collection[Node], now: float, *, is_write: bool) -> Node:
     """Returns the best node that is not in `tried`. The caller must send its request there."""
     avoided = []
     for group in plan:
         for node in group:
             if node not in tried:
-                if node.try_use(now):
+                if node.try_use(now, is_write=is_write):
                     return node
                 avoided.append(node)
     return min(avoided, key=lambda node: node.failure_count)
