@@ -3,8 +3,8 @@
 //!
 //! Values are many and large, while the table blocks that point to them are few and needed by every
 //! read. Values that are read once would otherwise evict those blocks, and each such read would pay
-//! for an eviction and for writing to cold memory. The same holds for a value that is read so rarely
-//! that it would be evicted before its next read, so misses of larger values are forgotten sooner.
+//! for an eviction and for writing to cold memory. The same holds for a value that would be evicted
+//! before its next read, so the misses of larger values are forgotten sooner.
 
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU16, Ordering};
