@@ -152,7 +152,7 @@ fn keyspace(keyspace: &KeyspaceStatus, observation: &Observation, down: &BTreeSe
         "unavailable_tablets": diagnosis::count_unavailable(keyspace, down),
         "moves_left": keyspace.moves_left,
         "moves_left_s": keyspace.moves_left_s,
-        "disk_bytes": sizes.fold(0, u64::saturating_add),
+        "disk_bytes": sizes.copied().fold(0, u64::saturating_add),
         "repair_age_s": (keyspace.engine == "quorum").then_some(repair_age_s),
     })
 }
