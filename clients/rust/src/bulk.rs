@@ -16,6 +16,8 @@ const IN_FLIGHT_COUNT_MAX: usize = 1024;
 impl PagedRequest for DeleteRangeRequest {
     type Page = DeleteRangeResponse;
 
+    const IS_WRITE: bool = true;
+
     async fn send(
         mut client: KvClient<Channel>,
         request: Request<Self>,

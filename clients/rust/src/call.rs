@@ -199,6 +199,11 @@ impl Inner {
         Ok(KvClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX))
     }
 
+    /// Connects to `address`, unless a connection is open.
+    pub(super) async fn ensure_connected(&self, address: &str) -> Result<(), Error> {
+        self.pipe(address).await.map(drop).map_err(AttemptError::into_error)
+    }
+
     /// Fetches and caches the routing table of a keyspace from the first node that responds. Tries
     /// the nodes of the previous table, then the seeds.
     async fn fetch_routes(&self, keyspace: &str) -> Result<Arc<Routes>, Error> {
@@ -221,7 +226,7 @@ impl Inner {
             let mut client = KvClient::new(channel);
             match tokio::time::timeout(ROUTE_LOOKUP_TIMEOUT, client.route(request)).await {
                 Ok(Ok(response)) => {
-                    let mut routes = Routes::new(response.into_inner(), &self.nodes);
+                    let mut routes = Routes::new(response.into_inner(), &self.nodes, &self.seeds);
                     // Only the first cluster ID is kept.
                     let (cluster_id, ordering) = (routes.cluster, Ordering::Relaxed);
                     let _ = self.cluster.compare_exchange(0, cluster_id, ordering, ordering);
@@ -445,13 +450,14 @@ impl Inner {
         // True once an attempt of a write has had an unknown outcome. Rejected attempts do not
         // count: a write marked as a retry can fail for being outside the deduplication window.
         let mut may_be_applied = false;
-        for attempt_index in 0.. {
+        let mut node_index = 0_usize;
+        for attempt_index in 0_usize.. {
             let remaining = deadline.saturating_sub(now);
             if remaining.is_zero() || nodes.is_empty() {
                 break;
             }
             let (node, next_node) =
-                (nodes[attempt_index % nodes.len()], nodes[(attempt_index + 1) % nodes.len()]);
+                (nodes[node_index % nodes.len()], nodes[(node_index + 1) % nodes.len()]);
             match write_options(&mut operation) {
                 Some(options) => options.timeout_ms = remaining.as_millis() as u32 + 1,
                 None => set_read_timeout(&mut operation, remaining),
@@ -459,6 +465,8 @@ impl Inner {
             // The size of a read's response is unknown, so its timeout doubles with each attempt.
             let attempt_timeout = match is_read {
                 true => remaining.min(ATTEMPT_TIMEOUT * (1 << attempt_index.min(10))),
+                // No retry can follow a timeout, so the attempt gets all of the time.
+                false if routes.is_local => remaining,
                 false => remaining.min(write_timeout),
             };
             let attempt = pin!(self.attempt_on(
@@ -468,7 +476,7 @@ impl Inner {
                 may_be_applied.then_some(start)
             ));
             let result = match is_read {
-                true if nodes.len() > 1 => {
+                true if nodes.len() > 1 && !routes.is_local => {
                     self.hedge(attempt, next_node, &operation, now, attempt_timeout).await
                 }
                 _ => timeout_at(self.clock.at(now + attempt_timeout), attempt)
@@ -494,24 +502,23 @@ impl Inner {
                 Err(error) => error,
             };
             may_be_applied |= !is_read && last_error.is_outcome_unknown();
+            if may_be_applied && routes.is_local {
+                // The `local` engine ignores operation IDs, so a retry could apply the write twice.
+                break;
+            }
             if let AttemptError::OtherCluster(_) = last_error {
                 // The refresh benefits later operations. This operation continues with the other
                 // nodes of the old table.
                 Box::pin(self.refresh_routes(keyspace)).await;
             }
-            // Try the next node immediately. Back off only once all nodes have been tried.
+            // In a `local` keyspace, the next node has other entries.
+            let keeps_node = routes.is_local && matches!(last_error, AttemptError::Returned(_));
+            node_index += usize::from(!keeps_node);
+            // Try an untried node immediately. Back off only before repeating one.
             let backoff_ms = match &last_error {
-                AttemptError::Returned(error) if attempt_index + 1 >= nodes.len() => {
-                    error.retry_after_ms
-                }
-                AttemptError::NotSent(_)
-                | AttemptError::NoResponse(_)
-                | AttemptError::OtherCluster(_)
-                    if attempt_index + 1 >= nodes.len() =>
-                {
-                    20
-                }
-                _ => 0,
+                _ if !keeps_node && node_index < nodes.len() => 0,
+                AttemptError::Returned(error) => error.retry_after_ms,
+                _ => 20,
             };
             if backoff_ms > 0 {
                 tokio::time::sleep(Duration::from_millis(backoff_ms.into()).min(remaining)).await;

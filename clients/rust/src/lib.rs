@@ -54,6 +54,10 @@
 //! retries. A slow read is *hedged*: it is also sent to a second node, and the first successful
 //! response wins.
 //!
+//! In a keyspace with the `local` engine, each node has its own entries. The client then uses the
+//! first reachable node of those passed to [`Client::connect`]. It does not hedge reads, or retry a
+//! write whose outcome is unknown.
+//!
 //! A write that returns an error may still have been applied. See [`Error`](enum@Error).
 //!
 //! # Sharing a client

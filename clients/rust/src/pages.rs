@@ -20,6 +20,8 @@ pub(super) trait PagedRequest: Clone + Send + Sync {
 
     /// How long a healthy node may pause between responses, in addition to the client's timeout.
     const PAUSE: Duration = Duration::ZERO;
+    /// Whether the request changes entries.
+    const IS_WRITE: bool = false;
 
     fn send(
         client: KvClient<Channel>,
@@ -47,13 +49,18 @@ enum FailureKind {
 
 type Failure = (FailureKind, Error);
 
-/// The open stream of a call, if it has one.
+/// The state of a call, which can span several streams.
 #[derive(Debug)]
-pub(super) struct Pages<P>(Option<(Arc<Node>, Streaming<P>)>);
+pub(super) struct Pages<P> {
+    stream: Option<(Arc<Node>, Streaming<P>)>,
+    /// In a `local` keyspace, the node that has returned a cursor or may have applied the write.
+    /// The call cannot continue on another.
+    pinned_node: Option<Arc<Node>>,
+}
 
 impl<P: Send> Pages<P> {
     pub(super) fn new() -> Pages<P> {
-        Pages(None)
+        Pages { stream: None, pinned_node: None }
     }
 
     /// Returns the next response. If no stream is open or it breaks, sends `request`, which must
@@ -64,13 +71,13 @@ impl<P: Send> Pages<P> {
         request: &R,
         can_resume: bool,
     ) -> Result<Option<P>, Error> {
-        if let Some((node, stream)) = &mut self.0 {
+        if let Some((node, stream)) = &mut self.stream {
             let (kind, error) = match receive(inner, node, R::PAUSE, stream.message()).await {
                 Ok(page) => return Ok(page),
                 Err(failure) => failure,
             };
             node.begin(inner.clock, inner.clock.elapsed(), Duration::ZERO, false).fail();
-            self.0 = None;
+            self.stream = None;
             if kind == FailureKind::Permanent || !can_resume {
                 return Err(error);
             }
@@ -84,8 +91,13 @@ impl<P: Send> Pages<P> {
         loop {
             let routes = inner.routes(keyspace).await?;
             let mut failure: Option<Failure> = None;
-            for node in routes.nodes_for(key, false, inner.clock.elapsed()) {
-                match self.open(inner, node, request).await {
+            let pinned_node = self.pinned_node.clone();
+            let nodes = match &pinned_node {
+                Some(node) => vec![node],
+                None => routes.nodes_for(key, false, inner.clock.elapsed()),
+            };
+            for node in nodes {
+                match self.open(inner, node, request, routes.is_local).await {
                     Ok(page) => return Ok(page),
                     Err((
                         FailureKind::Permanent,
@@ -95,6 +107,10 @@ impl<P: Send> Pages<P> {
                         return Err(error);
                     }
                     Err(new) => failure = failure.into_iter().chain([new]).max_by_key(|it| it.0),
+                }
+                let has_responded = !matches!(failure, Some((FailureKind::Unreachable, _)));
+                if routes.is_local && (has_responded || self.pinned_node.is_some()) {
+                    break;
                 }
             }
             match failure {
@@ -113,7 +129,7 @@ impl<P: Send> Pages<P> {
 
     /// Waits for the status after the last response, so that the stream is not reset.
     pub(super) async fn close(&mut self, inner: &Inner) {
-        if let Some((node, mut stream)) = self.0.take() {
+        if let Some((node, mut stream)) = self.stream.take() {
             // All responses have arrived, so an error no longer matters.
             let _ = receive(inner, &node, Duration::ZERO, stream.message()).await;
         }
@@ -125,7 +141,14 @@ impl<P: Send> Pages<P> {
         inner: &Inner,
         node: &Arc<Node>,
         request: &R,
+        is_local: bool,
     ) -> Result<Option<P>, Failure> {
+        if is_local && R::IS_WRITE {
+            // The status of the call itself does not show whether the request was sent.
+            let connected = inner.ensure_connected(&node.address).await;
+            connected.map_err(|it| (FailureKind::Unreachable, it))?;
+            self.pinned_node = Some(Arc::clone(node));
+        }
         let message = inner.request(request.clone()).map_err(|it| (FailureKind::Permanent, it))?;
         let client =
             inner.stream_client(&node.address).map_err(|it| (FailureKind::Unreachable, it))?;
@@ -145,7 +168,8 @@ impl<P: Send> Pages<P> {
         if first.as_ref().is_some_and(|first| !request.is_understood(first)) {
             return Err(unsupported(node));
         }
-        self.0 = Some((Arc::clone(node), stream));
+        self.pinned_node = is_local.then(|| Arc::clone(node));
+        self.stream = Some((Arc::clone(node), stream));
         Ok(first)
     }
 }

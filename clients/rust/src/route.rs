@@ -19,21 +19,27 @@ pub(super) struct Routes {
     pub(super) cluster: u64,
     /// Whether each tablet has a leader, which is normally its first reachable replica.
     pub(super) is_raft: bool,
+    /// Whether the keyspace uses the `local` engine, in which each node has its own entries.
+    pub(super) is_local: bool,
+    /// The nodes that the caller passed to `Client::connect`, in the same order.
+    contact_points: Vec<Arc<Node>>,
     /// The largest timestamp that the client has received from this keyspace, for
     /// `WriteOptions::after`. It is shared with the tables that replace this one.
     pub(super) latest_timestamp: Arc<AtomicU64>,
 }
 
 impl Routes {
-    pub(super) fn new(response: RouteResponse, known_nodes: &Nodes) -> Routes {
+    pub(super) fn new(response: RouteResponse, known_nodes: &Nodes, seeds: &[String]) -> Routes {
         let node = |id: &u64| Some(known_nodes.get_or_insert(response.addresses.get(id)?));
         let replicas =
             response.tablets.iter().map(|tablet| tablet.members.iter().filter_map(node).collect());
         let replicas = replicas.collect();
         let nodes =
             response.addresses.values().map(|address| known_nodes.get_or_insert(address)).collect();
-        let RouteResponse { cluster, is_raft, .. } = response;
-        Routes { replicas, nodes, cluster, is_raft, latest_timestamp: Arc::default() }
+        let contact_points = seeds.iter().map(|seed| known_nodes.get_or_insert(seed)).collect();
+        let RouteResponse { cluster, is_raft, is_local, .. } = response;
+        let latest_timestamp = Arc::default();
+        Routes { replicas, nodes, cluster, is_raft, is_local, contact_points, latest_timestamp }
     }
 
     /// Returns the index of the tablet that holds a partition key.
@@ -43,12 +49,18 @@ impl Routes {
 
     /// Returns the nodes to try for `key`: its replicas in order of preference, then all other
     /// nodes. With `needs_leader`, the healthy replicas keep the order of the routing table.
+    ///
+    /// In a `local` keyspace, returns the contact points in order. Load and health differ between
+    /// clients, which must agree on the node.
     pub(super) fn nodes_for(
         &self,
         key: &[u8],
         needs_leader: bool,
         now: Duration,
     ) -> Vec<&Arc<Node>> {
+        if self.is_local {
+            return self.contact_points.iter().collect();
+        }
         let replicas = self.replicas.get(self.tablet_of(key));
         let mut nodes: Vec<&Arc<Node>> = replicas.into_iter().flatten().collect();
         match needs_leader {
@@ -74,6 +86,7 @@ fn tablet_of(key: &[u8], tablet_count: usize) -> usize {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::clock::Clock;
     use crate::proto::route_response::Tablet;
     use std::collections::HashMap;
     use treering_replication::base::token::{Tablets, Token};
@@ -89,6 +102,17 @@ mod tests {
     }
 
     #[test]
+    fn local_keyspace_keeps_the_order_of_the_contact_points() {
+        let addresses = (1..=4).map(|id| (id, format!("n{id}"))).collect::<HashMap<_, _>>();
+        let response = RouteResponse { addresses, is_local: true, ..RouteResponse::default() };
+        let (nodes, seeds, now) = (Nodes::new(0), ["n3", "n1"].map(String::from), Duration::ZERO);
+        let routes = Routes::new(response, &nodes, &seeds);
+        nodes.get_or_insert("n3").begin(Clock::start(), now, Duration::ZERO, true).fail();
+        let candidates = routes.nodes_for(b"oak", false, now);
+        assert!(candidates.iter().map(|node| &node.address).eq(&seeds));
+    }
+
+    #[test]
     fn candidates_are_the_replicas_followed_by_all_other_nodes() {
         let addresses = (1..=4).map(|id| (id, format!("n{id}"))).collect::<HashMap<_, _>>();
         let tablets = [[1, 2], [3, 4]].map(|members| Tablet { members: members.to_vec() });
@@ -96,7 +120,7 @@ mod tests {
         let response = RouteResponse { addresses, tablets, ..RouteResponse::default() };
         let now = Duration::ZERO;
         for seed in 0..3 {
-            let routes = Routes::new(response.clone(), &Nodes::new(seed));
+            let routes = Routes::new(response.clone(), &Nodes::new(seed), &[]);
             let candidates = routes.nodes_for(b"oak", false, now);
             let tablet = Tablets::new(2).unwrap().of(Token::of(b"oak")).0 as usize;
             let is_replica = |node: &Arc<Node>| {

@@ -1,16 +1,17 @@
 //! Scans with cursors and options, range deletes and batches, through the client, gRPC and the CLI.
 
-use super::node::Node;
+use super::node::{Node, wait_until};
 use super::three_nodes::{block_on, start_three_nodes};
 use bytes::Bytes;
 use std::io::Write;
-use std::process::Stdio;
+use std::process::{Command, Stdio};
+use std::time::Duration;
 use tonic::Code;
 use treering_server::base::wire::v1::batch_write_response::outcome::Outcome;
 use treering_server::base::wire::v1::kv_client::KvClient;
 use treering_server::base::wire::v1::{BatchWriteRequest, ScanRequest, WriteOptions, WriteRequest};
 use treering_server::client::{
-    Client, Error, ErrorReason, Keyspace, Mutation, Scan, ScannedEntry, SortRange,
+    Client, Error, ErrorReason, Keyspace, Mutation, Options, Scan, ScannedEntry, SortRange,
 };
 
 fn put(sort: String, value: impl Into<Bytes>) -> Mutation {
@@ -34,6 +35,55 @@ async fn collect(keyspace: &Keyspace, scan: Scan) -> Result<(Vec<ScannedEntry>, 
 
 fn sort_keys(entries: &[ScannedEntry]) -> Vec<u32> {
     entries.iter().map(|entry| str::from_utf8(&entry.sort).unwrap().parse().unwrap()).collect()
+}
+
+#[test]
+fn local_keyspace_is_that_of_the_first_reachable_contact_point() {
+    // Enough concurrent writes to make a node count as busy.
+    const COUNT: usize = 500;
+    let mut nodes = start_three_nodes();
+    nodes[0].cli_ok(&["keyspace", "create", "cache", "--engine", "local", "--tablets", "2"]);
+    let scan = ["scan", "-k", "cache"];
+    for node in &nodes {
+        wait_until("the node has the keyspace", || node.cli(&scan).status.success());
+    }
+    let entry_count = |node: &Node| node.cli_ok(&scan).lines().count();
+    let contact_points = [nodes[2].client_address.clone(), nodes[1].client_address.clone()];
+    block_on(async {
+        let cache = Client::connect(contact_points.clone()).await.unwrap().keyspace("cache");
+        let write = |number: usize| (format!("k{number}"), vec![put(String::new(), "v")]);
+        assert!(cache.write_batch((0..COUNT).map(write)).await.iter().all(Result::is_ok));
+        assert_eq!(nodes.each_ref().map(entry_count), [0, 0, COUNT]);
+        assert_eq!(collect(&cache, Scan::keyspace()).await.unwrap().0.len(), COUNT);
+        assert_eq!(cache.delete_range("k0", SortRange::all()).await.unwrap(), 1);
+
+        // This timeout allows a hedged read, but no second attempt.
+        let options = Options { timeout: Duration::from_millis(500), ..Options::default() };
+        let client = Client::connect_with(contact_points.clone(), options).await.unwrap();
+        let reader = client.keyspace("cache");
+        let mut read = reader.get("k1").await;
+        // The short timeout can also expire on a loaded machine.
+        for _ in 0..100 {
+            if read.is_ok() {
+                break;
+            }
+            read = reader.get("k1").await;
+        }
+        assert!(read.unwrap().value().is_some());
+
+        // Neither a hedged read nor a retried write may succeed on the second contact point.
+        let process = nodes[2].process_id().to_string();
+        assert!(Command::new("kill").args(["-STOP", &process]).status().unwrap().success());
+        let (read, written) = tokio::join!(reader.get("k1"), cache.put("oak", "600"));
+        assert!(matches!(read, Err(Error::Unreachable(_))), "{read:?}");
+        assert!(matches!(written, Err(Error::Unreachable(_))), "{written:?}");
+
+        nodes[2].kill();
+        assert!(cache.get("k1").await.unwrap().value().is_none());
+        cache.put("yew", "2000").await.unwrap();
+        assert_eq!([&nodes[0], &nodes[1]].map(entry_count), [0, 1]);
+        assert_eq!(cache.delete_range("yew", SortRange::all()).await.unwrap(), 1);
+    });
 }
 
 #[test]
