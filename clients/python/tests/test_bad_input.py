@@ -40,6 +40,8 @@ CALLS: list[tuple[Callable[[Any], object], type[Exception], str]] = [
     (lambda it: it.scan(segment=(4, 4)), InvalidRequestError, "index must be from 0 to 3"),
     (lambda it: next(it.scan(cursor=b"junk")), InvalidRequestError, "cursor"),
     (lambda it: it.delete_range("k", end=""), InvalidRequestError, "end must not be empty"),
+    (lambda it: it.delete_range("k", prefix=""), InvalidRequestError, "prefix must not be empty"),
+    (lambda it: it.delete_range("k", start=b""), InvalidRequestError, "start must not be empty"),
     (lambda it: it.put_if("k", ""), InvalidRequestError, "exactly one"),
     (lambda it: it.delete_if("k", exists=True, version=1), InvalidRequestError, "exactly one"),
     (lambda it: it.put_if("k", "", exists="no"), TypeError, "exists must be a bool"),

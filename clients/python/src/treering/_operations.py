@@ -356,8 +356,8 @@ async def delete_range(
     self: Handle,
     key: Data,
     *,
-    prefix: Data = b"",
-    start: Data = b"",
+    prefix: Data | None = None,
+    start: Data | None = None,
     end: Data | None = None,
     level: LevelLike | None = None,
     timeout: Duration | None = None,
@@ -367,9 +367,11 @@ async def delete_range(
     It is not atomic: it deletes the values that it has read, page by page, and the timeout applies
     to each page. If a node fails, it continues on another, and the count may then lack one page.
     After an error, part of the range may be deleted, and calling it again is safe.
+
+    An empty `prefix`, `start` or `end` is an error, because it would select the whole partition.
     """
     message = pb.DeleteRangeRequest(key=to_key(key))
-    _set_range(message, prefix, start, end)
+    _set_range(message, _to_bound(prefix, "prefix"), _to_bound(start, "start"), end)
     return await stream.delete_range(self._override(level, timeout), message)
 
 
@@ -377,11 +379,16 @@ def _set_range(
     message: pb.ScanRequest | pb.DeleteRangeRequest, prefix: Data, start: Data, end: Data | None
 ) -> None:
     message.sort_prefix, message.sort_from = to_bytes(prefix, "prefix"), to_bytes(start, "start")
-    if end is not None:
-        message.sort_to = to_bytes(end, "end")
-        # The protocol takes an empty end for no bound, which would delete a whole partition.
-        if not message.sort_to:
-            raise InvalidRequestError("end must not be empty; use None for no upper bound")
+    message.sort_to = _to_bound(end, "end")
+
+
+def _to_bound(value: Data | None, name: str) -> bytes:
+    if value is None:
+        return b""
+    # The protocol takes an empty value for no bound, which would delete a whole partition.
+    if not (bound := to_bytes(value, name)):
+        raise InvalidRequestError(f"{name} must not be empty; use None for no bound")
+    return bound
 
 
 async def transact(
