@@ -6,7 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
-from nodes import free_address, wait_until
+from nodes import Node, free_address, wait_until
 from proxy import (
     Forward,
     Proxy,
@@ -68,6 +68,32 @@ def test_write_to_a_local_keyspace_is_not_repeated(
         cache.put_many({key: "once"})
     assert isinstance(caught.value.results[0], treering.UnknownOutcomeError)
     assert len(proxy.requests["Put"]) == len(proxy.requests["BatchWrite"]) == 2
+
+
+def test_local_keyspace_stays_on_its_first_reachable_contact_point(
+    cluster: list[Node], connect: Callable[..., Client], proxy: Proxy, key: bytes
+) -> None:
+    other = connect(cluster[1].address, keyspace="cache")
+    other.put(key, "other")
+    cache = connect([free_address(), proxy.address, cluster[1].address], keyspace="cache")
+    for method in ["Put", "Get", "BatchWrite", "Scan", "DeleteRange"]:
+        proxy.faults[method] += [reject("OVERLOADED", 1)] * 2
+    cache.put(key, "1")
+    assert cache.get(key).text == "1"
+    cache.put_many({key: "2"})
+    assert [entry.text for entry in cache.scan(key)] == ["2"]
+    assert other.get(key).text == "other"
+
+    # A retry delay does not divert later operations either.
+    proxy.faults["Put"].append(reject("OVERLOADED", 10**6))
+    with pytest.raises(treering.OverloadedError):
+        cache.put(key, "3")
+    assert cache.get(key).text == "2"
+
+    proxy.faults["DeleteRange"].append(lose_response)
+    cache.delete_range(key)
+    assert not cache.get(key) and other.get(key).text == "other"
+    assert not any(proxy.faults.values())
 
 
 def test_batch_stops_during_an_outage(proxied: Client, proxy: Proxy, key: bytes) -> None:

@@ -120,11 +120,12 @@ def test_failed_node_gets_single_probes_with_exponential_backoff() -> None:
     assert choices(100.9) == [second, second]
     now = 101
     for backoff in [2, 4, 8, 16, 32, 32]:
-        assert choices(now, is_write=False) == [second, second]
+        assert choices(now, is_write=False) == [first, second]
         assert choices(now) == [first, second]
         now += backoff
-        assert choices(now - 0.1) == [second, second]
+        assert choices(now - 0.1) == choices(now - 0.1, is_write=False) == [second, second]
     first.record(None, is_write=False, now=now - 1)
+    assert choices(now - 1, is_write=False) == [first, first]
     assert choices(now - 1) == [second, second], "a read must not clear a failed write"
     first.record(None, is_write=True, now=now - 1)
     assert choices(now - 1) == [first, first]

@@ -116,7 +116,8 @@ async def _send(scope: Scope, items: list[_Item], is_write: bool) -> TreeringErr
     try:
         plan = scope.plan(items[0].message.key, is_write=is_write)
         deadline = monotonic() + scope.settings.timeout
-        await scope.executor.run(_Chunk(scope, items, is_write), plan, deadline)
+        chunk = _Chunk(scope, items, is_write)
+        await scope.executor.run(chunk, plan, deadline, is_local=scope.routes.is_local)
     except TreeringError as error:
         for item in items:
             if item.result is None:

@@ -7,7 +7,7 @@ from typing import Generic, TypeVar
 
 from .._errors import InvalidRequestError
 from .failure import Failure, Kind
-from .nodes import Node, Plan, choose, has_untried
+from .nodes import Node, Plan, choose, first_untried, has_untried
 from .pool import Connection, Pool
 from .retry import ATTEMPT_TIMEOUT_S, History, Schedule
 from .runtime import MESSAGE_BYTES_MAX, PROBE, Metadata, Runtime
@@ -56,8 +56,15 @@ class Executor:
         self.pool = Pool(runtime)
         self.metadata = metadata
 
-    async def run(self, request: Request[T], plan: Plan, deadline: float) -> T:
-        """Returns the first successful result, or raises a `TreeringError`."""
+    async def run(
+        self, request: Request[T], plan: Plan, deadline: float, *, is_local: bool = False
+    ) -> T:
+        """Returns the first successful result, or raises a `TreeringError`.
+
+        `is_local` is for a `local` keyspace, in which each node has its own entries. The request
+        then follows the order of the plan, and leaves a node only if that is unreachable and cannot
+        have applied it.
+        """
         schedule = Schedule(deadline, request.attempt_timeout)
         tried: set[Node] = set()
         while await self.runtime.acquire_slot(schedule.remaining(monotonic())):
@@ -66,7 +73,10 @@ class Executor:
                     return cached
                 if schedule.remaining(monotonic()) <= 0:
                     break
-                node = choose(plan, tried, monotonic(), is_write=request.is_write)
+                if is_local:
+                    node = first_untried(plan, tried)
+                else:
+                    node = choose(plan, tried, monotonic(), is_write=request.is_write)
                 return await self._attempt(request, node, schedule)
             except Failure as caught:
                 # A traceback would form a reference cycle that holds the request's data.
@@ -75,6 +85,8 @@ class Executor:
                 self.runtime.release_slot()
             log.debug("an attempt on %s failed: %r", node.address, failure.error)
             request.history.record(failure)
+            if is_local and (not failure.is_unreachable or request.history.may_be_applied):
+                plan = [[node]]
             tried.add(node)
             has_tried_all = not has_untried(plan, tried)
             if has_tried_all:

@@ -165,7 +165,9 @@ class Stream:
         if self._is_write:
             # The entries that an abandoned attempt has deleted would be missing from the count.
             opening.attempt_timeout = max(opening.attempt_timeout, self._settings.timeout / 2)
-        connection, responses, first = await self._executor.run(opening, plan, scope.deadline)
+        connection, responses, first = await self._executor.run(
+            opening, plan, scope.deadline, is_local=scope.routes.is_local
+        )
         node = next(it for group in plan for it in group if it.address == connection.address)
         self._call, self._last_node = _Call(node, connection, responses, scope), node
         self._reading_since = None

@@ -32,7 +32,9 @@ async def _call(scope: Scope, method: str, message: pb.GetRequest | Write, is_wr
     scope.set_options(message.options)
     request = _Call(scope, method, message, is_write=is_write)
     plan = scope.plan(message.key, is_write=is_write)
-    response = await scope.executor.run(request, plan, scope.deadline)
+    response = await scope.executor.run(
+        request, plan, scope.deadline, is_local=scope.routes.is_local
+    )
     scope.observe(message.key, response)
     return response
 
