@@ -57,7 +57,17 @@ def enlarge(snapshot: Json) -> Json:
         "remedies": [{"purpose": "Start node 17 again", "command": "systemctl restart treering"}],
     }
     changes = {"tablets": TABLET_COUNT, "factor": "3", "moves_left": 96, "moves_left_s": 840}
+    decision = {"time_ms": 1_700_000_000_000, "kind": "shrink", "text": "CPU is at 31%"}
+    autoscaler = {
+        "mode": "on",
+        "min_nodes": 3,
+        "max_nodes": 120,
+        "data_nodes": NODE_COUNT - 1,
+        "step": "draining node 99",
+        "history": [decision],
+    }
     return snapshot | {
+        "autoscaler": snapshot["autoscaler"] | autoscaler,
         "nodes": [node(number, rng) for number in range(1, NODE_COUNT + 1)],
         "keyspaces": [keyspace | changes for keyspace in snapshot["keyspaces"]],
         "problems": [problem],

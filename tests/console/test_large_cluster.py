@@ -18,6 +18,7 @@ def test_100_nodes_are_usable_by_keyboard_and_in_a_narrow_window(
     sample, real_sample = snapshot["nodes"][0], real["nodes"][0]
     assert sample.keys() == real_sample.keys()
     assert sample["report"].keys() == real_sample["report"].keys()
+    assert snapshot["autoscaler"].keys() == real["autoscaler"].keys()
     page.route("**/api/snapshot", lambda route: route.fulfill(json=snapshot))
     page.route("**/ring", lambda route: route.fulfill(json=synthetic.ring()))
     page.goto(node.url)
@@ -27,6 +28,10 @@ def test_100_nodes_are_usable_by_keyboard_and_in_a_narrow_window(
     assert rows.all_inner_texts()[:3] == ["Node 17", "Node 58", "Node 42"], "faults come first"
     expect(page.locator("#moves")).to_contain_text("96 tablets to move")
     expect(page.locator("#moves li").first).to_contain_text("from 99 to 100")
+    autoscaler = page.locator("#autoscaler")
+    expect(autoscaler).to_contain_text("99 data nodes (3 to 120)")
+    expect(autoscaler).to_contain_text("In progress: draining node 99")
+    expect(autoscaler.locator("tbody td")).to_contain_text([":20", "shrink", "CPU is at 31%"])
 
     page.get_by_role("button", name="Find").focus()
     for key in ["Tab", "ArrowRight", "Enter"]:

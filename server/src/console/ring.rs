@@ -36,3 +36,58 @@ fn tablet_json(id: TabletId, tablet: &Tablet) -> Value {
     let is_switched = tablet.phase() == Phase::Switched;
     json!({"id": id.0, "replicas": replicas, "moves_to": moves_to, "is_switched": is_switched})
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use treering_replication::base::token::Tablets;
+    use treering_replication::cluster::{Cluster, Command, RETRY_MS, Settings};
+    use treering_replication::placement::ReplicationFactor;
+    use treering_replication::version::Conflict;
+
+    #[test]
+    fn segment_follows_its_first_moving_tablet() {
+        let mut cluster = Cluster::default();
+        for rack in ["a", "b"] {
+            let (datacenter, rack) = ("east".to_owned(), rack.to_owned());
+            cluster.apply(&Command::AddNode { weight: 100, datacenter, rack }).unwrap();
+        }
+        let settings = Settings {
+            name: "trees".to_owned(),
+            engine: "quorum".to_owned(),
+            factor: ReplicationFactor::Total(1),
+            // Each segment covers 2 tablets.
+            tablets: Tablets::new(1024).unwrap(),
+            conflict: Conflict::Siblings,
+            retry_ms: RETRY_MS,
+        };
+        cluster.apply(&Command::CreateKeyspace(settings)).unwrap();
+        let keyspace = cluster.find_keyspace("trees").unwrap();
+        let first_segment = |cluster: &Cluster| {
+            describe(cluster.keyspace(keyspace).unwrap())["segments"][0].clone()
+        };
+        let factor = ReplicationFactor::Total(2);
+        cluster.apply(&Command::SetFactor { keyspace, factor }).unwrap();
+
+        for tablet in [TabletId(0), TabletId(1)] {
+            let state = cluster.keyspace(keyspace).unwrap().tablet(tablet).clone();
+            let (source, members) = (state.sources()[0], state.members());
+            let moves_to: Vec<u64> = members.write[1].iter().map(|node| node.0).collect();
+            assert_eq!(moves_to.len(), 2);
+            let mut expected = json!({
+                "id": tablet.0, "replicas": [source.0], "moves_to": moves_to, "is_switched": false,
+            });
+            assert_eq!(first_segment(&cluster), expected);
+
+            let (node, since) = (state.copying().next().unwrap(), members.since);
+            cluster.apply(&Command::Copied { keyspace, tablet, node, since }).unwrap();
+            expected["is_switched"] = json!(true);
+            assert_eq!(first_segment(&cluster), expected);
+
+            let epoch = cluster.epoch();
+            cluster.apply(&Command::Adopted { node: source, epoch }).unwrap();
+        }
+        let settled = first_segment(&cluster);
+        assert_eq!((&settled["id"], &settled["moves_to"]), (&json!(0), &json!([])));
+    }
+}
