@@ -10,7 +10,7 @@
 use super::lsm_options::{self, options_of};
 use super::{
     Change, ColumnFamily, PageLimits, Span, Store, StoreError, StoreRequest, StoreResponse,
-    hash_of, lsm_page, matches_hashes,
+    bounded_read, hash_of, lsm_page, matches_hashes,
 };
 use crate::base::ids::{KeyspaceId, TabletId};
 use crate::base::token::Tablets;
@@ -427,6 +427,17 @@ impl LsmStore {
                 Poll::Pending => {
                     Progress::Reading(Box::pin(async move { to_response(value.await) }))
                 }
+            });
+        }
+        if let Some(keys) = bounded_read::strip_marker(keys) {
+            let has_blobs = matches!(column_family, ColumnFamily::Records(_))
+                && self.options.blob_min_bytes.is_some();
+            let values = bounded_read::read(keyspace, self.db.snapshot(), keys.to_vec(), has_blobs);
+            let mut response =
+                Box::pin(async { values.await.map(StoreResponse::Values).map_err(store_error) });
+            return Ok(match response.as_mut().poll(task_context) {
+                Poll::Ready(response) => Progress::Done(response),
+                Poll::Pending => Progress::Reading(response),
             });
         }
         let keys: Vec<&[u8]> = keys.iter().map(|key| &key[..]).collect();

@@ -11,7 +11,12 @@
 //! 1. The changes of one [`StoreRequest::Write`] or [`StoreRequest::WriteIf`] are atomic.
 //! 2. A write is visible to every read issued after its response.
 //! 3. After a crash, the store recovers a prefix of the writes that includes all synced ones.
+//! 4. Requests take effect in the order in which an engine issues them, whatever the order of their
+//!    responses. A read, even one that waits for the disk, sees exactly the successful
+//!    [`StoreRequest::Write`]s issued before it: no later one, and no unsynced one that has failed.
+//!    The `raft` engine derives the version of a read and the position of a snapshot from this.
 
+pub(crate) mod bounded_read;
 mod key;
 #[cfg(feature = "lsm")]
 mod lsm;
@@ -177,7 +182,8 @@ pub enum StoreResponse {
     Written,
 }
 
-/// Why a store request failed. A failed write may or may not have been applied.
+/// Why a store request failed. A failed write may still take effect: at once if only its sync has
+/// failed, and otherwise when the store is reopened.
 #[derive(Clone, Copy, Debug, Eq, PartialEq, thiserror::Error)]
 pub enum StoreError {
     /// The disk is full. Later requests may succeed once space is freed.
