@@ -12,7 +12,10 @@ use super::replica::{Replica, decode_entries};
 use super::writer::Writer;
 use crate::base::ids::{Epoch, NodeId};
 use crate::cluster::{FOUNDING_EPOCH, Phase};
-use crate::store::{Change, StoreError, StoreRequest, StoreResponse};
+use crate::store::{Change, ColumnFamily, Span, StoreError, StoreRequest, StoreResponse};
+
+/// After this time, a corrupt range that is still reported may be a new one with the same bounds.
+const REPAIR_INTERVAL_US: u64 = 3_600_000_000;
 
 /// A replica whose unapplied entries are being read.
 #[derive(Debug)]
@@ -43,6 +46,9 @@ pub(super) struct Group {
     /// It outlives the replica, so that a successor's writes follow the deletion.
     writer: Writer,
     survey: Option<Survey>,
+    /// The corrupt ranges that include other tablets, and when this one started to delete its part.
+    /// They are reported until the last tablet has done so.
+    shared_repairs: Vec<((ColumnFamily, Span), u64)>,
     /// The group is in the engine's list for the next tick.
     pub(super) is_active: bool,
 }
@@ -62,10 +68,25 @@ impl Group {
             || self.replica().is_some_and(Replica::is_damaged)
     }
 
-    pub(super) fn mark_damaged(&mut self) {
-        if let Role::Replica(replica) = &mut self.role {
-            replica.mark_damaged();
+    /// Starts covering all keys of the tablet with range deletes, which lets the store discard a
+    /// corrupt range. `shared` is that range if it includes other tablets.
+    pub(super) fn on_corruption(&mut self, io: &Io<'_, '_>, shared: Option<(ColumnFamily, Span)>) {
+        self.shared_repairs.retain(|(_, since_us)| io.now_us() < since_us + REPAIR_INTERVAL_US);
+        if self.shared_repairs.iter().any(|(range, _)| Some(range) == shared.as_ref()) {
+            return;
         }
+        match &mut self.role {
+            Role::Replica(replica) => {
+                replica.mark_damaged();
+                // The range deletes of a copy in progress may be older than the corrupt data.
+                if replica.state().lacks_data {
+                    return;
+                }
+            }
+            &mut Role::Absent(retired) if self.writer.error().is_none() => self.erase(io, retired),
+            _ => return,
+        }
+        self.shared_repairs.extend(shared.map(|range| (range, io.now_us())));
     }
 
     pub(super) fn load(&mut self, io: &mut Io<'_, '_>) {
@@ -163,10 +184,17 @@ impl Group {
             replica.close(io);
         }
         self.writer.drop_held();
+        self.erase(io, Some(since));
+    }
+
+    /// Deletes all keys of the tablet, apart from the marker of a retired replica.
+    fn erase(&mut self, io: &Io<'_, '_>, retired: Option<Epoch>) {
         self.writer.push(Change::DeleteSpan(io.records(), io.record_span()));
-        self.writer.push(Change::DeleteSpan(io.state(), layout::tablet_span(io.tablet)));
-        let marker = layout::encode_state(&StoredGroup::Retired(since));
-        self.writer.push(Change::Put(io.state(), layout::group_key(io.tablet), marker));
+        self.writer.push(Change::DeleteSpan(io.state(), io.state_span()));
+        if let Some(since) = retired {
+            let marker = layout::encode_state(&StoredGroup::Retired(since));
+            self.writer.push(Change::Put(io.state(), layout::group_key(io.tablet), marker));
+        }
     }
 
     pub(super) fn submit(&mut self, io: &mut Io<'_, '_>, call: Call, prefers_leader: bool) {
@@ -217,16 +245,12 @@ impl Group {
                 }
             }
             (Purpose::Sync(write), _) => self.writer.on_synced(io, write, response.err()),
-            (Purpose::Read(call, mut version), role) => {
-                // The data lacks the entries of a failed write.
-                if let (Role::Replica(replica), true) = (role, self.writer.has_failed_write()) {
-                    version = version.min(replica.visible_version());
-                }
+            (Purpose::Read(call, version), role) => {
                 match response.and_then(|it| reads::finish(io, &call.request, version, it)) {
                     Ok(response) => io.respond(call, response),
                     Err(error) => {
-                        if error == StoreError::Damaged {
-                            self.mark_damaged();
+                        if let (StoreError::Damaged, Role::Replica(replica)) = (error, role) {
+                            replica.mark_damaged();
                         }
                         reads::fail(io, call, error);
                     }

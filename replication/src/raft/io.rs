@@ -2,6 +2,7 @@
 
 use super::config::Member;
 use super::consensus::RaftMessage;
+use super::layout;
 use super::message::{self, Message, Reply, SnapshotPage};
 use crate::base::budget::Charge;
 use crate::base::id_map::IdMap;
@@ -79,6 +80,15 @@ pub(super) fn timeline_version(request: &OrderedRequest) -> Option<Version> {
     }
 }
 
+/// The reads that precede the evaluation of a batch.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Input {
+    Receipts,
+    Records,
+    /// The starts of the records of which only the expiry time is needed.
+    Heads,
+}
+
 /// The continuation of a store request.
 #[derive(Debug)]
 pub(super) enum Purpose {
@@ -87,7 +97,7 @@ pub(super) enum Purpose {
     Write,
     /// Makes the writes up to this number durable.
     Sync(u64),
-    /// A client's read, of data that is not newer than this version.
+    /// A client's read, of the data at this version.
     Read(Call, Version),
     /// The log entries with the changes after this version.
     Changes(Call, Version),
@@ -95,9 +105,8 @@ pub(super) enum Purpose {
     Entries(Member, u64),
     /// The entries of a page for this node.
     Page(NodeId, Box<SnapshotPage>),
-    /// The inputs of the evaluation with this id.
-    Receipts(u64),
-    Records(u64),
+    /// An input of the evaluation with this id.
+    Input(u64, Input),
     /// The start of the expiry index, which the leader of this term requested.
     Expiries(u64),
 }
@@ -178,6 +187,10 @@ impl<'b> Io<'_, 'b> {
 
     pub(super) fn record_span(&self) -> Span {
         Span::tablet(self.cx.keyspace().settings().tablets, self.tablet)
+    }
+
+    pub(super) fn state_span(&self) -> Span {
+        layout::tablet_span(self.cx.keyspace().settings().tablets, self.tablet)
     }
 
     pub(super) fn store(&mut self, purpose: Purpose, request: StoreRequest) {

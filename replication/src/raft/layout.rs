@@ -17,6 +17,7 @@ use super::config::Config;
 use super::consensus::{Position, StoredLog};
 use crate::base::coding::{put_varint, take_u64, take_varint};
 use crate::base::ids::{Epoch, TabletId};
+use crate::base::token::Tablets;
 use crate::engine::{Version, VersionedValue};
 use crate::store::Span;
 use crate::version::OperationId;
@@ -129,9 +130,16 @@ pub(super) fn split_key(key: &Bytes) -> Option<(u64, Bytes)> {
     Some((number, key.slice(PREFIX_BYTES + 8..)))
 }
 
-/// Returns the span of all state keys of a tablet.
-pub(super) fn tablet_span(tablet: TabletId) -> Span {
-    Span::prefix(&tablet.0.to_be_bytes())
+/// Returns the span of all state keys of a tablet. That of the last tablet has no end, because the
+/// bounds of a corrupt block can lie beyond its keys.
+pub(super) fn tablet_span(tablets: Tablets, tablet: TabletId) -> Span {
+    let Span { start, end } = Span::prefix(&tablet.0.to_be_bytes());
+    Span { start, end: end.filter(|_| tablet.0 + 1 < tablets.count()) }
+}
+
+/// Returns the part of [`tablet_span`] before the data: votes, applied position and log.
+pub(super) fn consensus_span(tablet: TabletId) -> Span {
+    span(Bytes::copy_from_slice(&tablet.0.to_be_bytes()), data_span(tablet).start)
 }
 
 /// Returns the span of the log entries from `first` up to but excluding `end`.

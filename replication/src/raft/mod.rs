@@ -298,14 +298,18 @@ impl Engine for Raft {
     fn other_keyspace_changed(&mut self, _: &mut EngineContext<'_>) {}
 
     fn corruption_found(&mut self, cx: &mut EngineContext<'_>, family: ColumnFamily, span: &Span) {
+        let tablets = cx.keyspace().settings().tablets;
         for index in 0..self.owned.len() {
             let tablet = self.owned[index];
             let own = match family {
-                ColumnFamily::Records(_) => Span::tablet(cx.keyspace().settings().tablets, tablet),
-                _ => layout::tablet_span(tablet),
+                ColumnFamily::Records(_) => Span::tablet(tablets, tablet),
+                _ => layout::tablet_span(tablets, tablet),
             };
             if own.contains(&span.start) || span.contains(&own.start) {
-                self.notify(cx, tablet, |group, _| group.mark_damaged());
+                let is_shared =
+                    span.start < own.start || own.end.is_some_and(|end| span.contains(&end));
+                let shared = is_shared.then(|| (family, span.clone()));
+                self.notify(cx, tablet, |group, io| group.on_corruption(io, shared));
             }
         }
         self.finish_step(cx);

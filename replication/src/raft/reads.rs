@@ -5,10 +5,11 @@ use super::io::{Call, Io, Purpose, timeline_version};
 use super::layout::decode_record;
 use crate::base::planted::{Bug, planted};
 use crate::engine::{
-    OrderedRequest, OrderedResponse, Page, Read, ReadEntry, ReadTarget, RequestError,
-    TransactionResult, Value, Version, VersionedValue,
+    OrderedRequest, OrderedResponse, Page, Read, ReadEntry, ReadTarget, RequestError, Transaction,
+    TransactionResult, Value, Verdict, Version, VersionedValue,
 };
-use crate::store::{Key, PageLimits, StoreError, StoreRequest, StoreResponse};
+use crate::store::bounded_read::{self, READ_BYTES_MAX};
+use crate::store::{Key, Keys, PageLimits, StoreError, StoreRequest, StoreResponse};
 use crate::version::CausalContext;
 use bytes::Bytes;
 
@@ -18,19 +19,27 @@ fn page_limits(read: &Read) -> PageLimits {
     PageLimits { reads_heads: false, counts_values: false, ..limits }
 }
 
-/// Starts a read or a transaction without writes. `version` is at least that of the stored data.
+fn distinct_keys(transaction: &Transaction) -> Keys {
+    let mut keys: Keys = read_set(transaction).cloned().collect();
+    keys.sort_unstable();
+    keys.dedup();
+    keys
+}
+
+/// Starts a read or a transaction without writes. The store must have the data of exactly
+/// `version`, so no write that applies entries may be in flight.
 pub(super) fn start(io: &mut Io<'_, '_>, call: Call, version: Version) {
     let request = match &*call.request {
         OrderedRequest::Read { read, .. } => match &read.what {
             ReadTarget::Keys(keys) => {
-                StoreRequest::Read(io.records(), keys.iter().map(Key::stored).cloned().collect())
+                bounded_read::request(io.records(), keys.iter().map(Key::stored).cloned().collect())
             }
             ReadTarget::Span { span, .. } => {
                 StoreRequest::Scan(io.records(), span.clone(), page_limits(read).to_byte_limit())
             }
         },
         OrderedRequest::Transaction(transaction) => {
-            StoreRequest::Read(io.records(), read_set(transaction).cloned().collect())
+            bounded_read::request(io.records(), distinct_keys(transaction))
         }
         OrderedRequest::Changes(_) => unreachable!("changes are read from the log"),
     };
@@ -72,18 +81,28 @@ pub(super) fn finish(
     };
     let (entries, next) = match (request, response) {
         (OrderedRequest::Transaction(transaction), StoreResponse::Values(records)) => {
-            let mut values = Values::new();
-            for (key, record) in read_set(transaction).zip(records) {
+            let (keys, mut values) = (distinct_keys(transaction), Values::new());
+            for (key, record) in keys.iter().zip(bounded_read::trim(records, keys.len())) {
                 io.cx.traffic().record(key, record.as_ref().map_or(0, Bytes::len));
                 values.insert(key.clone(), decode(record)?);
             }
-            let (verdict, _) = evaluate(transaction, &values, version, now_ms);
+            let verdict = match values.len() == keys.len() {
+                true => evaluate(transaction, &values, version, now_ms).0,
+                false => Verdict::ResultTooLarge,
+            };
             return Ok(OrderedResponse::Transaction(TransactionResult { verdict, version }));
         }
         (
             OrderedRequest::Read { read: Read { what: ReadTarget::Keys(keys), .. }, .. },
             StoreResponse::Values(records),
         ) => {
+            let records = bounded_read::trim(records, keys.len());
+            if records.len() < keys.len() {
+                return Ok(OrderedResponse::Refused(RequestError::invalid(format!(
+                    "the values of the requested keys exceed {} MiB; read fewer keys at a time",
+                    READ_BYTES_MAX >> 20
+                ))));
+            }
             let entries = keys.iter().zip(records).map(|(key, record)| {
                 io.cx.traffic().record(key.stored(), record.as_ref().map_or(0, Bytes::len));
                 entry(key.clone(), record)

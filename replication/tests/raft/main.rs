@@ -3,8 +3,13 @@
 
 #[path = "../common/mod.rs"]
 mod common;
+mod corruption;
+mod driver;
 mod fixture;
 mod invalid_input;
+#[cfg(feature = "lsm")]
+mod large_values;
 mod leaders;
 mod operations;
 mod recovery;
+mod slow_reads;

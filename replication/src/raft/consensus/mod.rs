@@ -164,6 +164,13 @@ impl Consensus {
         &self.node.store().stored
     }
 
+    /// Returns the whole log. None of its entries may be applied, as after a snapshot.
+    pub(super) fn entries(&self) -> impl Iterator<Item = &Entry> {
+        let log = self.node.store();
+        assert_eq!(log.first_cached(), self.base().index + 1, "unapplied entries stay in memory");
+        log.cache.iter()
+    }
+
     /// Returns the progress of the other members. It is meaningful only on a leader.
     pub(super) fn followers(&self) -> impl Iterator<Item = Progress> + '_ {
         let others = self.node.raft.prs().iter().filter(|(id, _)| **id != self.node.raft.id);

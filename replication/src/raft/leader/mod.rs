@@ -6,7 +6,7 @@ mod steward;
 
 use super::config::{Config, Member};
 use super::consensus::Consensus;
-use super::io::{Call, Io, Purpose};
+use super::io::{Call, Input, Io, Purpose};
 use super::layout::{Applied, expiry_span, split_key};
 use super::reads;
 use crate::base::ids::NodeId;
@@ -31,8 +31,8 @@ pub(super) struct ReplicaView<'a> {
     pub(super) config: &'a Config,
     /// The entries whose write has been issued.
     pub(super) applied: &'a Applied,
-    /// The index up to which that write has completed.
-    pub(super) visible_index: u64,
+    /// The entries whose write has succeeded.
+    pub(super) visible: &'a Applied,
     /// When the replica applied the start of the current generation of receipts, or later.
     pub(super) generation_since_us: u64,
     /// The replica's data is complete and not known to be corrupt.
@@ -68,7 +68,7 @@ impl Leadership {
     }
 
     fn is_ready(&self, replica: ReplicaView<'_>) -> bool {
-        replica.visible_index >= self.start_index
+        replica.visible.position.index >= self.start_index
     }
 
     /// Accepts a write or a linearizable read.
@@ -79,7 +79,7 @@ impl Leadership {
         if call.request.has_writes() {
             self.proposer.submit(call);
         } else if needs_no_round && self.is_ready(replica) {
-            reads::start(io, call, replica.applied.version);
+            reads::start(io, call, replica.visible.version);
         } else {
             self.reads.submit(call);
         }
@@ -98,13 +98,13 @@ impl Leadership {
         if !self.is_ready(replica) {
             return;
         }
-        let expires_ms = self.proposer.on_applied(io, replica.visible_index);
+        let expires_ms = self.proposer.on_applied(io, replica.visible.position.index);
         self.note_expiry(expires_ms);
         // A read must see all changes up to its version, or a watch from there would miss some.
-        while replica.visible_index >= replica.applied.position.index
-            && let Some(calls) = self.reads.release(replica.visible_index)
+        while replica.visible == replica.applied
+            && let Some(calls) = self.reads.release(replica.visible.position.index)
         {
-            calls.into_iter().for_each(|call| reads::start(io, call, replica.applied.version));
+            calls.into_iter().for_each(|call| reads::start(io, call, replica.visible.version));
         }
         self.reads.start_round(io, consensus);
         if !consensus.is_transferring() {
@@ -125,7 +125,7 @@ impl Leadership {
         &mut self,
         io: &mut Io<'_, '_>,
         consensus: &mut Consensus,
-        batch: (u64, bool),
+        batch: (u64, Input),
         input: Result<Vec<Option<Bytes>>, StoreError>,
     ) -> Result<(), StoreError> {
         let result = self.proposer.on_input(io, consensus, batch, input);

@@ -7,14 +7,15 @@
 
 use crate::base::planted::{Bug, planted};
 use crate::engine::{OrderedRequest, OrderedResponse, Transaction, TransactionResult, Version};
-use crate::engine::{Step, VersionedValue};
+use crate::engine::{RESULT_BYTES_MAX, Step, Verdict, VersionedValue};
 use crate::raft::batch::BatchBuilder;
 use crate::raft::consensus::Consensus;
 use crate::raft::evaluate::{Values, evaluate, read_set};
-use crate::raft::io::{Call, Io, Purpose};
-use crate::raft::layout::{Applied, receipt_key};
+use crate::raft::io::{Call, Input, Io, Purpose};
+use crate::raft::layout::{Applied, decode_record, receipt_key};
 use crate::raft::message::Reply;
 use crate::raft::reads;
+use crate::store::bounded_read::{self, READ_BYTES_MAX};
 use crate::store::{Keys, StoreError, StoreRequest};
 use crate::version::OperationId;
 use bytes::Bytes;
@@ -27,6 +28,8 @@ const READ_COUNT_MAX: usize = 256;
 const BATCH_BYTES_MAX: usize = 1 << 20;
 /// No batch starts while this many bytes are proposed and not applied.
 const UNAPPLIED_BYTES_MAX: usize = 4 << 20;
+// Every batch makes progress, because the 2 receipts of its first call fit in one read.
+const _: () = assert!(2 * (RESULT_BYTES_MAX + (1 << 20)) <= READ_BYTES_MAX);
 
 /// An entry of the expiry index that is due: the expiry time and the record's key.
 pub(super) type Expiry = (u64, Bytes);
@@ -37,12 +40,41 @@ struct Evaluation {
     id: u64,
     calls: Vec<Call>,
     expiries: Vec<Expiry>,
-    /// The values that the batch reads, and the keys among them that come from the store.
+    /// The values that the batch reads. A key is removed if its read did not yield it.
     values: Values,
+    /// The keys that come from the store: whole, or with a value that may be cut short.
     stored_keys: Keys,
+    head_keys: Keys,
     /// For each call, its receipt in the current and in the previous generation.
     receipts: Vec<Option<Bytes>>,
     awaited_count: u8,
+}
+
+impl Evaluation {
+    fn fill(&mut self, kind: Input, input: Vec<Option<Bytes>>) -> Result<(), StoreError> {
+        match kind {
+            Input::Receipts => self.receipts = bounded_read::trim(input, 2 * self.calls.len()),
+            Input::Records => {
+                let mut records = bounded_read::trim(input, self.stored_keys.len()).into_iter();
+                for key in &self.stored_keys {
+                    match records.next() {
+                        Some(record) => self.values.insert(key.clone(), reads::decode(record)?),
+                        None => self.values.remove(key),
+                    };
+                }
+            }
+            Input::Heads => {
+                for (key, head) in self.head_keys.iter().zip(input) {
+                    match head.map(decode_record) {
+                        // A renewal then leaves its old entry in the index until that is due.
+                        Some(None) => self.values.remove(key),
+                        value => self.values.insert(key.clone(), value.flatten()),
+                    };
+                }
+            }
+        }
+        Ok(())
+    }
 }
 
 /// An entry that is not applied yet.
@@ -60,6 +92,8 @@ struct Proposal {
 pub(super) struct Proposer {
     queue: VecDeque<Call>,
     expiries: Vec<Expiry>,
+    /// The head of an expired record lacked its expiry time, so the next batch reads no heads.
+    needs_whole_records: bool,
     evaluation: Option<Evaluation>,
     proposals: VecDeque<Proposal>,
     unapplied_bytes: usize,
@@ -79,8 +113,8 @@ fn transaction(call: &Call) -> &Transaction {
     }
 }
 
-/// Returns the keys of puts with a TTL. Their old values are read, so that renewing a TTL does not
-/// grow the expiry index.
+/// Returns the keys of puts with a TTL. Their old expiry times are read, so that renewing a TTL
+/// does not grow the expiry index.
 fn expiring_keys(transaction: &Transaction) -> impl Iterator<Item = &Bytes> {
     let steps = transaction.steps.iter();
     steps.filter(|it| matches!(it, Step::Put { expires: Some(_), .. })).map(|it| it.key().stored())
@@ -92,7 +126,10 @@ impl Proposer {
     }
 
     pub(super) fn expire(&mut self, expiries: Vec<Expiry>) {
-        self.expiries = expiries;
+        self.expiries.extend(expiries);
+        // A scan also finds the entries that are still waiting here.
+        self.expiries.sort_unstable();
+        self.expiries.dedup();
     }
 
     pub(super) fn is_idle(&self) -> bool {
@@ -127,20 +164,20 @@ impl Proposer {
         self.version = self.version.max(applied.version);
         self.generation = self.generation.max(applied.generation);
         let (id, expiries) = (io.shared.next_id(), std::mem::take(&mut self.expiries));
-        let mut batch = Evaluation { id, ..Evaluation::default() };
-        expiries.iter().for_each(|(_, key)| self.add_input(&mut batch, key));
-        batch.expiries = expiries;
+        let mut expiring: Keys = expiries.iter().map(|(_, key)| key.clone()).collect();
+        let mut batch = Evaluation { id, expiries, ..Evaluation::default() };
         let mut receipt_keys = Keys::new();
         while batch.calls.len() < CALL_COUNT_MAX
-            && batch.stored_keys.len() < READ_COUNT_MAX
+            && batch.stored_keys.len() + expiring.len() < READ_COUNT_MAX
             && let Some(call) = self.queue.pop_front()
         {
             let call = Some(call).filter(|call| io.now_us() < call.deadline_us);
             let Some(call) = call.and_then(|it| self.join_earlier_attempt(io, it)) else {
                 continue;
             };
-            let keys = read_set(transaction(&call)).chain(expiring_keys(transaction(&call)));
-            keys.for_each(|key| self.add_input(&mut batch, key));
+            let keys = read_set(transaction(&call)).cloned();
+            batch.stored_keys.extend(keys.filter(|key| self.add_input(&mut batch.values, key)));
+            expiring.extend(expiring_keys(transaction(&call)).cloned());
             for generation in [self.generation, self.generation.saturating_sub(1)] {
                 receipt_keys.push(receipt_key(io.tablet, generation, transaction(&call).operation));
             }
@@ -149,25 +186,35 @@ impl Proposer {
         if batch.calls.is_empty() && batch.expiries.is_empty() {
             return;
         }
-        io.store(Purpose::Receipts(id), StoreRequest::Read(io.state(), receipt_keys));
-        batch.awaited_count = 1;
-        if !batch.stored_keys.is_empty() {
-            let request = StoreRequest::Read(io.records(), batch.stored_keys.clone());
-            io.store(Purpose::Records(id), request);
+        // These come last, so that a key that a transaction reads is read whole.
+        expiring.retain(|key| self.add_input(&mut batch.values, key));
+        match std::mem::take(&mut self.needs_whole_records) {
+            true => batch.stored_keys.extend(expiring),
+            false => batch.head_keys = expiring,
+        }
+        let (state, records) = (io.state(), io.records());
+        let mut read = |input, request| {
+            io.store(Purpose::Input(id, input), request);
             batch.awaited_count += 1;
+        };
+        read(Input::Receipts, bounded_read::request(state, receipt_keys));
+        if !batch.stored_keys.is_empty() {
+            read(Input::Records, bounded_read::request(records, batch.stored_keys.clone()));
+        }
+        if !batch.head_keys.is_empty() {
+            read(Input::Heads, StoreRequest::read_heads(records, batch.head_keys.clone()));
         }
         self.evaluation = Some(batch);
     }
 
-    fn add_input(&self, batch: &mut Evaluation, key: &Bytes) {
+    /// Adds `key` to `values`. Returns true if it is new there and must be read from the store.
+    fn add_input(&self, values: &mut Values, key: &Bytes) -> bool {
         let proposed = self.overlay.get(key).filter(|_| !planted(Bug::RaftOverlayIgnored));
         let value = proposed.and_then(|(_, value)| value.clone());
-        if batch.values.insert(key.clone(), value).is_none() && proposed.is_none() {
-            batch.stored_keys.push(key.clone());
-        }
+        values.insert(key.clone(), value).is_none() && proposed.is_none()
     }
 
-    /// Handles the receipts or the records of the batch `id`, and proposes it once it has both.
+    /// Handles an input of the batch `id`, and proposes the batch once it has all of them.
     ///
     /// # Errors
     /// The store's error, after the calls of the batch have been failed.
@@ -175,22 +222,13 @@ impl Proposer {
         &mut self,
         io: &mut Io<'_, '_>,
         consensus: &mut Consensus,
-        (id, is_receipts): (u64, bool),
+        (id, kind): (u64, Input),
         input: Result<Vec<Option<Bytes>>, StoreError>,
     ) -> Result<(), StoreError> {
         let Some(mut batch) = self.evaluation.take_if(|batch| batch.id == id) else {
             return Ok(());
         };
-        let stored = input.and_then(|input| {
-            if is_receipts {
-                batch.receipts = input;
-                return Ok(());
-            }
-            for (key, record) in batch.stored_keys.iter().zip(input) {
-                batch.values.insert(key.clone(), reads::decode(record)?);
-            }
-            Ok(())
-        });
+        let stored = input.and_then(|input| batch.fill(kind, input));
         batch.awaited_count -= 1;
         match stored {
             Err(error) => batch.calls.into_iter().for_each(|call| reads::fail(io, call, error)),
@@ -198,7 +236,7 @@ impl Proposer {
             // The next leader must have the whole log.
             Ok(()) if consensus.is_transferring() => {
                 batch.calls.into_iter().rev().for_each(|call| self.queue.push_front(call));
-                self.expiries = batch.expiries;
+                self.expire(batch.expiries);
             }
             Ok(()) => self.propose(io, consensus, batch),
         }
@@ -214,20 +252,27 @@ impl Proposer {
         let mut builder = BatchBuilder::new(self.generation);
         let mut proposal = Proposal { index: consensus.last().index + 1, ..Proposal::default() };
         for (expires_ms, key) in expiries {
+            let Some(value) = values.get(&key) else {
+                self.needs_whole_records = true;
+                self.expiries.push((expires_ms, key));
+                continue;
+            };
             builder.unindex(&key, expires_ms);
             // More entries of the index may be due.
             proposal.expires_ms = Some(0);
-            let value = values.get(&key).and_then(Option::as_ref);
-            if value.is_some_and(|value| value.expires == Some(expires_ms)) {
+            if value.as_ref().is_some_and(|value| value.expires == Some(expires_ms)) {
                 io.shared.counters.expired += 1;
                 self.version = self.next_version(io);
                 self.add_write((&mut builder, &mut proposal), &mut values, key, None);
             }
         }
-        let mut calls = calls.into_iter().zip(receipts.chunks(2));
-        while builder.byte_count() < BATCH_BYTES_MAX
-            && let Some((call, receipts)) = calls.next()
-        {
+        let mut calls = calls.into_iter().peekable();
+        for (index, receipts) in receipts.chunks_exact(2).enumerate() {
+            let is_known = |key| values.contains_key(key);
+            let has_inputs = calls.peek().is_some_and(|it| read_set(transaction(it)).all(is_known));
+            // The keys of the first call are read first, so no later batch would have more of them.
+            let fits = builder.byte_count() < BATCH_BYTES_MAX && (has_inputs || index == 0);
+            let Some(call) = calls.next_if(|_| fits) else { break };
             let receipt = receipts.iter().flatten().next();
             if let Some(receipt) = receipt.filter(|_| !planted(Bug::RaftRetryAppliedTwice)) {
                 io.shared.counters.deduplicated += 1;
@@ -240,7 +285,10 @@ impl Proposer {
             let Some(call) = self.join_earlier_attempt(io, call) else { continue };
             let (version, operation) = (self.next_version(io), transaction(&call).operation);
             let now_ms = io.wall_us() / 1000;
-            let (verdict, writes) = evaluate(transaction(&call), &values, version, now_ms);
+            let (verdict, writes) = match has_inputs {
+                true => evaluate(transaction(&call), &values, version, now_ms),
+                false => (Verdict::ResultTooLarge, Values::new()),
+            };
             for (key, value) in writes {
                 self.version = version;
                 self.add_write((&mut builder, &mut proposal), &mut values, key, value);
@@ -250,7 +298,7 @@ impl Proposer {
             proposal.operations.push(operation);
             self.results.insert(operation, (result, smallvec![call]));
         }
-        calls.rev().for_each(|(call, _)| self.queue.push_front(call));
+        calls.rev().for_each(|call| self.queue.push_front(call));
         if !proposal.operations.is_empty() || proposal.expires_ms.is_some() {
             proposal.byte_count = builder.byte_count();
             self.unapplied_bytes += proposal.byte_count;

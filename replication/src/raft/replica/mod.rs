@@ -1,5 +1,6 @@
 //! One replica of a group. It passes events to its parts, and stores what Raft decides.
 
+mod catch_up;
 mod election;
 mod machine;
 mod retention;
@@ -22,11 +23,11 @@ use crate::base::planted::{Bug, planted};
 use crate::cluster::Phase;
 use crate::engine::{OrderedRequest, OrderedResponse, Version};
 use crate::membership::ClusterTime;
-use crate::store::{Change, StoreError, StoreRequest, StoreResponse};
+use crate::store::{Change, StoreError, StoreResponse};
+use catch_up::CatchUp;
 use election::Election;
 use retention::Retention;
 use snapshot::{Download, Snapshot};
-use std::collections::BTreeMap;
 use watch::{History, Watchers};
 
 /// Between ticks, a leader keeps this many applied entries in memory for slower followers.
@@ -34,8 +35,6 @@ const CACHED_COUNT_MAX: u64 = 8;
 /// A recovery skips this many terms, which the lost replicas may have used.
 const SKIPPED_TERM_COUNT: u64 = 1 << 20;
 const REPORT_INTERVAL_US: u64 = 500_000;
-/// The delay before a failed read of the log is repeated.
-const FETCH_RETRY_US: u64 = 500_000;
 
 #[derive(Debug)]
 pub(super) struct Replica {
@@ -54,14 +53,13 @@ pub(super) struct Replica {
     download: Option<Download>,
     /// The leader's log starts here, and this replica's log did not reach it.
     missed_start: Option<Position>,
-    /// Requests for pages, which wait until no write is in flight.
-    page_requests: BTreeMap<NodeId, PageRequest>,
+    catch_up: CatchUp,
+    /// Reads that wait for the outcome of the write in flight, which determines their version.
+    deferred_reads: Vec<Call>,
     /// A read of the data has found corruption.
     is_damaged: bool,
     /// The group has lost its majority, and the log must not change until the recovery.
     is_frozen: bool,
-    /// Entries for a follower are not read from the store before this time.
-    next_fetch_us: u64,
     next_report_us: u64,
 }
 
@@ -71,7 +69,7 @@ macro_rules! view {
         ReplicaView {
             config: &$replica.state.config,
             applied: &$replica.applied,
-            visible_index: $replica.visible.position.index,
+            visible: &$replica.visible,
             generation_since_us: $replica.generation_since_us,
             is_intact: !$replica.is_damaged && !$replica.state.lacks_data,
         }
@@ -89,6 +87,11 @@ macro_rules! history {
             is_applying: $replica.applied != $replica.visible,
         }
     };
+}
+
+fn save_entry(io: &mut Io<'_, '_>, writer: &mut Writer, entry: &Entry) {
+    let key = layout::log_key(io.tablet, entry.position.index);
+    writer.push(Change::Put(io.state(), key, io.cx.bytes(|bytes| entry.encode(bytes))));
 }
 
 impl Replica {
@@ -116,10 +119,10 @@ impl Replica {
             watchers: Watchers::default(),
             download: None,
             missed_start: None,
-            page_requests: BTreeMap::new(),
+            catch_up: CatchUp::default(),
+            deferred_reads: Vec::new(),
             is_damaged: false,
             is_frozen: false,
-            next_fetch_us: 0,
             next_report_us: 0,
         })
     }
@@ -156,10 +159,6 @@ impl Replica {
 
     pub(super) fn is_damaged(&self) -> bool {
         self.is_damaged
-    }
-
-    pub(super) fn visible_version(&self) -> Version {
-        self.visible.version
     }
 
     pub(super) fn recency(&self) -> Recency {
@@ -215,6 +214,14 @@ impl Replica {
         let knows_time = io.cx.peers.cluster_time() != ClusterTime::Unknown;
         let (leader, min_version) = (self.remote_leader(io), timeline_version(&call.request));
         let is_watch = matches!(*call.request, OrderedRequest::Changes(_));
+        if self.applied != self.visible
+            && !writer.has_failed_write()
+            && !is_watch
+            && !call.request.has_writes()
+            && (min_version.is_some() || self.state.config.has_voters(&[io.cx.node]))
+        {
+            return self.deferred_reads.push(call);
+        }
         if let Some(min_version) = min_version {
             let is_current =
                 self.visible.version >= min_version || planted(Bug::RaftSessionTokenIgnored);
@@ -226,7 +233,7 @@ impl Replica {
             }
             let is_readable = self.is_consistent() || planted(Bug::RaftReadDuringSnapshot);
             if !is_watch && knows_time && is_readable && is_current && is_intact {
-                return reads::start(io, call, self.applied.version);
+                return reads::start(io, call, self.visible.version);
             }
         }
         // A leader that is behind a session confirms that no later version exists.
@@ -298,7 +305,7 @@ impl Replica {
         // A new leader may need the requester's acknowledgement to learn that by itself.
         self.consensus.learn_commit(request.min_position);
         self.retention.on_follower_heard(io.now_us(), from);
-        self.page_requests.insert(from, request);
+        self.catch_up.on_page_request(from, request);
     }
 
     pub(super) fn on_page(&mut self, io: &mut Io<'_, '_>, writer: &mut Writer, page: SnapshotPage) {
@@ -322,11 +329,15 @@ impl Replica {
         (missed.is_some() || self.state.lacks_data || self.is_damaged).then_some(start)
     }
 
-    /// Records that the writer has completed a write.
+    /// Records that a write has succeeded or failed. Entries are applied only while the writer is
+    /// not busy, so no later write has any.
     pub(super) fn on_written(&mut self, io: &mut Io<'_, '_>, writer: &Writer) {
-        if !writer.is_busy() && self.visible != self.applied {
+        if !writer.has_failed_write() && self.visible != self.applied {
             self.visible = self.applied;
             self.watchers.on_applied(io, history!(self));
+        }
+        for call in std::mem::take(&mut self.deferred_reads) {
+            self.submit(io, writer, call, false);
         }
     }
 
@@ -352,9 +363,8 @@ impl Replica {
         };
         let (mut data_error, mut log_error) = (None, None);
         match purpose {
-            Purpose::Receipts(id) | Purpose::Records(id) => {
-                let batch = (id, matches!(purpose, Purpose::Receipts(_)));
-                let consensus = &mut self.consensus;
+            Purpose::Input(id, input) => {
+                let (batch, consensus) = ((id, input), &mut self.consensus);
                 data_error =
                     leadership.and_then(|it| it.on_input(io, consensus, batch, values).err());
             }
@@ -371,17 +381,10 @@ impl Replica {
                 }
                 Err(error) => data_error = Some(error),
             },
-            Purpose::Entries(to, term) => match log_entries(page) {
-                Ok(entries) => {
-                    self.next_fetch_us = 0;
-                    if term == self.consensus.term() {
-                        self.consensus.send_entries(to, entries);
-                    }
-                }
-                Err(error) => {
-                    (log_error, self.next_fetch_us) = (Some(error), io.now_us() + FETCH_RETRY_US)
-                }
-            },
+            Purpose::Entries(to, term) => {
+                let (consensus, entries) = (&mut self.consensus, log_entries(page));
+                log_error = self.catch_up.on_entries(io, consensus, (to, term), entries).err();
+            }
             Purpose::Changes(call, after) => {
                 let changes =
                     |it: Vec<_>| watch::changes(&call, after, &it).ok_or(StoreError::Damaged);
@@ -423,13 +426,14 @@ impl Replica {
             if writer.is_busy() {
                 break;
             }
-            self.serve_pages(io);
+            let leader = self.leadership.as_ref().filter(|_| !self.is_damaged);
+            self.catch_up.serve_pages(io, &self.consensus, (&self.state, self.applied), leader);
             match self.consensus.take_ready() {
                 Some(ready) => self.handle_ready(io, writer, ready),
                 None => break,
             }
         }
-        self.fetch_entries(io);
+        self.catch_up.fetch_entries(io, &self.consensus);
         self.advance_download(io, writer);
         self.report_copied(io);
     }
@@ -464,10 +468,7 @@ impl Replica {
 
     fn handle_ready(&mut self, io: &mut Io<'_, '_>, writer: &mut Writer, ready: Ready) {
         let (tablet, family) = (io.tablet, io.state());
-        for entry in &ready.entries {
-            let key = layout::log_key(tablet, entry.position.index);
-            writer.push(Change::Put(family, key, io.cx.bytes(|bytes| entry.encode(bytes))));
-        }
+        ready.entries.iter().for_each(|entry| save_entry(io, writer, entry));
         if !ready.discarded.is_empty() {
             let span = layout::log_span(tablet, ready.discarded.start, ready.discarded.end);
             writer.push(Change::DeleteSpan(family, span));
@@ -575,36 +576,6 @@ impl Replica {
         }
     }
 
-    /// Starts reading entries that a follower needs and that are no longer in memory.
-    fn fetch_entries(&mut self, io: &mut Io<'_, '_>) {
-        if self.leadership.is_some()
-            && io.now_us() >= self.next_fetch_us
-            && let Some((to, indexes)) = self.consensus.missing_entries()
-        {
-            self.next_fetch_us = u64::MAX;
-            let span = layout::log_span(io.tablet, indexes.start, indexes.end);
-            let scan = StoreRequest::Scan(io.state(), span, io.shared.limits.page_bytes as usize);
-            io.store(Purpose::Entries(to, self.consensus.term()), scan);
-        }
-    }
-
-    fn serve_pages(&mut self, io: &mut Io<'_, '_>) {
-        while let Some((to, request)) = self.page_requests.pop_first() {
-            // A repair deletes a copy that is mostly intact, so all others must be healthy.
-            let can_spare = |leadership: &Leadership| {
-                !self.is_damaged
-                    && io.placement().phase() == Phase::Settled
-                    && leadership.can_spare(io, &self.consensus, &self.state.config, to)
-            };
-            if !self.state.lacks_data
-                && self.applied.position.index >= request.min_position.index
-                && (!request.is_repair || self.leadership.as_ref().is_some_and(can_spare))
-            {
-                snapshot::read_page(io, to, &request, self.applied, &self.state);
-            }
-        }
-    }
-
     fn advance_download(&mut self, io: &mut Io<'_, '_>, writer: &mut Writer) {
         let Some(min_position) = self.snapshot_start() else {
             self.missed_start = None;
@@ -638,9 +609,10 @@ impl Replica {
         (self.applied, self.state.truncated_version) = (applied, applied.version);
         (self.retention, self.generation_since_us) = (Retention::default(), io.now_us());
         self.is_damaged = false;
-        for (first, end) in [(0, position.index + 1), (self.consensus.last().index + 1, u64::MAX)] {
-            writer.push(Change::DeleteSpan(io.state(), layout::log_span(io.tablet, first, end)));
-        }
+        // The store discards a corrupt block only once range deletes cover it. The same atomic
+        // write restores the votes and the entries after the snapshot.
+        writer.push(Change::DeleteSpan(io.state(), layout::consensus_span(io.tablet)));
+        self.consensus.entries().for_each(|entry| save_entry(io, writer, entry));
         self.save_applied(io, writer);
         self.finish_restart(io, writer);
     }
@@ -718,6 +690,7 @@ impl Replica {
     pub(super) fn close(mut self, io: &mut Io<'_, '_>) {
         self.end_download(io);
         self.watchers.abandon(io);
+        self.deferred_reads.into_iter().for_each(|call| io.decline(call.caller));
         if let Some(leadership) = self.leadership {
             leadership.abandon(io);
         }

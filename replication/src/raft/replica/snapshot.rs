@@ -161,7 +161,9 @@ impl Download {
         }
         if self.start.is_none() {
             writer.push(Change::DeleteSpan(io.records(), io.record_span()));
-            writer.push(Change::DeleteSpan(io.state(), data_span(io.tablet)));
+            // The installation deletes the rest of the state span, without leaving a gap.
+            let data = Span { start: data_span(io.tablet).start, ..io.state_span() };
+            writer.push(Change::DeleteSpan(io.state(), data));
             self.start = Some((applied, config));
         }
         self.end_index = self.end_index.max(end_index);

@@ -1,0 +1,83 @@
+//! Reads log entries and pages of snapshots for the replicas that are behind this one.
+
+use super::snapshot;
+use crate::base::ids::NodeId;
+use crate::cluster::Phase;
+use crate::raft::config::Member;
+use crate::raft::consensus::{Consensus, Entry};
+use crate::raft::io::{Io, Purpose};
+use crate::raft::layout::{Applied, ReplicaState, log_span};
+use crate::raft::leader::Leadership;
+use crate::raft::message::PageRequest;
+use crate::store::{StoreError, StoreRequest};
+use std::collections::BTreeMap;
+
+/// The delay before a failed read of the log is repeated.
+const FETCH_RETRY_US: u64 = 500_000;
+
+#[derive(Debug, Default)]
+pub(super) struct CatchUp {
+    /// Requests for pages, which wait until no write is in flight.
+    page_requests: BTreeMap<NodeId, PageRequest>,
+    /// Entries for a follower are not read from the store before this time.
+    next_fetch_us: u64,
+}
+
+impl CatchUp {
+    /// Starts reading entries that a follower needs and that are no longer in memory.
+    pub(super) fn fetch_entries(&mut self, io: &mut Io<'_, '_>, consensus: &Consensus) {
+        if consensus.is_leader()
+            && io.now_us() >= self.next_fetch_us
+            && let Some((to, indexes)) = consensus.missing_entries()
+        {
+            self.next_fetch_us = u64::MAX;
+            let span = log_span(io.tablet, indexes.start, indexes.end);
+            let scan = StoreRequest::Scan(io.state(), span, io.shared.limits.page_bytes as usize);
+            io.store(Purpose::Entries(to, consensus.term()), scan);
+        }
+    }
+
+    /// Sends the entries that the leader of `term` has fetched, or returns the error of the read.
+    pub(super) fn on_entries(
+        &mut self,
+        io: &Io<'_, '_>,
+        consensus: &mut Consensus,
+        (to, term): (Member, u64),
+        entries: Result<Vec<Entry>, StoreError>,
+    ) -> Result<(), StoreError> {
+        self.next_fetch_us = if entries.is_ok() { 0 } else { io.now_us() + FETCH_RETRY_US };
+        let entries = entries?;
+        if term == consensus.term() {
+            consensus.send_entries(to, entries);
+        }
+        Ok(())
+    }
+
+    pub(super) fn on_page_request(&mut self, from: NodeId, request: PageRequest) {
+        self.page_requests.insert(from, request);
+    }
+
+    /// Starts reading the requested pages. The store must hold exactly the entries up to `applied`.
+    /// Only a leader without corrupt data serves repairs.
+    pub(super) fn serve_pages(
+        &mut self,
+        io: &mut Io<'_, '_>,
+        consensus: &Consensus,
+        (state, applied): (&ReplicaState, Applied),
+        intact_leader: Option<&Leadership>,
+    ) {
+        while let Some((to, request)) = self.page_requests.pop_first() {
+            // A repair deletes a copy that is mostly intact, so all others must be healthy.
+            let can_spare = |leadership: &Leadership| {
+                io.placement().phase() == Phase::Settled
+                    && leadership.can_spare(io, consensus, &state.config, to)
+            };
+            if !state.lacks_data
+                && applied.position.index >= request.min_position.index
+                && (!request.is_repair || intact_leader.is_some_and(can_spare))
+            {
+                snapshot::read_page(io, to, &request, applied, state);
+            }
+        }
+    }
+}
