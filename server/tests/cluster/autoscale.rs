@@ -91,6 +91,19 @@ fn start_cluster(node_count: u64, script: &Script) -> Nodes {
     nodes
 }
 
+/// Creates a raft keyspace with one key, and with enough tablets for each of 4 nodes to hold some.
+fn create_raft_keyspace(node: &Node) {
+    node.cli_ok(&["keyspace", "create", "ledger", "--engine", "raft", "--tablets", "4"]);
+    let put = ["put", "-k", "ledger", "yew", "2000"];
+    wait_until("the raft keyspace accepts a write", || node.cli(&put).status.success());
+}
+
+/// Waits for a linearizable read of that key, which needs a majority of its current voters.
+fn assert_raft_keyspace_serves(node: &Node) {
+    let get = ["get", "-k", "ledger", "yew"];
+    wait_until("the raft keyspace serves", || node.cli(&get).stdout.starts_with(b"2000"));
+}
+
 /// The directory of a local provisioner. Its nodes are killed on drop.
 struct Machines(TempDir);
 
@@ -126,9 +139,11 @@ fn local_nodes_inherit_settings_and_outlive_the_leader() {
         variables.map(|(name, path)| (name.into(), path.display().to_string())).into();
     node.launch();
     node.cli_ok(&["put", "oak", "600"]);
+    create_raft_keyspace(&node);
     node.cli_ok(&["autoscale", "on", "--min", "3", "--max", "3"]);
     wait_for(&node, |status| has_event(status, "done", "3 data nodes"));
     assert_eq!(status(&node)["keyspaces"][0]["tablets"][0]["members"].as_array().unwrap().len(), 3);
+    assert_raft_keyspace_serves(&node);
     node.kill();
     let running = running_in(machines.0.path());
     assert_eq!(running.len(), 2);
@@ -215,6 +230,7 @@ fn leader_drains_and_removes_itself() {
     let mut nodes = start_cluster(4, &script);
     let keys = keys("oak", 100);
     put_keys(&nodes[&1], &keys);
+    create_raft_keyspace(&nodes[&1]);
     let leader =
         wait_for(&nodes[&1], |status| status["leader"].is_u64())["leader"].as_u64().unwrap();
     let mut owned = nodes.remove(&leader).unwrap();
@@ -229,6 +245,7 @@ fn leader_drains_and_removes_itself() {
     assert!(!owned.process.take().unwrap().wait().unwrap().success());
     assert!(script.read("calls").contains("remove m0"));
     assert_eq!(missing_keys(other, &keys, Level::All), Vec::<String>::new());
+    assert_raft_keyspace_serves(other);
 }
 
 #[test]
