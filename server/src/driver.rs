@@ -242,6 +242,12 @@ impl Driver {
     /// Delivers messages from the peer `from`. Drops them if the inbox is full, which the protocols
     /// tolerate.
     pub fn receive(&self, from: NodeId, messages: Vec<bytes::Bytes>) {
+        self.enqueue_messages(from, messages);
+        self.process_inbox();
+    }
+
+    /// Like [`Driver::receive`], but the caller must then call [`Driver::process_inbox`].
+    pub(crate) fn enqueue_messages(&self, from: NodeId, messages: Vec<bytes::Bytes>) {
         if self.received_bytes.load(Ordering::Relaxed) >= RECEIVED_BYTES_MAX {
             return;
         }
@@ -261,7 +267,6 @@ impl Driver {
                 );
             }
         }
-        self.process_inbox();
     }
 
     /// Counts an event that is about to enter the inbox of `shard`. Returns false if it is a

@@ -1,6 +1,7 @@
 //! The lowest layer of the server: protobuf types, the clock, errors and small utilities.
 
 pub mod clock;
+pub(crate) mod deferred_wake;
 pub(crate) mod directory;
 pub mod error;
 #[doc(hidden)]

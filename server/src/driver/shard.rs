@@ -4,6 +4,7 @@ use super::alarm::Alarm;
 use super::combining_lock::CombiningLock;
 use super::results::ResultSink;
 use super::{Completion, CompletionCallback, Driver, OrderedCallback};
+use crate::base::deferred_wake;
 use crate::base::semaphore::Permit;
 use smallvec::SmallVec;
 use std::collections::VecDeque;
@@ -305,16 +306,15 @@ impl Driver {
     }
 
     /// Sends the buffered outputs. All store requests that preceded them must have been started.
-    ///
-    /// The first message wakes the link's sender. Messages that follow immediately share its
-    /// packet, whereas later ones would need a packet of their own.
     fn send_outputs(&self, states: &mut [impl DerefMut<Target = ShardState>]) {
-        for state in states.iter_mut().filter(|state| !state.messages.is_empty()) {
-            self.transport.send_all(state.index, &mut state.messages);
-        }
+        deferred_wake::batch(|| {
+            for state in states.iter_mut().filter(|state| !state.messages.is_empty()) {
+                self.transport.send_all(state.index, &mut state.messages);
+            }
+            states.iter_mut().for_each(|state| self.send_local_outputs(state));
+        });
         let mut unsynced = Vec::new();
         for state in states {
-            self.send_local_outputs(state);
             if !state.unsynced_tickets.is_empty() {
                 unsynced.push((state.index, std::mem::take(&mut state.unsynced_tickets)));
             }

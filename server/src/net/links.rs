@@ -16,6 +16,7 @@
 //! stays small, and the links that the failure detector finds broken are reopened instead.
 
 use crate::admission::MemoryPlan;
+use crate::base::deferred_wake::DeferrableWaker;
 use crate::base::wire::peer::Stamp;
 use crate::net::dial::Dialer;
 use axum::http::{self, header};
@@ -316,8 +317,8 @@ impl Connection {
         };
         if let Some(channel) = channel {
             let (return_sender, returned) = oneshot::channel();
-            let packets =
-                Packets { queue: Some((queue, return_sender)), next: first, payload: None };
+            let (lent, waker) = (Some((queue, return_sender)), DeferrableWaker::new());
+            let packets = Packets { queue: lent, next: first, payload: None, waker };
             let ended = self.call(channel, packets).await;
             tracing::debug!(to = self.address, ?ended, "peer link closed");
             queue = returned.await.ok()?;
@@ -357,6 +358,7 @@ struct Packets {
     next: Option<Bytes>,
     /// A large message whose header has been sent.
     payload: Option<Bytes>,
+    waker: DeferrableWaker,
 }
 
 impl http_body::Body for Packets {
@@ -367,9 +369,10 @@ impl http_body::Body for Packets {
         self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
-        let Packets { queue: Some((queue, _)), next, payload } = self.get_mut() else {
+        let Packets { queue: Some((queue, _)), next, payload, waker } = self.get_mut() else {
             return Poll::Ready(None);
         };
+        let context = &mut waker.wrap(context);
         if let Some(payload) = payload.take() {
             return Poll::Ready(Some(Ok(Frame::data(payload))));
         }

@@ -5,6 +5,7 @@
 //! backpressure to its coordinators.
 
 use super::framing::{self, MessageReader, ReadItem};
+use super::operation::DeferredProcessing;
 use super::peer::PeerService;
 use crate::base::semaphore::attach_guard;
 use crate::base::wire::MESSAGE_BYTES_MAX;
@@ -60,25 +61,31 @@ impl PeerService {
     async fn receive_packets(&self, from: NodeId, body: Body) -> Result<(), Status> {
         let deliver = |packet| -> Result<(), Status> {
             let packet = Packet::decode(packet).map_err(|it| Status::internal(it.to_string()))?;
-            self.driver.receive(from, packet.messages);
+            self.driver.enqueue_messages(from, packet.messages);
             Ok(())
         };
         let mut reader =
             MessageReader::new(body, SMALL_BYTES_MAX).with_limit(2 * MESSAGE_BYTES_MAX);
+        // Packets that have arrived together are processed as one batch.
+        let mut deferred = DeferredProcessing::new(&self.driver);
         loop {
-            match poll_fn(|context| reader.poll_next(context)).await? {
+            match deferred.wait(poll_fn(|context| reader.poll_next(context))).await? {
                 ReadItem::End => return Ok(()),
                 ReadItem::Burst(burst) => {
+                    deferred.has_queued = true;
                     framing::messages(&burst).try_for_each(|it| deliver(burst.slice_ref(it)))?;
                 }
                 ReadItem::Large(bytes) => {
                     let pool = self.driver.admission().peer_messages.for_size(bytes);
-                    match tokio::time::timeout(MEMORY_WAIT_MAX, pool.acquire(bytes)).await {
+                    let permit = tokio::time::timeout(MEMORY_WAIT_MAX, pool.acquire(bytes));
+                    match deferred.wait(permit).await {
                         Ok(permit) => {
                             let limit = READ_TIMEOUT_PER_MIB * (2 + (bytes >> 20) as u32);
                             let read = tokio::time::timeout(limit, reader.read_large(bytes));
                             let stalled = |_| Status::deadline_exceeded("the packet is too slow");
-                            deliver(attach_guard(read.await.map_err(stalled)??, permit))?
+                            let packet = deferred.wait(read).await.map_err(stalled)??;
+                            deferred.has_queued = true;
+                            deliver(attach_guard(packet, permit))?
                         }
                         Err(_) => drop(reader.skip_large(bytes).await?),
                     }

@@ -5,6 +5,7 @@
 
 use super::framing::{self, PREFIX_BYTES};
 use crate::admission::{Reservation, ResponseMemory};
+use crate::base::deferred_wake::DeferrableWaker;
 use crate::base::semaphore::{ByteSemaphore, Permit, attach_guard};
 use crate::base::wire::PipeResponse;
 use axum::body::Body;
@@ -55,7 +56,7 @@ impl Outbox {
     ) -> (Outbox, http::Response<Body>) {
         let (items, receiver) = mpsc::unbounded_channel();
         let status = Some(Status::internal("internal error: the stream ended without a status"));
-        let body = OutboxBody { receiver, status, _slot: slot };
+        let body = OutboxBody { receiver, status, waker: DeferrableWaker::new(), _slot: slot };
         let outbox =
             Outbox { items, unsent: ByteSemaphore::new(0), unsent_bytes_max, response_memory };
         (outbox, framing::response(Body::new(body)))
@@ -111,6 +112,7 @@ struct OutboxBody {
     receiver: mpsc::UnboundedReceiver<Item>,
     /// `None` once the trailers were sent.
     status: Option<Status>,
+    waker: DeferrableWaker,
     _slot: Permit,
 }
 
@@ -119,12 +121,14 @@ impl http_body::Body for OutboxBody {
     type Error = Status;
 
     fn poll_frame(
-        mut self: Pin<&mut Self>,
+        self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        let OutboxBody { receiver, status, waker, .. } = self.get_mut();
+        let context = &mut waker.wrap(context);
         let (mut chunk, mut total) = (Vec::new(), None::<Unsent>);
         while chunk.len() < CHUNK_BYTES {
-            let unsent = match self.receiver.poll_recv(context) {
+            let unsent = match receiver.poll_recv(context) {
                 Poll::Ready(Some(Item::Response(response, unsent))) => {
                     framing::put_message(&mut chunk, &response);
                     unsent
@@ -136,14 +140,14 @@ impl http_body::Body for OutboxBody {
                     }
                     unsent
                 }
-                Poll::Ready(Some(Item::End(status))) => {
-                    self.status = Some(status);
+                Poll::Ready(Some(Item::End(last))) => {
+                    *status = Some(last);
                     continue;
                 }
                 _ if !chunk.is_empty() => break,
                 Poll::Pending => return Poll::Pending,
                 Poll::Ready(None) => {
-                    let Some(status) = self.status.take() else { return Poll::Ready(None) };
+                    let Some(status) = status.take() else { return Poll::Ready(None) };
                     let mut trailers = HeaderMap::new();
                     status.add_header(&mut trailers)?;
                     return Poll::Ready(Some(Ok(Frame::trailers(trailers))));
