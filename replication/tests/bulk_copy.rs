@@ -82,39 +82,13 @@ fn assert_copied_in_bulk(mini: &mut MiniCluster, keyspace: KeyspaceId, records: 
 }
 
 #[test]
-fn pages_grow_only_without_a_limit() {
-    let unlimited = (MoveLimit::None, vec![1, 2, 4, 4, 4]);
-    for (limit, sizes) in [unlimited, (MoveLimit::Bytes(1 << 30), vec![1; 15])] {
+fn pages_hold_256_kib_unless_the_limit_is_low() {
+    for limit in [MoveLimit::None, MoveLimit::Bytes(1 << 30)] {
         let (mut mini, keyspace, records) = loaded(1, 1000, 3900);
         start_move(&mut mini, limit);
         assert_copied_in_bulk(&mut mini, keyspace, &records);
-        assert_eq!(page_sizes(&mini), sizes, "{limit:?}");
+        assert_eq!(page_sizes(&mini), [1; 15], "{limit:?}");
     }
-}
-
-#[test]
-fn pages_of_small_records_do_not_grow() {
-    let (mut mini, keyspace, records) = loaded(1, 8000, 100);
-    start_move(&mut mini, MoveLimit::None);
-    assert_copied_in_bulk(&mut mini, keyspace, &records);
-    let sizes = page_sizes(&mini);
-    assert!(sizes.len() > 3 && sizes.iter().all(|size| *size == 1), "{sizes:?}");
-}
-
-#[test]
-fn pages_on_a_slow_link_do_not_grow() {
-    let (mut mini, ..) = loaded(1, 1000, 3900);
-    start_move(&mut mini, MoveLimit::None);
-    mini.cut.insert((SOURCE, TARGET));
-    let mut sizes = Vec::new();
-    for _ in 0..5 {
-        mini.advance_time(150_000);
-        for (from, to, message) in std::mem::take(&mut mini.held) {
-            sizes.extend((message.len() > 128 << 10).then_some(message.len()));
-            mini.deliver(from, to, message);
-        }
-    }
-    assert!(sizes.len() >= 4 && sizes.iter().all(|size| *size < 300 << 10), "{sizes:?}");
 }
 
 /// While the target's disk hangs, every page that it has fetched stays in memory.

@@ -39,6 +39,13 @@ impl AlignedBuffer {
         {
             return AlignedBuffer { pointer, capacity, length, is_mapped: true };
         }
+        AlignedBuffer::zeroed_on_heap(length)
+    }
+
+    /// Like [`AlignedBuffer::zeroed`], but never maps the buffer. For one that is filled only a few
+    /// times from the page cache, the page faults would cost more than the reads.
+    pub(crate) fn zeroed_on_heap(length: usize) -> AlignedBuffer {
+        let capacity = length.max(1).next_multiple_of(IO_ALIGN);
         let layout = Self::layout(capacity);
         // SAFETY: the layout has a non-zero size.
         let pointer = unsafe { alloc_zeroed(layout) };

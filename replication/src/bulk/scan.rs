@@ -1,7 +1,7 @@
 //! Divides a scan into the reads of its pages, and returns their entries in order with a cursor.
 //!
 //! Where a page ends is known only once it has been read. To read ahead nevertheless, a scan of
-//! many partitions cuts the token ring into *slices* that are expected to fill half of a page each.
+//! many partitions cuts the token ring into *slices* that are expected to fill 25% of a page each.
 //! Tokens are hashes, so the size of one slice predicts that of the next. A slice that exceeds a
 //! page is continued before any later one is returned.
 
@@ -19,6 +19,9 @@ use std::collections::VecDeque;
 const RECORD_OVERHEAD_BYTES: usize = 48;
 /// The width of a slice changes by at most this factor from one page to the next.
 const WIDTH_FACTOR_MAX: u128 = 16;
+/// A slice then rarely overflows its page, and its buffers stay in the CPU's cache and are reused
+/// by the allocator instead of being mapped.
+const SLICES_PER_PAGE: u128 = 4;
 
 /// How a scan reads its [`Selection`].
 #[derive(Clone, Debug, Eq, PartialEq)]
@@ -264,7 +267,7 @@ impl Scan {
                     // The page lies within one partition, which says nothing about the others.
                     return;
                 }
-                u128::from(covered / 2)
+                u128::from(covered) / SLICES_PER_PAGE
             }
             None => {
                 self.depth = self.depth.saturating_add(1);
@@ -278,7 +281,7 @@ impl Scan {
                     // The end of a tablet is too small a sample.
                     return;
                 }
-                covered * u128::from(self.options.page_bytes / 2) / bytes as u128
+                covered * u128::from(self.options.page_bytes) / SLICES_PER_PAGE / bytes as u128
             }
         };
         let (min, max) = (self.slice_width / WIDTH_FACTOR_MAX, self.slice_width * WIDTH_FACTOR_MAX);

@@ -91,7 +91,8 @@ impl ReadAheadBuffer {
         let length = (end - start) as usize;
         let mut buffer = match self.buffer.take() {
             Some(buffer) if buffer.capacity() >= length => buffer,
-            _ => AlignedBuffer::with_capacity(length),
+            _ if length as u64 > 2 * READ_AHEAD_BYTES_MAX => AlignedBuffer::zeroed(length),
+            _ => AlignedBuffer::zeroed_on_heap(length),
         };
         buffer.set_length(length);
         let bytes_read = read_full(&**table.file(), start, &mut buffer)

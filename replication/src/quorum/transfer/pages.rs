@@ -1,26 +1,22 @@
 //! Tracks the pages of a bulk copy: which one to fetch next, when, and how large it may be.
 //!
 //! By default a copy stores each page before it fetches the next. While moves have no limit, a few
-//! copies per node *read ahead*: they fetch a page while the previous one is being stored, and
-//! their pages grow for as long as they arrive quickly.
+//! copies per node *read ahead*: they fetch a page while the previous one is being stored.
 
 use crate::balance::MoveThrottle;
 use crate::base::budget::Charge;
 use crate::quorum::message::RecordPage;
 use crate::quorum::records::size_bytes;
-use crate::quorum::timing::RESEND_US;
 use crate::store::Span;
 use bytes::Bytes;
 
-/// The page size of a copy that is not throttled, and the initial one of a copy that reads ahead.
+/// The page size of a copy that is not throttled. Pages of 1 MiB are slower, because each of their
+/// buffers is mapped and faulted in, and exceeds the CPU's L2 cache.
 const PAGE_BYTES: u32 = 256 << 10;
-const PAGE_BYTES_MAX: u32 = 1 << 20;
-/// Pages do not grow beyond this many records, because the state machine serves no request while
-/// it merges a page.
-const RECORD_COUNT_MAX: usize = 2048;
 /// A copy that reads ahead holds this many pages, including the one that it is fetching.
 const PAGE_COUNT_MAX: usize = 2;
-const READ_AHEAD_BYTES: usize = PAGE_COUNT_MAX * PAGE_BYTES_MAX as usize;
+/// Leaves room for the last record of each page, which may end beyond the page size.
+const READ_AHEAD_BYTES: usize = PAGE_COUNT_MAX << 20;
 
 /// The pages of one tablet's copy.
 #[derive(Debug, Default)]
@@ -31,8 +27,6 @@ pub(super) struct Pages {
     request: (Bytes, u64, u32),
     /// The time that the latest page took to arrive.
     last_page_us: u64,
-    /// The size limit for the next page, if the copy reads ahead.
-    grown_bytes: u32,
     /// The number of pages that the replica is storing.
     storing_count: usize,
     /// This copy's share of the node's read-ahead memory.
@@ -67,9 +61,8 @@ impl Pages {
             false => self.read_ahead.take().or_else(|| throttle.try_read_ahead(READ_AHEAD_BYTES)),
         };
         let bytes_max = match self.read_ahead {
-            Some(_) => self.grown_bytes.max(PAGE_BYTES),
             None if is_throttled => throttle.reserve_page(now_us, self.last_page_us),
-            None => PAGE_BYTES,
+            _ => PAGE_BYTES,
         };
         self.request = (span.start.clone(), now_us, bytes_max);
         Some((span, bytes_max))
@@ -83,22 +76,13 @@ impl Pages {
     /// Moves past a page that the replica is about to store. Returns false, and ignores the page,
     /// if the copy has restarted since it was requested.
     pub(super) fn accept(&mut self, now_us: u64, (records, until): &RecordPage) -> bool {
-        let (start, requested_us, bytes_max) = &self.request;
+        let (start, requested_us, _) = &self.request;
         let Some(span) = self.remaining_span.take_if(|span| span.start == *start) else {
             return false;
         };
         self.remaining_span = until.clone().map(|start| Span { start, end: span.end });
         self.storing_count += 1;
         self.last_page_us = now_us.saturating_sub(*requested_us);
-        // A page must arrive well before its request is retransmitted, or it would be sent twice.
-        self.grown_bytes = if self.last_page_us > RESEND_US / 2 || records.len() > RECORD_COUNT_MAX
-        {
-            bytes_max / 2
-        } else if self.last_page_us > RESEND_US / 4 || records.len() > RECORD_COUNT_MAX / 2 {
-            *bytes_max
-        } else {
-            PAGE_BYTES_MAX.min(2 * bytes_max)
-        };
         if size_bytes(records) > READ_AHEAD_BYTES {
             // A huge record has exceeded the reservation, so no second page may join it.
             self.read_ahead = None;
@@ -114,9 +98,9 @@ impl Pages {
         }
     }
 
-    /// Returns to small pages, and leaves the read-ahead memory to copies that make progress.
+    /// Leaves the read-ahead memory to copies that make progress.
     pub(super) fn on_stalled(&mut self) {
-        (self.grown_bytes, self.read_ahead) = (0, None);
+        self.read_ahead = None;
     }
 
     /// Starts again at the beginning of `span`, so that a lost page is fetched again.
