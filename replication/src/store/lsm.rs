@@ -15,6 +15,7 @@ use super::{
 use crate::base::ids::{KeyspaceId, TabletId};
 use crate::base::token::Tablets;
 use bytes::Bytes;
+use std::cell::LazyCell;
 use std::collections::BTreeMap;
 use std::future::Future;
 use std::ops::Bound;
@@ -62,6 +63,7 @@ impl BatchKind {
                 BatchKind::Read(*column_family)
             }
             StoreRequest::Write { is_synced: false, .. } => BatchKind::Write,
+            _ if is_sync(request) => BatchKind::Write,
             StoreRequest::WriteIf { table: column_family, keys, .. } if keys.len() == 1 => {
                 BatchKind::WriteIf(*column_family)
             }
@@ -316,9 +318,7 @@ impl LsmStore {
             StoreRequest::Scan(column_family, span, bytes_max) => {
                 self.begin_scan(*column_family, span, *bytes_max)
             }
-            StoreRequest::Write { changes, is_synced: true } if changes.is_empty() => {
-                Ok(Progress::Unsynced)
-            }
+            _ if is_sync(request) => Ok(Progress::Unsynced),
             StoreRequest::Write { changes, is_synced } => match self.write(changes, false) {
                 Ok(_) if *is_synced => Ok(Progress::Unsynced),
                 result => result.map(|to_response| Progress::Done(Ok(to_response))),
@@ -348,9 +348,12 @@ impl LsmStore {
             match BatchKind::of(&batch[0]).filter(|_| batch.len() > 1) {
                 None => progress.extend(batch.iter().map(|request| self.begin(request))),
                 Some(BatchKind::Write) => {
-                    let response = self.write(batch.iter().flat_map(changes_of), false);
-                    let response = response.map_err(store_error);
-                    progress.extend(batch.iter().map(|_| Progress::Done(response.clone())));
+                    let commit = || self.write(batch.iter().flat_map(changes_of), false);
+                    let response = LazyCell::new(|| commit().map_err(store_error));
+                    progress.extend(batch.iter().map(|request| match is_sync(request) {
+                        true => Progress::Unsynced,
+                        false => Progress::Done((*response).clone()),
+                    }));
                 }
                 Some(BatchKind::Read(column_family) | BatchKind::WriteIf(column_family)) => {
                     self.begin_single_key_batch(column_family, batch, &mut progress);
@@ -564,6 +567,11 @@ fn reads_incarnation(column_family: ColumnFamily, keys: &[Bytes]) -> bool {
 
 fn decode_incarnation(value: &[u8]) -> Option<u64> {
     value.try_into().ok().map(u64::from_le_bytes)
+}
+
+/// Returns true if `request` only waits for a sync of the earlier writes.
+fn is_sync(request: &StoreRequest) -> bool {
+    matches!(request, StoreRequest::Write { changes, is_synced: true } if changes.is_empty())
 }
 
 fn keys_of(request: &StoreRequest) -> &[Bytes] {

@@ -50,6 +50,8 @@ pub(super) struct Leadership {
     /// A lower bound of the times in the expiry index, or `None` if no check is due.
     next_expiry_ms: Option<u64>,
     is_reading_expiries: bool,
+    /// The end of the log at the previous tick.
+    ticked_index: u64,
 }
 
 impl Leadership {
@@ -64,6 +66,7 @@ impl Leadership {
             steward: Steward::new(io.now_us(), start_index),
             next_expiry_ms: Some(0),
             is_reading_expiries: false,
+            ticked_index: start_index,
         }
     }
 
@@ -226,7 +229,14 @@ impl Leadership {
             || has_lagging_follower
             || committed < last
             || !self.reads.is_idle();
-        if is_busy || is_idle_check {
+        // While appends keep informing every follower of new commits, they replace heartbeats.
+        let ticked_index = std::mem::replace(&mut self.ticked_index, last);
+        let is_streaming = !is_moving
+            && self.reads.is_idle()
+            && consensus
+                .followers()
+                .all(|it| it.matched > ticked_index && it.committed >= ticked_index);
+        if is_busy && !is_streaming || is_idle_check {
             consensus.send_heartbeats();
         }
         let expires_soon =
