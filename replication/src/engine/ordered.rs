@@ -227,7 +227,7 @@ pub enum Verdict {
     NotACounter(u32),
     /// The increment with this index would leave the range of a signed 64-bit integer.
     Overflow(u32),
-    /// The values to return exceed [`RESULT_BYTES_MAX`].
+    /// The values to return exceed [`RESULT_BYTES_MAX`], or those to load exceed 48 MiB.
     ResultTooLarge,
 }
 

@@ -219,8 +219,8 @@ fn into_transact_response(
         Verdict::Overflow(index) => (v1::Verdict::Overflow, index),
         Verdict::ResultTooLarge => {
             return Err(invalid_argument(format!(
-                "the values that the transaction would return exceed {} MiB, so nothing was \
-                 written; read or test fewer entries",
+                "the values that the transaction would return exceed {} MiB, or those that it \
+                 tests are too large to load, so nothing was written; read or test fewer entries",
                 RESULT_BYTES_MAX >> 20
             )));
         }
