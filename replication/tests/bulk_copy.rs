@@ -108,7 +108,7 @@ fn only_4_copies_of_a_node_fetch_a_second_page_and_none_does_under_a_limit() {
 #[test]
 fn page_that_could_not_be_stored_is_fetched_again() {
     static WRITES_UNTIL_FAILURE: AtomicUsize = AtomicUsize::new(0);
-    for failing_page in 1..=5 {
+    for failing_page in [1, 2, 3, 14, 15] {
         let (mut mini, keyspace, records) = loaded(1, 1000, 3900);
         WRITES_UNTIL_FAILURE.store(failing_page, Ordering::Relaxed);
         mini.failing.insert(TARGET, |request| {
@@ -117,6 +117,6 @@ fn page_that_could_not_be_stored_is_fetched_again() {
         });
         start_move(&mut mini, MoveLimit::None);
         assert_copied_in_bulk(&mut mini, keyspace, &records);
-        assert!(page_sizes(&mini).len() > 5, "no write failed for page {failing_page}");
+        assert!(page_sizes(&mini).len() > 15, "no write failed for page {failing_page}");
     }
 }

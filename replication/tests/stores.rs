@@ -120,6 +120,13 @@ fn batched_requests_match_sequential_execution() {
         })
     };
     assert!(responses().eq(requests.iter().map(|request| reference.carry_out(request))));
+    // A sync between writes does not complete with their commit.
+    let write = StoreRequest::Write { changes: vec![put("one", "1")], is_synced: false };
+    let sync = StoreRequest::Write { changes: Vec::new(), is_synced: true };
+    assert!(matches!(
+        batched.begin_all(&[write.clone(), sync, write])[..],
+        [Progress::Done(Ok(_)), Progress::Unsynced, Progress::Done(Ok(_))]
+    ));
     batched.db().clone().close().unwrap();
     assert!(responses().eq(requests.iter().map(|_| Err(StoreError::Failed))));
 }
