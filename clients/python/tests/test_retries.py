@@ -84,6 +84,10 @@ def test_local_keyspace_stays_on_its_first_reachable_contact_point(
     assert [entry.text for entry in cache.scan(key)] == ["2"]
     assert other.get(key).text == "other"
 
+    proxy.faults["Get"].append(hang)
+    assert cache.get(key).text == "2"
+    assert not proxy.faults["Get"]
+
     # A retry delay does not divert later operations either.
     proxy.faults["Put"].append(reject("OVERLOADED", 10**6))
     with pytest.raises(treering.OverloadedError):

@@ -69,7 +69,8 @@ impl Keyspace {
     ///
     /// This is not atomic. It reads the range a page at a time, and deletes the values that it has
     /// read, so a concurrent write may survive. If a node fails, the call continues on another, and
-    /// the count may then lack one page of up to 1,024 entries.
+    /// the count may then lack one page of up to 1,024 entries. In a `local` keyspace, it stays on
+    /// its node.
     ///
     /// # Errors
     /// Fails on an error that is not retryable, or if no node deletes a page within the timeout.

@@ -464,9 +464,9 @@ impl Inner {
             }
             // The size of a read's response is unknown, so its timeout doubles with each attempt.
             let attempt_timeout = match is_read {
+                // No other node has the entry, so the attempt gets all of the time.
+                _ if routes.is_local => remaining,
                 true => remaining.min(ATTEMPT_TIMEOUT * (1 << attempt_index.min(10))),
-                // No retry can follow a timeout, so the attempt gets all of the time.
-                false if routes.is_local => remaining,
                 false => remaining.min(write_timeout),
             };
             let attempt = pin!(self.attempt_on(

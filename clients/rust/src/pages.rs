@@ -106,6 +106,7 @@ impl<P: Send> Pages<P> {
                     )) => {
                         return Err(error);
                     }
+                    Err(new) if routes.is_local => failure = Some(new),
                     Err(new) => failure = failure.into_iter().chain([new]).max_by_key(|it| it.0),
                 }
                 let has_responded = !matches!(failure, Some((FailureKind::Unreachable, _)));

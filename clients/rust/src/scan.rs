@@ -137,7 +137,8 @@ pub struct ScanPages {
 
 impl ScanPages {
     /// Returns the next page, or `None` at the limit or the end. If a node fails, the scan
-    /// continues on another, without repeating or omitting an entry.
+    /// continues on another, without repeating or omitting an entry. In a `local` keyspace, it
+    /// stays on its node.
     ///
     /// # Errors
     /// Fails on an error that is not retryable, or if no node delivers the page within the timeout.

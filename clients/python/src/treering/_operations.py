@@ -317,7 +317,7 @@ def scan(
     """Returns an iterator over a partition in sort key order, or over the keyspace in token order.
 
     It is not a snapshot. If a node fails, it continues on another, without repeating or omitting an
-    entry.
+    entry. In a `local` keyspace, it stays on its node.
 
     Args:
         key: The partition. By default, the whole keyspace is scanned.
@@ -366,7 +366,8 @@ async def delete_range(
 
     It is not atomic: it deletes the values that it has read, page by page, and the timeout applies
     to each page. If a node fails, it continues on another, and the count may then lack one page.
-    After an error, part of the range may be deleted, and calling it again is safe.
+    In a `local` keyspace, it stays on its node. After an error, part of the range may be deleted,
+    and calling it again is safe.
 
     An empty `prefix`, `start` or `end` is an error, because it would select the whole partition.
     """

@@ -77,7 +77,7 @@ class Executor:
                     node = first_untried(plan, tried)
                 else:
                     node = choose(plan, tried, monotonic(), is_write=request.is_write)
-                return await self._attempt(request, node, schedule)
+                return await self._attempt(request, node, schedule, is_local=is_local)
             except Failure as caught:
                 # A traceback would form a reference cycle that holds the request's data.
                 failure = caught.with_traceback(None)
@@ -85,7 +85,9 @@ class Executor:
                 self.runtime.release_slot()
             log.debug("an attempt on %s failed: %r", node.address, failure.error)
             request.history.record(failure)
-            if is_local and (not failure.is_unreachable or request.history.may_be_applied):
+            is_slow = failure.is_timeout and failure.kind is Kind.NO_RESPONSE
+            is_down = failure.is_unreachable and not is_slow
+            if is_local and (not is_down or request.history.may_be_applied):
                 plan = [[node]]
             tried.add(node)
             has_tried_all = not has_untried(plan, tried)
@@ -100,11 +102,13 @@ class Executor:
                 await self.runtime.sleep(delay)
         raise request.history.error()
 
-    async def _attempt(self, request: Request[T], node: Node, schedule: Schedule) -> T:
+    async def _attempt(
+        self, request: Request[T], node: Node, schedule: Schedule, *, is_local: bool
+    ) -> T:
         connection = self.pool.acquire(node.address)
         started_at = monotonic()
         try:
-            if request.is_write and not connection.has_responded:
+            if (request.is_write or is_local) and not connection.has_responded:
                 await _connect(connection, schedule.attempt_timeout(started_at))
             timeout = schedule.attempt_timeout(monotonic())
             result = await request.attempt(connection, timeout, self.metadata)
@@ -128,7 +132,7 @@ class Executor:
 
 
 async def _connect(connection: Connection, timeout: float) -> None:
-    """Connects before a write, so that a failure to connect is not an unknown outcome."""
+    """Connects first, so that a failure to connect differs from a lost or slow response."""
     try:
         await connection.channel.call(PROBE, None, timeout, ())
     except Failure as failure:
