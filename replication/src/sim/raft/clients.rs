@@ -74,7 +74,7 @@ pub(super) struct Clients {
     clients: Vec<Client>,
     open_requests: BTreeMap<RequestId, OpenRequest>,
     last_id: u64,
-    /// A retry may return another result than the first attempt.
+    /// A retry may return another result than the first attempt, and a session may be rejected.
     pub(super) expects_lost_writes: bool,
     /// The operations that have ended, in that order.
     pub(super) history: Vec<Call>,
@@ -279,10 +279,12 @@ impl Clients {
             Err(format!("{:?} {}: {reason}\n  {call}", call.partition.0, call.partition.1))
         };
         let may_retry = has_writes && pending.attempt_count < ATTEMPTS_MAX;
+        let is_expected = |detail: &str| {
+            detail.contains("not known on this node")
+                || self.expects_lost_writes && detail.contains("lost in a recovery")
+        };
         let outcome = match response {
-            OrderedResponse::Refused(RequestError::Invalid { detail })
-                if !detail.contains("not known on this node") =>
-            {
+            OrderedResponse::Refused(RequestError::Invalid { detail }) if !is_expected(&detail) => {
                 return fail(format!("a valid request was refused: {detail}"));
             }
             OrderedResponse::Refused(error) => {
