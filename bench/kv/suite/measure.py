@@ -33,6 +33,8 @@ from systems import KINDS, Client, RaftTreering, System, Treering, running, wait
 
 # The number of operations in flight during a load.
 LOAD_CLIENT_COUNT = 256
+# Treering starts further compactions once it has had no writes for 10 s.
+IDLE_COMPACTION_DELAY_S = 12
 FAILURES = (BenchmarkError, OSError)
 
 # The steps that each round still needs, in order, by round index.
@@ -177,8 +179,9 @@ class Session:
         )
         if LOAD in measurements:
             yield LOAD, loaded
+        if measurements != [LOAD]:
+            self.settle([system], loaded.seconds, IDLE_COMPACTION_DELAY_S)
         if READ_ALL in measurements:
-            self.settle([system], loaded.seconds)
             flags = ("--loaded", "--workload", "read-all")
             client = system.clients()[0]
             yield READ_ALL, self.observe(system, lambda: self.kv_bench(client, *flags))
@@ -188,9 +191,9 @@ class Session:
             system.cli("compare", "--wait", timeout_s=60 + joined.seconds)
             yield JOIN, joined
 
-    def settle(self, systems: list[System], load_s: float = 0) -> None:
+    def settle(self, systems: list[System], load_s: float = 0, quiet_s: float = 0) -> None:
         """Waits for the background work that follows a load, which grows with its duration."""
-        wait_until_idle(systems, max(20 * self.parameters.seconds, load_s))
+        wait_until_idle(systems, max(20 * self.parameters.seconds, load_s), quiet_s)
         os.sync()
 
     def warm_up(self, system: System) -> None:

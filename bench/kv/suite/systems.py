@@ -326,14 +326,17 @@ def running(system: System, node_count: int) -> Iterator[None]:
         shutil.rmtree(system.directory)
 
 
-def wait_until_idle(systems: list[System], timeout_s: float) -> None:
-    """Waits until the servers together use under 50% of a core, so compactions have ended.
+def wait_until_idle(systems: list[System], timeout_s: float, quiet_s: float = 0) -> None:
+    """Waits until the servers together have used under 50% of a core for `quiet_s`.
 
     An idle cluster that holds gigabytes uses about 30% for anti-entropy.
     """
-    deadline, interval_s = time.monotonic() + timeout_s, 0.2
+    deadline, interval_s = time.monotonic() + timeout_s, 1 if quiet_s else 0.2
+    busy_until = time.monotonic()
     while time.monotonic() < deadline:
         before_s = sum(it.cpu_s() for it in systems)
         time.sleep(interval_s)
-        if sum(it.cpu_s() for it in systems) - before_s < interval_s / 2:
+        if sum(it.cpu_s() for it in systems) - before_s >= interval_s / 2:
+            busy_until = time.monotonic()
+        elif time.monotonic() - busy_until >= quiet_s:
             return
