@@ -8,8 +8,8 @@
 //!
 //! - `Off`: one block at a time, through the block cache. Suits seeks that read few entries.
 //! - `Auto`: like `Off` until the cursor moves to an adjacent block, in either direction. From then
-//!   on a cache miss reads 32 KiB. The size doubles, up to 256 KiB, each time the scan exhausts the
-//!   buffer. Read-ahead stops at the block that contains a scan bound.
+//!   on a cache miss reads 32 KiB. The size doubles, up to 256 KiB, as the scan goes on.
+//!   Read-ahead stops at the block that contains a scan bound.
 //! - `Full`: for compaction. Bypasses the block cache and keeps two large requests in flight on the
 //!   disk's I/O queue. Each block is decompressed into the previous block's buffer, unless that
 //!   block is pinned. The cursor must stay on the thread that first moves it.
@@ -375,6 +375,10 @@ impl TableCursor {
         let table = &self.table;
         if !self.read_ahead_buffer.is_active() {
             return table.block(handle, self.options.fill_cache);
+        }
+        if forward && self.block_index + 2 < self.index().count() {
+            table.prefetch_cached(self.index().handle(self.block_index + 1));
+            table.prefetch_cache_slot(self.index().handle(self.block_index + 2));
         }
         if let Some(block) = table.cached_block(handle) {
             return Ok(block);

@@ -166,6 +166,10 @@ impl BatchBuilder {
         BatchBuilder::default()
     }
 
+    pub(crate) fn with_capacity(bytes: usize) -> BatchBuilder {
+        BatchBuilder { bytes: Vec::with_capacity(bytes), count: 0 }
+    }
+
     /// Adds a put.
     ///
     /// # Errors

@@ -34,6 +34,13 @@ const MAPPED_BYTES_MIN: usize = 512 << 10;
 const SAMPLE_COUNT: usize = 4;
 const SAMPLE_BYTES: usize = 128 << 10;
 
+/// After this many incompressible blocks in a row, only 1 in `PROBE_INTERVAL` is tried, until one
+/// compresses again. Data with even a few percent of compressible blocks rarely has such a run.
+const INCOMPRESSIBLE_RUN_MIN: u64 = 128;
+const PROBE_INTERVAL: u64 = 7;
+/// Larger blocks are always tried, which bounds the space that a skipped block can waste.
+const SKIPPED_BYTES_MAX: usize = 16 << 10;
+
 /// Zstandard compression level for table blocks.
 #[cfg(feature = "zstd")]
 const ZSTD_LEVEL: i32 = 3;
@@ -55,6 +62,8 @@ pub struct Compressor {
     zstd: Option<zstd::bulk::Compressor<'static>>,
     output: Vec<u8>,
     large_output: Option<AlignedBuffer>,
+    /// The number of blocks since the last one that was compressed.
+    uncompressed_run: u64,
 }
 
 impl Compressor {
@@ -70,6 +79,7 @@ impl Compressor {
             },
             output: Vec::new(),
             large_output: None,
+            uncompressed_run: 0,
         }
     }
 
@@ -87,10 +97,17 @@ impl Compressor {
     }
 
     /// Returns the compression type and payload to store for `raw`. The payload is `raw` itself if
-    /// compression saves too little.
+    /// compression saves too little, or is skipped during a long run of incompressible blocks.
     pub fn compress<'a>(&'a mut self, raw: &'a [u8]) -> (Compression, &'a [u8]) {
         let output_bytes_max = raw.len() - raw.len() / 8;
         if self.kind == Compression::None || output_bytes_max < 16 || raw.len() > BLOCK_BYTES_MAX {
+            return (Compression::None, raw);
+        }
+        self.uncompressed_run += 1;
+        if self.uncompressed_run > INCOMPRESSIBLE_RUN_MIN
+            && !self.uncompressed_run.is_multiple_of(PROBE_INTERVAL)
+            && raw.len() <= SKIPPED_BYTES_MAX
+        {
             return (Compression::None, raw);
         }
         let output: &mut [u8] = if output_bytes_max >= MAPPED_BYTES_MIN {
@@ -116,7 +133,10 @@ impl Compressor {
             _ => None,
         };
         match compressed_bytes {
-            Some(bytes) => (self.kind, &output[..4 + bytes]),
+            Some(bytes) => {
+                self.uncompressed_run = 0;
+                (self.kind, &output[..4 + bytes])
+            }
             None => (Compression::None, raw),
         }
     }

@@ -26,6 +26,12 @@ impl WriteBatch {
         WriteBatch::default()
     }
 
+    /// Creates an empty batch that can grow to an [encoded size](WriteBatch::bytes) of `bytes`
+    /// without reallocating.
+    pub fn with_capacity(bytes: usize) -> WriteBatch {
+        WriteBatch { operations: BatchBuilder::with_capacity(bytes), owner: None }
+    }
+
     /// Adds an operation that sets `key` to `value`.
     ///
     /// # Errors

@@ -19,7 +19,7 @@ pub(super) struct ReadAheadBuffer {
     start: u64,
     /// Number of consecutive moves to an adjacent block.
     sequential_moves: u32,
-    /// Target size of the last read, which the next one doubles. 0 after a reset.
+    /// Target size of the last read, which the next one may double. 0 after a reset.
     read_ahead_bytes: u64,
 }
 
@@ -78,8 +78,12 @@ impl ReadAheadBuffer {
         // If the scan got here through cached blocks, a longer read would mostly be wasted, so
         // restart at the minimum size.
         let previous_bytes = if self.adjoins(handle) { self.read_ahead_bytes } else { 0 };
+        // The kernel reads ahead of a buffered forward scan, so large reads only save system calls.
+        // They grow slowly there, because a scan that ends has copied the rest in vain.
+        let scanned_bytes = u64::from(self.sequential_moves) * u64::from(handle.bytes);
+        let grows = backward || table.file().direct() || scanned_bytes >= 8 * previous_bytes;
         self.read_ahead_bytes =
-            (previous_bytes * 2).clamp(READ_AHEAD_BYTES_MIN, READ_AHEAD_BYTES_MAX);
+            (previous_bytes << u32::from(grows)).clamp(READ_AHEAD_BYTES_MIN, READ_AHEAD_BYTES_MAX);
         let (mut start, mut end) = (u64::from(handle.offset), handle.end());
         if backward {
             start = start.min(end.saturating_sub(self.read_ahead_bytes).max(limits.start));
