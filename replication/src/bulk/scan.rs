@@ -3,7 +3,8 @@
 //! Where a page ends is known only once it has been read. To read ahead nevertheless, a scan of
 //! many partitions cuts the token ring into *slices* that are expected to fill 25% of a page each.
 //! Tokens are hashes, so the size of one slice predicts that of the next. A slice that exceeds a
-//! page is continued before any later one is returned.
+//! page is continued before any later one is returned. Slices consist of whole Merkle leaves where
+//! possible, so that the other replicas can confirm them without reading records.
 
 use super::cursor::Cursors;
 use super::selection::Selection;
@@ -11,7 +12,7 @@ use crate::base::planted::{Bug, planted};
 use crate::base::time::Timestamp;
 use crate::base::token::Tablets;
 use crate::engine::{PAGE_BYTES_MAX, Page, ReadEntry, ReadTarget, RequestError};
-use crate::store::{PageLimits, Span, token_of};
+use crate::store::{Leaf, PageLimits, Span, token_of};
 use bytes::Bytes;
 use std::collections::VecDeque;
 
@@ -19,8 +20,8 @@ use std::collections::VecDeque;
 const RECORD_OVERHEAD_BYTES: usize = 48;
 /// The width of a slice changes by at most this factor from one page to the next.
 const WIDTH_FACTOR_MAX: u128 = 16;
-/// A slice then rarely overflows its page, and its buffers stay in the CPU's cache and are reused
-/// by the allocator instead of being mapped.
+/// A slice then rarely overflows its page, and the allocator reuses its buffers instead of mapping
+/// them.
 const SLICES_PER_PAGE: u128 = 4;
 
 /// How a scan reads its [`Selection`].
@@ -237,17 +238,19 @@ impl Scan {
         let span = &mut self.parts[index].span;
         let (first, last) = (span.first_token(), span.last_token());
         let step = (self.slice_width - 1) as u64;
+        // Slices are widened to a leaf boundary, unless they are narrower than a leaf.
+        let leaf_mask = Some(Leaf::width(self.tablets) - 1).filter(|it| *it <= step).unwrap_or(0);
         let bound = |token: u64| Bytes::copy_from_slice(&token.to_be_bytes());
         let rest = if self.options.is_reverse {
             let tablet = self.tablets.tokens(self.tablets.of(last));
-            let start = last.0.saturating_sub(step).max(*tablet.start());
+            let start = (last.0.saturating_sub(step) & !leaf_mask).max(*tablet.start());
             (start > first.0).then(|| Span {
                 start: std::mem::replace(&mut span.start, bound(start)),
                 end: Some(bound(start)),
             })
         } else {
             let tablet = self.tablets.tokens(self.tablets.of(first));
-            let end = first.0.saturating_add(step).min(*tablet.end());
+            let end = (first.0.saturating_add(step) | leaf_mask).min(*tablet.end());
             (end < last.0)
                 .then(|| Span { start: bound(end + 1), end: span.end.replace(bound(end + 1)) })
         };

@@ -248,6 +248,23 @@ impl Leaf {
         Span::tokens(first, first | ((1 << shift) - 1))
     }
 
+    /// Returns the number of tokens in a leaf, a power of 2.
+    pub(crate) fn width(tablets: Tablets) -> u64 {
+        1 << Leaf::shift(tablets)
+    }
+
+    /// Returns the span of the leaf digests that cover exactly the records in `span`, if it
+    /// consists of whole leaves of one tablet.
+    pub(crate) fn digests_of(tablets: Tablets, span: &Span) -> Option<Span> {
+        let [first, last] = [span.first_token(), span.last_token()].map(|it| Leaf::of(tablets, it));
+        let is_exact = span.start.len() == size_of::<Token>()
+            && first <= last
+            && first.tablet() == last.tablet()
+            && span.start == first.span(tablets).start
+            && span.end == last.span(tablets).end;
+        is_exact.then(|| Span { start: first.stored(), end: Some(Leaf(last.0 + 1).stored()) })
+    }
+
     fn shift(tablets: Tablets) -> u32 {
         64 - tablets.count().trailing_zeros() - LEAVES_PER_TABLET.trailing_zeros()
     }

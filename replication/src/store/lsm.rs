@@ -44,6 +44,8 @@ const BATCHED_REQUEST_BYTES_MAX: usize = 4 << 10;
 const BATCH_REQUEST_COUNT_MAX: usize = 64;
 /// The memtable overhead of one change, in addition to its key and value.
 const CHANGE_OVERHEAD_BYTES: usize = 128;
+/// The usual size of the same overhead in a write batch.
+const CHANGE_HEADER_BYTES: usize = 8;
 
 /// The kind of a small request. Consecutive requests of the same kind are executed as one batch.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -69,12 +71,7 @@ impl BatchKind {
             }
             _ => return None,
         };
-        let bytes = changes_of(request).iter().map(|change| match change {
-            Change::Put(_, key, value) => Some(key.len() + value.len()),
-            Change::Delete(_, key) => Some(key.len()),
-            Change::Add(_, leaf, number) => Some(size_of_val(leaf) + size_of_val(number)),
-            Change::DeleteSpan(..) => None,
-        });
+        let bytes = changes_of(request).iter().map(change_bytes);
         let bytes =
             bytes.sum::<Option<usize>>()? + changes_of(request).len() * CHANGE_OVERHEAD_BYTES;
         (bytes <= BATCHED_REQUEST_BYTES_MAX).then_some(kind)
@@ -414,48 +411,27 @@ impl LsmStore {
             return Ok(Progress::Done(Ok(StoreResponse::Values(vec![None; keys.len()]))));
         };
         let options = ReadOptions::default();
-        let task_context = &mut Context::from_waker(Waker::noop());
         if let [key] = keys {
-            let mut value = match extent {
+            let value = match extent {
                 Extent::Whole => keyspace.get_async(key, &options),
                 Extent::Inline => keyspace.inline_only().get_async(key, &options),
             };
-            let to_response = |value: Result<Option<treering_lsm::PinnedSlice>, Error>| match value
-            {
-                Ok(value) => Ok(StoreResponse::Values(vec![value.map(Bytes::from_owner)])),
-                Err(error) => Err(store_error(error)),
-            };
-            return Ok(match Pin::new(&mut value).poll(task_context) {
-                Poll::Ready(value) => Progress::Done(to_response(value)),
-                Poll::Pending => {
-                    Progress::Reading(Box::pin(async move { to_response(value.await) }))
-                }
-            });
+            return Ok(start_read(value, |value| Ok(vec![value?.map(Bytes::from_owner)])));
         }
         if let Some(keys) = bounded_read::strip_marker(keys) {
             let has_blobs = matches!(column_family, ColumnFamily::Records(_))
                 && self.options.blob_min_bytes.is_some();
             let values = bounded_read::read(keyspace, self.db.snapshot(), keys.to_vec(), has_blobs);
-            let mut response =
-                Box::pin(async { values.await.map(StoreResponse::Values).map_err(store_error) });
-            return Ok(match response.as_mut().poll(task_context) {
-                Poll::Ready(response) => Progress::Done(response),
-                Poll::Pending => Progress::Reading(response),
-            });
+            return Ok(start_read(Box::pin(values), |values| values));
         }
         let keys: Vec<&[u8]> = keys.iter().map(|key| &key[..]).collect();
-        let mut values = Box::pin(match extent {
+        let values = Box::pin(match extent {
             Extent::Whole => keyspace.multi_get_async(&keys, &options),
             Extent::Inline => keyspace.inline_only().multi_get_async(&keys, &options),
         });
-        let to_response = |values: Vec<Result<Option<treering_lsm::PinnedSlice>, Error>>| {
-            let values = values.into_iter().map(|value| Ok(value?.map(Bytes::from_owner)));
-            values.collect::<Result<_, Error>>().map(StoreResponse::Values).map_err(store_error)
-        };
-        Ok(match values.as_mut().poll(task_context) {
-            Poll::Ready(values) => Progress::Done(to_response(values)),
-            Poll::Pending => Progress::Reading(Box::pin(async move { to_response(values.await) })),
-        })
+        Ok(start_read(values, |values| {
+            values.into_iter().map(|value| Ok(value?.map(Bytes::from_owner))).collect()
+        }))
     }
 
     fn begin_scan(
@@ -518,7 +494,9 @@ impl LsmStore {
         changes: impl IntoIterator<Item = &'a Change> + Clone,
         is_synced: bool,
     ) -> Result<StoreResponse, Error> {
-        let (mut batch, mut deletes_records) = (WriteBatch::new(), false);
+        let sizes = changes.clone().into_iter().filter_map(change_bytes);
+        let mut batch = WriteBatch::with_capacity(sizes.map(|it| it + CHANGE_HEADER_BYTES).sum());
+        let mut deletes_records = false;
         // Take the lock once for all changes, because this runs hundreds of thousands of times per
         // second.
         let keyspaces = self.keyspaces.read().unwrap_or_else(|poisoned| poisoned.into_inner());
@@ -585,6 +563,28 @@ fn changes_of(request: &StoreRequest) -> &[Change] {
     match request {
         StoreRequest::Write { changes, .. } | StoreRequest::WriteIf { changes, .. } => changes,
         StoreRequest::Read(..) | StoreRequest::Scan(..) => &[],
+    }
+}
+
+/// Returns the size of a change's key and value, or `None` for a range delete.
+fn change_bytes(change: &Change) -> Option<usize> {
+    match change {
+        Change::Put(_, key, value) => Some(key.len() + value.len()),
+        Change::Delete(_, key) => Some(key.len()),
+        Change::Add(_, leaf, number) => Some(size_of_val(leaf) + size_of_val(number)),
+        Change::DeleteSpan(..) => None,
+    }
+}
+
+/// Polls a read once. Only a read that waits for the disk is moved to the heap.
+fn start_read<F: Future + Send + Unpin + 'static>(
+    mut read: F,
+    to_values: fn(F::Output) -> Result<Vec<Option<Bytes>>, Error>,
+) -> Progress {
+    let respond = move |output| to_values(output).map(StoreResponse::Values).map_err(store_error);
+    match Pin::new(&mut read).poll(&mut Context::from_waker(Waker::noop())) {
+        Poll::Ready(output) => Progress::Done(respond(output)),
+        Poll::Pending => Progress::Reading(Box::pin(async move { respond(read.await) })),
     }
 }
 

@@ -55,6 +55,9 @@ fn read_within(
         upper_bound: span.end.as_deref().map(<[u8]>::to_vec),
         read_ahead: true,
     };
+    if limits.reads_heads && matches!(family, ColumnFamily::Sums(_)) {
+        return sum_digests(keyspace, &options).map(Some);
+    }
     let mut cursor = match limits.reads_heads {
         true => keyspace.inline_only().cursor(&options)?,
         false => keyspace.cursor(&options)?,
@@ -86,6 +89,19 @@ fn read_within(
         page.entries.reverse();
     }
     Ok(Some(StoreResponse::Page { entries: page.entries, is_last: !has_entry }))
+}
+
+/// Returns the sum of the leaf digests within the bounds of `options`, under the first one's key.
+fn sum_digests(keyspace: &Keyspace, options: &ReadOptions) -> Result<StoreResponse, Error> {
+    let mut cursor = keyspace.cursor(options)?;
+    let mut has_entry = cursor.seek_to_first()?;
+    let (key, mut sum) = (has_entry.then(|| Bytes::copy_from_slice(cursor.key())), 0u64);
+    while has_entry {
+        sum = sum.wrapping_add(cursor.value().try_into().map_or(0, u64::from_le_bytes));
+        has_entry = cursor.next()?;
+    }
+    let entry = key.map(|key| (key, Bytes::copy_from_slice(&sum.to_le_bytes())));
+    Ok(StoreResponse::Page { entries: Vec::from_iter(entry), is_last: true })
 }
 
 /// The entries of a page, copied into a few shared buffers. Without a copy, each small value could

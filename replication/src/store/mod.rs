@@ -148,6 +148,12 @@ impl StoreRequest {
         }
         StoreRequest::WriteIf { table, keys, hashes: SmallVec::new(), changes: Vec::new() }
     }
+
+    /// Returns a scan of leaf digests within one tablet, which the store may add up.
+    pub(crate) fn sum_digests(keyspace: KeyspaceId, leaves: Span) -> StoreRequest {
+        let limits = PageLimits { reads_heads: true, ..PageLimits::bytes(1 << 20) };
+        StoreRequest::Scan(ColumnFamily::Sums(keyspace), leaves, limits.to_byte_limit())
+    }
 }
 
 /// Returns the hash that [`StoreRequest::WriteIf`] compares: XXH3 of the value.

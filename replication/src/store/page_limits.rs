@@ -32,7 +32,8 @@ pub struct PageLimits {
     /// The page holds the last entries of the span instead of the first. A store still returns them
     /// in ascending order.
     pub is_reverse: bool,
-    /// The values are not needed, so a store may return only the start of a large one.
+    /// The values are not needed, so a store may return only the start of a large one. Of leaf
+    /// digests only the total is needed, so a store may add them up into one entry.
     pub reads_heads: bool,
     /// The entries are records, and tombstones do not count towards `count_max`.
     pub counts_values: bool,

@@ -97,7 +97,12 @@ impl MerkleServer {
         tablets: &TabletStates,
         request: DigestRequest,
     ) {
-        let call = scan_digests(cx, request.tablet);
+        let call = match (&request.first_leaves[..], u32::from(request.width)) {
+            ([0], LEAVES_PER_TABLET) => {
+                StoreRequest::sum_digests(cx.id, digest_span(request.tablet))
+            }
+            _ => scan_digests(cx, request.tablet),
+        };
         let watermark = tablets.watermark(request.tablet);
         self.calls.issue(cx, io, MerkleCall::Digests(request, watermark), call);
     }

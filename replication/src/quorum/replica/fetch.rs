@@ -3,6 +3,9 @@
 //!
 //! A replica that returns a value or its digest counts as holding it, so the value must survive a
 //! power failure. If a record is still waiting for its sync, the response waits too.
+//!
+//! The digest of a span is the sum of its records' version hashes, as is that of a Merkle leaf. For
+//! a span of whole leaves, the replica therefore adds up their digests and reads no records.
 
 use super::local::Replica;
 use super::local_read::{LocalPage, LocalRead};
@@ -11,7 +14,7 @@ use crate::base::planted::{Bug, planted};
 use crate::engine::{EngineContext, ReadTarget};
 use crate::quorum::io::{Io, StoreCalls, StoreResult, sync_call};
 use crate::quorum::message::{Message, RecordPage};
-use crate::store::Key;
+use crate::store::{Key, Leaf, StoreRequest, StoreResponse};
 use crate::version::{Record, to_wire};
 use bytes::Bytes;
 
@@ -28,6 +31,8 @@ pub(crate) struct FetchRequest {
 pub(crate) enum FetchCall {
     Read { request: FetchRequest, read: LocalRead, tablet: TabletId },
     Sync { request: FetchRequest, page: RecordPage },
+    ReadLeaves { request: FetchRequest, tablet: TabletId },
+    SyncLeaves { request: FetchRequest, digest: u64 },
 }
 
 /// Serves the `Fetch` and `FetchDigest` requests of peers.
@@ -55,6 +60,12 @@ impl FetchServer {
         let is_complete = !replica.tablets.is_rebuilding(tablet) || planted(Bug::ReadDuringRebuild);
         if cx.members(tablet).read.contains(&cx.node) && is_complete && cx.is_current(tablet, epoch)
         {
+            if let (true, ReadTarget::Span { span, .. }) = (request.is_digest, &target)
+                && let Some(leaves) = Leaf::digests_of(cx.keyspace().settings().tablets, span)
+            {
+                let call = StoreRequest::sum_digests(cx.id, leaves);
+                return self.calls.issue(cx, io, FetchCall::ReadLeaves { request, tablet }, call);
+            }
             let read = match request.is_digest && replica.heads.min_bytes.is_some() {
                 true => LocalRead::of_heads(target),
                 false => LocalRead::new(target),
@@ -67,8 +78,8 @@ impl FetchServer {
     /// Returns the tablet whose records a store call reads.
     pub(crate) fn tablet_of_call(&self, token: u64) -> Option<TabletId> {
         match self.calls.get(token)? {
-            FetchCall::Read { tablet, .. } => Some(*tablet),
-            FetchCall::Sync { .. } => None,
+            FetchCall::Read { tablet, .. } | FetchCall::ReadLeaves { tablet, .. } => Some(*tablet),
+            FetchCall::Sync { .. } | FetchCall::SyncLeaves { .. } => None,
         }
     }
 
@@ -84,6 +95,19 @@ impl FetchServer {
             FetchCall::Read { request, read, tablet } => (request, read, tablet),
             FetchCall::Sync { request, page } => {
                 return respond(cx, request, reply.is_ok().then_some(page));
+            }
+            FetchCall::ReadLeaves { request, .. } => {
+                return match sum_of_leaves(reply) {
+                    // The keys of the span are unknown, so any unsynced record may be among them.
+                    Some(digest) if replica.has_any_unsynced() => {
+                        let call = FetchCall::SyncLeaves { request, digest };
+                        self.calls.issue(cx, io, call, sync_call())
+                    }
+                    digest => send_digest(cx, request, digest),
+                };
+            }
+            FetchCall::SyncLeaves { request, digest } => {
+                return send_digest(cx, request, reply.is_ok().then_some(digest));
             }
         };
         let is_copy = || cx.keyspace().tablet(tablet).copying().any(|node| node == request.peer);
@@ -104,16 +128,27 @@ impl FetchServer {
 }
 
 fn respond(cx: &mut EngineContext<'_>, request: FetchRequest, mut page: Option<RecordPage>) {
-    let FetchRequest { peer, id, is_digest } = request;
-    let message = if is_digest {
-        Message::FetchedDigest { id, digest: page.and_then(digest_of) }
-    } else {
-        for (_, record) in page.iter_mut().flat_map(|page| &mut page.0) {
-            *record = to_wire(std::mem::take(record));
-        }
-        Message::Fetched { id, page }
-    };
-    cx.send_all([peer], |bytes| message.encode_to(bytes));
+    if request.is_digest {
+        return send_digest(cx, request, page.and_then(digest_of));
+    }
+    for (_, record) in page.iter_mut().flat_map(|page| &mut page.0) {
+        *record = to_wire(std::mem::take(record));
+    }
+    let message = Message::Fetched { id: request.id, page };
+    cx.send_all([request.peer], |bytes| message.encode_to(bytes));
+}
+
+fn send_digest(cx: &mut EngineContext<'_>, request: FetchRequest, digest: Option<u64>) {
+    let message = Message::FetchedDigest { id: request.id, digest };
+    cx.send_all([request.peer], |bytes| message.encode_to(bytes));
+}
+
+/// Returns the sum of the leaf digests in `reply`, or `None` if they could not all be read.
+fn sum_of_leaves(reply: StoreResult) -> Option<u64> {
+    let Ok(StoreResponse::Page { entries, is_last: true }) = reply else { return None };
+    entries.iter().try_fold(0u64, |sum, (_, digest)| {
+        Some(sum.wrapping_add(u64::from_le_bytes(digest[..].try_into().ok()?)))
+    })
 }
 
 /// Returns the sum of the version hashes of a page. Returns `None` if a record cannot be decoded,

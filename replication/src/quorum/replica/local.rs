@@ -105,6 +105,11 @@ impl Replica {
         records.iter().any(|(key, _)| self.unsynced.contains(key))
     }
 
+    /// Returns true if any stored record may be waiting for its sync.
+    pub(super) fn has_any_unsynced(&self) -> bool {
+        !self.unsynced.is_empty()
+    }
+
     /// Returns the latest dot of this node up to which all its writes are in the store.
     pub(crate) fn last_stored_dot(&self, identity: &Identity) -> Option<Dot> {
         let last = identity.last_dot()?;

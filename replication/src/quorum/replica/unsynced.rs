@@ -104,6 +104,10 @@ impl UnsyncedKeys {
         }
     }
 
+    pub(super) fn is_empty(&self) -> bool {
+        self.counts.is_empty()
+    }
+
     pub(super) fn contains(&self, key: &[u8]) -> bool {
         !self.counts.is_empty() && self.counts.contains_key(&lock_of(key))
     }

@@ -11,7 +11,7 @@ use crate::store::Span;
 use bytes::Bytes;
 
 /// The page size of a copy that is not throttled. Pages of 1 MiB are slower, because each of their
-/// buffers is mapped and faulted in, and exceeds the CPU's L2 cache.
+/// buffers is mapped and faulted in.
 const PAGE_BYTES: u32 = 256 << 10;
 /// A copy that reads ahead holds this many pages, including the one that it is fetching.
 const PAGE_COUNT_MAX: usize = 2;
