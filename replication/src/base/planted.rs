@@ -82,6 +82,8 @@ bugs! {
         "a scan's cursor points behind the pages that were read ahead but not returned";
     RangeDeleteBlind = "range-delete-blind":
         "a range delete omits the causal contexts, and so deletes concurrent writes";
+    GroupSharesOperationId = "group-shares-operation-id":
+        "all writes of a group are stored with the operation id of the first";
     BatchRetryRenumbered = "batch-retry-renumbered":
         "the retry of a write in a batch gets a new operation id";
     RaftStaleReadIndex = "raft-stale-read-index":

@@ -8,10 +8,7 @@ use crate::version::OperationId;
 
 /// Returns the operation id of the write at `index` in a batch with the id `batch`.
 pub fn batch_operation(batch: OperationId, index: usize) -> OperationId {
-    match batch {
-        OperationId::NONE => OperationId::NONE,
-        OperationId(first) => OperationId(first.wrapping_add(index as u64).max(1)),
-    }
+    batch.offset(index)
 }
 
 /// The options that identify one attempt of a write.

@@ -133,7 +133,8 @@ pub trait Engine: std::fmt::Debug {
     /// once.
     fn request(&mut self, cx: &mut EngineContext<'_>, id: RequestId, request: Request);
 
-    /// Like [`Engine::request`], with an explicit mode. The default rejects sloppy requests.
+    /// Like [`Engine::request`], with an explicit mode. The default rejects sloppy requests and
+    /// groups.
     fn request_in_mode(
         &mut self,
         cx: &mut EngineContext<'_>,
@@ -141,11 +142,13 @@ pub trait Engine: std::fmt::Debug {
         request: Request,
         mode: QuorumMode,
     ) {
-        if mode == QuorumMode::Sloppy {
-            let detail = "the replication engine of this keyspace does not support sloppy quorums";
-            return cx.respond_error(id, RequestError::invalid(detail));
-        }
-        self.request(cx, id, request);
+        let feature = match mode {
+            QuorumMode::Default | QuorumMode::Strict => return self.request(cx, id, request),
+            QuorumMode::Sloppy => "sloppy quorums",
+            QuorumMode::Group => "groups of writes",
+        };
+        let detail = format!("the replication engine of this keyspace does not support {feature}");
+        cx.respond_error(id, RequestError::invalid(detail));
     }
 
     /// Handles a request that has passed [`OrderedRequest::check`]. The engine must call

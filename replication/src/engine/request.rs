@@ -1,7 +1,9 @@
 //! Client requests: reads, writes, consistency levels and size limits.
 
 use super::RequestError;
+use crate::base::planted::{Bug, planted};
 use crate::base::time::Timestamp;
+use crate::base::token::Tablets;
 use crate::store::{Key, PageLimits, Span};
 use crate::version::{CausalContext, OperationId};
 use bytes::Bytes;
@@ -66,6 +68,13 @@ pub enum QuorumMode {
     /// Other nodes substitute for unavailable replicas, as in Dynamo's sloppy quorum. A read can
     /// then miss acknowledged writes. Not allowed at [`Level::Linearizable`].
     Sloppy,
+    /// Like `Strict`, for a *group*: the first attempts of independent writes to one tablet, which
+    /// are replicated together. Each entry of the [`Write`] is one write, in any partition, with
+    /// the id that [`batch_operation`](crate::bulk::batch_operation) gives its index.
+    ///
+    /// Only a replica of a `quorum` keyspace accepts a group. If a group is refused, its writes
+    /// must be retried one by one.
+    Group,
 }
 
 /// A put or delete of one key within a [`Write`].
@@ -142,6 +151,31 @@ impl Write {
     /// # Errors
     /// [`RequestError::Invalid`], which names the violated limit.
     pub fn check(&self) -> Result<(), RequestError> {
+        self.check_entries(false)
+    }
+
+    /// Like [`Write::check`], for a [`QuorumMode::Group`].
+    pub(crate) fn check_group(&self, tablets: Tablets) -> Result<(), RequestError> {
+        self.check_entries(true)?;
+        let tablet = tablets.of(self.entries[0].key.token());
+        if self.entries.iter().any(|entry| tablets.of(entry.key.token()) != tablet) {
+            return Err(RequestError::invalid("all writes of a group must be in one tablet"));
+        }
+        if self.age_ms.is_some() {
+            return Err(RequestError::invalid("the writes of a group must be retried one by one"));
+        }
+        Ok(())
+    }
+
+    /// Returns the operation id of the entry at `index`.
+    pub(crate) fn operation_of(&self, index: usize, is_group: bool) -> OperationId {
+        match is_group && !planted(Bug::GroupSharesOperationId) {
+            true => self.operation.offset(index),
+            false => self.operation,
+        }
+    }
+
+    fn check_entries(&self, is_group: bool) -> Result<(), RequestError> {
         let Some(first) = self.entries.first() else {
             return Err(RequestError::invalid("a write without entries is not allowed"));
         };
@@ -161,7 +195,7 @@ impl Write {
                 return Err(RequestError::invalid(detail));
             }
             bytes += length;
-            if partition.is_none() || entry.key.parts().map(|parts| parts.0) != partition {
+            if entry.key.parts().is_none_or(|parts| !is_group && Some(parts.0) != partition) {
                 return Err(RequestError::invalid(
                     "all entries of a write must be in one partition",
                 ));

@@ -55,7 +55,15 @@ impl EngineHost {
         if self.identity.process() == 0 {
             return reject(RequestError::Overloaded { retry_after_ms: 50 });
         }
-        if let Err(error) = request.check() {
+        let checked = match &request {
+            Request::Write(write) if mode == QuorumMode::Group => {
+                let state = node.cluster.keyspace(keyspace);
+                let state = state.map_err(|_| missing_engine(node, keyspace));
+                state.and_then(|state| write.check_group(state.settings().tablets))
+            }
+            _ => request.check(),
+        };
+        if let Err(error) = checked {
             return reject(error);
         }
         if matches!(&request, Request::Write(Write { taken: Some(_), .. })) {

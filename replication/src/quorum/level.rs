@@ -29,7 +29,7 @@ pub(crate) fn is_sloppy(
         QuorumMode::Default => {
             Ok(obstacle.is_none() && cx.keyspace().settings().engine == SLOPPY_QUORUM)
         }
-        QuorumMode::Strict => Ok(false),
+        QuorumMode::Strict | QuorumMode::Group => Ok(false),
         QuorumMode::Sloppy => obstacle.map_or(Ok(true), |it| Err(RequestError::invalid(it))),
     }
 }

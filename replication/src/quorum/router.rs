@@ -513,7 +513,9 @@ impl Engine for Quorum {
             (Err(error), _) => cx.respond_error(id, error),
             (Ok(is_sloppy), Request::Write(write)) => {
                 let actor = if is_sloppy { Actor::Sloppy } else { Actor::Strict };
-                coordinator.write(cx, io, replica, Origin::Client(id), write, actor)
+                let is_group = mode == QuorumMode::Group;
+                let origin = if is_group { Origin::Group(id) } else { Origin::Client(id) };
+                coordinator.write(cx, io, replica, origin, write, actor)
             }
             (Ok(is_sloppy), Request::Read(read)) => {
                 coordinator.read(cx, io, replica, id, read, is_sloppy)

@@ -81,6 +81,7 @@ enum DeleteStep {
 struct BatchWrite {
     /// The index of its operation in the history.
     index: usize,
+    key: u64,
     attempts: Attempts,
     attempt_count: u32,
     request: RequestId,
@@ -209,12 +210,22 @@ impl Simulation<'_> {
     }
 
     fn call(&mut self, client: usize, node: NodeId, request: Request) -> RequestId {
+        self.call_in_mode(client, node, request, QuorumMode::Strict)
+    }
+
+    fn call_in_mode(
+        &mut self,
+        client: usize,
+        node: NodeId,
+        request: Request,
+        mode: QuorumMode,
+    ) -> RequestId {
         self.last_request += 1;
         let (id, keyspace) = (RequestId(self.last_request), self.siblings_keyspace);
         let deadline_us = self.now_us + CLIENT_TIMEOUT_US;
         self.bulk.calls.insert(id, Call { client, deadline_us, response: None });
         self.schedule(CLIENT_TIMEOUT_US, SimEvent::PollBulk(client));
-        self.step_in_mode(node, Event::Request { id, keyspace, request }, QuorumMode::Strict);
+        self.step_in_mode(node, Event::Request { id, keyspace, request }, mode);
         id
     }
 
@@ -446,8 +457,12 @@ impl Simulation<'_> {
         let (first, count) = (OperationId(self.last_write + 1), 1 + self.random.below(8));
         self.last_write += count;
         let (node, mut writes) = (self.random_node(), Vec::new());
-        for position in 0..count as usize {
-            let (operation, key) = (batch_operation(first, position), self.random.below(KEY_COUNT));
+        let tablets = self.bulk_tablets();
+        let tablet_of = |key: u64| tablets.of(coverage::key(key).token());
+        let mut keys: Vec<u64> = (0..count).map(|_| self.random.below(KEY_COUNT)).collect();
+        keys.sort_by_key(|key| tablet_of(*key));
+        for (position, key) in keys.into_iter().enumerate() {
+            let operation = batch_operation(first, position);
             self.bulk.history.push(Operation {
                 write: Some(operation.0),
                 ..Operation::begin(
@@ -458,37 +473,54 @@ impl Simulation<'_> {
                 )
             });
             let (index, attempts) = (self.bulk.history.len() - 1, Attempts::new(operation));
-            let mut write = BatchWrite { index, attempts, attempt_count: 0, request: RequestId(0) };
-            self.send_batch_write(client, node, &mut write);
-            writes.push(write);
+            writes.push(BatchWrite {
+                index,
+                key,
+                attempts,
+                attempt_count: 0,
+                request: RequestId(0),
+            });
+        }
+        let is_grouped = self.random.per_mille(500);
+        for group in writes.chunk_by_mut(|a, b| is_grouped && tablet_of(a.key) == tablet_of(b.key))
+        {
+            self.send_batch_writes(client, node, group);
         }
         Task::Batch(writes)
     }
 
-    fn send_batch_write(&mut self, client: usize, node: NodeId, write: &mut BatchWrite) {
-        let Operation { key, write: value, .. } = self.bulk.history[write.index];
-        let value = value.unwrap_or_default().to_le_bytes().to_vec();
-        let entry = Entry::put(&coverage::key(key - FIRST_KEY), value);
-        let entries = vec![Entry { seen: Some(CausalContext::EMPTY), ..entry }];
-        let attempt = write.attempts.begin(self.now_us / 1000);
-        let (operation, age_ms) = (attempt.operation, attempt.age_ms);
-        let request = Write { entries, operation, age_ms, ..self.new_write() };
-        write.request = self.call(client, node, request.into());
-        write.attempt_count += 1;
+    /// Sends one write, or the first attempts of several as a group.
+    fn send_batch_writes(&mut self, client: usize, node: NodeId, writes: &mut [BatchWrite]) {
+        let mut request = self.new_write();
+        for write in writes.iter_mut() {
+            let attempt = write.attempts.begin(self.now_us / 1000);
+            if request.entries.is_empty() {
+                (request.operation, request.age_ms) = (attempt.operation, attempt.age_ms);
+            }
+            let value = self.bulk.history[write.index].write.unwrap_or_default();
+            let entry = Entry::put(&coverage::key(write.key), value.to_le_bytes().to_vec());
+            request.entries.push(Entry { seen: Some(CausalContext::EMPTY), ..entry });
+            write.attempt_count += 1;
+        }
+        let mode = if writes.len() > 1 { QuorumMode::Group } else { QuorumMode::Strict };
+        let id = self.call_in_mode(client, node, request.into(), mode);
+        writes.iter_mut().for_each(|write| write.request = id);
     }
 
     /// Records the outcomes that have arrived, and retries each failed write once.
     fn poll_batch(&mut self, client: usize, mut writes: Vec<BatchWrite>) -> Option<Task> {
-        writes.retain_mut(|write| match self.take_response(write.request) {
+        let take = |write: &BatchWrite| Some((write.request, self.take_response(write.request)?));
+        let responses: BTreeMap<_, _> = writes.iter().filter_map(take).collect();
+        writes.retain_mut(|write| match responses.get(&write.request) {
             None => true,
             Some(Response::Refused(error)) => {
-                if !is_unknown(&error) {
+                if !is_unknown(error) {
                     write.attempts.on_rejected();
                 }
                 if write.attempt_count < 2 {
                     self.count("batch writes retried");
                     let node = self.random_node();
-                    self.send_batch_write(client, node, write);
+                    self.send_batch_writes(client, node, std::slice::from_mut(write));
                     return true;
                 }
                 if !write.attempts.is_uncertain() {

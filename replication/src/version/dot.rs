@@ -57,6 +57,14 @@ impl OperationId {
     pub fn is(self, other: OperationId) -> bool {
         self == other && self != OperationId::NONE
     }
+
+    /// Returns the id `count` places after this one. [`OperationId::NONE`] stays unchanged.
+    pub(crate) fn offset(self, count: usize) -> OperationId {
+        match self {
+            OperationId::NONE => OperationId::NONE,
+            OperationId(first) => OperationId(first.wrapping_add(count as u64).max(1)),
+        }
+    }
 }
 
 impl fmt::Display for Incarnation {

@@ -4,6 +4,7 @@ use super::kv::{CallState, KvService, draining_error};
 use super::operation::{DeferredProcessing, OperationExt};
 use super::request::invalid_argument;
 use super::response::{self, reject_overloaded, shutdown_error, to_status};
+use super::write_group;
 use crate::admission::Cost;
 use crate::base::semaphore::Permit;
 use crate::base::wire::Operation;
@@ -11,10 +12,12 @@ use crate::base::wire::v1::batch_write_response::{Outcome, outcome};
 use crate::base::wire::v1::{
     BatchWriteRequest, BatchWriteResponse, Error, WriteOptions, WriteRequest, WriteResponse,
 };
+use crate::driver::Completion;
 use crate::net::tokens::Right;
 use crate::node::keyspace_names::ResolvedKeyspace;
 use crate::node::metrics::Method;
 use bytes::Bytes;
+use prost::Message;
 use std::time::Duration;
 use tokio::sync::oneshot;
 use tonic::{Request, Response, Status};
@@ -25,7 +28,15 @@ use treering_replication::version::OperationId;
 /// when several calls compete for the window.
 const CREDIT_BYTES_MAX: usize = 256 << 10;
 
-type Submitted = Result<oneshot::Receiver<Result<WriteResponse, Error>>, Error>;
+/// The memory of a write in a group, beyond its encoded size.
+const GROUPED_WRITE_BYTES: usize = 768;
+
+type WriteResult = Result<WriteResponse, Error>;
+
+enum Submitted {
+    Queued(oneshot::Receiver<WriteResult>),
+    Done(WriteResult),
+}
 
 impl KvService {
     pub(super) async fn batch_write(
@@ -42,7 +53,7 @@ impl KvService {
             return Err(to_status(draining_error()));
         }
         let started_at = self.metrics.begin();
-        let mut submitter = Submitter {
+        let submitter = Submitter {
             service: self,
             keyspace,
             call: &call,
@@ -50,25 +61,34 @@ impl KvService {
             credit: None,
             started_at: self.clock.elapsed(),
         };
-        let (count, options) = (request.writes.len(), request.options.unwrap_or_default());
-        let mut results = Vec::with_capacity(count);
-        for (index, mut write) in request.writes.into_iter().enumerate() {
+        let (mut writes, options) = (request.writes, request.options.unwrap_or_default());
+        for (index, write) in writes.iter_mut().enumerate() {
             let operation = batch_operation(OperationId(options.operation), index).0;
             write.options.get_or_insert(WriteOptions { operation, ..options });
-            results.push(submitter.submit(write, count - index).await);
         }
-        drop(submitter);
-        let mut outcomes = Vec::with_capacity(count);
-        for result in results {
+        let mut outcomes = Vec::with_capacity(writes.len());
+        for result in submitter.submit_all(writes, request.group).await {
             let result = match result {
-                Ok(receiver) => receiver.await.unwrap_or_else(|_| Err(shutdown_error())),
-                Err(error) => Err(error),
+                Submitted::Done(result) => result,
+                Submitted::Queued(receiver) => {
+                    receiver.await.unwrap_or_else(|_| Err(shutdown_error()))
+                }
             };
             self.metrics.end_with(Method::Write, started_at, result.as_ref().err());
             let outcome = result.map_or_else(outcome::Outcome::Error, outcome::Outcome::Written);
             outcomes.push(Outcome { outcome: Some(outcome) });
         }
         Ok(Response::new(BatchWriteResponse { outcomes }))
+    }
+}
+
+/// Copies the values of a write. A slice would keep the whole message in memory until the slowest
+/// replica has responded.
+fn detach_values(write: &mut WriteRequest) {
+    for value in write.mutations.iter_mut().filter_map(|mutation| mutation.value.as_mut()) {
+        if value.len() <= CREDIT_BYTES_MAX {
+            *value = Bytes::copy_from_slice(value);
+        }
     }
 }
 
@@ -84,14 +104,85 @@ struct Submitter<'a> {
 }
 
 impl Submitter<'_> {
-    /// Queues a write. `remaining_count` counts it and the writes after it.
-    async fn submit(&mut self, mut write: WriteRequest, remaining_count: usize) -> Submitted {
-        // A slice would keep the whole message in memory until the slowest replica has responded.
-        for value in write.mutations.iter_mut().filter_map(|mutation| mutation.value.as_mut()) {
-            if value.len() <= CREDIT_BYTES_MAX {
-                *value = Bytes::copy_from_slice(value);
+    /// Queues all writes, and returns their states in the same order.
+    async fn submit_all(mut self, writes: Vec<WriteRequest>, may_group: bool) -> Vec<Submitted> {
+        let (mut states, mut groups) = (Vec::with_capacity(writes.len()), Vec::new());
+        let mut writes = writes.into_iter();
+        loop {
+            let (remaining_count, tablets) = (writes.len(), self.keyspace.tablets);
+            let count = if may_group { write_group::length(writes.as_slice(), tablets) } else { 0 };
+            if count > 1 {
+                let group: Vec<_> = writes.by_ref().take(count).collect();
+                let receiver = self.submit_group(&group, remaining_count / count).await;
+                groups.push((states.len(), group, receiver));
+                // The group's results replace these.
+                states.extend((0..count).map(|_| Submitted::Done(Err(Error::default()))));
+            } else if let Some(write) = writes.next() {
+                states.push(self.submit(write, remaining_count).await);
+            } else {
+                break;
             }
         }
+        for (start, group, receiver) in groups {
+            self.credit = None;
+            let (states, count) = (&mut states[start..], group.len());
+            let results = match receiver {
+                None => None,
+                Some(receiver) => match self.deferred.wait(receiver).await {
+                    Ok(completion) => write_group::divide(completion, count),
+                    Err(_) => Some(vec![Err(shutdown_error()); count]),
+                },
+            };
+            if let Some(results) = results {
+                states
+                    .iter_mut()
+                    .zip(results)
+                    .for_each(|(it, result)| *it = Submitted::Done(result));
+                continue;
+            }
+            // The cause may concern only one write, and single writes can be forwarded.
+            for (index, write) in group.into_iter().enumerate() {
+                states[index] = self.submit(write, count - index).await;
+            }
+        }
+        states
+    }
+
+    /// Queues a group. Returns `None` if it is invalid or was not admitted.
+    async fn submit_group(
+        &mut self,
+        writes: &[WriteRequest],
+        remaining_count: usize,
+    ) -> Option<oneshot::Receiver<Completion>> {
+        let (service, timeout_ms) = (self.service, writes[0].options?.timeout_ms);
+        let cost =
+            Cost::Write(writes.iter().map(|it| GROUPED_WRITE_BYTES + it.encoded_len()).sum());
+        let permit = self.admit(cost, remaining_count, timeout_ms).await.ok()?;
+        let timing = self.call.timing(timeout_ms, self.waited());
+        let request = write_group::combine(writes.iter().cloned().map(|mut write| {
+            detach_values(&mut write);
+            service.build_request(Operation::Write(write), timing)
+        }))?;
+        let (sender, receiver) = oneshot::channel();
+        // Sending fails only if the client has gone.
+        let callback = move |completion| drop(sender.send(completion));
+        self.deferred.has_queued |=
+            service.submit(self.keyspace, request, (cost, permit), callback);
+        Some(receiver)
+    }
+
+    /// Queues a write. `remaining_count` counts it and the writes after it.
+    async fn submit(&mut self, write: WriteRequest, remaining_count: usize) -> Submitted {
+        let queued = self.try_submit(write, remaining_count).await;
+        queued.map_or_else(|error| Submitted::Done(Err(error)), Submitted::Queued)
+    }
+
+    async fn try_submit(
+        &mut self,
+        mut write: WriteRequest,
+        remaining_count: usize,
+    ) -> Result<oneshot::Receiver<WriteResult>, Error> {
+        detach_values(&mut write);
         let (service, operation) = (self.service, Operation::Write(write));
         let (cost, timeout_ms) = (service.cost(&operation)?, operation.timeout_ms());
         let permit = self.admit(cost, remaining_count, timeout_ms).await?;

@@ -23,6 +23,7 @@ mod scan_page;
 mod streaming;
 mod transaction;
 mod watch;
+mod write_group;
 
 pub use admin::AdminService;
 pub(crate) use admin::STATUS_TIMEOUT;

@@ -188,7 +188,7 @@ fn batch_has_an_outcome_per_write_and_can_be_repeated() {
         };
         let batch = |writes, age_ms| {
             let options = Some(WriteOptions { operation: 77, age_ms, ..WriteOptions::default() });
-            BatchWriteRequest { keyspace: String::new(), writes, options }
+            BatchWriteRequest { writes, options, ..BatchWriteRequest::default() }
         };
         for age_ms in [0, 1] {
             let request = batch(["oak", "", "oak", "elm"].map(write).into(), age_ms);

@@ -82,6 +82,11 @@ impl Forwards {
             // Writes are forwarded only once. The sender can try other replicas itself.
             return responder.fail(cx, io, origin, OVERLOADED);
         }
+        if let Origin::Group(_) = origin {
+            // The receiver would treat the group as one write with one operation id.
+            let detail = "this node cannot coordinate the group; send its writes one by one";
+            return responder.fail(cx, io, origin, RequestError::invalid(detail));
+        }
         let Some(charge) = cx.budgets.forwards.try_charge(estimate_memory_bytes(&write)) else {
             return responder.reject_attempt(cx, io, origin, &write, OVERLOADED);
         };

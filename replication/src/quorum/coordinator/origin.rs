@@ -12,6 +12,8 @@ use crate::version::OperationId;
 pub(crate) enum Origin {
     /// A client of this node.
     Client(RequestId),
+    /// A client of this node that sent a [group](crate::engine::QuorumMode::Group).
+    Group(RequestId),
     /// A node that forwarded the write, with the id of its message.
     Peer(NodeId, u64),
     /// This node's queue of deferred writes.
@@ -20,7 +22,7 @@ pub(crate) enum Origin {
 
 impl Origin {
     pub(super) fn client(self) -> Option<RequestId> {
-        if let Origin::Client(client) = self { Some(client) } else { None }
+        if let Origin::Client(client) | Origin::Group(client) = self { Some(client) } else { None }
     }
 }
 
@@ -53,7 +55,9 @@ impl Responder {
         substitute_count: u8,
     ) {
         match origin {
-            Origin::Client(client) => cx.respond_counting(client, response, substitute_count),
+            Origin::Client(client) | Origin::Group(client) => {
+                cx.respond_counting(client, response, substitute_count)
+            }
             Origin::Peer(node, id) if substitute_count > 0 => {
                 cx.send(node, &Message::ForwardedSloppy { id, response, substitute_count }.encode())
             }

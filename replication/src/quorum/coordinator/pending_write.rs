@@ -59,6 +59,8 @@ pub(super) struct PendingWrite {
     /// `None` once the response was sent.
     pub(super) origin: Option<Origin>,
     pub(super) write: Arc<Write>,
+    /// Each entry has its own operation id.
+    pub(super) is_group: bool,
     pub(super) tablet: TabletId,
     /// The epoch of the replica set that the acknowledgements refer to.
     pub(super) replica_set_epoch: Epoch,
@@ -111,6 +113,7 @@ impl PendingWrite {
         let delay_us = cap_queueing_delay_us(cx.budgets.write_delay_us(), write.timeout_ms);
         PendingWrite {
             origin: Some(origin),
+            is_group: matches!(origin, Origin::Group(_)),
             tablet,
             replica_set_epoch: cx.members(tablet).since,
             sloppy,
@@ -337,15 +340,15 @@ impl PendingWrite {
             };
             let mut record = Record::decode(encoded).expect("this node encoded the record");
             let reported = siblings.iter().filter(|reported| reported.0 == *key);
-            let mut has_earlier = false;
+            let (operation, mut has_earlier) = (write.operation_of(index, self.is_group), false);
             for reported in reported.filter_map(|(_, bytes)| Record::decode(bytes).ok()) {
-                has_earlier |= record.replace_earlier(write.operation, &reported);
+                has_earlier |= record.replace_earlier(operation, &reported);
             }
             if has_earlier {
                 is_changed = true;
                 *encoded = Bytes::from(record.encode());
                 if let Some(context) = self.contexts.get_mut(index) {
-                    *context = record.causal_context_for_writer(write.operation, || None);
+                    *context = record.causal_context_for_writer(operation, || None);
                 }
             }
         }

@@ -97,7 +97,8 @@ impl Writes {
             None => pending.deadline_us,
         };
         let (write, arrived_us) = (Arc::clone(&pending.write), pending.arrived_us);
-        let job = Job::Coordinate { write, actor, pre_read, arrived_us, deadline_us };
+        let is_group = pending.is_group;
+        let job = Job::Coordinate { write, is_group, actor, pre_read, arrived_us, deadline_us };
         if !submit(cx, io, replica, id, pending, job) {
             self.reject(cx, io, responder, id, OVERLOADED);
         }

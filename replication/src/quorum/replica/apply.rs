@@ -46,11 +46,11 @@ impl Update {
         let conflict = cx.keyspace().settings().conflict;
         let no_watermark = Watermark::NONE;
         match job {
-            Job::Coordinate { write, actor, pre_read, arrived_us, deadline_us } => {
+            Job::Coordinate { write, is_group, actor, pre_read, arrived_us, deadline_us } => {
                 if *deadline_us < cx.now.steady_us && !planted(Bug::RetryNotDeduplicated) {
                     return Err(RequestError::TimedOut { heard: 0 });
                 }
-                // All keys of a write belong to one partition.
+                // All keys of a write belong to one tablet.
                 let tablet = self.records.first().map(|(key, _)| tablet_of(cx, key));
                 let watermark = tablet
                     .and_then(|tablet| tablets.get_watermark(tablet))
@@ -60,7 +60,7 @@ impl Update {
                         self.records[index].1.merge(record, conflict, watermark, &no_watermark);
                     }
                 }
-                self.assign_dots(cx, write, *actor, *arrived_us, watermark)?;
+                self.assign_dots(cx, (write, *is_group), *actor, *arrived_us, watermark)?;
             }
             Job::Merge { records, watermark, .. } => {
                 for (key, record) in records {
@@ -118,17 +118,17 @@ impl Update {
     fn assign_dots(
         &mut self,
         cx: &mut EngineContext<'_>,
-        write: &Write,
+        (write, is_group): (&Write, bool),
         actor: Actor,
         arrived_us: u64,
         watermark: &Watermark,
     ) -> Result<(), RequestError> {
         let conflict = cx.keyspace().settings().conflict;
         let (operation, is_retry) = (write.operation, write.age_ms.is_some());
-        let is_applied = |record: &Record| {
+        let is_applied = |record: &Record, operation| {
             record.find_operation(operation).is_some() && !planted(Bug::RetryNotDeduplicated)
         };
-        if self.records.iter().all(|(_, record)| is_applied(record)) {
+        if !is_group && self.records.iter().all(|(_, record)| is_applied(record, operation)) {
             if is_retry {
                 self.records.iter_mut().for_each(|(_, record)| record.mark_retried(operation));
             }
@@ -142,10 +142,14 @@ impl Update {
         if let Some(error) = clock_error(cx).filter(|_| write.taken.is_none()) {
             return Err(error);
         }
-        for entry in &write.entries {
+        for (position, entry) in write.entries.iter().enumerate() {
             let Some(index) = index_of_key(&self.records, entry.key.stored()) else { continue };
             let record = &mut self.records[index].1;
-            if is_retry && is_applied(record) {
+            let operation = write.operation_of(position, is_group);
+            if is_group && is_applied(record, operation) {
+                continue;
+            }
+            if is_retry && is_applied(record, operation) {
                 // Only some records of the earlier attempt have reached this replica.
                 record.mark_retried(operation);
                 continue;
@@ -216,7 +220,8 @@ impl Update {
     ) -> (Vec<Change>, Option<PreparedWrite>) {
         let summaries = self.records.iter().map(|(key, record)| RecordSummary::of(key, record));
         let summaries: SmallVec<[RecordSummary; 1]> = summaries.collect();
-        let (Job::Coordinate { write, pre_read, .. }, Some(write_id)) = (job, write_id) else {
+        let (Job::Coordinate { write, is_group, pre_read, .. }, Some(write_id)) = (job, write_id)
+        else {
             return (
                 self.store_changes(cx, (tablets, heads), job, old, &summaries, &Records::new()),
                 None,
@@ -233,7 +238,7 @@ impl Update {
             false => Transitions::new(),
         };
         debug_assert!(fast_path::equals_merge(cx, old, &records, &transitions));
-        (changes, Some(self.prepare(write_id, write, records, transitions)))
+        (changes, Some(self.prepare(write_id, (write, *is_group), records, transitions)))
     }
 
     /// Returns what the coordinator of `write` needs to replicate it. `records` holds the encoded
@@ -241,18 +246,17 @@ impl Update {
     pub(super) fn prepare(
         &self,
         write_id: u64,
-        write: &Write,
+        (write, is_group): (&Write, bool),
         records: Records,
         transitions: Transitions,
     ) -> PreparedWrite {
-        let context = |entry: &Entry| {
+        let context = |(position, entry): (usize, &Entry)| {
+            let operation = write.operation_of(position, is_group);
             index_of_key(&self.records, entry.key.stored()).map_or(CausalContext::EMPTY, |index| {
-                self.records[index]
-                    .1
-                    .causal_context_for_writer(write.operation, || entry.seen.clone())
+                self.records[index].1.causal_context_for_writer(operation, || entry.seen.clone())
             })
         };
-        let contexts = write.entries.iter().map(context).collect();
+        let contexts = write.entries.iter().enumerate().map(context).collect();
         let latest = self.records.iter().filter_map(|(_, record)| record.latest());
         let time = latest.map(|sibling| sibling.time).max().unwrap_or_default();
         let first_dot = self.dots.first().copied();

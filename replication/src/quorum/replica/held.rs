@@ -254,8 +254,12 @@ impl HeldRecords {
             if let (Job::Coordinate { write, .. }, JobOwner::Write(write_id)) = (job, running.owner)
             {
                 let records = records::encode(&running.update.records);
-                prepared =
-                    Some(running.update.prepare(write_id, write, records, Transitions::new()));
+                prepared = Some(running.update.prepare(
+                    write_id,
+                    (write, false),
+                    records,
+                    Transitions::new(),
+                ));
             }
         }
         let key = system_keys::held_tablet(cx.id, running.tablet);

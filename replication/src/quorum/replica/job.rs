@@ -20,6 +20,8 @@ pub(crate) enum Job {
     /// Assigns dots to a client's write and stores it.
     Coordinate {
         write: Arc<Write>,
+        /// Each entry has its own operation id.
+        is_group: bool,
         actor: Actor,
         /// Records that the coordinator read from a quorum. They are merged first.
         pre_read: DecodedRecords,

@@ -17,12 +17,14 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use tokio::runtime::Handle;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
-use treering_replication::engine::ENTRY_COUNT_MAX;
 
-/// The maximum number of entries in a batch, and of those that are read ahead of it.
-const BATCH_ENTRY_COUNT_MAX: usize = ENTRY_COUNT_MAX;
+/// The maximum number of entries in a batch, and of those that are read ahead of it. A batch has
+/// several entries for each tablet, which share the cost of replication.
+const BATCH_ENTRY_COUNT_MAX: usize = 4096;
+/// A batch ends at this size, which leaves memory for the other batches and for reading ahead.
+const BATCH_BYTES_MAX: usize = BUFFERED_BYTES_MAX / (BATCH_COUNT_MAX + 1);
 /// The maximum number of batches in flight.
-const BATCH_COUNT_MAX: usize = 8;
+const BATCH_COUNT_MAX: usize = 3;
 /// The maximum size of all entries that are in flight or read ahead. It exceeds the largest entry.
 const BUFFERED_BYTES_MAX: usize = 32 << 20;
 
@@ -136,7 +138,7 @@ impl Import {
             let call = tokio::select! {
                 biased;
                 Some(call) = async { writer.as_mut()?.next_call().await } => Some(call),
-                _ = parsed.recv_many(&mut messages, BATCH_ENTRY_COUNT_MAX), if has_room => None,
+                () = receive_batch(&mut parsed, &mut messages), if has_room => None,
             };
             match (call, &mut writer) {
                 (Some(call), Some(writer)) => writer.finish(call, &mut state.batches).await?,
@@ -224,6 +226,20 @@ impl State {
         self.row_count += entry.values.len() as u64;
         self.next_line = entry.last_line + 1;
         self.tallies = entry.tallies;
+    }
+}
+
+/// Waits for a message, and takes those that are ready with it, up to one batch. Cancel safe.
+async fn receive_batch(parsed: &mut mpsc::Receiver<Parsed>, messages: &mut Vec<Parsed>) {
+    let (mut next, mut bytes) = (parsed.recv().await, 0);
+    while let Some(message) = next.take() {
+        if let Parsed::Entry(_, permit) = &message {
+            bytes += permit.num_permits();
+        }
+        messages.push(message);
+        if messages.len() < BATCH_ENTRY_COUNT_MAX && bytes < BATCH_BYTES_MAX {
+            next = parsed.try_recv().ok();
+        }
     }
 }
 

@@ -21,6 +21,7 @@ use tokio::task::JoinSet;
 use tonic::Code;
 use tonic::transport::Channel;
 use treering_replication::base::token::Token;
+use treering_replication::engine::ENTRY_COUNT_MAX;
 
 /// The size of a call, unless it has a single write. Nodes queue larger messages separately.
 const CALL_BYTES_MAX: usize = 448 << 10;
@@ -111,9 +112,12 @@ impl Writer {
     async fn send_round(&mut self, batch: &mut Batch) -> Result<()> {
         let mut by_node: BTreeMap<Option<u64>, Vec<usize>> = BTreeMap::new();
         let now = self.session.clock.elapsed();
-        for index in batch.pending() {
-            let node = self.choose_replica(&batch.entries()[index].key, now);
-            by_node.entry(node).or_default().push(index);
+        // In token order, the writes of a tablet are adjacent and are replicated as a group.
+        let with_token = |index: usize| (Token::of(&batch.entries()[index].key), index);
+        let mut pending: Vec<_> = batch.pending().map(with_token).collect();
+        pending.sort_unstable();
+        for (token, index) in pending {
+            by_node.entry(self.choose_replica(token, now)).or_default().push(index);
         }
         let level = self.session.level;
         let options = WriteOptions {
@@ -133,7 +137,9 @@ impl Writer {
             for index in indexes {
                 let write = batch.begin_write(index, options, &mut self.last_operation, now_ms);
                 let write_bytes = write.encoded_len();
-                if !writes.is_empty() && bytes + write_bytes > CALL_BYTES_MAX {
+                let is_full =
+                    bytes + write_bytes > CALL_BYTES_MAX || writes.len() == ENTRY_COUNT_MAX;
+                if is_full && !writes.is_empty() {
                     self.start_call(batch, node, client.clone(), std::mem::take(&mut writes));
                     bytes = 0;
                 }
@@ -145,10 +151,10 @@ impl Writer {
         Ok(())
     }
 
-    /// Returns a usable replica of `key`. The tablets are spread evenly over their replicas.
-    fn choose_replica(&self, key: &[u8], now: Duration) -> Option<u64> {
+    /// Returns a usable replica of `token`. The tablets are spread evenly over their replicas.
+    fn choose_replica(&self, token: Token, now: Duration) -> Option<u64> {
         let tablets = &self.session.routes.tablets;
-        let tablet = ((u128::from(Token::of(key).0) * tablets.len() as u128) >> 64) as usize;
+        let tablet = ((u128::from(token.0) * tablets.len() as u128) >> 64) as usize;
         let is_usable =
             |node: &&u64| self.replicas.get(node).is_some_and(|it| it.avoided_until <= now);
         let usable = tablets.get(tablet)?.members.iter().filter(is_usable);
@@ -164,7 +170,9 @@ impl Writer {
     ) {
         let (indexes, writes) = writes.into_iter().unzip();
         let keyspace = self.session.keyspace.clone();
-        let request = self.session.request(BatchWriteRequest { keyspace, writes, options: None });
+        let group = node.is_some() && !self.session.routes.is_raft;
+        let request =
+            self.session.request(BatchWriteRequest { keyspace, writes, options: None, group });
         batch.call_count += 1;
         let (batch, pause_count) = (batch.id(), self.pause_count);
         self.calls.spawn(async move {
@@ -189,7 +197,8 @@ impl Writer {
             }
             Err(Failure::Permanent(error)) => {
                 call.indexes.iter().for_each(|index| batch.on_rejected(*index));
-                let (index, cause) = (call.indexes[0], error.message);
+                let index = call.indexes.iter().copied().min().expect("a call has a write");
+                let cause = error.message;
                 let line = batch.entries()[index].first_line;
                 batch.fail(index, error.exit.with_message(format!("line {line}: {cause}")));
                 None

@@ -180,7 +180,8 @@ impl Batch {
             WriteRequest { options, ..write.request.clone() }
         };
         let (keyspace, writes) = (self.common.keyspace.clone(), writes.iter_mut().map(attempt));
-        let request = BatchWriteRequest { keyspace, writes: writes.collect(), options: None };
+        let request =
+            BatchWriteRequest { keyspace, writes: writes.collect(), ..Default::default() };
         let send = async |channel, mut request: tonic::Request<BatchWriteRequest>| {
             // Finding a node can take seconds, and deduplication relies on the age of a retry.
             let delay_ms = (clock.elapsed() - now).as_millis() as u32;

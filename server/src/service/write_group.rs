@@ -1,0 +1,76 @@
+//! Combines adjacent writes of a batch into a [`QuorumMode::Group`], and divides its response.
+
+use super::request::Submission;
+use super::response::into_write_response;
+use crate::base::wire::v1::{Error, WriteOptions, WriteRequest, WriteResponse};
+use crate::driver::Completion;
+use prost::Message;
+use treering_replication::base::token::{Tablets, Token};
+use treering_replication::bulk::batch_operation;
+use treering_replication::engine::{QuorumMode, Request, RequestError, Response};
+use treering_replication::version::OperationId;
+
+/// Limits on a group, which occupies its shard and the locks of all its keys at once.
+const WRITE_COUNT_MAX: usize = 64;
+const GROUP_BYTES_MAX: usize = 64 << 10;
+
+/// Returns how many of the first `writes` can form a group. Below 2, there is none.
+pub(super) fn length(writes: &[WriteRequest], tablets: Tablets) -> usize {
+    let Some(WriteRequest { key, options: Some(first), .. }) = writes.first() else { return 0 };
+    if !first.strict || first.age_ms > 0 {
+        return 0;
+    }
+    let (tablet, mut bytes) = (tablets.of(Token::of(key)), 0);
+    let belongs = |(index, write): &(usize, &WriteRequest)| {
+        let operation = batch_operation(OperationId(first.operation), *index).0;
+        bytes += write.encoded_len();
+        bytes <= GROUP_BYTES_MAX
+            && write.options == Some(WriteOptions { operation, ..*first })
+            // With a causal context, a write can keep siblings of any size, and sends them along.
+            && matches!(&write.mutations[..], [only] if only.context.is_none())
+            && tablets.of(Token::of(&write.key)) == tablet
+    };
+    writes.iter().take(WRITE_COUNT_MAX).enumerate().take_while(belongs).count()
+}
+
+/// Combines the converted writes of a group. Returns `None` if any of them is invalid.
+pub(super) fn combine(
+    writes: impl ExactSizeIterator<Item = Result<Submission, Error>>,
+) -> Option<Submission> {
+    let mut writes = writes.map(|submission| match submission {
+        Ok(Submission::Plain(Request::Write(write), _)) => Some(write),
+        _ => None,
+    });
+    let mut group = writes.next()??;
+    group.entries.reserve_exact(writes.len());
+    for write in writes {
+        group.entries.extend(write?.entries);
+    }
+    Some(Submission::Plain(group.into(), QuorumMode::Group))
+}
+
+/// Returns the result of each of a group's `count` writes, or `None` if the group had no effect.
+pub(super) fn divide(
+    completion: Completion,
+    count: usize,
+) -> Option<Vec<Result<WriteResponse, Error>>> {
+    use RequestError::{Unknown, UnknownNoSpace};
+    if let Response::Refused(error) = &completion.response {
+        let error_of = |index| {
+            let mut error = error.clone();
+            let (Unknown { operation, .. } | UnknownNoSpace { operation, .. }) = &mut error else {
+                return None;
+            };
+            *operation = batch_operation(*operation, index);
+            Some(into_write_response(Response::Refused(error).into()))
+        };
+        return (0..count).map(error_of).collect();
+    }
+    Some(match into_write_response(completion) {
+        Ok(mut group) => {
+            let contexts = std::mem::take(&mut group.contexts).into_iter();
+            contexts.map(|it| Ok(WriteResponse { contexts: vec![it], ..group.clone() })).collect()
+        }
+        Err(error) => vec![Err(error); count],
+    })
+}
