@@ -1,4 +1,4 @@
-//! Scans, range deletes and digest reads in scripted cases. The simulator checks them under faults.
+//! Scans, range deletes, digest reads and groups in scripted cases. The simulator adds faults.
 #![allow(clippy::unwrap_used, reason = "test code")]
 
 mod common;
@@ -7,10 +7,13 @@ use bytes::Bytes;
 use common::{MiniCluster, key, page, read, set_weight, write};
 use treering_replication::base::ids::{KeyspaceId, NodeId};
 use treering_replication::bulk::{RangeDelete, Scan, ScanOptions, ScanPage, Segment, Selection};
-use treering_replication::engine::{Engine, Entry, Level, ReadTarget, Response, Write};
+use treering_replication::engine::{
+    Engine, Entry, Level, QuorumMode, ReadTarget, RequestError, Response, Write,
+};
 use treering_replication::node::create_engine;
 use treering_replication::quorum::Quorum;
-use treering_replication::store::Key;
+use treering_replication::store::{ColumnFamily, Key, StoreError, StoreRequest};
+use treering_replication::version::OperationId;
 
 const NODE: NodeId = NodeId(1);
 
@@ -78,6 +81,24 @@ impl Fixture {
             pages.push(scan.advance(page(response)));
         }
         pages
+    }
+
+    /// Returns keys of different partitions in one tablet.
+    fn keys_in(&self, tablet: u32, count: usize) -> Vec<Key> {
+        let keyspace = self.mini.cluster.keyspace(self.keyspace).unwrap();
+        let keys = (0..1000).map(|number| key(&format!("p{number}"), ""));
+        keys.filter(|key| keyspace.tablet_of(key.token()).0 == tablet).take(count).collect()
+    }
+
+    fn write_group(&mut self, node: u64, group: Write) -> Response {
+        self.mini.execute_in_mode(NodeId(node), self.keyspace, group, QuorumMode::Group).0
+    }
+
+    /// Returns all values of the keyspace.
+    fn values(&mut self) -> Vec<Bytes> {
+        let pages = self.scan(NODE, &Selection::default(), ScanOptions::default());
+        let entries = pages.into_iter().flat_map(|page| page.entries);
+        entries.flat_map(|entry| entry.values).map(|it| it.value).collect()
     }
 
     /// Returns the bytes that the nodes send to each other during `work`.
@@ -300,4 +321,100 @@ fn small_pages_are_read_in_place_only_from_memory() {
     // The table is cached now, but the blob file is not.
     assert_eq!(scan(&store, false, false), (false, numbered(0..2), 5000));
     assert_eq!(scan(&store, false, false), (true, numbered(0..2), 5000));
+}
+
+fn puts(keys: &[Key], value: &'static str, operation: u64) -> Write {
+    let entries = keys.iter().map(|key| Entry::put(key, value)).collect();
+    let operation = OperationId(operation);
+    Write { operation, is_synced: true, ..Write::new(entries, Level::Quorum) }
+}
+
+fn is_invalid(response: &Response) -> bool {
+    matches!(response, Response::Refused(RequestError::Invalid { .. }))
+}
+
+#[test]
+fn keyspace_scan_reads_records_on_one_replica_and_detects_a_difference() {
+    let mut fixture = Fixture::new("quorum", 3);
+    let written = fixture.keys_in(0, 40);
+    fixture.put(&written, 100);
+    for node in [2, 3] {
+        fixture.mini.failing.insert(NodeId(node), |request| {
+            let reads_records = matches!(request, StoreRequest::Scan(ColumnFamily::Records(_), ..));
+            reads_records.then_some(StoreError::Failed)
+        });
+    }
+    // The first tablet fits a page, and makes the later slices narrower than a tablet.
+    for is_reverse in [false, true] {
+        let options = options(|it| (it.page_bytes, it.is_reverse) = (16 << 10, is_reverse));
+        let pages = fixture.scan(NODE, &Selection::default(), options);
+        assert_eq!(keys(&pages).len(), written.len());
+        assert!(is_reverse || pages.len() > 4, "{} pages", pages.len());
+    }
+
+    fixture.mini.failing.clear();
+    fixture.mini.partition(&[1], &[2, 3]);
+    fixture.mini.execute(NodeId(2), fixture.keyspace, puts(&written[..1], "missed", 9));
+    fixture.mini.cut.clear();
+    assert!(fixture.values().contains(&Bytes::from("missed")));
+}
+
+#[test]
+fn leaf_digests_do_not_confirm_an_unsynced_value() {
+    let mut fixture = Fixture::new("quorum", 3);
+    for node in [2, 3] {
+        fixture.mini.stuck.insert(NodeId(node), |request| {
+            matches!(request, StoreRequest::Write { is_synced: true, .. })
+        });
+    }
+    let keys = fixture.keys_in(0, 1);
+    fixture.write(vec![Entry::put(&keys[0], "oak")], Level::ONE);
+    let mut scan = fixture.open(&Selection::default(), ScanOptions::default()).unwrap();
+    let request = read(scan.next_read(1).unwrap().1, Level::Quorum);
+    let response = fixture.mini.execute(NODE, fixture.keyspace, request);
+    assert!(matches!(response, Response::Refused(_)), "{response:?}");
+}
+
+#[test]
+fn group_takes_one_round_trip_and_its_writes_are_deduplicated_one_by_one() {
+    let mut fixture = Fixture::new("quorum", 3);
+    let (keys, before) = (fixture.keys_in(0, 5), fixture.mini.message_count);
+    let response = fixture.write_group(1, puts(&keys, "old", 100));
+    assert!(matches!(&response, Response::Written(it) if it.seen.len() == 5), "{response:?}");
+    assert_eq!(fixture.mini.message_count - before, 4);
+    fixture.write_group(2, puts(&keys, "new", 200));
+    for (key, operation) in keys.chunks(1).zip(100..) {
+        let retry = Write { age_ms: Some(1), ..puts(key, "old", operation) };
+        let response = fixture.mini.execute(NodeId(3), fixture.keyspace, retry);
+        assert!(matches!(response, Response::Written(_)), "{response:?}");
+    }
+    fixture.write_group(1, puts(&keys[1..], "old", 101));
+    assert_eq!(fixture.values(), ["new"; 5]);
+}
+
+#[test]
+fn group_replaces_values_that_its_coordinator_has_missed() {
+    let mut fixture = Fixture::new("quorum", 3);
+    let keys = fixture.keys_in(0, 3);
+    fixture.mini.partition(&[1], &[2, 3]);
+    assert!(matches!(fixture.write_group(2, puts(&keys, "old", 100)), Response::Written(_)));
+    fixture.mini.advance_time(5000);
+    fixture.mini.cut.clear();
+    fixture.write_group(1, puts(&keys, "new", 200));
+    assert_eq!(fixture.values(), ["new"; 3]);
+}
+
+#[test]
+fn invalid_or_misdirected_group_is_refused() {
+    let mut fixture = Fixture::new("quorum", 4);
+    let keys = fixture.keys_in(0, 2);
+    let two_tablets = puts(&[keys.clone(), fixture.keys_in(1, 1)].concat(), "v", 1);
+    let same_key = puts(&[keys.clone(), keys.clone()].concat(), "v", 1);
+    for group in [two_tablets, same_key, Write { age_ms: Some(1), ..puts(&keys, "v", 1) }] {
+        assert!((1..=4).all(|node| is_invalid(&fixture.write_group(node, group.clone()))));
+    }
+    assert!(fixture.values().is_empty());
+    let refuses = |node: &u64| is_invalid(&fixture.write_group(*node, puts(&keys, "v", 0)));
+    assert_eq!((1..=4).filter(refuses).count(), 1, "one node is not a replica");
+    assert!(is_invalid(&Fixture::new("local", 3).write_group(1, puts(&keys, "v", 1))));
 }

@@ -130,3 +130,25 @@ fn batched_requests_match_sequential_execution() {
     batched.db().clone().close().unwrap();
     assert!(responses().eq(requests.iter().map(|_| Err(StoreError::Failed))));
 }
+
+#[cfg(feature = "lsm")]
+#[test]
+fn lsm_store_adds_up_the_leaf_digests_of_a_span() {
+    use treering_lsm::{Db, KeyspaceOptions, Options};
+    use treering_replication::store::{LsmStore, PageLimits, Span};
+
+    let directory = tempfile::tempdir().unwrap();
+    let db = Db::open(directory.path(), Options::default()).unwrap();
+    let store = LsmStore::new(db, KeyspaceOptions::default());
+    let deltas = [(1, 1000), (3, 5), (3, 20), (4, -2), (5, 2000)];
+    let changes = deltas.map(|(leaf, delta)| Change::Add(KEYSPACE, Leaf(leaf), delta)).into();
+    store.carry_out(&StoreRequest::Write { changes, is_synced: false }).unwrap();
+    let mut limits = PageLimits::bytes(1 << 20);
+    limits.reads_heads = true;
+    let total = (Leaf(3).stored(), Bytes::copy_from_slice(&23_u64.to_le_bytes()));
+    for (end, entries) in [(3, vec![]), (5, vec![total])] {
+        let span = Span { start: Leaf(2).stored(), end: Some(Leaf(end).stored()) };
+        let scan = StoreRequest::Scan(ColumnFamily::Sums(KEYSPACE), span, limits.encode() as usize);
+        assert_eq!(store.carry_out(&scan), Ok(StoreResponse::Page { entries, is_last: true }));
+    }
+}

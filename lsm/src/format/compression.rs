@@ -232,6 +232,26 @@ mod tests {
     }
 
     #[test]
+    fn compression_is_skipped_only_in_a_long_incompressible_run() {
+        let mut random = Random::new(1);
+        let noise: Vec<u8> = (0..4096).map(|_| random.below(256) as u8).collect();
+        for kind in codecs() {
+            let mut compressor = Compressor::new(kind);
+            let mut uncompressed_count = |block: &[u8], count: u64| {
+                (0..count).filter(|_| compressor.compress(block).0 != kind).count() as u64
+            };
+            for (run, block_bytes, skipped_count) in [
+                (INCOMPRESSIBLE_RUN_MIN - 1, 4096, 0),
+                (100 * PROBE_INTERVAL, 4096, PROBE_INTERVAL - 1),
+                (100 * PROBE_INTERVAL, SKIPPED_BYTES_MAX + 1, 0),
+            ] {
+                assert_eq!(uncompressed_count(&noise, run), run);
+                assert_eq!(uncompressed_count(&vec![0; block_bytes], 50), skipped_count);
+            }
+        }
+    }
+
+    #[test]
     fn round_trips_and_leaves_incompressible_data_uncompressed() {
         let mut random = Random::new(1);
         let noise: Vec<u8> = (0..4096).map(|_| random.next_u64() as u8).collect();

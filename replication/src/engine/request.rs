@@ -109,6 +109,8 @@ impl Entry {
 }
 
 /// A write of one or more keys in one partition. Each replica applies it atomically.
+///
+/// With [`QuorumMode::Group`], the keys only have to be in one tablet.
 #[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
 pub struct Write {
     /// 1 to [`ENTRY_COUNT_MAX`] entries with distinct keys in the same partition.

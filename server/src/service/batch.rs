@@ -17,6 +17,7 @@ use crate::net::tokens::Right;
 use crate::node::keyspace_names::ResolvedKeyspace;
 use crate::node::metrics::Method;
 use bytes::Bytes;
+use futures_util::stream::{FuturesUnordered, StreamExt};
 use prost::Message;
 use std::time::Duration;
 use tokio::sync::oneshot;
@@ -92,6 +93,17 @@ fn detach_values(write: &mut WriteRequest) {
     }
 }
 
+/// Returns the results of a group's `count` writes, or `None` if they must be submitted one by one.
+async fn await_group(
+    receiver: Option<oneshot::Receiver<Completion>>,
+    count: usize,
+) -> Option<Vec<WriteResult>> {
+    match receiver?.await {
+        Ok(completion) => write_group::divide(completion, count),
+        Err(_) => Some(vec![Err(shutdown_error()); count]),
+    }
+}
+
 /// Admits and queues the writes of one call.
 struct Submitter<'a> {
     service: &'a KvService,
@@ -106,7 +118,7 @@ struct Submitter<'a> {
 impl Submitter<'_> {
     /// Queues all writes, and returns their states in the same order.
     async fn submit_all(mut self, writes: Vec<WriteRequest>, may_group: bool) -> Vec<Submitted> {
-        let (mut states, mut groups) = (Vec::with_capacity(writes.len()), Vec::new());
+        let (mut states, mut groups) = (Vec::with_capacity(writes.len()), FuturesUnordered::new());
         let mut writes = writes.into_iter();
         loop {
             let (remaining_count, tablets) = (writes.len(), self.keyspace.tablets);
@@ -114,7 +126,8 @@ impl Submitter<'_> {
             if count > 1 {
                 let group: Vec<_> = writes.by_ref().take(count).collect();
                 let receiver = self.submit_group(&group, remaining_count / count).await;
-                groups.push((states.len(), group, receiver));
+                let start = states.len();
+                groups.push(async move { (start, group, await_group(receiver, count).await) });
                 // The group's results replace these.
                 states.extend((0..count).map(|_| Submitted::Done(Err(Error::default()))));
             } else if let Some(write) = writes.next() {
@@ -123,16 +136,13 @@ impl Submitter<'_> {
                 break;
             }
         }
-        for (start, group, receiver) in groups {
+        // In order of completion, so that a slow group does not use up the time of refused ones.
+        loop {
             self.credit = None;
-            let (states, count) = (&mut states[start..], group.len());
-            let results = match receiver {
-                None => None,
-                Some(receiver) => match self.deferred.wait(receiver).await {
-                    Ok(completion) => write_group::divide(completion, count),
-                    Err(_) => Some(vec![Err(shutdown_error()); count]),
-                },
+            let Some((start, group, results)) = self.deferred.wait(groups.next()).await else {
+                return states;
             };
+            let (states, count) = (&mut states[start..], group.len());
             if let Some(results) = results {
                 states
                     .iter_mut()
@@ -145,7 +155,6 @@ impl Submitter<'_> {
                 states[index] = self.submit(write, count - index).await;
             }
         }
-        states
     }
 
     /// Queues a group. Returns `None` if it is invalid or was not admitted.

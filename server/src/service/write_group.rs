@@ -49,19 +49,24 @@ pub(super) fn combine(
     Some(Submission::Plain(group.into(), QuorumMode::Group))
 }
 
-/// Returns the result of each of a group's `count` writes, or `None` if the group had no effect.
+/// Returns the result of each of a group's `count` writes, or `None` if the group had no effect
+/// and its writes may succeed one by one.
 pub(super) fn divide(
     completion: Completion,
     count: usize,
 ) -> Option<Vec<Result<WriteResponse, Error>>> {
-    use RequestError::{Unknown, UnknownNoSpace};
+    use RequestError::{Overloaded, TimedOut, Unknown, UnknownNoSpace};
     if let Response::Refused(error) = &completion.response {
         let error_of = |index| {
             let mut error = error.clone();
-            let (Unknown { operation, .. } | UnknownNoSpace { operation, .. }) = &mut error else {
-                return None;
-            };
-            *operation = batch_operation(*operation, index);
+            match &mut error {
+                Unknown { operation, .. } | UnknownNoSpace { operation, .. } => {
+                    *operation = batch_operation(*operation, index);
+                }
+                // Single writes would cost more, and have even less time.
+                Overloaded { .. } | TimedOut { .. } => {}
+                _ => return None,
+            }
             Some(into_write_response(Response::Refused(error).into()))
         };
         return (0..count).map(error_of).collect();
@@ -73,4 +78,21 @@ pub(super) fn divide(
         }
         Err(error) => vec![Err(error); count],
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn group_is_not_resubmitted_after_an_unknown_outcome_or_overload() {
+        let refusal = |error| Completion::from(Response::Refused(error));
+        let unknown = |id| RequestError::Unknown { operation: OperationId(id), acknowledged: 1 };
+        let overloaded = || RequestError::Overloaded { retry_after_ms: 5 };
+        for errors in [[unknown(7), unknown(8)], [overloaded(), overloaded()]] {
+            let results = divide(refusal(errors[0].clone()), 2);
+            assert_eq!(results, Some(errors.map(refusal).map(into_write_response).to_vec()));
+        }
+        assert_eq!(divide(refusal(RequestError::TooManySiblings { count: 9 }), 2), None);
+    }
 }

@@ -211,6 +211,49 @@ fn batch_has_an_outcome_per_write_and_can_be_repeated() {
     });
 }
 
+#[test]
+fn grouped_batch_keeps_an_outcome_per_write() {
+    let node = Node::start(&[]);
+    for engine in ["quorum", "local"] {
+        node.cli_ok(&["keyspace", "create", engine, "--engine", engine, "--tablets", "1"]);
+    }
+    block_on(async {
+        let mut client =
+            KvClient::connect(format!("http://{}", node.client_address)).await.unwrap();
+        let mut operation = 0;
+        // Returns the timestamp of each write that succeeded.
+        let mut write = async |keyspace: &str, keys: [&'static str; 3]| {
+            let writes = keys.map(|key| {
+                let mutations = vec![put(String::new(), key)];
+                WriteRequest { key: key.into(), mutations, ..WriteRequest::default() }
+            });
+            operation += 10;
+            let options = Some(WriteOptions { operation, strict: true, ..WriteOptions::default() });
+            let (keyspace, writes) = (keyspace.to_owned(), writes.into());
+            let request = BatchWriteRequest { keyspace, writes, options, group: true };
+            let outcomes = client.batch_write(request).await.unwrap().into_inner().outcomes;
+            let times = outcomes.into_iter().map(|it| match it.outcome {
+                Some(Outcome::Written(receipt)) => Some(receipt.time),
+                _ => None,
+            });
+            times.collect::<Vec<_>>()
+        };
+        let times = write("quorum", ["oak", "elm", "ash"]).await;
+        assert_eq!(times, [Some(times[0].unwrap()); 3], "a group has one timestamp");
+        // These groups are invalid or refused, so their writes run one by one.
+        for (keyspace, keys) in [
+            ("quorum", ["fir", "", "yew"]),
+            ("quorum", ["box", "box", "bay"]),
+            ("local", ["oak", "elm", "ash"]),
+        ] {
+            let times = write(keyspace, keys).await;
+            assert!(times.iter().map(Option::is_none).eq(keys.map(str::is_empty)), "{keys:?}");
+        }
+    });
+    let entry_count = |keyspace| node.cli_ok(&["scan", "-k", keyspace]).lines().count();
+    assert_eq!(["quorum", "local"].map(entry_count), [7, 3]);
+}
+
 /// Runs `treering batch`, and returns its exit code, standard output and standard error.
 fn batch(node: &Node, input: &str) -> (Option<i32>, String, String) {
     let mut command = node.program();

@@ -19,8 +19,9 @@ use crate::quorum::timing::clock_error;
 use crate::version::Actor;
 use bytes::Bytes;
 
-/// Memory for the bookkeeping of one write.
-pub(super) const WRITE_OVERHEAD_BYTES: usize = 1 << 10;
+/// Memory for the bookkeeping of a write with one entry, and for that of each further entry.
+const WRITE_OVERHEAD_BYTES: usize = 1 << 10;
+const ENTRY_OVERHEAD_BYTES: usize = 256;
 
 #[derive(Debug)]
 pub(super) enum Admission {
@@ -85,7 +86,7 @@ pub(super) fn admit(
     if let Some(error) = local_error {
         return match origin {
             _ if actor == Actor::Substitute => Admission::RejectAttempt(error),
-            Origin::Client(_) => Admission::Forward(Some(error)),
+            Origin::Client(_) | Origin::Group(_) => Admission::Forward(Some(error)),
             _ => Admission::Fail(error),
         };
     }
@@ -141,5 +142,10 @@ pub(super) fn estimate_memory_bytes(write: &Write) -> usize {
     let entries = write.entries.iter();
     let bytes =
         entries.map(|entry| entry.key.stored().len() + entry.value.as_ref().map_or(0, Bytes::len));
-    WRITE_OVERHEAD_BYTES + 2 * bytes.sum::<usize>()
+    overhead_bytes(write.entries.len()) + 2 * bytes.sum::<usize>()
+}
+
+/// Returns the memory of a write beyond its keys and values.
+pub(super) fn overhead_bytes(entry_count: usize) -> usize {
+    WRITE_OVERHEAD_BYTES + entry_count.saturating_sub(1) * ENTRY_OVERHEAD_BYTES
 }

@@ -9,7 +9,7 @@
 //! response. This overwrites every value that a majority held when the write began, because at
 //! least one responding replica has it.
 
-use super::admission::WRITE_OVERHEAD_BYTES;
+use super::admission::overhead_bytes;
 use super::full_disks::FullDisks;
 use super::origin::Origin;
 use super::sloppy_write::SloppyWrite;
@@ -385,9 +385,9 @@ impl PendingWrite {
         }
         // Retransmissions need only the encoded records.
         if let Some(write) = Arc::get_mut(&mut self.write) {
-            write.entries.clear();
+            write.entries = Vec::new();
         }
-        let bytes = WRITE_OVERHEAD_BYTES + size_bytes(&self.records);
+        let bytes = overhead_bytes(self.records.len()) + size_bytes(&self.records);
         let Some(charge) = cx.budgets.stragglers.try_charge(bytes) else { return false };
         (self.charge, self.is_straggling) = (charge, true);
         true

@@ -219,8 +219,10 @@ impl Writer {
     ) -> Option<Failure> {
         use ErrorReason::{Forgotten, Invalid, Overloaded, UnknownOutcome, Unspecified};
         let (mut outcomes, mut failure) = (response.outcomes.into_iter(), None);
-        for &index in indexes {
-            let mut error = match outcomes.next().and_then(|outcome| outcome.outcome) {
+        // In input order, so that an error names the first line that it affects.
+        let by_index: BTreeMap<_, _> = indexes.iter().map(|it| (*it, outcomes.next())).collect();
+        for (index, outcome) in by_index {
+            let mut error = match outcome.and_then(|outcome| outcome.outcome) {
                 Some(Outcome::Written(receipt)) => {
                     batch.on_written(index);
                     self.last_time = self.last_time.max(receipt.time);

@@ -236,14 +236,16 @@ class WriteResponse(_message.Message):
     def __init__(self, contexts: _Optional[_Iterable[bytes]] = ..., replicas: _Optional[int] = ..., racks: _Optional[int] = ..., synced: _Optional[int] = ..., is_deferred: _Optional[bool] = ..., is_superseded: _Optional[bool] = ..., time: _Optional[int] = ..., substitutes: _Optional[int] = ..., version: _Optional[int] = ...) -> None: ...
 
 class BatchWriteRequest(_message.Message):
-    __slots__ = ("keyspace", "writes", "options")
+    __slots__ = ("keyspace", "writes", "options", "group")
     KEYSPACE_FIELD_NUMBER: _ClassVar[int]
     WRITES_FIELD_NUMBER: _ClassVar[int]
     OPTIONS_FIELD_NUMBER: _ClassVar[int]
+    GROUP_FIELD_NUMBER: _ClassVar[int]
     keyspace: str
     writes: _containers.RepeatedCompositeFieldContainer[WriteRequest]
     options: WriteOptions
-    def __init__(self, keyspace: _Optional[str] = ..., writes: _Optional[_Iterable[_Union[WriteRequest, _Mapping]]] = ..., options: _Optional[_Union[WriteOptions, _Mapping]] = ...) -> None: ...
+    group: bool
+    def __init__(self, keyspace: _Optional[str] = ..., writes: _Optional[_Iterable[_Union[WriteRequest, _Mapping]]] = ..., options: _Optional[_Union[WriteOptions, _Mapping]] = ..., group: _Optional[bool] = ...) -> None: ...
 
 class BatchWriteResponse(_message.Message):
     __slots__ = ("outcomes",)
