@@ -579,7 +579,7 @@ fn change_bytes(change: &Change) -> Option<usize> {
 /// Polls a read once. Only a read that waits for the disk is moved to the heap.
 fn start_read<F: Future + Send + Unpin + 'static>(
     mut read: F,
-    to_values: fn(F::Output) -> Result<Vec<Option<Bytes>>, Error>,
+    to_values: impl FnOnce(F::Output) -> Result<Vec<Option<Bytes>>, Error> + Send + 'static,
 ) -> Progress {
     let respond = move |output| to_values(output).map(StoreResponse::Values).map_err(store_error);
     match Pin::new(&mut read).poll(&mut Context::from_waker(Waker::noop())) {
