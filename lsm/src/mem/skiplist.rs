@@ -341,8 +341,8 @@ impl Skiplist {
         }
         unordered[sorted_count..count].sort_unstable();
         merge(&unordered[..sorted_count], &unordered[sorted_count..count], &mut pairs[..count]);
-        // Runs of equal heads still need to be sorted by their full keys and tags. A split holds the
-        // commit lock, so the cache misses on those entries are overlapped first.
+        // Runs of equal heads still need to be sorted by their full keys and tags. A split holds
+        // the commit lock, so the cache misses on those entries are overlapped first.
         for neighbours in pairs[..count].windows(2) {
             if pair_head(neighbours[0]) == pair_head(neighbours[1]) {
                 neighbours.iter().for_each(|pair| Entry::prefetch(self.base(), pair_entry(*pair)));
