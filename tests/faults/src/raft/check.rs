@@ -13,7 +13,8 @@
 //!
 //! The search is also exponential in the number of concurrent reads. Entries never return to an
 //! earlier version, so of the reads that found the same ones, only the first to end and the last to
-//! start are kept.
+//! start are kept. A write also waits for the reads that cannot follow it. Otherwise the search
+//! would notice a skipped read only at its end, and then try every subset of the reads in between.
 
 #[cfg(test)]
 mod tests;
@@ -35,6 +36,8 @@ struct State {
     entries: BTreeMap<Key, Stored>,
     /// The latest version that is known.
     version: Version,
+    /// The number of reads that have taken effect, by the newest version that they allow.
+    read_counts: BTreeMap<Version, usize>,
 }
 
 impl State {
@@ -95,6 +98,8 @@ enum Action {
     Write {
         request: Request,
         previous: Version,
+        /// The number of reads that allow no newer version than `previous`.
+        read_count: usize,
         version: Version,
         results: Vec<Option<Entry>>,
     },
@@ -119,8 +124,10 @@ impl Model for Partition {
                 (*oldest..=*newest).contains(&state.version)
                     && entries.iter().all(|(key, entry)| state.contains(*key, *entry))
             }
-            Action::Write { request, previous, .. } => {
-                state.version == *previous && state.satisfies(&request.conditions)
+            Action::Write { request, previous, read_count, .. } => {
+                state.version == *previous
+                    && state.read_counts.get(previous).unwrap_or(&0) == read_count
+                    && state.satisfies(&request.conditions)
             }
             Action::Anonymous(_) => true,
         };
@@ -129,7 +136,9 @@ impl Model for Partition {
         }
         let (mut next, mut is_legal) = (state.clone(), true);
         match action {
+            Action::Read(read) => *next.read_counts.entry(read.newest).or_default() += 1,
             Action::Write { request, version, results, .. } => {
+                next.read_counts.remove(&state.version);
                 next.version = *version;
                 for (index, step) in request.steps.iter().enumerate() {
                     let result = next.execute(*step, Some(*version)).zip(results.get(index));
@@ -141,7 +150,7 @@ impl Model for Partition {
                     next.execute(*step, None);
                 }
             }
-            Action::Read(_) | Action::Anonymous(_) => {}
+            Action::Anonymous(_) => {}
         }
         (is_legal, next)
     }
@@ -223,38 +232,65 @@ fn committed_writes(operations: &[Operation]) -> BTreeMap<Id, Version> {
 fn actions(operations: &[Operation]) -> Vec<(Duration, Duration, Action)> {
     let writes = committed_writes(operations);
     let versions: BTreeSet<Version> = writes.values().copied().collect();
+    let changes = changed_keys(operations, &writes);
     let latest_up_to = |version| versions.range(..=version).next_back().copied().unwrap_or(0);
     let mut actions = Vec::new();
-    let mut reads: BTreeMap<Observation, Vec<(Duration, Duration)>> = BTreeMap::new();
-    for (id, operation) in operations.iter().enumerate() {
+    let mut reads: BTreeMap<Observation, Vec<Interval>> = BTreeMap::new();
+    for (_, operation) in operations.iter().enumerate().filter(|it| !writes.contains_key(&it.0)) {
         let Operation { ref request, ref outcome, start, end, .. } = *operation;
-        if let Some(&version) = writes.get(&id) {
-            let (results, end) = match outcome {
-                Outcome::Committed { results, .. } => (results.clone(), end),
-                _ => (Vec::new(), Duration::MAX),
-            };
-            let (request, previous) = (request.clone(), latest_up_to(version.saturating_sub(1)));
-            actions.push((start, end, Action::Write { request, previous, version, results }));
-        } else if let Some(token) = operation.version() {
+        if let Some(token) = operation.version() {
             let (start, oldest) = match request.consistency {
                 Consistency::Session(token) => (Duration::ZERO, latest_up_to(token)),
                 Consistency::Linearizable | Consistency::Final => (start, 0),
             };
-            let (entries, newest) = (operation.entries(), latest_up_to(token));
+            let entries = operation.entries();
+            // The token may be newer than the state, but no entry outlasts its next write.
+            let replaced = entries.iter().filter_map(|(key, entry)| {
+                let next = changes.range((*key, (*entry)?.version.saturating_add(1))..).next()?;
+                (next.0 == *key).then(|| next.1 - 1)
+            });
+            let newest = latest_up_to(replaced.fold(token, Version::min));
             reads.entry(Observation { entries, oldest, newest }).or_default().push((start, end));
         } else if *outcome == Outcome::Unknown && request.is_anonymous() {
             actions.push((start, Duration::MAX, Action::Anonymous(request.clone())));
         }
     }
+    let mut read_counts = BTreeMap::new();
     for (observation, intervals) in reads {
         // A key can become absent more than once.
         let can_recur = observation.entries.iter().any(|it| it.1.is_none());
         let intervals = if can_recur { innermost(&intervals) } else { extremes(&intervals) };
+        *read_counts.entry(observation.newest).or_default() += intervals.len();
         actions.extend(
             intervals.into_iter().map(|it| (it.0, it.1, Action::Read(observation.clone()))),
         );
     }
+    for (&id, &version) in &writes {
+        let Operation { ref request, ref outcome, start, end, .. } = operations[id];
+        let (results, end) = match outcome {
+            Outcome::Committed { results, .. } => (results.clone(), end),
+            _ => (Vec::new(), Duration::MAX),
+        };
+        let (request, previous) = (request.clone(), latest_up_to(version.saturating_sub(1)));
+        let read_count = read_counts.get(&previous).copied().unwrap_or(0);
+        let write = Action::Write { request, previous, read_count, version, results };
+        actions.push((start, end, write));
+    }
     actions
+}
+
+/// Returns each key that a committed write has changed, with that write's version.
+fn changed_keys(
+    operations: &[Operation],
+    writes: &BTreeMap<Id, Version>,
+) -> BTreeSet<(Key, Version)> {
+    let changes = writes.iter().flat_map(|(&id, &version)| {
+        operations[id].request.steps.iter().filter_map(move |step| match *step {
+            Step::Get(_) => None,
+            Step::Put(key, _) | Step::Delete(key) | Step::Increment(key, _) => Some((key, version)),
+        })
+    });
+    changes.collect()
 }
 
 type Interval = (Duration, Duration);

@@ -183,6 +183,23 @@ fn transfer_that_is_lost_partial_or_repeated_is_rejected() {
     assert_eq!(violation(Bank, &[unknown[0].clone(), torn], &state(-7, 7)), Some(WrongTotal));
 }
 
+/// After an outage, the retries of many writes and reads complete together.
+#[test]
+fn many_concurrent_reads_of_different_versions_are_decided() {
+    let concurrent = |start, operation| {
+        let [start, end] = [start, 900].map(Duration::from_millis);
+        Operation { start, end, ..operation }
+    };
+    let writes = (1..=60).map(|it| concurrent(it, put(it, it as Id - 1)));
+    // The reads start after all writes, and their tokens do not reveal their versions.
+    let reads = (1..=60).map(|it| (100 + it, [(A, entry(Of(it as Id - 1), it))]));
+    let reads = reads.map(|(start, found)| concurrent(start, read(start, &found)));
+    let history: Vec<_> = writes.chain(reads).collect();
+    assert_eq!(violation(CompareAndSet, &history, &[(A, entry(Of(59), 60))]), None);
+    let stale = [(A, entry(Of(58), 59))];
+    assert_eq!(violation(CompareAndSet, &history, &stale), Some(NotLinearizable));
+}
+
 #[test]
 fn history_without_a_final_read_does_not_pass() {
     for workload in Workload::ALL {
