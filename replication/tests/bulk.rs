@@ -410,7 +410,9 @@ fn invalid_or_misdirected_group_is_refused() {
     let keys = fixture.keys_in(0, 2);
     let two_tablets = puts(&[keys.clone(), fixture.keys_in(1, 1)].concat(), "v", 1);
     let same_key = puts(&[keys.clone(), keys.clone()].concat(), "v", 1);
-    for group in [two_tablets, same_key, Write { age_ms: Some(1), ..puts(&keys, "v", 1) }] {
+    let retry = Write { age_ms: Some(1), ..puts(&keys, "v", 1) };
+    let linearizable = Write { level: Level::Linearizable, ..puts(&keys, "v", 1) };
+    for group in [two_tablets, same_key, retry, linearizable] {
         assert!((1..=4).all(|node| is_invalid(&fixture.write_group(node, group.clone()))));
     }
     assert!(fixture.values().is_empty());

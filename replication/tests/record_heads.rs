@@ -14,7 +14,9 @@ use treering_lsm::{Db, Environment, KeyspaceOptions, Options};
 use treering_replication::base::ids::{KeyspaceId, NodeId};
 use treering_replication::base::token::Tablets;
 use treering_replication::cluster::Settings;
-use treering_replication::engine::{Engine, Entry, Level, ReadEntry, ReadTarget, Response, Write};
+use treering_replication::engine::{
+    Engine, Entry, Level, QuorumMode, ReadEntry, ReadTarget, RequestError, Response, Write,
+};
 use treering_replication::node::{EngineFactory, Node, create_engine};
 use treering_replication::quorum::Quorum;
 use treering_replication::sim::SimRandom;
@@ -214,6 +216,28 @@ fn records_without_heads_get_one_at_their_next_write_in_a_rolling_upgrade() {
         }
     }
     (1..4).for_each(|number| replicas.assert_values(number, &[value(number)]));
+}
+
+#[test]
+fn group_is_refused_instead_of_loading_whole_records() {
+    let mut replicas = Replicas::new([create_engine; 3], Conflict::Siblings);
+    (0..2).for_each(|number| replicas.put(1, number, Some(value(number)), None));
+    replicas.engines = [with_heads; 3];
+    let write_group = |replicas: &mut Replicas| {
+        replicas.restart();
+        let entries = (0..2).map(|number| Entry::put(&row(number), "small")).collect();
+        let (group, keyspace) = (Write::new(entries, Level::Quorum), replicas.keyspace);
+        let response = replicas.mini.execute_in_mode(NodeId(1), keyspace, group, QuorumMode::Group);
+        assert_eq!(replicas.take_blob_read_count(), 0);
+        response.0
+    };
+    let response = write_group(&mut replicas);
+    assert!(matches!(response, Response::Refused(RequestError::Invalid { .. })), "{response:?}");
+    replicas.assert_values(0, &[value(0)]);
+    // Single writes give the records their heads.
+    (0..2).for_each(|number| replicas.put(1, number, Some(value(9)), None));
+    assert!(matches!(write_group(&mut replicas), Response::Written(_)));
+    replicas.assert_values(0, &["small".into()]);
 }
 
 #[test]

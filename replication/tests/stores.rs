@@ -135,7 +135,7 @@ fn batched_requests_match_sequential_execution() {
 #[test]
 fn lsm_store_adds_up_the_leaf_digests_of_a_span() {
     use treering_lsm::{Db, KeyspaceOptions, Options};
-    use treering_replication::store::{LsmStore, PageLimits, Span};
+    use treering_replication::store::{LsmStore, PageLimits, Span, StoreError};
 
     let directory = tempfile::tempdir().unwrap();
     let db = Db::open(directory.path(), Options::default()).unwrap();
@@ -146,9 +146,15 @@ fn lsm_store_adds_up_the_leaf_digests_of_a_span() {
     let mut limits = PageLimits::bytes(1 << 20);
     limits.reads_heads = true;
     let total = (Leaf(3).stored(), Bytes::copy_from_slice(&23_u64.to_le_bytes()));
-    for (end, entries) in [(3, vec![]), (5, vec![total])] {
+    let family = ColumnFamily::Sums(KEYSPACE);
+    let sum_until = |end| {
         let span = Span { start: Leaf(2).stored(), end: Some(Leaf(end).stored()) };
-        let scan = StoreRequest::Scan(ColumnFamily::Sums(KEYSPACE), span, limits.encode() as usize);
-        assert_eq!(store.carry_out(&scan), Ok(StoreResponse::Page { entries, is_last: true }));
+        store.carry_out(&StoreRequest::Scan(family, span, limits.encode() as usize))
+    };
+    for (end, entries) in [(3, vec![]), (5, vec![total])] {
+        assert_eq!(sum_until(end), Ok(StoreResponse::Page { entries, is_last: true }));
     }
+    let changes = vec![Change::Put(family, Leaf(2).stored(), "short".into())];
+    store.carry_out(&StoreRequest::Write { changes, is_synced: false }).unwrap();
+    assert_eq!(sum_until(5), Err(StoreError::Damaged));
 }

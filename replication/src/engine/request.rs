@@ -72,8 +72,8 @@ pub enum QuorumMode {
     /// are replicated together. Each entry of the [`Write`] is one write, in any partition, with
     /// the id that [`batch_operation`](crate::bulk::batch_operation) gives its index.
     ///
-    /// Only a replica of a `quorum` keyspace accepts a group. If a group is refused, its writes
-    /// must be retried one by one.
+    /// Only a replica of a `quorum` keyspace accepts a group, and not at [`Level::Linearizable`].
+    /// If a group is refused, its writes must be retried one by one.
     Group,
 }
 
@@ -165,6 +165,10 @@ impl Write {
         }
         if self.age_ms.is_some() {
             return Err(RequestError::invalid("the writes of a group must be retried one by one"));
+        }
+        if self.level == Level::Linearizable {
+            // It would first read all its records, of any size, from a quorum.
+            return Err(RequestError::invalid("linearizable writes must be sent one by one"));
         }
         Ok(())
     }

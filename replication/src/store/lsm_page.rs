@@ -2,6 +2,7 @@
 
 use super::{ColumnFamily, PageLimits, Span, StoreResponse};
 use bytes::{Bytes, BytesMut};
+use std::path::Path;
 use treering_lsm::{Error, Keyspace, ReadOptions, Snapshot, scan_cached};
 
 /// The thread that requests a short page gives up after this many bytes, which take about 50 µs.
@@ -97,7 +98,11 @@ fn sum_digests(keyspace: &Keyspace, options: &ReadOptions) -> Result<StoreRespon
     let mut has_entry = cursor.seek_to_first()?;
     let (key, mut sum) = (has_entry.then(|| Bytes::copy_from_slice(cursor.key())), 0u64);
     while has_entry {
-        sum = sum.wrapping_add(cursor.value().try_into().map_or(0, u64::from_le_bytes));
+        let Ok(digest) = cursor.value().try_into() else {
+            let detail = format!("a leaf digest has {} bytes instead of 8", cursor.value().len());
+            return Err(Error::corruption(Path::new(&keyspace.name()), 0, detail));
+        };
+        sum = sum.wrapping_add(u64::from_le_bytes(digest));
         has_entry = cursor.next()?;
     }
     let entry = key.map(|key| (key, Bytes::copy_from_slice(&sum.to_le_bytes())));

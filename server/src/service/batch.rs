@@ -93,14 +93,18 @@ fn detach_values(write: &mut WriteRequest) {
     }
 }
 
+/// The receiver of a group's completion, `None` for an invalid group, or the admission error.
+type SubmittedGroup = Result<Option<oneshot::Receiver<Completion>>, Error>;
+
 /// Returns the results of a group's `count` writes, or `None` if they must be submitted one by one.
-async fn await_group(
-    receiver: Option<oneshot::Receiver<Completion>>,
-    count: usize,
-) -> Option<Vec<WriteResult>> {
-    match receiver?.await {
+async fn await_group(group: SubmittedGroup, count: usize) -> Option<Vec<WriteResult>> {
+    let completion = match group {
+        Ok(receiver) => receiver?.await.map_err(|_| shutdown_error()),
+        Err(error) => Err(error),
+    };
+    match completion {
         Ok(completion) => write_group::divide(completion, count),
-        Err(_) => Some(vec![Err(shutdown_error()); count]),
+        Err(error) => Some(vec![Err(error); count]),
     }
 }
 
@@ -125,9 +129,9 @@ impl Submitter<'_> {
             let count = if may_group { write_group::length(writes.as_slice(), tablets) } else { 0 };
             if count > 1 {
                 let group: Vec<_> = writes.by_ref().take(count).collect();
-                let receiver = self.submit_group(&group, remaining_count / count).await;
+                let submitted = self.submit_group(&group, remaining_count / count).await;
                 let start = states.len();
-                groups.push(async move { (start, group, await_group(receiver, count).await) });
+                groups.push(async move { (start, group, await_group(submitted, count).await) });
                 // The group's results replace these.
                 states.extend((0..count).map(|_| Submitted::Done(Err(Error::default()))));
             } else if let Some(write) = writes.next() {
@@ -157,27 +161,29 @@ impl Submitter<'_> {
         }
     }
 
-    /// Queues a group. Returns `None` if it is invalid or was not admitted.
+    /// Queues a group. `remaining_count` estimates the number of groups from this one on.
     async fn submit_group(
         &mut self,
         writes: &[WriteRequest],
         remaining_count: usize,
-    ) -> Option<oneshot::Receiver<Completion>> {
-        let (service, timeout_ms) = (self.service, writes[0].options?.timeout_ms);
+    ) -> SubmittedGroup {
+        let (service, timeout_ms) =
+            (self.service, writes[0].options.unwrap_or_default().timeout_ms);
         let cost =
             Cost::Write(writes.iter().map(|it| GROUPED_WRITE_BYTES + it.encoded_len()).sum());
-        let permit = self.admit(cost, remaining_count, timeout_ms).await.ok()?;
+        let permit = self.admit(cost, remaining_count, timeout_ms).await?;
         let timing = self.call.timing(timeout_ms, self.waited());
         let request = write_group::combine(writes.iter().cloned().map(|mut write| {
             detach_values(&mut write);
             service.build_request(Operation::Write(write), timing)
-        }))?;
+        }));
+        let Some(request) = request else { return Ok(None) };
         let (sender, receiver) = oneshot::channel();
         // Sending fails only if the client has gone.
         let callback = move |completion| drop(sender.send(completion));
         self.deferred.has_queued |=
             service.submit(self.keyspace, request, (cost, permit), callback);
-        Some(receiver)
+        Ok(Some(receiver))
     }
 
     /// Queues a write. `remaining_count` counts it and the writes after it.
@@ -232,5 +238,18 @@ impl Submitter<'_> {
         let permit = credit.split(bytes);
         self.credit = Some(credit);
         Ok(permit)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use futures_util::FutureExt;
+
+    #[test]
+    fn only_an_invalid_group_is_split_before_it_is_queued() {
+        let results = |group| await_group(group, 2).now_or_never().unwrap();
+        assert_eq!(results(Err(draining_error())), Some(vec![Err(draining_error()); 2]));
+        assert_eq!(results(Ok(None)), None);
     }
 }

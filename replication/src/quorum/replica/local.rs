@@ -298,6 +298,11 @@ impl Replica {
     /// Restarts a job for which the heads of its records were not enough. It keeps its locks.
     fn read_whole_records(&mut self, cx: &mut EngineContext<'_>, id: u64) -> Progress {
         if let Some(running) = self.jobs.get_mut(&id) {
+            if let Job::Coordinate { is_group: true, .. } = running.job {
+                // The size of a group does not limit the size of the values that it would load.
+                let detail = "the group needs large stored values; send its writes one by one";
+                return (None, self.reject(cx, id, RequestError::invalid(detail)));
+            }
             (running.update, running.charge) = (Update::default(), None);
             running.reads_heads = false;
             self.heads.miss_count += 1;
