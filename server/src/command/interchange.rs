@@ -9,6 +9,8 @@ mod escape;
 mod export;
 mod import;
 mod input;
+mod presort;
+mod reader;
 mod session;
 mod writer;
 
@@ -103,7 +105,7 @@ fn describe_rate(row_count: u64, clock: Clock) -> String {
 /// Returns a row counter, which is drawn on standard error if that is a terminal.
 fn progress_counter(is_visible: bool) -> ProgressBar {
     let progress = if is_visible { ProgressBar::no_length() } else { ProgressBar::hidden() };
-    let style = ProgressStyle::with_template("{human_pos} rows, {elapsed}");
+    let style = ProgressStyle::with_template("{human_pos} rows{msg}, {elapsed}");
     progress.with_style(style.expect("the progress template is valid"))
 }
 

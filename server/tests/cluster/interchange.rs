@@ -80,9 +80,10 @@ fn entries_survive_a_round_trip_in_both_formats() {
         assert_eq!(serde_json::from_str::<Value>(&summary).unwrap()["rows"], 35);
         assert!(node.cli_err(&["export", &file]).contains("--force"));
         create_keyspace(&node, format);
-        // The second import replaces the siblings instead of adding to them.
-        for _ in 0..2 {
-            assert!(node.cli_ok(&["import", &file, "-k", format]).starts_with("imported 35 rows"));
+        // The later imports replace the siblings instead of adding to them.
+        for flags in [&["--presort"][..], &[], &["--presort"]] {
+            let summary = node.cli_ok(&[&["import", &file, "-k", format], flags].concat());
+            assert!(summary.starts_with("imported 35 rows"), "{summary}");
             assert_eq!(contents(&node, format), expected);
         }
         let piped = node.cli_ok(&["export", "-k", format, "--format", format]);
@@ -133,6 +134,36 @@ fn failed_import_reports_what_was_written_and_can_continue() {
     node.kill();
     let (_, error) = finish(child, 6);
     assert!(error.contains("possibly ") && error.contains("--from-line"), "{error}");
+}
+
+#[test]
+fn presorted_import_keeps_the_last_row_and_reports_its_failures() {
+    let node = Node::start(&[]);
+    create_keyspace(&node, "trees");
+    let input = "key,value,ttl\noak,1,\nyew,2,3600\nash,3,soon\n";
+    let (summary, error) = import(&node, "-k trees --presort", input, 4);
+    assert!(error.contains("line 4: ") && error.contains("Nothing was written"), "{error}");
+    assert_eq!((&summary["resume_line"], contents(&node, "trees").len()), (&1.into(), 0));
+
+    let mut command = node.program();
+    command.args(["import", "-", "--presort", "--node", &node.client_address]);
+    let output = command.env("TMPDIR", "/missing").stdin(Stdio::null()).output().unwrap();
+    let error = String::from_utf8(output.stderr).unwrap();
+    assert!(error.contains("cannot sort the rows in /missing: "), "{error}");
+
+    // The rows of each key span several batches.
+    let rows: String = (0..30_000).map(|number| format!("k{},{number}\n", number % 3)).collect();
+    let (summary, _) = import(&node, "-k trees --presort", &format!("key,value\n{rows}"), 0);
+    assert_eq!([&summary["rows"], &summary["duplicate_rows"]], [30_000, 29_997]);
+    let mut values: Vec<_> = contents(&node, "trees").into_iter().flat_map(|it| it.2).collect();
+    values.sort();
+    assert_eq!(values, ["29997", "29998", "29999"].map(|value| (value.into(), 0)));
+
+    // The `local` engine rejects the TTL of line 3, and accepts the other rows.
+    node.cli_ok(&["keyspace", "create", "cache", "--engine", "local", "--tablets", "2"]);
+    let (summary, error) = import(&node, "-k cache --presort", &input.replace("soon", ""), 4);
+    assert!(error.contains("line 3: ") && error.ends_with("repeat the command\n"), "{error}");
+    assert_eq!(summary["resume_line"], 1);
 }
 
 #[test]

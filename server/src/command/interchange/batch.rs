@@ -33,6 +33,7 @@ struct Progress {
 /// Consecutive entries of the input. There is at least one.
 #[derive(Debug)]
 pub(super) struct Batch {
+    id: u64,
     entries: Vec<Entry>,
     progress: Vec<Progress>,
     /// The hashes of the keys. A collision only delays a batch.
@@ -70,6 +71,7 @@ impl Batch {
         let predecessor = earlier.iter().rfind(overlaps).map(Batch::id);
         let progress = progress.collect();
         Batch {
+            id: earlier.back().map_or(0, |last| last.id + 1),
             entries,
             progress,
             key_hashes,
@@ -80,9 +82,9 @@ impl Batch {
         }
     }
 
-    /// Returns a number that is higher for later batches.
+    /// Returns a number that is higher than those of the earlier batches that are not written yet.
     pub(super) fn id(&self) -> u64 {
-        self.entries[0].first_line
+        self.id
     }
 
     pub(super) fn entries(&self) -> &[Entry] {

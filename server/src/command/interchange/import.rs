@@ -1,7 +1,8 @@
 //! `treering import`: parses the input on one thread, and writes it in batches on another.
 
 use super::batch::Batch;
-use super::input::{Entries, Entry, InputError, InputOptions, Tallies};
+use super::input::{Entry, InputError, InputOptions, Tallies};
+use super::reader::{self, BATCH_COUNT_MAX, Parsed, ReadError, Source, receive_batch};
 use super::session::{Session, SessionOptions};
 use super::writer::Writer;
 use super::{Format, counted, describe_rate, progress_counter, until_interrupted};
@@ -9,24 +10,13 @@ use crate::base::clock::Clock;
 use crate::base::error::Error;
 use crate::command::exit::{CommandError, Exit, Result};
 use crate::command::output;
+use indicatif::ProgressBar;
 use serde_json::json;
 use std::collections::VecDeque;
 use std::fs::File;
 use std::io::{IsTerminal, Read};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
-use tokio::runtime::Handle;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
-
-/// The maximum number of entries in a batch, and of those that are read ahead of it. A batch has
-/// several entries for each tablet, which share the cost of replication.
-const BATCH_ENTRY_COUNT_MAX: usize = 4096;
-/// A batch ends at this size, which leaves memory for the other batches and for reading ahead.
-const BATCH_BYTES_MAX: usize = BUFFERED_BYTES_MAX / (BATCH_COUNT_MAX + 1);
-/// The maximum number of batches in flight.
-const BATCH_COUNT_MAX: usize = 3;
-/// The maximum size of all entries that are in flight or read ahead. It exceeds the largest entry.
-const BUFFERED_BYTES_MAX: usize = 32 << 20;
+use tokio::sync::mpsc;
 
 /// The arguments of `treering import`.
 #[derive(clap::Args, Debug)]
@@ -41,16 +31,12 @@ pub(in crate::command) struct Import {
     /// Check the whole input without connecting to the cluster
     #[arg(long)]
     dry_run: bool,
+    /// Sort the rows by token in a temporary file in $TMPDIR before writing them, which makes a
+    /// large import faster. A failed import must then be repeated from the start
+    #[arg(long, conflicts_with = "from_line")]
+    presort: bool,
     #[command(flatten)]
     input: InputOptions,
-}
-
-/// A message from the thread that reads the input.
-enum Parsed {
-    /// An entry, with its share of [`BUFFERED_BYTES_MAX`].
-    Entry(Entry, OwnedSemaphorePermit),
-    /// The end of the input, or its first error.
-    End(Tallies, Option<InputError>),
 }
 
 /// How far an import has come.
@@ -71,7 +57,7 @@ impl Import {
         let path = self.file.as_deref().filter(|path| *path != Path::new("-"));
         let format = Format::choose(self.format, path)?;
         format.check_csv_flags(&self.input.csv_flags())?;
-        let source: Box<dyn Read + Send> = match path {
+        let stream: Box<dyn Read + Send> = match path {
             Some(path) => Box::new(File::open(path).map_err(Error::file(path))?),
             None if self.file.is_none() && std::io::stdin().is_terminal() => {
                 return Err(Exit::Usage.with_message("name the file to import, or pipe it in"));
@@ -82,9 +68,12 @@ impl Import {
             true => None,
             false => Some(Writer::connect(Session::open(&self.session).await?).await?),
         };
-        let parsed = spawn_reader(source, format, self.input.clone(), clock);
+        let progress = progress_counter(!self.session.is_json());
+        let source = Source { stream, format, options: self.input.clone() };
+        let parsed = reader::spawn(source, self.presort && !self.dry_run, progress.clone(), clock);
         let mut state = State { next_line: self.input.from_line, ..State::default() };
-        let result = until_interrupted(self.copy(parsed, writer, &mut state)).await;
+        let result = until_interrupted(Self::copy(parsed, writer, &progress, &mut state)).await;
+        progress.finish_and_clear();
         let result = result.map_err(|error| self.explain(error, &mut state));
         for notice in state.tallies.describe() {
             output::print_stderr(&notice);
@@ -114,12 +103,11 @@ impl Import {
 
     /// Writes all entries, up to the first error in the input.
     async fn copy(
-        &self,
         mut parsed: mpsc::Receiver<Parsed>,
         mut writer: Option<Writer>,
+        progress: &ProgressBar,
         state: &mut State,
     ) -> Result<()> {
-        let progress = progress_counter(!self.session.is_json());
         let (mut messages, mut end) = (Vec::new(), None);
         let (tallies, error) = loop {
             let is_done = |batch: &Batch| writer.is_none() || batch.pending().next().is_none();
@@ -150,9 +138,19 @@ impl Import {
             }
         };
         state.tallies = tallies;
-        let Some(InputError { line, message }) = error else { return Ok(()) };
-        state.next_line = state.next_line.max(line);
-        Err(Exit::Failed.with_message(format!("line {line}: {message}")))
+        let message = match error {
+            None => return Ok(()),
+            Some(ReadError::Input(InputError { line, message })) => {
+                state.next_line = state.next_line.max(line);
+                format!("line {line}: {message}")
+            }
+            Some(ReadError::TemporaryFile(error)) => format!(
+                "cannot sort the rows in {}: {error}; set TMPDIR to a directory with space for the \
+                 whole input, or omit --presort",
+                std::env::temp_dir().display()
+            ),
+        };
+        Err(Exit::Failed.with_message(message))
     }
 
     /// Accounts for unfinished batches, and adds to `error` what was written and how to continue.
@@ -170,14 +168,24 @@ impl Import {
         {
             state.advance(entry);
         }
-        if let Some((.., entry)) = entries.peek() {
+        if self.presort {
+            state.next_line = self.input.from_line;
+        } else if let Some((.., entry)) = entries.peek() {
             state.next_line = entry.first_line;
         }
         let (line, rows) = (state.next_line, counted(state.row_count, "row"));
+        let exit =
+            if batches.iter().any(Batch::is_uncertain) { Exit::UnknownOutcome } else { error.exit };
         let last_touched = entries.rfind(|(batch, index, _)| batch.is_touched(*index));
         let written = match last_touched.map(|(.., entry)| entry.last_line) {
             None if state.row_count == 0 => {
                 return error.exit.with_message(format!("{cause}. Nothing was written"));
+            }
+            _ if self.presort => {
+                return exit.with_message(format!(
+                    "{cause}. Rows from all parts of the input may have been written (--presort). \
+                     To finish the import, repeat the command"
+                ));
             }
             None => format!("Written: {rows} before line {line}, and nothing from there on"),
             Some(last) if last == line => {
@@ -190,8 +198,6 @@ impl Import {
                  nothing after them"
             ),
         };
-        let exit =
-            if batches.iter().any(Batch::is_uncertain) { Exit::UnknownOutcome } else { error.exit };
         exit.with_message(format!(
             "{cause}. {written}. To continue, repeat the command with --from-line {line}"
         ))
@@ -203,7 +209,7 @@ impl State {
     fn add_batch(
         &mut self,
         messages: impl Iterator<Item = Parsed>,
-    ) -> Option<(Tallies, Option<InputError>)> {
+    ) -> Option<(Tallies, Option<ReadError>)> {
         let (mut entries, mut permits, mut end) = (Vec::new(), Vec::new(), None);
         for message in messages {
             match message {
@@ -227,55 +233,4 @@ impl State {
         self.next_line = entry.last_line + 1;
         self.tallies = entry.tallies;
     }
-}
-
-/// Waits for a message, and takes those that are ready with it, up to one batch. Cancel safe.
-async fn receive_batch(parsed: &mut mpsc::Receiver<Parsed>, messages: &mut Vec<Parsed>) {
-    let (mut next, mut bytes) = (parsed.recv().await, 0);
-    while let Some(message) = next.take() {
-        if let Parsed::Entry(_, permit) = &message {
-            bytes += permit.num_permits();
-        }
-        messages.push(message);
-        if messages.len() < BATCH_ENTRY_COUNT_MAX && bytes < BATCH_BYTES_MAX {
-            next = parsed.try_recv().ok();
-        }
-    }
-}
-
-/// Parses `source` on a new thread, because reading a pipe can block for any length of time.
-fn spawn_reader(
-    source: Box<dyn Read + Send>,
-    format: Format,
-    options: InputOptions,
-    clock: Clock,
-) -> mpsc::Receiver<Parsed> {
-    let (sender, receiver) = mpsc::channel(BATCH_ENTRY_COUNT_MAX);
-    let (runtime, memory) = (Handle::current(), Arc::new(Semaphore::new(BUFFERED_BYTES_MAX)));
-    // A send fails only if the import has stopped, and the thread then ends too.
-    std::thread::spawn(move || {
-        let now_ms = move || clock.now().wall_us / 1000;
-        let mut entries = match Entries::open(source, format, options, &output::print_stderr) {
-            Ok(entries) => entries,
-            Err(error) => {
-                return sender.blocking_send(Parsed::End(Tallies::default(), Some(error))).ok();
-            }
-        };
-        loop {
-            match entries.next(now_ms()) {
-                Ok(Some(entry)) => {
-                    let bytes = entry.bytes() as u32;
-                    let permit = match Arc::clone(&memory).try_acquire_many_owned(bytes) {
-                        Ok(permit) => permit,
-                        Err(_) => {
-                            runtime.block_on(Arc::clone(&memory).acquire_many_owned(bytes)).ok()?
-                        }
-                    };
-                    sender.blocking_send(Parsed::Entry(entry, permit)).ok()?;
-                }
-                end => return sender.blocking_send(Parsed::End(entries.tallies(), end.err())).ok(),
-            }
-        }
-    });
-    receiver
 }

@@ -12,13 +12,14 @@ mod tallies;
 #[cfg(test)]
 mod tests;
 
+pub(super) use row::Value;
 pub(super) use tallies::Tallies;
 
 use super::{Format, parse_delimiter};
 use crate::base::text::escape;
 use bytes::Bytes;
 use lines::Lines;
-use row::{Row, Value};
+use row::Row;
 use std::collections::HashSet;
 use std::hash::BuildHasher;
 use std::io::Read;
@@ -105,7 +106,7 @@ fn excerpt(bytes: impl AsRef<[u8]>) -> String {
 }
 
 /// A row and the sibling rows that follow it.
-#[derive(Debug)]
+#[derive(Debug, serde::Deserialize, serde::Serialize)]
 pub(super) struct Entry {
     pub(super) key: Bytes,
     pub(super) sort: Bytes,
@@ -116,6 +117,7 @@ pub(super) struct Entry {
     pub(super) first_line: u64,
     pub(super) last_line: u64,
     /// The tallies of the input up to this entry.
+    #[serde(skip)]
     pub(super) tallies: Tallies,
 }
 

@@ -84,7 +84,7 @@ pub(super) fn unknown_field(noun: &str, name: &str) -> String {
 }
 
 /// A value with its expiry. At most one of the times is not 0.
-#[derive(Debug)]
+#[derive(Debug, serde::Deserialize, serde::Serialize)]
 pub(in crate::command::interchange) struct Value {
     pub(in crate::command::interchange) bytes: Bytes,
     pub(in crate::command::interchange) ttl_ms: u64,
