@@ -1,28 +1,33 @@
 //! Runs reads that give up instead of waiting for the disk.
 //!
-//! A cursor reads from disk in many places. Each of them checks a thread-local flag after a cache
-//! miss, so a read that finds everything in memory pays nothing.
+//! A cursor reads from disk in many places. Each of them checks a thread-local variable after a
+//! block cache miss, so a read that finds everything there pays nothing.
 
 use crate::base::error::{Error, Result};
 use std::cell::Cell;
 use std::io;
 use std::path::Path;
 
+/// The number of bytes that one scan may read from the page cache. It bounds the time for which a
+/// scan over many deleted keys occupies its thread.
+const PAGE_CACHE_BYTES_MAX: usize = 512 << 10;
+
 thread_local! {
-    static IS_CACHE_ONLY: Cell<bool> = const { Cell::new(false) };
+    /// The remainder of [`PAGE_CACHE_BYTES_MAX`], or `None` outside of [`scan_cached`].
+    static REMAINING_BYTES: Cell<Option<usize>> = const { Cell::new(None) };
 }
 
-/// Restores the flag, also after a panic.
-struct Restore(bool);
+/// Restores the variable, also after a panic.
+struct Restore(Option<usize>);
 
 impl Drop for Restore {
     fn drop(&mut self) {
-        IS_CACHE_ONLY.set(self.0);
+        REMAINING_BYTES.set(self.0);
     }
 }
 
-/// Runs `scan`, in which cursors and ranges use only the memtables and the block cache. Returns
-/// `None` if they would have to wait for the disk.
+/// Runs `scan`, in which cursors and ranges use only the memtables, the block cache, and up to
+/// 512 KiB from the operating system's page cache. Returns `None` if they need more than that.
 ///
 /// Use it on an asynchronous executor, and repeat the scan on a thread that may block if it returns
 /// `None`. `scan` must pass on the errors of its cursors, and must not write or call anything else
@@ -42,7 +47,7 @@ impl Drop for Restore {
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 pub fn scan_cached<T>(scan: impl FnOnce() -> Result<T>) -> Result<Option<T>> {
-    let _restore = Restore(IS_CACHE_ONLY.replace(true));
+    let _restore = Restore(REMAINING_BYTES.replace(Some(PAGE_CACHE_BYTES_MAX)));
     match scan() {
         Err(Error::Io { source, .. }) if source.kind() == io::ErrorKind::WouldBlock => Ok(None),
         result => result.map(Some),
@@ -51,15 +56,19 @@ pub fn scan_cached<T>(scan: impl FnOnce() -> Result<T>) -> Result<Option<T>> {
 
 /// Returns true if this thread is within [`scan_cached`].
 pub(crate) fn is_cache_only() -> bool {
-    IS_CACHE_ONLY.get()
+    REMAINING_BYTES.get().is_some()
 }
 
-/// Fails if this thread must not wait for the disk.
-pub(crate) fn check_may_block() -> io::Result<()> {
-    if is_cache_only() { Err(io::ErrorKind::WouldBlock.into()) } else { Ok(()) }
+/// Counts a read of `bytes` from the page cache. Returns false if it would exceed the scan's limit.
+pub(crate) fn try_charge_read(bytes: usize) -> bool {
+    let remaining = REMAINING_BYTES.get().and_then(|remaining| remaining.checked_sub(bytes));
+    remaining.inspect(|_| REMAINING_BYTES.set(remaining)).is_some()
 }
 
-/// Like [`check_may_block`], with an error that names `path`.
+/// Fails within [`scan_cached`]. Call it before opening `path` or loading a large block from it.
 pub(crate) fn check_may_read(path: &Path) -> Result<()> {
-    check_may_block().map_err(|error| Error::io("read", path, error))
+    match is_cache_only() {
+        true => Err(Error::io("read", path, io::ErrorKind::WouldBlock.into())),
+        false => Ok(()),
+    }
 }

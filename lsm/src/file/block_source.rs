@@ -2,6 +2,8 @@
 //! blob file.
 
 use crate::base::error::Result;
+use crate::file::page_cache_probe::probe;
+use crate::file::table_reader::buffer_pool::recycle_buffer;
 use crate::file::table_reader::{BlockHandle, TableReader};
 use crate::format::block::{Block, frame};
 use crate::io::{Completion, Request};
@@ -30,6 +32,27 @@ pub(crate) trait BlockSource: Debug + Send + Sync {
     /// Returns the unverified uncompressed size of the block in `completion`, or 0 if the read
     /// failed.
     fn declared_bytes(&self, handle: BlockHandle, completion: &Completion) -> usize;
+
+    /// Reads the block from the page cache without waiting for the disk. Returns `None` if it is
+    /// not there or unlikely to be, or if its stored or uncompressed size exceeds `bytes_max`.
+    fn read_from_page_cache(
+        &self,
+        handle: BlockHandle,
+        bytes_max: usize,
+        fill_cache: bool,
+    ) -> Result<Option<Arc<Block>>> {
+        if handle.bytes as usize > bytes_max {
+            return Ok(None);
+        }
+        let Request { token, file, offset, mut buffer, .. } = self.read_request(handle, 0);
+        let is_read = !file.direct() && probe(|| file.read_cached_at(offset, &mut buffer));
+        let completion = Completion { token, result: Ok(buffer.len()), buffer };
+        if is_read && self.declared_bytes(handle, &completion) <= bytes_max {
+            return self.complete_read(handle, completion, fill_cache).map(Some);
+        }
+        recycle_buffer(completion.buffer);
+        Ok(None)
+    }
 }
 
 impl BlockSource for TableReader {

@@ -9,6 +9,7 @@ pub mod copy;
 pub(crate) mod drop_behind;
 pub mod manifest;
 pub mod name;
+mod page_cache_probe;
 pub mod table_cursor;
 pub mod table_reader;
 pub mod table_writer;

@@ -133,11 +133,17 @@ struct CachedFile {
 }
 
 impl CachedFile {
+    /// Returns the open file, or `None` if it was evicted.
+    fn get(&self) -> Option<Arc<dyn File>> {
+        let file = self.inner.read().clone()?;
+        self.is_referenced.store(true, Ordering::Relaxed);
+        Some(file)
+    }
+
     /// Returns the open file, reopening it if it was evicted.
     fn get_or_reopen(&self) -> io::Result<Arc<dyn File>> {
-        if let Some(file) = &*self.inner.read() {
-            self.is_referenced.store(true, Ordering::Relaxed);
-            return Ok(Arc::clone(file));
+        if let Some(file) = self.get() {
+            return Ok(file);
         }
         self.cache.make_room();
         let mode = OpenMode { direct: self.direct, ..OpenMode::READ };
@@ -198,6 +204,11 @@ impl File for CachedFile {
 
     fn read_at(&self, offset: u64, buffer: &mut [u8]) -> io::Result<usize> {
         self.get_or_reopen()?.read_at(offset, buffer)
+    }
+
+    fn read_cached_at(&self, offset: u64, buffer: &mut [u8]) -> bool {
+        // Reopening the file could wait for the disk.
+        self.get().is_some_and(|file| file.read_cached_at(offset, buffer))
     }
 
     fn write_at(&self, _offset: u64, _bytes: &[u8], _durable: bool) -> io::Result<usize> {

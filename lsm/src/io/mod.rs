@@ -37,7 +37,7 @@ pub mod uring;
 
 mod choose;
 
-use crate::base::cache_only::check_may_block;
+use crate::base::cache_only::{is_cache_only, try_charge_read};
 use crate::base::limits::IO_ALIGN;
 use crate::base::planted::{Bug, planted};
 use std::any::Any;
@@ -144,6 +144,12 @@ pub trait File: Any + Send + Sync + Debug {
     fn path(&self) -> &Path;
     /// Reads up to `buffer.len()` bytes and returns the count, which is 0 at the end of the file.
     fn read_at(&self, offset: u64, buffer: &mut [u8]) -> io::Result<usize>;
+    /// Fills `buffer` from the page cache without waiting for the disk. Returns false if that is
+    /// not possible for any reason, and the buffer's contents are then unspecified. The default
+    /// implementation always returns false.
+    fn read_cached_at(&self, _offset: u64, _buffer: &mut [u8]) -> bool {
+        false
+    }
     /// Writes a prefix of `bytes` and returns its length. If `durable` is set, the written bytes
     /// are durable on return, as is the file size if they extend it. Earlier non-durable writes are
     /// not synced.
@@ -377,7 +383,10 @@ fn transfer_all(
 
 /// Reads until `buffer` is full or the file ends. Returns the number of bytes read.
 pub fn read_full(file: &dyn File, offset: u64, buffer: &mut [u8]) -> io::Result<usize> {
-    check_may_block()?;
+    if is_cache_only() {
+        let is_read = try_charge_read(buffer.len()) && file.read_cached_at(offset, buffer);
+        return if is_read { Ok(buffer.len()) } else { Err(io::ErrorKind::WouldBlock.into()) };
+    }
     transfer_all(file, Operation::Read, offset, buffer.len(), |transferred| {
         file.read_at(offset + transferred as u64, &mut buffer[transferred..])
     })

@@ -13,14 +13,15 @@
 //! Guarantees:
 //! 1. The result is the same as seeking each source separately.
 //! 2. Two or more blocks are read through one I/O queue, with requests submitted in source order. A
-//!    single block uses a blocking read, which is faster at queue depth 1.
+//!    single block uses a blocking read, which is faster at queue depth 1. A cache-only scan uses
+//!    no queue, because a queue waits for the disk.
 //! 3. If several reads fail, the error of the newest source is returned. The blocks that were read
 //!    successfully are still cached.
 //!
 //! Each source still performs its own I/O to open tables and index partitions, to read ahead after
 //! the first block, and to stream compaction input.
 
-use crate::base::cache_only::check_may_read;
+use crate::base::cache_only::is_cache_only;
 use crate::base::cursor::{EntryCursor, SeekTarget};
 use crate::base::error::{Error, Result};
 use crate::file::table_cursor::TableCursor;
@@ -65,10 +66,12 @@ pub(super) fn seek_all(sources: &mut [Source], target: SeekTarget<'_>) -> Result
             missing.push((source_index, handle));
         }
     }
-    match missing[..] {
-        [] => {}
-        [(source_index, handle)] => read_single(&mut sources[source_index], handle)?,
-        _ => read_batch(sources, &missing)?,
+    if missing.len() > 1 && !is_cache_only() {
+        read_batch(sources, &missing)?;
+    } else {
+        for (source_index, handle) in missing {
+            read_single(&mut sources[source_index], handle)?;
+        }
     }
     for source in sources.iter_mut() {
         if let Some(table) = table_cursor_of(source) {
@@ -115,7 +118,6 @@ fn read_single(source: &mut Source, handle: BlockHandle) -> Result<()> {
 #[cold]
 fn read_batch(sources: &mut [Source], missing: &[MissingBlock]) -> Result<()> {
     let Some(first) = table_cursor_of(&mut sources[missing[0].0]) else { return Ok(()) };
-    check_may_read(first.table().file().path())?;
     let mut queue = first.table().disk().queue(READ_DEPTH.min(missing.len()));
     for (token, &(source_index, handle)) in missing.iter().enumerate() {
         if let Some(table) = table_cursor_of(&mut sources[source_index]) {

@@ -59,9 +59,11 @@ fn expected(number: u32) -> Option<Vec<u8>> {
 /// Each value consists of merge operands and an optional base value, in separate uncached tables.
 #[test]
 fn async_get_merges_operands_from_several_tables() {
-    for disk in backends() {
+    // With direct I/O the reactor reads the blocks, and otherwise the caller does.
+    for (disk, direct_io) in backends().into_iter().flat_map(|it| [(it.clone(), false), (it, true)])
+    {
         let directory = tempfile::tempdir().unwrap();
-        let db = Db::open_in(environment(disk), directory.path(), options(false)).unwrap();
+        let db = Db::open_in(environment(disk), directory.path(), options(direct_io)).unwrap();
         let mut appending = KeyspaceOptions::default();
         appending.merge_operator = Some(Append::NAME.to_owned());
         appending.level0_tables = 64;

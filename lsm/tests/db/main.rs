@@ -33,6 +33,7 @@ mod keyspace_options;
 mod large_batches;
 mod limits;
 mod merges;
+mod page_cache;
 mod prefix_filters;
 mod range_deletes;
 mod read_only;

@@ -77,8 +77,9 @@ impl Keyspace {
     /// thread does not wait for data blocks.
     ///
     /// The future is ready immediately if the memtables and the block cache determine the result.
-    /// Otherwise an I/O thread of the database reads the blocks. That thread keeps many reads in
-    /// flight, so a single caller with many futures can saturate the disk.
+    /// The call also takes blocks of up to 16 KiB from the operating system's page cache, as long
+    /// as that usually succeeds. An I/O thread of the database reads all other blocks. It keeps
+    /// many reads in flight, so a single caller with many futures can saturate the disk.
     ///
     /// The result reflects the state at the time of this call, not of the first poll. The future
     /// works with any executor, and dropping it abandons the read.

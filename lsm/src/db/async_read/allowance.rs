@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 /// Blocks up to this size do not count against the allowance.
-pub(super) const UNCOUNTED_BYTES_MAX: usize = 16 << 10;
+pub(crate) const UNCOUNTED_BYTES_MAX: usize = 16 << 10;
 
 #[derive(Debug)]
 pub(super) struct Allowance {

@@ -8,4 +8,5 @@ mod reactor;
 
 pub use get_future::{GetFuture, MultiGetFuture};
 
+pub(crate) use allowance::UNCOUNTED_BYTES_MAX;
 pub(crate) use reactor::{PendingGet, Reactor};

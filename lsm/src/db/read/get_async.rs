@@ -2,13 +2,14 @@
 //! that continue on the reactor thread.
 //!
 //! Both open tables on the calling thread. An asynchronous read also loads the missing parts of
-//! filters and indexes there.
+//! filters and indexes there, and small blocks that are in the page cache. Copying such a block
+//! costs less than the two thread switches to the reactor and back.
 
 use crate::base::error::Result;
 use crate::base::hash::key_hash;
 use crate::base::key::{KeyspaceId, SequenceNumber};
 use crate::base::sync::LoadGuard;
-use crate::db::async_read::{GetFuture, PendingGet};
+use crate::db::async_read::{GetFuture, PendingGet, UNCOUNTED_BYTES_MAX};
 use crate::db::lookup::{KeySearch, SearchOutcome};
 use crate::db::read::get::Cached;
 use crate::db::read::options::ReadOptions;
@@ -74,9 +75,16 @@ impl DbInner {
         mode: ValueMode,
     ) -> Result<GetFuture> {
         let (read_state, mut search) = self.begin_search(keyspace, key, snapshot, mode)?;
-        let (reader, handle) = match search.advance(&read_state, key)? {
-            SearchOutcome::Done(value) => return Ok(GetFuture::ready(Ok(value))),
-            SearchOutcome::NeedsBlock(reader, handle) => (reader, handle),
+        let mut outcome = search.advance(&read_state, key)?;
+        let (reader, handle) = loop {
+            let (reader, handle) = match outcome {
+                SearchOutcome::Done(value) => return Ok(GetFuture::ready(Ok(value))),
+                SearchOutcome::NeedsBlock(reader, handle) => (reader, handle),
+            };
+            match reader.read_from_page_cache(handle, UNCOUNTED_BYTES_MAX, options.fill_cache)? {
+                Some(block) => outcome = search.resume(&block, &read_state, key)?,
+                None => break (reader, handle),
+            }
         };
         let (future, promise) = GetFuture::pending();
         let get = PendingGet {

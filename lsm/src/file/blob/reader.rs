@@ -6,6 +6,7 @@
 //! 2. Corruption is reported as [`Error::Corruption`] with the file and offset, and the reader
 //!    remembers the value's key.
 
+use crate::base::cache_only::check_may_read;
 use crate::base::error::{Error, Result};
 use crate::base::options::Compression;
 use crate::base::perf::{self, PerfContext};
@@ -123,7 +124,7 @@ impl BlobReader {
     /// Reads a large uncompressed value into the buffer that is returned, which saves a copy.
     #[cold]
     fn load_in_place(&self, key: &[u8], pointer: BlobPointer) -> Result<Block> {
-        let lease = self.lease(pointer);
+        let lease = self.lease(pointer)?;
         let mut stored = vec![0; pointer.frame.bytes as usize];
         let bytes_read = read_full(&*self.file, pointer.frame.offset.into(), &mut stored)
             .map_err(|error| Error::io("read", self.file.path(), error))?;
@@ -135,11 +136,13 @@ impl BlobReader {
         Ok(Block::from_value(stored).with_reclaim(lease))
     }
 
-    /// Charges a large value to the memory budget, unless the cache can account for it.
-    fn lease(&self, pointer: BlobPointer) -> LargeBlockLease {
+    /// Charges a large value to the memory budget, unless the cache can account for it. Fails in a
+    /// cache-only scan, for which loading the value takes too long.
+    fn lease(&self, pointer: BlobPointer) -> Result<LargeBlockLease> {
+        check_may_read(self.file.path())?;
         let (length, budget) = (pointer.value_bytes as usize, self.cache.budget());
         let bytes = if budget.is_cacheable(length) { 0 } else { length as u64 };
-        LargeBlockLease::new(budget.charge(MemoryCategory::Jobs, bytes))
+        Ok(LargeBlockLease::new(budget.charge(MemoryCategory::Jobs, bytes)))
     }
 
     /// Reads a value's frame and passes it to `consume`. The frame is short if the file is.
@@ -194,7 +197,7 @@ impl BlobReader {
             kind.check_built_in(&self.file.path().display().to_string())?;
         }
         let length = pointer.value_bytes as usize;
-        let lease = is_large(pointer).then(|| self.lease(pointer));
+        let lease = is_large(pointer).then(|| self.lease(pointer)).transpose()?;
         let mut value = self.cache.take_buffer(length);
         if kind == Compression::None {
             payload.clone_into(&mut value);

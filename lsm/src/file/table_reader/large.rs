@@ -5,6 +5,7 @@
 //! room for it.
 
 use super::{BlockHandle, TableReader};
+use crate::base::cache_only::check_may_read;
 use crate::base::error::Result;
 use crate::base::options::Compression;
 use crate::format::block::{Block, frame};
@@ -20,6 +21,7 @@ impl TableReader {
     /// Reads a block whose stored size is large.
     #[cold]
     pub(super) fn read_large(&self, handle: BlockHandle) -> Result<Block> {
+        check_may_read(self.file.path())?;
         let charge = self.charge_block(handle.bytes as usize);
         let mut stored = self.read_stored_block(handle)?;
         let (kind, payload) = self.open_frame(handle, &stored)?;
@@ -35,6 +37,7 @@ impl TableReader {
     /// Decodes a block that has been read and whose uncompressed size is large.
     #[cold]
     pub(super) fn decode_large(&self, handle: BlockHandle, stored: &[u8]) -> Result<Block> {
+        check_may_read(self.file.path())?;
         let (kind, payload) = self.open_frame(handle, stored)?;
         self.copy_out(handle, kind, payload)
     }

@@ -20,16 +20,6 @@ pub(super) fn open_for_update(path: &Path) -> io::Result<std::fs::File> {
     })
 }
 
-/// Fills `buffer` from the page cache without blocking. Returns false if some bytes are not cached
-/// or the kernel does not support `RWF_NOWAIT`; the buffer's contents are then unspecified.
-pub(super) fn read_cached(descriptor: RawFd, offset: u64, buffer: &mut [u8]) -> bool {
-    let Ok(offset) = libc::off64_t::try_from(offset) else { return false };
-    let vector = libc::iovec { iov_base: buffer.as_mut_ptr().cast(), iov_len: buffer.len() };
-    // SAFETY: the single iovec describes `buffer`, which is exclusively borrowed for the call.
-    let count = unsafe { libc::preadv2(descriptor, &vector, 1, offset, libc::RWF_NOWAIT) };
-    usize::try_from(count).is_ok_and(|count| count == buffer.len())
-}
-
 /// Returns the alignment for direct reads that `statx` reports (Linux 6.1 and later), or
 /// [`IO_ALIGN`] if it reports none.
 fn direct_read_unit(file: &std::fs::File) -> usize {
@@ -135,6 +125,18 @@ impl File for PosixFile {
 
     fn read_at(&self, offset: u64, buffer: &mut [u8]) -> io::Result<usize> {
         retry(|| self.file.read_at(buffer, offset))
+    }
+
+    fn read_cached_at(&self, offset: u64, buffer: &mut [u8]) -> bool {
+        // A direct read waits for the device even with `RWF_NOWAIT`.
+        let (Ok(offset), false) = (libc::off64_t::try_from(offset), self.direct()) else {
+            return false;
+        };
+        let vector = libc::iovec { iov_base: buffer.as_mut_ptr().cast(), iov_len: buffer.len() };
+        let descriptor = self.file.as_raw_fd();
+        // SAFETY: the single iovec describes `buffer`, which is exclusively borrowed for the call.
+        let count = unsafe { libc::preadv2(descriptor, &vector, 1, offset, libc::RWF_NOWAIT) };
+        usize::try_from(count).is_ok_and(|count| count == buffer.len())
     }
 
     fn write_at(&self, offset: u64, bytes: &[u8], durable: bool) -> io::Result<usize> {

@@ -6,7 +6,6 @@
 //!     └── page cache hit: completed inline ──────────────────────┘
 //! ```
 
-use super::file::read_cached;
 use super::pool::Pool;
 use crate::io::{Completion, Operation, Queue, Request, execute_blocking};
 use parking_lot::{Condvar, Mutex};
@@ -97,18 +96,12 @@ impl PosixQueue {
 
 impl Queue for PosixQueue {
     fn push(&mut self, mut request: Request) {
-        if request.operation == Operation::Read && !request.file.direct() {
-            // Pin the file for this attempt only, so that a pending request holds no descriptor.
-            let pinned = request.file.pinned();
-            let is_cache_hit =
-                pinned.as_ref().unwrap_or(&request.file).descriptor().is_some_and(|descriptor| {
-                    read_cached(descriptor, request.offset, &mut request.buffer)
-                });
-            if is_cache_hit {
-                let count = request.buffer.len();
-                let completion = Completion::from_request(request, Ok(count));
-                return self.shared.state.lock().completed.push_back(completion);
-            }
+        if request.operation == Operation::Read
+            && request.file.read_cached_at(request.offset, &mut request.buffer)
+        {
+            let count = request.buffer.len();
+            let completion = Completion::from_request(request, Ok(count));
+            return self.shared.state.lock().completed.push_back(completion);
         }
         loop {
             let mut state = self.shared.state.lock();

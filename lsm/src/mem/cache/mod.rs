@@ -265,18 +265,19 @@ impl BlockCache {
         load: impl FnOnce() -> Result<Arc<T>, E>,
         into_value: fn(Arc<T>) -> Value,
     ) -> Result<Arc<T>, E> {
+        let Some(key) = self.key(table_id, offset) else { return load() };
+        let insert = |it: &Arc<T>| self.insert_value(table_id, offset, into_value(Arc::clone(it)));
         // A thread that must not wait for the disk must not wait for another thread's read either.
-        let key = self.key(table_id, offset).filter(|_| !is_cache_only());
-        let Some(key) = key else { return load() };
+        if is_cache_only() {
+            return load().inspect(insert);
+        }
         for _ in 0..WAITS_MAX {
             let guard = self.store.loads.begin(key);
             if let Some(cached_value) = lookup() {
                 return Ok(cached_value);
             }
             if guard.is_some() {
-                let loaded = load()?;
-                self.insert_value(table_id, offset, into_value(Arc::clone(&loaded)));
-                return Ok(loaded);
+                return load().inspect(insert);
             }
         }
         load()
