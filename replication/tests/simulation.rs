@@ -67,6 +67,12 @@ fn scans_range_deletes_and_batches_keep_their_guarantees() {
 }
 
 #[test]
+fn groups_of_blind_writes_keep_their_guarantees() {
+    let counts = run_seeds(0..6, |number| Plan::from_seed(1028 + 16 * number), run);
+    assert!(std::env::var_os("TREERING_SEEDS").is_some() || counts["blind groups"] > 20);
+}
+
+#[test]
 fn raft_operations_succeed_without_faults() {
     let weather = NetworkConditions::RELIABLE;
     let plan = Plan { faults: Vec::new(), weather, ambushes: 0, ..Plan::raft_from_seed(1) };

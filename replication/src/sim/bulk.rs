@@ -2,13 +2,15 @@
 //!
 //! They drive the state machines of [`crate::bulk`] as the server does, with pages of a few
 //! entries. After a failure, and often without one, they continue from their cursor through another
-//! node. Batches add siblings, and range deletes replace them, all at `QUORUM`.
+//! node. Batches add siblings, or in seeds of their own overwrite the values, as imports do. Range
+//! deletes replace the values that they have read. All requests are at `QUORUM`.
 
 use super::check;
 use super::coverage::{self, Coverage, KEY_COUNT, PARTITION_COUNT, SORT_KEYS};
 use super::history::{Operation, Outcome, WorkloadKind, WriteId};
 use super::run::{SimEvent, Simulation};
 use crate::base::ids::NodeId;
+use crate::base::time::Timestamp;
 use crate::base::token::Tablets;
 use crate::bulk::{
     Attempts, PageId, RangeDelete, Scan, ScanOptions, ScanPage, Segment, Selection, batch_operation,
@@ -23,7 +25,7 @@ use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 
 const CLIENT_COUNT: usize = 4;
-/// In failure messages, the keys of the bulk clients are `Values` keys from this number on.
+/// In failure messages, the keys of the bulk clients start at this number.
 const FIRST_KEY: u64 = 1000;
 const TIMEOUT_MS: u32 = 700;
 /// A client that has no response after this time assumes that the node is dead.
@@ -38,6 +40,8 @@ pub(super) struct BulkClients {
     calls: BTreeMap<RequestId, Call>,
     history: Vec<Operation>,
     deletions: BTreeSet<WriteId>,
+    /// For each client, the latest timestamp of its acknowledged batch writes.
+    latest_times: [Timestamp; CLIENT_COUNT],
     /// How often each kind of step has succeeded, for the report.
     pub(super) counts: BTreeMap<&'static str, u64>,
 }
@@ -96,7 +100,7 @@ fn is_unknown(error: &RequestError) -> bool {
 
 impl Simulation<'_> {
     pub(super) fn start_bulk_clients(&mut self) {
-        if self.plan.seed % 4 == 2 {
+        if self.plan.seed % 4 == 2 || self.bulk_workload() == WorkloadKind::Over {
             for client in 0..CLIENT_COUNT {
                 self.bulk.tasks.push(Task::Idle { until_us: 0 });
                 self.schedule(1_000_000, SimEvent::PollBulk(client));
@@ -203,6 +207,19 @@ impl Simulation<'_> {
     fn bulk_tablets(&self) -> Tablets {
         let keyspace = self.cluster.keyspace(self.siblings_keyspace);
         keyspace.expect("the keyspace is never dropped").settings().tablets
+    }
+
+    fn bulk_workload(&self) -> WorkloadKind {
+        // The lower seeds stay unchanged, because the quick search for planted bugs relies on them.
+        let is_blind = self.plan.seed >= 1000 && self.plan.seed % 16 == 4;
+        if is_blind { WorkloadKind::Over } else { WorkloadKind::Values }
+    }
+
+    /// Returns a new operation on a key. Only the writes of a batch keep their client's session
+    /// order, so the reads and the deletions each count as one further client.
+    fn begin_bulk_operation(&self, client: usize, key: u64, begin_us: u64) -> Operation {
+        let workload = self.bulk_workload();
+        Operation { client, ..Operation::begin(workload, FIRST_KEY + key, Level::Quorum, begin_us) }
     }
 
     fn count(&mut self, step: &'static str) {
@@ -323,12 +340,7 @@ impl Simulation<'_> {
             let read = Operation {
                 end_us: self.now_us,
                 outcome: Outcome::Read(values.unwrap_or_default()),
-                ..Operation::begin(
-                    WorkloadKind::Values,
-                    FIRST_KEY + number,
-                    Level::Quorum,
-                    begin_us,
-                )
+                ..self.begin_bulk_operation(CLIENT_COUNT, number, begin_us)
             };
             found.extend(entry.map(|_| read.clone()));
             self.bulk.history.push(read);
@@ -438,7 +450,7 @@ impl Simulation<'_> {
                 write: Some(self.last_write),
                 is_deletion: true,
                 saw: read.found().cloned().unwrap_or_default(),
-                ..Operation::begin(read.discipline, read.key, read.level, self.now_us)
+                ..self.begin_bulk_operation(CLIENT_COUNT + 1, read.key - FIRST_KEY, self.now_us)
             });
         }
         (first_index..self.bulk.history.len()).collect()
@@ -465,12 +477,7 @@ impl Simulation<'_> {
             let operation = batch_operation(first, position);
             self.bulk.history.push(Operation {
                 write: Some(operation.0),
-                ..Operation::begin(
-                    WorkloadKind::Values,
-                    FIRST_KEY + key,
-                    Level::Quorum,
-                    self.now_us,
-                )
+                ..self.begin_bulk_operation(client, key, self.now_us)
             });
             let (index, attempts) = (self.bulk.history.len() - 1, Attempts::new(operation));
             writes.push(BatchWrite {
@@ -492,6 +499,10 @@ impl Simulation<'_> {
     /// Sends one write, or the first attempts of several as a group.
     fn send_batch_writes(&mut self, client: usize, node: NodeId, writes: &mut [BatchWrite]) {
         let mut request = self.new_write();
+        let is_blind = self.bulk_workload() == WorkloadKind::Over;
+        if is_blind {
+            request.after = self.bulk.latest_times[client];
+        }
         for write in writes.iter_mut() {
             let attempt = write.attempts.begin(self.now_us / 1000);
             if request.entries.is_empty() {
@@ -499,8 +510,13 @@ impl Simulation<'_> {
             }
             let value = self.bulk.history[write.index].write.unwrap_or_default();
             let entry = Entry::put(&coverage::key(write.key), value.to_le_bytes().to_vec());
-            request.entries.push(Entry { seen: Some(CausalContext::EMPTY), ..entry });
+            request
+                .entries
+                .push(Entry { seen: (!is_blind).then_some(CausalContext::EMPTY), ..entry });
             write.attempt_count += 1;
+        }
+        if is_blind && writes.len() > 1 {
+            self.count("blind groups");
         }
         let mode = if writes.len() > 1 { QuorumMode::Group } else { QuorumMode::Strict };
         let id = self.call_in_mode(client, node, request.into(), mode);
@@ -528,7 +544,11 @@ impl Simulation<'_> {
                 }
                 false
             }
-            Some(_) => {
+            Some(response) => {
+                if let Response::Written(receipt) = response {
+                    let latest = &mut self.bulk.latest_times[client];
+                    *latest = receipt.time.max(*latest);
+                }
                 self.count("batch writes");
                 self.end_write(write.index, Outcome::Written { is_deferred: false });
                 false
