@@ -2,7 +2,7 @@
 
 use super::request::Submission;
 use super::response::into_write_response;
-use crate::base::wire::v1::{Error, WriteOptions, WriteRequest, WriteResponse};
+use crate::base::wire::v1::{Error, Level, WriteOptions, WriteRequest, WriteResponse};
 use crate::driver::Completion;
 use prost::Message;
 use treering_replication::base::token::{Tablets, Token};
@@ -17,7 +17,7 @@ const GROUP_BYTES_MAX: usize = 64 << 10;
 /// Returns how many of the first `writes` can form a group. Below 2, there is none.
 pub(super) fn length(writes: &[WriteRequest], tablets: Tablets) -> usize {
     let Some(WriteRequest { key, options: Some(first), .. }) = writes.first() else { return 0 };
-    if !first.strict || first.age_ms > 0 {
+    if !first.strict || first.age_ms > 0 || first.level() == Level::Linearizable {
         return 0;
     }
     let (tablet, mut bytes) = (tablets.of(Token::of(key)), 0);
@@ -83,6 +83,19 @@ pub(super) fn divide(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn linearizable_writes_form_no_group() {
+        for (level, expected) in [(Level::Quorum, 2), (Level::Linearizable, 0)] {
+            let options = WriteOptions { level: level.into(), strict: true, ..Default::default() };
+            let writes = [7, 8].map(|operation| WriteRequest {
+                mutations: vec![Default::default()],
+                options: Some(WriteOptions { operation, ..options }),
+                ..Default::default()
+            });
+            assert_eq!(length(&writes, Tablets::new(1).unwrap()), expected);
+        }
+    }
 
     #[test]
     fn group_is_not_resubmitted_after_an_unknown_outcome_or_overload() {
