@@ -59,16 +59,28 @@ impl ResultSink {
                 true => Poll::Ready(None),
             });
             if let Some(result) = polled.await {
-                return self.deliver(ticket, result);
+                let Some(driver) = self.enqueue(ticket, result) else { return };
+                // Reads that have completed together form one batch, whose messages share packets.
+                tokio::task::yield_now().await;
+                return driver.process_inbox();
             }
         }
     }
 
     pub(super) fn deliver(&self, ticket: Ticket, result: StoreResult) {
-        let Some(driver) = self.driver.upgrade() else { return };
+        if let Some(driver) = self.enqueue(ticket, result) {
+            driver.process_shard(self.shard);
+        }
+    }
+
+    /// Adds a result to the inbox. The caller must then have the returned driver process it.
+    fn enqueue(&self, ticket: Ticket, result: StoreResult) -> Option<Arc<Driver>> {
+        let driver = self.driver.upgrade()?;
         let permit = self.reserve(&result);
         let event = Input::Event(Event::Stored { ticket, reply: result });
-        driver.submit(self.shard, [event].into_iter().chain(permit.map(Input::Release)));
+        let inputs = [event].into_iter().chain(permit.map(Input::Release));
+        driver.shards[self.shard].lock.enqueue(inputs);
+        Some(driver)
     }
 
     fn reserve(&self, result: &StoreResult) -> Option<Permit> {
