@@ -241,6 +241,11 @@ impl Leaf {
         Some(Leaf(u32::from_be_bytes(stored.try_into().ok()?)))
     }
 
+    /// Decodes the stored digest of a leaf. Returns `None` if it is not 8 bytes long.
+    pub(crate) fn decode_digest(stored: &[u8]) -> Option<u64> {
+        stored.try_into().ok().map(u64::from_le_bytes)
+    }
+
     /// Returns the span of the records in this leaf.
     pub fn span(self, tablets: Tablets) -> Span {
         let shift = Leaf::shift(tablets);

@@ -1,12 +1,14 @@
 //! Reads a page with [`PageLimits`] from the storage engine.
 
-use super::{ColumnFamily, PageLimits, Span, StoreResponse};
+use super::{ColumnFamily, Leaf, PageLimits, Span, StoreResponse};
 use bytes::{Bytes, BytesMut};
 use std::path::Path;
 use treering_lsm::{Error, Keyspace, ReadOptions, Snapshot, scan_cached};
 
-/// The thread that requests a short page gives up after this many bytes, which take about 50 µs.
+/// The thread that requests a short page gives up after this many bytes.
 const CACHED_BYTES_MAX: usize = 256 << 10;
+/// A page of up to this many entries spans few blocks, so most of a read-ahead would be wasted.
+const NO_READ_AHEAD_COUNT_MAX: u32 = 16;
 /// The entries of a page share buffers, which double in size up to this.
 const BUFFER_BYTES_MAX: usize = 256 << 10;
 
@@ -46,17 +48,18 @@ fn read_within(
     budget_bytes: usize,
 ) -> Result<Option<StoreResponse>, Error> {
     let is_records = matches!(family, ColumnFamily::Records(_));
+    let is_digests = matches!(family, ColumnFamily::Sums(_));
     // Readers keep single entries of the other column families, which would pin a shared buffer.
-    let shares_buffers = is_records || matches!(family, ColumnFamily::Sums(_));
+    let shares_buffers = is_records || is_digests;
     let options = ReadOptions {
         snapshot,
         // A scan of many partitions reads each block once, and would evict the working set.
         fill_cache: !is_records || span.first_token() == span.last_token(),
         lower_bound: Some(span.start.to_vec()),
         upper_bound: span.end.as_deref().map(<[u8]>::to_vec),
-        read_ahead: true,
+        read_ahead: limits.count_max > NO_READ_AHEAD_COUNT_MAX,
     };
-    if limits.reads_heads && matches!(family, ColumnFamily::Sums(_)) {
+    if limits.reads_heads && is_digests {
         return sum_digests(keyspace, &options).map(Some);
     }
     let mut cursor = match limits.reads_heads {
@@ -72,6 +75,9 @@ fn read_within(
         bytes += key.len() + value.len();
         if bytes > budget_bytes {
             return Ok(None);
+        }
+        if is_digests {
+            decode_digest(keyspace, value)?;
         }
         match shares_buffers {
             true => page.push(key, value, limits.count_max - count),
@@ -98,15 +104,19 @@ fn sum_digests(keyspace: &Keyspace, options: &ReadOptions) -> Result<StoreRespon
     let mut has_entry = cursor.seek_to_first()?;
     let (key, mut sum) = (has_entry.then(|| Bytes::copy_from_slice(cursor.key())), 0u64);
     while has_entry {
-        let Ok(digest) = cursor.value().try_into() else {
-            let detail = format!("a leaf digest has {} bytes instead of 8", cursor.value().len());
-            return Err(Error::corruption(Path::new(&keyspace.name()), 0, detail));
-        };
-        sum = sum.wrapping_add(u64::from_le_bytes(digest));
+        sum = sum.wrapping_add(decode_digest(keyspace, cursor.value())?);
         has_entry = cursor.next()?;
     }
     let entry = key.map(|key| (key, Bytes::copy_from_slice(&sum.to_le_bytes())));
     Ok(StoreResponse::Page { entries: Vec::from_iter(entry), is_last: true })
+}
+
+/// Decodes a leaf digest. A malformed one is corruption, which makes the node rebuild its tablet.
+fn decode_digest(keyspace: &Keyspace, stored: &[u8]) -> Result<u64, Error> {
+    Leaf::decode_digest(stored).ok_or_else(|| {
+        let detail = format!("a leaf digest has {} bytes instead of 8", stored.len());
+        Error::corruption(Path::new(&keyspace.name()), 0, detail)
+    })
 }
 
 /// The entries of a page, copied into a few shared buffers. Without a copy, each small value could

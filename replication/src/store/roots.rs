@@ -23,8 +23,8 @@ pub fn roots(store: &impl Store, id: KeyspaceId, tablets: Tablets) -> Result<Vec
         let StoreResponse::Page { entries, is_last } = store.carry_out(&request)? else { break };
         remaining_span = entries.last().filter(|_| !is_last).map(|(last, _)| span.after(last));
         for (leaf, digest) in entries {
-            let digest = digest[..].try_into().map(u64::from_le_bytes);
-            let (Some(leaf), Ok(digest)) = (Leaf::from_stored(&leaf), digest) else {
+            let digest = Leaf::decode_digest(&digest);
+            let (Some(leaf), Some(digest)) = (Leaf::from_stored(&leaf), digest) else {
                 return Err(StoreError::Damaged);
             };
             let root = roots.get_mut(leaf.tablet().0 as usize).ok_or(StoreError::Damaged)?;

@@ -165,7 +165,10 @@ impl Exchanges {
             return self.fail(id, span.is_some());
         };
         let Some(Span { start, end: leaf_end }) = span else {
-            exchange.digests = leaf_digests(exchange.request.tablet, &entries);
+            let Some(digests) = leaf_digests(exchange.request.tablet, &entries) else {
+                return self.fail(id, false);
+            };
+            exchange.digests = digests;
             let width = LEAVES_PER_TABLET as u16;
             return self.request_digests(cx, io, id, ExpectedResponse::RootDigest, vec![0], width);
         };

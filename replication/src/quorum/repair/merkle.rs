@@ -156,7 +156,7 @@ impl MerkleServer {
             }
             (MerkleCall::Digests(request, watermark), Ok(StoreResponse::Page { entries, .. })) => {
                 let DigestRequest { from, id, tablet, first_leaves, width, .. } = request;
-                let leaves = leaf_digests(tablet, &entries);
+                let Some(leaves) = leaf_digests(tablet, &entries) else { return };
                 let digest =
                     |first_leaf: u16| sum(leaves.iter().skip(first_leaf.into()).take(width.into()));
                 let digests = first_leaves.into_iter().map(digest).collect();
@@ -203,18 +203,15 @@ pub(super) fn scan_digests(cx: &EngineContext<'_>, tablet: TabletId) -> StoreReq
     StoreRequest::Scan(ColumnFamily::Sums(cx.id), digest_span(tablet), 1 << 20)
 }
 
-/// Returns one digest per leaf of the tablet. Leaves without a stored entry get 0.
-pub(super) fn leaf_digests(tablet: TabletId, entries: &[(Bytes, Bytes)]) -> Vec<u64> {
+/// Returns one digest per leaf of the tablet. Leaves without a stored entry get 0. Returns `None`
+/// if an entry is malformed.
+pub(super) fn leaf_digests(tablet: TabletId, entries: &[(Bytes, Bytes)]) -> Option<Vec<u64>> {
     let mut digests = vec![0; LEAVES_PER_TABLET as usize];
     for (key, value) in entries {
-        let leaf =
-            Leaf::from_stored(key).and_then(|leaf| leaf.0.checked_sub(Leaf::first(tablet).0));
-        let slot = leaf.and_then(|leaf| digests.get_mut(leaf as usize));
-        if let (Some(slot), Ok(digest)) = (slot, value[..].try_into()) {
-            *slot = u64::from_le_bytes(digest);
-        }
+        let index = Leaf::from_stored(key)?.0.checked_sub(Leaf::first(tablet).0)?;
+        *digests.get_mut(index as usize)? = Leaf::decode_digest(value)?;
     }
-    digests
+    Some(digests)
 }
 
 /// Combines digests into the digest of their parent.

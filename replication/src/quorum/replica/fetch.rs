@@ -146,9 +146,9 @@ fn send_digest(cx: &mut EngineContext<'_>, request: FetchRequest, digest: Option
 /// Returns the sum of the leaf digests in `reply`, or `None` if they could not all be read.
 fn sum_of_leaves(reply: StoreResult) -> Option<u64> {
     let Ok(StoreResponse::Page { entries, is_last: true }) = reply else { return None };
-    entries.iter().try_fold(0u64, |sum, (_, digest)| {
-        Some(sum.wrapping_add(u64::from_le_bytes(digest[..].try_into().ok()?)))
-    })
+    entries
+        .iter()
+        .try_fold(0u64, |sum, (_, digest)| Some(sum.wrapping_add(Leaf::decode_digest(digest)?)))
 }
 
 /// Returns the sum of the version hashes of a page. Returns `None` if a record cannot be decoded,
