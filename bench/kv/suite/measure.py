@@ -90,6 +90,8 @@ class Session:
                     try:
                         if name in errors:
                             raise BenchmarkError(errors[name])
+                        if not self.data_set.exceeds_memory:
+                            page_cache.fill(systems[name].directory)
                         if step not in clients:
                             clients[step] = self.fastest_client(systems[name], measurement)
                         wait_until_idle(list(systems.values()), 2 * self.parameters.seconds)

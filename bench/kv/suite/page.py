@@ -49,6 +49,8 @@ measurement. At full size it needs about 40 GB of disk. `--help` lists all optio
 from round to round. Each bulk round starts a new cluster. For the other rows each system is loaded
 once, and stays idle while another is measured. A measurement first waits a limited time for the
 compactions of all systems to end. Before the YCSB rounds, reads at `ALL` warm the caches.
+Unless the data set is larger than memory, the SST and blob files are read into the page cache
+before each timed workload, because the machine may have evicted those of an idle system.
 
 **Load generator.** `kv_bench` runs a closed loop with random values, and uses the current Rust
 client for both builds. Keys follow a Zipfian distribution. A short trial picks the fastest client

@@ -1,4 +1,4 @@
-"""Keeps a directory's files out of the page cache, which could hold the whole data set."""
+"""Keeps a directory's files in the page cache or out of it, as the data set requires."""
 
 import contextlib
 import os
@@ -7,6 +7,16 @@ from collections.abc import Iterator
 from pathlib import Path
 
 INTERVAL_S = 0.1
+
+
+def fill(directory: Path) -> None:
+    """Reads the SST and blob files. Some machines evict idle pages even with free memory."""
+    with Path(os.devnull).open("wb") as sink:
+        for path in (*directory.rglob("*.sst"), *directory.rglob("*.blob")):
+            # Compactions delete files.
+            with contextlib.suppress(FileNotFoundError), path.open("rb", buffering=0) as file:
+                while os.sendfile(sink.fileno(), file.fileno(), None, 1 << 30):
+                    pass
 
 
 def evict(directory: Path) -> None:
