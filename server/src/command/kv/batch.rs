@@ -99,7 +99,9 @@ impl Batch {
 
     fn parse(&self, input: &[u8], batch: OperationId) -> Result<Vec<Write>> {
         let too_large = |limit: String| {
-            Exit::Failed.with_message(format!("the batch exceeds {limit}; use `treering import`"))
+            Exit::Failed.with_message(format!(
+                "the batch exceeds {limit}; split the input, or use `treering import` for puts"
+            ))
         };
         if input.len() > INPUT_BYTES_MAX {
             return Err(too_large(format!("{} MiB", INPUT_BYTES_MAX >> 20)));
