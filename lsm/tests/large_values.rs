@@ -288,17 +288,19 @@ fn async_gets_awaited_in_any_order_finish_within_the_limit() {
         // The values compress well, so the blocks turn out to be large only when they are read.
         let mut store = Fixture::open(value_bytes(), 0, without_compactions());
         store.fill(value_count());
-        store.records.put(b"small", b"1").unwrap();
+        // Just too large for the calling thread to read it from the page cache.
+        let small = [1; 17 << 10];
+        store.records.put(b"small", &small).unwrap();
         store.db.flush().unwrap();
         let uncached = ReadOptions { fill_cache: false, ..ReadOptions::default() };
         let get = |key: &[u8]| store.records.get_async(key, &uncached);
         let mut futures: Vec<_> =
             (0..value_count()).map(|key_number| (key_number, get(&key(key_number)))).collect();
         // When this get returns, the reactor has also processed the gets above.
-        assert_eq!(block_on(get(b"small")).unwrap().unwrap(), b"1");
+        assert_eq!(block_on(get(b"small")).unwrap().unwrap()[..], small);
         futures.retain_mut(|(_, future)| poll_once(future).is_pending());
         assert!(futures.len() > value_count() / 2);
-        assert_eq!(block_on(get(b"small")).unwrap().unwrap(), b"1");
+        assert_eq!(block_on(get(b"small")).unwrap().unwrap()[..], small);
         for (number, future) in futures.into_iter().rev() {
             store.check(number, &block_on(future).unwrap().unwrap());
         }

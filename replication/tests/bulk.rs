@@ -318,7 +318,7 @@ fn small_pages_are_read_in_place_only_from_memory() {
     let store = open();
     assert_eq!(scan(&store, false, true), (false, numbered(0..2), RECORD_HEAD_BYTES.into()));
     assert_eq!(scan(&store, false, true), (true, numbered(0..2), RECORD_HEAD_BYTES.into()));
-    // The table is cached now, but the blob file is not.
+    // The table is open now, but the blob file is not.
     assert_eq!(scan(&store, false, false), (false, numbered(0..2), 5000));
     assert_eq!(scan(&store, false, false), (true, numbered(0..2), 5000));
 }

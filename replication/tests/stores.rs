@@ -159,4 +159,8 @@ fn lsm_store_adds_up_the_leaf_digests_of_a_span() {
     assert_eq!(sum_until(5), Err(StoreError::Damaged));
     let each_leaf = StoreRequest::Scan(family, Span { start: Bytes::new(), end: None }, 1 << 20);
     assert_eq!(store.carry_out(&each_leaf), Err(StoreError::Damaged));
+    let malformed_key = Change::Put(family, "key".into(), "8 bytes.".into());
+    let changes = vec![Change::Delete(family, Leaf(2).stored()), malformed_key];
+    store.carry_out(&StoreRequest::Write { changes, is_synced: false }).unwrap();
+    assert_eq!(store.carry_out(&each_leaf), Err(StoreError::Damaged));
 }

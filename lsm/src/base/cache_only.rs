@@ -8,8 +8,8 @@ use std::cell::Cell;
 use std::io;
 use std::path::Path;
 
-/// The number of bytes that one scan may read from the page cache. It bounds the time for which a
-/// scan over many deleted keys occupies its thread.
+/// The number of bytes that one scan may load from the page cache, after decompression. Without a
+/// limit, a scan over many deleted keys could load whole tables on a thread that must not block.
 const PAGE_CACHE_BYTES_MAX: usize = 512 << 10;
 
 thread_local! {
@@ -27,7 +27,8 @@ impl Drop for Restore {
 }
 
 /// Runs `scan`, in which cursors and ranges use only the memtables, the block cache, and up to
-/// 512 KiB from the operating system's page cache. Returns `None` if they need more than that.
+/// 512 KiB from the operating system's page cache. Returns `None` if they need more than that, or
+/// would have to open a file, use direct I/O, or load a large value (above 128 KiB).
 ///
 /// Use it on an asynchronous executor, and repeat the scan on a thread that may block if it returns
 /// `None`. `scan` must pass on the errors of its cursors, and must not write or call anything else
@@ -63,6 +64,13 @@ pub(crate) fn is_cache_only() -> bool {
 pub(crate) fn try_charge_read(bytes: usize) -> bool {
     let remaining = REMAINING_BYTES.get().and_then(|remaining| remaining.checked_sub(bytes));
     remaining.inspect(|_| REMAINING_BYTES.set(remaining)).is_some()
+}
+
+/// Counts the bytes by which decompression has enlarged a block that the scan has read.
+#[inline]
+pub(crate) fn charge_expansion(stored_bytes: usize, bytes: usize) {
+    let added_bytes = bytes.saturating_sub(stored_bytes);
+    REMAINING_BYTES.set(REMAINING_BYTES.get().map(|it| it.saturating_sub(added_bytes)));
 }
 
 /// Fails within [`scan_cached`]. Call it before opening `path` or loading a large block from it.

@@ -24,6 +24,7 @@ mod verify;
 pub use crate::format::index::BlockHandle;
 pub use verify::TableCheck;
 
+use crate::base::cache_only::charge_expansion;
 use crate::base::error::{Error, Result};
 use crate::base::hash::prefix_hash;
 use crate::base::key::{SequenceNumber, Tag};
@@ -500,6 +501,7 @@ impl TableReader {
                 } else {
                     let bytes_max = self.properties.largest_block as usize;
                     decompress(kind, payload, bytes_max.min(BLOCK_BYTES_MAX), &mut buffer)?;
+                    charge_expansion(payload.len(), buffer.len());
                 }
                 self.parse_block(buffer)
             });

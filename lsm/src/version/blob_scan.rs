@@ -1,5 +1,6 @@
 //! Resolves the blob pointers that a cursor meets.
 
+use crate::base::cache_only::is_cache_only;
 use crate::base::error::Result;
 use crate::base::slice::PinnedSlice;
 use crate::file::blob::{BlobReadAhead, pin_value};
@@ -66,8 +67,10 @@ impl BlobScan {
         }
         self.miss_count = self.miss_count.saturating_add(1);
         let is_huge = pointer.value_bytes as usize >= HUGE_VALUE_BYTES;
+        // A cache-only scan would spend its byte limit on values that it may not need.
+        let reads_ahead = self.miss_count > READ_AHEAD_AFTER_MISSES && !is_huge && !is_cache_only();
         let block = match &self.budget {
-            Some(budget) if self.miss_count > READ_AHEAD_AFTER_MISSES && !is_huge => self
+            Some(budget) if reads_ahead => self
                 .read_ahead
                 .get_or_insert_with(|| Box::new(BlobReadAhead::new(budget)))
                 .with_frame(reader, pointer, |stored| reader.decode(key, pointer, stored)),

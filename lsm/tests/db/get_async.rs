@@ -156,7 +156,7 @@ fn wait_for_all(futures: Vec<GetFuture>) -> Vec<Result<Option<Vec<u8>>, Error>> 
     }
 }
 
-/// Covers 1,000 gets in flight on every I/O backend, with both buffered and direct I/O.
+/// Covers 1,000 gets on every I/O backend. With direct I/O, they are in flight together.
 #[test]
 fn concurrent_async_gets_return_correct_values() {
     for disk in backends() {
@@ -187,7 +187,7 @@ fn concurrent_async_gets_return_correct_values() {
 }
 
 /// Blocks until `future` is ready. Like `wait_for_all`, it polls again only when woken.
-fn wait_for<F: Future>(future: F) -> F::Output {
+pub(crate) fn wait_for<F: Future>(future: F) -> F::Output {
     let signal = Arc::new(Signal::default());
     let waker = Waker::from(Arc::clone(&signal));
     let mut future = Box::pin(future);

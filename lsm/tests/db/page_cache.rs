@@ -1,10 +1,12 @@
 //! Tests the reads that must not wait for the disk, but may use the operating system's page cache.
 
+use crate::get_async::wait_for;
+use std::path::PathBuf;
 use std::pin::pin;
 use std::task::{Context, Poll, Waker};
 use tempfile::TempDir;
 use treering_lsm::io::posix::PosixDisk;
-use treering_lsm::io::{Disk, OpenMode};
+use treering_lsm::io::{Advice, Disk, OpenMode};
 use treering_lsm::{
     Cached, Db, Error, Keyspace, KeyspaceOptions, Options, ReadOptions, scan_cached,
 };
@@ -70,6 +72,19 @@ impl Fixture {
         get.poll(&mut Context::from_waker(Waker::noop())).map_ok(|value| value.unwrap().to_vec())
     }
 
+    fn files(&self, extension: &str) -> Vec<PathBuf> {
+        let entries = std::fs::read_dir(self.directory.path().join("db")).unwrap();
+        let paths = entries.map(|entry| entry.unwrap().path());
+        paths.filter(|path| path.extension().is_some_and(|it| it == extension)).collect()
+    }
+
+    fn evict(&self, extension: &str) {
+        for path in self.files(extension) {
+            let file = PosixDisk::new().open(&path, OpenMode::READ).unwrap();
+            file.advise(0, 1 << 30, Advice::DontNeed);
+        }
+    }
+
     fn is_in_block_cache(&self, index: usize) -> bool {
         let cached = self.keyspace.get_cached(&index.to_be_bytes(), &uncached());
         matches!(cached.unwrap(), Cached::Value(_))
@@ -102,9 +117,32 @@ fn gets_and_short_scans_complete_from_the_page_cache() {
 
 #[test]
 fn cached_scan_gives_up_at_its_byte_limit() {
-    let Some(fixture) = Fixture::new(&random_values(600, 1000), false, false) else { return };
-    assert_eq!(fixture.scan(600, &uncached()).unwrap(), None);
-    assert!(fixture.scan(200, &uncached()).unwrap().is_some(), "each scan has its own limit");
+    for values in [random_values(600, 1000), vec![vec![7; 1000]; 600]] {
+        for has_blobs in [false, true] {
+            let Some(fixture) = Fixture::new(&values, has_blobs, false) else { return };
+            assert_eq!(fixture.scan(600, &uncached()).unwrap(), None);
+            assert!(
+                fixture.scan(200, &uncached()).unwrap().is_some(),
+                "each scan has its own limit"
+            );
+        }
+    }
+}
+
+#[test]
+fn evicted_values_are_left_to_other_threads() {
+    let values = random_values(200, 1000);
+    let Some(fixture) = Fixture::new(&values, true, false) else { return };
+    let mut miss_count = 0;
+    for (index, value) in values.iter().enumerate() {
+        // The tables stay cached, so a get reads its first block inline.
+        fixture.evict("blob");
+        let get = fixture.keyspace.get_async(&index.to_be_bytes(), &uncached());
+        assert_eq!(wait_for(get).unwrap().as_deref(), Some(&value[..]));
+        // A fast disk can finish the read that the attempt starts, so not every scan must miss.
+        miss_count += usize::from(fixture.scan(20, &uncached()).unwrap().is_none());
+    }
+    assert!(miss_count > 0);
 }
 
 #[test]
@@ -134,12 +172,9 @@ fn corruption_in_the_page_cache_is_reported() {
         let Some(fixture) = Fixture::new(&random_values(20, 1000), has_blobs, false) else {
             return;
         };
-        for entry in std::fs::read_dir(fixture.directory.path().join("db")).unwrap() {
-            let path = entry.unwrap().path();
-            if path.extension().is_some_and(|it| it == extension) {
-                let file = std::fs::File::options().write(true).open(path).unwrap();
-                file.write_all_at(b"corrupt", 500).unwrap();
-            }
+        for path in fixture.files(extension) {
+            let file = std::fs::File::options().write(true).open(path).unwrap();
+            file.write_all_at(b"corrupt", 500).unwrap();
         }
         assert!(matches!(fixture.poll_get(0), Poll::Ready(Err(Error::Corruption { .. }))));
         assert!(matches!(fixture.scan(1, &uncached()), Err(Error::Corruption { .. })));

@@ -7,7 +7,8 @@ use treering_lsm::{Error, Keyspace, ReadOptions, Snapshot, scan_cached};
 
 /// The thread that requests a short page gives up after this many bytes.
 const CACHED_BYTES_MAX: usize = 256 << 10;
-/// A page of up to this many entries spans few blocks, so most of a read-ahead would be wasted.
+/// A page of up to this many entries usually spans few blocks, so [`read_cached`] does not read
+/// ahead for it. [`read`] always does, because it also gets the pages with many tombstones.
 const NO_READ_AHEAD_COUNT_MAX: u32 = 16;
 /// The entries of a page share buffers, which double in size up to this.
 const BUFFER_BYTES_MAX: usize = 256 << 10;
@@ -57,7 +58,7 @@ fn read_within(
         fill_cache: !is_records || span.first_token() == span.last_token(),
         lower_bound: Some(span.start.to_vec()),
         upper_bound: span.end.as_deref().map(<[u8]>::to_vec),
-        read_ahead: limits.count_max > NO_READ_AHEAD_COUNT_MAX,
+        read_ahead: budget_bytes > CACHED_BYTES_MAX || limits.count_max > NO_READ_AHEAD_COUNT_MAX,
     };
     if limits.reads_heads && is_digests {
         return sum_digests(keyspace, &options).map(Some);
@@ -77,7 +78,7 @@ fn read_within(
             return Ok(None);
         }
         if is_digests {
-            decode_digest(keyspace, value)?;
+            decode_digest(keyspace, key, value)?;
         }
         match shares_buffers {
             true => page.push(key, value, limits.count_max - count),
@@ -104,7 +105,7 @@ fn sum_digests(keyspace: &Keyspace, options: &ReadOptions) -> Result<StoreRespon
     let mut has_entry = cursor.seek_to_first()?;
     let (key, mut sum) = (has_entry.then(|| Bytes::copy_from_slice(cursor.key())), 0u64);
     while has_entry {
-        sum = sum.wrapping_add(decode_digest(keyspace, cursor.value())?);
+        sum = sum.wrapping_add(decode_digest(keyspace, cursor.key(), cursor.value())?);
         has_entry = cursor.next()?;
     }
     let entry = key.map(|key| (key, Bytes::copy_from_slice(&sum.to_le_bytes())));
@@ -112,9 +113,11 @@ fn sum_digests(keyspace: &Keyspace, options: &ReadOptions) -> Result<StoreRespon
 }
 
 /// Decodes a leaf digest. A malformed one is corruption, which makes the node rebuild its tablet.
-fn decode_digest(keyspace: &Keyspace, stored: &[u8]) -> Result<u64, Error> {
-    Leaf::decode_digest(stored).ok_or_else(|| {
-        let detail = format!("a leaf digest has {} bytes instead of 8", stored.len());
+fn decode_digest(keyspace: &Keyspace, key: &[u8], stored: &[u8]) -> Result<u64, Error> {
+    Leaf::from_stored(key).and(Leaf::decode_digest(stored)).ok_or_else(|| {
+        let (key_bytes, bytes) = (key.len(), stored.len());
+        let detail =
+            format!("a leaf and its digest have {key_bytes} and {bytes} bytes, not 4 and 8");
         Error::corruption(Path::new(&keyspace.name()), 0, detail)
     })
 }

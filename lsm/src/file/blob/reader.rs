@@ -6,7 +6,7 @@
 //! 2. Corruption is reported as [`Error::Corruption`] with the file and offset, and the reader
 //!    remembers the value's key.
 
-use crate::base::cache_only::check_may_read;
+use crate::base::cache_only::{charge_expansion, check_may_read};
 use crate::base::error::{Error, Result};
 use crate::base::options::Compression;
 use crate::base::perf::{self, PerfContext};
@@ -204,6 +204,7 @@ impl BlobReader {
         } else {
             decompress(kind, payload, length, &mut value)
                 .map_err(|detail| self.corruption(key, pointer, detail))?;
+            charge_expansion(payload.len(), length);
         }
         if value.len() != length {
             let detail = format!("the value has {} bytes, expected {length}", value.len());

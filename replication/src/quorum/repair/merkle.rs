@@ -156,6 +156,7 @@ impl MerkleServer {
             }
             (MerkleCall::Digests(request, watermark), Ok(StoreResponse::Page { entries, .. })) => {
                 let DigestRequest { from, id, tablet, first_leaves, width, .. } = request;
+                // As after a failed read, the requester times out.
                 let Some(leaves) = leaf_digests(tablet, &entries) else { return };
                 let digest =
                     |first_leaf: u16| sum(leaves.iter().skip(first_leaf.into()).take(width.into()));
