@@ -66,11 +66,11 @@ pub(crate) fn try_charge_read(bytes: usize) -> bool {
     remaining.inspect(|_| REMAINING_BYTES.set(remaining)).is_some()
 }
 
-/// Counts the bytes by which decompression has enlarged a block that the scan has read.
+/// Counts the bytes by which decompression has enlarged a block of `path`. Fails if they exceed the
+/// scan's limit: one read-ahead can supply many blocks, so the next read would be too late.
 #[inline]
-pub(crate) fn charge_expansion(stored_bytes: usize, bytes: usize) {
-    let added_bytes = bytes.saturating_sub(stored_bytes);
-    REMAINING_BYTES.set(REMAINING_BYTES.get().map(|it| it.saturating_sub(added_bytes)));
+pub(crate) fn charge_expansion(path: &Path, stored_bytes: usize, bytes: usize) -> Result<()> {
+    if try_charge_read(bytes.saturating_sub(stored_bytes)) { Ok(()) } else { check_may_read(path) }
 }
 
 /// Fails within [`scan_cached`]. Call it before opening `path` or loading a large block from it.

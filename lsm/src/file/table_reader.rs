@@ -501,11 +501,12 @@ impl TableReader {
                 } else {
                     let bytes_max = self.properties.largest_block as usize;
                     decompress(kind, payload, bytes_max.min(BLOCK_BYTES_MAX), &mut buffer)?;
-                    charge_expansion(payload.len(), buffer.len());
                 }
                 self.parse_block(buffer)
             });
-        decoded.map_err(|detail| self.corruption(handle, detail))
+        let block = decoded.map_err(|detail| self.corruption(handle, detail))?;
+        charge_expansion(self.file.path(), stored.len(), block.byte_length())?;
+        Ok(block)
     }
 
     /// Reads a stored block into the per-thread buffer and passes it to `consume`.

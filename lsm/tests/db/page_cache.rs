@@ -120,7 +120,7 @@ fn cached_scan_gives_up_at_its_byte_limit() {
     for values in [random_values(600, 1000), vec![vec![7; 1000]; 600]] {
         for has_blobs in [false, true] {
             let Some(fixture) = Fixture::new(&values, has_blobs, false) else { return };
-            assert_eq!(fixture.scan(600, &uncached()).unwrap(), None);
+            assert!(fixture.scan(600, &uncached()).unwrap().is_none(), "blobs: {has_blobs}");
             assert!(
                 fixture.scan(200, &uncached()).unwrap().is_some(),
                 "each scan has its own limit"
@@ -157,7 +157,7 @@ fn large_values_are_not_decompressed_by_the_caller() {
         let Some(fixture) = Fixture::new(&vec![vec![7; 1 << 20]; 2], has_blobs, false) else {
             return;
         };
-        assert_eq!(fixture.scan(1, &uncached()).unwrap(), None);
+        assert!(fixture.scan(1, &uncached()).unwrap().is_none());
         // The read of a large value starts only when its future is polled.
         let _get = fixture.keyspace.get_async(&0usize.to_be_bytes(), &ReadOptions::default());
         assert!(!fixture.is_in_block_cache(0));

@@ -204,7 +204,7 @@ impl BlobReader {
         } else {
             decompress(kind, payload, length, &mut value)
                 .map_err(|detail| self.corruption(key, pointer, detail))?;
-            charge_expansion(payload.len(), length);
+            charge_expansion(self.file.path(), payload.len(), length)?;
         }
         if value.len() != length {
             let detail = format!("the value has {} bytes, expected {length}", value.len());
