@@ -37,7 +37,7 @@ from ._errors import (
 from ._results import Change, Committed, Entry, Page, Receipt, Value
 from ._writes import Delete, Put, Transaction
 
-__version__ = "0.1.0"
+__version__ = "0.3.0"
 
 __all__ = [
     "AsyncClient",
