@@ -4,16 +4,16 @@
 //! The protocols do no I/O. Time, randomness, disk and network are inputs and outputs, so a whole
 //! cluster can run in one thread, with injected faults, and be replayed from a seed. The crate
 //! contains no server. A server drives one [`Node`](node::Node) per process, as
-//! [`sim::MiniCluster`] does in memory:
+//! [`sim::TestCluster`] does in memory:
 //!
 //! ```
 //! use treering_replication::base::ids::NodeId;
-//! use treering_replication::engine::{Entry, Level, Read, Response, Write};
-//! use treering_replication::node::create_engine;
-//! use treering_replication::sim::MiniCluster;
-//! use treering_replication::store::Key;
+//! use treering_replication::node::builtin_engine;
+//! use treering_replication::request::{Entry, Level, Read, Response, Write};
+//! use treering_replication::sim::TestCluster;
+//! use treering_replication::storage::Key;
 //!
-//! let mut cluster = MiniCluster::new(create_engine, 3);
+//! let mut cluster = TestCluster::new(builtin_engine, 3);
 //! let carts = cluster.create("quorum", 3, 8); // N = 3 replicas of each of 8 tablets
 //! let cart = Key::new(b"cart of ann", b"")?;
 //!
@@ -23,7 +23,7 @@
 //!
 //! cluster.stop(NodeId(1), true, 0); // Crash the node, with a power failure.
 //!
-//! let read = Read::keys(vec![cart.clone()], Level::Quorum); // R = 2, so W + R > N
+//! let read = Read::keys([cart.clone()], Level::Quorum); // R = 2, so W + R > N
 //! let Response::Read(page) = cluster.execute(NodeId(2), carts, read) else { panic!() };
 //! let current = &page.entries[0];
 //! assert_eq!(current.values[0].value, "tea");
@@ -38,7 +38,7 @@
 //!
 //! `docs/consistency.md` describes the guarantees of each consistency level, and
 //! `docs/internals/replication.md` covers repair and tablet migration. To write a custom
-//! replication engine, see [`engine`].
+//! replication engine, see [`protocol`].
 //!
 //! # Comparison with Dynamo
 //!
@@ -46,7 +46,7 @@
 //!
 //! - **N** is the [`ReplicationFactor`](placement::ReplicationFactor) of a keyspace. It can also be
 //!   set per datacenter.
-//! - **R and W** are the consistency [`Level`](engine::Level). It is chosen per request, not per
+//! - **R and W** are the consistency [`Level`](request::Level). It is chosen per request, not per
 //!   store, because a shopping cart and a password need different guarantees.
 //! - **Ring positions and virtual nodes** are [`Token`](base::token::Token)s and *tablets*
 //!   ([`Tablets`](base::token::Tablets)). A keyspace has a fixed number of equal tablets (strategy
@@ -55,7 +55,7 @@
 //!   N nodes and all nodes agree on it, because quorums overlap only within a known set.
 //! - **The coordinator** of a write is the replica that assigns its dot. As in the paper, a node
 //!   that is not a replica forwards the write to one. Any node coordinates the reads it receives.
-//! - **Sloppy quorums** apply only to [`Level::Any`](engine::Level::Any). Other levels count only
+//! - **Sloppy quorums** apply only to [`Level::Any`](request::Level::Any). Other levels count only
 //!   true replicas, because W + R > N guarantees nothing if fallback nodes count.
 //! - **Hinted handoff** stores only the key, on the coordinator. No fallback node holds the value.
 //!   Delivering a hint sends the latest record.
@@ -76,7 +76,7 @@
 //!   produces the [`Cluster`](cluster::Cluster) state, versioned by [`Epoch`](base::ids::Epoch),
 //!   because nodes that disagree on who owns a key can lose writes. Gossip only spreads failures
 //!   and load ([`membership`]).
-//! - **The local persistence engine** is a [`Store`](store::Store).
+//! - **The local persistence engine** is a [`Store`](storage::Store).
 //!
 //! # Layers
 //!
@@ -88,11 +88,12 @@
 //! | [`version`] | dots, version vectors, records and siblings |
 //! | [`placement`] | assignment of tablets to nodes by weight, datacenter and rack |
 //! | [`cluster`] | the agreed cluster state: nodes, keyspaces, replica sets and migrations |
-//! | [`store`] | the storage interface and the key encoding |
+//! | [`storage`] | the storage interface and the key encoding |
 //! | [`membership`] | failure detection, clock skew and load reports |
 //! | [`balance`] | tablet load, hot keys, and the swaps that even out load |
 //! | [`autoscale`] | the policy that derives a node count from the load |
-//! | [`engine`] | the replication engine interface, requests and responses |
+//! | [`request`] | client requests and their responses |
+//! | [`protocol`] | the interface of a replication engine |
 //! | [`bulk`] | operations that take many requests: scans, range deletes and batches |
 //! | [`quorum`] | the Dynamo-style engine: quorums, hints, anti-entropy and data transfer |
 //! | [`raft`] | the strongly consistent engine: one Raft group per tablet |
@@ -106,16 +107,20 @@ pub mod base;
 pub mod bulk;
 pub mod cluster;
 mod compat;
-pub mod engine;
 pub mod local;
 pub mod membership;
 pub mod node;
 pub mod placement;
+pub mod protocol;
 pub mod quorum;
 pub mod raft;
+pub mod request;
 #[cfg(feature = "sim")]
 pub mod sim;
-pub mod store;
+pub mod storage;
 pub mod version;
 
 pub use base::error::{Error, Result};
+
+#[doc(hidden)]
+pub use compat::{engine, store};

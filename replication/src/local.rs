@@ -7,15 +7,18 @@
 
 use crate::base::ids::{Epoch, NodeId};
 use crate::base::time::Timestamp;
-use crate::engine::{
-    Capabilities, DirectReads, Engine, EngineContext, Level, MessageClassifier, MessageSubject,
-    Page, ReadEntry, ReadTarget, Request, RequestError, RequestId, Response, Value, WriteReceipt,
+use crate::protocol::{
+    Capabilities, DirectReads, Engine, EngineContext, MessageClassifier, MessageSubject, RequestId,
 };
-use crate::store::{
-    Change, ColumnFamily, Key, PageLimits, StoreError, StoreRequest, StoreResponse,
+use crate::request::{
+    Entry, Level, Page, ReadEntry, ReadTarget, Request, RequestError, Response, Value, WriteReceipt,
+};
+use crate::storage::{
+    Change, ColumnFamily, Key, PageLimits, StoreError, StoreRequest, StoreResponse, StoreResult,
 };
 use crate::version::{CausalContext, OperationId, RecordView};
 use bytes::Bytes;
+use smallvec::SmallVec;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -73,13 +76,13 @@ fn read_entry(key: Key, value: Option<Bytes>) -> ReadEntry {
 
 fn page(entries: impl Iterator<Item = (Key, Option<Bytes>)>) -> Page {
     let entries = entries.map(|(key, value)| read_entry(key, value)).collect();
-    Page { entries, next: None, replica_count: 1 }
+    Page::new(entries)
 }
 
 #[derive(Debug)]
 enum PendingRequest {
     Write { operation: OperationId, is_synced: bool },
-    Read(Vec<Key>),
+    Read(SmallVec<[Key; 1]>),
     Scan(PageLimits),
 }
 
@@ -109,22 +112,21 @@ impl Local {
         if self.is_disk_full && self.probe_token.is_none() {
             self.last_token += 1;
             self.probe_token = Some(self.last_token);
-            cx.store(self.last_token, StoreRequest::Write { changes: Vec::new(), is_synced: true });
+            cx.request_store(
+                self.last_token,
+                StoreRequest::Write { changes: Vec::new(), is_synced: true },
+            );
         }
     }
 }
 
 impl Engine for Local {
     fn capabilities(&self) -> Capabilities {
-        Capabilities { scans: true, ..Capabilities::default() }
+        Capabilities { scans: true, reverse_scans: true, ..Capabilities::default() }
     }
 
     fn message_classifier(&self) -> Option<MessageClassifier> {
         Some(|_| MessageSubject::Any)
-    }
-
-    fn supports_page_limits(&self) -> bool {
-        true
     }
 
     fn start(&mut self, cx: &mut EngineContext<'_>) {
@@ -136,6 +138,7 @@ impl Engine for Local {
         let level = match &request {
             Request::Write(write) => write.level,
             Request::Read(read) => read.level,
+            _ => unreachable!("the node rejects requests beyond the capabilities"),
         };
         if let Level::Count(count) = level
             && count != 1
@@ -162,7 +165,7 @@ impl Engine for Local {
                     return cx.respond_error(id, error);
                 }
                 cx.count_write(&write);
-                let change = |entry: crate::engine::Entry| match entry.value {
+                let change = |entry: Entry| match entry.value {
                     Some(value) => Change::Put(column_family, entry.key.stored().clone(), value),
                     None => Change::Delete(column_family, entry.key.stored().clone()),
                 };
@@ -173,33 +176,29 @@ impl Engine for Local {
                     StoreRequest::Write { changes, is_synced },
                 )
             }
-            Request::Read(read) => match (read.what.page_limits(), read.what) {
+            Request::Read(read) => match (read.target.page_limits(), read.target) {
                 (_, ReadTarget::Keys(keys)) => {
                     let stored_keys = keys.iter().map(|key| key.stored().clone()).collect();
-                    (PendingRequest::Read(keys), StoreRequest::Read(column_family, stored_keys))
+                    (PendingRequest::Read(keys), StoreRequest::read(column_family, stored_keys))
                 }
                 (limits, ReadTarget::Span { span, .. }) => {
                     let mut limits = limits.expect("a span has page limits");
                     // The values are not records, so they have no heads and no tombstones.
                     (limits.reads_heads, limits.counts_values) = (false, false);
-                    let scan = StoreRequest::Scan(column_family, span, limits.to_byte_limit());
+                    let scan = StoreRequest::Scan(column_family, span, limits);
                     (PendingRequest::Scan(limits), scan)
                 }
             },
+            _ => unreachable!("the request has a level"),
         };
         self.last_token += 1;
         self.in_flight.insert(self.last_token, (id, pending));
-        cx.store(self.last_token, store_request);
+        cx.request_store(self.last_token, store_request);
     }
 
     fn receive(&mut self, _: &mut EngineContext<'_>, _: NodeId, _: Epoch, _: Bytes) {}
 
-    fn stored(
-        &mut self,
-        cx: &mut EngineContext<'_>,
-        token: u64,
-        store_response: Result<StoreResponse, StoreError>,
-    ) {
+    fn stored(&mut self, cx: &mut EngineContext<'_>, token: u64, store_response: StoreResult) {
         if store_response == Err(StoreError::NoSpace) {
             self.is_disk_full = true;
         }
@@ -245,19 +244,19 @@ impl Engine for Local {
                 | PendingRequest::Scan(_)
                 | PendingRequest::Write { is_synced: false, .. },
                 Err(StoreError::NoSpace),
-            ) => Response::Refused(RequestError::NoSpace),
+            ) => Response::Error(RequestError::NoSpace),
             (PendingRequest::Write { operation, .. }, Err(StoreError::NoSpace)) => {
-                Response::Refused(self.disk_full_error(operation))
+                Response::Error(self.disk_full_error(operation))
             }
             // The write may still appear when the store is reopened.
             (PendingRequest::Write { operation, .. }, Err(_)) => {
-                Response::Refused(RequestError::Unknown { operation, acknowledged: 0 })
+                Response::Error(RequestError::Unknown { operation, acknowledged: 0 })
             }
             (PendingRequest::Read(_) | PendingRequest::Scan(_), Err(error)) => {
-                Response::Refused(RequestError::StoreFailed { detail: error.to_string() })
+                Response::Error(RequestError::StoreFailed { detail: error.to_string() })
             }
         };
-        cx.respond(request, response);
+        cx.send_response(request, response);
     }
 
     fn wake(&mut self, cx: &mut EngineContext<'_>, _: u64) {

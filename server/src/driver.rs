@@ -1,6 +1,6 @@
 //! Runs the replication state machine ([`Node`]) against real storage, network and clocks.
 //!
-//! The state machine does no I/O. The driver feeds it events, and executes the actions that it
+//! The state machine does no I/O. The driver feeds it inputs, and performs the outputs that it
 //! returns: requests to the local store, messages to peers, responses to clients and proposals to
 //! the metadata (Raft) log.
 //!
@@ -15,7 +15,7 @@
 //! Connection threads do not wait for the disk:
 //!
 //! - Uncached blocks are read through the storage engine's asynchronous I/O, and the result arrives
-//!   as a later event.
+//!   as a later input.
 //! - Scans run on a pool of threads, unless they are small and find everything in memory.
 //! - Synced writes are applied immediately, and one thread syncs the WAL for all of them.
 //! - While the storage engine throttles writes, only the worker threads run the state machine.
@@ -33,6 +33,7 @@ mod combining_lock;
 mod corruption;
 mod direct;
 mod load;
+mod outputs;
 mod results;
 mod scan_pool;
 mod shard;
@@ -49,7 +50,7 @@ use cluster_time::AtomicClusterTime;
 use load::LoadMeter;
 use parking_lot::Mutex;
 use scan_pool::ScanJob;
-use shard::{Input, ShardRunner};
+use shard::{Job, ShardRunner};
 use smallvec::SmallVec;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -58,16 +59,13 @@ use std::time::Duration;
 use treering_replication::base::ids::{Epoch, KeyspaceId, NodeId};
 use treering_replication::base::token::Tablets;
 use treering_replication::cluster::Command;
-use treering_replication::engine::{
-    DirectReads, OrderedRequest, OrderedResponse, QuorumMode, Request, RequestError, Response,
-    Version,
-};
-use treering_replication::node::{Event, Gauges, Node, Routes, combine_gauges};
-use treering_replication::store::LsmStore;
+use treering_replication::node::{Gauges, Input, Node, Routes, combine_gauges};
+use treering_replication::protocol::DirectReads;
+use treering_replication::request::{Request, RequestError, Response};
+use treering_replication::storage::LsmStore;
 
-// Former names, kept so that existing programs still compile.
 #[doc(hidden)]
-pub use self::ResponseCallback as Reaction;
+pub use crate::compat::driver::*;
 
 /// New requests and messages are rejected once the inbox of their shard holds this many inputs,
 /// which is about 100 ms of work.
@@ -82,32 +80,13 @@ const THROTTLED_INBOX_COUNT_MAX: usize = 1 << 10;
 /// others. Fewer inputs do not repay the wake-up, and the packets and syncs of a divided batch.
 const PARALLEL_COUNT_MIN: usize = 64;
 /// The retry delay sent with an overload rejection.
-const RETRY_AFTER_MS: u32 = 100;
-
-/// A callback that receives the response to a client request.
-pub type ResponseCallback = Box<dyn FnOnce(Response) + Send>;
-
-/// A response, and the number of substitutes that it counts in place of replicas.
-#[derive(Debug)]
-pub(crate) struct Completion {
-    pub(crate) response: Response,
-    pub(crate) substitute_count: u8,
-    /// The session token, if the keyspace has versions. The `Kv` service sets it.
-    pub(crate) version: Option<Version>,
-}
-
-impl From<Response> for Completion {
-    fn from(response: Response) -> Completion {
-        Completion { response, substitute_count: 0, version: None }
-    }
-}
+pub(crate) const RETRY_AFTER_MS: u32 = 100;
 
 /// The direct read handle of a keyspace, and its division into tablets.
 type KeyspaceReads = (Arc<dyn DirectReads>, Tablets);
 
-type CompletionCallback = Box<dyn FnOnce(Completion) + Send>;
-
-type OrderedCallback = Box<dyn FnOnce(OrderedResponse) + Send>;
+/// Receives the response to a client request.
+type Callback = Box<dyn FnOnce(Response) + Send>;
 
 /// The state that request threads need from the control shard. It is replaced when the epoch (the
 /// version of the cluster metadata) changes.
@@ -143,99 +122,47 @@ pub struct Driver {
 }
 
 impl Driver {
-    /// Submits a client request. `callback` is called once, on any thread. It must not block or
-    /// submit another request.
-    pub fn request(
-        &self,
-        keyspace: KeyspaceId,
-        request: Request,
-        callback: impl FnOnce(Response) + Send + 'static,
-    ) {
-        if self.enqueue_request(keyspace, request, callback) {
-            self.process_inbox();
-        }
-    }
-
-    /// Like [`Driver::request`], but only queues the request, so that several can be batched.
+    /// Queues a client request. `callback` is called once, on any thread. It must not block or
+    /// queue another request.
     ///
     /// Returns true if the request was queued. The caller must then call [`Driver::process_inbox`]
-    /// before it waits for anything. Returns false if the request was rejected, in which case
-    /// `callback` has already been called.
+    /// before it waits for anything, and the requests that it has queued until then form one burst.
+    /// Returns false if the node is draining or the inbox is full, after calling `callback`.
     #[must_use]
-    pub fn enqueue_request(
+    pub fn enqueue(
         &self,
         keyspace: KeyspaceId,
         request: Request,
         callback: impl FnOnce(Response) + Send + 'static,
     ) -> bool {
-        let request = (request, QuorumMode::Default);
-        self.enqueue_in_mode(keyspace, request, |completion| callback(completion.response))
+        self.enqueue_boxed(keyspace, request, Box::new(callback))
     }
 
-    /// Like [`Driver::enqueue_request`], for a request that may be sloppy.
-    #[must_use]
-    pub(crate) fn enqueue_in_mode(
-        &self,
-        keyspace: KeyspaceId,
-        (request, mode): (Request, QuorumMode),
-        callback: impl FnOnce(Completion) + Send + 'static,
-    ) -> bool {
-        let shard = self.routes.load().shards.shard_of_request(keyspace, &request);
-        self.enqueue_client_input(
-            shard,
-            Input::Request(keyspace, request, mode, Box::new(callback)),
-        )
-    }
-
-    /// Like [`Driver::enqueue_request`], for a request that needs a total order of writes.
-    #[must_use]
-    pub(crate) fn enqueue_ordered(
-        &self,
-        keyspace: KeyspaceId,
-        request: OrderedRequest,
-        callback: impl FnOnce(OrderedResponse) + Send + 'static,
-    ) -> bool {
-        let shard = self.routes.load().shards.shard_of_ordered(keyspace, &request);
-        self.enqueue_client_input(shard, Input::Ordered(keyspace, request, Box::new(callback)))
-    }
-
-    /// Queues a client request, or rejects it if the node is draining or the inbox is full.
-    fn enqueue_client_input(&self, shard: usize, input: Input) -> bool {
+    fn enqueue_boxed(&self, keyspace: KeyspaceId, request: Request, callback: Callback) -> bool {
+        let overloaded =
+            |retry_after_ms| Response::Error(RequestError::Overloaded { retry_after_ms });
         if self.is_draining.load(Ordering::Relaxed) {
-            input.reject(RequestError::Overloaded { retry_after_ms: 0 });
+            callback(overloaded(0));
             return false;
         }
         let inbox_count_max = match self.is_write_throttled() {
             true => THROTTLED_INBOX_COUNT_MAX / (self.shards.len() - 1).clamp(1, 4),
             false => INBOX_COUNT_MAX,
         };
-        let Err(input) = self.shards[shard].lock.try_enqueue(inbox_count_max, input) else {
+        let shard = &self.shards[self.routes.load().shards.shard_for(keyspace, &request)];
+        let job = Job::Request(keyspace, request, callback);
+        let Err(Job::Request(.., callback)) = shard.lock.try_enqueue(inbox_count_max, job) else {
             return true;
         };
         self.load.count_rejection();
-        input.reject(RequestError::Overloaded { retry_after_ms: RETRY_AFTER_MS });
+        callback(overloaded(RETRY_AFTER_MS));
         false
     }
 
-    /// Submits a client request and waits for its response.
-    pub async fn execute(&self, keyspace: KeyspaceId, request: Request) -> Response {
-        let (sender, response) = tokio::sync::oneshot::channel();
-        // The error to return if the node shuts down before it responds.
-        let shutdown_error = match &request {
-            Request::Write(write) => {
-                RequestError::Unknown { operation: write.operation, acknowledged: 0 }
-            }
-            Request::Read(_) => RequestError::Overloaded { retry_after_ms: RETRY_AFTER_MS },
-        };
-        // Sending fails only if the caller has stopped waiting.
-        self.request(keyspace, request, move |response| drop(sender.send(response)));
-        response.await.unwrap_or(Response::Refused(shutdown_error))
-    }
-
-    /// Delivers an event to the control shard.
-    pub fn notify(&self, event: Event) {
-        if self.admit_event(0, &event) {
-            self.submit(0, [Input::Event(event)]);
+    /// Passes an input that is not a client request to the control shard.
+    pub fn deliver(&self, input: Input) {
+        if self.admit_input(0, &input) {
+            self.submit(0, [Job::Input(input)]);
         }
     }
 
@@ -262,17 +189,15 @@ impl Driver {
                 let bytes = group.iter().map(|(_, message)| message.len()).sum();
                 self.received_bytes.fetch_add(bytes, Ordering::Relaxed);
                 let messages = group.iter_mut().map(|(_, message)| std::mem::take(message));
-                lock.enqueue(
-                    messages.map(|message| Input::Event(Event::Message { from, message })),
-                );
+                lock.enqueue(messages.map(|message| Job::Input(Input::Message { from, message })));
             }
         }
     }
 
-    /// Counts an event that is about to enter the inbox of `shard`. Returns false if it is a
+    /// Counts an input that is about to enter the inbox of `shard`. Returns false if it is a
     /// message for which that inbox has no room.
-    fn admit_event(&self, shard: usize, event: &Event) -> bool {
-        let Event::Message { message, .. } = event else { return true };
+    fn admit_input(&self, shard: usize, input: &Input) -> bool {
+        let Input::Message { message, .. } = input else { return true };
         let has_room = self.shards[shard].lock.inbox_len() < INBOX_COUNT_MAX;
         if has_room {
             self.received_bytes.fetch_add(message.len(), Ordering::Relaxed);
@@ -338,7 +263,7 @@ impl Driver {
             // completed or registered its callback.
             let is_done = (0..self.shards.len()).all(|index| {
                 self.shards[index].lock.inbox_len() == 0
-                    && self.with_shard(index, |state| !state.has_requests())
+                    && self.with_shard(index, |state| !state.outputs.has_requests())
             });
             if is_done || self.clock.elapsed() >= deadline {
                 return;
@@ -356,8 +281,8 @@ impl Driver {
         self.store.db().is_slowing_writes()
     }
 
-    fn submit(&self, shard: usize, inputs: impl IntoIterator<Item = Input>) {
-        self.shards[shard].lock.enqueue(inputs);
+    fn submit(&self, shard: usize, jobs: impl IntoIterator<Item = Job>) {
+        self.shards[shard].lock.enqueue(jobs);
         self.process_shard(shard);
     }
 
@@ -386,7 +311,7 @@ impl Driver {
         let lock = &self.shards[index].lock;
         match self.is_write_throttled() {
             true => lock.hand_off(),
-            false => lock.try_process(|state, inputs| self.process_inputs(state, inputs)),
+            false => lock.try_process(|state, jobs| self.process_jobs(state, jobs)),
         }
     }
 }

@@ -166,7 +166,7 @@ mod tests {
     use super::*;
     use crate::balance::KEY_PREFIX_BYTES;
     use crate::base::token::Tablets;
-    use crate::store::Key;
+    use crate::storage::Key;
 
     const KEYSPACE: KeyspaceId = KeyspaceId(1);
 

@@ -3,7 +3,7 @@
 use crate::base::coding::take_varint;
 use crate::base::ids::KeyspaceId;
 use crate::base::token::{Tablets, Token};
-use crate::store::token_of;
+use crate::storage::token_of;
 use bytes::Bytes;
 use std::collections::BTreeMap;
 

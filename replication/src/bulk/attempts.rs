@@ -14,9 +14,9 @@ pub fn batch_operation(batch: OperationId, index: usize) -> OperationId {
 /// The options that identify one attempt of a write.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct Attempt {
-    /// The [`Write::operation`](crate::engine::Write::operation).
+    /// The [`Write::operation`](crate::request::Write::operation).
     pub operation: OperationId,
-    /// The [`Write::age_ms`](crate::engine::Write::age_ms).
+    /// The [`Write::age_ms`](crate::request::Write::age_ms).
     pub age_ms: Option<u32>,
 }
 

@@ -8,8 +8,8 @@
 //! which the rest of the span starts, or ends in a reverse scan. It is empty if nothing remains. A
 //! cursor names no node, replica set or epoch, so it stays valid when tablets move.
 
-use crate::engine::RequestError;
-use crate::store::{KEY_BYTES_MAX, Span};
+use crate::request::RequestError;
+use crate::storage::{KEY_BYTES_MAX, Span};
 use bytes::Bytes;
 use std::ops::RangeInclusive;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
@@ -82,7 +82,7 @@ fn checksum(bytes: &[u8]) -> [u8; 4] {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::Key;
+    use crate::storage::Key;
 
     #[test]
     fn position_after_the_longest_key_is_accepted_and_a_longer_one_is_not() {

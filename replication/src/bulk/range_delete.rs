@@ -7,15 +7,15 @@ use super::scan::{Scan, ScanOptions, ScanPage};
 use super::selection::Selection;
 use crate::base::planted::{Bug, planted};
 use crate::base::token::Tablets;
-use crate::engine::{ENTRY_COUNT_MAX, Entry, Page, ReadEntry, ReadTarget, RequestError, Write};
+use crate::request::{ENTRY_COUNT_MAX, Entry, Page, ReadEntry, ReadTarget, RequestError, Write};
 
 /// Separates the cursors of range deletes from those of scans.
 const SCOPE: u64 = 0x6465_6c65_7465;
 
 /// A range delete in progress.
 ///
-/// Its driver executes [`RangeDelete::next_read`], passes the response to
-/// [`RangeDelete::advance`], and executes the write. If a write fails, the driver starts a new
+/// Its driver executes [`RangeDelete::next_target`], passes the response to
+/// [`RangeDelete::consume`], and executes the write. If a write fails, the driver starts a new
 /// range delete from the cursor of the last page whose write succeeded.
 #[derive(Debug)]
 pub struct RangeDelete {
@@ -52,10 +52,10 @@ impl RangeDelete {
     }
 
     /// Returns the read of the next page, or `None` at the end. It returns the same read until
-    /// [`RangeDelete::advance`] is called.
-    pub fn next_read(&mut self) -> Option<ReadTarget> {
+    /// [`RangeDelete::consume`] is called.
+    pub fn next_target(&mut self) -> Option<ReadTarget> {
         self.scan.rewind();
-        self.scan.next_read(1).map(|(_, target)| target)
+        self.scan.next_target(1).map(|(_, target)| target)
     }
 
     /// Returns the only page of a range delete that has no read.
@@ -66,8 +66,8 @@ impl RangeDelete {
     /// Consumes the response to the read, and adds the deletions to `write`, which must have no
     /// entries. Returns the page that is deleted once `write` has succeeded. The write must be
     /// skipped if the page is empty.
-    pub fn advance(&mut self, page: Page, write: &mut Write) -> ScanPage {
-        let page = self.scan.advance(page);
+    pub fn consume(&mut self, page: Page, write: &mut Write) -> ScanPage {
+        let page = self.scan.consume(page);
         let deletion = |entry: &ReadEntry| {
             // An engine without causal contexts returns empty ones, and accepts none.
             let has_context = !entry.seen.context.is_empty() && !planted(Bug::RangeDeleteBlind);

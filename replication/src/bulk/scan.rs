@@ -11,8 +11,8 @@ use super::selection::Selection;
 use crate::base::planted::{Bug, planted};
 use crate::base::time::Timestamp;
 use crate::base::token::Tablets;
-use crate::engine::{PAGE_BYTES_MAX, Page, ReadEntry, ReadTarget, RequestError};
-use crate::store::{Leaf, PageLimits, Span, token_of};
+use crate::request::{PAGE_BYTES_MAX, Page, ReadEntry, ReadTarget, RequestError};
+use crate::storage::{Leaf, PageLimits, Span, token_of};
 use bytes::Bytes;
 use std::collections::VecDeque;
 
@@ -82,8 +82,8 @@ struct Part {
 
 /// A scan in progress.
 ///
-/// Until [`Scan::is_done`], its driver executes each [`Scan::next_read`], waits for the response to
-/// [`Scan::awaited`], and passes it to [`Scan::advance`].
+/// Until [`Scan::is_done`], its driver executes each [`Scan::next_target`], waits for the response to
+/// [`Scan::awaited`], and passes it to [`Scan::consume`].
 #[derive(Debug)]
 pub struct Scan {
     tablets: Tablets,
@@ -118,7 +118,7 @@ impl Scan {
             cursor if cursor.is_empty() => Some(span),
             cursor => cursors.resume(span, &cursor)?,
         };
-        options.page_bytes = options.page_bytes.min(PAGE_BYTES_MAX);
+        options.page_bytes = 1 << options.page_bytes.clamp(1, PAGE_BYTES_MAX).ilog2();
         let parts = span.filter(|span| !is_empty(span)).map(|span| Part { span, read: None });
         Ok(Scan {
             tablets,
@@ -145,7 +145,7 @@ impl Scan {
 
     /// Returns the next read to execute, unless enough are outstanding. At most `depth_max` are,
     /// but the read of the next page is never held back.
-    pub fn next_read(&mut self, depth_max: usize) -> Option<(PageId, ReadTarget)> {
+    pub fn next_target(&mut self, depth_max: usize) -> Option<(PageId, ReadTarget)> {
         let index = self.parts.iter().position(|part| part.read.is_none())?;
         let outstanding_count = self.parts.iter().filter(|part| part.read.is_some()).count();
         if self.is_done() || index > 0 && outstanding_count >= self.depth.min(depth_max) {
@@ -155,7 +155,7 @@ impl Scan {
         self.last_read += 1;
         let count_max = self.count_max().map_or(u64::MAX, |count| count.max(self.count_min));
         let limits = PageLimits {
-            count_max: count_max.try_into().unwrap_or(u32::MAX),
+            count_max: count_max.min(PageLimits::NO_COUNT.into()) as u32,
             is_reverse: self.options.is_reverse,
             reads_heads: self.options.is_keys_only,
             counts_values: true,
@@ -163,7 +163,7 @@ impl Scan {
         };
         let (id, part) = (PageId(self.last_read), &mut self.parts[index]);
         part.read = Some(id);
-        Some((id, ReadTarget::Span { span: part.span.clone(), bytes_max: limits.encode() }))
+        Some((id, ReadTarget::Span { span: part.span.clone(), limits }))
     }
 
     /// Returns the read whose response is the next page.
@@ -181,7 +181,7 @@ impl Scan {
     ///
     /// # Panics
     /// If no read is awaited.
-    pub fn advance(&mut self, page: Page) -> ScanPage {
+    pub fn consume(&mut self, page: Page) -> ScanPage {
         let part = self.parts.pop_front().filter(|part| part.read.is_some());
         let Part { span, .. } = part.expect("a response follows its read");
         let Page { mut entries, mut next, .. } = page;

@@ -2,8 +2,8 @@
 
 use crate::base::ids::TabletId;
 use crate::base::token::Tablets;
-use crate::engine::RequestError;
-use crate::store::{KEY_BYTES_MAX, Key, Span};
+use crate::request::RequestError;
+use crate::storage::{KEY_BYTES_MAX, Key, Span};
 use bytes::Bytes;
 
 /// Longer bounds are truncated. No sort key is that long, so no comparison changes.

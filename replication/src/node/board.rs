@@ -2,7 +2,8 @@
 //!
 //! The control shard publishes a [`View`] of the node at every heartbeat tick, and at once after an
 //! urgent change. Each tablet shard loads the latest view before every step, and publishes a
-//! [`ShardStatus`]. A step takes a lock here only if one of the two has changed.
+//! [`ShardStatus`]. A step takes a lock here only if one of the two has changed. For a tablet
+//! shard, a step is a whole burst of inputs.
 //!
 //! Invariants:
 //! 1. A step that begins after a view was published uses that view or a later one.
@@ -13,8 +14,8 @@
 use super::routes::Routes;
 use crate::base::ids::{Epoch, KeyspaceId, NodeId};
 use crate::cluster::Cluster;
-use crate::engine::{DirectReads, Identity};
 use crate::membership::Peers;
+use crate::protocol::{DirectReads, Identity};
 use crate::version::{Dot, Incarnation};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -20,7 +20,7 @@ pub(super) const ANSWERS_PROBES: u8 = 4;
 pub(super) const IS_PROBE: u8 = 8;
 /// The sender considers the receiver unreachable.
 pub(super) const IS_UNANSWERED: u8 = 16;
-/// The sender serves digests, and pages with [`PageLimits`](crate::store::PageLimits).
+/// The sender serves digests, and pages with [`PageLimits`](crate::storage::PageLimits).
 pub(super) const SERVES_DIGESTS: u8 = 64;
 
 /// Reads the flags from the bytes after a heartbeat. The cluster time, if present, precedes them

@@ -1,27 +1,34 @@
 //! Runs the engines of one shard, and owns the state that they share.
 
+use super::io::Io;
+use super::requests;
 use crate::balance::Traffic;
 use crate::base::arena::BytesArena;
 use crate::base::budget::Budgets;
 use crate::base::ids::{Epoch, KeyspaceId, NodeId};
-use crate::cluster::Cluster;
-use crate::engine::{
-    Action, DirectReads, Engine, EngineContext, Identity, Now, OrderedResponse, RequestId,
-    ShardPosition, SharedState, Timers,
-};
+use crate::cluster::{Cluster, Keyspace};
 use crate::membership::{CounterHistory, Peers};
-use crate::store::{ColumnFamily, Span};
-use bytes::Bytes;
+use crate::protocol::{
+    DirectReads, Engine, EngineContext, EngineFactory, Identity, Output, RequestId, ShardPosition,
+    SharedState,
+};
+use crate::request::{Request, RequestError, Response};
+use crate::storage::{ColumnFamily, Span};
+use std::any::Any;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 /// The gauges and counters of each keyspace.
 pub type Gauges = Vec<(KeyspaceId, Vec<(&'static str, u64)>)>;
 
+pub(super) type NewEngines = Vec<(KeyspaceId, Box<dyn Engine + Send>)>;
+
+/// What the adapter of a released interface keeps between the steps of a shard.
+pub(crate) type AdapterState = Option<Box<dyn Any + Send>>;
+
 /// The state of the node that its engines can read during a step.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct NodeState<'a> {
-    pub(super) now: Now,
     pub(super) id: NodeId,
     pub(super) cluster: &'a Cluster,
     pub(super) peers: &'a Peers,
@@ -30,41 +37,99 @@ pub(super) struct NodeState<'a> {
     pub(super) allows_sloppy_quorums: bool,
 }
 
-#[derive(Debug, Default)]
 pub(super) struct EngineHost {
+    factory: EngineFactory,
+    pub(super) io: Io,
     pub(super) position: ShardPosition,
     pub(super) engines: BTreeMap<KeyspaceId, Box<dyn Engine + Send>>,
     pub(super) identity: Identity,
     pub(super) counter_history: CounterHistory,
-    pub(super) timers: Timers,
     pub(super) budgets: Budgets,
     pub(super) shared: Arc<SharedState>,
     pub(super) traffic: Traffic,
-    /// The responses of the current step that counted substitutes, and how many.
-    pub(super) substitute_counts: Vec<(RequestId, u8)>,
-    /// The responses to ordered requests that the driver has yet to take.
-    pub(super) ordered_responses: Vec<(RequestId, OrderedResponse)>,
     /// The peers that engines have sent messages to. They are due for a probe.
     pub(super) contacted: BTreeSet<NodeId>,
-    /// Messages for other shards, as (shard, sender, message with its envelope).
-    pub(super) passed_on: Vec<(usize, NodeId, Bytes)>,
-    pub(super) arena: BytesArena,
+    arena: BytesArena,
+    pub(super) adapter_state: AdapterState,
+}
+
+impl std::fmt::Debug for EngineHost {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        self.engines.fmt(f)
+    }
 }
 
 impl EngineHost {
+    /// Creates the host of a control shard.
+    pub(super) fn new(factory: EngineFactory) -> EngineHost {
+        EngineHost {
+            factory,
+            io: Io::default(),
+            position: ShardPosition::default(),
+            engines: BTreeMap::new(),
+            identity: Identity::default(),
+            counter_history: CounterHistory::default(),
+            budgets: Budgets::default(),
+            shared: Arc::default(),
+            traffic: Traffic::default(),
+            contacted: BTreeSet::new(),
+            arena: BytesArena::default(),
+            adapter_state: None,
+        }
+    }
+
+    /// Creates the host of another shard of the same node.
+    pub(super) fn for_shard(&self, position: ShardPosition) -> EngineHost {
+        let (budgets, shared) = (self.budgets.clone(), Arc::clone(&self.shared));
+        EngineHost { position, budgets, shared, ..EngineHost::new(Arc::clone(&self.factory)) }
+    }
+
+    pub(super) fn create_engine(&self, keyspace: &Keyspace) -> Option<Box<dyn Engine + Send>> {
+        (self.factory)(&keyspace.settings().engine)
+    }
+
+    /// Returns whether the first incarnation has begun. Later ones affect only the assignment of
+    /// dots, so the node keeps serving between them.
+    pub(super) fn has_started(&self) -> bool {
+        self.identity.process() != 0
+    }
+
+    /// Passes a client request to the engine of its keyspace, or rejects it.
+    pub(super) fn request(
+        &mut self,
+        node: NodeState<'_>,
+        id: RequestId,
+        keyspace: KeyspaceId,
+        mut request: Request,
+    ) {
+        if !self.has_started() {
+            return self.reject(id, RequestError::Overloaded { retry_after_ms: 50 });
+        }
+        let capabilities = self.engines.get(&keyspace).map(|engine| engine.capabilities());
+        match requests::admit(node.cluster, keyspace, capabilities, &mut request) {
+            Ok(()) => {
+                self.with_engine(node, keyspace, |engine, cx| engine.request(cx, id, request))
+            }
+            Err(error) => self.reject(id, error),
+        }
+    }
+
+    pub(super) fn reject(&mut self, id: RequestId, error: RequestError) {
+        self.io.outputs.push(Output::Respond { id, response: Response::Error(error) });
+    }
+
     /// Runs `step` on the engine of keyspace `id`, if there is one.
     pub(super) fn with_engine(
         &mut self,
         node: NodeState<'_>,
         id: KeyspaceId,
-        actions: &mut Vec<Action>,
         step: impl FnOnce(&mut dyn Engine, &mut EngineContext<'_>),
     ) {
         let Some(engine) = self.engines.get_mut(&id) else { return };
         let keyspace =
             node.cluster.keyspace(id).expect("an engine is removed together with its keyspace");
         let mut cx = EngineContext {
-            now: node.now,
+            now: self.io.now,
             node: node.id,
             id,
             cluster: node.cluster,
@@ -77,34 +142,26 @@ impl EngineHost {
             allows_sloppy_quorums: node.allows_sloppy_quorums,
             shard: self.position,
             shared: &self.shared,
-            timers: &mut self.timers,
+            timers: &mut self.io.timers,
             budgets: &self.budgets,
-            substitute_counts: &mut self.substitute_counts,
-            ordered_responses: &mut self.ordered_responses,
             traffic: &mut self.traffic,
-            passed_on: &mut self.passed_on,
             arena: &mut self.arena,
-            actions,
+            outputs: &mut self.io.outputs,
         };
-        let action_count = cx.actions.len();
+        let output_count = cx.outputs.len();
         step(&mut **engine, &mut cx);
-        for action in &actions[action_count..] {
-            if let Action::Send { to, .. } = action {
+        for output in &self.io.outputs[output_count..] {
+            if let Output::Send { to, .. } = output {
                 self.contacted.insert(*to);
             }
         }
     }
 
     /// Stops the engines of the keyspaces that `next` no longer has.
-    pub(super) fn stop_dropped(
-        &mut self,
-        node: NodeState<'_>,
-        next: &Cluster,
-        actions: &mut Vec<Action>,
-    ) {
+    pub(super) fn stop_dropped(&mut self, node: NodeState<'_>, next: &Cluster) {
         let ids = self.engines.keys().copied().filter(|id| next.keyspace(*id).is_err());
         for id in ids.collect::<Vec<KeyspaceId>>() {
-            self.with_engine(node, id, actions, |engine, cx| engine.dropped(cx));
+            self.with_engine(node, id, |engine, cx| engine.dropped(cx));
             self.engines.remove(&id);
         }
     }
@@ -114,17 +171,16 @@ impl EngineHost {
         &mut self,
         node: NodeState<'_>,
         previous: &Cluster,
-        new_engines: Vec<(KeyspaceId, Box<dyn Engine + Send>)>,
-        actions: &mut Vec<Action>,
+        new_engines: NewEngines,
     ) {
         for (id, engine) in new_engines {
             self.engines.insert(id, engine);
-            self.with_engine(node, id, actions, |engine, cx| engine.start(cx));
+            self.with_engine(node, id, |engine, cx| engine.start(cx));
         }
         let has_same_nodes = previous.nodes == node.cluster.nodes;
         for id in self.engines.keys().copied().collect::<Vec<KeyspaceId>>() {
             let is_unchanged = has_same_nodes && node.cluster.has_same_keyspace(previous, id);
-            self.with_engine(node, id, actions, |engine, cx| match is_unchanged {
+            self.with_engine(node, id, |engine, cx| match is_unchanged {
                 true => engine.other_keyspace_changed(cx),
                 false => engine.cluster_changed(cx),
             });
@@ -136,19 +192,10 @@ impl EngineHost {
         node: NodeState<'_>,
         family: ColumnFamily,
         span: &Span,
-        actions: &mut Vec<Action>,
     ) {
-        if let ColumnFamily::Records(id) | ColumnFamily::Sums(id) | ColumnFamily::Graves(id) =
-            family
-        {
-            self.with_engine(node, id, actions, |engine, cx| {
-                engine.corruption_found(cx, family, span)
-            });
+        if let Some(id) = family.keyspace() {
+            self.with_engine(node, id, |engine, cx| engine.corruption_found(cx, family, span));
         }
-    }
-
-    pub(super) fn substitute_count(&self, request: RequestId) -> u8 {
-        self.substitute_counts.iter().find(|(id, _)| *id == request).map_or(0, |(_, count)| *count)
     }
 
     pub(super) fn direct_reads(&self) -> BTreeMap<KeyspaceId, Arc<dyn DirectReads>> {

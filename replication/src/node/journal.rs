@@ -10,7 +10,7 @@
 //! proportional to the changes.
 
 use crate::cluster::Cluster;
-use crate::store::{Change, ColumnFamily, Span, StoreRequest};
+use crate::storage::{Change, ColumnFamily, PageLimits, Span, StoreRequest};
 use bytes::Bytes;
 
 const CHECKPOINT_KEY: &[u8] = b"cluster";
@@ -34,7 +34,7 @@ impl Journal {
     /// Returns the store request that reads the checkpoint and all deltas.
     pub(super) fn load_request() -> StoreRequest {
         let span = Span { start: Bytes::from_static(CHECKPOINT_KEY), ..Span::prefix(DELTA_PREFIX) };
-        StoreRequest::Scan(ColumnFamily::System, span, usize::MAX)
+        StoreRequest::Scan(ColumnFamily::System, span, PageLimits::UNLIMITED)
     }
 
     /// Rebuilds the saved state from the response to [`Journal::load_request`]. Returns `None` if

@@ -1,124 +1,74 @@
-//! Validates client requests, and passes them to the engine of their keyspace.
+//! Checks a client request against the limits, and against the capabilities of its engine.
 
-use super::host::{EngineHost, NodeState};
 use crate::base::ids::KeyspaceId;
-use crate::engine::{
-    Action, Level, OrderedRequest, OrderedResponse, QuorumMode, Read, Request, RequestError,
-    RequestId, Write,
-};
+use crate::cluster::Cluster;
+use crate::protocol::Capabilities;
+use crate::request::{Level, QuorumMode, ReadTarget, Request, RequestError, Write};
 
-fn missing_engine(node: NodeState<'_>, keyspace: KeyspaceId) -> RequestError {
-    RequestError::invalid(match node.cluster.keyspace(keyspace) {
-        Ok(state) => format!(
-            "the keyspace uses the replication engine {:?}, which this node does not have",
-            state.settings().engine
-        ),
-        Err(_) => format!("keyspace {keyspace} is not known on this node"),
-    })
+/// Checks a request and caps its timeout. `capabilities` are those of the keyspace's engine, or
+/// `None` if the shard has none.
+pub(super) fn admit(
+    cluster: &Cluster,
+    keyspace: KeyspaceId,
+    capabilities: Option<Capabilities>,
+    request: &mut Request,
+) -> Result<(), RequestError> {
+    let Ok(state) = cluster.keyspace(keyspace) else {
+        return Err(RequestError::invalid(format!(
+            "keyspace {keyspace} is not known on this node"
+        )));
+    };
+    let settings = state.settings();
+    request.check(settings.tablets)?;
+    if let Request::Write(write) | Request::Group(write) = request
+        && write.deferred_at.is_some()
+    {
+        let detail = "the write's `deferred_at` field is reserved for nodes; leave it unset";
+        return Err(RequestError::invalid(detail));
+    }
+    let engine = &settings.engine;
+    let Some(capabilities) = capabilities else {
+        return Err(RequestError::invalid(format!(
+            "the keyspace uses the replication engine {engine:?}, which this node does not have"
+        )));
+    };
+    if request.needs_versions() {
+        if !capabilities.versions {
+            return Err(RequestError::no_versions(&settings.name, engine));
+        }
+    } else if let Some(feature) = missing_feature(request, capabilities) {
+        return Err(RequestError::invalid(format!(
+            "the replication engine {engine:?} of this keyspace does not support {feature}"
+        )));
+    }
+    // The protocols assume that no message of a request is in flight for longer than `retry_ms`.
+    let timeout_ms = request.timeout_ms_mut();
+    *timeout_ms = settings.retry_ms.min(*timeout_ms);
+    Ok(())
 }
 
-impl EngineHost {
-    pub(super) fn ordered_request(
-        &mut self,
-        node: NodeState<'_>,
-        (id, keyspace): (RequestId, KeyspaceId),
-        request: OrderedRequest,
-        actions: &mut Vec<Action>,
-    ) {
-        let error = match request.check() {
-            Err(error) => error,
-            _ if self.identity.process() == 0 => RequestError::Overloaded { retry_after_ms: 50 },
-            _ if !self.engines.contains_key(&keyspace) => missing_engine(node, keyspace),
-            _ => {
-                return self.with_engine(node, keyspace, actions, |engine, cx| {
-                    engine.ordered_request(cx, id, request)
-                });
-            }
-        };
-        self.ordered_responses.push((id, OrderedResponse::Refused(error)));
-    }
-
-    pub(super) fn request(
-        &mut self,
-        node: NodeState<'_>,
-        (id, keyspace): (RequestId, KeyspaceId),
-        mut request: Request,
-        mode: QuorumMode,
-        actions: &mut Vec<Action>,
-    ) {
-        let mut reject = |error| {
-            let response = crate::engine::Response::Refused(error);
-            actions.push(Action::Answer { request: id, answer: response });
-        };
-        // Only the first incarnation is required here. Later ones affect only the assignment of
-        // dots, so the node keeps serving between them.
-        if self.identity.process() == 0 {
-            return reject(RequestError::Overloaded { retry_after_ms: 50 });
+/// Returns a feature that a read, a write or a group needs, and that the engine lacks.
+fn missing_feature(request: &Request, has: Capabilities) -> Option<&'static str> {
+    let has_context = |write: &Write| write.entries.iter().any(|entry| entry.seen.is_some());
+    let (level, mode) = match request {
+        Request::Read(read) => (read.level, read.mode),
+        Request::Write(write) | Request::Group(write) => (write.level, write.mode),
+        Request::Transaction(_) | Request::Changes(_) => return None,
+    };
+    Some(match (level, request) {
+        (Level::Linearizable, _) if !has.linearizable => "linearizable reads and writes",
+        (Level::LocalQuorum | Level::EachQuorum, _) if !has.datacenters => {
+            "datacenter-aware consistency levels"
         }
-        let checked = match &request {
-            Request::Write(write) if mode == QuorumMode::Group => {
-                let state = node.cluster.keyspace(keyspace);
-                let state = state.map_err(|_| missing_engine(node, keyspace));
-                state.and_then(|state| write.check_group(state.settings().tablets))
-            }
-            _ => request.check(),
-        };
-        if let Err(error) = checked {
-            return reject(error);
+        (_, Request::Write(it) | Request::Group(it)) if !has.siblings && has_context(it) => {
+            "contexts"
         }
-        if matches!(&request, Request::Write(Write { taken: Some(_), .. })) {
-            return reject(RequestError::invalid(
-                "the write's `taken` field is reserved for nodes; leave it unset",
-            ));
+        (_, Request::Read(it)) if !has.scans && matches!(it.target, ReadTarget::Span { .. }) => {
+            "scans"
         }
-        let Some(engine) = self.engines.get(&keyspace) else {
-            return reject(missing_engine(node, keyspace));
-        };
-        let capabilities = engine.capabilities();
-        let mut lacks_reverse = false;
-        if let Request::Read(read) = &mut request
-            && !engine.supports_page_limits()
-        {
-            lacks_reverse = read.what.is_reverse();
-            read.what.keep_only_byte_limit();
-        }
-        let (level, has_context, is_scan) = match &request {
-            Request::Write(write) => {
-                (write.level, write.entries.iter().any(|entry| entry.seen.is_some()), false)
-            }
-            Request::Read(read) => {
-                (read.level, false, matches!(read.what, crate::engine::ReadTarget::Span { .. }))
-            }
-        };
-        let missing_feature = match level {
-            Level::Linearizable if !capabilities.linearizable => {
-                Some("linearizable reads and writes")
-            }
-            Level::LocalQuorum | Level::EachQuorum if !capabilities.datacenters => {
-                Some("datacenter-aware consistency levels")
-            }
-            _ if has_context && !capabilities.siblings => Some("contexts"),
-            _ if is_scan && !capabilities.scans => Some("scans"),
-            _ if lacks_reverse => Some("reverse scans"),
-            _ => None,
-        };
-        if let Some(missing_feature) = missing_feature {
-            let settings = node.cluster.keyspace(keyspace).map(|keyspace| keyspace.settings());
-            let name = settings.map_or("", |settings| &settings.engine);
-            let detail = format!(
-                "the replication engine {name:?} of this keyspace does not support \
-                 {missing_feature}"
-            );
-            return reject(RequestError::invalid(detail));
-        }
-        let retry_ms = node.cluster.keyspace(keyspace).map_or(0, |it| it.settings().retry_ms);
-        let (Request::Write(Write { timeout_ms, .. }) | Request::Read(Read { timeout_ms, .. })) =
-            &mut request;
-        // The protocol assumes that no message of a request is in flight for longer than
-        // `retry_ms`.
-        *timeout_ms = (*timeout_ms).min(retry_ms);
-        self.with_engine(node, keyspace, actions, |engine, cx| {
-            engine.request_in_mode(cx, id, request, mode)
-        });
-    }
+        (_, Request::Read(it)) if !has.reverse_scans && it.target.is_reverse() => "reverse scans",
+        (_, Request::Group(_)) if !has.groups => "groups of writes",
+        _ if mode == QuorumMode::Sloppy && !has.sloppy_quorums => "sloppy quorums",
+        _ => return None,
+    })
 }

@@ -4,10 +4,10 @@ use crate::base::coding::take_varint;
 use crate::base::ids::{Epoch, KeyspaceId, TabletId};
 use crate::base::planted::{Bug, planted};
 use crate::base::token::Tablets;
-use crate::engine::{
-    MessageClassifier, MessageSubject, OrderedRequest, ReadTarget, Request, SharedState,
-    shard_of_id, shard_of_tablet,
+use crate::protocol::{
+    MessageClassifier, MessageSubject, SharedState, shard_of_id, shard_of_tablet,
 };
+use crate::request::Request;
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -28,24 +28,10 @@ pub struct Routes {
 
 impl Routes {
     /// Returns the shard that serves a client request.
-    pub fn shard_of_request(&self, keyspace: KeyspaceId, request: &Request) -> usize {
+    pub fn shard_for(&self, keyspace: KeyspaceId, request: &Request) -> usize {
         let Some((tablets, _)) = self.keyspaces.get(&keyspace) else { return 0 };
-        let token = match request {
-            Request::Write(write) => write.entries.first().map(|entry| entry.key.token()),
-            Request::Read(read) => match &read.what {
-                ReadTarget::Keys(keys) => keys.first().map(|key| key.token()),
-                ReadTarget::Span { span, .. } => Some(span.first_token()),
-            },
-        };
-        let token = token.filter(|_| !planted(Bug::RequestOnWrongShard));
+        let token = request.token().filter(|_| !planted(Bug::RequestOnWrongShard));
         let tablet = token.map_or(TabletId(0), |token| tablets.of(token));
-        shard_of_tablet(keyspace, tablet, self.shard_count)
-    }
-
-    /// Like [`Routes::shard_of_request`], for an ordered request.
-    pub fn shard_of_ordered(&self, keyspace: KeyspaceId, request: &OrderedRequest) -> usize {
-        let Some((tablets, _)) = self.keyspaces.get(&keyspace) else { return 0 };
-        let tablet = request.token().map_or(TabletId(0), |token| tablets.of(token));
         shard_of_tablet(keyspace, tablet, self.shard_count)
     }
 

@@ -1,127 +1,144 @@
-//! The control shard's side of a divided node: publishes its state to the tablet shards, and acts
-//! on theirs.
+//! The control shard's side of a divided node: maintains the routes, publishes its state to the
+//! tablet shards, and reads theirs.
 
-use super::Node;
 use super::board::{Board, View};
+use super::host::{EngineHost, NewEngines, NodeState};
 use super::routes::Routes;
-use crate::base::ids::{Epoch, KeyspaceId};
+use crate::base::ids::{Epoch, KeyspaceId, NodeId};
 use crate::base::token::Tablets;
 use crate::cluster::Cluster;
-use crate::engine::{Action, DirectReads, Level, shard_of_tablet};
-use crate::store::token_of;
+use crate::protocol::{DirectReads, Identity, Output, shard_of_tablet};
+use crate::request::Level;
+use crate::storage::token_of;
 use crate::version::{Incarnation, RecordView};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct ShardControl {
-    pub(super) board: Arc<Board>,
+    pub(super) routes: Arc<Routes>,
+    /// Set if the node has tablet shards.
+    board: Option<Arc<Board>>,
     status_version: u64,
     /// The cluster state for the next view, or `None` if it has changed since the last one.
-    pub(super) cluster: Option<Arc<Cluster>>,
+    cluster: Option<Arc<Cluster>>,
     incarnations: Option<(Incarnation, Incarnation)>,
     /// The newest epoch that all tablet shards have adopted.
     adopted_epoch: Epoch,
+    /// The write counter at the start of the current step.
+    loaded_counter: u64,
     /// The current step must publish a view.
-    pub(super) is_view_due: bool,
-    /// The tablet shards must take a step, to see the latest view.
-    pub(super) wakes_shards: bool,
+    is_view_due: bool,
+    /// The tablet shards must take a step, to see that view.
+    wakes_shards: bool,
 }
 
 impl ShardControl {
-    pub(super) fn new(board: Arc<Board>) -> ShardControl {
-        ShardControl {
-            board,
-            status_version: 0,
-            cluster: None,
-            incarnations: None,
-            adopted_epoch: Epoch(0),
-            is_view_due: false,
-            wakes_shards: false,
-        }
+    pub(super) fn new(routes: Routes, board: Arc<Board>) -> ShardControl {
+        ShardControl { routes: Arc::new(routes), board: Some(board), ..ShardControl::default() }
     }
 
-    pub(super) fn begin_incarnation(&mut self, incarnation: Incarnation) {
-        let first = self.incarnations.map_or(incarnation, |(first, _)| first);
-        self.incarnations = Some((first, incarnation));
-        (self.is_view_due, self.wakes_shards) = (true, true);
-    }
-}
-
-impl Node {
-    /// Returns the routes for the current epoch. Without tablet shards, they all lead to shard 0.
-    pub fn routes(&self) -> &Arc<Routes> {
-        &self.routes
-    }
-
-    /// Returns the newest epoch that every shard has adopted. [`Node::direct_reads`] covers the
-    /// keyspaces of that epoch.
-    pub fn adopted_epoch(&self) -> Epoch {
-        self.shards.as_ref().map_or(self.cluster.epoch(), |shards| shards.adopted_epoch)
+    /// Returns the newest epoch that every shard has adopted, if the control shard has `cluster`.
+    pub(super) fn adopted_epoch(&self, cluster: &Cluster) -> Epoch {
+        if self.board.is_some() { self.adopted_epoch } else { cluster.epoch() }
     }
 
     /// Makes the current step publish a view.
     pub(super) fn request_view(&mut self) {
-        if let Some(shards) = &mut self.shards {
-            shards.is_view_due = true;
-        }
+        self.is_view_due = true;
     }
 
-    /// Publishes a view, if this step has requested one.
-    pub(super) fn publish_view(&mut self) {
-        let Some(shards) = self.shards.as_mut().filter(|shards| shards.is_view_due) else { return };
-        shards.is_view_due = false;
-        let cluster = shards.cluster.get_or_insert_with(|| Arc::new(self.cluster.clone()));
-        shards.board.publish_view(View {
-            cluster: Arc::clone(cluster),
-            routes: Arc::clone(&self.routes),
-            peers: self.peers.clone(),
-            last_dots: self.host.counter_history.last_dots().collect(),
-            incarnations: shards.incarnations,
-            saved_epoch: self.saved_epoch,
-            synced_epoch: self.synced_epoch,
-            allows_sloppy_quorums: self.features.is_enabled,
-        });
+    pub(super) fn on_incarnation(&mut self, incarnation: Incarnation) {
+        let first = self.incarnations.map_or(incarnation, |(first, _)| first);
+        self.incarnations = Some((first, incarnation));
+        (self.is_view_due, self.wakes_shards) = (true, true);
     }
 
-    /// Acts on the incarnations that tablet shards have ended, and the epochs they have adopted.
-    pub(super) fn follow_shards(&mut self, actions: &mut Vec<Action>) {
-        let Some(shards) = &mut self.shards else { return };
-        if !shards.board.has_newer_status(&mut shards.status_version) {
-            return;
+    pub(super) fn on_cluster_changed(&mut self, is_new_epoch: bool) {
+        (self.cluster, self.is_view_due) = (None, true);
+        self.wakes_shards |= is_new_epoch;
+    }
+
+    /// Updates the routes for a new epoch. Returns an engine for each new keyspace that the tablet
+    /// shards do not take.
+    pub(super) fn update_routes(&mut self, cluster: &Cluster, host: &EngineHost) -> NewEngines {
+        let (routes, mut engines) = (Arc::make_mut(&mut self.routes), Vec::new());
+        routes.epoch = cluster.epoch();
+        routes.keyspaces.retain(|id, _| cluster.keyspace(*id).is_ok());
+        for (id, keyspace) in cluster.keyspaces() {
+            if !host.engines.contains_key(&id)
+                && !routes.keyspaces.contains_key(&id)
+                && let Some(engine) = host.create_engine(keyspace)
+            {
+                match engine.message_classifier().filter(|_| routes.shard_count > 0) {
+                    Some(classify) => {
+                        routes.keyspaces.insert(id, (keyspace.settings().tablets, classify));
+                    }
+                    None => engines.push((id, engine)),
+                }
+            }
         }
-        let (mut adopted_epoch, mut ended) = (self.cluster.epoch(), 0);
-        for status in shards.board.statuses() {
+        engines
+    }
+
+    /// Begins a step: takes over the write counter of the tablet shards, and ends an incarnation
+    /// that one of them has ended. Returns whether they have all adopted a newer epoch.
+    pub(super) fn begin_step(&mut self, cluster: &Cluster, identity: &mut Identity) -> bool {
+        let Some(board) = &self.board else { return false };
+        self.loaded_counter = board.load_counter(identity);
+        if !board.has_newer_status(&mut self.status_version) {
+            return false;
+        }
+        let (mut adopted_epoch, mut ended) = (cluster.epoch(), 0);
+        for status in board.statuses() {
             adopted_epoch = adopted_epoch.min(status.adopted_epoch);
             ended = ended.max(status.ended_incarnation);
         }
         // The other shards may use the incarnation until the next one begins, because the reasons
         // to end it concern only the tablets of one shard.
-        if self.host.identity.incarnation().is_some_and(|current| current.birth <= ended) {
-            self.host.identity.end();
+        if identity.incarnation().is_some_and(|current| current.birth <= ended) {
+            identity.end();
         }
-        if std::mem::replace(&mut shards.adopted_epoch, adopted_epoch) < adopted_epoch {
-            self.on_epoch_adopted(actions);
+        std::mem::replace(&mut self.adopted_epoch, adopted_epoch) < adopted_epoch
+    }
+
+    /// Ends a step: publishes the write counter, and a view if the step has requested one.
+    pub(super) fn end_step(&mut self, host: &mut EngineHost, node: NodeState<'_>) {
+        let Some(board) = &self.board else { return };
+        board.store_counter(&host.identity, self.loaded_counter);
+        if std::mem::take(&mut self.is_view_due) {
+            let cluster = self.cluster.get_or_insert_with(|| Arc::new(node.cluster.clone()));
+            board.publish_view(View {
+                cluster: Arc::clone(cluster),
+                routes: Arc::clone(&self.routes),
+                peers: node.peers.clone(),
+                last_dots: host.counter_history.last_dots().collect(),
+                incarnations: self.incarnations,
+                saved_epoch: node.saved_epoch,
+                synced_epoch: node.synced_epoch,
+                allows_sloppy_quorums: node.allows_sloppy_quorums,
+            });
+        }
+        if std::mem::take(&mut self.wakes_shards) {
+            host.io.outputs.extend((1..=self.routes.shard_count).map(Output::Wake));
         }
     }
 
-    /// Schedules a probe of each peer that any engine has sent a message to.
-    pub(super) fn request_probes(&mut self) {
-        let mut contacted = std::mem::take(&mut self.host.contacted);
-        for mut status in self.shards.iter().flat_map(|shards| shards.board.statuses()) {
+    /// Adds the peers that the engines of the tablet shards have sent messages to.
+    pub(super) fn take_contacted(&self, contacted: &mut BTreeSet<NodeId>) {
+        for mut status in self.board.iter().flat_map(|board| board.statuses()) {
             contacted.append(&mut status.contacted);
         }
-        contacted.into_iter().for_each(|peer| self.peers.request_probe(peer));
     }
 
-    pub(super) fn are_shards_ready(&self) -> bool {
-        let mut statuses = self.shards.iter().flat_map(|shards| shards.board.statuses());
-        statuses.all(|status| status.ready_epoch >= self.cluster.epoch())
+    /// Returns whether all engines that the tablet shards have in `epoch` have loaded their state.
+    pub(super) fn are_ready(&self, epoch: Epoch) -> bool {
+        self.board.iter().flat_map(|board| board.statuses()).all(|it| it.ready_epoch >= epoch)
     }
 
     /// Returns the read fast path of each divided keyspace.
-    pub(super) fn sharded_reads(&self) -> BTreeMap<KeyspaceId, Arc<dyn DirectReads>> {
-        let statuses = self.shards.iter().flat_map(|shards| shards.board.statuses());
+    pub(super) fn direct_reads(&self) -> BTreeMap<KeyspaceId, Arc<dyn DirectReads>> {
+        let statuses = self.board.iter().flat_map(|board| board.statuses());
         let parts: Vec<_> = statuses.map(|status| status.direct_reads.clone()).collect();
         let combine = |(&keyspace, &(tablets, _))| {
             let shards = parts.iter().map(|part| part.get(&keyspace).cloned()).collect();

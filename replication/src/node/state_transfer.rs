@@ -1,16 +1,17 @@
-//! Sends the cluster state to peers that are behind, as deltas where possible.
+//! Sends the cluster state to peers that are behind, as deltas where possible, and defers the
+//! messages of peers that are ahead.
 //!
 //! Two nodes can hold slightly different states of one epoch, because progress reports do not
 //! change the epoch. The receiver of deltas therefore verifies a checksum of the result, and asks
 //! for the whole state if it differs.
 
-use super::Node;
-use super::control::Control;
+use super::control::{Control, Deltas};
+use super::io::Io;
+use super::lagging_peers::LaggingPeers;
 use crate::base::ids::{Epoch, NodeId};
 use crate::cluster::Cluster;
-use crate::engine::{Action, Now};
+use crate::membership::Peers;
 use bytes::Bytes;
-use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -18,18 +19,15 @@ use xxhash_rust::xxh3::xxh3_64;
 const DELTA_BYTES_MAX: usize = 1 << 20;
 const DELTA_COUNT_MAX: usize = 1024;
 
-/// Consecutive deltas that lead to the sender's epoch.
-#[derive(Debug, Deserialize, Serialize)]
-pub(super) struct Deltas {
-    /// The epoch that each delta leads to, and the delta.
-    steps: Vec<(Epoch, Bytes)>,
-    /// The checksum of the resulting state.
-    checksum: u64,
-}
+/// Maximum number of deferred messages from newer epochs. Further messages are dropped, and their
+/// senders retransmit them.
+const DEFERRED_COUNT_MAX: usize = 1024;
+/// Maximum total size of the deferred messages, not counting the last one.
+const DEFERRED_BYTES_MAX: usize = 16 << 20;
 
 /// The deltas between the states that this node has adopted recently.
 #[derive(Debug, Default)]
-pub(super) struct DeltaLog {
+struct DeltaLog {
     /// The epoch that the oldest delta applies to.
     base_epoch: Epoch,
     steps: VecDeque<(Epoch, Bytes)>,
@@ -38,7 +36,7 @@ pub(super) struct DeltaLog {
 
 impl DeltaLog {
     /// Appends the change from `previous` to `next`.
-    pub(super) fn push(&mut self, previous: &Cluster, next: &Cluster) {
+    fn push(&mut self, previous: &Cluster, next: &Cluster) {
         if previous.epoch() == Epoch(0) {
             self.base_epoch = next.epoch();
             return;
@@ -62,56 +60,75 @@ impl DeltaLog {
     }
 }
 
-impl Node {
-    /// Updates a peer that is at the outdated `epoch`, if an update is due.
-    pub(super) fn update_lagging_peer(
+#[derive(Debug, Default)]
+pub(super) struct StateTransfer {
+    /// The state at the start of the current epoch, which the deltas lead to.
+    epoch_start: Cluster,
+    deltas: DeltaLog,
+    lagging_peers: LaggingPeers,
+    /// Messages from newer epochs, held until this node learns their epoch.
+    deferred_messages: VecDeque<(NodeId, Bytes)>,
+}
+
+impl StateTransfer {
+    /// Records the state of a new epoch. Returns the state at the start of the previous one.
+    pub(super) fn on_new_epoch(&mut self, cluster: &Cluster) -> Cluster {
+        let previous = std::mem::replace(&mut self.epoch_start, cluster.clone());
+        self.deltas.push(&previous, cluster);
+        previous
+    }
+
+    /// Holds a message from a newer epoch, and asks its sender for that epoch.
+    pub(super) fn defer(&mut self, io: &mut Io, from: NodeId, message: Bytes) {
+        let bytes: usize = self.deferred_messages.iter().map(|(_, message)| message.len()).sum();
+        if self.deferred_messages.len() < DEFERRED_COUNT_MAX && bytes < DEFERRED_BYTES_MAX {
+            self.deferred_messages.push_back((from, message));
+        }
+        Control::Behind.send(io, from, self.epoch_start.epoch());
+    }
+
+    pub(super) fn take_deferred(&mut self) -> VecDeque<(NodeId, Bytes)> {
+        std::mem::take(&mut self.deferred_messages)
+    }
+
+    /// Updates a peer that is at `epoch`, if that is outdated and an update is due.
+    pub(super) fn update_peer(
         &mut self,
-        now: Now,
-        to: NodeId,
-        epoch: Epoch,
-        actions: &mut Vec<Action>,
+        io: &mut Io,
+        cluster: &Cluster,
+        peers: &mut Peers,
+        (to, epoch): (NodeId, Epoch),
     ) {
-        if epoch >= self.cluster.epoch() {
+        if epoch >= cluster.epoch() {
             return;
         }
         // The next probe shows whether the peer has caught up.
-        self.peers.request_probe(to);
+        peers.request_probe(to);
         // The peer defers this node's messages until it has the epoch, so deltas must not wait.
-        let tablet_count = self.cluster.tablet_count();
-        let is_prompt = self.peers.answers_probes(to)
-            && self.lagging_peers.should_prompt(to, self.cluster.epoch(), tablet_count);
-        if !self.lagging_peers.should_send(now.steady_us, to, epoch, tablet_count) && !is_prompt {
+        let tablet_count = cluster.tablet_count();
+        let is_prompt = peers.answers_probes(to)
+            && self.lagging_peers.should_prompt(to, cluster.epoch(), tablet_count);
+        if !self.lagging_peers.should_send(io.now.steady_us, to, epoch, tablet_count) && !is_prompt
+        {
             return;
         }
-        let state = self.announced_cluster.encode();
-        let steps = self.deltas.since(epoch, state.len());
-        let control = match steps.filter(|_| self.peers.answers_probes(to)) {
-            Some(steps) => Control::Deltas(Deltas { steps, checksum: xxh3_64(&state) }),
-            None => Control::Cluster(Bytes::from(self.cluster.encode())),
-        };
-        self.send_control(to, &control, actions);
+        let state = self.epoch_start.encode();
+        let control =
+            match self.deltas.since(epoch, state.len()).filter(|_| peers.answers_probes(to)) {
+                Some(steps) => Control::Deltas(Deltas { steps, checksum: xxh3_64(&state) }),
+                None => Control::Cluster(Bytes::from(cluster.encode())),
+            };
+        control.send(io, to, cluster.epoch());
     }
+}
 
-    /// Applies the deltas of a peer that is at `epoch`, or asks it for the whole state.
-    pub(super) fn receive_deltas(
-        &mut self,
-        now: Now,
-        (from, epoch): (NodeId, Epoch),
-        Deltas { steps, checksum }: Deltas,
-        actions: &mut Vec<Action>,
-    ) {
-        if epoch <= self.cluster.epoch() {
-            return;
-        }
-        let mut steps = steps.iter().filter(|(target, _)| *target > self.cluster.epoch());
-        let result = steps.try_fold(self.cluster.clone(), |state, (_, delta)| {
-            state.apply_overlapping_delta(delta)
-        });
-        match result {
-            Ok(cluster) if xxh3_64(&cluster.encode()) == checksum => {
-                self.adopt(now, cluster, actions);
-            }
-            _ => self.send_control(from, &Control::NeedsState, actions),
-        }
-    }
+/// Returns the result of a peer's deltas, or `None` if they do not lead to its state.
+pub(super) fn apply_deltas(
+    cluster: &Cluster,
+    Deltas { steps, checksum }: Deltas,
+) -> Option<Cluster> {
+    let mut steps = steps.iter().filter(|(target, _)| *target > cluster.epoch());
+    let result =
+        steps.try_fold(cluster.clone(), |state, (_, delta)| state.apply_overlapping_delta(delta));
+    result.ok().filter(|cluster| xxh3_64(&cluster.encode()) == checksum)
 }

@@ -2,19 +2,18 @@
 
 use super::board::{Board, View};
 use super::host::{EngineHost, NodeState};
+use super::input::Input;
 use super::routes::split_envelope;
-use super::{EngineFactory, Event};
 use crate::base::ids::{Epoch, KeyspaceId, NodeId};
 use crate::cluster::Keyspace;
-use crate::engine::{Action, Now, OrderedRequest, QuorumMode, RequestId, Ticket};
-use crate::store::{ColumnFamily, Keys, Span, StoreRequest};
+use crate::protocol::{Now, Output, Ticket};
+use crate::storage::{ColumnFamily, Keys, StoreRequest};
 use std::sync::Arc;
 
 #[derive(Debug)]
 pub(super) struct TabletShard {
     pub(super) host: EngineHost,
     node: NodeId,
-    engine_factory: EngineFactory,
     board: Arc<Board>,
     view: Arc<View>,
     view_version: u64,
@@ -28,12 +27,11 @@ pub(super) struct TabletShard {
     /// The size of `host.contacted` when it was last reported.
     contacted_count: usize,
     /// The control shard must take a step, to see this shard's status.
-    pub(super) wakes_control: bool,
+    wakes_control: bool,
 }
 
-fn state_of(now: Now, id: NodeId, view: &View) -> NodeState<'_> {
+fn state_of(id: NodeId, view: &View) -> NodeState<'_> {
     NodeState {
-        now,
         id,
         cluster: &view.cluster,
         peers: &view.peers,
@@ -44,16 +42,10 @@ fn state_of(now: Now, id: NodeId, view: &View) -> NodeState<'_> {
 }
 
 impl TabletShard {
-    pub(super) fn new(
-        node: NodeId,
-        engine_factory: EngineFactory,
-        host: EngineHost,
-        board: Arc<Board>,
-    ) -> TabletShard {
+    pub(super) fn new(node: NodeId, host: EngineHost, board: Arc<Board>) -> TabletShard {
         TabletShard {
             host,
             node,
-            engine_factory,
             board,
             view: Arc::default(),
             view_version: 0,
@@ -66,79 +58,58 @@ impl TabletShard {
         }
     }
 
-    pub(super) fn step(
+    /// See [`Shard::process`](super::Shard::process). A burst reads and writes the state that it
+    /// shares with the other shards only once.
+    pub(super) fn process(
         &mut self,
         now: Now,
-        event: Event,
-        mode: QuorumMode,
-        actions: &mut Vec<Action>,
+        inputs: impl IntoIterator<Item = Input>,
+        outputs: &mut impl Extend<Output>,
     ) {
-        self.host.substitute_counts.clear();
-        self.follow_view(now, actions);
+        self.host.io.now = now;
+        if let Some(view) = self.board.newer_view(&mut self.view_version) {
+            self.adopt(view);
+        }
         let counter = self.board.load_counter(&mut self.host.identity);
-        let (host, node) = (&mut self.host, state_of(now, self.node, &self.view));
-        match event {
-            Event::Request { id, keyspace, request } => {
-                host.request(node, (id, keyspace), request, mode, actions);
-            }
+        for input in inputs {
+            self.handle(input);
+            outputs.extend(self.host.io.outputs.drain(..));
+        }
+        self.board.store_counter(&self.host.identity, counter);
+        self.report_status();
+        outputs.extend(self.host.io.outputs.drain(..));
+    }
+
+    fn handle(&mut self, input: Input) {
+        let (host, node) = (&mut self.host, state_of(self.node, &self.view));
+        match input {
+            Input::Request { id, keyspace, request } => host.request(node, id, keyspace, request),
             // The message was routed in this shard's epoch or an earlier one.
-            Event::Message { from, message } => {
+            Input::Message { from, message } => {
                 if let Some((epoch, id, body)) = split_envelope(&message) {
-                    host.with_engine(node, id, actions, |engine, cx| {
-                        engine.receive(cx, from, epoch, body);
-                    });
+                    host.with_engine(node, id, |engine, cx| engine.receive(cx, from, epoch, body));
                 }
             }
-            Event::Stored { ticket: Ticket { keyspace: Some(id), token }, reply } => {
-                host.with_engine(node, id, actions, |engine, cx| engine.stored(cx, token, reply));
+            Input::Stored { ticket: Ticket { keyspace: Some(id), token }, result } => {
+                host.with_engine(node, id, |engine, cx| engine.stored(cx, token, result));
             }
-            Event::Stored { ticket: Ticket { keyspace: None, token }, .. } => {
+            Input::Stored { ticket: Ticket { keyspace: None, token }, .. } => {
                 let mut status = self.board.status(host.position.index);
                 status.adopted_epoch = status.adopted_epoch.max(Epoch(token));
                 self.board.announce_status();
                 self.wakes_control = true;
             }
-            Event::Cluster(_) | Event::Time => {}
+            Input::Corruption { family, span } => host.report_corruption(node, family, &span),
+            Input::Cluster(_) | Input::Time => {}
         }
-        while let Some(Ticket { keyspace: Some(id), token }) = host.timers.take_due(now.steady_us) {
-            host.with_engine(node, id, actions, |engine, cx| engine.wake(cx, token));
+        while let Some(Ticket { keyspace: Some(id), token }) = host.io.take_due_timer() {
+            host.with_engine(node, id, |engine, cx| engine.wake(cx, token));
         }
-        self.board.store_counter(&self.host.identity, counter);
-        self.report_status();
-    }
-
-    pub(super) fn step_ordered(
-        &mut self,
-        now: Now,
-        ids: (RequestId, KeyspaceId),
-        request: OrderedRequest,
-        actions: &mut Vec<Action>,
-    ) {
-        self.follow_view(now, actions);
-        self.host.ordered_request(state_of(now, self.node, &self.view), ids, request, actions);
-        self.report_status();
-    }
-
-    pub(super) fn report_corruption(
-        &mut self,
-        now: Now,
-        family: ColumnFamily,
-        span: &Span,
-        actions: &mut Vec<Action>,
-    ) {
-        self.host.report_corruption(state_of(now, self.node, &self.view), family, span, actions);
     }
 
     /// Adopts the control shard's latest view.
-    #[inline]
-    fn follow_view(&mut self, now: Now, actions: &mut Vec<Action>) {
-        if let Some(view) = self.board.newer_view(&mut self.view_version) {
-            self.adopt(now, view, actions);
-        }
-    }
-
-    fn adopt(&mut self, now: Now, view: Arc<View>, actions: &mut Vec<Action>) {
-        let host = &mut self.host;
+    fn adopt(&mut self, view: Arc<View>) {
+        let (now, host) = (self.host.io.now, &mut self.host);
         if let Some((first, latest)) = view.incarnations
             && latest.birth > self.begun_incarnation
         {
@@ -154,38 +125,35 @@ impl TabletShard {
         self.contacted_count = 0;
         let old = std::mem::replace(&mut self.view, view);
         if old.cluster.epoch() != self.view.cluster.epoch() {
-            self.adopt_epoch(now, &old, actions);
+            self.adopt_epoch(&old);
         }
     }
 
-    fn adopt_epoch(&mut self, now: Now, old: &View, actions: &mut Vec<Action>) {
+    fn adopt_epoch(&mut self, old: &View) {
         let (host, view) = (&mut self.host, &*self.view);
-        host.stop_dropped(state_of(now, self.node, old), &view.cluster, actions);
+        host.stop_dropped(state_of(self.node, old), &view.cluster);
         let is_new_here = |(id, keyspace): &(KeyspaceId, &Keyspace)| {
             old.cluster.keyspace(*id).is_err()
                 && view.routes.keyspaces.contains_key(id)
                 && keyspace.settings().tablets.all().any(|it| host.position.owns(*id, it))
         };
-        let create = |(id, keyspace): (KeyspaceId, &Keyspace)| {
-            Some((id, (self.engine_factory)(&keyspace.settings().engine)?))
-        };
+        let create =
+            |(id, keyspace): (KeyspaceId, &Keyspace)| Some((id, host.create_engine(keyspace)?));
         let engines: Vec<_> =
             view.cluster.keyspaces().filter(is_new_here).filter_map(create).collect();
         self.starting.extend(engines.iter().map(|(id, _)| *id));
         let has_same_keyspaces =
             engines.is_empty() && old.routes.keyspaces.len() == view.routes.keyspaces.len();
-        host.announce(state_of(now, self.node, view), &old.cluster, engines, actions);
+        host.announce(state_of(self.node, view), &old.cluster, engines);
         if !has_same_keyspaces {
             self.board.status(host.position.index).direct_reads = host.direct_reads();
         }
         // Store requests run in order, so the response proves that all earlier ones have run.
-        let ticket = Ticket { keyspace: None, token: view.cluster.epoch().0 };
-        let call = StoreRequest::Read(ColumnFamily::System, Keys::new());
-        actions.push(Action::Store { ticket, call });
+        let read = StoreRequest::read(ColumnFamily::System, Keys::new());
+        host.io.request_store(view.cluster.epoch().0, read);
     }
 
     /// Publishes the changes of this shard's status.
-    #[inline]
     fn report_status(&mut self) {
         let (host, index) = (&self.host, self.host.position.index);
         if host.contacted.len() > self.contacted_count {
@@ -208,6 +176,9 @@ impl TabletShard {
                 self.ready_epoch = self.view.cluster.epoch();
                 self.board.status(index).ready_epoch = self.ready_epoch;
             }
+        }
+        if std::mem::take(&mut self.wakes_control) {
+            self.host.io.outputs.push(Output::Wake(0));
         }
     }
 }

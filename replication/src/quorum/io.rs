@@ -8,11 +8,8 @@ use super::message::Message;
 use super::peer_requests::{PeerRequests, Requester};
 use crate::base::id_map::IdMap;
 use crate::base::ids::NodeId;
-use crate::engine::EngineContext;
-use crate::store::{Change, StoreError, StoreRequest, StoreResponse};
-
-/// The store's reply to a call.
-pub(crate) type StoreResult = Result<StoreResponse, StoreError>;
+use crate::protocol::EngineContext;
+use crate::storage::{Change, StoreRequest};
 
 /// Returns a call that completes when all earlier writes are synced to disk.
 pub(crate) fn sync_call() -> StoreRequest {
@@ -48,7 +45,7 @@ impl Io {
     pub(crate) fn write_detached(&mut self, cx: &mut EngineContext<'_>, changes: Vec<Change>) {
         let token = self.next_id();
         self.detached_writes.pending.insert(token, ());
-        cx.store(token, StoreRequest::Write { changes, is_synced: false });
+        cx.request_store(token, StoreRequest::Write { changes, is_synced: false });
     }
 
     /// Sends a request with retransmission and returns its id. `build_message` receives that id.
@@ -88,7 +85,7 @@ impl<T> StoreCalls<T> {
     ) {
         let token = io.next_id();
         self.pending.insert(token, continuation);
-        cx.store(token, call);
+        cx.request_store(token, call);
     }
 
     pub(crate) fn get(&self, token: u64) -> Option<&T> {

@@ -4,21 +4,21 @@
 //! token range) migrates, a write must satisfy its level in both the old and the new replica set.
 
 use crate::base::ids::NodeId;
-use crate::engine::{EngineContext, Level, QuorumMode, Read, Request, RequestError, Write};
+use crate::protocol::EngineContext;
+use crate::request::{Level, QuorumMode, RequestError};
 use std::collections::BTreeMap;
 
 /// The engine name for a quorum keyspace whose requests are sloppy by default. See [`QuorumMode`].
 pub const SLOPPY_QUORUM: &str = "sloppy-quorum";
 
-/// Returns whether substitutes count towards the level of `request`, or an error if the client
+/// Returns whether substitutes count towards `level`, or an error if the client
 /// asked for that and it is impossible.
 pub(crate) fn is_sloppy(
     cx: &EngineContext<'_>,
-    request: &Request,
+    level: Level,
     mode: QuorumMode,
 ) -> Result<bool, RequestError> {
-    let (Request::Write(Write { level, .. }) | Request::Read(Read { level, .. })) = request;
-    let obstacle = if *level == Level::Linearizable {
+    let obstacle = if level == Level::Linearizable {
         Some("a sloppy quorum cannot be LINEARIZABLE; use another level, or a strict quorum")
     } else if !cx.allows_sloppy_quorums {
         Some("sloppy quorums are unavailable until every node has run a version later than 0.1.0")
@@ -29,7 +29,7 @@ pub(crate) fn is_sloppy(
         QuorumMode::Default => {
             Ok(obstacle.is_none() && cx.keyspace().settings().engine == SLOPPY_QUORUM)
         }
-        QuorumMode::Strict | QuorumMode::Group => Ok(false),
+        QuorumMode::Strict => Ok(false),
         QuorumMode::Sloppy => obstacle.map_or(Ok(true), |it| Err(RequestError::invalid(it))),
     }
 }

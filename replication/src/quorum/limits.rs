@@ -1,6 +1,6 @@
 //! Overload limits of the engine, and the error that reports them.
 
-use crate::engine::RequestError;
+use crate::request::RequestError;
 
 /// The maximum number of client requests in flight in one engine. Each takes a few kilobytes.
 pub(crate) const REQUEST_COUNT_MAX: usize = 50_000;

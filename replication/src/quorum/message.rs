@@ -25,8 +25,9 @@ use crate::base::coding::{put_bytes, put_varint, take_bytes, take_u8, take_u64, 
 use crate::base::error::{Error, Result};
 use crate::base::ids::{NodeId, TabletId};
 use crate::base::time::Timestamp;
-use crate::engine::{ReadTarget, Response, Write};
-use crate::store::{Span, StoreError};
+use crate::request::codec::{QuorumResponseFormat, TargetFormat, WriteFormat};
+use crate::request::{ReadTarget, Response, Write};
+use crate::storage::{Span, StoreError};
 use crate::version::{Dot, Watermark};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -135,9 +136,20 @@ pub(crate) enum Message {
     /// Asks a replica to coordinate a client's write. `incarnation` and `receiver_incarnation`
     /// identify the processes of the sender and the receiver; the latter is 0 if unknown. `sent_us`
     /// is on the sender's monotonic clock.
-    Forward { id: u64, incarnation: u64, sent_us: u64, write: Write, receiver_incarnation: u64 },
+    Forward {
+        id: u64,
+        incarnation: u64,
+        sent_us: u64,
+        #[serde(with = "WriteFormat")]
+        write: Write,
+        receiver_incarnation: u64,
+    },
     /// The response to `Forward`.
-    Forwarded { id: u64, response: Response },
+    Forwarded {
+        id: u64,
+        #[serde(with = "QuorumResponseFormat")]
+        response: Response,
+    },
     /// Records to merge. Together with the sender's watermark, an empty record means that the key
     /// was deleted and purged. For a blind write (one without a causal context), the response lists
     /// the siblings (concurrent values).
@@ -153,7 +165,11 @@ pub(crate) enum Message {
     /// if the replica is rebuilding the tablet and cannot know.
     Replicated { id: u64, status: StoreStatus, siblings: Option<Records> },
     /// Reads records from a replica.
-    Fetch { id: u64, target: ReadTarget },
+    Fetch {
+        id: u64,
+        #[serde(with = "TargetFormat")]
+        target: ReadTarget,
+    },
     /// The response to `Fetch`, or `None` if the records could not be read.
     Fetched { id: u64, page: Option<RecordPage> },
     /// Requests Merkle digests. Each covers `width` leaves, starting at one of `first_leaves`.
@@ -203,26 +219,40 @@ pub(crate) enum Message {
         id: u64,
         incarnation: u64,
         sent_us: u64,
+        #[serde(with = "WriteFormat")]
         write: Write,
         receiver_incarnation: u64,
         as_substitute: bool,
     },
     /// Like `Forwarded`, for a write that counted substitutes.
-    ForwardedSloppy { id: u64, response: Response, substitute_count: u8 },
+    ForwardedSloppy {
+        id: u64,
+        #[serde(with = "QuorumResponseFormat")]
+        response: Response,
+        substitute_count: u8,
+    },
     /// Like `Replicate`, to a substitute.
     Hold { id: u64, records: Records, terms: HoldTerms, is_synced: bool, is_blind: bool },
     /// The response to `Hold`. It differs from `Replicated`, so that it is never mistaken for the
     /// acknowledgement of a node that has become a replica since.
     Held { id: u64, status: StoreStatus, siblings: Records },
     /// Like `Fetch`, to a substitute.
-    FetchHeld { id: u64, target: ReadTarget },
+    FetchHeld {
+        id: u64,
+        #[serde(with = "TargetFormat")]
+        target: ReadTarget,
+    },
     /// Returns held entries to a replica, which responds with `Replicated` once they are synced.
     HandBack { id: u64, tablet: TabletId, entries: Records },
     /// Asks any node to confirm, with `Replicated`, that the replicas have all its sloppy writes of
     /// the tablet up to `watermark`.
     CheckHeld { id: u64, tablet: TabletId, watermark: Watermark },
     /// Requests the sum of the version hashes of the records that a `Fetch` would return.
-    FetchDigest { id: u64, target: ReadTarget },
+    FetchDigest {
+        id: u64,
+        #[serde(with = "TargetFormat")]
+        target: ReadTarget,
+    },
     /// The response to `FetchDigest`. It is `None` if the records could not be read, or exceed the
     /// limits of the page.
     FetchedDigest { id: u64, digest: Option<u64> },
@@ -425,7 +455,7 @@ impl StoreStatus {
         match error {
             None => StoreStatus::Stored { is_synced, is_superseded },
             Some(StoreError::NoSpace) => StoreStatus::NoSpace,
-            Some(StoreError::Damaged | StoreError::Failed) => StoreStatus::Failed,
+            Some(StoreError::Corruption | StoreError::Failed) => StoreStatus::Failed,
         }
     }
 

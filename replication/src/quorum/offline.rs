@@ -10,8 +10,8 @@ use super::system_keys;
 use crate::base::ids::{KeyspaceId, NodeId, TabletId};
 use crate::base::time::Timestamp;
 use crate::cluster::{Cluster, Settings};
-use crate::engine::Write;
-use crate::store::{Key, Span};
+use crate::request::codec;
+use crate::storage::{Key, Span};
 use crate::version::{Conflict, Dot, Incarnation, Put, Record, Sibling, Watermark};
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
@@ -19,7 +19,7 @@ use std::fmt::Display;
 use std::ops::Bound;
 use treering_lsm::{Db, ReadOptions};
 
-/// The keyspace of the database that holds [`ColumnFamily::System`](crate::store::ColumnFamily).
+/// The keyspace of the database that holds [`ColumnFamily::System`](crate::storage::ColumnFamily).
 const SYSTEM: &str = "system";
 /// The keys of the node's copy of the cluster state: a checkpoint, followed by its deltas.
 const CLUSTER_PREFIX: &[u8] = b"cluster";
@@ -129,8 +129,7 @@ impl NodeStore {
     /// Converts each entry of a deferred write to the record that its delivery would create. The
     /// merge recognizes a delivered write by its operation id. Only the keys are kept in memory.
     fn deferred_writes(&self, keyspace: KeyspaceId) -> Result<RecordSource<'_>> {
-        let decode =
-            |bytes: &[u8]| postcard::from_bytes::<Write>(bytes).map_err(|error| self.error(error));
+        let decode = |bytes: &[u8]| codec::decode_write(bytes).map_err(|error| self.error(error));
         let mut index = BTreeSet::new();
         for entry in self.scan(SYSTEM, &system_keys::deferred_writes(keyspace))? {
             let (location, write) = entry?;
@@ -146,7 +145,7 @@ impl NodeStore {
                     incarnation: Incarnation { node: NO_NODE, birth: operation.0 },
                     counter: 1,
                 },
-                time: write.taken.unwrap_or_default(),
+                time: write.deferred_at.unwrap_or_default(),
                 operation,
                 is_again: false,
                 expires: entry.expires,

@@ -5,7 +5,7 @@
 use super::message::{RecordPage, Records, StoreStatus};
 use super::timing::RESEND_US;
 use crate::base::ids::{NodeId, TabletId};
-use crate::engine::EngineContext;
+use crate::protocol::EngineContext;
 use crate::version::{Dot, Watermark};
 use bytes::Bytes;
 use std::collections::BTreeMap;

@@ -2,8 +2,8 @@
 
 use super::message::Records;
 use crate::base::ids::TabletId;
-use crate::engine::EngineContext;
-use crate::store::{LEAVES_PER_TABLET, Leaf, Span, token_of};
+use crate::protocol::EngineContext;
+use crate::storage::{LEAVES_PER_TABLET, Leaf, Span, token_of};
 use crate::version::Record;
 use bytes::Bytes;
 

@@ -1,7 +1,7 @@
 //! The top level of the quorum engine: routes events to its parts, and their outcomes onward.
 
 use super::coordinator::{Ack, Coordinator, ForwardedWrite, MissedWrite, Origin};
-use super::io::{Io, StoreCalls, StoreResult};
+use super::io::{Io, StoreCalls};
 use super::level;
 use super::limits::{OVERLOADED, REQUEST_COUNT_MAX, backlog_count_max};
 use super::message::Message;
@@ -18,11 +18,11 @@ use super::timing::{COPY_TOKEN, TICK_TOKEN, TICK_US};
 use super::transfer::{Copies, Handoffs};
 use crate::base::ids::{Epoch, NodeId, TabletId};
 use crate::base::planted::{Bug, planted};
-use crate::engine::{
-    Capabilities, DirectReads, Engine, EngineContext, MessageClassifier, QuorumMode, Request,
-    RequestId,
+use crate::protocol::{
+    Capabilities, DirectReads, Engine, EngineContext, MessageClassifier, RequestId,
 };
-use crate::store::{ColumnFamily, Span, StoreError, StoreResponse};
+use crate::request::{Request, Response};
+use crate::storage::{ColumnFamily, LARGE_RECORD_BYTES, Span, StoreError, StoreResult};
 use crate::version::{Actor, Watermark};
 use bytes::Bytes;
 use std::sync::Arc;
@@ -48,9 +48,14 @@ impl Quorum {
         Quorum::default()
     }
 
+    /// Creates an engine with the options of the server.
+    pub(crate) fn standard() -> Quorum {
+        Quorum::new().reporting_full_disks().with_record_heads(LARGE_RECORD_BYTES)
+    }
+
     /// Makes the engine store records of at least `min_bytes` with their version data first, and
-    /// update them after a [`read_heads`](crate::store::StoreRequest::read_heads) request. Messages
-    /// and Merkle digests are unaffected.
+    /// update them after a read of their [heads](crate::storage::ReadLimit::Heads). Messages and
+    /// Merkle digests are unaffected.
     ///
     /// Only [`Record::decode_stored`](crate::version::Record::decode_stored) reads such records.
     #[must_use]
@@ -59,8 +64,8 @@ impl Quorum {
         self
     }
 
-    /// Makes the engine return [`UnknownNoSpace`](crate::engine::RequestError::UnknownNoSpace)
-    /// instead of [`Unknown`](crate::engine::RequestError::Unknown) when full disks are the cause,
+    /// Makes the engine return [`UnknownNoSpace`](crate::request::RequestError::UnknownNoSpace)
+    /// instead of [`Unknown`](crate::request::RequestError::Unknown) when full disks are the cause,
     /// and check its own disk when it starts.
     #[must_use]
     pub fn reporting_full_disks(mut self) -> Quorum {
@@ -123,10 +128,13 @@ impl Quorum {
                 coordinator.on_forward(cx, io, replica, forwarded);
             }
             Message::Forwarded { id, response } => {
-                coordinator.on_forward_response(cx, io, replica, (from, id), response, 0)
+                coordinator.on_forward_response(cx, io, replica, (from, id), response)
             }
-            Message::ForwardedSloppy { id, response, substitute_count: count } => {
-                coordinator.on_forward_response(cx, io, replica, (from, id), response, count)
+            Message::ForwardedSloppy { id, mut response, substitute_count } => {
+                if let Response::Written(receipt) = &mut response {
+                    receipt.substitute_count = substitute_count;
+                }
+                coordinator.on_forward_response(cx, io, replica, (from, id), response)
             }
             Message::Replicate { id, records, is_synced, watermark, is_blind } => {
                 let transitions = None;
@@ -475,15 +483,20 @@ fn has_no_sloppy_writes(
 
 impl Engine for Quorum {
     fn capabilities(&self) -> Capabilities {
-        Capabilities { siblings: true, linearizable: true, datacenters: true, scans: true }
+        Capabilities {
+            siblings: true,
+            linearizable: true,
+            datacenters: true,
+            scans: true,
+            reverse_scans: true,
+            sloppy_quorums: true,
+            groups: true,
+            versions: false,
+        }
     }
 
     fn message_classifier(&self) -> Option<MessageClassifier> {
         Some(super::subject::classify)
-    }
-
-    fn supports_page_limits(&self) -> bool {
-        true
     }
 
     fn start(&mut self, cx: &mut EngineContext<'_>) {
@@ -495,31 +508,26 @@ impl Engine for Quorum {
     }
 
     fn request(&mut self, cx: &mut EngineContext<'_>, id: RequestId, request: Request) {
-        self.request_in_mode(cx, id, request, QuorumMode::Default);
-    }
-
-    fn request_in_mode(
-        &mut self,
-        cx: &mut EngineContext<'_>,
-        id: RequestId,
-        request: Request,
-        mode: QuorumMode,
-    ) {
         let Quorum { io, startup, replica, coordinator, .. } = self;
         if !startup.is_done() || coordinator.request_count() >= REQUEST_COUNT_MAX {
             return cx.respond_error(id, OVERLOADED);
         }
-        match (level::is_sloppy(cx, &request, mode), request) {
-            (Err(error), _) => cx.respond_error(id, error),
-            (Ok(is_sloppy), Request::Write(write)) => {
-                let actor = if is_sloppy { Actor::Sloppy } else { Actor::Strict };
-                let is_group = mode == QuorumMode::Group;
-                let origin = if is_group { Origin::Group(id) } else { Origin::Client(id) };
-                coordinator.write(cx, io, replica, origin, write, actor)
+        let result = match request {
+            Request::Read(read) => level::is_sloppy(cx, read.level, read.mode)
+                .map(|is_sloppy| coordinator.read(cx, io, replica, id, read, is_sloppy)),
+            Request::Write(write) => {
+                level::is_sloppy(cx, write.level, write.mode).map(|is_sloppy| {
+                    let actor = if is_sloppy { Actor::Sloppy } else { Actor::Strict };
+                    coordinator.write(cx, io, replica, Origin::Client(id), write, actor)
+                })
             }
-            (Ok(is_sloppy), Request::Read(read)) => {
-                coordinator.read(cx, io, replica, id, read, is_sloppy)
+            Request::Group(write) => {
+                return coordinator.write(cx, io, replica, Origin::Group(id), write, Actor::Strict);
             }
+            _ => unreachable!("the node rejects requests beyond the capabilities"),
+        };
+        if let Err(error) = result {
+            cx.respond_error(id, error);
         }
     }
 
@@ -533,13 +541,8 @@ impl Engine for Quorum {
         }
     }
 
-    fn stored(
-        &mut self,
-        cx: &mut EngineContext<'_>,
-        token: u64,
-        reply: Result<StoreResponse, StoreError>,
-    ) {
-        if reply == Err(StoreError::Damaged) && !planted(Bug::CorruptionReadAsMissing) {
+    fn stored(&mut self, cx: &mut EngineContext<'_>, token: u64, reply: StoreResult) {
+        if reply == Err(StoreError::Corruption) && !planted(Bug::CorruptionReadAsMissing) {
             self.on_corruption(cx, token);
         }
         // Each token belongs to one part. The parts on the read and write paths come first.

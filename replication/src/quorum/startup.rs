@@ -4,12 +4,12 @@
 //! writes that all replicas have received, and without it the engine could not distinguish a purged
 //! value from a new one. Failed scans are restarted.
 
-use super::io::{Io, StoreCalls, StoreResult};
+use super::io::{Io, StoreCalls};
 use super::replica::held_format::HeldTablet;
 use super::system_keys;
 use crate::base::ids::{NodeId, TabletId};
-use crate::engine::EngineContext;
-use crate::store::{ColumnFamily, Span, StoreRequest, StoreResponse};
+use crate::protocol::EngineContext;
+use crate::storage::{ColumnFamily, PageLimits, Span, StoreRequest, StoreResponse, StoreResult};
 use crate::version::Watermark;
 
 const PAGE_BYTES: usize = 1 << 20;
@@ -80,8 +80,11 @@ impl Startup {
             Section::RebuildMarkers => (system_keys::rebuild_markers(cx.id), PAGE_BYTES),
             Section::HeldTablets => (system_keys::held_tablets(cx.id), PAGE_BYTES),
         };
-        let call =
-            StoreRequest::Scan(ColumnFamily::System, remaining_span.unwrap_or(span), bytes_max);
+        let call = StoreRequest::Scan(
+            ColumnFamily::System,
+            remaining_span.unwrap_or(span),
+            PageLimits::bytes(bytes_max),
+        );
         self.calls.issue(cx, io, section, call);
     }
 

@@ -7,8 +7,9 @@ use super::message::{
     Message, POSTCARD, REPLICATE, REPLICATE_IF, REPLICATED, Records, take_header,
 };
 use crate::base::coding::{take_bytes, take_u8, take_varint};
-use crate::engine::{MessageSubject, ReadTarget};
-use crate::store::{Key, token_of};
+use crate::protocol::MessageSubject;
+use crate::request::ReadTarget;
+use crate::storage::{Key, token_of};
 use bytes::Bytes;
 
 /// The positions of variants in [`Message`], which postcard writes first.
@@ -92,7 +93,7 @@ fn subject_of(message: &Message) -> MessageSubject {
 mod tests {
     use super::super::message::Transition;
     use super::*;
-    use crate::engine::{Entry, Level, RequestError, Response, Write};
+    use crate::request::{Entry, Level, RequestError, Response, Write};
     use crate::version::Watermark;
 
     #[test]
@@ -111,10 +112,10 @@ mod tests {
                 write,
                 receiver_incarnation: 9,
             },
-            Message::Forwarded { id, response: Response::Refused(RequestError::NoSpace) },
-            Message::FetchDigest { id, target: ReadTarget::Keys(vec![key.clone()]) },
+            Message::Forwarded { id, response: Response::Error(RequestError::NoSpace) },
+            Message::FetchDigest { id, target: ReadTarget::key(key.clone()) },
             Message::FetchedDigest { id, digest: Some(7) },
-            Message::Fetch { id, target: ReadTarget::Keys(vec![key]) },
+            Message::Fetch { id, target: ReadTarget::key(key) },
             Message::Fetched { id, page: Some((records.clone(), None)) },
             Message::replicate_synced(id, records.clone()),
             Message::Replicate { id, records: records.clone(), is_synced, watermark, is_blind },

@@ -17,7 +17,7 @@
 //! related keys are adjacent.
 
 use crate::base::ids::{KeyspaceId, NodeId, TabletId};
-use crate::store::{Change, ColumnFamily, Span};
+use crate::storage::{Change, ColumnFamily, Span};
 use crate::version::{OperationId, Watermark};
 use bytes::Bytes;
 

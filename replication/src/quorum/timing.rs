@@ -1,6 +1,7 @@
 //! Retransmission timing, retry ages, and the clock check for writes.
 
-use crate::engine::{EngineContext, RequestError};
+use crate::protocol::EngineContext;
+use crate::request::RequestError;
 use crate::version::Conflict;
 
 /// The interval at which the parts check their timeouts.

@@ -13,7 +13,7 @@
 
 use super::layout::put_record_head;
 use crate::base::coding::{put_bytes, put_varint, take_bytes, take_u8, take_u64, take_varint};
-use crate::engine::{TransactionResult, Version, VersionedValue};
+use crate::request::{TransactionResult, Version, VersionedValue};
 use crate::version::OperationId;
 use bytes::Bytes;
 
@@ -119,7 +119,7 @@ impl BatchBuilder {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::engine::Verdict;
+    use crate::request::Verdict;
 
     #[test]
     fn stored_encoding_is_stable() {

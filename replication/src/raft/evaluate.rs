@@ -1,6 +1,6 @@
 //! Runs a transaction against the current values of its keys. This does no I/O.
 
-use crate::engine::{
+use crate::request::{
     Expectation, RESULT_BYTES_MAX, Step, Transaction, Verdict, Version, VersionedValue,
 };
 use bytes::Bytes;

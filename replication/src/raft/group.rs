@@ -12,7 +12,9 @@ use super::replica::{Replica, decode_entries};
 use super::writer::Writer;
 use crate::base::ids::{Epoch, NodeId};
 use crate::cluster::{FOUNDING_EPOCH, Phase};
-use crate::store::{Change, ColumnFamily, Span, StoreError, StoreRequest, StoreResponse};
+use crate::storage::{
+    Change, ColumnFamily, PageLimits, Span, StoreError, StoreRequest, StoreResponse,
+};
 
 /// After this time, a corrupt range that is still reported may be a new one with the same bounds.
 const REPAIR_INTERVAL_US: u64 = 3_600_000_000;
@@ -92,7 +94,7 @@ impl Group {
     pub(super) fn load(&mut self, io: &mut Io<'_, '_>) {
         self.role = Role::Loading(None);
         let keys = [layout::group_key(io.tablet), layout::applied_key(io.tablet)];
-        io.store(Purpose::LoadState, StoreRequest::Read(io.state(), keys.into_iter().collect()));
+        io.store(Purpose::LoadState, StoreRequest::read(io.state(), keys.into_iter().collect()));
     }
 
     /// Continues loading. Returns `None` if the stored state is corrupt.
@@ -125,7 +127,10 @@ impl Group {
         };
         let span = layout::log_span(io.tablet, opening.next_index(), u64::MAX);
         let page_bytes = io.shared.limits.page_bytes as usize;
-        io.store(Purpose::LoadLog, StoreRequest::Scan(io.state(), span, page_bytes));
+        io.store(
+            Purpose::LoadLog,
+            StoreRequest::Scan(io.state(), span, PageLimits::bytes(page_bytes)),
+        );
         Some(Role::Loading(Some(opening)))
     }
 
@@ -233,7 +238,7 @@ impl Group {
             (Purpose::LoadState | Purpose::LoadLog, _) => {
                 self.role = match response {
                     Ok(response) => self.on_loaded(io, response).unwrap_or(Role::Unusable),
-                    Err(StoreError::Damaged) => Role::Unusable,
+                    Err(StoreError::Corruption) => Role::Unusable,
                     Err(_) => Role::LoadFailed,
                 };
                 self.follow_placement(io);
@@ -249,7 +254,7 @@ impl Group {
                 match response.and_then(|it| reads::finish(io, &call.request, version, it)) {
                     Ok(response) => io.respond(call, response),
                     Err(error) => {
-                        if let (StoreError::Damaged, Role::Replica(replica)) = (error, role) {
+                        if let (StoreError::Corruption, Role::Replica(replica)) = (error, role) {
                             replica.mark_damaged();
                         }
                         reads::fail(io, call, error);

@@ -8,8 +8,9 @@ use crate::base::budget::Charge;
 use crate::base::id_map::IdMap;
 use crate::base::ids::{Epoch, NodeId, TabletId};
 use crate::cluster::{Command, Tablet};
-use crate::engine::{EngineContext, Level, OrderedRequest, OrderedResponse, Version};
-use crate::store::{ColumnFamily, Span, StoreRequest};
+use crate::protocol::EngineContext;
+use crate::request::{Level, Request, Response, Version};
+use crate::storage::{ColumnFamily, Span, StoreRequest};
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
@@ -51,32 +52,31 @@ pub(super) struct Caller {
 #[derive(Debug)]
 pub(super) struct Call {
     pub(super) caller: Caller,
-    pub(super) request: Arc<OrderedRequest>,
+    pub(super) request: Arc<Request>,
     pub(super) deadline_us: u64,
     pub(super) _charge: Charge,
 }
 
 /// Returns the memory that a request takes.
-pub(super) fn request_bytes(request: &OrderedRequest) -> usize {
+pub(super) fn request_bytes(request: &Request) -> usize {
     CALL_OVERHEAD_BYTES
         + match request {
-            OrderedRequest::Transaction(transaction) => transaction.byte_count(),
-            OrderedRequest::Read { .. } => 0,
-            OrderedRequest::Changes(request) => 2 * request.span.start.len(),
+            Request::Transaction(transaction) => transaction.byte_count(),
+            Request::Changes(request) => 2 * request.span.start.len(),
+            _ => 0,
         }
 }
 
 /// Returns the version that a replica must have applied if any replica can serve `request`, or
 /// `None` if only the leader can.
-pub(super) fn timeline_version(request: &OrderedRequest) -> Option<Version> {
+pub(super) fn timeline_version(request: &Request) -> Option<Version> {
     match request {
-        OrderedRequest::Read { read, min_version } => {
-            (read.level == Level::ONE).then_some(*min_version)
-        }
-        OrderedRequest::Transaction(it) => {
+        Request::Read(read) => (read.level == Level::ONE).then(|| read.session.unwrap_or_default()),
+        Request::Transaction(it) => {
             (it.level == Level::ONE && !it.has_writes()).then_some(it.min_version)
         }
-        OrderedRequest::Changes(_) => Some(Version(0)),
+        Request::Changes(_) => Some(Version(0)),
+        Request::Write(_) | Request::Group(_) => None,
     }
 }
 
@@ -182,7 +182,7 @@ impl<'b> Io<'_, 'b> {
     }
 
     pub(super) fn state(&self) -> ColumnFamily {
-        ColumnFamily::engine_state(self.cx.id)
+        ColumnFamily::EngineState(self.cx.id)
     }
 
     pub(super) fn record_span(&self) -> Span {
@@ -196,7 +196,7 @@ impl<'b> Io<'_, 'b> {
     pub(super) fn store(&mut self, purpose: Purpose, request: StoreRequest) {
         let token = self.shared.next_id();
         self.shared.store_requests.insert(token, (self.tablet, purpose));
-        self.cx.store(token, request);
+        self.cx.request_store(token, request);
     }
 
     /// Makes the engine advance this group after `after_us`.
@@ -225,7 +225,7 @@ impl<'b> Io<'_, 'b> {
         }
     }
 
-    pub(super) fn respond(&mut self, call: Call, response: OrderedResponse) {
+    pub(super) fn respond(&mut self, call: Call, response: Response) {
         self.reply(call.caller, Reply::Done(response));
     }
 

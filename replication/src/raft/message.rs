@@ -10,9 +10,11 @@ use super::consensus::{Position, RaftMessage};
 use super::layout::Applied;
 use crate::base::coding::{put_varint, take_u8, take_varint};
 use crate::base::ids::{Epoch, NodeId, TabletId};
-use crate::engine::{MessageSubject, OrderedRequest, OrderedResponse};
+use crate::protocol::MessageSubject;
+use crate::request::codec::{RaftRequestFormat, RaftResponseFormat};
+use crate::request::{Request, Response};
 use bytes::Bytes;
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize};
 use std::sync::Arc;
 
 const RAFT: u8 = 0;
@@ -21,7 +23,7 @@ const OTHER: u8 = 1;
 /// A replica's response to a client request.
 #[derive(Clone, Debug, Deserialize, Serialize)]
 pub(super) enum Reply {
-    Done(OrderedResponse),
+    Done(#[serde(with = "RaftResponseFormat")] Response),
     /// The replica cannot serve the request now.
     Retry {
         /// The leader, if the replica knows of a live one.
@@ -72,7 +74,11 @@ pub(super) enum Message {
     Forward {
         id: u64,
         timeout_ms: u32,
-        request: Arc<OrderedRequest>,
+        #[serde(
+            serialize_with = "RaftRequestFormat::serialize",
+            deserialize_with = "take_request"
+        )]
+        request: Arc<Request>,
     },
     Reply {
         id: u64,
@@ -106,6 +112,10 @@ pub(super) fn encode(bytes: &mut Vec<u8>, tablet: TabletId, message: &Message) {
     bytes.push(OTHER);
     *bytes = postcard::to_extend(message, std::mem::take(bytes))
         .expect("encoding into memory cannot fail");
+}
+
+fn take_request<'a, D: Deserializer<'a>>(from: D) -> Result<Arc<Request>, D::Error> {
+    RaftRequestFormat::deserialize(from).map(Arc::new)
 }
 
 fn take_tablet(bytes: &mut &[u8]) -> Option<TabletId> {

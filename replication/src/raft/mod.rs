@@ -1,9 +1,9 @@
 //! The `raft` replication engine: each tablet is a Raft group (Ongaro and Ousterhout, "In Search of
 //! an Understandable Consensus Algorithm", 2014).
 //!
-//! It serves plain reads and writes, and the [`OrderedRequest`]s: transactions with conditions and
-//! counters, session reads and watches. Writes and reads are linearizable, except that any replica
-//! serves a read at [`Level::ONE`](crate::engine::Level::ONE) from what it has applied.
+//! It serves reads, writes, transactions with conditions and counters, and watches. Writes and
+//! reads are linearizable, except that any replica serves a read at
+//! [`Level::ONE`](crate::request::Level::ONE) from what it has applied.
 //! `docs/internals/raft.md` describes the protocol.
 //!
 //! | part | job |
@@ -37,15 +37,14 @@ pub use io::RaftLimits;
 pub use layout::decode_record;
 
 use crate::base::ids::{Epoch, NodeId, TabletId};
-use crate::engine::{
-    Capabilities, Engine, EngineContext, MessageClassifier, OrderedRequest, Request, RequestId,
-};
-use crate::store::{ColumnFamily, Span, StoreError, StoreResponse};
+use crate::protocol::{Capabilities, Engine, EngineContext, MessageClassifier, RequestId};
+use crate::request::Request;
+use crate::storage::{ColumnFamily, Span, StoreResult};
 use bytes::Bytes;
 use group::Group;
 use io::{Call, Caller, Io, Purpose, Shared, TABLET_TOKEN_BASE, is_suspect};
 use message::{Incoming, Message};
-use requests::{Client, LocalAttempt, Requests};
+use requests::{LocalAttempt, Requests};
 use xxhash_rust::xxh3::xxh3_64;
 
 const TICK_TOKEN: u64 = 0;
@@ -124,13 +123,6 @@ impl Raft {
         self.notify(cx, tablet, |group, io| group.submit(io, call, is_first));
     }
 
-    fn submit(&mut self, cx: &mut EngineContext<'_>, client: Client, request: OrderedRequest) {
-        if let Some(attempt) = self.requests.submit(cx, &mut self.shared, client, request) {
-            self.try_locally(cx, attempt);
-        }
-        self.finish_step(cx);
-    }
-
     /// Delivers the replies of local replicas. Every step ends with this.
     fn finish_step(&mut self, cx: &mut EngineContext<'_>) {
         while let Some((id, reply)) = self.shared.replies.pop_front() {
@@ -191,15 +183,20 @@ fn until_next_us(cx: &EngineContext<'_>, interval_us: u64) -> u64 {
 
 impl Engine for Raft {
     fn capabilities(&self) -> Capabilities {
-        Capabilities { siblings: false, linearizable: true, datacenters: true, scans: true }
+        Capabilities {
+            siblings: false,
+            linearizable: true,
+            datacenters: true,
+            scans: true,
+            reverse_scans: true,
+            sloppy_quorums: false,
+            groups: false,
+            versions: true,
+        }
     }
 
     fn message_classifier(&self) -> Option<MessageClassifier> {
         Some(message::subject)
-    }
-
-    fn supports_page_limits(&self) -> bool {
-        true
     }
 
     fn start(&mut self, cx: &mut EngineContext<'_>) {
@@ -216,16 +213,10 @@ impl Engine for Raft {
     }
 
     fn request(&mut self, cx: &mut EngineContext<'_>, id: RequestId, request: Request) {
-        self.submit(cx, Client::Plain(id), translate::to_ordered(request));
-    }
-
-    fn ordered_request(
-        &mut self,
-        cx: &mut EngineContext<'_>,
-        id: RequestId,
-        request: OrderedRequest,
-    ) {
-        self.submit(cx, Client::Ordered(id), request);
+        if let Some(attempt) = self.requests.submit(cx, &mut self.shared, id, request) {
+            self.try_locally(cx, attempt);
+        }
+        self.finish_step(cx);
     }
 
     fn receive(&mut self, cx: &mut EngineContext<'_>, from: NodeId, _: Epoch, message: Bytes) {
@@ -253,12 +244,7 @@ impl Engine for Raft {
         self.finish_step(cx);
     }
 
-    fn stored(
-        &mut self,
-        cx: &mut EngineContext<'_>,
-        token: u64,
-        response: Result<StoreResponse, StoreError>,
-    ) {
+    fn stored(&mut self, cx: &mut EngineContext<'_>, token: u64, response: StoreResult) {
         let Some((tablet, purpose)) = self.shared.store_requests.remove(&token) else { return };
         let (is_load, mut is_loaded) =
             (matches!(purpose, Purpose::LoadState | Purpose::LoadLog), false);

@@ -10,9 +10,9 @@ use super::consensus::{Entry, Position};
 use super::layout::{self, Applied, StoredGroup, decode_record};
 use crate::base::ids::{KeyspaceId, TabletId};
 use crate::base::token::Tablets;
-use crate::engine::VersionedValue;
 use crate::quorum::offline::{NodeStore, ReadError};
-use crate::store::{Key, Span};
+use crate::request::VersionedValue;
+use crate::storage::{Key, Span};
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use std::collections::BTreeMap;
@@ -113,9 +113,9 @@ impl<'a> StoredReplica<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::engine::Version;
     use crate::raft::batch::BatchBuilder;
     use crate::raft::layout::ReplicaState;
+    use crate::request::Version;
     use treering_lsm::{Db, KeyspaceOptions, Options};
 
     const KEYSPACE: KeyspaceId = KeyspaceId(1);

@@ -4,17 +4,17 @@ use super::evaluate::{Values, evaluate, is_live, read_set};
 use super::io::{Call, Io, Purpose, timeline_version};
 use super::layout::decode_record;
 use crate::base::planted::{Bug, planted};
-use crate::engine::{
-    OrderedRequest, OrderedResponse, Page, Read, ReadEntry, ReadTarget, RequestError, Transaction,
+use crate::request::{
+    Page, Read, ReadEntry, ReadTarget, Request, RequestError, Response, Transaction,
     TransactionResult, Value, Verdict, Version, VersionedValue,
 };
-use crate::store::bounded_read::{self, READ_BYTES_MAX};
-use crate::store::{Key, Keys, PageLimits, StoreError, StoreRequest, StoreResponse};
+use crate::storage::bounded_read::{self, READ_BYTES_MAX};
+use crate::storage::{Key, Keys, PageLimits, StoreError, StoreRequest, StoreResponse};
 use crate::version::CausalContext;
 use bytes::Bytes;
 
 fn page_limits(read: &Read) -> PageLimits {
-    let limits = read.what.page_limits().expect("a scan has page limits");
+    let limits = read.target.page_limits().expect("a scan has page limits");
     // These options refer to the records of the quorum engine.
     PageLimits { reads_heads: false, counts_values: false, ..limits }
 }
@@ -30,39 +30,39 @@ fn distinct_keys(transaction: &Transaction) -> Keys {
 /// `version`, so no write that applies entries may be in flight.
 pub(super) fn start(io: &mut Io<'_, '_>, call: Call, version: Version) {
     let request = match &*call.request {
-        OrderedRequest::Read { read, .. } => match &read.what {
+        Request::Read(read) => match &read.target {
             ReadTarget::Keys(keys) => {
                 bounded_read::request(io.records(), keys.iter().map(Key::stored).cloned().collect())
             }
             ReadTarget::Span { span, .. } => {
-                StoreRequest::Scan(io.records(), span.clone(), page_limits(read).to_byte_limit())
+                StoreRequest::Scan(io.records(), span.clone(), page_limits(read))
             }
         },
-        OrderedRequest::Transaction(transaction) => {
+        Request::Transaction(transaction) => {
             bounded_read::request(io.records(), distinct_keys(transaction))
         }
-        OrderedRequest::Changes(_) => unreachable!("changes are read from the log"),
+        _ => unreachable!("only reads and transactions read records"),
     };
     io.store(Purpose::Read(call, version), request);
 }
 
 /// Decodes the result of a point read.
 pub(super) fn decode(record: Option<Bytes>) -> Result<Option<VersionedValue>, StoreError> {
-    record.map(|record| decode_record(record).ok_or(StoreError::Damaged)).transpose()
+    record.map(|record| decode_record(record).ok_or(StoreError::Corruption)).transpose()
 }
 
 /// Builds the response from the result of the store request.
 pub(super) fn finish(
     io: &mut Io<'_, '_>,
-    request: &OrderedRequest,
+    request: &Request,
     version: Version,
     response: StoreResponse,
-) -> Result<OrderedResponse, StoreError> {
+) -> Result<Response, StoreError> {
     // Only a leader that has confirmed its leadership reads without having reached the token.
     if let Some(token) = timeline_version(request).filter(|token| *token > version)
         && !planted(Bug::RaftSessionTokenIgnored)
     {
-        return Ok(OrderedResponse::Refused(RequestError::invalid(format!(
+        return Ok(Response::Error(RequestError::invalid(format!(
             "the session token {} is ahead of the tablet's latest version {}, so it belongs to \
              another partition or its write was lost in a recovery; start a new session",
             token.0, version.0
@@ -80,7 +80,7 @@ pub(super) fn finish(
         Ok(ReadEntry { key, values, seen: CausalContext::EMPTY, time })
     };
     let (entries, next) = match (request, response) {
-        (OrderedRequest::Transaction(transaction), StoreResponse::Values(records)) => {
+        (Request::Transaction(transaction), StoreResponse::Values(records)) => {
             let (keys, mut values) = (distinct_keys(transaction), Values::new());
             for (key, record) in keys.iter().zip(bounded_read::trim(records, keys.len())) {
                 io.cx.traffic().record(key, record.as_ref().map_or(0, Bytes::len));
@@ -90,15 +90,15 @@ pub(super) fn finish(
                 true => evaluate(transaction, &values, version, now_ms).0,
                 false => Verdict::ResultTooLarge,
             };
-            return Ok(OrderedResponse::Transaction(TransactionResult { verdict, version }));
+            return Ok(Response::Transaction(TransactionResult { verdict, version }));
         }
         (
-            OrderedRequest::Read { read: Read { what: ReadTarget::Keys(keys), .. }, .. },
+            Request::Read(Read { target: ReadTarget::Keys(keys), .. }),
             StoreResponse::Values(records),
         ) => {
             let records = bounded_read::trim(records, keys.len());
             if records.len() < keys.len() {
-                return Ok(OrderedResponse::Refused(RequestError::invalid(format!(
+                return Ok(Response::Error(RequestError::invalid(format!(
                     "the values of the requested keys exceed {} MiB; read fewer keys at a time",
                     READ_BYTES_MAX >> 20
                 ))));
@@ -109,7 +109,7 @@ pub(super) fn finish(
             });
             (entries.collect::<Result<Vec<_>, StoreError>>()?, None)
         }
-        (OrderedRequest::Read { read, .. }, StoreResponse::Page { mut entries, is_last }) => {
+        (Request::Read(read), StoreResponse::Page { mut entries, is_last }) => {
             io.cx.traffic().record_page(&entries);
             let limits = page_limits(read);
             let next = limits.boundary(&entries, is_last);
@@ -117,7 +117,7 @@ pub(super) fn finish(
                 entries.reverse();
             }
             let entries = entries.into_iter().map(|(key, record)| {
-                entry(Key::from_stored(key).map_err(|_| StoreError::Damaged)?, Some(record))
+                entry(Key::from_stored(key).map_err(|_| StoreError::Corruption)?, Some(record))
             });
             let mut entries = entries.collect::<Result<Vec<_>, StoreError>>()?;
             entries.retain(|entry| !entry.values.is_empty());
@@ -125,7 +125,7 @@ pub(super) fn finish(
         }
         _ => unreachable!("the store's response does not match the read"),
     };
-    Ok(OrderedResponse::Read { page: Page { entries, next, replica_count: 1 }, version })
+    Ok(Response::Read(Page { next, version: Some(version), ..Page::new(entries) }))
 }
 
 /// Fails a call after a store error, or returns it if another replica may succeed.
@@ -134,5 +134,5 @@ pub(super) fn fail(io: &mut Io<'_, '_>, call: Call, error: StoreError) {
         return io.decline(call.caller);
     }
     let error = RequestError::StoreFailed { detail: error.to_string() };
-    io.respond(call, OrderedResponse::Refused(error));
+    io.respond(call, Response::Error(error));
 }

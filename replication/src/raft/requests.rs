@@ -9,7 +9,8 @@ use super::message::{self, Message, Reply};
 use super::translate;
 use crate::base::budget::Charge;
 use crate::base::ids::{NodeId, TabletId};
-use crate::engine::{EngineContext, OrderedRequest, OrderedResponse, RequestError, RequestId};
+use crate::protocol::{EngineContext, RequestId};
+use crate::request::{Request, RequestError, Response};
 use crate::version::OperationId;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,13 +23,6 @@ const RESEND_US: u64 = 300_000;
 /// The longest pause between attempts that replicas have returned, in ticks.
 const PAUSE_TICKS_MAX: u32 = 5;
 
-/// The request that a client submitted, which determines the type of its response.
-#[derive(Clone, Copy, Debug)]
-pub(super) enum Client {
-    Plain(RequestId),
-    Ordered(RequestId),
-}
-
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 enum Attempt {
     Local,
@@ -38,8 +32,10 @@ enum Attempt {
 
 #[derive(Debug)]
 struct Pending {
-    client: Client,
-    request: Arc<OrderedRequest>,
+    client: RequestId,
+    /// The client sent a write, which `request` expresses as a transaction.
+    is_write: bool,
+    request: Arc<Request>,
     tablet: TabletId,
     deadline_us: u64,
     attempt: Attempt,
@@ -61,41 +57,21 @@ pub(super) struct Requests {
 /// An attempt for the local replica of a tablet, and whether it is the request's first.
 pub(super) type LocalAttempt = (TabletId, Call, bool);
 
-fn respond(
-    cx: &mut EngineContext<'_>,
-    client: Client,
-    tablet: TabletId,
-    response: OrderedResponse,
-) {
-    match client {
-        Client::Plain(id) => cx.respond(id, translate::to_plain(cx, tablet, response)),
-        Client::Ordered(id) => cx.respond_ordered(id, response),
-    }
-}
-
 /// Returns how long a request may wait at a replica by design.
-fn wait_us(request: &OrderedRequest) -> u64 {
-    if let OrderedRequest::Changes(request) = request {
-        1000 * u64::from(request.wait_ms)
-    } else {
-        0
-    }
+fn wait_us(request: &Request) -> u64 {
+    if let Request::Changes(request) = request { 1000 * u64::from(request.wait_ms) } else { 0 }
 }
 
 /// Returns the deadline of a request that arrives now with this timeout.
-pub(super) fn deadline_us(
-    cx: &EngineContext<'_>,
-    request: &OrderedRequest,
-    timeout_ms: u32,
-) -> u64 {
+pub(super) fn deadline_us(cx: &EngineContext<'_>, request: &Request, timeout_ms: u32) -> u64 {
     let timeout_ms = timeout_ms.min(cx.keyspace().settings().retry_ms);
     cx.now.steady_us + 1000 * u64::from(timeout_ms) + wait_us(request)
 }
 
 /// Reserves the memory of a request at a replica.
-pub(super) fn charge_replica(cx: &EngineContext<'_>, request: &OrderedRequest) -> Option<Charge> {
+pub(super) fn charge_replica(cx: &EngineContext<'_>, request: &Request) -> Option<Charge> {
     let page_bytes = match request {
-        OrderedRequest::Read { read, .. } => read.what.page_limits().filter(|it| !it.is_short()),
+        Request::Read(read) => read.target.page_limits().filter(|it| !it.is_short()),
         _ => None,
     };
     let budget = if request.has_writes() { &cx.budgets.writes } else { &cx.budgets.records };
@@ -105,10 +81,7 @@ pub(super) fn charge_replica(cx: &EngineContext<'_>, request: &OrderedRequest) -
 impl Pending {
     /// Replaces `error` if the request is a write that may take effect nevertheless.
     fn honest_error(&self, error: RequestError) -> RequestError {
-        let operation = match &*self.request {
-            OrderedRequest::Transaction(it) if it.has_writes() => it.operation,
-            _ => return error,
-        };
+        let Some(operation) = self.request.write_operation() else { return error };
         match (self.is_in_doubt || self.attempt == Attempt::Local, self.is_disk_full) {
             (true, false) => RequestError::Unknown { operation, acknowledged: 0 },
             (true, true) => RequestError::UnknownNoSpace { operation, acknowledged: 0 },
@@ -157,21 +130,22 @@ impl Requests {
         &mut self,
         cx: &mut EngineContext<'_>,
         shared: &mut Shared,
-        client: Client,
-        mut request: OrderedRequest,
+        client: RequestId,
+        request: Request,
     ) -> Option<LocalAttempt> {
         let id = shared.next_id();
-        let (timeout_ms, age_ms) = match &mut request {
-            OrderedRequest::Read { read, .. } => (read.timeout_ms, None),
-            OrderedRequest::Changes(request) => (request.timeout_ms, None),
-            OrderedRequest::Transaction(transaction) => {
-                if transaction.operation == OperationId::NONE {
-                    let unique = [cx.node.0, id].map(u64::to_le_bytes);
-                    transaction.operation = OperationId(xxh3_64(unique.as_flattened()));
-                }
-                (transaction.timeout_ms, transaction.age_ms.filter(|_| transaction.has_writes()))
-            }
+        let (is_write, mut request) = match request {
+            Request::Write(write) => (true, translate::to_transaction(write).into()),
+            request => (false, request),
         };
+        let (timeout_ms, mut age_ms) = (*request.timeout_ms_mut(), None);
+        if let Request::Transaction(transaction) = &mut request {
+            if transaction.operation == OperationId::NONE {
+                let unique = [cx.node.0, id].map(u64::to_le_bytes);
+                transaction.operation = OperationId(xxh3_64(unique.as_flattened()));
+            }
+            age_ms = transaction.age_ms.filter(|_| transaction.has_writes());
+        }
         let admitted = translate::check(cx, &request).and_then(|tablet| {
             if age_ms.is_some_and(|age_ms| age_ms > cx.keyspace().settings().retry_ms) {
                 return Err(RequestError::Forgotten);
@@ -182,12 +156,13 @@ impl Requests {
         let (tablet, _charge) = match admitted {
             Ok(admitted) => admitted,
             Err(error) => {
-                respond(cx, client, TabletId(0), OrderedResponse::Refused(error));
+                cx.respond_error(client, error);
                 return None;
             }
         };
         let pending = Pending {
             client,
+            is_write,
             deadline_us: deadline_us(cx, &request, timeout_ms),
             request: Arc::new(request),
             tablet,
@@ -201,15 +176,16 @@ impl Requests {
         self.pending.entry(id).or_insert(pending).try_locally(cx, id)
     }
 
-    fn finish(&mut self, cx: &mut EngineContext<'_>, id: u64, response: OrderedResponse) {
+    fn finish(&mut self, cx: &mut EngineContext<'_>, id: u64, response: Response) {
         let Some(pending) = self.pending.remove(&id) else { return };
         let response = match response {
-            OrderedResponse::Refused(error) => {
-                OrderedResponse::Refused(pending.honest_error(error))
+            Response::Error(error) => Response::Error(pending.honest_error(error)),
+            Response::Transaction(result) if pending.is_write => {
+                Response::Written(translate::to_receipt(cx, pending.tablet, result.version))
             }
             response => response,
         };
-        respond(cx, pending.client, pending.tablet, response);
+        cx.send_response(pending.client, response);
     }
 
     /// Handles the reply of the replica on `from`, which may be this node.
@@ -258,7 +234,7 @@ impl Requests {
         if leader.is_none() && reachable_count < needed_count {
             let (reachable, members) = (reachable_count as u8, replicas.len() as u8);
             let error = RequestError::Unavailable { reachable, members };
-            return self.finish(cx, id, OrderedResponse::Refused(error));
+            return self.finish(cx, id, Response::Error(error));
         }
         // In a minority, a write that is never forwarded can still fail with a known outcome.
         let others =
@@ -270,7 +246,7 @@ impl Requests {
         match known.or(turn.and_then(|turn| others().nth(turn))) {
             Some(to) if live_count >= needed_count => pending.forward(cx, id, to, false),
             None if pending.is_disk_full && needed_count == live_count => {
-                self.finish(cx, id, OrderedResponse::Refused(RequestError::NoSpace));
+                self.finish(cx, id, Response::Error(RequestError::NoSpace));
             }
             _ => {}
         }
@@ -296,15 +272,15 @@ impl Requests {
             }
         }
         for id in expired {
-            self.finish(cx, id, OrderedResponse::Refused(RequestError::TimedOut { heard: 0 }));
+            self.finish(cx, id, Response::Error(RequestError::TimedOut { heard: 0 }));
         }
         attempts
     }
 
     /// Fails all requests, because the keyspace is dropped.
     pub(super) fn drop_all(&mut self, cx: &mut EngineContext<'_>) {
-        for Pending { client, tablet, .. } in std::mem::take(&mut self.pending).into_values() {
-            respond(cx, client, tablet, OrderedResponse::Refused(RequestError::dropped()));
+        for Pending { client, .. } in std::mem::take(&mut self.pending).into_values() {
+            cx.respond_error(client, RequestError::dropped());
         }
     }
 }

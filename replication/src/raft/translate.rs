@@ -1,53 +1,43 @@
-//! Validates client requests, and maps plain reads and writes to ordered requests and back.
+//! Validates client requests, and expresses a write as a transaction.
 
 use crate::base::ids::{NodeId, TabletId};
-use crate::engine::{
-    CHANGES_WAIT_MS_MAX, EngineContext, Entry, Level, OrderedRequest, OrderedResponse, ReadTarget,
-    Request, RequestError, Response, Step, Transaction, Version, WriteReceipt,
+use crate::protocol::EngineContext;
+use crate::request::{
+    CHANGES_WAIT_MS_MAX, Entry, Level, ReadTarget, Request, RequestError, Step, Transaction,
+    Version, Write, WriteReceipt,
 };
-use crate::store::Span;
+use crate::storage::Span;
 use smallvec::SmallVec;
 
-pub(super) fn to_ordered(request: Request) -> OrderedRequest {
-    let write = match request {
-        Request::Read(read) => return OrderedRequest::Read { read, min_version: Version(0) },
-        Request::Write(write) => write,
-    };
+pub(super) fn to_transaction(write: Write) -> Transaction {
     let step = |Entry { key, value, expires, .. }| match value {
         Some(value) => Step::Put { key, value, expires },
         None => Step::Delete(key),
     };
-    OrderedRequest::Transaction(Transaction {
+    Transaction {
         operation: write.operation,
         age_ms: write.age_ms,
         level: write.level,
         timeout_ms: write.timeout_ms,
         ..Transaction::new(Vec::new(), write.entries.into_iter().map(step).collect())
-    })
+    }
 }
 
-pub(super) fn to_plain(
+/// Returns the receipt of a write whose transaction has committed at `version`.
+pub(super) fn to_receipt(
     cx: &EngineContext<'_>,
     tablet: TabletId,
-    response: OrderedResponse,
-) -> Response {
-    match response {
-        OrderedResponse::Read { page, .. } => Response::Read(page),
-        OrderedResponse::Transaction(result) => {
-            let replicas = cx.members(tablet).read;
-            let majority = replicas.len() / 2 + 1;
-            Response::Written(WriteReceipt {
-                replica_count: majority as u8,
-                synced_count: majority as u8,
-                rack_count: min_rack_count(cx, replicas, majority),
-                time: result.version.to_timestamp(),
-                ..WriteReceipt::default()
-            })
-        }
-        OrderedResponse::Refused(error) => Response::Refused(error),
-        OrderedResponse::Changes(_) | OrderedResponse::Gap { .. } => {
-            Response::Refused(RequestError::invalid("a peer sent a response of the wrong kind"))
-        }
+    version: Version,
+) -> WriteReceipt {
+    let replicas = cx.members(tablet).read;
+    let majority = replicas.len() / 2 + 1;
+    WriteReceipt {
+        replica_count: majority as u8,
+        synced_count: majority as u8,
+        rack_count: min_rack_count(cx, replicas, majority),
+        time: version.to_timestamp(),
+        version: Some(version),
+        ..WriteReceipt::default()
     }
 }
 
@@ -63,29 +53,27 @@ fn min_rack_count(cx: &EngineContext<'_>, replicas: &[NodeId], count: usize) -> 
 }
 
 /// Returns the tablet of a request that this engine can serve.
-pub(super) fn check(
-    cx: &EngineContext<'_>,
-    request: &OrderedRequest,
-) -> Result<TabletId, RequestError> {
-    request.check()?;
+pub(super) fn check(cx: &EngineContext<'_>, request: &Request) -> Result<TabletId, RequestError> {
     let keyspace = cx.keyspace();
+    request.check(keyspace.settings().tablets)?;
     let token = request.token().ok_or_else(|| RequestError::invalid("the read has no keys"))?;
     let tablet = keyspace.tablet_of(token);
     let is_within = |span: &Span| keyspace.tablet_of(span.last_token()) <= tablet;
     let (is_in_tablet, level) = match request {
-        OrderedRequest::Read { read, .. } => match &read.what {
+        Request::Read(read) => match &read.target {
             ReadTarget::Keys(keys) => {
                 (keys.iter().all(|key| keyspace.tablet_of(key.token()) == tablet), read.level)
             }
             ReadTarget::Span { span, .. } => (is_within(span), read.level),
         },
-        OrderedRequest::Transaction(transaction) => (true, transaction.level),
-        OrderedRequest::Changes(request) if request.wait_ms > CHANGES_WAIT_MS_MAX => {
+        Request::Transaction(transaction) => (true, transaction.level),
+        Request::Changes(request) if request.wait_ms > CHANGES_WAIT_MS_MAX => {
             let (wait_ms, limit) = (request.wait_ms, CHANGES_WAIT_MS_MAX);
             let detail = format!("the request would wait {wait_ms} ms; the limit is {limit}");
             return Err(RequestError::invalid(detail));
         }
-        OrderedRequest::Changes(request) => (is_within(&request.span), Level::ONE),
+        Request::Changes(request) => (is_within(&request.span), Level::ONE),
+        Request::Write(_) | Request::Group(_) => unreachable!("a write becomes a transaction"),
     };
     if !is_in_tablet {
         return Err(RequestError::invalid("all keys of a request must be in one tablet"));

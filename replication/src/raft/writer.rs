@@ -7,7 +7,7 @@
 use super::consensus::RaftMessage;
 use super::io::{Io, Purpose};
 use crate::base::planted::{Bug, planted};
-use crate::store::{Change, StoreError, StoreRequest};
+use crate::storage::{Change, StoreError, StoreRequest};
 use std::collections::VecDeque;
 
 const RETRY_US: u64 = 500_000;

@@ -15,11 +15,11 @@ use crate::base::token::Tablets;
 use crate::bulk::{
     Attempts, PageId, RangeDelete, Scan, ScanOptions, ScanPage, Segment, Selection, batch_operation,
 };
-use crate::engine::{
-    Entry, Level, QuorumMode, Read, ReadEntry, ReadTarget, Request, RequestError, RequestId,
-    Response, Write,
+use crate::node::Input;
+use crate::protocol::RequestId;
+use crate::request::{
+    Entry, Level, QuorumMode, Read, ReadEntry, ReadTarget, Request, RequestError, Response, Write,
 };
-use crate::node::Event;
 use crate::version::{CausalContext, OperationId};
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
@@ -227,27 +227,22 @@ impl Simulation<'_> {
     }
 
     fn call(&mut self, client: usize, node: NodeId, request: Request) -> RequestId {
-        self.call_in_mode(client, node, request, QuorumMode::Strict)
-    }
-
-    fn call_in_mode(
-        &mut self,
-        client: usize,
-        node: NodeId,
-        request: Request,
-        mode: QuorumMode,
-    ) -> RequestId {
+        let request = request.with_mode(QuorumMode::Strict);
         self.last_request += 1;
         let (id, keyspace) = (RequestId(self.last_request), self.siblings_keyspace);
         let deadline_us = self.now_us + CLIENT_TIMEOUT_US;
         self.bulk.calls.insert(id, Call { client, deadline_us, response: None });
         self.schedule(CLIENT_TIMEOUT_US, SimEvent::PollBulk(client));
-        self.step_in_mode(node, Event::Request { id, keyspace, request }, mode);
+        self.step(node, Input::Request { id, keyspace, request });
         id
     }
 
-    fn call_read(&mut self, client: usize, node: NodeId, what: ReadTarget) -> RequestId {
-        self.call(client, node, Read { what, level: Level::Quorum, timeout_ms: TIMEOUT_MS }.into())
+    fn call_read(&mut self, client: usize, node: NodeId, target: ReadTarget) -> RequestId {
+        self.call(
+            client,
+            node,
+            Read { timeout_ms: TIMEOUT_MS, ..Read::new(target, Level::Quorum) }.into(),
+        )
     }
 
     /// Returns the response to a call, or an unknown outcome once the client has timed out.
@@ -257,7 +252,7 @@ impl Simulation<'_> {
             return None;
         }
         let unknown = RequestError::Unknown { operation: OperationId::NONE, acknowledged: 0 };
-        Some(self.bulk.calls.remove(&id)?.response.unwrap_or(Response::Refused(unknown)))
+        Some(self.bulk.calls.remove(&id)?.response.unwrap_or(Response::Error(unknown)))
     }
 
     /// Starts a call that continues the scan from its cursor, through a random node.
@@ -285,7 +280,7 @@ impl Simulation<'_> {
         mut reads: BTreeMap<PageId, RequestId>,
     ) -> Step {
         loop {
-            while let Some((id, target)) = scan.next_read(3) {
+            while let Some((id, target)) = scan.next_target(3) {
                 if scan.awaited() != Some(id) {
                     self.count("pages read ahead");
                 }
@@ -294,7 +289,7 @@ impl Simulation<'_> {
             let awaited = scan.awaited().ok_or("a scan that is not done awaits no read")?;
             let page = match self.take_response(reads[&awaited]) {
                 None => return Ok(Some(Task::Scan(Box::new((progress, scan, reads))))),
-                Some(Response::Read(page)) => scan.advance(page),
+                Some(Response::Read(page)) => scan.consume(page),
                 Some(_) if progress.failure_count >= FAILURE_COUNT_MAX => return Ok(None),
                 Some(_) => {
                     progress.failure_count += 1;
@@ -381,7 +376,7 @@ impl Simulation<'_> {
         mut progress: Progress,
         mut delete: RangeDelete,
     ) -> Step {
-        let Some(target) = delete.next_read() else {
+        let Some(target) = delete.next_target() else {
             self.record_page(
                 progress.begin_us,
                 &mut progress.coverage,
@@ -409,7 +404,7 @@ impl Simulation<'_> {
         let (page, coverage) = match (step, response) {
             (DeleteStep::Read(_), Response::Read(page)) => {
                 let (mut write, mut coverage) = (self.new_write(), progress.coverage.clone());
-                let page = delete.advance(page, &mut write);
+                let page = delete.consume(page, &mut write);
                 let reads = self.record_page(progress.begin_us, &mut coverage, &page, true)?;
                 if !reads.is_empty() {
                     let indexes = self.record_deletions(&mut write, reads);
@@ -518,8 +513,8 @@ impl Simulation<'_> {
         if is_blind && writes.len() > 1 {
             self.count("blind groups");
         }
-        let mode = if writes.len() > 1 { QuorumMode::Group } else { QuorumMode::Strict };
-        let id = self.call_in_mode(client, node, request.into(), mode);
+        let request = if writes.len() > 1 { Request::Group(request) } else { request.into() };
+        let id = self.call(client, node, request);
         writes.iter_mut().for_each(|write| write.request = id);
     }
 
@@ -529,7 +524,7 @@ impl Simulation<'_> {
         let responses: BTreeMap<_, _> = writes.iter().filter_map(take).collect();
         writes.retain_mut(|write| match responses.get(&write.request) {
             None => true,
-            Some(Response::Refused(error)) => {
+            Some(Response::Error(error)) => {
                 if !is_unknown(error) {
                     write.attempts.on_rejected();
                 }

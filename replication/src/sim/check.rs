@@ -9,8 +9,8 @@
 //! replaces, and `found()` returns the values that a read returned.
 
 use super::history::{Operation, Outcome, WorkloadKind, WriteId};
-use crate::engine::Level;
 use crate::membership::SKEW_MAX_MS;
+use crate::request::Level;
 use std::collections::{BTreeMap, BTreeSet};
 
 // Former names, kept so that existing programs still compile.

@@ -10,12 +10,13 @@ use super::sloppy::is_sloppy_key;
 use super::targeted_faults::CompletedOperation;
 use crate::base::ids::{KeyspaceId, NodeId};
 use crate::base::time::Timestamp;
-use crate::engine::{
-    Entry, Level, PAGE_BYTES_MAX, Read, ReadTarget, Request, RequestError, RequestId, Response,
+use crate::node::Input;
+use crate::protocol::RequestId;
+use crate::request::{
+    Entry, Level, PAGE_BYTES_MAX, Read, ReadTarget, Request, RequestError, Response,
     VALUE_BYTES_MAX, Write,
 };
-use crate::node::Event;
-use crate::store::{Key, Span};
+use crate::storage::{Key, PageLimits, Span};
 use crate::version::{CausalContext, OperationId};
 use bytes::Bytes;
 use std::collections::BTreeSet;
@@ -143,11 +144,11 @@ impl Simulation<'_> {
         let target = match workload {
             WorkloadKind::Bag => {
                 let span = Span::partition(&partition(workload, number));
-                ReadTarget::Span { span, bytes_max: PAGE_BYTES_MAX }
+                ReadTarget::Span { span, limits: PageLimits::bytes(PAGE_BYTES_MAX as usize) }
             }
-            _ => ReadTarget::Keys(vec![key(workload, number)]),
+            _ => ReadTarget::key(key(workload, number)),
         };
-        let read = Read { what: target, level: operation.level, timeout_ms: TIMEOUT_MS };
+        let read = Read { timeout_ms: TIMEOUT_MS, ..Read::new(target, operation.level) };
         let (request, node) = self.send_request(client, &mut operation, Request::Read(read));
         let pending =
             PendingRequest { request, node, operation, write: None, then_writes, attempts: 1 };
@@ -192,14 +193,11 @@ impl Simulation<'_> {
             after = Timestamp::from_millis(self.wall_ms() + 5000);
         }
         let write = Write {
-            entries,
             operation: OperationId(id),
-            age_ms: None,
-            level: operation.level,
             is_synced: true,
             timeout_ms: TIMEOUT_MS,
-            taken: None,
             after,
+            ..Write::new(entries, operation.level)
         };
         let (request, node) =
             self.send_request(client, &mut operation, Request::Write(write.clone()));
@@ -234,8 +232,8 @@ impl Simulation<'_> {
         (operation.datacenter, operation.client) = (self.datacenter(node), client);
         let keyspace = self.keyspace_of(operation.discipline);
         self.log_request(node, operation, &request);
-        let mode = self.quorum_mode(operation);
-        self.step_in_mode(node, Event::Request { id, keyspace, request }, mode);
+        let request = request.with_mode(self.quorum_mode(operation));
+        self.step(node, Input::Request { id, keyspace, request });
         self.schedule(CLIENT_TIMEOUT_US, SimEvent::ClientTimeout(client, id));
         (id, node)
     }
@@ -252,7 +250,7 @@ impl Simulation<'_> {
         if self.clients[client].as_ref().is_some_and(|pending| pending.request == request) {
             let operation = OperationId::NONE;
             let error = RequestError::Unknown { operation, acknowledged: 0 };
-            self.on_response(request, Response::Refused(error));
+            self.on_response(request, Response::Error(error));
         }
     }
 
@@ -270,7 +268,7 @@ impl Simulation<'_> {
             Response::Read(page) => {
                 page.entries.iter().map(|entry| entry.time).max().unwrap_or_default()
             }
-            Response::Refused(_) => Timestamp(0),
+            _ => Timestamp(0),
         };
         let keyspace = self.keyspace_of(pending.operation.discipline);
         let latest = self.latest_timestamps.entry((client, keyspace)).or_default();
@@ -301,9 +299,12 @@ impl Simulation<'_> {
         let causal_context =
             causal_context.filter(|_| is_inspected && self.plan.ambushes > 0).cloned();
         let mut outcome = match response {
+            Response::Transaction(_) | Response::Changes(_) | Response::Gap { .. } => {
+                unreachable!("these clients only read and write")
+            }
             Response::Written(receipt) => Outcome::Written { is_deferred: receipt.is_deferred },
             Response::Read(page) => {
-                let id = |value: &crate::engine::Value| {
+                let id = |value: &crate::request::Value| {
                     u64::from_le_bytes(
                         value.value[..].try_into().expect("every written value has 8 bytes"),
                     )
@@ -323,9 +324,8 @@ impl Simulation<'_> {
                 }
                 Outcome::Read(values)
             }
-            Response::Refused(error) => {
-                let is_unknown =
-                    matches!(error, RequestError::Unknown { .. } | RequestError::Forgotten);
+            Response::Error(error) => {
+                let is_unknown = error.is_unknown_outcome();
                 if is_unknown && pending.attempts < 2 && self.random.per_mille(700) {
                     return self.retry(client, pending);
                 }

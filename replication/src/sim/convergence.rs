@@ -7,7 +7,7 @@ use super::history::{Operation, Outcome, WorkloadKind};
 use super::run::Simulation;
 use crate::base::ids::{KeyspaceId, NodeId};
 use crate::cluster::Phase;
-use crate::store::{ColumnFamily, Span, StoreRequest, StoreResponse};
+use crate::storage::{ColumnFamily, PageLimits, Span, StoreRequest, StoreResponse};
 use bytes::Bytes;
 use std::collections::BTreeSet;
 
@@ -44,7 +44,8 @@ impl Simulation<'_> {
                     }
                 }
                 for node in replicas {
-                    let tombstones = self.scan_store(*node, ColumnFamily::Graves(id), &span).len();
+                    let tombstones =
+                        self.scan_store(*node, ColumnFamily::EngineState(id), &span).len();
                     if tombstones > 0 {
                         return Some(format!(
                             "{node} still has {tombstones} tombstones in {tablet} of {id}"
@@ -78,10 +79,10 @@ impl Simulation<'_> {
         column_family: ColumnFamily,
         span: &Span,
     ) -> Entries {
-        let request = StoreRequest::Scan(column_family, span.clone(), usize::MAX);
+        let request = StoreRequest::Scan(column_family, span.clone(), PageLimits::UNLIMITED);
         let Some(machine) = self.machines.get(&node) else { return Vec::new() };
         let Some(store) = &machine.store else { return Vec::new() };
-        match store.carry_out(&request) {
+        match store.execute(&request) {
             Ok(StoreResponse::Page { entries, .. })
                 if !machine.corrupt_records.reads_corrupt_record(&request) =>
             {
@@ -140,7 +141,7 @@ impl Simulation<'_> {
     /// Returns an error message if a node's Merkle leaf digests do not match its records. Such a
     /// mismatch could hide differences from anti-entropy permanently.
     pub(super) fn find_digest_mismatch(&self, keyspaces: &[KeyspaceId]) -> Option<String> {
-        use crate::store::{Leaf, token_of};
+        use crate::storage::{Leaf, token_of};
         use crate::version::Record;
         use std::collections::BTreeMap;
         let full_span = Span { start: Bytes::new(), end: None };
@@ -159,7 +160,7 @@ impl Simulation<'_> {
             }
             expected_digests.retain(|_, digest| *digest != 0);
             let stored_digests =
-                self.scan_store(node, ColumnFamily::Sums(id), &full_span).into_iter();
+                self.scan_store(node, ColumnFamily::LeafDigests(id), &full_span).into_iter();
             let stored_digests = stored_digests.filter_map(|(key, value)| {
                 let digest = u64::from_le_bytes(value[..].try_into().ok()?);
                 (digest != 0).then_some((key, digest))

@@ -1,7 +1,9 @@
 //! Simulates corrupt records on top of any store.
 
 use super::SimRandom;
-use crate::store::{Change, ColumnFamily, Span, Store, StoreError, StoreRequest, StoreResponse};
+use crate::storage::{
+    Change, ColumnFamily, PageLimits, Span, Store, StoreError, StoreRequest, StoreResponse,
+};
 use bytes::Bytes;
 use std::collections::BTreeSet;
 
@@ -26,7 +28,7 @@ impl CorruptRecords {
         for column_family in column_families {
             let full_span = Span { start: Bytes::new(), end: None };
             if let Ok(StoreResponse::Page { entries, .. }) =
-                store.carry_out(&StoreRequest::Scan(*column_family, full_span, usize::MAX))
+                store.execute(&StoreRequest::Scan(*column_family, full_span, PageLimits::UNLIMITED))
             {
                 let keys = entries.into_iter().map(|(key, _)| key);
                 let keys = keys.filter(|candidate| key.is_none_or(|key| candidate == key));
@@ -45,9 +47,9 @@ impl CorruptRecords {
         request: &StoreRequest,
     ) -> Result<StoreResponse, StoreError> {
         if self.reads_corrupt_record(request) {
-            return Err(StoreError::Damaged);
+            return Err(StoreError::Corruption);
         }
-        let response = store.carry_out(request)?;
+        let response = store.execute(request)?;
         if let (
             StoreRequest::Write { changes, .. } | StoreRequest::WriteIf { changes, .. },
             StoreResponse::Written,
@@ -61,8 +63,8 @@ impl CorruptRecords {
     /// Returns true if `request` would read a corrupt record.
     pub(super) fn reads_corrupt_record(&self, request: &StoreRequest) -> bool {
         match request {
-            StoreRequest::Read(column_family, keys)
-            | StoreRequest::WriteIf { table: column_family, keys, .. } => {
+            StoreRequest::Read(column_family, keys, _)
+            | StoreRequest::WriteIf { family: column_family, keys, .. } => {
                 keys.iter().any(|key| self.records.contains(&(*column_family, key.clone())))
             }
             StoreRequest::Scan(column_family, span, _) => self

@@ -4,8 +4,8 @@
 //! passed the key. [`check::values`](super::check::values) then judges those reads like any others.
 
 use crate::bulk::{Segment, Selection};
-use crate::engine::ReadEntry;
-use crate::store::Key;
+use crate::request::ReadEntry;
+use crate::storage::Key;
 use std::collections::VecDeque;
 
 pub(super) const PARTITION_COUNT: u64 = 5;

@@ -5,7 +5,7 @@ use super::run::{DATACENTERS, SimEvent, Simulation};
 use crate::base::ids::NodeId;
 use crate::cluster::{Command, ReplicaSwap};
 use crate::placement::Node as NodeSpec;
-use crate::store::{ColumnFamily, Key, Span};
+use crate::storage::{ColumnFamily, Key, Span};
 use bytes::Bytes;
 
 /// A kind of fault that the simulator can inject.

@@ -1,6 +1,6 @@
 //! The history of client operations and their outcomes, which the checkers verify.
 
-use crate::engine::Level;
+use crate::request::Level;
 use std::collections::BTreeSet;
 
 /// The unique id of a write. It is also the value that is written.

@@ -5,8 +5,8 @@
 use super::history::Operation;
 use super::run::Simulation;
 use crate::base::ids::NodeId;
-use crate::engine::{Request, Response, Write};
-use crate::store::{Change, ColumnFamily, Key, StoreRequest};
+use crate::request::{Request, Response, Write};
+use crate::storage::{Change, ColumnFamily, Key, StoreRequest};
 use crate::version::Record;
 
 impl Simulation<'_> {
@@ -54,8 +54,8 @@ impl Simulation<'_> {
                 Response::Written(receipt) => {
                     format!("acknowledged by {} replicas", receipt.replica_count)
                 }
-                Response::Read(_) => "done".to_owned(),
-                Response::Refused(error) => format!("{error:?}"),
+                Response::Error(error) => format!("{error:?}"),
+                _ => "done".to_owned(),
             };
             self.log_event(|| format!("{node} responds to {description}: {response}"));
         }

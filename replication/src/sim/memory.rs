@@ -1,9 +1,9 @@
 //! In-memory stores that give only the guarantees that [`Store`] requires. A
 //! power failure discards a random suffix of the unsynced writes.
 
-use super::{SimRandom, Stores};
+use super::{NodeStores, SimRandom};
 use crate::base::ids::NodeId;
-use crate::store::{
+use crate::storage::{
     Change, ColumnFamily, PageLimits, Span, Store, StoreError, StoreRequest, StoreResponse,
     matches_hashes,
 };
@@ -33,12 +33,12 @@ pub struct MemoryStores {
 #[derive(Debug)]
 struct MemoryStore(Rc<RefCell<Contents>>);
 
-impl Stores for MemoryStores {
-    fn open(&mut self, node: NodeId) -> Box<dyn Store> {
+impl NodeStores for MemoryStores {
+    fn open_store(&mut self, node: NodeId) -> Box<dyn Store> {
         Box::new(MemoryStore(Rc::clone(self.nodes.entry(node).or_default())))
     }
 
-    fn crash(&mut self, node: NodeId, loses_power: bool, seed: u64) {
+    fn crash_node(&mut self, node: NodeId, loses_power: bool, seed: u64) {
         let Some(contents) = self.nodes.get(&node) else { return };
         let mut contents = contents.borrow_mut();
         let writes = std::mem::take(&mut contents.unsynced);
@@ -110,7 +110,7 @@ impl Contents {
             Change::Put(column_family, key, value) => set(*column_family, key, Some(value.clone())),
             Change::Delete(column_family, key) => set(*column_family, key, None),
             Change::Add(id, leaf, delta) => {
-                let (column_family, key) = (ColumnFamily::Sums(*id), leaf.stored());
+                let (column_family, key) = (ColumnFamily::LeafDigests(*id), leaf.stored());
                 let old = self.maps.get(&column_family).and_then(|map| map.get(&key));
                 let old = old.and_then(|value| value[..].try_into().ok());
                 let digest = old.map_or(0, i64::from_le_bytes).wrapping_add(*delta);
@@ -144,19 +144,18 @@ impl Contents {
 }
 
 impl Store for MemoryStore {
-    fn carry_out(&self, request: &StoreRequest) -> Result<StoreResponse, StoreError> {
+    fn execute(&self, request: &StoreRequest) -> Result<StoreResponse, StoreError> {
         let mut contents = self.0.borrow_mut();
         Ok(match request {
-            StoreRequest::Read(column_family, keys) => {
+            StoreRequest::Read(column_family, keys, _) => {
                 StoreResponse::Values(contents.read(*column_family, keys))
             }
-            StoreRequest::Scan(column_family, span, bytes_max) => {
+            StoreRequest::Scan(column_family, span, limits) => {
                 let map = contents.maps.get(column_family).filter(|_| !is_empty(span));
                 let entries = map.into_iter().flat_map(|map| map.range(range(span)));
-                let limits = PageLimits::of(*bytes_max);
                 match limits.is_reverse {
-                    true => read_page(entries.rev(), limits),
-                    false => read_page(entries, limits),
+                    true => read_page(entries.rev(), *limits),
+                    false => read_page(entries, *limits),
                 }
             }
             StoreRequest::Write { changes, is_synced } => {
@@ -166,7 +165,7 @@ impl Store for MemoryStore {
                 }
                 StoreResponse::Written
             }
-            StoreRequest::WriteIf { table: column_family, keys, hashes, changes } => {
+            StoreRequest::WriteIf { family: column_family, keys, hashes, changes } => {
                 let values = contents.read(*column_family, keys);
                 if !matches_hashes(&values, hashes) {
                     return Ok(StoreResponse::Values(values));

@@ -2,7 +2,7 @@
 //!
 //! One event queue, ordered by simulated time, drives the nodes, stores, network, clocks and
 //! clients. The same [`Plan`] always produces the same run, byte for byte ([`Report::trace`]). A
-//! [`Stores`] implementation provides the storage: in-memory maps ([`MemoryStores`]), or real
+//! [`NodeStores`] implementation provides the storage: in-memory maps ([`MemoryStores`]), or real
 //! storage engines on simulated disks.
 //!
 //! A run has two phases:
@@ -13,13 +13,16 @@
 //! 2. **Convergence phase.** The faults stop, and the cluster must converge: no tablet is moving,
 //!    all replicas are equal, all tombstones are purged, and no acknowledged write is lost.
 //!
+//! The engines have the server's options. Some seeds only scale their size limits, so that small
+//! workloads reach them.
+//!
 //! The [`check`](mod@check) module then verifies the client history against the guarantees of each
 //! consistency level.
 //!
-//! [`run_raft`] injects the same faults into a `raft` keyspace, which has its own clients and
+//! [`simulate_raft`] injects the same faults into a `raft` keyspace, which has its own clients and
 //! checks.
 //!
-//! For scripted tests without randomness, use [`MiniCluster`].
+//! For scripted tests without randomness, use [`TestCluster`].
 
 mod bulk;
 pub mod check;
@@ -32,38 +35,37 @@ mod heads;
 mod history;
 mod key_log;
 mod memory;
-mod mini_cluster;
 mod network;
 mod process;
 mod raft;
 mod run;
 mod sloppy;
 mod targeted_faults;
+mod test_cluster;
 
 pub use faults::Fault;
 pub use history::{Operation, Outcome, WorkloadKind, WriteId};
 pub use memory::MemoryStores;
-pub use mini_cluster::{MiniCluster, Sent};
 pub use network::NetworkConditions;
-pub use raft::{run_raft, run_raft_recovery};
-pub use run::{Plan, Report, run, run_sloppy};
+pub use raft::{simulate_raft, simulate_raft_recovery};
+pub use run::{Plan, Report, simulate, simulate_sloppy};
+pub use test_cluster::{ScriptedCluster, Sent, StoreInterface, TestCluster};
 
 use crate::base::ids::NodeId;
-use crate::store::Store;
+use crate::storage::Store;
 use treering_random::Random;
 
-// Former names, kept so that existing programs still compile.
 #[doc(hidden)]
-pub use self::{NetworkConditions as Weather, SimRandom as Chance, WorkloadKind as Discipline};
+pub use crate::compat::sim::*;
 
 /// The storage of all nodes in a simulated cluster. It outlives the nodes' processes.
-pub trait Stores {
+pub trait NodeStores {
     /// Opens the store of `node` for a newly started process.
-    fn open(&mut self, node: NodeId) -> Box<dyn Store>;
+    fn open_store(&mut self, node: NodeId) -> Box<dyn Store>;
 
     /// Simulates a crash of the process on `node`. If `loses_power` is set, unsynced writes may be
     /// lost, and `seed` determines which.
-    fn crash(&mut self, node: NodeId, loses_power: bool, seed: u64);
+    fn crash_node(&mut self, node: NodeId, loses_power: bool, seed: u64);
 }
 
 /// The simulator's random number generator.

@@ -1,8 +1,7 @@
 //! The running process of a simulated node: its shards, and the routing of events between them.
 
-use crate::base::ids::{Epoch, KeyspaceId, NodeId};
-use crate::engine::OrderedRequest;
-use crate::node::{Event, Gauges, Node, Shard, combine_gauges};
+use crate::base::ids::{Epoch, NodeId};
+use crate::node::{Gauges, Input, Node, Shard, combine_gauges};
 use xxhash_rust::xxh3::xxh3_64;
 
 /// A node that is divided into shards, like that of a server.
@@ -28,18 +27,13 @@ impl Process {
     }
 
     /// Returns the shard for an event from outside the node.
-    pub(super) fn shard_of(&self, event: &Event) -> usize {
+    pub(super) fn shard_of(&self, event: &Input) -> usize {
         let routes = self.node().routes();
         match event {
-            Event::Request { keyspace, request, .. } => routes.shard_of_request(*keyspace, request),
-            Event::Message { message, .. } => routes.shard_of_message(message),
-            Event::Stored { .. } | Event::Cluster(_) | Event::Time => 0,
+            Input::Request { keyspace, request, .. } => routes.shard_for(*keyspace, request),
+            Input::Message { message, .. } => routes.shard_of_message(message),
+            _ => 0,
         }
-    }
-
-    /// Returns the shard for an ordered request.
-    pub(super) fn shard_of_ordered(&self, keyspace: KeyspaceId, request: &OrderedRequest) -> usize {
-        self.node().routes().shard_of_ordered(keyspace, request)
     }
 
     /// Returns the earliest timer of all shards, and its shard.

@@ -9,16 +9,16 @@ use super::network::{Network, NetworkConditions};
 use super::process::Process;
 use super::raft::{self, RaftEvent};
 use super::targeted_faults::{CompletedOperation, WITNESS_COUNT};
-use super::{SimRandom, Stores, check, heads};
+use super::{NodeStores, SimRandom, check, heads};
 use crate::balance::MoveLimit;
 use crate::base::ids::{Epoch, KeyspaceId, NodeId};
 use crate::base::time::Timestamp;
 use crate::base::token::Tablets;
 use crate::cluster::{Cluster, Command, Settings};
-use crate::engine::{Action, Now, QuorumMode, RequestId};
-use crate::node::{Event, Node, Shard};
+use crate::node::{Input, Node};
 use crate::placement::ReplicationFactor;
-use crate::store::{Store, StoreError, StoreRequest, StoreResponse, matches_hashes};
+use crate::protocol::{Now, Output, RequestId};
+use crate::storage::{ReadLimit, Store, StoreError, StoreRequest, StoreResponse, matches_hashes};
 use crate::version::Conflict;
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -129,7 +129,7 @@ pub struct Report {
     pub gauges: BTreeMap<&'static str, u64>,
     /// The time from the end of the fault phase to convergence, in simulated microseconds.
     pub rest_us: u64,
-    /// A hash of all node actions in order, for checking determinism.
+    /// A hash of all node outputs in order, for checking determinism.
     pub trace: u64,
 }
 
@@ -140,9 +140,9 @@ pub(super) enum SimEvent {
     Deliver(NodeId, NodeId, Bytes),
     /// A shard receives a store response, or an event from another shard: (node, process number,
     /// shard, event).
-    Internal(NodeId, u64, usize, Event),
+    Internal(NodeId, u64, usize, Input),
     /// A sync completes, and a shard then receives its response. The fields are as for `Internal`.
-    Sync(NodeId, u64, usize, Event),
+    Sync(NodeId, u64, usize, Input),
     /// A node's timer expires: (node, process number).
     Wake(NodeId, u64),
     /// The client with this index starts its next operation.
@@ -202,7 +202,7 @@ pub(super) struct Simulation<'a> {
     pub(super) raft_events: VecDeque<RaftEvent>,
     /// The network is not restored before this time.
     pub(super) outage_end_us: u64,
-    stores: &'a mut dyn Stores,
+    stores: &'a mut dyn NodeStores,
     pub(super) random: SimRandom,
     pub(super) now_us: u64,
     /// Pending events, by (time, event id).
@@ -254,16 +254,16 @@ pub(super) struct Simulation<'a> {
 ///
 /// # Errors
 /// Describes the guarantee that was violated, with the history of the affected key.
-pub fn run(plan: &Plan, stores: &mut dyn Stores) -> Result<Report, String> {
+pub fn simulate(plan: &Plan, stores: &mut dyn NodeStores) -> Result<Report, String> {
     run_simulation(Simulation::with_quorum_clients(plan, stores, Protocol::StrictQuorums)?)
 }
 
-/// Like [`run`], with sloppy requests beside the strict ones, and outages of several replicas at
+/// Like [`simulate`], with sloppy requests beside the strict ones, and outages of several replicas at
 /// once. See [`Plan::sloppy_from_seed`].
 ///
 /// # Errors
-/// As for [`run`].
-pub fn run_sloppy(plan: &Plan, stores: &mut dyn Stores) -> Result<Report, String> {
+/// As for [`simulate`].
+pub fn simulate_sloppy(plan: &Plan, stores: &mut dyn NodeStores) -> Result<Report, String> {
     let mut simulation = Simulation::with_quorum_clients(plan, stores, Protocol::SloppyQuorums)?;
     simulation.schedule(1_200_000, SimEvent::StartOutage);
     run_simulation(simulation)
@@ -320,7 +320,7 @@ impl<'a> Simulation<'a> {
     /// Starts the nodes of a cluster that has no keyspaces or clients yet.
     pub(super) fn new(
         plan: &Plan,
-        stores: &'a mut dyn Stores,
+        stores: &'a mut dyn NodeStores,
         protocol: Protocol,
     ) -> Result<Simulation<'a>, String> {
         let mut simulation = Simulation {
@@ -374,7 +374,7 @@ impl<'a> Simulation<'a> {
 
     fn with_quorum_clients(
         plan: &Plan,
-        stores: &'a mut dyn Stores,
+        stores: &'a mut dyn NodeStores,
         protocol: Protocol,
     ) -> Result<Simulation<'a>, String> {
         let mut simulation = Simulation::new(plan, stores, protocol)?;
@@ -427,14 +427,14 @@ impl<'a> Simulation<'a> {
             self.queue.pop_first().expect("node timers keep the event queue non-empty");
         self.now_us = at_us;
         match event {
-            SimEvent::Deliver(from, to, message) => self.step(to, Event::Message { from, message }),
+            SimEvent::Deliver(from, to, message) => self.step(to, Input::Message { from, message }),
             SimEvent::Internal(node, process_number, shard, event) => {
                 if self
                     .machines
                     .get(&node)
                     .is_some_and(|machine| machine.process_number == process_number)
                 {
-                    self.step_shard(node, Some(shard), event, QuorumMode::Default);
+                    self.step_shard(node, Some(shard), event);
                 }
             }
             SimEvent::Sync(node, process_number, shard, event) => {
@@ -442,8 +442,8 @@ impl<'a> Simulation<'a> {
                     self.machines.get(&node).filter(|it| it.process_number == process_number);
                 if let Some(store) = machine.and_then(|machine| machine.store.as_deref()) {
                     let sync = StoreRequest::Write { changes: Vec::new(), is_synced: true };
-                    store.carry_out(&sync).expect("a simulated sync succeeds");
-                    self.step_shard(node, Some(shard), event, QuorumMode::Default);
+                    store.execute(&sync).expect("a simulated sync succeeds");
+                    self.step_shard(node, Some(shard), event);
                 }
             }
             SimEvent::Wake(node, process_number) => {
@@ -453,7 +453,7 @@ impl<'a> Simulation<'a> {
                     machine.wake_us = u64::MAX;
                     let timer = machine.node.as_ref().and_then(Process::next_timer);
                     let shard = timer.map(|(_, shard)| shard);
-                    self.step_shard(node, shard, Event::Time, QuorumMode::Default);
+                    self.step_shard(node, shard, Input::Time);
                 }
             }
             SimEvent::StartOperation(client) => self.start_operation(client),
@@ -470,7 +470,7 @@ impl<'a> Simulation<'a> {
             SimEvent::Propose(command) => {
                 self.apply_command(&command);
             }
-            SimEvent::Announce(node, cluster) => self.step(node, Event::Cluster(*cluster)),
+            SimEvent::Announce(node, cluster) => self.step(node, Input::Cluster(*cluster)),
             SimEvent::Heal => self.heal(),
             SimEvent::Raft(event) => self.raft_events.push_back(event),
         }
@@ -478,61 +478,37 @@ impl<'a> Simulation<'a> {
 
     /// Steps a node, if it is running. A paused node receives the event when it resumes, except
     /// that client requests are dropped.
-    pub(super) fn step(&mut self, id: NodeId, event: Event) {
-        self.step_in_mode(id, event, QuorumMode::Default);
+    pub(super) fn step(&mut self, id: NodeId, event: Input) {
+        self.step_shard(id, None, event);
     }
 
-    pub(super) fn step_in_mode(&mut self, id: NodeId, event: Event, mode: QuorumMode) {
-        self.step_shard(id, None, event, mode);
-    }
-
-    /// Steps `shard`, or the shard that the node's routes select.
-    fn step_shard(&mut self, id: NodeId, shard: Option<usize>, event: Event, mode: QuorumMode) {
+    /// Steps `shard`, or the shard that the node's routes select, and performs the outputs.
+    pub(super) fn step_shard(&mut self, id: NodeId, shard: Option<usize>, event: Input) {
         let Some(machine) = self.machines.get_mut(&id) else { return };
         if machine.paused_until_us > self.now_us {
             let delay_us = machine.paused_until_us - self.now_us;
             let process_number = machine.process_number;
             let deferred_event = match (event, shard) {
                 (event, Some(shard)) => SimEvent::Internal(id, process_number, shard, event),
-                (Event::Time, None) => SimEvent::Wake(id, process_number),
-                (Event::Message { from, message }, None) => SimEvent::Deliver(from, id, message),
-                (Event::Cluster(cluster), None) => SimEvent::Announce(id, Box::new(cluster)),
-                (Event::Request { .. } | Event::Stored { .. }, None) => return,
+                (Input::Time, None) => SimEvent::Wake(id, process_number),
+                (Input::Message { from, message }, None) => SimEvent::Deliver(from, id, message),
+                (Input::Cluster(cluster), None) => SimEvent::Announce(id, Box::new(cluster)),
+                (_, None) => return,
             };
             return self.schedule(delay_us, deferred_event);
         }
-        let Some(process) = &machine.node else { return };
-        let index = shard.unwrap_or_else(|| process.shard_of(&event));
-        self.with_shard(id, index, |shard, now, actions| shard.step(now, event, mode, actions));
-    }
-
-    /// Runs `step` on a shard of a running node, and executes the resulting actions.
-    pub(super) fn with_shard(
-        &mut self,
-        id: NodeId,
-        index: usize,
-        step: impl FnOnce(&mut Shard, Now, &mut Vec<Action>),
-    ) {
-        let Some(machine) = self.machines.get_mut(&id) else { return };
         let Some(process) = &mut machine.node else { return };
+        let index = shard.unwrap_or_else(|| process.shard_of(&event));
         let wall_ms = wall_ms(self.now_us).saturating_add_signed(machine.wall_offset_ms);
         let offset_us = machine.monotonic_offset_us;
         let wall_us = wall_ms * 1000 + self.now_us % 1000;
         let now = Now { steady_us: self.now_us + offset_us, wall_us };
-        let (mut actions, mut transfers) = (Vec::new(), Vec::new());
+        let mut outputs = Vec::new();
         let shard = &mut process.shards[index];
-        step(shard, now, &mut actions);
+        shard.process(now, [event], &mut outputs);
         if let Some(node) = shard.node() {
             let lag_us = wall_us.saturating_sub(node.peers().wall_us(now.steady_us, wall_us));
             self.time_lag_ms_max = self.time_lag_ms_max.max(lag_us / 1000);
-        }
-        shard.take_transfers(&mut transfers);
-        let responses = shard.take_ordered_responses();
-        self.raft_events.extend(responses.map(|(id, it)| RaftEvent::Response(id, it)));
-        for action in &actions {
-            if let Action::Answer { request, .. } = action {
-                self.substituted_count += u64::from(shard.substitute_count(*request) > 0);
-            }
         }
         let next_us = process.next_timer().map(|(next_us, _)| next_us.saturating_sub(offset_us));
         let process_number = machine.process_number;
@@ -540,15 +516,22 @@ impl<'a> Simulation<'a> {
             machine.wake_us = next_us;
             self.schedule(next_us.saturating_sub(self.now_us), SimEvent::Wake(id, process_number));
         }
-        for action in actions {
-            self.execute_action((id, process_number, index), action);
+        // Like the server, pass inputs to other shards last.
+        outputs.sort_by_key(|output| match output {
+            Output::Wake(_) => 1,
+            Output::Redirect { .. } => 2,
+            _ => 0,
+        });
+        for output in outputs {
+            self.perform((id, process_number, index), output);
         }
-        for (to, event) in transfers {
-            // The thread of the other shard may be busy.
-            let is_busy = self.is_fault_phase && self.random.per_mille(50);
-            let delay_us = self.random.below(if is_busy { 50_000 } else { 50 });
-            self.schedule(delay_us, SimEvent::Internal(id, process_number, to, event));
-        }
+    }
+
+    /// Passes an input to a shard of the same process. The thread of that shard may be busy.
+    fn transfer(&mut self, (id, process_number): (NodeId, u64), shard: usize, input: Input) {
+        let is_busy = self.is_fault_phase && self.random.per_mille(50);
+        let delay_us = self.random.below(if is_busy { 50_000 } else { 50 });
+        self.schedule(delay_us, SimEvent::Internal(id, process_number, shard, input));
     }
 
     /// Returns the true wall clock time in milliseconds.
@@ -556,14 +539,10 @@ impl<'a> Simulation<'a> {
         wall_ms(self.now_us)
     }
 
-    fn execute_action(
-        &mut self,
-        (id, process_number, shard): (NodeId, u64, usize),
-        action: Action,
-    ) {
-        self.update_trace(id, &action);
-        match action {
-            Action::Send { to, message } => {
+    fn perform(&mut self, (id, process_number, shard): (NodeId, u64, usize), output: Output) {
+        self.update_trace(id, &output);
+        match output {
+            Output::Send { to, message } => {
                 self.message_count += 1;
                 self.message_bytes += message.len() as u64;
                 if self.plan.faults.contains(&Fault::Echo) {
@@ -573,7 +552,7 @@ impl<'a> Simulation<'a> {
                     self.schedule(delay_us, SimEvent::Deliver(id, to, message.clone()));
                 }
             }
-            Action::Store { ticket, mut call } => {
+            Output::Store { ticket, request: mut call } => {
                 self.log_store_request(id, &call);
                 if self.protocol == Protocol::Raft {
                     self.raft_events.extend(RaftEvent::of_store_request(id, &call));
@@ -596,10 +575,12 @@ impl<'a> Simulation<'a> {
                     // With a full disk, the storage engine still evaluates the condition before it
                     // fails the write. If the keys are not cached, it returns their values instead
                     // of writing.
-                    StoreRequest::WriteIf { table, keys, hashes, .. } if is_full || is_uncached => {
+                    StoreRequest::WriteIf { family: table, keys, hashes, .. }
+                        if is_full || is_uncached =>
+                    {
                         match machine
                             .corrupt_records
-                            .execute(store, &StoreRequest::Read(*table, keys.clone()))
+                            .execute(store, &StoreRequest::read(*table, keys.clone()))
                         {
                             Ok(StoreResponse::Values(values))
                                 if is_full && matches_hashes(&values, hashes) =>
@@ -608,6 +589,9 @@ impl<'a> Simulation<'a> {
                             }
                             reply => (reply, 200),
                         }
+                    }
+                    StoreRequest::Read(.., ReadLimit::Heads) if is_full || is_uncached => {
+                        (machine.corrupt_records.execute(store, &call), 200)
                     }
                     StoreRequest::Write { is_synced: true, .. } => {
                         (machine.corrupt_records.execute(store, &call), 1000)
@@ -619,14 +603,21 @@ impl<'a> Simulation<'a> {
                 let delay_us = self.random.below(if is_slow { 400_000 } else { latency_max_us });
                 let wrap =
                     if syncs_later && reply.is_ok() { SimEvent::Sync } else { SimEvent::Internal };
-                let event = Event::Stored { ticket, reply };
+                let event = Input::Stored { ticket, result: reply };
                 self.schedule(delay_us, wrap(id, process_number, shard, event));
             }
-            Action::Answer { request, answer } if self.protocol == Protocol::Raft => {
-                self.raft_events.push_back(RaftEvent::PlainResponse(request, answer));
+            Output::Respond { id, response } if self.protocol == Protocol::Raft => {
+                self.raft_events.push_back(RaftEvent::Response(id, response));
             }
-            Action::Answer { request, answer: response } => self.on_response(request, response),
-            Action::Propose(command) => {
+            Output::Respond { id, response } => {
+                self.substituted_count += u64::from(response.substitute_count() > 0);
+                self.on_response(id, response);
+            }
+            Output::Redirect { shard, from, message } => {
+                self.transfer((id, process_number), shard, Input::Message { from, message });
+            }
+            Output::Wake(shard) => self.transfer((id, process_number), shard, Input::Time),
+            Output::Propose(command) => {
                 // Proposals travel over the network, so they can be lost or delayed too.
                 let is_lost = self.random.per_mille(self.network.conditions.lost);
                 if !is_lost && !self.network.cut_from_log.contains(&id) {
@@ -637,12 +628,13 @@ impl<'a> Simulation<'a> {
         }
     }
 
-    fn update_trace(&mut self, id: NodeId, action: &Action) {
-        let (kind, bytes): (u64, &[u8]) = match action {
-            Action::Send { to, message } => (to.0, message),
-            Action::Store { ticket, .. } => (ticket.token, &[]),
-            Action::Answer { request, .. } => (request.0, &[]),
-            Action::Propose(_) => (0, &[]),
+    fn update_trace(&mut self, id: NodeId, output: &Output) {
+        let (kind, bytes): (u64, &[u8]) = match output {
+            Output::Send { to, message } => (to.0, message),
+            Output::Store { ticket, .. } => (ticket.token, &[]),
+            Output::Respond { id: request, .. } => (request.0, &[]),
+            Output::Propose(_) => (0, &[]),
+            Output::Redirect { .. } | Output::Wake(_) => return,
         };
         let words = [self.trace_hash, self.now_us, id.0, kind].map(u64::to_le_bytes).concat();
         self.trace_hash = xxh3_64_with_seed(bytes, xxh3_64_with_seed(&words, 0));
@@ -718,12 +710,14 @@ impl<'a> Simulation<'a> {
         machine.wake_us = u64::MAX;
         machine.paused_until_us = 0;
         machine.monotonic_offset_us = self.random.below(1 << 40);
-        machine.store = Some(self.stores.open(id));
-        let engines = match self.protocol {
-            Protocol::Raft => raft::engine_factory(self.plan.seed, id.0 + machine.process_number),
-            _ => heads::engine_factory(self.plan.seed, id.0 + machine.process_number),
+        machine.store = Some(self.stores.open_store(id));
+        let (seed, number) = (self.plan.seed, id.0 + machine.process_number);
+        let create = match self.protocol {
+            Protocol::Raft => raft::create_engine,
+            _ => heads::create_engine,
         };
-        let mut node = Node::new(id, self.random.next_u64(), engines);
+        let mut node =
+            Node::with_engines(id, self.random.next_u64(), move |name| create(seed, number, name));
         if self.protocol == Protocol::SloppyQuorums && self.random.per_mille(100) {
             // Room for a few records.
             node.limit_substitute_space(1000);
@@ -734,7 +728,7 @@ impl<'a> Simulation<'a> {
         }
         machine.node = Some(Process::new(node, self.plan.seed, machine.process_number));
         let cluster = Box::new(self.cluster.clone());
-        self.step(id, Event::Time);
+        self.step(id, Input::Time);
         self.schedule(20_000, SimEvent::Announce(id, cluster));
     }
 
@@ -746,7 +740,7 @@ impl<'a> Simulation<'a> {
         machine.process_number += 1;
         if was_up {
             self.log_event(|| format!("{id} crashes (power loss: {loses_power})"));
-            self.stores.crash(id, loses_power, self.random.next_u64());
+            self.stores.crash_node(id, loses_power, self.random.next_u64());
         }
         was_up
     }

@@ -10,8 +10,8 @@ use super::faults::Fault;
 use super::history::{Operation, WorkloadKind};
 use super::run::{Plan, SimEvent, Simulation};
 use crate::base::ids::{NodeId, TabletId};
-use crate::engine::QuorumMode;
-use crate::store::{ColumnFamily, Span};
+use crate::request::QuorumMode;
+use crate::storage::{ColumnFamily, Span};
 
 /// Keys from this number on are used with sloppy quorums.
 const FIRST_SLOPPY_KEY: u64 = 100;
@@ -20,7 +20,7 @@ const FIRST_SLOPPY_KEY: u64 = 100;
 const OUTAGE: &str = "replica outage";
 
 impl Plan {
-    /// Generates a random plan for [`run_sloppy`](super::run_sloppy). It has enough nodes for
+    /// Generates a random plan for [`simulate_sloppy`](super::simulate_sloppy). It has enough nodes for
     /// substitutes, and lasts long enough for sloppy writes to be purged.
     pub fn sloppy_from_seed(seed: u64) -> Plan {
         let (plan, mut random) = (Plan::from_seed(seed), SimRandom::new(!seed));

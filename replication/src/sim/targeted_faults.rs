@@ -22,7 +22,7 @@ use super::run::{DATACENTERS, SimEvent, Simulation};
 use crate::base::ids::NodeId;
 use crate::cluster::{Cluster, Phase};
 use crate::quorum::level::is_reached;
-use crate::store::{ColumnFamily, StoreRequest, StoreResponse};
+use crate::storage::{ColumnFamily, StoreRequest, StoreResponse};
 use crate::version::{CausalContext, Record};
 use std::collections::BTreeSet;
 
@@ -65,8 +65,8 @@ impl Simulation<'_> {
             let store = self.machines.get(&node).and_then(|machine| machine.store.as_deref());
             let Some(store) = store.filter(|_| self.corrupted_node != Some(node)) else { continue };
             let request =
-                StoreRequest::Read(ColumnFamily::Records(keyspace), [key.stored().clone()].into());
-            let Ok(StoreResponse::Values(values)) = store.carry_out(&request) else { continue };
+                StoreRequest::read(ColumnFamily::Records(keyspace), [key.stored().clone()].into());
+            let Ok(StoreResponse::Values(values)) = store.execute(&request) else { continue };
             let record = values[0].as_ref().and_then(|value| Record::decode_stored(value).ok());
             match record.is_some_and(|record| record.context().covers_all(&causal_context.context))
             {

@@ -56,7 +56,7 @@ pub(crate) fn to_head(start: &Bytes) -> Option<Bytes> {
 }
 
 impl Record {
-    /// Decodes a value of [`ColumnFamily::Records`](crate::store::ColumnFamily::Records). Unlike
+    /// Decodes a value of [`ColumnFamily::Records`](crate::storage::ColumnFamily::Records). Unlike
     /// [`Record::decode`], this also accepts the form that
     /// [`Quorum::with_record_heads`](crate::quorum::Quorum::with_record_heads) stores.
     ///
@@ -133,7 +133,7 @@ mod tests {
     use super::*;
     use crate::base::ids::NodeId;
     use crate::base::time::Timestamp;
-    use crate::store::RECORD_HEAD_BYTES;
+    use crate::storage::RECORD_HEAD_BYTES;
     use crate::version::{CausalContext, Conflict, Dot, Incarnation, OperationId, Put, Sibling};
 
     /// Applies write `number`, with fields of realistic sizes, as one of 9 incarnations.

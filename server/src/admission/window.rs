@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
-use treering_replication::engine::{Page, RequestError, Response, VALUE_BYTES_MAX};
+use treering_replication::request::{Page, RequestError, Response, VALUE_BYTES_MAX};
 
 /// The fixed cost of an operation.
 const OPERATION_BYTES: usize = 1 << 10;
@@ -107,7 +107,7 @@ impl Window {
     /// Releases a finished operation's permit, and updates the throughput and size estimates.
     pub(crate) fn complete(&self, cost: Cost, permit: Permit, response: &Response) {
         // Rejections are fast, but must not count as throughput.
-        if !matches!(response, Response::Refused(_)) {
+        if !matches!(response, Response::Error(_)) {
             self.completed_bytes.fetch_add(self.bytes_of(cost), Relaxed);
         }
         drop(permit);
@@ -122,7 +122,7 @@ impl Window {
         let new_estimate = match response {
             Response::Read(page) => next_estimate(old_estimate, page_bytes(page)),
             // The results in flight did not fit the replication layer's budget.
-            Response::Refused(RequestError::Overloaded { .. }) => {
+            Response::Error(RequestError::Overloaded { .. }) => {
                 (2 * old_estimate + 1).min(VALUE_BYTES_MAX)
             }
             _ => old_estimate,
@@ -185,7 +185,7 @@ pub(crate) fn page_bytes(page: &Page) -> usize {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use treering_replication::engine::WriteReceipt;
+    use treering_replication::request::WriteReceipt;
 
     #[test]
     fn window_follows_throughput_and_ignores_rejections() {
@@ -203,7 +203,7 @@ mod tests {
         let written = || Response::Written(WriteReceipt::default());
         assert_eq!(limit_mib_after(100 << 20, written()), 20);
         assert_eq!(limit_mib_after(1000 << 20, written()), 64);
-        let rejected = Response::Refused(RequestError::Overloaded { retry_after_ms: 1 });
+        let rejected = Response::Error(RequestError::Overloaded { retry_after_ms: 1 });
         assert_eq!(limit_mib_after(1000 << 20, rejected), 2);
     }
 }

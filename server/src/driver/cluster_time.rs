@@ -9,8 +9,8 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use std::time::Duration;
 use treering_replication::base::ids::NodeId;
-use treering_replication::engine::Now;
 use treering_replication::membership::ClusterTime;
+use treering_replication::protocol::Now;
 
 const UNKNOWN: i64 = i64::MIN;
 const LOCAL: i64 = i64::MIN + 1;

@@ -5,10 +5,11 @@
 //! compacts the block away.
 
 use super::Driver;
-use super::shard::Input;
+use super::shard::Job;
 use std::sync::Weak;
 use std::time::Duration;
-use treering_replication::store::ColumnFamily;
+use treering_replication::node::Input;
+use treering_replication::storage::{ColumnFamily, Span};
 
 /// The pause between two checks, and between those that follow a failed compaction.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -21,7 +22,7 @@ pub(super) fn run(driver: &Weak<Driver>) {
     loop {
         std::thread::sleep(std::mem::replace(&mut pause, CHECK_INTERVAL));
         let Some(driver) = driver.upgrade() else { return };
-        for (family, range) in driver.store.corrupt_ranges() {
+        for (family, range) in driver.store.corruptions() {
             if family == ColumnFamily::System {
                 if !std::mem::replace(&mut has_reported_system, true) {
                     tracing::error!(
@@ -30,10 +31,15 @@ pub(super) fn run(driver: &Weak<Driver>) {
                     );
                 }
             } else if !range.is_deleted {
+                let end = Some([&range.largest[..], &[0]].concat().into());
+                let span = Span { start: range.smallest.into(), end };
                 for shard in 0..driver.shards.len() {
-                    driver.submit(shard, [Input::Corruption(family, Box::new(range.clone()))]);
+                    driver.submit(
+                        shard,
+                        [Job::Input(Input::Corruption { family, span: span.clone() })],
+                    );
                 }
-            } else if let Err(error) = driver.store.discard(family, &range) {
+            } else if let Err(error) = driver.store.remove_corruption(family, &range) {
                 tracing::warn!(%error, "cannot remove a corrupt block yet; retrying");
                 pause = RETRY_INTERVAL;
             } else {

@@ -7,8 +7,8 @@
 use super::Driver;
 use crate::base::planted::{Bug, planted};
 use treering_replication::base::ids::KeyspaceId;
-use treering_replication::engine::Level;
-use treering_replication::store::{ColumnFamily, Key};
+use treering_replication::request::Level;
+use treering_replication::storage::{ColumnFamily, Key};
 use treering_replication::version::RecordView;
 
 /// Maximum size of a record that is read directly. A direct read copies the record before memory is
@@ -61,7 +61,7 @@ impl Driver {
             started_reads.iter().map(|(key, ..)| &key_buffer[key.clone()]).collect();
         let mut traffic = self.load.direct_reads();
         let mut traffic = traffic.keyspace(keyspace, *tablets);
-        self.store.visit_cached(ColumnFamily::Records(keyspace), &keys, |position, record| {
+        self.store.read_from_memory(ColumnFamily::Records(keyspace), &keys, |position, record| {
             let (_, index, level, token) = started_reads[position];
             if record.is_none_or(|record| record.len() <= DIRECT_BYTES_MAX)
                 && let Some(view) =

@@ -4,22 +4,20 @@
 //! too many large results. The storage engine bounds the results that it has not returned yet.
 
 use super::Driver;
-use super::shard::Input;
+use super::shard::Job;
 use crate::base::semaphore::{ByteSemaphore, Permit};
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::{Arc, Weak};
 use std::task::Poll;
-use treering_replication::engine::Ticket;
-use treering_replication::node::Event;
-use treering_replication::store::{StoreError, StoreResponse};
+use treering_replication::node::Input;
+use treering_replication::protocol::Ticket;
+use treering_replication::storage::{StoreResponse, StoreResult};
 
 /// Reading pauses while the results in the inbox exceed this size.
 const INBOX_BYTES_MAX: usize = 8 << 20;
 /// Smaller results are not counted: admission control bounds their number.
 const COUNTED_BYTES_MIN: usize = 16 << 10;
-
-type StoreResult = Result<StoreResponse, StoreError>;
 
 /// Passes the results of asynchronous store requests to a shard.
 #[derive(Clone)]
@@ -77,9 +75,9 @@ impl ResultSink {
     fn enqueue(&self, ticket: Ticket, result: StoreResult) -> Option<Arc<Driver>> {
         let driver = self.driver.upgrade()?;
         let permit = self.reserve(&result);
-        let event = Input::Event(Event::Stored { ticket, reply: result });
-        let inputs = [event].into_iter().chain(permit.map(Input::Release));
-        driver.shards[self.shard].lock.enqueue(inputs);
+        let job = Job::Input(Input::Stored { ticket, result });
+        let jobs = [job].into_iter().chain(permit.map(Job::Release));
+        driver.shards[self.shard].lock.enqueue(jobs);
         Some(driver)
     }
 

@@ -4,8 +4,8 @@ use super::results::ResultSink;
 use parking_lot::Mutex;
 use std::sync::{Arc, mpsc};
 use tokio::runtime::Handle;
-use treering_replication::engine::Ticket;
-use treering_replication::store::{StoreError, StoreResponse};
+use treering_replication::protocol::Ticket;
+use treering_replication::storage::StoreResult;
 
 /// The pool has one thread per core, within these bounds. Scans also wait for the disk, so even a
 /// small machine gets several. Each thread holds one page.
@@ -13,8 +13,7 @@ const THREAD_COUNT_MIN: usize = 4;
 const THREAD_COUNT_MAX: usize = 16;
 
 /// A scan, with the destination and the ticket of its result.
-pub(super) type ScanJob =
-    (ResultSink, Ticket, Box<dyn FnOnce() -> Result<StoreResponse, StoreError> + Send>);
+pub(super) type ScanJob = (ResultSink, Ticket, Box<dyn FnOnce() -> StoreResult + Send>);
 
 /// Starts the threads, which end when the sender of `jobs` is dropped. Admission control and the
 /// backlog limit of the replication engines bound the queue.

@@ -3,7 +3,7 @@
 use super::combining_lock::CombiningLock;
 use super::load::LoadMeter;
 use super::results::ResultSink;
-use super::shard::{Input, ShardRunner, ShardState};
+use super::shard::{Job, ShardRunner, ShardState};
 use super::{Driver, ScanJob, corruption, scan_pool, sync};
 use crate::admission::{Admission, MemoryPlan};
 use crate::base::clock::Clock;
@@ -11,8 +11,8 @@ use crate::net::links::{Links, Transport};
 use std::sync::{Arc, Weak, mpsc};
 use tokio::runtime::Handle;
 use treering_replication::cluster::Command;
-use treering_replication::node::{Event, Node};
-use treering_replication::store::LsmStore;
+use treering_replication::node::{Input, Node};
+use treering_replication::storage::LsmStore;
 
 /// Capacity of the queue of proposals for the metadata log. Further proposals are dropped, and the
 /// state machine repeats them.
@@ -36,7 +36,7 @@ impl Driver {
     }
 
     /// Like [`Driver::start`], with one tablet shard for each of `runtimes`, up to
-    /// [`SHARD_COUNT_MAX`](treering_replication::engine::SHARD_COUNT_MAX). A shard's runtime runs
+    /// [`SHARD_COUNT_MAX`](treering_replication::protocol::SHARD_COUNT_MAX). A shard's runtime runs
     /// its timers and its disk reads.
     pub fn start_sharded(
         node: Node,
@@ -69,10 +69,13 @@ impl Driver {
             let runner = |(index, (shard, runtime))| {
                 let (wake_worker, receiver) = mpsc::sync_channel(1);
                 wakeups.push(receiver);
-                let lock = CombiningLock::new(ShardState::new(index, shard), move || {
-                    // If the channel is full, the pending wake-up covers this one too.
-                    let _ = wake_worker.try_send(());
-                });
+                let lock = CombiningLock::new(
+                    ShardState::new(index, shard, admission.plan.link_bytes),
+                    move || {
+                        // If the channel is full, the pending wake-up covers this one too.
+                        let _ = wake_worker.try_send(());
+                    },
+                );
                 let results = results.for_shard(index);
                 ShardRunner { lock, results, runtime, alarm: Arc::default() }
             };
@@ -114,14 +117,14 @@ impl Driver {
             while let Ok(()) = wakeups.recv() {
                 let Some(driver) = worker_driver.upgrade() else { return };
                 let lock = &driver.shards[index].lock;
-                lock.process_all(|state, inputs| driver.process_inputs(state, inputs));
+                lock.process_all(|state, jobs| driver.process_jobs(state, jobs));
             }
         })?;
         let (timer_driver, clock) = (Arc::downgrade(self), self.clock);
         let alarm = Arc::clone(&self.shards[index].alarm);
         self.shards[index].runtime.spawn(async move {
             while let Some(driver) = timer_driver.upgrade() {
-                driver.submit(index, [Input::Event(Event::Time)]);
+                driver.submit(index, [Job::Input(Input::Time)]);
                 drop(driver);
                 alarm.wait(clock.elapsed()).await;
             }

@@ -7,14 +7,14 @@
 //! nodes. Waiting for a full-size group costs as much as it saves.
 
 use super::Driver;
-use super::shard::Input;
+use super::shard::Job;
 use crate::base::planted::{Bug, planted};
 use std::sync::Weak;
 use std::sync::mpsc::Receiver;
 use std::time::Duration;
-use treering_replication::engine::Ticket;
-use treering_replication::node::Event;
-use treering_replication::store::{Store, StoreRequest};
+use treering_replication::node::Input;
+use treering_replication::protocol::Ticket;
+use treering_replication::storage::{Store, StoreRequest};
 
 /// The longest time that a sync waits for more writes to join its group.
 const GROUP_WAIT_MAX: Duration = Duration::from_millis(1);
@@ -46,8 +46,8 @@ pub(super) fn run(driver: &Weak<Driver>, unsynced: &Receiver<Writes>) {
         // An empty synced write makes all earlier writes in the WAL durable.
         let is_synced = !planted(Bug::SyncSkipped);
         let response =
-            driver.store.carry_out(&StoreRequest::Write { changes: Vec::new(), is_synced });
-        let completion = |ticket| Input::Event(Event::Stored { ticket, reply: response.clone() });
+            driver.store.execute(&StoreRequest::Write { changes: Vec::new(), is_synced });
+        let completion = |ticket| Job::Input(Input::Stored { ticket, result: response.clone() });
         for (shard, tickets) in batches {
             driver.shards[shard].lock.enqueue(tickets.into_iter().map(completion));
         }

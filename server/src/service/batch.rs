@@ -12,7 +12,6 @@ use crate::base::wire::v1::batch_write_response::{Outcome, outcome};
 use crate::base::wire::v1::{
     BatchWriteRequest, BatchWriteResponse, Error, WriteOptions, WriteRequest, WriteResponse,
 };
-use crate::driver::Completion;
 use crate::net::tokens::Right;
 use crate::node::keyspace_names::ResolvedKeyspace;
 use crate::node::metrics::Method;
@@ -23,6 +22,7 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use tonic::{Request, Response, Status};
 use treering_replication::bulk::batch_operation;
+use treering_replication::request::Response as Reply;
 use treering_replication::version::OperationId;
 
 /// A call reserves up to this much of the in-flight window at once, so that its writes stay batched
@@ -93,17 +93,21 @@ fn detach_values(write: &mut WriteRequest) {
     }
 }
 
-/// The receiver of a group's completion, `None` for an invalid group, or the admission error.
-type SubmittedGroup = Result<Option<oneshot::Receiver<Completion>>, Error>;
+/// The receiver of a group's response, `None` for an invalid group, or the admission error.
+type SubmittedGroup = Result<Option<oneshot::Receiver<Reply>>, Error>;
 
 /// Returns the results of a group's `count` writes, or `None` if they must be submitted one by one.
-async fn await_group(group: SubmittedGroup, count: usize) -> Option<Vec<WriteResult>> {
-    let completion = match group {
+async fn await_group(
+    group: SubmittedGroup,
+    keyspace: ResolvedKeyspace,
+    count: usize,
+) -> Option<Vec<WriteResult>> {
+    let reply = match group {
         Ok(receiver) => receiver?.await.map_err(|_| shutdown_error()),
         Err(error) => Err(error),
     };
-    match completion {
-        Ok(completion) => write_group::divide(completion, count),
+    match reply {
+        Ok(reply) => write_group::divide(reply, keyspace, count),
         Err(error) => Some(vec![Err(error); count]),
     }
 }
@@ -130,8 +134,10 @@ impl Submitter<'_> {
             if count > 1 {
                 let group: Vec<_> = writes.by_ref().take(count).collect();
                 let submitted = self.submit_group(&group, remaining_count / count).await;
-                let start = states.len();
-                groups.push(async move { (start, group, await_group(submitted, count).await) });
+                let (start, keyspace) = (states.len(), self.keyspace);
+                groups.push(async move {
+                    (start, group, await_group(submitted, keyspace, count).await)
+                });
                 // The group's results replace these.
                 states.extend((0..count).map(|_| Submitted::Done(Err(Error::default()))));
             } else if let Some(write) = writes.next() {
@@ -180,7 +186,7 @@ impl Submitter<'_> {
         let Some(request) = request else { return Ok(None) };
         let (sender, receiver) = oneshot::channel();
         // Sending fails only if the client has gone.
-        let callback = move |completion| drop(sender.send(completion));
+        let callback = move |reply| drop(sender.send(reply));
         self.deferred.has_queued |=
             service.submit(self.keyspace, request, (cost, permit), callback);
         Ok(Some(receiver))
@@ -198,7 +204,7 @@ impl Submitter<'_> {
         remaining_count: usize,
     ) -> Result<oneshot::Receiver<WriteResult>, Error> {
         detach_values(&mut write);
-        let (service, operation) = (self.service, Operation::Write(write));
+        let (service, keyspace, operation) = (self.service, self.keyspace, Operation::Write(write));
         let (cost, timeout_ms) = (service.cost(&operation)?, operation.timeout_ms());
         let permit = self.admit(cost, remaining_count, timeout_ms).await?;
         let request =
@@ -206,7 +212,7 @@ impl Submitter<'_> {
         let (sender, receiver) = oneshot::channel();
         // Sending fails only if the client has gone.
         let callback =
-            move |completion| drop(sender.send(response::into_write_response(completion)));
+            move |reply| drop(sender.send(response::into_write_response(reply, keyspace)));
         self.deferred.has_queued |=
             service.submit(self.keyspace, request, (cost, permit), callback);
         Ok(receiver)
@@ -248,7 +254,8 @@ mod tests {
 
     #[test]
     fn only_an_invalid_group_is_split_before_it_is_queued() {
-        let results = |group| await_group(group, 2).now_or_never().unwrap();
+        let results =
+            |group| await_group(group, ResolvedKeyspace::example(), 2).now_or_never().unwrap();
         assert_eq!(results(Err(draining_error())), Some(vec![Err(draining_error()); 2]));
         assert_eq!(results(Ok(None)), None);
     }

@@ -3,20 +3,19 @@
 use super::framing;
 use super::kv::KvService;
 use super::outbox::Outbox;
-use super::request::{self, Submission};
+use super::request::{self};
 use super::response::{self, from_request_error, to_status};
 use super::streaming::{AbortConditions, Retries};
 use crate::admission::Cost;
 use crate::base::wire::v1::{
     DeleteRangeRequest, DeleteRangeResponse, Error, ReadOptions, WriteOptions, WriteResponse,
 };
-use crate::driver::Completion;
 use crate::net::tokens::Right;
 use crate::node::keyspace_names::ResolvedKeyspace;
 use crate::node::metrics::Method;
-use tonic::{Request, Status};
+use tonic::Status;
 use treering_replication::bulk::{RangeDelete, ScanOptions, ScanPage, Selection};
-use treering_replication::engine::{Level, ReadTarget, Write};
+use treering_replication::request::{Level, ReadTarget, Request, Response, Write};
 
 /// Memory of one deletion in a write, beyond its key.
 const ENTRY_BYTES: usize = 512;
@@ -35,7 +34,7 @@ impl KvService {
     /// Checks a request and prepares its range delete.
     pub(super) async fn open_delete_range(
         &self,
-        request: Request<DeleteRangeRequest>,
+        request: tonic::Request<DeleteRangeRequest>,
     ) -> Result<(Deleter, AbortConditions), Status> {
         let headers = request.metadata().clone();
         let (request, call) = self.authorize(request, Right::Write, |it| &it.keyspace)?;
@@ -72,7 +71,7 @@ impl Deleter {
     pub(super) async fn run(mut self, abort_conditions: AbortConditions, outbox: Outbox) {
         let deleting = async {
             loop {
-                let response = match self.delete.next_read() {
+                let response = match self.delete.next_target() {
                     Some(target) => self.delete_page(target).await?,
                     None => to_response(self.delete.empty_page(), 0),
                 };
@@ -96,28 +95,19 @@ impl Deleter {
         let WriteOptions { level, replicas, timeout_ms, sloppy, strict, .. } = self.options;
         let options =
             Some(ReadOptions { level, replicas, timeout_ms, sloppy, strict, min_version: 0 });
-        let (timeout_ms, is_raft) = (self.empty_write.timeout_ms, self.keyspace.is_raft);
-        let read = request::for_page(target, options, timeout_ms, is_raft)?;
-        let mode = request::write_mode(Some(self.options))?;
-        let convert = |Completion { response, substitute_count, version }| {
-            Ok((
-                response::into_page(response, version)?,
-                substitute_count,
-                version.unwrap_or_default().0,
-            ))
-        };
-        let (page, substitute_count, version) =
-            self.execute(Method::Scan, read, Cost::Scan, convert).await?;
+        let read = request::build_read(target, options, self.empty_write.timeout_ms)?;
+        let page = self.execute(Method::Scan, read, Cost::Scan, response::into_page).await?;
+        let (substitute_count, version) =
+            (page.substitute_count, page.version.unwrap_or_default().0);
         let mut write = self.empty_write.clone();
-        let page = self.delete.advance(page, &mut write);
+        let page = self.delete.consume(page, &mut write);
         if page.entries.is_empty() {
             return Ok(DeleteRangeResponse { version, ..to_response(page, substitute_count) });
         }
         let bytes = write.entries.iter().map(|entry| ENTRY_BYTES + entry.key.stored().len());
         let (cost, convert) = (Cost::Write(bytes.sum()), response::into_write_response);
-        let write = Submission::Plain(write.into(), mode);
         let WriteResponse { time, version, .. } =
-            self.execute(Method::Write, write, cost, convert).await?;
+            self.execute(Method::Write, write.into(), cost, convert).await?;
         Ok(DeleteRangeResponse { time, version, ..to_response(page, substitute_count) })
     }
 
@@ -125,9 +115,9 @@ impl Deleter {
     async fn execute<T: Send + 'static>(
         &self,
         method: Method,
-        request: Submission,
+        request: Request,
         cost: Cost,
-        convert: fn(Completion) -> Result<T, Error>,
+        convert: fn(Response, ResolvedKeyspace) -> Result<T, Error>,
     ) -> Result<T, Error> {
         let (service, mut retries) = (&self.service, Retries::default());
         loop {

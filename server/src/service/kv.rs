@@ -18,7 +18,7 @@ use crate::base::wire::v1::{
     route_response,
 };
 use crate::base::wire::{MESSAGE_BYTES_MAX, Operation};
-use crate::driver::{Completion, Driver, Get};
+use crate::driver::{Driver, Get};
 use crate::meta::keyspace_name;
 use crate::net::links::CLUSTER_HEADER;
 use crate::net::tokens::{Right, Tokens};
@@ -33,6 +33,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::metadata::MetadataMap;
 use tonic::{Code, Request, Response, Status};
 use treering_replication::base::ids::{KeyspaceId, NodeId};
+use treering_replication::request::Response as Reply;
 use treering_replication::version::RecordView;
 
 /// Limit on the total size of the results of one `MultiGet`, which must fit in one message.
@@ -232,7 +233,7 @@ impl KvService {
         &self,
         operation: Operation,
         call: &CallState,
-        convert: impl FnOnce(Completion) -> Result<T, Error> + Send + 'static,
+        convert: impl FnOnce(Reply, ResolvedKeyspace) -> Result<T, Error> + Send + 'static,
     ) -> Result<Response<T>, Status> {
         let method = if operation.is_read() { Method::Get } else { Method::Write };
         let started_at = self.metrics.begin();
@@ -247,7 +248,7 @@ impl KvService {
             let request = self.build_request(operation, call.timing(timeout_ms, waited))?;
             let (sender, result) = oneshot::channel();
             // Sending fails only if the client has gone.
-            let callback = move |response| drop(sender.send(convert(response)));
+            let callback = move |response| drop(sender.send(convert(response, keyspace)));
             if self.submit(keyspace, request, (cost, permit), callback) {
                 self.driver.process_inbox();
             }
@@ -267,10 +268,14 @@ impl KvService {
         &self,
         call: &Arc<CallState>,
         bytes_max: usize,
-    ) -> impl FnOnce(Completion) -> Result<GetResponse, Error> + Send + 'static {
+    ) -> impl FnOnce(Reply, ResolvedKeyspace) -> Result<GetResponse, Error> + Send + 'static {
         let (call, admission) = (Arc::clone(call), Arc::clone(self.admission()));
-        move |response| {
-            call.reserve_result(response::into_get_response(response)?, bytes_max, &admission)
+        move |response, keyspace| {
+            call.reserve_result(
+                response::into_get_response(response, keyspace)?,
+                bytes_max,
+                &admission,
+            )
         }
     }
 }
@@ -376,7 +381,7 @@ impl Kv for KvService {
             {
                 Ok((permit, request)) => {
                     let convert = self.read_converter(&call, MULTI_GET_BYTES_MAX);
-                    let callback = move |response| drop(sender.send(convert(response)));
+                    let callback = move |response| drop(sender.send(convert(response, keyspace)));
                     deferred.has_queued |= self.submit(keyspace, request, (cost, permit), callback);
                 }
                 Err(error) => drop(sender.send(Err(error))),

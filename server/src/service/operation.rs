@@ -5,14 +5,14 @@
 //! before its keys and causal contexts are built.
 
 use super::kv::KvService;
-use super::request::{self, Submission};
+use super::request::{self};
 use super::response::{new_error, reject_overloaded};
 use crate::admission::Cost;
 use crate::base::planted::{Bug, planted};
 use crate::base::semaphore::Permit;
 use crate::base::wire::Operation;
 use crate::base::wire::v1::{Error, ErrorReason, TransactRequest, WriteOptions, condition, step};
-use crate::driver::{Completion, Driver};
+use crate::driver::Driver;
 use crate::node::keyspace_names::ResolvedKeyspace;
 use bytes::Bytes;
 use prost::Message;
@@ -21,10 +21,8 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 use tonic::Code;
-use treering_replication::engine::{
-    ENTRY_COUNT_MAX, OrderedRequest, OrderedResponse, Request, RequestError, Response, Version,
-};
-use treering_replication::store::PageLimits;
+use treering_replication::request::{ENTRY_COUNT_MAX, Request, Response};
+use treering_replication::storage::PageLimits;
 use treering_replication::version::OperationId;
 
 /// A decoded context takes up to this many times its encoded size.
@@ -292,20 +290,13 @@ impl KvService {
         &self,
         operation: Operation,
         timing: Timing,
-    ) -> Result<Submission, Error> {
+    ) -> Result<Request, Error> {
         let (driver, timeout_ms) = (&self.driver, timing.timeout_ms);
-        let (mode, mut request) = match operation {
+        let mut request = match operation {
             Operation::Get(get) => return request::from_get(&get, timeout_ms),
-            Operation::Put(put) => {
-                (request::write_mode(put.options)?, request::from_put(put, driver, timeout_ms)?)
-            }
-            Operation::Delete(delete) => {
-                (request::write_mode(delete.options)?, request::from_delete(&delete, timeout_ms)?)
-            }
-            Operation::Write(write) => (
-                request::write_mode(write.options)?,
-                request::from_batch(write, driver, timeout_ms)?,
-            ),
+            Operation::Put(put) => request::from_put(put, driver, timeout_ms)?,
+            Operation::Delete(delete) => request::from_delete(&delete, timeout_ms)?,
+            Operation::Write(write) => request::from_batch(write, driver, timeout_ms)?,
             Operation::Scan(_) | Operation::Transact(_) => {
                 unreachable!("scans and transactions build their own requests")
             }
@@ -321,7 +312,7 @@ impl KvService {
         {
             *age_ms = age_ms.saturating_add(timing.waited.as_millis() as u32);
         }
-        Ok(Submission::Plain(request, mode))
+        Ok(request)
     }
 
     /// Queues an admitted request. It holds its window permit until it completes, even if the
@@ -331,51 +322,14 @@ impl KvService {
     pub(super) fn submit(
         &self,
         keyspace: ResolvedKeyspace,
-        submission: Submission,
+        request: Request,
         (cost, permit): (Cost, Permit),
-        callback: impl FnOnce(Completion) + Send + 'static,
+        callback: impl FnOnce(Response) + Send + 'static,
     ) -> bool {
         let admission = Arc::clone(self.admission());
-        let complete = move |completion: Completion| {
-            admission.window.complete(cost, permit, &completion.response);
-            callback(completion);
-        };
-        match submission {
-            Submission::Plain(request, mode) => {
-                self.driver.enqueue_in_mode(keyspace.id, (request, mode), move |completion| {
-                    let version = keyspace.is_raft.then(|| token(&completion.response, cost));
-                    complete(Completion { version, ..completion });
-                })
-            }
-            Submission::SessionRead(read, min_version) => {
-                let request = OrderedRequest::Read { read, min_version };
-                self.driver.enqueue_ordered(keyspace.id, request, move |response| {
-                    complete(read_completion(response));
-                })
-            }
-        }
+        self.driver.enqueue(keyspace.id, request, move |response| {
+            admission.window.complete(cost, permit, &response);
+            callback(response);
+        })
     }
-}
-
-/// Returns the session token in the response to a plain request of a raft keyspace. A page of a
-/// plain scan has none.
-fn token(response: &Response, cost: Cost) -> Version {
-    let time = match (response, cost) {
-        (Response::Written(receipt), _) => Some(receipt.time),
-        (Response::Read(page), Cost::Get(_)) => page.entries.first().map(|entry| entry.time),
-        _ => None,
-    };
-    time.map_or(Version(0), Version::from_timestamp)
-}
-
-/// Converts the response to a [`Submission::SessionRead`].
-fn read_completion(response: OrderedResponse) -> Completion {
-    let error = match response {
-        OrderedResponse::Read { page, version } => {
-            return Completion { version: Some(version), ..Response::Read(page).into() };
-        }
-        OrderedResponse::Refused(error) => error,
-        _ => RequestError::invalid("internal error: the response to a read has no entries"),
-    };
-    Completion { version: Some(Version(0)), ..Response::Refused(error).into() }
 }

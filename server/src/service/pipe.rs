@@ -12,7 +12,7 @@ use super::operation::{self, DeferredProcessing, OperationExt, Timing};
 use super::outbox::{Outbox, RESPONSE_OVERHEAD_BYTES};
 use super::request;
 use super::response::{self, new_error, reject_overloaded, to_status};
-use super::scan_page::{needs_token, to_scan_response};
+use super::scan_page::{next_response, to_scan_response};
 use super::transaction;
 use crate::admission::{Cost, Reservation};
 use crate::base::planted::{Bug, planted};
@@ -222,8 +222,10 @@ impl PendingOperation {
         match request {
             Ok(request) => service.submit(keyspace, request, admitted, move |response| {
                 let outcome = match is_get {
-                    true => response::into_get_response(response).map(Outcome::Found),
-                    false => response::into_write_response(response).map(Outcome::Written),
+                    true => response::into_get_response(response, keyspace).map(Outcome::Found),
+                    false => {
+                        response::into_write_response(response, keyspace).map(Outcome::Written)
+                    }
                 };
                 self.complete(outcome);
             }),
@@ -263,24 +265,22 @@ impl PendingOperation {
         admitted: (Cost, Permit),
     ) -> bool {
         let (stream, options) = (Arc::clone(&self.stream), request.options);
-        let needs_token = needs_token(keyspace, &request);
+        let is_one_partition = !request.key.is_empty();
         let prepared = stream.service.new_scan(keyspace, request).and_then(|mut scan| {
-            let read = scan
-                .next_read(1)
-                .map(|(_, it)| request::for_page(it, options, timeout_ms, needs_token));
+            let read =
+                scan.next_target(1).map(|(_, it)| request::build_read(it, options, timeout_ms));
             Ok((scan, read.transpose()?))
         });
         let outcome = match prepared {
             Ok((mut scan, Some(read))) => {
-                let callback = move |Completion { response, substitute_count, version }| {
-                    let page =
-                        response::into_page(response, version).map(|page| scan.advance(page));
-                    let page = page.map(|page| to_scan_response(page, substitute_count, version));
+                let callback = move |response| {
+                    let page = response::into_page(response, keyspace);
+                    let page = page.map(|page| next_response(&mut scan, page, is_one_partition));
                     self.complete(page.map(Outcome::Scanned));
                 };
                 return stream.service.submit(keyspace, read, admitted, callback);
             }
-            Ok((scan, None)) => Ok(Outcome::Scanned(to_scan_response(scan.empty_page(), 0, None))),
+            Ok((scan, None)) => Ok(Outcome::Scanned(to_scan_response(scan.empty_page(), None))),
             Err(error) => Err(error),
         };
         self.complete(outcome);

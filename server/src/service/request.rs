@@ -15,24 +15,16 @@ use std::time::Duration;
 use tonic::Code;
 use tonic::metadata::MetadataMap;
 use treering_replication::base::time::Timestamp;
-use treering_replication::engine::{
+use treering_replication::request::{
     Entry, Level, QuorumMode, Read, ReadTarget, Request, Version, Write,
 };
-use treering_replication::store::Key;
+use treering_replication::storage::Key;
 use treering_replication::version::{CausalContext, OperationId};
 
 /// The timeout of an operation if the client sets neither a timeout nor a deadline.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Longer timeouts are clamped to this value.
 const TIMEOUT_MAX: Duration = Duration::from_secs(3600);
-
-/// A read or write that is ready for the replication layer.
-#[derive(Clone, Debug)]
-pub(super) enum Submission {
-    Plain(Request, QuorumMode),
-    /// A read that is at least as recent as the version, and returns a session token.
-    SessionRead(Read, Version),
-}
 
 pub(super) fn invalid_argument(message: impl Into<String>) -> Error {
     new_error(Code::InvalidArgument, ErrorReason::Invalid, message)
@@ -136,24 +128,20 @@ pub(super) fn expiry_ms(ttl_ms: u64, driver: &Driver) -> Result<Option<u64>, Err
     Ok(Some(now_ms.saturating_add(ttl_ms)))
 }
 
-fn read_request(
+pub(super) fn build_read(
     target: ReadTarget,
     options: Option<ReadOptions>,
     timeout_ms: u32,
-    needs_token: bool,
-) -> Result<Submission, Error> {
+) -> Result<Request, Error> {
     let options = options.unwrap_or_default();
     let level = require_level(options.level, options.replicas)?;
-    let read = Read { what: target, level, timeout_ms };
-    match (parse_mode(options.sloppy, options.strict)?, options.min_version) {
-        (QuorumMode::Sloppy, 1..) => {
-            Err(invalid_argument("set either sloppy or min_version, not both"))
-        }
-        (mode, 0) if !needs_token || mode == QuorumMode::Sloppy => {
-            Ok(Submission::Plain(Request::Read(read), mode))
-        }
-        (_, min_version) => Ok(Submission::SessionRead(read, Version(min_version))),
+    let mut read = Read::new(target, level);
+    (read.mode, read.timeout_ms) = (parse_mode(options.sloppy, options.strict)?, timeout_ms);
+    read.session = (options.min_version > 0).then_some(Version(options.min_version));
+    if read.mode == QuorumMode::Sloppy && read.session.is_some() {
+        return Err(invalid_argument("set either sloppy or min_version, not both"));
     }
+    Ok(read.into())
 }
 
 fn write_request(
@@ -170,23 +158,19 @@ pub(super) fn build_write(
     timeout_ms: u32,
 ) -> Result<Write, Error> {
     let options = options.copied().unwrap_or_default();
-    Ok(Write {
-        entries,
-        operation: OperationId(options.operation),
-        age_ms: (options.age_ms > 0).then_some(options.age_ms),
-        level: require_level(options.level, options.replicas)?,
-        is_synced: !options.unsynced,
-        timeout_ms,
-        // Set only for a deferred write, by the node that stores it for later delivery.
-        taken: None,
-        after: Timestamp(options.after),
-    })
+    let mut write = Write::new(entries, require_level(options.level, options.replicas)?);
+    write.operation = OperationId(options.operation);
+    write.age_ms = (options.age_ms > 0).then_some(options.age_ms);
+    write.mode = parse_mode(options.sloppy, options.strict)?;
+    (write.is_synced, write.timeout_ms) = (!options.unsynced, timeout_ms);
+    write.after = Timestamp(options.after);
+    Ok(write)
 }
 
 /// Converts a point read.
-pub(super) fn from_get(request: &GetRequest, timeout_ms: u32) -> Result<Submission, Error> {
-    let target = ReadTarget::Keys(vec![build_key(&request.key, &request.sort)?]);
-    read_request(target, request.options, timeout_ms, false)
+pub(super) fn from_get(request: &GetRequest, timeout_ms: u32) -> Result<Request, Error> {
+    let target = ReadTarget::key(build_key(&request.key, &request.sort)?);
+    build_read(target, request.options, timeout_ms)
 }
 
 /// Returns the consistency level of a direct read, or `None` if the options are invalid or have a
@@ -244,16 +228,6 @@ pub(super) fn from_batch(
         })
     });
     write_request(entries.collect::<Result<_, Error>>()?, request.options.as_ref(), timeout_ms)
-}
-
-/// Builds the read of one page of a scan. With `needs_token`, its response has a session token.
-pub(super) fn for_page(
-    target: ReadTarget,
-    options: Option<ReadOptions>,
-    timeout_ms: u32,
-    needs_token: bool,
-) -> Result<Submission, Error> {
-    read_request(target, options, timeout_ms, needs_token)
 }
 
 #[cfg(test)]

@@ -12,15 +12,13 @@
 use crate::admission::Admission;
 use crate::base::planted::{Bug, planted};
 use crate::base::wire::v1::{Error, ErrorReason, GetResponse, Value, WriteResponse};
-use crate::driver::Completion;
 use crate::net::tokens::Denial;
+use crate::node::keyspace_names::ResolvedKeyspace;
 use bytes::Bytes;
 use std::time::Duration;
 use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt};
-use treering_replication::engine::{
-    self, Page, ReadEntry, RequestError, Response, Version, WriteReceipt,
-};
+use treering_replication::request::{self, Page, RequestError, Response, Version};
 use treering_replication::version::{CausalContext, OperationId, RecordView};
 
 /// The `domain` of the `google.rpc.ErrorInfo` that is attached to errors.
@@ -144,9 +142,13 @@ pub(super) fn from_raft_error(cause: &RequestError, access: Access) -> Error {
     Error { message, ..error }
 }
 
-/// Converts the error of a [`Completion`], which has a `version` only in a raft keyspace.
-fn from_refusal(cause: &RequestError, version: Option<Version>, access: Access) -> Error {
-    if version.is_some() { from_raft_error(cause, access) } else { from_request_error(cause) }
+/// Converts a response that is not of the expected kind, which is normally an error.
+fn into_error(response: Response, keyspace: ResolvedKeyspace, access: Access) -> Error {
+    match response {
+        Response::Error(cause) if keyspace.is_raft => from_raft_error(&cause, access),
+        Response::Error(cause) => from_request_error(&cause),
+        _ => mismatched_response_error(),
+    }
 }
 
 /// Returns the error for a write whose node shuts down before it responds.
@@ -170,36 +172,20 @@ pub(super) fn encode_context(context: &CausalContext) -> Bytes {
 }
 
 /// Converts one of a key's values to its protobuf message. An expiry time of 0 means no expiry.
-pub(super) fn to_proto_value(value: engine::Value, has_version: bool) -> Value {
+pub(super) fn to_proto_value(value: request::Value, has_version: bool) -> Value {
     let expires_ms = value.expires.unwrap_or(0);
     let version = if has_version { Version::from_timestamp(value.time).0 } else { 0 };
     Value { value: value.value, written_ms: value.time.millis(), expires_ms, version }
-}
-
-/// Converts an entry that was read from `replica_count` replicas.
-fn to_get_response(
-    entry: ReadEntry,
-    replica_count: u8,
-    substitute_count: u8,
-    version: Option<Version>,
-) -> GetResponse {
-    let convert = |value| to_proto_value(value, version.is_some());
-    GetResponse {
-        has_too_many_values: entry.has_too_many_values(),
-        context: encode_context(&entry.seen),
-        time: entry.time.0,
-        values: entry.values.into_iter().map(convert).collect(),
-        tablet_version: version.unwrap_or_default().0,
-        replicas: replica_count.into(),
-        substitutes: substitute_count.into(),
-    }
 }
 
 /// Builds the response to a direct read, which the local replica served from memory on its own.
 pub(super) fn direct_get_response(view: &RecordView<'_>) -> GetResponse {
     let RecordView { time, expires, .. } = *view;
     let copy_value = |bytes| {
-        to_proto_value(engine::Value { value: Bytes::copy_from_slice(bytes), time, expires }, false)
+        to_proto_value(
+            request::Value { value: Bytes::copy_from_slice(bytes), time, expires },
+            false,
+        )
     };
     let mut context = Vec::with_capacity(ESTIMATED_CONTEXT_BYTES);
     view.put_causal_context(&mut context);
@@ -223,39 +209,41 @@ pub(super) fn mismatched_response_error() -> Error {
 }
 
 /// Converts the response to a point read, which is a page with one entry.
-pub(super) fn into_get_response(completion: Completion) -> Result<GetResponse, Error> {
-    let page = into_page(completion.response, completion.version)?;
+pub(super) fn into_get_response(
+    response: Response,
+    keyspace: ResolvedKeyspace,
+) -> Result<GetResponse, Error> {
+    let page = into_page(response, keyspace)?;
     let entry = page.entries.into_iter().next().ok_or_else(mismatched_response_error)?;
-    Ok(to_get_response(entry, page.replica_count, completion.substitute_count, completion.version))
+    let convert = |value| to_proto_value(value, page.version.is_some());
+    Ok(GetResponse {
+        has_too_many_values: entry.has_too_many_values(),
+        context: encode_context(&entry.seen),
+        time: entry.time.0,
+        values: entry.values.into_iter().map(convert).collect(),
+        tablet_version: page.version.unwrap_or_default().0,
+        replicas: page.replica_count.into(),
+        substitutes: page.substitute_count.into(),
+    })
 }
 
 /// Extracts the page of entries from the response to a point read or a scan.
-pub(super) fn into_page(response: Response, version: Option<Version>) -> Result<Page, Error> {
+pub(super) fn into_page(response: Response, keyspace: ResolvedKeyspace) -> Result<Page, Error> {
     match response {
         Response::Read(page) => Ok(page),
-        Response::Refused(cause) => Err(from_refusal(&cause, version, Access::Read)),
-        Response::Written(_) => Err(mismatched_response_error()),
+        response => Err(into_error(response, keyspace, Access::Read)),
     }
 }
 
-/// Converts the response to a write.
-pub(super) fn into_write_response(completion: Completion) -> Result<WriteResponse, Error> {
-    match completion.response {
-        Response::Written(receipt) => {
-            Ok(to_write_response(&receipt, completion.substitute_count, completion.version))
-        }
-        Response::Refused(cause) => Err(from_refusal(&cause, completion.version, Access::Write)),
-        Response::Read(_) => Err(mismatched_response_error()),
-    }
-}
-
-/// Converts the receipt of a successful write, which has one causal context per written entry.
-fn to_write_response(
-    receipt: &WriteReceipt,
-    substitute_count: u8,
-    version: Option<Version>,
-) -> WriteResponse {
-    WriteResponse {
+/// Converts the response to a write, which has one causal context per written entry.
+pub(super) fn into_write_response(
+    response: Response,
+    keyspace: ResolvedKeyspace,
+) -> Result<WriteResponse, Error> {
+    let Response::Written(receipt) = response else {
+        return Err(into_error(response, keyspace, Access::Write));
+    };
+    Ok(WriteResponse {
         contexts: receipt.seen.iter().map(encode_context).collect(),
         replicas: receipt.replica_count.into(),
         racks: receipt.rack_count.into(),
@@ -263,7 +251,7 @@ fn to_write_response(
         is_deferred: receipt.is_deferred,
         is_superseded: receipt.is_superseded,
         time: receipt.time.0,
-        version: version.unwrap_or_default().0,
-        substitutes: substitute_count.into(),
-    }
+        version: receipt.version.unwrap_or_default().0,
+        substitutes: receipt.substitute_count.into(),
+    })
 }

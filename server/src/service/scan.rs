@@ -5,11 +5,10 @@ use super::kv::KvService;
 use super::outbox::Outbox;
 use super::request;
 use super::response::{self, reject_overloaded, to_status};
-use super::scan_page::{needs_token, to_scan_response};
+use super::scan_page::{next_response, to_scan_response};
 use super::streaming::{AbortConditions, Retries, Submitted};
 use crate::admission::{Cost, Reservation, ResponseMemory, page_bytes};
 use crate::base::wire::v1::{Error, ReadOptions, ScanRequest, ScanResponse};
-use crate::driver::Completion;
 use crate::net::tokens::Right;
 use crate::node::keyspace_names::ResolvedKeyspace;
 use crate::node::metrics::Method;
@@ -18,7 +17,7 @@ use std::sync::Arc;
 use tokio::sync::mpsc;
 use tonic::{Request, Status};
 use treering_replication::bulk::{PageId, Scan};
-use treering_replication::engine::{Page, ReadTarget, Version};
+use treering_replication::request::{Page, ReadTarget};
 
 /// A scan sends its next page only while at most this many bytes are unsent: about one page.
 pub(super) const UNSENT_BYTES_MAX: usize = 3 << 19;
@@ -27,14 +26,14 @@ const ENTRY_BYTES: usize = 64;
 /// The number of pages that a scan of many partitions reads at once, while memory is plentiful.
 const READ_DEPTH: usize = 4;
 
-/// A page, the number of substitutes that responded, the session token, and the page's memory.
-type ReadPage = (Page, u8, Option<Version>, Reservation);
+/// A page and its memory.
+type ReadPage = (Page, Reservation);
 
 /// A scan in progress.
 pub(super) struct Scanner {
     service: KvService,
     keyspace: ResolvedKeyspace,
-    needs_token: bool,
+    is_one_partition: bool,
     options: Option<ReadOptions>,
     scan: Scan,
     reads: BTreeMap<PageId, Submitted<ReadPage>>,
@@ -55,7 +54,7 @@ impl KvService {
         let scanner = Scanner {
             service: self.clone(),
             keyspace,
-            needs_token: needs_token(keyspace, &request),
+            is_one_partition: !request.key.is_empty(),
             options: request.options,
             scan: self.new_scan(keyspace, request).map_err(to_status)?,
             reads: BTreeMap::new(),
@@ -115,7 +114,7 @@ impl Scanner {
         if self.scan.is_done() {
             let reserve = || self.response_memory.reserve(ENTRY_BYTES);
             return Ok(
-                is_first.then(|| (to_scan_response(self.scan.empty_page(), 0, None), reserve()))
+                is_first.then(|| (to_scan_response(self.scan.empty_page(), None), reserve()))
             );
         }
         let (started_at, mut retries) = (self.service.metrics.begin(), Retries::default());
@@ -132,22 +131,18 @@ impl Scanner {
             }
         };
         self.service.metrics.end_with(Method::Scan, started_at, result.as_ref().err());
-        let (page, substitute_count, version, reservation) = result?;
-        if let Some(Version(token)) = version {
-            // Another replica may serve the next page, which must not be older than this one.
-            let options = self.options.get_or_insert_default();
-            options.min_version = options.min_version.max(token);
-        }
-        Ok(Some((
-            to_scan_response(self.scan.advance(page), substitute_count, version),
-            reservation,
-        )))
+        let (page, reservation) = result?;
+        let response = next_response(&mut self.scan, page, self.is_one_partition);
+        // Another replica may serve the next page, which must not be older than this one.
+        let options = self.options.get_or_insert_default();
+        options.min_version = options.min_version.max(response.tablet_version);
+        Ok(Some((response, reservation)))
     }
 
     /// Starts the reads that are due, and waits for that of the next page.
     async fn read_page(&mut self) -> Result<ReadPage, Error> {
         let depth = if self.response_memory.allows_read_ahead() { READ_DEPTH } else { 1 };
-        while let Some((id, target)) = self.scan.next_read(depth) {
+        while let Some((id, target)) = self.scan.next_target(depth) {
             let read = self.start_read(target).await?;
             self.reads.insert(id, read);
         }
@@ -160,14 +155,14 @@ impl Scanner {
         let timeout_ms = request::timeout_ms(self.options.map_or(0, |it| it.timeout_ms), None);
         let is_short = target.page_limits().is_some_and(|limits| limits.is_short());
         let cost = if is_short { Cost::ShortScan } else { Cost::Scan };
-        let request = request::for_page(target, self.options, timeout_ms, self.needs_token)?;
+        let request = request::build_read(target, self.options, timeout_ms)?;
         let (response_memory, admission) =
             (Arc::clone(&self.response_memory), Arc::clone(self.service.admission()));
-        let reserve = move |Completion { response, substitute_count, version }| {
-            let page = response::into_page(response, version)?;
+        let reserve = move |response, keyspace| {
+            let page = response::into_page(response, keyspace)?;
             let bytes = page_bytes(&page) + (page.entries.len() + 1) * ENTRY_BYTES;
             match response_memory.try_reserve_for_stream(bytes) {
-                Some(reservation) => Ok((page, substitute_count, version, reservation)),
+                Some(reservation) => Ok((page, reservation)),
                 None => Err(reject_overloaded(&admission, "unsent responses")),
             }
         };

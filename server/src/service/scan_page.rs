@@ -8,8 +8,8 @@ use crate::node::keyspace_names::ResolvedKeyspace;
 use bytes::Bytes;
 use treering_replication::base::ids::KeyspaceId;
 use treering_replication::bulk::{Scan, ScanOptions, ScanPage, Segment, Selection};
-use treering_replication::engine::{ReadEntry, Version};
-use treering_replication::store::hash_of;
+use treering_replication::request::{Page, ReadEntry, Version};
+use treering_replication::storage::hash_of;
 
 /// The usual size of an encoded causal context.
 const CONTEXT_BYTES: usize = 32;
@@ -47,17 +47,16 @@ impl KvService {
     }
 }
 
-/// Returns whether the pages of a scan carry a session token.
-pub(super) fn needs_token(keyspace: ResolvedKeyspace, request: &ScanRequest) -> bool {
-    keyspace.is_raft && !request.key.is_empty()
+/// Passes the next page to `scan`, and converts the result. A session token belongs to one tablet,
+/// so only the scan of one partition returns it.
+pub(super) fn next_response(scan: &mut Scan, page: Page, is_one_partition: bool) -> ScanResponse {
+    let version = page.version.map(|version| if is_one_partition { version } else { Version(0) });
+    let substitutes = page.substitute_count.into();
+    ScanResponse { substitutes, ..to_scan_response(scan.consume(page), version) }
 }
 
 /// Converts a page. Its keys and values are not copied, and its contexts share one buffer.
-pub(super) fn to_scan_response(
-    page: ScanPage,
-    substitute_count: u8,
-    version: Option<Version>,
-) -> ScanResponse {
+pub(super) fn to_scan_response(page: ScanPage, version: Option<Version>) -> ScanResponse {
     let convert_value = |value| response::to_proto_value(value, version.is_some());
     let mut contexts = Vec::with_capacity(CONTEXT_BYTES * page.entries.len());
     let mut ends = Vec::with_capacity(page.entries.len());
@@ -79,7 +78,7 @@ pub(super) fn to_scan_response(
     ScanResponse {
         entries: page.entries.into_iter().zip(ends).map(convert).collect(),
         time: page.time.0,
-        substitutes: substitute_count.into(),
+        substitutes: 0,
         cursor: page.cursor,
         is_last: page.is_last,
         tablet_version: version.unwrap_or_default().0,

@@ -2,11 +2,9 @@
 //! stream the results.
 
 use super::kv::{CallState, KvService, draining_error};
-use super::request::Submission;
 use super::response::{denial_error, to_status};
 use crate::admission::Cost;
 use crate::base::wire::v1::{Error, ErrorReason};
-use crate::driver::Completion;
 use crate::meta::keyspace_name;
 use crate::net::tokens::Right;
 use crate::node::keyspace_names::ResolvedKeyspace;
@@ -14,6 +12,7 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use tonic::Status;
 use tonic::metadata::MetadataMap;
+use treering_replication::request::{Request, Response};
 
 /// How many times a page is retried after an overload rejection, before the call fails.
 const RETRY_COUNT_MAX: u32 = 50;
@@ -71,9 +70,9 @@ impl KvService {
     pub(super) async fn submit_when_admitted<T: Send + 'static>(
         &self,
         keyspace: ResolvedKeyspace,
-        request: Submission,
+        request: Request,
         cost: Cost,
-        convert: impl FnOnce(Completion) -> Result<T, Error> + Send + 'static,
+        convert: impl FnOnce(Response, ResolvedKeyspace) -> Result<T, Error> + Send + 'static,
     ) -> Result<Submitted<T>, Error> {
         if self.driver.is_draining() {
             return Err(draining_error());
@@ -81,7 +80,7 @@ impl KvService {
         let (permit, _) = self.admit(cost, Duration::MAX).await?;
         let (sender, result) = oneshot::channel();
         // Sending fails only if the call no longer needs the result.
-        let callback = move |completion| drop(sender.send(convert(completion)));
+        let callback = move |response| drop(sender.send(convert(response, keyspace)));
         if self.submit(keyspace, request, (cost, permit), callback) {
             self.driver.process_inbox();
         }

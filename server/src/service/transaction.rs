@@ -20,10 +20,10 @@ use crate::node::metrics::MethodLabel;
 use prost::Message;
 use std::sync::Arc;
 use tokio::sync::oneshot;
-use tonic::{Code, Request, Response, Status};
-use treering_replication::engine::{
-    Condition, Expectation, OrderedRequest, OrderedResponse, QuorumMode, RESULT_BYTES_MAX, Step,
-    Transaction, TransactionResult, Verdict, Version, VersionedValue,
+use tonic::{Code, Status};
+use treering_replication::request::{
+    Condition, Expectation, QuorumMode, RESULT_BYTES_MAX, Response, Step, Transaction,
+    TransactionResult, Verdict, Version, VersionedValue,
 };
 use treering_replication::version::OperationId;
 
@@ -40,8 +40,8 @@ pub(super) enum Delivery {
 impl KvService {
     pub(super) async fn transact(
         &self,
-        request: Request<TransactRequest>,
-    ) -> Result<Response<TransactResponse>, Status> {
+        request: tonic::Request<TransactRequest>,
+    ) -> Result<tonic::Response<TransactResponse>, Status> {
         // The permission to write includes the permission to read.
         let has_writes = request.get_ref().has_writes();
         let right = if has_writes { Right::Write } else { Right::Read };
@@ -71,7 +71,7 @@ impl KvService {
         self.metrics.end_with(MethodLabel::TRANSACT, started_at, result.as_ref().err());
         let (response, reservation) = result.map_err(to_status)?;
         call.keep_reservation(reservation);
-        Ok(Response::new(response))
+        Ok(tonic::Response::new(response))
     }
 
     /// Like [`KvService::submit`], for a transaction. `callback` receives the response with its
@@ -93,8 +93,7 @@ impl KvService {
             }
         };
         let (admission, has_writes) = (Arc::clone(self.admission()), transaction.has_writes());
-        let request = OrderedRequest::Transaction(transaction);
-        self.driver.enqueue_ordered(keyspace.id, request, move |response| {
+        self.driver.enqueue(keyspace.id, transaction.into(), move |response| {
             let access = if has_writes { Access::Write } else { Access::Read };
             let result = into_transact_response(response, access).map(|it| (it.encoded_len(), it));
             admission.window.complete_transaction(
@@ -193,13 +192,10 @@ pub(super) fn to_proto_value(stored: VersionedValue) -> v1::Value {
     v1::Value { value, written_ms, expires_ms, version: version.0 }
 }
 
-fn into_transact_response(
-    response: OrderedResponse,
-    access: Access,
-) -> Result<TransactResponse, Error> {
+fn into_transact_response(response: Response, access: Access) -> Result<TransactResponse, Error> {
     let TransactionResult { verdict, version } = match response {
-        OrderedResponse::Transaction(result) => result,
-        OrderedResponse::Refused(cause) => return Err(response::from_raft_error(&cause, access)),
+        Response::Transaction(result) => result,
+        Response::Error(cause) => return Err(response::from_raft_error(&cause, access)),
         _ => return Err(response::mismatched_response_error()),
     };
     let to_results = |values: Vec<Option<VersionedValue>>| {

@@ -21,13 +21,13 @@ use prost::Message;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::oneshot;
-use tonic::{Code, Request, Status};
+use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt};
 use treering_replication::base::ids::KeyspaceId;
-use treering_replication::engine::{
-    ChangePage, ChangesRequest, KeyChange, OrderedRequest, OrderedResponse, Version, VersionedValue,
+use treering_replication::request::{
+    ChangePage, ChangesRequest, KeyChange, Request, Response, Version, VersionedValue,
 };
-use treering_replication::store::Span;
+use treering_replication::storage::Span;
 
 /// A watch without changes reports its progress this often.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
@@ -59,7 +59,7 @@ impl KvService {
     /// Checks a request and prepares its watch.
     pub(super) async fn open_watch(
         &self,
-        request: Request<WatchRequest>,
+        request: tonic::Request<WatchRequest>,
     ) -> Result<(Watcher, AbortConditions), Status> {
         let headers = request.metadata().clone();
         let (request, call) = self.authorize(request, Right::Read, |it| &it.keyspace)?;
@@ -144,7 +144,7 @@ impl Watcher {
         }
         let (admission, slot) = (Arc::clone(self.service.admission()), Arc::clone(&self.slot));
         let convert = move |response| match response {
-            OrderedResponse::Changes(mut page) => {
+            Response::Changes(mut page) => {
                 let changes = page.changes.drain(..).map(to_proto_change).collect();
                 let response = WatchResponse { changes, version: page.version.0 };
                 let bytes = RESPONSE_OVERHEAD_BYTES + response.encoded_len();
@@ -153,17 +153,15 @@ impl Watcher {
                     None => Err(reject_overloaded(&admission, "unsent responses")),
                 }
             }
-            OrderedResponse::Gap { oldest } => Ok(Polled::Gap(oldest)),
-            OrderedResponse::Refused(cause) => {
-                Err(response::from_raft_error(&cause, Access::Watch))
-            }
+            Response::Gap { oldest } => Ok(Polled::Gap(oldest)),
+            Response::Error(cause) => Err(response::from_raft_error(&cause, Access::Watch)),
             _ => Err(response::mismatched_response_error()),
         };
         let (sender, result) = oneshot::channel();
         // Sending fails only if the call has ended.
         let callback = move |response| drop((sender.send(convert(response)), slot));
-        let request = OrderedRequest::Changes(self.request.clone());
-        if driver.enqueue_ordered(self.keyspace, request, callback) {
+        let request = Request::Changes(self.request.clone());
+        if driver.enqueue(self.keyspace, request, callback) {
             driver.process_inbox();
         }
         result.await.unwrap_or_else(|_| Err(draining_error()))

@@ -1,13 +1,12 @@
-//! Combines adjacent writes of a batch into a [`QuorumMode::Group`], and divides its response.
+//! Combines adjacent writes of a batch into a [`Request::Group`], and divides its response.
 
-use super::request::Submission;
 use super::response::into_write_response;
 use crate::base::wire::v1::{Error, Level, WriteOptions, WriteRequest, WriteResponse};
-use crate::driver::Completion;
+use crate::node::keyspace_names::ResolvedKeyspace;
 use prost::Message;
 use treering_replication::base::token::{Tablets, Token};
 use treering_replication::bulk::batch_operation;
-use treering_replication::engine::{QuorumMode, Request, RequestError, Response};
+use treering_replication::request::{Request, RequestError, Response};
 use treering_replication::version::OperationId;
 
 /// Limits on a group, which occupies its shard and the locks of all its keys at once.
@@ -35,10 +34,10 @@ pub(super) fn length(writes: &[WriteRequest], tablets: Tablets) -> usize {
 
 /// Combines the converted writes of a group. Returns `None` if any of them is invalid.
 pub(super) fn combine(
-    writes: impl ExactSizeIterator<Item = Result<Submission, Error>>,
-) -> Option<Submission> {
-    let mut writes = writes.map(|submission| match submission {
-        Ok(Submission::Plain(Request::Write(write), _)) => Some(write),
+    writes: impl ExactSizeIterator<Item = Result<Request, Error>>,
+) -> Option<Request> {
+    let mut writes = writes.map(|request| match request {
+        Ok(Request::Write(write)) => Some(write),
         _ => None,
     });
     let mut group = writes.next()??;
@@ -46,17 +45,18 @@ pub(super) fn combine(
     for write in writes {
         group.entries.extend(write?.entries);
     }
-    Some(Submission::Plain(group.into(), QuorumMode::Group))
+    Some(Request::Group(group))
 }
 
 /// Returns the result of each of a group's `count` writes, or `None` if the group had no effect
 /// and its writes may succeed one by one.
 pub(super) fn divide(
-    completion: Completion,
+    response: Response,
+    keyspace: ResolvedKeyspace,
     count: usize,
 ) -> Option<Vec<Result<WriteResponse, Error>>> {
     use RequestError::{Overloaded, TimedOut, Unknown, UnknownNoSpace};
-    if let Response::Refused(error) = &completion.response {
+    if let Response::Error(error) = &response {
         let error_of = |index| {
             let mut error = error.clone();
             match &mut error {
@@ -67,11 +67,11 @@ pub(super) fn divide(
                 Overloaded { .. } | TimedOut { .. } => {}
                 _ => return None,
             }
-            Some(into_write_response(Response::Refused(error).into()))
+            Some(into_write_response(Response::Error(error), keyspace))
         };
         return (0..count).map(error_of).collect();
     }
-    Some(match into_write_response(completion) {
+    Some(match into_write_response(response, keyspace) {
         Ok(mut group) => {
             let contexts = std::mem::take(&mut group.contexts).into_iter();
             contexts.map(|it| Ok(WriteResponse { contexts: vec![it], ..group.clone() })).collect()
@@ -99,13 +99,17 @@ mod tests {
 
     #[test]
     fn group_is_not_resubmitted_after_an_unknown_outcome_or_overload() {
-        let refusal = |error| Completion::from(Response::Refused(error));
+        let keyspace = ResolvedKeyspace::example();
+        let convert = |error| into_write_response(Response::Error(error), keyspace);
         let unknown = |id| RequestError::Unknown { operation: OperationId(id), acknowledged: 1 };
         let overloaded = || RequestError::Overloaded { retry_after_ms: 5 };
         for errors in [[unknown(7), unknown(8)], [overloaded(), overloaded()]] {
-            let results = divide(refusal(errors[0].clone()), 2);
-            assert_eq!(results, Some(errors.map(refusal).map(into_write_response).to_vec()));
+            let results = divide(Response::Error(errors[0].clone()), keyspace, 2);
+            assert_eq!(results, Some(errors.map(convert).to_vec()));
         }
-        assert_eq!(divide(refusal(RequestError::TooManySiblings { count: 9 }), 2), None);
+        assert_eq!(
+            divide(Response::Error(RequestError::TooManySiblings { count: 9 }), keyspace, 2),
+            None
+        );
     }
 }

@@ -10,12 +10,13 @@ use super::substitutes::Substitutes;
 use crate::base::budget::Charge;
 use crate::base::ids::{NodeId, TabletId};
 use crate::base::planted::{Bug, planted};
-use crate::engine::{EngineContext, Level, RequestError, Write};
+use crate::protocol::EngineContext;
 use crate::quorum::level::{self, is_satisfied};
 use crate::quorum::limits::OVERLOADED;
 use crate::quorum::message::StoreStatus;
 use crate::quorum::replica::Replica;
 use crate::quorum::timing::clock_error;
+use crate::request::{Level, RequestError, Write};
 use crate::version::Actor;
 use bytes::Bytes;
 

@@ -3,11 +3,14 @@
 //! The receipt marks the write as deferred. The write gets its dots (unique versions) when a
 //! replica accepts it, which may be hours later. Until then no read finds it.
 
-use crate::engine::{EngineContext, Level, RequestError, RequestId, Response, Write, WriteReceipt};
-use crate::quorum::io::{Io, StoreCalls, StoreResult};
+use crate::protocol::{EngineContext, RequestId};
+use crate::quorum::io::{Io, StoreCalls};
 use crate::quorum::system_keys;
 use crate::quorum::timing::{age_ms, clock_error};
-use crate::store::{Change, ColumnFamily, Span, StoreRequest, StoreResponse};
+use crate::request::{Level, RequestError, Response, Write, WriteReceipt, codec};
+use crate::storage::{
+    Change, ColumnFamily, PageLimits, Span, StoreRequest, StoreResponse, StoreResult,
+};
 use crate::version::{CausalContext, OperationId};
 use bytes::Bytes;
 use std::collections::BTreeMap;
@@ -60,14 +63,14 @@ impl DeferredWrites {
         if let Some(error) = clock_error(cx) {
             return cx.respond_error(client, error);
         }
-        // Fix the timestamp (`taken`) and the causal context (`seen`) now, so that the write cannot
+        // Fix the timestamp (`deferred_at`) and the causal context (`seen`) now, so that the write cannot
         // overwrite later ones.
-        write.taken = Some(cx.time_after(write.after));
+        write.deferred_at = Some(cx.time_after(write.after));
         for entry in &mut write.entries {
             entry.seen.get_or_insert(CausalContext::EMPTY);
         }
         let key = system_keys::deferred_write(cx.id, write.operation);
-        let value = postcard::to_allocvec(&write).expect("every write can be encoded");
+        let value = codec::encode_write(&write);
         let changes = vec![Change::Put(ColumnFamily::System, key, Bytes::from(value))];
         let call = StoreRequest::Write { changes, is_synced: write.is_synced };
         self.calls.issue(cx, io, DeferredCall::Put(client, write.operation), call);
@@ -88,7 +91,8 @@ impl DeferredWrites {
             self.has_grown = false;
             let span =
                 self.remaining_span.clone().unwrap_or_else(|| system_keys::deferred_writes(cx.id));
-            let call = StoreRequest::Scan(ColumnFamily::System, span, PAGE_BYTES);
+            let call =
+                StoreRequest::Scan(ColumnFamily::System, span, PageLimits::bytes(PAGE_BYTES));
             self.calls.issue(cx, io, DeferredCall::Scan, call);
         }
     }
@@ -104,7 +108,7 @@ impl DeferredWrites {
             (DeferredCall::Put(client, _), Ok(_)) => {
                 (self.is_known_empty, self.has_grown) = (false, true);
                 let receipt = WriteReceipt { is_deferred: true, ..WriteReceipt::default() };
-                cx.respond(client, Response::Written(receipt));
+                cx.send_response(client, Response::Written(receipt));
             }
             (DeferredCall::Put(client, operation), Err(_)) => {
                 cx.respond_error(client, RequestError::Unknown { operation, acknowledged: 0 });
@@ -128,7 +132,7 @@ impl DeferredWrites {
     /// Prepares a stored write for resubmission, unless an attempt is in flight or the write
     /// belongs to another shard.
     fn start_attempt(&mut self, cx: &EngineContext<'_>, encoded: &[u8]) -> Option<Write> {
-        let mut write: Write = postcard::from_bytes(encoded).ok()?;
+        let mut write = codec::decode_write(encoded).ok()?;
         if !cx.owns(cx.keyspace().tablet_of(write.entries.first()?.key.token())) {
             return None;
         }
@@ -156,10 +160,8 @@ impl DeferredWrites {
         operation: OperationId,
         response: &Response,
     ) {
-        if matches!(
-            response,
-            Response::Written(_) | Response::Refused(RequestError::Invalid { .. })
-        ) {
+        if matches!(response, Response::Written(_) | Response::Error(RequestError::Invalid { .. }))
+        {
             self.attempts.remove(&operation);
             let key = system_keys::deferred_write(cx.id, operation);
             io.write_detached(cx, vec![Change::Delete(ColumnFamily::System, key)]);

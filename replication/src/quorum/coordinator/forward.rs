@@ -11,11 +11,12 @@ use super::substitutes::Substitutes;
 use crate::base::budget::Charge;
 use crate::base::ids::{NodeId, TabletId};
 use crate::base::planted::{Bug, planted};
-use crate::engine::{EngineContext, Level, RequestError, RequestId, Response, Write, shard_of_id};
+use crate::protocol::{EngineContext, RequestId, shard_of_id};
 use crate::quorum::io::Io;
 use crate::quorum::limits::OVERLOADED;
 use crate::quorum::message::Message;
 use crate::quorum::timing::{RESEND_US, age_ms, cap_queueing_delay_us};
+use crate::request::{Level, RequestError, Response, Write};
 use crate::version::Actor;
 use std::collections::BTreeMap;
 
@@ -180,20 +181,19 @@ impl Forwards {
         responder: &mut Responder,
         (from, message_id): (NodeId, u64),
         response: Response,
-        substitute_count: u8,
     ) {
         let Some(&id) = self.by_message.get(&message_id) else { return };
         let Some(forward) = self.pending.get_mut(&id) else { return };
         let response = match response {
             // A later attempt may still learn the outcome.
-            Response::Refused(RequestError::Unknown { .. })
+            Response::Error(RequestError::Unknown { .. })
                 if forward.deadline_us > cx.now.steady_us =>
             {
                 forward.may_be_applied = true;
                 return;
             }
             // Another replica would treat it as a retry, only look it up, and report it as unknown.
-            Response::Refused(RequestError::Overloaded { .. })
+            Response::Error(RequestError::Overloaded { .. })
                 if forward.write.level == Level::Linearizable
                     && !forward.may_be_applied
                     && forward.tried == [from] =>
@@ -201,7 +201,7 @@ impl Forwards {
                 response
             }
             // The replica wrote nothing, and another one may succeed.
-            Response::Refused(
+            Response::Error(
                 error @ (RequestError::Overloaded { .. }
                 | RequestError::Unavailable { .. }
                 | RequestError::ClockSkew { .. }
@@ -213,13 +213,13 @@ impl Forwards {
                 return;
             }
             // This replica did not apply the write, but an earlier one may have.
-            Response::Refused(error) if forward.may_be_applied && !is_final(&error) => {
-                Response::Refused(unknown_outcome(&forward.write))
+            Response::Error(error) if forward.may_be_applied && !is_final(&error) => {
+                Response::Error(unknown_outcome(&forward.write))
             }
             response => response,
         };
         if let Some(forward) = self.remove(id) {
-            responder.respond_counting(cx, io, forward.origin, response, substitute_count);
+            responder.respond(cx, io, forward.origin, response);
         }
     }
 

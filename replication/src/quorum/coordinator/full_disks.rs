@@ -6,7 +6,7 @@
 //! synced write until one succeeds. Every release understands that message.
 
 use crate::base::ids::NodeId;
-use crate::engine::EngineContext;
+use crate::protocol::EngineContext;
 use crate::quorum::io::Io;
 use crate::quorum::message::{Message, Records, StoreStatus};
 use crate::quorum::peer_requests::Requester;

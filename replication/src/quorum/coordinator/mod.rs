@@ -27,13 +27,13 @@ pub(super) use write::MissedWrite;
 
 use crate::base::ids::{Epoch, NodeId, TabletId};
 use crate::base::planted::{Bug, planted};
-use crate::engine::{
-    EngineContext, Level, Read, ReadTarget, RequestError, RequestId, Response, Write,
-};
-use crate::quorum::io::{Io, StoreResult};
+use crate::protocol::{EngineContext, RequestId};
+use crate::quorum::io::Io;
 use crate::quorum::level::required_count;
 use crate::quorum::message::{RecordPage, StoreStatus};
 use crate::quorum::replica::{JobResult, PreparedWrite, Replica};
+use crate::request::{Level, Read, ReadTarget, RequestError, Response, Write};
+use crate::storage::StoreResult;
 use crate::version::{Actor, Dot, OperationId, Watermark};
 use admission::Admission;
 use deferred::DeferredCall;
@@ -201,9 +201,8 @@ impl Coordinator {
         replica: &mut Replica,
         message: (NodeId, u64),
         response: Response,
-        substitute_count: u8,
     ) {
-        self.forwards.on_response(cx, io, &mut self.responder, message, response, substitute_count);
+        self.forwards.on_response(cx, io, &mut self.responder, message, response);
         self.coordinate_as_substitute(cx, io, replica);
     }
 
@@ -473,5 +472,8 @@ fn plan_pre_read(id: u64, write: &Write, replica_count: usize) -> Option<(ReadOw
         _ => return None,
     };
     let keys = write.entries.iter().map(|entry| entry.key.clone()).collect();
-    Some((reader, Read { what: ReadTarget::Keys(keys), level, timeout_ms: write.timeout_ms }))
+    Some((
+        reader,
+        Read { timeout_ms: write.timeout_ms, ..Read::new(ReadTarget::Keys(keys), level) },
+    ))
 }

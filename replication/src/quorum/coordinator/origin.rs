@@ -2,9 +2,10 @@
 
 use super::deferred::DeferredWrites;
 use crate::base::ids::NodeId;
-use crate::engine::{EngineContext, RequestError, RequestId, Response, Write};
+use crate::protocol::{EngineContext, RequestId};
 use crate::quorum::io::Io;
 use crate::quorum::message::Message;
+use crate::request::{RequestError, Response, Write};
 use crate::version::OperationId;
 
 /// Where a write came from.
@@ -12,7 +13,7 @@ use crate::version::OperationId;
 pub(crate) enum Origin {
     /// A client of this node.
     Client(RequestId),
-    /// A client of this node that sent a [group](crate::engine::QuorumMode::Group).
+    /// A client of this node that sent a [group](crate::request::Request::Group).
     Group(RequestId),
     /// A node that forwarded the write, with the id of its message.
     Peer(NodeId, u64),
@@ -42,22 +43,9 @@ impl Responder {
         origin: Origin,
         response: Response,
     ) {
-        self.respond_counting(cx, io, origin, response, 0);
-    }
-
-    /// Sends a response for which `substitute_count` substitutes were counted.
-    pub(super) fn respond_counting(
-        &mut self,
-        cx: &mut EngineContext<'_>,
-        io: &mut Io,
-        origin: Origin,
-        response: Response,
-        substitute_count: u8,
-    ) {
+        let substitute_count = response.substitute_count();
         match origin {
-            Origin::Client(client) | Origin::Group(client) => {
-                cx.respond_counting(client, response, substitute_count)
-            }
+            Origin::Client(client) | Origin::Group(client) => cx.send_response(client, response),
             Origin::Peer(node, id) if substitute_count > 0 => {
                 cx.send(node, &Message::ForwardedSloppy { id, response, substitute_count }.encode())
             }
@@ -75,7 +63,7 @@ impl Responder {
         origin: Origin,
         error: RequestError,
     ) {
-        self.respond(cx, io, origin, Response::Refused(error));
+        self.respond(cx, io, origin, Response::Error(error));
     }
 
     /// Rejects one attempt of a write. A client's retry gets an unknown outcome instead, because an

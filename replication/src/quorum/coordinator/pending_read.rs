@@ -8,12 +8,13 @@ use super::substitutes::Substitutes;
 use crate::base::budget::Charge;
 use crate::base::ids::{Epoch, NodeId, TabletId};
 use crate::base::planted::{Bug, planted};
-use crate::engine::{EngineContext, Level, PAGE_BYTES_MAX, Page, Read, ReadTarget, RequestId};
+use crate::protocol::{EngineContext, RequestId};
 use crate::quorum::level::is_satisfied;
 use crate::quorum::message::RecordPage;
 use crate::quorum::records::{DecodedRecords, size_bytes};
 use crate::quorum::timing::cap_queueing_delay_us;
-use crate::store::{PageLimits, Span};
+use crate::request::{Level, PAGE_BYTES_MAX, Page, Read, ReadTarget};
+use crate::storage::{PageLimits, Span};
 use crate::version::Conflict;
 use smallvec::SmallVec;
 
@@ -157,12 +158,10 @@ impl PendingRead {
         (self.uses_digests, self.merged) = (false, None);
         self.digests.clear();
         self.asked.truncate(1);
-        let limits = self.read.what.page_limits().filter(|limits| limits.reads_heads);
-        let (Some(limits), ReadTarget::Span { bytes_max, .. }) = (limits, &mut self.read.what)
-        else {
-            return false;
-        };
-        *bytes_max = PageLimits { reads_heads: false, ..limits }.encode();
+        match &mut self.read.target {
+            ReadTarget::Span { limits, .. } if limits.reads_heads => limits.reads_heads = false,
+            _ => return false,
+        }
         (self.asked, self.responses) = Default::default();
         true
     }
@@ -170,24 +169,24 @@ impl PendingRead {
     /// Returns what a digest must cover: the keys, or exactly the span of the page that has
     /// arrived. Returns `None` for a scan until then.
     pub(super) fn digest_target(&self) -> Option<ReadTarget> {
-        let ReadTarget::Span { span, .. } = &self.read.what else {
-            return Some(self.read.what.clone());
+        let ReadTarget::Span { span, .. } = &self.read.target else {
+            return Some(self.read.target.clone());
         };
         let page = self.responses.first()?;
         let span = match page.until.clone() {
             None => span.clone(),
-            Some(start) if self.read.what.is_reverse() => Span { start, end: span.end.clone() },
+            Some(start) if self.read.target.is_reverse() => Span { start, end: span.end.clone() },
             end => Span { start: span.start.clone(), end },
         };
         // A replica with more records differs anyway, and need not read them all.
         let count_max = u32::try_from(page.records.len() + 1).unwrap_or(u32::MAX);
         let limits = PageLimits { count_max, ..PageLimits::bytes(PAGE_BYTES_MAX as usize) };
-        Some(ReadTarget::Span { span, bytes_max: limits.encode() })
+        Some(ReadTarget::Span { span, limits })
     }
 
     /// Returns the target of a request for records, as far as `node` understands it.
     pub(super) fn target_for(&self, cx: &EngineContext<'_>, node: NodeId) -> ReadTarget {
-        let mut target = self.read.what.clone();
+        let mut target = self.read.target.clone();
         if cx.peers.serves_digests(node) != Some(true) {
             target.keep_only_byte_limit();
         }
@@ -196,12 +195,12 @@ impl PendingRead {
 
     /// Schedules the request to the remaining replicas.
     pub(super) fn schedule_hedge(&mut self, cx: &EngineContext<'_>) {
-        let is_wide = matches!(&self.read.what, ReadTarget::Span { span, .. }
+        let is_wide = matches!(&self.read.target, ReadTarget::Span { span, .. }
             if span.first_token() != span.last_token());
         // A hedge of a read without values starts again with them, which is slower still.
         let is_bulk = self
             .read
-            .what
+            .target
             .page_limits()
             .is_some_and(|limits| !limits.is_short() && (limits.reads_heads || is_wide));
         let bulk_delay_us = cap_queueing_delay_us(BULK_HEDGE_DELAY_US, self.read.timeout_ms);
@@ -259,7 +258,7 @@ impl PendingRead {
         peers.sort_by_key(|(rank, _)| *rank);
         let pairs = self.substitutes.pairs();
         let candidates = local.into_iter().chain(peers.iter().map(|(_, node)| *node));
-        let is_reverse = self.read.what.is_reverse();
+        let is_reverse = self.read.target.is_reverse();
         let mut targets = Nodes::new();
         for node in candidates.chain(pairs.iter().map(|(_, substitute)| *substitute)) {
             let is_chosen = |node| targets.contains(&node) || self.asked.contains(&node);
@@ -342,7 +341,8 @@ impl PendingRead {
         cx: &EngineContext<'_>,
     ) -> Option<Vec<(NodeId, DecodedRecords)>> {
         let conflict = cx.keyspace().settings().conflict;
-        let merged = MergedResponses::new(&self.responses, self.read.what.is_reverse(), conflict)?;
+        let merged =
+            MergedResponses::new(&self.responses, self.read.target.is_reverse(), conflict)?;
         let mut stale = Vec::new();
         if !matches!(self.owner, ReadOwner::PreRead(_))
             && self.responses.len() > 1
@@ -393,7 +393,13 @@ impl PendingRead {
     ) -> Page {
         let latest_only = self.read.level == Level::Linearizable
             || cx.keyspace().settings().conflict == Conflict::LastWriterWins;
-        let entries = merged.entries(&self.read.what, latest_only, wall_ms);
-        Page { entries, next: merged.until, replica_count: self.response_count() }
+        let entries = merged.entries(&self.read.target, latest_only, wall_ms);
+        Page {
+            entries,
+            next: merged.until,
+            replica_count: self.response_count(),
+            substitute_count: self.substitute_count(),
+            version: None,
+        }
     }
 }

@@ -17,12 +17,13 @@ use crate::base::budget::Charge;
 use crate::base::ids::{Epoch, NodeId, TabletId};
 use crate::base::planted::{Bug, planted};
 use crate::base::time::Timestamp;
-use crate::engine::{EngineContext, Level, RequestError, Write, WriteReceipt};
+use crate::protocol::EngineContext;
 use crate::quorum::level::{intersects_quorums, is_satisfied};
 use crate::quorum::message::{Message, Records, StoreStatus, Transitions};
 use crate::quorum::records::{index_of_key, size_bytes};
 use crate::quorum::replica::PreparedWrite;
 use crate::quorum::timing::{RESEND_US, cap_queueing_delay_us};
+use crate::request::{Level, RequestError, Write, WriteReceipt};
 use crate::version::{Actor, CausalContext, Conflict, Dot, Record};
 use bytes::Bytes;
 use smallvec::SmallVec;
@@ -434,6 +435,8 @@ impl PendingWrite {
             is_deferred: false,
             is_superseded: self.is_superseded,
             time: self.time,
+            substitute_count: self.substitute_count(),
+            version: None,
         }
     }
 }

@@ -23,8 +23,8 @@ use super::pending_read::{Fanout, PendingRead, ReadOwner};
 use crate::base::id_map::IdMap;
 use crate::base::ids::{NodeId, TabletId};
 use crate::base::planted::{Bug, planted};
-use crate::engine::{EngineContext, Level, Read, ReadTarget, RequestError, RequestId, Response};
-use crate::quorum::io::{Io, StoreCalls, StoreResult, sync_call};
+use crate::protocol::{EngineContext, RequestId};
+use crate::quorum::io::{Io, StoreCalls, sync_call};
 use crate::quorum::level;
 use crate::quorum::limits::OVERLOADED;
 use crate::quorum::message::{Message, RecordPage, StoreStatus};
@@ -33,6 +33,8 @@ use crate::quorum::replica::held_read::{held_page_of, read_held_call};
 use crate::quorum::replica::local_read::{LocalPage, LocalRead};
 use crate::quorum::replica::{Job, JobOwner, Replica};
 use crate::quorum::timing::RESEND_US;
+use crate::request::{Level, Read, ReadTarget, RequestError, Response};
+use crate::storage::StoreResult;
 use bytes::Bytes;
 
 /// The result of a read on behalf of a write. Client reads are answered directly.
@@ -138,11 +140,11 @@ impl Reads {
                     false => send(cx, Message::Fetch { id, target }),
                 }
             } else if is_first && is_substitute {
-                let (keys, call) = read_held_call(cx, &pending.read.what);
-                let is_reverse = pending.read.what.is_reverse();
+                let (keys, call) = read_held_call(cx, &pending.read.target);
+                let is_reverse = pending.read.target.is_reverse();
                 self.calls.issue(cx, io, ReadCall::ReadHeld { id, keys, is_reverse }, call);
             } else if is_first {
-                let read = LocalRead::new(pending.read.what.clone());
+                let read = LocalRead::new(pending.read.target.clone());
                 let call = read.call(cx);
                 self.calls.issue(cx, io, ReadCall::Read { id, read }, call);
             }
@@ -242,7 +244,7 @@ impl Reads {
         if !pending.add_response(node, page) {
             return self.fail(cx, id, OVERLOADED);
         }
-        if pending.uses_digests && matches!(pending.read.what, ReadTarget::Span { .. }) {
+        if pending.uses_digests && matches!(pending.read.target, ReadTarget::Span { .. }) {
             pending.schedule_hedge(cx);
             self.fetch(cx, io, replica, id, Fanout::Minimal);
         }
@@ -377,7 +379,7 @@ impl Reads {
         match pending.owner {
             ReadOwner::Client(client) => {
                 let page = pending.build_page(cx, merged, now_ms.unwrap_or(0));
-                cx.respond_counting(client, Response::Read(page), pending.substitute_count());
+                cx.send_response(client, Response::Read(page));
                 None
             }
             ReadOwner::PreRead(write_id) => {
@@ -477,13 +479,13 @@ fn admit(
     read: Read,
     is_sloppy: bool,
 ) -> Result<PendingRead, RequestError> {
-    let tablet = single_tablet(cx, &read.what).ok_or_else(|| {
+    let tablet = single_tablet(cx, &read.target).ok_or_else(|| {
         RequestError::invalid("a read must target keys or a span within one tablet")
     })?;
     let replicas = cx.members(tablet).read;
     level::check(read.level, replicas)?;
     let is_upgraded = |node| cx.peers.serves_digests(node) != Some(false);
-    if read.what.is_reverse() && !replicas.iter().copied().all(is_upgraded) {
+    if read.target.is_reverse() && !replicas.iter().copied().all(is_upgraded) {
         if !level::is_satisfied(cx, read.level, replicas, is_upgraded) {
             return Err(RequestError::invalid(
                 "too many replicas run an older version that cannot scan in reverse; upgrade them, \

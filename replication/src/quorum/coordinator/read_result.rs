@@ -1,10 +1,10 @@
 //! Merges the records that replicas have returned, and builds the client's view of the result.
 
 use crate::base::ids::NodeId;
-use crate::engine::{ReadEntry, ReadTarget, Value};
 use crate::quorum::message::Records;
 use crate::quorum::records::{DecodedRecords, index_of_key};
-use crate::store::Key;
+use crate::request::{ReadEntry, ReadTarget, Value};
+use crate::storage::Key;
 use crate::version::{Conflict, Record, Sibling, Watermark};
 use bytes::Bytes;
 use std::collections::BTreeMap;

@@ -4,8 +4,9 @@ use super::full_disks::FullDisks;
 use super::substitutes::Substitutes;
 use crate::base::ids::{NodeId, TabletId};
 use crate::base::time::Timestamp;
-use crate::engine::{EngineContext, Level, Write};
+use crate::protocol::EngineContext;
 use crate::quorum::message::HoldTerms;
+use crate::request::{Level, Write};
 use crate::version::{Actor, CLOCK_MARGIN_MS, Conflict};
 use bytes::Bytes;
 

@@ -10,8 +10,9 @@
 //! Nodes that see the same failures choose the same substitutes, so reads find earlier writes.
 
 use crate::base::ids::{NodeId, TabletId};
-use crate::engine::{EngineContext, Level};
 use crate::placement::Node;
+use crate::protocol::EngineContext;
+use crate::request::Level;
 use xxhash_rust::xxh3::xxh3_64;
 
 /// The substitutes of one request.

@@ -18,12 +18,13 @@ use super::substitutes::Substitutes;
 use crate::base::id_map::IdMap;
 use crate::base::ids::{Epoch, NodeId, TabletId};
 use crate::base::planted::{Bug, planted};
-use crate::engine::{EngineContext, RequestError, RequestId, Response};
+use crate::protocol::{EngineContext, RequestId};
 use crate::quorum::io::Io;
 use crate::quorum::limits::OVERLOADED;
 use crate::quorum::message::{Records, StoreStatus};
 use crate::quorum::records::{self, DecodedRecords};
 use crate::quorum::replica::{HeldJob, Job, JobOwner, PreparedWrite, Replica};
+use crate::request::{RequestError, Response};
 use crate::version::{Actor, Dot, Watermark};
 use std::sync::Arc;
 
@@ -148,7 +149,7 @@ impl Writes {
         let Some(mut pending) = self.pending.remove(&id) else { return };
         let Some(origin) = pending.origin else { return };
         let result = pending.find_earlier_attempt(cx, records, holders);
-        responder.respond(cx, io, origin, result.map_or_else(Response::Refused, Response::Written));
+        responder.respond(cx, io, origin, result.map_or_else(Response::Error, Response::Written));
     }
 
     /// Sends a write that now has its dots to the other replicas.
@@ -233,7 +234,7 @@ impl Writes {
                     };
                     let is_disk_full = pending.failed_replicas.iter().any(is_full);
                     let (operation, ack_count) = (pending.write.operation, pending.ack_count());
-                    Response::Refused(responder.unknown_outcome(
+                    Response::Error(responder.unknown_outcome(
                         origin,
                         operation,
                         ack_count,
@@ -242,7 +243,7 @@ impl Writes {
                 }
             };
             pending.origin = None;
-            responder.respond_counting(cx, io, origin, response, pending.substitute_count());
+            responder.respond(cx, io, origin, response);
         }
         if pending.try_finish(cx) { self.finish(cx, id) } else { None }
     }

@@ -13,14 +13,17 @@ use super::merkle::{COMPARE_BYTES, leaf_digests, scan_digests, sum};
 use crate::base::id_map::IdMap;
 use crate::base::ids::{Epoch, TabletId};
 use crate::base::planted::{Bug, planted};
-use crate::engine::EngineContext;
+use crate::protocol::EngineContext;
 use crate::quorum::exchange_request::ExchangeRequest;
-use crate::quorum::io::{Io, StoreCalls, StoreResult};
+use crate::quorum::io::{Io, StoreCalls};
 use crate::quorum::message::{Message, Records, StoreStatus};
 use crate::quorum::peer_requests::{CompletedRequest, Difference, PeerResponse, Requester};
 use crate::quorum::records::{self, DecodedRecords, next_page_start};
 use crate::quorum::replica::{Job, JobOwner, Replica, version_hash};
-use crate::store::{ColumnFamily, LEAVES_PER_TABLET, Leaf, Span, StoreRequest, StoreResponse};
+use crate::storage::{
+    ColumnFamily, LEAVES_PER_TABLET, Leaf, PageLimits, Span, StoreRequest, StoreResponse,
+    StoreResult,
+};
 use crate::version::{Record, Watermark};
 use bytes::Bytes;
 use std::collections::BTreeMap;
@@ -415,7 +418,11 @@ impl Exchanges {
         if exchange.request.is_throttled() && !cx.shared.moves().allows_exchange(cx.now.steady_us) {
             return self.throttled_spans.push((id, span));
         }
-        let call = StoreRequest::Scan(ColumnFamily::Records(cx.id), span.clone(), COMPARE_BYTES);
+        let call = StoreRequest::Scan(
+            ColumnFamily::Records(cx.id),
+            span.clone(),
+            PageLimits::bytes(COMPARE_BYTES),
+        );
         self.calls.issue(cx, io, ExchangeCall { id, span: Some(span) }, call);
     }
 

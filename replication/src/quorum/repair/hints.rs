@@ -9,13 +9,13 @@
 
 use crate::base::id_map::IdMap;
 use crate::base::ids::{NodeId, TabletId};
-use crate::engine::EngineContext;
+use crate::protocol::EngineContext;
 use crate::quorum::exchange_request::{ExchangeOwner, ExchangeRequest};
-use crate::quorum::io::{Io, StoreCalls, StoreResult};
+use crate::quorum::io::{Io, StoreCalls};
 use crate::quorum::message::{Message, Records};
 use crate::quorum::peer_requests::{CompletedRequest, Requester};
 use crate::quorum::system_keys::{self, HintTarget};
-use crate::store::{Change, ColumnFamily, StoreRequest, StoreResponse};
+use crate::storage::{Change, ColumnFamily, PageLimits, StoreRequest, StoreResponse, StoreResult};
 use crate::version::to_wire;
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
@@ -58,7 +58,7 @@ struct Backlog {
 impl Backlog {
     fn scan(&self, cx: &EngineContext<'_>, node: NodeId) -> StoreRequest {
         let span = system_keys::hints_from(cx.id, node, TabletId(self.first_tablet));
-        StoreRequest::Scan(ColumnFamily::System, span, PAGE_BYTES)
+        StoreRequest::Scan(ColumnFamily::System, span, PageLimits::bytes(PAGE_BYTES))
     }
 
     /// Removes the hints of other shards from a page, and makes the next scan skip the leading
@@ -206,7 +206,7 @@ impl Hints {
             .unwrap_or(INITIAL_KEY_COUNT);
         keys.truncate(key_count);
         hints.truncate(key_count);
-        let call = StoreRequest::Read(ColumnFamily::Records(cx.id), keys.clone().into());
+        let call = StoreRequest::read(ColumnFamily::Records(cx.id), keys.clone().into());
         self.calls.issue(cx, io, HintCall::Records { node, hints, keys }, call);
         None
     }

@@ -10,12 +10,15 @@
 //! clients, though, and correctness must not depend on it.
 
 use crate::base::ids::{Epoch, NodeId, TabletId};
-use crate::engine::EngineContext;
-use crate::quorum::io::{Io, StoreCalls, StoreResult, sync_call};
+use crate::protocol::EngineContext;
+use crate::quorum::io::{Io, StoreCalls, sync_call};
 use crate::quorum::message::{Message, Records};
 use crate::quorum::records::{digest_span, next_page_start};
 use crate::quorum::replica::{TabletStates, version_hash};
-use crate::store::{ColumnFamily, LEAVES_PER_TABLET, Leaf, Span, StoreRequest, StoreResponse};
+use crate::storage::{
+    ColumnFamily, LEAVES_PER_TABLET, Leaf, PageLimits, Span, StoreRequest, StoreResponse,
+    StoreResult,
+};
 use crate::version::{Record, Watermark, to_wire};
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
@@ -120,7 +123,7 @@ impl MerkleServer {
             let call = StoreRequest::Scan(
                 ColumnFamily::Records(cx.id),
                 request.span.clone(),
-                2 * COMPARE_BYTES,
+                PageLimits::bytes(2 * COMPARE_BYTES),
             );
             let continuation = MerkleCall::Compare(request, tablet, tablets.watermark(tablet));
             self.calls.issue(cx, io, continuation, call);
@@ -201,7 +204,11 @@ fn compare(
 
 /// Returns the store call that reads all leaf digests of a tablet from the digest table (`Sums`).
 pub(super) fn scan_digests(cx: &EngineContext<'_>, tablet: TabletId) -> StoreRequest {
-    StoreRequest::Scan(ColumnFamily::Sums(cx.id), digest_span(tablet), 1 << 20)
+    StoreRequest::Scan(
+        ColumnFamily::LeafDigests(cx.id),
+        digest_span(tablet),
+        PageLimits::bytes(1 << 20),
+    )
 }
 
 /// Returns one digest per leaf of the tablet. Leaves without a stored entry get 0. Returns `None`

@@ -32,13 +32,14 @@ pub(super) use merkle::{CompareRequest, DigestRequest};
 pub(super) use purge::PurgeRequest;
 
 use crate::base::ids::{NodeId, TabletId};
-use crate::engine::EngineContext;
+use crate::protocol::EngineContext;
 use crate::quorum::exchange_request::{ExchangeOwner, ExchangeRequest};
-use crate::quorum::io::{Io, StoreResult};
+use crate::quorum::io::Io;
 use crate::quorum::message::{Message, StoreStatus};
 use crate::quorum::peer_requests::{CompletedRequest, PeerResponse, Requester, RoundReport};
 use crate::quorum::records::DecodedRecords;
 use crate::quorum::replica::{JobOwner, Replica, TabletStates};
+use crate::storage::StoreResult;
 use crate::version::Dot;
 use catch_up::CatchUps;
 use exchange::{Exchanges, FinishedExchange};

@@ -6,12 +6,12 @@
 //! the retransmission then joins it.
 
 use crate::base::ids::{NodeId, TabletId};
-use crate::engine::EngineContext;
-use crate::quorum::io::{Io, StoreCalls, StoreResult};
+use crate::protocol::EngineContext;
+use crate::quorum::io::{Io, StoreCalls};
 use crate::quorum::records::tablet_span;
 use crate::quorum::replica::{Job, JobOwner, Replica};
 use crate::quorum::system_keys;
-use crate::store::{ColumnFamily, Span, StoreRequest, StoreResponse};
+use crate::storage::{ColumnFamily, PageLimits, Span, StoreRequest, StoreResponse, StoreResult};
 use crate::version::{Record, Watermark};
 use bytes::Bytes;
 use std::collections::BTreeMap;
@@ -128,7 +128,11 @@ impl Purges {
             cx,
             io,
             tablet,
-            StoreRequest::Scan(ColumnFamily::Graves(cx.id), remaining_span, PAGE_BYTES),
+            StoreRequest::Scan(
+                ColumnFamily::EngineState(cx.id),
+                remaining_span,
+                PageLimits::bytes(PAGE_BYTES),
+            ),
         );
         None
     }

@@ -21,12 +21,12 @@
 use super::source_check::{SourceChecks, sources};
 use crate::base::ids::TabletId;
 use crate::base::planted::{Bug, planted};
-use crate::engine::EngineContext;
+use crate::protocol::EngineContext;
 use crate::quorum::io::{Io, StoreCalls};
 use crate::quorum::records::{digest_span, tablet_span};
 use crate::quorum::replica::{RebuildStage, Replica, TabletStates};
 use crate::quorum::system_keys;
-use crate::store::{Change, ColumnFamily, Span, StoreRequest};
+use crate::storage::{Change, ColumnFamily, Span, StoreRequest};
 use bytes::Bytes;
 use std::collections::BTreeSet;
 
@@ -106,7 +106,7 @@ impl Rebuilds {
             |one: &Span, other: &Span| other.end.as_ref().is_none_or(|end| one.start < end);
         let overlaps = |tablet: &TabletId| {
             let own = match family {
-                ColumnFamily::Sums(_) => digest_span(*tablet),
+                ColumnFamily::LeafDigests(_) => digest_span(*tablet),
                 _ => tablet_span(cx, *tablet),
             };
             starts_before(&own, span) && starts_before(span, &own)

@@ -25,14 +25,14 @@ use super::purge::{FinishedPurge, PurgeRequest, Purges};
 use super::sloppy_dots::SloppyDots;
 use crate::base::ids::{Epoch, NodeId, TabletId};
 use crate::cluster::Phase;
-use crate::engine::EngineContext;
 use crate::membership::SKEW_MAX_MS;
+use crate::protocol::EngineContext;
 use crate::quorum::exchange_request::{ExchangeOwner, ExchangeRequest};
 use crate::quorum::io::Io;
 use crate::quorum::message::{Message, Records};
 use crate::quorum::peer_requests::{Requester, RoundReport};
 use crate::quorum::replica::{JobOwner, Replica};
-use crate::store::LEAVES_PER_TABLET;
+use crate::storage::LEAVES_PER_TABLET;
 use crate::version::{Dot, Watermark};
 use std::collections::BTreeMap;
 

@@ -5,10 +5,10 @@
 //! triggers a rebuild, like any other corrupt read.
 
 use crate::base::ids::TabletId;
-use crate::engine::EngineContext;
-use crate::quorum::io::{Io, StoreCalls, StoreResult};
+use crate::protocol::EngineContext;
+use crate::quorum::io::{Io, StoreCalls};
 use crate::quorum::records::tablet_span;
-use crate::store::{ColumnFamily, Span, StoreRequest, StoreResponse};
+use crate::storage::{ColumnFamily, PageLimits, Span, StoreRequest, StoreResponse, StoreResult};
 
 const PAGE_BYTES: usize = 256 << 10;
 /// Pause between two pages of a keyspace. The rate is 1 MiB/s, or 1 TB in 12 days.
@@ -50,7 +50,11 @@ impl Scrubber {
             cx,
             io,
             tablet,
-            StoreRequest::Scan(ColumnFamily::Records(cx.id), remaining_span, PAGE_BYTES),
+            StoreRequest::Scan(
+                ColumnFamily::Records(cx.id),
+                remaining_span,
+                PageLimits::bytes(PAGE_BYTES),
+            ),
         );
     }
 

@@ -13,7 +13,7 @@
 
 use crate::base::ids::{Epoch, NodeId, TabletId};
 use crate::base::planted::{Bug, planted};
-use crate::engine::EngineContext;
+use crate::protocol::EngineContext;
 use crate::quorum::io::Io;
 use crate::quorum::message::Message;
 use crate::quorum::peer_requests::Requester;

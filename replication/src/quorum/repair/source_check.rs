@@ -6,13 +6,14 @@
 //! a corrupt block on its source.
 
 use crate::base::ids::{NodeId, TabletId};
-use crate::engine::{EngineContext, ReadTarget};
+use crate::protocol::EngineContext;
 use crate::quorum::io::Io;
 use crate::quorum::message::Message;
 use crate::quorum::peer_requests::{CompletedRequest, PeerResponse, Requester};
 use crate::quorum::records::tablet_span;
 use crate::quorum::transfer::rebuild_source_count;
-use crate::store::Span;
+use crate::request::ReadTarget;
+use crate::storage::{PageLimits, Span};
 use std::collections::BTreeMap;
 
 /// The minimum time between the probes of one tablet.
@@ -43,7 +44,7 @@ fn probe_target(cx: &EngineContext<'_>, tablet: TabletId) -> ReadTarget {
     // No key is as short as a bare token.
     let start = tablet_span(cx, tablet).start;
     let end = Some([&start[..], &[0]].concat().into());
-    ReadTarget::Span { span: Span { start, end }, bytes_max: 1 }
+    ReadTarget::Span { span: Span { start, end }, limits: PageLimits::bytes(1) }
 }
 
 impl Check {

@@ -11,13 +11,14 @@ use super::summary::{OldRecord, RecordSummary, digest_change, tombstone_change};
 use super::tablets::TabletStates;
 use crate::base::planted::{Bug, planted};
 use crate::base::time::Timestamp;
-use crate::engine::{EngineContext, Entry, RequestError, VALUE_BYTES_MAX, Write};
+use crate::protocol::EngineContext;
 use crate::quorum::limits::OVERLOADED;
 use crate::quorum::message::{Records, Transitions};
 use crate::quorum::records::{DecodedRecords, index_of_key, tablet_of};
 use crate::quorum::system_keys;
 use crate::quorum::timing::{age_ms, clock_error};
-use crate::store::{Change, ColumnFamily};
+use crate::request::{Entry, RequestError, VALUE_BYTES_MAX, Write};
+use crate::storage::{Change, ColumnFamily};
 use crate::version::{
     Actor, CausalContext, Conflict, Dot, Put, Record, SIBLING_COUNT_MAX, Sibling, Watermark,
 };
@@ -138,8 +139,8 @@ impl Update {
             self.check_retry_window(cx, write, arrived_us, watermark)?;
         }
         // The clock was checked on admission, but reading may have taken some time. A deferred
-        // write already has its timestamp (`taken`).
-        if let Some(error) = clock_error(cx).filter(|_| write.taken.is_none()) {
+        // write already has its timestamp (`deferred_at`).
+        if let Some(error) = clock_error(cx).filter(|_| write.deferred_at.is_none()) {
             return Err(error);
         }
         for (position, entry) in write.entries.iter().enumerate() {
@@ -173,7 +174,8 @@ impl Update {
             }
             let latest_time = record.latest().map_or(Timestamp(0), |sibling| sibling.time);
             let min_time = latest_time.max(watermark.time).next();
-            let time = write.taken.unwrap_or_else(|| cx.time_after(write.after).max(min_time));
+            let time =
+                write.deferred_at.unwrap_or_else(|| cx.time_after(write.after).max(min_time));
             let (expires, value) = (entry.expires, entry.value.clone());
             let sibling = Sibling { dot, time, operation, is_again: is_retry, expires, value };
             record.put(Put { sibling, seen: entry.seen.clone() }, conflict);

@@ -13,8 +13,9 @@
 use super::unsynced::SharedCounts;
 use crate::base::ids::TabletId;
 use crate::base::token::Tablets;
-use crate::engine::{DirectReads, Level};
-use crate::store::token_of;
+use crate::protocol::DirectReads;
+use crate::request::Level;
+use crate::storage::token_of;
 use crate::version::RecordView;
 use std::fmt;
 use std::sync::atomic::{AtomicU32, Ordering};

@@ -12,9 +12,9 @@
 use super::heads::RecordHeads;
 use super::summary::{OldRecord, RecordSummary, digest_change, tombstone_change};
 use crate::base::planted::{Bug, planted};
-use crate::engine::EngineContext;
+use crate::protocol::EngineContext;
 use crate::quorum::message::{Records, Transition, Transitions};
-use crate::store::{Change, ColumnFamily, Keys, StoreRequest, hash_of};
+use crate::storage::{Change, ColumnFamily, Keys, StoreRequest, hash_of};
 use crate::version::{Record, Watermark};
 use bytes::Bytes;
 
@@ -71,7 +71,7 @@ pub(super) fn conditional_write(
         changes.extend(tombstone_change(cx, key, was_tombstone, is_tombstone));
     }
     let hashes = transitions.iter().map(|transition| transition.old_hash).collect();
-    StoreRequest::WriteIf { table: ColumnFamily::Records(cx.id), keys, hashes, changes }
+    StoreRequest::WriteIf { family: ColumnFamily::Records(cx.id), keys, hashes, changes }
 }
 
 /// Returns true if merging gives the same result as the transitions, for debug assertions.

@@ -11,10 +11,11 @@ use super::local::Replica;
 use super::local_read::{LocalPage, LocalRead};
 use crate::base::ids::{Epoch, NodeId, TabletId};
 use crate::base::planted::{Bug, planted};
-use crate::engine::{EngineContext, ReadTarget};
-use crate::quorum::io::{Io, StoreCalls, StoreResult, sync_call};
+use crate::protocol::EngineContext;
+use crate::quorum::io::{Io, StoreCalls, sync_call};
 use crate::quorum::message::{Message, RecordPage};
-use crate::store::{Key, Leaf, StoreRequest, StoreResponse};
+use crate::request::ReadTarget;
+use crate::storage::{Key, Leaf, StoreRequest, StoreResponse, StoreResult};
 use crate::version::{Record, to_wire};
 use bytes::Bytes;
 

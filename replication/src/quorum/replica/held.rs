@@ -16,12 +16,15 @@ use super::tablets::TabletStates;
 use crate::base::id_map::IdMap;
 use crate::base::ids::TabletId;
 use crate::base::planted::{Bug, planted};
-use crate::engine::{EngineContext, RequestError};
-use crate::quorum::io::{Io, StoreResult, sync_call};
+use crate::protocol::EngineContext;
+use crate::quorum::io::{Io, sync_call};
 use crate::quorum::message::{HoldTerms, Records, StoreStatus, Transitions};
 use crate::quorum::records::{self, tablet_of};
 use crate::quorum::system_keys;
-use crate::store::{Change, ColumnFamily, Keys, StoreError, StoreRequest, StoreResponse};
+use crate::request::RequestError;
+use crate::storage::{
+    Change, ColumnFamily, Keys, StoreError, StoreRequest, StoreResponse, StoreResult,
+};
 use crate::version::Actor;
 use bytes::Bytes;
 use std::collections::BTreeMap;
@@ -152,7 +155,7 @@ impl HeldRecords {
             let (token, key) = (io.next_id(), system_keys::held_tablet(cx.id, tablet));
             let changes = vec![Change::Delete(ColumnFamily::System, key)];
             self.removals.insert(token, (tablet, version));
-            cx.store(token, StoreRequest::Write { changes, is_synced: false });
+            cx.request_store(token, StoreRequest::Write { changes, is_synced: false });
         }
     }
 
@@ -201,7 +204,7 @@ impl HeldRecords {
         let executed = match reply {
             Ok(StoreResponse::Values(values)) => self.execute(cx, id, &mut running, &values),
             Ok(_) if running.needs_sync() => {
-                cx.store(id, sync_call());
+                cx.request_store(id, sync_call());
                 Ok((None, None))
             }
             reply => Err(self.finish(cx, &mut running, reply.err())),
@@ -240,7 +243,7 @@ impl HeldRecords {
             value.as_ref().map_or_else(|| Some(HeldEntry::default()), HeldEntry::decode)
         };
         let Some(old) = values.iter().map(decode).collect::<Option<Vec<HeldEntry>>>() else {
-            return Err(self.finish(cx, running, Some(StoreError::Damaged)));
+            return Err(self.finish(cx, running, Some(StoreError::Corruption)));
         };
         let mut changes = match running.job {
             HeldJob::Store(..) => store(cx, running, values, old).map_err(JobResult::Rejected)?,
@@ -264,7 +267,7 @@ impl HeldRecords {
         }
         let key = system_keys::held_tablet(cx.id, running.tablet);
         changes.push(Change::Put(ColumnFamily::System, key, summary.encode()));
-        cx.store(id, StoreRequest::Write { changes, is_synced: false });
+        cx.request_store(id, StoreRequest::Write { changes, is_synced: false });
         Ok((prepared, None))
     }
 
@@ -308,7 +311,7 @@ impl HeldRecords {
 
 fn read(cx: &mut EngineContext<'_>, id: u64, keys: &Keys) {
     let keys = keys.iter().map(|key| system_keys::held_record(cx.id, key)).collect();
-    cx.store(id, StoreRequest::Read(ColumnFamily::System, keys));
+    cx.request_store(id, StoreRequest::read(ColumnFamily::System, keys));
 }
 
 /// Returns the changes of a [`HeldJob::Store`]. `old` is the decoded form of `values`.

@@ -2,11 +2,11 @@
 
 use super::held_format::HEADER_BYTES;
 use super::local_read::stored_page_of;
-use crate::engine::{EngineContext, ReadTarget};
-use crate::quorum::io::StoreResult;
+use crate::protocol::EngineContext;
 use crate::quorum::message::RecordPage;
 use crate::quorum::system_keys::{held_record, held_records, key_of_held_record};
-use crate::store::{ColumnFamily, StoreRequest};
+use crate::request::ReadTarget;
+use crate::storage::{ColumnFamily, StoreRequest, StoreResult};
 use bytes::Bytes;
 
 /// Returns the store call that reads the held records of `target`, and the keys to pass to
@@ -19,14 +19,14 @@ pub(crate) fn read_held_call(
         ReadTarget::Keys(keys) => {
             let keys: Vec<Bytes> =
                 keys.iter().map(|key| held_record(cx.id, key.stored())).collect();
-            (keys.clone(), StoreRequest::Read(ColumnFamily::System, keys.into()))
+            (keys.clone(), StoreRequest::read(ColumnFamily::System, keys.into()))
         }
         ReadTarget::Span { span, .. } => {
             let mut limits = target.page_limits().expect("a span has page limits");
             // A held entry starts with a header, so the store cannot interpret it.
             (limits.reads_heads, limits.counts_values) = (false, false);
             let span = held_records(cx.id, span);
-            (Vec::new(), StoreRequest::Scan(ColumnFamily::System, span, limits.to_byte_limit()))
+            (Vec::new(), StoreRequest::Scan(ColumnFamily::System, span, limits))
         }
     }
 }

@@ -4,7 +4,7 @@ use super::fast_path;
 use super::job::{Job, JobOwner, Remainder, Sender};
 use super::local::Replica;
 use crate::base::ids::{Epoch, NodeId};
-use crate::engine::EngineContext;
+use crate::protocol::EngineContext;
 use crate::quorum::io::Io;
 use crate::quorum::message::{Message, Records, StoreStatus, Transitions};
 use crate::quorum::records::tablet_of;

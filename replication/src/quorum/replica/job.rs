@@ -6,10 +6,10 @@
 use super::held_format::HeldEntry;
 use crate::base::ids::{Epoch, NodeId, TabletId};
 use crate::base::time::Timestamp;
-use crate::engine::{RequestError, Write};
 use crate::quorum::message::{Message, Records, StoreStatus, Transitions};
 use crate::quorum::records::DecodedRecords;
-use crate::store::Keys;
+use crate::request::{RequestError, Write};
+use crate::storage::Keys;
 use crate::version::{Actor, CausalContext, Dot, Watermark};
 use bytes::Bytes;
 use std::sync::Arc;

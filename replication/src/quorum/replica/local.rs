@@ -27,12 +27,15 @@ use crate::base::budget::Charge;
 use crate::base::id_map::IdMap;
 use crate::base::ids::TabletId;
 use crate::base::planted::{Bug, planted};
-use crate::engine::{EngineContext, Identity, RequestError};
-use crate::quorum::io::{Io, StoreResult, sync_call};
+use crate::protocol::{EngineContext, Identity};
+use crate::quorum::io::{Io, sync_call};
 use crate::quorum::limits::OVERLOADED;
 use crate::quorum::message::{Records, StoreStatus};
 use crate::quorum::records::{self, tablet_of, tablet_span};
-use crate::store::{ColumnFamily, Keys, StoreError, StoreRequest, StoreResponse};
+use crate::request::RequestError;
+use crate::storage::{
+    ColumnFamily, Keys, ReadLimit, StoreError, StoreRequest, StoreResponse, StoreResult,
+};
 use crate::version::{Dot, Record, Watermark};
 use bytes::Bytes;
 use smallvec::SmallVec;
@@ -182,14 +185,14 @@ impl Replica {
             let table = ColumnFamily::Records(cx.id);
             running.reads_heads = self.heads.min_bytes.is_some();
             return match running.reads_heads {
-                true => cx.store(id, StoreRequest::read_heads(table, keys)),
-                false => cx.store(id, StoreRequest::Read(table, keys)),
+                true => cx.request_store(id, StoreRequest::Read(table, keys, ReadLimit::Heads)),
+                false => cx.request_store(id, StoreRequest::read(table, keys)),
             };
         };
         running.reads_heads = true;
         let call = fast_path::conditional_write(cx, keys, records, transitions);
         running.count_as_unsynced(&mut self.unsynced);
-        cx.store(id, call);
+        cx.request_store(id, call);
     }
 
     /// Advances a job after the store has replied to its call.
@@ -209,12 +212,12 @@ impl Replica {
                 {
                     return (None, self.finish(cx, id, None));
                 }
-                cx.store(id, sync_call());
+                cx.request_store(id, sync_call());
                 self.on_applied(cx, id);
                 (None, None)
             }
             Ok(StoreResponse::Page { .. }) => unreachable!("jobs do not scan"),
-            Err(StoreError::Damaged) if planted(Bug::CorruptionReadAsMissing) => {
+            Err(StoreError::Corruption) if planted(Bug::CorruptionReadAsMissing) => {
                 let count = self.jobs.get(&id).map_or(0, |running| running.keys.len());
                 self.execute(cx, id, &vec![None; count])
             }
@@ -260,7 +263,7 @@ impl Replica {
             };
             if !running.reads_heads {
                 update.records.clear();
-                return (None, self.finish(cx, id, Some(StoreError::Damaged)));
+                return (None, self.finish(cx, id, Some(StoreError::Corruption)));
             }
             let Some(head) = Record::decode_head(start) else {
                 return self.read_whole_records(cx, id);
@@ -288,7 +291,7 @@ impl Replica {
         }
         running.count_as_unsynced(&mut self.unsynced);
         // Without changes, this call is already the sync.
-        cx.store(id, StoreRequest::Write { changes, is_synced: is_unchanged });
+        cx.request_store(id, StoreRequest::Write { changes, is_synced: is_unchanged });
         if is_unchanged {
             self.on_applied(cx, id);
         }
@@ -306,7 +309,10 @@ impl Replica {
             (running.update, running.charge) = (Update::default(), None);
             running.reads_heads = false;
             self.heads.miss_count += 1;
-            cx.store(id, StoreRequest::Read(ColumnFamily::Records(cx.id), running.keys.clone()));
+            cx.request_store(
+                id,
+                StoreRequest::read(ColumnFamily::Records(cx.id), running.keys.clone()),
+            );
         }
         (None, None)
     }

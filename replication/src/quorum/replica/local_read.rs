@@ -1,9 +1,11 @@
 //! Reads the local records of a [`ReadTarget`], whole or without their values.
 
-use crate::engine::{EngineContext, ReadTarget};
-use crate::quorum::io::StoreResult;
+use crate::protocol::EngineContext;
 use crate::quorum::message::{RecordPage, Records};
-use crate::store::{ColumnFamily, Key, PageLimits, StoreRequest, StoreResponse};
+use crate::request::ReadTarget;
+use crate::storage::{
+    ColumnFamily, Key, PageLimits, ReadLimit, StoreRequest, StoreResponse, StoreResult,
+};
 use crate::version::to_head;
 use bytes::Bytes;
 
@@ -54,12 +56,12 @@ impl LocalRead {
         match (&self.target, self.target.page_limits()) {
             (ReadTarget::Span { span, .. }, Some(mut limits)) => {
                 limits.reads_heads = self.reads_heads;
-                StoreRequest::Scan(table, span.clone(), limits.to_byte_limit())
+                StoreRequest::Scan(table, span.clone(), limits)
             }
             _ if self.reads_heads => {
-                StoreRequest::read_heads(table, self.keys().cloned().collect())
+                StoreRequest::Read(table, self.keys().cloned().collect(), ReadLimit::Heads)
             }
-            _ => StoreRequest::Read(table, self.keys().cloned().collect()),
+            _ => StoreRequest::read(table, self.keys().cloned().collect()),
         }
     }
 

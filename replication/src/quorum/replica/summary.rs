@@ -1,8 +1,8 @@
 //! Data derived from a record: its contribution to a Merkle leaf digest, and its entry in the
 //! tombstone index (the `Graves` table).
 
-use crate::engine::EngineContext;
-use crate::store::{Change, ColumnFamily, Leaf, token_of};
+use crate::protocol::EngineContext;
+use crate::storage::{Change, ColumnFamily, Leaf, token_of};
 use crate::version::Record;
 use bytes::Bytes;
 
@@ -70,7 +70,7 @@ pub(super) fn tombstone_change(
     was_tombstone: bool,
     is_tombstone: bool,
 ) -> Option<Change> {
-    let index = ColumnFamily::Graves(cx.id);
+    let index = ColumnFamily::EngineState(cx.id);
     match (was_tombstone, is_tombstone) {
         (false, true) => Some(Change::Put(index, key.clone(), Bytes::new())),
         (true, false) => Some(Change::Delete(index, key.clone())),

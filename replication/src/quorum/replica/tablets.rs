@@ -8,10 +8,10 @@ use super::direct::{Access, DirectReadState};
 use super::unsynced::SharedCounts;
 use crate::base::id_map::IdMap;
 use crate::base::ids::{Epoch, TabletId};
-use crate::engine::{DirectReads, EngineContext};
+use crate::protocol::{DirectReads, EngineContext};
 use crate::quorum::records::{digest_span, tablet_span};
 use crate::quorum::system_keys;
-use crate::store::{Change, ColumnFamily};
+use crate::storage::{Change, ColumnFamily};
 use crate::version::{Dot, Watermark};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -66,8 +66,8 @@ impl TabletStates {
         let span = tablet_span(cx, tablet);
         vec![
             Change::DeleteSpan(ColumnFamily::Records(cx.id), span.clone()),
-            Change::DeleteSpan(ColumnFamily::Graves(cx.id), span),
-            Change::DeleteSpan(ColumnFamily::Sums(cx.id), digest_span(tablet)),
+            Change::DeleteSpan(ColumnFamily::EngineState(cx.id), span),
+            Change::DeleteSpan(ColumnFamily::LeafDigests(cx.id), digest_span(tablet)),
             system_keys::put_watermark(cx.id, tablet, &Watermark::NONE),
         ]
     }

@@ -13,8 +13,8 @@ use super::requests::accept_handback;
 use crate::base::ids::{Epoch, NodeId, TabletId};
 use crate::base::planted::{Bug, planted};
 use crate::cluster::Phase;
-use crate::engine::{EngineContext, Level, ReadTarget};
-use crate::quorum::io::{Io, StoreCalls, StoreResult};
+use crate::protocol::EngineContext;
+use crate::quorum::io::{Io, StoreCalls};
 use crate::quorum::level::is_satisfied;
 use crate::quorum::message::{Message, Records};
 use crate::quorum::peer_requests::Requester;
@@ -22,7 +22,8 @@ use crate::quorum::records::tablet_span;
 use crate::quorum::replica::held_format::HeldTablet;
 use crate::quorum::replica::held_read::{held_entries_of, read_held_call};
 use crate::quorum::replica::{HeldJob, JobOwner, Replica};
-use crate::store::Span;
+use crate::request::{Level, ReadTarget};
+use crate::storage::{PageLimits, Span, StoreResult};
 use bytes::Bytes;
 use std::collections::BTreeMap;
 
@@ -152,7 +153,10 @@ impl Handbacks {
     }
 
     fn read_page(&mut self, cx: &mut EngineContext<'_>, io: &mut Io, id: u64, span: Span) {
-        let (_, call) = read_held_call(cx, &ReadTarget::Span { span, bytes_max: PAGE_BYTES });
+        let (_, call) = read_held_call(
+            cx,
+            &ReadTarget::Span { span, limits: PageLimits::bytes(PAGE_BYTES as usize) },
+        );
         self.calls.issue(cx, io, id, call);
     }
 

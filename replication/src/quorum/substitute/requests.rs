@@ -1,13 +1,15 @@
 //! Serves the `Hold`, `FetchHeld` and `HandBack` requests of peers.
 
 use crate::base::ids::{Epoch, NodeId, TabletId};
-use crate::engine::{EngineContext, ReadTarget};
-use crate::quorum::io::{Io, StoreCalls, StoreResult};
+use crate::protocol::EngineContext;
+use crate::quorum::io::{Io, StoreCalls};
 use crate::quorum::message::{HoldTerms, Message, Records, StoreStatus};
 use crate::quorum::records::{self, tablet_of};
 use crate::quorum::replica::held_read::{held_page_of, read_held_call};
 use crate::quorum::replica::incoming::records_with_siblings;
 use crate::quorum::replica::{HeldEntry, HeldJob, Job, JobOwner, Replica};
+use crate::request::ReadTarget;
+use crate::storage::StoreResult;
 use crate::version::Record;
 use bytes::Bytes;
 

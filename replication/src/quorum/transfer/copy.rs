@@ -14,7 +14,7 @@ use super::pages::Pages;
 use crate::base::ids::{Epoch, NodeId, TabletId};
 use crate::base::planted::{Bug, planted};
 use crate::cluster::Command;
-use crate::engine::{EngineContext, ReadTarget};
+use crate::protocol::EngineContext;
 use crate::quorum::exchange_request::{ExchangeOwner, ExchangeRequest};
 use crate::quorum::io::Io;
 use crate::quorum::message::{Message, StoreStatus};
@@ -22,6 +22,8 @@ use crate::quorum::peer_requests::{PeerResponse, Requester};
 use crate::quorum::records::{self, tablet_span};
 use crate::quorum::replica::{Job, JobOwner, RebuildStage, Replica, TabletStates};
 use crate::quorum::timing::{COPY_TOKEN, TICK_US};
+use crate::request::ReadTarget;
+use crate::storage::PageLimits;
 use crate::version::Watermark;
 use std::collections::BTreeMap;
 
@@ -225,7 +227,7 @@ impl Copies {
         let Some((span, bytes_max)) = page else {
             return Some(ExchangeRequest { tablet, peer, owner: ExchangeOwner::Copy(copy.id) });
         };
-        let target = ReadTarget::Span { span, bytes_max };
+        let target = ReadTarget::Span { span, limits: PageLimits::bytes(bytes_max as usize) };
         io.request(cx, peer, Requester::Copy(copy.id), |id| Message::Fetch { id, target });
         None
     }

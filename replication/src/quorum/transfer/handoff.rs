@@ -8,13 +8,13 @@
 use crate::base::ids::{Epoch, NodeId, TabletId};
 use crate::base::planted::{Bug, planted};
 use crate::cluster::Tablet;
-use crate::engine::EngineContext;
+use crate::protocol::EngineContext;
 use crate::quorum::exchange_request::{ExchangeOwner, ExchangeRequest};
-use crate::quorum::io::{Io, StoreCalls, StoreResult};
+use crate::quorum::io::{Io, StoreCalls};
 use crate::quorum::message::Message;
 use crate::quorum::records::tablet_span;
 use crate::quorum::replica::Replica;
-use crate::store::{ColumnFamily, StoreRequest, StoreResponse};
+use crate::storage::{ColumnFamily, PageLimits, StoreRequest, StoreResponse, StoreResult};
 use std::collections::BTreeSet;
 
 /// Pause after a failed step, or when no tablet needs a handoff.
@@ -90,7 +90,11 @@ impl Handoffs {
             return self.back_off(cx);
         }
         self.is_busy = true;
-        let call = StoreRequest::Scan(ColumnFamily::Records(cx.id), tablet_span(cx, tablet), 0);
+        let call = StoreRequest::Scan(
+            ColumnFamily::Records(cx.id),
+            tablet_span(cx, tablet),
+            PageLimits::bytes(0),
+        );
         self.calls.issue(cx, io, HandoffCall::Probe(tablet), call);
     }
 

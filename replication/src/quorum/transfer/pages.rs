@@ -7,7 +7,7 @@ use crate::balance::MoveThrottle;
 use crate::base::budget::Charge;
 use crate::quorum::message::RecordPage;
 use crate::quorum::records::size_bytes;
-use crate::store::Span;
+use crate::storage::Span;
 use bytes::Bytes;
 
 /// The page size of a copy that is not throttled. Pages of 1 MiB are slower, because each of their

@@ -11,7 +11,7 @@ use super::layout::{Applied, expiry_span, split_key};
 use super::reads;
 use crate::base::ids::NodeId;
 use crate::base::planted::{Bug, planted};
-use crate::store::{PageLimits, StoreError, StoreRequest};
+use crate::storage::{PageLimits, StoreError, StoreRequest};
 use bytes::Bytes;
 use proposer::Proposer;
 use read_barrier::ReadBarrier;
@@ -174,8 +174,7 @@ impl Leadership {
         {
             self.is_reading_expiries = true;
             let limits = PageLimits { count_max: EXPIRY_COUNT_MAX, ..PageLimits::bytes(256 << 10) };
-            let scan =
-                StoreRequest::Scan(io.state(), expiry_span(io.tablet), limits.to_byte_limit());
+            let scan = StoreRequest::Scan(io.state(), expiry_span(io.tablet), limits);
             io.store(Purpose::Expiries(self.term), scan);
         }
     }

@@ -6,8 +6,6 @@
 //! ones. Every result is logged, also a failed condition, so that a retry returns the same one.
 
 use crate::base::planted::{Bug, planted};
-use crate::engine::{OrderedRequest, OrderedResponse, Transaction, TransactionResult, Version};
-use crate::engine::{RESULT_BYTES_MAX, Step, Verdict, VersionedValue};
 use crate::raft::batch::BatchBuilder;
 use crate::raft::consensus::Consensus;
 use crate::raft::evaluate::{Values, evaluate, read_set};
@@ -15,8 +13,10 @@ use crate::raft::io::{Call, Input, Io, Purpose};
 use crate::raft::layout::{Applied, decode_record, receipt_key};
 use crate::raft::message::Reply;
 use crate::raft::reads;
-use crate::store::bounded_read::{self, READ_BYTES_MAX};
-use crate::store::{Keys, StoreError, StoreRequest};
+use crate::request::{RESULT_BYTES_MAX, Step, Verdict, VersionedValue};
+use crate::request::{Request, Response, Transaction, TransactionResult, Version};
+use crate::storage::bounded_read::{self, READ_BYTES_MAX};
+use crate::storage::{Keys, ReadLimit, StoreError, StoreRequest};
 use crate::version::OperationId;
 use bytes::Bytes;
 use smallvec::{SmallVec, smallvec};
@@ -108,7 +108,7 @@ pub(super) struct Proposer {
 
 fn transaction(call: &Call) -> &Transaction {
     match &*call.request {
-        OrderedRequest::Transaction(transaction) => transaction,
+        Request::Transaction(transaction) => transaction,
         _ => unreachable!("only transactions write"),
     }
 }
@@ -202,7 +202,10 @@ impl Proposer {
             read(Input::Records, bounded_read::request(records, batch.stored_keys.clone()));
         }
         if !batch.head_keys.is_empty() {
-            read(Input::Heads, StoreRequest::read_heads(records, batch.head_keys.clone()));
+            read(
+                Input::Heads,
+                StoreRequest::Read(records, batch.head_keys.clone(), ReadLimit::Heads),
+            );
         }
         self.evaluation = Some(batch);
     }
@@ -277,8 +280,8 @@ impl Proposer {
             if let Some(receipt) = receipt.filter(|_| !planted(Bug::RaftRetryAppliedTwice)) {
                 io.shared.counters.deduplicated += 1;
                 match postcard::from_bytes(receipt) {
-                    Ok(result) => io.respond(call, OrderedResponse::Transaction(result)),
-                    Err(_) => reads::fail(io, call, StoreError::Damaged),
+                    Ok(result) => io.respond(call, Response::Transaction(result)),
+                    Err(_) => reads::fail(io, call, StoreError::Corruption),
                 }
                 continue;
             }
@@ -356,7 +359,7 @@ impl Proposer {
                 let Some((result, calls)) = self.results.remove(operation) else { continue };
                 let results = std::iter::repeat_n(result, calls.len());
                 for (call, result) in calls.into_iter().zip(results) {
-                    io.respond(call, OrderedResponse::Transaction(result));
+                    io.respond(call, Response::Transaction(result));
                 }
             }
         }

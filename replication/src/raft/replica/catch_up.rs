@@ -9,7 +9,7 @@ use crate::raft::io::{Io, Purpose};
 use crate::raft::layout::{Applied, ReplicaState, log_span};
 use crate::raft::leader::Leadership;
 use crate::raft::message::PageRequest;
-use crate::store::{StoreError, StoreRequest};
+use crate::storage::{PageLimits, StoreError, StoreRequest};
 use std::collections::BTreeMap;
 
 /// The delay before a failed read of the log is repeated.
@@ -32,7 +32,11 @@ impl CatchUp {
         {
             self.next_fetch_us = u64::MAX;
             let span = log_span(io.tablet, indexes.start, indexes.end);
-            let scan = StoreRequest::Scan(io.state(), span, io.shared.limits.page_bytes as usize);
+            let scan = StoreRequest::Scan(
+                io.state(),
+                span,
+                PageLimits::bytes(io.shared.limits.page_bytes as usize),
+            );
             io.store(Purpose::Entries(to, consensus.term()), scan);
         }
     }

@@ -5,7 +5,7 @@ use crate::raft::batch::{Batch, Effect};
 use crate::raft::io::Io;
 use crate::raft::layout::{Applied, decode_record, expiry_key, receipt_key, receipts_before};
 use crate::raft::writer::Writer;
-use crate::store::Change;
+use crate::storage::Change;
 use bytes::Bytes;
 
 /// Queues the changes of `batch`, and advances the version and the generation of `applied`.

@@ -21,9 +21,9 @@ use super::writer::Writer;
 use crate::base::ids::{Epoch, NodeId};
 use crate::base::planted::{Bug, planted};
 use crate::cluster::Phase;
-use crate::engine::{OrderedRequest, OrderedResponse, Version};
 use crate::membership::ClusterTime;
-use crate::store::{Change, StoreError, StoreResponse};
+use crate::request::{Request, Response, Version};
+use crate::storage::{Change, StoreError, StoreResponse};
 use catch_up::CatchUp;
 use election::Election;
 use retention::Retention;
@@ -213,7 +213,7 @@ impl Replica {
         // Expiry needs the cluster time.
         let knows_time = io.cx.peers.cluster_time() != ClusterTime::Unknown;
         let (leader, min_version) = (self.remote_leader(io), timeline_version(&call.request));
-        let is_watch = matches!(*call.request, OrderedRequest::Changes(_));
+        let is_watch = matches!(*call.request, Request::Changes(_));
         if self.applied != self.visible
             && !writer.has_failed_write()
             && !is_watch
@@ -359,7 +359,7 @@ impl Replica {
             Err(error) => (Err(error), Err(error)),
         };
         let log_entries = |page: Result<(Vec<_>, bool), StoreError>| {
-            decode_entries(&page?.0).filter(|it| !it.is_empty()).ok_or(StoreError::Damaged)
+            decode_entries(&page?.0).filter(|it| !it.is_empty()).ok_or(StoreError::Corruption)
         };
         let (mut data_error, mut log_error) = (None, None);
         match purpose {
@@ -387,9 +387,9 @@ impl Replica {
             }
             Purpose::Changes(call, after) => {
                 let changes =
-                    |it: Vec<_>| watch::changes(&call, after, &it).ok_or(StoreError::Damaged);
+                    |it: Vec<_>| watch::changes(&call, after, &it).ok_or(StoreError::Corruption);
                 match log_entries(page).and_then(changes) {
-                    Ok(page) => io.respond(call, OrderedResponse::Changes(page)),
+                    Ok(page) => io.respond(call, Response::Changes(page)),
                     Err(error) => {
                         log_error = Some(error);
                         reads::fail(io, call, error);
@@ -399,8 +399,8 @@ impl Replica {
             Purpose::LoadState | Purpose::LoadLog | Purpose::Write | Purpose::Sync(_) => {}
             Purpose::Read(..) => unreachable!("the group completes the reads of clients"),
         }
-        self.is_damaged |= data_error == Some(StoreError::Damaged);
-        if log_error == Some(StoreError::Damaged) {
+        self.is_damaged |= data_error == Some(StoreError::Corruption);
+        if log_error == Some(StoreError::Corruption) {
             // Applied entries are dispensable. Followers then get a snapshot, and watches a gap.
             self.truncate_log(io, writer, self.visible.position, self.visible.version);
         }

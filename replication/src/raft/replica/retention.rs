@@ -4,10 +4,10 @@
 //! not stored. After a restart, the whole retained log counts as new.
 
 use crate::base::ids::NodeId;
-use crate::engine::Version;
 use crate::raft::consensus::{Consensus, Position};
 use crate::raft::io::RaftLimits;
 use crate::raft::layout::Applied;
+use crate::request::Version;
 use std::collections::{BTreeMap, VecDeque};
 
 /// The stored size of an entry in addition to its data.

@@ -14,7 +14,7 @@ use crate::raft::io::{Io, Purpose};
 use crate::raft::layout::{Applied, ReplicaState, data_span};
 use crate::raft::message::{Message, PageRequest, SnapshotCursor, SnapshotPage};
 use crate::raft::writer::Writer;
-use crate::store::{Change, ColumnFamily, Span, StoreRequest};
+use crate::storage::{Change, ColumnFamily, PageLimits, Span, StoreRequest};
 use bytes::Bytes;
 
 /// The number of tablets of one engine that request pages at a time.
@@ -45,7 +45,10 @@ pub(super) fn read_page(
         let end_index = applied.position.index.max(state.consistent_index);
         let page =
             Box::new(SnapshotPage { id, applied, config, end_index, entries, is_last: false });
-        io.store(Purpose::Page(to, page), StoreRequest::Scan(family, span, bytes_max));
+        io.store(
+            Purpose::Page(to, page),
+            StoreRequest::Scan(family, span, PageLimits::bytes(bytes_max)),
+        );
     }
 }
 

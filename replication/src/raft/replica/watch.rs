@@ -3,14 +3,12 @@
 
 use super::retention::Retention;
 use crate::base::planted::{Bug, planted};
-use crate::engine::{
-    ChangePage, ChangesRequest, KeyChange, LogHint, OrderedRequest, OrderedResponse, Version,
-};
 use crate::raft::batch::{Batch, Effect};
 use crate::raft::consensus::{Consensus, Entry, Position};
 use crate::raft::io::{Call, Io, Purpose};
 use crate::raft::layout::{Applied, decode_record, log_span, split_key};
-use crate::store::{Key, PageLimits, StoreRequest};
+use crate::request::{ChangePage, ChangesRequest, KeyChange, LogHint, Request, Response, Version};
+use crate::storage::{Key, PageLimits, StoreRequest};
 use bytes::Bytes;
 
 /// The part of a replica's log that is applied and retained.
@@ -41,7 +39,7 @@ pub(super) struct Watchers {
 
 fn request(call: &Call) -> &ChangesRequest {
     match &*call.request {
-        OrderedRequest::Changes(request) => request,
+        Request::Changes(request) => request,
         _ => unreachable!("only requests for changes are watchers"),
     }
 }
@@ -51,7 +49,7 @@ fn hint_at(Position { term, index }: Position) -> LogHint {
 }
 
 fn respond_empty(io: &mut Io<'_, '_>, call: Call, version: Version, hint: LogHint) {
-    io.respond(call, OrderedResponse::Changes(ChangePage { changes: Vec::new(), version, hint }));
+    io.respond(call, Response::Changes(ChangePage { changes: Vec::new(), version, hint }));
 }
 
 impl Watchers {
@@ -73,7 +71,7 @@ impl Watchers {
         let Watcher { after, hint: LogHint { term, index }, .. } = watcher;
         let History { consensus, visible, truncated_version: oldest, .. } = history;
         if after < oldest && !planted(Bug::RaftWatchGapIgnored) {
-            return io.respond(watcher.call, OrderedResponse::Gap { oldest });
+            return io.respond(watcher.call, Response::Gap { oldest });
         }
         if after >= visible.version {
             let (hint, is_touched) = (hint_at(visible.position), history.is_applying);
@@ -84,9 +82,9 @@ impl Watchers {
         let known = history.retention.index_before(after).max(consensus.base().index);
         let known = if is_hint_valid { known.max(index) } else { known };
         let span = log_span(io.tablet, known + 1, visible.position.index + 1);
-        let bytes = PageLimits::bytes(io.shared.limits.page_bytes as usize);
+        let bytes = PageLimits::bytes(1 << io.shared.limits.page_bytes.max(1).ilog2());
         let limits = PageLimits { count_max: PageLimits::SHORT_COUNT_MAX, ..bytes };
-        let scan = StoreRequest::Scan(io.state(), span, limits.to_byte_limit());
+        let scan = StoreRequest::Scan(io.state(), span, limits);
         io.store(Purpose::Changes(watcher.call, after), scan);
     }
 

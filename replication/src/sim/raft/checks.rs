@@ -4,7 +4,7 @@ use super::history::{Call, Partition, number_of};
 use super::linearizability;
 use super::model::Model;
 use super::workload::{EXPIRING, accounts, reads_all_accounts};
-use crate::engine::{KeyChange, OrderedRequest, OrderedResponse, Step};
+use crate::request::{KeyChange, Request, Response, Step};
 use crate::sim::run::wall_ms;
 use std::collections::BTreeMap;
 
@@ -47,10 +47,10 @@ fn check_total(call: &Call) -> Result<(), String> {
 
 /// Checks that a page of a watch has exactly the changes between its two versions, in order.
 fn check_changes(model: &Model, call: &Call) -> Result<(), String> {
-    let OrderedRequest::Changes(request) = &call.request else { return Ok(()) };
+    let Request::Changes(request) = &call.request else { return Ok(()) };
     let page = match call.response() {
-        Some(OrderedResponse::Changes(page)) => page,
-        Some(OrderedResponse::Gap { oldest }) if request.after.is_none_or(|it| it >= *oldest) => {
+        Some(Response::Changes(page)) => page,
+        Some(Response::Gap { oldest }) if request.after.is_none_or(|it| it >= *oldest) => {
             return Err(format!("a watch reports a gap before its start\n  {call}"));
         }
         _ => return Ok(()),
@@ -75,7 +75,7 @@ fn check_changes(model: &Model, call: &Call) -> Result<(), String> {
 fn check_expiry(calls: &[&Call], time_lag_ms: u64) -> Result<(), String> {
     let mut writes = BTreeMap::new();
     for call in calls {
-        if let OrderedRequest::Transaction(transaction) = &call.request
+        if let Request::Transaction(transaction) = &call.request
             && let [Step::Put { key, expires: Some(expires), .. }] = &transaction.steps[..]
         {
             writes.insert(key, (*call, *expires));
@@ -107,11 +107,11 @@ mod tests {
     use super::super::history::{Outcome, unique_value};
     use super::super::workload::{PARTITIONS, key};
     use super::*;
-    use crate::engine::{
+    use crate::request::{
         ChangePage, ChangesRequest, Level, LogHint, Transaction, TransactionResult, Verdict,
         Version, VersionedValue,
     };
-    use crate::store::{Key, Span};
+    use crate::storage::{Key, Span};
 
     fn register() -> Key {
         key(PARTITIONS[0], "r0")
@@ -128,13 +128,10 @@ mod tests {
             id: begin_us,
             client: begin_us as usize,
             partition: PARTITIONS[0],
-            request: OrderedRequest::Transaction(Transaction::new(Vec::new(), steps)),
+            request: Request::Transaction(Transaction::new(Vec::new(), steps)),
             begin_us,
             end_us: begin_us + 5,
-            outcome: Outcome::Done(OrderedResponse::Transaction(TransactionResult {
-                verdict,
-                version,
-            })),
+            outcome: Outcome::Done(Response::Transaction(TransactionResult { verdict, version })),
         }
     }
 
@@ -151,7 +148,7 @@ mod tests {
 
     fn session_get(client: usize, at_us: u64, put_us: u64) -> Call {
         let mut call = Call { client, ..get(at_us, put_us) };
-        if let OrderedRequest::Transaction(transaction) = &mut call.request {
+        if let Request::Transaction(transaction) = &mut call.request {
             transaction.level = Level::ONE;
         }
         call
@@ -224,12 +221,8 @@ mod tests {
             let changes = ids.iter().map(change).collect();
             let page = ChangePage { changes, version: Version(20), hint: LogHint::default() };
             let request = ChangesRequest::new(Span::prefix(register().stored()), Some(Version(0)));
-            let outcome = Outcome::Done(OrderedResponse::Changes(page));
-            [
-                put(10),
-                put(20),
-                Call { request: OrderedRequest::Changes(request), outcome, ..put(30) },
-            ]
+            let outcome = Outcome::Done(Response::Changes(page));
+            [put(10), put(20), Call { request: Request::Changes(request), outcome, ..put(30) }]
         };
         check(&history(&[10, 20]), Some(0)).unwrap();
         assert_fails(&history(&[20]), "does not return");

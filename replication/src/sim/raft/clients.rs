@@ -8,11 +8,9 @@ use super::history::{Call, Outcome, Partition};
 use super::plain;
 use super::workload::{PARTITIONS, TIMEOUT_MS, Workload, key, span};
 use crate::base::ids::{KeyspaceId, NodeId, TabletId};
-use crate::engine::{
-    ChangesRequest, OrderedRequest, OrderedResponse, Request, RequestError, RequestId, Response,
-    Version,
-};
-use crate::node::Event;
+use crate::node::Input;
+use crate::protocol::RequestId;
+use crate::request::{ChangesRequest, Request, RequestError, Response, Version};
 use crate::sim::run::{SimEvent, Simulation};
 use crate::version::OperationId;
 use std::collections::BTreeMap;
@@ -50,12 +48,12 @@ struct Pending {
     call: Call,
     /// The nodes to use, or none for all nodes.
     nodes: Vec<NodeId>,
-    /// Whether to send a [`Request`] instead of the ordered request, if one is equivalent.
+    /// Whether to send a plain read or write instead, if one is equivalent.
     prefers_plain: bool,
     attempt: RequestId,
     attempt_count: u32,
     /// A response that the client discarded. A retry must get the same one.
-    discarded: Option<OrderedResponse>,
+    discarded: Option<Response>,
 }
 
 /// A request to which its node has not responded.
@@ -131,7 +129,7 @@ impl Clients {
     pub(super) fn start_next(&mut self, sim: &mut Simulation<'_>, client: usize) {
         self.last_id += 1;
         let (partition, request) = match &self.clients[client].role {
-            Role::Watcher(partition, it) => (*partition, OrderedRequest::Changes(it.clone())),
+            Role::Watcher(partition, it) => (*partition, Request::Changes(it.clone())),
             _ => self.workload.next(self.last_id, sim.wall_ms()),
         };
         self.begin(sim, client, (partition, request), Vec::new());
@@ -144,7 +142,7 @@ impl Clients {
         sim: &mut Simulation<'_>,
         partition: Partition,
         nodes: Vec<NodeId>,
-        request: impl FnOnce(u64) -> OrderedRequest,
+        request: impl FnOnce(u64) -> Request,
     ) {
         self.last_id += 1;
         let (client, request) = (self.add(Role::Witness), request(self.last_id));
@@ -169,16 +167,14 @@ impl Clients {
         &mut self,
         sim: &mut Simulation<'_>,
         client: usize,
-        (partition, mut request): (Partition, OrderedRequest),
+        (partition, mut request): (Partition, Request),
         nodes: Vec<NodeId>,
     ) {
         let token = self.clients[client].tokens.get(&self.tablet_of(sim, partition));
         match &mut request {
-            OrderedRequest::Read { min_version, .. } => {
-                *min_version = *token.unwrap_or(&Version(0))
-            }
-            OrderedRequest::Transaction(it) => it.min_version = *token.unwrap_or(&Version(0)),
-            OrderedRequest::Changes(_) => {}
+            Request::Read(read) => read.session = Some(*token.unwrap_or(&Version(0))),
+            Request::Transaction(it) => it.min_version = *token.unwrap_or(&Version(0)),
+            _ => {}
         }
         let (id, begin_us, outcome) = (self.last_id, sim.now_us, Outcome::Unknown);
         let call = Call { id, client, partition, request, begin_us, end_us: u64::MAX, outcome };
@@ -200,7 +196,7 @@ impl Clients {
         sim.last_request += 1;
         let (id, keyspace) = (RequestId(sim.last_request), self.keyspace);
         let mut request = pending.call.request.clone();
-        if let (OrderedRequest::Transaction(it), 1..) = (&mut request, pending.attempt_count) {
+        if let (Request::Transaction(it), 1..) = (&mut request, pending.attempt_count) {
             it.age_ms = Some((sim.now_us - pending.call.begin_us).div_ceil(1000) as u32);
         }
         (pending.attempt, pending.attempt_count) = (id, pending.attempt_count + 1);
@@ -209,33 +205,17 @@ impl Clients {
             sim.log_event(|| format!("operation {} goes to {node}", pending.call.id));
         }
         let machine = sim.machines.get(&node).filter(|it| it.paused_until_us <= sim.now_us);
-        let Some((process, process_number)) =
-            machine.and_then(|machine| Some((machine.node.as_ref()?, machine.process_number)))
+        let Some(process_number) =
+            machine.and_then(|it| it.node.as_ref().map(|_| it.process_number))
         else {
             let delay_us = sim.random.below(100_000);
             return sim.schedule(delay_us, SimEvent::Raft(RaftEvent::Timeout(client, id)));
         };
         let sent_us = sim.now_us;
         self.open_requests.insert(id, OpenRequest { client, node, process_number, sent_us });
-        let plain: Option<Request> = plain::request(&request).filter(|_| pending.prefers_plain);
-        if let Some(request) = plain {
-            sim.step(node, Event::Request { id, keyspace, request });
-        } else {
-            let index = process.shard_of_ordered(keyspace, &request);
-            sim.with_shard(node, index, |shard, now, actions| {
-                shard.step_ordered(now, (id, keyspace), request, actions)
-            });
-        }
+        let request = plain::request(&request).filter(|_| pending.prefers_plain).unwrap_or(request);
+        sim.step(node, Input::Request { id, keyspace, request });
         sim.schedule(CLIENT_TIMEOUT_US, SimEvent::Raft(RaftEvent::Timeout(client, id)));
-    }
-
-    /// Converts the response to a plain request. Returns an arbitrary error if no client awaits it.
-    pub(super) fn convert(&self, id: RequestId, response: Response) -> OrderedResponse {
-        let client = self.open_requests.get(&id).map(|request| &self.clients[request.client]);
-        match client.and_then(|client| client.pending.as_ref()) {
-            Some(pending) => plain::response(&pending.call.request, response),
-            None => OrderedResponse::Refused(RequestError::Forgotten),
-        }
     }
 
     /// Handles a node's response. Returns whether it ended an operation.
@@ -243,7 +223,7 @@ impl Clients {
         &mut self,
         sim: &mut Simulation<'_>,
         id: RequestId,
-        response: OrderedResponse,
+        response: Response,
     ) -> Result<bool, String> {
         let request = self.open_requests.remove(&id).ok_or("a request received 2 responses")?;
         self.end_attempt(sim, request.client, id, response)
@@ -256,7 +236,7 @@ impl Clients {
         id: RequestId,
     ) -> Result<bool, String> {
         let error = RequestError::Unknown { operation: OperationId::NONE, acknowledged: 0 };
-        self.end_attempt(sim, client, id, OrderedResponse::Refused(error))
+        self.end_attempt(sim, client, id, Response::Error(error))
     }
 
     fn end_attempt(
@@ -264,13 +244,14 @@ impl Clients {
         sim: &mut Simulation<'_>,
         client: usize,
         id: RequestId,
-        response: OrderedResponse,
+        response: Response,
     ) -> Result<bool, String> {
         let Some(pending) = self.clients[client].pending.as_mut().filter(|it| it.attempt == id)
         else {
             return Ok(false);
         };
         pending.attempt = RequestId(0);
+        let response = plain::response(&pending.call.request, response);
         let (call, has_writes) = (&pending.call, pending.call.request.has_writes());
         if sim.plan.watch == Some(call.partition) {
             sim.log_event(|| format!("operation {} gets {response:?}", call.id));
@@ -284,10 +265,10 @@ impl Clients {
                 || self.expects_lost_writes && detail.contains("lost in a recovery")
         };
         let outcome = match response {
-            OrderedResponse::Refused(RequestError::Invalid { detail }) if !is_expected(&detail) => {
+            Response::Error(RequestError::Invalid { detail }) if !is_expected(&detail) => {
                 return fail(format!("a valid request was refused: {detail}"));
             }
-            OrderedResponse::Refused(error) => {
+            Response::Error(error) => {
                 let name = format!("{error:?}");
                 let name = name.split([' ', '{']).next().unwrap_or_default().to_owned();
                 let is_unknown = name.starts_with("Unknown") || pending.attempt_count > 1;
@@ -342,13 +323,15 @@ impl Clients {
         let mut count = |name, count| *self.counts.entry(name).or_default() += count;
         let token = client.tokens.entry(tablet).or_default();
         match (call.response(), &mut client.role) {
-            (Some(OrderedResponse::Read { version, .. }), _) => *token = (*version).max(*token),
-            (Some(OrderedResponse::Transaction(it)), _) => *token = it.version.max(*token),
-            (Some(OrderedResponse::Changes(page)), Role::Watcher(_, request)) => {
+            (Some(Response::Read(page)), _) => {
+                *token = page.version.unwrap_or_default().max(*token)
+            }
+            (Some(Response::Transaction(it)), _) => *token = it.version.max(*token),
+            (Some(Response::Changes(page)), Role::Watcher(_, request)) => {
                 count("watched changes", page.changes.len() as u64);
                 request.continue_after(page);
             }
-            (Some(OrderedResponse::Gap { oldest }), Role::Watcher(_, request)) => {
+            (Some(Response::Gap { oldest }), Role::Watcher(_, request)) => {
                 count("watch gaps", 1);
                 (request.after, request.hint) = (Some(*oldest), Default::default());
             }

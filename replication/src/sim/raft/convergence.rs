@@ -4,7 +4,7 @@ use crate::base::ids::{KeyspaceId, NodeId};
 use crate::raft::decode_record;
 use crate::sim::Fault;
 use crate::sim::run::Simulation;
-use crate::store::{ColumnFamily, Span};
+use crate::storage::{ColumnFamily, Span};
 
 /// Returns why the cluster has not converged yet, if it has not.
 pub(super) fn check(sim: &Simulation<'_>, id: KeyspaceId) -> Result<(), String> {
@@ -46,7 +46,7 @@ pub(super) fn check(sim: &Simulation<'_>, id: KeyspaceId) -> Result<(), String> 
             // A former replica keeps one key, which marks it as retired.
             let state_span = Span::prefix(&tablet.0.to_be_bytes());
             if !replicas.contains(node)
-                && sim.scan_store(*node, ColumnFamily::engine_state(id), &state_span).len() > 1
+                && sim.scan_store(*node, ColumnFamily::EngineState(id), &state_span).len() > 1
             {
                 return Err(format!("{node} still has the log of {tablet}"));
             }

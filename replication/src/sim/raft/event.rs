@@ -2,15 +2,15 @@
 
 use super::history::Partition;
 use crate::base::ids::NodeId;
-use crate::engine::{OrderedResponse, RequestId, Response};
-use crate::store::{Change, ColumnFamily, StoreRequest};
+use crate::protocol::RequestId;
+use crate::request::Response;
+use crate::storage::{Change, ColumnFamily, StoreRequest};
 use bytes::Bytes;
 
-/// An event that the simulator passes to [`run_raft`](super::run_raft).
+/// An event that the simulator passes to [`simulate_raft`](super::simulate_raft).
 #[derive(Debug)]
 pub(in crate::sim) enum RaftEvent {
-    Response(RequestId, OrderedResponse),
-    PlainResponse(RequestId, Response),
+    Response(RequestId, Response),
     /// The client with this index starts its next operation.
     Start(usize),
     /// The client with this index sends its operation again.

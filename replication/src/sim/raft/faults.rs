@@ -14,10 +14,11 @@ use super::history::{Call, Partition};
 use super::workload::{EXPIRING, PARTITIONS};
 use crate::base::ids::{Epoch, KeyspaceId, NodeId, TabletId};
 use crate::cluster::{Command, Keyspace, Phase};
+use crate::node::Input;
 use crate::placement::ReplicationFactor;
 use crate::sim::Fault;
 use crate::sim::run::{DATACENTERS, SimEvent, Simulation};
-use crate::store::{ColumnFamily, Keys, Span, StoreRequest};
+use crate::storage::{ColumnFamily, Keys, Span, StoreRequest};
 use bytes::Bytes;
 use std::collections::VecDeque;
 
@@ -160,7 +161,7 @@ impl Faults {
             return false;
         }
         let family = match sim.random.per_mille(400) {
-            true => ColumnFamily::engine_state(self.keyspace),
+            true => ColumnFamily::EngineState(self.keyspace),
             false => ColumnFamily::Records(self.keyspace),
         };
         // The first key of a tablet's state holds its votes, which are read only by a restart.
@@ -190,7 +191,7 @@ impl Faults {
 
     /// Reports a key that is still corrupt to all shards of its node, as a server's scrub does.
     pub(super) fn scrub(sim: &mut Simulation<'_>, node: NodeId, family: ColumnFamily, key: Bytes) {
-        let read = StoreRequest::Read(family, Keys::from([key.clone()]));
+        let read = StoreRequest::read(family, Keys::from([key.clone()]));
         let machine = sim.machines.get(&node);
         let Some(machine) = machine.filter(|it| it.corrupt_records.reads_corrupt_record(&read))
         else {
@@ -199,9 +200,7 @@ impl Faults {
         let process = machine.node.as_ref().filter(|_| machine.paused_until_us <= sim.now_us);
         let span = Span::prefix(&key);
         for index in 0..process.map_or(0, |process| process.shards.len()) {
-            sim.with_shard(node, index, |shard, now, actions| {
-                shard.report_corruption(now, family, &span, actions)
-            });
+            sim.step_shard(node, Some(index), Input::Corruption { family, span: span.clone() });
         }
         sim.schedule(2_000_000, SimEvent::Raft(RaftEvent::Scrub(node, family, key)));
     }

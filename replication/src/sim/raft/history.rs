@@ -1,10 +1,8 @@
 //! The operations of a Raft run, as their clients observed them.
 
-use crate::engine::{
-    Level, OrderedRequest, OrderedResponse, ReadEntry, Step, Verdict, Version, VersionedValue,
-};
+use crate::request::{Level, ReadEntry, Request, Response, Step, Verdict, Version, VersionedValue};
 use crate::sim::WorkloadKind;
-use crate::store::Key;
+use crate::storage::Key;
 use bytes::Bytes;
 use std::fmt;
 
@@ -21,7 +19,7 @@ pub(super) enum Outcome {
     Unknown,
     /// It must never take effect.
     Refused,
-    Done(OrderedResponse),
+    Done(Response),
 }
 
 /// One operation, from the start of its first attempt to the end of its last.
@@ -31,7 +29,7 @@ pub(super) struct Call {
     pub(super) id: u64,
     pub(super) client: usize,
     pub(super) partition: Partition,
-    pub(super) request: OrderedRequest,
+    pub(super) request: Request,
     pub(super) begin_us: u64,
     /// The time of the response, or `u64::MAX` if there was none.
     pub(super) end_us: u64,
@@ -58,22 +56,22 @@ pub(super) fn number_of(value: Option<&VersionedValue>) -> Option<i64> {
 }
 
 impl Call {
-    pub(super) fn response(&self) -> Option<&OrderedResponse> {
+    pub(super) fn response(&self) -> Option<&Response> {
         if let Outcome::Done(response) = &self.outcome { Some(response) } else { None }
     }
 
     /// Returns whether this is a read that any replica may serve.
     pub(super) fn is_session_read(&self) -> bool {
         match &self.request {
-            OrderedRequest::Read { read, .. } => read.level == Level::ONE,
-            OrderedRequest::Transaction(it) => it.level == Level::ONE && !it.has_writes(),
-            OrderedRequest::Changes(_) => false,
+            Request::Read(read) => read.level == Level::ONE,
+            Request::Transaction(it) => it.level == Level::ONE && !it.has_writes(),
+            _ => false,
         }
     }
 
     /// Returns the version of the operation's writes, if the client learned that they committed.
     pub(super) fn committed_version(&self) -> Option<Version> {
-        let Some(OrderedResponse::Transaction(result)) = self.response() else { return None };
+        let Some(Response::Transaction(result)) = self.response() else { return None };
         let is_committed = matches!(result.verdict, Verdict::Committed(_));
         (is_committed && self.request.has_writes()).then_some(result.version)
     }
@@ -81,10 +79,10 @@ impl Call {
     /// Returns the states of keys that the response reveals.
     pub(super) fn observations(&self) -> Vec<KeyState> {
         match (&self.request, self.response()) {
-            (_, Some(OrderedResponse::Read { page, .. })) => {
+            (_, Some(Response::Read(page))) => {
                 page.entries.iter().map(|entry| (entry.key.clone(), value_of(entry))).collect()
             }
-            (_, Some(OrderedResponse::Changes(page))) => {
+            (_, Some(Response::Changes(page))) => {
                 let states = page.changes.iter().cloned().map(|change| {
                     let (version, expires) = (change.version, change.expires);
                     let value = change.value;
@@ -92,7 +90,7 @@ impl Call {
                 });
                 states.collect()
             }
-            (OrderedRequest::Transaction(request), Some(OrderedResponse::Transaction(result))) => {
+            (Request::Transaction(request), Some(Response::Transaction(result))) => {
                 let state_after = |(step, found): (&Step, &Option<VersionedValue>)| match step {
                     Step::Put { key, value, expires } => {
                         let (value, version, expires) = (value.clone(), result.version, *expires);

@@ -15,7 +15,7 @@
 
 use super::history::{Call, KeyState, Outcome, unique_value, value_of};
 use super::model::Model;
-use crate::engine::{OrderedRequest, OrderedResponse, ReadTarget, Verdict, Version};
+use crate::request::{ReadTarget, Request, Response, Verdict, Version};
 use bytes::Bytes;
 use std::collections::BTreeMap;
 
@@ -48,7 +48,7 @@ pub(super) fn check(calls: &[&Call]) -> Result<Model, String> {
                      {later}"
                 ));
             }
-            (None, None | Some(OrderedResponse::Changes(_) | OrderedResponse::Gap { .. })) => {
+            (None, None | Some(Response::Changes(_) | Response::Gap { .. })) => {
                 continue;
             }
             (None, Some(_)) => {
@@ -91,10 +91,10 @@ fn find_writes<'a>(calls: &[&'a Call]) -> Result<Writes<'a>, String> {
 fn replay(writes: &Writes<'_>) -> Result<Model, String> {
     let mut model = Model::default();
     for (version, call) in writes {
-        let OrderedRequest::Transaction(transaction) = &call.request else { continue };
+        let Request::Transaction(transaction) = &call.request else { continue };
         let expected = model.apply(transaction, *version);
         let is_correct = match call.response() {
-            Some(OrderedResponse::Transaction(result)) => result.verdict == expected,
+            Some(Response::Transaction(result)) => result.verdict == expected,
             _ => matches!(expected, Verdict::Committed(_)),
         };
         if !is_correct {
@@ -109,23 +109,23 @@ fn replay(writes: &Writes<'_>) -> Result<Model, String> {
 /// Returns whether an operation that wrote nothing gets its response in `state`.
 fn explains(model: &Model, state: usize, call: &Call) -> bool {
     match (&call.request, call.response()) {
-        (OrderedRequest::Transaction(transaction), Some(OrderedResponse::Transaction(result))) => {
+        (Request::Transaction(transaction), Some(Response::Transaction(result))) => {
             model.verdict(state, transaction, result.version) == result.verdict
         }
-        (OrderedRequest::Read { read, .. }, Some(OrderedResponse::Read { page, .. })) => {
-            let expected: Vec<KeyState> = match &read.what {
+        (Request::Read(read), Some(Response::Read(page))) => {
+            let expected: Vec<KeyState> = match &read.target {
                 ReadTarget::Keys(keys) => {
                     keys.iter().map(|key| (key.clone(), model.get(state, key).cloned())).collect()
                 }
                 ReadTarget::Span { span, .. } => {
                     let mut covered = span.clone();
-                    match (page.next.clone(), read.what.is_reverse()) {
+                    match (page.next.clone(), read.target.is_reverse()) {
                         (Some(next), true) => covered.start = next,
                         (Some(next), false) => covered.end = Some(next),
                         (None, _) => {}
                     }
                     let mut entries = model.scan(state, &covered);
-                    if read.what.is_reverse() {
+                    if read.target.is_reverse() {
                         entries.reverse();
                     }
                     entries

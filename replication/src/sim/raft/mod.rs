@@ -19,14 +19,15 @@ mod workload;
 pub(super) use event::RaftEvent;
 
 use super::run::{CONVERGENCE_TIMEOUT_US, Plan, Protocol, Report, Simulation};
-use super::{Fault, SimRandom, Stores};
+use super::{Fault, NodeStores, SimRandom};
 use crate::base::ids::KeyspaceId;
 use crate::base::token::Tablets;
 use crate::cluster::{Command, RAFT, Settings};
-use crate::engine::{Engine, OrderedRequest, OrderedResponse};
-use crate::node::{EngineFactory, create_engine};
+use crate::node::builtin_engine;
 use crate::placement::ReplicationFactor;
+use crate::protocol::Engine;
 use crate::raft::{Raft, RaftLimits};
+use crate::request::{Request, Response};
 use crate::version::Conflict;
 use clients::Clients;
 use faults::Faults;
@@ -37,7 +38,7 @@ use workload::{PARTITIONS, at_level_one, get_register, put_register, scan, span}
 const POLL_US: u64 = 500_000;
 
 impl Plan {
-    /// Generates a random plan for [`run_raft`]. It lasts for several elections.
+    /// Generates a random plan for [`simulate_raft`]. It lasts for several elections.
     pub fn raft_from_seed(seed: u64) -> Plan {
         let (plan, mut random) = (Plan::from_seed(seed), SimRandom::new(!seed));
         let is_busy = plan.pause_us < 100_000;
@@ -52,7 +53,7 @@ impl Plan {
     }
 }
 
-/// Like [`run`](super::run()), with one `raft` keyspace. See [`Plan::raft_from_seed`].
+/// Like [`simulate`](super::simulate), with one `raft` keyspace. See [`Plan::raft_from_seed`].
 ///
 /// The faults also change the replication factor. They never remove the majority of a tablet, or
 /// corrupt its only copy. The history of each partition must be linearizable, apart from reads at
@@ -61,16 +62,16 @@ impl Plan {
 /// # Errors
 /// Describes the guarantee that was violated, with the operations involved. [`Plan::watch`] can
 /// trace the partition that the error names.
-pub fn run_raft(plan: &Plan, stores: &mut dyn Stores) -> Result<Report, String> {
+pub fn simulate_raft(plan: &Plan, stores: &mut dyn NodeStores) -> Result<Report, String> {
     run_simulation(Simulation::new(plan, stores, Protocol::Raft)?, false)
 }
 
-/// Like [`run_raft`], but [`Fault::Replace`] also removes the majorities of tablets. Their recovery
+/// Like [`simulate_raft`], but [`Fault::Replace`] also removes the majorities of tablets. Their recovery
 /// can lose writes, so the history is not checked. The cluster must converge and accept writes.
 ///
 /// # Errors
-/// As for [`run_raft`].
-pub fn run_raft_recovery(plan: &Plan, stores: &mut dyn Stores) -> Result<Report, String> {
+/// As for [`simulate_raft`].
+pub fn simulate_raft_recovery(plan: &Plan, stores: &mut dyn NodeStores) -> Result<Report, String> {
     run_simulation(Simulation::new(plan, stores, Protocol::Raft)?, true)
 }
 
@@ -99,25 +100,18 @@ fn create_keyspace(sim: &mut Simulation<'_>) -> Result<KeyspaceId, String> {
     sim.cluster.find_keyspace(RAFT).map_err(|error| error.to_string())
 }
 
-/// Returns the engines for the process `number` of a run. Most have tiny limits, so that
-/// truncations, snapshots of several pages and gaps in watches are frequent.
-pub(super) fn engine_factory(seed: u64, number: u64) -> EngineFactory {
-    match (seed % 5, number % 4) {
-        (0, _) | (_, 0) => create_engine,
-        (1 | 2, _) => create_with_limits::<300, 200>,
-        _ => create_with_limits::<3000, 1500>,
+/// Creates an engine for the process `number` of a run. Most have tiny limits, so that truncations,
+/// snapshots of several pages and gaps in watches are frequent.
+pub(super) fn create_engine(seed: u64, number: u64, name: &str) -> Option<Box<dyn Engine + Send>> {
+    if name != RAFT || seed.is_multiple_of(5) || number.is_multiple_of(4) {
+        return builtin_engine(name);
     }
-}
-
-fn create_with_limits<const LOG_BYTES: u32, const LOG_MS: u64>(
-    name: &str,
-) -> Option<Box<dyn Engine + Send>> {
-    let limits = RaftLimits {
-        retained_log_bytes: LOG_BYTES.into(),
-        retained_log_us: LOG_MS * 1000,
-        page_bytes: LOG_BYTES / 4 + 100,
-    };
-    if name == RAFT { Some(Box::new(Raft::with_limits(limits))) } else { create_engine(name) }
+    let (log_bytes, log_ms) = if seed % 5 <= 2 { (300, 200) } else { (3000, 1500) };
+    Some(Box::new(Raft::with_limits(RaftLimits {
+        retained_log_bytes: log_bytes.into(),
+        retained_log_us: log_ms * 1000,
+        page_bytes: log_bytes / 4 + 100,
+    })))
 }
 
 struct RaftRun<'a> {
@@ -183,9 +177,6 @@ impl RaftRun<'_> {
         let RaftRun { sim, clients, faults, .. } = self;
         match event {
             RaftEvent::Response(id, response) => return clients.on_response(sim, id, response),
-            RaftEvent::PlainResponse(id, response) => {
-                return clients.on_response(sim, id, clients.convert(id, response));
-            }
             RaftEvent::Timeout(client, id) => return clients.on_timeout(sim, client, id),
             RaftEvent::Retry(client) => clients.send(sim, client),
             RaftEvent::Scrub(node, family, key) => Faults::scrub(sim, node, family, key),
@@ -250,13 +241,13 @@ impl RaftRun<'_> {
     fn execute(
         &mut self,
         partition: Partition,
-        request: impl Fn(u64) -> OrderedRequest,
+        request: impl Fn(u64) -> Request,
     ) -> Result<(), String> {
         for _ in 0..3 {
             self.clients.probe(&mut self.sim, partition, Vec::new(), &request);
             self.await_clients()?;
             match self.clients.history.last().and_then(Call::response) {
-                Some(OrderedResponse::Read { page, .. }) if page.next.is_some() => {
+                Some(Response::Read(page)) if page.next.is_some() => {
                     return Err(format!("the final scan of {partition:?} is incomplete"));
                 }
                 Some(_) => return Ok(()),

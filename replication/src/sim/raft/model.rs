@@ -1,10 +1,10 @@
 //! The sequential specification of one partition. It shares no code with the engine.
 
 use super::history::{KeyState, number_of};
-use crate::engine::{
+use crate::request::{
     Condition, Expectation, KeyChange, Step, Transaction, Verdict, Version, VersionedValue,
 };
-use crate::store::{Key, Span};
+use crate::storage::{Key, Span};
 use std::collections::BTreeMap;
 
 /// Every state of a partition. State `n` is the result of the first `n` writes.

@@ -1,20 +1,20 @@
-//! Converts between ordered requests and the plain reads and writes that every engine serves, so
-//! that one history and one checker cover both.
+//! Converts between transactions and session reads, and the plain writes and reads that every
+//! engine serves, so that one history and one checker cover both.
 
-use crate::engine::{
-    Entry, Level, OrderedRequest, OrderedResponse, ReadTarget, Request, Response, Step,
-    TransactionResult, Verdict, Version, Write,
+use crate::request::{
+    Entry, Level, Read, ReadTarget, Request, Response, Step, TransactionResult, Verdict, Write,
 };
 
 /// Returns the plain request that is equivalent to `request`, if there is one.
-pub(super) fn request(request: &OrderedRequest) -> Option<Request> {
+pub(super) fn request(request: &Request) -> Option<Request> {
     match request {
-        // A plain read takes no session token, and a plain scan returns none.
-        OrderedRequest::Read { read, .. } => {
-            let is_point_read = matches!(read.what, ReadTarget::Keys(_));
-            (is_point_read && read.level != Level::ONE).then(|| Request::Read(read.clone()))
+        // A read at level `ONE` needs its session token.
+        Request::Read(read) => {
+            let is_point_read = matches!(read.target, ReadTarget::Keys(_));
+            (is_point_read && read.level != Level::ONE)
+                .then(|| Request::Read(Read { session: None, ..read.clone() }))
         }
-        OrderedRequest::Transaction(it) if it.conditions.is_empty() => {
+        Request::Transaction(it) if it.conditions.is_empty() => {
             let entries = it.steps.iter().map(|step| match step {
                 Step::Put { key, value, expires } => {
                     Some(Entry { expires: *expires, ..Entry::put(key, value.clone()) })
@@ -33,20 +33,15 @@ pub(super) fn request(request: &OrderedRequest) -> Option<Request> {
     }
 }
 
-/// Returns the response that `request` would have received in place of the plain one.
-pub(super) fn response(request: &OrderedRequest, response: Response) -> OrderedResponse {
+/// Returns the response that `request` would have received in place of a receipt.
+pub(super) fn response(request: &Request, response: Response) -> Response {
     match response {
         Response::Written(receipt) => {
-            let count =
-                if let OrderedRequest::Transaction(it) = request { it.steps.len() } else { 0 };
+            let count = if let Request::Transaction(it) = request { it.steps.len() } else { 0 };
             let verdict = Verdict::Committed(vec![None; count]);
-            let version = Version::from_timestamp(receipt.time);
-            OrderedResponse::Transaction(TransactionResult { verdict, version })
+            let version = receipt.version.expect("a Raft write has a version");
+            Response::Transaction(TransactionResult { verdict, version })
         }
-        Response::Read(page) => {
-            let time = page.entries.iter().map(|entry| entry.time).max().unwrap_or_default();
-            OrderedResponse::Read { page, version: Version::from_timestamp(time) }
-        }
-        Response::Refused(error) => OrderedResponse::Refused(error),
+        response => response,
     }
 }

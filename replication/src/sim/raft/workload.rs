@@ -13,13 +13,13 @@
 //! value serves as the proof, because every response that depends on such a value contains it.
 
 use super::history::{Call, KeyState, Partition, number_of, unique_value};
-use crate::engine::{
-    Condition, Expectation, Level, OrderedRequest, OrderedResponse, PAGE_BYTES_MAX, Read,
-    ReadTarget, Step, Transaction, Version, VersionedValue,
+use crate::request::{
+    Condition, Expectation, Level, PAGE_BYTES_MAX, Read, ReadTarget, Request, Response, Step,
+    Transaction, Version, VersionedValue,
 };
 use crate::sim::clients::partition as partition_key;
 use crate::sim::{SimRandom, WorkloadKind};
-use crate::store::{Key, PageLimits, Span};
+use crate::storage::{Key, PageLimits, Span};
 use crate::version::OperationId;
 use std::collections::BTreeMap;
 
@@ -48,26 +48,26 @@ pub(super) fn accounts(partition: Partition) -> [Key; 4] {
 pub(super) fn reads_all_accounts(call: &Call) -> bool {
     let mut accounts = accounts(call.partition).into_iter();
     match (&call.request, call.response()) {
-        (OrderedRequest::Transaction(it), Some(_)) => {
+        (Request::Transaction(it), Some(_)) => {
             accounts.all(|key| it.steps.contains(&Step::Get(key)))
         }
-        (OrderedRequest::Read { read, .. }, Some(OrderedResponse::Read { page, .. })) => {
-            matches!(&read.what, ReadTarget::Span { span, .. }
+        (Request::Read(read), Some(Response::Read(page))) => {
+            matches!(&read.target, ReadTarget::Span { span, .. }
                 if page.next.is_none() && accounts.all(|key| span.contains(key.stored())))
         }
         _ => false,
     }
 }
 
-fn transaction(id: u64, conditions: Vec<Condition>, steps: Vec<Step>) -> OrderedRequest {
+fn transaction(id: u64, conditions: Vec<Condition>, steps: Vec<Step>) -> Request {
     let mut transaction = Transaction::new(conditions, steps);
     (transaction.operation, transaction.timeout_ms) = (OperationId(id), TIMEOUT_MS);
-    OrderedRequest::Transaction(transaction)
+    Request::Transaction(transaction)
 }
 
-fn read(what: ReadTarget) -> OrderedRequest {
-    let read = Read { what, level: Level::Linearizable, timeout_ms: TIMEOUT_MS };
-    OrderedRequest::Read { read, min_version: Version(0) }
+fn read(target: ReadTarget) -> Request {
+    let read = Read { timeout_ms: TIMEOUT_MS, ..Read::new(target, Level::Linearizable) };
+    read.in_session(Version(0)).into()
 }
 
 fn put(key: Key, id: u64) -> Step {
@@ -79,24 +79,24 @@ fn increment(key: Key, delta: i64) -> Step {
 }
 
 /// Returns a write of the first register. Later reads of [`get_register`] must see it.
-pub(super) fn put_register(partition: Partition, id: u64) -> OrderedRequest {
+pub(super) fn put_register(partition: Partition, id: u64) -> Request {
     transaction(id, Vec::new(), vec![put(key(partition, "r0"), id)])
 }
 
-pub(super) fn get_register(partition: Partition) -> OrderedRequest {
-    read(ReadTarget::Keys(vec![key(partition, "r0")]))
+pub(super) fn get_register(partition: Partition) -> Request {
+    read(ReadTarget::key(key(partition, "r0")))
 }
 
 /// Returns a scan of the keys of `span` in one page.
-pub(super) fn scan(span: Span) -> OrderedRequest {
-    read(ReadTarget::Span { span, bytes_max: PAGE_BYTES_MAX })
+pub(super) fn scan(span: Span) -> Request {
+    read(ReadTarget::Span { span, limits: PageLimits::bytes(PAGE_BYTES_MAX as usize) })
 }
 
-pub(super) fn at_level_one(mut request: OrderedRequest) -> OrderedRequest {
+pub(super) fn at_level_one(mut request: Request) -> Request {
     match &mut request {
-        OrderedRequest::Read { read, .. } => read.level = Level::ONE,
-        OrderedRequest::Transaction(transaction) => transaction.level = Level::ONE,
-        OrderedRequest::Changes(_) => {}
+        Request::Read(read) => read.level = Level::ONE,
+        Request::Transaction(transaction) => transaction.level = Level::ONE,
+        _ => {}
     }
     request
 }
@@ -121,7 +121,7 @@ impl Workload {
     }
 
     /// Returns a random request for the operation `id`, without a session token.
-    pub(super) fn next(&mut self, id: u64, wall_ms: u64) -> (Partition, OrderedRequest) {
+    pub(super) fn next(&mut self, id: u64, wall_ms: u64) -> (Partition, Request) {
         let partition = PARTITIONS[self.random.below(PARTITIONS.len() as u64) as usize];
         let (partition, request) = match self.random.below(20) {
             0..9 => (partition, self.write(partition, id)),
@@ -146,7 +146,7 @@ impl Workload {
         Condition { key: key.clone(), expectation }
     }
 
-    fn write(&mut self, partition: Partition, id: u64) -> OrderedRequest {
+    fn write(&mut self, partition: Partition, id: u64) -> Request {
         let (register, counter) = (self.pick(partition, 'r', 2), self.pick(partition, 'c', 2));
         let other = key(partition, "r2");
         let amount = 1 + self.random.below(100) as i64;
@@ -185,23 +185,23 @@ impl Workload {
         transaction(id, conditions, steps)
     }
 
-    fn read(&mut self, partition: Partition, id: u64) -> OrderedRequest {
+    fn read(&mut self, partition: Partition, id: u64) -> Request {
         let (register, counter) = (self.pick(partition, 'r', 3), self.pick(partition, 'c', 2));
         match self.random.below(10) {
-            0..4 => read(ReadTarget::Keys(vec![register])),
-            4 => read(ReadTarget::Keys(vec![register, counter])),
+            0..4 => read(ReadTarget::key(register)),
+            4 => read(ReadTarget::Keys(vec![register, counter].into())),
             5 => transaction(id, vec![self.unchanged(&register)], vec![Step::Get(counter)]),
             6 | 7 => transaction(id, Vec::new(), accounts(partition).map(Step::Get).to_vec()),
             8 => scan(span(partition, "a")),
             _ => {
                 let mut limits = PageLimits::bytes(64 << self.random.below(3));
                 limits.is_reverse = self.random.per_mille(500);
-                read(ReadTarget::Span { span: span(partition, ""), bytes_max: limits.encode() })
+                read(ReadTarget::Span { span: span(partition, ""), limits })
             }
         }
     }
 
-    fn expiring(&mut self, id: u64, wall_ms: u64) -> OrderedRequest {
+    fn expiring(&mut self, id: u64, wall_ms: u64) -> Request {
         if !self.expiring_keys.is_empty() && self.random.per_mille(600) {
             return read(ReadTarget::Keys(
                 self.expiring_keys.iter().rev().take(4).cloned().collect(),

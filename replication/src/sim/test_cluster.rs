@@ -1,24 +1,23 @@
-//! [`MiniCluster`], a minimal driver for nodes: one action queue, in-memory stores, and a simulated
+//! [`TestCluster`], a minimal driver for nodes: one output queue, in-memory stores, and a simulated
 //! clock that advances only when the queue is empty.
 //!
 //! It is meant for examples and scripted tests, including tests of a custom replication engine.
 //! Messages and stores fail only when the test configures it. For random faults, use
-//! [`run`](super::run()). A server must handle each [`Action`] in the same way as this driver.
+//! [`simulate`](super::simulate). A server must handle each [`Output`] in the same way as this driver.
 
-use super::{MemoryStores, Stores};
+use super::{MemoryStores, NodeStores};
 use crate::base::ids::{KeyspaceId, NodeId};
 use crate::base::token::Tablets;
 use crate::cluster::{Cluster, Command, Outcome, RETRY_MS, Settings};
-use crate::engine::{
-    Action, Now, OrderedRequest, OrderedResponse, Page, QuorumMode, Read, ReadEntry, Request,
-    RequestId, Response, Value,
-};
-use crate::node::{EngineFactory, Event, Node};
+use crate::node::{Input, Node};
 use crate::placement::ReplicationFactor;
-use crate::store::{ColumnFamily, Store, StoreError, StoreRequest, StoreResponse};
+use crate::protocol::{Engine, EngineFactory, Now, Output, RequestId};
+use crate::request::{Page, QuorumMode, Read, ReadEntry, Request, Response, Value};
+use crate::storage::{ColumnFamily, Store, StoreError, StoreRequest, StoreResponse, StoreResult};
 use crate::version::{Conflict, RecordView};
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
 
 /// The wall clock at simulated time 0, a date in 2026.
 const WALL_MS: u64 = 1_790_000_000_000;
@@ -36,12 +35,51 @@ pub type Sent = (NodeId, NodeId, Bytes);
 /// # Panics
 /// This type is for tests. Its methods panic if the cluster rejects a command or an engine never
 /// responds to a request.
-pub struct MiniCluster {
+pub type TestCluster = ScriptedCluster<dyn Store>;
+
+/// The types in which a test sees the stores of a [`ScriptedCluster`]. It is not meant to be
+/// implemented outside this crate.
+pub trait StoreInterface {
+    /// The type of store requests.
+    type Request;
+    /// The type of their errors.
+    type Error: Into<StoreError>;
+
+    #[doc(hidden)]
+    fn wrap(store: Box<dyn Store>) -> Box<Self>;
+    #[doc(hidden)]
+    fn convert(request: StoreRequest) -> Self::Request;
+    #[doc(hidden)]
+    fn run(&self, request: &Self::Request) -> StoreResult;
+}
+
+impl StoreInterface for dyn Store {
+    type Request = StoreRequest;
+    type Error = StoreError;
+
+    fn wrap(store: Box<dyn Store>) -> Box<Self> {
+        store
+    }
+
+    fn convert(request: StoreRequest) -> StoreRequest {
+        request
+    }
+
+    fn run(&self, request: &StoreRequest) -> StoreResult {
+        self.execute(request)
+    }
+}
+
+/// A function that selects the store requests to fail, and returns their error.
+type Failure<S> = fn(&<S as StoreInterface>::Request) -> Option<<S as StoreInterface>::Error>;
+
+/// The fields and the other methods of a [`TestCluster`].
+pub struct ScriptedCluster<S: StoreInterface + ?Sized> {
     engine_factory: EngineFactory,
     /// The storage of all nodes, including those that are down.
     pub stores: MemoryStores,
     /// The running nodes, each with its store.
-    pub nodes: BTreeMap<NodeId, (Node, Box<dyn Store>)>,
+    pub nodes: BTreeMap<NodeId, (Node, Box<S>)>,
     /// The cluster state after all commands in the metadata log.
     pub cluster: Cluster,
     /// The simulated monotonic time in microseconds.
@@ -51,15 +89,15 @@ pub struct MiniCluster {
     pub clock_offsets_ms: BTreeMap<NodeId, i64>,
     /// The links that are down, as (sender, receiver) pairs.
     pub cut: BTreeSet<(NodeId, NodeId)>,
-    /// The messages sent over links that were down. [`MiniCluster::deliver`] can deliver them late.
+    /// The messages sent over links that were down. [`Self::deliver`] can deliver them late.
     pub held: Vec<Sent>,
     /// If `Some`, collects the messages sent over working links.
     pub sent: Option<Vec<Sent>>,
     /// Per node, a function that selects the store requests to fail and returns their error.
-    pub failing: BTreeMap<NodeId, fn(&StoreRequest) -> Option<StoreError>>,
+    pub failing: BTreeMap<NodeId, Failure<S>>,
     /// Per node, a function that selects the store requests that hang. They have no effect and
     /// never complete.
-    pub stuck: BTreeMap<NodeId, fn(&StoreRequest) -> bool>,
+    pub stuck: BTreeMap<NodeId, fn(&S::Request) -> bool>,
     /// If `Some`, the metadata log is unreachable and the nodes' proposals are queued here.
     pub proposed: Option<Vec<Command>>,
     /// The total size of all messages sent over working links.
@@ -68,31 +106,70 @@ pub struct MiniCluster {
     pub message_count: u64,
     /// The size of the largest message sent over a working link.
     pub message_bytes_max: usize,
-    pending_actions: VecDeque<(NodeId, Action)>,
+    pending_outputs: VecDeque<(NodeId, Output)>,
     responses: BTreeMap<RequestId, Response>,
-    ordered_responses: BTreeMap<RequestId, OrderedResponse>,
-    substitute_counts: BTreeMap<RequestId, u8>,
     last_request: u64,
 }
 
-impl std::fmt::Debug for MiniCluster {
+impl<S: StoreInterface + ?Sized> std::fmt::Debug for ScriptedCluster<S> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let nodes: Vec<&Node> = self.nodes.values().map(|(node, _)| node).collect();
-        f.debug_struct("MiniCluster").field("nodes", &nodes).finish_non_exhaustive()
+        f.debug_struct("TestCluster").field("nodes", &nodes).finish_non_exhaustive()
     }
 }
 
-impl MiniCluster {
+impl TestCluster {
     /// Starts a cluster of `node_count` nodes with equal weights in one rack. Node ids start at 1.
-    /// `engine_factory` is [`create_engine`](crate::node::create_engine), or a function that also
+    /// `create_engine` is [`builtin_engine`](crate::node::builtin_engine), or a function that also
     /// creates custom engines.
-    pub fn new(engine_factory: EngineFactory, node_count: u64) -> MiniCluster {
-        MiniCluster::in_datacenters(engine_factory, &vec!["east"; node_count as usize])
+    pub fn new(create_engine: fn(&str) -> Option<Box<dyn Engine + Send>>, node_count: u64) -> Self {
+        TestCluster::in_datacenters(create_engine, &vec!["east"; node_count as usize])
     }
 
     /// Starts a cluster with one node for each entry of `datacenters`. Node ids start at 1.
-    pub fn in_datacenters(engine_factory: EngineFactory, datacenters: &[&str]) -> MiniCluster {
-        let mut mini = MiniCluster {
+    pub fn in_datacenters(
+        create_engine: fn(&str) -> Option<Box<dyn Engine + Send>>,
+        datacenters: &[&str],
+    ) -> Self {
+        TestCluster::start_nodes(Arc::new(create_engine), datacenters)
+    }
+
+    /// Sends a request to `node` and advances time until it responds.
+    pub fn execute(
+        &mut self,
+        node: impl Into<NodeId>,
+        keyspace: KeyspaceId,
+        request: impl Into<Request>,
+    ) -> Response {
+        let id = self.submit(node, keyspace, request);
+        self.wait(id)
+    }
+
+    /// Sends a request to `node` without advancing time. A point read takes the direct path if it
+    /// can, unless it has a mode or a session token.
+    pub fn submit(
+        &mut self,
+        node: impl Into<NodeId>,
+        keyspace: KeyspaceId,
+        request: impl Into<Request>,
+    ) -> RequestId {
+        self.send_request(node.into(), keyspace, request.into())
+    }
+
+    /// Removes and returns the response to a request, if it has arrived.
+    pub fn take_response(&mut self, id: RequestId) -> Option<Response> {
+        self.remove_response(id)
+    }
+
+    /// Advances time until the response to a request arrives, and returns it.
+    pub fn wait(&mut self, id: RequestId) -> Response {
+        self.await_response(id)
+    }
+}
+
+impl<S: StoreInterface + ?Sized> ScriptedCluster<S> {
+    pub(crate) fn start_nodes(engine_factory: EngineFactory, datacenters: &[&str]) -> Self {
+        let mut mini = ScriptedCluster {
             engine_factory,
             stores: MemoryStores::default(),
             nodes: BTreeMap::new(),
@@ -108,10 +185,8 @@ impl MiniCluster {
             message_bytes: 0,
             message_count: 0,
             message_bytes_max: 0,
-            pending_actions: VecDeque::new(),
+            pending_outputs: VecDeque::new(),
             responses: BTreeMap::new(),
-            ordered_responses: BTreeMap::new(),
-            substitute_counts: BTreeMap::new(),
             last_request: 0,
         };
         for datacenter in datacenters {
@@ -127,11 +202,11 @@ impl MiniCluster {
     /// Creates a keyspace that uses the replication engine `engine` and is named after it. Each
     /// tablet has `replicas` replicas, and concurrent writes become siblings.
     pub fn create(&mut self, engine: &str, replicas: u16, tablets: u32) -> KeyspaceId {
-        self.create_with(MiniCluster::settings(engine, replicas, tablets))
+        self.create_with(Self::settings(engine, replicas, tablets))
     }
 
-    /// Returns the settings that [`MiniCluster::create`] uses, as a base for
-    /// [`MiniCluster::create_with`].
+    /// Returns the settings that [`Self::create`] uses, as a base for
+    /// [`Self::create_with`].
     pub fn settings(engine: &str, replicas: u16, tablets: u32) -> Settings {
         Settings {
             name: engine.to_owned(),
@@ -154,7 +229,7 @@ impl MiniCluster {
     }
 
     /// Applies a command to the metadata log. Nodes learn of the change from
-    /// [`MiniCluster::broadcast_state`] or from each other.
+    /// [`Self::broadcast_state`] or from each other.
     pub fn command(&mut self, command: &Command) -> Outcome {
         let outcome = self.cluster.apply(command);
         outcome.unwrap_or_else(|error| panic!("{command:?}: {error}"))
@@ -179,16 +254,17 @@ impl MiniCluster {
     pub fn broadcast_state(&mut self) {
         let ids: Vec<NodeId> = self.nodes.keys().copied().collect();
         for id in ids {
-            self.step(id, Event::Cluster(self.cluster.clone()));
+            self.step(id, Input::Cluster(self.cluster.clone()));
         }
         self.run_until_idle();
     }
 
     /// Starts a new process on node `id`, which recovers its state from its store.
     pub fn start(&mut self, id: NodeId) {
-        let node = Node::new(id, id.0, self.engine_factory);
-        self.nodes.insert(id, (node, self.stores.open(id)));
-        self.step(id, Event::Time);
+        let create_engine = Arc::clone(&self.engine_factory);
+        let node = Node::with_engines(id, id.0, move |name| create_engine(name));
+        self.nodes.insert(id, (node, S::wrap(self.stores.open_store(id))));
+        self.step(id, Input::Time);
         self.run_until_idle();
     }
 
@@ -196,7 +272,7 @@ impl MiniCluster {
     /// determines which. The other nodes detect the failure only as time advances.
     pub fn stop(&mut self, id: NodeId, loses_power: bool, seed: u64) {
         self.nodes.remove(&id);
-        self.stores.crash(id, loses_power, seed);
+        self.stores.crash_node(id, loses_power, seed);
     }
 
     /// Cuts all links between the nodes in `one` and the nodes in `other`, in both directions.
@@ -208,102 +284,32 @@ impl MiniCluster {
 
     /// Delivers a message, which may be late or a duplicate.
     pub fn deliver(&mut self, from: NodeId, to: NodeId, message: Bytes) {
-        self.step(to, Event::Message { from, message });
+        self.step(to, Input::Message { from, message });
         self.run_until_idle();
     }
 
-    /// Sends a request to `node` and advances time until it responds.
-    pub fn execute(
+    pub(crate) fn send_request(
         &mut self,
-        node: impl Into<NodeId>,
+        node: NodeId,
         keyspace: KeyspaceId,
-        request: impl Into<Request>,
-    ) -> Response {
-        let id = self.submit(node, keyspace, request);
-        self.wait(id)
-    }
-
-    /// Sends a request to `node` without advancing time.
-    pub fn submit(
-        &mut self,
-        node: impl Into<NodeId>,
-        keyspace: KeyspaceId,
-        request: impl Into<Request>,
+        request: Request,
     ) -> RequestId {
-        let node = node.into();
-        assert!(
-            self.nodes.contains_key(&node),
-            "cannot send a request to {node}: the node is down"
-        );
-        self.last_request += 1;
-        let (id, request) = (RequestId(self.last_request), request.into());
-        if let Request::Read(read) = &request
-            && let Some(page) = self.read_directly(node, keyspace, read)
-        {
-            self.responses.insert(id, Response::Read(page));
-            return id;
-        }
-        self.step(node, Event::Request { id, keyspace, request });
-        self.run_until_idle();
-        id
-    }
-
-    /// Like [`MiniCluster::execute`], in the given mode. Also returns the number of substitutes
-    /// that the response counts.
-    pub fn execute_in_mode(
-        &mut self,
-        node: impl Into<NodeId>,
-        keyspace: KeyspaceId,
-        request: impl Into<Request>,
-        mode: QuorumMode,
-    ) -> (Response, u8) {
-        self.last_request += 1;
-        let (id, request) = (RequestId(self.last_request), request.into());
-        self.step_in_mode(node.into(), Event::Request { id, keyspace, request }, mode);
-        self.run_until_idle();
-        (self.wait(id), self.substitute_counts.remove(&id).unwrap_or(0))
-    }
-
-    /// Like [`MiniCluster::execute`], for a transaction, a session read or a request for changes.
-    pub fn execute_ordered(
-        &mut self,
-        node: impl Into<NodeId>,
-        keyspace: KeyspaceId,
-        request: OrderedRequest,
-    ) -> OrderedResponse {
-        let id = self.submit_ordered(node, keyspace, request);
-        self.wait_ordered(id)
-    }
-
-    /// Like [`MiniCluster::submit`], for an ordered request.
-    pub fn submit_ordered(
-        &mut self,
-        node: impl Into<NodeId>,
-        keyspace: KeyspaceId,
-        request: OrderedRequest,
-    ) -> RequestId {
-        let node = node.into();
         assert!(
             self.nodes.contains_key(&node),
             "cannot send a request to {node}: the node is down"
         );
         self.last_request += 1;
         let id = RequestId(self.last_request);
-        self.with_node(node, |node, now, actions| {
-            node.step_ordered(now, (id, keyspace), request, actions)
-        });
+        if let Request::Read(read) = &request
+            && (read.mode, read.session) == (QuorumMode::Default, None)
+            && let Some(page) = self.read_directly(node, keyspace, read)
+        {
+            self.responses.insert(id, Response::Read(page));
+            return id;
+        }
+        self.step(node, Input::Request { id, keyspace, request });
         self.run_until_idle();
         id
-    }
-
-    /// Like [`MiniCluster::take_response`], for an ordered request.
-    pub fn take_ordered_response(&mut self, id: RequestId) -> Option<OrderedResponse> {
-        self.ordered_responses.remove(&id)
-    }
-
-    /// Like [`MiniCluster::wait`], for an ordered request.
-    pub fn wait_ordered(&mut self, id: RequestId) -> OrderedResponse {
-        self.wait_for(id, MiniCluster::take_ordered_response)
     }
 
     /// Tries to serve a read directly from the store, without stepping the node.
@@ -312,9 +318,8 @@ impl MiniCluster {
         let key = read.only_key()?.clone();
         let token = reads.begin(key.stored(), read.level)?;
         let request =
-            StoreRequest::Read(ColumnFamily::Records(keyspace), [key.stored().clone()].into());
-        let StoreResponse::Values(stored) = self.execute_store_request(node, &request)?.ok()?
-        else {
+            StoreRequest::read(ColumnFamily::Records(keyspace), [key.stored().clone()].into());
+        let StoreResponse::Values(stored) = self.execute_store_request(node, request)?.ok()? else {
             return None;
         };
         let stored = stored.first()?.as_deref();
@@ -336,38 +341,29 @@ impl MiniCluster {
             seen: causal_context,
             time,
         }];
-        Some(Page { entries, next: None, replica_count: 1 })
+        Some(Page::new(entries))
     }
 
     /// Executes a store request, applying any configured fault. Returns `None` if it hangs or
     /// the node is down.
-    fn execute_store_request(
-        &self,
-        id: NodeId,
-        request: &StoreRequest,
-    ) -> Option<Result<StoreResponse, StoreError>> {
-        if self.stuck.get(&id).is_some_and(|stuck| stuck(request)) {
+    fn execute_store_request(&self, id: NodeId, request: StoreRequest) -> Option<StoreResult> {
+        let request = S::convert(request);
+        if self.stuck.get(&id).is_some_and(|stuck| stuck(&request)) {
             return None;
         }
         let (_, store) = self.nodes.get(&id)?;
-        let failure = self.failing.get(&id).and_then(|fails| fails(request));
-        Some(failure.map_or_else(|| store.carry_out(request), Err))
+        let failure = self.failing.get(&id).and_then(|fails| fails(&request));
+        Some(failure.map_or_else(|| store.run(&request), |error| Err(error.into())))
     }
 
-    /// Removes and returns the response to a request, if it has arrived.
-    pub fn take_response(&mut self, id: RequestId) -> Option<Response> {
+    pub(crate) fn remove_response(&mut self, id: RequestId) -> Option<Response> {
         self.responses.remove(&id)
     }
 
-    /// Advances time until the response to a request arrives, and returns it.
-    pub fn wait(&mut self, id: RequestId) -> Response {
-        self.wait_for(id, MiniCluster::take_response)
-    }
-
-    fn wait_for<T>(&mut self, id: RequestId, take: fn(&mut Self, RequestId) -> Option<T>) -> T {
+    pub(crate) fn await_response(&mut self, id: RequestId) -> Response {
         let end_us = self.now_us + RESPONSE_TIMEOUT_US;
         loop {
-            if let Some(response) = take(self, id) {
+            if let Some(response) = self.remove_response(id) {
                 return response;
             }
             assert!(self.now_us < end_us, "{id:?} never received a response");
@@ -383,7 +379,7 @@ impl MiniCluster {
             && next_us <= end_us
         {
             self.now_us = self.now_us.max(next_us);
-            self.step(id, Event::Time);
+            self.step(id, Input::Time);
             self.run_until_idle();
         }
         self.now_us = end_us;
@@ -407,73 +403,56 @@ impl MiniCluster {
         Now { steady_us: self.now_us, wall_us }
     }
 
-    fn step(&mut self, id: NodeId, event: Event) {
-        self.step_in_mode(id, event, QuorumMode::Default);
-    }
-
-    fn step_in_mode(&mut self, id: NodeId, event: Event, mode: QuorumMode) {
-        self.with_node(id, |node, now, actions| node.step_in_mode(now, event, mode, actions));
-    }
-
-    /// Runs `step` on a node, and collects its actions and ordered responses.
-    fn with_node(&mut self, id: NodeId, step: impl FnOnce(&mut Node, Now, &mut Vec<Action>)) {
+    fn step(&mut self, id: NodeId, input: Input) {
         let now = self.now(id);
-        // Events for a node that is down are dropped.
+        // Inputs for a node that is down are dropped.
         let Some((node, _)) = self.nodes.get_mut(&id) else { return };
-        let mut actions = Vec::new();
-        step(node, now, &mut actions);
-        for (request, response) in node.take_ordered_responses() {
-            let earlier = self.ordered_responses.insert(request, response);
-            assert_eq!(earlier, None, "a request received 2 responses");
-        }
-        for action in actions {
-            if let Action::Answer { request, .. } = action
-                && let count @ 1.. = node.substitute_count(request)
-            {
-                self.substitute_counts.insert(request, count);
-            }
-            self.pending_actions.push_back((id, action));
-        }
+        let mut outputs = Vec::new();
+        node.process(now, [input], &mut outputs);
+        self.pending_outputs.extend(outputs.into_iter().map(|output| (id, output)));
     }
 
-    /// Executes the nodes' actions until the queue is empty.
+    /// Executes the nodes' outputs until the queue is empty.
     fn run_until_idle(&mut self) {
         let mut step_count = 0;
-        while let Some((id, action)) = self.pending_actions.pop_front() {
+        while let Some((id, output)) = self.pending_outputs.pop_front() {
             step_count += 1;
             assert!(
                 step_count < STEP_COUNT_MAX,
-                "livelock: the nodes keep producing actions without time advancing"
+                "livelock: the nodes keep producing outputs without time advancing"
             );
-            match action {
-                Action::Send { to, message } if self.cut.contains(&(id, to)) => {
+            match output {
+                Output::Send { to, message } if self.cut.contains(&(id, to)) => {
                     self.held.push((id, to, message));
                 }
-                Action::Send { to, message } => {
+                Output::Send { to, message } => {
                     self.message_count += 1;
                     self.message_bytes_max = self.message_bytes_max.max(message.len());
                     self.message_bytes += message.len() as u64;
                     if let Some(sent) = &mut self.sent {
                         sent.push((id, to, message.clone()));
                     }
-                    self.step(to, Event::Message { from: id, message });
+                    self.step(to, Input::Message { from: id, message });
                 }
-                Action::Store { ticket, call } => {
-                    if let Some(reply) = self.execute_store_request(id, &call) {
-                        self.step(id, Event::Stored { ticket, reply });
+                Output::Store { ticket, request: call } => {
+                    if let Some(reply) = self.execute_store_request(id, call) {
+                        self.step(id, Input::Stored { ticket, result: reply });
                     }
                 }
-                Action::Answer { request, answer: response } => {
+                Output::Respond { id: request, response } => {
                     assert_eq!(
                         self.responses.insert(request, response),
                         None,
                         "a request received 2 responses"
                     );
                 }
-                Action::Propose(command) => match &mut self.proposed {
+                Output::Propose(command) => match &mut self.proposed {
                     Some(proposed) => proposed.push(command),
                     None => self.propose(&command),
                 },
+                Output::Redirect { .. } | Output::Wake(_) => {
+                    unreachable!("the node is not divided")
+                }
             }
         }
     }

@@ -36,7 +36,7 @@ pub(super) fn options_of(family: ColumnFamily, records: &KeyspaceOptions) -> Key
     let mut options = records.clone();
     match family {
         ColumnFamily::Records(_) => return options,
-        ColumnFamily::Sums(_) => {
+        ColumnFamily::LeafDigests(_) => {
             options.merge_operator = Some(Counter.name().to_owned());
             // Every write adds a few bytes here, and reads scan whole tablets. Filters would be
             // useless, and less frequent compactions each combine more merge operands.
@@ -44,7 +44,7 @@ pub(super) fn options_of(family: ColumnFamily, records: &KeyspaceOptions) -> Key
             options.compression.fill(Compression::None);
             options.level0_tables = DIGEST_LEVEL0_TABLES;
         }
-        ColumnFamily::Graves(_) | ColumnFamily::System => {}
+        ColumnFamily::EngineState(_) | ColumnFamily::System => {}
     }
     without_blobs(options)
 }

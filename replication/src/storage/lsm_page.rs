@@ -49,7 +49,7 @@ fn read_within(
     budget_bytes: usize,
 ) -> Result<Option<StoreResponse>, Error> {
     let is_records = matches!(family, ColumnFamily::Records(_));
-    let is_digests = matches!(family, ColumnFamily::Sums(_));
+    let is_digests = matches!(family, ColumnFamily::LeafDigests(_));
     // Readers keep single entries of the other column families, which would pin a shared buffer.
     let shares_buffers = is_records || is_digests;
     let options = ReadOptions {

@@ -1,21 +1,21 @@
-//! The interface between a node and its replication engines, and the types of client requests and
-//! responses.
+//! The interface between a node and its replication engines.
 //!
 //! An [`Engine`] serves one keyspace on one node. It is a state machine whose inputs are client
 //! requests, messages from the same keyspace's engines on other nodes, store responses and timers.
 //! Each call receives an [`EngineContext`], which provides the time, the cluster state and the
-//! reachability of peers, and collects the actions to perform. An engine never blocks, reads a
+//! reachability of peers, and collects the [`Output`]s. An engine never blocks, reads a
 //! clock or does I/O, so a whole cluster can run deterministically in one thread.
 //!
 //! An engine declares its [`Capabilities`]. The node rejects requests that need an unsupported
-//! feature before they reach the engine. `tests/custom_engine.rs` has a minimal custom engine that
-//! runs on [`MiniCluster`](crate::sim::MiniCluster).
+//! feature before they reach the engine. [`TestCluster`](crate::sim::TestCluster) runs an engine
+//! without processes.
 //!
 //! An engine must:
 //!
 //! 1. **Respond to each request exactly once.** If it waits for other nodes, it enforces the
 //!    request's `timeout_ms` itself with [`EngineContext::wake_after`].
-//! 2. **Enforce the size limits.** A write must pass [`Write::check`] before it has any effect.
+//! 2. **Enforce the size limits.** A write from another node must pass [`Request::check`] before it
+//!    has any effect.
 //! 3. **Report incoming tablets.** If this node is one of a tablet's
 //!    [`copying`](crate::cluster::Tablet::copying) replicas, the engine proposes
 //!    [`Command::Copied`](crate::cluster::Command::Copied) once it has the data. An engine that
@@ -25,29 +25,16 @@
 //!    level.
 //!
 //! An engine stores its data in [`ColumnFamily::Records`], and anything else, such as a log, in
-//! [`ColumnFamily::engine_state`]. Both are deleted with the keyspace.
+//! [`ColumnFamily::EngineState`]. Both are deleted with the keyspace.
 //!
 //! The process can crash at any time. All state outside the store is then lost, and `start` is
 //! called on a new engine.
 
 mod context;
-mod ordered;
-mod request;
-mod response;
 mod sharding;
 mod shared;
 
-pub use context::{Action, EngineContext, Identity, Now, RequestId, Ticket, Timers};
-pub use ordered::{
-    CHANGES_WAIT_MS_MAX, ChangePage, ChangesRequest, Condition, Expectation, KeyChange, LogHint,
-    OrderedRequest, OrderedResponse, RESULT_BYTES_MAX, Step, TRANSACTION_BYTES_MAX, Transaction,
-    TransactionResult, Verdict, Version, VersionedValue,
-};
-pub use request::{
-    ENTRY_COUNT_MAX, Entry, Level, PAGE_BYTES_MAX, QuorumMode, Read, ReadTarget, Request,
-    VALUE_BYTES_MAX, WRITE_BYTES_MAX, Write,
-};
-pub use response::{Page, ReadEntry, RequestError, Response, Value, WriteReceipt};
+pub use context::{EngineContext, Identity, Now, Output, RequestId, Ticket, Timers};
 pub use sharding::{MessageClassifier, MessageSubject, SHARD_COUNT_MAX};
 
 pub(crate) use context::put_envelope;
@@ -55,30 +42,35 @@ pub(crate) use sharding::{ShardPosition, shard_of_id, shard_of_tablet};
 pub(crate) use shared::SharedState;
 
 use crate::base::ids::{Epoch, NodeId};
-use crate::store::{ColumnFamily, Span, StoreError, StoreResponse};
+use crate::request::{Level, Request};
+use crate::storage::{ColumnFamily, Span, StoreResult};
 use crate::version::RecordView;
 use bytes::Bytes;
 use std::sync::Arc;
 
-// Former names, kept so that existing programs still compile.
-#[doc(hidden)]
-pub use self::{
-    EngineContext as Scope, ReadEntry as Found, ReadTarget as What, RequestError as Refusal,
-    Response as Answer, WriteReceipt as Receipt,
-};
-
 /// The optional features that an engine supports.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
+#[non_exhaustive]
 pub struct Capabilities {
-    /// Concurrent writes are kept as siblings, and a write with a causal context ([`Entry::seen`])
-    /// replaces the values that the context covers.
+    /// Concurrent writes are kept as siblings, and a write with a causal context replaces the
+    /// values that the context covers.
     pub siblings: bool,
     /// Requests at [`Level::Linearizable`].
     pub linearizable: bool,
     /// Requests at [`Level::LocalQuorum`] and [`Level::EachQuorum`].
     pub datacenters: bool,
-    /// Ordered range scans ([`ReadTarget::Span`]).
+    /// Ordered range scans. The engine must respect the byte limit of a page, and may ignore its
+    /// other limits.
     pub scans: bool,
+    /// Scans from the end of their range.
+    pub reverse_scans: bool,
+    /// Requests in [`QuorumMode::Sloppy`](crate::request::QuorumMode::Sloppy).
+    pub sloppy_quorums: bool,
+    /// [`Request::Group`].
+    pub groups: bool,
+    /// The writes of a tablet have a total order, which [`Request::Transaction`],
+    /// [`Request::Changes`] and reads with a session token require.
+    pub versions: bool,
 }
 
 /// A fast path for point reads that bypasses the node's state machine. Any number of threads can
@@ -89,7 +81,7 @@ pub struct Capabilities {
 /// [`DirectReads::end`]. If either call returns `None`, or the store fails or is slow, the caller
 /// submits a normal request to the node, which can use other replicas and handle siblings.
 ///
-/// Keys are in their [stored encoding](crate::store::Key::stored).
+/// Keys are in their [stored encoding](crate::storage::Key::stored).
 pub trait DirectReads: std::fmt::Debug + Send + Sync {
     /// Returns a token for `end`, or `None` if this replica cannot serve the read alone at `level`.
     fn begin(&self, key: &[u8], level: Level) -> Option<u32>;
@@ -106,6 +98,9 @@ pub trait DirectReads: std::fmt::Debug + Send + Sync {
     ) -> Option<RecordView<'a>>;
 }
 
+/// Creates a replication engine by name. Returns `None` for an unknown name.
+pub(crate) type EngineFactory = Arc<dyn Fn(&str) -> Option<Box<dyn Engine + Send>> + Send + Sync>;
+
 /// A replication engine: the protocol that replicates one keyspace, as it runs on one node.
 pub trait Engine: std::fmt::Debug {
     /// Returns the optional features that the engine supports.
@@ -120,65 +115,19 @@ pub trait Engine: std::fmt::Debug {
         None
     }
 
-    /// Returns whether the engine understands [`ReadTarget::page_limits`]. By default, it receives
-    /// only byte limits, and the node rejects reverse scans.
-    fn supports_page_limits(&self) -> bool {
-        false
-    }
-
     /// Starts the engine. Called once, before it receives any event.
     fn start(&mut self, cx: &mut EngineContext<'_>);
 
-    /// Handles a client request. The engine must call [`EngineContext::respond`] for it exactly
-    /// once.
+    /// Handles a client request that has passed [`Request::check`] and needs only the engine's
+    /// capabilities. The engine must call [`EngineContext::send_response`] for it exactly once.
     fn request(&mut self, cx: &mut EngineContext<'_>, id: RequestId, request: Request);
-
-    /// Like [`Engine::request`], with an explicit mode. The default rejects sloppy requests and
-    /// groups.
-    fn request_in_mode(
-        &mut self,
-        cx: &mut EngineContext<'_>,
-        id: RequestId,
-        request: Request,
-        mode: QuorumMode,
-    ) {
-        let feature = match mode {
-            QuorumMode::Default | QuorumMode::Strict => return self.request(cx, id, request),
-            QuorumMode::Sloppy => "sloppy quorums",
-            QuorumMode::Group => "groups of writes",
-        };
-        let detail = format!("the replication engine of this keyspace does not support {feature}");
-        cx.respond_error(id, RequestError::invalid(detail));
-    }
-
-    /// Handles a request that has passed [`OrderedRequest::check`]. The engine must call
-    /// [`EngineContext::respond_ordered`] for it exactly once. The default rejects it.
-    fn ordered_request(
-        &mut self,
-        cx: &mut EngineContext<'_>,
-        id: RequestId,
-        _request: OrderedRequest,
-    ) {
-        let settings = cx.keyspace().settings();
-        let detail = format!(
-            "keyspace {:?} uses the replication engine {:?}, which has no versions, conditions, \
-             counters, transactions or watches; create a keyspace with `--engine raft` for these",
-            settings.name, settings.engine
-        );
-        cx.respond_ordered(id, OrderedResponse::Refused(RequestError::invalid(detail)));
-    }
 
     /// Handles a message from this keyspace's engine on another node. `epoch` is the sender's epoch
     /// at the time of sending. Messages may be lost, delayed or duplicated.
     fn receive(&mut self, cx: &mut EngineContext<'_>, from: NodeId, epoch: Epoch, message: Bytes);
 
-    /// Handles the response to the [`EngineContext::store`] request that was made with `token`.
-    fn stored(
-        &mut self,
-        cx: &mut EngineContext<'_>,
-        token: u64,
-        response: Result<StoreResponse, StoreError>,
-    );
+    /// Handles the result of the [`EngineContext::request_store`] call with this `token`.
+    fn stored(&mut self, cx: &mut EngineContext<'_>, token: u64, result: StoreResult);
 
     /// Handles the expiry of a timer set with [`EngineContext::wake_after`]. It may be slightly
     /// late.

@@ -42,12 +42,6 @@ use bytes::Bytes;
 use smallvec::SmallVec;
 use xxhash_rust::xxh3::xxh3_64;
 
-// Former names, kept so that existing programs still compile.
-#[doc(hidden)]
-pub use self::{
-    ColumnFamily as Table, StoreRequest as Call, StoreResponse as Reply, matches_hashes as are_held,
-};
-
 /// The encoded size from which the server stores a record in a blob file. Below it, the copy of the
 /// head in the table would be too large a part of the record.
 pub const LARGE_RECORD_BYTES: u32 = 2048;
@@ -58,16 +52,17 @@ pub const RECORD_HEAD_BYTES: u16 = 384;
 
 /// Names a sorted key-value map within the store.
 #[derive(Clone, Copy, Debug, Eq, Hash, Ord, PartialEq, PartialOrd)]
+#[non_exhaustive]
 pub enum ColumnFamily {
     /// A keyspace's data. Maps each encoded [`Key`] to an encoded
     /// [`Record`](crate::version::Record), or to a plain value for the `local` replication engine.
     Records(KeyspaceId),
     /// A keyspace's Merkle leaf digests, which anti-entropy compares. Each is the sum of the hashes
     /// of the records in a [`Leaf`], and is updated only with [`Change::Add`].
-    Sums(KeyspaceId),
-    /// A keyspace's tombstone index: the keys of records that are deleted or will expire, and can
-    /// eventually be purged.
-    Graves(KeyspaceId),
+    LeafDigests(KeyspaceId),
+    /// The other state of a keyspace's engine, which chooses the keys. The `raft` engine keeps its
+    /// log there, and the `quorum` engine its tombstone index.
+    EngineState(KeyspaceId),
     /// The node's own state: its [incarnation](crate::version::Incarnation) number, its
     /// [watermarks](crate::version::Watermark), the hints for hinted handoff and the last known
     /// cluster state.
@@ -75,10 +70,19 @@ pub enum ColumnFamily {
 }
 
 impl ColumnFamily {
-    /// Returns the column family for an engine's own state in a keyspace, such as its log. The
-    /// engine chooses the keys. The `quorum` engine keeps its tombstone index there.
-    pub const fn engine_state(keyspace: KeyspaceId) -> ColumnFamily {
-        ColumnFamily::Graves(keyspace)
+    /// Returns the keyspace that the column family belongs to, or `None` for `System`.
+    pub fn keyspace(self) -> Option<KeyspaceId> {
+        match self {
+            ColumnFamily::Records(id)
+            | ColumnFamily::LeafDigests(id)
+            | ColumnFamily::EngineState(id) => Some(id),
+            ColumnFamily::System => None,
+        }
+    }
+
+    /// Returns all column families of a keyspace.
+    pub(crate) fn all_of(id: KeyspaceId) -> [ColumnFamily; 3] {
+        [ColumnFamily::Records(id), ColumnFamily::LeafDigests(id), ColumnFamily::EngineState(id)]
     }
 }
 
@@ -87,12 +91,13 @@ pub type Keys = SmallVec<[Bytes; 1]>;
 
 /// One change within a write.
 #[derive(Clone, Debug, Eq, PartialEq)]
+#[non_exhaustive]
 pub enum Change {
     /// Sets the value of a key: `Put(column family, key, value)`.
     Put(ColumnFamily, Bytes, Bytes),
     /// Deletes a key: `Delete(column family, key)`.
     Delete(ColumnFamily, Bytes),
-    /// Adds a delta to a Merkle leaf digest in [`ColumnFamily::Sums`] without reading it, like a
+    /// Adds a delta to a Merkle leaf digest in [`ColumnFamily::LeafDigests`] without reading it, like a
     /// RocksDB merge: `Add(keyspace, leaf, delta)`. The digest is a little-endian 64-bit integer
     /// that starts at 0 and wraps around.
     Add(KeyspaceId, Leaf, i64),
@@ -100,15 +105,28 @@ pub enum Change {
     DeleteSpan(ColumnFamily, Span),
 }
 
+/// How much a [`StoreRequest::Read`] has to return. A store may always return more.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+#[non_exhaustive]
+pub enum ReadLimit {
+    /// All values, whole.
+    None,
+    /// All values, but only the start of a large one if the rest is expensive to read. The caller
+    /// must prevent concurrent changes to the keys.
+    Heads,
+    /// The values of as many of the first keys as fit in this many bytes, like RocksDB's
+    /// `value_size_soft_limit`.
+    Bytes(usize),
+}
+
 /// A read or write that the driver executes on the store.
 #[derive(Clone, Debug, Eq, PartialEq)]
+#[non_exhaustive]
 pub enum StoreRequest {
     /// Reads the values of the keys from one consistent snapshot.
-    Read(ColumnFamily, Keys),
-    /// Scans a key range: `Scan(column family, range, byte limit)`. Reads entries from the start of
-    /// the range until their size reaches the limit. Returns at least one entry unless the range is
-    /// empty. The limit may be an encoded [`PageLimits`].
-    Scan(ColumnFamily, Span, usize),
+    Read(ColumnFamily, Keys, ReadLimit),
+    /// Reads one page of a key range. Returns at least one entry unless the range is empty.
+    Scan(ColumnFamily, Span, PageLimits),
     /// Applies changes atomically.
     Write {
         /// The changes, applied in order.
@@ -124,11 +142,10 @@ pub enum StoreRequest {
     /// values first have to be read from disk. The caller must prevent concurrent changes to the
     /// keys.
     ///
-    /// A store may be configured to compare and return only the start of a large value here, if the
-    /// rest is expensive to read. See [`StoreRequest::read_heads`].
+    /// It compares and returns the values that a read with [`ReadLimit::Heads`] returns.
     WriteIf {
         /// The column family that contains `keys`.
-        table: ColumnFamily,
+        family: ColumnFamily,
         /// The keys whose values are compared.
         keys: Keys,
         /// For each key, the expected hash of its value, as computed by [`hash_of`].
@@ -139,20 +156,16 @@ pub enum StoreRequest {
 }
 
 impl StoreRequest {
-    /// Returns a read that may yield only the start of each large value. It is a
-    /// [`StoreRequest::WriteIf`] whose condition never holds, so every store supports it.
+    /// Returns a read of whole values.
     #[inline]
-    pub fn read_heads(table: ColumnFamily, keys: Keys) -> StoreRequest {
-        if keys.is_empty() {
-            return StoreRequest::Read(table, keys);
-        }
-        StoreRequest::WriteIf { table, keys, hashes: SmallVec::new(), changes: Vec::new() }
+    pub fn read(family: ColumnFamily, keys: Keys) -> StoreRequest {
+        StoreRequest::Read(family, keys, ReadLimit::None)
     }
 
     /// Returns a scan of leaf digests within one tablet, which the store may add up.
     pub(crate) fn sum_digests(keyspace: KeyspaceId, leaves: Span) -> StoreRequest {
         let limits = PageLimits { reads_heads: true, ..PageLimits::bytes(1 << 20) };
-        StoreRequest::Scan(ColumnFamily::Sums(keyspace), leaves, limits.to_byte_limit())
+        StoreRequest::Scan(ColumnFamily::LeafDigests(keyspace), leaves, limits)
     }
 }
 
@@ -173,6 +186,7 @@ pub fn matches_hashes(values: &[Option<Bytes>], hashes: &[u64]) -> bool {
 
 /// The result of a successful [`StoreRequest`].
 #[derive(Clone, Debug, Eq, PartialEq)]
+#[non_exhaustive]
 pub enum StoreResponse {
     /// The values for a [`StoreRequest::Read`] in request order, or for a [`StoreRequest::WriteIf`]
     /// that changed nothing.
@@ -191,20 +205,24 @@ pub enum StoreResponse {
 /// Why a store request failed. A failed write may still take effect: at once if only its sync has
 /// failed, and otherwise when the store is reopened.
 #[derive(Clone, Copy, Debug, Eq, PartialEq, thiserror::Error)]
+#[non_exhaustive]
 pub enum StoreError {
     /// The disk is full. Later requests may succeed once space is freed.
     #[error("the disk is full")]
     NoSpace,
     /// The data is corrupt. A replica never returns such data or copies it to other replicas.
     #[error("the stored data is corrupt")]
-    Damaged,
+    Corruption,
     /// The store is unusable until it is reopened.
     #[error("the store has failed")]
     Failed,
 }
 
+/// The result of a [`StoreRequest`].
+pub type StoreResult = Result<StoreResponse, StoreError>;
+
 /// The storage engine that holds a node's replicated data.
 pub trait Store {
     /// Executes a request and blocks until it completes.
-    fn carry_out(&self, request: &StoreRequest) -> Result<StoreResponse, StoreError>;
+    fn execute(&self, request: &StoreRequest) -> StoreResult;
 }

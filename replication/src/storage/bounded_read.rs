@@ -1,25 +1,18 @@
 //! Point reads that stop at a size limit, like RocksDB's `value_size_soft_limit`.
-//!
-//! [`StoreRequest`] is a released type that has no field for a limit, so a bounded read is a
-//! [`StoreRequest::Read`] whose last key is a marker. A store that takes the marker for a key
-//! returns all values, which is also correct.
 
-use super::{ColumnFamily, Keys, StoreRequest};
+use super::{ColumnFamily, Keys, ReadLimit, StoreRequest};
 use bytes::Bytes;
 
 /// The total size of the values that a bounded read yields.
 pub(crate) const READ_BYTES_MAX: usize = 48 << 20;
 /// The number of values that a bounded read loads at a time, and so the most that it loads in vain.
 const LOAD_COUNT_MAX: usize = 4;
-/// No record has this key, because its partition key is empty.
-const MARKER: &[u8] = b"\xff\xff\xff\xff\xff\xff\xff\xff\0bounded";
 
 /// Returns a bounded read of `keys`. Pass the values of its response to [`trim`].
-pub(crate) fn request(family: ColumnFamily, mut keys: Keys) -> StoreRequest {
-    if keys.len() > LOAD_COUNT_MAX {
-        keys.push(Bytes::from_static(MARKER));
-    }
-    StoreRequest::Read(family, keys)
+pub(crate) fn request(family: ColumnFamily, keys: Keys) -> StoreRequest {
+    let is_bounded = keys.len() > LOAD_COUNT_MAX;
+    let limit = if is_bounded { ReadLimit::Bytes(READ_BYTES_MAX) } else { ReadLimit::None };
+    StoreRequest::Read(family, keys, limit)
 }
 
 /// Returns the values of as many of the first `key_count` keys as fit in [`READ_BYTES_MAX`].
@@ -33,19 +26,14 @@ pub(crate) fn trim(mut values: Vec<Option<Bytes>>, key_count: usize) -> Vec<Opti
     values
 }
 
-/// Returns the keys of a read without the marker, or `None` if the read is not bounded.
-#[cfg(feature = "lsm")]
-pub(super) fn strip_marker(keys: &[Bytes]) -> Option<&[Bytes]> {
-    keys.split_last().filter(|(last, _)| *last == MARKER).map(|(_, keys)| keys)
-}
-
-/// Reads `keys` as of `snapshot` until their values exceed the limit. `has_blobs` must be true only
+/// Reads `keys` as of `snapshot` until their values exceed `bytes_max`. `has_blobs` must be true only
 /// if the keyspace stores its large values in blob files.
 #[cfg(feature = "lsm")]
 pub(super) async fn read(
     keyspace: treering_lsm::Keyspace,
     snapshot: treering_lsm::Snapshot,
     keys: Vec<Bytes>,
+    bytes_max: usize,
     has_blobs: bool,
 ) -> Result<Vec<Option<Bytes>>, treering_lsm::Error> {
     use treering_lsm::{Cached, ReadOptions};
@@ -75,7 +63,7 @@ pub(super) async fn read(
             }
         };
         bytes += value.as_ref().map_or(0, |value| value.len());
-        if bytes > READ_BYTES_MAX {
+        if bytes > bytes_max {
             break;
         }
         values.push(value.map(Bytes::from_owner));

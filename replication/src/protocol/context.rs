@@ -1,11 +1,9 @@
 //! The inputs and outputs of one step of a replication engine.
 //!
 //! An engine does no I/O. It reads the time and the cluster state from an [`EngineContext`], and
-//! queues [`Action`]s there. The *driver* (the server or the simulator) performs them.
+//! queues [`Output`]s there. The *driver* (the server or the simulator) performs them.
 
-use super::{
-    OrderedResponse, RequestError, Response, ShardPosition, SharedState, Write, shard_of_tablet,
-};
+use super::{ShardPosition, SharedState, shard_of_tablet};
 use crate::balance::{KeyspaceTraffic, Traffic};
 use crate::base::arena::BytesArena;
 use crate::base::budget::Budgets;
@@ -14,7 +12,8 @@ use crate::base::ids::{Epoch, KeyspaceId, NodeId, TabletId};
 use crate::base::time::Timestamp;
 use crate::cluster::{Cluster, Command, Keyspace, ReplicaSet};
 use crate::membership::{CounterHistory, Peers, SKEW_MAX_MS};
-use crate::store::{StoreError, StoreRequest, StoreResponse};
+use crate::request::{RequestError, Response, Write};
+use crate::storage::{StoreRequest, StoreResponse, StoreResult};
 use crate::version::{Conflict, Dot, Incarnation};
 use bytes::Bytes;
 use std::cmp::Reverse;
@@ -57,31 +56,43 @@ pub struct Ticket {
 
 /// An operation that the node's driver must perform.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Action {
+#[non_exhaustive]
+pub enum Output {
     /// Sends a message to another node. Delivery is not guaranteed.
     Send {
         /// The recipient.
         to: NodeId,
-        /// The bytes to pass to [`Node::step`](crate::node::Node::step) on the recipient.
+        /// The bytes for the recipient's [`Input::Message`](crate::node::Input::Message).
         message: Bytes,
     },
-    /// Executes a store request, and passes the response to the node with the same id. A node's
+    /// Executes a store request, and passes the result to the same shard with the ticket. A shard's
     /// store requests must be executed in order.
     Store {
         /// The id of the store request.
         ticket: Ticket,
         /// The store request to execute.
-        call: StoreRequest,
+        request: StoreRequest,
     },
     /// Sends a response to a client.
-    Answer {
+    Respond {
         /// The request that has completed.
-        request: RequestId,
+        id: RequestId,
         /// The response.
-        answer: Response,
+        response: Response,
     },
     /// Proposes a command to the metadata log. It may be dropped if the log is unreachable.
     Propose(Command),
+    /// Passes an [`Input::Message`](crate::node::Input::Message) to another shard of this node.
+    Redirect {
+        /// The index of that shard.
+        shard: usize,
+        /// The node that sent the message.
+        from: NodeId,
+        /// The message.
+        message: Bytes,
+    },
+    /// Passes an [`Input::Time`](crate::node::Input::Time) to the shard with this index.
+    Wake(usize),
 }
 
 /// The node's current [`Incarnation`] and write counter, from which it assigns a unique id (a
@@ -174,7 +185,7 @@ impl Timers {
     }
 }
 
-/// The environment of one step of an engine: the node's state, and methods that queue [`Action`]s.
+/// The environment of one step of an engine: the node's state, and methods that queue [`Output`]s.
 #[derive(Debug)]
 pub struct EngineContext<'a> {
     /// The time of this step.
@@ -205,12 +216,9 @@ pub struct EngineContext<'a> {
     pub(crate) shared: &'a SharedState,
     pub(crate) timers: &'a mut Timers,
     pub(crate) budgets: &'a Budgets,
-    pub(crate) substitute_counts: &'a mut Vec<(RequestId, u8)>,
-    pub(crate) ordered_responses: &'a mut Vec<(RequestId, OrderedResponse)>,
     pub(crate) traffic: &'a mut Traffic,
-    pub(crate) passed_on: &'a mut Vec<(usize, NodeId, Bytes)>,
     pub(crate) arena: &'a mut BytesArena,
-    pub(crate) actions: &'a mut Vec<Action>,
+    pub(crate) outputs: &'a mut Vec<Output>,
 }
 
 impl<'a> EngineContext<'a> {
@@ -252,7 +260,7 @@ impl<'a> EngineContext<'a> {
         put_envelope(&mut bytes, epoch, self.id);
         bytes.extend_from_slice(message);
         let shard = shard_of_tablet(self.id, tablet, self.shard.count);
-        self.passed_on.push((shard, from, bytes.into()));
+        self.outputs.push(Output::Redirect { shard, from, message: bytes.into() });
     }
 
     /// Returns the recorder for the requests that this node serves as a replica. Load balancing
@@ -266,7 +274,7 @@ impl<'a> EngineContext<'a> {
     pub(crate) fn count_read<'k>(
         &mut self,
         keys: impl IntoIterator<Item = &'k Bytes>,
-        response: &Result<StoreResponse, StoreError>,
+        response: &StoreResult,
     ) {
         let mut traffic = self.traffic();
         match response {
@@ -370,7 +378,7 @@ impl<'a> EngineContext<'a> {
         });
         for to in nodes {
             debug_assert_ne!(to, self.node, "a node must not send messages to itself");
-            self.actions.push(Action::Send { to, message: message.clone() });
+            self.outputs.push(Output::Send { to, message: message.clone() });
         }
     }
 
@@ -382,9 +390,9 @@ impl<'a> EngineContext<'a> {
 
     /// Queues a store request. The response arrives in [`Engine::stored`](super::Engine::stored)
     /// with `token`.
-    pub fn store(&mut self, token: u64, request: StoreRequest) {
+    pub fn request_store(&mut self, token: u64, request: StoreRequest) {
         let ticket = Ticket { keyspace: Some(self.id), token };
-        self.actions.push(Action::Store { ticket, call: request });
+        self.outputs.push(Output::Store { ticket, request });
     }
 
     /// Sets a timer that calls [`Engine::wake`](super::Engine::wake) with `token` after `after_us`.
@@ -394,31 +402,13 @@ impl<'a> EngineContext<'a> {
     }
 
     /// Sends the response to a client request.
-    pub fn respond(&mut self, request: RequestId, response: Response) {
-        self.actions.push(Action::Answer { request, answer: response });
-    }
-
-    /// Sends the response to an [`OrderedRequest`](super::OrderedRequest).
-    pub fn respond_ordered(&mut self, request: RequestId, response: OrderedResponse) {
-        self.ordered_responses.push((request, response));
-    }
-
-    /// Sends a response for which `substitute_count` substitutes were counted.
-    pub(crate) fn respond_counting(
-        &mut self,
-        request: RequestId,
-        response: Response,
-        substitute_count: u8,
-    ) {
-        if substitute_count > 0 {
-            self.substitute_counts.push((request, substitute_count));
-        }
-        self.respond(request, response);
+    pub fn send_response(&mut self, id: RequestId, response: Response) {
+        self.outputs.push(Output::Respond { id, response });
     }
 
     /// Responds to a client request with an error.
     pub fn respond_error(&mut self, request: RequestId, error: RequestError) {
-        self.respond(request, Response::Refused(error));
+        self.send_response(request, Response::Error(error));
     }
 
     /// Reports every tablet that is migrating to this node as copied.
@@ -433,14 +423,14 @@ impl<'a> EngineContext<'a> {
         });
         let accepted = incoming.map(|(tablet, state)| {
             let since = state.members().since;
-            Action::Propose(Command::Copied { keyspace, tablet, node, since })
+            Output::Propose(Command::Copied { keyspace, tablet, node, since })
         });
-        self.actions.extend(accepted);
+        self.outputs.extend(accepted);
     }
 
     /// Proposes a change to the cluster state.
     pub fn propose(&mut self, command: Command) {
-        self.actions.push(Action::Propose(command));
+        self.outputs.push(Output::Propose(command));
     }
 }
 

@@ -1,7 +1,7 @@
 //! Computes the roots of a store's Merkle trees, so that replicas can be compared without reading
 //! their records.
 
-use super::{ColumnFamily, Leaf, Span, Store, StoreError, StoreRequest, StoreResponse};
+use super::{ColumnFamily, Leaf, PageLimits, Span, Store, StoreError, StoreRequest, StoreResponse};
 use crate::base::ids::KeyspaceId;
 use crate::base::token::Tablets;
 
@@ -19,15 +19,19 @@ pub fn roots(store: &impl Store, id: KeyspaceId, tablets: Tablets) -> Result<Vec
     let mut roots = vec![0u64; tablets.count() as usize];
     let mut remaining_span = Some(Span { start: bytes::Bytes::new(), end: None });
     while let Some(span) = remaining_span.take() {
-        let request = StoreRequest::Scan(ColumnFamily::Sums(id), span.clone(), PAGE_BYTES);
-        let StoreResponse::Page { entries, is_last } = store.carry_out(&request)? else { break };
+        let request = StoreRequest::Scan(
+            ColumnFamily::LeafDigests(id),
+            span.clone(),
+            PageLimits::bytes(PAGE_BYTES),
+        );
+        let StoreResponse::Page { entries, is_last } = store.execute(&request)? else { break };
         remaining_span = entries.last().filter(|_| !is_last).map(|(last, _)| span.after(last));
         for (leaf, digest) in entries {
             let digest = Leaf::decode_digest(&digest);
             let (Some(leaf), Some(digest)) = (Leaf::from_stored(&leaf), digest) else {
-                return Err(StoreError::Damaged);
+                return Err(StoreError::Corruption);
             };
-            let root = roots.get_mut(leaf.tablet().0 as usize).ok_or(StoreError::Damaged)?;
+            let root = roots.get_mut(leaf.tablet().0 as usize).ok_or(StoreError::Corruption)?;
             *root = root.wrapping_add(digest);
         }
     }

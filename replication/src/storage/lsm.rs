@@ -9,8 +9,8 @@
 
 use super::lsm_options::{self, options_of};
 use super::{
-    Change, ColumnFamily, PageLimits, Span, Store, StoreError, StoreRequest, StoreResponse,
-    bounded_read, hash_of, lsm_page, matches_hashes,
+    Change, ColumnFamily, PageLimits, ReadLimit, Span, Store, StoreError, StoreRequest,
+    StoreResponse, StoreResult, bounded_read, hash_of, lsm_page, matches_hashes,
 };
 use crate::base::ids::{KeyspaceId, TabletId};
 use crate::base::token::Tablets;
@@ -52,22 +52,28 @@ const CHANGE_HEADER_BYTES: usize = 8;
 enum BatchKind {
     Read(ColumnFamily),
     Write,
-    WriteIf(ColumnFamily),
+    /// Conditional writes, and reads of heads.
+    Heads(ColumnFamily),
 }
 
 impl BatchKind {
     fn of(request: &StoreRequest) -> Option<BatchKind> {
         let kind = match request {
-            StoreRequest::Read(column_family, keys) if reads_incarnation(*column_family, keys) => {
+            StoreRequest::Read(column_family, keys, _)
+                if reads_incarnation(*column_family, keys) =>
+            {
                 return None;
             }
-            StoreRequest::Read(column_family, keys) if keys.len() == 1 => {
+            StoreRequest::Read(column_family, keys, ReadLimit::None) if keys.len() == 1 => {
                 BatchKind::Read(*column_family)
             }
             StoreRequest::Write { is_synced: false, .. } => BatchKind::Write,
             _ if is_sync(request) => BatchKind::Write,
-            StoreRequest::WriteIf { table: column_family, keys, .. } if keys.len() == 1 => {
-                BatchKind::WriteIf(*column_family)
+            StoreRequest::Read(column_family, keys, ReadLimit::Heads)
+            | StoreRequest::WriteIf { family: column_family, keys, .. }
+                if keys.len() == 1 =>
+            {
+                BatchKind::Heads(*column_family)
             }
             _ => return None,
         };
@@ -78,12 +84,14 @@ impl BatchKind {
     }
 }
 
-/// How much of a value in a blob file is read.
+/// How much of the values is read.
 #[derive(Clone, Copy, Debug)]
 enum Extent {
     Whole,
     /// Only the bytes that are also stored in the table.
     Inline,
+    /// Whole values, until their total exceeds this many bytes.
+    Bounded(usize),
 }
 
 /// A [`Store`] backed by a `treering_lsm` database.
@@ -99,14 +107,15 @@ pub struct LsmStore {
     span_delete_count: AtomicU64,
 }
 
-/// The state of a request started with [`LsmStore::begin`].
+/// The state of a request started with [`LsmStore::start`].
+#[non_exhaustive]
 pub enum Progress {
     /// The request has completed.
-    Done(Result<StoreResponse, StoreError>),
+    Done(StoreResult),
     /// The request is waiting for disk reads. The future yields its response.
-    Reading(Pin<Box<dyn Future<Output = Result<StoreResponse, StoreError>> + Send>>),
+    Reading(Pin<Box<dyn Future<Output = StoreResult> + Send>>),
     /// The request is a scan. Run the closure on a thread that may block.
-    Scanning(Box<dyn FnOnce() -> Result<StoreResponse, StoreError> + Send>),
+    Scanning(Box<dyn FnOnce() -> StoreResult + Send>),
     /// The changes are applied and survive a process crash, but are not synced yet. Respond once a
     /// synced [`StoreRequest::Write`] that started later has completed.
     Unsynced,
@@ -117,8 +126,8 @@ impl LsmStore {
     /// that the store creates.
     ///
     /// The blob options apply only to records, but also to existing keyspaces. If
-    /// `blob_inline_bytes` is set, a [`StoreRequest::WriteIf`] sees only those bytes of a value in
-    /// a blob file. See [`record_options`](super::record_options).
+    /// `blob_inline_bytes` is set, [`ReadLimit::Heads`] yields only those bytes of a value in a
+    /// blob file. See [`record_options`](super::record_options).
     pub fn new(db: Db, options: KeyspaceOptions) -> LsmStore {
         let [first_incarnation, span_delete_count] = [0, 0].map(AtomicU64::new);
         LsmStore { db, options, keyspaces: RwLock::default(), first_incarnation, span_delete_count }
@@ -130,9 +139,9 @@ impl LsmStore {
     }
 
     /// Returns the key ranges that reads or compactions have found to be corrupt. Pass each to
-    /// [`Node::report_corruption`](crate::node::Node::report_corruption) until it is deleted, and
-    /// then to [`LsmStore::discard`].
-    pub fn corrupt_ranges(&self) -> Vec<(ColumnFamily, CorruptRange)> {
+    /// the node as an [`Input::Corruption`](crate::node::Input::Corruption) until it is deleted, and
+    /// then to [`LsmStore::remove_corruption`].
+    pub fn corruptions(&self) -> Vec<(ColumnFamily, CorruptRange)> {
         let keyspaces = self.keyspaces.read().unwrap_or_else(|it| it.into_inner()).clone();
         let ranges = |(family, keyspace): (ColumnFamily, Keyspace)| {
             keyspace.corrupt_ranges().into_iter().map(move |range| (family, range))
@@ -144,7 +153,11 @@ impl LsmStore {
     ///
     /// # Errors
     /// Those of [`Keyspace::compact_range`].
-    pub fn discard(&self, family: ColumnFamily, range: &CorruptRange) -> Result<(), Error> {
+    pub fn remove_corruption(
+        &self,
+        family: ColumnFamily,
+        range: &CorruptRange,
+    ) -> Result<(), Error> {
         self.keyspace(family)?.compact_range(Some((&range.smallest, &range.largest)))
     }
 
@@ -185,8 +198,8 @@ impl LsmStore {
     fn keyspace_name(column_family: ColumnFamily) -> String {
         match column_family {
             ColumnFamily::Records(id) => id.to_string(),
-            ColumnFamily::Sums(id) => format!("{id}.sums"),
-            ColumnFamily::Graves(id) => format!("{id}.graves"),
+            ColumnFamily::LeafDigests(id) => format!("{id}.sums"),
+            ColumnFamily::EngineState(id) => format!("{id}.graves"),
             ColumnFamily::System => "system".to_owned(),
         }
     }
@@ -255,7 +268,7 @@ impl LsmStore {
 
     /// Calls `visit` with the index and value of each key that can be resolved from memory. See
     /// [`Keyspace::visit_cached`].
-    pub fn visit_cached(
+    pub fn read_from_memory(
         &self,
         column_family: ColumnFamily,
         keys: &[&[u8]],
@@ -271,7 +284,9 @@ impl LsmStore {
     /// Returns how much of each value `request` reads.
     fn extent_of(&self, request: &StoreRequest) -> Extent {
         match request {
-            StoreRequest::WriteIf { table: ColumnFamily::Records(_), .. }
+            StoreRequest::Read(.., ReadLimit::Bytes(bytes_max)) => Extent::Bounded(*bytes_max),
+            StoreRequest::Read(ColumnFamily::Records(_), _, ReadLimit::Heads)
+            | StoreRequest::WriteIf { family: ColumnFamily::Records(_), .. }
                 if self.options.blob_inline_bytes > 0 =>
             {
                 Extent::Inline
@@ -293,7 +308,7 @@ impl LsmStore {
         };
         let options = ReadOptions::default();
         let result = match extent {
-            Extent::Whole => keyspace.multi_get_cached(keys, &options),
+            Extent::Whole | Extent::Bounded(_) => keyspace.multi_get_cached(keys, &options),
             Extent::Inline => keyspace.inline_only().multi_get_cached(keys, &options),
         };
         result.into_iter().map(|result| result.unwrap_or(Cached::Unknown)).collect()
@@ -301,7 +316,7 @@ impl LsmStore {
 
     /// Starts a request without waiting for disk I/O. Any remaining work sees the store as of this
     /// moment. Writes can still block while the storage engine throttles them.
-    pub fn begin(&self, request: &StoreRequest) -> Progress {
+    pub fn start(&self, request: &StoreRequest) -> Progress {
         // This is the one sync that blocks here. A starting node has nothing else to do.
         if let StoreRequest::Write { changes, is_synced: true } = request
             && let Some(result) = self.write_first_incarnation(changes)
@@ -309,19 +324,19 @@ impl LsmStore {
             return Progress::Done(result.map_err(store_error));
         }
         let progress = match request {
-            StoreRequest::Read(column_family, keys) => {
-                self.begin_read(*column_family, keys, Extent::Whole)
+            StoreRequest::Read(column_family, keys, _) => {
+                self.start_read(*column_family, keys, self.extent_of(request))
             }
-            StoreRequest::Scan(column_family, span, bytes_max) => {
-                self.begin_scan(*column_family, span, *bytes_max)
+            StoreRequest::Scan(column_family, span, limits) => {
+                self.start_scan(*column_family, span, *limits)
             }
             _ if is_sync(request) => Ok(Progress::Unsynced),
             StoreRequest::Write { changes, is_synced } => match self.write(changes, false) {
                 Ok(_) if *is_synced => Ok(Progress::Unsynced),
                 result => result.map(|to_response| Progress::Done(Ok(to_response))),
             },
-            StoreRequest::WriteIf { table: column_family, keys, hashes, changes } => match self
-                .begin_read(*column_family, keys, self.extent_of(request))
+            StoreRequest::WriteIf { family: column_family, keys, hashes, changes } => match self
+                .start_read(*column_family, keys, self.extent_of(request))
             {
                 Ok(Progress::Done(Ok(StoreResponse::Values(values))))
                     if matches_hashes(&values, hashes) =>
@@ -334,16 +349,16 @@ impl LsmStore {
         progress.unwrap_or_else(failed_progress)
     }
 
-    /// Starts each request in order, like [`LsmStore::begin`], and returns their states.
+    /// Starts each request in order, like [`LsmStore::start`], and returns their states.
     ///
     /// Consecutive small requests of the same kind are combined into one read or one commit. If
     /// that commit fails, all of its writes fail.
-    pub fn begin_all(&self, requests: &[StoreRequest]) -> Vec<Progress> {
+    pub fn start_all(&self, requests: &[StoreRequest]) -> Vec<Progress> {
         let mut progress = Vec::with_capacity(requests.len());
         let batches = requests.chunk_by(|one, next| BatchKind::of(one) == BatchKind::of(next));
         for batch in batches.flat_map(|batch| batch.chunks(BATCH_REQUEST_COUNT_MAX)) {
             match BatchKind::of(&batch[0]).filter(|_| batch.len() > 1) {
-                None => progress.extend(batch.iter().map(|request| self.begin(request))),
+                None => progress.extend(batch.iter().map(|request| self.start(request))),
                 Some(BatchKind::Write) => {
                     let commit = || self.write(batch.iter().flat_map(changes_of), false);
                     let response = LazyCell::new(|| commit().map_err(store_error));
@@ -352,8 +367,8 @@ impl LsmStore {
                         false => Progress::Done((*response).clone()),
                     }));
                 }
-                Some(BatchKind::Read(column_family) | BatchKind::WriteIf(column_family)) => {
-                    self.begin_single_key_batch(column_family, batch, &mut progress);
+                Some(BatchKind::Read(column_family) | BatchKind::Heads(column_family)) => {
+                    self.start_single_key_batch(column_family, batch, &mut progress);
                 }
             }
         }
@@ -362,7 +377,7 @@ impl LsmStore {
 
     /// Starts a batch of single-key reads or single-key conditional writes. The caller must ensure
     /// that no request in the batch changes the key of another.
-    fn begin_single_key_batch(
+    fn start_single_key_batch(
         &self,
         column_family: ColumnFamily,
         batch: &[StoreRequest],
@@ -386,7 +401,7 @@ impl LsmStore {
                 }
                 (_, Cached::Nothing) => done(StoreResponse::Values(vec![None])),
                 (_, Cached::Unknown) => self
-                    .begin_read(column_family, keys_of(request), extent)
+                    .start_read(column_family, keys_of(request), extent)
                     .unwrap_or_else(failed_progress),
             });
         }
@@ -398,7 +413,7 @@ impl LsmStore {
         }
     }
 
-    fn begin_read(
+    fn start_read(
         &self,
         column_family: ColumnFamily,
         keys: &[Bytes],
@@ -413,37 +428,42 @@ impl LsmStore {
         let options = ReadOptions::default();
         if let [key] = keys {
             let value = match extent {
-                Extent::Whole => keyspace.get_async(key, &options),
+                Extent::Whole | Extent::Bounded(_) => keyspace.get_async(key, &options),
                 Extent::Inline => keyspace.inline_only().get_async(key, &options),
             };
-            return Ok(start_read(value, |value| Ok(vec![value?.map(Bytes::from_owner)])));
+            return Ok(poll_once(value, |value| Ok(vec![value?.map(Bytes::from_owner)])));
         }
-        if let Some(keys) = bounded_read::strip_marker(keys) {
+        if let Extent::Bounded(bytes_max) = extent {
             let has_blobs = matches!(column_family, ColumnFamily::Records(_))
                 && self.options.blob_min_bytes.is_some();
-            let values = bounded_read::read(keyspace, self.db.snapshot(), keys.to_vec(), has_blobs);
-            return Ok(start_read(Box::pin(values), |values| values));
+            let values = bounded_read::read(
+                keyspace,
+                self.db.snapshot(),
+                keys.to_vec(),
+                bytes_max,
+                has_blobs,
+            );
+            return Ok(poll_once(Box::pin(values), |values| values));
         }
         let keys: Vec<&[u8]> = keys.iter().map(|key| &key[..]).collect();
         let values = Box::pin(match extent {
-            Extent::Whole => keyspace.multi_get_async(&keys, &options),
+            Extent::Whole | Extent::Bounded(_) => keyspace.multi_get_async(&keys, &options),
             Extent::Inline => keyspace.inline_only().multi_get_async(&keys, &options),
         });
-        Ok(start_read(values, |values| {
+        Ok(poll_once(values, |values| {
             values.into_iter().map(|value| Ok(value?.map(Bytes::from_owner))).collect()
         }))
     }
 
-    fn begin_scan(
+    fn start_scan(
         &self,
         column_family: ColumnFamily,
         span: &Span,
-        bytes_max: usize,
+        limits: PageLimits,
     ) -> Result<Progress, Error> {
         let Some(keyspace) = self.keyspace_to_read(column_family)? else {
             return Ok(Progress::Done(Ok(EMPTY_PAGE)));
         };
-        let limits = PageLimits::of(bytes_max);
         if let Some(page) = lsm_page::read_cached(&keyspace, column_family, span, limits) {
             return Ok(Progress::Done(Ok(page)));
         }
@@ -465,7 +485,7 @@ impl LsmStore {
             return Ok(StoreResponse::Values(vec![None; keys.len()]));
         };
         if let Extent::Inline = extent {
-            // The caller of a conditional write prevents changes, so no snapshot is needed.
+            // The caller prevents changes, so no snapshot is needed.
             let get = |key: &Bytes| Ok(keyspace.inline_only().get(key)?.map(Bytes::from_owner));
             return keys.iter().map(get).collect::<Result<_, Error>>().map(StoreResponse::Values);
         }
@@ -483,10 +503,10 @@ impl LsmStore {
         &self,
         column_family: ColumnFamily,
         span: &Span,
-        bytes_max: usize,
+        limits: PageLimits,
     ) -> Result<StoreResponse, Error> {
         let Some(keyspace) = self.keyspace_to_read(column_family)? else { return Ok(EMPTY_PAGE) };
-        lsm_page::read(&keyspace, column_family, span, PageLimits::of(bytes_max), None)
+        lsm_page::read(&keyspace, column_family, span, limits, None)
     }
 
     fn write<'a>(
@@ -505,7 +525,7 @@ impl LsmStore {
                 Change::Put(column_family, ..)
                 | Change::Delete(column_family, ..)
                 | Change::DeleteSpan(column_family, ..) => *column_family,
-                Change::Add(id, ..) => ColumnFamily::Sums(*id),
+                Change::Add(id, ..) => ColumnFamily::LeafDigests(*id),
             };
             let Some(keyspace) = keyspaces.get(&column_family) else {
                 drop(keyspaces);
@@ -554,7 +574,7 @@ fn is_sync(request: &StoreRequest) -> bool {
 
 fn keys_of(request: &StoreRequest) -> &[Bytes] {
     match request {
-        StoreRequest::Read(_, keys) | StoreRequest::WriteIf { keys, .. } => keys,
+        StoreRequest::Read(_, keys, _) | StoreRequest::WriteIf { keys, .. } => keys,
         StoreRequest::Scan(..) | StoreRequest::Write { .. } => &[],
     }
 }
@@ -577,7 +597,7 @@ fn change_bytes(change: &Change) -> Option<usize> {
 }
 
 /// Polls a read once. Only a read that waits for the disk is moved to the heap.
-fn start_read<F: Future + Send + Unpin + 'static>(
+fn poll_once<F: Future + Send + Unpin + 'static>(
     mut read: F,
     to_values: impl FnOnce(F::Output) -> Result<Vec<Option<Bytes>>, Error> + Send + 'static,
 ) -> Progress {
@@ -595,7 +615,7 @@ fn failed_progress(error: Error) -> Progress {
 fn store_error(error: Error) -> StoreError {
     match error {
         Error::NoSpace { .. } => StoreError::NoSpace,
-        Error::Corruption { .. } => StoreError::Damaged,
+        Error::Corruption { .. } => StoreError::Corruption,
         _ => StoreError::Failed,
     }
 }
@@ -606,18 +626,18 @@ fn span_bounds(span: &Span) -> (Bound<&[u8]>, Bound<&[u8]>) {
 }
 
 impl Store for LsmStore {
-    fn carry_out(&self, request: &StoreRequest) -> Result<StoreResponse, StoreError> {
+    fn execute(&self, request: &StoreRequest) -> StoreResult {
         let response = match request {
-            StoreRequest::Read(column_family, keys) => {
-                self.read(*column_family, keys, Extent::Whole)
+            StoreRequest::Read(column_family, keys, _) => {
+                self.read(*column_family, keys, self.extent_of(request))
             }
-            StoreRequest::Scan(column_family, span, bytes_max) => {
-                self.scan(*column_family, span, *bytes_max)
+            StoreRequest::Scan(column_family, span, limits) => {
+                self.scan(*column_family, span, *limits)
             }
             StoreRequest::Write { changes, is_synced } => self
                 .write_first_incarnation(changes)
                 .unwrap_or_else(|| self.write(changes, *is_synced)),
-            StoreRequest::WriteIf { table: column_family, keys, hashes, changes } => {
+            StoreRequest::WriteIf { family: column_family, keys, hashes, changes } => {
                 match self.read(*column_family, keys, self.extent_of(request)) {
                     Ok(StoreResponse::Values(values)) if matches_hashes(&values, hashes) => {
                         self.write(changes, false)

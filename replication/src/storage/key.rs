@@ -224,7 +224,7 @@ impl Leaf {
     }
 
     /// Returns the key under which the leaf's digest is stored in
-    /// [`ColumnFamily::Sums`](super::ColumnFamily::Sums).
+    /// [`ColumnFamily::LeafDigests`](super::ColumnFamily::LeafDigests).
     #[inline]
     pub fn stored(self) -> Bytes {
         Bytes::copy_from_slice(&self.to_bytes())

@@ -9,25 +9,48 @@
 //!
 //! The outcome of a retried write covers all of its attempts.
 
+use super::{ChangePage, TransactionResult, Version};
 use crate::base::time::Timestamp;
-use crate::store::Key;
+use crate::storage::Key;
 use crate::version::{CausalContext, OperationId, SIBLING_COUNT_WARNED};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-/// The result of a client request.
-#[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
+/// The result of a [`Request`](super::Request).
+#[derive(Clone, Debug, Eq, PartialEq)]
+#[non_exhaustive]
 pub enum Response {
-    /// The write reached its consistency level.
-    Written(WriteReceipt),
     /// The read succeeded.
     Read(Page),
+    /// The write or the group reached its consistency level.
+    Written(WriteReceipt),
+    /// The transaction has a verdict.
+    Transaction(TransactionResult),
+    /// The next changes of a watch.
+    Changes(ChangePage),
+    /// Some of the requested changes are no longer retained.
+    Gap {
+        /// The earliest version after which all changes are available.
+        oldest: Version,
+    },
     /// The request failed, or its outcome is unknown.
-    Refused(RequestError),
+    Error(RequestError),
+}
+
+impl Response {
+    /// Returns how many of the nodes that the response counts were substitutes.
+    pub fn substitute_count(&self) -> u8 {
+        match self {
+            Response::Read(page) => page.substitute_count,
+            Response::Written(receipt) => receipt.substitute_count,
+            _ => 0,
+        }
+    }
 }
 
 /// The acknowledgement of a successful write.
-#[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
+#[derive(Clone, Debug, Default, Eq, PartialEq)]
+#[non_exhaustive]
 pub struct WriteReceipt {
     /// For each entry, the causal context to pass with the next write of that key. It covers this
     /// write and what the client had read, but not siblings that the client has never read.
@@ -51,6 +74,10 @@ pub struct WriteReceipt {
     ///
     /// 0 if the engine does not use timestamps, or if the write is deferred.
     pub time: Timestamp,
+    /// How many of `replica_count` were substitutes in a sloppy quorum.
+    pub substitute_count: u8,
+    /// The version of the write, if the engine has versions. It is a session token.
+    pub version: Option<Version>,
 }
 
 /// One value of a key.
@@ -92,7 +119,8 @@ impl ReadEntry {
 }
 
 /// The result of a read, or one page of a scan.
-#[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
+#[derive(Clone, Debug, Default, Eq, PartialEq)]
+#[non_exhaustive]
 pub struct Page {
     /// For a point read, one entry per key, in request order. For a scan, the keys that have
     /// values, in the order of the scan.
@@ -102,6 +130,18 @@ pub struct Page {
     pub next: Option<Bytes>,
     /// The number of replicas that responded.
     pub replica_count: u8,
+    /// How many of those were substitutes in a sloppy quorum.
+    pub substitute_count: u8,
+    /// The session token for later reads of the tablet, if the engine has versions. The `time` of
+    /// each value then [carries its version](Version::from_timestamp).
+    pub version: Option<Version>,
+}
+
+impl Page {
+    /// Creates a last page that one replica has served.
+    pub fn new(entries: Vec<ReadEntry>) -> Page {
+        Page { entries, replica_count: 1, ..Page::default() }
+    }
 }
 
 /// Why a request failed, or why its outcome is unknown.
@@ -187,8 +227,7 @@ pub enum RequestError {
     /// Like [`RequestError::Unknown`], when full disks kept the write from reaching its consistency
     /// level.
     ///
-    /// An engine returns it only if `reporting_full_disks` enabled it, and never sends it to other
-    /// nodes.
+    /// An engine never sends it to other nodes.
     #[error(
         "no space left on the disks of too many replicas; the write may or may not have been \
          applied: free space or add nodes, then retry with the same operation id"
@@ -205,6 +244,21 @@ impl RequestError {
     /// Returns the error for requests that are in flight when their keyspace is dropped.
     pub fn dropped() -> RequestError {
         RequestError::invalid("the keyspace was dropped")
+    }
+
+    /// Returns whether the write may have been applied, or may be applied later.
+    pub fn is_unknown_outcome(&self) -> bool {
+        use RequestError::{Forgotten, Unknown, UnknownNoSpace};
+        matches!(self, Unknown { .. } | UnknownNoSpace { .. } | Forgotten)
+    }
+
+    /// Returns the error for a request that needs versions, in a keyspace whose engine has none.
+    pub(crate) fn no_versions(keyspace: &str, engine: &str) -> RequestError {
+        RequestError::invalid(format!(
+            "keyspace {keyspace:?} uses the replication engine {engine:?}, which has no versions, \
+             conditions, counters, transactions or watches; create a keyspace with `--engine \
+             raft` for these"
+        ))
     }
 
     /// Creates a [`RequestError::Invalid`].

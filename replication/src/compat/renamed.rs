@@ -1,19 +1,16 @@
-//! The former names of renamed methods, kept so that existing programs still compile. They are
-//! hidden from the documentation, and each forwards to its replacement.
+//! The former names of renamed methods.
 
+use super::request::Response;
 use crate::base::error::Result;
 use crate::base::ids::NodeId;
-use crate::engine::{EngineContext, RequestError, RequestId, Response};
 use crate::membership::{CounterHistory, Heartbeat, Peers};
 use crate::placement::Share;
+use crate::protocol::{EngineContext, RequestId};
+use crate::request::RequestError;
+#[cfg(feature = "sim")]
+use crate::sim::{NetworkConditions, Plan, SimRandom};
 use crate::version::{
     CausalContext, Conflict, Dot, OperationId, Record, RecordView, VersionVector, Watermark,
-};
-#[cfg(feature = "sim")]
-use crate::{
-    base::ids::KeyspaceId,
-    engine::Request,
-    sim::{MiniCluster, NetworkConditions, Plan, SimRandom},
 };
 use bytes::Bytes;
 
@@ -45,48 +42,6 @@ impl EngineContext<'_> {
 
     pub fn is_near(&self, node: NodeId) -> bool {
         self.is_in_same_datacenter(node)
-    }
-}
-
-#[doc(hidden)]
-#[cfg(feature = "sim")]
-impl MiniCluster {
-    pub fn release(&mut self) {
-        self.resume_metadata_log()
-    }
-
-    pub fn tell_all(&mut self) {
-        self.broadcast_state()
-    }
-
-    pub fn divide(&mut self, one: &[u64], other: &[u64]) {
-        self.partition(one, other)
-    }
-
-    pub fn ask(
-        &mut self,
-        node: impl Into<NodeId>,
-        keyspace: KeyspaceId,
-        request: impl Into<Request>,
-    ) -> Response {
-        self.execute(node, keyspace, request)
-    }
-
-    pub fn begin(
-        &mut self,
-        node: impl Into<NodeId>,
-        keyspace: KeyspaceId,
-        request: impl Into<Request>,
-    ) -> RequestId {
-        self.submit(node, keyspace, request)
-    }
-
-    pub fn answer(&mut self, id: RequestId) -> Option<Response> {
-        self.take_response(id)
-    }
-
-    pub fn pass_time(&mut self, span_us: u64) {
-        self.advance_time(span_us)
     }
 }
 

@@ -1,14 +1,9 @@
-//! Requests that need a total order of a tablet's writes: transactions with conditions and
-//! counters, session reads, and the changes that a watch follows.
-//!
-//! They enter a node through [`Node::step_ordered`](crate::node::Node::step_ordered). Only engines
-//! that implement [`Engine::ordered_request`](super::Engine::ordered_request) serve them.
+//! Transactions within a partition, with conditions and counters, and the versions that order the
+//! writes of a tablet.
 
-use super::VALUE_BYTES_MAX;
-use super::{ENTRY_COUNT_MAX, Level, Page, Read, ReadTarget, RequestError};
+use super::{ENTRY_COUNT_MAX, Level, VALUE_BYTES_MAX};
 use crate::base::time::Timestamp;
-use crate::base::token::Token;
-use crate::store::{Key, Span};
+use crate::storage::Key;
 use crate::version::OperationId;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -18,8 +13,6 @@ pub const RESULT_BYTES_MAX: usize = 20 << 20;
 /// Maximum total size of the keys and values of a transaction. A log entry holds its writes and its
 /// result, and must fit in one value of the store.
 pub const TRANSACTION_BYTES_MAX: usize = 40 << 20;
-/// The longest time that a [`ChangesRequest`] waits for a change.
-pub const CHANGES_WAIT_MS_MAX: u32 = 5000;
 
 /// The position of a write in the history of its tablet. All keys that a transaction writes get
 /// the same version, and each later write of the tablet gets a larger one.
@@ -133,7 +126,7 @@ pub struct Transaction {
     pub age_ms: Option<u32>,
     /// The consistency level. At [`Level::ONE`], any replica serves a transaction without writes.
     pub level: Level,
-    /// The session token for [`Level::ONE`]; see [`OrderedRequest::Read`].
+    /// The session token for [`Level::ONE`]; see [`Read::session`](super::Read::session).
     pub min_version: Version,
     /// The timeout, capped at the keyspace's [`retry_ms`](crate::cluster::Settings::retry_ms).
     pub timeout_ms: u32,
@@ -180,7 +173,7 @@ impl Transaction {
         self.keys().map(Key::stored).chain(self.values()).map(Bytes::len).sum()
     }
 
-    fn check(&self) -> Result<(), String> {
+    pub(super) fn check(&self) -> Result<(), String> {
         let Some(first) = self.keys().next() else {
             return Err("a transaction needs at least one condition or step".to_owned());
         };
@@ -239,137 +232,4 @@ pub struct TransactionResult {
     /// The version of its writes, or else the latest version of the tablet that it may have seen.
     /// It is the session token for later reads of the tablet.
     pub version: Version,
-}
-
-/// Where the changes after a version start in a tablet's log. It only makes the search cheaper.
-#[derive(Clone, Copy, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
-pub struct LogHint {
-    pub(crate) index: u64,
-    pub(crate) term: u64,
-}
-
-/// A request for the next changes of a key range. A watch repeats it.
-#[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
-#[non_exhaustive]
-pub struct ChangesRequest {
-    /// The key range, within one tablet.
-    pub span: Span,
-    /// Returns the changes with later versions. For `None`, the response has no changes and comes
-    /// at once, with the version at which to start.
-    pub after: Option<Version>,
-    /// The hint from the response that returned `after`, or the default.
-    pub hint: LogHint,
-    /// How long to wait if there is no change yet, at most [`CHANGES_WAIT_MS_MAX`].
-    pub wait_ms: u32,
-    /// How much longer than `wait_ms` the request may take.
-    pub timeout_ms: u32,
-}
-
-impl ChangesRequest {
-    /// Creates a request that waits for 1 s, with a further timeout of 5 s.
-    pub fn new(span: Span, after: Option<Version>) -> ChangesRequest {
-        ChangesRequest { span, after, hint: LogHint::default(), wait_ms: 1000, timeout_ms: 5000 }
-    }
-
-    /// Advances the request past `page`.
-    pub fn continue_after(&mut self, page: &ChangePage) {
-        (self.after, self.hint) = (Some(page.version), page.hint);
-    }
-}
-
-/// A committed put, deletion or expiry of one key.
-#[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
-pub struct KeyChange {
-    /// The key that changed.
-    pub key: Key,
-    /// The version of the write.
-    pub version: Version,
-    /// The new value, or `None` if the key was deleted or has expired.
-    pub value: Option<Bytes>,
-    /// The expiry time of the new value, in milliseconds since the Unix epoch.
-    pub expires: Option<u64>,
-}
-
-/// The response to a [`ChangesRequest`]. It never divides the changes of one transaction.
-#[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
-pub struct ChangePage {
-    /// The changes, oldest first. There may be none.
-    pub changes: Vec<KeyChange>,
-    /// The page is complete up to this version.
-    pub version: Version,
-    /// The hint for the next request.
-    pub hint: LogHint,
-}
-
-/// A request that needs a total order of a tablet's writes.
-#[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
-#[non_exhaustive]
-pub enum OrderedRequest {
-    /// A point read or the page of a scan. Returns [`OrderedResponse::Read`].
-    Read {
-        /// The read. At [`Level::ONE`] any replica serves it, and otherwise it is linearizable.
-        read: Read,
-        /// The *session token*: the largest version that the client has received from this
-        /// tablet. Only a replica that has applied it serves the read.
-        min_version: Version,
-    },
-    /// Returns [`OrderedResponse::Transaction`].
-    Transaction(Transaction),
-    /// Returns [`OrderedResponse::Changes`] or [`OrderedResponse::Gap`].
-    Changes(ChangesRequest),
-}
-
-impl OrderedRequest {
-    /// Returns a token of the request's tablet, or `None` if the request has no keys.
-    pub fn token(&self) -> Option<Token> {
-        match self {
-            OrderedRequest::Read { read, .. } => match &read.what {
-                ReadTarget::Keys(keys) => keys.first().map(Key::token),
-                ReadTarget::Span { span, .. } => Some(span.first_token()),
-            },
-            OrderedRequest::Transaction(transaction) => transaction.keys().next().map(Key::token),
-            OrderedRequest::Changes(request) => Some(request.span.first_token()),
-        }
-    }
-
-    /// Returns whether the request is a transaction that writes.
-    pub fn has_writes(&self) -> bool {
-        matches!(self, OrderedRequest::Transaction(transaction) if transaction.has_writes())
-    }
-
-    /// Checks that the request is well-formed and within the size limits.
-    ///
-    /// # Errors
-    /// [`RequestError::Invalid`], which names the violated limit.
-    pub fn check(&self) -> Result<(), RequestError> {
-        match self {
-            OrderedRequest::Read { read, .. } => read.check(),
-            OrderedRequest::Transaction(it) => it.check().map_err(RequestError::invalid),
-            OrderedRequest::Changes(_) => Ok(()),
-        }
-    }
-}
-
-/// The result of an [`OrderedRequest`].
-#[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
-#[non_exhaustive]
-pub enum OrderedResponse {
-    /// The result of a read.
-    Read {
-        /// The entries. The `time` of each value [carries its version](Version::from_timestamp).
-        page: Page,
-        /// The session token for later reads of the tablet.
-        version: Version,
-    },
-    /// The result of a transaction.
-    Transaction(TransactionResult),
-    /// The next changes.
-    Changes(ChangePage),
-    /// Some of the requested changes are no longer retained.
-    Gap {
-        /// The earliest version after which all changes are available.
-        oldest: Version,
-    },
-    /// The request failed, or its outcome is unknown.
-    Refused(RequestError),
 }

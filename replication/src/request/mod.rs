@@ -1,0 +1,148 @@
+//! Client requests and their responses.
+//!
+//! Every operation of a client is one [`Request`], and gets exactly one [`Response`]. The server,
+//! the simulator and all replication engines use these two types. A new feature adds a variant or
+//! a field to them.
+
+mod changes;
+pub(crate) mod codec;
+mod level;
+mod read;
+mod response;
+mod transaction;
+mod write;
+
+pub use changes::{CHANGES_WAIT_MS_MAX, ChangePage, ChangesRequest, KeyChange, LogHint};
+pub use level::{Level, QuorumMode};
+pub use read::{PAGE_BYTES_MAX, Read, ReadTarget};
+pub use response::{Page, ReadEntry, RequestError, Response, Value, WriteReceipt};
+pub use transaction::{
+    Condition, Expectation, RESULT_BYTES_MAX, Step, TRANSACTION_BYTES_MAX, Transaction,
+    TransactionResult, Verdict, Version, VersionedValue,
+};
+pub use write::{Entry, VALUE_BYTES_MAX, WRITE_BYTES_MAX, Write};
+
+use crate::base::token::{Tablets, Token};
+use crate::storage::Key;
+use crate::version::OperationId;
+
+/// Maximum number of entries in a write, or of keys in a read.
+pub const ENTRY_COUNT_MAX: usize = 1024;
+
+const DEFAULT_TIMEOUT_MS: u32 = 1000;
+
+/// A client request. It concerns one tablet. Any request can return [`Response::Error`].
+#[derive(Clone, Debug, Eq, PartialEq)]
+#[non_exhaustive]
+pub enum Request {
+    /// A point read or one page of a scan. Returns [`Response::Read`].
+    Read(Read),
+    /// An atomic write within one partition. Returns [`Response::Written`].
+    Write(Write),
+    /// The first attempts of independent writes to one tablet, which are replicated together. Each
+    /// entry is one write, in any partition, with the id that
+    /// [`batch_operation`](crate::bulk::batch_operation) gives its index. Returns
+    /// [`Response::Written`].
+    ///
+    /// A group is always strict, and never linearizable. Only a replica of the tablet accepts it.
+    /// If it is rejected, its writes must be retried one by one.
+    Group(Write),
+    /// Conditions, reads and writes within one partition. Returns [`Response::Transaction`].
+    Transaction(Transaction),
+    /// One poll of a watch. Returns [`Response::Changes`] or [`Response::Gap`].
+    Changes(ChangesRequest),
+}
+
+impl Request {
+    /// Sets the mode of a read or a write. The other requests are always strict.
+    #[must_use]
+    pub fn with_mode(mut self, new_mode: QuorumMode) -> Request {
+        if let Request::Read(Read { mode, .. }) | Request::Write(Write { mode, .. }) = &mut self {
+            *mode = new_mode;
+        }
+        self
+    }
+
+    /// Returns a token of the request's tablet, or `None` if the request has no keys.
+    pub fn token(&self) -> Option<Token> {
+        match self {
+            Request::Read(read) => read.target.token(),
+            Request::Write(write) | Request::Group(write) => {
+                write.entries.first().map(|entry| entry.key.token())
+            }
+            Request::Transaction(transaction) => transaction.keys().next().map(Key::token),
+            Request::Changes(request) => Some(request.span.first_token()),
+        }
+    }
+
+    /// Returns the operation id if the request can change data, and otherwise `None`.
+    pub fn write_operation(&self) -> Option<OperationId> {
+        match self {
+            Request::Write(write) | Request::Group(write) => Some(write.operation),
+            Request::Transaction(it) => it.has_writes().then_some(it.operation),
+            Request::Read(_) | Request::Changes(_) => None,
+        }
+    }
+
+    /// Returns whether the request can change data.
+    pub fn has_writes(&self) -> bool {
+        self.write_operation().is_some()
+    }
+
+    /// Returns whether the request needs a total order of its tablet's writes.
+    pub(crate) fn needs_versions(&self) -> bool {
+        match self {
+            Request::Read(read) => read.session.is_some(),
+            Request::Write(_) | Request::Group(_) => false,
+            Request::Transaction(_) | Request::Changes(_) => true,
+        }
+    }
+
+    pub(crate) fn timeout_ms_mut(&mut self) -> &mut u32 {
+        match self {
+            Request::Read(read) => &mut read.timeout_ms,
+            Request::Write(write) | Request::Group(write) => &mut write.timeout_ms,
+            Request::Transaction(transaction) => &mut transaction.timeout_ms,
+            Request::Changes(request) => &mut request.timeout_ms,
+        }
+    }
+
+    /// Checks that the request is well-formed and within the size limits, for a keyspace with these
+    /// `tablets`. A node calls this before it passes the request to an engine.
+    ///
+    /// # Errors
+    /// [`RequestError::Invalid`], which names the violated limit.
+    pub fn check(&self, tablets: Tablets) -> Result<(), RequestError> {
+        match self {
+            Request::Read(read) => read.check(),
+            Request::Write(write) => write.check(),
+            Request::Group(write) => write.check_group(tablets),
+            Request::Transaction(it) => it.check().map_err(RequestError::invalid),
+            Request::Changes(_) => Ok(()),
+        }
+    }
+}
+
+impl From<Read> for Request {
+    fn from(read: Read) -> Request {
+        Request::Read(read)
+    }
+}
+
+impl From<Write> for Request {
+    fn from(write: Write) -> Request {
+        Request::Write(write)
+    }
+}
+
+impl From<Transaction> for Request {
+    fn from(transaction: Transaction) -> Request {
+        Request::Transaction(transaction)
+    }
+}
+
+impl From<ChangesRequest> for Request {
+    fn from(request: ChangesRequest) -> Request {
+        Request::Changes(request)
+    }
+}
