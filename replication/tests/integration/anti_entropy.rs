@@ -1,0 +1,181 @@
+//! The network cost of anti-entropy. Traffic must be proportional to the differences between
+//! replicas, not to the amount of data.
+//!
+//! `TREERING_KEYS` sets the number of keys. The default is 100000.
+//!
+//! The tests drive a `MiniCluster`. `stop(node, loses_power, seed)` crashes a node. `nodes` holds
+//! (node, store) pairs. The field `seen` is the causal context.
+
+use crate::common::{MiniCluster, key};
+use bytes::Bytes;
+use std::collections::BTreeMap;
+use treering_replication::base::ids::{KeyspaceId, NodeId};
+use treering_replication::base::time::Timestamp;
+use treering_replication::base::token::Tablets;
+use treering_replication::node::create_engine;
+use treering_replication::sim::Stores;
+use treering_replication::store::{
+    Change, ColumnFamily, Key, Leaf, Span, StoreRequest, StoreResponse,
+};
+use treering_replication::version::{
+    Conflict, Dot, Incarnation, OperationId, Put, Record, Sibling,
+};
+
+const DIFFERING_KEY_COUNT: u64 = 100;
+
+fn key_count() -> u64 {
+    std::env::var("TREERING_KEYS").map_or(100_000, |count| count.parse().unwrap())
+}
+
+fn numbered_key(number: u64) -> Key {
+    key(&format!("key {number:08}"), "")
+}
+
+/// Returns the record of key `number` after `write_count` writes.
+fn record(number: u64, write_count: u64) -> Record {
+    let mut record = Record::default();
+    for write in 1..=write_count {
+        let incarnation = Incarnation { node: NodeId(1), birth: 1 };
+        let dot = Dot { incarnation, counter: 4 * number + write };
+        let value = Some(Bytes::from(vec![write as u8; 100]));
+        let (time, operation) = (Timestamp(write), OperationId::NONE);
+        let sibling = Sibling { dot, time, operation, is_again: false, expires: None, value };
+        record.put(Put { sibling, seen: None }, Conflict::Siblings);
+    }
+    record
+}
+
+struct Replicas {
+    mini: MiniCluster,
+    keyspace: KeyspaceId,
+    tablets: Tablets,
+}
+
+impl Replicas {
+    /// Creates identical replicas in which every key was written twice.
+    fn identical(node_count: u16, tablet_count: u32) -> Replicas {
+        let mut mini = MiniCluster::new(create_engine, u64::from(node_count));
+        let keyspace = mini.create("quorum", node_count, tablet_count);
+        let tablets = Tablets::new(tablet_count).unwrap();
+        let replicas = Replicas { mini, keyspace, tablets };
+        let numbers: Vec<u64> = (0..key_count()).collect();
+        for chunk in numbers.chunks(1000) {
+            let change = |number| replicas.changes(number, 0, 2);
+            let changes = chunk.iter().flat_map(|number| change(*number)).collect();
+            let request = StoreRequest::Write { changes, is_synced: true };
+            for (_, store) in replicas.mini.nodes.values() {
+                store.carry_out(&request).unwrap();
+            }
+        }
+        replicas
+    }
+
+    /// Returns the store changes that take a key from `old_count` to `new_count` writes: the new
+    /// record, and the update to its Merkle leaf digest.
+    fn changes(&self, number: u64, old_count: u64, new_count: u64) -> [Change; 2] {
+        let (key, column_family) = (numbered_key(number), ColumnFamily::Records(self.keyspace));
+        let hash = |write_count| match write_count {
+            0 => 0,
+            count => record(number, count).version_hash(key.stored()),
+        };
+        let leaf = Leaf::of(self.tablets, key.token());
+        let difference = hash(new_count).wrapping_sub(hash(old_count)) as i64;
+        let stored = key.stored().clone();
+        let change = match new_count {
+            0 => Change::Delete(column_family, stored),
+            count => {
+                Change::Put(column_family, stored, Bytes::from(record(number, count).encode()))
+            }
+        };
+        [change, Change::Add(self.keyspace, leaf, difference)]
+    }
+
+    fn scan(&self, node: NodeId, column_family: ColumnFamily) -> BTreeMap<Bytes, Bytes> {
+        let full_span = Span { start: Bytes::new(), end: None };
+        match self.mini.nodes[&node].1.carry_out(&StoreRequest::Scan(
+            column_family,
+            full_span,
+            usize::MAX,
+        )) {
+            Ok(StoreResponse::Page { entries, .. }) => entries.into_iter().collect(),
+            other => panic!("expected a page, got {other:?}"),
+        }
+    }
+
+    fn are_equal(&self, column_family: ColumnFamily) -> bool {
+        let mut nodes = self.mini.nodes.keys();
+        let first = self.scan(*nodes.next().unwrap(), column_family);
+        nodes.all(|node| self.scan(*node, column_family) == first)
+    }
+
+    /// Returns the sum of a gauge or counter over all nodes.
+    fn gauge(&self, name: &str) -> u64 {
+        let gauges = self.mini.nodes.values().flat_map(|(node, _)| node.gauges());
+        gauges
+            .flat_map(|keyspace_gauges| keyspace_gauges.1)
+            .filter(|gauge| gauge.0 == name)
+            .map(|gauge| gauge.1)
+            .sum()
+    }
+}
+
+#[test]
+fn comparing_equal_replicas_sends_few_bytes() {
+    let mut replicas = Replicas::identical(3, 16);
+    let rounds = |replicas: &Replicas| replicas.gauge("rounds completed");
+    while rounds(&replicas) == 0 {
+        replicas.mini.advance_time(100_000);
+    }
+    let (round_count, bytes) = (rounds(&replicas), replicas.mini.message_bytes);
+    replicas.mini.advance_time(10_000_000);
+    let round_count = rounds(&replicas) - round_count;
+    assert!(round_count >= 16, "{round_count} rounds are too few to cover every tablet");
+    // This includes heartbeats.
+    let bytes = (replicas.mini.message_bytes - bytes) / round_count;
+    println!("{bytes} bytes per round over {round_count} rounds");
+    assert!(bytes < 10_000, "{bytes} bytes per round");
+    assert_eq!(replicas.gauge("entries exchanged"), 0);
+}
+
+#[test]
+fn repair_traffic_is_proportional_to_the_differences() {
+    for (node_count, tablet_count) in [(2, 1), (3, 16)] {
+        let mut replicas = Replicas::identical(node_count, tablet_count);
+        let node = NodeId(u64::from(node_count));
+        replicas.mini.stop(node, false, 0);
+        let key_stride = key_count() / DIFFERING_KEY_COUNT;
+        let (mut changes, mut different_bytes) = (Vec::new(), 0);
+        for index in 0..DIFFERING_KEY_COUNT {
+            // On this replica the key is missing, is 1 write behind, or is 1 write ahead.
+            let write_count = [0, 1, 3][index as usize % 3];
+            let newest = record(index * key_stride, write_count.max(2)).encode();
+            different_bytes +=
+                (numbered_key(index * key_stride).stored().len() + newest.len()) as u64;
+            changes.extend(replicas.changes(index * key_stride, 2, write_count));
+        }
+        let store = replicas.mini.stores.open(node);
+        store.carry_out(&StoreRequest::Write { changes, is_synced: true }).unwrap();
+        let bytes_at_start = replicas.mini.message_bytes;
+        replicas.mini.start(node);
+        let (digests, records) =
+            (ColumnFamily::Sums(replicas.keyspace), ColumnFamily::Records(replicas.keyspace));
+        assert!(!replicas.are_equal(digests));
+        let begin_us = replicas.mini.now_us;
+        while !replicas.are_equal(digests) {
+            replicas.mini.advance_time(100_000);
+            assert!(
+                replicas.mini.now_us < begin_us + 60_000_000,
+                "the replicas did not converge within 60 s"
+            );
+        }
+        let bytes = replicas.mini.message_bytes - bytes_at_start;
+        println!("{node_count} nodes: sent {bytes} bytes to repair {different_bytes} bytes");
+        assert!(
+            bytes <= 3 * different_bytes + 1_000_000,
+            "sent {bytes} bytes to repair {different_bytes} bytes"
+        );
+        assert!(replicas.are_equal(records), "the digests match but the records differ");
+        let newest = &replicas.scan(NodeId(1), records)[numbered_key(2 * key_stride).stored()];
+        assert_eq!(*newest, record(2 * key_stride, 3).encode(), "the newest version must win");
+    }
+}

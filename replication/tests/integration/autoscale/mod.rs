@@ -1,0 +1,6 @@
+//! Tests the autoscaler's policy and steps against a model of a cluster and a provisioner.
+
+mod day;
+mod model;
+mod policy;
+mod steps;

@@ -1,0 +1,58 @@
+//! Shared helpers for building requests and unpacking responses in [`MiniCluster`] tests.
+
+pub(crate) use treering_replication::sim::MiniCluster;
+
+use treering_replication::base::ids::NodeId;
+use treering_replication::cluster::Command;
+use treering_replication::engine::{
+    Entry, Level, Page, Read, ReadTarget, Request, RequestError, Response, Write,
+};
+use treering_replication::placement::Node;
+use treering_replication::store::Key;
+use treering_replication::version::OperationId;
+
+pub(crate) fn key(partition: &str, sort: &str) -> Key {
+    Key::new(partition.as_bytes(), sort.as_bytes()).unwrap()
+}
+
+/// Returns an entry without a causal context or TTL. A `value` of `None` deletes the key.
+pub(crate) fn entry(key: &Key, value: Option<&'static str>) -> Entry {
+    let value = value.map(|value| value.as_bytes().into());
+    Entry { key: key.clone(), value, seen: None, expires: None }
+}
+
+pub(crate) fn write(entries: Vec<Entry>, level: Level, is_synced: bool) -> Request {
+    let operation = OperationId::NONE;
+    Request::Write(Write { operation, is_synced, timeout_ms: 1000, ..Write::new(entries, level) })
+}
+
+pub(crate) fn read(target: ReadTarget, level: Level) -> Request {
+    Request::Read(Read { what: target, level, timeout_ms: 1000 })
+}
+
+/// Sets the weight of a node. Tablets start to move to or from it as time advances.
+pub(crate) fn set_weight(mini: &mut MiniCluster, node: u64, weight: u32) {
+    let current = mini.cluster.node(NodeId(node)).unwrap().clone();
+    mini.command(&Command::ChangeNode(Node { weight, ..current }));
+    mini.broadcast_state();
+}
+
+/// Returns the page of a read response. Panics on any other response.
+pub(crate) fn page(response: Response) -> Page {
+    let Response::Read(page) = response else { panic!("expected a read result, got {response:?}") };
+    page
+}
+
+/// Returns the latest value of each entry as text.
+pub(crate) fn values(page: &Page) -> Vec<Option<&str>> {
+    let latest = page.entries.iter().map(|entry| entry.values.first());
+    latest.map(|value| value.map(|value| std::str::from_utf8(&value.value).unwrap())).collect()
+}
+
+/// Returns the message of an invalid-request error. Panics on any other response.
+pub(crate) fn invalid_message(response: Response) -> String {
+    match response {
+        Response::Refused(RequestError::Invalid { detail }) => detail,
+        response => panic!("expected an invalid-request error, got {response:?}"),
+    }
+}

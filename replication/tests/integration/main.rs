@@ -1,0 +1,30 @@
+//! The integration tests. They share one binary, which saves most of their build time.
+#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
+
+mod anti_entropy;
+mod autoscale;
+mod balancing;
+mod bulk;
+mod bulk_copy;
+mod clocks;
+mod cluster_state;
+mod common;
+mod custom_engine;
+mod datacenters;
+mod dead_replicas;
+mod direct_reads;
+mod failures;
+mod gossip;
+mod local;
+mod malformed_input;
+mod pacelc;
+mod placement;
+mod raft;
+#[cfg(feature = "lsm")]
+mod record_heads;
+mod restarts;
+mod shards;
+mod simulation;
+mod stores;
+mod tablet_moves;
+mod versions;

@@ -1,0 +1,68 @@
+//! The placement of leaders, failover, and the cost of idle groups.
+
+use super::fixture::{Fixture, SECOND_US, put_step, steps};
+use crate::common::{MiniCluster, key};
+use treering_replication::base::ids::NodeId;
+use treering_replication::cluster::RAFT;
+use treering_replication::engine::{OrderedRequest, OrderedResponse};
+use treering_replication::node::create_engine;
+
+fn cluster(node_count: u64, tablets: u32) -> Fixture {
+    Fixture::with(MiniCluster::new(create_engine, node_count), RAFT, 3, tablets)
+}
+
+fn leader_counts(it: &Fixture) -> Vec<u64> {
+    it.others(&[]).into_iter().map(|node| it.gauge_on(node, "raft leaders")).collect()
+}
+
+#[test]
+fn leaders_are_spread_evenly_and_return_to_a_restarted_node() {
+    let mut it = cluster(4, 64);
+    assert_eq!(leader_counts(&it), [16; 4]);
+    it.mini.stop(NodeId(1), true, 0);
+    it.wait_until(|it| it.gauge("raft leaders") == 64);
+    assert!(leader_counts(&it).iter().all(|count| *count < 32), "{:?}", leader_counts(&it));
+    it.mini.start(NodeId(1));
+    it.wait_until(|it| leader_counts(it) == [16; 4]);
+}
+
+#[test]
+fn all_tablets_accept_writes_within_3_seconds_of_a_crash() {
+    for (victim, idle_us) in [(1, 0), (2, 300_000), (3, 60 * SECOND_US)] {
+        let mut it = cluster(3, 16);
+        let keys: Vec<_> = (0..100).map(|number| key(&format!("tree {number}"), "")).collect();
+        keys.iter().for_each(|key| assert!(it.put(victim, key, "old").is_ok()));
+        it.mini.advance_time(idle_us);
+        it.mini.stop(NodeId(victim), true, 0);
+        let (crash_us, node) = (it.mini.now_us, victim % 3 + 1);
+        let mut remaining = keys;
+        while !remaining.is_empty() {
+            let submit = |key| {
+                let request = OrderedRequest::Transaction(steps([put_step(key, "new")]));
+                it.mini.submit_ordered(node, it.keyspace, request)
+            };
+            let mut ids = remaining.iter().map(submit).collect::<Vec<_>>().into_iter();
+            it.mini.advance_time(100_000);
+            remaining.retain(|_| {
+                let response = it.mini.take_ordered_response(ids.next().unwrap());
+                !matches!(response, Some(OrderedResponse::Transaction(_)))
+            });
+            assert!(it.mini.now_us <= crash_us + 3 * SECOND_US, "{} keys wait", remaining.len());
+        }
+    }
+}
+
+#[test]
+fn idle_groups_send_rare_heartbeats_and_elect_nobody() {
+    let idle_traffic = |tablets| {
+        let mut it = cluster(3, tablets);
+        it.mini.advance_time(10 * SECOND_US);
+        let (count, elections) = (it.mini.message_count, it.gauge("raft elections"));
+        it.mini.advance_time(10 * SECOND_US);
+        assert_eq!(it.gauge("raft elections"), elections);
+        it.mini.message_count - count
+    };
+    let (one, many) = (idle_traffic(1), idle_traffic(256));
+    // Every 5 s, a leader sends a heartbeat to 2 followers, which respond. Probes add a few.
+    assert!(many <= one + 256 * 10, "1 tablet takes {one} messages, and 256 take {many}");
+}

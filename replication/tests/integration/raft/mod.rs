@@ -1,0 +1,12 @@
+//! Scripted tests of the Raft engine on a `MiniCluster`. `simulation.rs` has the randomized ones.
+
+mod corruption;
+mod driver;
+pub(crate) mod fixture;
+mod invalid_input;
+#[cfg(feature = "lsm")]
+mod large_values;
+mod leaders;
+mod operations;
+mod recovery;
+mod slow_reads;
