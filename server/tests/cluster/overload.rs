@@ -1,6 +1,6 @@
 //! Admission control and memory limits.
 //!
-//! The tests count outcomes and read the peak RSS of the nodes. `examples/overload.rs` measures
+//! The tests count outcomes and read the peak RSS of the nodes. `bench/scenarios` measures
 //! goodput and latency.
 
 use super::node::Node;

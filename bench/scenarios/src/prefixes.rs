@@ -2,13 +2,12 @@
 //! database with overlapping tables.
 //!
 //! ```text
-//! cargo run --release -p treering-bench --example prefixes -- \
+//! cargo run --release -p treering-scenarios --all-features --bin prefixes -- \
 //!     [DIRECTORY] [USERS] [ITEMS] [ROUNDS]
 //! ```
 //! A key consists of a hashed user id (8 bytes) and an item id (8 bytes). Only even-numbered users
 //! have items, which are written in random order. The run fails if the two databases return
 //! different entry counts.
-#![allow(clippy::disallowed_methods, reason = "the benchmark uses the real clock and file system")]
 
 use std::error::Error;
 use std::path::{Path, PathBuf};

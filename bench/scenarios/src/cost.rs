@@ -1,7 +1,7 @@
 //! Measures the cost of replication on top of the store.
 //!
 //! ```text
-//! cargo run -r -p treering-replication --features lsm --example cost [steps | sums] [ROUNDS]
+//! cargo run --release -p treering-scenarios --all-features --bin cost -- [steps | sums] [ROUNDS]
 //! ```
 //!
 //! - `steps` measures the time in [`Node::step`] per quorum write, summed over all replicas. A
@@ -18,7 +18,6 @@
 //!
 //! The digest overhead is relative to a whole node, including the protocol. Both variants hash
 //! every record, so hashing is not part of the overhead.
-#![allow(clippy::disallowed_methods, reason = "the benchmark reads real clocks")]
 
 use bytes::Bytes;
 use mimalloc::MiMalloc;
@@ -28,6 +27,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 use treering_lsm::{Db, KeyspaceOptions, Options};
+use treering_random::Random;
 use treering_replication::base::ids::{KeyspaceId, NodeId};
 use treering_replication::base::time::Timestamp;
 use treering_replication::base::token::Tablets;
@@ -37,7 +37,6 @@ use treering_replication::engine::{
 };
 use treering_replication::node::{Event, Node, create_engine};
 use treering_replication::placement::ReplicationFactor;
-use treering_replication::sim::SimRandom;
 use treering_replication::store::{
     Change, ColumnFamily, Key, LsmStore, Store, StoreError, StoreRequest, StoreResponse,
     matches_hashes,
@@ -308,7 +307,7 @@ impl<S: Store> Harness<S> {
     fn run_round(
         &mut self,
         keyspace: KeyspaceId,
-        random: &mut SimRandom,
+        random: &mut Random,
         concurrency: u64,
     ) -> [f64; 2] {
         (self.step_time, self.step_counts, self.acknowledged_count) =
@@ -351,7 +350,7 @@ impl<S: Store> Harness<S> {
 fn bench_steps(rounds: usize) -> Result<(), BoxError> {
     let stores = (0..3).map(|_| RecordStore::default()).collect();
     let (mut harness, keyspace) = Harness::new(stores, KEY_COUNT)?;
-    let mut random = SimRandom::new(1);
+    let mut random = Random::new(1);
     harness.run_round(keyspace, &mut random, 64);
     let mut samples = CONCURRENCY_LEVELS.map(|_| Vec::new());
     let mut background = Vec::new();
@@ -384,7 +383,7 @@ fn write_locally(has_digests: bool, seed: u64) -> Result<[f64; 2], BoxError> {
     let store = LsmStore::new(Db::open(&directory, options)?, KeyspaceOptions::default());
     let (mut harness, keyspace) = Harness::new(vec![store], LSM_KEY_COUNT)?;
     harness.skips_digests = !has_digests;
-    let mut random = SimRandom::new(seed);
+    let mut random = Random::new(seed);
     let start = (Instant::now(), cpu_time(ClockId::ProcessCPUTime));
     for _ in 0..2 {
         harness.run_round(keyspace, &mut random, 64);

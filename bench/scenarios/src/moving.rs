@@ -2,13 +2,12 @@
 //! range export, and an ingest of the exported files. Raw disk write throughput is the baseline.
 //!
 //! ```text
-//! cargo run --release -p treering-bench --example moving -- \
+//! cargo run --release -p treering-scenarios --all-features --bin moving -- \
 //!     [DIRECTORY] [MEBIBYTES] [VALUE_BYTES] [ROUNDS]
 //! ```
 //! The run needs about 4 times `MEBIBYTES` of disk space. It also checks the results: the
 //! checkpoint must contain a prefix of the writes, and the ingest target must contain as many
 //! entries as were exported.
-#![allow(clippy::disallowed_methods, reason = "the benchmark uses the real clock and file system")]
 
 use std::error::Error;
 use std::path::{Path, PathBuf};

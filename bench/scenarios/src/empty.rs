@@ -1,8 +1,11 @@
 //! A gRPC server whose `Get` returns a constant, as a baseline for the cost of gRPC itself.
 //!
-//! Run `cargo run --release -p treering-server --example empty [IP:PORT]`. Then run `kv_bench
-//! --target calls --workload c --loaded` against it and against a real node, and compare. It uses
-//! the same threading model as a node: each thread has its own runtime and connections.
+//! ```text
+//! cargo run --release -p treering-scenarios --all-features --bin empty -- [IP:PORT]
+//! ```
+//!
+//! Run `kv_bench --target calls --workload c --loaded` against it and against a real node, and
+//! compare. Like a node, it gives each thread its own runtime and connections.
 
 use bytes::Bytes;
 use std::net::SocketAddr;

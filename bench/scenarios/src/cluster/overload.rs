@@ -1,26 +1,18 @@
 //! Measures a three-node cluster under overload: goodput, outcomes, latency and peak memory.
 //!
-//! ```text
-//! cargo build --release --bins --example overload
-//! target/release/examples/overload target/release/treering
-//! ```
-//!
 //! The phases are: the peak, with a bounded number of puts in flight; 3 and 10 times that rate; and
 //! no limit at all. Each starts on a new cluster, because compaction costs more as the data grows,
 //! and is followed by 3 s at 20% of the peak. Puts that back-pressure keeps the client from sending
 //! are counted as held back.
 
-#![allow(clippy::disallowed_methods, reason = "a benchmark reads the clock")]
-
+use crate::Result;
+use crate::process::ServerProcess;
 use bytes::Bytes;
-use clap::Parser;
 use futures_util::future::join_all;
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, HashMap};
-use std::io::{BufRead, BufReader};
-use std::net::TcpListener;
 use std::path::PathBuf;
-use std::process::{Child, Command, Stdio};
+use std::process::Command;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -33,13 +25,11 @@ use treering_server::base::wire::v1::pipe_request::Operation;
 use treering_server::base::wire::v1::pipe_response::Outcome;
 use treering_server::base::wire::v1::{PipeRequest, PutRequest};
 
-type Result<T> = std::result::Result<T, Box<dyn std::error::Error>>;
-
 /// The client's own limit on open unary calls of one connection.
 const CALL_COUNT_MAX: usize = 1000;
 
-#[derive(Parser)]
-struct Arguments {
+#[derive(clap::Args)]
+pub(crate) struct Arguments {
     /// The `treering` program to measure
     program: PathBuf,
     /// The --memory setting of each node
@@ -66,53 +56,6 @@ struct Arguments {
     /// Kill the last node before the load starts
     #[arg(long)]
     node_down: bool,
-}
-
-/// A server process, killed on drop.
-struct Node {
-    process: Child,
-    client_address: String,
-    peer_address: String,
-    _directory: tempfile::TempDir,
-}
-
-impl Node {
-    fn start(arguments: &Arguments, seed: Option<&Node>) -> Result<Node> {
-        let free_address = || TcpListener::bind("127.0.0.1:0")?.local_addr();
-        let (client_address, peer_address) =
-            (free_address()?.to_string(), free_address()?.to_string());
-        let directory = tempfile::tempdir()?;
-        let mut command = Command::new(&arguments.program);
-        command.args([
-            "serve",
-            "--listen",
-            &client_address,
-            "--peer-listen",
-            &peer_address,
-            "--log",
-            "off",
-        ]);
-        command.args(["--memory", &arguments.memory, "--data"]).arg(directory.path());
-        command.args(seed.iter().flat_map(|seed| ["--join", &seed.peer_address]));
-        let process = command.stdout(Stdio::piped()).spawn()?;
-        let mut node = Node { process, client_address, peer_address, _directory: directory };
-        let output = node.process.stdout.as_mut().ok_or("the node has no output")?;
-        BufReader::new(output).lines().next().ok_or("the node did not start")??;
-        Ok(node)
-    }
-
-    fn peak_rss_mib(&self) -> Option<u64> {
-        let status = std::fs::read_to_string(format!("/proc/{}/status", self.process.id())).ok()?;
-        let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:"))?;
-        Some(line.trim().trim_end_matches(" kB").parse::<u64>().ok()? >> 10)
-    }
-}
-
-impl Drop for Node {
-    fn drop(&mut self) {
-        // Fails only if the process has already ended.
-        let _ = self.process.kill().and_then(|()| self.process.wait());
-    }
 }
 
 /// The load that a phase offers: a fixed number of puts in flight, a fixed rate, or no limit.
@@ -224,7 +167,7 @@ async fn run_unary(client: KvClient<Channel>, phase: Rc<Phase>, load: Load) -> R
 /// Runs one phase, prints its line and returns its goodput in puts per second.
 async fn run_phase(
     arguments: &Arguments,
-    nodes: &[Node],
+    nodes: &[ServerProcess],
     name: &str,
     load: Load,
     seconds: u64,
@@ -268,7 +211,7 @@ async fn run_phase(
         percentile_ms(50),
         percentile_ms(99),
         phase.end.elapsed().as_secs_f64(),
-        nodes.iter().filter_map(Node::peak_rss_mib).collect::<Vec<u64>>(),
+        nodes.iter().filter_map(ServerProcess::peak_rss_mib).collect::<Vec<u64>>(),
     );
     Ok(goodput)
 }
@@ -277,7 +220,8 @@ async fn run_phase(
 async fn measure(arguments: &Arguments, name: &str, load: Load, peak: Option<f64>) -> Result<f64> {
     let mut nodes = Vec::new();
     for _ in 0..arguments.nodes {
-        nodes.push(Node::start(arguments, nodes.first())?);
+        let seed = nodes.first();
+        nodes.push(ServerProcess::start(&arguments.program, &arguments.memory, seed, &[]).await?);
     }
     let first = nodes.first().ok_or("at least one node is required")?;
     Command::new(&arguments.program)
@@ -292,17 +236,15 @@ async fn measure(arguments: &Arguments, name: &str, load: Load, peak: Option<f64
     Ok(goodput)
 }
 
-#[tokio::main(flavor = "current_thread")]
-async fn main() -> Result<()> {
-    let arguments = Arguments::parse();
+pub(crate) async fn run(arguments: &Arguments) -> Result<()> {
     let phases = async {
-        let peak = measure(&arguments, "peak", Load::InFlight(arguments.depth), None).await?;
+        let peak = measure(arguments, "peak", Load::InFlight(arguments.depth), None).await?;
         for (name, load) in [
             ("3x", Load::PerSecond(3.0 * peak)),
             ("10x", Load::PerSecond(10.0 * peak)),
             ("unlimited", Load::Unlimited),
         ] {
-            measure(&arguments, name, load, Some(peak)).await?;
+            measure(arguments, name, load, Some(peak)).await?;
         }
         Ok(())
     };

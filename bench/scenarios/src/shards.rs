@@ -1,7 +1,8 @@
 //! Measures how quorum writes scale with threads, without the network.
 //!
 //! ```text
-//! cargo run --release --example shards -- DIRECTORY [THREADS] [ROUNDS] [PUTS]
+//! cargo run --release -p treering-scenarios --all-features --bin shards -- \
+//!     DIRECTORY [THREADS] [ROUNDS] [PUTS]
 //! ```
 //!
 //! Three nodes run in one process, each with the server's driver and its own database. Queues in
@@ -11,8 +12,6 @@
 //!
 //! These runs alternate: 1 thread, all threads with 1 shard, a shard per thread, and a separate
 //! cluster per thread. The last shares nothing, so it shows how well the machine itself scales.
-
-#![allow(clippy::disallowed_methods, reason = "a benchmark reads the clock")]
 
 use bytes::Bytes;
 use clap::Parser;

@@ -3,8 +3,9 @@
 //!
 //! The unit of placement is the tablet, a fixed range of the token ring.
 //!
-//! `cargo run --release -p treering-replication --example ring`
-#![allow(clippy::disallowed_methods, reason = "the example times the placement with a real clock")]
+//! ```text
+//! cargo run --release -p treering-scenarios --all-features --bin ring
+//! ```
 
 use std::collections::BTreeMap;
 use std::time::Instant;

@@ -1,33 +1,21 @@
 //! Measures how a join affects latency: p99 while a fourth node joins three, against p99 before.
 //!
-//! ```text
-//! cargo build --release --bins --example join_latency
-//! target/release/examples/join_latency target/release/treering
-//! ```
-//!
 //! Each run starts a new cluster, loads it, and measures the peak rate of 50% reads and 50% updates
 //! at `QUORUM`. It then offers half of that rate in an open loop, and times each operation from its
 //! scheduled start. The join lasts from the start of the new process until no tablet is moving.
 
-#![allow(clippy::disallowed_methods, reason = "a benchmark reads the clock")]
-
+use crate::Result;
+use crate::process::ServerProcess;
 use bytes::Bytes;
-use clap::Parser;
 use futures_util::future::{try_join, try_join_all};
 use std::cell::{Cell, RefCell};
-use std::net::TcpListener;
 use std::path::PathBuf;
-use std::process::Stdio;
 use std::time::Duration;
-use tokio::io::{AsyncBufReadExt, BufReader};
-use tokio::process::{Child, Command};
 use tokio::time::{Instant, sleep, sleep_until};
 use treering_random::Random;
 use treering_server::base::wire::v1::StatusRequest;
 use treering_server::base::wire::v1::admin_client::AdminClient;
 use treering_server::client::{Client, Keyspace};
-
-type Result<T> = std::result::Result<T, Box<dyn std::error::Error>>;
 
 /// The operations in flight while the peak is measured, and their limit in the open loop.
 const PEAK_CLIENT_COUNT: u64 = 64;
@@ -37,8 +25,8 @@ const WARM_UP_TIME: Duration = Duration::from_secs(3);
 /// How long the load continues after the join for `--timeline`, or to work off a backlog.
 const TAIL_TIME: Duration = Duration::from_secs(12);
 
-#[derive(Parser)]
-struct Arguments {
+#[derive(clap::Args)]
+pub(crate) struct Arguments {
     /// The `treering` program to measure
     program: PathBuf,
     /// Number of runs
@@ -67,35 +55,13 @@ struct Arguments {
     node_flags: Vec<String>,
 }
 
-/// A server process, killed on drop.
-struct Node {
-    process: Child,
-    client_address: String,
-    peer_address: String,
-    _directory: tempfile::TempDir,
-}
-
-impl Node {
-    /// Starts a node, and waits until it has received its tablets.
-    async fn join(arguments: &Arguments, seed: Option<&Node>) -> Result<Node> {
-        let ports = [TcpListener::bind("127.0.0.1:0")?, TcpListener::bind("127.0.0.1:0")?];
-        let client_address = ports[0].local_addr()?.to_string();
-        let peer_address = ports[1].local_addr()?.to_string();
-        drop(ports);
-        let directory = tempfile::tempdir()?;
-        let mut command = Command::new(&arguments.program);
-        command.args(["serve", "--listen", &client_address, "--peer-listen", &peer_address]);
-        command.args(["--log", "off", "--memory", "512MiB", "--data"]).arg(directory.path());
-        command.args(seed.iter().flat_map(|seed| ["--join", &seed.peer_address]));
-        command.args(&arguments.node_flags).stdout(Stdio::piped()).kill_on_drop(true);
-        let process = command.spawn()?;
-        let mut node = Node { process, client_address, peer_address, _directory: directory };
-        let output = node.process.stdout.as_mut().ok_or("the node has no output")?;
-        BufReader::new(output).lines().next_line().await?.ok_or("the node did not start")?;
-        let mut admin = AdminClient::connect(format!("http://{}", node.client_address)).await?;
-        admin.status(StatusRequest { at_rest: true, is_local: true, ..Default::default() }).await?;
-        Ok(node)
-    }
+/// Starts a node, and waits until it has received its tablets.
+async fn join(arguments: &Arguments, seed: Option<&ServerProcess>) -> Result<ServerProcess> {
+    let node =
+        ServerProcess::start(&arguments.program, "512MiB", seed, &arguments.node_flags).await?;
+    let mut admin = AdminClient::connect(format!("http://{}", node.client_address)).await?;
+    admin.status(StatusRequest { at_rest: true, is_local: true, ..Default::default() }).await?;
+    Ok(node)
 }
 
 struct Workload<'a> {
@@ -179,10 +145,10 @@ type Row = [f64; 8];
 const COLUMNS: [&str; 8] =
     ["peak/s", "offered/s", "join s", "quiet p50", "join p50", "quiet p99", "join p99", "ratio"];
 
-async fn run(arguments: &Arguments, seed: u64) -> Result<Row> {
-    let first = Node::join(arguments, None).await?;
-    let _second = Node::join(arguments, Some(&first)).await?;
-    let _third = Node::join(arguments, Some(&first)).await?;
+async fn measure(arguments: &Arguments, seed: u64) -> Result<Row> {
+    let first = join(arguments, None).await?;
+    let _second = join(arguments, Some(&first)).await?;
+    let _third = join(arguments, Some(&first)).await?;
     let keyspace = Client::connect([&first.client_address]).await?.keyspace("default");
     let keyspace = if arguments.unsynced { keyspace.unsynced() } else { keyspace };
     let mut random = Random::new(seed);
@@ -197,7 +163,7 @@ async fn run(arguments: &Arguments, seed: u64) -> Result<Row> {
     let join_start = quiet_start + Duration::from_secs(arguments.quiet_s);
     let joining = async {
         sleep_until(join_start).await;
-        let fourth = Node::join(arguments, Some(&first)).await?;
+        let fourth = join(arguments, Some(&first)).await?;
         end.set(Some(Instant::now() + if arguments.timeline { TAIL_TIME } else { Duration::ZERO }));
         Ok((fourth, Instant::now()))
     };
@@ -226,15 +192,13 @@ fn print_row(label: &str, cells: [String; 8]) {
     println!("{label:<7}{}", cells.map(|cell| format!("{cell:>11}")).concat());
 }
 
-#[tokio::main(flavor = "current_thread")]
-async fn main() -> Result<()> {
-    let arguments = Arguments::parse();
+pub(crate) async fn run(arguments: &Arguments) -> Result<()> {
     println!("latencies in ms; ratio is join p99 / quiet p99");
     print_row("run", COLUMNS.map(str::to_owned));
     let format = |row: Row| row.map(|it| format!("{it:.*}", if it < 1000.0 { 2 } else { 0 }));
     let mut rows = Vec::new();
     for number in 1..=arguments.runs {
-        let row = run(&arguments, number).await?;
+        let row = measure(arguments, number).await?;
         print_row(&number.to_string(), format(row));
         rows.push(row);
     }
