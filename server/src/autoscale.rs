@@ -12,10 +12,10 @@ pub(crate) mod provisioner;
 use crate::base::clock::Clock;
 use crate::base::text::escape_message;
 use crate::base::wire::v1::StatusRequest;
-use crate::base::wire::v1::admin_client::AdminClient;
 use crate::driver::Driver;
 use crate::meta::{Change, Meta, MetaError};
 use crate::net::dial::Dialer;
+use crate::net::status::fetch_status;
 use provisioner::Provisioner;
 use std::collections::BTreeSet;
 use std::convert::Infallible;
@@ -264,8 +264,8 @@ impl Autoscaler {
         let fetching = async {
             let channel = self.dialer.dial(&self.meta.addresses().get(&node)?.peer).ok()?;
             let request = StatusRequest { is_local: true, ..StatusRequest::default() };
-            let response = AdminClient::new(channel).status(request).await.ok()?;
-            response.into_inner().nodes.into_iter().find(|status| status.id == node.0)
+            let response = fetch_status(channel, request).await.ok()?;
+            response.nodes.into_iter().find(|status| status.id == node.0)
         };
         let status = timeout(STATUS_TIMEOUT, fetching).await.ok().flatten();
         let status = status.ok_or_else(|| format!("node {} does not respond", node.0))?;

@@ -10,7 +10,7 @@ use super::view::{self, Details, Observation};
 use crate::base::wire::peer::telemetry_client::TelemetryClient;
 use crate::base::wire::peer::{NodeReport, ReportRequest, TrafficSample};
 use crate::base::wire::v1::StatusRequest;
-use crate::base::wire::v1::admin_client::AdminClient;
+use crate::net::status::fetch_status;
 use crate::service::STATUS_TIMEOUT;
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
@@ -271,8 +271,8 @@ async fn fetch(id: NodeId, channel: Channel, after_slot: u64) -> Option<NodeRepo
         // The node runs an earlier version.
         Err(error) if error.code() == Code::Unimplemented => {
             let request = StatusRequest { is_local: true, ..StatusRequest::default() };
-            let response = AdminClient::new(channel).status(request).await.ok()?;
-            NodeReport { status: response.into_inner().nodes.pop(), ..NodeReport::default() }
+            let mut response = fetch_status(channel, request).await.ok()?;
+            NodeReport { status: response.nodes.pop(), ..NodeReport::default() }
         }
         Err(_) => return None,
     };

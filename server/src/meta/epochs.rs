@@ -4,10 +4,9 @@
 
 use super::Meta;
 use super::peers::Peers;
-use crate::base::wire::MESSAGE_BYTES_MAX;
 use crate::base::wire::peer::{HelloRequest, HelloResponse};
 use crate::base::wire::v1::StatusRequest;
-use crate::base::wire::v1::admin_client::AdminClient;
+use crate::net::status::fetch_status;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::JoinSet;
@@ -85,9 +84,8 @@ async fn served_epoch(peers: &Peers, node: NodeId, target: Epoch) -> Option<Epoc
 
 /// Returns the epoch of a node of protocol 0, which reports it only in its status.
 async fn status_epoch(peers: &Peers, node: NodeId) -> Option<Epoch> {
-    let client = AdminClient::new(peers.channel(node, None).ok()?);
-    let mut client = client.max_decoding_message_size(MESSAGE_BYTES_MAX);
-    let status = client.status(StatusRequest { is_local: true, ..StatusRequest::default() });
-    let status = timeout(RESPONSE_TIMEOUT, status).await.ok()?.ok()?.into_inner();
+    let request = StatusRequest { is_local: true, ..StatusRequest::default() };
+    let status = fetch_status(peers.channel(node, None).ok()?, request);
+    let status = timeout(RESPONSE_TIMEOUT, status).await.ok()?.ok()?;
     (status.node == node.0).then_some(Epoch(status.epoch))
 }

@@ -4,5 +4,6 @@ pub mod accept;
 pub mod dial;
 pub mod hello;
 pub mod links;
+pub(crate) mod status;
 pub mod tls;
 pub mod tokens;

@@ -6,12 +6,11 @@
 use super::load_sampler::LoadSampler;
 use super::space_reclaimer;
 use crate::base::clock::Clock;
-use crate::base::wire::MESSAGE_BYTES_MAX;
-use crate::base::wire::v1::admin_client::AdminClient;
 use crate::base::wire::v1::{StatusRequest, StatusResponse};
 use crate::driver::Driver;
 use crate::meta::Meta;
 use crate::net::dial::Dialer;
+use crate::net::status::fetch_status;
 use crate::settings::{Scaling, Settings};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use std::collections::BTreeMap;
@@ -115,11 +114,9 @@ impl Balancer {
     }
 
     async fn fetch(&self, address: &str) -> Option<StatusResponse> {
-        let client = AdminClient::new(self.dialer.dial(address).ok()?);
         let request =
             StatusRequest { is_local: true, with_tablet_loads: true, ..Default::default() };
-        let response = client.max_decoding_message_size(MESSAGE_BYTES_MAX).status(request).await;
-        Some(response.ok()?.into_inner())
+        fetch_status(self.dialer.dial(address).ok()?, request).await.ok()
     }
 }
 

@@ -8,13 +8,12 @@ use super::identity::Identity;
 use super::peer_discovery::Eviction;
 use super::rebuild::Rebuild;
 use crate::base::error::{Error, Result};
-use crate::base::wire::MESSAGE_BYTES_MAX;
 use crate::base::wire::peer::{HelloRequest, HelloResponse};
-use crate::base::wire::v1::admin_client::AdminClient;
 use crate::base::wire::v1::{StatusRequest, StatusResponse, TabletStatus};
 use crate::meta::StoredMeta;
 use crate::net::dial::Dialer;
 use crate::net::hello::hello;
+use crate::net::status::fetch_status;
 use crate::settings::Settings;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -120,10 +119,8 @@ impl CopyCheck<'_> {
     }
 
     async fn status(&self, address: &str) -> Option<StatusResponse> {
-        let client = AdminClient::new(self.dialer.dial(address).ok()?);
-        let mut client = client.max_decoding_message_size(MESSAGE_BYTES_MAX);
-        let status = timeout(STATUS_TIMEOUT, client.status(StatusRequest::default())).await;
-        Some(status.ok()?.ok()?.into_inner())
+        let status = fetch_status(self.dialer.dial(address).ok()?, StatusRequest::default());
+        timeout(STATUS_TIMEOUT, status).await.ok()?.ok()
     }
 
     /// Checks that every tablet of this node has a replica among `peers`, and that no raft tablet

@@ -9,8 +9,6 @@ mod until_revoked;
 use super::authorize::authorize_cluster_call;
 use super::response::{denial_error, new_error, to_status};
 use crate::base::clock::Clock;
-use crate::base::wire::MESSAGE_BYTES_MAX;
-use crate::base::wire::v1::admin_client::AdminClient;
 use crate::base::wire::v1::admin_server::Admin;
 use crate::base::wire::v1::{
     BackupRequest, BackupResponse, ChangeNodeRequest, ChangeNodeResponse, CheckpointRequest,
@@ -22,6 +20,7 @@ use crate::base::wire::v1::{
 use crate::driver::Driver;
 use crate::meta::{Change, Meta, MetaError, MetaState, default_settings};
 use crate::net::dial::Dialer;
+use crate::net::status::fetch_status;
 use crate::net::tokens::{Right, Tokens};
 use crate::node::backup_streamer::BackupStreamer;
 use crate::node::checkpoint;
@@ -384,16 +383,11 @@ impl AdminService {
     /// Fetches the status of the node at `address`. Returns `None` if the call fails or times out.
     async fn fetch_status(&self, address: String, request: StatusRequest) -> Option<NodeStatus> {
         let channel = self.dialer.dial(&address).ok()?;
-        let call = async move {
-            let request = StatusRequest { is_local: true, at_rest: false, ..request };
-            AdminClient::new(channel)
-                .max_decoding_message_size(MESSAGE_BYTES_MAX)
-                .status(request)
-                .await
-        };
+        let call =
+            fetch_status(channel, StatusRequest { is_local: true, at_rest: false, ..request });
         let timeout = if request.with_roots { ROOTS_TIMEOUT } else { STATUS_TIMEOUT };
         let response = tokio::time::timeout(timeout, call).await.ok()?.ok()?;
-        response.into_inner().nodes.into_iter().next()
+        response.nodes.into_iter().next()
     }
 }
 

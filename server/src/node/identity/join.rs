@@ -2,19 +2,18 @@
 
 use super::{Identity, joining};
 use crate::base::error::{Error, Result};
-use crate::base::wire::MESSAGE_BYTES_MAX;
 use crate::base::wire::peer::peer_client::PeerClient;
 use crate::base::wire::peer::{HelloResponse, ProposeRequest};
-use crate::base::wire::v1::admin_client::AdminClient;
 use crate::base::wire::v1::{StatusRequest, StatusResponse};
 use crate::meta::{Address, Outcome, PROTOCOL, decode, encode};
 use crate::net::hello::describe_failure;
+use crate::net::status::fetch_status;
 use crate::settings::Settings;
 use bytes::Bytes;
 use std::time::Duration;
 use tokio::time::timeout;
+use tonic::Status;
 use tonic::transport::Channel;
-use tonic::{Response, Status};
 
 /// It exceeds the time for which a member tries to commit a change.
 const CALL_TIMEOUT: Duration = Duration::from_secs(20);
@@ -53,9 +52,7 @@ impl Join<'_> {
             Err(JoinError::Rejected(reason)) if self.settings.replace.is_none() => reason,
             result => return result,
         };
-        let mut admin =
-            AdminClient::new(self.channel.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX);
-        let status = call(admin.status(StatusRequest::default())).await?;
+        let status = call(fetch_status(self.channel.clone(), StatusRequest::default())).await?;
         let owner = status.nodes.iter().find(|node| node.peer_address == self.address.peer);
         let Some(owner) = owner.map(|node| node.id) else {
             return Err(JoinError::Rejected(reason));
@@ -82,7 +79,7 @@ impl Join<'_> {
         let (cluster, protocol) = (self.cluster, PROTOCOL);
         let request = ProposeRequest { cluster, change, hops: 0, stamp: None, protocol };
         let response = call(PeerClient::new(self.channel.clone()).propose(request)).await?;
-        match decode(&response.outcome) {
+        match decode(&response.get_ref().outcome) {
             Some(Outcome::Node(node)) => {
                 Ok(Identity { cluster: self.cluster, node, is_founder: false })
             }
@@ -96,10 +93,10 @@ impl Join<'_> {
 }
 
 async fn call<T>(
-    response: impl Future<Output = std::result::Result<Response<T>, Status>>,
+    response: impl Future<Output = std::result::Result<T, Status>>,
 ) -> std::result::Result<T, JoinError> {
     match timeout(CALL_TIMEOUT, response).await {
-        Ok(Ok(response)) => Ok(response.into_inner()),
+        Ok(Ok(response)) => Ok(response),
         Ok(Err(status)) => Err(JoinError::Retry(describe_failure(&status))),
         Err(_) => Err(JoinError::Retry(format!("no response within {} s", CALL_TIMEOUT.as_secs()))),
     }
