@@ -21,7 +21,7 @@
 
 use crate::base::clock::Clock;
 use crate::base::sync::Mutex;
-use crate::job::cpu_quota::effective_quota;
+use crate::job::cgroup::effective_quota;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;

@@ -6,9 +6,9 @@
 pub mod blob_gc;
 pub mod blob_input;
 mod blob_output;
+pub mod cgroup;
 pub mod compact;
 pub mod counters;
-mod cpu_quota;
 pub mod cpu_throttle;
 pub(crate) mod fan_in;
 pub mod filter_runner;

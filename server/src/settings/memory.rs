@@ -1,7 +1,8 @@
 //! The memory available to the process: physical memory and the limits of its cgroups.
 
 use super::parse_bytes;
-use std::path::{Component, Path};
+use std::path::Path;
+use treering_lsm::job::cgroup;
 
 /// The budget when the available memory is unknown.
 const FALLBACK_BYTES: u64 = 512 << 20;
@@ -16,63 +17,13 @@ pub(super) fn default_budget_bytes(available_bytes: Option<u64>) -> u64 {
 
 /// Returns the lowest of physical memory and the limits of this process's cgroup and its ancestors.
 pub(crate) fn available_memory_bytes() -> Option<u64> {
-    lowest_limit(&|path| {
-        // A missing or unreadable file imposes no limit.
-        let bytes = crate::net::dial::read(path).ok()?;
-        Some(String::from_utf8_lossy(&bytes).into_owned())
-    })
+    lowest_limit(&cgroup::read_file)
 }
 
-type ReadFile<'a> = &'a dyn Fn(&Path) -> Option<String>;
-
-fn lowest_limit(read: ReadFile<'_>) -> Option<u64> {
-    let [meminfo, groups, mounts] = ["/proc/meminfo", "/proc/self/cgroup", "/proc/self/mountinfo"]
-        .map(|path| read(Path::new(path)).unwrap_or_default());
-    let cgroups = mounts.lines().filter_map(|mount| cgroup_limit(mount, &groups, read));
-    cgroups.chain(parse_size_field(&meminfo, "MemTotal:")).min()
-}
-
-/// Returns the size on the line that starts with `name`.
-fn parse_size_field(text: &str, name: &str) -> Option<u64> {
-    text.lines().find_map(|line| parse_bytes(line.strip_prefix(name)?))
-}
-
-/// Returns the lowest limit visible through `mount`, a line of `/proc/self/mountinfo`, if it is a
-/// memory cgroup hierarchy. `groups` is the text of `/proc/self/cgroup`. See cgroups(7).
-fn cgroup_limit(mount: &str, groups: &str, read: ReadFile<'_>) -> Option<u64> {
-    let list_contains = |list: &str, name: &str| list.split(',').any(|item| item == name);
-    let (location, file_system) = mount.split_once(" - ")?;
-    let (controller, files) = match file_system.split(' ').collect::<Vec<_>>()[..] {
-        // Above `memory.high` the kernel throttles the process, so it is a limit too.
-        ["cgroup2", ..] => ("", &["memory.max", "memory.high"][..]),
-        ["cgroup", _, options] if list_contains(options, "memory") => {
-            ("memory", &["memory.limit_in_bytes"][..])
-        }
-        _ => return None,
-    };
-    let group = groups.lines().find_map(|line| {
-        let (controllers, path) = line.split_once(':')?.1.split_once(':')?;
-        list_contains(controllers, controller).then_some(Path::new(path))
-    })?;
-    let mut paths = location.split(' ').skip(3).map(unescape_mount_path);
-    let (root, mount_point) = (paths.next()?, paths.next()?);
-    // A container often has only its own subtree mounted.
-    let relative = group.strip_prefix(root).ok()?;
-    if relative.components().any(|it| it == Component::ParentDir) {
-        return None;
-    }
-    let directory = |group: &Path| Path::new(&mount_point).join(group);
-    let files = relative.ancestors().flat_map(|it| files.iter().map(move |file| it.join(file)));
-    // cgroup v2 writes "max" for no limit, which does not parse and is skipped.
-    let limits = files.filter_map(|file| parse_bytes(&read(&directory(&file))?));
-    // cgroup v1 also reports the limits of ancestors above the mounted subtree.
-    let statistics = read(&directory(relative).join("memory.stat")).unwrap_or_default();
-    limits.chain(parse_size_field(&statistics, "hierarchical_memory_limit ")).min()
-}
-
-fn unescape_mount_path(path: &str) -> String {
-    let escapes = [(r"\040", " "), (r"\011", "\t"), (r"\012", "\n"), (r"\134", r"\")];
-    escapes.iter().fold(path.to_owned(), |path, (escape, text)| path.replace(escape, text))
+fn lowest_limit(read: cgroup::ReadFile<'_>) -> Option<u64> {
+    let meminfo = read(Path::new("/proc/meminfo")).unwrap_or_default();
+    let physical = meminfo.lines().find_map(|line| parse_bytes(line.strip_prefix("MemTotal:")?));
+    physical.into_iter().chain(cgroup::lowest_memory_limit(read)).min()
 }
 
 #[cfg(test)]
