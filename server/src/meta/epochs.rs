@@ -2,7 +2,7 @@
 //!
 //! Creating or dropping a keyspace uses this to wait until the change is visible on all live nodes.
 
-use super::Meta;
+use super::handle::Meta;
 use super::peers::Peers;
 use crate::base::wire::peer::{HelloRequest, HelloResponse};
 use crate::base::wire::v1::StatusRequest;

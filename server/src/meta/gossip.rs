@@ -1,7 +1,9 @@
 //! The metadata group's part of the `Hello` exchange: addresses, log positions, removals and
 //! progress marks.
 
-use super::{Address, Meta, PROTOCOL};
+use super::handle::Meta;
+use super::peers::PROTOCOL;
+use super::state::Address;
 use crate::base::wire::peer::{HelloRequest, HelloResponse, Place, Stamp};
 use crate::net::hello::hello;
 use futures_util::future::join_all;

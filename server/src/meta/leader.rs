@@ -1,26 +1,41 @@
 //! The Raft leader's handling of proposals: checks them against the limits, and commits them.
 
+use super::entry::{LogTypes, Payload};
+use super::error::MetaError;
 use super::log::Log;
 use super::peers::{Peers, RAFT_PROTOCOL, SCALING_PROTOCOL};
 use super::state::{Change, MetaState, Outcome};
 use super::voters::Voters;
-use super::{LogTypes, MetaError, Payload, RETRY_DELAY, limits, raft_keyspaces};
+use super::{limits, raft_keyspaces};
 use openraft::{Raft, ServerState};
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Duration;
 use tokio::sync::{Mutex, RwLock, watch};
-use treering_replication::autoscale::Record;
+use treering_replication::autoscale::{ConfigChange, Phase, Record, Update};
 use treering_replication::base::ids::{Epoch, NodeId};
 use treering_replication::cluster::Command;
 
+/// Pause between two attempts to reach a leader.
+pub(super) const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// How often a leader waits for [`RETRY_DELAY`] to learn the version of every node.
 const VERSION_POLL_COUNT: u32 = 40;
+/// The weight of a provisioned node that asks to join with weight 0.
+const FALLBACK_WEIGHT: u32 = 100;
 
 pub(super) const PLAN_IS_OUTDATED: &str =
     "the metadata has changed since the plan was made; run the command again";
 
 /// The outcome of a committed entry, and its index in the log.
 pub(super) type CommitResult = Result<(Outcome, u64), MetaError>;
+
+pub(super) fn autoscale_unsupported() -> MetaError {
+    MetaError::Refused(
+        "autoscaling requires every node to run a version later than 0.1.0, and some are down or \
+         older; start or upgrade them"
+            .to_owned(),
+    )
+}
 
 /// Appends entries and membership changes while this node is the leader. On any other node its
 /// methods change nothing.
@@ -212,15 +227,78 @@ impl Leader {
         Ok(committed)
     }
 
+    async fn configure_autoscale(&self, change: &ConfigChange) -> CommitResult {
+        let _guard = self.change_lock.lock().await;
+        let (term, state) = self.latest_state().await?;
+        let factors = state.cluster.keyspaces().map(|(_, keyspace)| &keyspace.settings().factor);
+        let replica_count = factors.map(|factor| factor.replica_count()).max().unwrap_or(1);
+        let mut update = self.autoscale.borrow().update();
+        let config = update.record.config.changed(change, replica_count);
+        let config = config.map_err(MetaError::Refused)?;
+        if config != update.record.config {
+            update.record.config = config;
+            let time_ms = self.peers.clock.now().wall_us / 1000;
+            update = update.with_event(time_ms, "configured", &config.to_string());
+            tracing::info!("autoscaler configured: {config}");
+        }
+        self.write_update(term, update).await
+    }
+
+    /// Adapts the join of a node that the autoscaler has provisioned. The node joins with weight 0,
+    /// and the step records the weight that it asked for. Requires the change lock.
+    async fn adapt_join(
+        &self,
+        term: u64,
+        state: &MetaState,
+        change: &mut Change,
+    ) -> Result<(), MetaError> {
+        let Change::Join { ticket, address, weight, replaces: None, .. } = change else {
+            return Ok(());
+        };
+        let mut update = self.autoscale.borrow().update();
+        let Some(step) = &mut update.record.step else { return Ok(()) };
+        let member = step.members.iter_mut().find(|it| it.machine.peer_address == address.peer);
+        match (member.filter(|_| !state.tickets.contains_key(ticket)), step.phase) {
+            (Some(member), Phase::Provision { .. }) => {
+                let requested = std::mem::take(weight);
+                member.weight = if requested == 0 { FALLBACK_WEIGHT } else { requested };
+                self.write_update(term, update).await.map(drop)
+            }
+            (Some(member), Phase::Release) => Err(MetaError::Refused(format!(
+                "the autoscaler is releasing machine {}, so no node can join from {}",
+                member.machine.name, address.peer
+            ))),
+            _ => Ok(()),
+        }
+    }
+
+    /// Requires the change lock, and that the log was fully applied in `term`.
+    pub(super) async fn write_update(&self, term: u64, mut update: Update) -> CommitResult {
+        let (current, state) = (self.autoscale.borrow().clone(), self.state.borrow().clone());
+        if update.record.revision != current.revision + 1 {
+            return Err(MetaError::Refused("the autoscaler's state has changed".to_owned()));
+        }
+        // A new leader cannot learn the version of a node that is down, and must still be able to
+        // cancel a drain or to clean up a provisioned node that has crashed.
+        let members = current.step.iter().flat_map(|step| &step.members);
+        let is_provisioned = |node: NodeId| {
+            let address = state.addresses.get(&node).map(|address| &address.peer);
+            members.clone().any(|member| Some(&member.machine.peer_address) == address)
+        };
+        let is_exempt = |node: NodeId| node.0 <= current.last_checked_node || is_provisioned(node);
+        if !self.all_support_except(SCALING_PROTOCOL, is_exempt) {
+            return Err(autoscale_unsupported());
+        }
+        let last_node = state.addresses.keys().next_back().map_or(0, |node| node.0);
+        update.record.last_checked_node = last_node.max(current.last_checked_node);
+        self.write(Payload::Autoscale { term, update: Box::new(update) }).await
+    }
+
     fn all_support(&self, protocol: u32) -> bool {
         self.all_support_except(protocol, |_| false)
     }
 
-    pub(super) fn all_support_except(
-        &self,
-        protocol: u32,
-        is_exempt: impl Fn(NodeId) -> bool,
-    ) -> bool {
+    fn all_support_except(&self, protocol: u32, is_exempt: impl Fn(NodeId) -> bool) -> bool {
         let membership = Arc::clone(&self.raft.metrics().borrow().membership_config);
         let state = self.state.borrow().clone();
         let members = membership.nodes().map(|(id, _)| NodeId(*id));
@@ -229,7 +307,7 @@ impl Leader {
         nodes.all(|node| node == self.node || self.peers.contact(node).protocol >= protocol)
     }
 
-    pub(super) async fn write(&self, payload: Payload) -> CommitResult {
+    async fn write(&self, payload: Payload) -> CommitResult {
         let response = self.raft.client_write(payload).await.map_err(|_| MetaError::NoLeader)?;
         response.data.into_result().map(|outcome| (outcome, response.log_id.index))
     }

@@ -8,7 +8,8 @@
 //! usually temporary, however, and tends to affect several nodes at once. Writes are therefore
 //! retried until space is available.
 
-use super::{LogTypes, decode, encode};
+use super::codec::{decode, encode};
+use super::entry::LogTypes;
 use openraft::storage::{LogFlushed, RaftLogStorage};
 use openraft::{
     AnyError, Entry, LogId, LogState, OptionalSend, RaftLogReader, StorageError, StorageIOError,

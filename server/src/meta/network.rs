@@ -8,8 +8,9 @@
 //! A learner counts towards no quorum, so a heartbeat that carries nothing new can be skipped. The
 //! leader announces each such pause, and the learner extends its timeout accordingly.
 
+use super::codec::{decode, encode};
+use super::entry::{LogTypes, Payload};
 use super::peers::{PROTOCOL, Peers};
-use super::{LogTypes, Payload, decode, encode};
 use crate::base::wire::peer::{RaftRequest, raft_request::Request};
 use bytes::Bytes;
 use openraft::error::{InstallSnapshotError, RPCError, RaftError, RemoteError, Unreachable};

@@ -8,15 +8,14 @@
 //! If only raft keyspaces need a recovery, the metadata leader commits the same removal as an entry
 //! of its log instead.
 
-mod state;
-
-pub(super) use state::recovered;
-
+use super::error::MetaError;
 use super::generation::Generation;
+use super::handle::{CHANGE_TIMEOUT, Meta};
 use super::leader::PLAN_IS_OUTDATED;
 use super::peers::RECOVERY_PROTOCOL;
+use super::recovered_state::{blocks_removal, plan_keyspaces, recovered};
+use super::state::MetaState;
 use super::state_machine::encode_snapshot;
-use super::{CHANGE_TIMEOUT, Meta, MetaError, MetaState};
 use crate::base::wire::peer::planned_node::Fate;
 use crate::base::wire::peer::{
     HelloRequest, HelloResponse, PlannedNode, RecoverRequest, RecoveryPlan,
@@ -107,7 +106,7 @@ impl Meta {
             nodes: self.planned_nodes(&old, survivors, &dead),
             ..RecoveryPlan::default()
         };
-        let is_for_raft = state::blocks_removal(&old.cluster, &dead);
+        let is_for_raft = blocks_removal(&old.cluster, &dead);
         plan.keeps_metadata = is_for_raft
             && self.leader_and_voters().0 == Some(self.node)
             && self.has_majority(|node| survivors.0.contains_key(&node));
@@ -130,7 +129,7 @@ impl Meta {
         {
             return refuse(PLAN_IS_OUTDATED);
         }
-        plan.keyspaces = state::plan_keyspaces(&old.cluster, &dead);
+        plan.keyspaces = plan_keyspaces(&old.cluster, &dead);
         if request.confirmed_epoch.is_none() {
             return Ok(plan);
         }

@@ -3,7 +3,7 @@
 //! These types are stored and sent between nodes as JSON, so their field and variant names are part
 //! of the disk and wire formats.
 
-use super::MetaError;
+use super::error::MetaError;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use treering_replication::autoscale::Update;

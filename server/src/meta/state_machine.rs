@@ -1,8 +1,10 @@
 //! The Raft state machine: applies committed entries, stores the result and publishes it.
 
+use super::codec::{decode, encode};
+use super::entry::{LogTypes, Payload};
+use super::recovered_state::recovered;
 use super::state::{MetaState, Outcome};
 use super::state_store::{AppliedState, Membership, StateStore};
-use super::{LogTypes, Payload, decode, encode};
 use openraft::storage::RaftStateMachine;
 use openraft::{
     AnyError, BasicNode, Entry, EntryPayload, LogId, OptionalSend, RaftSnapshotBuilder, Snapshot,
@@ -81,7 +83,7 @@ fn apply_entries(
                 }
             }
             EntryPayload::Normal(Payload::Recover(dead)) => {
-                match super::recovery::recovered(state.clone(), &dead, None) {
+                match recovered(state.clone(), &dead, None) {
                     Ok(recovered) => {
                         state = recovered;
                         Outcome::Done

@@ -14,9 +14,9 @@
 //! readable, and the first write replaces it with a checkpoint. Older builds refuse to open
 //! version 2.
 
+use super::codec::{decode, encode};
 use super::log::DiskFullRetry;
 use super::state::{Address, MetaState};
-use super::{decode, encode};
 use openraft::{BasicNode, LogId, StoredMembership};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -26,6 +26,8 @@ use treering_replication::autoscale::Record;
 use treering_replication::base::ids::NodeId;
 use treering_replication::cluster::Cluster;
 
+/// The storage engine keyspace that holds the Raft log and the applied state.
+pub(super) const KEYSPACE: &str = "meta";
 const VERSION: u8 = 2;
 const CHECKPOINT_KEY: &[u8] = b"state";
 const DELTA_PREFIX: &[u8] = b"state/";

@@ -3,8 +3,8 @@
 use super::generation::Generation;
 use super::log::DiskFullRetry;
 use super::marks::Marks;
-use super::state_store::StateStore;
-use super::{KEYSPACE, MetaState};
+use super::state::MetaState;
+use super::state_store::{KEYSPACE, StateStore};
 use crate::base::clock::Clock;
 use std::sync::Arc;
 use treering_lsm::Db;

@@ -3,7 +3,7 @@
 //! The group has 1, 3 or 5 voters, spread over datacenters and racks. Current voters are preferred
 //! over equally suitable learners.
 
-use super::LogTypes;
+use super::entry::LogTypes;
 use super::peers::Peers;
 use super::state::MetaState;
 use openraft::{BasicNode, ChangeMembers, Raft, StoredMembership};

@@ -1,8 +1,9 @@
 //! Derives the recovered cluster state, and the losses that it implies, from the last known state.
 
+use super::generation::Generation;
+use super::raft_keyspaces;
+use super::state::MetaState;
 use crate::base::wire::peer::PlannedKeyspace;
-use crate::meta::generation::Generation;
-use crate::meta::{MetaState, raft_keyspaces};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use treering_replication::base::ids::{Epoch, KeyspaceId, NodeId};
@@ -117,7 +118,7 @@ pub(super) fn blocks_removal(cluster: &Cluster, dead: &BTreeSet<NodeId>) -> bool
 /// first state of `generation`, if there is one.
 ///
 /// Without a generation this applies a log entry, so every version must compute the same result.
-pub(in crate::meta) fn recovered(
+pub(super) fn recovered(
     mut state: MetaState,
     dead: &BTreeSet<NodeId>,
     generation: Option<Generation>,

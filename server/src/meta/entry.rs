@@ -1,0 +1,43 @@
+//! The entries of the metadata log.
+
+use super::state::{Change, Outcome};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
+use std::io::Cursor;
+use treering_replication::autoscale::{ConfigChange, Update};
+use treering_replication::base::ids::NodeId;
+use treering_replication::cluster::{Command, ReplicaSwap};
+
+openraft::declare_raft_types!(
+    /// The openraft types of a log without batched entries, as nodes of protocol 0 read it.
+    pub TypeConfig:
+        D = Change,
+        R = Outcome,
+);
+
+openraft::declare_raft_types!(
+    /// The openraft types of the metadata log.
+    pub(super) LogTypes:
+        D = Payload,
+        R = Outcome,
+);
+
+/// The application data of a log entry.
+#[derive(Clone, Debug, Deserialize, Serialize)]
+pub(super) enum Payload {
+    /// Progress reports of tablet migrations, applied in order. Requires protocol 1 on every node.
+    Reports(Vec<Command>),
+    /// Replica swaps that balance load. Requires protocol 3 on every node.
+    Swaps(Vec<ReplicaSwap>),
+    /// A new state of the autoscaler, which applies only if it was appended in `term`. Requires
+    /// protocol 3 on every node.
+    Autoscale { term: u64, update: Box<Update> },
+    /// New settings for the autoscaler. It is only proposed: the leader appends an update instead.
+    ConfigureAutoscale(ConfigChange),
+    /// Removes dead nodes at once, and lowers the replication factors that no longer fit. Requires
+    /// protocol 4 on every node.
+    Recover(BTreeSet<NodeId>),
+    /// One change, encoded as in protocol 0.
+    #[serde(untagged)]
+    Change(Change),
+}

@@ -1,0 +1,291 @@
+//! Starts the Raft instance, reports its state and passes it the RPCs of other nodes.
+
+use super::addresses::Addresses;
+use super::codec::{decode, encode};
+use super::entry::LogTypes;
+use super::fence::Fence;
+use super::leader::Leader;
+use super::log::{DiskFullRetry, Log};
+use super::marks::Marks;
+use super::network::{CALL_TIMEOUT, Network};
+use super::peers::Peers;
+use super::state::{Address, MetaState};
+use super::state_machine::StateMachine;
+use super::state_store::{KEYSPACE, StateStore};
+use crate::base::clock::Clock;
+use crate::base::wire::peer::{RaftRequest, raft_request};
+use crate::net::dial::Dialer;
+use bytes::Bytes;
+use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
+use openraft::{BasicNode, Config, Raft, ServerState, SnapshotPolicy};
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+use tokio::sync::{Mutex, RwLock, oneshot, watch};
+use treering_lsm::Db;
+use treering_replication::base::ids::{Epoch, NodeId};
+use treering_replication::store::open_without_blobs;
+
+/// Timeout of a metadata change.
+pub(super) const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Interval between two checks of the voters.
+const MEMBERSHIP_INTERVAL: Duration = Duration::from_millis(500);
+/// Timeout for shutting down Raft.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
+/// A leader is considered lost if it has sent no append, or has had no quorum acknowledgement, for
+/// this long.
+const LEADER_TIMEOUT_MS: u64 = 2000;
+/// The longest pause between heartbeats that a learner accepts.
+const PAUSE_MS_MAX: u64 = 300_000;
+
+/// A node's handle to the metadata Raft group.
+#[derive(Clone)]
+pub struct Meta {
+    pub(super) node: NodeId,
+    pub(super) cluster: u64,
+    pub(super) raft: Raft<LogTypes>,
+    pub(super) leader: Arc<Leader>,
+    pub(super) peers: Arc<Peers>,
+    /// The epoch under which client requests are served; `None` if the node has no such service.
+    pub(super) served_epoch: watch::Sender<Option<Epoch>>,
+    state: watch::Receiver<Arc<MetaState>>,
+    pub(super) addresses: Arc<Addresses>,
+    pub(super) disk_retry: DiskFullRetry,
+    /// When the last append from a leader arrived, plus the pause that it announced, as a value of
+    /// `now_ms`. 0 means never.
+    leader_contact_ms: Arc<AtomicU64>,
+    pub(super) clock: Clock,
+    pub(super) dialer: Dialer,
+    /// Held while a recovery is planned or performed.
+    pub(super) recovery_lock: Arc<Mutex<()>>,
+    /// Held while the old addresses of moved nodes are probed.
+    pub(super) probe_lock: Arc<Mutex<()>>,
+    /// The Raft thread exits when the last clone of this sender is dropped.
+    _shutdown: Arc<oneshot::Sender<Infallible>>,
+}
+
+impl Meta {
+    /// Starts Raft on a dedicated thread, from the log and the state stored in `db`.
+    pub async fn start(
+        db: &Db,
+        node: NodeId,
+        cluster: u64,
+        dialer: Dialer,
+        clock: Clock,
+    ) -> Result<Meta, String> {
+        Meta::start_at(db, node, cluster, String::new(), dialer, clock).await
+    }
+
+    /// Like [`Meta::start`], for a process whose peer address is `address`.
+    pub(crate) async fn start_at(
+        db: &Db,
+        node: NodeId,
+        cluster: u64,
+        address: String,
+        dialer: Dialer,
+        clock: Clock,
+    ) -> Result<Meta, String> {
+        let keyspace = open_without_blobs(db, KEYSPACE);
+        let keyspace = keyspace.map_err(|error| error.to_string())?;
+        let config = Config {
+            cluster_name: "treering".to_owned(),
+            heartbeat_interval: 250,
+            election_timeout_min: 1000,
+            election_timeout_max: 2000,
+            install_snapshot_timeout: CALL_TIMEOUT.as_millis() as u64,
+            // A chunk triples in size as JSON, and still fits the HTTP/2 window of one round trip.
+            snapshot_max_chunk_size: 256 << 10,
+            // Snapshots cost nothing until they are sent. Frequent ones keep the log near the
+            // 1,000 entries that are retained behind a snapshot.
+            snapshot_policy: SnapshotPolicy::LogsSinceLast(100),
+            max_in_snapshot_log_to_keep: 1000,
+            ..Config::default()
+        };
+        let config = Arc::new(config.validate().map_err(|error| error.to_string())?);
+        let disk_retry = DiskFullRetry::default();
+        let (store, applied) = StateStore::load(db.clone(), keyspace.clone(), disk_retry.clone())?;
+        let state_machine = StateMachine::new(store, applied);
+        let (state, autoscale) = (state_machine.watch(), state_machine.watch_autoscale());
+        let addresses = Arc::new(Addresses::new(state.clone()));
+        let marks = Marks::load(db.clone(), keyspace.clone(), clock)?;
+        let log = Log::new(db.clone(), keyspace, disk_retry.clone(), state_machine.watch_stored());
+        let fence =
+            Arc::new(Fence::new(node, address, Arc::clone(&addresses), marks, state.clone()));
+        let (raft_sender, raft) = oneshot::channel();
+        let (shutdown, shutdown_signal) = oneshot::channel::<Infallible>();
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+        let runtime = runtime.map_err(|error| error.to_string())?;
+        let handle = runtime.handle().clone();
+        let peers =
+            Peers::new(cluster, clock, dialer.clone(), Arc::clone(&addresses), fence, handle);
+        let peers = Arc::new(peers);
+        let (network, raft_log) = (Network(Arc::clone(&peers)), log.clone());
+        // Log appends block on fsync, so Raft gets a thread of its own.
+        let run = move || {
+            runtime.block_on(async move {
+                let raft = Raft::new(node.0, config, network, raft_log, state_machine).await;
+                let _ = raft_sender.send(raft);
+                // Resolves with an error when the last `Meta` handle is dropped.
+                let _ = shutdown_signal.await;
+            });
+        };
+        let thread = std::thread::Builder::new().name("treering-meta".to_owned()).spawn(run);
+        thread.map_err(|error| error.to_string())?;
+        let raft =
+            raft.await.map_err(|_| "the metadata Raft thread exited during startup".to_owned())?;
+        let raft = raft.map_err(|error| error.to_string())?;
+        let leader = Leader {
+            node,
+            raft: raft.clone(),
+            log,
+            peers: Arc::clone(&peers),
+            state: state.clone(),
+            autoscale,
+            change_lock: Mutex::default(),
+            tablet_lock: RwLock::default(),
+        };
+        Ok(Meta {
+            node,
+            cluster,
+            raft,
+            leader: Arc::new(leader),
+            peers,
+            served_epoch: watch::Sender::default(),
+            state,
+            addresses,
+            disk_retry,
+            leader_contact_ms: Arc::default(),
+            clock,
+            dialer,
+            recovery_lock: Arc::default(),
+            probe_lock: Arc::default(),
+            _shutdown: Arc::new(shutdown),
+        })
+    }
+
+    /// Returns the cluster id.
+    pub fn cluster(&self) -> u64 {
+        self.cluster
+    }
+
+    /// Initializes a new Raft group with this node as its only voter.
+    pub async fn bootstrap(&self, address: &Address) -> Result<(), String> {
+        let nodes = BTreeMap::from([(self.node.0, BasicNode::new(&address.peer))]);
+        self.raft.initialize(nodes).await.map_err(|error| error.to_string())
+    }
+
+    /// Returns a receiver that holds the current state and is notified of every change.
+    pub fn watch(&self) -> watch::Receiver<Arc<MetaState>> {
+        self.state.clone()
+    }
+
+    /// Returns the state that this node has applied so far.
+    pub fn state(&self) -> Arc<MetaState> {
+        self.state.borrow().clone()
+    }
+
+    /// Returns the newest known address of every node, from the metadata log or from gossip.
+    pub fn addresses(&self) -> BTreeMap<NodeId, Address> {
+        self.addresses.all()
+    }
+
+    /// Records the address that `node` reported, unless a newer one is known.
+    pub fn learn_address(&self, node: NodeId, address: Address) {
+        self.addresses.record_gossip(node, address);
+    }
+
+    /// Returns the fence, which decides whose messages this node accepts.
+    pub(crate) fn fence(&self) -> &Arc<Fence> {
+        &self.peers.fence
+    }
+
+    fn now_ms(&self) -> u64 {
+        self.clock.elapsed().as_millis() as u64 + 1
+    }
+
+    /// Returns true if this node has recently received an append from a leader, or is itself a
+    /// leader with a live quorum.
+    pub fn has_leader(&self) -> bool {
+        let leader_contact_ms = self.leader_contact_ms.load(Ordering::Relaxed);
+        if leader_contact_ms > 0 && self.now_ms() < leader_contact_ms + LEADER_TIMEOUT_MS {
+            return true;
+        }
+        let metrics = self.raft.metrics();
+        let metrics = metrics.borrow();
+        metrics.state == ServerState::Leader
+            && metrics.millis_since_quorum_ack.is_some_and(|ms| ms < LEADER_TIMEOUT_MS)
+    }
+
+    /// Returns the current leader, if it has been active recently, and the voters.
+    pub fn leader_and_voters(&self) -> (Option<NodeId>, Vec<NodeId>) {
+        let has_leader = self.has_leader();
+        let metrics = self.raft.metrics();
+        let metrics = metrics.borrow();
+        let voters = metrics.membership_config.membership().voter_ids().map(NodeId).collect();
+        (metrics.current_leader.filter(|_| has_leader).map(NodeId), voters)
+    }
+
+    /// Returns true if this node is the target of `request`, admits its sender, and can store what
+    /// it receives.
+    pub(crate) fn accepts(&self, request: &RaftRequest) -> bool {
+        request.target == self.node.0
+            && request.cluster == self.cluster
+            && self.fence().admit(request.stamp.as_ref())
+            && !self.disk_retry.is_blocked()
+    }
+
+    /// Handles a Raft RPC from another node and returns the encoded result.
+    ///
+    /// Returns `None` if the request is for another node or cannot be decoded, or if the disk is
+    /// full.
+    pub async fn handle_raft(&self, request: RaftRequest) -> Option<Bytes> {
+        if !self.accepts(&request) {
+            return None;
+        }
+        let result = match request.request? {
+            raft_request::Request::Vote(bytes) => encode(&self.raft.vote(decode(&bytes)?).await),
+            raft_request::Request::Append(bytes) => {
+                let append: AppendEntriesRequest<LogTypes> = decode(&bytes)?;
+                let sender = NodeId(append.vote.leader_id().node_id);
+                self.peers.update(sender, |contact| contact.protocol = request.protocol);
+                let appended = self.raft.append_entries(append).await;
+                // A sender with an outdated vote is no longer the leader.
+                if !matches!(appended, Ok(AppendEntriesResponse::HigherVote(_)) | Err(_)) {
+                    let contact_ms = self.now_ms() + request.pause_ms.min(PAUSE_MS_MAX);
+                    self.leader_contact_ms.store(contact_ms, Ordering::Relaxed);
+                }
+                encode(&appended)
+            }
+            raft_request::Request::Snapshot(bytes) => {
+                encode(&self.raft.install_snapshot(decode(&bytes)?).await)
+            }
+        };
+        Some(Bytes::from(result))
+    }
+
+    /// Keeps the Raft membership up to date whenever this node is the leader: chooses the voters,
+    /// and adds all other nodes as learners. Runs until Raft stops.
+    pub async fn maintain_voters(self) {
+        let mut state = self.watch();
+        loop {
+            // Nodes also fail, recover and catch up without a change of the state.
+            if let Ok(Err(_)) = tokio::time::timeout(MEMBERSHIP_INTERVAL, state.changed()).await {
+                return;
+            }
+            // Without a quorum a membership change never returns.
+            match tokio::time::timeout(CHANGE_TIMEOUT, self.leader.maintain_membership()).await {
+                Ok(Ok(())) => {}
+                Ok(Err(error)) => tracing::debug!(error, "cannot change the metadata voters"),
+                Err(_) => tracing::debug!("a membership change timed out"),
+            }
+        }
+    }
+
+    /// Shuts down Raft. Skipping this call loses no data.
+    pub async fn stop(&self) {
+        // The shutdown can hang while a write is blocked on a full disk.
+        let _ = tokio::time::timeout(SHUTDOWN_TIMEOUT, self.raft.shutdown()).await;
+    }
+}

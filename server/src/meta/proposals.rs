@@ -1,0 +1,229 @@
+//! Proposes changes: forwards them to the leader, and retries while there is none.
+
+use super::codec::{decode, encode};
+use super::entry::Payload;
+use super::error::MetaError;
+use super::handle::{CHANGE_TIMEOUT, Meta};
+use super::leader::{CommitResult, RETRY_DELAY};
+use super::peers::{PROTOCOL, RAFT_PROTOCOL};
+use super::state::{Change, Outcome};
+use super::{limits, raft_keyspaces, reports};
+use crate::base::wire::peer::{HelloRequest, ProposeRequest, ProposeResponse};
+use crate::net::hello::hello;
+use bytes::Bytes;
+use std::sync::Arc;
+use tokio::sync::mpsc;
+use treering_replication::base::ids::NodeId;
+use treering_replication::cluster::{Command, ReplicaSwap};
+
+/// How many times a proposal may be forwarded to a presumed leader.
+const HOPS_MAX: u32 = 3;
+/// A node with a full disk sends its proposals through the same peer for this long.
+const FORWARDER_ROTATION_S: u64 = 2;
+
+impl Meta {
+    /// Proposes a change, forwarding it to the leader if necessary, and waits for it to commit.
+    ///
+    /// # Errors
+    /// - [`MetaError::Refused`]: the change was rejected and had no effect.
+    /// - [`MetaError::NoLeader`]: the outcome is unknown; the change may have been committed.
+    pub async fn propose(&self, change: Change) -> Result<Outcome, MetaError> {
+        self.propose_with_retry(Payload::Change(change)).await.map(|proposed| proposed.0)
+    }
+
+    /// Like [`Meta::propose`], but returns only after this node has applied the change. After a
+    /// keyspace is created or dropped, it also waits until every live node serves the result.
+    pub async fn change(&self, change: Change) -> Result<Outcome, MetaError> {
+        let is_for_all_nodes = matches!(
+            change,
+            Change::Command(Command::CreateKeyspace(_) | Command::DropKeyspace(_))
+        );
+        let (outcome, index) = self.propose_with_retry(Payload::Change(change)).await?;
+        self.await_applied(index).await;
+        if is_for_all_nodes
+            && tokio::time::timeout(CHANGE_TIMEOUT, self.await_all_nodes()).await.is_err()
+        {
+            tracing::warn!("a keyspace change is committed, but some nodes have not applied it");
+        }
+        Ok(outcome)
+    }
+
+    /// Commits replica swaps. Fails while any node runs a version that cannot apply them.
+    pub(crate) async fn swap_replicas(&self, swaps: Vec<ReplicaSwap>) -> Result<(), MetaError> {
+        let (_, index) = self.propose_with_retry(Payload::Swaps(swaps)).await?;
+        self.await_applied(index).await;
+        Ok(())
+    }
+
+    /// Proposes the commands of the replication layer until `queue` is closed. Failed commands are
+    /// dropped, because the replication layer repeats them while they are still needed.
+    pub(crate) async fn propose_all(self, mut queue: mpsc::Receiver<Command>) {
+        while let Some(commands) = reports::receive(&mut queue).await {
+            let (reports, others): (Vec<_>, _) = commands.into_iter().partition(Command::is_report);
+            let reports = reports::coalesce(reports, &self.state().cluster);
+            let (batch, singles) = match self.leader_protocol() {
+                1.. if !reports.is_empty() => (Some(Payload::Reports(reports)), others),
+                _ => (None, [reports, others].concat()),
+            };
+            let singles = singles.into_iter().map(Change::Command).map(Payload::Change);
+            let mut last_index = 0;
+            for payload in batch.into_iter().chain(singles) {
+                match self.propose_with_retry(payload).await {
+                    Ok((_, index)) => last_index = index,
+                    Err(error) => {
+                        tracing::debug!(%error, "cannot commit the progress of a tablet migration");
+                        // The remaining commands may be outdated by now.
+                        break;
+                    }
+                }
+            }
+            // Once this batch is applied, `coalesce` can drop its repetitions from the next one.
+            self.await_applied(last_index).await;
+        }
+    }
+
+    pub(super) async fn await_applied(&self, index: u64) {
+        let wait = self.raft.wait(Some(CHANGE_TIMEOUT));
+        // The entry is committed even if it does not reach this node in time.
+        let _ = wait.applied_index_at_least(Some(index), "entry applied").await;
+    }
+
+    fn current_leader(&self) -> Option<NodeId> {
+        self.raft.metrics().borrow().current_leader.map(NodeId)
+    }
+
+    /// Returns the node to send proposals to, which is normally the leader.
+    ///
+    /// On a full disk the local log stalls, so this node does not learn of elections. It then
+    /// rotates through the other nodes, which forward its proposals, so that it can still report
+    /// the progress of its drain.
+    fn proposal_target(&self) -> Option<NodeId> {
+        if !self.disk_retry.is_blocked() {
+            return self.current_leader();
+        }
+        let others: Vec<NodeId> =
+            self.addresses.all().into_keys().filter(|node| *node != self.node).collect();
+        let slot = self.clock.elapsed().as_secs() / FORWARDER_ROTATION_S;
+        others.get(slot.checked_rem(others.len() as u64)? as usize).copied()
+    }
+
+    /// Returns the protocol version of the leader, or 0 if it is unknown.
+    pub(super) fn leader_protocol(&self) -> u32 {
+        match self.proposal_target() {
+            Some(leader) if leader == self.node => PROTOCOL,
+            Some(leader) => self.peers.contact(leader).protocol,
+            None => 0,
+        }
+    }
+
+    /// Proposes `payload`, and retries while there is no leader.
+    pub(super) async fn propose_with_retry(&self, payload: Payload) -> CommitResult {
+        let attempts = async {
+            loop {
+                match self.propose_once(payload.clone(), 0, PROTOCOL).await {
+                    Err(MetaError::NoLeader) => tokio::time::sleep(RETRY_DELAY).await,
+                    result => return result,
+                }
+            }
+        };
+        tokio::time::timeout(CHANGE_TIMEOUT, attempts).await.unwrap_or(Err(MetaError::NoLeader))
+    }
+
+    /// `protocol` is that of the node that first proposed `payload`.
+    async fn propose_once(&self, payload: Payload, hops: u32, protocol: u32) -> CommitResult {
+        let leader = self.proposal_target().ok_or(MetaError::NoLeader)?;
+        if leader == self.node {
+            let disk_full = async {
+                while !self.disk_retry.is_blocked() {
+                    tokio::time::sleep(RETRY_DELAY).await;
+                }
+            };
+            return tokio::select! {
+                committed = self.leader.commit(payload, protocol) => committed,
+                // The entry cannot be written; the caller retries with the next leader.
+                () = disk_full => Err(MetaError::NoLeader),
+            };
+        }
+        if hops >= HOPS_MAX {
+            return Err(MetaError::NoLeader);
+        }
+        if self.leader_protocol() < RAFT_PROTOCOL
+            && matches!(&payload, Payload::Change(change) if raft_keyspaces::is_creation(change))
+        {
+            // The version of the leader is known only once it has sent an append.
+            return Err(match self.has_leader() {
+                true => MetaError::Refused(raft_keyspaces::UNSUPPORTED.to_owned()),
+                false => MetaError::NoLeader,
+            });
+        }
+        if self.leader_protocol() == 0 {
+            // A leader of protocol 0 checks no limits and cannot decode a batch.
+            let Payload::Change(change) = &payload else { return Err(MetaError::NoLeader) };
+            limits::check(&self.state(), change).map_err(MetaError::Refused)?;
+        }
+        let membership = Arc::clone(&self.raft.metrics().borrow().membership_config);
+        let initial_address =
+            membership.membership().get_node(&leader.0).map(|member| &member.addr[..]);
+        let change = Bytes::from(encode(&payload));
+        let stamp = Some(self.fence().stamp());
+        let request =
+            ProposeRequest { cluster: self.cluster, change, hops: hops + 1, stamp, protocol };
+        let call = self.peers.call(leader, initial_address, |mut client| async move {
+            client.propose(request).await
+        });
+        let response = call.await.map_err(|_| MetaError::NoLeader)?;
+        let outcome = decode::<Outcome>(&response.outcome).ok_or(MetaError::NoLeader)?;
+        outcome.into_result().map(|outcome| (outcome, response.index))
+    }
+
+    /// Checks that `node` does not respond. Removing a node as dead loses the data that only it
+    /// holds, so this guards against naming a live node by mistake.
+    ///
+    /// # Errors
+    /// [`MetaError::Refused`] if the node responds.
+    pub async fn check_dead(&self, node: NodeId) -> Result<(), MetaError> {
+        let Some(address) = self.addresses.get(node).map(|address| address.peer) else {
+            return Ok(());
+        };
+        match hello(&self.dialer, &address, HelloRequest::default()).await {
+            Ok(response) if (response.node, response.cluster) == (node.0, self.cluster) => {
+                Err(MetaError::Refused(format!(
+                    "node {} is not dead: it responds at {address}; check the node id, or else \
+                     drain the node or stop it permanently first",
+                    node.0
+                )))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Handles a proposal that another node forwarded, or a new node's request to join.
+    ///
+    /// Returns `None` if the request is for another cluster, is from a fenced node or cannot be
+    /// decoded, or if no leader is reachable.
+    pub async fn handle_proposal(&self, request: &ProposeRequest) -> Option<ProposeResponse> {
+        if request.cluster != self.cluster
+            || (request.hops > 0 && !self.fence().admit(request.stamp.as_ref()))
+        {
+            return None;
+        }
+        let payload: Payload = decode(&request.change)?;
+        if let Payload::Change(Change::Join { replaces: Some(dead_node), address, .. }) = &payload
+            && request.hops == 0
+            // If the new node has the old node's address, the old node cannot be running there.
+            && self.addresses.get(*dead_node).is_some_and(|dead| dead.peer != address.peer)
+            && let Err(MetaError::Refused(reason)) = self.check_dead(*dead_node).await
+        {
+            let outcome = Bytes::from(encode(&Outcome::Refused(reason)));
+            return Some(ProposeResponse { outcome, index: 0 });
+        }
+        let proposing = self.propose_once(payload, request.hops, request.protocol);
+        let proposed = tokio::time::timeout(CHANGE_TIMEOUT, proposing).await;
+        let (outcome, index) = match proposed.unwrap_or(Err(MetaError::NoLeader)) {
+            Ok(proposed) => proposed,
+            Err(MetaError::Refused(reason)) => (Outcome::Refused(reason), 0),
+            Err(MetaError::NoLeader) => return None,
+        };
+        Some(ProposeResponse { outcome: Bytes::from(encode(&outcome)), index })
+    }
+}
