@@ -4,9 +4,9 @@
 use crate::base::wire::peer::{ProposeRequest, ProposeResponse, RaftRequest};
 use crate::driver::Driver;
 use crate::meta::{Address, Meta};
-use crate::node::backup_streamer::{BackupChunks, BackupStreamer};
-use crate::node::peer_discovery::{PeerDiscovery, Removed};
-use crate::node::rebalance_progress::RebalanceProgress;
+use crate::node::backup::streamer::{BackupChunks, BackupStreamer};
+use crate::node::balancing::rebalance_progress::RebalanceProgress;
+use crate::node::membership::peer_discovery::{PeerDiscovery, Removed};
 use bytes::Bytes;
 use std::io;
 use std::time::Duration;

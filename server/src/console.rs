@@ -26,7 +26,7 @@ mod traffic;
 mod view;
 
 use crate::base::wire::peer::telemetry_server::TelemetryServer;
-use crate::node::metrics::Metrics;
+use crate::node::monitoring::metrics::Metrics;
 use crate::service::{AdminService, AutoscaleService};
 use crate::settings::Settings;
 use axum::Router;

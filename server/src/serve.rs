@@ -19,12 +19,12 @@ use crate::net::accept;
 use crate::net::links::Links;
 use crate::net::tls::{Callers, Certificates};
 use crate::net::tokens::Tokens;
-use crate::node::backup_streamer::BackupStreamer;
+use crate::node::backup::streamer::BackupStreamer;
+use crate::node::balancing::rebalance_progress::RebalanceProgress;
 use crate::node::identity::{self, Identity};
 use crate::node::keyspace_names::KeyspaceNames;
-use crate::node::metrics::Metrics;
-use crate::node::peer_discovery::{Eviction, PeerDiscovery};
-use crate::node::rebalance_progress::RebalanceProgress;
+use crate::node::membership::peer_discovery::{Eviction, PeerDiscovery};
+use crate::node::monitoring::metrics::Metrics;
 use crate::service::{AdminService, AutoscaleService, KvService, PeerService};
 use crate::settings::{Scaling, Settings};
 use state_sync::StateSync;
@@ -128,7 +128,9 @@ pub async fn serve_with(
     let fence = Arc::clone(meta.fence());
     let links = Arc::new(links.with_plan(&admission.plan).with_stamp(move || fence.stamp()));
     let mut node = Node::new(identity.node, incarnation, crate::node::engines::create);
-    node.limit_substitute_space(crate::node::substitute_space::limit_bytes(&settings.data)?);
+    node.limit_substitute_space(crate::node::resources::substitute_space::limit_bytes(
+        &settings.data,
+    )?);
     let store = Arc::new(LsmStore::new(db.clone(), record_options()));
     let (driver, proposals) = Driver::start_with(node, store, links.clone(), admission, &runtimes)
         .map_err(|error| Error::Refused(format!("cannot spawn a thread: {error}")))?;
@@ -147,8 +149,12 @@ pub async fn serve_with(
     tokio::spawn(track_rebalancing(meta.watch(), Arc::clone(&rebalance_progress), clock));
     tokio::spawn(meta.clone().propose_all(proposals));
     tokio::spawn(meta.clone().maintain_voters());
-    crate::node::balancer::spawn(&meta, &driver, &settings, &scaling);
-    tokio::spawn(crate::node::events::log_events(meta.clone(), Arc::clone(&driver), clock));
+    crate::node::balancing::balancer::spawn(&meta, &driver, &settings, &scaling);
+    tokio::spawn(crate::node::monitoring::events::log_events(
+        meta.clone(),
+        Arc::clone(&driver),
+        clock,
+    ));
 
     let metrics = Arc::new(Metrics::new(Arc::clone(&driver), meta.clone(), clock));
     let kv = KvService::new(

@@ -12,8 +12,8 @@ mod problems;
 
 use crate::base::text::escape;
 use crate::base::wire::v1::{KeyspaceStatus, NodeLoad, NodeStatus, StatusResponse};
-use crate::node::diagnosis::{fold_gauge, is_degraded, node_state};
-use crate::node::health::{RAFT_COPYING, RAFT_LEADERS, describe_skew, is_skewed};
+use crate::node::monitoring::diagnosis::{fold_gauge, is_degraded, node_state};
+use crate::node::monitoring::health::{RAFT_COPYING, RAFT_LEADERS, describe_skew, is_skewed};
 use serde_json::{Value, json};
 use std::fmt::Write;
 use treering_replication::quorum::metrics::{

@@ -5,7 +5,7 @@
 //! same slots, their samples can be summed whenever they arrive.
 
 use crate::base::wire::peer::TrafficSample;
-use crate::node::metrics::Metrics;
+use crate::node::monitoring::metrics::Metrics;
 use prometheus_client::encoding::text::encode;
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;

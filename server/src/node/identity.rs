@@ -12,15 +12,19 @@
 
 mod applicant;
 mod founding;
+mod ids;
 mod join;
 mod responder;
 mod survey;
+
+pub use ids::{Identity, random_id};
+pub use join::joining;
 
 pub(crate) use applicant::Applicant;
 
 use crate::base::error::{Error, Result};
 use crate::base::wire::peer::HelloRequest;
-use crate::meta::{Address, Change, decode, encode};
+use crate::meta::{Address, decode, encode};
 use crate::net::dial::Dialer;
 use crate::net::hello::hello;
 use crate::settings::Settings;
@@ -38,17 +42,6 @@ const KEYSPACE: &str = "identity";
 const KEY: &[u8] = b"identity";
 const ADDRESS_KEY: &[u8] = b"address";
 
-/// The persistent identity of a node.
-#[derive(Clone, Copy, Debug, Deserialize, Eq, PartialEq, Serialize)]
-pub struct Identity {
-    /// The cluster ID, chosen at random by the first node.
-    pub cluster: u64,
-    /// The node's ID within the cluster.
-    pub node: NodeId,
-    /// True if this node bootstrapped the cluster.
-    pub is_founder: bool,
-}
-
 /// The identity record in the data directory.
 #[derive(Debug, Deserialize, Serialize)]
 enum StoredIdentity {
@@ -57,13 +50,6 @@ enum StoredIdentity {
     Joining { ticket: u64 },
     /// The node has joined or bootstrapped a cluster.
     Known(Identity),
-}
-
-/// Returns a nonzero random number from the operating system, for use as a unique ID.
-pub fn random_id() -> Result<u64> {
-    let value = getrandom::u64()
-        .map_err(|error| Error::Refused(format!("cannot generate a random number: {error}")))?;
-    Ok(value.max(1))
 }
 
 /// Returns the node's stored identity. On the first start, creates the identity of a new cluster or
@@ -212,16 +198,4 @@ pub async fn check_cluster(identity: Identity, settings: &Settings, dialer: &Dia
         }
     }
     Ok(())
-}
-
-/// Returns the metadata change that adds a node with these settings to the cluster.
-pub fn joining(ticket: u64, settings: &Settings, address: &Address) -> Change {
-    Change::Join {
-        ticket,
-        address: address.clone(),
-        weight: settings.weight,
-        datacenter: settings.datacenter.clone(),
-        rack: settings.rack.clone(),
-        replaces: settings.replace.map(NodeId),
-    }
 }

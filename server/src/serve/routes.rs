@@ -9,7 +9,7 @@ use crate::base::wire::v1::autoscale_server::AutoscaleServer;
 use crate::base::wire::{DESCRIPTORS, MESSAGE_BYTES_MAX};
 use crate::console::Console;
 use crate::net::tokens::{Right, Tokens};
-use crate::node::metrics::Metrics;
+use crate::node::monitoring::metrics::Metrics;
 use crate::service::{AdminService, AutoscaleService, KvService, PeerService, RecoveryService};
 use axum::Router;
 use axum::extract::Request;

@@ -6,7 +6,7 @@ use crate::driver::Driver;
 use crate::meta::Meta;
 use crate::net::links::Links;
 use crate::node::keyspace_names::KeyspaceNames;
-use crate::node::peer_discovery::{Eviction, PeerDiscovery};
+use crate::node::membership::peer_discovery::{Eviction, PeerDiscovery};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;

@@ -15,7 +15,7 @@ use crate::base::wire::v1::{
 use crate::driver::Completion;
 use crate::net::tokens::Right;
 use crate::node::keyspace_names::ResolvedKeyspace;
-use crate::node::metrics::Method;
+use crate::node::monitoring::metrics::Method;
 use bytes::Bytes;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use prost::Message;

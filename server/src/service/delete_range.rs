@@ -13,7 +13,7 @@ use crate::base::wire::v1::{
 use crate::driver::Completion;
 use crate::net::tokens::Right;
 use crate::node::keyspace_names::ResolvedKeyspace;
-use crate::node::metrics::Method;
+use crate::node::monitoring::metrics::Method;
 use tonic::{Request, Status};
 use treering_replication::bulk::{RangeDelete, ScanOptions, ScanPage, Selection};
 use treering_replication::engine::{Level, ReadTarget, Write};

@@ -23,7 +23,7 @@ use crate::meta::keyspace_name;
 use crate::net::links::CLUSTER_HEADER;
 use crate::net::tokens::{Right, Tokens};
 use crate::node::keyspace_names::{KeyspaceNames, ResolvedKeyspace};
-use crate::node::metrics::{Method, Metrics};
+use crate::node::monitoring::metrics::{Method, Metrics};
 use parking_lot::Mutex;
 use prost::Message;
 use std::sync::Arc;

@@ -23,7 +23,7 @@ use crate::driver::Completion;
 use crate::meta::keyspace_name;
 use crate::net::tokens::{Denial, Grant, Right, Tokens};
 use crate::node::keyspace_names::ResolvedKeyspace;
-use crate::node::metrics::{Method, MethodLabel};
+use crate::node::monitoring::metrics::{Method, MethodLabel};
 use axum::body::Body;
 use axum::http;
 use axum::routing::MethodRouter;

@@ -12,7 +12,7 @@ use crate::base::wire::v1::{Error, ReadOptions, ScanRequest, ScanResponse};
 use crate::driver::Completion;
 use crate::net::tokens::Right;
 use crate::node::keyspace_names::ResolvedKeyspace;
-use crate::node::metrics::Method;
+use crate::node::monitoring::metrics::Method;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use tokio::sync::mpsc;

@@ -16,7 +16,7 @@ use crate::base::wire::v1::{
 use crate::driver::Driver;
 use crate::net::tokens::Right;
 use crate::node::keyspace_names::ResolvedKeyspace;
-use crate::node::metrics::MethodLabel;
+use crate::node::monitoring::metrics::MethodLabel;
 use prost::Message;
 use std::sync::Arc;
 use tokio::sync::oneshot;

@@ -1,6 +1,6 @@
 //! The process of one demo node.
 
-use crate::node::diagnosis::DEMO_CLUSTER;
+use crate::node::monitoring::diagnosis::DEMO_CLUSTER;
 use std::fs::File;
 use std::io;
 use std::net::SocketAddr;

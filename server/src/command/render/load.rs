@@ -3,7 +3,7 @@
 use super::format_bytes;
 use crate::base::text::escape;
 use crate::base::wire::v1::{HotKey, NodeLoad, StatusResponse, TabletLoad};
-use crate::node::hot_spots::{HotSpot, hot_keys, hot_tablets, is_truncated};
+use crate::node::monitoring::hot_spots::{HotSpot, hot_keys, hot_tablets, is_truncated};
 use serde_json::{Value, json};
 
 /// The maximum number of hot tablets, and of hot keys, in the text form.

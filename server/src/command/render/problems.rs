@@ -2,7 +2,7 @@
 
 use crate::base::text::escape_message;
 use crate::base::wire::v1::StatusResponse;
-use crate::node::diagnosis::diagnose;
+use crate::node::monitoring::diagnosis::diagnose;
 
 /// Returns a paragraph for each problem.
 pub(super) fn problems(status: &StatusResponse) -> String {

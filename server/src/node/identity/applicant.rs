@@ -1,8 +1,9 @@
 //! The first start of a node with seeds: it waits until it can join a cluster or bootstrap one.
 
+use super::ids::{Identity, random_id};
 use super::join::{Join, JoinError, check_version};
 use super::survey::{Reply, Seed, survey};
-use super::{Identity, founding, random_id, responder};
+use super::{founding, responder};
 use crate::base::clock::Clock;
 use crate::base::error::{Error, Result};
 use crate::base::text::escape_message;

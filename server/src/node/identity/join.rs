@@ -1,11 +1,11 @@
 //! The request with which a new node joins a cluster through one of its members.
 
-use super::{Identity, joining};
+use super::ids::Identity;
 use crate::base::error::{Error, Result};
 use crate::base::wire::peer::peer_client::PeerClient;
 use crate::base::wire::peer::{HelloResponse, ProposeRequest};
 use crate::base::wire::v1::{StatusRequest, StatusResponse};
-use crate::meta::{Address, Outcome, PROTOCOL, decode, encode};
+use crate::meta::{Address, Change, Outcome, PROTOCOL, decode, encode};
 use crate::net::hello::describe_failure;
 use crate::net::status::fetch_status;
 use crate::settings::Settings;
@@ -14,6 +14,7 @@ use std::time::Duration;
 use tokio::time::timeout;
 use tonic::Status;
 use tonic::transport::Channel;
+use treering_replication::base::ids::NodeId;
 
 /// It exceeds the time for which a member tries to commit a change.
 const CALL_TIMEOUT: Duration = Duration::from_secs(20);
@@ -89,6 +90,18 @@ impl Join<'_> {
             }
             _ => Err(JoinError::Retry("invalid response".to_owned())),
         }
+    }
+}
+
+/// Returns the metadata change that adds a node with these settings to the cluster.
+pub fn joining(ticket: u64, settings: &Settings, address: &Address) -> Change {
+    Change::Join {
+        ticket,
+        address: address.clone(),
+        weight: settings.weight,
+        datacenter: settings.datacenter.clone(),
+        rack: settings.rack.clone(),
+        replaces: settings.replace.map(NodeId),
     }
 }
 

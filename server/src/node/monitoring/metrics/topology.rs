@@ -1,6 +1,6 @@
 //! The metrics of a node's identity, and of the cluster's size and rebalancing.
 
-use super::label_value;
+use super::label::label_value;
 use crate::meta::MetaState;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
 use prometheus_client::metrics::MetricType::Gauge;

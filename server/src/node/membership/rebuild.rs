@@ -10,10 +10,10 @@
 //! .stale-N          the old files of node N; never deleted
 //! ```
 
-use super::checkpoint;
 use crate::base::directory::create_private;
 use crate::base::error::{Error, Result};
 use crate::meta::{decode, encode};
+use crate::node::backup::checkpoint;
 use crate::settings::Settings;
 use serde::{Deserialize, Serialize};
 use std::fs::File;

@@ -1,7 +1,7 @@
 //! The metrics of a node's CPU, memory and storage health.
 
-use crate::node::cpu;
-use crate::node::health::StorageFault;
+use crate::node::monitoring::health::StorageFault;
+use crate::node::resources::cpu;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
 use prometheus_client::metrics::MetricType::{Counter, Gauge};
 use prometheus_client::metrics::counter::ConstCounter;

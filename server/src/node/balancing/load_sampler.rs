@@ -1,10 +1,10 @@
 //! Measures this node's load once a second, passes it to gossip, and adapts the limit on tablet
 //! moves to the load of the cluster.
 
-use super::cpu;
-use super::disk_usage::disk_used_bytes;
 use crate::base::clock::Clock;
 use crate::driver::Driver;
+use crate::node::resources::cpu;
+use crate::node::resources::disk_usage::disk_used_bytes;
 use crate::settings::{MoveBandwidth, Scaling, Settings};
 use std::collections::{BTreeSet, VecDeque};
 use std::path::PathBuf;

@@ -6,16 +6,17 @@
 //! scrape needs one with read permission on all keyspaces.
 
 mod errors;
-mod raft;
+mod label;
+mod replication;
 mod resources;
 mod topology;
 
 use crate::base::clock::Clock;
-use crate::base::text::is_unprintable;
 use crate::base::wire::v1::Error;
 use crate::driver::Driver;
 use crate::meta::Meta;
 use errors::ErrorCounters;
+use label::label_value;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric, text::encode};
 use prometheus_client::metrics::MetricType;
@@ -24,11 +25,11 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::{Registry, Unit};
+use replication::{ReplicationMetric, replication_metrics};
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 use treering_replication::membership::NodeLoad;
-use treering_replication::quorum::metrics as quorum;
 
 /// The `method` label of the request latency histogram.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -58,139 +59,6 @@ impl From<Method> for MethodLabel {
 }
 
 const METHODS: [&str; 5] = ["get", "write", "multi_get", "scan", "transact"];
-
-/// How a value that a replication engine reports is exported to Prometheus.
-struct ReplicationMetric {
-    /// The label under which the engine reports the value.
-    label: &'static str,
-    /// The metric name, without the prefix `treering_` and the suffix `_total` of counters.
-    name: &'static str,
-    help: &'static str,
-    kind: MetricType,
-}
-
-/// Returns the replication metrics. Each has one series per keyspace whose engine reports it.
-fn replication_metrics() -> impl Iterator<Item = &'static ReplicationMetric> {
-    QUORUM_METRICS.iter().chain(&raft::METRICS)
-}
-
-/// Dashboards and alerts depend on the names, so they must not change.
-static QUORUM_METRICS: [ReplicationMetric; 19] = [
-    ReplicationMetric {
-        label: quorum::REQUESTS_IN_FLIGHT,
-        name: "replication_requests_in_work",
-        help: "Requests in flight that this node is coordinating",
-        kind: MetricType::Gauge,
-    },
-    ReplicationMetric {
-        label: quorum::RECORDS_IN_FLIGHT,
-        name: "replication_records_in_work",
-        help: "Record updates in flight on the replicas of this node",
-        kind: MetricType::Gauge,
-    },
-    ReplicationMetric {
-        label: quorum::OLDEST_UNVERIFIED_MS,
-        name: "replication_oldest_tablet_not_verified_ms",
-        help: "Deprecated: treering_replication_oldest_tablet_not_verified_seconds in milliseconds",
-        kind: MetricType::Gauge,
-    },
-    ReplicationMetric {
-        label: quorum::HELD_RECORDS,
-        name: "replication_substitute_records",
-        help: "Records that this node holds as a substitute and has not handed back yet",
-        kind: MetricType::Gauge,
-    },
-    ReplicationMetric {
-        label: quorum::HELD_BYTES,
-        name: "replication_substitute_bytes",
-        help: "Size of the records that this node holds as a substitute",
-        kind: MetricType::Gauge,
-    },
-    ReplicationMetric {
-        label: quorum::RECORDS_HANDED_BACK,
-        name: "replication_substitute_records_handed_back",
-        help: "Held records that were deleted after the replicas had acknowledged them",
-        kind: MetricType::Counter,
-    },
-    ReplicationMetric {
-        label: quorum::HOLDS_REFUSED,
-        name: "replication_substitute_refusals",
-        help: "Writes that this node refused to hold, because its space for them was full",
-        kind: MetricType::Counter,
-    },
-    ReplicationMetric {
-        label: quorum::DIGEST_MISMATCHES,
-        name: "replication_digest_mismatches",
-        help: "Reads that fetched records from further replicas because their digests differed",
-        kind: MetricType::Counter,
-    },
-    ReplicationMetric {
-        label: quorum::HEAD_UPDATES,
-        name: "replication_head_updates",
-        help: "Updates of records in blob files that read only their version data",
-        kind: MetricType::Counter,
-    },
-    ReplicationMetric {
-        label: quorum::HEAD_FALLBACKS,
-        name: "replication_head_fallbacks",
-        help: "Updates of records in blob files that had to read the old values",
-        kind: MetricType::Counter,
-    },
-    ReplicationMetric {
-        label: quorum::READ_REPAIRS,
-        name: "replication_read_repairs",
-        help: "Reads that triggered a read repair",
-        kind: MetricType::Counter,
-    },
-    ReplicationMetric {
-        label: quorum::HINTS_STORED,
-        name: "replication_hints_noted",
-        help: "Hints stored for replicas that missed a write, one per key",
-        kind: MetricType::Counter,
-    },
-    ReplicationMetric {
-        label: quorum::HINTS_DELIVERED,
-        name: "replication_hints_delivered",
-        help: "Hints delivered to their replicas",
-        kind: MetricType::Counter,
-    },
-    ReplicationMetric {
-        label: quorum::EXCHANGES,
-        name: "replication_exchanges",
-        help: "Pairwise anti-entropy sessions started by this node",
-        kind: MetricType::Counter,
-    },
-    ReplicationMetric {
-        label: quorum::ENTRIES_EXCHANGED,
-        name: "replication_entries_exchanged",
-        help: "Differing entries sent or received in anti-entropy sessions that this node started",
-        kind: MetricType::Counter,
-    },
-    ReplicationMetric {
-        label: quorum::ROUNDS_COMPLETED,
-        name: "replication_rounds_completed",
-        help: "Repair rounds that found all replicas of a tablet equal",
-        kind: MetricType::Counter,
-    },
-    ReplicationMetric {
-        label: quorum::TOMBSTONES_PURGED,
-        name: "replication_keys_forgotten",
-        help: "Deleted or expired keys purged by tombstone garbage collection",
-        kind: MetricType::Counter,
-    },
-    ReplicationMetric {
-        label: quorum::TABLETS_COPIED,
-        name: "replication_tablets_copied",
-        help: "Tablets copied to this node from other replicas",
-        kind: MetricType::Counter,
-    },
-    ReplicationMetric {
-        label: quorum::TABLETS_REBUILT,
-        name: "replication_tablets_begun_anew_after_damage",
-        help: "Rebuilds of a local tablet replica that were started because of corruption",
-        kind: MetricType::Counter,
-    },
-];
 
 /// A released name that breaks the Prometheus naming rules. Its successor ends in `_seconds`.
 const DEPRECATED_METRIC: &str = "treering_replication_oldest_tablet_not_verified_ms";
@@ -319,30 +187,6 @@ fn describe_counter_samples(open_metrics: &str) -> String {
         }
     }
     page
-}
-
-/// Escapes a label value, which `prometheus-client` writes verbatim.
-///
-/// The format has escapes for backslash, quote and newline. Other unprintable characters become the
-/// text `\xNN`, and so does a backslash before an `x`: two names must never share a series.
-fn label_value(text: &str) -> String {
-    let mut value = String::with_capacity(text.len());
-    let mut characters = text.chars().peekable();
-    while let Some(character) = characters.next() {
-        match character {
-            '\\' if characters.peek() == Some(&'x') => value += r"\\x5c",
-            '\\' => value += r"\\",
-            '"' => value += r#"\""#,
-            '\n' => value += r"\n",
-            _ if is_unprintable(character) => {
-                for byte in character.encode_utf8(&mut [0; 4]).bytes() {
-                    value += &format!(r"\\x{byte:02x}");
-                }
-            }
-            _ => value.push(character),
-        }
-    }
-    value
 }
 
 /// Collects storage, admission, cluster and replication metrics at scrape time.
@@ -555,41 +399,4 @@ fn encode_load(encoder: &mut DescriptorEncoder<'_>, load: NodeLoad) -> Result<()
         ConstGauge::new(value).encode(descriptor)?;
     }
     Ok(())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use treering_replication::node::create_engine;
-
-    #[test]
-    fn every_engine_label_is_exported_with_its_type() {
-        let kind = |label: &str| {
-            replication_metrics().find(|metric| metric.label == label).map(|metric| metric.kind)
-        };
-        let mut label_count = 0;
-        for name in ["quorum", "raft", "local"] {
-            let engine = create_engine(name).unwrap();
-            for (label, _) in engine.gauges() {
-                assert!(matches!(kind(label), Some(MetricType::Gauge)), "{name}: {label}");
-                label_count += 1;
-            }
-            for (label, _) in engine.counters() {
-                assert!(matches!(kind(label), Some(MetricType::Counter)), "{name}: {label}");
-                label_count += 1;
-            }
-        }
-        assert_eq!(
-            label_count,
-            replication_metrics().count(),
-            "no engine reports one of the metrics"
-        );
-    }
-
-    #[test]
-    fn label_values_are_escaped_and_stay_distinct() {
-        assert_eq!(label_value("a\"b\\c\nd é"), r#"a\"b\\c\nd é"#);
-        assert_eq!(label_value("\x1b"), r"\\x1b");
-        assert_eq!(label_value(r"\x1b"), r"\\x5cx1b");
-    }
 }

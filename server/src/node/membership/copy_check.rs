@@ -4,7 +4,6 @@
 //! The check changes nothing on any peer. If no peer responds the node starts, and each peer checks
 //! it on first contact.
 
-use super::identity::Identity;
 use super::peer_discovery::Eviction;
 use super::rebuild::Rebuild;
 use crate::base::error::{Error, Result};
@@ -14,6 +13,7 @@ use crate::meta::StoredMeta;
 use crate::net::dial::Dialer;
 use crate::net::hello::hello;
 use crate::net::status::fetch_status;
+use crate::node::identity::Identity;
 use crate::settings::Settings;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -1,0 +1,243 @@
+//! The Prometheus names of the values that the replication engines report.
+
+use crate::node::monitoring::health::{RAFT_COPYING, RAFT_LEADERLESS, RAFT_LEADERS, RAFT_UNUSABLE};
+use prometheus_client::metrics::MetricType;
+use treering_replication::quorum::metrics as quorum;
+
+/// How a value that a replication engine reports is exported to Prometheus.
+pub(super) struct ReplicationMetric {
+    /// The label under which the engine reports the value.
+    pub(super) label: &'static str,
+    /// The metric name, without the prefix `treering_` and the suffix `_total` of counters.
+    pub(super) name: &'static str,
+    pub(super) help: &'static str,
+    pub(super) kind: MetricType,
+}
+
+/// Returns the replication metrics. Each has one series per keyspace whose engine reports it.
+pub(super) fn replication_metrics() -> impl Iterator<Item = &'static ReplicationMetric> {
+    QUORUM_METRICS.iter().chain(&RAFT_METRICS)
+}
+
+/// Dashboards and alerts depend on the names, so they must not change.
+static QUORUM_METRICS: [ReplicationMetric; 19] = [
+    ReplicationMetric {
+        label: quorum::REQUESTS_IN_FLIGHT,
+        name: "replication_requests_in_work",
+        help: "Requests in flight that this node is coordinating",
+        kind: MetricType::Gauge,
+    },
+    ReplicationMetric {
+        label: quorum::RECORDS_IN_FLIGHT,
+        name: "replication_records_in_work",
+        help: "Record updates in flight on the replicas of this node",
+        kind: MetricType::Gauge,
+    },
+    ReplicationMetric {
+        label: quorum::OLDEST_UNVERIFIED_MS,
+        name: "replication_oldest_tablet_not_verified_ms",
+        help: "Deprecated: treering_replication_oldest_tablet_not_verified_seconds in milliseconds",
+        kind: MetricType::Gauge,
+    },
+    ReplicationMetric {
+        label: quorum::HELD_RECORDS,
+        name: "replication_substitute_records",
+        help: "Records that this node holds as a substitute and has not handed back yet",
+        kind: MetricType::Gauge,
+    },
+    ReplicationMetric {
+        label: quorum::HELD_BYTES,
+        name: "replication_substitute_bytes",
+        help: "Size of the records that this node holds as a substitute",
+        kind: MetricType::Gauge,
+    },
+    ReplicationMetric {
+        label: quorum::RECORDS_HANDED_BACK,
+        name: "replication_substitute_records_handed_back",
+        help: "Held records that were deleted after the replicas had acknowledged them",
+        kind: MetricType::Counter,
+    },
+    ReplicationMetric {
+        label: quorum::HOLDS_REFUSED,
+        name: "replication_substitute_refusals",
+        help: "Writes that this node refused to hold, because its space for them was full",
+        kind: MetricType::Counter,
+    },
+    ReplicationMetric {
+        label: quorum::DIGEST_MISMATCHES,
+        name: "replication_digest_mismatches",
+        help: "Reads that fetched records from further replicas because their digests differed",
+        kind: MetricType::Counter,
+    },
+    ReplicationMetric {
+        label: quorum::HEAD_UPDATES,
+        name: "replication_head_updates",
+        help: "Updates of records in blob files that read only their version data",
+        kind: MetricType::Counter,
+    },
+    ReplicationMetric {
+        label: quorum::HEAD_FALLBACKS,
+        name: "replication_head_fallbacks",
+        help: "Updates of records in blob files that had to read the old values",
+        kind: MetricType::Counter,
+    },
+    ReplicationMetric {
+        label: quorum::READ_REPAIRS,
+        name: "replication_read_repairs",
+        help: "Reads that triggered a read repair",
+        kind: MetricType::Counter,
+    },
+    ReplicationMetric {
+        label: quorum::HINTS_STORED,
+        name: "replication_hints_noted",
+        help: "Hints stored for replicas that missed a write, one per key",
+        kind: MetricType::Counter,
+    },
+    ReplicationMetric {
+        label: quorum::HINTS_DELIVERED,
+        name: "replication_hints_delivered",
+        help: "Hints delivered to their replicas",
+        kind: MetricType::Counter,
+    },
+    ReplicationMetric {
+        label: quorum::EXCHANGES,
+        name: "replication_exchanges",
+        help: "Pairwise anti-entropy sessions started by this node",
+        kind: MetricType::Counter,
+    },
+    ReplicationMetric {
+        label: quorum::ENTRIES_EXCHANGED,
+        name: "replication_entries_exchanged",
+        help: "Differing entries sent or received in anti-entropy sessions that this node started",
+        kind: MetricType::Counter,
+    },
+    ReplicationMetric {
+        label: quorum::ROUNDS_COMPLETED,
+        name: "replication_rounds_completed",
+        help: "Repair rounds that found all replicas of a tablet equal",
+        kind: MetricType::Counter,
+    },
+    ReplicationMetric {
+        label: quorum::TOMBSTONES_PURGED,
+        name: "replication_keys_forgotten",
+        help: "Deleted or expired keys purged by tombstone garbage collection",
+        kind: MetricType::Counter,
+    },
+    ReplicationMetric {
+        label: quorum::TABLETS_COPIED,
+        name: "replication_tablets_copied",
+        help: "Tablets copied to this node from other replicas",
+        kind: MetricType::Counter,
+    },
+    ReplicationMetric {
+        label: quorum::TABLETS_REBUILT,
+        name: "replication_tablets_begun_anew_after_damage",
+        help: "Rebuilds of a local tablet replica that were started because of corruption",
+        kind: MetricType::Counter,
+    },
+];
+
+static RAFT_METRICS: [ReplicationMetric; 12] = [
+    ReplicationMetric {
+        label: RAFT_LEADERS,
+        name: "replication_raft_leaders",
+        help: "Tablets whose Raft group this node leads",
+        kind: MetricType::Gauge,
+    },
+    ReplicationMetric {
+        label: "raft replicas",
+        name: "replication_raft_replicas",
+        help: "Raft replicas on this node, including leaders and learners",
+        kind: MetricType::Gauge,
+    },
+    ReplicationMetric {
+        label: RAFT_LEADERLESS,
+        name: "replication_raft_leaderless",
+        help: "Raft replicas on this node that know no leader",
+        kind: MetricType::Gauge,
+    },
+    ReplicationMetric {
+        label: RAFT_COPYING,
+        name: "replication_raft_copying",
+        help: "Raft replicas on this node that lack data until they receive a snapshot",
+        kind: MetricType::Gauge,
+    },
+    ReplicationMetric {
+        label: RAFT_UNUSABLE,
+        name: "replication_raft_unusable",
+        help: "Raft replicas on this node that are corrupt or cannot write to the store",
+        kind: MetricType::Gauge,
+    },
+    ReplicationMetric {
+        label: "raft elections",
+        name: "replication_raft_elections",
+        help: "Raft elections that this node has won",
+        kind: MetricType::Counter,
+    },
+    ReplicationMetric {
+        label: "raft snapshots",
+        name: "replication_raft_snapshots",
+        help: "Raft snapshots that this node has received",
+        kind: MetricType::Counter,
+    },
+    ReplicationMetric {
+        label: "raft truncations",
+        name: "replication_raft_truncations",
+        help: "Truncations of the Raft logs on this node",
+        kind: MetricType::Counter,
+    },
+    ReplicationMetric {
+        label: "raft retries deduplicated",
+        name: "replication_raft_retries_deduplicated",
+        help: "Retried writes that returned the result of an earlier attempt",
+        kind: MetricType::Counter,
+    },
+    ReplicationMetric {
+        label: "raft membership changes",
+        name: "replication_raft_membership_changes",
+        help: "Changes of voters or learners that this node proposed as a leader",
+        kind: MetricType::Counter,
+    },
+    ReplicationMetric {
+        label: "raft recoveries",
+        name: "replication_raft_recoveries",
+        help: "Raft groups that this node restarted after the loss of a majority",
+        kind: MetricType::Counter,
+    },
+    ReplicationMetric {
+        label: "raft keys expired",
+        name: "replication_raft_keys_expired",
+        help: "Expired keys whose deletion this node proposed as a leader",
+        kind: MetricType::Counter,
+    },
+];
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use treering_replication::node::create_engine;
+
+    #[test]
+    fn every_engine_label_is_exported_with_its_type() {
+        let kind = |label: &str| {
+            replication_metrics().find(|metric| metric.label == label).map(|metric| metric.kind)
+        };
+        let mut label_count = 0;
+        for name in ["quorum", "raft", "local"] {
+            let engine = create_engine(name).unwrap();
+            for (label, _) in engine.gauges() {
+                assert!(matches!(kind(label), Some(MetricType::Gauge)), "{name}: {label}");
+                label_count += 1;
+            }
+            for (label, _) in engine.counters() {
+                assert!(matches!(kind(label), Some(MetricType::Counter)), "{name}: {label}");
+                label_count += 1;
+            }
+        }
+        assert_eq!(
+            label_count,
+            replication_metrics().count(),
+            "no engine reports one of the metrics"
+        );
+    }
+}
