@@ -94,10 +94,6 @@ struct BatchWrite {
 /// The next state of a task, `None` once it has ended, or a violation.
 type Step = Result<Option<Task>, String>;
 
-fn is_unknown(error: &RequestError) -> bool {
-    matches!(error, RequestError::Unknown { .. } | RequestError::Forgotten)
-}
-
 impl Simulation<'_> {
     pub(super) fn start_bulk_clients(&mut self) {
         if self.plan.seed % 4 == 2 || self.bulk_workload() == WorkloadKind::Over {
@@ -525,7 +521,7 @@ impl Simulation<'_> {
         writes.retain_mut(|write| match responses.get(&write.request) {
             None => true,
             Some(Response::Error(error)) => {
-                if !is_unknown(error) {
+                if !error.is_unknown_outcome() {
                     write.attempts.on_rejected();
                 }
                 if write.attempt_count < 2 {

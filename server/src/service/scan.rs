@@ -11,7 +11,7 @@ use crate::admission::{Cost, Reservation, ResponseMemory, page_bytes};
 use crate::base::wire::v1::{Error, ReadOptions, ScanRequest, ScanResponse};
 use crate::net::tokens::Right;
 use crate::node::keyspace_names::ResolvedKeyspace;
-use crate::node::metrics::Method;
+use crate::node::monitoring::metrics::Method;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use tokio::sync::mpsc;
