@@ -3,7 +3,7 @@
 //!
 //! Applications should use the [`treering_client`] crate. To run a node inside your own program,
 //! pass [`settings::Settings`] to [`serve::serve`]. To build the `treering` program with your own
-//! replication engine, call [`register_engine`] and then [`run_command_line`].
+//! replication engine, call [`register_replication_engine`] and then [`run_command_line`].
 //!
 //! The other modules are internal, and hidden here. `docs/internals/architecture.md` lists them.
 
@@ -29,4 +29,6 @@ pub mod service;
 pub mod settings;
 
 pub use command::run_command_line;
-pub use node::engines::register_engine;
+#[doc(hidden)]
+pub use compat::register_engine;
+pub use node::engines::register_replication_engine;

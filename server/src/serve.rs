@@ -40,7 +40,7 @@ use tonic_health::ServingStatus;
 use tonic_health::server::HealthReporter;
 use treering_replication::base::ids::NodeId;
 use treering_replication::node::Node;
-use treering_replication::store::{LsmStore, record_options};
+use treering_replication::storage::{LsmStore, record_options};
 
 /// How long in-flight requests may take to finish during shutdown.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
@@ -127,7 +127,7 @@ pub async fn serve_with(
     let links = links.with_runtimes(&runtimes);
     let fence = Arc::clone(meta.fence());
     let links = Arc::new(links.with_plan(&admission.plan).with_stamp(move || fence.stamp()));
-    let mut node = Node::new(identity.node, incarnation, crate::node::engines::create);
+    let mut node = Node::with_engines(identity.node, incarnation, crate::node::engines::create);
     node.limit_substitute_space(crate::node::resources::substitute_space::limit_bytes(
         &settings.data,
     )?);

@@ -32,12 +32,11 @@ use treering_replication::base::ids::{KeyspaceId, NodeId};
 use treering_replication::base::time::Timestamp;
 use treering_replication::base::token::Tablets;
 use treering_replication::cluster::{Cluster, Command, RETRY_MS, Settings};
-use treering_replication::engine::{
-    Action, Entry, Level, Now, Request, RequestId, Response, Write,
-};
-use treering_replication::node::{Event, Node, create_engine};
+use treering_replication::node::{Input, Node, builtin_engine};
 use treering_replication::placement::ReplicationFactor;
-use treering_replication::store::{
+use treering_replication::protocol::{Now, Output, RequestId};
+use treering_replication::request::{Entry, Level, Request, Response, Write};
+use treering_replication::storage::{
     Change, ColumnFamily, Key, LsmStore, Store, StoreError, StoreRequest, StoreResponse,
     matches_hashes,
 };
@@ -145,10 +144,10 @@ impl RecordStore {
 }
 
 impl Store for RecordStore {
-    fn carry_out(&self, request: &StoreRequest) -> Result<StoreResponse, StoreError> {
+    fn execute(&self, request: &StoreRequest) -> Result<StoreResponse, StoreError> {
         Ok(match request {
-            StoreRequest::Read(ColumnFamily::Records(_), keys) => self.read(keys),
-            StoreRequest::Read(_, keys) => StoreResponse::Values(vec![None; keys.len()]),
+            StoreRequest::Read(ColumnFamily::Records(_), keys, _) => self.read(keys),
+            StoreRequest::Read(_, keys, _) => StoreResponse::Values(vec![None; keys.len()]),
             StoreRequest::Scan(..) => StoreResponse::Page { entries: Vec::new(), is_last: true },
             StoreRequest::Write { changes, .. } => self.write(changes),
             StoreRequest::WriteIf { keys, hashes, changes, .. } => match self.read(keys) {
@@ -162,7 +161,7 @@ impl Store for RecordStore {
 }
 
 /// An event to deliver, as (index of the node, whether a client write caused it, event).
-type QueuedEvent = (usize, bool, Event);
+type QueuedEvent = (usize, bool, Input);
 
 /// Drives a cluster in one thread, in place of the server, and measures the nodes' steps.
 struct Harness<S> {
@@ -174,7 +173,7 @@ struct Harness<S> {
     now_us: u64,
     queue: Vec<QueuedEvent>,
     /// A buffer that is reused across batches, as in the server.
-    actions: Vec<Action>,
+    outputs: Vec<Output>,
     acknowledged_count: u64,
     /// The CPU time of steps caused by writes (index 0), and of background steps (index 1).
     step_time: [Duration; 2],
@@ -206,13 +205,15 @@ impl<S: Store> Harness<S> {
             retry_ms: RETRY_MS,
         }))?;
         let mut harness = Harness {
-            nodes: (1..=node_count).map(|id| Node::new(NodeId(id), id, create_engine)).collect(),
+            nodes: (1..=node_count)
+                .map(|id| Node::with_engines(NodeId(id), id, builtin_engine))
+                .collect(),
             stores,
             skips_digests: false,
             key_count,
             now_us: 1_000_000,
             queue: Vec::new(),
-            actions: Vec::new(),
+            outputs: Vec::new(),
             acknowledged_count: 0,
             step_time: [Duration::ZERO; 2],
             step_counts: [0; 2],
@@ -221,7 +222,7 @@ impl<S: Store> Harness<S> {
             request_build_time: (Duration::ZERO, Duration::ZERO),
         };
         let state_events = (0..node_count as usize)
-            .map(|node_index| (node_index, false, Event::Cluster(cluster.clone())));
+            .map(|node_index| (node_index, false, Input::Cluster(cluster.clone())));
         harness.queue = state_events.collect();
         // Give the nodes 2 simulated seconds to start and exchange heartbeats.
         for _ in 0..2000 {
@@ -238,7 +239,7 @@ impl<S: Store> Harness<S> {
         let due = self.nodes.iter().enumerate().filter(|(_, node)| is_due(node));
         // Fire the timers first, so that their work is not charged to a write.
         let mut batch: Vec<QueuedEvent> =
-            due.map(|(node_index, _)| (node_index, false, Event::Time)).collect();
+            due.map(|(node_index, _)| (node_index, false, Input::Time)).collect();
         let now = Now { steady_us: self.now_us, wall_us: WALL_MS * 1000 + self.now_us };
         while !batch.is_empty() || !self.queue.is_empty() {
             if batch.is_empty() {
@@ -251,54 +252,54 @@ impl<S: Store> Harness<S> {
                 if events.is_empty() {
                     continue;
                 }
-                // For each step, the node's index and the end of its actions in `actions`.
+                // For each step, the node's index and the end of its outputs in `outputs`.
                 let mut action_ends = Vec::with_capacity(events.len());
-                let mut actions = std::mem::take(&mut self.actions);
+                let mut outputs = std::mem::take(&mut self.outputs);
                 self.step_counts[usize::from(!is_write)] += events.len() as u64;
                 let allocations_at_start = ALLOCATIONS.get();
                 let start = cpu_time(ClockId::ThreadCPUTime);
                 for (node_index, _, event) in events {
-                    self.nodes[node_index].step_into(now, event, &mut actions);
-                    action_ends.push((node_index, actions.len()));
+                    self.nodes[node_index].process(now, [event], &mut outputs);
+                    action_ends.push((node_index, outputs.len()));
                 }
                 self.allocations +=
                     u64::from(is_write) * (ALLOCATIONS.get() - allocations_at_start);
                 self.step_time[usize::from(!is_write)] +=
                     (cpu_time(ClockId::ThreadCPUTime) - start).saturating_sub(self.clock_overhead);
-                // Perform each step's actions, outside the timed section.
-                let mut remaining_actions = actions.drain(..);
+                // Perform each step's outputs, outside the timed section.
+                let mut remaining_actions = outputs.drain(..);
                 let mut actions_start = 0;
                 for (node_index, end) in action_ends {
                     let step_actions = remaining_actions.by_ref().take(end - actions_start);
                     step_actions
-                        .for_each(|action| self.execute_action(node_index, is_write, action));
+                        .for_each(|output| self.execute_action(node_index, is_write, output));
                     actions_start = end;
                 }
                 drop(remaining_actions);
-                self.actions = actions;
+                self.outputs = outputs;
             }
         }
     }
 
-    fn execute_action(&mut self, node_index: usize, is_write: bool, action: Action) {
-        match action {
-            Action::Send { to, message } => {
+    fn execute_action(&mut self, node_index: usize, is_write: bool, output: Output) {
+        match output {
+            Output::Send { to, message } => {
                 let from = self.nodes[node_index].id();
-                self.queue.push((to.0 as usize - 1, is_write, Event::Message { from, message }));
+                self.queue.push((to.0 as usize - 1, is_write, Input::Message { from, message }));
             }
-            Action::Store { ticket, call: mut request } => {
+            Output::Store { ticket, mut request } => {
                 if let StoreRequest::Write { changes, .. } | StoreRequest::WriteIf { changes, .. } =
                     &mut request
                 {
                     changes
                         .retain(|change| !self.skips_digests || !matches!(change, Change::Add(..)));
                 }
-                let reply = self.stores[node_index].carry_out(&request);
-                self.queue.push((node_index, is_write, Event::Stored { ticket, reply }));
+                let reply = self.stores[node_index].execute(&request);
+                self.queue.push((node_index, is_write, Input::Stored { ticket, result: reply }));
             }
-            Action::Answer { answer: Response::Written(_), .. } => self.acknowledged_count += 1,
-            Action::Answer { answer: response, .. } => panic!("a write failed: {response:?}"),
-            Action::Propose(_) => {}
+            Output::Respond { answer: Response::Written(_), .. } => self.acknowledged_count += 1,
+            Output::Respond { answer: response, .. } => panic!("a write failed: {response:?}"),
+            Output::Propose(_) => {}
         }
     }
 
@@ -334,7 +335,7 @@ impl<S: Store> Harness<S> {
                     after: Timestamp(0),
                 };
                 let request = Request::Write(write);
-                let event = Event::Request { id: RequestId(number), keyspace, request };
+                let event = Input::Request { id: RequestId(number), keyspace, request };
                 self.queue.push((random.below(node_count) as usize, true, event));
             }
             self.request_build_time.0 += start.0.elapsed();

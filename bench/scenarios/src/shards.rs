@@ -26,10 +26,10 @@ use treering_random::Random;
 use treering_replication::base::ids::{KeyspaceId, NodeId};
 use treering_replication::base::token::Tablets;
 use treering_replication::cluster::{Cluster, Command, Outcome, RETRY_MS, Settings};
-use treering_replication::engine::{Entry, Level, Request, Response, Write};
-use treering_replication::node::{Event, Node, create_engine};
+use treering_replication::node::{Input, Node, builtin_engine};
 use treering_replication::placement::ReplicationFactor;
-use treering_replication::store::{Key, LsmStore, record_options};
+use treering_replication::request::{Entry, Level, Request, Response, Write};
+use treering_replication::storage::{Key, LsmStore, record_options};
 use treering_replication::version::Conflict;
 use treering_server::base::clock::Clock;
 use treering_server::driver::Driver;
@@ -194,9 +194,9 @@ fn measure(arguments: &Arguments, threads: usize, shards: usize) -> Result<f64> 
         let db = Db::open(directory.path().join(node.to_string()), Options::default())?;
         let store = Arc::new(LsmStore::new(db, record_options()));
         let sender = Arc::new(Sender { node, mailboxes: Arc::clone(&mailboxes) });
-        let node = Node::new(NodeId(node as u64 + 1), node as u64, create_engine);
+        let node = Node::with_engines(NodeId(node as u64 + 1), node as u64, builtin_engine);
         let (driver, _proposals) = Driver::start_sharded(node, store, sender, clock, &runtimes)?;
-        driver.notify(Event::Cluster(cluster.clone()));
+        driver.notify(Input::Cluster(cluster.clone()));
         drivers.push(driver);
     }
     let run = |count: u64, first_seed: u64| {

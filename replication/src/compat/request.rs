@@ -385,3 +385,92 @@ impl From<new::Response> for OrderedResponse {
         }
     }
 }
+
+/// The released types derive the formats that released nodes send and store.
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::request::Step;
+    use crate::request::codec::{
+        QuorumResponseFormat, RaftRequestFormat, RaftResponseFormat, decode_write, encode_write,
+    };
+
+    /// Checks that `format` encodes the converted value like `released`, and decodes it again.
+    macro_rules! assert_same_format {
+        ($format:ident, $released:expr) => {
+            let (released, mut output) = (
+                $released,
+                postcard::Serializer { output: postcard::ser_flavors::AllocVec::new() },
+            );
+            let (bytes, converted) = (postcard::to_allocvec(&released).unwrap(), released.into());
+            $format::serialize(&converted, &mut output).unwrap();
+            assert_eq!(postcard::ser_flavors::Flavor::finalize(output.output).unwrap(), bytes);
+            let decoded = $format::deserialize(&mut postcard::Deserializer::from_bytes(&bytes));
+            assert_eq!(decoded.unwrap(), converted);
+        };
+    }
+
+    #[test]
+    fn codec_keeps_the_released_formats() {
+        let (key, error) = (Key::new(b"oak", b"age").unwrap(), RequestError::TimedOut { heard: 2 });
+        let write = Write {
+            entries: vec![Entry::put(&key, "600")],
+            operation: OperationId(3),
+            age_ms: Some(4),
+            level: Level::Count(5),
+            is_synced: true,
+            timeout_ms: 6,
+            taken: Some(Timestamp(7)),
+            after: Timestamp(8),
+        };
+        let bytes = postcard::to_allocvec(&write).unwrap();
+        assert_eq!(encode_write(&write.clone().into()), bytes);
+        assert_eq!(decode_write(&bytes).unwrap(), write.into());
+
+        let receipt = WriteReceipt {
+            seen: vec![CausalContext::EMPTY],
+            replica_count: 3,
+            rack_count: 2,
+            synced_count: 1,
+            is_deferred: false,
+            is_superseded: true,
+            time: Timestamp(9),
+        };
+        for response in [Response::Written(receipt), Response::Refused(error.clone())] {
+            assert_same_format!(QuorumResponseFormat, response);
+        }
+
+        let span = Span::partition(b"oak");
+        let packed =
+            PageLimits { is_reverse: true, count_max: 9, ..PageLimits::bytes(64) }.encode();
+        let scan = |bytes_max| ReadTarget::Span { span: span.clone(), bytes_max };
+        let reads = [ReadTarget::Keys(vec![key.clone()]), scan(1000), scan(packed)].map(|what| {
+            let read = Read { what, level: Level::ONE, timeout_ms: 5 };
+            OrderedRequest::Read { read, min_version: Version(6) }
+        });
+        let others = [
+            OrderedRequest::Transaction(Transaction::new(Vec::new(), vec![Step::Get(key)])),
+            OrderedRequest::Changes(ChangesRequest::new(span, None)),
+        ];
+        for request in reads.into_iter().chain(others) {
+            assert_same_format!(RaftRequestFormat, request);
+        }
+
+        let version = Version(7);
+        let page = Page { entries: Vec::new(), next: Some("next".into()), replica_count: 1 };
+        let verdict = new::Verdict::Overflow(1);
+        for response in [
+            OrderedResponse::Read { page, version },
+            OrderedResponse::Transaction(TransactionResult { verdict, version }),
+            OrderedResponse::Changes(ChangePage {
+                changes: Vec::new(),
+                version,
+                hint: Default::default(),
+            }),
+            OrderedResponse::Gap { oldest: version },
+            OrderedResponse::Refused(error),
+        ] {
+            assert_same_format!(RaftResponseFormat, response);
+        }
+    }
+}

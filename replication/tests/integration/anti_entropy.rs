@@ -3,19 +3,19 @@
 //!
 //! `TREERING_KEYS` sets the number of keys. The default is 100000.
 //!
-//! The tests drive a `MiniCluster`. `stop(node, loses_power, seed)` crashes a node. `nodes` holds
+//! The tests drive a `TestCluster`. `stop(node, loses_power, seed)` crashes a node. `nodes` holds
 //! (node, store) pairs. The field `seen` is the causal context.
 
-use crate::common::{MiniCluster, key};
+use crate::common::{TestCluster, key};
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use treering_replication::base::ids::{KeyspaceId, NodeId};
 use treering_replication::base::time::Timestamp;
 use treering_replication::base::token::Tablets;
-use treering_replication::node::create_engine;
-use treering_replication::sim::Stores;
-use treering_replication::store::{
-    Change, ColumnFamily, Key, Leaf, Span, StoreRequest, StoreResponse,
+use treering_replication::node::builtin_engine;
+use treering_replication::sim::NodeStores;
+use treering_replication::storage::{
+    Change, ColumnFamily, Key, Leaf, PageLimits, Span, StoreRequest, StoreResponse,
 };
 use treering_replication::version::{
     Conflict, Dot, Incarnation, OperationId, Put, Record, Sibling,
@@ -46,7 +46,7 @@ fn record(number: u64, write_count: u64) -> Record {
 }
 
 struct Replicas {
-    mini: MiniCluster,
+    mini: TestCluster,
     keyspace: KeyspaceId,
     tablets: Tablets,
 }
@@ -54,7 +54,7 @@ struct Replicas {
 impl Replicas {
     /// Creates identical replicas in which every key was written twice.
     fn identical(node_count: u16, tablet_count: u32) -> Replicas {
-        let mut mini = MiniCluster::new(create_engine, u64::from(node_count));
+        let mut mini = TestCluster::new(builtin_engine, u64::from(node_count));
         let keyspace = mini.create("quorum", node_count, tablet_count);
         let tablets = Tablets::new(tablet_count).unwrap();
         let replicas = Replicas { mini, keyspace, tablets };
@@ -64,7 +64,7 @@ impl Replicas {
             let changes = chunk.iter().flat_map(|number| change(*number)).collect();
             let request = StoreRequest::Write { changes, is_synced: true };
             for (_, store) in replicas.mini.nodes.values() {
-                store.carry_out(&request).unwrap();
+                store.execute(&request).unwrap();
             }
         }
         replicas
@@ -92,10 +92,10 @@ impl Replicas {
 
     fn scan(&self, node: NodeId, column_family: ColumnFamily) -> BTreeMap<Bytes, Bytes> {
         let full_span = Span { start: Bytes::new(), end: None };
-        match self.mini.nodes[&node].1.carry_out(&StoreRequest::Scan(
+        match self.mini.nodes[&node].1.execute(&StoreRequest::Scan(
             column_family,
             full_span,
-            usize::MAX,
+            PageLimits::UNLIMITED,
         )) {
             Ok(StoreResponse::Page { entries, .. }) => entries.into_iter().collect(),
             other => panic!("expected a page, got {other:?}"),
@@ -153,12 +153,14 @@ fn repair_traffic_is_proportional_to_the_differences() {
                 (numbered_key(index * key_stride).stored().len() + newest.len()) as u64;
             changes.extend(replicas.changes(index * key_stride, 2, write_count));
         }
-        let store = replicas.mini.stores.open(node);
-        store.carry_out(&StoreRequest::Write { changes, is_synced: true }).unwrap();
+        let store = replicas.mini.stores.open_store(node);
+        store.execute(&StoreRequest::Write { changes, is_synced: true }).unwrap();
         let bytes_at_start = replicas.mini.message_bytes;
         replicas.mini.start(node);
-        let (digests, records) =
-            (ColumnFamily::Sums(replicas.keyspace), ColumnFamily::Records(replicas.keyspace));
+        let (digests, records) = (
+            ColumnFamily::LeafDigests(replicas.keyspace),
+            ColumnFamily::Records(replicas.keyspace),
+        );
         assert!(!replicas.are_equal(digests));
         let begin_us = replicas.mini.now_us;
         while !replicas.are_equal(digests) {

@@ -1,6 +1,6 @@
 //! Replica swaps, the planner that chooses them, and the limit on the bandwidth of moves.
 
-use crate::common::{MiniCluster, entry, key, read, set_weight, write};
+use crate::common::{TestCluster, entry, key, read, set_weight, write};
 use std::collections::BTreeMap;
 use treering_random::Random;
 use treering_replication::balance::{
@@ -8,10 +8,10 @@ use treering_replication::balance::{
 };
 use treering_replication::base::ids::{KeyspaceId, NodeId, TabletId};
 use treering_replication::cluster::{Cluster, Command, ReplicaSwap};
-use treering_replication::engine::{Entry, Level, ReadTarget, Response};
 use treering_replication::membership::NodeLoad;
-use treering_replication::node::create_engine;
+use treering_replication::node::builtin_engine;
 use treering_replication::placement::Node;
+use treering_replication::request::{Entry, Level, ReadTarget, Response};
 
 const KEYSPACE: KeyspaceId = KeyspaceId(1);
 const GIB: u64 = 1 << 30;
@@ -23,7 +23,7 @@ fn cluster_of(nodes: &[(u32, &str, &str)], replicas: u16, tablets: u32) -> Clust
         let (datacenter, rack) = (datacenter.to_owned(), rack.to_owned());
         cluster.apply(&Command::AddNode { weight, datacenter, rack }).unwrap();
     }
-    let settings = MiniCluster::settings("quorum", replicas, tablets);
+    let settings = TestCluster::settings("quorum", replicas, tablets);
     cluster.apply(&Command::CreateKeyspace(settings)).unwrap();
     cluster
 }
@@ -309,9 +309,9 @@ fn invalid_or_late_swaps_change_nothing() {
 
 #[test]
 fn replicas_count_client_requests_but_not_moves() {
-    let mut mini = MiniCluster::new(create_engine, 4);
+    let mut mini = TestCluster::new(builtin_engine, 4);
     let keyspace = mini.create("quorum", 3, 4);
-    let take_count = |mini: &mut MiniCluster| {
+    let take_count = |mini: &mut TestCluster| {
         let mut rates = Rates::default();
         rates.add(1.0, mini.nodes.values_mut().map(|(node, _)| node.take_traffic()));
         rates.requests_per_s()
@@ -319,7 +319,7 @@ fn replicas_count_client_requests_but_not_moves() {
     for number in 0..20 {
         let key = key(&number.to_string(), "");
         mini.execute(1, keyspace, write(vec![entry(&key, Some("oak"))], Level::All, true));
-        mini.execute(2, keyspace, read(ReadTarget::Keys(vec![key]), Level::Quorum));
+        mini.execute(2, keyspace, read(ReadTarget::key(key), Level::Quorum));
     }
     // 3 replicas serve each write and 2 each read. A retransmission counts again.
     let count = take_count(&mut mini);
@@ -331,7 +331,7 @@ fn replicas_count_client_requests_but_not_moves() {
 }
 
 /// Stores 4 MB on node 1, in partitions of 100 KB.
-fn write_4_mb(mini: &mut MiniCluster, keyspace: KeyspaceId) {
+fn write_4_mb(mini: &mut TestCluster, keyspace: KeyspaceId) {
     for partition in 0..40 {
         let entries = (0..10).map(|sort: u8| Entry {
             value: Some(vec![sort; 10_000].into()),
@@ -343,7 +343,7 @@ fn write_4_mb(mini: &mut MiniCluster, keyspace: KeyspaceId) {
 }
 
 /// Returns the simulated seconds until no tablet moves.
-fn seconds_to_finish(mini: &mut MiniCluster) -> f64 {
+fn seconds_to_finish(mini: &mut TestCluster) -> f64 {
     let start_us = mini.now_us;
     while mini.cluster.is_moving() {
         assert!(mini.now_us < start_us + 100_000_000, "the moves do not finish");
@@ -355,10 +355,10 @@ fn seconds_to_finish(mini: &mut MiniCluster) -> f64 {
 #[test]
 fn bulk_copies_of_all_keyspaces_share_the_limit() {
     let seconds_at = |limit| {
-        let mut mini = MiniCluster::new(create_engine, 2);
+        let mut mini = TestCluster::new(builtin_engine, 2);
         set_weight(&mut mini, 2, 0);
         for name in ["one", "other"] {
-            let mut settings = MiniCluster::settings("quorum", 1, 8);
+            let mut settings = TestCluster::settings("quorum", 1, 8);
             settings.name = name.to_owned();
             let keyspace = mini.create_with(settings);
             write_4_mb(&mut mini, keyspace);
@@ -375,7 +375,7 @@ fn bulk_copies_of_all_keyspaces_share_the_limit() {
 #[test]
 fn only_an_explicit_limit_slows_the_replacement_of_a_dead_node() {
     let seconds_at = |limit| {
-        let mut mini = MiniCluster::new(create_engine, 3);
+        let mut mini = TestCluster::new(builtin_engine, 3);
         set_weight(&mut mini, 3, 0);
         let keyspace = mini.create("quorum", 2, 8);
         write_4_mb(&mut mini, keyspace);
@@ -397,7 +397,7 @@ fn only_an_explicit_limit_slows_the_replacement_of_a_dead_node() {
 
 #[test]
 fn throttled_copies_share_their_epochs() {
-    let mut mini = MiniCluster::new(create_engine, 2);
+    let mut mini = TestCluster::new(builtin_engine, 2);
     set_weight(&mut mini, 2, 0);
     mini.create("quorum", 1, 32);
     mini.nodes.get_mut(&NodeId(2)).unwrap().0.limit_moves(MoveLimit::Work(2 << 20));
@@ -415,7 +415,7 @@ fn throttled_copies_share_their_epochs() {
 #[test]
 fn exchanges_of_a_copy_observe_the_limit() {
     let seconds_at = |limit| {
-        let mut mini = MiniCluster::new(create_engine, 3);
+        let mut mini = TestCluster::new(builtin_engine, 3);
         let keyspace = mini.create("quorum", 3, 1);
         mini.partition(&[1], &[2, 3]);
         write_4_mb(&mut mini, keyspace);

@@ -1,28 +1,29 @@
 //! Scans, range deletes, digest reads and groups in scripted cases. The simulator adds faults.
 
-use crate::common::{MiniCluster, key, page, read, set_weight, write};
+use crate::common::{TestCluster, key, page, read, set_weight, write};
 use bytes::Bytes;
 use treering_replication::base::ids::{KeyspaceId, NodeId};
 use treering_replication::bulk::{RangeDelete, Scan, ScanOptions, ScanPage, Segment, Selection};
-use treering_replication::engine::{
-    Engine, Entry, Level, QuorumMode, ReadTarget, RequestError, Response, Write,
-};
-use treering_replication::node::create_engine;
+use treering_replication::node::builtin_engine;
+use treering_replication::protocol::Engine;
 use treering_replication::quorum::Quorum;
-use treering_replication::store::{ColumnFamily, Key, StoreError, StoreRequest};
+use treering_replication::request::{
+    Entry, Level, QuorumMode, ReadTarget, RequestError, Response, Write,
+};
+use treering_replication::storage::{ColumnFamily, Key, StoreError, StoreRequest};
 use treering_replication::version::OperationId;
 
 const NODE: NodeId = NodeId(1);
 
 struct Fixture {
-    mini: MiniCluster,
+    mini: TestCluster,
     keyspace: KeyspaceId,
 }
 
 fn create_with_heads(name: &str) -> Option<Box<dyn Engine + Send>> {
     match name {
         "quorum" => Some(Box::new(Quorum::new().with_record_heads(2048))),
-        _ => create_engine(name),
+        _ => builtin_engine(name),
     }
 }
 
@@ -48,7 +49,7 @@ fn numbered(numbers: impl IntoIterator<Item = u32>) -> Vec<Key> {
 
 impl Fixture {
     fn new(engine: &str, node_count: u64) -> Fixture {
-        let mut mini = MiniCluster::new(create_with_heads, node_count);
+        let mut mini = TestCluster::new(create_with_heads, node_count);
         let keyspace = mini.create(engine, 3, 4);
         // The first heartbeats report which messages the nodes understand.
         mini.advance_time(300_000);
@@ -73,9 +74,9 @@ impl Fixture {
 
     fn scan(&mut self, node: NodeId, selection: &Selection, options: ScanOptions) -> Vec<ScanPage> {
         let (mut scan, mut pages) = (self.open(selection, options).unwrap(), Vec::new());
-        while let Some((_, target)) = scan.next_read(1) {
+        while let Some((_, target)) = scan.next_target(1) {
             let response = self.mini.execute(node, self.keyspace, read(target, Level::Quorum));
-            pages.push(scan.advance(page(response)));
+            pages.push(scan.consume(page(response)));
         }
         pages
     }
@@ -88,7 +89,7 @@ impl Fixture {
     }
 
     fn write_group(&mut self, node: u64, group: Write) -> Response {
-        self.mini.execute_in_mode(NodeId(node), self.keyspace, group, QuorumMode::Group).0
+        self.mini.execute(NodeId(node), self.keyspace, Request::Group(group))
     }
 
     /// Returns all values of the keyspace.
@@ -226,7 +227,7 @@ fn quorum_reads_send_digests_and_repair_with_whole_records() {
     let large = numbered(0..2);
     fixture.put(&large, 10_000);
     let get = |fixture: &mut Fixture, node, level| {
-        let target = ReadTarget::Keys(vec![large[0].clone()]);
+        let target = ReadTarget::key(large[0].clone());
         let page = page(fixture.mini.execute(NodeId(node), fixture.keyspace, read(target, level)));
         (page.entries[0].values[0].value.len(), page.replica_count)
     };
@@ -257,11 +258,11 @@ fn range_delete_keeps_concurrent_writes_and_other_ranges() {
         let small_pages = options(|it| it.page_count = Some(4));
         let mut delete = RangeDelete::new(1, tablets, &range, small_pages).unwrap();
         let mut counts = Vec::new();
-        while let Some(target) = delete.next_read() {
+        while let Some(target) = delete.next_target() {
             let response =
                 fixture.mini.execute(NODE, fixture.keyspace, read(target, Level::Quorum));
             let mut deletions = Write::new(Vec::new(), Level::Quorum);
-            counts.push(delete.advance(page(response), &mut deletions).entries.len());
+            counts.push(delete.consume(page(response), &mut deletions).entries.len());
             if counts.len() == 1 {
                 fixture.put(&numbered([11]), 2);
             }
@@ -280,7 +281,7 @@ fn range_delete_keeps_concurrent_writes_and_other_ranges() {
 #[test]
 fn small_pages_are_read_in_place_only_from_memory() {
     use treering_lsm::Db;
-    use treering_replication::store::{
+    use treering_replication::storage::{
         Change, ColumnFamily, LsmStore, PageLimits, Progress, RECORD_HEAD_BYTES, Span, Store,
         StoreRequest, StoreResponse, record_options,
     };
@@ -293,8 +294,8 @@ fn small_pages_are_read_in_place_only_from_memory() {
     let scan = |store: &LsmStore, is_reverse, reads_heads| {
         let mut limits = PageLimits::bytes(1 << 20);
         (limits.count_max, limits.is_reverse, limits.reads_heads) = (2, is_reverse, reads_heads);
-        let request = StoreRequest::Scan(family, Span::partition(b"p"), limits.encode() as usize);
-        let (is_in_place, response) = match store.begin(&request) {
+        let request = StoreRequest::Scan(family, Span::partition(b"p"), limits);
+        let (is_in_place, response) = match store.start(&request) {
             Progress::Done(response) => (true, response),
             Progress::Scanning(scan) => (false, scan()),
             _ => panic!("a scan is done or needs a thread"),
@@ -307,7 +308,7 @@ fn small_pages_are_read_in_place_only_from_memory() {
     let all = [numbered(0..10), vec![key("o", ""), key("q", "")]].concat();
     let put = |key: &Key| Change::Put(family, key.stored().clone(), vec![7; 5000].into());
     let changes = all.iter().map(put).collect();
-    store.carry_out(&StoreRequest::Write { changes, is_synced: true }).unwrap();
+    store.execute(&StoreRequest::Write { changes, is_synced: true }).unwrap();
     assert_eq!(scan(&store, true, false), (true, numbered(8..10), 5000));
     store.db().flush().unwrap();
     drop(store);
@@ -323,11 +324,11 @@ fn small_pages_are_read_in_place_only_from_memory() {
 fn puts(keys: &[Key], value: &'static str, operation: u64) -> Write {
     let entries = keys.iter().map(|key| Entry::put(key, value)).collect();
     let operation = OperationId(operation);
-    Write { operation, is_synced: true, ..Write::new(entries, Level::Quorum) }
+    Write::new(entries, Level::Quorum).with_operation(operation).synced()
 }
 
 fn is_invalid(response: &Response) -> bool {
-    matches!(response, Response::Refused(RequestError::Invalid { .. }))
+    matches!(response, Response::Error(RequestError::Invalid { .. }))
 }
 
 #[test]
@@ -367,9 +368,9 @@ fn leaf_digests_do_not_confirm_an_unsynced_value() {
     let keys = fixture.keys_in(0, 1);
     fixture.write(vec![Entry::put(&keys[0], "oak")], Level::ONE);
     let mut scan = fixture.open(&Selection::default(), ScanOptions::default()).unwrap();
-    let request = read(scan.next_read(1).unwrap().1, Level::Quorum);
+    let request = read(scan.next_target(1).unwrap().1, Level::Quorum);
     let response = fixture.mini.execute(NODE, fixture.keyspace, request);
-    assert!(matches!(response, Response::Refused(_)), "{response:?}");
+    assert!(matches!(response, Response::Error(_)), "{response:?}");
 }
 
 #[test]
@@ -381,7 +382,7 @@ fn group_takes_one_round_trip_and_its_writes_are_deduplicated_one_by_one() {
     assert_eq!(fixture.mini.message_count - before, 4);
     fixture.write_group(2, puts(&keys, "new", 200));
     for (key, operation) in keys.chunks(1).zip(100..) {
-        let retry = Write { age_ms: Some(1), ..puts(key, "old", operation) };
+        let retry = puts(key, "old", operation).retried_after_ms(1);
         let response = fixture.mini.execute(NodeId(3), fixture.keyspace, retry);
         assert!(matches!(response, Response::Written(_)), "{response:?}");
     }
@@ -407,8 +408,8 @@ fn invalid_or_misdirected_group_is_refused() {
     let keys = fixture.keys_in(0, 2);
     let two_tablets = puts(&[keys.clone(), fixture.keys_in(1, 1)].concat(), "v", 1);
     let same_key = puts(&[keys.clone(), keys.clone()].concat(), "v", 1);
-    let retry = Write { age_ms: Some(1), ..puts(&keys, "v", 1) };
-    let linearizable = Write { level: Level::Linearizable, ..puts(&keys, "v", 1) };
+    let retry = puts(&keys, "v", 1).retried_after_ms(1);
+    let linearizable = puts(&keys, "v", 1).with_level(Level::Linearizable);
     for group in [two_tablets, same_key, retry, linearizable] {
         assert!((1..=4).all(|node| is_invalid(&fixture.write_group(node, group.clone()))));
     }

@@ -1,15 +1,15 @@
 //! The pages in which a new replica copies a tablet: their size, their number in flight, and what
 //! happens when one is lost. In each test, all tablets move from node 1 to node 2.
 
-use crate::common::{MiniCluster, entry, key, set_weight, write};
+use crate::common::{TestCluster, entry, key, set_weight, write};
 use bytes::Bytes;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use treering_replication::balance::MoveLimit;
 use treering_replication::base::ids::{KeyspaceId, NodeId};
-use treering_replication::engine::{Entry, Level, Response};
-use treering_replication::node::create_engine;
-use treering_replication::store::{
-    Change, ColumnFamily, Span, StoreError, StoreRequest, StoreResponse,
+use treering_replication::node::builtin_engine;
+use treering_replication::request::{Entry, Level, Response};
+use treering_replication::storage::{
+    Change, ColumnFamily, PageLimits, Span, StoreError, StoreRequest, StoreResponse,
 };
 
 const SOURCE: NodeId = NodeId(1);
@@ -21,13 +21,13 @@ fn loaded(
     keyspace_count: usize,
     record_count: usize,
     value_bytes: usize,
-) -> (MiniCluster, KeyspaceId, StoreResponse) {
-    let mut mini = MiniCluster::new(create_engine, 2);
+) -> (TestCluster, KeyspaceId, StoreResponse) {
+    let mut mini = TestCluster::new(builtin_engine, 2);
     set_weight(&mut mini, TARGET.0, 0);
     let value = Bytes::from(vec![7; value_bytes]);
     let mut keyspace = KeyspaceId(0);
     for number in 0..keyspace_count {
-        let mut settings = MiniCluster::settings("quorum", 1, 1);
+        let mut settings = TestCluster::settings("quorum", 1, 1);
         settings.name = format!("k{number}");
         keyspace = mini.create_with(settings);
         for partition in 0..record_count / 100 {
@@ -44,13 +44,13 @@ fn loaded(
     (mini, keyspace, records)
 }
 
-fn stored(mini: &MiniCluster, node: NodeId, keyspace: KeyspaceId) -> StoreResponse {
+fn stored(mini: &TestCluster, node: NodeId, keyspace: KeyspaceId) -> StoreResponse {
     let all = Span { start: Bytes::new(), end: None };
-    let scan = StoreRequest::Scan(ColumnFamily::Records(keyspace), all, usize::MAX);
-    mini.nodes[&node].1.carry_out(&scan).unwrap()
+    let scan = StoreRequest::Scan(ColumnFamily::Records(keyspace), all, PageLimits::UNLIMITED);
+    mini.nodes[&node].1.execute(&scan).unwrap()
 }
 
-fn start_move(mini: &mut MiniCluster, limit: MoveLimit) {
+fn start_move(mini: &mut TestCluster, limit: MoveLimit) {
     mini.nodes.get_mut(&TARGET).unwrap().0.limit_moves(limit);
     mini.sent = Some(Vec::new());
     set_weight(mini, TARGET.0, 100);
@@ -58,7 +58,7 @@ fn start_move(mini: &mut MiniCluster, limit: MoveLimit) {
 }
 
 /// Returns the sizes of the pages that were sent, rounded to multiples of 256 KiB.
-fn page_sizes(mini: &MiniCluster) -> Vec<usize> {
+fn page_sizes(mini: &TestCluster) -> Vec<usize> {
     let to_target = mini.sent.iter().flatten().filter(|(_, to, _)| *to == TARGET);
     let sizes = to_target.map(|(.., message)| (message.len() + (128 << 10)) / (256 << 10));
     sizes.filter(|size| *size > 0).collect()
@@ -70,7 +70,7 @@ fn writes_records(request: &StoreRequest) -> bool {
 }
 
 /// Finishes the move, and asserts that the pages alone delivered `records`.
-fn assert_copied_in_bulk(mini: &mut MiniCluster, keyspace: KeyspaceId, records: &StoreResponse) {
+fn assert_copied_in_bulk(mini: &mut TestCluster, keyspace: KeyspaceId, records: &StoreResponse) {
     mini.advance_time(10_000_000);
     assert!(!mini.cluster.is_moving());
     assert!(stored(mini, TARGET, keyspace) == *records, "the records differ");

@@ -1,15 +1,15 @@
 //! TTLs and write timestamps when some wall clocks are wrong. Both use the *cluster time*, the wall
 //! time that a majority of the nodes agree on.
 //!
-//! The tests drive a `MiniCluster`. `stop(node, loses_power, seed)` crashes a node. The last
+//! The tests drive a `TestCluster`. `stop(node, loses_power, seed)` crashes a node. The last
 //! argument of `write` is `is_synced`. `nodes` holds (node, store) pairs.
 
-use crate::common::{MiniCluster, entry, key, page, read, write};
+use crate::common::{TestCluster, entry, key, page, read, write};
 use treering_replication::base::ids::{KeyspaceId, NodeId};
 use treering_replication::cluster::{Command, Outcome, Settings};
-use treering_replication::engine::{Entry, Level, ReadTarget, Response};
-use treering_replication::node::create_engine;
-use treering_replication::store::{ColumnFamily, Span, StoreRequest, StoreResponse};
+use treering_replication::node::builtin_engine;
+use treering_replication::request::{Entry, Level, ReadTarget, Response};
+use treering_replication::storage::{ColumnFamily, PageLimits, Span, StoreRequest, StoreResponse};
 use treering_replication::version::Conflict;
 
 const HOUR_MS: i64 = 3_600_000;
@@ -18,7 +18,7 @@ const LONG_TTL_MS: u64 = 600_000;
 const SHORT_TTL_MS: u64 = 1000;
 
 /// Writes a value with a TTL through `node`, computing the expiry as the server does.
-fn put_with_ttl(mini: &mut MiniCluster, node: u64, keyspace: KeyspaceId, name: &str, ttl_ms: u64) {
+fn put_with_ttl(mini: &mut TestCluster, node: u64, keyspace: KeyspaceId, name: &str, ttl_ms: u64) {
     let expires = Some(mini.cluster_time_ms(NodeId(node)).unwrap() + ttl_ms);
     let entry = Entry { expires, ..entry(&key(name, ""), Some("value")) };
     let response = mini.execute(node, keyspace, write(vec![entry], Level::All, true));
@@ -26,8 +26,8 @@ fn put_with_ttl(mini: &mut MiniCluster, node: u64, keyspace: KeyspaceId, name: &
 }
 
 /// Returns a cluster with one tablet that holds the keys "live" and, past its TTL, "expired".
-fn cluster_with_ttls(node_count: u64, replicas: u16) -> (MiniCluster, KeyspaceId) {
-    let mut mini = MiniCluster::new(create_engine, node_count);
+fn cluster_with_ttls(node_count: u64, replicas: u16) -> (TestCluster, KeyspaceId) {
+    let mut mini = TestCluster::new(builtin_engine, node_count);
     let keyspace = mini.create("quorum", replicas, 1);
     mini.advance_time(SECOND_US);
     put_with_ttl(&mut mini, 1, keyspace, "live", LONG_TTL_MS);
@@ -38,12 +38,14 @@ fn cluster_with_ttls(node_count: u64, replicas: u16) -> (MiniCluster, KeyspaceId
 
 /// Asserts that gets and a scan through `node` return the key "live" and not the key "expired".
 #[track_caller]
-fn assert_ttls_hold(mini: &mut MiniCluster, node: u64, keyspace: KeyspaceId, level: Level) {
+fn assert_ttls_hold(mini: &mut TestCluster, node: u64, keyspace: KeyspaceId, level: Level) {
     let context = format!("node {node}, {level:?}, {:?}", mini.clock_offsets_ms);
     for (name, value_count) in [("live", 1), ("expired", 0)] {
         let key = key(name, "");
         let span = Span::partition(name.as_bytes());
-        for target in [ReadTarget::Keys(vec![key]), ReadTarget::Span { span, bytes_max: 1000 }] {
+        for target in
+            [ReadTarget::key(key), ReadTarget::Span { span, limits: PageLimits::bytes(1000) }]
+        {
             let result = page(mini.execute(node, keyspace, read(target, level)));
             let values = result.entries.iter().flat_map(|entry| &entry.values);
             assert_eq!(values.count(), value_count, "{name}: {context}");
@@ -51,19 +53,19 @@ fn assert_ttls_hold(mini: &mut MiniCluster, node: u64, keyspace: KeyspaceId, lev
     }
 }
 
-fn restart(mini: &mut MiniCluster, node: u64) {
+fn restart(mini: &mut TestCluster, node: u64) {
     mini.stop(NodeId(node), false, 0);
     mini.start(NodeId(node));
 }
 
 /// Returns which of the keys "live" and "expired" have a record in the store of `node`.
-fn stored_keys(mini: &MiniCluster, node: NodeId, keyspace: KeyspaceId) -> [bool; 2] {
+fn stored_keys(mini: &TestCluster, node: NodeId, keyspace: KeyspaceId) -> [bool; 2] {
     ["live", "expired"].map(|name| {
-        let request = StoreRequest::Read(
+        let request = StoreRequest::read(
             ColumnFamily::Records(keyspace),
             [key(name, "").stored().clone()].into(),
         );
-        let response = mini.nodes[&node].1.carry_out(&request);
+        let response = mini.nodes[&node].1.execute(&request);
         let Ok(StoreResponse::Values(values)) = response else { panic!("{response:?}") };
         values[0].is_some()
     })
@@ -204,7 +206,7 @@ fn every_node_measures_the_skew_until_the_clock_is_corrected() {
 fn corrected_clock_does_not_leave_future_timestamps() {
     // A timestamp from a fast clock is harmless in a keyspace with siblings. It must not advance
     // the node's later timestamps in a last-writer-wins keyspace.
-    let mut mini = MiniCluster::new(create_engine, 3);
+    let mut mini = TestCluster::new(builtin_engine, 3);
     let siblings_keyspace = mini.create("quorum", 3, 1);
     let settings = mini.cluster.keyspace(siblings_keyspace).unwrap().settings().clone();
     let (name, conflict) = ("last".to_owned(), Conflict::LastWriterWins);
@@ -219,11 +221,8 @@ fn corrected_clock_does_not_leave_future_timestamps() {
     assert!(matches!(mini.execute(1, siblings_keyspace, put("oak")), Response::Written(_)));
     mini.clock_offsets_ms.clear();
     assert!(matches!(mini.execute(1, lww_keyspace, put("elm")), Response::Written(_)));
-    let result = page(mini.execute(
-        1,
-        lww_keyspace,
-        read(ReadTarget::Keys(vec![tree_key.clone()]), Level::ONE),
-    ));
+    let result =
+        page(mini.execute(1, lww_keyspace, read(ReadTarget::key(tree_key.clone()), Level::ONE)));
     let written_ms = result.entries[0].values[0].time.millis();
     assert!(written_ms <= mini.wall_ms(NodeId(1)), "{written_ms}");
 }
@@ -231,7 +230,7 @@ fn corrected_clock_does_not_leave_future_timestamps() {
 #[test]
 fn skewed_node_timestamps_writes_with_the_cluster_time() {
     // A value timestamped 1 hour ahead would outrank the writes that follow it.
-    let mut mini = MiniCluster::new(create_engine, 3);
+    let mut mini = TestCluster::new(builtin_engine, 3);
     let keyspace = mini.create("quorum", 3, 1);
     mini.advance_time(1_000_000);
     let tree_key = key("tree", "");

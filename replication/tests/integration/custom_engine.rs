@@ -7,7 +7,7 @@
 //! blocks.
 //!
 //! A keyspace names its engine, and a node creates the engine with a factory such as
-//! [`create_engine`] below. The engine here is called `mirror`, and stores every key on every node.
+//! [`builtin_engine`] below. The engine here is called `mirror`, and stores every key on every node.
 //! The node that receives a write sends it to all other nodes, and responds once its own store has
 //! it. Reads are local.
 //!
@@ -15,20 +15,20 @@
 //! down misses writes permanently, a new node never receives earlier writes, and concurrent writes
 //! can leave nodes with different values.
 //!
-//! The tests drive a `MiniCluster`. The last argument of `write` is `is_synced`. The field `seen`
+//! The tests drive a `TestCluster`. The last argument of `write` is `is_synced`. The field `seen`
 //! is the causal context.
 
-use crate::common::{MiniCluster, entry, invalid_message, key, page, read, values, write};
+use crate::common::{TestCluster, entry, invalid_message, key, page, read, values, write};
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use treering_replication::base::ids::{Epoch, NodeId};
 use treering_replication::base::time::Timestamp;
-use treering_replication::engine::{
-    Capabilities, Engine, EngineContext, Entry, Level, Page, ReadEntry, ReadTarget, Request,
-    RequestError, RequestId, Response, Value, WriteReceipt,
+use treering_replication::protocol::{Capabilities, Engine, EngineContext, RequestId};
+use treering_replication::request::{
+    Entry, Level, Page, ReadEntry, ReadTarget, Request, RequestError, Response, Value, WriteReceipt,
 };
-use treering_replication::store::{
-    Change, ColumnFamily, Key, Span, StoreError, StoreRequest, StoreResponse,
+use treering_replication::storage::{
+    Change, ColumnFamily, Key, PageLimits, Span, StoreError, StoreRequest, StoreResponse,
 };
 use treering_replication::version::CausalContext;
 
@@ -65,11 +65,11 @@ impl Engine for Mirror {
                 (Vec::new(), write_request(context, write.entries, write.is_synced))
             }
             Request::Read(read) => {
-                let ReadTarget::Keys(keys) = read.what else {
+                let ReadTarget::Keys(keys) = read.target else {
                     unreachable!("the node rejects scans for this engine")
                 };
                 let stored_keys = keys.iter().map(|key| key.stored().clone()).collect();
-                (keys, StoreRequest::Read(ColumnFamily::Records(context.id), stored_keys))
+                (keys, StoreRequest::read(ColumnFamily::Records(context.id), stored_keys))
             }
         };
         self.in_flight.insert(id.0, keys);
@@ -99,14 +99,12 @@ impl Engine for Mirror {
         let response = match store_response {
             Ok(StoreResponse::Values(values)) => {
                 let entries = keys.into_iter().zip(values).map(read_entry).collect();
-                Response::Read(Page { entries, next: None, replica_count: 1 })
+                Response::Read(Page::new(entries))
             }
             Ok(_) => {
                 Response::Written(WriteReceipt { replica_count: 1, ..WriteReceipt::default() })
             }
-            Err(error) => {
-                Response::Refused(RequestError::StoreFailed { detail: error.to_string() })
-            }
+            Err(error) => Response::Error(RequestError::StoreFailed { detail: error.to_string() }),
         };
         context.respond(RequestId(token), response);
     }
@@ -153,38 +151,38 @@ fn read_entry((key, value): (Key, Option<Bytes>)) -> ReadEntry {
 }
 
 /// Creates the `mirror` engine or one of the built-in engines.
-fn create_engine(name: &str) -> Option<Box<dyn Engine + Send>> {
+fn builtin_engine(name: &str) -> Option<Box<dyn Engine + Send>> {
     match name {
         "mirror" => Some(Box::new(Mirror::default())),
-        other => treering_replication::node::create_engine(other),
+        other => treering_replication::node::builtin_engine(other),
     }
 }
 
 #[test]
 fn write_reaches_every_node() {
-    let mut mini = MiniCluster::new(create_engine, 3);
+    let mut mini = TestCluster::new(builtin_engine, 3);
     let keyspace = mini.create("mirror", 1, 1);
     let (tree_key, ring_key) = (key("tree", ""), key("ring", ""));
     let entries = vec![entry(&tree_key, Some("oak"))];
     let response = mini.execute(1, keyspace, write(entries, Level::ONE, false));
     assert!(matches!(response, Response::Written(_)), "{response:?}");
     for node in 1..=3 {
-        let target = ReadTarget::Keys(vec![tree_key.clone(), ring_key.clone()]);
+        let target = ReadTarget::Keys(vec![tree_key.clone(), ring_key.clone()].into());
         let page = page(mini.execute(node, keyspace, read(target, Level::ONE)));
         assert_eq!(values(&page), [Some("oak"), None], "n{node}");
     }
     mini.execute(3, keyspace, write(vec![entry(&tree_key, None)], Level::ONE, false));
-    let page = page(mini.execute(2, keyspace, read(ReadTarget::Keys(vec![tree_key]), Level::ONE)));
+    let page = page(mini.execute(2, keyspace, read(ReadTarget::key(tree_key), Level::ONE)));
     assert_eq!(values(&page), [None]);
 }
 
 #[test]
 fn node_rejects_requests_that_the_engine_does_not_support() {
-    let mut mini = MiniCluster::new(create_engine, 2);
+    let mut mini = TestCluster::new(builtin_engine, 2);
     let keyspace = mini.create("mirror", 1, 1);
     let tree_key = key("tree", "");
-    let keys = || ReadTarget::Keys(vec![tree_key.clone()]);
-    let scan = ReadTarget::Span { span: Span::partition(b"tree"), bytes_max: 1000 };
+    let keys = || ReadTarget::key(tree_key.clone());
+    let scan = ReadTarget::Span { span: Span::partition(b"tree"), limits: PageLimits::bytes(1000) };
     let with_context = Entry { seen: Some(CausalContext::EMPTY), ..entry(&tree_key, Some("oak")) };
     for (request, missing) in [
         (read(scan, Level::ONE), "scans"),
@@ -203,9 +201,9 @@ fn node_rejects_requests_that_the_engine_does_not_support() {
 #[test]
 fn node_without_the_engine_reports_it_and_serves_other_keyspaces() {
     // This happens while a new engine is being rolled out to the nodes.
-    let mut mini = MiniCluster::new(treering_replication::node::create_engine, 1);
+    let mut mini = TestCluster::new(treering_replication::node::builtin_engine, 1);
     let (mirror, local) = (mini.create("mirror", 1, 1), mini.create("local", 1, 1));
-    let keys = || ReadTarget::Keys(vec![key("tree", "")]);
+    let keys = || ReadTarget::key(key("tree", ""));
     let message = invalid_message(mini.execute(1, mirror, read(keys(), Level::ONE)));
     assert_eq!(
         message,

@@ -1,29 +1,29 @@
 //! The datacenter-aware consistency levels: which replicas are contacted, which count toward a
 //! quorum, and what is guaranteed while replicas change.
 //!
-//! The tests drive a `MiniCluster`. `stop(node, loses_power, seed)` crashes a node. The last
+//! The tests drive a `TestCluster`. `stop(node, loses_power, seed)` crashes a node. The last
 //! argument of `write` is `is_synced`. `held` collects the messages sent over links that are down.
 
-use crate::common::{MiniCluster, entry, key, page, read, values, write};
+use crate::common::{TestCluster, entry, key, page, read, values, write};
 use std::collections::BTreeMap;
 use treering_replication::base::ids::{KeyspaceId, NodeId, TabletId};
 use treering_replication::cluster::{Command, Settings};
-use treering_replication::engine::{Level, ReadTarget, Request, Response};
-use treering_replication::node::create_engine;
+use treering_replication::node::builtin_engine;
 use treering_replication::placement::{Node as NodeSpec, ReplicationFactor};
-use treering_replication::store::Key;
+use treering_replication::request::{Level, ReadTarget, Request, Response};
+use treering_replication::storage::Key;
 
 const WEST: [u64; 4] = [1, 2, 3, 4];
 const EAST: [u64; 4] = [5, 6, 7, 8];
 
 /// Returns a cluster with 4 nodes in each of 2 datacenters, and a keyspace with 3 replicas in each.
-fn two_datacenters(tablets: u32) -> (MiniCluster, KeyspaceId) {
+fn two_datacenters(tablets: u32) -> (TestCluster, KeyspaceId) {
     let datacenters = ["west", "west", "west", "west", "east", "east", "east", "east"];
-    let mut mini = MiniCluster::in_datacenters(create_engine, &datacenters);
+    let mut mini = TestCluster::in_datacenters(builtin_engine, &datacenters);
     let counts = BTreeMap::from([("east".to_owned(), 3), ("west".to_owned(), 3)]);
     let factor = ReplicationFactor::PerDatacenter(counts);
     let keyspace =
-        mini.create_with(Settings { factor, ..MiniCluster::settings("quorum", 3, tablets) });
+        mini.create_with(Settings { factor, ..TestCluster::settings("quorum", 3, tablets) });
     (mini, keyspace)
 }
 
@@ -32,13 +32,13 @@ fn put(key: &Key, value: &'static str, level: Level) -> Request {
 }
 
 fn get(key: &Key, level: Level) -> Request {
-    read(ReadTarget::Keys(vec![key.clone()]), level)
+    read(ReadTarget::key(key.clone()), level)
 }
 
 /// Returns the replicas of the first tablet in a datacenter, and the node there that is not a
 /// replica.
 fn replicas_and_spare(
-    mini: &MiniCluster,
+    mini: &TestCluster,
     keyspace: KeyspaceId,
     datacenter: [u64; 4],
 ) -> (Vec<u64>, u64) {

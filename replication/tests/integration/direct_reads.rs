@@ -3,17 +3,18 @@
 //! A direct read must return the same result as the node would, or fall back to the node. This must
 //! hold whatever happens between the start and the end of the read.
 //!
-//! The tests drive a `MiniCluster`. The last argument of `write` is `is_synced`. `nodes` holds
+//! The tests drive a `TestCluster`. The last argument of `write` is `is_synced`. `nodes` holds
 //! (node, store) pairs. The field `seen` is the causal context.
 
-use crate::common::{MiniCluster, entry, key, set_weight, values, write};
+use crate::common::{TestCluster, entry, key, set_weight, values, write};
 use bytes::Bytes;
 use std::sync::Arc;
 use treering_replication::base::ids::{KeyspaceId, NodeId};
 use treering_replication::cluster::Command;
-use treering_replication::engine::{DirectReads, Entry, Level, Read, RequestId, Response};
-use treering_replication::node::create_engine;
-use treering_replication::store::{ColumnFamily, Key, StoreError, StoreRequest, StoreResponse};
+use treering_replication::node::builtin_engine;
+use treering_replication::protocol::{DirectReads, RequestId};
+use treering_replication::request::{Entry, Level, Read, Response};
+use treering_replication::storage::{ColumnFamily, Key, StoreError, StoreRequest, StoreResponse};
 use treering_replication::version::CausalContext;
 
 /// A direct read that has read the store but has not been validated yet.
@@ -27,7 +28,7 @@ struct PendingRead {
 }
 
 fn begin_read(
-    mini: &MiniCluster,
+    mini: &TestCluster,
     node: u64,
     keyspace: KeyspaceId,
     key: &Key,
@@ -37,8 +38,8 @@ fn begin_read(
     let reads = mini.nodes[&node].0.direct_reads().remove(&keyspace)?;
     let key = key.stored().clone();
     let token = reads.begin(&key, level)?;
-    let request = StoreRequest::Read(ColumnFamily::Records(keyspace), [key.clone()].into());
-    let Ok(StoreResponse::Values(mut stored)) = mini.nodes[&node].1.carry_out(&request) else {
+    let request = StoreRequest::read(ColumnFamily::Records(keyspace), [key.clone()].into());
+    let Ok(StoreResponse::Values(mut stored)) = mini.nodes[&node].1.execute(&request) else {
         panic!()
     };
     Some(PendingRead { node, reads, key, level, token, stored: stored.remove(0) })
@@ -46,13 +47,13 @@ fn begin_read(
 
 /// Completes a direct read. Returns the value, which is empty if the key has none, or `None` if the
 /// read must fall back to the node.
-fn end_read(mini: &MiniCluster, pending: PendingRead) -> Option<String> {
+fn end_read(mini: &TestCluster, pending: PendingRead) -> Option<String> {
     let PendingRead { node, reads, key, level, token, stored } = pending;
     let view = reads.end(token, &key, level, stored.as_deref(), mini.wall_ms(node))?;
     Some(String::from_utf8_lossy(view.value.unwrap_or_default()).into_owned())
 }
 
-fn put(mini: &mut MiniCluster, keyspace: KeyspaceId, key: &Key, value: &'static str) -> RequestId {
+fn put(mini: &mut TestCluster, keyspace: KeyspaceId, key: &Key, value: &'static str) -> RequestId {
     mini.submit(1, keyspace, write(vec![entry(key, Some(value))], Level::ONE, true))
 }
 
@@ -60,7 +61,7 @@ fn put(mini: &mut MiniCluster, keyspace: KeyspaceId, key: &Key, value: &'static 
 fn level_that_needs_other_replicas_falls_back_to_the_node() {
     let tree_key = key("tree", "");
     for (replicas, is_only_replica) in [(1, true), (2, false), (3, false)] {
-        let mut mini = MiniCluster::new(create_engine, replicas);
+        let mut mini = TestCluster::new(builtin_engine, replicas);
         let keyspace = mini.create("quorum", replicas as u16, 4);
         put(&mut mini, keyspace, &tree_key, "oak");
         let levels =
@@ -78,7 +79,7 @@ fn level_that_needs_other_replicas_falls_back_to_the_node() {
 #[test]
 fn quorum_read_of_an_unsynced_value_falls_back_to_the_node() {
     // A power failure could otherwise lose a value that a quorum read has returned.
-    let mut mini = MiniCluster::new(create_engine, 1);
+    let mut mini = TestCluster::new(builtin_engine, 1);
     let (tree_key, keyspace) = (key("tree", ""), mini.create("quorum", 1, 1));
     put(&mut mini, keyspace, &tree_key, "oak");
     mini.stuck.insert(NodeId(1), |request| {
@@ -97,7 +98,7 @@ fn quorum_read_of_an_unsynced_value_falls_back_to_the_node() {
 
 #[test]
 fn tablet_move_invalidates_a_pending_read() {
-    let mut mini = MiniCluster::new(create_engine, 2);
+    let mut mini = TestCluster::new(builtin_engine, 2);
     set_weight(&mut mini, 2, 0);
     let (tree_key, keyspace) = (key("tree", ""), mini.create("quorum", 1, 1));
     put(&mut mini, keyspace, &tree_key, "oak");
@@ -125,13 +126,13 @@ fn tablet_move_invalidates_a_pending_read() {
 
 #[test]
 fn rebuilding_replica_serves_no_direct_reads() {
-    let mut mini = MiniCluster::new(create_engine, 3);
+    let mut mini = TestCluster::new(builtin_engine, 3);
     let (tree_key, keyspace) = (key("tree", ""), mini.create("quorum", 3, 1));
     put(&mut mini, keyspace, &tree_key, "oak");
     mini.advance_time(1_000_000);
     let early = begin_read(&mini, 1, keyspace, &tree_key, Level::ONE).unwrap();
     let fails = |request: &StoreRequest| {
-        matches!(request, StoreRequest::Read(..)).then_some(StoreError::Damaged)
+        matches!(request, StoreRequest::Read(..)).then_some(StoreError::Corruption)
     };
     mini.failing.insert(NodeId(1), fails);
     let read = Read::keys(vec![tree_key.clone()], Level::ONE);
@@ -151,7 +152,7 @@ fn rebuilding_replica_serves_no_direct_reads() {
 #[test]
 fn dropping_the_keyspace_invalidates_a_pending_read() {
     for engine in ["quorum", "local"] {
-        let mut mini = MiniCluster::new(create_engine, 1);
+        let mut mini = TestCluster::new(builtin_engine, 1);
         let (tree_key, keyspace) = (key("tree", ""), mini.create(engine, 1, 1));
         put(&mut mini, keyspace, &tree_key, "oak");
         let [early, late] =
@@ -165,7 +166,7 @@ fn dropping_the_keyspace_invalidates_a_pending_read() {
 
 #[test]
 fn direct_read_matches_the_read_through_the_node() {
-    let mut mini = MiniCluster::new(create_engine, 1);
+    let mut mini = TestCluster::new(builtin_engine, 1);
     let (tree_key, keyspace) = (key("tree", ""), mini.create("quorum", 1, 1));
     let oak = entry(&tree_key, Some("oak"));
     let now_ms = mini.wall_ms(NodeId(1));

@@ -1,27 +1,29 @@
 //! Tests of the `local` replication engine, which keeps a separate, unreplicated map on each node.
 //!
-//! The tests drive a `MiniCluster`. `stop(node, loses_power, seed)` crashes a node. The last
+//! The tests drive a `TestCluster`. `stop(node, loses_power, seed)` crashes a node. The last
 //! argument of `write` is `is_synced`. The field `seen` is the causal context.
 
-use crate::common::{MiniCluster, entry, invalid_message, key, page, read, values, write};
+use crate::common::{TestCluster, entry, invalid_message, key, page, read, values, write};
 use treering_replication::base::ids::{KeyspaceId, NodeId};
 use treering_replication::cluster::Command;
-use treering_replication::engine::{
+use treering_replication::node::builtin_engine;
+use treering_replication::placement::Node;
+use treering_replication::request::{
     Entry, Level, ReadTarget, RequestError, Response, VALUE_BYTES_MAX,
 };
-use treering_replication::node::create_engine;
-use treering_replication::placement::Node;
-use treering_replication::store::{Key, Span, Store, StoreError, StoreRequest, StoreResponse};
+use treering_replication::storage::{
+    Key, PageLimits, Span, Store, StoreError, StoreRequest, StoreResponse,
+};
 use treering_replication::version::CausalContext;
 
-fn local_cluster(node_count: u64) -> (MiniCluster, KeyspaceId) {
-    let mut mini = MiniCluster::new(create_engine, node_count);
+fn local_cluster(node_count: u64) -> (TestCluster, KeyspaceId) {
+    let mut mini = TestCluster::new(builtin_engine, node_count);
     let keyspace = mini.create("local", 1, 4);
     (mini, keyspace)
 }
 
 fn put(
-    mini: &mut MiniCluster,
+    mini: &mut TestCluster,
     keyspace: KeyspaceId,
     key: &Key,
     value: &'static str,
@@ -33,8 +35,8 @@ fn put(
     assert_eq!(receipt.replica_count, 1);
 }
 
-fn get(mini: &mut MiniCluster, node: u64, keyspace: KeyspaceId, key: &Key) -> Option<String> {
-    let target = ReadTarget::Keys(vec![key.clone()]);
+fn get(mini: &mut TestCluster, node: u64, keyspace: KeyspaceId, key: &Key) -> Option<String> {
+    let target = ReadTarget::key(key.clone());
     let page = page(mini.execute(node, keyspace, read(target, Level::ONE)));
     assert_eq!(&page.entries[0].key, key);
     values(&page)[0].map(str::to_owned)
@@ -74,7 +76,8 @@ fn paged_scan_returns_each_key_once() {
         let mut span = Span::partition(b"tree");
         let (mut scanned, mut page_count) = (Vec::new(), 0);
         loop {
-            let target = ReadTarget::Span { span: span.clone(), bytes_max };
+            let target =
+                ReadTarget::Span { span: span.clone(), limits: PageLimits::bytes(bytes_max) };
             let page = page(mini.execute(1, keyspace, read(target, Level::ONE)));
             assert!(values(&page).iter().all(|value| *value == Some("oak")));
             scanned.extend(page.entries.into_iter().map(|scanned| scanned.key));
@@ -115,7 +118,7 @@ fn unsupported_requests_are_rejected_without_writing() {
         assert!(message.contains("\"local\"") && message.contains(missing), "{message}");
     }
     for level in [Level::Linearizable, Level::LocalQuorum, Level::EachQuorum, Level::TWO] {
-        let target = ReadTarget::Keys(vec![tree_key.clone()]);
+        let target = ReadTarget::key(tree_key.clone());
         let message = invalid_message(mini.execute(1, keyspace, read(target, level)));
         assert!(message.contains("\"local\""), "{message}");
     }
@@ -152,7 +155,7 @@ fn receipt_reports_one_replica_and_whether_it_synced() {
 struct FailingStore;
 
 impl Store for FailingStore {
-    fn carry_out(&self, _: &StoreRequest) -> Result<StoreResponse, StoreError> {
+    fn execute(&self, _: &StoreRequest) -> Result<StoreResponse, StoreError> {
         Err(StoreError::Failed)
     }
 }
@@ -163,13 +166,9 @@ fn failed_store_write_reports_an_unknown_outcome() {
     mini.nodes.get_mut(&NodeId(1)).unwrap().1 = Box::new(FailingStore);
     let request = || write(vec![entry(&key("tree", ""), Some("oak"))], Level::ONE, false);
     let response = mini.execute(1, keyspace, request());
-    assert!(matches!(response, Response::Refused(RequestError::Unknown { .. })), "{response:?}");
-    let response =
-        mini.execute(1, keyspace, read(ReadTarget::Keys(vec![key("tree", "")]), Level::ONE));
-    assert!(
-        matches!(response, Response::Refused(RequestError::StoreFailed { .. })),
-        "{response:?}"
-    );
+    assert!(matches!(response, Response::Error(RequestError::Unknown { .. })), "{response:?}");
+    let response = mini.execute(1, keyspace, read(ReadTarget::key(key("tree", "")), Level::ONE));
+    assert!(matches!(response, Response::Error(RequestError::StoreFailed { .. })), "{response:?}");
 }
 
 #[test]

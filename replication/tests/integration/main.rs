@@ -22,6 +22,7 @@ mod placement;
 mod raft;
 #[cfg(feature = "lsm")]
 mod record_heads;
+mod released;
 mod restarts;
 mod shards;
 mod simulation;

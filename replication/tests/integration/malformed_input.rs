@@ -1,22 +1,22 @@
 //! Corrupt peer messages and invalid client requests. A node must reject or drop them and keep
 //! running.
 //!
-//! The tests drive a `MiniCluster`. The last argument of `write` is `is_synced`. `held` collects
+//! The tests drive a `TestCluster`. The last argument of `write` is `is_synced`. `held` collects
 //! the messages sent over links that are down. The field `seen` is the causal context.
 
-use crate::common::{MiniCluster, entry, invalid_message, key, read, write};
+use crate::common::{TestCluster, entry, invalid_message, key, read, write};
 use bytes::Bytes;
-use treering_replication::engine::{ENTRY_COUNT_MAX, Entry, Level, ReadTarget, VALUE_BYTES_MAX};
-use treering_replication::node::create_engine;
+use treering_replication::node::builtin_engine;
+use treering_replication::request::{ENTRY_COUNT_MAX, Entry, Level, ReadTarget, VALUE_BYTES_MAX};
 use treering_replication::sim::SimRandom;
-use treering_replication::store::Key;
+use treering_replication::storage::Key;
 use treering_replication::version::CausalContext;
 
 #[test]
 fn corrupt_messages_do_not_crash_a_node() {
     for seed in 0..20 {
         let mut random = SimRandom::new(seed);
-        let mut mini = MiniCluster::new(create_engine, 3);
+        let mut mini = TestCluster::new(builtin_engine, 3);
         let keyspace = mini.create("quorum", 3, 4);
         // Hold back every message, then deliver a corrupt copy followed by the original.
         for node in 1..=3 {
@@ -31,7 +31,7 @@ fn corrupt_messages_do_not_crash_a_node() {
                 node,
                 keyspace,
                 match step % 3 {
-                    0 => read(ReadTarget::Keys(vec![tree_key]), level),
+                    0 => read(ReadTarget::key(tree_key), level),
                     _ => write(vec![entry(&tree_key, value)], level, false),
                 },
             );
@@ -66,7 +66,7 @@ fn corrupt_key_fails_to_decode() {
 #[test]
 fn every_engine_rejects_invalid_writes() {
     for engine in ["quorum", "local"] {
-        let mut mini = MiniCluster::new(create_engine, 2);
+        let mut mini = TestCluster::new(builtin_engine, 2);
         let keyspace = mini.create(engine, 1, 4);
         let with_value = |value: Option<Bytes>| Entry { value, ..entry(&key("tree", ""), None) };
         let numbered_entry = |number: usize| entry(&key("tree", &number.to_string()), Some("oak"));
@@ -96,7 +96,7 @@ fn every_engine_rejects_invalid_writes() {
 #[test]
 fn total_size_of_siblings_is_limited() {
     // The store would reject an oversized record, so its replicas could never converge.
-    let mut mini = MiniCluster::new(create_engine, 3);
+    let mut mini = TestCluster::new(builtin_engine, 3);
     let keyspace = mini.create("quorum", 3, 1);
     let value = Some(Bytes::from(vec![0; VALUE_BYTES_MAX / 2 + 1]));
     let entry = Entry { value, seen: Some(CausalContext::EMPTY), ..entry(&key("tree", ""), None) };

@@ -1,21 +1,21 @@
 //! One pair of tests for each row of the PACELC table in `docs/consistency.md`: what the setting
 //! does in a partition, and what it does otherwise.
 //!
-//! `MiniCluster` delivers messages in no time. A request that needs no other node is therefore
+//! `TestCluster` delivers messages in no time. A request that needs no other node is therefore
 //! shown by cutting the links for an instant, too briefly for any node to notice.
 
-use crate::common::{MiniCluster, entry, read, write};
+use crate::common::{TestCluster, entry, read, write};
 use crate::raft::fixture::{Fixture, oak};
-use treering_replication::engine::{
-    Level, OrderedRequest, QuorumMode, Read, ReadTarget, Request, Response, Version,
+use treering_replication::node::builtin_engine;
+use treering_replication::request::{
+    Level, QuorumMode, Read, ReadTarget, Request, Response, Version,
 };
-use treering_replication::node::create_engine;
 
 const NO_SESSION: (Level, Version) = (Level::ONE, Version(0));
 const LINEARIZABLE: (Level, Version) = (Level::Linearizable, Version(0));
 
 fn quorum_cluster(node_count: u64) -> Fixture {
-    Fixture::with(MiniCluster::new(create_engine, node_count), "quorum", 3, 1)
+    Fixture::with(TestCluster::new(builtin_engine, node_count), "quorum", 3, 1)
 }
 
 fn put(value: &'static str, level: Level) -> Request {
@@ -23,12 +23,12 @@ fn put(value: &'static str, level: Level) -> Request {
 }
 
 fn get(level: Level) -> Request {
-    read(ReadTarget::Keys(vec![oak()]), level)
+    read(ReadTarget::key(oak()), level)
 }
 
 /// Returns the sorted values of a read, or no value for a write. The request must succeed.
 fn execute(it: &mut Fixture, node: u64, request: Request, mode: QuorumMode) -> Vec<bytes::Bytes> {
-    match it.mini.execute_in_mode(node, it.keyspace, request, mode).0 {
+    match it.mini.execute(node, it.keyspace, request.with_mode(mode)) {
         Response::Written(_) => Vec::new(),
         Response::Read(page) => {
             let mut values: Vec<_> =
@@ -36,7 +36,7 @@ fn execute(it: &mut Fixture, node: u64, request: Request, mode: QuorumMode) -> V
             values.sort();
             values
         }
-        Response::Refused(error) => panic!("{error}"),
+        Response::Error(error) => panic!("{error}"),
     }
 }
 
@@ -81,7 +81,7 @@ fn pa_ec_side_without_a_quorum_of_replicas_uses_substitutes_and_may_be_stale() {
     sloppy(&mut it, replicas[0], put("old", Level::Quorum));
     it.isolate(&minority);
     let refused = it.mini.execute(replicas[0], it.keyspace, put("strict", Level::Quorum));
-    assert!(matches!(refused, Response::Refused(_)), "{refused:?}");
+    assert!(matches!(refused, Response::Error(_)), "{refused:?}");
     sloppy(&mut it, replicas[0], put("new", Level::Quorum));
     assert_eq!(sloppy(&mut it, minority[1], get(Level::Quorum)), ["new"]);
     assert_eq!(sloppy(&mut it, replicas[1], get(Level::Quorum)), ["old"]);
@@ -98,7 +98,7 @@ fn pa_ec_without_a_partition_reads_see_every_acknowledged_write() {
     it.mini.partition(&[replicas[2]], &it.others(&replicas[2..]));
     let request = put("new", Level::Quorum);
     let (response, substitutes) =
-        it.mini.execute_in_mode(replicas[0], it.keyspace, request, QuorumMode::Sloppy);
+        it.mini.execute(replicas[0], it.keyspace, request.with_mode(QuorumMode::Sloppy));
     assert!(matches!(response, Response::Written(_)) && substitutes == 0, "{response:?}");
     it.mini.cut.clear();
     assert_eq!(strict(&mut it, replicas[2], get(Level::ONE)), ["old"]);
@@ -164,10 +164,10 @@ fn pc_ec_without_a_partition_reads_wait_for_a_majority_and_are_never_stale() {
     // Even the leader does not answer alone.
     it.mini.partition(&[leader], &[current, lagging]);
     let read = Read::keys(vec![oak()], Level::Linearizable);
-    let request = OrderedRequest::Read { read, min_version: Version(0) };
-    let id = it.mini.submit_ordered(leader, it.keyspace, request);
+    let request = Request::Read(read.in_session(Version(0)));
+    let id = it.mini.submit(leader, it.keyspace, request);
     it.mini.advance_time(100_000);
-    assert_eq!(it.mini.take_ordered_response(id), None);
+    assert_eq!(it.mini.take_response(id), None);
     it.mini.cut.clear();
-    assert!(format!("{:?}", it.mini.wait_ordered(id)).contains("new"));
+    assert!(format!("{:?}", it.mini.wait(id)).contains("new"));
 }

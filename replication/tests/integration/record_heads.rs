@@ -1,7 +1,7 @@
 //! Large records on the LSM engine: which operations read blob files, and how replicas that store
 //! record heads work with replicas that do not.
 
-use crate::common::{MiniCluster, key, page, read};
+use crate::common::{TestCluster, key, page, read};
 use bytes::Bytes;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -10,15 +10,16 @@ use treering_lsm::{Db, Environment, KeyspaceOptions, Options};
 use treering_replication::base::ids::{KeyspaceId, NodeId};
 use treering_replication::base::token::Tablets;
 use treering_replication::cluster::Settings;
-use treering_replication::engine::{
-    Engine, Entry, Level, QuorumMode, ReadEntry, ReadTarget, RequestError, Response, Write,
-};
-use treering_replication::node::{EngineFactory, Node, create_engine};
+use treering_replication::node::{EngineFactory, Node, builtin_engine};
+use treering_replication::protocol::Engine;
 use treering_replication::quorum::Quorum;
+use treering_replication::request::{
+    Entry, Level, QuorumMode, ReadEntry, ReadTarget, RequestError, Response, Write,
+};
 use treering_replication::sim::SimRandom;
-use treering_replication::store::{
-    Change, ColumnFamily, Key, LARGE_RECORD_BYTES, LsmStore, Progress, RECORD_HEAD_BYTES, Store,
-    StoreRequest, StoreResponse, open_without_blobs, record_options, roots,
+use treering_replication::storage::{
+    Change, ColumnFamily, Key, LARGE_RECORD_BYTES, LsmStore, Progress, RECORD_HEAD_BYTES,
+    ReadLimit, Store, StoreRequest, StoreResponse, open_without_blobs, record_options, roots,
 };
 use treering_replication::version::{CausalContext, Conflict, OperationId};
 
@@ -46,7 +47,7 @@ fn open(disk: &SimDisk) -> Db {
 
 /// Three replicas on simulated disks that count the reads of blob files.
 struct Replicas {
-    mini: MiniCluster,
+    mini: TestCluster,
     keyspace: KeyspaceId,
     databases: Vec<(SimDisk, Db)>,
     engines: [EngineFactory; 3],
@@ -56,9 +57,9 @@ struct Replicas {
 
 impl Replicas {
     fn new(engines: [EngineFactory; 3], conflict: Conflict) -> Replicas {
-        let mut mini = MiniCluster::new(create_engine, 3);
+        let mut mini = TestCluster::new(builtin_engine, 3);
         let keyspace =
-            mini.create_with(Settings { conflict, ..MiniCluster::settings("quorum", 3, 1) });
+            mini.create_with(Settings { conflict, ..TestCluster::settings("quorum", 3, 1) });
         // The scrub would read the blob files, and fill the cache.
         for node in ALL_NODES {
             let is_scan = |it: &_| matches!(it, StoreRequest::Scan(ColumnFamily::Records(_), ..));
@@ -92,7 +93,7 @@ impl Replicas {
             *db = open(disk);
             let id = NodeId(ALL_NODES[index]);
             let store = Box::new(LsmStore::new(db.clone(), record_options()));
-            self.mini.nodes.insert(id, (Node::new(id, id.0, self.engines[index]), store));
+            self.mini.nodes.insert(id, (Node::with_engines(id, id.0, self.engines[index]), store));
         }
         self.mini.broadcast_state();
         self.mini.advance_time(1_000_000);
@@ -106,7 +107,7 @@ impl Replicas {
     fn write(&mut self, node: u64, entries: Vec<Entry>) {
         self.last_operation += 1;
         let operation = OperationId(self.last_operation);
-        let write = Write { operation, ..Write::new(entries, Level::Quorum) };
+        let write = Write::new(entries, Level::Quorum).with_operation(operation);
         let response = self.mini.execute(NodeId(node), self.keyspace, write);
         assert!(matches!(response, Response::Written(_)), "{response:?}");
     }
@@ -176,7 +177,7 @@ fn overwrite_rows(engine: EngineFactory, conflict: Conflict) -> u64 {
 fn overwrites_and_deletes_read_no_blob_file() {
     for conflict in [Conflict::Siblings, Conflict::LastWriterWins] {
         assert_eq!(overwrite_rows(with_heads, conflict), 0);
-        let count = overwrite_rows(create_engine, conflict);
+        let count = overwrite_rows(builtin_engine, conflict);
         assert!(count >= 3 * 6, "without heads, each replica reads each value, not {count} in all");
     }
 }
@@ -197,7 +198,7 @@ fn concurrent_write_keeps_the_old_value() {
 
 #[test]
 fn records_without_heads_get_one_at_their_next_write_in_a_rolling_upgrade() {
-    let mut replicas = Replicas::new([create_engine; 3], Conflict::Siblings);
+    let mut replicas = Replicas::new([builtin_engine; 3], Conflict::Siblings);
     (0..4).for_each(|number| replicas.put(1, number, Some(value(number)), None));
     for upgraded in 0..3 {
         replicas.engines[upgraded] = with_heads;
@@ -216,19 +217,19 @@ fn records_without_heads_get_one_at_their_next_write_in_a_rolling_upgrade() {
 
 #[test]
 fn group_is_refused_instead_of_loading_whole_records() {
-    let mut replicas = Replicas::new([create_engine; 3], Conflict::Siblings);
+    let mut replicas = Replicas::new([builtin_engine; 3], Conflict::Siblings);
     (0..2).for_each(|number| replicas.put(1, number, Some(value(number)), None));
     replicas.engines = [with_heads; 3];
     let write_group = |replicas: &mut Replicas| {
         replicas.restart();
         let entries = (0..2).map(|number| Entry::put(&row(number), "small")).collect();
         let (group, keyspace) = (Write::new(entries, Level::Quorum), replicas.keyspace);
-        let response = replicas.mini.execute_in_mode(NodeId(1), keyspace, group, QuorumMode::Group);
+        let response = replicas.mini.execute(NodeId(1), keyspace, Request::Group(group));
         assert_eq!(replicas.take_blob_read_count(), 0);
         response.0
     };
     let response = write_group(&mut replicas);
-    assert!(matches!(response, Response::Refused(RequestError::Invalid { .. })), "{response:?}");
+    assert!(matches!(response, Response::Error(RequestError::Invalid { .. })), "{response:?}");
     replicas.assert_values(0, &[value(0)]);
     // Single writes give the records their heads.
     (0..2).for_each(|number| replicas.put(1, number, Some(value(9)), None));
@@ -238,7 +239,7 @@ fn group_is_refused_instead_of_loading_whole_records() {
 
 #[test]
 fn replica_without_heads_catches_up_from_replicas_with_heads() {
-    let mut replicas = Replicas::new([with_heads, with_heads, create_engine], Conflict::Siblings);
+    let mut replicas = Replicas::new([with_heads, with_heads, builtin_engine], Conflict::Siblings);
     replicas.mini.stuck.clear();
     replicas.restart();
     replicas.put(1, 0, Some(value(0)), None);
@@ -257,14 +258,14 @@ fn batched_and_multi_key_head_reads_need_no_blob_file() {
     let store = LsmStore::new(open(&disk), record_options());
     let keys = ["a", "b"].map(Bytes::from);
     let changes = keys.iter().map(|key| Change::Put(family, key.clone(), value(1))).collect();
-    store.carry_out(&StoreRequest::Write { changes, is_synced: false }).unwrap();
+    store.execute(&StoreRequest::Write { changes, is_synced: false }).unwrap();
     store.db().flush().unwrap();
     let head = Some(value(1).slice(..usize::from(RECORD_HEAD_BYTES)));
     let requests = [&keys[..1], &keys[1..], &keys[..]];
-    let requests = requests.map(|keys| StoreRequest::read_heads(family, keys.into()));
+    let requests = requests.map(|keys| StoreRequest::Read(family, keys.into(), ReadLimit::Heads));
     // Load the table's blocks, so that no request has to wait.
-    store.carry_out(&requests[2]).unwrap();
-    for (progress, count) in store.begin_all(&requests).into_iter().zip([1, 1, 2]) {
+    store.execute(&requests[2]).unwrap();
+    for (progress, count) in store.start_all(&requests).into_iter().zip([1, 1, 2]) {
         let Progress::Done(response) = progress else { panic!("the read was not cached") };
         assert_eq!(response, Ok(StoreResponse::Values(vec![head.clone(); count])));
     }
@@ -276,9 +277,9 @@ fn existing_keyspaces_get_their_blob_options() {
     let names = ["k1", "k1.graves", "system", "meta"];
     let keyspaces = names.map(|name| db.create_keyspace(name, KeyspaceOptions::default()).unwrap());
     let (store, id) = (LsmStore::new(db.clone(), record_options()), KeyspaceId(1));
-    for family in [ColumnFamily::Records(id), ColumnFamily::Graves(id), ColumnFamily::System] {
+    for family in [ColumnFamily::Records(id), ColumnFamily::EngineState(id), ColumnFamily::System] {
         let changes = vec![Change::Put(family, "key".into(), value(1))];
-        store.carry_out(&StoreRequest::Write { changes, is_synced: false }).unwrap();
+        store.execute(&StoreRequest::Write { changes, is_synced: false }).unwrap();
     }
     open_without_blobs(&db, "meta").unwrap().put(b"entry", &value(1)).unwrap();
     db.flush().unwrap();

@@ -1,20 +1,20 @@
 //! Process restarts: recovering saved state, and ignoring messages meant for the previous process.
 //! Each restart takes a larger *incarnation number*, which is stored under the key "birth".
 //!
-//! The tests drive a `MiniCluster`. `stop(node, loses_power, seed)` crashes a node. The last
+//! The tests drive a `TestCluster`. `stop(node, loses_power, seed)` crashes a node. The last
 //! argument of `write` is `is_synced`. `nodes` holds (node, store) pairs.
 
-use crate::common::{MiniCluster, entry, key, write};
+use crate::common::{TestCluster, entry, key, write};
 use treering_replication::base::ids::NodeId;
 use treering_replication::cluster::Settings;
-use treering_replication::engine::{Level, Response};
-use treering_replication::node::create_engine;
-use treering_replication::store::{ColumnFamily, Span, StoreRequest, StoreResponse};
+use treering_replication::node::builtin_engine;
+use treering_replication::request::{Level, Response};
+use treering_replication::storage::{ColumnFamily, PageLimits, Span, StoreRequest, StoreResponse};
 
 /// A replayed acknowledgement must not count for a new write that no other replica has.
 #[test]
 fn replayed_acknowledgements_are_ignored_after_a_restart() {
-    let mut mini = MiniCluster::new(create_engine, 2);
+    let mut mini = TestCluster::new(builtin_engine, 2);
     let keyspace = mini.create("quorum", 2, 1);
     let request = |value| write(vec![entry(&key("tree", ""), Some(value))], Level::All, true);
     mini.sent = Some(Vec::new());
@@ -33,23 +33,25 @@ fn replayed_acknowledgements_are_ignored_after_a_restart() {
         mini.deliver(from, to, message);
     }
     let response = mini.wait(request_id);
-    assert!(matches!(response, Response::Refused(_)), "{response:?}: the other replica is down");
+    assert!(matches!(response, Response::Error(_)), "{response:?}: the other replica is down");
 }
 
 /// The store holds a checkpoint followed by deltas.
 #[test]
 fn saved_cluster_state_is_restored_from_deltas() {
-    let mut mini = MiniCluster::new(create_engine, 2);
+    let mut mini = TestCluster::new(builtin_engine, 2);
     let mut delta_count = 0;
     mini.create("quorum", 1, 256);
     for round in 0..40 {
         let name = format!("small{round}");
-        mini.create_with(Settings { name, ..MiniCluster::settings("quorum", 1, 16) });
+        mini.create_with(Settings { name, ..TestCluster::settings("quorum", 1, 16) });
         if round % 13 == 0 {
-            let deltas =
-                StoreRequest::Scan(ColumnFamily::System, Span::prefix(b"cluster/"), usize::MAX);
-            let Ok(StoreResponse::Page { entries, .. }) =
-                mini.nodes[&NodeId(1)].1.carry_out(&deltas)
+            let deltas = StoreRequest::Scan(
+                ColumnFamily::System,
+                Span::prefix(b"cluster/"),
+                PageLimits::UNLIMITED,
+            );
+            let Ok(StoreResponse::Page { entries, .. }) = mini.nodes[&NodeId(1)].1.execute(&deltas)
             else {
                 panic!("failed to scan the store");
             };
@@ -68,14 +70,15 @@ fn saved_cluster_state_is_restored_from_deltas() {
 /// lost.
 #[test]
 fn incarnation_follows_the_number_that_a_point_read_returns() {
-    use treering_replication::engine::{Action, Now};
-    use treering_replication::node::{Event, Node};
-    use treering_replication::store::Change;
-    let (mut node, stored_number) = (Node::new(NodeId(1), 0, create_engine), 1_u64 << 30);
-    let mut event = Event::Time;
+    use treering_replication::node::{Input, Node};
+    use treering_replication::protocol::{Now, Output};
+    use treering_replication::storage::Change;
+    let (mut node, stored_number) = (Node::with_engines(NodeId(1), 0, builtin_engine), 1_u64 << 30);
+    let mut event = Input::Time;
     let written_changes = loop {
-        let actions = node.step(Now { steady_us: 1, wall_us: 0 }, event);
-        let [Action::Store { ticket, call }] = &actions[..] else { panic!("{actions:?}") };
+        let mut outputs = Vec::new();
+        node.process(Now { steady_us: 1, wall_us: 0 }, [event], &mut outputs);
+        let [Output::Store { ticket, request: call }] = &outputs[..] else { panic!("{outputs:?}") };
         let reply = match call {
             StoreRequest::Read(..) => {
                 StoreResponse::Values(vec![Some(stored_number.to_le_bytes().to_vec().into())])
@@ -84,7 +87,7 @@ fn incarnation_follows_the_number_that_a_point_read_returns() {
             StoreRequest::Write { changes, .. } => break changes.clone(),
             other => panic!("{other:?}"),
         };
-        event = Event::Stored { ticket: *ticket, reply: Ok(reply) };
+        event = Input::Stored { ticket: *ticket, result: Ok(reply) };
     };
     let next_number = (stored_number + 1).to_le_bytes().to_vec().into();
     assert_eq!(written_changes, [Change::Put(ColumnFamily::System, "birth".into(), next_number)]);

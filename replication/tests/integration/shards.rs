@@ -4,13 +4,12 @@
 use std::collections::{BTreeSet, VecDeque};
 use treering_replication::base::ids::{KeyspaceId, NodeId};
 use treering_replication::cluster::{Cluster, Command, Outcome};
-use treering_replication::engine::{
-    Action, Entry, Level, Now, QuorumMode, Request, RequestId, Response, Write,
-};
-use treering_replication::node::{Event, Node, Shard, create_engine};
-use treering_replication::sim::{MemoryStores, MiniCluster, Stores};
-use treering_replication::store::{
-    ColumnFamily, Key, Span, Store, StoreError, StoreRequest, StoreResponse,
+use treering_replication::node::{Input, Node, Shard, builtin_engine};
+use treering_replication::protocol::{Now, Output, RequestId};
+use treering_replication::request::{Entry, Level, Request, Response, Write};
+use treering_replication::sim::{MemoryStores, NodeStores, TestCluster};
+use treering_replication::storage::{
+    ColumnFamily, Key, PageLimits, Span, Store, StoreError, StoreRequest, StoreResponse,
 };
 use treering_replication::version::Dot;
 
@@ -22,7 +21,7 @@ struct Sharded {
     store: Box<dyn Store>,
     cluster: Cluster,
     keyspace: KeyspaceId,
-    events: VecDeque<(usize, Event)>,
+    events: VecDeque<(usize, Input)>,
     /// The events of this shard stay queued.
     stalled: Option<usize>,
     /// The next write of records fails.
@@ -36,12 +35,12 @@ impl Sharded {
         let (datacenter, rack) = ("east".to_owned(), "a".to_owned());
         cluster.apply(&Command::AddNode { weight: 100, datacenter, rack }).unwrap();
         let created =
-            cluster.apply(&Command::CreateKeyspace(MiniCluster::settings("quorum", 1, 8)));
+            cluster.apply(&Command::CreateKeyspace(TestCluster::settings("quorum", 1, 8)));
         let Ok(Outcome::Keyspace(keyspace)) = created else { panic!("{created:?}") };
         let mut node = Sharded {
-            shards: Node::new(NODE, 1, create_engine).into_shards(count),
-            store: MemoryStores::default().open(NODE),
-            events: [(0, Event::Time), (0, Event::Cluster(cluster.clone()))].into(),
+            shards: Node::with_engines(NODE, 1, builtin_engine).into_shards(count),
+            store: MemoryStores::default().open_store(NODE),
+            events: [(0, Input::Time), (0, Input::Cluster(cluster.clone()))].into(),
             cluster,
             keyspace,
             stalled: None,
@@ -61,24 +60,26 @@ impl Sharded {
         let now = Now { steady_us: 1_000_000, wall_us: 1_790_000_000_000_000 };
         while let Some(next) = self.events.iter().position(|it| Some(it.0) != self.stalled) {
             let (index, event) = self.events.remove(next).unwrap();
-            let (mut actions, mut transfers) = (Vec::new(), Vec::new());
-            self.shards[index].step(now, event, QuorumMode::Default, &mut actions);
-            self.shards[index].take_transfers(&mut transfers);
-            for action in actions {
-                match action {
-                    Action::Store { ticket, call } => {
+            let mut outputs = Vec::new();
+            self.shards[index].process(now, [event], &mut outputs);
+            for output in outputs {
+                match output {
+                    Output::Store { ticket, request: call } => {
                         let is_write = matches!(call, StoreRequest::Write { .. }) && index > 0;
                         let reply = match is_write && std::mem::take(&mut self.fails_next_write) {
                             true => Err(StoreError::Failed),
-                            false => self.store.carry_out(&call),
+                            false => self.store.execute(&call),
                         };
-                        self.events.push_back((index, Event::Stored { ticket, reply }));
+                        self.events.push_back((index, Input::Stored { ticket, result: reply }));
                     }
-                    Action::Answer { answer, .. } => self.responses.push(answer),
-                    Action::Send { .. } | Action::Propose(_) => {}
+                    Output::Respond { response, .. } => self.responses.push(response),
+                    Output::Redirect { shard, from, message } => {
+                        self.events.push_back((shard, Input::Message { from, message }))
+                    }
+                    Output::Wake(shard) => self.events.push_back((shard, Input::Time)),
+                    _ => {}
                 }
             }
-            self.events.extend(transfers);
         }
     }
 
@@ -86,8 +87,8 @@ impl Sharded {
     fn put(&mut self, number: u64) -> (usize, Option<Dot>) {
         let key = Key::new(&number.to_le_bytes(), b"").unwrap();
         let request = Request::from(Write::new(vec![Entry::put(&key, "value")], Level::Quorum));
-        let shard = self.control().routes().shard_of_request(self.keyspace, &request);
-        let event = Event::Request { id: RequestId(number), keyspace: self.keyspace, request };
+        let shard = self.control().routes().shard_for(self.keyspace, &request);
+        let event = Input::Request { id: RequestId(number), keyspace: self.keyspace, request };
         self.events.push_back((shard, event));
         self.run();
         match self.responses.pop() {
@@ -97,8 +98,12 @@ impl Sharded {
     }
 
     fn record_count(&self) -> usize {
-        let scan = StoreRequest::Scan(ColumnFamily::Records(self.keyspace), Span::prefix(&[]), !0);
-        let Ok(StoreResponse::Page { entries, .. }) = self.store.carry_out(&scan) else { panic!() };
+        let scan = StoreRequest::Scan(
+            ColumnFamily::Records(self.keyspace),
+            Span::prefix(&[]),
+            PageLimits::UNLIMITED,
+        );
+        let Ok(StoreResponse::Page { entries, .. }) = self.store.execute(&scan) else { panic!() };
         entries.len()
     }
 }
@@ -128,7 +133,7 @@ fn dropped_keyspace_is_deleted_only_after_every_shard_has_stopped() {
     let mut node = Sharded::start(2);
     assert!((0..20).all(|number| node.put(number).1.is_some()));
     node.cluster.apply(&Command::DropKeyspace(node.keyspace)).unwrap();
-    node.events.push_back((0, Event::Cluster(node.cluster.clone())));
+    node.events.push_back((0, Input::Cluster(node.cluster.clone())));
     node.stalled = Some(2);
     node.run();
     assert!(node.control().adopted_epoch() < node.cluster.epoch());

@@ -7,8 +7,8 @@
 use std::collections::BTreeMap;
 use treering_replication::quorum::metrics::{DIGEST_MISMATCHES, HEAD_FALLBACKS, HEAD_UPDATES};
 use treering_replication::sim::{
-    Fault, MemoryStores, NetworkConditions, Plan, Report, Stores, WorkloadKind, run, run_raft,
-    run_raft_recovery, run_sloppy,
+    Fault, MemoryStores, NetworkConditions, NodeStores, Plan, Report, WorkloadKind, simulate,
+    simulate_raft, simulate_raft_recovery, simulate_sloppy,
 };
 
 /// Returns the seed range from `TREERING_SEEDS=FIRST..END`, or `default_seeds` if it is not set.
@@ -34,7 +34,7 @@ fn all_operations_succeed_without_faults() {
         ambushes: 0,
         ..Plan::from_seed(1)
     };
-    let report = run(&plan, &mut MemoryStores::default()).unwrap();
+    let report = simulate(&plan, &mut MemoryStores::default()).unwrap();
     println!("{report:#?}");
     assert!(report.operations > 100);
     assert_eq!(report.done, report.operations, "{:?}", report.refusals);
@@ -42,7 +42,7 @@ fn all_operations_succeed_without_faults() {
 
 #[test]
 fn guarantees_hold_under_random_faults() {
-    let counts = run_seeds(0..60, Plan::from_seed, run);
+    let counts = run_seeds(0..60, Plan::from_seed, simulate);
     assert!(std::env::var_os("TREERING_SEEDS").is_some() || counts["replica swap"] > 0);
     for counter in [HEAD_UPDATES, HEAD_FALLBACKS] {
         assert!(std::env::var_os("TREERING_SEEDS").is_some() || counts[counter] > 100, "{counter}");
@@ -51,14 +51,14 @@ fn guarantees_hold_under_random_faults() {
 
 #[test]
 fn sloppy_quorums_lose_and_revive_nothing() {
-    let counts = run_seeds(0..10, Plan::sloppy_from_seed, run_sloppy);
+    let counts = run_seeds(0..10, Plan::sloppy_from_seed, simulate_sloppy);
     assert!(counts["responses with substitutes"] > 0 && counts["records handed back"] > 0);
 }
 
 #[test]
 fn scans_range_deletes_and_batches_keep_their_guarantees() {
     // The bulk clients run in every fourth seed.
-    let counts = run_seeds(15..30, |number| Plan::from_seed(4 * number + 2), run);
+    let counts = run_seeds(15..30, |number| Plan::from_seed(4 * number + 2), simulate);
     let steps = ["scans", "scans resumed", "pages read ahead", "range deletes", "pages deleted"];
     for step in steps.into_iter().chain(["batch writes retried", DIGEST_MISMATCHES]) {
         assert!(std::env::var_os("TREERING_SEEDS").is_some() || counts[step] > 20, "{step}");
@@ -67,7 +67,7 @@ fn scans_range_deletes_and_batches_keep_their_guarantees() {
 
 #[test]
 fn groups_of_blind_writes_keep_their_guarantees() {
-    let counts = run_seeds(0..6, |number| Plan::from_seed(1028 + 16 * number), run);
+    let counts = run_seeds(0..6, |number| Plan::from_seed(1028 + 16 * number), simulate);
     assert!(std::env::var_os("TREERING_SEEDS").is_some() || counts["blind groups"] > 20);
 }
 
@@ -75,7 +75,7 @@ fn groups_of_blind_writes_keep_their_guarantees() {
 fn raft_operations_succeed_without_faults() {
     let weather = NetworkConditions::RELIABLE;
     let plan = Plan { faults: Vec::new(), weather, ambushes: 0, ..Plan::raft_from_seed(1) };
-    let report = run_raft(&plan, &mut MemoryStores::default()).unwrap();
+    let report = simulate_raft(&plan, &mut MemoryStores::default()).unwrap();
     assert!(report.operations > 100);
     assert_eq!(report.done, report.operations, "{:?}", report.refusals);
 }
@@ -83,7 +83,7 @@ fn raft_operations_succeed_without_faults() {
 #[test]
 fn raft_is_linearizable_under_random_faults() {
     // `hunt raft-clusters` runs the seeds from 1.
-    let counts = run_seeds(1_000_000..1_000_010, Plan::raft_from_seed, run_raft);
+    let counts = run_seeds(1_000_000..1_000_010, Plan::raft_from_seed, simulate_raft);
     assert!(counts["committed writes"] > 0);
 }
 
@@ -95,13 +95,14 @@ fn raft_converges_after_losing_majorities() {
         plan.faults.extend(vec![Fault::Replace; 1 + plan.faults.len() / 2]);
         plan
     };
-    let counts = run_seeds(0..20, plan_of, run_raft_recovery);
+    let counts = run_seeds(0..20, plan_of, simulate_raft_recovery);
     assert!(std::env::var_os("TREERING_SEEDS").is_some() || counts["raft recoveries"] > 0);
 }
 
 #[test]
 fn raft_simulation_is_deterministic() {
-    let run = |seed| run_raft(&Plan::raft_from_seed(seed), &mut MemoryStores::default()).unwrap();
+    let run =
+        |seed| simulate_raft(&Plan::raft_from_seed(seed), &mut MemoryStores::default()).unwrap();
     (1..6).for_each(|seed| assert_eq!(run(seed), run(seed)));
     assert_ne!(run(1), run(2));
 }
@@ -110,7 +111,7 @@ fn raft_simulation_is_deterministic() {
 fn run_seeds(
     default_seeds: std::ops::Range<u64>,
     plan_of: fn(u64) -> Plan,
-    run: fn(&Plan, &mut dyn Stores) -> Result<Report, String>,
+    run: fn(&Plan, &mut dyn NodeStores) -> Result<Report, String>,
 ) -> BTreeMap<&'static str, u64> {
     #[cfg(planted)]
     if let Ok(name) = std::env::var("TREERING_PLANTED") {
@@ -149,7 +150,7 @@ fn run_seeds(
 
 #[test]
 fn simulation_is_deterministic() {
-    let run = |seed| run(&Plan::from_seed(seed), &mut MemoryStores::default());
+    let run = |seed| simulate(&Plan::from_seed(seed), &mut MemoryStores::default());
     assert_eq!(run(7), run(7));
     assert_ne!(run(7), run(8));
 }

@@ -3,8 +3,8 @@
 
 use bytes::Bytes;
 use treering_replication::base::ids::{KeyspaceId, NodeId};
-use treering_replication::sim::{MemoryStores, Stores};
-use treering_replication::store::{
+use treering_replication::sim::{MemoryStores, NodeStores};
+use treering_replication::storage::{
     Change, ColumnFamily, Leaf, Store, StoreRequest, StoreResponse, hash_of,
 };
 
@@ -20,7 +20,7 @@ fn put(key: &'static str, value: &'static str) -> Change {
 fn write_if(expected: [&str; 2], changes: Vec<Change>) -> StoreRequest {
     let keys = ["one", "two"].map(|key| Bytes::from_static(key.as_bytes())).into_iter().collect();
     let hashes = expected.iter().map(|value| hash_of(value.as_bytes())).collect();
-    StoreRequest::WriteIf { table: ColumnFamily::Records(KEYSPACE), keys, hashes, changes }
+    StoreRequest::WriteIf { family: ColumnFamily::Records(KEYSPACE), keys, hashes, changes }
 }
 
 fn check_conditional_write(execute: impl Fn(&StoreRequest) -> StoreResponse) {
@@ -40,7 +40,8 @@ fn check_conditional_write(execute: impl Fn(&StoreRequest) -> StoreResponse) {
     assert_eq!(execute(&write_if(["a", "x"], new_changes())), values([Some("a"), Some("other")]));
     assert_eq!(execute(&write_if(["a", "other"], new_changes())), StoreResponse::Written);
     assert_eq!(execute(&write_if(["a", "other"], new_changes())), values([Some("b"), Some("y")]));
-    let read_digest = StoreRequest::Read(ColumnFamily::Sums(KEYSPACE), [Leaf(3).stored()].into());
+    let read_digest =
+        StoreRequest::read(ColumnFamily::LeafDigests(KEYSPACE), [Leaf(3).stored()].into());
     let five = Bytes::copy_from_slice(&5_i64.to_le_bytes());
     assert_eq!(
         execute(&read_digest),
@@ -51,15 +52,15 @@ fn check_conditional_write(execute: impl Fn(&StoreRequest) -> StoreResponse) {
 
 #[test]
 fn memory_store_applies_conditional_write_only_on_match() {
-    let store = MemoryStores::default().open(NodeId(1));
-    check_conditional_write(|request| store.carry_out(request).unwrap());
+    let store = MemoryStores::default().open_store(NodeId(1));
+    check_conditional_write(|request| store.execute(request).unwrap());
 }
 
 #[cfg(feature = "lsm")]
 #[test]
 fn lsm_store_applies_conditional_write_only_on_match() {
     use treering_lsm::{Db, KeyspaceOptions, Options};
-    use treering_replication::store::{LsmStore, Progress};
+    use treering_replication::storage::{LsmStore, Progress};
 
     let directory = tempfile::tempdir().unwrap();
     let open = |name: &str| {
@@ -67,9 +68,9 @@ fn lsm_store_applies_conditional_write_only_on_match() {
         LsmStore::new(db, KeyspaceOptions::default())
     };
     let blocking = open("waited");
-    check_conditional_write(|request| blocking.carry_out(request).unwrap());
+    check_conditional_write(|request| blocking.execute(request).unwrap());
     let non_blocking = open("begun");
-    check_conditional_write(|request| match non_blocking.begin(request) {
+    check_conditional_write(|request| match non_blocking.start(request) {
         Progress::Done(response) => response.unwrap(),
         _ => panic!("the request must complete immediately, because all data is in memory"),
     });
@@ -80,12 +81,12 @@ fn lsm_store_applies_conditional_write_only_on_match() {
 fn batched_requests_match_sequential_execution() {
     use treering_lsm::{Db, KeyspaceOptions, Options};
     use treering_replication::sim::SimRandom;
-    use treering_replication::store::{LsmStore, Progress, StoreError};
+    use treering_replication::storage::{LsmStore, Progress, StoreError};
 
     let directory = tempfile::tempdir().unwrap();
     let db = Db::open(directory.path(), Options::default()).unwrap();
     let batched = LsmStore::new(db, KeyspaceOptions::default());
-    let reference = MemoryStores::default().open(NodeId(1));
+    let reference = MemoryStores::default().open_store(NodeId(1));
     let (column_family, mut random) = (ColumnFamily::Records(KEYSPACE), SimRandom::new(1));
     // Generate runs of each kind of request, both longer and shorter than a batch. No key repeats
     // within a run.
@@ -106,24 +107,25 @@ fn batched_requests_match_sequential_execution() {
                     hashes: [hash_of(&[7])].into(),
                     changes,
                 },
-                1 => StoreRequest::Read(column_family, [key].into()),
+                1 => StoreRequest::read(column_family, [key].into()),
                 _ => StoreRequest::Write { changes, is_synced: false },
             });
         }
     }
-    requests.push(StoreRequest::Read(ColumnFamily::Sums(KEYSPACE), [Leaf(3).stored()].into()));
+    requests
+        .push(StoreRequest::read(ColumnFamily::LeafDigests(KEYSPACE), [Leaf(3).stored()].into()));
     let responses = || {
-        batched.begin_all(&requests).into_iter().map(|progress| match progress {
+        batched.start_all(&requests).into_iter().map(|progress| match progress {
             Progress::Done(response) => response,
             _ => panic!("the request must complete immediately, because all data is in memory"),
         })
     };
-    assert!(responses().eq(requests.iter().map(|request| reference.carry_out(request))));
+    assert!(responses().eq(requests.iter().map(|request| reference.execute(request))));
     // A sync between writes does not complete with their commit.
     let write = StoreRequest::Write { changes: vec![put("one", "1")], is_synced: false };
     let sync = StoreRequest::Write { changes: Vec::new(), is_synced: true };
     assert!(matches!(
-        batched.begin_all(&[write.clone(), sync, write])[..],
+        batched.start_all(&[write.clone(), sync, write])[..],
         [Progress::Done(Ok(_)), Progress::Unsynced, Progress::Done(Ok(_))]
     ));
     batched.db().clone().close().unwrap();
@@ -134,32 +136,36 @@ fn batched_requests_match_sequential_execution() {
 #[test]
 fn lsm_store_adds_up_the_leaf_digests_of_a_span() {
     use treering_lsm::{Db, KeyspaceOptions, Options};
-    use treering_replication::store::{LsmStore, PageLimits, Span, StoreError};
+    use treering_replication::storage::{LsmStore, PageLimits, Span, StoreError};
 
     let directory = tempfile::tempdir().unwrap();
     let db = Db::open(directory.path(), Options::default()).unwrap();
     let store = LsmStore::new(db, KeyspaceOptions::default());
     let deltas = [(1, 1000), (3, 5), (3, 20), (4, -2), (5, 2000)];
     let changes = deltas.map(|(leaf, delta)| Change::Add(KEYSPACE, Leaf(leaf), delta)).into();
-    store.carry_out(&StoreRequest::Write { changes, is_synced: false }).unwrap();
+    store.execute(&StoreRequest::Write { changes, is_synced: false }).unwrap();
     let mut limits = PageLimits::bytes(1 << 20);
     limits.reads_heads = true;
     let total = (Leaf(3).stored(), Bytes::copy_from_slice(&23_u64.to_le_bytes()));
-    let family = ColumnFamily::Sums(KEYSPACE);
+    let family = ColumnFamily::LeafDigests(KEYSPACE);
     let sum_until = |end| {
         let span = Span { start: Leaf(2).stored(), end: Some(Leaf(end).stored()) };
-        store.carry_out(&StoreRequest::Scan(family, span, limits.encode() as usize))
+        store.execute(&StoreRequest::Scan(family, span, limits))
     };
     for (end, entries) in [(3, vec![]), (5, vec![total])] {
         assert_eq!(sum_until(end), Ok(StoreResponse::Page { entries, is_last: true }));
     }
     let changes = vec![Change::Put(family, Leaf(2).stored(), "short".into())];
-    store.carry_out(&StoreRequest::Write { changes, is_synced: false }).unwrap();
-    assert_eq!(sum_until(5), Err(StoreError::Damaged));
-    let each_leaf = StoreRequest::Scan(family, Span { start: Bytes::new(), end: None }, 1 << 20);
-    assert_eq!(store.carry_out(&each_leaf), Err(StoreError::Damaged));
+    store.execute(&StoreRequest::Write { changes, is_synced: false }).unwrap();
+    assert_eq!(sum_until(5), Err(StoreError::Corruption));
+    let each_leaf = StoreRequest::Scan(
+        family,
+        Span { start: Bytes::new(), end: None },
+        PageLimits::bytes(1 << 20),
+    );
+    assert_eq!(store.execute(&each_leaf), Err(StoreError::Corruption));
     let malformed_key = Change::Put(family, "key".into(), "8 bytes.".into());
     let changes = vec![Change::Delete(family, Leaf(2).stored()), malformed_key];
-    store.carry_out(&StoreRequest::Write { changes, is_synced: false }).unwrap();
-    assert_eq!(store.carry_out(&each_leaf), Err(StoreError::Damaged));
+    store.execute(&StoreRequest::Write { changes, is_synced: false }).unwrap();
+    assert_eq!(store.execute(&each_leaf), Err(StoreError::Corruption));
 }

@@ -4,26 +4,28 @@
 //! A move has 3 phases. While it is `Copying`, reads use the old replicas. Once it is `Switched`,
 //! they use the new ones. Writes go to both sets until it is `Settled`.
 //!
-//! The tests drive a `MiniCluster`. `stop(node, loses_power, seed)` crashes a node. The last
+//! The tests drive a `TestCluster`. `stop(node, loses_power, seed)` crashes a node. The last
 //! argument of `write` is `is_synced`. `nodes` holds (node, store) pairs.
 
-use crate::common::{MiniCluster, entry, key, page, read, set_weight, values, write};
+use crate::common::{TestCluster, entry, key, page, read, set_weight, values, write};
 use std::collections::BTreeMap;
 use treering_replication::base::ids::{KeyspaceId, NodeId};
 use treering_replication::base::token::Tablets;
 use treering_replication::cluster::{Command, Outcome, Phase, RETRY_MS, Settings};
-use treering_replication::engine::{Level, ReadTarget, RequestError, Response};
-use treering_replication::node::create_engine;
+use treering_replication::node::builtin_engine;
 use treering_replication::placement::{Node, ReplicationFactor};
-use treering_replication::store::{Change, ColumnFamily, StoreError, StoreRequest, StoreResponse};
+use treering_replication::request::{Level, ReadTarget, RequestError, Response};
+use treering_replication::storage::{
+    Change, ColumnFamily, StoreError, StoreRequest, StoreResponse,
+};
 use treering_replication::version::Conflict;
 
 const WEST: &str = "west";
 
 /// Returns a cluster with `node_count` nodes in each of 2 datacenters, east first, and a keyspace
 /// of 1 tablet with `replicas` replicas in each.
-fn two_datacenters(node_count: u64, replicas: u16) -> (MiniCluster, KeyspaceId) {
-    let mut mini = MiniCluster::new(create_engine, 2 * node_count);
+fn two_datacenters(node_count: u64, replicas: u16) -> (TestCluster, KeyspaceId) {
+    let mut mini = TestCluster::new(builtin_engine, 2 * node_count);
     for node in node_count + 1..=2 * node_count {
         let node_info = mini.cluster.node(NodeId(node)).unwrap().clone();
         mini.command(&Command::ChangeNode(Node { datacenter: WEST.to_owned(), ..node_info }));
@@ -45,7 +47,7 @@ fn two_datacenters(node_count: u64, replicas: u16) -> (MiniCluster, KeyspaceId) 
 }
 
 /// Returns the phase of the keyspace's only tablet, and the replicas that serve its reads.
-fn phase_and_replicas(mini: &MiniCluster, keyspace: KeyspaceId) -> (Phase, Vec<u64>) {
+fn phase_and_replicas(mini: &TestCluster, keyspace: KeyspaceId) -> (Phase, Vec<u64>) {
     let keyspace = mini.cluster.keyspace(keyspace).unwrap();
     let (_, tablet) = keyspace.tablets().next().unwrap();
     (tablet.phase(), tablet.members().read.iter().map(|node| node.0).collect())
@@ -54,12 +56,12 @@ fn phase_and_replicas(mini: &MiniCluster, keyspace: KeyspaceId) -> (Phase, Vec<u
 /// Reads must stay monotonic even if the next read uses the new replicas.
 #[test]
 fn reads_stay_monotonic_across_a_move() {
-    let mut mini = MiniCluster::new(create_engine, 2);
+    let mut mini = TestCluster::new(builtin_engine, 2);
     set_weight(&mut mini, 2, 0);
     let keyspace = mini.create("quorum", 1, 1);
     let tree_key = key("tree", "");
-    let read_through = |mini: &mut MiniCluster, node| {
-        let target = ReadTarget::Keys(vec![tree_key.clone()]);
+    let read_through = |mini: &mut TestCluster, node| {
+        let target = ReadTarget::key(tree_key.clone());
         mini.execute(node, keyspace, read(target, Level::Quorum))
     };
     let request = write(vec![entry(&tree_key, Some("oak"))], Level::Quorum, true);
@@ -74,10 +76,10 @@ fn reads_stay_monotonic_across_a_move() {
     mini.stop(NodeId(2), false, 0);
     let request = write(vec![entry(&tree_key, Some("elm"))], Level::Quorum, true);
     let response = mini.execute(1, keyspace, request);
-    assert!(matches!(response, Response::Refused(RequestError::Unknown { .. })), "{response:?}");
+    assert!(matches!(response, Response::Error(RequestError::Unknown { .. })), "{response:?}");
     let response = read_through(&mut mini, 1);
     assert!(
-        matches!(response, Response::Refused(_)),
+        matches!(response, Response::Error(_)),
         "{response:?}: a later read might not see this value"
     );
     mini.start(NodeId(2));
@@ -102,10 +104,7 @@ fn remote_replicas_do_not_count_toward_local_quorum() {
     mini.stop(NodeId(local), false, 0);
     mini.advance_time(5_000_000);
     let response = mini.execute(entry_node, keyspace, request());
-    assert!(
-        matches!(response, Response::Refused(_)),
-        "{response:?}: no local replica has the write"
-    );
+    assert!(matches!(response, Response::Error(_)), "{response:?}: no local replica has the write");
 }
 
 /// Otherwise the new replica could miss a write that only its own datacenter acknowledged.
@@ -140,7 +139,7 @@ fn move_settles_once_no_datacenter_can_read_from_old_replicas() {
     let copied = copied.iter().find(|command| matches!(command, Command::Copied { .. })).unwrap();
     mini.command(copied);
     let epoch = mini.cluster.epoch();
-    let adopted = |mini: &mut MiniCluster, node: &u64| {
+    let adopted = |mini: &mut TestCluster, node: &u64| {
         mini.command(&Command::Adopted { node: NodeId(*node), epoch });
         phase_and_replicas(mini, keyspace).0
     };
@@ -159,7 +158,7 @@ fn move_settles_once_no_datacenter_can_read_from_old_replicas() {
 #[test]
 fn move_waits_for_old_replica_to_sync_the_switch_unless_its_disk_is_full() {
     for is_full in [false, true] {
-        let mut mini = MiniCluster::new(create_engine, 2);
+        let mut mini = TestCluster::new(builtin_engine, 2);
         set_weight(&mut mini, 2, 0);
         let keyspace = mini.create("quorum", 1, 1);
         mini.proposed = Some(Vec::new());
@@ -186,7 +185,7 @@ fn move_waits_for_old_replica_to_sync_the_switch_unless_its_disk_is_full() {
 /// missing.
 #[test]
 fn tablet_is_dropped_only_after_the_new_epoch_is_stored() {
-    let mut mini = MiniCluster::new(create_engine, 2);
+    let mut mini = TestCluster::new(builtin_engine, 2);
     set_weight(&mut mini, 2, 0);
     let (tree_key, keyspace) = (key("tree", ""), mini.create("quorum", 1, 1));
     mini.execute(1, keyspace, write(vec![entry(&tree_key, Some("oak"))], Level::Quorum, true));
@@ -198,11 +197,11 @@ fn tablet_is_dropped_only_after_the_new_epoch_is_stored() {
     set_weight(&mut mini, 2, 100);
     set_weight(&mut mini, 1, 0);
     let read =
-        StoreRequest::Read(ColumnFamily::Records(keyspace), [tree_key.stored().clone()].into());
+        StoreRequest::read(ColumnFamily::Records(keyspace), [tree_key.stored().clone()].into());
     for is_dropped in [false, true] {
         mini.advance_time(5_000_000);
         assert_eq!(phase_and_replicas(&mini, keyspace), (Phase::Settled, vec![2]));
-        let stored = mini.nodes[&NodeId(1)].1.carry_out(&read).unwrap();
+        let stored = mini.nodes[&NodeId(1)].1.execute(&read).unwrap();
         assert_eq!(stored == StoreResponse::Values(vec![None]), is_dropped);
         mini.failing.clear();
     }
@@ -213,7 +212,7 @@ fn tablet_is_dropped_only_after_the_new_epoch_is_stored() {
 #[test]
 fn copy_waits_for_source_to_sync_the_move_unless_it_cannot_write() {
     for is_failing in [false, true] {
-        let mut mini = MiniCluster::new(create_engine, 2);
+        let mut mini = TestCluster::new(builtin_engine, 2);
         set_weight(&mut mini, 2, 0);
         let keyspace = mini.create("quorum", 1, 1);
         if is_failing {
@@ -237,7 +236,7 @@ fn copy_waits_for_source_to_sync_the_move_unless_it_cannot_write() {
 #[test]
 fn node_with_a_hung_disk_can_be_drained() {
     for hung_node in 1..=3 {
-        let mut mini = MiniCluster::new(create_engine, 4);
+        let mut mini = TestCluster::new(builtin_engine, 4);
         set_weight(&mut mini, 4, 0);
         let keyspace = mini.create("quorum", 3, 1);
         mini.stuck.insert(NodeId(hung_node), |call| {

@@ -1,7 +1,7 @@
 //! A replication engine that ships a log asynchronously from one primary to all other nodes.
 //!
 //! The node with the lowest ID accepts the writes. It appends each to a log in
-//! [`ColumnFamily::engine_state`], and applies it in the same store write. The other nodes fetch
+//! [`ColumnFamily::EngineState`], and applies it in the same store write. The other nodes fetch
 //! the entries that they lack, so they catch up after a restart or a join. Reads are local.
 //!
 //! It ignores consistency levels, never truncates the log, and has no failover. Do not remove the
@@ -12,11 +12,11 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use treering_replication::base::ids::{Epoch, NodeId};
 use treering_replication::base::time::Timestamp;
-use treering_replication::engine::{
-    Capabilities, Engine, EngineContext, Entry, Page, ReadEntry, ReadTarget, Request, RequestError,
-    RequestId, Response, Value, Write, WriteReceipt,
+use treering_replication::protocol::{Capabilities, Engine, EngineContext, RequestId};
+use treering_replication::request::{
+    Entry, Page, ReadEntry, ReadTarget, Request, RequestError, Response, Value, Write, WriteReceipt,
 };
-use treering_replication::store::{
+use treering_replication::storage::{
     Change, ColumnFamily, Key, StoreError, StoreRequest, StoreResponse,
 };
 use treering_replication::version::{CausalContext, OperationId};
@@ -74,11 +74,11 @@ impl Journal {
     fn store(&mut self, cx: &mut EngineContext<'_>, pending: Pending, request: StoreRequest) {
         self.last_token += 1;
         self.pending.insert(self.last_token, pending);
-        cx.store(self.last_token, request);
+        cx.request_store(self.last_token, request);
     }
 
     fn read_log(&mut self, cx: &mut EngineContext<'_>, pending: Pending, key: Bytes) {
-        let request = StoreRequest::Read(ColumnFamily::engine_state(cx.id), [key].into());
+        let request = StoreRequest::read(ColumnFamily::EngineState(cx.id), [key].into());
         self.store(cx, pending, request);
     }
 
@@ -90,7 +90,7 @@ impl Journal {
         entries: Vec<Entry>,
         client: Option<(RequestId, OperationId)>,
     ) {
-        let (log, records) = (ColumnFamily::engine_state(cx.id), ColumnFamily::Records(cx.id));
+        let (log, records) = (ColumnFamily::EngineState(cx.id), ColumnFamily::Records(cx.id));
         let mut changes = vec![
             Change::Put(log, encode_index(index), encode(&entries).into()),
             Change::Put(log, LENGTH_KEY, encode_index(index + 1)),
@@ -141,11 +141,11 @@ impl Engine for Journal {
                 Err(error) => cx.respond_error(id, error),
             },
             Request::Read(read) => {
-                let ReadTarget::Keys(keys) = read.what else {
+                let ReadTarget::Keys(keys) = read.target else {
                     unreachable!("the node rejects scans for this engine")
                 };
                 let stored_keys = keys.iter().map(|key| key.stored().clone()).collect();
-                let request = StoreRequest::Read(ColumnFamily::Records(cx.id), stored_keys);
+                let request = StoreRequest::read(ColumnFamily::Records(cx.id), stored_keys);
                 self.store(cx, Pending::Read(id, keys), request);
             }
         }
@@ -184,7 +184,7 @@ impl Engine for Journal {
                 let receipt =
                     WriteReceipt { replica_count: 1, synced_count: 1, ..WriteReceipt::default() };
                 match client {
-                    Some((id, _)) => cx.respond(id, Response::Written(receipt)),
+                    Some((id, _)) => cx.send_response(id, Response::Written(receipt)),
                     None => self.fetch(cx),
                 }
             }
@@ -202,7 +202,7 @@ impl Engine for Journal {
             }
             (Pending::Read(id, keys), Ok(StoreResponse::Values(values))) => {
                 let entries = keys.into_iter().zip(values).map(read_entry).collect();
-                cx.respond(id, Response::Read(Page { entries, next: None, replica_count: 1 }));
+                cx.send_response(id, Response::Read(Page::new(entries)));
             }
             (Pending::Read(id, _), Err(error)) => {
                 cx.respond_error(id, RequestError::StoreFailed { detail: error.to_string() });

@@ -5,6 +5,8 @@ mod journal;
 use std::process::ExitCode;
 
 fn main() -> Result<ExitCode, treering_server::base::error::Error> {
-    treering_server::register_engine("journal", || Box::new(journal::Journal::default()))?;
+    treering_server::register_replication_engine("journal", || {
+        Box::new(journal::Journal::default())
+    })?;
     Ok(treering_server::run_command_line())
 }

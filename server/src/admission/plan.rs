@@ -1,6 +1,6 @@
 //! Divides the `memory` setting between the storage engine and the server's buffers.
 
-use treering_replication::engine::VALUE_BYTES_MAX;
+use treering_replication::request::VALUE_BYTES_MAX;
 
 const KIB: usize = 1 << 10;
 const MIB: usize = 1 << 20;

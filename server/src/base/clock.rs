@@ -1,7 +1,7 @@
 //! The server's only source of time. All other modules read the time through [`Clock`].
 
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
-use treering_replication::engine::Now;
+use treering_replication::protocol::Now;
 
 /// A monotonic clock that starts at zero, together with the wall clock.
 #[derive(Clone, Copy, Debug)]

@@ -19,7 +19,7 @@ use axum::response::{IntoResponse, Response};
 use std::net::IpAddr;
 use std::sync::Arc;
 use tonic::metadata::MetadataMap;
-use treering_replication::store::KEY_BYTES_MAX;
+use treering_replication::storage::KEY_BYTES_MAX;
 
 /// The headers of every response.
 const RESPONSE_HEADERS: [(&str, &str); 7] = [

@@ -17,7 +17,7 @@ use std::time::Duration;
 use tokio::time::timeout;
 use treering_replication::base::ids::KeyspaceId;
 use treering_replication::cluster::Keyspace;
-use treering_replication::store::KEY_BYTES_MAX;
+use treering_replication::storage::KEY_BYTES_MAX;
 
 /// How long a request waits for a snapshot, or for its own body.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(4);

@@ -26,7 +26,7 @@ use std::time::Duration;
 use tokio::sync::{Mutex, RwLock, oneshot, watch};
 use treering_lsm::Db;
 use treering_replication::base::ids::{Epoch, NodeId};
-use treering_replication::store::open_without_blobs;
+use treering_replication::storage::open_without_blobs;
 
 /// Timeout of a metadata change.
 pub(super) const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);

@@ -8,7 +8,7 @@ use super::state_store::{KEYSPACE, StateStore};
 use crate::base::clock::Clock;
 use std::sync::Arc;
 use treering_lsm::Db;
-use treering_replication::store::open_without_blobs;
+use treering_replication::storage::open_without_blobs;
 
 /// The metadata and the progress marks as the last run left them.
 pub(crate) struct StoredMeta {

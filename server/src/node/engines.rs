@@ -4,16 +4,14 @@
 use crate::base::error::{Error, Result};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use treering_replication::cluster::RAFT;
-use treering_replication::engine::Engine;
-use treering_replication::local::Local;
-use treering_replication::node::create_engine;
-use treering_replication::quorum::{Quorum, SLOPPY_QUORUM};
-use treering_replication::store::LARGE_RECORD_BYTES;
+use treering_replication::node::builtin_engine;
+use treering_replication::protocol::Engine;
 
-type Constructor = fn() -> Box<dyn Engine + Send>;
+type Constructor = Arc<dyn Fn() -> Box<dyn Engine + Send> + Send + Sync>;
 
-/// It is global, because a node's engine factory is a function pointer and cannot capture state.
+/// It is global, so that `run_command_line` and `serve` need no argument for it.
 static REGISTERED: Mutex<BTreeMap<&str, Constructor>> = Mutex::new(BTreeMap::new());
 
 /// Makes a custom replication engine available to the nodes of this process, so that
@@ -22,28 +20,25 @@ static REGISTERED: Mutex<BTreeMap<&str, Constructor>> = Mutex::new(BTreeMap::new
 ///
 /// # Errors
 /// [`Error::Setting`] if `name` is empty, or belongs to another engine.
-pub fn register_engine(name: &'static str, create: fn() -> Box<dyn Engine + Send>) -> Result<()> {
+pub fn register_replication_engine(
+    name: &'static str,
+    create: impl Fn() -> Box<dyn Engine + Send> + Send + Sync + 'static,
+) -> Result<()> {
     let mut registered = REGISTERED.lock();
-    if name.is_empty() || create_engine(name).is_some() || registered.contains_key(name) {
+    if name.is_empty() || builtin_engine(name).is_some() || registered.contains_key(name) {
         let detail = format!("the name {name:?} is empty or already in use; choose another");
         return Err(Error::setting("replication engine", detail));
     }
-    registered.insert(name, create);
+    registered.insert(name, Arc::new(create));
     Ok(())
 }
 
 /// The engine factory of the server.
 pub(crate) fn create(name: &str) -> Option<Box<dyn Engine + Send>> {
-    match name {
-        "quorum" | SLOPPY_QUORUM => Some(Box::new(
-            Quorum::new().reporting_full_disks().with_record_heads(LARGE_RECORD_BYTES),
-        )),
-        "local" => Some(Box::new(Local::new().reporting_full_disks())),
-        _ => create_engine(name).or_else(|| {
-            let constructor = REGISTERED.lock().get(name).copied();
-            constructor.map(|create| create())
-        }),
-    }
+    builtin_engine(name).or_else(|| {
+        let constructor = REGISTERED.lock().get(name).cloned();
+        constructor.map(|create| create())
+    })
 }
 
 /// Returns the names that a user can choose from.
@@ -54,10 +49,11 @@ pub(crate) fn names() -> Vec<&'static str> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use treering_replication::local::Local;
 
     #[test]
     fn only_unused_names_can_be_registered() {
-        let register = |name| register_engine(name, || Box::new(Local::new())).is_ok();
+        let register = |name| register_replication_engine(name, || Box::new(Local::new())).is_ok();
         assert!(create("cache").is_none());
         let results = ["", "raft", "sloppy-quorum", "cache", "cache"].map(register);
         assert_eq!(results, [false, false, false, true, false]);

@@ -32,7 +32,7 @@ use applicant::Admission;
 use serde::{Deserialize, Serialize};
 use treering_lsm::{Db, Keyspace, ReadOptions, WriteOptions};
 use treering_replication::base::ids::NodeId;
-use treering_replication::store::open_without_blobs;
+use treering_replication::storage::open_without_blobs;
 
 // Former names, kept so that existing programs still compile.
 #[doc(hidden)]

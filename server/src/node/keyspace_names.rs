@@ -27,6 +27,14 @@ pub(crate) struct ResolvedKeyspace {
     pub(crate) is_raft: bool,
 }
 
+#[cfg(test)]
+impl ResolvedKeyspace {
+    /// Returns a quorum keyspace with one tablet.
+    pub(crate) fn example() -> ResolvedKeyspace {
+        ResolvedKeyspace { id: KeyspaceId(1), tablets: Tablets::new(1).unwrap(), is_raft: false }
+    }
+}
+
 /// A cache of the ID and tablet count of each keyspace, by name.
 #[derive(Debug)]
 pub struct KeyspaceNames {

@@ -12,7 +12,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use treering_replication::base::ids::{Epoch, NodeId};
-use treering_replication::node::Event;
+use treering_replication::node::Input;
 
 /// The initial polling interval while the replication layer is applying a new state. It doubles up
 /// to [`IDLE_INTERVAL`].
@@ -53,7 +53,7 @@ impl StateSync {
                 false => states.borrow().clone(),
             };
             if has_changed {
-                driver.notify(Event::Cluster(state.cluster.clone()));
+                driver.deliver(Input::Cluster(state.cluster.clone()));
             }
             // The replication layer may be ahead of the log: peers send it newer states directly.
             let (cluster, is_ready) =

@@ -41,7 +41,7 @@ use treering_replication::base::token::Tablets;
 use treering_replication::cluster::{Command, Keyspace, Phase};
 use treering_replication::placement::ReplicationFactor;
 use treering_replication::quorum::{SLOPPY_QUORUM, metrics::HELD_RECORDS};
-use treering_replication::store::roots;
+use treering_replication::storage::roots;
 use treering_replication::version::Conflict;
 use until_revoked::UntilRevoked;
 

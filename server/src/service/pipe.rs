@@ -19,7 +19,6 @@ use crate::base::planted::{Bug, planted};
 use crate::base::semaphore::Permit;
 use crate::base::wire::v1::{Error, ErrorReason, ScanRequest, TransactRequest};
 use crate::base::wire::{MESSAGE_BYTES_MAX, Operation, Outcome, PipeRequest, PipeResponse};
-use crate::driver::Completion;
 use crate::meta::keyspace_name;
 use crate::net::tokens::{Denial, Grant, Right, Tokens};
 use crate::node::keyspace_names::ResolvedKeyspace;

@@ -15,9 +15,10 @@ use treering_lsm::io::sim::{LossModel, SimDisk};
 use treering_lsm::{Db, Environment, Options};
 use treering_replication::base::ids::NodeId;
 use treering_replication::sim::{
-    MemoryStores, Plan, Report, SimRandom, Stores, WorkloadKind, run, run_raft, run_sloppy,
+    MemoryStores, NodeStores, Plan, Report, SimRandom, WorkloadKind, simulate, simulate_raft,
+    simulate_sloppy,
 };
-use treering_replication::store::{LsmStore, Store, StoreError, StoreRequest, StoreResponse};
+use treering_replication::storage::{LsmStore, Store, StoreError, StoreRequest, StoreResponse};
 
 pub(super) const SUITE: Suite = Suite {
     number: 14,
@@ -30,7 +31,11 @@ pub(super) const SUITE: Suite = Suite {
     required_counters: &[],
     parallel: true,
     run: |seed, counters| {
-        run_case(Plan::from_seed(seed), |plan| run(plan, &mut ClusterDisks::new(seed)), counters)
+        run_case(
+            Plan::from_seed(seed),
+            |plan| simulate(plan, &mut ClusterDisks::new(seed)),
+            counters,
+        )
     },
 };
 
@@ -47,8 +52,8 @@ pub(super) const SLOPPY_SUITE: Suite = Suite {
     run: |seed, counters| {
         // These runs are long, and in-memory stores are several times faster.
         let run_plan = |plan: &Plan| match seed % 10 {
-            0 => run_sloppy(plan, &mut ClusterDisks::new(seed)),
-            _ => run_sloppy(plan, &mut MemoryStores::default()),
+            0 => simulate_sloppy(plan, &mut ClusterDisks::new(seed)),
+            _ => simulate_sloppy(plan, &mut MemoryStores::default()),
         };
         run_case(Plan::sloppy_from_seed(seed), run_plan, counters)
     },
@@ -66,8 +71,8 @@ pub(super) const RAFT_SUITE: Suite = Suite {
     parallel: true,
     run: |seed, counters| {
         let run_plan = |plan: &Plan| match seed % 19 {
-            0 => run_raft(plan, &mut ClusterDisks::new(seed)),
-            _ => run_raft(plan, &mut MemoryStores::default()),
+            0 => simulate_raft(plan, &mut ClusterDisks::new(seed)),
+            _ => simulate_raft(plan, &mut MemoryStores::default()),
         };
         run_case(Plan::raft_from_seed(seed), run_plan, counters)
     },
@@ -142,8 +147,8 @@ impl ClusterDisks {
     }
 }
 
-impl Stores for ClusterDisks {
-    fn open(&mut self, node: NodeId) -> Box<dyn Store> {
+impl NodeStores for ClusterDisks {
+    fn open_store(&mut self, node: NodeId) -> Box<dyn Store> {
         let seed = self.seed ^ node.0;
         let disk = self.disks.entry(node).or_insert_with(|| SimDisk::new(seed));
         let environment = Environment::manual(Arc::new(disk.clone()));
@@ -152,7 +157,7 @@ impl Stores for ClusterDisks {
         Box::new(SteppingStore(LsmStore::new(db, options().default_keyspace)))
     }
 
-    fn crash(&mut self, node: NodeId, loses_power: bool, seed: u64) {
+    fn crash_node(&mut self, node: NodeId, loses_power: bool, seed: u64) {
         let Some(disk) = self.disks.get_mut(&node) else { return };
         let mut random = SimRandom::new(seed);
         let model = *random.pick(&LossModel::ALL).expect("`LossModel::ALL` is not empty");
@@ -164,8 +169,8 @@ impl Stores for ClusterDisks {
 }
 
 impl Store for SteppingStore {
-    fn carry_out(&self, request: &StoreRequest) -> Result<StoreResponse, StoreError> {
-        let response = self.0.carry_out(request);
+    fn execute(&self, request: &StoreRequest) -> Result<StoreResponse, StoreError> {
+        let response = self.0.execute(request);
         // The next write reports any error of the background work.
         let _step_result = self.0.db().step();
         response

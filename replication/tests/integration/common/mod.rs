@@ -1,15 +1,14 @@
-//! Shared helpers for building requests and unpacking responses in [`MiniCluster`] tests.
+//! Shared helpers for building requests and unpacking responses in [`TestCluster`] tests.
 
-pub(crate) use treering_replication::sim::MiniCluster;
+pub(crate) use treering_replication::sim::TestCluster;
 
 use treering_replication::base::ids::NodeId;
 use treering_replication::cluster::Command;
-use treering_replication::engine::{
+use treering_replication::placement::Node;
+use treering_replication::request::{
     Entry, Level, Page, Read, ReadTarget, Request, RequestError, Response, Write,
 };
-use treering_replication::placement::Node;
-use treering_replication::store::Key;
-use treering_replication::version::OperationId;
+use treering_replication::storage::Key;
 
 pub(crate) fn key(partition: &str, sort: &str) -> Key {
     Key::new(partition.as_bytes(), sort.as_bytes()).unwrap()
@@ -22,16 +21,17 @@ pub(crate) fn entry(key: &Key, value: Option<&'static str>) -> Entry {
 }
 
 pub(crate) fn write(entries: Vec<Entry>, level: Level, is_synced: bool) -> Request {
-    let operation = OperationId::NONE;
-    Request::Write(Write { operation, is_synced, timeout_ms: 1000, ..Write::new(entries, level) })
+    let mut write = Write::new(entries, level);
+    write.is_synced = is_synced;
+    write.into()
 }
 
 pub(crate) fn read(target: ReadTarget, level: Level) -> Request {
-    Request::Read(Read { what: target, level, timeout_ms: 1000 })
+    Read::new(target, level).into()
 }
 
 /// Sets the weight of a node. Tablets start to move to or from it as time advances.
-pub(crate) fn set_weight(mini: &mut MiniCluster, node: u64, weight: u32) {
+pub(crate) fn set_weight(mini: &mut TestCluster, node: u64, weight: u32) {
     let current = mini.cluster.node(NodeId(node)).unwrap().clone();
     mini.command(&Command::ChangeNode(Node { weight, ..current }));
     mini.broadcast_state();
@@ -52,7 +52,7 @@ pub(crate) fn values(page: &Page) -> Vec<Option<&str>> {
 /// Returns the message of an invalid-request error. Panics on any other response.
 pub(crate) fn invalid_message(response: Response) -> String {
     match response {
-        Response::Refused(RequestError::Invalid { detail }) => detail,
+        Response::Error(RequestError::Invalid { detail }) => detail,
         response => panic!("expected an invalid-request error, got {response:?}"),
     }
 }

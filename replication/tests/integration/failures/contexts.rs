@@ -1,29 +1,31 @@
 //! Causal contexts, timestamps and read repair: which values a write replaces.
 //!
-//! The tests drive a `MiniCluster`. The last argument of `write` is `is_synced`. `held` collects
+//! The tests drive a `TestCluster`. The last argument of `write` is `is_synced`. `held` collects
 //! the messages sent over links that are down. The field `seen` is the causal context.
 
 use super::helpers::{all_values, gauge, get, put, receipt};
-use crate::common::{MiniCluster, entry, key, page, read, values, write};
+use crate::common::{TestCluster, entry, key, page, read, values, write};
 use treering_replication::base::ids::NodeId;
 use treering_replication::base::time::Timestamp;
 use treering_replication::cluster::Settings;
-use treering_replication::engine::{Entry, Level, ReadTarget, Request, Response, Write};
-use treering_replication::node::create_engine;
-use treering_replication::store::Key;
+use treering_replication::node::builtin_engine;
+use treering_replication::request::{Entry, Level, ReadTarget, Request, Response, Write};
+use treering_replication::storage::Key;
 use treering_replication::version::{CausalContext, Conflict, Dot};
 
 #[test]
 fn write_replaces_values_that_its_coordinator_missed() {
     // A client overwrites or deletes its own write through a second coordinator. That coordinator
     // has not received the first write, and its clock is behind.
-    let mut mini = MiniCluster::new(create_engine, 3);
+    let mut mini = TestCluster::new(builtin_engine, 3);
     let keyspace = mini.create("quorum", 3, 1);
     mini.clock_offsets_ms.insert(NodeId(3), -3_600_000);
     let tree_key = key("tree", "");
     let write = |value, causal_context, after| {
         let entry = Entry { seen: causal_context, ..entry(&tree_key, value) };
-        Write { after, ..Write::new(vec![entry], Level::Quorum) }
+        let mut write = Write::new(vec![entry], Level::Quorum);
+        write.after = after;
+        write
     };
     mini.cut = [(NodeId(1), NodeId(3))].into();
     let old = receipt(mini.execute(1, keyspace, write(Some("old"), None, Timestamp(0))));
@@ -42,7 +44,7 @@ fn write_replaces_values_that_its_coordinator_missed() {
 
 #[test]
 fn receipt_context_does_not_cover_unread_siblings() {
-    let mut mini = MiniCluster::new(create_engine, 3);
+    let mut mini = TestCluster::new(builtin_engine, 3);
     let keyspace = mini.create("quorum", 3, 1);
     let tree_key = key("tree", "");
     let mut put = |value, causal_context| {
@@ -60,7 +62,7 @@ fn receipt_context_does_not_cover_unread_siblings() {
 
 #[test]
 fn multi_key_read_of_equal_replicas_triggers_no_read_repair() {
-    let mut mini = MiniCluster::new(create_engine, 3);
+    let mut mini = TestCluster::new(builtin_engine, 3);
     let keyspace = mini.create("quorum", 3, 1);
     let mut keys: Vec<Key> = (0..20).map(|number| key("tree", &format!("{number:02}"))).collect();
     let entries = keys.iter().map(|key| entry(key, Some("oak"))).collect();
@@ -76,7 +78,7 @@ fn multi_key_read_of_equal_replicas_triggers_no_read_repair() {
 fn merged_siblings_above_the_limit_can_be_read_and_replaced() {
     // Each isolated replica accepts the maximum number of siblings, so the merged record exceeds
     // the limit.
-    let mut mini = MiniCluster::new(create_engine, 3);
+    let mut mini = TestCluster::new(builtin_engine, 3);
     let keyspace = mini.create("quorum", 3, 1);
     let tree_key = key("tree", "");
     for (one, other) in [(1, 2), (2, 3), (3, 1)] {
@@ -100,7 +102,7 @@ fn merged_siblings_above_the_limit_can_be_read_and_replaced() {
 
 #[test]
 fn forged_context_does_not_hide_later_writes() {
-    let mut mini = MiniCluster::new(create_engine, 3);
+    let mut mini = TestCluster::new(builtin_engine, 3);
     let keyspace = mini.create("quorum", 3, 1);
     let tree_key = key("tree", "");
     let mut causal_context =
@@ -128,13 +130,13 @@ fn forged_context_does_not_hide_later_writes() {
 
 #[test]
 fn client_cannot_set_the_write_timestamp() {
-    let mut mini = MiniCluster::new(create_engine, 3);
+    let mut mini = TestCluster::new(builtin_engine, 3);
     let conflict = Conflict::LastWriterWins;
-    let keyspace = mini.create_with(Settings { conflict, ..MiniCluster::settings("quorum", 3, 1) });
+    let keyspace = mini.create_with(Settings { conflict, ..TestCluster::settings("quorum", 3, 1) });
     let tree_key = key("tree", "");
-    let Request::Write(first) = put(&tree_key, "oak", Level::Quorum) else { unreachable!() };
-    let accepted_time = Some(Timestamp(u64::MAX));
-    mini.execute(3, keyspace, Request::Write(Write { taken: accepted_time, ..first }));
+    let Request::Write(mut first) = put(&tree_key, "oak", Level::Quorum) else { unreachable!() };
+    first.deferred_at = Some(Timestamp(u64::MAX));
+    mini.execute(3, keyspace, first);
     receipt(mini.execute(1, keyspace, put(&tree_key, "elm", Level::Quorum)));
     assert_eq!(all_values(mini.execute(2, keyspace, get(&tree_key, Level::Quorum))), ["elm"]);
 }

@@ -1,14 +1,16 @@
 //! Request builders and cluster inspection for the failure tests.
 //!
-//! The tests drive a `MiniCluster`. The last argument of `write` is `is_synced`. `nodes` holds
+//! The tests drive a `TestCluster`. The last argument of `write` is `is_synced`. `nodes` holds
 //! (node, store) pairs.
 
-use crate::common::{MiniCluster, entry, key, page, read, write};
+use crate::common::{TestCluster, entry, key, page, read, write};
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use treering_replication::base::ids::{KeyspaceId, NodeId, TabletId};
-use treering_replication::engine::{Level, ReadTarget, Request, Response, Write, WriteReceipt};
-use treering_replication::store::{ColumnFamily, Key, Span, StoreRequest, StoreResponse};
+use treering_replication::request::{Level, ReadTarget, Request, Response, Write, WriteReceipt};
+use treering_replication::storage::{
+    ColumnFamily, Key, PageLimits, Span, StoreRequest, StoreResponse,
+};
 use treering_replication::version::OperationId;
 
 pub(crate) fn receipt(response: Response) -> WriteReceipt {
@@ -25,11 +27,11 @@ pub(crate) fn put(key: &Key, value: &'static str, level: Level) -> Request {
 /// Returns a write with an operation id, which makes it safe to retry.
 pub(crate) fn put_with_id(key: &Key, value: &'static str, level: Level, operation: u64) -> Write {
     let Request::Write(write) = put(key, value, level) else { unreachable!() };
-    Write { operation: OperationId(operation), ..write }
+    write.with_operation(OperationId(operation))
 }
 
 pub(crate) fn get(key: &Key, level: Level) -> Request {
-    read(ReadTarget::Keys(vec![key.clone()]), level)
+    read(ReadTarget::key(key.clone()), level)
 }
 
 /// Returns all values of the first key in a read response, sorted.
@@ -41,7 +43,7 @@ pub(crate) fn all_values(response: Response) -> Vec<Bytes> {
 }
 
 /// Returns the sum of a gauge or counter over all running nodes.
-pub(crate) fn gauge(mini: &MiniCluster, name: &str) -> u64 {
+pub(crate) fn gauge(mini: &TestCluster, name: &str) -> u64 {
     let gauges = mini
         .nodes
         .values()
@@ -51,14 +53,14 @@ pub(crate) fn gauge(mini: &MiniCluster, name: &str) -> u64 {
 }
 
 /// Returns the replicas that serve reads of a tablet.
-pub(crate) fn replica_ids(mini: &MiniCluster, keyspace: KeyspaceId, tablet: u32) -> Vec<u64> {
+pub(crate) fn replica_ids(mini: &TestCluster, keyspace: KeyspaceId, tablet: u32) -> Vec<u64> {
     let keyspace = mini.cluster.keyspace(keyspace).unwrap();
     keyspace.tablet(TabletId(tablet)).members().read.iter().map(|node| node.0).collect()
 }
 
 /// Generates `count` keys and groups them by their first replica.
 pub(crate) fn keys_by_node(
-    mini: &MiniCluster,
+    mini: &TestCluster,
     keyspace: KeyspaceId,
     count: u32,
 ) -> BTreeMap<u64, Vec<Key>> {
@@ -73,13 +75,13 @@ pub(crate) fn keys_by_node(
 
 /// Scans the store of `node` directly.
 pub(crate) fn scan_store(
-    mini: &MiniCluster,
+    mini: &TestCluster,
     node: u64,
     column_family: ColumnFamily,
     span: Span,
 ) -> Vec<(Bytes, Bytes)> {
-    let request = StoreRequest::Scan(column_family, span, usize::MAX);
-    match mini.nodes[&NodeId(node)].1.carry_out(&request) {
+    let request = StoreRequest::Scan(column_family, span, PageLimits::UNLIMITED);
+    match mini.nodes[&NodeId(node)].1.execute(&request) {
         Ok(StoreResponse::Page { entries, .. }) => entries,
         other => panic!("expected a page, got {other:?}"),
     }

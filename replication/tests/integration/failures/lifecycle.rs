@@ -1,23 +1,24 @@
 //! Node restarts, replica set changes and dropped keyspaces, with work in flight.
 //!
-//! The tests drive a `MiniCluster`. `stop(node, loses_power, seed)` crashes a node. The last
+//! The tests drive a `TestCluster`. `stop(node, loses_power, seed)` crashes a node. The last
 //! argument of `write` is `is_synced`. `held` collects the messages sent over links that are down.
 
 use super::helpers::{get, put, receipt, replica_ids, scan_store};
-use crate::common::{MiniCluster, entry, key, page, values, write};
+use crate::common::{TestCluster, entry, key, page, values, write};
 use bytes::Bytes;
 use treering_replication::base::ids::NodeId;
 use treering_replication::cluster::Command;
-use treering_replication::engine::{Level, RequestId};
-use treering_replication::node::create_engine;
+use treering_replication::node::builtin_engine;
 use treering_replication::placement::Node as NodeSpec;
-use treering_replication::store::{ColumnFamily, Span, StoreError, StoreRequest};
+use treering_replication::protocol::RequestId;
+use treering_replication::request::Level;
+use treering_replication::storage::{ColumnFamily, Span, StoreError, StoreRequest};
 
 #[test]
 fn late_responses_to_a_previous_process_acknowledge_no_write() {
     // If message ids restarted with the process, a late response could acknowledge a different
     // write.
-    let mut mini = MiniCluster::new(create_engine, 3);
+    let mut mini = TestCluster::new(builtin_engine, 3);
     let keyspace = mini.create("quorum", 3, 1);
     mini.cut = [2, 3].map(|node| (NodeId(node), NodeId(1))).into();
     for number in 0..100 {
@@ -43,7 +44,7 @@ fn late_responses_to_a_previous_process_acknowledge_no_write() {
 fn acknowledgement_from_before_a_replica_set_change_is_ignored() {
     // A replica could acknowledge the write, leave the replica set, drop the tablet, and then
     // rejoin without the write.
-    let mut mini = MiniCluster::new(create_engine, 4);
+    let mut mini = TestCluster::new(builtin_engine, 4);
     let keyspace = mini.create("quorum", 3, 1);
     let old_replicas = replica_ids(&mini, keyspace, 0);
     let (coordinator, silent, leaving) = (old_replicas[0], old_replicas[1], old_replicas[2]);
@@ -65,7 +66,7 @@ fn acknowledgement_from_before_a_replica_set_change_is_ignored() {
 
 #[test]
 fn write_held_only_by_a_former_replica_survives_tombstone_purging() {
-    let mut mini = MiniCluster::new(create_engine, 4);
+    let mut mini = TestCluster::new(builtin_engine, 4);
     let keyspace = mini.create("quorum", 3, 1);
     let old_replicas = replica_ids(&mini, keyspace, 0);
     let leaving_node = old_replicas[0];
@@ -100,21 +101,24 @@ fn write_held_only_by_a_former_replica_survives_tombstone_purging() {
     // After the handover, the tombstone can be purged.
     mini.advance_time(200_000_000);
     for node in replica_ids(&mini, keyspace, 0) {
-        assert_eq!(scan_store(&mini, node, ColumnFamily::Graves(keyspace), full_span.clone()), []);
+        assert_eq!(
+            scan_store(&mini, node, ColumnFamily::EngineState(keyspace), full_span.clone()),
+            []
+        );
     }
 }
 
 #[test]
 fn dropping_a_keyspace_completes_in_flight_requests() {
     for engine in ["quorum", "local"] {
-        let mut mini = MiniCluster::new(create_engine, 4);
+        let mut mini = TestCluster::new(builtin_engine, 4);
         let keyspace = mini.create(engine, 3, 1);
         let tree_key = key("tree", "");
         for node in 1..=4 {
             let others: Vec<u64> = (1..=4).filter(|other| *other != node).collect();
             mini.partition(&[node], &others);
         }
-        let submit = |mini: &mut MiniCluster, node, request| mini.submit(node, keyspace, request);
+        let submit = |mini: &mut TestCluster, node, request| mini.submit(node, keyspace, request);
         let level = if engine == "quorum" { Level::All } else { Level::ONE };
         let mut in_flight = Vec::new();
         for node in 1..=4 {
@@ -136,7 +140,7 @@ fn dropping_a_keyspace_completes_in_flight_requests() {
 #[test]
 fn dropped_keyspace_is_removed_from_every_store() {
     // When the keyspace is dropped, one node has a full disk and another is down.
-    let mut mini = MiniCluster::new(create_engine, 4);
+    let mut mini = TestCluster::new(builtin_engine, 4);
     let keyspace = mini.create("quorum", 3, 8);
     mini.stop(NodeId(4), false, 0);
     for number in 0..50 {
@@ -148,13 +152,13 @@ fn dropped_keyspace_is_removed_from_every_store() {
     let id = keyspace.0.to_be_bytes();
     let mut ranges = vec![
         prefix_range(ColumnFamily::Records(keyspace), b""),
-        prefix_range(ColumnFamily::Sums(keyspace), b""),
-        prefix_range(ColumnFamily::Graves(keyspace), b""),
+        prefix_range(ColumnFamily::LeafDigests(keyspace), b""),
+        prefix_range(ColumnFamily::EngineState(keyspace), b""),
     ];
     ranges.extend(
         b"fhrw".map(|kind| prefix_range(ColumnFamily::System, &[&[kind], &id[..]].concat())),
     );
-    let remaining = |mini: &MiniCluster| -> Vec<(u64, ColumnFamily, usize)> {
+    let remaining = |mini: &TestCluster| -> Vec<(u64, ColumnFamily, usize)> {
         let all = mini.nodes.keys().flat_map(|node| ranges.iter().map(|range| (node.0, range)));
         let count = |(node, (column_family, span)): (u64, &(ColumnFamily, Span))| {
             (node, *column_family, scan_store(mini, node, *column_family, span.clone()).len())

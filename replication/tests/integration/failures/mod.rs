@@ -1,6 +1,6 @@
 //! Scripted failure scenarios that the randomized simulator rarely reaches, such as a response that
 //! arrives after a restart or a store that fails at a specific step. Each test drives a
-//! `MiniCluster` step by step.
+//! `TestCluster` step by step.
 
 mod contexts;
 mod helpers;

@@ -1,28 +1,28 @@
 //! Replicas that restart from an older copy of their store.
 
 use super::helpers::{all_values, get, put, receipt, scan_store};
-use crate::common::{MiniCluster, entry, key, write};
+use crate::common::{TestCluster, entry, key, write};
 use treering_replication::base::ids::{KeyspaceId, NodeId};
 use treering_replication::cluster::Settings;
-use treering_replication::engine::Level;
-use treering_replication::node::create_engine;
-use treering_replication::sim::Stores;
-use treering_replication::store::{Change, ColumnFamily, Leaf, Span, StoreRequest};
+use treering_replication::node::builtin_engine;
+use treering_replication::request::Level;
+use treering_replication::sim::NodeStores;
+use treering_replication::storage::{Change, ColumnFamily, Leaf, Span, StoreRequest};
 
 /// Returns the changes that reset the store of `node` to its current contents.
-fn snapshot(mini: &MiniCluster, node: u64, id: KeyspaceId) -> Vec<Change> {
+fn snapshot(mini: &TestCluster, node: u64, id: KeyspaceId) -> Vec<Change> {
     let everything = Span { start: Default::default(), end: None };
     let mut changes = Vec::new();
     for family in [
         ColumnFamily::Records(id),
-        ColumnFamily::Sums(id),
-        ColumnFamily::Graves(id),
+        ColumnFamily::LeafDigests(id),
+        ColumnFamily::EngineState(id),
         ColumnFamily::System,
     ] {
         changes.push(Change::DeleteSpan(family, everything.clone()));
         for (key, value) in scan_store(mini, node, family, everything.clone()) {
             changes.push(match family {
-                ColumnFamily::Sums(_) => {
+                ColumnFamily::LeafDigests(_) => {
                     let digest = i64::from_le_bytes(value[..].try_into().unwrap());
                     Change::Add(id, Leaf::from_stored(&key).unwrap(), digest)
                 }
@@ -40,9 +40,9 @@ fn replicas_restored_from_different_times_erase_nothing() {
         .into_iter()
         .flat_map(|order| [(order, 6_000_000), (order, 700_000)])
     {
-        let mut mini = MiniCluster::new(create_engine, 3);
+        let mut mini = TestCluster::new(builtin_engine, 3);
         let keyspace =
-            mini.create_with(Settings { retry_ms: 2000, ..MiniCluster::settings("quorum", 3, 1) });
+            mini.create_with(Settings { retry_ms: 2000, ..TestCluster::settings("quorum", 3, 1) });
         let mut snapshots = Vec::new();
         for node in order {
             let (added, deleted) = (key("added", &node.to_string()), key("deleted", ""));
@@ -59,7 +59,7 @@ fn replicas_restored_from_different_times_erase_nothing() {
         for (node, changes) in snapshots.drain(..2) {
             mini.stop(node, false, 0);
             let restore = StoreRequest::Write { changes, is_synced: true };
-            mini.stores.open(node).carry_out(&restore).unwrap();
+            mini.stores.open_store(node).execute(&restore).unwrap();
             mini.start(node);
         }
         mini.advance_time(10_000_000);

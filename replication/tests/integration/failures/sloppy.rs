@@ -1,18 +1,18 @@
 //! Sloppy quorums: substitutes, handbacks, and their interplay with purging and tablet moves.
 
 use super::helpers::{all_values, gauge, get, put, receipt, replica_ids, scan_store};
-use crate::common::{MiniCluster, entry, invalid_message, key, page, set_weight, write};
+use crate::common::{TestCluster, entry, invalid_message, key, page, set_weight, write};
 use treering_replication::base::ids::{KeyspaceId, NodeId};
 use treering_replication::cluster::{Command, Settings};
-use treering_replication::engine::{
-    Entry, Level, QuorumMode, Request, RequestError, Response, Write,
-};
-use treering_replication::node::create_engine;
+use treering_replication::node::builtin_engine;
 use treering_replication::placement::{Node, ReplicationFactor};
 use treering_replication::quorum::SLOPPY_QUORUM;
 use treering_replication::quorum::metrics::TABLETS_REBUILT;
 use treering_replication::quorum::metrics::{HELD_BYTES, HELD_RECORDS, HOLDS_REFUSED};
-use treering_replication::store::{ColumnFamily, Key, Span, StoreError, StoreRequest};
+use treering_replication::request::{
+    Entry, Level, QuorumMode, Request, RequestError, Response, Write,
+};
+use treering_replication::storage::{ColumnFamily, Key, Span, StoreError, StoreRequest};
 use treering_replication::version::CausalContext;
 
 const SECOND_US: u64 = 1_000_000;
@@ -21,7 +21,7 @@ const PURGE_US: u64 = 15 * SECOND_US;
 
 /// A cluster with one tablet and 3 replicas.
 struct Fixture {
-    mini: MiniCluster,
+    mini: TestCluster,
     keyspace: KeyspaceId,
     replicas: Vec<u64>,
     others: Vec<u64>,
@@ -29,11 +29,11 @@ struct Fixture {
 
 impl Fixture {
     fn new(node_count: u64) -> Fixture {
-        Fixture::with(MiniCluster::new(create_engine, node_count), "quorum")
+        Fixture::with(TestCluster::new(builtin_engine, node_count), "quorum")
     }
 
-    fn with(mut mini: MiniCluster, engine: &str) -> Fixture {
-        let settings = Settings { retry_ms: 2000, ..MiniCluster::settings(engine, 3, 1) };
+    fn with(mut mini: TestCluster, engine: &str) -> Fixture {
+        let settings = Settings { retry_ms: 2000, ..TestCluster::settings(engine, 3, 1) };
         let keyspace = mini.create_with(settings);
         mini.advance_time(SECOND_US);
         let replicas = replica_ids(&mini, keyspace, 0);
@@ -53,7 +53,10 @@ impl Fixture {
     }
 
     fn sloppy(&mut self, node: u64, request: Request) -> (Response, u8) {
-        self.mini.execute_in_mode(node, self.keyspace, request, QuorumMode::Sloppy)
+        let response =
+            self.mini.execute(node, self.keyspace, request.with_mode(QuorumMode::Sloppy));
+        let substitute_count = response.substitute_count();
+        (response, substitute_count)
     }
 
     /// Writes with a sloppy quorum, and returns the number of substitutes that counted.
@@ -92,7 +95,7 @@ fn writes_reach_two_returning_replicas_after_the_third_has_died() {
     let (replicas, others) = (it.replicas.clone(), it.others.clone());
     it.stop(&replicas[1..]);
     let strict = it.mini.execute(others[0], it.keyspace, put(&key("oak", ""), "1", Level::TWO));
-    assert!(matches!(strict, Response::Refused(RequestError::Unavailable { .. })), "{strict:?}");
+    assert!(matches!(strict, Response::Error(RequestError::Unavailable { .. })), "{strict:?}");
     let up = [replicas[0], others[0], others[1]];
     let keys: Vec<Key> = (0..30).map(|number| key(&format!("tree {number}"), "")).collect();
     for (index, key) in keys.iter().enumerate() {
@@ -188,7 +191,9 @@ fn held_write_is_not_taken_for_purged_after_its_coordinator_is_removed() {
         let oak = key("oak", "");
         match request {
             StoreRequest::Scan(..) => Some(StoreError::Failed),
-            StoreRequest::Read(_, keys) if keys.contains(oak.stored()) => Some(StoreError::Failed),
+            StoreRequest::Read(_, keys, _) if keys.contains(oak.stored()) => {
+                Some(StoreError::Failed)
+            }
             _ => None,
         }
     });
@@ -282,7 +287,7 @@ fn retried_blind_delete_replaces_an_older_held_value() {
     let Request::Write(delete) = write(vec![entry(&oak, None)], Level::Quorum, true) else {
         unreachable!()
     };
-    receipt(it.sloppy(replicas[0], Write { age_ms: Some(1), ..delete }.into()).0);
+    receipt(it.sloppy(replicas[0], delete.retried_after_ms(1).into()).0);
     it.start(&others);
     assert!(it.strict_values(others[0], &oak).is_empty());
 }
@@ -292,8 +297,8 @@ fn writes_bypass_a_replica_that_cannot_finish_its_rebuild() {
     let mut it = Fixture::new(5);
     let (replicas, others) = (it.replicas.clone(), it.others.clone());
     it.mini.failing.insert(NodeId(replicas[0]), |request| {
-        matches!(request, StoreRequest::Read(ColumnFamily::Records(_), _))
-            .then_some(StoreError::Damaged)
+        matches!(request, StoreRequest::Read(ColumnFamily::Records(_), _, _))
+            .then_some(StoreError::Corruption)
     });
     it.mini.execute(replicas[0], it.keyspace, get(&key("oak", ""), Level::ONE));
     it.mini.failing.clear();
@@ -322,9 +327,9 @@ fn full_substitutes_refuse_until_they_have_handed_back() {
     it.stop(&replicas[1..]);
     it.write(replicas[0], entry(&key("oak", ""), Some("leaf")));
     let (first, _) = it.sloppy(replicas[0], put(&key("elm", ""), "leaf", Level::TWO));
-    assert!(matches!(first, Response::Refused(RequestError::Unknown { .. })), "{first:?}");
+    assert!(matches!(first, Response::Error(RequestError::Unknown { .. })), "{first:?}");
     let (second, _) = it.sloppy(replicas[0], put(&key("ash", ""), "leaf", Level::TWO));
-    assert_eq!(second, Response::Refused(RequestError::NoSpace));
+    assert_eq!(second, Response::Error(RequestError::NoSpace));
     assert_eq!([gauge(&it.mini, HELD_RECORDS), gauge(&it.mini, HOLDS_REFUSED)], [2, 2]);
     it.start(&replicas[1..]);
     it.stop(&replicas[1..]);
@@ -334,13 +339,13 @@ fn full_substitutes_refuse_until_they_have_handed_back() {
 #[test]
 fn substitute_is_in_an_unused_rack_of_the_same_datacenter() {
     let datacenters = ["east", "east", "east", "east", "east", "west", "west"];
-    let mut mini = MiniCluster::in_datacenters(create_engine, &datacenters);
+    let mut mini = TestCluster::in_datacenters(builtin_engine, &datacenters);
     for (id, rack) in [(1, "a"), (2, "b"), (3, "a"), (4, "c"), (5, "a")] {
         let weight = if id <= 2 { 1_000_000 } else { 1 };
         mini.command(&Command::ChangeNode(Node::new(NodeId(id), weight, "east", rack)));
     }
     let factor = ReplicationFactor::PerDatacenter([("east".to_owned(), 2)].into());
-    let keyspace = mini.create_with(Settings { factor, ..MiniCluster::settings("quorum", 2, 16) });
+    let keyspace = mini.create_with(Settings { factor, ..TestCluster::settings("quorum", 2, 16) });
     let mut it = Fixture { mini, keyspace, replicas: vec![1, 2], others: Vec::new() };
     assert!((0..16).all(|id| replica_ids(&it.mini, keyspace, id).iter().all(|node| *node <= 2)));
     it.mini.advance_time(SECOND_US);
@@ -353,15 +358,15 @@ fn substitute_is_in_an_unused_rack_of_the_same_datacenter() {
 
 #[test]
 fn keyspace_default_applies_unless_the_request_is_strict_or_linearizable() {
-    let mut it = Fixture::with(MiniCluster::new(create_engine, 5), SLOPPY_QUORUM);
+    let mut it = Fixture::with(TestCluster::new(builtin_engine, 5), SLOPPY_QUORUM);
     let (replicas, node, oak) = (it.replicas.clone(), it.others[0], key("oak", ""));
     it.stop(&replicas[1..]);
     receipt(it.mini.execute(node, it.keyspace, put(&oak, "leaf", Level::Quorum)));
     for (level, mode) in
         [(Level::Quorum, QuorumMode::Strict), (Level::Linearizable, QuorumMode::Default)]
     {
-        let (response, _) = it.mini.execute_in_mode(node, it.keyspace, get(&oak, level), mode);
-        assert!(matches!(response, Response::Refused(RequestError::Unavailable { .. })));
+        let response = it.mini.execute(node, it.keyspace, get(&oak, level).with_mode(mode));
+        assert!(matches!(response, Response::Error(RequestError::Unavailable { .. })));
     }
     let message = invalid_message(it.sloppy(node, get(&oak, Level::Linearizable)).0);
     assert!(message.contains("cannot be LINEARIZABLE"), "{message}");

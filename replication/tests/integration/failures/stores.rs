@@ -1,22 +1,22 @@
-//! Stores that fail, hang, fill up or return corrupt data (`StoreError::Damaged`). `Sums` holds the
-//! Merkle leaf digests, and `Graves` the tombstone index.
+//! Stores that fail, hang, fill up or return corrupt data (`StoreError::Corruption`). `LeafDigests` holds the
+//! Merkle leaf digests, and `EngineState` the tombstone index.
 //!
-//! The tests drive a `MiniCluster`. `stop(node, loses_power, seed)` crashes a node. The last
+//! The tests drive a `TestCluster`. `stop(node, loses_power, seed)` crashes a node. The last
 //! argument of `write` is `is_synced`. `held` collects the messages sent over links that are down.
 //! `nodes` holds (node, store) pairs.
 
 use super::helpers::{all_values, gauge, get, put, receipt};
-use crate::common::{MiniCluster, entry, key, page, values, write};
+use crate::common::{TestCluster, entry, key, page, values, write};
 use treering_replication::base::ids::{KeyspaceId, NodeId};
-use treering_replication::engine::{Level, RequestError, Response};
-use treering_replication::node::create_engine;
+use treering_replication::node::builtin_engine;
 use treering_replication::quorum::metrics::TABLETS_REBUILT;
-use treering_replication::store::{ColumnFamily, StoreError, StoreRequest};
+use treering_replication::request::{Level, RequestError, Response};
+use treering_replication::storage::{ColumnFamily, StoreError, StoreRequest};
 
 #[test]
 fn rebuilding_replica_does_not_count_toward_a_quorum_delete() {
     // If only replicas without the value acknowledged the deletion, the value would reappear later.
-    let mut mini = MiniCluster::new(create_engine, 3);
+    let mut mini = TestCluster::new(builtin_engine, 3);
     let keyspace = mini.create("quorum", 3, 1);
     let tree_key = key("tree", "");
     mini.partition(&[1], &[2, 3]);
@@ -26,9 +26,9 @@ fn rebuilding_replica_does_not_count_toward_a_quorum_delete() {
     mini.failing.insert(NodeId(3), |request| {
         matches!(
             request,
-            StoreRequest::Read(ColumnFamily::Records(_), _) | StoreRequest::WriteIf { .. }
+            StoreRequest::Read(ColumnFamily::Records(_), _, _) | StoreRequest::WriteIf { .. }
         )
-        .then_some(StoreError::Damaged)
+        .then_some(StoreError::Corruption)
     });
     mini.execute(3, keyspace, get(&key("other", ""), Level::ONE));
     mini.failing.clear();
@@ -37,7 +37,7 @@ fn rebuilding_replica_does_not_count_toward_a_quorum_delete() {
     assert!(gauge(&mini, TABLETS_REBUILT) > 0);
     let delete = |level| write(vec![entry(&tree_key, None)], level, true);
     let response = mini.execute(1, keyspace, delete(Level::Quorum));
-    assert!(matches!(response, Response::Refused(_)), "{response:?}");
+    assert!(matches!(response, Response::Error(_)), "{response:?}");
     mini.cut.clear();
     mini.advance_time(20_000_000);
     receipt(mini.execute(1, keyspace, delete(Level::Quorum)));
@@ -45,10 +45,10 @@ fn rebuilding_replica_does_not_count_toward_a_quorum_delete() {
 }
 
 /// Makes one read on `node` fail as corrupt.
-fn find_corruption(mini: &mut MiniCluster, node: u64, keyspace: KeyspaceId) {
+fn find_corruption(mini: &mut TestCluster, node: u64, keyspace: KeyspaceId) {
     mini.failing.insert(NodeId(node), |request| {
-        matches!(request, StoreRequest::Read(ColumnFamily::Records(_), _))
-            .then_some(StoreError::Damaged)
+        matches!(request, StoreRequest::Read(ColumnFamily::Records(_), _, _))
+            .then_some(StoreError::Corruption)
     });
     mini.execute(node, keyspace, get(&key("other", ""), Level::ONE));
     mini.failing.clear();
@@ -56,7 +56,7 @@ fn find_corruption(mini: &mut MiniCluster, node: u64, keyspace: KeyspaceId) {
 
 #[test]
 fn corrupt_tablet_is_kept_until_its_sources_return() {
-    let mut mini = MiniCluster::new(create_engine, 3);
+    let mut mini = TestCluster::new(builtin_engine, 3);
     let (keyspace, tree_key) = (mini.create("quorum", 3, 1), key("tree", ""));
     receipt(mini.execute(1, keyspace, put(&tree_key, "oak", Level::All)));
     mini.stop(NodeId(2), false, 0);
@@ -72,7 +72,7 @@ fn corrupt_tablet_is_kept_until_its_sources_return() {
 
 #[test]
 fn corruption_on_both_replicas_does_not_drop_both() {
-    let mut mini = MiniCluster::new(create_engine, 2);
+    let mut mini = TestCluster::new(builtin_engine, 2);
     let (keyspace, tree_key) = (mini.create("quorum", 2, 1), key("tree", ""));
     receipt(mini.execute(1, keyspace, put(&tree_key, "oak", Level::All)));
     find_corruption(&mut mini, 1, keyspace);
@@ -84,11 +84,11 @@ fn corruption_on_both_replicas_does_not_drop_both() {
 
 #[test]
 fn anti_entropy_resumes_after_a_store_failure() {
-    let mut mini = MiniCluster::new(create_engine, 3);
+    let mut mini = TestCluster::new(builtin_engine, 3);
     mini.create("quorum", 3, 4);
     mini.advance_time(5_000_000);
     let fails = |request: &StoreRequest| {
-        matches!(request, StoreRequest::Scan(ColumnFamily::Graves(_), ..))
+        matches!(request, StoreRequest::Scan(ColumnFamily::EngineState(_), ..))
             .then_some(StoreError::Failed)
     };
     mini.failing = [1, 2, 3].map(|node| (NodeId(node), fails as fn(&StoreRequest) -> _)).into();
@@ -105,26 +105,26 @@ fn anti_entropy_resumes_after_a_store_failure() {
 
 #[test]
 fn failing_replicas_do_not_cause_a_retry_storm() {
-    let mut mini = MiniCluster::new(create_engine, 3);
+    let mut mini = TestCluster::new(builtin_engine, 3);
     let keyspace = mini.create("quorum", 3, 1);
     let fails = |request: &StoreRequest| {
         matches!(
             request,
-            StoreRequest::Read(ColumnFamily::Records(_), _) | StoreRequest::WriteIf { .. }
+            StoreRequest::Read(ColumnFamily::Records(_), _, _) | StoreRequest::WriteIf { .. }
         )
         .then_some(StoreError::Failed)
     };
     mini.failing = [2, 3].map(|node| (NodeId(node), fails as fn(&StoreRequest) -> _)).into();
     let count_at_start = mini.message_count;
     let response = mini.execute(1, keyspace, get(&key("tree", ""), Level::Quorum));
-    assert!(matches!(response, Response::Refused(RequestError::TimedOut { .. })), "{response:?}");
+    assert!(matches!(response, Response::Error(RequestError::TimedOut { .. })), "{response:?}");
     let count = mini.message_count - count_at_start;
     assert!(count < 1000, "{count} messages in 1 second, including heartbeats");
 }
 
 #[test]
 fn replica_with_a_hung_store_bounds_retransmitted_records() {
-    let mut mini = MiniCluster::new(create_engine, 3);
+    let mut mini = TestCluster::new(builtin_engine, 3);
     let keyspace = mini.create("quorum", 3, 1);
     mini.stuck.insert(NodeId(3), |_| true);
     for number in 0..15_000 {
@@ -144,7 +144,7 @@ fn is_sync(request: &StoreRequest) -> bool {
 #[test]
 fn quorum_read_does_not_return_an_unsynced_value() {
     for is_full in [false, true] {
-        let mut mini = MiniCluster::new(create_engine, 3);
+        let mut mini = TestCluster::new(builtin_engine, 3);
         let keyspace = mini.create("quorum", 3, 1);
         let tree_key = key("tree", "");
         receipt(mini.execute(1, keyspace, put(&tree_key, "oak", Level::All)));
@@ -170,7 +170,7 @@ fn quorum_read_does_not_return_an_unsynced_value() {
 #[test]
 fn pending_sync_does_not_block_writes_to_the_key() {
     // Otherwise a hot key would need a separate sync for each write.
-    let mut mini = MiniCluster::new(create_engine, 1);
+    let mut mini = TestCluster::new(builtin_engine, 1);
     let keyspace = mini.create("quorum", 1, 1);
     let tree_key = key("tree", "");
     mini.stuck.insert(NodeId(1), is_sync);
@@ -183,14 +183,14 @@ fn pending_sync_does_not_block_writes_to_the_key() {
 #[test]
 fn another_replica_coordinates_a_write_if_the_local_read_fails() {
     // The failed read must not leave the write in flight without a response.
-    let mut mini = MiniCluster::new(create_engine, 3);
+    let mut mini = TestCluster::new(builtin_engine, 3);
     let keyspace = mini.create("quorum", 3, 1);
     let tree_key = key("tree", "");
     receipt(mini.execute(1, keyspace, put(&tree_key, "oak", Level::All)));
     mini.failing.insert(NodeId(1), |request| {
         matches!(
             request,
-            StoreRequest::Read(ColumnFamily::Records(_), _) | StoreRequest::WriteIf { .. }
+            StoreRequest::Read(ColumnFamily::Records(_), _, _) | StoreRequest::WriteIf { .. }
         )
         .then_some(StoreError::Failed)
     });
@@ -204,16 +204,16 @@ fn another_replica_coordinates_a_write_if_the_local_read_fails() {
 fn corrupt_digests_or_tombstone_index_trigger_a_rebuild() {
     let fails: [fn(&StoreRequest) -> Option<StoreError>; 2] = [
         |request| {
-            matches!(request, StoreRequest::Scan(ColumnFamily::Graves(_), ..))
-                .then_some(StoreError::Damaged)
+            matches!(request, StoreRequest::Scan(ColumnFamily::EngineState(_), ..))
+                .then_some(StoreError::Corruption)
         },
         |request| {
-            matches!(request, StoreRequest::Scan(ColumnFamily::Sums(_), ..))
-                .then_some(StoreError::Damaged)
+            matches!(request, StoreRequest::Scan(ColumnFamily::LeafDigests(_), ..))
+                .then_some(StoreError::Corruption)
         },
     ];
     for fails in fails {
-        let mut mini = MiniCluster::new(create_engine, 3);
+        let mut mini = TestCluster::new(builtin_engine, 3);
         let keyspace = mini.create("quorum", 3, 1);
         let tree_key = key("tree", "");
         receipt(mini.execute(1, keyspace, put(&tree_key, "oak", Level::All)));
@@ -228,7 +228,7 @@ fn corrupt_digests_or_tombstone_index_trigger_a_rebuild() {
 
 #[test]
 fn node_with_a_full_disk_serves_reads_and_forwards_writes() {
-    let mut mini = MiniCluster::new(create_engine, 3);
+    let mut mini = TestCluster::new(builtin_engine, 3);
     let keyspace = mini.create("quorum", 3, 1);
     let tree_key = key("tree", "");
     receipt(mini.execute(1, keyspace, put(&tree_key, "oak", Level::All)));
@@ -247,7 +247,7 @@ fn node_with_a_full_disk_serves_reads_and_forwards_writes() {
 
 #[test]
 fn failed_store_read_at_startup_is_retried() {
-    let mut mini = MiniCluster::new(create_engine, 1);
+    let mut mini = TestCluster::new(builtin_engine, 1);
     let keyspace = mini.create("quorum", 1, 1);
     let tree_key = key("tree", "");
     receipt(mini.execute(1, keyspace, put(&tree_key, "oak", Level::ONE)));
@@ -260,7 +260,7 @@ fn failed_store_read_at_startup_is_retried() {
     mini.start(NodeId(1));
     mini.advance_time(1_000_000);
     let response = mini.execute(1, keyspace, get(&tree_key, Level::ONE));
-    assert!(matches!(response, Response::Refused(RequestError::Overloaded { .. })), "{response:?}");
+    assert!(matches!(response, Response::Error(RequestError::Overloaded { .. })), "{response:?}");
     mini.failing.clear();
     mini.advance_time(1_000_000);
     assert_eq!(all_values(mini.execute(1, keyspace, get(&tree_key, Level::ONE))), ["oak"]);

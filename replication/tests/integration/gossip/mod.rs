@@ -12,10 +12,10 @@ use crate::common;
 use network::{Network, SECOND_US, Traffic};
 use treering_replication::base::ids::NodeId;
 use treering_replication::cluster::Command;
-use treering_replication::engine::{Level, Response};
 use treering_replication::membership::NodeLoad;
-use treering_replication::node::Event;
-use treering_replication::sim::MiniCluster;
+use treering_replication::node::Input;
+use treering_replication::request::{Level, Response};
+use treering_replication::sim::TestCluster;
 
 fn load(cpu_permille: u32) -> NodeLoad {
     let mut load = NodeLoad::default();
@@ -208,10 +208,10 @@ fn metadata_changes_travel_as_deltas() {
     let mut network = Network::start(12, 5);
     let state_bytes = network.cluster.encode().len();
     let change = |network: &mut Network, name: &str, receiver: u64| {
-        let mut settings = MiniCluster::settings("quorum", 3, 1);
+        let mut settings = TestCluster::settings("quorum", 3, 1);
         settings.name = name.to_owned();
         network.cluster.apply(&Command::CreateKeyspace(settings)).unwrap();
-        network.step(NodeId(receiver), Event::Cluster(network.cluster.clone()));
+        network.step(NodeId(receiver), Input::Cluster(network.cluster.clone()));
     };
     let spread = |network: &mut Network| {
         network.traffic.clear();
@@ -232,7 +232,7 @@ fn metadata_changes_travel_as_deltas() {
     network.run_until(|it| it.running().skip(1).all(|node| *node.cluster() == it.cluster));
     let report = Command::Adopted { node: NodeId(3), epoch: network.cluster.epoch() };
     network.cluster.apply(&report).unwrap();
-    network.step(NodeId(1), Event::Cluster(network.cluster.clone()));
+    network.step(NodeId(1), Input::Cluster(network.cluster.clone()));
     change(&mut network, "fifth", 1);
     network.cut.clear();
     assert!(spread(&mut network) >= state_bytes);

@@ -4,10 +4,11 @@ use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 use treering_replication::base::ids::{KeyspaceId, NodeId};
 use treering_replication::cluster::{Cluster, Command};
-use treering_replication::engine::{Action, Now, Request, RequestId, Response};
-use treering_replication::node::{Event, Node, create_engine};
-use treering_replication::sim::{MemoryStores, MiniCluster, SimRandom, Stores};
-use treering_replication::store::Store;
+use treering_replication::node::{Input, Node, builtin_engine};
+use treering_replication::protocol::{Now, Output, RequestId};
+use treering_replication::request::{Request, Response};
+use treering_replication::sim::{MemoryStores, NodeStores, SimRandom, TestCluster};
+use treering_replication::storage::Store;
 
 pub(crate) const SECOND_US: u64 = 1_000_000;
 pub(crate) const KEYSPACE: KeyspaceId = KeyspaceId(1);
@@ -25,7 +26,7 @@ pub(crate) struct Traffic {
 struct Process {
     node: Node,
     store: Box<dyn Store>,
-    /// The time of the earliest `Event::Time` in the queue.
+    /// The time of the earliest `Input::Time` in the queue.
     alarm_us: u64,
 }
 
@@ -40,7 +41,7 @@ pub(crate) struct Network {
     processes: BTreeMap<NodeId, Process>,
     stores: MemoryStores,
     /// The pending events, by time and then by order of insertion.
-    queue: BTreeMap<(u64, u64), (NodeId, Event)>,
+    queue: BTreeMap<(u64, u64), (NodeId, Input)>,
     event_count: u64,
     response: Option<Response>,
     random: SimRandom,
@@ -54,7 +55,7 @@ impl Network {
             let (datacenter, rack) = ("east".to_owned(), format!("rack{}", index % 3));
             cluster.apply(&Command::AddNode { weight: 100, datacenter, rack }).unwrap();
         }
-        let settings = MiniCluster::settings("quorum", 3, TABLET_COUNT);
+        let settings = TestCluster::settings("quorum", 3, TABLET_COUNT);
         cluster.apply(&Command::CreateKeyspace(settings)).unwrap();
         let mut network = Network {
             cluster,
@@ -91,19 +92,19 @@ impl Network {
     }
 
     pub(crate) fn start_node(&mut self, id: NodeId) {
-        let node = Node::new(id, self.random.next_u64(), create_engine);
-        let store = self.stores.open(id);
+        let node = Node::with_engines(id, self.random.next_u64(), builtin_engine);
+        let store = self.stores.open_store(id);
         self.processes.insert(id, Process { node, store, alarm_us: u64::MAX });
-        self.step(id, Event::Cluster(self.cluster.clone()));
+        self.step(id, Input::Cluster(self.cluster.clone()));
     }
 
     pub(crate) fn kill(&mut self, id: NodeId) {
         self.processes.remove(&id);
-        self.stores.crash(id, false, 0);
+        self.stores.crash_node(id, false, 0);
     }
 
     pub(crate) fn execute(&mut self, id: NodeId, request: Request) -> Response {
-        self.step(id, Event::Request { id: RequestId(self.now_us), keyspace: KEYSPACE, request });
+        self.step(id, Input::Request { id: RequestId(self.now_us), keyspace: KEYSPACE, request });
         while self.response.is_none() {
             self.run_for(100);
         }
@@ -130,26 +131,27 @@ impl Network {
         self.now_us = end_us;
     }
 
-    pub(crate) fn step(&mut self, id: NodeId, event: Event) {
+    pub(crate) fn step(&mut self, id: NodeId, event: Input) {
         let offset_us = self.clock_offsets_us.get(&id).copied().unwrap_or(0);
         let now = Now { steady_us: self.now_us, wall_us: WALL_US + self.now_us + offset_us };
         let Some(process) = self.processes.get_mut(&id) else { return };
-        let actions = process.node.step(now, event);
+        let mut outputs = Vec::new();
+        process.node.process(now, [event], &mut outputs);
         let next_us = process.node.next_us().unwrap_or(u64::MAX);
         if next_us < process.alarm_us || process.alarm_us <= self.now_us {
             process.alarm_us = next_us;
-            self.schedule(next_us, id, Event::Time);
+            self.schedule(next_us, id, Input::Time);
         }
-        for action in actions {
-            match action {
-                Action::Send { to, message } => self.send(id, to, message),
-                Action::Store { ticket, call } => {
-                    let reply = self.processes[&id].store.carry_out(&call);
-                    self.schedule(self.now_us + 20, id, Event::Stored { ticket, reply });
+        for output in outputs {
+            match output {
+                Output::Send { to, message } => self.send(id, to, message),
+                Output::Store { ticket, request: call } => {
+                    let reply = self.processes[&id].store.execute(&call);
+                    self.schedule(self.now_us + 20, id, Input::Stored { ticket, result: reply });
                 }
-                Action::Answer { answer, .. } => self.response = Some(answer),
+                Output::Respond { response, .. } => self.response = Some(response),
                 // The metadata log is unreachable.
-                Action::Propose(_) => {}
+                _ => {}
             }
         }
     }
@@ -161,11 +163,11 @@ impl Network {
         traffic.largest_bytes = traffic.largest_bytes.max(message.len());
         if !self.cut.contains(&(from, to)) && !self.random.per_mille(self.lost_per_mille) {
             let latency_us = 200 + self.random.below(2000);
-            self.schedule(self.now_us + latency_us, to, Event::Message { from, message });
+            self.schedule(self.now_us + latency_us, to, Input::Message { from, message });
         }
     }
 
-    fn schedule(&mut self, time_us: u64, id: NodeId, event: Event) {
+    fn schedule(&mut self, time_us: u64, id: NodeId, event: Input) {
         self.event_count += 1;
         self.queue.insert((time_us, self.event_count), (id, event));
     }

@@ -1,14 +1,15 @@
 //! Corrupt blocks, which a server reports every second until range deletes cover them.
 
 use super::fixture::{Fixture, SECOND_US, oak, put_step, steps};
-use crate::common::{MiniCluster, key, set_weight};
+use crate::common::{TestCluster, key, set_weight};
 use std::cell::RefCell;
 use std::rc::Rc;
 use treering_replication::base::ids::NodeId;
 use treering_replication::cluster::RAFT;
-use treering_replication::engine::OrderedRequest;
-use treering_replication::node::create_engine;
-use treering_replication::store::{
+use treering_replication::node::Input;
+use treering_replication::node::builtin_engine;
+use treering_replication::request::Request;
+use treering_replication::storage::{
     Change, ColumnFamily, Span, Store, StoreError, StoreRequest, StoreResponse,
 };
 
@@ -18,14 +19,14 @@ type Deletes = Rc<RefCell<Vec<(ColumnFamily, Span)>>>;
 struct Recorder(Box<dyn Store>, Deletes);
 
 impl Store for Recorder {
-    fn carry_out(&self, request: &StoreRequest) -> Result<StoreResponse, StoreError> {
+    fn execute(&self, request: &StoreRequest) -> Result<StoreResponse, StoreError> {
         if let StoreRequest::Write { changes, .. } = request {
             self.1.borrow_mut().extend(changes.iter().filter_map(|change| match change {
                 Change::DeleteSpan(family, span) => Some((*family, span.clone())),
                 _ => None,
             }));
         }
-        self.0.carry_out(request)
+        self.0.execute(request)
     }
 }
 
@@ -33,8 +34,7 @@ impl Store for Recorder {
 fn report(it: &mut Fixture, node: u64, family: ColumnFamily) -> Span {
     let prefix_bytes = if matches!(family, ColumnFamily::Records(_)) { 8 } else { 4 };
     let span = Span { start: vec![0; prefix_bytes].into(), end: None };
-    let responses =
-        it.step(node, |node, now, actions| node.report_corruption(now, family, &span, actions));
+    let responses = it.step(node, Input::Corruption { family, span });
     it.deliver(node, responses);
     span
 }
@@ -58,8 +58,8 @@ fn assert_deleted(it: &mut Fixture, node: u64, family: ColumnFamily) {
 
 #[test]
 fn block_across_held_and_absent_tablets_is_deleted_with_one_snapshot_each() {
-    for family in [ColumnFamily::Records, ColumnFamily::engine_state] {
-        let mut it = Fixture::with(MiniCluster::new(create_engine, 5), RAFT, 3, 8);
+    for family in [ColumnFamily::Records, ColumnFamily::EngineState] {
+        let mut it = Fixture::with(TestCluster::new(builtin_engine, 5), RAFT, 3, 8);
         for number in 0..40 {
             it.put(1, &key(&number.to_string(), ""), "leaf").unwrap();
         }
@@ -80,7 +80,7 @@ fn block_across_held_and_absent_tablets_is_deleted_with_one_snapshot_each() {
 #[test]
 fn repair_keeps_the_marker_of_a_retired_replica() {
     let mut it = Fixture::new(4);
-    let (node, family) = (it.replicas()[0], ColumnFamily::engine_state(it.keyspace));
+    let (node, family) = (it.replicas()[0], ColumnFamily::EngineState(it.keyspace));
     set_weight(&mut it.mini, node, 0);
     it.settle();
     let marker = it.stored(node, family);
@@ -93,7 +93,7 @@ fn repair_keeps_the_marker_of_a_retired_replica() {
 fn repair_keeps_the_entries_after_the_snapshot() {
     let mut it = Fixture::new(3);
     let [leader, damaged, other] = it.replicas()[..] else { unreachable!() };
-    let family = ColumnFamily::engine_state(it.keyspace);
+    let family = ColumnFamily::EngineState(it.keyspace);
     // A repair requires a recent response from the other follower.
     it.put(leader, &oak(), "bud").unwrap();
     it.mini.advance_time(200_000);
@@ -102,8 +102,8 @@ fn repair_keeps_the_entries_after_the_snapshot() {
         let is_sync = |it: &_| matches!(it, StoreRequest::Write { is_synced: true, .. });
         it.mini.stuck.insert(NodeId(node), is_sync);
     }
-    let write = OrderedRequest::Transaction(steps([put_step(&oak(), "leaf")]));
-    it.mini.submit_ordered(leader, it.keyspace, write);
+    let write = Request::Transaction(steps([put_step(&oak(), "leaf")]));
+    it.mini.submit(leader, it.keyspace, write);
     let has_entry = |it: &Fixture| {
         it.stored(damaged, family).iter().any(|it| it.1.windows(4).any(|it| it == b"leaf"))
     };

@@ -1,20 +1,22 @@
-//! A `MiniCluster` with one keyspace, and helpers to use and inspect it.
+//! A `TestCluster` with one keyspace, and helpers to use and inspect it.
 
-use crate::common::{MiniCluster, key};
+use crate::common::{TestCluster, key};
 use bytes::Bytes;
 use treering_replication::base::ids::{KeyspaceId, NodeId, TabletId};
 use treering_replication::cluster::{Command, RAFT};
-use treering_replication::engine::{
-    Level, OrderedRequest, OrderedResponse, Read, RequestError, Step, Transaction,
-    TransactionResult, Verdict, Version,
+use treering_replication::node::builtin_engine;
+use treering_replication::request::{
+    Level, Read, Request, RequestError, Response, Step, Transaction, TransactionResult, Verdict,
+    Version,
 };
-use treering_replication::node::create_engine;
-use treering_replication::store::{ColumnFamily, Key, Span, StoreRequest, StoreResponse};
+use treering_replication::storage::{
+    ColumnFamily, Key, PageLimits, Span, StoreRequest, StoreResponse,
+};
 
 pub(crate) const SECOND_US: u64 = 1_000_000;
 
 pub(crate) struct Fixture {
-    pub(crate) mini: MiniCluster,
+    pub(crate) mini: TestCluster,
     pub(crate) keyspace: KeyspaceId,
 }
 
@@ -37,10 +39,10 @@ pub(crate) fn steps(steps: impl Into<Vec<Step>>) -> Transaction {
 impl Fixture {
     /// Starts a cluster with a Raft keyspace of one tablet and 3 replicas.
     pub(crate) fn new(node_count: u64) -> Fixture {
-        Fixture::with(MiniCluster::new(create_engine, node_count), RAFT, 3, 1)
+        Fixture::with(TestCluster::new(builtin_engine, node_count), RAFT, 3, 1)
     }
 
-    pub(crate) fn with(mut mini: MiniCluster, engine: &str, factor: u16, tablets: u32) -> Fixture {
+    pub(crate) fn with(mut mini: TestCluster, engine: &str, factor: u16, tablets: u32) -> Fixture {
         let keyspace = mini.create(engine, factor, tablets);
         mini.advance_time(3 * SECOND_US);
         Fixture { mini, keyspace }
@@ -94,8 +96,8 @@ impl Fixture {
         self.mini.advance_time(5 * SECOND_US);
     }
 
-    pub(crate) fn execute(&mut self, node: u64, request: OrderedRequest) -> OrderedResponse {
-        self.mini.execute_ordered(node, self.keyspace, request)
+    pub(crate) fn execute(&mut self, node: u64, request: Request) -> Response {
+        self.mini.execute(node, self.keyspace, request)
     }
 
     pub(crate) fn transact(
@@ -103,9 +105,9 @@ impl Fixture {
         node: u64,
         transaction: Transaction,
     ) -> Result<TransactionResult, RequestError> {
-        match self.execute(node, OrderedRequest::Transaction(transaction)) {
-            OrderedResponse::Transaction(result) => Ok(result),
-            OrderedResponse::Refused(error) => Err(error),
+        match self.execute(node, Request::Transaction(transaction)) {
+            Response::Transaction(result) => Ok(result),
+            Response::Error(error) => Err(error),
             other => panic!("expected the result of a transaction, got {other:?}"),
         }
     }
@@ -130,11 +132,12 @@ impl Fixture {
         (level, min_version): (Level, Version),
     ) -> Result<(Option<String>, Version), RequestError> {
         let read = Read::keys(vec![key.clone()], level);
-        match self.execute(node, OrderedRequest::Read { read, min_version }) {
-            OrderedResponse::Read { page, version } => {
+        match self.execute(node, read.in_session(min_version).into()) {
+            Response::Read(page) => {
+                let version = page.version.unwrap();
                 Ok((crate::common::values(&page)[0].map(str::to_owned), version))
             }
-            OrderedResponse::Refused(error) => Err(error),
+            Response::Error(error) => Err(error),
             other => panic!("expected a page, got {other:?}"),
         }
     }
@@ -156,9 +159,12 @@ impl Fixture {
     }
 
     pub(crate) fn stored(&self, node: u64, family: ColumnFamily) -> Vec<(Bytes, Bytes)> {
-        let request =
-            StoreRequest::Scan(family, Span { start: Bytes::new(), end: None }, usize::MAX);
-        match self.mini.nodes[&NodeId(node)].1.carry_out(&request) {
+        let request = StoreRequest::Scan(
+            family,
+            Span { start: Bytes::new(), end: None },
+            PageLimits::UNLIMITED,
+        );
+        match self.mini.nodes[&NodeId(node)].1.execute(&request) {
             Ok(StoreResponse::Page { entries, .. }) => entries,
             other => panic!("expected a page, got {other:?}"),
         }

@@ -1,16 +1,16 @@
 //! Invalid requests and corrupt peer messages. A node must refuse or drop them and keep running.
 
 use super::fixture::{Fixture, increment_step, oak, put_step, steps};
-use crate::common::{MiniCluster, entry, invalid_message, key, write};
+use crate::common::{TestCluster, entry, invalid_message, key, write};
 use bytes::Bytes;
 use treering_replication::cluster::RAFT;
-use treering_replication::engine::{
-    ChangesRequest, ENTRY_COUNT_MAX, Entry, Level, OrderedRequest, QuorumMode, Read, Step,
+use treering_replication::node::builtin_engine;
+use treering_replication::request::{
+    ChangesRequest, ENTRY_COUNT_MAX, Entry, Level, QuorumMode, Read, Request, Step,
     VALUE_BYTES_MAX, Version,
 };
-use treering_replication::node::create_engine;
 use treering_replication::sim::{Sent, SimRandom};
-use treering_replication::store::Span;
+use treering_replication::storage::Span;
 use treering_replication::version::CausalContext;
 
 /// The epoch, and the keyspace, which is 0 for messages that are not for an engine.
@@ -45,7 +45,7 @@ fn features_of_quorum_keyspaces_are_refused() {
         (plain, Level::Quorum, QuorumMode::Sloppy),
     ] {
         let request = write(vec![entry], level, true);
-        invalid_message(it.mini.execute_in_mode(1, it.keyspace, request, mode).0);
+        invalid_message(it.mini.execute(1, it.keyspace, request.with_mode(mode)));
     }
     assert_eq!(it.get(1, &oak()), None);
 }
@@ -53,7 +53,7 @@ fn features_of_quorum_keyspaces_are_refused() {
 #[test]
 fn other_engines_refuse_transactions_and_name_raft() {
     for (engine, factor) in [("quorum", 3), ("local", 1)] {
-        let mut it = Fixture::with(MiniCluster::new(create_engine, 3), engine, factor, 1);
+        let mut it = Fixture::with(TestCluster::new(builtin_engine, 3), engine, factor, 1);
         let message = it.put(1, &oak(), "leaf").unwrap_err().to_string();
         assert!(message.contains("--engine raft"), "{message}");
     }
@@ -62,18 +62,18 @@ fn other_engines_refuse_transactions_and_name_raft() {
 /// Runs requests of every kind with all messages held back. Delivers the copies that `corrupt`
 /// makes of each message, and then the message itself.
 fn run_with_corruption(mut corrupt: impl FnMut(&Bytes) -> Vec<Bytes>) -> Fixture {
-    let mut it = Fixture::with(MiniCluster::new(create_engine, 4), RAFT, 3, 2);
+    let mut it = Fixture::with(TestCluster::new(builtin_engine, 4), RAFT, 3, 2);
     (1..=4).for_each(|node| it.mini.partition(&[node], &it.others(&[node])));
     for step in 0..120 {
         let request = match step % 3 {
-            0 => OrderedRequest::Transaction(steps([increment_step(&oak(), 1)])),
-            1 => OrderedRequest::Changes(ChangesRequest::new(Span::partition(b"tree"), None)),
+            0 => Request::Transaction(steps([increment_step(&oak(), 1)])),
+            1 => Request::Changes(ChangesRequest::new(Span::partition(b"tree"), None)),
             _ => {
                 let read = Read::keys(vec![oak()], Level::Linearizable);
-                OrderedRequest::Read { read, min_version: Version(0) }
+                Request::Read(read.in_session(Version(0)))
             }
         };
-        it.mini.submit_ordered(1 + step % 4, it.keyspace, request);
+        it.mini.submit(1 + step % 4, it.keyspace, request);
         if step == 40 {
             // A move adds snapshots, membership changes and an election.
             let leader = it.replicas()[0];

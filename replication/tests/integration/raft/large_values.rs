@@ -1,7 +1,7 @@
 //! How much of its large values a replica loads from the LSM engine.
 
 use super::fixture::{Fixture, oak, put_step, steps};
-use crate::common::{MiniCluster, key};
+use crate::common::{TestCluster, key};
 use bytes::Bytes;
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -10,11 +10,11 @@ use tempfile::TempDir;
 use treering_lsm::{Db, Options};
 use treering_replication::base::ids::NodeId;
 use treering_replication::cluster::RAFT;
-use treering_replication::engine::{
-    Condition, Expectation, OrderedRequest, OrderedResponse, Step, Transaction, Verdict,
+use treering_replication::node::{Node, builtin_engine};
+use treering_replication::request::{
+    Condition, Expectation, Request, Response, Step, Transaction, Verdict,
 };
-use treering_replication::node::{Node, create_engine};
-use treering_replication::store::{
+use treering_replication::storage::{
     ColumnFamily, Key, LsmStore, Progress, RECORD_HEAD_BYTES, Store, StoreError, StoreRequest,
     StoreResponse, record_options,
 };
@@ -26,13 +26,13 @@ type ReadSizes = Rc<RefCell<Vec<usize>>>;
 struct Meter(LsmStore, ReadSizes);
 
 impl Store for Meter {
-    fn carry_out(&self, request: &StoreRequest) -> Result<StoreResponse, StoreError> {
-        let (StoreRequest::Read(ColumnFamily::Records(_), _) | StoreRequest::WriteIf { .. }) =
+    fn execute(&self, request: &StoreRequest) -> Result<StoreResponse, StoreError> {
+        let (StoreRequest::Read(ColumnFamily::Records(_), _, _) | StoreRequest::WriteIf { .. }) =
             request
         else {
-            return self.0.carry_out(request);
+            return self.0.execute(request);
         };
-        let response = match self.0.begin(request) {
+        let response = match self.0.start(request) {
             Progress::Done(response) => response,
             Progress::Reading(mut read) => loop {
                 match read.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
@@ -55,8 +55,8 @@ fn start(head_bytes: u16) -> (TempDir, Db, Fixture, ReadSizes) {
     (options.memory_limit, records.blob_inline_bytes) = (32 << 20, head_bytes);
     let db = Db::open(directory.path(), options).unwrap();
     let store = Box::new(Meter(LsmStore::new(db.clone(), records), sizes.clone()));
-    let mut mini = MiniCluster::new(create_engine, 1);
-    mini.nodes.insert(NodeId(1), (Node::new(NodeId(1), 1, create_engine), store));
+    let mut mini = TestCluster::new(builtin_engine, 1);
+    mini.nodes.insert(NodeId(1), (Node::with_engines(NodeId(1), 1, builtin_engine), store));
     (directory, db, Fixture::with(mini, RAFT, 1, 1), sizes)
 }
 
@@ -94,13 +94,13 @@ fn transactions_load_a_bounded_size_in_one_read() {
     assert_eq!(sizes.take().len(), 1);
 
     // These 2 transactions share a batch, and exceed the limit only together.
-    let write = |rows| OrderedRequest::Transaction(if_present(rows, Step::Delete(oak())));
+    let write = |rows| Request::Transaction(if_present(rows, Step::Delete(oak())));
     let delayed = it.submit_with_slow_store(1, write(0..0));
-    let ids = [0..30, 30..60].map(|rows| it.mini.submit_ordered(1, it.keyspace, write(rows)));
+    let ids = [0..30, 30..60].map(|rows| it.mini.submit(1, it.keyspace, write(rows)));
     it.deliver(1, delayed);
     for id in ids {
-        let response = it.mini.wait_ordered(id);
-        assert!(matches!(response, OrderedResponse::Transaction(it) if it.verdict == committed));
+        let response = it.mini.wait(id);
+        assert!(matches!(response, Response::Transaction(it) if it.verdict == committed));
     }
     assert_eq!(Vec::from_iter(sizes.take().iter().map(|bytes| bytes >> 20)), [47, 30]);
 }

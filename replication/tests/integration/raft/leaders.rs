@@ -1,14 +1,14 @@
 //! The placement of leaders, failover, and the cost of idle groups.
 
 use super::fixture::{Fixture, SECOND_US, put_step, steps};
-use crate::common::{MiniCluster, key};
+use crate::common::{TestCluster, key};
 use treering_replication::base::ids::NodeId;
 use treering_replication::cluster::RAFT;
-use treering_replication::engine::{OrderedRequest, OrderedResponse};
-use treering_replication::node::create_engine;
+use treering_replication::node::builtin_engine;
+use treering_replication::request::{Request, Response};
 
 fn cluster(node_count: u64, tablets: u32) -> Fixture {
-    Fixture::with(MiniCluster::new(create_engine, node_count), RAFT, 3, tablets)
+    Fixture::with(TestCluster::new(builtin_engine, node_count), RAFT, 3, tablets)
 }
 
 fn leader_counts(it: &Fixture) -> Vec<u64> {
@@ -38,14 +38,14 @@ fn all_tablets_accept_writes_within_3_seconds_of_a_crash() {
         let mut remaining = keys;
         while !remaining.is_empty() {
             let submit = |key| {
-                let request = OrderedRequest::Transaction(steps([put_step(key, "new")]));
-                it.mini.submit_ordered(node, it.keyspace, request)
+                let request = Request::Transaction(steps([put_step(key, "new")]));
+                it.mini.submit(node, it.keyspace, request)
             };
             let mut ids = remaining.iter().map(submit).collect::<Vec<_>>().into_iter();
             it.mini.advance_time(100_000);
             remaining.retain(|_| {
-                let response = it.mini.take_ordered_response(ids.next().unwrap());
-                !matches!(response, Some(OrderedResponse::Transaction(_)))
+                let response = it.mini.take_response(ids.next().unwrap());
+                !matches!(response, Some(Response::Transaction(_)))
             });
             assert!(it.mini.now_us <= crash_us + 3 * SECOND_US, "{} keys wait", remaining.len());
         }

@@ -1,4 +1,4 @@
-//! Scripted tests of the Raft engine on a `MiniCluster`. `simulation.rs` has the randomized ones.
+//! Scripted tests of the Raft engine on a `TestCluster`. `simulation.rs` has the randomized ones.
 
 mod corruption;
 mod driver;

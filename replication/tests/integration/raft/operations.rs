@@ -1,17 +1,17 @@
 //! Verdicts, retries, expiry, watches, snapshots and dropped keyspaces.
 
 use super::fixture::{Fixture, SECOND_US, increment_step, oak, put_step, steps};
-use crate::common::{MiniCluster, key};
+use crate::common::{TestCluster, key};
 use bytes::Bytes;
 use treering_replication::base::ids::NodeId;
 use treering_replication::cluster::{Command, RAFT, RETRY_MS};
-use treering_replication::engine::{
-    ChangePage, ChangesRequest, Condition, Engine, Expectation, Level, OrderedRequest,
-    OrderedResponse, RequestError, Step, Transaction, VALUE_BYTES_MAX, Verdict, Version,
-    VersionedValue,
-};
+use treering_replication::protocol::Engine;
 use treering_replication::raft::{Raft, RaftLimits};
-use treering_replication::store::{ColumnFamily, Span};
+use treering_replication::request::{
+    ChangePage, ChangesRequest, Condition, Expectation, Level, Request, RequestError, Response,
+    Step, Transaction, VALUE_BYTES_MAX, Verdict, Version, VersionedValue,
+};
+use treering_replication::storage::{ColumnFamily, Span};
 use treering_replication::version::OperationId;
 
 fn with_short_log(_: &str) -> Option<Box<dyn Engine + Send>> {
@@ -19,12 +19,12 @@ fn with_short_log(_: &str) -> Option<Box<dyn Engine + Send>> {
     Some(Box::new(Raft::with_limits(limits)))
 }
 
-fn watch(after: Option<Version>) -> OrderedRequest {
-    OrderedRequest::Changes(ChangesRequest::new(Span::partition(b"tree"), after))
+fn watch(after: Option<Version>) -> Request {
+    Request::Changes(ChangesRequest::new(Span::partition(b"tree"), after))
 }
 
-fn changes(response: OrderedResponse) -> ChangePage {
-    let OrderedResponse::Changes(page) = response else { panic!("no changes: {response:?}") };
+fn changes(response: Response) -> ChangePage {
+    let Response::Changes(page) = response else { panic!("no changes: {response:?}") };
     page
 }
 
@@ -126,17 +126,17 @@ fn watch_waits_for_the_next_change_in_its_range() {
     it.put(1, &oak(), "before").unwrap();
     let start = changes(it.execute(node, watch(None)));
     assert_eq!(start.changes, []);
-    let id = it.mini.submit_ordered(node, it.keyspace, watch(Some(start.version)));
+    let id = it.mini.submit(node, it.keyspace, watch(Some(start.version)));
     it.put(1, &key("other", ""), "unrelated").unwrap();
     let (version, written_us) = (it.put(1, &oak(), "after").unwrap(), it.mini.now_us);
-    let page = changes(it.mini.wait_ordered(id));
+    let page = changes(it.mini.wait(id));
     assert_eq!(page.changes.iter().map(|it| it.version).collect::<Vec<_>>(), [version]);
     assert!(it.mini.now_us < written_us + 200_000);
 }
 
 #[test]
 fn truncated_log_gives_a_replica_a_snapshot_and_a_watch_a_gap() {
-    let mut it = Fixture::with(MiniCluster::new(with_short_log, 3), RAFT, 3, 1);
+    let mut it = Fixture::with(TestCluster::new(with_short_log, 3), RAFT, 3, 1);
     let [leader, _, lagging] = it.replicas()[..] else { unreachable!() };
     let first = it.put(leader, &oak(), "leaf").unwrap();
     it.mini.stop(NodeId(lagging), false, 0);
@@ -149,7 +149,7 @@ fn truncated_log_gives_a_replica_a_snapshot_and_a_watch_a_gap() {
     it.wait_until(|it| it.records(lagging) == it.records(leader));
     assert!(it.gauge("raft snapshots") > 0);
     let response = it.execute(leader, watch(Some(first)));
-    let OrderedResponse::Gap { oldest } = response else { panic!("no gap: {response:?}") };
+    let Response::Gap { oldest } = response else { panic!("no gap: {response:?}") };
     changes(it.execute(leader, watch(Some(oldest))));
 }
 
@@ -159,23 +159,23 @@ fn dropping_the_keyspace_ends_its_requests_and_deletes_its_data() {
     let version = it.put(1, &oak(), "leaf").unwrap();
     it.mini.partition(&[1], &[2, 3]);
     it.mini.partition(&[2], &[3]);
-    let write = OrderedRequest::Transaction(steps([put_step(&oak(), "bud")]));
+    let write = Request::Transaction(steps([put_step(&oak(), "bud")]));
     let mut ids = Vec::new();
     for node in 1..=3 {
         for request in [write.clone(), watch(Some(version))] {
-            ids.push(it.mini.submit_ordered(node, it.keyspace, request));
+            ids.push(it.mini.submit(node, it.keyspace, request));
         }
     }
     it.mini.command(&Command::DropKeyspace(it.keyspace));
     it.mini.broadcast_state();
     for id in ids {
-        let response = it.mini.take_ordered_response(id);
-        assert!(matches!(response, Some(OrderedResponse::Refused(_))), "{response:?}");
+        let response = it.mini.take_response(id);
+        assert!(matches!(response, Some(Response::Error(_))), "{response:?}");
     }
     it.heal();
     for node in 1..=3 {
         assert_eq!(it.records(node), []);
-        assert_eq!(it.stored(node, ColumnFamily::engine_state(it.keyspace)), []);
+        assert_eq!(it.stored(node, ColumnFamily::EngineState(it.keyspace)), []);
     }
 }
 

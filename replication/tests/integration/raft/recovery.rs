@@ -1,10 +1,10 @@
 //! Groups whose voters have been removed from the cluster.
 
 use super::fixture::{Fixture, SECOND_US, oak};
-use crate::common::{MiniCluster, key, set_weight};
+use crate::common::{TestCluster, key, set_weight};
 use treering_replication::base::ids::{NodeId, TabletId};
 use treering_replication::cluster::{Phase, RAFT, Tablet};
-use treering_replication::node::create_engine;
+use treering_replication::node::builtin_engine;
 
 fn tablet(it: &Fixture) -> &Tablet {
     it.mini.cluster.keyspace(it.keyspace).unwrap().tablet(TabletId(0))
@@ -52,7 +52,7 @@ fn only_survivor_takes_over_once_the_majority_is_removed() {
 #[test]
 fn survivor_with_the_most_recent_data_wins() {
     for (current, lagging) in [(3, 4), (4, 3)] {
-        let mut it = Fixture::with(MiniCluster::new(create_engine, 8), RAFT, 5, 1);
+        let mut it = Fixture::with(TestCluster::new(builtin_engine, 8), RAFT, 5, 1);
         let replicas = it.replicas();
         it.put(replicas[0], &oak(), "old").unwrap();
         it.isolate(&[replicas[lagging]]);

@@ -2,12 +2,12 @@
 
 use super::driver::SLOW_REQUEST;
 use super::fixture::{Fixture, SECOND_US, oak, put_step, steps};
-use crate::common::{MiniCluster, key, values};
+use crate::common::{TestCluster, key, values};
 use treering_replication::base::ids::NodeId;
 use treering_replication::cluster::RAFT;
-use treering_replication::engine::{Level, OrderedRequest, OrderedResponse, Read, Step, Version};
-use treering_replication::node::create_engine;
-use treering_replication::store::{Change, ColumnFamily, StoreError, StoreRequest};
+use treering_replication::node::builtin_engine;
+use treering_replication::request::{Level, Read, Request, Response, Step, Version};
+use treering_replication::storage::{Change, ColumnFamily, StoreError, StoreRequest};
 
 fn fail_record_writes(request: &StoreRequest) -> Option<StoreError> {
     let StoreRequest::Write { changes, .. } = request else { return None };
@@ -18,22 +18,23 @@ fn fail_record_writes(request: &StoreRequest) -> Option<StoreError> {
 #[test]
 fn read_that_outlasts_a_failed_write_reports_the_version_of_its_data() {
     for (factor, level) in [(3, Level::ONE), (1, Level::Linearizable)] {
-        let mut it = Fixture::with(MiniCluster::new(create_engine, 3), RAFT, factor, 1);
+        let mut it = Fixture::with(TestCluster::new(builtin_engine, 3), RAFT, factor, 1);
         let node = *it.replicas().last().unwrap();
         let old_version = it.put(node, &oak(), "old").unwrap();
         it.mini.advance_time(SECOND_US);
         let old_records = it.records(node);
         it.mini.failing.insert(NodeId(node), fail_record_writes);
-        let write = OrderedRequest::Transaction(steps([put_step(&oak(), "new")]));
-        it.mini.submit_ordered(node, it.keyspace, write);
+        let write = Request::Transaction(steps([put_step(&oak(), "new")]));
+        it.mini.submit(node, it.keyspace, write);
         it.wait_until(|it| it.gauge("raft unusable") == 1);
         let (read, min_version) = (Read::keys(vec![oak()], level), Version(0));
-        let delayed = it.submit_with_slow_store(node, OrderedRequest::Read { read, min_version });
+        let delayed = it.submit_with_slow_store(node, read.in_session(min_version).into());
         it.mini.failing.clear();
         it.wait_until(|it| it.records(node) != old_records);
         it.deliver(node, delayed);
-        let response = it.mini.wait_ordered(SLOW_REQUEST);
-        let OrderedResponse::Read { page, version } = response else { panic!("{response:?}") };
+        let response = it.mini.wait(SLOW_REQUEST);
+        let Response::Read(page) = response else { panic!("{response:?}") };
+        let version = page.version.unwrap();
         assert_eq!((values(&page), version), (vec![Some("old")], old_version));
     }
 }
@@ -46,7 +47,7 @@ fn expiry_survives_a_batch_that_an_aborted_transfer_interrupts() {
     it.wait_until(|it| it.gauge_on(leader, "raft leaders") == 1);
     let expires = Some(it.mini.wall_ms(NodeId(leader)) + 1000);
     it.transact(leader, steps([Step::Put { key: oak(), value: "leaf".into(), expires }])).unwrap();
-    let write = OrderedRequest::Transaction(steps([put_step(&key("tree", "elm"), "bud")]));
+    let write = Request::Transaction(steps([put_step(&key("tree", "elm"), "bud")]));
     let delayed = it.submit_with_slow_store(leader, write);
     // The scan of the expiry index completes while the batch waits.
     it.mini.advance_time(60 * SECOND_US);

@@ -4,7 +4,7 @@ use super::*;
 use std::process::Command;
 use treering_lsm::Db;
 use treering_lsm::file::manifest::RECORD_HEADER_BYTES;
-use treering_replication::store::Key;
+use treering_replication::storage::Key;
 use treering_replication::version::{Record, Watermark};
 
 /// The keyspace of these tests. It is the third that is created, so its ID is 3.

@@ -215,7 +215,7 @@ static RAFT_METRICS: [ReplicationMetric; 12] = [
 #[cfg(test)]
 mod tests {
     use super::*;
-    use treering_replication::node::create_engine;
+    use treering_replication::node::builtin_engine;
 
     #[test]
     fn every_engine_label_is_exported_with_its_type() {
@@ -224,7 +224,7 @@ mod tests {
         };
         let mut label_count = 0;
         for name in ["quorum", "raft", "local"] {
-            let engine = create_engine(name).unwrap();
+            let engine = builtin_engine(name).unwrap();
             for (label, _) in engine.gauges() {
                 assert!(matches!(kind(label), Some(MetricType::Gauge)), "{name}: {label}");
                 label_count += 1;

@@ -1,8 +1,6 @@
-//! The former names of renamed methods, kept so that existing programs still compile. They are
-//! hidden from the documentation, and each forwards to its replacement.
+//! The former names of renamed methods.
 
 use crate::base::wire::peer::{ProposeRequest, ProposeResponse, RaftRequest};
-use crate::driver::Driver;
 use crate::meta::{Address, Meta};
 use crate::node::backup::streamer::{BackupChunks, BackupStreamer};
 use crate::node::balancing::rebalance_progress::RebalanceProgress;
@@ -12,41 +10,11 @@ use std::io;
 use std::time::Duration;
 use treering_lsm::Db;
 use treering_replication::base::ids::KeyspaceId;
-use treering_replication::engine::{Request, Response};
-use treering_replication::node::{Event, Node};
 
 #[doc(hidden)]
 impl BackupStreamer {
     pub fn begin(&self, db: Db, is_alone: bool) -> io::Result<Option<BackupChunks>> {
         self.start(db, is_alone)
-    }
-}
-
-#[doc(hidden)]
-impl Driver {
-    pub fn look<T>(&self, inspect: impl FnOnce(&Node) -> T) -> T {
-        self.inspect(inspect)
-    }
-
-    pub fn put_request(
-        &self,
-        keyspace: KeyspaceId,
-        request: Request,
-        callback: impl FnOnce(Response) + Send + 'static,
-    ) -> bool {
-        self.enqueue_request(keyspace, request, callback)
-    }
-
-    pub async fn ask(&self, keyspace: KeyspaceId, request: Request) -> Response {
-        self.execute(keyspace, request).await
-    }
-
-    pub fn tell(&self, event: Event) {
-        self.notify(event)
-    }
-
-    pub fn take_turn(&self) {
-        self.process_inbox()
     }
 }
 

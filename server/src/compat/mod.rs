@@ -1,0 +1,18 @@
+//! The released interfaces that newer ones have replaced, kept so that existing programs still
+//! work. They are hidden from the documentation. Each is an adapter that calls its replacement, and
+//! the server itself uses none of them.
+
+#![allow(missing_docs, reason = "the replacements have the documentation")]
+#![allow(clippy::disallowed_types, reason = "this module adapts them")]
+
+pub(crate) mod driver;
+mod renamed;
+
+use crate::base::error::Result;
+use treering_replication::engine::Engine;
+
+/// Like [`register_replication_engine`](crate::register_replication_engine), for an engine with the
+/// released interface.
+pub fn register_engine(name: &'static str, create: fn() -> Box<dyn Engine + Send>) -> Result<()> {
+    crate::register_replication_engine(name, move || create().into())
+}
