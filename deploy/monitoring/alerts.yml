@@ -1,5 +1,5 @@
 # Prometheus alert rules for Treering. Scrape each cluster as one job whose name starts with
-# "treering", at an interval of 30 s or less. docs/monitoring.md describes the alerts.
+# "treering", at an interval of 30 s or less. docs/operating/monitoring.md describes the alerts.
 groups:
   - name: treering-cluster
     rules:

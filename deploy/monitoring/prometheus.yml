@@ -1,5 +1,5 @@
-# A Prometheus configuration for the cluster of `treering demo`. docs/monitoring.md adds TLS and an
-# access token for a cluster on a network.
+# A Prometheus configuration for the cluster of `treering demo`. docs/operating/monitoring.md adds
+# TLS and an access token for a cluster on a network.
 global:
   scrape_interval: 15s
   evaluation_interval: 15s

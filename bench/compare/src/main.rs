@@ -1,7 +1,8 @@
 //! Benchmarks Treering, RocksDB and fjall on the same machine and the same data.
 //!
 //! `schedule` runs interleaved rounds of the workloads, `child` isolates each measurement in its
-//! own process, and `report` stores and presents the results. See docs/benchmarks.md for usage.
+//! own process, and `report` stores and presents the results. See docs/benchmarks/overview.md for
+//! usage.
 
 mod allocator;
 mod child;
@@ -79,7 +80,7 @@ struct Flags {
     #[arg(long, default_value = "bench/results.json")]
     json: PathBuf,
     /// Markdown report to write
-    #[arg(long, default_value = "docs/benchmarks-engine.md")]
+    #[arg(long, default_value = "docs/benchmarks/engine.md")]
     out: PathBuf,
     /// Directory for the charts
     #[arg(long, default_value = "bench/charts")]

@@ -20,7 +20,7 @@ INTRODUCTION = """\
 
 This page compares the Treering server with its last release, and with Valkey, Kvrocks and etcd.
 `bench/kv/suite/run.py` generates it from `bench/kv/results.json`; do not edit it.
-[Benchmarks](benchmarks.md) has the other measurements of clusters.
+[Benchmarks](overview.md) has the other measurements of clusters.
 
 Figures are medians of interleaved rounds, with the range in parentheses. A ratio is computed within
 each round. A dash marks a figure that was not measured. The [method](#method) is at the end."""

@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Compares the server with the last release, Valkey, Kvrocks and etcd, on real processes.
 
-Saves the results and regenerates docs/benchmarks-server.md, which describes the method, after every
+Saves the results and regenerates docs/benchmarks/server.md, which describes the method, after every
 measurement. Exits with 1 if a measurement failed. Requires Linux; use an idle machine.
 """
 
@@ -35,7 +35,7 @@ from programs import KV_BENCH, REPOSITORY, Program, describe_commit, describe_ma
 from results import Entry, Origin, Results, Sample, write_atomically
 
 RESULTS = REPOSITORY / "bench" / "kv" / "results.json"
-PAGE = REPOSITORY / "docs" / "benchmarks-server.md"
+PAGE = REPOSITORY / "docs" / "benchmarks" / "server.md"
 SCRATCH = REPOSITORY / "target" / "kv-suite"
 
 # The rows that share a setup and a data set, each with its entry in the results.

@@ -32,7 +32,7 @@ def test_lock(cluster: list[Node]) -> None:
 
 
 def test_manual(cluster: list[Node]) -> None:
-    page = (REPOSITORY / "docs" / "python.md").read_text()
+    page = (REPOSITORY / "docs" / "developing" / "python.md").read_text()
     blocks = re.findall(r"^```python\n(.*?)^```", page, re.MULTILINE | re.DOTALL)
     # The other blocks name hosts and files that do not exist here.
     source = "\n".join(block for block in blocks if "example.com" not in block)

@@ -1,4 +1,4 @@
-# docs/deployment.md in the Treering repository explains these values.
+# docs/operating/deployment.md in the Treering repository explains these values.
 
 image:
   # Required. Build the image from deploy/Containerfile, and push it to your registry.

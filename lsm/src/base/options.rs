@@ -11,7 +11,7 @@ use crate::base::shared_resources::SharedResources;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The durability guarantee of a successful write. See `docs/durability.md` for details.
+/// The durability guarantee of a successful write. See `docs/developing/durability.md` for details.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub enum Durability {
     /// The WAL is synced to disk before the write returns, so the write survives a power failure.

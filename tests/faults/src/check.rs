@@ -1,4 +1,4 @@
-//! Checks the history of a key against the guarantees in `docs/consistency.md`.
+//! Checks the history of a key against the guarantees in `docs/developing/consistency.md`.
 
 mod register;
 mod siblings;

@@ -100,8 +100,8 @@ impl Dispatcher {
         self.connections.iter().map(Connection::stray_response_count).sum()
     }
 
-    /// Sends one operation, with retries as in `docs/clients.md`. `request` receives the operation
-    /// ID, the age and the timeout of each attempt.
+    /// Sends one operation, with retries as in `docs/developing/clients.md`. `request` receives the
+    /// operation ID, the age and the timeout of each attempt.
     pub(crate) async fn send(
         &self,
         is_write: bool,

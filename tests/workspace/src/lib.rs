@@ -7,9 +7,9 @@ pub mod imports;
 #[doc = include_str!("../../../README.md")]
 #[doc = include_str!("../../../clients/rust/README.md")]
 #[doc = include_str!("../../../lsm/README.md")]
-#[doc = include_str!("../../../docs/clients.md")]
-#[doc = include_str!("../../../docs/embedding.md")]
-#[doc = include_str!("../../../docs/transactions.md")]
+#[doc = include_str!("../../../docs/developing/clients.md")]
+#[doc = include_str!("../../../docs/developing/embedding.md")]
+#[doc = include_str!("../../../docs/developing/transactions.md")]
 struct Manual;
 
 use std::fs;

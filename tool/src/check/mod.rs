@@ -97,7 +97,7 @@ pub(crate) fn run(
         true => writeln!(out, "OK: {}", directory.display())?,
         false => writeln!(
             out,
-            "CORRUPT: {}: {} found; see docs/durability.md for how to recover",
+            "CORRUPT: {}: {} found; see docs/developing/durability.md for how to recover",
             directory.display(),
             format_count(findings.errors.len() as u64, "error")
         )?,

@@ -1,4 +1,4 @@
-//! Generates the Markdown report, docs/benchmarks-engine.md, from the recorded results.
+//! Generates the Markdown report, docs/benchmarks/engine.md, from the recorded results.
 //!
 //! Prose and commands are wrapped at `WIDTH` columns. Tables are not wrapped.
 
@@ -91,7 +91,7 @@ fn introduction(page: &mut Page) {
     page.paragraph(
         "This page compares Treering's storage engine with RocksDB 11.8.1 (crate `rocksdb` 0.25) \
          and fjall 3.1. `bench/compare` generates it from `bench/results.json`; do not edit it. \
-         [Benchmarks](benchmarks.md) explains how to run the comparison, and covers known \
+         [Benchmarks](overview.md) explains how to run the comparison, and covers known \
          weaknesses and cluster performance.",
     );
     page.paragraph(

@@ -259,8 +259,8 @@ impl CommitTracker {
     /// Returns a copy for use after an open in which every read returned a flipped bit.
     ///
     /// Recovery then cannot read the WAL or its durable LSN, so even synced commits may be lost.
-    /// This is a documented limit (see `docs/durability.md`). The surviving commits must still form
-    /// a prefix.
+    /// This is a documented limit (see `docs/developing/durability.md`). The surviving commits must
+    /// still form a prefix.
     pub fn after_unreadable_wal(&self) -> CommitTracker {
         let mut tracker = self.after_power_cut();
         for entry in &mut tracker.entries {

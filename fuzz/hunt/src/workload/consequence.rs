@@ -105,7 +105,7 @@ pub(super) fn tolerated_reason(
 }
 
 /// Returns the effect of an error on later writes. This encodes the guarantees on poisoning and
-/// full disks in `docs/durability.md`.
+/// full disks in `docs/developing/durability.md`.
 pub(super) fn consequence(error: InjectedError, kind: InjectionKind) -> Consequence {
     let is_wal_or_manifest = matches!(error.file, Some(FileKind::Wal(_) | FileKind::Manifest(_)));
     let is_data_file = matches!(error.file, Some(FileKind::Table(_) | FileKind::Blob(_)));

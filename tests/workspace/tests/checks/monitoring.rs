@@ -118,10 +118,10 @@ fn a_node_exports_everything_that_the_rules_and_the_dashboard_select() {
         let query = format!("{one} {other}");
         assert_eq!(missing(&query, &page), [""; 0], "{query}");
     }
-    let manual = read(&repository().join("docs/monitoring.md"));
+    let manual = read(&repository().join("docs/operating/monitoring.md"));
     // A histogram has no sample under its own name.
     let manual = manual.replace("`treering_call_seconds`", "treering_call_seconds_count");
-    assert_eq!(missing(&manual, &page), [""; 0], "in docs/monitoring.md");
+    assert_eq!(missing(&manual, &page), [""; 0], "in docs/operating/monitoring.md");
 
     for (query, expected) in [
         ("rate(treering_call_errors[1m])", "treering_call_errors"),
@@ -138,7 +138,7 @@ fn a_node_exports_everything_that_the_rules_and_the_dashboard_select() {
 #[test]
 fn every_alert_is_tested_and_documented() {
     let tests = read_deployed("alerts_test.yml");
-    let manual = read(&repository().join("docs/monitoring.md"));
+    let manual = read(&repository().join("docs/operating/monitoring.md"));
     for (name, text) in alerts() {
         assert!(tests.contains(&format!("alertname=\"{name}\"")), "{name} has no test");
         let severity = word(after(&text, "severity: ").next().unwrap());
