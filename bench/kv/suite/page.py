@@ -2,10 +2,24 @@
 
 import statistics
 import textwrap
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 
-from plan import CURRENT, DATA_SETS, MIB, RELEASE, ROWS, DataSet, Ratio, Row, Setup, Step
-from results import Entry, Origin, Results, Sample
+from plan import (
+    CURRENT,
+    DATA_SETS,
+    FAILOVER,
+    IDLE,
+    IDLE_KEYSPACE_COUNT,
+    MEASUREMENTS,
+    MIB,
+    RELEASE,
+    ROWS,
+    DataSet,
+    Measurement,
+    Setup,
+    Step,
+)
+from results import Entry, Origin, Quantity, Results
 
 NAMES = {
     CURRENT: "Treering",
@@ -14,16 +28,28 @@ NAMES = {
     "kvrocks": "Kvrocks",
     "etcd": "etcd",
 }
+RELEASES = {"2e535d2": "0.1.0", "210786d5": "0.2.0"}
+SECTIONS = {
+    Setup.SINGLE: "One node",
+    Setup.DURABLE: "Quorum writes",
+    Setup.YCSB: "Quorum reads",
+    Setup.BULK: "Bulk data",
+    Setup.RAFT: "Raft",
+}
+COLUMNS: dict[Quantity, str] = {
+    "rate": "Per second",
+    "p99_ms": "p99 (ms)",
+    "cpu_us": "CPU (µs)",
+    "disk_bytes": "Disk (bytes)",
+}
 
 INTRODUCTION = """\
 # Server benchmarks
 
-This page compares the Treering server with its last release, and with Valkey, Kvrocks and etcd.
-`bench/kv/suite/run.py` generates it from `bench/kv/results.json`; do not edit it.
-[Benchmarks](overview.md) has the other measurements of clusters.
-
-Figures are medians of interleaved rounds, with the range in parentheses. A ratio is computed within
-each round. A dash marks a figure that was not measured. The [method](#method) is at the end."""
+`bench/kv/suite/run.py` generates this page from `bench/kv/results.json`; do not edit it. Figures
+are medians of interleaved rounds. **Bold** marks a figure that is better than Treering's. A ratio
+is Treering's rate relative to another system's within each round, with its range. CPU time and disk
+reads are those of all servers, per operation or record."""
 
 METHOD = """\
 ## Method
@@ -33,77 +59,58 @@ micromamba create -p peers -c conda-forge valkey-server kvrocks etcd
 bench/kv/suite/run.py --peers peers/bin
 ```
 
-The command builds the working tree and the release, and saves the results and this page after every
-measurement. At full size it needs about 40 GB of disk. `--help` lists all options.
+At full size this needs about 40 GB of disk. `--help` lists the options.
 
-| Option | Effect |
-| --- | --- |
-| `--rows`, `--data-sets` | Select what to measure. All other results are kept. |
-| `--scale 0.1` | Loads 10% of the YCSB, bulk and large data. The last keeps at least 128 MiB. |
-| `--rounds`, `--seconds` | Set the number of rounds, and the duration of each timed workload. |
-| `--resume` | Takes only the measurements that are missing or have failed. |
-| `--quick` | Runs a smoke test with debug builds and little data, and writes below `target`. |
-| `--current`, `--release`, `--kv-bench` | Use these binaries instead of building them. |
+**Rounds.** All servers and the load generator share one machine, and a cluster has 3 nodes. The
+order of the systems rotates. Each system is loaded once, and is idle while another is measured. A
+measurement first waits a limited time for compactions to end. Unless the data is larger than
+memory, its files are read into the page cache, and reads at `ALL` warm the caches for YCSB.
 
-**Rounds.** All servers and the load generator share one machine. The order of the systems rotates
-from round to round. Each bulk round starts a new cluster. For the other rows each system is loaded
-once, and stays idle while another is measured. A measurement first waits a limited time for the
-compactions of all systems to end. Before the YCSB rounds, reads at `ALL` warm the caches.
-Unless the data set is larger than memory, the SST and blob files are read into the page cache
-before each timed workload, because the machine may have evicted those of an idle system.
-
-**Load generator.** `kv_bench` runs a closed loop with random values, and uses the current Rust
-client for both builds. Keys follow a Zipfian distribution. A short trial picks the fastest client
-for each system and workload: from 1 thread to one per core, shared or separate connections for
-Valkey and Kvrocks, and all nodes or only the leader for etcd. A failed operation, a missing record
-or an incomplete scan fails the whole measurement, which then contributes no figure.
+**Load.** `kv_bench` runs a closed loop with random values and Zipfian keys, and uses the current
+Rust client for both builds. A short trial picks the fastest number of threads and connections for
+each system. A failed operation or a missing record fails the whole measurement.
 
 **Durability.** Every timed write is synced before it is acknowledged, by a majority in a cluster.
 Valkey runs with `appendfsync always`, and Kvrocks with `rocksdb.write_options.sync yes`, blob files
 and one worker thread per client. Treering uses `QUORUM` unless a row names another level.
 
-**Memory.** The memory column is Treering's `--memory` for each node. Kvrocks gets half of it as
-block cache, and a quarter, up to 64 MiB, for each memtable. The data set larger than memory is at
-least 4 times that size, and its keys are uniformly distributed. To keep the page cache from serving
-it, the suite evicts the servers' files every 100 ms with `POSIX_FADV_DONTNEED`. The disk column
-shows the bytes that the servers then read from the device. Valkey and etcd skip this data set.
+**Memory** is each node's `--memory`. Kvrocks gets half of it as block cache, and a quarter, up to
+64 MiB, for each memtable. The data set `large` has at least 4 times that size, and uniform keys.
+The suite evicts its files from the page cache every 100 ms. Valkey and etcd skip it.
 
-**Scans.** YCSB E and the scans of 5 records read a second copy of the records, in partitions of
-1,000. Server CPU is the user and system time of all nodes, per operation or record.
+**Scans** read a second copy of the records, in partitions of 1,000.
 
-**Bulk data.** A build loads with `treering import` from a JSON Lines file. The release has no such
-command, so it receives concurrent puts. The client's `scan_pages` then streams the whole
-keyspace. The join lasts from the start of the fourth process until no tablet moves, with no
-bandwidth limit and no other load. That node takes 75% of the records, and `treering compare` must
-then find all replicas equal.
+**Bulk data.** Each round loads a new cluster with `treering import`, or release 0.1.0 with 256
+concurrent puts. `scan_pages` then streams the keyspace. A fourth node joins with no bandwidth limit
+and no other load, and takes 75% of the records. All replicas must then be equal.
 
-**Raft.** These rows use keyspaces with the `raft` engine, 3 replicas and the default number of
-tablets. The release has no such engine. For compare-and-set, each client owns 16 keys and requires
-the version that its last write returned; etcd gets a `Txn` on `mod_revision`. A failed condition
-fails the measurement. All clients increment one counter, which must then equal the number of
-increments. Reads are linearizable in both systems. The targets for p99 latency, failover time and
-idle CPU are upper bounds.
+**Raft.** For compare-and-set, each client owns 16 keys and requires the version of its last write;
+etcd gets a `Txn` on `mod_revision`. All clients increment one counter, which must end up exact.
+Failover kills the node that leads the most tablets, and includes the start and the retries of a new
+client."""
 
-**Failover.** Each round starts a new cluster, and kills the node that leads the most tablets. A new
-client then writes to every tablet at once, through the other nodes. The time lasts from the kill
-until that client exits, so it includes the client's start and its delays between retries.
-
-**Idle CPU.** The figure is that of the busiest of 3 nodes, once every tablet has a leader. The
-cluster has no other keyspace. A round lasts twice as long as a timed workload."""
+# The entry that holds each measurement on each data set.
+Lines = dict[tuple[Measurement, DataSet], Entry]
 
 
 def render(results: Results) -> str:
-    sections = [INTRODUCTION, origins(results), "## Summary", summary(results)]
-    for row in ROWS:
-        entries = [(it, entry) for it in DATA_SETS if (entry := results.get(row, it))]
-        if entries:
-            entries.sort(key=lambda it: it[0].value_bytes)
-            sections.append(f"## {row.title}")
-            if row.setup.has_records:
-                sections += [ratios(row, entries), details(row, entries)]
-            else:
-                sections.append(figures(row, entries))
-    return "\n\n".join([*sections, METHOD]) + "\n"
+    sections = [INTRODUCTION, origins(results)]
+    recorded = {title: it for setup, title in SECTIONS.items() if (it := lines_of(results, setup))}
+    for title, lines in recorded.items():
+        sections += [f"## {title}", comparison(lines)]
+    sections += raft_figures(results)
+    return "\n\n".join([*sections, METHOD, data_sets(recorded)]) + "\n"
+
+
+def lines_of(results: Results, setup: Setup) -> Lines:
+    """Returns the lines of a section. If several rows share a measurement, the newest is used."""
+    lines = {}
+    for measurement in MEASUREMENTS:
+        rows = [it for it in ROWS if it.setup is setup and measurement in it.measurements]
+        for data_set in sorted(DATA_SETS, key=lambda it: it.value_bytes):
+            if entries := [entry for row in rows if (entry := results.get(row, data_set))]:
+                lines[measurement, data_set] = max(entries, key=lambda it: it.origin.date)
+    return lines
 
 
 def origins(results: Results) -> str:
@@ -118,7 +125,7 @@ def describe(origins: list[Origin]) -> str:
     dates = sorted({it.date for it in origins})
     period = f"on {dates[0]}" if len(dates) == 1 else f"from {dates[0]} to {dates[-1]}"
     compared = dict.fromkeys(
-        f"{NAMES[name]} {it.versions[name]}"
+        f"{NAMES[name]} {RELEASES.get(it.versions[name], it.versions[name])}"
         for name in NAMES
         for it in origins
         if name != CURRENT and name in it.versions
@@ -127,91 +134,88 @@ def describe(origins: list[Origin]) -> str:
     return textwrap.fill(f"{text} The results file has the commit of each row.", 100)
 
 
-def summary(results: Results) -> str:
-    lines = []
-    for row in ROWS:
-        data_set = next(it for it in DATA_SETS if it.name == row.data_set)
-        entry = results.get(row, data_set)
-        data = f"{data_set.title}, {size(entry)}" if entry else data_set.title
-        for title, ratio, target in row.summary_lines():
-            old, new = (entry.ratios(ratio, it) if entry else [] for it in (RELEASE, CURRENT))
-            show, verdict = ratio_format(ratio), "-"
-            if new and target:
-                verdict = "yes" if ratio.meets(target, statistics.median(new)) else "**no**"
-            cells = [spread(old, show), spread(new, show), show(target) if target else "-", verdict]
-            lines.append([title, data if row.setup.has_records else "-", *cells])
-    return table(["Row", "Data", "Release", "Treering", "Target", "Met"], lines)
+def comparison(lines: Lines) -> str:
+    """Renders a section. Systems and columns without any figure are omitted."""
 
+    def is_measured(system: str, quantity: Quantity) -> bool:
+        return any(any(entry.values((it, system), quantity)) for (it, _), entry in lines.items())
 
-def ratios(row: Row, entries: list[tuple[DataSet, Entry]]) -> str:
-    lines = [
-        [
-            data_set.title,
-            size(entry),
-            f"{entry.parameters.memory_bytes // MIB:,} MiB",
-            load(row, entry),
-        ]
-        + [ratio.title]
-        + [spread(entry.ratios(ratio, it), ratio_format(ratio)) for it in row.builds]
-        for data_set, entry in entries
-        for ratio in row.ratios
-        if set(ratio.steps(CURRENT)) <= set(row.steps(data_set))
+    others = [it for it in NAMES if it != CURRENT and is_measured(it, "rate")]
+    systems = [CURRENT, *others]
+    quantities = [it for it in COLUMNS if any(is_measured(system, it) for system in systems)]
+    rows = [
+        [it.title + failures(entry, [(it, system) for system in NAMES]), f"`{data_set.name}`"]
+        + [medians(entry, it, systems, quantity) for quantity in quantities]
+        + [spread(entry.speedups((it, CURRENT), (it, other))) for other in others]
+        for (it, data_set), entry in lines.items()
     ]
-    builds = [NAMES[it] for it in row.builds]
-    return table(["Values", "Data", "Memory", "Rounds", "Ratio", *builds], lines)
+    header = ["Workload", "Data", *(COLUMNS[it] for it in quantities)]
+    header += [f"Ratio to {NAMES[it]}" for it in others]
+    return f"Cells list {' / '.join(NAMES[it] for it in systems)}.\n\n{table(header, rows)}"
 
 
-def figures(row: Row, entries: list[tuple[DataSet, Entry]]) -> str:
-    """Renders a row whose only figure is not a ratio."""
-    (figure,), lines = row.ratios, []
-    for _, entry in entries:
-        attempts = entry.samples(*figure.steps(CURRENT))
-        tablets = [f"{it.count:,}" for it in attempts if not it.error] or ["-"]
-        rounds = f"{len(attempts)}{failures(attempts)}"
-        lines.append([tablets[0], rounds, spread(entry.ratios(figure, CURRENT), number)])
-    return table(["Tablets", "Rounds", figure.title], lines)
+def medians(entry: Entry, measurement: Measurement, systems: list[str], quantity: Quantity) -> str:
+    """Lists the median of each system, starting with Treering's. Better ones are bold."""
+    samples = [entry.values((measurement, it), quantity) for it in systems]
+    values = [statistics.median(it) if it else None for it in samples]
+    if not any(values):
+        return "0" if 0 in values else "-"
+    ours, sign = values[0], -1 if quantity == "rate" else 1
+
+    def show(value: float | None) -> str:
+        if value is None:
+            return "-"
+        wins = ours is not None and sign * value < sign * ours and number(value) != number(ours)
+        return f"**{number(value)}**" if wins else number(value)
+
+    return " / ".join(map(show, values))
 
 
-def failures(attempts: list[Sample]) -> str:
-    count = sum(bool(it.error) for it in attempts)
-    return f" (**failed in {count} of {len(attempts)} rounds**)" if count else ""
+def raft_figures(results: Results) -> list[str]:
+    """Describes the measurements that have no rate."""
+    paragraphs = []
+    for entry in lines_of(results, Setup.FAILOVER).values():
+        step = (FAILOVER, CURRENT)
+        paragraphs.append(
+            f"Seconds from `kill -9` of a node until every Raft tablet accepts writes, in "
+            f"{len(entry.rounds)} rounds: {spread(entry.values(step, 'seconds'))}"
+            f"{failures(entry, [step])}."
+        )
+    for entry in lines_of(results, Setup.IDLE).values():
+        step = (IDLE, CURRENT)
+        paragraphs.append(
+            f"CPU of the busiest idle node with {IDLE_KEYSPACE_COUNT} Raft keyspaces, in % of a "
+            f"core, in {len(entry.rounds)} rounds: {spread(entry.values(step, 'core_percent'))}"
+            f"{failures(entry, [step])}."
+        )
+    return [textwrap.fill(it, 100) for it in paragraphs]
 
 
-def details(row: Row, entries: list[tuple[DataSet, Entry]]) -> str:
-    is_bulk = row.setup is Setup.BULK
-    header = ["Values", "Workload", "System"]
-    header += ["Seconds", "Records/s"] if is_bulk else ["Operations/s", "p50 (ms)", "p99 (ms)"]
-    lines = [
-        [data_set.title, *detail(entry, step, is_bulk)]
-        for data_set, entry in entries
-        for step in sorted(row.steps(data_set), key=lambda it: (it[0].name, [*NAMES].index(it[1])))
-    ]
-    return table([*header, "Server CPU (µs)", "Disk (bytes)", "Client"], lines)
+def failures(entry: Entry, steps: list[Step]) -> str:
+    notes = []
+    for step in steps:
+        samples = entry.samples(step)
+        if count := sum(bool(it.error) for it in samples):
+            notes.append(f" (**{NAMES[step[1]]} failed in {count} of {len(samples)} rounds**)")
+    return "".join(notes)
 
 
-def detail(entry: Entry, step: Step, is_bulk: bool) -> list[str]:
-    attempts = entry.samples(step)
-    samples = [it for it in attempts if not it.error]
-    name = NAMES[step[1]] + failures(attempts)
-    rates = [it.get("rate") for it in samples]
-    if is_bulk:
-        cells = [spread([it.seconds for it in samples], number), median(rates)]
-    else:
-        cells = [spread(rates, number), median([it.p50_us / 1000 for it in samples])]
-        cells.append(median([it.p99_us / 1000 for it in samples]))
-    cells.append(median([it.get("cpu") * 1e6 for it in samples]))
-    cells.append(median([it.disk_read_bytes // it.count for it in samples]))
-    return [step[0].title, name, *cells, "; ".join(sorted({it.client for it in samples})) or "-"]
+def data_sets(recorded: dict[str, Lines]) -> str:
+    """Lists the distinct settings of each section."""
+    rows = dict.fromkeys(
+        (title, f"`{data_set.name}`", *settings(entry, title != SECTIONS[Setup.BULK]))
+        for title, lines in recorded.items()
+        for (_, data_set), entry in lines.items()
+    )
+    header = ["Section", "Data", "Records", "Value (bytes)", "Memory (MiB)", "Rounds"]
+    return table(header, map(list, rows))
 
 
-def size(entry: Entry) -> str:
-    records = entry.parameters.records
-    return f"{records:,} records, {number(records * entry.parameters.value_bytes / MIB)} MiB"
-
-
-def load(row: Row, entry: Entry) -> str:
-    timed = f" of {entry.parameters.seconds:g} s, {entry.parameters.clients} clients"
-    return f"{len(entry.rounds)}{'' if row.setup is Setup.BULK else timed}"
+def settings(entry: Entry, is_timed: bool) -> list[str]:
+    it = entry.parameters
+    timing = f" of {it.seconds:g} s, {it.clients} clients" if is_timed else ""
+    sizes = [f"{size:,}" for size in (it.records, it.value_bytes, it.memory_bytes // MIB)]
+    return [*sizes, f"{len(entry.rounds)}{timing}"]
 
 
 def number(value: float) -> str:
@@ -220,18 +224,10 @@ def number(value: float) -> str:
     return f"{rounded:,.0f}" if rounded >= 100 else f"{rounded:g}"
 
 
-def ratio_format(ratio: Ratio) -> Callable[[float], str]:
-    return lambda it: f"1/{number(1 / it)}" if ratio.is_fraction and it < 1 else number(it)
-
-
-def median(values: Sequence[float]) -> str:
-    return number(statistics.median(values)) if values else "-"
-
-
-def spread(values: Sequence[float], show: Callable[[float], str]) -> str:
+def spread(values: Sequence[float]) -> str:
     if not values:
         return "-"
-    low, middle, high = show(min(values)), show(statistics.median(values)), show(max(values))
+    low, middle, high = map(number, (min(values), statistics.median(values), max(values)))
     return middle if low == high else f"{middle} ({low} to {high})"
 
 

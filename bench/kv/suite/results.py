@@ -1,11 +1,13 @@
 """The results file: the samples of each row and data set, by round."""
 
 import json
-import math
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
+from typing import Literal
 
-from plan import BenchmarkError, DataSet, Parameters, Quantity, Ratio, Row, Step
+from plan import BenchmarkError, DataSet, Parameters, Row, Step
+
+Quantity = Literal["rate", "seconds", "p99_ms", "cpu_us", "disk_bytes", "core_percent"]
 
 
 @dataclass(frozen=True)
@@ -26,11 +28,15 @@ class Sample:
     def get(self, quantity: Quantity) -> float:
         if quantity == "seconds":
             return self.seconds
-        if quantity == "p99":
-            return self.p99_us
-        if quantity == "core_percent":
-            return 100 * self.cpu_s / self.seconds
-        return self.count / self.seconds if quantity == "rate" else self.cpu_s / self.count
+        if quantity == "rate":
+            return self.count / self.seconds
+        if quantity == "p99_ms":
+            return self.p99_us / 1000
+        if quantity == "cpu_us":
+            return 1e6 * self.cpu_s / self.count
+        if quantity == "disk_bytes":
+            return self.disk_read_bytes // self.count
+        return 100 * self.cpu_s / self.seconds
 
 
 @dataclass(frozen=True)
@@ -68,15 +74,15 @@ class Entry:
         """Returns all samples of a step, including failures."""
         return [it for index in range(len(self.rounds)) if (it := self.get(index, step))]
 
-    def ratios(self, ratio: Ratio, build: str) -> list[float]:
-        """Returns the ratio of each round in which all of its measurements succeeded."""
-        values = []
-        for index in range(len(self.rounds)):
-            samples = [self.succeeded(index, step) for step in ratio.steps(build)]
-            terms = [it.get(ratio.quantity) for it in samples if it]
-            if len(terms) == len(samples) and all(terms[1:]):
-                values.append(terms[0] / math.prod(terms[1:]))
-        return values
+    def values(self, step: Step, quantity: Quantity) -> list[float]:
+        """Returns a quantity of each round in which the step succeeded."""
+        return [it.get(quantity) for it in self.samples(step) if not it.error]
+
+    def speedups(self, step: Step, other: Step) -> list[float]:
+        """Returns the ratio of the two rates in each round in which both steps succeeded."""
+        rounds = range(len(self.rounds))
+        pairs = [(self.succeeded(index, step), self.succeeded(index, other)) for index in rounds]
+        return [ours.get("rate") / its.get("rate") for ours, its in pairs if ours and its]
 
 
 def key_of(step: Step) -> str:

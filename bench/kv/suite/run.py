@@ -102,7 +102,7 @@ def relative(path: Path) -> Path:
 def plan_groups(
     arguments: argparse.Namespace, results: Results
 ) -> tuple[list[Group], dict[str, Program]]:
-    """Returns the groups to measure, with those of the summary first, and their programs."""
+    """Returns the groups to measure, main data sets first, and their programs."""
     selected = [
         (row, data_set)
         for data_set in DATA_SETS
@@ -113,7 +113,7 @@ def plan_groups(
     ]
     if not selected:
         raise BenchmarkError("the selected rows do not run on the selected data sets")
-    # A limited run should cover the summary, and then the data set that differs most from it.
+    # A limited run should cover each row's main data set, and then the one that differs most.
     selected.sort(key=lambda it: (it[0].data_set != it[1].name, not it[1].exceeds_memory))
     systems = {system for row, data_set in selected for _, system in row.steps(data_set)}
     given = {CURRENT: arguments.current, RELEASE: arguments.release, KV_BENCH: arguments.kv_bench}

@@ -45,7 +45,7 @@ class SuiteTest(unittest.TestCase):
 
     def test_failed_round_is_reported_and_gives_no_figure(self) -> None:
         text = page.render(self.results)
-        self.assertIn("| 1 | 2.5 (2 to 3) | 4 | **no** |", text)
+        self.assertIn("| 208 / 83.3 | 2.5 (2 to 3) |", text)
         self.assertIn("failed in 1 of 3 rounds", text)
 
     def test_resume_takes_only_failed_and_missing_steps_in_rotating_order(self) -> None:
@@ -78,17 +78,16 @@ class SuiteTest(unittest.TestCase):
         self.results.put(row, data_set, entry)
         return page.render(self.results)
 
-    def test_raft_rate_and_p99_have_separate_verdicts(self) -> None:
+    def test_figures_in_which_a_peer_wins_are_bold(self) -> None:
         ours, theirs = Sample(1, 4000, p99_us=30), Sample(1, 1000, p99_us=20)
         text = self.render_round("raft-puts", {(PUTS, CURRENT): ours, (PUTS, ETCD): theirs})
-        self.assertRegex(text, r"Raft puts relative to etcd \|.*\| - \| 4 \| 3 \| yes")
-        self.assertRegex(text, r"p99 latency \|.*\| - \| 1.5 \| 1 \| \*\*no")
+        self.assertIn("| 4,000 / 1,000 | 0.03 / **0.02** | 4 |", text)
 
-    def test_targets_of_failover_and_idle_cpu_are_upper_bounds(self) -> None:
+    def test_failover_and_idle_cpu_are_reported(self) -> None:
         text = self.render_round("raft-failover", {(FAILOVER, CURRENT): Sample(3.5, 256)})
-        self.assertIn("accepts writes | - | - | 3.5 | 3 | **no** |", text)
+        self.assertIn("accepts writes, in 1 rounds: 3.5.", text)
         text = self.render_round("raft-idle", {(IDLE, CURRENT): Sample(5, 2560, cpu_s=0.1)})
-        self.assertIn("of a core | - | - | 2 | 5 | yes |", text)
+        self.assertIn("of a core, in 1 rounds: 2.", text)
 
     def test_page_matches_the_recorded_results(self) -> None:
         self.assertEqual(PAGE.read_text(), page.render(Results(RESULTS)), "run: run.py --render")
