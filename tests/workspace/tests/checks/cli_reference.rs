@@ -92,9 +92,8 @@ fn describe_section(
 ) {
     *page += &format!("### {name}\n\n");
     let about = command.get_long_about().or(command.get_about()).unwrap().to_string();
-    for paragraph in about.split("\n\n") {
-        *page += &format!("{}\n\n", wrap(&format!("{}.", paragraph.trim_end_matches('.'))));
-    }
+    let summary = about.split("\n\n").next().unwrap();
+    *page += &format!("{}\n\n", wrap(&format!("{}.", summary.trim_end_matches('.'))));
     if command.get_visible_aliases().next().is_some() {
         *page += &format!("Also available as `{parent} {}`.\n\n", command.get_name());
     }
@@ -102,7 +101,28 @@ fn describe_section(
         return *page += "Takes the options in [Configuration](configuration.md).\n\n";
     }
     let is_shared = |arg: &Arg| shared.iter().any(|it| description(it) == description(arg));
-    *page += &table(arguments(command).filter(|arg| !is_shared(arg)));
+    list(arguments(command).filter(|arg| !is_shared(arg)), page);
+}
+
+/// Appends a list of the arguments. A flag that the page already describes is only named.
+fn list<'a>(arguments: impl Iterator<Item = &'a Arg>, page: &mut String) {
+    let mut items: Vec<String> = Vec::new();
+    let mut repeated: Vec<String> = Vec::new();
+    for arg in arguments {
+        let item = wrap(&format!("- {}: {}", spelling(arg), description(arg)));
+        match arg.get_long() {
+            Some(long) if page.contains(&format!("{item}\n")) => {
+                repeated.push(format!("`--{long}`"));
+            }
+            _ => items.push(item),
+        }
+    }
+    if !repeated.is_empty() {
+        items.push(wrap(&format!("- As above: {}", repeated.join(", "))));
+    }
+    if !items.is_empty() {
+        *page += &format!("{}\n\n", items.join("\n"));
+    }
 }
 
 #[test]
