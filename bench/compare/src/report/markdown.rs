@@ -176,7 +176,12 @@ fn large_value_size(page: &mut Page, results: &Results, bytes: usize) {
 fn throughput(page: &mut Page, results: &Results, workloads: &[Workload], charts: &Path) {
     page.paragraph("## Throughput");
     page.image("Throughput relative to RocksDB", &charts.join("ratios.svg"));
-    page.paragraph("Operations per second, and ratios of the medians.");
+    let runs = BTreeSet::from_iter(workloads.iter().map(|workload| {
+        let round_count = results.rounds(workload.name, "treering").len();
+        format!("{round_count} rounds at commit {}", results.commits(workload.name))
+    }));
+    let runs = Vec::from_iter(runs).join(" or ");
+    page.paragraph(&format!("Operations per second, and ratios of the medians, from {runs}."));
     let rows = workloads.iter().map(|workload| {
         let mut row = vec![format!("`{}`", workload.name)];
         for engine in engines::NAMES {
@@ -189,23 +194,9 @@ fn throughput(page: &mut Page, results: &Results, workloads: &[Workload], charts
                 None => "-".to_owned(),
             });
         }
-        row.push(results.rounds(workload.name, "treering").len().to_string());
-        row.push(results.commits(workload.name));
         row
     });
-    page.table(
-        &[
-            "Workload",
-            "Treering",
-            "RocksDB",
-            "fjall",
-            "vs. RocksDB",
-            "vs. fjall",
-            "Rounds",
-            "Commit",
-        ],
-        rows,
-    );
+    page.table(&["Workload", "Treering", "RocksDB", "fjall", "vs. RocksDB", "vs. fjall"], rows);
 }
 
 fn sustained_overwrite(page: &mut Page, results: &Results, workload: &Workload, charts: &Path) {
@@ -238,9 +229,10 @@ fn sustained_overwrite(page: &mut Page, results: &Results, workload: &Workload, 
 fn latency(page: &mut Page, results: &Results, workloads: &[Workload]) {
     page.paragraph("## Latency");
     page.paragraph(
-        "Each cell lists Treering / RocksDB / fjall. Cold, synced, fixed-rate and multi-get \
-         workloads time every operation, and the others time 1 in 16. A multi-get counts as one \
-         operation here. Scans and asynchronous gets are not timed.",
+        "This table and the next list only the workloads in which a peer wins a figure, as \
+         Treering / RocksDB / fjall. Cold, synced, fixed-rate and multi-get workloads time every \
+         operation, and the others time 1 in 16. A multi-get counts as one operation here. Scans \
+         and asynchronous gets are not timed.",
     );
     metric_table(page, results, workloads, &LATENCIES);
 }
@@ -248,9 +240,9 @@ fn latency(page: &mut Page, results: &Results, workloads: &[Workload]) {
 fn resource_usage(page: &mut Page, results: &Results, workloads: &[Workload]) {
     page.paragraph("## Resource usage");
     page.paragraph(
-        "Each cell lists Treering / RocksDB / fjall. CPU time covers all threads. Write \
-         amplification is bytes written to storage per byte of keys and values. It includes the \
-         WAL, because Linux counts a page as written when it becomes dirty.",
+        "CPU time covers all threads. Write amplification is bytes written to storage per byte of \
+         keys and values. It includes the WAL, because Linux counts a page as written when it \
+         becomes dirty.",
     );
     metric_table(page, results, workloads, &[CPU, WRITE_AMPLIFICATION, PEAK_RSS]);
 }
@@ -386,7 +378,11 @@ fn settings(page: &mut Page) {
 fn runs(page: &mut Page, results: &Results) {
     page.paragraph("## Runs");
     page.paragraph("The engines were interleaved only within a run.");
+    let mut listed = BTreeSet::new();
     for run in results.runs_of(|_| true) {
+        if !listed.insert(format!("{} {} {}", run.date, run.commit, run.command)) {
+            continue;
+        }
         let machine = &run.machine;
         page.paragraph(&format!(
             "Measured on {} at commit {}: {}, {} cores, {:.0} GiB of memory, Linux {}, {}.",
@@ -418,7 +414,7 @@ fn failures(page: &mut Page, results: &Results) {
 }
 
 /// Adds a table with one column per metric, in which each cell lists the medians of all engines.
-/// Workloads that measured none of the metrics are omitted.
+/// Workloads in which no peer wins any of the metrics are omitted.
 fn metric_table(page: &mut Page, results: &Results, workloads: &[Workload], metrics: &[Metric]) {
     let rows = workloads.iter().filter_map(|workload| {
         let cells = metrics.iter().map(|metric| {
@@ -426,7 +422,7 @@ fn metric_table(page: &mut Page, results: &Results, workloads: &[Workload], metr
             if cells.iter().all(|cell| cell == "-") { "-".to_owned() } else { cells.join(" / ") }
         });
         let row: Vec<String> = [format!("`{}`", workload.name)].into_iter().chain(cells).collect();
-        row[1..].iter().any(|cell| cell != "-").then_some(row)
+        row[1..].iter().any(|cell| cell.contains("**")).then_some(row)
     });
     let mut header = vec!["Workload"];
     header.extend(metrics.iter().map(|metric| metric.name));
@@ -455,7 +451,13 @@ fn compare(
 
 fn with_range(summary: Option<Summary>, format: fn(f64) -> String) -> String {
     summary.map_or("-".to_owned(), |Summary { median, min, max }| {
-        format!("{} ({} to {})", format(median), format(min), format(max))
+        let (median, min, max) = (format(median), format(min), format(max));
+        // A range omits the unit if both of its ends have that of the median.
+        let unit = median.find(' ').map_or("", |index| &median[index..]);
+        match (min.strip_suffix(unit), max.strip_suffix(unit)) {
+            (Some(low), Some(high)) => format!("{median} ({low} to {high})"),
+            _ => format!("{median} ({min} to {max})"),
+        }
     })
 }
 
@@ -518,9 +520,9 @@ mod tests {
         let text = render(&sample_results(), Path::new("charts"));
         assert_contains(
             &text,
-            "| `fillrandom` | 2.00 K (1.00 K to 3.00 K) | 200 (100 to 300) | - | 10.00x | - | \
-             3 | abc |",
+            "| `fillrandom` | 2.00 K (1.00 to 3.00) | 200 (100 to 300) | - | 10.00x | - |",
         );
+        assert_contains(&text, "3 rounds at commit abc");
         assert_contains(&text, "| p99.9 (µs) | 1.00 (1.00 to 1.00) | 1.00 (1.00 to 1.00) | - |");
         assert_contains(&text, "| `fillrandom` | fjall | open \\| failed |");
     }
