@@ -156,7 +156,8 @@ fn push_planted(text: &mut String, records: &[Fields]) {
         return;
     }
     text.push_str("\n## Planted bugs\n\n");
-    text.push_str(&format!("The suites caught {} of {total} planted bugs.\n", caught.len()));
+    text.push_str(&format!("The recorded runs caught {} of {total} bugs.\n", caught.len()));
+    text.push_str("[Testing](testing.md#planted-bugs) counts those without a recorded run too.\n");
     text.push_str(PLANTED_HEADER);
     let mut by_suite: BTreeMap<u8, Vec<&Fields>> = BTreeMap::new();
     for record in caught {
