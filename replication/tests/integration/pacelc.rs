@@ -5,7 +5,7 @@
 //! shown by cutting the links for an instant, too briefly for any node to notice.
 
 use crate::common::{MiniCluster, entry, read, write};
-use crate::raft::fixture::{Fixture, oak};
+use crate::raft::fixture::{self, Fixture, oak};
 use treering_replication::engine::{
     Level, OrderedRequest, QuorumMode, Read, ReadTarget, Request, Response, Version,
 };

@@ -48,7 +48,6 @@ pub use state::{
 };
 
 pub(crate) use codec::{decode, encode};
-pub(crate) use fence::Fence;
 pub(crate) use peers::PROTOCOL;
 pub(crate) use stored::StoredMeta;
 

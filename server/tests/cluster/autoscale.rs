@@ -1,4 +1,4 @@
-//! Tests the autoscaler on real processes. `replication/tests/autoscale` covers its decisions.
+//! Tests the autoscaler on real processes. The replication crate tests its decisions.
 
 #[path = "../../examples/autoscale/demo/mod.rs"]
 mod demo;

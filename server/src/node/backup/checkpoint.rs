@@ -69,7 +69,7 @@ fn discard(directory: &Path) {
     let _ = std::fs::remove_dir_all(directory);
 }
 
-pub(super) fn write_marker(directory: &Path) -> std::io::Result<()> {
+pub(crate) fn write_marker(directory: &Path) -> std::io::Result<()> {
     let mut file = File::create(directory.join(MARKER_FILE))?;
     file.write_all(MARKER_TEXT.as_bytes())?;
     file.sync_all()?;

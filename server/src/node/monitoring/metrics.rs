@@ -30,6 +30,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 use treering_replication::membership::NodeLoad;
+use treering_replication::quorum::metrics::OLDEST_UNVERIFIED_MS;
 
 /// The `method` label of the request latency histogram.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -352,7 +353,7 @@ impl Collector for ScrapeCollector {
             None,
             MetricType::Gauge,
         )?;
-        for (labels, value_ms) in samples(quorum::OLDEST_UNVERIFIED_MS) {
+        for (labels, value_ms) in samples(OLDEST_UNVERIFIED_MS) {
             ConstGauge::new(value_ms as f64 / 1000.0).encode(family.encode_family(&labels)?)?;
         }
         Ok(())
