@@ -18,6 +18,13 @@ const LAYERS: [(&str, &str); 3] = [
     ),
 ];
 
+/// The layers whose own modules must not depend on each other in a cycle, at any depth.
+const ACYCLIC: [(&str, &[&str]); 3] = [
+    ("lsm", &["db"]),
+    ("replication", &["quorum", "raft"]),
+    ("server", &["driver", "meta", "node", "service"]),
+];
+
 fn imports_of(package: &str) -> Imports {
     let imports = Imports::of_crate(&repository().join(package).join("src"));
     assert!(imports.edges.len() > 100, "too few imports found in {package}");
@@ -50,10 +57,14 @@ fn no_module_uses_a_higher_layer() {
 }
 
 #[test]
-fn db_and_the_engines_have_no_import_cycles() {
-    for (package, root) in [("lsm", "db"), ("replication", "quorum"), ("replication", "raft")] {
+fn large_layers_have_no_import_cycles() {
+    for (package, roots) in ACYCLIC {
         let imports = imports_of(package);
-        let parents = imports.modules.iter().filter(|module| module.starts_with(&path(root)));
+        for root in roots {
+            assert!(imports.modules.contains(&path(root)), "{package} has no module `{root}`");
+        }
+        let is_checked = |module: &&ItemPath| roots.iter().any(|it| module.starts_with(&path(it)));
+        let parents = imports.modules.iter().filter(is_checked);
         let cycles: Vec<String> = parents.flat_map(|parent| imports.cycles(parent)).collect();
         assert!(cycles.is_empty(), "{package}:\n{}", cycles.join("\n"));
     }
