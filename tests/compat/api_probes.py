@@ -18,12 +18,9 @@ PUBLIC_PATHS = [
     (r"^tonic::transport::(channel::endpoint|error)::", "tonic::transport::"),
     (r"^axum::routing::method_routing::", "axum::routing::"),
 ]
-UNSTABLE_TRAITS = {"Freeze", "StructuralPartialEq", "UnsafeUnpin", "Drop"}
+UNSTABLE_TRAITS = {"Freeze", "StructuralPartialEq", "TrivialClone", "UnsafeUnpin", "Drop"}
 # Generated protobuf types may gain fields and variants.
-PROTOBUF_MODULE = "treering_server::base::wire::v1::"
-PROTOBUF_REEXPORTS = {
-    f"treering_server::client::{it}" for it in ("Mutation", "ScannedEntry", "Value")
-}
+PROTOBUF_MODULES = ("treering_client::proto::", "treering_server::base::wire::v1::")
 
 
 def tagged(value: Any) -> tuple[str, Any]:
@@ -36,33 +33,52 @@ def angled(parts: list[str]) -> str:
 
 
 class Crate:
-    """One crate's documentation. `names` maps definition paths to public ones, for all crates."""
+    """One crate's documentation. `dependencies` are the crates whose items it may re-export."""
 
-    def __init__(self, document: Any, names: dict[str, str]) -> None:
+    def __init__(self, document: Any, dependencies: list["Crate"]) -> None:
         assert document["format_version"] == 57, "use the rustdoc of Rust 1.95"
         self.index = {int(key): it for key, it in document["index"].items()}
         self.paths = {int(key): "::".join(it["path"]) for key, it in document["paths"].items()}
         self.root = self.index[document["root"]]
-        self.names = names
+        self.dependencies = list(dependencies)
         self.self_type = "Self"
-        for path, item in self.exports(set()):
-            names.setdefault(self.paths.get(item["id"], path), path)
+        # The shortest public path of each definition path.
+        self.names: dict[str, str] = {k: v for it in dependencies for k, v in it.names.items()}
+        for path, crate, item in self.exports(set()):
+            self.names.setdefault(crate.paths.get(item["id"], path), path)
 
-    def exports(self, excluded: set[str]) -> Iterator[tuple[str, Any]]:
-        """Yields every public path and its item, shortest first, outside `excluded` modules."""
-        modules = deque([(self.root["name"], self.root)])
+    def resolve(self, item_id: int) -> tuple["Crate", Any] | None:
+        """Returns an item and the crate that defines it, unless that is a third-party crate."""
+        if item_id in self.index:
+            return self, self.index[item_id]
+        for crate in self.dependencies:
+            for other_id, path in crate.paths.items():
+                if path == self.paths.get(item_id) and other_id in crate.index:
+                    return crate, crate.index[other_id]
+        return None
+
+    def exports(self, excluded: set[str]) -> Iterator[tuple[str, "Crate", Any]]:
+        """Yields every public path outside `excluded`, shortest first, with its crate and item."""
+        modules = deque([(self.root["name"], self, self.root)])
+        defined: set[str] = set()
         while modules:
-            prefix, module = modules.popleft()
-            for item in map(self.index.get, module["inner"]["module"]["items"]):
-                use = item and item["inner"].get("use")
-                target = self.index.get(use["id"]) if use else item
-                if target and use and use["is_glob"]:
-                    modules.appendleft((prefix, target))
-                elif target and (path := f"{prefix}::{(use or target)['name']}") not in excluded:
+            prefix, owner, module = modules.popleft()
+            # A module's own names shadow those of its glob imports, which are visited later.
+            shadowed = defined.copy()
+            for item in map(owner.index.__getitem__, module["inner"]["module"]["items"]):
+                use = item["inner"].get("use")
+                path = f"{prefix}::{(use or item)['name']}"
+                found = owner.resolve((use or item)["id"])
+                if use and use["is_glob"]:
+                    assert found, f"cannot expand {use['source']}::*"
+                    modules.appendleft((prefix, *found))
+                elif path not in excluded and path not in shadowed:
+                    defined.add(path)
+                    crate, target = found or (owner, item)
                     if "module" in target["inner"]:
-                        modules.append((path, target))
+                        modules.append((path, crate, target))
                     else:
-                        yield path, target
+                        yield path, crate, target
 
     def path(self, path: Any, elided: str = "'_") -> str:
         name = self.paths.get(path["id"], path["path"])
@@ -184,7 +200,7 @@ class Crate:
 
     def data_type(self, path: str, item: Any) -> Iterator[str]:
         kind, it = tagged(item["inner"])
-        is_protobuf = path.startswith(PROTOBUF_MODULE) or path in PROTOBUF_REEXPORTS
+        is_protobuf = self.paths[item["id"]].startswith(PROTOBUF_MODULES)
         is_open = is_protobuf or "non_exhaustive" in item["attrs"]
         parameters, clause = self.generics(it["generics"])
         self.self_type = path + angled([x["name"] for x in it["generics"]["params"]])
@@ -248,12 +264,26 @@ class Crate:
         if trait["is_dyn_compatible"] and not any(it.startswith("type") for it in required):
             yield f"fn f(_: &dyn {path}) {{}}"
 
+    def alias(self, path: str, shortest: str, item: Any) -> Iterator[str]:
+        """Requires that `path` names the same type or trait as `shortest`, which has the probes."""
+        kind, it = tagged(item["inner"])
+        parameters, clause = self.generics(it["generics"])
+        names = angled([x["name"] for x in it["generics"]["params"]])
+        if kind == "trait":
+            for one, other in ((path, shortest), (shortest, path)):
+                yield f"fn f(it: impl {one}) -> impl {other} {{ it }}"
+        else:
+            signature = f"(it: *mut {path}{names}) -> *mut {shortest}{names}"
+            yield f"fn f{parameters}{signature}{clause} {{ it }}"
+
     def probes(self, path: str, item: Any, *outer: Any) -> Iterator[str]:
         kind, it = tagged(item["inner"])
         if not outer:
             yield f"use {path};"
-            if self.names.get(self.paths.get(item["id"], path)) != path:
-                return  # The item is checked under its shortest path.
+            shortest = self.names.get(self.paths.get(item["id"], path), path)
+            if shortest != path and kind in ("struct", "enum", "trait"):
+                yield from self.alias(path, shortest, item)
+                return
         match kind:
             case "struct" | "enum":
                 yield from self.data_type(path, item)
@@ -263,6 +293,8 @@ class Crate:
                 yield self.call(path, it, *outer)
             case "constant" | "assoc_const":
                 yield f"const C: {self.type(it['type'])} = {path};".replace("'_", "'static")
+            case "static":
+                yield f"fn f() -> *const ({self.type(it['type'])}) {{ &raw const {path} }}"
             case "type_alias":
                 names = angled([x["name"] for x in it["generics"]["params"]])
                 target = self.type(it["type"])

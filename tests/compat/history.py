@@ -1,4 +1,4 @@
-"""Access to the sources of the last release, from the git history."""
+"""Access to the sources of the releases, from the git history."""
 
 import io
 import json
@@ -8,15 +8,19 @@ import tarfile
 import tempfile
 from pathlib import Path
 
-RELEASE_COMMIT = "2e535d2"
+# The commit of each release, oldest first.
+RELEASES = {"0.1.0": "2e535d2", "0.2.0": "210786d5"}
+# The release that the server benchmarks compare with, and its commit.
+BASELINE = "0.1.0"
+RELEASE_COMMIT = RELEASES[BASELINE]
 REPOSITORY = Path(__file__).resolve().parents[2]
 
 
-def export_release() -> Path:
-    """Exports the released sources below `target/compat`, once, and returns their directory."""
-    sources = REPOSITORY / "target" / "compat" / RELEASE_COMMIT
+def export_release(release: str = BASELINE) -> Path:
+    """Exports the sources of `release` below `target/compat`, once, and returns their directory."""
+    sources = REPOSITORY / "target" / "compat" / RELEASES[release]
     if not sources.exists():
-        archive = subprocess.check_output(["git", "archive", RELEASE_COMMIT], cwd=REPOSITORY)
+        archive = subprocess.check_output(["git", "archive", RELEASES[release]], cwd=REPOSITORY)
         partial = sources.with_suffix(".partial")
         with tarfile.open(fileobj=io.BytesIO(archive)) as tar:
             tar.extractall(partial, filter="data")
@@ -32,16 +36,16 @@ def build_server(sources: Path) -> Path:
     return next(Path(it["executable"]) for it in messages if it.get("executable"))
 
 
-def document(sources: Path, packages: list[str], target: Path) -> Path:
-    """Writes the rustdoc JSON of `packages` and returns its directory."""
+def document(sources: Path, target: Path) -> Path:
+    """Writes the rustdoc JSON of all libraries, with hidden items, and returns its directory."""
     with tempfile.TemporaryDirectory() as directory:
         # Only rustdoc gets the unstable switch: in Cargo's environment it would force a rebuild.
         wrapper = Path(directory) / "rustdoc"
-        options = "-Zunstable-options --output-format=json"
+        options = "-Zunstable-options --output-format=json --document-hidden-items"
         wrapper.write_text(f'#!/bin/sh\nRUSTC_BOOTSTRAP=1 exec rustdoc {options} "$@"\n')
         wrapper.chmod(0o755)
-        command = ["cargo", "doc", "--locked", "--no-deps", "--lib", "--target-dir", str(target)]
-        command += [f"--package={it}" for it in packages]
+        command = ["cargo", "doc", "--locked", "--workspace", "--no-deps", "--lib"]
+        command += ["--target-dir", str(target)]
         subprocess.run(
             command, cwd=sources, env={**os.environ, "RUSTDOC": str(wrapper)}, check=True
         )
