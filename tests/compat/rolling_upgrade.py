@@ -1,9 +1,11 @@
 #!/usr/bin/env python3
-"""Upgrades a loaded three-node cluster from the last release to the working tree, node by node.
+"""Upgrades a loaded three-node cluster from each release to the working tree, node by node.
 
 After each node's upgrade, keyspaces are created and a fourth node joins, drains and leaves. This
 happens once under a released leader and once under an upgraded leader while versions are mixed.
 The check fails if a request fails after retries or if an acknowledged write is lost.
+
+From a release that has the `raft` engine, the load includes Raft keyspaces from the start.
 """
 
 import argparse
@@ -15,10 +17,11 @@ import time
 from pathlib import Path
 
 from cluster import CheckError, Cluster, Node, wait_until
-from history import RELEASE_COMMIT, REPOSITORY, build_server, export_release
+from history import RELEASES, REPOSITORY, build_server, export_release
 from workload import Client, Workload
 
 START = time.monotonic()
+RELEASES_WITHOUT_RAFT = {"0.1.0"}
 
 
 def report(message: str) -> None:
@@ -41,7 +44,8 @@ def reconfigure(cluster: Cluster, load: Workload, joiner_binary: Path) -> None:
     """Creates a keyspace through every node, then rebalances onto a fourth node and back."""
     for node in cluster.nodes:
         name = f"keyspace{len(load.keyspaces)}"
-        cluster.change(node, "keyspace", "create", name, "--tablets", "16")
+        engine = "raft" if load.raft_keyspace and node is cluster.nodes[0] else "quorum"
+        cluster.change(node, "keyspace", "create", name, "--tablets", "16", "--engine", engine)
         cluster.settle()
         load.keyspaces.append(name)
     load.advance()
@@ -97,19 +101,25 @@ def check_the_checker(load: Workload) -> None:
         raise CheckError(f"the checker reported {found} after 3 injected faults")
 
 
-def run(cluster: Cluster, old: Path, new: Path) -> None:
-    report("starting three released nodes")
+def run(cluster: Cluster, release: str, old: Path, new: Path) -> None:
+    report(f"starting three nodes of {release}")
     for _ in range(3):
         cluster.add(old)
     cluster.settle()
+    raft_keyspace = None if release in RELEASES_WITHOUT_RAFT else "raft"
+    if raft_keyspace:
+        flags = ["--tablets", "16", "--engine", "raft"]
+        cluster.change(cluster.nodes[0], "keyspace", "create", raft_keyspace, *flags)
+        cluster.settle()
     client = Client([node.client for node in cluster.nodes])
-    load = Workload(client)
+    load = Workload(client, raft_keyspace)
     try:
         upgrade(cluster, load, old, new)
     finally:
         load.stop()
     report(
         f"{load.write_counts.total()} writes acknowledged ({load.delete_count} deletes), "
+        f"{load.increment_count} increments, "
         f"0 requests failed, retries {dict(client.retries)}, slowest {client.slowest_s:.1f} s"
     )
     report("killing and restarting all nodes")
@@ -123,32 +133,42 @@ def run(cluster: Cluster, old: Path, new: Path) -> None:
     report("the checker found 3 of 3 injected faults")
 
 
-def main() -> int:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--old", type=Path, help=f"released binary (default: {RELEASE_COMMIT})")
-    parser.add_argument("--new", type=Path, help="upgraded binary (default: the working tree)")
-    parser.add_argument("--keep", action="store_true", help="keep data and logs after a success")
-    arguments = parser.parse_args()
-    sources = {
-        "old": arguments.old or build_server(export_release()),
-        "new": arguments.new or build_server(REPOSITORY),
-    }
+def check(release: str, old: Path, new: Path, keep: bool) -> bool:
+    """Upgrades a new cluster from the binary `old` to `new`, and returns whether that passed."""
     root = Path(tempfile.mkdtemp(prefix="treering-upgrade-"))
     # Copies, so that a concurrent build cannot replace a binary during the run.
-    old, new = (Path(shutil.copy(path, root / f"treering-{it}")) for it, path in sources.items())
+    old = Path(shutil.copy(old, root / "treering-old"))
+    new = Path(shutil.copy(new, root / "treering-new"))
     cluster = Cluster(root, old)
     try:
-        run(cluster, old, new)
+        run(cluster, release, old, new)
     except (CheckError, subprocess.TimeoutExpired) as error:
         print(f"FAILED: {error}\nData and logs are in {root}", file=sys.stderr)
-        return 1
+        return False
     finally:
         cluster.kill()
-    if arguments.keep:
+    if keep:
         report(f"data and logs are in {root}")
     else:
         shutil.rmtree(root)
-    report("passed")
+    report(f"the upgrade from {release} passed")
+    return True
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--release", choices=RELEASES, help="where to start (default: each)")
+    parser.add_argument("--old", type=Path, help="binary of --release (default: build it)")
+    parser.add_argument("--new", type=Path, help="upgraded binary (default: the working tree)")
+    parser.add_argument("--keep", action="store_true", help="keep data and logs after a success")
+    arguments = parser.parse_args()
+    if arguments.old and not arguments.release:
+        parser.error("--old requires --release, because both released binaries report 0.1.0")
+    new = arguments.new or build_server(REPOSITORY)
+    for release in [arguments.release] if arguments.release else RELEASES:
+        old = arguments.old or build_server(export_release(release))
+        if not check(release, old, new, arguments.keep):
+            return 1
     return 0
 
 

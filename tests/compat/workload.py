@@ -49,6 +49,8 @@ class Client:
         self.lock = threading.Lock()
         self.retries: Counter[str] = Counter()
         self.slowest_s = 0.0
+        # The version of the last write to each key of a Raft keyspace.
+        self.versions: dict[Key, int] = {}
 
     def call(self, name: str, key: Key, node: int | None, **fields: Any) -> Any:
         method = self.methods[name]
@@ -75,31 +77,47 @@ class Client:
         return GetMessageClass(method.output_type).FromString(response)
 
     def read(self, key: Key, level: str = "QUORUM", node: int | None = None) -> list[bytes]:
-        response = self.call("Get", key, node, options={"level": f"LEVEL_{level}"})
-        return [it.value for it in response.values]
+        options: dict[str, Any] = {"level": f"LEVEL_{level}"}
+        if level == "ONE" and key in self.versions:
+            options["min_version"] = self.versions[key]
+        return [it.value for it in self.call("Get", key, node, options=options).values]
+
+    def change(self, name: str, key: Key, **fields: Any) -> Any:
+        options = {"level": "LEVEL_QUORUM", "operation": random.getrandbits(64) | 1}
+        response = self.call(name, key, None, options=options, **fields)
+        # The schema of 0.1.0 has no versions.
+        if version := getattr(response, "version", 0):
+            self.versions[key] = version
+        return response
 
     def write(self, key: Key, value: bytes | None) -> None:
         """Puts `value` at QUORUM, or deletes the key if it is None."""
-        options = {"level": "LEVEL_QUORUM", "operation": random.getrandbits(64) | 1}
         if value is None:
-            self.call("Delete", key, None, options=options)
+            self.change("Delete", key)
         else:
-            self.call("Put", key, None, value=value, options=options)
+            self.change("Put", key, value=value)
+
+    def increment(self, key: Key) -> bytes:
+        """Adds 1 to a counter in a Raft keyspace, and returns its new value."""
+        response = self.change("Transact", key, steps=[{"increment": {"delta": 1}}])
+        return b"".join(it.value.value for it in response.results)
 
 
 class Workload:
-    """Threads that insert, overwrite and delete keys.
+    """Threads that insert, overwrite and delete keys, and increment counters in `raft_keyspace`.
 
     Each key has one writer, so its state is always known. A writer reads a key before it changes
     the key, and `verify` reads the final state. So every acknowledged write is checked.
     """
 
-    def __init__(self, client: Client) -> None:
+    def __init__(self, client: Client, raft_keyspace: str | None) -> None:
         self.client = client
-        self.keyspaces = ["default"]
+        self.raft_keyspace = raft_keyspace
+        self.keyspaces = ["default", raft_keyspace] if raft_keyspace else ["default"]
         self.expected: dict[Key, bytes | None] = {}
         self.write_counts: Counter[str] = Counter()
         self.delete_count = 0
+        self.increment_count = 0
         self.lock = threading.Lock()
         self.stopping = threading.Event()
         self.pool = ThreadPoolExecutor(WORKER_COUNT)
@@ -123,6 +141,17 @@ class Workload:
                 self.expected[key] = value
                 self.write_counts[key[0]] += 1
                 self.delete_count += value is None
+            if self.raft_keyspace and random.random() < 0.5:
+                self.increment((self.raft_keyspace, f"{worker}-{random.randrange(8)}-n".encode()))
+
+    def increment(self, key: Key) -> None:
+        """Increments a counter, whose result reveals a lost or a repeated increment."""
+        expected = str(int(self.expected.get(key) or 0) + 1).encode()
+        if (found := self.client.increment(key)) != expected:
+            raise CheckError(f"increment of {key}: expected {expected!r}, found {found!r}")
+        with self.lock:
+            self.expected[key] = expected
+            self.increment_count += 1
 
     def check(self, key: Key, level: str, node: int | None) -> str | None:
         """Describes how `key` differs from its last acknowledged write, if it does."""
