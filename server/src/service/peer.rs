@@ -12,6 +12,13 @@ use tonic::metadata::MetadataMap;
 use tonic::{Request, Response, Status};
 use treering_replication::base::ids::{Epoch, NodeId};
 
+/// The `version` in a `Hello` response, from which a new node decides whether it may join.
+///
+/// It is separate from the product version. The binaries of 0.1.0 and 0.2.0 both join only through
+/// a member that reports 0.0 to 0.2, so a higher value excludes them. Features are negotiated with
+/// [`PROTOCOL`].
+const HANDSHAKE_VERSION: &str = "0.2.0";
+
 /// A node's implementation of the `Peer` service.
 #[derive(Clone)]
 pub struct PeerService {
@@ -42,7 +49,7 @@ impl PeerService {
         HelloResponse {
             epoch: served_epoch.max(response.epoch),
             served_epoch,
-            version: env!("CARGO_PKG_VERSION").to_owned(),
+            version: HANDSHAKE_VERSION.to_owned(),
             life: self.incarnation,
             ..response
         }

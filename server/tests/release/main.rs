@@ -11,6 +11,7 @@
 mod command_line;
 mod db_bench;
 mod fixture;
+mod handshake;
 mod json;
 mod lists;
 mod metrics;

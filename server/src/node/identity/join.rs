@@ -11,6 +11,7 @@ use crate::meta::{Address, Outcome, PROTOCOL, decode, encode};
 use crate::net::hello::describe_failure;
 use crate::settings::Settings;
 use bytes::Bytes;
+use std::ops::RangeInclusive;
 use std::time::Duration;
 use tokio::time::timeout;
 use tonic::transport::Channel;
@@ -18,6 +19,12 @@ use tonic::{Response, Status};
 
 /// It exceeds the time for which a member tries to commit a change.
 const CALL_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// The major and minor handshake versions of the members through which this node joins.
+///
+/// The binaries of 0.1.0 and 0.2.0 both report 0.1, and this one reports 0.2. A later release can
+/// report 0.3 to exclude those two and still admit this one.
+const HANDSHAKE_VERSIONS: RangeInclusive<(u64, u64)> = (0, 1)..=(0, 3);
 
 /// The reason why a join did not succeed.
 pub(super) enum JoinError {
@@ -123,45 +130,39 @@ fn describe_endangered_tablets(status: &StatusResponse, node: u64) -> String {
 
 /// Checks that this node can be in one cluster with `member`, which runs at `seed`.
 pub(super) fn check_version(seed: &str, member: &HelloResponse) -> Result<()> {
-    if are_compatible_versions(&member.version, env!("CARGO_PKG_VERSION")) {
+    let mut parts = member.version.split('.').map(|part| part.parse::<u64>().ok());
+    let version = parts.next().flatten().zip(parts.next().flatten());
+    if version.is_some_and(|version| HANDSHAKE_VERSIONS.contains(&version)) {
         return Ok(());
     }
     Err(Error::Refused(format!(
-        "{seed} runs version {} and this node runs {}; the nodes of a cluster must run the same \
-         minor version or adjacent ones",
+        "{seed} reports handshake version {:?}, which Treering {} does not support; run the same \
+         release as the cluster, which `treering status --json` shows",
         member.version,
         env!("CARGO_PKG_VERSION")
     )))
-}
-
-/// Returns true if the versions have the same major version, and minor versions that differ by at
-/// most 1.
-fn are_compatible_versions(one: &str, other: &str) -> bool {
-    let parts = |version: &str| {
-        let mut parts = version.split('.').map(|part| part.parse::<u64>().ok());
-        Some((parts.next()??, parts.next()??))
-    };
-    match (parts(one), parts(other)) {
-        (Some((major, minor)), Some((other_major, other_minor))) => {
-            major == other_major && minor.abs_diff(other_minor) <= 1
-        }
-        _ => false,
-    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    fn joins(version: &str) -> bool {
+        let member = HelloResponse { version: version.to_owned(), ..HelloResponse::default() };
+        check_version("seed", &member).is_ok()
+    }
+
     #[test]
-    fn only_adjacent_minor_versions_are_compatible() {
-        assert!(
-            are_compatible_versions("0.1.0", "0.1.9") && are_compatible_versions("0.1.0", "0.2.0")
-        );
-        assert!(
-            !are_compatible_versions("0.1.0", "0.3.0")
-                && !are_compatible_versions("0.9.0", "1.0.0")
-        );
-        assert!(!are_compatible_versions("", "0.1.0"));
+    fn joins_through_released_current_and_next_handshake_versions() {
+        for version in ["0.1.0", "0.2.0", "0.3.7"] {
+            assert!(joins(version), "{version}");
+        }
+    }
+
+    #[test]
+    fn refuses_distant_and_malformed_handshake_versions() {
+        for version in ["0.0.9", "0.4.0", "1.2.0", "", "0", "0.x"] {
+            assert!(!joins(version), "{version}");
+        }
     }
 }
