@@ -15,14 +15,21 @@ struct Help {
     attributes: Lines,
 }
 
-/// Returns a valid value for an argument with this placeholder.
-fn sample(placeholder: &str) -> &'static str {
+/// Returns a valid value for an argument with this placeholder. A positional one has no `flag`.
+fn sample(flag: &str, placeholder: &str) -> &'static str {
     match placeholder.trim_matches(['<', '>', '[', ']', '.']) {
         "IP:PORT" | "HOST:PORT" => "127.46.83.9:1",
-        "INSECURE" | "LOG_JSON" => "true",
+        "IP" => "127.46.83.9",
+        "INSECURE" | "LOG_JSON" | "BALANCE" => "true",
         "SIZE" => "1GiB",
         "FILTER" => "info",
-        "SECONDS" => "1.5",
+        "SECONDS" if flag != "--retry-for" => "1.5",
+        "NUMBER" if flag == "--nodes" => "2",
+        "CHARACTER" => ";",
+        "INDEX/COUNT" => "1/4",
+        "FORMAT" => "csv",
+        "ACTION" => "trim",
+        "SHELL" => "bash",
         "RIGHTS" => "read",
         "LEVEL" => "one",
         _ => "16",
@@ -32,6 +39,13 @@ fn sample(placeholder: &str) -> &'static str {
 /// Returns the text of a `[name: text]` annotation.
 fn annotation<'a>(entry: &'a str, name: &str) -> Option<&'a str> {
     Some(entry.split_once(&format!("[{name}: "))?.1.split_once(']')?.0)
+}
+
+/// Returns the possible values that an entry lists.
+fn choices(entry: &str) -> Vec<String> {
+    let entry = entry.split_whitespace().collect::<Vec<_>>().join(" ");
+    let list = annotation(&entry, "possible values").into_iter();
+    list.flat_map(|it| it.split(", ")).map(str::to_owned).collect()
 }
 
 /// Returns the entries under `heading`, each joined into one line.
@@ -56,22 +70,24 @@ impl Help {
         let mut add_form =
             |form: &str| self.forms.insert(format!("{command} {form}").trim().into());
         let arguments = section(&help, "Arguments:");
-        let samples = arguments.iter().map(|it| sample(it.split(' ').next().unwrap()));
+        let samples = arguments.iter().map(|it| sample("", it.split(' ').next().unwrap()));
         add_form(&samples.collect::<Vec<_>>().join(" "));
+        for choice in arguments.first().map(|it| choices(it)).unwrap_or_default() {
+            add_form(&choice);
+        }
         for entry in section(&help, "Options:") {
             let title = entry.split("  ").next().unwrap().split([' ', ',']);
             let (flags, values): (Vec<_>, Vec<_>) =
                 title.filter(|it| !it.is_empty()).partition(|it| it.starts_with('-'));
-            let choices = annotation(&entry, "possible values").unwrap_or_default();
             for flag in &flags {
                 match values.first() {
-                    Some(value) => add_form(&format!("{flag} {}", sample(value))),
+                    Some(value) => add_form(&format!("{flag} {}", sample(flag, value))),
                     None => add_form(flag),
                 };
                 if values.first().is_some_and(|value| value.starts_with('[')) {
                     add_form(flag);
                 }
-                for choice in choices.split([' ', ',']).filter(|it| !it.is_empty()) {
+                for choice in choices(&entry) {
                     add_form(&format!("{flag} {choice}"));
                 }
             }

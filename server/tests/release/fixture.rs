@@ -1,4 +1,4 @@
-//! Unpacks the archives that `fixtures/make.py` wrote, and starts nodes on them.
+//! Unpacks the archives in `fixtures`, and starts nodes on them.
 //!
 //! Restored nodes dial the peer addresses in their metadata. Those are unusual loopback addresses,
 //! and a [`Fixture`] binds all of them before any node starts, so nothing else can listen there.
@@ -39,9 +39,39 @@ pub(crate) struct Entry {
     pub(crate) expires: bool,
     /// For siblings, the hexadecimal causal context that the release returned.
     pub(crate) context: Option<String>,
+    /// In a Raft keyspace, the version and the expiry time that the release assigned.
+    pub(crate) version: Option<u64>,
+    pub(crate) expires_ms: Option<u64>,
+    /// Whether only a substitute has the entry.
+    #[serde(default)]
+    pub(crate) is_held: bool,
 }
 
-/// An unpacked archive. It must outlive its nodes.
+impl Expected {
+    pub(crate) fn read(directory: &Path) -> Expected {
+        serde_json::from_slice(&std::fs::read(directory.join("expected.json")).unwrap()).unwrap()
+    }
+}
+
+/// Unpacks `fixtures/<name>.tar.xz` into a new directory.
+pub(crate) fn unpack(name: &str) -> TempDir {
+    let fixtures = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/release/fixtures");
+    let directory = tempfile::tempdir().unwrap();
+    let archive = fixtures.join(format!("{name}.tar.xz"));
+    output(Command::new("tar").arg("-xJf").arg(archive).arg("-C").arg(directory.path()));
+    directory
+}
+
+/// Returns the files in `directory` whose names contain `pattern`, in order.
+pub(crate) fn files_of(directory: &Path, pattern: &str) -> Vec<PathBuf> {
+    let paths = directory.read_dir().unwrap().map(|entry| entry.unwrap().path());
+    let matches = |path: &PathBuf| path.file_name().unwrap().to_string_lossy().contains(pattern);
+    let mut paths: Vec<_> = paths.filter(matches).collect();
+    paths.sort();
+    paths
+}
+
+/// An unpacked archive of node directories. It must outlive its nodes.
 pub(crate) struct Fixture {
     pub(crate) expected: Expected,
     directory: TempDir,
@@ -63,12 +93,8 @@ fn reserve(address: SocketAddr) -> TcpSocket {
 
 impl Fixture {
     pub(crate) fn unpack(name: &str) -> Fixture {
-        let fixtures = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/release/fixtures");
-        let directory = tempfile::tempdir().unwrap();
-        let archive = fixtures.join(format!("{name}.tar.xz"));
-        output(Command::new("tar").arg("-xJf").arg(archive).arg("-C").arg(directory.path()));
-        let json = std::fs::read(directory.path().join("expected.json")).unwrap();
-        let expected: Expected = serde_json::from_slice(&json).unwrap();
+        let directory = unpack(name);
+        let expected = Expected::read(directory.path());
 
         let first = expected.nodes[0].client;
         let mut lock = None;

@@ -1,4 +1,4 @@
-//! Holds the working tree to the last release: its stored data opens and its interfaces work.
+//! Holds the working tree to the releases: their stored data opens and their interfaces work.
 //!
 //! `tests/compat/README.md` describes the fixtures and lists, and how they were recorded.
 
@@ -9,6 +9,7 @@
 )]
 
 mod command_line;
+mod contents;
 mod db_bench;
 mod fixture;
 mod handshake;
@@ -18,4 +19,5 @@ mod metrics;
 mod process;
 mod proto;
 mod settings;
-mod stored_data;
+mod stored_0_1_0;
+mod stored_0_2_0;

@@ -10,6 +10,8 @@ fn metric_names_and_labels_are_kept() {
     let directory = tempfile::tempdir().unwrap();
     let node = Node::start(directory.path());
     output(&mut node.command("put oak 600"));
+    output(&mut node.command("keyspace create raft --engine raft --tablets 1"));
+    output(&mut node.command("put -k raft oak 600"));
     let mut stream = TcpStream::connect(&node.address).unwrap();
     stream.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").unwrap();
     let mut response = String::new();
@@ -24,8 +26,11 @@ fn metric_names_and_labels_are_kept() {
         let name = parts.next().unwrap();
         lines.insert(name.to_owned());
         for label in parts {
-            // Bucket boundaries are not names.
-            let label = if label.starts_with("le=") { "le" } else { label };
+            // Bucket boundaries and the version are not names.
+            let label = match label.split_once('=') {
+                Some((name @ ("le" | "version"), _)) => name,
+                _ => label,
+            };
             lines.insert(format!("{name} {label}"));
         }
     }

@@ -9,7 +9,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 /// Only a failing test waits this long.
-const TIMEOUT: Duration = Duration::from_secs(300);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(300);
 
 fn path_of(name: &str) -> PathBuf {
     match recording_from() {
@@ -94,7 +94,9 @@ impl Node {
     /// Starts a node on unused ports and waits until it serves.
     pub(crate) fn start(data: &Path) -> Node {
         let addresses = free_addresses();
-        let mut node = Node::spawn(Node::serve_command(data, &addresses), &addresses[0]);
+        let mut command = Node::serve_command(data, &addresses);
+        command.args(["--cluster", "fixture"]);
+        let mut node = Node::spawn(command, &addresses[0]);
         node.wait_until_serving();
         node
     }

@@ -9,8 +9,14 @@ use tonic_reflection::pb::v1::server_reflection_client::ServerReflectionClient;
 use tonic_reflection::pb::v1::server_reflection_request::MessageRequest;
 use tonic_reflection::pb::v1::server_reflection_response::MessageResponse;
 
-const FILES: [&str; 3] =
-    ["treering/v1/kv.proto", "treering/v1/admin.proto", "treering/peer/v1/peer.proto"];
+const FILES: [&str; 6] = [
+    "treering/v1/kv.proto",
+    "treering/v1/admin.proto",
+    "treering/v1/autoscale.proto",
+    "treering/peer/v1/peer.proto",
+    "treering/peer/v1/recovery.proto",
+    "treering/peer/v1/telemetry.proto",
+];
 
 fn describe_enum(scope: &str, descriptor: &EnumDescriptorProto, lines: &mut Lines) {
     for value in &descriptor.value {

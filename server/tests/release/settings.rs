@@ -29,6 +29,11 @@ tokens = "tokens.toml"
 insecure = true
 log = "warn,treering_lsm=debug"
 log-json = true
+founders = ["127.46.83.9:11", "127.46.83.9:13"]
+balance = false
+move-bandwidth = "48MiB"
+cpu-limit = 0.5
+provisioner = "none"
 "#;
 
 /// A token file in the released format. The secret is "password".

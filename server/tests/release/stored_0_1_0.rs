@@ -1,87 +1,16 @@
-//! Data directories and backups that the release wrote open with all their contents.
+//! Data directories and backups that 0.1.0 wrote open with all their contents.
 
+use crate::contents::{items, resolve_siblings, verify_gets, verify_keyspaces};
 use crate::fixture::{Entry, Expected, Fixture};
 use crate::json::Keys;
 use crate::lists::assert_kept;
 use crate::process::{Node, output, output_with_code, wait_until};
 use serde_json::Value;
-use std::collections::BTreeMap;
-use treering_server::base::wire::v1::kv_client::KvClient;
-use treering_server::base::wire::v1::{self, GetRequest, Level, ReadOptions, ScanRequest};
+use treering_server::base::wire::v1::Level;
 
 /// First bytes of the keys of hints and of deferred `ANY` writes in the released `system` keyspace.
 const HINT: u8 = b'h';
 const DEFERRED_WRITE: u8 = b'w';
-
-fn hex(values: &[v1::Value]) -> Vec<String> {
-    values.iter().map(|it| format!("{:x}", it.value)).collect()
-}
-
-fn items(array: &Value) -> impl Iterator<Item = &Value> {
-    array.as_array().unwrap().iter()
-}
-
-fn read_options(level: Level) -> Option<ReadOptions> {
-    Some(ReadOptions { level: level.into(), timeout_ms: 30_000, ..ReadOptions::default() })
-}
-
-/// Reads each of `entries`, deleted ones included.
-async fn verify_gets(node: &Node, entries: impl IntoIterator<Item = &Entry>, level: Level) {
-    let mut client = KvClient::new(node.channel().await);
-    for entry in entries {
-        let request = GetRequest {
-            keyspace: entry.keyspace.clone(),
-            key: entry.key.clone().into(),
-            sort: entry.sort.clone().into(),
-            options: read_options(level),
-        };
-        let values = client.get(request).await.unwrap().into_inner().values;
-        assert_eq!(hex(&values), entry.values, "{entry:?} through {}", node.address);
-        assert!(values.iter().all(|it| (it.expires_ms > 0) == entry.expires), "{entry:?}");
-    }
-}
-
-/// Checks that the cluster has exactly the expected keyspaces, settings and live entries.
-async fn verify_keyspaces(node: &Node, expected: &Expected) {
-    let status = node.status();
-    assert_eq!(status["cluster"], "fixture");
-    assert_eq!(items(&status["keyspaces"]).count(), expected.keyspaces.len());
-    let mut client = KvClient::new(node.channel().await);
-    for (name, settings) in &expected.keyspaces {
-        let mut found = items(&status["keyspaces"]).find(|it| it["name"] == *name).unwrap().clone();
-        found["tablets"] = items(&found["tablets"]).count().into();
-        for (setting, value) in settings {
-            assert_eq!(found[setting], *value, "{setting} of {name}");
-        }
-
-        let options = read_options(Level::One);
-        let request = ScanRequest { keyspace: name.clone(), options, ..ScanRequest::default() };
-        let mut pages = client.scan(request).await.unwrap().into_inner();
-        let mut scanned = BTreeMap::new();
-        while let Some(page) = pages.message().await.unwrap() {
-            scanned.extend(page.entries.into_iter().map(|it| ((it.key, it.sort), hex(&it.values))));
-        }
-        let live = expected.entries.iter().filter(|it| it.keyspace == *name);
-        let live = live.filter(|it| !it.values.is_empty());
-        let live =
-            live.map(|it| ((it.key.clone().into(), it.sort.clone().into()), it.values.clone()));
-        assert_eq!(scanned, live.collect(), "scan of {name}");
-    }
-}
-
-/// Checks that a causal context from before the upgrade still replaces the siblings it covers.
-fn resolve_siblings(node: &Node, expected: &Expected) {
-    let siblings: Vec<_> = expected.entries.iter().filter(|it| it.values.len() > 1).collect();
-    assert!(!siblings.is_empty(), "the fixture has no siblings");
-    for Entry { key, context, .. } in siblings {
-        let context = context.as_ref().unwrap();
-        output(&mut node.command(&format!("put {key} resolved --context {context}")));
-        let found = output(&mut node.command(&format!("get {key} --json")));
-        let found: Value = serde_json::from_str(&found).unwrap();
-        let values: Vec<_> = items(&found["values"]).map(|it| &it["value"]).collect();
-        assert_eq!(values, ["resolved"], "{key}");
-    }
-}
 
 /// Asserts that the first node stores a tombstone for each deleted key of the default keyspace.
 fn assert_has_tombstones(fixture: &Fixture) {
