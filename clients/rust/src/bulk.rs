@@ -1,6 +1,7 @@
 //! Writes to many entries: batches and range deletes.
 
-use super::pages::{PagedRequest, Pages};
+use super::failover::{CallError, Failover};
+use super::pages::{PagedRequest, Pages, Remainder};
 use super::{Error, Keyspace, Mutation, Receipt, SortRange};
 use crate::proto::kv_client::KvClient;
 use crate::proto::{DeleteRangeRequest, DeleteRangeResponse};
@@ -16,8 +17,6 @@ const IN_FLIGHT_COUNT_MAX: usize = 1024;
 impl PagedRequest for DeleteRangeRequest {
     type Page = DeleteRangeResponse;
 
-    const IS_WRITE: bool = true;
-
     async fn send(
         mut client: KvClient<Channel>,
         request: Request<Self>,
@@ -25,12 +24,9 @@ impl PagedRequest for DeleteRangeRequest {
         client.delete_range(request).await
     }
 
-    fn target(&self) -> (&str, &[u8]) {
-        (&self.keyspace, &self.key)
-    }
-
-    fn is_understood(&self, _: &DeleteRangeResponse) -> bool {
-        true
+    fn advance(&mut self, page: &DeleteRangeResponse) -> Remainder {
+        self.cursor = page.cursor.clone();
+        if page.is_last { Remainder::Nothing } else { Remainder::Resumable }
     }
 }
 
@@ -93,19 +89,16 @@ impl Keyspace {
             cursor: Bytes::new(),
         };
         request.options.get_or_insert_default().after = latest.load(Ordering::Relaxed);
-        let (mut pages, mut deleted_count) = (Pages::new(), 0);
-        while let Some(page) = pages.next(inner, &request, true).await? {
+        let key = request.key.clone();
+        let failover = Failover::replicas(&self.client, &self.name, key.clone(), true);
+        let (mut pages, mut deleted_count) = (Pages::new(failover, request), 0);
+        while let Some(page) = pages.next().await.map_err(CallError::into_error)? {
             deleted_count += page.deleted;
             latest.fetch_max(page.time, Ordering::Relaxed);
             if let Some(session) = &self.session {
-                session.observe(routes.tablet_of(&request.key), page.version);
+                session.observe(routes.tablet_of(&key), page.version);
             }
-            if page.is_last {
-                pages.close(inner).await;
-                return Ok(deleted_count);
-            }
-            request.cursor = page.cursor;
         }
-        Err(Error::Unreachable("the node ended the range delete before its last page".to_owned()))
+        Ok(deleted_count)
     }
 }

@@ -9,7 +9,9 @@ use super::pipe::{Pipe, with_headers};
 use super::route::Routes;
 use super::single_flight::{SingleFlight, find_or_create};
 use super::{Error, ErrorReason, Keyspace, Level, Options};
+use crate::attempts::{age_ms, is_outcome_unknown};
 use crate::clock::Clock;
+use crate::failover::reason;
 use crate::proto::kv_client::KvClient;
 use crate::proto::{RouteRequest, WriteOptions};
 use crate::wire::{MESSAGE_BYTES_MAX, Operation, Outcome};
@@ -20,8 +22,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 use tokio::time::timeout_at;
+use tonic::Status;
 use tonic::transport::Channel;
-use tonic_types::StatusExt;
 
 /// The base timeout of one attempt, after which the client tries the next node.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -46,13 +48,13 @@ type SharedMap<T> = Mutex<HashMap<String, T>>;
 
 /// The state that all clones of a `Client` share.
 pub(super) struct Inner {
-    seeds: Vec<String>,
+    pub(super) seeds: Vec<String>,
     pub(super) options: Options,
     pub(super) clock: Clock,
     /// The cluster ID from the first routing table, or 0 before that. Requests carry it, because
     /// another cluster may later take over a node's address.
     cluster: AtomicU64,
-    nodes: Nodes,
+    pub(super) nodes: Nodes,
     /// The routing table of each keyspace, and when it was last requested.
     routes: SharedMap<(Duration, Arc<Routes>)>,
     /// For each keyspace, ensures that only one task at a time fetches the initial routing table.
@@ -84,19 +86,11 @@ enum AttemptError {
     OtherCluster(String),
 }
 
-/// Returns the error reason in `status`, or `None` if the status did not come from a Treering node.
-pub(super) fn reason(status: &tonic::Status) -> Option<ErrorReason> {
-    let info = status.get_details_error_info()?;
-    ErrorReason::from_str_name(&format!("ERROR_REASON_{}", info.reason))
-}
-
 impl AttemptError {
     /// Returns true if a write may have been applied, or may still be.
     fn is_outcome_unknown(&self) -> bool {
         match self {
-            AttemptError::Returned(error) => {
-                matches!(error.reason(), ErrorReason::UnknownOutcome | ErrorReason::Unspecified)
-            }
+            AttemptError::Returned(error) => is_outcome_unknown(error.reason()),
             AttemptError::NoResponse(_) => true,
             AttemptError::NotSent(_) | AttemptError::OtherCluster(_) => false,
         }
@@ -131,6 +125,13 @@ impl AttemptError {
         }
     }
 
+    fn into_status(self) -> Status {
+        match self.into_error() {
+            Error::Unreachable(detail) => Status::unavailable(detail),
+            error => Status::unavailable(error.to_string()),
+        }
+    }
+
     fn into_error(self) -> Error {
         match self {
             AttemptError::Returned(error) => convert_error(error),
@@ -145,12 +146,12 @@ impl AttemptError {
 }
 
 impl Inner {
-    fn new(seeds: Vec<String>, options: Options) -> Inner {
+    pub(super) fn new(seeds: Vec<String>, options: Options, cluster: u64) -> Inner {
         Inner {
             seeds,
             options,
             clock: Clock::start(),
-            cluster: AtomicU64::new(0),
+            cluster: AtomicU64::new(cluster),
             nodes: Nodes::new(getrandom::u64().unwrap_or(0)),
             routes: Mutex::default(),
             route_flights: Mutex::default(),
@@ -165,7 +166,7 @@ impl Inner {
     }
 
     pub(super) async fn connect(seeds: Vec<String>, options: Options) -> Result<Inner, Error> {
-        let inner = Inner::new(seeds, options);
+        let inner = Inner::new(seeds, options, 0);
         match inner.fetch_routes("").await {
             // A node responded. The default keyspace may have been dropped, or the token may be
             // restricted to other keyspaces.
@@ -193,21 +194,20 @@ impl Inner {
         Ok(channel)
     }
 
-    /// Returns a client for the streaming calls to `address`.
-    pub(super) fn stream_client(&self, address: &str) -> Result<KvClient<Channel>, Error> {
-        let channel = self.channel(address).map_err(AttemptError::into_error)?;
-        Ok(KvClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX))
+    /// Like [`Inner::channel`], with the error as the status of a call that was not sent.
+    pub(super) fn call_channel(&self, address: &str) -> Result<Channel, Status> {
+        self.channel(address).map_err(AttemptError::into_status)
     }
 
     /// Connects to `address`, unless a connection is open.
-    pub(super) async fn ensure_connected(&self, address: &str) -> Result<(), Error> {
-        self.pipe(address).await.map(drop).map_err(AttemptError::into_error)
+    pub(super) async fn ensure_connected(&self, address: &str) -> Result<(), Status> {
+        self.pipe(address).await.map(drop).map_err(AttemptError::into_status)
     }
 
     /// Fetches and caches the routing table of a keyspace from the first node that responds. Tries
     /// the nodes of the previous table, then the seeds.
     async fn fetch_routes(&self, keyspace: &str) -> Result<Arc<Routes>, Error> {
-        let old_routes = self.routes.lock().get(keyspace).map(|(_, routes)| Arc::clone(routes));
+        let old_routes = self.cached_routes(keyspace);
         let nodes = old_routes.iter().flat_map(|routes| &routes.nodes).map(|node| &node.address);
         // Rotate the starting node, so that a dead node is not always tried first.
         let offset =
@@ -272,6 +272,11 @@ impl Inner {
         with_headers(message, &self.options, self.cluster.load(Ordering::Relaxed))
     }
 
+    /// Returns the latest routing table of a keyspace, however old it is.
+    pub(super) fn cached_routes(&self, keyspace: &str) -> Option<Arc<Routes>> {
+        self.routes.lock().get(keyspace).map(|(_, routes)| Arc::clone(routes))
+    }
+
     pub(super) async fn routes(&self, keyspace: &str) -> Result<Arc<Routes>, Error> {
         let cached = self.routes.lock().get(keyspace).cloned();
         match cached {
@@ -294,7 +299,7 @@ impl Inner {
     /// calls would break the connection.
     async fn fetch_initial_routes(&self, keyspace: &str) -> Result<Arc<Routes>, Error> {
         let flight = Arc::clone(self.route_flights.lock().entry(keyspace.to_owned()).or_default());
-        let find = || self.routes.lock().get(keyspace).map(|(_, routes)| Arc::clone(routes));
+        let find = || self.cached_routes(keyspace);
         // Do not cache errors: the caller may create a missing keyspace and retry immediately.
         let error_ttl = Duration::ZERO;
         find_or_create(&flight, self.clock, error_ttl, find, self.fetch_routes(keyspace)).await
@@ -398,7 +403,7 @@ impl Inner {
         let pipe = self.pipe(address).await?;
         // Compute the age only now, because opening the stream may have taken a while.
         if let (Some(start), Some(options)) = (first_attempt_at, write_options(&mut operation)) {
-            options.age_ms = (self.clock.elapsed() - start).as_millis() as u32 + 1;
+            options.age_ms = age_ms(self.clock.elapsed() - start);
         }
         match pipe.call(operation).await {
             Ok(Outcome::Error(error)) => Err(AttemptError::Returned(error)),
@@ -571,7 +576,7 @@ impl Inner {
 }
 
 /// Converts the status of a failed `Route` call, or of a stream that failed to open.
-fn convert_status(address: &str, status: &tonic::Status) -> AttemptError {
+fn convert_status(address: &str, status: &Status) -> AttemptError {
     let detail = format!("{address}: {}", status.message());
     match reason(status) {
         Some(ErrorReason::OtherCluster) => AttemptError::OtherCluster(detail),
@@ -654,7 +659,7 @@ mod tests {
 
     #[tokio::test]
     async fn hung_node_does_not_block_connecting_to_another() {
-        let inner = Inner::new(Vec::new(), Options::default());
+        let inner = Inner::new(Vec::new(), Options::default(), 0);
         let hung_flight =
             Arc::clone(inner.pipe_flights.lock().entry("hangs".to_owned()).or_default());
         let _guard = hung_flight.lock().await;

@@ -66,10 +66,12 @@
 //! multiplexed over a few long-lived gRPC streams per node, and cost the server less when many are
 //! in flight on the same stream.
 
+mod attempts;
 mod bulk;
 mod call;
 mod clock;
 mod dial;
+mod failover;
 mod nodes;
 mod pages;
 mod pipe;
@@ -78,6 +80,8 @@ mod scan;
 mod session;
 mod single_flight;
 mod transaction;
+#[doc(hidden)]
+pub mod unstable;
 mod watch;
 #[doc(hidden)]
 pub mod wire;

@@ -10,6 +10,7 @@
 //! operation. The backoff doubles each time the probe fails.
 
 use crate::clock::Clock;
+use crate::failover::VersionCheck;
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -43,6 +44,7 @@ pub(super) struct Node {
     /// Whether one of those failures was a write. If so, only a response to a write restores the
     /// node's health, because a node that is cut off from its peers can still read its own replica.
     has_failed_write: AtomicBool,
+    pub(super) version: VersionCheck,
 }
 
 /// A guard for an operation that is in flight on a node. Dropping it without recording a response
@@ -115,6 +117,11 @@ impl Node {
     ) -> InFlight<'_> {
         self.in_flight_count.fetch_add(1, Ordering::Relaxed);
         InFlight { node: self, clock, started_at, failure_threshold, is_write, has_response: false }
+    }
+
+    /// Returns true if other nodes are preferred at the time `now`.
+    pub(super) fn is_avoided(&self, now: Duration) -> bool {
+        self.avoided_until_us.load(Ordering::Relaxed) > now.as_micros() as u64
     }
 
     fn record_response(&self, is_write: bool, avoided_until_us: u64) {
@@ -216,6 +223,7 @@ impl Nodes {
             avoided_until_us: AtomicU64::new(0),
             failure_count: AtomicU32::new(0),
             has_failed_write: AtomicBool::new(false),
+            version: VersionCheck::default(),
         });
         by_address.insert(address.to_owned(), Arc::clone(&node));
         node

@@ -44,7 +44,7 @@ impl Routes {
 
     /// Returns the index of the tablet that holds a partition key.
     pub(super) fn tablet_of(&self, key: &[u8]) -> usize {
-        tablet_of(key, self.replicas.len())
+        tablet_of(token_of(key), self.replicas.len())
     }
 
     /// Returns the nodes to try for `key`: its replicas in order of preference, then all other
@@ -77,10 +77,14 @@ impl Routes {
     }
 }
 
-/// Returns the index of the tablet that holds a partition key. The key's token is its XXH3 hash,
-/// and the tablets divide the token range equally.
-fn tablet_of(key: &[u8], tablet_count: usize) -> usize {
-    ((u128::from(xxh3_64(key)) * tablet_count as u128) >> 64) as usize
+/// Returns the token of a partition key, which is its XXH3 hash.
+pub fn token_of(key: &[u8]) -> u64 {
+    xxh3_64(key)
+}
+
+/// Returns the index of the tablet that holds a token. The tablets divide the range equally.
+pub fn tablet_of(token: u64, tablet_count: usize) -> usize {
+    ((u128::from(token) * tablet_count as u128) >> 64) as usize
 }
 
 #[cfg(test)]
@@ -96,7 +100,7 @@ mod tests {
         for count in [1, 2, 256, 1 << 16] {
             for key in (0..1000_u32).map(u32::to_be_bytes) {
                 let expected = Tablets::new(count).unwrap().of(Token::of(&key));
-                assert_eq!(tablet_of(&key, count as usize), expected.0 as usize);
+                assert_eq!(tablet_of(token_of(&key), count as usize), expected.0 as usize);
             }
         }
     }

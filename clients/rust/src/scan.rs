@@ -1,6 +1,7 @@
 //! Scans: their description, and their pages.
 
-use super::pages::{PagedRequest, Pages};
+use super::failover::{CallError, Failover};
+use super::pages::{PagedRequest, Pages, Remainder};
 use super::{Error, ErrorReason, Keyspace, ScannedEntry, unexpected_response};
 use crate::proto::kv_client::KvClient;
 use crate::proto::{ScanRequest, ScanResponse, Segment};
@@ -101,6 +102,8 @@ pub type ScanPage = ScanResponse;
 impl PagedRequest for ScanRequest {
     type Page = ScanResponse;
 
+    const MAY_BE_EMPTY: bool = true;
+
     async fn send(
         mut client: KvClient<Channel>,
         request: Request<Self>,
@@ -108,17 +111,34 @@ impl PagedRequest for ScanRequest {
         client.scan(request).await
     }
 
-    fn target(&self) -> (&str, &[u8]) {
-        (&self.keyspace, &self.key)
-    }
-
     fn is_understood(&self, first: &ScanResponse) -> bool {
         let has_new_option = self.reverse
             || self.keys_only
             || self.segment.is_some()
+            || self.tablet.is_some()
             || !self.sort_prefix.is_empty()
             || !self.cursor.is_empty();
         !has_new_option || !first.cursor.is_empty()
+    }
+
+    fn advance(&mut self, page: &ScanResponse) -> Remainder {
+        raise_min_version(self, page.tablet_version);
+        self.cursor = page.cursor.clone();
+        let has_limit = self.limit > 0;
+        self.limit = self.limit.saturating_sub(page.entries.len() as u64);
+        match page.is_last || (has_limit && self.limit == 0) {
+            true => Remainder::Nothing,
+            false if page.cursor.is_empty() => Remainder::Streamed,
+            false => Remainder::Resumable,
+        }
+    }
+}
+
+/// Keeps the later pages of a partition from being read at an older state than `version`.
+fn raise_min_version(request: &mut ScanRequest, version: u64) {
+    if !request.key.is_empty() {
+        let options = request.options.get_or_insert_default();
+        options.min_version = options.min_version.max(version);
     }
 }
 
@@ -126,13 +146,8 @@ impl PagedRequest for ScanRequest {
 #[derive(Debug)]
 pub struct ScanPages {
     keyspace: Keyspace,
-    /// The request for the rest of the scan.
-    request: ScanRequest,
-    pages: Pages<ScanResponse>,
+    pages: Pages<ScanRequest>,
     has_started: bool,
-    /// False after a page without a cursor.
-    can_resume: bool,
-    is_done: bool,
 }
 
 impl ScanPages {
@@ -144,56 +159,36 @@ impl ScanPages {
     /// Fails on an error that is not retryable, or if no node delivers the page within the timeout.
     /// Calling the method again then retries that page, unless the node runs Treering 0.1.0.
     pub async fn next_page(&mut self) -> Result<Option<ScanPage>, Error> {
-        if self.is_done {
-            self.pages.close(&self.keyspace.client.0).await;
-            return Ok(None);
+        if let Some(page) = self.first_page_from_pipe().await? {
+            self.pages.advance(&page);
+            self.has_started = true;
+            return Ok(Some(page));
         }
-        let page = match self.first_page_from_pipe().await? {
-            Some(page) => page,
-            None => {
-                let key = self.request.key.clone();
-                if !key.is_empty() {
-                    let token = self.keyspace.session_token(&key).await?;
-                    self.raise_min_version(token);
-                }
-                let inner = &self.keyspace.client.0;
-                let page = self.pages.next(inner, &self.request, self.can_resume).await?;
-                let Some(page) = page else { return Ok(None) };
-                if let Ok(routes) = inner.routes(&self.request.keyspace).await {
-                    routes.latest_timestamp.fetch_max(page.time, Ordering::Relaxed);
-                    if let (Some(session), false) = (&self.keyspace.session, key.is_empty()) {
-                        session.observe(routes.tablet_of(&key), page.tablet_version);
-                    }
-                }
-                page
+        let key = self.pages.request.key.clone();
+        if !key.is_empty() {
+            let token = self.keyspace.session_token(&key).await?;
+            raise_min_version(&mut self.pages.request, token);
+        }
+        let page = self.pages.next().await.map_err(CallError::into_error)?;
+        let Some(page) = page else { return Ok(None) };
+        self.has_started = true;
+        // A lookup here could be cancelled, and the page would be lost.
+        if let Some(routes) = self.keyspace.client.0.cached_routes(&self.keyspace.name) {
+            routes.latest_timestamp.fetch_max(page.time, Ordering::Relaxed);
+            if let (Some(session), false) = (&self.keyspace.session, key.is_empty()) {
+                session.observe(routes.tablet_of(&key), page.tablet_version);
             }
-        };
-        (self.has_started, self.can_resume) = (true, !page.cursor.is_empty());
-        self.is_done = page.is_last;
-        self.raise_min_version(page.tablet_version);
-        self.request.cursor = page.cursor.clone();
-        if self.request.limit > 0 {
-            self.request.limit = self.request.limit.saturating_sub(page.entries.len() as u64);
-            self.is_done |= self.request.limit == 0;
         }
         Ok(Some(page))
     }
 
-    /// Keeps the later pages of a partition from being read at an older state than `version`.
-    fn raise_min_version(&mut self, version: u64) {
-        if !self.request.key.is_empty() {
-            let options = self.request.options.get_or_insert_default();
-            options.min_version = options.min_version.max(version);
-        }
-    }
-
     /// Returns the first page of a short scan, or `None` if the scan needs a stream.
     async fn first_page_from_pipe(&self) -> Result<Option<ScanPage>, Error> {
-        let ScanRequest { key, limit, .. } = &self.request;
+        let ScanRequest { key, limit, .. } = &self.pages.request;
         if self.has_started || key.is_empty() || !(1..=PIPED_LIMIT_MAX).contains(limit) {
             return Ok(None);
         }
-        let operation = Operation::Scan(self.request.clone());
+        let operation = Operation::Scan(self.pages.request.clone());
         match self.keyspace.call(key, operation).await {
             Ok(Outcome::Scanned(page)) => Ok(Some(page)),
             Ok(other) => Err(unexpected_response(&other)),
@@ -253,13 +248,8 @@ impl Keyspace {
     /// ```
     pub fn scan_pages(&self, scan: Scan) -> ScanPages {
         let (keyspace, options) = (self.name.to_string(), self.read_options());
-        ScanPages {
-            keyspace: self.clone(),
-            request: ScanRequest { keyspace, options, ..scan.0 },
-            pages: Pages::new(),
-            has_started: false,
-            can_resume: true,
-            is_done: false,
-        }
+        let failover = Failover::replicas(&self.client, &keyspace, scan.0.key.clone(), false);
+        let pages = Pages::new(failover, ScanRequest { keyspace, options, ..scan.0 });
+        ScanPages { keyspace: self.clone(), pages, has_started: false }
     }
 }

@@ -1,6 +1,7 @@
 //! Watches: the ordered changes of a partition of a raft keyspace.
 
-use super::pages::{PagedRequest, Pages};
+use super::failover::{CallError, Failover};
+use super::pages::{PagedRequest, Pages, Remainder};
 use super::{Change, Error, Keyspace};
 use crate::proto::kv_client::KvClient;
 use crate::proto::{WatchRequest, WatchResponse};
@@ -55,12 +56,9 @@ impl PagedRequest for WatchRequest {
         client.watch(request).await
     }
 
-    fn target(&self) -> (&str, &[u8]) {
-        (&self.keyspace, &self.key)
-    }
-
-    fn is_understood(&self, _: &WatchResponse) -> bool {
-        true
+    fn advance(&mut self, response: &WatchResponse) -> Remainder {
+        self.after_version = Some(response.version);
+        Remainder::Resumable
     }
 }
 
@@ -68,9 +66,9 @@ impl PagedRequest for WatchRequest {
 #[derive(Debug)]
 pub struct Changes {
     keyspace: Keyspace,
-    /// The request that continues after the changes that the caller has received.
-    request: WatchRequest,
-    pages: Pages<WatchResponse>,
+    pages: Pages<WatchRequest>,
+    /// The version up to which the caller has received all changes.
+    version: u64,
     /// A response with changes that the caller has not received yet.
     pending: Option<WatchResponse>,
 }
@@ -87,10 +85,10 @@ impl Changes {
     pub async fn next_changes(&mut self) -> Result<Vec<Change>, Error> {
         loop {
             if let Some(version) = self.pending.as_ref().map(|it| it.version) {
-                self.keyspace.observe(&self.request.key, version).await?;
+                self.keyspace.observe(&self.pages.request.key, version).await?;
             }
             if let Some(response) = self.pending.take() {
-                self.request.after_version = Some(response.version);
+                self.version = response.version;
                 return Ok(response.changes);
             }
             self.receive().await?;
@@ -99,19 +97,13 @@ impl Changes {
 
     /// Returns the version up to which all changes have been returned, for [`Watch::after`].
     pub fn version(&self) -> u64 {
-        self.request.after_version.unwrap_or(0)
+        self.version
     }
 
     async fn receive(&mut self) -> Result<(), Error> {
-        match self.pages.next(&self.keyspace.client.0, &self.request, true).await? {
-            Some(response) if response.changes.is_empty() => {
-                self.request.after_version = Some(response.version);
-            }
-            Some(response) => self.pending = Some(response),
-            None => {
-                self.pages = Pages::new();
-                return Err(Error::Unreachable("the node ended the watch".to_owned()));
-            }
+        match self.pages.next().await.map_err(CallError::into_error)? {
+            Some(response) if response.changes.is_empty() => self.version = response.version,
+            response => self.pending = response,
         }
         Ok(())
     }
@@ -138,8 +130,9 @@ impl Keyspace {
     /// See [`Changes::next_changes`].
     pub async fn watch(&self, watch: Watch) -> Result<Changes, Error> {
         let request = WatchRequest { keyspace: self.name.to_string(), ..watch.0 };
-        let mut changes =
-            Changes { keyspace: self.clone(), request, pages: Pages::new(), pending: None };
+        let failover = Failover::replicas(&self.client, &self.name, request.key.clone(), false);
+        let (version, pages) = (request.after_version.unwrap_or(0), Pages::new(failover, request));
+        let mut changes = Changes { keyspace: self.clone(), pages, version, pending: None };
         changes.receive().await?;
         Ok(changes)
     }

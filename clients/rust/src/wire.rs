@@ -5,9 +5,11 @@ mod pipe;
 
 pub use self::pipe::{Operation, Outcome, PipeRequest, PipeResponse};
 
+use crate::proto::kv_client::KvClient;
 use prost::Message;
 use std::marker::PhantomData;
 use tonic::codec::{BufferSettings, Codec};
+use tonic::transport::Channel;
 use tonic_prost::ProstCodec;
 
 /// The maximum size of an encoded gRPC message.
@@ -34,6 +36,11 @@ pub const WATCH_GAP_REASON: &str = "WATCH_GAP";
 
 /// The `ErrorInfo` metadata key of [`WATCH_GAP_REASON`] with the oldest available version.
 pub const OLDEST_VERSION_KEY: &str = "oldest_version";
+
+/// Returns a stub of the `Kv` service that accepts responses up to [`MESSAGE_BYTES_MAX`].
+pub fn kv_client(channel: Channel) -> KvClient<Channel> {
+    KvClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX)
+}
 
 /// The prost codec with small initial buffers. Allocating the default 8 KiB for every message
 /// would take about 5% of a call's time.

@@ -1,0 +1,81 @@
+//! The checks of a node before it receives a request.
+
+use super::{is_connection_error, within};
+use crate::call::Inner;
+use crate::nodes::Node;
+use crate::proto::ScanRequest;
+use crate::single_flight::{SingleFlight, find_or_create};
+use crate::wire::kv_client;
+use parking_lot::Mutex;
+use std::time::Duration;
+use tonic::transport::Channel;
+use tonic::{Code, Request, Status};
+use tonic_health::pb::HealthCheckRequest;
+use tonic_health::pb::health_check_response::ServingStatus;
+use tonic_health::pb::health_client::HealthClient;
+
+/// The timeout of a node's health check while other nodes remain to be tried.
+const HEALTH_TIMEOUT: Duration = Duration::from_secs(3);
+/// The timeout of the last node's health check.
+const LAST_HEALTH_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The result of a health check.
+pub(super) enum Health {
+    Serving,
+    /// The node is starting or shutting down.
+    NotServing,
+    Unreachable(Status),
+}
+
+pub(super) async fn check_health(channel: Channel, headers: Request<()>, is_last: bool) -> Health {
+    let timeout = if is_last { LAST_HEALTH_TIMEOUT } else { HEALTH_TIMEOUT };
+    let request = headers.map(|()| HealthCheckRequest::default());
+    match within(timeout, HealthClient::new(channel).check(request)).await {
+        Err(status) if is_connection_error(&status) => Health::Unreachable(status),
+        Ok(response) if response.get_ref().status() == ServingStatus::Serving => Health::Serving,
+        // A peer port or a proxy may have no health service and still handle the request.
+        _ => Health::NotServing,
+    }
+}
+
+/// Whether a node runs a version later than 0.1.0, once that is known.
+#[derive(Debug, Default)]
+pub(crate) struct VersionCheck {
+    is_supported: Mutex<Option<bool>>,
+    flight: SingleFlight<Status>,
+}
+
+impl VersionCheck {
+    pub(super) fn forget(&self) {
+        *self.is_supported.lock() = None;
+    }
+}
+
+/// Returns a channel to `node`. Fails with `UNIMPLEMENTED` if the node runs version 0.1.0.
+pub(super) async fn check_version(
+    inner: &Inner,
+    node: &Node,
+    keyspace: &str,
+    timeout: Duration,
+) -> Result<Channel, Status> {
+    let (channel, check) = (inner.call_channel(&node.address)?, &node.version);
+    let probe = async {
+        // Only a node that knows the field rejects a malformed cursor.
+        let (keyspace, cursor) = (keyspace.to_owned(), "probe".into());
+        let request = inner.request(ScanRequest { keyspace, cursor, limit: 1, ..<_>::default() });
+        let request = request.map_err(|error| Status::unauthenticated(error.to_string()))?;
+        let scan =
+            async { kv_client(channel.clone()).scan(request).await?.get_mut().message().await };
+        let is_supported = match within(timeout, scan).await {
+            Ok(_) => false,
+            Err(status) if status.code() == Code::InvalidArgument => true,
+            Err(status) => return Err(status),
+        };
+        Ok(*check.is_supported.lock().insert(is_supported))
+    };
+    let find = || *check.is_supported.lock();
+    match find_or_create(&check.flight, inner.clock, Duration::ZERO, find, probe).await? {
+        true => Ok(channel),
+        false => Err(Status::unimplemented("the node runs an older version")),
+    }
+}
