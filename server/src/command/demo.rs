@@ -6,8 +6,6 @@
 mod control;
 mod node;
 
-use super::exit::{Exit, Result};
-use super::output;
 use crate::base::wire::v1::StatusRequest;
 use crate::base::wire::v1::admin_client::AdminClient;
 use crate::net::dial::Dialer;
@@ -21,6 +19,8 @@ use std::net::{IpAddr, SocketAddr, TcpListener};
 use std::path::Path;
 use std::time::Duration;
 use tokio::signal::unix::{SignalKind, signal};
+use treering_cli::base::exit::{Exit, Result};
+use treering_cli::base::output;
 
 const DEFAULT_HOST: &str = "127.0.0.1";
 const DEFAULT_PORT: u16 = 4200;

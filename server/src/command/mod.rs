@@ -1,35 +1,25 @@
-//! The `treering` command line: parses the arguments, then runs a node or a client command.
+//! The `treering` command line: parses the arguments, then runs a node or another command.
+//!
+//! The client commands are in `treering-cli`. The ones here need the internals of the server.
 //!
 //! Doc comments on the clap types in this module and its children are the text of `--help`.
 
-mod autoscale;
-mod backup;
-mod cluster;
-mod compare;
 mod demo;
-mod encoding;
-mod exit;
-mod interchange;
-mod keyspaces;
-mod kv;
-mod level;
 mod log;
-mod manual;
-mod output;
+mod node_backups;
 mod recover;
-mod render;
-mod restore;
-mod segment;
-mod target;
 
 use crate::base::error::Error;
 use crate::base::text::escape_message;
 use crate::serve;
 use crate::settings::{PartialScaling, PartialSettings, Scaling, Settings, available_memory_bytes};
 use clap::{Args, CommandFactory, Parser, Subcommand};
-use exit::{CommandError, Exit, Result};
 use std::path::PathBuf;
 use std::process::ExitCode;
+use treering_cli::ClientCommand;
+use treering_cli::base::exit::{self, CommandError, Exit, Result};
+use treering_cli::base::output;
+use treering_cli::manual::ManualCommand;
 
 /// Server, client and administration tool for the Treering distributed key-value database
 ///
@@ -77,23 +67,11 @@ enum Command {
         rights: String,
     },
     #[command(flatten)]
-    Call(kv::KvCommand),
-    #[command(flatten)]
-    Cluster(cluster::ClusterCommand),
-    /// Add and remove nodes automatically as the load changes
-    ///
-    /// Without a command, shows the status. The metadata leader runs the autoscaler, and gets
-    /// machines from the provisioner in its own settings (`treering serve --provisioner`). Changes
-    /// require the admin permission.
-    Autoscale(autoscale::AutoscaleCommand),
-    #[command(flatten)]
-    Restore(restore::RestoreCommand),
-    #[command(flatten)]
-    Interchange(interchange::InterchangeCommand),
+    Client(ClientCommand),
     #[command(flatten)]
     Recover(recover::RecoverCommand),
     #[command(flatten)]
-    Manual(manual::ManualCommand),
+    Manual(ManualCommand),
 }
 
 #[derive(Args, Debug)]
@@ -140,20 +118,23 @@ impl Program {
             Some(Command::Manual(command)) => command.run(Program::command()),
             Some(Command::Config(serve)) => print_config(serve),
             Some(Command::Token { name, rights }) => generate_token(&name, &rights),
-            Some(Command::Call(command)) => block_on(command.run()),
-            Some(Command::Cluster(command)) => block_on(command.run()),
-            Some(Command::Autoscale(command)) => block_on(command.run()),
-            Some(Command::Restore(command)) => block_on(command.run()),
-            Some(Command::Interchange(command)) => block_on(command.run()),
+            Some(Command::Client(command)) => block_on(command.run(node_backups::open)),
             Some(Command::Recover(command)) => block_on(command.run()),
         };
         match result {
             Ok(()) => ExitCode::SUCCESS,
-            Err(CommandError { exit, message }) => {
+            Err(CommandError { exit, message, .. }) => {
                 output::print_stderr(&format!("treering: {message}"));
                 ExitCode::from(exit as u8)
             }
         }
+    }
+}
+
+impl From<Error> for CommandError {
+    fn from(error: Error) -> CommandError {
+        let exit = if matches!(error, Error::Setting { .. }) { Exit::Usage } else { Exit::Failed };
+        exit.with_message(error.to_string())
     }
 }
 
@@ -231,5 +212,18 @@ async fn shutdown_signal() {
             tokio::select! { _ = terminate.recv() => {}, _ = interrupt.recv() => {} }
         }
         _ => std::future::pending().await,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::node::health::{RAFT_COPYING, RAFT_LEADERS, StorageFault};
+    use treering_cli::status::health;
+
+    #[test]
+    fn status_recognizes_the_faults_and_gauges_of_a_node() {
+        assert_eq!(StorageFault::DiskFull.to_string(), health::DISK_FULL);
+        assert_eq!(StorageFault::Failed(String::new()).to_string(), health::STORAGE_FAILED);
+        assert_eq!([RAFT_LEADERS, RAFT_COPYING], [health::RAFT_LEADERS, health::RAFT_COPYING]);
     }
 }

@@ -1,14 +1,14 @@
 //! `treering recover`: shows the recovery plan, asks for confirmation and has the plan performed.
 
-use super::exit::{Exit, Result};
-use super::output;
-use super::target::{Effect, Target};
 use crate::base::text::escape;
 use crate::base::wire::peer::planned_node::Fate;
 use crate::base::wire::peer::recovery_client::RecoveryClient;
 use crate::base::wire::peer::{PlannedKeyspace, RecoverRequest, RecoveryPlan};
 use serde_json::{Value, json};
 use std::io::{BufRead, IsTerminal, Read};
+use treering_cli::base::exit::{Exit, Result};
+use treering_cli::base::output;
+use treering_cli::connection::{Effect, Target};
 
 /// The word that confirms a plan at a terminal.
 const CONFIRMATION: &str = "recover";

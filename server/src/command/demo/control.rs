@@ -4,7 +4,6 @@
 //! no file behind. Such a socket has no permissions, so both ends check that the other is the same
 //! user. A connection carries one JSON request and one JSON response, each ended by a shutdown.
 
-use crate::command::exit::{Exit, Result};
 use clap::Subcommand;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -14,6 +13,7 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::mpsc;
+use treering_cli::base::exit::{Exit, Result};
 
 const MESSAGE_BYTES_MAX: u64 = 16 << 10;
 /// The time that a client has to send its request.

@@ -1,0 +1,146 @@
+//! The report of `treering compare`: checks that the replicas of each tablet (a token range of a
+//! keyspace) have the same Merkle root, and renders the result as text or JSON.
+
+use crate::base::text::escape;
+use serde_json::{Value, json};
+use std::fmt;
+use treering_client::proto::{KeyspaceStatus, StatusResponse};
+
+/// The maximum number of tablets that the text output lists for one keyspace.
+const LISTED_TABLET_COUNT_MAX: usize = 8;
+
+/// A tablet whose replicas differ, or did not all report a root.
+struct Difference {
+    tablet: usize,
+    /// The replica nodes, grouped by Merkle root. Nodes that reported no root are under `None`.
+    groups: Vec<(Option<u64>, Vec<u64>)>,
+}
+
+impl Difference {
+    /// Returns true if the reported roots differ, and false if roots are only missing.
+    fn has_mismatch(&self) -> bool {
+        self.groups.iter().filter(|(root, _)| root.is_some()).count() > 1
+    }
+
+    fn json(&self) -> Value {
+        let groups = self.groups.iter().map(|(root, nodes)| {
+            json!({ "root": root.map(|root| format!("{root:016x}")), "nodes": nodes })
+        });
+        json!({ "tablet": self.tablet, "groups": groups.collect::<Vec<_>>() })
+    }
+}
+
+struct KeyspaceComparison {
+    name: String,
+    tablet_count: usize,
+    differences: Vec<Difference>,
+}
+
+/// The result of the comparison.
+pub(crate) struct Comparison {
+    compared: Vec<KeyspaceComparison>,
+    /// The name and engine of each replicated keyspace that has no Merkle trees.
+    skipped: Vec<(String, String)>,
+}
+
+impl Comparison {
+    /// Compares the roots in `status`.
+    pub(crate) fn of(status: &StatusResponse) -> Comparison {
+        let replicated = status.keyspaces.iter().filter(|keyspace| keyspace.engine != "local");
+        let (compared, skipped): (Vec<_>, Vec<_>) =
+            replicated.partition(|it| it.engine == "quorum");
+        Comparison {
+            compared: compared.iter().map(|it| KeyspaceComparison::of(status, it)).collect(),
+            skipped: skipped.iter().map(|it| (it.name.clone(), it.engine.clone())).collect(),
+        }
+    }
+
+    pub(crate) fn is_equal(&self) -> bool {
+        self.compared.iter().all(|keyspace| keyspace.differences.is_empty())
+    }
+
+    pub(crate) fn json(&self) -> Value {
+        let keyspaces = self.compared.iter().map(|keyspace| {
+            let list = |has_mismatch| -> Vec<Value> {
+                let differences = keyspace.differences.iter();
+                differences
+                    .filter(|difference| difference.has_mismatch() == has_mismatch)
+                    .map(Difference::json)
+                    .collect()
+            };
+            let (name, tablets) = (&keyspace.name, keyspace.tablet_count);
+            let (mismatched, unreachable): (Vec<_>, Vec<_>) = (list(true), list(false));
+            json!({
+                "keyspace": name, "tablets": tablets, "differ": mismatched, "silent": unreachable
+            })
+        });
+        json!({
+            "is_equal": self.is_equal(),
+            "keyspaces": keyspaces.collect::<Vec<_>>(),
+            "not_compared": self.skipped.iter().map(|(name, _)| name).collect::<Vec<_>>(),
+        })
+    }
+}
+
+impl KeyspaceComparison {
+    fn of(status: &StatusResponse, keyspace: &KeyspaceStatus) -> KeyspaceComparison {
+        let root = |node: u64, tablet: usize| {
+            let node = status.nodes.iter().find(|it| it.id == node)?;
+            let roots = node.roots.iter().find(|roots| roots.keyspace == keyspace.name)?;
+            roots.by_tablet.get(tablet).copied()
+        };
+        let differences = keyspace.tablets.iter().enumerate().filter_map(|(tablet, it)| {
+            let mut groups: Vec<(Option<u64>, Vec<u64>)> = Vec::new();
+            for &node in &it.members {
+                let root = root(node, tablet);
+                match groups.iter_mut().find(|group| group.0 == root) {
+                    Some(group) => group.1.push(node),
+                    None => groups.push((root, vec![node])),
+                }
+            }
+            let is_equal = matches!(&groups[..], [] | [(Some(_), _)]);
+            (!is_equal).then_some(Difference { tablet, groups })
+        });
+        KeyspaceComparison {
+            name: keyspace.name.clone(),
+            tablet_count: keyspace.tablets.len(),
+            differences: differences.collect(),
+        }
+    }
+}
+
+impl fmt::Display for Comparison {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        for KeyspaceComparison { name, tablet_count, differences } in &self.compared {
+            let name = escape(name);
+            if differences.is_empty() {
+                writeln!(f, "{name}: the replicas of all {tablet_count} tablets are equal")?;
+                continue;
+            }
+            let mismatch_count =
+                differences.iter().filter(|difference| difference.has_mismatch()).count();
+            write!(f, "{name}: {mismatch_count} of {tablet_count} tablets differ")?;
+            match differences.len() - mismatch_count {
+                0 => writeln!(f)?,
+                count => writeln!(f, ", and {count} have an unreachable replica")?,
+            }
+            for Difference { tablet, groups } in differences.iter().take(LISTED_TABLET_COUNT_MAX) {
+                let groups = groups.iter().map(|(root, nodes)| {
+                    let nodes: Vec<String> = nodes.iter().map(u64::to_string).collect();
+                    let suffix = if root.is_none() { " (unreachable)" } else { "" };
+                    format!("{}{suffix}", nodes.join(", "))
+                });
+                let groups: Vec<String> = groups.collect();
+                writeln!(f, "  tablet {tablet:>5}: nodes {}", groups.join(" vs. "))?;
+            }
+            if differences.len() > LISTED_TABLET_COUNT_MAX {
+                writeln!(f, "  and {} more", differences.len() - LISTED_TABLET_COUNT_MAX)?;
+            }
+        }
+        for (name, engine) in &self.skipped {
+            let [name, engine] = [name, engine].map(escape);
+            writeln!(f, "{name}: not compared, because the {engine} engine has no Merkle trees")?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,60 @@
+//! The output of `keyspace list`.
+
+use crate::base::output::json_line;
+use crate::base::text::escape;
+use serde_json::json;
+use treering_client::proto::KeyspaceStatus;
+
+/// Returns a table with a heading and one line per keyspace.
+pub(crate) fn table(keyspaces: &[KeyspaceStatus]) -> String {
+    let heading = ["NAME", "FACTOR", "ENGINE", "TABLETS", "CONFLICTS"].map(str::to_owned);
+    let rows: Vec<_> = std::iter::once(heading).chain(keyspaces.iter().map(row)).collect();
+    let widths: [usize; 5] = std::array::from_fn(|column| {
+        rows.iter().map(|row| row[column].chars().count()).max().unwrap_or(0)
+    });
+    let line = |row: &[String; 5]| {
+        let cells = row.iter().zip(widths).map(|(cell, width)| {
+            // Format widths are limited to 16 bits, and names are not.
+            cell.clone() + &" ".repeat(width - cell.chars().count() + 2)
+        });
+        cells.collect::<String>().trim_end().to_owned() + "\n"
+    };
+    rows.iter().map(line).collect()
+}
+
+fn row(keyspace: &KeyspaceStatus) -> [String; 5] {
+    let datacenters = keyspace.datacenters.iter();
+    let mut factors: Vec<_> = datacenters
+        .map(|(name, replica_count)| format!("{}={replica_count}", escape(name)))
+        .collect();
+    factors.sort();
+    let conflicts = match keyspace.last_writer_wins {
+        _ if keyspace.engine == "raft" => "none",
+        true => "last-writer-wins",
+        false => "siblings",
+    };
+    [
+        escape(&keyspace.name).to_string(),
+        if factors.is_empty() { keyspace.replicas.to_string() } else { factors.join(",") },
+        format!("{}{}", escape(&keyspace.engine), if keyspace.sloppy { " (sloppy)" } else { "" }),
+        keyspace.tablets.len().to_string(),
+        conflicts.to_owned(),
+    ]
+}
+
+/// Returns one JSON document per keyspace and line.
+pub(crate) fn json_lines(keyspaces: &[KeyspaceStatus]) -> String {
+    let line = |keyspace: &KeyspaceStatus| {
+        json_line(&json!({
+            "name": keyspace.name,
+            "engine": keyspace.engine,
+            "replicas": keyspace.replicas,
+            "datacenters": keyspace.datacenters,
+            "last_writer_wins": keyspace.last_writer_wins,
+            "sloppy": keyspace.sloppy,
+            "tablet_count": keyspace.tablets.len(),
+            "moves_left": keyspace.moves_left,
+        }))
+    };
+    keyspaces.iter().map(line).collect()
+}

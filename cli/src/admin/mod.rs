@@ -1,0 +1,406 @@
+//! The administration commands: `status`, `compare`, `ring`, `keyspace`, `node`, `checkpoint` and
+//! `backup`.
+//!
+//! Some commands have two names, such as `node weigh` and `node set-weight`. The descriptive name
+//! is the preferred one. The older name stays the primary one in clap, because the release
+//! compatibility tests find commands by their primary name in `--help`.
+
+pub(crate) mod autoscale;
+mod compare;
+mod keyspaces;
+
+use crate::backup;
+use crate::base::exit::{Exit, Result};
+use crate::base::output;
+use crate::connection::target::admin_client;
+use crate::connection::{Effect, Target};
+use crate::options::factor::parse_factor;
+use crate::status::render;
+use clap::Subcommand;
+use compare::Comparison;
+use serde_json::json;
+use std::path::PathBuf;
+use std::time::Duration;
+use treering_client::proto::{
+    ChangeNodeRequest, CheckpointRequest, CreateKeyspaceRequest, DropKeyspaceRequest,
+    RemoveNodeRequest, SetFactorRequest, StatusRequest, StatusResponse, StopMovesRequest,
+};
+
+/// The polling interval of `compare --wait`.
+const COMPARE_POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The administration commands.
+#[derive(Debug, Subcommand)]
+pub(crate) enum ClusterCommand {
+    /// Show the state of the cluster, its nodes and its keyspaces
+    ///
+    /// "state" is up, draining, drained, DEGRADED or DOWN. A DEGRADED node has a storage fault,
+    /// raft replicas without a leader, or a clock skew above 500 ms, which the line below it
+    /// describes. "owns" is the node's share of all tablet replicas. "on disk" is the size of its
+    /// SST and blob files, without the WAL. "repair age" is the longest time since anti-entropy
+    /// repair last found one of its tablets equal on all replicas. "cpu" is the share of its CPU
+    /// capacity in use, and "requests/s" counts the reads and writes that it serves as a replica.
+    /// Hot tablets and hot keys are listed last.
+    Status {
+        #[command(flatten)]
+        target: Target,
+        /// Wait until rebalancing has finished
+        #[arg(long)]
+        wait: bool,
+    },
+    /// Check that the replicas of every tablet are consistent
+    ///
+    /// Compares the Merkle roots of the replicas in all keyspaces that use the quorum engine. It
+    /// repairs nothing; anti-entropy repair runs continuously in the background. The exit code is 1
+    /// if replicas differ or are unreachable. Raft keyspaces have no Merkle trees, and are listed
+    /// as not compared.
+    Compare {
+        #[command(flatten)]
+        target: Target,
+        /// Wait until rebalancing has finished and all replicas are equal
+        #[arg(long)]
+        wait: bool,
+    },
+    /// Show which nodes own each part of the token ring
+    Ring {
+        #[command(flatten)]
+        target: Target,
+        /// Keyspace name
+        #[arg(long, short, default_value = "default")]
+        keyspace: String,
+    },
+    /// List, create, change and drop keyspaces
+    #[command(subcommand)]
+    Keyspace(KeyspaceCommand),
+    /// Drain, remove and reconfigure nodes
+    #[command(subcommand)]
+    Node(NodeCommand),
+    /// Create a checkpoint of one node's database on its own disk
+    ///
+    /// The checkpoint is created in `checkpoints/NAME` in the node's data directory, and its path
+    /// is printed. It shares files with the database through hard links, so copy it to another disk
+    /// to use it as a backup.
+    Checkpoint {
+        #[command(flatten)]
+        target: Target,
+        /// Checkpoint name: up to 100 ASCII letters, digits, "-", "_" or ".", not starting with "."
+        name: String,
+    },
+    /// Back up a running cluster, or one of its nodes, to a directory on this machine
+    ///
+    /// With --cluster, the backup holds one compressed copy of every keyspace, with every write
+    /// that was acknowledged at QUORUM before it began. It requires the read permission. If it is
+    /// interrupted, run the same command again to resume it.
+    ///
+    /// Without --cluster, the backup is a copy of one node's database, and requires the admin
+    /// permission. `treering restore` loads both kinds into a running cluster. A single-node
+    /// deployment can also start from its node backup, with `treering serve --data DIRECTORY`.
+    Backup {
+        #[command(flatten)]
+        target: Target,
+        /// Destination, which must not exist. It appears once the backup is complete and synced
+        directory: PathBuf,
+        /// Back up the data of the whole cluster instead of one node
+        #[arg(long)]
+        cluster: bool,
+    },
+}
+
+/// The subcommands of `treering keyspace`.
+#[derive(Debug, Subcommand)]
+pub(crate) enum KeyspaceCommand {
+    /// List the keyspaces and their settings
+    List {
+        #[command(flatten)]
+        target: Target,
+    },
+    /// Create a keyspace
+    Create {
+        #[command(flatten)]
+        target: Target,
+        /// Keyspace name: up to 128 bytes, without control characters
+        name: String,
+        /// Number of replicas, in total (3) or per datacenter (dc1=3,dc2=2) [default: 3, or the
+        /// number of nodes if there are fewer]
+        #[arg(long = "replication-factor", visible_alias = "factor")]
+        factor: Option<String>,
+        /// Replication engine: quorum (leaderless, with a consistency level per request), raft
+        /// (linearizable, with conditional writes, counters, transactions and watches), or local
+        /// (no replication). It cannot be changed later
+        #[arg(long, default_value = "quorum")]
+        engine: String,
+        /// Number of tablets, the units of replication and rebalancing: a power of two up to 65536.
+        /// It cannot be changed later
+        #[arg(long, default_value_t = 256)]
+        tablets: u32,
+        /// Resolve concurrent writes by timestamp and discard the older values, instead of keeping
+        /// them as siblings. Not for the raft engine
+        #[arg(long)]
+        last_writer_wins: bool,
+        /// Use sloppy quorums by default: other nodes substitute for unavailable replicas, and
+        /// reads can miss acknowledged writes. Only for the quorum engine
+        #[arg(long)]
+        sloppy: bool,
+    },
+    /// Drop a keyspace and delete all its data
+    Drop {
+        #[command(flatten)]
+        target: Target,
+        /// Keyspace name
+        name: String,
+    },
+    /// Set the replication factor of a keyspace
+    ///
+    /// Replicas are added or removed in the background. `treering status` shows the progress.
+    #[command(
+        name = "factor",
+        visible_alias = "set-replication-factor",
+        override_usage = "treering keyspace set-replication-factor [OPTIONS] <NAME> <FACTOR>"
+    )]
+    SetReplicationFactor {
+        #[command(flatten)]
+        target: Target,
+        /// Keyspace name
+        name: String,
+        /// Number of replicas, in total (3) or per datacenter (dc1=3,dc2=2)
+        factor: String,
+    },
+}
+
+/// The subcommands of `treering node`.
+#[derive(Debug, Subcommand)]
+pub(crate) enum NodeCommand {
+    /// Set the weight of a node, which determines its share of the data
+    ///
+    /// Tablets are rebalanced in the background. `treering status` shows the progress.
+    #[command(
+        name = "weigh",
+        visible_alias = "set-weight",
+        override_usage = "treering node set-weight [OPTIONS] <ID> <WEIGHT>"
+    )]
+    SetWeight {
+        #[command(flatten)]
+        target: Target,
+        /// Node ID, as shown by `treering status`
+        id: u64,
+        /// Weight relative to the other nodes, from 0 to 1000000. Nodes start with 100 by default;
+        /// 0 drains the node
+        weight: u32,
+    },
+    /// Set the datacenter and rack of a node
+    ///
+    /// The replicas of a tablet are spread across racks, so this may start rebalancing.
+    #[command(
+        name = "place",
+        visible_alias = "set-location",
+        override_usage = "treering node set-location [OPTIONS] <ID>"
+    )]
+    SetLocation {
+        #[command(flatten)]
+        target: Target,
+        /// Node ID, as shown by `treering status`
+        id: u64,
+        /// New datacenter [default: keep the current one]
+        #[arg(long)]
+        datacenter: Option<String>,
+        /// New rack [default: keep the current one]
+        #[arg(long)]
+        rack: Option<String>,
+    },
+    /// Move all replicas off a node so that it can be removed
+    ///
+    /// Sets the node's weight to 0 and returns without waiting. Run `treering status --wait`, and
+    /// then `treering node remove`.
+    Drain {
+        #[command(flatten)]
+        target: Target,
+        /// Node ID, as shown by `treering status`
+        id: u64,
+    },
+    /// Remove a drained or permanently dead node from the cluster
+    Remove {
+        #[command(flatten)]
+        target: Target,
+        /// Node ID, as shown by `treering status`
+        id: u64,
+        /// Remove a permanently dead node without draining it. Its replicas are rebuilt from the
+        /// others, and writes that only this node stored are lost. Refused if a raft tablet would
+        /// lose its majority
+        #[arg(long)]
+        dead: bool,
+    },
+    /// Stop rebalancing until the next change of nodes or replication factor
+    ///
+    /// Tablets that have not switched to their new replicas keep their current ones. Replicas on
+    /// removed nodes are still replaced, and an incomplete change of replication factor is
+    /// reverted. Balancing by load is suspended for 1 hour, or until the contacted node restarts.
+    #[command(
+        name = "stop-moves",
+        visible_alias = "stop-rebalancing",
+        override_usage = "treering node stop-rebalancing [OPTIONS]"
+    )]
+    StopRebalancing {
+        #[command(flatten)]
+        target: Target,
+    },
+}
+
+/// Fetches the cluster status. With `at_rest`, the node first waits for rebalancing to finish. With
+/// `with_roots`, the status includes the Merkle root of every tablet replica.
+async fn fetch_status(target: &Target, at_rest: bool, with_roots: bool) -> Result<StatusResponse> {
+    target.status(StatusRequest { at_rest, with_roots, ..StatusRequest::default() }).await
+}
+
+/// Calls a method of the admin service that must not be sent twice, and returns its response.
+macro_rules! call {
+    ($target:expr, $method:ident, $message:expr) => {{
+        let send = async |channel, request| admin_client(channel).$method(request).await;
+        $target.call(Effect::Change, $message, send).await?.into_inner()
+    }};
+}
+
+impl ClusterCommand {
+    /// Runs the command and prints its result.
+    pub(crate) async fn run(self) -> Result<()> {
+        match self {
+            ClusterCommand::Status { target, wait } => {
+                let status = fetch_status(&target, wait, false).await?;
+                match target.json {
+                    true => output::print_json(&render::json(&status))?,
+                    false => output::print(render::status(&status))?,
+                }
+            }
+            ClusterCommand::Compare { target, wait } => loop {
+                let comparison = Comparison::of(&fetch_status(&target, wait, true).await?);
+                if !wait || comparison.is_equal() {
+                    match target.json {
+                        true => output::print_json(&comparison.json())?,
+                        false => output::print(&comparison)?,
+                    }
+                    return match comparison.is_equal() {
+                        true => Ok(()),
+                        false => Err(Exit::Negative.with_message(
+                            "some replicas differ or are unreachable; anti-entropy repair fixes \
+                             differences once all nodes are up (use --wait to wait for it)",
+                        )),
+                    };
+                }
+                tokio::time::sleep(COMPARE_POLL_INTERVAL).await;
+            },
+            ClusterCommand::Ring { target, keyspace } => {
+                let status = fetch_status(&target, false, false).await?;
+                let keyspace_status = status.keyspaces.iter().find(|it| it.name == keyspace);
+                let keyspace_status = keyspace_status.ok_or_else(|| {
+                    let names: Vec<&str> = status.keyspaces.iter().map(|it| &it.name[..]).collect();
+                    Exit::Failed.with_message(format!(
+                        "keyspace {keyspace:?} does not exist; the keyspaces are {names:?}"
+                    ))
+                })?;
+                match target.json {
+                    true => output::print_json(&render::keyspace_json(keyspace_status))?,
+                    false => output::print(render::ring(&status, keyspace_status))?,
+                }
+            }
+            ClusterCommand::Keyspace(command) => command.run().await?,
+            ClusterCommand::Node(command) => command.run().await?,
+            ClusterCommand::Backup { target, directory, cluster: true } => {
+                backup::cluster::run(&target, &directory).await?;
+            }
+            ClusterCommand::Backup { target, directory, cluster: false } => {
+                backup::node::run(&target, &directory).await?;
+            }
+            ClusterCommand::Checkpoint { target, name } => {
+                target.require_one_node("checkpoint")?;
+                let checkpoint = call!(target, checkpoint, CheckpointRequest { name });
+                match target.json {
+                    true => output::print_json(&json!({"path": checkpoint.path}))?,
+                    false => output::print_line(&checkpoint.path)?,
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+impl KeyspaceCommand {
+    async fn run(self) -> Result<()> {
+        match self {
+            KeyspaceCommand::List { target } => {
+                let mut statuses = fetch_status(&target, false, false).await?.keyspaces;
+                statuses.sort_by(|one, other| one.name.cmp(&other.name));
+                match target.json {
+                    true => output::print(keyspaces::json_lines(&statuses))?,
+                    false => output::print(keyspaces::table(&statuses))?,
+                }
+            }
+            KeyspaceCommand::Create {
+                target,
+                name,
+                factor: text,
+                engine,
+                tablets,
+                last_writer_wins,
+                sloppy,
+            } => {
+                let (replicas, datacenters) =
+                    text.as_deref().map(parse_factor).transpose()?.unwrap_or_default();
+                let request = CreateKeyspaceRequest {
+                    name,
+                    replicas,
+                    datacenters,
+                    engine,
+                    tablets,
+                    last_writer_wins,
+                    sloppy,
+                };
+                call!(target, create_keyspace, request);
+            }
+            KeyspaceCommand::Drop { target, name } => {
+                call!(target, drop_keyspace, DropKeyspaceRequest { name });
+            }
+            KeyspaceCommand::SetReplicationFactor { target, name, factor: text } => {
+                let (replicas, datacenters) = parse_factor(&text)?;
+                call!(target, set_factor, SetFactorRequest { name, replicas, datacenters });
+            }
+        }
+        Ok(())
+    }
+}
+
+impl NodeCommand {
+    async fn run(self) -> Result<()> {
+        match self {
+            NodeCommand::SetWeight { target, id, weight } => {
+                let request = ChangeNodeRequest { id, weight: Some(weight), ..Default::default() };
+                call!(target, change_node, request);
+            }
+            NodeCommand::SetLocation { target, id, datacenter, rack } => {
+                let request =
+                    ChangeNodeRequest { id, datacenter, rack, ..ChangeNodeRequest::default() };
+                call!(target, change_node, request);
+            }
+            NodeCommand::Drain { target, id } => {
+                let request = ChangeNodeRequest { id, weight: Some(0), ..Default::default() };
+                call!(target, change_node, request);
+                if !target.json {
+                    output::print_line(&format!(
+                        "draining node {id}; run `treering status` to see the progress"
+                    ))?;
+                }
+            }
+            NodeCommand::Remove { target, id, dead } => {
+                let removed = call!(target, remove_node, RemoveNodeRequest { id, is_dead: dead });
+                if removed.was_unreachable && !dead {
+                    output::print_stderr(&format!(
+                        "removed node {id}, which did not respond; if it held records as a \
+                         substitute, those copies are lost"
+                    ));
+                }
+            }
+            NodeCommand::StopRebalancing { target } => {
+                call!(target, stop_moves, StopMovesRequest {});
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,186 @@
+//! The manifest of a cluster backup: the keyspace definitions, and the size and checksum of each
+//! data file. `docs/backup.md` specifies the format.
+//!
+//! ```text
+//! treering cluster backup 1\n | JSON \n | CRC-32C of all preceding bytes, 8 hex digits \n
+//! ```
+
+use super::sync_directory;
+use crate::base::exit::{CommandError, Exit, Result};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::fmt::Display;
+use std::fs::File;
+use std::io::{ErrorKind, Read, Write};
+use std::path::Path;
+use treering_client::proto::KeyspaceStatus;
+
+/// The manifest of a complete backup.
+pub(crate) const MANIFEST: &str = "MANIFEST";
+/// The manifest of a backup in progress, whose summaries are not filled in yet.
+pub(crate) const PLAN: &str = "PLAN";
+/// The extension of a file until it is complete and synced.
+pub(super) const TEMPORARY: &str = "tmp";
+const TITLE: &str = "treering cluster backup ";
+const VERSION: &str = "1";
+/// Enough for the largest number of keyspaces, all with the `local` engine, on the most nodes.
+const MANIFEST_BYTES_MAX: u64 = 128 << 20;
+
+#[derive(Debug, Deserialize, Serialize)]
+pub(crate) struct Manifest {
+    pub(crate) cluster: String,
+    pub(crate) cluster_id: u64,
+    /// The version of the cluster metadata when the backup began.
+    pub(crate) epoch: u64,
+    /// When the first run began, in milliseconds since the Unix epoch.
+    pub(crate) started_ms: u64,
+    pub(crate) keyspaces: Vec<KeyspaceFiles>,
+}
+
+#[derive(Debug, Deserialize, Serialize)]
+pub(crate) struct KeyspaceFiles {
+    pub(crate) definition: Definition,
+    /// For the `local` engine, the nodes that were down.
+    pub(crate) absent_nodes: Vec<u64>,
+    pub(crate) files: Vec<DataFile>,
+}
+
+/// The settings of a keyspace.
+#[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
+#[non_exhaustive]
+#[allow(missing_docs, reason = "the fields are those of `KeyspaceStatus`")]
+pub struct Definition {
+    /// The ID in the original cluster, or `None` if a node of version 0.1.0 reported the keyspace.
+    pub id: Option<u32>,
+    pub name: String,
+    pub engine: String,
+    /// The replication factor, or 0 if it is set per datacenter.
+    pub replicas: u32,
+    pub datacenters: BTreeMap<String, u32>,
+    pub tablets: u32,
+    pub last_writer_wins: bool,
+    pub sloppy: bool,
+}
+
+/// A file with the entries of consecutive tablets.
+#[derive(Clone, Debug, Deserialize, Serialize)]
+pub(crate) struct DataFile {
+    pub(crate) number: u32,
+    /// For the `local` engine, the node whose entries these are.
+    pub(crate) node: Option<u64>,
+    pub(crate) tablets: std::ops::Range<u32>,
+    #[serde(flatten)]
+    pub(crate) summary: Summary,
+}
+
+#[derive(Clone, Copy, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
+pub(crate) struct Summary {
+    pub(crate) entries: u64,
+    /// The size of the file.
+    pub(crate) bytes: u64,
+    /// The checksum of the whole file.
+    pub(crate) crc32c: u32,
+}
+
+impl Definition {
+    pub(crate) fn of(status: &KeyspaceStatus) -> Definition {
+        Definition {
+            id: status.id,
+            name: status.name.clone(),
+            engine: status.engine.clone(),
+            replicas: status.replicas,
+            datacenters: status.datacenters.clone().into_iter().collect(),
+            tablets: status.tablets.len() as u32,
+            last_writer_wins: status.last_writer_wins,
+            sloppy: status.sloppy,
+        }
+    }
+
+    /// Returns true if each node has its own entries.
+    pub fn is_local(&self) -> bool {
+        self.engine == "local"
+    }
+
+    /// Returns true if each tablet is a Raft group.
+    pub fn is_raft(&self) -> bool {
+        self.engine == "raft"
+    }
+
+    /// Returns false if `other` is known to be another keyspace of the same name.
+    pub(super) fn can_be(&self, other: &Definition) -> bool {
+        self.id.zip(other.id).is_none_or(|(one, other)| one == other)
+            && (&self.engine, self.tablets, self.last_writer_wins)
+                == (&other.engine, other.tablets, other.last_writer_wins)
+    }
+}
+
+impl DataFile {
+    pub(crate) fn name(&self) -> String {
+        format!("{:06}.zst", self.number)
+    }
+}
+
+/// Returns the error for a file of a backup that fails verification.
+pub(super) fn corrupt(path: &Path, detail: impl Display) -> CommandError {
+    Exit::Failed.with_message(format!(
+        "{} is corrupt ({detail}); copy the file again, or use another backup",
+        path.display()
+    ))
+}
+
+/// Opens a file of a backup, and returns it with its size.
+pub(super) fn open(path: &Path) -> Result<(File, u64)> {
+    match File::open(path).and_then(|file| Ok((file.metadata()?.len(), file))) {
+        Ok((bytes, file)) => Ok((file, bytes)),
+        Err(error) if error.kind() == ErrorKind::NotFound => Err(Exit::Failed.with_message(
+            format!("{} is missing; copy the file again, or use another backup", path.display()),
+        )),
+        Err(error) => Err(CommandError::file(path)(error)),
+    }
+}
+
+fn trailer(body: &[u8]) -> String {
+    format!("{:08x}\n", crc32c::crc32c(body))
+}
+
+impl Manifest {
+    /// Reads and verifies a manifest.
+    pub(crate) fn read(path: &Path) -> Result<Manifest> {
+        let (mut file, size) = open(path)?;
+        if size > MANIFEST_BYTES_MAX {
+            return Err(corrupt(path, "too large"));
+        }
+        let mut bytes = Vec::new();
+        file.read_to_end(&mut bytes).map_err(CommandError::file(path))?;
+        let checked = bytes.split_last_chunk::<9>();
+        let checked = checked.filter(|(body, end)| trailer(body).as_bytes() == *end);
+        let (body, _) = checked.ok_or_else(|| corrupt(path, "checksum mismatch"))?;
+        let text = str::from_utf8(body).ok();
+        let parts = text.and_then(|text| text.strip_prefix(TITLE)?.split_once('\n'));
+        match parts.ok_or_else(|| corrupt(path, "no header"))? {
+            (VERSION, json) => serde_json::from_str(json).map_err(|error| corrupt(path, error)),
+            (version, _) => Err(Exit::Failed.with_message(format!(
+                "{} has format version {version:?}, and this program reads version {VERSION}; use \
+                 a newer version of Treering",
+                path.display()
+            ))),
+        }
+    }
+
+    /// Writes the manifest atomically and durably.
+    pub(super) fn write(&self, directory: &Path, name: &str) -> Result<()> {
+        let json = serde_json::to_string_pretty(self).expect("a manifest is serializable");
+        let mut text = format!("{TITLE}{VERSION}\n{json}\n");
+        text += &trailer(text.as_bytes());
+        let path = directory.join(name);
+        let temporary = path.with_extension(TEMPORARY);
+        let write = || {
+            let mut file = File::create(&temporary)?;
+            file.write_all(text.as_bytes())?;
+            file.sync_all()?;
+            std::fs::rename(&temporary, &path)
+        };
+        write().map_err(CommandError::file(&temporary))?;
+        sync_directory(directory)
+    }
+}

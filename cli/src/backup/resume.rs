@@ -1,0 +1,85 @@
+//! Decides whether an interrupted cluster backup can continue, and which of its files are finished.
+
+use super::data_file;
+use super::manifest::{Definition, KeyspaceFiles, Manifest, Summary};
+use crate::base::exit::{CommandError, Exit, Result};
+use crate::base::system::run_blocking;
+use crate::connection::cluster::Connection;
+use std::collections::BTreeMap;
+use std::path::Path;
+use treering_client::proto::StatusResponse;
+
+fn refuse(directory: &Path, cause: &str) -> CommandError {
+    let directory = directory.display();
+    Exit::Failed.with_message(format!(
+        "cannot continue the backup: {cause}; delete {directory} to start again"
+    ))
+}
+
+/// Fails if a keyspace has been recreated since the backup began.
+pub(super) fn check_not_recreated(
+    directory: &Path,
+    plan: &Manifest,
+    status: &StatusResponse,
+) -> Result<()> {
+    for KeyspaceFiles { definition, .. } in &plan.keyspaces {
+        let current = status.keyspaces.iter().find(|it| it.name == definition.name);
+        if current.is_some_and(|it| !definition.can_be(&Definition::of(it))) {
+            return Err(refuse(
+                directory,
+                &format!("keyspace {:?} was recreated", definition.name),
+            ));
+        }
+    }
+    Ok(())
+}
+
+/// Returns the summaries of the files that need not be written again, by file number.
+pub(super) async fn finished_files(
+    connection: &Connection<'_>,
+    directory: &Path,
+    plan: &Manifest,
+) -> Result<BTreeMap<u32, Summary>> {
+    let status = &connection.status;
+    if plan.cluster_id != connection.cluster_id {
+        return Err(refuse(
+            directory,
+            &format!("it began on another cluster ({:?})", plan.cluster),
+        ));
+    }
+    check_not_recreated(directory, plan, status)?;
+    let mut finished = BTreeMap::new();
+    for KeyspaceFiles { definition, files, .. } in &plan.keyspaces {
+        let name = &definition.name;
+        let Some(current) = status.keyspaces.iter().find(|it| it.name == *name) else {
+            return Err(refuse(directory, &format!("keyspace {name:?} was dropped")));
+        };
+        if plan.epoch != status.epoch && definition.id.and(current.id).is_none() {
+            return Err(refuse(directory, &format!("keyspace {name:?} may have been recreated")));
+        }
+        for file in files {
+            let path = directory.join(file.name());
+            // A missing or corrupt file is written again.
+            let read = run_blocking(move || data_file::read(&path, None, &mut |_| Ok(()))).await;
+            finished.extend(read.ok().map(|summary| (file.number, summary)));
+        }
+    }
+    Ok(finished)
+}
+
+/// Removes the unfinished files of `local` keyspaces whose node is down or was removed.
+pub(super) fn omit_absent_nodes(
+    plan: &mut Manifest,
+    finished: &BTreeMap<u32, Summary>,
+    status: &StatusResponse,
+) {
+    let is_absent = |id: &u64| status.nodes.iter().all(|node| node.id != *id || node.is_down);
+    for KeyspaceFiles { files, absent_nodes, .. } in &mut plan.keyspaces {
+        files.retain(|file| {
+            let absent =
+                file.node.filter(|id| is_absent(id) && !finished.contains_key(&file.number));
+            absent_nodes.extend(absent);
+            absent.is_none()
+        });
+    }
+}

@@ -1,0 +1,7 @@
+//! What all commands use: exit codes, output, escaping and limits.
+
+pub mod exit;
+pub(crate) mod limits;
+pub mod output;
+pub(crate) mod system;
+pub mod text;

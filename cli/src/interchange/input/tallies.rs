@@ -1,0 +1,52 @@
+//! Counts of the rows that an import skipped or should draw attention to.
+
+use crate::interchange::counted;
+
+/// A number of rows, and the line of the first.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Tally {
+    pub(crate) count: u64,
+    first_line: u64,
+}
+
+impl Tally {
+    pub(super) fn add(&mut self, line: u64) {
+        if self.count == 0 {
+            self.first_line = line;
+        }
+        self.count += 1;
+    }
+}
+
+/// One [`Tally`] for each kind of row. [`Tallies::describe`] defines the kinds.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Tallies {
+    pub(super) before_start: Tally,
+    pub(crate) blank: Tally,
+    pub(crate) expired: Tally,
+    pub(crate) duplicate: Tally,
+    pub(super) sibling: Tally,
+    pub(super) spaces_kept: Tally,
+    pub(super) extra_cells: Tally,
+    pub(super) total: Tally,
+}
+
+impl Tallies {
+    /// Returns one message for each kind of row that occurred.
+    pub(crate) fn describe(&self) -> Vec<String> {
+        let kinds = [
+            (self.before_start, "skipped because of --from-line"),
+            (self.blank, "skipped as blank"),
+            (self.expired, "skipped as expired"),
+            (self.duplicate, "with the key of an earlier row; the last row of a key wins"),
+            (self.sibling, "with a sibling; a last-writer-wins keyspace keeps only the last one"),
+            (self.spaces_kept, "with spaces around a cell, which were kept; see --spaces"),
+            (self.extra_cells, "with empty cells beyond the header, which were ignored"),
+            (self.total, "with a key such as \"Total\", treated as data; remove it if it is a sum"),
+        ];
+        let describe = |(tally, kind): (Tally, &str)| {
+            format!("{} (first on line {}) {kind}", counted(tally.count, "row"), tally.first_line)
+        };
+        kinds.into_iter().filter(|(tally, _)| tally.count > 0).map(describe).collect()
+    }
+}

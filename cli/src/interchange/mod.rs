@@ -1,0 +1,123 @@
+//! `treering export` and `treering import`: the entries of a keyspace as JSON Lines or CSV.
+//!
+//! Both formats have one row per value. `docs/import-export.md` specifies them.
+
+mod batch;
+mod destination;
+mod encode;
+mod escape;
+mod export;
+mod import;
+mod input;
+mod presort;
+mod reader;
+mod session;
+mod writer;
+
+use crate::base::exit::{Exit, Result};
+use indicatif::{ProgressBar, ProgressStyle};
+use std::path::Path;
+use std::time::Instant;
+use tokio::signal::unix::{SignalKind, signal};
+
+/// The commands that move entries between a keyspace and a file.
+#[derive(Debug, clap::Subcommand)]
+pub(crate) enum InterchangeCommand {
+    /// Write the entries of a keyspace as JSON Lines or CSV
+    ///
+    /// Keys, values, siblings and expiry times are exported exactly, including binary data. The
+    /// export is not a snapshot. If a node fails, it continues on another. A file appears under its
+    /// name only when it is complete.
+    Export(export::Export),
+    /// Write the rows of a JSON Lines or CSV file to a keyspace
+    ///
+    /// Each row replaces the current values of its key, so the last row of a repeated key wins. The
+    /// columns are key, value and optionally sort, and either ttl (seconds) or expires (RFC 3339).
+    /// The import stops at the first error, and reports which lines were written.
+    Import(import::Import),
+}
+
+impl InterchangeCommand {
+    /// Runs the command and prints its summary.
+    pub(crate) async fn run(self) -> Result<()> {
+        match self {
+            InterchangeCommand::Export(export) => export.run().await,
+            InterchangeCommand::Import(import) => import.run().await,
+        }
+    }
+}
+
+#[derive(Clone, Copy, Debug, Eq, PartialEq, clap::ValueEnum)]
+enum Format {
+    #[value(alias = "ndjson")]
+    Jsonl,
+    Csv,
+}
+
+impl Format {
+    /// Returns `flag`, or else the format that the file's extension names. Pipes use JSON Lines.
+    fn choose(flag: Option<Format>, file: Option<&Path>) -> Result<Format> {
+        let (None, Some(file)) = (flag, file) else { return Ok(flag.unwrap_or(Format::Jsonl)) };
+        match extension(file).as_str() {
+            "jsonl" | "ndjson" | "json" => Ok(Format::Jsonl),
+            "csv" | "tsv" | "txt" => Ok(Format::Csv),
+            _ => Err(Exit::Usage.with_message(format!(
+                "{} does not end in .jsonl or .csv; pass --format jsonl or --format csv",
+                file.display()
+            ))),
+        }
+    }
+
+    /// Fails unless the format is CSV or none of the `flags` is set.
+    fn check_csv_flags(self, flags: &[(&str, bool)]) -> Result<()> {
+        match flags.iter().find(|(_, is_set)| *is_set && self != Format::Csv) {
+            Some((flag, _)) => Err(Exit::Usage.with_message(format!(
+                "{flag} applies only to CSV; omit it, or pass --format csv"
+            ))),
+            None => Ok(()),
+        }
+    }
+}
+
+fn extension(file: &Path) -> String {
+    file.extension().unwrap_or_default().to_string_lossy().to_lowercase()
+}
+
+fn parse_delimiter(text: &str) -> std::result::Result<u8, &'static str> {
+    match text.as_bytes() {
+        b"tab" | b"\\t" | b"\t" => Ok(b'\t'),
+        [byte] if byte.is_ascii_punctuation() && !b"\"'=+-@".contains(byte) => Ok(*byte),
+        _ => Err("use `tab` or one punctuation character, such as ',', ';' or '|'"),
+    }
+}
+
+/// Returns a count with its noun, such as "1 row" or "2 rows".
+fn counted(count: u64, noun: &str) -> String {
+    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
+}
+
+/// Returns the elapsed time and the throughput, for a summary.
+fn describe_rate(row_count: u64, start: Instant) -> String {
+    let seconds = start.elapsed().as_secs_f64();
+    format!("in {seconds:.1} s ({:.0} rows/s)", row_count as f64 / seconds)
+}
+
+/// Returns a row counter, which is drawn on standard error if that is a terminal.
+fn progress_counter(is_visible: bool) -> ProgressBar {
+    let progress = if is_visible { ProgressBar::no_length() } else { ProgressBar::hidden() };
+    let style = ProgressStyle::with_template("{human_pos} rows{msg}, {elapsed}");
+    progress.with_style(style.expect("the progress template is valid"))
+}
+
+/// Runs `work` until it completes, or fails if the process receives SIGINT or SIGTERM.
+async fn until_interrupted<T>(work: impl Future<Output = Result<T>>) -> Result<T> {
+    let signals = (signal(SignalKind::interrupt()), signal(SignalKind::terminate()));
+    // Without handlers, the signals still end the process.
+    let (Ok(mut interrupt), Ok(mut terminate)) = signals else { return work.await };
+    tokio::select! {
+        result = work => return result,
+        _ = interrupt.recv() => {}
+        _ = terminate.recv() => {}
+    }
+    Err(Exit::Failed.with_message("interrupted by a signal"))
+}

@@ -1,0 +1,65 @@
+//! The client commands of the `treering` program, which `treering-server` builds.
+//!
+//! The API of this crate serves only that program. It is unstable, and may change in any release.
+//! Doc comments on the clap types are the text of `--help`.
+//!
+//! | module | purpose |
+//! | --- | --- |
+//! | [`base`] | Exit codes, output, escaping and limits. |
+//! | `options` | The flags that several commands share. |
+//! | [`connection`] | Reaches the nodes through the failover of `treering-client`. |
+//! | `kv` | `get`, `put`, `scan` and the other commands on entries. |
+//! | [`status`] | Diagnoses and renders the status of a cluster. |
+//! | `backup`, [`restore`] | Write and load backups. |
+//! | `interchange` | `export` and `import`. |
+//! | `admin` | The commands on nodes, keyspaces and the autoscaler. |
+//! | [`manual`] | Shell completions and man pages. |
+
+mod admin;
+mod backup;
+pub mod base;
+pub mod connection;
+mod interchange;
+mod kv;
+pub mod manual;
+mod options;
+pub mod restore;
+pub mod status;
+
+use base::exit::Result;
+use clap::Subcommand;
+use restore::OpenNodeBackups;
+
+/// The commands that act on a running cluster.
+#[derive(Debug, Subcommand)]
+#[non_exhaustive]
+#[allow(private_interfaces, missing_docs, reason = "only clap constructs the variants")]
+pub enum ClientCommand {
+    #[command(flatten)]
+    Kv(kv::KvCommand),
+    #[command(flatten)]
+    Cluster(admin::ClusterCommand),
+    /// Add and remove nodes automatically as the load changes
+    ///
+    /// Without a command, shows the status. The metadata leader runs the autoscaler, and gets
+    /// machines from the provisioner in its own settings (`treering serve --provisioner`). Changes
+    /// require the admin permission.
+    Autoscale(admin::autoscale::AutoscaleCommand),
+    #[command(flatten)]
+    Restore(restore::RestoreCommand),
+    #[command(flatten)]
+    Interchange(interchange::InterchangeCommand),
+}
+
+impl ClientCommand {
+    /// Runs the command and prints its result. Only a restore calls `open_node_backups`.
+    pub async fn run(self, open_node_backups: OpenNodeBackups) -> Result<()> {
+        match self {
+            ClientCommand::Kv(command) => command.run().await,
+            ClientCommand::Cluster(command) => command.run().await,
+            ClientCommand::Autoscale(command) => command.run().await,
+            ClientCommand::Restore(command) => command.run(open_node_backups).await,
+            ClientCommand::Interchange(command) => command.run().await,
+        }
+    }
+}

@@ -1,0 +1,243 @@
+//! Fits a keyspace of a backup into the target cluster: its settings, and the nodes that receive
+//! the entries of a `local` keyspace.
+
+use super::Findings;
+use super::source::Contents;
+use crate::backup::manifest::Definition;
+use crate::base::exit::{Exit, Result};
+use crate::connection::cluster::{Connection, Destination, strict_quorum};
+use crate::connection::target::admin_client;
+use crate::connection::{Effect, Target};
+use std::collections::HashMap;
+use treering_client::proto::{
+    CreateKeyspaceRequest, ScanRequest, SetFactorRequest, StatusResponse,
+};
+use treering_client::unstable::Pages;
+
+/// A replication factor: a total, or 0 and a count for each datacenter.
+type Factor = (u32, HashMap<String, u32>);
+
+/// The metadata change that prepares a keyspace.
+#[derive(Debug)]
+enum Change {
+    Create(CreateKeyspaceRequest),
+    SetFactor(SetFactorRequest),
+    None,
+}
+
+/// How one keyspace is restored.
+#[derive(Debug)]
+pub(super) struct Plan {
+    pub(super) source_name: String,
+    pub(super) name: String,
+    /// Each part of the backup, with its node in the cluster if the engine is `local`.
+    pub(super) parts: Vec<(Option<u64>, Option<u64>)>,
+    change: Change,
+}
+
+fn factor_of(definition: &Definition) -> Factor {
+    (definition.replicas, definition.datacenters.clone().into_iter().collect())
+}
+
+/// Formats a factor as the value of `--replication-factor`.
+fn format_factor((replicas, datacenters): &Factor) -> String {
+    let mut parts: Vec<_> =
+        datacenters.iter().map(|(name, count)| format!("{name}={count}")).collect();
+    parts.sort();
+    if parts.is_empty() { replicas.to_string() } else { parts.join(",") }
+}
+
+/// Lowers a factor to the number of nodes. It becomes a total if the cluster lacks a datacenter.
+fn fit_factor((replicas, datacenters): Factor, status: &StatusResponse) -> Factor {
+    let nodes = || status.nodes.iter().filter(|node| node.weight > 0);
+    let size = |name: &String| nodes().filter(|node| node.datacenter == *name).count() as u32;
+    if !datacenters.is_empty() && datacenters.keys().all(|name| size(name) > 0) {
+        let fitted = datacenters.iter().map(|(name, count)| (name.clone(), size(name).min(*count)));
+        return (0, fitted.collect());
+    }
+    let total = datacenters.into_values().fold(replicas, u32::saturating_add);
+    (total.min(nodes().count() as u32), HashMap::new())
+}
+
+/// Assigns the parts of a `local` keyspace to nodes: to those with the same IDs if all exist, and
+/// otherwise in order of ID.
+fn assign_nodes(
+    contents: &Contents,
+    status: &StatusResponse,
+    findings: &mut Findings,
+) -> Vec<(Option<u64>, Option<u64>)> {
+    let ids: Vec<_> = status.nodes.iter().map(|node| Some(node.id)).collect();
+    let (name, parts) = (&contents.definition.name, &contents.parts);
+    if parts.iter().all(|node| node.is_none() || ids.contains(node)) {
+        return parts.iter().map(|node| (*node, *node)).collect();
+    }
+    let assigned: Vec<_> = parts.iter().copied().zip(ids).collect();
+    for (from, to) in
+        assigned.iter().filter_map(|(from, to)| from.zip(*to)).filter(|it| it.0 != it.1)
+    {
+        findings.warnings.push(format!(
+            "keyspace {name:?} is not replicated; its entries from node {from} go to node {to}"
+        ));
+    }
+    let surplus: Vec<_> = parts[assigned.len()..].iter().flatten().collect();
+    if !surplus.is_empty() {
+        findings.losses.push(format!(
+            "keyspace {name:?} is not replicated, and the cluster has too few nodes for its \
+             entries from the nodes {surplus:?}"
+        ));
+    }
+    assigned
+}
+
+/// Checks that an existing keyspace can take the entries, and reports the settings that it keeps.
+fn check_existing(
+    existing: &Definition,
+    stored: &Definition,
+    keeps_factor: bool,
+    findings: &mut Findings,
+) -> Result<()> {
+    let name = &existing.name;
+    let kind = |it: &Definition| {
+        let policy = match it.last_writer_wins {
+            _ if it.is_raft() => "",
+            true => " with last-writer-wins",
+            false => " with siblings",
+        };
+        format!("the {:?} engine{policy}", it.engine)
+    };
+    if kind(existing) != kind(stored) {
+        return Err(Exit::Failed.with_message(format!(
+            "keyspace {name:?} uses {}, but the backup uses {}; drop the keyspace, or restore \
+             under another name with --keyspace and --as",
+            kind(existing),
+            kind(stored)
+        )));
+    }
+    let settings = |it: &Definition| {
+        let factor =
+            keeps_factor.then(|| format!("replication factor {}", format_factor(&factor_of(it))));
+        let quorums = if it.sloppy { "sloppy quorums" } else { "strict quorums" };
+        [factor.unwrap_or_default(), format!("{} tablets", it.tablets), quorums.to_owned()]
+    };
+    for (kept, stored) in settings(existing).iter().zip(&settings(stored)).filter(|it| it.0 != it.1)
+    {
+        findings.warnings.push(format!(
+            "keyspace {name:?} exists and keeps its {kept}; the backup has {stored}"
+        ));
+    }
+    Ok(())
+}
+
+impl Plan {
+    /// Plans the restore of `contents` as the keyspace `name`. `factor` is the operator's choice.
+    pub(super) fn new(
+        contents: &Contents,
+        name: &str,
+        factor: Option<Factor>,
+        status: &StatusResponse,
+        findings: &mut Findings,
+    ) -> Result<Plan> {
+        let (stored, name) = (&contents.definition, name.to_owned());
+        let change = match status.keyspaces.iter().find(|it| it.name == name).map(Definition::of) {
+            Some(existing) => {
+                check_existing(&existing, stored, factor.is_none(), findings)?;
+                match factor.filter(|factor| *factor != factor_of(&existing)) {
+                    Some((replicas, datacenters)) => Change::SetFactor(SetFactorRequest {
+                        name: name.clone(),
+                        replicas,
+                        datacenters,
+                    }),
+                    None => Change::None,
+                }
+            }
+            None => {
+                let (original, fitted) = (factor_of(stored), fit_factor(factor_of(stored), status));
+                if factor.is_none() && fitted != original {
+                    let [original, fitted] = [&original, &fitted].map(format_factor);
+                    findings.warnings.push(format!(
+                        "keyspace {name:?} gets replication factor {fitted}, because {original} \
+                         does not fit this cluster; --replication-factor overrides this"
+                    ));
+                }
+                let (replicas, datacenters) = factor.unwrap_or(fitted);
+                Change::Create(CreateKeyspaceRequest {
+                    name: name.clone(),
+                    replicas,
+                    datacenters,
+                    engine: stored.engine.clone(),
+                    tablets: stored.tablets,
+                    last_writer_wins: stored.last_writer_wins,
+                    sloppy: stored.sloppy,
+                })
+            }
+        };
+        let parts = assign_nodes(contents, status, findings);
+        Ok(Plan { source_name: stored.name.clone(), name, parts, change })
+    }
+
+    /// Fails if the keyspace has an entry where the restore would write.
+    pub(super) async fn require_empty(&self, connection: &Connection<'_>) -> Result<()> {
+        if matches!(self.change, Change::Create(_)) {
+            return Ok(());
+        }
+        let (keyspace, options) = (self.name.clone(), strict_quorum());
+        let scan = ScanRequest { keyspace, limit: 1, options, ..ScanRequest::default() };
+        for (_, node) in &self.parts {
+            let destination = node.map_or(Destination::ANY, Destination::Only);
+            let mut pages = Pages::new(connection.failover(&self.name, destination), scan.clone());
+            let (mut has_entry, explain) = (false, |error| destination.explain(&self.name, error));
+            while let Some(page) = pages.next().await.map_err(explain)? {
+                has_entry |= !page.entries.is_empty();
+            }
+            if has_entry {
+                return Err(Exit::Failed.with_message(format!(
+                    "keyspace {:?} is not empty; drop it, or restore under another name with \
+                     --keyspace and --as. To write over its entries, as after an interrupted \
+                     restore, pass --overwrite. To add only the missing ones, pass --merge",
+                    self.name
+                )));
+            }
+        }
+        Ok(())
+    }
+
+    /// Creates the keyspace or sets its replication factor, if necessary.
+    pub(super) async fn apply(&self, target: &Target) -> Result<()> {
+        let result = match &self.change {
+            Change::Create(create) => {
+                let send = async |channel, it| admin_client(channel).create_keyspace(it).await;
+                target.call(Effect::Change, create.clone(), send).await.map(drop)
+            }
+            Change::SetFactor(set_factor) => {
+                let send = async |channel, it| admin_client(channel).set_factor(it).await;
+                target.call(Effect::Change, set_factor.clone(), send).await.map(drop)
+            }
+            Change::None => Ok(()),
+        };
+        result.map_err(|error| {
+            error
+                .exit
+                .with_message(format!("cannot set up keyspace {:?}: {}", self.name, error.message))
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::options::factor::parse_factor;
+    use treering_client::proto::NodeStatus;
+
+    #[test]
+    fn factor_is_fitted_to_the_nodes_that_hold_data() {
+        let nodes = [("a", 100), ("a", 100), ("b", 100), ("c", 0)].map(|(name, weight)| {
+            NodeStatus { datacenter: name.to_owned(), weight, ..NodeStatus::default() }
+        });
+        let status = StatusResponse { nodes: nodes.into(), ..StatusResponse::default() };
+        let cases =
+            [("2", "2"), ("5", "3"), ("a=3,b=1", "a=2,b=1"), ("a=1,c=1", "2"), ("x=5", "3")];
+        for (stored, fitted) in cases {
+            assert_eq!(format_factor(&fit_factor(parse_factor(stored).unwrap(), &status)), fitted);
+        }
+    }
+}

@@ -1,0 +1,274 @@
+//! Writes the entries of a backup to the cluster, synced and at a strict `QUORUM`.
+//!
+//! A thread reads the backup into batches, and each batch goes in `BatchWrite` calls to a
+//! replica of its first key. The oldest value of an entry replaces the current values. Each later
+//! sibling is added after the previous one is acknowledged, which preserves their order.
+//!
+//! A merge never replaces a concurrent write. It adds siblings instead, or in a raft keyspace
+//! writes each entry on the condition that it is absent.
+
+use super::keyspace::Plan;
+use super::source::{Counts, Source};
+use crate::base::exit::{Exit, Result};
+use crate::base::system::{operation_id, run_blocking, wall_ms};
+use crate::connection::cluster::{Connection, Destination, OPERATION_TIMEOUT_MS, strict_quorum};
+use crate::connection::errors::classify_write_error;
+use crate::connection::writes::{Write, Writes};
+use bytes::Bytes;
+use futures_util::stream::{self, FuturesUnordered, StreamExt, TryStreamExt};
+use indicatif::ProgressBar;
+use std::cell::RefCell;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use tokio::sync::mpsc;
+use tonic::transport::Channel;
+use tonic::{Request, Status};
+use treering_client::proto::scan_response::Entry;
+use treering_client::proto::{
+    Condition, ErrorReason, GetRequest, Level, Mutation, RouteRequest, RouteResponse, Step,
+    TransactRequest, Value, WriteOptions, WriteRequest, condition, step,
+};
+use treering_client::unstable::{Failover, WriteAttempts, reason, tablet_of, token_of};
+use treering_client::wire::kv_client;
+
+/// The limits of a batch with several entries.
+const BATCH_BYTES_MAX: u64 = 128 << 10;
+const BATCH_ENTRY_COUNT_MAX: usize = 128;
+/// No further batch starts while this many bytes are in flight.
+const IN_FLIGHT_BYTES_MAX: u64 = 16 << 20;
+/// The number of batches in flight starts at 1. It grows by 1 with each batch that completes within
+/// `TARGET_LATENCY`, and is halved otherwise. A fixed number would make the writes to a slow
+/// cluster time out, and their retries would slow it further.
+const WINDOW_COUNT_MAX: usize = 64;
+const TARGET_LATENCY: Duration = Duration::from_secs(1);
+/// The number of conditional writes of one batch that are in flight at once.
+const CONDITIONAL_COUNT_MAX: usize = 16;
+
+#[derive(Default)]
+struct Batch {
+    entries: Vec<Entry>,
+    bytes: u64,
+}
+
+/// Writes the entries of a keyspace, and returns their counts once they are durable. A merge skips
+/// those that have a value in the cluster.
+pub(super) async fn restore(
+    connection: &Connection<'_>,
+    source: &Arc<dyn Source>,
+    plan: &Plan,
+    is_merge: bool,
+    progress: &ProgressBar,
+) -> Result<Counts> {
+    let any_node = Writer { connection, keyspace: &plan.name, destination: Destination::ANY };
+    let RouteResponse { tablets, is_raft, .. } = any_node.route().await?;
+    let (sender, mut batches) = mpsc::channel(1);
+    let (source, name, parts) = (Arc::clone(source), plan.source_name.clone(), plan.parts.clone());
+    let reading = run_blocking(move || {
+        let mut counts = Counts::default();
+        for (from, to) in parts {
+            // The channel closes only if a write has failed, and that error is reported instead.
+            let send = |batch| {
+                sender.blocking_send((to, batch)).map_err(|_| Exit::Failed.with_message("aborted"))
+            };
+            let mut batch = Batch::default();
+            source.read(&name, from, &mut |mut entry| {
+                let bytes = counts.admit(&mut entry, wall_ms());
+                if batch.entries.len() == BATCH_ENTRY_COUNT_MAX
+                    || batch.bytes + bytes > BATCH_BYTES_MAX
+                {
+                    send(std::mem::take(&mut batch))?;
+                }
+                batch.bytes += bytes;
+                batch.entries.extend((!entry.values.is_empty()).then_some(entry));
+                Ok(())
+            })?;
+            send(batch)?;
+        }
+        Ok(counts)
+    });
+    let skipped = RefCell::new(Counts::default());
+    let write = async |node: Option<u64>, mut batch: Batch| -> Result<(u64, Duration)> {
+        let start = Instant::now();
+        let token = batch.entries.first().map_or(0, |entry| token_of(&entry.key));
+        let replicas = tablets.get(tablet_of(token, tablets.len()));
+        let preferred = Destination::Prefer(replicas.map_or(&[], |tablet| &tablet.members));
+        let writer = Writer { destination: node.map_or(preferred, Destination::Only), ..any_node };
+        if is_merge {
+            for entry in &mut batch.entries {
+                if writer.has_value(entry).await? {
+                    skipped.borrow_mut().admit(entry, 0);
+                    entry.values.clear();
+                }
+            }
+            batch.entries.retain(|entry| !entry.values.is_empty());
+        }
+        if is_merge && is_raft {
+            let puts = stream::iter(&batch.entries).map(|entry| writer.put_if_absent(entry));
+            puts.buffer_unordered(CONDITIONAL_COUNT_MAX).try_collect::<()>().await?;
+        } else {
+            // A merge keeps a concurrent write as a sibling, except with the `local` engine.
+            writer.write(batch.entries, (is_merge && node.is_none()).then(Bytes::new)).await?;
+        }
+        progress.inc(batch.bytes);
+        Ok((batch.bytes, start.elapsed()))
+    };
+    let writing = async {
+        let (mut in_flight, mut bytes, mut window) = (FuturesUnordered::new(), 0, 1);
+        loop {
+            let has_room = in_flight.len() < window && bytes < IN_FLIGHT_BYTES_MAX;
+            tokio::select! {
+                Some((node, batch)) = batches.recv(), if has_room => {
+                    bytes += batch.bytes;
+                    in_flight.push(write(node, batch));
+                }
+                Some(written) = in_flight.next() => {
+                    let (written_bytes, latency) = written?;
+                    bytes -= written_bytes;
+                    window = if latency <= TARGET_LATENCY { window + 1 } else { window / 2 };
+                    window = window.clamp(1, WINDOW_COUNT_MAX);
+                }
+                else => return Ok(()),
+            }
+        }
+    };
+    let (mut counts, skipped) = (tokio::try_join!(reading, writing)?.0, skipped.into_inner());
+    counts.entries -= skipped.entries;
+    counts.values -= skipped.values;
+    counts.bytes -= skipped.bytes;
+    Ok(counts)
+}
+
+/// Returns the options of a new write that follows the timestamp `after`.
+fn write_options(after: u64) -> Result<WriteOptions> {
+    Ok(WriteOptions {
+        level: Level::Quorum.into(),
+        strict: true,
+        timeout_ms: OPERATION_TIMEOUT_MS,
+        operation: operation_id()?,
+        after,
+        ..WriteOptions::default()
+    })
+}
+
+/// Sends the requests of one batch.
+#[derive(Clone, Copy)]
+struct Writer<'a> {
+    connection: &'a Connection<'a>,
+    keyspace: &'a str,
+    destination: Destination<'a>,
+}
+
+impl Writer<'_> {
+    fn failover(&self) -> Failover {
+        self.connection.failover(self.keyspace, self.destination).awaiting_keyspace()
+    }
+
+    async fn call<M: Clone, T>(
+        &self,
+        message: M,
+        send: impl AsyncFnMut(Channel, Request<M>) -> std::result::Result<T, Status>,
+    ) -> Result<T> {
+        let result = self.failover().call(message, send).await;
+        result.map_err(|error| self.destination.explain(self.keyspace, error))
+    }
+
+    async fn route(&self) -> Result<RouteResponse> {
+        let request = RouteRequest { keyspace: self.keyspace.to_owned() };
+        let send = async |channel, request| kv_client(channel).route(request).await;
+        Ok(self.call(request, send).await?.into_inner())
+    }
+
+    async fn has_value(&self, entry: &Entry) -> Result<bool> {
+        let (keyspace, options) = (self.keyspace.to_owned(), strict_quorum());
+        let get =
+            GetRequest { keyspace, key: entry.key.clone(), sort: entry.sort.clone(), options };
+        let send = async |channel, request| kv_client(channel).get(request).await;
+        Ok(!self.call(get, send).await?.get_ref().values.is_empty())
+    }
+
+    /// Writes the values of `entries`, oldest first. The first ones have the causal `context`.
+    async fn write(&self, mut entries: Vec<Entry>, mut context: Option<Bytes>) -> Result<()> {
+        let mut latest_time = 0;
+        // Without a context a write replaces all values, and with an empty one it replaces none.
+        while !entries.is_empty() {
+            let options = write_options(latest_time)?;
+            let partitions = entries.chunk_by_mut(|one, next| one.key == next.key);
+            let requests = partitions.zip(options.operation..).map(|(partition, operation)| {
+                let key = partition[0].key.clone();
+                let mutations = partition.iter_mut().filter_map(|entry| {
+                    let Value { value, expires_ms, .. } = entry.values.pop()?;
+                    let (sort, context) = (entry.sort.clone(), context.clone());
+                    Some((Mutation { sort, value: Some(value), context, ttl_ms: 0 }, expires_ms))
+                });
+                let (mutations, expires_ms) = mutations.unzip();
+                let options = Some(WriteOptions { operation, ..options });
+                WriteRequest { keyspace: String::new(), key, mutations, options, expires_ms }
+            });
+            let writes = Writes::new(requests);
+            self.complete(&writes, context.is_none()).await?;
+            let receipts = writes.0.into_inner().into_iter().flat_map(|write| write.outcome);
+            latest_time = receipts.map(|receipt| receipt.time).fold(latest_time, u64::max);
+            entries.retain(|entry| !entry.values.is_empty());
+            context = Some(Bytes::new());
+        }
+        Ok(())
+    }
+
+    /// Sends `writes` until all are acknowledged. One that is too old to be deduplicated becomes a
+    /// new write if it `replaces` the values. Otherwise that could duplicate a sibling.
+    async fn complete(&self, writes: &Writes, replaces: bool) -> Result<()> {
+        let mut failover = self.failover();
+        while writes.pending_count() > 0 {
+            let sent = writes.send(&mut failover, self.keyspace, None).await;
+            sent.map_err(|error| self.destination.explain(self.keyspace, error))?;
+            for write in writes.0.borrow_mut().iter_mut() {
+                let Some(error) = write.permanent_error() else { continue };
+                if !replaces || error.reason() != ErrorReason::Forgotten {
+                    let (error, keyspace) = (classify_write_error(error), self.keyspace);
+                    let (address, cause) = (failover.address(), error.message);
+                    let message = format!("keyspace {keyspace:?}: {address}: {cause}");
+                    return Err(error.exit.with_message(message));
+                }
+                write.request.options.get_or_insert_default().operation = operation_id()?;
+                *write = Write::new(std::mem::take(&mut write.request));
+            }
+        }
+        Ok(())
+    }
+
+    /// Writes an entry of a raft keyspace unless it has a value. Whatever the verdict, it has one
+    /// afterwards.
+    async fn put_if_absent(&self, Entry { key, sort, values, .. }: &Entry) -> Result<()> {
+        let Value { value, expires_ms, .. } = &values[0];
+        let expected = Some(condition::Expected::Exists(false));
+        loop {
+            let request = TransactRequest {
+                keyspace: self.keyspace.to_owned(),
+                key: key.clone(),
+                conditions: vec![Condition { sort: sort.clone(), expected: expected.clone() }],
+                options: Some(write_options(0)?),
+                ..TransactRequest::default()
+            };
+            let mut attempts = WriteAttempts::default();
+            let send = async |channel, mut request: Request<TransactRequest>| {
+                // A transaction takes no absolute expiry time, and a TTL of 0 would mean none.
+                let ttl_ms = expires_ms.saturating_sub(wall_ms()).max((*expires_ms).min(1));
+                let action = Some(step::Action::Put(step::Put { value: value.clone(), ttl_ms }));
+                request.get_mut().steps.push(Step { sort: sort.clone(), action });
+                request.get_mut().options.get_or_insert_default().age_ms = attempts.begin();
+                match kv_client(channel).transact(request).await {
+                    Ok(_) => Ok(true),
+                    // The condition makes it safe to start a new write.
+                    Err(status) if reason(&status) == Some(ErrorReason::Forgotten) => Ok(false),
+                    Err(status) => {
+                        attempts.on_error(reason(&status));
+                        Err(status)
+                    }
+                }
+            };
+            if self.call(request, send).await? {
+                return Ok(());
+            }
+        }
+    }
+}

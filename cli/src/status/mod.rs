@@ -1,0 +1,6 @@
+//! Interprets the status of a cluster, for `treering status` and the web console.
+
+pub mod diagnosis;
+pub mod health;
+pub mod hot_spots;
+pub(crate) mod render;

@@ -1,0 +1,378 @@
+//! Renders the cluster status as text and as JSON.
+//!
+//! In the status messages, a tablet is a token range of a keyspace, `members` are its replicas, and
+//! a move is its migration to other nodes. `trouble` describes a node's storage or Raft fault, if
+//! it has one.
+//!
+//! Names, addresses and error messages come from users and from other nodes, so the text forms
+//! escape them.
+
+mod load;
+mod problems;
+
+use crate::base::text::escape;
+use crate::status::diagnosis::{fold_gauge, is_degraded, node_state};
+use crate::status::health::{
+    HELD_BYTES, HELD_RECORDS, HINTS_DELIVERED, HINTS_STORED, OLDEST_UNVERIFIED_MS, RAFT_COPYING,
+    RAFT_LEADERS, describe_skew, is_skewed,
+};
+use serde_json::{Value, json};
+use std::fmt::Write;
+use treering_client::proto::{KeyspaceStatus, NodeLoad, NodeStatus, StatusResponse};
+
+/// The maximum number of columns in the diagram of `treering ring`.
+const RING_COLUMN_COUNT_MAX: usize = 64;
+
+fn format_bytes(count: u64) -> String {
+    let units = ["B", "KiB", "MiB", "GiB", "TiB"];
+    let (mut size, mut unit) = (count as f64, 0);
+    while size >= 1024.0 && unit + 1 < units.len() {
+        (size, unit) = (size / 1024.0, unit + 1);
+    }
+    if unit == 0 { format!("{count} B") } else { format!("{size:.1} {}", units[unit]) }
+}
+
+fn format_duration(seconds: u64) -> String {
+    match seconds {
+        0..=119 => format!("{seconds} s"),
+        120..=7199 => format!("{} min", seconds / 60),
+        7200..=172_799 => format!("{} h", seconds / 3600),
+        _ => format!("{} days", seconds / 86400),
+    }
+}
+
+/// Returns the number of tablets of `keyspace` that have a replica on `node`.
+fn count_replicas(keyspace: &KeyspaceStatus, node: u64) -> usize {
+    keyspace.tablets.iter().filter(|tablet| tablet.members.contains(&node)).count()
+}
+
+/// Returns "1 node" or "3 nodes".
+fn pluralize(count: usize, noun: &str) -> String {
+    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
+}
+
+fn voters(status: &StatusResponse) -> impl Iterator<Item = u64> {
+    status.nodes.iter().filter(|node| node.is_voter).map(|node| node.id)
+}
+
+/// Summarizes the faults of the cluster. The result is empty if the cluster is healthy.
+fn faults(status: &StatusResponse) -> Vec<String> {
+    let down_count = status.nodes.iter().filter(|node| node.is_down).count();
+    let degraded_count =
+        status.nodes.iter().filter(|node| !node.is_down && is_degraded(node)).count();
+    let faults = [
+        (down_count > 0).then(|| format!("{down_count} DOWN")),
+        (degraded_count > 0).then(|| format!("{degraded_count} DEGRADED")),
+        (status.leader == 0).then(|| "NO LEADER".to_owned()),
+    ];
+    faults.into_iter().flatten().collect()
+}
+
+/// Renders the output of `treering status`.
+pub(crate) fn status(status: &StatusResponse) -> String {
+    let keyspaces: String = status.keyspaces.iter().map(keyspace_line).collect();
+    let notes = load::hot_spots(status) + &problems::problems(status);
+    format!("{}\n{}\n{keyspaces}{notes}", heading(status), node_table(status))
+}
+
+fn heading(status: &StatusResponse) -> String {
+    let faults = faults(status);
+    let health = if faults.is_empty() { "all up".to_owned() } else { faults.join(", ") };
+    let leader = match status.leader {
+        0 => "none (nodes and keyspaces cannot be changed)".to_owned(),
+        leader => format!("node {leader}"),
+    };
+    let voters: Vec<String> = voters(status).map(|id| id.to_string()).collect();
+    format!(
+        "cluster \"{}\": {}, {health}; epoch {}\nmetadata leader: {leader}; voters: {}\n",
+        escape(&status.cluster),
+        pluralize(status.nodes.len(), "node"),
+        status.epoch,
+        voters.join(", ")
+    )
+}
+
+fn node_table(status: &StatusResponse) -> String {
+    let header = [
+        "node",
+        "state",
+        "address",
+        "dc/rack",
+        "weight",
+        "owns",
+        "on disk",
+        "uptime",
+        "repair age",
+        "cpu",
+        "requests/s",
+    ];
+    let mut rows = vec![(header.map(str::to_owned), Vec::new())];
+    rows.extend(status.nodes.iter().map(|node| (node_row(status, node), node_notes(node))));
+    let width = |column: usize| rows.iter().map(|(row, _)| row[column].chars().count()).max();
+    let widths: Vec<usize> = (0..header.len()).filter_map(width).collect();
+    let mut text = String::new();
+    for (row, notes) in &rows {
+        let cells = row.iter().zip(&widths).map(|(cell, width)| format!("  {cell:<width$}"));
+        let _ = writeln!(text, "{}", cells.collect::<String>().trim_end());
+        for note in notes {
+            let _ = writeln!(text, "        {note}");
+        }
+    }
+    text
+}
+
+fn node_row(status: &StatusResponse, node: &NodeStatus) -> [String; 11] {
+    let node_replica_count: usize =
+        status.keyspaces.iter().map(|it| count_replicas(it, node.id)).sum();
+    let tablets = status.keyspaces.iter().flat_map(|it| &it.tablets);
+    let total_replica_count: usize = tablets.map(|it| it.members.len()).sum();
+    let state = node_state(node, node_replica_count);
+    let if_up = |text: String| if node.is_down { "-".to_owned() } else { text };
+    let load = |text: fn(&NodeLoad) -> String| node.load.as_ref().map_or("-".to_owned(), text);
+    [
+        node.id.to_string(),
+        state.to_owned(),
+        escape(&node.address).to_string(),
+        format!("{}/{}", escape(&node.datacenter), escape(&node.rack)),
+        node.weight.to_string(),
+        format!("{:.0}%", 100.0 * node_replica_count as f64 / total_replica_count.max(1) as f64),
+        if_up(format_bytes(node.bytes)),
+        if_up(format_duration(node.uptime_s)),
+        if_up(format_duration(fold_gauge(node, OLDEST_UNVERIFIED_MS, u64::max) / 1000)),
+        load(|load| format!("{:.0}%", f64::from(load.cpu_permille) / 10.0)),
+        load(|load| load.requests_per_s.to_string()),
+    ]
+}
+
+/// Returns the lines that are printed under the row of a node.
+fn node_notes(node: &NodeStatus) -> Vec<String> {
+    let [stored, delivered] =
+        [HINTS_STORED, HINTS_DELIVERED].map(|name| fold_gauge(node, name, u64::saturating_add));
+    let [held_count, held_bytes] =
+        [HELD_RECORDS, HELD_BYTES].map(|name| fold_gauge(node, name, u64::saturating_add));
+    let [leader_count, copying_count] =
+        [RAFT_LEADERS, RAFT_COPYING].map(|name| fold_gauge(node, name, u64::saturating_add));
+    let skew = is_skewed(node.clock_skew_ms).then(|| describe_skew(node.clock_skew_ms));
+    let rejected_per_s = node.load.as_ref().map_or(0, |load| load.rejected_per_s);
+    let notes = [
+        (!node.trouble.is_empty()).then(|| escape(&node.trouble).to_string()),
+        skew.map(|skew| format!("clock is {skew}: check its time synchronization")),
+        (rejected_per_s > 0).then(|| format!("overloaded: rejects {rejected_per_s} requests/s")),
+        (node.balancing_paused_s > 0).then(|| {
+            let remainder = format_duration(node.balancing_paused_s);
+            format!("suspends balancing by load for another {remainder}, after stop-rebalancing")
+        }),
+        (leader_count > 0)
+            .then(|| format!("leads {}", pluralize(leader_count as usize, "raft tablet"))),
+        (copying_count > 0)
+            .then(|| format!("receives {}", pluralize(copying_count as usize, "raft snapshot"))),
+        (held_count > 0).then(|| {
+            let records = pluralize(held_count as usize, "record");
+            format!("holds {records} ({}) as a substitute", format_bytes(held_bytes))
+        }),
+        (stored > 0).then(|| {
+            format!("hints since startup: {stored} stored, {delivered} delivered (one per key)")
+        }),
+    ];
+    notes.into_iter().flatten().collect()
+}
+
+fn keyspace_line(keyspace: &KeyspaceStatus) -> String {
+    let datacenters = keyspace.datacenters.iter();
+    let mut datacenters: Vec<String> =
+        datacenters.map(|(name, count)| format!("{}={count}", escape(name))).collect();
+    datacenters.sort();
+    let factor = match datacenters.is_empty() {
+        true => keyspace.replicas.to_string(),
+        false => datacenters.join(","),
+    };
+    let rebalancing = match (keyspace.moves_left, keyspace.moves_left_s.map(format_duration)) {
+        (0, _) => "no pending moves".to_owned(),
+        (count, None) => format!("rebalancing ({count} to move)"),
+        (count, Some(time_left)) => {
+            format!("rebalancing ({count} to move, about {time_left} left)")
+        }
+    };
+    format!(
+        "  keyspace \"{}\": replication factor {factor}, engine {}{}{}, {}, {rebalancing}\n",
+        escape(&keyspace.name),
+        escape(&keyspace.engine),
+        if keyspace.sloppy { ", sloppy" } else { "" },
+        if keyspace.last_writer_wins { ", last writer wins" } else { "" },
+        pluralize(keyspace.tablets.len(), "tablet")
+    )
+}
+
+/// Renders the output of `treering ring`: one row per node, and one column per range of tablets.
+pub(crate) fn ring(status: &StatusResponse, keyspace: &KeyspaceStatus) -> String {
+    let mut text = String::new();
+    let column_count = RING_COLUMN_COUNT_MAX.min(keyspace.tablets.len().max(1));
+    let tablets_per_column = keyspace.tablets.len().div_ceil(column_count).max(1);
+    let _ = writeln!(
+        text,
+        "keyspace \"{}\": {}, {tablets_per_column} per column\n",
+        escape(&keyspace.name),
+        pluralize(keyspace.tablets.len(), "tablet")
+    );
+    for node in &status.nodes {
+        let row: String = keyspace
+            .tablets
+            .chunks(tablets_per_column)
+            .map(|tablets| {
+                let replica_count =
+                    tablets.iter().filter(|tablet| tablet.members.contains(&node.id)).count();
+                let is_incoming = tablets.iter().any(|tablet| {
+                    tablet.moves_to.contains(&node.id) && !tablet.members.contains(&node.id)
+                });
+                match (replica_count, is_incoming) {
+                    (_, true) => '+',
+                    (0, _) => '·',
+                    (replica_count, _) if replica_count == tablets.len() => '█',
+                    _ => '▄',
+                }
+            })
+            .collect();
+        let _ = writeln!(
+            text,
+            "  {:>3} {row} {:>5} tablets",
+            node.id,
+            count_replicas(keyspace, node.id)
+        );
+    }
+    let _ = writeln!(text, "\n  █ replica of all tablets   ▄ of some   · of none   + incoming");
+    text
+}
+
+/// Renders a keyspace and the replicas of its tablets as JSON.
+pub(crate) fn keyspace_json(keyspace: &KeyspaceStatus) -> Value {
+    let tablets = keyspace.tablets.iter().map(|tablet| {
+        json!({
+            "members": tablet.members,
+            "moves_to": tablet.moves_to,
+            "is_switched": tablet.is_switched,
+        })
+    });
+    json!({
+        "name": keyspace.name,
+        "engine": keyspace.engine,
+        "replicas": keyspace.replicas,
+        "datacenters": keyspace.datacenters,
+        "last_writer_wins": keyspace.last_writer_wins,
+        "sloppy": keyspace.sloppy,
+        "tablets": tablets.collect::<Value>(),
+        "moves_left": keyspace.moves_left,
+        "moves_left_s": keyspace.moves_left_s,
+    })
+}
+
+fn node_json(node: &NodeStatus) -> Value {
+    let gauges = node.gauges.iter();
+    let gauges = gauges
+        .map(|gauge| json!({"keyspace": gauge.keyspace, "name": gauge.name, "value": gauge.value}));
+    json!({
+        "id": node.id,
+        "address": node.address,
+        "peer_address": node.peer_address,
+        "datacenter": node.datacenter,
+        "rack": node.rack,
+        "weight": node.weight,
+        "is_down": node.is_down,
+        "is_voter": node.is_voter,
+        "version": node.version,
+        "uptime_s": node.uptime_s,
+        "bytes": node.bytes,
+        "trouble": node.trouble,
+        "clock_skew_ms": node.clock_skew_ms,
+        "balancing_paused_s": node.balancing_paused_s,
+        "load": node.load.as_ref().map(load::json),
+        "gauges": gauges.collect::<Value>(),
+    })
+}
+
+/// Renders the output of `treering status --json`.
+pub(crate) fn json(status: &StatusResponse) -> Value {
+    json!({
+        "cluster": status.cluster,
+        "epoch": status.epoch,
+        "node": status.node,
+        "leader": status.leader,
+        "voters": voters(status).collect::<Value>(),
+        "is_healthy": faults(status).is_empty(),
+        "nodes": status.nodes.iter().map(node_json).collect::<Value>(),
+        "keyspaces": status.keyspaces.iter().map(keyspace_json).collect::<Value>(),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use treering_client::proto::TabletStatus;
+
+    fn healthy() -> StatusResponse {
+        let node = |id| NodeStatus { id, weight: 100, is_voter: id != 3, ..NodeStatus::default() };
+        let tablets = vec![TabletStatus { members: vec![1, 2], ..TabletStatus::default() }];
+        StatusResponse {
+            leader: 2,
+            nodes: (1..=3).map(node).collect(),
+            keyspaces: vec![KeyspaceStatus { tablets, ..KeyspaceStatus::default() }],
+            ..StatusResponse::default()
+        }
+    }
+
+    #[test]
+    fn heading_is_all_up_only_without_faults() {
+        let render_with = |change: fn(&mut StatusResponse)| {
+            let mut cluster = healthy();
+            change(&mut cluster);
+            let text = status(&cluster);
+            assert_eq!(json(&cluster)["is_healthy"], text.contains("all up"));
+            text
+        };
+        let text = render_with(|response| response.nodes[0].clock_skew_ms = 500);
+        assert!(
+            text.contains("all up; epoch 0\nmetadata leader: node 2; voters: 1, 2\n"),
+            "{text}"
+        );
+        for (text, expected) in [
+            (render_with(|response| response.nodes[0].is_down = true), "3 nodes, 1 DOWN;"),
+            (
+                render_with(|response| response.nodes[0].trouble = "disk full".to_owned()),
+                "3 nodes, 1 DEGRADED;",
+            ),
+            (
+                render_with(|response| response.nodes[0].clock_skew_ms = -501),
+                "3 nodes, 1 DEGRADED;",
+            ),
+            (
+                render_with(|response| response.leader = 0),
+                "3 nodes, NO LEADER; epoch 0\nmetadata leader: none",
+            ),
+        ] {
+            assert!(text.contains(expected), "{text}");
+        }
+    }
+
+    #[test]
+    fn user_text_cannot_add_lines_or_control_the_terminal() {
+        let render = |text: &str| {
+            let mut cluster = healthy();
+            let (node, keyspace) = (&mut cluster.nodes[0], &mut cluster.keyspaces[0]);
+            keyspace.datacenters.insert(text.to_owned(), 1);
+            for field in [
+                &mut cluster.cluster,
+                &mut node.address,
+                &mut node.datacenter,
+                &mut node.rack,
+                &mut node.trouble,
+                &mut keyspace.name,
+                &mut keyspace.engine,
+            ] {
+                *field = text.to_owned();
+            }
+            status(&cluster) + &ring(&cluster, &cluster.keyspaces[0])
+        };
+        let text = render("a\n\x1b[2J");
+        assert_eq!(text.lines().count(), render("a").lines().count(), "{text}");
+        assert_eq!(text.matches(r"a\n\x1b[2J").count(), 9, "{text}");
+    }
+}

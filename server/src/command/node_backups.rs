@@ -1,0 +1,241 @@
+//! A set of node backups as the source of a restore. The databases are opened read-only, and
+//! [`offline::merge`] combines their records. A tablet of a raft keyspace comes from one of them.
+
+use crate::base::wire::v1::Value;
+use crate::base::wire::v1::scan_response::Entry;
+use crate::node::identity::Identity;
+use std::collections::BTreeSet;
+use std::fmt::Display;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use treering_cli::base::exit::{CommandError, Exit, Result};
+use treering_cli::restore::{Contents, Definition, Source, Visitor};
+use treering_lsm::{Db, Options};
+use treering_replication::base::ids::{KeyspaceId, NodeId, TabletId};
+use treering_replication::cluster::{Cluster, Keyspace, Settings};
+use treering_replication::placement::ReplicationFactor;
+use treering_replication::quorum::offline::{self, NodeStore, ReadError};
+use treering_replication::raft::offline::StoredReplica;
+use treering_replication::store::Key;
+use treering_replication::version::Conflict;
+
+/// The name of both the keyspace and the key under which a node stores its identity.
+const IDENTITY: &str = "identity";
+/// The first byte of the identity of a node that has joined its cluster.
+const JOINED: u8 = 1;
+
+struct NodeBackup {
+    path: PathBuf,
+    db: Db,
+    store: NodeStore,
+    identity: Identity,
+    cluster: Cluster,
+    /// False if the set has a later backup of the same node.
+    is_latest: bool,
+}
+
+struct NodeBackups {
+    backups: Vec<NodeBackup>,
+    /// The newest cluster state in any backup.
+    cluster: Cluster,
+}
+
+fn unreadable(cause: impl Display) -> CommandError {
+    Exit::Failed.with_message(format!(
+        "cannot read a node backup: {cause}; copy it again, or restore without it"
+    ))
+}
+
+/// The error of reading entries, which comes from the backup or from the visitor.
+struct Aborted(CommandError);
+
+impl From<ReadError> for Aborted {
+    fn from(error: ReadError) -> Aborted {
+        Aborted(unreadable(error))
+    }
+}
+
+/// Opens one or more backups. Fails if they belong to different clusters.
+pub(super) fn open(paths: &[PathBuf]) -> Result<Arc<dyn Source>> {
+    Ok(Arc::new(NodeBackups::open(paths)?))
+}
+
+impl NodeBackup {
+    fn open(path: &Path) -> Result<NodeBackup> {
+        let failed = |cause: &dyn Display| unreadable(format!("{}: {cause}", path.display()));
+        let db = Db::open_read_only(path, Options::default()).map_err(|error| failed(&error))?;
+        let stored = db.keyspace(IDENTITY).and_then(|keyspace| keyspace.get(IDENTITY.as_bytes()));
+        let identity = stored.map_err(|error| failed(&error))?.and_then(|bytes| {
+            postcard::from_bytes::<Identity>(bytes.strip_prefix(&[JOINED])?).ok()
+        });
+        let identity = identity.ok_or_else(|| failed(&"it belongs to no cluster"))?;
+        let store = NodeStore::new(db.clone(), path.display().to_string());
+        let cluster = store.cluster().map_err(unreadable)?;
+        Ok(NodeBackup { path: path.to_owned(), db, store, identity, cluster, is_latest: false })
+    }
+}
+
+impl NodeBackups {
+    fn open(paths: &[PathBuf]) -> Result<NodeBackups> {
+        // If this fails, the error that matters is that of a file that cannot be opened.
+        let _ = rlimit::increase_nofile_limit(u64::MAX);
+        let mut backups =
+            paths.iter().map(|path| NodeBackup::open(path)).collect::<Result<Vec<_>>>()?;
+        let cluster_id = backups[0].identity.cluster;
+        if let Some(other) = backups.iter().find(|it| it.identity.cluster != cluster_id) {
+            return Err(Exit::Failed.with_message(format!(
+                "{} and {} are backups of different clusters; restore them separately",
+                backups[0].path.display(),
+                other.path.display()
+            )));
+        }
+        backups.sort_by_key(|backup| std::cmp::Reverse(backup.db.snapshot().sequence()));
+        let mut nodes = BTreeSet::new();
+        backups.iter_mut().for_each(|it| it.is_latest = nodes.insert(it.identity.node));
+        let newest = backups.iter().map(|it| &it.cluster).max_by_key(|cluster| cluster.epoch());
+        Ok(NodeBackups { cluster: newest.cloned().unwrap_or_default(), backups })
+    }
+
+    fn latest(&self) -> impl Iterator<Item = &NodeBackup> {
+        self.backups.iter().filter(|backup| backup.is_latest)
+    }
+
+    fn describe_local(&self, id: KeyspaceId, mut contents: Contents) -> Result<Contents> {
+        for backup in self.latest() {
+            if backup.store.entries(id).map_err(unreadable)?.next().is_some() {
+                contents.parts.push(Some(backup.identity.node.0));
+            }
+        }
+        contents.parts.sort_unstable();
+        let is_absent = |node: &NodeId| self.latest().all(|it| it.identity.node != *node);
+        let absent_nodes = self.cluster.nodes().map(|node| node.id).filter(is_absent);
+        contents.absent_nodes = absent_nodes.map(|node| node.0).collect();
+        Ok(contents)
+    }
+
+    fn describe_coverage(
+        &self,
+        id: KeyspaceId,
+        keyspace: &Keyspace,
+        mut contents: Contents,
+    ) -> Result<Contents> {
+        // The nodes that had a complete replica of each tablet when they were backed up.
+        let mut holders = vec![Vec::new(); contents.definition.tablets as usize];
+        for NodeBackup { store, cluster, identity: Identity { node, .. }, .. } in &self.backups {
+            let Ok(as_stored) = cluster.keyspace(id) else { continue };
+            let rebuilding = store.rebuilding_tablets(id).map_err(unreadable)?;
+            for ((index, tablet), holders) in as_stored.tablets().zip(&mut holders) {
+                let is_replica =
+                    tablet.members().read.contains(node) || tablet.sources().contains(node);
+                let is_complete = match contents.definition.is_raft() {
+                    true => StoredReplica::open(store, id, index).map_err(unreadable)?.is_some(),
+                    false => is_replica && !rebuilding.contains(&index),
+                };
+                if is_complete {
+                    holders.push(*node);
+                }
+            }
+        }
+        for ((index, tablet), holders) in keyspace.tablets().zip(holders) {
+            let replicas = tablet.members().read;
+            // Half of the replicas include one of every majority.
+            let count = replicas.iter().filter(|node| holders.contains(node)).count();
+            if holders.is_empty() {
+                contents.missing_tablets.push(index.0);
+            } else if 2 * count < replicas.len() {
+                contents.minority_tablets.push(index.0);
+            }
+        }
+        Ok(contents)
+    }
+
+    /// Returns the best replica of a raft tablet, or `None` if no backup has a complete one.
+    fn raft_replica(&self, id: KeyspaceId, tablet: TabletId) -> Result<Option<StoredReplica<'_>>> {
+        let mut best = None;
+        for backup in &self.backups {
+            let replica = StoredReplica::open(&backup.store, id, tablet).map_err(unreadable)?;
+            best = StoredReplica::most_recent(best.into_iter().chain(replica));
+        }
+        Ok(best)
+    }
+}
+
+fn definition(settings: &Settings) -> Definition {
+    let mut definition = Definition::default();
+    definition.name = settings.name.clone();
+    definition.sloppy = settings.engine == treering_replication::quorum::SLOPPY_QUORUM;
+    definition.engine = if definition.sloppy { "quorum" } else { &settings.engine }.to_owned();
+    definition.tablets = settings.tablets.count();
+    definition.last_writer_wins = settings.conflict == Conflict::LastWriterWins;
+    match &settings.factor {
+        ReplicationFactor::Total(count) => definition.replicas = u32::from(*count),
+        ReplicationFactor::PerDatacenter(counts) => {
+            let counts = counts.iter().map(|(name, count)| (name.clone(), u32::from(*count)));
+            definition.datacenters = counts.collect();
+        }
+    }
+    definition
+}
+
+fn entry(key: &Key, values: Vec<Value>) -> Entry {
+    let (partition, sort) = key.parts().unwrap_or_default();
+    let [key, sort] = [partition, sort].map(|part| key.stored().slice_ref(part));
+    Entry { key, sort, values, ..Entry::default() }
+}
+
+impl Source for NodeBackups {
+    fn keyspaces(&self) -> Result<Vec<Contents>> {
+        let describe = |(id, keyspace): (KeyspaceId, &Keyspace)| {
+            let contents = Contents::new(definition(keyspace.settings()));
+            match contents.definition.is_local() {
+                true => self.describe_local(id, contents),
+                false => self.describe_coverage(id, keyspace, contents),
+            }
+        };
+        self.cluster.keyspaces().map(describe).collect()
+    }
+
+    fn verify_files(&self) -> Result<()> {
+        self.backups.iter().try_for_each(|NodeBackup { db, path, .. }| {
+            db.verify().map_err(|error| unreadable(format!("{}: {error}", path.display())))
+        })
+    }
+
+    fn read(&self, keyspace: &str, node: Option<u64>, visit: &mut Visitor<'_>) -> Result<()> {
+        let id = self.cluster.find_keyspace(keyspace).map_err(unreadable)?;
+        if let Some(backup) = self.latest().find(|it| Some(it.identity.node.0) == node) {
+            return backup.store.entries(id).map_err(unreadable)?.try_for_each(|stored| {
+                let (key, value) = stored.map_err(unreadable)?;
+                visit(entry(&key, vec![Value { value, ..Value::default() }]))
+            });
+        }
+        let settings = self.cluster.keyspace(id).map_err(unreadable)?.settings();
+        if settings.uses_consensus() {
+            return settings.tablets.all().try_for_each(|tablet| {
+                // A missing tablet has been reported as a loss.
+                let Some(replica) = self.raft_replica(id, tablet)? else { return Ok(()) };
+                let read = replica.read(settings.tablets, |key, stored| {
+                    let (value, expires_ms) = (stored.value, stored.expires.unwrap_or(0));
+                    visit(entry(&key, vec![Value { value, expires_ms, ..Value::default() }]))
+                        .map_err(Aborted)
+                });
+                read.map_err(|Aborted(error)| error)
+            });
+        }
+        let mut sources = Vec::new();
+        for backup in &self.backups {
+            sources.extend(backup.store.sources(id, backup.is_latest).map_err(unreadable)?);
+        }
+        let merged = offline::merge(sources, settings, |key, record| {
+            // At time 0 nothing has expired. The caller counts the expired values.
+            let values = record.live(0).into_iter().map(|sibling| Value {
+                value: sibling.value.clone().unwrap_or_default(),
+                written_ms: sibling.time.millis(),
+                expires_ms: sibling.expires.unwrap_or(0),
+                version: 0,
+            });
+            visit(entry(&key, values.collect())).map_err(Aborted)
+        });
+        merged.map_err(|Aborted(error)| error)
+    }
+}
