@@ -36,7 +36,7 @@
 //! # Ok::<(), treering_replication::Error>(())
 //! ```
 //!
-//! `docs/consistency.md` describes the guarantees of each consistency level, and
+//! `docs/developing/consistency.md` describes the guarantees of each consistency level, and
 //! `docs/internals/replication.md` covers repair and tablet migration. To write a custom
 //! replication engine, see [`protocol`].
 //!

@@ -14,7 +14,8 @@
 //! | `ring` | Describes the token ring, and locates a key. |
 //! | `http`, `guard` | Serve the page and its data; check the host, the origin and the token. |
 //!
-//! The JSON is private to the page, whose `types.js` describes it. `docs/console.md` is the manual.
+//! The JSON is private to the page, whose `types.js` describes it. `docs/operating/console.md` is
+//! the manual.
 
 mod chart;
 mod collector;

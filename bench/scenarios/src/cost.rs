@@ -29,7 +29,6 @@ use std::time::{Duration, Instant};
 use treering_lsm::{Db, KeyspaceOptions, Options};
 use treering_random::Random;
 use treering_replication::base::ids::{KeyspaceId, NodeId};
-use treering_replication::base::time::Timestamp;
 use treering_replication::base::token::Tablets;
 use treering_replication::cluster::{Cluster, Command, RETRY_MS, Settings};
 use treering_replication::node::{Input, Node, builtin_engine};
@@ -156,6 +155,7 @@ impl Store for RecordStore {
                 }
                 mismatch => mismatch,
             },
+            other => panic!("the benchmark's store cannot execute {other:?}"),
         })
     }
 }
@@ -297,9 +297,9 @@ impl<S: Store> Harness<S> {
                 let reply = self.stores[node_index].execute(&request);
                 self.queue.push((node_index, is_write, Input::Stored { ticket, result: reply }));
             }
-            Output::Respond { answer: Response::Written(_), .. } => self.acknowledged_count += 1,
-            Output::Respond { answer: response, .. } => panic!("a write failed: {response:?}"),
-            Output::Propose(_) => {}
+            Output::Respond { response: Response::Written(_), .. } => self.acknowledged_count += 1,
+            Output::Respond { response, .. } => panic!("a write failed: {response:?}"),
+            _ => {}
         }
     }
 
@@ -324,16 +324,9 @@ impl<S: Store> Harness<S> {
                 // 7919 is coprime to the key count, so each key occurs once.
                 let key = key((first_key + number * 7919) % key_count);
                 let value = Some(Bytes::from(vec![number as u8; VALUE_BYTES]));
-                let write = Write {
-                    entries: vec![Entry { key, value, seen: None, expires: None }],
-                    operation: OperationId(random.next_u64().max(1)),
-                    age_ms: None,
-                    level: Level::Quorum,
-                    is_synced: false,
-                    timeout_ms: 1000,
-                    taken: None,
-                    after: Timestamp(0),
-                };
+                let entries = vec![Entry { key, value, seen: None, expires: None }];
+                let operation = OperationId(random.next_u64().max(1));
+                let write = Write::new(entries, Level::Quorum).with_operation(operation);
                 let request = Request::Write(write);
                 let event = Input::Request { id: RequestId(number), keyspace, request };
                 self.queue.push((random.below(node_count) as usize, true, event));

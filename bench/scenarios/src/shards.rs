@@ -154,7 +154,7 @@ fn drive(
                 if is_written { succeeded } else { failed }.fetch_add(1, Relaxed);
             };
             let _is_queued =
-                drivers[number as usize % NODE_COUNT].enqueue_request(keyspace, request, count);
+                drivers[number as usize % NODE_COUNT].enqueue(keyspace, request, count);
         }
         drivers.iter().for_each(|driver| driver.process_inbox());
         let queues = std::mem::take(&mut *mailbox.0.lock());
@@ -196,7 +196,7 @@ fn measure(arguments: &Arguments, threads: usize, shards: usize) -> Result<f64> 
         let sender = Arc::new(Sender { node, mailboxes: Arc::clone(&mailboxes) });
         let node = Node::with_engines(NodeId(node as u64 + 1), node as u64, builtin_engine);
         let (driver, _proposals) = Driver::start_sharded(node, store, sender, clock, &runtimes)?;
-        driver.notify(Input::Cluster(cluster.clone()));
+        driver.deliver(Input::Cluster(cluster.clone()));
         drivers.push(driver);
     }
     let run = |count: u64, first_seed: u64| {

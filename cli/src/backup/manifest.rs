@@ -1,5 +1,5 @@
 //! The manifest of a cluster backup: the keyspace definitions, and the size and checksum of each
-//! data file. `docs/backup.md` specifies the format.
+//! data file. `docs/operating/backup.md` specifies the format.
 //!
 //! ```text
 //! treering cluster backup 1\n | JSON \n | CRC-32C of all preceding bytes, 8 hex digits \n

@@ -1,6 +1,6 @@
 //! `treering export` and `treering import`: the entries of a keyspace as JSON Lines or CSV.
 //!
-//! Both formats have one row per value. `docs/import-export.md` specifies them.
+//! Both formats have one row per value. `docs/operating/import-export.md` specifies them.
 
 mod batch;
 mod destination;

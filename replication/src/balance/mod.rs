@@ -8,7 +8,7 @@
 //! | [`plan`] | chooses the replica swaps that even out requests and data |
 //! | [`MoveLimit`] | limits the rate at which a node copies tablets |
 //!
-//! `docs/balancing.md` describes the behaviour and its thresholds.
+//! `docs/operating/balancing.md` describes the behaviour and its thresholds.
 
 mod plan;
 mod rates;

@@ -4,8 +4,8 @@
 //! and assigns it a *dot* (a unique version), and the other replicas merge the resulting record. A
 //! read asks as many replicas as its consistency level requires, merges their records, and repairs
 //! stale replicas before it responds. A replica catches up on missed writes through hints, read
-//! repair and anti-entropy rounds. `docs/consistency.md` states the guarantees of each level, and
-//! `docs/internals/replication.md` describes the protocol.
+//! repair and anti-entropy rounds. `docs/developing/consistency.md` states the guarantees of each
+//! level, and `docs/internals/replication.md` describes the protocol.
 //!
 //! A node has one engine for each shard that owns tablets of the keyspace. The engines of a node
 //! never share a key, so each works on its own tablets as if the others did not exist.

@@ -8,7 +8,7 @@ use treering_replication::node::builtin_engine;
 use treering_replication::protocol::Engine;
 use treering_replication::quorum::Quorum;
 use treering_replication::request::{
-    Entry, Level, QuorumMode, ReadTarget, RequestError, Response, Write,
+    Entry, Level, ReadTarget, Request, RequestError, Response, Write,
 };
 use treering_replication::storage::{ColumnFamily, Key, StoreError, StoreRequest};
 use treering_replication::version::OperationId;

@@ -3,11 +3,11 @@
 //! An [`Engine`] is a state machine that serves one keyspace on one node. Its main inputs are
 //! client requests, messages from the same engine on other nodes, store responses and timers. Each
 //! call receives an [`EngineContext`], through which the engine reads the cluster state and queues
-//! actions: `send`, `store`, `wake_after` and `respond`. An engine performs no I/O and never
-//! blocks.
+//! outputs: `send`, `request_store`, `wake_after` and `send_response`. An engine performs no I/O
+//! and never blocks.
 //!
 //! A keyspace names its engine, and a node creates the engine with a factory such as
-//! [`builtin_engine`] below. The engine here is called `mirror`, and stores every key on every node.
+//! [`create_engine`] below. The engine here is called `mirror`, and stores every key on every node.
 //! The node that receives a write sends it to all other nodes, and responds once its own store has
 //! it. Reads are local.
 //!
@@ -69,11 +69,15 @@ impl Engine for Mirror {
                     unreachable!("the node rejects scans for this engine")
                 };
                 let stored_keys = keys.iter().map(|key| key.stored().clone()).collect();
-                (keys, StoreRequest::read(ColumnFamily::Records(context.id), stored_keys))
+                (
+                    keys.into_vec(),
+                    StoreRequest::read(ColumnFamily::Records(context.id), stored_keys),
+                )
             }
+            _ => unreachable!("the node rejects requests that need a capability"),
         };
         self.in_flight.insert(id.0, keys);
-        context.store(id.0, store_request);
+        context.request_store(id.0, store_request);
     }
 
     fn receive(
@@ -86,7 +90,7 @@ impl Engine for Mirror {
         // Ignore a message that does not decode. This engine did not send it.
         let Ok(entries) = postcard::from_bytes(&message) else { return };
         let store_request = write_request(context, entries, false);
-        context.store(REPLICATED_WRITE, store_request);
+        context.request_store(REPLICATED_WRITE, store_request);
     }
 
     fn stored(
@@ -102,11 +106,13 @@ impl Engine for Mirror {
                 Response::Read(Page::new(entries))
             }
             Ok(_) => {
-                Response::Written(WriteReceipt { replica_count: 1, ..WriteReceipt::default() })
+                let mut receipt = WriteReceipt::default();
+                receipt.replica_count = 1;
+                Response::Written(receipt)
             }
             Err(error) => Response::Error(RequestError::StoreFailed { detail: error.to_string() }),
         };
-        context.respond(RequestId(token), response);
+        context.send_response(RequestId(token), response);
     }
 
     fn wake(&mut self, context: &mut EngineContext<'_>, _token: u64) {
@@ -151,7 +157,7 @@ fn read_entry((key, value): (Key, Option<Bytes>)) -> ReadEntry {
 }
 
 /// Creates the `mirror` engine or one of the built-in engines.
-fn builtin_engine(name: &str) -> Option<Box<dyn Engine + Send>> {
+fn create_engine(name: &str) -> Option<Box<dyn Engine + Send>> {
     match name {
         "mirror" => Some(Box::new(Mirror::default())),
         other => treering_replication::node::builtin_engine(other),
@@ -160,7 +166,7 @@ fn builtin_engine(name: &str) -> Option<Box<dyn Engine + Send>> {
 
 #[test]
 fn write_reaches_every_node() {
-    let mut mini = TestCluster::new(builtin_engine, 3);
+    let mut mini = TestCluster::new(create_engine, 3);
     let keyspace = mini.create("mirror", 1, 1);
     let (tree_key, ring_key) = (key("tree", ""), key("ring", ""));
     let entries = vec![entry(&tree_key, Some("oak"))];
@@ -178,7 +184,7 @@ fn write_reaches_every_node() {
 
 #[test]
 fn node_rejects_requests_that_the_engine_does_not_support() {
-    let mut mini = TestCluster::new(builtin_engine, 2);
+    let mut mini = TestCluster::new(create_engine, 2);
     let keyspace = mini.create("mirror", 1, 1);
     let tree_key = key("tree", "");
     let keys = || ReadTarget::key(tree_key.clone());

@@ -1,5 +1,5 @@
-//! One pair of tests for each row of the PACELC table in `docs/consistency.md`: what the setting
-//! does in a partition, and what it does otherwise.
+//! One pair of tests for each row of the PACELC table in `docs/developing/consistency.md`: what the
+//! setting does in a partition, and what it does otherwise.
 //!
 //! `TestCluster` delivers messages in no time. A request that needs no other node is therefore
 //! shown by cutting the links for an instant, too briefly for any node to notice.
@@ -36,7 +36,7 @@ fn execute(it: &mut Fixture, node: u64, request: Request, mode: QuorumMode) -> V
             values.sort();
             values
         }
-        Response::Error(error) => panic!("{error}"),
+        other => panic!("{other:?}"),
     }
 }
 
@@ -97,9 +97,11 @@ fn pa_ec_without_a_partition_reads_see_every_acknowledged_write() {
     // The write has not reached the last replica when it is acknowledged.
     it.mini.partition(&[replicas[2]], &it.others(&replicas[2..]));
     let request = put("new", Level::Quorum);
-    let (response, substitutes) =
-        it.mini.execute(replicas[0], it.keyspace, request.with_mode(QuorumMode::Sloppy));
-    assert!(matches!(response, Response::Written(_)) && substitutes == 0, "{response:?}");
+    let response = it.mini.execute(replicas[0], it.keyspace, request.with_mode(QuorumMode::Sloppy));
+    assert!(
+        matches!(response, Response::Written(_)) && response.substitute_count() == 0,
+        "{response:?}"
+    );
     it.mini.cut.clear();
     assert_eq!(strict(&mut it, replicas[2], get(Level::ONE)), ["old"]);
     assert_eq!(sloppy(&mut it, replicas[2], get(Level::Quorum)), ["new"]);

@@ -10,11 +10,11 @@ use treering_lsm::{Db, Environment, KeyspaceOptions, Options};
 use treering_replication::base::ids::{KeyspaceId, NodeId};
 use treering_replication::base::token::Tablets;
 use treering_replication::cluster::Settings;
-use treering_replication::node::{EngineFactory, Node, builtin_engine};
+use treering_replication::node::{Node, builtin_engine};
 use treering_replication::protocol::Engine;
 use treering_replication::quorum::Quorum;
 use treering_replication::request::{
-    Entry, Level, QuorumMode, ReadEntry, ReadTarget, RequestError, Response, Write,
+    Entry, Level, ReadEntry, ReadTarget, Request, RequestError, Response, Write,
 };
 use treering_replication::sim::SimRandom;
 use treering_replication::storage::{
@@ -24,6 +24,12 @@ use treering_replication::storage::{
 use treering_replication::version::{CausalContext, Conflict, OperationId};
 
 const ALL_NODES: [u64; 3] = [1, 2, 3];
+
+type EngineFactory = fn(&str) -> Option<Box<dyn Engine + Send>>;
+
+fn without_heads(_name: &str) -> Option<Box<dyn Engine + Send>> {
+    Some(Box::new(Quorum::new()))
+}
 
 fn with_heads(_name: &str) -> Option<Box<dyn Engine + Send>> {
     Some(Box::new(Quorum::new().with_record_heads(LARGE_RECORD_BYTES)))
@@ -177,7 +183,7 @@ fn overwrite_rows(engine: EngineFactory, conflict: Conflict) -> u64 {
 fn overwrites_and_deletes_read_no_blob_file() {
     for conflict in [Conflict::Siblings, Conflict::LastWriterWins] {
         assert_eq!(overwrite_rows(with_heads, conflict), 0);
-        let count = overwrite_rows(builtin_engine, conflict);
+        let count = overwrite_rows(without_heads, conflict);
         assert!(count >= 3 * 6, "without heads, each replica reads each value, not {count} in all");
     }
 }
@@ -198,7 +204,7 @@ fn concurrent_write_keeps_the_old_value() {
 
 #[test]
 fn records_without_heads_get_one_at_their_next_write_in_a_rolling_upgrade() {
-    let mut replicas = Replicas::new([builtin_engine; 3], Conflict::Siblings);
+    let mut replicas = Replicas::new([without_heads; 3], Conflict::Siblings);
     (0..4).for_each(|number| replicas.put(1, number, Some(value(number)), None));
     for upgraded in 0..3 {
         replicas.engines[upgraded] = with_heads;
@@ -217,7 +223,7 @@ fn records_without_heads_get_one_at_their_next_write_in_a_rolling_upgrade() {
 
 #[test]
 fn group_is_refused_instead_of_loading_whole_records() {
-    let mut replicas = Replicas::new([builtin_engine; 3], Conflict::Siblings);
+    let mut replicas = Replicas::new([without_heads; 3], Conflict::Siblings);
     (0..2).for_each(|number| replicas.put(1, number, Some(value(number)), None));
     replicas.engines = [with_heads; 3];
     let write_group = |replicas: &mut Replicas| {
@@ -226,7 +232,7 @@ fn group_is_refused_instead_of_loading_whole_records() {
         let (group, keyspace) = (Write::new(entries, Level::Quorum), replicas.keyspace);
         let response = replicas.mini.execute(NodeId(1), keyspace, Request::Group(group));
         assert_eq!(replicas.take_blob_read_count(), 0);
-        response.0
+        response
     };
     let response = write_group(&mut replicas);
     assert!(matches!(response, Response::Error(RequestError::Invalid { .. })), "{response:?}");
@@ -239,7 +245,7 @@ fn group_is_refused_instead_of_loading_whole_records() {
 
 #[test]
 fn replica_without_heads_catches_up_from_replicas_with_heads() {
-    let mut replicas = Replicas::new([with_heads, with_heads, builtin_engine], Conflict::Siblings);
+    let mut replicas = Replicas::new([with_heads, with_heads, without_heads], Conflict::Siblings);
     replicas.mini.stuck.clear();
     replicas.restart();
     replicas.put(1, 0, Some(value(0)), None);

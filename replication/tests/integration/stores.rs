@@ -102,7 +102,7 @@ fn batched_requests_match_sequential_execution() {
             ];
             requests.push(match run % 3 {
                 0 => StoreRequest::WriteIf {
-                    table: column_family,
+                    family: column_family,
                     keys: [key].into(),
                     hashes: [hash_of(&[7])].into(),
                     changes,

@@ -1,5 +1,5 @@
 //! Demonstrates the autoscaler on one machine. `examples/autoscale/demo` builds and runs it, and
-//! `docs/autoscaling.md` describes the checks.
+//! `docs/operating/autoscaling.md` describes the checks.
 
 #![allow(clippy::disallowed_methods, reason = "the demonstration reads the clock")]
 

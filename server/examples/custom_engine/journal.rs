@@ -146,8 +146,9 @@ impl Engine for Journal {
                 };
                 let stored_keys = keys.iter().map(|key| key.stored().clone()).collect();
                 let request = StoreRequest::read(ColumnFamily::Records(cx.id), stored_keys);
-                self.store(cx, Pending::Read(id, keys), request);
+                self.store(cx, Pending::Read(id, keys.into_vec()), request);
             }
+            _ => unreachable!("the node rejects requests that need a capability"),
         }
     }
 
@@ -181,8 +182,8 @@ impl Engine for Journal {
             }
             (Pending::Append { index, client }, Ok(_)) => {
                 self.synced_count = self.synced_count.max(index + 1);
-                let receipt =
-                    WriteReceipt { replica_count: 1, synced_count: 1, ..WriteReceipt::default() };
+                let mut receipt = WriteReceipt::default();
+                (receipt.replica_count, receipt.synced_count) = (1, 1);
                 match client {
                     Some((id, _)) => cx.send_response(id, Response::Written(receipt)),
                     None => self.fetch(cx),

@@ -1,4 +1,5 @@
-//! The `treering` program with one more replication engine. See `docs/custom-engines.md`.
+//! The `treering` program with one more replication engine. See
+//! `docs/developing/custom-engines.md`.
 
 mod journal;
 

@@ -214,16 +214,3 @@ async fn shutdown_signal() {
         _ => std::future::pending().await,
     }
 }
-
-#[cfg(test)]
-mod tests {
-    use crate::node::health::{RAFT_COPYING, RAFT_LEADERS, StorageFault};
-    use treering_cli::status::health;
-
-    #[test]
-    fn status_recognizes_the_faults_and_gauges_of_a_node() {
-        assert_eq!(StorageFault::DiskFull.to_string(), health::DISK_FULL);
-        assert_eq!(StorageFault::Failed(String::new()).to_string(), health::STORAGE_FAILED);
-        assert_eq!([RAFT_LEADERS, RAFT_COPYING], [health::RAFT_LEADERS, health::RAFT_COPYING]);
-    }
-}

@@ -16,7 +16,7 @@ use treering_replication::cluster::{Cluster, Keyspace, Settings};
 use treering_replication::placement::ReplicationFactor;
 use treering_replication::quorum::offline::{self, NodeStore, ReadError};
 use treering_replication::raft::offline::StoredReplica;
-use treering_replication::store::Key;
+use treering_replication::storage::Key;
 use treering_replication::version::Conflict;
 
 /// The name of both the keyspace and the key under which a node stores its identity.

@@ -4,13 +4,13 @@ use super::traffic::{History, SLOT_MS, Totals};
 use crate::base::wire::peer::storage_report::Level;
 use crate::base::wire::peer::telemetry_server::Telemetry;
 use crate::base::wire::peer::{NodeReport, ReportRequest, StorageReport};
-use crate::node::monitoring::health::RAFT_LEADERS;
 use crate::node::monitoring::metrics::Metrics;
 use crate::service::{AdminService, AutoscaleService};
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 use tonic::{Request, Response, Status};
+use treering_cli::status::health::RAFT_LEADERS;
 use treering_lsm::Stats;
 use treering_replication::quorum::metrics::{
     HELD_RECORDS, HINTS_DELIVERED, HINTS_STORED, OLDEST_UNVERIFIED_MS,

@@ -10,13 +10,13 @@ use crate::base::text::{escape, escape_message};
 use crate::base::wire::peer::{NodeReport, StorageReport};
 use crate::base::wire::v1::autoscale_settings::Mode;
 use crate::base::wire::v1::{AutoscaleStatus, KeyspaceStatus, NodeStatus, StatusResponse};
-use crate::node::monitoring::diagnosis::{self, Problem, fold_gauge};
-use crate::node::monitoring::health::RAFT_LEADERS;
-use crate::node::monitoring::hot_spots::{self, is_truncated};
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
+use treering_cli::status::diagnosis::{self, Problem, fold_gauge};
+use treering_cli::status::health::RAFT_LEADERS;
+use treering_cli::status::hot_spots::{self, is_truncated};
 use treering_replication::quorum::metrics::{
     HELD_RECORDS, HINTS_DELIVERED, HINTS_STORED, OLDEST_UNVERIFIED_MS,
 };

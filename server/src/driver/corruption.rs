@@ -4,8 +4,8 @@
 //! thread has the state machine drop and rebuild every tablet in the block's key range, and then
 //! compacts the block away.
 
-use super::Driver;
-use super::shard::Job;
+use super::job::Job;
+use super::runner::Driver;
 use std::sync::Weak;
 use std::time::Duration;
 use treering_replication::node::Input;

@@ -4,7 +4,7 @@
 //! Direct reads bypass the state machine and its locks. They run in batches on the thread that
 //! received them, concurrently with other threads.
 
-use super::Driver;
+use super::runner::Driver;
 use crate::base::planted::{Bug, planted};
 use treering_replication::base::ids::KeyspaceId;
 use treering_replication::request::Level;

@@ -1,6 +1,6 @@
 //! Sorts the outputs of a shard into buffers, from which they leave in batches.
 
-use super::Callback;
+use super::job::Callback;
 use bytes::Bytes;
 use treering_replication::base::id_map::IdMap;
 use treering_replication::base::ids::NodeId;

@@ -3,8 +3,6 @@
 //! The size of a result is unknown until it has been read, so reading pauses while the inbox holds
 //! too many large results. The storage engine bounds the results that it has not returned yet.
 
-use super::Driver;
-use super::shard::Job;
 use crate::base::semaphore::{ByteSemaphore, Permit};
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -19,17 +17,27 @@ const INBOX_BYTES_MAX: usize = 8 << 20;
 /// Smaller results are not counted: admission control bounds their number.
 const COUNTED_BYTES_MIN: usize = 16 << 10;
 
+/// The inboxes of a driver's shards.
+pub(super) trait Inboxes: Send + Sync {
+    /// Queues a result. `permit` is released once the shard has processed the result.
+    fn enqueue_result(&self, shard: usize, result: Input, permit: Option<Permit>);
+    /// Ensures that the inbox of `shard` gets processed.
+    fn process_one(&self, shard: usize);
+    /// Ensures that all inboxes get processed.
+    fn process_all(&self);
+}
+
 /// Passes the results of asynchronous store requests to a shard.
 #[derive(Clone)]
 pub(super) struct ResultSink {
-    driver: Weak<Driver>,
+    driver: Weak<dyn Inboxes>,
     shard: usize,
     /// Shared by all shards.
     inbox_bytes: Arc<ByteSemaphore>,
 }
 
 impl ResultSink {
-    pub(super) fn new(driver: Weak<Driver>) -> ResultSink {
+    pub(super) fn new(driver: Weak<dyn Inboxes>) -> ResultSink {
         ResultSink { driver, shard: 0, inbox_bytes: ByteSemaphore::new(INBOX_BYTES_MAX) }
     }
 
@@ -60,24 +68,22 @@ impl ResultSink {
                 let Some(driver) = self.enqueue(ticket, result) else { return };
                 // Reads that have completed together form one batch, whose messages share packets.
                 tokio::task::yield_now().await;
-                return driver.process_inbox();
+                return driver.process_all();
             }
         }
     }
 
     pub(super) fn deliver(&self, ticket: Ticket, result: StoreResult) {
         if let Some(driver) = self.enqueue(ticket, result) {
-            driver.process_shard(self.shard);
+            driver.process_one(self.shard);
         }
     }
 
     /// Adds a result to the inbox. The caller must then have the returned driver process it.
-    fn enqueue(&self, ticket: Ticket, result: StoreResult) -> Option<Arc<Driver>> {
+    fn enqueue(&self, ticket: Ticket, result: StoreResult) -> Option<Arc<dyn Inboxes>> {
         let driver = self.driver.upgrade()?;
         let permit = self.reserve(&result);
-        let job = Job::Input(Input::Stored { ticket, result });
-        let jobs = [job].into_iter().chain(permit.map(Job::Release));
-        driver.shards[self.shard].lock.enqueue(jobs);
+        driver.enqueue_result(self.shard, Input::Stored { ticket, result }, permit);
         Some(driver)
     }
 

@@ -1,10 +1,12 @@
 //! Divides the state machine into shards, and starts the threads and tasks that serve them.
 
 use super::combining_lock::CombiningLock;
+use super::job::Job;
 use super::load::LoadMeter;
 use super::results::ResultSink;
-use super::shard::{Job, ShardRunner, ShardState};
-use super::{Driver, ScanJob, corruption, scan_pool, sync};
+use super::runner::Driver;
+use super::shard::{ShardRunner, ShardState};
+use super::{corruption, scan_pool, sync};
 use crate::admission::{Admission, MemoryPlan};
 use crate::base::clock::Clock;
 use crate::net::links::{Links, Transport};
@@ -59,13 +61,13 @@ impl Driver {
     ) -> Started {
         node.limit_request_memory(admission.plan.replication_bytes);
         let (sync_queue, sync_receiver) = mpsc::channel();
-        let (scan_queue, scan_receiver) = mpsc::channel::<ScanJob>();
+        let (scan_queue, scan_receiver) = mpsc::channel();
         let (proposal_queue, proposal_receiver) = tokio::sync::mpsc::channel(PROPOSAL_COUNT_MAX);
         let shards = node.into_shards(runtimes.len());
         let runtimes = [Handle::current()].into_iter().chain(runtimes.iter().cloned());
         let mut wakeups = Vec::new();
-        let driver = Arc::new_cyclic(|weak_driver| {
-            let results = ResultSink::new(Weak::clone(weak_driver));
+        let driver = Arc::new_cyclic(|weak_driver: &Weak<Driver>| {
+            let results = ResultSink::new(Weak::<Driver>::clone(weak_driver));
             let runner = |(index, (shard, runtime))| {
                 let (wake_worker, receiver) = mpsc::sync_channel(1);
                 wakeups.push(receiver);

@@ -6,29 +6,26 @@
 //! raises write throughput on 2 cores by about 17% on 1 node (8 or 64 clients) and by 5% on 3
 //! nodes. Waiting for a full-size group costs as much as it saves.
 
-use super::Driver;
-use super::shard::Job;
+use super::job::Job;
+use super::runner::Driver;
+use super::shard::UnsyncedWrites;
 use crate::base::planted::{Bug, planted};
 use std::sync::Weak;
 use std::sync::mpsc::Receiver;
 use std::time::Duration;
 use treering_replication::node::Input;
-use treering_replication::protocol::Ticket;
 use treering_replication::storage::{Store, StoreRequest};
 
 /// The longest time that a sync waits for more writes to join its group.
 const GROUP_WAIT_MAX: Duration = Duration::from_millis(1);
 
-/// Writes that wait for a sync, by shard.
-pub(super) type Writes = Vec<(usize, Vec<Ticket>)>;
-
-fn count(writes: &Writes) -> usize {
+fn count(writes: &UnsyncedWrites) -> usize {
     writes.iter().map(|(_, tickets)| tickets.len()).sum()
 }
 
 /// Syncs the writes received from `unsynced` and reports their completion, until the driver is
 /// dropped.
-pub(super) fn run(driver: &Weak<Driver>, unsynced: &Receiver<Writes>) {
+pub(super) fn run(driver: &Weak<Driver>, unsynced: &Receiver<UnsyncedWrites>) {
     let mut last_group_sizes = [0; 2];
     while let Ok(first) = unsynced.recv() {
         let Some(driver) = driver.upgrade() else { return };

@@ -16,7 +16,8 @@ static REGISTERED: Mutex<BTreeMap<&str, Constructor>> = Mutex::new(BTreeMap::new
 
 /// Makes a custom replication engine available to the nodes of this process, so that
 /// `treering keyspace create --engine NAME` accepts it. Call this before a node starts, and with
-/// the same engines on every node of the cluster. `docs/custom-engines.md` has an example.
+/// the same engines on every node of the cluster. `docs/developing/custom-engines.md` has an
+/// example.
 ///
 /// # Errors
 /// [`Error::Setting`] if `name` is empty, or belongs to another engine.

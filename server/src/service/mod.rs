@@ -1,34 +1,21 @@
-//! A node's gRPC services: `Kv` for clients, `Admin`, `Autoscale` and `Recovery` for operators, and
-//! `Peer` for other nodes.
+//! A node's gRPC services.
+//!
+//! | module | purpose |
+//! | --- | --- |
+//! | `convert` | Converts between protobuf messages and the requests of the replication layer. |
+//! | `stream` | Reads and writes the messages of streaming calls. |
+//! | `kv` | The `Kv` service, for clients. |
+//! | `admin` | The `Admin` and `Autoscale` services, for operators. |
+//! | `peer` | The `Peer` and `Recovery` services, on the peer port. |
 
 mod admin;
-mod authorize;
-mod autoscale;
-mod batch;
-mod calls;
-mod delete_range;
-mod framing;
-mod get_codec;
+mod convert;
 mod kv;
-mod link;
-mod operation;
-mod outbox;
 mod peer;
-mod pipe;
-mod recovery;
-mod request;
-mod response;
-mod scan;
-mod scan_page;
-mod streaming;
-mod transaction;
-mod watch;
-mod write_group;
+mod stream;
 
 pub use admin::AdminService;
-pub(crate) use admin::STATUS_TIMEOUT;
-pub(crate) use autoscale::AutoscaleService;
-pub use kv::KvService;
+pub(crate) use admin::{AutoscaleService, STATUS_TIMEOUT};
+pub use kv::{KvService, PIPE_PATH};
 pub use peer::PeerService;
-pub use pipe::PIPE_PATH;
-pub(crate) use recovery::RecoveryService;
+pub(crate) use peer::RecoveryService;

@@ -1,5 +1,6 @@
 //! Tests the Helm chart and the Kubernetes provisioner against a real control plane, with a local
-//! process in place of each pod. They need root, and the programs that `docs/deployment.md` lists:
+//! process in place of each pod. They need root, and the programs that
+//! `docs/operating/deployment.md` lists:
 //!
 //! ```sh
 //! cargo test --test cluster kubernetes:: -- --ignored --test-threads 1

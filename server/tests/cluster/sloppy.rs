@@ -1,4 +1,4 @@
-//! Sloppy quorums on five real nodes, following the runbook in `docs/operations.md`.
+//! Sloppy quorums on five real nodes, as in the runbook in `docs/operating/failures.md`.
 
 use super::node::{Node, wait_until};
 use serde_json::Value;

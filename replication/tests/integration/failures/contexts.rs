@@ -68,7 +68,8 @@ fn multi_key_read_of_equal_replicas_triggers_no_read_repair() {
     let entries = keys.iter().map(|key| entry(key, Some("oak"))).collect();
     receipt(mini.execute(1, keyspace, write(entries, Level::All, true)));
     keys.reverse();
-    let result = page(mini.execute(2, keyspace, read(ReadTarget::Keys(keys.clone()), Level::All)));
+    let result =
+        page(mini.execute(2, keyspace, read(ReadTarget::Keys(keys.clone().into()), Level::All)));
     assert_eq!(values(&result), [Some("oak"); 20]);
     assert!(result.entries.iter().map(|result| &result.key).eq(&keys));
     assert_eq!(gauge(&mini, "read repairs"), 0);

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use treering_replication::base::ids::NodeId;
 use treering_replication::cluster::Settings;
 use treering_replication::node::builtin_engine;
-use treering_replication::request::{Entry, Level, Request, RequestError, Response, Write};
+use treering_replication::request::{Entry, Level, Request, RequestError, Response};
 use treering_replication::sim::NodeStores;
 use treering_replication::storage::{Change, ColumnFamily, Span, StoreRequest};
 use treering_replication::version::{Conflict, OperationId};

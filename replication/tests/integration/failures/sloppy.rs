@@ -9,9 +9,7 @@ use treering_replication::placement::{Node, ReplicationFactor};
 use treering_replication::quorum::SLOPPY_QUORUM;
 use treering_replication::quorum::metrics::TABLETS_REBUILT;
 use treering_replication::quorum::metrics::{HELD_BYTES, HELD_RECORDS, HOLDS_REFUSED};
-use treering_replication::request::{
-    Entry, Level, QuorumMode, Request, RequestError, Response, Write,
-};
+use treering_replication::request::{Entry, Level, QuorumMode, Request, RequestError, Response};
 use treering_replication::storage::{ColumnFamily, Key, Span, StoreError, StoreRequest};
 use treering_replication::version::CausalContext;
 

@@ -34,7 +34,7 @@ impl Store for Recorder {
 fn report(it: &mut Fixture, node: u64, family: ColumnFamily) -> Span {
     let prefix_bytes = if matches!(family, ColumnFamily::Records(_)) { 8 } else { 4 };
     let span = Span { start: vec![0; prefix_bytes].into(), end: None };
-    let responses = it.step(node, Input::Corruption { family, span });
+    let responses = it.step(node, Input::Corruption { family, span: span.clone() });
     it.deliver(node, responses);
     span
 }

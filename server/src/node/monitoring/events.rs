@@ -4,7 +4,7 @@
 //! detector and the storage engine. Every node logs what it observes, so any one log shows the
 //! history of the cluster while that node was running.
 
-use super::health::{StorageFault, describe_skew, is_skewed};
+use super::health::StorageFault;
 use crate::base::clock::Clock;
 use crate::base::text::escape;
 use crate::driver::Driver;
@@ -13,6 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::mem::discriminant;
 use std::sync::Arc;
 use std::time::Duration;
+use treering_cli::status::health::{describe_skew, is_skewed};
 use treering_replication::base::ids::NodeId;
 use treering_replication::cluster::Cluster;
 use treering_replication::membership::SKEW_MAX_MS;

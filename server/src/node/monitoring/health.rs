@@ -1,22 +1,20 @@
 //! The conditions that `status` and the event log report as faults of a node.
 
+use treering_cli::status::health::{DISK_FULL, STORAGE_FAILED};
 use treering_lsm::{Degradation, HealthReport, HealthState};
-use treering_replication::membership::SKEW_MAX_MS;
 
-// The gauges of the `raft` engine that `status` shows.
-pub(crate) const RAFT_LEADERS: &str = "raft leaders";
+// The gauges of the `raft` engine that indicate a fault.
 pub(crate) const RAFT_LEADERLESS: &str = "raft leaderless";
-pub(crate) const RAFT_COPYING: &str = "raft copying";
 pub(crate) const RAFT_UNUSABLE: &str = "raft unusable";
 
 /// A storage fault that needs an operator. Write throttling is not one.
 #[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]
 pub(crate) enum StorageFault {
-    #[error("disk full: writes are rejected until space is freed; free some or drain the node")]
+    #[error("{DISK_FULL}")]
     DiskFull,
     #[error("flush or compaction is failing and will be retried: {0}")]
     Background(String),
-    #[error("the storage engine rejects writes until the node is restarted: {0}")]
+    #[error("{STORAGE_FAILED}{0}")]
     Failed(String),
 }
 
@@ -49,15 +47,4 @@ pub(crate) fn describe_raft_fault(total: impl Fn(&str) -> u64) -> Option<String>
             "unusable raft replicas: {count}; check the disk, and replace the node if this lasts"
         )),
     }
-}
-
-/// Returns true if a clock that is `skew_ms` from the cluster time counts as wrong.
-pub(crate) fn is_skewed(skew_ms: i64) -> bool {
-    skew_ms.unsigned_abs() > SKEW_MAX_MS
-}
-
-/// Describes a skew, for example as "3600.0 s ahead of the cluster time".
-pub(crate) fn describe_skew(skew_ms: i64) -> String {
-    let direction = if skew_ms < 0 { "behind" } else { "ahead of" };
-    format!("{:.1} s {direction} the cluster time", skew_ms.unsigned_abs() as f64 / 1000.0)
 }

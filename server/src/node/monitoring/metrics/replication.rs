@@ -1,7 +1,8 @@
 //! The Prometheus names of the values that the replication engines report.
 
-use crate::node::monitoring::health::{RAFT_COPYING, RAFT_LEADERLESS, RAFT_LEADERS, RAFT_UNUSABLE};
+use crate::node::monitoring::health::{RAFT_LEADERLESS, RAFT_UNUSABLE};
 use prometheus_client::metrics::MetricType;
+use treering_cli::status::health::{RAFT_COPYING, RAFT_LEADERS};
 use treering_replication::quorum::metrics as quorum;
 
 /// How a value that a replication engine reports is exported to Prometheus.

@@ -1,0 +1,325 @@
+//! Runs the shards: passes them bursts of inputs, and performs their outputs.
+
+use super::cluster_time::AtomicClusterTime;
+use super::job::Job;
+use super::load::LoadMeter;
+use super::results::Inboxes;
+use super::scan_pool::ScanJob;
+use super::shard::{ShardRunner, ShardState, UnsyncedWrites};
+use crate::admission::Admission;
+use crate::base::clock::Clock;
+use crate::base::deferred_wake;
+use crate::base::semaphore::Permit;
+use crate::net::links::Transport;
+use arc_swap::ArcSwap;
+use parking_lot::Mutex;
+use smallvec::SmallVec;
+use std::collections::{BTreeMap, VecDeque};
+use std::ops::DerefMut;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Arc, mpsc};
+use treering_replication::base::ids::{Epoch, KeyspaceId};
+use treering_replication::base::token::Tablets;
+use treering_replication::cluster::Command;
+use treering_replication::node::{Input, Node, Routes};
+use treering_replication::protocol::DirectReads;
+use treering_replication::request::{RequestError, Response};
+use treering_replication::storage::{LsmStore, Progress};
+
+/// New requests and messages are rejected once the inbox of their shard holds this many inputs,
+/// which is about 100 ms of work.
+pub(super) const INBOX_COUNT_MAX: usize = 64 << 10;
+/// A thread that finds several shards with this many inputs runs one, and wakes the workers of the
+/// others. Fewer inputs do not repay the wake-up, and the packets and syncs of a divided batch.
+const PARALLEL_COUNT_MIN: usize = 64;
+/// Maximum number of inputs in one batch. A batch's outputs are sent before the next batch starts.
+const BATCH_COUNT_MAX: usize = 64;
+
+/// The direct read handle of a keyspace, and its division into tablets.
+type KeyspaceReads = (Arc<dyn DirectReads>, Tablets);
+
+/// The state that request threads need from the control shard. It is replaced when the epoch (the
+/// version of the cluster metadata) changes.
+#[derive(Default)]
+pub(super) struct PublishedRoutes {
+    /// The node's epoch, and the epoch that all of its shards had adopted.
+    pub(super) epochs: (Epoch, Epoch),
+    pub(super) shards: Arc<Routes>,
+    pub(super) direct_reads: BTreeMap<KeyspaceId, KeyspaceReads>,
+}
+
+/// Owns a node's replication state machine and connects it to the store, the peer links and the
+/// clock.
+pub struct Driver {
+    /// The control shard, followed by the tablet shards.
+    pub(super) shards: Box<[ShardRunner]>,
+    pub(super) routes: ArcSwap<PublishedRoutes>,
+    pub(super) load: LoadMeter,
+    pub(super) cluster_time: AtomicClusterTime,
+    pub(super) store: Arc<LsmStore>,
+    pub(super) transport: Arc<dyn Transport>,
+    pub(super) admission: Arc<Admission>,
+    pub(super) clock: Clock,
+    pub(super) sync_queue: mpsc::Sender<UnsyncedWrites>,
+    pub(super) scan_queue: mpsc::Sender<ScanJob>,
+    pub(super) proposal_queue: tokio::sync::mpsc::Sender<Command>,
+    /// Total size of the peer messages in the inboxes.
+    pub(super) received_bytes: AtomicUsize,
+    /// Held around store requests while the storage engine throttles writes. It delays each writer
+    /// separately, so parallel shards would multiply the allowed rate.
+    pub(super) throttle_lock: Mutex<()>,
+    pub(super) is_draining: AtomicBool,
+}
+
+/// Aborts the process if processing a batch panics. Otherwise the next lock holder would resume
+/// from a half-finished step and submit the same writes to the store again. A restart recovers
+/// correctly.
+struct AbortOnPanic;
+
+impl Drop for AbortOnPanic {
+    fn drop(&mut self) {
+        std::process::abort();
+    }
+}
+
+impl Driver {
+    /// Counts an input that is about to enter the inbox of `shard`. Returns false if it is a
+    /// message for which that inbox has no room.
+    pub(super) fn admit_input(&self, shard: usize, input: &Input) -> bool {
+        let Input::Message { message, .. } = input else { return true };
+        let has_room = self.shards[shard].lock.inbox_len() < INBOX_COUNT_MAX;
+        if has_room {
+            self.received_bytes.fetch_add(message.len(), Ordering::Relaxed);
+        }
+        has_room
+    }
+
+    /// Calls `update` with a shard between two batches. Blocks until its lock is free.
+    pub(super) fn with_shard<T>(
+        &self,
+        index: usize,
+        update: impl FnOnce(&mut ShardState) -> T,
+    ) -> T {
+        let result = self.shards[index].lock.update(update);
+        self.process_shard(index);
+        result
+    }
+
+    /// Makes the changes of the control shard visible to request threads.
+    fn publish(&self, node: &Node) {
+        let epochs = (node.cluster().epoch(), node.adopted_epoch());
+        if epochs != self.routes.load().epochs {
+            let with_tablets = |(id, reads)| {
+                Some((id, (reads, node.cluster().keyspace(id).ok()?.settings().tablets)))
+            };
+            let direct_reads = node.direct_reads().into_iter().filter_map(with_tablets).collect();
+            let shards = Arc::clone(node.routes());
+            self.routes.store(Arc::new(PublishedRoutes { epochs, shards, direct_reads }));
+        }
+        let peers = node.peers();
+        self.cluster_time.store(peers.cluster_time(), peers.time_uncertainty_ms());
+    }
+
+    pub(crate) fn admission(&self) -> &Arc<Admission> {
+        &self.admission
+    }
+
+    /// Returns the node's local store.
+    pub fn store(&self) -> &Arc<LsmStore> {
+        &self.store
+    }
+
+    pub(super) fn is_write_throttled(&self) -> bool {
+        self.store.db().is_slowing_writes()
+    }
+
+    pub(super) fn submit(&self, shard: usize, jobs: impl IntoIterator<Item = Job>) {
+        self.shards[shard].lock.enqueue(jobs);
+        self.process_shard(shard);
+    }
+
+    /// Ensures that the queued inputs get processed. The calling thread processes them, unless
+    /// another thread holds a shard's lock, several shards have much to do, or the storage engine
+    /// is throttling writes.
+    pub fn process_inbox(&self) {
+        let (mut own_shards, mut has_long_inbox) = (SmallVec::<[usize; 8]>::new(), false);
+        for (index, shard) in self.shards.iter().enumerate() {
+            match shard.lock.inbox_len() {
+                0 => {}
+                PARALLEL_COUNT_MIN.. if has_long_inbox => shard.lock.hand_off(),
+                length => {
+                    has_long_inbox |= length >= PARALLEL_COUNT_MIN;
+                    own_shards.push(index);
+                }
+            }
+        }
+        if own_shards.len() > 1 && !self.is_write_throttled() {
+            return self.process_together(&own_shards);
+        }
+        own_shards.into_iter().for_each(|index| self.process_shard(index));
+    }
+
+    fn process_shard(&self, index: usize) {
+        let lock = &self.shards[index].lock;
+        match self.is_write_throttled() {
+            true => lock.hand_off(),
+            false => lock.try_process(|state, jobs| self.process_jobs(state, jobs)),
+        }
+    }
+
+    /// Runs several shards in turn, and then sends all their outputs at once. Otherwise a burst of
+    /// requests would take a packet and a sync for each shard, and would stay divided.
+    fn process_together(&self, shards: &[usize]) {
+        for index in shards {
+            self.shards[*index].lock.try_process(|state, jobs| {
+                state.holds_outputs = true;
+                self.process_jobs(state, jobs);
+                state.holds_outputs = false;
+            });
+        }
+        // Outputs leave under their shard's lock, which keeps them in order.
+        let mut states = SmallVec::<[_; 8]>::new();
+        for lock in shards.iter().map(|index| &self.shards[*index].lock) {
+            match lock.try_lock() {
+                Some(state) => states.push(state),
+                None => lock.enqueue([Job::SendOutputs]),
+            }
+        }
+        let guard = AbortOnPanic;
+        self.send_outputs(&mut states);
+        std::mem::forget(guard);
+        drop(states);
+        shards.iter().for_each(|index| self.process_shard(*index));
+    }
+
+    /// Feeds `jobs` to the state machine in batches, and performs the resulting outputs.
+    pub(super) fn process_jobs(&self, state: &mut ShardState, jobs: &mut VecDeque<Job>) {
+        let (guard, mut received_bytes) = (AbortOnPanic, 0);
+        for job in jobs.drain(..) {
+            match job {
+                Job::Request(keyspace, request, callback) => {
+                    let id = state.outputs.expect_response(callback);
+                    state.inputs.push(Input::Request { id, keyspace, request });
+                }
+                Job::Input(input) => {
+                    if let Input::Message { message, .. } = &input {
+                        received_bytes += message.len();
+                    }
+                    state.inputs.push(input);
+                }
+                Job::Release(permit) => {
+                    state.permits.push(permit);
+                    continue;
+                }
+                Job::SendOutputs => continue,
+            }
+            if state.inputs.len() >= BATCH_COUNT_MAX || self.is_write_throttled() {
+                self.run_batch(state);
+            }
+        }
+        self.run_batch(state);
+        if received_bytes > 0 {
+            self.received_bytes.fetch_sub(received_bytes, Ordering::Relaxed);
+        }
+        if let Some(node) = state.shard.node() {
+            self.publish(node);
+        }
+        self.shards[state.index].alarm.set(state.shard.next_us());
+        std::mem::forget(guard);
+    }
+
+    /// Steps the state machine until no store request completes synchronously, and then sends the
+    /// outputs.
+    ///
+    /// Every input takes its first step before any takes its second. The same code thus runs many
+    /// times in a row, and the store receives similar requests together.
+    fn run_batch(&self, state: &mut ShardState) {
+        while !state.inputs.is_empty() {
+            state.shard.process(self.clock.now(), state.inputs.drain(..), &mut state.outputs);
+            self.start_store_requests(state);
+        }
+        if !state.holds_outputs {
+            self.send_outputs(&mut [state]);
+        }
+    }
+
+    /// Sends the buffered outputs. All store requests that preceded them must have been started.
+    fn send_outputs(&self, states: &mut [impl DerefMut<Target = ShardState>]) {
+        deferred_wake::batch(|| {
+            for state in states.iter_mut().filter(|state| !state.outputs.messages.is_empty()) {
+                self.transport.send_all(state.index, &mut state.outputs.messages);
+            }
+            states.iter_mut().for_each(|state| self.send_local_outputs(state));
+        });
+        let mut unsynced = Vec::new();
+        for state in states {
+            if !state.unsynced_tickets.is_empty() {
+                unsynced.push((state.index, std::mem::take(&mut state.unsynced_tickets)));
+            }
+        }
+        if !unsynced.is_empty() {
+            // Sending cannot fail: the sync thread runs until the driver is dropped.
+            let _ = self.sync_queue.send(unsynced);
+        }
+    }
+
+    /// Delivers the outputs for other shards, for clients and for the metadata log.
+    fn send_local_outputs(&self, state: &mut ShardState) {
+        state.outputs.message_bytes = 0;
+        state.permits.clear();
+        for (to, input) in state.outputs.transfers.drain(..) {
+            if self.admit_input(to, &input) {
+                // This thread holds a shard's lock already, so it must not run another one.
+                self.shards[to].lock.enqueue([Job::Input(input)]);
+                self.shards[to].lock.hand_off();
+            }
+        }
+        for (callback, response) in state.outputs.responses.drain(..) {
+            if matches!(response, Response::Error(RequestError::Overloaded { .. })) {
+                self.load.count_rejection();
+            }
+            callback(response);
+        }
+        for command in state.outputs.commands.drain(..) {
+            // If the queue is full, the proposal is dropped. The state machine repeats it for as
+            // long as it is needed.
+            let _ = self.proposal_queue.try_send(command);
+        }
+    }
+
+    /// Starts the buffered store requests. Those that complete immediately become new inputs.
+    fn start_store_requests(&self, state: &mut ShardState) {
+        let is_throttled = !state.outputs.store_requests.is_empty() && self.is_write_throttled();
+        let turn = is_throttled.then(|| self.throttle_lock.lock());
+        let started = self.store.start_all(&state.outputs.store_requests);
+        drop(turn);
+        state.outputs.store_requests.clear();
+        let ShardRunner { results, runtime, .. } = &self.shards[state.index];
+        for (ticket, progress) in state.outputs.store_tickets.drain(..).zip(started) {
+            match progress {
+                Progress::Done(result) => state.inputs.push(Input::Stored { ticket, result }),
+                Progress::Reading(read) => drop(runtime.spawn(results.clone().read(ticket, read))),
+                Progress::Scanning(scan) => {
+                    drop(self.scan_queue.send((results.clone(), ticket, scan)))
+                }
+                Progress::Unsynced => state.unsynced_tickets.push(ticket),
+                _ => unreachable!("the driver cannot continue this store request"),
+            }
+        }
+    }
+}
+
+impl Inboxes for Driver {
+    fn enqueue_result(&self, shard: usize, result: Input, permit: Option<Permit>) {
+        let jobs = [Job::Input(result)].into_iter().chain(permit.map(Job::Release));
+        self.shards[shard].lock.enqueue(jobs);
+    }
+
+    fn process_one(&self, shard: usize) {
+        self.process_shard(shard);
+    }
+
+    fn process_all(&self) {
+        self.process_inbox();
+    }
+}

@@ -1,0 +1,23 @@
+//! The `Kv` service: checks permissions, admits operations and passes them to the
+//! [`Driver`](crate::driver::Driver).
+//!
+//! `state` and `operation` hold the steps that all calls share. `routes` maps HTTP paths to the
+//! calls, and most other modules implement one call.
+
+mod batch;
+mod delete_range;
+mod get_codec;
+mod operation;
+mod pipe;
+mod routes;
+mod scan;
+mod scan_page;
+mod state;
+mod streaming;
+mod transaction;
+mod unary;
+mod watch;
+mod write_group;
+
+pub use pipe::PIPE_PATH;
+pub use state::KvService;

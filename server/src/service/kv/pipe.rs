@@ -1,0 +1,549 @@
+//! The `Pipe` call: pipelines many operations on one stream, and responds in order of completion.
+//!
+//! The stream's reader task takes all available operations at once, as a burst. It serves the
+//! cached reads among them immediately, as one batch. Reads from disk or from other nodes do not
+//! block later operations. The task stops reading while the node is at capacity or the client is
+//! not reading its responses, so HTTP/2 flow control applies backpressure to the client.
+
+use super::get_codec::{GetEncoder, PipeGet};
+use super::operation::{self, OperationExt};
+use super::scan_page::{next_response, to_scan_response};
+use super::state::{KvService, Timing, draining_error};
+use super::transaction;
+use crate::admission::{Cost, Reservation};
+use crate::base::planted::{Bug, planted};
+use crate::base::semaphore::Permit;
+use crate::base::wire::v1::{Error, ErrorReason, ScanRequest, TransactRequest};
+use crate::base::wire::{MESSAGE_BYTES_MAX, Operation, Outcome, PipeRequest, PipeResponse};
+use crate::driver::DeferredProcessing;
+use crate::meta::keyspace_name;
+use crate::net::tokens::{Denial, Grant, Right, Tokens};
+use crate::node::keyspace_names::ResolvedKeyspace;
+use crate::node::monitoring::metrics::{Method, MethodLabel};
+use crate::service::convert::request;
+use crate::service::convert::response::{self, new_error, reject_overloaded, to_status};
+use crate::service::stream::framing::{self, BURST_COUNT_MAX, MessageReader, ReadItem};
+use crate::service::stream::outbox::{Outbox, RESPONSE_OVERHEAD_BYTES};
+use axum::body::Body;
+use axum::http;
+use axum::routing::MethodRouter;
+use bytes::Bytes;
+use prost::Message;
+use std::future::poll_fn;
+use std::sync::Arc;
+use std::time::Duration;
+use tonic::metadata::MetadataMap;
+use tonic::{Code, Status};
+use treering_replication::base::coding::take_varint;
+
+/// The HTTP path of the `Pipe` call.
+pub const PIPE_PATH: &str = "/treering.v1.Kv/Pipe";
+
+/// Memory of an open stream, including a partly received small message.
+const STREAM_BYTES: usize = 24 << 10;
+/// Larger messages are read only once memory has been reserved for them.
+const SMALL_BYTES_MAX: usize = 16 << 10;
+/// Upper bound on the unsent response bytes at which the reader pauses.
+const UNSENT_BYTES_MAX: usize = 32 << 20;
+/// A stream reserves up to this much of the in-flight window at once, so that its operations stay
+/// batched when several streams compete for the window.
+const CREDIT_BYTES_MAX: usize = 256 << 10;
+/// A large message waits this long for memory, which slow senders may hold, before it is rejected.
+const MEMORY_WAIT_MAX: Duration = Duration::from_secs(20);
+/// Memory of a task that waits for an unknown keyspace, excluding its operation.
+const TASK_BYTES: usize = 2 << 10;
+/// A practical lower bound on the encoded size of a get, for preallocation.
+const GET_BYTES_MIN: usize = 16;
+/// The protobuf tag of `PipeRequest::id`.
+const ID_TAG: u8 = 0x08;
+
+/// The credentials of a stream's client, and its cached permissions. They are refreshed after the
+/// token file is reloaded.
+struct Caller {
+    tokens: Option<Arc<Tokens>>,
+    headers: MetadataMap,
+    version: u64,
+    grant: Option<Grant>,
+}
+
+impl Caller {
+    fn new(tokens: Option<Arc<Tokens>>, headers: &MetadataMap) -> Result<Caller, Denial> {
+        let version = tokens.as_ref().map_or(0, |tokens| tokens.version());
+        let grant = tokens.as_ref().map(|tokens| tokens.grant(headers)).transpose()?;
+        Ok(Caller { tokens, headers: headers.clone(), version, grant })
+    }
+
+    fn check(&mut self, is_read: bool, keyspace: &str) -> Result<(), Denial> {
+        let Some(tokens) = &self.tokens else { return Ok(()) };
+        if tokens.version() != self.version {
+            self.version = tokens.version();
+            self.grant = None;
+            self.grant = Some(tokens.grant(&self.headers)?);
+        }
+        let right = if is_read { Right::Read } else { Right::Write };
+        let grant = self.grant.as_ref().ok_or(Denial::Unknown)?;
+        grant.check(right, Some(keyspace_name(keyspace)))
+    }
+}
+
+/// The state that the reader of a stream shares with its operations in flight.
+struct Stream {
+    service: KvService,
+    outbox: Outbox,
+    /// The deadline from `grpc-timeout`, as a reading of the node's clock.
+    deadline: Option<Duration>,
+}
+
+impl KvService {
+    /// Returns the handler for [`PIPE_PATH`].
+    pub fn pipe_route(self) -> MethodRouter {
+        axum::routing::post(move |request: http::Request<Body>| async move {
+            open(self, request).unwrap_or_else(Status::into_http)
+        })
+    }
+}
+
+/// Admits and authenticates a stream, and spawns its reader task.
+fn open(service: KvService, request: http::Request<Body>) -> Result<http::Response<Body>, Status> {
+    let (head, body) = request.into_parts();
+    let (slot, response_memory) = service.open_call(&head, STREAM_BYTES)?;
+    let headers = MetadataMap::from_headers(head.headers);
+    service.check_cluster(&headers)?;
+    let caller = Caller::new(service.tokens.clone(), &headers);
+    let caller = caller.map_err(|denial| to_status(response::denial_error(&denial)))?;
+    let deadline = request::parse_grpc_timeout(&headers)
+        .map(|timeout| service.clock.elapsed().saturating_add(timeout));
+    let unsent_bytes_max = UNSENT_BYTES_MAX.min(service.admission().plan.response_bytes / 4);
+    let (outbox, response) = Outbox::open(response_memory, unsent_bytes_max, slot);
+    let stream = Arc::new(Stream { service, outbox, deadline });
+    tokio::spawn(async move {
+        let Stream { service, outbox, .. } = &*stream;
+        let token_removed = async {
+            let Some(tokens) = &service.tokens else { return std::future::pending().await };
+            tokens.removed(&headers).await
+        };
+        let deferred = DeferredProcessing::new(&service.driver);
+        let mut reader = Reader { stream: &stream, caller, deferred, credit: None };
+        // However the stream ends, operations in flight still complete and get a response.
+        tokio::select! {
+            biased;
+            denial = token_removed => {
+                outbox.finish(Err(to_status(response::denial_error(&denial))))
+            }
+            expired = service.await_deadline(deadline) => outbox.finish(Err(expired)),
+            () = outbox.closed() => {}
+            result = reader.read(MessageReader::new(body, SMALL_BYTES_MAX)) => {
+                outbox.finish(result)
+            }
+        }
+    });
+    Ok(response)
+}
+
+/// An operation that has not received its response yet.
+struct PendingOperation {
+    stream: Arc<Stream>,
+    id: u64,
+    method: MethodLabel,
+    started_at: Duration,
+    /// The memory reservation of a large request message.
+    _memory: Option<Permit>,
+}
+
+impl PendingOperation {
+    fn complete(self, outcome: Result<Outcome, Error>) {
+        self.complete_reserved(outcome, None);
+    }
+
+    /// Sends the response. `reservation` is its memory, if the caller has reserved that already.
+    fn complete_reserved(
+        self,
+        outcome: Result<Outcome, Error>,
+        mut reservation: Option<Reservation>,
+    ) {
+        let Stream { service, outbox, .. } = &*self.stream;
+        let id = if planted(Bug::PipeIdTruncated) { self.id & 0xff } else { self.id };
+        let respond = |outcome| PipeResponse { id, outcome: Some(outcome) };
+        let mut response = respond(outcome.unwrap_or_else(Outcome::Error));
+        if let Some(Outcome::Found(_) | Outcome::Scanned(_)) = response.outcome {
+            let bytes = response.encoded_len();
+            if bytes > MESSAGE_BYTES_MAX {
+                // An oversized message would fail the stream and every operation on it.
+                response = respond(Outcome::Error(response::too_many_siblings_error(bytes)));
+            } else {
+                reservation =
+                    outbox.response_memory.try_reserve_for_stream(RESPONSE_OVERHEAD_BYTES + bytes);
+                if reservation.is_none() {
+                    let error = reject_overloaded(service.admission(), "unsent responses");
+                    response = respond(Outcome::Error(error));
+                }
+            }
+        }
+        // Write acknowledgements bypass the memory limit: a stored write must never be reported as
+        // rejected.
+        let reservation = reservation.unwrap_or_else(|| {
+            outbox.response_memory.reserve(RESPONSE_OVERHEAD_BYTES + response.encoded_len())
+        });
+        let error = match &response.outcome {
+            Some(Outcome::Error(error)) => Some(error),
+            _ => None,
+        };
+        service.metrics.end_with(self.method, self.started_at, error);
+        outbox.send(response, reservation);
+    }
+
+    /// Queues an admitted operation. Returns true if the caller must then call
+    /// `Driver::process_inbox`.
+    #[must_use]
+    fn submit(
+        self,
+        keyspace: ResolvedKeyspace,
+        operation: Operation,
+        admitted: (Cost, Permit),
+    ) -> bool {
+        let stream = Arc::clone(&self.stream);
+        let (service, now) = (&stream.service, stream.service.clock.elapsed());
+        // The stream's deadline shortens the timeout of an operation, but never extends it.
+        let requested_ms = request::timeout_ms(operation.timeout_ms(), None);
+        let timeout_ms = request::timeout_ms(
+            requested_ms,
+            stream.deadline.map(|deadline| deadline.saturating_sub(now)),
+        );
+        let timing = Timing { waited: now.saturating_sub(self.started_at), timeout_ms };
+        let is_get = matches!(operation, Operation::Get(_));
+        let request = match operation {
+            _ if service.driver.is_draining() => Err(draining_error()),
+            Operation::Scan(scan) => return self.submit_scan(keyspace, scan, timeout_ms, admitted),
+            Operation::Transact(request) => {
+                return self.submit_transaction(keyspace, request, timing, admitted);
+            }
+            operation => service.build_request(operation, timing),
+        };
+        match request {
+            Ok(request) => service.submit(keyspace, request, admitted, move |response| {
+                let outcome = match is_get {
+                    true => response::into_get_response(response, keyspace).map(Outcome::Found),
+                    false => {
+                        response::into_write_response(response, keyspace).map(Outcome::Written)
+                    }
+                };
+                self.complete(outcome);
+            }),
+            Err(error) => {
+                self.complete(Err(error));
+                false
+            }
+        }
+    }
+
+    /// Like [`PendingOperation::submit`], for a transaction.
+    fn submit_transaction(
+        self,
+        keyspace: ResolvedKeyspace,
+        request: TransactRequest,
+        timing: Timing,
+        admitted: (Cost, Permit),
+    ) -> bool {
+        let stream = Arc::clone(&self.stream);
+        let memory = (Arc::clone(&stream.outbox.response_memory), transaction::Delivery::Stream);
+        stream.service.submit_transaction(keyspace, (request, timing), admitted, memory, |result| {
+            match result {
+                Ok((response, reservation)) => {
+                    self.complete_reserved(Ok(Outcome::Transacted(response)), Some(reservation));
+                }
+                Err(error) => self.complete(Err(error)),
+            }
+        })
+    }
+
+    /// Like [`PendingOperation::submit`], for the first page of a scan.
+    fn submit_scan(
+        self,
+        keyspace: ResolvedKeyspace,
+        request: ScanRequest,
+        timeout_ms: u32,
+        admitted: (Cost, Permit),
+    ) -> bool {
+        let (stream, options) = (Arc::clone(&self.stream), request.options);
+        let is_one_partition = !request.key.is_empty();
+        let prepared = stream.service.new_scan(keyspace, request).and_then(|mut scan| {
+            let read =
+                scan.next_target(1).map(|(_, it)| request::build_read(it, options, timeout_ms));
+            Ok((scan, read.transpose()?))
+        });
+        let outcome = match prepared {
+            Ok((mut scan, Some(read))) => {
+                let callback = move |response| {
+                    let page = response::into_page(response, keyspace);
+                    let page = page.map(|page| next_response(&mut scan, page, is_one_partition));
+                    self.complete(page.map(Outcome::Scanned));
+                };
+                return stream.service.submit(keyspace, read, admitted, callback);
+            }
+            Ok((scan, None)) => Ok(Outcome::Scanned(to_scan_response(scan.empty_page(), None))),
+            Err(error) => Err(error),
+        };
+        self.complete(outcome);
+        false
+    }
+
+    /// Waits in a separate task for a keyspace that may have just been created, so that the stream
+    /// is not blocked.
+    fn await_keyspace(self, operation: Operation, cost: Cost) {
+        let service = self.stream.service.clone();
+        let admission = service.admission();
+        let bytes = TASK_BYTES + operation.keyspace().len() + admission.window.bytes_of(cost);
+        let Some(slot) = admission.calls.try_acquire(bytes) else {
+            return self.complete(Err(reject_overloaded(admission, "open calls")));
+        };
+        tokio::spawn(async move {
+            let admitting = async {
+                let keyspace = service.resolve_keyspace(operation.keyspace()).await?;
+                Ok((keyspace, service.admit(cost, Duration::MAX).await?.0))
+            };
+            match admitting.await {
+                Ok((keyspace, permit)) => {
+                    if self.submit(keyspace, operation, (cost, permit)) {
+                        service.driver.process_inbox();
+                    }
+                }
+                Err(error) => self.complete(Err(error)),
+            }
+            drop(slot);
+        });
+    }
+}
+
+/// The task that reads a stream.
+struct Reader<'a> {
+    stream: &'a Arc<Stream>,
+    caller: Caller,
+    deferred: DeferredProcessing<'a>,
+    /// The part of the in-flight window that is reserved for the rest of the current burst.
+    credit: Option<Permit>,
+}
+
+impl Reader<'_> {
+    async fn read(&mut self, mut input: MessageReader<Body>) -> Result<(), Status> {
+        let Stream { service, outbox, .. } = &**self.stream;
+        loop {
+            if !outbox.has_capacity() && self.pause(outbox.await_capacity()).await.is_none() {
+                return Err(to_status(reject_overloaded(service.admission(), "unsent responses")));
+            }
+            match self.deferred.wait(poll_fn(|context| input.poll_next(context))).await? {
+                ReadItem::End => return Ok(()),
+                ReadItem::Burst(burst) => self.read_burst(burst).await?,
+                ReadItem::Large(bytes) => self.read_large(&mut input, bytes).await?,
+            }
+            self.credit = None;
+        }
+    }
+
+    /// Stops reading until `future` is ready. Returns `None` if too many streams are paused
+    /// already.
+    async fn pause<T>(&mut self, future: impl Future<Output = T>) -> Option<T> {
+        let _waiting = self.stream.service.admission().reserve_for_waiting(usize::MAX)?;
+        Some(self.deferred.wait(future).await)
+    }
+
+    async fn read_burst(&mut self, burst: Bytes) -> Result<(), Status> {
+        let is_pending = self.read_directly(&burst);
+        let mut pending_count = is_pending.iter().filter(|it| **it).count();
+        if pending_count == 0 {
+            return Ok(());
+        }
+        let started_at = self.stream.service.metrics.begin();
+        for (message, _) in framing::messages(&burst).zip(is_pending).filter(|it| it.1) {
+            // Copied, because a slice would keep the whole burst in memory.
+            self.execute(Bytes::copy_from_slice(message), None, started_at, pending_count).await?;
+            pending_count -= 1;
+        }
+        Ok(())
+    }
+
+    async fn read_large(
+        &mut self,
+        input: &mut MessageReader<Body>,
+        bytes: usize,
+    ) -> Result<(), Status> {
+        let service = &self.stream.service;
+        let (admission, started_at) = (service.admission(), service.metrics.begin());
+        let pool = admission.client_messages.for_size(bytes);
+        let rejection = if bytes > admission.plan.request_bytes_max {
+            operation::too_large_error(bytes, admission.plan.request_bytes_max)
+        } else {
+            let permit = match pool.try_acquire(bytes) {
+                None => {
+                    let waiting = tokio::time::timeout(MEMORY_WAIT_MAX, pool.acquire(bytes));
+                    self.pause(waiting).await.and_then(Result::ok)
+                }
+                permit => permit,
+            };
+            if permit.is_some() {
+                let message = self.deferred.wait(input.read_large(bytes)).await?;
+                return self.execute(message.into(), permit, started_at, 1).await;
+            }
+            reject_overloaded(admission, "request memory")
+        };
+        let head = self.deferred.wait(input.skip_large(bytes)).await?;
+        match parse_request_id(&head, bytes) {
+            Some(id) => self
+                .new_pending(id, Method::Write.into(), started_at, None)
+                .complete(Err(rejection)),
+            None => return Err(to_status(rejection)),
+        }
+        Ok(())
+    }
+
+    /// Serves the gets in `burst` that the local replica can serve from memory, bypassing the
+    /// replication state machine. Returns, for each message, whether it still has to be executed.
+    fn read_directly(&mut self, burst: &[u8]) -> [bool; BURST_COUNT_MAX] {
+        let Stream { service, outbox, .. } = &**self.stream;
+        let mut is_pending = [false; BURST_COUNT_MAX];
+        let mut gets = Vec::with_capacity(BURST_COUNT_MAX.min(burst.len() / GET_BYTES_MIN));
+        for (index, message) in framing::messages(burst).enumerate() {
+            is_pending[index] = true;
+            if let Some(get) = PipeGet::parse(message) {
+                gets.push((get, index));
+            }
+        }
+        for gets in gets.chunk_by(|one, next| one.0.has_same_keyspace(&next.0)) {
+            let name = str::from_utf8(gets[0].0.keyspace).ok();
+            let name = name.filter(|name| self.caller.check(true, name).is_ok());
+            let Some(keyspace) = name.and_then(|name| service.direct_read_keyspace(name)) else {
+                continue;
+            };
+            // Gets whose responses find no memory stay pending, and are executed individually.
+            let mut send = |encoder: GetEncoder, indexes: &[usize]| {
+                let bytes = encoder.finish();
+                if let Some(memory) =
+                    outbox.response_memory.try_reserve_for_stream(bytes.capacity())
+                {
+                    indexes.iter().for_each(|index| is_pending[*index] = false);
+                    service.metrics.count_direct_reads(indexes.len());
+                    outbox.send_encoded(bytes, memory);
+                }
+            };
+            let (mut encoder, mut encoded) =
+                (GetEncoder::new(gets.len()), Vec::with_capacity(gets.len()));
+            let mut remaining_count = gets.len();
+            let reads = gets.iter().map(|(pipe_get, _)| pipe_get.get);
+            service.driver.read_directly(keyspace, reads, |position, view| {
+                let (pipe_get, index) = &gets[position];
+                encoder.put(pipe_get.id, view);
+                encoded.push(*index);
+                if encoder.is_full() {
+                    remaining_count -= encoded.len();
+                    send(
+                        std::mem::replace(&mut encoder, GetEncoder::new(remaining_count)),
+                        &encoded,
+                    );
+                    encoded.clear();
+                }
+            });
+            if !encoded.is_empty() {
+                send(encoder, &encoded);
+            }
+        }
+        is_pending
+    }
+
+    fn new_pending(
+        &self,
+        id: u64,
+        method: MethodLabel,
+        started_at: Duration,
+        memory: Option<Permit>,
+    ) -> PendingOperation {
+        PendingOperation {
+            stream: Arc::clone(self.stream),
+            id,
+            method,
+            started_at,
+            _memory: memory,
+        }
+    }
+
+    /// Decodes, admits and submits one message. `pending_count` counts it and the unexecuted rest
+    /// of its burst.
+    async fn execute(
+        &mut self,
+        message: Bytes,
+        memory: Option<Permit>,
+        started_at: Duration,
+        pending_count: usize,
+    ) -> Result<(), Status> {
+        let service = &self.stream.service;
+        if let Err((id, error)) = operation::check_pipe_request(&message) {
+            self.new_pending(id, Method::Write.into(), started_at, None).complete(Err(error));
+            return Ok(());
+        }
+        let PipeRequest { id, operation } =
+            PipeRequest::decode(message).map_err(|error| Status::internal(error.to_string()))?;
+        let is_read = operation.as_ref().is_some_and(Operation::is_read);
+        let method = match &operation {
+            Some(Operation::Scan(_)) => Method::Scan.into(),
+            Some(Operation::Transact(_)) => MethodLabel::TRANSACT,
+            _ if is_read => Method::Get.into(),
+            _ => Method::Write.into(),
+        };
+        let pending = self.new_pending(id, method, started_at, memory);
+        let checked = operation.ok_or_else(unknown_operation).and_then(|operation| {
+            self.caller
+                .check(is_read, operation.keyspace())
+                .map_err(|denial| response::denial_error(&denial))?;
+            Ok((service.cost(&operation)?, operation))
+        });
+        match checked {
+            Err(error) => pending.complete(Err(error)),
+            Ok((cost, operation)) => match service.names.resolve(operation.keyspace()) {
+                None => pending.await_keyspace(operation, cost),
+                Some(keyspace) => match self.admit(cost, pending_count).await {
+                    Some(permit) => {
+                        self.deferred.has_queued |=
+                            pending.submit(keyspace, operation, (cost, permit));
+                    }
+                    None => pending.complete(Err(reject_overloaded(
+                        service.admission(),
+                        "requests in flight",
+                    ))),
+                },
+            },
+        }
+        Ok(())
+    }
+
+    /// Takes an in-flight permit for one operation from the stream's credit. If the credit is too
+    /// small, first reserves enough for up to `count` such operations.
+    async fn admit(&mut self, cost: Cost, count: usize) -> Option<Permit> {
+        let window = &self.stream.service.admission().window;
+        if self.credit.as_ref().is_none_or(|credit| credit.bytes() < window.bytes_of(cost)) {
+            self.credit = None;
+            let credit_bytes = || {
+                let bytes = window.bytes_of(cost);
+                (bytes * count).min(CREDIT_BYTES_MAX).max(bytes)
+            };
+            self.credit = match window.try_admit(credit_bytes()) {
+                None => self.pause(window.admit(credit_bytes)).await,
+                credit => credit,
+            };
+        }
+        Some(self.credit.as_mut()?.split(window.bytes_of(cost)))
+    }
+}
+
+/// Extracts the id of a `PipeRequest` of length `bytes` from its first bytes. Encoders write the id
+/// first, and omit it if it is 0. Returns `None` for any other layout, in which case the caller can
+/// only fail the whole stream.
+fn parse_request_id(head: &[u8], bytes: usize) -> Option<u64> {
+    let (tag, mut rest) = head.split_first()?;
+    let number = take_varint(&mut rest)?;
+    let is_only_field = number == (bytes - (head.len() - rest.len())) as u64;
+    if *tag == ID_TAG { Some(number) } else { is_only_field.then_some(0) }
+}
+
+fn unknown_operation() -> Error {
+    let message = "the request has no operation that this node supports; the client may be newer \
+        than the server";
+    new_error(Code::InvalidArgument, ErrorReason::Invalid, message)
+}

@@ -1,0 +1,115 @@
+//! The `Peer` gRPC service, which other nodes call for Raft RPCs, forwarded proposals and `Hello`.
+
+use crate::base::wire::peer::peer_server::Peer;
+use crate::base::wire::peer::{
+    HelloRequest, HelloResponse, ProposeRequest, ProposeResponse, RaftRequest, RaftResponse,
+};
+use crate::driver::Driver;
+use crate::meta::{Meta, PROTOCOL};
+use crate::net::links::{CLUSTER_HEADER, NODE_HEADER, TARGET_HEADER};
+use crate::service::stream::framing::header_u64;
+use std::sync::Arc;
+use tonic::metadata::MetadataMap;
+use tonic::{Request, Response, Status};
+use treering_replication::base::ids::{Epoch, NodeId};
+
+/// The `version` in a `Hello` response, from which a new node decides whether it may join.
+///
+/// It is separate from the product version. The binaries of 0.1.0 and 0.2.0 both join only through
+/// a member that reports 0.0 to 0.2, so a higher value excludes them. Features are negotiated with
+/// [`PROTOCOL`].
+const HANDSHAKE_VERSION: &str = "0.2.0";
+
+/// A node's implementation of the `Peer` service.
+#[derive(Clone)]
+pub struct PeerService {
+    pub(super) driver: Arc<Driver>,
+    pub(super) meta: Meta,
+    node: NodeId,
+    cluster: u64,
+    /// A random number, chosen at startup, that identifies this run of the process.
+    incarnation: u64,
+}
+
+impl PeerService {
+    /// Creates the service. `incarnation` identifies this run of the process.
+    pub fn new(
+        driver: Arc<Driver>,
+        meta: Meta,
+        node: NodeId,
+        cluster: u64,
+        incarnation: u64,
+    ) -> PeerService {
+        PeerService { driver, meta, node, cluster, incarnation }
+    }
+
+    /// Handles a `Hello`.
+    pub(super) async fn answer_hello(&self, request: HelloRequest) -> HelloResponse {
+        let served_epoch = self.meta.await_served(Epoch(request.await_epoch)).await.0;
+        let response = self.meta.handle_hello(request).await;
+        HelloResponse {
+            epoch: served_epoch.max(response.epoch),
+            served_epoch,
+            version: HANDSHAKE_VERSION.to_owned(),
+            life: self.incarnation,
+            ..response
+        }
+    }
+
+    /// Checks that a link is meant for this node, and returns the node that opened it.
+    pub(super) fn link_sender(&self, headers: &MetadataMap) -> Result<NodeId, Status> {
+        if header_u64(headers, TARGET_HEADER) != Some(self.node.0) {
+            return Err(Status::permission_denied(
+                "the link is addressed to a different node, which may have used this address \
+                 before",
+            ));
+        }
+        if header_u64(headers, CLUSTER_HEADER) != Some(self.cluster) {
+            return Err(Status::permission_denied("this node belongs to a different cluster"));
+        }
+        header_u64(headers, NODE_HEADER).map(NodeId).ok_or_else(undecodable_error)
+    }
+}
+
+fn undecodable_error() -> Status {
+    Status::invalid_argument(
+        "cannot decode the peer message; all nodes of a cluster must run the same or adjacent \
+         minor versions",
+    )
+}
+
+#[tonic::async_trait]
+impl Peer for PeerService {
+    async fn raft(&self, request: Request<RaftRequest>) -> Result<Response<RaftResponse>, Status> {
+        // Do not return INVALID_ARGUMENT here: the leader interprets it as a sign of an older
+        // version.
+        if !self.meta.accepts(request.get_ref()) {
+            return Err(Status::unavailable(
+                "this node is not the target, has fenced the sender, or has a full disk",
+            ));
+        }
+        let result =
+            self.meta.handle_raft(request.into_inner()).await.ok_or_else(undecodable_error)?;
+        Ok(Response::new(RaftResponse {
+            result,
+            protocol: PROTOCOL,
+            stamp: Some(self.meta.fence().stamp()),
+        }))
+    }
+
+    async fn propose(
+        &self,
+        request: Request<ProposeRequest>,
+    ) -> Result<Response<ProposeResponse>, Status> {
+        let proposed = self.meta.handle_proposal(request.get_ref()).await;
+        let no_leader = || Status::unavailable("no metadata leader is reachable");
+        proposed.map(Response::new).ok_or_else(no_leader)
+    }
+
+    async fn hello(
+        &self,
+        request: Request<HelloRequest>,
+    ) -> Result<Response<HelloResponse>, Status> {
+        Ok(Response::new(self.answer_hello(request.into_inner()).await))
+    }
+}

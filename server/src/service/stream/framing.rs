@@ -1,0 +1,296 @@
+//! gRPC message framing. Reads the messages of a stream in *bursts*: runs of small messages that
+//! share one buffer.
+//!
+//! ```text
+//! | compressed u8 = 0 | length u32, big-endian | message |  ...
+//! ```
+//!
+//! tonic's decoder returns each message separately, in its own buffer, which took 10% of the CPU
+//! time of reads on `Pipe`.
+
+use crate::base::wire::MESSAGE_BYTES_MAX;
+use axum::body::Body;
+use axum::http::{self, HeaderValue, header};
+use bytes::{Buf, Bytes, BytesMut};
+use prost::Message;
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+use tonic::Status;
+use tonic::metadata::GRPC_CONTENT_TYPE;
+
+/// Length of the prefix before each message.
+pub(crate) const PREFIX_BYTES: usize = 5;
+/// Maximum number of messages in one burst.
+pub(crate) const BURST_COUNT_MAX: usize = 256;
+/// Reading stops once this many bytes are buffered, unless the first message is still incomplete.
+const BURST_BYTES: usize = 64 << 10;
+/// A sender that holds reserved memory must send [`PROGRESS_BYTES`] within this time.
+const PROGRESS_TIMEOUT: Duration = Duration::from_secs(10);
+const PROGRESS_BYTES: usize = 1 << 20;
+/// [`MessageReader::skip_large`] returns this much of a message: enough for a tag and a varint.
+const HEAD_BYTES: usize = 11;
+
+/// Returns a gRPC response with this body.
+pub(crate) fn response(body: Body) -> http::Response<Body> {
+    let mut response = http::Response::new(body);
+    response.headers_mut().insert(header::CONTENT_TYPE, GRPC_CONTENT_TYPE);
+    response.headers_mut().insert("grpc-accept-encoding", HeaderValue::from_static("identity"));
+    response
+}
+
+/// Returns the prefix for a message of `length` bytes.
+pub(crate) fn prefix(length: usize) -> [u8; PREFIX_BYTES] {
+    let [a, b, c, d] = (length as u32).to_be_bytes();
+    [0, a, b, c, d]
+}
+
+/// Appends `message` and its prefix to `bytes`.
+pub(crate) fn put_message(bytes: &mut Vec<u8>, message: &impl Message) {
+    let length = message.encoded_len();
+    bytes.reserve(PREFIX_BYTES + length);
+    bytes.extend_from_slice(&prefix(length));
+    message.encode(bytes).expect("encoding into a Vec cannot fail");
+}
+
+/// Returns the complete, uncompressed messages at the front of `bytes`.
+pub(crate) fn messages(mut bytes: &[u8]) -> impl Iterator<Item = &[u8]> {
+    std::iter::from_fn(move || {
+        let ([0, length @ ..], rest) = bytes.split_first_chunk::<PREFIX_BYTES>()? else {
+            return None;
+        };
+        let message;
+        (message, bytes) = rest.split_at_checked(u32::from_be_bytes(*length) as usize)?;
+        Some(message)
+    })
+}
+
+/// The next part of a stream.
+pub(crate) enum ReadItem {
+    /// One or more small messages. Iterate over them with [`messages`].
+    Burst(Bytes),
+    /// A message of this length, for which no memory has been allocated. The caller must continue
+    /// with [`MessageReader::read_large`] or [`MessageReader::skip_large`].
+    Large(usize),
+    End,
+}
+
+/// Reads the messages of a request body.
+pub(crate) struct MessageReader<B> {
+    /// `None` once the body has ended or failed.
+    body: Option<B>,
+    buffer: BytesMut,
+    /// The error that ended the body, if any.
+    error: Option<Status>,
+    small_bytes_max: usize,
+    message_bytes_max: usize,
+}
+
+impl<B: http_body::Body<Data = Bytes, Error: ToString> + Unpin> MessageReader<B> {
+    /// Creates a reader that reports messages of more than `small_bytes_max` as
+    /// [`ReadItem::Large`].
+    pub(crate) fn new(body: B, small_bytes_max: usize) -> MessageReader<B> {
+        let (buffer, message_bytes_max) = (BytesMut::new(), MESSAGE_BYTES_MAX);
+        MessageReader { body: Some(body), buffer, error: None, small_bytes_max, message_bytes_max }
+    }
+
+    /// Replaces the limit on the length of a message.
+    pub(crate) fn with_limit(self, message_bytes_max: usize) -> MessageReader<B> {
+        MessageReader { message_bytes_max, ..self }
+    }
+
+    /// Waits for the next message. An error is returned after all messages that precede it.
+    pub(crate) fn poll_next(
+        &mut self,
+        context: &mut Context<'_>,
+    ) -> Poll<Result<ReadItem, Status>> {
+        loop {
+            let length = self.front_length()?;
+            if let Some(length) = length.filter(|it| *it > self.small_bytes_max) {
+                self.buffer.advance(PREFIX_BYTES);
+                return Poll::Ready(Ok(ReadItem::Large(length)));
+            }
+            let is_complete = length.is_some_and(|it| PREFIX_BYTES + it <= self.buffer.len());
+            if is_complete && self.buffer.len() >= BURST_BYTES {
+                break;
+            }
+            match self.poll_data(context) {
+                Poll::Ready(Some(data)) => self.buffer.extend_from_slice(&data),
+                _ if is_complete => break,
+                Poll::Pending => {
+                    if self.buffer.is_empty() {
+                        // An idle stream keeps no buffer.
+                        self.buffer = BytesMut::new();
+                    }
+                    return Poll::Pending;
+                }
+                Poll::Ready(None) if self.buffer.is_empty() && self.error.is_none() => {
+                    return Poll::Ready(Ok(ReadItem::End));
+                }
+                Poll::Ready(None) => return Poll::Ready(Err(self.truncation_error())),
+            }
+        }
+        let burst = messages(&self.buffer).take_while(|it| it.len() <= self.small_bytes_max);
+        let length = burst.take(BURST_COUNT_MAX).map(|it| PREFIX_BYTES + it.len()).sum();
+        Poll::Ready(Ok(ReadItem::Burst(self.buffer.split_to(length).freeze())))
+    }
+
+    /// Like [`MessageReader::poll_next`], but fails after [`PROGRESS_TIMEOUT`].
+    pub(crate) async fn next_with_timeout(&mut self) -> Result<ReadItem, Status> {
+        let next =
+            tokio::time::timeout(PROGRESS_TIMEOUT, poll_fn(|context| self.poll_next(context)));
+        next.await.unwrap_or_else(|_| Err(too_slow_error()))
+    }
+
+    /// Reads the message reported by [`ReadItem::Large`] into a separate buffer.
+    pub(crate) async fn read_large(&mut self, length: usize) -> Result<Vec<u8>, Status> {
+        self.consume(length, length).await
+    }
+
+    /// Discards the message reported by [`ReadItem::Large`], and returns its first bytes.
+    pub(crate) async fn skip_large(&mut self, length: usize) -> Result<Vec<u8>, Status> {
+        self.consume(length, HEAD_BYTES.min(length)).await
+    }
+
+    /// Consumes `length` bytes and returns the first `output_length` of them.
+    async fn consume(&mut self, length: usize, output_length: usize) -> Result<Vec<u8>, Status> {
+        let mut output = Vec::with_capacity(output_length);
+        let mut remaining = length;
+        let mut data = std::mem::take(&mut self.buffer).freeze();
+        while remaining > 0 {
+            let remaining_target = remaining.saturating_sub(PROGRESS_BYTES);
+            let step = poll_fn(|context| {
+                while remaining > remaining_target {
+                    if data.is_empty() {
+                        data = ready!(self.poll_data(context))
+                            .ok_or_else(|| self.truncation_error())?;
+                    }
+                    let part = data.split_to(data.len().min(remaining));
+                    output.extend_from_slice(&part[..part.len().min(output_length - output.len())]);
+                    remaining -= part.len();
+                }
+                Poll::Ready(Ok(()))
+            });
+            tokio::time::timeout(PROGRESS_TIMEOUT, step)
+                .await
+                .unwrap_or_else(|_| Err(too_slow_error()))?;
+        }
+        self.buffer.extend_from_slice(&data);
+        Ok(output)
+    }
+
+    /// Checks the prefix of the first buffered message and returns its length.
+    #[inline]
+    fn front_length(&self) -> Result<Option<usize>, Status> {
+        let Some([compressed, length @ ..]) = self.buffer.first_chunk::<PREFIX_BYTES>() else {
+            return Ok(None);
+        };
+        match (compressed, u32::from_be_bytes(*length) as usize, self.message_bytes_max) {
+            (0, length, limit) if length <= limit => Ok(Some(length)),
+            (0, length, limit) => Err(Status::out_of_range(format!(
+                "the message has {length} bytes; the limit is {limit}"
+            ))),
+            (1, ..) => Err(Status::unimplemented("compressed messages are not supported")),
+            _ => Err(Status::internal("the request body is not a gRPC message")),
+        }
+    }
+
+    /// Returns the next bytes of the body, or `None` if it has ended or failed.
+    fn poll_data(&mut self, context: &mut Context<'_>) -> Poll<Option<Bytes>> {
+        let Some(body) = &mut self.body else { return Poll::Ready(None) };
+        match ready!(Pin::new(body).poll_frame(context)) {
+            Some(Ok(frame)) => return Poll::Ready(Some(frame.into_data().unwrap_or_default())),
+            Some(Err(error)) => self.error = Some(Status::cancelled(error.to_string())),
+            None => {}
+        }
+        self.body = None;
+        Poll::Ready(None)
+    }
+
+    fn truncation_error(&mut self) -> Status {
+        let error = self.error.take();
+        error.unwrap_or_else(|| Status::internal("the stream ends in the middle of a message"))
+    }
+}
+
+fn too_slow_error() -> Status {
+    Status::deadline_exceeded(format!(
+        "the request arrived too slowly: the minimum is {} KiB in {} s",
+        PROGRESS_BYTES >> 10,
+        PROGRESS_TIMEOUT.as_secs()
+    ))
+}
+
+pub(crate) fn header_u64(headers: &tonic::metadata::MetadataMap, name: &str) -> Option<u64> {
+    headers.get(name)?.to_str().ok()?.parse().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use http_body::Frame;
+    use tonic::Code;
+
+    /// A body that yields its bytes in chunks of a fixed size, and is pending between chunks. The
+    /// fields are the remaining bytes, the chunk size, and whether the last poll was ready.
+    struct ChunkedBody(Bytes, usize, bool);
+
+    impl http_body::Body for ChunkedBody {
+        type Data = Bytes;
+        type Error = Status;
+
+        fn poll_frame(
+            self: Pin<&mut Self>,
+            context: &mut Context<'_>,
+        ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+            let ChunkedBody(bytes, size, is_ready) = self.get_mut();
+            *is_ready = !*is_ready;
+            if !*is_ready {
+                context.waker().wake_by_ref();
+                return Poll::Pending;
+            }
+            let chunk = bytes.split_to(bytes.len().min(*size));
+            Poll::Ready((!chunk.is_empty()).then(|| Ok(Frame::data(chunk))))
+        }
+    }
+
+    #[tokio::test]
+    async fn all_messages_arrive_for_any_chunking_and_trailing_error() {
+        let lengths = (0..600).map(|number| number % 7).chain([2 * BURST_BYTES, 0, 3]);
+        let sent: Vec<Vec<u8>> = lengths.map(|length| vec![length as u8; length]).collect();
+        let encoded: Vec<u8> =
+            sent.iter().flat_map(|it| [&prefix(it.len())[..], it].concat()).collect();
+        let endings: [(&[u8], Code); 7] = [
+            (&prefix(2000), Code::Internal),
+            (&[], Code::Ok),
+            (&[0, 0], Code::Internal),
+            (&prefix(1), Code::Internal),
+            (&prefix(MESSAGE_BYTES_MAX + 1), Code::OutOfRange),
+            (&[1, 0, 0, 0, 0], Code::Unimplemented),
+            (b"GET /", Code::Internal),
+        ];
+        for ((end, expected), size) in
+            endings.into_iter().flat_map(|it| [3, 1000, usize::MAX].map(|size| (it, size)))
+        {
+            let mut reader =
+                MessageReader::new(ChunkedBody([&encoded, end].concat().into(), size, false), 1000);
+            let mut received = Vec::new();
+            let code = loop {
+                match reader.next_with_timeout().await {
+                    Ok(ReadItem::Burst(burst)) => {
+                        assert!((1..=BURST_COUNT_MAX).contains(&messages(&burst).count()));
+                        received.extend(messages(&burst).map(<[u8]>::to_vec));
+                    }
+                    Ok(ReadItem::Large(length)) => match reader.read_large(length).await {
+                        Ok(message) => received.push(message),
+                        Err(status) => break status.code(),
+                    },
+                    Ok(ReadItem::End) => break Code::Ok,
+                    Err(status) => break status.code(),
+                }
+            };
+            assert!(code == expected && received == sent, "{code} for {end:?} in chunks of {size}");
+        }
+    }
+}
