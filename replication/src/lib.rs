@@ -55,10 +55,10 @@
 //!   N nodes and all nodes agree on it, because quorums overlap only within a known set.
 //! - **The coordinator** of a write is the replica that assigns its dot. As in the paper, a node
 //!   that is not a replica forwards the write to one. Any node coordinates the reads it receives.
-//! - **Sloppy quorums** apply only to [`Level::Any`](request::Level::Any). Other levels count only
-//!   true replicas, because W + R > N guarantees nothing if fallback nodes count.
-//! - **Hinted handoff** stores only the key, on the coordinator. No fallback node holds the value.
-//!   Delivering a hint sends the latest record.
+//! - **Sloppy quorums** are chosen per request ([`QuorumMode`](request::QuorumMode)). By default
+//!   only true replicas count, because W + R > N guarantees nothing if substitutes count.
+//! - **Hinted handoff** has two forms. A substitute holds whole records until it has returned them.
+//!   Otherwise the coordinator stores only the key, and later sends the latest record.
 //! - **Vector clocks** are dotted version vectors ([`version`]). One version vector covers all
 //!   values of a key, and each value also has a *dot* that identifies its write. With a vector
 //!   clock alone, two clients that write through one node look like one client writing twice, and a

@@ -11,24 +11,26 @@ use std::collections::BTreeMap;
 use std::time::Instant;
 use treering_replication::base::ids::NodeId;
 use treering_replication::base::token::Tablets;
-use treering_replication::placement::{Node, Placement, ReplicationFactor, Request, Shares, place};
+use treering_replication::placement::{
+    NodeSpec, Placement, ReplicationFactor, Request, Shares, place,
+};
 
 type BoxError = Box<dyn std::error::Error>;
 
 /// Returns `node_count` nodes. Every fifth node has twice the weight of the others.
-fn cluster(node_count: u64, datacenters: u64, racks: u64) -> Vec<Node> {
+fn cluster(node_count: u64, datacenters: u64, racks: u64) -> Vec<NodeSpec> {
     let node = |id: u64| {
         let weight = if id % 5 == 4 { 200 } else { 100 };
         let rack = format!("r{}", id / datacenters % racks);
-        Node::new(NodeId(id), weight, &format!("dc{}", id % datacenters), &rack)
+        NodeSpec::new(NodeId(id), weight, &format!("dc{}", id % datacenters), &rack)
     };
     (0..node_count).map(node).collect()
 }
 
 /// Returns the changes to simulate, each with its name and the resulting nodes.
-fn node_changes(nodes: &[Node]) -> Vec<(&'static str, Vec<Node>)> {
+fn node_changes(nodes: &[NodeSpec]) -> Vec<(&'static str, Vec<NodeSpec>)> {
     let last = nodes.len() - 1;
-    let with_change = |change: &dyn Fn(&mut Vec<Node>)| {
+    let with_change = |change: &dyn Fn(&mut Vec<NodeSpec>)| {
         let mut nodes = nodes.to_vec();
         change(&mut nodes);
         nodes
@@ -37,7 +39,7 @@ fn node_changes(nodes: &[Node]) -> Vec<(&'static str, Vec<Node>)> {
     vec![
         ("initial", nodes.to_vec()),
         ("no change", nodes.to_vec()),
-        ("join", with_change(&|nodes| nodes.push(Node { id: new_id, ..nodes[last].clone() }))),
+        ("join", with_change(&|nodes| nodes.push(NodeSpec { id: new_id, ..nodes[last].clone() }))),
         ("leave", with_change(&|nodes| drop(nodes.remove(last)))),
         ("drain", with_change(&|nodes| nodes[last].weight = 0)),
         ("replace", with_change(&|nodes| nodes[last].id = new_id)),
@@ -59,7 +61,7 @@ fn copy_count(previous: &Placement, next: &Placement) -> usize {
 /// shares, or the replicas on nodes whose share is 0, whichever is larger.
 fn copies_lower_bound(
     previous: &Placement,
-    nodes: &[Node],
+    nodes: &[NodeSpec],
     factor: &ReplicationFactor,
 ) -> Result<u32, BoxError> {
     let shares = Shares::of(previous, nodes, factor)?.nodes;
@@ -71,7 +73,7 @@ fn copies_lower_bound(
 
 fn print_table(
     title: &str,
-    nodes: &[Node],
+    nodes: &[NodeSpec],
     factor: &ReplicationFactor,
     tablet_count: u32,
 ) -> Result<(), BoxError> {
@@ -108,7 +110,7 @@ fn main() -> Result<(), BoxError> {
     let mut placement = place(&Request { nodes: &nodes, factor: &factor, tablets, holders: &[] })?;
     println!("{}", Shares::of(&placement, &nodes, &factor)?);
     println!("A new node joins dc0/r1 and n6 is drained. Before rebalancing:");
-    nodes.push(Node::new(NodeId(7), 100, "dc0", "r1"));
+    nodes.push(NodeSpec::new(NodeId(7), 100, "dc0", "r1"));
     nodes[6].weight = 0;
     println!("{}", Shares::of(&placement, &nodes, &factor)?);
     let holders = &placement.holders();

@@ -4,7 +4,7 @@
 //! Futures that are rarely awaited (a route lookup, opening a stream, a hedged read) are boxed. A
 //! future is as large as everything that it may await, and it is moved several times per operation.
 
-use super::nodes::{Node, Nodes};
+use super::nodes::{NodeHealth, Nodes};
 use super::pipe::{Pipe, with_headers};
 use super::route::Routes;
 use super::single_flight::{SingleFlight, find_or_create};
@@ -373,7 +373,7 @@ impl Inner {
     /// `first_attempt_at` is the start time of a write whose earlier attempt may have been applied.
     async fn attempt_on(
         &self,
-        node: &Node,
+        node: &NodeHealth,
         operation: Operation,
         now: Duration,
         first_attempt_at: Option<Duration>,
@@ -540,7 +540,7 @@ impl Inner {
     async fn hedge(
         &self,
         mut attempt: Pin<&mut impl Future<Output = Result<Outcome, AttemptError>>>,
-        next_node: &Node,
+        next_node: &NodeHealth,
         operation: &Operation,
         start: Duration,
         timeout: Duration,

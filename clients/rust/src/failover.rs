@@ -7,7 +7,7 @@ pub use self::failure::{CallError, Failure, FailureKind, is_connection_error, re
 pub(crate) use self::probe::VersionCheck;
 
 use self::probe::{Health, check_health, check_version};
-use crate::nodes::Node;
+use crate::nodes::NodeHealth;
 use crate::{Client, Error, ErrorReason};
 use bytes::Bytes;
 use std::collections::VecDeque;
@@ -32,7 +32,7 @@ enum Candidates {
     /// See [`Failover::seeds`].
     Seeds,
     /// See [`Failover::transfer`].
-    Transfer { keyspace: String, nodes: Vec<Arc<Node>> },
+    Transfer { keyspace: String, nodes: Vec<Arc<NodeHealth>> },
     /// See [`Failover::replicas`].
     Replicas { keyspace: String, key: Bytes, is_write: bool },
 }
@@ -50,14 +50,14 @@ pub struct Failover {
     awaits_keyspace: bool,
     /// The rest of the round, or `None` before the first. A node that has been checked already has
     /// its channel.
-    round: Option<VecDeque<(Arc<Node>, Option<Channel>)>>,
+    round: Option<VecDeque<(Arc<NodeHealth>, Option<Channel>)>>,
     /// The node of the latest attempt.
-    node: Option<Arc<Node>>,
+    node: Option<Arc<NodeHealth>>,
     /// Whether the routing table is that of a `local` keyspace.
     is_local: bool,
     /// In a `local` keyspace, the node that has returned a cursor or may have applied the write.
     /// The call cannot continue on another.
-    pinned_node: Option<Arc<Node>>,
+    pinned_node: Option<Arc<NodeHealth>>,
     /// The start of the time limit, which is [`Options::timeout`](crate::Options::timeout).
     since: Option<Duration>,
     /// The latest failure of each node since the last progress, oldest first.
@@ -100,7 +100,7 @@ impl Failover {
         addresses: impl IntoIterator<Item = &'a str>,
         response_timeout: Duration,
     ) -> Failover {
-        let mut nodes: Vec<Arc<Node>> = Vec::new();
+        let mut nodes: Vec<Arc<NodeHealth>> = Vec::new();
         for node in addresses.into_iter().map(|address| client.0.nodes.get_or_insert(address)) {
             if !nodes.iter().any(|earlier| Arc::ptr_eq(earlier, &node)) {
                 nodes.push(node);
@@ -205,7 +205,7 @@ impl Failover {
     }
 
     /// Checks `node` before it gets the request. Returns `None` to continue with the next node.
-    async fn connect(&mut self, node: Arc<Node>) -> Result<Option<Channel>, CallError> {
+    async fn connect(&mut self, node: Arc<NodeHealth>) -> Result<Option<Channel>, CallError> {
         let inner = Arc::clone(&self.client.0);
         let checked = match &self.candidates {
             Candidates::Seeds => {
@@ -312,7 +312,7 @@ impl Failover {
     }
 
     /// Steers all parts of a transfer away from the node of `failure`.
-    fn avoid(&mut self, node: Arc<Node>, failure: &Failure) {
+    fn avoid(&mut self, node: Arc<NodeHealth>, failure: &Failure) {
         let (clock, is_first) = (self.client.0.clock, self.since.is_none());
         let (now, kind) = (clock.elapsed(), failure.kind);
         let since = match kind {

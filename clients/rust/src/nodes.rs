@@ -30,7 +30,7 @@ const SLOW_RESPONSE_THRESHOLD: Duration = Duration::from_millis(300);
 
 /// The load and health of a node, as observed by this client.
 #[derive(Debug)]
-pub(super) struct Node {
+pub(super) struct NodeHealth {
     pub(super) address: String,
     /// The node's position in this client's order of preference; lower is better.
     rank: u64,
@@ -50,7 +50,7 @@ pub(super) struct Node {
 /// A guard for an operation that is in flight on a node. Dropping it without recording a response
 /// counts as a failure of the node, once `failure_threshold` has elapsed.
 pub(super) struct InFlight<'a> {
-    node: &'a Node,
+    node: &'a NodeHealth,
     clock: Clock,
     started_at: Duration,
     /// An operation that is cancelled sooner than this does not count against the node.
@@ -106,7 +106,7 @@ impl Drop for InFlight<'_> {
     }
 }
 
-impl Node {
+impl NodeHealth {
     /// Registers an operation that is sent to this node at `started_at`. See [`InFlight`].
     pub(super) fn begin(
         &self,
@@ -171,7 +171,7 @@ fn backoff_end_us(now: Duration, failure_count: u32) -> u64 {
 
 /// Sorts nodes in order of preference. This may claim the probe of the first node, so the caller
 /// must then send its operation there.
-pub(super) fn sort(nodes: &mut [&Arc<Node>], now: Duration) {
+pub(super) fn sort(nodes: &mut [&Arc<NodeHealth>], now: Duration) {
     let now_us = now.as_micros() as u64;
     // Compute each key only once, because concurrent operations change it.
     nodes.sort_by_cached_key(|node| node.sort_key(now_us));
@@ -179,14 +179,14 @@ pub(super) fn sort(nodes: &mut [&Arc<Node>], now: Duration) {
 }
 
 /// Like [`sort`], but only moves the avoided nodes to the end.
-pub(super) fn sort_by_health(nodes: &mut [&Arc<Node>], now: Duration) {
+pub(super) fn sort_by_health(nodes: &mut [&Arc<NodeHealth>], now: Duration) {
     let now_us = now.as_micros() as u64;
     nodes.sort_by_cached_key(|node| node.sort_key(now_us).0);
     claim_first(nodes, now);
 }
 
 /// Moves the first node to the end if another operation is probing it.
-fn claim_first(nodes: &mut [&Arc<Node>], now: Duration) {
+fn claim_first(nodes: &mut [&Arc<NodeHealth>], now: Duration) {
     if let [first, _, ..] = nodes
         && first.sort_key(now.as_micros() as u64).0 == 0
         && !first.try_claim_first(now)
@@ -199,7 +199,7 @@ fn claim_first(nodes: &mut [&Arc<Node>], now: Duration) {
 #[derive(Debug)]
 pub(super) struct Nodes {
     seed: u64,
-    by_address: Mutex<HashMap<String, Arc<Node>>>,
+    by_address: Mutex<HashMap<String, Arc<NodeHealth>>>,
 }
 
 impl Nodes {
@@ -209,14 +209,14 @@ impl Nodes {
     }
 
     /// Returns the node at `address`, adding it if it is new.
-    pub(super) fn get_or_insert(&self, address: &str) -> Arc<Node> {
+    pub(super) fn get_or_insert(&self, address: &str) -> Arc<NodeHealth> {
         let mut by_address = self.by_address.lock();
         if let Some(node) = by_address.get(address) {
             return Arc::clone(node);
         }
         let mut hasher = DefaultHasher::new();
         (self.seed, address).hash(&mut hasher);
-        let node = Arc::new(Node {
+        let node = Arc::new(NodeHealth {
             address: address.to_owned(),
             rank: hasher.finish(),
             in_flight_count: AtomicUsize::new(0),
@@ -240,7 +240,7 @@ mod tests {
     const START: Duration = Duration::ZERO;
 
     /// Returns 3 nodes in order of preference.
-    fn three_nodes(seed: u64) -> [Arc<Node>; 3] {
+    fn three_nodes(seed: u64) -> [Arc<NodeHealth>; 3] {
         let nodes = Nodes::new(seed);
         let mut ranked_nodes = ["a", "b", "c"].map(|address| nodes.get_or_insert(address));
         ranked_nodes.sort_by_key(|node| node.rank);
@@ -248,8 +248,8 @@ mod tests {
     }
 
     /// Returns the index of the node that the next operation would try first.
-    fn first_choice(ranked_nodes: &[Arc<Node>; 3], now: Duration) -> usize {
-        let mut order: Vec<&Arc<Node>> = ranked_nodes.iter().collect();
+    fn first_choice(ranked_nodes: &[Arc<NodeHealth>; 3], now: Duration) -> usize {
+        let mut order: Vec<&Arc<NodeHealth>> = ranked_nodes.iter().collect();
         sort(&mut order, now);
         ranked_nodes.iter().position(|node| Arc::ptr_eq(node, order[0])).unwrap()
     }

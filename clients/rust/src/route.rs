@@ -1,7 +1,7 @@
 //! The routing table, which maps a partition key to its replicas. A keyspace's hash range is
 //! divided into tablets, each with its own set of replicas.
 
-use super::nodes::{self, Node, Nodes};
+use super::nodes::{self, NodeHealth, Nodes};
 use crate::proto::RouteResponse;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
@@ -12,9 +12,9 @@ use xxhash_rust::xxh3::xxh3_64;
 #[derive(Debug, Default)]
 pub(super) struct Routes {
     /// The replicas of each tablet.
-    replicas: Vec<Vec<Arc<Node>>>,
+    replicas: Vec<Vec<Arc<NodeHealth>>>,
     /// All nodes of the cluster.
-    pub(super) nodes: Vec<Arc<Node>>,
+    pub(super) nodes: Vec<Arc<NodeHealth>>,
     /// The cluster ID, or 0 if the node did not report one.
     pub(super) cluster: u64,
     /// Whether each tablet has a leader, which is normally its first reachable replica.
@@ -22,7 +22,7 @@ pub(super) struct Routes {
     /// Whether the keyspace uses the `local` engine, in which each node has its own entries.
     pub(super) is_local: bool,
     /// The nodes that the caller passed to `Client::connect`, in the same order.
-    contact_points: Vec<Arc<Node>>,
+    contact_points: Vec<Arc<NodeHealth>>,
     /// The largest timestamp that the client has received from this keyspace, for
     /// `WriteOptions::after`. It is shared with the tables that replace this one.
     pub(super) latest_timestamp: Arc<AtomicU64>,
@@ -57,12 +57,12 @@ impl Routes {
         key: &[u8],
         needs_leader: bool,
         now: Duration,
-    ) -> Vec<&Arc<Node>> {
+    ) -> Vec<&Arc<NodeHealth>> {
         if self.is_local {
             return self.contact_points.iter().collect();
         }
         let replicas = self.replicas.get(self.tablet_of(key));
-        let mut nodes: Vec<&Arc<Node>> = replicas.into_iter().flatten().collect();
+        let mut nodes: Vec<&Arc<NodeHealth>> = replicas.into_iter().flatten().collect();
         match needs_leader {
             true => nodes::sort_by_health(&mut nodes, now),
             false => nodes::sort(&mut nodes, now),
@@ -127,7 +127,7 @@ mod tests {
             let routes = Routes::new(response.clone(), &Nodes::new(seed), &[]);
             let candidates = routes.nodes_for(b"oak", false, now);
             let tablet = Tablets::new(2).unwrap().of(Token::of(b"oak")).0 as usize;
-            let is_replica = |node: &Arc<Node>| {
+            let is_replica = |node: &Arc<NodeHealth>| {
                 routes.replicas[tablet].iter().any(|replica| Arc::ptr_eq(replica, node))
             };
             assert!(is_replica(candidates[0]) && is_replica(candidates[1]));

@@ -3,7 +3,7 @@
 use super::percent;
 use super::policy::{DISK_TARGET, Rule};
 use super::view::{Inventory, NodeView, View};
-use crate::placement::{Node, ReplicationFactor};
+use crate::placement::{NodeSpec, ReplicationFactor};
 use std::collections::BTreeSet;
 
 /// A rule that forbids a removal, and the explanation.
@@ -68,11 +68,15 @@ struct Projection<'a> {
     capacity_bytes: f64,
 }
 
-fn share_rack(one: &Node, other: &Node) -> bool {
+fn share_rack(one: &NodeSpec, other: &NodeSpec) -> bool {
     one.rack == other.rack && one.datacenter == other.datacenter
 }
 
-fn check_placement(view: &View, node: &Node, remaining: &[Projection<'_>]) -> Result<(), Obstacle> {
+fn check_placement(
+    view: &View,
+    node: &NodeSpec,
+    remaining: &[Projection<'_>],
+) -> Result<(), Obstacle> {
     let others = || remaining.iter().map(|it| &it.view.node);
     for factor in &view.factors {
         let (required, available, place) = match factor {
@@ -107,7 +111,7 @@ fn inherit_data(
     let racks: BTreeSet<&str> = neighbors.map(|other| &other.rack[..]).collect();
     // If every rack holds a replica of each tablet, the data cannot leave its rack.
     let stays_in_rack = racks.len() <= view.replica_count();
-    let is_recipient = |other: &Node| match stays_in_rack {
+    let is_recipient = |other: &NodeSpec| match stays_in_rack {
         true => share_rack(node, other),
         false => other.datacenter == node.datacenter,
     };

@@ -2,7 +2,7 @@
 
 use crate::base::ids::NodeId;
 use crate::membership::NodeLoad;
-use crate::placement::{Node, ReplicationFactor};
+use crate::placement::{NodeSpec, ReplicationFactor};
 use serde::{Deserialize, Serialize};
 
 /// A machine that runs, or is about to run, one node.
@@ -27,7 +27,7 @@ pub struct Inventory {
 #[derive(Clone, Debug)]
 pub struct NodeView {
     /// Its ID, weight and location.
-    pub node: Node,
+    pub node: NodeSpec,
     /// Its peer address, which links it to a [`Machine`].
     pub peer_address: String,
     /// Its latest load report.

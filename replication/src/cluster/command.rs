@@ -8,7 +8,7 @@ use super::keyspace::{Keyspace, Settings};
 use super::{Cluster, Phase};
 use crate::base::error::{Error, Result};
 use crate::base::ids::{Epoch, KeyspaceId, NodeId, TabletId};
-use crate::placement::{Node, ReplicationFactor, WEIGHT_MAX};
+use crate::placement::{NodeSpec, ReplicationFactor, WEIGHT_MAX};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -28,7 +28,7 @@ pub enum Command {
         rack: String,
     },
     /// Changes a node's weight, datacenter or rack. Weight 0 drains the node.
-    ChangeNode(Node),
+    ChangeNode(NodeSpec),
     /// Removes a node that is drained, or one that is permanently dead.
     RemoveNode {
         /// The node to remove.
@@ -91,7 +91,7 @@ pub enum Outcome {
     /// The command created no node or keyspace.
     Done,
     /// The id of the added node.
-    Node(NodeId),
+    NodeSpec(NodeId),
     /// The id of the created keyspace.
     Keyspace(KeyspaceId),
 }
@@ -185,11 +185,11 @@ impl Cluster {
             Command::AddNode { weight, datacenter, rack } => {
                 self.last_node += 1;
                 let id = NodeId(self.last_node);
-                let node = Node::new(id, *weight, datacenter, rack);
+                let node = NodeSpec::new(id, *weight, datacenter, rack);
                 check_weight(&node)?;
                 self.nodes.insert(id, node);
                 self.update_goals()?;
-                Ok((Outcome::Node(id), true))
+                Ok((Outcome::NodeSpec(id), true))
             }
             Command::ChangeNode(node) => {
                 check_weight(node)?;
@@ -283,7 +283,7 @@ impl Cluster {
         self.keyspaces.values_mut().map(Keyspace::make_mut)
     }
 
-    fn node_list(&self) -> Vec<Node> {
+    fn node_list(&self) -> Vec<NodeSpec> {
         self.nodes.values().cloned().collect()
     }
 
@@ -302,7 +302,7 @@ impl Cluster {
 
 /// Returns the newest epoch that `node` is known to have adopted.
 pub(super) fn adopted_epoch(
-    nodes: &BTreeMap<NodeId, Node>,
+    nodes: &BTreeMap<NodeId, NodeSpec>,
     adopted: &BTreeMap<NodeId, Epoch>,
     node: NodeId,
 ) -> Epoch {
@@ -313,7 +313,7 @@ pub(super) fn adopted_epoch(
     }
 }
 
-fn check_weight(node: &Node) -> Result<()> {
+fn check_weight(node: &NodeSpec) -> Result<()> {
     if node.weight > WEIGHT_MAX {
         let detail = format!("must be 0 to {WEIGHT_MAX}, got {}", node.weight);
         return Err(Error::invalid_setting("weight", detail));

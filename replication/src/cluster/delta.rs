@@ -8,7 +8,7 @@
 use super::{Cluster, Keyspace, Settings, Tablet};
 use crate::base::error::{Error, Result};
 use crate::base::ids::{Epoch, KeyspaceId, NodeId, TabletId};
-use crate::placement::{Node, Placement, ReplicationFactor};
+use crate::placement::{NodeSpec, Placement, ReplicationFactor};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,7 +22,7 @@ struct Delta {
     epoch: Epoch,
     last_node: u64,
     last_keyspace: u32,
-    nodes: MapDelta<Node>,
+    nodes: MapDelta<NodeSpec>,
     adopted: MapDelta<Epoch>,
     keyspaces: Vec<(KeyspaceId, KeyspaceDelta)>,
 }

@@ -10,7 +10,7 @@ use crate::base::error::{Error, Result};
 use crate::base::ids::{Epoch, NodeId, TabletId};
 use crate::base::planted::{Bug, planted};
 use crate::base::token::{Tablets, Token};
-use crate::placement::{Node, Placement, ReplicationFactor, Request, place};
+use crate::placement::{NodeSpec, Placement, ReplicationFactor, Request, place};
 use crate::version::Conflict;
 use serde::{Deserialize, Serialize};
 use std::collections::HashMap;
@@ -102,7 +102,7 @@ impl Keyspace {
         keyspace
     }
 
-    pub(super) fn new(settings: Settings, nodes: &[Node], epoch: Epoch) -> Result<Keyspace> {
+    pub(super) fn new(settings: Settings, nodes: &[NodeSpec], epoch: Epoch) -> Result<Keyspace> {
         let name = &settings.name;
         if name.is_empty() || name.len() > NAME_BYTES_MAX {
             let detail = format!("must be 1 to {NAME_BYTES_MAX} bytes long, got {}", name.len());
@@ -202,7 +202,7 @@ impl Keyspace {
     }
 
     /// Recomputes the target placement for `nodes` and the current replication factor.
-    pub(super) fn update_goal(&mut self, nodes: &[Node]) -> Result<()> {
+    pub(super) fn update_goal(&mut self, nodes: &[NodeSpec]) -> Result<()> {
         let (factor, tablets) = (&self.settings.factor, self.settings.tablets);
         // Start from the actual replicas, not the previous goal, which may not have been reached.
         let holders: Vec<Vec<NodeId>> = self.tablets.iter().map(Tablet::holders).collect();
@@ -213,7 +213,7 @@ impl Keyspace {
 
     /// Makes the current replicas the target placement, but still replaces removed nodes. Tablets
     /// that have already switched complete their migration.
-    pub(super) fn stop_moves(&mut self, nodes: &[Node]) -> Result<()> {
+    pub(super) fn stop_moves(&mut self, nodes: &[NodeSpec]) -> Result<()> {
         let lists = self.tablets.iter().map(|tablet| match tablet.phase {
             Phase::Settled | Phase::Copying => &tablet.old,
             Phase::Switched => &tablet.new,
@@ -242,7 +242,7 @@ impl Keyspace {
     }
 
     /// Replaces removed nodes in the target placement, and changes nothing else.
-    fn replace_removed_nodes(&mut self, nodes: &[Node]) -> Result<()> {
+    fn replace_removed_nodes(&mut self, nodes: &[NodeSpec]) -> Result<()> {
         let datacenters: HashMap<NodeId, &str> =
             nodes.iter().map(|node| (node.id, &node.datacenter[..])).collect();
         let is_removed = |node: &NodeId| !datacenters.contains_key(node);

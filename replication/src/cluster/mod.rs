@@ -55,7 +55,7 @@ pub use tablet::{Phase, ReplicaSet, Tablet};
 
 use crate::base::error::{Error, Result};
 use crate::base::ids::{Epoch, KeyspaceId, NodeId};
-use crate::placement::Node;
+use crate::placement::NodeSpec;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -70,7 +70,7 @@ pub use self::ReplicaSet as Members;
 pub struct Cluster {
     /// Incremented by every change that affects reads or writes.
     pub(crate) epoch: Epoch,
-    pub(crate) nodes: BTreeMap<NodeId, Node>,
+    pub(crate) nodes: BTreeMap<NodeId, NodeSpec>,
     /// Copy-on-write: successive states share the keyspaces that did not change.
     pub(crate) keyspaces: BTreeMap<KeyspaceId, Arc<Keyspace>>,
     /// The newest epoch that each node has reported as adopted.
@@ -87,12 +87,12 @@ impl Cluster {
     }
 
     /// Returns all nodes, including those that are draining.
-    pub fn nodes(&self) -> impl Iterator<Item = &Node> {
+    pub fn nodes(&self) -> impl Iterator<Item = &NodeSpec> {
         self.nodes.values()
     }
 
     /// Returns the node with this id, if it is in the cluster.
-    pub fn node(&self, id: NodeId) -> Option<&Node> {
+    pub fn node(&self, id: NodeId) -> Option<&NodeSpec> {
         self.nodes.get(&id)
     }
 

@@ -22,7 +22,9 @@ fn random_command(cluster: &Cluster, random_below: &mut impl FnMut(usize) -> usi
     }
     match random_below(60) {
         0 | 1 => Command::AddNode { weight: 100, datacenter, rack: "r".to_owned() },
-        2 => Command::ChangeNode(Node::new(node, 100 * random_below(3) as u32, &datacenter, "r")),
+        2 => {
+            Command::ChangeNode(NodeSpec::new(node, 100 * random_below(3) as u32, &datacenter, "r"))
+        }
         3 => Command::RemoveNode { node, is_dead: random_below(2) == 0 },
         4 | 5 => Command::CreateKeyspace(Settings {
             name: format!("k{}", random_below(5)),

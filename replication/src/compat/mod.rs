@@ -10,7 +10,6 @@
 //! | `sim::MiniCluster`, `sim::Stores`, `sim::run` | `TestCluster`, `NodeStores`, `simulate` |
 
 #![allow(missing_docs, reason = "the replacements have the documentation")]
-#![allow(clippy::disallowed_types, reason = "this module defines them")]
 
 mod bulk;
 pub mod engine;

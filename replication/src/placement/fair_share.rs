@@ -194,16 +194,16 @@ impl Tree {
 
 #[cfg(test)]
 mod tests {
-    use super::super::zones::{Node, ReplicationFactor};
+    use super::super::zones::{NodeSpec, ReplicationFactor};
     use super::*;
     use crate::base::ids::NodeId;
 
     fn shares(nodes: &[(u32, &str, &str)], factor: u16) -> Vec<f64> {
-        let nodes: Vec<Node> = nodes
+        let nodes: Vec<NodeSpec> = nodes
             .iter()
             .enumerate()
             .map(|(id, (weight, datacenter, rack))| {
-                Node::new(NodeId(id as u64), *weight, datacenter, rack)
+                NodeSpec::new(NodeId(id as u64), *weight, datacenter, rack)
             })
             .collect();
         let zones = Zones::new(&nodes, &ReplicationFactor::Total(factor)).unwrap();

@@ -58,10 +58,10 @@
 //! # Example
 //! ```
 //! use treering_replication::base::{ids::{NodeId, TabletId}, token::Tablets};
-//! use treering_replication::placement::{Node, ReplicationFactor, Request, Shares, place};
+//! use treering_replication::placement::{NodeSpec, ReplicationFactor, Request, Shares, place};
 //!
-//! let mut nodes: Vec<Node> = (1..=4)
-//!     .map(|id| Node::new(NodeId(id), 100, "east", if id % 2 == 0 { "a" } else { "b" }))
+//! let mut nodes: Vec<NodeSpec> = (1..=4)
+//!     .map(|id| NodeSpec::new(NodeId(id), 100, "east", if id % 2 == 0 { "a" } else { "b" }))
 //!     .collect();
 //! let factor = ReplicationFactor::Total(2);
 //! let tablets = Tablets::new(256)?;
@@ -70,7 +70,7 @@
 //!
 //! // A node with twice the weight joins rack a, which holds one replica of each tablet. Half of
 //! // those replicas move to the new node, and nothing else moves.
-//! nodes.push(Node::new(NodeId(5), 200, "east", "a"));
+//! nodes.push(NodeSpec::new(NodeId(5), 200, "east", "a"));
 //! let holders = before.holders();
 //! let after = place(&Request { nodes: &nodes, factor: &factor, tablets, holders: &holders })?;
 //! let is_new = |tablet, node: &&NodeId| !before.replicas(tablet).contains(node);
@@ -95,12 +95,16 @@ mod zones;
 
 pub use map::Placement;
 pub use shares::{Share, Shares};
-pub use zones::{NODE_COUNT_MAX, Node, REPLICA_COUNT_MAX, ReplicationFactor, WEIGHT_MAX};
+pub use zones::{NODE_COUNT_MAX, NodeSpec, REPLICA_COUNT_MAX, ReplicationFactor, WEIGHT_MAX};
 
 use crate::base::error::{Error, Result};
 use crate::base::ids::NodeId;
 use crate::base::token::Tablets;
 use zones::Zones;
+
+// The released name.
+#[doc(hidden)]
+pub use zones::NodeSpec as Node;
 
 // Former names, kept so that existing programs still compile.
 #[doc(hidden)]
@@ -113,7 +117,7 @@ pub const PAIR_COUNT_MAX: u64 = 1 << 24;
 #[derive(Clone, Copy, Debug)]
 pub struct Request<'a> {
     /// The nodes of the cluster, including draining ones (weight 0). Omit removed nodes.
-    pub nodes: &'a [Node],
+    pub nodes: &'a [NodeSpec],
     /// The number of replicas per tablet.
     pub factor: &'a ReplicationFactor,
     /// The division of the token ring into tablets.

@@ -2,7 +2,7 @@
 
 use super::fair_share::fair_shares;
 use super::map::Placement;
-use super::zones::{Node, ReplicationFactor, Zones};
+use super::zones::{NodeSpec, ReplicationFactor, Zones};
 use crate::base::error::Result;
 use crate::base::ids::NodeId;
 use std::collections::HashMap;
@@ -16,7 +16,7 @@ const BAR_WIDTH: usize = 24;
 pub struct Share {
     /// The node. If it holds replicas but is not in the node list, its weight is 0 and its
     /// datacenter and rack are empty.
-    pub node: Node,
+    pub node: NodeSpec,
     /// The number of replicas that the node holds.
     pub replicas: u32,
     /// The number of tablets for which the node is the primary.
@@ -63,7 +63,11 @@ impl Shares {
     ///
     /// # Errors
     /// The same as [`place`](super::place) returns for invalid `nodes` or `factor`.
-    pub fn of(placement: &Placement, nodes: &[Node], factor: &ReplicationFactor) -> Result<Shares> {
+    pub fn of(
+        placement: &Placement,
+        nodes: &[NodeSpec],
+        factor: &ReplicationFactor,
+    ) -> Result<Shares> {
         let zones = Zones::new(nodes, factor)?;
         let tablet_count = placement.tablets().count();
         let mut counts: HashMap<NodeId, (u32, u32)> = HashMap::new();
@@ -89,7 +93,7 @@ impl Shares {
             shares.push(Share { node: node.clone(), replicas, primaries, ideal, by_weight });
         }
         shares.extend(counts.into_iter().map(|(id, (replicas, primaries))| Share {
-            node: Node::new(id, 0, "", ""),
+            node: NodeSpec::new(id, 0, "", ""),
             replicas,
             primaries,
             ideal: 0.0,
@@ -116,7 +120,7 @@ impl Shares {
 /// Returns the share by weight alone of each node in `eligible`. Weights are compared across the
 /// cluster, or within each datacenter if the replication factor is per datacenter.
 fn shares_by_weight(
-    nodes: &[Node],
+    nodes: &[NodeSpec],
     factor: &ReplicationFactor,
     tablet_count: u32,
     eligible: &HashMap<NodeId, f64>,

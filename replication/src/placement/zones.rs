@@ -35,7 +35,7 @@ pub const REPLICA_COUNT_MAX: u16 = 16;
 
 /// A node's weight and location, as input to placement.
 #[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
-pub struct Node {
+pub struct NodeSpec {
     /// The node's id.
     pub id: NodeId,
     /// The node's share of the data relative to other nodes, at most [`WEIGHT_MAX`]. Weight 0
@@ -47,10 +47,10 @@ pub struct Node {
     pub rack: String,
 }
 
-impl Node {
+impl NodeSpec {
     /// Creates a node description.
-    pub fn new(id: NodeId, weight: u32, datacenter: &str, rack: &str) -> Node {
-        Node { id, weight, datacenter: datacenter.to_owned(), rack: rack.to_owned() }
+    pub fn new(id: NodeId, weight: u32, datacenter: &str, rack: &str) -> NodeSpec {
+        NodeSpec { id, weight, datacenter: datacenter.to_owned(), rack: rack.to_owned() }
     }
 }
 
@@ -115,10 +115,10 @@ impl Zones {
     /// # Errors
     /// Fails if there are too few nodes for the replication factor, if a node is listed twice, or
     /// if a value is out of range.
-    pub(super) fn new(nodes: &[Node], factor: &ReplicationFactor) -> Result<Zones> {
+    pub(super) fn new(nodes: &[NodeSpec], factor: &ReplicationFactor) -> Result<Zones> {
         check_nodes(nodes)?;
         check_factor(factor)?;
-        let mut tree: BTreeMap<&str, BTreeMap<&str, Vec<&Node>>> = BTreeMap::new();
+        let mut tree: BTreeMap<&str, BTreeMap<&str, Vec<&NodeSpec>>> = BTreeMap::new();
         for node in nodes.iter().filter(|node| node.weight > 0) {
             let racks = tree.entry(&node.datacenter).or_default();
             racks.entry(&node.rack).or_default().push(node);
@@ -139,7 +139,7 @@ impl Zones {
         Ok(zones)
     }
 
-    fn push_datacenter(&mut self, racks: BTreeMap<&str, Vec<&Node>>, bounds: Bounds) {
+    fn push_datacenter(&mut self, racks: BTreeMap<&str, Vec<&NodeSpec>>, bounds: Bounds) {
         let sizes: Vec<u32> = racks.values().map(|nodes| nodes.len() as u32).collect();
         let first_rack = self.racks.len();
         for (mut nodes, bounds) in racks.into_values().zip(even_bounds(&sizes, bounds)) {
@@ -168,9 +168,9 @@ fn even_bounds(sizes: &[u32], total: Bounds) -> Vec<Bounds> {
         .collect()
 }
 
-type Tree<'a> = BTreeMap<&'a str, BTreeMap<&'a str, Vec<&'a Node>>>;
+type Tree<'a> = BTreeMap<&'a str, BTreeMap<&'a str, Vec<&'a NodeSpec>>>;
 
-fn node_count(racks: &BTreeMap<&str, Vec<&Node>>) -> u32 {
+fn node_count(racks: &BTreeMap<&str, Vec<&NodeSpec>>) -> u32 {
     racks.values().map(|nodes| nodes.len() as u32).sum()
 }
 
@@ -210,7 +210,7 @@ fn per_datacenter_bounds(
     Ok(tree.keys().map(|name| bounds(counts[*name])).collect())
 }
 
-fn check_nodes(nodes: &[Node]) -> Result<()> {
+fn check_nodes(nodes: &[NodeSpec]) -> Result<()> {
     if nodes.len() > NODE_COUNT_MAX {
         let detail = format!("at most {NODE_COUNT_MAX} are supported, got {}", nodes.len());
         return Err(Error::invalid_setting("nodes", detail));

@@ -4,7 +4,7 @@ use super::network::NetworkConditions;
 use super::run::{DATACENTERS, SimEvent, Simulation};
 use crate::base::ids::NodeId;
 use crate::cluster::{Command, ReplicaSwap};
-use crate::placement::Node as NodeSpec;
+use crate::placement::NodeSpec;
 use crate::storage::{ColumnFamily, Key, Span};
 use bytes::Bytes;
 

@@ -5,7 +5,7 @@
 //! each coordinator that it reaches, so records also track the client's operation ids, including
 //! those of recently superseded values.
 //!
-//! Guarantees, each tested in `tests/versions.rs`:
+//! Guarantees, each tested in `tests/integration/versions.rs`:
 //! 1. **Merging converges.** Regardless of the order and number of merges, replicas end with the
 //!    same siblings and the same version vector.
 //! 2. **No unseen value is lost.** A value is removed only by a write that has seen it, through its

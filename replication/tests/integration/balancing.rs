@@ -10,7 +10,7 @@ use treering_replication::base::ids::{KeyspaceId, NodeId, TabletId};
 use treering_replication::cluster::{Cluster, Command, ReplicaSwap};
 use treering_replication::membership::NodeLoad;
 use treering_replication::node::builtin_engine;
-use treering_replication::placement::Node;
+use treering_replication::placement::NodeSpec;
 use treering_replication::request::{Entry, Level, ReadTarget, Response};
 
 const KEYSPACE: KeyspaceId = KeyspaceId(1);
@@ -302,7 +302,7 @@ fn invalid_or_late_swaps_change_nothing() {
     assert_rejected(&cluster, &valid, "not a replica");
 
     let mut stopped = before;
-    stopped.apply(&Command::ChangeNode(Node::new(NodeId(2), 0, "x", "a"))).unwrap();
+    stopped.apply(&Command::ChangeNode(NodeSpec::new(NodeId(2), 0, "x", "a"))).unwrap();
     stopped.apply(&Command::StopMoves).unwrap();
     assert_rejected(&stopped, &valid, "draining");
 }
@@ -382,7 +382,7 @@ fn only_an_explicit_limit_slows_the_replacement_of_a_dead_node() {
         mini.nodes.get_mut(&NodeId(3)).unwrap().0.limit_moves(limit);
         mini.stop(NodeId(2), false, 0);
         let third = mini.cluster.node(NodeId(3)).unwrap().clone();
-        mini.command(&Command::ChangeNode(treering_replication::placement::Node {
+        mini.command(&Command::ChangeNode(treering_replication::placement::NodeSpec {
             weight: 100,
             ..third
         }));

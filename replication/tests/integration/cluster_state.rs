@@ -7,7 +7,7 @@ use treering_replication::Error;
 use treering_replication::base::ids::{Epoch, KeyspaceId, NodeId, TabletId};
 use treering_replication::base::token::Tablets;
 use treering_replication::cluster::{Cluster, Command, Outcome, Phase, RETRY_MS, Settings, Tablet};
-use treering_replication::placement::{Node, ReplicationFactor, WEIGHT_MAX};
+use treering_replication::placement::{NodeSpec, ReplicationFactor, WEIGHT_MAX};
 use treering_replication::sim::SimRandom;
 use treering_replication::version::Conflict;
 
@@ -46,7 +46,9 @@ impl CheckedCluster {
             Err(_) => {
                 assert_eq!(self.cluster, before, "{command:?} was rejected but changed the state")
             }
-            Ok(Outcome::Node(id)) => assert!(self.nodes.insert(*id), "id {id} was assigned twice"),
+            Ok(Outcome::NodeSpec(id)) => {
+                assert!(self.nodes.insert(*id), "id {id} was assigned twice")
+            }
             Ok(Outcome::Keyspace(id)) => {
                 assert!(self.keyspaces.insert(*id), "id {id} was assigned twice");
             }
@@ -249,7 +251,7 @@ fn random_command(checked: &CheckedCluster, random: &mut SimRandom) -> Command {
     let weight = [0, 50, 100, 100, 300, WEIGHT_MAX + 1][random.below(6) as usize];
     match random.below(40) {
         0..=2 => add_node(weight),
-        3..=4 => Command::ChangeNode(Node::new(node, weight, "east", "b")),
+        3..=4 => Command::ChangeNode(NodeSpec::new(node, weight, "east", "b")),
         5..=6 => Command::RemoveNode { node, is_dead: random.per_mille(300) },
         7 => create_keyspace(
             ["k", "l", "m", ""][random.below(4) as usize],
@@ -314,7 +316,7 @@ fn node_and_keyspace_ids_are_never_reused() {
     // A new node with a reused id could be confused with a dead node whose writes still exist.
     let mut checked = CheckedCluster::new(3, 1, 8);
     for _ in 0..3 {
-        let Ok(Outcome::Node(node)) = checked.apply(&add_node(0)) else {
+        let Ok(Outcome::NodeSpec(node)) = checked.apply(&add_node(0)) else {
             panic!("expected a new node")
         };
         checked.apply(&Command::RemoveNode { node, is_dead: false }).unwrap();
@@ -335,7 +337,7 @@ fn drain_completes_with_reports_in_any_order() {
             CheckedCluster::new(usize::from(factor) + 1 + random.below(3) as usize, factor, 8);
         let node = NodeId(1);
         assert!(checked.is_held_by(node));
-        checked.apply(&Command::ChangeNode(Node::new(node, 0, "east", "a"))).unwrap();
+        checked.apply(&Command::ChangeNode(NodeSpec::new(node, 0, "east", "a"))).unwrap();
         let result = checked.apply(&Command::RemoveNode { node, is_dead: false });
         assert_eq!(result, Err(Error::NodeHoldsData { node }), "seed {seed}");
         late_count += checked.finish_moves(&mut random);
@@ -386,10 +388,10 @@ fn adding_and_immediately_draining_a_node_moves_nothing() {
     for factor in 1..=3 {
         let mut checked = CheckedCluster::new(4, factor, 256);
         let before = checked.cluster.keyspace(checked.keyspace()).unwrap().clone();
-        let Ok(Outcome::Node(node)) = checked.apply(&add_node(100)) else {
+        let Ok(Outcome::NodeSpec(node)) = checked.apply(&add_node(100)) else {
             panic!("expected a new node")
         };
-        checked.apply(&Command::ChangeNode(Node::new(node, 0, "east", "a"))).unwrap();
+        checked.apply(&Command::ChangeNode(NodeSpec::new(node, 0, "east", "a"))).unwrap();
         let after = checked.cluster.keyspace(checked.keyspace()).unwrap();
         let new_replica_count = |(id, tablet): (TabletId, &Tablet)| {
             let goal = after.goal().replicas(id).iter();
@@ -556,7 +558,7 @@ fn tablet_settles_once_no_datacenter_has_a_stale_quorum() {
         |checked: &CheckedCluster| checked.cluster.keyspace(keyspace).unwrap().tablet(id).clone();
     let old = tablet(&checked).members().read.to_vec();
     let east: Vec<NodeId> = old.iter().copied().filter(|node| node.0 <= 4).collect();
-    checked.apply(&Command::ChangeNode(Node::new(east[0], 0, "east", "a"))).unwrap();
+    checked.apply(&Command::ChangeNode(NodeSpec::new(east[0], 0, "east", "a"))).unwrap();
     while tablet(&checked).phase() == Phase::Copying {
         let copied =
             checked.reports().into_iter().find(|report| matches!(report, Command::Copied { .. }));

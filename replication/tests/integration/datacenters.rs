@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use treering_replication::base::ids::{KeyspaceId, NodeId, TabletId};
 use treering_replication::cluster::{Command, Settings};
 use treering_replication::node::builtin_engine;
-use treering_replication::placement::{Node as NodeSpec, ReplicationFactor};
+use treering_replication::placement::{NodeSpec, ReplicationFactor};
 use treering_replication::request::{Level, ReadTarget, Request, Response};
 use treering_replication::storage::Key;
 

@@ -7,7 +7,7 @@ use crate::common::{TestCluster, entry, invalid_message, key, page, read, values
 use treering_replication::base::ids::{KeyspaceId, NodeId};
 use treering_replication::cluster::Command;
 use treering_replication::node::builtin_engine;
-use treering_replication::placement::Node;
+use treering_replication::placement::NodeSpec;
 use treering_replication::request::{
     Entry, Level, ReadTarget, RequestError, Response, VALUE_BYTES_MAX,
 };
@@ -130,7 +130,7 @@ fn node_can_be_drained_without_copying() {
     // A tablet move must not wait forever for a report that the copy is complete.
     let (mut mini, keyspace) = local_cluster(3);
     for node in [1, 2].map(NodeId) {
-        mini.command(&Command::ChangeNode(Node::new(node, 0, "east", "a")));
+        mini.command(&Command::ChangeNode(NodeSpec::new(node, 0, "east", "a")));
         mini.broadcast_state();
         mini.advance_time(5_000_000);
         assert!(!mini.cluster.is_moving(), "{:?}", mini.cluster);

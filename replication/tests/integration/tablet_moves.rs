@@ -13,7 +13,7 @@ use treering_replication::base::ids::{KeyspaceId, NodeId};
 use treering_replication::base::token::Tablets;
 use treering_replication::cluster::{Command, Outcome, Phase, RETRY_MS, Settings};
 use treering_replication::node::builtin_engine;
-use treering_replication::placement::{Node, ReplicationFactor};
+use treering_replication::placement::{NodeSpec, ReplicationFactor};
 use treering_replication::request::{Level, ReadTarget, RequestError, Response};
 use treering_replication::storage::{
     Change, ColumnFamily, StoreError, StoreRequest, StoreResponse,
@@ -28,7 +28,7 @@ fn two_datacenters(node_count: u64, replicas: u16) -> (TestCluster, KeyspaceId) 
     let mut mini = TestCluster::new(builtin_engine, 2 * node_count);
     for node in node_count + 1..=2 * node_count {
         let node_info = mini.cluster.node(NodeId(node)).unwrap().clone();
-        mini.command(&Command::ChangeNode(Node { datacenter: WEST.to_owned(), ..node_info }));
+        mini.command(&Command::ChangeNode(NodeSpec { datacenter: WEST.to_owned(), ..node_info }));
     }
     let counts = ["east", WEST].map(|name| (name.to_owned(), replicas));
     let settings = Settings {

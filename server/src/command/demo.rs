@@ -85,8 +85,9 @@ impl DemoCommand {
             ))
         })?;
         let path = directory.path().to_owned();
-        let nodes = (1..).zip(addresses).map(|(id, address)| Node::new(id, address, first, &path));
-        let mut nodes: Vec<Node> = nodes.collect();
+        let nodes =
+            (1..).zip(addresses).map(|(id, address)| DemoNode::new(id, address, first, &path));
+        let mut nodes: Vec<DemoNode> = nodes.collect();
         let result = tokio::select! {
             () = stop => Ok(()),
             Err(error) = self.supervise(&mut nodes, &mut listener, &path) => Err(error),
@@ -126,7 +127,7 @@ impl DemoCommand {
     /// Starts the nodes, and then reports their exits and executes actions. Returns only an error.
     async fn supervise(
         &self,
-        nodes: &mut [Node],
+        nodes: &mut [DemoNode],
         listener: &mut Listener,
         directory: &Path,
     ) -> Result<Infallible> {
@@ -160,7 +161,7 @@ impl DemoCommand {
         &self,
         action: Action,
         connection: Connection,
-        nodes: &mut [Node],
+        nodes: &mut [DemoNode],
     ) -> Option<impl Future<Output = ()> + use<>> {
         let (Action::Kill { id } | Action::Restart { id }) = action;
         let node_count = nodes.len();
@@ -205,11 +206,11 @@ impl DemoCommand {
         line
     }
 
-    fn banner(&self, nodes: &[Node], directory: &Path) -> String {
+    fn banner(&self, nodes: &[DemoNode], directory: &Path) -> String {
         let width = nodes.iter().map(|node| node.address.to_string().len()).max().unwrap_or(0);
         let mut lines =
             vec![String::new(), format!("  node  {:width$}  pid      console", "address")];
-        for node @ Node { id, address, .. } in nodes {
+        for node @ DemoNode { id, address, .. } in nodes {
             let (text, pid) = (address.to_string(), node.process_id());
             lines.push(format!("  {id:<4}  {text:width$}  {pid:<7}  http://{address}/console/"));
         }
@@ -260,7 +261,7 @@ fn stop_signal() -> Result<impl Future<Output = ()>> {
 }
 
 /// Waits until a running node exits. Returns its ID and a description of the exit.
-async fn next_exit(nodes: &mut [Node]) -> (u16, String) {
+async fn next_exit(nodes: &mut [DemoNode]) -> (u16, String) {
     let exits = nodes.iter_mut().map(|node| Box::pin(async { (node.id, node.exited().await) }));
     select_all(exits).await.0
 }

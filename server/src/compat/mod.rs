@@ -3,7 +3,6 @@
 //! the server itself uses none of them.
 
 #![allow(missing_docs, reason = "the replacements have the documentation")]
-#![allow(clippy::disallowed_types, reason = "this module adapts them")]
 
 pub(crate) mod driver;
 mod renamed;

@@ -193,7 +193,7 @@ mod tests {
     use crate::meta::{Outcome, default_settings};
     use treering_replication::base::ids::{KeyspaceId, NodeId};
     use treering_replication::base::token::Tablets;
-    use treering_replication::placement::{Node, ReplicationFactor};
+    use treering_replication::placement::{NodeSpec, ReplicationFactor};
 
     fn add_node(rack: &str, weight: u32) -> Change {
         let (datacenter, rack) = ("dc1".to_owned(), rack.to_owned());
@@ -240,7 +240,7 @@ mod tests {
     fn existing_names_are_exempt() {
         let state = state_of([add_node("old\nrack", 100)]);
         let move_to = |rack: &str| {
-            let node = Node::new(NodeId(1), 50, "dc1", rack);
+            let node = NodeSpec::new(NodeId(1), 50, "dc1", rack);
             check(&state, &Change::Command(Command::ChangeNode(node)))
         };
         assert_eq!(move_to("old\nrack"), Ok(()));

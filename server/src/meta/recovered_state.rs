@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use treering_replication::base::ids::{Epoch, KeyspaceId, NodeId};
 use treering_replication::cluster::{Cluster, Command, Keyspace, Phase};
-use treering_replication::placement::{Node, ReplicationFactor};
+use treering_replication::placement::{NodeSpec, ReplicationFactor};
 
 /// A recovery skips this many node IDs and keyspace IDs, because lost changes may have used them.
 const SKIPPED_ID_COUNT: u32 = 100;
@@ -19,7 +19,7 @@ const FALLBACK_WEIGHT: u32 = 100;
 #[derive(Deserialize, Serialize)]
 struct StoredCluster {
     epoch: Epoch,
-    nodes: BTreeMap<NodeId, Node>,
+    nodes: BTreeMap<NodeId, NodeSpec>,
     keyspaces: BTreeMap<KeyspaceId, Keyspace>,
     adopted: BTreeMap<NodeId, Epoch>,
     last_node: u64,
@@ -32,8 +32,8 @@ fn transcode<T: serde::de::DeserializeOwned>(value: &impl Serialize) -> Result<T
 }
 
 /// Returns the nodes that stay. At least one of them has a weight.
-fn remaining_nodes(cluster: &Cluster, dead: &BTreeSet<NodeId>) -> Vec<Node> {
-    let mut nodes: Vec<Node> =
+fn remaining_nodes(cluster: &Cluster, dead: &BTreeSet<NodeId>) -> Vec<NodeSpec> {
+    let mut nodes: Vec<NodeSpec> =
         cluster.nodes().filter(|node| !dead.contains(&node.id)).cloned().collect();
     if nodes.iter().all(|node| node.weight == 0) {
         nodes.iter_mut().for_each(|node| node.weight = FALLBACK_WEIGHT);
@@ -42,7 +42,7 @@ fn remaining_nodes(cluster: &Cluster, dead: &BTreeSet<NodeId>) -> Vec<Node> {
 }
 
 /// Lowers `factor` as far as `nodes` require.
-fn feasible_factor(factor: &ReplicationFactor, nodes: &[Node]) -> ReplicationFactor {
+fn feasible_factor(factor: &ReplicationFactor, nodes: &[NodeSpec]) -> ReplicationFactor {
     let data_nodes = || nodes.iter().filter(|node| node.weight > 0);
     if let ReplicationFactor::PerDatacenter(counts) = factor {
         let counts = counts.iter().map(|(name, count)| {
@@ -187,7 +187,7 @@ mod tests {
     #[test]
     fn factor_is_lowered_only_where_nodes_are_missing() {
         let nodes = [(1, 100, "east"), (2, 100, "east"), (3, 0, "west")]
-            .map(|(id, weight, datacenter)| Node::new(NodeId(id), weight, datacenter, "a"));
+            .map(|(id, weight, datacenter)| NodeSpec::new(NodeId(id), weight, datacenter, "a"));
         let lowered = |counts: &[(&str, u16)]| {
             let counts = counts.iter().map(|(name, count)| ((*name).to_owned(), *count));
             let factor = ReplicationFactor::PerDatacenter(counts.collect());

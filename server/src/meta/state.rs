@@ -10,7 +10,7 @@ use treering_replication::autoscale::Update;
 use treering_replication::base::ids::{KeyspaceId, NodeId};
 use treering_replication::base::token::Tablets;
 use treering_replication::cluster::{self, Cluster, Command, RETRY_MS, Settings};
-use treering_replication::placement::{Node, ReplicationFactor};
+use treering_replication::placement::{NodeSpec, ReplicationFactor};
 use treering_replication::version::Conflict;
 
 /// The name of the keyspace that is created together with the cluster.
@@ -79,7 +79,7 @@ pub enum Outcome {
     /// The change was applied.
     Done,
     /// The change added this node.
-    Node(NodeId),
+    NodeSpec(NodeId),
     /// The change created this keyspace.
     Keyspace(KeyspaceId),
     /// The change is invalid for the given reason, and had no effect.
@@ -174,7 +174,7 @@ impl MetaState {
         for (id, weight) in &update.weights {
             let node = next.cluster.node(*id).cloned();
             let node = node.ok_or_else(|| format!("node {} is no longer in the cluster", id.0))?;
-            next.apply_command(&Command::ChangeNode(Node { weight: *weight, ..node }))?;
+            next.apply_command(&Command::ChangeNode(NodeSpec { weight: *weight, ..node }))?;
             if update.completes_joins {
                 next.grow_default_keyspace()?;
             }
@@ -193,7 +193,7 @@ impl MetaState {
             }
             Change::Join { ticket, address, weight, datacenter, rack, replaces } => {
                 if let Some(node) = self.tickets.get(ticket) {
-                    return Ok(Outcome::Node(*node));
+                    return Ok(Outcome::NodeSpec(*node));
                 }
                 // The founder must join first, because it assumes the first node id. Its ticket is
                 // the cluster id.
@@ -205,7 +205,7 @@ impl MetaState {
                 let (datacenter, rack) = (datacenter.clone(), rack.clone());
                 let node =
                     self.apply_command(&Command::AddNode { weight: *weight, datacenter, rack })?;
-                let Outcome::Node(node) = node else {
+                let Outcome::NodeSpec(node) = node else {
                     return Err("internal error: adding a node did not return a node id".to_owned());
                 };
                 self.addresses.insert(node, address.clone());
@@ -217,7 +217,7 @@ impl MetaState {
                 if self.data_node_count() > old_data_node_count {
                     self.grow_default_keyspace()?;
                 }
-                Ok(Outcome::Node(node))
+                Ok(Outcome::NodeSpec(node))
             }
             Change::Readdress { node, address } => {
                 // The address may still be registered to another node. Rejecting that would
@@ -256,7 +256,7 @@ impl MetaState {
         self.tickets.retain(|_, node| is_member(node));
         Ok(match outcome {
             cluster::Outcome::Done => Outcome::Done,
-            cluster::Outcome::Node(node) => Outcome::Node(node),
+            cluster::Outcome::NodeSpec(node) => Outcome::NodeSpec(node),
             cluster::Outcome::Keyspace(keyspace) => Outcome::Keyspace(keyspace),
         })
     }
@@ -317,7 +317,7 @@ mod tests {
         state.apply(&Change::Found { id: 7, name: "forest".to_owned() });
         assert!(!state.was_removed(NodeId(1)));
         for ticket in [7, 8] {
-            assert!(matches!(state.apply(&join(ticket, None)), Outcome::Node(_)));
+            assert!(matches!(state.apply(&join(ticket, None)), Outcome::NodeSpec(_)));
         }
         let keyspace = state.cluster.find_keyspace(DEFAULT_KEYSPACE).unwrap();
         for command in [
@@ -338,8 +338,8 @@ mod tests {
         let initial_state = state.clone();
         assert_eq!(state.apply(&join(8)), Outcome::TooSoon);
         assert_eq!(state, initial_state);
-        assert_eq!(state.apply(&join(7)), Outcome::Node(NodeId(1)));
-        assert_eq!(state.apply(&join(8)), Outcome::Node(NodeId(2)));
+        assert_eq!(state.apply(&join(7)), Outcome::NodeSpec(NodeId(1)));
+        assert_eq!(state.apply(&join(8)), Outcome::NodeSpec(NodeId(2)));
     }
 
     #[test]
@@ -348,7 +348,7 @@ mod tests {
         let mut state = MetaState::default();
         state.apply(&Change::Found { id: 7, name: "forest".to_owned() });
         let mut factor_with = |ticket, replaces| {
-            assert!(matches!(state.apply(&join(ticket, replaces)), Outcome::Node(_)));
+            assert!(matches!(state.apply(&join(ticket, replaces)), Outcome::NodeSpec(_)));
             let keyspace = state.cluster.find_keyspace(DEFAULT_KEYSPACE).unwrap();
             if ticket == 9 {
                 let lower = Command::SetFactor { keyspace, factor: ReplicationFactor::Total(2) };
@@ -373,7 +373,7 @@ mod tests {
             let (datacenter, rack) = ("dc1".to_owned(), "rack1".to_owned());
             let (address, replaces) = (address(port, 1), None);
             let join = Change::Join { ticket, address, weight: 100, datacenter, rack, replaces };
-            assert!(matches!(state.apply(&join), Outcome::Node(_)));
+            assert!(matches!(state.apply(&join), Outcome::NodeSpec(_)));
         }
         let mut move_to = |node, address| {
             let outcome = state.apply(&Change::Readdress { node: NodeId(node), address });

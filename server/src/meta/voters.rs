@@ -11,7 +11,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 use treering_replication::base::ids::NodeId;
-use treering_replication::placement::Node;
+use treering_replication::placement::NodeSpec;
 
 /// More voters would slow down changes and add little fault tolerance.
 const VOTER_COUNT_MAX: usize = 5;
@@ -25,20 +25,24 @@ const PROBE_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Returns the voters that `nodes` should have, or an empty set if no choice has a live majority.
 /// Only live nodes are promoted. Dead voters stay only if no live node can take their place.
-fn choose(nodes: &[&Node], current_voters: &BTreeSet<u64>, live: &BTreeSet<u64>) -> BTreeSet<u64> {
+fn choose(
+    nodes: &[&NodeSpec],
+    current_voters: &BTreeSet<u64>,
+    live: &BTreeSet<u64>,
+) -> BTreeSet<u64> {
     let is_eligible =
-        |node: &&Node| current_voters.contains(&node.id.0) || live.contains(&node.id.0);
-    let nodes: Vec<&Node> = nodes.iter().copied().filter(is_eligible).collect();
+        |node: &&NodeSpec| current_voters.contains(&node.id.0) || live.contains(&node.id.0);
+    let nodes: Vec<&NodeSpec> = nodes.iter().copied().filter(is_eligible).collect();
     let live_count = nodes.iter().filter(|node| live.contains(&node.id.0)).count();
     // The count is odd, because one more voter would not tolerate any more failures.
     let count = [VOTER_COUNT_MAX, 3, 1].into_iter();
     let count = count.filter(|count| *count <= nodes.len() && 2 * live_count > *count).max();
-    let mut chosen: Vec<&Node> = Vec::new();
+    let mut chosen: Vec<&NodeSpec> = Vec::new();
     while chosen.len() < count.unwrap_or(0) {
         let candidates =
             nodes.iter().filter(|node| !chosen.iter().any(|other| other.id == node.id));
         let best = candidates.min_by_key(|node| {
-            let count_chosen_in = |location: fn(&Node) -> (&str, &str)| {
+            let count_chosen_in = |location: fn(&NodeSpec) -> (&str, &str)| {
                 chosen.iter().filter(|other| location(other) == location(node)).count()
             };
             let same_datacenter_count = count_chosen_in(|node| (&node.datacenter, ""));
@@ -132,7 +136,7 @@ impl Voters<'_> {
     }
 
     fn choose(&self, state: &MetaState, live: &BTreeSet<u64>) -> BTreeSet<u64> {
-        let nodes: Vec<&Node> = state.cluster.nodes().collect();
+        let nodes: Vec<&NodeSpec> = state.cluster.nodes().collect();
         choose(&nodes, &self.membership().voter_ids().collect(), live)
     }
 
@@ -172,16 +176,17 @@ mod tests {
     use super::*;
 
     /// Chooses among nodes that are all live.
-    fn choose_live(nodes: &[&Node], current_voters: &BTreeSet<u64>) -> BTreeSet<u64> {
+    fn choose_live(nodes: &[&NodeSpec], current_voters: &BTreeSet<u64>) -> BTreeSet<u64> {
         choose(nodes, current_voters, &nodes.iter().map(|node| node.id.0).collect())
     }
 
     #[test]
     fn every_choice_has_a_live_majority_and_promotes_no_dead_node() {
-        let nodes: Vec<Node> = (0..6).map(|id| Node::new(NodeId(id), 100, "east", "a")).collect();
+        let nodes: Vec<NodeSpec> =
+            (0..6).map(|id| NodeSpec::new(NodeId(id), 100, "east", "a")).collect();
         let set = |bits: u64| (0..6).filter(|id| bits >> id & 1 == 1).collect::<BTreeSet<u64>>();
         for count in 1..=6 {
-            let nodes: Vec<&Node> = nodes.iter().take(count).collect();
+            let nodes: Vec<&NodeSpec> = nodes.iter().take(count).collect();
             for current_voters in (0..64).map(set) {
                 for live in (1..1 << count).map(set) {
                     let chosen = choose(&nodes, &current_voters, &live);
@@ -199,7 +204,7 @@ mod tests {
 
     #[test]
     fn voters_are_odd_in_number_and_spread_over_racks() {
-        let node = |id, rack| Node::new(NodeId(id), 100, "east", rack);
+        let node = |id, rack| NodeSpec::new(NodeId(id), 100, "east", rack);
         let nodes = [node(1, "a"), node(2, "a"), node(3, "b"), node(4, "c")];
         let choose_among_first = |count: usize, current_voters: &[u64]| {
             choose_live(
@@ -217,7 +222,7 @@ mod tests {
         // If the only voter were removed before another node is promoted, no further change could
         // commit.
         let [drained, other] =
-            [(1, 0), (2, 100)].map(|(id, weight)| Node::new(NodeId(id), weight, "east", "a"));
+            [(1, 0), (2, 100)].map(|(id, weight)| NodeSpec::new(NodeId(id), weight, "east", "a"));
         assert_eq!(choose_live(&[&drained, &other], &BTreeSet::from([1])), BTreeSet::from([2]));
         assert_eq!(choose_live(&[&drained], &BTreeSet::from([1])), BTreeSet::from([1]));
     }

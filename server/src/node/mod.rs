@@ -7,7 +7,7 @@
 //! | `membership` | Finds peers that have moved; detects and rebuilds stale copies. |
 //! | `backup` | Creates and streams checkpoints. |
 //! | `balancing` | Swaps replicas to balance load, and frees the space that they leave. |
-//! | `monitoring` | Provides metrics, event logs, health and diagnoses. |
+//! | `monitoring` | Provides metrics, event logs and health. |
 //! | `resources` | Measures CPU and disk space. |
 //! | `engines` | Creates the built-in and the registered replication engines. |
 //! | [`keyspace_names`] | Resolves the keyspace names in client requests to IDs. |

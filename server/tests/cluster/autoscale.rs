@@ -3,7 +3,7 @@
 #[path = "../../examples/autoscale/demo/mod.rs"]
 mod demo;
 
-use super::node::{Node, PROGRAM, wait_until};
+use super::node::{NodeProcess, PROGRAM, wait_until};
 use super::recover::{KEYSPACE, Nodes, keys, missing_keys, put_keys, status};
 use super::three_nodes::block_on;
 use demo::processes::{kill_in, running_in};
@@ -15,12 +15,12 @@ use tempfile::TempDir;
 use treering_server::base::wire::v1::Level;
 use treering_server::net::tokens::hash;
 
-fn autoscale(node: &Node) -> Value {
+fn autoscale(node: &NodeProcess) -> Value {
     serde_json::from_str(&node.cli_ok(&["autoscale", "--json"])).unwrap()
 }
 
 #[track_caller]
-fn wait_for(node: &Node, is_reached: impl Fn(&Value) -> bool) -> Value {
+fn wait_for(node: &NodeProcess, is_reached: impl Fn(&Value) -> bool) -> Value {
     for _ in 0..3000 {
         let status = autoscale(node);
         if is_reached(&status) {
@@ -76,10 +76,10 @@ impl Script {
 /// Starts a cluster with 3 voters, whose only keyspace has 16 tablets.
 fn start_cluster(node_count: u64, script: &Script) -> Nodes {
     let setting = script.setting();
-    let first = Node::start(&["--provisioner", &setting]);
+    let first = NodeProcess::start(&["--provisioner", &setting]);
     first.cli_ok(&["keyspace", "drop", "default"]);
     let flags = ["--provisioner", &setting, "--join", &first.peer_address];
-    let mut nodes = Nodes::from_iter((2..=node_count).map(|id| (id, Node::start(&flags))));
+    let mut nodes = Nodes::from_iter((2..=node_count).map(|id| (id, NodeProcess::start(&flags))));
     first.cli_ok(&["keyspace", "create", KEYSPACE, "--tablets", "16"]);
     nodes.insert(1, first);
     for node in nodes.values() {
@@ -92,14 +92,14 @@ fn start_cluster(node_count: u64, script: &Script) -> Nodes {
 }
 
 /// Creates a raft keyspace with one key, and with enough tablets for each of 4 nodes to hold some.
-fn create_raft_keyspace(node: &Node) {
+fn create_raft_keyspace(node: &NodeProcess) {
     node.cli_ok(&["keyspace", "create", "ledger", "--engine", "raft", "--tablets", "4"]);
     let put = ["put", "-k", "ledger", "yew", "2000"];
     wait_until("the raft keyspace accepts a write", || node.cli(&put).status.success());
 }
 
 /// Waits for a linearizable read of that key, which needs a majority of its current voters.
-fn assert_raft_keyspace_serves(node: &Node) {
+fn assert_raft_keyspace_serves(node: &NodeProcess) {
     let get = ["get", "-k", "ledger", "yew"];
     wait_until("the raft keyspace serves", || node.cli(&get).stdout.starts_with(b"2000"));
 }
@@ -132,7 +132,7 @@ fn demonstration_follows_the_load() {
 #[test]
 fn local_nodes_inherit_settings_and_outlive_the_leader() {
     let machines = Machines(tempfile::tempdir().unwrap());
-    let mut node = Node::new(&["--cpu-limit", "500"]);
+    let mut node = NodeProcess::new(&["--cpu-limit", "500"]);
     // A new node must not use the data directory in its parent's environment.
     let variables = [("XDG_STATE_HOME", machines.0.path()), ("TREERING_DATA", node.data_path())];
     node.environment =
@@ -159,7 +159,8 @@ fn local_nodes_inherit_settings_and_outlive_the_leader() {
 #[test]
 fn dry_run_explains_its_decision_and_survives_a_restart() {
     let script = Script::new(&[]);
-    let mut node = Node::start(&["--cpu-limit", "0.001", "--provisioner", &script.setting()]);
+    let mut node =
+        NodeProcess::start(&["--cpu-limit", "0.001", "--provisioner", &script.setting()]);
     assert_eq!(autoscale(&node)["mode"], "off");
     node.cli_ok(&["autoscale", "dry-run", "--max", "4", "--target", "10%", "--grow-delay", "1s"]);
     let before = wait_for(&node, |status| has_event(status, "dry-run", "grow from 1 to 2 nodes"));
@@ -177,14 +178,14 @@ fn dry_run_explains_its_decision_and_survives_a_restart() {
 fn invalid_and_unauthorized_changes_are_rejected() {
     for (setting, cause) in [("aws", "not a provisioner"), ("exec:/dev/null", "not an executable")]
     {
-        let error = Node::new(&["--provisioner", setting]).launch_expecting_failure();
+        let error = NodeProcess::new(&["--provisioner", setting]).launch_expecting_failure();
         assert!(error.contains("provisioner: ") && error.contains(cause), "{error}");
     }
     let tokens = tempfile::NamedTempFile::new().unwrap();
     let entry =
         |it| format!("[[token]]\nname = '{it}'\nsha256 = '{}'\nrights = '{it}'\n", hash(it));
     fs::write(&tokens, entry("write") + &entry("admin")).unwrap();
-    let node = Node::start(&["--tokens", tokens.path().to_str().unwrap()]);
+    let node = NodeProcess::start(&["--tokens", tokens.path().to_str().unwrap()]);
     let run = |line: &str| node.cli(&Vec::from_iter(line.split(' ')));
     assert_eq!(run("autoscale").status.code(), Some(7));
     assert_eq!(run("autoscale set --max 3 --token write").status.code(), Some(7));
@@ -208,7 +209,7 @@ fn invalid_and_unauthorized_changes_are_rejected() {
 #[test]
 fn failing_and_hanging_provisioners_are_reported_and_retried() {
     let script = Script::new(&[]);
-    let node = Node::start(&["--provisioner", &script.setting()]);
+    let node = NodeProcess::start(&["--provisioner", &script.setting()]);
     script.write("hook", "[ $1 != add ] || { echo 'out of quota' >&2; exit 3; }");
     node.cli_ok(&["autoscale", "on", "--min", "2", "--max", "2"]);
     wait_for(&node, |status| has_problem(status, "add spare: out of quota (exit status: 3)"));

@@ -3,7 +3,7 @@
 mod large;
 mod node_backups;
 
-use super::node::{Node, run, wait_until};
+use super::node::{NodeProcess, run, wait_until};
 use super::three_nodes::block_on;
 use bytes::Bytes;
 use serde_json::Value;
@@ -17,13 +17,13 @@ type Entries = BTreeMap<(Bytes, Bytes), Vec<(Bytes, u64)>>;
 
 const DAY_MS: u64 = 86_400_000;
 
-async fn connect(node: &Node, keyspace: &str) -> Keyspace {
+async fn connect(node: &NodeProcess, keyspace: &str) -> Keyspace {
     let mut options = Options::default();
     options.timeout = std::time::Duration::from_secs(50);
     Client::connect_with([&node.client_address], options).await.unwrap().keyspace(keyspace)
 }
 
-fn scan(node: &Node, keyspace: &str) -> Entries {
+fn scan(node: &NodeProcess, keyspace: &str) -> Entries {
     let entries = block_on(async { connect(node, keyspace).await.scan("", "", 0).await.unwrap() });
     let entries = entries.into_iter().map(|entry| {
         let values = entry.values.into_iter().map(|it| (it.value, it.expires_ms));
@@ -33,19 +33,19 @@ fn scan(node: &Node, keyspace: &str) -> Entries {
 }
 
 /// Runs a command that must succeed, and returns its JSON output.
-fn json(node: &Node, arguments: &[&str]) -> Value {
+fn json(node: &NodeProcess, arguments: &[&str]) -> Value {
     serde_json::from_str(&node.cli_ok(&[arguments, &["--json"]].concat())).unwrap()
 }
 
-fn create(node: &Node, name: &str, flags: &[&str]) {
+fn create(node: &NodeProcess, name: &str, flags: &[&str]) {
     node.cli_ok(&[&["keyspace", "create", name, "--tablets", "8"], flags].concat());
 }
 
 /// Starts 3 nodes whose `default` keyspace has few tablets, and needs no rebalancing.
-fn start_three_nodes() -> [Node; 3] {
-    let first = Node::start(&[]);
+fn start_three_nodes() -> [NodeProcess; 3] {
+    let first = NodeProcess::start(&[]);
     first.cli_ok(&["keyspace", "drop", "default"]);
-    let [second, third] = [(); 2].map(|()| Node::start(&["--join", &first.peer_address]));
+    let [second, third] = [(); 2].map(|()| NodeProcess::start(&["--join", &first.peer_address]));
     create(&third, "default", &["--replication-factor", "3"]);
     [first, second, third]
 }
@@ -127,7 +127,7 @@ impl Drop for Killed {
 }
 
 /// Starts a backup that cannot complete, and kills it once `file` is finished.
-fn interrupt_backup(node: &Node, backup: &str, file: &str) {
+fn interrupt_backup(node: &NodeProcess, backup: &str, file: &str) {
     let arguments = ["backup", "--cluster", backup, "--node", &node.client_address];
     let _process = Killed(node.program().args(arguments).stdin(Stdio::null()).spawn().unwrap());
     wait_until("the file is finished", || {
@@ -140,7 +140,7 @@ fn interrupt_backup(node: &Node, backup: &str, file: &str) {
 #[test]
 fn interrupted_backup_resumes_and_restores_into_other_cluster_sizes() {
     const LWW: &str = "../lww";
-    let (mut nodes, single) = (start_three_nodes(), Node::start(&[]));
+    let (mut nodes, single) = (start_three_nodes(), NodeProcess::start(&[]));
     let directory = tempfile::tempdir().unwrap();
     let [backup, stale, second] = ["backup", "stale", "second"].map(|it| path_in(&directory, it));
     create(&nodes[0], LWW, &["--last-writer-wins"]);

@@ -1,6 +1,6 @@
 //! Tests balancing by load, the report of hot spots, and the cost of moves on real processes.
 
-use super::node::{Node, run};
+use super::node::{NodeProcess, run};
 use super::three_nodes::block_on;
 use futures_util::future::join_all;
 use futures_util::{StreamExt, stream};
@@ -18,7 +18,11 @@ use treering_server::client::{Client, Level};
 const TABLET_COUNT: u32 = 64;
 
 /// Starts `count` nodes, with a keyspace "data" of the given replication factor.
-fn start_cluster(count: usize, factor: &str, mut start: impl FnMut(&[&str]) -> Node) -> Vec<Node> {
+fn start_cluster(
+    count: usize,
+    factor: &str,
+    mut start: impl FnMut(&[&str]) -> NodeProcess,
+) -> Vec<NodeProcess> {
     let mut nodes = vec![start(&[])];
     nodes[0].cli_ok(&["keyspace", "drop", "default"]);
     let seed = nodes[0].peer_address.clone();
@@ -29,7 +33,7 @@ fn start_cluster(count: usize, factor: &str, mut start: impl FnMut(&[&str]) -> N
     nodes
 }
 
-fn status(node: &Node) -> Value {
+fn status(node: &NodeProcess) -> Value {
     serde_json::from_str(&node.cli_ok(&["status", "--json"])).unwrap()
 }
 
@@ -57,7 +61,7 @@ struct Readers {
 }
 
 impl Readers {
-    fn start(node: &Node, keys: Vec<String>, level: Level) -> Readers {
+    fn start(node: &NodeProcess, keys: Vec<String>, level: Level) -> Readers {
         let (address, should_stop) = (node.client_address.clone(), Arc::<AtomicBool>::default());
         let is_stopped = Arc::clone(&should_stop);
         let read = async move {
@@ -121,7 +125,7 @@ fn load_ratios(status: &Value) -> Option<Vec<f64>> {
 
 /// Watches the cluster for longer than the balancer takes to act. Returns each node's requests
 /// relative to the mean, or `None` if a tablet has moved.
-fn ratios_without_moves(node: &Node) -> Option<Vec<f64>> {
+fn ratios_without_moves(node: &NodeProcess) -> Option<Vec<f64>> {
     let first = status(node);
     let mut sums = request_rates(&first);
     for _ in 0..4 {
@@ -144,7 +148,7 @@ fn twice_the_mean_is_balanced_with_three_replicas() {
 }
 
 fn balance_skewed_load(node_count: usize, factor: &str) {
-    let nodes = start_cluster(node_count, factor, Node::start);
+    let nodes = start_cluster(node_count, factor, NodeProcess::start);
     // At lower levels, the client's preference among the replicas would add a skew of its own.
     let keys = skewed_keys(&status(&nodes[0]));
     let _readers = Readers::start(&nodes[0], keys.clone(), Level::All);
@@ -174,7 +178,7 @@ fn balance_skewed_load(node_count: usize, factor: &str) {
 #[test]
 #[ignore = "takes about a minute"]
 fn balancer_waits_for_the_operator_and_for_down_nodes() {
-    let mut nodes = start_cluster(4, "1", Node::start);
+    let mut nodes = start_cluster(4, "1", NodeProcess::start);
     nodes[2].cli_ok(&["node", "stop-rebalancing"]);
     assert!(nodes[0].cli_ok(&["status"]).contains("suspends balancing by load for another 59 min"));
     let mut keys = skewed_keys(&status(&nodes[0]));
@@ -194,7 +198,7 @@ fn balancer_waits_for_the_operator_and_for_down_nodes() {
 
 #[test]
 fn status_names_the_hot_key_and_its_tablet() {
-    let nodes = start_cluster(1, "1", Node::start);
+    let nodes = start_cluster(1, "1", NodeProcess::start);
     let hot_key = format!("hot\x1b[2J{}", "x".repeat(100));
     let tablet = Tablets::new(TABLET_COUNT).unwrap().of(Token::of(hot_key.as_bytes())).0;
     // These reads take the direct path.
@@ -221,7 +225,7 @@ fn token_for_one_keyspace_cannot_see_hot_keys() {
     let path = directory.path().join("tokens.toml");
     std::fs::write(&path, [&output.stdout[..], b"keyspaces = [\"orders\"]\n"].concat()).unwrap();
     let message = String::from_utf8(output.stderr).unwrap();
-    let node = Node::start(&["--tokens", path.to_str().unwrap()]);
+    let node = NodeProcess::start(&["--tokens", path.to_str().unwrap()]);
     let error = node.cli_err(&["status", "--token", message.trim().rsplit(' ').next().unwrap()]);
     assert!(error.contains("lacks the required permission"), "{error}");
 }
@@ -232,7 +236,7 @@ fn value(seed: u64) -> Vec<u8> {
     (0..1250).flat_map(|_| random.next_u64().to_le_bytes()).collect()
 }
 
-fn data_file_bytes(node: &Node) -> u64 {
+fn data_file_bytes(node: &NodeProcess) -> u64 {
     let files = std::fs::read_dir(node.data_path()).unwrap().flatten();
     let files =
         files.filter(|file| file.path().extension().is_some_and(|it| it == "sst" || it == "blob"));
@@ -244,7 +248,7 @@ fn data_file_bytes(node: &Node) -> u64 {
 fn move_observes_the_bandwidth_and_frees_the_space_of_the_source() {
     const DATA_BYTES: u64 = 2400 * 10_000;
     // The data fits in a memtable, so the writes never wait for a flush.
-    let mut nodes = start_cluster(1, "1", |_| Node::start(&["--memory", "512MiB"]));
+    let mut nodes = start_cluster(1, "1", |_| NodeProcess::start(&["--memory", "512MiB"]));
     let address = nodes[0].client_address.clone();
     block_on(async {
         let keyspace = Client::connect([&address]).await.unwrap().keyspace("data").unsynced();
@@ -259,7 +263,7 @@ fn move_observes_the_bandwidth_and_frees_the_space_of_the_source() {
     assert!(data_file_bytes(&nodes[0]) >= DATA_BYTES);
 
     let start = Instant::now();
-    let joiner = Node::start(&[
+    let joiner = NodeProcess::start(&[
         "--join",
         &nodes[0].peer_address,
         "--move-bandwidth",
@@ -301,7 +305,7 @@ impl Drop for Volume {
 fn full_node_gives_away_data_without_any_requests() {
     let mut volumes = Vec::new();
     let mut nodes = start_cluster(3, "1", |flags| {
-        let mut node = Node::new(flags);
+        let mut node = NodeProcess::new(flags);
         let mut mount = Command::new("mount");
         mount.args(["-t", "tmpfs", "-o", "size=160m", "none"]).arg(node.data_path());
         assert!(mount.status().unwrap().success());

@@ -1,6 +1,6 @@
 //! Scans with cursors and options, range deletes and batches, through the client, gRPC and the CLI.
 
-use super::node::{Node, wait_until};
+use super::node::{NodeProcess, wait_until};
 use super::three_nodes::{block_on, start_three_nodes};
 use bytes::Bytes;
 use std::io::Write;
@@ -18,7 +18,7 @@ fn put(sort: String, value: impl Into<Bytes>) -> Mutation {
     Mutation { sort: sort.into(), value: Some(value.into()), ..Mutation::default() }
 }
 
-async fn connect(node: &Node) -> Keyspace {
+async fn connect(node: &NodeProcess) -> Keyspace {
     Client::connect([&node.client_address]).await.unwrap().keyspace("default")
 }
 
@@ -47,7 +47,7 @@ fn local_keyspace_is_that_of_the_first_reachable_contact_point() {
     for node in &nodes {
         wait_until("the node has the keyspace", || node.cli(&scan).status.success());
     }
-    let entry_count = |node: &Node| node.cli_ok(&scan).lines().count();
+    let entry_count = |node: &NodeProcess| node.cli_ok(&scan).lines().count();
     let contact_points = [nodes[2].client_address.clone(), nodes[1].client_address.clone()];
     block_on(async {
         let cache = Client::connect(contact_points.clone()).await.unwrap().keyspace("cache");
@@ -138,7 +138,7 @@ fn scans_continue_through_another_node_after_theirs_is_killed() {
 
 #[test]
 fn client_pages_through_a_partition_and_deletes_ranges() {
-    let node = Node::start(&[]);
+    let node = NodeProcess::start(&[]);
     block_on(async {
         let keyspace = connect(&node).await;
         let chunk = |first: u32| {
@@ -177,7 +177,7 @@ fn client_pages_through_a_partition_and_deletes_ranges() {
 
 #[test]
 fn batch_has_an_outcome_per_write_and_can_be_repeated() {
-    let node = Node::start(&[]);
+    let node = NodeProcess::start(&[]);
     block_on(async {
         let mut client =
             KvClient::connect(format!("http://{}", node.client_address)).await.unwrap();
@@ -213,7 +213,7 @@ fn batch_has_an_outcome_per_write_and_can_be_repeated() {
 
 #[test]
 fn grouped_batch_keeps_an_outcome_per_write() {
-    let node = Node::start(&[]);
+    let node = NodeProcess::start(&[]);
     for engine in ["quorum", "local"] {
         node.cli_ok(&["keyspace", "create", engine, "--engine", engine, "--tablets", "1"]);
     }
@@ -255,7 +255,7 @@ fn grouped_batch_keeps_an_outcome_per_write() {
 }
 
 /// Runs `treering batch`, and returns its exit code, standard output and standard error.
-fn batch(node: &Node, input: &str) -> (Option<i32>, String, String) {
+fn batch(node: &NodeProcess, input: &str) -> (Option<i32>, String, String) {
     let mut command = node.program();
     command.args(["batch", "--node", &node.client_address]);
     let mut child = command
@@ -272,7 +272,7 @@ fn batch(node: &Node, input: &str) -> (Option<i32>, String, String) {
 
 #[test]
 fn commands_write_batches_scan_with_options_and_delete_ranges() {
-    let node = Node::start(&[]);
+    let node = NodeProcess::start(&[]);
     let row =
         |key: &str, sort: &str| format!(r#"{{"key":"{key}","sort":"{sort}","value":"v"}}"#) + "\n";
     let rows =

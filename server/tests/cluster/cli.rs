@@ -1,6 +1,6 @@
 //! The command-line client: input, output, exit codes and failover.
 
-use super::node::{Node, PROGRAM, free_port, run};
+use super::node::{NodeProcess, PROGRAM, free_port, run};
 use serde_json::{Value, json};
 use std::ffi::OsStr;
 use std::fs::File;
@@ -12,7 +12,7 @@ use std::process::{Command, Stdio};
 /// Text that would forge a line and clear the screen.
 const INJECTION_TEXT: &str = "a\"b\nyew = fake\x1b[2J\u{9b}";
 
-fn command(node: &Node, arguments: &[&str]) -> Command {
+fn command(node: &NodeProcess, arguments: &[&str]) -> Command {
     let mut command = node.program();
     command.args(arguments).env("TREERING_NODE", &node.client_address).stdin(Stdio::null());
     command
@@ -34,7 +34,7 @@ fn assert_printable(text: &str) {
 
 #[test]
 fn closed_pipe_does_not_change_the_exit_code() {
-    let node = Node::start(&[]);
+    let node = NodeProcess::start(&[]);
     node.cli_ok(&["put", "oak", "600 years"]);
     let backup_directory = tempfile::tempdir().unwrap();
     let backup = format!("backup {}/copy", backup_directory.path().display());
@@ -71,7 +71,7 @@ fn closed_pipe_does_not_change_the_exit_code() {
 
 #[test]
 fn node_serves_with_closed_stdout_and_stderr() {
-    let mut node = Node::new(&["--log", "info"]);
+    let mut node = NodeProcess::new(&["--log", "info"]);
     let process = node.command().stdout(closed_pipe()).stderr(closed_pipe()).spawn().unwrap();
     node.process = Some(process);
     super::node::wait_until("the node is ready", || {
@@ -83,7 +83,7 @@ fn node_serves_with_closed_stdout_and_stderr() {
 
 #[test]
 fn binary_keys_and_values_round_trip() {
-    let node = Node::start(&[]);
+    let node = NodeProcess::start(&[]);
     let bytes: Vec<u8> = (0..=255).collect();
     let mut put = command(&node, &["put", "file"]).stdin(Stdio::piped()).spawn().unwrap();
     put.stdin.take().unwrap().write_all(&bytes).unwrap();
@@ -108,7 +108,7 @@ fn binary_keys_and_values_round_trip() {
 
 #[test]
 fn user_text_is_escaped_in_all_output() {
-    let node = Node::start(&[]);
+    let node = NodeProcess::start(&[]);
     // New keyspace names must not contain control characters.
     let name = r#"a"b\c"#;
     node.cli_ok(&["keyspace", "create", name, "--tablets", "4"]);
@@ -156,7 +156,7 @@ fn token_output_is_valid_toml_for_any_name() {
 
 #[test]
 fn exit_codes_distinguish_the_failures() {
-    let node = Node::start(&[]);
+    let node = NodeProcess::start(&[]);
     let code = |arguments: &[&str]| node.cli(arguments).status.code().unwrap();
     assert_eq!(code(&["get", "oak"]), 1);
     assert_eq!(code(&["get", "--key-hex", "oak"]), 2);
@@ -168,13 +168,13 @@ fn exit_codes_distinguish_the_failures() {
     }
 
     let tokens = tempfile::NamedTempFile::new().unwrap();
-    let token_node = Node::start(&["--tokens", tokens.path().to_str().unwrap()]);
+    let token_node = NodeProcess::start(&["--tokens", tokens.path().to_str().unwrap()]);
     assert_eq!(token_node.cli(&["get", "oak"]).status.code(), Some(7));
 }
 
 #[test]
 fn levels_are_accepted_in_any_case_and_as_numbers() {
-    let node = Node::start(&[]);
+    let node = NodeProcess::start(&[]);
     for level in ["QUORUM", "LOCAL_QUORUM", "each-quorum", "One", "1"] {
         node.cli_ok(&["put", "oak", level, "--level", level]);
         assert_eq!(node.cli_ok(&["get", "oak", "--level", level]), format!("{level}\n"));
@@ -186,7 +186,7 @@ fn levels_are_accepted_in_any_case_and_as_numbers() {
 
 #[test]
 fn commands_fail_over_to_the_next_node() {
-    let node = Node::start(&[]);
+    let node = NodeProcess::start(&[]);
     let dead_address = closed_address();
     // This listener accepts connections and never responds, like a stopped process.
     let hung_listener = TcpListener::bind("127.0.0.1:0").unwrap();
@@ -210,7 +210,7 @@ fn commands_fail_over_to_the_next_node() {
 
 #[test]
 fn keyspace_list_shows_every_keyspace() {
-    let node = Node::start(&[]);
+    let node = NodeProcess::start(&[]);
     node.cli_ok(&["keyspace", "create", "birch", "--tablets", "4", "--last-writer-wins"]);
     let table = node.cli_ok(&["keyspace", "list"]);
     let rows: Vec<Vec<&str>> = table.lines().map(|row| row.split_whitespace().collect()).collect();

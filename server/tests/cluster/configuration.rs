@@ -1,6 +1,6 @@
 //! Settings, resource limits, file modes and the default log of a node.
 
-use super::node::{Node, PROGRAM, wait_until};
+use super::node::{NodeProcess, PROGRAM, wait_until};
 use std::fs::Permissions;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
@@ -16,7 +16,7 @@ fn config(file: &str, environment: &[(&str, &str)], flags: &[&str]) -> Output {
 }
 
 /// Returns the node's command, run by a shell after `setup`.
-fn command_after_shell_setup(setup: &str, node: &Node) -> Command {
+fn command_after_shell_setup(setup: &str, node: &NodeProcess) -> Command {
     let mut command = Command::new("sh");
     command.args(["-c", &format!("{setup} && exec \"$@\""), "sh", PROGRAM]);
     command.args(node.command().get_args());
@@ -84,7 +84,7 @@ fn default_memory_respects_the_cgroup_limit() {
 
 #[test]
 fn soft_limit_on_open_files_is_raised() {
-    let mut node = Node::new(&[]);
+    let mut node = NodeProcess::new(&[]);
     node.launch_with(command_after_shell_setup("ulimit -Sn 128 && ulimit -Hn 1000", &node));
     let limits = std::fs::read_to_string(format!("/proc/{}/limits", node.process_id())).unwrap();
     let line = limits.lines().find_map(|line| line.strip_prefix("Max open files")).unwrap();
@@ -93,7 +93,7 @@ fn soft_limit_on_open_files_is_raised() {
 
 #[test]
 fn new_directories_are_private_and_existing_ones_keep_their_mode() {
-    let mut node = Node::new(&[]);
+    let mut node = NodeProcess::new(&[]);
     std::fs::remove_dir(node.data_path()).unwrap();
     node.launch_with(command_after_shell_setup("umask 022", &node));
     node.cli_ok(&["checkpoint", "monday"]);
@@ -111,11 +111,11 @@ fn new_directories_are_private_and_existing_ones_keep_their_mode() {
 fn default_log_has_no_raft_errors_while_a_node_is_down() {
     let log = tempfile::NamedTempFile::new().unwrap();
     // An empty filter selects the default.
-    let mut first = Node::new(&["--log", ""]);
+    let mut first = NodeProcess::new(&["--log", ""]);
     let mut command = first.command();
     command.stderr(log.reopen().unwrap());
     first.launch_with(command);
-    let mut second = Node::start(&["--join", &first.peer_address]);
+    let mut second = NodeProcess::start(&["--join", &first.peer_address]);
     first.wait_for_rebalancing();
     second.kill();
     wait_until("the second node is down", || first.cli_ok(&["status"]).contains("DOWN"));

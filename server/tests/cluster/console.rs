@@ -1,6 +1,6 @@
 //! The web console over plain HTTP: its guards and its data. `tests/console` has the browser tests.
 
-use super::node::{Node, wait_until};
+use super::node::{NodeProcess, wait_until};
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{Read, Write};
@@ -38,7 +38,7 @@ fn send(address: &str, line: &str, headers: &[(&str, &str)], body: &[u8]) -> Res
     }
 }
 
-fn get(node: &Node, line: &str, headers: &[(&str, &str)]) -> Response {
+fn get(node: &NodeProcess, line: &str, headers: &[(&str, &str)]) -> Response {
     let mut response = send(&node.client_address, line, headers, b"");
     // On a loaded machine, a request for a snapshot can time out.
     wait_until("the console is available", || {
@@ -50,7 +50,7 @@ fn get(node: &Node, line: &str, headers: &[(&str, &str)]) -> Response {
     response
 }
 
-fn snapshot(node: &Node) -> Value {
+fn snapshot(node: &NodeProcess) -> Value {
     serde_json::from_str(&get(node, SNAPSHOT, &[]).body).unwrap()
 }
 
@@ -62,7 +62,7 @@ fn data_routes(keyspace: &Value) -> [String; 3] {
 
 #[test]
 fn banner_names_a_page_that_needs_no_other_host() {
-    let mut node = Node::new(&[]);
+    let mut node = NodeProcess::new(&[]);
     let url = format!("console  http://{}/console/\n", node.client_address);
     node.launch_in_background().expect(&url);
     for line in ["GET /", "GET /console"] {
@@ -85,7 +85,7 @@ fn banner_names_a_page_that_needs_no_other_host() {
 
 #[test]
 fn other_origins_can_neither_read_nor_frame_the_console() {
-    let node = Node::start(&[]);
+    let node = NodeProcess::start(&[]);
     let address = &node.client_address;
     let routes = data_routes(&snapshot(&node)["keyspaces"][0]);
     let own_origin = format!("http://{address}");
@@ -137,7 +137,7 @@ fn data_needs_a_token_that_can_read_all_keyspaces() {
     };
     let restricted = entry("shop", "rights = 'admin'\nkeyspaces = ['default']");
     std::fs::write(&file, entry("viewer", "rights = 'read'") + &restricted).unwrap();
-    let node = Node::start(&["--tokens", file.path().to_str().unwrap()]);
+    let node = NodeProcess::start(&["--tokens", file.path().to_str().unwrap()]);
     // With tokens, the console works under any name, such as that of a load balancer.
     let viewer = [("Authorization", "Bearer viewer"), ("Host", "balancer.test")];
     assert_eq!(get(&node, "GET /console/", &viewer[1..]).status, 200);
@@ -154,14 +154,14 @@ fn data_needs_a_token_that_can_read_all_keyspaces() {
     wait_until("the token is revoked", || get(&node, SNAPSHOT, &viewer).status == 401);
 }
 
-fn signal(node: &Node, name: &str) {
+fn signal(node: &NodeProcess, name: &str) {
     let status = Command::new("kill").args([name, &node.process_id().to_string()]).status();
     assert!(status.unwrap().success());
 }
 
 #[test]
 fn ring_is_bounded_and_bad_keys_are_rejected() {
-    let node = Node::start(&[]);
+    let node = NodeProcess::start(&[]);
     node.cli_ok(&["keyspace", "create", "wide", "--tablets", "1024"]);
     let [_, ring, locate] = data_routes(&snapshot(&node)["keyspaces"][1]);
     let ring: Value = serde_json::from_str(&get(&node, &ring, &[]).body).unwrap();
@@ -176,7 +176,7 @@ fn ring_is_bounded_and_bad_keys_are_rejected() {
 
 #[test]
 fn many_consoles_share_one_snapshot() {
-    let node = Node::start(&[]);
+    let node = NodeProcess::start(&[]);
     let start = Instant::now();
     let poll =
         || Vec::from_iter((0..20).map(|_| get(&node, SNAPSHOT, &[]).headers["etag"].clone()));
@@ -193,8 +193,8 @@ fn many_consoles_share_one_snapshot() {
 
 #[test]
 fn snapshot_covers_other_nodes_and_outlasts_a_frozen_one() {
-    let first = Node::start(&[]);
-    let others = [(); 2].map(|()| Node::start(&["--join", &first.peer_address]));
+    let first = NodeProcess::start(&[]);
+    let others = [(); 2].map(|()| NodeProcess::start(&["--join", &first.peer_address]));
     first.cli_ok(&["keyspace", "create", "single", "--replication-factor", "1", "--tablets", "8"]);
     let status = first.wait_for_rebalancing();
     first.cli_ok(&["autoscale", "dry-run", "--max", "5"]);

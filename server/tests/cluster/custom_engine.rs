@@ -1,11 +1,11 @@
 //! Runs `examples/custom_engine`, the stock server with an engine of its own.
 
-use super::node::{Node, PROGRAM, wait_until};
+use super::node::{NodeProcess, PROGRAM, wait_until};
 use super::recover::status;
 use std::path::Path;
 use std::process::Command;
 
-fn launch(node: &mut Node, program: &Path) {
+fn launch(node: &mut NodeProcess, program: &Path) {
     let mut command = Command::new(program);
     command.args(node.command().get_args());
     node.launch_with(command);
@@ -19,13 +19,13 @@ fn registered_engine_replicates_its_own_log_across_restarts() {
         eprintln!("skipped: requires the examples, which `cargo test` builds without --test");
         return;
     }
-    let mut primary = Node::new(&[]);
+    let mut primary = NodeProcess::new(&[]);
     launch(&mut primary, &program);
     primary.cli_ok(&["keyspace", "drop", "default"]);
     let error = primary.cli_err(&["keyspace", "create", "notes", "--engine", "jornal"]);
     assert!(error.contains("use one of quorum, raft, local, journal"), "{error}");
     primary.cli_ok(&["keyspace", "create", "notes", "--engine", "journal", "--tablets", "2"]);
-    let write = |node: &Node, arguments: &[&str]| {
+    let write = |node: &NodeProcess, arguments: &[&str]| {
         node.cli_ok(&[arguments, &["-k", "notes"]].concat());
     };
     write(&primary, &["put", "oak", "600"]);
@@ -36,7 +36,7 @@ fn registered_engine_replicates_its_own_log_across_restarts() {
     launch(&mut primary, &program);
     write(&primary, &["delete", "elm"]);
     write(&primary, &["put", "yew", "2000"]);
-    let mut follower = Node::new(&["--join", &primary.peer_address]);
+    let mut follower = NodeProcess::new(&["--join", &primary.peer_address]);
     launch(&mut follower, &program);
     let get = |key| follower.cli(&["get", key, "-k", "notes"]).stdout.trim_ascii().to_vec();
     wait_until("the follower has caught up", || get("yew") == b"2000");

@@ -1,26 +1,26 @@
 //! Tests the first start of a node: founding a cluster together, and waiting for seeds.
 
-use super::node::{Node, Transcript, free_port, wait_until};
+use super::node::{NodeProcess, Transcript, free_port, wait_until};
 use std::process::Command;
 
 const WAITING: &str = "waiting for the cluster: ";
 
 /// Configures `N` nodes, of which the first `founder_count` are the founders.
-fn configure<const N: usize>(founder_count: usize) -> [Node; N] {
-    let mut nodes = [(); N].map(|()| Node::new(&[]));
+fn configure<const N: usize>(founder_count: usize) -> [NodeProcess; N] {
+    let mut nodes = [(); N].map(|()| NodeProcess::new(&[]));
     let founders: Vec<_> = nodes[..founder_count].iter().map(|it| &it.peer_address[..]).collect();
     let founders = founders.join(",");
     nodes.iter_mut().for_each(|node| node.set_flags(&["--founders", &founders]));
     nodes
 }
 
-fn launch_together(nodes: &mut [Node]) {
-    let transcripts: Vec<_> = nodes.iter_mut().map(Node::launch_in_background).collect();
+fn launch_together(nodes: &mut [NodeProcess]) {
+    let transcripts: Vec<_> = nodes.iter_mut().map(NodeProcess::launch_in_background).collect();
     transcripts.iter().for_each(Transcript::expect_serving);
 }
 
 /// Waits until every node lists exactly the members `ids`.
-fn expect_members(nodes: &[Node], ids: &[u64]) {
+fn expect_members(nodes: &[NodeProcess], ids: &[u64]) {
     for node in nodes {
         wait_until("the node lists all members", || {
             let status: serde_json::Value =
@@ -30,7 +30,7 @@ fn expect_members(nodes: &[Node], ids: &[u64]) {
     }
 }
 
-fn start_three_voters_with_a_key() -> [Node; 3] {
+fn start_three_voters_with_a_key() -> [NodeProcess; 3] {
     let mut nodes = configure::<3>(3);
     launch_together(&mut nodes);
     expect_members(&nodes, &[1, 2, 3]);
@@ -66,14 +66,14 @@ fn founders_with_different_lists_create_no_cluster() {
     let mut nodes = configure::<2>(2);
     let reversed = format!("{},{}", nodes[1].peer_address, nodes[0].peer_address);
     nodes[1].set_flags(&["--founders", &reversed]);
-    let transcripts = nodes.each_mut().map(Node::launch_in_background);
+    let transcripts = nodes.each_mut().map(NodeProcess::launch_in_background);
     transcripts.iter().for_each(|transcript| transcript.expect("use the same list"));
 }
 
 #[test]
 fn first_founder_that_lost_its_disk_waits_and_is_replaced_on_confirmation() {
     let mut nodes = start_three_voters_with_a_key();
-    nodes.iter_mut().for_each(Node::kill);
+    nodes.iter_mut().for_each(NodeProcess::kill);
     nodes[0].wipe();
 
     let transcript = nodes[0].launch_in_background();
@@ -97,8 +97,8 @@ fn founders_that_lost_a_majority_of_disks_join_after_a_recovery() {
     let status = nodes[2].wait_for_rebalancing();
     let mut members = status["nodes"].as_array().unwrap().iter();
     let second = members.find(|node| node["peer_address"] == nodes[1].peer_address).unwrap();
-    nodes[..2].iter_mut().for_each(Node::kill);
-    nodes[..2].iter_mut().for_each(Node::wipe);
+    nodes[..2].iter_mut().for_each(NodeProcess::kill);
+    nodes[..2].iter_mut().for_each(NodeProcess::wipe);
     let transcripts = [0, 1].map(|index| nodes[index].launch_in_background());
     transcripts[0].expect("no metadata leader is reachable");
     let dead = format!("1,{}", second["id"]);
@@ -114,12 +114,12 @@ fn founders_that_lost_a_majority_of_disks_join_after_a_recovery() {
 fn founder_that_has_asked_to_join_prevents_a_new_cluster() {
     let mut nodes = configure::<2>(2);
     // This join is rejected, but a node cannot know that after a crash.
-    let member = Node::start(&[]);
+    let member = NodeProcess::start(&[]);
     let flags = nodes[1].flags.clone();
     nodes[1].set_flags(&["--join", &member.peer_address, "--rack", "\t"]);
     nodes[1].launch_expecting_failure();
     nodes[1].flags = flags;
-    let [first, _] = nodes.each_mut().map(Node::launch_in_background);
+    let [first, _] = nodes.each_mut().map(NodeProcess::launch_in_background);
     first.expect("has begun to join an existing cluster");
 }
 
@@ -141,7 +141,7 @@ fn only_founder_finds_a_later_node_behind_a_name_with_several_addresses() {
         return;
     }
     let port = free_port();
-    let [mut founder, mut later] = [(); 2].map(|()| Node::new(&[]));
+    let [mut founder, mut later] = [(); 2].map(|()| NodeProcess::new(&[]));
     founder.peer_address = format!("127.0.0.1:{port}");
     later.peer_address = format!("127.0.0.2:{port}");
     later.set_flags(&["--advertise", "127.0.0.2"]);
@@ -162,8 +162,8 @@ fn only_founder_finds_a_later_node_behind_a_name_with_several_addresses() {
 
 #[test]
 fn joiner_waits_for_its_seed() {
-    let mut seed = Node::new(&[]);
-    let mut joiner = Node::new(&["--join", &seed.peer_address]);
+    let mut seed = NodeProcess::new(&[]);
+    let mut joiner = NodeProcess::new(&["--join", &seed.peer_address]);
     let transcript = joiner.launch_in_background();
     transcript.expect(&format!("{WAITING}{}: Connection refused", seed.peer_address));
     seed.launch();
@@ -172,11 +172,11 @@ fn joiner_waits_for_its_seed() {
 
 #[test]
 fn joiner_exits_when_waiting_cannot_help() {
-    let seed = Node::start(&[]);
-    let error = Node::new(&["--join", &seed.client_address]).launch_expecting_failure();
+    let seed = NodeProcess::start(&[]);
+    let error = NodeProcess::new(&["--join", &seed.client_address]).launch_expecting_failure();
     assert!(error.contains("this is a client port"), "{error}");
 
-    let mut second = Node::start(&["--join", &seed.peer_address]);
+    let mut second = NodeProcess::start(&["--join", &seed.peer_address]);
     second.kill();
     second.wipe();
     let error = second.launch_expecting_failure();

@@ -1,6 +1,6 @@
 //! Nodes whose disks are full, on small tmpfs mounts. Skipped where mounting is not allowed.
 
-use super::node::{Node, wait_until};
+use super::node::{NodeProcess, wait_until};
 use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -47,21 +47,21 @@ impl Drop for Volume {
 
 /// Starts a node on its own volume, and returns (volume, node). The volume comes first in the
 /// tuple, so it is dropped first.
-fn start_on_volume(flags: &[&str]) -> Option<(Volume, Node)> {
-    let mut node = Node::new(flags);
+fn start_on_volume(flags: &[&str]) -> Option<(Volume, NodeProcess)> {
+    let mut node = NodeProcess::new(flags);
     let volume = Volume::mount(node.data_path())?;
     node.launch();
     Some((volume, node))
 }
 
-fn restart_with_full_disk((volume, node): &mut (Volume, Node)) {
+fn restart_with_full_disk((volume, node): &mut (Volume, NodeProcess)) {
     node.kill();
     volume.fill();
     node.launch();
 }
 
 /// Sends one put, without retries. On failure, returns the error's reason and message.
-fn put_once(node: &Node, keyspace: &str, key: &str) -> Result<(), (String, String)> {
+fn put_once(node: &NodeProcess, keyspace: &str, key: &str) -> Result<(), (String, String)> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     runtime.block_on(async {
         let mut client =
@@ -77,7 +77,7 @@ fn put_once(node: &Node, keyspace: &str, key: &str) -> Result<(), (String, Strin
 
 /// Writes until a put fails with NO_SPACE. The first few failed puts, which run into the full disk,
 /// may have an unknown outcome instead, but must still name the cause.
-fn assert_reports_no_space(node: &Node, keyspace: &str) {
+fn assert_reports_no_space(node: &NodeProcess, keyspace: &str) {
     let mut unknown_count = 0;
     wait_until("a write fails with NO_SPACE", || {
         let Err((reason, message)) = put_once(node, keyspace, "big") else { return false };
@@ -125,7 +125,7 @@ fn full_replicas_fail_writes_with_no_space_and_can_be_drained() {
     let Some(mut first) = start_on_volume(&[]) else { return };
     let seed = first.1.peer_address.clone();
     let Some(mut second) = start_on_volume(&["--join", &seed]) else { return };
-    let third = Node::start(&["--join", &seed]);
+    let third = NodeProcess::start(&["--join", &seed]);
     third.wait_for_rebalancing();
     let keys: Vec<String> = (0..10).map(|number| format!("tree{number}")).collect();
     keys.iter().for_each(|key| drop(third.cli_ok(&["put", key, "600", "--level", "all"])));
@@ -146,7 +146,7 @@ fn full_replicas_fail_writes_with_no_space_and_can_be_drained() {
     // A full leader stalls on the first change that it cannot log, and another node takes over.
     let set_weight = ["node", "weigh", "3", "101"];
     wait_until("the metadata group accepts changes", || third.cli(&set_weight).status.success());
-    let fourth = Node::start(&["--join", &third.peer_address]);
+    let fourth = NodeProcess::start(&["--join", &third.peer_address]);
     wait_until("the drain is accepted", || third.cli(&["node", "drain", "1"]).status.success());
     third.wait_for_rebalancing();
     third.cli_ok(&["node", "remove", "1"]);

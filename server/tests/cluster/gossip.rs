@@ -2,11 +2,11 @@
 //! nodes share a network namespace, whose counters then show all of their traffic. Requires root.
 
 use super::network::Network;
-use super::node::{Node, wait_until};
+use super::node::{NodeProcess, wait_until};
 use std::time::{Duration, Instant};
 
 /// Returns the IP packets and bytes per second that each node sends, on average.
-fn idle_traffic(nodes: &[Node]) -> [u64; 2] {
+fn idle_traffic(nodes: &[NodeProcess]) -> [u64; 2] {
     let read = || {
         let path = format!("/proc/{}/net/dev", nodes[0].process_id());
         let table = std::fs::read_to_string(path).unwrap();
@@ -23,7 +23,7 @@ fn idle_traffic(nodes: &[Node]) -> [u64; 2] {
     [0, 1].map(|index| ((after[index] - before[index]) as f64 / node_seconds) as u64)
 }
 
-fn status(node: &Node) -> serde_json::Value {
+fn status(node: &NodeProcess) -> serde_json::Value {
     serde_json::from_str(&node.cli_ok(&["status", "--json"])).unwrap()
 }
 
@@ -31,12 +31,12 @@ fn status(node: &Node) -> serde_json::Value {
 #[ignore = "runs 45 nodes for several minutes"]
 fn idle_traffic_does_not_grow_from_10_to_45_nodes() {
     let Some(network) = Network::new(1) else { return };
-    let mut nodes: Vec<Node> = Vec::new();
+    let mut nodes: Vec<NodeProcess> = Vec::new();
     let mut baseline = None;
     for node_count in [10, 45] {
         while nodes.len() < node_count {
             let seed = nodes.first().map(|first| first.peer_address.clone()).unwrap_or_default();
-            let mut node = Node::new(&["--join", &seed]);
+            let mut node = NodeProcess::new(&["--join", &seed]);
             node.namespace = Some(network.machine(0).namespace.clone());
             node.launch();
             nodes.push(node);

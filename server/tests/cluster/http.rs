@@ -35,7 +35,7 @@ pub(crate) fn get(address: &str, path: &str) -> (u16, String) {
 
 #[test]
 fn grpc_routes_reject_other_content_types() {
-    let node = Node::start(&[]);
+    let node = NodeProcess::start(&[]);
     node.cli_ok(&["keyspace", "create", "forest", "--tablets", "4"]);
     let drop_forest = b"\0\0\0\0\x08\x0a\x06forest";
     let routes = [
@@ -73,7 +73,7 @@ fn grpc_routes_reject_other_content_types() {
 
 #[tokio::test]
 async fn unknown_paths_are_not_found_or_unimplemented() {
-    let node = Node::start(&[]);
+    let node = NodeProcess::start(&[]);
     for address in [&node.client_address, &node.peer_address] {
         for path in ["/", "/health", "/metrics/x", "/other.Service/Method"] {
             assert_eq!(get(address, path).0, 404, "{path}");
@@ -94,7 +94,7 @@ async fn unknown_paths_are_not_found_or_unimplemented() {
 #[test]
 fn health_endpoints_need_no_token() {
     let tokens = tempfile::NamedTempFile::new().unwrap();
-    let node = Node::start(&["--tokens", tokens.path().to_str().unwrap()]);
+    let node = NodeProcess::start(&["--tokens", tokens.path().to_str().unwrap()]);
     assert_eq!(get(&node.client_address, "/healthz"), (200, "ok\n".to_owned()));
     assert_eq!(get(&node.client_address, "/readyz"), (200, "ready\n".to_owned()));
     assert_eq!(get(&node.client_address, "/metrics").0, 401);
@@ -114,7 +114,7 @@ fn promtool(page: &str) -> Option<String> {
 #[test]
 fn metrics_are_valid_for_any_keyspace_name() {
     const DEPRECATED: &str = "treering_replication_oldest_tablet_not_verified_ms";
-    let node = Node::start(&[]);
+    let node = NodeProcess::start(&[]);
     let name = "a\"b\\c";
     node.cli_ok(&["keyspace", "create", name, "--tablets", "4"]);
     node.cli_ok(&["put", "oak", "600 years", "-k", name]);

@@ -1,6 +1,6 @@
 //! `treering export` and `treering import`.
 
-use super::node::{Node, wait_until};
+use super::node::{NodeProcess, wait_until};
 use super::three_nodes::{block_on, start_three_nodes};
 use bytes::Bytes;
 use serde_json::Value;
@@ -11,11 +11,11 @@ use treering_server::client::{Client, Mutation};
 /// The key, sort key, values and expiry times of an entry.
 type Contents = (Bytes, Bytes, Vec<(Bytes, u64)>);
 
-fn create_keyspace(node: &Node, name: &str) {
+fn create_keyspace(node: &NodeProcess, name: &str) {
     node.cli_ok(&["keyspace", "create", name, "--tablets", "2"]);
 }
 
-fn contents(node: &Node, keyspace: &str) -> Vec<Contents> {
+fn contents(node: &NodeProcess, keyspace: &str) -> Vec<Contents> {
     let entries = block_on(async {
         let client = Client::connect([&node.client_address]).await.unwrap();
         client.keyspace(keyspace).scan("", "", 0).await.unwrap()
@@ -28,7 +28,7 @@ fn contents(node: &Node, keyspace: &str) -> Vec<Contents> {
 }
 
 /// Starts a command with pipes for all standard streams.
-fn spawn(node: &Node, arguments: &str) -> Child {
+fn spawn(node: &NodeProcess, arguments: &str) -> Child {
     let mut command = node.program();
     command.args(arguments.split(' ')).args(["--node", &node.client_address]);
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap()
@@ -48,7 +48,7 @@ fn finish(child: Child, code: i32) -> (String, String) {
 }
 
 #[track_caller]
-fn import(node: &Node, flags: &str, input: &str, code: i32) -> (Value, String) {
+fn import(node: &NodeProcess, flags: &str, input: &str, code: i32) -> (Value, String) {
     let mut child = spawn(node, &format!("import --json --format csv {flags}"));
     feed(&mut child, input);
     let (stdout, stderr) = finish(child, code);
@@ -57,7 +57,7 @@ fn import(node: &Node, flags: &str, input: &str, code: i32) -> (Value, String) {
 
 #[test]
 fn entries_survive_a_round_trip_in_both_formats() {
-    let node = Node::start(&[]);
+    let node = NodeProcess::start(&[]);
     create_keyspace(&node, "source");
     block_on(async {
         let keyspace = Client::connect([&node.client_address]).await.unwrap().keyspace("source");
@@ -102,7 +102,7 @@ fn entries_survive_a_round_trip_in_both_formats() {
 
 #[test]
 fn failed_import_reports_what_was_written_and_can_continue() {
-    let mut node = Node::start(&[]);
+    let mut node = NodeProcess::start(&[]);
     create_keyspace(&node, "trees");
     let input = "key,value,ttl\noak,1,\nyew,2,3600\nash,3,soon\nelm,4,\n";
     let (_, error) = import(&node, "-k trees --dry-run", input, 4);
@@ -138,7 +138,7 @@ fn failed_import_reports_what_was_written_and_can_continue() {
 
 #[test]
 fn presorted_import_keeps_the_last_row_and_reports_its_failures() {
-    let node = Node::start(&[]);
+    let node = NodeProcess::start(&[]);
     create_keyspace(&node, "trees");
     let input = "key,value,ttl\noak,1,\nyew,2,3600\nash,3,soon\n";
     let (summary, error) = import(&node, "-k trees --presort", input, 4);

@@ -1,7 +1,7 @@
 //! Values of 10 KB, which are stored in blob files: overwrites, space, corruption and backups.
 
 use super::http::get;
-use super::node::{Node, wait_until};
+use super::node::{NodeProcess, wait_until};
 use super::three_nodes::block_on;
 use futures_util::{StreamExt, stream};
 use std::os::unix::fs::FileExt;
@@ -21,11 +21,11 @@ fn value(round: u64, number: u64) -> Vec<u8> {
 }
 
 /// Starts nodes that each have a replica of the keyspace `data`.
-fn start(count: usize) -> Vec<Node> {
-    let mut nodes = vec![Node::start(&[])];
+fn start(count: usize) -> Vec<NodeProcess> {
+    let mut nodes = vec![NodeProcess::start(&[])];
     nodes[0].cli_ok(&["keyspace", "drop", "default"]);
     let seed = nodes[0].peer_address.clone();
-    nodes.extend((1..count).map(|_| Node::start(&["--join", &seed])));
+    nodes.extend((1..count).map(|_| NodeProcess::start(&["--join", &seed])));
     let factor = count.to_string();
     let create = ["keyspace", "create", "data", "--tablets", "4", "--replication-factor", &factor];
     nodes[count - 1].cli_ok(&create);
@@ -35,7 +35,7 @@ fn start(count: usize) -> Vec<Node> {
     nodes
 }
 
-fn for_each_key(node: &Node, level: Level, work: impl AsyncFn(&Keyspace, u64)) {
+fn for_each_key(node: &NodeProcess, level: Level, work: impl AsyncFn(&Keyspace, u64)) {
     block_on(async {
         let mut options = Options::default();
         options.timeout = Duration::from_secs(50);
@@ -45,13 +45,13 @@ fn for_each_key(node: &Node, level: Level, work: impl AsyncFn(&Keyspace, u64)) {
     });
 }
 
-fn write_round(node: &Node, level: Level, round: u64) {
+fn write_round(node: &NodeProcess, level: Level, round: u64) {
     for_each_key(node, level, async |keyspace, number| {
         keyspace.put(number.to_string(), value(round, number)).await.unwrap();
     });
 }
 
-fn assert_round(node: &Node, level: Level, round: u64) {
+fn assert_round(node: &NodeProcess, level: Level, round: u64) {
     for_each_key(node, level, async |keyspace, number| {
         let entry = keyspace.get(number.to_string()).await.unwrap();
         assert!(entry.value() == Some(&value(round, number)[..]), "wrong value of key {number}");
@@ -59,13 +59,13 @@ fn assert_round(node: &Node, level: Level, round: u64) {
 }
 
 /// Restarts the node, which flushes its memtables and empties its cache.
-fn restart(node: &mut Node) {
+fn restart(node: &mut NodeProcess) {
     node.kill();
     node.launch();
 }
 
 /// Returns the sum of the samples of a metric.
-fn metric(node: &Node, name: &str) -> u64 {
+fn metric(node: &NodeProcess, name: &str) -> u64 {
     let (_, text) = get(&node.client_address, "/metrics");
     let samples = text.lines().filter(|line| line.starts_with(&format!("treering_{name}")));
     let values = samples.map(|line| line.rsplit(' ').next().unwrap().parse::<u64>().unwrap());
@@ -77,7 +77,7 @@ fn files(directory: &Path, extension: &str) -> Vec<PathBuf> {
     paths.filter(|path| path.extension().is_some_and(|it| it == extension)).collect()
 }
 
-fn file_bytes(node: &Node, extension: &str) -> u64 {
+fn file_bytes(node: &NodeProcess, extension: &str) -> u64 {
     // A compaction may delete a file meanwhile.
     files(node.data_path(), extension).iter().filter_map(|it| Some(it.metadata().ok()?.len())).sum()
 }
@@ -167,7 +167,7 @@ fn corrupt_blob_value_is_repaired_from_the_other_replicas() {
 
 #[test]
 fn node_backup_with_blob_files_is_verified_and_restored() {
-    let (source, mut target) = (start(1).remove(0), Node::start(&[]));
+    let (source, mut target) = (start(1).remove(0), NodeProcess::start(&[]));
     write_round(&source, Level::All, 1);
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("backup");

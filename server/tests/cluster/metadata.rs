@@ -4,7 +4,7 @@
 
 mod delay;
 
-use super::node::{Node, wait_until};
+use super::node::{NodeProcess, wait_until};
 use delay::Proxy;
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -32,7 +32,7 @@ struct DirectClient {
 }
 
 impl DirectClient {
-    fn connect(node: &Node) -> DirectClient {
+    fn connect(node: &NodeProcess) -> DirectClient {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         let endpoint = Endpoint::from_shared(format!("http://{}", node.client_address)).unwrap();
         let channel = runtime.block_on(async { endpoint.connect_lazy() });
@@ -94,23 +94,23 @@ fn eventually(description: &str, mut condition: impl FnMut() -> bool) {
 }
 
 /// Starts the process without waiting until it serves.
-fn spawn(node: &mut Node) {
+fn spawn(node: &mut NodeProcess) {
     node.process = Some(node.command().stdout(Stdio::null()).spawn().unwrap());
 }
 
 /// Starts a cluster without keyspaces, so that no tablets move, and waits for its voters.
-fn empty_cluster<const COUNT: usize>() -> [Node; COUNT] {
-    let first = Node::start(&[]);
+fn empty_cluster<const COUNT: usize>() -> [NodeProcess; COUNT] {
+    let first = NodeProcess::start(&[]);
     let client = DirectClient::connect(&first);
     client.drop_keyspace("default");
     let (seed, mut first) = (first.peer_address.clone(), Some(first));
-    let nodes =
-        [(); COUNT].map(|()| first.take().unwrap_or_else(|| Node::start(&["--join", &seed])));
+    let nodes = [(); COUNT]
+        .map(|()| first.take().unwrap_or_else(|| NodeProcess::start(&["--join", &seed])));
     eventually("all nodes are voters", || client.voters().len() == COUNT);
     nodes
 }
 
-fn written_bytes(node: &Node) -> u64 {
+fn written_bytes(node: &NodeProcess) -> u64 {
     let mut stream = TcpStream::connect(&node.client_address).unwrap();
     stream.write_all(b"GET /metrics HTTP/1.1\r\nhost: node\r\nconnection: close\r\n\r\n").unwrap();
     let mut page = String::new();
@@ -121,7 +121,7 @@ fn written_bytes(node: &Node) -> u64 {
 }
 
 /// Stops the node and returns the indexes of the entries in its metadata log.
-fn log_indexes(node: &mut Node) -> Vec<u64> {
+fn log_indexes(node: &mut NodeProcess) -> Vec<u64> {
     assert!(node.stop());
     let db = Db::open(node.data_path(), Options::default()).unwrap();
     let entries = db.keyspace("meta").unwrap().prefix(b"log/", &ScanOptions::default());
@@ -149,7 +149,7 @@ fn removing_a_voter_while_two_are_dead_keeps_a_leader() {
 
 #[test]
 fn invalid_names_are_rejected_before_the_commit() {
-    let mut misnamed = Node::new(&["--cluster", "a\nb"]);
+    let mut misnamed = NodeProcess::new(&["--cluster", "a\nb"]);
     assert!(misnamed.launch_expecting_failure().contains("control character"));
     misnamed.set_flags(&[]);
     misnamed.launch();
@@ -161,14 +161,14 @@ fn invalid_names_are_rejected_before_the_commit() {
     assert!(
         node.cli_err(&["node", "place", "1", "--rack", &long_name]).contains("the limit is 128")
     );
-    let joining = Node::new(&["--join", &node.peer_address, "--datacenter", "a\tb"]);
+    let joining = NodeProcess::new(&["--join", &node.peer_address, "--datacenter", "a\tb"]);
     assert!(joining.launch_expecting_failure().contains("control character"));
     assert_eq!(DirectClient::connect(&node).status(false).nodes.len(), 1);
 }
 
 #[test]
 fn distant_node_installs_the_largest_state() {
-    let mut near = Node::new(&["--advertise", delay::HOST, "--memory", "256MiB"]);
+    let mut near = NodeProcess::new(&["--advertise", delay::HOST, "--memory", "256MiB"]);
     let _near_link = Proxy::start(&near.peer_address, ROUND_TRIP);
     near.launch();
     let client = DirectClient::connect(&near);
@@ -195,7 +195,7 @@ fn distant_node_installs_the_largest_state() {
     let name = names[results.iter().position(Result::is_ok).unwrap()];
 
     let seed = near.peer_address.replace("127.0.0.1", delay::HOST);
-    let mut far = Node::new(&[
+    let mut far = NodeProcess::new(&[
         "--advertise",
         delay::HOST,
         "--memory",
@@ -217,7 +217,7 @@ fn distant_node_installs_the_largest_state() {
 #[test]
 fn distant_nodes_replicate_the_log_and_elect_a_leader() {
     let start = |flags: &[&str]| {
-        let mut node = Node::new(&[flags, &["--advertise", delay::HOST]].concat());
+        let mut node = NodeProcess::new(&[flags, &["--advertise", delay::HOST]].concat());
         let link = Proxy::start(&node.peer_address, ROUND_TRIP);
         spawn(&mut node);
         (node, link)
@@ -256,7 +256,7 @@ fn rebalancing_cost_is_proportional_to_the_moves() {
         client.create_keyspace(&format!("k{number}"), 32).unwrap();
     }
     let initial_bytes = written_bytes(&first);
-    let _fourth = Node::start(&["--join", &first.peer_address]);
+    let _fourth = NodeProcess::start(&["--join", &first.peer_address]);
     let status = first.wait_for_rebalancing();
     assert_eq!(status["nodes"].as_array().unwrap().len(), 4);
 
@@ -308,7 +308,7 @@ fn restarted_node_never_serves_a_dropped_keyspace() {
 
 #[test]
 fn keyspace_changes_are_visible_on_every_node_when_they_return() {
-    let nodes: [Node; 3] = empty_cluster();
+    let nodes: [NodeProcess; 3] = empty_cluster();
     let clients = nodes.each_ref().map(DirectClient::connect);
     for round in 0..30 {
         let (creator, reader) = (&clients[round % 3], &clients[(round + 1 + round / 3) % 3]);

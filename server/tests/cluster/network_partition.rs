@@ -1,11 +1,11 @@
 //! Tests a network partition. Each node runs in its own network namespace, which requires root.
 
 use super::network::Network;
-use super::node::{Node, wait_until};
+use super::node::{NodeProcess, wait_until};
 
 /// Reads `key` at `QUORUM`, and returns its sorted siblings (concurrent values) and its causal
 /// context.
-fn values(node: &Node, key: &str) -> (Vec<String>, String) {
+fn values(node: &NodeProcess, key: &str) -> (Vec<String>, String) {
     let response: serde_json::Value =
         serde_json::from_str(&node.cli_ok(&["get", key, "--json", "--level", "quorum"])).unwrap();
     let values = response["values"].as_array().unwrap().iter();
@@ -18,10 +18,10 @@ fn values(node: &Node, key: &str) -> (Vec<String>, String) {
 #[test]
 fn writes_on_both_sides_of_a_partition_are_kept() {
     let Some(network) = Network::new(3) else { return };
-    let first = Node::start_on(network.machine(0), &[]);
+    let first = NodeProcess::start_on(network.machine(0), &[]);
     let seed = first.peer_address.clone();
     let [second, third] =
-        [1, 2].map(|index| Node::start_on(network.machine(index), &["--join", &seed]));
+        [1, 2].map(|index| NodeProcess::start_on(network.machine(index), &["--join", &seed]));
     third.wait_for_rebalancing();
     first.cli_ok(&["put", "ash", "here"]);
     first.cli_ok(&["put", "elm", "here", "--level", "all"]);

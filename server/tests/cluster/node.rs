@@ -27,7 +27,7 @@ pub(crate) fn free_port() -> u16 {
 
 /// A node's configuration and data directory, and its process if it is running. The process is
 /// killed on drop.
-pub(crate) struct Node {
+pub(crate) struct NodeProcess {
     pub(crate) directory: TempDir,
     pub(crate) client_address: String,
     pub(crate) peer_address: String,
@@ -44,10 +44,10 @@ pub(crate) fn run(arguments: &[&str]) -> Output {
     Command::new(PROGRAM).args(arguments).stdin(Stdio::null()).output().unwrap()
 }
 
-impl Node {
+impl NodeProcess {
     /// Configures a node without starting it.
-    pub(crate) fn new(flags: &[&str]) -> Node {
-        let mut node = Node {
+    pub(crate) fn new(flags: &[&str]) -> NodeProcess {
+        let mut node = NodeProcess {
             directory: tempfile::tempdir().unwrap(),
             client_address: String::new(),
             peer_address: String::new(),
@@ -62,15 +62,15 @@ impl Node {
     }
 
     /// Starts a node and waits until it serves.
-    pub(crate) fn start(flags: &[&str]) -> Node {
-        let mut node = Node::new(flags);
+    pub(crate) fn start(flags: &[&str]) -> NodeProcess {
+        let mut node = NodeProcess::new(flags);
         node.launch();
         node
     }
 
     /// Starts a node in its own network namespace.
-    pub(crate) fn start_on(machine: &Machine, flags: &[&str]) -> Node {
-        let mut node = Node::new(&[flags, &["--insecure"]].concat());
+    pub(crate) fn start_on(machine: &Machine, flags: &[&str]) -> NodeProcess {
+        let mut node = NodeProcess::new(&[flags, &["--insecure"]].concat());
         [node.client_address, node.peer_address] =
             [4200, 4201].map(|port| format!("{}:{port}", machine.address));
         node.namespace = Some(machine.namespace.clone());
@@ -126,7 +126,7 @@ impl Node {
         self.launch_with(self.command());
     }
 
-    /// Like [`Node::launch`], with a customised [`Node::command`].
+    /// Like [`NodeProcess::launch`], with a customised [`NodeProcess::command`].
     pub(crate) fn launch_with(&mut self, command: Command) {
         let first_line = self.spawn(command);
         assert!(first_line.starts_with("treering node"), "the node did not start: {first_line:?}");
@@ -152,7 +152,7 @@ impl Node {
         self.launch_in_background_with(self.command())
     }
 
-    /// Like [`Node::launch_in_background`], with a customised [`Node::command`].
+    /// Like [`NodeProcess::launch_in_background`], with a customised [`NodeProcess::command`].
     pub(crate) fn launch_in_background_with(&mut self, mut command: Command) -> Transcript {
         assert!(self.process.is_none());
         let file = NamedTempFile::new().unwrap();
@@ -161,7 +161,7 @@ impl Node {
         Transcript(file)
     }
 
-    /// Like [`Node::launch`], and keeps stderr for [`Node::wait_for_failure`].
+    /// Like [`NodeProcess::launch`], and keeps stderr for [`NodeProcess::wait_for_failure`].
     pub(crate) fn launch_capturing_errors(&mut self) {
         let mut command = self.command();
         command.stderr(Stdio::piped());
@@ -244,7 +244,7 @@ impl Node {
     }
 }
 
-impl Drop for Node {
+impl Drop for NodeProcess {
     fn drop(&mut self) {
         self.kill();
     }

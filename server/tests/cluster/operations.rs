@@ -43,15 +43,15 @@ fn wait_for_text(expected: &str, mut text: impl FnMut() -> String) -> String {
 }
 
 #[track_caller]
-fn wait_for_status(node: &Node, expected: &str) -> String {
+fn wait_for_status(node: &NodeProcess, expected: &str) -> String {
     wait_for_text(expected, || node.cli_ok(&["status"]))
 }
 
-fn status_json(node: &Node) -> Value {
+fn status_json(node: &NodeProcess) -> Value {
     serde_json::from_str(&node.cli_ok(&["status", "--json"])).unwrap()
 }
 
-fn metric(node: &Node, name: &str) -> f64 {
+fn metric(node: &NodeProcess, name: &str) -> f64 {
     let mut stream = TcpStream::connect(&node.client_address).unwrap();
     stream.write_all(b"GET /metrics HTTP/1.1\r\nHost: node\r\nConnection: close\r\n\r\n").unwrap();
     let mut page = String::new();
@@ -68,7 +68,7 @@ struct Log {
 
 impl Log {
     /// Starts `node` with its log in a file.
-    fn start(node: &mut Node) -> Log {
+    fn start(node: &mut NodeProcess) -> Log {
         if !node.flags.iter().any(|flag| flag == "--log") {
             node.flags.extend(["--log", "info,openraft=off"].map(str::to_owned));
         }
@@ -100,8 +100,8 @@ impl Log {
 
 /// Starts a node without the default keyspace, whose 256 tablets (partitions) would make
 /// rebalancing slow.
-fn start_first_node() -> (Node, Log) {
-    let mut node = Node::new(&[]);
+fn start_first_node() -> (NodeProcess, Log) {
+    let mut node = NodeProcess::new(&[]);
     let log = Log::start(&mut node);
     node.cli_ok(&["keyspace", "drop", "default"]);
     (node, log)
@@ -115,10 +115,10 @@ fn log_has_one_line_for_each_change_of_the_cluster() {
     log.expect(&["keyspace \"forest\" was created (replication factor: 1, tablets: 8)"]);
     let join = ["--join", &first.peer_address];
 
-    let _second = Node::start(&[&join[..], &["--rack", r"a\b"]].concat());
+    let _second = NodeProcess::start(&[&join[..], &["--rack", r"a\b"]].concat());
     log.expect(&["node 2 joined at", r"/a\\b", "(tablets to move: 4)", "rebalancing finished"]);
     assert_eq!(log.count("rebalancing"), 2, "{}", log.text());
-    let mut third = Node::start(&join);
+    let mut third = NodeProcess::start(&join);
     log.expect(&["node 3 joined at", "metadata voters: 1, 2, 3"]);
     first.wait_for_rebalancing();
     let status = wait_for_status(&first, "3 nodes, all up");
@@ -129,7 +129,7 @@ fn log_has_one_line_for_each_change_of_the_cluster() {
     third.launch();
     log.expect(&["node 3 is up"]);
     third.kill();
-    let _fourth = Node::start(&[&join[..], &["--replace", "3"]].concat());
+    let _fourth = NodeProcess::start(&[&join[..], &["--replace", "3"]].concat());
     log.expect(&["node 4 replaced node 3 at", "metadata voters: 1, 2, 4"]);
     first.wait_for_rebalancing();
 
@@ -146,9 +146,9 @@ fn log_has_one_line_for_each_change_of_the_cluster() {
 #[test]
 fn change_and_loss_of_the_leader_are_logged_and_shown() {
     let (mut first, _) = start_first_node();
-    let mut second = Node::new(&["--join", &first.peer_address]);
+    let mut second = NodeProcess::new(&["--join", &first.peer_address]);
     let mut log = Log::start(&mut second);
-    let mut third = Node::start(&["--join", &first.peer_address]);
+    let mut third = NodeProcess::start(&["--join", &first.peer_address]);
     log.expect(&["metadata voters: 1, 2, 3"]);
     wait_for_status(&third, "voters: 1, 2, 3");
     assert_eq!(
@@ -192,7 +192,7 @@ impl Drop for Tmpfs {
 
 #[test]
 fn full_disk_and_recovery_are_logged_and_shown() {
-    let mut node = Node::new(&[]);
+    let mut node = NodeProcess::new(&[]);
     let Some(_tmpfs) = Tmpfs::mount(node.data_path()) else {
         return println!("skipped: mounting a tmpfs requires root");
     };
@@ -228,7 +228,7 @@ fn now_ms() -> u64 {
 
 /// Reads a key through `node` alone, without the routing of the client library.
 /// Returns the expiry of its value, or `None` if it has no value.
-fn expiry_ms(node: &Node, key: &'static str, level: Level) -> Option<u64> {
+fn expiry_ms(node: &NodeProcess, key: &'static str, level: Level) -> Option<u64> {
     let options = ReadOptions { level: level.into(), ..Default::default() };
     let (keyspace, options) = ("ttl".to_owned(), Some(options));
     let get = GetRequest { keyspace, key: key.into(), options, ..GetRequest::default() };
@@ -240,7 +240,7 @@ fn expiry_ms(node: &Node, key: &'static str, level: Level) -> Option<u64> {
 }
 
 /// Writes a key through `node` alone, and waits until all replicas have it.
-fn put_with_ttl(node: &Node, key: &'static str, ttl_ms: u64) {
+fn put_with_ttl(node: &NodeProcess, key: &'static str, ttl_ms: u64) {
     let options = WriteOptions { level: Level::All.into(), ..Default::default() };
     let (keyspace, options) = ("ttl".to_owned(), Some(options));
     let put = PutRequest { keyspace, key: key.into(), ttl_ms, options, ..PutRequest::default() };
@@ -250,7 +250,7 @@ fn put_with_ttl(node: &Node, key: &'static str, ttl_ms: u64) {
     });
 }
 
-fn channel(node: &Node) -> Channel {
+fn channel(node: &NodeProcess) -> Channel {
     let endpoint = Endpoint::from_shared(format!("http://{}", node.client_address)).unwrap();
     // A small window keeps the server from sending a stream far ahead of the test.
     endpoint.initial_stream_window_size(1 << 16).connect_lazy()
@@ -268,7 +268,8 @@ fn skewed_clock_is_reported_and_does_not_affect_ttls() {
         return println!("skipped: requires the package libfaketime");
     };
     let (first, mut log) = start_first_node();
-    let [_second, mut third] = [(); 2].map(|()| Node::start(&["--join", &first.peer_address]));
+    let [_second, mut third] =
+        [(); 2].map(|()| NodeProcess::start(&["--join", &first.peer_address]));
     first.cli_ok(&["keyspace", "create", "ttl", "--factor", "3", "--tablets", "1"]);
     put_with_ttl(&first, "live", TTL_MS);
     put_with_ttl(&first, "expired", 1);
@@ -329,12 +330,12 @@ impl TokenFile {
         std::fs::rename(temporary_path, self.0.path()).unwrap();
     }
 
-    fn start_node(&self) -> Node {
-        Node::start(&["--tokens", self.0.path().to_str().unwrap()])
+    fn start_node(&self) -> NodeProcess {
+        NodeProcess::start(&["--tokens", self.0.path().to_str().unwrap()])
     }
 
     /// Replaces the tokens and waits until `node` has loaded them.
-    fn replace(&self, node: &Node, rights: &[(&str, &str)]) {
+    fn replace(&self, node: &NodeProcess, rights: &[(&str, &str)]) {
         self.write(&[rights, &[("marker", "read")]].concat());
         let mut kill = Command::new("kill");
         assert!(kill.args(["-HUP", &node.process_id().to_string()]).status().unwrap().success());
@@ -391,7 +392,7 @@ fn waiting_status_call_ends_when_its_token_is_revoked() {
     root(&["keyspace", "drop", "default"]);
     root(&["keyspace", "create", "forest", "--factor", "1", "--tablets", "1"]);
     // A tablet migration to a node that is down never finishes, so the status call keeps waiting.
-    drop(Node::start(&["--join", &first.peer_address]));
+    drop(NodeProcess::start(&["--join", &first.peer_address]));
     root(&["keyspace", "factor", "forest", "2"]);
     block_on(async {
         let mut admin = AdminClient::new(channel(&first));

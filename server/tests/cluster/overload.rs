@@ -27,16 +27,18 @@ fn block_on<T>(future: impl Future<Output = T>) -> T {
     tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(future)
 }
 
-fn start_cluster() -> Vec<Node> {
-    let mut nodes = vec![Node::start(&MEMORY_FLAGS)];
+fn start_cluster() -> Vec<NodeProcess> {
+    let mut nodes = vec![NodeProcess::start(&MEMORY_FLAGS)];
     for _ in 0..2 {
-        nodes.push(Node::start(&[&MEMORY_FLAGS[..], &["--join", &nodes[0].peer_address]].concat()));
+        nodes.push(NodeProcess::start(
+            &[&MEMORY_FLAGS[..], &["--join", &nodes[0].peer_address]].concat(),
+        ));
     }
     nodes[0].wait_for_rebalancing();
     nodes
 }
 
-fn endpoint(node: &Node) -> Endpoint {
+fn endpoint(node: &NodeProcess) -> Endpoint {
     Endpoint::from_shared(format!("http://{}", node.client_address)).unwrap()
 }
 
@@ -44,18 +46,18 @@ async fn connect_to(endpoint: Endpoint) -> KvClient<Channel> {
     KvClient::new(endpoint.connect().await.unwrap()).max_decoding_message_size(64 * MIB)
 }
 
-async fn connect(node: &Node) -> KvClient<Channel> {
+async fn connect(node: &NodeProcess) -> KvClient<Channel> {
     connect_to(endpoint(node)).await
 }
 
-fn peak_rss_mib(node: &Node) -> usize {
+fn peak_rss_mib(node: &NodeProcess) -> usize {
     let status = std::fs::read_to_string(format!("/proc/{}/status", node.process_id())).unwrap();
     let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).unwrap();
     line.trim().trim_end_matches(" kB").parse::<usize>().unwrap() >> 10
 }
 
 #[track_caller]
-fn assert_within_memory(nodes: &[Node]) {
+fn assert_within_memory(nodes: &[NodeProcess]) {
     let peaks: Vec<usize> = nodes.iter().map(peak_rss_mib).collect();
     println!("peak RSS in MiB: {peaks:?}");
     assert!(peaks.iter().all(|peak| *peak <= PEAK_MIB_MAX), "peak RSS in MiB: {peaks:?}");
@@ -124,7 +126,7 @@ fn unthrottled_streams_are_slowed_down_and_their_writes_succeed() {
 
 #[test]
 fn many_connections_writing_and_reading_the_largest_values_stay_within_memory() {
-    let nodes = [Node::start(&MEMORY_FLAGS)];
+    let nodes = [NodeProcess::start(&MEMORY_FLAGS)];
     let value = incompressible(16 * MIB);
     block_on(async {
         let clients = join_all((0..60).map(|_| connect(&nodes[0]))).await;
@@ -156,7 +158,7 @@ fn many_connections_writing_and_reading_the_largest_values_stay_within_memory() 
 
 #[test]
 fn requests_that_expand_when_decoded_are_rejected_before_they_cost_memory() {
-    let node = Node::start(&MEMORY_FLAGS);
+    let node = NodeProcess::start(&MEMORY_FLAGS);
     let initial_peak_mib = peak_rss_mib(&node);
     let batch = |key_length: usize, count: usize| WriteRequest {
         key: vec![b'k'; key_length].into(),
@@ -203,7 +205,7 @@ fn requests_that_expand_when_decoded_are_rejected_before_they_cost_memory() {
 
 #[test]
 fn clients_that_do_not_read_responses_neither_exhaust_memory_nor_block_others() {
-    let nodes = [Node::start(&MEMORY_FLAGS)];
+    let nodes = [NodeProcess::start(&MEMORY_FLAGS)];
     block_on(async {
         let mut client = connect(&nodes[0]).await;
         let (small, large) = (incompressible(4 << 10), incompressible(MIB));
@@ -232,7 +234,7 @@ fn clients_that_do_not_read_responses_neither_exhaust_memory_nor_block_others() 
 
 #[test]
 fn streams_end_at_their_deadline() {
-    let node = Node::start(&[]);
+    let node = NodeProcess::start(&[]);
     block_on(async {
         // tonic's client enforces a timeout only until the response headers arrive.
         let mut client = connect(&node).await;

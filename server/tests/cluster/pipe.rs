@@ -22,7 +22,7 @@ fn block_on<T>(future: impl Future<Output = T>) -> T {
 
 #[test]
 fn unknown_keyspace_does_not_block_later_requests() {
-    let node = Node::start(&[]);
+    let node = NodeProcess::start(&[]);
     node.cli_ok(&["put", "oak", "600 years"]);
     block_on(async {
         let mut client =
@@ -52,7 +52,7 @@ fn unknown_keyspace_does_not_block_later_requests() {
 
 #[test]
 fn client_rejects_an_oversized_request_locally() {
-    let node = Node::start(&[]);
+    let node = NodeProcess::start(&[]);
     block_on(async {
         let options = Options { streams: 1, ..Options::default() };
         let client = Client::connect_with([node.client_address.clone()], options).await.unwrap();
@@ -71,7 +71,7 @@ fn client_rejects_an_oversized_request_locally() {
 
 #[test]
 fn multi_get_fails_only_the_keys_beyond_the_response_limit() {
-    let node = Node::start(&[]);
+    let node = NodeProcess::start(&[]);
     block_on(async {
         let client = KvClient::connect(format!("http://{}", node.client_address)).await.unwrap();
         let mut client = client.max_decoding_message_size(MESSAGE_BYTES_MAX);
@@ -111,7 +111,7 @@ fn multi_get_fails_only_the_keys_beyond_the_response_limit() {
 fn fast_sender_is_throttled_instead_of_disconnected() {
     // Regression test: the HTTP/2 library closes a connection that has thousands of unread small
     // frames, so flow control must block the client first.
-    let node = Node::start(&[]);
+    let node = NodeProcess::start(&[]);
     block_on(async {
         let endpoint = Endpoint::from_shared(format!("http://{}", node.client_address)).unwrap();
         // A small window soon blocks the responses, and the node then stops reading requests.
@@ -155,7 +155,7 @@ fn fast_sender_is_throttled_instead_of_disconnected() {
 fn thousands_of_concurrent_first_reads_succeed() {
     // Regression test: concurrent operations must share one route lookup, instead of each making
     // its own call on the same connection.
-    let node = Node::start(&[]);
+    let node = NodeProcess::start(&[]);
     block_on(async {
         let client = Client::connect([node.client_address.clone()]).await.unwrap();
         let keyspace = client.keyspace("default");
@@ -173,7 +173,7 @@ fn malformed_message_fails_the_stream_after_earlier_responses() {
         put: Vec<u8>,
     }
 
-    let node = Node::start(&[]);
+    let node = NodeProcess::start(&[]);
     block_on(async {
         let endpoint = Endpoint::from_shared(format!("http://{}", node.client_address)).unwrap();
         let mut client = tonic::client::Grpc::new(endpoint.connect().await.unwrap());
@@ -193,7 +193,7 @@ fn malformed_message_fails_the_stream_after_earlier_responses() {
 
 #[test]
 fn batched_reads_each_get_their_own_response() {
-    let node = Node::start(&[]);
+    let node = NodeProcess::start(&[]);
     node.cli_ok(&["keyspace", "create", "forest"]);
     block_on(async {
         let client = Client::connect([node.client_address.clone()]).await.unwrap();

@@ -16,14 +16,14 @@ use treering_server::client::{
 const KEYSPACE: &str = "ledger";
 
 /// Starts a node with a raft keyspace.
-fn start_node(flags: &[&str]) -> Node {
-    let node = Node::start(flags);
+fn start_node(flags: &[&str]) -> NodeProcess {
+    let node = NodeProcess::start(flags);
     node.cli_ok(&["keyspace", "create", KEYSPACE, "--engine", "raft", "--tablets", "2"]);
     node
 }
 
 /// Connects with a timeout that a loaded machine meets.
-async fn connect(node: &Node) -> Client {
+async fn connect(node: &NodeProcess) -> Client {
     let options = Options { timeout: Duration::from_secs(50), ..Options::default() };
     Client::connect_with([&node.client_address], options).await.unwrap()
 }
@@ -160,7 +160,7 @@ async fn overflow_history(ledger: &Keyspace, version: u64) -> u64 {
 
 #[tokio::test]
 async fn quorum_keyspace_refuses_and_names_the_engine() {
-    let node = Node::start(&[]);
+    let node = NodeProcess::start(&[]);
     let trees = connect(&node).await.keyspace("default");
     assert_eq!(trees.put("oak", "1").await.unwrap().version, 0);
     let session = trees.session().at(Level::One);

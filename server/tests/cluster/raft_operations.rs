@@ -1,7 +1,7 @@
 //! Operations on raft keyspaces: changes of nodes and factors, recovery, backup and restore.
 
 use super::http;
-use super::node::{Node, wait_until};
+use super::node::{NodeProcess, wait_until};
 use super::recover::{Nodes, lose, recover, status};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
@@ -16,24 +16,24 @@ type Rows = BTreeMap<String, Value>;
 
 /// Starts a cluster whose only keyspace is [`KEYSPACE`].
 fn start_cluster(node_count: u64, factor: &str) -> Nodes {
-    let first = Node::start(&[]);
+    let first = NodeProcess::start(&[]);
     first.cli_ok(&["keyspace", "drop", "default"]);
     let seed = first.peer_address.clone();
     let mut nodes = Nodes::from([(1, first)]);
-    nodes.extend((2..=node_count).map(|id| (id, Node::start(&["--join", &seed]))));
+    nodes.extend((2..=node_count).map(|id| (id, NodeProcess::start(&["--join", &seed]))));
     let create = ["keyspace", "create", KEYSPACE, "--engine", "raft", "--factor", factor];
     nodes[&1].cli_ok(&[&create[..], &["--tablets", &TABLET_COUNT.to_string()]].concat());
     nodes
 }
 
-fn export(node: &Node, keyspace: &str) -> Rows {
+fn export(node: &NodeProcess, keyspace: &str) -> Rows {
     let text = node.cli_ok(&["export", "-k", keyspace, "--retry-for", "300"]);
     let rows = text.lines().map(|line| serde_json::from_str::<Value>(line).unwrap());
     rows.map(|row| (row["key"].as_str().unwrap().to_owned(), row)).collect()
 }
 
 /// Imports 20 entries, half of them with an expiry time, and adds them to `rows`.
-fn add_rows(node: &Node, rows: &mut Rows, prefix: &str) {
+fn add_rows(node: &NodeProcess, rows: &mut Rows, prefix: &str) {
     let mut text = String::new();
     for number in 0..20 {
         let key = format!("{prefix}{number}");
@@ -85,7 +85,7 @@ fn data_survives_a_join_a_drain_a_replacement_and_changes_of_the_factor() {
     );
 
     let seed = nodes[&1].peer_address.clone();
-    nodes.insert(4, Node::start(&["--join", &seed]));
+    nodes.insert(4, NodeProcess::start(&["--join", &seed]));
     assert_settled(&nodes, 3, &mut rows);
 
     nodes[&1].cli_ok(&["node", "drain", "2"]);
@@ -100,7 +100,7 @@ fn data_survives_a_join_a_drain_a_replacement_and_changes_of_the_factor() {
     }
 
     lose(&mut nodes, &[3]);
-    nodes.insert(5, Node::start(&["--join", &seed, "--replace", "3"]));
+    nodes.insert(5, NodeProcess::start(&["--join", &seed, "--replace", "3"]));
     assert_settled(&nodes, 3, &mut rows);
     wait_until("every replica knows its leader", || status(&nodes[&5])["is_healthy"] == true);
 }
@@ -116,7 +116,7 @@ fn only_a_recovery_removes_half_of_the_voters() {
     // The metadata group keeps its leader. With 2 replicas, each survivor has every write.
     let lost = lose(&mut nodes, &[3]);
     let seed = nodes[&1].peer_address.clone();
-    let replacement = Node::new(&["--join", &seed, "--replace", "3"]);
+    let replacement = NodeProcess::new(&["--join", &seed, "--replace", "3"]);
     let removal = nodes[&2].cli_err(&["node", "remove", "3", "--dead"]);
     for error in [removal, replacement.launch_expecting_failure()] {
         assert!(error.contains("`treering recover --dead 3`"), "{error}");
@@ -134,7 +134,7 @@ fn only_a_recovery_removes_half_of_the_voters() {
     assert!(nodes[&1].cli_ok(&["recover", "--dead", "3", "--yes"]).contains("already recovered"));
 
     // The metadata group loses its majority too, and some tablets lose all replicas.
-    nodes.insert(4, Node::start(&["--join", &seed]));
+    nodes.insert(4, NodeProcess::start(&["--join", &seed]));
     assert_settled(&nodes, 2, &mut rows);
     wait_until("all voters are promoted", || status(&nodes[&4])["voters"] == json!([1, 2, 4]));
     lose(&mut nodes, &[1, 2]);
@@ -171,7 +171,7 @@ fn backups_of_the_cluster_and_of_its_nodes_are_restored() {
     let backed_up = rows.clone();
     assert_settled(&nodes, 2, &mut rows);
 
-    let target = Node::start(&[]);
+    let target = NodeProcess::start(&[]);
     target.cli_ok(&["restore", &whole]);
     assert!(target.cli_ok(&["keyspace", "list"]).contains("raft"));
     assert_eq!(export(&target, KEYSPACE), backed_up);
@@ -192,7 +192,7 @@ fn backups_of_the_cluster_and_of_its_nodes_are_restored() {
     assert!(error.contains("a raft keyspace cannot store"), "{error}");
 
     // Older copies must not bring back the deleted key, or hide later writes.
-    nodes.values_mut().for_each(Node::kill);
+    nodes.values_mut().for_each(NodeProcess::kill);
     let [crashed, removed] = [&nodes[&2], &lost[0]].map(|node| node.data_path().to_str().unwrap());
     target.cli_ok(&["restore", &early, crashed, removed, "-k", KEYSPACE, "--as", "copy"]);
     assert_eq!(export(&target, "copy"), rows);

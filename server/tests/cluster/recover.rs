@@ -1,6 +1,6 @@
 //! Tests `treering recover`, which repairs a cluster that has lost a majority of its voters.
 
-use super::node::{Node, wait_until};
+use super::node::{NodeProcess, wait_until};
 use super::three_nodes::block_on;
 use futures_util::future::join_all;
 use serde_json::{Value, json};
@@ -12,9 +12,9 @@ use treering_server::base::wire::v1::{GetRequest, Level, PutRequest, ReadOptions
 pub(crate) const KEYSPACE: &str = "trees";
 
 /// Running nodes, by ID.
-pub(crate) type Nodes = BTreeMap<u64, Node>;
+pub(crate) type Nodes = BTreeMap<u64, NodeProcess>;
 
-pub(crate) fn status(node: &Node) -> Value {
+pub(crate) fn status(node: &NodeProcess) -> Value {
     serde_json::from_str(&node.cli_ok(&["status", "--json"])).unwrap()
 }
 
@@ -22,7 +22,7 @@ fn numbers(array: &Value) -> Vec<u64> {
     array.as_array().unwrap().iter().map(|number| number.as_u64().unwrap()).collect()
 }
 
-fn voters(node: &Node) -> Vec<u64> {
+fn voters(node: &NodeProcess) -> Vec<u64> {
     let status = status(node);
     let voters = status["nodes"].as_array().unwrap().iter().filter(|it| it["is_voter"] == true);
     voters.map(|node| node["id"].as_u64().unwrap()).collect()
@@ -30,11 +30,11 @@ fn voters(node: &Node) -> Vec<u64> {
 
 /// Starts a cluster whose only keyspace is [`KEYSPACE`], with 3 replicas, and waits for its voters.
 pub(crate) fn start_cluster(node_count: u64, tablet_count: u32) -> Nodes {
-    let first = Node::start(&[]);
+    let first = NodeProcess::start(&[]);
     first.cli_ok(&["keyspace", "drop", "default"]);
     let seed = first.peer_address.clone();
     let mut nodes = Nodes::from([(1, first)]);
-    nodes.extend((2..=node_count).map(|id| (id, Node::start(&["--join", &seed]))));
+    nodes.extend((2..=node_count).map(|id| (id, NodeProcess::start(&["--join", &seed]))));
     nodes[&1].cli_ok(&["keyspace", "create", KEYSPACE, "--tablets", &tablet_count.to_string()]);
     let voter_count = if node_count < 5 { 3 } else { 5 };
     for node in nodes.values() {
@@ -44,7 +44,7 @@ pub(crate) fn start_cluster(node_count: u64, tablet_count: u32) -> Nodes {
 }
 
 /// Writes each key at level ALL, with the key as its value.
-pub(crate) fn put_keys(node: &Node, keys: &[String]) {
+pub(crate) fn put_keys(node: &NodeProcess, keys: &[String]) {
     for_keys(node, keys, async |client, key| {
         let options = Some(WriteOptions { level: Level::All.into(), ..WriteOptions::default() });
         let (keyspace, key, value) = (KEYSPACE.to_owned(), key.clone().into(), key.into());
@@ -54,7 +54,7 @@ pub(crate) fn put_keys(node: &Node, keys: &[String]) {
 }
 
 /// Returns the keys that a read at `level` does not find.
-pub(crate) fn missing_keys(node: &Node, keys: &[String], level: Level) -> Vec<String> {
+pub(crate) fn missing_keys(node: &NodeProcess, keys: &[String], level: Level) -> Vec<String> {
     for_keys(node, keys, async |client, key| {
         let options = Some(ReadOptions { level: level.into(), ..ReadOptions::default() });
         let (keyspace, bytes) = (KEYSPACE.to_owned(), key.clone().into());
@@ -66,7 +66,7 @@ pub(crate) fn missing_keys(node: &Node, keys: &[String], level: Level) -> Vec<St
 
 /// Retries `call` for each key until it succeeds. Returns the keys for which it returns false.
 fn for_keys(
-    node: &Node,
+    node: &NodeProcess,
     keys: &[String],
     call: impl AsyncFn(&mut KvClient<tonic::transport::Channel>, String) -> tonic::Result<bool>,
 ) -> Vec<String> {
@@ -101,14 +101,14 @@ fn id_list(ids: &[u64]) -> String {
 }
 
 /// Kills the nodes and takes them out of `nodes`.
-pub(crate) fn lose(nodes: &mut Nodes, ids: &[u64]) -> Vec<Node> {
-    let mut lost: Vec<Node> = ids.iter().map(|id| nodes.remove(id).unwrap()).collect();
-    lost.iter_mut().for_each(Node::kill);
+pub(crate) fn lose(nodes: &mut Nodes, ids: &[u64]) -> Vec<NodeProcess> {
+    let mut lost: Vec<NodeProcess> = ids.iter().map(|id| nodes.remove(id).unwrap()).collect();
+    lost.iter_mut().for_each(NodeProcess::kill);
     lost
 }
 
 /// Recovers as soon as the survivors have noticed the loss of the leader. Returns the plan.
-pub(crate) fn recover(node: &Node, dead: &[u64]) -> Value {
+pub(crate) fn recover(node: &NodeProcess, dead: &[u64]) -> Value {
     let dead = id_list(dead);
     let dry_run = ["recover", "--dead", &dead, "--dry-run"];
     wait_until("a recovery can be planned", || node.cli(&dry_run).status.success());
@@ -161,7 +161,7 @@ fn lone_learner_recovers_and_the_old_voters_are_fenced() {
     // The old voters return while the survivor is down, and drop the keyspace among themselves.
     let survivor = nodes.values_mut().next().unwrap();
     survivor.kill();
-    old_voters.iter_mut().for_each(Node::launch_capturing_errors);
+    old_voters.iter_mut().for_each(NodeProcess::launch_capturing_errors);
     wait_until("the old voters drop the keyspace", || {
         let output = old_voters[0].cli(&["keyspace", "drop", KEYSPACE]);
         output.status.success() || !old_voters[0].cli_ok(&["keyspace", "list"]).contains(KEYSPACE)
@@ -175,7 +175,7 @@ fn lone_learner_recovers_and_the_old_voters_are_fenced() {
     let output = survivor.cli_ok(&["recover", "--dead", &id_list(&dead), "--yes"]);
     assert!(output.contains("already recovered"), "{output}");
 
-    let added = Node::start(&["--join", &survivor.peer_address]);
+    let added = NodeProcess::start(&["--join", &survivor.peer_address]);
     added.cli_ok(&["keyspace", "set-replication-factor", KEYSPACE, "2"]);
     added.wait_for_rebalancing();
     assert_eq!(missing_keys(&added, &keys, Level::All), [""; 0]);

@@ -16,18 +16,18 @@ use treering_client::Dialer;
 use treering_client::proto::kv_client::KvClient;
 use treering_client::proto::{PutRequest, RouteRequest, WriteOptions};
 
-fn channel(node: &Node) -> Channel {
+fn channel(node: &NodeProcess) -> Channel {
     Dialer::default().dial(&node.client_address).unwrap()
 }
 
-async fn reflect(node: &Node, request: MessageRequest) -> MessageResponse {
+async fn reflect(node: &NodeProcess, request: MessageRequest) -> MessageResponse {
     let request = ServerReflectionRequest { host: String::new(), message_request: Some(request) };
     let mut client = ServerReflectionClient::new(channel(node));
     let responses = client.server_reflection_info(tokio_stream::once(request)).await;
     responses.unwrap().into_inner().message().await.unwrap().unwrap().message_response.unwrap()
 }
 
-async fn fetch_file(node: &Node, request: MessageRequest) -> FileDescriptorProto {
+async fn fetch_file(node: &NodeProcess, request: MessageRequest) -> FileDescriptorProto {
     match reflect(node, request).await {
         MessageResponse::FileDescriptorResponse(files) => {
             FileDescriptorProto::decode(&files.file_descriptor_proto[0][..]).unwrap()
@@ -38,8 +38,8 @@ async fn fetch_file(node: &Node, request: MessageRequest) -> FileDescriptorProto
 
 #[tokio::test]
 async fn reflection_describes_the_details_of_an_error() {
-    let mut nodes = vec![Node::start(&[])];
-    nodes.push(Node::start(&["--join", &nodes[0].peer_address]));
+    let mut nodes = vec![NodeProcess::start(&[])];
+    nodes.push(NodeProcess::start(&["--join", &nodes[0].peer_address]));
     nodes[0].cli_ok(&["keyspace", "create", "pair", "--factor", "2", "--tablets", "1"]);
     drop(nodes.pop());
     let node = &nodes[0];
@@ -70,7 +70,7 @@ async fn reflection_describes_the_details_of_an_error() {
 
 #[tokio::test]
 async fn node_reports_its_services_health_and_datacenter() {
-    let node = Node::start(&["--datacenter", "north"]);
+    let node = NodeProcess::start(&["--datacenter", "north"]);
     let listed = reflect(&node, MessageRequest::ListServices(String::new())).await;
     let MessageResponse::ListServicesResponse(listed) = listed else { panic!("{listed:?}") };
     for name in ["treering.v1.Kv", "treering.v1.Admin", "grpc.health.v1.Health"] {

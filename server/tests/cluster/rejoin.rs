@@ -1,15 +1,15 @@
 //! Tests nodes that restart after the cluster has removed them, or with new addresses.
 
-use super::node::{Node, run, wait_until};
+use super::node::{NodeProcess, run, wait_until};
 use super::three_nodes::start_three_nodes;
 use std::collections::BTreeSet;
 
-fn status(node: &Node) -> serde_json::Value {
+fn status(node: &NodeProcess) -> serde_json::Value {
     serde_json::from_str(&node.cli_ok(&["status", "--json"])).unwrap()
 }
 
 /// Creates a keyspace, retrying until the cluster has a metadata leader.
-fn create_keyspace(node: &Node, name: &str) {
+fn create_keyspace(node: &NodeProcess, name: &str) {
     let create = ["keyspace", "create", name, "--node", &node.client_address];
     wait_until("the cluster accepts a metadata change", || {
         let output = run(&create);
@@ -50,7 +50,7 @@ fn cluster_recovers_through_one_seed_after_all_addresses_change() {
     let seed = nodes[0].peer_address.clone();
     nodes[1].set_flags(&["--join", &seed]);
     nodes[2].set_flags(&["--join", &seed]);
-    nodes.iter_mut().for_each(Node::launch);
+    nodes.iter_mut().for_each(NodeProcess::launch);
     create_keyspace(&nodes[2], "forest");
     let addresses: BTreeSet<String> = nodes.iter().map(|node| node.peer_address.clone()).collect();
     for node in &nodes {

@@ -27,7 +27,7 @@ async fn scans_and_pipes_end_when_their_permission_is_revoked() {
     let file = tempfile::NamedTempFile::new().unwrap();
     let entries = ["kept", "removed", "narrowed"].map(|secret| token_entry(secret, "default"));
     std::fs::write(&file, entries.concat()).unwrap();
-    let node = Node::start(&["--tokens", file.path().to_str().unwrap()]);
+    let node = NodeProcess::start(&["--tokens", file.path().to_str().unwrap()]);
     let endpoint = Endpoint::from_shared(format!("http://{}", node.client_address)).unwrap();
     let channel = endpoint.initial_stream_window_size(64 << 10).connect().await.unwrap();
     let mut client = KvClient::new(channel);

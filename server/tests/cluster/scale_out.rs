@@ -58,7 +58,7 @@ fn adding_a_node_rebalances_without_client_errors() {
     let clients: Vec<_> =
         (0..CLIENT_COUNT).map(|number| runtime.spawn(run_client(number))).collect();
 
-    let fourth = Node::start(&["--join", &nodes[1].peer_address]);
+    let fourth = NodeProcess::start(&["--join", &nodes[1].peer_address]);
     let status = fourth.wait_for_rebalancing();
     // A tablet is a partition of the keyspace, and `members` lists its replicas.
     let tablets = status["keyspaces"][0]["tablets"].as_array().unwrap().iter();

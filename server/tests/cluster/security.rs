@@ -1,6 +1,6 @@
 //! Tests TLS, client certificates and access tokens.
 
-use super::node::{Node, run, wait_until};
+use super::node::{NodeProcess, run, wait_until};
 use rcgen::{BasicConstraints, CertificateParams, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair};
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -63,7 +63,9 @@ fn path_string(path: PathBuf) -> String {
 
 /// Starts a node that requires client certificates and tokens. Returns the node, its CA, the
 /// client's TLS flags and the secret of a token with write permission.
-fn start_secured_node(directory: &TempDir) -> (Node, CertificateAuthority, Vec<String>, String) {
+fn start_secured_node(
+    directory: &TempDir,
+) -> (NodeProcess, CertificateAuthority, Vec<String>, String) {
     let directory_path = directory.path();
     let authority = CertificateAuthority::new();
     let ca = authority.write(directory_path, "ca.crt");
@@ -83,7 +85,7 @@ fn start_secured_node(directory: &TempDir) -> (Node, CertificateAuthority, Vec<S
         ["--tls-client-ca", &ca],
         ["--tokens", &tokens],
     ];
-    let node = Node::start(&flags.concat());
+    let node = NodeProcess::start(&flags.concat());
     let tls_flags = ["--ca", &ca, "--certificate", &client_certificate, "--key-file", &client_key];
     (node, authority, tls_flags.map(str::to_owned).to_vec(), secret)
 }
@@ -122,13 +124,13 @@ fn tls_node_joins_and_plaintext_node_does_not() {
         ["--tls-peer-name", PEER_NAME],
         ["--tls-client-ca", &ca],
     ];
-    let second = Node::start(&flags.concat());
+    let second = NodeProcess::start(&flags.concat());
     let credentials = [tls_flags, vec!["--token".to_owned(), secret]].concat();
     let credentials: Vec<&str> = credentials.iter().map(String::as_str).collect();
     first.cli_ok(&[&["put", "oak", "600 years", "--level", "one"], &credentials[..]].concat());
     assert_eq!(second.cli_ok(&[&["get", "oak"], &credentials[..]].concat()), "600 years\n");
 
-    let mut plaintext = Node::new(&["--join", &first.peer_address]);
+    let mut plaintext = NodeProcess::new(&["--join", &first.peer_address]);
     plaintext.launch_in_background().expect("its TLS settings do not match");
 }
 
@@ -138,7 +140,7 @@ fn founders_form_a_cluster_over_tls() {
     let authority = CertificateAuthority::new();
     let ca = authority.write(directory.path(), "ca.crt");
     let [certificate, key] = authority.sign_node(directory.path(), "node");
-    let mut nodes = [(); 2].map(|()| Node::new(&[]));
+    let mut nodes = [(); 2].map(|()| NodeProcess::new(&[]));
     let founders = format!("{},{}", nodes[0].peer_address, nodes[1].peer_address);
     let transcripts = nodes.each_mut().map(|node| {
         let tls_flags =
@@ -156,19 +158,19 @@ fn certificate_without_client_usage_suffices_only_for_a_single_node() {
     let ca = authority.write(directory.path(), "ca.crt");
     let [certificate, key] = authority.sign_node(directory.path(), "node");
     let tls_flags = ["--tls-certificate", &certificate, "--tls-key", &key, "--tls-peer-ca", &ca];
-    let seed = Node::start(&tls_flags);
+    let seed = NodeProcess::start(&tls_flags);
     let join_flags = [&tls_flags[..], &["--join", &seed.peer_address]].concat();
-    let mut member = Node::start(&join_flags);
+    let mut member = NodeProcess::start(&join_flags);
     assert!(member.stop());
     member.set_flags(&tls_flags);
 
     authority.usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
     authority.sign_node(directory.path(), "node");
-    for node in [&member, &Node::new(&join_flags)] {
+    for node in [&member, &NodeProcess::new(&join_flags)] {
         let error = node.launch_expecting_failure();
         assert!(error.contains("lacks clientAuth") && error.contains("both serverAuth"), "{error}");
     }
-    let mut single = Node::new(&tls_flags);
+    let mut single = NodeProcess::new(&tls_flags);
     let transcript = single.launch_in_background();
     transcript.expect_serving();
     transcript.expect("no other node can join this one");
@@ -222,7 +224,7 @@ fn metrics_require_read_permission_on_all_keyspaces() {
     });
     let tokens = directory.path().join("tokens.toml");
     std::fs::write(&tokens, token_file).unwrap();
-    let node = Node::start(&["--tokens", &path_string(tokens)]);
+    let node = NodeProcess::start(&["--tokens", &path_string(tokens)]);
     let page = |header: &str| {
         let mut stream = TcpStream::connect(&node.client_address).unwrap();
         let request =

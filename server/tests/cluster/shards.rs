@@ -1,6 +1,6 @@
 //! Tests nodes that have different numbers of threads, and so of shards.
 
-use super::node::{Node, wait_until};
+use super::node::{NodeProcess, wait_until};
 use super::three_nodes::block_on;
 use futures_util::future::join_all;
 use treering_replication::quorum::metrics::{HINTS_DELIVERED, HINTS_STORED};
@@ -9,7 +9,7 @@ use treering_server::client::Client;
 const KEY_COUNT: u64 = 300;
 
 /// Returns the sum of a gauge over the nodes that are up.
-fn gauge_total(node: &Node, name: &str) -> u64 {
+fn gauge_total(node: &NodeProcess, name: &str) -> u64 {
     let status: serde_json::Value =
         serde_json::from_slice(&node.cli(&["status", "--json"]).stdout).unwrap();
     let nodes = status["nodes"].as_array().unwrap().iter();
@@ -17,7 +17,7 @@ fn gauge_total(node: &Node, name: &str) -> u64 {
     gauges.filter(|gauge| gauge["name"] == name).map(|it| it["value"].as_u64().unwrap()).sum()
 }
 
-fn restart(node: &mut Node, threads: &str) {
+fn restart(node: &mut NodeProcess, threads: &str) {
     node.kill();
     let position = node.flags.iter().position(|flag| flag == "--threads").unwrap();
     node.flags[position + 1] = threads.to_owned();
@@ -26,9 +26,10 @@ fn restart(node: &mut Node, threads: &str) {
 
 #[test]
 fn hints_and_data_survive_a_change_of_the_thread_count() {
-    let first = Node::start(&["--threads", "1"]);
+    let first = NodeProcess::start(&["--threads", "1"]);
     let seed = first.peer_address.clone();
-    let [second, third] = ["3", "2"].map(|it| Node::start(&["--join", &seed, "--threads", it]));
+    let [second, third] =
+        ["3", "2"].map(|it| NodeProcess::start(&["--join", &seed, "--threads", it]));
     let mut nodes = [first, second, third];
     nodes[2].wait_for_rebalancing();
     nodes[2].kill();

@@ -7,7 +7,7 @@ use treering_server::base::wire::v1::{PutRequest, WriteResponse};
 
 #[test]
 fn shutdown_under_load_keeps_exactly_the_acknowledged_writes() {
-    let mut node = Node::start(&[]);
+    let mut node = NodeProcess::start(&[]);
     let runtime =
         tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
     let address = node.client_address.clone();

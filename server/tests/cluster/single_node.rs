@@ -1,10 +1,10 @@
 //! Tests a single node through the CLI: restarts, error messages, checkpoints and backups.
 
-use super::node::{Node, run};
+use super::node::{NodeProcess, run};
 
 #[test]
 fn values_survive_a_kill_and_a_clean_shutdown() {
-    let mut node = Node::start(&[]);
+    let mut node = NodeProcess::start(&[]);
     node.cli_ok(&["put", "oak", "600 years"]);
     node.kill();
     node.launch();
@@ -22,7 +22,7 @@ fn values_survive_a_kill_and_a_clean_shutdown() {
 
 #[test]
 fn invalid_commands_fail_with_a_helpful_message() {
-    let node = Node::start(&[]);
+    let node = NodeProcess::start(&[]);
     let assert_fails = |arguments: &[&str], hint: &str| {
         let error = node.cli_err(arguments);
         assert!(error.contains(hint), "{arguments:?}: {error}");
@@ -56,7 +56,7 @@ fn invalid_commands_fail_with_a_helpful_message() {
 
 #[test]
 fn single_node_restores_from_a_checkpoint() {
-    let mut node = Node::start(&[]);
+    let mut node = NodeProcess::start(&[]);
     node.cli_ok(&["put", "oak", "600 years"]);
     let path = node.cli_ok(&["checkpoint", "monday"]);
     assert!(node.cli_err(&["checkpoint", "monday"]).contains("empty"));
@@ -72,7 +72,7 @@ fn single_node_restores_from_a_checkpoint() {
 
 #[test]
 fn single_node_restores_from_a_streamed_backup() {
-    let mut node = Node::start(&[]);
+    let mut node = NodeProcess::start(&[]);
     let backup_directory = tempfile::tempdir().unwrap();
     let path = backup_directory.path().join("monday").display().to_string();
     node.cli_ok(&["put", "oak", "600 years"]);

@@ -1,16 +1,16 @@
 //! Sloppy quorums on five real nodes, as in the runbook in `docs/operating/failures.md`.
 
-use super::node::{Node, wait_until};
+use super::node::{NodeProcess, wait_until};
 use serde_json::Value;
 
 const KEY_COUNT: usize = 30;
 
-fn json(node: &Node, arguments: &[&str]) -> Value {
+fn json(node: &NodeProcess, arguments: &[&str]) -> Value {
     serde_json::from_str(&node.cli_ok(&[arguments, &["--json"]].concat())).unwrap()
 }
 
 /// Returns the number of records that the running nodes hold as substitutes.
-fn held_count(node: &Node) -> u64 {
+fn held_count(node: &NodeProcess) -> u64 {
     let status = json(node, &["status"]);
     let nodes = status["nodes"].as_array().unwrap().iter();
     let gauges = nodes.flat_map(|node| node["gauges"].as_array().unwrap());
@@ -20,11 +20,11 @@ fn held_count(node: &Node) -> u64 {
 
 #[test]
 fn five_nodes_stay_writable_without_the_replicas_of_a_key() {
-    let mut nodes = vec![Node::start(&[])];
+    let mut nodes = vec![NodeProcess::start(&[])];
     // A smaller default keyspace moves faster.
     nodes[0].cli_ok(&["keyspace", "drop", "default"]);
     let seed = nodes[0].peer_address.clone();
-    nodes.extend((1..5).map(|_| Node::start(&["--join", &seed])));
+    nodes.extend((1..5).map(|_| NodeProcess::start(&["--join", &seed])));
     nodes[4].cli_ok(&["keyspace", "create", "trees", "--tablets", "1"]);
     nodes[4].cli_ok(&["keyspace", "create", "carts", "--tablets", "8", "--sloppy"]);
     let status = nodes[4].wait_for_rebalancing();
@@ -70,7 +70,7 @@ fn five_nodes_stay_writable_without_the_replicas_of_a_key() {
     for index in &others {
         nodes[*index].cli_ok(&["backup", &format!("{path}/{index}")]);
     }
-    let target = Node::start(&[]);
+    let target = NodeProcess::start(&[]);
     target.cli_ok(&["restore", path, "--accept-loss"]);
     assert_eq!(target.cli_ok(&["scan", "-k", "trees"]).lines().count(), KEY_COUNT + 1);
     assert!(target.cli_ok(&["keyspace", "list"]).contains("quorum (sloppy)"));
@@ -93,10 +93,10 @@ fn five_nodes_stay_writable_without_the_replicas_of_a_key() {
 
 #[test]
 fn drained_node_is_not_removed_while_it_holds_records() {
-    let mut nodes = vec![Node::start(&[])];
+    let mut nodes = vec![NodeProcess::start(&[])];
     nodes[0].cli_ok(&["keyspace", "drop", "default"]);
     let seed = nodes[0].peer_address.clone();
-    nodes.extend((1..3).map(|_| Node::start(&["--join", &seed])));
+    nodes.extend((1..3).map(|_| NodeProcess::start(&["--join", &seed])));
     nodes[2].cli_ok(&[
         "keyspace",
         "create",

@@ -1,19 +1,19 @@
 //! Tests nodes that start from a copy of their data directory that has no marker file.
 
-use super::node::{Node, wait_until};
+use super::node::{NodeProcess, wait_until};
 use super::recover::{Nodes, keys, missing_keys, put_keys, start_cluster, status};
 use std::process::Command;
 use std::time::Duration;
 use treering_server::base::wire::v1::Level;
 
-fn signal(node: &Node, name: &str) {
+fn signal(node: &NodeProcess, name: &str) {
     let process = node.process_id().to_string();
     assert!(Command::new("kill").args([name, &process]).status().unwrap().success());
 }
 
 /// Returns a stopped node, with other ports, that holds a snapshot of a running node's disk.
-fn snapshot(node: &Node) -> Node {
-    let mut copy = Node::new(&[]);
+fn snapshot(node: &NodeProcess) -> NodeProcess {
+    let mut copy = NodeProcess::new(&[]);
     signal(node, "-STOP");
     copy.restore(node.data_path().to_str().unwrap());
     signal(node, "-CONT");
@@ -26,7 +26,7 @@ fn await_marks() {
     std::thread::sleep(Duration::from_secs(4));
 }
 
-fn peer_addresses(node: &Node) -> Vec<String> {
+fn peer_addresses(node: &NodeProcess) -> Vec<String> {
     let status = status(node);
     let nodes = status["nodes"].as_array().unwrap().iter().filter(|it| it["is_down"] == false);
     nodes.map(|node| node["peer_address"].as_str().unwrap().to_owned()).collect()
@@ -41,7 +41,7 @@ fn assert_serves_at_its_addresses(nodes: &Nodes, keys: &[String]) {
 }
 
 /// Configures the copies to join only each other.
-fn join_each_other(copies: &mut [Node]) {
+fn join_each_other(copies: &mut [NodeProcess]) {
     let seeds: Vec<String> = copies.iter().map(|copy| copy.peer_address.clone()).collect();
     let flags: Vec<&str> = seeds.iter().flat_map(|seed| ["--join", seed]).collect();
     copies.iter_mut().for_each(|copy| copy.set_flags(&flags));
@@ -52,7 +52,7 @@ fn copies_of_live_nodes_are_refused_and_a_rolled_back_node_is_rebuilt() {
     let mut nodes = start_cluster(3, 4);
     let keys = keys("oak", 40);
     put_keys(&nodes[&1], &keys[..20]);
-    let mut copies: Vec<Node> = nodes.values().map(snapshot).collect();
+    let mut copies: Vec<NodeProcess> = nodes.values().map(snapshot).collect();
     join_each_other(&mut copies);
     for (copy, original) in copies.iter().zip(nodes.values()) {
         let error = copy.launch_expecting_failure();
@@ -93,13 +93,13 @@ fn copies_that_meet_the_live_cluster_only_later_do_not_affect_it() {
     let nodes = start_cluster(3, 4);
     let keys = keys("oak", 40);
     put_keys(&nodes[&1], &keys[..20]);
-    let mut copies: Vec<Node> = nodes.values().map(snapshot).collect();
+    let mut copies: Vec<NodeProcess> = nodes.values().map(snapshot).collect();
     put_keys(&nodes[&1], &keys[20..]);
     await_marks();
     // While the originals are frozen, the copies form a cluster and change its metadata.
     nodes.values().for_each(|node| signal(node, "-STOP"));
     join_each_other(&mut copies);
-    copies.iter_mut().for_each(Node::launch);
+    copies.iter_mut().for_each(NodeProcess::launch);
     let create = ["keyspace", "create", "drill", "--tablets", "1"];
     wait_until("the copies have a leader", || {
         copies[0].cli(&create).status.success()

@@ -9,10 +9,10 @@ use treering_server::base::wire::v1::{DeleteRequest, GetRequest, PutRequest, Wri
 use treering_server::client::Client;
 
 /// Starts 3 nodes, and waits until each has a replica of every tablet (partition of a keyspace).
-pub(crate) fn start_three_nodes() -> [Node; 3] {
-    let first = Node::start(&[]);
+pub(crate) fn start_three_nodes() -> [NodeProcess; 3] {
+    let first = NodeProcess::start(&[]);
     let seed = first.peer_address.clone();
-    let [second, third] = [(); 2].map(|()| Node::start(&["--join", &seed]));
+    let [second, third] = [(); 2].map(|()| NodeProcess::start(&["--join", &seed]));
     let nodes = [first, second, third];
     assert_fully_replicated(&nodes[2]);
     nodes
@@ -20,7 +20,7 @@ pub(crate) fn start_three_nodes() -> [Node; 3] {
 
 /// Waits until rebalancing has finished, and asserts that each tablet has 3 replicas. `last_node`
 /// must be the node that joined last, whose metadata is certain to include all nodes.
-fn assert_fully_replicated(last_node: &Node) {
+fn assert_fully_replicated(last_node: &NodeProcess) {
     let status = last_node.wait_for_rebalancing();
     assert_eq!(status["nodes"].as_array().unwrap().len(), 3);
     for tablet in status["keyspaces"][0]["tablets"].as_array().unwrap() {
@@ -127,7 +127,8 @@ fn last_write_of_a_client_wins_across_coordinators() {
     // receives it immediately afterwards and has not seen the previous one yet.
     let nodes = start_three_nodes();
     block_on(async {
-        let connect = |node: &Node| KvClient::connect(format!("http://{}", node.client_address));
+        let connect =
+            |node: &NodeProcess| KvClient::connect(format!("http://{}", node.client_address));
         let clients: Vec<_> = join_all(nodes.iter().map(connect)).await;
         let clients: Vec<_> = clients.into_iter().map(Result::unwrap).collect();
         let write_sequence = async |number: usize| {
@@ -167,8 +168,8 @@ fn last_write_of_a_client_wins_across_coordinators() {
 
 #[test]
 fn cluster_node_refuses_to_start_from_a_checkpoint_or_backup() {
-    let first = Node::start(&[]);
-    let mut second = Node::start(&["--join", &first.peer_address]);
+    let first = NodeProcess::start(&[]);
+    let mut second = NodeProcess::start(&["--join", &first.peer_address]);
     let backup_directory = tempfile::tempdir().unwrap();
     let backup = backup_directory.path().join("monday").display().to_string();
     second.cli_ok(&["backup", &backup]);

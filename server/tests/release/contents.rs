@@ -1,7 +1,7 @@
 //! Compares the contents of a running cluster with those that a fixture expects.
 
 use crate::fixture::{Entry, Expected};
-use crate::process::{Node, output};
+use crate::process::{ServerProcess, output};
 use serde_json::Value;
 use std::collections::BTreeMap;
 use treering_server::base::wire::v1::kv_client::KvClient;
@@ -21,7 +21,7 @@ fn read_options(level: Level) -> Option<ReadOptions> {
 
 /// Reads each of `entries`, deleted ones included.
 pub(crate) async fn verify_gets(
-    node: &Node,
+    node: &ServerProcess,
     entries: impl IntoIterator<Item = &Entry>,
     level: Level,
 ) {
@@ -46,7 +46,7 @@ pub(crate) async fn verify_gets(
 }
 
 /// Checks that the cluster has exactly the expected keyspaces, settings and live entries.
-pub(crate) async fn verify_keyspaces(node: &Node, expected: &Expected) {
+pub(crate) async fn verify_keyspaces(node: &ServerProcess, expected: &Expected) {
     let status = node.status();
     assert_eq!(status["cluster"], "fixture");
     assert_eq!(items(&status["keyspaces"]).count(), expected.keyspaces.len());
@@ -76,7 +76,7 @@ pub(crate) async fn verify_keyspaces(node: &Node, expected: &Expected) {
 }
 
 /// Checks that a causal context from before the upgrade still replaces the siblings it covers.
-pub(crate) fn resolve_siblings(node: &Node, expected: &Expected) {
+pub(crate) fn resolve_siblings(node: &ServerProcess, expected: &Expected) {
     let siblings: Vec<_> = expected.entries.iter().filter(|it| it.values.len() > 1).collect();
     assert!(!siblings.is_empty(), "the fixture has no siblings");
     for Entry { key, context, .. } in siblings {

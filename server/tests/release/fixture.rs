@@ -3,7 +3,7 @@
 //! Restored nodes dial the peer addresses in their metadata. Those are unusual loopback addresses,
 //! and a [`Fixture`] binds all of them before any node starts, so nothing else can listen there.
 
-use crate::process::{Node, output, wait_until};
+use crate::process::{ServerProcess, output, wait_until};
 use serde::Deserialize;
 use std::collections::BTreeMap;
 use std::net::{SocketAddr, TcpListener};
@@ -112,7 +112,7 @@ impl Fixture {
     }
 
     /// Starts nodes together on their recorded addresses, and waits until they serve.
-    pub(crate) fn start<const N: usize>(&mut self, indexes: [usize; N]) -> [Node; N] {
+    pub(crate) fn start<const N: usize>(&mut self, indexes: [usize; N]) -> [ServerProcess; N] {
         let mut nodes = indexes.map(|index| {
             let recorded = &self.expected.nodes[index];
             let addresses = [recorded.client, recorded.peer].map(|it| it.to_string());
@@ -120,9 +120,12 @@ impl Fixture {
             for socket in self.reservations.remove(&index).into_iter().flatten() {
                 socket.set_reuseaddr(true).unwrap();
             }
-            Node::spawn(Node::serve_command(&self.data(index), &addresses), &addresses[0])
+            ServerProcess::spawn(
+                ServerProcess::serve_command(&self.data(index), &addresses),
+                &addresses[0],
+            )
         });
-        nodes.iter_mut().for_each(Node::wait_until_serving);
+        nodes.iter_mut().for_each(ServerProcess::wait_until_serving);
         nodes
     }
 

@@ -3,7 +3,7 @@
 //! The unit tests of `check_version` cover the other direction, and the rolling upgrade runs both
 //! with the released binaries.
 
-use crate::process::{Node, free_addresses};
+use crate::process::{ServerProcess, free_addresses};
 use tonic::client::Grpc;
 use tonic::transport::Endpoint;
 use tonic_prost::ProstCodec;
@@ -24,7 +24,10 @@ fn is_accepted_by_the_releases(version: &str) -> bool {
 #[tokio::test]
 async fn released_nodes_accept_the_version_in_hello() {
     let (directory, addresses) = (tempfile::tempdir().unwrap(), free_addresses());
-    let mut node = Node::spawn(Node::serve_command(directory.path(), &addresses), &addresses[0]);
+    let mut node = ServerProcess::spawn(
+        ServerProcess::serve_command(directory.path(), &addresses),
+        &addresses[0],
+    );
     node.wait_until_serving();
 
     let endpoint = Endpoint::new(format!("http://{}", addresses[1])).unwrap();

@@ -2,7 +2,9 @@
 
 use crate::fixture::files_of;
 use crate::lists::{Lines, assert_kept};
-use crate::process::{Node, TIMEOUT, is_built, output, output_with_code, program, wait_until};
+use crate::process::{
+    ServerProcess, TIMEOUT, is_built, output, output_with_code, program, wait_until,
+};
 use bytes::Bytes;
 use serde_json::Value;
 use std::fs::File;
@@ -53,7 +55,7 @@ impl Keys {
 #[tokio::test]
 async fn treering_keeps_its_json_keys() {
     let directory = tempfile::tempdir().unwrap();
-    let node = Node::start(&directory.path().join("data"));
+    let node = ServerProcess::start(&directory.path().join("data"));
     let binary = Bytes::from_static(b"\xff");
     for (key, sort) in [(binary.clone(), binary.clone()), ("binary".into(), Bytes::new())] {
         let put = PutRequest { key, sort, value: binary.clone(), ..PutRequest::default() };
@@ -89,7 +91,7 @@ async fn treering_keeps_its_json_keys() {
 
 /// Runs commands against one node, and collects the keys of their output.
 struct Session {
-    node: Node,
+    node: ServerProcess,
     keys: Keys,
     directory: TempDir,
 }
@@ -97,7 +99,7 @@ struct Session {
 impl Session {
     fn start() -> Session {
         let directory = tempfile::tempdir().unwrap();
-        let node = Node::start(&directory.path().join("data"));
+        let node = ServerProcess::start(&directory.path().join("data"));
         Session { node, keys: Keys::default(), directory }
     }
 

@@ -1,14 +1,14 @@
 //! `/metrics` keeps its series.
 
 use crate::lists::{Lines, assert_kept};
-use crate::process::{Node, output};
+use crate::process::{ServerProcess, output};
 use std::io::{Read, Write};
 use std::net::TcpStream;
 
 #[test]
 fn metric_names_and_labels_are_kept() {
     let directory = tempfile::tempdir().unwrap();
-    let node = Node::start(directory.path());
+    let node = ServerProcess::start(directory.path());
     output(&mut node.command("put oak 600"));
     output(&mut node.command("keyspace create raft --engine raft --tablets 1"));
     output(&mut node.command("put -k raft oak 600"));

@@ -70,12 +70,12 @@ pub(crate) fn free_addresses() -> [String; 2] {
 }
 
 /// A server process, killed on drop.
-pub(crate) struct Node {
+pub(crate) struct ServerProcess {
     pub(crate) address: String,
     process: Child,
 }
 
-impl Node {
+impl ServerProcess {
     /// Returns the command that serves `data` on a client address and a peer address.
     pub(crate) fn serve_command(data: &Path, [client, peer]: &[String; 2]) -> Command {
         let mut command = program("treering");
@@ -86,17 +86,17 @@ impl Node {
     }
 
     /// Starts `command` without waiting for the node to serve.
-    pub(crate) fn spawn(mut command: Command, address: &str) -> Node {
+    pub(crate) fn spawn(mut command: Command, address: &str) -> ServerProcess {
         let process = command.stdout(Stdio::piped()).spawn().unwrap();
-        Node { address: address.to_owned(), process }
+        ServerProcess { address: address.to_owned(), process }
     }
 
     /// Starts a node on unused ports and waits until it serves.
-    pub(crate) fn start(data: &Path) -> Node {
+    pub(crate) fn start(data: &Path) -> ServerProcess {
         let addresses = free_addresses();
-        let mut command = Node::serve_command(data, &addresses);
+        let mut command = ServerProcess::serve_command(data, &addresses);
         command.args(["--cluster", "fixture"]);
-        let mut node = Node::spawn(command, &addresses[0]);
+        let mut node = ServerProcess::spawn(command, &addresses[0]);
         node.wait_until_serving();
         node
     }
@@ -124,7 +124,7 @@ impl Node {
     }
 }
 
-impl Drop for Node {
+impl Drop for ServerProcess {
     fn drop(&mut self) {
         self.process.kill().unwrap();
         self.process.wait().unwrap();

@@ -1,7 +1,7 @@
 //! The gRPC schema, as a running node reports it by reflection, keeps everything released.
 
 use crate::lists::{Lines, assert_kept};
-use crate::process::Node;
+use crate::process::ServerProcess;
 use prost::Message;
 use prost_types::{DescriptorProto, EnumDescriptorProto, FileDescriptorProto};
 use tonic_reflection::pb::v1::ServerReflectionRequest;
@@ -61,7 +61,7 @@ fn describe_file(file: &FileDescriptorProto, lines: &mut Lines) {
 #[tokio::test]
 async fn messages_enums_and_rpcs_are_kept() {
     let directory = tempfile::tempdir().unwrap();
-    let node = Node::start(directory.path());
+    let node = ServerProcess::start(directory.path());
     let requests = FILES.map(|file| ServerReflectionRequest {
         host: String::new(),
         message_request: Some(MessageRequest::FileByFilename(file.to_owned())),

@@ -1,7 +1,7 @@
 //! Released flags, environment variables and configuration keys still produce the same settings.
 
 use crate::lists::{Lines, assert_kept};
-use crate::process::{Node, free_addresses, output, program};
+use crate::process::{ServerProcess, free_addresses, output, program};
 use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair};
 use std::process::Command;
 use tempfile::TempDir;
@@ -102,11 +102,11 @@ fn every_source_of_settings_has_its_released_effect() {
 fn client_variables_and_the_token_file_still_grant_access() {
     let directory = configured_directory();
     let addresses = free_addresses();
-    let mut serve = Node::serve_command(&directory.path().join("data"), &addresses);
+    let mut serve = ServerProcess::serve_command(&directory.path().join("data"), &addresses);
     serve.args(["--tls-certificate=node.crt", "--tls-key=node.key", "--tls-peer-ca=ca.crt"]);
     serve.args(["--tls-client-ca=ca.crt", "--tls-peer-name=node.treering", "--tokens=tokens.toml"]);
     serve.current_dir(&directory);
-    let mut node = Node::spawn(serve, &addresses[0]);
+    let mut node = ServerProcess::spawn(serve, &addresses[0]);
     node.wait_until_serving();
 
     let mut put = node.command("put oak 600");

@@ -4,7 +4,7 @@ use crate::contents::{items, resolve_siblings, verify_gets, verify_keyspaces};
 use crate::fixture::{Entry, Expected, Fixture};
 use crate::json::Keys;
 use crate::lists::assert_kept;
-use crate::process::{Node, output, output_with_code, wait_until};
+use crate::process::{ServerProcess, output, output_with_code, wait_until};
 use serde_json::Value;
 use treering_server::base::wire::v1::Level;
 
@@ -25,7 +25,7 @@ fn assert_has_tombstones(fixture: &Fixture) {
     }
 }
 
-async fn verify_single_node(node: &Node, expected: &Expected) {
+async fn verify_single_node(node: &ServerProcess, expected: &Expected) {
     verify_gets(node, &expected.entries, Level::Quorum).await;
     verify_keyspaces(node, expected).await;
     resolve_siblings(node, expected);
@@ -54,7 +54,7 @@ async fn killed_single_node_opens_with_every_entry() {
 async fn backup_restores_on_another_address() {
     let fixture = Fixture::unpack("backup");
     assert_has_tombstones(&fixture);
-    let node = Node::start(&fixture.data(0));
+    let node = ServerProcess::start(&fixture.data(0));
     verify_single_node(&node, &fixture.expected).await;
 }
 

@@ -54,6 +54,11 @@ impl Imports {
                 {
                     self.skip_item(module, item)
                 }
+                (TokenTree::Punct(hash), [TokenTree::Group(attribute), item @ ..])
+                    if hash.as_char() == '#' && is_released_path(&attribute.stream(), item) =>
+                {
+                    self.skip_item(module, item)
+                }
                 (TokenTree::Ident(word), [name, TokenTree::Group(body), after @ ..])
                     if word == "mod" =>
                 {
@@ -74,7 +79,7 @@ impl Imports {
         }
     }
 
-    /// Skips one test-only item, statement or field, and returns the tokens after it.
+    /// Skips one item, statement or field, and returns the tokens after it.
     fn skip_item<'a>(&mut self, module: &[String], tokens: &'a [TokenTree]) -> &'a [TokenTree] {
         let end = tokens.iter().position(|token| match token {
             TokenTree::Punct(punct) => matches!(punct.as_char(), ';' | ','),
@@ -183,6 +188,12 @@ fn separator(tokens: &[TokenTree]) -> Option<&[TokenTree]> {
         }
         _ => None,
     }
+}
+
+/// Returns true for a hidden re-export from `compat`, which only keeps a released path valid.
+fn is_released_path(attribute: &TokenStream, item: &[TokenTree]) -> bool {
+    attribute.to_string().replace(' ', "") == "doc(hidden)"
+        && item.iter().take(6).map(ToString::to_string).collect::<String>() == "pubusecrate::compat"
 }
 
 fn is_test_only(attribute: &TokenStream) -> bool {

@@ -2,7 +2,7 @@
 
 use super::{is_connection_error, within};
 use crate::call::Inner;
-use crate::nodes::Node;
+use crate::nodes::NodeHealth;
 use crate::proto::ScanRequest;
 use crate::single_flight::{SingleFlight, find_or_create};
 use crate::wire::kv_client;
@@ -54,7 +54,7 @@ impl VersionCheck {
 /// Returns a channel to `node`. Fails with `UNIMPLEMENTED` if the node runs version 0.1.0.
 pub(super) async fn check_version(
     inner: &Inner,
-    node: &Node,
+    node: &NodeHealth,
     keyspace: &str,
     timeout: Duration,
 ) -> Result<Channel, Status> {

@@ -10,7 +10,7 @@
 //! Nodes that see the same failures choose the same substitutes, so reads find earlier writes.
 
 use crate::base::ids::{NodeId, TabletId};
-use crate::placement::Node;
+use crate::placement::NodeSpec;
 use crate::protocol::EngineContext;
 use crate::request::Level;
 use xxhash_rust::xxh3::xxh3_64;
@@ -72,8 +72,8 @@ impl Substitutes {
         }
         let (absent, present): (Vec<NodeId>, Vec<NodeId>) =
             replicas_by_priority(cx, tablet).into_iter().partition(|node| is_absent(*node));
-        let is_candidate = |node: &&Node| node.weight > 0 && !replicas.contains(node.id);
-        let candidates: Vec<&Node> =
+        let is_candidate = |node: &&NodeSpec| node.weight > 0 && !replicas.contains(node.id);
+        let candidates: Vec<&NodeSpec> =
             cx.cluster.nodes().filter(is_candidate).filter(|node| is_usable(node.id)).collect();
         let old_count = self.pairs.len();
         // Every replica gets its turn in its own datacenter before any takes a node from another.
@@ -83,14 +83,15 @@ impl Substitutes {
                     continue;
                 }
                 let taken = present.iter().chain(self.pairs.iter().map(|pair| &pair.1));
-                let taken: Vec<&Node> = taken.filter_map(|node| cx.cluster.node(*node)).collect();
-                let is_eligible = |node: &&&Node| {
+                let taken: Vec<&NodeSpec> =
+                    taken.filter_map(|node| cx.cluster.node(*node)).collect();
+                let is_eligible = |node: &&&NodeSpec| {
                     !self.contains(node.id)
                         && (!stays_in_datacenter
                             || cx.datacenter(replica) == Some(&node.datacenter))
                 };
-                let cost = |node: &&&Node| {
-                    let shares_rack = |other: &&Node| {
+                let cost = |node: &&&NodeSpec| {
+                    let shares_rack = |other: &&NodeSpec| {
                         (&other.datacenter, &other.rack) == (&node.datacenter, &node.rack)
                     };
                     let words = [cx.id.0.into(), tablet.0.into(), node.id.0].map(u64::to_le_bytes);

@@ -8,7 +8,7 @@ use treering_replication::autoscale::{
 };
 use treering_replication::base::ids::NodeId;
 use treering_replication::membership::NodeLoad;
-use treering_replication::placement::{Node, ReplicationFactor};
+use treering_replication::placement::{NodeSpec, ReplicationFactor};
 
 /// Moves add this much to the utilization of every node.
 const MOVE_UTILIZATION: f64 = 0.1;
@@ -31,7 +31,7 @@ pub(crate) fn load(utilization: f64) -> NodeLoad {
 
 pub(crate) fn node(id: u64, machine: &Machine, weight: u32) -> NodeView {
     NodeView {
-        node: Node::new(NodeId(id), weight, "dc1", "rack1"),
+        node: NodeSpec::new(NodeId(id), weight, "dc1", "rack1"),
         peer_address: machine.peer_address.clone(),
         load: None,
         is_down: false,

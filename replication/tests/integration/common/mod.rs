@@ -4,7 +4,7 @@ pub(crate) use treering_replication::sim::TestCluster;
 
 use treering_replication::base::ids::NodeId;
 use treering_replication::cluster::Command;
-use treering_replication::placement::Node;
+use treering_replication::placement::NodeSpec;
 use treering_replication::request::{
     Entry, Level, Page, Read, ReadTarget, Request, RequestError, Response, Write,
 };
@@ -33,7 +33,7 @@ pub(crate) fn read(target: ReadTarget, level: Level) -> Request {
 /// Sets the weight of a node. Tablets start to move to or from it as time advances.
 pub(crate) fn set_weight(mini: &mut TestCluster, node: u64, weight: u32) {
     let current = mini.cluster.node(NodeId(node)).unwrap().clone();
-    mini.command(&Command::ChangeNode(Node { weight, ..current }));
+    mini.command(&Command::ChangeNode(NodeSpec { weight, ..current }));
     mini.broadcast_state();
 }
 

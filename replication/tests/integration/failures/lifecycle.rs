@@ -9,7 +9,7 @@ use bytes::Bytes;
 use treering_replication::base::ids::NodeId;
 use treering_replication::cluster::Command;
 use treering_replication::node::builtin_engine;
-use treering_replication::placement::Node as NodeSpec;
+use treering_replication::placement::NodeSpec;
 use treering_replication::protocol::RequestId;
 use treering_replication::request::Level;
 use treering_replication::storage::{ColumnFamily, Span, StoreError, StoreRequest};

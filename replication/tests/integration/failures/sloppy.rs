@@ -5,7 +5,7 @@ use crate::common::{TestCluster, entry, invalid_message, key, page, set_weight, 
 use treering_replication::base::ids::{KeyspaceId, NodeId};
 use treering_replication::cluster::{Command, Settings};
 use treering_replication::node::builtin_engine;
-use treering_replication::placement::{Node, ReplicationFactor};
+use treering_replication::placement::{NodeSpec, ReplicationFactor};
 use treering_replication::quorum::SLOPPY_QUORUM;
 use treering_replication::quorum::metrics::TABLETS_REBUILT;
 use treering_replication::quorum::metrics::{HELD_BYTES, HELD_RECORDS, HOLDS_REFUSED};
@@ -340,7 +340,7 @@ fn substitute_is_in_an_unused_rack_of_the_same_datacenter() {
     let mut mini = TestCluster::in_datacenters(builtin_engine, &datacenters);
     for (id, rack) in [(1, "a"), (2, "b"), (3, "a"), (4, "c"), (5, "a")] {
         let weight = if id <= 2 { 1_000_000 } else { 1 };
-        mini.command(&Command::ChangeNode(Node::new(NodeId(id), weight, "east", rack)));
+        mini.command(&Command::ChangeNode(NodeSpec::new(NodeId(id), weight, "east", rack)));
     }
     let factor = ReplicationFactor::PerDatacenter([("east".to_owned(), 2)].into());
     let keyspace = mini.create_with(Settings { factor, ..TestCluster::settings("quorum", 2, 16) });

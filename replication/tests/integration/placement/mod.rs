@@ -13,7 +13,9 @@ use treering_random::Random;
 use treering_replication::Error;
 use treering_replication::base::ids::NodeId;
 use treering_replication::base::token::Tablets;
-use treering_replication::placement::{Node, Placement, ReplicationFactor, Request, Shares, place};
+use treering_replication::placement::{
+    NodeSpec, Placement, ReplicationFactor, Request, Shares, place,
+};
 
 #[test]
 fn random_changes_copy_the_minimum_number_of_replicas() {
@@ -74,7 +76,7 @@ fn rebalancing_cost_does_not_grow_after_many_changes() {
     // A placement that results from many changes must be as cheap to rebalance as a fresh one.
     let mut random = Random::new(7);
     let nodes = (0..24).map(|id| {
-        Node::new(NodeId(id), 100, &format!("dc{}", id % 2), &format!("r{}", id / 2 % 4))
+        NodeSpec::new(NodeId(id), 100, &format!("dc{}", id % 2), &format!("r{}", id / 2 % 4))
     });
     let mut cluster = Cluster {
         nodes: nodes.collect(),
@@ -224,8 +226,8 @@ fn unchanged_cluster_keeps_its_placement() {
 #[test]
 fn repair_of_a_lost_node_is_spread_over_many_sources() {
     // Tablets are scattered, so that no single node is the source for a whole repair.
-    let nodes: Vec<Node> =
-        (0..24).map(|id| Node::new(NodeId(id), 100, "dc", &format!("r{}", id % 3))).collect();
+    let nodes: Vec<NodeSpec> =
+        (0..24).map(|id| NodeSpec::new(NodeId(id), 100, "dc", &format!("r{}", id % 3))).collect();
     let factor = ReplicationFactor::Total(3);
     let tablets = Tablets::new(1024).unwrap();
     let request = Request { nodes: &nodes, factor: &factor, tablets, holders: &[] };
@@ -249,9 +251,9 @@ fn shares_table_shows_errors_constraints_and_drains() {
     // The table shows each node's weight, ideal share and error, and marks constrained and draining
     // nodes.
     let mut nodes = vec![
-        Node::new(NodeId(1), 100, "east", "a"),
-        Node::new(NodeId(2), 300, "east", "b"),
-        Node::new(NodeId(3), 100, "east", "b"),
+        NodeSpec::new(NodeId(1), 100, "east", "a"),
+        NodeSpec::new(NodeId(2), 300, "east", "b"),
+        NodeSpec::new(NodeId(3), 100, "east", "b"),
     ];
     let factor = ReplicationFactor::Total(2);
     let tablets = Tablets::new(64).unwrap();

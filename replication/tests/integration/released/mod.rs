@@ -1,6 +1,5 @@
 //! Programs that were written against the releases. They use only released names, and must keep
 //! passing unchanged.
-#![allow(clippy::disallowed_types, reason = "these are tests of the released types")]
 
 mod driver_0_2;
 mod engine_0_1;

@@ -12,7 +12,7 @@ use tokio::process::{Child, ChildStdout, Command};
 use treering_cli::status::diagnosis::DEMO_CLUSTER;
 
 /// A node of the demo, which may or may not be running.
-pub(super) struct Node {
+pub(super) struct DemoNode {
     pub(super) id: u16,
     /// The client address. The peer port is the next one.
     pub(super) address: SocketAddr,
@@ -23,10 +23,15 @@ pub(super) struct Node {
     process: Option<Child>,
 }
 
-impl Node {
+impl DemoNode {
     /// Describes a node that keeps its files in `directory`. `first` is the address of node 1.
-    pub(super) fn new(id: u16, address: SocketAddr, first: SocketAddr, directory: &Path) -> Node {
-        Node {
+    pub(super) fn new(
+        id: u16,
+        address: SocketAddr,
+        first: SocketAddr,
+        directory: &Path,
+    ) -> DemoNode {
+        DemoNode {
             id,
             address,
             seed: (address != first).then(|| SocketAddr::new(first.ip(), first.port() + 1)),

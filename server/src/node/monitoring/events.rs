@@ -17,7 +17,7 @@ use treering_cli::status::health::{describe_skew, is_skewed};
 use treering_replication::base::ids::NodeId;
 use treering_replication::cluster::Cluster;
 use treering_replication::membership::SKEW_MAX_MS;
-use treering_replication::placement::{Node, ReplicationFactor};
+use treering_replication::placement::{NodeSpec, ReplicationFactor};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// A node that has just started reports the absence of a leader only after this long.
@@ -165,11 +165,11 @@ impl MetadataLog {
 
 /// Reports joins, removals and replacements. A replacement adds and removes a node in one entry.
 fn membership_changes(old: &MetaState, new: &MetaState, lines: &mut Vec<String>) {
-    let added: Vec<&Node> =
+    let added: Vec<&NodeSpec> =
         new.cluster.nodes().filter(|node| old.cluster.node(node.id).is_none()).collect();
-    let removed: Vec<&Node> =
+    let removed: Vec<&NodeSpec> =
         old.cluster.nodes().filter(|node| new.cluster.node(node.id).is_none()).collect();
-    let details = |node: &Node| {
+    let details = |node: &NodeSpec| {
         format!(
             "at {} in {} with weight {}",
             format_address(new, node.id),
@@ -222,7 +222,7 @@ fn format_address(state: &MetaState, node: NodeId) -> String {
     escape(state.addresses.get(&node).map_or("", |address| &address.client)).to_string()
 }
 
-fn format_location(node: &Node) -> String {
+fn format_location(node: &NodeSpec) -> String {
     format!("{}/{}", escape(&node.datacenter), escape(&node.rack))
 }
 

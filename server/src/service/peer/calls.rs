@@ -73,8 +73,7 @@ impl PeerService {
 
 fn undecodable_error() -> Status {
     Status::invalid_argument(
-        "cannot decode the peer message; all nodes of a cluster must run the same or adjacent \
-         minor versions",
+        "cannot decode the peer message; run the same version of Treering on all nodes",
     )
 }
 

@@ -23,11 +23,12 @@ fn value(number: u64) -> Vec<u8> {
     (0..word_count).map(|_| next().to_le_bytes()).collect::<Vec<_>>().into_flattened()
 }
 
-fn start_cluster(size: usize) -> Vec<Node> {
+fn start_cluster(size: usize) -> Vec<NodeProcess> {
     let memory = ["--memory", "512MiB"];
-    let mut nodes = vec![Node::start(&memory)];
+    let mut nodes = vec![NodeProcess::start(&memory)];
     let seed = nodes[0].peer_address.clone();
-    nodes.extend((1..size).map(|_| Node::start(&[&memory[..], &["--join", &seed]].concat())));
+    nodes
+        .extend((1..size).map(|_| NodeProcess::start(&[&memory[..], &["--join", &seed]].concat())));
     nodes[size - 1].wait_for_rebalancing();
     nodes
 }
@@ -40,7 +41,11 @@ fn timed<T>(description: &str, work: impl FnOnce() -> T) -> T {
 }
 
 /// Calls `work` concurrently for each number in `numbers`.
-fn for_each(node: &Node, numbers: impl Iterator<Item = u64>, work: impl AsyncFn(&Keyspace, u64)) {
+fn for_each(
+    node: &NodeProcess,
+    numbers: impl Iterator<Item = u64>,
+    work: impl AsyncFn(&Keyspace, u64),
+) {
     block_on(async {
         let keyspace = connect(node, "default").await;
         stream::iter(numbers).for_each_concurrent(PARALLEL_COUNT, |it| work(&keyspace, it)).await;

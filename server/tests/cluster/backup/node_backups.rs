@@ -11,7 +11,7 @@ use treering_replication::version::{Record, Watermark};
 const TREES: &str = "trees";
 
 /// Writes (or deletes, if `value` is `None`) 20 keys on all replicas.
-fn write_keys(node: &Node, prefix: &str, value: Option<&'static str>) {
+fn write_keys(node: &NodeProcess, prefix: &str, value: Option<&'static str>) {
     block_on(async {
         let keyspace = connect(node, TREES).await.at(Level::All);
         for key in (0..20).map(|number| format!("{prefix}{number}")) {
@@ -23,7 +23,9 @@ fn write_keys(node: &Node, prefix: &str, value: Option<&'static str>) {
 
 /// Backs up 3 nodes in turn with changes in between, and calls `wait` before the last backup.
 /// Returns the cluster and the parent of the backups.
-fn back_up_at_different_times(wait: impl Fn(&Node)) -> ([Node; 3], tempfile::TempDir) {
+fn back_up_at_different_times(
+    wait: impl Fn(&NodeProcess),
+) -> ([NodeProcess; 3], tempfile::TempDir) {
     let (nodes, directory) = (start_three_nodes(), tempfile::tempdir().unwrap());
     create(&nodes[0], TREES, &[]);
     for prefix in ["kept", "deleted", "changed"] {
@@ -80,7 +82,7 @@ fn backups_of_different_ages_lose_nothing_and_revive_nothing() {
         create(node, "unreplicated", &["--replication-factor", "1"]);
         node.cli_ok(&["ring", "-k", "unreplicated"]);
     });
-    let (single, expected) = (Node::start(&[]), scan(&nodes[0], TREES));
+    let (single, expected) = (NodeProcess::start(&[]), scan(&nodes[0], TREES));
     assert_eq!(expected.len(), 80);
     let parent = directory.path().to_str().unwrap();
     let [first, second, third] = ["1", "2", "3"].map(|name| path_in(&directory, name));
@@ -135,7 +137,7 @@ fn keys_that_were_purged_between_backups_stay_deleted() {
 #[test]
 fn directories_of_the_first_release_are_restored() {
     for fixture in ["backup", "cluster"] {
-        let (node, directory) = (Node::start(&[]), tempfile::tempdir().unwrap());
+        let (node, directory) = (NodeProcess::start(&[]), tempfile::tempdir().unwrap());
         let root = env!("CARGO_MANIFEST_DIR");
         let archive = format!("{root}/tests/release/fixtures/{fixture}.tar.xz");
         let parent = directory.path().to_str().unwrap();

@@ -33,7 +33,7 @@ const INVALID_TRANSACTIONS: [(&str, &str); 22] = [
 ];
 
 /// Runs a command in the raft keyspace. Returns its exit code, stdout and stderr.
-fn run(node: &Node, arguments: &str, input: &str) -> (i32, String, String) {
+fn run(node: &NodeProcess, arguments: &str, input: &str) -> (i32, String, String) {
     let mut command = node.program();
     command.args(arguments.split(' ')).args(["-k", KEYSPACE, "--node", &node.client_address]);
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
@@ -45,13 +45,13 @@ fn run(node: &Node, arguments: &str, input: &str) -> (i32, String, String) {
 }
 
 /// Checks the error for removing a node that holds data.
-pub(super) fn check_remove_suggests_drain(node: &Node) {
+pub(super) fn check_remove_suggests_drain(node: &NodeProcess) {
     let stderr = node.cli_err(&["node", "remove", "1"]);
     assert!(stderr.contains("`treering node drain 1`"), "{stderr}");
 }
 
 /// Checks the errors of a node that has no majority.
-pub(super) fn check_errors_without_majority(node: &Node) {
+pub(super) fn check_errors_without_majority(node: &NodeProcess) {
     let ahead = format!("get hits --level one --min-version {}", i64::MAX);
     let cases = [
         ("put hits 0", "majority"),

@@ -8,11 +8,11 @@ use treering_server::base::wire::v1::{self, GetRequest, ReadOptions, RouteReques
 use treering_server::client::{Keyspace, Level, Transaction, Watch};
 
 /// Starts 3 nodes with a raft keyspace of one tablet. Returns them in the order of its members.
-async fn start_cluster() -> Vec<Node> {
-    let mut nodes = vec![Node::start(&[])];
+async fn start_cluster() -> Vec<NodeProcess> {
+    let mut nodes = vec![NodeProcess::start(&[])];
     nodes[0].cli_ok(&["keyspace", "drop", "default"]);
     let seed = nodes[0].peer_address.clone();
-    nodes.extend([(); 2].map(|()| Node::start(&["--join", &seed])));
+    nodes.extend([(); 2].map(|()| NodeProcess::start(&["--join", &seed])));
     nodes[2].cli_ok(&["keyspace", "create", KEYSPACE, "--engine", "raft", "--tablets", "1"]);
     nodes[2].wait_for_rebalancing();
     let request = RouteRequest { keyspace: KEYSPACE.into() };

@@ -18,7 +18,7 @@ use treering_server::base::wire::v1::{
 };
 use treering_server::net::tokens::hash;
 
-pub(super) async fn connect(node: &Node) -> KvClient<Channel> {
+pub(super) async fn connect(node: &NodeProcess) -> KvClient<Channel> {
     KvClient::connect(format!("http://{}", node.client_address)).await.unwrap()
 }
 
@@ -156,7 +156,7 @@ async fn permissions_apply_and_watches_end_on_revocation_deadline_and_shutdown()
         |it| format!("[[token]]\nname = '{it}'\nsha256 = '{}'\nrights = '{it}'\n", hash(it));
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(&file, entry("admin") + &entry("read")).unwrap();
-    let mut node = Node::start(&["--tokens", file.path().to_str().unwrap()]);
+    let mut node = NodeProcess::start(&["--tokens", file.path().to_str().unwrap()]);
     let create = ["keyspace", "create", KEYSPACE, "--engine", "raft", "--tablets", "1"];
     node.cli_ok(&[&create[..], &["--token", "admin"]].concat());
     let mut client = connect(&node).await;

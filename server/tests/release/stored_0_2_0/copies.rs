@@ -2,7 +2,7 @@
 
 use crate::contents::{verify_gets, verify_keyspaces};
 use crate::fixture::{Expected, files_of, unpack};
-use crate::process::{Node, output};
+use crate::process::{ServerProcess, output};
 use std::path::Path;
 use treering_server::base::wire::v1::Level;
 
@@ -19,7 +19,7 @@ fn expected_of(directory: &Path) -> Expected {
 /// Restores `source` into a single new node, and checks its keyspaces and entries.
 async fn verify_restore(source: &Path, mut expected: Expected) {
     let data = tempfile::tempdir().unwrap();
-    let node = Node::start(data.path());
+    let node = ServerProcess::start(data.path());
     output(node.command("restore").arg(source));
     for settings in expected.keyspaces.values_mut() {
         settings.insert("replicas".to_owned(), 1.into());
@@ -53,7 +53,7 @@ async fn verify_exports(format: &str) {
     let mut expected = expected_of(directory.path());
     expected.keyspaces.retain(|name, _| name == "default" || name == "raft");
     expected.entries.retain(|it| expected.keyspaces.contains_key(&it.keyspace));
-    let node = Node::start(&directory.path().join("data"));
+    let node = ServerProcess::start(&directory.path().join("data"));
     output(&mut node.command("keyspace create raft --engine raft --tablets 8"));
     for name in expected.keyspaces.keys() {
         let file = directory.path().join(format!("{name}.{format}"));

@@ -4,7 +4,7 @@ use crate::contents::{items, resolve_siblings, verify_gets, verify_keyspaces};
 use crate::fixture::{Expected, Fixture, files_of};
 use crate::json::Keys;
 use crate::lists::assert_kept;
-use crate::process::{Node, output, wait_until};
+use crate::process::{ServerProcess, output, wait_until};
 use serde_json::Value;
 use treering_server::base::wire::v1::kv_client::KvClient;
 use treering_server::base::wire::v1::step::{Action, Increment};
@@ -47,7 +47,7 @@ fn inspect(fixture: &Fixture, ids: RaftIds) -> Vec<u64> {
 /// Retries the increments that the release applied. Each must return its original result.
 ///
 /// The lifetime of a receipt starts again with the node, so the age of the fixture is irrelevant.
-async fn retry_increments(node: &Node, operations: &[u64]) {
+async fn retry_increments(node: &ServerProcess, operations: &[u64]) {
     let mut client = KvClient::new(node.channel().await);
     let mut results = Vec::new();
     for &operation in operations {
@@ -69,7 +69,7 @@ async fn retry_increments(node: &Node, operations: &[u64]) {
 }
 
 /// Checks that the Raft log still serves a watch, and accepts a write at a released version.
-fn continue_raft_log(node: &Node, expected: &Expected) {
+fn continue_raft_log(node: &ServerProcess, expected: &Expected) {
     let watch = format!("watch -k receipts counter --after 0 --limit {INCREMENT_COUNT}");
     let changes = output(&mut node.command(&watch));
     let values: Vec<_> = changes.lines().map(|it| it.rsplit_once(' ').unwrap().1).collect();
@@ -81,7 +81,7 @@ fn continue_raft_log(node: &Node, expected: &Expected) {
     assert_eq!(output(&mut node.command("increment -k receipts counter")), "71\n");
 }
 
-async fn verify_and_write(node: &Node, expected: &Expected) {
+async fn verify_and_write(node: &ServerProcess, expected: &Expected) {
     verify_gets(node, &expected.entries, Level::Quorum).await;
     verify_keyspaces(node, expected).await;
     resolve_siblings(node, expected);
@@ -109,7 +109,7 @@ async fn killed_single_node_opens_with_every_entry_and_receipt() {
 async fn node_backup_starts_on_another_address() {
     let fixture = Fixture::unpack("0.2.0/backup");
     let operations = inspect(&fixture, SINGLE_IDS);
-    let node = Node::start(&fixture.data(0));
+    let node = ServerProcess::start(&fixture.data(0));
     retry_increments(&node, &operations).await;
     verify_and_write(&node, &fixture.expected).await;
 }

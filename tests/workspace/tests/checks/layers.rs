@@ -1,7 +1,7 @@
 //! Each crate is layered: a module may use only the layers below its own.
 
 use treering_workspace_tests::imports::{Imports, ItemPath};
-use treering_workspace_tests::repository;
+use treering_workspace_tests::{files, read, repository};
 
 /// The top-level modules of each crate, from the bottom layer to the top.
 const LAYERS: [(&str, &str); 3] = [
@@ -71,6 +71,20 @@ fn large_layers_have_no_import_cycles() {
 }
 
 #[test]
+fn only_compat_uses_the_released_replication_interface() {
+    let source = repository().join("server/src");
+    let uses_released = |file: &std::path::Path| {
+        let text = read(file);
+        ["engine", "store"].iter().any(|it| text.contains(&format!("treering_replication::{it}::")))
+    };
+    let files = files(&source, &["rs"]).into_iter().filter(|file| uses_released(file));
+    let (adapters, others): (Vec<_>, Vec<_>) =
+        files.partition(|file| file.starts_with(source.join("compat")));
+    assert!(!adapters.is_empty(), "the search finds nothing");
+    assert!(others.is_empty(), "{others:#?}");
+}
+
+#[test]
 fn upward_imports_are_detected_in_every_form() {
     let upward = |text| parse(&[("middle", text)]).upward(&["base", "middle", "top"]).len();
     assert_eq!(upward("use crate::top::Top; use crate::base::key;"), 1);
@@ -79,6 +93,8 @@ fn upward_imports_are_detected_in_every_form() {
     assert_eq!(upward("use crate::Top;"), 1);
     assert_eq!(upward("#[cfg(test)] mod tests; use crate::top::Top;"), 1);
     assert_eq!(upward("#[cfg(test)] mod tests { use crate::top::Top; }"), 0);
+    assert_eq!(upward("#[doc(hidden)] pub use crate::compat::middle::*;"), 0);
+    assert_eq!(upward("#[doc(hidden)] pub use crate::top::Top; use crate::compat::Old;"), 2);
     assert_eq!(upward("mod inner { use super::top; }"), 0);
     assert_eq!(upward("/// [`crate::top`]\npub(crate) fn f() { \"crate::top\"; }"), 0);
 }
