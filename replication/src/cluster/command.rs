@@ -91,7 +91,7 @@ pub enum Outcome {
     /// The command created no node or keyspace.
     Done,
     /// The id of the added node.
-    NodeSpec(NodeId),
+    Node(NodeId),
     /// The id of the created keyspace.
     Keyspace(KeyspaceId),
 }
@@ -189,7 +189,7 @@ impl Cluster {
                 check_weight(&node)?;
                 self.nodes.insert(id, node);
                 self.update_goals()?;
-                Ok((Outcome::NodeSpec(id), true))
+                Ok((Outcome::Node(id), true))
             }
             Command::ChangeNode(node) => {
                 check_weight(node)?;

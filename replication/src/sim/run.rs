@@ -590,7 +590,9 @@ impl<'a> Simulation<'a> {
                             reply => (reply, 200),
                         }
                     }
-                    StoreRequest::Read(.., ReadLimit::Heads) if is_full || is_uncached => {
+                    StoreRequest::Read(_, keys, ReadLimit::Heads)
+                        if !keys.is_empty() && (is_full || is_uncached) =>
+                    {
                         (machine.corrupt_records.execute(store, &call), 200)
                     }
                     StoreRequest::Write { is_synced: true, .. } => {

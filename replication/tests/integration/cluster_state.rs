@@ -46,7 +46,7 @@ impl CheckedCluster {
             Err(_) => {
                 assert_eq!(self.cluster, before, "{command:?} was rejected but changed the state")
             }
-            Ok(Outcome::NodeSpec(id)) => {
+            Ok(Outcome::Node(id)) => {
                 assert!(self.nodes.insert(*id), "id {id} was assigned twice")
             }
             Ok(Outcome::Keyspace(id)) => {
@@ -316,7 +316,7 @@ fn node_and_keyspace_ids_are_never_reused() {
     // A new node with a reused id could be confused with a dead node whose writes still exist.
     let mut checked = CheckedCluster::new(3, 1, 8);
     for _ in 0..3 {
-        let Ok(Outcome::NodeSpec(node)) = checked.apply(&add_node(0)) else {
+        let Ok(Outcome::Node(node)) = checked.apply(&add_node(0)) else {
             panic!("expected a new node")
         };
         checked.apply(&Command::RemoveNode { node, is_dead: false }).unwrap();
@@ -388,7 +388,7 @@ fn adding_and_immediately_draining_a_node_moves_nothing() {
     for factor in 1..=3 {
         let mut checked = CheckedCluster::new(4, factor, 256);
         let before = checked.cluster.keyspace(checked.keyspace()).unwrap().clone();
-        let Ok(Outcome::NodeSpec(node)) = checked.apply(&add_node(100)) else {
+        let Ok(Outcome::Node(node)) = checked.apply(&add_node(100)) else {
             panic!("expected a new node")
         };
         checked.apply(&Command::ChangeNode(NodeSpec::new(node, 0, "east", "a"))).unwrap();

@@ -13,7 +13,7 @@ use clap::{Args, value_parser};
 use control::{Action, Connection, Listener};
 use futures_util::future::select_all;
 use futures_util::stream::{FuturesUnordered, StreamExt};
-use node::Node;
+use node::DemoNode;
 use std::convert::Infallible;
 use std::net::{IpAddr, SocketAddr, TcpListener};
 use std::path::Path;

@@ -79,7 +79,7 @@ pub enum Outcome {
     /// The change was applied.
     Done,
     /// The change added this node.
-    NodeSpec(NodeId),
+    Node(NodeId),
     /// The change created this keyspace.
     Keyspace(KeyspaceId),
     /// The change is invalid for the given reason, and had no effect.
@@ -193,7 +193,7 @@ impl MetaState {
             }
             Change::Join { ticket, address, weight, datacenter, rack, replaces } => {
                 if let Some(node) = self.tickets.get(ticket) {
-                    return Ok(Outcome::NodeSpec(*node));
+                    return Ok(Outcome::Node(*node));
                 }
                 // The founder must join first, because it assumes the first node id. Its ticket is
                 // the cluster id.
@@ -205,7 +205,7 @@ impl MetaState {
                 let (datacenter, rack) = (datacenter.clone(), rack.clone());
                 let node =
                     self.apply_command(&Command::AddNode { weight: *weight, datacenter, rack })?;
-                let Outcome::NodeSpec(node) = node else {
+                let Outcome::Node(node) = node else {
                     return Err("internal error: adding a node did not return a node id".to_owned());
                 };
                 self.addresses.insert(node, address.clone());
@@ -217,7 +217,7 @@ impl MetaState {
                 if self.data_node_count() > old_data_node_count {
                     self.grow_default_keyspace()?;
                 }
-                Ok(Outcome::NodeSpec(node))
+                Ok(Outcome::Node(node))
             }
             Change::Readdress { node, address } => {
                 // The address may still be registered to another node. Rejecting that would
@@ -256,7 +256,7 @@ impl MetaState {
         self.tickets.retain(|_, node| is_member(node));
         Ok(match outcome {
             cluster::Outcome::Done => Outcome::Done,
-            cluster::Outcome::NodeSpec(node) => Outcome::NodeSpec(node),
+            cluster::Outcome::Node(node) => Outcome::Node(node),
             cluster::Outcome::Keyspace(keyspace) => Outcome::Keyspace(keyspace),
         })
     }
@@ -317,7 +317,7 @@ mod tests {
         state.apply(&Change::Found { id: 7, name: "forest".to_owned() });
         assert!(!state.was_removed(NodeId(1)));
         for ticket in [7, 8] {
-            assert!(matches!(state.apply(&join(ticket, None)), Outcome::NodeSpec(_)));
+            assert!(matches!(state.apply(&join(ticket, None)), Outcome::Node(_)));
         }
         let keyspace = state.cluster.find_keyspace(DEFAULT_KEYSPACE).unwrap();
         for command in [
@@ -338,8 +338,8 @@ mod tests {
         let initial_state = state.clone();
         assert_eq!(state.apply(&join(8)), Outcome::TooSoon);
         assert_eq!(state, initial_state);
-        assert_eq!(state.apply(&join(7)), Outcome::NodeSpec(NodeId(1)));
-        assert_eq!(state.apply(&join(8)), Outcome::NodeSpec(NodeId(2)));
+        assert_eq!(state.apply(&join(7)), Outcome::Node(NodeId(1)));
+        assert_eq!(state.apply(&join(8)), Outcome::Node(NodeId(2)));
     }
 
     #[test]
@@ -348,7 +348,7 @@ mod tests {
         let mut state = MetaState::default();
         state.apply(&Change::Found { id: 7, name: "forest".to_owned() });
         let mut factor_with = |ticket, replaces| {
-            assert!(matches!(state.apply(&join(ticket, replaces)), Outcome::NodeSpec(_)));
+            assert!(matches!(state.apply(&join(ticket, replaces)), Outcome::Node(_)));
             let keyspace = state.cluster.find_keyspace(DEFAULT_KEYSPACE).unwrap();
             if ticket == 9 {
                 let lower = Command::SetFactor { keyspace, factor: ReplicationFactor::Total(2) };
@@ -373,7 +373,7 @@ mod tests {
             let (datacenter, rack) = ("dc1".to_owned(), "rack1".to_owned());
             let (address, replaces) = (address(port, 1), None);
             let join = Change::Join { ticket, address, weight: 100, datacenter, rack, replaces };
-            assert!(matches!(state.apply(&join), Outcome::NodeSpec(_)));
+            assert!(matches!(state.apply(&join), Outcome::Node(_)));
         }
         let mut move_to = |node, address| {
             let outcome = state.apply(&Change::Readdress { node: NodeId(node), address });

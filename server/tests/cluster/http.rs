@@ -1,6 +1,6 @@
 //! Plain HTTP on the ports of a node: content types, health checks and metrics.
 
-use super::node::Node;
+use super::node::NodeProcess;
 use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::process::{Command, Stdio};

@@ -1,6 +1,6 @@
 //! Tests what an operator observes: the event log, `status`, clock skew and revoked admin calls.
 
-use super::node::Node;
+use super::node::NodeProcess;
 use serde_json::Value;
 use std::fs::File;
 use std::io::{Read, Write};

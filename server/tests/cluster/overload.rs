@@ -3,7 +3,7 @@
 //! The tests count outcomes and read the peak RSS of the nodes. `bench/scenarios` measures
 //! goodput and latency.
 
-use super::node::Node;
+use super::node::NodeProcess;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use std::collections::BTreeMap;

@@ -1,7 +1,7 @@
 //! Tests pipelined and batched calls: `Pipe`, `MultiGet` and the Rust client under high
 //! concurrency.
 
-use super::node::Node;
+use super::node::NodeProcess;
 use futures_util::future::join_all;
 use std::task::Poll;
 use tonic::transport::Endpoint;

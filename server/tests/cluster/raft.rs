@@ -4,7 +4,7 @@ mod cli;
 mod failures;
 mod grpc;
 
-use super::node::Node;
+use super::node::NodeProcess;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use std::time::Duration;

@@ -1,7 +1,7 @@
 //! What a generic gRPC tool or a new client learns from a node: the schema, the health status and
 //! the topology.
 
-use super::node::Node;
+use super::node::NodeProcess;
 use prost::Message;
 use prost_types::FileDescriptorProto;
 use tonic::transport::Channel;

@@ -1,6 +1,6 @@
 //! Streams of the `Kv` service end when their token is revoked.
 
-use super::node::Node;
+use super::node::NodeProcess;
 use std::process::Command;
 use tonic::transport::Endpoint;
 use tonic::{Code, Request};

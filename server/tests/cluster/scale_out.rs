@@ -1,6 +1,6 @@
 //! Tests adding a fourth node while clients read and write.
 
-use super::node::Node;
+use super::node::NodeProcess;
 use super::three_nodes::start_three_nodes;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

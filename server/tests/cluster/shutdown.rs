@@ -1,6 +1,6 @@
 //! Tests the graceful shutdown of a node under load.
 
-use super::node::Node;
+use super::node::NodeProcess;
 use std::collections::BTreeSet;
 use treering_server::base::wire::v1::kv_client::KvClient;
 use treering_server::base::wire::v1::{PutRequest, WriteResponse};

@@ -1,6 +1,6 @@
 //! Tests a three-node cluster: node failure and replacement, write ordering and restores.
 
-use super::node::Node;
+use super::node::NodeProcess;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use std::cell::{Cell, RefCell};

@@ -1,7 +1,7 @@
 //! The commands for raft keyspaces.
 
 use super::{KEYSPACE, start_node};
-use crate::node::Node;
+use crate::node::NodeProcess;
 use serde_json::{Value, json};
 use std::io::Write;
 use std::process::Stdio;

@@ -1,7 +1,7 @@
 //! A raft keyspace on three nodes, of which first one and then two are down.
 
 use super::{KEYSPACE, cli, connect, describe, grpc, receive};
-use crate::node::Node;
+use crate::node::NodeProcess;
 use futures_util::future::join_all;
 use std::time::Instant;
 use treering_server::base::wire::v1::{self, GetRequest, ReadOptions, RouteRequest};

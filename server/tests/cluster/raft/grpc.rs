@@ -2,7 +2,7 @@
 //! and the end of a stream.
 
 use super::{KEYSPACE, start_node};
-use crate::node::Node;
+use crate::node::NodeProcess;
 use std::process::Command;
 use std::time::Duration;
 use tonic::transport::Channel;
