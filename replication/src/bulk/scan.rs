@@ -36,7 +36,7 @@ pub struct ScanOptions {
     pub limit: Option<u64>,
     /// The [`ScanPage::cursor`] after which to continue, or empty to start at the beginning.
     pub cursor: Bytes,
-    /// The size limit of a page, a power of 2. The default is 1 MiB.
+    /// The size limit of a page, which is rounded down to a power of 2. The default is 1 MiB.
     pub page_bytes: u32,
     /// The maximum number of entries in a page, or `None` for no limit.
     pub page_count: Option<u32>,
@@ -82,8 +82,8 @@ struct Part {
 
 /// A scan in progress.
 ///
-/// Until [`Scan::is_done`], its driver executes each [`Scan::next_target`], waits for the response to
-/// [`Scan::awaited`], and passes it to [`Scan::consume`].
+/// Until [`Scan::is_done`], its driver executes each [`Scan::next_target`], waits for the response
+/// to [`Scan::awaited`], and passes it to [`Scan::consume`].
 #[derive(Debug)]
 pub struct Scan {
     tablets: Tablets,

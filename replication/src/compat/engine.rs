@@ -64,8 +64,8 @@ impl EngineContext<'_> {
 
 fn reject_mode(cx: &mut EngineContext<'_>, id: RequestId, mode: QuorumMode) {
     let feature = if mode == QuorumMode::Group { "groups of writes" } else { "sloppy quorums" };
-    let detail = format!("the replication engine of this keyspace does not support {feature}");
-    cx.respond_error(id, RequestError::invalid(detail));
+    let error = RequestError::unsupported(&cx.keyspace().settings().engine, feature);
+    cx.respond_error(id, error);
 }
 
 fn reject_without_versions(cx: &mut EngineContext<'_>, id: RequestId) {

@@ -2,6 +2,9 @@
 //! work. They are hidden from the documentation. Each is an adapter: it converts its arguments, and
 //! calls its replacement. Nothing else in this crate or in the server uses them.
 //!
+//! Every released method that takes a time, `step_ordered` and `report_corruption` included, is a
+//! full step: it also fires the timers that are due.
+//!
 //! | released | replacement |
 //! | --- | --- |
 //! | `engine` | [`request`](crate::request) and [`protocol`](crate::protocol) |

@@ -10,7 +10,7 @@ use crate::raft::Raft;
 /// `local`. Returns `None` for any other name.
 pub fn builtin_engine(name: &str) -> Option<Box<dyn Engine + Send>> {
     Some(match name {
-        "quorum" | SLOPPY_QUORUM => Box::new(Quorum::standard()),
+        "quorum" | SLOPPY_QUORUM => Box::new(Quorum::for_server()),
         RAFT => Box::new(Raft::new()),
         "local" => Box::new(Local::new().reporting_full_disks()),
         _ => return None,

@@ -9,7 +9,7 @@ use crate::protocol::Output;
 use crate::storage::{Change, ColumnFamily, Span, StoreError, StoreRequest, StoreResult};
 use bytes::Bytes;
 
-/// The cluster state of a node.
+/// The cluster state that a node has received, and how much of it is in effect.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Adoption<'a> {
     pub(super) node: NodeId,

@@ -23,7 +23,7 @@ pub(super) fn admit(
     if let Request::Write(write) | Request::Group(write) = request
         && write.deferred_at.is_some()
     {
-        let detail = "the write's `deferred_at` field is reserved for nodes; leave it unset";
+        let detail = "only nodes may set the time at which a write was deferred; leave it unset";
         return Err(RequestError::invalid(detail));
     }
     let engine = &settings.engine;
@@ -37,9 +37,7 @@ pub(super) fn admit(
             return Err(RequestError::no_versions(&settings.name, engine));
         }
     } else if let Some(feature) = missing_feature(request, capabilities) {
-        return Err(RequestError::invalid(format!(
-            "the replication engine {engine:?} of this keyspace does not support {feature}"
-        )));
+        return Err(RequestError::unsupported(engine, feature));
     }
     // The protocols assume that no message of a request is in flight for longer than `retry_ms`.
     let timeout_ms = request.timeout_ms_mut();

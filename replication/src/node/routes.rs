@@ -54,7 +54,7 @@ impl Routes {
             MessageSubject::Token(token) => of_tablet(tablets.of(token)),
             MessageSubject::Tablet(tablet) => of_tablet(tablet),
             MessageSubject::Response(id) => match shard_of_id(id) {
-                0 => self.shared.shard_of_ordered_id(id),
+                0 => self.shared.shard_of_sequential_id(id),
                 shard => shard,
             },
             MessageSubject::Any => of_tablet(TabletId(0)),

@@ -1,4 +1,5 @@
-//! Loads the node's own state, and holds the cluster states that arrive until the node can use them.
+//! Loads the node's own state, and holds the cluster states that arrive until the node can use
+//! them.
 
 use super::features::SLOPPY_KEY;
 use super::incarnations::INCARNATION_KEY;

@@ -7,9 +7,9 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU8, AtomicU64, Ordering::Relaxed};
 use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 
-/// The number of recent ordered ids whose shard is remembered. The response to an older one may
+/// The number of recent sequential ids whose shard is remembered. The response to an older one may
 /// reach the wrong shard, which drops it like any late response.
-const ORDERED_ID_COUNT: usize = 1 << 16;
+const SEQUENTIAL_ID_COUNT: usize = 1 << 16;
 
 #[derive(Debug)]
 pub(crate) struct SharedState {
@@ -17,9 +17,9 @@ pub(crate) struct SharedState {
     held_bytes: AtomicU64,
     held_bytes_max: AtomicU64,
     moves: Mutex<MoveThrottle>,
-    ordered_id_count: AtomicU64,
-    /// The shard of each recent ordered id. Allocated on first use.
-    ordered_id_shards: OnceLock<Box<[AtomicU8]>>,
+    sequential_id_count: AtomicU64,
+    /// The shard of each recent sequential id. Allocated on first use.
+    sequential_id_shards: OnceLock<Box<[AtomicU8]>>,
     /// When a corrupt tablet of each keyspace was last waiting for other replicas.
     rebuilds_waited_us: Mutex<BTreeMap<KeyspaceId, u64>>,
 }
@@ -30,8 +30,8 @@ impl Default for SharedState {
             held_bytes: AtomicU64::new(0),
             held_bytes_max: AtomicU64::new(4 << 30),
             moves: Mutex::default(),
-            ordered_id_count: AtomicU64::new(0),
-            ordered_id_shards: OnceLock::new(),
+            sequential_id_count: AtomicU64::new(0),
+            sequential_id_shards: OnceLock::new(),
             rebuilds_waited_us: Mutex::default(),
         }
     }
@@ -66,19 +66,19 @@ impl SharedState {
         self.moves.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns an *ordered id*, for a peer that needs the ids of all shards to ascend together. The
-    /// id follows `base` and does not name its `shard`, which is remembered instead.
-    pub(crate) fn next_ordered_id(&self, base: u64, shard: usize) -> u64 {
-        let id = base + self.ordered_id_count.fetch_add(1, Relaxed) + 1;
-        let allocate = || (0..ORDERED_ID_COUNT).map(|_| AtomicU8::new(0)).collect();
-        let shards = self.ordered_id_shards.get_or_init(allocate);
-        shards[id as usize % ORDERED_ID_COUNT].store(shard as u8, Relaxed);
+    /// Returns a *sequential id*, for a peer that needs the ids of all shards to ascend together.
+    /// The id follows `base` and does not name its `shard`, which is remembered instead.
+    pub(crate) fn next_sequential_id(&self, base: u64, shard: usize) -> u64 {
+        let id = base + self.sequential_id_count.fetch_add(1, Relaxed) + 1;
+        let allocate = || (0..SEQUENTIAL_ID_COUNT).map(|_| AtomicU8::new(0)).collect();
+        let shards = self.sequential_id_shards.get_or_init(allocate);
+        shards[id as usize % SEQUENTIAL_ID_COUNT].store(shard as u8, Relaxed);
         id
     }
 
-    /// Returns the shard that took the ordered id `id`.
-    pub(crate) fn shard_of_ordered_id(&self, id: u64) -> usize {
-        let shards = self.ordered_id_shards.get();
-        shards.map_or(0, |shards| shards[id as usize % ORDERED_ID_COUNT].load(Relaxed).into())
+    /// Returns the shard that took the sequential id `id`.
+    pub(crate) fn shard_of_sequential_id(&self, id: u64) -> usize {
+        let shards = self.sequential_id_shards.get();
+        shards.map_or(0, |shards| shards[id as usize % SEQUENTIAL_ID_COUNT].load(Relaxed).into())
     }
 }

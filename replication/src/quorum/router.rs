@@ -49,7 +49,7 @@ impl Quorum {
     }
 
     /// Creates an engine with the options of the server.
-    pub(crate) fn standard() -> Quorum {
+    pub(crate) fn for_server() -> Quorum {
         Quorum::new().reporting_full_disks().with_record_heads(LARGE_RECORD_BYTES)
     }
 

@@ -67,7 +67,7 @@ impl Group {
     pub(super) fn is_unusable(&self) -> bool {
         matches!(self.role, Role::Unusable)
             || self.writer.error().is_some()
-            || self.replica().is_some_and(Replica::is_damaged)
+            || self.replica().is_some_and(Replica::is_corrupt)
     }
 
     /// Starts covering all keys of the tablet with range deletes, which lets the store discard a
@@ -79,7 +79,7 @@ impl Group {
         }
         match &mut self.role {
             Role::Replica(replica) => {
-                replica.mark_damaged();
+                replica.mark_corrupt();
                 // The range deletes of a copy in progress may be older than the corrupt data.
                 if replica.state().lacks_data {
                     return;
@@ -255,7 +255,7 @@ impl Group {
                     Ok(response) => io.respond(call, response),
                     Err(error) => {
                         if let (StoreError::Corruption, Role::Replica(replica)) = (error, role) {
-                            replica.mark_damaged();
+                            replica.mark_corrupt();
                         }
                         reads::fail(io, call, error);
                     }

@@ -265,4 +265,11 @@ impl RequestError {
     pub fn invalid(detail: impl Into<String>) -> RequestError {
         RequestError::Invalid { detail: detail.into() }
     }
+
+    /// Creates the error for a request that needs a `feature` that the `engine` lacks.
+    pub(crate) fn unsupported(engine: &str, feature: &str) -> RequestError {
+        RequestError::invalid(format!(
+            "the replication engine {engine:?} of this keyspace does not support {feature}"
+        ))
+    }
 }

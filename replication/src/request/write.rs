@@ -79,7 +79,7 @@ pub struct Write {
     /// The latest timestamp that the client has received
     /// ([`WriteReceipt::time`](super::WriteReceipt::time) or
     /// [`ReadEntry::time`](super::ReadEntry::time)). The write gets a later one; see
-    /// [`EngineContext::time_after`](super::EngineContext::time_after).
+    /// [`EngineContext::time_after`](crate::protocol::EngineContext::time_after).
     pub after: Timestamp,
 }
 

@@ -1,6 +1,6 @@
 //! Checks that the cluster converges after the faults stop: the replicas of each tablet (token
-//! range) are equal, the tombstone index (`Graves`) and the hints are empty, and the Merkle leaf
-//! digests (`Sums`) match the records.
+//! range) are equal, the tombstone index and the hints are empty, and the Merkle leaf
+//! digests match the records.
 
 use super::clients::key;
 use super::history::{Operation, Outcome, WorkloadKind};

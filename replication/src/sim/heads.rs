@@ -24,7 +24,7 @@ pub(super) fn create_engine(seed: u64, number: u64, name: &str) -> Option<Box<dy
         ("quorum" | SLOPPY_QUORUM, _) if is_scaled(seed) => SCALED_LARGE_RECORD_BYTES,
         _ => return builtin_engine(name),
     };
-    Some(Box::new(Quorum::standard().with_record_heads(min_bytes)))
+    Some(Box::new(Quorum::for_server().with_record_heads(min_bytes)))
 }
 
 /// Removes up to 11 bytes from the large records that a conditional write or a read of heads

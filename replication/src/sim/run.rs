@@ -258,8 +258,8 @@ pub fn simulate(plan: &Plan, stores: &mut dyn NodeStores) -> Result<Report, Stri
     run_simulation(Simulation::with_quorum_clients(plan, stores, Protocol::StrictQuorums)?)
 }
 
-/// Like [`simulate`], with sloppy requests beside the strict ones, and outages of several replicas at
-/// once. See [`Plan::sloppy_from_seed`].
+/// Like [`simulate`], with sloppy requests beside the strict ones, and outages of several replicas
+/// at once. See [`Plan::sloppy_from_seed`].
 ///
 /// # Errors
 /// As for [`simulate`].

@@ -20,8 +20,8 @@ const FIRST_SLOPPY_KEY: u64 = 100;
 const OUTAGE: &str = "replica outage";
 
 impl Plan {
-    /// Generates a random plan for [`simulate_sloppy`](super::simulate_sloppy). It has enough nodes for
-    /// substitutes, and lasts long enough for sloppy writes to be purged.
+    /// Generates a random plan for [`simulate_sloppy`](super::simulate_sloppy). It has enough nodes
+    /// for substitutes, and lasts long enough for sloppy writes to be purged.
     pub fn sloppy_from_seed(seed: u64) -> Plan {
         let (plan, mut random) = (Plan::from_seed(seed), SimRandom::new(!seed));
         let nodes = if plan.datacenters > 1 { 8 } else { (5 + random.below(3)).min(6) };

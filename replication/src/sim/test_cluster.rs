@@ -3,7 +3,8 @@
 //!
 //! It is meant for examples and scripted tests, including tests of a custom replication engine.
 //! Messages and stores fail only when the test configures it. For random faults, use
-//! [`simulate`](super::simulate). A server must handle each [`Output`] in the same way as this driver.
+//! [`simulate`](super::simulate). A server must handle each [`Output`] in the same way as this
+//! driver.
 
 use super::{MemoryStores, NodeStores};
 use crate::base::ids::{KeyspaceId, NodeId};
@@ -159,6 +160,11 @@ impl TestCluster {
     /// Removes and returns the response to a request, if it has arrived.
     pub fn take_response(&mut self, id: RequestId) -> Option<Response> {
         self.remove_response(id)
+    }
+
+    /// Records the response of a node that the caller stepped itself.
+    pub fn record_response(&mut self, id: RequestId, response: Response) {
+        self.insert_response(id, response);
     }
 
     /// Advances time until the response to a request arrives, and returns it.
@@ -356,6 +362,10 @@ impl<S: StoreInterface + ?Sized> ScriptedCluster<S> {
         Some(failure.map_or_else(|| store.run(&request), |error| Err(error.into())))
     }
 
+    fn insert_response(&mut self, id: RequestId, response: Response) {
+        assert_eq!(self.responses.insert(id, response), None, "a request received 2 responses");
+    }
+
     pub(crate) fn remove_response(&mut self, id: RequestId) -> Option<Response> {
         self.responses.remove(&id)
     }
@@ -434,18 +444,12 @@ impl<S: StoreInterface + ?Sized> ScriptedCluster<S> {
                     }
                     self.step(to, Input::Message { from: id, message });
                 }
-                Output::Store { ticket, request: call } => {
-                    if let Some(reply) = self.execute_store_request(id, call) {
-                        self.step(id, Input::Stored { ticket, result: reply });
+                Output::Store { ticket, request } => {
+                    if let Some(result) = self.execute_store_request(id, request) {
+                        self.step(id, Input::Stored { ticket, result });
                     }
                 }
-                Output::Respond { id: request, response } => {
-                    assert_eq!(
-                        self.responses.insert(request, response),
-                        None,
-                        "a request received 2 responses"
-                    );
-                }
+                Output::Respond { id, response } => self.insert_response(id, response),
                 Output::Propose(command) => match &mut self.proposed {
                     Some(proposed) => proposed.push(command),
                     None => self.propose(&command),

@@ -26,8 +26,8 @@ pub(crate) fn trim(mut values: Vec<Option<Bytes>>, key_count: usize) -> Vec<Opti
     values
 }
 
-/// Reads `keys` as of `snapshot` until their values exceed `bytes_max`. `has_blobs` must be true only
-/// if the keyspace stores its large values in blob files.
+/// Reads `keys` as of `snapshot` until their values exceed `bytes_max`. `has_blobs` must be true
+/// only if the keyspace stores its large values in blob files.
 #[cfg(feature = "lsm")]
 pub(super) async fn read(
     keyspace: treering_lsm::Keyspace,

@@ -139,8 +139,8 @@ impl LsmStore {
     }
 
     /// Returns the key ranges that reads or compactions have found to be corrupt. Pass each to
-    /// the node as an [`Input::Corruption`](crate::node::Input::Corruption) until it is deleted, and
-    /// then to [`LsmStore::remove_corruption`].
+    /// the node as an [`Input::Corruption`](crate::node::Input::Corruption) until it is deleted,
+    /// and then to [`LsmStore::remove_corruption`].
     pub fn corruptions(&self) -> Vec<(ColumnFamily, CorruptRange)> {
         let keyspaces = self.keyspaces.read().unwrap_or_else(|it| it.into_inner()).clone();
         let ranges = |(family, keyspace): (ColumnFamily, Keyspace)| {

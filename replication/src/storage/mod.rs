@@ -97,9 +97,9 @@ pub enum Change {
     Put(ColumnFamily, Bytes, Bytes),
     /// Deletes a key: `Delete(column family, key)`.
     Delete(ColumnFamily, Bytes),
-    /// Adds a delta to a Merkle leaf digest in [`ColumnFamily::LeafDigests`] without reading it, like a
-    /// RocksDB merge: `Add(keyspace, leaf, delta)`. The digest is a little-endian 64-bit integer
-    /// that starts at 0 and wraps around.
+    /// Adds a delta to a Merkle leaf digest in [`ColumnFamily::LeafDigests`] without reading it,
+    /// like a RocksDB merge: `Add(keyspace, leaf, delta)`. The digest is a little-endian 64-bit
+    /// integer that starts at 0 and wraps around.
     Add(KeyspaceId, Leaf, i64),
     /// Deletes all keys in a key range (a range delete).
     DeleteSpan(ColumnFamily, Span),

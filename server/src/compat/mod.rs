@@ -8,10 +8,10 @@ pub(crate) mod driver;
 mod renamed;
 
 use crate::base::error::Result;
+use crate::node::engines::register_replication_engine;
 use treering_replication::engine::Engine;
 
-/// Like [`register_replication_engine`](crate::register_replication_engine), for an engine with the
-/// released interface.
+/// Like [`register_replication_engine`], for an engine with the released interface.
 pub fn register_engine(name: &'static str, create: fn() -> Box<dyn Engine + Send>) -> Result<()> {
-    crate::register_replication_engine(name, move || create().into())
+    register_replication_engine(name, move || create().into())
 }

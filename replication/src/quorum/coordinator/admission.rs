@@ -52,7 +52,7 @@ pub(super) fn admit(
         return Admission::Fail(error);
     }
     if actor == Actor::Substitute {
-        match replica.held.refusal(cx) {
+        match replica.held.reason_to_refuse(cx) {
             None if !replicas.contains(cx.node) => {}
             Some(StoreStatus::NoSpace) => return Admission::RejectAttempt(RequestError::NoSpace),
             _ => return Admission::RejectAttempt(OVERLOADED),

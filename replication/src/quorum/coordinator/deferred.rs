@@ -63,8 +63,8 @@ impl DeferredWrites {
         if let Some(error) = clock_error(cx) {
             return cx.respond_error(client, error);
         }
-        // Fix the timestamp (`deferred_at`) and the causal context (`seen`) now, so that the write cannot
-        // overwrite later ones.
+        // Fix the timestamp (`deferred_at`) and the causal context (`seen`) now, so that the write
+        // cannot overwrite later ones.
         write.deferred_at = Some(cx.time_after(write.after));
         for entry in &mut write.entries {
             entry.seen.get_or_insert(CausalContext::EMPTY);

@@ -141,7 +141,9 @@ impl Forwards {
                 // Version 0.1.0 has one replay window for all shards of the sender.
                 let message_id = match cx.shard.index == 0 || cx.peers.answers_probes(node) {
                     true => message_id,
-                    false => cx.shared.next_ordered_id(cx.identity.process() << 24, cx.shard.index),
+                    false => {
+                        cx.shared.next_sequential_id(cx.identity.process() << 24, cx.shard.index)
+                    }
                 };
                 self.by_message.insert(message_id, id);
                 return forward.send(cx, node, message_id, replica.is_none());

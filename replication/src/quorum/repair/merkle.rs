@@ -202,7 +202,7 @@ fn compare(
     Message::Compared { id: request.id, records, missing_keys, until, watermark }
 }
 
-/// Returns the store call that reads all leaf digests of a tablet from the digest table (`Sums`).
+/// Returns the store call that reads all leaf digests of a tablet from the digest table.
 pub(super) fn scan_digests(cx: &EngineContext<'_>, tablet: TabletId) -> StoreRequest {
     StoreRequest::Scan(
         ColumnFamily::LeafDigests(cx.id),

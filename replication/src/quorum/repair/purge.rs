@@ -1,7 +1,7 @@
 //! Raises the watermark of a tablet (a token range) and purges the tombstones below it.
 //!
 //! The [`Watermark`] covers the writes that all replicas have received, so a tombstone below it is
-//! no longer needed. A purge walks the tablet's tombstone index (the `Graves` table) page by page.
+//! no longer needed. A purge walks the tablet's tombstone index page by page.
 //! Each tablet has at most one walk, because a walk can outlast the request that started it, and
 //! the retransmission then joins it.
 

@@ -127,7 +127,7 @@ impl HeldRecords {
 
     /// Returns why this node cannot hold another write, if it cannot. A draining node refuses, so
     /// that it can be removed once it is empty.
-    pub(crate) fn refusal(&mut self, cx: &EngineContext<'_>) -> Option<StoreStatus> {
+    pub(crate) fn reason_to_refuse(&mut self, cx: &EngineContext<'_>) -> Option<StoreStatus> {
         if cx.cluster.node(cx.node).is_none_or(|node| node.weight == 0) {
             return Some(StoreStatus::Failed);
         }

@@ -1,5 +1,5 @@
 //! Data derived from a record: its contribution to a Merkle leaf digest, and its entry in the
-//! tombstone index (the `Graves` table).
+//! tombstone index.
 
 use crate::protocol::EngineContext;
 use crate::storage::{Change, ColumnFamily, Leaf, token_of};

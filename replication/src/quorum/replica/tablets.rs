@@ -60,7 +60,7 @@ impl TabletStates {
     }
 
     /// Resets a tablet's watermark and returns the changes that delete its records, its tombstone
-    /// index (`Graves`) and its Merkle digests (`Sums`) from the store.
+    /// index and its Merkle digests from the store.
     pub(crate) fn drop_tablet(&mut self, cx: &EngineContext<'_>, tablet: TabletId) -> Vec<Change> {
         self.watermarks.remove(&tablet.0.into());
         let span = tablet_span(cx, tablet);

@@ -35,7 +35,7 @@ pub(crate) fn on_hold(
     let Some((first_key, _)) = records.first() else { return };
     let is_valid = are_in_tablet(cx, &records, tablet_of(cx, first_key));
     let Some(records) = records::decode(&records).filter(|_| is_valid) else { return };
-    if let Some(status) = replica.held.refusal(cx) {
+    if let Some(status) = replica.held.reason_to_refuse(cx) {
         return acknowledge_hold(cx, peer, id, status, &[]);
     }
     let job = HeldJob::Store(Job::merge(records, is_synced), terms);

@@ -57,7 +57,7 @@ pub(super) struct Replica {
     /// Reads that wait for the outcome of the write in flight, which determines their version.
     deferred_reads: Vec<Call>,
     /// A read of the data has found corruption.
-    is_damaged: bool,
+    is_corrupt: bool,
     /// The group has lost its majority, and the log must not change until the recovery.
     is_frozen: bool,
     next_report_us: u64,
@@ -71,7 +71,7 @@ macro_rules! view {
             applied: &$replica.applied,
             visible: &$replica.visible,
             generation_since_us: $replica.generation_since_us,
-            is_intact: !$replica.is_damaged && !$replica.state.lacks_data,
+            is_intact: !$replica.is_corrupt && !$replica.state.lacks_data,
         }
     };
 }
@@ -121,7 +121,7 @@ impl Replica {
             missed_start: None,
             catch_up: CatchUp::default(),
             deferred_reads: Vec::new(),
-            is_damaged: false,
+            is_corrupt: false,
             is_frozen: false,
             next_report_us: 0,
         })
@@ -157,16 +157,16 @@ impl Replica {
         self.consensus.leader().is_some()
     }
 
-    pub(super) fn is_damaged(&self) -> bool {
-        self.is_damaged
+    pub(super) fn is_corrupt(&self) -> bool {
+        self.is_corrupt
     }
 
     pub(super) fn recency(&self) -> Recency {
-        (!self.state.lacks_data, !self.is_damaged, self.consensus.last())
+        (!self.state.lacks_data, !self.is_corrupt, self.consensus.last())
     }
 
-    pub(super) fn mark_damaged(&mut self) {
-        self.is_damaged = true;
+    pub(super) fn mark_corrupt(&mut self) {
+        self.is_corrupt = true;
     }
 
     pub(super) fn set_frozen(&mut self, is_frozen: bool) {
@@ -181,7 +181,7 @@ impl Replica {
     }
 
     fn is_fit(&self) -> bool {
-        self.is_consistent() && !self.is_damaged
+        self.is_consistent() && !self.is_corrupt
     }
 
     /// Returns the leader, if it is another node that seems alive.
@@ -225,7 +225,7 @@ impl Replica {
         if let Some(min_version) = min_version {
             let is_current =
                 self.visible.version >= min_version || planted(Bug::RaftSessionTokenIgnored);
-            let is_intact = !self.is_damaged || leader.is_none();
+            let is_intact = !self.is_corrupt || leader.is_none();
             // A replica that is cut off would report that nothing changes.
             let is_following = leader.is_some() && writer.error().is_none() && !prefers_leader;
             if is_watch && self.is_consistent() && (self.is_leader() || is_following) {
@@ -326,7 +326,7 @@ impl Replica {
             start.index > self.consensus.committed() && !self.consensus.contains(*start)
         });
         let start = missed.unwrap_or(self.applied.position);
-        (missed.is_some() || self.state.lacks_data || self.is_damaged).then_some(start)
+        (missed.is_some() || self.state.lacks_data || self.is_corrupt).then_some(start)
     }
 
     /// Records that a write has succeeded or failed. Entries are applied only while the writer is
@@ -399,7 +399,7 @@ impl Replica {
             Purpose::LoadState | Purpose::LoadLog | Purpose::Write | Purpose::Sync(_) => {}
             Purpose::Read(..) => unreachable!("the group completes the reads of clients"),
         }
-        self.is_damaged |= data_error == Some(StoreError::Corruption);
+        self.is_corrupt |= data_error == Some(StoreError::Corruption);
         if log_error == Some(StoreError::Corruption) {
             // Applied entries are dispensable. Followers then get a snapshot, and watches a gap.
             self.truncate_log(io, writer, self.visible.position, self.visible.version);
@@ -426,7 +426,7 @@ impl Replica {
             if writer.is_busy() {
                 break;
             }
-            let leader = self.leadership.as_ref().filter(|_| !self.is_damaged);
+            let leader = self.leadership.as_ref().filter(|_| !self.is_corrupt);
             self.catch_up.serve_pages(io, &self.consensus, (&self.state, self.applied), leader);
             match self.consensus.take_ready() {
                 Some(ready) => self.handle_ready(io, writer, ready),
@@ -608,7 +608,7 @@ impl Replica {
         (self.state.config, self.state.consistent_index) = (config, consistent_index);
         (self.applied, self.state.truncated_version) = (applied, applied.version);
         (self.retention, self.generation_since_us) = (Retention::default(), io.now_us());
-        self.is_damaged = false;
+        self.is_corrupt = false;
         // The store discards a corrupt block only once range deletes cover it. The same atomic
         // write restores the votes and the entries after the snapshot.
         writer.push(Change::DeleteSpan(io.state(), layout::consensus_span(io.tablet)));

@@ -82,6 +82,7 @@ impl Watchers {
         let known = history.retention.index_before(after).max(consensus.base().index);
         let known = if is_hint_valid { known.max(index) } else { known };
         let span = log_span(io.tablet, known + 1, visible.position.index + 1);
+        // The released store interface can combine a count limit only with a power of 2.
         let bytes = PageLimits::bytes(1 << io.shared.limits.page_bytes.max(1).ilog2());
         let limits = PageLimits { count_max: PageLimits::SHORT_COUNT_MAX, ..bytes };
         let scan = StoreRequest::Scan(io.state(), span, limits);

@@ -66,8 +66,9 @@ pub fn simulate_raft(plan: &Plan, stores: &mut dyn NodeStores) -> Result<Report,
     run_simulation(Simulation::new(plan, stores, Protocol::Raft)?, false)
 }
 
-/// Like [`simulate_raft`], but [`Fault::Replace`] also removes the majorities of tablets. Their recovery
-/// can lose writes, so the history is not checked. The cluster must converge and accept writes.
+/// Like [`simulate_raft`], but [`Fault::Replace`] also removes the majorities of tablets. Their
+/// recovery can lose writes, so the history is not checked. The cluster must converge and accept
+/// writes.
 ///
 /// # Errors
 /// As for [`simulate_raft`].

@@ -325,7 +325,7 @@ fn full_substitutes_refuse_until_they_have_handed_back() {
     it.stop(&replicas[1..]);
     it.write(replicas[0], entry(&key("oak", ""), Some("leaf")));
     let (first, _) = it.sloppy(replicas[0], put(&key("elm", ""), "leaf", Level::TWO));
-    assert!(matches!(first, Response::Error(RequestError::Unknown { .. })), "{first:?}");
+    assert!(matches!(first, Response::Error(RequestError::UnknownNoSpace { .. })), "{first:?}");
     let (second, _) = it.sloppy(replicas[0], put(&key("ash", ""), "leaf", Level::TWO));
     assert_eq!(second, Response::Error(RequestError::NoSpace));
     assert_eq!([gauge(&it.mini, HELD_RECORDS), gauge(&it.mini, HOLDS_REFUSED)], [2, 2]);

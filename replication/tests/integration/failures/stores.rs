@@ -1,5 +1,5 @@
-//! Stores that fail, hang, fill up or return corrupt data (`StoreError::Corruption`). `LeafDigests` holds the
-//! Merkle leaf digests, and `EngineState` the tombstone index.
+//! Stores that fail, hang, fill up or return corrupt data (`StoreError::Corruption`). `LeafDigests`
+//! holds the Merkle leaf digests, and `EngineState` the tombstone index.
 //!
 //! The tests drive a `TestCluster`. `stop(node, loses_power, seed)` crashes a node. The last
 //! argument of `write` is `is_synced`. `held` collects the messages sent over links that are down.

@@ -10,7 +10,7 @@ use treering_replication::request::Request;
 pub(crate) const SLOW_REQUEST: RequestId = RequestId(u64::MAX);
 
 impl Fixture {
-    /// Passes `input` to a node and performs its outputs. Returns the store's responses, undelivered.
+    /// Passes `input` to a node and performs its outputs. Returns the store's results, undelivered.
     pub(crate) fn step(&mut self, node: u64, input: Input) -> Vec<Input> {
         let (id, mut outputs, mut responses) = (NodeId(node), Vec::new(), Vec::new());
         let now = Now { steady_us: self.mini.now_us, wall_us: self.mini.wall_ms(id) * 1000 };
@@ -18,10 +18,11 @@ impl Fixture {
         let mut messages = Vec::new();
         for output in outputs {
             match output {
-                Output::Store { ticket, request: call } => {
-                    let reply = self.mini.nodes[&id].1.execute(&call);
-                    responses.push(Input::Stored { ticket, result: reply });
+                Output::Store { ticket, request } => {
+                    let result = self.mini.nodes[&id].1.execute(&request);
+                    responses.push(Input::Stored { ticket, result });
                 }
+                Output::Respond { id, response } => self.mini.record_response(id, response),
                 Output::Send { to, .. } if self.mini.cut.contains(&(id, to)) => {}
                 Output::Send { to, message } => messages.push((to, message)),
                 other => panic!("unexpected output {other:?}"),

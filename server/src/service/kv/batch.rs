@@ -23,7 +23,7 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use tonic::{Request, Response, Status};
 use treering_replication::bulk::batch_operation;
-use treering_replication::request::Response as Reply;
+use treering_replication::request::Response as NodeResponse;
 use treering_replication::version::OperationId;
 
 /// A call reserves up to this much of the in-flight window at once, so that its writes stay batched
@@ -95,7 +95,7 @@ fn detach_values(write: &mut WriteRequest) {
 }
 
 /// The receiver of a group's response, `None` for an invalid group, or the admission error.
-type SubmittedGroup = Result<Option<oneshot::Receiver<Reply>>, Error>;
+type SubmittedGroup = Result<Option<oneshot::Receiver<NodeResponse>>, Error>;
 
 /// Returns the results of a group's `count` writes, or `None` if they must be submitted one by one.
 async fn await_group(

@@ -29,7 +29,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Request, Response, Status};
 use treering_replication::base::ids::NodeId;
-use treering_replication::request::Response as Reply;
+use treering_replication::request::Response as NodeResponse;
 use treering_replication::version::RecordView;
 
 /// Limit on the total size of the results of one `MultiGet`, which must fit in one message.
@@ -79,7 +79,7 @@ impl KvService {
         &self,
         operation: Operation,
         call: &CallState,
-        convert: impl FnOnce(Reply, ResolvedKeyspace) -> Result<T, Error> + Send + 'static,
+        convert: impl FnOnce(NodeResponse, ResolvedKeyspace) -> Result<T, Error> + Send + 'static,
     ) -> Result<Response<T>, Status> {
         let method = if operation.is_read() { Method::Get } else { Method::Write };
         let started_at = self.metrics.begin();
@@ -114,7 +114,8 @@ impl KvService {
         &self,
         call: &Arc<CallState>,
         bytes_max: usize,
-    ) -> impl FnOnce(Reply, ResolvedKeyspace) -> Result<GetResponse, Error> + Send + 'static {
+    ) -> impl FnOnce(NodeResponse, ResolvedKeyspace) -> Result<GetResponse, Error> + Send + 'static
+    {
         let (call, admission) = (Arc::clone(call), Arc::clone(self.admission()));
         move |response, keyspace| {
             call.reserve_result(
