@@ -1,6 +1,7 @@
 //! The independent writes of a `BatchWrite` call, and their outcomes over several attempts.
 
-use std::cell::RefCell;
+use super::errors::{Effect, classify_status};
+use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
 use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt};
@@ -48,20 +49,33 @@ fn no_response(message: &str) -> Error {
 
 /// The writes of one call. They are shared, so that an interrupted command can report their state.
 #[derive(Debug)]
-pub(crate) struct Writes(pub(crate) RefCell<Vec<Write>>);
+pub(crate) struct Writes {
+    pub(crate) list: RefCell<Vec<Write>>,
+    is_stopped: Cell<bool>,
+}
 
 impl Writes {
     pub(crate) fn new(requests: impl IntoIterator<Item = WriteRequest>) -> Writes {
-        Writes(RefCell::new(requests.into_iter().map(Write::new).collect()))
+        let list = RefCell::new(requests.into_iter().map(Write::new).collect());
+        Writes { list, is_stopped: Cell::new(false) }
+    }
+
+    /// Makes [`Writes::send`] return after its current attempt.
+    pub(crate) fn stop(&self) {
+        self.is_stopped.set(true);
+    }
+
+    fn acknowledged_count(&self) -> usize {
+        self.list.borrow().iter().filter(|write| write.outcome.is_ok()).count()
     }
 
     pub(crate) fn pending_count(&self) -> usize {
-        self.0.borrow().iter().filter(|write| write.is_pending()).count()
+        self.list.borrow().iter().filter(|write| write.is_pending()).count()
     }
 
     /// Starts an attempt of each pending write. [`Writes::record`] must follow.
     pub(crate) fn begin(&self, keyspace: &str, group: bool) -> BatchWriteRequest {
-        let mut writes = self.0.borrow_mut();
+        let mut writes = self.list.borrow_mut();
         let writes = writes.iter_mut().filter(|write| write.is_pending()).map(|write| {
             write.request.options.get_or_insert_default().age_ms = write.attempts.begin();
             write.request.clone()
@@ -72,12 +86,13 @@ impl Writes {
 
     /// Records the result of an attempt. Fails if the whole call has.
     pub(crate) fn record(&self, result: Result<BatchWriteResponse, Status>) -> Result<(), Status> {
-        let mut writes = self.0.borrow_mut();
+        let mut writes = self.list.borrow_mut();
         let pending = writes.iter_mut().filter(|write| write.is_pending());
         let mut outcomes = match result {
             Ok(response) => response.outcomes.into_iter().map(|it| it.outcome),
             Err(status) => {
-                let (reason, error) = (reason(&status), no_response(status.message()));
+                let error = no_response(&classify_status(&status, Effect::Write).message);
+                let reason = reason(&status);
                 for write in pending {
                     write.attempts.on_error(reason);
                     write.outcome = Err(error.clone());
@@ -110,16 +125,21 @@ impl Writes {
         loop {
             let mut client = kv_client(failover.next().await?);
             let request = self.begin(keyspace, replica == Some(failover.address()));
-            let count = request.writes.len();
+            let count = self.acknowledged_count();
             let result = failover.receive(client.batch_write(failover.request(request)?)).await;
             let recorded = self.record(result.map(tonic::Response::into_inner));
-            if self.pending_count() < count {
+            let has_progressed = self.acknowledged_count() > count;
+            if has_progressed {
                 failover.record_progress();
             }
             match recorded.err().or_else(|| self.cause_of_retry()) {
+                Some(_) if self.is_stopped.get() => return Ok(()),
                 Some(status) => failover.fail(status)?,
                 None => {
-                    failover.succeed();
+                    // The time limit keeps running for a caller that renews a failed write.
+                    if has_progressed {
+                        failover.succeed();
+                    }
                     return Ok(());
                 }
             }
@@ -128,19 +148,20 @@ impl Writes {
 
     /// Returns the most serious temporary error, unless there is a permanent one.
     fn cause_of_retry(&self) -> Option<Status> {
-        let writes = self.0.borrow();
+        let writes = self.list.borrow();
         let errors = writes.iter().filter_map(|write| write.outcome.as_ref().err());
         let rank = |it: &&Error| (it.retry_after_ms > 0, it.reason() == ErrorReason::Overloaded);
-        errors.min_by_key(rank).filter(|error| error.retry_after_ms > 0).map(to_status)
+        let error = errors.min_by_key(rank).filter(|error| error.retry_after_ms > 0)?;
+        Some(temporary_status(error.code.into(), error.reason(), &error.message))
     }
 }
 
-/// Returns the status with which a call of its own would have failed.
-fn to_status(error: &Error) -> Status {
-    let reason = error.reason().as_str_name().trim_start_matches("ERROR_REASON_");
+/// Returns a status that makes a [`Failover`] retry.
+pub(crate) fn temporary_status(code: Code, reason: ErrorReason, message: &str) -> Status {
+    let reason = reason.as_str_name().trim_start_matches("ERROR_REASON_");
     let mut details = ErrorDetails::with_error_info(reason, "treering", HashMap::new());
     details.set_retry_info(None);
-    Status::with_error_details(Code::from(error.code), &error.message, details)
+    Status::with_error_details(code, message, details)
 }
 
 #[cfg(test)]
@@ -172,5 +193,22 @@ mod tests {
         assert_eq!(are_retries(), [false, true]);
         writes.record(Err(Status::unavailable("the connection was lost"))).unwrap_err();
         assert_eq!(are_retries(), [true, true]);
+    }
+
+    #[test]
+    fn simulated_attempts_follow_the_same_rule_as_real_ones() {
+        use treering_replication::{bulk::Attempts, version::OperationId};
+        for rejections in 0..16 {
+            let (mut real, mut simulated) =
+                (WriteAttempts::default(), Attempts::new(OperationId(1)));
+            for index in 0..4 {
+                assert_eq!(real.begin() > 0, simulated.begin(index).age_ms.is_some());
+                if rejections >> index & 1 == 1 {
+                    real.on_error(Some(ErrorReason::Overloaded));
+                    simulated.on_rejected();
+                }
+                assert_eq!(real.is_uncertain(), simulated.is_uncertain());
+            }
+        }
     }
 }

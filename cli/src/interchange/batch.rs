@@ -143,7 +143,7 @@ impl Batch {
     /// Records how far the calls of the current round have come.
     pub(super) fn end_round(&mut self) {
         for (writes, indexes) in self.calls.drain(..) {
-            for (write, index) in writes.0.borrow().iter().zip(indexes) {
+            for (write, index) in writes.list.borrow().iter().zip(indexes) {
                 self.progress[index].written_count += usize::from(write.outcome.is_ok());
                 self.progress[index].is_uncertain = write.is_uncertain();
             }

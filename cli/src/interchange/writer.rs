@@ -17,7 +17,9 @@ use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
 use std::time::Duration;
 use treering_client::proto::{ErrorReason, WriteOptions, WriteRequest};
-use treering_client::unstable::{CallError, check_node, is_avoided, tablet_of, token_of};
+use treering_client::unstable::{
+    CallError, SharedProgress, check_node, is_avoided, tablet_of, token_of,
+};
 
 /// The size of a call, unless it has a single write. Nodes queue larger messages separately.
 const CALL_BYTES_MAX: usize = 448 << 10;
@@ -35,6 +37,7 @@ pub(super) struct Writer {
     /// The addresses of the nodes that are used directly, by ID.
     replicas: BTreeMap<u64, String>,
     rounds: FuturesUnordered<LocalBoxFuture<'static, Round>>,
+    progress: SharedProgress,
     last_operation: u64,
     /// The largest timestamp of the acknowledged writes.
     last_time: u64,
@@ -53,6 +56,7 @@ impl Writer {
             session,
             replicas: replicas.into_iter().flatten().collect(),
             rounds: FuturesUnordered::new(),
+            progress: SharedProgress::default(),
             last_operation: operation_id()?,
             last_time: 0,
         })
@@ -62,6 +66,8 @@ impl Writer {
     /// earlier batches continue, and the failure is returned once all rounds have ended.
     pub(super) fn send_due(&mut self, batches: &mut VecDeque<Batch>) -> Result<()> {
         let first_id = batches.front().map(Batch::id);
+        let later = batches.iter().skip_while(|batch| batch.error.is_none()).skip(1);
+        later.flat_map(|batch| &batch.calls).for_each(|(writes, _)| writes.stop());
         for batch in batches.iter_mut() {
             if let Some((_, error)) = &batch.error {
                 return match self.rounds.is_empty() {
@@ -99,7 +105,8 @@ impl Writer {
             });
             for (requests, indexes) in split_into_calls(writes) {
                 let replica = node.map(|node| self.replicas[&node].clone());
-                let mut failover = self.session.failover(replica.as_deref());
+                let mut failover =
+                    self.session.failover(replica.as_deref()).sharing(&self.progress);
                 let (keyspace, replica) = (keyspace.clone(), replica.filter(|_| !routes.is_raft));
                 let writes = Rc::new(Writes::new(requests));
                 batch.calls.push((Rc::clone(&writes), indexes));
@@ -140,7 +147,7 @@ impl Writer {
         let batch = batch.expect("a batch remains until its round has ended");
         let mut errors = Vec::new();
         for ((writes, indexes), result) in batch.calls.iter().zip(results) {
-            let writes = writes.0.borrow();
+            let writes = writes.list.borrow();
             let writes = writes.iter().zip(indexes.iter().copied());
             let first_pending = writes.clone().filter(|it| it.0.is_pending()).map(|it| it.1).min();
             errors.extend(first_pending.zip(result.err().map(|it| self.session.explain(it))));

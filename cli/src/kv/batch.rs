@@ -62,7 +62,7 @@ impl Batch {
                 _ => {}
             }
         }
-        self.report(&lines, &writes.0.borrow())
+        self.report(&lines, &writes.list.borrow())
     }
 
     /// Returns each write with the number of its line.

@@ -4,7 +4,7 @@ use super::range::RangeOptions;
 use super::{KvOptions, SUBSTITUTES_WARNING};
 use crate::base::exit::{Exit, Result};
 use crate::base::output;
-use crate::connection::errors::explain_or_upgrade;
+use crate::connection::errors::{explain, explain_or_upgrade};
 use crate::options::encoding::from_hex;
 use crate::options::segment::parse_segment;
 use bytes::Bytes;
@@ -12,7 +12,7 @@ use std::ffi::OsString;
 use std::time::Duration;
 use treering_client::proto::scan_response::Entry;
 use treering_client::proto::{ScanRequest, Segment};
-use treering_client::unstable::Pages;
+use treering_client::unstable::{CallError, Pages};
 
 const NO_CURSORS: &str = "the node runs an older version, which has no cursors, --reverse, \
     --prefix, --keys-only or --segment; pass only upgraded nodes to --node";
@@ -88,9 +88,12 @@ impl Scan {
     /// Prints all pages, and keeps the `cursor` of the last one that was printed.
     async fn print_all(&self, mut pages: Pages<ScanRequest>, cursor: &mut Bytes) -> Result<()> {
         let mut has_warned = false;
-        while let Some(page) =
-            pages.next().await.map_err(|it| explain_or_upgrade(it, NO_CURSORS))?
-        {
+        let to_error = |error| match &error {
+            // Every version has scans, so only another service fails without a message.
+            CallError::Failed(failure) if failure.status.message().is_empty() => explain(error),
+            _ => explain_or_upgrade(error, NO_CURSORS),
+        };
+        while let Some(page) = pages.next().await.map_err(to_error)? {
             if self.print_cursor && page.cursor.is_empty() {
                 return Err(Exit::Failed.with_message(NO_CURSORS));
             }

@@ -13,7 +13,7 @@ use crate::base::exit::{Exit, Result};
 use crate::base::system::{operation_id, run_blocking, wall_ms};
 use crate::connection::cluster::{Connection, Destination, OPERATION_TIMEOUT_MS, strict_quorum};
 use crate::connection::errors::classify_write_error;
-use crate::connection::writes::{Write, Writes};
+use crate::connection::writes::{Write, Writes, temporary_status};
 use bytes::Bytes;
 use futures_util::stream::{self, FuturesUnordered, StreamExt, TryStreamExt};
 use indicatif::ProgressBar;
@@ -206,7 +206,7 @@ impl Writer<'_> {
             });
             let writes = Writes::new(requests);
             self.complete(&writes, context.is_none()).await?;
-            let receipts = writes.0.into_inner().into_iter().flat_map(|write| write.outcome);
+            let receipts = writes.list.into_inner().into_iter().flat_map(|write| write.outcome);
             latest_time = receipts.map(|receipt| receipt.time).fold(latest_time, u64::max);
             entries.retain(|entry| !entry.values.is_empty());
             context = Some(Bytes::new());
@@ -221,7 +221,7 @@ impl Writer<'_> {
         while writes.pending_count() > 0 {
             let sent = writes.send(&mut failover, self.keyspace, None).await;
             sent.map_err(|error| self.destination.explain(self.keyspace, error))?;
-            for write in writes.0.borrow_mut().iter_mut() {
+            for write in writes.list.borrow_mut().iter_mut() {
                 let Some(error) = write.permanent_error() else { continue };
                 if !replaces || error.reason() != ErrorReason::Forgotten {
                     let (error, keyspace) = (classify_write_error(error), self.keyspace);
@@ -241,34 +241,32 @@ impl Writer<'_> {
     async fn put_if_absent(&self, Entry { key, sort, values, .. }: &Entry) -> Result<()> {
         let Value { value, expires_ms, .. } = &values[0];
         let expected = Some(condition::Expected::Exists(false));
-        loop {
-            let request = TransactRequest {
-                keyspace: self.keyspace.to_owned(),
-                key: key.clone(),
-                conditions: vec![Condition { sort: sort.clone(), expected: expected.clone() }],
-                options: Some(write_options(0)?),
-                ..TransactRequest::default()
-            };
-            let mut attempts = WriteAttempts::default();
-            let send = async |channel, mut request: Request<TransactRequest>| {
-                // A transaction takes no absolute expiry time, and a TTL of 0 would mean none.
-                let ttl_ms = expires_ms.saturating_sub(wall_ms()).max((*expires_ms).min(1));
-                let action = Some(step::Action::Put(step::Put { value: value.clone(), ttl_ms }));
-                request.get_mut().steps.push(Step { sort: sort.clone(), action });
-                request.get_mut().options.get_or_insert_default().age_ms = attempts.begin();
-                match kv_client(channel).transact(request).await {
-                    Ok(_) => Ok(true),
-                    // The condition makes it safe to start a new write.
-                    Err(status) if reason(&status) == Some(ErrorReason::Forgotten) => Ok(false),
-                    Err(status) => {
-                        attempts.on_error(reason(&status));
-                        Err(status)
-                    }
-                }
-            };
-            if self.call(request, send).await? {
-                return Ok(());
+        let request = TransactRequest {
+            keyspace: self.keyspace.to_owned(),
+            key: key.clone(),
+            conditions: vec![Condition { sort: sort.clone(), expected }],
+            ..TransactRequest::default()
+        };
+        let (mut options, mut attempts) = (write_options(0)?, WriteAttempts::default());
+        let send = async |channel, mut request: Request<TransactRequest>| {
+            // A transaction takes no absolute expiry time, and a TTL of 0 would mean none.
+            let ttl_ms = expires_ms.saturating_sub(wall_ms()).max((*expires_ms).min(1));
+            let action = Some(step::Action::Put(step::Put { value: value.clone(), ttl_ms }));
+            request.get_mut().steps.push(Step { sort: sort.clone(), action });
+            request.get_mut().options = Some(WriteOptions { age_ms: attempts.begin(), ..options });
+            let Err(status) = kv_client(channel).transact(request).await else { return Ok(()) };
+            if reason(&status) == Some(ErrorReason::Forgotten) {
+                // The condition makes it safe to start a new write.
+                (options.operation, attempts) = (options.operation + 1, WriteAttempts::default());
+                return Err(temporary_status(
+                    status.code(),
+                    ErrorReason::Forgotten,
+                    status.message(),
+                ));
             }
-        }
+            attempts.on_error(reason(&status));
+            Err(status)
+        };
+        self.call(request, send).await
     }
 }

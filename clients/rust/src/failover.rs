@@ -10,11 +10,12 @@ use self::probe::{Health, check_health, check_version};
 use crate::nodes::NodeHealth;
 use crate::{Client, Error, ErrorReason};
 use bytes::Bytes;
+use parking_lot::Mutex;
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 use tonic::transport::Channel;
-use tonic::{Request, Status};
+use tonic::{Code, Request, Status};
 
 /// The pause before a retry.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -36,6 +37,10 @@ enum Candidates {
     /// See [`Failover::replicas`].
     Replicas { keyspace: String, key: Bytes, is_write: bool },
 }
+
+/// When any of the calls that share a time limit last made progress.
+#[derive(Clone, Debug, Default)]
+pub struct SharedProgress(Arc<Mutex<Duration>>);
 
 /// The attempts of one call. A *round* tries each candidate once.
 ///
@@ -60,6 +65,7 @@ pub struct Failover {
     pinned_node: Option<Arc<NodeHealth>>,
     /// The start of the time limit, which is [`Options::timeout`](crate::Options::timeout).
     since: Option<Duration>,
+    shared_progress: Option<SharedProgress>,
     /// The latest failure of each node since the last progress, oldest first.
     failures: Vec<Failure>,
 }
@@ -77,6 +83,7 @@ impl Failover {
             is_local: false,
             pinned_node: None,
             since: None,
+            shared_progress: None,
             failures: Vec::new(),
         }
     }
@@ -126,6 +133,12 @@ impl Failover {
     #[must_use]
     pub fn awaiting_keyspace(self) -> Failover {
         Failover { awaits_keyspace: true, ..self }
+    }
+
+    /// Makes the progress of any call that shares `progress` restart the time limit of this one.
+    #[must_use]
+    pub fn sharing(self, progress: &SharedProgress) -> Failover {
+        Failover { shared_progress: Some(progress.clone()), ..self }
     }
 
     /// Sends `message` until a node responds, or no retry can succeed.
@@ -265,6 +278,9 @@ impl Failover {
 
     /// Records that a part of the attempt has succeeded, which restarts the time limit.
     pub fn record_progress(&mut self) {
+        if let Some(progress) = &self.shared_progress {
+            *progress.0.lock() = self.client.0.clock.elapsed();
+        }
         self.since = None;
         self.failures.clear();
     }
@@ -280,6 +296,14 @@ impl Failover {
         let mut failure = Failure::new(&node.address, status);
         if self.awaits_keyspace && reason(&failure.status) == Some(ErrorReason::NoSuchKeyspace) {
             failure.kind = FailureKind::Temporary;
+        }
+        // A proxy's refusal and an oversized response have no reason, but would recur.
+        let would_recur = matches!(
+            failure.status.code(),
+            Code::Unauthenticated | Code::PermissionDenied | Code::OutOfRange
+        );
+        if self.is_transfer() && would_recur && reason(&failure.status).is_none() {
+            failure.kind = FailureKind::Permanent;
         }
         let (kind, clock) = (failure.kind, self.client.0.clock);
         let is_final = match self.candidates {
@@ -336,7 +360,8 @@ impl Failover {
     /// Returns true if the time limit allows another attempt after `pause`.
     fn has_time(&self, pause: Duration) -> bool {
         let (now, timeout) = (self.client.0.clock.elapsed(), self.client.0.options.timeout);
-        self.since.is_none_or(|since| now + pause < since.saturating_add(timeout))
+        let shared = self.shared_progress.as_ref().map_or(Duration::ZERO, |it| *it.0.lock());
+        self.since.is_none_or(|since| now + pause < since.max(shared).saturating_add(timeout))
     }
 
     pub(crate) fn give_up(&mut self) -> CallError {
@@ -370,4 +395,41 @@ pub(crate) async fn within<T>(
 ) -> Result<T, Status> {
     let timed_out = |_| Status::unavailable(format!("no response in {} s", timeout.as_secs_f32()));
     tokio::time::timeout(timeout, response).await.map_err(timed_out)?
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::Options;
+    use crate::unstable::new_client;
+
+    const TIMEOUT: Duration = Duration::from_secs(3600);
+
+    /// Returns a transfer in its first attempt. It never connects.
+    fn transfer() -> Failover {
+        let client = new_client(Vec::new(), Options { timeout: TIMEOUT, ..Options::default() }, 0);
+        let mut failover = Failover::transfer(&client, "trees", ["node:4200"], TIMEOUT);
+        failover.node = Some(client.0.nodes.get_or_insert("node:4200"));
+        failover
+    }
+
+    #[test]
+    fn transfer_retries_a_lost_connection_but_not_the_refusal_of_a_proxy() {
+        assert!(transfer().fail(Status::unavailable("reset")).is_ok());
+        for code in [Code::Unauthenticated, Code::PermissionDenied, Code::OutOfRange] {
+            assert!(matches!(transfer().fail(Status::new(code, "")), Err(CallError::Failed(_))));
+        }
+    }
+
+    #[test]
+    fn progress_of_another_call_extends_a_shared_time_limit() {
+        let progress = SharedProgress::default();
+        let mut starved = transfer().sharing(&progress);
+        starved.fail(Status::unavailable("reset")).unwrap();
+        assert!(!starved.has_time(TIMEOUT));
+        *progress.0.lock() = TIMEOUT;
+        assert!(starved.has_time(TIMEOUT));
+        transfer().sharing(&progress).record_progress();
+        assert!(*progress.0.lock() < TIMEOUT, "progress records the current time");
+    }
 }
