@@ -1,4 +1,5 @@
-//! Runs the replication state machine ([`Node`]) against real storage, network and clocks.
+//! Runs the replication state machine, a [`Node`](treering_replication::node::Node), against real
+//! storage, network and clocks.
 //!
 //! The state machine does no I/O. The driver feeds it inputs, and performs the outputs that it
 //! returns: requests to the local store, messages to peers, responses to clients and proposals to
