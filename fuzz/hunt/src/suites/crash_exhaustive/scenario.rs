@@ -149,7 +149,8 @@ impl<'a> Scenario<'a> {
                     Change::delete(0, "b"),
                     Change::put(0, COMMIT_COUNTER_KEY, commit_number.to_string()),
                 ];
-                let write_path = WritePath::Ingest(&ScratchDir::on_sim_disk(self.disk));
+                let scratch = ScratchDir::on_sim_disk(self.disk);
+                let write_path = WritePath::Ingest(&scratch);
                 write_path.write(&self.db, &mut self.expected.history, commit, buffered)
             }
             Step::ExpiringPut => {
