@@ -7,7 +7,7 @@ pub(crate) mod node;
 mod partial;
 mod resume;
 
-use crate::base::exit::{CommandError, Result};
+use crate::base::exit::{CommandError, Exit, Result};
 use std::fs::File;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -20,7 +20,7 @@ fn sync_directory(path: &Path) -> Result<()> {
 }
 
 fn already_exists(path: &Path, advice: &str) -> CommandError {
-    CommandError::setting("directory", format!("{} already exists; {advice}", path.display()))
+    Exit::Usage.with_message(format!("{} already exists; {advice}", path.display()))
 }
 
 /// Returns the absolute paths of `DIRECTORY`, which must not exist, and of `DIRECTORY.partial`.

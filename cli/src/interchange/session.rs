@@ -107,7 +107,7 @@ impl Session {
         let is_late = matches!(error, CallError::Exhausted(_));
         match explain_transfer(error) {
             Some(CommandError { exit, message }) if is_late => exit.with_message(format!(
-                "no progress in {} s (--retry-for): {message}",
+                "no progress in {} s (--retry-for); see `treering status`. Last error: {message}",
                 self.retry_for_s
             )),
             Some(error) => error,

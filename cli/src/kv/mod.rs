@@ -40,7 +40,7 @@ const SUBSTITUTES_WARNING: &str =
     "substitutes responded for unavailable replicas, so the result may be stale or incomplete";
 
 const UNSUPPORTED: &str = "the server does not support this command; check that --node is a client \
-    port (default 4200) and lists only upgraded nodes";
+    port (default 4200) and not a peer port, and lists only upgraded nodes";
 
 /// The options shared by all key-value commands.
 #[derive(Args, Clone, Debug)]

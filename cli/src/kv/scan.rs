@@ -58,7 +58,8 @@ impl Scan {
         let [sort_from, sort_to, sort_prefix] = self.range.decode(common)?;
         // A paging loop whose scan has printed no cursor must not start again.
         if self.cursor.as_ref().is_some_and(Bytes::is_empty) {
-            return Err(Exit::Usage.with_message("--cursor is empty; omit it for the first page"));
+            return Err(Exit::Usage
+                .with_message("--cursor is empty; a scan that printed no cursor is complete"));
         }
         let request = ScanRequest {
             keyspace: common.keyspace.clone(),

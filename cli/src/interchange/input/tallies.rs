@@ -2,6 +2,9 @@
 
 use crate::interchange::counted;
 
+const SIBLING: &str = "with a sibling; a last-writer-wins keyspace keeps only the last one, and a \
+    raft keyspace rejects it";
+
 /// A number of rows, and the line of the first.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Tally {
@@ -39,7 +42,7 @@ impl Tallies {
             (self.blank, "skipped as blank"),
             (self.expired, "skipped as expired"),
             (self.duplicate, "with the key of an earlier row; the last row of a key wins"),
-            (self.sibling, "with a sibling; a last-writer-wins keyspace keeps only the last one"),
+            (self.sibling, SIBLING),
             (self.spaces_kept, "with spaces around a cell, which were kept; see --spaces"),
             (self.extra_cells, "with empty cells beyond the header, which were ignored"),
             (self.total, "with a key such as \"Total\", treated as data; remove it if it is a sum"),
