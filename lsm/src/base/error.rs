@@ -94,13 +94,14 @@ pub enum Error {
         /// The database directory.
         path: PathBuf,
     },
-    /// The disk is full or the disk quota is exceeded. Reads still work, and the database accepts
-    /// writes again automatically once space is available.
+    /// The disk is full, or the database has reached its
+    /// [`disk_quota`](crate::Options::disk_quota). Reads, deletes, compactions and dropping keyspaces
+    /// still work, and the database accepts other writes again automatically once space is available.
     #[error(
-        "no space left on device for {}; free some disk space and writes will resume \
-         automatically", path.display())]
+        "no space left on device for {}, or the disk quota is reached; delete data or free some \
+         disk space, and writes will resume automatically", path.display())]
     NoSpace {
-        /// The file that could not be created or extended.
+        /// The file that could not be created or extended, or the database directory.
         path: PathBuf,
     },
     /// The database is poisoned: it rejects all writes because of an earlier unrecoverable failure,

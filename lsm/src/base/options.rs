@@ -149,6 +149,15 @@ pub struct Options {
     ///
     /// Default: `None`, which gives the database its own.
     pub shared_resources: Option<SharedResources>,
+    /// The most disk space in bytes that the database's files may take, at least 16 MiB.
+    ///
+    /// The database treats the quota like a disk of that size: near the limit it collects garbage
+    /// eagerly and slows writers down, and at the limit it rejects the writes that add data with
+    /// [`Error::NoSpace`]. Up to 1/16 of the quota is a reserve for freeing space. A database that is
+    /// opened with a quota below its size may grow by 2 tables while it frees space.
+    ///
+    /// Default: `None`, which limits the database only by the free space of its file system.
+    pub disk_quota: Option<u64>,
     /// Size of one memtable in bytes, from 16 KiB to 1 GiB. Larger memtables mean fewer, larger
     /// flushes. Up to 3 memtables exist at once, and together they must fit in `memory_limit`.
     /// With `shared_resources`, that means their limit divided by their number of databases.
@@ -246,6 +255,7 @@ impl Default for Options {
         Options {
             memory_limit: 512 << 20,
             shared_resources: None,
+            disk_quota: None,
             write_buffer_bytes: None,
             durability: Durability::Buffered,
             create_if_missing: true,
@@ -280,6 +290,8 @@ pub const WRITE_BUFFER_BYTES_MAX: u64 = 1 << 30;
 pub const MEMTABLE_COUNT_MAX: u64 = 3;
 /// Minimum value of [`Options::memory_limit`].
 pub const MEMORY_LIMIT_MIN: u64 = 4 << 20;
+/// Minimum value of [`Options::disk_quota`].
+pub const DISK_QUOTA_MIN: u64 = 16 << 20;
 
 impl Options {
     /// Returns the effective memtable size in bytes: the configured value, or else the one derived
@@ -358,6 +370,10 @@ impl Options {
                 if self.shared_resources.is_some() { " per database" } else { "" }
             );
             return Err(Error::invalid_option("write_buffer_bytes", detail));
+        }
+        if let Some(quota) = self.disk_quota.filter(|&quota| quota < DISK_QUOTA_MIN) {
+            let detail = format!("got {quota} bytes, but the minimum is {DISK_QUOTA_MIN}");
+            return Err(Error::invalid_option("disk_quota", detail));
         }
         check_background_jobs(self.background_jobs)?;
         if self.max_open_files == Some(0) {
@@ -458,8 +474,9 @@ pub struct KeyspaceOptions {
     /// from many files, and each value is compressed alone, with the last level's algorithm.
     ///
     /// Blob files are split at `table_bytes` and garbage collected in the background: when 50% of a
-    /// file is overwritten or deleted, or 20% once writes are idle. A change of this option applies
-    /// to the values that flushes and compactions write from then on.
+    /// file is overwritten or deleted, at 20% if the keyspace receives few writes, and earlier if disk
+    /// space is short. A change of this option applies to the values that flushes and compactions write
+    /// from then on.
     ///
     /// Default: 768.
     pub blob_min_bytes: Option<u32>,

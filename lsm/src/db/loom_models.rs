@@ -203,6 +203,7 @@ fn loom_obsolete_table_is_deleted_once_after_its_last_reader() {
             cache: BlockCache::new(Arc::clone(&budget)),
             budget,
             pending_deletions: Mutex::default(),
+            obsolete_bytes: Default::default(),
         });
         let table = |number: u64| {
             disk.open(&name::table(&directory, FileNumber(number)), OpenMode::CREATE)

@@ -26,11 +26,13 @@ use crate::base::key::{KeyspaceId, Kind, SequenceNumber, Tag, common_prefix_len}
 use crate::base::limits::FORMAT_VERSION;
 use crate::base::options::{Compression, FilterPolicy};
 use crate::base::planted::{Bug, planted};
+use crate::format::blob::BlobPointer;
 use crate::format::block::{Block, BlockBuilder, frame};
 use crate::format::compression::{BLOCK_BYTES_MAX, Compressor};
 use crate::format::filter::{self, FILTER_ALIGN, Hashes};
 use crate::format::footer::{FOOTER_BYTES, Footer, TABLE_BYTES_MAX};
 use crate::format::index::{self, BuiltIndex, IndexBuilder, separator};
+use crate::format::key_sample::KeySampler;
 use crate::format::properties::{Properties, is_large_block};
 use crate::format::table_info::{BlobReference, TableInfo};
 use crate::io::Disk;
@@ -82,6 +84,7 @@ pub struct TableWriter {
     compressor: Compressor,
     index: IndexBuilder,
     hashes: Hashes,
+    sampler: KeySampler,
     /// First user key of the open block.
     block_first_key: Vec<u8>,
     /// User key of the last entry.
@@ -123,6 +126,7 @@ impl TableWriter {
             compressor: Compressor::new(spec.compression),
             index: IndexBuilder::new(),
             hashes: Hashes::default(),
+            sampler: KeySampler::new(),
             block_first_key: Vec::new(),
             last_key: Vec::new(),
             last_tag: Tag(0),
@@ -181,6 +185,12 @@ impl TableWriter {
         };
         if is_new_key {
             self.begin_key(key, value.len())?;
+            // A merge operand hides no older version.
+            if self.sampler.accepts(self.last_hash) && tag.kind() != Kind::Merge {
+                let pointer = BlobPointer::decode(value).filter(|_| tag.is_blob_pointer());
+                let pointer = pointer.map(|(pointer, _)| pointer);
+                self.sampler.add(self.last_hash, key.len() + value.len(), pointer);
+            }
         } else if !self.block.fits(key.len(), value.len()) {
             return Err(versions_too_large());
         }
@@ -402,6 +412,8 @@ impl TableWriter {
         };
         let index = append_frame(&mut self.output, table_id, uncompressed, &top_index)?;
         self.info.tail_offset = tail_offset;
+        let raw_bytes = self.info.raw_key_bytes + self.info.raw_value_bytes;
+        self.info.sample = self.sampler.finish(raw_bytes, index.end, self.info.blob_bytes);
         self.info.largest = std::mem::take(&mut self.last_key);
         let properties = Properties {
             info: self.info.clone(),

@@ -10,6 +10,7 @@ pub mod edit;
 pub mod filter;
 pub mod footer;
 pub mod index;
+pub mod key_sample;
 pub mod log;
 pub mod properties;
 pub mod table_info;

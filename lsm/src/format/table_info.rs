@@ -9,9 +9,11 @@
 //!   applied: varint (0 if absent)
 //!   original id, global sequence: varint each (ingested tables, in the manifest only; both are 0
 //!                                 for another table if more fields follow)
-//!   snapshot bytes, blob count, reference count: varint each (absent if all are 0)
+//!   snapshot bytes, blob count, reference count: varint each (absent if all are 0, and nothing
+//!                                                follows)
 //!   per reference, ascending: blob file number minus the previous one, file bytes, referenced
 //!                             bytes: varint each
+//!   key sample (absent before format 3): see `key_sample`
 //!   (later versions may append fields, which readers skip) |
 //! ```
 
@@ -19,6 +21,7 @@ use crate::base::coding::{put_prefixed, put_varint, take_prefixed, take_varint};
 use crate::base::key::{SEQUENCE_MAX, SequenceNumber};
 use crate::base::limits::NUMBER_MAX;
 use crate::format::footer::TABLE_BYTES_MAX;
+use crate::format::key_sample::KeySample;
 
 /// The id, size, key range and entry counts of a table.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
@@ -60,6 +63,8 @@ pub struct TableInfo {
     pub blob_bytes: u64,
     /// The blob files that the entries point into, in the order of their numbers.
     pub blob_references: Vec<BlobReference>,
+    /// A sample of the keys, for estimating garbage.
+    pub sample: KeySample,
 }
 
 /// A table's use of one blob file.
@@ -87,6 +92,13 @@ impl TableInfo {
     /// Returns the size of the file plus that of the values that it points to.
     pub fn total_bytes(&self) -> u64 {
         self.file_bytes + self.blob_bytes
+    }
+
+    /// Estimates the disk space of the entries that were kept only for snapshots.
+    pub fn stored_snapshot_bytes(&self) -> u64 {
+        let raw_bytes = self.raw_key_bytes + self.raw_value_bytes + self.blob_bytes;
+        let share = (self.snapshot_bytes as f64 / raw_bytes.max(1) as f64).min(1.0);
+        (share * self.total_bytes() as f64) as u64
     }
 
     /// Returns true if the table points into blob file `number`.
@@ -152,7 +164,9 @@ impl TableInfo {
         put_prefixed(&mut body, &self.smallest);
         put_prefixed(&mut body, &self.largest);
         put_varint(&mut body, self.applied);
-        let has_more_fields = self.snapshot_bytes > 0 || !self.blob_references.is_empty();
+        let has_sample = self.sample.uncompressed_bytes > 0;
+        let has_more_fields =
+            has_sample || self.snapshot_bytes > 0 || !self.blob_references.is_empty();
         let placeholder = has_more_fields.then_some(Ingested { original_id: 0, sequence: 0 });
         if let Some(Ingested { original_id, sequence }) = self.ingested.or(placeholder) {
             put_varint(&mut body, original_id);
@@ -169,6 +183,9 @@ impl TableInfo {
                 put_varint(&mut body, reference.bytes);
                 previous_number = reference.number;
             }
+        }
+        if has_sample {
+            self.sample.encode(&mut body);
         }
         put_prefixed(out, &body);
     }
@@ -199,6 +216,9 @@ impl TableInfo {
         if !body.is_empty() {
             info.snapshot_bytes = take_varint(body).filter(|&bytes| bytes <= NUMBER_MAX)?;
             info.decode_blob_references(body)?;
+        }
+        if !body.is_empty() {
+            info.sample = KeySample::decode(body)?;
         }
         let is_consistent = |ingested: Ingested| {
             ingested.original_id <= NUMBER_MAX
@@ -239,6 +259,7 @@ mod tests {
     #[test]
     fn table_info_round_trips_and_truncation_is_rejected() {
         let info = TableInfo {
+            sample: KeySample::default(),
             table_id: 12,
             file_bytes: 1 << 31,
             tail_offset: 1 << 20,

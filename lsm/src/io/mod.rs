@@ -176,6 +176,12 @@ pub trait File: Any + Send + Sync + Debug {
     fn size(&self) -> io::Result<u64>;
     /// Truncates the file or extends it with zeros.
     fn set_size(&self, size: u64) -> io::Result<()>;
+    /// Extends the file to `size` with zeros that take disk space. The default implementation writes
+    /// them.
+    fn allocate(&self, size: u64) -> io::Result<()> {
+        write_zeros(self.size()?, size, |offset, zeros| self.write_at(offset, zeros, false))
+    }
+
     /// Returns true if the file uses direct I/O, which requires aligned offsets, lengths and
     /// addresses.
     fn direct(&self) -> bool;
@@ -398,6 +404,22 @@ pub fn write_full(file: &dyn File, offset: u64, bytes: &[u8], durable: bool) -> 
         file.write_at(offset + transferred as u64, &bytes[transferred..], durable)
     })
     .map(|_all| ())
+}
+
+/// Fills the bytes from `offset` to `end` with zeros by calling `write_at`.
+pub(crate) fn write_zeros(
+    mut offset: u64,
+    end: u64,
+    write_at: impl Fn(u64, &[u8]) -> io::Result<usize>,
+) -> io::Result<()> {
+    let zeros = vec![0; 64 << 10];
+    while offset < end {
+        match write_at(offset, &zeros[..zeros.len().min((end - offset) as usize)])? {
+            0 => return Err(no_progress_error()),
+            count => offset += count as u64,
+        }
+    }
+    Ok(())
 }
 
 /// Executes the rest of a request with blocking calls, skipping the first `transferred` bytes.

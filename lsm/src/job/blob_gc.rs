@@ -8,40 +8,19 @@
 //! garbage, so it stays chosen until it is gone, and the collector needs no state.
 
 use crate::format::table_info::TableInfo;
-use crate::job::reclaim::REWRITE_YIELD_DIVISOR;
+use crate::job::reclaim::Effort;
 use crate::version::blob_files::BlobUsage;
 use crate::version::table::Table;
 use crate::version::tables::Version;
 use std::sync::Arc;
 
-/// Under writes, a file is collected once this percentage of it is garbage. Each value is then
-/// relocated once on average, and evenly overwritten data takes 1.4 times its size.
-const GARBAGE_PERCENT: u64 = 50;
-/// The threshold when writes are idle, or the user has asked for space.
-const IDLE_GARBAGE_PERCENT: u64 = 20;
-/// Collection starts when it would free this percentage of the blob files, so that one rewrite of
-/// the tables serves many files.
+/// A routine collection starts when it would free this percentage of the blob files, so that one
+/// rewrite of the tables serves many files.
 const YIELD_PERCENT_MIN: u64 = 5;
 
 /// A table that refers to more files than this is rewritten, and keeps only the largest half of
 /// that many references. This bounds the manifest, the number of files and the cost of scans.
 const REFERENCES_MAX: usize = 512;
-
-/// The conditions that decide how much is collected.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct Thoroughness {
-    /// The idle threshold applies to the files with a smaller number than this.
-    pub below_number: u64,
-    /// The disk space that relocated values may take.
-    pub spare_bytes: u64,
-}
-
-/// A table to rewrite.
-#[derive(Debug)]
-pub(super) struct Rewrite<'a> {
-    pub(super) level: usize,
-    pub(super) table: &'a Arc<Table>,
-}
 
 /// The blob files of a version that are due for collection.
 #[derive(Debug)]
@@ -52,31 +31,36 @@ pub(super) struct Collection<'a> {
 }
 
 impl<'a> Collection<'a> {
-    pub(super) fn new(version: &'a Version, thoroughness: Thoroughness) -> Collection<'a> {
+    /// Chooses files whose live values take at most `spare_bytes`. The user has asked for the garbage
+    /// in the files below `requested_number`.
+    pub(super) fn new(
+        version: &'a Version,
+        effort: Effort,
+        requested_number: u64,
+        spare_bytes: u64,
+    ) -> Collection<'a> {
         let all_files = version.blob_files();
-        let is_thorough = |usage: &BlobUsage| usage.file.number().0 < thoroughness.below_number;
-        let is_due = |usage: &&BlobUsage| {
-            let percent = if is_thorough(usage) { IDLE_GARBAGE_PERCENT } else { GARBAGE_PERCENT };
-            usage.garbage_bytes() * 100 >= usage.file.file_bytes() * percent
+        let effort_for = |usage: &BlobUsage| match effort {
+            Effort::Routine if usage.file.number().0 < requested_number => Effort::Thorough,
+            effort => effort,
         };
-        let mut due: Vec<&BlobUsage> = all_files.files().iter().filter(is_due).collect();
+        let is_due = |usage: &&BlobUsage| {
+            usage.garbage_bytes() * 100
+                >= (usage.file.file_bytes() * effort_for(usage).blob_percent()).max(1)
+        };
+        let due: Vec<&BlobUsage> = all_files.files().iter().filter(is_due).collect();
         let garbage_bytes: u64 = due.iter().map(|usage| usage.garbage_bytes()).sum();
-        let numbers = |files: &[&BlobUsage]| files.iter().map(|u| u.file.number().0).collect();
-        let mut collection = Collection { version, files: numbers(&due) };
-        let cost_divisor =
-            if due.iter().any(|u| is_thorough(u)) { REWRITE_YIELD_DIVISOR } else { 1 };
-        let is_worthwhile = garbage_bytes > 0
-            && garbage_bytes * 100 >= all_files.file_bytes() * YIELD_PERCENT_MIN
-            && garbage_bytes >= collection.rewritten_table_bytes() / cost_divisor;
-        // No file is freed until all its values have moved. If space is short, the emptiest files
-        // go first, and make room for the others.
-        due.sort_by_key(|usage| (usage.live_bytes << 20) / usage.file.file_bytes());
-        let mut needed_bytes = 0;
-        due.retain(|usage| {
-            needed_bytes += usage.live_bytes;
-            is_worthwhile && needed_bytes <= thoroughness.spare_bytes
-        });
-        collection.files = numbers(&due);
+        let files = due.iter().map(|usage| usage.file.number().0).collect();
+        let mut collection = Collection { version, files };
+        let table_bytes = collection.rewritten_table_bytes();
+        let is_worthwhile = match due.iter().find_map(|usage| effort_for(usage).rewrite_percent()) {
+            Some(percent) => garbage_bytes * 100 >= table_bytes * percent,
+            None => {
+                garbage_bytes >= table_bytes
+                    && garbage_bytes * 100 >= all_files.file_bytes() * YIELD_PERCENT_MIN
+            }
+        };
+        collection.files = if is_worthwhile { batch(due, spare_bytes) } else { Vec::new() };
         // The intact values leave a corrupt file, so that it disappears with the corrupt ones.
         let corrupt_files =
             all_files.files().iter().filter(|usage| usage.file.reader_if_corrupt().is_some());
@@ -87,6 +71,9 @@ impl<'a> Collection<'a> {
     }
 
     fn rewritten_table_bytes(&self) -> u64 {
+        if self.files.is_empty() {
+            return 0;
+        }
         let tables = self.version.levels().iter().flat_map(|level| level.tables());
         let rewritten = tables.filter(|table| self.holds_chosen_file(table));
         rewritten.map(|table| table.info().file_bytes).sum()
@@ -111,21 +98,17 @@ impl<'a> Collection<'a> {
         references.len() > REFERENCES_MAX && movable.count() > REFERENCES_MAX
     }
 
-    /// Returns the tables to rewrite. The oldest come first, so that every table gets its turn even
-    /// if more files keep being chosen.
-    pub(super) fn rewrites(&self) -> Vec<Rewrite<'a>> {
+    /// Returns the tables to rewrite, with their levels. The oldest come first, so that every table
+    /// gets its turn even if more files keep being chosen.
+    pub(super) fn rewrites(&self) -> Vec<(usize, &'a Arc<Table>)> {
         if self.version.blob_files().files().is_empty() {
             return Vec::new();
         }
-        let levels = self.version.levels().iter().enumerate();
-        let mut rewrites: Vec<Rewrite<'a>> = levels
-            .flat_map(|(level, tables)| tables.tables().iter().map(move |t| (level, t)))
-            .filter(|(_, table)| {
-                self.holds_chosen_file(table) || self.has_too_many_references(table)
-            })
-            .map(|(level, table)| Rewrite { level, table })
-            .collect();
-        rewrites.sort_by_key(|rewrite| rewrite.table.number());
+        let is_due = |(_, table): &(usize, &Arc<Table>)| {
+            self.holds_chosen_file(table) || self.has_too_many_references(table)
+        };
+        let mut rewrites: Vec<_> = self.version.tables().filter(is_due).collect();
+        rewrites.sort_by_key(|(_, table)| table.number());
         rewrites
     }
 
@@ -148,8 +131,19 @@ fn smallest_references(info: &TableInfo) -> impl Iterator<Item = u64> {
     references.into_iter().skip(REFERENCES_MAX / 2).map(|reference| reference.number)
 }
 
-/// Returns true if the blob files hold more garbage than live values, so the collector has fallen
-/// behind.
-pub(super) fn is_overdue(version: &Version) -> bool {
-    2 * version.blob_files().garbage_bytes() > version.blob_files().file_bytes()
+/// Returns the numbers of those `files` whose live values take at most `bytes_max` together, in
+/// ascending order. If none fits, returns the one that needs the least.
+///
+/// No file is freed until all its values have moved. The emptiest files go first, and make room for
+/// the others.
+pub(super) fn batch(mut files: Vec<&BlobUsage>, bytes_max: u64) -> Vec<u64> {
+    files.sort_by_key(|usage| (usage.live_bytes << 20) / usage.file.file_bytes());
+    let mut spare_bytes =
+        bytes_max.max(files.iter().map(|usage| usage.live_bytes).min().unwrap_or(0));
+    files.retain(|usage| {
+        spare_bytes.checked_sub(usage.live_bytes).map(|rest| spare_bytes = rest).is_some()
+    });
+    let mut numbers: Vec<u64> = files.iter().map(|usage| usage.file.number().0).collect();
+    numbers.sort_unstable();
+    numbers
 }

@@ -85,7 +85,7 @@ fn merge_inputs(
     }
     let range_tombstones = RangeTombstones::clone(plan.version.range_tombstones());
     let mut retain =
-        Retain::new(snapshots, is_bottommost(plan)).with_range_tombstones(range_tombstones);
+        Retain::new(snapshots, plan.is_bottommost()).with_range_tombstones(range_tombstones);
     if plan.options.ttl.is_some() {
         retain = retain.preserve_sequences();
     }
@@ -197,13 +197,6 @@ fn is_hot(plan: &CompactionPlan) -> bool {
     cached_bytes * 2.0 >= total_bytes
 }
 
-/// Returns true if no table below the output level overlaps the plan's key range.
-fn is_bottommost(plan: &CompactionPlan) -> bool {
-    let Some((smallest, largest)) = plan.key_range() else { return true };
-    let lower_levels = &plan.version.levels()[plan.output_level + 1..];
-    lower_levels.iter().all(|level| level.overlapping_tables(smallest, largest).next().is_none())
-}
-
 /// Returns true if a level below the output level may contain `key`.
 fn may_exist_below(plan: &CompactionPlan, key: &[u8]) -> bool {
     plan.version.levels()[plan.output_level + 1..].iter().any(|level| level.find(key).is_some())
@@ -231,7 +224,10 @@ impl<'a> OutputSplitter<'a> {
             grandparents: grandparent_level.map_or(&[], |level| level.tables()),
             grandparent_index: 0,
             overlap_bytes: 0,
-            overlap_bytes_max: table_bytes.saturating_mul(u64::from(plan.options.level_fanout)),
+            overlap_bytes_max: match plan.splits_at_next_level {
+                true => 0,
+                false => table_bytes.saturating_mul(u64::from(plan.options.level_fanout)),
+            },
             table_bytes,
             blob_weight_shift: blob_weight_divisor(&plan.version).ilog2(),
         }

@@ -23,4 +23,5 @@ pub mod reclaim;
 pub mod retain;
 pub mod rewrite;
 pub(crate) mod shared_pool;
+pub mod space;
 pub mod write_controller;

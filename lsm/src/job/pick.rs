@@ -13,31 +13,40 @@
 //!    L0 table that overlaps a chosen one, and every table down to the output level that overlaps
 //!    the range chosen above it. A newer version of a key therefore never moves below an older one.
 //! 2. A level needs compaction if its score is at least 1. The highest score is picked first.
+//! 3. The estimated output of a plan fits in the disk space that the context allows.
 
+mod fit;
+mod garbage;
+mod inputs;
 mod level_size;
 mod manual;
+mod plan;
+mod small_files;
 
 pub(super) use level_size::blob_weight_divisor;
 pub use level_size::{LevelTargets, compaction_debt, level_bytes, scores, targets};
-pub use manual::{pick_level0_surplus, pick_manual_compaction, pick_manual_relocation};
+pub use manual::{ManualScope, ManualStep};
+pub use plan::{CompactionAction, CompactionPlan};
 
 use crate::base::key::{KeyspaceId, SequenceNumber};
 use crate::base::limits::LEVEL_COUNT;
 use crate::base::options::KeyspaceOptions;
-use crate::job::blob_gc::{self, Collection, Thoroughness};
 use crate::job::fan_in::mergeable_count;
-use crate::job::reclaim;
+use crate::job::reclaim::{self, Effort};
+use crate::job::space::{self, Room};
 use crate::version::table::Table;
 use crate::version::tables::Version;
+use inputs::{
+    Inputs, can_trivially_move, extend_to_next_level, is_tombstone_dense, pick_level0,
+    pick_sorted_level,
+};
 use level_size::level0_score;
+use std::borrow::Cow;
 use std::sync::Arc;
 
 /// Once a keyspace's range tombstones use more memory than this, tables are rewritten just to apply
 /// them, so that they can be discarded.
 const RANGE_TOMBSTONE_BYTES_SOFT: usize = 1 << 20;
-
-/// Minimum number of tombstones in a tombstone-dense table.
-const DENSE_TOMBSTONES_MIN: u64 = 256;
 
 /// Multiplier for the L0 compaction trigger under a write-only workload. Compacting more tables at
 /// once reduces write amplification (puts were 25% faster with 21 MiB memtables), and a large L0
@@ -50,61 +59,8 @@ const IDLE_LEVEL0_FACTOR: u64 = 4;
 /// Score for dropping tables that are entirely covered by range tombstones.
 const SCORE_DROP: f64 = 1000.0;
 
-/// Score for collecting blob files that hold more garbage than live values.
-const SCORE_OVERDUE_GARBAGE: f64 = 2.0;
-
-/// What a compaction does with its inputs.
-#[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub enum CompactionAction {
-    /// Merge the inputs into new tables.
-    Merge,
-    /// Move the inputs to the output level without reading them (a trivial move).
-    TrivialMove,
-    /// Drop the inputs, because range tombstones cover all of their entries.
-    Drop,
-}
-
-/// A description of one compaction.
-#[derive(Clone, Debug)]
-pub struct CompactionPlan {
-    /// The keyspace to compact.
-    pub keyspace: KeyspaceId,
-    /// The level that receives the output.
-    pub output_level: usize,
-    /// The input tables with their levels. L0 tables come first, newest first.
-    pub inputs: Vec<(usize, Arc<Table>)>,
-    /// Whether the inputs are merged, moved or dropped.
-    pub action: CompactionAction,
-    /// The blob files whose values are relocated to new files, in ascending order.
-    pub relocated_files: Vec<u64>,
-    /// The version from which the plan was picked.
-    pub version: Arc<Version>,
-    /// The keyspace's options.
-    pub options: KeyspaceOptions,
-}
-
-impl CompactionPlan {
-    /// Reserves all inputs. Returns false, with none reserved, if any input is busy.
-    pub fn reserve(&self) -> bool {
-        for (index, (_, table)) in self.inputs.iter().enumerate() {
-            if !table.try_reserve() {
-                self.inputs[..index].iter().for_each(|(_, reserved)| reserved.release());
-                return false;
-            }
-        }
-        true
-    }
-
-    /// Releases the reservation of all inputs.
-    pub fn release(&self) {
-        self.inputs.iter().for_each(|(_, table)| table.release());
-    }
-
-    /// Returns the smallest and largest key of the inputs, or `None` if there are no inputs.
-    pub fn key_range(&self) -> Option<(&[u8], &[u8])> {
-        key_range_of(self.inputs.iter().map(|(_, table)| table))
-    }
-}
+/// Score for freeing garbage when disk space is short.
+const SCORE_URGENT_GARBAGE: f64 = 2.0;
 
 /// The inputs of the picker other than the version and the options.
 #[derive(Clone, Copy, Debug)]
@@ -120,42 +76,160 @@ pub struct PickContext {
     pub reads_active: bool,
     /// True if writes are idle, so there is no benefit in deferring compactions.
     pub writes_idle: bool,
-    /// How thoroughly blob files are garbage collected.
-    pub thoroughness: Thoroughness,
+    /// How much rewriting garbage is worth.
+    pub effort: Effort,
+    /// The user has asked for the garbage in the blob files with a smaller number than this.
+    pub reclaim_file_number: u64,
+    /// The disk space that a compaction may take.
+    pub room: Room,
+    /// The memory that a compaction may use for the filter and index of one table.
+    pub table_metadata_bytes_max: u64,
     /// The memory that a compaction may use for the buffers of its L0 inputs.
     pub merge_bytes_max: u64,
 }
 
-/// Returns true if the keyspace needs a compaction, even if the inputs are currently busy.
-pub fn needs_compaction(
-    version: &Version,
-    options: &KeyspaceOptions,
+/// Picks the compactions of one keyspace.
+#[derive(Debug)]
+pub struct Picker<'a> {
+    keyspace: KeyspaceId,
+    version: &'a Arc<Version>,
+    /// The keyspace's options, with their sizes scaled to the disk.
+    options: Cow<'a, KeyspaceOptions>,
     context: PickContext,
-) -> bool {
-    adjusted_scores(version, options, context).iter().any(|score| *score >= 1.0)
-        || version
-            .covered_tables()
-            .iter()
-            .any(|covered| covered.covered_since <= context.oldest_snapshot)
-        || tombstones_to_apply(version, context).is_some_and(|sequence| {
-            let mut tables = version.tables_with_unapplied_tombstones().iter();
-            tables.any(|(_, table)| version.can_apply_tombstones(table, sequence))
-        })
-        || wasteful_tables(version, context).next().is_some()
-        || !Collection::new(version, context.thoroughness).rewrites().is_empty()
 }
 
-/// Returns the tables, with their levels, that an idle database rewrites to free their space.
-fn wasteful_tables(
-    version: &Version,
-    context: PickContext,
-) -> impl Iterator<Item = (usize, &Arc<Table>)> {
-    let level_count = if context.writes_idle { LEVEL_COUNT } else { 0 };
-    (0..level_count)
-        .flat_map(|level| version.level(level).tables().iter().map(move |table| (level, table)))
-        .filter(move |(_, table)| {
-            reclaim::is_worth_rewriting(version, table, context.oldest_snapshot)
-        })
+impl<'a> Picker<'a> {
+    /// Creates a picker for the current version of a keyspace.
+    pub fn new(
+        keyspace: KeyspaceId,
+        version: &'a Arc<Version>,
+        options: &'a KeyspaceOptions,
+        context: PickContext,
+    ) -> Picker<'a> {
+        Picker {
+            keyspace,
+            version,
+            options: space::scale(options, context.room.step_bytes),
+            context,
+        }
+    }
+
+    /// Returns the most urgent compaction and its score. Returns `None` if no compaction is needed,
+    /// or if the required inputs are busy or their output does not fit on the disk.
+    pub fn pick(&self) -> Option<(f64, CompactionPlan)> {
+        // Dropping tables frees space at almost no cost, so it takes priority.
+        if let Some(plan) = self.drop_covered_tables() {
+            return Some((SCORE_DROP, plan));
+        }
+        let scores = adjusted_scores(self.version, &self.options, self.context);
+        // When space is short, garbage goes first, unless a level has fallen far behind too.
+        if self.context.effort.is_urgent()
+            && scores.iter().all(|score| *score < SCORE_URGENT_GARBAGE)
+            && let Some(plan) = self.free_garbage()
+        {
+            return Some((SCORE_URGENT_GARBAGE, plan));
+        }
+        let mut levels_by_score: Vec<usize> =
+            (0..LEVEL_COUNT - 1).filter(|&level| scores[level] >= 1.0).collect();
+        levels_by_score.sort_by(|&a, &b| scores[b].total_cmp(&scores[a]));
+        levels_by_score
+            .into_iter()
+            .find_map(|level| Some((scores[level], self.compact_level(level)?)))
+            .or_else(|| {
+                let plan = self.apply_tombstones().or_else(|| self.free_garbage());
+                Some((1.0, plan.or_else(|| self.merge_small_tables(small_files::RUN_MIN))?))
+            })
+    }
+
+    fn plan(
+        &self,
+        output_level: usize,
+        inputs: Inputs,
+        action: CompactionAction,
+    ) -> CompactionPlan {
+        let relocated_files = match action {
+            CompactionAction::Merge => self.small_blob_files(&inputs),
+            _ => Vec::new(),
+        };
+        CompactionPlan {
+            keyspace: self.keyspace,
+            output_level,
+            inputs,
+            action,
+            relocated_files,
+            splits_at_next_level: false,
+            version: Arc::clone(self.version),
+            options: self.options.clone().into_owned(),
+        }
+    }
+
+    fn base_level(&self) -> usize {
+        targets(&level_bytes(self.version), &self.options).base_level
+    }
+
+    /// Returns the number of L0 tables that one compaction can merge.
+    fn level0_count(&self) -> usize {
+        mergeable_count(self.version.level(0).tables(), &self.options, self.context.merge_bytes_max)
+    }
+
+    fn drop_covered_tables(&self) -> Option<CompactionPlan> {
+        let covered = self.version.covered_tables().iter();
+        let inputs: Inputs = covered
+            .filter(|covered| {
+                covered.covered_since <= self.context.oldest_snapshot && !covered.table.is_busy()
+            })
+            .map(|covered| (covered.level, Arc::clone(&covered.table)))
+            .collect();
+        Some(self.plan(inputs.last()?.0, inputs, CompactionAction::Drop))
+    }
+
+    fn compact_level(&self, level: usize) -> Option<CompactionPlan> {
+        let (output_level, inputs) = match level {
+            0 => pick_level0(self.version, self.base_level(), self.level0_count())?,
+            _ => pick_sorted_level(self.version, level)?,
+        };
+        self.push_down(level, output_level, inputs)
+    }
+
+    /// Plans to move or merge `inputs`, of which the newest are in `level`, into `output_level`.
+    fn push_down(
+        &self,
+        level: usize,
+        output_level: usize,
+        inputs: Inputs,
+    ) -> Option<CompactionPlan> {
+        if can_trivially_move(self.version, level, output_level, &inputs, &self.options) {
+            return Some(self.plan(output_level, inputs, CompactionAction::TrivialMove));
+        }
+        let extended =
+            (level == 0).then(|| extend_to_next_level(self.version, output_level, &inputs));
+        let merge = |(level, inputs)| self.plan(level, inputs, CompactionAction::Merge);
+        let extended = extended.flatten().map(merge).filter(|plan| self.fits(plan));
+        extended.or_else(|| self.fit(merge((output_level, inputs))))
+    }
+
+    /// Plans to rewrite a table, and to relocate its values in `files`. The table stays in its level,
+    /// so the order of versions cannot change. L0 is ordered by age, so it is compacted as usual.
+    fn rewrite(&self, level: usize, table: &Arc<Table>, files: &[u64]) -> Option<CompactionPlan> {
+        let (output_level, inputs) = match level {
+            _ if table.is_busy() => return None,
+            0 => pick_level0(self.version, self.base_level(), self.level0_count())?,
+            _ => (level, vec![(level, Arc::clone(table))]),
+        };
+        let mut plan = self.plan(output_level, inputs, CompactionAction::Merge);
+        plan.relocated_files.extend(files);
+        plan.relocated_files.sort_unstable();
+        plan.relocated_files.dedup();
+        self.fit(plan)
+    }
+
+    fn apply_tombstones(&self) -> Option<CompactionPlan> {
+        let sequence = tombstones_to_apply(self.version, self.context)?;
+        let tables = self.version.tables_with_unapplied_tombstones().iter();
+        tables
+            .filter(|(_, table)| self.version.can_apply_tombstones(table, sequence))
+            .find_map(|(level, table)| self.rewrite(*level, table, &[]))
+    }
 }
 
 /// Returns the sequence number up to which range tombstones are worth rewriting tables for, if any.
@@ -221,251 +295,6 @@ fn is_oversized(version: &Version, options: &KeyspaceOptions, level: usize) -> b
         })
 }
 
-/// Returns true if more than half of the table's entries are tombstones, and there are enough of
-/// them to matter.
-fn is_tombstone_dense(table: &Table) -> bool {
-    let info = table.info();
-    info.tombstone_count >= DENSE_TOMBSTONES_MIN && info.tombstone_count * 2 > info.entry_count
-}
-
-/// Returns the most urgent compaction of a keyspace and its score. Returns `None` if no compaction
-/// is needed or the required inputs are busy.
-pub fn pick(
-    keyspace: KeyspaceId,
-    version: &Arc<Version>,
-    options: &KeyspaceOptions,
-    context: PickContext,
-) -> Option<(f64, CompactionPlan)> {
-    let plan = |output_level, inputs, action| CompactionPlan {
-        keyspace,
-        output_level,
-        inputs,
-        action,
-        relocated_files: Vec::new(),
-        version: Arc::clone(version),
-        options: options.clone(),
-    };
-    let covered = version
-        .covered_tables()
-        .iter()
-        .filter(|covered| covered.covered_since <= context.oldest_snapshot);
-    let covered: Inputs = covered
-        .filter(|covered| !covered.table.is_busy())
-        .map(|covered| (covered.level, Arc::clone(&covered.table)))
-        .collect();
-    if let Some((level, _)) = covered.last() {
-        // Dropping tables frees space at almost no cost, so it takes priority.
-        return Some((SCORE_DROP, plan(*level, covered, CompactionAction::Drop)));
-    }
-    let scores = adjusted_scores(version, options, context);
-    let mut levels_by_score: Vec<usize> =
-        (0..LEVEL_COUNT - 1).filter(|&level| scores[level] >= 1.0).collect();
-    levels_by_score.sort_by(|&a, &b| scores[b].total_cmp(&scores[a]));
-    let base_level = targets(&level_bytes(version), options).base_level;
-    let level0_count = mergeable_count(version.level(0).tables(), options, context.merge_bytes_max);
-    // A table is rewritten within its level, so the order of versions cannot change. L0 is ordered
-    // by age, so it is compacted as usual.
-    let rewrite = |level: usize, table: &Arc<Table>| {
-        let (output_level, inputs) = match level {
-            _ if table.is_busy() => return None,
-            0 => pick_level0(version, base_level, level0_count)?,
-            _ => (level, vec![(level, Arc::clone(table))]),
-        };
-        Some(plan(output_level, inputs, CompactionAction::Merge))
-    };
-    let collect_garbage = || {
-        let collection = Collection::new(version, context.thoroughness);
-        collection.rewrites().into_iter().find_map(|candidate| {
-            let relocated_files = collection.relocated_files(candidate.table);
-            Some(CompactionPlan { relocated_files, ..rewrite(candidate.level, candidate.table)? })
-        })
-    };
-    // A collector that has fallen behind goes first, unless a level has fallen far behind too. L0
-    // then grows until it throttles the writers.
-    if blob_gc::is_overdue(version)
-        && scores.iter().all(|score| *score < SCORE_OVERDUE_GARBAGE)
-        && let Some(plan) = collect_garbage()
-    {
-        return Some((SCORE_OVERDUE_GARBAGE, plan));
-    }
-    for level in levels_by_score {
-        let inputs = if level == 0 {
-            pick_level0(version, base_level, level0_count)
-        } else {
-            pick_sorted_level(version, level)
-        };
-        if let Some((output_level, inputs)) = inputs {
-            let is_move = can_trivially_move(version, level, output_level, &inputs, options);
-            let action =
-                if is_move { CompactionAction::TrivialMove } else { CompactionAction::Merge };
-            let (output_level, inputs) = match level == 0 && !is_move {
-                true => extend_to_next_level(version, output_level, &inputs)
-                    .unwrap_or((output_level, inputs)),
-                false => (output_level, inputs),
-            };
-            return Some((scores[level], plan(output_level, inputs, action)));
-        }
-    }
-    let apply_tombstones = || {
-        let sequence = tombstones_to_apply(version, context)?;
-        let tables = version.tables_with_unapplied_tombstones().iter();
-        tables
-            .filter(|(_, table)| version.can_apply_tombstones(table, sequence))
-            .find_map(|(level, table)| rewrite(*level, table))
-    };
-    // Garbage collection comes last, because the other rewrites turn more values into garbage.
-    let plan = apply_tombstones()
-        .or_else(|| wasteful_tables(version, context).find_map(|(level, t)| rewrite(level, t)))
-        .or_else(collect_garbage)?;
-    Some((1.0, plan))
-}
-
-type Inputs = Vec<(usize, Arc<Table>)>;
-
-/// Picks the `count` oldest L0 tables for compaction into the base level, or into a higher level
-/// that has leftover tables in the same key range. Returns the output level and the inputs.
-fn pick_level0(version: &Version, base_level: usize, count: usize) -> Option<(usize, Inputs)> {
-    let level0_tables = version.level(0).tables();
-    if level0_tables.iter().any(|table| table.is_busy()) {
-        return None;
-    }
-    let level0_tables = &level0_tables[level0_tables.len() - count..];
-    let (smallest, largest) = key_range_of(level0_tables.iter())?;
-    // Output to the first level that overlaps the range, so that newer data never moves below
-    // older.
-    let output_level = (1..base_level)
-        .find(|&level| version.level(level).overlapping_tables(smallest, largest).next().is_some())
-        .unwrap_or(base_level);
-    let inputs = level0_tables.iter().map(|table| (0, Arc::clone(table))).collect();
-    add_output_level_inputs(version, output_level, smallest, largest, inputs)
-}
-
-/// Extends a compaction to the level below its output level, like Pebble's multilevel compactions,
-/// which saves rewriting the output a second time. Returns `None` unless that level overlaps the
-/// inputs and adding it at most doubles the size of the job.
-fn extend_to_next_level(
-    version: &Version,
-    output_level: usize,
-    inputs: &Inputs,
-) -> Option<(usize, Inputs)> {
-    let (smallest, largest) = key_range_of(inputs.iter().map(|(_, table)| table))?;
-    let next = Some(output_level + 1).filter(|&next| next < LEVEL_COUNT)?;
-    let (_, extended_inputs) =
-        add_output_level_inputs(version, next, smallest, largest, inputs.clone())?;
-    let bytes = total_bytes(inputs);
-    (bytes + 1..=2 * bytes)
-        .contains(&total_bytes(&extended_inputs))
-        .then_some((next, extended_inputs))
-}
-
-fn total_bytes(inputs: &Inputs) -> u64 {
-    inputs.iter().map(|(_, table)| table.info().file_bytes).sum()
-}
-
-/// Picks the table of a sorted level that overlaps the fewest bytes in the next level relative to
-/// its own size. Tombstone-dense tables take priority.
-fn pick_sorted_level(version: &Version, level: usize) -> Option<(usize, Inputs)> {
-    let output_level = level + 1;
-    let cost = |table: &Arc<Table>| {
-        let info = table.info();
-        let overlap = version.level(output_level).overlapping_tables(&info.smallest, &info.largest);
-        let overlap: u64 = overlap.map(|lower| lower.info().file_bytes).sum();
-        (
-            !is_tombstone_dense(table),
-            overlap.saturating_mul(1024) / info.file_bytes.max(1),
-            info.table_id,
-        )
-    };
-    let mut candidates: Vec<_> =
-        unreserved_tables(version, level).map(|table| (cost(table), table)).collect();
-    candidates.sort_by_key(|(cost, _)| *cost);
-    candidates.into_iter().find_map(|(_, table)| {
-        let info = table.info();
-        let inputs = vec![(level, Arc::clone(table))];
-        add_output_level_inputs(version, output_level, &info.smallest, &info.largest, inputs)
-    })
-}
-
-/// Adds the tables of the output level that overlap the key range. Returns `None` if one is busy.
-fn add_output_level_inputs(
-    version: &Version,
-    output_level: usize,
-    smallest: &[u8],
-    largest: &[u8],
-    mut inputs: Inputs,
-) -> Option<(usize, Inputs)> {
-    for table in version.level(output_level).overlapping_tables(smallest, largest) {
-        if table.is_busy() {
-            return None;
-        }
-        inputs.push((output_level, Arc::clone(table)));
-    }
-    Some((output_level, inputs))
-}
-
-/// Returns true if a trivial move is possible. That requires disjoint inputs from one level, the
-/// same compression in both levels, and limited overlap with the grandparent level.
-fn can_trivially_move(
-    version: &Version,
-    level: usize,
-    output_level: usize,
-    inputs: &Inputs,
-    options: &KeyspaceOptions,
-) -> bool {
-    if options.compression[level] != options.compression[output_level] {
-        return false;
-    }
-    // The compaction filter must see the entries, and tables that span a guard key (a user-chosen
-    // table boundary) must be split.
-    let spans_guard_key = inputs.iter().any(|(_, table)| spans_guard_key(version, table));
-    if version.compaction_filter().is_some() || spans_guard_key {
-        return false;
-    }
-    // Flush outputs are the size of a memtable, not the target table size. Merge them if they are
-    // too large, or too small: every table is a file that readers keep open.
-    let mean_bytes = total_bytes(inputs) / inputs.len().max(1) as u64;
-    if level == 0 && !(options.table_bytes / 4..=options.table_bytes).contains(&mean_bytes) {
-        return false;
-    }
-    // Merge tombstone-dense tables instead of moving them, because a merge may drop the tombstones.
-    if inputs.iter().any(|(table_level, table)| *table_level != level || is_tombstone_dense(table))
-    {
-        return false;
-    }
-    let mut ranges: Vec<_> =
-        inputs.iter().map(|(_, t)| (&t.info().smallest, &t.info().largest)).collect();
-    ranges.sort();
-    if ranges.windows(2).any(|pair| pair[0].1 >= pair[1].0) {
-        return false;
-    }
-    let Some((smallest, largest)) = key_range_of(inputs.iter().map(|(_, table)| table)) else {
-        return false;
-    };
-    let grandparent_overlap_bytes: u64 = match version.levels().get(output_level + 1) {
-        Some(grandparents) => grandparents
-            .overlapping_tables(smallest, largest)
-            .map(|table| table.info().file_bytes)
-            .sum(),
-        None => 0,
-    };
-    grandparent_overlap_bytes <= options.table_bytes.saturating_mul(u64::from(options.level_fanout))
-}
-
-/// Returns true if the table spans a guard key.
-fn spans_guard_key(version: &Version, table: &Table) -> bool {
-    version.guard_keys().splits(&table.info().smallest, &table.info().largest)
-}
-
-fn unreserved_tables(version: &Version, level: usize) -> impl Iterator<Item = &Arc<Table>> {
-    version.level(level).tables().iter().filter(|table| !table.is_busy())
-}
-
-fn key_range_of<'a>(tables: impl Iterator<Item = &'a Arc<Table>>) -> Option<(&'a [u8], &'a [u8])> {
-    tables
-        .map(|table| (&table.info().smallest[..], &table.info().largest[..]))
-        .reduce(|combined, range| (combined.0.min(range.0), combined.1.max(range.1)))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -488,9 +317,12 @@ mod tests {
             reads_active: true,
             writes_idle: false,
             merge_bytes_max: u64::MAX,
-            thoroughness: Thoroughness::default(),
+            effort: Effort::Routine,
+            reclaim_file_number: 0,
+            room: Room::UNLIMITED,
+            table_metadata_bytes_max: u64::MAX,
         };
-        let (_, plan) = pick(KeyspaceId(0), &version, &options, context).unwrap();
+        let (_, plan) = Picker::new(KeyspaceId(0), &version, &options, context).pick().unwrap();
         let mut numbers: Vec<u64> = plan.inputs.iter().map(|(_, table)| table.number().0).collect();
         numbers.sort_unstable();
         (plan.output_level, numbers)

@@ -1,8 +1,7 @@
-//! Finds the space that an idle database can free by compacting, as pure functions of a
-//! [`Version`].
+//! Estimates what a compaction would free, and defines how much it must free to be worthwhile.
 //!
-//! Under writes, compaction is driven by the sizes of the levels. That overlooks small entries that
-//! hide large ones, such as tombstones, so these rules estimate what would be dropped instead.
+//! Compaction is otherwise driven by the sizes of the levels. That overlooks small entries that hide
+//! large ones, such as tombstones, and it never touches data that receives no writes.
 
 use crate::base::key::SequenceNumber;
 use crate::base::limits::LEVEL_COUNT;
@@ -10,8 +9,62 @@ use crate::format::table_info::TableInfo;
 use crate::version::table::Table;
 use crate::version::tables::Version;
 
-/// A table is rewritten if that frees at least its size divided by this.
-pub(crate) const REWRITE_YIELD_DIVISOR: u64 = 5;
+/// A blob file of a busy keyspace is collected once this percentage of it is garbage. Each value
+/// is then relocated once on average, and evenly overwritten data takes 1.4 times its size.
+const ROUTINE_PERCENT: u64 = 50;
+/// The percentage of its input that a rewrite must free when writes leave time for it.
+const THOROUGH_PERCENT: u64 = 20;
+/// The percentage of its input that a rewrite must free even on a full disk.
+const URGENT_PERCENT_MIN: u64 = 2;
+
+/// How much rewriting the garbage of a keyspace is worth.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub enum Effort {
+    /// Overwrites keep producing garbage, so it is cheaper to let it accumulate.
+    Routine,
+    /// The keyspace receives few writes, or much of its garbage has another cause.
+    Thorough,
+    /// Space is short. The files with the most garbage are rewritten until it is not.
+    Urgent {
+        /// The percentage of the whole database that is garbage.
+        garbage_percent: u64,
+    },
+    /// Even deletes wait for space, so any garbage is worth any rewrite.
+    Exhaustive,
+}
+
+impl Effort {
+    pub(super) fn is_urgent(self) -> bool {
+        matches!(self, Effort::Urgent { .. } | Effort::Exhaustive)
+    }
+
+    /// Returns the percentage of a blob file that must be garbage before it is collected.
+    pub(super) fn blob_percent(self) -> u64 {
+        match self {
+            Effort::Routine => ROUTINE_PERCENT,
+            Effort::Thorough => THOROUGH_PERCENT,
+            // Some file always has as much garbage as the average, unless the garbage is hidden.
+            Effort::Urgent { garbage_percent } => {
+                (garbage_percent * 3 / 4).clamp(URGENT_PERCENT_MIN, ROUTINE_PERCENT)
+            }
+            Effort::Exhaustive => 0,
+        }
+    }
+
+    /// Returns the percentage of its tables that a compaction must free, or `None` if tables are not
+    /// compacted for their garbage.
+    pub(super) fn rewrite_percent(self) -> Option<u64> {
+        match self {
+            Effort::Routine => None,
+            Effort::Thorough => Some(THOROUGH_PERCENT),
+            // The garbage of a table can be hidden by several levels, each of which frees only a part.
+            Effort::Urgent { garbage_percent } => {
+                Some((garbage_percent / 3).clamp(URGENT_PERCENT_MIN, THOROUGH_PERCENT))
+            }
+            Effort::Exhaustive => Some(0),
+        }
+    }
+}
 
 /// The totals of a set of tables.
 #[derive(Clone, Copy, Debug, Default)]
@@ -55,18 +108,41 @@ pub(super) fn hides_much_data(version: &Version, level: usize, fanout: u32) -> b
     older.hidden_by(newer.entries, newer.tombstones).saturating_mul(fanout.into()) > older.bytes
 }
 
-/// Returns true if rewriting `table` alone would free much of it, because it holds versions for
-/// snapshots that no longer exist, or range tombstones cover much of it.
-pub(super) fn is_worth_rewriting(
+/// Returns a generous estimate of the data that `table`, which is in `level`, hides.
+///
+/// Key samples miss a few large values among many small ones, and tables of older formats have no
+/// sample. So every tombstone is assumed to delete something, and without samples, every entry.
+pub(super) fn may_hide(version: &Version, level: usize, table: &Table) -> u64 {
+    let info = table.info();
+    let below = || version.tables_below(level, table).map(|table| table.info());
+    let is_sampled = below().chain([info]).all(|info| info.sample.limit() > 0);
+    let entries = if is_sampled { info.tombstone_count } else { info.entry_count };
+    let assumed_bytes = match entries {
+        0 => 0,
+        _ => Totals::of(below()).hidden_by(entries, info.tombstone_count),
+    };
+    version.hidden_by(level, table).max(assumed_bytes)
+}
+
+/// Returns a generous estimate of what rewriting `table` alone would free: the versions for
+/// snapshots that no longer exist, and the entries that range tombstones cover.
+pub(super) fn freed_by_rewrite(
     version: &Version,
     table: &Table,
     oldest_snapshot: SequenceNumber,
-) -> bool {
+) -> u64 {
     let info = table.info();
-    let raw_bytes = info.raw_key_bytes + info.raw_value_bytes + info.blob_bytes;
-    let has_released_versions = info.snapshot_bytes > 0
-        && info.snapshot_bytes >= raw_bytes / REWRITE_YIELD_DIVISOR
-        && info.sequence_max <= oldest_snapshot;
-    has_released_versions
-        || table.is_much_deleted() && version.can_apply_tombstones(table, oldest_snapshot)
+    let is_released = info.sequence_max <= oldest_snapshot;
+    let is_deleted =
+        table.deleted_bytes() > 0 && version.can_apply_tombstones(table, oldest_snapshot);
+    u64::from(is_released) * info.stored_snapshot_bytes()
+        + u64::from(is_deleted) * freed_by_deleting(info, table.deleted_bytes())
+}
+
+/// Returns the space that deleting `block_bytes` of a table's data blocks frees, if their entries
+/// are the blob pointers, as far as there are any.
+pub(crate) fn freed_by_deleting(info: &TableInfo, block_bytes: u64) -> u64 {
+    let entries = block_bytes as f64 / info.tail_offset.max(1) as f64 * info.entry_count as f64;
+    let blob_share = (entries / info.blob_count.max(1) as f64).min(1.0);
+    block_bytes + (blob_share * info.blob_bytes as f64) as u64
 }

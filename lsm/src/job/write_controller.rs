@@ -7,8 +7,9 @@
 //! between full speed and a stall. This module never stops writes. They stall only when no memtable
 //! is free.
 //!
-//! Two conditions increase the delay:
+//! Three conditions increase the delay:
 //!
+//! - Disk space is running out while garbage is being collected (see [`space`](super::space)).
 //! - While reads are active, the L0 limits are lower, because each L0 table adds a filter probe to
 //!   every read and compacting it competes with readers for CPU. Without filters, each L0 table
 //!   costs every read a block search until the table is gone. The limits are then lower still, and
@@ -90,6 +91,8 @@ fn urgency((free_bytes, total_bytes): (usize, usize)) -> u64 {
 pub struct WriteController {
     /// Delay due to the compaction backlog, in picoseconds per byte.
     backlog_picos: AtomicU64,
+    /// Delay due to a lack of disk space, in picoseconds per byte.
+    space_picos: AtomicU64,
     /// Duration of the last flush, in picoseconds per byte. Applies only if `is_last_memtable`.
     flush_picos: AtomicU64,
     is_last_memtable: AtomicBool,
@@ -102,6 +105,12 @@ impl WriteController {
     /// Recomputes the delay from `backlog`. Called whenever a new `Version` is installed.
     pub fn update(&self, backlog: &Backlog) {
         self.backlog_picos.store((nanos_per_byte(backlog) * 1000.0) as u64, Ordering::Relaxed);
+    }
+
+    /// Sets the delay for a lack of disk space, from 0 (none) to 1 (the maximum).
+    pub fn set_space_pressure(&self, pressure: f64) {
+        let picos = pressure * pressure * NANOS_PER_BYTE_MAX * 1000.0;
+        self.space_picos.store(picos as u64, Ordering::Relaxed);
     }
 
     /// Sets the number of immutable memtables that are waiting to be flushed.
@@ -131,7 +140,8 @@ impl WriteController {
             true => self.flush_picos.load(Ordering::Relaxed),
             false => 0,
         };
-        flush_picos.max(self.backlog_picos.load(Ordering::Relaxed))
+        let space_picos = self.space_picos.load(Ordering::Relaxed);
+        flush_picos.max(self.backlog_picos.load(Ordering::Relaxed)).max(space_picos)
     }
 
     /// Accounts for a write of `bytes`. Returns how long the caller must sleep, or `None` if the

@@ -18,6 +18,7 @@ use crate::file::blob::{self, BlobReader};
 use crate::file::name;
 use crate::format::blob::{BlobPointer, HEADER_BYTES};
 use crate::io::Disk;
+use crate::mem::budget::{Charge, MemoryCategory};
 use crate::version::table::{ObsoleteFile, Table, TableContext};
 use std::collections::BTreeMap;
 use std::fmt;
@@ -33,6 +34,7 @@ pub struct BlobFile {
     obsolete: AtomicBool,
     /// Tables that still refer to this file because a compaction could not read their values.
     stuck_tables: Mutex<Vec<FileNumber>>,
+    _charge: Charge,
 }
 
 impl BlobFile {
@@ -107,17 +109,32 @@ impl BlobFile {
 
     /// Marks the file as removed, so that it is deleted after the last reference is dropped.
     pub fn mark_obsolete(&self) {
-        self.obsolete.store(true, Ordering::Release);
+        if !self.obsolete.swap(true, Ordering::Release) {
+            self.context.obsolete_bytes.fetch_add(self.file_bytes, Ordering::Relaxed);
+        }
     }
 }
 
 const STUCK_TABLES_MAX: usize = 1 << 16;
+/// The memory of an open file apart from its path: its entry in the file cache, and the backend's
+/// state.
+const OPEN_FILE_BYTES: usize = 256;
+
+/// Charges the memory that a blob file takes once it has been read. An edit copies the version's
+/// entry for it, and the file cache and the backend each keep its path.
+fn charge_handle(context: &TableContext) -> Charge {
+    let entry_bytes = size_of::<BlobUsage>() + size_of::<u64>();
+    let path_bytes = context.directory.as_os_str().len() + "/000000.blob".len();
+    let bytes = size_of::<BlobFile>() + size_of::<BlobReader>() + OPEN_FILE_BYTES;
+    let bytes = bytes + 2 * (entry_bytes + path_bytes);
+    context.budget.charge(MemoryCategory::TableMetadata, bytes as u64)
+}
 
 impl Drop for BlobFile {
     fn drop(&mut self) {
         if self.obsolete.load(Ordering::Acquire) {
             let file = ObsoleteFile::Blob(self.number, self.reader.take());
-            self.context.pending_deletions.lock().push(file);
+            self.context.pending_deletions.lock().push((file, self.file_bytes));
         }
     }
 }
@@ -243,6 +260,7 @@ impl BlobFiles {
                             reader: OnceLock::new(),
                             obsolete: AtomicBool::new(false),
                             stuck_tables: Mutex::new(Vec::new()),
+                            _charge: charge_handle(table.context()),
                         }),
                         live_bytes: 0,
                     }),

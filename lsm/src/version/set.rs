@@ -361,10 +361,17 @@ impl VersionSet {
         self.writer.as_ref().map(ManifestWriter::number)
     }
 
-    /// Returns true if the manifest has grown enough to be rewritten.
-    pub fn needs_rewrite(&self) -> bool {
-        let bytes = self.writer.as_ref().map_or(0, ManifestWriter::file_bytes);
-        bytes > MANIFEST_BYTES_SOFT && bytes > self.snapshot_bytes * 4
+    /// Returns the size of the manifest that is open for writing.
+    pub fn manifest_bytes(&self) -> u64 {
+        self.writer.as_ref().map_or(0, ManifestWriter::file_bytes)
+    }
+
+    /// Returns true if the manifest has grown enough to be rewritten. On a disk that has only
+    /// `spare_bytes` for it, that is earlier.
+    pub fn needs_rewrite(&self, spare_bytes: u64) -> bool {
+        let bytes = self.manifest_bytes();
+        bytes > MANIFEST_BYTES_SOFT.max(self.snapshot_bytes * 4)
+            || bytes > self.snapshot_bytes.saturating_add(spare_bytes.max(self.snapshot_bytes / 2))
     }
 
     /// Durably applies `edit` by writing a new manifest with file number `number` and making it

@@ -39,8 +39,10 @@ pub struct TableContext {
     pub cache: Arc<BlockCache>,
     /// The database's memory budget.
     pub budget: Arc<MemoryBudget>,
-    /// Obsolete files that are no longer referenced and await deletion.
-    pub pending_deletions: Mutex<Vec<ObsoleteFile>>,
+    /// Obsolete files that are no longer referenced and await deletion, with their sizes.
+    pub pending_deletions: Mutex<Vec<(ObsoleteFile, u64)>>,
+    /// The size of the files that the manifest no longer lists and that have not been deleted.
+    pub obsolete_bytes: AtomicU64,
 }
 
 /// A file that awaits deletion, with its reader if it was opened.
@@ -56,7 +58,7 @@ impl TableContext {
     /// Deletes one queued obsolete file, and evicts a table's blocks from the cache. Returns the
     /// file, or `None` if the queue is empty.
     pub fn delete_next_obsolete(&self) -> Option<DataFile> {
-        let file = self.pending_deletions.lock().pop()?;
+        let (file, bytes) = self.pending_deletions.lock().pop()?;
         let file = match file {
             ObsoleteFile::Table(number, reader) => {
                 reader.iter().for_each(|reader| reader.evict_blocks());
@@ -64,6 +66,7 @@ impl TableContext {
             }
             ObsoleteFile::Blob(number, _) => DataFile::Blob(number),
         };
+        self.obsolete_bytes.fetch_sub(bytes, Ordering::Relaxed);
         // A failure leaves an orphaned file, which the next open deletes.
         let _best_effort = self.disk.remove(&file.path(&self.directory));
         Some(file)
@@ -81,8 +84,10 @@ pub struct Table {
     obsolete: AtomicBool,
     /// Opening the file has failed because it is corrupt.
     is_unreadable: AtomicBool,
-    is_much_deleted: AtomicBool,
-    /// The newest range tombstone that was considered for `is_much_deleted`.
+    /// See [`Version::hidden_by`](crate::version::tables::Version::hidden_by).
+    pub(super) hidden_bytes: OnceLock<u64>,
+    deleted_bytes: AtomicU64,
+    /// The newest range tombstone that was considered for `deleted_bytes`.
     measured_sequence: AtomicU64,
     /// Accounts for the handle and `info`, whose key range alone can have 128 KiB.
     _charge: Charge,
@@ -92,7 +97,8 @@ impl Table {
     /// Creates a handle from the table's manifest metadata, without opening the file.
     pub fn new(info: TableInfo, context: Arc<TableContext>) -> Table {
         let key_bytes = info.smallest.len() + info.largest.len();
-        let bytes = size_of::<Table>() + key_bytes + size_of_val(&*info.blob_references);
+        let list_bytes = size_of_val(&*info.blob_references) + size_of_val(&*info.sample.keys);
+        let bytes = size_of::<Table>() + key_bytes + list_bytes;
         Table {
             _charge: context.budget.charge(MemoryCategory::TableMetadata, bytes as u64),
             info,
@@ -103,7 +109,8 @@ impl Table {
             busy: AtomicBool::new(false),
             obsolete: AtomicBool::new(false),
             is_unreadable: AtomicBool::new(false),
-            is_much_deleted: AtomicBool::new(false),
+            hidden_bytes: OnceLock::new(),
+            deleted_bytes: AtomicU64::new(0),
             measured_sequence: AtomicU64::new(0),
         }
     }
@@ -275,14 +282,14 @@ impl Table {
         self.measured_sequence.swap(sequence, Ordering::Relaxed) != sequence
     }
 
-    /// Records that range tombstones cover enough of the table to justify a rewrite.
-    pub(crate) fn mark_much_deleted(&self) {
-        self.is_much_deleted.store(true, Ordering::Relaxed);
+    /// Records the size of the data blocks that range tombstones cover.
+    pub(crate) fn set_deleted_bytes(&self, bytes: u64) {
+        self.deleted_bytes.store(bytes, Ordering::Relaxed);
     }
 
-    /// Returns true after [`Table::mark_much_deleted`].
-    pub(crate) fn is_much_deleted(&self) -> bool {
-        self.is_much_deleted.load(Ordering::Relaxed)
+    /// Returns the size from the last call of [`Table::set_deleted_bytes`], or 0.
+    pub(crate) fn deleted_bytes(&self) -> u64 {
+        self.deleted_bytes.load(Ordering::Relaxed)
     }
 
     /// Reserves the table for a compaction. Returns false if it is already reserved.
@@ -303,7 +310,9 @@ impl Table {
     /// Marks the table as removed from the manifest, so that the file is deleted after the last
     /// reference is dropped.
     pub fn mark_obsolete(&self) {
-        self.obsolete.store(true, Ordering::Release);
+        if !self.obsolete.swap(true, Ordering::Release) {
+            self.context.obsolete_bytes.fetch_add(self.info.file_bytes, Ordering::Relaxed);
+        }
     }
 }
 
@@ -311,7 +320,7 @@ impl Drop for Table {
     fn drop(&mut self) {
         if self.obsolete.load(Ordering::Acquire) {
             let deletion = ObsoleteFile::Table(self.number(), self.reader.take());
-            self.context.pending_deletions.lock().push(deletion);
+            self.context.pending_deletions.lock().push((deletion, self.info.file_bytes));
         }
     }
 }

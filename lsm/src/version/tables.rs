@@ -15,6 +15,7 @@ use crate::base::merge::MergeOperator;
 use crate::base::range_tombstones::{Fragment, RangeTombstones};
 use crate::file::name::DataFile;
 use crate::version::blob_files::BlobFiles;
+use crate::version::garbage::TableSums;
 use crate::version::level::Level;
 use crate::version::table::Table;
 use std::path::Path;
@@ -28,6 +29,7 @@ pub struct Version {
     range_tombstones: Arc<RangeTombstones>,
     covered_tables: OnceLock<Vec<CoveredTable>>,
     tables_with_unapplied_tombstones: OnceLock<Vec<(usize, Arc<Table>)>>,
+    pub(super) table_sums: OnceLock<TableSums>,
     rules: Arc<KeyspaceRules>,
 }
 
@@ -64,6 +66,7 @@ impl Default for Version {
             range_tombstones: Arc::default(),
             covered_tables: OnceLock::new(),
             tables_with_unapplied_tombstones: OnceLock::new(),
+            table_sums: OnceLock::new(),
             rules: Arc::default(),
         }
     }
@@ -191,10 +194,10 @@ impl Version {
     /// overlap the most fragments come first. The result is computed on the first call and cached.
     pub fn tables_with_unapplied_tombstones(&self) -> &[(usize, Arc<Table>)] {
         self.tables_with_unapplied_tombstones.get_or_init(|| {
-            let levels = self.levels.iter().enumerate();
-            let tables = levels.flat_map(|(level_index, level)| {
-                level.tables().iter().map(move |table| (level_index, Arc::clone(table)))
-            });
+            if self.range_tombstones.is_empty() {
+                return Vec::new();
+            }
+            let tables = self.tables().map(|(level, table)| (level, Arc::clone(table)));
             let overlaps = tables.map(|(level, table)| {
                 let info = table.info();
                 let applied_up_to = info.applied.max(info.sequence_min);
@@ -246,6 +249,12 @@ impl Version {
         })
     }
 
+    /// Returns all tables with their levels.
+    pub fn tables(&self) -> impl Iterator<Item = (usize, &Arc<Table>)> {
+        let levels = self.levels.iter().enumerate();
+        levels.flat_map(|(index, level)| level.tables().iter().map(move |table| (index, table)))
+    }
+
     /// Returns all tables and blob files.
     pub fn files(&self) -> impl Iterator<Item = DataFile> {
         let tables = self.levels.iter().flat_map(Level::tables);
@@ -283,6 +292,7 @@ impl Version {
         let mut version = self.clone();
         (version.covered_tables, version.tables_with_unapplied_tombstones) =
             (OnceLock::new(), OnceLock::new());
+        version.table_sums = OnceLock::new();
         let mut removed_tables: Vec<Arc<Table>> = Vec::new();
         for level in 0..LEVEL_COUNT {
             let to_remove: Vec<_> = removed

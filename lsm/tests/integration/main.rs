@@ -21,7 +21,9 @@ mod common;
 mod blobs;
 mod db;
 mod edge_cases;
+mod fixture;
 // The golden databases use every compression type.
 #[cfg(feature = "zstd")]
 mod format_golden;
 mod io_conformance;
+mod space;

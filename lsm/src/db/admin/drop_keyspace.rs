@@ -28,7 +28,7 @@ impl DbInner {
         self.check_process()?;
         {
             let mut commit = self.commit.lock();
-            self.check_writable()?;
+            self.check_modifiable()?;
             let mut versions = self.versions.lock();
             let live_id = versions.keyspace(name).map(|keyspace| keyspace.record.id);
             let id = live_id.ok_or_else(|| Error::KeyspaceNotFound { name: name.to_owned() })?;

@@ -53,7 +53,7 @@ impl DbInner {
             true => self.flush_overlapping(&ExternalTables::default())?,
             false => self.commit.lock(),
         };
-        self.check_writable()?;
+        self.check_modifiable()?;
         let mut versions = self.versions.lock();
         let Some(old_record) = versions.live_keyspace(id).map(|keyspace| keyspace.record.clone())
         else {
@@ -105,7 +105,7 @@ impl DbInner {
 
     /// Replaces the guard keys, at which the keyspace's tables are split.
     pub(crate) fn set_guard_keys(&self, keyspace: KeyspaceId, guard_keys: GuardKeys) -> Result<()> {
-        self.check_writable()?;
+        self.check_modifiable()?;
         if self.current.state().version(keyspace).is_none() {
             return Err(self.keyspace_dropped_error(keyspace));
         }

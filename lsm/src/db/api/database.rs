@@ -200,7 +200,9 @@ impl Db {
         let db = self.inner();
         batch.check_owner(db)?;
         let durability = options.durability.unwrap_or(db.options.durability);
-        db.timed(TimedOperation::Write, || db.write_batch(&batch.operations, durability))
+        db.timed(TimedOperation::Write, || {
+            db.write_batch(&batch.operations, batch.class(), durability)
+        })
     }
 
     /// Syncs the WAL, so that every write acknowledged before the call survives a power failure.
@@ -213,7 +215,7 @@ impl Db {
     /// One disk write, which concurrent `Sync` writers share, or none if the WAL is already synced.
     pub fn sync_wal(&self) -> Result<()> {
         let db = self.inner();
-        db.check_writable()?;
+        db.check_modifiable()?;
         db.timed(TimedOperation::SyncWait, || db.wal.sync(db.wal.appended_lsn()))
             .map_err(|error| db.record_failure(error))
     }
@@ -388,8 +390,7 @@ impl Db {
     /// too large relative to the next, given `level_fanout`. Afterwards the database uses little
     /// more space than the latest versions and live snapshots need, and reads touch few tables.
     ///
-    /// The deferred compactions need free disk space for a second copy of the data. Without it,
-    /// only the urgent compactions run.
+    /// If disk space is short, only the compactions that free space or that a level needs run.
     ///
     /// # Errors
     /// Returns the most recent background error if the work cannot complete.

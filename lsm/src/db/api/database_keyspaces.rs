@@ -90,11 +90,11 @@ impl Db {
             return Err(Error::invalid_option("name", detail));
         }
         let db = self.inner();
-        db.check_writable()?;
+        db.check_modifiable()?;
         // Wait for a manifest write in progress before taking the lock that writers need.
         drop(db.versions.lock());
         let mut commit = db.commit.lock();
-        db.check_writable()?;
+        db.check_modifiable()?;
         let mut versions = db.versions.lock();
         versions.operators().find(options.merge_operator.as_deref())?;
         if versions.keyspace(name).is_some() {

@@ -237,7 +237,7 @@ impl Keyspace {
                     db.write_range_delete(self.id, &start, &end, durability)
                 })
             }
-            None => db.check_writable(),
+            None => db.check_modifiable(),
         }
     }
 

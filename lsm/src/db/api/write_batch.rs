@@ -4,6 +4,7 @@ use crate::base::error::{Error, Result};
 use crate::base::key_range::{KeyRange, range_delete_bounds};
 use crate::db::api::keyspace::Keyspace;
 use crate::db::state::DbInner;
+use crate::db::write::WriteClass;
 use crate::format::batch::BatchBuilder;
 use std::sync::Arc;
 
@@ -18,6 +19,7 @@ pub struct WriteBatch {
     pub(crate) operations: BatchBuilder,
     /// Identifies the database that the keyspaces belong to. Set by the first operation.
     owner: Option<Arc<()>>,
+    uses_reserve: bool,
 }
 
 impl WriteBatch {
@@ -29,7 +31,7 @@ impl WriteBatch {
     /// Creates an empty batch that can grow to an [encoded size](WriteBatch::bytes) of `bytes`
     /// without reallocating.
     pub fn with_capacity(bytes: usize) -> WriteBatch {
-        WriteBatch { operations: BatchBuilder::with_capacity(bytes), owner: None }
+        WriteBatch { operations: BatchBuilder::with_capacity(bytes), ..WriteBatch::default() }
     }
 
     /// Adds an operation that sets `key` to `value`.
@@ -80,6 +82,33 @@ impl WriteBatch {
         }
     }
 
+    /// Allows the batch to use the disk space reserve, so that it is accepted while other writes fail
+    /// with [`Error::NoSpace`]. Use it for the few small writes that an application needs in order to
+    /// free space, such as its own metadata.
+    ///
+    /// Marked batches share 1/8 of the reserve, and at least 128 KiB. A batch that does not fit in
+    /// what is left of that fails with [`Error::NoSpace`]. A batch that only deletes needs no mark.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// use treering_lsm::{Db, WriteBatch, WriteOptions};
+    /// # let directory = tempfile::tempdir()?;
+    /// # let db = Db::open(directory.path(), Default::default())?;
+    /// let mut batch = WriteBatch::new();
+    /// batch.put(db.default_keyspace(), b"purge-from", b"2026-01")?;
+    /// batch.allow_reserve();
+    /// db.write(&batch, &WriteOptions::sync())?;
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    pub fn allow_reserve(&mut self) {
+        self.uses_reserve = true;
+    }
+
+    pub(crate) fn class(&self) -> WriteClass {
+        if self.uses_reserve { WriteClass::Marked } else { WriteClass::Ordinary }
+    }
+
     /// Returns the number of operations in the batch.
     pub fn len(&self) -> usize {
         self.operations.len() as usize
@@ -95,11 +124,11 @@ impl WriteBatch {
         self.operations.bytes().len()
     }
 
-    /// Removes all operations but keeps the allocated memory. The batch can then be used with any
-    /// database.
+    /// Removes all operations and the mark of [`WriteBatch::allow_reserve`], but keeps the allocated
+    /// memory. The batch can then be used with any database.
     pub fn clear(&mut self) {
         self.operations.clear();
-        self.owner = None;
+        (self.owner, self.uses_reserve) = (None, false);
     }
 
     /// Binds the batch to the database of `keyspace`, or fails if it is bound to another. Keyspace

@@ -1,4 +1,4 @@
-//! Picks the next compaction, runs it and installs its result.
+//! Runs a compaction and installs its result.
 //!
 //! `planted(..)` enables a deliberate bug for mutation testing. It is false in normal builds.
 
@@ -6,25 +6,20 @@ use crate::base::error::{Error, Result};
 use crate::base::planted::{Bug, planted};
 use crate::base::sync::MutexGuard;
 use crate::base::sync::atomic::Ordering;
+use crate::db::background::picking::IDLE_AFTER;
 use crate::db::observability::{CompactionReason, TimedOperation, span};
-use crate::db::state::{DbInner, ScheduleState};
+use crate::db::state::DbInner;
 use crate::file::name;
 use crate::format::edit::VersionEdit;
 use crate::format::table_info::TableInfo;
-use crate::job::blob_gc::Thoroughness;
 use crate::job::compact::{CompactionResult, compact};
 use crate::job::counters::JobStats;
 use crate::job::output::remove_files;
-use crate::job::pick::{self, CompactionAction, CompactionPlan, PickContext};
-use crate::version::keyspace::KeyspaceState;
+use crate::job::pick::{CompactionAction, CompactionPlan};
 use crate::version::read_state::ReadState;
-use crate::version::set::VersionSet;
 use std::time::Duration;
 
-/// The database is considered idle once there has been no write for this long.
-const IDLE_AFTER: Duration = Duration::from_secs(10);
-
-/// Maximum delay before idle compactions are retried after a failure.
+/// Maximum delay before optional compactions are retried after a failure.
 const IDLE_RETRY_DELAY_MAX: Duration = Duration::from_secs(3600);
 
 impl DbInner {
@@ -36,16 +31,17 @@ impl DbInner {
         }
         let did_expire = self.expire()?;
         let deleted_tables = self.delete_obsolete_tables();
-        let did_freeze = self.prepare_idle_compactions();
-        let Some(plan) = self.next_plan() else {
+        let did_freeze = self.review_garbage();
+        let Some((plan, reservation)) = self.next_plan() else {
             self.events.dispatch_pending();
             return Ok(self.flush_ahead() || deleted_tables || did_expire || did_freeze);
         };
         let (keyspace, result) = (plan.keyspace, self.run_plan(&plan, compaction_reason(&plan)));
         // Release the inputs and delete them before the job counts as finished.
-        drop(plan);
+        drop((plan, reservation));
         self.delete_obsolete_tables();
         if let Err(error) = &result {
+            self.space.is_compacting.store(false, Ordering::Relaxed);
             self.record_job_error(error);
         }
         {
@@ -53,7 +49,7 @@ impl DbInner {
             state.running_compactions -= 1;
             state.wake_count += 1;
             state.compaction_error = result.as_ref().err().cloned();
-            // Back off exponentially, so that an idle database does not keep retrying a failing
+            // Back off exponentially, so that a database does not keep retrying an optional
             // compaction. The delay does not apply while a caller waits for compactions. The tuple
             // is (delay, time at which the delay ends).
             state.idle_backoff = match result {
@@ -75,95 +71,6 @@ impl DbInner {
         self.schedule.work_available.notify_all();
         self.events.dispatch_pending();
         result.map(|()| true)
-    }
-
-    /// Returns the memory that one L0 compaction may use for the buffers of its inputs. Each
-    /// compaction thread can run one, and so can each keyspace of the databases that it serves.
-    pub(crate) fn merge_bytes_max(&self, keyspace_count: usize) -> u64 {
-        let thread_count = self.job_count - 1;
-        self.options.merge_bytes_max(match self.options.shared_resources {
-            Some(_) => thread_count,
-            None => thread_count.min(keyspace_count),
-        })
-    }
-
-    /// Returns a function that gives the compaction picker the current conditions for a keyspace.
-    pub(crate) fn pick_context(
-        &self,
-        versions: &VersionSet,
-        state: &mut ScheduleState,
-    ) -> impl Fn(&KeyspaceState) -> PickContext + use<> {
-        let oldest_snapshot = self.snapshots.oldest();
-        let is_idle = self.is_idle(state) || state.compaction_waiters > 0;
-        let mut blob_files = versions.keyspaces().iter().map(|state| state.version.blob_files());
-        let free_bytes = match is_idle || blob_files.any(|files| files.garbage_bytes() > 0) {
-            true => self.environment.disk.free_bytes(&self.directory).ok(),
-            false => None,
-        };
-        // The compactions that are not urgent need room for a second copy of all tables.
-        let levels = versions.keyspaces().iter().flat_map(|keyspace| keyspace.version.levels());
-        let table_bytes = || levels.map(|level| level.bytes() - level.blob_bytes()).sum();
-        let writes_idle = is_idle && free_bytes.is_some_and(|bytes| bytes >= table_bytes());
-        let reads_active = self.reads_active();
-        let merge_bytes_max = self.merge_bytes_max(versions.keyspaces().len());
-        move |keyspace| {
-            let KeyspaceState { has_slow_scans, reclaim_sequence, .. } = *keyspace;
-            let below_number = if writes_idle { u64::MAX } else { keyspace.reclaim_file_number };
-            PickContext {
-                oldest_snapshot,
-                has_slow_scans,
-                reclaim_sequence,
-                reads_active,
-                writes_idle,
-                merge_bytes_max,
-                thoroughness: Thoroughness {
-                    below_number,
-                    spare_bytes: free_bytes.unwrap_or(u64::MAX) / 2,
-                },
-            }
-        }
-    }
-
-    /// Returns true if there has been no write for a while, and no compaction has failed recently.
-    pub(super) fn is_idle(&self, state: &mut ScheduleState) -> bool {
-        let (visible_sequence, now) =
-            (self.current.visible_sequence(), self.environment.clock.now());
-        // The tuple is (sequence number, time at which it was first observed).
-        if state.last_observed_commit.0 != visible_sequence {
-            state.last_observed_commit = (visible_sequence, now);
-        }
-        now.saturating_sub(state.last_observed_commit.1) >= IDLE_AFTER
-            && now >= state.idle_backoff.1
-    }
-
-    /// Picks the most urgent compaction across all keyspaces and reserves its input tables.
-    pub(crate) fn next_plan(&self) -> Option<CompactionPlan> {
-        let versions = self.versions.lock();
-        let mut state = self.schedule.state.lock();
-        let can_compact = !self.health.is_poisoned() && !self.health.is_read_only();
-        if state.manual_compactions > 0 || state.closing || !can_compact {
-            return None;
-        }
-        let context_for = self.pick_context(&versions, &mut state);
-        let plans = versions.keyspaces().iter().filter_map(|keyspace| {
-            let (context, id) = (context_for(keyspace), keyspace.record.id);
-            let (urgency, plan) =
-                pick::pick(id, &keyspace.version, &keyspace.record.options, context)?;
-            Some((urgency, id, plan))
-        });
-        let plan = state.retry_backoff.choose(plans);
-        state.is_level0_postponed = plan.is_none()
-            && versions.keyspaces().iter().any(|keyspace| {
-                pick::scores(&keyspace.version, &keyspace.record.options)[0] >= 1.0
-            });
-        let plan = plan?;
-        if !plan.reserve() {
-            return None;
-        }
-        state.running_compactions += 1;
-        drop(state);
-        self.update_write_throttle(&versions);
-        Some(plan)
     }
 
     /// Runs a plan whose inputs are reserved, then releases the reservation.
@@ -278,7 +185,7 @@ pub(crate) fn compaction_reason(plan: &CompactionPlan) -> CompactionReason {
     if plan.action == CompactionAction::Drop {
         return CompactionReason::Deleted;
     }
-    if !plan.relocated_files.is_empty() {
+    if !plan.relocated_files.is_empty() && plan.inputs.len() == 1 {
         return CompactionReason::BlobGarbageCollection;
     }
     let from_level0 = plan.inputs.iter().any(|(level, _)| *level == 0);

@@ -80,7 +80,7 @@ impl DbInner {
     /// expiry.
     pub(crate) fn expire(&self) -> Result<bool> {
         let Some(mut last_run) = self.expiry.last_run.try_lock() else { return Ok(false) };
-        if self.check_writable().is_err() {
+        if self.check_modifiable().is_err() {
             return Ok(false);
         }
         let Some(interval) = self.expiry_interval() else { return Ok(false) };

@@ -50,9 +50,10 @@ impl DbInner {
             // may have happened since the caller checked it.
             while state.frozen_count() as u64 >= MEMTABLE_COUNT_MAX - 1
                 && !state.closing
-                && self.health.check_writable().is_ok()
+                && self.check_modifiable().is_ok()
             {
-                if state.flush_failures >= FLUSH_FAILURES_MAX {
+                let is_disk_full = matches!(state.flush_error, Some(Error::NoSpace { .. }));
+                if state.flush_failures >= FLUSH_FAILURES_MAX || is_disk_full {
                     return state.flush_error.clone();
                 }
                 self.schedule.job_finished.wait_for(&mut state, RECHECK_INTERVAL);
@@ -77,6 +78,8 @@ impl DbInner {
             }
             let Some(frozen) = state.frozen.front().cloned() else { return Ok(false) };
             state.is_flushing = true;
+            // Callers wait for the outcome of this attempt: space may have been freed since the last.
+            state.flush_error.take_if(|error| error.is_retry_safe());
             frozen
         };
         let start = self.environment.clock.now();
@@ -185,6 +188,7 @@ impl DbInner {
         })?;
         for (id, job_stats) in &keyspace_stats {
             self.job_counters.add(*id, 0, job_stats);
+            self.schedule.state.lock().activity.record_flush(*id, job_stats.write_bytes);
         }
         if let Some(change_log) = &self.change_log {
             change_log.finish_flush(frozen.generation.number(), changes);
@@ -199,7 +203,7 @@ impl DbInner {
         let generation_limit = {
             let mut commit = self.commit.lock();
             loop {
-                self.check_writable()?;
+                self.check_modifiable()?;
                 if commit.active.is_empty() {
                     break;
                 }
@@ -224,7 +228,7 @@ impl DbInner {
         if self.is_manual() {
             while !is_flushed(&self.schedule.state.lock()) {
                 if !self.flush_step()? {
-                    self.check_writable()?;
+                    self.check_modifiable()?;
                 }
             }
             return Ok(());
@@ -235,7 +239,7 @@ impl DbInner {
             if state.closing {
                 return Err(Error::Closed);
             }
-            self.check_writable()?;
+            self.check_modifiable()?;
             if let Some(error) = &state.flush_error {
                 return Err(error.clone());
             }

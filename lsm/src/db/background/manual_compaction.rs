@@ -6,8 +6,7 @@ use crate::base::sync::atomic::Ordering;
 use crate::db::background::threads::RETRY_DELAY;
 use crate::db::observability::CompactionReason;
 use crate::db::state::{DbInner, ExclusiveCompactionGuard, ScheduleState};
-use crate::job::pick::{self, CompactionPlan};
-use crate::version::keyspace::KeyspaceState;
+use crate::job::pick::{ManualScope, ManualStep, Picker};
 
 impl DbInner {
     /// Waits until no compaction is pending or running, including those that normally run only when
@@ -23,37 +22,29 @@ impl DbInner {
             return Ok(());
         }
         loop {
-            let is_compaction_due = {
-                let versions = self.versions.lock();
-                let context_for = self.pick_context(&versions, &mut self.schedule.state.lock());
-                versions.keyspaces().iter().any(|keyspace| {
-                    pick::needs_compaction(
-                        &keyspace.version,
-                        &keyspace.record.options,
-                        context_for(keyspace),
-                    )
-                })
-            };
-            self.check_writable()?;
+            let has_pending_jobs = self.has_pending_jobs();
+            self.check_modifiable()?;
             let mut state = self.schedule.state.lock();
             if state.closing {
                 return Err(Error::Closed);
             }
-            if !is_compaction_due && state.running_compactions == 0 && state.frozen.is_empty() {
+            if !has_pending_jobs {
                 // Any earlier failure is resolved: another compaction did the work, or the keyspace
                 // was dropped.
                 state.compaction_error = None;
                 drop(state);
                 let _file_operation = self.begin_file_operation()?;
                 self.delete_obsolete_tables();
-                self.free_unused_wal();
+                self.free_unused_space(&self.assess_space());
+                self.try_resume();
                 self.events.dispatch_pending();
                 return Ok(());
             }
-            if let Some(error) = &state.compaction_error {
+            let flush_error = state.flush_error.as_ref().filter(|error| error.is_retry_safe());
+            if let Some(error) = state.compaction_error.as_ref().or(flush_error) {
                 return Err(error.clone());
             }
-            if is_compaction_due && state.running_compactions == 0 {
+            if state.running_compactions == 0 {
                 // A compaction can become necessary without any event that wakes a thread, for
                 // example when a snapshot is released or time passes.
                 state.wake_count += 1;
@@ -66,7 +57,7 @@ impl DbInner {
     /// See [`Keyspace::reclaim_deleted_ranges`](crate::Keyspace::reclaim_deleted_ranges).
     pub(crate) fn reclaim_deleted_ranges(&self, keyspace: KeyspaceId) -> Result<()> {
         self.check_process()?;
-        self.check_writable()?;
+        self.check_modifiable()?;
         let mut versions = self.versions.lock();
         if versions.live_keyspace(keyspace).is_none() {
             drop(versions);
@@ -88,6 +79,10 @@ impl DbInner {
         let exclusive_guard = self.begin_exclusive()?;
         let result = self.compact_exclusively(keyspace, range);
         self.delete_obsolete_tables();
+        if self.health.is_disk_full() {
+            self.free_unused_space(&self.assess_space());
+            self.try_resume();
+        }
         drop(exclusive_guard);
         self.events.dispatch_pending();
         result
@@ -108,7 +103,7 @@ impl DbInner {
         let closing = state.closing;
         drop(state);
         let exclusive_guard = ExclusiveCompactionGuard { schedule: &self.schedule };
-        if closing { Err(Error::Closed) } else { self.check_writable().map(|()| exclusive_guard) }
+        if closing { Err(Error::Closed) } else { self.check_modifiable().map(|()| exclusive_guard) }
     }
 
     fn compact_exclusively(
@@ -116,64 +111,77 @@ impl DbInner {
         keyspace: KeyspaceId,
         range: Option<(&[u8], &[u8])>,
     ) -> Result<()> {
-        let bytes_max = self.merge_bytes_max(self.versions.lock().keyspaces().len());
-        let sequence = self.current.visible_sequence();
-        while self.run_exclusive_plan(keyspace, |KeyspaceState { version, record, .. }| {
-            if let Some((smallest, largest)) = range
-                && !version.level(0).tables().iter().any(|table| table.overlaps(smallest, largest))
-            {
-                return None;
-            }
-            pick::pick_level0_surplus(keyspace, version, &record.options, bytes_max, sequence)
-        })? {
-            self.delete_obsolete_tables();
-        }
-        self.run_exclusive_plan(keyspace, |KeyspaceState { version, record, .. }| {
-            pick::pick_manual_compaction(keyspace, version, &record.options, range, bytes_max)
-        })?;
+        let next_file_number = || self.jobs.next_file_number.load(Ordering::Relaxed);
+        let scope = ManualScope {
+            range,
+            sequence: self.current.visible_sequence(),
+            file_number: next_file_number(),
+        };
+        self.run_steps(keyspace, |picker| picker.manual_step(scope))?;
         // A blob file spans many key ranges, so compacting one of them would not release it.
         if range.is_some() {
             return Ok(());
         }
-        let number_limit = self.jobs.next_file_number.load(Ordering::Relaxed);
-        let mut files: Option<Vec<u64>> = None;
-        while self.run_exclusive_plan(keyspace, |KeyspaceState { version, record, .. }| {
-            let files = files.get_or_insert_with(|| {
-                let is_disabled = record.options.blob_min_bytes.is_none();
-                let usages = version.blob_files().files().iter();
-                let chosen = usages.filter(|usage| is_disabled || usage.garbage_bytes() > 0);
-                chosen.map(|usage| usage.file.number().0).collect()
-            });
-            pick::pick_manual_relocation(keyspace, version, &record.options, files, number_limit)
-        })? {
-            self.delete_obsolete_tables();
+        let mut files = self.with_picker(keyspace, |picker| picker.manual_blob_files())?;
+        loop {
+            let batch = self.with_picker(keyspace, |picker| picker.relocation_batch(&files))?;
+            if batch.is_empty() {
+                return Ok(());
+            }
+            let number_limit = next_file_number();
+            self.run_steps(keyspace, |picker| picker.relocation_step(&batch, number_limit))?;
+            files.retain(|number| batch.binary_search(number).is_err());
         }
-        Ok(())
     }
 
-    /// Runs the plan that `pick` returns. Returns false if there is none.
-    fn run_exclusive_plan(
+    /// Calls `pick` under the `versions` lock.
+    fn with_picker<T>(
         &self,
         keyspace: KeyspaceId,
-        pick: impl FnOnce(&KeyspaceState) -> Option<CompactionPlan>,
-    ) -> Result<bool> {
-        let plan = {
-            let versions = self.versions.lock();
-            let Some(keyspace_state) = versions.live_keyspace(keyspace) else {
-                drop(versions);
-                return Err(self.keyspace_dropped_error(keyspace));
-            };
-            let Some(plan) = pick(keyspace_state) else { return Ok(false) };
-            // Reserve under the `versions` lock, because code that adds tables checks the
-            // reservations under that lock.
-            assert!(
-                plan.reserve(),
-                "inputs of an exclusive compaction are reserved by another compaction"
-            );
-            plan
+        pick: impl FnOnce(&Picker<'_>) -> T,
+    ) -> Result<T> {
+        let versions = self.versions.lock();
+        let Some(keyspace_state) = versions.live_keyspace(keyspace) else {
+            drop(versions);
+            return Err(self.keyspace_dropped_error(keyspace));
         };
-        self.run_plan(&plan, CompactionReason::Manual)
-            .inspect_err(|error| self.record_job_error(error))?;
-        Ok(true)
+        let mut state = self.schedule.state.lock();
+        let picker = self.conditions(&versions, &mut state).picker(keyspace_state, &state);
+        drop(state);
+        Ok(pick(&picker))
+    }
+
+    /// Runs the steps that `next_step` returns, until it is done.
+    fn run_steps(
+        &self,
+        keyspace: KeyspaceId,
+        next_step: impl Fn(&Picker<'_>) -> ManualStep,
+    ) -> Result<()> {
+        loop {
+            self.delete_obsolete_tables();
+            let step = self.with_picker(keyspace, |picker| {
+                let (plan, is_last) = match next_step(picker) {
+                    ManualStep::Next(plan) => (plan, false),
+                    ManualStep::Last(plan) => (plan, true),
+                    ManualStep::Done => return Ok(None),
+                    ManualStep::NoSpace => {
+                        return Err(Error::NoSpace { path: self.directory.clone() });
+                    }
+                };
+                // Reserve under the `versions` lock, because code that adds tables checks the
+                // reservations under that lock.
+                assert!(
+                    plan.reserve(),
+                    "inputs of an exclusive compaction are reserved by another compaction"
+                );
+                Ok(Some((self.space.reserve(picker.output_bytes(&plan)), plan, is_last)))
+            })??;
+            let Some((_reservation, plan, is_last)) = step else { return Ok(()) };
+            self.run_plan(&plan, CompactionReason::Manual)
+                .inspect_err(|error| self.record_job_error(error))?;
+            if is_last {
+                return Ok(());
+            }
+        }
     }
 }

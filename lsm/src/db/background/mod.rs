@@ -5,8 +5,9 @@ mod compaction;
 mod expiry;
 mod flush;
 mod flush_ahead;
-mod idle;
+mod garbage;
 mod manual_compaction;
+mod picking;
 mod threads;
 
 pub(crate) use threads::{core_count, job_count};

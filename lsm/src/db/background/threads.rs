@@ -15,6 +15,7 @@
 use crate::base::error::{Error, Result};
 use crate::base::options::Options;
 use crate::base::sync::atomic::Ordering;
+use crate::db::state::REVIEW_INTERVAL;
 use crate::db::state::{DbInner, ScheduleState};
 use crate::job::pool::Priority;
 use crate::job::read_activity;
@@ -31,9 +32,6 @@ pub(crate) const RETRY_DELAY_MAX: Duration = Duration::from_secs(2);
 
 /// How often a database with a full disk checks for free space.
 const DISK_FULL_CHECK_INTERVAL: Duration = Duration::from_millis(500);
-
-/// How often an idle database checks for obsolete tables to delete.
-const OBSOLETE_TABLE_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Returns the number of cores available to the process, considering CPU affinity and cgroup quota.
 pub(crate) fn core_count() -> usize {
@@ -64,11 +62,11 @@ impl Drop for PanicGuard<'_> {
     }
 }
 
-/// Returns how long a thread without work waits for a notification. It needs a timeout, because two
-/// things send none: the last reader releasing an obsolete table, and new reads that make a
-/// postponed L0 compaction urgent.
+/// Returns how long a thread without work waits for a notification. It needs a timeout for the
+/// review of garbage, and because two things send none: the last reader releasing an obsolete table,
+/// and new reads that make a postponed L0 compaction urgent.
 fn idle_interval(state: &ScheduleState, expiry_interval: Option<Duration>) -> Duration {
-    let interval = expiry_interval.unwrap_or(Duration::MAX).min(OBSOLETE_TABLE_CHECK_INTERVAL);
+    let interval = expiry_interval.unwrap_or(Duration::MAX).min(REVIEW_INTERVAL);
     match state.is_level0_postponed {
         true => interval.min(read_activity::SAMPLE_INTERVAL),
         false => interval,
@@ -125,15 +123,21 @@ impl DbInner {
             let step_result = step(&self);
             let mut state = self.schedule.state.lock();
             match step_result {
-                Ok(true) => retry_delay = RETRY_DELAY,
+                Ok(true) => {
+                    retry_delay = RETRY_DELAY;
+                    drop(state);
+                    self.try_resume();
+                }
                 Ok(false) => {
                     retry_delay = RETRY_DELAY;
                     if self.health.is_disk_full() {
-                        self.schedule.work_available.wait_for(&mut state, DISK_FULL_CHECK_INTERVAL);
-                        drop(state);
-                        if self.health.is_disk_full() && self.try_resume() {
-                            self.schedule.wake();
+                        if state.wake_count == observed_wake_count && !state.closing {
+                            self.schedule
+                                .work_available
+                                .wait_for(&mut state, DISK_FULL_CHECK_INTERVAL);
                         }
+                        drop(state);
+                        self.try_resume();
                         continue;
                     }
                     if state.wake_count == observed_wake_count
@@ -152,9 +156,7 @@ impl DbInner {
                     }
                     retry_delay = (retry_delay * 2).min(RETRY_DELAY_MAX);
                     drop(state);
-                    if self.health.is_disk_full() && self.try_resume() {
-                        self.schedule.wake();
-                    }
+                    self.try_resume();
                 }
             }
         }
@@ -199,9 +201,7 @@ impl DbInner {
                 NextStep::Idle(Duration::MAX)
             };
         }
-        if self.health.is_disk_full() && self.try_resume() {
-            self.schedule.wake();
-        }
+        self.try_resume();
         let expiry_interval = self.expiry_interval();
         match if lane == Lane::Flush { self.flush_step() } else { self.compaction_step() } {
             Ok(true) => NextStep::Now,
@@ -236,9 +236,7 @@ impl DbInner {
     /// that order of priority. Returns false if there was nothing to do.
     pub(crate) fn step(&self) -> Result<bool> {
         self.check_process()?;
-        if self.health.is_disk_full() {
-            self.try_resume();
-        }
+        self.try_resume();
         if self.flush_step()? {
             return Ok(true);
         }

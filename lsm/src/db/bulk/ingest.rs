@@ -29,6 +29,7 @@ use crate::base::key::{KeyspaceId, SequenceNumber};
 use crate::db::observability::span;
 use crate::db::state::DbInner;
 use crate::db::write::ExternalTables;
+use crate::db::write::WriteClass;
 use crate::file::copy::copy;
 use crate::file::name;
 use crate::file::table_reader::TableReader;
@@ -86,6 +87,8 @@ impl DbInner {
         if options.verify {
             sources.iter().try_for_each(|source| self.verify_source(source))?;
         }
+        let bytes = sources.iter().map(|source| source.info.file_bytes).sum();
+        let _reservation = self.admit_files(bytes, WriteClass::Ordinary)?;
         let mut created_paths = Vec::new();
         let tables = self
             .link_or_copy_sources(&sources, options.copy, &mut created_paths)
@@ -96,7 +99,7 @@ impl DbInner {
         let tables = tables.into_iter().map(|info| (keyspace, info)).collect();
         let external = ExternalTables { tables, range_tombstones: Vec::new(), created_paths };
         let edit = self.install_external_tables(external, || Ok::<(), Error>(()))?;
-        let bytes = edit.added_tables.iter().map(|(_, _, info)| info.file_bytes).sum();
+
         self.write_counters.record_ingest(edit.added_tables.len() as u64, bytes);
         self.notify_ingested(&edit);
         self.events.dispatch_pending();

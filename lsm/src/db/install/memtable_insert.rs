@@ -15,11 +15,17 @@ pub(crate) struct BatchSummary {
     /// The largest keyspace id.
     pub(crate) keyspace_max: KeyspaceId,
     pub(crate) has_merges: bool,
+    pub(crate) has_puts: bool,
 }
 
 impl BatchSummary {
     pub(crate) fn new(bytes: &[u8], count: u32) -> BatchSummary {
-        let mut summary = BatchSummary { cost: 0, keyspace_max: KeyspaceId(0), has_merges: false };
+        let mut summary = BatchSummary {
+            cost: 0,
+            keyspace_max: KeyspaceId(0),
+            has_merges: false,
+            has_puts: false,
+        };
         for Operation { kind, keyspace, key, value } in BatchReader::new(bytes, count).flatten() {
             // Range tombstones are stored on the heap, not in the arena.
             if kind != Kind::DeleteRange {
@@ -27,6 +33,7 @@ impl BatchSummary {
             }
             summary.keyspace_max = summary.keyspace_max.max(keyspace);
             summary.has_merges |= kind == Kind::Merge;
+            summary.has_puts |= kind == Kind::Put;
         }
         summary
     }

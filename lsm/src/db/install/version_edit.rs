@@ -58,10 +58,11 @@ impl DbInner {
         read_sequences.push(self.current.visible_sequence());
         read_sequences.dedup();
         versions.prune_range_tombstones(&read_sequences);
+        self.update_data_size(versions);
         let keyspace_versions = versions.versions();
         self.current.update(|read_state| build_read_state(read_state, keyspace_versions));
         self.update_write_throttle(versions);
-        if versions.needs_rewrite() {
+        if versions.needs_rewrite(self.space.manifest_spare_bytes()) {
             self.rewrite_manifest(versions)?;
         }
         Ok(())

@@ -6,6 +6,7 @@ use crate::base::error::{Error, Result};
 use crate::base::planted::{Bug, planted};
 use crate::base::sync::atomic::Ordering;
 use crate::db::observability::{Closed, span};
+use crate::db::state::Ballast;
 use crate::db::state::DbInner;
 use crate::format::edit::VersionEdit;
 use std::sync::Arc;
@@ -100,7 +101,7 @@ impl DbInner {
         if let Err(Error::NoSpace { .. }) = self.wal.sync(self.wal.appended_lsn()) {
             // Delete the ballast (a reserve file) to make room. `Wal::close` syncs again, and its
             // result is final.
-            self.release_ballast_locked();
+            self.ballast.release();
         }
         self.wal.close()?;
         // Record the durable LSN in the manifest. Recovery then reports a WAL that ends before it
@@ -115,9 +116,13 @@ impl DbInner {
         };
         if let Err(error) = versions.apply(&edit) {
             let Error::NoSpace { .. } = error else { return Err(error) };
-            self.release_ballast_locked();
+            self.ballast.release();
             versions.apply(&edit)?;
         }
+        // The ballast keeps the space that the next open needs to flush the WAL.
+        let (active_bytes, frozen_bytes) = self.unflushed_bytes();
+        let ballast_bytes = Ballast::size_for(&self.assess_space(), active_bytes + frozen_bytes);
+        self.ballast.resize(ballast_bytes.min(self.ballast.bytes()));
         versions.close()
     }
 }

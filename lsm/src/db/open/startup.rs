@@ -39,6 +39,7 @@ use crate::db::state::{
     Background, ChangeLog, CommitState, DbInner, Environment, ExpiryState, Health, Resources,
     Schedule, WalHandle,
 };
+use crate::db::state::{Ballast, SpaceAccounts};
 use crate::format::edit::KeyspaceRecord;
 use crate::io::Disk;
 use crate::io::file_cache::CachingDisk;
@@ -103,6 +104,7 @@ pub(crate) fn open(
         cache: Arc::clone(&resources.cache),
         budget: Arc::clone(&memory_budget),
         pending_deletions: Mutex::default(),
+        obsolete_bytes: Default::default(),
     });
     let (mut versions, is_new) = match VersionSet::recover(Arc::clone(&table_context))? {
         Some(versions) => (versions, false),
@@ -213,6 +215,7 @@ pub(crate) fn open(
             last_sequence,
             active,
             active_base_sequence: last_sequence,
+            space_credit_bytes: 0,
         }),
         current: CurrentReadState::new(read_state, last_sequence),
         versions: Mutex::new(versions),
@@ -220,6 +223,8 @@ pub(crate) fn open(
         expiry: ExpiryState::default(),
         schedule: Schedule::default(),
         write_controller: WriteController::default(),
+        space: SpaceAccounts::default(),
+        ballast: Ballast::new(disk, directory),
         job_count,
         job_counters: JobCounters::default(),
         write_counters: WriteCounters::default(),
@@ -232,10 +237,12 @@ pub(crate) fn open(
         close_result: OnceLock::new(),
     });
     db.notify_opened(is_new, replayed_records, open_started_at);
+    db.schedule.state.lock().activity.reviewed_at = db.opened_at;
+    db.update_data_size(&db.versions.lock());
     if db.health.is_recovery_deferred() {
         db.notify_health_error();
     } else if mode == AccessMode::ReadWrite {
-        db.create_ballast();
+        db.ballast.resize(Ballast::size_for(&db.assess_space(), 0));
         db.update_write_throttle(&db.versions.lock());
     }
     let started = match mode {

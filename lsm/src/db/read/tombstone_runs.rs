@@ -60,7 +60,7 @@ impl DbInner {
     /// scan repeats the request.
     #[cold]
     pub(crate) fn request_tombstone_compaction(&self, keyspace: KeyspaceId) {
-        if self.check_writable().is_err() {
+        if self.check_modifiable().is_err() {
             return;
         }
         let newly_marked =

@@ -13,6 +13,7 @@ use crate::db::observability::TimedOperation;
 use crate::db::recovery::recover::{
     RecoveredState, intact_change_files, recover, replay_into_memory,
 };
+use crate::db::state::Ballast;
 use crate::db::state::DbInner;
 use crate::file::name::{self, FileKind};
 use crate::file::wal::WalOptions;
@@ -76,7 +77,7 @@ impl DbInner {
         let replayed_bytes: u64 =
             self.current.state().generations().map(|generation| generation.data_bytes()).sum();
         let copy_count = if self.change_log.is_some() { 2 } else { 1 };
-        replayed_bytes * copy_count + self.options.write_buffer_bytes()
+        replayed_bytes * copy_count + self.options.write_buffer_bytes().min(1 << 20)
     }
 
     /// Runs the deferred recovery, unless another thread already has. Gets and cursors keep working
@@ -122,6 +123,7 @@ impl DbInner {
             .for_each(|histograms| wal.time_syncs(histograms.get(TimedOperation::WalSync)));
         self.wal.recovered.get_or_init(|| wal);
         // Every existing snapshot sees exactly the recovered state, so none needs an older version.
+        self.update_data_size(&versions);
         let keyspace_versions = versions.versions();
         self.current.update(|read_state| ReadState {
             frozen: Vec::new(),
@@ -135,17 +137,15 @@ impl DbInner {
         Ok(())
     }
 
-    /// Leaves the NoSpace state if the disk has room for a memtable and the ballast (a reserve
-    /// file), first completing any deferred recovery. Returns true if the database accepts writes
-    /// again.
+    /// Leaves the NoSpace state if writes and the ballast (a reserve file) have room, first completing
+    /// any deferred recovery. Returns true if the database accepts writes again.
     pub(crate) fn try_resume(&self) -> bool {
-        let required_bytes = self.options.write_buffer_bytes() * 2;
-        let free_bytes = self.environment.disk.free_bytes(&self.directory).unwrap_or(0);
-        if free_bytes < required_bytes {
+        if !self.health.is_disk_full() {
             return false;
         }
+        let free_bytes = || self.environment.disk.free_bytes(&self.directory).unwrap_or(0);
         if self.health.is_recovery_deferred() {
-            if free_bytes < self.deferred_recovery_bytes() {
+            if free_bytes() < self.deferred_recovery_bytes() {
                 return false;
             }
             // The error is recorded in the health state, which reports it to writers.
@@ -154,9 +154,17 @@ impl DbInner {
                 return false;
             }
         }
-        self.create_ballast();
+        let space = self.assess_space();
+        let ballast_bytes = Ballast::size_for(&space, 0).max(self.ballast.bytes());
+        if space.capacity.is_below(
+            space.resume_bytes() + ballast_bytes - self.ballast.bytes().min(ballast_bytes),
+        ) {
+            return false;
+        }
+        self.ballast.resize(ballast_bytes);
         self.health.clear_no_space();
-        self.notify_disk_has_space(free_bytes);
+        self.notify_disk_has_space(free_bytes());
+        self.schedule.wake();
         true
     }
 }

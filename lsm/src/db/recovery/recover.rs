@@ -23,6 +23,7 @@ use crate::format::log::LSN_MAX;
 use crate::io::Disk;
 use crate::io::empty::EmptyDisk;
 use crate::job::output::{JobContext, remove_files};
+use crate::job::space;
 use crate::mem::arena::ArenaPool;
 use crate::mem::generation::Generation;
 use crate::version::set::VersionSet;
@@ -75,14 +76,15 @@ pub(crate) fn recover(
             }
             other => other?,
         };
-    let wal_options = WalOptions::for_write_buffer(options.write_buffer_bytes(), Arc::clone(clock));
-    let ring_bytes = wal_options.ring_bytes;
+
     // Do this before creating the WAL, so that repeated failed opens do not accumulate files.
     remove_orphaned_files(disk, directory, versions, manifest_number)?;
     if options.change_log_bytes == 0 {
         // The change log is disabled, so existing change files would lack the commits of this run.
         remove_change_files_after(disk, directory, 0)?;
     }
+    let wal_options = wal_options(jobs, options, versions, clock);
+    let ring_bytes = wal_options.ring_bytes;
     let wal = Wal::create(disk, directory, wal_options, wal_start, &wal_slots)?;
     Ok(RecoveredState {
         wal,
@@ -92,6 +94,27 @@ pub(crate) fn recover(
         replayed_records,
         frozen: Vec::new(),
     })
+}
+
+/// Returns the options of a new WAL, whose ring buffer is smaller on a small disk. The old WAL must
+/// be obsolete.
+fn wal_options(
+    jobs: &JobContext,
+    options: &Options,
+    versions: &VersionSet,
+    clock: &Arc<dyn Clock>,
+) -> WalOptions {
+    let data_bytes: u64 = versions.keyspaces().iter().map(|state| state.version.bytes()).sum();
+    let free_bytes = jobs.disk.free_bytes(&jobs.directory).unwrap_or(u64::MAX);
+    let capacity_bytes =
+        data_bytes.saturating_add(free_bytes).min(options.disk_quota.unwrap_or(u64::MAX));
+    let usual = WalOptions::for_write_buffer(options.write_buffer_bytes(), Arc::clone(clock));
+    let scaled = usual.clone().with_ring_bytes_max(space::step_bytes(capacity_bytes) / 2);
+    if scaled.ring_bytes < usual.ring_bytes || options.disk_quota.is_some() {
+        // An existing file would keep its larger size.
+        remove_files(&*jobs.disk, &[jobs.directory.join(name::RING)]);
+    }
+    scaled
 }
 
 /// Returns the live change files (those that the manifest covers), after removing corrupt ones.

@@ -11,12 +11,14 @@ use crate::base::sync::Mutex;
 use crate::db::async_read::Reactor;
 use crate::db::observability::{EventQueue, Histograms, TimedOperation, WriteCounters};
 use crate::db::snapshot::Snapshots;
+use crate::db::state::ballast::Ballast;
 use crate::db::state::change_log::ChangeLog;
 use crate::db::state::environment::{Background, Environment};
 use crate::db::state::expiry_state::ExpiryState;
 use crate::db::state::health::Health;
 use crate::db::state::resources::Resources;
 use crate::db::state::schedule::{FileOperationGuard, Schedule};
+use crate::db::state::space::SpaceAccounts;
 use crate::db::state::wal_handle::WalHandle;
 use crate::io::Lock;
 use crate::job::counters::JobCounters;
@@ -43,6 +45,8 @@ pub(crate) struct CommitState {
     pub(crate) active: Arc<Generation>,
     /// All entries in `active` have sequence numbers above this one.
     pub(crate) active_base_sequence: SequenceNumber,
+    /// The bytes that may be written before the disk space is measured again.
+    pub(crate) space_credit_bytes: u64,
 }
 
 /// The shared state of an open database. The other parts of `db` add methods to this type.
@@ -76,6 +80,8 @@ pub(crate) struct DbInner {
     pub(crate) expiry: ExpiryState,
     pub(crate) schedule: Schedule,
     pub(crate) write_controller: WriteController,
+    pub(crate) space: SpaceAccounts,
+    pub(crate) ballast: Ballast,
     /// The number of flush and compaction threads.
     pub(crate) job_count: usize,
     pub(crate) job_counters: JobCounters,
@@ -118,9 +124,18 @@ impl DbInner {
         !self.health.process.is_current()
     }
 
-    /// Returns an error if the database does not accept writes.
+    /// Returns an error if the database does not accept writes that add data.
     pub(crate) fn check_writable(&self) -> Result<()> {
         self.health.check_writable()
+    }
+
+    /// Like `check_writable`, for operations that free space or take little. They may use the reserve,
+    /// so a full disk is not an error.
+    pub(crate) fn check_modifiable(&self) -> Result<()> {
+        match self.check_writable() {
+            Err(Error::NoSpace { .. }) if !self.health.is_recovery_deferred() => Ok(()),
+            result => result,
+        }
     }
 
     /// Runs `work`, and records its latency if histograms are enabled.

@@ -1,9 +1,11 @@
 //! The state that all handles and background threads of one open database share.
 //!
-//! [`DbInner`] holds this state. The methods defined here cover health checks, failures, write
-//! throttling and events. Higher layers of `db` add their own methods, which this module never
+//! [`DbInner`] holds this state. The methods defined here cover health checks, failures, disk
+//! space, write throttling and events. Higher layers of `db` add their own methods, which this module never
 //! calls.
 
+mod activity;
+mod ballast;
 mod change_log;
 mod environment;
 mod expiry_state;
@@ -14,11 +16,14 @@ mod notify;
 mod resources;
 mod retry_backoff;
 mod schedule;
+mod space;
 mod throttle;
 mod wal_handle;
 
 pub use environment::{Background, Environment};
 
+pub(crate) use activity::REVIEW_INTERVAL;
+pub(crate) use ballast::Ballast;
 pub(crate) use change_log::{
     ChangeBuffer, ChangeFileInfo, ChangeLog, ChangeLookup, scan_change_files,
 };
@@ -30,4 +35,5 @@ pub(crate) use schedule::{
     ExclusiveCompactionGuard, FlushAhead, FlushOutput, FrozenGeneration, RECHECK_INTERVAL,
     Schedule, ScheduleState,
 };
+pub(crate) use space::{Reservation, SpaceAccounts};
 pub(crate) use wal_handle::WalHandle;

@@ -6,6 +6,7 @@ use crate::base::error::Error;
 use crate::base::key::{KeyspaceId, SequenceNumber};
 use crate::base::sync::atomic::AtomicBool;
 use crate::base::sync::{Condvar, Mutex, MutexGuard};
+use crate::db::state::activity::Activity;
 use crate::db::state::retry_backoff::RetryBackoff;
 use crate::format::edit::VersionEdit;
 use crate::job::counters::JobStats;
@@ -69,6 +70,7 @@ pub(crate) struct ScheduleState {
     pub(crate) flush_failures: u32,
     pub(crate) compaction_error: Option<Error>,
     pub(crate) retry_backoff: RetryBackoff,
+    pub(crate) activity: Activity,
     /// True if an L0 compaction has been postponed because no reads are active.
     pub(crate) is_level0_postponed: bool,
     /// The number of callers that are waiting for compactions.
@@ -76,7 +78,7 @@ pub(crate) struct ScheduleState {
     /// The latest sequence number that the compaction picker has observed, and the time at which it
     /// first observed it. Used to detect an idle database.
     pub(crate) last_observed_commit: (SequenceNumber, Duration),
-    /// The backoff of idle compactions after a failure: the current delay, and the time at which it
+    /// The backoff of optional compactions after a failure: the current delay, and the time at which it
     /// ends.
     pub(crate) idle_backoff: (Duration, Duration),
 }

@@ -40,7 +40,8 @@ pub enum HealthState {
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub enum Degradation {
-    /// The disk is full. Writes return [`Error::NoSpace`] until space is freed.
+    /// The disk is full or the quota is reached. Writes that add data return [`Error::NoSpace`] until
+    /// space is freed.
     DiskFull {
         /// The file that could not be written.
         path: PathBuf,
@@ -59,7 +60,7 @@ pub enum Degradation {
     /// No spare memtable is left. If the active memtable fills up, writes stall until a flush
     /// finishes.
     LastMemtable,
-    /// Writes are throttled because flushes or compactions are behind.
+    /// Writes are throttled because flushes or compactions are behind, or disk space is short.
     WritersSlowed {
         /// The write delay in nanoseconds per byte.
         nanos_per_byte: f64,

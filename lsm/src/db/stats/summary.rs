@@ -75,6 +75,9 @@ pub struct KeyspaceStats {
     pub blob_file_bytes: u64,
     /// The part of `blob_file_bytes` that no table points to, and that no level therefore counts.
     pub blob_garbage_bytes: u64,
+    /// The estimated size of the overwritten, deleted and expired data in the tables and blob files. It
+    /// includes `blob_garbage_bytes`, but not what unflushed writes have made garbage.
+    pub garbage_bytes: u64,
 }
 
 /// The statistics of a database at one point in time. Returned by [`Db::stats`](crate::Db::stats).
@@ -113,6 +116,11 @@ pub struct Stats {
     pub compaction_count: u64,
     /// The current size of the change log's files in bytes.
     pub change_log_bytes: u64,
+    /// The size of the database's files in bytes, without the outputs of running jobs.
+    pub disk_bytes: u64,
+    /// The disk space in bytes that writes may still take: what the disk and the
+    /// [quota](crate::Options::disk_quota) leave after pending flushes and compactions, and the reserve.
+    pub disk_headroom_bytes: u64,
     /// Entries that were kept because the compaction filter failed on them.
     pub filter_failures: u64,
     /// Compactions that were rerun without their compaction filter because a snapshot was taken
@@ -159,6 +167,7 @@ impl DbInner {
         if self.is_forked() {
             return Stats::default();
         }
+        let (space, oldest_snapshot) = (self.assess_space(), self.snapshots.oldest());
         let versions = self.versions.lock();
         let keyspaces: Vec<_> = versions
             .keyspaces()
@@ -183,6 +192,7 @@ impl DbInner {
                     blob_files: keyspace.version.blob_files().files().len() as u64,
                     blob_file_bytes: keyspace.version.blob_files().file_bytes(),
                     blob_garbage_bytes: keyspace.version.blob_files().garbage_bytes(),
+                    garbage_bytes: keyspace.version.size(oldest_snapshot).garbage_bytes,
                 }
             })
             .collect();
@@ -227,6 +237,8 @@ impl DbInner {
             compaction_write_bytes: compacted_levels().map(|level| level.write_bytes).sum(),
             compaction_count: compacted_levels().map(|level| level.compactions).sum(),
             change_log_bytes: self.change_log.as_ref().map_or(0, |changes| changes.file_bytes()),
+            disk_bytes: space.usage.file_bytes(),
+            disk_headroom_bytes: space.capacity.headroom_bytes.max(0) as u64,
             filter_failures,
             filter_redone,
             stall: throttle_time + stall_time,
@@ -313,6 +325,14 @@ impl fmt::Display for Stats {
             self.pace_nanos_per_byte,
             self.stall.as_secs_f64(),
             self.stall_count
+        )?;
+        let garbage_bytes = self.keyspaces.iter().map(|keyspace| keyspace.garbage_bytes).sum();
+        writeln!(
+            f,
+            "disk {:.1} MiB, of which about {:.1} MiB is garbage; {:.1} MiB left for writes",
+            mib(self.disk_bytes),
+            mib(garbage_bytes),
+            mib(self.disk_headroom_bytes)
         )?;
         if let Some(error) = &self.background_error {
             writeln!(f, "background error: {error}")?;

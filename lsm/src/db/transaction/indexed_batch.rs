@@ -11,6 +11,7 @@ use crate::db::observability::TimedOperation;
 use crate::db::open::DbHandle;
 use crate::db::read::ReadOptions;
 use crate::db::transaction::overlay::{Overlay, OverlayRange};
+use crate::db::write::WriteClass;
 use crate::db::write::WriteOptions;
 use std::fmt;
 use std::sync::Arc;
@@ -151,7 +152,9 @@ impl IndexedBatch {
         let db = &self.handle.inner;
         let operations = self.overlay.operations()?;
         let durability = options.durability.unwrap_or(db.options.durability);
-        db.timed(TimedOperation::Write, || db.write_batch(&operations, durability))
+        db.timed(TimedOperation::Write, || {
+            db.write_batch(&operations, WriteClass::Ordinary, durability)
+        })
     }
 
     fn check_owner(&self, keyspace: &Keyspace) -> Result<()> {

@@ -34,6 +34,7 @@ use crate::db::state::DbInner;
 use crate::db::transaction::conflict::ConflictChecker;
 use crate::db::transaction::empty_prefix::EmptyPrefix;
 use crate::db::transaction::overlay::{Overlay, OverlayRange};
+use crate::db::write::WriteClass;
 use crate::db::write::WriteOptions;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -277,7 +278,8 @@ impl Transaction {
         }
         let operations = self.writes.operations()?;
         let durability = options.durability.unwrap_or(db.options.durability);
-        let write_result = db.write_batch_if(&operations, durability, || self.validate(db));
+        let write_result =
+            db.write_batch_if(&operations, WriteClass::Ordinary, durability, || self.validate(db));
         write_result.map_err(|error| error.into_error(db))
     }
 

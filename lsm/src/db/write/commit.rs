@@ -25,10 +25,21 @@ use crate::base::sync::MutexGuard;
 use crate::db::install::{BatchSummary, apply_batch, apply_entry};
 use crate::db::observability::TimedOperation;
 use crate::db::state::{CommitState, DbInner};
+use crate::db::write::admission::WriteClass;
 use crate::db::write::large_batch::is_large_batch;
 use crate::format::batch::{BatchBuilder, BatchReader, OperationHeader};
 use crate::mem::generation::Generation;
 use crate::mem::memtable::Memtable;
+
+/// The operations of one commit.
+struct Record<'a> {
+    /// The WAL record is their concatenation.
+    parts: &'a [&'a [u8]],
+    count: u32,
+    /// The memtable space that the operations need.
+    cost: usize,
+    class: WriteClass,
+}
 
 impl DbInner {
     /// Writes one put, delete or merge.
@@ -51,10 +62,9 @@ impl DbInner {
         };
         let parts = [header.bytes(), key, value];
         let cost = Memtable::insert_cost(key.len(), value.len());
+        let class = if kind == Kind::Delete { WriteClass::Delete } else { WriteClass::Ordinary };
         let sequence = self.commit(
-            &parts,
-            1,
-            cost,
+            Record { parts: &parts, count: 1, cost, class },
             durability,
             |commit| self.check_not_dropped(commit, keyspace),
             |generation, sequence| {
@@ -94,22 +104,24 @@ impl DbInner {
         let header = OperationHeader::delete_range(keyspace, start, end)?;
         let parts = [header.bytes(), start, end];
         let check_keyspace = |commit: &CommitState| self.check_not_dropped(commit, keyspace);
-        self.commit(&parts, 1, 0, durability, check_keyspace, |generation, sequence| {
+        let record = Record { parts: &parts, count: 1, cost: 0, class: WriteClass::RangeDelete };
+        self.commit(record, durability, check_keyspace, |generation, sequence| {
             generation.delete_range(keyspace, start, end, sequence);
         })?;
         Ok(())
     }
 
-    /// Writes a batch atomically.
+    /// Writes a batch atomically. `class` applies if the batch adds data.
     pub(crate) fn write_batch(
         &self,
         operations: &BatchBuilder,
+        class: WriteClass,
         durability: Durability,
     ) -> Result<()> {
         if operations.is_empty() {
-            return self.check_writable();
+            return self.check_modifiable();
         }
-        self.write_batch_if(operations, durability, || Ok::<(), Error>(()))
+        self.write_batch_if(operations, class, durability, || Ok::<(), Error>(()))
     }
 
     /// Writes a non-empty batch if `check` succeeds. `check` runs under the commit lock, so no
@@ -117,15 +129,18 @@ impl DbInner {
     pub(crate) fn write_batch_if<E: From<Error>>(
         &self,
         operations: &BatchBuilder,
+        class: WriteClass,
         durability: Durability,
         check: impl FnOnce() -> std::result::Result<(), E>,
     ) -> std::result::Result<(), E> {
         let (bytes, count) = (operations.bytes(), operations.len());
-        let BatchSummary { cost, keyspace_max, has_merges } = BatchSummary::new(bytes, count);
+        let BatchSummary { cost, keyspace_max, has_merges, has_puts } =
+            BatchSummary::new(bytes, count);
+        let class = if has_puts || has_merges { class } else { WriteClass::Delete };
         // The change log records only batches that go through the memtables.
         let has_change_log = self.change_log.is_some();
         if !has_change_log && is_large_batch(operations, cost, self.options.write_buffer_bytes()) {
-            return self.write_large_batch(operations, check);
+            return self.write_large_batch(operations, class, check);
         }
         let check_all = |commit: &CommitState| {
             if !commit.active.has_all_keyspaces_up_to(keyspace_max) {
@@ -136,7 +151,12 @@ impl DbInner {
             check()
         };
         let apply = |generation: &Generation, first| apply_batch(generation, bytes, count, first);
-        let first_sequence = self.commit(&[bytes], count, cost, durability, check_all, apply)?;
+        let first_sequence = self.commit(
+            Record { parts: &[bytes], count, cost, class },
+            durability,
+            check_all,
+            apply,
+        )?;
         if has_merges {
             self.after_batch(bytes, count, first_sequence);
         }
@@ -156,29 +176,26 @@ impl DbInner {
         if is_live { Ok(()) } else { Err(self.keyspace_dropped_error(keyspace)) }
     }
 
-    /// Commits `count` operations whose WAL record is the concatenation of `parts` and which need
-    /// `cost` bytes of memtable space. `check` and `apply` both run under the commit lock: `check`
-    /// can reject the write, and `apply` inserts it, given its first sequence number. Returns that
-    /// number.
+    /// Commits a record. `check` and `apply` both run under the commit lock: `check` can reject the
+    /// write, and `apply` inserts it, given its first sequence number. Returns that number.
     #[inline]
     fn commit<E: From<Error>>(
         &self,
-        parts: &[&[u8]],
-        count: u32,
-        cost: usize,
+        Record { parts, count, cost, class }: Record<'_>,
         durability: Durability,
         check: impl FnOnce(&CommitState) -> std::result::Result<(), E>,
         apply: impl FnOnce(&Generation, SequenceNumber),
     ) -> std::result::Result<SequenceNumber, E> {
-        self.check_writable()?;
+        self.check_accepts(class)?;
         let bytes: usize = parts.iter().map(|part| part.len()).sum();
         self.throttle_write(bytes);
         let mut commit = self.commit.lock();
         // Check again, because the health may have changed while this thread waited for the lock.
-        self.check_writable()?;
-        if !commit.active.has_room(cost) {
-            commit = self.make_room(commit, cost)?;
+        self.check_accepts(class)?;
+        if commit.space_credit_bytes < bytes as u64 || !commit.active.has_room(cost) {
+            commit = self.make_room(commit, bytes as u64, cost, class)?;
         }
+        commit.space_credit_bytes = commit.space_credit_bytes.saturating_sub(bytes as u64);
         // Run the check after `make_room`, which may release the lock temporarily.
         check(&commit)?;
         let reused_count = u64::from(planted(Bug::SequenceReused) && commit.last_sequence > 0);
@@ -217,17 +234,23 @@ impl DbInner {
         Ok(first_sequence)
     }
 
-    /// Ensures that the active generation has room for `cost` bytes. Stalls, with the commit lock
-    /// released, if too many generations are waiting to be flushed.
+    /// Ensures that the disk has room for a record of `bytes`, and the active generation for `cost`
+    /// bytes. Stalls, with the commit lock released, while space is being freed or too many generations
+    /// are waiting to be flushed.
     #[cold]
     fn make_room<'a>(
         &'a self,
         mut commit: MutexGuard<'a, CommitState>,
+        bytes: u64,
         cost: usize,
+        class: WriteClass,
     ) -> Result<MutexGuard<'a, CommitState>> {
+        if commit.space_credit_bytes < bytes {
+            commit = self.renew_credit(commit, bytes, class)?;
+        }
         let mut stall = None;
         loop {
-            self.check_writable()?;
+            self.check_accepts(class)?;
             let active = &commit.active;
             if active.has_room(cost) {
                 break;

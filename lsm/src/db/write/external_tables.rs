@@ -208,7 +208,7 @@ impl DbInner {
         }
         let mut commit = self.commit.lock();
         loop {
-            self.check_writable()?;
+            self.check_modifiable()?;
             if !commit.active.is_empty() {
                 if (self.schedule.frozen_count() as u64) < MEMTABLE_COUNT_MAX - 1 {
                     self.freeze(&mut commit, 0)?;

@@ -23,11 +23,13 @@ use crate::base::planted::{Bug, planted};
 use crate::base::range_tombstones::{RangeTombstone, RangeTombstones};
 use crate::db::observability::span;
 use crate::db::state::DbInner;
+use crate::db::write::admission::WriteClass;
 use crate::db::write::external_tables::ExternalTables;
 use crate::file::name;
 use crate::format::batch::{BatchBuilder, BatchReader, Operation};
 use crate::format::table_info::TableInfo;
 use crate::job::output::{Output, remove_files};
+use crate::job::space;
 use crate::version::keyspace::KeyspaceState;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -67,10 +69,12 @@ impl DbInner {
     pub(crate) fn write_large_batch<E: From<Error>>(
         &self,
         operations: &BatchBuilder,
+        class: WriteClass,
         check: impl FnOnce() -> std::result::Result<(), E>,
     ) -> std::result::Result<(), E> {
         let _span = span!("large batch", bytes = operations.bytes().len());
-        self.check_writable()?;
+        self.check_accepts(class)?;
+        let _reservation = self.admit_files(operations.bytes().len() as u64, class)?;
         let _file_operation = self.begin_file_operation()?;
         self.throttle_write(operations.bytes().len());
         let (last_writes, ranges) = last_operations(operations);
@@ -122,8 +126,8 @@ impl DbInner {
         keyspace: &KeyspaceState,
         entries: &[NumberedOperation<'_>],
     ) -> Result<Vec<TableInfo>> {
-        let options = &keyspace.record.options;
-        let mut output = Output::new(&self.jobs, keyspace.record.id, 0, options);
+        let options = space::scale(&keyspace.record.options, self.assess_space().step_bytes);
+        let mut output = Output::new(&self.jobs, keyspace.record.id, 0, &options);
         let mut guard_tracker = keyspace.version.guard_keys().tracker();
         for entry in entries {
             if guard_tracker.crosses_guard(entry.key) || output.table_bytes() >= options.table_bytes

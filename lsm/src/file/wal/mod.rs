@@ -128,6 +128,16 @@ impl WalOptions {
             clock,
         }
     }
+
+    /// Returns the options with a ring buffer of at most about `bytes`.
+    pub fn with_ring_bytes_max(self, bytes: u64) -> WalOptions {
+        WalOptions {
+            ring_bytes: self
+                .ring_bytes
+                .min(frame_ceil(bytes.clamp(RING_BYTES_MIN, RING_BYTES_MAX))),
+            ..self
+        }
+    }
 }
 
 /// The position at which the live part of the WAL starts. Stored in the manifest.
@@ -184,6 +194,10 @@ pub struct Wal {
     sync_requested: AtomicBool,
     /// Set when `drain` should preallocate space for future syncs.
     needs_preallocation: AtomicBool,
+    /// Set while disk space is short. Segments are then neither preallocated nor kept for reuse.
+    is_space_tight: AtomicBool,
+    /// The size of the segment files.
+    segment_file_bytes: AtomicU64,
     syncs: AtomicU64,
     /// Histogram of sync latencies, if enabled.
     sync_times: OnceLock<Arc<Histogram>>,
@@ -224,7 +238,9 @@ impl Wal {
             ring,
             layout: SegmentLayout::new(start.lsn, options.segment_bytes),
             appender: Mutex::new(Appender::new(start.lsn, &options)),
+            segment_file_bytes: AtomicU64::new(writer.file_bytes()),
             writer: Mutex::new(writer),
+            is_space_tight: AtomicBool::new(false),
             group: SyncGroup::new(),
             appended: CachePadded(AtomicU64::new(start.lsn)),
             drained: CachePadded(AtomicU64::new(start.lsn)),
@@ -278,8 +294,7 @@ impl Wal {
     /// Costs only a few atomic loads.
     #[inline]
     pub fn needs_drain(&self) -> bool {
-        let undrained = self.appended_lsn().saturating_sub(self.drained.0.load(Ordering::Relaxed));
-        undrained >= DRAIN_BYTES.min(self.ring.capacity() / 4)
+        self.undrained_bytes() >= DRAIN_BYTES.min(self.ring.capacity() / 4)
             || self.needs_preallocation.load(Ordering::Relaxed)
     }
 
@@ -319,6 +334,26 @@ impl Wal {
         // the durable LSN in the ring buffer's header.
         let _writer_guard = self.writer.lock();
         let _keeps_first_error = self.failure.set(Error::Closed);
+    }
+
+    /// Returns the size of the segment files, including the spares.
+    pub fn segment_file_bytes(&self) -> u64 {
+        self.segment_file_bytes.load(Ordering::Relaxed)
+    }
+
+    /// Returns the size of the ring buffer.
+    pub fn ring_bytes(&self) -> u64 {
+        self.options.ring_bytes
+    }
+
+    /// Returns the number of appended bytes that are not in a segment file yet.
+    pub fn undrained_bytes(&self) -> u64 {
+        self.appended_lsn().saturating_sub(self.drained.0.load(Ordering::Relaxed))
+    }
+
+    /// Sets whether disk space is too short for spare segments and preallocation.
+    pub fn set_space_tight(&self, is_tight: bool) {
+        self.is_space_tight.store(is_tight, Ordering::Relaxed);
     }
 
     /// Returns the current statistics.

@@ -70,6 +70,11 @@ impl Writer {
         })
     }
 
+    pub(super) fn file_bytes(&self) -> u64 {
+        let files = self.segments.iter().map(|segment| &segment.segment_file).chain(&self.spares);
+        files.map(|file| file.size).sum()
+    }
+
     fn has_unsynced(&self) -> bool {
         self.segments.iter().any(|segment| segment.unsynced)
     }
@@ -100,8 +105,8 @@ impl Wal {
         }
         self.check_usable()?;
         self.reclaim(0);
-        if self.sync_requested.load(Ordering::Relaxed) {
-            self.needs_preallocation.store(false, Ordering::Relaxed);
+        self.needs_preallocation.store(false, Ordering::Relaxed);
+        if self.sync_requested.load(Ordering::Relaxed) && !self.is_space_tight() {
             // Preallocation is only an optimization. The write that needs the space will report a
             // full disk.
             self.preallocate()
@@ -124,22 +129,32 @@ impl Wal {
     /// Frees the recycled space that only a busy database needs: large spare segments, and the
     /// stale end of the newest segment. Errors are ignored, since they only waste space.
     pub fn free_unused_space(&self) {
-        let is_large = |spare: &mut SegmentFile| spare.size > 2 * PREALLOCATE_BYTES;
+        let kept_bytes = if self.is_space_tight() { 0 } else { PREALLOCATE_BYTES };
+        let is_large = |spare: &mut SegmentFile| spare.size > 2 * kept_bytes;
         let mut writer = self.writer.lock();
         if self.check_usable().is_err() {
             return;
         }
         if let Some(segment) = writer.segments.back_mut() {
             // Nothing has been written beyond the block at the drained position.
-            let size = self.preallocated_size(segment, PREALLOCATE_BYTES);
+            let size = self.preallocated_size(segment, kept_bytes.max(IO_ALIGN as u64));
             let file = &mut segment.segment_file;
-            if file.size > size + PREALLOCATE_BYTES && file.file.set_size(size).is_ok() {
+            if file.size > size + kept_bytes && file.file.set_size(size).is_ok() {
                 (file.size, segment.unsynced) = (size, true);
             }
         }
         let spares: Vec<_> = writer.spares.extract_if(.., is_large).collect();
+        self.publish_file_bytes(&writer);
         drop(writer);
         unlink(&*self.disk, spares.iter().map(|spare| spare.file.path().to_owned()));
+    }
+
+    fn is_space_tight(&self) -> bool {
+        self.is_space_tight.load(Ordering::Relaxed)
+    }
+
+    fn publish_file_bytes(&self, writer: &Writer) {
+        self.segment_file_bytes.store(writer.file_bytes(), Ordering::Relaxed);
     }
 
     /// Drains one chunk, unless `drained` has already reached `target`.
@@ -245,6 +260,7 @@ impl Wal {
             }
             let write_durably = sync_write && !planted(Bug::WalWriteNotDurable);
             segment.segment_file.write(offset, &writer.buffer, write_durably)?;
+            self.publish_file_bytes(writer);
             self.drained.0.store(round_down_to_block(end), Ordering::Release);
             if end == upto {
                 return Ok(());
@@ -318,9 +334,11 @@ impl Wal {
                     .spares
                     .extend(writer.segments.pop_front().map(|segment| segment.segment_file));
             }
-            while writer.spares.len() > self.options.spare_slots {
+            let spare_count = if self.is_space_tight() { 0 } else { self.options.spare_slots };
+            while writer.spares.len() > spare_count {
                 surplus.extend(writer.spares.pop());
             }
+            self.publish_file_bytes(writer);
         }
         unlink(&*self.disk, surplus.iter().map(|segment_file| segment_file.file.path().to_owned()));
     }
@@ -363,7 +381,8 @@ impl Wal {
         let is_low = |segment: &Segment| {
             segment.segment_file.size < self.preallocated_size(segment, PREALLOCATE_BYTES / 2)
         };
-        writer.segments.back().is_some_and(is_low) || self.needs_spare(writer)
+        !self.is_space_tight()
+            && (writer.segments.back().is_some_and(is_low) || self.needs_spare(writer))
     }
 
     /// Writes zeros ahead of the write position in the newest segment, and prepares a spare once

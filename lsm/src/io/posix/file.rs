@@ -194,6 +194,23 @@ impl File for PosixFile {
         self.file.set_len(size)
     }
 
+    fn allocate(&self, size: u64) -> io::Result<()> {
+        let length = libc::off_t::try_from(size).map_err(io::Error::other)?;
+        // SAFETY: the descriptor is open, and the call takes no pointers.
+        if unsafe { libc::fallocate(self.file.as_raw_fd(), 0, 0, length) } == 0 {
+            return Ok(());
+        }
+        match io::Error::last_os_error() {
+            error if matches!(error.raw_os_error(), Some(libc::ENOSPC | libc::EDQUOT)) => {
+                Err(error)
+            }
+            // Not every file system supports the call.
+            _ => crate::io::write_zeros(self.size()?, size, |offset, zeros| {
+                self.write_at(offset, zeros, false)
+            }),
+        }
+    }
+
     fn direct(&self) -> bool {
         self.direct
     }

@@ -1,6 +1,7 @@
 //! The target sizes of the levels, and how far the levels exceed them.
 
-use super::{WRITE_ONLY_TRIGGER_FACTOR, unreserved_tables};
+use super::WRITE_ONLY_TRIGGER_FACTOR;
+use super::inputs::unreserved_tables;
 use crate::base::limits::LEVEL_COUNT;
 use crate::base::options::KeyspaceOptions;
 use crate::version::table::Table;
@@ -87,7 +88,7 @@ pub(in crate::job) fn blob_weight_divisor(version: &Version) -> u64 {
     if version.compaction_filter().is_some() { 1 } else { BLOB_WEIGHT_DIVISOR }
 }
 
-fn weight(version: &Version, table: &Table) -> u64 {
+pub(super) fn weight(version: &Version, table: &Table) -> u64 {
     table.info().file_bytes + table.info().blob_bytes / blob_weight_divisor(version)
 }
 

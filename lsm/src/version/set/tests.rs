@@ -18,6 +18,7 @@ fn context(disk: &SimDisk) -> Arc<TableContext> {
         cache: BlockCache::new(Arc::clone(&budget)),
         budget,
         pending_deletions: Mutex::default(),
+        obsolete_bytes: Default::default(),
     })
 }
 

@@ -1,6 +1,6 @@
 //! Corrupt and missing blob files.
 
-use super::fixture::{Fixture, key, options, value};
+use crate::fixture::{Fixture, key, options, value};
 use std::sync::Arc;
 use treering_lsm::io::Disk;
 use treering_lsm::{Db, Environment, Error};

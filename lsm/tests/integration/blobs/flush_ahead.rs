@@ -1,7 +1,7 @@
 //! A compaction thread writes the second frozen generation while the first is being flushed.
 
-use super::fixture::{Fixture, key, options, value};
 use crate::common::open_threaded;
+use crate::fixture::{Fixture, key, options, value};
 use std::sync::{Arc, Condvar, Mutex};
 use std::time::Duration;
 use treering_lsm::MergeOperator;

@@ -1,7 +1,7 @@
 //! The garbage collection of blob files.
 
-use super::fixture::{Fixture, key, options, value};
 use crate::common::Random;
+use crate::fixture::{Fixture, key, options, value};
 use treering_lsm::ReadOptions;
 
 #[test]

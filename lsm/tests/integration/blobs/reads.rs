@@ -1,7 +1,7 @@
 //! Every kind of read, and every feature that looks at values, works on values in blob files.
 
-use super::fixture::{Fixture, MIB, key, options, value};
 use crate::common::assert_cached_reads_match;
+use crate::fixture::{Fixture, MIB, key, options, value};
 use std::pin::pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};

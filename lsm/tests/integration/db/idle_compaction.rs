@@ -90,16 +90,13 @@ fn wait_for_compactions_skips_the_idle_delay() {
 }
 
 #[test]
-fn idle_compaction_is_skipped_on_a_nearly_full_disk() {
+fn old_versions_are_removed_without_room_for_a_second_copy() {
     let fixture = Fixture::new(8);
-    let bytes_before = fixture.table_bytes();
-    fixture.disk.set_free_bytes(Some(bytes_before / 2));
+    fixture.disk.set_free_bytes(Some(fixture.table_bytes() / 2));
     fixture.db.wait_for_compactions().unwrap();
-    fixture.clock.sleep(Duration::from_secs(20));
-    assert!(!fixture.db.step().unwrap());
-    assert_eq!(fixture.table_bytes(), bytes_before);
-    fixture.disk.set_free_bytes(None);
-    assert!(fixture.db.step().unwrap());
+    assert_eq!(fixture.disk.fault_count(), 0, "a compaction ran out of space");
+    let bytes_after = fixture.table_bytes();
+    assert!(bytes_after <= fixture.fully_compacted_bytes() * 12 / 10);
 }
 
 #[test]

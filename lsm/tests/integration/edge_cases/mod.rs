@@ -3,7 +3,6 @@
 
 mod file_cache;
 mod file_systems;
-mod full_disk;
 mod process;
 
 use crate::common::{open, open_threaded, tiny_options};
@@ -118,6 +117,8 @@ fn assert_writes_resume_after_full_disk(
 ) {
     let disk = SimDisk::new(3);
     let db = open_threaded(&disk, options);
+    // This write measures the free space, so the next one meets the full disk unprepared.
+    db.put(b"first", b"").unwrap();
     // Give the background threads time to become idle.
     let clock = SystemClock::new();
     clock.sleep(Duration::from_millis(100));

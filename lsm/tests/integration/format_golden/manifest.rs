@@ -27,6 +27,8 @@ pub struct TableInfo {
     pub blob_count: u64,
     /// The file size and the referenced bytes of each blob file, by file number.
     pub blob_references: BTreeMap<u64, (u64, u64)>,
+    /// The hashes of the key sample, or `None` if the table has no sample.
+    pub sampled_hashes: Option<Vec<u64>>,
 }
 
 pub fn decode_table_info(reader: &mut Reader<'_>) -> TableInfo {
@@ -52,8 +54,19 @@ pub fn decode_table_info(reader: &mut Reader<'_>) -> TableInfo {
             file += step;
             blob_references.insert(file, (file_bytes, bytes));
         }
-        assert!(snapshot_bytes > 0 || blob_count > 0, "fields that are all 0 must be omitted");
+        let is_needed = snapshot_bytes > 0 || blob_count > 0 || body.position < body.bytes.len();
+        assert!(is_needed, "fields that are all 0 must be omitted");
     }
+    let sampled_hashes = (body.position < body.bytes.len()).then(|| {
+        assert!(body.varint() >= raw_key_bytes + raw_value_bytes);
+        let mut hash = 0;
+        let hashes = (0..body.varint()).map(|_| {
+            hash += body.varint();
+            body.varint();
+            hash
+        });
+        hashes.collect()
+    });
     body.finish();
     TableInfo {
         table_id,
@@ -72,6 +85,7 @@ pub fn decode_table_info(reader: &mut Reader<'_>) -> TableInfo {
         snapshot_bytes,
         blob_count,
         blob_references,
+        sampled_hashes,
     }
 }
 

@@ -295,7 +295,13 @@ pub fn decode(
         let (file_bytes, _) = expected.blob_references[&pointer.file];
         blob_references.entry(pointer.file).or_insert((file_bytes, 0)).1 += pointer.record_bytes();
     }
+    let newest_entries = entries.chunk_by(|a, b| a.key == b.key).map(|versions| &versions[0]);
+    let sampled =
+        newest_entries.filter(|entry| entry.kind != 3).map(|entry| hash(&entry.key) >> 32);
+    let sampled: Vec<u64> =
+        sampled.collect::<std::collections::BTreeSet<_>>().into_iter().take(64).collect();
     let computed_info = TableInfo {
+        sampled_hashes: expected.sampled_hashes.is_some().then_some(sampled),
         table_id: expected.table_id,
         file_bytes: bytes.len() as u64,
         tail_offset: footer.tail_offset as u64,

@@ -93,6 +93,11 @@ impl Fixture {
         self.file_bytes(".sst") + self.file_bytes(".blob")
     }
 
+    /// Returns the size of all files in the directory.
+    pub(crate) fn disk_bytes(&self) -> u64 {
+        self.file_bytes("")
+    }
+
     pub(crate) fn stats(&self) -> KeyspaceStats {
         self.db.stats().keyspaces.remove(0)
     }

@@ -1,6 +1,6 @@
 //! An idle database returns the space of deleted data, with and without blob files.
 
-use super::fixture::{Fixture, MIB, key, options, value};
+use crate::fixture::{Fixture, MIB, key, options, value};
 use treering_lsm::Durability;
 
 const VALUE_BYTES: usize = 64 << 10;

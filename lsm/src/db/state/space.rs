@@ -1,0 +1,150 @@
+//! Measures the disk space that the database uses and may use, for the policy in
+//! [`job::space`](crate::job::space).
+
+use crate::base::sync::Mutex;
+use crate::base::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use crate::db::state::inner::DbInner;
+use crate::job::space::{Assessment, Usage, step_bytes};
+use crate::version::garbage::DataSize;
+use crate::version::set::VersionSet;
+
+/// The accounts of disk space. Its lock is taken last.
+#[derive(Debug, Default)]
+pub(crate) struct SpaceAccounts {
+    state: Mutex<State>,
+    /// The sum of all [`Reservation`]s.
+    reserved_bytes: AtomicU64,
+    /// False if no compaction is running or due, or the last one has failed. Throttling writers
+    /// then gains nothing.
+    pub(crate) is_compacting: AtomicBool,
+    /// The number of deletes that wait for space.
+    pub(crate) waiting_deletes: AtomicU64,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    data: DataSize,
+    table_bytes: u64,
+    manifest_bytes: u64,
+    disk_capacity_bytes: u64,
+    /// The limits of the last assessment, if there was one.
+    capacity_bytes: Option<u64>,
+    target_bytes: Option<u64>,
+    /// Set while the headroom is exhausted.
+    reserve_baseline: Option<ReserveBaseline>,
+}
+
+/// The state at the time when writes began to use the reserve. Their shares are counted from here,
+/// so they remain if other programs take the disk space.
+#[derive(Clone, Copy, Debug)]
+struct ReserveBaseline {
+    used_bytes: u64,
+    reserve_bytes: u64,
+}
+
+/// Counts disk space as committed until it is dropped, for files that are about to be written.
+#[derive(Debug)]
+pub(crate) struct Reservation<'a> {
+    accounts: &'a SpaceAccounts,
+    bytes: u64,
+}
+
+impl Drop for Reservation<'_> {
+    fn drop(&mut self) {
+        self.accounts.reserved_bytes.fetch_sub(self.bytes, Ordering::Relaxed);
+    }
+}
+
+impl SpaceAccounts {
+    pub(crate) fn reserve(&self, bytes: u64) -> Reservation<'_> {
+        self.reserved_bytes.fetch_add(bytes, Ordering::Relaxed);
+        Reservation { accounts: self, bytes }
+    }
+
+    /// Returns how much the manifest may grow before it is rewritten to save space.
+    pub(crate) fn manifest_spare_bytes(&self) -> u64 {
+        self.state.lock().capacity_bytes.map_or(u64::MAX, |bytes| step_bytes(bytes) / 8)
+    }
+
+    pub(crate) fn reserved_bytes(&self) -> u64 {
+        self.reserved_bytes.load(Ordering::Relaxed)
+    }
+}
+
+/// The part of the reserve that writes may always share, even if the disk seems to have no space.
+const RESERVE_BYTES_MIN: u64 = 1 << 20;
+
+impl DbInner {
+    /// Records the sizes of the current versions. Call it after they change, and before the memtables
+    /// or the reservation that they replace are released.
+    pub(crate) fn update_data_size(&self, versions: &VersionSet) {
+        let (keyspaces, oldest_snapshot) = (versions.keyspaces(), self.snapshots.oldest());
+        let data = keyspaces.iter().map(|keyspace| keyspace.version.size(oldest_snapshot)).sum();
+        let table_bytes =
+            keyspaces.iter().map(|keyspace| keyspace.record.options.table_bytes).max();
+        let mut state = self.space.state.lock();
+        (state.data, state.table_bytes) = (data, table_bytes.unwrap_or(0));
+        state.manifest_bytes = versions.manifest_bytes();
+    }
+
+    /// Measures the disk space, and applies the result to the write delay and to the WAL. Makes one
+    /// system call.
+    pub(crate) fn assess_space(&self) -> Assessment {
+        // Space moves from pending to files, and from files to free. Reading the amounts in this
+        // order can only underestimate the headroom.
+        let (active_bytes, frozen_bytes) = self.unflushed_bytes();
+        let pending_bytes = frozen_bytes + self.wal.undrained_bytes() + self.space.reserved_bytes();
+        let change_bytes = self.change_log.as_ref().map_or(0, |changes| changes.file_bytes());
+        let mut state = self.space.state.lock();
+        let free_bytes = self.environment.disk.free_bytes(&self.directory);
+        let wal_bytes = self.wal.segment_file_bytes() + self.wal.ring_bytes();
+        let usage = Usage {
+            data: state.data,
+            overhead_bytes: wal_bytes + state.manifest_bytes + self.ballast.bytes(),
+            retained_bytes: change_bytes
+                + self.table_context.obsolete_bytes.load(Ordering::Relaxed),
+            pending_bytes,
+            active_bytes,
+            memtable_bytes: self.options.write_buffer_bytes(),
+            table_bytes: state.table_bytes,
+        };
+        // If the file system does not report its free space, writes fail when it has none.
+        state.disk_capacity_bytes = free_bytes
+            .map_or(u64::MAX, |bytes| usage.disk_capacity(bytes, state.disk_capacity_bytes));
+        let capacity_bytes =
+            state.disk_capacity_bytes.min(self.options.disk_quota.unwrap_or(u64::MAX));
+        let target_bytes = usage.target(state.target_bytes.unwrap_or(u64::MAX));
+        (state.capacity_bytes, state.target_bytes) = (Some(capacity_bytes), Some(target_bytes));
+        let space = Assessment::new(usage, capacity_bytes, state.disk_capacity_bytes, target_bytes);
+        if !space.capacity.is_below(space.resume_bytes()) {
+            state.reserve_baseline = None;
+        }
+        let is_compacting = self.space.is_compacting.load(Ordering::Relaxed);
+        self.write_controller.set_space_pressure(if is_compacting {
+            space.pressure()
+        } else {
+            0.0
+        });
+        self.wal.set_space_tight(space.is_tight());
+        space
+    }
+
+    /// Returns the disk space that flushing the active and the frozen memtables will take.
+    pub(crate) fn unflushed_bytes(&self) -> (u64, u64) {
+        let (read_state, copies) = (self.current.state(), 1 + u64::from(self.change_log.is_some()));
+        let frozen_bytes: usize = read_state.frozen.iter().map(|frozen| frozen.used_bytes()).sum();
+        (read_state.active.used_bytes() as u64 * copies, frozen_bytes as u64 * copies)
+    }
+
+    /// Returns true if the writes that use the reserve, with `bytes` more, have taken at most
+    /// `1 / divisor` of it.
+    pub(crate) fn fits_in_reserve(&self, space: &Assessment, bytes: u64, divisor: u64) -> bool {
+        let used_bytes = space.usage.committed_bytes().saturating_sub(self.space.reserved_bytes());
+        let usable_bytes = space.disk_available_bytes + self.ballast.bytes();
+        let reserve_bytes = space.capacity.reserve_bytes.min(usable_bytes).max(RESERVE_BYTES_MIN);
+        let mut state = self.space.state.lock();
+        let baseline =
+            state.reserve_baseline.get_or_insert(ReserveBaseline { used_bytes, reserve_bytes });
+        used_bytes + bytes <= baseline.used_bytes + baseline.reserve_bytes / divisor
+    }
+}

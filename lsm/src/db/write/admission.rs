@@ -1,0 +1,204 @@
+//! Admits writes according to the disk space that they need.
+//!
+//! Writers spend a *credit* of bytes under the commit lock, and measure the space only when it runs
+//! out. Without headroom, a writer waits while background work frees space. If none can be freed,
+//! the database rejects the writes that add data, and only deletes and marked batches continue, on
+//! their shares of the reserve. [`job::space`](crate::job::space) defines these terms.
+
+use crate::base::error::{Error, Result};
+use crate::base::options::MEMTABLE_COUNT_MAX;
+use crate::base::sync::MutexGuard;
+use crate::base::sync::atomic::Ordering;
+use crate::db::state::{CommitState, DbInner, Reservation, SpaceAccounts};
+use crate::job::space::Assessment;
+use std::time::Duration;
+
+/// The bounds of a credit. The upper one limits what is written before the database notices that
+/// other programs have filled the disk.
+const CREDIT_BYTES_MIN: u64 = 64 << 10;
+const CREDIT_BYTES_MAX: u64 = 8 << 20;
+/// A byte is stored in the WAL, in a table, and possibly in a change file at the same time.
+const COPIES: u64 = 3;
+/// A writer that has waited for space retries this often before it gives up. Readers may be about
+/// to release obsolete files, and file systems report freed space with a delay.
+const RETRY_COUNT: u32 = 10;
+const RETRY_DELAY: Duration = Duration::from_millis(20);
+
+/// Decides whether a write may use the reserve.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub(crate) enum WriteClass {
+    /// The write adds data, and needs headroom.
+    Ordinary,
+    /// The caller has marked the write. Such writes may take 1/8 of the reserve.
+    Marked,
+    /// The write only deletes. Deletes and marked writes together may take 1/4 of the reserve.
+    Delete,
+    /// A single range delete, which is always admitted.
+    RangeDelete,
+}
+
+/// Counts a delete as waiting for space until it is dropped.
+struct WaitingDelete<'a>(&'a SpaceAccounts);
+
+impl<'a> WaitingDelete<'a> {
+    fn new(accounts: &'a SpaceAccounts) -> WaitingDelete<'a> {
+        accounts.waiting_deletes.fetch_add(1, Ordering::Relaxed);
+        WaitingDelete(accounts)
+    }
+}
+
+impl Drop for WaitingDelete<'_> {
+    fn drop(&mut self) {
+        self.0.waiting_deletes.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+impl DbInner {
+    /// Returns an error if the database does not accept writes of `class`.
+    #[inline]
+    pub(crate) fn check_accepts(&self, class: WriteClass) -> Result<()> {
+        self.check_writable().or_else(|error| match class {
+            WriteClass::Ordinary => Err(error),
+            _ => self.check_modifiable(),
+        })
+    }
+
+    /// Renews the credit, so that it covers a write of `bytes`. May release the commit lock to wait.
+    #[cold]
+    pub(super) fn renew_credit<'a>(
+        &'a self,
+        mut commit: MutexGuard<'a, CommitState>,
+        bytes: u64,
+        class: WriteClass,
+    ) -> Result<MutexGuard<'a, CommitState>> {
+        let mut space = self.assess_space();
+        if space.capacity.is_below(COPIES * bytes) || self.is_above_target(&space) {
+            drop(commit);
+            space = self.admit(COPIES * bytes, class)?;
+            commit = self.commit.lock();
+        }
+        let flush_bytes = space.flush_bytes().unwrap_or(u64::MAX);
+        if commit.active.used_bytes() as u64 >= flush_bytes {
+            commit = self.freeze_when_possible(commit, flush_bytes)?;
+        }
+        // The credit is shared, so a write that uses the reserve must leave none.
+        let credit_bytes = (space.headroom_bytes() / 16)
+            .clamp(CREDIT_BYTES_MIN, CREDIT_BYTES_MAX)
+            .min(space.capacity.headroom_bytes.max(0) as u64 / (2 * COPIES))
+            .min(flush_bytes.saturating_sub(commit.active.used_bytes() as u64));
+        commit.space_credit_bytes = credit_bytes.max(bytes);
+        Ok(commit)
+    }
+
+    /// Admits files of `bytes` that bypass the memtables, and reserves their space.
+    pub(crate) fn admit_files(&self, bytes: u64, class: WriteClass) -> Result<Reservation<'_>> {
+        loop {
+            self.admit(bytes, class)?;
+            // The lock keeps concurrent callers from counting on the same space.
+            let _commit = self.commit.lock();
+            if self.has_space(&self.assess_space(), bytes, class) {
+                return Ok(self.space.reserve(bytes));
+            }
+        }
+    }
+
+    fn is_above_target(&self, space: &Assessment) -> bool {
+        space.target.is_some_and(|target| target.is_below(0))
+            && self.space.is_compacting.load(Ordering::Relaxed)
+    }
+
+    fn has_space(&self, space: &Assessment, bytes: u64, class: WriteClass) -> bool {
+        !space.capacity.is_below(bytes)
+            || match class {
+                WriteClass::Ordinary => false,
+                WriteClass::Marked => self.fits_in_reserve(space, bytes, 8),
+                WriteClass::Delete => self.fits_in_reserve(space, bytes, 4),
+                WriteClass::RangeDelete => true,
+            }
+    }
+
+    /// Waits until a write of `class` may take `bytes`. Must be called without any lock.
+    fn admit(&self, bytes: u64, class: WriteClass) -> Result<Assessment> {
+        let (mut stall, mut waiting_delete, mut retries) = (None, None, 0);
+        let mut space = self.assess_space();
+        if class == WriteClass::Ordinary && self.is_above_target(&space) && !self.is_manual() {
+            // The write delay has a limit per write, so it does not hold back large batches.
+            self.wait_for_space(&space)?;
+        }
+        loop {
+            self.check_accepts(class)?;
+            if self.has_space(&space, bytes, class) {
+                return Ok(space);
+            }
+            if class == WriteClass::Delete {
+                waiting_delete.get_or_insert_with(|| WaitingDelete::new(&self.space));
+            }
+            stall.get_or_insert_with(|| self.begin_stall());
+            let has_progressed = self.wait_for_space(&space)?;
+            space = self.assess_space();
+            // Compactions that free nothing can go on for a long time.
+            let missing_bytes = bytes.saturating_add_signed(-space.capacity.headroom_bytes);
+            let is_hopeless =
+                class == WriteClass::Ordinary && self.freeable_bytes(&space) < missing_bytes;
+            if has_progressed && !is_hopeless || self.flush_to_free_space(&space)? {
+                retries = RETRY_COUNT;
+            } else if !self.has_space(&space, bytes, class) {
+                if retries == 0 {
+                    return Err(self.reject(&space));
+                }
+                retries -= 1;
+                self.environment.clock.sleep(RETRY_DELAY);
+            }
+        }
+    }
+
+    /// Returns the space that background work can be expected to free.
+    fn freeable_bytes(&self, space: &Assessment) -> u64 {
+        let obsolete_bytes = self.table_context.obsolete_bytes.load(Ordering::Relaxed);
+        let spare_bytes = self.wal.segment_file_bytes() + self.ballast.bytes();
+        space.usage.data.garbage_bytes + space.usage.pending_bytes + obsolete_bytes + spare_bytes
+    }
+
+    /// Freezes the active memtables if their flush frees a part of the WAL or applies deletes.
+    fn flush_to_free_space(&self, space: &Assessment) -> Result<bool> {
+        let mut commit = self.commit.lock();
+        self.check_modifiable()?;
+        let active = &commit.active;
+        let has_deletes = active.range_tombstone_bytes() > 0
+            || active.memtables().any(|(_, memtable)| memtable.tombstone_count() > 0);
+        let is_worthwhile = has_deletes || active.used_bytes() as u64 >= space.resume_bytes() / 4;
+        if active.is_empty() || !is_worthwhile || self.schedule.frozen_count() > 0 {
+            return Ok(false);
+        }
+        self.freeze(&mut commit, 0).map(|()| true)
+    }
+
+    /// Freezes the active memtables if they hold at least `bytes`, after waiting for a flush if too
+    /// many are frozen.
+    fn freeze_when_possible<'a>(
+        &'a self,
+        mut commit: MutexGuard<'a, CommitState>,
+        bytes: u64,
+    ) -> Result<MutexGuard<'a, CommitState>> {
+        let mut stall = None;
+        while commit.active.used_bytes() as u64 >= bytes && !commit.active.is_empty() {
+            self.check_modifiable()?;
+            if (self.schedule.frozen_count() as u64) < MEMTABLE_COUNT_MAX - 1 {
+                self.freeze(&mut commit, 0)?;
+            } else {
+                stall.get_or_insert_with(|| self.begin_stall());
+                commit = self.wait_for_flush(commit)?;
+            }
+        }
+        Ok(commit)
+    }
+
+    /// Returns the error for a write that has no space. Unless smaller writes would fit, also makes
+    /// the following ones fail at once.
+    fn reject(&self, space: &Assessment) -> Error {
+        if space.capacity.is_below(space.resume_bytes()) {
+            self.reject_writes(&self.directory);
+        }
+        Error::NoSpace { path: self.directory.clone() }
+    }
+}

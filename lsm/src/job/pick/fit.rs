@@ -1,0 +1,70 @@
+//! Divides a compaction into steps when its output does not fit in the free disk space.
+//!
+//! A compaction needs space for its whole output before it frees any input. The smallest step
+//! merges one table with the one table below it, so any amount of data can be compacted in the
+//! space of about 2 tables:
+//!
+//! - A table that overlaps several tables of the next level is first split at their boundaries.
+//! - L0 is merged a few tables at a time. If its output level is too large for that, the output
+//!   level is pushed down first. If it is the last level, L0 goes to the level above it.
+
+use crate::base::key::SEQUENCE_MAX;
+use crate::base::limits::LEVEL_COUNT;
+use crate::job::pick::inputs::pick_level0;
+use crate::job::pick::{CompactionAction, CompactionPlan, Picker};
+
+impl Picker<'_> {
+    /// Estimates the disk space that `plan` takes while it runs.
+    pub fn output_bytes(&self, plan: &CompactionPlan) -> u64 {
+        plan.output_bytes(self.context.oldest_snapshot < SEQUENCE_MAX)
+    }
+
+    /// Returns true if `plan` leaves enough disk space to writers and other compactions.
+    pub(super) fn fits(&self, plan: &CompactionPlan) -> bool {
+        self.output_bytes(plan) <= self.context.room.preferred_bytes
+    }
+
+    /// Returns `plan` if it fits, or else its first step. Returns `None` if there is no room for that
+    /// either.
+    pub(super) fn fit(&self, plan: CompactionPlan) -> Option<CompactionPlan> {
+        if self.fits(&plan) {
+            return Some(plan);
+        }
+        let is_possible =
+            |plan: &CompactionPlan| self.output_bytes(plan) <= self.context.room.max_bytes;
+        self.first_step(&plan).filter(is_possible).or(Some(plan).filter(is_possible))
+    }
+
+    fn first_step(&self, plan: &CompactionPlan) -> Option<CompactionPlan> {
+        let (level, table) = plan.inputs.first()?;
+        let lower_tables = || plan.inputs.iter().filter(|(other, _)| other > level);
+        if *level > 0 {
+            let inputs = vec![(*level, table.clone())];
+            let split = || CompactionPlan {
+                splits_at_next_level: true,
+                ..self.plan(*level, inputs, CompactionAction::Merge)
+            };
+            return (lower_tables().count() > 1).then(split);
+        }
+        let lower_bytes: u64 = lower_tables().map(|(_, table)| table.info().file_bytes).sum();
+        let step_bytes = self.context.room.preferred_bytes.max(self.options.table_bytes);
+        let output_level = match plan.output_level {
+            level if lower_bytes <= step_bytes / 2 => level,
+            level if level < LEVEL_COUNT - 1 => return self.compact_level(level),
+            level => level - 1,
+        };
+        let mut count = self.level0_count();
+        loop {
+            let (level, inputs) = pick_level0(self.version, output_level, count)?;
+            let splits_at_next_level = output_level < plan.output_level;
+            let step = CompactionPlan {
+                splits_at_next_level,
+                ..self.plan(level, inputs, CompactionAction::Merge)
+            };
+            if count == 1 || self.fits(&step) {
+                return Some(step);
+            }
+            count = count * 2 / 3;
+        }
+    }
+}

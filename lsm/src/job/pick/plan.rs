@@ -1,0 +1,104 @@
+//! [`CompactionPlan`], the description of one compaction.
+
+use crate::base::key::KeyspaceId;
+use crate::base::options::KeyspaceOptions;
+use crate::job::pick::inputs::key_range_of;
+use crate::version::garbage::share_of;
+use crate::version::table::Table;
+use crate::version::tables::Version;
+use std::sync::Arc;
+
+/// What a compaction does with its inputs.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub enum CompactionAction {
+    /// Merge the inputs into new tables.
+    Merge,
+    /// Move the inputs to the output level without reading them (a trivial move).
+    TrivialMove,
+    /// Drop the inputs, because range tombstones cover all of their entries.
+    Drop,
+}
+
+/// A description of one compaction.
+#[derive(Clone, Debug)]
+pub struct CompactionPlan {
+    /// The keyspace to compact.
+    pub keyspace: KeyspaceId,
+    /// The level that receives the output.
+    pub output_level: usize,
+    /// The input tables with their levels. L0 tables come first, newest first.
+    pub inputs: Vec<(usize, Arc<Table>)>,
+    /// Whether the inputs are merged, moved or dropped.
+    pub action: CompactionAction,
+    /// The blob files whose values are relocated to new files, in ascending order.
+    pub relocated_files: Vec<u64>,
+    /// If true, an output table overlaps at most one table of the level below it.
+    pub splits_at_next_level: bool,
+    /// The version from which the plan was picked.
+    pub version: Arc<Version>,
+    /// The keyspace's options.
+    pub options: KeyspaceOptions,
+}
+
+impl CompactionPlan {
+    /// Reserves all inputs. Returns false, with none reserved, if any input is busy.
+    pub fn reserve(&self) -> bool {
+        for (index, (_, table)) in self.inputs.iter().enumerate() {
+            if !table.try_reserve() {
+                self.inputs[..index].iter().for_each(|(_, reserved)| reserved.release());
+                return false;
+            }
+        }
+        true
+    }
+
+    /// Releases the reservation of all inputs.
+    pub fn release(&self) {
+        self.inputs.iter().for_each(|(_, table)| table.release());
+    }
+
+    /// Returns true if no table below the output level overlaps the inputs.
+    pub fn is_bottommost(&self) -> bool {
+        let Some((smallest, largest)) = self.key_range() else { return true };
+        let lower_levels = &self.version.levels()[self.output_level + 1..];
+        lower_levels
+            .iter()
+            .all(|level| level.overlapping_tables(smallest, largest).next().is_none())
+    }
+
+    /// Estimates the size of the files that the compaction writes. If `has_snapshots` is set, it
+    /// assumes that every entry is kept.
+    pub fn output_bytes(&self, has_snapshots: bool) -> u64 {
+        if self.action != CompactionAction::Merge {
+            return 0;
+        }
+        let (mut written_bytes, mut total_bytes, mut dropped_bytes) = (0, 0, 0u64);
+        // Otherwise the entries that the inputs hide may be in other tables.
+        let is_bottommost = self.is_bottommost();
+        for (level, table) in &self.inputs {
+            let info = table.info();
+            let references = info.blob_references.iter();
+            let relocated = references
+                .filter(|reference| self.relocated_files.binary_search(&reference.number).is_ok());
+            written_bytes +=
+                info.file_bytes + relocated.map(|reference| reference.bytes).sum::<u64>();
+            total_bytes += info.total_bytes();
+            dropped_bytes += share_of(info, table.deleted_bytes());
+            if is_bottommost {
+                dropped_bytes += self.version.hidden_by(*level, table);
+            }
+        }
+        // The estimate of the dropped entries has an error, so a part of them counts as kept.
+        let dropped_share = (dropped_bytes as f64 / total_bytes.max(1) as f64).min(1.0) * 0.875;
+        if has_snapshots {
+            written_bytes
+        } else {
+            (written_bytes as f64 * (1.0 - dropped_share)) as u64
+        }
+    }
+
+    /// Returns the smallest and largest key of the inputs, or `None` if there are no inputs.
+    pub fn key_range(&self) -> Option<(&[u8], &[u8])> {
+        key_range_of(self.inputs.iter().map(|(_, table)| table))
+    }
+}

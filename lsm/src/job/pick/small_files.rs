@@ -1,0 +1,80 @@
+//! Merges small tables and blob files, which frequent flushes create. No other compaction touches
+//! them if their keys do not overlap, and each costs memory, a descriptor and time in every edit.
+//!
+//! Only files of similar size are merged, so the number of times that a byte is rewritten is
+//! logarithmic.
+
+use crate::base::limits::LEVEL_COUNT;
+use crate::job::pick::inputs::Inputs;
+use crate::job::pick::level_size::weight;
+use crate::job::pick::{CompactionAction, CompactionPlan, Picker};
+use crate::version::table::Table;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+/// The number of small files that are merged at once.
+pub(super) const RUN_MIN: usize = 8;
+/// A blob file of this size is never small, so that flushes of full memtables are not rewritten.
+const SMALL_BLOB_FILE_BYTES: u64 = 256 << 10;
+
+impl Picker<'_> {
+    /// Returns the small blob files that a merge of `inputs` relocates, in ascending order. No other
+    /// table refers to them, so the merge releases them.
+    pub(super) fn small_blob_files(&self, inputs: &Inputs) -> Vec<u64> {
+        let bytes_max = SMALL_BLOB_FILE_BYTES.min(self.options.table_bytes / RUN_MIN as u64);
+        let mut referenced_bytes: BTreeMap<u64, u64> = BTreeMap::new();
+        let references = inputs.iter().flat_map(|(_, table)| &table.info().blob_references);
+        for reference in references.filter(|reference| reference.file_bytes < bytes_max) {
+            *referenced_bytes.entry(reference.number).or_default() += reference.bytes;
+        }
+        let mut size_classes: BTreeMap<u32, Vec<u64>> = BTreeMap::new();
+        for (number, bytes) in referenced_bytes {
+            if self.version.blob_files().get(number).is_some_and(|usage| usage.live_bytes == bytes)
+            {
+                size_classes
+                    .entry((bytes_max / bytes).ilog(RUN_MIN as u64))
+                    .or_default()
+                    .push(number);
+            }
+        }
+        let mut files: Vec<u64> =
+            size_classes.into_values().filter(|files| files.len() >= RUN_MIN).flatten().collect();
+        files.sort_unstable();
+        files
+    }
+
+    /// Plans to merge `count` adjacent small tables of a sorted level.
+    pub(super) fn merge_small_tables(&self, count: usize) -> Option<CompactionPlan> {
+        (1..LEVEL_COUNT).find_map(|level| {
+            let mut runs = self.version.level(level).tables().windows(count);
+            let run = runs.find(|run| self.is_small_run(level, run))?;
+            let inputs = run.iter().map(|table| (level, Arc::clone(table))).collect();
+            Some(self.plan(level, inputs, CompactionAction::Merge)).filter(|plan| self.fits(plan))
+        })
+    }
+
+    /// Returns true if adjacent tables are small, and merging them gives a single table.
+    pub(super) fn is_small_run(&self, level: usize, run: &[Arc<Table>]) -> bool {
+        let weights = || run.iter().map(|table| weight(self.version, table));
+        if weights().any(|bytes| bytes >= self.options.table_bytes / RUN_MIN as u64) {
+            return false;
+        }
+        let (smallest, largest) = (&run[0].info().smallest, &run[run.len() - 1].info().largest);
+        // A table that is being built keeps a hash per key, and 3 copies of its index.
+        let metadata_bytes = run.iter().map(|table| {
+            let info = table.info();
+            info.entry_count
+                .saturating_mul(16)
+                .saturating_add(4 * (info.file_bytes - info.tail_offset))
+        });
+        let next_level = self.version.levels().get(level + 1);
+        let has_similar_sizes =
+            run.len() < RUN_MIN || weights().max() <= Some(weights().sum::<u64>() / 3);
+        has_similar_sizes
+&& run.iter().all(|table| !table.is_busy())
+&& metadata_bytes.fold(0, u64::saturating_add) <= self.context.table_metadata_bytes_max
+&& !self.version.guard_keys().splits(smallest, largest)
+// Tables are split on purpose where the tables of the next level end.
+&& next_level.is_none_or(|next| next.overlapping_tables(smallest, largest).nth(1).is_none())
+    }
+}

@@ -1,0 +1,258 @@
+//! The disk space policy, as pure functions of what the database uses and what it may use.
+//!
+//! ```text
+//! | files | committed | headroom                         | reserve |
+//! 0                     collect eagerly ▲   throttle ▲   ▲ reject  limit
+//! ```
+//!
+//! *Committed* space will be taken by the flushes of the memtables and by the running compactions.
+//! Writes that add data take *headroom*. The *reserve* is left to everything that frees space. As
+//! the headroom shrinks relative to the garbage, compactions become urgent, and then writers are
+//! throttled to the rate at which space is freed.
+//!
+//! The same rules apply to 2 limits:
+//! - The *capacity* is what the disk and the quota allow. Writes are rejected when it leaves no
+//!   headroom and nothing can be freed.
+//! - The *target* is a multiple of the live data. It bounds space amplification, and only ever
+//!   slows writes down.
+//!
+//! Every compaction can be divided into steps of about 2 tables (see `pick::fit`). On a small disk,
+//! tables and memtables shrink so that the reserve for them stays at 1/16 of the capacity.
+
+use crate::base::options::KeyspaceOptions;
+use crate::version::garbage::DataSize;
+use std::borrow::Cow;
+
+const MIB: u64 = 1 << 20;
+/// Tables and memtables are at most the capacity divided by this.
+const STEP_DIVISOR: u64 = 64;
+/// The smallest size to which they shrink.
+const STEP_BYTES_MIN: u64 = 16 << 10;
+/// The reserve holds this many tables: 2 for a compaction step, and the rest for deletes, marked
+/// writes, the manifest and errors of estimation.
+const RESERVE_STEPS: u64 = 4;
+/// The reserve is at least the data divided by this. Collecting blob files rewrites every table of
+/// pointers, so a large database must collect many files at once.
+const RESERVE_DATA_DIVISOR: u64 = 64;
+/// The smallest target. Below it, the WAL and the memtables matter more than the data.
+const TARGET_BYTES_MIN: u64 = 560 * MIB;
+/// The smallest part of the target that is left to compactions.
+const TARGET_RESERVE_BYTES_MIN: u64 = 80 * MIB;
+/// The target applies only while the garbage is at least the data divided by this.
+const TARGET_GARBAGE_DIVISOR: u64 = 10;
+
+/// What a database uses at one moment.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Usage {
+    /// The tables and blob files of the current versions.
+    pub data: DataSize,
+    /// The WAL, the manifest and the ballast.
+    pub overhead_bytes: u64,
+    /// The files that no compaction can free: change files, and obsolete files that readers hold.
+    pub retained_bytes: u64,
+    /// The space that running compactions, flushes of frozen memtables and WAL writes will take. They
+    /// may have written a part of it.
+    pub pending_bytes: u64,
+    /// The space that the flush of the active memtables will take.
+    pub active_bytes: u64,
+    /// The size of a memtable.
+    pub memtable_bytes: u64,
+    /// The largest table size of any keyspace.
+    pub table_bytes: u64,
+}
+
+impl Usage {
+    /// Returns the size of the database's files, without the outputs of running jobs.
+    pub fn file_bytes(&self) -> u64 {
+        self.data.file_bytes + self.overhead_bytes + self.retained_bytes
+    }
+
+    /// Returns the size of the files once all committed space is taken.
+    pub fn committed_bytes(&self) -> u64 {
+        self.file_bytes() + self.pending_bytes + self.active_bytes
+    }
+
+    /// Returns how large the database can become on a disk with `free_bytes`.
+    ///
+    /// It is unknown how much of the pending space is already taken, so there is a range of answers.
+    /// The one closest to `previous_bytes` is chosen, which assumes that other programs did nothing.
+    pub fn disk_capacity(&self, free_bytes: u64, previous_bytes: u64) -> u64 {
+        let bytes_min = self.file_bytes().saturating_add(free_bytes);
+        previous_bytes.clamp(bytes_min, bytes_min.saturating_add(self.pending_bytes))
+    }
+
+    /// Returns the space that the database should stay within: 2.8 times the live data, falling to
+    /// 2.3 times from 1 GiB on.
+    ///
+    /// The target falls below `previous_bytes` only as fast as space is freed. Deleting most of a
+    /// database would otherwise throttle writers until all of its garbage was collected.
+    pub fn target(&self, previous_bytes: u64) -> u64 {
+        let live_bytes = self.data.live_bytes.min(u64::MAX / 32);
+        let slack_bytes = (live_bytes * 18 / 10).min(1100 * MIB).max(live_bytes * 13 / 10);
+        let bytes = (live_bytes + slack_bytes.max(6 * self.memtable_bytes)).max(TARGET_BYTES_MIN);
+        let used_bytes = self.data.file_bytes + self.overhead_bytes + self.pending_bytes;
+        let unthrottled_bytes =
+            used_bytes + self.target_reserve_bytes() + self.data.garbage_bytes / 4;
+        bytes.max(previous_bytes.min(unthrottled_bytes))
+    }
+
+    fn target_reserve_bytes(&self) -> u64 {
+        let table_bytes = self.table_bytes.max(self.memtable_bytes);
+        (self.data.live_bytes / 16).max(table_bytes + table_bytes / 4).max(TARGET_RESERVE_BYTES_MIN)
+    }
+}
+
+/// The disk space that a compaction may take.
+#[derive(Clone, Copy, Debug)]
+pub struct Room {
+    /// A larger compaction is divided into steps.
+    pub preferred_bytes: u64,
+    /// A larger step cannot run.
+    pub max_bytes: u64,
+    /// The largest size of a new table or blob file.
+    pub step_bytes: u64,
+}
+
+impl Room {
+    /// No limit.
+    pub const UNLIMITED: Room =
+        Room { preferred_bytes: u64::MAX, max_bytes: u64::MAX, step_bytes: u64::MAX };
+}
+
+/// The state of one limit.
+#[derive(Clone, Copy, Debug)]
+pub struct Margin {
+    /// The space that writes may still take. It is negative once the reserve is in use.
+    pub headroom_bytes: i64,
+    /// The size of the reserve.
+    pub reserve_bytes: u64,
+}
+
+impl Margin {
+    fn new(limit_bytes: u64, used_bytes: u64, reserve_bytes: u64) -> Margin {
+        let headroom_bytes = limit_bytes.min(1 << 62) as i64 - (used_bytes + reserve_bytes) as i64;
+        Margin { headroom_bytes, reserve_bytes }
+    }
+
+    /// Returns true if the headroom is less than `bytes`.
+    pub fn is_below(&self, bytes: u64) -> bool {
+        self.headroom_bytes < bytes as i64
+    }
+
+    /// Returns the headroom plus the unused part of the reserve.
+    pub fn available_bytes(&self) -> u64 {
+        self.reserve_bytes.saturating_add_signed(self.headroom_bytes)
+    }
+}
+
+/// The decisions that follow from a [`Usage`] and its limits.
+#[derive(Clone, Copy, Debug)]
+pub struct Assessment {
+    /// The measurement.
+    pub usage: Usage,
+    /// The margin under the capacity.
+    pub capacity: Margin,
+    /// The margin under the target, or `None` while there is too little garbage for it to apply.
+    pub target: Option<Margin>,
+    /// The uncommitted space on the disk, whatever the quota.
+    pub disk_available_bytes: u64,
+    /// The largest size of a new table, blob file or memtable.
+    pub step_bytes: u64,
+}
+
+impl Assessment {
+    /// Assesses `usage` under the given limits. `disk_bytes` is the capacity without the quota.
+    pub fn new(
+        usage: Usage,
+        capacity_bytes: u64,
+        disk_bytes: u64,
+        target_bytes: u64,
+    ) -> Assessment {
+        let step_bytes =
+            step_bytes(capacity_bytes).min(usage.table_bytes.max(usage.memtable_bytes));
+        let reserve_bytes =
+            (RESERVE_STEPS * step_bytes).max(usage.data.file_bytes / RESERVE_DATA_DIVISOR);
+        let target_used_bytes = usage.data.file_bytes + usage.overhead_bytes + usage.pending_bytes;
+        let has_garbage = usage.data.garbage_bytes > usage.data.file_bytes / TARGET_GARBAGE_DIVISOR;
+        let target = Margin::new(target_bytes, target_used_bytes, usage.target_reserve_bytes());
+        let capacity = Margin::new(capacity_bytes, usage.committed_bytes(), reserve_bytes);
+        let disk_available_bytes = disk_bytes.saturating_sub(usage.committed_bytes());
+        Assessment {
+            usage,
+            capacity,
+            disk_available_bytes,
+            target: has_garbage.then_some(target),
+            step_bytes,
+        }
+    }
+
+    fn margins(&self) -> impl Iterator<Item = Margin> {
+        self.target.into_iter().chain([self.capacity])
+    }
+
+    /// Returns the smaller of the 2 headrooms, or 0.
+    pub fn headroom_bytes(&self) -> u64 {
+        self.margins().map(|margin| margin.headroom_bytes.max(0) as u64).min().unwrap_or(0)
+    }
+
+    /// Returns the headroom from which writers are throttled.
+    fn throttle_bytes(&self) -> u64 {
+        self.usage.data.garbage_bytes / 4 + self.step_bytes / 4
+    }
+
+    /// Returns true if garbage must be collected now to keep writers going.
+    pub fn is_urgent(&self) -> bool {
+        self.headroom_bytes() < 2 * self.throttle_bytes()
+    }
+
+    /// Returns true if the capacity leaves no room for spare WAL segments and a large ballast.
+    pub fn is_tight(&self) -> bool {
+        self.capacity.is_below(2 * self.throttle_bytes() + 2 * self.capacity.reserve_bytes)
+    }
+
+    /// Returns how much to throttle writers while garbage is collected, from 0 to 1. It rises slowly
+    /// at first, so that writers settle at the rate of the collection.
+    pub fn pressure(&self) -> f64 {
+        let share = self.headroom_bytes() as f64 / self.throttle_bytes().max(1) as f64;
+        (1.0 - share.min(1.0)).powi(3)
+    }
+
+    /// Returns the size at which the active memtables are flushed, if it is below their capacity.
+    pub fn flush_bytes(&self) -> Option<u64> {
+        // The WAL and the flushes take up to 6 memtables of the space that garbage could take.
+        let is_near_target = self.target.is_some() && self.is_urgent();
+        let target_share = self.usage.committed_bytes().max(TARGET_BYTES_MIN) / 32;
+        let bytes =
+            if is_near_target { self.step_bytes.min(target_share) } else { self.step_bytes };
+        (bytes < self.usage.memtable_bytes).then_some(bytes)
+    }
+
+    /// Returns the headroom at which a database that rejects writes accepts them again.
+    pub fn resume_bytes(&self) -> u64 {
+        self.step_bytes / 8
+    }
+
+    /// Returns the space that a compaction may take without getting in the way of writers.
+    pub fn preferred_job_bytes(&self) -> u64 {
+        let job_bytes = |margin: Margin| {
+            // Deletes and marked writes keep 1/4 of the reserve, and writers half of the headroom.
+            let kept_bytes = margin.reserve_bytes / 4 + margin.headroom_bytes.max(0) as u64 / 2;
+            margin.available_bytes().saturating_sub(kept_bytes)
+        };
+        self.margins().map(job_bytes).min().unwrap_or(0)
+    }
+}
+
+/// Returns the largest size of a table, blob file or memtable under `capacity_bytes`.
+pub fn step_bytes(capacity_bytes: u64) -> u64 {
+    (capacity_bytes / STEP_DIVISOR).max(STEP_BYTES_MIN)
+}
+
+/// Returns `options` with the table size reduced to `step_bytes`, and the base level in proportion.
+pub fn scale(options: &KeyspaceOptions, step_bytes: u64) -> Cow<'_, KeyspaceOptions> {
+    if options.table_bytes <= step_bytes {
+        return Cow::Borrowed(options);
+    }
+    let level_base_bytes = options.level_base_bytes.min(4 * step_bytes);
+    Cow::Owned(KeyspaceOptions { table_bytes: step_bytes, level_base_bytes, ..options.clone() })
+}

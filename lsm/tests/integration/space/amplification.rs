@@ -1,0 +1,56 @@
+//! The peak disk usage under sustained overwrites, with the default options on real files.
+
+use crate::common::Random;
+use crate::fixture::{MIB, key, value};
+use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
+use treering_lsm::{Db, Options};
+
+fn directory_bytes(path: &Path) -> u64 {
+    let sizes = std::fs::read_dir(path).unwrap().map(|entry| entry.unwrap().metadata());
+    // A file may be deleted after it is listed.
+    sizes.flatten().map(|metadata| metadata.len()).sum()
+}
+
+/// Returns the peak size of the directory, as a multiple of the live data.
+fn peak_amplification(live_bytes: u64, value_bytes: usize) -> f64 {
+    let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    let db = Db::open(directory.path(), Options::default()).unwrap();
+    let (count, pool) = (live_bytes / (8 + value_bytes as u64), value(1, 4 * MIB as usize));
+    let is_done = AtomicBool::new(false);
+    std::thread::scope(|scope| {
+        let sampler = scope.spawn(|| {
+            let mut peak_bytes = 0;
+            while !is_done.load(Ordering::Relaxed) {
+                peak_bytes = directory_bytes(directory.path()).max(peak_bytes);
+                std::thread::sleep(std::time::Duration::from_millis(5));
+            }
+            peak_bytes
+        });
+        let mut random = Random::new(1);
+        let result = (0..5 * count).try_for_each(|index| {
+            let number = if index < count { index * 7919 % count } else { random.below(count) };
+            db.put(&key(number), &pool[random.below(3 * MIB) as usize..][..value_bytes])
+        });
+        is_done.store(true, Ordering::Relaxed);
+        result.unwrap();
+        sampler.join().unwrap() as f64 / live_bytes as f64
+    })
+}
+
+#[test]
+fn overwrites_of_200_mib_peak_within_3_times_the_live_data() {
+    for value_bytes in [10_000, 600] {
+        let amplification = peak_amplification(200 * MIB, value_bytes);
+        assert!(amplification <= 3.0, "{amplification:.2} with values of {value_bytes} bytes");
+    }
+}
+
+#[test]
+#[ignore = "writes 30 GB; .ci/long runs it"]
+fn overwrites_of_1_gib_peak_within_2_5_times_the_live_data() {
+    for value_bytes in [10_000, 600] {
+        let amplification = peak_amplification(1024 * MIB, value_bytes);
+        assert!(amplification <= 2.5, "{amplification:.2} with values of {value_bytes} bytes");
+    }
+}

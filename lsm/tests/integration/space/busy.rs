@@ -1,0 +1,136 @@
+//! The space of garbage returns within 30 s, whatever made it garbage and whatever is being written.
+
+use crate::fixture::{Fixture, MIB, key, options, value};
+use std::time::Duration;
+use treering_lsm::{Clock, Keyspace, KeyspaceOptions};
+
+const DATA_BYTES: u64 = 8 * MIB;
+
+/// The writes that go on while the garbage should be collected.
+#[derive(Clone, Copy, Debug)]
+enum Load {
+    TinyPuts,
+    OtherKeyspace,
+    SameKeyspace,
+}
+
+/// Lets `seconds` pass under `load`.
+fn run_load(fixture: &Fixture, data: &Keyspace, load: Load, seconds: u64) {
+    let (keyspace, count, bytes) = match load {
+        Load::TinyPuts => (fixture.db.default_keyspace(), 1, 1),
+        Load::OtherKeyspace => (fixture.db.default_keyspace(), 30, 10_000),
+        Load::SameKeyspace => (data, 30, 10_000),
+    };
+    for _ in 0..seconds {
+        for number in 0..count {
+            keyspace.put(&key(u64::MAX - number), &value(number, bytes)).unwrap();
+            fixture.run_jobs();
+        }
+        fixture.clock.sleep(Duration::from_secs(1));
+    }
+}
+
+fn stored_bytes(fixture: &Fixture) -> u64 {
+    let stats = &fixture.db.stats().keyspaces[1];
+    stats.levels.iter().map(|level| level.bytes).sum::<u64>() + stats.blob_garbage_bytes
+}
+
+/// Returns a database with `DATA_BYTES` in the keyspace "data", and the number of its keys.
+fn filled(value_bytes: usize, ttl: Option<Duration>) -> (Fixture, Keyspace, u64) {
+    let fixture = Fixture::new(&options());
+    let mut keyspace_options = KeyspaceOptions::default();
+    keyspace_options.ttl = ttl;
+    let data = fixture.db.create_keyspace("data", keyspace_options).unwrap();
+    let count = DATA_BYTES / value_bytes as u64;
+    for number in 0..count {
+        data.put(&key(number * 7919 % count), &value(number, value_bytes)).unwrap();
+        if ttl.is_some() && number == count / 2 {
+            run_load(&fixture, &data, Load::TinyPuts, 400);
+        }
+    }
+    data.compact_range(None).unwrap();
+    (fixture, data, count)
+}
+
+#[test]
+fn garbage_of_every_kind_is_collected_under_every_load() {
+    type Cause = fn(&Fixture, &Keyspace, u64);
+    fn half(count: u64) -> impl Iterator<Item = [u8; 8]> {
+        (0..count).step_by(2).map(key)
+    }
+    let causes: [(&str, Cause); 4] = [
+        ("deletes", |_, data, count| half(count).for_each(|key| data.delete(&key).unwrap())),
+        ("overwrites", |_, data, count| half(count).for_each(|key| data.put(&key, b"").unwrap())),
+        ("a range delete", |_, data, count| data.delete_range(..key(count / 2)).unwrap()),
+        ("a snapshot", |fixture, data, count| {
+            let _snapshot = fixture.db.snapshot();
+            half(count).for_each(|key| data.delete(&key).unwrap());
+            data.compact_range(None).unwrap();
+        }),
+    ];
+    for load in [Load::TinyPuts, Load::OtherKeyspace, Load::SameKeyspace] {
+        for (name, cause) in causes {
+            for value_bytes in [10_000, 600] {
+                let (fixture, data, count) = filled(value_bytes, None);
+                run_load(&fixture, &data, load, 10);
+                cause(&fixture, &data, count);
+                let bytes_min = (0..30)
+                    .map(|_| {
+                        run_load(&fixture, &data, load, 1);
+                        stored_bytes(&fixture)
+                    })
+                    .min()
+                    .unwrap();
+                let stats = fixture.db.stats();
+                assert!(
+                    bytes_min < DATA_BYTES * 7 / 10,
+                    "{name}, {load:?}, {value_bytes}:\n{stats}"
+                );
+            }
+        }
+    }
+}
+
+#[test]
+fn expired_entries_are_collected_before_the_rest_of_their_table_expires() {
+    for value_bytes in [10_000, 600] {
+        let (fixture, data, _) = filled(value_bytes, Some(Duration::from_secs(600)));
+        assert!(stored_bytes(&fixture) > DATA_BYTES * 9 / 10);
+        // The first half expires within 1/8 of the TTL.
+        run_load(&fixture, &data, Load::TinyPuts, 200 + 75 + 30);
+        let bytes = stored_bytes(&fixture);
+        assert!(
+            (DATA_BYTES * 4 / 10..DATA_BYTES * 6 / 10).contains(&bytes),
+            "{}",
+            fixture.db.stats()
+        );
+    }
+}
+
+#[test]
+fn statistics_estimate_garbage_that_no_compaction_has_seen() {
+    for value_bytes in [10_000, 600] {
+        let (fixture, data, count) = filled(value_bytes, None);
+        let garbage_bytes = || {
+            fixture.db.flush().unwrap();
+            fixture.db.stats().keyspaces[1].garbage_bytes
+        };
+        (count..count * 11 / 10).for_each(|number| data.put(&key(number), b"new").unwrap());
+        assert_eq!(garbage_bytes(), 0);
+        (0..count / 2).for_each(|number| data.delete(&key(number)).unwrap());
+        assert!((DATA_BYTES * 3 / 10..DATA_BYTES * 7 / 10).contains(&garbage_bytes()));
+    }
+}
+
+#[test]
+fn slow_inserts_cause_no_rewrites_of_older_data() {
+    let (fixture, data, count) = filled(600, None);
+    fixture.db.reset_stats();
+    for number in 0..count / 10 {
+        data.put(&[&key(number * 7919 % count)[..], b"new"].concat(), &value(number, 600)).unwrap();
+        fixture.clock.sleep(Duration::from_secs(1));
+        fixture.run_jobs();
+    }
+    let stats = fixture.db.stats();
+    assert!(stats.flush_count <= 1 && stats.compaction_write_bytes == 0, "{stats}");
+}

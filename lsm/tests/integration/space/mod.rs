@@ -1,0 +1,9 @@
+//! Tests how the database manages disk space. The stress suite for small volumes adds crashes and
+//! random operations.
+
+mod amplification;
+mod busy;
+mod deferred_recovery;
+mod full_disk;
+mod idle;
+mod small_files;
