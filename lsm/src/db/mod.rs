@@ -48,7 +48,7 @@ mod write;
 
 pub use api::{CorruptRange, Db, InlineValues, Keyspace, Range, WriteBatch};
 pub use async_read::{GetFuture, MultiGetFuture};
-pub use backup::{BackupEngine, BackupInfo};
+pub use backup::{BackupEngine, BackupInfo, UnreadableBackup};
 pub use bulk::{IngestOptions, SstFile, SstFileWriter};
 pub use change_feed::{Change, ChangeFeed, ChangeSet};
 pub use observability::{

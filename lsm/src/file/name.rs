@@ -12,6 +12,7 @@
 //! BALLAST           reserved space, deleted when the disk is full
 //! MARK-000123       empty; its name is the high-water mark (only if one was ever raised)
 //! LOG               text log written by an application (db_bench); unused by the engine
+//! COPY.tmp          empty; without CURRENT, it marks an unfinished checkpoint or restore
 //! *.tmp             incomplete file; removed at open
 //! ```
 
@@ -28,6 +29,8 @@ pub const CURRENT: &str = "CURRENT";
 pub const RING: &str = "RING";
 /// Name of the ballast file, which reserves disk space.
 pub const BALLAST: &str = "BALLAST";
+/// Name of the file that exists while a checkpoint or a restore is written.
+pub const COPY_MARKER: &str = "COPY.tmp";
 
 /// Name of a text log that applications may write. The engine never reads or writes it.
 pub const LOG: &str = "LOG";
@@ -57,7 +60,7 @@ pub enum FileKind {
     Mark(u64),
     /// `LOG`.
     InfoLog,
-    /// Any of the other names followed by `.tmp`: an incomplete file.
+    /// Any of the other names followed by `.tmp`, which is an incomplete file, or `COPY.tmp`.
     Temporary,
 }
 
@@ -143,6 +146,7 @@ pub fn parse(name: &str) -> Option<FileKind> {
         CURRENT => return Some(FileKind::Current),
         RING => return Some(FileKind::Ring),
         BALLAST => return Some(FileKind::Ballast),
+        COPY_MARKER => return Some(FileKind::Temporary),
         LOG => return Some(FileKind::InfoLog),
         _ => {}
     }

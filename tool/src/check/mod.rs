@@ -19,6 +19,7 @@ use std::io::Write;
 use std::path::Path;
 use treering_lsm::Error;
 use treering_lsm::base::key::FileNumber;
+use treering_lsm::file::database_copy::check_finished;
 use treering_lsm::file::name::{self, FileKind};
 use treering_lsm::file::wal::{self, RecordOrder, Recovered, WalStart};
 use treering_lsm::format::batch::BatchReader;
@@ -45,9 +46,7 @@ pub(crate) fn run(
     json: bool,
     out: &mut dyn Write,
 ) -> Result<Verdict, CommandError> {
-    let mut database = Database::from_directory(directory)?;
-    database.require_database_files()?;
-    database.lock()?;
+    let database = lock_database(directory)?;
     let findings = check(&database)?;
     let is_intact = findings.errors.is_empty();
     if json {
@@ -103,6 +102,16 @@ pub(crate) fn run(
         )?,
     }
     Ok(Verdict::intact_if(is_intact))
+}
+
+/// Locks the database in `directory` for a check or a repair. Fails for an unfinished restore or
+/// checkpoint, which a repair would turn into a database that lacks most of its data.
+pub(crate) fn lock_database(directory: &Path) -> Result<Database, CommandError> {
+    let mut database = Database::from_directory(directory)?;
+    let entries = database.require_database_files()?;
+    check_finished(directory, &entries.into_iter().map(|entry| entry.name).collect::<Vec<_>>())?;
+    database.lock()?;
+    Ok(database)
 }
 
 /// Checks the whole database. Corruption is returned in the findings, not as an error.

@@ -15,7 +15,7 @@
 //!    A corrupt or missing blob file loses only its unreadable values, whose keys are listed.
 //! 2. No data is deleted. A file is linked into `lost-<n>` before it is removed from the database,
 //!    and an interrupted repair can be run again.
-//! 3. A database that needs no repair is not modified.
+//! 3. A database that needs no repair is not modified, nor is an unfinished restore or checkpoint.
 //!
 //! Without a manifest, repair cannot recognize a leftover compaction input once the other inputs
 //! have been deleted. It looks like a newer table above the compaction's output. Repair keeps it,
@@ -70,9 +70,7 @@ pub(crate) fn run(
     json: bool,
     out: &mut dyn Write,
 ) -> Result<Verdict, CommandError> {
-    let mut database = Database::from_directory(&arguments.directory)?;
-    database.require_database_files()?;
-    database.lock()?;
+    let database = check::lock_database(&arguments.directory)?;
     if let Some((lost_directory, staging_directory)) = execute::find_interrupted_repair(&database)?
     {
         if arguments.dry_run {

@@ -1,7 +1,7 @@
 //! Tests of the `repair` command. They delete or corrupt `CURRENT`, the manifest, tables or the
 //! WAL, repair the database, and compare its contents with a model.
 
-use crate::common::{self, Fixture, Model, files, flip_bit, options, run};
+use crate::common::{self, Fixture, Model, files, flip_bit, options, run, run_failing};
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
@@ -353,6 +353,36 @@ fn leftover_compaction_inputs_do_not_change_contents() {
 }
 
 #[test]
+fn unfinished_copy_is_not_repaired() {
+    let mut fixture = Fixture::new(1);
+    let db = Db::open(fixture.directory.path().join("source"), options()).unwrap();
+    fixture.write(&db, 1000, 1000);
+    let path = fixture.path();
+    let assert_rejected = || {
+        let names = files(&path, |_| true);
+        for command in ["repair", "check"] {
+            let error = run_failing(&[command, path.to_str().unwrap()]);
+            assert!(error.contains("unfinished restore or checkpoint"), "{error}");
+            assert!(error.contains("run it again"), "{error}");
+        }
+        assert_eq!(files(&path, |_| true), names);
+    };
+    fs::create_dir(&path).unwrap();
+    fs::write(path.join(name::COPY_MARKER), b"").unwrap();
+    assert_rejected();
+    db.checkpoint(&path).unwrap();
+    fs::rename(path.join(name::CURRENT), path.join(name::COPY_MARKER)).unwrap();
+    assert_rejected();
+    // Earlier releases wrote no marker.
+    fs::remove_file(path.join(name::COPY_MARKER)).unwrap();
+    assert_rejected();
+    // This is the remedy that the error gives for a complete copy.
+    fs::write(path.join(name::CURRENT), b"").unwrap();
+    repair(&fixture);
+    assert!(fixture.contents() == fixture.model);
+}
+
+#[test]
 fn corrupt_table_is_moved_to_lost_directory() {
     let fixture = Fixture::with_data(10);
     let table = fixture.files(|name| name.ends_with(".sst")).pop().unwrap();
@@ -451,12 +481,19 @@ fn intact_database_is_not_modified() {
     assert!(initial_contents == final_contents);
 }
 
+/// Creates a directory for tables. Without `CURRENT`, they would look like an unfinished copy.
+fn with_empty_current(seed: u64) -> Fixture {
+    let fixture = Fixture::new(seed);
+    fs::create_dir(fixture.path()).unwrap();
+    fs::write(fixture.path().join(name::CURRENT), b"").unwrap();
+    fixture
+}
+
 #[test]
 fn tables_with_conflicting_order_are_merged() {
     // A read stops at the first table that has the key. Each of these tables is newer than the
     // other for one key, so no order of the two is correct.
-    let fixture = Fixture::new(13);
-    fs::create_dir(fixture.path()).unwrap();
+    let fixture = with_empty_current(13);
     write_table(&fixture, 900, &[(b"a", 9, "newest"), (b"b", 2, "old"), (b"gone", 5, "old")]);
     write_table(&fixture, 901, &[(b"a", 3, "old"), (b"b", 8, "newest"), (b"gone", 7, "")]);
     let stdout = repair(&fixture);
@@ -469,8 +506,7 @@ fn tables_with_conflicting_order_are_merged() {
 fn tables_are_ordered_per_key_not_by_largest_sequence() {
     // Tables cannot be ordered by their largest sequence number. Table 901 has the newest entry in
     // the keyspace, but also an old version of `k`.
-    let fixture = Fixture::new(14);
-    fs::create_dir(fixture.path()).unwrap();
+    let fixture = with_empty_current(14);
     write_table(&fixture, 900, &[(b"k", 9, "newest")]);
     write_table(&fixture, 901, &[(b"a", 0, "newest"), (b"k", 3, "old"), (b"q", 20, "newest")]);
     repair(&fixture);

@@ -4,44 +4,17 @@ use crate::base::error::{Error, Result};
 use crate::base::options::IoBackend;
 use crate::db::api::Db;
 use crate::db::backup::catalog::{BackupFile, Catalog};
+use crate::db::backup::info::{BackupInfo, UnreadableBackup};
 use crate::db::backup::store::{SourceFile, Store};
-use crate::db::bulk::{check_target_is_empty, create_database_copy};
+use crate::db::backup::unflushed;
 use crate::db::state::{DbInner, Environment};
+use crate::file::database_copy::DatabaseCopy;
 use crate::io::Lock;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
-use std::time::{Duration, SystemTime};
-
-/// The description of one backup. Returned by [`BackupEngine::create`] and [`BackupEngine::list`].
-#[derive(Clone, Debug, Eq, PartialEq)]
-#[non_exhaustive]
-pub struct BackupInfo {
-    /// The id, which is one more than the highest id in the directory when the backup was created.
-    pub id: u64,
-    /// The sequence number of the last commit before the backup began.
-    pub sequence: u64,
-    /// When the backup began, by the database's clock.
-    pub created: SystemTime,
-    /// The number of data files.
-    pub files: usize,
-    /// The total size of the data files, including those shared with other backups.
-    pub bytes: u64,
-}
-
-impl BackupInfo {
-    fn new(id: u64, catalog: &Catalog) -> BackupInfo {
-        BackupInfo {
-            id,
-            sequence: catalog.sequence,
-            created: SystemTime::UNIX_EPOCH + Duration::from_millis(catalog.created_ms),
-            files: catalog.files.len(),
-            bytes: catalog.files.iter().fold(0, |sum, file| sum.saturating_add(file.bytes)),
-        }
-    }
-}
 
 /// A directory of incremental backups, on any file system.
 ///
@@ -109,11 +82,15 @@ impl BackupEngine {
     /// keyspaces with their options, and every write acknowledged before the call. It excludes the
     /// change log and the high-water mark. The backup is durable on return.
     ///
+    /// If `db` is read-only, poisoned or out of disk space, nothing is written to its disk. Its
+    /// memtables are written to the backup directory instead, as they are if the flush fails. The
+    /// backup of a poisoned database has what reads see, which can include writes that failed.
+    ///
     /// # Errors
     /// - [`Error::Corruption`] if a database file that has to be copied, or its copy, is corrupt.
     /// - [`Error::NoSpace`] or [`Error::Io`] if a file cannot be read or written.
     /// - [`Error::Locked`] if the backup directory is in use.
-    /// - The errors of [`BackupEngine::open`] and [`Db::flush`].
+    /// - [`Error::Closed`], or the errors of [`BackupEngine::open`].
     ///
     /// After an error or a crash, the new backup is either complete or absent, and earlier backups
     /// are intact.
@@ -127,7 +104,7 @@ impl BackupEngine {
     /// the backup ends.
     pub fn create(&mut self, db: &Db) -> Result<BackupInfo> {
         let db = &db.default_keyspace().handle.inner;
-        db.check_writable()?;
+        db.health.check_open()?;
         let _lock = self.store.lock()?;
         let result = self.add_backup(db);
         // Remove what this attempt or an interrupted one left behind. A failure only wastes space
@@ -144,11 +121,17 @@ impl BackupEngine {
         }
         let id = self.store.ids()?.last().map_or(1, |id| id + 1);
         let created_ms = db.environment.clock.wall().as_millis() as u64;
-        let checkpoint = db.capture_checkpoint()?;
+        // Flushed tables can be shared with later backups. A flush error is safe to drop: the
+        // database reports it in its health, and the memtables still hold the data.
+        let (checkpoint, memtable_files) =
+            match db.check_writable().and_then(|()| db.capture_checkpoint()) {
+                Ok(checkpoint) => (checkpoint, Vec::new()),
+                Err(_) => unflushed::capture(db, &self.store)?,
+            };
         let stored_names = self.store.original_names()?;
         let mut files = Vec::with_capacity(checkpoint.files.len());
         for data_file in &checkpoint.files {
-            let name = &data_file.path_in(Path::new("")).display().to_string();
+            let name = &data_file.name();
             let source = SourceFile {
                 disk: &db.environment.disk,
                 directory: &db.directory,
@@ -156,10 +139,11 @@ impl BackupEngine {
                 check_open: &|| db.jobs.check_open(),
             };
             let reusable = match self.known_files.get(name) {
-                Some(file) => self.store.contains(file)?.then(|| file.clone()),
+                Some(file) => self.store.contains(file).then(|| file.clone()),
                 None if stored_names.contains(name) => {
                     let file = source.identify()?;
-                    self.store.has_intact_copy(&file)?.then_some(file)
+                    // A copy that cannot be read is replaced, like a corrupt one.
+                    self.store.read_file(&file, None).is_ok().then_some(file)
                 }
                 None => None,
             };
@@ -171,32 +155,58 @@ impl BackupEngine {
                     .add_file(&source, |copy| data_file.verify_copy(&self.store.disk, copy))?,
             });
         }
+        // The database may use the names of the memtable files for other contents.
+        let known_files = files.iter().map(|file| (file.name.clone(), file.clone())).collect();
+        files.extend(memtable_files);
         let catalog = Catalog {
             sequence: checkpoint.sequence,
             created_ms,
-            manifest_number: db.jobs.new_file_number(),
+            manifest_number: checkpoint.manifest_number,
             manifest_edit: checkpoint.manifest_edit,
             files,
         };
         self.store.add_catalog(id, &catalog)?;
-        let info = BackupInfo::new(id, &catalog);
-        self.known_files =
-            catalog.files.into_iter().map(|file| (file.name.clone(), file)).collect();
-        Ok(info)
+        self.known_files = known_files;
+        Ok(BackupInfo::new(id, &catalog))
     }
 
-    /// Returns all complete backups, oldest first. Takes no lock.
+    /// Returns the complete backups, oldest first. Takes no lock.
+    ///
+    /// A backup whose description cannot be read is left out, even if it is the newest.
+    /// [`list_unreadable`](Self::list_unreadable) returns those.
     ///
     /// # Errors
-    /// - [`Error::Corruption`], with the backup's id, if the description of a backup is corrupt.
-    /// - [`Error::NewerFormat`] if a newer release created a backup.
+    /// - [`Error::Io`] if that is the reason why no backup can be read.
     /// - The errors of [`BackupEngine::open`].
     pub fn list(&self) -> Result<Vec<BackupInfo>> {
-        let mut backups = Vec::new();
-        for id in self.store.ids()? {
-            backups.extend(self.store.read_catalog(id)?.map(|it| BackupInfo::new(id, &it)));
+        let (readable, unreadable) = self.read_descriptions()?;
+        // An empty list would hide a cause such as missing permissions.
+        match unreadable.into_iter().find(|backup| matches!(backup.error, Error::Io { .. })) {
+            Some(backup) if readable.is_empty() => Err(backup.error),
+            _ => Ok(readable),
         }
-        Ok(backups)
+    }
+
+    /// Returns the backups whose description is corrupt, cannot be read or is from a newer release,
+    /// oldest first. Takes no lock. Only [`verify`](Self::verify) finds corrupt data files.
+    ///
+    /// Such a backup may need any data file, so none is removed until the backup is deleted.
+    ///
+    /// # Errors
+    /// Same as [`BackupEngine::open`].
+    pub fn list_unreadable(&self) -> Result<Vec<UnreadableBackup>> {
+        Ok(self.read_descriptions()?.1)
+    }
+
+    fn read_descriptions(&self) -> Result<(Vec<BackupInfo>, Vec<UnreadableBackup>)> {
+        let (mut readable, mut unreadable) = (Vec::new(), Vec::new());
+        for id in self.store.ids()? {
+            match self.store.read_catalog(id) {
+                Ok(catalog) => readable.extend(catalog.map(|it| BackupInfo::new(id, &it))),
+                Err(error) => unreadable.push(UnreadableBackup { id, error }),
+            }
+        }
+        Ok((readable, unreadable))
     }
 
     /// Reads every file of backup `id`, and checks that it still has the contents that were copied.
@@ -210,40 +220,36 @@ impl BackupEngine {
         catalog.files.iter().try_for_each(|file| self.read_copy(file, None))
     }
 
-    /// Copies backup `id` to `directory`, which must be missing or empty, and verifies each file on
-    /// the way. The result is an independent database, which is durable on return.
+    /// Copies backup `id` to `directory`, and verifies each file on the way. The result is an
+    /// independent database, which is durable on return. `directory` must be missing or empty, or
+    /// hold an unfinished restore or checkpoint, which is replaced.
     ///
     /// The restored database reuses the sequence numbers that followed the backup, so consumers of
     /// its [change feed](Db::changes) must start again from a new copy of the data.
     ///
     /// # Errors
-    /// - [`Error::InvalidOption`] if `directory` is not empty.
+    /// - [`Error::InvalidOption`] if `directory` holds anything else, or is being written to.
     /// - [`Error::NoSpace`] or [`Error::Io`] if a file cannot be written.
     /// - The errors of [`BackupEngine::verify`].
     ///
-    /// On error, the files created so far are removed. After a crash, empty the directory and
-    /// restore again. [`Db::open`] rejects an incomplete restore, unless it has no tables yet, in
-    /// which case it counts as an empty directory.
+    /// On error, the files created so far are removed. After a crash, restore again into the same
+    /// directory. Until then, [`Db::open`] and `treering-tool repair` reject it.
     pub fn restore(&self, id: u64, directory: impl AsRef<Path>) -> Result<()> {
         let (disk, directory) = (&self.store.disk, absolute_path(&self.store, directory.as_ref())?);
         let (catalog, _lock) = self.read_backup(id)?;
-        check_target_is_empty(disk, &directory, "restore")?;
-        let manifest = (catalog.manifest_number, &catalog.manifest_edit);
-        create_database_copy(disk, &directory, manifest, |created_paths| {
-            catalog.files.iter().try_for_each(|file| {
-                let path = directory.join(&file.name);
-                created_paths.push(path.clone());
-                self.read_copy(file, Some(&path))
-            })
+        DatabaseCopy { disk, directory: &directory, purpose: "restore" }.create(|| {
+            for file in &catalog.files {
+                self.read_copy(file, Some(&directory.join(&file.name)))?;
+            }
+            Ok((catalog.manifest_number, catalog.manifest_edit))
         })
     }
 
-    /// Deletes backup `id`, even if it is corrupt, and the files that no other backup needs.
+    /// Deletes backup `id`, even if it is corrupt, and the files that no other backup needs. The
+    /// files are kept as long as another backup is [unreadable](Self::list_unreadable).
     ///
     /// # Errors
     /// - [`Error::InvalidOption`] if there is no such backup.
-    /// - [`Error::Corruption`] or [`Error::NewerFormat`] if the description of another backup
-    ///   cannot be read. Backup `id` is then deleted, but its files are kept.
     /// - [`Error::Locked`] or [`Error::Io`].
     pub fn delete(&self, id: u64) -> Result<()> {
         self.check_exists(id)?;
@@ -254,6 +260,9 @@ impl BackupEngine {
 
     /// Deletes all backups except the newest `keep`, and returns the ids of the deleted ones.
     ///
+    /// [Unreadable](Self::list_unreadable) backups do not count toward `keep`. Like any other, one
+    /// is deleted once there are `keep` newer readable backups.
+    ///
     /// # Errors
     /// Same as [`BackupEngine::delete`]. Some of the backups may have been deleted.
     pub fn delete_old(&self, keep: usize) -> Result<Vec<u64>> {
@@ -262,7 +271,11 @@ impl BackupEngine {
         }
         let _lock = self.store.lock()?;
         let mut ids = self.store.ids()?;
-        ids.truncate(ids.len().saturating_sub(keep));
+        if keep > 0 {
+            let readable = self.list()?;
+            let oldest_kept = readable.iter().nth_back(keep - 1).map_or(0, |backup| backup.id);
+            ids.retain(|id| *id < oldest_kept);
+        }
         ids.iter().try_for_each(|id| self.store.remove_catalog(*id))?;
         self.store.remove_unused_files()?;
         Ok(ids)

@@ -14,6 +14,8 @@ use xxhash_rust::xxh3::Xxh3;
 
 const MARKER: &str = "TREERING-BACKUPS";
 const TEMPORARY: &str = "INCOMPLETE.tmp";
+/// The subdirectory in which tables are written under their names in the database.
+const STAGING: &str = "STAGING";
 /// Size limit for reading a catalog, which is the same as for a manifest.
 const CATALOG_BYTES_MAX: u64 = 1 << 30;
 
@@ -164,32 +166,20 @@ impl Store {
         io::write_full(&*file, 0, &catalog.encode(id), false)
             .map_err(|error| Error::io("write", &path, error))?;
         file.sync_data().map_err(|error| Error::io("sync", &path, error))?;
-        self.rename_temporary(&self.catalog_path(id))?;
+        self.rename(&path, &self.catalog_path(id))?;
         self.sync()
     }
 
     /// Removes the catalog of backup `id`. The removal is durable after `remove_unused_files`.
     pub(super) fn remove_catalog(&self, id: u64) -> Result<()> {
-        let path = self.catalog_path(id);
-        self.disk.remove(&path).map_err(|error| Error::io("remove", &path, error))
+        self.remove(&self.catalog_path(id))
     }
 
-    /// Returns true if the directory has a copy of `file` with the right size.
-    pub(super) fn contains(&self, file: &BackupFile) -> Result<bool> {
-        let path = self.path_of(file);
-        match self.disk.open(&path, OpenMode::READ).and_then(|copy| copy.size()) {
-            Ok(bytes) => Ok(bytes == file.bytes),
-            Err(error) if error.kind() == ErrorKind::NotFound => Ok(false),
-            Err(error) => Err(Error::io("open", &path, error)),
-        }
-    }
-
-    /// Returns true if the directory has a copy of `file` with the right contents.
-    pub(super) fn has_intact_copy(&self, file: &BackupFile) -> Result<bool> {
-        match self.read_file(file, None) {
-            Err(Error::Corruption { .. }) => Ok(false),
-            result => result.map(|()| true),
-        }
+    /// Returns true if the directory has a copy of `file` with the right size. The cause of an
+    /// error does not matter, because a copy that cannot be opened is replaced.
+    pub(super) fn contains(&self, file: &BackupFile) -> bool {
+        let copy = self.disk.open(&self.path_of(file), OpenMode::READ);
+        copy.and_then(|copy| copy.size()).is_ok_and(|bytes| bytes == file.bytes)
     }
 
     /// Copies `source` into the directory and returns its identity. The copy is kept only if
@@ -207,7 +197,37 @@ impl Store {
         })?;
         verify(&to)?;
         let file = digest.finish(source.name);
-        self.rename_temporary(&self.path_of(&file))?;
+        self.rename(&to, &self.path_of(&file))?;
+        Ok(file)
+    }
+
+    /// Returns the path of the staging directory, which exists and is empty.
+    pub(super) fn prepare_staging(&self) -> Result<PathBuf> {
+        let path = self.directory.join(STAGING);
+        self.disk.create_directory(&path).map_err(|error| Error::io("create", &path, error))?;
+        self.clear_staging()?;
+        Ok(path)
+    }
+
+    fn clear_staging(&self) -> Result<()> {
+        let path = self.directory.join(STAGING);
+        let names = self.disk.list(&path).map_err(|error| Error::io("list", &path, error))?;
+        let mut names = names.iter().filter(|entry| name::parse(entry).is_some());
+        names.try_for_each(|entry| self.remove(&path.join(entry)))
+    }
+
+    /// Moves the file `name`, whose contents must be durable, out of the staging directory if
+    /// `verify` accepts it. Returns its identity.
+    pub(super) fn add_staged_file(
+        &self,
+        name: &str,
+        verify: impl FnOnce(&Path) -> Result<()>,
+    ) -> Result<BackupFile> {
+        let directory = &self.directory.join(STAGING);
+        let source = SourceFile { disk: &self.disk, directory, name, check_open: &|| Ok(()) };
+        let (file, path) = (source.identify()?, directory.join(name));
+        verify(&path)?;
+        self.rename(&path, &self.path_of(&file))?;
         Ok(file)
     }
 
@@ -255,16 +275,19 @@ impl Store {
         // Otherwise a crash could bring back a catalog whose files are gone.
         self.sync()?;
         let names = self.names()?;
+        if names.iter().any(|name| name == STAGING) {
+            self.clear_staging()?;
+        }
         let mut unused: BTreeSet<&str> =
             names.iter().map(String::as_str).filter(|name| original_name(name).is_some()).collect();
         for id in names.iter().filter_map(|name| parse_id(name)) {
-            for file in self.read_catalog(id)?.into_iter().flat_map(|catalog| catalog.files) {
+            // The backup may need any file. `BackupEngine::list_unreadable` reports the error.
+            let Ok(catalog) = self.read_catalog(id) else { return Ok(()) };
+            for file in catalog.into_iter().flat_map(|catalog| catalog.files) {
                 unused.remove(stored_name(&file).as_str());
             }
         }
-        unused.into_iter().map(|name| self.directory.join(name)).try_for_each(|path| {
-            self.disk.remove(&path).map_err(|error| Error::io("remove", &path, error))
-        })
+        unused.into_iter().try_for_each(|name| self.remove(&self.directory.join(name)))
     }
 
     /// Returns the path of the temporary file, after removing one that a crash left behind.
@@ -278,9 +301,12 @@ impl Store {
         }
     }
 
-    fn rename_temporary(&self, target: &Path) -> Result<()> {
-        let result = self.disk.rename(&self.directory.join(TEMPORARY), target);
-        result.map_err(|error| Error::io("rename", target, error))
+    fn rename(&self, from: &Path, to: &Path) -> Result<()> {
+        self.disk.rename(from, to).map_err(|error| Error::io("rename", to, error))
+    }
+
+    fn remove(&self, path: &Path) -> Result<()> {
+        self.disk.remove(path).map_err(|error| Error::io("remove", path, error))
     }
 }
 

@@ -3,17 +3,15 @@
 //! WAL.
 //!
 //! ```text
-//! flush → pin versions → link each table → sync directory → write manifest → write CURRENT
+//! mark the directory → flush → pin versions → link each file → write manifest → write CURRENT
 //! ```
 //!
 //! Guarantees:
 //! 1. A checkpoint contains a prefix of the commit order that includes every write acknowledged
 //!    before the call. No batch is split, because a batch belongs to one generation (the memtables
 //!    that are flushed together) and a flush installs a whole generation.
-//! 2. `CURRENT` is written last, after everything that it refers to is durable. After a crash, the
-//!    checkpoint is therefore complete if it has a `CURRENT`. Without one, opening it fails, unless
-//!    it has no tables yet and so counts as an empty directory. After an error, the files created
-//!    so far are removed on a best-effort basis.
+//! 2. After a crash, the checkpoint is complete, has no files, or is marked as unfinished (see
+//!    `file::database_copy`).
 //! 3. The contents of the source database do not change. Tables that a concurrent compaction
 //!    replaces are kept until they have been linked.
 //!
@@ -24,15 +22,14 @@ use crate::base::key::{FileNumber, SequenceNumber};
 use crate::base::planted::{Bug, planted};
 use crate::db::observability::span;
 use crate::db::state::DbInner;
-use crate::file::manifest::ManifestWriter;
+use crate::file::database_copy::DatabaseCopy;
 use crate::file::name;
 use crate::format::edit::VersionEdit;
-use crate::io::{Disk, OpenMode};
-use crate::job::output::remove_files;
+use crate::io::Disk;
 use crate::version::blob_files::BlobFile;
 use crate::version::read_state::Versions;
 use crate::version::table::Table;
-use std::io::ErrorKind;
+use crate::version::tables::Version;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -43,22 +40,38 @@ pub(crate) enum PinnedFile {
 }
 
 impl PinnedFile {
+    /// Returns the tables and blob files of `version`.
+    pub(crate) fn all_in(version: &Version) -> impl Iterator<Item = PinnedFile> {
+        let tables = version.tables().map(|(_, table)| PinnedFile::Table(Arc::clone(table)));
+        let blobs = version.blob_files().files().iter();
+        tables.chain(blobs.map(|usage| PinnedFile::Blob(Arc::clone(&usage.file))))
+    }
+
+    /// Returns the name of the file.
+    pub(crate) fn name(&self) -> String {
+        self.path_in(Path::new("")).display().to_string()
+    }
+
     /// Returns the path that the file has in the database directory `directory`.
-    pub(crate) fn path_in(&self, directory: &Path) -> PathBuf {
+    fn path_in(&self, directory: &Path) -> PathBuf {
         match self {
             PinnedFile::Table(table) => name::table(directory, table.number()),
             PinnedFile::Blob(blob) => name::blob(directory, blob.number()),
         }
     }
 
-    /// Reads and verifies the copy of this file at `path`. If the copy is corrupt because the
-    /// original is, returns the original's error.
-    pub(crate) fn verify_copy(&self, disk: &Arc<dyn Disk>, path: &Path) -> Result<()> {
-        let result = match self {
-            // The copy is read once, so bypass the page cache.
+    /// Verifies that the file at `path` is this file or an intact copy of it.
+    pub(crate) fn verify_file(&self, disk: &Arc<dyn Disk>, path: &Path) -> Result<()> {
+        match self {
+            // The file is read once, so bypass the page cache.
             PinnedFile::Table(table) => table.verify_file(disk, path, true),
             PinnedFile::Blob(blob) => blob.verify_file(disk, path),
-        };
+        }
+    }
+
+    /// Like `verify_file`, but returns the original's error if the original is corrupt too.
+    pub(crate) fn verify_copy(&self, disk: &Arc<dyn Disk>, path: &Path) -> Result<()> {
+        let result = self.verify_file(disk, path);
         let Err(Error::Corruption { offset, detail, .. }) = result else { return result };
         match self {
             PinnedFile::Table(table) => table.verify()?,
@@ -66,7 +79,7 @@ impl PinnedFile {
         }
         let detail = format!(
             "the copy of {} is corrupt, but the original is not, so check both disks: {detail}",
-            self.path_in(Path::new("")).display()
+            self.name()
         );
         Err(Error::corruption(path, offset, detail))
     }
@@ -76,6 +89,7 @@ impl PinnedFile {
 pub(crate) struct Checkpoint {
     /// The sequence number of the last commit before the capture began.
     pub(crate) sequence: SequenceNumber,
+    pub(crate) manifest_number: FileNumber,
     pub(crate) manifest_edit: VersionEdit,
     pub(crate) files: Vec<PinnedFile>,
 }
@@ -86,18 +100,19 @@ impl DbInner {
     pub(crate) fn checkpoint(&self, directory: &Path) -> Result<SequenceNumber> {
         let _span = span!("checkpoint", directory = %directory.display());
         let disk = &self.environment.disk;
-        check_target_is_empty(disk, directory, "checkpoint")?;
-        let Checkpoint { sequence, manifest_edit, files } = self.capture_checkpoint()?;
-        let manifest = (self.jobs.new_file_number(), &manifest_edit);
-        create_database_copy(disk, directory, manifest, |created_paths| {
-            files.iter().try_for_each(|file| {
+        self.check_modifiable()?;
+        let mut sequence = 0;
+        DatabaseCopy { disk, directory, purpose: "checkpoint" }.create(|| {
+            let checkpoint = self.capture_checkpoint()?;
+            for file in &checkpoint.files {
                 let target_path = file.path_in(directory);
                 disk.hard_link(&file.path_in(&self.directory), &target_path)
                     .map_err(|error| link_error(&target_path, error))?;
-                created_paths.push(target_path);
                 // Stop if the database is closing.
-                self.jobs.check_open()
-            })
+                self.jobs.check_open()?;
+            }
+            sequence = checkpoint.sequence;
+            Ok((checkpoint.manifest_number, checkpoint.manifest_edit))
         })?;
         Ok(sequence)
     }
@@ -112,14 +127,9 @@ impl DbInner {
             self.flush_all()?;
         }
         let (manifest_edit, keyspace_versions) = self.capture_commit_prefix()?;
-        let mut files = Vec::new();
-        for version in keyspace_versions.iter() {
-            let tables = version.levels().iter().flat_map(|level| level.tables());
-            files.extend(tables.map(|table| PinnedFile::Table(Arc::clone(table))));
-            let blobs = version.blob_files().files().iter();
-            files.extend(blobs.map(|usage| PinnedFile::Blob(Arc::clone(&usage.file))));
-        }
-        Ok(Checkpoint { sequence, manifest_edit, files })
+        let files = keyspace_versions.iter().flat_map(|it| PinnedFile::all_in(it)).collect();
+        let manifest_number = self.jobs.new_file_number();
+        Ok(Checkpoint { sequence, manifest_number, manifest_edit, files })
     }
 
     /// Returns the checkpoint's manifest contents and the matching `Version` of each keyspace,
@@ -156,67 +166,6 @@ impl DbInner {
                 (_, Some(captured)) => return Ok(captured),
                 (ingest_generation, None) => self.wait_until_flushed(ingest_generation)?,
             }
-        }
-    }
-}
-
-/// Creates a database in the empty or missing `directory`, with the given manifest number and
-/// contents. `add_files` creates its data files, and adds their paths to the list that it receives.
-/// After an error, those files are removed.
-pub(crate) fn create_database_copy(
-    disk: &Arc<dyn Disk>,
-    directory: &Path,
-    (manifest_number, manifest_edit): (FileNumber, &VersionEdit),
-    add_files: impl FnOnce(&mut Vec<PathBuf>) -> Result<()>,
-) -> Result<()> {
-    disk.create_directory(directory).map_err(|error| Error::io("create", directory, error))?;
-    // The files to remove on error. Each step below runs only if the previous one succeeded.
-    let mut created_paths: Vec<PathBuf> = Vec::new();
-    let files_result = add_files(&mut created_paths);
-    created_paths.push(name::manifest(directory, manifest_number));
-    created_paths.push(name::temp_current(directory));
-    // Create the lock file now. A read-only open cannot create it, but needs it to exclude writers.
-    let lock_path = directory.join(name::LOCK);
-    let lock_file_result = files_result.and_then(|()| {
-        let file = disk.open(&lock_path, OpenMode::CREATE);
-        created_paths.push(lock_path.clone());
-        file.map(drop).map_err(|error| Error::io("create", &lock_path, error))
-    });
-    // `ManifestWriter::create` syncs the directory before it writes `CURRENT`.
-    let manifest_result = lock_file_result.and_then(|()| {
-        ManifestWriter::create(disk, directory, manifest_number, manifest_edit).map(drop)
-    });
-    if manifest_result.is_err() {
-        // `CURRENT` may exist if only the final sync failed. Remove it first, because `CURRENT`
-        // without its tables would look like a corrupt database.
-        remove_files(&**disk, &[directory.join(name::CURRENT)]);
-        let _best_effort = disk.sync_directory(directory);
-        remove_files(&**disk, &created_paths);
-    }
-    manifest_result
-}
-
-/// Checks that `directory` is missing or empty. `purpose` describes it in the error message.
-pub(crate) fn check_target_is_empty(
-    disk: &Arc<dyn Disk>,
-    directory: &Path,
-    purpose: &str,
-) -> Result<()> {
-    let without_ignored = |mut names: Vec<String>| {
-        names.retain(|entry| !name::is_ignored(entry));
-        names
-    };
-    match disk.list(directory).map(without_ignored) {
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
-        Err(error) => Err(Error::io("list", directory, error)),
-        Ok(names) if names.is_empty() => Ok(()),
-        Ok(names) => {
-            let detail = format!(
-                "the {purpose} directory {} already contains {:?}; use an empty or new directory",
-                directory.display(),
-                names[0]
-            );
-            Err(Error::invalid_option("directory", detail))
         }
     }
 }

@@ -8,4 +8,4 @@ mod sst_file;
 pub use ingest::IngestOptions;
 pub use sst_file::{SstFile, SstFileWriter};
 
-pub(crate) use checkpoint::{check_target_is_empty, create_database_copy};
+pub(crate) use checkpoint::{Checkpoint, PinnedFile};

@@ -3,6 +3,7 @@
 use crate::base::error::{Error, Result};
 use crate::base::options::{IoBackend, Options};
 use crate::db::state::Environment;
+use crate::file::database_copy::check_finished;
 use crate::file::name::{self, FileKind};
 use crate::io::{Disk, Lock};
 use std::path::Path;
@@ -30,8 +31,8 @@ enum DirectoryContents {
 /// Returns true if the database exists, and false if it should be created.
 ///
 /// # Errors
-/// Fails if the directory holds unrelated files, or if the options and the mode forbid opening or
-/// creating the database.
+/// Fails if the directory holds unrelated files or an unfinished copy, or if the options and the
+/// mode forbid opening or creating the database.
 pub(super) fn database_exists(
     disk: &Arc<dyn Disk>,
     directory: &Path,
@@ -76,6 +77,7 @@ fn inspect(disk: &Arc<dyn Disk>, directory: &Path) -> Result<DirectoryContents> 
     if names.iter().any(|name| name == name::CURRENT) {
         return Ok(DirectoryContents::Database);
     }
+    check_finished(directory, &names)?;
     for name in names.iter().filter(|name| !name::is_ignored(name)) {
         match name::parse(name) {
             // These are the only files that database creation writes before CURRENT.
@@ -85,8 +87,7 @@ fn inspect(disk: &Arc<dyn Disk>, directory: &Path) -> Result<DirectoryContents> 
             Some(_) => {
                 return Ok(DirectoryContents::Foreign(format!(
                     "{name} exists but CURRENT is missing; run `treering-tool repair` to rebuild \
-                     CURRENT, or, if this is an interrupted checkpoint, create the checkpoint \
-                     again"
+                     CURRENT"
                 )));
             }
             None => {

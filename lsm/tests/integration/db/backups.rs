@@ -14,11 +14,11 @@ use treering_lsm::{BackupEngine, Compression, Db, Environment, Error, Options, R
 const BACKUPS: &str = "/backups";
 const MARKER: &str = "TREERING-BACKUPS";
 
-fn environment(disk: &SimDisk) -> Environment {
+pub(super) fn environment(disk: &SimDisk) -> Environment {
     Environment::manual(Arc::new(disk.clone()))
 }
 
-fn open_backups(disk: &SimDisk) -> BackupEngine {
+pub(super) fn open_backups(disk: &SimDisk) -> BackupEngine {
     BackupEngine::open_in(&environment(disk), BACKUPS).unwrap()
 }
 
@@ -29,7 +29,7 @@ fn open_existing(disk: &SimDisk, path: &str) -> Result<Db> {
 }
 
 /// Restores backup `id` on a copy of `disk`, and returns the contents of the restored database.
-fn restored_contents(disk: &SimDisk, id: u64) -> Map {
+pub(super) fn restored_contents(disk: &SimDisk, id: u64) -> Map {
     let disk = disk.after_kill();
     open_backups(&disk).restore(id, "/restored").unwrap();
     let db = open_existing(&disk.after_power_cut(id, LossModel::DropAll), "/restored").unwrap();
@@ -38,9 +38,9 @@ fn restored_contents(disk: &SimDisk, id: u64) -> Map {
 }
 
 /// Returns the names of the data files in the backup directory.
-fn data_files(disk: &SimDisk) -> BTreeSet<String> {
+pub(super) fn data_files(disk: &SimDisk) -> BTreeSet<String> {
     let names = disk.list(Path::new(BACKUPS)).unwrap().into_iter();
-    names.filter(|name| name != MARKER && !name.ends_with(".backup")).collect()
+    names.filter(|name| name != MARKER && name != "STAGING" && !name.ends_with(".backup")).collect()
 }
 
 fn backup_path(name: &str) -> PathBuf {
@@ -173,7 +173,7 @@ fn files_with_equal_names_and_sizes_are_not_confused() {
 
 /// Runs `operation` on copies of `disk`, with a power cut or an error at each of its I/O calls.
 /// `check` receives the resulting disk, and whether the operation succeeded.
-fn interrupt_at_every_call(
+pub(super) fn interrupt_at_every_call(
     disk: &SimDisk,
     operation: impl Fn(&mut BackupEngine) -> Result<()>,
     check: impl Fn(&SimDisk, bool),
@@ -237,25 +237,16 @@ fn interrupted_backup_is_complete_or_absent_and_can_be_repeated() {
 fn interrupted_deletion_leaves_only_intact_backups() {
     let (source, disk, _) = source_with_older_backup();
     open_backups(&disk).create(&source.db).unwrap();
-    let delete = |backups: &mut BackupEngine| backups.delete_old(1).map(drop);
+    // `delete_old` succeeds but keeps backup 1 if it cannot read backup 2.
+    let delete = |backups: &mut BackupEngine| match backups.delete_old(1)?.is_empty() {
+        true => backups.delete(1),
+        false => Ok(()),
+    };
     interrupt_at_every_call(&disk, delete, |disk, is_acknowledged| {
         let backups = open_backups(disk);
         let found = ids(&backups);
         assert!(found == [2] || (found == [1, 2] && !is_acknowledged), "{found:?}");
         found.iter().for_each(|id| backups.verify(*id).unwrap());
-    });
-}
-
-#[test]
-fn interrupted_restore_is_complete_or_fails_to_open() {
-    let (_source, disk, state) = source_with_older_backup();
-    let restore = |backups: &mut BackupEngine| backups.restore(1, "/restored");
-    interrupt_at_every_call(&disk, restore, |disk, is_acknowledged| {
-        match open_existing(disk, "/restored") {
-            Ok(db) => assert_eq!(contents(&db), state),
-            Err(Error::NotADatabase { .. }) => assert!(!is_acknowledged),
-            Err(other) => panic!("{other}"),
-        }
     });
 }
 
@@ -379,14 +370,62 @@ fn corrupt_catalog_affects_only_its_own_backup() {
         disk.flip_bit(&catalog, bit).unwrap();
     }
     disk.flip_bit(&catalog, 100).unwrap();
-    let error = backups.list().unwrap_err().to_string();
+    assert_eq!(ids(&backups), [2]);
+    let unreadable = backups.list_unreadable().unwrap();
+    assert_eq!(unreadable.iter().map(|backup| backup.id).collect::<Vec<_>>(), [1]);
+    let error = unreadable[0].error.to_string();
     assert!(error.contains("the catalog of backup 1 has the wrong checksum"), "{error}");
     assert_eq!(restored_contents(&disk, 2), contents(&source.db));
     // The files of the unreadable backup are kept until it is deleted.
     let third = backups.create(&source.db).unwrap();
+    backups.delete(2).unwrap();
     assert_eq!(data_files(&disk), files);
     backups.delete(1).unwrap();
-    assert_eq!((ids(&backups), data_files(&disk).len()), (vec![2, 3], third.files));
+    assert_eq!((ids(&backups), data_files(&disk).len()), (vec![3], third.files));
+    assert!(third.files < files.len() && backups.list_unreadable().unwrap().is_empty());
+}
+
+/// Makes every read of the files whose name ends with `suffix` fail.
+fn fail_reads(disk: &SimDisk, suffix: &str) {
+    let suffix = suffix.to_owned();
+    let matches =
+        move |call, path: &Path| call == Call::Read && path.to_string_lossy().ends_with(&suffix);
+    disk.fail_matching(matches, libc::EIO, false);
+}
+
+#[test]
+fn unreadable_backup_neither_displaces_a_good_one_nor_loses_its_files() {
+    let (mut source, disk, _) = source_with_older_backup();
+    let mut backups = open_backups(&disk);
+    backups.create(&source.db).unwrap();
+    source.write();
+    backups.create(&source.db).unwrap();
+    fail_reads(&disk, "000003.backup");
+    assert_eq!(ids(&backups), [1, 2]);
+    assert!(matches!(backups.list_unreadable().unwrap()[0].error, Error::Io { .. }));
+    assert_eq!(backups.delete_old(3).unwrap(), [0; 0]);
+    assert_eq!(backups.delete_old(1).unwrap(), [1]);
+    // This copy of the disk has no read errors.
+    assert_eq!(restored_contents(&disk, 3), contents(&source.db));
+
+    let newest = backups.create(&source.db).unwrap();
+    assert_eq!(backups.delete_old(1).unwrap(), [2, 3]);
+    assert_eq!(data_files(&disk).len(), newest.files);
+    fail_reads(&disk, ".backup");
+    assert!(matches!(backups.list(), Err(Error::Io { .. })));
+    assert_eq!(backups.delete_old(0).unwrap(), [4]);
+    assert!(data_files(&disk).is_empty());
+}
+
+#[test]
+fn unreadable_copy_is_replaced_by_the_next_backup() {
+    let (source, disk) = (Source::new(2), SimDisk::new(2));
+    open_backups(&disk).create(&source.db).unwrap();
+    fail_reads(&disk, data_files(&disk).first().unwrap());
+    let renames = count_calls(&disk, Call::Rename, "");
+    open_backups(&disk).create(&source.db).unwrap();
+    assert!(disk.fault_count() > 0);
+    assert_eq!(renames.load(Ordering::Relaxed), 2, "the copy and the catalog");
 }
 
 #[test]

@@ -3,12 +3,14 @@
 
 use crate::common::workload::{History, check_prefix, contents, run_workload};
 use crate::common::{Random, open, other_options, tiny_options};
+use crate::fixture::{key, value};
 use std::collections::BTreeSet;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use treering_lsm::io::sim::{LossModel, SimDisk};
+use treering_lsm::io::Disk;
+use treering_lsm::io::sim::{Call, LossModel, SimDisk};
 use treering_lsm::{Db, Environment, Error, Options};
 
 const CHECKPOINT_PATH: &str = "/copy";
@@ -153,8 +155,7 @@ fn failed_checkpoint_can_be_retried_in_the_same_directory() {
     let (disk, mut random) = (SimDisk::new(3), Random::new(3));
     let (db, history) = create_filled_db(&disk, &mut random);
     db.flush().unwrap();
-    let call = treering_lsm::io::sim::Call::Link;
-    disk.fail_matching(move |actual_call, _| actual_call == call, libc::EMLINK, true);
+    disk.fail_matching(|call, _| call == Call::Link, libc::EMLINK, true);
     assert!(matches!(db.checkpoint(CHECKPOINT_PATH), Err(Error::Io { operation: "link", .. })));
     db.checkpoint(CHECKPOINT_PATH).unwrap();
     check_prefix(
@@ -165,6 +166,27 @@ fn failed_checkpoint_can_be_retried_in_the_same_directory() {
     );
     let result = db.checkpoint(CHECKPOINT_PATH);
     assert!(matches!(result, Err(Error::InvalidOption { option: "directory", .. })));
+}
+
+#[test]
+fn checkpoint_on_a_full_disk_uses_the_reserve_or_fails_cleanly() {
+    let disk = SimDisk::new(1);
+    disk.set_free_bytes(Some(4 << 20));
+    let db = open(&disk, &Options::default()).unwrap();
+    let put = |number| db.put(&key(number), &value(number, 2000));
+    let error = (0..).find_map(|number| put(number).err()).unwrap();
+    assert!(matches!(error, Error::NoSpace { .. }), "{error}");
+    db.delete(&key(0)).unwrap();
+    assert!(!db.health().accepts_writes());
+    db.checkpoint(CHECKPOINT_PATH).unwrap();
+    let environment = Environment::manual(Arc::new(disk.clone()));
+    let copy = Db::open_read_only_in(environment, CHECKPOINT_PATH, Options::default()).unwrap();
+    assert!(contents(&copy) == contents(&db));
+
+    db.delete(&key(1)).unwrap();
+    disk.fail_matching(|call, _| call == Call::Write, libc::ENOSPC, false);
+    assert!(matches!(db.checkpoint("/second"), Err(Error::NoSpace { .. })));
+    assert!(disk.list(Path::new("/second")).unwrap().is_empty());
 }
 
 #[test]

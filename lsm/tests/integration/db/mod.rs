@@ -1,6 +1,7 @@
 //! Tests of the public API.
 
 mod backups;
+mod backups_unflushed;
 mod caches;
 mod change_feed;
 mod change_feed_crashes;
@@ -33,3 +34,4 @@ mod threads;
 mod tombstone_runs;
 mod transactions;
 mod ttl;
+mod unfinished_copies;
