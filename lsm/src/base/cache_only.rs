@@ -12,6 +12,10 @@ use std::path::Path;
 /// limit, a scan over many deleted keys could load whole tables on a thread that must not block.
 const PAGE_CACHE_BYTES_MAX: usize = 512 << 10;
 
+/// The number of deleted or newer entries that one scan may skip, which takes about 1 ms. Each
+/// counts as an equal share of [`PAGE_CACHE_BYTES_MAX`].
+pub(crate) const SKIPPED_ENTRIES_MAX: usize = 2048;
+
 thread_local! {
     /// The remainder of [`PAGE_CACHE_BYTES_MAX`], or `None` outside of [`scan_cached`].
     static REMAINING_BYTES: Cell<Option<usize>> = const { Cell::new(None) };
@@ -28,7 +32,8 @@ impl Drop for Restore {
 
 /// Runs `scan`, in which cursors and ranges use only the memtables, the block cache, and up to
 /// 512 KiB from the operating system's page cache. Returns `None` if they need more than that, or
-/// would have to open a file, use direct I/O, or load a large value (above 128 KiB).
+/// would have to open a file, use direct I/O, load a large value (above 128 KiB), or skip more than
+/// 2,048 deleted entries.
 ///
 /// Use it on an asynchronous executor, and repeat the scan on a thread that may block if it returns
 /// `None`. `scan` must pass on the errors of its cursors, and must not write or call anything else
@@ -48,14 +53,23 @@ impl Drop for Restore {
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 pub fn scan_cached<T>(scan: impl FnOnce() -> Result<T>) -> Result<Option<T>> {
+    scan_cached_counting(scan).0
+}
+
+/// Like [`scan_cached`], and also returns the bytes that were counted against its limit.
+pub(crate) fn scan_cached_counting<T>(
+    scan: impl FnOnce() -> Result<T>,
+) -> (Result<Option<T>>, usize) {
     let _restore = Restore(REMAINING_BYTES.replace(Some(PAGE_CACHE_BYTES_MAX)));
-    match scan() {
+    let result = match scan() {
         Err(Error::Io { source, .. }) if source.kind() == io::ErrorKind::WouldBlock => Ok(None),
         result => result.map(Some),
-    }
+    };
+    (result, PAGE_CACHE_BYTES_MAX - REMAINING_BYTES.get().unwrap_or_default())
 }
 
 /// Returns true if this thread is within [`scan_cached`].
+#[inline]
 pub(crate) fn is_cache_only() -> bool {
     REMAINING_BYTES.get().is_some()
 }
@@ -71,6 +85,15 @@ pub(crate) fn try_charge_read(bytes: usize) -> bool {
 #[inline]
 pub(crate) fn charge_expansion(path: &Path, stored_bytes: usize, bytes: usize) -> Result<()> {
     if try_charge_read(bytes.saturating_sub(stored_bytes)) { Ok(()) } else { check_may_read(path) }
+}
+
+/// Counts an entry that a cursor skips. Fails if that exceeds the limit of a cache-only scan.
+#[inline]
+pub(crate) fn charge_skipped_entry() -> Result<()> {
+    if !is_cache_only() || try_charge_read(PAGE_CACHE_BYTES_MAX / SKIPPED_ENTRIES_MAX) {
+        return Ok(());
+    }
+    check_may_read(Path::new("."))
 }
 
 /// Fails within [`scan_cached`]. Call it before opening `path` or loading a large block from it.
