@@ -17,8 +17,8 @@ use std::sync::{Arc, Weak};
 ///
 /// Flushes, compactions and WAL writes of all databases take turns on one set of threads. The first
 /// database to open starts them, and closing the last one stops them. A database still has threads
-/// of its own for an event listener and for asynchronous gets, if it uses those. An error or a
-/// panic in a job affects only its own database, but a long compaction delays the others if no
+/// of its own for an event listener and for asynchronous operations, if it uses those. An error or
+/// a panic in a job affects only its own database, but a long compaction delays the others if no
 /// other thread is free.
 ///
 /// ```

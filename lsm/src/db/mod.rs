@@ -9,6 +9,7 @@
 //! | `observability` | Event listeners, latency histograms, write counters and tracing spans |
 //! | `snapshot` | Snapshots and the list of live snapshots |
 //! | `lookup` | The search for one key in memtables and tables |
+//! | `workers` | The threads of asynchronous writes and scans |
 //! | `async_read` | The threads and futures of asynchronous reads |
 //! | `state` | The state that all handles and threads of a database share |
 //! | `install` | Memtable inserts, memtable switches and version edits |
@@ -44,6 +45,7 @@ mod snapshot;
 mod state;
 mod stats;
 mod transaction;
+mod workers;
 mod write;
 
 pub use api::{CorruptRange, Db, InlineValues, Keyspace, Range, WriteBatch};

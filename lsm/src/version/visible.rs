@@ -25,6 +25,7 @@
 //!    between.
 //! 4. After an error, the cursor is invalid until the next seek.
 
+use crate::base::cache_only::charge_skipped_entry;
 use crate::base::cursor::EntryCursor;
 use crate::base::error::{Error, Result};
 use crate::base::key::{Kind, SequenceNumber, Tag};
@@ -337,6 +338,7 @@ impl<C: EntryCursor> VisibleCursor<C> {
                 continue;
             }
             if tag.sequence() > self.snapshot {
+                charge_skipped_entry()?;
                 self.skip_newer()?;
                 skip_saved_key = false;
                 continue;
@@ -361,6 +363,7 @@ impl<C: EntryCursor> VisibleCursor<C> {
                 return Ok(true);
             }
             (skip_saved_key, steps) = (!is_covered, 0);
+            charge_skipped_entry()?;
             match self.record_skipped_key() {
                 Some((_, empty_range_end)) => self.inner.seek(&empty_range_end, Tag::MAX)?,
                 None if is_covered => self.next_covered(covering_tombstone_sequence)?,
@@ -493,6 +496,7 @@ impl<C: EntryCursor> VisibleCursor<C> {
                 self.state = State::BeforeEntry;
                 return Ok(true);
             }
+            charge_skipped_entry()?;
             if let Some((empty_range_start, _)) = self.record_skipped_key() {
                 self.inner.seek_before(&empty_range_start)?;
             }

@@ -60,6 +60,7 @@ impl DbInner {
         self.schedule.close();
         self.change_log.iter().for_each(|change_log| change_log.close());
         self.reactor.close();
+        self.workers.close();
         self.thread_pool.join();
         self.schedule.work_available.leave_shared_pool();
         self.wait_for_file_operations();

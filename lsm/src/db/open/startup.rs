@@ -40,6 +40,7 @@ use crate::db::state::{
     Schedule, WalHandle,
 };
 use crate::db::state::{Ballast, SpaceAccounts};
+use crate::db::workers::Workers;
 use crate::format::edit::KeyspaceRecord;
 use crate::io::Disk;
 use crate::io::file_cache::CachingDisk;
@@ -201,6 +202,7 @@ pub(crate) fn open(
             memory_budget.charge(MemoryCategory::Memtables, options.memtable_bytes_max()),
         ),
         _wal_charge: memory_budget.charge(MemoryCategory::Jobs, ring_bytes),
+        workers: Workers::new(&options),
         environment,
         options,
         table_context,

@@ -20,6 +20,7 @@ use crate::db::state::resources::Resources;
 use crate::db::state::schedule::{FileOperationGuard, Schedule};
 use crate::db::state::space::SpaceAccounts;
 use crate::db::state::wal_handle::WalHandle;
+use crate::db::workers::Workers;
 use crate::io::Lock;
 use crate::job::counters::JobCounters;
 use crate::job::output::JobContext;
@@ -92,6 +93,7 @@ pub(crate) struct DbInner {
     pub(crate) thread_pool: Pool,
     /// Reads blocks for asynchronous gets.
     pub(crate) reactor: Reactor,
+    pub(crate) workers: Workers,
     /// The file lock on the directory, held until the database is closed. `close` holds the mutex
     /// while it runs.
     pub(crate) directory_lock: Mutex<Option<Box<dyn Lock>>>,
@@ -103,6 +105,11 @@ impl DbInner {
     /// Returns true if there are no background threads (see [`Background::Manual`]).
     pub(crate) fn is_manual(&self) -> bool {
         self.environment.background == Background::Manual
+    }
+
+    /// Returns false if asynchronous operations block the calling thread instead of using others.
+    pub(crate) fn has_async_threads(&self) -> bool {
+        !self.is_manual() && !cfg!(any(loom, shuttle))
     }
 
     /// Fails in a forked child. Call it before taking any lock, because a fork may have left the

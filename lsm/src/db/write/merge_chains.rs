@@ -15,7 +15,7 @@ const SAMPLE_BITS: u32 = 8;
 
 /// Multiplying by the golden ratio spreads the samples evenly over keys that take turns.
 #[inline]
-fn is_sampled(sequence: SequenceNumber) -> bool {
+pub(super) fn is_sampled(sequence: SequenceNumber) -> bool {
     sequence.wrapping_mul(0x9e37_79b9_7f4a_7c15).leading_zeros() >= SAMPLE_BITS
 }
 

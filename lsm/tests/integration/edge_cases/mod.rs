@@ -3,7 +3,7 @@
 
 mod file_cache;
 mod file_systems;
-mod process;
+pub(crate) mod process;
 
 use crate::common::{open, open_threaded, tiny_options};
 use std::path::Path;

@@ -95,7 +95,7 @@ fn retargeted_symlink_has_no_effect_on_an_open_database() {
 }
 
 /// Runs `body` in a forked child and waits for it. Returns `state`, which only the child consumed.
-fn in_forked_child<T>(state: T, body: impl FnOnce(T)) -> T {
+pub(crate) fn in_forked_child<T>(state: T, body: impl FnOnce(T)) -> T {
     // SAFETY: the child runs only `body` and never returns into the test harness.
     let child = unsafe { libc::fork() };
     if child == 0 {
