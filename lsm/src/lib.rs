@@ -30,6 +30,7 @@
 //! | Update a value without reading it | [`Keyspace::merge`], [`MergeOperator`], [`Counter`] |
 //! | Iterate in either direction | [`Cursor`], [`Keyspace::range`], [`Keyspace::prefix`] |
 //! | Read many keys at once | [`Keyspace::multi_get`], [`Keyspace::multi_get_async`] |
+//! | Read, write and scan on an async runtime | [`Keyspace::get_async`], [`Keyspace::put_async`], [`Keyspace::range_async`] |
 //! | Read a consistent view | [`Snapshot`] |
 //! | Run an optimistic transaction | [`Db::transaction`] |
 //! | Estimate the size of a range | [`Keyspace::estimate`] |
@@ -51,6 +52,10 @@
 //! serialized by one short critical section. A get that is served from a memtable or the block
 //! cache takes no lock; a cache miss or the first use of a table does. A [`Cursor`] is used by one
 //! thread at a time.
+//!
+//! The methods whose names end in `_async` work on any executor and need no runtime. They complete
+//! on the calling thread if they can, and leave waiting for the disk to threads of the database.
+//! See [`GetFuture`], [`WriteFuture`] and [`AsyncRange`].
 //!
 //! # Memory
 //!

@@ -3,10 +3,12 @@
 use crate::base::error::Result;
 use crate::base::key_range::KeyRange;
 use crate::base::slice::PinnedSlice;
+use crate::db::api::async_range::AsyncRange;
 use crate::db::api::database::Db;
 #[cfg(doc)]
 use crate::db::api::keyspace::Keyspace;
 use crate::db::api::range::Range;
+use crate::db::api::write_future::WriteFuture;
 use crate::db::async_read::GetFuture;
 use crate::db::read::ReadOptions;
 use crate::db::write::WriteOptions;
@@ -57,6 +59,26 @@ impl Db {
         self.default.delete_range_with(range, options)
     }
 
+    /// Like [`Db::put_with`], but returns a future. See [`Keyspace::put_async`].
+    pub fn put_async(&self, key: &[u8], value: &[u8], options: &WriteOptions) -> WriteFuture {
+        self.default.put_async(key, value, options)
+    }
+
+    /// Like [`Db::delete_with`], but returns a future. See [`Keyspace::delete_async`].
+    pub fn delete_async(&self, key: &[u8], options: &WriteOptions) -> WriteFuture {
+        self.default.delete_async(key, options)
+    }
+
+    /// Like [`Db::merge_with`], but returns a future. See [`Keyspace::merge_async`].
+    pub fn merge_async(&self, key: &[u8], operand: &[u8], options: &WriteOptions) -> WriteFuture {
+        self.default.merge_async(key, operand, options)
+    }
+
+    /// Like [`Db::delete_range_with`], but returns a future. See [`Keyspace::delete_range_async`].
+    pub fn delete_range_async(&self, range: impl KeyRange, options: &WriteOptions) -> WriteFuture {
+        self.default.delete_range_async(range, options)
+    }
+
     /// Returns the value of `key` in the default keyspace, or `None` if the key does not exist. See
     /// [`Keyspace::get`].
     #[inline]
@@ -101,5 +123,15 @@ impl Db {
     /// with the default read options. See [`Keyspace::prefix`].
     pub fn prefix(&self, prefix: &[u8]) -> Result<Range> {
         self.default.prefix(prefix, &ReadOptions::default())
+    }
+
+    /// Like [`Db::range`], but asynchronous. See [`Keyspace::range_async`].
+    pub fn range_async(&self, range: impl KeyRange) -> Result<AsyncRange> {
+        self.default.range_async(range, &ReadOptions::default())
+    }
+
+    /// Like [`Db::prefix`], but asynchronous. See [`Keyspace::prefix_async`].
+    pub fn prefix_async(&self, prefix: &[u8]) -> Result<AsyncRange> {
+        self.default.prefix_async(prefix, &ReadOptions::default())
     }
 }

@@ -43,7 +43,7 @@ impl Keyspace {
         self.handle.inner.keyspace_name(self.id)
     }
 
-    fn durability(&self, options: &WriteOptions) -> Durability {
+    pub(super) fn durability(&self, options: &WriteOptions) -> Durability {
         options.durability.unwrap_or(self.handle.inner.options.durability)
     }
 

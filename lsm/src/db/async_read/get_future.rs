@@ -1,19 +1,17 @@
-//! The futures of asynchronous gets, and the promise (the sending half of a one-shot channel)
-//! through which the reactor thread completes them.
+//! The futures of asynchronous gets, and the promise through which the reactor thread completes
+//! them.
 
-use crate::base::error::{Error, Result};
-use crate::base::process::Process;
+use crate::base::error::Result;
 use crate::base::slice::PinnedSlice;
-use crate::base::sync::Mutex;
 use crate::db::async_read::allowance::Reservation;
 use crate::db::async_read::large_reads::{DeferredGet, LargeReadHandle};
 use crate::db::lookup::GetResult;
 use crate::db::snapshot::Snapshot;
+use crate::db::workers::oneshot::{self, Receiver, Sender};
 use std::fmt;
 use std::future::Future;
 use std::pin::Pin;
-use std::sync::Arc;
-use std::task::{Context, Poll, Waker, ready};
+use std::task::{Context, Poll, ready};
 
 /// The reactor's response to a get.
 enum GetResponse {
@@ -23,50 +21,19 @@ enum GetResponse {
     Deferred(Box<DeferredGet>),
 }
 
-/// The state that a promise and its future share.
-#[derive(Default)]
-struct ResponseSlot {
-    response: Option<GetResponse>,
-    waker: Option<Waker>,
-}
-
 /// The sending half of a [`GetFuture`]. Dropping an unfulfilled promise completes the future with
-/// [`Error::Closed`], so a future never waits forever.
-pub(crate) struct Promise {
-    slot: Arc<Mutex<ResponseSlot>>,
-    is_fulfilled: bool,
-}
+/// `Closed`.
+pub(crate) struct Promise(Sender<GetResponse>);
 
 impl Promise {
     /// Stores the result and wakes the future.
-    pub(crate) fn fulfill(mut self, result: GetResult, reservation: Option<Reservation>) {
-        self.complete(GetResponse::Finished(result, reservation));
+    pub(crate) fn fulfill(self, result: GetResult, reservation: Option<Reservation>) {
+        self.0.send(GetResponse::Finished(result, reservation));
     }
 
     /// Hands the unfinished get back to its future and wakes the future.
-    pub(crate) fn defer(mut self, get: DeferredGet) {
-        self.complete(GetResponse::Deferred(Box::new(get)));
-    }
-
-    fn complete(&mut self, response: GetResponse) {
-        self.is_fulfilled = true;
-        let waker = {
-            let mut slot = self.slot.lock();
-            slot.response = Some(response);
-            slot.waker.take()
-        };
-        // Wake outside the lock, because a waker can run arbitrary code.
-        if let Some(waker) = waker {
-            waker.wake();
-        }
-    }
-}
-
-impl Drop for Promise {
-    fn drop(&mut self) {
-        if !self.is_fulfilled {
-            self.complete(GetResponse::Finished(Err(Error::Closed), None));
-        }
+    pub(crate) fn defer(self, get: DeferredGet) {
+        self.0.send(GetResponse::Deferred(Box::new(get)));
     }
 }
 
@@ -87,8 +54,8 @@ pub struct GetFuture {
 
 enum State {
     Ready(GetResult),
-    /// Waiting for the reactor. `Process` detects a poll in a forked child, which has no reactor.
-    Pending(Arc<Mutex<ResponseSlot>>, Process),
+    /// Waiting for the reactor.
+    Pending(Receiver<GetResponse>),
     Deferred(LargeReadHandle),
     Completed,
 }
@@ -101,9 +68,8 @@ impl GetFuture {
 
     /// Creates a pending future and the promise that completes it.
     pub(crate) fn pending() -> (GetFuture, Promise) {
-        let slot: Arc<Mutex<ResponseSlot>> = Arc::default();
-        let promise = Promise { slot: Arc::clone(&slot), is_fulfilled: false };
-        (GetFuture { state: State::Pending(slot, Process::current()) }, promise)
+        let (sender, receiver) = oneshot::channel();
+        (GetFuture { state: State::Pending(receiver) }, Promise(sender))
     }
 
     /// Polls for the reactor's response.
@@ -111,28 +77,13 @@ impl GetFuture {
     fn poll_response(&mut self, context: &mut Context<'_>) -> Poll<GetResponse> {
         match std::mem::replace(&mut self.state, State::Completed) {
             State::Ready(result) => Poll::Ready(GetResponse::Finished(result, None)),
-            State::Pending(slot, process) => {
-                if let Err(error) = process.check() {
-                    return Poll::Ready(GetResponse::Finished(Err(error), None));
+            State::Pending(receiver) => {
+                let response = receiver.poll(context.waker());
+                if response.is_pending() {
+                    self.state = State::Pending(receiver);
                 }
-                let response = {
-                    let mut slot = slot.lock();
-                    let response = slot.response.take();
-                    if response.is_none() {
-                        match &mut slot.waker {
-                            Some(waker) => waker.clone_from(context.waker()),
-                            empty_waker => *empty_waker = Some(context.waker().clone()),
-                        }
-                    }
-                    response
-                };
-                match response {
-                    Some(outcome) => Poll::Ready(outcome),
-                    None => {
-                        self.state = State::Pending(slot, process);
-                        Poll::Pending
-                    }
-                }
+                response
+                    .map(|it| it.unwrap_or_else(|error| GetResponse::Finished(Err(error), None)))
             }
             State::Deferred(_) | State::Completed => {
                 panic!("GetFuture polled after completion")
@@ -176,7 +127,7 @@ impl fmt::Debug for GetFuture {
 
 impl fmt::Debug for Promise {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Promise(fulfilled: {})", self.is_fulfilled)
+        f.write_str("Promise")
     }
 }
 

@@ -1,5 +1,6 @@
 //! Cursors: ordered iteration over a consistent view of the memtables and tables.
 
+use crate::base::cache_only::SKIPPED_ENTRIES_MAX;
 use crate::base::error::{Error, Result};
 use crate::base::key::{KeyspaceId, SequenceNumber};
 use crate::base::process::ProcessLocal;
@@ -26,9 +27,21 @@ use std::sync::{Arc, Weak};
 /// A move that skips this many deleted entries requests a flush and a compaction to remove them.
 /// Skipping them takes about 1 ms.
 const SKIPPED_COMPACTION_THRESHOLD: usize = 4096;
+// The request can wait for the WAL, so a cache-only scan must give up before it makes one.
+const _: () = assert!(SKIPPED_ENTRIES_MAX < SKIPPED_COMPACTION_THRESHOLD);
 
 /// A move that skips fewer deleted entries than this triggers no cleanup.
 const SKIPPED_CLEANUP_THRESHOLD: usize = 32;
+
+/// The state of a keyspace that a cursor reads. Holding it pins the memtables and tables.
+#[derive(Clone)]
+pub(super) struct CursorView {
+    keyspace: KeyspaceId,
+    read_state: Arc<ReadState>,
+    sequence: SequenceNumber,
+    /// The read state contains every commit up to this sequence number.
+    complete_through: SequenceNumber,
+}
 
 impl DbInner {
     pub(crate) fn cursor(
@@ -37,6 +50,16 @@ impl DbInner {
         options: &ReadOptions,
         mode: ValueMode,
     ) -> Result<Cursor> {
+        self.open_cursor(&self.cursor_view(keyspace, options)?, options, mode)
+    }
+
+    /// Returns the current state of `keyspace`, or that of the snapshot in `options`. Does no I/O.
+    #[inline]
+    pub(super) fn cursor_view(
+        &self,
+        keyspace: KeyspaceId,
+        options: &ReadOptions,
+    ) -> Result<CursorView> {
         self.health.check_open()?;
         // The read state loaded next contains every commit up to this sequence number. A later
         // commit may go to a new memtable that the read state lacks.
@@ -47,12 +70,24 @@ impl DbInner {
             Some(snapshot) => snapshot.sequence_in(&self.snapshots)?,
             None => visible_sequence,
         };
-        let Some(version) = read_state.version(keyspace) else {
+        if read_state.version(keyspace).is_none() {
             return Err(self.keyspace_dropped_error(keyspace));
-        };
-        let sources = sources(&read_state, keyspace, options)?;
-        let range_tombstones = RangeTombstoneLookup::new(&read_state, keyspace, sequence);
-        let shortcuts = Shortcuts::new(&read_state, keyspace, version, sequence);
+        }
+        Ok(CursorView { keyspace, read_state, sequence, complete_through })
+    }
+
+    /// Creates a cursor over `view`. May open L0 tables.
+    pub(super) fn open_cursor(
+        self: &Arc<Self>,
+        view: &CursorView,
+        options: &ReadOptions,
+        mode: ValueMode,
+    ) -> Result<Cursor> {
+        let &CursorView { keyspace, ref read_state, sequence, complete_through } = view;
+        let version = read_state.version(keyspace).expect("a view contains its keyspace");
+        let sources = sources(read_state, keyspace, options)?;
+        let range_tombstones = RangeTombstoneLookup::new(read_state, keyspace, sequence);
+        let shortcuts = Shortcuts::new(read_state, keyspace, version, sequence);
         let operator = version.merge_operator().cloned();
         let blobs = (!version.blob_files().files().is_empty()).then(|| {
             let budget = options.read_ahead.then(|| Arc::clone(self.table_context.cache.budget()));

@@ -28,7 +28,7 @@ impl DbInner {
         options: &ReadOptions,
         mode: ValueMode,
     ) -> GetFuture {
-        if self.is_manual() || cfg!(any(loom, shuttle)) {
+        if !self.has_async_threads() {
             return GetFuture::ready(self.get(keyspace, key, snapshot, options.fill_cache, mode));
         }
         self.start_async_get(keyspace, key, snapshot, options, mode)

@@ -7,11 +7,20 @@ use crate::job::fan_in::mergeable_count;
 use crate::job::pick;
 use crate::job::write_controller::Backlog;
 use crate::version::set::VersionSet;
+use std::time::Duration;
 
 impl DbInner {
     /// Applies write throttling: sleeps for the delay that `bytes` incurs at the current rate.
     #[inline]
     pub(crate) fn throttle_write(&self, bytes: usize) {
+        if let Some(delay) = self.write_delay(bytes) {
+            self.sleep_throttled(delay);
+        }
+    }
+
+    /// Accounts for a write of `bytes`, and returns the delay that its writer must sleep, if any.
+    #[inline]
+    pub(crate) fn write_delay(&self, bytes: usize) -> Option<Duration> {
         let free_and_total_bytes = || {
             let read_state = self.current.state();
             let capacity = read_state.active.capacity();
@@ -20,11 +29,15 @@ impl DbInner {
             let used_bytes = if self.is_manual() { 0 } else { read_state.active.used_bytes() };
             (capacity.saturating_sub(used_bytes), capacity)
         };
-        if let Some(delay) = self.write_controller.charge(bytes as u64, free_and_total_bytes) {
-            self.environment.clock.sleep(delay);
-            // `pace_time` is the time spent throttled.
-            perf::count(|counts| counts.pace_time += delay);
-        }
+        self.write_controller.charge(bytes as u64, free_and_total_bytes)
+    }
+
+    /// Sleeps for a delay that `write_delay` has returned.
+    #[cold]
+    pub(crate) fn sleep_throttled(&self, delay: Duration) {
+        self.environment.clock.sleep(delay);
+        // `pace_time` is the time spent throttled.
+        perf::count(|counts| counts.pace_time += delay);
     }
 
     /// Returns true if tables are currently being read at a significant rate.

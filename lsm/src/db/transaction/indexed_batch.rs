@@ -6,7 +6,7 @@
 use crate::base::error::{Error, Result};
 use crate::base::key_range::KeyRange;
 use crate::base::slice::PinnedSlice;
-use crate::db::api::{Db, Keyspace, wrong_database_error};
+use crate::db::api::{Db, Keyspace, WriteFuture, wrong_database_error};
 use crate::db::observability::TimedOperation;
 use crate::db::open::DbHandle;
 use crate::db::read::ReadOptions;
@@ -155,6 +155,20 @@ impl IndexedBatch {
         db.timed(TimedOperation::Write, || {
             db.write_batch(&operations, WriteClass::Ordinary, durability)
         })
+    }
+
+    /// Like [`write`](IndexedBatch::write), but returns a future. The call copies the batch. See
+    /// [`Db::write_async`].
+    pub fn write_async(&self, options: &WriteOptions) -> WriteFuture {
+        let db = &self.handle.inner;
+        let durability = options.durability.unwrap_or(db.options.durability);
+        match self.overlay.operations() {
+            Ok(operations) => {
+                let progress = db.write_batch_async(operations, WriteClass::Ordinary, durability);
+                WriteFuture::new(&self.handle, progress)
+            }
+            Err(error) => WriteFuture::ready(Err(error)),
+        }
     }
 
     fn check_owner(&self, keyspace: &Keyspace) -> Result<()> {

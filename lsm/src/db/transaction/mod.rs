@@ -1,6 +1,7 @@
 //! Optimistic transactions and indexed batches. Both buffer their writes in an overlay, so that
 //! reads see those writes before the commit.
 
+mod commit;
 mod conflict;
 mod derived_reads;
 mod empty_prefix;

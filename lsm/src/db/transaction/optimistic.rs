@@ -18,23 +18,20 @@
 //! 5. Writes outside transactions also cause conflicts.
 //!
 //! Pessimistic locking and savepoints are not supported.
-//!
-//! `planted(..)` enables a deliberate bug for mutation testing. It is false in normal builds.
 
-use crate::base::error::{Error, Result};
+#[cfg(doc)]
+use crate::base::error::Error;
+use crate::base::error::Result;
 use crate::base::key::KeyspaceId;
 use crate::base::key_range::{KeyRange, half_open_bounds};
-use crate::base::planted::{Bug, planted};
 use crate::base::slice::PinnedSlice;
-use crate::db::api::{Db, Keyspace, wrong_database_error};
+use crate::db::api::{Db, Keyspace, WriteFuture, wrong_database_error};
 use crate::db::open::DbHandle;
 use crate::db::read::ReadOptions;
 use crate::db::snapshot::Snapshot;
-use crate::db::state::DbInner;
-use crate::db::transaction::conflict::ConflictChecker;
+use crate::db::transaction::commit::{Bounds, Commit};
 use crate::db::transaction::empty_prefix::EmptyPrefix;
 use crate::db::transaction::overlay::{Overlay, OverlayRange};
-use crate::db::write::WriteClass;
 use crate::db::write::WriteOptions;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -54,9 +51,6 @@ pub enum Isolation {
     /// was modified, including keys that did not exist when they were read.
     Serializable,
 }
-
-/// The inclusive lower bound and exclusive upper bound of a range. `None` is unbounded.
-type Bounds = (Option<Vec<u8>>, Option<Vec<u8>>);
 
 /// An optimistic transaction over any number of keyspaces. Returned by [`Db::transaction`].
 ///
@@ -271,61 +265,51 @@ impl Transaction {
     /// instead. The checks hold the commit lock and block other writers, so keep transactions
     /// short. Tables are read only if they contain entries newer than the transaction's snapshot.
     pub fn commit(self, options: &WriteOptions) -> Result<()> {
-        let db = &self.handle.inner;
-        if self.is_empty() {
-            db.health.check_open()?;
-            return self.validate_read_only(db).map_err(|error| error.into_error(db));
-        }
-        let operations = self.writes.operations()?;
-        let durability = options.durability.unwrap_or(db.options.durability);
-        let write_result =
-            db.write_batch_if(&operations, WriteClass::Ordinary, durability, || self.validate(db));
-        write_result.map_err(|error| error.into_error(db))
+        let (handle, commit) = self.into_commit();
+        commit.run(&handle.inner, options.durability.unwrap_or(handle.inner.options.durability))
+    }
+
+    /// Like [`commit`](Transaction::commit), but returns a future instead of blocking the calling
+    /// thread. [`WriteFuture`] describes ordering and cancellation.
+    ///
+    /// The transaction's own reads block. [`Keyspace::get_async`] can read from its
+    /// [`snapshot`](Transaction::snapshot), but such a key is checked only if it is also written.
+    ///
+    /// # Errors
+    /// The future returns the errors of [`commit`](Transaction::commit).
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// use treering_lsm::{Db, Isolation, ReadOptions, WriteOptions};
+    /// # let directory = tempfile::tempdir()?;
+    /// # let db = Db::open(directory.path(), Default::default())?;
+    /// # tokio::runtime::Builder::new_current_thread().build()?.block_on(async {
+    /// let counters = db.default_keyspace();
+    /// let mut increment = db.transaction(Isolation::Snapshot);
+    /// let snapshot = Some(increment.snapshot().clone());
+    /// let visits = counters.get_async(b"visits", &ReadOptions { snapshot, ..Default::default() });
+    /// let visits = visits.await?.map_or(0, |value| value[0]);
+    /// increment.put(counters, b"visits", &[visits + 1])?;
+    /// increment.commit_async(&WriteOptions::sync()).await?;
+    /// # Ok::<(), treering_lsm::Error>(()) })?;
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    pub fn commit_async(self, options: &WriteOptions) -> WriteFuture {
+        let (handle, commit) = self.into_commit();
+        let durability = options.durability.unwrap_or(handle.inner.options.durability);
+        WriteFuture::new(&handle, commit.start(&handle.inner, durability))
+    }
+
+    fn into_commit(self) -> (Arc<DbHandle>, Commit) {
+        let Transaction {
+            handle, snapshot, writes, keys_for_update, keys_read, ranges_read, ..
+        } = self;
+        (handle, Commit { snapshot, writes, keys_for_update, keys_read, ranges_read })
     }
 
     /// Discards the transaction's writes. This is equivalent to dropping it.
     pub fn rollback(self) {}
-
-    /// Validates a transaction without writes, for which only the `get_for_update` keys matter.
-    fn validate_read_only(&self, db: &DbInner) -> std::result::Result<(), CommitError> {
-        if self.keys_for_update.is_empty() {
-            return Ok(());
-        }
-        let _commit_guard = db.commit.lock();
-        check_keys(&mut ConflictChecker::new(self.snapshot.sequence(), db), &self.keys_for_update)
-    }
-
-    /// Validates the read and write sets. The caller must hold the commit lock.
-    fn validate(&self, db: &DbInner) -> std::result::Result<(), CommitError> {
-        let snapshot_sequence = self.snapshot.sequence();
-        // Fast path: nothing was committed since the snapshot. Dropping a keyspace consumes no
-        // sequence number, so check for that separately.
-        if db.current.visible_sequence() == snapshot_sequence && self.are_keyspaces_live(db) {
-            return Ok(());
-        }
-        let mut checker = ConflictChecker::new(snapshot_sequence, db);
-        for (keyspace, key) in self.writes.keys() {
-            check_key(&mut checker, keyspace, key)?;
-        }
-        for (keyspace, start, end) in self.writes.ranges() {
-            check_range(&mut checker, keyspace, Some(start), end)?;
-        }
-        check_keys(&mut checker, &self.keys_for_update)?;
-        check_keys(&mut checker, &self.keys_read)?;
-        let skip_ranges = planted(Bug::PhantomsIgnored);
-        for (keyspace, (lower, upper)) in self.ranges_read.iter().filter(|_| !skip_ranges) {
-            check_range(&mut checker, *keyspace, lower.as_deref(), upper.as_deref())?;
-        }
-        Ok(())
-    }
-
-    /// Returns true if no keyspace in the read and write sets has been dropped.
-    fn are_keyspaces_live(&self, db: &DbInner) -> bool {
-        let keys = self.keys_for_update.iter().chain(&self.keys_read).map(|(id, _)| *id);
-        let ranges = self.ranges_read.iter().map(|(id, _)| *id);
-        let read_state = db.current.state();
-        keys.chain(ranges).chain(self.writes.keyspaces()).all(|id| read_state.version(id).is_some())
-    }
 
     fn exclude_from_empty_prefix(&mut self, keyspace: &Keyspace, key: &[u8]) {
         if let Some(empty_prefix) = self.empty_prefixes.get_mut(&keyspace.id()) {
@@ -353,62 +337,5 @@ impl fmt::Debug for Transaction {
             self.snapshot.sequence(),
             self.len()
         )
-    }
-}
-
-fn check_keys(
-    checker: &mut ConflictChecker,
-    keys: &BTreeSet<(KeyspaceId, Vec<u8>)>,
-) -> std::result::Result<(), CommitError> {
-    keys.iter().try_for_each(|(keyspace, key)| check_key(checker, *keyspace, key))
-}
-
-fn check_key(
-    checker: &mut ConflictChecker,
-    keyspace: KeyspaceId,
-    key: &[u8],
-) -> std::result::Result<(), CommitError> {
-    match checker.is_modified(keyspace, key)? {
-        true => Err(CommitError::Conflict(keyspace, key.to_vec())),
-        false => Ok(()),
-    }
-}
-
-fn check_range(
-    checker: &mut ConflictChecker,
-    keyspace: KeyspaceId,
-    lower: Option<&[u8]>,
-    upper: Option<&[u8]>,
-) -> std::result::Result<(), CommitError> {
-    match checker.find_modified_key(keyspace, lower, upper)? {
-        Some(key) => Err(CommitError::Conflict(keyspace, key)),
-        None => Ok(()),
-    }
-}
-
-/// The reason why a commit failed.
-enum CommitError {
-    /// This key was modified after the snapshot.
-    Conflict(KeyspaceId, Vec<u8>),
-    Other(Error),
-}
-
-impl From<Error> for CommitError {
-    fn from(error: Error) -> CommitError {
-        CommitError::Other(error)
-    }
-}
-
-impl CommitError {
-    /// Converts this to a public error. Looking up the keyspace name can wait for a manifest write,
-    /// so the caller must not hold the commit lock.
-    #[cold]
-    fn into_error(self, db: &DbInner) -> Error {
-        match self {
-            CommitError::Conflict(id, key) => {
-                Error::Conflict { keyspace: db.keyspace_name(id), key }
-            }
-            CommitError::Other(error) => error,
-        }
     }
 }

@@ -279,6 +279,15 @@ impl Overlay {
         })
     }
 
+    /// Returns the total size of the buffered keys, values and operands. Visits each of them.
+    pub(crate) fn data_bytes(&self) -> usize {
+        let keys = self.keyspaces.values().flat_map(|buffered| &buffered.keys);
+        let parts = keys.flat_map(|(key, writes)| {
+            [key].into_iter().chain(writes.base.iter().flatten()).chain(&writes.operands)
+        });
+        parts.map(Vec::len).sum()
+    }
+
     /// Encodes the buffered writes as a batch.
     ///
     /// # Errors

@@ -27,18 +27,26 @@ use crate::db::observability::TimedOperation;
 use crate::db::state::{CommitState, DbInner};
 use crate::db::write::admission::WriteClass;
 use crate::db::write::large_batch::is_large_batch;
+use crate::file::wal::Lsn;
 use crate::format::batch::{BatchBuilder, BatchReader, OperationHeader};
 use crate::mem::generation::Generation;
 use crate::mem::memtable::Memtable;
 
 /// The operations of one commit.
-struct Record<'a> {
+#[derive(Clone, Copy)]
+pub(super) struct Record<'a> {
     /// The WAL record is their concatenation.
-    parts: &'a [&'a [u8]],
-    count: u32,
+    pub(super) parts: &'a [&'a [u8]],
+    pub(super) count: u32,
     /// The memtable space that the operations need.
-    cost: usize,
-    class: WriteClass,
+    pub(super) cost: usize,
+    pub(super) class: WriteClass,
+}
+
+/// Returns the class of a batch. `class` applies if the batch adds data.
+#[inline]
+pub(super) fn batch_class(summary: &BatchSummary, class: WriteClass) -> WriteClass {
+    if summary.has_puts || summary.has_merges { class } else { WriteClass::Delete }
 }
 
 impl DbInner {
@@ -134,9 +142,9 @@ impl DbInner {
         check: impl FnOnce() -> std::result::Result<(), E>,
     ) -> std::result::Result<(), E> {
         let (bytes, count) = (operations.bytes(), operations.len());
-        let BatchSummary { cost, keyspace_max, has_merges, has_puts } =
-            BatchSummary::new(bytes, count);
-        let class = if has_puts || has_merges { class } else { WriteClass::Delete };
+        let summary = BatchSummary::new(bytes, count);
+        let BatchSummary { cost, keyspace_max, has_merges, .. } = summary;
+        let class = batch_class(&summary, class);
         // The change log records only batches that go through the memtables.
         let has_change_log = self.change_log.is_some();
         if !has_change_log && is_large_batch(operations, cost, self.options.write_buffer_bytes()) {
@@ -181,7 +189,7 @@ impl DbInner {
     #[inline]
     fn commit<E: From<Error>>(
         &self,
-        Record { parts, count, cost, class }: Record<'_>,
+        record @ Record { parts, cost, class, .. }: Record<'_>,
         durability: Durability,
         check: impl FnOnce(&CommitState) -> std::result::Result<(), E>,
         apply: impl FnOnce(&Generation, SequenceNumber),
@@ -198,6 +206,27 @@ impl DbInner {
         commit.space_credit_bytes = commit.space_credit_bytes.saturating_sub(bytes as u64);
         // Run the check after `make_room`, which may release the lock temporarily.
         check(&commit)?;
+        let (first_sequence, lsn) =
+            self.commit_admitted(commit, record, bytes, durability, apply)?;
+        if let (Durability::Sync, Some(lsn)) = (durability, lsn) {
+            let wait = || self.timed(TimedOperation::SyncWait, || self.wal.sync(lsn));
+            let sync_result = perf::timed(|counts, time| counts.sync_time += time, wait);
+            sync_result.map_err(|error| self.record_failure(error))?;
+        }
+        Ok(first_sequence)
+    }
+
+    /// Logs, inserts and publishes a record of `bytes` for which there is room, and releases the
+    /// commit lock. Returns its first sequence number, and its end in the WAL if it is logged.
+    #[inline(always)]
+    pub(super) fn commit_admitted(
+        &self,
+        mut commit: MutexGuard<'_, CommitState>,
+        Record { parts, count, .. }: Record<'_>,
+        bytes: usize,
+        durability: Durability,
+        apply: impl FnOnce(&Generation, SequenceNumber),
+    ) -> Result<(SequenceNumber, Option<Lsn>)> {
         let reused_count = u64::from(planted(Bug::SequenceReused) && commit.last_sequence > 0);
         let first_sequence = commit.last_sequence + 1 - reused_count;
         let last_sequence = commit.last_sequence + u64::from(count) - reused_count;
@@ -226,17 +255,12 @@ impl DbInner {
         if self.wal.needs_drain() {
             self.request_drain()?;
         }
-        if let (Durability::Sync, Some(lsn)) = (durability, lsn) {
-            let wait = || self.timed(TimedOperation::SyncWait, || self.wal.sync(lsn));
-            let sync_result = perf::timed(|counts, time| counts.sync_time += time, wait);
-            sync_result.map_err(|error| self.record_failure(error))?;
-        }
-        Ok(first_sequence)
+        Ok((first_sequence, lsn))
     }
 
     /// Ensures that the disk has room for a record of `bytes`, and the active generation for `cost`
-    /// bytes. Stalls, with the commit lock released, while space is being freed or too many generations
-    /// are waiting to be flushed.
+    /// bytes. Stalls, with the commit lock released, while space is being freed or too many
+    /// generations are waiting to be flushed.
     #[cold]
     fn make_room<'a>(
         &'a self,

@@ -1,14 +1,18 @@
-//! The write path: commits through the WAL and the memtables, and commits of whole tables for
-//! batches that are larger than a memtable.
+//! The write path: commits through the WAL and the memtables, commits of whole tables for batches
+//! that are larger than a memtable, and asynchronous writes on top of both.
 
 mod admission;
 mod commit;
 mod external_tables;
+mod inline_commit;
 mod large_batch;
 mod merge_chains;
 mod options;
+mod write_async;
 
 pub use options::WriteOptions;
 
 pub(crate) use admission::WriteClass;
 pub(crate) use external_tables::ExternalTables;
+pub(crate) use inline_commit::is_small_write;
+pub(crate) use write_async::WriteProgress;

@@ -1,0 +1,91 @@
+//! [`WriteFuture`], the result of an asynchronous write.
+
+#[cfg(doc)]
+use crate::base::error::Error;
+use crate::base::error::Result;
+use crate::db::open::DbHandle;
+use crate::db::write::WriteProgress;
+use std::fmt;
+use std::future::Future;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+
+/// A future that resolves to the result of a write. Returned by
+/// [`Keyspace::put_async`](crate::Keyspace::put_async) and the other asynchronous writes.
+///
+/// It works with any executor, borrows nothing, and may move between threads. The write starts with
+/// the call, not with the first poll. `Ok` and each error mean the same as for the blocking write.
+///
+/// # Threads
+/// The call commits a write of up to 128 KiB and 256 operations itself, unless it would have to
+/// wait or to call the file system. Any other write continues on the database's write thread. That
+/// covers throttling, stalls, a full WAL ring buffer, a busy commit lock, the start of a new
+/// memtable, the periodic check of the free space, and file systems on which the ring buffer is not
+/// memory-mapped. A second thread syncs the WAL, once for all `Sync` writes that are waiting. Both
+/// threads start on first use.
+///
+/// With [`Background::Manual`](crate::Background::Manual) there are no threads. The call then
+/// blocks like the blocking write, and the future is ready.
+///
+/// # Ordering
+/// The asynchronous writes of a database commit in the order of their calls, whichever future is
+/// polled first. A read or a blocking write is ordered after one only once its future has resolved.
+///
+/// # Cancellation
+/// Dropping the future cancels the steps that have not started. The write is then applied either
+/// entirely or not at all, and a `Sync` write may remain unsynced. If it is applied, it keeps its
+/// place in the order. So await the future of every write that must take effect.
+///
+/// # Memory
+/// A waiting write holds one copy of its data, which counts against
+/// [`Options::memory_limit`](crate::Options::memory_limit) and is freed if the future is dropped.
+/// A future resolves no sooner than the blocking write would return, so awaiting it provides
+/// backpressure. No write is rejected for lack of memory: limit the number of pending futures.
+///
+/// # Closing
+/// A pending future keeps the database open, like a handle. After [`Db::close`](crate::Db::close),
+/// a write that was not committed yet returns [`Error::Closed`], and one that was committed gets
+/// the result of its sync. In a forked child, a pending future returns [`Error::Forked`].
+#[must_use = "dropping the future can cancel the write"]
+pub struct WriteFuture {
+    /// `None` once the future has completed.
+    progress: Option<WriteProgress>,
+    /// Set while the write is pending.
+    handle: Option<Arc<DbHandle>>,
+}
+
+impl WriteFuture {
+    pub(crate) fn new(handle: &Arc<DbHandle>, progress: WriteProgress) -> WriteFuture {
+        let handle = matches!(progress, WriteProgress::Waiting(_)).then(|| Arc::clone(handle));
+        WriteFuture { progress: Some(progress), handle }
+    }
+
+    /// Creates a future that is immediately ready.
+    pub(crate) fn ready(result: Result<()>) -> WriteFuture {
+        WriteFuture { progress: Some(WriteProgress::Done(result)), handle: None }
+    }
+}
+
+impl Future for WriteFuture {
+    type Output = Result<()>;
+
+    /// # Panics
+    /// Panics if the future is polled again after it has completed.
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Result<()>> {
+        let progress = self.progress.as_mut().expect("WriteFuture polled after completion");
+        let result = ready!(progress.poll(context.waker()));
+        (self.progress, self.handle) = (None, None);
+        Poll::Ready(result)
+    }
+}
+
+impl fmt::Debug for WriteFuture {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self.progress {
+            Some(WriteProgress::Done(_)) => "WriteFuture(ready)",
+            Some(WriteProgress::Waiting(_)) => "WriteFuture(pending)",
+            None => "WriteFuture(completed)",
+        })
+    }
+}
