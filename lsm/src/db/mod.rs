@@ -48,7 +48,9 @@ mod transaction;
 mod workers;
 mod write;
 
-pub use api::{CorruptRange, Db, InlineValues, Keyspace, Range, WriteBatch};
+pub use api::{
+    AsyncRange, CorruptRange, Db, InlineValues, Keyspace, Range, WriteBatch, WriteFuture,
+};
 pub use async_read::{GetFuture, MultiGetFuture};
 pub use backup::{BackupEngine, BackupInfo};
 pub use bulk::{IngestOptions, SstFile, SstFileWriter};
