@@ -18,6 +18,8 @@
 #[path = "../common/mod.rs"]
 mod common;
 
+#[cfg(not(any(loom, shuttle)))]
+mod asynchronous;
 mod blobs;
 mod db;
 mod edge_cases;
