@@ -83,6 +83,20 @@ fn writes_commit_in_call_order_whatever_the_poll_order() {
 }
 
 #[test]
+fn small_write_does_not_overtake_a_waiting_one() {
+    let rig = Rig::warm(&options());
+    rig.hold(files("sst"));
+    let mut batch = WriteBatch::new();
+    batch.put(rig.db.default_keyspace(), b"key", &vec![7; 2 << 20]).unwrap();
+    let first = rig.db.write_async(batch, BUFFERED);
+    rig.wait_for_gate();
+    let second = rig.db.put_async(b"key", b"second", BUFFERED);
+    rig.gate.open();
+    [second, first].into_iter().for_each(|write| Executor::HandWritten.run(write).unwrap());
+    assert!(rig.db.get(b"key").unwrap().unwrap() == b"second");
+}
+
+#[test]
 fn small_writes_commit_without_a_thread_switch() {
     for executor in EXECUTORS {
         let rig = Rig::warm(&options());
