@@ -14,6 +14,7 @@
 //! 1 Full     a whole record
 //! 2 First    │ 3 Middle │ 4 Last: parts of a record
 //! 5 SyncMark durable LSN u64: all bytes below it were durable before this fragment was written
+//!            or a time mark: bit 63, and milliseconds on the expiry clock in the other bits
 //! 6 Seal     nothing; the rest of the frame is unused, the next frame opens a new segment
 //! 7 Cancel   nothing; revokes the preceding record, whose append returned an error
 //!
@@ -25,6 +26,10 @@
 //! incremented at each open, and the LSN, which is never reused within an epoch. Stale bytes from
 //! an earlier epoch, an earlier lap of the ring buffer or another file therefore never validate.
 //! All valid copies of an LSN in one epoch are identical.
+//!
+//! The records between a time mark and the next were written within [`TIME_MARK_SPAN_MILLIS`] of
+//! its time. That holds only while some keyspace has a TTL. A reader that does not know time marks
+//! ignores them, because their value exceeds [`LSN_MAX`].
 //!
 //! A record whose append failed midway leaves First and Middle fragments without a Last. The next
 //! Full or First fragment discards them.
@@ -65,6 +70,10 @@ pub const RECORD_HEADER_BYTES: usize = 12;
 pub const RECORD_BYTES_MAX: usize = RECORD_HEADER_BYTES + BATCH_BYTES_MAX;
 /// Payload size of a [`FragmentKind::SyncMark`].
 pub const SYNC_MARK_BYTES: usize = 8;
+/// The bit that makes a [`FragmentKind::SyncMark`] a time mark.
+pub const TIME_MARK_FLAG: u64 = 1 << 63;
+/// The time after a time mark during which records need no new one.
+pub const TIME_MARK_SPAN_MILLIS: u64 = 500;
 /// Size of the header block of a segment or ring buffer file.
 pub const WAL_HEADER_BYTES: usize = IO_ALIGN;
 /// Offset of the durable LSN in the header block of the ring buffer file.
@@ -90,7 +99,7 @@ pub enum FragmentKind {
     Middle = 3,
     /// The last part of a record.
     Last = 4,
-    /// Records the durable LSN.
+    /// Records the durable LSN or the time.
     SyncMark = 5,
     /// Ends the segment. The rest of the frame is unused.
     Seal = 6,
@@ -125,6 +134,13 @@ impl Fragment<'_> {
         let mut payload = self.payload;
         let is_mark = self.kind == FragmentKind::SyncMark;
         take_u64(&mut payload).filter(|&durable| is_mark && durable <= LSN_MAX)
+    }
+
+    /// Returns the time in milliseconds if this is a time mark.
+    pub fn time_millis(&self) -> Option<u64> {
+        let mut payload = self.payload;
+        let value = take_u64(&mut payload).filter(|_| self.kind == FragmentKind::SyncMark)?;
+        value.checked_sub(TIME_MARK_FLAG)
     }
 }
 

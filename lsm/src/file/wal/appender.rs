@@ -1,13 +1,18 @@
 //! The append path of the WAL: splits records into fragments and copies them into the ring buffer.
 
 use super::log::{
-    FRAGMENT_HEADER_BYTES, FragmentKind, Lsn, RECORD_BYTES_MAX, SYNC_MARK_BYTES,
-    encode_record_header, frame_remaining, framed_bytes_max, write_fragment_header,
+    FRAGMENT_HEADER_BYTES, FragmentKind, Lsn, RECORD_BYTES_MAX, SYNC_MARK_BYTES, TIME_MARK_FLAG,
+    TIME_MARK_SPAN_MILLIS, encode_record_header, frame_remaining, framed_bytes_max,
+    write_fragment_header,
 };
 use super::{Wal, WalOptions};
 use crate::base::error::{Error, Result};
 use crate::base::limits::IO_ALIGN;
 use crate::base::sync::atomic::Ordering;
+use std::ops::Range;
+
+/// Size of a sync mark or a time mark.
+const MARK_BYTES: usize = FRAGMENT_HEADER_BYTES + SYNC_MARK_BYTES;
 
 /// State of the append path, protected by the appender lock.
 #[derive(Debug)]
@@ -23,6 +28,8 @@ pub(super) struct Appender {
     marked_lsn: Lsn,
     /// If the ring buffer is not mapped: everything below this LSN has been written to a file.
     written_lsn: Lsn,
+    /// The times that the last time mark covers.
+    marked_millis: Range<u64>,
 }
 
 /// Reads the slices of a record as one contiguous byte sequence.
@@ -58,6 +65,7 @@ impl Appender {
             segment_end: lsn + options.segment_bytes,
             marked_lsn: lsn,
             written_lsn: lsn,
+            marked_millis: 0..0,
         }
     }
 }
@@ -105,6 +113,32 @@ impl Wal {
         Ok(appender.lsn)
     }
 
+    /// Records that the next record is written at `millis`, unless the last time mark covers that
+    /// time. The caller must hold the commit lock.
+    ///
+    /// # Errors
+    /// Same as [`rotate`](Wal::rotate).
+    pub fn mark_time(&self, millis: u64) -> Result<()> {
+        let mut appender = self.appender.lock();
+        let appender = &mut *appender;
+        if appender.marked_millis.contains(&millis) {
+            return Ok(());
+        }
+        self.check_usable()?;
+        self.make_room(appender, 2 * MARK_BYTES as u64)?;
+        let remaining_bytes = frame_remaining(appender.lsn);
+        if (FRAGMENT_HEADER_BYTES..MARK_BYTES).contains(&remaining_bytes) {
+            // This is too long to be padding. The next record discards an unfinished one.
+            let length = remaining_bytes - FRAGMENT_HEADER_BYTES;
+            self.put_fragment(appender, FragmentKind::First, length, |payload| payload.fill(0));
+        }
+        self.put_fragment(appender, FragmentKind::SyncMark, SYNC_MARK_BYTES, |payload| {
+            payload.copy_from_slice(&(millis | TIME_MARK_FLAG).to_le_bytes());
+        });
+        appender.marked_millis = millis..millis.saturating_add(TIME_MARK_SPAN_MILLIS);
+        Ok(())
+    }
+
     /// Writes the appended bytes to a file, so that they survive a process crash although the ring
     /// buffer is not mapped.
     fn write_unmapped(&self, appender: &mut Appender) -> Result<()> {
@@ -128,6 +162,8 @@ impl Wal {
         let mut appender = self.appender.lock();
         let appender = &mut *appender;
         self.check_usable()?;
+        // Recovery may start at the new segment, and then misses earlier time marks.
+        appender.marked_millis = 0..0;
         if appender.lsn == self.layout.newest_base() {
             return Ok(appender.lsn);
         }
@@ -145,7 +181,6 @@ impl Wal {
     /// Appends a sync mark if the durable LSN has advanced. If the frame has no room for it, the
     /// next append tries again.
     fn append_sync_mark(&self, appender: &mut Appender, has_room: bool) -> Result<()> {
-        const MARK_BYTES: usize = FRAGMENT_HEADER_BYTES + SYNC_MARK_BYTES;
         let durable = self.durable.load(Ordering::Relaxed);
         if durable <= appender.marked_lsn {
             return Ok(());

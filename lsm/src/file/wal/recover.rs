@@ -33,6 +33,7 @@ use crate::base::error::{Error, Result};
 use crate::base::limits::{FORMAT_VERSION, IO_ALIGN};
 use crate::base::planted::{Bug, planted};
 use crate::file::name::{self, FileKind};
+use crate::format::edit::TimeMark;
 use crate::io::{AlignedBuffer, Disk, File, OpenMode, read_full};
 use std::ops::Range;
 use std::path::{Path, PathBuf};
@@ -69,6 +70,8 @@ pub struct Recovered {
     /// Whether data that was not known to be durable was discarded: an incomplete record, or valid
     /// fragments past the end.
     pub torn_tail: bool,
+    /// The time of each time mark, with the last sequence number that precedes the next one.
+    pub time_marks: Vec<TimeMark>,
 }
 
 /// Reads the WAL from `start` and passes each record, in order, to `apply`.
@@ -118,6 +121,8 @@ pub fn recover(
         let corrupt = |detail| reader.file_position(lsn, false).corruption(detail);
         apply_record(assembler.take_record(next_kind).map_err(corrupt)?, &mut recovered, apply)?;
         assembler.push(fragment).map_err(corrupt)?;
+        let time_mark = fragment.time_millis().map(|millis| TimeMark { millis, sequence: 0 });
+        recovered.time_marks.extend(time_mark);
         lsn += fragment.total_bytes() as u64;
         starts_segment = fragment.kind == FragmentKind::Seal;
         if starts_segment {
@@ -154,6 +159,9 @@ fn apply_record(
         recovered.records += 1;
         recovered.bytes += batch.len() as u64;
         apply(sequence, count, batch)?;
+        if let Some(mark) = recovered.time_marks.last_mut() {
+            mark.sequence = sequence.saturating_add(u64::from(count)).saturating_sub(1);
+        }
     }
     Ok(())
 }

@@ -234,7 +234,9 @@ pub fn decode(files: &Files, epoch: u64, start: u64, manifest_durable_lsn: u64) 
             }
             5 => {
                 let mut mark = Reader::new("sync mark", payload);
-                summary.durable_lsn = summary.durable_lsn.max(mark.u64());
+                // With bit 63 set, the value is a time instead.
+                let durable_lsn = Some(mark.u64()).filter(|value| value >> 63 == 0);
+                summary.durable_lsn = summary.durable_lsn.max(durable_lsn.unwrap_or(0));
                 mark.finish();
             }
             _ => assert!(payload.is_empty(), "seal and cancel fragments must be empty"),
