@@ -441,17 +441,20 @@ pub struct KeyspaceOptions {
     pub merge_operator: Option<String>,
     /// Time to live of each entry, from 1 second to 100 years, with millisecond resolution.
     ///
-    /// An entry is kept for at least this long after it is written. While the database is open, the
-    /// entry then expires within another 1/8 of the TTL (or 3 seconds, if that is longer).
+    /// An entry is kept for at least this long after it is written. It then expires within another
+    /// 1/8 of the TTL (or 3 seconds, if that is longer), however the database is opened and whether
+    /// or not background work runs.
     ///
-    /// - Expired entries also disappear from snapshots, unless the snapshot is older than the TTL.
+    /// - Expired entries also disappear from snapshots. An existing cursor keeps its view until it
+    ///   is refreshed.
     /// - Space is reclaimed as for a range delete: tables that contain only expired entries are
     ///   dropped without being rewritten.
     /// - Merge operands that a flush or compaction has combined expire with the newest of them.
-    /// - Entries written within 1/32 of the TTL before a crash count as written when the database
-    ///   is reopened.
     /// - Expiry uses the wall clock. If the clock jumps forward, entries expire earlier by that
-    ///   amount.
+    ///   amount. If it is set back, entries keep aging, also while the database is closed. A
+    ///   downtime that is about as long as that step, or longer, is shortened by the step, because
+    ///   it cannot be distinguished from a correction of the clock.
+    /// - Each read of the keyspace, and each write to its database, reads the clock.
     ///
     /// Default: `None`, which means that entries never expire.
     pub ttl: Option<Duration>,

@@ -97,7 +97,7 @@ fn loom_a_reader_sees_all_of_a_batch_and_every_acknowledged_commit() {
             })
         };
         let before = acknowledged.load(Ordering::Acquire);
-        let (read_state, sequence) = current.read(None);
+        let (read_state, sequence) = current.read(KeyspaceId(0), None);
         let (left, right) = (find(&read_state, 0, sequence), find(&read_state, 1, sequence));
         assert_eq!(left.map(|left| left + 1), right, "the reader saw a partial batch");
         assert!(right.unwrap_or(0) >= before, "the reader missed an acknowledged commit");
@@ -155,15 +155,15 @@ fn loom_flush_keeps_versions_visible_to_readers_and_snapshots() {
                     .update(|read_state| ReadState { frozen: vec![flushed], ..read_state.clone() });
             })
         };
-        let (read_state, sequence) = current.read(None);
+        let (read_state, sequence) = current.read(KeyspaceId(0), None);
         assert_eq!(find(&read_state, 0, sequence), Some(sequence), "read without a snapshot");
         drop(read_state);
         let snapshot = snapshots.take(&current);
-        let (read_state, sequence) = current.read(Some(snapshot.sequence()));
+        let (read_state, sequence) = current.read(KeyspaceId(0), Some(snapshot.sequence()));
         assert_eq!(find(&read_state, 0, sequence), Some(sequence), "read at a snapshot");
         drop(read_state);
         writer.join().expect("the writer thread panicked");
-        let (read_state, _) = current.read(None);
+        let (read_state, _) = current.read(KeyspaceId(0), None);
         assert_eq!(
             find(&read_state, 0, sequence),
             Some(sequence),

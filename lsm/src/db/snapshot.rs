@@ -8,6 +8,7 @@ use crate::base::key::{SEQUENCE_MAX, SequenceNumber};
 use crate::base::process::Process;
 use crate::base::sync::{Mutex, MutexGuard};
 use crate::version::read_state::CurrentReadState;
+use crate::version::timeline::Timeline;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
@@ -22,9 +23,14 @@ pub(crate) struct Snapshots {
     /// Detects a forked child, which must not touch the locks. Snapshots taken in the child are not
     /// registered and cannot be read from.
     process: Process,
+    timeline: Arc<Timeline>,
 }
 
 impl Snapshots {
+    pub(crate) fn new(timeline: Arc<Timeline>) -> Snapshots {
+        Snapshots { timeline, ..Snapshots::default() }
+    }
+
     /// Takes a snapshot at the newest visible sequence number.
     pub(crate) fn take(self: &Arc<Self>, current: &CurrentReadState) -> Snapshot {
         if !self.process.is_current() {
@@ -51,9 +57,14 @@ impl Snapshots {
         self.live.lock().keys().next_back().copied()
     }
 
-    /// Returns the sequence numbers of all live snapshots in ascending order.
+    /// Returns the sequence numbers of all live snapshots in ascending order. Jobs must also keep
+    /// the versions on both sides of an overdue expiry cutoff apart, so those count as snapshots.
     pub(crate) fn list(&self) -> Vec<SequenceNumber> {
-        self.live.lock().keys().copied().collect()
+        let mut sequences = self.timeline.merge_barriers();
+        sequences.extend(self.live.lock().keys());
+        sequences.sort_unstable();
+        sequences.dedup();
+        sequences
     }
 
     /// Returns the sequence number of the oldest live snapshot, or `SEQUENCE_MAX` if there is none.

@@ -17,4 +17,5 @@ pub mod shortcuts;
 pub mod source;
 pub mod table;
 pub mod tables;
+pub(crate) mod timeline;
 pub mod visible;

@@ -1,5 +1,6 @@
 //! Range tombstone lookups for reads. They combine the range tombstones of the memtables with those
-//! of the [`Version`].
+//! of the [`Version`]. The expiry cutoff acts as a range tombstone over all keys that is visible at
+//! every snapshot.
 
 use crate::base::key::{KeyspaceId, SequenceNumber};
 use crate::mem::memtable::Memtable;
@@ -7,9 +8,14 @@ use crate::version::read_state::ReadState;
 use crate::version::tables::Version;
 use std::sync::Arc;
 
+#[inline]
+fn hides_entries(version: &Version) -> bool {
+    !version.range_tombstones().is_empty() || version.rules().expiry_cutoff > 0
+}
+
 impl ReadState {
     /// Returns the sequence number of the newest range tombstone that covers `key` and is visible
-    /// at `snapshot`, or 0 if there is none. Older versions of the key are deleted.
+    /// at `snapshot`, or 0 if there is none. Older versions of the key are deleted or expired.
     #[inline]
     pub fn covering_tombstone_sequence(
         &self,
@@ -18,7 +24,8 @@ impl ReadState {
         snapshot: SequenceNumber,
     ) -> SequenceNumber {
         if self.may_have_range_tombstones(keyspace) {
-            self.covering_tombstone_sequence_slow(keyspace, key, snapshot)
+            let cutoff = self.version(keyspace).map_or(0, |version| version.rules().expiry_cutoff);
+            self.written_tombstone_sequence(keyspace, key, snapshot).max(cutoff)
         } else {
             0
         }
@@ -27,7 +34,7 @@ impl ReadState {
     /// Returns false only if no published range tombstone covers any key of `keyspace`.
     #[inline]
     pub fn may_have_range_tombstones(&self, keyspace: KeyspaceId) -> bool {
-        self.version(keyspace).is_some_and(|version| !version.range_tombstones().is_empty())
+        self.version(keyspace).is_some_and(|version| hides_entries(version))
             || self.generations().any(|generation| generation.range_tombstone_bytes() > 0)
     }
 
@@ -49,8 +56,10 @@ impl ReadState {
             .or_else(|| version?.range_tombstones().first_covered_key(lower, upper, newer_than))
     }
 
-    #[cold]
-    fn covering_tombstone_sequence_slow(
+    /// Like [`ReadState::covering_tombstone_sequence`], but ignores the expiry cutoff, which is not
+    /// a write.
+    #[inline(never)]
+    pub fn written_tombstone_sequence(
         &self,
         keyspace: KeyspaceId,
         key: &[u8],
@@ -97,10 +106,8 @@ impl RangeTombstoneLookup {
             read_state.generations().filter_map(|generation| generation.memtable(keyspace));
         let memtables =
             memtables.filter(|memtable| memtable.range_tombstone_bytes() > 0).cloned().collect();
-        let version = read_state
-            .version(keyspace)
-            .filter(|version| !version.range_tombstones().is_empty())
-            .cloned();
+        let version =
+            read_state.version(keyspace).filter(|version| hides_entries(version)).cloned();
         RangeTombstoneLookup { memtables, version, snapshot, ..RangeTombstoneLookup::empty() }
     }
 
@@ -168,7 +175,8 @@ impl RangeTombstoneLookup {
             ..
         } = self;
         cached_start.clear();
-        (*cached_end, *cached_sequence) = (None, 0);
+        *cached_end = None;
+        *cached_sequence = version.as_ref().map_or(0, |version| version.rules().expiry_cutoff);
         let mut narrow = |fragment: crate::base::range_tombstones::Fragment<'_>| {
             if let Some(start) = fragment.start.filter(|&start| start > &cached_start[..]) {
                 cached_start.clear();

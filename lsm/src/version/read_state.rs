@@ -5,13 +5,16 @@
 //! A read state is immutable and is replaced atomically. A reader loads the read state first and
 //! the visible sequence number second. The state then contains every write acknowledged before the
 //! read began, and no later compaction can have dropped an entry that the read needs.
+//!
+//! In a keyspace with a TTL, the reader first brings the expiry cutoff up to date (see `timeline`).
 
 use crate::base::key::{KeyspaceId, SequenceNumber};
 use crate::base::keyspace_map::KeyspaceMap;
+use crate::base::process::Process;
 use crate::base::sync::atomic::{AtomicU64, Ordering};
 use crate::base::sync::{ArcSwap, LoadGuard, Mutex};
 use crate::mem::generation::Generation;
-use crate::version::tables::Version;
+use crate::version::tables::{KeyspaceRules, Version};
 use std::sync::Arc;
 
 /// The memtables and tables that a read searches.
@@ -47,6 +50,22 @@ impl ReadState {
     pub fn epoch(&self, keyspace: KeyspaceId) -> u64 {
         self.version(keyspace).map_or(0, |version| version.rules().epoch)
     }
+
+    /// Returns a copy in which `keyspace` has its current expiry cutoff.
+    fn with_current_cutoff(&self, keyspace: KeyspaceId) -> ReadState {
+        let mut next = self.clone();
+        if let Some(version) = self.version(keyspace)
+            && let Some(timer) = &version.rules().cutoff_timer
+        {
+            let old = KeyspaceRules::clone(version.rules());
+            let (expiry_cutoff, timer) = timer.restart();
+            // Cached merge results may include entries that a new cutoff hides.
+            let epoch = old.epoch - old.expiry_cutoff + expiry_cutoff;
+            let rules = KeyspaceRules { epoch, expiry_cutoff, cutoff_timer: Some(timer), ..old };
+            next.versions.insert(keyspace, Arc::new(version.with_rules(Arc::new(rules))));
+        }
+        next
+    }
 }
 
 /// The current [`ReadState`] and the last sequence number that is visible to readers.
@@ -56,6 +75,8 @@ pub struct CurrentReadState {
     /// Serializes updates of the read state.
     update: Mutex<()>,
     visible_sequence: AtomicU64,
+    /// Detects a forked child, whose reads fail and must not take locks first.
+    process: Process,
 }
 
 impl CurrentReadState {
@@ -65,16 +86,33 @@ impl CurrentReadState {
             state: ArcSwap::from_pointee(state),
             update: Mutex::new(()),
             visible_sequence: AtomicU64::new(visible_sequence),
+            process: Process::current(),
         }
     }
 
-    /// Returns the read state and the sequence number for a read, loaded in that order. The
-    /// sequence number is `snapshot` if one is given.
+    /// Returns the read state and the sequence number for a read of `keyspace`, loaded in that
+    /// order. The sequence number is `snapshot` if one is given.
     #[inline]
-    pub fn read(&self, snapshot: Option<SequenceNumber>) -> (LoadGuard<ReadState>, SequenceNumber) {
-        let state = self.state.load();
+    pub fn read(
+        &self,
+        keyspace: KeyspaceId,
+        snapshot: Option<SequenceNumber>,
+    ) -> (LoadGuard<ReadState>, SequenceNumber) {
+        let mut state = self.state.load();
+        let timer = state.version(keyspace).and_then(|it| it.rules().cutoff_timer.as_ref());
+        if timer.is_some_and(|timer| self.process.is_current() && timer.is_due()) {
+            state = self.update_cutoff(keyspace);
+        }
         let sequence = snapshot.unwrap_or_else(|| self.visible_sequence());
         (state, sequence)
+    }
+
+    /// Updates the expiry cutoff of `keyspace`, and returns the resulting state.
+    #[cold]
+    fn update_cutoff(&self, keyspace: KeyspaceId) -> LoadGuard<ReadState> {
+        let _guard = self.update.lock();
+        self.state.store(Arc::new(self.state.load().with_current_cutoff(keyspace)));
+        self.state.load()
     }
 
     /// Returns the current read state, for short-term use.

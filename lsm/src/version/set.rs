@@ -17,9 +17,9 @@ use crate::base::merge::MergeOperators;
 use crate::base::options::KeyspaceOptions;
 use crate::base::planted::{Bug, planted};
 use crate::base::range_tombstones::RangeTombstone;
-use crate::file::manifest::{self, ManifestWriter};
+use crate::file::manifest::{self, ManifestContents, ManifestWriter};
 use crate::file::name;
-use crate::format::edit::{KeyspaceRecord, TimeMark, VersionEdit, WalPosition};
+use crate::format::edit::{KeyspaceRecord, VersionEdit, WalPosition};
 use crate::format::log::LSN_MAX;
 use crate::format::table_info::TableInfo;
 use crate::mem::budget::{Charge, MemoryCategory};
@@ -28,6 +28,8 @@ use crate::version::keyspace::{KeyspaceState, apply_edit};
 use crate::version::read_state::Versions;
 use crate::version::table::{Table, TableContext};
 use crate::version::tables::{KeyspaceRules, Version};
+use crate::version::timeline::{CutoffTimer, Retention, Timeline};
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -59,8 +61,8 @@ pub struct VersionSet {
     wal_start: WalPosition,
     durable_lsn: u64,
     change_log_sequence: SequenceNumber,
-    /// Samples that map wall-clock time to sequence numbers for TTL expiry, oldest first.
-    time_marks: Vec<TimeMark>,
+    /// Maps time to sequence numbers for TTL expiry.
+    timeline: Arc<Timeline>,
     /// Range tombstones discarded since the last edit. The next edit records them.
     discarded_tombstones: Vec<(KeyspaceId, RangeTombstone)>,
     /// Number of the generation (the memtables of all keyspaces that are flushed together) that was
@@ -94,13 +96,19 @@ impl VersionSet {
     /// Creates the version set of a new database, containing only the default keyspace.
     pub fn new(context: Arc<TableContext>, default: KeyspaceRecord) -> VersionSet {
         let path = context.directory.join(name::CURRENT);
-        let mut set = VersionSet::empty(context, path);
-        set.add_keyspace(KeyspaceState::new(default));
+        let mut set = VersionSet::empty(context, Arc::default(), path);
+        let edit = VersionEdit { keyspaces: vec![default], ..VersionEdit::default() };
+        set.install(&edit, BTreeMap::new());
+        set.update_timeline(&[edit]);
         set
     }
 
     /// Creates a set without keyspaces. `manifest_path` is used in error messages.
-    fn empty(context: Arc<TableContext>, manifest_path: PathBuf) -> VersionSet {
+    fn empty(
+        context: Arc<TableContext>,
+        timeline: Arc<Timeline>,
+        manifest_path: PathBuf,
+    ) -> VersionSet {
         let range_tombstone_charge = context.budget.charge(MemoryCategory::TableMetadata, 0);
         VersionSet {
             context,
@@ -115,7 +123,7 @@ impl VersionSet {
             wal_start: WalPosition::default(),
             durable_lsn: 0,
             change_log_sequence: 0,
-            time_marks: Vec::new(),
+            timeline,
             discarded_tombstones: Vec::new(),
             ingest_generation: 0,
             range_tombstone_charge,
@@ -136,8 +144,19 @@ impl VersionSet {
         let Some(contents) = manifest::read(&context.disk, &context.directory)? else {
             return Ok(None);
         };
+        let set = VersionSet::from_manifest(context, Arc::default(), &contents)?;
+        set.update_timeline(&contents.edits);
+        Ok(Some(set))
+    }
+
+    /// Builds the set that a manifest describes. Does not change `timeline`.
+    fn from_manifest(
+        context: Arc<TableContext>,
+        timeline: Arc<Timeline>,
+        contents: &ManifestContents,
+    ) -> Result<VersionSet> {
         let manifest_path = name::manifest(&context.directory, contents.number);
-        let mut set = VersionSet::empty(context, manifest_path);
+        let mut set = VersionSet::empty(context, timeline, manifest_path);
         set.is_recovering = true;
         for edit in &contents.edits {
             let versions = set.validate(edit)?;
@@ -153,7 +172,7 @@ impl VersionSet {
         set.next_file_number = set.next_file_number.max(contents.number.0 + 1);
         set.is_recovering = false;
         set.check_counters()?;
-        Ok(Some(set))
+        Ok(set)
     }
 
     /// Checks that the recovered counters are plausible. They keep growing from these values, and
@@ -225,23 +244,14 @@ impl VersionSet {
         self.ingest_generation
     }
 
-    /// Returns the largest sequence number known to have been written before `millis` (Unix time),
-    /// or 0 if none is known. A time mark from the same millisecond is not used, because its writes
-    /// may be more recent.
+    /// Returns the largest sequence number known to have been written before `millis` on the expiry
+    /// clock, or 0 if none is known.
     pub fn last_sequence_before(&self, millis: u64) -> SequenceNumber {
-        let index = self.time_marks.partition_point(|mark| mark.millis < millis);
-        index.checked_sub(1).map_or(0, |index| self.time_marks[index].sequence)
+        self.timeline.last_sequence_before(millis)
     }
 
-    /// Returns the most recent time mark.
-    pub fn last_time_mark(&self) -> Option<TimeMark> {
-        self.time_marks.last().copied()
-    }
-
-    /// Discards the time marks before `millis`, except the newest of them.
-    pub fn discard_time_marks_before(&mut self, millis: u64) {
-        let index = self.time_marks.partition_point(|mark| mark.millis < millis);
-        self.time_marks.drain(..index.saturating_sub(1));
+    pub(crate) fn timeline(&self) -> &Arc<Timeline> {
+        &self.timeline
     }
 
     /// Records that deleted entries are slowing down scans of `keyspace`. Returns true the first
@@ -395,7 +405,7 @@ impl VersionSet {
             wal_start: self.wal_start,
             durable_lsn: self.durable_lsn,
             change_log_sequence: self.change_log_sequence,
-            time_marks: self.time_marks.clone(),
+            timeline: Arc::clone(&self.timeline),
             // The snapshot already omits the discarded range tombstones.
             discarded_tombstones: Vec::new(),
             ingest_generation: self.ingest_generation,
@@ -424,6 +434,7 @@ impl VersionSet {
         next.snapshot_bytes = writer.file_bytes();
         next.writer = Some(writer);
         *self = next;
+        self.update_timeline(&[snapshot]);
         obsolete.mark();
         Ok(())
     }
@@ -433,6 +444,13 @@ impl VersionSet {
     /// # Errors
     /// Same as [`ManifestWriter::append`]. The set is then unchanged.
     pub fn apply(&mut self, edit: &VersionEdit) -> Result<()> {
+        let mut edit = Cow::Borrowed(edit);
+        let has_ttl = self.timeline.interval().is_some()
+            || edit.keyspaces.iter().any(|record| record.options.ttl.is_some());
+        if has_ttl && edit.last_sequence.is_some() {
+            self.add_time_marks(edit.to_mut(), false);
+        }
+        let edit = &*edit;
         let versions = self.validate(edit)?;
         // `planted` is always false except in mutation-testing builds.
         for (index, version) in versions.iter().filter(|_| planted(Bug::BlobFilesRemovedEarly)) {
@@ -471,8 +489,36 @@ impl VersionSet {
             writer.record_durable_length(&self.context.disk, &self.context.directory)?;
         }
         let obsolete = self.install(edit, versions);
+        self.update_timeline(std::slice::from_ref(edit));
         obsolete.mark();
         Ok(())
+    }
+
+    /// Adds time marks to `edit`, and records their sequence numbers as used.
+    fn add_time_marks(&self, edit: &mut VersionEdit, is_snapshot: bool) {
+        edit.time_marks = self.timeline.marks_to_save(edit.last_sequence.unwrap_or(0), is_snapshot);
+        edit.last_sequence = edit.last_sequence.max(edit.time_marks.last().map(|it| it.sequence));
+    }
+
+    /// Passes the TTLs and the time marks of installed edits to the timeline.
+    fn update_timeline(&self, edits: &[VersionEdit]) {
+        let had_ttl = self.timeline.interval().is_some();
+        let may_change_ttls = |edit: &VersionEdit| {
+            had_ttl && !edit.dropped_keyspaces.is_empty()
+                || edit.keyspaces.iter().any(|record| had_ttl || record.options.ttl.is_some())
+        };
+        if edits.iter().any(may_change_ttls) {
+            self.timeline.set_keyspaces(self.keyspaces.iter().map(|keyspace| &keyspace.record));
+        }
+        edits.iter().for_each(|edit| self.timeline.load(&edit.time_marks));
+    }
+
+    /// Returns `rules` for a keyspace whose TTL has changed to that of `record`.
+    fn with_retention(&self, rules: KeyspaceRules, record: &KeyspaceRecord) -> Arc<KeyspaceRules> {
+        let timer = |retention| CutoffTimer::new(&self.timeline, retention);
+        // Reads add the expiry cutoff to the epoch, which must grow even if the cutoff shrinks.
+        let epoch = rules.epoch + self.timeline.last_sequence() + 2;
+        Arc::new(KeyspaceRules { epoch, cutoff_timer: Retention::of(record).map(timer), ..rules })
     }
 
     /// Discards the range tombstones that no snapshot or table needs. `snapshots` must be in
@@ -594,8 +640,14 @@ impl VersionSet {
         versions: BTreeMap<KeyspaceId, Arc<Version>>,
     ) -> ObsoleteFiles {
         for record in &edit.keyspaces {
-            if let Some(state) = self.keyspaces.get_mut(record.id) {
+            if let Some(mut state) = self.keyspaces.get(record.id).cloned() {
+                if Retention::of(&state.record) != Retention::of(record) {
+                    let rules = KeyspaceRules::clone(state.version.rules());
+                    let rules = self.with_retention(rules, record);
+                    state.version = Arc::new(state.version.with_rules(rules));
+                }
                 state.record = record.clone();
+                self.keyspaces.insert(record.id, state);
                 continue;
             }
             let mut state = KeyspaceState::new(record.clone());
@@ -604,7 +656,7 @@ impl VersionSet {
             let operator = self.operators.find(record.options.merge_operator.as_deref());
             let (operator, filter) = (operator.unwrap_or_default(), self.filters.get(&record.name));
             let rules = KeyspaceRules { operator, filter, ..KeyspaceRules::default() };
-            state.version = Arc::new(state.version.with_rules(Arc::new(rules)));
+            state.version = Arc::new(state.version.with_rules(self.with_retention(rules, record)));
             self.add_keyspace(state);
         }
         let mut obsolete = ObsoleteFiles::default();
@@ -673,13 +725,6 @@ impl VersionSet {
         self.durable_lsn = self.durable_lsn.max(edit.durable_lsn.unwrap_or(0));
         self.change_log_sequence =
             self.change_log_sequence.max(edit.valid_changes_sequence.unwrap_or(0));
-        for &mark in &edit.time_marks {
-            // Keep the marks sorted even if the clock was set back.
-            if self.time_marks.last().is_none_or(|last_sequence| last_sequence.millis < mark.millis)
-            {
-                self.time_marks.push(mark);
-            }
-        }
         obsolete
     }
 
@@ -697,9 +742,11 @@ impl VersionSet {
             wal_start: Some(self.wal_start),
             durable_lsn: Some(self.durable_lsn),
             valid_changes_sequence: Some(self.change_log_sequence).filter(|&changes| changes > 0),
-            time_marks: self.time_marks.clone(),
             ..VersionEdit::default()
         };
+        if self.keyspaces.iter().any(|keyspace| keyspace.record.options.ttl.is_some()) {
+            self.add_time_marks(&mut edit, true);
+        }
         for keyspace in self.keyspaces.iter() {
             edit.keyspaces.push(keyspace.record.clone());
             if !keyspace.version.guard_keys().keys().is_empty() {

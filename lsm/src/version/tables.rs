@@ -18,6 +18,7 @@ use crate::version::blob_files::BlobFiles;
 use crate::version::garbage::TableSums;
 use crate::version::level::Level;
 use crate::version::table::Table;
+use crate::version::timeline::CutoffTimer;
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
 
@@ -44,6 +45,11 @@ pub struct KeyspaceRules {
     pub guards: GuardKeys,
     /// See [`ReadPoint::epoch`](crate::mem::memtable::ReadPoint::epoch).
     pub epoch: u64,
+    /// Reads ignore the entries below this sequence number, which are long past their TTL. It is 0
+    /// in the version set, and reads raise it in the read state.
+    pub(crate) expiry_cutoff: SequenceNumber,
+    /// `None` if the keyspace has no TTL.
+    pub(crate) cutoff_timer: Option<CutoffTimer>,
 }
 
 /// A table whose entries are all covered by range tombstones.

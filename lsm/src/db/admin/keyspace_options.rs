@@ -23,7 +23,7 @@ use crate::base::key::KeyspaceId;
 use crate::base::options::KeyspaceOptions;
 use crate::db::state::DbInner;
 use crate::db::write::ExternalTables;
-use crate::format::edit::{KeyspaceRecord, TimeMark, VersionEdit};
+use crate::format::edit::{KeyspaceRecord, VersionEdit};
 use crate::version::read_state::ReadState;
 
 impl DbInner {
@@ -46,7 +46,10 @@ impl DbInner {
         // No entry may expire under the old TTL once this call has returned. With expiry paused, a
         // run that used the old TTL has either finished or not started.
         let _expiry_guard = self.pause_expiry();
-        let adds_ttl = options.ttl.is_some() && self.keyspace_options(id)?.ttl.is_none();
+        let old_ttl = self.keyspace_options(id)?.ttl;
+        let adds_ttl = options.ttl.is_some() && old_ttl.is_none();
+        let extends_ttl = old_ttl.is_some_and(|old| options.ttl.is_none_or(|new| new > old));
+        let _cutoff_hold = extends_ttl.then(|| self.finish_overdue_expiry(id)).transpose()?;
         // With a change log, `install_with_sequence` requires empty memtables. In that
         // configuration `flush_overlapping` flushes them all, then returns the commit lock.
         let commit = match adds_ttl && self.change_log.is_some() {
@@ -84,10 +87,6 @@ impl DbInner {
         };
         edit.keyspaces.push(KeyspaceRecord { options, expires_from, ..old_record });
         if adds_ttl {
-            edit.time_marks.push(TimeMark {
-                millis: self.expiry_time_millis(&versions),
-                sequence: expires_from,
-            });
             self.install_with_sequence(expires_from, commit, versions, edit)?;
         } else {
             let build_read_state = |read_state: &ReadState, keyspace_versions| ReadState {

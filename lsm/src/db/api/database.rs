@@ -103,8 +103,8 @@ impl Db {
     ///
     /// The WAL is replayed into memory. Every operation that would modify the database, including a
     /// flush, compaction or checkpoint, returns [`Error::ReadOnly`]. [`Keyspace::export`] is
-    /// allowed. Entries do not expire, and the only background thread is that of the event
-    /// listener, if any.
+    /// allowed. Expired entries are hidden but not deleted, and the only background thread is that
+    /// of the event listener, if any.
     ///
     /// # Errors
     /// Same as [`Db::open`], and in particular:

@@ -1,13 +1,12 @@
 //! Time to live (TTL): deletes entries that are older than their keyspace's TTL, in bulk and by
 //! sequence number.
 //!
-//! The database periodically writes a *time mark* to the manifest: the current time and the last
-//! sequence number. Once a mark is older than a keyspace's TTL, every entry up to its sequence
-//! number has expired. Expiry then adds a range tombstone over all keys to the manifest, as a flush
-//! would. The ordinary range tombstone code hides the entries, drops whole tables and eventually
-//! discards the tombstone. Entries therefore carry no timestamp, reads never consult a clock, and
-//! TTL costs one small manifest record per expiry interval (1/32 of the shortest TTL, between
-//! 500 ms and 1 hour).
+//! The timeline (`version::timeline`) records when each sequence number was written, in *time
+//! marks*. Once a mark is older than a keyspace's TTL, every entry up to its sequence number has
+//! expired. Expiry then adds a range tombstone over all keys to the manifest, as a flush would. The
+//! ordinary range tombstone code hides the entries, drops whole tables and eventually discards the
+//! tombstone. Entries therefore carry no timestamp, and TTL costs one small manifest record per
+//! expiry interval (1/32 of the shortest TTL, between 500 ms and 1 hour).
 //!
 //! Guarantees:
 //! 1. No entry expires early, even after a crash, unless the wall clock is set ahead. Sequence
@@ -15,9 +14,10 @@
 //!    as used. If the wall clock briefly jumps ahead, only entries written before the jump expire
 //!    early: the database then uses its own clock, which never goes backwards and advances at least
 //!    as fast as the monotonic clock.
-//! 2. While the database is open, an entry is deleted within 4 intervals after its TTL ends. Each
-//!    of these steps can take one interval: writing the mark, noticing that the mark has expired,
-//!    flushing the entry's memtable, and writing the range tombstone.
+//! 2. No read that starts more than 4 intervals after an entry's TTL has ended returns that entry.
+//!    Merging time marks can take one interval. The other 3 are for noticing that the mark has
+//!    expired, flushing the entry's memtable, and writing the range tombstone. After them, reads
+//!    hide the entry by themselves, so the guarantee also holds where this module cannot run.
 //! 3. Expired entries never reappear. An expiry tombstone covers only entries that are already in
 //!    tables, and is kept while any table holds an older entry. If it also covered memtable
 //!    entries, they would reappear when the tombstone is discarded with the last table it covers.
@@ -25,57 +25,42 @@
 //! In a keyspace with a TTL, entries keep their sequence numbers even in the last level. Merge
 //! operands that have been combined take the sequence number of the newest operand.
 //!
-//! Entries written between the last mark and a crash count as written when the database is
-//! reopened. Entries that exist when a keyspace first gets a TTL (see `admin::keyspace_options`)
-//! count as written at that time.
+//! Entries that exist when a keyspace first gets a TTL (see `admin::keyspace_options`) count as
+//! written at that time. So do entries that have no mark when the database is opened, which only a
+//! repair or a crash of release 0.2.0 or earlier leaves behind.
 //!
 //! `planted(..)` enables a deliberate bug for mutation testing. It is false in normal builds.
 
 use crate::base::error::Result;
-use crate::base::key::SequenceNumber;
+use crate::base::key::{KeyspaceId, SequenceNumber};
 use crate::base::options::MEMTABLE_COUNT_MAX;
 use crate::base::planted::{Bug, planted};
 use crate::base::range_tombstones::RangeTombstone;
 use crate::base::sync::MutexGuard;
 use crate::db::state::DbInner;
-use crate::format::edit::{TimeMark, VersionEdit};
+use crate::format::edit::VersionEdit;
 use crate::format::table_info::TableInfo;
 use crate::version::read_state::ReadState;
 use crate::version::set::VersionSet;
+use crate::version::timeline::CutoffHold;
 use std::time::Duration;
-
-/// The expiry interval is the shortest TTL divided by this.
-const INTERVALS_PER_TTL: u32 = 32;
-
-/// Lower bound of the expiry interval.
-const INTERVAL_MIN: Duration = Duration::from_millis(500);
-
-/// Upper bound of the expiry interval.
-const INTERVAL_MAX: Duration = Duration::from_secs(3600);
 
 /// The work for one run of expiry.
 struct ExpiryPlan {
     edit: VersionEdit,
-    /// The earliest expiry cutoff of any keyspace, in milliseconds since the Unix epoch. Of the
-    /// marks before this time, only the newest is still needed.
-    oldest_needed_millis: u64,
     /// The highest sequence number that has expired in any keyspace.
     expired_sequence: SequenceNumber,
-}
-
-fn interval(versions: &VersionSet) -> Option<Duration> {
-    let shortest_ttl =
-        versions.keyspaces().iter().filter_map(|keyspace| keyspace.record.options.ttl).min()?;
-    Some((shortest_ttl / INTERVALS_PER_TTL).clamp(INTERVAL_MIN, INTERVAL_MAX))
+    /// The sequence number up to which each keyspace is deleted once the edit is installed.
+    deleted_through: Vec<(KeyspaceId, SequenceNumber)>,
 }
 
 impl DbInner {
     /// Returns how often expiry runs, or `None` if no keyspace has a TTL.
     pub(crate) fn expiry_interval(&self) -> Option<Duration> {
-        interval(&self.versions.lock())
+        self.expiry.timeline.interval()
     }
 
-    /// Writes a time mark and expires old entries. Returns true if it added a range tombstone or
+    /// Saves the time marks and expires old entries. Returns true if it added a range tombstone or
     /// froze a memtable. Does nothing if the interval has not elapsed or another thread is running
     /// expiry.
     pub(crate) fn expire(&self) -> Result<bool> {
@@ -89,16 +74,22 @@ impl DbInner {
             return Ok(false);
         }
         *last_run = Some(now);
+        self.run_expiry()
+    }
+
+    fn run_expiry(&self) -> Result<bool> {
         // This takes the commit lock, so it must be called before `versions` is locked.
         let flushed_sequence = self.flushed_sequence();
         let plan = self.plan_expiry(&self.versions.lock(), flushed_sequence);
         let adds_tombstones = !plan.edit.range_deletes.is_empty();
         let did_freeze = self.freeze_expired(plan.expired_sequence)?;
-        if plan.edit.time_marks.is_empty() && plan.edit.range_deletes.is_empty() {
-            return Ok(did_freeze);
+        if adds_tombstones || plan.edit.last_sequence.is_some() {
+            self.install_expiry(plan.edit)?;
         }
-        self.install_expiry(plan.edit)?;
-        self.versions.lock().discard_time_marks_before(plan.oldest_needed_millis);
+        for (id, sequence) in plan.deleted_through {
+            self.expiry.timeline.record_deleted(id, sequence);
+        }
+        self.expiry.timeline.discard_old_marks();
         Ok(did_freeze || adds_tombstones)
     }
 
@@ -128,25 +119,21 @@ impl DbInner {
         self.expiry.last_run.lock()
     }
 
+    /// Durably deletes the entries of a keyspace that reads hide, and hides no more until the result
+    /// is dropped. A longer TTL then cannot bring any entry back. Expiry must be paused.
+    pub(crate) fn finish_overdue_expiry(&self, id: KeyspaceId) -> Result<CutoffHold<'_>> {
+        let hold = self.expiry.timeline.hold_cutoffs();
+        if self.expiry.timeline.is_overdue(id) {
+            self.flush_all()?;
+            self.run_expiry()?;
+        }
+        Ok(hold)
+    }
+
     /// Returns the time in milliseconds since the Unix epoch. Unlike the wall clock, this clock
     /// never goes backwards or stops.
     pub(crate) fn expiry_time_millis(&self, versions: &VersionSet) -> u64 {
-        let (wall_millis, now) =
-            (self.environment.clock.wall().as_millis() as u64, self.environment.clock.now());
-        let mut reference = self.expiry.clock_reference.lock();
-        let lower_bound_millis = match *reference {
-            Some((millis, sampled_at)) => {
-                millis + now.saturating_sub(sampled_at).as_millis() as u64
-            }
-            None => versions.last_time_mark().map_or(0, |mark| mark.millis),
-        };
-        let millis = wall_millis.max(lower_bound_millis);
-        // While the wall clock is behind, keep the old reference point. Resetting it would lose a
-        // fraction of a millisecond on every call.
-        if reference.is_none() || wall_millis >= lower_bound_millis {
-            *reference = Some((millis, now));
-        }
-        millis
+        versions.timeline().now_millis()
     }
 
     /// Returns the sequence number up to which all entries have been flushed to tables.
@@ -175,43 +162,24 @@ impl DbInner {
         Ok(holds_expired && can_freeze)
     }
 
-    /// Returns an edit with a time mark for all writes so far. The edit is empty if no keyspace has
-    /// a TTL or there are no new writes. Closing the database also writes a mark, because the time
-    /// of those writes cannot be determined later.
-    pub(crate) fn time_mark_edit(&self, versions: &VersionSet) -> VersionEdit {
-        let mut edit = VersionEdit::default();
-        if interval(versions).is_none() {
-            return edit;
-        }
-        // Read the sequence number first, so that every write that the mark covers precedes its
-        // time.
-        let visible_sequence = self.current.visible_sequence();
-        let (millis, last_mark) = (self.expiry_time_millis(versions), versions.last_time_mark());
-        // Move a second mark within the same millisecond to the next millisecond. Omitting it could
-        // leave the latest writes without a mark until the next open.
-        let millis = last_mark.map_or(millis, |mark| millis.max(mark.millis + 1));
-        if last_mark.is_none_or(|mark| mark.sequence < visible_sequence) {
-            edit.last_sequence = Some(visible_sequence);
-            edit.time_marks.push(TimeMark { millis, sequence: visible_sequence });
-        }
-        edit
-    }
-
-    /// Computes the time mark and the range tombstones to write now. Entries above
-    /// `flushed_sequence` may still be in memtables, so the tombstones do not cover them.
+    /// Computes the range tombstones to write now. Entries above `flushed_sequence` may still be in
+    /// memtables, so the tombstones do not cover them.
     fn plan_expiry(&self, versions: &VersionSet, flushed_sequence: SequenceNumber) -> ExpiryPlan {
-        let mut edit = self.time_mark_edit(versions);
+        // The version set adds the time marks to an edit that records the last sequence number.
+        let last_sequence = Some(self.current.visible_sequence())
+            .filter(|&sequence| self.expiry.timeline.needs_save(sequence));
+        let mut edit = VersionEdit { last_sequence, ..VersionEdit::default() };
         let now_millis = self.expiry_time_millis(versions);
-        let (mut oldest_needed_millis, mut expired_sequence) = (now_millis, 0);
+        let (mut expired_sequence, mut deleted_through) = (0, Vec::new());
         for keyspace in versions.keyspaces().iter() {
             let Some(ttl) = keyspace.record.options.ttl else { continue };
             let cutoff_millis = now_millis.saturating_sub(ttl.as_millis() as u64);
-            oldest_needed_millis = oldest_needed_millis.min(cutoff_millis);
             let ignore_ttl = planted(Bug::TtlExpiresEarly);
             let sequence =
                 versions.last_sequence_before(if ignore_ttl { now_millis } else { cutoff_millis });
             expired_sequence = expired_sequence.max(sequence);
             let sequence = sequence.min(flushed_sequence);
+            deleted_through.push((keyspace.record.id, sequence));
             let (version, tombstones) = (&keyspace.version, keyspace.version.range_tombstones());
             let is_covered = |info: &TableInfo| {
                 let covering_sequence =
@@ -246,6 +214,6 @@ impl DbInner {
         });
         edit.expiry_sequences =
             edit.range_deletes.iter().map(|(id, range)| (*id, range.sequence)).collect();
-        ExpiryPlan { edit, oldest_needed_millis, expired_sequence }
+        ExpiryPlan { edit, expired_sequence, deleted_through }
     }
 }

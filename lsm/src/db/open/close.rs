@@ -107,12 +107,14 @@ impl DbInner {
         // Record the durable LSN in the manifest. Recovery then reports a WAL that ends before it
         // as corruption, whatever happened to the WAL files.
         let mut versions = self.versions.lock();
-        let time_mark_edit = self.time_mark_edit(&versions);
+        // With the last sequence number, the edit also saves the time marks and the expiry clock.
+        let last_sequence = self.expiry_interval().map(|_| self.current.visible_sequence());
         let durable_lsn = Some(self.wal.durable_lsn());
         let edit = VersionEdit {
+            last_sequence,
             durable_lsn,
             valid_changes_sequence: self.disabled_change_log_sequence(&versions),
-            ..time_mark_edit
+            ..VersionEdit::default()
         };
         if let Err(error) = versions.apply(&edit) {
             let Error::NoSpace { .. } = error else { return Err(error) };

@@ -35,6 +35,7 @@ use crate::db::recovery::{
     RecoveredState, check_tables, deferred, highest_file_number, intact_change_files, recover,
     replay_into_memory,
 };
+use crate::db::snapshot::Snapshots;
 use crate::db::state::{
     Background, ChangeLog, CommitState, DbInner, Environment, ExpiryState, Health, Resources,
     Schedule, WalHandle,
@@ -120,6 +121,8 @@ pub(crate) fn open(
         }
     };
     versions.set_callbacks(operators, filters)?;
+    let timeline = Arc::clone(versions.timeline());
+    timeline.set_clock(&environment.clock);
     check_tables(&disk, directory, &versions)?;
     let arenas =
         ArenaPool::new(options.write_buffer_bytes() as usize, MEMTABLE_COUNT_MAX as usize - 1);
@@ -219,8 +222,8 @@ pub(crate) fn open(
         }),
         current: CurrentReadState::new(read_state, last_sequence),
         versions: Mutex::new(versions),
-        snapshots: Arc::default(),
-        expiry: ExpiryState::default(),
+        snapshots: Arc::new(Snapshots::new(Arc::clone(&timeline))),
+        expiry: ExpiryState { last_run: Mutex::default(), timeline },
         schedule: Schedule::default(),
         write_controller: WriteController::default(),
         space: SpaceAccounts::default(),

@@ -41,12 +41,8 @@ impl DbInner {
         // The read state loaded next contains every commit up to this sequence number. A later
         // commit may go to a new memtable that the read state lacks.
         let complete_through = self.current.visible_sequence();
-        let read_state = self.current.state_full();
-        let visible_sequence = self.current.visible_sequence();
-        let sequence = match &options.snapshot {
-            Some(snapshot) => snapshot.sequence_in(&self.snapshots)?,
-            None => visible_sequence,
-        };
+        let snapshot = options.snapshot.as_ref().map(|it| it.sequence_in(&self.snapshots));
+        let (read_state, sequence) = self.current.read(keyspace, snapshot.transpose()?);
         let Some(version) = read_state.version(keyspace) else {
             return Err(self.keyspace_dropped_error(keyspace));
         };

@@ -47,7 +47,7 @@ impl DbInner {
         mode: ValueMode,
     ) -> Result<Option<PinnedSlice>> {
         self.health.check_open()?;
-        let (read_state, sequence) = self.current.read(snapshot);
+        let (read_state, sequence) = self.current.read(keyspace, snapshot);
         let hash = key_hash(key);
         let Some(version) = read_state.version(keyspace) else {
             return Err(self.keyspace_dropped_error(keyspace));
@@ -98,7 +98,7 @@ impl DbInner {
         snapshot: Option<SequenceNumber>,
     ) -> Result<Option<KeyLocation>> {
         self.health.check_open()?;
-        let (read_state, sequence) = self.current.read(snapshot);
+        let (read_state, sequence) = self.current.read(keyspace, snapshot);
         let Some(version) = read_state.version(keyspace) else {
             return Err(self.keyspace_dropped_error(keyspace));
         };

@@ -59,7 +59,7 @@ impl DbInner {
         mode: ValueMode,
     ) -> Result<(LoadGuard<ReadState>, KeySearch)> {
         self.health.check_open()?;
-        let (read_state, sequence) = self.current.read(snapshot);
+        let (read_state, sequence) = self.current.read(keyspace, snapshot);
         if read_state.version(keyspace).is_none() {
             return Err(self.keyspace_dropped_error(keyspace));
         }

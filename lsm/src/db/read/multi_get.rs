@@ -68,7 +68,7 @@ impl DbInner {
         snapshot: Option<SequenceNumber>,
         fill_cache: bool,
     ) -> Result<Vec<GetResult>> {
-        let (read_state, sequence) = self.current.read(snapshot);
+        let (read_state, sequence) = self.current.read(keyspace, snapshot);
         let mut results: Vec<GetResult> = keys.iter().map(|_| Ok(None)).collect();
         let on_hit = |index, hit: IndexHit<'_>| results[index] = Ok(Some(hit.pin()));
         let mut searches = self.search_memory(&read_state, keyspace, keys, sequence, on_hit)?;
@@ -84,7 +84,7 @@ impl DbInner {
         snapshot: Option<SequenceNumber>,
         mode: ValueMode,
     ) -> Result<Vec<Result<Cached>>> {
-        let (read_state, sequence) = self.current.read(snapshot);
+        let (read_state, sequence) = self.current.read(keyspace, snapshot);
         let mut results: Vec<Result<Cached>> = keys.iter().map(|_| Ok(Cached::Unknown)).collect();
         let on_hit = |index, value: IndexHit<'_>| results[index] = Ok(Cached::Value(value.pin()));
         let mut searches = self.search_memory(&read_state, keyspace, keys, sequence, on_hit)?;
@@ -103,7 +103,7 @@ impl DbInner {
         snapshot: Option<SequenceNumber>,
         visit: &mut dyn FnMut(usize, Option<&[u8]>),
     ) -> Result<()> {
-        let (read_state, sequence) = self.current.read(snapshot);
+        let (read_state, sequence) = self.current.read(keyspace, snapshot);
         let on_hit = |index, hit: IndexHit<'_>| visit(index, Some(hit.value));
         let mut searches = self.search_memory(&read_state, keyspace, keys, sequence, on_hit)?;
         for group in searches.chunks_mut(LOCKSTEP_SEARCHES) {

@@ -146,7 +146,9 @@ pub(crate) fn replay_into_memory(
     let WalPosition { epoch, lsn } = versions.wal_start();
     let apply = &mut |sequence, count, batch: &[u8]| replay.apply(sequence, count, batch);
     let start = WalStart { epoch, lsn };
-    wal::recover(&jobs.disk, &jobs.directory, start, versions.durable_lsn(), apply)?;
+    let recovered =
+        wal::recover(&jobs.disk, &jobs.directory, start, versions.durable_lsn(), apply)?;
+    add_time_marks(versions, &recovered);
     let (replayed_records, last_replayed) = (replay.replayed_records, replay.last_sequence);
     let frozen = replay.in_memory_generations()?;
     let empty_disk: Arc<dyn Disk> = Arc::new(EmptyDisk);
@@ -154,7 +156,15 @@ pub(crate) fn replay_into_memory(
     let (ring_bytes, root) = (wal_options.ring_bytes, Path::new("/"));
     let wal = Wal::create(&empty_disk, root, wal_options, WalStart { epoch: 1, lsn: 0 }, &[])?;
     let last_sequence = last_replayed.max(versions.last_sequence());
+    versions.timeline().add_mark_now(last_sequence);
     Ok(RecoveredState { wal, ring_bytes, epoch, last_sequence, replayed_records, frozen })
+}
+
+/// Passes the times of the replayed commits to the timeline.
+fn add_time_marks(versions: &VersionSet, recovered: &Recovered) {
+    for mark in &recovered.time_marks {
+        versions.timeline().add_wal_mark(mark.millis, mark.sequence);
+    }
 }
 
 /// The state of the database after recovery has switched to the new manifest.
@@ -207,6 +217,7 @@ fn replay_into_tables(
             format!("the WAL ends at LSN {}, which is implausibly large", recovered.max_lsn);
         return Err(Error::corruption(directory, 0, detail));
     }
+    add_time_marks(versions, &recovered);
     let replayed_records = replay.replayed_records;
     let mut edit = replay.finish(versions.last_sequence())?;
     if planted(Bug::ObsoleteFilesRemovedEarly) {

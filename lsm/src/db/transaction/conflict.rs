@@ -49,7 +49,7 @@ impl ConflictChecker {
     pub(crate) fn is_modified(&mut self, keyspace: KeyspaceId, key: &[u8]) -> Result<bool> {
         let is_dropped = self.read_state.version(keyspace).is_none();
         if is_dropped
-            || self.read_state.covering_tombstone_sequence(keyspace, key, SEQUENCE_MAX)
+            || self.read_state.written_tombstone_sequence(keyspace, key, SEQUENCE_MAX)
                 > self.snapshot_sequence
         {
             return Ok(true);
