@@ -202,14 +202,20 @@ impl DbInner {
         let first_sequence = commit.last_sequence + 1 - reused_count;
         let last_sequence = commit.last_sequence + u64::from(count) - reused_count;
         assert!(last_sequence <= SEQUENCE_MAX, "the 56-bit sequence number space is exhausted");
+        let time_millis = self.expiry.timeline.commit_millis();
         let lsn = match durability {
             Durability::None => None,
             Durability::Sync | Durability::Buffered => {
-                let append_result = self.wal.append(first_sequence, count, parts);
+                let mark_result = time_millis.map_or(Ok(()), |millis| self.wal.mark_time(millis));
+                let append_result =
+                    mark_result.and_then(|()| self.wal.append(first_sequence, count, parts));
                 Some(append_result.map_err(|error| self.record_failure(error))?)
             }
         };
         commit.last_sequence = last_sequence;
+        if let Some(millis) = time_millis {
+            self.expiry.timeline.add_mark(millis, last_sequence);
+        }
         if let Some(change_log) = &self.change_log {
             change_log.append(first_sequence, count, parts);
         }

@@ -33,3 +33,4 @@ mod threads;
 mod tombstone_runs;
 mod transactions;
 mod ttl;
+mod ttl_reads;
