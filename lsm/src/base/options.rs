@@ -145,7 +145,8 @@ pub struct Options {
     /// Default: 512 MiB. Minimum: 4 MiB.
     pub memory_limit: u64,
     /// A memory limit and background threads to share with other databases. If this is set,
-    /// `memory_limit` and `background_jobs` are ignored.
+    /// `memory_limit` and `background_jobs` are ignored, and `max_open_files` applies to all of the
+    /// databases together.
     ///
     /// Default: `None`, which gives the database its own.
     pub shared_resources: Option<SharedResources>,
@@ -205,15 +206,19 @@ pub struct Options {
     ///
     /// Default: false.
     pub direct_io: bool,
-    /// Maximum number of table files to keep open. Must be at least 1.
+    /// Maximum number of tables and blob files to keep open. Must be at least 1.
     ///
     /// A closed table keeps its filter and index in memory, and is reopened by the next read that
     /// misses the block cache. Each reading thread can exceed the limit by one file. Each database
     /// needs about 10 more descriptors for the WAL, the manifest and tables being written. The
     /// io_uring queues of the process together use at most 1/8 of `RLIMIT_NOFILE`.
     ///
-    /// Default: `None`. All databases in the process that use the default share one limit, which is
-    /// half of the soft `RLIMIT_NOFILE`.
+    /// Databases with the same [`shared_resources`](Options::shared_resources) share one limit: the
+    /// smallest that any of them sets. If one of them sets none, the limit covers the files that it
+    /// opens from then on.
+    ///
+    /// Default: `None`. All databases in the process that have no limit share one, which is half of
+    /// the soft `RLIMIT_NOFILE`, or less if there are so many that their other files need the room.
     pub max_open_files: Option<usize>,
     /// Custom merge operators, in addition to the built-in [`Counter`](crate::Counter),
     /// [`Append`](crate::Append) and [`SetUnion`](crate::SetUnion). The list must include every

@@ -13,7 +13,8 @@ use std::sync::{Arc, Weak};
 /// The databases share one block cache, so a busy database uses the memory that idle ones do not
 /// need. Filters, indexes and compaction buffers also come from the common limit. Only memtables
 /// are divided in advance: each database sizes them as if its limit were `memory_limit /
-/// databases_max`.
+/// databases_max`. [`Options::max_open_files`](crate::Options::max_open_files) limits the open
+/// files of all the databases together.
 ///
 /// Flushes, compactions and WAL writes of all databases take turns on one set of threads. The first
 /// database to open starts them, and closing the last one stops them. A database still has threads

@@ -6,6 +6,9 @@
 //!   reopens the file by its path, so the owner must keep the file from being unlinked.
 //! - [`FileCache`] counts the open descriptors and chooses which ones to close.
 //!
+//! Databases with the same shared resources have one cache. Those without a limit use the cache of
+//! the process.
+//!
 //! A read holds a reference to the real file, so a descriptor is never closed under a read in
 //! flight. Reads that hit the block cache do not come here at all.
 //!
@@ -25,14 +28,19 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicPtr, AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 
-/// The shared cache's capacity is the soft `RLIMIT_NOFILE` divided by this.
+/// The default capacity is at most the soft `RLIMIT_NOFILE` divided by this.
 const DESCRIPTOR_LIMIT_DIVISOR: usize = 2;
+/// The descriptors that a database needs outside the cache: its lock, manifest and WAL, and the
+/// files being written.
+const DESCRIPTORS_PER_DATABASE: usize = 8;
 
-/// The open files of one database, or of all databases that set no limit of their own.
+/// The open files of a group of databases.
 #[derive(Debug, Default)]
-struct FileCache {
-    /// The maximum number of open files. `None` derives it from `RLIMIT_NOFILE`.
-    capacity: Option<usize>,
+pub(crate) struct FileCache {
+    /// The limits that the databases have set. The smallest applies.
+    limits: Mutex<Vec<usize>>,
+    /// The number of databases in the process, if this is the cache of the process.
+    database_count: AtomicUsize,
     /// Open files in eviction order; the front is the CLOCK hand. May also contain stale entries
     /// for dropped files.
     eviction_queue: Mutex<VecDeque<Weak<CachedFile>>>,
@@ -42,9 +50,26 @@ struct FileCache {
 }
 
 impl FileCache {
-    /// Returns the cache that databases share. A forked child gets a new one, because the parent's
+    /// Returns the smallest limit that a database of this cache has set.
+    fn limit(&self) -> Option<usize> {
+        self.limits.lock().iter().copied().min()
+    }
+
+    /// Returns the maximum number of open files. Without a limit, the cache and the other files of
+    /// the databases together leave 1/4 of the descriptors to io_uring and the application.
+    fn capacity(&self) -> usize {
+        self.limit().unwrap_or_else(|| {
+            let total = descriptor_limit();
+            let uncached = self.database_count.load(Ordering::Relaxed) * DESCRIPTORS_PER_DATABASE;
+            (total / 4 * 3)
+                .saturating_sub(uncached)
+                .clamp(total / 16, total / DESCRIPTOR_LIMIT_DIVISOR)
+        })
+    }
+
+    /// Returns the cache of the process. A forked child gets a new one, because the parent's
     /// may have been locked at the fork, and its files are never closed in the child.
-    fn shared() -> Arc<FileCache> {
+    fn of_process() -> Arc<FileCache> {
         static SHARED: AtomicPtr<Arc<FileCache>> = AtomicPtr::new(std::ptr::null_mut());
         loop {
             let current = SHARED.load(Ordering::Acquire);
@@ -80,8 +105,7 @@ impl FileCache {
 
     /// Tries to make room for one more file. Returns false if all open files are being read.
     fn make_room(&self) -> bool {
-        let capacity =
-            self.capacity.unwrap_or_else(|| descriptor_limit() / DESCRIPTOR_LIMIT_DIVISOR);
+        let capacity = self.capacity();
         self.shrink_to(capacity.saturating_sub(1));
         self.open_count.load(Ordering::Relaxed) < capacity
     }
@@ -258,38 +282,51 @@ impl File for CachedFile {
 #[derive(Debug)]
 pub(crate) struct CachingDisk {
     inner: Arc<dyn Disk>,
-    cache: Arc<FileCache>,
+    /// The cache of the database's resources, which is used while it has a limit.
+    group_cache: Arc<FileCache>,
+    process_cache: Arc<FileCache>,
+    limit: Option<usize>,
     should_cache: fn(&Path) -> bool,
 }
 
 impl CachingDisk {
-    /// Caches the files that `should_cache` selects. Without a `capacity`, uses the shared cache.
+    /// Caches the files that `should_cache` selects. `limit` applies to all users of `group_cache`.
     pub(crate) fn new(
         inner: Arc<dyn Disk>,
-        capacity: Option<usize>,
+        group_cache: Arc<FileCache>,
+        limit: Option<usize>,
         should_cache: fn(&Path) -> bool,
     ) -> CachingDisk {
-        let cache = match capacity {
-            Some(_) => Arc::new(FileCache { capacity, ..FileCache::default() }),
-            None => FileCache::shared(),
-        };
-        CachingDisk { inner, cache, should_cache }
-    }
-}
-
-impl Disk for CachingDisk {
-    fn open(&self, path: &Path, mode: OpenMode) -> io::Result<Arc<dyn File>> {
-        let file = self.cache.open_with_retry(&*self.inner, path, mode)?;
-        // Simulated files, which have no descriptor, stay out of the shared cache, where other
-        // databases could disturb a deterministic run.
-        let is_eligible = self.cache.capacity.is_some() || file.descriptor().is_some();
-        if mode.write || mode.create || !is_eligible || !(self.should_cache)(path) {
-            return Ok(file);
+        group_cache.limits.lock().extend(limit);
+        let process_cache = FileCache::of_process();
+        process_cache.database_count.fetch_add(1, Ordering::Relaxed);
+        for cache in [&group_cache, &process_cache] {
+            cache.shrink_to(cache.capacity());
         }
+        CachingDisk { inner, group_cache, process_cache, limit, should_cache }
+    }
+
+    fn cache(&self) -> &Arc<FileCache> {
+        if self.group_cache.limit().is_some() { &self.group_cache } else { &self.process_cache }
+    }
+
+    /// Returns the cache for `file`. Simulated files, which have no descriptor, stay out of the
+    /// cache of the process, where other databases could disturb a deterministic run.
+    fn cache_for(&self, file: &dyn File) -> Option<&Arc<FileCache>> {
+        Some(self.cache()).filter(|cache| cache.limit().is_some() || file.descriptor().is_some())
+    }
+
+    /// Adds a file that has just been opened to `cache`.
+    fn insert(
+        &self,
+        cache: &Arc<FileCache>,
+        path: &Path,
+        file: Arc<dyn File>,
+    ) -> io::Result<Arc<CachedFile>> {
         let size = file.size()?;
         let cached = Arc::new_cyclic(|weak_self| CachedFile {
             weak_self: weak_self.clone(),
-            cache: Arc::clone(&self.cache),
+            cache: Arc::clone(cache),
             disk: Arc::clone(&self.inner),
             path: path.to_owned(),
             size,
@@ -298,9 +335,30 @@ impl Disk for CachingDisk {
             inner: RwLock::default(),
             is_referenced: AtomicBool::new(false),
         });
-        self.cache.make_room();
+        cache.make_room();
         cached.install(file);
         Ok(cached)
+    }
+}
+
+impl Drop for CachingDisk {
+    fn drop(&mut self) {
+        self.process_cache.database_count.fetch_sub(1, Ordering::Relaxed);
+        let mut limits = self.group_cache.limits.lock();
+        if let Some(index) = limits.iter().position(|&limit| Some(limit) == self.limit) {
+            limits.swap_remove(index);
+        }
+    }
+}
+
+impl Disk for CachingDisk {
+    fn open(&self, path: &Path, mode: OpenMode) -> io::Result<Arc<dyn File>> {
+        let is_cacheable = !mode.write && !mode.create && (self.should_cache)(path);
+        let file = self.cache().open_with_retry(&*self.inner, path, mode)?;
+        match self.cache_for(&*file).filter(|_| is_cacheable) {
+            Some(cache) => Ok(self.insert(cache, path, file)?),
+            None => Ok(file),
+        }
     }
 
     fn name(&self) -> &'static str {

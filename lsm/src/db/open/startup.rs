@@ -96,8 +96,12 @@ pub(crate) fn open(
     let is_table = |path: &Path| {
         path.extension().is_some_and(|extension| extension == "sst" || extension == "blob")
     };
-    let caching_disk: Arc<dyn Disk> =
-        Arc::new(CachingDisk::new(Arc::clone(&disk), options.max_open_files, is_table));
+    let caching_disk: Arc<dyn Disk> = Arc::new(CachingDisk::new(
+        Arc::clone(&disk),
+        resources.file_cache(),
+        options.max_open_files,
+        is_table,
+    ));
     let table_context = Arc::new(TableContext {
         disk: Arc::clone(&caching_disk),
         directory: directory.to_owned(),

@@ -1,9 +1,10 @@
-//! The memory budget, block cache and threads of a database, which it either has to itself or
+//! The memory budget, caches and threads of a database, which it either has to itself or
 //! shares with other databases through [`SharedResources`](crate::SharedResources).
 
 use crate::base::error::{Error, Result};
 use crate::base::options::Options;
 use crate::base::sync::Mutex;
+use crate::io::file_cache::FileCache;
 use crate::job::shared_pool::SharedPool;
 use crate::mem::budget::{Charge, MemoryBudget, MemoryCategory};
 use crate::mem::cache::BlockCache;
@@ -19,6 +20,7 @@ struct Common {
     cache: Arc<BlockCache>,
     /// Reserves memory for background jobs, so that the block cache never grows into it.
     _job_charge: Charge,
+    files: Arc<FileCache>,
     pool: SharedPool,
     open_count: Mutex<usize>,
 }
@@ -31,6 +33,7 @@ impl Common {
         Common {
             _job_charge: budget.charge(MemoryCategory::Jobs, job_bytes),
             cache: BlockCache::new(budget),
+            files: Arc::default(),
             pool: SharedPool::new(job_count),
             open_count: Mutex::new(0),
         }
@@ -88,6 +91,11 @@ impl Resources {
             Error::invalid_option("shared_resources", detail)
         })?;
         Ok(Resources { cache, common, is_shared: true, slot: Mutex::new(Some(slot)) })
+    }
+
+    /// Returns the cache that enforces `max_open_files`.
+    pub(crate) fn file_cache(&self) -> Arc<FileCache> {
+        Arc::clone(&self.common.files)
     }
 
     /// Returns the shared threads, or `None` if the database runs its own.

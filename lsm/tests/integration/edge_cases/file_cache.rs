@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 use treering_lsm::io::sim::SimDisk;
 use treering_lsm::io::{Disk, choose};
-use treering_lsm::{Db, Environment, Error, IoBackend, Options, ReadOptions};
+use treering_lsm::{Db, Environment, Error, IoBackend, Options, ReadOptions, SharedResources};
 
 fn key(number: usize) -> Vec<u8> {
     format!("key{number:05}").into_bytes()
@@ -91,6 +91,49 @@ fn databases_share_half_of_the_descriptor_limit() {
         databases[0].compact().unwrap();
         read_all(&databases[0], TABLE_COUNT);
     });
+}
+
+#[test]
+fn many_databases_leave_descriptors_for_their_other_files() {
+    run_isolated(&[], || {
+        let limit = libc::rlimit { rlim_cur: 256, rlim_max: 256 };
+        // SAFETY: `limit` is a valid `rlimit` that outlives the call.
+        assert_eq!(unsafe { libc::setrlimit(libc::RLIMIT_NOFILE, &limit) }, 0);
+        let directory = fast_directory();
+        let open_and_read = |number: usize| {
+            let db = open(&directory.path().join(number.to_string()), None);
+            fill(&db, 8);
+            read_all(&db, 8);
+            db
+        };
+        let databases: Vec<Db> = (0..40).map(open_and_read).collect();
+        databases.iter().for_each(|db| read_all(db, 8));
+        assert_eq!(open_table_count(directory.path()), 16);
+    });
+}
+
+#[test]
+fn databases_with_shared_resources_share_the_smallest_limit() {
+    let directory = fast_directory();
+    let shared = SharedResources::new(64 << 20, 4, None).unwrap();
+    let open_and_read = |name: &str, max_open_files| {
+        let mut options = options(max_open_files);
+        options.shared_resources = Some(shared.clone());
+        let environment = Environment::manual(choose(IoBackend::Auto).unwrap().0);
+        let db = Db::open_in(environment, directory.path().join(name), options).unwrap();
+        fill(&db, 20);
+        read_all(&db, 20);
+        db
+    };
+    let databases =
+        [open_and_read("a", Some(10)), open_and_read("b", Some(10)), open_and_read("c", None)];
+    assert_eq!(open_table_count(directory.path()), 10);
+    let strictest = open_and_read("d", Some(4));
+    databases.iter().for_each(|db| read_all(db, 20));
+    assert_eq!(open_table_count(directory.path()), 4);
+    drop(strictest);
+    databases.iter().for_each(|db| read_all(db, 20));
+    assert_eq!(open_table_count(directory.path()), 10);
 }
 
 #[test]
