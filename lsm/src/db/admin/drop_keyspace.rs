@@ -38,7 +38,13 @@ impl DbInner {
                     "the default keyspace cannot be dropped; use delete_range(..) to empty it";
                 return Err(Error::invalid_option("name", detail));
             }
-            let edit = VersionEdit { dropped_keyspaces: vec![id], ..VersionEdit::default() };
+            // The sequence number tells a secondary which commits precede the drop.
+            let last_sequence = Some(commit.last_sequence);
+            let edit = VersionEdit {
+                dropped_keyspaces: vec![id],
+                last_sequence,
+                ..VersionEdit::default()
+            };
             let build_read_state = |read_state: &ReadState, keyspace_versions| ReadState {
                 versions: keyspace_versions,
                 ..read_state.clone()

@@ -115,10 +115,12 @@ impl Db {
         // then fails, the next keyspace gets the same id and memtable.
         let generation = Arc::new(commit.active.with_keyspace(id));
         db.set_active(&mut commit, generation);
+        // The sequence number tells a secondary which commits precede the creation.
+        let last_sequence = Some(commit.last_sequence);
         drop(commit);
         let has_ttl = options.ttl.is_some();
         let record = KeyspaceRecord { id, name: name.to_owned(), options, expires_from: 0 };
-        let edit = VersionEdit { keyspaces: vec![record], ..VersionEdit::default() };
+        let edit = VersionEdit { keyspaces: vec![record], last_sequence, ..VersionEdit::default() };
         versions.apply(&edit).map_err(|error| db.record_failure(error))?;
         let created = versions.live_keyspace(id).expect("the edit created the keyspace");
         db.current.update(|read_state| {
