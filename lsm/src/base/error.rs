@@ -76,7 +76,8 @@ pub enum Error {
         /// The newest format version that this release supports.
         supported: u32,
     },
-    /// The database is already open, in this process or in another one.
+    /// The database is already open, in this process or in another one. To read it anyway, use
+    /// [`Db::open_secondary`](crate::Db::open_secondary).
     #[error(
         "{} is open elsewhere (its lock file is held); close the other handle or use a different \
          directory (within this process, clones, keyspace handles and change feeds also keep the \
@@ -95,8 +96,9 @@ pub enum Error {
         path: PathBuf,
     },
     /// The disk is full, or the database has reached its
-    /// [`disk_quota`](crate::Options::disk_quota). Reads, deletes, compactions and dropping keyspaces
-    /// still work, and the database accepts other writes again automatically once space is available.
+    /// [`disk_quota`](crate::Options::disk_quota). Reads, deletes, compactions and dropping
+    /// keyspaces still work, and the database accepts other writes again automatically once space
+    /// is available.
     #[error(
         "no space left on device for {}, or the disk quota is reached; delete data or free some \
          disk space, and writes will resume automatically", path.display())]
@@ -213,7 +215,8 @@ pub enum Error {
         oldest: u64,
     },
     /// A write was attempted on a database opened with
-    /// [`Db::open_read_only`](crate::Db::open_read_only). Nothing was written.
+    /// [`Db::open_read_only`](crate::Db::open_read_only) or
+    /// [`Db::open_secondary`](crate::Db::open_secondary). Nothing was written.
     #[error("the database was opened read-only; open it with Db::open to write")]
     ReadOnly,
     /// The database has been closed.

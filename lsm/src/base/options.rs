@@ -154,8 +154,8 @@ pub struct Options {
     ///
     /// The database treats the quota like a disk of that size: near the limit it collects garbage
     /// eagerly and slows writers down, and at the limit it rejects the writes that add data with
-    /// [`Error::NoSpace`]. Up to 1/16 of the quota is a reserve for freeing space. A database that is
-    /// opened with a quota below its size may grow by 2 tables while it frees space.
+    /// [`Error::NoSpace`]. Up to 1/16 of the quota is a reserve for freeing space. A database that
+    /// is opened with a quota below its size may grow by 2 tables while it frees space.
     ///
     /// Default: `None`, which limits the database only by the free space of its file system.
     pub disk_quota: Option<u64>,
@@ -482,9 +482,9 @@ pub struct KeyspaceOptions {
     /// from many files, and each value is compressed alone, with the last level's algorithm.
     ///
     /// Blob files are split at `table_bytes` and garbage collected in the background: when 50% of a
-    /// file is overwritten or deleted, at 20% if the keyspace receives few writes, and earlier if disk
-    /// space is short. A change of this option applies to the values that flushes and compactions write
-    /// from then on.
+    /// file is overwritten or deleted, at 20% if the keyspace receives few writes, and earlier if
+    /// disk space is short. A change of this option applies to the values that flushes and
+    /// compactions write from then on.
     ///
     /// Default: 768.
     pub blob_min_bytes: Option<u32>,

@@ -12,7 +12,7 @@
 //! | `async_read` | The threads and futures of asynchronous reads |
 //! | `state` | The state that all handles and threads of a database share |
 //! | `install` | Memtable inserts, memtable switches and version edits |
-//! | `recovery` | WAL replay, orphaned files, resuming after a full disk |
+//! | `recovery` | WAL replay, orphaned files, resuming after a full disk, secondaries |
 //! | `background` | Flushes, compactions, TTL expiry and their threads |
 //! | `write` | Commits, including batches larger than a memtable |
 //! | `read` | Point reads, multi-gets, cursors and size estimates |

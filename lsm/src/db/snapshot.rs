@@ -1,13 +1,14 @@
 //! Snapshots and the registry of live ones.
 //!
 //! A snapshot is a sequence number. Flushes and compactions consult the registry and keep every
-//! version of a key that a live snapshot can see.
+//! version of a key that a live snapshot can see. The primary does not know the snapshots of a
+//! secondary, so those pin their read state instead.
 
 use crate::base::error::{Error, Result};
 use crate::base::key::{SEQUENCE_MAX, SequenceNumber};
-use crate::base::process::Process;
+use crate::base::process::{Process, ProcessLocal};
 use crate::base::sync::{Mutex, MutexGuard};
-use crate::version::read_state::CurrentReadState;
+use crate::version::read_state::{CurrentReadState, StatePin};
 use crate::version::timeline::Timeline;
 use std::collections::BTreeMap;
 use std::fmt;
@@ -34,17 +35,22 @@ impl Snapshots {
     /// Takes a snapshot at the newest visible sequence number.
     pub(crate) fn take(self: &Arc<Self>, current: &CurrentReadState) -> Snapshot {
         if !self.process.is_current() {
-            let registration =
-                Registration { sequence: current.visible_sequence(), snapshots: Arc::clone(self) };
+            let registration = Registration {
+                sequence: current.visible_sequence(),
+                snapshots: Arc::clone(self),
+                pin: None,
+            };
             return Snapshot { registration: Arc::new(registration) };
         }
         let _creation_guard = self.creation_lock.lock();
         let mut live = self.live.lock();
         // Read the sequence number under the lock. A job that listed the snapshots earlier misses
         // this one, but that is safe, because all of its input is already visible to this snapshot.
-        let sequence = current.visible_sequence();
+        let pin = current.pin().map(ProcessLocal::new);
+        let sequence = pin.as_ref().map_or_else(|| current.visible_sequence(), |pin| pin.sequence);
         *live.entry(sequence).or_insert(0) += 1;
-        Snapshot { registration: Arc::new(Registration { sequence, snapshots: Arc::clone(self) }) }
+        let registration = Registration { sequence, snapshots: Arc::clone(self), pin };
+        Snapshot { registration: Arc::new(registration) }
     }
 
     /// Blocks the creation of snapshots until the returned guard is dropped.
@@ -82,6 +88,7 @@ impl Snapshots {
 struct Registration {
     sequence: SequenceNumber,
     snapshots: Arc<Snapshots>,
+    pin: Option<ProcessLocal<StatePin>>,
 }
 
 impl Drop for Registration {
@@ -107,18 +114,20 @@ impl Drop for Registration {
 /// with another database, or after the database is reopened.
 ///
 /// Compaction keeps every version that a live snapshot can see, so a long-lived snapshot costs disk
-/// space. Unlike a cursor, a snapshot does not pin memtables or table files.
+/// space. Unlike a cursor, a snapshot does not pin memtables or table files, except in a
+/// [secondary](crate::Db::open_secondary).
 #[derive(Clone)]
 pub struct Snapshot {
     registration: Arc<Registration>,
 }
 
 impl Snapshot {
-    /// Returns the sequence number to read at. Fails if this snapshot does not belong to
-    /// `snapshots`.
+    /// Returns the value to pass to [`CurrentReadState::read`]: the sequence number, or in a
+    /// secondary the pin number. Fails if this snapshot does not belong to `snapshots`.
     pub(crate) fn sequence_in(&self, snapshots: &Arc<Snapshots>) -> Result<SequenceNumber> {
         if Arc::ptr_eq(&self.registration.snapshots, snapshots) {
-            return Ok(self.registration.sequence);
+            let Registration { sequence, pin, .. } = &*self.registration;
+            return Ok(pin.as_ref().map_or(*sequence, |pin| pin.number));
         }
         let detail = "the snapshot belongs to another database or to an earlier open of this one; \
             take a new snapshot";

@@ -189,8 +189,21 @@ impl ManifestWriter {
 pub struct ManifestContents {
     /// File number of the manifest.
     pub number: FileNumber,
-    /// The edits, oldest first. The first is a snapshot of the whole state.
+    /// The edits, oldest first.
     pub edits: Vec<VersionEdit>,
+    /// True if the first edit is the manifest's first, which is a snapshot of the whole state.
+    pub(crate) is_whole: bool,
+    /// The position of the last edit.
+    pub(crate) position: ManifestPosition,
+}
+
+/// Identifies an edit in a manifest, after which a later read can continue.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ManifestPosition {
+    number: FileNumber,
+    offset: u64,
+    end: u64,
+    checksum: [u8; 4],
 }
 
 /// Reads the current manifest. Returns `None` if `CURRENT` does not exist.
@@ -198,23 +211,64 @@ pub struct ManifestContents {
 /// # Errors
 /// [`Error::Corruption`] (a torn tail is not an error), [`Error::NewerFormat`], [`Error::Io`].
 pub fn read(disk: &Arc<dyn Disk>, directory: &Path) -> Result<Option<ManifestContents>> {
+    read_after(disk, directory, None)
+}
+
+/// Like [`read`], but returns only the edits after `position` if the current manifest contains it.
+pub(crate) fn read_after(
+    disk: &Arc<dyn Disk>,
+    directory: &Path,
+    position: Option<ManifestPosition>,
+) -> Result<Option<ManifestContents>> {
     let Some(Current { number, durable_length }) = current(disk, directory)? else {
         return Ok(None);
     };
     let path = name::manifest(directory, number);
-    let bytes = read_file(disk, &path, MANIFEST_BYTES_MAX)?.ok_or_else(|| {
-        Error::corruption(&path, 0, "the manifest named by CURRENT does not exist")
-    })?;
-    check_header(&path, number, &bytes)?;
-    let (edits, end) = read_records(&path, number, &bytes)?;
-    if end < durable_length || edits.is_empty() {
+    let rest = match position.filter(|position| position.number == number) {
+        Some(position) => read_rest(&**disk, &path, position)?,
+        None => None,
+    };
+    let position = position.filter(|_| rest.is_some());
+    let (bytes, start) = match rest {
+        Some(bytes) => (bytes, 0),
+        None => {
+            let bytes = read_file(disk, &path, MANIFEST_BYTES_MAX)?.ok_or_else(|| {
+                Error::corruption(&path, 0, "the manifest named by CURRENT does not exist")
+            })?;
+            check_header(&path, number, &bytes)?;
+            (bytes, HEADER_BYTES)
+        }
+    };
+    let base = position.map_or(HEADER_BYTES, |position| position.end as usize);
+    let (edits, last, end) = read_records(&path, number, base, &bytes[start..])?;
+    let Some(last) = last.or(position).filter(|_| end >= durable_length) else {
         let detail = format!(
             "the manifest ends here, but CURRENT records that it was durable up to offset \
              {durable_length}"
         );
         return Err(Error::corruption(&path, end, detail));
-    }
-    Ok(Some(ManifestContents { number, edits }))
+    };
+    Ok(Some(ManifestContents { number, edits, is_whole: position.is_none(), position: last }))
+}
+
+/// Returns the bytes after the edit at `position`, or `None` if the file does not have that edit.
+fn read_rest(disk: &dyn Disk, path: &Path, position: ManifestPosition) -> Result<Option<Vec<u8>>> {
+    let read = || {
+        let file = disk.open(path, OpenMode::READ)?;
+        let (size, mut checksum) = (file.size()?, [0; 4]);
+        io::read_full(&*file, position.offset, &mut checksum)?;
+        if checksum != position.checksum || !(position.end..=MANIFEST_BYTES_MAX).contains(&size) {
+            return Ok(None);
+        }
+        let mut bytes = vec![0; (size - position.end) as usize];
+        let count = io::read_full(&*file, position.end, &mut bytes)?;
+        bytes.truncate(count);
+        Ok(Some(bytes))
+    };
+    read().or_else(|error: std::io::Error| match error.kind() {
+        std::io::ErrorKind::NotFound => Ok(None),
+        _ => Err(Error::io("read", path, error)),
+    })
 }
 
 /// Reads a whole file, or returns `None` if it does not exist. A file longer than `bytes_max` is
@@ -230,16 +284,26 @@ fn read_file(disk: &Arc<dyn Disk>, path: &Path, bytes_max: u64) -> Result<Option
     }
 }
 
-/// Returns the edits and the end offset of the last intact record.
-fn read_records(path: &Path, number: FileNumber, bytes: &[u8]) -> Result<(Vec<VersionEdit>, u64)> {
-    let mut edits = Vec::new();
-    let mut offset = HEADER_BYTES;
-    while let Some(Record { kind, payload, .. }) = decode_record(number, offset, bytes) {
+/// Decodes `bytes`, which start at offset `base`. Returns the edits, the position of the last one,
+/// and the end offset of the last intact record.
+fn read_records(
+    path: &Path,
+    number: FileNumber,
+    base: usize,
+    bytes: &[u8],
+) -> Result<(Vec<VersionEdit>, Option<ManifestPosition>, u64)> {
+    let decode = |offset: usize| decode_record_at(number, offset, &bytes[offset - base..]);
+    let (mut edits, mut last, mut offset) = (Vec::new(), None, base);
+    while let Some(Record { kind, payload, .. }) = decode(offset) {
+        let end = offset + RECORD_HEADER_BYTES + payload.len();
         match kind {
             TYPE_EDIT => {
                 let edit = VersionEdit::decode(payload)
                     .map_err(|detail| Error::corruption(path, offset as u64, detail))?;
                 edits.push(edit);
+                let checksum = std::array::from_fn(|index| bytes[offset - base + index]);
+                let (offset, end) = (offset as u64, end as u64);
+                last = Some(ManifestPosition { number, offset, end, checksum });
             }
             TYPE_MARK => {}
             other => {
@@ -247,17 +311,16 @@ fn read_records(path: &Path, number: FileNumber, bytes: &[u8]) -> Result<(Vec<Ve
                 return Err(Error::corruption(path, offset as u64, detail));
             }
         }
-        offset += RECORD_HEADER_BYTES + payload.len();
+        offset = end;
     }
     // No valid record starts here. That is a torn tail, unless a later record shows that this
     // offset was durable.
-    let later_records =
-        (offset + 1..bytes.len()).filter_map(|candidate| decode_record(number, candidate, bytes));
+    let later_records = (offset + 1..base + bytes.len()).filter_map(decode);
     if later_records.map(|record| record.durable).any(|durable| durable > offset as u64) {
         let detail = "corrupt record within the durable part of the manifest";
         return Err(Error::corruption(path, offset as u64, detail));
     }
-    Ok((edits, offset as u64))
+    Ok((edits, last, offset as u64))
 }
 
 struct Record<'a> {
@@ -267,7 +330,11 @@ struct Record<'a> {
 }
 
 fn decode_record(number: FileNumber, offset: usize, bytes: &[u8]) -> Option<Record<'_>> {
-    let mut input = bytes.get(offset..)?;
+    decode_record_at(number, offset, bytes.get(offset..)?)
+}
+
+/// Decodes the record at the start of `input`, which was read from `offset`.
+fn decode_record_at(number: FileNumber, offset: usize, mut input: &[u8]) -> Option<Record<'_>> {
     let crc = take_u32(&mut input)?;
     let length = u32::from_le_bytes(*input.first_chunk::<4>()?) as usize;
     let checksummed = input.get(..RECORD_HEADER_BYTES - 4 + length)?;

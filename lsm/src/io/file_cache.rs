@@ -9,6 +9,9 @@
 //! Databases with the same shared resources have one cache. Those without a limit use the cache of
 //! the process.
 //!
+//! A secondary cannot keep the primary from unlinking files, so it *retains* them. Retained files
+//! are exempt from eviction while they fill at most 3/4 of the cache.
+//!
 //! A read holds a reference to the real file, so a descriptor is never closed under a read in
 //! flight. Reads that hit the block cache do not come here at all.
 //!
@@ -21,7 +24,7 @@
 use super::{Advice, Disk, File, Lock, OpenMode, Queue, SharedMap, descriptor_limit};
 use crate::base::process::Process;
 use parking_lot::{Mutex, RwLock};
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::os::fd::RawFd;
 use std::path::{Path, PathBuf};
@@ -45,6 +48,8 @@ pub(crate) struct FileCache {
     /// for dropped files.
     eviction_queue: Mutex<VecDeque<Weak<CachedFile>>>,
     open_count: AtomicUsize,
+    /// The number of open files that are exempt from eviction.
+    exempt_count: AtomicUsize,
     /// The process that created the cache, to detect a fork.
     process: Process,
 }
@@ -95,7 +100,7 @@ impl FileCache {
                 break;
             }
             let Some(entry) = eviction_queue.pop_front() else { break };
-            let Some(file) = entry.upgrade() else { continue };
+            let Some(file) = entry.upgrade().filter(|file| !file.is_exempt()) else { continue };
             match file.try_evict() {
                 Some(open_file) => evicted.push(open_file),
                 None => eviction_queue.push_back(entry),
@@ -154,9 +159,29 @@ struct CachedFile {
     inner: RwLock<Option<Arc<dyn File>>>,
     /// The CLOCK reference bit: set if the file was read since eviction last examined it.
     is_referenced: AtomicBool,
+    is_retained: AtomicBool,
+    is_exempt: AtomicBool,
 }
 
 impl CachedFile {
+    fn is_exempt(&self) -> bool {
+        self.is_exempt.load(Ordering::SeqCst)
+    }
+
+    /// Exempts the file from eviction if the cache has room for that and the file still exists.
+    fn try_exempt(&self) {
+        if self.is_exempt() {
+            return;
+        }
+        let capacity = self.cache.capacity();
+        if self.cache.exempt_count.load(Ordering::Relaxed) < capacity - capacity.div_ceil(4)
+            && let Ok(_not_evicted_meanwhile) = self.get_or_reopen()
+            && !self.is_exempt.swap(true, Ordering::SeqCst)
+        {
+            self.cache.exempt_count.fetch_add(1, Ordering::Relaxed);
+        }
+    }
+
     /// Returns the open file, or `None` if it was evicted.
     fn get(&self) -> Option<Arc<dyn File>> {
         let file = self.inner.read().clone()?;
@@ -171,7 +196,15 @@ impl CachedFile {
         }
         self.cache.make_room();
         let mode = OpenMode { direct: self.direct, ..OpenMode::READ };
-        let file = self.cache.open_with_retry(&*self.disk, &self.path, mode)?;
+        let file = self.cache.open_with_retry(&*self.disk, &self.path, mode).map_err(|error| {
+            if error.kind() != io::ErrorKind::NotFound || !self.is_retained.load(Ordering::Relaxed)
+            {
+                return error;
+            }
+            let detail = "the primary has deleted this file, and the secondary has too many files \
+                to keep them all open; call Db::catch_up and retry, or raise max_open_files";
+            io::Error::new(io::ErrorKind::NotFound, detail)
+        })?;
         if file.size()? != self.size {
             return Err(io::Error::other("the file was replaced or truncated while it was in use"));
         }
@@ -197,7 +230,8 @@ impl CachedFile {
         if self.is_referenced.swap(false, Ordering::Relaxed) {
             return None;
         }
-        let file = self.inner.try_write()?.take_if(|file| Arc::strong_count(file) == 1)?;
+        let is_idle = |file: &mut Arc<dyn File>| Arc::strong_count(file) == 1 && !self.is_exempt();
+        let file = self.inner.try_write()?.take_if(is_idle)?;
         self.cache.open_count.fetch_sub(1, Ordering::Relaxed);
         Some(file)
     }
@@ -207,6 +241,9 @@ impl Drop for CachedFile {
     fn drop(&mut self) {
         if self.inner.get_mut().is_some() {
             self.cache.open_count.fetch_sub(1, Ordering::Relaxed);
+        }
+        if self.is_exempt() {
+            self.cache.exempt_count.fetch_sub(1, Ordering::Relaxed);
         }
     }
 }
@@ -287,6 +324,7 @@ pub(crate) struct CachingDisk {
     process_cache: Arc<FileCache>,
     limit: Option<usize>,
     should_cache: fn(&Path) -> bool,
+    retained: Mutex<BTreeMap<PathBuf, Weak<CachedFile>>>,
 }
 
 impl CachingDisk {
@@ -303,7 +341,45 @@ impl CachingDisk {
         for cache in [&group_cache, &process_cache] {
             cache.shrink_to(cache.capacity());
         }
-        CachingDisk { inner, group_cache, process_cache, limit, should_cache }
+        CachingDisk {
+            inner,
+            group_cache,
+            process_cache,
+            limit,
+            should_cache,
+            retained: Mutex::default(),
+        }
+    }
+
+    /// Opens a file for reading. While the result is alive, [`Disk::open`] returns the same file,
+    /// even if it has been unlinked, unless the cache had to evict it.
+    pub(crate) fn retain(&self, path: &Path, direct: bool) -> io::Result<Arc<dyn File>> {
+        if let Some(file) = self.retained_file(path) {
+            return Ok(file);
+        }
+        let mode = OpenMode { direct, ..OpenMode::READ };
+        let file = self.cache().open_with_retry(&*self.inner, path, mode)?;
+        let unlimited =
+            || FileCache { limits: Mutex::new(vec![usize::MAX]), ..FileCache::default() };
+        let cache = self.cache_for(&*file).map_or_else(|| Arc::new(unlimited()), Arc::clone);
+        let file = self.insert(&cache, path, file)?;
+        file.is_retained.store(true, Ordering::Relaxed);
+        file.try_exempt();
+        self.retained.lock().insert(path.to_owned(), Arc::downgrade(&file));
+        Ok(file)
+    }
+
+    /// Passes the room of files that are no longer retained to those that had none.
+    pub(crate) fn keep_retained_open(&self) {
+        let mut retained = self.retained.lock();
+        retained.retain(|_, file| file.strong_count() > 0);
+        let files: Vec<_> = retained.values().filter_map(Weak::upgrade).collect();
+        drop(retained);
+        files.iter().for_each(|file| file.try_exempt());
+    }
+
+    fn retained_file(&self, path: &Path) -> Option<Arc<CachedFile>> {
+        self.retained.lock().get(path)?.upgrade()
     }
 
     fn cache(&self) -> &Arc<FileCache> {
@@ -334,6 +410,8 @@ impl CachingDisk {
             read_unit: file.read_unit(),
             inner: RwLock::default(),
             is_referenced: AtomicBool::new(false),
+            is_retained: AtomicBool::new(false),
+            is_exempt: AtomicBool::new(false),
         });
         cache.make_room();
         cached.install(file);
@@ -354,6 +432,11 @@ impl Drop for CachingDisk {
 impl Disk for CachingDisk {
     fn open(&self, path: &Path, mode: OpenMode) -> io::Result<Arc<dyn File>> {
         let is_cacheable = !mode.write && !mode.create && (self.should_cache)(path);
+        // A caller that asks for buffered I/O does not align its reads.
+        let is_usable = |file: &Arc<CachedFile>| is_cacheable && (mode.direct || !file.direct);
+        if let Some(file) = self.retained_file(path).filter(is_usable) {
+            return Ok(file);
+        }
         let file = self.cache().open_with_retry(&*self.inner, path, mode)?;
         match self.cache_for(&*file).filter(|_| is_cacheable) {
             Some(cache) => Ok(self.insert(cache, path, file)?),

@@ -8,6 +8,10 @@
 //!
 //! In a keyspace with a TTL, the reader first brings the expiry cutoff up to date (see `timeline`).
 
+mod secondary;
+
+pub(crate) use secondary::StatePin;
+
 use crate::base::key::{KeyspaceId, SequenceNumber};
 use crate::base::keyspace_map::KeyspaceMap;
 use crate::base::process::Process;
@@ -15,6 +19,7 @@ use crate::base::sync::atomic::{AtomicU64, Ordering};
 use crate::base::sync::{ArcSwap, LoadGuard, Mutex};
 use crate::mem::generation::Generation;
 use crate::version::tables::{KeyspaceRules, Version};
+use secondary::SecondaryStates;
 use std::sync::Arc;
 
 /// The memtables and tables that a read searches.
@@ -77,6 +82,7 @@ pub struct CurrentReadState {
     visible_sequence: AtomicU64,
     /// Detects a forked child, whose reads fail and must not take locks first.
     process: Process,
+    secondary: Option<Arc<SecondaryStates>>,
 }
 
 impl CurrentReadState {
@@ -87,24 +93,38 @@ impl CurrentReadState {
             update: Mutex::new(()),
             visible_sequence: AtomicU64::new(visible_sequence),
             process: Process::current(),
+            secondary: None,
         }
     }
 
     /// Returns the read state and the sequence number for a read of `keyspace`, loaded in that
-    /// order. The sequence number is `snapshot` if one is given.
+    /// order. The sequence number is `snapshot` if one is given. In a secondary, `snapshot` is the
+    /// number of a `StatePin`.
     #[inline]
     pub fn read(
         &self,
         keyspace: KeyspaceId,
         snapshot: Option<SequenceNumber>,
     ) -> (LoadGuard<ReadState>, SequenceNumber) {
-        let mut state = self.state.load();
-        let timer = state.version(keyspace).and_then(|it| it.rules().cutoff_timer.as_ref());
-        if timer.is_some_and(|timer| self.process.is_current() && timer.is_due()) {
-            state = self.update_cutoff(keyspace);
+        if let Some(states) = &self.secondary
+            && self.process.is_current()
+        {
+            return self.read_secondary(states, keyspace, snapshot);
         }
+        let state = self.load(keyspace);
         let sequence = snapshot.unwrap_or_else(|| self.visible_sequence());
         (state, sequence)
+    }
+
+    /// Returns the current read state, with an up-to-date expiry cutoff for `keyspace`.
+    #[inline]
+    fn load(&self, keyspace: KeyspaceId) -> LoadGuard<ReadState> {
+        let state = self.state.load();
+        let timer = state.version(keyspace).and_then(|it| it.rules().cutoff_timer.as_ref());
+        if timer.is_some_and(|timer| self.process.is_current() && timer.is_due()) {
+            return self.update_cutoff(keyspace);
+        }
+        state
     }
 
     /// Updates the expiry cutoff of `keyspace`, and returns the resulting state.

@@ -8,6 +8,8 @@
 //! 3. After a failed manifest write, the set rejects all further edits. The manifest writer retains
 //!    the error.
 
+mod follow;
+
 use crate::base::compaction_filter::CompactionFilters;
 use crate::base::error::{Error, Result};
 use crate::base::key::{FileNumber, KeyspaceId, SEQUENCE_MAX, SequenceNumber};
@@ -384,15 +386,9 @@ impl VersionSet {
             || bytes > self.snapshot_bytes.saturating_add(spare_bytes.max(self.snapshot_bytes / 2))
     }
 
-    /// Durably applies `edit` by writing a new manifest with file number `number` and making it
-    /// current. The new manifest starts with a snapshot of the resulting state.
-    ///
-    /// # Errors
-    /// Same as [`ManifestWriter::create`]. The set is then unchanged, and it rejects further edits
-    /// unless the error is [`Error::NoSpace`].
-    pub fn rewrite(&mut self, number: FileNumber, edit: &VersionEdit) -> Result<()> {
-        let versions = self.validate(edit)?;
-        let mut next = VersionSet {
+    /// Returns a copy that has no manifest open for writing.
+    pub(crate) fn detached_copy(&self) -> VersionSet {
+        VersionSet {
             context: Arc::clone(&self.context),
             operators: self.operators.clone(),
             filters: self.filters.clone(),
@@ -406,7 +402,7 @@ impl VersionSet {
             durable_lsn: self.durable_lsn,
             change_log_sequence: self.change_log_sequence,
             timeline: Arc::clone(&self.timeline),
-            // The snapshot already omits the discarded range tombstones.
+            // A snapshot of the copy already omits the discarded range tombstones.
             discarded_tombstones: Vec::new(),
             ingest_generation: self.ingest_generation,
             range_tombstone_charge: self
@@ -416,8 +412,20 @@ impl VersionSet {
             is_recovering: false,
             writer: None,
             snapshot_bytes: 0,
-            manifest_path: name::manifest(&self.context.directory, number),
-        };
+            manifest_path: self.manifest_path.clone(),
+        }
+    }
+
+    /// Durably applies `edit` by writing a new manifest with file number `number` and making it
+    /// current. The new manifest starts with a snapshot of the resulting state.
+    ///
+    /// # Errors
+    /// Same as [`ManifestWriter::create`]. The set is then unchanged, and it rejects further edits
+    /// unless the error is [`Error::NoSpace`].
+    pub fn rewrite(&mut self, number: FileNumber, edit: &VersionEdit) -> Result<()> {
+        let versions = self.validate(edit)?;
+        let mut next = self.detached_copy();
+        next.manifest_path = name::manifest(&self.context.directory, number);
         let obsolete = next.install(edit, versions);
         next.next_file_number = next.next_file_number.max(number.0 + 1);
         let snapshot = next.snapshot();
@@ -532,6 +540,10 @@ impl VersionSet {
         for keyspace in self.keyspaces.iter_mut() {
             keyspace.prune_range_tombstones(snapshots, &mut self.discarded_tombstones);
         }
+        self.charge_range_tombstones();
+    }
+
+    fn charge_range_tombstones(&mut self) {
         let bytes = self
             .keyspaces
             .iter()
@@ -628,6 +640,13 @@ impl VersionSet {
         self.last_keyspace_id = id;
     }
 
+    fn remember_dropped(&mut self, id: KeyspaceId, name: String) {
+        if self.dropped_names.len() == DROPPED_NAMES_MAX {
+            self.dropped_names.pop_front();
+        }
+        self.dropped_names.push_back((id, name));
+    }
+
     /// Returns a keyspace that a validated edit refers to.
     fn validated_keyspace(&mut self, id: KeyspaceId) -> &mut KeyspaceState {
         self.keyspaces.get_mut(id).expect("the edit was validated")
@@ -667,10 +686,7 @@ impl VersionSet {
             let blob_files = state.version.blob_files().files().iter();
             obsolete.blob_files.extend(blob_files.map(|usage| Arc::clone(&usage.file)));
             self.names.remove(&(state.record.name.clone(), *id));
-            if self.dropped_names.len() == DROPPED_NAMES_MAX {
-                self.dropped_names.pop_front();
-            }
-            self.dropped_names.push_back((*id, state.record.name));
+            self.remember_dropped(*id, state.record.name);
         }
         for (keyspace, level, number) in &edit.removed_tables {
             let is_moved = edit.added_tables.iter().any(|(_, _, info)| info.table_id == number.0);

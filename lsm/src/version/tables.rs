@@ -14,6 +14,7 @@ use crate::base::limits::LEVEL_COUNT;
 use crate::base::merge::MergeOperator;
 use crate::base::range_tombstones::{Fragment, RangeTombstones};
 use crate::file::name::DataFile;
+use crate::io::File;
 use crate::version::blob_files::BlobFiles;
 use crate::version::garbage::TableSums;
 use crate::version::level::Level;
@@ -50,6 +51,8 @@ pub struct KeyspaceRules {
     pub(crate) expiry_cutoff: SequenceNumber,
     /// `None` if the keyspace has no TTL.
     pub(crate) cutoff_timer: Option<CutoffTimer>,
+    /// In a secondary, keeps the version's files open, because the primary may delete them.
+    pub(crate) _open_files: Option<Arc<[Arc<dyn File>]>>,
 }
 
 /// A table whose entries are all covered by range tombstones.

@@ -314,8 +314,8 @@ impl Timeline {
         };
     }
 
-    /// Returns the marks for an edit that records `last_sequence`: all of them for a snapshot of the
-    /// manifest, and otherwise the unsaved ones. They may reach beyond `last_sequence`.
+    /// Returns the marks for an edit that records `last_sequence`: all of them for a snapshot of
+    /// the manifest, and otherwise the unsaved ones. They may reach beyond `last_sequence`.
     pub(crate) fn marks_to_save(
         &self,
         last_sequence: SequenceNumber,

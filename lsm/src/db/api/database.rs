@@ -83,23 +83,18 @@ impl Db {
         path: impl AsRef<Path>,
         options: Options,
     ) -> Result<Db> {
-        Db::open_with_mode(AccessMode::ReadWrite, environment, path.as_ref(), options)
+        open::open(environment, path.as_ref(), options, AccessMode::ReadWrite).map(Db::from_handle)
     }
 
-    fn open_with_mode(
-        mode: AccessMode,
-        environment: Environment,
-        path: &Path,
-        options: Options,
-    ) -> Result<Db> {
-        let inner = open::open(environment, path, options, mode)?;
-        Ok(Db { default: Keyspace { handle: Arc::new(DbHandle { inner }), id: KeyspaceId(0) } })
+    pub(super) fn from_handle(handle: DbHandle) -> Db {
+        Db { default: Keyspace { handle: Arc::new(handle), id: KeyspaceId(0) } }
     }
 
     /// Opens an existing database for reading only.
     ///
     /// No file is created or modified, so the directory need not be writable. Any number of
-    /// read-only opens can coexist, but not with an open for writing.
+    /// read-only opens can coexist, but not with an open for writing. To read a database while it
+    /// is being written, use [`Db::open_secondary`].
     ///
     /// The WAL is replayed into memory. Every operation that would modify the database, including a
     /// flush, compaction or checkpoint, returns [`Error::ReadOnly`]. [`Keyspace::export`] is
@@ -143,7 +138,7 @@ impl Db {
         path: impl AsRef<Path>,
         options: Options,
     ) -> Result<Db> {
-        Db::open_with_mode(AccessMode::ReadOnly, environment, path.as_ref(), options)
+        open::open(environment, path.as_ref(), options, AccessMode::ReadOnly).map(Db::from_handle)
     }
 
     /// Deletes all files of the database in `path`. The directory itself is kept.

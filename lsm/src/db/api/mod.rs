@@ -4,6 +4,7 @@
 mod corrupt_ranges;
 mod database;
 mod database_keyspaces;
+mod database_secondary;
 mod database_shorthands;
 mod database_stats;
 mod inline_values;

@@ -119,8 +119,8 @@ impl DbInner {
         self.expiry.last_run.lock()
     }
 
-    /// Durably deletes the entries of a keyspace that reads hide, and hides no more until the result
-    /// is dropped. A longer TTL then cannot bring any entry back. Expiry must be paused.
+    /// Durably deletes the entries of a keyspace that reads hide, and hides no more until the
+    /// result is dropped. A longer TTL then cannot bring any entry back. Expiry must be paused.
     pub(crate) fn finish_overdue_expiry(&self, id: KeyspaceId) -> Result<CutoffHold<'_>> {
         let hold = self.expiry.timeline.hold_cutoffs();
         if self.expiry.timeline.is_overdue(id) {

@@ -4,8 +4,11 @@
 
 use crate::base::error::{Error, Result};
 use crate::base::planted::{Bug, planted};
+use crate::base::process::ProcessLocal;
+use crate::base::sync::Mutex;
 use crate::base::sync::atomic::Ordering;
 use crate::db::observability::{Closed, span};
+use crate::db::recovery::Secondary;
 use crate::db::state::Ballast;
 use crate::db::state::DbInner;
 use crate::format::edit::VersionEdit;
@@ -14,6 +17,14 @@ use std::sync::Arc;
 /// The owner of an open database, shared by all public handles. Dropping it closes the database.
 pub(crate) struct DbHandle {
     pub(crate) inner: Arc<DbInner>,
+    /// Present if the database is a secondary. The lock precedes all others.
+    pub(crate) secondary: Option<ProcessLocal<Mutex<Secondary>>>,
+}
+
+impl DbHandle {
+    pub(super) fn new(inner: Arc<DbInner>, secondary: Option<Secondary>) -> DbHandle {
+        DbHandle { inner, secondary: secondary.map(Mutex::new).map(ProcessLocal::new) }
+    }
 }
 
 impl Drop for DbHandle {

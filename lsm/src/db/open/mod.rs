@@ -6,4 +6,4 @@ mod startup;
 
 pub(crate) use close::DbHandle;
 pub(crate) use directory::{AccessMode, destroy};
-pub(crate) use startup::open;
+pub(crate) use startup::{open, open_secondary};

@@ -22,7 +22,7 @@
 
 use crate::base::compaction_filter::CompactionFilters;
 use crate::base::error::{Error, Result};
-use crate::base::key::KeyspaceId;
+use crate::base::key::{KeyspaceId, SEQUENCE_MAX};
 use crate::base::merge::MergeOperators;
 use crate::base::options::{MEMTABLE_COUNT_MAX, Options, WRITE_BUFFER_BYTES_MIN};
 use crate::base::sync::Mutex;
@@ -30,10 +30,11 @@ use crate::base::sync::atomic::{AtomicBool, AtomicU64};
 use crate::db::async_read::Reactor;
 use crate::db::background::{core_count, job_count};
 use crate::db::observability::{EventQueue, Histograms, TimedOperation, WriteCounters, span};
+use crate::db::open::close::DbHandle;
 use crate::db::open::directory::{AccessMode, database_exists, lock, lock_shared};
 use crate::db::recovery::{
-    RecoveredState, check_tables, deferred, highest_file_number, intact_change_files, recover,
-    replay_into_memory,
+    RecoveredState, Secondary, check_tables, deferred, highest_file_number, intact_change_files,
+    recover, replay_into_memory,
 };
 use crate::db::snapshot::Snapshots;
 use crate::db::state::{
@@ -63,13 +64,36 @@ use std::sync::{Arc, OnceLock};
 /// The name of the keyspace that every database has.
 const DEFAULT_KEYSPACE: &str = "default";
 
+/// The number of times that a secondary lists the directory before it concludes that there is no
+/// database. A listing can miss `CURRENT` while the primary replaces it.
+const LISTINGS_MAX: usize = 4;
+
 /// Opens a database, creating it if the options allow.
 pub(crate) fn open(
+    environment: Environment,
+    directory: &Path,
+    options: Options,
+    mode: AccessMode,
+) -> Result<DbHandle> {
+    start(environment, directory, options, mode, false)
+}
+
+/// Opens a database as a secondary (see `recovery::secondary`).
+pub(crate) fn open_secondary(
+    environment: Environment,
+    directory: &Path,
+    options: Options,
+) -> Result<DbHandle> {
+    start(environment, directory, options, AccessMode::ReadOnly, true)
+}
+
+fn start(
     mut environment: Environment,
     directory: &Path,
     options: Options,
     mode: AccessMode,
-) -> Result<Arc<DbInner>> {
+    is_secondary: bool,
+) -> Result<DbHandle> {
     options.validate()?;
     let operators = MergeOperators::with_custom(&options.merge_operators)?;
     let filters = CompactionFilters::new(&options.compaction_filters)?;
@@ -82,28 +106,36 @@ pub(crate) fn open(
     let disk = Arc::clone(&environment.disk);
     let directory =
         &disk.resolve(directory).map_err(|error| Error::io("resolve", directory, error))?;
-    if !database_exists(&disk, directory, &options, mode)? {
-        operators.find(options.default_keyspace.merge_operator.as_deref())?;
-        disk.create_directory(directory).map_err(|error| Error::io("create", directory, error))?;
-    }
-    let lock = match mode {
-        AccessMode::ReadWrite => Some(lock(&disk, directory)?),
-        AccessMode::ReadOnly => lock_shared(&disk, directory)?,
+    let exists = || database_exists(&disk, directory, &options, mode);
+    let lock = if is_secondary {
+        (1..LISTINGS_MAX).fold(exists(), |result, _| result.or_else(|_| exists()))?;
+        None
+    } else {
+        if !exists()? {
+            operators.find(options.default_keyspace.merge_operator.as_deref())?;
+            let created = disk.create_directory(directory);
+            created.map_err(|error| Error::io("create", directory, error))?;
+        }
+        let lock = match mode {
+            AccessMode::ReadWrite => Some(lock(&disk, directory)?),
+            AccessMode::ReadOnly => lock_shared(&disk, directory)?,
+        };
+        // Check again, because the previous lock holder may have created or destroyed the database.
+        exists()?;
+        lock
     };
-    // Check again, because the previous lock holder may have created or destroyed the database.
-    database_exists(&disk, directory, &options, mode)?;
     let memory_budget = Arc::clone(resources.cache.budget());
     let is_table = |path: &Path| {
         path.extension().is_some_and(|extension| extension == "sst" || extension == "blob")
     };
-    let caching_disk: Arc<dyn Disk> = Arc::new(CachingDisk::new(
+    let caching_disk = Arc::new(CachingDisk::new(
         Arc::clone(&disk),
         resources.file_cache(),
         options.max_open_files,
         is_table,
     ));
     let table_context = Arc::new(TableContext {
-        disk: Arc::clone(&caching_disk),
+        disk: Arc::clone(&caching_disk) as Arc<dyn Disk>,
         directory: directory.to_owned(),
         direct: options.direct_io,
         cache: Arc::clone(&resources.cache),
@@ -111,25 +143,22 @@ pub(crate) fn open(
         pending_deletions: Mutex::default(),
         obsolete_bytes: Default::default(),
     });
-    let (mut versions, is_new) = match VersionSet::recover(Arc::clone(&table_context))? {
-        Some(versions) => (versions, false),
-        None => {
-            let options = options.default_keyspace.clone();
-            let record = KeyspaceRecord {
-                id: KeyspaceId(0),
-                name: DEFAULT_KEYSPACE.to_owned(),
-                options,
-                expires_from: 0,
-            };
-            (VersionSet::new(Arc::clone(&table_context), record), true)
-        }
-    };
-    versions.set_callbacks(operators, filters)?;
-    let timeline = Arc::clone(versions.timeline());
-    timeline.set_clock(&environment.clock);
-    check_tables(&disk, directory, &versions)?;
     let arenas =
         ArenaPool::new(options.write_buffer_bytes() as usize, MEMTABLE_COUNT_MAX as usize - 1);
+    let clock = &environment.clock;
+    let (mut versions, is_new, secondary) = if is_secondary {
+        let disk = Arc::clone(&caching_disk);
+        let mut secondary =
+            Secondary::open(disk, &table_context, &arenas, &options, operators, clock)?;
+        (secondary.copy_versions(), false, Some(secondary))
+    } else {
+        let (mut versions, is_new) = recover_versions(&table_context, &options)?;
+        versions.set_callbacks(operators, filters)?;
+        versions.timeline().set_clock(clock);
+        check_tables(&disk, directory, &versions)?;
+        (versions, is_new, None)
+    };
+    let timeline = Arc::clone(versions.timeline());
     let highest_existing_number = highest_file_number(&disk, directory)?;
     let jobs = JobContext {
         disk: caching_disk,
@@ -149,12 +178,19 @@ pub(crate) fn open(
         closing: AtomicBool::new(false),
     };
     let write_buffer_bytes = options.write_buffer_bytes() as usize;
-    let clock = &environment.clock;
-    let (started, health) = match mode {
-        AccessMode::ReadOnly => {
+    let (started, health) = match (mode, &secondary) {
+        (_, Some(secondary)) => {
+            let (epoch, sequence) = (versions.wal_start().epoch, secondary.last_sequence());
+            let (records, frozen) = (secondary.replayed_records(), secondary.generations());
+            (
+                RecoveredState::in_memory(epoch, sequence, records, frozen, clock)?,
+                Health::read_only(),
+            )
+        }
+        (AccessMode::ReadOnly, None) => {
             (replay_into_memory(&jobs, &arenas, &options, &versions, clock)?, Health::read_only())
         }
-        AccessMode::ReadWrite => {
+        (AccessMode::ReadWrite, None) => {
             match recover(&jobs, &arenas, &options, &mut versions, is_new, clock) {
                 // Defer only if no new manifest is open for writing. Once one is, the old WAL is
                 // invalid.
@@ -200,6 +236,7 @@ pub(crate) fn open(
     };
     let read_state =
         ReadState { active: Arc::clone(&active), frozen, versions: versions.versions() };
+    let current = CurrentReadState::new(read_state, last_sequence);
     let db = Arc::new(DbInner {
         identity: Arc::default(),
         directory: directory.to_owned(),
@@ -221,10 +258,11 @@ pub(crate) fn open(
         commit: Mutex::new(CommitState {
             last_sequence,
             active,
-            active_base_sequence: last_sequence,
+            // A secondary's commits bypass `active`, so scans must not cache empty ranges there.
+            active_base_sequence: if is_secondary { SEQUENCE_MAX } else { last_sequence },
             space_credit_bytes: 0,
         }),
-        current: CurrentReadState::new(read_state, last_sequence),
+        current: if is_secondary { current.into_secondary() } else { current },
         versions: Mutex::new(versions),
         snapshots: Arc::new(Snapshots::new(Arc::clone(&timeline))),
         expiry: ExpiryState { last_run: Mutex::default(), timeline },
@@ -264,5 +302,15 @@ pub(crate) fn open(
         return Err(error);
     }
     db.events.dispatch_pending();
-    Ok(db)
+    Ok(DbHandle::new(db, secondary))
+}
+
+/// Reads the manifest, or creates the state of a new database. Returns true in the second case.
+fn recover_versions(context: &Arc<TableContext>, options: &Options) -> Result<(VersionSet, bool)> {
+    if let Some(versions) = VersionSet::recover(Arc::clone(context))? {
+        return Ok((versions, false));
+    }
+    let (name, options) = (DEFAULT_KEYSPACE.to_owned(), options.default_keyspace.clone());
+    let record = KeyspaceRecord { id: KeyspaceId(0), name, options, expires_from: 0 };
+    Ok((VersionSet::new(Arc::clone(context), record), true))
 }

@@ -137,8 +137,8 @@ impl DbInner {
         Ok(())
     }
 
-    /// Leaves the NoSpace state if writes and the ballast (a reserve file) have room, first completing
-    /// any deferred recovery. Returns true if the database accepts writes again.
+    /// Leaves the NoSpace state if writes and the ballast (a reserve file) have room, first
+    /// completing any deferred recovery. Returns true if the database accepts writes again.
     pub(crate) fn try_resume(&self) -> bool {
         if !self.health.is_disk_full() {
             return false;

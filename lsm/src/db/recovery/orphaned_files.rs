@@ -92,13 +92,15 @@ pub(crate) fn check_tables(
         return Err(Error::corruption(&file.path(directory), 0, detail));
     }
     match live.difference(&existing).min() {
-        Some(file) => {
-            let kind = if matches!(file, DataFile::Table(_)) { "table" } else { "blob file" };
-            let detail = format!("the manifest lists this {kind}, but the file is missing");
-            Err(Error::corruption(&file.path(directory), 0, detail))
-        }
+        Some(file) => Err(missing_file_error(*file, directory)),
         None => Ok(()),
     }
+}
+
+pub(super) fn missing_file_error(file: DataFile, directory: &Path) -> Error {
+    let kind = if matches!(file, DataFile::Table(_)) { "table" } else { "blob file" };
+    let detail = format!("the manifest lists this {kind}, but the file is missing");
+    Error::corruption(&file.path(directory), 0, detail)
 }
 
 fn live_files(versions: &VersionSet) -> HashSet<DataFile> {

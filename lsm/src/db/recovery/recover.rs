@@ -43,6 +43,23 @@ pub(crate) struct RecoveredState {
     pub(crate) frozen: Vec<Arc<Generation>>,
 }
 
+impl RecoveredState {
+    /// Returns the state of a database that accepts no writes. Its WAL is an in-memory placeholder.
+    pub(crate) fn in_memory(
+        epoch: u64,
+        last_sequence: SequenceNumber,
+        replayed_records: u64,
+        frozen: Vec<Arc<Generation>>,
+        clock: &Arc<dyn Clock>,
+    ) -> Result<RecoveredState> {
+        let empty_disk: Arc<dyn Disk> = Arc::new(EmptyDisk);
+        let wal_options = WalOptions::for_write_buffer(WRITE_BUFFER_BYTES_MIN, Arc::clone(clock));
+        let (ring_bytes, root) = (wal_options.ring_bytes, Path::new("/"));
+        let wal = Wal::create(&empty_disk, root, wal_options, WalStart { epoch: 1, lsn: 0 }, &[])?;
+        Ok(RecoveredState { wal, ring_bytes, epoch, last_sequence, replayed_records, frozen })
+    }
+}
+
 /// Flushes the contents of the old WAL to tables, switches to a new manifest and creates a new WAL.
 pub(crate) fn recover(
     jobs: &JobContext,
@@ -132,8 +149,7 @@ pub(crate) fn intact_change_files(
     Ok(files.live)
 }
 
-/// Replays the WAL into memtables that are never flushed, without modifying any file. The returned
-/// WAL is an in-memory placeholder that is never written.
+/// Replays the WAL into memtables that are never flushed, without modifying any file.
 pub(crate) fn replay_into_memory(
     jobs: &JobContext,
     arenas: &Arc<ArenaPool>,
@@ -151,13 +167,9 @@ pub(crate) fn replay_into_memory(
     add_time_marks(versions, &recovered);
     let (replayed_records, last_replayed) = (replay.replayed_records, replay.last_sequence);
     let frozen = replay.in_memory_generations()?;
-    let empty_disk: Arc<dyn Disk> = Arc::new(EmptyDisk);
-    let wal_options = WalOptions::for_write_buffer(WRITE_BUFFER_BYTES_MIN, Arc::clone(clock));
-    let (ring_bytes, root) = (wal_options.ring_bytes, Path::new("/"));
-    let wal = Wal::create(&empty_disk, root, wal_options, WalStart { epoch: 1, lsn: 0 }, &[])?;
     let last_sequence = last_replayed.max(versions.last_sequence());
     versions.timeline().add_mark_now(last_sequence);
-    Ok(RecoveredState { wal, ring_bytes, epoch, last_sequence, replayed_records, frozen })
+    RecoveredState::in_memory(epoch, last_sequence, replayed_records, frozen, clock)
 }
 
 /// Passes the times of the replayed commits to the timeline.

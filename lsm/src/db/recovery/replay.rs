@@ -100,7 +100,8 @@ impl<'a> Replay<'a> {
         count: u32,
         batch: &[u8],
     ) -> Result<()> {
-        self.validate(sequence, count, batch)?;
+        let directory = &self.jobs.directory;
+        validate_record(&mut self.order, self.last_keyspace_id, directory, sequence, count, batch)?;
         if self.replayed_records == 0
             && self.change_buffer.is_some()
             && sequence <= self.live_through
@@ -135,28 +136,6 @@ impl<'a> Replay<'a> {
         }
         self.last_sequence = self.last_sequence.max(sequence + u64::from(count) - 1);
         self.replayed_records += 1;
-        Ok(())
-    }
-
-    /// Validates a record. A correct checksum only shows that the record is intact. It does not
-    /// show that this release can decode it, or that the manifest is recent enough to know its
-    /// keyspaces.
-    fn validate(&mut self, sequence: SequenceNumber, count: u32, batch: &[u8]) -> Result<()> {
-        let order_result = self.order.check_next(sequence, count);
-        let corruption = |detail: String| {
-            let detail = format!("WAL record with sequence number {sequence}: {detail}");
-            Error::corruption(&self.jobs.directory, 0, detail)
-        };
-        order_result.map_err(corruption)?;
-        for item in BatchReader::new(batch, count) {
-            let operation = item.map_err(|error| {
-                corruption(format!("invalid batch at byte {}: {}", error.offset, error.detail))
-            })?;
-            let keyspace = operation.keyspace.0;
-            if keyspace > self.last_keyspace_id.0 {
-                return Err(corruption(format!("keyspace {keyspace} is not in the manifest")));
-            }
-        }
         Ok(())
     }
 
@@ -267,6 +246,33 @@ impl<'a> Replay<'a> {
         self.edit.last_sequence = Some(last);
         Ok(std::mem::take(&mut self.edit))
     }
+}
+
+/// Validates a record. A correct checksum only shows that the record is intact. It does not show
+/// that this release can decode it, or that the manifest is recent enough to know its keyspaces.
+pub(super) fn validate_record(
+    order: &mut RecordOrder,
+    last_keyspace_id: KeyspaceId,
+    directory: &Path,
+    sequence: SequenceNumber,
+    count: u32,
+    batch: &[u8],
+) -> Result<()> {
+    let corruption = |detail: String| {
+        let detail = format!("WAL record with sequence number {sequence}: {detail}");
+        Error::corruption(directory, 0, detail)
+    };
+    order.check_next(sequence, count).map_err(corruption)?;
+    for item in BatchReader::new(batch, count) {
+        let operation = item.map_err(|error| {
+            corruption(format!("invalid batch at byte {}: {}", error.offset, error.detail))
+        })?;
+        let keyspace = operation.keyspace.0;
+        if keyspace > last_keyspace_id.0 {
+            return Err(corruption(format!("keyspace {keyspace} is not in the manifest")));
+        }
+    }
+    Ok(())
 }
 
 /// Returns the last sequence number in the change log, or `None` if the change log does not extend

@@ -1,8 +1,8 @@
 //! The health state of the database, which determines whether it accepts writes.
 //!
 //! - *Healthy*: writes are accepted.
-//! - *NoSpace*: only the reserve is left, or a write has failed on a full disk. Writes that add data
-//!   are rejected until a periodic check finds room. Everything that frees space continues.
+//! - *NoSpace*: only the reserve is left, or a write has failed on a full disk. Writes that add
+//!   data are rejected until a periodic check finds room. Everything that frees space continues.
 //! - *Poisoned*: a WAL or manifest write failed. Writes are rejected until the database is
 //!   reopened, because the state on disk is unknown. Reads still work.
 //! - *Read-only*: the database was opened read-only, and stays so until it is closed.

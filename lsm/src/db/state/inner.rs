@@ -129,8 +129,8 @@ impl DbInner {
         self.health.check_writable()
     }
 
-    /// Like `check_writable`, for operations that free space or take little. They may use the reserve,
-    /// so a full disk is not an error.
+    /// Like `check_writable`, for operations that free space or take little. They may use the
+    /// reserve, so a full disk is not an error.
     pub(crate) fn check_modifiable(&self) -> Result<()> {
         match self.check_writable() {
             Err(Error::NoSpace { .. }) if !self.health.is_recovery_deferred() => Ok(()),

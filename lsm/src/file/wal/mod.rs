@@ -93,6 +93,7 @@ use writer::Writer;
 
 pub use log::Lsn;
 pub use order::RecordOrder;
+pub use recover::tail::{TailEnd, TailRecord, WalTail};
 pub use recover::{Apply, Recovered, recover, walk};
 
 /// Minimum ring buffer size. Draining one chunk must free enough room for appends to continue.

@@ -21,6 +21,7 @@
 //!    record whose fragments validated.
 //! 3. Corrupt bytes cause an error or end the WAL. They never cause a panic.
 
+pub(super) mod tail;
 pub mod walk;
 
 use super::WalStart;

@@ -27,6 +27,8 @@ mod prefix_filters;
 mod range_deletes;
 mod read_only;
 mod reads;
+mod secondary;
+mod secondary_races;
 mod seeks;
 mod shorthands;
 mod threads;

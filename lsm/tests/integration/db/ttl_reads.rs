@@ -86,6 +86,10 @@ impl Machine {
         Db::open_read_only_in(self.environment(), "/db", options()).unwrap()
     }
 
+    fn open_secondary(&self) -> Db {
+        Db::open_secondary_in(self.environment(), "/db", options()).unwrap()
+    }
+
     /// Opens a database that has one of `KEYS` in the last level, one in L0 and one in the WAL.
     fn open_filled(&self) -> Db {
         let db = self.open();
@@ -159,6 +163,7 @@ fn first_read_after_any_open_hides_expired_entries() {
             assert!(matches!(deferred.put(b"a", b"1"), Err(Error::NoSpace { .. })));
             assert_eq!(visible_count(&deferred), expected);
             let machine = machine.with_disk(image);
+            assert_eq!(visible_count(&machine.open_secondary()), expected);
             assert_eq!(visible_count(&machine.open_read_only()), expected);
             assert_eq!(visible_count(&machine.open()), expected);
             assert_eq!(visible_count(&machine.open()), expected);
@@ -185,6 +190,27 @@ fn entries_expire_without_background_work() {
     db.create_keyspace("other", Default::default()).unwrap_err();
     assert!(matches!(db.put(b"a", b"1"), Err(Error::Poisoned { .. })));
     machine.assert_expire_on_time(&db);
+}
+
+#[test]
+fn entries_expire_in_a_secondary_with_or_without_a_catch_up() {
+    let machine = Machine::new();
+    drop(machine.open());
+    let secondary = machine.open_secondary();
+    let primary = machine.open_filled();
+    secondary.catch_up().unwrap();
+    machine.assert_expire_on_time(&secondary);
+    secondary.catch_up().unwrap();
+    assert_eq!(visible_count(&secondary), 0);
+
+    // Only the secondary sees this jump. It must not shorten the life of later entries.
+    machine.clock.jump_ahead(DECADE);
+    assert_eq!(visible_count(&secondary), 0);
+    machine.clock.jump_back(DECADE);
+    KEYS.iter().for_each(|key| primary.put(key, b"2").unwrap());
+    primary.flush().unwrap();
+    secondary.catch_up().unwrap();
+    machine.assert_expire_on_time(&secondary);
 }
 
 #[test]
@@ -246,7 +272,7 @@ fn downtime_counts_after_the_wall_clock_was_years_ahead() {
         let db = machine.open_filled();
         if is_corrected_while_open {
             machine.clock.jump_back(DECADE);
-            db.step().unwrap();
+            while db.step().unwrap() {}
         } else {
             db.close().unwrap();
             machine.clock.jump_back(DECADE);
