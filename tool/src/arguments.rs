@@ -4,7 +4,7 @@ use crate::key_text;
 use clap::{Args, Parser, Subcommand};
 use std::path::PathBuf;
 
-/// Inspect, check and repair closed Treering databases.
+/// Inspect, check and repair Treering databases.
 ///
 /// Non-printable bytes in keys are written as \xNN, in both output and arguments. The exit code is
 /// 0 on success, 1 if corruption was found, and 2 on any other error.
@@ -39,8 +39,9 @@ pub(crate) enum Command {
     /// Check a whole database without modifying it; exits with 1 if it is corrupt
     ///
     /// Verifies CURRENT, the current manifest, every table and blob file, every value that a table
-    /// points to, the WAL and the change files, and lists orphaned files. The database must be
-    /// closed.
+    /// points to, the WAL and the change files, and lists orphaned files. If the database is
+    /// open, checks only the manifest, the WAL, and the tables and blob files, up to the first
+    /// error.
     Check {
         /// The database directory
         #[arg(value_name = "DIR")]
@@ -69,7 +70,8 @@ pub(crate) enum Command {
     },
     /// Print the entries of a keyspace in key order
     ///
-    /// The database is opened read-only. The output includes writes that are only in the WAL.
+    /// The database may be open in another process. The output includes writes that are only in
+    /// the WAL.
     Scan(Scan),
 }
 

@@ -1,12 +1,12 @@
-//! `treering-tool` inspects, checks and repairs closed Treering databases.
+//! `treering-tool` inspects, checks and repairs Treering databases.
 //!
 //! It is a separate crate so that the engine does not depend on an argument parser, and so that
 //! operators can install it on its own. It uses the engine's own file readers, so the engine can
 //! read any file that the tool reports as OK.
 //!
 //! Guarantees:
-//! 1. Only `repair` modifies a database. `scan` opens the database read-only, and the other
-//!    commands read its files directly.
+//! 1. Only `repair` modifies a database. The other commands also work while another process
+//!    has it open for writing (see `live`).
 //! 2. `repair` deletes no data. It moves the files that it removes to a `lost-<n>` directory inside
 //!    the database.
 //! 3. The exit code is 0 on success, 1 if corruption was found, and 2 on any other error.
@@ -17,6 +17,7 @@ mod check;
 mod database;
 mod error;
 mod key_text;
+mod live;
 mod manifest;
 mod progress;
 mod repair;
@@ -33,6 +34,7 @@ use clap::Parser;
 use error::{CommandError, Verdict};
 use std::io::{BufWriter, Write};
 use std::process::ExitCode;
+use treering_lsm::Error;
 
 fn main() -> ExitCode {
     let arguments = Arguments::parse();
@@ -64,7 +66,10 @@ fn run(arguments: &Arguments, out: &mut dyn Write) -> Result<Verdict, CommandErr
         Command::Wal(arguments) => wal::run(arguments, json, out),
         Command::Table(arguments) => table::run(arguments, json, out),
         Command::Verify { files } => verify::run(files, json, out),
-        Command::Check { directory } => check::run(directory, json, out),
+        Command::Check { directory } => match check::run(directory, json, out) {
+            Err(CommandError::Engine(Error::Locked { .. })) => live::check(directory, json, out),
+            result => result,
+        },
         Command::Repair(arguments) => repair::run(arguments, json, out),
         Command::Stats { directory } => stats::run(directory, json, out),
         Command::Scan(arguments) => scan::run(arguments, json, out),

@@ -66,14 +66,18 @@ impl Manifest {
     /// # Errors
     /// [`Error::NotADatabase`] if `CURRENT` is missing, and the errors of [`Manifest::read`].
     pub(crate) fn read_current(database: &Database) -> Result<Manifest, Error> {
-        match walk::read_current(&database.disk, &database.path)? {
-            Some((number, durable_length)) => {
-                Manifest::read(database, number, Some(durable_length))
-            }
-            None => {
+        let read_current = || {
+            walk::read_current(&database.disk, &database.path)?.ok_or_else(|| {
                 let detail = "CURRENT is missing; run `treering-tool repair` to rebuild it";
-                let path = database.path.clone();
-                Err(Error::NotADatabase { path, detail: detail.to_owned() })
+                Error::NotADatabase { path: database.path.clone(), detail: detail.to_owned() }
+            })
+        };
+        loop {
+            let (number, durable_length) = read_current()?;
+            let manifest = Manifest::read(database, number, Some(durable_length));
+            // A writer may have replaced the manifest and deleted this one.
+            if manifest.is_ok() || read_current()?.0 == number {
+                return manifest;
             }
         }
     }

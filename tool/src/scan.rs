@@ -6,9 +6,10 @@ use crate::arguments::Scan;
 use crate::database::Database;
 use crate::error::{CommandError, Verdict};
 use crate::key_text::{Key, escape, hexadecimal};
+use crate::live;
 use serde_json::json;
 use std::io::Write;
-use treering_lsm::{Cursor, Db, Error, Keyspace, Options, ReadOptions};
+use treering_lsm::{Cursor, Error, Keyspace, ReadOptions};
 
 /// Runs the `scan` command.
 pub(crate) fn run(
@@ -17,10 +18,7 @@ pub(crate) fn run(
     out: &mut dyn Write,
 ) -> Result<Verdict, CommandError> {
     Database::from_directory(&arguments.directory)?;
-    let mut options = Options::default();
-    // The memory is for replaying the WAL. A scan reads each block once, so it needs no cache.
-    options.memory_limit = 1 << 30;
-    let db = Db::open_read_only(&arguments.directory, options)?;
+    let db = live::open(&arguments.directory)?;
     let keyspace = match db.keyspace(&arguments.keyspace) {
         Err(Error::KeyspaceNotFound { name }) => {
             let available = db.keyspace_names().join(", ");

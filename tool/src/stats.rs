@@ -6,8 +6,12 @@ use crate::manifest::Manifest;
 use crate::report::{format_bytes, format_count};
 use crate::table::compression_ratio;
 use serde_json::{Value, json};
-use std::io::Write;
+use std::collections::HashMap;
+use std::collections::hash_map::Entry;
+use std::io::{ErrorKind, Write};
 use std::path::Path;
+use treering_lsm::Error;
+use treering_lsm::format::properties::Properties;
 use treering_lsm::limits::LEVEL_COUNT;
 
 /// Width of the longest bar in the size chart.
@@ -50,14 +54,13 @@ pub(crate) fn run(
 ) -> Result<Verdict, CommandError> {
     let database = Database::from_directory(directory)?;
     database.require_database_files()?;
-    let manifest = Manifest::read_intact(&database)?;
+    let (manifest, table_properties) = read_properties(&database)?;
     let mut documents: Vec<Value> = Vec::new();
     for keyspace in manifest.state.keyspaces.values().filter(|keyspace| !keyspace.is_dropped) {
         let mut levels = [LevelTotals::default(); LEVEL_COUNT];
         for (totals, tables) in levels.iter_mut().zip(&keyspace.levels) {
             for info in tables {
-                let reader = database.open_table_with_info(info)?;
-                let properties = reader.properties();
+                let properties = &table_properties[&info.table_id];
                 totals.tables += 1;
                 totals.bytes += info.file_bytes;
                 totals.entries += info.entry_count;
@@ -102,6 +105,33 @@ pub(crate) fn run(
         writeln!(out, "{}", json!({ "keyspaces": documents }))?;
     }
     Ok(Verdict::Intact)
+}
+
+/// Returns the current manifest, and the properties of its tables by file number. If a writer
+/// deletes a table meanwhile, continues with the writer's new manifest.
+fn read_properties(database: &Database) -> Result<(Manifest, HashMap<u64, Properties>), Error> {
+    let (mut properties, mut missing_ids) = (HashMap::new(), Vec::new());
+    loop {
+        let manifest = Manifest::read_intact(database)?;
+        let missing_before = std::mem::take(&mut missing_ids);
+        for (_, _, info) in manifest.state.tables() {
+            let Entry::Vacant(entry) = properties.entry(info.table_id) else { continue };
+            match database.open_table_with_info(info) {
+                Err(Error::Io { source, .. })
+                    if source.kind() == ErrorKind::NotFound
+                        && !missing_before.contains(&info.table_id) =>
+                {
+                    missing_ids.push(info.table_id);
+                }
+                reader => {
+                    entry.insert(reader?.properties().clone());
+                }
+            }
+        }
+        if missing_ids.is_empty() {
+            return Ok((manifest, properties));
+        }
+    }
 }
 
 fn print(levels: &[LevelTotals; LEVEL_COUNT], out: &mut dyn Write) -> std::io::Result<()> {

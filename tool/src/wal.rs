@@ -8,14 +8,16 @@ use crate::arguments;
 use crate::database::{Database, file_name};
 use crate::error::{CommandError, Verdict};
 use crate::key_text::escape;
+use crate::live;
 use crate::manifest::Manifest;
 use crate::report::{self, format_count};
 use serde_json::{Value, json};
 use std::io::Write;
+use std::ops::ControlFlow;
 use treering_lsm::Error;
 use treering_lsm::file::name::{self, FileKind};
-use treering_lsm::file::wal::WalStart;
 use treering_lsm::file::wal::walk::{self, WalkResult};
+use treering_lsm::file::wal::{WalStart, WalTail};
 use treering_lsm::format::batch::BatchReader;
 use treering_lsm::format::log::{
     FRAME_BYTES, HeaderError, RingHeader, SegmentHeader, WAL_HEADER_BYTES, decode_durable_lsn,
@@ -82,7 +84,11 @@ impl WalFiles {
                 _ => continue,
             };
             let read_error = |error| Error::io("read", &path, error);
-            let file = file.map_err(read_error)?;
+            let file = match file {
+                // A writer has deleted the segment since the listing.
+                Err(error) if error.kind() == std::io::ErrorKind::NotFound => continue,
+                file => file.map_err(read_error)?,
+            };
             let mut block = AlignedBuffer::zeroed(WAL_HEADER_BYTES);
             let length = read_full(&*file, 0, &mut block).map_err(read_error)?;
             let file_bytes = file.size().map_err(read_error)?;
@@ -204,27 +210,39 @@ pub(crate) fn run(
     let mut records = 0u64;
     let mut operations = 0u64;
     let mut output_error: Option<std::io::Error> = None;
-    let walk_result = walk::walk(&database.disk, &database.path, start, &mut |record| {
+    let mut visit = |record: walk::WalkedRecord<'_>| {
         if lsn_range.as_ref().is_some_and(|range| !range.contains(&record.lsn)) {
-            return Ok(());
+            return ControlFlow::Continue(());
         }
         records += 1;
         operations += u64::from(record.count);
-        let print_result = if json {
-            print_record_json(&record, arguments, out)
+        let print = if json { print_record_json } else { print_record };
+        output_error = print(&record, arguments, out).err();
+        if output_error.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+    };
+    if live::has_writer(&database) {
+        // A gap in a WAL that is being written, drained and recycled does not indicate corruption.
+        let mut tail = WalTail::new(start);
+        let end = tail.read(&*database.disk, &database.path, &mut |found| visit(found.record))?;
+        output_error.map_or(Ok(()), Err)?;
+        if json {
+            let end = json!({ "why": "open", "lsn": end.lsn, "promised": end.durable_lsn });
+            writeln!(
+                out,
+                "{}",
+                json!({ "end": end, "records": records, "operations": operations })
+            )?;
         } else {
-            print_record(&record, arguments, out)
-        };
-        // The callback can only return engine errors. Save the output error, and stop the walk with
-        // a placeholder error that is discarded below.
-        print_result.map_err(|error| {
-            output_error = Some(error);
-            Error::Closed
-        })
-    });
-    if let Some(error) = output_error {
-        return Err(error.into());
+            print_counts(records, operations, out)?;
+            writeln!(out, "read up to LSN {}; the database is open, so more may follow", end.lsn)?;
+        }
+        return Ok(Verdict::Intact);
     }
+    // The callback can only return engine errors, so a placeholder stops the walk.
+    let walk_result = walk::walk(&database.disk, &database.path, start, &mut |record| {
+        visit(record).continue_value().ok_or(Error::Closed)
+    });
+    output_error.map_or(Ok(()), Err)?;
     let walk_result = walk_result?;
     let durable_lsn = walk_result.durable_lsn.max(durable_lsn);
     let intact = is_intact(&walk_result, durable_lsn);
@@ -235,11 +253,14 @@ pub(crate) fn run(
         });
         writeln!(out, "{ending}")?;
     } else {
-        let counts = (format_count(records, "record"), format_count(operations, "operation"));
-        writeln!(out, "{}, {}", counts.0, counts.1)?;
+        print_counts(records, operations, out)?;
         print_ending(&walk_result, durable_lsn, intact, out)?;
     }
     Ok(Verdict::intact_if(intact))
+}
+
+fn print_counts(records: u64, operations: u64, out: &mut dyn Write) -> std::io::Result<()> {
+    writeln!(out, "{}, {}", format_count(records, "record"), format_count(operations, "operation"))
 }
 
 /// Returns the database, and the LSN range to print if the argument is a single segment.

@@ -160,20 +160,6 @@ fn check_reports_missing_and_orphaned_files() {
 }
 
 #[test]
-fn open_database_is_rejected() {
-    let fixture = small_database();
-    let db = fixture.open();
-    let path = fixture.path();
-    for command in ["check", "repair", "scan"] {
-        assert!(
-            run_failing(&[command, path_str(&path)]).contains("is open elsewhere"),
-            "{command}"
-        );
-    }
-    db.close().unwrap();
-}
-
-#[test]
 fn checking_an_unopened_checkpoint_creates_no_files() {
     let fixture = small_database();
     let copy = fixture.directory.path().join("copy");

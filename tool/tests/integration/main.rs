@@ -8,4 +8,5 @@
 mod blob_files;
 mod common;
 mod inspect;
+mod live;
 mod repair;
