@@ -38,6 +38,8 @@
 //! | Split table files at chosen keys | [`Keyspace::set_guard_keys`] |
 //! | Change the options of an open keyspace | [`Keyspace::options`], [`Keyspace::set_options`] |
 //! | Create a hard-linked copy; back up and restore | [`Db::checkpoint`], [`BackupEngine`] |
+//! | Read while another process writes | [`Db::open_secondary`], [`Db::catch_up`] |
+//! | Limit disk usage; write on a full disk | [`Options::disk_quota`], [`WriteBatch::allow_reserve`] |
 //! | Subscribe to committed writes | [`Db::changes`], [`Db::changes_from`], [`ChangeFeed`] |
 //! | Export and ingest SST files | [`Keyspace::export`], [`Keyspace::ingest`], [`SstFileWriter`] |
 //! | Get statistics | [`Db::stats`], [`Keyspace::level_summary`], [`Db::histograms`] |

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use treering_lsm::base::key::FileNumber;
 use treering_lsm::file::blob::{BlobReader, BlobWriter};
+use treering_lsm::file::database_copy::check_finished;
 use treering_lsm::file::name::{self, FileKind};
 use treering_lsm::file::table_reader::TableReader;
 use treering_lsm::format::table_info::TableInfo;
@@ -102,6 +103,8 @@ impl Database {
             let detail = "it contains no database files".to_owned();
             return Err(Error::NotADatabase { path: self.path.clone(), detail }.into());
         }
+        let names: Vec<String> = entries.iter().map(|entry| entry.name.clone()).collect();
+        check_finished(&self.path, &names)?;
         Ok(entries)
     }
 

@@ -145,7 +145,8 @@ pub struct Options {
     /// Default: 512 MiB. Minimum: 4 MiB.
     pub memory_limit: u64,
     /// A memory limit and background threads to share with other databases. If this is set,
-    /// `memory_limit` and `background_jobs` are ignored.
+    /// `memory_limit` and `background_jobs` are ignored, and `max_open_files` applies to all of the
+    /// databases together.
     ///
     /// Default: `None`, which gives the database its own.
     pub shared_resources: Option<SharedResources>,
@@ -153,8 +154,8 @@ pub struct Options {
     ///
     /// The database treats the quota like a disk of that size: near the limit it collects garbage
     /// eagerly and slows writers down, and at the limit it rejects the writes that add data with
-    /// [`Error::NoSpace`]. Up to 1/16 of the quota is a reserve for freeing space. A database that is
-    /// opened with a quota below its size may grow by 2 tables while it frees space.
+    /// [`Error::NoSpace`]. Up to 1/16 of the quota is a reserve for freeing space. A database that
+    /// is opened with a quota below its size may grow by 2 tables while it frees space.
     ///
     /// Default: `None`, which limits the database only by the free space of its file system.
     pub disk_quota: Option<u64>,
@@ -205,15 +206,19 @@ pub struct Options {
     ///
     /// Default: false.
     pub direct_io: bool,
-    /// Maximum number of table files to keep open. Must be at least 1.
+    /// Maximum number of tables and blob files to keep open. Must be at least 1.
     ///
     /// A closed table keeps its filter and index in memory, and is reopened by the next read that
     /// misses the block cache. Each reading thread can exceed the limit by one file. Each database
     /// needs about 10 more descriptors for the WAL, the manifest and tables being written. The
     /// io_uring queues of the process together use at most 1/8 of `RLIMIT_NOFILE`.
     ///
-    /// Default: `None`. All databases in the process that use the default share one limit, which is
-    /// half of the soft `RLIMIT_NOFILE`.
+    /// Databases with the same [`shared_resources`](Options::shared_resources) share one limit: the
+    /// smallest that any of them sets. If one of them sets none, the limit covers the files that it
+    /// opens from then on.
+    ///
+    /// Default: `None`. All databases in the process that have no limit share one, which is half of
+    /// the soft `RLIMIT_NOFILE`, or less if there are so many that their other files need the room.
     pub max_open_files: Option<usize>,
     /// Custom merge operators, in addition to the built-in [`Counter`](crate::Counter),
     /// [`Append`](crate::Append) and [`SetUnion`](crate::SetUnion). The list must include every
@@ -441,17 +446,20 @@ pub struct KeyspaceOptions {
     pub merge_operator: Option<String>,
     /// Time to live of each entry, from 1 second to 100 years, with millisecond resolution.
     ///
-    /// An entry is kept for at least this long after it is written. While the database is open, the
-    /// entry then expires within another 1/8 of the TTL (or 3 seconds, if that is longer).
+    /// An entry is kept for at least this long after it is written. It then expires within another
+    /// 1/8 of the TTL (or 3 seconds, if that is longer), however the database is opened and whether
+    /// or not background work runs.
     ///
-    /// - Expired entries also disappear from snapshots, unless the snapshot is older than the TTL.
+    /// - Expired entries also disappear from snapshots. An existing cursor keeps its view until it
+    ///   is refreshed.
     /// - Space is reclaimed as for a range delete: tables that contain only expired entries are
     ///   dropped without being rewritten.
     /// - Merge operands that a flush or compaction has combined expire with the newest of them.
-    /// - Entries written within 1/32 of the TTL before a crash count as written when the database
-    ///   is reopened.
     /// - Expiry uses the wall clock. If the clock jumps forward, entries expire earlier by that
-    ///   amount.
+    ///   amount. If it is set back, entries keep aging, also while the database is closed. A
+    ///   downtime that is about as long as that step, or longer, is shortened by the step, because
+    ///   it cannot be distinguished from a correction of the clock.
+    /// - Each read of the keyspace, and each write to its database, reads the clock.
     ///
     /// Default: `None`, which means that entries never expire.
     pub ttl: Option<Duration>,
@@ -474,9 +482,9 @@ pub struct KeyspaceOptions {
     /// from many files, and each value is compressed alone, with the last level's algorithm.
     ///
     /// Blob files are split at `table_bytes` and garbage collected in the background: when 50% of a
-    /// file is overwritten or deleted, at 20% if the keyspace receives few writes, and earlier if disk
-    /// space is short. A change of this option applies to the values that flushes and compactions write
-    /// from then on.
+    /// file is overwritten or deleted, at 20% if the keyspace receives few writes, and earlier if
+    /// disk space is short. A change of this option applies to the values that flushes and
+    /// compactions write from then on.
     ///
     /// Default: 768.
     pub blob_min_bytes: Option<u32>,

@@ -6,6 +6,12 @@
 //!   reopens the file by its path, so the owner must keep the file from being unlinked.
 //! - [`FileCache`] counts the open descriptors and chooses which ones to close.
 //!
+//! Databases with the same shared resources have one cache. Those without a limit use the cache of
+//! the process.
+//!
+//! A secondary cannot keep the primary from unlinking files, so it *retains* them. Retained files
+//! are exempt from eviction while they fill at most 3/4 of the cache.
+//!
 //! A read holds a reference to the real file, so a descriptor is never closed under a read in
 //! flight. Reads that hit the block cache do not come here at all.
 //!
@@ -18,33 +24,57 @@
 use super::{Advice, Disk, File, Lock, OpenMode, Queue, SharedMap, descriptor_limit};
 use crate::base::process::Process;
 use parking_lot::{Mutex, RwLock};
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::os::fd::RawFd;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicPtr, AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 
-/// The shared cache's capacity is the soft `RLIMIT_NOFILE` divided by this.
+/// The default capacity is at most the soft `RLIMIT_NOFILE` divided by this.
 const DESCRIPTOR_LIMIT_DIVISOR: usize = 2;
+/// The descriptors that a database needs outside the cache: its lock, manifest and WAL, and the
+/// files being written.
+const DESCRIPTORS_PER_DATABASE: usize = 8;
 
-/// The open files of one database, or of all databases that set no limit of their own.
+/// The open files of a group of databases.
 #[derive(Debug, Default)]
-struct FileCache {
-    /// The maximum number of open files. `None` derives it from `RLIMIT_NOFILE`.
-    capacity: Option<usize>,
+pub(crate) struct FileCache {
+    /// The limits that the databases have set. The smallest applies.
+    limits: Mutex<Vec<usize>>,
+    /// The number of databases in the process, if this is the cache of the process.
+    database_count: AtomicUsize,
     /// Open files in eviction order; the front is the CLOCK hand. May also contain stale entries
     /// for dropped files.
     eviction_queue: Mutex<VecDeque<Weak<CachedFile>>>,
     open_count: AtomicUsize,
+    /// The number of open files that are exempt from eviction.
+    exempt_count: AtomicUsize,
     /// The process that created the cache, to detect a fork.
     process: Process,
 }
 
 impl FileCache {
-    /// Returns the cache that databases share. A forked child gets a new one, because the parent's
+    /// Returns the smallest limit that a database of this cache has set.
+    fn limit(&self) -> Option<usize> {
+        self.limits.lock().iter().copied().min()
+    }
+
+    /// Returns the maximum number of open files. Without a limit, the cache and the other files of
+    /// the databases together leave 1/4 of the descriptors to io_uring and the application.
+    fn capacity(&self) -> usize {
+        self.limit().unwrap_or_else(|| {
+            let total = descriptor_limit();
+            let uncached = self.database_count.load(Ordering::Relaxed) * DESCRIPTORS_PER_DATABASE;
+            (total / 4 * 3)
+                .saturating_sub(uncached)
+                .clamp(total / 16, total / DESCRIPTOR_LIMIT_DIVISOR)
+        })
+    }
+
+    /// Returns the cache of the process. A forked child gets a new one, because the parent's
     /// may have been locked at the fork, and its files are never closed in the child.
-    fn shared() -> Arc<FileCache> {
+    fn of_process() -> Arc<FileCache> {
         static SHARED: AtomicPtr<Arc<FileCache>> = AtomicPtr::new(std::ptr::null_mut());
         loop {
             let current = SHARED.load(Ordering::Acquire);
@@ -70,7 +100,7 @@ impl FileCache {
                 break;
             }
             let Some(entry) = eviction_queue.pop_front() else { break };
-            let Some(file) = entry.upgrade() else { continue };
+            let Some(file) = entry.upgrade().filter(|file| !file.is_exempt()) else { continue };
             match file.try_evict() {
                 Some(open_file) => evicted.push(open_file),
                 None => eviction_queue.push_back(entry),
@@ -80,8 +110,7 @@ impl FileCache {
 
     /// Tries to make room for one more file. Returns false if all open files are being read.
     fn make_room(&self) -> bool {
-        let capacity =
-            self.capacity.unwrap_or_else(|| descriptor_limit() / DESCRIPTOR_LIMIT_DIVISOR);
+        let capacity = self.capacity();
         self.shrink_to(capacity.saturating_sub(1));
         self.open_count.load(Ordering::Relaxed) < capacity
     }
@@ -130,9 +159,29 @@ struct CachedFile {
     inner: RwLock<Option<Arc<dyn File>>>,
     /// The CLOCK reference bit: set if the file was read since eviction last examined it.
     is_referenced: AtomicBool,
+    is_retained: AtomicBool,
+    is_exempt: AtomicBool,
 }
 
 impl CachedFile {
+    fn is_exempt(&self) -> bool {
+        self.is_exempt.load(Ordering::SeqCst)
+    }
+
+    /// Exempts the file from eviction if the cache has room for that and the file still exists.
+    fn try_exempt(&self) {
+        if self.is_exempt() {
+            return;
+        }
+        let capacity = self.cache.capacity();
+        if self.cache.exempt_count.load(Ordering::Relaxed) < capacity - capacity.div_ceil(4)
+            && let Ok(_not_evicted_meanwhile) = self.get_or_reopen()
+            && !self.is_exempt.swap(true, Ordering::SeqCst)
+        {
+            self.cache.exempt_count.fetch_add(1, Ordering::Relaxed);
+        }
+    }
+
     /// Returns the open file, or `None` if it was evicted.
     fn get(&self) -> Option<Arc<dyn File>> {
         let file = self.inner.read().clone()?;
@@ -147,7 +196,15 @@ impl CachedFile {
         }
         self.cache.make_room();
         let mode = OpenMode { direct: self.direct, ..OpenMode::READ };
-        let file = self.cache.open_with_retry(&*self.disk, &self.path, mode)?;
+        let file = self.cache.open_with_retry(&*self.disk, &self.path, mode).map_err(|error| {
+            if error.kind() != io::ErrorKind::NotFound || !self.is_retained.load(Ordering::Relaxed)
+            {
+                return error;
+            }
+            let detail = "the primary has deleted this file, and the secondary has too many files \
+                to keep them all open; call Db::catch_up and retry, or raise max_open_files";
+            io::Error::new(io::ErrorKind::NotFound, detail)
+        })?;
         if file.size()? != self.size {
             return Err(io::Error::other("the file was replaced or truncated while it was in use"));
         }
@@ -173,7 +230,8 @@ impl CachedFile {
         if self.is_referenced.swap(false, Ordering::Relaxed) {
             return None;
         }
-        let file = self.inner.try_write()?.take_if(|file| Arc::strong_count(file) == 1)?;
+        let is_idle = |file: &mut Arc<dyn File>| Arc::strong_count(file) == 1 && !self.is_exempt();
+        let file = self.inner.try_write()?.take_if(is_idle)?;
         self.cache.open_count.fetch_sub(1, Ordering::Relaxed);
         Some(file)
     }
@@ -183,6 +241,9 @@ impl Drop for CachedFile {
     fn drop(&mut self) {
         if self.inner.get_mut().is_some() {
             self.cache.open_count.fetch_sub(1, Ordering::Relaxed);
+        }
+        if self.is_exempt() {
+            self.cache.exempt_count.fetch_sub(1, Ordering::Relaxed);
         }
     }
 }
@@ -258,38 +319,90 @@ impl File for CachedFile {
 #[derive(Debug)]
 pub(crate) struct CachingDisk {
     inner: Arc<dyn Disk>,
-    cache: Arc<FileCache>,
+    /// The cache of the database's resources, which is used while it has a limit.
+    group_cache: Arc<FileCache>,
+    process_cache: Arc<FileCache>,
+    limit: Option<usize>,
     should_cache: fn(&Path) -> bool,
+    retained: Mutex<BTreeMap<PathBuf, Weak<CachedFile>>>,
 }
 
 impl CachingDisk {
-    /// Caches the files that `should_cache` selects. Without a `capacity`, uses the shared cache.
+    /// Caches the files that `should_cache` selects. `limit` applies to all users of `group_cache`.
     pub(crate) fn new(
         inner: Arc<dyn Disk>,
-        capacity: Option<usize>,
+        group_cache: Arc<FileCache>,
+        limit: Option<usize>,
         should_cache: fn(&Path) -> bool,
     ) -> CachingDisk {
-        let cache = match capacity {
-            Some(_) => Arc::new(FileCache { capacity, ..FileCache::default() }),
-            None => FileCache::shared(),
-        };
-        CachingDisk { inner, cache, should_cache }
+        group_cache.limits.lock().extend(limit);
+        let process_cache = FileCache::of_process();
+        process_cache.database_count.fetch_add(1, Ordering::Relaxed);
+        for cache in [&group_cache, &process_cache] {
+            cache.shrink_to(cache.capacity());
+        }
+        CachingDisk {
+            inner,
+            group_cache,
+            process_cache,
+            limit,
+            should_cache,
+            retained: Mutex::default(),
+        }
     }
-}
 
-impl Disk for CachingDisk {
-    fn open(&self, path: &Path, mode: OpenMode) -> io::Result<Arc<dyn File>> {
-        let file = self.cache.open_with_retry(&*self.inner, path, mode)?;
-        // Simulated files, which have no descriptor, stay out of the shared cache, where other
-        // databases could disturb a deterministic run.
-        let is_eligible = self.cache.capacity.is_some() || file.descriptor().is_some();
-        if mode.write || mode.create || !is_eligible || !(self.should_cache)(path) {
+    /// Opens a file for reading. While the result is alive, [`Disk::open`] returns the same file,
+    /// even if it has been unlinked, unless the cache had to evict it.
+    pub(crate) fn retain(&self, path: &Path, direct: bool) -> io::Result<Arc<dyn File>> {
+        if let Some(file) = self.retained_file(path) {
             return Ok(file);
         }
+        let mode = OpenMode { direct, ..OpenMode::READ };
+        let file = self.cache().open_with_retry(&*self.inner, path, mode)?;
+        let unlimited =
+            || FileCache { limits: Mutex::new(vec![usize::MAX]), ..FileCache::default() };
+        let cache = self.cache_for(&*file).map_or_else(|| Arc::new(unlimited()), Arc::clone);
+        let file = self.insert(&cache, path, file)?;
+        file.is_retained.store(true, Ordering::Relaxed);
+        file.try_exempt();
+        self.retained.lock().insert(path.to_owned(), Arc::downgrade(&file));
+        Ok(file)
+    }
+
+    /// Passes the room of files that are no longer retained to those that had none.
+    pub(crate) fn keep_retained_open(&self) {
+        let mut retained = self.retained.lock();
+        retained.retain(|_, file| file.strong_count() > 0);
+        let files: Vec<_> = retained.values().filter_map(Weak::upgrade).collect();
+        drop(retained);
+        files.iter().for_each(|file| file.try_exempt());
+    }
+
+    fn retained_file(&self, path: &Path) -> Option<Arc<CachedFile>> {
+        self.retained.lock().get(path)?.upgrade()
+    }
+
+    fn cache(&self) -> &Arc<FileCache> {
+        if self.group_cache.limit().is_some() { &self.group_cache } else { &self.process_cache }
+    }
+
+    /// Returns the cache for `file`. Simulated files, which have no descriptor, stay out of the
+    /// cache of the process, where other databases could disturb a deterministic run.
+    fn cache_for(&self, file: &dyn File) -> Option<&Arc<FileCache>> {
+        Some(self.cache()).filter(|cache| cache.limit().is_some() || file.descriptor().is_some())
+    }
+
+    /// Adds a file that has just been opened to `cache`.
+    fn insert(
+        &self,
+        cache: &Arc<FileCache>,
+        path: &Path,
+        file: Arc<dyn File>,
+    ) -> io::Result<Arc<CachedFile>> {
         let size = file.size()?;
         let cached = Arc::new_cyclic(|weak_self| CachedFile {
             weak_self: weak_self.clone(),
-            cache: Arc::clone(&self.cache),
+            cache: Arc::clone(cache),
             disk: Arc::clone(&self.inner),
             path: path.to_owned(),
             size,
@@ -297,10 +410,38 @@ impl Disk for CachingDisk {
             read_unit: file.read_unit(),
             inner: RwLock::default(),
             is_referenced: AtomicBool::new(false),
+            is_retained: AtomicBool::new(false),
+            is_exempt: AtomicBool::new(false),
         });
-        self.cache.make_room();
+        cache.make_room();
         cached.install(file);
         Ok(cached)
+    }
+}
+
+impl Drop for CachingDisk {
+    fn drop(&mut self) {
+        self.process_cache.database_count.fetch_sub(1, Ordering::Relaxed);
+        let mut limits = self.group_cache.limits.lock();
+        if let Some(index) = limits.iter().position(|&limit| Some(limit) == self.limit) {
+            limits.swap_remove(index);
+        }
+    }
+}
+
+impl Disk for CachingDisk {
+    fn open(&self, path: &Path, mode: OpenMode) -> io::Result<Arc<dyn File>> {
+        let is_cacheable = !mode.write && !mode.create && (self.should_cache)(path);
+        // A caller that asks for buffered I/O does not align its reads.
+        let is_usable = |file: &Arc<CachedFile>| is_cacheable && (mode.direct || !file.direct);
+        if let Some(file) = self.retained_file(path).filter(is_usable) {
+            return Ok(file);
+        }
+        let file = self.cache().open_with_retry(&*self.inner, path, mode)?;
+        match self.cache_for(&*file).filter(|_| is_cacheable) {
+            Some(cache) => Ok(self.insert(cache, path, file)?),
+            None => Ok(file),
+        }
     }
 
     fn name(&self) -> &'static str {

@@ -35,7 +35,7 @@ const RESERVE_STEPS: u64 = 4;
 /// pointers, so a large database must collect many files at once.
 const RESERVE_DATA_DIVISOR: u64 = 64;
 /// The smallest target. Below it, the WAL and the memtables matter more than the data.
-const TARGET_BYTES_MIN: u64 = 560 * MIB;
+const TARGET_BYTES_MIN: u64 = 540 * MIB;
 /// The smallest part of the target that is left to compactions.
 const TARGET_RESERVE_BYTES_MIN: u64 = 80 * MIB;
 /// The target applies only while the garbage is at least the data divided by this.
@@ -81,14 +81,14 @@ impl Usage {
         previous_bytes.clamp(bytes_min, bytes_min.saturating_add(self.pending_bytes))
     }
 
-    /// Returns the space that the database should stay within: 2.8 times the live data, falling to
+    /// Returns the space that the database should stay within: 2.6 times the live data, falling to
     /// 2.3 times from 1 GiB on.
     ///
     /// The target falls below `previous_bytes` only as fast as space is freed. Deleting most of a
     /// database would otherwise throttle writers until all of its garbage was collected.
     pub fn target(&self, previous_bytes: u64) -> u64 {
         let live_bytes = self.data.live_bytes.min(u64::MAX / 32);
-        let slack_bytes = (live_bytes * 18 / 10).min(1100 * MIB).max(live_bytes * 13 / 10);
+        let slack_bytes = (live_bytes * 16 / 10).min(1100 * MIB).max(live_bytes * 13 / 10);
         let bytes = (live_bytes + slack_bytes.max(6 * self.memtable_bytes)).max(TARGET_BYTES_MIN);
         let used_bytes = self.data.file_bytes + self.overhead_bytes + self.pending_bytes;
         let unthrottled_bytes =

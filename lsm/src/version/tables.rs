@@ -14,10 +14,12 @@ use crate::base::limits::LEVEL_COUNT;
 use crate::base::merge::MergeOperator;
 use crate::base::range_tombstones::{Fragment, RangeTombstones};
 use crate::file::name::DataFile;
+use crate::io::File;
 use crate::version::blob_files::BlobFiles;
 use crate::version::garbage::TableSums;
 use crate::version::level::Level;
 use crate::version::table::Table;
+use crate::version::timeline::CutoffTimer;
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
 
@@ -44,6 +46,13 @@ pub struct KeyspaceRules {
     pub guards: GuardKeys,
     /// See [`ReadPoint::epoch`](crate::mem::memtable::ReadPoint::epoch).
     pub epoch: u64,
+    /// Reads ignore the entries below this sequence number, which are long past their TTL. It is 0
+    /// in the version set, and reads raise it in the read state.
+    pub(crate) expiry_cutoff: SequenceNumber,
+    /// `None` if the keyspace has no TTL.
+    pub(crate) cutoff_timer: Option<CutoffTimer>,
+    /// In a secondary, keeps the version's files open, because the primary may delete them.
+    pub(crate) _open_files: Option<Arc<[Arc<dyn File>]>>,
 }
 
 /// A table whose entries are all covered by range tombstones.

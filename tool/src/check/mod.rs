@@ -19,7 +19,6 @@ use std::io::Write;
 use std::path::Path;
 use treering_lsm::Error;
 use treering_lsm::base::key::FileNumber;
-use treering_lsm::file::database_copy::check_finished;
 use treering_lsm::file::name::{self, FileKind};
 use treering_lsm::file::wal::{self, RecordOrder, Recovered, WalStart};
 use treering_lsm::format::batch::BatchReader;
@@ -108,8 +107,7 @@ pub(crate) fn run(
 /// checkpoint, which a repair would turn into a database that lacks most of its data.
 pub(crate) fn lock_database(directory: &Path) -> Result<Database, CommandError> {
     let mut database = Database::from_directory(directory)?;
-    let entries = database.require_database_files()?;
-    check_finished(directory, &entries.into_iter().map(|entry| entry.name).collect::<Vec<_>>())?;
+    database.require_database_files()?;
     database.lock()?;
     Ok(database)
 }

@@ -327,7 +327,9 @@ fn a_large_batch_without_a_manifest_can_be_ingested_with_its_values() {
 
 #[test]
 fn references_that_do_not_match_the_pointers_are_corruption_of_the_table() {
-    for recorded_bytes in [None, Some(RECORD_BYTES - 1)] {
+    for (recorded_bytes, cause) in
+        [(None, "no valid table info"), (Some(RECORD_BYTES - 1), "do not match the references")]
+    {
         let fixture = two_versions();
         let number: u64 = name(&blob_files(&fixture)[1])[..6].parse().unwrap();
         let path = fixture.path().join("000099.sst");
@@ -352,7 +354,7 @@ fn references_that_do_not_match_the_pointers_are_corruption_of_the_table() {
         let reference = recorded_bytes.map(|bytes| BlobReference { number, file_bytes, bytes });
         writer.set_blob_references(reference.into_iter().collect());
         writer.finish().unwrap();
-        assert!(run_on(1, "verify", &path, &[]).contains("do not match the references"));
+        assert!(run_on(1, "verify", &path, &[]).contains(cause));
 
         remove_manifest(&fixture);
         repair(&fixture);

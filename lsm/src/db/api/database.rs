@@ -61,7 +61,8 @@ impl Db {
     /// # Errors
     /// - [`Error::InvalidOption`] if an option is out of range.
     /// - [`Error::Locked`] if the database is already open, in this or another process.
-    /// - [`Error::NotADatabase`] if the directory contains other files instead of a database.
+    /// - [`Error::NotADatabase`] if the directory contains other files instead of a database, or
+    ///   an unfinished restore or checkpoint.
     /// - [`Error::NewerFormat`] if the database was written in a newer file format.
     /// - [`Error::Corruption`], with the file and offset, if recovery finds corrupt data.
     /// - [`Error::NoSpace`] or [`Error::Io`] if a file operation fails.
@@ -83,28 +84,23 @@ impl Db {
         path: impl AsRef<Path>,
         options: Options,
     ) -> Result<Db> {
-        Db::open_with_mode(AccessMode::ReadWrite, environment, path.as_ref(), options)
+        open::open(environment, path.as_ref(), options, AccessMode::ReadWrite).map(Db::from_handle)
     }
 
-    fn open_with_mode(
-        mode: AccessMode,
-        environment: Environment,
-        path: &Path,
-        options: Options,
-    ) -> Result<Db> {
-        let inner = open::open(environment, path, options, mode)?;
-        Ok(Db { default: Keyspace { handle: Arc::new(DbHandle { inner }), id: KeyspaceId(0) } })
+    pub(super) fn from_handle(handle: DbHandle) -> Db {
+        Db { default: Keyspace { handle: Arc::new(handle), id: KeyspaceId(0) } }
     }
 
     /// Opens an existing database for reading only.
     ///
     /// No file is created or modified, so the directory need not be writable. Any number of
-    /// read-only opens can coexist, but not with an open for writing.
+    /// read-only opens can coexist, but not with an open for writing. To read a database while it
+    /// is being written, use [`Db::open_secondary`].
     ///
     /// The WAL is replayed into memory. Every operation that would modify the database, including a
     /// flush, compaction or checkpoint, returns [`Error::ReadOnly`]. [`Keyspace::export`] is
-    /// allowed. Entries do not expire, and the only background thread is that of the event
-    /// listener, if any.
+    /// allowed. Expired entries are hidden but not deleted, and the only background thread is that
+    /// of the event listener, if any.
     ///
     /// # Errors
     /// Same as [`Db::open`], and in particular:
@@ -143,7 +139,7 @@ impl Db {
         path: impl AsRef<Path>,
         options: Options,
     ) -> Result<Db> {
-        Db::open_with_mode(AccessMode::ReadOnly, environment, path.as_ref(), options)
+        open::open(environment, path.as_ref(), options, AccessMode::ReadOnly).map(Db::from_handle)
     }
 
     /// Deletes all files of the database in `path`. The directory itself is kept.
@@ -227,18 +223,20 @@ impl Db {
     /// ([`Durability::None`](crate::Durability::None)) writes. It may also contain a prefix of the
     /// writes committed during the call. It is durable on return.
     ///
-    /// `directory` must be missing or empty, and on the same file system as the database. Tables
-    /// and blob files are hard-linked, so a file's space is freed only when neither database uses
-    /// it. For a copy on another disk, use a [`BackupEngine`](crate::BackupEngine).
+    /// `directory` must be missing, empty or an unfinished checkpoint or restore, and on the same
+    /// file system as the database. Tables and blob files are hard-linked, so a file's space is
+    /// freed only when neither database uses it. For a copy on another disk, use a
+    /// [`BackupEngine`](crate::BackupEngine).
     ///
     /// # Errors
-    /// - [`Error::InvalidOption`] if `directory` is not empty or is on another file system.
+    /// - [`Error::InvalidOption`] if `directory` holds anything else, is being written to, or is
+    ///   on another file system.
     /// - [`Error::NoSpace`] or [`Error::Io`] if a file cannot be created.
     /// - The errors of [`Db::flush`].
     ///
-    /// On error, the files created so far are removed. Do not use a checkpoint whose creation a
-    /// crash interrupted. [`Db::open`] rejects it if it is incomplete, unless it has no tables yet,
-    /// in which case it counts as an empty directory.
+    /// On error, the files created so far are removed. After a crash, create the checkpoint again
+    /// in the same directory. Until then, [`Db::open`] rejects it. On a full disk the flush uses the
+    /// reserve; if that fails, use a [`BackupEngine`](crate::BackupEngine).
     ///
     /// # Cost
     /// One flush, one hard link per table, and a few syncs. Reads and writes continue meanwhile.

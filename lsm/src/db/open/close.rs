@@ -4,8 +4,11 @@
 
 use crate::base::error::{Error, Result};
 use crate::base::planted::{Bug, planted};
+use crate::base::process::ProcessLocal;
+use crate::base::sync::Mutex;
 use crate::base::sync::atomic::Ordering;
 use crate::db::observability::{Closed, span};
+use crate::db::recovery::Secondary;
 use crate::db::state::Ballast;
 use crate::db::state::DbInner;
 use crate::format::edit::VersionEdit;
@@ -14,6 +17,14 @@ use std::sync::Arc;
 /// The owner of an open database, shared by all public handles. Dropping it closes the database.
 pub(crate) struct DbHandle {
     pub(crate) inner: Arc<DbInner>,
+    /// Present if the database is a secondary. The lock precedes all others.
+    pub(crate) secondary: Option<ProcessLocal<Mutex<Secondary>>>,
+}
+
+impl DbHandle {
+    pub(super) fn new(inner: Arc<DbInner>, secondary: Option<Secondary>) -> DbHandle {
+        DbHandle { inner, secondary: secondary.map(Mutex::new).map(ProcessLocal::new) }
+    }
 }
 
 impl Drop for DbHandle {
@@ -108,12 +119,14 @@ impl DbInner {
         // Record the durable LSN in the manifest. Recovery then reports a WAL that ends before it
         // as corruption, whatever happened to the WAL files.
         let mut versions = self.versions.lock();
-        let time_mark_edit = self.time_mark_edit(&versions);
+        // With the last sequence number, the edit also saves the time marks and the expiry clock.
+        let last_sequence = self.expiry_interval().map(|_| self.current.visible_sequence());
         let durable_lsn = Some(self.wal.durable_lsn());
         let edit = VersionEdit {
+            last_sequence,
             durable_lsn,
             valid_changes_sequence: self.disabled_change_log_sequence(&versions),
-            ..time_mark_edit
+            ..VersionEdit::default()
         };
         if let Err(error) = versions.apply(&edit) {
             let Error::NoSpace { .. } = error else { return Err(error) };
