@@ -76,6 +76,7 @@ fn check(disk: &SimDisk) -> Result<()> {
 
     let budget = MemoryBudget::new(4 << 20);
     let context = Arc::new(TableContext {
+        obsolete_bytes: Default::default(),
         disk: handle,
         directory: directory.to_owned(),
         direct: false,
