@@ -172,7 +172,7 @@ impl TableReader {
                 let Some(summary) = &summary else { return CachedLocation::Unknown };
                 let may_contain = summary.filter.as_ref().map_or(Some(true), |pages| {
                     let offset = piece(&footer.filter, pages.range(pages.page_of(hash))).offset;
-                    let page = self.cache.peek_filter_page(self.table_id, offset)?;
+                    let page = self.cache.peek_bytes(self.table_id, offset)?;
                     Some(pages.may_contain(hash, &page))
                 });
                 let Some(may_contain) = may_contain else { return CachedLocation::Unknown };
@@ -241,7 +241,7 @@ impl TableReader {
         let Some(pages) = &summary.filter else { return true };
         let number = pages.page_of(hash);
         let handle = piece(&footer.filter, pages.range(number));
-        let page = self.cache.get_or_load_filter_page(self.table_id, handle.offset, || {
+        let page = self.cache.get_or_load_bytes(self.table_id, handle.offset, || {
             let page = self.read_piece(handle)?;
             match pages.is_intact(number, &page) {
                 true => Ok(Arc::new(page)),

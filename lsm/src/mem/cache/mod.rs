@@ -242,16 +242,15 @@ impl BlockCache {
         lookup().map_or_else(|| self.load_once(table_id, offset, lookup, load, Value::Summary), Ok)
     }
 
-    /// Like [`get_or_load`](Self::get_or_load), but for a page of a filter.
-    pub(crate) fn get_or_load_filter_page<E>(
+    /// Like [`get_or_load`](Self::get_or_load), but for a filter page or a dictionary.
+    pub(crate) fn get_or_load_bytes<E>(
         &self,
         table_id: u64,
         offset: u32,
         load: impl FnOnce() -> Result<Arc<Vec<u8>>, E>,
     ) -> Result<Arc<Vec<u8>>, E> {
-        let lookup = || self.peek_filter_page(table_id, offset);
-        lookup()
-            .map_or_else(|| self.load_once(table_id, offset, lookup, load, Value::FilterPage), Ok)
+        let lookup = || self.peek_bytes(table_id, offset);
+        lookup().map_or_else(|| self.load_once(table_id, offset, lookup, load, Value::Bytes), Ok)
     }
 
     /// Handles a miss. Calls `load`, or waits if another thread is already loading the value and
@@ -299,10 +298,10 @@ impl BlockCache {
         }
     }
 
-    /// Returns a page of a filter if it is cached.
-    pub(crate) fn peek_filter_page(&self, table_id: u64, offset: u32) -> Option<Arc<Vec<u8>>> {
+    /// Returns a filter page or a dictionary if it is cached.
+    pub(crate) fn peek_bytes(&self, table_id: u64, offset: u32) -> Option<Arc<Vec<u8>>> {
         match self.store.sets.get(self.key(table_id, offset)?) {
-            Some(Value::FilterPage(page)) => Some(page),
+            Some(Value::Bytes(page)) => Some(page),
             _ => None,
         }
     }
@@ -374,7 +373,7 @@ fn weigh(value: &Value) -> u64 {
             allocation_cost(index.partition_bytes()) + index.heap_bytes() + ENTRY_OVERHEAD_BYTES
         }
         Value::Summary(summary) => allocation_cost(summary.bytes()) + ENTRY_OVERHEAD_BYTES,
-        Value::FilterPage(page) => allocation_cost(page.capacity()) + ENTRY_OVERHEAD_BYTES,
+        Value::Bytes(page) => allocation_cost(page.capacity()) + ENTRY_OVERHEAD_BYTES,
     };
     bytes as u64
 }

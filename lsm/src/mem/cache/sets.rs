@@ -82,7 +82,7 @@ pub(super) enum Value {
     Block(Arc<Block>),
     Partition(Arc<Index>),
     Summary(Arc<TailSummary>),
-    FilterPage(Arc<Vec<u8>>),
+    Bytes(Arc<Vec<u8>>),
 }
 
 impl Value {
@@ -92,7 +92,7 @@ impl Value {
             Value::Block(block) => Arc::into_raw(block).expose_provenance() as u64,
             Value::Partition(index) => Arc::into_raw(index).expose_provenance() as u64 | 1,
             Value::Summary(summary) => Arc::into_raw(summary).expose_provenance() as u64 | 2,
-            Value::FilterPage(page) => Arc::into_raw(page).expose_provenance() as u64 | 3,
+            Value::Bytes(page) => Arc::into_raw(page).expose_provenance() as u64 | 3,
         };
         assert!(
             word & !ADDRESS_MASK == 0,
@@ -114,7 +114,7 @@ impl Value {
                 0 => Value::Block(Arc::from_raw(std::ptr::with_exposed_provenance(address))),
                 1 => Value::Partition(Arc::from_raw(std::ptr::with_exposed_provenance(address))),
                 2 => Value::Summary(Arc::from_raw(std::ptr::with_exposed_provenance(address))),
-                _ => Value::FilterPage(Arc::from_raw(std::ptr::with_exposed_provenance(address))),
+                _ => Value::Bytes(Arc::from_raw(std::ptr::with_exposed_provenance(address))),
             }
         }
     }
