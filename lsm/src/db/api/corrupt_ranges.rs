@@ -19,7 +19,8 @@ pub struct CorruptRange {
 impl Keyspace {
     /// Returns the key ranges in which a read or a compaction has found corruption since the
     /// database was opened. A range covers one block, a whole table if its index is corrupt, or the
-    /// key of one value in a blob file.
+    /// key of one value in a blob file. Beyond 1,024 corrupt values in one blob file, a range spans
+    /// all further ones, and may include intact keys.
     ///
     /// An application that has another copy of the data can repair the database while it is open:
     ///
@@ -43,9 +44,9 @@ impl Keyspace {
                 ranges.push(CorruptRange { smallest, largest, is_deleted });
             }
         }
-        for (key, sequence) in version.corrupt_blob_keys() {
-            let is_deleted = covers(&mut tombstones, &key, &key, sequence);
-            ranges.push(CorruptRange { smallest: key.clone(), largest: key, is_deleted });
+        for (smallest, largest, sequence) in version.corrupt_blob_ranges() {
+            let is_deleted = covers(&mut tombstones, &smallest, &largest, sequence);
+            ranges.push(CorruptRange { smallest, largest, is_deleted });
         }
         ranges
     }
