@@ -19,7 +19,7 @@ pub const KEYSPACE_COUNT_MAX: usize = 1 << 16;
 pub const LEVEL_COUNT: usize = 7;
 
 /// The on-disk format version that this release writes, which is also the newest one it can read.
-pub const FORMAT_VERSION: u32 = 2;
+pub const FORMAT_VERSION: u32 = 3;
 
 /// Maximum file number, WAL epoch, or item count within one file. No database reaches this value,
 /// so a larger one indicates corruption.

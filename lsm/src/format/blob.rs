@@ -11,8 +11,10 @@
 //! ```
 //!
 //! A pointer locates its frame directly, so a blob file has no index and needs no memory while it
-//! is open. Each value is compressed alone, so a read decompresses nothing else. Only verification
-//! uses the header and the length prefixes.
+//! is open. Each value is compressed separately, either alone or with a [`dictionary`]. Only
+//! verification uses the header.
+
+pub mod dictionary;
 
 use crate::base::checksum::context_checksum;
 use crate::base::coding::{put_varint, take_varint, take_varint32};

@@ -14,13 +14,19 @@
 //! 3. Once the buffers have grown, nothing is allocated per block. Each writer owns its compression
 //!    context, and each thread its decompression context.
 //!
-//! Dictionaries and parallel compression are not supported.
+//! Only values in blob files are compressed with a [`Dictionary`].
+
+mod dictionary;
+#[cfg(feature = "lz4")]
+mod lz4_dictionary;
+
+pub use dictionary::{Dictionary, DictionaryCompressor};
 
 use crate::base::coding::take_u32;
 pub use crate::base::options::Compression;
 use crate::io::AlignedBuffer;
 #[cfg(feature = "zstd")]
-use std::cell::RefCell;
+use {std::cell::RefCell, zstd::zstd_safe::DCtx};
 
 /// Maximum uncompressed block size (1 GiB). It also limits the total size of all versions of one
 /// user key.
@@ -41,7 +47,7 @@ const PROBE_INTERVAL: u64 = 7;
 /// Larger blocks are always tried, which bounds the space that a skipped block can waste.
 const SKIPPED_BYTES_MAX: usize = 16 << 10;
 
-/// Zstandard compression level for table blocks.
+/// Zstandard compression level.
 #[cfg(feature = "zstd")]
 const ZSTD_LEVEL: i32 = 3;
 
@@ -53,6 +59,11 @@ pub fn from_u8(byte: u8) -> Option<Compression> {
         2 => Some(Compression::Zstd),
         _ => None,
     }
+}
+
+/// Returns the largest compressed payload that is worth storing in place of `raw_bytes`.
+pub(crate) fn payload_bytes_max(raw_bytes: usize) -> usize {
+    raw_bytes - raw_bytes / 8
 }
 
 /// Compresses the blocks of one table, one at a time.
@@ -99,7 +110,7 @@ impl Compressor {
     /// Returns the compression type and payload to store for `raw`. The payload is `raw` itself if
     /// compression saves too little, or is skipped during a long run of incompressible blocks.
     pub fn compress<'a>(&'a mut self, raw: &'a [u8]) -> (Compression, &'a [u8]) {
-        let output_bytes_max = raw.len() - raw.len() / 8;
+        let output_bytes_max = payload_bytes_max(raw.len());
         if self.kind == Compression::None || output_bytes_max < 16 || raw.len() > BLOCK_BYTES_MAX {
             return (Compression::None, raw);
         }
@@ -150,7 +161,7 @@ impl std::fmt::Debug for Compressor {
 
 #[cfg(feature = "zstd")]
 thread_local! {
-    static ZSTD: RefCell<Option<zstd::bulk::Decompressor<'static>>> = const { RefCell::new(None) };
+    static ZSTD: RefCell<Option<DCtx<'static>>> = const { RefCell::new(None) };
 }
 
 /// Returns the maximum expansion ratio of a codec. One LZ4 length byte can encode 255 bytes, and 4
@@ -189,6 +200,23 @@ pub fn decompress(
             "uncompressed block size {length} exceeds the table's maximum of {bytes_max}"
         ));
     }
+    decompress_with_dictionary(kind, payload, &[], length, out)
+}
+
+/// Decompresses `payload`, an LZ4 block or Zstandard frame of `length` uncompressed bytes, into
+/// `out`, replacing its contents. `dictionary` may be empty. `kind` must not be `None`.
+///
+/// # Errors
+/// Returns a description of the problem if the payload is malformed or has another length.
+#[cfg_attr(not(any(feature = "lz4", feature = "zstd")), allow(unused_variables))]
+#[inline(always)]
+pub fn decompress_with_dictionary(
+    kind: Compression,
+    payload: &[u8],
+    dictionary: &[u8],
+    length: usize,
+    out: &mut Vec<u8>,
+) -> Result<(), String> {
     if length > payload.len().saturating_mul(expansion_max(kind)) {
         return Err(format!(
             "uncompressed block size {length} is impossible for a payload of {} bytes",
@@ -200,16 +228,17 @@ pub fn decompress(
     let decompressed_bytes: usize = match kind {
         Compression::None => Err("cannot decompress an uncompressed block".into()),
         #[cfg(feature = "lz4")]
-        Compression::Lz4 => lz4::block::decompress_to_buffer(payload, Some(length as i32), out)
-            .map_err(|error| format!("invalid LZ4 block: {error}")),
+        Compression::Lz4 => lz4_dictionary::decompress(payload, dictionary, out)
+            .ok_or_else(|| "invalid LZ4 block".into()),
         #[cfg(feature = "zstd")]
         Compression::Zstd => ZSTD.with_borrow_mut(|context| {
             if context.is_none() {
-                *context = zstd::bulk::Decompressor::new().ok();
+                *context = DCtx::try_create();
             }
             let zstd = context.as_mut().ok_or("failed to allocate a zstd context")?;
-            zstd.decompress_to_buffer(payload, &mut out[..])
-                .map_err(|error| format!("invalid zstd frame: {error}"))
+            zstd.decompress_using_dict(&mut out[..], payload, dictionary).map_err(|code| {
+                format!("invalid zstd frame: {}", zstd::zstd_safe::get_error_name(code))
+            })
         }),
         #[cfg(not(all(feature = "lz4", feature = "zstd")))]
         _ => Err(format!("this build does not support {kind:?} compression")),
@@ -283,6 +312,30 @@ mod tests {
             (Compression::None, &text[..])
         );
     }
+
+    #[test]
+    fn a_dictionary_shrinks_similar_data_and_is_needed_to_restore_it() {
+        let mut random = Random::new(1);
+        let noise: Vec<u8> = (0..9000).map(|_| random.next_u64() as u8).collect();
+        let (mut compressor, mut out) = (DictionaryCompressor::default(), Vec::new());
+        for kind in codecs() {
+            let dictionary = Dictionary::new(kind, noise.clone()).expect("built in");
+            // LZ4 has a separate path for inputs above 4 KiB.
+            for raw in [&noise[100..1100], &noise[1000..], &noise[..200]] {
+                let mut payload = b"start".to_vec();
+                compressor.compress(&dictionary, raw, &mut payload).expect("allocated");
+                let payload = payload.strip_prefix(b"start").expect("appended");
+                assert!(payload.len() < raw.len() / 5, "{kind:?}: {} bytes", payload.len());
+                let mut restore = |dictionary, length| {
+                    decompress_with_dictionary(kind, payload, dictionary, length, &mut out)
+                        .is_ok_and(|()| out == raw)
+                };
+                assert!(restore(&noise, raw.len()));
+                assert!(!restore(&noise, raw.len() - 1) && !restore(&noise[..9], raw.len()));
+            }
+        }
+    }
+
     /// A length can be wrong even under a valid checksum.
     #[test]
     fn impossible_uncompressed_length_is_rejected() {

@@ -2,7 +2,8 @@
 //!
 //! A compaction normally copies a pointer and leaves the value where it is. It *relocates* the
 //! value to a new blob file if the plan names the value's file. It reads the value for a merge
-//! operator or a compaction filter.
+//! operator or a compaction filter. Relocation recompresses a value only if the old file or the new
+//! one needs a dictionary for it, or the keyspace's options have changed.
 //!
 //! A corrupt value never fails the compaction. Its pointer is kept, so reads of that key report the
 //! corruption and all other keys are unaffected.
@@ -11,6 +12,7 @@ use crate::base::error::{Error, Result};
 use crate::base::key::{FileNumber, Kind, Tag};
 use crate::file::blob::BlobReadAhead;
 use crate::format::blob::BlobPointer;
+use crate::format::blob::dictionary::StoredValue;
 use crate::format::block::Block;
 use crate::format::table_info::{BlobReference, TableInfo};
 use crate::job::output::{JobContext, Output};
@@ -85,16 +87,19 @@ impl<'a> BlobInput<'a> {
             let reader = file.reader()?;
             self.read_bytes += pointer.record_bytes();
             let relocated = self.read_ahead.with_frame(reader, pointer, |stored| {
-                if output.can_copy_stored(pointer.value_bytes, inline) {
-                    let frame = unless_corrupt(reader.open_frame(key, pointer, stored))?;
-                    let value_bytes = pointer.value_bytes;
-                    let copy = |frame| output.add_stored_blob(key, tag, frame, value_bytes, inline);
-                    return frame.map(copy).transpose();
+                let Some(stored) = unless_corrupt(reader.open_frame(key, pointer, stored))? else {
+                    return Ok(None);
+                };
+                let value_bytes = pointer.value_bytes;
+                if let StoredValue::Alone(kind, payload) = stored
+                    && output.can_copy_stored(value_bytes, inline)
+                {
+                    let frame = (kind, payload);
+                    return output.add_stored_blob(key, tag, frame, value_bytes, inline).map(Some);
                 }
-                // The keyspace's options have changed since the value was written.
-                let value = unless_corrupt(reader.decode(key, pointer, stored))?;
+                let value = unless_corrupt(reader.decompress(key, pointer, stored))?;
                 let put = Tag::new(tag.sequence(), Kind::Put);
-                value.map(|value| output.add(key, put, value.as_value())).transpose()
+                value.map(|value| output.add_relocated(key, put, value.as_value())).transpose()
             })?;
             if relocated.is_some() {
                 return Ok(());

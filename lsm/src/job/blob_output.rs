@@ -6,7 +6,7 @@
 use crate::base::error::Result;
 use crate::base::options::{Compression, KeyspaceOptions};
 use crate::base::planted::{Bug, planted};
-use crate::file::blob::BlobWriter;
+use crate::file::blob::{BlobWriter, may_use_dictionary};
 use crate::file::name;
 use crate::format::blob::{BlobPointer, HEADER_BYTES};
 use crate::format::block::Block;
@@ -83,9 +83,20 @@ impl<'a> BlobOutput<'a> {
         self.referenced_bytes += file.bytes;
     }
 
+    /// Returns true if the next value would be compressed without a dictionary, and not sampled.
+    pub(super) fn stores_alone(&self, value_bytes: u32) -> bool {
+        match &self.writer {
+            Some(writer) if !self.is_full(writer) => writer.stores_alone(value_bytes),
+            _ => !may_use_dictionary(self.compression, value_bytes as usize),
+        }
+    }
+
+    fn is_full(&self, writer: &BlobWriter) -> bool {
+        writer.file_bytes() >= self.options.table_bytes
+    }
+
     fn writer(&mut self) -> Result<&mut BlobWriter> {
-        let is_full = |writer: &BlobWriter| writer.file_bytes() >= self.options.table_bytes;
-        if self.writer.as_ref().is_some_and(is_full) {
+        if self.writer.as_ref().is_some_and(|writer| self.is_full(writer)) {
             self.finish_file()?;
         }
         match &mut self.writer {

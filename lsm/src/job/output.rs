@@ -146,24 +146,35 @@ impl<'a> Output<'a> {
     pub fn add(&mut self, key: &[u8], tag: Tag, value: &[u8]) -> Result<()> {
         debug_assert!(!tag.is_blob_pointer());
         if value.len() >= self.blob_min_bytes && tag.kind() == Kind::Put {
-            return self.add_separated(key, tag, value);
+            return self.add_separated(key, tag, value, self.warm_cache);
+        }
+        self.add_to_table(key, tag, value)
+    }
+
+    /// Appends a put whose value comes from another blob file. The value is not cached, because
+    /// being relocated does not make it likely to be read.
+    pub(super) fn add_relocated(&mut self, key: &[u8], tag: Tag, value: &[u8]) -> Result<()> {
+        if value.len() >= self.blob_min_bytes {
+            return self.add_separated(key, tag, value, false);
         }
         self.add_to_table(key, tag, value)
     }
 
     #[inline(never)]
-    fn add_separated(&mut self, key: &[u8], tag: Tag, value: &[u8]) -> Result<()> {
+    fn add_separated(&mut self, key: &[u8], tag: Tag, value: &[u8], warm: bool) -> Result<()> {
         self.ensure_table()?;
-        let pointer = self.blobs.add(value, self.warm_cache)?;
+        let pointer = self.blobs.add(value, warm)?;
         let inline_bytes = usize::from(self.options.blob_inline_bytes);
         let start = if planted(Bug::BlobInlineBytesWrong) { value.len() - inline_bytes } else { 0 };
         self.add_pointer(key, tag, pointer, &value[start..][..inline_bytes])
     }
 
-    /// Returns true if a value from a blob file would be stored in the same way again.
+    /// Returns true if the next value, which a blob file stores without a dictionary, would be
+    /// stored in the same way again.
     pub(super) fn can_copy_stored(&self, value_bytes: u32, inline: &[u8]) -> bool {
         value_bytes as usize >= self.blob_min_bytes
             && inline.len() == usize::from(self.options.blob_inline_bytes)
+            && self.blobs.stores_alone(value_bytes)
     }
 
     /// Appends a put, and copies its value from another blob file without recompressing it.

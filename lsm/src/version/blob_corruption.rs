@@ -8,6 +8,7 @@ use crate::format::blob::BlobPointer;
 use crate::version::blob_files::BlobFile;
 use crate::version::table::Table;
 use crate::version::tables::Version;
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 impl Version {
@@ -42,21 +43,31 @@ impl Version {
         Ok(())
     }
 
-    /// Returns the keys whose value in a blob file was found to be corrupt and is still referred
-    /// to, each with the largest sequence number of the referring table.
-    pub(crate) fn corrupt_blob_keys(&self) -> Vec<(Vec<u8>, SequenceNumber)> {
-        let mut keys = Vec::new();
+    /// Returns the inclusive key ranges with values in blob files that were found to be corrupt and
+    /// are still referred to, each with the largest sequence number of the referring table. A range
+    /// is a single key, unless its file has too many corrupt values to list.
+    pub(crate) fn corrupt_blob_ranges(&self) -> Vec<(Vec<u8>, Vec<u8>, SequenceNumber)> {
+        let mut ranges = Vec::new();
         for file in self.blob_files().files().iter().map(|usage| &*usage.file) {
             let Some(reader) = file.reader_if_corrupt() else { continue };
-            for (offset, key) in reader.corrupt_values() {
-                // A table that cannot be read may hold the pointer.
-                let table = self.tables_referring_to(file).find(|table| {
-                    table.covers(&key) && holds_pointer(table, &key, file, offset).unwrap_or(true)
-                });
-                keys.extend(table.map(|table| (key, table.info().sequence_max)));
+            let values = reader.corrupt_values();
+            let listed = values.listed.iter().map(|(offset, key)| (key, key, Some(*offset)));
+            let unlisted = values.unlisted_range.iter().map(|(first, last)| (first, last, None));
+            for (first, last, offset) in listed.chain(unlisted) {
+                for table in self.tables_referring_to(file) {
+                    let info = table.info();
+                    let (first, last) = (first.max(&info.smallest), last.min(&info.largest));
+                    // A table that cannot be read may hold the pointer.
+                    if first <= last
+                        && holds_pointer(table, &first[..]..=&last[..], file, offset)
+                            .unwrap_or(true)
+                    {
+                        ranges.push((first.clone(), last.clone(), info.sequence_max));
+                    }
+                }
             }
         }
-        keys
+        ranges
     }
 
     fn tables_referring_to(&self, file: &BlobFile) -> impl Iterator<Item = &Arc<Table>> {
@@ -84,12 +95,19 @@ fn pointer_into(file: &BlobFile, cursor: &TableCursor) -> Option<BlobPointer> {
     (pointer.file == file.number().0).then_some(pointer)
 }
 
-/// Returns true if a version of `key` in `table` points to `offset` in `file`.
-fn holds_pointer(table: &Table, key: &[u8], file: &BlobFile, offset: u32) -> Result<bool> {
+/// Returns true if an entry of `table` with one of `keys` points into `file`, and to `offset` if
+/// that is given.
+fn holds_pointer(
+    table: &Table,
+    keys: RangeInclusive<&[u8]>,
+    file: &BlobFile,
+    offset: Option<u32>,
+) -> Result<bool> {
+    let is_match = |pointer: BlobPointer| offset.is_none_or(|it| it == pointer.frame.offset);
     let mut cursor = uncached_cursor(table, ReadAhead::Off)?;
-    cursor.seek(key, Tag::MAX)?;
-    while is_on_entry(&mut cursor)? && cursor.key() == key {
-        if pointer_into(file, &cursor).is_some_and(|pointer| pointer.frame.offset == offset) {
+    cursor.seek(keys.start(), Tag::MAX)?;
+    while is_on_entry(&mut cursor)? && cursor.key() <= *keys.end() {
+        if pointer_into(file, &cursor).is_some_and(is_match) {
             return Ok(true);
         }
         cursor.next()?;

@@ -5,8 +5,13 @@
 //!    length that its pointer records.
 //! 2. Corruption is reported as [`Error::Corruption`] with the file and offset, and the reader
 //!    remembers the value's key.
+//!
+//! A value may need a [dictionary](crate::format::blob::dictionary). Like a filter or an index, a
+//! dictionary is read on the thread that first needs it, and is always added to the block cache. If
+//! it is corrupt, so is every value that needs it.
 
-use crate::base::cache_only::{charge_expansion, check_may_read};
+use super::corrupt_values::CorruptValues;
+use crate::base::cache_only::{charge_expansion, check_may_read, scan_cached};
 use crate::base::error::{Error, Result};
 use crate::base::options::Compression;
 use crate::base::perf::{self, PerfContext};
@@ -14,22 +19,20 @@ use crate::base::slice::PinnedSlice;
 use crate::base::sync::Mutex;
 use crate::base::sync::atomic::{AtomicBool, Ordering};
 use crate::file::block_source::BlockSource;
+use crate::file::page_cache_probe::probe;
 use crate::file::table_reader::buffer_pool::{recycle_buffer, take_buffer, with_scratch};
 use crate::format::blob::BlobPointer;
-use crate::format::block::{Block, frame};
-use crate::format::compression::decompress;
+use crate::format::blob::dictionary::{StoredValue, decode_dictionary};
+use crate::format::block::Block;
+use crate::format::compression::{decompress, decompress_with_dictionary};
 use crate::format::index::BlockHandle;
 use crate::format::properties::is_large_block;
 use crate::io::{AlignedBuffer, Completion, Disk, File, OpenMode, Operation, Request, read_full};
 use crate::mem::budget::MemoryCategory;
 use crate::mem::cache::BlockCache;
 use crate::mem::large::LargeBlockLease;
-use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
-
-/// The number of corrupt values that a reader remembers. Further ones are found later.
-const CORRUPT_VALUES_MAX: usize = 1024;
 
 /// An open blob file. Safe for concurrent use by any number of threads.
 #[derive(Debug)]
@@ -40,8 +43,7 @@ pub struct BlobReader {
     read_unit: u64,
     cache: Arc<BlockCache>,
     is_corrupt: AtomicBool,
-    /// The key of each corrupt value, by the offset of its frame.
-    corrupt_values: Mutex<BTreeMap<u32, Vec<u8>>>,
+    corrupt_values: Mutex<CorruptValues>,
 }
 
 impl BlobReader {
@@ -64,7 +66,7 @@ impl BlobReader {
             file,
             cache,
             is_corrupt: AtomicBool::new(false),
-            corrupt_values: Mutex::new(BTreeMap::new()),
+            corrupt_values: Mutex::new(CorruptValues::default()),
         })
     }
 
@@ -128,9 +130,10 @@ impl BlobReader {
         let mut stored = vec![0; pointer.frame.bytes as usize];
         let bytes_read = read_full(&*self.file, pointer.frame.offset.into(), &mut stored)
             .map_err(|error| Error::io("read", self.file.path(), error))?;
-        let (kind, payload) = self.open_frame(key, pointer, &stored[..bytes_read])?;
-        if kind != Compression::None || payload.len() != pointer.value_bytes as usize {
-            return self.decode(key, pointer, &stored);
+        match self.open_frame(key, pointer, &stored[..bytes_read])? {
+            StoredValue::Alone(Compression::None, value)
+                if value.len() == pointer.value_bytes as usize => {}
+            other => return self.decompress(key, pointer, other),
         }
         stored.truncate(pointer.value_bytes as usize);
         Ok(Block::from_value(stored).with_reclaim(lease))
@@ -152,8 +155,10 @@ impl BlobReader {
         consume: impl FnOnce(&[u8]) -> Result<T>,
     ) -> Result<T> {
         let (offset, length) = self.aligned_range(pointer.frame);
-        let _charge = is_large(pointer)
-            .then(|| self.cache.budget().charge(MemoryCategory::Jobs, length as u64));
+        let _charge;
+        if is_large(pointer) {
+            _charge = self.cache.budget().charge(MemoryCategory::Jobs, length as u64);
+        }
         with_scratch(length, |buffer| {
             self.read_into(offset, buffer)?;
             consume(frame_within(buffer, offset, pointer.frame))
@@ -170,40 +175,67 @@ impl BlobReader {
 
     /// Returns the offset and length of the aligned read that covers `range`.
     pub(super) fn aligned_range(&self, range: BlockHandle) -> (u64, usize) {
+        // Buffered reads need no divisions.
+        if self.read_unit == 1 {
+            return (range.offset.into(), range.bytes as usize);
+        }
         let start = u64::from(range.offset) / self.read_unit * self.read_unit;
         (start, (range.end().next_multiple_of(self.read_unit) - start) as usize)
     }
 
-    /// Verifies a frame, and returns its compression type and payload.
+    /// Verifies a frame, and returns its contents.
+    #[inline(always)]
     pub(crate) fn open_frame<'a>(
         &self,
         key: &[u8],
         pointer: BlobPointer,
         stored: &'a [u8],
-    ) -> Result<(Compression, &'a [u8])> {
+    ) -> Result<StoredValue<'a>> {
         let BlockHandle { offset, bytes } = pointer.frame;
         if stored.len() < bytes as usize {
             let detail = format!("the file is truncated within a value of {bytes} bytes");
             return Err(self.corruption(key, pointer, detail));
         }
-        frame::open(self.number, offset.into(), stored)
+        StoredValue::open(self.number, offset.into(), stored)
             .map_err(|detail| self.corruption(key, pointer, detail))
     }
 
     /// Verifies and decompresses a frame.
     pub(crate) fn decode(&self, key: &[u8], pointer: BlobPointer, stored: &[u8]) -> Result<Block> {
-        let (kind, payload) = self.open_frame(key, pointer, stored)?;
+        self.decompress(key, pointer, self.open_frame(key, pointer, stored)?)
+    }
+
+    /// Decompresses the contents of a frame.
+    #[inline(always)]
+    pub(crate) fn decompress(
+        &self,
+        key: &[u8],
+        pointer: BlobPointer,
+        stored: StoredValue<'_>,
+    ) -> Result<Block> {
+        let (kind, payload, run) = match stored {
+            StoredValue::Alone(kind, payload) => (kind, payload, None),
+            StoredValue::WithDictionary { kind, run, compressed } => (kind, compressed, Some(run)),
+        };
         if !kind.is_built_in() {
             kind.check_built_in(&self.file.path().display().to_string())?;
         }
         let length = pointer.value_bytes as usize;
-        let lease = is_large(pointer).then(|| self.lease(pointer)).transpose()?;
+        let lease = if is_large(pointer) { Some(self.lease(pointer)?) } else { None };
         let mut value = self.cache.take_buffer(length);
         if kind == Compression::None {
             payload.clone_into(&mut value);
         } else {
-            decompress(kind, payload, length, &mut value)
-                .map_err(|detail| self.corruption(key, pointer, detail))?;
+            let result = match run {
+                None => decompress(kind, payload, length, &mut value),
+                Some(run) => {
+                    // No value has the cache key of a run, which starts at a frame length.
+                    let load = || self.load_dictionary(key, pointer, run);
+                    let dictionary = self.cache.get_or_load_bytes(self.number, run.offset, load)?;
+                    decompress_with_dictionary(kind, payload, &dictionary, length, &mut value)
+                }
+            };
+            result.map_err(|detail| self.corruption(key, pointer, detail))?;
             charge_expansion(self.file.path(), payload.len(), length)?;
         }
         if value.len() != length {
@@ -217,13 +249,35 @@ impl BlobReader {
         })
     }
 
+    /// Reads the dictionary in `run` on behalf of a value.
+    #[cold]
+    fn load_dictionary(
+        &self,
+        key: &[u8],
+        pointer: BlobPointer,
+        run: BlockHandle,
+    ) -> Result<Arc<Vec<u8>>> {
+        perf::count(|counts| {
+            counts.blocks_read += 1;
+            counts.bytes_read += u64::from(run.bytes);
+        });
+        let (offset, length) = self.aligned_range(run);
+        // The value's frame may occupy the thread's scratch buffer.
+        let mut buffer = take_buffer(length);
+        self.read_into(offset, &mut buffer)?;
+        let records = frame_within(&buffer, offset, run);
+        let dictionary = match records.len() == run.bytes as usize {
+            true => decode_dictionary(self.number, run.offset.into(), records),
+            false => Err("the file is truncated within the value's dictionary".to_owned()),
+        };
+        recycle_buffer(buffer);
+        dictionary.map(Arc::new).map_err(|detail| self.corruption(key, pointer, detail))
+    }
+
     #[cold]
     fn corruption(&self, key: &[u8], pointer: BlobPointer, detail: String) -> Error {
         self.mark_corrupt();
-        let mut values = self.corrupt_values.lock();
-        if values.len() < CORRUPT_VALUES_MAX {
-            values.insert(pointer.frame.offset, key.to_vec());
-        }
+        self.corrupt_values.lock().insert(pointer.frame.offset, key);
         Error::corruption(self.file.path(), pointer.frame.offset.into(), detail)
     }
 
@@ -236,8 +290,8 @@ impl BlobReader {
         self.is_corrupt.load(Ordering::Relaxed)
     }
 
-    /// Returns the frame offset and the key of each value that was found to be corrupt.
-    pub(crate) fn corrupt_values(&self) -> BTreeMap<u32, Vec<u8>> {
+    /// Returns the values that were found to be corrupt.
+    pub(crate) fn corrupt_values(&self) -> CorruptValues {
         self.corrupt_values.lock().clone()
     }
 }
@@ -304,5 +358,26 @@ impl BlockSource for BlobRead {
 
     fn declared_bytes(&self, _: BlockHandle, _: &Completion) -> usize {
         self.pointer.value_bytes as usize
+    }
+
+    /// Also gives up if the value's dictionary is in neither cache.
+    fn read_from_page_cache(
+        &self,
+        handle: BlockHandle,
+        bytes_max: usize,
+        fill_cache: bool,
+    ) -> Result<Option<Arc<Block>>> {
+        let BlobRead { reader, key, pointer } = self;
+        if handle.bytes.max(pointer.value_bytes) as usize > bytes_max || reader.file.direct() {
+            return Ok(None);
+        }
+        let read = || reader.with_frame(*pointer, |stored| reader.decode(key, *pointer, stored));
+        let mut result = Ok(None);
+        probe(|| {
+            result = scan_cached(read);
+            !matches!(result, Ok(None))
+        });
+        let block = result?.map(Arc::new);
+        Ok(block.inspect(|block| reader.fill_cache_if(fill_cache, *pointer, block)))
     }
 }

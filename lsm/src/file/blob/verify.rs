@@ -2,8 +2,8 @@
 
 use crate::base::error::{Error, Result};
 use crate::base::limits::FORMAT_VERSION;
+use crate::format::blob::dictionary::StoredValue;
 use crate::format::blob::{self, FRAME_BYTES_MAX, HEADER_BYTES, LENGTH_BYTES};
-use crate::format::block::frame;
 use crate::io::{Disk, File, OpenMode, read_full};
 use std::path::Path;
 use std::sync::Arc;
@@ -41,7 +41,7 @@ pub fn verify(disk: &Arc<dyn Disk>, path: &Path, number: u64) -> Result<BlobChec
     while input.offset < bytes {
         let length = input.take(LENGTH_BYTES)?.first_chunk().map_or(0, |b| u32::from_le_bytes(*b));
         let offset = input.offset;
-        frame::open(number, offset, input.take(length as usize)?)
+        StoredValue::open(number, offset, input.take(length as usize)?)
             .map_err(|detail| Error::corruption(path, offset, detail))?;
         values += 1;
     }

@@ -1,11 +1,12 @@
 //! Appends values to a new blob file.
 
+use super::dictionary_set::Ratio;
+use super::encoder::Encoder;
 use crate::base::error::Result;
 use crate::base::options::Compression;
 use crate::file::table_writer::output::Output;
 use crate::format::blob::{self, BlobPointer, LENGTH_BYTES};
 use crate::format::block::frame;
-use crate::format::compression::Compressor;
 use crate::format::footer::TABLE_BYTES_MAX;
 use crate::format::index::BlockHandle;
 use crate::io::Disk;
@@ -19,13 +20,13 @@ use std::sync::Arc;
 pub struct BlobWriter {
     number: u64,
     output: Output,
-    compressor: Compressor,
+    encoder: Encoder,
     budget: Arc<MemoryBudget>,
 }
 
 impl BlobWriter {
-    /// Creates the file, which must not exist. The buffer that compresses a huge value is charged
-    /// to `budget`.
+    /// Creates the file, which must not exist. Its dictionaries, and the buffer that compresses a
+    /// huge value, are charged to `budget`.
     ///
     /// # Errors
     /// Like every method, fails with an I/O error or a full disk.
@@ -39,8 +40,8 @@ impl BlobWriter {
     ) -> Result<BlobWriter> {
         let mut output = Output::create(disk, path, direct)?;
         output.append(&blob::header(number))?;
-        let compressor = Compressor::new(compression);
-        Ok(BlobWriter { number, output, compressor, budget: Arc::clone(budget) })
+        let encoder = Encoder::new(compression, budget);
+        Ok(BlobWriter { number, output, encoder, budget: Arc::clone(budget) })
     }
 
     /// Returns the file's number.
@@ -55,26 +56,36 @@ impl BlobWriter {
 
     /// Compresses and appends a value.
     pub fn add(&mut self, value: &[u8]) -> Result<BlobPointer> {
-        let (number, value_bytes) = (self.number, value.len() as u32);
-        if value.len() < HUGE_VALUE_BYTES {
-            return append(&mut self.output, number, self.compressor.compress(value), value_bytes);
-        }
-        if !self.compressor.is_compressible(value) {
+        let value_bytes = value.len() as u32;
+        let is_huge = value.len() >= HUGE_VALUE_BYTES;
+        if is_huge && !self.encoder.compressor.is_compressible(value) {
             return self.add_stored((Compression::None, value), value_bytes);
         }
-        let _charge = self.budget.charge(MemoryCategory::Jobs, value.len() as u64);
-        let result = append(&mut self.output, number, self.compressor.compress(value), value_bytes);
-        self.compressor.release_large_output();
+        let _charge = is_huge.then(|| self.budget.charge(MemoryCategory::Jobs, value.len() as u64));
+        let stored = self.encoder.encode(self.output.offset() as u32, value);
+        let result = append(&mut self.output, self.number, stored, value_bytes);
+        if is_huge {
+            self.encoder.compressor.release_large_output();
+        }
         result
     }
 
-    /// Appends a value in its stored form: the compression type and payload of another frame.
+    /// Returns true if the next value, of `value_bytes`, would gain nothing from being passed to
+    /// [`BlobWriter::add`] instead of [`BlobWriter::add_stored`].
+    pub fn stores_alone(&self, value_bytes: u32) -> bool {
+        self.encoder.stores_alone(value_bytes as usize)
+    }
+
+    /// Appends a value in its stored form: the compression type and payload of another frame, which
+    /// has no dictionary.
     pub fn add_stored(
         &mut self,
-        stored: (Compression, &[u8]),
+        (kind, payload): (Compression, &[u8]),
         value_bytes: u32,
     ) -> Result<BlobPointer> {
-        append(&mut self.output, self.number, stored, value_bytes)
+        let ratio = Ratio { stored_bytes: payload.len(), raw_bytes: value_bytes as usize };
+        self.encoder.skip(self.output.offset() as u32, ratio);
+        append(&mut self.output, self.number, (kind as u8, payload), value_bytes)
     }
 
     /// Syncs the file. Its name is not durable until the caller syncs the directory.
@@ -86,7 +97,7 @@ impl BlobWriter {
 fn append(
     output: &mut Output,
     file: u64,
-    (kind, payload): (Compression, &[u8]),
+    (frame_type, payload): (u8, &[u8]),
     value_bytes: u32,
 ) -> Result<BlobPointer> {
     let offset = output.offset() + LENGTH_BYTES as u64;
@@ -94,6 +105,6 @@ fn append(
     assert!(offset + u64::from(bytes) < TABLE_BYTES_MAX, "a blob file must be split earlier");
     output.append(&bytes.to_le_bytes())?;
     output.append(payload)?;
-    output.append(&frame::trailer(file, offset, payload, kind))?;
+    output.append(&frame::trailer_of_type(file, offset, payload, frame_type))?;
     Ok(BlobPointer { file, frame: BlockHandle { offset: offset as u32, bytes }, value_bytes })
 }

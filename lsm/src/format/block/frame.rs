@@ -3,7 +3,7 @@
 //!
 //! ```text
 //! | payload ...            |
-//! | compression  u8        |  0 none, 1 LZ4, 2 Zstandard
+//! | compression  u8        |  0 none, 1 LZ4, 2 Zstandard; blob files have further types
 //! | zeros        3 bytes   |
 //! | crc          u32       |  CRC-32C of table id, file offset, payload, compression, zeros
 //! ```
@@ -27,13 +27,27 @@ pub fn trailer(
     payload: &[u8],
     kind: Compression,
 ) -> [u8; TRAILER_BYTES] {
-    trailer_from(extend(context_seed(table_id, offset), payload), kind)
+    trailer_of_type(table_id, offset, payload, kind as u8)
+}
+
+/// Like [`trailer`], but for any value of the compression byte.
+pub fn trailer_of_type(
+    file_number: u64,
+    offset: u64,
+    payload: &[u8],
+    frame_type: u8,
+) -> [u8; TRAILER_BYTES] {
+    finish_trailer(extend(context_seed(file_number, offset), payload), frame_type)
 }
 
 /// Returns the trailer of a payload whose running checksum, context included, is `crc`.
 pub(crate) fn trailer_from(crc: u32, kind: Compression) -> [u8; TRAILER_BYTES] {
+    finish_trailer(crc, kind as u8)
+}
+
+fn finish_trailer(crc: u32, frame_type: u8) -> [u8; TRAILER_BYTES] {
     let mut trailer = [0; TRAILER_BYTES];
-    trailer[0] = kind as u8;
+    trailer[0] = frame_type;
     let crc = extend(crc, &trailer[..4]);
     trailer[4..].copy_from_slice(&crc.to_le_bytes());
     trailer
@@ -51,6 +65,20 @@ pub(crate) fn declared_bytes(stored: &[u8]) -> usize {
 /// # Errors
 /// Returns a description of the problem if the checksum or the trailer is invalid.
 pub fn open(table_id: u64, offset: u64, stored: &[u8]) -> Result<(Compression, &[u8]), String> {
+    let (frame_type, payload) = open_any(table_id, offset, stored)?;
+    Ok((compression_of(frame_type)?, payload))
+}
+
+/// Decodes the compression byte of a frame that has no dictionary.
+#[inline]
+pub(crate) fn compression_of(frame_type: u8) -> Result<Compression, String> {
+    compression::from_u8(frame_type)
+        .ok_or_else(|| format!("unknown block compression type {frame_type}"))
+}
+
+/// Like [`open`], but accepts any value of the compression byte.
+#[inline(always)]
+pub(crate) fn open_any(table_id: u64, offset: u64, stored: &[u8]) -> Result<(u8, &[u8]), String> {
     let Some((checksummed, crc)) = stored.split_last_chunk::<4>() else {
         return Err(format!("block of {} bytes is too short for its trailer", stored.len()));
     };
@@ -64,8 +92,8 @@ pub fn open(table_id: u64, offset: u64, stored: &[u8]) -> Result<(Compression, &
             "block checksum mismatch: computed {computed_crc:08x}, stored {stored_crc:08x}"
         ));
     }
-    match (compression::from_u8(kind[0]), &kind[1..]) {
-        (Some(kind), [0, 0, 0]) => Ok((kind, payload)),
+    match *kind {
+        [frame_type, 0, 0, 0] => Ok((frame_type, payload)),
         _ => Err(format!("unknown block compression type {kind:?}")),
     }
 }

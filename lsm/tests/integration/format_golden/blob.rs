@@ -1,7 +1,7 @@
 //! Decodes blob files and blob pointers, as specified in docs/internals/format.md.
 
 use super::bytes::{Reader, crc};
-use super::table::decode_frame;
+use super::table::{decode_frame, open_frame};
 use std::collections::BTreeMap;
 
 /// The entry kind of a put whose value is in a blob file.
@@ -11,7 +11,7 @@ pub const POINTER_KIND: u8 = 4;
 #[derive(Debug, Default)]
 pub struct BlobCoverage {
     /// The values that a pointer refers to, indexed by compression type.
-    pub values_by_compression: [usize; 3],
+    pub values_by_compression: [usize; 5],
     pub inline_pointers: usize,
     /// The records that no pointer refers to.
     pub garbage_records: usize,
@@ -32,12 +32,19 @@ pub type BlobFile = BTreeMap<u64, Record>;
 pub fn decode_file(number: u64, bytes: &[u8]) -> BlobFile {
     let mut reader = Reader::new("blob file", bytes);
     assert_eq!(reader.take(8), b"TRBLOBS\n");
-    assert!(reader.version() >= 2, "version 1 has no blob files");
+    let version = reader.version();
+    assert!(version >= 2, "version 1 has no blob files");
     assert_eq!(reader.u32(), crc(number, 0, &[&bytes[..12]]));
     let mut records = BlobFile::new();
     while reader.position < bytes.len() {
         let (frame_bytes, offset) = (reader.u32(), reader.position);
-        let (compression, value) = decode_frame(number, offset, reader.take(frame_bytes as usize));
+        let frame = reader.take(frame_bytes as usize);
+        let (compression, value) = match open_frame(number, offset, frame) {
+            (kind @ (3 | 4), payload) if version >= 3 => {
+                (kind, decode_with_dictionary(kind, payload, &records))
+            }
+            _ => decode_frame(number, offset, frame),
+        };
         let frame_bytes = frame_bytes.into();
         records.insert(
             offset as u64,
@@ -46,6 +53,55 @@ pub fn decode_file(number: u64, bytes: &[u8]) -> BlobFile {
     }
     assert!(!records.is_empty());
     records
+}
+
+/// Decodes the payload of a frame with compression 3 or 4, given the records before it.
+fn decode_with_dictionary(kind: u8, payload: &[u8], records: &BlobFile) -> Vec<u8> {
+    let mut reader = Reader::new("payload", payload);
+    let (start, run_bytes) = (reader.uint(4), reader.uint(2));
+    let (mut dictionary, mut offset) = (vec![0], start);
+    while offset < start + run_bytes {
+        let record = &records[&(offset + 4)];
+        assert!(record.compression <= 2, "a dictionary must not need a dictionary");
+        dictionary.extend(&record.value);
+        offset += 4 + record.frame_bytes;
+    }
+    assert!(offset == start + run_bytes && dictionary.len() <= 65_535);
+    let compressed = &payload[reader.position..];
+    let value = match kind {
+        3 => decode_lz4(compressed, &dictionary),
+        _ => {
+            let mut decompressor = zstd::bulk::Decompressor::with_dictionary(&dictionary).unwrap();
+            decompressor.decompress(compressed, 32 << 10).unwrap()
+        }
+    };
+    assert!(payload.len() <= value.len() - value.len() / 8);
+    value
+}
+
+/// Decodes an LZ4 block as the continuation of `dictionary`, which the `lz4` crate cannot do.
+fn decode_lz4(block: &[u8], dictionary: &[u8]) -> Vec<u8> {
+    fn length(reader: &mut Reader<'_>, nibble: u8) -> usize {
+        let (mut length, mut has_more) = (usize::from(nibble), nibble == 15);
+        while has_more {
+            let byte = reader.u8();
+            (length, has_more) = (length + usize::from(byte), byte == 255);
+        }
+        length
+    }
+    let (mut reader, mut out) = (Reader::new("LZ4 block", block), dictionary.to_vec());
+    loop {
+        let token = reader.u8();
+        let literal_bytes = length(&mut reader, token >> 4);
+        out.extend(reader.take(literal_bytes));
+        if reader.position == block.len() {
+            return out.split_off(dictionary.len());
+        }
+        let distance = reader.uint(2) as usize;
+        for _ in 0..4 + length(&mut reader, token & 15) {
+            out.push(out[out.len() - distance]);
+        }
+    }
 }
 
 /// The value of an entry of kind 4.

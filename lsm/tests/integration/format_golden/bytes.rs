@@ -40,7 +40,7 @@ impl<'a> Reader<'a> {
     /// Reads a format version.
     pub fn version(&mut self) -> u32 {
         let version = self.u32();
-        assert!((1..=2).contains(&version), "{}: unknown version {version}", self.label);
+        assert!((1..=3).contains(&version), "{}: unknown version {version}", self.label);
         version
     }
 

@@ -50,8 +50,8 @@ fn footer(id: u64, bytes: &[u8]) -> Footer {
     Footer { version, partitioned: levels == 2, filter, index, properties, data_end, tail_offset }
 }
 
-/// Verifies the checksum of a stored block. Returns its compression type and uncompressed payload.
-pub fn decode_frame(id: u64, offset: usize, stored: &[u8]) -> (u8, Vec<u8>) {
+/// Verifies the checksum of a frame. Returns its compression type and payload.
+pub fn open_frame(id: u64, offset: usize, stored: &[u8]) -> (u8, &[u8]) {
     let (covered, checksum) = stored.split_at(stored.len() - 4);
     assert_eq!(
         u32::from_le_bytes(checksum.try_into().unwrap()),
@@ -59,12 +59,18 @@ pub fn decode_frame(id: u64, offset: usize, stored: &[u8]) -> (u8, Vec<u8>) {
     );
     let (payload, kind) = covered.split_at(covered.len() - 4);
     assert_eq!(kind[1..], [0; 3]);
-    if kind[0] == 0 {
+    (kind[0], payload)
+}
+
+/// Decodes a frame that has no dictionary. Returns its compression type and uncompressed payload.
+pub fn decode_frame(id: u64, offset: usize, stored: &[u8]) -> (u8, Vec<u8>) {
+    let (kind, payload) = open_frame(id, offset, stored);
+    if kind == 0 {
         return (0, payload.to_vec());
     }
     let length = u32::from_le_bytes(payload[..4].try_into().unwrap()) as usize;
     let compressed = &payload[4..];
-    let uncompressed = match kind[0] {
+    let uncompressed = match kind {
         1 => lz4::block::decompress(compressed, Some(length as i32)).unwrap(),
         2 => zstd::bulk::decompress(compressed, length).unwrap(),
         other => panic!("unknown compression type {other}"),
@@ -74,7 +80,7 @@ pub fn decode_frame(id: u64, offset: usize, stored: &[u8]) -> (u8, Vec<u8>) {
         payload.len() <= length - length / 8,
         "a block may be stored compressed only if that saves at least 12.5%"
     );
-    (kind[0], uncompressed)
+    (kind, uncompressed)
 }
 
 pub fn hash(key: &[u8]) -> u64 {
@@ -301,7 +307,7 @@ pub fn decode(
     let sampled: Vec<u64> =
         sampled.collect::<std::collections::BTreeSet<_>>().into_iter().take(64).collect();
     let computed_info = TableInfo {
-        sampled_hashes: expected.sampled_hashes.is_some().then_some(sampled),
+        sampled_hashes: (footer.version >= 3).then_some(sampled),
         table_id: expected.table_id,
         file_bytes: bytes.len() as u64,
         tail_offset: footer.tail_offset as u64,

@@ -1,4 +1,4 @@
-//! Upgrades the golden databases of format version 1 to the current version.
+//! Upgrades the golden databases of older format versions to the current version.
 
 use super::{
     Files, assert_matches_golden_text, decode_database, engine_contents, files_of, golden_files,
@@ -71,8 +71,8 @@ fn version_1_keyspaces_get_the_default_threshold_and_move_values_to_blob_files()
 }
 
 #[test]
-fn version_1_survives_a_crash_at_any_point_of_its_first_open() {
-    for version in VERSION_1 {
+fn an_older_version_survives_a_crash_at_any_point_of_its_first_open() {
+    for version in VERSION_1.into_iter().chain(["v2"]) {
         let original = disk_with(&golden_files(version));
         for io_index in 0.. {
             let disk = original.after_kill();

@@ -111,7 +111,7 @@ fn build_database() -> Result<(Files, Contents)> {
 fn assert_covers_version_2(files: &Files) -> Contents {
     let decoded = decode_database(files, true);
     let blobs = &decoded.blobs;
-    assert!(blobs.values_by_compression.iter().all(|&count| count > 0), "{blobs:?}");
+    assert!(blobs.values_by_compression[..3].iter().all(|&count| count > 0), "{blobs:?}");
     assert!(blobs.inline_pointers > 0 && blobs.garbage_records > 0, "{blobs:?}");
     assert!(decoded.manifest.version >= 2 && decoded.merged_values > 0);
     let tables = || decoded.manifest.tables.values().map(|(_, _, info)| info);
