@@ -8,7 +8,7 @@
 //! Invariant: a pointer is rejected or round-trips. Verifying the file and reading the pointer's
 //! value each return a result or a corruption error with the file's path. A value has the length
 //! that its pointer records. If the file passes verification, so does the frame of each record.
-//! Memory use is bounded by the file and the largest value.
+//! Memory use is bounded by the file, the largest value and the largest dictionary.
 
 use crate::input::Input;
 use crate::{Target, fix_checksums};
@@ -16,12 +16,14 @@ use std::path::Path;
 use std::sync::Arc;
 use treering_lsm::file::blob::{BlobReader, BlobWriter, verify};
 use treering_lsm::format::blob::BlobPointer;
-use treering_lsm::format::block::frame;
+use treering_lsm::format::blob::dictionary::{StoredValue, frame_type_with_dictionary};
+use treering_lsm::format::block::frame::TRAILER_BYTES;
 use treering_lsm::io::sim::SimDisk;
 use treering_lsm::io::{Disk, OpenMode, read_whole, write_full};
 use treering_lsm::mem::budget::MemoryBudget;
 use treering_lsm::mem::cache::BlockCache;
 use treering_lsm::{Compression, Error};
+use treering_random::Random;
 
 pub(crate) const TARGET: Target = Target {
     name: "blob",
@@ -51,7 +53,7 @@ fn run(data: &[u8]) {
             let frames = fix_checksums::blob_frames(&bytes);
             assert_eq!((check.values, check.bytes), (frames.len() as u64, bytes.len() as u64));
             for range in frames {
-                assert!(frame::open(NUMBER, range.start as u64, &bytes[range]).is_ok());
+                assert!(StoredValue::open(NUMBER, range.start as u64, &bytes[range]).is_ok());
             }
         }
         Err(error) => assert_is_corruption(&error),
@@ -84,19 +86,36 @@ fn assert_is_corruption(error: &Error) {
 fn seeds() -> Vec<Vec<u8>> {
     let mut seeds = Vec::new();
     for compression in [Compression::None, Compression::Lz4, Compression::Zstd] {
-        let (disk, path): (Arc<dyn Disk>, _) = (Arc::new(SimDisk::new(1)), Path::new(PATH));
-        let budget = MemoryBudget::new(MEMORY_LIMIT);
-        let mut writer =
-            BlobWriter::create(&disk, path, NUMBER, compression, false, &budget).expect(NO_FAULTS);
         let values = [4, 50, 20].map(|count| b"ring".repeat(count));
-        let pointers = values.map(|value| writer.add(&value).expect(NO_FAULTS));
-        writer.finish().expect(NO_FAULTS);
-        let file = read_whole(&*disk, path, u64::MAX).expect(NO_FAULTS);
-        for (mode, pointer) in [0, 1, 3].into_iter().zip(pointers) {
-            let mut encoded = Vec::new();
-            pointer.encode(&b"ring"[..usize::from(mode)], &mut encoded);
-            seeds.push([&[mode, encoded.len() as u8], &encoded[..], &file].concat());
-        }
+        seeds.extend(seeds_for(compression, values));
+    }
+    // The first value is large enough to become the dictionary of the last.
+    let mut random = Random::new(1);
+    let noise: Vec<u8> = (0..100).map(|_| random.next_u64() as u8).collect();
+    for compression in [Compression::Lz4, Compression::Zstd] {
+        let values = [1100, 1, 20].map(|count| [&b"ring".repeat(count), &noise[..]].concat());
+        let file_seeds = seeds_for(compression, values);
+        let last_frame_type = file_seeds[0][file_seeds[0].len() - TRAILER_BYTES];
+        assert_eq!(last_frame_type, frame_type_with_dictionary(compression));
+        seeds.extend(file_seeds);
+    }
+    seeds
+}
+
+/// Returns an input for each value of a file.
+fn seeds_for(compression: Compression, values: [Vec<u8>; 3]) -> Vec<Vec<u8>> {
+    let mut seeds = Vec::new();
+    let (disk, path): (Arc<dyn Disk>, _) = (Arc::new(SimDisk::new(1)), Path::new(PATH));
+    let budget = MemoryBudget::new(MEMORY_LIMIT);
+    let mut writer =
+        BlobWriter::create(&disk, path, NUMBER, compression, false, &budget).expect(NO_FAULTS);
+    let pointers = values.map(|value| writer.add(&value).expect(NO_FAULTS));
+    writer.finish().expect(NO_FAULTS);
+    let file = read_whole(&*disk, path, u64::MAX).expect(NO_FAULTS);
+    for (mode, pointer) in [0, 1, 3].into_iter().zip(pointers) {
+        let mut encoded = Vec::new();
+        pointer.encode(&b"ring"[..usize::from(mode)], &mut encoded);
+        seeds.push([&[mode, encoded.len() as u8], &encoded[..], &file].concat());
     }
     seeds
 }

@@ -6,6 +6,8 @@
 //!         mode 2: a Zstandard payload          mode 3: raw data to round-trip through both codecs
 //! ```
 //!
+//! Modes 1 to 3 also use the first `table id` of the bytes as a dictionary for the rest.
+//!
 //! Invariant: decompression either fails with a message or produces exactly the declared number of
 //! bytes. The output never exceeds the caller's limit, or what a payload of that length can encode.
 //! Compressed data round-trips. Memory use is the output buffer.
@@ -13,8 +15,11 @@
 use crate::Target;
 use crate::input::Input;
 use treering_lsm::Compression;
+use treering_lsm::format::blob::dictionary::DICTIONARY_PREFIX;
 use treering_lsm::format::block::frame;
-use treering_lsm::format::compression::{Compressor, decompress};
+use treering_lsm::format::compression::{
+    Compressor, Dictionary, DictionaryCompressor, decompress, decompress_with_dictionary,
+};
 
 pub(crate) const TARGET: Target = Target {
     name: "compression",
@@ -46,6 +51,39 @@ fn run(data: &[u8]) {
             .into_iter()
             .for_each(|kind| check_round_trip(kind, bytes)),
     }
+    let (start, rest) = bytes.split_at(bytes.len().min(table_id as usize));
+    let dictionary = [&DICTIONARY_PREFIX, start].concat();
+    match mode {
+        0 => {}
+        1 => check_decompress_with(Compression::Lz4, &dictionary, rest, limit),
+        2 => check_decompress_with(Compression::Zstd, &dictionary, rest, limit),
+        _ => [Compression::Lz4, Compression::Zstd]
+            .into_iter()
+            .for_each(|kind| check_round_trip_with(kind, &dictionary, rest)),
+    }
+}
+
+fn check_decompress_with(kind: Compression, dictionary: &[u8], payload: &[u8], length: usize) {
+    let mut out = Vec::new();
+    match decompress_with_dictionary(kind, payload, dictionary, length, &mut out) {
+        Ok(()) => assert_eq!(out.len(), length),
+        Err(detail) => assert!(!detail.is_empty()),
+    }
+}
+
+fn compress_with(kind: Compression, dictionary: &[u8], raw: &[u8]) -> Vec<u8> {
+    let dictionary = Dictionary::new(kind, dictionary.to_vec()).expect("the codec is built in");
+    let mut payload = Vec::new();
+    let result = DictionaryCompressor::default().compress(&dictionary, raw, &mut payload);
+    result.expect("only an allocation can fail");
+    payload
+}
+
+fn check_round_trip_with(kind: Compression, dictionary: &[u8], raw: &[u8]) {
+    let (payload, mut out) = (compress_with(kind, dictionary, raw), Vec::new());
+    decompress_with_dictionary(kind, &payload, dictionary, raw.len(), &mut out)
+        .expect("compressed data decompresses");
+    assert_eq!(out, raw);
 }
 
 fn check_decompress(kind: Compression, payload: &[u8], limit: usize) {
@@ -86,6 +124,11 @@ fn seeds() -> Vec<Vec<u8>> {
             seeds.push([&header(0), payload, &trailer].concat());
             seeds.push([&header(3), &text[..length]].concat());
         }
+    }
+    for (mode, kind) in [(1, Compression::Lz4), (2, Compression::Zstd)] {
+        let payload = compress_with(kind, &[&DICTIONARY_PREFIX, &text[..200]].concat(), &text);
+        let length = (text.len() as u32).to_le_bytes();
+        seeds.push([&[mode, 200], &length[..], &text[..200], &payload].concat());
     }
     seeds
 }
