@@ -1,5 +1,7 @@
 //! Generates keys and values. All engines receive the same data, from the same seeds.
 
+use crate::json::Documents;
+use serde::{Deserialize, Serialize};
 pub(crate) use treering_random::Random;
 
 /// Key size. As in `db_bench`, a key is a big-endian number followed by 8 ASCII zeros.
@@ -24,16 +26,64 @@ pub(crate) fn missing_key_for(number: u64) -> [u8; KEY_BYTES] {
     key
 }
 
+/// The content and the size in bytes of the values of a data set.
+#[derive(Clone, Copy, Debug, Deserialize, Eq, Ord, PartialEq, PartialOrd, Serialize)]
+pub(crate) enum ValueKind {
+    /// As in `db_bench`.
+    Synthetic(usize),
+    Json(usize),
+}
+
+impl ValueKind {
+    pub(crate) fn bytes(self) -> usize {
+        let (ValueKind::Synthetic(bytes) | ValueKind::Json(bytes)) = self;
+        bytes
+    }
+}
+
+impl std::fmt::Display for ValueKind {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            ValueKind::Synthetic(bytes) => write!(f, "Values of {bytes} bytes"),
+            ValueKind::Json(bytes) => write!(f, "JSON documents of {bytes} bytes"),
+        }
+    }
+}
+
+/// Generates the values of a data set.
+#[derive(Debug)]
+pub(crate) enum Values {
+    Synthetic(Slices),
+    Json(Documents),
+}
+
+impl Values {
+    pub(crate) fn new(kind: ValueKind) -> Values {
+        match kind {
+            ValueKind::Synthetic(bytes) => Values::Synthetic(Slices::new(bytes)),
+            ValueKind::Json(bytes) => Values::Json(Documents::new(bytes)),
+        }
+    }
+
+    #[inline]
+    pub(crate) fn next(&mut self) -> &[u8] {
+        match self {
+            Values::Synthetic(slices) => slices.next(),
+            Values::Json(documents) => documents.next(),
+        }
+    }
+}
+
 /// Generates values as consecutive slices of a 1 MiB buffer that is about 50% compressible.
 #[derive(Debug)]
-pub(crate) struct Values {
+pub(crate) struct Slices {
     buffer: Vec<u8>,
     offset: usize,
     bytes: usize,
 }
 
-impl Values {
-    pub(crate) fn new(bytes: usize) -> Values {
+impl Slices {
+    fn new(bytes: usize) -> Slices {
         let mut random = Random::scrambled(301);
         let mut buffer = Vec::with_capacity(VALUE_BYTES_MAX);
         while buffer.len() < VALUE_BYTES_MAX {
@@ -41,11 +91,11 @@ impl Values {
             buffer.extend_from_slice(&half);
             buffer.extend_from_slice(&half);
         }
-        Values { buffer, offset: 0, bytes }
+        Slices { buffer, offset: 0, bytes }
     }
 
     #[inline]
-    pub(crate) fn next(&mut self) -> &[u8] {
+    fn next(&mut self) -> &[u8] {
         if self.offset + self.bytes > self.buffer.len() {
             self.offset = 0;
         }

@@ -1,9 +1,9 @@
-//! The large-value suite: all measurements of one value size, taken on one database.
+//! The large-value suite: all measurements of one kind of value, taken on one database.
 //!
 //! Writing several gigabytes takes far longer than reading them, so a round runs every [`Phase`] in
 //! order on the same database, in one child process. Each phase becomes one row of the results.
 
-use crate::data::KEY_BYTES;
+use crate::data::{KEY_BYTES, ValueKind};
 use crate::engines::{self, BenchResult, Engine};
 use crate::machine;
 use crate::measure::{self, Job, Measurement};
@@ -14,6 +14,9 @@ use std::time::Instant;
 
 /// The name that selects the suite in `--workloads`.
 pub(crate) const NAME: &str = "large_values";
+/// The name that selects the suite with [`JSON_VALUES`].
+pub(crate) const JSON_NAME: &str = "json_values";
+pub(crate) const JSON_VALUES: ValueKind = ValueKind::Json(1000);
 
 /// The engines that can set the offered load of [`Phase::FixedRate`], in order of preference.
 pub(crate) const RATE_PEERS: [&str; 2] = ["rocksdb", "blobdb"];
@@ -53,14 +56,22 @@ impl Phase {
     }
 
     /// Returns the key of this phase in the results, such as `large_4000_overwrite`.
-    pub(crate) fn row(self, value_bytes: usize) -> String {
-        format!("large_{value_bytes}_{}", self.name())
+    pub(crate) fn row(self, values: ValueKind) -> String {
+        match values {
+            ValueKind::Synthetic(bytes) => format!("large_{bytes}_{}", self.name()),
+            ValueKind::Json(bytes) => format!("json_{bytes}_{}", self.name()),
+        }
     }
 }
 
-/// Returns the value size of a row that [`Phase::row`] named, or `None` for any other row.
-pub(crate) fn value_bytes_of(row: &str) -> Option<usize> {
-    row.strip_prefix("large_")?.split_once('_')?.0.parse().ok()
+/// Returns the values of a row that [`Phase::row`] named, or `None` for any other row.
+pub(crate) fn values_of(row: &str) -> Option<ValueKind> {
+    let mut parts = row.split('_');
+    match (parts.next()?, parts.next()?.parse().ok()?) {
+        ("large", bytes) => Some(ValueKind::Synthetic(bytes)),
+        ("json", bytes) => Some(ValueKind::Json(bytes)),
+        _ => None,
+    }
 }
 
 /// The rate of [`Phase::FixedRate`].
@@ -78,7 +89,7 @@ pub(crate) enum OfferedLoad {
 pub(crate) struct Round {
     pub(crate) engine: String,
     pub(crate) directory: PathBuf,
-    pub(crate) value_bytes: usize,
+    pub(crate) values: ValueKind,
     pub(crate) blob_threshold: BlobThreshold,
     pub(crate) keys: u64,
     pub(crate) read_secs: f64,
@@ -89,7 +100,7 @@ pub(crate) struct Round {
 
 impl Round {
     fn config(&self) -> Config {
-        Config::Large { value_bytes: self.value_bytes, blob_threshold: self.blob_threshold }
+        Config::Large { values: self.values, blob_threshold: self.blob_threshold }
     }
 
     /// Returns the job of `phase`. Each phase draws a different sequence of keys.
@@ -135,7 +146,7 @@ pub(crate) fn run(round: &Round) -> BenchResult<Vec<(Phase, Measurement)>> {
         is_written[number] = true;
     }
     let live_keys = is_written.iter().filter(|is_written| **is_written).count();
-    settle.live_bytes = (live_keys * (KEY_BYTES + round.value_bytes)) as u64;
+    settle.live_bytes = (live_keys * (KEY_BYTES + round.values.bytes())) as u64;
 
     // An unrecorded run opens the files and fills the cache.
     let warm_up = round.job(Phase::Settle, Kind::ReadRandom, round.read_secs / 4.0);
@@ -186,8 +197,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn row_names_carry_the_value_size() {
-        assert!(Phase::ALL.iter().all(|phase| value_bytes_of(&phase.row(4000)) == Some(4000)));
-        assert_eq!(value_bytes_of("cold_readrandom"), None);
+    fn row_names_identify_the_values() {
+        for values in [ValueKind::Synthetic(4000), JSON_VALUES] {
+            assert!(Phase::ALL.iter().all(|phase| values_of(&phase.row(values)) == Some(values)));
+        }
+        assert_eq!(values_of("cold_readrandom"), None);
     }
 }

@@ -9,6 +9,7 @@ mod child;
 mod data;
 mod device;
 mod engines;
+mod json;
 mod large;
 mod machine;
 mod measure;
@@ -56,7 +57,7 @@ struct Flags {
     /// Value sizes of large_values, comma-separated
     #[arg(long, value_delimiter = ',', default_values_t = [1000, 4000, 10_000])]
     value_bytes: Vec<usize>,
-    /// Gigabytes of values that large_values fills, and then overwrites, at each size
+    /// Gigabytes of values that large_values and json_values fill, and then overwrite, at each size
     #[arg(long, default_value_t = 4.0)]
     large_gb: f64,
     /// Treering's value separation threshold in large_values: a size in bytes, off or default
@@ -69,7 +70,7 @@ struct Flags {
     /// Duration of the fixed-rate phase of large_values, in seconds
     #[arg(long, default_value_t = 10.0)]
     put_rate_secs: f64,
-    /// Engines to run, comma-separated; blobdb and fjall_kv run only large_values
+    /// Engines to run, comma-separated; blobdb and fjall_kv run only large_values and json_values
     #[arg(long, value_delimiter = ',', default_values_t = engines::ALL_NAMES.map(str::to_owned))]
     engines: Vec<String>,
     /// Run only workloads whose names contain one of these strings; =NAME matches exactly

@@ -36,7 +36,7 @@ pub(crate) struct Job {
 
 impl Job {
     fn entry_bytes(&self) -> u64 {
-        (KEY_BYTES + self.config.value_bytes()) as u64
+        (KEY_BYTES + self.config.values().bytes()) as u64
     }
 }
 
@@ -274,7 +274,7 @@ fn prepare(engine: &dyn Engine, job: &Job) -> BenchResult<()> {
 
 /// Writes `SEEK_FIRST_KEYS` keys in order, then deletes the first half as `deletion` specifies.
 fn delete_half(engine: &dyn Engine, job: &Job, deletion: Deletion) -> BenchResult<()> {
-    let mut values = Values::new(job.config.value_bytes());
+    let mut values = Values::new(job.config.values());
     for number in 0..SEEK_FIRST_KEYS {
         engine.put(&key_for(number), values.next(), false)?;
     }
@@ -300,7 +300,7 @@ fn write_in_background(
     count: &AtomicU64,
 ) -> BenchResult<()> {
     let mut random = Random::scrambled(job.seed ^ 0x77);
-    let mut values = Values::new(job.config.value_bytes());
+    let mut values = Values::new(job.config.values());
     while !stop.load(Ordering::Relaxed) {
         engine.put(&key_for(random.below(job.keys)), values.next(), false)?;
         count.fetch_add(1, Ordering::Relaxed);
@@ -325,7 +325,7 @@ fn run_thread(engine: &dyn Engine, job: &Job, thread: usize) -> BenchResult<Thre
         );
     let mut stats = ThreadStats::new(if time_every_op { 1 } else { SAMPLE_INTERVAL });
     let mut random = key_generator(job, thread);
-    let mut values = Values::new(job.config.value_bytes());
+    let mut values = Values::new(job.config.values());
     let started = Instant::now();
     let duration = Duration::from_secs_f64(job.secs);
     let keys = job.keys;

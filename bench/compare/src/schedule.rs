@@ -7,6 +7,7 @@
 
 use crate::Flags;
 use crate::child::{self, Request};
+use crate::data::ValueKind;
 use crate::engines::{self, BenchResult};
 use crate::large::{self, OfferedLoad, Phase};
 use crate::machine;
@@ -26,9 +27,11 @@ const TAIL_LATENCY_SECS_FACTOR: f64 = 10.0;
 /// Fails if the results cannot be saved.
 pub(crate) fn run(flags: &Flags, selection: &Selection, results: &mut Results) -> BenchResult<()> {
     let sizes = if selection.large_values { &flags.value_bytes[..] } else { &[] };
+    let json = selection.json_values.then_some(large::JSON_VALUES);
+    let kinds: Vec<_> = sizes.iter().copied().map(ValueKind::Synthetic).chain(json).collect();
     // Results that this run replaces go first, so that `--resume` cannot mistake them for its own.
     if !flags.resume {
-        let large_rows = sizes.iter().flat_map(|bytes| Phase::ALL.map(|phase| phase.row(*bytes)));
+        let large_rows = kinds.iter().flat_map(|values| Phase::ALL.map(|phase| phase.row(*values)));
         let rows = selection.workloads.iter().map(|workload| workload.name.to_owned());
         for row in rows.chain(large_rows) {
             engines_and_device(flags).for_each(|engine| results.remove(&row, engine));
@@ -41,7 +44,7 @@ pub(crate) fn run(flags: &Flags, selection: &Selection, results: &mut Results) -
     if !flags.keep {
         remove_data_sets(flags);
     }
-    run_large_values(flags, sizes, results)?;
+    run_large_values(flags, &kinds, results)?;
     // This fails, as intended, if the directory contains other files.
     let _not_empty = std::fs::remove_dir(&flags.dir);
     Ok(())
@@ -67,59 +70,60 @@ fn seed(round: usize) -> u64 {
     1000 * round as u64 + 17
 }
 
-/// Runs the large-value suite. Each round covers all sizes, so that an interrupted run has results
-/// for every size.
-fn run_large_values(flags: &Flags, sizes: &[usize], results: &mut Results) -> BenchResult<()> {
+/// Runs the large-value suite. Each round covers all kinds of values, so that an interrupted run
+/// has results for each.
+fn run_large_values(flags: &Flags, kinds: &[ValueKind], results: &mut Results) -> BenchResult<()> {
     let is_selected = |engine: &&str| flags.engines.iter().any(|name| name == engine);
     let rate_peer = large::RATE_PEERS.into_iter().find(is_selected);
     let mut names: Vec<&str> = engines::ALL_NAMES.into_iter().filter(is_selected).collect();
     // The peer that sets the offered load runs first.
     names.sort_by_key(|engine| Some(*engine) != rate_peer);
     let mut failed = Vec::new();
-    let bar = progress_bar(flags.rounds * sizes.len() * names.len());
+    let bar = progress_bar(flags.rounds * kinds.len() * names.len());
     for round in 0..flags.rounds {
-        for (&bytes, &engine) in sizes.iter().flat_map(|s| names.iter().map(move |e| (s, e))) {
+        for (&values, &engine) in kinds.iter().flat_map(|s| names.iter().map(move |e| (s, e))) {
             bar.inc(1);
-            let first_row = Phase::Fill.row(bytes);
-            if results.rounds(&first_row, engine).len() > round || failed.contains(&(bytes, engine))
+            let first_row = Phase::Fill.row(values);
+            if results.rounds(&first_row, engine).len() > round
+                || failed.contains(&(values, engine))
             {
                 continue;
             }
-            bar.set_message(format!("{bytes}-byte values, {engine}"));
-            let load = offered_load(flags, results, bytes, engine, rate_peer);
-            let outcome = run_large_round(flags, bytes, engine, round, load);
-            bar.suspend(|| println!("{}", terminal::large_round(bytes, engine, round, &outcome)));
+            bar.set_message(format!("{values}, {engine}"));
+            let load = offered_load(flags, results, values, engine, rate_peer);
+            let outcome = run_large_round(flags, values, engine, round, load);
+            bar.suspend(|| println!("{}", terminal::large_round(values, engine, round, &outcome)));
             match outcome {
                 Ok(phases) => {
                     for (phase, measurement) in phases {
-                        results.add(&phase.row(bytes), engine, measurement);
+                        results.add(&phase.row(values), engine, measurement);
                     }
                 }
                 Err(error) => {
                     results.add_failure(&first_row, engine, error);
-                    failed.push((bytes, engine));
+                    failed.push((values, engine));
                 }
             }
             save(flags, results)?;
         }
     }
     bar.finish_and_clear();
-    sizes.iter().for_each(|bytes| print!("{}", terminal::large_summary(*bytes, results)));
+    kinds.iter().for_each(|values| print!("{}", terminal::large_summary(*values, results)));
     Ok(())
 }
 
-/// Returns the rate of the fixed-rate puts. All measurements of a size share the rate of the first.
+/// Returns the rate of the fixed-rate puts. All measurements of a kind share the rate of the first.
 fn offered_load(
     flags: &Flags,
     results: &Results,
-    value_bytes: usize,
+    values: ValueKind,
     engine: &str,
     rate_peer: Option<&str>,
 ) -> OfferedLoad {
     if engine != "treering" && Some(engine) != rate_peer {
         return OfferedLoad::None;
     }
-    match results.offered_per_sec(&Phase::FixedRate.row(value_bytes)).or(flags.put_rate) {
+    match results.offered_per_sec(&Phase::FixedRate.row(values)).or(flags.put_rate) {
         Some(rate) => OfferedLoad::PutsPerSec(rate),
         None if Some(engine) == rate_peer => OfferedLoad::HalfOfOverwrite,
         None => OfferedLoad::None,
@@ -128,7 +132,7 @@ fn offered_load(
 
 fn run_large_round(
     flags: &Flags,
-    value_bytes: usize,
+    values: ValueKind,
     engine: &str,
     round: usize,
     offered_load: OfferedLoad,
@@ -137,9 +141,9 @@ fn run_large_round(
     let request = Request::Large(large::Round {
         engine: engine.to_owned(),
         directory: directory.clone(),
-        value_bytes,
+        values,
         blob_threshold: flags.blob_min_bytes,
-        keys: (flags.large_gb * 1e9 / value_bytes as f64).ceil() as u64,
+        keys: (flags.large_gb * 1e9 / values.bytes() as f64).ceil() as u64,
         read_secs: flags.secs,
         offered_load,
         fixed_rate_secs: flags.put_rate_secs,

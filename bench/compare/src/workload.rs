@@ -1,5 +1,7 @@
 //! Defines the benchmark workloads: the operations, engine configuration and thread count of each.
 
+use crate::data::ValueKind;
+use crate::large;
 use serde::{Deserialize, Serialize};
 
 /// An engine configuration, which also selects the data set.
@@ -14,7 +16,7 @@ pub(crate) enum Config {
     Defaults,
     /// The large-value suite: LZ4, Bloom filters with 10 bits per key, a 256 MiB cache and 128 MiB
     /// of memtables.
-    Large { value_bytes: usize, blob_threshold: BlobThreshold },
+    Large { values: ValueKind, blob_threshold: BlobThreshold },
 }
 
 /// Treering's value separation threshold, as given by `--blob-min-bytes`.
@@ -47,11 +49,11 @@ impl Config {
         }
     }
 
-    pub(crate) fn value_bytes(self) -> usize {
+    pub(crate) fn values(self) -> ValueKind {
         match self {
-            Config::Tuned | Config::Defaults => 100,
-            Config::Cold => 400,
-            Config::Large { value_bytes, .. } => value_bytes,
+            Config::Tuned | Config::Defaults => ValueKind::Synthetic(100),
+            Config::Cold => ValueKind::Synthetic(400),
+            Config::Large { values, .. } => values,
         }
     }
 
@@ -268,6 +270,7 @@ pub(crate) fn all() -> Vec<Workload> {
 pub(crate) struct Selection {
     pub(crate) workloads: Vec<Workload>,
     pub(crate) large_values: bool,
+    pub(crate) json_values: bool,
 }
 
 /// Returns the workloads that match any of `names`, or all of them if `names` is empty. `=NAME`
@@ -280,7 +283,8 @@ pub(crate) fn select(patterns: &[String]) -> Result<Selection, String> {
         Some(exact) => name == exact,
         None => name.contains(pattern.as_str()),
     };
-    let known: Vec<&str> = all().iter().map(|it| it.name).chain([crate::large::NAME]).collect();
+    let known: Vec<&str> =
+        all().iter().map(|it| it.name).chain([large::NAME, large::JSON_NAME]).collect();
     for pattern in patterns {
         if !known.iter().any(|name| matches(name, pattern)) {
             return Err(format!(
@@ -293,7 +297,8 @@ pub(crate) fn select(patterns: &[String]) -> Result<Selection, String> {
         |name: &str| patterns.is_empty() || patterns.iter().any(|pattern| matches(name, pattern));
     Ok(Selection {
         workloads: all().into_iter().filter(|workload| is_selected(workload.name)).collect(),
-        large_values: is_selected(crate::large::NAME),
+        large_values: is_selected(large::NAME),
+        json_values: is_selected(large::JSON_NAME),
     })
 }
 
@@ -314,6 +319,7 @@ mod tests {
         assert_eq!(names(&[]).unwrap().len(), all().len());
         assert!(names(&["fillsec"]).unwrap_err().contains("fillsec"));
         assert!(select(&["large".to_owned()]).unwrap().large_values);
+        assert!(select(&["json".to_owned()]).is_ok_and(|it| it.json_values && !it.large_values));
         assert!(!select(&["fill".to_owned()]).unwrap().large_values);
     }
 }

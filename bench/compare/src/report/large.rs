@@ -1,12 +1,13 @@
 //! The rows of the large-value suite, and Treering's ratio to the best peer of each.
 
 use super::{Results, Summary, abbreviate, decimal};
+use crate::data::ValueKind;
 use crate::engines;
 use crate::large::{self, Phase};
 use crate::measure::Measurement;
 use std::collections::BTreeSet;
 
-/// One figure that the reports show for each value size.
+/// One figure that the reports show for each kind of value.
 #[derive(Clone, Copy)]
 pub(crate) struct Figure {
     pub(crate) name: &'static str,
@@ -36,8 +37,13 @@ pub(crate) const FIGURES: [Figure; 9] = [
 ];
 
 impl Figure {
-    pub(crate) fn summary(self, results: &Results, bytes: usize, engine: &str) -> Option<Summary> {
-        results.summary(&self.phase.row(bytes), engine, self.value)
+    pub(crate) fn summary(
+        self,
+        results: &Results,
+        values: ValueKind,
+        engine: &str,
+    ) -> Option<Summary> {
+        results.summary(&self.phase.row(values), engine, self.value)
     }
 
     pub(crate) fn formatter(self) -> fn(f64) -> String {
@@ -46,19 +52,19 @@ impl Figure {
 
     /// Returns the peer with the best median, and the factor by which Treering is better: its
     /// throughput divided by the peer's, or the peer's cost divided by its own.
-    pub(crate) fn lead(self, results: &Results, bytes: usize) -> Option<(&'static str, f64)> {
-        let ours = self.summary(results, bytes, "treering")?.median;
+    pub(crate) fn lead(self, results: &Results, values: ValueKind) -> Option<(&'static str, f64)> {
+        let ours = self.summary(results, values, "treering")?.median;
         let leads = engines::ALL_NAMES[1..].iter().filter_map(|peer| {
-            let theirs = self.summary(results, bytes, peer)?.median;
+            let theirs = self.summary(results, values, peer)?.median;
             Some((*peer, if self.is_throughput { ours / theirs } else { theirs / ours }))
         });
         leads.filter(|(_, lead)| lead.is_finite()).min_by(|a, b| a.1.total_cmp(&b.1))
     }
 }
 
-/// Returns the value sizes that have results.
-pub(crate) fn recorded_sizes(results: &Results) -> BTreeSet<usize> {
-    results.measurements.keys().filter_map(|row| large::value_bytes_of(row)).collect()
+/// Returns the kinds of values that have results.
+pub(crate) fn recorded_values(results: &Results) -> BTreeSet<ValueKind> {
+    results.measurements.keys().filter_map(|row| large::values_of(row)).collect()
 }
 
 #[cfg(test)]
@@ -72,12 +78,14 @@ mod tests {
             [("treering", 600, 10), ("rocksdb", 300, 30), ("blobdb", 200, 8)]
         {
             let measurement = Measurement { ops, secs: 1.0, written_bytes, ..Default::default() };
-            results.add(&Phase::Fill.row(4000), engine, measurement.clone());
-            results.add(&Phase::Settle.row(4000), engine, measurement);
+            results.add(&Phase::Fill.row(ValueKind::Synthetic(4000)), engine, measurement.clone());
+            results.add(&Phase::Settle.row(ValueKind::Synthetic(4000)), engine, measurement);
         }
         let lead = |name: &str| {
             let figure = FIGURES.iter().find(|figure| figure.name.starts_with(name)).unwrap();
-            figure.lead(&results, 4000).map(|(peer, lead)| format!("{lead:.2} {peer}"))
+            figure
+                .lead(&results, ValueKind::Synthetic(4000))
+                .map(|(peer, lead)| format!("{lead:.2} {peer}"))
         };
         assert_eq!(lead("fillrandom").unwrap(), "2.00 rocksdb");
         assert_eq!(lead("Written").unwrap(), "0.80 blobdb");

@@ -2,11 +2,12 @@
 //!
 //! Prose and commands are wrapped at `WIDTH` columns. Tables are not wrapped.
 
-use super::large::{FIGURES, recorded_sizes};
+use super::large::{FIGURES, recorded_values};
 use super::{
     Results, Summary, abbreviate, decimal, recorded_workloads, space_amplification,
     write_amplification,
 };
+use crate::data::ValueKind;
 use crate::engines;
 use crate::large::{self, Phase};
 use crate::measure::Measurement;
@@ -103,8 +104,8 @@ fn introduction(page: &mut Page) {
 }
 
 fn large_values(page: &mut Page, results: &Results) {
-    let sizes = recorded_sizes(results);
-    if sizes.is_empty() {
+    let kinds = recorded_values(results);
+    if kinds.is_empty() {
         return;
     }
     page.paragraph("## Large values");
@@ -116,7 +117,8 @@ fn large_values(page: &mut Page, results: &Results) {
          are timed from when each was due. The last column is the factor by which Treering is \
          better than the best peer of the row.",
     );
-    let config = Config::Large { value_bytes: 0, blob_threshold: BlobThreshold::Default };
+    let config =
+        Config::Large { values: large::JSON_VALUES, blob_threshold: BlobThreshold::Default };
     page.paragraph(&format!(
         "All engines have a {} MiB cache, LZ4, 10-bit filters and 2 background jobs, and read \
          through the page cache. Treering has 3 memtables of 43 MiB and a `memory_limit` of {} \
@@ -128,38 +130,42 @@ fn large_values(page: &mut Page, results: &Results) {
         config.memory_limit() >> 20,
         engines::PEER_BLOB_MIN_BYTES,
     ));
-    sizes.into_iter().for_each(|bytes| large_value_size(page, results, bytes));
+    kinds.into_iter().for_each(|values| large_value_kind(page, results, values));
 }
 
-fn large_value_size(page: &mut Page, results: &Results, bytes: usize) {
-    let fill = Phase::Fill.row(bytes);
+fn large_value_kind(page: &mut Page, results: &Results, values: ValueKind) {
+    let fill = Phase::Fill.row(values);
     let has_results = |engine: &&str| !results.rounds(&fill, engine).is_empty();
     let names: Vec<&str> = engines::ALL_NAMES.into_iter().filter(has_results).collect();
     let all_fills = names.iter().flat_map(|engine| results.rounds(&fill, engine));
-    let filled =
-        BTreeSet::from_iter(all_fills.map(|m| decimal((m.ops * bytes as u64) as f64 / 1e9)));
+    let filled = BTreeSet::from_iter(
+        all_fills.map(|m| decimal((m.ops * values.bytes() as u64) as f64 / 1e9)),
+    );
     let mut text = format!(
         "The fill writes {} GB of values. Commit: {}.",
         Vec::from_iter(filled).join(" or "),
         results.commits(&fill),
     );
-    if let Some(rate) = results.offered_per_sec(&Phase::FixedRate.row(bytes)) {
+    if let Some(rate) = results.offered_per_sec(&Phase::FixedRate.row(values)) {
         text += &format!(" The fixed rate is {} puts per second", abbreviate(rate as f64));
-        let overwrite = Phase::Overwrite.row(bytes);
+        let overwrite = Phase::Overwrite.row(values);
         let share = large::RATE_PEERS.into_iter().find_map(|peer| {
             let percent = 100.0 * rate as f64 / results.throughput(&overwrite, peer)?.median;
             Some(format!(", {percent:.0}% of {}'s overwrite rate", engines::title(peer)))
         });
         text += &format!("{}.", share.unwrap_or_default());
     }
-    page.paragraph(&format!("### Values of {bytes} bytes"));
+    page.paragraph(&format!("### {values}"));
+    if let ValueKind::Json(_) = values {
+        page.paragraph("All documents have the same 30 field names, and random values.");
+    }
     page.paragraph(&text);
     let rows = FIGURES.iter().map(|figure| {
         let mut row = vec![figure.name.to_owned()];
         for engine in &names {
-            row.push(with_range(figure.summary(results, bytes, engine), figure.formatter()));
+            row.push(with_range(figure.summary(results, values, engine), figure.formatter()));
         }
-        row.push(figure.lead(results, bytes).map_or("-".to_owned(), |(peer, lead)| {
+        row.push(figure.lead(results, values).map_or("-".to_owned(), |(peer, lead)| {
             format!("{} ({})", bold_if(lead < 1.0, format!("{lead:.2}x")), engines::title(peer))
         }));
         row
@@ -312,7 +318,7 @@ fn workload_definitions(page: &mut Page, results: &Results, workloads: &[Workloa
         .filter(|(pattern, ..)| workloads.iter().any(|workload| workload.name.contains(pattern)))
         .map(|(_, label, description)| vec![(*label).to_owned(), (*description).to_owned()]);
     page.table(&["Workload", "Description"], rows);
-    let runs = results.runs_of(|row| large::value_bytes_of(row).is_none());
+    let runs = results.runs_of(|row| large::values_of(row).is_none());
     let durations =
         Vec::from_iter(BTreeSet::from_iter(runs.iter().map(|run| run.secs.to_string())));
     page.paragraph(&format!(
@@ -331,7 +337,7 @@ fn workload_definitions(page: &mut Page, results: &Results, workloads: &[Workloa
         vec![
             prefix.to_owned(),
             keys.to_owned(),
-            format!("{} bytes", config.value_bytes()),
+            format!("{} bytes", config.values().bytes()),
             format!("{} MiB", config.cache_bytes() >> 20),
             config.filter_bits().map_or("none".to_owned(), |bits| format!("{bits} bits per key")),
             format!("{} MiB", config.memory_limit() >> 20),
@@ -545,10 +551,12 @@ mod tests {
         let mut results = sample_results();
         for (engine, ops) in [("treering", 300), ("rocksdb", 100), ("blobdb", 400)] {
             let measurement = Measurement { ops, secs: 1.0, ..Measurement::default() };
-            results.add(&Phase::Fill.row(4000), engine, measurement);
+            results.add(&Phase::Fill.row(ValueKind::Synthetic(4000)), engine, measurement.clone());
+            results.add(&Phase::Fill.row(large::JSON_VALUES), engine, measurement);
         }
         let text = render(&results, Path::new("charts"));
         assert_contains(&text, "### Values of 4000 bytes");
+        assert_contains(&text, "### JSON documents of 1000 bytes");
         assert_contains(&text, "| 400 (400 to 400) | **0.75x** (BlobDB) |");
     }
 

@@ -2,6 +2,7 @@
 
 use super::large::FIGURES;
 use super::{Results, abbreviate, decimal};
+use crate::data::ValueKind;
 use crate::engines::{self, BenchResult};
 use crate::large::Phase;
 use crate::measure::Measurement;
@@ -30,12 +31,12 @@ pub(crate) fn line(workload: &Workload, results: &Results) -> String {
 
 /// Returns the figures of one round of the large-value suite, or its error. `round` counts from 0.
 pub(crate) fn large_round(
-    value_bytes: usize,
+    values: ValueKind,
     engine: &str,
     round: usize,
     outcome: &BenchResult<Vec<(Phase, Measurement)>>,
 ) -> String {
-    let heading = format!("round {}, {value_bytes} bytes, {engine}", round + 1);
+    let heading = format!("round {}, {values}, {engine}", round + 1);
     let phases = match outcome {
         Ok(phases) => phases,
         Err(error) => return format!("{heading} failed: {error}"),
@@ -60,18 +61,17 @@ pub(crate) fn large_round(
     format!("{heading} ({secs:.0} s): {}", figures.collect::<Vec<_>>().join("; "))
 }
 
-/// Returns one line per figure of a value size, with the medians and the ratio to the best peer.
-pub(crate) fn large_summary(value_bytes: usize, results: &Results) -> String {
+/// Returns a heading and one line per figure, with the medians and the ratio to the best peer.
+pub(crate) fn large_summary(values: ValueKind, results: &Results) -> String {
     let lines = FIGURES.iter().filter_map(|figure| {
         let medians = engines::ALL_NAMES.iter().filter_map(|engine| {
-            let median = figure.summary(results, value_bytes, engine)?.median;
+            let median = figure.summary(results, values, engine)?.median;
             Some(format!(" {engine} {:>7}", figure.formatter()(median)))
         });
         let medians: String = medians.collect();
-        let lead = figure.lead(results, value_bytes);
+        let lead = figure.lead(results, values);
         let lead = lead.map_or(String::new(), |(peer, lead)| format!("  {lead:.2}x {peer}"));
-        (!medians.is_empty())
-            .then(|| format!("{value_bytes:>6} {:<22}{medians}{lead}\n", figure.name))
+        (!medians.is_empty()).then(|| format!("  {:<22}{medians}{lead}\n", figure.name))
     });
-    lines.collect()
+    std::iter::once(format!("{values}\n")).chain(lines).collect()
 }
