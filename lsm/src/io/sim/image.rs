@@ -237,9 +237,12 @@ impl State {
         new_state.names = names.clone();
         new_state.durable_names = names;
         // Files that reappear use space again, and lost data frees its space.
-        new_state.free_bytes = self
-            .free_bytes
-            .map(|free| (free + self.used_bytes()).saturating_sub(new_state.used_bytes()));
+        if let Some(free_bytes) = self.free_bytes {
+            let capacity_bytes =
+                (free_bytes + self.used_bytes()).saturating_sub(self.overdraft_bytes);
+            new_state.free_bytes = Some(capacity_bytes.saturating_sub(new_state.used_bytes()));
+            new_state.overdraft_bytes = new_state.used_bytes().saturating_sub(capacity_bytes);
+        }
         new_state
     }
 

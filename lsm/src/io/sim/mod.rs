@@ -32,6 +32,8 @@
 //! - After a failed sync, reads see the unwritten data until a power cut. A real page cache may
 //!   evict it sooner.
 //! - Space is accounted by file size, including holes, and is released at the last close.
+//! - A power cut can restore a file whose space was reused. The disk then has no free space until
+//!   its files fit again.
 //! - Directories are durable once created, as [`Disk`] specifies, and cannot be removed.
 
 mod file;
@@ -137,7 +139,14 @@ impl SimDisk {
 
     /// Sets the remaining free space. `None` removes the limit.
     pub fn set_free_bytes(&self, free: Option<u64>) {
-        self.state.lock().free_bytes = free;
+        let mut state = self.state.lock();
+        (state.free_bytes, state.overdraft_bytes) = (free, 0);
+    }
+
+    /// Returns the least free space that a write has left since the last call. Returns `u64::MAX`
+    /// if there was no write, or if the space is unlimited.
+    pub fn take_free_bytes_min(&self) -> u64 {
+        std::mem::replace(&mut self.state.lock().free_bytes_min, u64::MAX)
     }
 
     /// Returns a running hash of all calls so far: kind, path, offset, length and written data.

@@ -54,6 +54,11 @@ pub(super) struct State {
     /// holders.
     pub(super) locks: BTreeMap<FileId, u64>,
     pub(super) free_bytes: Option<u64>,
+    /// The lowest value of `free_bytes` after a file has grown.
+    pub(super) free_bytes_min: u64,
+    /// The amount by which the files exceed the capacity, after a power cut has restored files whose
+    /// space was reused. Released space pays it off first.
+    pub(super) overdraft_bytes: u64,
     pub(super) random: Random,
     pub(super) io_count: u64,
     pub(super) power_cut_index: Option<u64>,
@@ -75,6 +80,8 @@ impl State {
             inodes: BTreeMap::new(),
             locks: BTreeMap::new(),
             free_bytes: None,
+            free_bytes_min: u64::MAX,
+            overdraft_bytes: 0,
             random: Random::new(seed),
             io_count: 0,
             power_cut_index: None,
@@ -92,6 +99,7 @@ impl State {
     pub(super) fn successor(&self, seed: u64) -> State {
         State {
             free_bytes: self.free_bytes,
+            overdraft_bytes: self.overdraft_bytes,
             next_file: self.next_file,
             next_sequence: self.next_sequence,
             ..State::new(seed)
@@ -234,7 +242,9 @@ impl State {
     }
 
     pub(super) fn release_space(&mut self, bytes: u64) {
-        self.free_bytes = self.free_bytes.map(|free| free + bytes);
+        let repaid_bytes = bytes.min(self.overdraft_bytes);
+        self.overdraft_bytes -= repaid_bytes;
+        self.free_bytes = self.free_bytes.map(|free| free + bytes - repaid_bytes);
     }
 
     /// Reserves space for a file to grow. Returns false if there is not enough.
@@ -246,6 +256,7 @@ impl State {
             }
             Some(free) => {
                 *free -= bytes;
+                self.free_bytes_min = self.free_bytes_min.min(*free);
                 true
             }
             None => true,

@@ -437,6 +437,21 @@ fn unlinked_open_file_keeps_its_data_and_space() {
 }
 
 #[test]
+fn power_cut_that_restores_reused_space_keeps_the_capacity() {
+    let disk = SimDisk::new(1);
+    disk.set_free_bytes(Some(10));
+    drop(durable_file(&disk, "/old", &[1; 8]));
+    let file = durable_file(&disk, "/new", b"");
+    disk.remove(Path::new("/old")).unwrap();
+    write_full(&*file, 0, &[2; 6], true).unwrap();
+    assert_eq!([disk.take_free_bytes_min(), disk.take_free_bytes_min()], [2, u64::MAX]);
+    let image = disk.after_power_cut(1, LossModel::DropAll).after_kill();
+    assert_eq!(image.free_bytes(Path::new("/")).unwrap(), 0);
+    image.remove(Path::new("/old")).unwrap();
+    assert_eq!(image.free_bytes(Path::new("/")).unwrap(), 4);
+}
+
+#[test]
 fn direct_write_needs_a_sync() {
     let disk = SimDisk::new(1);
     durable_file(&disk, "/f", &[1; 4096]);
