@@ -293,6 +293,7 @@ fn replace_table(
         cache: BlockCache::new(Arc::clone(&budget)),
         budget,
         pending_deletions: Default::default(),
+        obsolete_bytes: Default::default(),
     };
     let Some(mut version_set) = VersionSet::recover(Arc::new(context))? else { return Ok(()) };
     let number = FileNumber(version_set.next_file_number());
