@@ -17,7 +17,8 @@
 //!   slows writes down.
 //!
 //! Every compaction can be divided into steps of about 2 tables (see `pick::fit`). On a small disk,
-//! tables and memtables shrink so that the reserve for them stays at 1/16 of the capacity.
+//! tables and memtables shrink so that the reserve for them stays at 1/16 of the capacity. The
+//! reserve grows while there are larger files, as after an ingest or when the disk has shrunk.
 
 use crate::base::options::KeyspaceOptions;
 use crate::version::garbage::DataSize;
@@ -31,6 +32,14 @@ const STEP_BYTES_MIN: u64 = 16 << 10;
 /// The reserve holds this many tables: 2 for a compaction step, and the rest for deletes, marked
 /// writes, the manifest and errors of estimation.
 const RESERVE_STEPS: u64 = 4;
+/// Whatever the table size, the reserve is at least 1/16 of the capacity within these bounds. The
+/// lower one covers the WAL, whose segments grow in frames of 32 KiB.
+const RESERVE_BYTES_MIN: u64 = 256 << 10;
+pub const RESERVE_FLOOR_BYTES_MAX: u64 = MIB;
+/// The reserve has room for a compaction step of up to the capacity divided by this.
+const LARGE_STEP_DIVISOR: u64 = 4;
+/// The WAL preallocates up to this much at once, for the current segment and a spare one.
+const WAL_PREALLOCATION_BYTES: u64 = 8 * MIB;
 /// The reserve is at least the data divided by this. Collecting blob files rewrites every table of
 /// pointers, so a large database must collect many files at once.
 const RESERVE_DATA_DIVISOR: u64 = 64;
@@ -48,6 +57,8 @@ pub struct Usage {
     pub data: DataSize,
     /// The WAL, the manifest and the ballast.
     pub overhead_bytes: u64,
+    /// The manifest, which needs as much again while it is rewritten.
+    pub manifest_bytes: u64,
     /// The files that no compaction can free: change files, and obsolete files that readers hold.
     pub retained_bytes: u64,
     /// The space that running compactions, flushes of frozen memtables and WAL writes will take. They
@@ -96,6 +107,21 @@ impl Usage {
         bytes.max(previous_bytes.min(unthrottled_bytes))
     }
 
+    /// Returns the size of the reserve under `capacity_bytes`, given the size of a step.
+    fn reserve_bytes(&self, capacity_bytes: u64, step_bytes: u64) -> u64 {
+        let excess_bytes = self
+            .data
+            .largest_step_bytes
+            .min(capacity_bytes / LARGE_STEP_DIVISOR)
+            .saturating_sub(2 * step_bytes);
+        let floor_bytes = (capacity_bytes / STEP_DIVISOR * RESERVE_STEPS)
+            .clamp(RESERVE_BYTES_MIN, RESERVE_FLOOR_BYTES_MAX);
+        let usual_bytes = (RESERVE_STEPS * step_bytes).max(floor_bytes);
+        // Deletes may take 1/4 of the reserve.
+        (usual_bytes + (excess_bytes + self.manifest_bytes) * 4 / 3)
+            .max(self.data.file_bytes / RESERVE_DATA_DIVISOR)
+    }
+
     fn target_reserve_bytes(&self) -> u64 {
         let table_bytes = self.table_bytes.max(self.memtable_bytes);
         (self.data.live_bytes / 16).max(table_bytes + table_bytes / 4).max(TARGET_RESERVE_BYTES_MIN)
@@ -107,16 +133,25 @@ impl Usage {
 pub struct Room {
     /// A larger compaction is divided into steps.
     pub preferred_bytes: u64,
+    /// So is a compaction that would be larger than this if it dropped no entry.
+    pub safe_bytes: u64,
     /// A larger step cannot run.
     pub max_bytes: u64,
+    /// If false, sizes assume that a compaction drops no entry.
+    pub trusts_estimates: bool,
     /// The largest size of a new table or blob file.
     pub step_bytes: u64,
 }
 
 impl Room {
     /// No limit.
-    pub const UNLIMITED: Room =
-        Room { preferred_bytes: u64::MAX, max_bytes: u64::MAX, step_bytes: u64::MAX };
+    pub const UNLIMITED: Room = Room {
+        preferred_bytes: u64::MAX,
+        safe_bytes: u64::MAX,
+        max_bytes: u64::MAX,
+        trusts_estimates: true,
+        step_bytes: u64::MAX,
+    };
 }
 
 /// The state of one limit.
@@ -150,6 +185,8 @@ impl Margin {
 pub struct Assessment {
     /// The measurement.
     pub usage: Usage,
+    /// What the disk and the quota allow.
+    capacity_bytes: u64,
     /// The margin under the capacity.
     pub capacity: Margin,
     /// The margin under the target, or `None` while there is too little garbage for it to apply.
@@ -170,8 +207,7 @@ impl Assessment {
     ) -> Assessment {
         let step_bytes =
             step_bytes(capacity_bytes).min(usage.table_bytes.max(usage.memtable_bytes));
-        let reserve_bytes =
-            (RESERVE_STEPS * step_bytes).max(usage.data.file_bytes / RESERVE_DATA_DIVISOR);
+        let reserve_bytes = usage.reserve_bytes(capacity_bytes, step_bytes);
         let target_used_bytes = usage.data.file_bytes + usage.overhead_bytes + usage.pending_bytes;
         let has_garbage = usage.data.garbage_bytes > usage.data.file_bytes / TARGET_GARBAGE_DIVISOR;
         let target = Margin::new(target_bytes, target_used_bytes, usage.target_reserve_bytes());
@@ -179,6 +215,7 @@ impl Assessment {
         let disk_available_bytes = disk_bytes.saturating_sub(usage.committed_bytes());
         Assessment {
             usage,
+            capacity_bytes,
             capacity,
             disk_available_bytes,
             target: has_garbage.then_some(target),
@@ -205,9 +242,18 @@ impl Assessment {
         self.headroom_bytes() < 2 * self.throttle_bytes()
     }
 
-    /// Returns true if the capacity leaves no room for spare WAL segments and a large ballast.
+    /// Returns true if the capacity leaves no room for unused WAL space and a large ballast.
     pub fn is_tight(&self) -> bool {
-        self.capacity.is_below(2 * self.throttle_bytes() + 2 * self.capacity.reserve_bytes)
+        self.capacity.is_below(self.tight_bytes())
+    }
+
+    /// Returns true if the WAL may preallocate space, which no write is admitted for.
+    pub fn allows_preallocation(&self) -> bool {
+        !self.capacity.is_below(self.tight_bytes() + WAL_PREALLOCATION_BYTES)
+    }
+
+    fn tight_bytes(&self) -> u64 {
+        2 * self.throttle_bytes() + 2 * self.capacity.reserve_bytes
     }
 
     /// Returns how much to throttle writers while garbage is collected, from 0 to 1. It rises slowly
@@ -225,6 +271,13 @@ impl Assessment {
         let bytes =
             if is_near_target { self.step_bytes.min(target_share) } else { self.step_bytes };
         (bytes < self.usage.memtable_bytes).then_some(bytes)
+    }
+
+    /// Returns the most that the reserve grows by for a new table of `table_bytes`.
+    pub fn reserve_growth(&self, table_bytes: u64) -> u64 {
+        let mut usage = self.usage;
+        usage.data.largest_step_bytes += table_bytes;
+        usage.reserve_bytes(self.capacity_bytes, self.step_bytes) - self.capacity.reserve_bytes
     }
 
     /// Returns the headroom at which a database that rejects writes accepts them again.

@@ -25,6 +25,9 @@ pub struct DataSize {
     pub garbage_bytes: u64,
     /// The estimated size of the live data: uncompressed, or as stored if that is larger.
     pub live_bytes: u64,
+    /// The space that the largest indivisible compaction may take: the largest table, and either
+    /// another table or the live values of a blob file.
+    pub largest_step_bytes: u64,
 }
 
 impl std::iter::Sum for DataSize {
@@ -33,6 +36,7 @@ impl std::iter::Sum for DataSize {
             file_bytes: sum.file_bytes + size.file_bytes,
             garbage_bytes: sum.garbage_bytes + size.garbage_bytes,
             live_bytes: sum.live_bytes.saturating_add(size.live_bytes),
+            largest_step_bytes: sum.largest_step_bytes.max(size.largest_step_bytes),
         })
     }
 }
@@ -42,6 +46,7 @@ impl std::iter::Sum for DataSize {
 pub(super) struct TableSums {
     hidden_bytes: u64,
     uncompressed_bytes: u64,
+    largest_step_bytes: u64,
     snapshot_bytes: u64,
     /// No snapshot from this sequence number on needs any of `snapshot_bytes`.
     snapshot_sequence: SequenceNumber,
@@ -68,22 +73,27 @@ impl Version {
             file_bytes: bytes + unreferenced_bytes,
             garbage_bytes: dead_bytes + unreferenced_bytes,
             live_bytes: (sums.uncompressed_bytes as f64 * live_share) as u64,
+            largest_step_bytes: sums.largest_step_bytes,
         }
     }
 
     fn sum_tables(&self) -> TableSums {
         let mut sums = TableSums::default();
+        let blob_sizes = self.blob_files().files().iter().map(|usage| usage.live_bytes);
+        let (mut largest_bytes, mut partner_bytes) = (0, blob_sizes.max().unwrap_or(0));
         for (level, table) in self.tables() {
             let info = table.info();
             let uncompressed_bytes = info.sample.uncompressed_bytes.max(info.total_bytes());
             sums.uncompressed_bytes = sums.uncompressed_bytes.saturating_add(uncompressed_bytes);
             sums.hidden_bytes = sums.hidden_bytes.saturating_add(self.hidden_by(level, table));
+            partner_bytes = partner_bytes.max(largest_bytes.min(info.file_bytes));
+            largest_bytes = largest_bytes.max(info.file_bytes);
             if info.snapshot_bytes > 0 {
                 sums.snapshot_bytes += info.stored_snapshot_bytes();
                 sums.snapshot_sequence = sums.snapshot_sequence.max(info.sequence_max);
             }
         }
-        sums
+        TableSums { largest_step_bytes: largest_bytes + partner_bytes, ..sums }
     }
 
     /// Returns the older tables that overlap `table`, which is in `level`, newest first.

@@ -17,6 +17,7 @@ use crate::db::state::{
 use crate::format::edit::{VersionEdit, WalPosition};
 use crate::job::counters::JobStats;
 use crate::job::flush::{FlushResult, flush};
+use crate::job::space;
 use crate::mem::generation::Generation;
 use crate::version::read_state::ReadState;
 use std::sync::Arc;
@@ -133,13 +134,16 @@ impl DbInner {
     /// Writes a generation's tables and blob files. On error, removes those already written.
     pub(super) fn write_generation(&self, generation: &Generation) -> Result<FlushOutput> {
         let keyspaces = self.versions.lock().keyspaces().clone();
+        let step_bytes = self.space.step_bytes();
         let mut edit = VersionEdit::default();
         let mut keyspace_stats: Vec<(KeyspaceId, JobStats)> = Vec::new();
         for (id, memtable) in generation.memtables().filter(|(_, memtable)| !memtable.is_empty()) {
             let clock = &self.environment.clock;
             let (start, cpu_start) = (clock.now(), clock.thread_cpu());
             let Some(keyspace) = keyspaces.get(id) else { continue };
-            let (options, version) = (&keyspace.record.options, &keyspace.version);
+            // One large batch can fill a memtable with more values than a blob file should hold.
+            let (options, version) =
+                (&space::scale(&keyspace.record.options, step_bytes), &keyspace.version);
             let snapshots = self.snapshots.list();
             let flush_result = flush(&self.jobs, id, options, version, memtable, snapshots);
             let FlushResult { tables, range_tombstones, stats: mut job_stats } =

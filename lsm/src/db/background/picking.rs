@@ -1,5 +1,6 @@
 //! Gives the compaction picker the current conditions, and chooses among the keyspaces.
 
+use crate::base::error::Error;
 use crate::base::key::SequenceNumber;
 use crate::base::sync::atomic::Ordering;
 use crate::db::state::{DbInner, Reservation, ScheduleState};
@@ -84,16 +85,27 @@ impl DbInner {
 
     fn room(&self, space: &Assessment, state: &ScheduleState) -> Room {
         let preferred_bytes = space.preferred_job_bytes();
+        let safe_bytes =
+            space.capacity.available_bytes().saturating_sub(space.capacity.reserve_bytes / 4);
         // A step that runs alone may take whatever is left, and exceed the quota: otherwise nothing
         // could be freed. That gains nothing while readers keep obsolete files from being deleted.
         let max_bytes = if state.running_compactions > 0 {
             preferred_bytes
         } else if self.table_context.obsolete_bytes.load(Ordering::Relaxed) > 0 {
-            space.capacity.available_bytes().saturating_sub(space.capacity.reserve_bytes / 4)
+            safe_bytes
         } else {
             space.disk_available_bytes.saturating_add(self.ballast.bytes())
         };
-        Room { preferred_bytes, max_bytes, step_bytes: space.step_bytes }
+        // A step that was larger than its estimate would be picked again, ahead of those that fit.
+        let has_overflowed = matches!(state.compaction_error, Some(Error::NoSpace { .. }))
+            && self.environment.clock.now() < state.idle_backoff.1;
+        Room {
+            preferred_bytes,
+            safe_bytes,
+            max_bytes,
+            trusts_estimates: !has_overflowed,
+            step_bytes: space.step_bytes,
+        }
     }
 
     /// Returns the memory that one L0 compaction may use for the buffers of its inputs. Each
@@ -156,6 +168,10 @@ impl DbInner {
             && versions.keyspaces().iter().any(|keyspace| {
                 pick::scores(&keyspace.version, &keyspace.record.options)[0] >= 1.0
             });
+        if plan.is_none() && !self.health.is_disk_full() {
+            // No retry will clear the error, and writers do not wait for failing compactions.
+            state.compaction_error.take_if(|error| matches!(error, Error::NoSpace { .. }));
+        }
         let is_compacting =
             state.compaction_error.is_none() && (plan.is_some() || state.running_compactions > 0);
         if self.space.is_compacting.swap(is_compacting, Ordering::Relaxed) && !is_compacting {

@@ -215,11 +215,14 @@ impl DbInner {
     }
 
     /// Wakes the WAL thread to drain the ring buffer. In manual mode, drains it on the calling
-    /// thread.
+    /// thread. A full disk is not an error then, because the caller's record is already committed.
     #[cold]
     pub(crate) fn request_drain(&self) -> Result<()> {
         if self.is_manual() {
-            return self.wal.drain().map_err(|error| self.record_failure(error));
+            return self.drain_step().or_else(|error| match error {
+                Error::NoSpace { .. } => Ok(()),
+                error => Err(error),
+            });
         }
         if !self.schedule.drain_requested.swap(true, Ordering::AcqRel) {
             if let Some(membership) = self.schedule.work_available.membership.get() {
@@ -237,13 +240,15 @@ impl DbInner {
     pub(crate) fn step(&self) -> Result<bool> {
         self.check_process()?;
         self.try_resume();
-        if self.flush_step()? {
-            return Ok(true);
+        let write_result = self.flush_step().and_then(|has_flushed| match has_flushed {
+            false if self.wal.needs_drain() => self.drain_step().map(|()| true),
+            _ => Ok(has_flushed),
+        });
+        match write_result {
+            Ok(false) => self.compaction_step(),
+            // Compactions and the deletion of obsolete files may free the space that is missing.
+            Err(Error::NoSpace { .. }) if self.compaction_step()? => Ok(true),
+            result => result,
         }
-        if self.wal.needs_drain() {
-            self.request_drain()?;
-            return Ok(true);
-        }
-        self.compaction_step()
     }
 }

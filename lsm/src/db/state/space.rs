@@ -4,7 +4,7 @@
 use crate::base::sync::Mutex;
 use crate::base::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use crate::db::state::inner::DbInner;
-use crate::job::space::{Assessment, Usage, step_bytes};
+use crate::job::space::{Assessment, RESERVE_FLOOR_BYTES_MAX, Usage, step_bytes};
 use crate::version::garbage::DataSize;
 use crate::version::set::VersionSet;
 
@@ -63,16 +63,18 @@ impl SpaceAccounts {
 
     /// Returns how much the manifest may grow before it is rewritten to save space.
     pub(crate) fn manifest_spare_bytes(&self) -> u64 {
-        self.state.lock().capacity_bytes.map_or(u64::MAX, |bytes| step_bytes(bytes) / 8)
+        self.step_bytes() / 8
+    }
+
+    /// Returns the largest size of a new file under the capacity that was last measured.
+    pub(crate) fn step_bytes(&self) -> u64 {
+        self.state.lock().capacity_bytes.map_or(u64::MAX, step_bytes)
     }
 
     pub(crate) fn reserved_bytes(&self) -> u64 {
         self.reserved_bytes.load(Ordering::Relaxed)
     }
 }
-
-/// The part of the reserve that writes may always share, even if the disk seems to have no space.
-const RESERVE_BYTES_MIN: u64 = 1 << 20;
 
 impl DbInner {
     /// Records the sizes of the current versions. Call it after they change, and before the memtables
@@ -101,6 +103,7 @@ impl DbInner {
         let usage = Usage {
             data: state.data,
             overhead_bytes: wal_bytes + state.manifest_bytes + self.ballast.bytes(),
+            manifest_bytes: state.manifest_bytes,
             retained_bytes: change_bytes
                 + self.table_context.obsolete_bytes.load(Ordering::Relaxed),
             pending_bytes,
@@ -125,7 +128,7 @@ impl DbInner {
         } else {
             0.0
         });
-        self.wal.set_space_tight(space.is_tight());
+        self.wal.set_space_tight(!space.allows_preallocation());
         space
     }
 
@@ -141,7 +144,9 @@ impl DbInner {
     pub(crate) fn fits_in_reserve(&self, space: &Assessment, bytes: u64, divisor: u64) -> bool {
         let used_bytes = space.usage.committed_bytes().saturating_sub(self.space.reserved_bytes());
         let usable_bytes = space.disk_available_bytes + self.ballast.bytes();
-        let reserve_bytes = space.capacity.reserve_bytes.min(usable_bytes).max(RESERVE_BYTES_MIN);
+        // Writes share a part of the reserve even if the disk seems to have no space.
+        let reserve_bytes =
+            space.capacity.reserve_bytes.min(usable_bytes.max(RESERVE_FLOOR_BYTES_MAX));
         let mut state = self.space.state.lock();
         let baseline =
             state.reserve_baseline.get_or_insert(ReserveBaseline { used_bytes, reserve_bytes });

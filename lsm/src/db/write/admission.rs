@@ -33,7 +33,7 @@ pub(crate) enum WriteClass {
     Marked,
     /// The write only deletes. Deletes and marked writes together may take 1/4 of the reserve.
     Delete,
-    /// A single range delete, which is always admitted.
+    /// A single range delete. It waits like other deletes, but is admitted if nothing can be freed.
     RangeDelete,
 }
 
@@ -102,6 +102,17 @@ impl DbInner {
         }
     }
 
+    /// Admits ingested tables of the given sizes. Unlike other tables they can be of any size, so
+    /// the reserve must also be able to grow by the largest one.
+    pub(crate) fn admit_ingest(
+        &self,
+        sizes: impl Iterator<Item = u64> + Clone,
+    ) -> Result<Reservation<'_>> {
+        let (space, largest_bytes) = (self.assess_space(), sizes.clone().max().unwrap_or(0));
+        let bytes = sizes.sum::<u64>() + space.reserve_growth(largest_bytes);
+        self.admit_files(bytes, WriteClass::Ordinary)
+    }
+
     fn is_above_target(&self, space: &Assessment) -> bool {
         space.target.is_some_and(|target| target.is_below(0))
             && self.space.is_compacting.load(Ordering::Relaxed)
@@ -112,8 +123,9 @@ impl DbInner {
             || match class {
                 WriteClass::Ordinary => false,
                 WriteClass::Marked => self.fits_in_reserve(space, bytes, 8),
-                WriteClass::Delete => self.fits_in_reserve(space, bytes, 4),
-                WriteClass::RangeDelete => true,
+                WriteClass::Delete | WriteClass::RangeDelete => {
+                    self.fits_in_reserve(space, bytes, 4)
+                }
             }
     }
 
@@ -130,7 +142,7 @@ impl DbInner {
             if self.has_space(&space, bytes, class) {
                 return Ok(space);
             }
-            if class == WriteClass::Delete {
+            if matches!(class, WriteClass::Delete | WriteClass::RangeDelete) {
                 waiting_delete.get_or_insert_with(|| WaitingDelete::new(&self.space));
             }
             stall.get_or_insert_with(|| self.begin_stall());
@@ -143,6 +155,9 @@ impl DbInner {
             if has_progressed && !is_hopeless || self.flush_to_free_space(&space)? {
                 retries = RETRY_COUNT;
             } else if !self.has_space(&space, bytes, class) {
+                if class == WriteClass::RangeDelete {
+                    return Ok(space);
+                }
                 if retries == 0 {
                     return Err(self.reject(&space));
                 }

@@ -4,6 +4,7 @@
 //! merges one table with the one table below it, so any amount of data can be compacted in the
 //! space of about 2 tables:
 //!
+//! - A large ingested table is first rewritten alone, which splits it.
 //! - A table that overlaps several tables of the next level is first split at their boundaries.
 //! - L0 is merged a few tables at a time. If its output level is too large for that, the output
 //!   level is pushed down first. If it is the last level, L0 goes to the level above it.
@@ -16,12 +17,14 @@ use crate::job::pick::{CompactionAction, CompactionPlan, Picker};
 impl Picker<'_> {
     /// Estimates the disk space that `plan` takes while it runs.
     pub fn output_bytes(&self, plan: &CompactionPlan) -> u64 {
-        plan.output_bytes(self.context.oldest_snapshot < SEQUENCE_MAX)
+        let has_snapshots = self.context.oldest_snapshot < SEQUENCE_MAX;
+        plan.output_bytes(has_snapshots || !self.context.room.trusts_estimates)
     }
 
     /// Returns true if `plan` leaves enough disk space to writers and other compactions.
     pub(super) fn fits(&self, plan: &CompactionPlan) -> bool {
         self.output_bytes(plan) <= self.context.room.preferred_bytes
+            && plan.output_bytes(true) <= self.context.room.safe_bytes
     }
 
     /// Returns `plan` if it fits, or else its first step. Returns `None` if there is no room for that
@@ -37,6 +40,14 @@ impl Picker<'_> {
 
     fn first_step(&self, plan: &CompactionPlan) -> Option<CompactionPlan> {
         let (level, table) = plan.inputs.first()?;
+        // Other tables may owe their size to one key, so that rewriting them would never end.
+        let oversized = plan.inputs.iter().find(|(level, table)| {
+            let info = table.info();
+            *level > 0 && info.ingested.is_some() && info.file_bytes > 2 * self.options.table_bytes
+        });
+        if let Some(input) = oversized.filter(|_| plan.inputs.len() > 1) {
+            return Some(self.plan(input.0, vec![input.clone()], CompactionAction::Merge));
+        }
         let lower_tables = || plan.inputs.iter().filter(|(other, _)| other > level);
         if *level > 0 {
             let inputs = vec![(*level, table.clone())];
