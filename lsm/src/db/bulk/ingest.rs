@@ -29,7 +29,6 @@ use crate::base::key::{KeyspaceId, SequenceNumber};
 use crate::db::observability::span;
 use crate::db::state::DbInner;
 use crate::db::write::ExternalTables;
-use crate::db::write::WriteClass;
 use crate::file::copy::copy;
 use crate::file::name;
 use crate::file::table_reader::TableReader;
@@ -87,8 +86,8 @@ impl DbInner {
         if options.verify {
             sources.iter().try_for_each(|source| self.verify_source(source))?;
         }
-        let bytes = sources.iter().map(|source| source.info.file_bytes).sum();
-        let _reservation = self.admit_files(bytes, WriteClass::Ordinary)?;
+        let sizes = sources.iter().map(|source| source.info.file_bytes);
+        let (bytes, _reservation) = (sizes.clone().sum(), self.admit_ingest(sizes)?);
         let mut created_paths = Vec::new();
         let tables = self
             .link_or_copy_sources(&sources, options.copy, &mut created_paths)

@@ -77,7 +77,8 @@ impl DbInner {
         let replayed_bytes: u64 =
             self.current.state().generations().map(|generation| generation.data_bytes()).sum();
         let copy_count = if self.change_log.is_some() { 2 } else { 1 };
-        replayed_bytes * copy_count + self.options.write_buffer_bytes().min(1 << 20)
+        let memtable_bytes = self.options.write_buffer_bytes().min(self.assess_space().step_bytes);
+        replayed_bytes * copy_count + memtable_bytes.min(1 << 20)
     }
 
     /// Runs the deferred recovery, unless another thread already has. Gets and cursors keep working
