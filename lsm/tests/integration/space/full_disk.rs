@@ -42,19 +42,19 @@ impl Limit {
 }
 
 /// Returns the key of the `number`th put. The keys are in no order.
-fn scattered(number: u64) -> [u8; 8] {
+pub(super) fn scattered(number: u64) -> [u8; 8] {
     key(number.wrapping_mul(0x9e37_79b9_7f4a_7c15))
 }
 
 /// Puts new keys until there is no space, and returns their number.
-fn fill_up(keyspace: &Keyspace, value_bytes: usize) -> u64 {
+pub(super) fn fill_up(keyspace: &Keyspace, value_bytes: usize) -> u64 {
     let put = |number| keyspace.put(&scattered(number), &value(number, value_bytes));
     let (count, error) = (0..).find_map(|number| Some((number, put(number).err()?))).unwrap();
     assert!(matches!(error, Error::NoSpace { .. }), "{error}");
     count
 }
 
-fn assert_accepts_writes(fixture: &Fixture) {
+pub(super) fn assert_accepts_writes(fixture: &Fixture) {
     fixture.run_jobs();
     assert!(fixture.db.health().accepts_writes(), "{}", fixture.db.stats());
     assert!(fixture.db.put(b"new", &[0; 10_000]).is_ok(), "{}", fixture.db.stats());

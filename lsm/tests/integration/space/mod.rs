@@ -6,4 +6,5 @@ mod busy;
 mod deferred_recovery;
 mod full_disk;
 mod idle;
+mod reserve;
 mod small_files;

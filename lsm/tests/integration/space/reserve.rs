@@ -1,0 +1,140 @@
+//! The reserve is large enough for everything that frees space, and nothing else takes it.
+
+use super::full_disk::{assert_accepts_writes, fill_up, scattered};
+use crate::fixture::{Fixture, MIB, key, value};
+use std::path::Path;
+use std::sync::Arc;
+use treering_lsm::io::Disk;
+use treering_lsm::io::sim::SimDisk;
+use treering_lsm::{Error, IngestOptions, Options, SstFileWriter, WriteBatch, WriteOptions};
+
+fn open_on_disk_of(capacity_bytes: u64, options: &Options) -> Fixture {
+    let disk = SimDisk::new(1);
+    disk.set_free_bytes(Some(capacity_bytes));
+    Fixture::open(disk, "/db", options)
+}
+
+/// Fills the disk, deletes every third of `count` keys, and asserts that this alone resumes writes.
+fn assert_point_deletes_free_space(fixture: &Fixture, count: u64, key: impl Fn(u64) -> [u8; 8]) {
+    fill_up(&fixture.db.create_keyspace("filler", Default::default()).unwrap(), 500);
+    (0..count).step_by(3).for_each(|number| fixture.db.delete(&key(number)).unwrap());
+    assert_accepts_writes(fixture);
+    assert_eq!(fixture.disk.fault_count(), 0, "a write met a full disk");
+}
+
+#[test]
+fn wal_preallocation_stays_within_the_quota() {
+    let mut options = Options::default();
+    options.disk_quota = Some(16 * MIB);
+    let fixture = open_on_disk_of(64 * MIB, &options);
+    let put = |number| {
+        let keyspace = fixture.db.default_keyspace();
+        keyspace.put_with(&key(number), &value(number, 30_000), &WriteOptions::sync())
+    };
+    assert!((0..).take_while(|&number| put(number).is_ok()).count() > 400);
+    let peak_bytes = 64 * MIB - fixture.disk.take_free_bytes_min();
+    assert!(peak_bytes <= 16 * MIB, "{peak_bytes}");
+}
+
+#[test]
+fn point_deletes_free_space_in_large_ingested_tables() {
+    let fixture = open_on_disk_of(8 * MIB, &Options::default());
+    let (disk, path): (Arc<dyn Disk>, _) = (Arc::new(fixture.disk.clone()), Path::new("/file.sst"));
+    // The 2 tables overlap, and the reserve does not grow enough to merge them in one step.
+    for first in 0..2 {
+        let mut writer = SstFileWriter::create_on(&disk, path, &Default::default()).unwrap();
+        for number in (first..6000).step_by(2) {
+            writer.put(&key(number), &value(number, 500)).unwrap();
+        }
+        writer.finish().unwrap();
+        fixture.db.default_keyspace().ingest(&[path], &IngestOptions::default()).unwrap();
+        disk.remove(path).unwrap();
+    }
+    assert_point_deletes_free_space(&fixture, 6000, key);
+}
+
+#[test]
+fn point_deletes_free_space_in_tables_from_when_the_disk_was_larger() {
+    let fixture = Fixture::new(&crate::fixture::options());
+    (0..8000).for_each(|number| fixture.db.put(&scattered(number), &value(number, 500)).unwrap());
+    fixture.db.compact().unwrap();
+    fixture.disk.set_free_bytes(Some(3 * MIB));
+    assert_point_deletes_free_space(&fixture, 8000, scattered);
+}
+
+#[test]
+fn a_flush_of_a_large_batch_writes_blob_files_that_can_be_collected() {
+    let fixture = open_on_disk_of(16 * MIB, &Options::default());
+    let mut batch = WriteBatch::new();
+    for number in 0..300 {
+        batch.put(fixture.db.default_keyspace(), &key(number), &value(number, 10_000)).unwrap();
+    }
+    fixture.db.write(&batch, &WriteOptions::default()).unwrap();
+    fixture.db.flush().unwrap();
+    assert!(fixture.stats().blob_files > 10, "{}", fixture.db.stats());
+}
+
+#[test]
+fn a_full_database_with_a_large_manifest_reopens_and_deletes() {
+    let mut options = crate::fixture::options();
+    options.write_buffer_bytes = Some(16 << 10);
+    options.default_keyspace.table_bytes = 16 << 10;
+    options.default_keyspace.blob_min_bytes = None;
+    let fixture = open_on_disk_of(4 * MIB, &options);
+    let count = fill_up(fixture.db.default_keyspace(), 200);
+    let fixture = fixture.reopen(&options);
+    (0..count).step_by(5).for_each(|number| fixture.db.delete(&scattered(number)).unwrap());
+    assert_accepts_writes(&fixture);
+    assert_eq!(fixture.disk.fault_count(), 0, "a write met a full disk");
+}
+
+#[test]
+fn range_deletes_cannot_exhaust_the_reserve() {
+    let fixture = open_on_disk_of(2 * MIB, &Options::default());
+    fill_up(fixture.db.default_keyspace(), 500);
+    for number in 0..1000 {
+        let start = value(number, 200);
+        fixture.db.delete_range(&start[..]..=&start[..]).unwrap();
+    }
+    assert_eq!(fixture.disk.fault_count(), 0, "a write met a full disk");
+}
+
+#[test]
+fn a_dropped_keyspace_makes_room_for_a_flush_that_keeps_failing() {
+    let fixture = Fixture::new(&crate::fixture::options());
+    let old = fixture.db.create_keyspace("old", Default::default()).unwrap();
+    (0..500).for_each(|number| old.put(&key(number), &value(number, 10_000)).unwrap());
+    fixture.db.flush().unwrap();
+    (0..90).for_each(|number| fixture.db.put(&key(number), &value(number, 10_000)).unwrap());
+    fixture.disk.set_free_bytes(Some(0));
+    assert!(matches!(fixture.db.flush(), Err(Error::NoSpace { .. })));
+    fixture.db.drop_keyspace("old").unwrap();
+    assert_accepts_writes(&fixture);
+}
+
+#[test]
+fn a_buffered_write_that_fails_for_lack_of_space_has_no_effect() {
+    let fixture = Fixture::new(&crate::fixture::options());
+    fixture.db.put(b"first", b"").unwrap();
+    // The writer has credit, so it is the drain of the WAL that meets the full disk.
+    fixture.disk.set_free_bytes(Some(0));
+    let count = fill_up(fixture.db.default_keyspace(), 10_000);
+    assert!(fixture.disk.fault_count() > 0);
+    assert!(fixture.db.get(&scattered(count)).unwrap().is_none());
+}
+
+#[test]
+fn a_deferred_recovery_completes_on_a_small_disk() {
+    let fixture = open_on_disk_of(2 * MIB, &Options::default());
+    fixture.fill(0..150, 10_000);
+    let free_bytes = fixture.disk.free_bytes(Path::new("/db")).unwrap();
+    (150..153).for_each(|number| fixture.db.put(&key(number), &value(number, 10_000)).unwrap());
+    let image = fixture.disk.after_kill();
+    image.set_free_bytes(Some(0));
+    let fixture = Fixture::open(image, "/db", &Options::default());
+    assert!(matches!(fixture.db.delete(&key(0)), Err(Error::NoSpace { .. })));
+    fixture.disk.set_free_bytes(Some(free_bytes));
+    fixture.run_jobs();
+    fixture.db.delete_range(..key(75)).unwrap();
+    assert_accepts_writes(&fixture);
+}
