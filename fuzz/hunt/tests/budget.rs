@@ -98,6 +98,11 @@ fn suite_12_io_uring_contract() {
 }
 
 #[test]
+fn suite_20_full_disk() {
+    run_with_ci_budget("full-disk");
+}
+
+#[test]
 fn every_suite_has_a_test() {
     let text = include_str!("budget.rs");
     for suite in SUITES.iter().filter(|suite| suite.ci_cases > 0) {

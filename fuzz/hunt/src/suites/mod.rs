@@ -8,6 +8,7 @@ mod clusters;
 mod crash_exhaustive;
 mod crash_random;
 mod fsync_failure;
+mod full_disk;
 mod io_error;
 mod io_uring_contract;
 mod kill;
@@ -40,6 +41,7 @@ pub const SUITES: &[Suite] = &[
     soak::SUITE,
     clusters::SLOPPY_SUITE,
     clusters::RAFT_SUITE,
+    full_disk::SUITE,
 ];
 
 /// A suite that always fails. It proves that the runner detects and reports failures.
@@ -94,6 +96,7 @@ pub fn run_child(arguments: &[String]) -> Option<ExitCode> {
         soak::TASK => Some(soak::child(arguments)),
         soak::KILLED_TASK => Some(soak::killed(arguments)),
         power_cut::TASK => Some(power_cut::child(arguments)),
+        full_disk::TASK => Some(full_disk::child(arguments)),
         _ => None,
     }
 }
