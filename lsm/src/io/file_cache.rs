@@ -208,6 +208,9 @@ impl CachedFile {
         if file.size()? != self.size {
             return Err(io::Error::other("the file was replaced or truncated while it was in use"));
         }
+        if self.is_random.load(Ordering::Relaxed) {
+            file.advise(0, self.size, Advice::Random);
+        }
         Ok(self.install(file))
     }
 
@@ -281,6 +284,7 @@ impl File for CachedFile {
     }
 
     fn advise(&self, offset: u64, length: u64, advice: Advice) {
+        self.is_random.fetch_or(advice == Advice::Random, Ordering::Relaxed);
         if let Some(file) = self.pinned() {
             file.advise(offset, length, advice);
         }
@@ -410,6 +414,7 @@ impl CachingDisk {
             read_unit: file.read_unit(),
             inner: RwLock::default(),
             is_referenced: AtomicBool::new(false),
+            is_random: AtomicBool::new(false),
             is_retained: AtomicBool::new(false),
             is_exempt: AtomicBool::new(false),
         });

@@ -135,6 +135,8 @@ pub enum Advice {
     WillNeed,
     /// The range will not be read again.
     DontNeed,
+    /// The whole file is read in no predictable order, so the kernel should not read ahead.
+    Random,
 }
 
 /// An open file. Reads and writes take explicit offsets, so any number of threads may use it

@@ -1,8 +1,9 @@
 //! Read-ahead for a scan whose values are spread over many blob files.
 //!
 //! Every blob file holds its values in key order, so a scan reads each file sequentially, apart
-//! from garbage. The scan keeps one buffer (a *window*) per file. A window is as large as the bytes
-//! already read from its file, so a scan that stops early wastes at most half of its reads.
+//! from garbage. The scan keeps one buffer (a *window*) per file. A window is 1/4 as large as the
+//! bytes already read from its file, which limits what a scan that stops early wastes. A long scan
+//! also lets the kernel fetch the next window while it consumes the current one.
 
 use super::reader::{BlobReader, frame_within, is_large};
 use crate::base::error::Result;
@@ -14,6 +15,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 const WINDOW_BYTES_MAX: usize = 256 << 10;
+const WINDOW_DIVISOR: usize = 4;
 const WINDOW_COUNT_MAX: usize = 2048;
 /// The windows of one scan use at most the memory limit divided by this, up to `TOTAL_BYTES_MAX`.
 const BUDGET_DIVISOR: u64 = 32;
@@ -70,8 +72,9 @@ impl BlobReadAhead {
         window.last_frame_offset = frame.offset;
         window.consumed_bytes += frame.bytes as usize;
         if !window.contains(frame) {
-            let bytes = window.consumed_bytes.min(share_bytes).min(WINDOW_BYTES_MAX) as u32;
-            if bytes / 3 < frame.bytes || is_large(pointer) {
+            let grown_bytes = window.consumed_bytes / WINDOW_DIVISOR;
+            let bytes = grown_bytes.min(share_bytes).min(WINDOW_BYTES_MAX) as u32;
+            if bytes / 2 < frame.bytes || is_large(pointer) {
                 return reader.with_frame(pointer, consume);
             }
             let lead_bytes = if is_reverse { bytes - frame.bytes } else { 0 };
@@ -89,6 +92,13 @@ impl BlobReadAhead {
                 buffer.set_length(0);
                 window.buffer = Some(buffer);
                 return reader.with_frame(pointer, consume);
+            }
+            if grown_bytes >= 2 * length {
+                let next_offset = match is_reverse {
+                    true => offset.saturating_sub(length as u64),
+                    false => offset + length as u64,
+                };
+                reader.prefetch(next_offset, length as u64);
             }
             (window.offset, window.buffer) = (offset, Some(buffer));
         }

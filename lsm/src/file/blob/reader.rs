@@ -25,8 +25,10 @@ use crate::format::blob::BlobPointer;
 use crate::format::blob::dictionary::{StoredValue, decode_dictionary};
 use crate::format::block::Block;
 use crate::format::compression::{decompress, decompress_with_dictionary};
+use crate::format::footer::TABLE_BYTES_MAX;
 use crate::format::index::BlockHandle;
 use crate::format::properties::is_large_block;
+use crate::io::Advice;
 use crate::io::{AlignedBuffer, Completion, Disk, File, OpenMode, Operation, Request, read_full};
 use crate::mem::budget::MemoryCategory;
 use crate::mem::cache::BlockCache;
@@ -60,6 +62,8 @@ impl BlobReader {
     ) -> Result<BlobReader> {
         let mode = OpenMode { direct, ..OpenMode::READ };
         let file = disk.open(path, mode).map_err(|error| Error::io("open", path, error))?;
+        // The kernel takes a read next to a cached value for a scan, and fetches many times its size.
+        file.advise(0, TABLE_BYTES_MAX, Advice::Random);
         Ok(BlobReader {
             number,
             read_unit: file.read_unit() as u64,
@@ -171,6 +175,13 @@ impl BlobReader {
             .map_err(|error| Error::io("read", self.file.path(), error))?;
         buffer.set_length(bytes_read);
         Ok(())
+    }
+
+    /// Starts to read a range into the page cache, unless the file bypasses it.
+    pub(super) fn prefetch(&self, offset: u64, length: u64) {
+        if !self.file.direct() {
+            self.file.advise(offset, length, Advice::WillNeed);
+        }
     }
 
     /// Returns the offset and length of the aligned read that covers `range`.

@@ -181,6 +181,7 @@ impl File for PosixFile {
         let advice = match advice {
             Advice::WillNeed => libc::POSIX_FADV_WILLNEED,
             Advice::DontNeed => libc::POSIX_FADV_DONTNEED,
+            Advice::Random => libc::POSIX_FADV_RANDOM,
         };
         // SAFETY: the descriptor is open, and the call takes no pointers.
         let _best_effort = unsafe { libc::posix_fadvise(descriptor, offset, length, advice) };
