@@ -479,7 +479,8 @@ pub struct KeyspaceOptions {
     ///
     /// Compactions then rewrite the pointers instead of the values, which makes writes of large
     /// values several times cheaper. In exchange, an uncached get reads two blocks, a scan reads
-    /// from many files, and each value is compressed alone, with the last level's algorithm.
+    /// from many files, and each value is compressed separately, with the last level's algorithm.
+    /// Values of up to 32 KiB that resemble each other share a dictionary.
     ///
     /// Blob files are split at `table_bytes` and garbage collected in the background: when 50% of a
     /// file is overwritten or deleted, at 20% if the keyspace receives few writes, and earlier if

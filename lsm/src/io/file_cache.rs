@@ -159,6 +159,8 @@ struct CachedFile {
     inner: RwLock<Option<Arc<dyn File>>>,
     /// The CLOCK reference bit: set if the file was read since eviction last examined it.
     is_referenced: AtomicBool,
+    /// Set by [`Advice::Random`], which lasts only as long as a descriptor.
+    is_random: AtomicBool,
     is_retained: AtomicBool,
     is_exempt: AtomicBool,
 }

@@ -210,7 +210,7 @@ fn treering_tool_keeps_its_json_keys_and_exit_codes() {
         command.args(arguments.split(' ')).arg(target).arg("--json");
         keys.add(arguments.split(' ').next().unwrap(), &output_with_code(&mut command, code));
     };
-    for golden in ["v1", "v1-later", "v2"] {
+    for golden in ["v1", "v1-later", "v2", "v3"] {
         let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("../lsm/tests/golden").join(golden);
         let directory = tempfile::tempdir().unwrap();
         let database = &directory.path().join("database");

@@ -1,9 +1,9 @@
 //! Read-ahead for a scan whose values are spread over many blob files.
 //!
 //! Every blob file holds its values in key order, so a scan reads each file sequentially, apart
-//! from garbage. The scan keeps one buffer (a *window*) per file. A window is 1/4 as large as the
-//! bytes already read from its file, which limits what a scan that stops early wastes. A long scan
-//! also lets the kernel fetch the next window while it consumes the current one.
+//! from garbage. The scan keeps one buffer (a *window*) per file. A window is 1/8 as large as the
+//! bytes already read from its file, which limits what a scan that stops early wastes. Once it
+//! has its full size, the kernel fetches the next window while the scan consumes the current one.
 
 use super::reader::{BlobReader, frame_within, is_large};
 use crate::base::error::Result;
@@ -15,7 +15,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 const WINDOW_BYTES_MAX: usize = 256 << 10;
-const WINDOW_DIVISOR: usize = 4;
+const WINDOW_DIVISOR: usize = 8;
 const WINDOW_COUNT_MAX: usize = 2048;
 /// The windows of one scan use at most the memory limit divided by this, up to `TOTAL_BYTES_MAX`.
 const BUDGET_DIVISOR: u64 = 32;
@@ -93,7 +93,7 @@ impl BlobReadAhead {
                 window.buffer = Some(buffer);
                 return reader.with_frame(pointer, consume);
             }
-            if grown_bytes >= 2 * length {
+            if grown_bytes > bytes as usize {
                 let next_offset = match is_reverse {
                     true => offset.saturating_sub(length as u64),
                     false => offset + length as u64,

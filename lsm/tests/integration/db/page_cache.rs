@@ -180,3 +180,33 @@ fn corruption_in_the_page_cache_is_reported() {
         assert!(matches!(fixture.scan(1, &uncached()), Err(Error::Corruption { .. })));
     }
 }
+
+/// Returns the bytes that the calling thread has fetched from a device.
+fn device_read_bytes() -> u64 {
+    let counters = std::fs::read_to_string("/proc/thread-self/io").unwrap_or_default();
+    let bytes = counters.lines().find_map(|line| line.strip_prefix("read_bytes: "));
+    bytes.map_or(0, |bytes| bytes.parse().unwrap())
+}
+
+#[test]
+fn cold_scans_of_large_values_fetch_little_more_than_they_return() {
+    let values = random_values(2000, 10_000);
+    let Some(fixture) = Fixture::new(&values, true, false) else { return };
+    for count in [5, 60, 400] {
+        fixture.evict("blob");
+        let (bytes_before, mut returned_bytes) = (device_read_bytes(), 0);
+        for start in (0..1600usize).step_by(2 * count) {
+            let entries = fixture.keyspace.range(start.to_be_bytes().., &uncached()).unwrap();
+            returned_bytes +=
+                entries.take(count).map(|entry| entry.unwrap().1.len() as u64).sum::<u64>();
+        }
+        let read_bytes = device_read_bytes() - bytes_before;
+        if read_bytes == 0 {
+            return eprintln!("skipped: the file system has no device, or the kernel no counter");
+        }
+        assert!(
+            read_bytes * 10 <= returned_bytes * 13,
+            "{count}: {read_bytes} of {returned_bytes}"
+        );
+    }
+}
