@@ -95,7 +95,9 @@ fn filter_removes_and_replaces_without_resurrecting_old_versions() {
                 }
                 50 => {
                     db.delete_range(&b"key050"[..]..b"key060").unwrap();
-                    model.retain(|key: &Vec<u8>, _| &key[..] < b"key050" || &key[..] >= b"key060");
+                    model.retain(|key: &Vec<u8>, _| {
+                        key[..] < b"key050"[..] || key[..] >= b"key060"[..]
+                    });
                 }
                 _ => {
                     let first_byte = [b'k', b'x', b'c', b'k'][random.below(4) as usize];

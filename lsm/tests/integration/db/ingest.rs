@@ -337,9 +337,9 @@ fn export_contains_exactly_the_snapshot_range() {
         let target_db = open(&target, &tiny_options()).unwrap();
         target_db.default_keyspace().ingest(&paths, &IngestOptions::default()).unwrap();
         target_db.verify().unwrap();
-        let expected = at_snapshot
-            .iter()
-            .filter(|((id, key), _)| *id == 1 && &key[..] >= b"key050" && &key[..] < b"key250");
+        let expected = at_snapshot.iter().filter(|((id, key), _)| {
+            *id == 1 && key[..] >= b"key050"[..] && key[..] < b"key250"[..]
+        });
         let expected: Map = expected.map(|((_, k), v)| ((0, k.clone()), v.clone())).collect();
         assert_eq!(contents(&target_db), expected, "seed {seed}");
         assert_eq!(files.iter().map(|file| file.entries).sum::<u64>(), expected.len() as u64);
