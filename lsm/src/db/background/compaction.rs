@@ -31,7 +31,7 @@ impl DbInner {
         }
         let did_expire = self.expire()?;
         let deleted_tables = self.delete_obsolete_tables();
-        let did_freeze = self.review_garbage();
+        let did_freeze = self.review_garbage()?;
         let Some((plan, reservation)) = self.next_plan() else {
             self.events.dispatch_pending();
             return Ok(self.flush_ahead() || deleted_tables || did_expire || did_freeze);

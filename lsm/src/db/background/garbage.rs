@@ -7,6 +7,7 @@
 use crate::base::error::{Error, Result};
 use crate::base::key::SequenceNumber;
 use crate::base::options::MEMTABLE_COUNT_MAX;
+use crate::base::range_tombstones::RangeTombstones;
 use crate::db::background::threads::RETRY_DELAY;
 use crate::db::state::{Ballast, DbInner, REVIEW_INTERVAL};
 use crate::job::reclaim::{Totals, freed_by_deleting};
@@ -27,9 +28,12 @@ const EXPIRY_WAIT_MILLIS: u64 = 20_000;
 
 impl DbInner {
     /// Does nothing unless a review is due or space is short. Returns true if it started a flush.
-    pub(super) fn review_garbage(&self) -> bool {
+    ///
+    /// # Errors
+    /// Fails if a table's index cannot be read. The next review does not read it again.
+    pub(super) fn review_garbage(&self) -> Result<bool> {
         if self.check_modifiable().is_err() {
-            return false;
+            return Ok(false);
         }
         let (now, lsn) = (self.environment.clock.now(), self.wal.appended_lsn());
         let generation = self.current.state().active.number();
@@ -47,9 +51,9 @@ impl DbInner {
         let space = self.assess_space();
         let is_full = self.health.is_disk_full();
         if !(is_due || is_idle || is_full || space.is_urgent() || space.is_tight()) {
-            return false;
+            return Ok(false);
         }
-        self.measure_deleted_ranges();
+        self.measure_deleted_ranges()?;
         if is_due {
             let versions = self.versions.lock();
             self.update_data_size(&versions);
@@ -78,9 +82,16 @@ impl DbInner {
             bytes if is_due && (is_quiet || !has_switched) => {
                 bytes.clamp(FLUSH_YIELD_BYTES_MIN, FLUSH_YIELD_BYTES_MAX)
             }
-            _ => return false,
+            _ => return Ok(false),
         };
-        self.flush_yield() >= yield_bytes_min && self.try_freeze()
+        let yield_bytes = self.flush_yield();
+        // A range delete may be meant to remove the table that cannot be read.
+        let did_freeze =
+            !matches!(yield_bytes, Ok(bytes) if bytes < yield_bytes_min) && self.try_freeze();
+        match yield_bytes {
+            Err(error) if did_freeze => Err(error),
+            _ => Ok(did_freeze),
+        }
     }
 
     /// Frees the WAL files that hold no live records, and fits the ballast to the unflushed data.
@@ -108,12 +119,12 @@ impl DbInner {
     }
 
     /// Estimates how much of the WAL and of the tables a flush of the active memtables would free.
-    fn flush_yield(&self) -> u64 {
+    fn flush_yield(&self) -> Result<u64> {
         let read_state = self.current.state_full();
         let memtables = read_state.active.memtables().filter(|(_, memtable)| !memtable.is_empty());
         let yields = memtables
             .filter_map(|(id, memtable)| Some(flush_yield(memtable, read_state.version(id)?)));
-        yields.fold(read_state.active.dropped_bytes(), u64::saturating_add)
+        Ok(read_state.active.dropped_bytes() + yields.sum::<Result<u64>>()?)
     }
 
     /// Freezes the active memtables, unless they are empty or a flush is pending.
@@ -128,7 +139,7 @@ impl DbInner {
     }
 
     /// Records in each table how much of it the range tombstones cover, unless that is known.
-    fn measure_deleted_ranges(&self) {
+    fn measure_deleted_ranges(&self) -> Result<()> {
         let keyspaces: Vec<(Arc<Version>, Expiry)> = {
             let versions = self.versions.lock();
             let with_ranges = versions
@@ -148,7 +159,7 @@ impl DbInner {
             });
             expiries.collect()
         };
-        let mut has_changed = false;
+        let (mut has_changed, mut result) = (false, Ok(()));
         for (version, expiry) in keyspaces {
             let tombstones = version.range_tombstones();
             // Expiry adds range tombstones that are older than others, so both numbers identify them.
@@ -157,8 +168,11 @@ impl DbInner {
             for (_, table) in tables.filter(|(_, table)| table.begin_measuring(newest)) {
                 let info = table.info();
                 let applied = info.applied.max(info.sequence_min).max(expiry.sequence);
-                // A table that cannot be read stays unmeasured. Reads of it report the error.
-                let deleted_bytes = Version::deleted_bytes(table, tombstones, applied).unwrap_or(0);
+                let deleted_bytes =
+                    deleted_bytes(table, tombstones, applied).unwrap_or_else(|error| {
+                        result = Err(error);
+                        0
+                    });
                 table.set_deleted_bytes(deleted_bytes.max(expiry.expired_bytes(table)));
                 has_changed = true;
             }
@@ -166,13 +180,14 @@ impl DbInner {
         if has_changed {
             self.update_data_size(&self.versions.lock());
         }
+        result
     }
 
     /// Runs or briefly awaits the background work that may free space, for a writer that has none.
     /// Returns false if there is no such work, or if it fails.
     pub(crate) fn wait_for_space(&self, space: &Assessment) -> Result<bool> {
         let file_operation = self.begin_file_operation()?;
-        self.measure_deleted_ranges();
+        self.measure_deleted_ranges()?;
         self.free_unused_space(space);
         let has_deleted = self.delete_obsolete_tables();
         drop(file_operation);
@@ -225,7 +240,7 @@ impl Expiry {
 }
 
 /// Estimates how much of the WAL and of the tables of `version` a flush of `memtable` would free.
-fn flush_yield(memtable: &Memtable, version: &Version) -> u64 {
+fn flush_yield(memtable: &Memtable, version: &Version) -> Result<u64> {
     let older = Totals::of(version.tables().map(|(_, table)| table.info()));
     let entries = memtable.len();
     // Writers may add entries between the two reads.
@@ -233,14 +248,23 @@ fn flush_yield(memtable: &Memtable, version: &Version) -> u64 {
     let hidden_in_memtable = memtable.data_bytes() / (entries - tombstones).max(1) * tombstones;
     let mut bytes = older.hidden_by(entries, tombstones);
     if memtable.range_tombstone_bytes() == 0 {
-        return bytes + hidden_in_memtable.min(memtable.data_bytes());
+        return Ok(bytes + hidden_in_memtable.min(memtable.data_bytes()));
     }
     let ranges = memtable.range_tombstones(&[]);
     for (_, table) in version.tables() {
-        // A table that cannot be read counts as deleted, because the range may be meant to remove it.
-        let deleted_bytes =
-            Version::deleted_bytes(table, &ranges, 0).unwrap_or(table.info().tail_offset);
-        bytes += freed_by_deleting(table.info(), deleted_bytes);
+        bytes += freed_by_deleting(table.info(), deleted_bytes(table, &ranges, 0)?);
     }
-    bytes + memtable.data_bytes()
+    Ok(bytes + memtable.data_bytes())
+}
+
+/// Like [`Version::deleted_bytes`], but a corrupt table counts as intact data. Its reads report it.
+fn deleted_bytes(
+    table: &Table,
+    tombstones: &RangeTombstones,
+    after_sequence: SequenceNumber,
+) -> Result<u64> {
+    match Version::deleted_bytes(table, tombstones, after_sequence) {
+        Err(Error::Corruption { .. }) => Ok(0),
+        result => result,
+    }
 }

@@ -402,13 +402,14 @@ impl Oracle {
     /// that no snapshot is open and that no write can be lost in a crash.
     ///
     /// # Errors
-    /// Fails if `actual` is not valid under the old TTL.
+    /// Fails if `actual` is not valid under the shorter of the two TTLs.
     pub(super) fn set_ttl(
         &mut self,
         keyspace_index: usize,
         ttl: Option<Duration>,
         actual: &Entries,
     ) -> Result<(), TestFailure> {
+        self.ttl_model.shorten_ttl(keyspace_index, ttl);
         self.check(keyspace_index, actual, NOW)?;
         let had_ttl = self.ttl_model.has_ttl(keyspace_index);
         self.ttl_model.set_ttl(keyspace_index, ttl);

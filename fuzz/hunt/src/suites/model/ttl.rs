@@ -68,6 +68,13 @@ impl TtlModel {
         self.grace_until = self.grace_until.max(self.clock.now());
     }
 
+    /// Sets the TTL if that shortens an existing one. Reads may apply it at once.
+    pub(super) fn shorten_ttl(&mut self, keyspace_index: usize, ttl: Option<Duration>) {
+        if ttl.zip(self.ttls[keyspace_index]).is_some_and(|(new, old)| new < old) {
+            self.set_ttl(keyspace_index, ttl);
+        }
+    }
+
     /// Removes the last keyspace.
     pub(super) fn drop_keyspace(&mut self) {
         self.ttls.pop();
