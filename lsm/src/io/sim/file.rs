@@ -72,7 +72,7 @@ impl SimFile {
             state.random.below(bytes.len() as u64 + 1) as usize / SECTOR_BYTES * SECTOR_BYTES
         };
         let size = state.inode(self.id).size();
-        let growth = (offset + length as u64).saturating_sub(size);
+        let growth = state.growth(size, offset + length as u64);
         if state.free_bytes.is_none_or(|free| free >= growth) && state.reserve_space(growth) {
             let sequence = state.allocate_sequence();
             state.inode(self.id).write(sequence, offset, &bytes[..length], SyncState::Abandoned);
@@ -88,19 +88,20 @@ impl SimFile {
         length: usize,
     ) -> io::Result<usize> {
         let size = state.inode(self.id).size();
-        let growth = (offset + length as u64).saturating_sub(size);
+        let growth = state.growth(size, offset + length as u64);
         if state.reserve_space(growth) {
             return Ok(length);
         }
+        let free_bytes = state.free_bytes.unwrap_or(0) / state.block_bytes * state.block_bytes;
         let available_bytes =
-            size.saturating_add(state.free_bytes.unwrap_or(0)).saturating_sub(offset);
+            state.growth(0, size).saturating_add(free_bytes).saturating_sub(offset);
         let unit = if self.mode.direct { IO_ALIGN as u64 } else { 1 };
         let length = available_bytes / unit * unit;
         if length == 0 {
             return Err(errno(libc::ENOSPC));
         }
         // The shortened write fits in the free space, so this cannot fail.
-        state.reserve_space((offset + length).saturating_sub(size));
+        state.reserve_space(state.growth(size, offset + length));
         Ok(length as usize)
     }
 }
@@ -208,10 +209,11 @@ impl File for SimFile {
             _ => Ok(()),
         };
         let old_size = state.inode(self.id).size();
-        if !state.reserve_space(size.saturating_sub(old_size)) {
+        let (growth, shrinkage) = (state.growth(old_size, size), state.growth(size, old_size));
+        if !state.reserve_space(growth) {
             return Err(errno(libc::ENOSPC));
         }
-        state.release_space(old_size.saturating_sub(size));
+        state.release_space(shrinkage);
         let sequence = state.allocate_sequence();
         state.inode(self.id).set_size(sequence, size);
         result

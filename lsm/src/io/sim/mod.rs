@@ -143,6 +143,12 @@ impl SimDisk {
         (state.free_bytes, state.overdraft_bytes) = (free, 0);
     }
 
+    /// Makes files take space in multiples of `bytes`, instead of single bytes. Call it before
+    /// limiting the free space.
+    pub fn set_block_bytes(&self, bytes: u64) {
+        self.state.lock().block_bytes = bytes;
+    }
+
     /// Returns the least free space that a write has left since the last call. Returns `u64::MAX`
     /// if there was no write, or if the space is unlimited.
     pub fn take_free_bytes_min(&self) -> u64 {

@@ -56,9 +56,11 @@ pub(super) struct State {
     pub(super) free_bytes: Option<u64>,
     /// The lowest value of `free_bytes` after a file has grown.
     pub(super) free_bytes_min: u64,
-    /// The amount by which the files exceed the capacity, after a power cut has restored files whose
-    /// space was reused. Released space pays it off first.
+    /// The amount by which the files exceed the capacity, after a power cut has restored files
+    /// whose space was reused. Released space pays it off first.
     pub(super) overdraft_bytes: u64,
+    /// Files take space in multiples of this.
+    pub(super) block_bytes: u64,
     pub(super) random: Random,
     pub(super) io_count: u64,
     pub(super) power_cut_index: Option<u64>,
@@ -82,6 +84,7 @@ impl State {
             free_bytes: None,
             free_bytes_min: u64::MAX,
             overdraft_bytes: 0,
+            block_bytes: 1,
             random: Random::new(seed),
             io_count: 0,
             power_cut_index: None,
@@ -100,6 +103,7 @@ impl State {
         State {
             free_bytes: self.free_bytes,
             overdraft_bytes: self.overdraft_bytes,
+            block_bytes: self.block_bytes,
             next_file: self.next_file,
             next_sequence: self.next_sequence,
             ..State::new(seed)
@@ -232,13 +236,23 @@ impl State {
         {
             inode.freed = true;
             let bytes = inode.size();
-            self.release_space(bytes);
+            self.release_space(self.growth(0, bytes));
         }
     }
 
     /// Returns the number of bytes in use.
     pub(super) fn used_bytes(&self) -> u64 {
-        self.inodes.values().filter(|inode| !inode.freed).map(Inode::size).sum()
+        self.inodes
+            .values()
+            .filter(|inode| !inode.freed)
+            .map(|inode| self.growth(0, inode.size()))
+            .sum()
+    }
+
+    /// Returns the space that a file takes in addition when it grows to `new_size`.
+    pub(super) fn growth(&self, old_size: u64, new_size: u64) -> u64 {
+        let allocated = |size: u64| size.next_multiple_of(self.block_bytes);
+        allocated(new_size).saturating_sub(allocated(old_size))
     }
 
     pub(super) fn release_space(&mut self, bytes: u64) {
@@ -269,7 +283,7 @@ impl State {
         }
         let size = self.inode(id).size();
         let growth = (length as u64).saturating_sub(size);
-        if !self.reserve_space(growth) {
+        if !self.reserve_space(self.growth(size, length as u64)) {
             return Err(errno(libc::ENOSPC));
         }
         if growth > 0 {

@@ -452,6 +452,22 @@ fn power_cut_that_restores_reused_space_keeps_the_capacity() {
 }
 
 #[test]
+fn files_take_whole_blocks() {
+    let disk = SimDisk::new(1);
+    disk.set_block_bytes(10);
+    disk.set_free_bytes(Some(25));
+    let free = || disk.free_bytes(Path::new("/")).unwrap();
+    let file = write(&disk, "/f", b"1");
+    assert_eq!(free(), 15);
+    assert_eq!(file.write_at(1, &[2; 30], false).unwrap(), 19);
+    file.set_size(9).unwrap();
+    assert_eq!(free(), 15);
+    drop(file);
+    disk.remove(Path::new("/f")).unwrap();
+    assert_eq!(free(), 25);
+}
+
+#[test]
 fn direct_write_needs_a_sync() {
     let disk = SimDisk::new(1);
     durable_file(&disk, "/f", &[1; 4096]);
