@@ -285,14 +285,20 @@ impl ChangeLog {
 
     /// Deletes the oldest files until the size and count limits are met.
     fn enforce_retention(&self) {
+        self.enforce_retention_in_blocks(1);
+    }
+
+    /// Like `enforce_retention`, with the size of each file rounded up to `block_bytes`.
+    pub(crate) fn enforce_retention_in_blocks(&self, block_bytes: u64) {
+        let size = |info: &ChangeFileInfo| info.bytes.next_multiple_of(block_bytes);
         let mut expired_paths = Vec::new();
         {
             let mut state = self.state.lock();
-            let mut bytes: u64 = state.files.values().map(|info| info.bytes).sum();
+            let mut bytes: u64 = state.files.values().map(size).sum();
             while (bytes > self.bytes_max || state.files.len() > FILES_MAX)
                 && let Some((first, info)) = state.files.pop_first()
             {
-                bytes -= info.bytes;
+                bytes -= size(&info);
                 expired_paths.push(name::changes(&self.directory, first));
             }
         }
