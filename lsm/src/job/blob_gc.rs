@@ -9,6 +9,7 @@
 
 use crate::format::table_info::TableInfo;
 use crate::job::reclaim::Effort;
+use crate::job::space::DISK_BLOCK_BYTES;
 use crate::version::blob_files::BlobUsage;
 use crate::version::table::Table;
 use crate::version::tables::Version;
@@ -52,7 +53,7 @@ impl<'a> Collection<'a> {
         let garbage_bytes: u64 = due.iter().map(|usage| usage.garbage_bytes()).sum();
         let files = due.iter().map(|usage| usage.file.number().0).collect();
         let mut collection = Collection { version, files };
-        let table_bytes = collection.rewritten_table_bytes();
+        let (table_count, table_bytes) = collection.rewritten_tables();
         let is_worthwhile = match due.iter().find_map(|usage| effort_for(usage).rewrite_percent()) {
             Some(percent) => garbage_bytes * 100 >= table_bytes * percent,
             None => {
@@ -60,7 +61,11 @@ impl<'a> Collection<'a> {
                     && garbage_bytes * 100 >= all_files.file_bytes() * YIELD_PERCENT_MIN
             }
         };
-        collection.files = if is_worthwhile { batch(due, spare_bytes) } else { Vec::new() };
+        // Each rewrite creates a blob file, which leaves half of a disk block unused on average.
+        let unused_bytes = table_count.saturating_sub(due.len() as u64) * DISK_BLOCK_BYTES / 2;
+        let takes_space = effort.is_urgent() && garbage_bytes < unused_bytes;
+        collection.files =
+            if is_worthwhile && !takes_space { batch(due, spare_bytes) } else { Vec::new() };
         // The intact values leave a corrupt file, so that it disappears with the corrupt ones.
         let corrupt_files =
             all_files.files().iter().filter(|usage| usage.file.reader_if_corrupt().is_some());
@@ -70,13 +75,14 @@ impl<'a> Collection<'a> {
         collection
     }
 
-    fn rewritten_table_bytes(&self) -> u64 {
+    /// Returns the number and the size of the tables that refer to the chosen files.
+    fn rewritten_tables(&self) -> (u64, u64) {
         if self.files.is_empty() {
-            return 0;
+            return (0, 0);
         }
         let tables = self.version.levels().iter().flat_map(|level| level.tables());
         let rewritten = tables.filter(|table| self.holds_chosen_file(table));
-        rewritten.map(|table| table.info().file_bytes).sum()
+        rewritten.fold((0, 0), |(count, bytes), table| (count + 1, bytes + table.info().file_bytes))
     }
 
     fn is_stuck(&self, table: &Table, file: u64) -> bool {

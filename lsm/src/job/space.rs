@@ -38,6 +38,8 @@ const RESERVE_BYTES_MIN: u64 = 256 << 10;
 pub const RESERVE_FLOOR_BYTES_MAX: u64 = MIB;
 /// The reserve has room for a compaction step of up to the capacity divided by this.
 const LARGE_STEP_DIVISOR: u64 = 4;
+/// The disk space of the smallest file, on common file systems.
+pub const DISK_BLOCK_BYTES: u64 = 4096;
 /// The WAL preallocates up to this much at once, for the current segment and a spare one.
 const WAL_PREALLOCATION_BYTES: u64 = 8 * MIB;
 /// The reserve is at least the data divided by this. Collecting blob files rewrites every table of
@@ -117,8 +119,10 @@ impl Usage {
         let floor_bytes = (capacity_bytes / STEP_DIVISOR * RESERVE_STEPS)
             .clamp(RESERVE_BYTES_MIN, RESERVE_FLOOR_BYTES_MAX);
         let usual_bytes = (RESERVE_STEPS * step_bytes).max(floor_bytes);
+        // Splitting a table or collecting blob files can create a tiny file for each table.
+        let block_bytes = (self.data.table_count * DISK_BLOCK_BYTES).min(capacity_bytes / 16);
         // Deletes may take 1/4 of the reserve.
-        (usual_bytes + (excess_bytes + self.manifest_bytes) * 4 / 3)
+        (usual_bytes + (excess_bytes + block_bytes + self.manifest_bytes) * 4 / 3)
             .max(self.data.file_bytes / RESERVE_DATA_DIVISOR)
     }
 

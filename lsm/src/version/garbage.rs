@@ -28,6 +28,8 @@ pub struct DataSize {
     /// The space that the largest indivisible compaction may take: the largest table, and either
     /// another table or the live values of a blob file.
     pub largest_step_bytes: u64,
+    /// The number of tables.
+    pub table_count: u64,
 }
 
 impl std::iter::Sum for DataSize {
@@ -37,6 +39,7 @@ impl std::iter::Sum for DataSize {
             garbage_bytes: sum.garbage_bytes + size.garbage_bytes,
             live_bytes: sum.live_bytes.saturating_add(size.live_bytes),
             largest_step_bytes: sum.largest_step_bytes.max(size.largest_step_bytes),
+            table_count: sum.table_count + size.table_count,
         })
     }
 }
@@ -74,6 +77,7 @@ impl Version {
             garbage_bytes: dead_bytes + unreferenced_bytes,
             live_bytes: (sums.uncompressed_bytes as f64 * live_share) as u64,
             largest_step_bytes: sums.largest_step_bytes,
+            table_count: self.table_count() as u64,
         }
     }
 

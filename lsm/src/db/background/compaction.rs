@@ -59,10 +59,9 @@ impl DbInner {
                     (delay, self.environment.clock.now() + delay)
                 }
             };
-            // A full disk or a shutdown affects all keyspaces, so it does not count against this
-            // one.
-            let is_keyspace_error =
-                |error: &Error| !matches!(error, Error::NoSpace { .. } | Error::Closed);
+            // A shutdown affects all keyspaces, so it does not count against this one. A full disk
+            // does, because the compactions of another keyspace may still fit.
+            let is_keyspace_error = |error: &Error| !matches!(error, Error::Closed);
             state
                 .retry_backoff
                 .record_outcome(keyspace, result.as_ref().is_err_and(is_keyspace_error));

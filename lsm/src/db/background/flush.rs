@@ -196,6 +196,11 @@ impl DbInner {
         }
         if let Some(change_log) = &self.change_log {
             change_log.finish_flush(frozen.generation.number(), changes);
+            let space = self.assess_space();
+            if space.capacity.is_below(space.resume_bytes()) {
+                // Deletes replace large change files with many tiny ones, which take more blocks.
+                change_log.enforce_retention_in_blocks(space::DISK_BLOCK_BYTES);
+            }
         }
         self.wal.release(frozen.lsn);
         Ok(edit)

@@ -10,7 +10,7 @@ use crate::base::options::MEMTABLE_COUNT_MAX;
 use crate::db::background::threads::RETRY_DELAY;
 use crate::db::state::{Ballast, DbInner, REVIEW_INTERVAL};
 use crate::job::reclaim::{Totals, freed_by_deleting};
-use crate::job::space::Assessment;
+use crate::job::space::{Assessment, DISK_BLOCK_BYTES};
 use crate::mem::memtable::Memtable;
 use crate::version::table::Table;
 use crate::version::tables::Version;
@@ -18,6 +18,8 @@ use std::sync::Arc;
 
 /// No flush is started to free less than this, unless the disk is full.
 const FLUSH_YIELD_BYTES_MIN: u64 = 1 << 20;
+/// Even then, a flush must free much more than the disk blocks of the files that it creates.
+const FULL_YIELD_BYTES_MIN: u64 = 8 * DISK_BLOCK_BYTES;
 /// Under writes, a flush must free the data divided by this, or `FLUSH_YIELD_BYTES_MAX`. An early
 /// flush also brings the next compaction of L0 closer.
 const FLUSH_YIELD_DIVISOR: u64 = 8;
@@ -72,7 +74,9 @@ impl DbInner {
             commit.space_credit_bytes = 0;
         }
         let yield_bytes_min = match space.usage.data.file_bytes / FLUSH_YIELD_DIVISOR {
-            _ if is_full => space.resume_bytes().min(FLUSH_YIELD_BYTES_MIN) / 2,
+            _ if is_full => {
+                (space.resume_bytes() / 2).clamp(FULL_YIELD_BYTES_MIN, FLUSH_YIELD_BYTES_MIN / 2)
+            }
             _ if is_idle => FLUSH_YIELD_BYTES_MIN,
             // Memtables that fill up within an interval are flushed soon enough.
             bytes if is_due && (is_quiet || !has_switched) => {

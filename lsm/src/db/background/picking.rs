@@ -84,14 +84,17 @@ impl DbInner {
     }
 
     fn room(&self, space: &Assessment, state: &ScheduleState) -> Room {
-        let preferred_bytes = space.preferred_job_bytes();
-        let safe_bytes =
-            space.capacity.available_bytes().saturating_sub(space.capacity.reserve_bytes / 4);
+        // While readers keep obsolete files from being deleted, a compaction frees nothing, and its
+        // output stays on top of the share of the deletes.
+        let has_obsolete_files = self.table_context.obsolete_bytes.load(Ordering::Relaxed) > 0;
+        let kept_bytes = space.capacity.reserve_bytes / if has_obsolete_files { 2 } else { 4 };
+        let safe_bytes = space.capacity.available_bytes().saturating_sub(kept_bytes);
+        let preferred_bytes = space.preferred_job_bytes().min(safe_bytes);
         // A step that runs alone may take whatever is left, and exceed the quota: otherwise nothing
-        // could be freed. That gains nothing while readers keep obsolete files from being deleted.
+        // could be freed.
         let max_bytes = if state.running_compactions > 0 {
             preferred_bytes
-        } else if self.table_context.obsolete_bytes.load(Ordering::Relaxed) > 0 {
+        } else if has_obsolete_files {
             safe_bytes
         } else {
             space.disk_available_bytes.saturating_add(self.ballast.bytes())

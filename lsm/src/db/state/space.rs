@@ -4,7 +4,8 @@
 use crate::base::sync::Mutex;
 use crate::base::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use crate::db::state::inner::DbInner;
-use crate::job::space::{Assessment, RESERVE_FLOOR_BYTES_MAX, Usage, step_bytes};
+use crate::job::space::{Assessment, DISK_BLOCK_BYTES, RESERVE_FLOOR_BYTES_MAX, Usage, step_bytes};
+use crate::mem::generation::Generation;
 use crate::version::garbage::DataSize;
 use crate::version::set::VersionSet;
 
@@ -40,7 +41,12 @@ struct State {
 struct ReserveBaseline {
     used_bytes: u64,
     reserve_bytes: u64,
+    /// What range deletes have taken since the share of the deletes was last sufficient.
+    overdraft_bytes: u64,
 }
+
+/// Range deletes may exceed the share of the deletes by the reserve divided by this.
+const OVERDRAFT_DIVISOR: u64 = 16;
 
 /// Counts disk space as committed until it is dropped, for files that are about to be written.
 #[derive(Debug)]
@@ -135,21 +141,44 @@ impl DbInner {
     /// Returns the disk space that flushing the active and the frozen memtables will take.
     pub(crate) fn unflushed_bytes(&self) -> (u64, u64) {
         let (read_state, copies) = (self.current.state(), 1 + u64::from(self.change_log.is_some()));
-        let frozen_bytes: usize = read_state.frozen.iter().map(|frozen| frozen.used_bytes()).sum();
-        (read_state.active.used_bytes() as u64 * copies, frozen_bytes as u64 * copies)
+        // Range tombstones are outside the arena, and a flush writes them to the manifest.
+        let size = |generation: &Generation| {
+            (generation.used_bytes() as u64 + generation.range_tombstone_bytes()) * copies
+        };
+        (size(&read_state.active), read_state.frozen.iter().map(|frozen| size(frozen)).sum())
     }
 
     /// Returns true if the writes that use the reserve, with `bytes` more, have taken at most
     /// `1 / divisor` of it.
     pub(crate) fn fits_in_reserve(&self, space: &Assessment, bytes: u64, divisor: u64) -> bool {
-        let used_bytes = space.usage.committed_bytes().saturating_sub(self.space.reserved_bytes());
+        // Waiting deletes cause many tiny flushes, and each of their tables takes a disk block.
+        let used_bytes = space.usage.committed_bytes().saturating_sub(self.space.reserved_bytes())
+            + space.usage.data.table_count * DISK_BLOCK_BYTES;
         let usable_bytes = space.disk_available_bytes + self.ballast.bytes();
         // Writes share a part of the reserve even if the disk seems to have no space.
         let reserve_bytes =
             space.capacity.reserve_bytes.min(usable_bytes.max(RESERVE_FLOOR_BYTES_MAX));
         let mut state = self.space.state.lock();
-        let baseline =
-            state.reserve_baseline.get_or_insert(ReserveBaseline { used_bytes, reserve_bytes });
-        used_bytes + bytes <= baseline.used_bytes + baseline.reserve_bytes / divisor
+        let baseline = state.reserve_baseline.get_or_insert(ReserveBaseline {
+            used_bytes,
+            reserve_bytes,
+            overdraft_bytes: 0,
+        });
+        let fits = used_bytes + bytes <= baseline.used_bytes + baseline.reserve_bytes / divisor;
+        if fits {
+            baseline.overdraft_bytes = 0;
+        }
+        fits
+    }
+
+    /// Returns true if a range delete of `bytes` may exceed the share of the deletes. The first one
+    /// always may, whatever has taken that share.
+    pub(crate) fn take_overdraft(&self, bytes: u64) -> bool {
+        self.space.state.lock().reserve_baseline.as_mut().is_none_or(|baseline| {
+            let taken_bytes = baseline.overdraft_bytes;
+            // Each one is flushed alone, which writes to the manifest and creates a change file.
+            baseline.overdraft_bytes += bytes + DISK_BLOCK_BYTES;
+            taken_bytes < baseline.reserve_bytes / OVERDRAFT_DIVISOR
+        })
     }
 }

@@ -33,7 +33,8 @@ pub(crate) enum WriteClass {
     Marked,
     /// The write only deletes. Deletes and marked writes together may take 1/4 of the reserve.
     Delete,
-    /// A single range delete. It waits like other deletes, but is admitted if nothing can be freed.
+    /// A single range delete. It waits like other deletes. If nothing can be freed, such writes may
+    /// take another 1/16 of the reserve.
     RangeDelete,
 }
 
@@ -137,9 +138,10 @@ impl DbInner {
             // The write delay has a limit per write, so it does not hold back large batches.
             self.wait_for_space(&space)?;
         }
+        let mut slack_bytes = 0;
         loop {
             self.check_accepts(class)?;
-            if self.has_space(&space, bytes, class) {
+            if self.has_space(&space, bytes + std::mem::take(&mut slack_bytes), class) {
                 return Ok(space);
             }
             if matches!(class, WriteClass::Delete | WriteClass::RangeDelete) {
@@ -154,8 +156,12 @@ impl DbInner {
                 class == WriteClass::Ordinary && self.freeable_bytes(&space) < missing_bytes;
             if has_progressed && !is_hopeless || self.flush_to_free_space(&space)? {
                 retries = RETRY_COUNT;
+                // Otherwise the next delete would wait too, and each would be flushed to its own
+                // files.
+                slack_bytes =
+                    waiting_delete.as_ref().map_or(0, |_| space.capacity.reserve_bytes / 8);
             } else if !self.has_space(&space, bytes, class) {
-                if class == WriteClass::RangeDelete {
+                if class == WriteClass::RangeDelete && self.take_overdraft(bytes) {
                     return Ok(space);
                 }
                 if retries == 0 {
