@@ -224,10 +224,9 @@ impl<'a> OutputSplitter<'a> {
             grandparents: grandparent_level.map_or(&[], |level| level.tables()),
             grandparent_index: 0,
             overlap_bytes: 0,
-            overlap_bytes_max: match plan.splits_at_next_level {
-                true => 0,
-                false => table_bytes.saturating_mul(u64::from(plan.options.level_fanout)),
-            },
+            overlap_bytes_max: plan
+                .overlap_bytes_max
+                .unwrap_or(table_bytes.saturating_mul(u64::from(plan.options.level_fanout))),
             table_bytes,
             blob_weight_shift: blob_weight_divisor(&plan.version).ilog2(),
         }

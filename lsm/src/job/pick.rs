@@ -40,7 +40,7 @@ use inputs::{
     Inputs, can_trivially_move, extend_to_next_level, is_tombstone_dense, pick_level0,
     pick_sorted_level,
 };
-use level_size::level0_score;
+use level_size::{level0_score, weight};
 use std::borrow::Cow;
 use std::sync::Arc;
 
@@ -151,15 +151,23 @@ impl<'a> Picker<'a> {
             CompactionAction::Merge => self.small_blob_files(&inputs),
             _ => Vec::new(),
         };
+        let mut options = self.options.clone().into_owned();
+        if let Cow::Owned(_) = self.options {
+            // A scaled table size varies with the capacity. Whenever it fell, the rewrite of a full
+            // table would leave a tiny second one.
+            let bytes: u64 = inputs.iter().map(|(_, table)| weight(self.version, table)).sum();
+            let table_count = ((bytes + options.table_bytes / 4 * 3) / options.table_bytes).max(1);
+            options.table_bytes = options.table_bytes.max(bytes / table_count);
+        }
         CompactionPlan {
             keyspace: self.keyspace,
             output_level,
             inputs,
             action,
             relocated_files,
-            splits_at_next_level: false,
+            overlap_bytes_max: None,
             version: Arc::clone(self.version),
-            options: self.options.clone().into_owned(),
+            options,
         }
     }
 

@@ -1,11 +1,11 @@
 //! Divides a compaction into steps when its output does not fit in the free disk space.
 //!
 //! A compaction needs space for its whole output before it frees any input. The smallest step
-//! merges one table with the one table below it, so any amount of data can be compacted in the
-//! space of about 2 tables:
+//! merges one table with little more than one below it, so any amount of data can be compacted in
+//! the space of about 2 tables:
 //!
 //! - A large ingested table is first rewritten alone, which splits it.
-//! - A table that overlaps several tables of the next level is first split at their boundaries.
+//! - A table that overlaps too much of the next level is first split at that level's boundaries.
 //! - L0 is merged a few tables at a time. If its output level is too large for that, the output
 //!   level is pushed down first. If it is the last level, L0 goes to the level above it.
 
@@ -49,15 +49,18 @@ impl Picker<'_> {
             return Some(self.plan(input.0, vec![input.clone()], CompactionAction::Merge));
         }
         let lower_tables = || plan.inputs.iter().filter(|(other, _)| other > level);
+        let lower_bytes: u64 = lower_tables().map(|(_, table)| table.info().file_bytes).sum();
+        // Splitting at every boundary could take more disk blocks than the reserve has.
+        let overlap_bytes_max = self.context.room.step_bytes / 2;
         if *level > 0 {
             let inputs = vec![(*level, table.clone())];
             let split = || CompactionPlan {
-                splits_at_next_level: true,
+                overlap_bytes_max: Some(overlap_bytes_max),
                 ..self.plan(*level, inputs, CompactionAction::Merge)
             };
-            return (lower_tables().count() > 1).then(split);
+            let last_bytes = lower_tables().next_back()?.1.info().file_bytes;
+            return (lower_bytes - last_bytes > overlap_bytes_max).then(split);
         }
-        let lower_bytes: u64 = lower_tables().map(|(_, table)| table.info().file_bytes).sum();
         let step_bytes = self.context.room.preferred_bytes.max(self.options.table_bytes);
         let output_level = match plan.output_level {
             level if lower_bytes <= step_bytes / 2 => level,
@@ -67,9 +70,8 @@ impl Picker<'_> {
         let mut count = self.level0_count();
         loop {
             let (level, inputs) = pick_level0(self.version, output_level, count)?;
-            let splits_at_next_level = output_level < plan.output_level;
             let step = CompactionPlan {
-                splits_at_next_level,
+                overlap_bytes_max: (output_level < plan.output_level).then_some(overlap_bytes_max),
                 ..self.plan(level, inputs, CompactionAction::Merge)
             };
             if count == 1 || self.fits(&step) {

@@ -3,6 +3,7 @@
 use crate::base::key::KeyspaceId;
 use crate::base::options::KeyspaceOptions;
 use crate::job::pick::inputs::key_range_of;
+use crate::job::space::DISK_BLOCK_BYTES;
 use crate::version::garbage::share_of;
 use crate::version::table::Table;
 use crate::version::tables::Version;
@@ -32,8 +33,8 @@ pub struct CompactionPlan {
     pub action: CompactionAction,
     /// The blob files whose values are relocated to new files, in ascending order.
     pub relocated_files: Vec<u64>,
-    /// If true, an output table overlaps at most one table of the level below it.
-    pub splits_at_next_level: bool,
+    /// If set, an output table overlaps at most this much of the level below it, and 1 more table.
+    pub overlap_bytes_max: Option<u64>,
     /// The version from which the plan was picked.
     pub version: Arc<Version>,
     /// The keyspace's options.
@@ -66,9 +67,9 @@ impl CompactionPlan {
             .all(|level| level.overlapping_tables(smallest, largest).next().is_none())
     }
 
-    /// Estimates the size of the files that the compaction writes. If `has_snapshots` is set, it
+    /// Estimates the size of the files that the compaction writes. If `keeps_all` is set, it
     /// assumes that every entry is kept.
-    pub fn output_bytes(&self, has_snapshots: bool) -> u64 {
+    pub fn output_bytes(&self, keeps_all: bool) -> u64 {
         if self.action != CompactionAction::Merge {
             return 0;
         }
@@ -90,11 +91,19 @@ impl CompactionPlan {
         }
         // The estimate of the dropped entries has an error, so a part of them counts as kept.
         let dropped_share = (dropped_bytes as f64 / total_bytes.max(1) as f64).min(1.0) * 0.875;
-        if has_snapshots {
-            written_bytes
-        } else {
-            (written_bytes as f64 * (1.0 - dropped_share)) as u64
-        }
+        let kept_share = if keeps_all { 1.0 } else { 1.0 - dropped_share };
+        (written_bytes as f64 * kept_share) as u64 + self.split_count() * DISK_BLOCK_BYTES
+    }
+
+    /// Returns how often `overlap_bytes_max` splits the output at most.
+    fn split_count(&self) -> u64 {
+        let Some((bytes_max, (smallest, largest))) = self.overlap_bytes_max.zip(self.key_range())
+        else {
+            return 0;
+        };
+        let tables =
+            self.version.level(self.output_level + 1).overlapping_tables(smallest, largest);
+        tables.map(|table| table.info().file_bytes.min(bytes_max)).sum::<u64>() / bytes_max
     }
 
     /// Returns the smallest and largest key of the inputs, or `None` if there are no inputs.

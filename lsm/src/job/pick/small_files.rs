@@ -28,7 +28,8 @@ impl Picker<'_> {
             *referenced_bytes.entry(reference.number).or_default() += reference.bytes;
         }
         let mut size_classes: BTreeMap<u32, Vec<u64>> = BTreeMap::new();
-        // The merge may be the smallest step that frees space, so this must not keep it from fitting.
+        // The merge may be the smallest step that frees space, so this must not keep it from
+        // fitting.
         let mut spare_bytes = self.context.room.preferred_bytes / 4;
         for (number, bytes) in referenced_bytes {
             if self.version.blob_files().get(number).is_some_and(|usage| usage.live_bytes == bytes)

@@ -63,6 +63,20 @@ fn point_deletes_free_space_in_tables_from_when_the_disk_was_larger() {
 }
 
 #[test]
+fn point_deletes_free_space_when_every_file_takes_whole_blocks() {
+    let disk = SimDisk::new(1);
+    disk.set_block_bytes(4096);
+    disk.set_free_bytes(Some(8 * MIB));
+    // The deletes overlap hundreds of tables.
+    let mut options = Options::default();
+    options.default_keyspace.table_bytes = 16 << 10;
+    let fixture = Fixture::open(disk, "/db", &options);
+    (0..11_000).for_each(|number| fixture.db.put(&scattered(number), &value(number, 500)).unwrap());
+    fixture.db.compact().unwrap();
+    assert_point_deletes_free_space(&fixture, 11_000, scattered);
+}
+
+#[test]
 fn a_flush_of_a_large_batch_writes_blob_files_that_can_be_collected() {
     let fixture = open_on_disk_of(16 * MIB, &Options::default());
     let mut batch = WriteBatch::new();
@@ -96,6 +110,23 @@ fn range_deletes_cannot_exhaust_the_reserve() {
         let start = value(number, 200);
         fixture.db.delete_range(&start[..]..=&start[..]).unwrap();
     }
+    assert_eq!(fixture.disk.fault_count(), 0, "a write met a full disk");
+}
+
+#[test]
+fn range_deletes_that_a_snapshot_keeps_cannot_exhaust_the_reserve() {
+    let fixture = open_on_disk_of(2 * MIB, &Options::default());
+    fill_up(fixture.db.default_keyspace(), 500);
+    let snapshot = fixture.db.snapshot();
+    let delete = |number| {
+        let start = value(number, 200);
+        fixture.db.delete_range(&start[..]..=&start[..])
+    };
+    let error = (0..10_000).find_map(|number| delete(number).err());
+    assert!(matches!(error, Some(Error::NoSpace { .. })), "{error:?}");
+    drop(snapshot);
+    fixture.db.delete_range(..[0x80]).unwrap();
+    assert_accepts_writes(&fixture);
     assert_eq!(fixture.disk.fault_count(), 0, "a write met a full disk");
 }
 
@@ -137,4 +168,23 @@ fn a_deferred_recovery_completes_on_a_small_disk() {
     fixture.run_jobs();
     fixture.db.delete_range(..key(75)).unwrap();
     assert_accepts_writes(&fixture);
+}
+
+#[test]
+fn tiny_change_files_cannot_exhaust_the_reserve() {
+    let disk = SimDisk::new(1);
+    disk.set_block_bytes(4096);
+    disk.set_free_bytes(Some(2 * MIB));
+    let mut options = Options::default();
+    options.change_log_bytes = 100_000;
+    let fixture = Fixture::open(disk, "/db", &options);
+    fill_up(fixture.db.default_keyspace(), 500);
+    // Counted by their sizes, all 300 change files would be retained.
+    for number in 0..300 {
+        fixture.db.delete(&key(number)).unwrap();
+        fixture.db.flush().unwrap();
+        fixture.run_jobs();
+    }
+    assert!(fixture.paths(".chg").len() < 100);
+    assert_eq!(fixture.disk.fault_count(), 0, "a write met a full disk");
 }
