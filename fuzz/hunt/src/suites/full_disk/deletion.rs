@@ -8,6 +8,9 @@ use crate::workload::{Change, Commit};
 use std::time::Duration;
 use treering_lsm::Db;
 
+/// The keys are divided into about this many ranges at most. Each one slows down every compaction.
+const RANGE_COUNT_MAX: usize = 4_000;
+
 /// How the data is deleted.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Means {
@@ -15,7 +18,7 @@ enum Means {
     Scattered(usize),
     /// Point deletes of adjacent keys, in batches of this many.
     Adjacent(usize),
-    /// Range deletes of up to this many keys each.
+    /// Range deletes of this many keys each, or more if there are many keys.
     Ranges(usize),
     /// Dropping keyspaces, and range deletes once only the default keyspace has data.
     DropKeyspace,
@@ -125,7 +128,9 @@ impl Deletion {
         let entries: Vec<(&Key, &[u8])> = model.entries().collect();
         let run_length = match self.means {
             Means::Scattered(_) => 1,
-            Means::Ranges(count) => count.min(1 + entries.len() / 3),
+            Means::Ranges(count) => {
+                count.max(entries.len() / RANGE_COUNT_MAX).min(1 + entries.len() / 3)
+            }
             Means::Adjacent(_) | Means::DropKeyspace => 1 + entries.len() / 3,
         };
         let keyspaces = entries.chunk_by(|(a, _), (b, _)| a.0 == b.0);

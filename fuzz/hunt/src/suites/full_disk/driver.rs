@@ -21,9 +21,6 @@ use treering_lsm::{
 /// The directory of the files to ingest. They take no space on the volume.
 const INGEST_DIRECTORY: &str = "/ingest";
 
-/// The number of commits that a power cut may lose, of those that are not durable.
-const ANY_COUNT: usize = usize::MAX;
-
 /// The API through which a commit is written.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) enum Api {
@@ -46,6 +43,8 @@ pub(super) struct Driver<'a> {
     db: Option<Db>,
     /// The keyspaces that exist, by number.
     keyspaces: [Option<Keyspace>; KEYSPACES.len()],
+    /// Whether each keyspace existed when the last database was dropped.
+    existed: [bool; KEYSPACES.len()],
     /// True while the model's last commit is not acknowledged.
     is_committing: bool,
     /// The keyspace that is being created or dropped.
@@ -75,10 +74,11 @@ impl<'a> Driver<'a> {
             pins: Vec::new(),
             db: None,
             keyspaces: Default::default(),
+            existed: Default::default(),
             is_committing: false,
             changing_keyspace: Some(0),
         };
-        driver.open(0).map_err(|stop| format!("first open: {stop:?}"))?;
+        driver.open(/* has_crashed */ false, 0).map_err(|stop| format!("first open: {stop:?}"))?;
         Ok(driver)
     }
 
@@ -120,14 +120,14 @@ impl<'a> Driver<'a> {
         loop {
             let kind = *self.random.pick(&[CrashKind::Kill, CrashKind::PowerCut]);
             if kind == CrashKind::PowerCut {
-                lost_count_max = ANY_COUNT;
+                lost_count_max = usize::MAX;
             }
             self.counters.record_fault(if kind == CrashKind::Kill { KILL } else { POWER_CUT }, 1);
             self.counters.record("enospc_errors", self.volume.disk.fault_count());
             self.volume.crash(kind, &mut self.random)?;
             let delay = self.random.below(100);
             self.volume.schedule_crash(self.random.one_in(4).then_some(delay));
-            match self.open(lost_count_max) {
+            match self.open(/* has_crashed */ true, lost_count_max) {
                 Ok(()) => return Ok(()),
                 Err(Stop::Crashed) => self.counters.record("crashes_in_recovery", 1),
                 Err(Stop::Failed(failure)) => return Err(format!("after {kind:?}: {failure}")),
@@ -144,13 +144,16 @@ impl<'a> Driver<'a> {
             None => return Err("close failed for lack of space".to_owned().into()),
         }
         self.counters.record("reopens", 1);
-        self.open(0)
+        self.open(/* has_crashed */ false, 0)
     }
 
     /// Opens the database and compares it with the model.
-    fn open(&mut self, lost_count_max: usize) -> Result<(), Stop> {
+    fn open(&mut self, has_crashed: bool, lost_count_max: usize) -> Result<(), Stop> {
         self.pins.clear();
-        self.db = None;
+        if self.db.take().is_some() {
+            // The handles would keep the files of the old database open, and their space in use.
+            self.existed = std::mem::take(&mut self.keyspaces).map(|keyspace| keyspace.is_some());
+        }
         let background =
             if self.config.has_threads { Background::Threads } else { Background::Manual };
         let clock = Arc::clone(&self.clock);
@@ -159,8 +162,8 @@ impl<'a> Driver<'a> {
         self.volume.begin_call()?;
         let result = Db::open_in(environment, DIRECTORY, self.config.options())
             .and_then(|db| Ok((scan_named(&db, &KEYSPACES, &ReadOptions::default())?, db)));
-        if lost_count_max == ANY_COUNT {
-            // A power cut can restore deleted files, which take space until recovery removes them.
+        if has_crashed {
+            // Orphaned files take space until recovery has written its own, and removes them.
             self.volume.excuse_space();
         }
         let opened = self.outcome("open", result)?;
@@ -171,7 +174,7 @@ impl<'a> Driver<'a> {
         for (number, name) in (0..).zip(KEYSPACES) {
             let keyspace = db.keyspace(name).ok();
             let is_changing = self.changing_keyspace == Some(number);
-            if keyspace.is_some() != self.keyspaces[usize::from(number)].is_some() && !is_changing {
+            if keyspace.is_some() != self.existed[usize::from(number)] && !is_changing {
                 return Err(format!("keyspace {name:?} is lost or has reappeared").into());
             }
             if keyspace.is_none() {
@@ -269,8 +272,8 @@ impl<'a> Driver<'a> {
         }
     }
 
-    /// Checks that the model's last commit had no effect, and undoes it. If `may_be_applied` is set,
-    /// it may also have been applied completely.
+    /// Checks that the model's last commit had no effect, and undoes it. If `may_be_applied` is
+    /// set, it may also have been applied completely.
     fn check_rejected(&mut self, may_be_applied: bool) -> Result<(), Stop> {
         let keys = self.model.last_keys();
         let values = keys.iter().map(|(keyspace, key)| self.keyspace(*keyspace).get(key));

@@ -42,8 +42,8 @@ pub(super) fn fill(
     }
 }
 
-/// Returns the frequencies of the operations. A rare one with a weight of 1 occurs about once in the
-/// batches that fill the volume, whatever their size.
+/// Returns the frequencies of the operations. A rare one with a weight of 1 occurs about once in
+/// the batches that fill the volume, whatever their size.
 fn weights(driver: &Driver<'_>) -> [(Operation, u64); 14] {
     let config = driver.config;
     let change_bytes = config.key_bytes as u64 + config.value_bytes.iter().sum::<u64>() / 2;

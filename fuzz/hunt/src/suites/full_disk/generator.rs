@@ -19,7 +19,8 @@ impl<'a> Generator<'a> {
         Generator { config, random, key_count: 0 }
     }
 
-    /// Returns the contents of the files to ingest. Their keys interleave with those of other writes.
+    /// Returns the contents of the files to ingest. Their keys interleave with those of other
+    /// writes.
     pub(super) fn ingests(&mut self) -> Vec<Commit> {
         let divisors = INGEST_DIVISORS.iter().filter(|_| self.config.has_bulk_writes);
         let ingests = divisors.map(|divisor| {

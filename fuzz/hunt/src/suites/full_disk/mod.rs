@@ -10,8 +10,8 @@
 //!    itself ran out of space: it is applied completely or not at all.
 //! 3. Every call returns, and background work ends.
 //! 4. The files never exceed `disk_quota`, even during a job. Unless another program shares the
-//!    volume, the file system itself never runs out of space. Recovery from a power cut is exempt,
-//!    because deleted files can reappear.
+//!    volume, the file system itself never runs out of space. Recovery from a crash is exempt,
+//!    because it removes orphaned files only after writing its own.
 //!
 //! These hold once no snapshot or cursor is open:
 //!

@@ -1,8 +1,8 @@
 //! The expected contents of the database.
 //!
-//! A commit that only deletes cannot carry a commit counter, because that would make it a write that
-//! adds data. The model therefore keeps an undo log, and finds the prefix that survived a crash by
-//! undoing commits until it matches the database.
+//! A commit that only deletes cannot carry a commit counter, because that would make it a write
+//! that adds data. The model therefore keeps an undo log, and finds the prefix that survived a
+//! crash by undoing commits until it matches the database.
 
 use super::config::{EXPIRING, KEYSPACES, TTL};
 use crate::runner::TestFailure;
@@ -116,8 +116,9 @@ impl Model {
         }
     }
 
-    /// Checks the contents of a reopened database, which may lack up to `lost_count_max` of the last
-    /// commits that are not durable. Adopts those contents, and returns the number of lost commits.
+    /// Checks the contents of a reopened database, which may lack up to `lost_count_max` of the
+    /// last commits that are not durable. Adopts those contents, and returns the number of lost
+    /// commits.
     pub(super) fn check_recovered(
         &mut self,
         actual: &Contents,

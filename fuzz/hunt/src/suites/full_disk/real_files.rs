@@ -19,7 +19,7 @@ pub(in crate::suites) const TASK: &str = "full-disk";
 
 const IMAGE_BYTES: u64 = 16 << 20;
 /// The limit for the child to fill the image, and for writes to resume.
-const TIMEOUT: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// The child's stages, which it publishes in the ledger's state word.

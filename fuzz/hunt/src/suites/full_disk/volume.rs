@@ -20,6 +20,7 @@ pub(super) struct Volume {
     pub(super) disk: SimDisk,
     size_bytes: u64,
     quota_bytes: Option<u64>,
+    block_bytes: u64,
     is_shared: bool,
     excused_fault_count: u64,
     /// The index of the I/O call at which the next crash is scheduled.
@@ -38,11 +39,13 @@ impl Volume {
             quota_bytes.map_or(config.capacity_bytes, |bytes| QUOTA_VOLUME_FACTOR * bytes);
         disk.open(Path::new(OTHER_FILE), OpenMode::CREATE)?;
         disk.sync_directory(Path::new("/"))?;
+        disk.set_block_bytes(config.block_bytes);
         disk.set_free_bytes(Some(size_bytes));
         Ok(Volume {
             disk,
             size_bytes,
             quota_bytes,
+            block_bytes: config.block_bytes,
             is_shared: config.has_other_program,
             excused_fault_count: 0,
             crash_index: u64::MAX,
@@ -122,9 +125,9 @@ impl Volume {
     fn measure(&self) -> io::Result<(u64, u64)> {
         let directory = Path::new(DIRECTORY);
         let paths = self.disk.list(directory)?.into_iter().map(|name| directory.join(name));
-        let sizes = paths
-            .chain([OTHER_FILE.into()])
-            .map(|path| self.disk.open(&path, OpenMode::READ)?.size());
+        let sizes = paths.chain([OTHER_FILE.into()]).map(|path| {
+            Ok(self.disk.open(&path, OpenMode::READ)?.size()?.next_multiple_of(self.block_bytes))
+        });
         Ok((sizes.sum::<io::Result<u64>>()?, self.disk.free_bytes(directory)?))
     }
 
@@ -154,7 +157,8 @@ impl Volume {
         let path = Path::new(OTHER_FILE);
         let result =
             self.disk.open(path, OpenMode { write: true, ..OpenMode::READ }).and_then(|file| {
-                file.set_size(new_size(file.size()?, self.disk.free_bytes(path)?))?;
+                let bytes = new_size(file.size()?, self.disk.free_bytes(path)?);
+                file.set_size(bytes / self.block_bytes * self.block_bytes)?;
                 file.sync_data()
             });
         match result {
