@@ -154,7 +154,7 @@ pub struct Options {
     ///
     /// The database treats the quota like a disk of that size: near the limit it collects garbage
     /// eagerly and slows writers down, and at the limit it rejects the writes that add data with
-    /// [`Error::NoSpace`]. Up to 1/16 of the quota is a reserve for freeing space. A database that
+    /// [`Error::NoSpace`]. About 1/16 of a small quota is a reserve for freeing space. A database that
     /// is opened with a quota below its size may grow by 2 tables while it frees space.
     ///
     /// Default: `None`, which limits the database only by the free space of its file system.

@@ -86,7 +86,7 @@ impl WriteBatch {
     /// with [`Error::NoSpace`]. Use it for the few small writes that an application needs in order to
     /// free space, such as its own metadata.
     ///
-    /// Marked batches share 1/8 of the reserve, and at least 128 KiB. A batch that does not fit in
+    /// Marked batches share 1/8 of the reserve. A batch that does not fit in
     /// what is left of that fails with [`Error::NoSpace`]. A batch that only deletes needs no mark.
     ///
     /// # Examples
