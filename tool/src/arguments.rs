@@ -70,8 +70,8 @@ pub(crate) enum Command {
     },
     /// Print the entries of a keyspace in key order
     ///
-    /// The database may be open in another process. The output includes writes that are only in
-    /// the WAL.
+    /// The database is opened read-only, and may be open in another process. The output includes
+    /// writes that are only in the WAL.
     Scan(Scan),
 }
 

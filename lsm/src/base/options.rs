@@ -154,8 +154,8 @@ pub struct Options {
     ///
     /// The database treats the quota like a disk of that size: near the limit it collects garbage
     /// eagerly and slows writers down, and at the limit it rejects the writes that add data with
-    /// [`Error::NoSpace`]. About 1/16 of a small quota is a reserve for freeing space. A database that
-    /// is opened with a quota below its size may grow by 2 tables while it frees space.
+    /// [`Error::NoSpace`]. About 1/16 of a small quota is a reserve for freeing space. A database
+    /// that is opened with a quota below its size may grow by 2 tables while it frees space.
     ///
     /// Default: `None`, which limits the database only by the free space of its file system.
     pub disk_quota: Option<u64>,

@@ -178,8 +178,8 @@ pub trait File: Any + Send + Sync + Debug {
     fn size(&self) -> io::Result<u64>;
     /// Truncates the file or extends it with zeros.
     fn set_size(&self, size: u64) -> io::Result<()>;
-    /// Extends the file to `size` with zeros that take disk space. The default implementation writes
-    /// them.
+    /// Extends the file to `size` with zeros that take disk space. The default implementation
+    /// writes them.
     fn allocate(&self, size: u64) -> io::Result<()> {
         write_zeros(self.size()?, size, |offset, zeros| self.write_at(offset, zeros, false))
     }

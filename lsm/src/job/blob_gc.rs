@@ -32,8 +32,8 @@ pub(super) struct Collection<'a> {
 }
 
 impl<'a> Collection<'a> {
-    /// Chooses files whose live values take at most `spare_bytes`. The user has asked for the garbage
-    /// in the files below `requested_number`.
+    /// Chooses files whose live values take at most `spare_bytes`. The user has asked for the
+    /// garbage in the files below `requested_number`.
     pub(super) fn new(
         version: &'a Version,
         effort: Effort,

@@ -216,8 +216,9 @@ impl<'a> Picker<'a> {
         extended.or_else(|| self.fit(merge((output_level, inputs))))
     }
 
-    /// Plans to rewrite a table, and to relocate its values in `files`. The table stays in its level,
-    /// so the order of versions cannot change. L0 is ordered by age, so it is compacted as usual.
+    /// Plans to rewrite a table, and to relocate its values in `files`. The table stays in its
+    /// level, so the order of versions cannot change. L0 is ordered by age, so it is compacted as
+    /// usual.
     fn rewrite(&self, level: usize, table: &Arc<Table>, files: &[u64]) -> Option<CompactionPlan> {
         let (output_level, inputs) = match level {
             _ if table.is_busy() => return None,

@@ -1,7 +1,7 @@
 //! Estimates what a compaction would free, and defines how much it must free to be worthwhile.
 //!
-//! Compaction is otherwise driven by the sizes of the levels. That overlooks small entries that hide
-//! large ones, such as tombstones, and it never touches data that receives no writes.
+//! Compaction is otherwise driven by the sizes of the levels. That overlooks small entries that
+//! hide large ones, such as tombstones, and it never touches data that receives no writes.
 
 use crate::base::key::SequenceNumber;
 use crate::base::limits::LEVEL_COUNT;
@@ -51,13 +51,14 @@ impl Effort {
         }
     }
 
-    /// Returns the percentage of its tables that a compaction must free, or `None` if tables are not
-    /// compacted for their garbage.
+    /// Returns the percentage of its tables that a compaction must free, or `None` if tables are
+    /// not compacted for their garbage.
     pub(super) fn rewrite_percent(self) -> Option<u64> {
         match self {
             Effort::Routine => None,
             Effort::Thorough => Some(THOROUGH_PERCENT),
-            // The garbage of a table can be hidden by several levels, each of which frees only a part.
+            // The garbage of a table can be hidden by several levels, each of which frees only a
+            // part.
             Effort::Urgent { garbage_percent } => {
                 Some((garbage_percent / 3).clamp(URGENT_PERCENT_MIN, THOROUGH_PERCENT))
             }

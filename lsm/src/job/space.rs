@@ -63,8 +63,8 @@ pub struct Usage {
     pub manifest_bytes: u64,
     /// The files that no compaction can free: change files, and obsolete files that readers hold.
     pub retained_bytes: u64,
-    /// The space that running compactions, flushes of frozen memtables and WAL writes will take. They
-    /// may have written a part of it.
+    /// The space that running compactions, flushes of frozen memtables and WAL writes will take.
+    /// They may have written a part of it.
     pub pending_bytes: u64,
     /// The space that the flush of the active memtables will take.
     pub active_bytes: u64,
@@ -87,8 +87,9 @@ impl Usage {
 
     /// Returns how large the database can become on a disk with `free_bytes`.
     ///
-    /// It is unknown how much of the pending space is already taken, so there is a range of answers.
-    /// The one closest to `previous_bytes` is chosen, which assumes that other programs did nothing.
+    /// It is unknown how much of the pending space is already taken, so there is a range of
+    /// answers. The one closest to `previous_bytes` is chosen, which assumes that other programs
+    /// did nothing.
     pub fn disk_capacity(&self, free_bytes: u64, previous_bytes: u64) -> u64 {
         let bytes_min = self.file_bytes().saturating_add(free_bytes);
         previous_bytes.clamp(bytes_min, bytes_min.saturating_add(self.pending_bytes))
@@ -260,8 +261,8 @@ impl Assessment {
         2 * self.throttle_bytes() + 2 * self.capacity.reserve_bytes
     }
 
-    /// Returns how much to throttle writers while garbage is collected, from 0 to 1. It rises slowly
-    /// at first, so that writers settle at the rate of the collection.
+    /// Returns how much to throttle writers while garbage is collected, from 0 to 1. It rises
+    /// slowly at first, so that writers settle at the rate of the collection.
     pub fn pressure(&self) -> f64 {
         let share = self.headroom_bytes() as f64 / self.throttle_bytes().max(1) as f64;
         (1.0 - share.min(1.0)).powi(3)

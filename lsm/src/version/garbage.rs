@@ -1,7 +1,8 @@
 //! Estimates how much of a version is garbage, from the manifest alone.
 //!
 //! Garbage takes 4 forms:
-//! - *Hidden* entries, which a newer table overwrites or deletes. The tables' key samples show them.
+//! - *Hidden* entries, which a newer table overwrites or deletes. The tables' key samples show
+//!   them.
 //! - *Deleted* entries, which a range tombstone covers. [`Version::deleted_bytes`] measures them in
 //!   the table's index, and the table's handle keeps the result.
 //! - Versions that were kept for snapshots that no longer exist.

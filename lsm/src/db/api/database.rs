@@ -235,8 +235,8 @@ impl Db {
     /// - The errors of [`Db::flush`].
     ///
     /// On error, the files created so far are removed. After a crash, create the checkpoint again
-    /// in the same directory. Until then, [`Db::open`] rejects it. On a full disk the flush uses the
-    /// reserve; if that fails, use a [`BackupEngine`](crate::BackupEngine).
+    /// in the same directory. Until then, [`Db::open`] rejects it. On a full disk the flush uses
+    /// the reserve; if that fails, use a [`BackupEngine`](crate::BackupEngine).
     ///
     /// # Cost
     /// One flush, one hard link per table, and a few syncs. Reads and writes continue meanwhile.

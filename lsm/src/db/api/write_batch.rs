@@ -82,9 +82,9 @@ impl WriteBatch {
         }
     }
 
-    /// Allows the batch to use the disk space reserve, so that it is accepted while other writes fail
-    /// with [`Error::NoSpace`]. Use it for the few small writes that an application needs in order to
-    /// free space, such as its own metadata.
+    /// Allows the batch to use the disk space reserve, so that it is accepted while other writes
+    /// fail with [`Error::NoSpace`]. Use it for the few small writes that an application needs in
+    /// order to free space, such as its own metadata.
     ///
     /// Marked batches share 1/8 of the reserve. A batch that does not fit in
     /// what is left of that fails with [`Error::NoSpace`]. A batch that only deletes needs no mark.
@@ -124,8 +124,8 @@ impl WriteBatch {
         self.operations.bytes().len()
     }
 
-    /// Removes all operations and the mark of [`WriteBatch::allow_reserve`], but keeps the allocated
-    /// memory. The batch can then be used with any database.
+    /// Removes all operations and the mark of [`WriteBatch::allow_reserve`], but keeps the
+    /// allocated memory. The batch can then be used with any database.
     pub fn clear(&mut self) {
         self.operations.clear();
         (self.owner, self.uses_reserve) = (None, false);

@@ -79,7 +79,8 @@ impl DbInner {
             }
             let Some(frozen) = state.frozen.front().cloned() else { return Ok(false) };
             state.is_flushing = true;
-            // Callers wait for the outcome of this attempt: space may have been freed since the last.
+            // Callers wait for the outcome of this attempt: space may have been freed since the
+            // last.
             state.flush_error.take_if(|error| error.is_retry_safe());
             frozen
         };

@@ -166,7 +166,8 @@ impl DbInner {
         let (mut has_changed, mut result) = (false, Ok(()));
         for (version, expiry) in keyspaces {
             let tombstones = version.range_tombstones();
-            // Expiry adds range tombstones that are older than others, so both numbers identify them.
+            // Expiry adds range tombstones that are older than others, so both numbers identify
+            // them.
             let newest = tombstones.newest_visible(SequenceNumber::MAX) + expiry.sequence;
             let tables = version.tables_with_unapplied_tombstones().iter();
             for (_, table) in tables.filter(|(_, table)| table.begin_measuring(newest)) {

@@ -63,8 +63,8 @@ impl Drop for PanicGuard<'_> {
 }
 
 /// Returns how long a thread without work waits for a notification. It needs a timeout for the
-/// review of garbage, and because two things send none: the last reader releasing an obsolete table,
-/// and new reads that make a postponed L0 compaction urgent.
+/// review of garbage, and because two things send none: the last reader releasing an obsolete
+/// table, and new reads that make a postponed L0 compaction urgent.
 fn idle_interval(state: &ScheduleState, expiry_interval: Option<Duration>) -> Duration {
     let interval = expiry_interval.unwrap_or(Duration::MAX).min(REVIEW_INTERVAL);
     match state.is_level0_postponed {

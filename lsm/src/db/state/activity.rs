@@ -1,8 +1,8 @@
 //! Tracks how busy each keyspace is, which decides how thoroughly its garbage is collected.
 //!
 //! Steady overwrites make any tidy state short-lived, and collecting their garbage early multiplies
-//! the cost. A keyspace therefore keeps the garbage that its own writes explain. Other garbage, such
-//! as that of deletes or expiry, is collected whatever is being written.
+//! the cost. A keyspace therefore keeps the garbage that its own writes explain. Other garbage,
+//! such as that of deletes or expiry, is collected whatever is being written.
 
 use crate::base::key::KeyspaceId;
 use crate::job::reclaim::Effort;

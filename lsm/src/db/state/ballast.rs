@@ -32,7 +32,8 @@ impl Ballast {
         }
     }
 
-    /// Returns the size that lets memtables of `unflushed_bytes` be flushed, and deletes be recorded.
+    /// Returns the size that lets memtables of `unflushed_bytes` be flushed, and deletes be
+    /// recorded.
     pub(crate) fn size_for(space: &Assessment, unflushed_bytes: u64) -> u64 {
         let bytes_min =
             (space.usage.memtable_bytes.min(space.step_bytes) / 4).clamp(4096, 16 << 20);

@@ -18,7 +18,7 @@ use crate::db::state::expiry_state::ExpiryState;
 use crate::db::state::health::Health;
 use crate::db::state::resources::Resources;
 use crate::db::state::schedule::{FileOperationGuard, Schedule};
-use crate::db::state::space::SpaceAccounts;
+use crate::db::state::space_accounts::SpaceAccounts;
 use crate::db::state::wal_handle::WalHandle;
 use crate::db::workers::Workers;
 use crate::io::Lock;

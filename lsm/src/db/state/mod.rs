@@ -1,8 +1,8 @@
 //! The state that all handles and background threads of one open database share.
 //!
 //! [`DbInner`] holds this state. The methods defined here cover health checks, failures, disk
-//! space, write throttling and events. Higher layers of `db` add their own methods, which this module never
-//! calls.
+//! space, write throttling and events. Higher layers of `db` add their own methods, which this
+//! module never calls.
 
 mod activity;
 mod ballast;
@@ -17,6 +17,7 @@ mod resources;
 mod retry_backoff;
 mod schedule;
 mod space;
+mod space_accounts;
 mod throttle;
 mod wal_handle;
 
@@ -35,5 +36,5 @@ pub(crate) use schedule::{
     ExclusiveCompactionGuard, FlushAhead, FlushOutput, FrozenGeneration, RECHECK_INTERVAL,
     Schedule, ScheduleState,
 };
-pub(crate) use space::{Reservation, SpaceAccounts};
+pub(crate) use space_accounts::{Reservation, SpaceAccounts};
 pub(crate) use wal_handle::WalHandle;

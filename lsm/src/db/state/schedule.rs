@@ -78,8 +78,8 @@ pub(crate) struct ScheduleState {
     /// The latest sequence number that the compaction picker has observed, and the time at which it
     /// first observed it. Used to detect an idle database.
     pub(crate) last_observed_commit: (SequenceNumber, Duration),
-    /// The backoff of optional compactions after a failure: the current delay, and the time at which it
-    /// ends.
+    /// The backoff of optional compactions after a failure: the current delay, and the time at
+    /// which it ends.
     pub(crate) idle_backoff: (Duration, Duration),
 }
 

@@ -1,90 +1,19 @@
 //! Measures the disk space that the database uses and may use, for the policy in
 //! [`job::space`](crate::job::space).
 
-use crate::base::sync::Mutex;
-use crate::base::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use crate::base::sync::atomic::Ordering;
 use crate::db::state::inner::DbInner;
-use crate::job::space::{Assessment, DISK_BLOCK_BYTES, RESERVE_FLOOR_BYTES_MAX, Usage, step_bytes};
+use crate::db::state::space_accounts::ReserveBaseline;
+use crate::job::space::{Assessment, DISK_BLOCK_BYTES, RESERVE_FLOOR_BYTES_MAX, Usage};
 use crate::mem::generation::Generation;
-use crate::version::garbage::DataSize;
 use crate::version::set::VersionSet;
-
-/// The accounts of disk space. Its lock is taken last.
-#[derive(Debug, Default)]
-pub(crate) struct SpaceAccounts {
-    state: Mutex<State>,
-    /// The sum of all [`Reservation`]s.
-    reserved_bytes: AtomicU64,
-    /// False if no compaction is running or due, or the last one has failed. Throttling writers
-    /// then gains nothing.
-    pub(crate) is_compacting: AtomicBool,
-    /// The number of deletes that wait for space.
-    pub(crate) waiting_deletes: AtomicU64,
-}
-
-#[derive(Debug, Default)]
-struct State {
-    data: DataSize,
-    table_bytes: u64,
-    manifest_bytes: u64,
-    disk_capacity_bytes: u64,
-    /// The limits of the last assessment, if there was one.
-    capacity_bytes: Option<u64>,
-    target_bytes: Option<u64>,
-    /// Set while the headroom is exhausted.
-    reserve_baseline: Option<ReserveBaseline>,
-}
-
-/// The state at the time when writes began to use the reserve. Their shares are counted from here,
-/// so they remain if other programs take the disk space.
-#[derive(Clone, Copy, Debug)]
-struct ReserveBaseline {
-    used_bytes: u64,
-    reserve_bytes: u64,
-    /// What range deletes have taken since the share of the deletes was last sufficient.
-    overdraft_bytes: u64,
-}
 
 /// Range deletes may exceed the share of the deletes by the reserve divided by this.
 const OVERDRAFT_DIVISOR: u64 = 16;
 
-/// Counts disk space as committed until it is dropped, for files that are about to be written.
-#[derive(Debug)]
-pub(crate) struct Reservation<'a> {
-    accounts: &'a SpaceAccounts,
-    bytes: u64,
-}
-
-impl Drop for Reservation<'_> {
-    fn drop(&mut self) {
-        self.accounts.reserved_bytes.fetch_sub(self.bytes, Ordering::Relaxed);
-    }
-}
-
-impl SpaceAccounts {
-    pub(crate) fn reserve(&self, bytes: u64) -> Reservation<'_> {
-        self.reserved_bytes.fetch_add(bytes, Ordering::Relaxed);
-        Reservation { accounts: self, bytes }
-    }
-
-    /// Returns how much the manifest may grow before it is rewritten to save space.
-    pub(crate) fn manifest_spare_bytes(&self) -> u64 {
-        self.step_bytes() / 8
-    }
-
-    /// Returns the largest size of a new file under the capacity that was last measured.
-    pub(crate) fn step_bytes(&self) -> u64 {
-        self.state.lock().capacity_bytes.map_or(u64::MAX, step_bytes)
-    }
-
-    pub(crate) fn reserved_bytes(&self) -> u64 {
-        self.reserved_bytes.load(Ordering::Relaxed)
-    }
-}
-
 impl DbInner {
-    /// Records the sizes of the current versions. Call it after they change, and before the memtables
-    /// or the reservation that they replace are released.
+    /// Records the sizes of the current versions. Call it after they change, and before the
+    /// memtables or the reservation that they replace are released.
     pub(crate) fn update_data_size(&self, versions: &VersionSet) {
         let (keyspaces, oldest_snapshot) = (versions.keyspaces(), self.snapshots.oldest());
         let data = keyspaces.iter().map(|keyspace| keyspace.version.size(oldest_snapshot)).sum();

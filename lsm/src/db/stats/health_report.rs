@@ -40,8 +40,8 @@ pub enum HealthState {
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub enum Degradation {
-    /// The disk is full or the quota is reached. Writes that add data return [`Error::NoSpace`] until
-    /// space is freed.
+    /// The disk is full or the quota is reached. Writes that add data return [`Error::NoSpace`]
+    /// until space is freed.
     DiskFull {
         /// The file that could not be written.
         path: PathBuf,

@@ -75,8 +75,8 @@ pub struct KeyspaceStats {
     pub blob_file_bytes: u64,
     /// The part of `blob_file_bytes` that no table points to, and that no level therefore counts.
     pub blob_garbage_bytes: u64,
-    /// The estimated size of the overwritten, deleted and expired data in the tables and blob files. It
-    /// includes `blob_garbage_bytes`, but not what unflushed writes have made garbage.
+    /// The estimated size of the overwritten, deleted and expired data in the tables and blob
+    /// files. It includes `blob_garbage_bytes`, but not what unflushed writes have made garbage.
     pub garbage_bytes: u64,
 }
 
@@ -119,7 +119,8 @@ pub struct Stats {
     /// The size of the database's files in bytes, without the outputs of running jobs.
     pub disk_bytes: u64,
     /// The disk space in bytes that writes may still take: what the disk and the
-    /// [quota](crate::Options::disk_quota) leave after pending flushes and compactions, and the reserve.
+    /// [quota](crate::Options::disk_quota) leave after pending flushes and compactions, and the
+    /// reserve.
     pub disk_headroom_bytes: u64,
     /// Entries that were kept because the compaction filter failed on them.
     pub filter_failures: u64,

@@ -64,7 +64,8 @@ impl DbInner {
         })
     }
 
-    /// Renews the credit, so that it covers a write of `bytes`. May release the commit lock to wait.
+    /// Renews the credit, so that it covers a write of `bytes`. May release the commit lock to
+    /// wait.
     #[cold]
     pub(super) fn renew_credit<'a>(
         &'a self,

@@ -62,7 +62,8 @@ impl BlobReader {
     ) -> Result<BlobReader> {
         let mode = OpenMode { direct, ..OpenMode::READ };
         let file = disk.open(path, mode).map_err(|error| Error::io("open", path, error))?;
-        // The kernel takes a read next to a cached value for a scan, and fetches many times its size.
+        // The kernel takes a read next to a cached value for a scan, and fetches many times its
+        // size.
         file.advise(0, TABLE_BYTES_MAX, Advice::Random);
         Ok(BlobReader {
             number,

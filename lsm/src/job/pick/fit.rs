@@ -27,8 +27,8 @@ impl Picker<'_> {
             && plan.output_bytes(true) <= self.context.room.safe_bytes
     }
 
-    /// Returns `plan` if it fits, or else its first step. Returns `None` if there is no room for that
-    /// either.
+    /// Returns `plan` if it fits, or else its first step. Returns `None` if there is no room for
+    /// that either.
     pub(super) fn fit(&self, plan: CompactionPlan) -> Option<CompactionPlan> {
         if self.fits(&plan) {
             return Some(plan);

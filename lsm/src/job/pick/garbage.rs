@@ -85,7 +85,8 @@ impl Picker<'_> {
         let (smallest, largest) = key_range_of(level0.tables().iter())?;
         let hidden_bytes: u64 =
             level0.tables().iter().map(|table| reclaim::may_hide(version, 0, table)).sum();
-        // Deletes often concern few tables of the last level, which only shows once they have left L0.
+        // Deletes often concern few tables of the last level, which only shows once they have left
+        // L0.
         let deepest_level =
             if hidden_bytes > 2 * level0.bytes() { self.base_level() } else { LEVEL_COUNT - 1 };
         let levels = version.levels()[..=deepest_level].iter();

@@ -90,9 +90,9 @@ impl Picker<'_> {
 
     /// Plans one compaction into the last level of all tables that overlap `range`.
     ///
-    /// The range widens from level to level. Tables in deeper levels that overlap a chosen table are
-    /// older and must be included, while tables in higher levels are newer and may stay. Only the
-    /// oldest L0 tables that fit in memory are included.
+    /// The range widens from level to level. Tables in deeper levels that overlap a chosen table
+    /// are older and must be included, while tables in higher levels are newer and may stay. Only
+    /// the oldest L0 tables that fit in memory are included.
     fn merge_all(&self, range: Option<(&[u8], &[u8])>) -> Option<CompactionPlan> {
         let (version, options) = (self.version, &*self.options);
         let all_tables = version.levels().iter().flat_map(|level| level.tables());
@@ -144,8 +144,8 @@ impl Picker<'_> {
             && self.version.compaction_filter().is_none()
     }
 
-    /// Returns the blob files that a manual compaction of all keys releases: those with garbage, small
-    /// ones that can be merged, and all of them if the keyspace no longer separates values.
+    /// Returns the blob files that a manual compaction of all keys releases: those with garbage,
+    /// small ones that can be merged, and all of them if the keyspace no longer separates values.
     pub fn manual_blob_files(&self) -> BTreeSet<u64> {
         let is_disabled = self.options.blob_min_bytes.is_none();
         let usages = self.version.blob_files().files().iter();

@@ -18,8 +18,8 @@ pub(super) const RUN_MIN: usize = 8;
 const SMALL_BLOB_FILE_BYTES: u64 = 256 << 10;
 
 impl Picker<'_> {
-    /// Returns the small blob files that a merge of `inputs` relocates, in ascending order. No other
-    /// table refers to them, so the merge releases them.
+    /// Returns the small blob files that a merge of `inputs` relocates, in ascending order. No
+    /// other table refers to them, so the merge releases them.
     pub(super) fn small_blob_files(&self, inputs: &Inputs) -> Vec<u64> {
         let bytes_max = SMALL_BLOB_FILE_BYTES.min(self.options.table_bytes / RUN_MIN as u64);
         let mut referenced_bytes: BTreeMap<u64, u64> = BTreeMap::new();

@@ -1,4 +1,5 @@
-//! The space of garbage returns within 30 s, whatever made it garbage and whatever is being written.
+//! The space of garbage returns within 30 s, whatever made it garbage and whatever is being
+//! written.
 
 use crate::fixture::{Fixture, MIB, key, options, value};
 use std::time::Duration;

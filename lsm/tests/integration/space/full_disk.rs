@@ -1,4 +1,5 @@
-//! A full disk or an exhausted quota rejects only the writes that add data, and is never a dead end.
+//! A full disk or an exhausted quota rejects only the writes that add data, and is never a dead
+//! end.
 
 use crate::common::Random;
 use crate::fixture::{Fixture, MIB, key, value};

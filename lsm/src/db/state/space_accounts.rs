@@ -1,0 +1,76 @@
+//! The accounts of disk space: the last measurement, and the space reserved for running jobs.
+
+use crate::base::sync::Mutex;
+use crate::base::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use crate::job::space::step_bytes;
+use crate::version::garbage::DataSize;
+
+/// The accounts of disk space. Its lock is taken last.
+#[derive(Debug, Default)]
+pub(crate) struct SpaceAccounts {
+    pub(super) state: Mutex<State>,
+    /// The sum of all [`Reservation`]s.
+    reserved_bytes: AtomicU64,
+    /// False if no compaction is running or due, or the last one has failed. Throttling writers
+    /// then gains nothing.
+    pub(crate) is_compacting: AtomicBool,
+    /// The number of deletes that wait for space.
+    pub(crate) waiting_deletes: AtomicU64,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct State {
+    pub(super) data: DataSize,
+    pub(super) table_bytes: u64,
+    pub(super) manifest_bytes: u64,
+    pub(super) disk_capacity_bytes: u64,
+    /// The limits of the last assessment, if there was one.
+    pub(super) capacity_bytes: Option<u64>,
+    pub(super) target_bytes: Option<u64>,
+    /// Set while the headroom is exhausted.
+    pub(super) reserve_baseline: Option<ReserveBaseline>,
+}
+
+/// The state at the time when writes began to use the reserve. Their shares are counted from here,
+/// so they remain if other programs take the disk space.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct ReserveBaseline {
+    pub(super) used_bytes: u64,
+    pub(super) reserve_bytes: u64,
+    /// What range deletes have taken since the share of the deletes was last sufficient.
+    pub(super) overdraft_bytes: u64,
+}
+
+/// Counts disk space as committed until it is dropped, for files that are about to be written.
+#[derive(Debug)]
+pub(crate) struct Reservation<'a> {
+    accounts: &'a SpaceAccounts,
+    bytes: u64,
+}
+
+impl Drop for Reservation<'_> {
+    fn drop(&mut self) {
+        self.accounts.reserved_bytes.fetch_sub(self.bytes, Ordering::Relaxed);
+    }
+}
+
+impl SpaceAccounts {
+    pub(crate) fn reserve(&self, bytes: u64) -> Reservation<'_> {
+        self.reserved_bytes.fetch_add(bytes, Ordering::Relaxed);
+        Reservation { accounts: self, bytes }
+    }
+
+    /// Returns how much the manifest may grow before it is rewritten to save space.
+    pub(crate) fn manifest_spare_bytes(&self) -> u64 {
+        self.step_bytes() / 8
+    }
+
+    /// Returns the largest size of a new file under the capacity that was last measured.
+    pub(crate) fn step_bytes(&self) -> u64 {
+        self.state.lock().capacity_bytes.map_or(u64::MAX, step_bytes)
+    }
+
+    pub(crate) fn reserved_bytes(&self) -> u64 {
+        self.reserved_bytes.load(Ordering::Relaxed)
+    }
+}
