@@ -1,6 +1,8 @@
-//! Safe wrappers for the dictionary functions of LZ4. The `lz4` crate links them (LZ4 1.10), but
-//! has no bindings for them.
+//! Safe wrappers for the functions of LZ4 that reuse a context or take a dictionary. The `lz4`
+//! crate links them (LZ4 1.10), but has no bindings for them.
 
+use lz4 as _;
+use std::cell::RefCell;
 use std::ffi::{c_char, c_int, c_void};
 use std::ptr::NonNull;
 
@@ -11,6 +13,14 @@ unsafe extern "C" {
     fn LZ4_resetStream_fast(stream: *mut c_void);
     fn LZ4_loadDict(stream: *mut c_void, content: *const c_char, bytes: c_int) -> c_int;
     fn LZ4_attach_dictionary(stream: *mut c_void, dictionary: *const c_void);
+    fn LZ4_compress_fast_extState_fastReset(
+        stream: *mut c_void,
+        input: *const c_char,
+        output: *mut c_char,
+        input_bytes: c_int,
+        output_bytes: c_int,
+        acceleration: c_int,
+    ) -> c_int;
     fn LZ4_compress_fast_continue(
         stream: *mut c_void,
         input: *const c_char,
@@ -38,10 +48,35 @@ const ACCELERATION: c_int = 2;
 /// An initialized `LZ4_stream_t`.
 pub(super) struct Stream(NonNull<c_void>);
 
+// SAFETY: the stream is plain heap memory that this value owns, and only `&mut self` modifies it.
+unsafe impl Send for Stream {}
+// SAFETY: as above.
+unsafe impl Sync for Stream {}
+
 impl Stream {
     /// Returns `None` if the allocation fails.
     pub(super) fn new() -> Option<Stream> {
         NonNull::new(LZ4_createStream()).map(Stream)
+    }
+
+    /// Compresses `input` into `out` as one LZ4 block, and returns its length. Returns `None` if it
+    /// does not fit. Unlike a new context, this one needs no clearing for an input below 4 KiB.
+    pub(super) fn compress_alone(&mut self, input: &[u8], out: &mut [u8]) -> Option<usize> {
+        let length = |bytes: &[u8]| c_int::try_from(bytes.len()).ok();
+        let (input_bytes, out_bytes) = (length(input)?, length(out)?);
+        // SAFETY: the stream is initialized, and each pointer is valid for its length. A failed
+        // call leaves the stream valid: it advances the offset before it fills the hash table.
+        let bytes = unsafe {
+            LZ4_compress_fast_extState_fastReset(
+                self.0.as_ptr(),
+                input.as_ptr().cast(),
+                out.as_mut_ptr().cast(),
+                input_bytes,
+                out_bytes,
+                1,
+            )
+        };
+        (bytes > 0).then_some(bytes as usize)
     }
 
     /// Appends `input` to `out` as one LZ4 block that may refer to `dictionary`.
@@ -104,22 +139,62 @@ impl Dictionary {
     }
 }
 
+/// Up to this size, a dictionary and a value are decompressed in one buffer.
+const JOINED_BYTES_MAX: usize = 12 << 10;
+
 /// Decompresses one block into `out`, and returns its length. Returns `None` if it is malformed or
 /// does not fit.
 #[inline(always)]
 pub(super) fn decompress(block: &[u8], dictionary: &[u8], out: &mut [u8]) -> Option<usize> {
-    let length = |bytes: &[u8]| c_int::try_from(bytes.len()).ok();
-    let (block_bytes, out_bytes) = (length(block)?, length(out)?);
-    // SAFETY: each pointer is valid for the length that is passed with it, and this function stays
-    // within those lengths for any input.
+    if !dictionary.is_empty() && dictionary.len() + out.len() <= JOINED_BYTES_MAX {
+        return decompress_joined(block, dictionary, out);
+    }
+    // SAFETY: both pointers are valid for their lengths.
+    unsafe {
+        decompress_raw(block, (dictionary.as_ptr(), dictionary.len()), out.as_mut_ptr(), out.len())
+    }
+}
+
+/// LZ4 calls `memmove` for each match in a separate dictionary, but copies inline from one that
+/// directly precedes its output. That saves more than the 2 copies here cost.
+#[inline(never)]
+fn decompress_joined(block: &[u8], dictionary: &[u8], out: &mut [u8]) -> Option<usize> {
+    thread_local! {
+        static BUFFER: RefCell<Vec<u8>> = const { RefCell::new(Vec::new()) };
+    }
+    BUFFER.with_borrow_mut(|buffer| {
+        buffer.resize(JOINED_BYTES_MAX, 0);
+        let joined = &mut buffer[..dictionary.len() + out.len()];
+        joined[..dictionary.len()].copy_from_slice(dictionary);
+        let start = joined.as_mut_ptr();
+        // SAFETY: the dictionary and the output are the 2 parts of `joined`.
+        let bytes = unsafe {
+            decompress_raw(block, (start, dictionary.len()), start.add(dictionary.len()), out.len())
+        }?;
+        out.copy_from_slice(&joined[dictionary.len()..]);
+        Some(bytes)
+    })
+}
+
+/// # Safety
+/// The dictionary must be valid for reads of its length, and `out` for writes of `out_bytes`.
+#[inline(always)]
+unsafe fn decompress_raw(
+    block: &[u8],
+    (dictionary, dictionary_bytes): (*const u8, usize),
+    out: *mut u8,
+    out_bytes: usize,
+) -> Option<usize> {
+    let length = |bytes: usize| c_int::try_from(bytes).ok();
+    // SAFETY: this function stays within the lengths that it is given, for any input.
     let bytes = unsafe {
         LZ4_decompress_safe_usingDict(
             block.as_ptr().cast(),
-            out.as_mut_ptr().cast(),
-            block_bytes,
-            out_bytes,
-            dictionary.as_ptr().cast(),
-            length(dictionary)?,
+            out.cast(),
+            length(block.len())?,
+            length(out_bytes)?,
+            dictionary.cast(),
+            length(dictionary_bytes)?,
         )
     };
     usize::try_from(bytes).ok()
