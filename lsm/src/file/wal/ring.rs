@@ -167,6 +167,20 @@ impl RingBuffer {
         unsafe { std::slice::from_raw_parts_mut(self.data.add(offset), length) }
     }
 
+    /// Returns the bytes of `[lsn, lsn + length)`, or `None` if they wrap around.
+    ///
+    /// # Safety
+    /// As for [`copy_out`](Self::copy_out), for as long as the slice is alive.
+    pub(super) unsafe fn contiguous(&self, lsn: Lsn, length: usize) -> Option<&[u8]> {
+        let offset = lsn % self.capacity;
+        (offset + length as u64 <= self.capacity).then(|| {
+            self.access.read(offset, length);
+            // SAFETY: the slice is within the buffer. Published bytes are not overwritten until
+            // `drained` passes them.
+            unsafe { std::slice::from_raw_parts(self.data.add(offset as usize), length) }
+        })
+    }
+
     /// Copies `[lsn, lsn + out.len())` into `out`.
     ///
     /// # Safety

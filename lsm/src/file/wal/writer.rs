@@ -246,20 +246,30 @@ impl Wal {
             self.assign_file(writer, span)?;
             let end = upto.min(span.end).min(from + CHUNK_BYTES);
             let length = (end - from) as usize;
-            writer.buffer.set_length(length.next_multiple_of(IO_ALIGN));
-            // SAFETY: `upto <= appended`, and `drained` advances only under the writer lock, which
-            // we hold.
-            unsafe { self.ring.copy_out(from, &mut writer.buffer[..length]) };
-            writer.buffer[length..].fill(0);
             let sync_write = durable && end == upto && !writer.has_unsynced();
             let segment = writer.segments.back_mut().expect("the span was just assigned a file");
+            // Direct I/O would pin the pages of the mapping, so it always writes a copy.
+            let needs_copy = segment.segment_file.direct || !length.is_multiple_of(IO_ALIGN);
+            // SAFETY: `upto <= appended`, and `drained` advances only under the writer lock, which
+            // we hold, after the write.
+            let blocks = unsafe {
+                match (!needs_copy).then(|| self.ring.contiguous(from, length)).flatten() {
+                    Some(blocks) => blocks,
+                    None => {
+                        writer.buffer.set_length(length.next_multiple_of(IO_ALIGN));
+                        self.ring.copy_out(from, &mut writer.buffer[..length]);
+                        writer.buffer[length..].fill(0);
+                        &writer.buffer[..]
+                    }
+                }
+            };
             let offset = segment.offset(from);
             segment.unsynced |= !sync_write;
             if planted(Bug::DrainedBeforeWritten) {
                 self.drained.0.store(round_down_to_block(end), Ordering::Release);
             }
             let write_durably = sync_write && !planted(Bug::WalWriteNotDurable);
-            segment.segment_file.write(offset, &writer.buffer, write_durably)?;
+            segment.segment_file.write(offset, blocks, write_durably)?;
             self.publish_file_bytes(writer);
             self.drained.0.store(round_down_to_block(end), Ordering::Release);
             if end == upto {
