@@ -22,6 +22,8 @@ pub(crate) fn has_writer(database: &Database) -> bool {
 }
 
 fn options() -> Options {
+    // With a lower limit, the command fails only if the writer deletes a file that it had to close.
+    let _best_effort = rlimit::increase_nofile_limit(u64::MAX);
     let mut options = Options::default();
     // The memory is for replaying the WAL. The commands read each block once, and need no cache.
     options.memory_limit = 1 << 30;

@@ -482,7 +482,7 @@ pub struct KeyspaceOptions {
     /// from many files, and each value is compressed separately, with the last level's algorithm.
     /// Values of up to 32 KiB that resemble each other share a dictionary.
     ///
-    /// Blob files are split at `table_bytes` and garbage collected in the background: when 50% of a
+    /// Blob files are split at `table_bytes` and garbage collected in the background: when 67% of a
     /// file is overwritten or deleted, at 20% if the keyspace receives few writes, and earlier if
     /// disk space is short. A change of this option applies to the values that flushes and
     /// compactions write from then on.

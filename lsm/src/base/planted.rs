@@ -119,6 +119,8 @@ bugs! {
         "a reverse scan starts beyond its upper bound";
     NoSpacePoisons = "no-space-poisons":
         "a full disk poisons the database";
+    FullDiskRejectsDeletes = "full-disk-rejects-deletes":
+        "deletes cannot use the disk space reserve";
     PoisonedCloseSucceeds = "poisoned-close-succeeds":
         "closing a poisoned database returns Ok";
     CancelledIoSucceeds = "cancelled-io-succeeds":

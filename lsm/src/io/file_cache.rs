@@ -204,7 +204,8 @@ impl CachedFile {
                 return error;
             }
             let detail = "the primary has deleted this file, and the secondary has too many files \
-                to keep them all open; call Db::catch_up and retry, or raise max_open_files";
+                to keep them all open; call Db::catch_up and retry, or raise max_open_files or \
+                `ulimit -n`";
             io::Error::new(io::ErrorKind::NotFound, detail)
         })?;
         if file.size()? != self.size {
@@ -501,6 +502,10 @@ impl Disk for CachingDisk {
 
     fn ring(&self, depth: usize) -> Option<Box<dyn Queue>> {
         self.inner.ring(depth)
+    }
+
+    fn link_count(&self, path: &Path) -> io::Result<u64> {
+        self.inner.link_count(path)
     }
 
     fn free_bytes(&self, path: &Path) -> io::Result<u64> {

@@ -124,8 +124,13 @@ pub trait Disk: Send + Sync + Debug {
         let _ = depth;
         None
     }
-    /// Returns the bytes available to this user on the file system that contains `path`.
+    /// Returns the bytes available to this user on the file system that contains `path`. Fails if
+    /// the file system reports no size.
     fn free_bytes(&self, path: &Path) -> io::Result<u64>;
+    /// Returns the number of names that the file at `path` has. The default is 1.
+    fn link_count(&self, _path: &Path) -> io::Result<u64> {
+        Ok(1)
+    }
 }
 
 /// A page cache hint for [`File::advise`], named as in `posix_fadvise`.

@@ -17,7 +17,7 @@ use std::sync::Arc;
 
 /// A routine collection starts when it would free this percentage of the blob files, so that one
 /// rewrite of the tables serves many files.
-const YIELD_PERCENT_MIN: u64 = 5;
+const YIELD_PERCENT_MIN: u64 = 10;
 
 /// A table that refers to more files than this is rewritten, and keeps only the largest half of
 /// that many references. This bounds the manifest, the number of files and the cost of scans.

@@ -16,6 +16,7 @@ use crate::format::blob::dictionary::StoredValue;
 use crate::format::block::Block;
 use crate::format::table_info::{BlobReference, TableInfo};
 use crate::job::output::{JobContext, Output};
+use crate::mem::large::HUGE_VALUE_BYTES;
 use crate::version::blob_files::BlobFiles;
 use std::collections::BTreeSet;
 
@@ -50,15 +51,16 @@ impl<'a> BlobInput<'a> {
         }
     }
 
-    /// Returns the size of the value behind the pointer `encoded` if the job relocates it or
-    /// `is_needed` is set, and otherwise 0.
+    /// Returns the size of the value behind the pointer `encoded` if it is huge, and the job
+    /// relocates it or `is_needed` is set. Otherwise returns 0.
     #[inline]
-    pub(super) fn bytes_to_read(&self, encoded: &[u8], is_needed: bool) -> usize {
+    pub(super) fn huge_bytes_to_read(&self, encoded: &[u8], is_needed: bool) -> usize {
         if !is_needed && self.relocated_files.is_empty() {
             return 0;
         }
         let is_read = |(pointer, _): &(BlobPointer, _)| {
-            is_needed || self.relocated_files.binary_search(&pointer.file).is_ok()
+            pointer.value_bytes as usize >= HUGE_VALUE_BYTES
+                && (is_needed || self.relocated_files.binary_search(&pointer.file).is_ok())
         };
         let pointer = BlobPointer::decode(encoded).filter(is_read);
         pointer.map_or(0, |(pointer, _)| pointer.value_bytes as usize)

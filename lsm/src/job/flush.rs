@@ -5,6 +5,7 @@
 
 use crate::base::error::Result;
 use crate::base::key::{KeyspaceId, SequenceNumber};
+use crate::base::merge::MergeOperator;
 use crate::base::options::KeyspaceOptions;
 use crate::base::range_tombstones::{RangeTombstone, RangeTombstones};
 use crate::format::table_info::TableInfo;
@@ -30,7 +31,16 @@ pub struct FlushResult {
     pub stats: JobStats,
 }
 
-/// Writes `memtable` to L0 tables.
+/// Returns the merge operator for a flush that does not know which operands have expired. With a
+/// TTL there is none, because they would reappear in its result.
+pub(crate) fn operator_without_ttl(
+    options: &KeyspaceOptions,
+    version: &Version,
+) -> Option<Arc<dyn MergeOperator>> {
+    version.merge_operator().filter(|_| options.ttl.is_none()).cloned()
+}
+
+/// Writes `memtable` to L0 tables. Merge operands are combined with `operator`, if there is one.
 ///
 /// # Errors
 /// Returns [`Error::Closed`](crate::Error::Closed) if the database is closing, or an I/O error. No
@@ -42,6 +52,7 @@ pub fn flush(
     version: &Version,
     memtable: &Arc<Memtable>,
     snapshots: Vec<SequenceNumber>,
+    operator: Option<Arc<dyn MergeOperator>>,
 ) -> Result<FlushResult> {
     let mut stats = JobStats { jobs: 1, ..JobStats::default() };
     let mut memtable_tombstones = memtable.range_tombstones(&snapshots);
@@ -59,7 +70,6 @@ pub fn flush(
     let mut guards = version.guard_keys().tracker();
     let split_before = |key: &[u8], _: &Output<'_>| guards.crosses_guard(key);
     let hooks = Hooks { split_before, may_exist_below: |_: &[u8]| true, on_tick: || () };
-    let operator = version.merge_operator().cloned();
     let blobs = &mut BlobInput::new(context, version.blob_files(), &[]);
     let callbacks = UserCallbacks { operator, filter: &mut FilterRunner::default(), blobs };
     rewrite(context, &mut cursor, &mut retain, callbacks, &mut output, &mut stats, hooks)?;

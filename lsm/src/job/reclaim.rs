@@ -9,11 +9,13 @@ use crate::format::table_info::TableInfo;
 use crate::version::table::Table;
 use crate::version::tables::Version;
 
-/// A blob file of a busy keyspace is collected once this percentage of it is garbage. Each value
-/// is then relocated once on average, and evenly overwritten data takes 1.4 times its size.
-const ROUTINE_PERCENT: u64 = 50;
+/// A blob file of a busy keyspace is collected once this percentage of it is garbage. Half of the
+/// values are then relocated on average, and evenly overwritten data takes 1.65 times its size.
+const ROUTINE_PERCENT: u64 = 67;
 /// The percentage of its input that a rewrite must free when writes leave time for it.
 const THOROUGH_PERCENT: u64 = 20;
+/// When space is short, a blob file needs at most this percentage of garbage.
+const URGENT_PERCENT_MAX: u64 = 50;
 /// The percentage of its input that a rewrite must free even on a full disk.
 const URGENT_PERCENT_MIN: u64 = 2;
 
@@ -45,7 +47,7 @@ impl Effort {
             Effort::Thorough => THOROUGH_PERCENT,
             // Some file always has as much garbage as the average, unless the garbage is hidden.
             Effort::Urgent { garbage_percent } => {
-                (garbage_percent * 3 / 4).clamp(URGENT_PERCENT_MIN, ROUTINE_PERCENT)
+                (garbage_percent * 3 / 4).clamp(URGENT_PERCENT_MIN, URGENT_PERCENT_MAX)
             }
             Effort::Exhaustive => 0,
         }

@@ -73,7 +73,7 @@ pub fn rewrite(
     while cursor.valid() {
         let (key, tag, value) = (cursor.key(), cursor.tag(), cursor.value());
         let held_bytes = match tag.is_blob_pointer() {
-            true => blobs.bytes_to_read(value, filter.is_enabled() || !operands.is_empty()),
+            true => blobs.huge_bytes_to_read(value, filter.is_enabled() || !operands.is_empty()),
             false => value.len(),
         };
         // A flush has no block to release, so it never waits here.

@@ -252,6 +252,11 @@ impl Assessment {
         self.capacity.is_below(self.tight_bytes())
     }
 
+    /// Returns true if the disk is a lower limit than the quota.
+    pub fn is_limited_by_disk(&self) -> bool {
+        self.disk_available_bytes <= self.capacity.available_bytes()
+    }
+
     /// Returns true if the WAL may preallocate space, which no write is admitted for.
     pub fn allows_preallocation(&self) -> bool {
         !self.capacity.is_below(self.tight_bytes() + WAL_PREALLOCATION_BYTES)
@@ -283,6 +288,12 @@ impl Assessment {
         let mut usage = self.usage;
         usage.data.largest_step_bytes += table_bytes;
         usage.reserve_bytes(self.capacity_bytes, self.step_bytes) - self.capacity.reserve_bytes
+    }
+
+    /// Returns by how much `quota_bytes` exceeds the capacity. Files that are on the disk already
+    /// can join the database up to this size without taking headroom.
+    pub fn quota_excess_bytes(&self, quota_bytes: Option<u64>) -> u64 {
+        quota_bytes.map_or(u64::MAX, |bytes| bytes.saturating_sub(self.capacity_bytes))
     }
 
     /// Returns the headroom at which a database that rejects writes accepts them again.

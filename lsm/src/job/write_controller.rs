@@ -15,7 +15,7 @@
 //!   costs every read a block search until the table is gone. The limits are then lower still, and
 //!   tables that are being compacted also count.
 //! - While the last available memtable is active, each byte is delayed by at least the time that
-//!   the previous flush took per byte. Otherwise writers would fill the memtable and stall until
+//!   the previous flush took per byte, or half of it while 2 flushes run. Otherwise writers would fill the memtable and stall until
 //!   the flush finishes. The current flush may be slower than the previous one, so in the last 1/8
 //!   of the memtable the delay quadruples whenever the free space halves. Each half then takes
 //!   twice as long to fill as the one before, until every write sleeps. Delaying 50 writes by 2 ms
@@ -96,6 +96,8 @@ pub struct WriteController {
     /// Duration of the last flush, in picoseconds per byte. Applies only if `is_last_memtable`.
     flush_picos: AtomicU64,
     is_last_memtable: AtomicBool,
+    /// True while both immutable memtables are being flushed.
+    has_parallel_flushes: AtomicBool,
     pending_nanos: AtomicU64,
     slept_nanos: AtomicU64,
     sleep_count: AtomicU64,
@@ -119,6 +121,11 @@ impl WriteController {
         self.is_last_memtable.store(is_last, Ordering::Relaxed);
     }
 
+    /// Sets whether both immutable memtables are being flushed at the same time.
+    pub fn set_parallel_flushes(&self, is_parallel: bool) {
+        self.has_parallel_flushes.store(is_parallel, Ordering::Relaxed);
+    }
+
     /// Records that a flush of `bytes` took `time`, and that `immutable_count` memtables remain to
     /// be flushed.
     pub fn record_flush(&self, bytes: u64, time: Duration, immutable_count: u64) {
@@ -137,7 +144,10 @@ impl WriteController {
     #[inline]
     fn delay_picos_per_byte(&self) -> u64 {
         let flush_picos = match self.is_last_memtable.load(Ordering::Relaxed) {
-            true => self.flush_picos.load(Ordering::Relaxed),
+            true => {
+                let flush_count = 1 + u64::from(self.has_parallel_flushes.load(Ordering::Relaxed));
+                self.flush_picos.load(Ordering::Relaxed) / flush_count
+            }
             false => 0,
         };
         let space_picos = self.space_picos.load(Ordering::Relaxed);
@@ -147,7 +157,7 @@ impl WriteController {
     /// Accounts for a write of `bytes`. Returns how long the caller must sleep, or `None` if the
     /// accumulated delay is below [`SLEEP_MIN`]. `memtable_space` returns the free and total bytes
     /// of the active memtable.
-    #[inline]
+    #[inline(always)]
     pub fn charge(
         &self,
         bytes: u64,

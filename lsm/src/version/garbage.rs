@@ -119,8 +119,18 @@ impl Version {
     /// Estimates the size of the entries that `table`, which is in `level`, overwrites or deletes.
     /// Only the next older version of each key counts, so the estimates of all tables add up.
     ///
-    /// The result is computed once per table. Compactions of the tables below do not change it.
+    /// The samples are compared once per table, because merges of the tables below do not change
+    /// the result. Those tables can be dropped, however, so their size is a bound.
     pub fn hidden_by(&self, level: usize, table: &Table) -> u64 {
+        match self.sampled_hidden_bytes(level, table) {
+            0 => 0,
+            bytes => {
+                bytes.min(self.tables_below(level, table).map(|it| it.info().total_bytes()).sum())
+            }
+        }
+    }
+
+    fn sampled_hidden_bytes(&self, level: usize, table: &Table) -> u64 {
         *table.hidden_bytes.get_or_init(|| {
             let newer = &table.info().sample;
             let (mut is_matched, mut hidden_bytes) = (vec![false; newer.keys.len()], 0u64);

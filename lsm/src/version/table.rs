@@ -282,6 +282,11 @@ impl Table {
         self.measured_sequence.swap(sequence, Ordering::Relaxed) != sequence
     }
 
+    /// Makes the next call of [`Table::begin_measuring`] return true.
+    pub(crate) fn forget_measurement(&self) {
+        self.measured_sequence.store(0, Ordering::Relaxed);
+    }
+
     /// Records the size of the data blocks that range tombstones cover.
     pub(crate) fn set_deleted_bytes(&self, bytes: u64) {
         self.deleted_bytes.store(bytes, Ordering::Relaxed);

@@ -78,9 +78,11 @@ fn put_once(node: &NodeProcess, keyspace: &str, key: &str) -> Result<(), (String
 /// Writes until a put fails with NO_SPACE. The first few failed puts, which run into the full disk,
 /// may have an unknown outcome instead, but must still name the cause.
 fn assert_reports_no_space(node: &NodeProcess, keyspace: &str) {
-    let mut unknown_count = 0;
+    let (mut unknown_count, mut keys) = (0, (0..).map(|number| format!("big{number}")));
     wait_until("a write fails with NO_SPACE", || {
-        let Err((reason, message)) = put_once(node, keyspace, "big") else { return false };
+        // The node frees some space of its own, in which one key could be overwritten forever.
+        let error = keys.by_ref().take(100).find_map(|key| put_once(node, keyspace, &key).err());
+        let Some((reason, message)) = error else { return false };
         // Peers that have just restarted may still be marked as down.
         if reason == "UNAVAILABLE" {
             return false;

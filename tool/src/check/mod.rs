@@ -1,6 +1,6 @@
 //! The `check` command: verifies `CURRENT`, the manifest, every table and blob file, the WAL and
 //! the change files (flushed commits retained for the change feed) of a closed database, without
-//! modifying it.
+//! modifying it. `live::check` is its counterpart for an open database.
 
 mod blob_files;
 

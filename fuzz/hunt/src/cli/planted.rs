@@ -251,6 +251,7 @@ mod instrumented {
             _ if replication_bugs::BUGS.iter().any(|(bug, _)| *bug == name) => CLUSTERS_SUITE,
             "failed-sync-retried" => 6,
             "wal-error-ignored" | "manifest-error-ignored" | "no-space-poisons" => 5,
+            "full-disk-rejects-deletes" => 20,
             "short-read-ignored" | "short-write-ignored" | "table-write-error-swallowed" => 5,
             "drained-before-written" | "poisoned-close-succeeds" => 5,
             "durable-lsn-ignored" | "fragment-checksum-skipped" => 7,

@@ -86,8 +86,8 @@ impl WriteBatch {
     /// fail with [`Error::NoSpace`]. Use it for the few small writes that an application needs in
     /// order to free space, such as its own metadata.
     ///
-    /// Marked batches share 1/8 of the reserve. A batch that does not fit in
-    /// what is left of that fails with [`Error::NoSpace`]. A batch that only deletes needs no mark.
+    /// Marked batches share 1/8 of the reserve, and each needs room for 3 times its size. A batch
+    /// that does not fit fails with [`Error::NoSpace`]. A batch that only deletes needs no mark.
     ///
     /// # Examples
     ///

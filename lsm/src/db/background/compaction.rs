@@ -34,7 +34,7 @@ impl DbInner {
         let did_freeze = self.review_garbage()?;
         let Some((plan, reservation)) = self.next_plan() else {
             self.events.dispatch_pending();
-            return Ok(self.flush_ahead() || deleted_tables || did_expire || did_freeze);
+            return Ok(self.flush_ahead()? || deleted_tables || did_expire || did_freeze);
         };
         let (keyspace, result) = (plan.keyspace, self.run_plan(&plan, compaction_reason(&plan)));
         // Release the inputs and delete them before the job counts as finished.

@@ -17,7 +17,8 @@
 //! 2. No read that starts more than 4 intervals after an entry's TTL has ended returns that entry.
 //!    Merging time marks can take one interval. The other 3 are for noticing that the mark has
 //!    expired, flushing the entry's memtable, and writing the range tombstone. After them, reads
-//!    hide the entry by themselves, so the guarantee also holds where this module cannot run.
+//!    hide the entry by themselves, so the guarantee also holds where this module cannot run. A
+//!    downtime that looks like the correction of a clock that was set back counts only in part.
 //! 3. Expired entries never reappear. An expiry tombstone covers only entries that are already in
 //!    tables, and is kept while any table holds an older entry. If it also covered memtable
 //!    entries, they would reappear when the tombstone is discarded with the last table it covers.
@@ -130,12 +131,6 @@ impl DbInner {
         Ok(hold)
     }
 
-    /// Returns the time in milliseconds since the Unix epoch. Unlike the wall clock, this clock
-    /// never goes backwards or stops.
-    pub(crate) fn expiry_time_millis(&self, versions: &VersionSet) -> u64 {
-        versions.timeline().now_millis()
-    }
-
     /// Returns the sequence number up to which all entries have been flushed to tables.
     fn flushed_sequence(&self) -> SequenceNumber {
         let commit = self.commit.lock();
@@ -169,7 +164,7 @@ impl DbInner {
         let last_sequence = Some(self.current.visible_sequence())
             .filter(|&sequence| self.expiry.timeline.needs_save(sequence));
         let mut edit = VersionEdit { last_sequence, ..VersionEdit::default() };
-        let now_millis = self.expiry_time_millis(versions);
+        let now_millis = versions.timeline().now_millis();
         let (mut expired_sequence, mut deleted_through) = (0, Vec::new());
         for keyspace in versions.keyspaces().iter() {
             let Some(ttl) = keyspace.record.options.ttl else { continue };

@@ -12,7 +12,8 @@ use crate::base::sync::MutexGuard;
 use crate::base::sync::atomic::Ordering;
 use crate::db::observability::{FlushBegun, TimedOperation, span};
 use crate::db::state::{
-    CommitState, DbInner, FlushOutput, FrozenGeneration, RECHECK_INTERVAL, ScheduleState,
+    CommitState, DbInner, FlushAhead, FlushOutput, FrozenGeneration, RECHECK_INTERVAL,
+    ScheduleState,
 };
 use crate::format::edit::{VersionEdit, WalPosition};
 use crate::job::counters::JobStats;
@@ -64,32 +65,44 @@ impl DbInner {
         flush_error.map_or(Ok(commit), Err)
     }
 
-    /// Flushes the oldest frozen generation. Returns false if no generation is frozen or another
-    /// thread is flushing.
+    /// Flushes the oldest frozen generation, or writes the next one ahead while another thread is
+    /// busy with the oldest. Returns false if there was nothing to do.
     pub(crate) fn flush_step(&self) -> Result<bool> {
         if !self.is_manual() && self.schedule.frozen_count() == 1 {
             // Pre-fault a spare arena, so that writes after the next memtable switch take no page
             // faults. With 2 frozen generations, all arenas already exist.
             self.arenas.prefault_spare();
         }
-        let frozen = {
+        Ok(self.flush_oldest()? || self.flush_ahead()?)
+    }
+
+    /// Flushes the oldest frozen generation. Returns false if there is none, or if another thread
+    /// is busy with it.
+    pub(super) fn flush_oldest(&self) -> Result<bool> {
+        let (frozen, ahead) = {
             let mut state = self.schedule.state.lock();
             if state.is_flushing || state.closing || self.health.is_poisoned() {
                 return Ok(false);
             }
             let Some(frozen) = state.frozen.front().cloned() else { return Ok(false) };
+            let number = frozen.generation.number();
+            if matches!(state.flush_ahead.get(&number), Some(FlushAhead::Started)) {
+                return Ok(false);
+            }
             state.is_flushing = true;
             // Callers wait for the outcome of this attempt: space may have been freed since the
             // last.
             state.flush_error.take_if(|error| error.is_retry_safe());
-            frozen
+            (frozen, state.flush_ahead.remove(&number))
         };
         let start = self.environment.clock.now();
         let (generation, bytes) = (frozen.generation.number(), frozen.generation.data_bytes());
         let _span = span!("flush", generation = generation, bytes = bytes);
         self.events.raise(|| FlushBegun { generation, bytes }.into());
-        let output = self.take_flushed_ahead(generation).transpose();
-        let output = output.unwrap_or_else(|| self.write_generation(&frozen.generation));
+        let output = match ahead {
+            Some(FlushAhead::Written(output)) => Ok(output),
+            _ => self.write_generation(&frozen.generation),
+        };
         let write_time = output.iter().flat_map(|output| &output.keyspace_stats);
         let write_time: Duration = write_time.map(|(_, stats)| stats.elapsed).sum();
         let result = output.and_then(|output| self.install_generation(&frozen, output));
@@ -103,6 +116,7 @@ impl DbInner {
         {
             let mut state = self.schedule.state.lock();
             state.is_flushing = false;
+            self.write_controller.set_parallel_flushes(false);
             state.wake_count += 1;
             match &result {
                 Ok(_) => {
@@ -145,8 +159,9 @@ impl DbInner {
             // One large batch can fill a memtable with more values than a blob file should hold.
             let (options, version) =
                 (&space::scale(&keyspace.record.options, step_bytes), &keyspace.version);
-            let snapshots = self.snapshots.list();
-            let flush_result = flush(&self.jobs, id, options, version, memtable, snapshots);
+            let (snapshots, operator) = (self.snapshots.list(), version.merge_operator().cloned());
+            let flush_result =
+                flush(&self.jobs, id, options, version, memtable, snapshots, operator);
             let FlushResult { tables, range_tombstones, stats: mut job_stats } =
                 flush_result.inspect_err(|_| self.remove_new_tables(&edit))?;
             job_stats.elapsed = clock.now() - start;
@@ -191,10 +206,17 @@ impl DbInner {
                 versions: keyspace_versions,
             }
         })?;
+        let read_state = self.current.state_full();
         for (id, job_stats) in &keyspace_stats {
             self.job_counters.add(*id, 0, job_stats);
-            self.schedule.state.lock().activity.record_flush(*id, job_stats.write_bytes);
+            let Some(version) = read_state.version(*id) else { continue };
+            let count = edit.added_tables.iter().filter(|(keyspace, ..)| keyspace == id).count();
+            let new_tables = version.level(0).tables().iter().take(count);
+            let hidden_bytes = new_tables.map(|table| version.hidden_by(0, table)).sum();
+            let activity = &mut self.schedule.state.lock().activity;
+            activity.record_flush(*id, job_stats.write_bytes, hidden_bytes);
         }
+        drop(read_state);
         if let Some(change_log) = &self.change_log {
             change_log.finish_flush(frozen.generation.number(), changes);
             let space = self.assess_space();

@@ -1,70 +1,62 @@
-//! Lets an idle compaction thread write the tables of the second frozen generation while the flush
-//! thread is still busy with the first.
+//! Lets a second thread write the tables of the second frozen generation while the first is still
+//! being flushed.
 //!
 //! With large values, one thread cannot compress and sync as fast as a writer fills memtables. The
-//! flush thread still installs every generation, in order. Writing the tables early is equivalent
-//! to a slow flush that started early: the older generation's range tombstones, which it does not
-//! see, cannot cover its entries.
+//! flush thread and an idle compaction thread then take turns. Generations are still installed in
+//! order. Writing the tables early is equivalent to a slow flush that started early: the older
+//! generation's range tombstones, which it does not see, cannot cover its entries.
 
-use crate::base::error::{Error, Result};
-use crate::db::state::{DbInner, FlushAhead, FlushOutput, RECHECK_INTERVAL};
+use crate::base::error::Result;
+use crate::db::state::{DbInner, FlushAhead};
 use std::sync::Arc;
 
 impl DbInner {
-    /// Writes the tables of the second frozen generation. Returns false if there was nothing to do,
-    /// or if the attempt failed. The flush thread then repeats it, and handles the error.
-    pub(super) fn flush_ahead(&self) -> bool {
+    /// Writes the tables of the second frozen generation, and installs them if it is their turn by
+    /// then. Returns false if there was nothing to do, or if they could not be written. The
+    /// generation's own flush then repeats the attempt, and handles the error.
+    pub(super) fn flush_ahead(&self) -> Result<bool> {
         let generation = {
             let mut state = self.schedule.state.lock();
             let is_possible = state.flush_error.is_none()
-                && matches!(state.flush_ahead, FlushAhead::Unused)
                 && !self.is_manual()
                 && !state.closing
-                && self.health.check_writable().is_ok();
-            let Some(frozen) = state.frozen.get(1).filter(|_| is_possible) else { return false };
-            // An oversized generation holds a huge value, and two such flushes need much memory.
-            if state.frozen_count() > state.frozen.len() {
-                return false;
-            }
-            let generation = Arc::clone(&frozen.generation);
-            state.flush_ahead = FlushAhead::Started(generation.number());
+                && self.health.check_writable().is_ok()
+                // An oversized generation holds a huge value, and two such flushes need much memory.
+                && state.frozen_count() == state.frozen.len();
+            let generation = state.frozen.get(1).map(|frozen| Arc::clone(&frozen.generation));
+            let is_unstarted = |number| !state.flush_ahead.contains_key(&number);
+            let generation = generation.filter(|next| is_possible && is_unstarted(next.number()));
+            let Some(generation) = generation else { return Ok(false) };
+            state.flush_ahead.insert(generation.number(), FlushAhead::Started);
+            self.write_controller.set_parallel_flushes(true);
             generation
         };
-        let result = self.write_generation(&generation);
-        let succeeded = result.is_ok();
-        self.schedule.state.lock().flush_ahead = match result {
-            Ok(output) => FlushAhead::Written(generation.number(), Box::new(output)),
-            Err(_) => FlushAhead::Failed(generation.number()),
-        };
-        self.schedule.job_finished.notify_all();
-        succeeded
-    }
-
-    /// Returns the output that [`DbInner::flush_ahead`] has written for generation `number`, if
-    /// any. Waits if it is still being written.
-    pub(super) fn take_flushed_ahead(&self, number: u64) -> Result<Option<FlushOutput>> {
+        let (number, result) = (generation.number(), self.write_generation(&generation));
+        // The flush frees the memtables only if this reference is gone.
+        drop(generation);
+        let is_written = result.is_ok();
         let mut state = self.schedule.state.lock();
-        while matches!(state.flush_ahead, FlushAhead::Started(started) if started == number) {
-            // The other thread may have panicked.
-            if let Some(error) = self.health.failure().or(state.closing.then_some(Error::Closed)) {
-                return Err(error);
-            }
-            self.schedule.job_finished.wait_for(&mut state, RECHECK_INTERVAL);
+        state.flush_ahead.insert(number, result.map_or(FlushAhead::Failed, FlushAhead::Written));
+        state.wake_count += 1;
+        let is_due = state.frozen.front().is_some_and(|first| first.generation.number() == number);
+        drop(state);
+        if is_written && is_due {
+            // The other thread may have moved on to the next generation.
+            self.flush_oldest()?;
+        } else if is_due {
+            self.schedule.work_available.notify_all();
         }
-        match std::mem::take(&mut state.flush_ahead) {
-            FlushAhead::Written(written, output) if written == number => return Ok(Some(*output)),
-            FlushAhead::Failed(failed) if failed == number => {}
-            later => state.flush_ahead = later,
-        }
-        Ok(None)
+        Ok(is_written)
     }
 
     /// Deletes the tables that were written ahead and never installed. The background threads must
     /// have exited.
     pub(crate) fn discard_flushed_ahead(&self) {
         let flush_ahead = std::mem::take(&mut self.schedule.state.lock().flush_ahead);
-        if let FlushAhead::Written(_, output) = flush_ahead {
-            self.remove_new_tables(&output.edit);
+        for progress in flush_ahead.into_values() {
+            if let FlushAhead::Written(output) = progress {
+                self.remove_new_tables(&output.edit);
+            }
         }
     }
 }

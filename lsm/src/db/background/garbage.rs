@@ -32,7 +32,7 @@ impl DbInner {
     /// Does nothing unless a review is due or space is short. Returns true if it started a flush.
     ///
     /// # Errors
-    /// Fails if a table's index cannot be read. The next review does not read it again.
+    /// Fails if a table's index cannot be read. That is retried once per review interval.
     pub(super) fn review_garbage(&self) -> Result<bool> {
         if self.check_modifiable().is_err() {
             return Ok(false);
@@ -48,7 +48,13 @@ impl DbInner {
         if is_due {
             (activity.reviewed_at, activity.generation, activity.wal_lsn) = (now, generation, lsn);
         }
+        let should_retry = is_due && std::mem::take(&mut activity.has_unmeasured_table);
         drop(state);
+        if should_retry {
+            let read_state = self.current.state_full();
+            let tables = read_state.versions.iter().flat_map(|version| version.tables());
+            tables.for_each(|(_, table)| table.forget_measurement());
+        }
 
         let space = self.assess_space();
         let is_full = self.health.is_disk_full();
@@ -151,7 +157,7 @@ impl DbInner {
                 .iter()
                 .filter(|state| !state.version.range_tombstones().is_empty());
             let expiring_sequence = |ttl: std::time::Duration| {
-                let millis = self.expiry_time_millis(&versions) + EXPIRY_WAIT_MILLIS;
+                let millis = versions.timeline().now_millis() + EXPIRY_WAIT_MILLIS;
                 versions.last_sequence_before(millis.saturating_sub(ttl.as_millis() as u64))
             };
             let expiries = with_ranges.map(|state| {
@@ -181,6 +187,9 @@ impl DbInner {
                 table.set_deleted_bytes(deleted_bytes.max(expiry.expired_bytes(table)));
                 has_changed = true;
             }
+        }
+        if result.is_err() {
+            self.schedule.state.lock().activity.has_unmeasured_table = true;
         }
         if has_changed {
             self.update_data_size(&self.versions.lock());

@@ -77,16 +77,18 @@ impl DbInner {
             // These compactions need not free anything, so they run only if space is plentiful.
             writes_idle: is_idle && !space.is_tight(),
             effort,
-            room: self.room(&space, state),
+            room: self.room(&space, versions, state),
             merge_bytes_max: self.merge_bytes_max(versions.keyspaces().len()),
             table_metadata_bytes_max: self.jobs.table_metadata_bytes_max,
         }
     }
 
-    fn room(&self, space: &Assessment, state: &ScheduleState) -> Room {
-        // While readers keep obsolete files from being deleted, a compaction frees nothing, and its
-        // output stays on top of the share of the deletes.
-        let has_obsolete_files = self.table_context.obsolete_bytes.load(Ordering::Relaxed) > 0;
+    fn room(&self, space: &Assessment, versions: &VersionSet, state: &ScheduleState) -> Room {
+        // While readers or hard links keep obsolete files on the disk, a compaction frees nothing,
+        // and its output stays on top of the share of the deletes.
+        let is_disk_tight = space.is_tight() && space.is_limited_by_disk();
+        let has_obsolete_files = self.table_context.obsolete_bytes.load(Ordering::Relaxed) > 0
+            || is_disk_tight && self.is_data_linked(versions);
         let kept_bytes = space.capacity.reserve_bytes / if has_obsolete_files { 2 } else { 4 };
         let safe_bytes = space.capacity.available_bytes().saturating_sub(kept_bytes);
         let preferred_bytes = space.preferred_job_bytes().min(safe_bytes);

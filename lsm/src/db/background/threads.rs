@@ -149,8 +149,8 @@ impl DbInner {
                     }
                 }
                 Err(_) => {
-                    // The step has already recorded the error. Back off before retrying. A
-                    // notification on `work`, such as the one from closing, ends the wait early.
+                    // A job has already recorded its error, and a failed review of garbage is
+                    // repeated. A notification, such as the one from closing, ends the wait early.
                     if !state.closing {
                         self.schedule.work_available.wait_for(&mut state, retry_delay);
                     }
@@ -209,7 +209,7 @@ impl DbInner {
             Ok(false) => {
                 NextStep::Idle(idle_interval(&self.schedule.state.lock(), expiry_interval))
             }
-            // The step has already recorded the error.
+            // As in `run_worker`, the error needs no further handling.
             Err(_) => NextStep::Backoff(RETRY_DELAY_MAX.min(RETRY_DELAY * (1 << failures.min(16)))),
         }
     }

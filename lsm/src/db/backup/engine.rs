@@ -133,7 +133,8 @@ impl BackupEngine {
         for data_file in &checkpoint.files {
             let name = &data_file.name();
             let source = SourceFile {
-                disk: &db.environment.disk,
+                // A secondary keeps the files that its primary has deleted open here.
+                disk: &db.jobs.disk,
                 directory: &db.directory,
                 name,
                 check_open: &|| db.jobs.check_open(),

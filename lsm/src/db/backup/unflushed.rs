@@ -22,6 +22,7 @@ use crate::job::blob_input::BlobInput;
 use crate::job::counters::JobStats;
 use crate::job::cpu_throttle::CpuThrottle;
 use crate::job::filter_runner::FilterRunner;
+use crate::job::flush::operator_without_ttl;
 use crate::job::output::{JobContext, Output};
 use crate::job::read_activity::ReadActivity;
 use crate::job::retain::Retain;
@@ -110,7 +111,7 @@ fn write_memtable(
     let split_before = |key: &[u8], _: &Output<'_>| guards.crosses_guard(key);
     let hooks = Hooks { split_before, may_exist_below: |_: &[u8]| true, on_tick: || () };
     let callbacks = UserCallbacks {
-        operator: version.merge_operator().cloned(),
+        operator: operator_without_ttl(&keyspace.options, version),
         filter: &mut FilterRunner::default(),
         blobs: &mut BlobInput::new(context, version.blob_files(), &[]),
     };

@@ -28,6 +28,7 @@ use crate::base::error::{Error, Result};
 use crate::base::key::{KeyspaceId, SequenceNumber};
 use crate::db::observability::span;
 use crate::db::state::DbInner;
+use crate::db::state::Reservation;
 use crate::db::write::ExternalTables;
 use crate::file::copy::copy;
 use crate::file::name;
@@ -86,15 +87,11 @@ impl DbInner {
         if options.verify {
             sources.iter().try_for_each(|source| self.verify_source(source))?;
         }
-        let sizes = sources.iter().map(|source| source.info.file_bytes);
-        let (bytes, _reservation) = (sizes.clone().sum(), self.admit_ingest(sizes)?);
+        let bytes = sources.iter().map(|source| source.info.file_bytes).sum();
         let mut created_paths = Vec::new();
-        let tables = self
+        let (tables, _reservation) = self
             .link_or_copy_sources(&sources, options.copy, &mut created_paths)
-            .inspect_err(|error| {
-                remove_files(&*self.environment.disk, &created_paths);
-                self.record_job_error(error);
-            })?;
+            .inspect_err(|_| remove_files(&*self.environment.disk, &created_paths))?;
         let tables = tables.into_iter().map(|info| (keyspace, info)).collect();
         let external = ExternalTables { tables, range_tombstones: Vec::new(), created_paths };
         let edit = self.install_external_tables(external, || Ok::<(), Error>(()))?;
@@ -163,30 +160,38 @@ impl DbInner {
         reader.verify().map(drop)
     }
 
-    /// Links or copies the files into the database directory and makes them durable. Appends each
-    /// target path to `created_paths`, so that the caller can clean up after an error.
+    /// Links or copies the files into the database directory, reserves their space and makes them
+    /// durable. Appends each target path to `created_paths`, so that the caller can clean up after
+    /// an error.
     fn link_or_copy_sources(
         &self,
         sources: &[SourceFile],
         must_copy: bool,
         created_paths: &mut Vec<PathBuf>,
-    ) -> Result<Vec<TableInfo>> {
-        let disk = &self.environment.disk;
-        let mut tables = Vec::new();
+    ) -> Result<(Vec<TableInfo>, Reservation<'_>)> {
+        let (disk, directory) = (&self.environment.disk, &self.directory);
+        let record = |error: &Error| self.record_job_error(error);
+        let (mut tables, mut copies, mut linked_bytes) = (Vec::new(), Vec::new(), 0);
         for SourceFile { path, info } in sources {
             self.jobs.check_open()?;
             let number = self.jobs.new_file_number();
-            let target = name::table(&self.directory, number);
+            let target = name::table(directory, number);
             created_paths.push(target.clone());
-            if must_copy || !self.try_hard_link(path, &target)? {
-                copy(disk, path, &target, || self.jobs.check_open())?;
+            match !must_copy && self.try_hard_link(path, &target).inspect_err(record)? {
+                true => linked_bytes += info.file_bytes,
+                false => copies.push((path, target)),
             }
             // The sequence number is 0 for now. The real one is assigned at commit.
             tables.push(info.clone().ingested_as(number.0, 0));
         }
-        let directory = &self.directory;
-        disk.sync_directory(directory).map_err(|error| Error::io("sync", directory, error))?;
-        Ok(tables)
+        let sizes = sources.iter().map(|source| source.info.file_bytes);
+        let reservation = self.admit_ingest(sizes, linked_bytes)?;
+        for (path, target) in copies {
+            copy(disk, path, &target, || self.jobs.check_open()).inspect_err(record)?;
+        }
+        let sync_result = disk.sync_directory(directory);
+        sync_result.map_err(|error| Error::io("sync", directory, error)).inspect_err(record)?;
+        Ok((tables, reservation))
     }
 
     /// Hard-links `from` to `to` and syncs the file's data. Returns `false` if the link is not

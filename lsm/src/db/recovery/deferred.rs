@@ -144,9 +144,10 @@ impl DbInner {
         if !self.health.is_disk_full() {
             return false;
         }
-        let free_bytes = || self.environment.disk.free_bytes(&self.directory).unwrap_or(0);
+        let free_bytes = || self.environment.disk.free_bytes(&self.directory);
         if self.health.is_recovery_deferred() {
-            if free_bytes() < self.deferred_recovery_bytes() {
+            // If the free space is unknown, only an attempt can tell.
+            if free_bytes().is_ok_and(|bytes| bytes < self.deferred_recovery_bytes()) {
                 return false;
             }
             // The error is recorded in the health state, which reports it to writers.
@@ -164,7 +165,7 @@ impl DbInner {
         }
         self.ballast.resize(ballast_bytes);
         self.health.clear_no_space();
-        self.notify_disk_has_space(free_bytes());
+        self.notify_disk_has_space(free_bytes().unwrap_or(0));
         self.schedule.wake();
         true
     }

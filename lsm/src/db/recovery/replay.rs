@@ -19,7 +19,7 @@ use crate::format::batch::BatchReader;
 use crate::format::change::FrameKind;
 use crate::format::edit::VersionEdit;
 use crate::io::Disk;
-use crate::job::flush::{FlushResult, flush};
+use crate::job::flush::{FlushResult, flush, operator_without_ttl};
 use crate::job::output::{JobContext, remove_files};
 use crate::mem::arena::ArenaPool;
 use crate::mem::generation::Generation;
@@ -187,8 +187,9 @@ impl<'a> Replay<'a> {
         for (id, memtable) in generation.memtables().filter(|(_, memtable)| !memtable.is_empty()) {
             let Some(keyspace) = self.keyspaces.get(id) else { continue };
             let (options, version) = (&keyspace.record.options, &keyspace.version);
+            let operator = operator_without_ttl(options, version);
             let FlushResult { tables, range_tombstones, .. } =
-                flush(self.jobs, id, options, version, memtable, Vec::new())?;
+                flush(self.jobs, id, options, version, memtable, Vec::new(), operator)?;
             self.edit.range_deletes.extend(range_tombstones.into_iter().map(|range| (id, range)));
             self.edit.added_tables.extend(tables.into_iter().map(|info| (id, 0, info)));
         }

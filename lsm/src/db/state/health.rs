@@ -65,6 +65,12 @@ impl Health {
         self.state.load(Ordering::Acquire) == READ_ONLY || self.is_recovery_deferred()
     }
 
+    /// Returns true if all writes are accepted.
+    #[inline]
+    pub(crate) fn is_healthy(&self) -> bool {
+        self.state.load(Ordering::Relaxed) == HEALTHY && self.process.check().is_ok()
+    }
+
     /// Returns `Ok` if writes are accepted. Takes no lock in that case.
     #[inline]
     pub(crate) fn check_writable(&self) -> Result<()> {

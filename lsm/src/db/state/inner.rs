@@ -132,6 +132,7 @@ impl DbInner {
     }
 
     /// Returns an error if the database does not accept writes that add data.
+    #[inline]
     pub(crate) fn check_writable(&self) -> Result<()> {
         self.health.check_writable()
     }

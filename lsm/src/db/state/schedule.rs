@@ -13,7 +13,7 @@ use crate::job::counters::JobStats;
 use crate::job::shared_pool::{Lane, Membership};
 use crate::job::write_controller::WriteController;
 use crate::mem::generation::Generation;
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -39,21 +39,20 @@ pub(crate) struct FlushOutput {
     pub(crate) keyspace_stats: Vec<(KeyspaceId, JobStats)>,
 }
 
-/// The progress of writing a frozen generation, identified by its number, before its turn.
-#[derive(Debug, Default)]
+/// The progress of writing a frozen generation before its turn.
+#[derive(Debug)]
 pub(crate) enum FlushAhead {
-    #[default]
-    Unused,
-    Started(u64),
-    Written(u64, Box<FlushOutput>),
-    Failed(u64),
+    Started,
+    Written(FlushOutput),
+    Failed,
 }
 
 #[derive(Debug, Default)]
 pub(crate) struct ScheduleState {
     pub(crate) frozen: VecDeque<FrozenGeneration>,
     pub(crate) is_flushing: bool,
-    pub(crate) flush_ahead: FlushAhead,
+    /// By generation number.
+    pub(crate) flush_ahead: BTreeMap<u64, FlushAhead>,
     pub(crate) running_compactions: usize,
     /// The number of manual compactions that are running or waiting to start. While it is above 0,
     /// no automatic compaction starts and `close` waits.

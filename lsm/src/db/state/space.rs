@@ -4,12 +4,16 @@
 use crate::base::sync::atomic::Ordering;
 use crate::db::state::inner::DbInner;
 use crate::db::state::space_accounts::ReserveBaseline;
+use crate::file::name::DataFile;
 use crate::job::space::{Assessment, DISK_BLOCK_BYTES, RESERVE_FLOOR_BYTES_MAX, Usage};
 use crate::mem::generation::Generation;
+use crate::version::keyspace::KeyspaceState;
 use crate::version::set::VersionSet;
 
 /// Range deletes may exceed the share of the deletes by the reserve divided by this.
 const OVERDRAFT_DIVISOR: u64 = 16;
+/// The number of evenly spaced bytes of the data whose files are examined for hard links.
+const LINK_SAMPLE_COUNT: u64 = 7;
 
 impl DbInner {
     /// Records the sizes of the current versions. Call it after they change, and before the
@@ -67,6 +71,32 @@ impl DbInner {
         space
     }
 
+    /// Returns true if most of the data is in files with other hard links, as after a checkpoint on
+    /// the same file system. Deleting those files frees no disk space. Examines only a sample.
+    pub(crate) fn is_data_linked(&self, versions: &VersionSet) -> bool {
+        let files = || {
+            versions.keyspaces().iter().flat_map(|KeyspaceState { version, .. }| {
+                let tables = version
+                    .tables()
+                    .map(|(_, it)| (DataFile::Table(it.number()), it.info().file_bytes));
+                let blobs = version.blob_files().files().iter().map(|usage| &usage.file);
+                tables.chain(blobs.map(|it| (DataFile::Blob(it.number()), it.file_bytes())))
+            })
+        };
+        let stride = (files().map(|(_, bytes)| bytes).sum::<u64>() / LINK_SAMPLE_COUNT).max(1);
+        let (mut position, mut linked_count) = (stride / 2, 0);
+        for (file, bytes) in files() {
+            let sample_count = (position + bytes) / stride - position / stride;
+            position += bytes;
+            // A file that cannot be examined counts as unlinked, which permits more compaction.
+            let link_count = || self.environment.disk.link_count(&file.path(&self.directory));
+            if sample_count > 0 && link_count().is_ok_and(|count| count > 1) {
+                linked_count += sample_count;
+            }
+        }
+        2 * linked_count > LINK_SAMPLE_COUNT
+    }
+
     /// Returns the disk space that flushing the active and the frozen memtables will take.
     pub(crate) fn unflushed_bytes(&self) -> (u64, u64) {
         let (read_state, copies) = (self.current.state(), 1 + u64::from(self.change_log.is_some()));
@@ -77,9 +107,39 @@ impl DbInner {
         (size(&read_state.active), read_state.frozen.iter().map(|frozen| size(frozen)).sum())
     }
 
-    /// Returns true if the writes that use the reserve, with `bytes` more, have taken at most
-    /// `1 / divisor` of it.
-    pub(crate) fn fits_in_reserve(&self, space: &Assessment, bytes: u64, divisor: u64) -> bool {
+    /// Returns true if the writes that use the reserve, with `bytes` more, have taken at most 1/4
+    /// of it.
+    pub(crate) fn fits_delete_share(&self, space: &Assessment, bytes: u64) -> bool {
+        self.with_baseline(space, |baseline, taken_bytes| {
+            let fits = taken_bytes + bytes <= baseline.reserve_bytes / 4;
+            if fits {
+                baseline.overdraft_bytes = 0;
+            }
+            fits
+        })
+    }
+
+    /// Takes `bytes` from the 1/8 of the reserve that marked writes have, whatever deletes have
+    /// taken of their own share. Returns false if it is exhausted.
+    pub(crate) fn take_marked_share(&self, space: &Assessment, bytes: u64) -> bool {
+        self.with_baseline(space, |baseline, taken_bytes| {
+            let marked_bytes = baseline.marked_bytes.min(taken_bytes) + bytes;
+            let share_bytes = baseline.reserve_bytes / 8;
+            // The count misses the overhead of tiny writes and files, which the total includes.
+            let fits = marked_bytes <= share_bytes && taken_bytes + bytes <= 3 * share_bytes;
+            if fits {
+                baseline.marked_bytes = marked_bytes;
+            }
+            fits
+        })
+    }
+
+    /// Calls `check` with the baseline, and with the space that writes have taken since.
+    fn with_baseline(
+        &self,
+        space: &Assessment,
+        check: impl FnOnce(&mut ReserveBaseline, u64) -> bool,
+    ) -> bool {
         // Waiting deletes cause many tiny flushes, and each of their tables takes a disk block.
         let used_bytes = space.usage.committed_bytes().saturating_sub(self.space.reserved_bytes())
             + space.usage.data.table_count * DISK_BLOCK_BYTES;
@@ -91,13 +151,11 @@ impl DbInner {
         let baseline = state.reserve_baseline.get_or_insert(ReserveBaseline {
             used_bytes,
             reserve_bytes,
+            marked_bytes: 0,
             overdraft_bytes: 0,
         });
-        let fits = used_bytes + bytes <= baseline.used_bytes + baseline.reserve_bytes / divisor;
-        if fits {
-            baseline.overdraft_bytes = 0;
-        }
-        fits
+        let taken_bytes = used_bytes.saturating_sub(baseline.used_bytes);
+        check(baseline, taken_bytes)
     }
 
     /// Returns true if a range delete of `bytes` may exceed the share of the deletes. The first one

@@ -49,7 +49,8 @@ impl Commit {
         }
         self.try_inline(db, durability).unwrap_or_else(|| {
             let durability = if is_read_only { Durability::None } else { durability };
-            db.queue_write(0, durability, move |db, durability| self.run(db, durability))
+            let bytes = self.writes.data_bytes();
+            db.queue_write(bytes, durability, move |db, durability| self.run(db, durability))
         })
     }
 

@@ -7,6 +7,7 @@
 
 use crate::base::error::{Error, Result};
 use crate::base::options::MEMTABLE_COUNT_MAX;
+use crate::base::planted::{Bug, planted};
 use crate::base::sync::MutexGuard;
 use crate::base::sync::atomic::Ordering;
 use crate::db::state::{CommitState, DbInner, Reservation, SpaceAccounts};
@@ -31,7 +32,7 @@ pub(crate) enum WriteClass {
     Ordinary,
     /// The caller has marked the write. Such writes may take 1/8 of the reserve.
     Marked,
-    /// The write only deletes. Deletes and marked writes together may take 1/4 of the reserve.
+    /// The write only deletes. It may proceed while at most 1/4 of the reserve is taken.
     Delete,
     /// A single range delete. It waits like other deletes. If nothing can be freed, such writes may
     /// take another 1/16 of the reserve.
@@ -56,12 +57,17 @@ impl Drop for WaitingDelete<'_> {
 
 impl DbInner {
     /// Returns an error if the database does not accept writes of `class`.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn check_accepts(&self, class: WriteClass) -> Result<()> {
-        self.check_writable().or_else(|error| match class {
-            WriteClass::Ordinary => Err(error),
+        if self.health.is_healthy() { Ok(()) } else { self.check_impaired(class) }
+    }
+
+    #[cold]
+    fn check_impaired(&self, class: WriteClass) -> Result<()> {
+        match class {
+            WriteClass::Ordinary => self.check_writable(),
             _ => self.check_modifiable(),
-        })
+        }
     }
 
     /// Renews the credit, so that it covers a write of `bytes`. May release the commit lock to
@@ -104,14 +110,17 @@ impl DbInner {
         }
     }
 
-    /// Admits ingested tables of the given sizes. Unlike other tables they can be of any size, so
-    /// the reserve must also be able to grow by the largest one.
+    /// Admits ingested tables of the given sizes, of which `linked_bytes` are hard links and take
+    /// only from the quota. The tables can be of any size, so the reserve must also be able to grow
+    /// by the largest one.
     pub(crate) fn admit_ingest(
         &self,
         sizes: impl Iterator<Item = u64> + Clone,
+        linked_bytes: u64,
     ) -> Result<Reservation<'_>> {
         let (space, largest_bytes) = (self.assess_space(), sizes.clone().max().unwrap_or(0));
-        let bytes = sizes.sum::<u64>() + space.reserve_growth(largest_bytes);
+        let free_bytes = linked_bytes.min(space.quota_excess_bytes(self.options.disk_quota));
+        let bytes = sizes.sum::<u64>() - free_bytes + space.reserve_growth(largest_bytes);
         self.admit_files(bytes, WriteClass::Ordinary)
     }
 
@@ -124,9 +133,11 @@ impl DbInner {
         !space.capacity.is_below(bytes)
             || match class {
                 WriteClass::Ordinary => false,
-                WriteClass::Marked => self.fits_in_reserve(space, bytes, 8),
+                WriteClass::Marked => self.take_marked_share(space, bytes),
+                // `planted` is always false except in mutation-testing builds.
+                _ if planted(Bug::FullDiskRejectsDeletes) => false,
                 WriteClass::Delete | WriteClass::RangeDelete => {
-                    self.fits_in_reserve(space, bytes, 4)
+                    self.fits_delete_share(space, bytes)
                 }
             }
     }
@@ -139,7 +150,7 @@ impl DbInner {
             // The write delay has a limit per write, so it does not hold back large batches.
             self.wait_for_space(&space)?;
         }
-        let mut slack_bytes = 0;
+        let (mut slack_bytes, mut has_flushed_in_vain) = (0, false);
         loop {
             self.check_accepts(class)?;
             if self.has_space(&space, bytes + std::mem::take(&mut slack_bytes), class) {
@@ -153,9 +164,15 @@ impl DbInner {
             space = self.assess_space();
             // Compactions that free nothing can go on for a long time.
             let missing_bytes = bytes.saturating_add_signed(-space.capacity.headroom_bytes);
-            let is_hopeless =
-                class == WriteClass::Ordinary && self.freeable_bytes(&space) < missing_bytes;
-            if has_progressed && !is_hopeless || self.flush_to_free_space(&space)? {
+            let needs_headroom = class == WriteClass::Ordinary
+                || class == WriteClass::Marked && bytes > space.capacity.reserve_bytes / 8;
+            let is_hopeless = needs_headroom && self.freeable_bytes(&space) < missing_bytes;
+            // A flush may reveal garbage, but other writers can provide a reason for one forever.
+            let has_flushed = (!has_progressed || is_hopeless)
+                && !(is_hopeless && has_flushed_in_vain)
+                && self.flush_to_free_space(&space)?;
+            has_flushed_in_vain |= has_flushed && is_hopeless;
+            if has_progressed && !is_hopeless || has_flushed {
                 retries = RETRY_COUNT;
                 // Otherwise the next delete would wait too, and each would be flushed to its own
                 // files.

@@ -45,8 +45,13 @@ pub(super) struct Record<'a> {
 
 /// Returns the class of a batch. `class` applies if the batch adds data.
 #[inline]
-pub(super) fn batch_class(summary: &BatchSummary, class: WriteClass) -> WriteClass {
-    if summary.has_puts || summary.has_merges { class } else { WriteClass::Delete }
+pub(super) fn batch_class(summary: &BatchSummary, count: u32, class: WriteClass) -> WriteClass {
+    match summary.has_puts || summary.has_merges {
+        true => class,
+        // Only range deletes take no memtable space.
+        false if summary.cost == 0 && count == 1 => WriteClass::RangeDelete,
+        false => WriteClass::Delete,
+    }
 }
 
 impl DbInner {
@@ -144,7 +149,7 @@ impl DbInner {
         let (bytes, count) = (operations.bytes(), operations.len());
         let summary = BatchSummary::new(bytes, count);
         let BatchSummary { cost, keyspace_max, has_merges, .. } = summary;
-        let class = batch_class(&summary, class);
+        let class = batch_class(&summary, count, class);
         // The change log records only batches that go through the memtables.
         let has_change_log = self.change_log.is_some();
         if !has_change_log && is_large_batch(operations, cost, self.options.write_buffer_bytes()) {

@@ -43,7 +43,7 @@ impl DbInner {
             return None;
         }
         let summary = BatchSummary::new(bytes, count);
-        let (cost, class) = (summary.cost, batch_class(&summary, class));
+        let (cost, class) = (summary.cost, batch_class(&summary, count, class));
         let mut commit = self.try_lock_commit()?;
         if let Err(error) = self.check_accepts(class) {
             return Some(Err(error));

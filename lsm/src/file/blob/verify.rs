@@ -1,10 +1,11 @@
 //! Full verification of a blob file.
 
 use crate::base::error::{Error, Result};
-use crate::base::limits::FORMAT_VERSION;
+use crate::base::limits::{FORMAT_VERSION, IO_ALIGN};
 use crate::format::blob::dictionary::StoredValue;
 use crate::format::blob::{self, FRAME_BYTES_MAX, HEADER_BYTES, LENGTH_BYTES};
-use crate::io::{Disk, File, OpenMode, read_full};
+use crate::io::{AlignedBuffer, Disk, File, OpenMode, read_full};
+use std::io::ErrorKind;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -26,9 +27,15 @@ pub struct BlobCheck {
 /// # Errors
 /// [`Error::Corruption`] for the first problem found, [`Error::NewerFormat`] or [`Error::Io`].
 pub fn verify(disk: &Arc<dyn Disk>, path: &Path, number: u64) -> Result<BlobCheck> {
-    let file = disk.open(path, OpenMode::READ).map_err(|error| Error::io("open", path, error))?;
+    let file = disk.open(path, OpenMode::READ).or_else(|error| match error.kind() {
+        // A secondary may still have the deleted file open for direct I/O.
+        ErrorKind::NotFound => disk.open(path, OpenMode::READ_DIRECT),
+        _ => Err(error),
+    });
+    let file = file.map_err(|error| Error::io("open", path, error))?;
     let bytes = file.size().map_err(|error| Error::io("stat", path, error))?;
-    let mut input = Input { file: &*file, file_bytes: bytes, offset: 0, buffer: vec![], start: 0 };
+    let buffer = AlignedBuffer::with_capacity(0);
+    let mut input = Input { file: &*file, file_bytes: bytes, offset: 0, buffer, start: 0 };
     let header = input.take(HEADER_BYTES)?.first_chunk();
     match header.and_then(|header| blob::header_version(number, header)) {
         None => return Err(Error::corruption(path, 0, "invalid blob file header")),
@@ -54,7 +61,7 @@ struct Input<'a> {
     file_bytes: u64,
     /// File offset of the next byte, which is `buffer[start]`.
     offset: u64,
-    buffer: Vec<u8>,
+    buffer: AlignedBuffer,
     start: usize,
 }
 
@@ -62,11 +69,18 @@ impl Input<'_> {
     fn take(&mut self, length: usize) -> Result<&[u8]> {
         let (path, remaining_bytes) = (self.file.path(), self.file_bytes - self.offset);
         if self.buffer.len() - self.start < length && length <= FRAME_BYTES_MAX {
-            self.buffer.resize(remaining_bytes.min(length.max(CHUNK_BYTES) as u64) as usize, 0);
-            let bytes_read = read_full(self.file, self.offset, &mut self.buffer)
-                .map_err(|error| Error::io("read", path, error))?;
-            self.buffer.truncate(bytes_read);
-            self.start = 0;
+            let lead_bytes = self.offset as usize % IO_ALIGN;
+            let wanted_bytes = remaining_bytes.min(length.max(CHUNK_BYTES) as u64) as usize;
+            let buffer_bytes = (lead_bytes + wanted_bytes).next_multiple_of(IO_ALIGN);
+            if self.buffer.capacity() < buffer_bytes {
+                self.buffer = AlignedBuffer::with_capacity(buffer_bytes);
+            }
+            self.buffer.set_length(buffer_bytes);
+            let bytes_read =
+                read_full(self.file, self.offset - lead_bytes as u64, &mut self.buffer)
+                    .map_err(|error| Error::io("read", path, error))?;
+            self.buffer.set_length(bytes_read);
+            self.start = lead_bytes.min(bytes_read);
         }
         let Some(bytes) = self.buffer[self.start..].get(..length) else {
             let detail = format!("expected {length} more bytes; the file is truncated or corrupt");

@@ -253,6 +253,10 @@ impl Disk for FaultDisk {
         Some(Box::new(FaultQueue::new(inner, self.shared.clone())))
     }
 
+    fn link_count(&self, path: &Path) -> io::Result<u64> {
+        self.inner.link_count(path)
+    }
+
     fn free_bytes(&self, path: &Path) -> io::Result<u64> {
         self.run_metadata_call(Call::FreeBytes, path, |disk| disk.free_bytes(path))
     }

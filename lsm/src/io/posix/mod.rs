@@ -166,6 +166,10 @@ impl Disk for PosixDisk {
         Box::new(PosixQueue::new(self.pool.clone(), depth))
     }
 
+    fn link_count(&self, path: &Path) -> io::Result<u64> {
+        Ok(std::os::unix::fs::MetadataExt::nlink(&std::fs::metadata(path)?))
+    }
+
     fn free_bytes(&self, path: &Path) -> io::Result<u64> {
         let path = CString::new(path.as_os_str().as_bytes())?;
         retry(|| {
@@ -173,6 +177,11 @@ impl Disk for PosixDisk {
             let mut stat: libc::statvfs = unsafe { std::mem::zeroed() };
             // SAFETY: the path is NUL-terminated, and `stat` is valid for writes.
             match unsafe { libc::statvfs(path.as_ptr(), &mut stat) } {
+                // As on ramfs, on a tmpfs without a limit, and on some FUSE file systems.
+                0 if stat.f_blocks == 0 => Err(io::Error::new(
+                    io::ErrorKind::Unsupported,
+                    "the file system reports no size",
+                )),
                 0 => Ok(stat.f_bavail.saturating_mul(stat.f_frsize)),
                 _ => Err(io::Error::last_os_error()),
             }

@@ -13,6 +13,12 @@ fn unsupported_direct_io_falls_back_to_buffered() {
 }
 
 #[test]
+fn a_file_system_without_a_size_is_not_reported_as_full() {
+    let error = PosixDisk::new().free_bytes(Path::new("/proc")).unwrap_err();
+    assert_eq!(error.kind(), io::ErrorKind::Unsupported);
+}
+
+#[test]
 fn mapped_file_has_no_holes() {
     use std::os::unix::fs::MetadataExt;
     let directory = tempfile::tempdir().unwrap();

@@ -361,6 +361,12 @@ impl Disk for SimDisk {
         Box::new(SimQueue::new(depth, seed))
     }
 
+    fn link_count(&self, path: &Path) -> io::Result<u64> {
+        let state = self.state.lock();
+        let file = state.find(&normalize(path))?;
+        Ok(state.names.link_count(file))
+    }
+
     fn free_bytes(&self, path: &Path) -> io::Result<u64> {
         let path = normalize(path);
         self.run_metadata_call(Call::FreeBytes, &path, |state| {

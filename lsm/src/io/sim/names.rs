@@ -140,6 +140,11 @@ impl Namespace {
         self.directories.values().any(|names| names.values().any(|id| *id == file))
     }
 
+    pub(super) fn link_count(&self, file: FileId) -> u64 {
+        let files = self.directories.values().flat_map(|names| names.values());
+        files.filter(|id| **id == file).count() as u64
+    }
+
     /// Iterates over all files and their paths.
     pub(super) fn files(&self) -> impl Iterator<Item = (PathBuf, FileId)> + '_ {
         self.directories.iter().flat_map(|(directory, names)| {

@@ -117,6 +117,10 @@ impl Disk for UringDisk {
         Ring::take(depth).ok().map(|ring| Box::new(UringQueue::new(ring, depth)) as Box<dyn Queue>)
     }
 
+    fn link_count(&self, path: &Path) -> io::Result<u64> {
+        self.posix.link_count(path)
+    }
+
     fn free_bytes(&self, path: &Path) -> io::Result<u64> {
         self.posix.free_bytes(path)
     }

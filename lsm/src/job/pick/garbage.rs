@@ -3,7 +3,7 @@
 
 use crate::base::limits::LEVEL_COUNT;
 use crate::job::blob_gc::Collection;
-use crate::job::pick::inputs::{add_output_level_inputs, key_range_of};
+use crate::job::pick::inputs::{key_range_of, push_down_inputs};
 use crate::job::pick::level_size::weight;
 use crate::job::pick::{CompactionPlan, Picker};
 use crate::job::reclaim;
@@ -72,9 +72,7 @@ impl Picker<'_> {
             if level == 0 {
                 return self.compact_level(0);
             }
-            let (info, inputs) = (table.info(), vec![(level, Arc::clone(table))]);
-            let (output_level, inputs) =
-                add_output_level_inputs(version, level + 1, &info.smallest, &info.largest, inputs)?;
+            let (output_level, inputs) = push_down_inputs(version, level, table)?;
             self.push_down(level, output_level, inputs)
         })
     }

@@ -171,3 +171,13 @@ pub(super) fn is_tombstone_dense(table: &Table) -> bool {
     let info = table.info();
     info.tombstone_count >= DENSE_TOMBSTONES_MIN && info.tombstone_count * 2 > info.entry_count
 }
+
+/// Returns the output level and the inputs that push `table` down from `level`, which is not L0.
+pub(super) fn push_down_inputs(
+    version: &Version,
+    level: usize,
+    table: &Arc<Table>,
+) -> Option<(usize, Inputs)> {
+    let (info, inputs) = (table.info(), vec![(level, Arc::clone(table))]);
+    add_output_level_inputs(version, level + 1, &info.smallest, &info.largest, inputs)
+}

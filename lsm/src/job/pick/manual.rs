@@ -5,7 +5,7 @@ use crate::base::limits::LEVEL_COUNT;
 use crate::job::blob_gc;
 use crate::job::fan_in::mergeable_count;
 use crate::job::pick::inputs::{
-    Inputs, add_output_level_inputs, can_trivially_move, key_range_of, spans_guard_key,
+    Inputs, can_trivially_move, key_range_of, push_down_inputs, spans_guard_key,
 };
 use crate::job::pick::small_files::RUN_MIN;
 use crate::job::pick::{CompactionAction, CompactionPlan, Picker};
@@ -74,14 +74,7 @@ impl Picker<'_> {
         let step = self.drop_covered_tables().or_else(|| match level {
             0 | LAST_LEVEL => self.rewrite(level, table, &[]),
             _ => {
-                let (info, inputs) = (table.info(), vec![(level, Arc::clone(table))]);
-                let (output_level, inputs) = add_output_level_inputs(
-                    self.version,
-                    level + 1,
-                    &info.smallest,
-                    &info.largest,
-                    inputs,
-                )?;
+                let (output_level, inputs) = push_down_inputs(self.version, level, table)?;
                 self.fit(self.plan(output_level, inputs, CompactionAction::Merge))
             }
         });

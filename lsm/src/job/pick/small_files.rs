@@ -75,11 +75,13 @@ impl Picker<'_> {
         let next_level = self.version.levels().get(level + 1);
         let has_similar_sizes =
             run.len() < RUN_MIN || weights().max() <= Some(weights().sum::<u64>() / 3);
+        let overlapping = next_level.map(|next| next.overlapping_tables(smallest, largest));
+        // Tables are split on purpose where the tables of the next level end.
+        let spans_boundary = overlapping.is_some_and(|mut tables| tables.nth(1).is_some());
         has_similar_sizes
-&& run.iter().all(|table| !table.is_busy())
-&& metadata_bytes.fold(0, u64::saturating_add) <= self.context.table_metadata_bytes_max
-&& !self.version.guard_keys().splits(smallest, largest)
-// Tables are split on purpose where the tables of the next level end.
-&& next_level.is_none_or(|next| next.overlapping_tables(smallest, largest).nth(1).is_none())
+            && !spans_boundary
+            && run.iter().all(|table| !table.is_busy())
+            && metadata_bytes.fold(0, u64::saturating_add) <= self.context.table_metadata_bytes_max
+            && !self.version.guard_keys().splits(smallest, largest)
     }
 }

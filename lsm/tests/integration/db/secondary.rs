@@ -11,8 +11,8 @@ use treering_lsm::io::Disk;
 use treering_lsm::io::fault::FaultDisk;
 use treering_lsm::io::sim::{Call, SimDisk};
 use treering_lsm::{
-    Counter, Db, Durability, Environment, Error, IngestOptions, KeyspaceOptions, MergeOperator,
-    Options, ReadOptions, Result, SstFileWriter, WriteOptions,
+    BackupEngine, Counter, Db, Durability, Environment, Error, IngestOptions, KeyspaceOptions,
+    MergeOperator, Options, ReadOptions, Result, SstFileWriter, WriteOptions,
 };
 
 fn try_open_secondary(disk: impl Disk + 'static, options: &Options) -> Result<Db> {
@@ -43,6 +43,27 @@ fn has_round(db: &Db, options: &ReadOptions, round: u64) -> Result<bool> {
     let entries: Vec<_> = db.default_keyspace().range(.., options)?.collect::<Result<_>>()?;
     let expected = (0..100).map(|number| value(round + number, 1000));
     Ok(entries.iter().map(|(_, value)| value.to_vec()).eq(expected))
+}
+
+#[test]
+fn secondary_verifies_and_backs_up_files_that_the_primary_has_deleted() {
+    for direct_io in [false, true] {
+        let mut options = crate::fixture::options();
+        options.direct_io = direct_io;
+        let (disk, primary, secondary) = open_pair(&options);
+        overwrite(&primary, 1);
+        secondary.catch_up().unwrap();
+        let old_files = data_files(&disk);
+        overwrite(&primary, 2);
+        assert!(data_files(&disk).iter().all(|name| !old_files.contains(name)));
+        secondary.verify().unwrap();
+        let environment = || Environment::manual(Arc::new(disk.clone()));
+        let mut backups = BackupEngine::open_in(&environment(), "/backups").unwrap();
+        let backup = backups.create(&secondary).unwrap();
+        backups.restore(backup.id, "/restored").unwrap();
+        let restored = Db::open_in(environment(), "/restored", options).unwrap();
+        assert!(has_round(&restored, &ReadOptions::default(), 1).unwrap());
+    }
 }
 
 #[test]

@@ -293,6 +293,20 @@ fn downtime_counts_after_the_wall_clock_was_years_ahead() {
 }
 
 #[test]
+fn a_downtime_that_looks_like_a_clock_correction_delays_expiry_by_at_most_one_lifetime() {
+    let machine = Machine::new();
+    let db = machine.open_filled();
+    machine.clock.jump_back(MONTH);
+    while db.step().unwrap() {}
+    db.close().unwrap();
+    machine.clock.sleep(MONTH);
+    let db = machine.open_read_only();
+    assert_eq!(visible_count(&db), KEYS.len());
+    machine.clock.sleep(LIFETIME_MAX);
+    assert_eq!(visible_count(&db), 0);
+}
+
+#[test]
 fn correcting_a_wall_clock_that_was_behind_expires_nothing() {
     for is_open in [false, true] {
         let machine = Machine::new();
@@ -354,6 +368,24 @@ fn hidden_merge_operands_do_not_reappear_in_cached_or_combined_results() {
     while db.step().unwrap() {}
     db.compact().unwrap();
     assert_eq!(total(), 40);
+}
+
+#[test]
+fn hidden_merge_operands_do_not_reappear_after_a_replay_or_a_backup() {
+    let machine = Machine::new();
+    let db = machine.open();
+    let total = |db: &Db| Counter::value(&db.get(b"n").unwrap().unwrap()).unwrap();
+    db.put(b"n", &Counter::add(500)).unwrap();
+    db.merge(b"n", &Counter::add(50)).unwrap();
+    machine.clock.sleep(TTL);
+    db.merge(b"n", &Counter::add(4)).unwrap();
+    machine.clock.sleep(TTL / 2);
+    db.close().unwrap();
+    let mut backups = BackupEngine::open_in(&machine.environment(), "/backups").unwrap();
+    let backup = backups.create(&machine.open_read_only()).unwrap();
+    backups.restore(backup.id, "/restored").unwrap();
+    assert_eq!(total(&Db::open_in(machine.environment(), "/restored", options()).unwrap()), 4);
+    assert_eq!(total(&machine.open()), 4);
 }
 
 #[test]

@@ -93,6 +93,20 @@ fn garbage_of_every_kind_is_collected_under_every_load() {
 }
 
 #[test]
+fn fast_inserts_do_not_keep_the_garbage_of_a_range_delete() {
+    let (fixture, data, count) = filled(600, None);
+    data.delete_range(key(count / 4)..key(count / 2)).unwrap();
+    // Each review interval inserts more than the garbage.
+    for number in 0..30 * 60 {
+        data.put(&key(count + number), &value(number, 10_000)).unwrap();
+        fixture.clock.sleep(Duration::from_secs(1) / 60);
+        fixture.run_jobs();
+    }
+    let stats = fixture.db.stats();
+    assert!(stats.keyspaces[1].garbage_bytes < DATA_BYTES / 20, "{stats}");
+}
+
+#[test]
 fn expired_entries_are_collected_before_the_rest_of_their_table_expires() {
     for value_bytes in [10_000, 600] {
         let (fixture, data, _) = filled(value_bytes, Some(Duration::from_secs(600)));

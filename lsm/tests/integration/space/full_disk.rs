@@ -208,3 +208,20 @@ fn a_write_that_can_never_fit_does_not_block_smaller_ones() {
     options.disk_quota = Some(CAPACITY - 1);
     assert!(matches!(options.validate(), Err(Error::InvalidOption { option: "disk_quota", .. })));
 }
+
+#[test]
+fn a_write_that_can_never_fit_fails_while_another_thread_deletes() {
+    let mut environment = Environment::manual(Arc::new(Limit::Quota.disk()));
+    (environment.background, environment.clock) =
+        (Background::Threads, Arc::new(SystemClock::new()));
+    let db = Db::open_in(environment, "/db", Limit::Quota.options()).unwrap();
+    std::thread::scope(|scope| {
+        let put = scope.spawn(|| db.put(b"huge", &vec![1; CAPACITY as usize]));
+        while !put.is_finished() && db.stats().flush_count < 20 {
+            db.delete(b"key").unwrap();
+            std::thread::sleep(Duration::from_millis(1));
+        }
+        assert!(matches!(put.join().unwrap(), Err(Error::NoSpace { .. })));
+    });
+    assert!(db.stats().flush_count < 20, "{}", db.stats());
+}

@@ -188,3 +188,64 @@ fn tiny_change_files_cannot_exhaust_the_reserve() {
     assert!(fixture.paths(".chg").len() < 100);
     assert_eq!(fixture.disk.fault_count(), 0, "a write met a full disk");
 }
+
+#[test]
+fn marked_batches_keep_their_share_after_deletes_have_taken_theirs() {
+    let fixture = open_on_disk_of(16 * MIB, &Options::default());
+    let count = fill_up(fixture.db.default_keyspace(), 500);
+    let _snapshot = fixture.db.snapshot();
+    assert!((0..count).any(|number| fixture.db.delete(&scattered(number)).is_err()));
+    for number in 0..20 {
+        let mut batch = WriteBatch::new();
+        batch.put(fixture.db.default_keyspace(), &key(number), &value(number, 500)).unwrap();
+        batch.allow_reserve();
+        fixture.db.write(&batch, &WriteOptions::sync()).unwrap();
+    }
+    assert_eq!(fixture.disk.fault_count(), 0, "a write met a full disk");
+}
+
+#[test]
+fn rewrites_of_files_that_a_checkpoint_holds_cannot_exhaust_the_reserve() {
+    for value_bytes in [10_000, 500] {
+        let fixture = open_on_disk_of(16 * MIB, &Options::default());
+        let count = fill_up(fixture.db.default_keyspace(), value_bytes);
+        fixture.db.checkpoint("/checkpoint").unwrap();
+        let delete = |number| fixture.db.delete(&scattered(number));
+        (0..count).step_by(20).for_each(|number| delete(number).unwrap());
+        fixture.db.flush().unwrap();
+        fixture.run_jobs();
+        assert!(fixture.disk.free_bytes(Path::new("/db")).unwrap() > MIB / 4);
+        for name in fixture.disk.list(Path::new("/checkpoint")).unwrap() {
+            fixture.disk.remove(&Path::new("/checkpoint").join(name)).unwrap();
+        }
+        assert_accepts_writes(&fixture);
+        assert_eq!(fixture.disk.fault_count(), 0, "a write met a full disk");
+    }
+}
+
+#[test]
+fn a_linked_ingest_needs_quota_but_no_disk_space() {
+    for (disk_quota, copy, fits) in
+        [(None, false, true), (None, true, false), (Some(16 * MIB), false, false)]
+    {
+        let mut options = Options::default();
+        options.disk_quota = disk_quota;
+        let fixture = open_on_disk_of(28 * MIB, &options);
+        let disk: Arc<dyn Disk> = Arc::new(fixture.disk.clone());
+        let paths: Vec<_> =
+            (0..36).map(|file| Path::new("/").join(format!("{file}.sst"))).collect();
+        for (file, path) in (0..).zip(&paths) {
+            let mut writer = SstFileWriter::create_on(&disk, path, &Default::default()).unwrap();
+            (file * 50..file * 50 + 50)
+                .for_each(|n| writer.put(&key(n), &value(n, 10_000)).unwrap());
+            writer.finish().unwrap();
+        }
+        let mut ingest_options = IngestOptions::default();
+        ingest_options.copy = copy;
+        match fixture.db.default_keyspace().ingest(&paths, &ingest_options) {
+            Ok(_) => assert!(fits),
+            Err(error) => assert!(!fits && matches!(error, Error::NoSpace { .. }), "{error}"),
+        }
+        assert_eq!(fixture.paths(".sst").len(), if fits { 36 } else { 0 });
+    }
+}

@@ -56,6 +56,12 @@ pub fn create_atomically(db: &Db, directory: &Path, is_alone: bool) -> Result<()
     }
     let mut partial_directory = directory.to_owned();
     partial_directory.as_mut_os_string().push(".partial");
+    if partial_directory.join("CURRENT").exists() {
+        return Err(Error::Refused(format!(
+            "{} exists; delete it if an interrupted checkpoint left it, or choose another name",
+            partial_directory.display()
+        )));
+    }
     create(db, &partial_directory, is_alone)?;
     let renamed =
         std::fs::rename(&partial_directory, directory).inspect_err(|_| discard(&partial_directory));
