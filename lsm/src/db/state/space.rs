@@ -134,6 +134,26 @@ impl DbInner {
         })
     }
 
+    /// Gives deletes their whole share again if nothing is left of the earlier ones. Compactions
+    /// can have taken it, because each table that they split takes more disk blocks. Returns true
+    /// if the share has grown.
+    pub(crate) fn renew_delete_share(&self, space: &Assessment) -> bool {
+        let read_state = self.current.state_full();
+        let has_tombstones = read_state.versions.iter().any(|version| {
+            !version.range_tombstones().is_empty()
+                || version.tables().any(|(_, table)| table.info().tombstone_count > 0)
+        });
+        let is_settled = !has_tombstones
+            && read_state.generations().all(|generation| generation.is_empty())
+            && self.table_context.obsolete_bytes.load(Ordering::Relaxed) == 0;
+        is_settled
+            && self.with_baseline(space, |baseline, taken_bytes| {
+                let other_bytes = taken_bytes.saturating_sub(baseline.marked_bytes);
+                baseline.used_bytes += other_bytes;
+                other_bytes > 0
+            })
+    }
+
     /// Calls `check` with the baseline, and with the space that writes have taken since.
     fn with_baseline(
         &self,

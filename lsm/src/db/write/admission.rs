@@ -179,6 +179,9 @@ impl DbInner {
                 slack_bytes =
                     waiting_delete.as_ref().map_or(0, |_| space.capacity.reserve_bytes / 8);
             } else if !self.has_space(&space, bytes, class) {
+                if waiting_delete.is_some() && self.renew_delete_share(&space) {
+                    continue;
+                }
                 if class == WriteClass::RangeDelete && self.take_overdraft(bytes) {
                     return Ok(space);
                 }
