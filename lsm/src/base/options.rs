@@ -231,6 +231,12 @@ pub struct Options {
     ///
     /// Default: empty.
     pub compaction_filters: Vec<(String, Arc<dyn CompactionFilter>)>,
+    /// Returns how many bytes at the start of a value in a blob file are worth storing with its
+    /// pointer. [`KeyspaceOptions::blob_inline_bytes`] is still the limit. For values that start
+    /// with a header of variable size, this keeps the tables small. The function must not panic.
+    ///
+    /// Default: `None`, which always stores `blob_inline_bytes`.
+    pub blob_inline_length: Option<fn(&[u8]) -> usize>,
     /// Bytes of committed changes to retain on disk for the change feed
     /// ([`Db::changes`](crate::Db::changes)), in addition to the changes that have not been flushed
     /// yet.
@@ -272,6 +278,7 @@ impl Default for Options {
             max_open_files: None,
             merge_operators: Vec::new(),
             compaction_filters: Vec::new(),
+            blob_inline_length: None,
             change_log_bytes: 0,
             histograms: false,
             default_keyspace: KeyspaceOptions::default(),
@@ -491,7 +498,7 @@ pub struct KeyspaceOptions {
     pub blob_min_bytes: Option<u32>,
     /// Number of bytes at the start of each value in a blob file that are also stored with its
     /// pointer, up to 1,024. [`Keyspace::inline_only`](crate::Keyspace::inline_only) reads them
-    /// without touching the blob file.
+    /// without touching the blob file. [`Options::blob_inline_length`] can lower it for each value.
     ///
     /// Default: 0.
     pub blob_inline_bytes: u16,

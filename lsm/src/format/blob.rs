@@ -11,16 +11,18 @@
 //! ```
 //!
 //! A pointer locates its frame directly, so a blob file has no index and needs no memory while it
-//! is open. Each value is compressed separately, either alone or with a [`dictionary`]. Only
-//! verification uses the header.
+//! is open. Each value is compressed separately, either alone or with a [`dictionary`]. A frame may
+//! be padded to the end of its page. Only verification uses the header.
 
 pub mod dictionary;
 
 use crate::base::checksum::context_checksum;
 use crate::base::coding::{put_varint, take_varint, take_varint32};
+use crate::base::limits::IO_ALIGN;
 use crate::base::limits::{FORMAT_VERSION, VALUE_BYTES_MAX};
 use crate::format::block::frame::TRAILER_BYTES;
 use crate::format::index::BlockHandle;
+use std::ops::RangeInclusive;
 
 /// Size of the file header.
 pub const HEADER_BYTES: usize = 16;
@@ -29,7 +31,26 @@ pub const LENGTH_BYTES: usize = 4;
 /// Maximum size of a frame. A value that does not shrink is stored uncompressed.
 pub const FRAME_BYTES_MAX: usize = VALUE_BYTES_MAX + TRAILER_BYTES;
 
+/// Maximum padding of a frame.
+pub const PADDING_BYTES_MAX: usize = 1024;
+/// Only records of these sizes are padded, and by at most 1/16 of their size.
+const PADDED_RECORD_BYTES: RangeInclusive<usize> = IO_ALIGN..=64 << 10;
+const PADDING_DIVISOR: usize = 16;
+
 const MAGIC: [u8; 8] = *b"TRBLOBS\n";
+
+/// Returns the padding for a record of `record_bytes` that would end at `end`. It fills the rest of
+/// the page if a read of the next record, assumed to be as large, then needs one page fewer.
+pub fn padding_bytes(end: u64, record_bytes: usize) -> usize {
+    let gap_bytes = (end.next_multiple_of(IO_ALIGN as u64) - end) as usize;
+    let saves_page = gap_bytes < record_bytes % IO_ALIGN || record_bytes.is_multiple_of(IO_ALIGN);
+    let is_cheap = gap_bytes <= PADDING_BYTES_MAX.min(record_bytes / PADDING_DIVISOR);
+    if PADDED_RECORD_BYTES.contains(&record_bytes) && saves_page && is_cheap {
+        gap_bytes
+    } else {
+        0
+    }
+}
 
 /// Returns the header of blob file `number`.
 pub fn header(number: u64) -> [u8; HEADER_BYTES] {
@@ -82,7 +103,8 @@ impl BlobPointer {
         let (offset, bytes) = (take_varint32(&mut input)?, take_varint32(&mut input)?);
         let value_bytes = take_varint32(&mut input)?;
         let is_valid = (input.len()..=VALUE_BYTES_MAX).contains(&(value_bytes as usize))
-            && (TRAILER_BYTES..=value_bytes as usize + TRAILER_BYTES).contains(&(bytes as usize));
+            && (TRAILER_BYTES..=value_bytes as usize + PADDING_BYTES_MAX + TRAILER_BYTES)
+                .contains(&(bytes as usize));
         let pointer = BlobPointer { file, frame: BlockHandle { offset, bytes }, value_bytes };
         is_valid.then_some((pointer, input))
     }
@@ -104,7 +126,7 @@ mod tests {
         let (pointer, encoded) = encode(508, 1000, b"start");
         assert_eq!(BlobPointer::decode(&encoded), Some((pointer, &b"start"[..])));
         assert_eq!(BlobPointer::decode(&encoded[..encoded.len() - 6]), None);
-        for (bytes, value_bytes) in [(7, 1000), (1009, 1000), (508, u32::MAX), (10, 4)] {
+        for (bytes, value_bytes) in [(7, 1000), (2033, 1000), (508, u32::MAX), (10, 4)] {
             assert_eq!(BlobPointer::decode(&encode(bytes, value_bytes, b"start").1), None);
         }
     }

@@ -35,6 +35,8 @@ pub struct JobContext {
     pub cpu_throttle: CpuThrottle,
     /// A compaction ends a table early once its filter and index take this much memory to build.
     pub table_metadata_bytes_max: u64,
+    /// See [`Options::blob_inline_length`](crate::Options::blob_inline_length).
+    pub blob_inline_length: Option<fn(&[u8]) -> usize>,
     /// The next unused file number.
     pub next_file_number: AtomicU64,
     /// Set when the database starts closing, so that long jobs abort.
@@ -164,7 +166,10 @@ impl<'a> Output<'a> {
     fn add_separated(&mut self, key: &[u8], tag: Tag, value: &[u8], warm: bool) -> Result<()> {
         self.ensure_table()?;
         let pointer = self.blobs.add(value, warm)?;
-        let inline_bytes = usize::from(self.options.blob_inline_bytes);
+        let mut inline_bytes = usize::from(self.options.blob_inline_bytes);
+        if let Some(length) = self.context.blob_inline_length.filter(|_| inline_bytes > 0) {
+            inline_bytes = inline_bytes.min(length(value));
+        }
         let start = if planted(Bug::BlobInlineBytesWrong) { value.len() - inline_bytes } else { 0 };
         self.add_pointer(key, tag, pointer, &value[start..][..inline_bytes])
     }
@@ -172,8 +177,11 @@ impl<'a> Output<'a> {
     /// Returns true if the next value, which a blob file stores without a dictionary, would be
     /// stored in the same way again.
     pub(super) fn can_copy_stored(&self, value_bytes: u32, inline: &[u8]) -> bool {
+        let inline_bytes_max = usize::from(self.options.blob_inline_bytes);
+        let may_be_shorter = self.context.blob_inline_length.is_some() && !inline.is_empty();
         value_bytes as usize >= self.blob_min_bytes
-            && inline.len() == usize::from(self.options.blob_inline_bytes)
+            && (inline.len() == inline_bytes_max
+                || may_be_shorter && inline.len() < inline_bytes_max)
             && self.blobs.stores_alone(value_bytes)
     }
 

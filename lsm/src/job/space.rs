@@ -122,8 +122,8 @@ impl Usage {
         let usual_bytes = (RESERVE_STEPS * step_bytes).max(floor_bytes);
         // Splitting a table or collecting blob files can create a tiny file for each table.
         let block_bytes = (self.data.table_count * DISK_BLOCK_BYTES).min(capacity_bytes / 16);
-        // Deletes may take 1/4 of the reserve.
-        (usual_bytes + (excess_bytes + block_bytes + self.manifest_bytes) * 4 / 3)
+        // Deletes and marked writes may take 3/8 of the reserve.
+        (usual_bytes + (excess_bytes + block_bytes + self.manifest_bytes) * 8 / 5)
             .max(self.data.file_bytes / RESERVE_DATA_DIVISOR)
     }
 
@@ -283,11 +283,15 @@ impl Assessment {
         (bytes < self.usage.memtable_bytes).then_some(bytes)
     }
 
-    /// Returns the most that the reserve grows by for a new table of `table_bytes`.
-    pub fn reserve_growth(&self, table_bytes: u64) -> u64 {
+    /// Returns the most that the reserve grows by for new tables of `total_bytes`, of which
+    /// `linked_bytes` also add to the capacity, and the largest has `table_bytes`.
+    pub fn reserve_growth(&self, total_bytes: u64, linked_bytes: u64, table_bytes: u64) -> u64 {
         let mut usage = self.usage;
+        usage.data.file_bytes += total_bytes;
         usage.data.largest_step_bytes += table_bytes;
-        usage.reserve_bytes(self.capacity_bytes, self.step_bytes) - self.capacity.reserve_bytes
+        let capacity_bytes = self.capacity_bytes.saturating_add(linked_bytes);
+        let grown = Assessment::new(usage, capacity_bytes, capacity_bytes, 0);
+        grown.capacity.reserve_bytes.saturating_sub(self.capacity.reserve_bytes)
     }
 
     /// Returns by how much `quota_bytes` exceeds the capacity. Files that are on the disk already
@@ -304,7 +308,7 @@ impl Assessment {
     /// Returns the space that a compaction may take without getting in the way of writers.
     pub fn preferred_job_bytes(&self) -> u64 {
         let job_bytes = |margin: Margin| {
-            // Deletes and marked writes keep 1/4 of the reserve, and writers half of the headroom.
+            // Deletes keep 1/4 of the reserve, and writers half of the headroom.
             let kept_bytes = margin.reserve_bytes / 4 + margin.headroom_bytes.max(0) as u64 / 2;
             margin.available_bytes().saturating_sub(kept_bytes)
         };

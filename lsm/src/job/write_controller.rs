@@ -15,11 +15,11 @@
 //!   costs every read a block search until the table is gone. The limits are then lower still, and
 //!   tables that are being compacted also count.
 //! - While the last available memtable is active, each byte is delayed by at least the time that
-//!   the previous flush took per byte, or half of it while 2 flushes run. Otherwise writers would fill the memtable and stall until
-//!   the flush finishes. The current flush may be slower than the previous one, so in the last 1/8
-//!   of the memtable the delay quadruples whenever the free space halves. Each half then takes
-//!   twice as long to fill as the one before, until every write sleeps. Delaying 50 writes by 2 ms
-//!   each is better than delaying one by 100 ms.
+//!   the previous flush took per byte, or half of it while 2 flushes run. Otherwise writers would
+//!   fill the memtable and stall until the flush finishes. The current flush may be slower than the
+//!   previous one, so in the last 1/8 of the memtable the delay quadruples whenever the free space
+//!   halves. Each half then takes twice as long to fill as the one before, until every write
+//!   sleeps. Delaying 50 writes by 2 ms each is better than delaying one by 100 ms.
 //!
 //! Delays accumulate until they reach [`SLEEP_MIN`]. The writer then sleeps without holding a lock.
 

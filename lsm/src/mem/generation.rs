@@ -372,6 +372,12 @@ impl Generation {
             .store(other_memtable_bytes + memtable.range_tombstone_bytes(), Ordering::Relaxed);
     }
 
+    /// Returns true if any memtable has a tombstone or a range tombstone.
+    pub(crate) fn has_deletes(&self) -> bool {
+        self.range_tombstone_bytes() > 0
+            || self.memtables().any(|(_, memtable)| memtable.tombstone_count() > 0)
+    }
+
     /// Returns the memory used by all range tombstones, or 0 if there are none.
     #[inline]
     pub fn range_tombstone_bytes(&self) -> u64 {

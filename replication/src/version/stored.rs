@@ -92,6 +92,14 @@ impl Record {
         Record::decode(&start.slice_ref(split(start)?.0)).ok()
     }
 
+    /// Returns how many bytes at the start of a stored value a read of its head needs. Use it as
+    /// the storage engine's [`blob_inline_length`](treering_lsm::Options::blob_inline_length). Only
+    /// an envelope with a single value needs less than all.
+    pub fn stored_head_length(stored: &[u8]) -> usize {
+        let parts = split(stored).filter(|_| RecordView::parse_stored(stored, 0).is_some());
+        stored.len() - parts.map_or(0, |(_, values)| values.len())
+    }
+
     /// Encodes the record as an envelope.
     pub(crate) fn encode_envelope(&self) -> Bytes {
         let mut head = self.clone();
@@ -183,6 +191,10 @@ mod tests {
         let view = RecordView::parse_stored(envelope, 0).unwrap();
         assert_eq!((Some(view), view.value), (RecordView::parse(plain, 0), Some(&b"oak"[..])));
         assert_eq!(RecordView::parse_stored(&envelope[..envelope.len() - 1], 0), None);
+        assert_eq!(Record::stored_head_length(envelope), envelope.len() - b"\x03oak".len());
+        for other in [&plain[..], &envelope[..envelope.len() - 1], b"\x04\x01other format"] {
+            assert_eq!(Record::stored_head_length(other), other.len());
+        }
     }
 
     #[test]

@@ -13,6 +13,7 @@ use crate::settings::{Scaling, Settings};
 use std::sync::Arc;
 use tokio::net::TcpListener;
 use treering_lsm::{Db, Options};
+use treering_replication::version::Record;
 
 /// Opens the database and returns the node's identity, as [`identity::identify`] does. A stale copy
 /// is first set aside, and the node joins again.
@@ -92,6 +93,7 @@ fn open(settings: &Settings) -> Result<Db> {
     crate::base::directory::create_private(&settings.data).map_err(Error::file(&settings.data))?;
     let mut options = Options::default();
     options.memory_limit = MemoryPlan::new(settings.memory).engine_bytes;
+    options.blob_inline_length = Some(Record::stored_head_length);
     Db::open(&settings.data, options)
         .map_err(|source| Error::Database { path: settings.data.clone(), source })
 }

@@ -21,7 +21,7 @@ impl DbInner {
                 && !self.is_manual()
                 && !state.closing
                 && self.health.check_writable().is_ok()
-                // An oversized generation holds a huge value, and two such flushes need much memory.
+                // An oversized generation holds a huge value, and 2 such flushes need much memory.
                 && state.frozen_count() == state.frozen.len();
             let generation = state.frozen.get(1).map(|frozen| Arc::clone(&frozen.generation));
             let is_unstarted = |number| !state.flush_ahead.contains_key(&number);
@@ -38,6 +38,9 @@ impl DbInner {
         let mut state = self.schedule.state.lock();
         state.flush_ahead.insert(number, result.map_or(FlushAhead::Failed, FlushAhead::Written));
         state.wake_count += 1;
+        if !is_written {
+            self.write_controller.set_parallel_flushes(false);
+        }
         let is_due = state.frozen.front().is_some_and(|first| first.generation.number() == number);
         drop(state);
         if is_written && is_due {

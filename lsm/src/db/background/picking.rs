@@ -84,11 +84,12 @@ impl DbInner {
     }
 
     fn room(&self, space: &Assessment, versions: &VersionSet, state: &ScheduleState) -> Room {
-        // While readers or hard links keep obsolete files on the disk, a compaction frees nothing,
-        // and its output stays on top of the share of the deletes.
-        let is_disk_tight = space.is_tight() && space.is_limited_by_disk();
-        let has_obsolete_files = self.table_context.obsolete_bytes.load(Ordering::Relaxed) > 0
-            || is_disk_tight && self.is_data_linked(versions);
+        // While readers keep obsolete files from being deleted, a compaction frees nothing, and its
+        // output stays on top of the share of the deletes.
+        let has_obsolete_files = self.table_context.obsolete_bytes.load(Ordering::Relaxed) > 0;
+        // With a checkpoint, it may free nothing either.
+        let is_linked =
+            || space.is_tight() && space.is_limited_by_disk() && self.is_data_linked(versions);
         let kept_bytes = space.capacity.reserve_bytes / if has_obsolete_files { 2 } else { 4 };
         let safe_bytes = space.capacity.available_bytes().saturating_sub(kept_bytes);
         let preferred_bytes = space.preferred_job_bytes().min(safe_bytes);
@@ -96,7 +97,7 @@ impl DbInner {
         // could be freed.
         let max_bytes = if state.running_compactions > 0 {
             preferred_bytes
-        } else if has_obsolete_files {
+        } else if has_obsolete_files || is_linked() {
             safe_bytes
         } else {
             space.disk_available_bytes.saturating_add(self.ballast.bytes())

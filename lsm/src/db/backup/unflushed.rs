@@ -51,6 +51,7 @@ pub(super) fn capture(db: &DbInner, store: &Store) -> Result<(Checkpoint, Vec<Ba
         read_activity: ReadActivity::default(),
         cpu_throttle: CpuThrottle::new(Arc::clone(&db.environment.clock), None),
         table_metadata_bytes_max: db.jobs.table_metadata_bytes_max,
+        blob_inline_length: db.jobs.blob_inline_length,
         next_file_number: AtomicU64::new(file_number.max(edit.next_file_number.unwrap_or(0))),
         closing: AtomicBool::new(false),
     };

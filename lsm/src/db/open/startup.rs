@@ -173,6 +173,7 @@ fn start(
             core_count(),
         ),
         table_metadata_bytes_max: options.table_metadata_bytes_max(job_count),
+        blob_inline_length: options.blob_inline_length,
         next_file_number: AtomicU64::new(
             versions.next_file_number().max(highest_existing_number + 1),
         ),

@@ -3,15 +3,12 @@
 
 use crate::base::sync::atomic::Ordering;
 use crate::db::state::inner::DbInner;
-use crate::db::state::space_accounts::ReserveBaseline;
 use crate::file::name::DataFile;
-use crate::job::space::{Assessment, DISK_BLOCK_BYTES, RESERVE_FLOOR_BYTES_MAX, Usage};
+use crate::job::space::{Assessment, Usage};
 use crate::mem::generation::Generation;
 use crate::version::keyspace::KeyspaceState;
 use crate::version::set::VersionSet;
 
-/// Range deletes may exceed the share of the deletes by the reserve divided by this.
-const OVERDRAFT_DIVISOR: u64 = 16;
 /// The number of evenly spaced bytes of the data whose files are examined for hard links.
 const LINK_SAMPLE_COUNT: u64 = 7;
 
@@ -105,87 +102,5 @@ impl DbInner {
             (generation.used_bytes() as u64 + generation.range_tombstone_bytes()) * copies
         };
         (size(&read_state.active), read_state.frozen.iter().map(|frozen| size(frozen)).sum())
-    }
-
-    /// Returns true if the writes that use the reserve, with `bytes` more, have taken at most 1/4
-    /// of it.
-    pub(crate) fn fits_delete_share(&self, space: &Assessment, bytes: u64) -> bool {
-        self.with_baseline(space, |baseline, taken_bytes| {
-            let fits = taken_bytes + bytes <= baseline.reserve_bytes / 4;
-            if fits {
-                baseline.overdraft_bytes = 0;
-            }
-            fits
-        })
-    }
-
-    /// Takes `bytes` from the 1/8 of the reserve that marked writes have, whatever deletes have
-    /// taken of their own share. Returns false if it is exhausted.
-    pub(crate) fn take_marked_share(&self, space: &Assessment, bytes: u64) -> bool {
-        self.with_baseline(space, |baseline, taken_bytes| {
-            let marked_bytes = baseline.marked_bytes.min(taken_bytes) + bytes;
-            let share_bytes = baseline.reserve_bytes / 8;
-            // The count misses the overhead of tiny writes and files, which the total includes.
-            let fits = marked_bytes <= share_bytes && taken_bytes + bytes <= 3 * share_bytes;
-            if fits {
-                baseline.marked_bytes = marked_bytes;
-            }
-            fits
-        })
-    }
-
-    /// Gives deletes their whole share again if nothing is left of the earlier ones. Compactions
-    /// can have taken it, because each table that they split takes more disk blocks. Returns true
-    /// if the share has grown.
-    pub(crate) fn renew_delete_share(&self, space: &Assessment) -> bool {
-        let read_state = self.current.state_full();
-        let has_tombstones = read_state.versions.iter().any(|version| {
-            !version.range_tombstones().is_empty()
-                || version.tables().any(|(_, table)| table.info().tombstone_count > 0)
-        });
-        let is_settled = !has_tombstones
-            && read_state.generations().all(|generation| generation.is_empty())
-            && self.table_context.obsolete_bytes.load(Ordering::Relaxed) == 0;
-        is_settled
-            && self.with_baseline(space, |baseline, taken_bytes| {
-                let other_bytes = taken_bytes.saturating_sub(baseline.marked_bytes);
-                baseline.used_bytes += other_bytes;
-                other_bytes > 0
-            })
-    }
-
-    /// Calls `check` with the baseline, and with the space that writes have taken since.
-    fn with_baseline(
-        &self,
-        space: &Assessment,
-        check: impl FnOnce(&mut ReserveBaseline, u64) -> bool,
-    ) -> bool {
-        // Waiting deletes cause many tiny flushes, and each of their tables takes a disk block.
-        let used_bytes = space.usage.committed_bytes().saturating_sub(self.space.reserved_bytes())
-            + space.usage.data.table_count * DISK_BLOCK_BYTES;
-        let usable_bytes = space.disk_available_bytes + self.ballast.bytes();
-        // Writes share a part of the reserve even if the disk seems to have no space.
-        let reserve_bytes =
-            space.capacity.reserve_bytes.min(usable_bytes.max(RESERVE_FLOOR_BYTES_MAX));
-        let mut state = self.space.state.lock();
-        let baseline = state.reserve_baseline.get_or_insert(ReserveBaseline {
-            used_bytes,
-            reserve_bytes,
-            marked_bytes: 0,
-            overdraft_bytes: 0,
-        });
-        let taken_bytes = used_bytes.saturating_sub(baseline.used_bytes);
-        check(baseline, taken_bytes)
-    }
-
-    /// Returns true if a range delete of `bytes` may exceed the share of the deletes. The first one
-    /// always may, whatever has taken that share.
-    pub(crate) fn take_overdraft(&self, bytes: u64) -> bool {
-        self.space.state.lock().reserve_baseline.as_mut().is_none_or(|baseline| {
-            let taken_bytes = baseline.overdraft_bytes;
-            // Each one is flushed alone, which writes to the manifest and creates a change file.
-            baseline.overdraft_bytes += bytes + DISK_BLOCK_BYTES;
-            taken_bytes < baseline.reserve_bytes / OVERDRAFT_DIVISOR
-        })
     }
 }

@@ -37,6 +37,7 @@ pub(super) struct State {
 pub(super) struct ReserveBaseline {
     pub(super) used_bytes: u64,
     pub(super) reserve_bytes: u64,
+    pub(super) retained_bytes: u64,
     /// An upper bound on what marked writes have taken.
     pub(super) marked_bytes: u64,
     /// What range deletes have taken since the share of the deletes was last sufficient.

@@ -10,7 +10,9 @@ use crate::base::options::MEMTABLE_COUNT_MAX;
 use crate::base::planted::{Bug, planted};
 use crate::base::sync::MutexGuard;
 use crate::base::sync::atomic::Ordering;
-use crate::db::state::{CommitState, DbInner, Reservation, SpaceAccounts};
+use crate::db::state::{
+    CommitState, DELETE_SHARE_DIVISOR, DbInner, MARKED_SHARE_DIVISOR, Reservation, SpaceAccounts,
+};
 use crate::job::space::Assessment;
 use std::time::Duration;
 
@@ -24,6 +26,8 @@ const COPIES: u64 = 3;
 /// to release obsolete files, and file systems report freed space with a delay.
 const RETRY_COUNT: u32 = 10;
 const RETRY_DELAY: Duration = Duration::from_millis(20);
+/// The number of flushes that a write may start while it waits, unless it is a small delete.
+const FLUSH_COUNT_MAX: u32 = 3;
 
 /// Decides whether a write may use the reserve.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -37,6 +41,17 @@ pub(crate) enum WriteClass {
     /// A single range delete. It waits like other deletes. If nothing can be freed, such writes may
     /// take another 1/16 of the reserve.
     RangeDelete,
+}
+
+impl WriteClass {
+    /// Returns the part of a reserve of `reserve_bytes` that writes of this class share.
+    fn share_bytes(self, reserve_bytes: u64) -> u64 {
+        match self {
+            WriteClass::Ordinary => 0,
+            WriteClass::Marked => reserve_bytes / MARKED_SHARE_DIVISOR,
+            WriteClass::Delete | WriteClass::RangeDelete => reserve_bytes / DELETE_SHARE_DIVISOR,
+        }
+    }
 }
 
 /// Counts a delete as waiting for space until it is dropped.
@@ -83,6 +98,9 @@ impl DbInner {
         if space.capacity.is_below(COPIES * bytes) || self.is_above_target(&space) {
             drop(commit);
             space = self.admit(COPIES * bytes, class)?;
+            if class == WriteClass::Marked {
+                self.record_marked_write(COPIES * bytes);
+            }
             commit = self.commit.lock();
         }
         let flush_bytes = space.flush_bytes().unwrap_or(u64::MAX);
@@ -105,6 +123,9 @@ impl DbInner {
             // The lock keeps concurrent callers from counting on the same space.
             let _commit = self.commit.lock();
             if self.has_space(&self.assess_space(), bytes, class) {
+                if class == WriteClass::Marked {
+                    self.record_marked_write(bytes);
+                }
                 return Ok(self.space.reserve(bytes));
             }
         }
@@ -120,7 +141,9 @@ impl DbInner {
     ) -> Result<Reservation<'_>> {
         let (space, largest_bytes) = (self.assess_space(), sizes.clone().max().unwrap_or(0));
         let free_bytes = linked_bytes.min(space.quota_excess_bytes(self.options.disk_quota));
-        let bytes = sizes.sum::<u64>() - free_bytes + space.reserve_growth(largest_bytes);
+        let total_bytes = sizes.sum::<u64>();
+        let bytes =
+            total_bytes - free_bytes + space.reserve_growth(total_bytes, free_bytes, largest_bytes);
         self.admit_files(bytes, WriteClass::Ordinary)
     }
 
@@ -133,7 +156,7 @@ impl DbInner {
         !space.capacity.is_below(bytes)
             || match class {
                 WriteClass::Ordinary => false,
-                WriteClass::Marked => self.take_marked_share(space, bytes),
+                WriteClass::Marked => self.fits_marked_share(space, bytes),
                 // `planted` is always false except in mutation-testing builds.
                 _ if planted(Bug::FullDiskRejectsDeletes) => false,
                 WriteClass::Delete | WriteClass::RangeDelete => {
@@ -150,13 +173,14 @@ impl DbInner {
             // The write delay has a limit per write, so it does not hold back large batches.
             self.wait_for_space(&space)?;
         }
-        let (mut slack_bytes, mut has_flushed_in_vain) = (0, false);
+        let (mut slack_bytes, mut flush_count) = (0, 0);
         loop {
             self.check_accepts(class)?;
             if self.has_space(&space, bytes + std::mem::take(&mut slack_bytes), class) {
                 return Ok(space);
             }
-            if matches!(class, WriteClass::Delete | WriteClass::RangeDelete) {
+            let needs_headroom = bytes > class.share_bytes(space.capacity.reserve_bytes);
+            if matches!(class, WriteClass::Delete | WriteClass::RangeDelete) && !needs_headroom {
                 waiting_delete.get_or_insert_with(|| WaitingDelete::new(&self.space));
             }
             stall.get_or_insert_with(|| self.begin_stall());
@@ -164,14 +188,12 @@ impl DbInner {
             space = self.assess_space();
             // Compactions that free nothing can go on for a long time.
             let missing_bytes = bytes.saturating_add_signed(-space.capacity.headroom_bytes);
-            let needs_headroom = class == WriteClass::Ordinary
-                || class == WriteClass::Marked && bytes > space.capacity.reserve_bytes / 8;
             let is_hopeless = needs_headroom && self.freeable_bytes(&space) < missing_bytes;
             // A flush may reveal garbage, but other writers can provide a reason for one forever.
             let has_flushed = (!has_progressed || is_hopeless)
-                && !(is_hopeless && has_flushed_in_vain)
+                && (flush_count < FLUSH_COUNT_MAX || waiting_delete.is_some())
                 && self.flush_to_free_space(&space)?;
-            has_flushed_in_vain |= has_flushed && is_hopeless;
+            flush_count += u32::from(has_flushed);
             if has_progressed && !is_hopeless || has_flushed {
                 retries = RETRY_COUNT;
                 // Otherwise the next delete would wait too, and each would be flushed to its own
@@ -206,9 +228,8 @@ impl DbInner {
         let mut commit = self.commit.lock();
         self.check_modifiable()?;
         let active = &commit.active;
-        let has_deletes = active.range_tombstone_bytes() > 0
-            || active.memtables().any(|(_, memtable)| memtable.tombstone_count() > 0);
-        let is_worthwhile = has_deletes || active.used_bytes() as u64 >= space.resume_bytes() / 4;
+        let is_worthwhile =
+            active.has_deletes() || active.used_bytes() as u64 >= space.resume_bytes() / 4;
         if active.is_empty() || !is_worthwhile || self.schedule.frozen_count() > 0 {
             return Ok(false);
         }

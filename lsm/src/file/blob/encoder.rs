@@ -14,10 +14,10 @@
 use super::dictionary_set::{DictionarySet, Entry, Ratio, is_gain};
 use super::sample_schedule::SampleSchedule;
 use crate::base::options::Compression;
-use crate::format::blob::LENGTH_BYTES;
 use crate::format::blob::dictionary::{
     DICTIONARY_BYTES_MAX, DICTIONARY_PREFIX, frame_type_with_dictionary,
 };
+use crate::format::blob::{LENGTH_BYTES, PADDING_BYTES_MAX};
 use crate::format::block::frame::TRAILER_BYTES;
 use crate::format::compression::{Compressor, Dictionary, payload_bytes_max};
 use crate::format::index::BlockHandle;
@@ -35,8 +35,10 @@ const TRIAL_VALUES: usize = 16;
 /// A trial ends early if the candidate has suited none of 2 or more values of this total size.
 const FUTILE_TRIAL_BYTES: usize = 8 << 10;
 
-const _: () =
-    assert!(SAMPLE_BYTES + VALUE_BYTES_MAX + RECORD_OVERHEAD_BYTES < DICTIONARY_BYTES_MAX);
+const _: () = assert!(
+    SAMPLE_BYTES + VALUE_BYTES_MAX + RECORD_OVERHEAD_BYTES + 2 * PADDING_BYTES_MAX
+        < DICTIONARY_BYTES_MAX
+);
 
 /// Returns false if a value of this size is stored alone in every file with this compression.
 pub(crate) fn may_use_dictionary(kind: Compression, value_bytes: usize) -> bool {

@@ -101,10 +101,15 @@ fn append(
     value_bytes: u32,
 ) -> Result<BlobPointer> {
     let offset = output.offset() + LENGTH_BYTES as u64;
-    let bytes = (payload.len() + frame::TRAILER_BYTES) as u32;
+    let unpadded_bytes = payload.len() + frame::TRAILER_BYTES;
+    let padding_bytes =
+        blob::padding_bytes(offset + unpadded_bytes as u64, LENGTH_BYTES + unpadded_bytes);
+    let padding = &[0; blob::PADDING_BYTES_MAX][..padding_bytes];
+    let bytes = (unpadded_bytes + padding_bytes) as u32;
     assert!(offset + u64::from(bytes) < TABLE_BYTES_MAX, "a blob file must be split earlier");
     output.append(&bytes.to_le_bytes())?;
     output.append(payload)?;
-    output.append(&frame::trailer_of_type(file, offset, payload, frame_type))?;
+    output.append(padding)?;
+    output.append(&frame::padded_trailer(file, offset, (payload, padding), frame_type))?;
     Ok(BlobPointer { file, frame: BlockHandle { offset: offset as u32, bytes }, value_bytes })
 }

@@ -50,7 +50,7 @@ impl StoredValue<'_> {
     /// Returns a description of the problem if the checksum, the type or the run is invalid.
     #[inline(always)]
     pub fn open(number: u64, offset: u64, stored: &[u8]) -> Result<StoredValue<'_>, String> {
-        let (frame_type, payload) = frame::open_any(number, offset, stored)?;
+        let (frame_type, payload) = frame::open_padded(number, offset, stored)?;
         let kind = match frame_type {
             LZ4_WITH_DICTIONARY => Compression::Lz4,
             ZSTD_WITH_DICTIONARY => Compression::Zstd,
@@ -98,7 +98,8 @@ pub fn decode_dictionary(number: u64, offset: u64, records: &[u8]) -> Result<Vec
             let split = take_u32(&mut rest).and_then(|bytes| rest.split_at_checked(bytes as usize));
             let stored;
             (stored, rest) = split.ok_or("the frame length is invalid")?;
-            let (kind, mut value) = frame::open(number, frame_offset, stored)?;
+            let (frame_type, mut value) = frame::open_padded(number, frame_offset, stored)?;
+            let kind = frame::compression_of(frame_type)?;
             if dictionary.len() + compression::declared_bytes(kind, value) > DICTIONARY_BYTES_MAX {
                 return Err(format!("the dictionary exceeds {DICTIONARY_BYTES_MAX} bytes"));
             }

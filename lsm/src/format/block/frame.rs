@@ -37,17 +37,32 @@ pub fn trailer_of_type(
     payload: &[u8],
     frame_type: u8,
 ) -> [u8; TRAILER_BYTES] {
-    finish_trailer(extend(context_seed(file_number, offset), payload), frame_type)
+    padded_trailer(file_number, offset, (payload, &[]), frame_type)
+}
+
+/// Like [`trailer_of_type`], for a payload that is followed by `padding`. Only blob files have any.
+pub(crate) fn padded_trailer(
+    file_number: u64,
+    offset: u64,
+    (payload, padding): (&[u8], &[u8]),
+    frame_type: u8,
+) -> [u8; TRAILER_BYTES] {
+    let mut crc = extend(context_seed(file_number, offset), payload);
+    if !padding.is_empty() {
+        crc = extend(crc, padding);
+    }
+    finish_trailer(crc, frame_type, padding.len() as u16)
 }
 
 /// Returns the trailer of a payload whose running checksum, context included, is `crc`.
 pub(crate) fn trailer_from(crc: u32, kind: Compression) -> [u8; TRAILER_BYTES] {
-    finish_trailer(crc, kind as u8)
+    finish_trailer(crc, kind as u8, 0)
 }
 
-fn finish_trailer(crc: u32, frame_type: u8) -> [u8; TRAILER_BYTES] {
+fn finish_trailer(crc: u32, frame_type: u8, padding_bytes: u16) -> [u8; TRAILER_BYTES] {
     let mut trailer = [0; TRAILER_BYTES];
     trailer[0] = frame_type;
+    trailer[1..3].copy_from_slice(&padding_bytes.to_le_bytes());
     let crc = extend(crc, &trailer[..4]);
     trailer[4..].copy_from_slice(&crc.to_le_bytes());
     trailer
@@ -65,8 +80,10 @@ pub(crate) fn declared_bytes(stored: &[u8]) -> usize {
 /// # Errors
 /// Returns a description of the problem if the checksum or the trailer is invalid.
 pub fn open(table_id: u64, offset: u64, stored: &[u8]) -> Result<(Compression, &[u8]), String> {
-    let (frame_type, payload) = open_any(table_id, offset, stored)?;
-    Ok((compression_of(frame_type)?, payload))
+    match open_any(table_id, offset, stored)? {
+        ([frame_type, 0, 0, 0], payload) => Ok((compression_of(frame_type)?, payload)),
+        (kind, _) => Err(unknown_type(kind)),
+    }
 }
 
 /// Decodes the compression byte of a frame that has no dictionary.
@@ -76,9 +93,24 @@ pub(crate) fn compression_of(frame_type: u8) -> Result<Compression, String> {
         .ok_or_else(|| format!("unknown block compression type {frame_type}"))
 }
 
-/// Like [`open`], but accepts any value of the compression byte.
+/// Like [`open`], but accepts any value of the compression byte, and removes any padding.
 #[inline(always)]
-pub(crate) fn open_any(table_id: u64, offset: u64, stored: &[u8]) -> Result<(u8, &[u8]), String> {
+pub(crate) fn open_padded(number: u64, offset: u64, stored: &[u8]) -> Result<(u8, &[u8]), String> {
+    let (kind @ [frame_type, low, high, zero], padded) = open_any(number, offset, stored)?;
+    match padded.len().checked_sub(u16::from_le_bytes([low, high]).into()) {
+        Some(length) if zero == 0 => Ok((frame_type, &padded[..length])),
+        _ => Err(unknown_type(kind)),
+    }
+}
+
+#[cold]
+fn unknown_type(kind: [u8; 4]) -> String {
+    format!("unknown block compression type {kind:?}")
+}
+
+/// Verifies the checksum of a frame. Returns the rest of its trailer, and what precedes that.
+#[inline(always)]
+fn open_any(table_id: u64, offset: u64, stored: &[u8]) -> Result<([u8; 4], &[u8]), String> {
     let Some((checksummed, crc)) = stored.split_last_chunk::<4>() else {
         return Err(format!("block of {} bytes is too short for its trailer", stored.len()));
     };
@@ -92,10 +124,7 @@ pub(crate) fn open_any(table_id: u64, offset: u64, stored: &[u8]) -> Result<(u8,
             "block checksum mismatch: computed {computed_crc:08x}, stored {stored_crc:08x}"
         ));
     }
-    match *kind {
-        [frame_type, 0, 0, 0] => Ok((frame_type, payload)),
-        _ => Err(format!("unknown block compression type {kind:?}")),
-    }
+    Ok((*kind, payload))
 }
 
 #[cfg(test)]

@@ -142,12 +142,20 @@ impl Dictionary {
 /// Up to this size, a dictionary and a value are decompressed in one buffer.
 const JOINED_BYTES_MAX: usize = 12 << 10;
 
+thread_local! {
+    static JOINED: RefCell<Vec<u8>> = const { RefCell::new(Vec::new()) };
+}
+
 /// Decompresses one block into `out`, and returns its length. Returns `None` if it is malformed or
 /// does not fit.
 #[inline(always)]
 pub(super) fn decompress(block: &[u8], dictionary: &[u8], out: &mut [u8]) -> Option<usize> {
-    if !dictionary.is_empty() && dictionary.len() + out.len() <= JOINED_BYTES_MAX {
-        return decompress_joined(block, dictionary, out);
+    if !dictionary.is_empty()
+        && dictionary.len() + out.len() <= JOINED_BYTES_MAX
+        // The buffer is gone while the thread exits.
+        && let Ok(bytes) = JOINED.try_with(|joined| decompress_joined(block, dictionary, out, &mut joined.borrow_mut()))
+    {
+        return bytes;
     }
     // SAFETY: both pointers are valid for their lengths.
     unsafe {
@@ -158,22 +166,22 @@ pub(super) fn decompress(block: &[u8], dictionary: &[u8], out: &mut [u8]) -> Opt
 /// LZ4 calls `memmove` for each match in a separate dictionary, but copies inline from one that
 /// directly precedes its output. That saves more than the 2 copies here cost.
 #[inline(never)]
-fn decompress_joined(block: &[u8], dictionary: &[u8], out: &mut [u8]) -> Option<usize> {
-    thread_local! {
-        static BUFFER: RefCell<Vec<u8>> = const { RefCell::new(Vec::new()) };
-    }
-    BUFFER.with_borrow_mut(|buffer| {
-        buffer.resize(JOINED_BYTES_MAX, 0);
-        let joined = &mut buffer[..dictionary.len() + out.len()];
-        joined[..dictionary.len()].copy_from_slice(dictionary);
-        let start = joined.as_mut_ptr();
-        // SAFETY: the dictionary and the output are the 2 parts of `joined`.
-        let bytes = unsafe {
-            decompress_raw(block, (start, dictionary.len()), start.add(dictionary.len()), out.len())
-        }?;
-        out.copy_from_slice(&joined[dictionary.len()..]);
-        Some(bytes)
-    })
+fn decompress_joined(
+    block: &[u8],
+    dictionary: &[u8],
+    out: &mut [u8],
+    buffer: &mut Vec<u8>,
+) -> Option<usize> {
+    buffer.resize(JOINED_BYTES_MAX, 0);
+    let joined = &mut buffer[..dictionary.len() + out.len()];
+    joined[..dictionary.len()].copy_from_slice(dictionary);
+    let start = joined.as_mut_ptr();
+    // SAFETY: the dictionary and the output are the 2 parts of `joined`.
+    let bytes = unsafe {
+        decompress_raw(block, (start, dictionary.len()), start.add(dictionary.len()), out.len())
+    }?;
+    out.copy_from_slice(&joined[dictionary.len()..]);
+    Some(bytes)
 }
 
 /// # Safety

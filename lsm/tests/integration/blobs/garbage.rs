@@ -38,7 +38,7 @@ fn snapshots_and_cursors_keep_their_values() {
     drop((cursor, at_snapshot));
     fixture.db.compact().unwrap();
     assert_eq!(fixture.stats().blob_garbage_bytes, 0);
-    assert!(fixture.data_bytes() < 50 * 5100 + 50 * 6100);
+    assert!(fixture.data_bytes() < 50 * (5000 + 6000) * 104 / 100);
 }
 
 #[test]

@@ -5,6 +5,7 @@ use crate::fixture::{Fixture, MIB, key, options, value};
 use std::pin::pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
+use treering_lsm::io::read_whole;
 use treering_lsm::{
     Cached, CompactionFilter, Db, Error, FilterDecision, FilterEntry, IngestOptions, ReadOptions,
     WriteBatch,
@@ -198,9 +199,49 @@ fn values_that_are_read_once_do_not_evict_those_that_are_read_often() {
         fixture.db.measure(read).1.blocks_read
     };
     blocks_read(100..4000);
-    // The cache is full now, and admits these values on their second miss.
+    // The cache is full now, and admits these values on their second miss. About 10 of them share
+    // a slot of the doorkeeper, and are never admitted.
     (0..3).for_each(|_| _ = blocks_read(0..100));
-    assert!(blocks_read(0..100) < 10);
+    assert!(blocks_read(0..100) < 20);
     blocks_read(4000..8000);
-    assert!(blocks_read(0..100) < 10);
+    assert!(blocks_read(0..100) < 20);
+}
+
+#[test]
+fn a_function_can_shorten_the_inline_bytes_of_each_value() {
+    let mut options = options();
+    options.default_keyspace.blob_inline_bytes = 100;
+    options.blob_inline_length = Some(|value| value[0].into());
+    let fixture = Fixture::new(&options);
+    let values: Vec<_> = (0..=255).map(|first| [&[first][..], &value(1, 2000)].concat()).collect();
+    (0..).zip(&values).for_each(|(number, value)| fixture.db.put(&key(number), value).unwrap());
+    fixture.db.flush().unwrap();
+    // The remaining values are relocated.
+    (1..256).step_by(2).for_each(|number| fixture.db.delete(&key(number)).unwrap());
+    fixture.db.compact().unwrap();
+    assert_eq!(fixture.stats().blob_garbage_bytes, 0);
+    for (number, value) in (0..).zip(&values).step_by(2) {
+        let inline = fixture.db.default_keyspace().inline_only().get(&key(number)).unwrap();
+        assert_eq!(inline.unwrap(), value[..100.min(number as usize)]);
+        assert_eq!(fixture.db.get(&key(number)).unwrap().unwrap(), value[..]);
+    }
+}
+
+#[test]
+fn values_of_10_kb_span_3_pages_for_little_padding() {
+    for value_bytes in [10_000, 10_044] {
+        let fixture = Fixture::new(&options());
+        fixture.fill(0..90, value_bytes);
+        let [path] = &fixture.paths(".blob")[..] else { panic!("{}", fixture.db.stats()) };
+        let bytes = read_whole(&fixture.disk, path, u64::MAX).unwrap();
+        assert!(bytes.len() < 90 * value_bytes * 103 / 100);
+        let mut start = 16;
+        while let Some(length) = bytes[start..].first_chunk() {
+            let end = start + 4 + u32::from_le_bytes(*length) as usize;
+            assert_eq!(end.div_ceil(4096) - start / 4096, 3, "the record at {start}");
+            start = end;
+        }
+        fixture.assert_contains(0..90, value_bytes);
+        fixture.db.verify().unwrap();
+    }
 }

@@ -1,7 +1,7 @@
 //! Decodes blob files and blob pointers, as specified in docs/internals/format.md.
 
 use super::bytes::{Reader, crc};
-use super::table::{decode_frame, open_frame};
+use super::table::{decompress, open_padded_frame};
 use std::collections::BTreeMap;
 
 /// The entry kind of a put whose value is in a blob file.
@@ -13,6 +13,7 @@ pub struct BlobCoverage {
     /// The values that a pointer refers to, indexed by compression type.
     pub values_by_compression: [usize; 5],
     pub inline_pointers: usize,
+    pub padded_records: usize,
     /// The records that no pointer refers to.
     pub garbage_records: usize,
 }
@@ -22,6 +23,7 @@ pub struct Record {
     frame_bytes: u64,
     compression: u8,
     value: Vec<u8>,
+    is_padded: bool,
     is_referenced: bool,
 }
 
@@ -39,16 +41,17 @@ pub fn decode_file(number: u64, bytes: &[u8]) -> BlobFile {
     while reader.position < bytes.len() {
         let (frame_bytes, offset) = (reader.u32(), reader.position);
         let frame = reader.take(frame_bytes as usize);
-        let (compression, value) = match open_frame(number, offset, frame) {
-            (kind @ (3 | 4), payload) if version >= 3 => {
-                (kind, decode_with_dictionary(kind, payload, &records))
-            }
-            _ => decode_frame(number, offset, frame),
+        let (kind, payload, padding_bytes) = open_padded_frame(number, offset, frame);
+        let is_padded = padding_bytes > 0;
+        assert!(!is_padded || version >= 3 && reader.position.is_multiple_of(4096));
+        let (compression, value) = match kind {
+            3 | 4 if version >= 3 => (kind, decode_with_dictionary(kind, payload, &records)),
+            _ => decompress(kind, payload),
         };
         let frame_bytes = frame_bytes.into();
         records.insert(
             offset as u64,
-            Record { frame_bytes, compression, value, is_referenced: false },
+            Record { frame_bytes, compression, value, is_padded, is_referenced: false },
         );
     }
     assert!(!records.is_empty());
@@ -139,6 +142,7 @@ impl Pointer<'_> {
         );
         assert!(record.value.starts_with(self.inline) && self.inline.len() <= 1024);
         coverage.values_by_compression[usize::from(record.compression)] += 1;
+        coverage.padded_records += usize::from(record.is_padded);
         coverage.inline_pointers += usize::from(!self.inline.is_empty());
         record.value.clone()
     }

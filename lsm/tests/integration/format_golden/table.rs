@@ -50,21 +50,29 @@ fn footer(id: u64, bytes: &[u8]) -> Footer {
     Footer { version, partitioned: levels == 2, filter, index, properties, data_end, tail_offset }
 }
 
-/// Verifies the checksum of a frame. Returns its compression type and payload.
-pub fn open_frame(id: u64, offset: usize, stored: &[u8]) -> (u8, &[u8]) {
+/// Verifies the checksum of a frame. Returns its compression type, payload and padding length.
+pub fn open_padded_frame(id: u64, offset: usize, stored: &[u8]) -> (u8, &[u8], usize) {
     let (covered, checksum) = stored.split_at(stored.len() - 4);
     assert_eq!(
         u32::from_le_bytes(checksum.try_into().unwrap()),
         crc(id, offset as u64, &[covered])
     );
     let (payload, kind) = covered.split_at(covered.len() - 4);
-    assert_eq!(kind[1..], [0; 3]);
-    (kind[0], payload)
+    let padding_bytes = usize::from(u16::from_le_bytes([kind[1], kind[2]]));
+    let (payload, padding) = payload.split_at(payload.len() - padding_bytes);
+    assert!(kind[3] == 0 && padding.iter().all(|&byte| byte == 0));
+    (kind[0], payload, padding_bytes)
 }
 
-/// Decodes a frame that has no dictionary. Returns its compression type and uncompressed payload.
+/// Decodes a frame of a table. Returns its compression type and uncompressed payload.
 pub fn decode_frame(id: u64, offset: usize, stored: &[u8]) -> (u8, Vec<u8>) {
-    let (kind, payload) = open_frame(id, offset, stored);
+    let (kind, payload, padding_bytes) = open_padded_frame(id, offset, stored);
+    assert_eq!(padding_bytes, 0);
+    decompress(kind, payload)
+}
+
+/// Returns the compression type, which has no dictionary, and the uncompressed payload.
+pub fn decompress(kind: u8, payload: &[u8]) -> (u8, Vec<u8>) {
     if kind == 0 {
         return (0, payload.to_vec());
     }

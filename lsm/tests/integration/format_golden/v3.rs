@@ -13,6 +13,7 @@
 //! - values that LZ4 and Zstandard have compressed with a dictionary;
 //! - dictionaries with compressed and uncompressed values, and with a deleted one;
 //! - a dictionary whose first value starts with the magic number of trained Zstandard dictionaries;
+//! - a padded record;
 //! - a full key sample, and smaller ones.
 
 use super::{
@@ -56,6 +57,11 @@ fn build_database() -> Result<(Files, Contents)> {
         // A compaction of a key range relocates no value, so it leaves garbage.
         keyspace.compact_range(Some((&key(0), &key(key_count))))?;
     }
+    let mut options = options.default_keyspace;
+    options.blob_min_bytes = Some(100);
+    db.create_keyspace("padded", options)?.put_with(&key(0), &value(0, 8000), &unlogged)?;
+    model.insert(("padded".to_owned(), key(0)), value(0, 8000));
+    db.flush()?;
     db.close()?;
     Ok((files_of(&disk), model))
 }
@@ -66,10 +72,13 @@ fn assert_covers_version_3(files: &Files) -> Contents {
     let decoded = decode_database(files, false);
     let blobs = &decoded.blobs;
     assert!(blobs.values_by_compression.iter().all(|&count| count > 0), "{blobs:?}");
-    assert!(decoded.manifest.version >= 3 && blobs.garbage_records == 2, "{blobs:?}");
+    assert!(
+        decoded.manifest.version >= 3 && blobs.garbage_records == 2 && blobs.padded_records == 1,
+        "{blobs:?}"
+    );
     let tables = decoded.manifest.tables.values();
     let sample_sizes = tables.map(|(_, _, info)| info.sampled_hashes.as_ref().unwrap().len());
-    assert!(sample_sizes.eq([64, 9]));
+    assert!(sample_sizes.eq([64, 9, 1]));
     decoded.contents
 }
 

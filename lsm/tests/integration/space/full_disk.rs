@@ -215,13 +215,20 @@ fn a_write_that_can_never_fit_fails_while_another_thread_deletes() {
     (environment.background, environment.clock) =
         (Background::Threads, Arc::new(SystemClock::new()));
     let db = Db::open_in(environment, "/db", Limit::Quota.options()).unwrap();
-    std::thread::scope(|scope| {
-        let put = scope.spawn(|| db.put(b"huge", &vec![1; CAPACITY as usize]));
-        while !put.is_finished() && db.stats().flush_count < 20 {
-            db.delete(b"key").unwrap();
-            std::thread::sleep(Duration::from_millis(1));
-        }
-        assert!(matches!(put.join().unwrap(), Err(Error::NoSpace { .. })));
-    });
-    assert!(db.stats().flush_count < 20, "{}", db.stats());
+    let (mut puts, mut deletes) = (WriteBatch::new(), WriteBatch::new());
+    puts.put(db.default_keyspace(), b"huge", &vec![1; CAPACITY as usize]).unwrap();
+    (0..CAPACITY / 2000)
+        .for_each(|n| deletes.delete(db.default_keyspace(), &value(n, 1000)).unwrap());
+    for batch in [puts, deletes] {
+        db.reset_stats();
+        std::thread::scope(|scope| {
+            let write = scope.spawn(|| db.write(&batch, &WriteOptions::default()));
+            while !write.is_finished() && db.stats().flush_count < 20 {
+                db.delete(b"key").unwrap();
+                std::thread::sleep(Duration::from_millis(1));
+            }
+            assert!(matches!(write.join().unwrap(), Err(Error::NoSpace { .. })));
+        });
+        assert!(db.stats().flush_count < 20, "{}", db.stats());
+    }
 }

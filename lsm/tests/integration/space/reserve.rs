@@ -192,9 +192,9 @@ fn tiny_change_files_cannot_exhaust_the_reserve() {
 #[test]
 fn marked_batches_keep_their_share_after_deletes_have_taken_theirs() {
     let fixture = open_on_disk_of(16 * MIB, &Options::default());
-    let count = fill_up(fixture.db.default_keyspace(), 500);
+    fill_up(fixture.db.default_keyspace(), 500);
     let _snapshot = fixture.db.snapshot();
-    assert!((0..count).any(|number| fixture.db.delete(&scattered(number)).is_err()));
+    assert!((0..MIB / 200).any(|number| fixture.db.delete(&value(number, 200)).is_err()));
     for number in 0..20 {
         let mut batch = WriteBatch::new();
         batch.put(fixture.db.default_keyspace(), &key(number), &value(number, 500)).unwrap();
@@ -214,7 +214,7 @@ fn rewrites_of_files_that_a_checkpoint_holds_cannot_exhaust_the_reserve() {
         (0..count).step_by(20).for_each(|number| delete(number).unwrap());
         fixture.db.flush().unwrap();
         fixture.run_jobs();
-        assert!(fixture.disk.free_bytes(Path::new("/db")).unwrap() > MIB / 4);
+        assert!(fixture.disk.free_bytes(Path::new("/db")).unwrap() > MIB / 8);
         for name in fixture.disk.list(Path::new("/checkpoint")).unwrap() {
             fixture.disk.remove(&Path::new("/checkpoint").join(name)).unwrap();
         }
@@ -248,4 +248,15 @@ fn a_linked_ingest_needs_quota_but_no_disk_space() {
         }
         assert_eq!(fixture.paths(".sst").len(), if fits { 36 } else { 0 });
     }
+}
+
+#[test]
+fn the_change_files_of_deletes_cannot_exhaust_the_reserve() {
+    let mut options = Options::default();
+    options.change_log_bytes = 64 * MIB;
+    let fixture = open_on_disk_of(4 * MIB, &options);
+    fill_up(fixture.db.default_keyspace(), 500);
+    let error = (0..MIB / 200).find_map(|number| fixture.db.delete(&value(number, 200)).err());
+    assert!(matches!(error, Some(Error::NoSpace { .. })), "{error:?}");
+    assert_eq!(fixture.disk.fault_count(), 0, "a write met a full disk");
 }

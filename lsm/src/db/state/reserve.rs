@@ -1,0 +1,107 @@
+//! Divides the disk space reserve among the writes that may use it.
+//!
+//! Deletes proceed while at most 1/4 of it is taken, and marked writes have another 1/8. The rest
+//! is left to compactions.
+
+use crate::base::sync::atomic::Ordering;
+use crate::db::state::inner::DbInner;
+use crate::db::state::space_accounts::ReserveBaseline;
+use crate::job::space::{Assessment, DISK_BLOCK_BYTES, RESERVE_FLOOR_BYTES_MAX};
+
+pub(crate) const DELETE_SHARE_DIVISOR: u64 = 4;
+pub(crate) const MARKED_SHARE_DIVISOR: u64 = 8;
+/// Range deletes may exceed the share of the deletes by the reserve divided by this.
+const OVERDRAFT_DIVISOR: u64 = 16;
+
+impl DbInner {
+    /// Returns true if the writes that use the reserve, with `bytes` more, have taken at most 1/4
+    /// of it.
+    pub(crate) fn fits_delete_share(&self, space: &Assessment, bytes: u64) -> bool {
+        self.with_baseline(space, |baseline, taken_bytes| {
+            let fits = taken_bytes + bytes <= baseline.reserve_bytes / DELETE_SHARE_DIVISOR;
+            if fits {
+                baseline.overdraft_bytes = 0;
+            }
+            fits
+        })
+    }
+
+    /// Returns true if `bytes` fit in the share of the marked writes, whatever deletes have taken
+    /// of their own.
+    pub(crate) fn fits_marked_share(&self, space: &Assessment, bytes: u64) -> bool {
+        self.with_baseline(space, |baseline, taken_bytes| {
+            baseline.marked_bytes = baseline.marked_bytes.min(taken_bytes);
+            let share_bytes = baseline.reserve_bytes / MARKED_SHARE_DIVISOR;
+            let total_bytes_max = share_bytes + baseline.reserve_bytes / DELETE_SHARE_DIVISOR;
+            // The count misses the overhead of tiny writes and files, which the total includes.
+            baseline.marked_bytes + bytes <= share_bytes && taken_bytes + bytes <= total_bytes_max
+        })
+    }
+
+    /// Counts an admitted marked write of `bytes`.
+    pub(crate) fn record_marked_write(&self, bytes: u64) {
+        if let Some(baseline) = &mut self.space.state.lock().reserve_baseline {
+            baseline.marked_bytes += bytes;
+        }
+    }
+
+    /// Gives deletes their share again if no tombstone is left of the earlier ones. Compactions can
+    /// have taken it, because each table that they split takes more disk blocks. Returns true if
+    /// the share has grown.
+    pub(crate) fn renew_delete_share(&self, space: &Assessment) -> bool {
+        let read_state = self.current.state_full();
+        let has_tombstones = read_state.versions.iter().any(|version| {
+            !version.range_tombstones().is_empty()
+                || version.tables().any(|(_, table)| table.info().tombstone_count > 0)
+        });
+        let is_settled = !has_tombstones
+            && read_state.frozen.is_empty()
+            && !read_state.active.has_deletes()
+            && self.table_context.obsolete_bytes.load(Ordering::Relaxed) == 0;
+        is_settled
+            && self.with_baseline(space, |baseline, taken_bytes| {
+                // Deletes do keep their change files.
+                let change_bytes =
+                    space.usage.retained_bytes.saturating_sub(baseline.retained_bytes);
+                let other_bytes = taken_bytes.saturating_sub(baseline.marked_bytes + change_bytes);
+                baseline.used_bytes += other_bytes;
+                other_bytes > 0
+            })
+    }
+
+    /// Calls `check` with the baseline, and with the space that writes have taken since.
+    fn with_baseline(
+        &self,
+        space: &Assessment,
+        check: impl FnOnce(&mut ReserveBaseline, u64) -> bool,
+    ) -> bool {
+        // Waiting deletes cause many tiny flushes, and each of their tables takes a disk block.
+        let used_bytes = space.usage.committed_bytes().saturating_sub(self.space.reserved_bytes())
+            + space.usage.data.table_count * DISK_BLOCK_BYTES;
+        let usable_bytes = space.disk_available_bytes + self.ballast.bytes();
+        // Writes share a part of the reserve even if the disk seems to have no space.
+        let reserve_bytes =
+            space.capacity.reserve_bytes.min(usable_bytes.max(RESERVE_FLOOR_BYTES_MAX));
+        let mut state = self.space.state.lock();
+        let baseline = state.reserve_baseline.get_or_insert(ReserveBaseline {
+            used_bytes,
+            reserve_bytes,
+            retained_bytes: space.usage.retained_bytes,
+            marked_bytes: 0,
+            overdraft_bytes: 0,
+        });
+        let taken_bytes = used_bytes.saturating_sub(baseline.used_bytes);
+        check(baseline, taken_bytes)
+    }
+
+    /// Returns true if a range delete of `bytes` may exceed the share of the deletes. The first one
+    /// always may, whatever has taken that share.
+    pub(crate) fn take_overdraft(&self, bytes: u64) -> bool {
+        self.space.state.lock().reserve_baseline.as_mut().is_none_or(|baseline| {
+            let taken_bytes = baseline.overdraft_bytes;
+            // Each one is flushed alone, which writes to the manifest and creates a change file.
+            baseline.overdraft_bytes += bytes + DISK_BLOCK_BYTES;
+            taken_bytes < baseline.reserve_bytes / OVERDRAFT_DIVISOR
+        })
+    }
+}
