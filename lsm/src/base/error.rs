@@ -81,7 +81,7 @@ pub enum Error {
     #[error(
         "{} is open elsewhere (its lock file is held); close the other handle or use a different \
          directory (within this process, clones, keyspace handles and change feeds also keep the \
-         database open)", path.display())]
+         database open); to read it anyway, open it as a secondary", path.display())]
     Locked {
         /// The database directory.
         path: PathBuf,
@@ -101,7 +101,8 @@ pub enum Error {
     /// is available.
     #[error(
         "no space left on device for {}, or the disk quota is reached; delete data or free some \
-         disk space, and writes will resume automatically", path.display())]
+         disk space, and writes will resume automatically; a large batch may need to be split",
+        path.display())]
     NoSpace {
         /// The file that could not be created or extended, or the database directory.
         path: PathBuf,

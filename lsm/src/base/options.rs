@@ -232,8 +232,9 @@ pub struct Options {
     /// Default: empty.
     pub compaction_filters: Vec<(String, Arc<dyn CompactionFilter>)>,
     /// Returns how many bytes at the start of a value in a blob file are worth storing with its
-    /// pointer. [`KeyspaceOptions::blob_inline_bytes`] is still the limit. For values that start
-    /// with a header of variable size, this keeps the tables small. The function must not panic.
+    /// pointer, such as `|value| 1 + usize::from(value[0])` for a header after a length byte. This
+    /// keeps the tables small. The function must not panic. It only lowers
+    /// [`KeyspaceOptions::blob_inline_bytes`], so it has no effect where that is 0.
     ///
     /// Default: `None`, which always stores `blob_inline_bytes`.
     pub blob_inline_length: Option<fn(&[u8]) -> usize>,

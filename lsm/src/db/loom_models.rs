@@ -204,6 +204,7 @@ fn loom_obsolete_table_is_deleted_once_after_its_last_reader() {
             budget,
             pending_deletions: Mutex::default(),
             obsolete_bytes: Default::default(),
+            deleting_bytes: Default::default(),
         });
         let table = |number: u64| {
             disk.open(&name::table(&directory, FileNumber(number)), OpenMode::CREATE)

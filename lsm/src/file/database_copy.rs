@@ -34,7 +34,8 @@ pub fn check_finished(directory: &Path, names: &[String]) -> Result<()> {
         return Ok(());
     } else if has_marker(names) {
         "it is an unfinished restore or checkpoint, which lacks data and cannot be repaired; \
-         unless the restore or checkpoint is still running, run it again into this directory"
+         unless the restore or checkpoint is still running, run it again into this directory, \
+         or delete the directory"
     } else if kinds().all(is_copied_before_current)
         && kinds().any(|kind| matches!(kind, FileKind::Table(_) | FileKind::Blob(_)))
     {

@@ -66,6 +66,7 @@ pub(super) mod tests {
             budget,
             pending_deletions: crate::base::sync::Mutex::default(),
             obsolete_bytes: Default::default(),
+            deleting_bytes: Default::default(),
         });
         let added = tables.iter().map(|&(level, table_id, smallest, largest)| {
             let (smallest, largest) = (smallest.to_vec(), largest.to_vec());

@@ -63,6 +63,8 @@ pub struct Usage {
     pub manifest_bytes: u64,
     /// The files that no compaction can free: change files, and obsolete files that readers hold.
     pub retained_bytes: u64,
+    /// The obsolete files that no reader holds. Deleting them takes time.
+    pub deleting_bytes: u64,
     /// The space that running compactions, flushes of frozen memtables and WAL writes will take.
     /// They may have written a part of it.
     pub pending_bytes: u64,
@@ -85,6 +87,11 @@ impl Usage {
         self.file_bytes() + self.pending_bytes + self.active_bytes
     }
 
+    /// Returns the space that counts against the target.
+    fn target_used_bytes(&self) -> u64 {
+        self.data.file_bytes + self.overhead_bytes + self.pending_bytes + self.deleting_bytes
+    }
+
     /// Returns how large the database can become on a disk with `free_bytes`.
     ///
     /// It is unknown how much of the pending space is already taken, so there is a range of
@@ -95,18 +102,17 @@ impl Usage {
         previous_bytes.clamp(bytes_min, bytes_min.saturating_add(self.pending_bytes))
     }
 
-    /// Returns the space that the database should stay within: 2.6 times the live data, falling to
-    /// 2.3 times from 1 GiB on.
+    /// Returns the space that the database should stay within: 2.5 times the live data, falling to
+    /// 2.25 times from 1 GiB on. The estimate of the live data can be 10% too high.
     ///
     /// The target falls below `previous_bytes` only as fast as space is freed. Deleting most of a
     /// database would otherwise throttle writers until all of its garbage was collected.
     pub fn target(&self, previous_bytes: u64) -> u64 {
         let live_bytes = self.data.live_bytes.min(u64::MAX / 32);
-        let slack_bytes = (live_bytes * 16 / 10).min(1100 * MIB).max(live_bytes * 13 / 10);
+        let slack_bytes = (live_bytes * 15 / 10).min(1100 * MIB).max(live_bytes * 5 / 4);
         let bytes = (live_bytes + slack_bytes.max(6 * self.memtable_bytes)).max(TARGET_BYTES_MIN);
-        let used_bytes = self.data.file_bytes + self.overhead_bytes + self.pending_bytes;
         let unthrottled_bytes =
-            used_bytes + self.target_reserve_bytes() + self.data.garbage_bytes / 4;
+            self.target_used_bytes() + self.target_reserve_bytes() + self.data.garbage_bytes / 4;
         bytes.max(previous_bytes.min(unthrottled_bytes))
     }
 
@@ -213,9 +219,9 @@ impl Assessment {
         let step_bytes =
             step_bytes(capacity_bytes).min(usage.table_bytes.max(usage.memtable_bytes));
         let reserve_bytes = usage.reserve_bytes(capacity_bytes, step_bytes);
-        let target_used_bytes = usage.data.file_bytes + usage.overhead_bytes + usage.pending_bytes;
         let has_garbage = usage.data.garbage_bytes > usage.data.file_bytes / TARGET_GARBAGE_DIVISOR;
-        let target = Margin::new(target_bytes, target_used_bytes, usage.target_reserve_bytes());
+        let target =
+            Margin::new(target_bytes, usage.target_used_bytes(), usage.target_reserve_bytes());
         let capacity = Margin::new(capacity_bytes, usage.committed_bytes(), reserve_bytes);
         let disk_available_bytes = disk_bytes.saturating_sub(usage.committed_bytes());
         Assessment {

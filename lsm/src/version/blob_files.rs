@@ -134,7 +134,7 @@ impl Drop for BlobFile {
     fn drop(&mut self) {
         if self.obsolete.load(Ordering::Acquire) {
             let file = ObsoleteFile::Blob(self.number, self.reader.take());
-            self.context.pending_deletions.lock().push((file, self.file_bytes));
+            self.context.queue_deletion(file, self.file_bytes);
         }
     }
 }

@@ -43,6 +43,8 @@ pub struct TableContext {
     pub pending_deletions: Mutex<Vec<(ObsoleteFile, u64)>>,
     /// The size of the files that the manifest no longer lists and that have not been deleted.
     pub obsolete_bytes: AtomicU64,
+    /// The size of the files that await deletion or are being deleted.
+    pub deleting_bytes: AtomicU64,
 }
 
 /// A file that awaits deletion, with its reader if it was opened.
@@ -55,6 +57,12 @@ pub enum ObsoleteFile {
 }
 
 impl TableContext {
+    /// Queues an obsolete file that is no longer referenced.
+    pub(super) fn queue_deletion(&self, file: ObsoleteFile, bytes: u64) {
+        self.deleting_bytes.fetch_add(bytes, Ordering::Relaxed);
+        self.pending_deletions.lock().push((file, bytes));
+    }
+
     /// Deletes one queued obsolete file, and evicts a table's blocks from the cache. Returns the
     /// file, or `None` if the queue is empty.
     pub fn delete_next_obsolete(&self) -> Option<DataFile> {
@@ -69,6 +77,7 @@ impl TableContext {
         self.obsolete_bytes.fetch_sub(bytes, Ordering::Relaxed);
         // A failure leaves an orphaned file, which the next open deletes.
         let _best_effort = self.disk.remove(&file.path(&self.directory));
+        self.deleting_bytes.fetch_sub(bytes, Ordering::Relaxed);
         Some(file)
     }
 }
@@ -325,7 +334,7 @@ impl Drop for Table {
     fn drop(&mut self) {
         if self.obsolete.load(Ordering::Acquire) {
             let deletion = ObsoleteFile::Table(self.number(), self.reader.take());
-            self.context.pending_deletions.lock().push((deletion, self.info.file_bytes));
+            self.context.queue_deletion(deletion, self.info.file_bytes);
         }
     }
 }

@@ -15,6 +15,7 @@
 
 use crate::base::error::{Error, Result};
 use crate::base::planted::{Bug, planted};
+use crate::base::sync::atomic::Ordering;
 use crate::db::observability::span;
 use crate::db::state::DbInner;
 use crate::format::edit::VersionEdit;
@@ -58,6 +59,7 @@ impl DbInner {
                 self.job_counters.retire(id);
             }
             install_result?;
+            self.space.has_new_garbage.store(true, Ordering::Relaxed);
         }
         // Wake a background thread to unlink the keyspace's tables.
         self.schedule.wake();

@@ -168,7 +168,8 @@ impl Db {
     ///
     /// # Errors
     /// [`Error::InvalidOption`] if the batch was built with keyspaces of another database.
-    /// Otherwise the same as [`Keyspace::put_with`].
+    /// Otherwise the same as [`Keyspace::put_with`]. A batch needs disk space for 3 times its size,
+    /// so a large one can get [`Error::NoSpace`] while its parts would fit.
     ///
     /// # Durability
     /// `options` selects the durability mode, as for [`Keyspace::put_with`].

@@ -76,6 +76,7 @@ impl Db {
     ///   not in [`Options::merge_operators`].
     /// - [`Error::Corruption`] if the manifest or the WAL is corrupt, or a file is missing. Races
     ///   with the primary are retried, and never reported as corruption.
+    /// - [`Error::NotADatabase`] if the database has been destroyed.
     /// - [`Error::Io`] if a read fails, if the database is recognizably a different one, or, with
     ///   the kind `WouldBlock`, if hundreds of retries in a row were overtaken by the primary.
     ///

@@ -13,8 +13,10 @@ use crate::version::blob_scan::ValueMode::Inline;
 ///
 /// For a value in a blob file, a read returns the bytes that are stored in the table: the first
 /// [`blob_inline_bytes`](crate::KeyspaceOptions::blob_inline_bytes) as set when the value was
-/// flushed, which by default is none. Any other value is returned whole. That includes a large
-/// value that is not flushed yet, and the result of a merge, which does read its base value.
+/// flushed, which by default is none, or fewer with
+/// [`blob_inline_length`](crate::Options::blob_inline_length). Any other value is returned whole.
+/// That includes a large value that is not flushed yet, and the result of a merge, which does read
+/// its base value.
 ///
 /// Use it to test for keys, to list keys, or to read a header without the cost of the value. Each
 /// method is otherwise the same as the method of [`Keyspace`] with that name.

@@ -33,7 +33,7 @@ impl DbInner {
     ///
     /// # Errors
     /// Fails if a table's index cannot be read. That is retried once per review interval.
-    pub(super) fn review_garbage(&self) -> Result<bool> {
+    pub(crate) fn review_garbage(&self) -> Result<bool> {
         if self.check_modifiable().is_err() {
             return Ok(false);
         }

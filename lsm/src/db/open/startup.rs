@@ -143,6 +143,7 @@ fn start(
         budget: Arc::clone(&memory_budget),
         pending_deletions: Mutex::default(),
         obsolete_bytes: Default::default(),
+        deleting_bytes: Default::default(),
     });
     let arenas =
         ArenaPool::new(options.write_buffer_bytes() as usize, MEMTABLE_COUNT_MAX as usize - 1);
@@ -290,7 +291,12 @@ fn start(
     if db.health.is_recovery_deferred() {
         db.notify_health_error();
     } else if mode == AccessMode::ReadWrite {
-        db.ballast.resize(Ballast::size_for(&db.assess_space(), 0));
+        let space = db.assess_space();
+        db.ballast.resize(Ballast::size_for(&space, 0));
+        if space.capacity.headroom_bytes.saturating_add_unsigned(space.usage.data.garbage_bytes) < 0
+        {
+            db.reject_writes(directory);
+        }
         db.update_write_throttle(&db.versions.lock());
     }
     let started = match mode {

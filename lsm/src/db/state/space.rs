@@ -42,6 +42,7 @@ impl DbInner {
             manifest_bytes: state.manifest_bytes,
             retained_bytes: change_bytes
                 + self.table_context.obsolete_bytes.load(Ordering::Relaxed),
+            deleting_bytes: self.table_context.deleting_bytes.load(Ordering::Relaxed),
             pending_bytes,
             active_bytes,
             memtable_bytes: self.options.write_buffer_bytes(),

@@ -14,6 +14,8 @@ pub(crate) struct SpaceAccounts {
     /// False if no compaction is running or due, or the last one has failed. Throttling writers
     /// then gains nothing.
     pub(crate) is_compacting: AtomicBool,
+    /// True if data has been deleted from a full database, and no write has waited for its space.
+    pub(crate) has_new_garbage: AtomicBool,
     /// The number of deletes that wait for space.
     pub(crate) waiting_deletes: AtomicU64,
 }

@@ -120,7 +120,7 @@ pub struct Stats {
     pub disk_bytes: u64,
     /// The disk space in bytes that writes may still take: what the disk and the
     /// [quota](crate::Options::disk_quota) leave after pending flushes and compactions, and the
-    /// reserve.
+    /// reserve. A write needs room for 3 times its size.
     pub disk_headroom_bytes: u64,
     /// Entries that were kept because the compaction filter failed on them.
     pub filter_failures: u64,

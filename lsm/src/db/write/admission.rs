@@ -81,8 +81,44 @@ impl DbInner {
     fn check_impaired(&self, class: WriteClass) -> Result<()> {
         match class {
             WriteClass::Ordinary => self.check_writable(),
-            _ => self.check_modifiable(),
+            WriteClass::Marked => self.check_modifiable(),
+            WriteClass::Delete | WriteClass::RangeDelete => {
+                self.space.has_new_garbage.store(true, Ordering::Relaxed);
+                self.check_modifiable()
+            }
         }
+    }
+
+    /// Like `check_accepts`, for the start of a write that may block. On a full database, the first
+    /// write after a delete waits for the space that it frees. Must be called without any lock.
+    #[inline(always)]
+    pub(super) fn await_acceptance(&self, class: WriteClass) -> Result<()> {
+        if self.health.is_healthy() { Ok(()) } else { self.await_impaired(class) }
+    }
+
+    #[cold]
+    fn await_impaired(&self, class: WriteClass) -> Result<()> {
+        self.check_modifiable()?;
+        if class == WriteClass::Ordinary
+            && self.space.has_new_garbage.swap(false, Ordering::Relaxed)
+        {
+            let _stall = self.begin_stall();
+            let mut has_flushed = false;
+            while self.health.is_disk_full() && !self.try_resume() {
+                // Other threads can provide a reason for a flush forever.
+                let has_frozen = !has_flushed && self.review_garbage()?;
+                has_flushed |= has_frozen;
+                let space = self.assess_space();
+                let missing_bytes = (-space.capacity.headroom_bytes).max(0) as u64;
+                let is_hopeless = self.schedule.frozen_count() == 0
+                    && self.freeable_bytes(&space) < missing_bytes;
+                if !self.wait_for_space(&space)? || is_hopeless {
+                    self.try_resume();
+                    break;
+                }
+            }
+        }
+        self.check_impaired(class)
     }
 
     /// Renews the credit, so that it covers a write of `bytes`. May release the commit lock to

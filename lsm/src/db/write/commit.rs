@@ -199,7 +199,7 @@ impl DbInner {
         check: impl FnOnce(&CommitState) -> std::result::Result<(), E>,
         apply: impl FnOnce(&Generation, SequenceNumber),
     ) -> std::result::Result<SequenceNumber, E> {
-        self.check_accepts(class)?;
+        self.await_acceptance(class)?;
         let bytes: usize = parts.iter().map(|part| part.len()).sum();
         self.throttle_write(bytes);
         let mut commit = self.commit.lock();

@@ -7,6 +7,7 @@
 use crate::base::error::Result;
 use crate::base::options::Durability;
 use crate::base::sync::MutexGuard;
+use crate::base::sync::atomic::Ordering;
 use crate::db::install::{BatchSummary, apply_batch};
 use crate::db::state::{CommitState, DbInner};
 use crate::db::write::admission::WriteClass;
@@ -46,7 +47,8 @@ impl DbInner {
         let (cost, class) = (summary.cost, batch_class(&summary, count, class));
         let mut commit = self.try_lock_commit()?;
         if let Err(error) = self.check_accepts(class) {
-            return Some(Err(error));
+            // The blocking path may wait for space.
+            return (!self.space.has_new_garbage.load(Ordering::Relaxed)).then_some(Err(error));
         }
         let active = &commit.active;
         let has_room = commit.space_credit_bytes >= bytes.len() as u64

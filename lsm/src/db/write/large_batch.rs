@@ -73,7 +73,7 @@ impl DbInner {
         check: impl FnOnce() -> std::result::Result<(), E>,
     ) -> std::result::Result<(), E> {
         let _span = span!("large batch", bytes = operations.bytes().len());
-        self.check_accepts(class)?;
+        self.await_acceptance(class)?;
         let _reservation = self.admit_files(operations.bytes().len() as u64, class)?;
         let _file_operation = self.begin_file_operation()?;
         self.throttle_write(operations.bytes().len());

@@ -19,6 +19,7 @@ fn context(disk: &SimDisk) -> Arc<TableContext> {
         budget,
         pending_deletions: Mutex::default(),
         obsolete_bytes: Default::default(),
+        deleting_bytes: Default::default(),
     })
 }
 

@@ -232,7 +232,8 @@ fn recovery_without_enough_space_leaves_the_directory_unchanged() {
         disk.set_free_bytes(Some(free_bytes));
         let state_before = (disk.list(directory).unwrap(), disk.free_bytes(directory).unwrap());
         let db = open(&disk, &tiny_options()).unwrap();
-        if db.health().accepts_writes() {
+        // Only a deferred recovery rejects deletes.
+        if db.delete(b"missing").is_ok() {
             break;
         }
         assert_all_keys_present(&db);

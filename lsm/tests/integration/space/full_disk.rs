@@ -97,6 +97,29 @@ fn every_way_to_free_space_works_on_a_full_disk() {
 }
 
 #[test]
+fn the_first_write_after_a_delete_waits_for_its_space() {
+    for background in [Background::Manual, Background::Threads] {
+        let mut environment = Environment::manual(Arc::new(Limit::Quota.disk()));
+        if background == Background::Threads {
+            (environment.background, environment.clock) =
+                (background, Arc::new(SystemClock::new()));
+        }
+        let db = Db::open_in(environment, "/db", Limit::Quota.options()).unwrap();
+        for remedy in 0..3 {
+            let data = db.open_or_create_keyspace("data", Default::default()).unwrap();
+            let count = fill_up(&data, 10_000);
+            match remedy {
+                0 => data.delete_range(..).unwrap(),
+                1 => db.drop_keyspace("data").unwrap(),
+                _ => (0..count).for_each(|number| data.delete(&scattered(number)).unwrap()),
+            }
+            let result = db.put(b"new", &[0; 10_000]);
+            assert!(result.is_ok(), "{background:?}, remedy {remedy}: {}", db.stats());
+        }
+    }
+}
+
+#[test]
 fn a_volume_that_is_70_percent_live_can_be_overwritten() {
     for (value_bytes, limit) in VALUE_SIZES.into_iter().zip([Limit::Disk, Limit::Quota]) {
         // With threads, the writer competes with the compactions for the space.
@@ -192,6 +215,7 @@ fn a_database_above_its_quota_can_shrink_to_it() {
         .for_each(|number| fixture.db.put(&scattered(number), &value(number, 10_000)).unwrap());
     options.disk_quota = Some(CAPACITY);
     let fixture = fixture.reopen(&options);
+    assert!(!fixture.db.health().accepts_writes());
     assert!(matches!(fixture.db.put(b"new", b""), Err(Error::NoSpace { .. })));
     (0..1200).for_each(|number| fixture.db.delete(&scattered(number)).unwrap());
     assert_accepts_writes(&fixture);
