@@ -77,6 +77,7 @@ fn check(disk: &SimDisk) -> Result<()> {
     let budget = MemoryBudget::new(4 << 20);
     let context = Arc::new(TableContext {
         obsolete_bytes: Default::default(),
+        deleting_bytes: Default::default(),
         disk: handle,
         directory: directory.to_owned(),
         direct: false,

@@ -294,6 +294,7 @@ fn replace_table(
         budget,
         pending_deletions: Default::default(),
         obsolete_bytes: Default::default(),
+        deleting_bytes: Default::default(),
     };
     let Some(mut version_set) = VersionSet::recover(Arc::new(context))? else { return Ok(()) };
     let number = FileNumber(version_set.next_file_number());
