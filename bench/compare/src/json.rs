@@ -3,7 +3,7 @@
 //! Unlike the values of `db_bench`, they resemble each other and hardly repeat themselves. Each
 //! document is the previous one with all values replaced, which costs one 8-byte copy per field.
 
-use crate::data::Random;
+use treering_random::Random;
 
 const WORDS: [&str; 16] = [
     "accounts", "approved", "category", "checkout", "contract", "currency", "customer", "delivery",

@@ -100,7 +100,7 @@ impl DbInner {
         let _span = span!("flush", generation = generation, bytes = bytes);
         self.events.raise(|| FlushBegun { generation, bytes }.into());
         let output = match ahead {
-            Some(FlushAhead::Written(output)) => Ok(output),
+            Some(FlushAhead::Written(output)) => Ok(*output),
             _ => self.write_generation(&frozen.generation),
         };
         let write_time = output.iter().flat_map(|output| &output.keyspace_stats);

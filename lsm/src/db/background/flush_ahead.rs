@@ -36,7 +36,9 @@ impl DbInner {
         drop(generation);
         let is_written = result.is_ok();
         let mut state = self.schedule.state.lock();
-        state.flush_ahead.insert(number, result.map_or(FlushAhead::Failed, FlushAhead::Written));
+        state
+            .flush_ahead
+            .insert(number, result.map(Box::new).map_or(FlushAhead::Failed, FlushAhead::Written));
         state.wake_count += 1;
         if !is_written {
             self.write_controller.set_parallel_flushes(false);

@@ -43,7 +43,7 @@ pub(crate) struct FlushOutput {
 #[derive(Debug)]
 pub(crate) enum FlushAhead {
     Started,
-    Written(FlushOutput),
+    Written(Box<FlushOutput>),
     Failed,
 }
 

@@ -150,12 +150,13 @@ thread_local! {
 /// does not fit.
 #[inline(always)]
 pub(super) fn decompress(block: &[u8], dictionary: &[u8], out: &mut [u8]) -> Option<usize> {
-    if !dictionary.is_empty()
-        && dictionary.len() + out.len() <= JOINED_BYTES_MAX
+    if !dictionary.is_empty() && dictionary.len() + out.len() <= JOINED_BYTES_MAX {
+        let result = JOINED
+            .try_with(|joined| decompress_joined(block, dictionary, out, &mut joined.borrow_mut()));
         // The buffer is gone while the thread exits.
-        && let Ok(bytes) = JOINED.try_with(|joined| decompress_joined(block, dictionary, out, &mut joined.borrow_mut()))
-    {
-        return bytes;
+        if let Ok(bytes) = result {
+            return bytes;
+        }
     }
     // SAFETY: both pointers are valid for their lengths.
     unsafe {
