@@ -21,7 +21,6 @@ use treering_lsm::file::name;
 use treering_lsm::io::Disk;
 use treering_lsm::io::sim::SimDisk;
 use treering_lsm::mem::budget::MemoryBudget;
-use treering_lsm::mem::cache::BlockCache;
 use treering_lsm::version::set::VersionSet;
 use treering_lsm::version::table::TableContext;
 use treering_lsm::{Error, Result};
@@ -75,16 +74,7 @@ fn check(disk: &SimDisk) -> Result<()> {
     check_round_trip(&contents.edits)?;
 
     let budget = MemoryBudget::new(4 << 20);
-    let context = Arc::new(TableContext {
-        obsolete_bytes: Default::default(),
-        deleting_bytes: Default::default(),
-        disk: handle,
-        directory: directory.to_owned(),
-        direct: false,
-        cache: BlockCache::new(Arc::clone(&budget)),
-        budget,
-        pending_deletions: Default::default(),
-    });
+    let context = Arc::new(TableContext::new(handle, directory.to_owned(), budget));
     let version_set = VersionSet::recover(context)?.expect("CURRENT exists");
     for keyspace in version_set.keyspaces().iter() {
         keyspace.record.options.validate().expect("options are validated when decoded");

@@ -218,7 +218,7 @@ pub struct Options {
     /// opens from then on.
     ///
     /// Default: `None`. All databases in the process that have no limit share one, which is half of
-    /// the soft `RLIMIT_NOFILE`, or less if there are so many that their other files need the room.
+    /// the soft `RLIMIT_NOFILE`, or less if their WALs and manifests would not fit in the rest.
     pub max_open_files: Option<usize>,
     /// Custom merge operators, in addition to the built-in [`Counter`](crate::Counter),
     /// [`Append`](crate::Append) and [`SetUnion`](crate::SetUnion). The list must include every

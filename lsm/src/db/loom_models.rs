@@ -9,7 +9,7 @@ use crate::base::cursor::EntryCursor;
 use crate::base::hash::key_hash;
 use crate::base::key::{FileNumber, KeyspaceId, Kind, SequenceNumber, Tag};
 use crate::base::sync::atomic::{AtomicU64, Ordering};
-use crate::base::sync::{Mutex, check};
+use crate::base::sync::check;
 use crate::db::snapshot::Snapshots;
 use crate::file::name;
 use crate::format::table_info::TableInfo;
@@ -18,7 +18,6 @@ use crate::io::{Disk, OpenMode};
 use crate::job::retain::{Retain, Verdict};
 use crate::mem::arena::ArenaPool;
 use crate::mem::budget::MemoryBudget;
-use crate::mem::cache::BlockCache;
 use crate::mem::generation::Generation;
 use crate::version::read_state::{CurrentReadState, ReadState};
 use crate::version::table::{Table, TableContext};
@@ -196,16 +195,8 @@ fn loom_obsolete_table_is_deleted_once_after_its_last_reader() {
             disk.fail_matching(watch, libc::EIO, false);
         }
         let budget = MemoryBudget::new(4 << 20);
-        let context = Arc::new(TableContext {
-            disk: Arc::new(disk.clone()),
-            directory: directory.clone(),
-            direct: false,
-            cache: BlockCache::new(Arc::clone(&budget)),
-            budget,
-            pending_deletions: Mutex::default(),
-            obsolete_bytes: Default::default(),
-            deleting_bytes: Default::default(),
-        });
+        let context =
+            Arc::new(TableContext::new(Arc::new(disk.clone()), directory.clone(), budget));
         let table = |number: u64| {
             disk.open(&name::table(&directory, FileNumber(number)), OpenMode::CREATE)
                 .expect("failed to create the table file");

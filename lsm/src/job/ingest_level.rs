@@ -49,7 +49,6 @@ pub(super) mod tests {
     use crate::format::table_info::TableInfo;
     use crate::io::sim::SimDisk;
     use crate::mem::budget::MemoryBudget;
-    use crate::mem::cache::BlockCache;
     use crate::version::table::{Table, TableContext};
     use std::path::Path;
     use std::sync::Arc;
@@ -58,16 +57,7 @@ pub(super) mod tests {
     /// tuples.
     pub(in crate::job) fn version_of(tables: &[(usize, u64, &[u8], &[u8])]) -> Version {
         let budget = MemoryBudget::new(4 << 20);
-        let context = Arc::new(TableContext {
-            disk: Arc::new(SimDisk::new(1)),
-            directory: "/db".into(),
-            direct: false,
-            cache: BlockCache::new(Arc::clone(&budget)),
-            budget,
-            pending_deletions: crate::base::sync::Mutex::default(),
-            obsolete_bytes: Default::default(),
-            deleting_bytes: Default::default(),
-        });
+        let context = Arc::new(TableContext::new(Arc::new(SimDisk::new(1)), "/db".into(), budget));
         let added = tables.iter().map(|&(level, table_id, smallest, largest)| {
             let (smallest, largest) = (smallest.to_vec(), largest.to_vec());
             let file_bytes = 1 << 20;

@@ -146,18 +146,20 @@ impl<'a> Output<'a> {
     /// Appends an entry, which must not be a blob pointer. Entries must be added in sorted order.
     #[inline]
     pub fn add(&mut self, key: &[u8], tag: Tag, value: &[u8]) -> Result<()> {
-        debug_assert!(!tag.is_blob_pointer());
-        if value.len() >= self.blob_min_bytes && tag.kind() == Kind::Put {
-            return self.add_separated(key, tag, value, self.warm_cache);
-        }
-        self.add_to_table(key, tag, value)
+        self.add_value(key, tag, value, self.warm_cache)
     }
 
     /// Appends a put whose value comes from another blob file. The value is not cached, because
     /// being relocated does not make it likely to be read.
     pub(super) fn add_relocated(&mut self, key: &[u8], tag: Tag, value: &[u8]) -> Result<()> {
-        if value.len() >= self.blob_min_bytes {
-            return self.add_separated(key, tag, value, false);
+        self.add_value(key, tag, value, false)
+    }
+
+    #[inline(always)]
+    fn add_value(&mut self, key: &[u8], tag: Tag, value: &[u8], warm: bool) -> Result<()> {
+        debug_assert!(!tag.is_blob_pointer());
+        if value.len() >= self.blob_min_bytes && tag.kind() == Kind::Put {
+            return self.add_separated(key, tag, value, warm);
         }
         self.add_to_table(key, tag, value)
     }

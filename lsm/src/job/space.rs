@@ -32,6 +32,10 @@ const STEP_BYTES_MIN: u64 = 16 << 10;
 /// The reserve holds this many tables: 2 for a compaction step, and the rest for deletes, marked
 /// writes, the manifest and errors of estimation.
 const RESERVE_STEPS: u64 = 4;
+/// Deletes may take the reserve divided by this.
+pub(crate) const DELETE_SHARE_DIVISOR: u64 = 4;
+/// Marked writes may take the reserve divided by this.
+pub(crate) const MARKED_SHARE_DIVISOR: u64 = 8;
 /// Whatever the table size, the reserve is at least 1/16 of the capacity within these bounds. The
 /// lower one covers the WAL, whose segments grow in frames of 32 KiB.
 const RESERVE_BYTES_MIN: u64 = 256 << 10;
@@ -314,8 +318,9 @@ impl Assessment {
     /// Returns the space that a compaction may take without getting in the way of writers.
     pub fn preferred_job_bytes(&self) -> u64 {
         let job_bytes = |margin: Margin| {
-            // Deletes keep 1/4 of the reserve, and writers half of the headroom.
-            let kept_bytes = margin.reserve_bytes / 4 + margin.headroom_bytes.max(0) as u64 / 2;
+            // Deletes keep their share of the reserve, and writers half of the headroom.
+            let kept_bytes = margin.reserve_bytes / DELETE_SHARE_DIVISOR
+                + margin.headroom_bytes.max(0) as u64 / 2;
             margin.available_bytes().saturating_sub(kept_bytes)
         };
         self.margins().map(job_bytes).min().unwrap_or(0)

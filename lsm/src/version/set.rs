@@ -8,6 +8,7 @@
 //! 3. After a failed manifest write, the set rejects all further edits. The manifest writer retains
 //!    the error.
 
+mod expiry;
 mod follow;
 
 use crate::base::compaction_filter::CompactionFilters;
@@ -30,7 +31,7 @@ use crate::version::keyspace::{KeyspaceState, apply_edit};
 use crate::version::read_state::Versions;
 use crate::version::table::{Table, TableContext};
 use crate::version::tables::{KeyspaceRules, Version};
-use crate::version::timeline::{CutoffTimer, Retention, Timeline};
+use crate::version::timeline::{Retention, Timeline};
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::path::PathBuf;
@@ -244,16 +245,6 @@ impl VersionSet {
     /// none.
     pub fn ingest_generation(&self) -> u64 {
         self.ingest_generation
-    }
-
-    /// Returns the largest sequence number known to have been written before `millis` on the expiry
-    /// clock, or 0 if none is known.
-    pub fn last_sequence_before(&self, millis: u64) -> SequenceNumber {
-        self.timeline.last_sequence_before(millis)
-    }
-
-    pub(crate) fn timeline(&self) -> &Arc<Timeline> {
-        &self.timeline
     }
 
     /// Records that deleted entries are slowing down scans of `keyspace`. Returns true the first
@@ -500,33 +491,6 @@ impl VersionSet {
         self.update_timeline(std::slice::from_ref(edit));
         obsolete.mark();
         Ok(())
-    }
-
-    /// Adds time marks to `edit`, and records their sequence numbers as used.
-    fn add_time_marks(&self, edit: &mut VersionEdit, is_snapshot: bool) {
-        edit.time_marks = self.timeline.marks_to_save(edit.last_sequence.unwrap_or(0), is_snapshot);
-        edit.last_sequence = edit.last_sequence.max(edit.time_marks.last().map(|it| it.sequence));
-    }
-
-    /// Passes the TTLs and the time marks of installed edits to the timeline.
-    fn update_timeline(&self, edits: &[VersionEdit]) {
-        let had_ttl = self.timeline.interval().is_some();
-        let may_change_ttls = |edit: &VersionEdit| {
-            had_ttl && !edit.dropped_keyspaces.is_empty()
-                || edit.keyspaces.iter().any(|record| had_ttl || record.options.ttl.is_some())
-        };
-        if edits.iter().any(may_change_ttls) {
-            self.timeline.set_keyspaces(self.keyspaces.iter().map(|keyspace| &keyspace.record));
-        }
-        edits.iter().for_each(|edit| self.timeline.load(&edit.time_marks));
-    }
-
-    /// Returns `rules` for a keyspace whose TTL has changed to that of `record`.
-    fn with_retention(&self, rules: KeyspaceRules, record: &KeyspaceRecord) -> Arc<KeyspaceRules> {
-        let timer = |retention| CutoffTimer::new(&self.timeline, retention);
-        // Reads add the expiry cutoff to the epoch, which must grow even if the cutoff shrinks.
-        let epoch = rules.epoch + self.timeline.last_sequence() + 2;
-        Arc::new(KeyspaceRules { epoch, cutoff_timer: Retention::of(record).map(timer), ..rules })
     }
 
     /// Discards the range tombstones that no snapshot or table needs. `snapshots` must be in

@@ -57,6 +57,30 @@ pub enum ObsoleteFile {
 }
 
 impl TableContext {
+    /// Creates a context with a block cache of its own, which reads through the page cache.
+    pub fn new(disk: Arc<dyn Disk>, directory: PathBuf, budget: Arc<MemoryBudget>) -> TableContext {
+        TableContext::with_cache(disk, directory, BlockCache::new(Arc::clone(&budget)), budget)
+    }
+
+    /// Like [`TableContext::new`], with a block cache that other databases may share.
+    pub(crate) fn with_cache(
+        disk: Arc<dyn Disk>,
+        directory: PathBuf,
+        cache: Arc<BlockCache>,
+        budget: Arc<MemoryBudget>,
+    ) -> TableContext {
+        TableContext {
+            disk,
+            directory,
+            direct: false,
+            cache,
+            budget,
+            pending_deletions: Mutex::default(),
+            obsolete_bytes: AtomicU64::default(),
+            deleting_bytes: AtomicU64::default(),
+        }
+    }
+
     /// Queues an obsolete file that is no longer referenced.
     pub(super) fn queue_deletion(&self, file: ObsoleteFile, bytes: u64) {
         self.deleting_bytes.fetch_add(bytes, Ordering::Relaxed);

@@ -1,15 +1,21 @@
 //! A mixed workload for one thread, over the keys that it owns in a [`Ledger`]. It issues puts,
 //! deletes, range deletes and batches across both keyspaces, and checks each read immediately.
 
+use super::child::ChildExit;
 use super::ledger::{KeyId, Ledger, LedgerLayout};
 use super::options::KEYSPACE_NAMES;
 use crate::runner::{Random, TestFailure};
-use treering_lsm::{Db, Durability, Error, Keyspace, ReadOptions, WriteBatch, WriteOptions};
+use std::time::Duration;
+use treering_lsm::{
+    Clock, Db, Durability, Error, Keyspace, ReadOptions, SystemClock, WriteBatch, WriteOptions,
+};
 
 /// The maximum number of operations in a batch.
 const BATCH_KEYS_MAX: u64 = 12;
 /// The maximum number of keys in a range delete.
 const RANGE_KEYS_MAX: u64 = 40;
+/// The delay between write retries on a full disk.
+const DISK_FULL_RETRY_DELAY: Duration = Duration::from_millis(1);
 /// The number of keys that a scan covers.
 const SCAN_KEY_COUNT: usize = 50;
 /// One in this many writes uses `Durability::Sync`.
@@ -274,6 +280,31 @@ impl<'a> LoadGenerator<'a> {
                 "snapshot: {}",
                 self.ledger.describe_mismatch(key_id, actual.as_deref())
             ))),
+        }
+    }
+}
+
+/// Runs the load of `thread` in a child process until it fails. A write that finds the disk full is
+/// retried if `retry_when_full`, which is called each time, returns true.
+pub fn write_until_failure(
+    db: &Db,
+    ledger: &Ledger,
+    thread: usize,
+    random: Random,
+    retry_when_full: impl Fn() -> bool,
+) -> ChildExit {
+    let mut load = match LoadGenerator::new(db, ledger, thread, random) {
+        Ok(load) => load,
+        Err(error) => return ChildExit::from_error(error),
+    };
+    loop {
+        match load.step() {
+            Ok(()) => {}
+            Err(StepError::WriteFailed(Error::NoSpace { .. })) if retry_when_full() => {
+                SystemClock::new().sleep(DISK_FULL_RETRY_DELAY);
+            }
+            Err(StepError::WriteFailed(error)) => return ChildExit::from_error(error),
+            Err(StepError::TestFailure(failure)) => return ChildExit::TestFailure(failure),
         }
     }
 }

@@ -50,7 +50,7 @@ pub use history::{
 pub use injection::{Injection, InjectionKind};
 pub use keys::KeyGenerator;
 pub use ledger::{KeyId, KeyVersions, Ledger, LedgerLayout};
-pub use load::{LoadGenerator, StepError};
+pub use load::{LoadGenerator, StepError, write_until_failure};
 pub use options::{
     DIRECTORY, KEYSPACE_NAMES, keyspace_name, manual_environment, open, other_keyspace_options,
     random_keyspace_options, tiny_options,

@@ -6,7 +6,7 @@ use crate::base::sync::atomic::Ordering;
 use crate::db::state::{DbInner, Reservation, ScheduleState};
 use crate::job::pick::{self, CompactionPlan, PickContext, Picker};
 use crate::job::reclaim::Effort;
-use crate::job::space::{Assessment, Room};
+use crate::job::space::{Assessment, DELETE_SHARE_DIVISOR, Room};
 use crate::version::keyspace::KeyspaceState;
 use crate::version::set::VersionSet;
 use std::time::Duration;
@@ -90,7 +90,8 @@ impl DbInner {
         // With a checkpoint, it may free nothing either.
         let is_linked =
             || space.is_tight() && space.is_limited_by_disk() && self.is_data_linked(versions);
-        let kept_bytes = space.capacity.reserve_bytes / if has_obsolete_files { 2 } else { 4 };
+        let kept_divisor = DELETE_SHARE_DIVISOR / if has_obsolete_files { 2 } else { 1 };
+        let kept_bytes = space.capacity.reserve_bytes / kept_divisor;
         let safe_bytes = space.capacity.available_bytes().saturating_sub(kept_bytes);
         let preferred_bytes = space.preferred_job_bytes().min(safe_bytes);
         // A step that runs alone may take whatever is left, and exceed the quota: otherwise nothing

@@ -136,14 +136,13 @@ fn start(
         is_table,
     ));
     let table_context = Arc::new(TableContext {
-        disk: Arc::clone(&caching_disk) as Arc<dyn Disk>,
-        directory: directory.to_owned(),
         direct: options.direct_io,
-        cache: Arc::clone(&resources.cache),
-        budget: Arc::clone(&memory_budget),
-        pending_deletions: Mutex::default(),
-        obsolete_bytes: Default::default(),
-        deleting_bytes: Default::default(),
+        ..TableContext::with_cache(
+            Arc::clone(&caching_disk) as Arc<dyn Disk>,
+            directory.to_owned(),
+            Arc::clone(&resources.cache),
+            Arc::clone(&memory_budget),
+        )
     });
     let arenas =
         ArenaPool::new(options.write_buffer_bytes() as usize, MEMTABLE_COUNT_MAX as usize - 1);

@@ -275,8 +275,7 @@ impl DbInner {
         if has_new_edits {
             secondary.disk.keep_retained_open();
         }
-        let resident_bytes = self.arenas.resident_bytes() as u64 + self.memtable_index_bytes();
-        self.memtable_charge.lock().set(resident_bytes.max(self.options.memtable_bytes_max()));
+        self.update_memtable_charge();
         Ok(())
     }
 }

@@ -32,7 +32,6 @@ pub(crate) use change_log::{
 pub(crate) use expiry_state::ExpiryState;
 pub(crate) use health::Health;
 pub(crate) use inner::{CommitState, DbInner};
-pub(crate) use reserve::{DELETE_SHARE_DIVISOR, MARKED_SHARE_DIVISOR};
 pub(crate) use resources::Resources;
 pub(crate) use schedule::{
     ExclusiveCompactionGuard, FlushAhead, FlushOutput, FrozenGeneration, RECHECK_INTERVAL,

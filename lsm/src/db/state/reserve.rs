@@ -6,10 +6,11 @@
 use crate::base::sync::atomic::Ordering;
 use crate::db::state::inner::DbInner;
 use crate::db::state::space_accounts::ReserveBaseline;
-use crate::job::space::{Assessment, DISK_BLOCK_BYTES, RESERVE_FLOOR_BYTES_MAX};
+use crate::job::space::{
+    Assessment, DELETE_SHARE_DIVISOR, DISK_BLOCK_BYTES, MARKED_SHARE_DIVISOR,
+    RESERVE_FLOOR_BYTES_MAX,
+};
 
-pub(crate) const DELETE_SHARE_DIVISOR: u64 = 4;
-pub(crate) const MARKED_SHARE_DIVISOR: u64 = 8;
 /// Range deletes may exceed the share of the deletes by the reserve divided by this.
 const OVERDRAFT_DIVISOR: u64 = 16;
 

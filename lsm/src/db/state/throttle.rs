@@ -80,6 +80,11 @@ impl DbInner {
         }
         self.write_controller.update(&backlog);
         self.notify_write_throttle();
+        self.update_memtable_charge();
+    }
+
+    /// Charges the memtables to the memory budget, at no less than their configured size.
+    pub(crate) fn update_memtable_charge(&self) {
         let resident_bytes = self.arenas.resident_bytes() as u64 + self.memtable_index_bytes();
         self.memtable_charge.lock().set(resident_bytes.max(self.options.memtable_bytes_max()));
     }

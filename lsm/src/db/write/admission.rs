@@ -10,10 +10,8 @@ use crate::base::options::MEMTABLE_COUNT_MAX;
 use crate::base::planted::{Bug, planted};
 use crate::base::sync::MutexGuard;
 use crate::base::sync::atomic::Ordering;
-use crate::db::state::{
-    CommitState, DELETE_SHARE_DIVISOR, DbInner, MARKED_SHARE_DIVISOR, Reservation, SpaceAccounts,
-};
-use crate::job::space::Assessment;
+use crate::db::state::{CommitState, DbInner, Reservation, SpaceAccounts};
+use crate::job::space::{Assessment, DELETE_SHARE_DIVISOR, MARKED_SHARE_DIVISOR};
 use std::time::Duration;
 
 /// The bounds of a credit. The upper one limits what is written before the database notices that
@@ -109,9 +107,7 @@ impl DbInner {
                 let has_frozen = !has_flushed && self.review_garbage()?;
                 has_flushed |= has_frozen;
                 let space = self.assess_space();
-                let missing_bytes = (-space.capacity.headroom_bytes).max(0) as u64;
-                let is_hopeless = self.schedule.frozen_count() == 0
-                    && self.freeable_bytes(&space) < missing_bytes;
+                let is_hopeless = self.schedule.frozen_count() == 0 && !self.can_free(&space, 0);
                 if !self.wait_for_space(&space)? || is_hopeless {
                     self.try_resume();
                     break;
@@ -223,8 +219,7 @@ impl DbInner {
             let has_progressed = self.wait_for_space(&space)?;
             space = self.assess_space();
             // Compactions that free nothing can go on for a long time.
-            let missing_bytes = bytes.saturating_add_signed(-space.capacity.headroom_bytes);
-            let is_hopeless = needs_headroom && self.freeable_bytes(&space) < missing_bytes;
+            let is_hopeless = needs_headroom && !self.can_free(&space, bytes);
             // A flush may reveal garbage, but other writers can provide a reason for one forever.
             let has_flushed = (!has_progressed || is_hopeless)
                 && (flush_count < FLUSH_COUNT_MAX || waiting_delete.is_some())
@@ -234,8 +229,8 @@ impl DbInner {
                 retries = RETRY_COUNT;
                 // Otherwise the next delete would wait too, and each would be flushed to its own
                 // files.
-                slack_bytes =
-                    waiting_delete.as_ref().map_or(0, |_| space.capacity.reserve_bytes / 8);
+                let share_bytes = class.share_bytes(space.capacity.reserve_bytes);
+                slack_bytes = waiting_delete.as_ref().map_or(0, |_| share_bytes / 2);
             } else if !self.has_space(&space, bytes, class) {
                 if waiting_delete.is_some() && self.renew_delete_share(&space) {
                     continue;
@@ -252,11 +247,13 @@ impl DbInner {
         }
     }
 
-    /// Returns the space that background work can be expected to free.
-    fn freeable_bytes(&self, space: &Assessment) -> u64 {
+    /// Returns true if background work can be expected to raise the headroom to `bytes`.
+    fn can_free(&self, space: &Assessment, bytes: u64) -> bool {
         let obsolete_bytes = self.table_context.obsolete_bytes.load(Ordering::Relaxed);
         let spare_bytes = self.wal.segment_file_bytes() + self.ballast.bytes();
+        let missing_bytes = bytes.saturating_add_signed(-space.capacity.headroom_bytes);
         space.usage.data.garbage_bytes + space.usage.pending_bytes + obsolete_bytes + spare_bytes
+            >= missing_bytes
     }
 
     /// Freezes the active memtables if their flush frees a part of the WAL or applies deletes.

@@ -123,7 +123,7 @@ mod tests {
     use super::*;
 
     fn frame_at(offset: usize, frame_type: u8, payload: &[u8]) -> Vec<u8> {
-        [payload, &frame::trailer_of_type(7, offset as u64, payload, frame_type)].concat()
+        [payload, &frame::padded_trailer(7, offset as u64, (payload, &[]), frame_type)].concat()
     }
 
     #[test]

@@ -27,20 +27,10 @@ pub fn trailer(
     payload: &[u8],
     kind: Compression,
 ) -> [u8; TRAILER_BYTES] {
-    trailer_of_type(table_id, offset, payload, kind as u8)
+    padded_trailer(table_id, offset, (payload, &[]), kind as u8)
 }
 
-/// Like [`trailer`], but for any value of the compression byte.
-pub fn trailer_of_type(
-    file_number: u64,
-    offset: u64,
-    payload: &[u8],
-    frame_type: u8,
-) -> [u8; TRAILER_BYTES] {
-    padded_trailer(file_number, offset, (payload, &[]), frame_type)
-}
-
-/// Like [`trailer_of_type`], for a payload that is followed by `padding`. Only blob files have any.
+/// Like [`trailer`], for the frames of blob files, which have more types and may have `padding`.
 pub(crate) fn padded_trailer(
     file_number: u64,
     offset: u64,

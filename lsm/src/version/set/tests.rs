@@ -1,26 +1,15 @@
 //! Tests of the `set` module.
 
 use super::*;
-use crate::base::sync::Mutex;
 use crate::io::Disk;
 use crate::io::sim::{Call, LossModel, SimDisk};
 use crate::mem::budget::MemoryBudget;
-use crate::mem::cache::BlockCache;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 fn context(disk: &SimDisk) -> Arc<TableContext> {
     let budget = MemoryBudget::new(4 << 20);
-    Arc::new(TableContext {
-        disk: Arc::new(disk.clone()),
-        directory: PathBuf::from("/db"),
-        direct: false,
-        cache: BlockCache::new(Arc::clone(&budget)),
-        budget,
-        pending_deletions: Mutex::default(),
-        obsolete_bytes: Default::default(),
-        deleting_bytes: Default::default(),
-    })
+    Arc::new(TableContext::new(Arc::new(disk.clone()), PathBuf::from("/db"), budget))
 }
 
 fn keyspace(id: u32, name: &str) -> KeyspaceRecord {

@@ -17,7 +17,6 @@ use treering_lsm::format::edit::VersionEdit;
 use treering_lsm::io::Disk;
 use treering_lsm::io::sim::SimDisk;
 use treering_lsm::mem::budget::MemoryBudget;
-use treering_lsm::mem::cache::BlockCache;
 use treering_lsm::version::set::VersionSet;
 use treering_lsm::version::table::TableContext;
 use treering_lsm::{Compression, FilterPolicy, KeyspaceOptions};
@@ -286,16 +285,7 @@ fn replace_table(
     let directory = PathBuf::from(DIRECTORY);
     let disk: Arc<dyn Disk> = Arc::new(disk.clone());
     let budget = MemoryBudget::new(MEMORY_LIMIT_MIN);
-    let context = TableContext {
-        disk: Arc::clone(&disk),
-        directory: directory.clone(),
-        direct: false,
-        cache: BlockCache::new(Arc::clone(&budget)),
-        budget,
-        pending_deletions: Default::default(),
-        obsolete_bytes: Default::default(),
-        deleting_bytes: Default::default(),
-    };
+    let context = TableContext::new(Arc::clone(&disk), directory.clone(), budget);
     let Some(mut version_set) = VersionSet::recover(Arc::new(context))? else { return Ok(()) };
     let number = FileNumber(version_set.next_file_number());
     let spec = TableSpec {

@@ -5,8 +5,8 @@
 use super::{CRASH_WHILE_FULL, FILL_COUNT, FULL, KILL};
 use crate::runner::{CaseStatus, Counters, Random, TestFailure};
 use crate::workload::{
-    Child, ChildExit, Ext4Image, KEYSPACE_NAMES, KeyId, Ledger, LedgerLayout, LoadGenerator,
-    StepError, external_temp_dir, in_private_mounts,
+    Child, ChildExit, Ext4Image, KEYSPACE_NAMES, KeyId, Ledger, LedgerLayout, external_temp_dir,
+    in_private_mounts, write_until_failure,
 };
 use std::path::Path;
 use std::process::ExitCode;
@@ -159,29 +159,14 @@ fn write_until_killed(directory: &Path, seed: u64, write_seed: u64) -> Result<()
     std::thread::scope(|scope| {
         for thread in 0..ledger.layout().threads {
             scope.spawn(move || {
-                let exit = write(db, ledger, thread, Random::scrambled(write_seed ^ thread as u64));
+                let random = Random::scrambled(write_seed ^ thread as u64);
+                let exit = write_until_failure(db, ledger, thread, random, || {
+                    ledger.state().store(REJECTED, Ordering::Release);
+                    true
+                });
                 std::process::exit(exit.report().into())
             });
         }
     });
     Ok(())
-}
-
-/// Writes until an operation fails for another reason than a full disk.
-fn write(db: &Db, ledger: &Ledger, thread: usize, random: Random) -> ChildExit {
-    let mut load = match LoadGenerator::new(db, ledger, thread, random) {
-        Ok(load) => load,
-        Err(error) => return ChildExit::from_error(error),
-    };
-    loop {
-        match load.step() {
-            Ok(()) => {}
-            Err(StepError::WriteFailed(Error::NoSpace { .. })) => {
-                ledger.state().store(REJECTED, Ordering::Release);
-                SystemClock::new().sleep(POLL_INTERVAL);
-            }
-            Err(StepError::WriteFailed(error)) => return ChildExit::from_error(error),
-            Err(StepError::TestFailure(failure)) => return ChildExit::TestFailure(failure),
-        }
-    }
 }

@@ -4,7 +4,7 @@
 use super::{OPEN, OPENING, WRITING, io_backend_for, ledger_layout, open_ledger, options};
 use crate::runner::Random;
 use crate::workload::{
-    ChildExit, KEYSPACE_NAMES, Ledger, LoadGenerator, StepError, other_keyspace_options,
+    ChildExit, KEYSPACE_NAMES, Ledger, other_keyspace_options, write_until_failure,
 };
 use std::convert::Infallible;
 use std::path::Path;
@@ -13,9 +13,6 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 use treering_lsm::base::clock::{Clock, SystemClock};
 use treering_lsm::{Db, Error};
-
-/// The delay between write retries on a full disk.
-const DISK_FULL_RETRY_DELAY: Duration = Duration::from_millis(1);
 
 /// Runs the child. The arguments are the directory, the seed and the cycle number.
 pub(in crate::suites) fn run(arguments: &[String]) -> ExitCode {
@@ -67,7 +64,7 @@ pub(in crate::suites) fn write_until_killed(
             let sender = sender.clone();
             scope.spawn(move || {
                 let random = Random::scrambled(seed.wrapping_add(thread as u64));
-                sender.send(run_writer(db, ledger, thread, random, retry_when_full))
+                sender.send(write_until_failure(db, ledger, thread, random, || retry_when_full))
             });
         }
         scope.spawn(move || {
@@ -76,29 +73,6 @@ pub(in crate::suites) fn write_until_killed(
         let exit = receiver.recv().expect("a thread sends its result before it exits");
         std::process::exit(i32::from(exit.report()))
     })
-}
-
-fn run_writer(
-    db: &Db,
-    ledger: &Ledger,
-    thread: usize,
-    random: Random,
-    retry_when_full: bool,
-) -> ChildExit {
-    let mut load = match LoadGenerator::new(db, ledger, thread, random) {
-        Ok(load) => load,
-        Err(error) => return ChildExit::from_error(error),
-    };
-    loop {
-        match load.step() {
-            Ok(()) => {}
-            Err(StepError::WriteFailed(Error::NoSpace { .. })) if retry_when_full => {
-                SystemClock::new().sleep(DISK_FULL_RETRY_DELAY);
-            }
-            Err(StepError::WriteFailed(error)) => return ChildExit::from_error(error),
-            Err(StepError::TestFailure(failure)) => return ChildExit::TestFailure(failure),
-        }
-    }
 }
 
 /// Flushes, compacts and sleeps at random until an operation fails.
