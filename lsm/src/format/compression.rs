@@ -18,7 +18,7 @@
 
 mod dictionary;
 #[cfg(feature = "lz4")]
-mod lz4_stream;
+mod lz4_dictionary;
 
 pub use dictionary::{Dictionary, DictionaryCompressor};
 
@@ -69,8 +69,6 @@ pub(crate) fn payload_bytes_max(raw_bytes: usize) -> usize {
 /// Compresses the blocks of one table, one at a time.
 pub struct Compressor {
     kind: Compression,
-    #[cfg(feature = "lz4")]
-    lz4: Option<lz4_stream::Stream>,
     #[cfg(feature = "zstd")]
     zstd: Option<zstd::bulk::Compressor<'static>>,
     output: Vec<u8>,
@@ -80,13 +78,11 @@ pub struct Compressor {
 }
 
 impl Compressor {
-    /// Creates a compressor. If its context cannot be allocated, blocks are stored uncompressed,
-    /// which is always valid.
+    /// Creates a compressor. If a Zstandard context cannot be allocated, blocks are stored
+    /// uncompressed, which is always valid.
     pub fn new(kind: Compression) -> Compressor {
         Compressor {
             kind,
-            #[cfg(feature = "lz4")]
-            lz4: (kind == Compression::Lz4).then(lz4_stream::Stream::new).flatten(),
             #[cfg(feature = "zstd")]
             zstd: match kind {
                 Compression::Zstd => zstd::bulk::Compressor::new(ZSTD_LEVEL).ok(),
@@ -139,8 +135,10 @@ impl Compressor {
         length.copy_from_slice(&(raw.len() as u32).to_le_bytes());
         // An error means that the output does not fit in `target`, so the block stays uncompressed.
         let compressed_bytes: Option<usize> = match self.kind {
+            // Reusing a context takes fewer instructions, but is slower from 1 KB up: the stale
+            // entries of its hash table make branches unpredictable.
             #[cfg(feature = "lz4")]
-            Compression::Lz4 => self.lz4.as_mut().and_then(|lz4| lz4.compress_alone(raw, target)),
+            Compression::Lz4 => lz4::block::compress_to_buffer(raw, None, false, target).ok(),
             #[cfg(feature = "zstd")]
             Compression::Zstd => {
                 self.zstd.as_mut().and_then(|zstd| zstd.compress_to_buffer(raw, target).ok())
@@ -232,7 +230,7 @@ pub fn decompress_with_dictionary(
     let decompressed_bytes: usize = match kind {
         Compression::None => Err("cannot decompress an uncompressed block".into()),
         #[cfg(feature = "lz4")]
-        Compression::Lz4 => lz4_stream::decompress(payload, dictionary, out)
+        Compression::Lz4 => lz4_dictionary::decompress(payload, dictionary, out)
             .ok_or_else(|| "invalid LZ4 block".into()),
         #[cfg(feature = "zstd")]
         Compression::Zstd => ZSTD.with_borrow_mut(|context| {

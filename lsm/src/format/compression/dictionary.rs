@@ -2,7 +2,7 @@
 //! they preceded the input.
 
 #[cfg(feature = "lz4")]
-use super::lz4_stream;
+use super::lz4_dictionary;
 use crate::base::options::Compression;
 #[cfg(feature = "zstd")]
 use zstd::zstd_safe::{CCtx, CDict};
@@ -12,7 +12,7 @@ pub struct Dictionary(Index);
 
 enum Index {
     #[cfg(feature = "lz4")]
-    Lz4(lz4_stream::Dictionary),
+    Lz4(lz4_dictionary::Dictionary),
     #[cfg(feature = "zstd")]
     Zstd(CDict<'static>),
 }
@@ -24,7 +24,7 @@ impl Dictionary {
     pub fn new(kind: Compression, content: Vec<u8>) -> Option<Dictionary> {
         let index = match kind {
             #[cfg(feature = "lz4")]
-            Compression::Lz4 => lz4_stream::Dictionary::new(content).map(Index::Lz4),
+            Compression::Lz4 => lz4_dictionary::Dictionary::new(content).map(Index::Lz4),
             #[cfg(feature = "zstd")]
             Compression::Zstd => CDict::try_create(&content, super::ZSTD_LEVEL).map(Index::Zstd),
             _ => None,
@@ -47,7 +47,7 @@ impl Dictionary {
 #[derive(Default)]
 pub struct DictionaryCompressor {
     #[cfg(feature = "lz4")]
-    lz4: Option<lz4_stream::Stream>,
+    lz4: Option<lz4_dictionary::Stream>,
     #[cfg(feature = "zstd")]
     zstd: Option<CCtx<'static>>,
 }
@@ -68,7 +68,7 @@ impl DictionaryCompressor {
         match dictionary.0 {
             #[cfg(feature = "lz4")]
             Index::Lz4(ref dictionary) => {
-                self.lz4 = self.lz4.take().or_else(lz4_stream::Stream::new);
+                self.lz4 = self.lz4.take().or_else(lz4_dictionary::Stream::new);
                 self.lz4.as_mut()?.compress(dictionary, raw, out)
             }
             #[cfg(feature = "zstd")]

@@ -1,5 +1,5 @@
-//! Safe wrappers for the functions of LZ4 that reuse a context or take a dictionary. The `lz4`
-//! crate links them (LZ4 1.10), but has no bindings for them.
+//! Safe wrappers for the functions of LZ4 that take a dictionary. The `lz4` crate links them
+//! (LZ4 1.10), but has no bindings for them.
 
 use lz4 as _;
 use std::cell::RefCell;
@@ -13,14 +13,6 @@ unsafe extern "C" {
     fn LZ4_resetStream_fast(stream: *mut c_void);
     fn LZ4_loadDict(stream: *mut c_void, content: *const c_char, bytes: c_int) -> c_int;
     fn LZ4_attach_dictionary(stream: *mut c_void, dictionary: *const c_void);
-    fn LZ4_compress_fast_extState_fastReset(
-        stream: *mut c_void,
-        input: *const c_char,
-        output: *mut c_char,
-        input_bytes: c_int,
-        output_bytes: c_int,
-        acceleration: c_int,
-    ) -> c_int;
     fn LZ4_compress_fast_continue(
         stream: *mut c_void,
         input: *const c_char,
@@ -57,26 +49,6 @@ impl Stream {
     /// Returns `None` if the allocation fails.
     pub(super) fn new() -> Option<Stream> {
         NonNull::new(LZ4_createStream()).map(Stream)
-    }
-
-    /// Compresses `input` into `out` as one LZ4 block, and returns its length. Returns `None` if it
-    /// does not fit. Unlike a new context, this one needs no clearing for an input below 4 KiB.
-    pub(super) fn compress_alone(&mut self, input: &[u8], out: &mut [u8]) -> Option<usize> {
-        let length = |bytes: &[u8]| c_int::try_from(bytes.len()).ok();
-        let (input_bytes, out_bytes) = (length(input)?, length(out)?);
-        // SAFETY: the stream is initialized, and each pointer is valid for its length. A failed
-        // call leaves the stream valid: it advances the offset before it fills the hash table.
-        let bytes = unsafe {
-            LZ4_compress_fast_extState_fastReset(
-                self.0.as_ptr(),
-                input.as_ptr().cast(),
-                out.as_mut_ptr().cast(),
-                input_bytes,
-                out_bytes,
-                1,
-            )
-        };
-        (bytes > 0).then_some(bytes as usize)
     }
 
     /// Appends `input` to `out` as one LZ4 block that may refer to `dictionary`.
