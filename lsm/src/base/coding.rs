@@ -44,7 +44,14 @@ pub fn take_varint(input: &mut &[u8]) -> Option<u64> {
     take_varint_slow(input)
 }
 
+#[inline(never)]
 fn take_varint_slow(input: &mut &[u8]) -> Option<u64> {
+    take_long_varint(input)
+}
+
+/// Like [`take_varint`], for fields that usually have more than 1 byte.
+#[inline(always)]
+pub(crate) fn take_long_varint(input: &mut &[u8]) -> Option<u64> {
     let mut value = 0u64;
     for (index, &byte) in input.iter().take(VARINT64_BYTES_MAX).enumerate() {
         let bits = u64::from(byte & 0x7f);

@@ -17,7 +17,7 @@
 pub mod dictionary;
 
 use crate::base::checksum::context_checksum;
-use crate::base::coding::{put_varint, take_varint, take_varint32};
+use crate::base::coding::{put_varint, take_long_varint};
 use crate::base::limits::IO_ALIGN;
 use crate::base::limits::{FORMAT_VERSION, VALUE_BYTES_MAX};
 use crate::format::block::frame::TRAILER_BYTES;
@@ -97,11 +97,12 @@ impl BlobPointer {
     }
 
     /// Decodes a pointer and its inline bytes. Returns `None` if it is malformed.
-    #[inline]
+    #[inline(always)]
     pub fn decode(mut input: &[u8]) -> Option<(BlobPointer, &[u8])> {
-        let file = take_varint(&mut input)?;
-        let (offset, bytes) = (take_varint32(&mut input)?, take_varint32(&mut input)?);
-        let value_bytes = take_varint32(&mut input)?;
+        let file = take_long_varint(&mut input)?;
+        let offset = u32::try_from(take_long_varint(&mut input)?).ok()?;
+        let bytes = u32::try_from(take_long_varint(&mut input)?).ok()?;
+        let value_bytes = u32::try_from(take_long_varint(&mut input)?).ok()?;
         let is_valid = (input.len()..=VALUE_BYTES_MAX).contains(&(value_bytes as usize))
             && (TRAILER_BYTES..=value_bytes as usize + PADDING_BYTES_MAX + TRAILER_BYTES)
                 .contains(&(bytes as usize));

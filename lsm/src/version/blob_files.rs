@@ -211,7 +211,7 @@ impl BlobFiles {
     }
 
     /// Like [`BlobFiles::locate`], but returns the file's index in [`BlobFiles::files`].
-    #[inline]
+    #[inline(always)]
     pub fn locate_index<'a>(
         &self,
         key: &[u8],

@@ -32,6 +32,9 @@ const SAMPLE_BYTES: usize = 4 << 10;
 const RECORD_OVERHEAD_BYTES: usize = LENGTH_BYTES + TRAILER_BYTES;
 /// The number of values in a trial.
 const TRIAL_VALUES: usize = 16;
+/// A candidate must suit this many values. Fewer may be duplicates of its own, and with a useless
+/// dictionary a file recompresses every value that is relocated to it.
+const WIN_COUNT_MIN: usize = 3;
 /// A trial ends early if the candidate has suited none of 2 or more values of this total size.
 const FUTILE_TRIAL_BYTES: usize = 8 << 10;
 
@@ -93,8 +96,8 @@ impl Trial {
         self.win_count += 1;
         self.saved_bytes += old.stored_bytes - new_bytes;
         let old_bytes = self.without_candidate.stored_bytes;
-        // A single win may be a duplicate value.
-        self.is_success |= self.win_count > 1 && is_gain(old_bytes - self.saved_bytes, old_bytes);
+        self.is_success |=
+            self.win_count >= WIN_COUNT_MIN && is_gain(old_bytes - self.saved_bytes, old_bytes);
         self.is_success
     }
 }

@@ -219,3 +219,13 @@ fn unrelated_values_get_no_dictionary() {
     let values: Vec<_> = (0..3000).map(half_compressible).collect();
     assert_eq!(assert_compact_in_one_file(&values), 0);
 }
+
+#[test]
+fn two_duplicates_of_a_sample_get_no_dictionary() {
+    let mut values: Vec<_> = (0..100).map(|number| value(number, 1000)).collect();
+    // The first 5 values form the sample, and the trial follows.
+    (values[5], values[6]) = (values[0].clone(), values[1].clone());
+    assert_eq!(dictionary_count(&store(&one_file_options(), &values, usize::MAX)), 0);
+    values[7] = values[2].clone();
+    assert_eq!(dictionary_count(&store(&one_file_options(), &values, usize::MAX)), 1);
+}
