@@ -87,14 +87,14 @@ fn seeds() -> Vec<Vec<u8>> {
     let mut seeds = Vec::new();
     for compression in [Compression::None, Compression::Lz4, Compression::Zstd] {
         let values = [4, 50, 20].map(|count| b"ring".repeat(count));
-        seeds.extend(seeds_for(compression, values));
+        seeds.extend(seeds_for(compression, &values));
     }
-    // The first value is large enough to become the dictionary of the last.
+    // The first value is large enough to become a dictionary, and the others pass its trial.
     let mut random = Random::new(1);
     let noise: Vec<u8> = (0..100).map(|_| random.next_u64() as u8).collect();
     for compression in [Compression::Lz4, Compression::Zstd] {
-        let values = [1100, 1, 20].map(|count| [&b"ring".repeat(count), &noise[..]].concat());
-        let file_seeds = seeds_for(compression, values);
+        let values = [1100, 1, 5, 10, 20].map(|n| [&b"ring".repeat(n), &noise[..]].concat());
+        let file_seeds = seeds_for(compression, &values);
         let last_frame_type = file_seeds[0][file_seeds[0].len() - TRAILER_BYTES];
         assert_eq!(last_frame_type, frame_type_with_dictionary(compression));
         seeds.extend(file_seeds);
@@ -103,16 +103,16 @@ fn seeds() -> Vec<Vec<u8>> {
 }
 
 /// Returns an input for each value of a file.
-fn seeds_for(compression: Compression, values: [Vec<u8>; 3]) -> Vec<Vec<u8>> {
+fn seeds_for(compression: Compression, values: &[Vec<u8>]) -> Vec<Vec<u8>> {
     let mut seeds = Vec::new();
     let (disk, path): (Arc<dyn Disk>, _) = (Arc::new(SimDisk::new(1)), Path::new(PATH));
     let budget = MemoryBudget::new(MEMORY_LIMIT);
     let mut writer =
         BlobWriter::create(&disk, path, NUMBER, compression, false, &budget).expect(NO_FAULTS);
-    let pointers = values.map(|value| writer.add(&value).expect(NO_FAULTS));
+    let pointers: Vec<_> = values.iter().map(|value| writer.add(value).expect(NO_FAULTS)).collect();
     writer.finish().expect(NO_FAULTS);
     let file = read_whole(&*disk, path, u64::MAX).expect(NO_FAULTS);
-    for (mode, pointer) in [0, 1, 3].into_iter().zip(pointers) {
+    for (mode, pointer) in [0, 1, 3].into_iter().cycle().zip(pointers) {
         let mut encoded = Vec::new();
         pointer.encode(&b"ring"[..usize::from(mode)], &mut encoded);
         seeds.push([&[mode, encoded.len() as u8], &encoded[..], &file].concat());
