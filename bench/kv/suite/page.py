@@ -114,10 +114,24 @@ def lines_of(results: Results, setup: Setup) -> Lines:
 
 
 def origins(results: Results) -> str:
+    """Describes each machine. All but the most used one list their lines."""
     by_machine: dict[str, list[Origin]] = {}
-    for entry in results.entries.values():
-        by_machine.setdefault(entry.origin.machine, []).append(entry.origin)
-    return "\n\n".join(map(describe, by_machine.values())) or "No results have been recorded."
+    names: dict[str, list[str]] = {}
+    for setup in Setup:
+        for (measurement, data_set), entry in lines_of(results, setup).items():
+            name = f"{measurement.title} (`{data_set.name}`)"
+            by_machine.setdefault(entry.origin.machine, []).append(entry.origin)
+            names.setdefault(entry.origin.machine, []).append(name)
+    if not by_machine:
+        return "No results have been recorded."
+    main, *others = sorted(by_machine, key=lambda it: -len(names[it]))
+    paragraphs = [f"{describe(by_machine[main])} The results file has the commit of each row."]
+    paragraphs += [
+        f"{describe(by_machine[it])} Only these rows come from that machine: "
+        f"{'; '.join(names[it])}."
+        for it in others
+    ]
+    return "\n\n".join(textwrap.fill(it, 100) for it in paragraphs)
 
 
 def describe(origins: list[Origin]) -> str:
@@ -130,8 +144,7 @@ def describe(origins: list[Origin]) -> str:
         for it in origins
         if name != CURRENT and name in it.versions
     )
-    text = f"Measured {period}: {origins[0].machine}. Compared: {', '.join(compared) or 'none'}."
-    return textwrap.fill(f"{text} The results file has the commit of each row.", 100)
+    return f"Measured {period}: {origins[0].machine}. Compared: {', '.join(compared) or 'none'}."
 
 
 def comparison(lines: Lines) -> str:

@@ -48,6 +48,14 @@ class SuiteTest(unittest.TestCase):
         self.assertIn("| 208 / 83.3 | 2.5 (2 to 3) |", text)
         self.assertIn("failed in 1 of 3 rounds", text)
 
+    def test_rows_from_a_second_machine_are_named(self) -> None:
+        other = replace(self.entry, origin=replace(self.entry.origin, machine="another machine"))
+        self.results.put(ROW, DATA_SETS[1], other)
+        self.results.put(ROW, DATA_SETS[2], self.entry)
+        main, second = page.origins(self.results).replace("\n", " ").split("  ")
+        self.assertRegex(main, r": a machine\..* each row\.$")
+        self.assertRegex(second, r": another machine\..* that machine: Load \(`100b`\)\.$")
+
     def test_resume_takes_only_failed_and_missing_steps_in_rotating_order(self) -> None:
         entry = self.results.resume(ROW, DATA_SET, replace(self.entry, rounds=[]))
         new, old = (LOAD, CURRENT), (LOAD, RELEASE)
