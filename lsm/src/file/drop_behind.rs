@@ -17,9 +17,8 @@ const EVICT_BYTES: u64 = 512 << 10;
 /// Largest page cache folio. The kernel evicts only whole folios, so evicted ranges start at a
 /// multiple of this size.
 const FOLIO_BYTES_MAX: u64 = 2 << 20;
-/// Size of each request to reload pages. Linux caps one request at its read-ahead size, which
-/// defaults to this value.
-const RELOAD_BYTES: u64 = 128 << 10;
+/// Size of each request to reload pages.
+const RELOAD_BYTES: u64 = crate::io::WILL_NEED_BYTES_MAX;
 
 /// Tracks how much of one table was evicted from the page cache. Used only by the job that has
 /// reserved the table.

@@ -144,6 +144,10 @@ pub enum Advice {
     Random,
 }
 
+/// The largest range to pass with [`Advice::WillNeed`]. Linux caps one request at its read-ahead
+/// size, which defaults to this value.
+pub(crate) const WILL_NEED_BYTES_MAX: u64 = 128 << 10;
+
 /// An open file. Reads and writes take explicit offsets, so any number of threads may use it
 /// concurrently. The `Any` bound lets a queue recognize the files of its own disk.
 pub trait File: Any + Send + Sync + Debug {

@@ -4,6 +4,7 @@ use crate::base::cache_only::is_cache_only;
 use crate::base::error::Result;
 use crate::base::slice::PinnedSlice;
 use crate::file::blob::{BlobReadAhead, pin_value};
+use crate::format::blob::BlobPointer;
 use crate::mem::budget::MemoryBudget;
 use crate::mem::large::HUGE_VALUE_BYTES;
 use crate::version::blob_files::BlobFiles;
@@ -19,6 +20,8 @@ pub enum ValueMode {
     Whole,
     /// Only the bytes that are stored with its pointer.
     Inline,
+    /// Nothing. The cursor records the pointer instead, for a prefetch.
+    Locate,
 }
 
 /// The blob files of one cursor, and how it reads them.
@@ -31,6 +34,8 @@ pub struct BlobScan {
     budget: Option<Arc<MemoryBudget>>,
     read_ahead: Option<Box<BlobReadAhead>>,
     miss_count: u32,
+    /// The last pointer that [`ValueMode::Locate`] has recorded.
+    pub(crate) located: Option<BlobPointer>,
 }
 
 impl BlobScan {
@@ -41,7 +46,12 @@ impl BlobScan {
         fill_cache: bool,
         budget: Option<Arc<MemoryBudget>>,
     ) -> BlobScan {
-        BlobScan { files, mode, fill_cache, budget, read_ahead: None, miss_count: 0 }
+        BlobScan { files, mode, fill_cache, budget, read_ahead: None, miss_count: 0, located: None }
+    }
+
+    /// Returns true if a value since the last seek was not in the block cache.
+    pub(crate) fn has_missed(&self) -> bool {
+        self.miss_count > 0
     }
 
     /// Ends the read-ahead, because the cursor has moved to another place.
@@ -55,6 +65,10 @@ impl BlobScan {
         match self.mode {
             ValueMode::Whole => self.whole_value(key, encoded),
             ValueMode::Inline => Ok(self.files.locate(key, encoded)?.2.to_vec().into()),
+            ValueMode::Locate => {
+                self.located = Some(self.files.locate(key, encoded)?.1);
+                Ok(PinnedSlice::empty())
+            }
         }
     }
 

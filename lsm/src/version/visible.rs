@@ -131,6 +131,11 @@ impl<C: EntryCursor> VisibleCursor<C> {
         self
     }
 
+    /// Returns the cursor's blob files, if its keyspace has any.
+    pub(crate) fn blobs(&mut self) -> Option<&mut BlobScan> {
+        self.blobs.as_mut()
+    }
+
     /// Sets the results of earlier reads that the cursor may reuse.
     pub fn with_shortcuts(mut self, shortcuts: Shortcuts) -> VisibleCursor<C> {
         self.shortcuts = shortcuts;

@@ -10,6 +10,9 @@ const CACHED_BYTES_MAX: usize = 256 << 10;
 /// A page of up to this many entries usually spans few blocks, so [`read_cached`] does not read
 /// ahead for it. [`read`] always does, because it also gets the pages with many tombstones.
 const NO_READ_AHEAD_COUNT_MAX: u32 = 16;
+/// A blocking read prefetches the rest of its page once it meets a value of this size. Smaller
+/// values share disk pages, and are too cheap to repay a second pass over their keys.
+const PREFETCH_VALUE_BYTES_MIN: usize = 4 << 10;
 /// The entries of a page share buffers, which double in size up to this.
 const BUFFER_BYTES_MAX: usize = 256 << 10;
 
@@ -69,6 +72,7 @@ fn read_within(
     };
     let mut page = PageBuffer::default();
     let (mut bytes, mut count) = (0, 0);
+    let mut is_prefetched = false;
     let mut has_entry =
         if limits.is_reverse { cursor.seek_to_last()? } else { cursor.seek_to_first()? };
     while has_entry && bytes < limits.bytes_max.max(1) {
@@ -90,6 +94,14 @@ fn read_within(
         // A look at the next entry could cost a disk read, so a full page is never the last.
         if count >= limits.count_max {
             break;
+        }
+        if !is_prefetched && value.len() >= PREFETCH_VALUE_BYTES_MIN {
+            let count = (limits.count_max - count) as usize;
+            let bytes = limits.bytes_max.saturating_sub(bytes);
+            is_prefetched = match limits.is_reverse {
+                true => cursor.prefetch_prev(count, bytes),
+                false => cursor.prefetch_next(count, bytes),
+            };
         }
         has_entry = if limits.is_reverse { cursor.prev()? } else { cursor.next()? };
     }

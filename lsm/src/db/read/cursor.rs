@@ -1,5 +1,7 @@
 //! Cursors: ordered iteration over a consistent view of the memtables and tables.
 
+mod prefetch;
+
 use crate::base::cache_only::SKIPPED_ENTRIES_MAX;
 use crate::base::error::{Error, Result};
 use crate::base::key::{KeyspaceId, SequenceNumber};

@@ -28,13 +28,16 @@ use crate::format::compression::{decompress, decompress_with_dictionary};
 use crate::format::footer::TABLE_BYTES_MAX;
 use crate::format::index::BlockHandle;
 use crate::format::properties::is_large_block;
-use crate::io::Advice;
+use crate::io::{Advice, WILL_NEED_BYTES_MAX};
 use crate::io::{AlignedBuffer, Completion, Disk, File, OpenMode, Operation, Request, read_full};
 use crate::mem::budget::MemoryCategory;
 use crate::mem::cache::BlockCache;
 use crate::mem::large::LargeBlockLease;
 use std::path::Path;
 use std::sync::Arc;
+
+/// Prefetches of values that are closer than this are joined, which fetches no additional page.
+const GAP_BYTES_MAX: u64 = 4 << 10;
 
 /// An open blob file. Safe for concurrent use by any number of threads.
 #[derive(Debug)]
@@ -182,6 +185,22 @@ impl BlobReader {
     pub(super) fn prefetch(&self, offset: u64, length: u64) {
         if !self.file.direct() {
             self.file.advise(offset, length, Advice::WillNeed);
+        }
+    }
+
+    /// Starts to read the values of `pointers`, which are in file order, into the page cache.
+    /// Neighbours share a request, and values in the block cache are left out.
+    pub(crate) fn prefetch_values(&self, pointers: &[BlobPointer]) {
+        let is_needed = |frame: &BlockHandle| !self.cache.contains(self.number, frame.offset);
+        let mut frames = pointers.iter().map(|it| it.frame).filter(is_needed).peekable();
+        while let Some(first) = frames.next() {
+            let (start, mut end) = (u64::from(first.offset), first.end());
+            while let Some(next) = frames.next_if(|it| u64::from(it.offset) < end + GAP_BYTES_MAX) {
+                end = next.end();
+            }
+            for offset in (start..end).step_by(WILL_NEED_BYTES_MAX as usize) {
+                self.prefetch(offset, WILL_NEED_BYTES_MAX.min(end - offset));
+            }
         }
     }
 

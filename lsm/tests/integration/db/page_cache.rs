@@ -210,3 +210,34 @@ fn cold_scans_of_large_values_fetch_little_more_than_they_return() {
         );
     }
 }
+
+#[test]
+fn prefetch_fetches_the_values_of_a_cold_scan_and_little_else() {
+    let values = random_values(400, 10_000);
+    let Some(fixture) = Fixture::new(&values, true, false) else { return };
+    // Each pair of limits covers 30 entries.
+    let limits = [(30, usize::MAX), (usize::MAX, 300_000)];
+    for (is_reverse, (count, bytes)) in [false, true].into_iter().zip(limits) {
+        fixture.evict("blob");
+        let mut cursor = fixture.keyspace.cursor(&uncached()).unwrap();
+        assert!(!cursor.prefetch_next(count, bytes));
+        assert!(cursor.seek(&200usize.to_be_bytes()).unwrap());
+        let bytes_before = device_read_bytes();
+        assert!(match is_reverse {
+            true => cursor.prefetch_prev(count, bytes),
+            false => cursor.prefetch_next(count, bytes),
+        });
+        let prefetched_bytes = device_read_bytes() - bytes_before;
+        for distance in 1..=30 {
+            assert!(if is_reverse { cursor.prev() } else { cursor.next() }.unwrap());
+            let index = if is_reverse { 200 - distance } else { 200 + distance };
+            assert_eq!(cursor.value(), values[index]);
+        }
+        let read_bytes = device_read_bytes() - bytes_before;
+        if read_bytes == 0 {
+            return eprintln!("skipped: the file system has no device, or the kernel no counter");
+        }
+        assert_eq!(read_bytes, prefetched_bytes, "the moves had to wait for further reads");
+        assert!((290_000..320_000).contains(&read_bytes), "{read_bytes}");
+    }
+}
