@@ -11,7 +11,7 @@ const CACHED_BYTES_MAX: usize = 256 << 10;
 /// ahead for it. [`read`] always does, because it also gets the pages with many tombstones.
 const NO_READ_AHEAD_COUNT_MAX: u32 = 16;
 /// A blocking read prefetches the rest of its page once it meets a value of this size. Smaller
-/// values share disk pages, and are too cheap to repay a second pass over their keys.
+/// values share disk pages, so they gain less than the second pass over their keys costs.
 const PREFETCH_VALUE_BYTES_MIN: usize = 4 << 10;
 /// The entries of a page share buffers, which double in size up to this.
 const BUFFER_BYTES_MAX: usize = 256 << 10;

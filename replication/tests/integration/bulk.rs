@@ -321,6 +321,52 @@ fn small_pages_are_read_in_place_only_from_memory() {
     assert_eq!(scan(&store, false, false), (true, numbered(0..2), 5000));
 }
 
+/// The page fails at its third value, so only a prefetch can have read the others.
+#[cfg(feature = "lsm")]
+#[test]
+fn cold_pages_of_large_values_are_prefetched() {
+    use std::os::unix::fs::FileExt;
+    use treering_lsm::io::{Advice, Disk, OpenMode, posix::PosixDisk};
+    use treering_replication::storage::{
+        Change, ColumnFamily, LsmStore, PageLimits, Span, Store, StoreRequest, record_options,
+    };
+
+    let device_read_bytes = || -> u64 {
+        let counters = std::fs::read_to_string("/proc/thread-self/io").unwrap_or_default();
+        let bytes = counters.lines().find_map(|line| line.strip_prefix("read_bytes: "));
+        bytes.map_or(0, |bytes| bytes.parse().unwrap())
+    };
+    for (is_reverse, corrupt_offset) in [(false, 25_000), (true, 575_000)] {
+        let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+        let db = treering_lsm::Db::open(directory.path(), Default::default()).unwrap();
+        let store = LsmStore::new(db, record_options());
+        let family = ColumnFamily::Records(KeyspaceId(1));
+        let mut random = treering_random::Random::new(1);
+        let put = |key: &Key| {
+            let value = (0..10_000).map(|_| random.next_u64() as u8).collect();
+            Change::Put(family, key.stored().clone(), value)
+        };
+        let changes = numbered(0..60).iter().map(put).collect();
+        store.execute(&StoreRequest::Write { changes, is_synced: true }).unwrap();
+        store.db().flush().unwrap();
+        let mut paths = std::fs::read_dir(directory.path()).unwrap().map(|it| it.unwrap().path());
+        let path = paths.find(|path| path.extension().is_some_and(|it| it == "blob")).unwrap();
+        let file = std::fs::File::options().write(true).open(&path).unwrap();
+        file.write_all_at(b"corrupt", corrupt_offset).unwrap();
+        file.sync_all().unwrap();
+        PosixDisk::new().open(&path, OpenMode::READ).unwrap().advise(0, 1 << 30, Advice::DontNeed);
+
+        let mut limits = PageLimits::bytes(1 << 20);
+        (limits.count_max, limits.is_reverse) = (30, is_reverse);
+        let bytes_before = device_read_bytes();
+        store.execute(&StoreRequest::Scan(family, Span::partition(b"p"), limits)).unwrap_err();
+        match device_read_bytes() - bytes_before {
+            0 => eprintln!("skipped: the file system has no device, or the kernel no counter"),
+            bytes => assert!((300_000..390_000).contains(&bytes), "{bytes}"),
+        }
+    }
+}
+
 fn puts(keys: &[Key], value: &'static str, operation: u64) -> Write {
     let entries = keys.iter().map(|key| Entry::put(key, value)).collect();
     let operation = OperationId(operation);

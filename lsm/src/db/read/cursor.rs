@@ -1,14 +1,13 @@
 //! Cursors: ordered iteration over a consistent view of the memtables and tables.
 
-mod prefetch;
-
-use crate::base::cache_only::SKIPPED_ENTRIES_MAX;
+use crate::base::cache_only::{SKIPPED_ENTRIES_MAX, is_cache_only};
 use crate::base::error::{Error, Result};
 use crate::base::key::{KeyspaceId, SequenceNumber};
 use crate::base::process::ProcessLocal;
 use crate::base::slice::PinnedSlice;
 use crate::db::observability::{Histograms, TimedOperation};
 use crate::db::read::options::ReadOptions;
+use crate::db::read::prefetch::{Remainder, prefetch};
 use crate::db::read::tombstone_runs::TombstoneRun;
 use crate::db::state::DbInner;
 use crate::file::bounds::Bounds;
@@ -337,6 +336,42 @@ impl Cursor {
         }
         let move_result = self.inner.prev();
         self.clean_up_if_skipped(move_result)
+    }
+
+    /// Starts to read the blob values of the next `count` entries into the page cache, in parallel.
+    /// It stops early at the entry with which the keys and values reach `bytes`, and covers at most
+    /// about 8 MiB or 4,096 entries. Call it when you know how far a scan of large values will go.
+    /// It may wait for table blocks, does not move the cursor, and leaves errors to later moves.
+    ///
+    /// Returns false, at almost no cost, unless a blob value has missed the block cache since the
+    /// last seek. Repeat the call after each move until it returns true. Prefetching has no effect
+    /// with direct I/O or a merge operator, or within [`scan_cached`](crate::scan_cached).
+    pub fn prefetch_next(&mut self, count: usize, bytes: usize) -> bool {
+        self.prefetch(Remainder { count, bytes, is_reverse: false })
+    }
+
+    /// Like [`Cursor::prefetch_next`], for the entries before the cursor.
+    pub fn prefetch_prev(&mut self, count: usize, bytes: usize) -> bool {
+        self.prefetch(Remainder { count, bytes, is_reverse: true })
+    }
+
+    fn prefetch(&mut self, remainder: Remainder) -> bool {
+        if !self.valid() || !self.inner.blobs().is_some_and(|blobs| blobs.has_missed()) {
+            return false;
+        }
+        let Some(db) = self.origin.db.upgrade() else { return true };
+        let is_empty = remainder.count == 0 || remainder.bytes == 0;
+        // A second cursor would apply the merge operator again, which reads values.
+        let has_operator = self.version.merge_operator().is_some();
+        if !(is_empty || has_operator || db.table_context.direct || is_cache_only()) {
+            let scout = db.cursor(self.origin.keyspace, &self.origin.options, ValueMode::Locate);
+            // The scan meets the same error if it gets that far. The moves of the inner cursor
+            // trigger no tombstone cleanup.
+            let _hint = scout.and_then(|mut scout| {
+                prefetch(&mut scout.inner, self.key(), remainder, self.version.blob_files())
+            });
+        }
+        true
     }
 }
 

@@ -7,6 +7,7 @@ mod get;
 mod get_async;
 mod multi_get;
 mod options;
+mod prefetch;
 mod scan_async;
 mod tombstone_runs;
 

@@ -184,7 +184,10 @@ impl BlobReader {
     /// Starts to read a range into the page cache, unless the file bypasses it.
     pub(super) fn prefetch(&self, offset: u64, length: u64) {
         if !self.file.direct() {
-            self.file.advise(offset, length, Advice::WillNeed);
+            let end = offset + length;
+            for start in (offset..end).step_by(WILL_NEED_BYTES_MAX as usize) {
+                self.file.advise(start, WILL_NEED_BYTES_MAX.min(end - start), Advice::WillNeed);
+            }
         }
     }
 
@@ -198,9 +201,7 @@ impl BlobReader {
             while let Some(next) = frames.next_if(|it| u64::from(it.offset) < end + GAP_BYTES_MAX) {
                 end = next.end();
             }
-            for offset in (start..end).step_by(WILL_NEED_BYTES_MAX as usize) {
-                self.prefetch(offset, WILL_NEED_BYTES_MAX.min(end - offset));
-            }
+            self.prefetch(start, end - start);
         }
     }
 

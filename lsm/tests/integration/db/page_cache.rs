@@ -220,6 +220,9 @@ fn prefetch_fetches_the_values_of_a_cold_scan_and_little_else() {
     for (is_reverse, (count, bytes)) in [false, true].into_iter().zip(limits) {
         fixture.evict("blob");
         let mut cursor = fixture.keyspace.cursor(&uncached()).unwrap();
+        // This value stays in the block cache.
+        fixture.keyspace.get(&0usize.to_be_bytes()).unwrap();
+        assert!(cursor.seek_to_first().unwrap());
         assert!(!cursor.prefetch_next(count, bytes));
         assert!(cursor.seek(&200usize.to_be_bytes()).unwrap());
         let bytes_before = device_read_bytes();
