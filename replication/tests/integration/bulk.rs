@@ -324,6 +324,7 @@ fn small_pages_are_read_in_place_only_from_memory() {
 /// The page fails at its third value, so only a prefetch can have read the others.
 #[cfg(feature = "lsm")]
 #[test]
+#[allow(clippy::disallowed_methods, reason = "the test inspects and corrupts real files")]
 fn cold_pages_of_large_values_are_prefetched() {
     use std::os::unix::fs::FileExt;
     use treering_lsm::io::{Advice, Disk, OpenMode, posix::PosixDisk};
