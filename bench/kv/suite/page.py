@@ -115,22 +115,21 @@ def lines_of(results: Results, setup: Setup) -> Lines:
 
 def origins(results: Results) -> str:
     """Describes each machine. All but the most used one list their lines."""
-    by_machine: dict[str, list[Origin]] = {}
-    names: dict[str, list[str]] = {}
+    by_machine: dict[str, list[tuple[str, Origin]]] = {}
     for setup in Setup:
         for (measurement, data_set), entry in lines_of(results, setup).items():
             name = f"{measurement.title} (`{data_set.name}`)"
-            by_machine.setdefault(entry.origin.machine, []).append(entry.origin)
-            names.setdefault(entry.origin.machine, []).append(name)
+            by_machine.setdefault(entry.origin.machine, []).append((name, entry.origin))
     if not by_machine:
         return "No results have been recorded."
-    main, *others = sorted(by_machine, key=lambda it: -len(names[it]))
-    paragraphs = [f"{describe(by_machine[main])} The results file has the commit of each row."]
-    paragraphs += [
-        f"{describe(by_machine[it])} Only these rows come from that machine: "
-        f"{'; '.join(names[it])}."
-        for it in others
-    ]
+    paragraphs: list[str] = []
+    for lines in sorted(by_machine.values(), key=len, reverse=True):
+        scope = (
+            f"Only these rows come from that machine: {'; '.join(name for name, _ in lines)}."
+            if paragraphs
+            else "The results file has the commit of each row."
+        )
+        paragraphs.append(f"{describe([origin for _, origin in lines])} {scope}")
     return "\n\n".join(textwrap.fill(it, 100) for it in paragraphs)
 
 

@@ -339,9 +339,10 @@ impl Cursor {
     }
 
     /// Starts to read the blob values of the next `count` entries into the page cache, in parallel.
-    /// It stops early at the entry with which the keys and values reach `bytes`, and covers at most
-    /// about 8 MiB or 4,096 entries. Call it when you know how far a scan of large values will go.
-    /// It may wait for table blocks, does not move the cursor, and leaves errors to later moves.
+    /// It stops early at the entry with which the keys and values reach `bytes`, or after 64
+    /// consecutive values that are not in blob files, and covers at most about 8 MiB or 4,096
+    /// entries. Call it when you know how far a scan of large values will go. It may wait for table
+    /// blocks, does not move the cursor, and leaves errors to later moves.
     ///
     /// Returns false, at almost no cost, unless a blob value has missed the block cache since the
     /// last seek. Repeat the call after each move until it returns true. Prefetching has no effect

@@ -28,8 +28,10 @@ use crate::format::compression::{decompress, decompress_with_dictionary};
 use crate::format::footer::TABLE_BYTES_MAX;
 use crate::format::index::BlockHandle;
 use crate::format::properties::is_large_block;
-use crate::io::{Advice, WILL_NEED_BYTES_MAX};
-use crate::io::{AlignedBuffer, Completion, Disk, File, OpenMode, Operation, Request, read_full};
+use crate::io::{
+    Advice, AlignedBuffer, Completion, Disk, File, OpenMode, Operation, Request,
+    WILL_NEED_BYTES_MAX, read_full,
+};
 use crate::mem::budget::MemoryCategory;
 use crate::mem::cache::BlockCache;
 use crate::mem::large::LargeBlockLease;
