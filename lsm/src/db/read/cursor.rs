@@ -345,8 +345,9 @@ impl Cursor {
     /// blocks, does not move the cursor, and leaves errors to later moves.
     ///
     /// Returns false, at almost no cost, unless a blob value has missed the block cache since the
-    /// last seek. Repeat the call after each move until it returns true. Prefetching has no effect
-    /// with direct I/O or a merge operator, or within [`scan_cached`](crate::scan_cached).
+    /// last seek. Repeat the call after each move until it returns true, which does not imply that
+    /// anything was read. Prefetching has no effect with direct I/O or a merge operator, or within
+    /// [`scan_cached`](crate::scan_cached).
     pub fn prefetch_next(&mut self, count: usize, bytes: usize) -> bool {
         self.prefetch(Remainder { count, bytes, is_reverse: false })
     }
