@@ -17,8 +17,6 @@ const EVICT_BYTES: u64 = 512 << 10;
 /// Largest page cache folio. The kernel evicts only whole folios, so evicted ranges start at a
 /// multiple of this size.
 const FOLIO_BYTES_MAX: u64 = 2 << 20;
-/// Size of each request to reload pages.
-const RELOAD_BYTES: u64 = crate::io::WILL_NEED_BYTES_MAX;
 
 /// Tracks how much of one table was evicted from the page cache. Used only by the job that has
 /// reserved the table.
@@ -44,11 +42,10 @@ impl DropBehind {
         Some(evicted_end / FOLIO_BYTES_MAX * FOLIO_BYTES_MAX..end)
     }
 
-    /// Stops further eviction and returns the ranges to read back in.
-    pub(crate) fn undo(&self) -> impl Iterator<Item = Range<u64>> {
+    /// Stops further eviction and returns the range to read back in.
+    pub(crate) fn undo(&self) -> Range<u64> {
         self.is_undone.store(true, Ordering::Relaxed);
-        let count = self.evicted_end.swap(0, Ordering::Relaxed) / RELOAD_BYTES;
-        (0..count).map(|index| index * RELOAD_BYTES..(index + 1) * RELOAD_BYTES)
+        0..self.evicted_end.swap(0, Ordering::Relaxed)
     }
 }
 
@@ -64,9 +61,7 @@ mod tests {
         let evicted: Vec<_> =
             read_offsets.into_iter().filter_map(|offset| drop_behind.advance(offset)).collect();
         assert_eq!(evicted, [0..EVICT_BYTES, 0..5 * EVICT_BYTES, FOLIO_BYTES_MAX..6 * EVICT_BYTES]);
-        let end =
-            drop_behind.undo().try_fold(0, |end, range| (range.start == end).then_some(range.end));
-        assert_eq!(end, Some(6 * EVICT_BYTES));
-        assert_eq!((drop_behind.advance(9 * EVICT_BYTES), drop_behind.undo().count()), (None, 0));
+        assert_eq!(drop_behind.undo(), 0..6 * EVICT_BYTES);
+        assert_eq!((drop_behind.advance(9 * EVICT_BYTES), drop_behind.undo()), (None, 0..0));
     }
 }

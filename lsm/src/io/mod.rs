@@ -43,6 +43,7 @@ use crate::base::planted::{Bug, planted};
 use std::any::Any;
 use std::fmt::Debug;
 use std::io;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -143,10 +144,6 @@ pub enum Advice {
     /// The whole file is read in no predictable order, so the kernel should not read ahead.
     Random,
 }
-
-/// The largest range to pass with [`Advice::WillNeed`]. Linux caps one request at its read-ahead
-/// size, which defaults to this value.
-pub(crate) const WILL_NEED_BYTES_MAX: u64 = 128 << 10;
 
 /// An open file. Reads and writes take explicit offsets, so any number of threads may use it
 /// concurrently. The `Any` bound lets a queue recognize the files of its own disk.
@@ -396,6 +393,15 @@ fn transfer_all(
         }
     }
     Ok(transferred)
+}
+
+/// Starts to read `range` into the page cache.
+pub(crate) fn prefetch(file: &dyn File, range: Range<u64>) {
+    // Linux caps one request at its read-ahead size, which defaults to this value.
+    const REQUEST_BYTES_MAX: u64 = 128 << 10;
+    for start in range.clone().step_by(REQUEST_BYTES_MAX as usize) {
+        file.advise(start, REQUEST_BYTES_MAX.min(range.end - start), Advice::WillNeed);
+    }
 }
 
 /// Reads until `buffer` is full or the file ends. Returns the number of bytes read.

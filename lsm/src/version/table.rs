@@ -19,7 +19,7 @@ use crate::file::name::{self, DataFile};
 use crate::file::table_cursor::{ReadAhead, TableCursor, TableCursorOptions};
 use crate::file::table_reader::{KeyBounds, OpenPurpose, TableReader};
 use crate::format::table_info::TableInfo;
-use crate::io::{Advice, Disk};
+use crate::io::{Disk, prefetch};
 use crate::mem::budget::{Charge, MemoryBudget, MemoryCategory};
 use crate::mem::cache::BlockCache;
 use std::fmt;
@@ -229,16 +229,11 @@ impl Table {
         Ok(reader?.cursor(options))
     }
 
-    /// If the table has since been opened for reads, prefetches the ranges that its compaction
+    /// If the table has since been opened for reads, prefetches the range that its compaction
     /// dropped from the page cache.
     pub(crate) fn restore_page_cache_if_read(&self) {
-        let Some(reader) = self.reader_if_open() else { return };
-        for dropped_range in self.drop_behind.undo() {
-            reader.file().advise(
-                dropped_range.start,
-                dropped_range.end - dropped_range.start,
-                Advice::WillNeed,
-            );
+        if let Some(reader) = self.reader_if_open() {
+            prefetch(&**reader.file(), self.drop_behind.undo());
         }
     }
 

@@ -29,8 +29,8 @@ use crate::format::footer::TABLE_BYTES_MAX;
 use crate::format::index::BlockHandle;
 use crate::format::properties::is_large_block;
 use crate::io::{
-    Advice, AlignedBuffer, Completion, Disk, File, OpenMode, Operation, Request,
-    WILL_NEED_BYTES_MAX, read_full,
+    Advice, AlignedBuffer, Completion, Disk, File, OpenMode, Operation, Request, prefetch,
+    read_full,
 };
 use crate::mem::budget::MemoryCategory;
 use crate::mem::cache::BlockCache;
@@ -186,10 +186,7 @@ impl BlobReader {
     /// Starts to read a range into the page cache, unless the file bypasses it.
     pub(super) fn prefetch(&self, offset: u64, length: u64) {
         if !self.file.direct() {
-            let end = offset + length;
-            for start in (offset..end).step_by(WILL_NEED_BYTES_MAX as usize) {
-                self.file.advise(start, WILL_NEED_BYTES_MAX.min(end - start), Advice::WillNeed);
-            }
+            prefetch(&*self.file, offset..offset + length);
         }
     }
 
