@@ -52,7 +52,7 @@ pub struct CompactionResult {
 }
 
 /// Runs the merging compaction described by `plan`. `filter` is applied to the values that are not
-/// visible to any of `snapshots`.
+/// visible to any of `snapshots`. `on_tick` is called after about every MiB of input.
 ///
 /// # Errors
 /// Returns [`Error::Corruption`](crate::Error::Corruption) if an input is corrupt,
@@ -62,8 +62,9 @@ pub fn compact(
     plan: &CompactionPlan,
     snapshots: Vec<SequenceNumber>,
     filter: Option<Arc<dyn CompactionFilter>>,
+    on_tick: &dyn Fn(),
 ) -> Result<CompactionResult> {
-    merge_inputs(context, plan, snapshots, filter)
+    merge_inputs(context, plan, snapshots, filter, on_tick)
         .inspect_err(|error| plan.inputs.iter().for_each(|(_, table)| table.record_error(error)))
 }
 
@@ -72,6 +73,7 @@ fn merge_inputs(
     plan: &CompactionPlan,
     snapshots: Vec<SequenceNumber>,
     filter: Option<Arc<dyn CompactionFilter>>,
+    on_tick: &dyn Fn(),
 ) -> Result<CompactionResult> {
     let oldest_snapshot = snapshots.iter().copied().min().unwrap_or(SequenceNumber::MAX);
     let mut stats = JobStats { jobs: 1, ..JobStats::default() };
@@ -106,7 +108,10 @@ fn merge_inputs(
     let hooks = Hooks {
         split_before: |key: &[u8], output: &Output<'_>| splitter.should_split(key, output),
         may_exist_below: |key: &[u8]| may_exist_below(plan, key),
-        on_tick: || plan.inputs.iter().for_each(|(_, table)| table.restore_page_cache_if_read()),
+        on_tick: || {
+            plan.inputs.iter().for_each(|(_, table)| table.restore_page_cache_if_read());
+            on_tick();
+        },
     };
     let operator = plan.version.merge_operator().cloned();
     let mut filter_runner = FilterRunner::new(filter, plan.output_level);

@@ -72,6 +72,8 @@ pub struct Usage {
     /// The space that running compactions, flushes of frozen memtables and WAL writes will take.
     /// They may have written a part of it.
     pub pending_bytes: u64,
+    /// The part of `pending_bytes` that running compactions have reserved.
+    pub compaction_bytes: u64,
     /// The space that the flush of the active memtables will take.
     pub active_bytes: u64,
     /// The size of a memtable.
@@ -106,14 +108,15 @@ impl Usage {
         previous_bytes.clamp(bytes_min, bytes_min.saturating_add(self.pending_bytes))
     }
 
-    /// Returns the space that the database should stay within: 2.5 times the live data, falling to
-    /// 2.25 times from 1 GiB on. The estimate of the live data can be 10% too high.
+    /// Returns the space that the database should stay within: 2.6 times the live data, falling to
+    /// 2.25 times from 1 GiB on. The estimate of the live data can be 10% too high, and includes a
+    /// few percent of format overhead if the data is incompressible.
     ///
     /// The target falls below `previous_bytes` only as fast as space is freed. Deleting most of a
     /// database would otherwise throttle writers until all of its garbage was collected.
     pub fn target(&self, previous_bytes: u64) -> u64 {
         let live_bytes = self.data.live_bytes.min(u64::MAX / 32);
-        let slack_bytes = (live_bytes * 15 / 10).min(1100 * MIB).max(live_bytes * 5 / 4);
+        let slack_bytes = (live_bytes * 16 / 10).min(1100 * MIB).max(live_bytes * 5 / 4);
         let bytes = (live_bytes + slack_bytes.max(6 * self.memtable_bytes)).max(TARGET_BYTES_MIN);
         let unthrottled_bytes =
             self.target_used_bytes() + self.target_reserve_bytes() + self.data.garbage_bytes / 4;
@@ -137,9 +140,15 @@ impl Usage {
             .max(self.data.file_bytes / RESERVE_DATA_DIVISOR)
     }
 
+    /// Returns the part of the target that writers must leave to compactions. The running ones
+    /// count towards it, because they give their space back before their successors start.
     fn target_reserve_bytes(&self) -> u64 {
         let table_bytes = self.table_bytes.max(self.memtable_bytes);
-        (self.data.live_bytes / 16).max(table_bytes + table_bytes / 4).max(TARGET_RESERVE_BYTES_MIN)
+        let bytes = (self.data.live_bytes / 16)
+            .max(table_bytes + table_bytes / 4)
+            .max(TARGET_RESERVE_BYTES_MIN);
+        // The floor is the part that `preferred_job_bytes` withholds from a compaction.
+        bytes.saturating_sub(self.compaction_bytes).max(bytes / DELETE_SHARE_DIVISOR)
     }
 }
 
@@ -317,13 +326,16 @@ impl Assessment {
 
     /// Returns the space that a compaction may take without getting in the way of writers.
     pub fn preferred_job_bytes(&self) -> u64 {
-        let job_bytes = |margin: Margin| {
-            // Deletes keep their share of the reserve, and writers half of the headroom.
+        let job_bytes = |margin: Margin, writer_divisor: u64| {
+            // Deletes keep their share of the reserve, and writers a part of the headroom.
             let kept_bytes = margin.reserve_bytes / DELETE_SHARE_DIVISOR
-                + margin.headroom_bytes.max(0) as u64 / 2;
+                + margin.headroom_bytes.max(0) as u64 / writer_divisor;
             margin.available_bytes().saturating_sub(kept_bytes)
         };
-        self.margins().map(job_bytes).min().unwrap_or(0)
+        // Near the target, a divided compaction costs writers more than being throttled does: it
+        // writes the data once more, and leaves more of it in the upper levels.
+        let target_bytes = self.target.map_or(u64::MAX, |target| job_bytes(target, 4));
+        job_bytes(self.capacity, 2).min(target_bytes)
     }
 }
 
@@ -339,4 +351,25 @@ pub fn scale(options: &KeyspaceOptions, step_bytes: u64) -> Cow<'_, KeyspaceOpti
     }
     let level_base_bytes = options.level_base_bytes.min(4 * step_bytes);
     Cow::Owned(KeyspaceOptions { table_bytes: step_bytes, level_base_bytes, ..options.clone() })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_compaction_of_the_preferred_size_leaves_headroom_under_the_target() {
+        let data = DataSize {
+            file_bytes: 400 * MIB,
+            garbage_bytes: 200 * MIB,
+            live_bytes: 200 * MIB,
+            ..DataSize::default()
+        };
+        let idle = Usage { data, memtable_bytes: 16 * MIB, ..Usage::default() };
+        let assess = |usage| Assessment::new(usage, u64::MAX, u64::MAX, idle.target(0));
+        let job_bytes = assess(idle).preferred_job_bytes();
+        assert!(job_bytes > assess(idle).headroom_bytes(), "the job takes a part of the reserve");
+        let busy = assess(Usage { pending_bytes: job_bytes, compaction_bytes: job_bytes, ..idle });
+        assert_eq!(busy.headroom_bytes(), assess(idle).headroom_bytes() / 4);
+    }
 }

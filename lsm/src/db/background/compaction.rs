@@ -102,8 +102,11 @@ impl DbInner {
     ) -> Result<(CompactionResult, Option<MutexGuard<'_, ()>>)> {
         let ignore_snapshots = planted(Bug::SnapshotsIgnored);
         let snapshots = || if ignore_snapshots { Vec::new() } else { self.snapshots.list() };
-        let compacted =
-            compact(&self.jobs, plan, snapshots(), plan.version.compaction_filter().cloned())?;
+        // A flush or a reader may release the inputs of an earlier compaction only now, and there
+        // may be no other thread to delete them before this one ends.
+        let delete_obsolete = || _ = self.delete_obsolete_tables();
+        let run = |filter| compact(&self.jobs, plan, snapshots(), filter, &delete_obsolete);
+        let compacted = run(plan.version.compaction_filter().cloned())?;
         let Some(first_filtered_sequence) = compacted.oldest_filtered else {
             return Ok((compacted, None));
         };
@@ -121,7 +124,7 @@ impl DbInner {
         for info in &compacted.tables {
             remove_files(&*self.environment.disk, &name::new_files(&self.directory, info));
         }
-        let mut unfiltered = compact(&self.jobs, plan, snapshots(), None)?;
+        let mut unfiltered = run(None)?;
         unfiltered.stats.filter_reruns = 1;
         Ok((unfiltered, None))
     }

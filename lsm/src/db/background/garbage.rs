@@ -212,6 +212,22 @@ impl DbInner {
             // The caller reports the lack of space, and the statistics have the job's error.
             return Ok(self.step().unwrap_or(false));
         }
+        self.wait_for_jobs()
+    }
+
+    /// Briefly holds back a writer while the database is above its target. The disk has room, so
+    /// the ballast and the spare WAL files stay, and obsolete files are left to the compaction
+    /// threads: deleting them can take hundreds of milliseconds.
+    pub(crate) fn wait_for_target(&self, space: &Assessment) -> Result<()> {
+        // Shared threads may all be busy with other databases.
+        let is_unattended = self.resources.shared_pool().is_some()
+            && self.schedule.state.lock().running_compactions == 0;
+        if is_unattended { self.wait_for_space(space) } else { self.wait_for_jobs() }.map(drop)
+    }
+
+    /// Briefly awaits a flush or compaction. Returns false if there is none, or if they fail, and
+    /// [`Error::Closed`] if the database is closing.
+    fn wait_for_jobs(&self) -> Result<bool> {
         if !self.has_pending_jobs() {
             return Ok(false);
         }

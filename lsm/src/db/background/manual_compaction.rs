@@ -174,7 +174,8 @@ impl DbInner {
                     plan.reserve(),
                     "inputs of an exclusive compaction are reserved by another compaction"
                 );
-                Ok(Some((self.space.reserve(picker.output_bytes(&plan)), plan, is_last)))
+                let reservation = self.space.reserve_for_compaction(picker.output_bytes(&plan));
+                Ok(Some((reservation, plan, is_last)))
             })??;
             let Some((_reservation, plan, is_last)) = step else { return Ok(()) };
             self.run_plan(&plan, CompactionReason::Manual)

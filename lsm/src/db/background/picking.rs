@@ -186,7 +186,7 @@ impl DbInner {
         }
         let (output_bytes, plan) = plan.filter(|(_, plan)| plan.reserve())?;
         state.running_compactions += 1;
-        let reservation = self.space.reserve(output_bytes);
+        let reservation = self.space.reserve_for_compaction(output_bytes);
         drop(state);
         self.update_write_throttle(&versions);
         Some((plan, reservation))

@@ -44,6 +44,7 @@ impl DbInner {
                 + self.table_context.obsolete_bytes.load(Ordering::Relaxed),
             deleting_bytes: self.table_context.deleting_bytes.load(Ordering::Relaxed),
             pending_bytes,
+            compaction_bytes: self.space.compaction_bytes(),
             active_bytes,
             memtable_bytes: self.options.write_buffer_bytes(),
             table_bytes: state.table_bytes,

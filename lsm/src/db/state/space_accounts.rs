@@ -9,8 +9,10 @@ use crate::version::garbage::DataSize;
 #[derive(Debug, Default)]
 pub(crate) struct SpaceAccounts {
     pub(super) state: Mutex<State>,
-    /// The sum of all [`Reservation`]s.
-    reserved_bytes: AtomicU64,
+    /// The sum of the [`Reservation`]s of compactions.
+    compaction_bytes: AtomicU64,
+    /// The sum of the [`Reservation`]s of ingests and large batches.
+    write_bytes: AtomicU64,
     /// False if no compaction is running or due, or the last one has failed. Throttling writers
     /// then gains nothing.
     pub(crate) is_compacting: AtomicBool,
@@ -49,20 +51,30 @@ pub(super) struct ReserveBaseline {
 /// Counts disk space as committed until it is dropped, for files that are about to be written.
 #[derive(Debug)]
 pub(crate) struct Reservation<'a> {
-    accounts: &'a SpaceAccounts,
+    sum: &'a AtomicU64,
     bytes: u64,
+}
+
+impl<'a> Reservation<'a> {
+    fn new(sum: &'a AtomicU64, bytes: u64) -> Reservation<'a> {
+        sum.fetch_add(bytes, Ordering::Relaxed);
+        Reservation { sum, bytes }
+    }
 }
 
 impl Drop for Reservation<'_> {
     fn drop(&mut self) {
-        self.accounts.reserved_bytes.fetch_sub(self.bytes, Ordering::Relaxed);
+        self.sum.fetch_sub(self.bytes, Ordering::Relaxed);
     }
 }
 
 impl SpaceAccounts {
-    pub(crate) fn reserve(&self, bytes: u64) -> Reservation<'_> {
-        self.reserved_bytes.fetch_add(bytes, Ordering::Relaxed);
-        Reservation { accounts: self, bytes }
+    pub(crate) fn reserve_for_compaction(&self, bytes: u64) -> Reservation<'_> {
+        Reservation::new(&self.compaction_bytes, bytes)
+    }
+
+    pub(crate) fn reserve_for_write(&self, bytes: u64) -> Reservation<'_> {
+        Reservation::new(&self.write_bytes, bytes)
     }
 
     /// Returns how much the manifest may grow before it is rewritten to save space.
@@ -76,6 +88,10 @@ impl SpaceAccounts {
     }
 
     pub(crate) fn reserved_bytes(&self) -> u64 {
-        self.reserved_bytes.load(Ordering::Relaxed)
+        self.compaction_bytes() + self.write_bytes.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn compaction_bytes(&self) -> u64 {
+        self.compaction_bytes.load(Ordering::Relaxed)
     }
 }

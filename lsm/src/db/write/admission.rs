@@ -158,7 +158,7 @@ impl DbInner {
                 if class == WriteClass::Marked {
                     self.record_marked_write(bytes);
                 }
-                return Ok(self.space.reserve(bytes));
+                return Ok(self.space.reserve_for_write(bytes));
             }
         }
     }
@@ -203,7 +203,7 @@ impl DbInner {
         let mut space = self.assess_space();
         if class == WriteClass::Ordinary && self.is_above_target(&space) && !self.is_manual() {
             // The write delay has a limit per write, so it does not hold back large batches.
-            self.wait_for_space(&space)?;
+            self.wait_for_target(&space)?;
         }
         let (mut slack_bytes, mut flush_count) = (0, 0);
         loop {

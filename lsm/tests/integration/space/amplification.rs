@@ -38,19 +38,28 @@ fn peak_amplification(live_bytes: u64, value_bytes: usize) -> f64 {
     })
 }
 
+fn assert_peak_within(bound: f64, live_bytes: u64, value_sizes: [usize; 2]) {
+    for value_bytes in value_sizes {
+        let amplification = peak_amplification(live_bytes, value_bytes);
+        let result = format!("{amplification:.2} with values of {value_bytes} bytes");
+        assert!(amplification <= bound, "{result}");
+        println!("{result}");
+    }
+}
+
 #[test]
 fn overwrites_of_200_mib_peak_within_3_times_the_live_data() {
-    for value_bytes in [10_000, 600] {
-        let amplification = peak_amplification(200 * MIB, value_bytes);
-        assert!(amplification <= 3.0, "{amplification:.2} with values of {value_bytes} bytes");
-    }
+    assert_peak_within(3.0, 200 * MIB, [10_000, 600]);
+}
+
+#[test]
+#[ignore = "writes 15 GB; .ci/long runs it"]
+fn overwrites_of_500_mib_peak_within_3_times_the_live_data() {
+    assert_peak_within(3.0, 500 * MIB, [10_000, 100]);
 }
 
 #[test]
 #[ignore = "writes 30 GB; .ci/long runs it"]
 fn overwrites_of_1_gib_peak_within_2_5_times_the_live_data() {
-    for value_bytes in [10_000, 600] {
-        let amplification = peak_amplification(1024 * MIB, value_bytes);
-        assert!(amplification <= 2.5, "{amplification:.2} with values of {value_bytes} bytes");
-    }
+    assert_peak_within(2.5, 1024 * MIB, [10_000, 600]);
 }

@@ -2,8 +2,14 @@
 //! written.
 
 use crate::fixture::{Fixture, MIB, key, options, value};
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
-use treering_lsm::{Clock, Keyspace, KeyspaceOptions};
+use treering_lsm::io::Disk;
+use treering_lsm::io::sim::SimDisk;
+use treering_lsm::{
+    Clock, CompactionFilter, Cursor, FilterDecision, FilterEntry, Keyspace, KeyspaceOptions,
+};
 
 const DATA_BYTES: u64 = 8 * MIB;
 
@@ -148,4 +154,55 @@ fn slow_inserts_cause_no_rewrites_of_older_data() {
     }
     let stats = fixture.db.stats();
     assert!(stats.flush_count <= 1 && stats.compaction_write_bytes == 0, "{stats}");
+}
+
+/// Drops a cursor when a compaction starts, and counts its files that remain at the last key.
+#[derive(Debug)]
+struct ReleasingFilter {
+    disk: SimDisk,
+    last_key: [u8; 8],
+    reader: Mutex<(Option<Cursor>, Vec<PathBuf>)>,
+    remaining_count: Mutex<Option<usize>>,
+}
+
+impl CompactionFilter for ReleasingFilter {
+    fn filter(&self, entry: &FilterEntry<'_>) -> FilterDecision {
+        let (cursor, paths) = &mut *self.reader.lock().unwrap();
+        *cursor = None;
+        if entry.key == self.last_key {
+            let remaining = paths.iter().filter(|path| self.disk.link_count(path).is_ok());
+            self.remaining_count.lock().unwrap().get_or_insert(remaining.count());
+        }
+        FilterDecision::Keep
+    }
+}
+
+#[test]
+fn files_that_are_released_during_a_compaction_are_deleted_before_it_ends() {
+    const COUNT: u64 = 4000;
+    let disk = SimDisk::new(1);
+    let filter = Arc::new(ReleasingFilter {
+        disk: disk.clone(),
+        last_key: key(COUNT - 1),
+        reader: Mutex::default(),
+        remaining_count: Mutex::default(),
+    });
+    let mut options = options();
+    options.write_buffer_bytes = Some(4 * MIB);
+    options.compaction_filters.push(("data".to_owned(), Arc::clone(&filter) as _));
+    let fixture = Fixture::open(disk, "/db", &options);
+    fixture.fill(0..100, 100);
+    fixture.fill(0..100, 100);
+    let held_paths = fixture.paths(".sst");
+    let cursor = fixture.db.default_keyspace().cursor(&Default::default()).unwrap();
+    fixture.db.compact().unwrap();
+
+    let data = fixture.db.create_keyspace("data", KeyspaceOptions::default()).unwrap();
+    (0..COUNT).for_each(|number| data.put(&key(number), &value(number, 500)).unwrap());
+    fixture.db.flush().unwrap();
+    let existing = held_paths.iter().filter(|path| fixture.disk.link_count(path).is_ok());
+    assert_eq!(existing.count(), 2);
+    *filter.reader.lock().unwrap() = (Some(cursor), held_paths);
+    data.compact_range(None).unwrap();
+    assert_eq!(*filter.remaining_count.lock().unwrap(), Some(0));
 }
