@@ -141,14 +141,15 @@ impl Usage {
     }
 
     /// Returns the part of the target that writers must leave to compactions. The running ones
-    /// count towards it, because they give their space back before their successors start.
+    /// count towards it, and so do the inputs of finished ones: that space is about to return.
     fn target_reserve_bytes(&self) -> u64 {
         let table_bytes = self.table_bytes.max(self.memtable_bytes);
         let bytes = (self.data.live_bytes / 16)
             .max(table_bytes + table_bytes / 4)
             .max(TARGET_RESERVE_BYTES_MIN);
         // The floor is the part that `preferred_job_bytes` withholds from a compaction.
-        bytes.saturating_sub(self.compaction_bytes).max(bytes / DELETE_SHARE_DIVISOR)
+        let floor_bytes = bytes / DELETE_SHARE_DIVISOR;
+        bytes.saturating_sub(self.compaction_bytes + self.deleting_bytes).max(floor_bytes)
     }
 }
 
@@ -371,5 +372,7 @@ mod tests {
         assert!(job_bytes > assess(idle).headroom_bytes(), "the job takes a part of the reserve");
         let busy = assess(Usage { pending_bytes: job_bytes, compaction_bytes: job_bytes, ..idle });
         assert_eq!(busy.headroom_bytes(), assess(idle).headroom_bytes() / 4);
+        let finished = assess(Usage { deleting_bytes: job_bytes, ..idle });
+        assert_eq!(finished.headroom_bytes(), busy.headroom_bytes());
     }
 }

@@ -202,8 +202,7 @@ impl DbInner {
         let (mut stall, mut waiting_delete, mut retries) = (None, None, 0);
         let mut space = self.assess_space();
         if class == WriteClass::Ordinary && self.is_above_target(&space) && !self.is_manual() {
-            // The write delay has a limit per write, so it does not hold back large batches.
-            self.wait_for_target(&space)?;
+            self.wait_for_target(&space, bytes)?;
         }
         let (mut slack_bytes, mut flush_count) = (0, 0);
         loop {
