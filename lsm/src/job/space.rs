@@ -109,8 +109,7 @@ impl Usage {
     }
 
     /// Returns the space that the database should stay within: 2.6 times the live data, falling to
-    /// 2.25 times from 1 GiB on. The estimate of the live data can be 10% too high, and includes a
-    /// few percent of format overhead if the data is incompressible.
+    /// 2.25 times from 1 GiB on. The estimate of the live data can be 10% too high.
     ///
     /// The target falls below `previous_bytes` only as fast as space is freed. Deleting most of a
     /// database would otherwise throttle writers until all of its garbage was collected.
@@ -140,16 +139,25 @@ impl Usage {
             .max(self.data.file_bytes / RESERVE_DATA_DIVISOR)
     }
 
-    /// Returns the part of the target that writers must leave to compactions. The running ones
+    /// Returns the part of the target that is left to compactions. A step can write 2 tables.
+    fn full_target_reserve_bytes(&self) -> u64 {
+        let table_bytes = self.table_bytes.max(self.memtable_bytes);
+        (self.data.live_bytes / 16)
+            .max(table_bytes.saturating_mul(7) / 4)
+            .max(TARGET_RESERVE_BYTES_MIN)
+    }
+
+    /// Returns the part of the target's reserve that compactions neither count towards nor plan
+    /// with. It covers errors of estimation.
+    fn target_floor_bytes(&self) -> u64 {
+        self.full_target_reserve_bytes() / 4
+    }
+
+    /// Returns the part of the target that writers must still leave free. Running compactions
     /// count towards it, and so do the inputs of finished ones: that space is about to return.
     fn target_reserve_bytes(&self) -> u64 {
-        let table_bytes = self.table_bytes.max(self.memtable_bytes);
-        let bytes = (self.data.live_bytes / 16)
-            .max(table_bytes + table_bytes / 4)
-            .max(TARGET_RESERVE_BYTES_MIN);
-        // The floor is the part that `preferred_job_bytes` withholds from a compaction.
-        let floor_bytes = bytes / DELETE_SHARE_DIVISOR;
-        bytes.saturating_sub(self.compaction_bytes + self.deleting_bytes).max(floor_bytes)
+        let taken_bytes = self.compaction_bytes + self.deleting_bytes;
+        self.full_target_reserve_bytes().saturating_sub(taken_bytes).max(self.target_floor_bytes())
     }
 }
 
@@ -327,16 +335,16 @@ impl Assessment {
 
     /// Returns the space that a compaction may take without getting in the way of writers.
     pub fn preferred_job_bytes(&self) -> u64 {
-        let job_bytes = |margin: Margin, writer_divisor: u64| {
-            // Deletes keep their share of the reserve, and writers a part of the headroom.
-            let kept_bytes = margin.reserve_bytes / DELETE_SHARE_DIVISOR
-                + margin.headroom_bytes.max(0) as u64 / writer_divisor;
-            margin.available_bytes().saturating_sub(kept_bytes)
+        let job_bytes = |margin: Margin, kept_bytes: u64, writer_divisor: u64| {
+            let writer_bytes = margin.headroom_bytes.max(0) as u64 / writer_divisor;
+            margin.available_bytes().saturating_sub(kept_bytes + writer_bytes)
         };
-        // Near the target, a divided compaction costs writers more than being throttled does: it
-        // writes the data once more, and leaves more of it in the upper levels.
-        let target_bytes = self.target.map_or(u64::MAX, |target| job_bytes(target, 4));
-        job_bytes(self.capacity, 2).min(target_bytes)
+        // Deletes keep their share of the reserve, and writers half of the headroom.
+        let bytes = job_bytes(self.capacity, self.capacity.reserve_bytes / DELETE_SHARE_DIVISOR, 2);
+        // Under the target, writers keep 1/4. A divided compaction costs them more than being
+        // throttled does: it writes the data once more, and leaves more of it in the upper levels.
+        let floor_bytes = self.usage.target_floor_bytes();
+        self.target.map_or(bytes, |target| job_bytes(target, floor_bytes, 4).min(bytes))
     }
 }
 
@@ -372,6 +380,7 @@ mod tests {
         assert!(job_bytes > assess(idle).headroom_bytes(), "the job takes a part of the reserve");
         let busy = assess(Usage { pending_bytes: job_bytes, compaction_bytes: job_bytes, ..idle });
         assert_eq!(busy.headroom_bytes(), assess(idle).headroom_bytes() / 4);
+        assert!(busy.preferred_job_bytes() < busy.headroom_bytes(), "a second job takes none");
         let finished = assess(Usage { deleting_bytes: job_bytes, ..idle });
         assert_eq!(finished.headroom_bytes(), busy.headroom_bytes());
     }

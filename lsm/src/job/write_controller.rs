@@ -35,8 +35,6 @@ pub const SLEEP_MIN: Duration = Duration::from_millis(2);
 pub const SLEEP_MAX: Duration = Duration::from_millis(5);
 /// Delay per byte at the hard limit, which corresponds to about 1 MiB/s.
 const NANOS_PER_BYTE_MAX: f64 = 1000.0;
-/// The largest write whose delay is never cut to [`SLEEP_MAX`].
-pub const FULLY_DELAYED_BYTES_MAX: u64 = SLEEP_MAX.as_nanos() as u64 / NANOS_PER_BYTE_MAX as u64;
 /// Cap on the flush time per byte that is multiplied by the urgency. The rate of a tiny flush is
 /// not representative. Also, writers learn of a persistently failing flush only once the memtable
 /// is full, so filling it must not take too long.

@@ -12,7 +12,6 @@ use crate::db::background::threads::RETRY_DELAY;
 use crate::db::state::{Ballast, DbInner, REVIEW_INTERVAL};
 use crate::job::reclaim::{Totals, freed_by_deleting};
 use crate::job::space::{Assessment, DISK_BLOCK_BYTES};
-use crate::job::write_controller::FULLY_DELAYED_BYTES_MAX;
 use crate::mem::memtable::Memtable;
 use crate::version::table::Table;
 use crate::version::tables::Version;
@@ -73,7 +72,7 @@ impl DbInner {
                 .map(|(id, keyspace)| (id, keyspace.version.size(oldest_snapshot)));
             self.schedule.state.lock().activity.review(sizes);
         }
-        if space.is_tight() || is_idle || is_due && is_quiet {
+        if space.is_tight() || space.pressure() > 0.0 || is_idle || is_due && is_quiet {
             self.free_unused_space(&space);
         } else if is_due {
             self.grow_ballast(&space);
@@ -216,19 +215,13 @@ impl DbInner {
         self.wait_for_jobs()
     }
 
-    /// Briefly holds back a write of `bytes` while the database is above its target, if the write
-    /// delay cannot. The ballast and the spare WAL files stay, and obsolete files are left to the
-    /// compaction threads: deleting them can take hundreds of milliseconds.
-    pub(crate) fn wait_for_target(&self, space: &Assessment, bytes: u64) -> Result<()> {
-        // Shared threads may all be busy with other databases.
+    /// Like `wait_for_space`, for a writer that is above the target. Deleting files can take
+    /// hundreds of milliseconds, so it does that only if shared threads may all be busy with other
+    /// databases.
+    pub(crate) fn wait_for_target(&self, space: &Assessment) -> Result<bool> {
         let is_unattended = self.resources.shared_pool().is_some()
             && self.schedule.state.lock().running_compactions == 0;
-        if is_unattended {
-            self.wait_for_space(space)?;
-        } else if bytes > FULLY_DELAYED_BYTES_MAX {
-            self.wait_for_jobs()?;
-        }
-        Ok(())
+        if is_unattended { self.wait_for_space(space) } else { self.wait_for_jobs() }
     }
 
     /// Briefly awaits a flush or compaction. Returns false if there is none, or if they fail, and

@@ -31,7 +31,8 @@ impl DbInner {
         // Space moves from pending to files, and from files to free. Reading the amounts in this
         // order can only underestimate the headroom.
         let (active_bytes, frozen_bytes) = self.unflushed_bytes();
-        let pending_bytes = frozen_bytes + self.wal.undrained_bytes() + self.space.reserved_bytes();
+        let buffered_bytes = frozen_bytes + self.wal.undrained_bytes();
+        let (compaction_bytes, write_bytes) = self.space.reservations();
         let change_bytes = self.change_log.as_ref().map_or(0, |changes| changes.file_bytes());
         let mut state = self.space.state.lock();
         let free_bytes = self.environment.disk.free_bytes(&self.directory);
@@ -43,8 +44,8 @@ impl DbInner {
             retained_bytes: change_bytes
                 + self.table_context.obsolete_bytes.load(Ordering::Relaxed),
             deleting_bytes: self.table_context.deleting_bytes.load(Ordering::Relaxed),
-            pending_bytes,
-            compaction_bytes: self.space.compaction_bytes(),
+            pending_bytes: buffered_bytes + compaction_bytes + write_bytes,
+            compaction_bytes,
             active_bytes,
             memtable_bytes: self.options.write_buffer_bytes(),
             table_bytes: state.table_bytes,

@@ -88,10 +88,12 @@ impl SpaceAccounts {
     }
 
     pub(crate) fn reserved_bytes(&self) -> u64 {
-        self.compaction_bytes() + self.write_bytes.load(Ordering::Relaxed)
+        let (compaction_bytes, write_bytes) = self.reservations();
+        compaction_bytes + write_bytes
     }
 
-    pub(crate) fn compaction_bytes(&self) -> u64 {
-        self.compaction_bytes.load(Ordering::Relaxed)
+    /// Returns the space that is reserved for compactions, and that for writes.
+    pub(crate) fn reservations(&self) -> (u64, u64) {
+        (self.compaction_bytes.load(Ordering::Relaxed), self.write_bytes.load(Ordering::Relaxed))
     }
 }

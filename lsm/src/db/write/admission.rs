@@ -126,7 +126,7 @@ impl DbInner {
         bytes: u64,
         class: WriteClass,
     ) -> Result<MutexGuard<'a, CommitState>> {
-        let mut space = self.assess_space();
+        let (mut space, renewal_count) = (self.assess_space(), commit.credit_renewal_count);
         if space.capacity.is_below(COPIES * bytes) || self.is_above_target(&space) {
             drop(commit);
             space = self.admit(COPIES * bytes, class)?;
@@ -140,10 +140,16 @@ impl DbInner {
             commit = self.freeze_when_possible(commit, flush_bytes)?;
         }
         // The credit is shared, so a write that uses the reserve must leave none.
-        let credit_bytes = (space.headroom_bytes() / 16)
+        let mut credit_bytes = (space.headroom_bytes() / 16)
             .clamp(CREDIT_BYTES_MIN, CREDIT_BYTES_MAX)
             .min(space.capacity.headroom_bytes.max(0) as u64 / (2 * COPIES))
             .min(flush_bytes.saturating_sub(commit.active.used_bytes() as u64));
+        // Writers that waited together share one renewal, so that more threads get no more credit.
+        if commit.credit_renewal_count == renewal_count {
+            commit.credit_renewal_count += 1;
+        } else {
+            credit_bytes = credit_bytes.min(commit.space_credit_bytes);
+        }
         commit.space_credit_bytes = credit_bytes.max(bytes);
         Ok(commit)
     }
@@ -202,7 +208,9 @@ impl DbInner {
         let (mut stall, mut waiting_delete, mut retries) = (None, None, 0);
         let mut space = self.assess_space();
         if class == WriteClass::Ordinary && self.is_above_target(&space) && !self.is_manual() {
-            self.wait_for_target(&space, bytes)?;
+            // The write delay has a limit per write, and threads sleep in parallel, so it does not
+            // hold back large batches or many writers.
+            self.wait_for_target(&space)?;
         }
         let (mut slack_bytes, mut flush_count) = (0, 0);
         loop {
