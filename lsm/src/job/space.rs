@@ -139,7 +139,8 @@ impl Usage {
             .max(self.data.file_bytes / RESERVE_DATA_DIVISOR)
     }
 
-    /// Returns the part of the target that is left to compactions. A step can write 2 tables.
+    /// Returns the part of the target that is left to compactions. The largest step writes 2
+    /// tables, and the distance from the target to the documented bound covers the rest of it.
     fn full_target_reserve_bytes(&self) -> u64 {
         let table_bytes = self.table_bytes.max(self.memtable_bytes);
         (self.data.live_bytes / 16)

@@ -72,6 +72,7 @@ impl DbInner {
                 .map(|(id, keyspace)| (id, keyspace.version.size(oldest_snapshot)));
             self.schedule.state.lock().activity.review(sizes);
         }
+        // Spare WAL files and the ballast count against the target too.
         if space.is_tight() || space.pressure() > 0.0 || is_idle || is_due && is_quiet {
             self.free_unused_space(&space);
         } else if is_due {
@@ -215,13 +216,13 @@ impl DbInner {
         self.wait_for_jobs()
     }
 
-    /// Like `wait_for_space`, for a writer that is above the target. Deleting files can take
-    /// hundreds of milliseconds, so it does that only if shared threads may all be busy with other
-    /// databases.
-    pub(crate) fn wait_for_target(&self, space: &Assessment) -> Result<bool> {
+    /// Like `wait_for_space`, for a writer that is above the target. Deletes files only if the
+    /// shared threads may all be busy with other databases, because that can take hundreds of
+    /// milliseconds.
+    pub(crate) fn wait_for_target(&self, space: &Assessment) -> Result<()> {
         let is_unattended = self.resources.shared_pool().is_some()
             && self.schedule.state.lock().running_compactions == 0;
-        if is_unattended { self.wait_for_space(space) } else { self.wait_for_jobs() }
+        if is_unattended { self.wait_for_space(space) } else { self.wait_for_jobs() }.map(drop)
     }
 
     /// Briefly awaits a flush or compaction. Returns false if there is none, or if they fail, and

@@ -92,7 +92,7 @@ impl SpaceAccounts {
         compaction_bytes + write_bytes
     }
 
-    /// Returns the space that is reserved for compactions, and that for writes.
+    /// Returns the bytes reserved for compactions and for writes.
     pub(crate) fn reservations(&self) -> (u64, u64) {
         (self.compaction_bytes.load(Ordering::Relaxed), self.write_bytes.load(Ordering::Relaxed))
     }

@@ -126,8 +126,24 @@ impl DbInner {
         bytes: u64,
         class: WriteClass,
     ) -> Result<MutexGuard<'a, CommitState>> {
-        let (mut space, renewal_count) = (self.assess_space(), commit.credit_renewal_count);
-        if space.capacity.is_below(COPIES * bytes) || self.is_above_target(&space) {
+        let mut space = self.assess_space();
+        // The write delay has a limit per write, and threads sleep in parallel, so it does not hold
+        // back large batches or many writers. Of those that wait together, only one renews.
+        while class == WriteClass::Ordinary && self.is_above_target(&space) {
+            let renewal_count = commit.credit_renewal_count;
+            drop(commit);
+            self.wait_for_target(&space)?;
+            commit = self.commit.lock();
+            self.check_accepts(class)?;
+            if commit.space_credit_bytes >= bytes {
+                return Ok(commit);
+            }
+            space = self.assess_space();
+            if commit.credit_renewal_count == renewal_count {
+                break;
+            }
+        }
+        if space.capacity.is_below(COPIES * bytes) {
             drop(commit);
             space = self.admit(COPIES * bytes, class)?;
             if class == WriteClass::Marked {
@@ -140,22 +156,25 @@ impl DbInner {
             commit = self.freeze_when_possible(commit, flush_bytes)?;
         }
         // The credit is shared, so a write that uses the reserve must leave none.
-        let mut credit_bytes = (space.headroom_bytes() / 16)
+        let credit_bytes = (space.headroom_bytes() / 16)
             .clamp(CREDIT_BYTES_MIN, CREDIT_BYTES_MAX)
             .min(space.capacity.headroom_bytes.max(0) as u64 / (2 * COPIES))
             .min(flush_bytes.saturating_sub(commit.active.used_bytes() as u64));
-        // Writers that waited together share one renewal, so that more threads get no more credit.
-        if commit.credit_renewal_count == renewal_count {
+        commit.space_credit_bytes = bytes;
+        // A write that passes the target without waiting must leave none either.
+        if class == WriteClass::Ordinary || !self.is_above_target(&space) {
+            commit.space_credit_bytes = credit_bytes.max(bytes);
             commit.credit_renewal_count += 1;
-        } else {
-            credit_bytes = credit_bytes.min(commit.space_credit_bytes);
         }
-        commit.space_credit_bytes = credit_bytes.max(bytes);
         Ok(commit)
     }
 
     /// Admits files of `bytes` that bypass the memtables, and reserves their space.
     pub(crate) fn admit_files(&self, bytes: u64, class: WriteClass) -> Result<Reservation<'_>> {
+        let space = self.assess_space();
+        if class == WriteClass::Ordinary && self.is_above_target(&space) {
+            self.wait_for_target(&space)?;
+        }
         loop {
             self.admit(bytes, class)?;
             // The lock keeps concurrent callers from counting on the same space.
@@ -185,9 +204,11 @@ impl DbInner {
         self.admit_files(bytes, WriteClass::Ordinary)
     }
 
+    /// Returns true if ordinary writes must wait for the compaction threads.
     fn is_above_target(&self, space: &Assessment) -> bool {
         space.target.is_some_and(|target| target.is_below(0))
             && self.space.is_compacting.load(Ordering::Relaxed)
+            && !self.is_manual()
     }
 
     fn has_space(&self, space: &Assessment, bytes: u64, class: WriteClass) -> bool {
@@ -207,11 +228,6 @@ impl DbInner {
     fn admit(&self, bytes: u64, class: WriteClass) -> Result<Assessment> {
         let (mut stall, mut waiting_delete, mut retries) = (None, None, 0);
         let mut space = self.assess_space();
-        if class == WriteClass::Ordinary && self.is_above_target(&space) && !self.is_manual() {
-            // The write delay has a limit per write, and threads sleep in parallel, so it does not
-            // hold back large batches or many writers.
-            self.wait_for_target(&space)?;
-        }
         let (mut slack_bytes, mut flush_count) = (0, 0);
         loop {
             self.check_accepts(class)?;

@@ -61,7 +61,7 @@ fn overwrites_of_200_mib_peak_within_3_times_the_live_data() {
 #[test]
 #[ignore = "takes a minute; .ci/long runs it"]
 fn many_writers_peak_within_3_times_the_live_data() {
-    assert_peak_within(3.0, 200 * MIB, &[(10_000, 64), (600, 64)]);
+    assert_peak_within(3.0, 200 * MIB, &[(1_000_000, 64), (10_000, 64), (600, 64)]);
 }
 
 #[test]
