@@ -95,7 +95,7 @@ impl Usage {
 
     /// Returns the space that counts against the target.
     fn target_used_bytes(&self) -> u64 {
-        self.data.file_bytes + self.overhead_bytes + self.pending_bytes + self.deleting_bytes
+        self.committed_bytes() - self.retained_bytes + self.deleting_bytes
     }
 
     /// Returns how large the database can become on a disk with `free_bytes`.
@@ -108,14 +108,16 @@ impl Usage {
         previous_bytes.clamp(bytes_min, bytes_min.saturating_add(self.pending_bytes))
     }
 
-    /// Returns the space that the database should stay within: 2.6 times the live data, falling to
-    /// 2.25 times from 1 GiB on. The estimate of the live data can be 10% too high.
+    /// Returns the space that the database should stay within: 2.7 times the live data less 40 MiB,
+    /// falling to 2.25 times from 1 GiB on. The documented bound is higher, because the estimate of
+    /// the live data can be 13% too high, and a compaction step can exceed the target's reserve.
     ///
     /// The target falls below `previous_bytes` only as fast as space is freed. Deleting most of a
     /// database would otherwise throttle writers until all of its garbage was collected.
     pub fn target(&self, previous_bytes: u64) -> u64 {
         let live_bytes = self.data.live_bytes.min(u64::MAX / 32);
-        let slack_bytes = (live_bytes * 16 / 10).min(1100 * MIB).max(live_bytes * 5 / 4);
+        let small_slack_bytes = (live_bytes * 17 / 10).saturating_sub(40 * MIB);
+        let slack_bytes = small_slack_bytes.min(1100 * MIB).max(live_bytes * 5 / 4);
         let bytes = (live_bytes + slack_bytes.max(6 * self.memtable_bytes)).max(TARGET_BYTES_MIN);
         let unthrottled_bytes =
             self.target_used_bytes() + self.target_reserve_bytes() + self.data.garbage_bytes / 4;

@@ -219,10 +219,10 @@ impl DbInner {
     /// Like `wait_for_space`, for a writer that is above the target. Deletes files only if the
     /// shared threads may all be busy with other databases, because that can take hundreds of
     /// milliseconds.
-    pub(crate) fn wait_for_target(&self, space: &Assessment) -> Result<()> {
+    pub(crate) fn wait_for_target(&self, space: &Assessment) -> Result<bool> {
         let is_unattended = self.resources.shared_pool().is_some()
             && self.schedule.state.lock().running_compactions == 0;
-        if is_unattended { self.wait_for_space(space) } else { self.wait_for_jobs() }.map(drop)
+        if is_unattended { self.wait_for_space(space) } else { self.wait_for_jobs() }
     }
 
     /// Briefly awaits a flush or compaction. Returns false if there is none, or if they fail, and

@@ -264,7 +264,7 @@ fn start(
             // A secondary's commits bypass `active`, so scans must not cache empty ranges there.
             active_base_sequence: if is_secondary { SEQUENCE_MAX } else { last_sequence },
             space_credit_bytes: 0,
-            credit_renewal_count: 0,
+            target_waiter_count: 0,
         }),
         current: if is_secondary { current.into_secondary() } else { current },
         versions: Mutex::new(versions),

@@ -48,8 +48,8 @@ pub(crate) struct CommitState {
     pub(crate) active_base_sequence: SequenceNumber,
     /// The bytes that may be written before the disk space is measured again.
     pub(crate) space_credit_bytes: u64,
-    /// The number of times that the credit has been renewed.
-    pub(crate) credit_renewal_count: u64,
+    /// The number of writers that wait because the database is above its space target.
+    pub(crate) target_waiter_count: u64,
 }
 
 /// The shared state of an open database. The other parts of `db` add methods to this type.

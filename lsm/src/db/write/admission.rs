@@ -18,6 +18,8 @@ use std::time::Duration;
 /// other programs have filled the disk.
 const CREDIT_BYTES_MIN: u64 = 64 << 10;
 const CREDIT_BYTES_MAX: u64 = 8 << 20;
+/// What the writers above the target may write, all together, for each wait of up to 20 ms.
+const WAIT_ALLOWANCE_BYTES: u64 = 64 << 10;
 /// A byte is stored in the WAL, in a table, and possibly in a change file at the same time.
 const COPIES: u64 = 3;
 /// A writer that has waited for space retries this often before it gives up. Readers may be about
@@ -122,27 +124,11 @@ impl DbInner {
     #[cold]
     pub(super) fn renew_credit<'a>(
         &'a self,
-        mut commit: MutexGuard<'a, CommitState>,
+        commit: MutexGuard<'a, CommitState>,
         bytes: u64,
         class: WriteClass,
     ) -> Result<MutexGuard<'a, CommitState>> {
-        let mut space = self.assess_space();
-        // The write delay has a limit per write, and threads sleep in parallel, so it does not hold
-        // back large batches or many writers. Of those that wait together, only one renews.
-        while class == WriteClass::Ordinary && self.is_above_target(&space) {
-            let renewal_count = commit.credit_renewal_count;
-            drop(commit);
-            self.wait_for_target(&space)?;
-            commit = self.commit.lock();
-            self.check_accepts(class)?;
-            if commit.space_credit_bytes >= bytes {
-                return Ok(commit);
-            }
-            space = self.assess_space();
-            if commit.credit_renewal_count == renewal_count {
-                break;
-            }
-        }
+        let (mut commit, mut space, allowed_bytes) = self.await_target(commit, bytes, class)?;
         if space.capacity.is_below(COPIES * bytes) {
             drop(commit);
             space = self.admit(COPIES * bytes, class)?;
@@ -160,32 +146,25 @@ impl DbInner {
             .clamp(CREDIT_BYTES_MIN, CREDIT_BYTES_MAX)
             .min(space.capacity.headroom_bytes.max(0) as u64 / (2 * COPIES))
             .min(flush_bytes.saturating_sub(commit.active.used_bytes() as u64));
-        commit.space_credit_bytes = bytes;
-        // A write that passes the target without waiting must leave none either.
-        if class == WriteClass::Ordinary || !self.is_above_target(&space) {
-            commit.space_credit_bytes = credit_bytes.max(bytes);
-            commit.credit_renewal_count += 1;
-        }
+        commit.space_credit_bytes = credit_bytes.min(allowed_bytes).max(bytes);
         Ok(commit)
     }
 
     /// Admits files of `bytes` that bypass the memtables, and reserves their space.
     pub(crate) fn admit_files(&self, bytes: u64, class: WriteClass) -> Result<Reservation<'_>> {
-        let space = self.assess_space();
-        if class == WriteClass::Ordinary && self.is_above_target(&space) {
-            self.wait_for_target(&space)?;
-        }
-        loop {
+        // The lock keeps concurrent callers from counting on the same space.
+        let (mut commit, mut space, _) = self.await_target(self.commit.lock(), bytes, class)?;
+        self.check_accepts(class)?;
+        while !self.has_space(&space, bytes, class) {
+            drop(commit);
             self.admit(bytes, class)?;
-            // The lock keeps concurrent callers from counting on the same space.
-            let _commit = self.commit.lock();
-            if self.has_space(&self.assess_space(), bytes, class) {
-                if class == WriteClass::Marked {
-                    self.record_marked_write(bytes);
-                }
-                return Ok(self.space.reserve_for_write(bytes));
-            }
+            commit = self.commit.lock();
+            space = self.assess_space();
         }
+        if class == WriteClass::Marked {
+            self.record_marked_write(bytes);
+        }
+        Ok(self.space.reserve_for_write(bytes))
     }
 
     /// Admits ingested tables of the given sizes, of which `linked_bytes` are hard links and take
@@ -204,9 +183,43 @@ impl DbInner {
         self.admit_files(bytes, WriteClass::Ordinary)
     }
 
-    /// Returns true if ordinary writes must wait for the compaction threads.
-    fn is_above_target(&self, space: &Assessment) -> bool {
-        space.target.is_some_and(|target| target.is_below(0))
+    /// Holds back an ordinary write of `bytes` while it would exceed the target. Returns the last
+    /// measurement, and the largest credit that the target allows. May release the commit lock.
+    ///
+    /// The write delay cannot do this for batches or for many writers: it has a limit per write,
+    /// and threads sleep in parallel. The target never stops writes, so a write also proceeds once
+    /// its shares of [`WAIT_ALLOWANCE_BYTES`] add up to its size.
+    fn await_target<'a>(
+        &'a self,
+        mut commit: MutexGuard<'a, CommitState>,
+        bytes: u64,
+        class: WriteClass,
+    ) -> Result<(MutexGuard<'a, CommitState>, Assessment, u64)> {
+        // Other writers would never leave the headroom for a larger write.
+        let bytes = bytes.min(self.options.write_buffer_bytes());
+        let (mut space, mut allowed_bytes, mut stall) = (self.assess_space(), 0, None);
+        while self.would_exceed_target(&space, bytes) {
+            if class != WriteClass::Ordinary || allowed_bytes >= bytes {
+                return Ok((commit, space, allowed_bytes));
+            }
+            stall.get_or_insert_with(|| self.begin_stall());
+            commit.target_waiter_count += 1;
+            let share_bytes = WAIT_ALLOWANCE_BYTES.div_ceil(commit.target_waiter_count);
+            drop(commit);
+            let has_waited = self.wait_for_target(&space);
+            commit = self.commit.lock();
+            commit.target_waiter_count -= 1;
+            allowed_bytes = if has_waited? { allowed_bytes + share_bytes } else { bytes };
+            self.check_accepts(class)?;
+            space = self.assess_space();
+        }
+        Ok((commit, space, u64::MAX))
+    }
+
+    /// Returns true if the target has no headroom for `bytes` in the WAL and in a table, and
+    /// waiting can change that.
+    fn would_exceed_target(&self, space: &Assessment, bytes: u64) -> bool {
+        space.target.is_some_and(|target| target.is_below(2 * bytes))
             && self.space.is_compacting.load(Ordering::Relaxed)
             && !self.is_manual()
     }

@@ -156,6 +156,10 @@ fn slow_inserts_cause_no_rewrites_of_older_data() {
     assert!(stats.flush_count <= 1 && stats.compaction_write_bytes == 0, "{stats}");
 }
 
+fn existing_count(disk: &SimDisk, paths: &[PathBuf]) -> usize {
+    paths.iter().filter(|path| disk.link_count(path).is_ok()).count()
+}
+
 /// Drops a cursor when a compaction starts, and counts its files that remain at the last key.
 #[derive(Debug)]
 struct ReleasingFilter {
@@ -170,8 +174,7 @@ impl CompactionFilter for ReleasingFilter {
         let (cursor, paths) = &mut *self.reader.lock().unwrap();
         *cursor = None;
         if entry.key == self.last_key {
-            let remaining = paths.iter().filter(|path| self.disk.link_count(path).is_ok());
-            self.remaining_count.lock().unwrap().get_or_insert(remaining.count());
+            self.remaining_count.lock().unwrap().get_or_insert(existing_count(&self.disk, paths));
         }
         FilterDecision::Keep
     }
@@ -200,8 +203,7 @@ fn files_that_are_released_during_a_compaction_are_deleted_before_it_ends() {
     let data = fixture.db.create_keyspace("data", KeyspaceOptions::default()).unwrap();
     (0..COUNT).for_each(|number| data.put(&key(number), &value(number, 500)).unwrap());
     fixture.db.flush().unwrap();
-    let existing = held_paths.iter().filter(|path| fixture.disk.link_count(path).is_ok());
-    assert_eq!(existing.count(), 2);
+    assert_eq!(existing_count(&fixture.disk, &held_paths), 2);
     *filter.reader.lock().unwrap() = (Some(cursor), held_paths);
     data.compact_range(None).unwrap();
     assert_eq!(*filter.remaining_count.lock().unwrap(), Some(0));
