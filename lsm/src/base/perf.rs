@@ -39,7 +39,7 @@ pub struct PerfContext {
     pub read_time: Duration,
     /// Time that writes were delayed by write throttling.
     pub pace_time: Duration,
-    /// Time that writes were stalled waiting for a free memtable.
+    /// Time that writes were stalled waiting for a free memtable or for disk space.
     pub memtable_time: Duration,
     /// Time that [`Durability::Sync`](crate::Durability::Sync) writes waited for the WAL to be
     /// synced.

@@ -109,8 +109,9 @@ impl Usage {
     }
 
     /// Returns the space that the database should stay within: 2.7 times the live data less 40 MiB,
-    /// falling to 2.25 times from 1 GiB on. The documented bound is higher, because the estimate of
-    /// the live data can be 13% too high, and a compaction step can exceed the target's reserve.
+    /// falling to 2.25 times from 1 GiB on. The documented bound is higher, because a compaction
+    /// step can exceed the target's reserve, and the estimate of the live data can be too high: by
+    /// up to 15% at 200 MiB, and by less with more tables.
     ///
     /// The target falls below `previous_bytes` only as fast as space is freed. Deleting most of a
     /// database would otherwise throttle writers until all of its garbage was collected.
@@ -368,6 +369,17 @@ pub fn scale(options: &KeyspaceOptions, step_bytes: u64) -> Cow<'_, KeyspaceOpti
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn freezing_the_memtables_takes_no_headroom_under_the_target() {
+        let data = DataSize { file_bytes: 2 * MIB, garbage_bytes: MIB, ..DataSize::default() };
+        let headroom_bytes = |active_bytes, pending_bytes| {
+            let usage = Usage { data, active_bytes, pending_bytes, ..Usage::default() };
+            Assessment::new(usage, u64::MAX, u64::MAX, usage.target(0)).headroom_bytes()
+        };
+        assert_eq!(headroom_bytes(MIB, 0), headroom_bytes(0, 0) - MIB);
+        assert_eq!(headroom_bytes(MIB, 0), headroom_bytes(0, MIB));
+    }
 
     #[test]
     fn a_compaction_of_the_preferred_size_leaves_headroom_under_the_target() {

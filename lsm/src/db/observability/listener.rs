@@ -296,8 +296,7 @@ events! {
         /// The WAL offset of the first byte that is still needed.
         lsn: u64,
     }
-    /// A write stall began: a writer is waiting for a free memtable, and other writers queue behind
-    /// it.
+    /// A write stall began: a writer is waiting for a free memtable or for disk space.
     stall_begun StallBegun {
         /// The number of immutable memtables waiting to be flushed.
         memtables_waiting: u64,

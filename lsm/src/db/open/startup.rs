@@ -61,6 +61,7 @@ use crate::version::table::TableContext;
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 /// The name of the keyspace that every database has.
 const DEFAULT_KEYSPACE: &str = "default";
@@ -265,6 +266,7 @@ fn start(
             active_base_sequence: if is_secondary { SEQUENCE_MAX } else { last_sequence },
             space_credit_bytes: 0,
             target_waiter_count: 0,
+            target_passed_at: Duration::ZERO,
         }),
         current: if is_secondary { current.into_secondary() } else { current },
         versions: Mutex::new(versions),

@@ -50,6 +50,8 @@ pub(crate) struct CommitState {
     pub(crate) space_credit_bytes: u64,
     /// The number of writers that wait because the database is above its space target.
     pub(crate) target_waiter_count: u64,
+    /// The time at which a write was last checked against the space target and proceeded.
+    pub(crate) target_passed_at: Duration,
 }
 
 /// The shared state of an open database. The other parts of `db` add methods to this type.

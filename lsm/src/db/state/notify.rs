@@ -14,8 +14,8 @@ use crate::format::edit::VersionEdit;
 use crate::job::pick::{CompactionAction, CompactionPlan};
 use std::time::Duration;
 
-/// A write stall in progress: a writer is waiting for a free memtable. Dropping it records the
-/// duration and emits `StallEnded`.
+/// A write stall in progress: a writer is waiting for a free memtable or for disk space. Dropping
+/// it records the duration and emits `StallEnded`.
 pub(crate) struct Stall<'a> {
     db: &'a DbInner,
     start: Duration,

@@ -11,7 +11,7 @@ pub(crate) struct SpaceAccounts {
     pub(super) state: Mutex<State>,
     /// The sum of the [`Reservation`]s of compactions.
     compaction_bytes: AtomicU64,
-    /// The sum of the [`Reservation`]s of ingests and large batches.
+    /// The sum of the [`Reservation`]s of ingests, large batches and stalled writes.
     write_bytes: AtomicU64,
     /// False if no compaction is running or due, or the last one has failed. Throttling writers
     /// then gains nothing.

@@ -127,7 +127,7 @@ pub struct Stats {
     /// Compactions that were rerun without their compaction filter because a snapshot was taken
     /// while they ran.
     pub filter_redone: u64,
-    /// The total time that writers were throttled or stalled waiting for a free memtable.
+    /// The total time that writers were throttled, or waited for a free memtable or for disk space.
     pub stall: Duration,
     /// The number of throttling sleeps and write stalls.
     pub stall_count: u64,

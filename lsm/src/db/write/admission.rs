@@ -3,7 +3,8 @@
 //! Writers spend a *credit* of bytes under the commit lock, and measure the space only when it runs
 //! out. Without headroom, a writer waits while background work frees space. If none can be freed,
 //! the database rejects the writes that add data, and only deletes and marked batches continue, on
-//! their shares of the reserve. [`job::space`](crate::job::space) defines these terms.
+//! their shares of the reserve. [`job::space`](crate::job::space) defines these terms. Before
+//! that, a write may [wait for the target](super::target_wait).
 
 use crate::base::error::{Error, Result};
 use crate::base::options::MEMTABLE_COUNT_MAX;
@@ -11,6 +12,7 @@ use crate::base::planted::{Bug, planted};
 use crate::base::sync::MutexGuard;
 use crate::base::sync::atomic::Ordering;
 use crate::db::state::{CommitState, DbInner, Reservation, SpaceAccounts};
+use crate::db::write::target_wait::Passage;
 use crate::job::space::{Assessment, DELETE_SHARE_DIVISOR, MARKED_SHARE_DIVISOR};
 use std::time::Duration;
 
@@ -18,8 +20,6 @@ use std::time::Duration;
 /// other programs have filled the disk.
 const CREDIT_BYTES_MIN: u64 = 64 << 10;
 const CREDIT_BYTES_MAX: u64 = 8 << 20;
-/// What the writers above the target may write, all together, for each wait of up to 20 ms.
-const WAIT_ALLOWANCE_BYTES: u64 = 64 << 10;
 /// A byte is stored in the WAL, in a table, and possibly in a change file at the same time.
 const COPIES: u64 = 3;
 /// A writer that has waited for space retries this often before it gives up. Readers may be about
@@ -128,7 +128,9 @@ impl DbInner {
         bytes: u64,
         class: WriteClass,
     ) -> Result<MutexGuard<'a, CommitState>> {
-        let (mut commit, mut space, allowed_bytes) = self.await_target(commit, bytes, class)?;
+        // The write goes to the WAL and to a table.
+        let (mut commit, Passage { mut space, allowance_bytes }) =
+            self.await_target(commit, bytes, 2 * bytes, class)?;
         if space.capacity.is_below(COPIES * bytes) {
             drop(commit);
             space = self.admit(COPIES * bytes, class)?;
@@ -139,6 +141,7 @@ impl DbInner {
         }
         let flush_bytes = space.flush_bytes().unwrap_or(u64::MAX);
         if commit.active.used_bytes() as u64 >= flush_bytes {
+            let _reservation = self.reserve_while_stalled(bytes);
             commit = self.freeze_when_possible(commit, flush_bytes)?;
         }
         // The credit is shared, so a write that uses the reserve must leave none.
@@ -146,15 +149,29 @@ impl DbInner {
             .clamp(CREDIT_BYTES_MIN, CREDIT_BYTES_MAX)
             .min(space.capacity.headroom_bytes.max(0) as u64 / (2 * COPIES))
             .min(flush_bytes.saturating_sub(commit.active.used_bytes() as u64));
-        commit.space_credit_bytes = credit_bytes.min(allowed_bytes).max(bytes);
+        commit.space_credit_bytes =
+            credit_bytes.min(allowance_bytes.unwrap_or(u64::MAX)).max(bytes);
         Ok(commit)
     }
 
-    /// Admits files of `bytes` that bypass the memtables, and reserves their space.
-    pub(crate) fn admit_files(&self, bytes: u64, class: WriteClass) -> Result<Reservation<'_>> {
-        // The lock keeps concurrent callers from counting on the same space.
-        let (mut commit, mut space, _) = self.await_target(self.commit.lock(), bytes, class)?;
+    /// Reserves the space of an admitted write of `bytes` while it waits for a flush, so that other
+    /// writers do not count on the same space.
+    pub(super) fn reserve_while_stalled(&self, bytes: u64) -> Reservation<'_> {
+        self.space.reserve_for_write(COPIES * bytes)
+    }
+
+    /// Admits files of `file_bytes` that bypass the memtables, and reserves the `bytes` of headroom
+    /// that they need.
+    pub(crate) fn admit_files(
+        &self,
+        file_bytes: u64,
+        bytes: u64,
+        class: WriteClass,
+    ) -> Result<Reservation<'_>> {
+        let (mut commit, Passage { mut space, .. }) =
+            self.await_target(self.commit.lock(), file_bytes, file_bytes, class)?;
         self.check_accepts(class)?;
+        // The lock keeps concurrent callers from counting on the same space.
         while !self.has_space(&space, bytes, class) {
             drop(commit);
             self.admit(bytes, class)?;
@@ -180,48 +197,7 @@ impl DbInner {
         let total_bytes = sizes.sum::<u64>();
         let bytes =
             total_bytes - free_bytes + space.reserve_growth(total_bytes, free_bytes, largest_bytes);
-        self.admit_files(bytes, WriteClass::Ordinary)
-    }
-
-    /// Holds back an ordinary write of `bytes` while it would exceed the target. Returns the last
-    /// measurement, and the largest credit that the target allows. May release the commit lock.
-    ///
-    /// The write delay cannot do this for batches or for many writers: it has a limit per write,
-    /// and threads sleep in parallel. The target never stops writes, so a write also proceeds once
-    /// its shares of [`WAIT_ALLOWANCE_BYTES`] add up to its size.
-    fn await_target<'a>(
-        &'a self,
-        mut commit: MutexGuard<'a, CommitState>,
-        bytes: u64,
-        class: WriteClass,
-    ) -> Result<(MutexGuard<'a, CommitState>, Assessment, u64)> {
-        // Other writers would never leave the headroom for a larger write.
-        let bytes = bytes.min(self.options.write_buffer_bytes());
-        let (mut space, mut allowed_bytes, mut stall) = (self.assess_space(), 0, None);
-        while self.would_exceed_target(&space, bytes) {
-            if class != WriteClass::Ordinary || allowed_bytes >= bytes {
-                return Ok((commit, space, allowed_bytes));
-            }
-            stall.get_or_insert_with(|| self.begin_stall());
-            commit.target_waiter_count += 1;
-            let share_bytes = WAIT_ALLOWANCE_BYTES.div_ceil(commit.target_waiter_count);
-            drop(commit);
-            let has_waited = self.wait_for_target(&space);
-            commit = self.commit.lock();
-            commit.target_waiter_count -= 1;
-            allowed_bytes = if has_waited? { allowed_bytes + share_bytes } else { bytes };
-            self.check_accepts(class)?;
-            space = self.assess_space();
-        }
-        Ok((commit, space, u64::MAX))
-    }
-
-    /// Returns true if the target has no headroom for `bytes` in the WAL and in a table, and
-    /// waiting can change that.
-    fn would_exceed_target(&self, space: &Assessment, bytes: u64) -> bool {
-        space.target.is_some_and(|target| target.is_below(2 * bytes))
-            && self.space.is_compacting.load(Ordering::Relaxed)
-            && !self.is_manual()
+        self.admit_files(total_bytes, bytes, WriteClass::Ordinary)
     }
 
     fn has_space(&self, space: &Assessment, bytes: u64, class: WriteClass) -> bool {

@@ -207,8 +207,9 @@ impl DbInner {
         self.check_accepts(class)?;
         if commit.space_credit_bytes < bytes as u64 || !commit.active.has_room(cost) {
             commit = self.make_room(commit, bytes as u64, cost, class)?;
+        } else {
+            commit.space_credit_bytes -= bytes as u64;
         }
-        commit.space_credit_bytes = commit.space_credit_bytes.saturating_sub(bytes as u64);
         // Run the check after `make_room`, which may release the lock temporarily.
         check(&commit)?;
         let (first_sequence, lsn) =
@@ -269,9 +270,9 @@ impl DbInner {
         Ok((first_sequence, lsn))
     }
 
-    /// Ensures that the disk has room for a record of `bytes`, and the active generation for `cost`
-    /// bytes. Stalls, with the commit lock released, while space is being freed or too many
-    /// generations are waiting to be flushed.
+    /// Spends the credit for a record of `bytes`, and ensures that the active generation has room
+    /// for `cost` bytes. Stalls, with the commit lock released, while space is being freed or too
+    /// many generations are waiting to be flushed.
     #[cold]
     fn make_room<'a>(
         &'a self,
@@ -283,6 +284,7 @@ impl DbInner {
         if commit.space_credit_bytes < bytes {
             commit = self.renew_credit(commit, bytes, class)?;
         }
+        commit.space_credit_bytes -= bytes;
         let mut stall = None;
         loop {
             self.check_accepts(class)?;
@@ -296,6 +298,7 @@ impl DbInner {
                 self.freeze(&mut commit, cost)?;
             } else {
                 stall.get_or_insert_with(|| self.begin_stall());
+                let _reservation = self.reserve_while_stalled(bytes);
                 commit = self.wait_for_flush(commit)?;
             }
         }

@@ -72,9 +72,10 @@ impl DbInner {
         class: WriteClass,
         check: impl FnOnce() -> std::result::Result<(), E>,
     ) -> std::result::Result<(), E> {
-        let _span = span!("large batch", bytes = operations.bytes().len());
+        let bytes = operations.bytes().len() as u64;
+        let _span = span!("large batch", bytes = bytes);
         self.await_acceptance(class)?;
-        let _reservation = self.admit_files(operations.bytes().len() as u64, class)?;
+        let _reservation = self.admit_files(bytes, bytes, class)?;
         let _file_operation = self.begin_file_operation()?;
         self.throttle_write(operations.bytes().len());
         let (last_writes, ranges) = last_operations(operations);
@@ -93,8 +94,7 @@ impl DbInner {
             ExternalTables { tables, range_tombstones, created_paths },
             check,
         )?;
-        self.write_counters
-            .record_write(u64::from(operations.len()), operations.bytes().len() as u64);
+        self.write_counters.record_write(u64::from(operations.len()), bytes);
         self.notify_large_batch_written(&edit);
         self.events.dispatch_pending();
         Ok(())

@@ -8,6 +8,7 @@ mod inline_commit;
 mod large_batch;
 mod merge_chains;
 mod options;
+mod target_wait;
 mod write_async;
 
 pub use options::WriteOptions;

@@ -4,7 +4,10 @@ use crate::common::Random;
 use crate::fixture::{MIB, key, value};
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
-use treering_lsm::{Db, Options, WriteBatch, WriteOptions};
+use std::sync::{Arc, Mutex};
+use treering_lsm::{
+    CompactionFilter, Db, FilterDecision, FilterEntry, Options, WriteBatch, WriteOptions,
+};
 
 fn directory_bytes(path: &Path) -> u64 {
     let sizes = std::fs::read_dir(path).unwrap().map(|entry| entry.unwrap().metadata());
@@ -101,6 +104,7 @@ fn batches_peak_within_3_times_the_live_data() {
         Load { batch_len: 1000, writer_count: 4, ..puts(600) },
         Load { batch_len: 15_000, ..puts(600) },
         Load { batch_len: 1000, writer_count: 8, ..puts(10_000) },
+        Load { batch_len: 200, writer_count: 64, ..puts(10_000) },
         // Such batches are larger than a memtable.
         Load { batch_len: 7000, writer_count: 2, ..puts(10_000) },
     ];
@@ -117,4 +121,42 @@ fn overwrites_of_500_mib_peak_within_3_times_the_live_data() {
 #[ignore = "writes 30 GB; .ci/long runs it"]
 fn overwrites_of_1_gib_peak_within_2_5_times_the_live_data() {
     assert_peak_within(2.5, 1024 * MIB, &[puts(10_000), puts(600)]);
+}
+
+/// Blocks compactions while its lock is held.
+#[derive(Debug, Default)]
+struct BlockingFilter(Mutex<()>);
+
+impl CompactionFilter for BlockingFilter {
+    fn filter(&self, _entry: &FilterEntry<'_>) -> FilterDecision {
+        drop(self.0.lock());
+        FilterDecision::Keep
+    }
+}
+
+#[test]
+fn writes_continue_above_the_bound_while_compactions_are_blocked() {
+    let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    let filter = Arc::new(BlockingFilter::default());
+    let mut options = Options::default();
+    options.compaction_filters.push(("default".to_owned(), Arc::clone(&filter) as _));
+    let db = Db::open(directory.path(), options).unwrap();
+    let _blocked = filter.0.lock();
+    let (pool, mut batch) = (value(1, 4 * MIB as usize), WriteBatch::new());
+    for number in 0..3500 {
+        let value = &pool[number as usize * 1000..][..10_000];
+        batch.put(db.default_keyspace(), &key(number), value).unwrap();
+    }
+    while directory_bytes(directory.path()) <= 600 * MIB {
+        db.write(&batch, &WriteOptions::default()).unwrap();
+    }
+    db.flush().unwrap();
+    let stall_count = |write: &dyn Fn()| {
+        db.reset_stats();
+        write();
+        db.stats().stall_count
+    };
+    // A write is delayed at most once, and waits for the target at most once.
+    assert_eq!(stall_count(&|| db.put(&key(0), &pool[..200_000]).unwrap()), 2);
+    assert!(stall_count(&|| db.delete(&key(0)).unwrap()) <= 1);
 }

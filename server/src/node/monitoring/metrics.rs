@@ -230,7 +230,7 @@ impl Collector for ScrapeCollector {
             ),
             (
                 "engine_stalls",
-                "Write stalls: writes that were throttled or waited for a memtable flush",
+                "Write stalls: writes that were throttled, or waited for a flush or for disk space",
                 stats.stall_count,
             ),
             (

@@ -1,0 +1,81 @@
+//! Holds ordinary writes back while the database is above its [space target](crate::job::space).
+//!
+//! The write delay cannot do this for batches or for many writers: it has a limit per write, and
+//! threads sleep in parallel. Such writers wait here until compactions free space. The target never
+//! stops writes, so they also share an *allowance* that grows with time, and a write proceeds once
+//! its share covers it.
+
+use crate::base::error::Result;
+use crate::base::sync::MutexGuard;
+use crate::base::sync::atomic::Ordering;
+use crate::db::state::{CommitState, DbInner};
+use crate::db::write::admission::WriteClass;
+use crate::job::space::Assessment;
+use std::time::Duration;
+
+/// The growth of the allowance per second. It is above the rate of the largest write delay, so a
+/// single writer of small values rarely waits here.
+const ALLOWANCE_BYTES_PER_SECOND: u64 = 8 << 20;
+/// The largest allowance that accumulates while no writer waits.
+const SAVED_BYTES_MAX: u64 = 64 << 10;
+/// An allowance of this size covers any write, so a write that waits alone waits for at most 8 s.
+const CHARGE_BYTES_MAX: u64 = 64 << 20;
+
+/// The permission for one write to proceed.
+pub(super) struct Passage {
+    /// The last measurement.
+    pub(super) space: Assessment,
+    /// Above the target, the most that may be written before the next measurement.
+    pub(super) allowance_bytes: Option<u64>,
+}
+
+fn allowance_for(time: Duration) -> u64 {
+    (time.as_secs_f64() * ALLOWANCE_BYTES_PER_SECOND as f64) as u64
+}
+
+impl DbInner {
+    /// Waits until a write of `bytes`, which takes `file_bytes` in the directory, may proceed. May
+    /// release the commit lock.
+    pub(super) fn await_target<'a>(
+        &'a self,
+        mut commit: MutexGuard<'a, CommitState>,
+        bytes: u64,
+        file_bytes: u64,
+        class: WriteClass,
+    ) -> Result<(MutexGuard<'a, CommitState>, Passage)> {
+        let (mut now, mut stall) = (self.environment.clock.now(), None);
+        let mut allowance_bytes = match commit.target_waiter_count {
+            0 => allowance_for(now.saturating_sub(commit.target_passed_at)).min(SAVED_BYTES_MAX),
+            _ => 0,
+        };
+        loop {
+            let space = self.assess_space();
+            let is_above = self.would_exceed_target(&space, file_bytes);
+            let is_covered = allowance_bytes >= bytes.min(CHARGE_BYTES_MAX);
+            if !is_above || is_covered || class != WriteClass::Ordinary {
+                commit.target_passed_at = now;
+                let allowance_bytes = is_above.then_some(allowance_bytes);
+                return Ok((commit, Passage { space, allowance_bytes }));
+            }
+            stall.get_or_insert_with(|| self.begin_stall());
+            commit.target_waiter_count += 1;
+            drop(commit);
+            let is_progressing = self.wait_for_target(&space);
+            commit = self.commit.lock();
+            let start = std::mem::replace(&mut now, self.environment.clock.now());
+            allowance_bytes += allowance_for(now - start) / commit.target_waiter_count;
+            commit.target_waiter_count -= 1;
+            if !is_progressing? {
+                allowance_bytes = CHARGE_BYTES_MAX;
+            }
+            self.check_accepts(class)?;
+        }
+    }
+
+    /// Returns true if the target has no headroom for `bytes`, and waiting can change that.
+    fn would_exceed_target(&self, space: &Assessment, bytes: u64) -> bool {
+        space.target.is_some_and(|target| target.is_below(bytes))
+            && self.space.is_compacting.load(Ordering::Relaxed)
+            && !self.is_manual()
+    }
+}
