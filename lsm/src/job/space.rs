@@ -72,7 +72,9 @@ pub struct Usage {
     /// The space that running compactions, flushes of frozen memtables and WAL writes will take.
     /// They may have written a part of it.
     pub pending_bytes: u64,
-    /// The part of `pending_bytes` that running compactions have reserved.
+    /// The part of `pending_bytes` that running compactions and admitted writes have reserved.
+    pub reserved_bytes: u64,
+    /// The part of `reserved_bytes` that belongs to compactions.
     pub compaction_bytes: u64,
     /// The space that the flush of the active memtables will take.
     pub active_bytes: u64,
@@ -109,9 +111,10 @@ impl Usage {
     }
 
     /// Returns the space that the database should stay within: 2.7 times the live data less 40 MiB,
-    /// falling to 2.25 times from 1 GiB on. The documented bound is higher, because a compaction
-    /// step can exceed the target's reserve, and the estimate of the live data can be too high: by
-    /// up to 15% at 200 MiB, and by less with more tables.
+    /// falling to 2.25 times from 1 GiB on. It is at least `TARGET_BYTES_MIN`, and at least the
+    /// live data plus 6 memtables. The documented bound is higher, because a compaction step can
+    /// exceed the target's reserve, and the estimate of the live data can be 15% too high at
+    /// 200 MiB.
     ///
     /// The target falls below `previous_bytes` only as fast as space is freed. Deleting most of a
     /// database would otherwise throttle writers until all of its garbage was collected.
@@ -274,9 +277,14 @@ impl Assessment {
         self.usage.data.garbage_bytes / 4 + self.step_bytes / 4
     }
 
+    /// Returns the headroom that urgent compactions restore.
+    pub fn urgent_bytes(&self) -> u64 {
+        2 * self.throttle_bytes()
+    }
+
     /// Returns true if garbage must be collected now to keep writers going.
     pub fn is_urgent(&self) -> bool {
-        self.headroom_bytes() < 2 * self.throttle_bytes()
+        self.headroom_bytes() < self.urgent_bytes()
     }
 
     /// Returns true if the capacity leaves no room for unused WAL space and a large ballast.
@@ -295,7 +303,7 @@ impl Assessment {
     }
 
     fn tight_bytes(&self) -> u64 {
-        2 * self.throttle_bytes() + 2 * self.capacity.reserve_bytes
+        self.urgent_bytes() + 2 * self.capacity.reserve_bytes
     }
 
     /// Returns how much to throttle writers while garbage is collected, from 0 to 1. It rises

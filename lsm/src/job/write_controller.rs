@@ -5,7 +5,7 @@
 //! limits. Above a soft limit, the delay per byte grows quadratically up to its maximum at the hard
 //! limit. Writers therefore settle at the rate that compaction can sustain, instead of alternating
 //! between full speed and a stall. This module never stops writes. They stall only when no memtable
-//! is free.
+//! is free, or to wait for disk space.
 //!
 //! Three conditions increase the delay:
 //!

@@ -419,7 +419,8 @@ impl Keyspace {
     /// # Cost
     /// Each file is read once if [`IngestOptions::verify`] is set. Apart from linking or copying
     /// the files, the ingest writes one manifest record and triggers a flush of the active
-    /// memtables. A file needs no compaction if no existing data overlaps its key range.
+    /// memtables. A file needs no compaction if no existing data overlaps its key range. Like other
+    /// writes, the ingest may wait while compactions catch up with overwritten data.
     ///
     /// Reads continue meanwhile. Writes are blocked for a few milliseconds at the end, or for a
     /// flush if concurrent writes overlap the files' key ranges.
@@ -467,7 +468,8 @@ impl Keyspace {
     ///
     /// # Cost
     /// Flushes the memtables, then compacts on the calling thread. Reads and writes continue
-    /// meanwhile. The disk needs free space for a copy of the input tables.
+    /// meanwhile, but automatic compactions do not, so sustained writes are throttled. If disk
+    /// space is short, the work is divided into steps that fit.
     pub fn compact_range(&self, range: Option<(&[u8], &[u8])>) -> Result<()> {
         self.handle.inner.compact_range(self.id, range)
     }

@@ -16,6 +16,7 @@ use crate::mem::memtable::Memtable;
 use crate::version::table::Table;
 use crate::version::tables::Version;
 use std::sync::Arc;
+use std::time::Duration;
 
 /// No flush is started to free less than this, unless the disk is full.
 const FLUSH_YIELD_BYTES_MIN: u64 = 1 << 20;
@@ -213,21 +214,25 @@ impl DbInner {
             // The caller reports the lack of space, and the statistics have the job's error.
             return Ok(self.step().unwrap_or(false));
         }
-        self.wait_for_jobs()
+        self.wait_for_jobs(RETRY_DELAY)
     }
 
     /// Like `wait_for_space`, for a writer that is above the target. Deletes files only if the
     /// shared threads may all be busy with other databases, because that can take hundreds of
     /// milliseconds.
-    pub(crate) fn wait_for_target(&self, space: &Assessment) -> Result<bool> {
+    pub(crate) fn wait_for_collection(&self, space: &Assessment, time: Duration) -> Result<bool> {
         let is_unattended = self.resources.shared_pool().is_some()
             && self.schedule.state.lock().running_compactions == 0;
-        if is_unattended { self.wait_for_space(space) } else { self.wait_for_jobs() }
+        if is_unattended {
+            self.wait_for_space(space)
+        } else {
+            self.wait_for_jobs(time.min(RETRY_DELAY))
+        }
     }
 
-    /// Briefly awaits a flush or compaction. Returns false if there is none, or if they fail, and
-    /// [`Error::Closed`] if the database is closing.
-    fn wait_for_jobs(&self) -> Result<bool> {
+    /// Awaits a flush or compaction for up to `time`. Returns false if there is none, or if they
+    /// fail, and [`Error::Closed`] if the database is closing.
+    fn wait_for_jobs(&self, time: Duration) -> Result<bool> {
         if !self.has_pending_jobs() {
             return Ok(false);
         }
@@ -236,12 +241,12 @@ impl DbInner {
             return Err(Error::Closed);
         }
         let is_failing = state.flush_error.is_some() || state.compaction_error.is_some();
-        if !is_failing && state.running_compactions == 0 {
+        if !is_failing && state.running_compactions + state.manual_compactions == 0 {
             state.wake_count += 1;
             self.schedule.work_available.notify_all();
         }
         let _bypass = self.jobs.cpu_throttle.bypass();
-        self.schedule.job_finished.wait_for(&mut state, RETRY_DELAY);
+        self.schedule.job_finished.wait_for(&mut state, time);
         Ok(!is_failing)
     }
 }

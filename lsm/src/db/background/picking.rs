@@ -158,6 +158,7 @@ impl DbInner {
         let mut state = self.schedule.state.lock();
         let can_compact = !self.health.is_poisoned() && !self.health.is_read_only();
         if state.manual_compactions > 0 {
+            // The target still holds. Automatic compactions resume afterwards.
             self.space.is_compacting.store(true, Ordering::Relaxed);
             return None;
         }

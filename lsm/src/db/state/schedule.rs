@@ -222,7 +222,11 @@ pub(crate) struct FileOperationGuard<'a> {
 
 impl Drop for FileOperationGuard<'_> {
     fn drop(&mut self) {
-        self.schedule.state.lock().file_operations -= 1;
-        self.schedule.job_finished.notify_all();
+        let mut state = self.schedule.state.lock();
+        state.file_operations -= 1;
+        // Writers that wait for space would otherwise keep waking each other.
+        if state.closing {
+            self.schedule.job_finished.notify_all();
+        }
     }
 }

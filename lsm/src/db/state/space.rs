@@ -45,6 +45,7 @@ impl DbInner {
                 + self.table_context.obsolete_bytes.load(Ordering::Relaxed),
             deleting_bytes: self.table_context.deleting_bytes.load(Ordering::Relaxed),
             pending_bytes: buffered_bytes + compaction_bytes + write_bytes,
+            reserved_bytes: compaction_bytes + write_bytes,
             compaction_bytes,
             active_bytes,
             memtable_bytes: self.options.write_buffer_bytes(),

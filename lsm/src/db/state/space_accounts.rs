@@ -13,8 +13,8 @@ pub(crate) struct SpaceAccounts {
     compaction_bytes: AtomicU64,
     /// The sum of the [`Reservation`]s of ingests, large batches and stalled writes.
     write_bytes: AtomicU64,
-    /// False if no compaction is running or due, or the last one has failed. Throttling writers
-    /// then gains nothing.
+    /// True while a manual compaction runs, or an automatic one is running or due and the last one
+    /// has not failed. Otherwise, throttling writers gains nothing.
     pub(crate) is_compacting: AtomicBool,
     /// True if data has been deleted from a full database, and no write has waited for its space.
     pub(crate) has_new_garbage: AtomicBool,
@@ -85,11 +85,6 @@ impl SpaceAccounts {
     /// Returns the largest size of a new file under the capacity that was last measured.
     pub(crate) fn step_bytes(&self) -> u64 {
         self.state.lock().capacity_bytes.map_or(u64::MAX, step_bytes)
-    }
-
-    pub(crate) fn reserved_bytes(&self) -> u64 {
-        let (compaction_bytes, write_bytes) = self.reservations();
-        compaction_bytes + write_bytes
     }
 
     /// Returns the bytes reserved for compactions and for writes.

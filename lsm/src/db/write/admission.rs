@@ -12,7 +12,7 @@ use crate::base::planted::{Bug, planted};
 use crate::base::sync::MutexGuard;
 use crate::base::sync::atomic::Ordering;
 use crate::db::state::{CommitState, DbInner, Reservation, SpaceAccounts};
-use crate::db::write::target_wait::Passage;
+use crate::db::write::target_wait::TargetPermit;
 use crate::job::space::{Assessment, DELETE_SHARE_DIVISOR, MARKED_SHARE_DIVISOR};
 use std::time::Duration;
 
@@ -22,6 +22,8 @@ const CREDIT_BYTES_MIN: u64 = 64 << 10;
 const CREDIT_BYTES_MAX: u64 = 8 << 20;
 /// A byte is stored in the WAL, in a table, and possibly in a change file at the same time.
 const COPIES: u64 = 3;
+/// Change files do not count against the target.
+const TARGET_COPIES: u64 = COPIES - 1;
 /// A writer that has waited for space retries this often before it gives up. Readers may be about
 /// to release obsolete files, and file systems report freed space with a delay.
 const RETRY_COUNT: u32 = 10;
@@ -128,16 +130,20 @@ impl DbInner {
         bytes: u64,
         class: WriteClass,
     ) -> Result<MutexGuard<'a, CommitState>> {
-        // The write goes to the WAL and to a table.
-        let (mut commit, Passage { mut space, allowance_bytes }) =
-            self.await_target(commit, bytes, 2 * bytes, class)?;
-        if space.capacity.is_below(COPIES * bytes) {
+        let (mut commit, TargetPermit { mut space, allowance_bytes }) =
+            self.await_target(commit, bytes, TARGET_COPIES * bytes, class)?;
+        while space.capacity.is_below(COPIES * bytes) {
             drop(commit);
             space = self.admit(COPIES * bytes, class)?;
             if class == WriteClass::Marked {
                 self.record_marked_write(COPIES * bytes);
             }
             commit = self.commit.lock();
+            if class != WriteClass::Ordinary {
+                break;
+            }
+            // Writers that were admitted together may have taken the headroom.
+            space = self.assess_space();
         }
         let flush_bytes = space.flush_bytes().unwrap_or(u64::MAX);
         if commit.active.used_bytes() as u64 >= flush_bytes {
@@ -155,7 +161,7 @@ impl DbInner {
     }
 
     /// Reserves the space of an admitted write of `bytes` while it waits for a flush, so that other
-    /// writers do not count on the same space.
+    /// writers do not count on the same headroom.
     pub(super) fn reserve_while_stalled(&self, bytes: u64) -> Reservation<'_> {
         self.space.reserve_for_write(COPIES * bytes)
     }
@@ -168,7 +174,7 @@ impl DbInner {
         bytes: u64,
         class: WriteClass,
     ) -> Result<Reservation<'_>> {
-        let (mut commit, Passage { mut space, .. }) =
+        let (mut commit, TargetPermit { mut space, .. }) =
             self.await_target(self.commit.lock(), file_bytes, file_bytes, class)?;
         self.check_accepts(class)?;
         // The lock keeps concurrent callers from counting on the same space.

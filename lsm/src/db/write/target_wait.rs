@@ -20,9 +20,11 @@ const ALLOWANCE_BYTES_PER_SECOND: u64 = 8 << 20;
 const SAVED_BYTES_MAX: u64 = 64 << 10;
 /// An allowance of this size covers any write, so a write that waits alone waits for at most 8 s.
 const CHARGE_BYTES_MAX: u64 = 64 << 20;
+/// The shortest wait. Many waiting writers would otherwise take the CPU from the compactions.
+const WAIT_MIN: Duration = Duration::from_millis(10);
 
 /// The permission for one write to proceed.
-pub(super) struct Passage {
+pub(super) struct TargetPermit {
     /// The last measurement.
     pub(super) space: Assessment,
     /// Above the target, the most that may be written before the next measurement.
@@ -31,6 +33,10 @@ pub(super) struct Passage {
 
 fn allowance_for(time: Duration) -> u64 {
     (time.as_secs_f64() * ALLOWANCE_BYTES_PER_SECOND as f64) as u64
+}
+
+fn time_for(allowance_bytes: u64) -> Duration {
+    Duration::from_secs_f64(allowance_bytes as f64 / ALLOWANCE_BYTES_PER_SECOND as f64)
 }
 
 impl DbInner {
@@ -42,7 +48,7 @@ impl DbInner {
         bytes: u64,
         file_bytes: u64,
         class: WriteClass,
-    ) -> Result<(MutexGuard<'a, CommitState>, Passage)> {
+    ) -> Result<(MutexGuard<'a, CommitState>, TargetPermit)> {
         let (mut now, mut stall) = (self.environment.clock.now(), None);
         let mut allowance_bytes = match commit.target_waiter_count {
             0 => allowance_for(now.saturating_sub(commit.target_passed_at)).min(SAVED_BYTES_MAX),
@@ -51,21 +57,25 @@ impl DbInner {
         loop {
             let space = self.assess_space();
             let is_above = self.would_exceed_target(&space, file_bytes);
-            let is_covered = allowance_bytes >= bytes.min(CHARGE_BYTES_MAX);
-            if !is_above || is_covered || class != WriteClass::Ordinary {
+            let missing_bytes = bytes.min(CHARGE_BYTES_MAX).saturating_sub(allowance_bytes);
+            if !is_above || missing_bytes == 0 || class != WriteClass::Ordinary {
                 commit.target_passed_at = now;
                 let allowance_bytes = is_above.then_some(allowance_bytes);
-                return Ok((commit, Passage { space, allowance_bytes }));
+                return Ok((commit, TargetPermit { space, allowance_bytes }));
             }
             stall.get_or_insert_with(|| self.begin_stall());
             commit.target_waiter_count += 1;
+            let waiter_count = commit.target_waiter_count;
             drop(commit);
-            let is_progressing = self.wait_for_target(&space);
+            let time = time_for(missing_bytes * waiter_count).max(WAIT_MIN);
+            let is_progressing = self.wait_for_collection(&space, time);
             commit = self.commit.lock();
             let start = std::mem::replace(&mut now, self.environment.clock.now());
-            allowance_bytes += allowance_for(now - start) / commit.target_waiter_count;
+            allowance_bytes +=
+                allowance_for(now - start) / waiter_count.max(commit.target_waiter_count);
             commit.target_waiter_count -= 1;
             if !is_progressing? {
+                // No job can free space, so the write proceeds.
                 allowance_bytes = CHARGE_BYTES_MAX;
             }
             self.check_accepts(class)?;
@@ -74,7 +84,7 @@ impl DbInner {
 
     /// Returns true if the target has no headroom for `bytes`, and waiting can change that.
     fn would_exceed_target(&self, space: &Assessment, bytes: u64) -> bool {
-        space.target.is_some_and(|target| target.is_below(bytes))
+        space.target.is_some_and(|target| target.is_below(bytes.min(space.urgent_bytes())))
             && self.space.is_compacting.load(Ordering::Relaxed)
             && !self.is_manual()
     }

@@ -142,21 +142,35 @@ fn writes_continue_above_the_bound_while_compactions_are_blocked() {
     options.compaction_filters.push(("default".to_owned(), Arc::clone(&filter) as _));
     let db = Db::open(directory.path(), options).unwrap();
     let _blocked = filter.0.lock();
-    let (pool, mut batch) = (value(1, 4 * MIB as usize), WriteBatch::new());
-    for number in 0..3500 {
+    let pool = value(1, 4 * MIB as usize);
+    let batch_of = |count: u64, add: &dyn Fn(&mut WriteBatch, u64)| {
+        let mut batch = WriteBatch::new();
+        (0..count).for_each(|number| add(&mut batch, number));
+        batch
+    };
+    let put = |batch: &mut WriteBatch, number: u64| {
         let value = &pool[number as usize * 1000..][..10_000];
         batch.put(db.default_keyspace(), &key(number), value).unwrap();
-    }
-    while directory_bytes(directory.path()) <= 600 * MIB {
-        db.write(&batch, &WriteOptions::default()).unwrap();
+    };
+    let marked_put = |batch: &mut WriteBatch, number| {
+        put(batch, number);
+        batch.allow_reserve();
+    };
+    let delete =
+        |batch: &mut WriteBatch, number| batch.delete(db.default_keyspace(), &key(number)).unwrap();
+    let fill = batch_of(3500, &marked_put);
+    while directory_bytes(directory.path()) <= 700 * MIB {
+        db.write(&fill, &WriteOptions::default()).unwrap();
     }
     db.flush().unwrap();
-    let stall_count = |write: &dyn Fn()| {
+
+    let stall_count = |batch: WriteBatch| {
         db.reset_stats();
-        write();
+        db.write(&batch, &WriteOptions::default()).unwrap();
         db.stats().stall_count
     };
-    // A write is delayed at most once, and waits for the target at most once.
-    assert_eq!(stall_count(&|| db.put(&key(0), &pool[..200_000]).unwrap()), 2);
-    assert!(stall_count(&|| db.delete(&key(0)).unwrap()) <= 1);
+    // Each batch is delayed once. Only the first also waits for the target.
+    assert_eq!(stall_count(batch_of(20, &put)), 2);
+    assert_eq!(stall_count(batch_of(20, &marked_put)), 1);
+    assert_eq!(stall_count(batch_of(20_000, &delete)), 1);
 }
