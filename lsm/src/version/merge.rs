@@ -124,7 +124,7 @@ impl<C: EntryCursor> MergeCursor<C> {
         self.tree[0].source as usize
     }
 
-    #[inline]
+    #[inline(always)]
     fn current(&self) -> &C {
         assert!(self.valid, "the cursor is not positioned at an entry");
         &self.sources[self.winner()]
@@ -203,7 +203,7 @@ impl<C: EntryCursor> MergeCursor<C> {
         }
     }
 
-    #[inline]
+    #[inline(always)]
     fn tree_entry(&self, source: usize) -> TreeEntry {
         let cursor = &self.sources[source];
         let head = if cursor.valid() {
@@ -237,7 +237,7 @@ impl<C: EntryCursor> MergeCursor<C> {
     }
 
     /// Replays the winner's path to the root after the winner has moved.
-    #[inline]
+    #[inline(always)]
     fn replay(&mut self) {
         let count = self.sources.len();
         let mut winner = self.tree_entry(self.winner());
@@ -268,7 +268,7 @@ impl<C: EntryCursor> MergeCursor<C> {
     }
 
     /// Advances the winner in the current direction by calling `step`, and updates the tree.
-    #[inline]
+    #[inline(always)]
     fn advance(&mut self, step: impl FnOnce(&mut C) -> Result<()>) -> Result<()> {
         assert!(self.valid, "the cursor is not positioned at an entry");
         self.valid = false;
@@ -329,17 +329,17 @@ impl<C: EntryCursor> EntryCursor for MergeCursor<C> {
         self.valid
     }
 
-    #[inline]
+    #[inline(always)]
     fn key(&self) -> &[u8] {
         self.current().key()
     }
 
-    #[inline]
+    #[inline(always)]
     fn tag(&self) -> Tag {
         self.current().tag()
     }
 
-    #[inline]
+    #[inline(always)]
     fn value(&self) -> &[u8] {
         self.current().value()
     }
@@ -364,7 +364,7 @@ impl<C: EntryCursor> EntryCursor for MergeCursor<C> {
         self.seek_sources(Direction::Backward, SeekTarget::Before(key))
     }
 
-    #[inline]
+    #[inline(always)]
     fn next(&mut self) -> Result<()> {
         if self.direction != Direction::Forward {
             return self.reverse_and_advance(Direction::Forward);

@@ -32,22 +32,22 @@ macro_rules! each {
 }
 
 impl EntryCursor for Source {
-    #[inline]
+    #[inline(always)]
     fn valid(&self) -> bool {
         each!(self, cursor => cursor.valid())
     }
 
-    #[inline]
+    #[inline(always)]
     fn key(&self) -> &[u8] {
         each!(self, cursor => cursor.key())
     }
 
-    #[inline]
+    #[inline(always)]
     fn tag(&self) -> Tag {
         each!(self, cursor => cursor.tag())
     }
 
-    #[inline]
+    #[inline(always)]
     fn value(&self) -> &[u8] {
         each!(self, cursor => cursor.value())
     }
@@ -72,7 +72,7 @@ impl EntryCursor for Source {
         each!(self, cursor => cursor.seek_before(key))
     }
 
-    #[inline]
+    #[inline(always)]
     fn next(&mut self) -> Result<()> {
         each!(self, cursor => cursor.next())
     }
