@@ -110,7 +110,7 @@ impl Usage {
         previous_bytes.clamp(bytes_min, bytes_min.saturating_add(self.pending_bytes))
     }
 
-    /// Returns the space that the database should stay within: 2.7 times the live data less 40 MiB,
+    /// Returns the space that the database should stay within: 2.8 times the live data less 60 MiB,
     /// falling to 2.25 times from 1 GiB on. It is at least `TARGET_BYTES_MIN`, and at least the
     /// live data plus 6 memtables. The documented bound is higher, because a compaction step can
     /// exceed the target's reserve, and the estimate of the live data can be 15% too high at
@@ -120,7 +120,7 @@ impl Usage {
     /// database would otherwise throttle writers until all of its garbage was collected.
     pub fn target(&self, previous_bytes: u64) -> u64 {
         let live_bytes = self.data.live_bytes.min(u64::MAX / 32);
-        let small_slack_bytes = (live_bytes * 17 / 10).saturating_sub(40 * MIB);
+        let small_slack_bytes = (live_bytes * 18 / 10).saturating_sub(60 * MIB);
         let slack_bytes = small_slack_bytes.min(1100 * MIB).max(live_bytes * 5 / 4);
         let bytes = (live_bytes + slack_bytes.max(6 * self.memtable_bytes)).max(TARGET_BYTES_MIN);
         let unthrottled_bytes =
@@ -309,8 +309,12 @@ impl Assessment {
     /// Returns how much to throttle writers while garbage is collected, from 0 to 1. It rises
     /// slowly at first, so that writers settle at the rate of the collection.
     pub fn pressure(&self) -> f64 {
-        let share = self.headroom_bytes() as f64 / self.throttle_bytes().max(1) as f64;
-        (1.0 - share.min(1.0)).powi(3)
+        let share =
+            |margin: Margin| margin.headroom_bytes as f64 / self.throttle_bytes().max(1) as f64;
+        // Writers leave a part of the throttled range unused, which makes compactions smaller and
+        // more frequent. The target rejects no write, so its range can be half as large.
+        let target_share = self.target.map_or(1.0, |target| 2.0 * share(target));
+        (1.0 - share(self.capacity).min(target_share).clamp(0.0, 1.0)).powi(3)
     }
 
     /// Returns the size at which the active memtables are flushed, if it is below their capacity.
