@@ -14,8 +14,12 @@ use crate::base::coding::{put_varint, take_varint, take_varint32};
 use crate::base::limits::NUMBER_MAX;
 use crate::format::blob::BlobPointer;
 
-/// The size of a full sample. It estimates a share of a table with a standard error of up to 6%.
-const KEYS_MAX: usize = 64;
+/// The bounds on the size of a full sample. It estimates a share of a table with a standard error
+/// of up to 6% and 3%.
+const KEYS_MIN: usize = 64;
+const KEYS_MAX: usize = 256;
+/// Within those bounds, a sample has one key for this many uncompressed bytes.
+const BYTES_PER_KEY: u64 = 64 << 10;
 /// The number of distinct hashes.
 pub const HASH_COUNT: u64 = 1 << 32;
 
@@ -42,7 +46,7 @@ impl KeySample {
     pub fn limit(&self) -> u64 {
         match self.keys.last() {
             None if self.uncompressed_bytes == 0 => 0,
-            Some(last) if self.keys.len() == KEYS_MAX => u64::from(last.hash) + 1,
+            Some(last) if self.keys.len() >= KEYS_MIN => u64::from(last.hash) + 1,
             _ => HASH_COUNT,
         }
     }
@@ -125,7 +129,8 @@ impl KeySampler {
             SampledKey { hash: candidate.hash, bytes: bytes.round() as u32 }
         });
         let uncompressed_bytes = raw_bytes.max(1) + (blob_bytes as f64 * expansion) as u64;
-        KeySample { uncompressed_bytes, keys: keys.collect() }
+        let count = (uncompressed_bytes / BYTES_PER_KEY).clamp(KEYS_MIN as u64, KEYS_MAX as u64);
+        KeySample { uncompressed_bytes, keys: keys.take(count as usize).collect() }
     }
 }
 
@@ -144,6 +149,9 @@ mod tests {
         let sample = sampler.finish(100_000, 50_000, 0);
         assert!(sample.keys.iter().copied().eq((0..64).map(|hash| SampledKey { hash, bytes: 50 })));
         assert_eq!(sample.limit(), 64);
+        assert_eq!(sampler.finish(8 << 20, 1, 0).limit(), 128);
+        let sample = sampler.finish(1 << 30, 1 << 29, 0);
+        assert_eq!(sample.limit(), 256);
         let mut bytes = Vec::new();
         sample.encode(&mut bytes);
         assert_eq!(KeySample::decode(&mut &bytes[..]), Some(sample));

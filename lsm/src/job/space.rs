@@ -110,18 +110,18 @@ impl Usage {
         previous_bytes.clamp(bytes_min, bytes_min.saturating_add(self.pending_bytes))
     }
 
-    /// Returns the space that the database should stay within: 2.8 times the live data less 60 MiB,
-    /// falling to 2.25 times from 1 GiB on. It is at least `TARGET_BYTES_MIN`, and at least the
+    /// Returns the space that the database should stay within: 2.8 times the live data, falling to
+    /// 2.25 times from 1 GiB on, less 60 MiB. It is at least `TARGET_BYTES_MIN`, and at least the
     /// live data plus 6 memtables. The documented bound is higher, because a compaction step can
-    /// exceed the target's reserve, and the estimate of the live data can be 15% too high at
-    /// 200 MiB.
+    /// exceed the target's reserve, and the estimate of the live data can be too high.
     ///
     /// The target falls below `previous_bytes` only as fast as space is freed. Deleting most of a
     /// database would otherwise throttle writers until all of its garbage was collected.
     pub fn target(&self, previous_bytes: u64) -> u64 {
         let live_bytes = self.data.live_bytes.min(u64::MAX / 32);
         let small_slack_bytes = (live_bytes * 18 / 10).saturating_sub(60 * MIB);
-        let slack_bytes = small_slack_bytes.min(1100 * MIB).max(live_bytes * 5 / 4);
+        let large_slack_bytes = (live_bytes * 5 / 4).saturating_sub(60 * MIB);
+        let slack_bytes = small_slack_bytes.min(1100 * MIB).max(large_slack_bytes);
         let bytes = (live_bytes + slack_bytes.max(6 * self.memtable_bytes)).max(TARGET_BYTES_MIN);
         let unthrottled_bytes =
             self.target_used_bytes() + self.target_reserve_bytes() + self.data.garbage_bytes / 4;

@@ -136,8 +136,10 @@ impl Version {
             let (mut is_matched, mut hidden_bytes) = (vec![false; newer.keys.len()], 0u64);
             for older in self.tables_below(level, table) {
                 let (sample, mut matched_bytes) = (&older.info().sample, 0);
+                let mut index = 0;
                 for key in &sample.keys {
-                    if let Ok(index) = newer.keys.binary_search_by_key(&key.hash, |key| key.hash)
+                    index += newer.keys[index..].iter().take_while(|it| it.hash < key.hash).count();
+                    if newer.keys.get(index).is_some_and(|it| it.hash == key.hash)
                         && !std::mem::replace(&mut is_matched[index], true)
                     {
                         matched_bytes += u64::from(key.bytes);

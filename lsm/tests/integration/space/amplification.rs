@@ -118,9 +118,10 @@ fn overwrites_of_500_mib_peak_within_3_times_the_live_data() {
 }
 
 #[test]
-#[ignore = "writes 30 GB; .ci/long runs it"]
+#[ignore = "writes 45 GB; .ci/long runs it"]
 fn overwrites_of_1_gib_peak_within_2_5_times_the_live_data() {
-    assert_peak_within(2.5, 1024 * MIB, &[puts(10_000), puts(600)]);
+    let many_writers = Load { writer_count: 64, ..puts(10_000) };
+    assert_peak_within(2.5, 1024 * MIB, &[puts(10_000), puts(600), many_writers]);
 }
 
 /// Blocks compactions while its lock is held.
