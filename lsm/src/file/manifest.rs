@@ -49,6 +49,9 @@ pub const HEADER_BYTES: usize = 32;
 pub const RECORD_HEADER_BYTES: usize = 17;
 /// Size limit for reading a manifest.
 const MANIFEST_BYTES_MAX: u64 = 1 << 30;
+/// The manifest is rewritten once it exceeds both this size and 4 times the size of its initial
+/// snapshot.
+const MANIFEST_BYTES_SOFT: u64 = 1 << 20;
 /// Size limit for reading `CURRENT`.
 const CURRENT_BYTES_MAX: u64 = 4096;
 
@@ -462,4 +465,27 @@ fn set_current(disk: &Arc<dyn Disk>, directory: &Path, current: Current) -> Resu
         let source = Arc::new(error);
         Error::Io { operation: "sync", path: directory.to_owned(), source }
     })
+}
+
+/// Returns the size above which a manifest that began with `snapshot_bytes` is rewritten, on a disk
+/// that has `spare_bytes` for its growth.
+pub(crate) fn rewrite_bytes(snapshot_bytes: u64, spare_bytes: u64) -> u64 {
+    let readable_bytes = MANIFEST_BYTES_MAX.saturating_sub(snapshot_bytes) / 2;
+    let growth_bytes =
+        spare_bytes.max(snapshot_bytes / 2).min(readable_bytes.max(MANIFEST_BYTES_SOFT));
+    MANIFEST_BYTES_SOFT.max(snapshot_bytes * 4).min(snapshot_bytes + growth_bytes)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_large_manifest_is_rewritten_while_it_can_still_be_read() {
+        assert_eq!(rewrite_bytes(100 << 20, u64::MAX), 400 << 20);
+        for snapshot_bytes in [300 << 20, 900 << 20] {
+            let bytes = rewrite_bytes(snapshot_bytes, u64::MAX);
+            assert!(snapshot_bytes < bytes && bytes < MANIFEST_BYTES_MAX);
+        }
+    }
 }

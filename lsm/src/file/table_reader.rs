@@ -174,6 +174,7 @@ impl TableReader {
         let bytes = size_of::<TableReader>()
             + key_bytes
             + size_of_val(&*properties.info.blob_references)
+            + size_of_val(&*properties.info.sample.keys)
             + pinned_bytes;
         Ok(Arc::new(TableReader {
             disk: Arc::clone(disk),

@@ -14,8 +14,8 @@ use crate::base::coding::{put_varint, take_varint, take_varint32};
 use crate::base::limits::NUMBER_MAX;
 use crate::format::blob::BlobPointer;
 
-/// The bounds on the size of a full sample. It estimates a share of a table with a standard error
-/// of up to 6% and 3%.
+/// The bounds on the size of a full sample. The standard error of a share is at most 6% with 64
+/// keys, and 3% with 256.
 const KEYS_MIN: usize = 64;
 const KEYS_MAX: usize = 256;
 /// Within those bounds, a sample has one key for this many uncompressed bytes.
@@ -33,12 +33,23 @@ pub struct SampledKey {
 }
 
 /// The sample of one table. It is empty if the table was written in format 1 or 2.
-#[derive(Clone, Debug, Default, Eq, PartialEq)]
+#[derive(Clone, Default, Eq, PartialEq)]
 pub struct KeySample {
     /// The estimated size of all keys and values, including those in blob files, uncompressed.
     pub uncompressed_bytes: u64,
     /// The keys in ascending order of their hashes.
     pub keys: Box<[SampledKey]>,
+}
+
+/// Omits the keys, because error messages include a table's info.
+impl std::fmt::Debug for KeySample {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("KeySample")
+            .field("uncompressed_bytes", &self.uncompressed_bytes)
+            .field("count", &self.keys.len())
+            .field("limit", &self.limit())
+            .finish()
+    }
 }
 
 impl KeySample {
@@ -69,8 +80,9 @@ impl KeySample {
             take_varint(input).filter(|bytes| (1..=NUMBER_MAX).contains(bytes))?;
         let count = take_varint(input).filter(|&count| count <= KEYS_MAX as u64)?;
         let mut hash = 0u32;
-        let keys = (0..count).map(|_| {
-            hash = hash.checked_add(take_varint32(input)?)?;
+        let keys = (0..count).map(|index| {
+            hash =
+                hash.checked_add(take_varint32(input).filter(|&step| step > 0 || index == 0)?)?;
             Some(SampledKey { hash, bytes: take_varint32(input)? })
         });
         Some(KeySample { uncompressed_bytes, keys: keys.collect::<Option<_>>()? })
@@ -156,5 +168,7 @@ mod tests {
         sample.encode(&mut bytes);
         assert_eq!(KeySample::decode(&mut &bytes[..]), Some(sample));
         assert!((0..bytes.len()).all(|end| KeySample::decode(&mut &bytes[..end]).is_none()));
+        let two_keys = |step: u8| KeySample::decode(&mut &[1, 2, 0, 9, step, 9][..]);
+        assert!(two_keys(1).is_some() && two_keys(0).is_none(), "the hashes must be distinct");
     }
 }

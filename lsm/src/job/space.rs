@@ -110,10 +110,10 @@ impl Usage {
         previous_bytes.clamp(bytes_min, bytes_min.saturating_add(self.pending_bytes))
     }
 
-    /// Returns the space that the database should stay within: 2.8 times the live data, falling to
-    /// 2.25 times from 1 GiB on, less 60 MiB. It is at least `TARGET_BYTES_MIN`, and at least the
-    /// live data plus 6 memtables. The documented bound is higher, because a compaction step can
-    /// exceed the target's reserve, and the estimate of the live data can be too high.
+    /// Returns the space that the database should stay within. For live data of size L, that is
+    /// 2.8 L - 60 MiB up to 644 MiB, L + 1100 MiB up to 928 MiB, and then 2.25 L - 60 MiB. It is at
+    /// least `TARGET_BYTES_MIN`, and at least L plus 6 memtables. The documented bound is higher,
+    /// because a compaction step can exceed the target's reserve, and L is an estimate.
     ///
     /// The target falls below `previous_bytes` only as fast as space is freed. Deleting most of a
     /// database would otherwise throttle writers until all of its garbage was collected.
@@ -272,7 +272,7 @@ impl Assessment {
         self.margins().map(|margin| margin.headroom_bytes.max(0) as u64).min().unwrap_or(0)
     }
 
-    /// Returns the headroom from which writers are throttled.
+    /// Returns the headroom from which writers are throttled. The target uses half of it.
     fn throttle_bytes(&self) -> u64 {
         self.usage.data.garbage_bytes / 4 + self.step_bytes / 4
     }
@@ -311,8 +311,8 @@ impl Assessment {
     pub fn pressure(&self) -> f64 {
         let share =
             |margin: Margin| margin.headroom_bytes as f64 / self.throttle_bytes().max(1) as f64;
-        // Writers leave a part of the throttled range unused, which makes compactions smaller and
-        // more frequent. The target rejects no write, so its range can be half as large.
+        // The target rejects no write, so its throttling can start at half the headroom. Later
+        // throttling allows larger compactions, which write less.
         let target_share = self.target.map_or(1.0, |target| 2.0 * share(target));
         (1.0 - share(self.capacity).min(target_share).clamp(0.0, 1.0)).powi(3)
     }
@@ -381,6 +381,16 @@ pub fn scale(options: &KeyspaceOptions, step_bytes: u64) -> Cow<'_, KeyspaceOpti
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_target_stays_9_percent_below_the_documented_bound() {
+        for live_mib in (0..3000).step_by(8) {
+            let data = DataSize { live_bytes: live_mib * MIB, ..DataSize::default() };
+            let target_mib = Usage { data, ..Usage::default() }.target(0) / MIB;
+            let bound_mib = if live_mib < 1024 { 3 * live_mib.max(200) } else { live_mib * 5 / 2 };
+            assert!((2 * live_mib..=bound_mib * 91 / 100).contains(&target_mib), "{live_mib}");
+        }
+    }
 
     #[test]
     fn freezing_the_memtables_takes_no_headroom_under_the_target() {

@@ -37,10 +37,6 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::path::PathBuf;
 use std::sync::Arc;
 
-/// The manifest is rewritten once it exceeds both this size and 4 times the size of its initial
-/// snapshot.
-const MANIFEST_BYTES_SOFT: u64 = 1 << 20;
-
 /// The number of dropped keyspaces whose names are kept for error messages.
 const DROPPED_NAMES_MAX: usize = 1024;
 
@@ -372,9 +368,7 @@ impl VersionSet {
     /// Returns true if the manifest has grown enough to be rewritten. On a disk that has only
     /// `spare_bytes` for it, that is earlier.
     pub fn needs_rewrite(&self, spare_bytes: u64) -> bool {
-        let bytes = self.manifest_bytes();
-        bytes > MANIFEST_BYTES_SOFT.max(self.snapshot_bytes * 4)
-            || bytes > self.snapshot_bytes.saturating_add(spare_bytes.max(self.snapshot_bytes / 2))
+        self.manifest_bytes() > manifest::rewrite_bytes(self.snapshot_bytes, spare_bytes)
     }
 
     /// Returns a copy that has no manifest open for writing.

@@ -202,6 +202,10 @@ impl DbInner {
     /// Runs or briefly awaits the background work that may free space, for a writer that has none.
     /// Returns false if there is no such work, or if it fails.
     pub(crate) fn wait_for_space(&self, space: &Assessment) -> Result<bool> {
+        self.free_space_or_wait(space, RETRY_DELAY)
+    }
+
+    fn free_space_or_wait(&self, space: &Assessment, time: Duration) -> Result<bool> {
         let file_operation = self.begin_file_operation()?;
         self.measure_deleted_ranges()?;
         self.free_unused_space(space);
@@ -214,20 +218,17 @@ impl DbInner {
             // The caller reports the lack of space, and the statistics have the job's error.
             return Ok(self.step().unwrap_or(false));
         }
-        self.wait_for_jobs(RETRY_DELAY)
+        self.wait_for_jobs(time)
     }
 
     /// Like `wait_for_space`, for a writer that is above the target. Deletes files only if the
     /// shared threads may all be busy with other databases, because that can take hundreds of
     /// milliseconds.
     pub(crate) fn wait_for_collection(&self, space: &Assessment, time: Duration) -> Result<bool> {
+        let time = time.min(RETRY_DELAY);
         let is_unattended = self.resources.shared_pool().is_some()
             && self.schedule.state.lock().running_compactions == 0;
-        if is_unattended {
-            self.wait_for_space(space)
-        } else {
-            self.wait_for_jobs(time.min(RETRY_DELAY))
-        }
+        if is_unattended { self.free_space_or_wait(space, time) } else { self.wait_for_jobs(time) }
     }
 
     /// Awaits a flush or compaction for up to `time`. Returns false if there is none, or if they
@@ -240,7 +241,9 @@ impl DbInner {
         if state.closing {
             return Err(Error::Closed);
         }
-        let is_failing = state.flush_error.is_some() || state.compaction_error.is_some();
+        // No automatic compaction can clear its error while a manual one runs.
+        let is_failing = state.flush_error.is_some()
+            || state.compaction_error.is_some() && state.manual_compactions == 0;
         if !is_failing && state.running_compactions + state.manual_compactions == 0 {
             state.wake_count += 1;
             self.schedule.work_available.notify_all();

@@ -224,7 +224,8 @@ impl Drop for FileOperationGuard<'_> {
     fn drop(&mut self) {
         let mut state = self.schedule.state.lock();
         state.file_operations -= 1;
-        // Writers that wait for space would otherwise keep waking each other.
+        // Only `close` waits for this count, and it sets `closing` first. Writers that wait for
+        // space would otherwise keep waking each other.
         if state.closing {
             self.schedule.job_finished.notify_all();
         }

@@ -22,7 +22,7 @@ const CREDIT_BYTES_MIN: u64 = 64 << 10;
 const CREDIT_BYTES_MAX: u64 = 8 << 20;
 /// A byte is stored in the WAL, in a table, and possibly in a change file at the same time.
 const COPIES: u64 = 3;
-/// Change files do not count against the target.
+/// The copies for which a write needs headroom under the target, which excludes change files.
 const TARGET_COPIES: u64 = COPIES - 1;
 /// A writer that has waited for space retries this often before it gives up. Readers may be about
 /// to release obsolete files, and file systems report freed space with a delay.
@@ -142,7 +142,8 @@ impl DbInner {
             if class != WriteClass::Ordinary {
                 break;
             }
-            // Writers that were admitted together may have taken the headroom.
+            // Writers that were admitted together may have taken the headroom. The loop repeats
+            // only if another write has proceeded.
             space = self.assess_space();
         }
         let flush_bytes = space.flush_bytes().unwrap_or(u64::MAX);

@@ -75,7 +75,7 @@ impl DbInner {
                 allowance_for(now - start) / waiter_count.max(commit.target_waiter_count);
             commit.target_waiter_count -= 1;
             if !is_progressing? {
-                // No job can free space, so the write proceeds.
+                // There is no job to wait for, or the jobs fail, so the write proceeds.
                 allowance_bytes = CHARGE_BYTES_MAX;
             }
             self.check_accepts(class)?;
@@ -83,6 +83,7 @@ impl DbInner {
     }
 
     /// Returns true if the target has no headroom for `bytes`, and waiting can change that.
+    /// Compactions restore only `urgent_bytes`, so a larger write waits for no more.
     fn would_exceed_target(&self, space: &Assessment, bytes: u64) -> bool {
         space.target.is_some_and(|target| target.is_below(bytes.min(space.urgent_bytes())))
             && self.space.is_compacting.load(Ordering::Relaxed)

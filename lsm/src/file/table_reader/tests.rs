@@ -252,7 +252,7 @@ fn paged_filter_gives_the_answers_of_the_pinned_one() {
     let fixture = Fixture::new(&model, spec(Compression::None, blocked), usize::MAX);
     let (pinned, paged) = (fixture.open(false).expect("opens"), fixture.open_paged(true));
     let paged = paged.expect("opens");
-    assert!(paged.metadata_bytes() < 1000 && pinned.metadata_bytes() > 30_000);
+    assert!(paged.metadata_bytes() < 1600 && pinned.metadata_bytes() > 30_000);
     for hash in (0..20_000u32).map(|number| key_hash(&number.to_be_bytes())) {
         assert_eq!(paged.may_contain(hash), pinned.may_contain(hash));
     }

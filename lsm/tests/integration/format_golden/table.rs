@@ -312,8 +312,9 @@ pub fn decode(
     let newest_entries = entries.chunk_by(|a, b| a.key == b.key).map(|versions| &versions[0]);
     let sampled =
         newest_entries.filter(|entry| entry.kind != 3).map(|entry| hash(&entry.key) >> 32);
+    let sample_len = expected.sampled_hashes.as_ref().map_or(0, Vec::len).clamp(64, 256);
     let sampled: Vec<u64> =
-        sampled.collect::<std::collections::BTreeSet<_>>().into_iter().take(64).collect();
+        sampled.collect::<std::collections::BTreeSet<_>>().into_iter().take(sample_len).collect();
     let computed_info = TableInfo {
         sampled_hashes: (footer.version >= 3).then_some(sampled),
         table_id: expected.table_id,
