@@ -131,7 +131,7 @@ impl DbInner {
         class: WriteClass,
     ) -> Result<MutexGuard<'a, CommitState>> {
         let (mut commit, TargetPermit { mut space, allowance_bytes }) =
-            self.await_target(commit, bytes, TARGET_COPIES * bytes, class)?;
+            self.await_target(commit, bytes, TARGET_COPIES * bytes, class == WriteClass::Ordinary)?;
         while space.capacity.is_below(COPIES * bytes) {
             drop(commit);
             space = self.admit(COPIES * bytes, class)?;
@@ -175,8 +175,9 @@ impl DbInner {
         bytes: u64,
         class: WriteClass,
     ) -> Result<Reservation<'_>> {
+        let is_ordinary = class == WriteClass::Ordinary;
         let (mut commit, TargetPermit { mut space, .. }) =
-            self.await_target(self.commit.lock(), file_bytes, file_bytes, class)?;
+            self.await_target(self.commit.lock(), file_bytes, file_bytes, is_ordinary)?;
         self.check_accepts(class)?;
         // The lock keeps concurrent callers from counting on the same space.
         while !self.has_space(&space, bytes, class) {

@@ -9,7 +9,6 @@ use crate::base::error::Result;
 use crate::base::sync::MutexGuard;
 use crate::base::sync::atomic::Ordering;
 use crate::db::state::{CommitState, DbInner};
-use crate::db::write::admission::WriteClass;
 use crate::job::space::Assessment;
 use std::time::Duration;
 
@@ -40,14 +39,14 @@ fn time_for(allowance_bytes: u64) -> Duration {
 }
 
 impl DbInner {
-    /// Waits until a write of `bytes`, which takes `file_bytes` in the directory, may proceed. May
-    /// release the commit lock.
+    /// Waits until a write of `bytes`, which takes `file_bytes` in the directory, may proceed. Only
+    /// an ordinary write waits. May release the commit lock.
     pub(super) fn await_target<'a>(
         &'a self,
         mut commit: MutexGuard<'a, CommitState>,
         bytes: u64,
         file_bytes: u64,
-        class: WriteClass,
+        is_ordinary: bool,
     ) -> Result<(MutexGuard<'a, CommitState>, TargetPermit)> {
         let (mut now, mut stall) = (self.environment.clock.now(), None);
         let mut allowance_bytes = match commit.target_waiter_count {
@@ -58,7 +57,7 @@ impl DbInner {
             let space = self.assess_space();
             let is_above = self.would_exceed_target(&space, file_bytes);
             let missing_bytes = bytes.min(CHARGE_BYTES_MAX).saturating_sub(allowance_bytes);
-            if !is_above || missing_bytes == 0 || class != WriteClass::Ordinary {
+            if !is_above || missing_bytes == 0 || !is_ordinary {
                 commit.target_passed_at = now;
                 let allowance_bytes = is_above.then_some(allowance_bytes);
                 return Ok((commit, TargetPermit { space, allowance_bytes }));
@@ -78,7 +77,7 @@ impl DbInner {
                 // There is no job to wait for, or the jobs fail, so the write proceeds.
                 allowance_bytes = CHARGE_BYTES_MAX;
             }
-            self.check_accepts(class)?;
+            self.check_writable()?;
         }
     }
 
