@@ -162,12 +162,14 @@ mod tests {
         assert!(sample.keys.iter().copied().eq((0..64).map(|hash| SampledKey { hash, bytes: 50 })));
         assert_eq!(sample.limit(), 64);
         assert_eq!(sampler.finish(8 << 20, 1, 0).limit(), 128);
-        let sample = sampler.finish(1 << 30, 1 << 29, 0);
-        assert_eq!(sample.limit(), 256);
-        let mut bytes = Vec::new();
-        sample.encode(&mut bytes);
-        assert_eq!(KeySample::decode(&mut &bytes[..]), Some(sample));
-        assert!((0..bytes.len()).all(|end| KeySample::decode(&mut &bytes[..end]).is_none()));
+        let largest = sampler.finish(1 << 30, 1 << 29, 0);
+        assert_eq!(largest.limit(), 256);
+        for sample in [sample, largest] {
+            let mut bytes = Vec::new();
+            sample.encode(&mut bytes);
+            assert_eq!(KeySample::decode(&mut &bytes[..]), Some(sample));
+            assert!((0..bytes.len()).all(|end| KeySample::decode(&mut &bytes[..end]).is_none()));
+        }
         let two_keys = |step: u8| KeySample::decode(&mut &[1, 2, 0, 9, step, 9][..]);
         assert!(two_keys(1).is_some() && two_keys(0).is_none(), "the hashes must be distinct");
     }

@@ -119,9 +119,8 @@ impl Usage {
     /// database would otherwise throttle writers until all of its garbage was collected.
     pub fn target(&self, previous_bytes: u64) -> u64 {
         let live_bytes = self.data.live_bytes.min(u64::MAX / 32);
-        let small_slack_bytes = (live_bytes * 18 / 10).saturating_sub(60 * MIB);
-        let large_slack_bytes = (live_bytes * 5 / 4).saturating_sub(60 * MIB);
-        let slack_bytes = small_slack_bytes.min(1100 * MIB).max(large_slack_bytes);
+        let slack_bytes =
+            (live_bytes * 18 / 10).min(1160 * MIB).max(live_bytes * 5 / 4).saturating_sub(60 * MIB);
         let bytes = (live_bytes + slack_bytes.max(6 * self.memtable_bytes)).max(TARGET_BYTES_MIN);
         let unthrottled_bytes =
             self.target_used_bytes() + self.target_reserve_bytes() + self.data.garbage_bytes / 4;

@@ -8,7 +8,6 @@ use crate::base::error::{Error, Result};
 use crate::base::key::SequenceNumber;
 use crate::base::options::MEMTABLE_COUNT_MAX;
 use crate::base::range_tombstones::RangeTombstones;
-use crate::db::background::threads::RETRY_DELAY;
 use crate::db::state::{Ballast, DbInner, REVIEW_INTERVAL};
 use crate::job::reclaim::{Totals, freed_by_deleting};
 use crate::job::space::{Assessment, DISK_BLOCK_BYTES};
@@ -199,13 +198,9 @@ impl DbInner {
         result
     }
 
-    /// Runs or briefly awaits the background work that may free space, for a writer that has none.
-    /// Returns false if there is no such work, or if it fails.
-    pub(crate) fn wait_for_space(&self, space: &Assessment) -> Result<bool> {
-        self.free_space_or_wait(space, RETRY_DELAY)
-    }
-
-    fn free_space_or_wait(&self, space: &Assessment, time: Duration) -> Result<bool> {
+    /// Runs the background work that may free space, or awaits it for up to `time`, for a writer
+    /// that has none. Returns false if there is no such work, or if it fails.
+    pub(crate) fn wait_for_space(&self, space: &Assessment, time: Duration) -> Result<bool> {
         let file_operation = self.begin_file_operation()?;
         self.measure_deleted_ranges()?;
         self.free_unused_space(space);
@@ -225,10 +220,9 @@ impl DbInner {
     /// shared threads may all be busy with other databases, because that can take hundreds of
     /// milliseconds.
     pub(crate) fn wait_for_collection(&self, space: &Assessment, time: Duration) -> Result<bool> {
-        let time = time.min(RETRY_DELAY);
         let is_unattended = self.resources.shared_pool().is_some()
             && self.schedule.state.lock().running_compactions == 0;
-        if is_unattended { self.free_space_or_wait(space, time) } else { self.wait_for_jobs(time) }
+        if is_unattended { self.wait_for_space(space, time) } else { self.wait_for_jobs(time) }
     }
 
     /// Awaits a flush or compaction for up to `time`. Returns false if there is none, or if they

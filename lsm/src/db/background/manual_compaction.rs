@@ -100,6 +100,8 @@ impl DbInner {
         while state.running_compactions > 0 && !should_abort(&state) {
             self.schedule.job_finished.wait(&mut state);
         }
+        // The space target still holds. A background thread updates the flag after this compaction.
+        self.space.is_compacting.fetch_or(!self.is_manual(), Ordering::Relaxed);
         let closing = state.closing;
         drop(state);
         let exclusive_guard = ExclusiveCompactionGuard { schedule: &self.schedule };

@@ -157,12 +157,7 @@ impl DbInner {
         let versions = self.versions.lock();
         let mut state = self.schedule.state.lock();
         let can_compact = !self.health.is_poisoned() && !self.health.is_read_only();
-        if state.manual_compactions > 0 {
-            // The target still holds. Automatic compactions resume afterwards.
-            self.space.is_compacting.store(true, Ordering::Relaxed);
-            return None;
-        }
-        if state.closing || !can_compact {
+        if state.closing || state.manual_compactions > 0 || !can_compact {
             return None;
         }
         let conditions = self.conditions(&versions, &mut state);

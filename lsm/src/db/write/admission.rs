@@ -12,7 +12,7 @@ use crate::base::planted::{Bug, planted};
 use crate::base::sync::MutexGuard;
 use crate::base::sync::atomic::Ordering;
 use crate::db::state::{CommitState, DbInner, Reservation, SpaceAccounts};
-use crate::db::write::target_wait::TargetPermit;
+use crate::db::write::target_wait::{JOB_WAIT, TargetPermit};
 use crate::job::space::{Assessment, DELETE_SHARE_DIVISOR, MARKED_SHARE_DIVISOR};
 use std::time::Duration;
 
@@ -112,7 +112,7 @@ impl DbInner {
                 has_flushed |= has_frozen;
                 let space = self.assess_space();
                 let is_hopeless = self.schedule.frozen_count() == 0 && !self.can_free(&space, 0);
-                if !self.wait_for_space(&space)? || is_hopeless {
+                if !self.wait_for_space(&space, JOB_WAIT)? || is_hopeless {
                     self.try_resume();
                     break;
                 }
@@ -236,7 +236,7 @@ impl DbInner {
                 waiting_delete.get_or_insert_with(|| WaitingDelete::new(&self.space));
             }
             stall.get_or_insert_with(|| self.begin_stall());
-            let has_progressed = self.wait_for_space(&space)?;
+            let has_progressed = self.wait_for_space(&space, JOB_WAIT)?;
             space = self.assess_space();
             // Compactions that free nothing can go on for a long time.
             let is_hopeless = needs_headroom && !self.can_free(&space, bytes);

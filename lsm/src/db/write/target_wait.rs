@@ -21,6 +21,8 @@ const SAVED_BYTES_MAX: u64 = 64 << 10;
 const CHARGE_BYTES_MAX: u64 = 64 << 20;
 /// The shortest wait. Many waiting writers would otherwise take the CPU from the compactions.
 const WAIT_MIN: Duration = Duration::from_millis(10);
+/// The longest time for which a writer waits for a job before it measures the space again.
+pub(super) const JOB_WAIT: Duration = Duration::from_millis(50);
 
 /// The permission for one write to proceed.
 pub(super) struct TargetPermit {
@@ -66,7 +68,7 @@ impl DbInner {
             commit.target_waiter_count += 1;
             let waiter_count = commit.target_waiter_count;
             drop(commit);
-            let time = time_for(missing_bytes * waiter_count).max(WAIT_MIN);
+            let time = time_for(missing_bytes * waiter_count).clamp(WAIT_MIN, JOB_WAIT);
             let is_progressing = self.wait_for_collection(&space, time);
             commit = self.commit.lock();
             let start = std::mem::replace(&mut now, self.environment.clock.now());

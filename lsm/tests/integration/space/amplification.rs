@@ -4,12 +4,9 @@ use crate::common::Random;
 use crate::fixture::{MIB, key, value};
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
-use treering_lsm::{
-    CompactionFilter, Db, FilterDecision, FilterEntry, Options, WriteBatch, WriteOptions,
-};
+use treering_lsm::{Db, Options, WriteBatch, WriteOptions};
 
-fn directory_bytes(path: &Path) -> u64 {
+pub(super) fn directory_bytes(path: &Path) -> u64 {
     let sizes = std::fs::read_dir(path).unwrap().map(|entry| entry.unwrap().metadata());
     // A file may be deleted after it is listed.
     sizes.flatten().map(|metadata| metadata.len()).sum()
@@ -45,9 +42,14 @@ fn peak_amplification(live_bytes: u64, load: Load) -> f64 {
             for index in indexes.by_ref().take(batch_len) {
                 let number = if index < count { index * 7919 % count } else { random.below(count) };
                 let value = &pool[random.below(3 * MIB) as usize..][..value_bytes];
-                batch.put(db.default_keyspace(), &key(number), value).unwrap();
+                match batch_len {
+                    1 => db.put(&key(number), value).unwrap(),
+                    _ => batch.put(db.default_keyspace(), &key(number), value).unwrap(),
+                }
             }
-            db.write(&batch, &WriteOptions::default()).unwrap();
+            if !batch.is_empty() {
+                db.write(&batch, &WriteOptions::default()).unwrap();
+            }
             if has_deletes {
                 db.delete(&key(count)).unwrap();
             }
@@ -122,56 +124,4 @@ fn overwrites_of_500_mib_peak_within_3_times_the_live_data() {
 fn overwrites_of_1_gib_peak_within_2_5_times_the_live_data() {
     let many_writers = Load { writer_count: 64, ..puts(10_000) };
     assert_peak_within(2.5, 1024 * MIB, &[puts(10_000), puts(600), many_writers]);
-}
-
-/// Blocks compactions while its lock is held.
-#[derive(Debug, Default)]
-struct BlockingFilter(Mutex<()>);
-
-impl CompactionFilter for BlockingFilter {
-    fn filter(&self, _entry: &FilterEntry<'_>) -> FilterDecision {
-        drop(self.0.lock());
-        FilterDecision::Keep
-    }
-}
-
-#[test]
-fn writes_continue_above_the_bound_while_compactions_are_blocked() {
-    let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
-    let filter = Arc::new(BlockingFilter::default());
-    let mut options = Options::default();
-    options.compaction_filters.push(("default".to_owned(), Arc::clone(&filter) as _));
-    let db = Db::open(directory.path(), options).unwrap();
-    let _blocked = filter.0.lock();
-    let pool = value(1, 4 * MIB as usize);
-    let batch_of = |count: u64, add: &dyn Fn(&mut WriteBatch, u64)| {
-        let mut batch = WriteBatch::new();
-        (0..count).for_each(|number| add(&mut batch, number));
-        batch
-    };
-    let put = |batch: &mut WriteBatch, number: u64| {
-        let value = &pool[number as usize * 1000..][..10_000];
-        batch.put(db.default_keyspace(), &key(number), value).unwrap();
-    };
-    let marked_put = |batch: &mut WriteBatch, number| {
-        put(batch, number);
-        batch.allow_reserve();
-    };
-    let delete =
-        |batch: &mut WriteBatch, number| batch.delete(db.default_keyspace(), &key(number)).unwrap();
-    let fill = batch_of(3500, &marked_put);
-    while directory_bytes(directory.path()) <= 700 * MIB {
-        db.write(&fill, &WriteOptions::default()).unwrap();
-    }
-    db.flush().unwrap();
-
-    let stall_count = |batch: WriteBatch| {
-        db.reset_stats();
-        db.write(&batch, &WriteOptions::default()).unwrap();
-        db.stats().stall_count
-    };
-    // Each batch is delayed once. Only the first also waits for the target.
-    assert_eq!(stall_count(batch_of(20, &put)), 2);
-    assert_eq!(stall_count(batch_of(20, &marked_put)), 1);
-    assert_eq!(stall_count(batch_of(20_000, &delete)), 1);
 }

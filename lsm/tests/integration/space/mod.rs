@@ -8,3 +8,4 @@ mod full_disk;
 mod idle;
 mod reserve;
 mod small_files;
+mod target_wait;
