@@ -13,8 +13,9 @@ pub(crate) struct SpaceAccounts {
     compaction_bytes: AtomicU64,
     /// The sum of the [`Reservation`]s of ingests, large batches and stalled writes.
     write_bytes: AtomicU64,
-    /// True while a manual compaction runs, or an automatic one is running or due and the last one
-    /// has not failed. Otherwise, throttling writers gains nothing.
+    /// True if an automatic compaction is running or due and the last one has not failed. With
+    /// background threads, it is also true during a manual compaction. While it is false,
+    /// throttling writers gains nothing.
     pub(crate) is_compacting: AtomicBool,
     /// True if data has been deleted from a full database, and no write has waited for its space.
     pub(crate) has_new_garbage: AtomicBool,

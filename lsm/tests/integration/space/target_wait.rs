@@ -4,6 +4,7 @@ use super::amplification::directory_bytes;
 use crate::fixture::{MIB, key, value};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
 use treering_lsm::{
     CompactionFilter, Db, FilterDecision, FilterEntry, Options, SharedResources, WriteBatch,
     WriteOptions,
@@ -14,6 +15,16 @@ use treering_lsm::{
 struct BlockingFilter {
     lock: Mutex<()>,
     was_called: AtomicBool,
+}
+
+impl BlockingFilter {
+    fn await_call(&self) {
+        let start = Instant::now();
+        while !self.was_called.load(Ordering::Relaxed) {
+            assert!(start.elapsed() < Duration::from_secs(120), "no compaction has started");
+            std::thread::sleep(Duration::from_millis(1));
+        }
+    }
 }
 
 impl CompactionFilter for BlockingFilter {
@@ -49,17 +60,15 @@ fn check_writes_above_the_target(mut options: Options, is_manual: bool) {
         let _blocked = filter.lock.lock();
         if is_manual {
             write(&puts(&db, 1));
-            let compaction = scope.spawn(|| db.compact().unwrap());
-            while !filter.was_called.load(Ordering::Relaxed) {
-                assert!(!compaction.is_finished());
-                std::thread::yield_now();
-            }
+            scope.spawn(|| db.compact().unwrap());
+            filter.await_call();
         }
         let fill = marked(puts(&db, 3500));
         while directory_bytes(directory.path()) <= 700 * MIB {
             write(&fill);
         }
         db.flush().unwrap();
+        filter.await_call();
 
         let stall_count = |batch: WriteBatch| {
             db.reset_stats();
@@ -88,8 +97,10 @@ fn writes_wait_and_continue_while_a_manual_compaction_is_blocked() {
 
 #[test]
 #[ignore = "writes 700 MiB; .ci/long runs it"]
-fn writes_wait_and_continue_while_compactions_on_shared_threads_are_blocked() {
+fn writes_wait_and_continue_on_shared_threads() {
     let mut options = Options::default();
     options.shared_resources = Some(SharedResources::new(1024 * MIB, 1, Some(3)).unwrap());
-    check_writes_above_the_target(options, false);
+    check_writes_above_the_target(options.clone(), false);
+    // No shared thread works for the database, so the writer also deletes obsolete files.
+    check_writes_above_the_target(options, true);
 }
