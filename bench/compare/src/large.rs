@@ -148,7 +148,9 @@ pub(crate) fn run(round: &Round) -> BenchResult<Vec<(Phase, Measurement)>> {
     let live_keys = is_written.iter().filter(|is_written| **is_written).count();
     settle.live_bytes = (live_keys * (KEY_BYTES + round.values.bytes())) as u64;
 
-    // An unrecorded run opens the files and fills the cache.
+    // Some virtual machines evict idle pages even while memory is free.
+    machine::fill_page_cache(&round.directory);
+    // An unrecorded run opens the files and fills the block cache.
     let warm_up = round.job(Phase::Settle, Kind::ReadRandom, round.read_secs / 4.0);
     measure::measure(&*engine, &warm_up, "warm_up")?;
     let gets = round.job(Phase::ReadRandom, Kind::ReadRandom, round.read_secs);

@@ -85,6 +85,18 @@ pub(crate) fn allocated_bytes(directory: &Path) -> u64 {
     sizes.sum()
 }
 
+/// Reads the files under `directory` into the page cache. Skips files that are deleted meanwhile.
+pub(crate) fn fill_page_cache(directory: &Path) {
+    for path in std::fs::read_dir(directory).into_iter().flatten().flatten().map(|it| it.path()) {
+        if path.is_dir() {
+            fill_page_cache(&path);
+        } else if let Ok(file) = std::fs::File::open(path) {
+            let mut reader = std::io::BufReader::with_capacity(1 << 20, file);
+            _ = std::io::copy(&mut reader, &mut std::io::sink());
+        }
+    }
+}
+
 /// Writes all pending changes of the file system that holds `directory` to disk.
 pub(crate) fn sync_file_system(directory: &Path) -> Result<(), String> {
     let describe = |error: std::io::Error| format!("{}: {error}", directory.display());
