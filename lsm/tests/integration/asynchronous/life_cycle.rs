@@ -11,7 +11,6 @@ use std::path::Path;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, Waker};
-use treering_lsm::io::fault::Call;
 use treering_lsm::io::sim::SimDisk;
 use treering_lsm::{Error, SharedResources, WriteOptions};
 
@@ -43,15 +42,17 @@ fn threads_start_on_demand_and_end_with_their_database() {
 #[test]
 fn close_syncs_committed_writes_and_rejects_queued_ones() {
     let rig = Rig::warm(&options());
-    rig.hold(|call, path| is_wal_sync(call, path) || call == Call::FreeBytes);
+    rig.hold(|call, path| is_wal_sync(call, path) || files("sst")(call, path));
     let write =
         |number, bytes| rig.db.put_async(&key(number), &vec![7; bytes], &WriteOptions::sync());
     let committed = [write(0, 10), write(1, 10)];
     rig.wait_for_gate();
-    // This write is too large for a memtable, and keeps the write thread busy.
+    // This write is too large for a memtable, so the write thread blocks while it builds a table.
+    // It holds no lock that `close` needs at that point.
     let mut batch = treering_lsm::WriteBatch::new();
     batch.put(rig.db.default_keyspace(), &key(2), &vec![7; 2 << 20]).unwrap();
     let queued = [rig.db.write_async(batch, BUFFERED), write(3, 10)];
+    rig.wait_for_gate();
     std::thread::scope(|scope| {
         scope.spawn(|| rig.db.clone().close().unwrap());
         while rig.db.get(b"key").is_ok() {

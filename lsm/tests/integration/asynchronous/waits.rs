@@ -146,10 +146,13 @@ fn throttling_delays_the_future_instead_of_the_executor() {
     let rig = Rig::new(&options);
     let is_compaction = || std::thread::current().name().is_some_and(|it| it.contains("compact"));
     rig.hold(move |call, path| is_compaction() && files("sst")(call, path));
+    let add_table = || rig.db.put(b"key", b"value").and_then(|()| rig.db.flush()).unwrap();
+    // A compaction that started later would take the tables out of the backlog.
+    (0..8).for_each(|_| add_table());
+    rig.wait_for_gate();
     while rig.db.stats().pace_nanos_per_byte < 500.0 {
         assert!(rig.db.stats().flush_count < 200, "L0 tables cause no throttling");
-        rig.db.put(b"key", b"value").unwrap();
-        rig.db.flush().unwrap();
+        add_table();
     }
     for executor in EXECUTORS {
         let (db, sleeps_before) =
