@@ -137,7 +137,7 @@ pub(crate) fn run(round: &Round) -> BenchResult<Vec<(Phase, Measurement)>> {
         secs: started.elapsed().as_secs_f64(),
         written_bytes: engine.written_bytes() - written_before,
         user_bytes: fill.user_bytes + overwrite.user_bytes,
-        disk_bytes: machine::allocated_bytes(&round.directory),
+        disk_bytes: machine::allocated_bytes(&round.directory)?,
         rss_bytes: machine::peak_rss_bytes(),
         ..Measurement::default()
     };
@@ -149,7 +149,7 @@ pub(crate) fn run(round: &Round) -> BenchResult<Vec<(Phase, Measurement)>> {
     settle.live_bytes = (live_keys * (KEY_BYTES + round.values.bytes())) as u64;
 
     // Some virtual machines evict idle pages even while memory is free.
-    machine::fill_page_cache(&round.directory);
+    machine::fill_page_cache(&round.directory)?;
     // An unrecorded run opens the files and fills the block cache.
     let warm_up = round.job(Phase::Settle, Kind::ReadRandom, round.read_secs / 4.0);
     measure::measure(&*engine, &warm_up, "warm_up")?;

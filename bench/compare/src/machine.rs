@@ -1,6 +1,7 @@
 //! Reads the machine description and this process's resource usage from the operating system.
 
 use serde::{Deserialize, Serialize};
+use std::io;
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -74,37 +75,46 @@ pub(crate) fn peak_rss_bytes() -> u64 {
     field(&read("/proc/self/status"), "VmHWM:") << 10
 }
 
-/// Returns the disk space allocated to the files under `directory`.
-pub(crate) fn allocated_bytes(directory: &Path) -> u64 {
-    let Ok(entries) = std::fs::read_dir(directory) else { return 0 };
-    let sizes = entries.flatten().map(|entry| match entry.metadata() {
-        Ok(metadata) if metadata.is_dir() => allocated_bytes(&entry.path()),
-        Ok(metadata) => metadata.blocks() * 512,
-        Err(_) => 0,
-    });
-    sizes.sum()
+/// Returns the sum of `visit` over the files under `directory`. Skips the files that a running
+/// engine deletes meanwhile.
+fn sum_over_files(directory: &Path, visit: fn(&Path) -> io::Result<u64>) -> Result<u64, String> {
+    let describe = |path: &Path, error| format!("{}: {error}", path.display());
+    let entries = std::fs::read_dir(directory).map_err(|error| describe(directory, error))?;
+    let visit_entry = |entry: io::Result<std::fs::DirEntry>| {
+        let path = entry.map_err(|error| describe(directory, error))?.path();
+        if path.is_dir() {
+            let sum = sum_over_files(&path, visit);
+            return if path.exists() { sum } else { sum.or(Ok(0)) };
+        }
+        match visit(&path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(0),
+            result => result.map_err(|error| describe(&path, error)),
+        }
+    };
+    entries.map(visit_entry).sum()
 }
 
-/// Reads the files under `directory` into the page cache. Skips files that are deleted meanwhile.
-pub(crate) fn fill_page_cache(directory: &Path) {
-    for path in std::fs::read_dir(directory).into_iter().flatten().flatten().map(|it| it.path()) {
-        if path.is_dir() {
-            fill_page_cache(&path);
-        } else if let Ok(file) = std::fs::File::open(path) {
-            let mut reader = std::io::BufReader::with_capacity(1 << 20, file);
-            _ = std::io::copy(&mut reader, &mut std::io::sink());
-        }
-    }
+/// Returns the disk space allocated to the files under `directory`.
+pub(crate) fn allocated_bytes(directory: &Path) -> Result<u64, String> {
+    sum_over_files(directory, |path| Ok(path.metadata()?.blocks() * 512))
+}
+
+/// Reads the files under `directory` into the page cache, and returns their size.
+pub(crate) fn fill_page_cache(directory: &Path) -> Result<u64, String> {
+    sum_over_files(directory, |path| {
+        let mut reader = io::BufReader::with_capacity(1 << 20, std::fs::File::open(path)?);
+        io::copy(&mut reader, &mut io::sink())
+    })
 }
 
 /// Writes all pending changes of the file system that holds `directory` to disk.
 pub(crate) fn sync_file_system(directory: &Path) -> Result<(), String> {
-    let describe = |error: std::io::Error| format!("{}: {error}", directory.display());
+    let describe = |error: io::Error| format!("{}: {error}", directory.display());
     let file = std::fs::File::open(directory).map_err(describe)?;
     // SAFETY: `file` keeps the descriptor open, and `syncfs` accesses no memory of the process.
     match unsafe { libc::syncfs(file.as_raw_fd()) } {
         0 => Ok(()),
-        _ => Err(describe(std::io::Error::last_os_error())),
+        _ => Err(describe(io::Error::last_os_error())),
     }
 }
 

@@ -153,7 +153,7 @@ pub(crate) fn run_job(job: &Job) -> BenchResult<Measurement> {
     engine.check_cache_size()?;
     engine.close()?;
     if is_long {
-        result.disk_bytes = machine::allocated_bytes(&job.directory);
+        result.disk_bytes = machine::allocated_bytes(&job.directory)?;
     }
     Ok(result)
 }

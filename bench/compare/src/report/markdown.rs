@@ -111,11 +111,11 @@ fn large_values(page: &mut Page, results: &Results) {
     page.paragraph("## Large values");
     page.paragraph(
         "Each round fills a new database with random keys, overwrites as many, settles (flushes \
-         and waits for compactions), reads, and then puts at a fixed rate. Keys are drawn with \
-         repetition, so 86% of them exist. Bytes written cover the fill, the overwrite and \
-         settling. Disk usage is measured after settling, with the database open. Fixed-rate puts \
-         are timed from when each was due. The last column is the factor by which Treering is \
-         better than the best peer of the row.",
+         and waits for compactions), loads its files into the page cache, reads, and then puts at \
+         a fixed rate. Keys are drawn with repetition, so 86% of them exist. Bytes written cover \
+         the fill, the overwrite and settling. Disk usage is measured after settling, with the \
+         database open. Fixed-rate puts are timed from when each was due. The last column is the \
+         factor by which Treering is better than the best peer of the row.",
     );
     let config =
         Config::Large { values: large::JSON_VALUES, blob_threshold: BlobThreshold::Default };
