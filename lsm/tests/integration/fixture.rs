@@ -37,6 +37,13 @@ pub(crate) fn value(seed: u64, bytes: usize) -> Vec<u8> {
     words.take(bytes.div_ceil(8)).collect::<Vec<_>>().as_flattened()[..bytes].to_vec()
 }
 
+/// Returns the total size of the files in a directory of the real file system.
+pub(crate) fn directory_bytes(path: &Path) -> u64 {
+    let sizes = std::fs::read_dir(path).unwrap().map(|entry| entry.unwrap().metadata());
+    // A file may be deleted after it is listed.
+    sizes.flatten().map(|metadata| metadata.len()).sum()
+}
+
 impl Fixture {
     pub(crate) fn new(options: &Options) -> Fixture {
         Fixture::open(SimDisk::new(1), "/db", options)

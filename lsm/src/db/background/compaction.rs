@@ -41,7 +41,6 @@ impl DbInner {
         drop((plan, reservation));
         self.delete_obsolete_tables();
         if let Err(error) = &result {
-            self.space.is_compacting.store(false, Ordering::Relaxed);
             self.record_job_error(error);
         }
         {
@@ -49,6 +48,9 @@ impl DbInner {
             state.running_compactions -= 1;
             state.wake_count += 1;
             state.compaction_error = result.as_ref().err().cloned();
+            if result.is_err() && state.manual_compactions == 0 {
+                self.space.is_compacting.store(false, Ordering::Relaxed);
+            }
             // Back off exponentially, so that a database does not keep retrying an optional
             // compaction. The delay does not apply while a caller waits for compactions. The tuple
             // is (delay, time at which the delay ends).

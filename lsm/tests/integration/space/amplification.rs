@@ -1,16 +1,9 @@
 //! The peak disk usage under sustained overwrites, with the default options on real files.
 
 use crate::common::Random;
-use crate::fixture::{MIB, key, value};
-use std::path::Path;
+use crate::fixture::{MIB, directory_bytes, key, value};
 use std::sync::atomic::{AtomicBool, Ordering};
 use treering_lsm::{Db, Options, WriteBatch, WriteOptions};
-
-pub(super) fn directory_bytes(path: &Path) -> u64 {
-    let sizes = std::fs::read_dir(path).unwrap().map(|entry| entry.unwrap().metadata());
-    // A file may be deleted after it is listed.
-    sizes.flatten().map(|metadata| metadata.len()).sum()
-}
 
 /// How the live data is overwritten.
 #[derive(Clone, Copy, Debug)]

@@ -1,35 +1,44 @@
 //! Above the space target, ordinary writes wait for compactions, but never stop.
 
-use super::amplification::directory_bytes;
-use crate::fixture::{MIB, key, value};
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
+use crate::fixture::{MIB, directory_bytes, key, value};
+use std::path::Path;
+use std::sync::{Arc, Condvar, Mutex};
+use std::time::Duration;
+use treering_lsm::io::fault::{Call, FaultDisk};
 use treering_lsm::{
-    CompactionFilter, Db, FilterDecision, FilterEntry, Options, SharedResources, WriteBatch,
-    WriteOptions,
+    CompactionFilter, Db, Environment, Error, FilterDecision, FilterEntry, KeyspaceOptions,
+    Options, SharedResources, WriteBatch, WriteOptions,
 };
+
+/// The compaction that is blocked while the test writes.
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Blocked {
+    Automatic,
+    Manual,
+    /// A manual compaction that starts after an automatic one has failed.
+    ManualAfterFailure,
+}
 
 /// Blocks compactions while its lock is held.
 #[derive(Debug, Default)]
 struct BlockingFilter {
     lock: Mutex<()>,
-    was_called: AtomicBool,
+    was_called: Mutex<bool>,
+    called: Condvar,
 }
 
 impl BlockingFilter {
     fn await_call(&self) {
-        let start = Instant::now();
-        while !self.was_called.load(Ordering::Relaxed) {
-            assert!(start.elapsed() < Duration::from_secs(120), "no compaction has started");
-            std::thread::sleep(Duration::from_millis(1));
-        }
+        let (was_called, timeout) = (self.was_called.lock().unwrap(), Duration::from_secs(120));
+        let was_called = *self.called.wait_timeout_while(was_called, timeout, |it| !*it).unwrap().0;
+        assert!(was_called, "no compaction has started");
     }
 }
 
 impl CompactionFilter for BlockingFilter {
     fn filter(&self, _entry: &FilterEntry<'_>) -> FilterDecision {
-        self.was_called.store(true, Ordering::Relaxed);
+        *self.was_called.lock().unwrap() = true;
+        self.called.notify_all();
         drop(self.lock.lock());
         FilterDecision::Keep
     }
@@ -49,16 +58,39 @@ fn marked(mut batch: WriteBatch) -> WriteBatch {
     batch
 }
 
+/// Makes all automatic compactions fail, and provokes one in a keyspace without a filter.
+fn fail_automatic_compactions(db: &Db, disk: &FaultDisk) {
+    let is_automatic =
+        || std::thread::current().name().is_some_and(|name| name.starts_with("treering-compact"));
+    let matches = move |call, path: &Path| {
+        call == Call::Open && path.extension().is_some_and(|it| it == "sst") && is_automatic()
+    };
+    disk.fail_matching(matches, libc::EIO, false);
+    let other = db.create_keyspace("other", KeyspaceOptions::default()).unwrap();
+    for _ in 0..8 {
+        other.put(b"key", b"value").unwrap();
+        other.flush().unwrap();
+    }
+    let result = db.wait_for_compactions();
+    assert!(matches!(result, Err(Error::Io { .. })), "{result:?}");
+}
+
 /// Blocks a compaction, fills the database with garbage, and counts the stalls of further writes.
-fn check_writes_above_the_target(mut options: Options, is_manual: bool) {
+fn check_writes_above_the_target(mut options: Options, blocked: Blocked) {
     let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
     let filter = Arc::new(BlockingFilter::default());
     options.compaction_filters.push(("default".to_owned(), Arc::clone(&filter) as _));
-    let db = Db::open(directory.path(), options).unwrap();
+    let system = Environment::system(options.io).unwrap();
+    let disk = FaultDisk::new(Arc::clone(&system.disk), 1);
+    let environment = Environment { disk: Arc::new(disk.clone()), ..system };
+    let db = Db::open_in(environment, directory.path(), options).unwrap();
+    if blocked == Blocked::ManualAfterFailure {
+        fail_automatic_compactions(&db, &disk);
+    }
     let write = |batch: &WriteBatch| db.write(batch, &WriteOptions::default()).unwrap();
     std::thread::scope(|scope| {
         let _blocked = filter.lock.lock();
-        if is_manual {
+        if blocked != Blocked::Automatic {
             write(&puts(&db, 1));
             scope.spawn(|| db.compact().unwrap());
             filter.await_call();
@@ -81,18 +113,24 @@ fn check_writes_above_the_target(mut options: Options, is_manual: bool) {
         assert_eq!(stall_count(puts(&db, 20)), 2);
         assert_eq!(stall_count(marked(puts(&db, 20))), 1);
         assert_eq!(stall_count(deletes), 1);
+        if blocked == Blocked::ManualAfterFailure {
+            // The failure must not cut the wait short. The allowance grows by 8 MiB per second.
+            stall_count(puts(&db, 1000));
+            assert!(db.stats().stall >= Duration::from_secs(1), "{:?}", db.stats().stall);
+        }
     });
 }
 
 #[test]
 fn writes_wait_and_continue_while_compactions_are_blocked() {
-    check_writes_above_the_target(Options::default(), false);
+    check_writes_above_the_target(Options::default(), Blocked::Automatic);
 }
 
 #[test]
 #[ignore = "writes 700 MiB; .ci/long runs it"]
 fn writes_wait_and_continue_while_a_manual_compaction_is_blocked() {
-    check_writes_above_the_target(Options::default(), true);
+    check_writes_above_the_target(Options::default(), Blocked::Manual);
+    check_writes_above_the_target(Options::default(), Blocked::ManualAfterFailure);
 }
 
 #[test]
@@ -100,7 +138,7 @@ fn writes_wait_and_continue_while_a_manual_compaction_is_blocked() {
 fn writes_wait_and_continue_on_shared_threads() {
     let mut options = Options::default();
     options.shared_resources = Some(SharedResources::new(1024 * MIB, 1, Some(3)).unwrap());
-    check_writes_above_the_target(options.clone(), false);
+    check_writes_above_the_target(options.clone(), Blocked::Automatic);
     // No shared thread works for the database, so the writer also deletes obsolete files.
-    check_writes_above_the_target(options, true);
+    check_writes_above_the_target(options, Blocked::Manual);
 }
