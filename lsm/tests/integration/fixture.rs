@@ -4,7 +4,7 @@ use crate::common::Random;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
-use treering_lsm::io::sim::SimDisk;
+use treering_lsm::io::sim::{Call, SimDisk};
 use treering_lsm::io::{Disk, OpenMode};
 use treering_lsm::{Clock, Db, Environment, KeyspaceStats, ManualClock, Options};
 
@@ -42,6 +42,16 @@ pub(crate) fn directory_bytes(path: &Path) -> u64 {
     let sizes = std::fs::read_dir(path).unwrap().map(|entry| entry.unwrap().metadata());
     // A file may be deleted after it is listed.
     sizes.flatten().map(|metadata| metadata.len()).sum()
+}
+
+/// Matches the disk calls on files with this extension.
+pub(crate) fn files(extension: &'static str) -> impl Fn(Call, &Path) -> bool + Copy {
+    move |_, path| path.extension().is_some_and(|it| it == extension)
+}
+
+/// Returns true on the threads that run automatic compactions.
+pub(crate) fn is_compaction_thread() -> bool {
+    std::thread::current().name().is_some_and(|name| name.starts_with("treering-compact"))
 }
 
 impl Fixture {

@@ -2,6 +2,7 @@
 //! or sleeps.
 
 use super::executor::{Executor, Task, is_in_task};
+use crate::fixture::files;
 use std::cell::RefCell;
 use std::future::poll_fn;
 use std::path::Path;
@@ -200,11 +201,6 @@ impl Drop for Rig {
 /// Returns the disk as it would be after losing everything that is not synced.
 pub(super) fn cut_power(sim: &SimDisk) -> SimDisk {
     sim.after_power_cut(1, LossModel::DropAll)
-}
-
-/// Matches the calls on files with this extension.
-pub(super) fn files(extension: &'static str) -> impl Fn(Call, &Path) -> bool + Copy {
-    move |_, path| path.extension().is_some_and(|it| it == extension)
 }
 
 /// Matches the calls that make the WAL durable.

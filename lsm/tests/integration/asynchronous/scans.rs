@@ -1,10 +1,10 @@
 //! Tests asynchronous scans.
 
 use super::executor::{EXECUTORS, Executor, Task};
-use super::rig::{Rig, contents, files};
+use super::rig::{Rig, contents};
 use crate::common::recording_disk::RecordingDisk;
 use crate::common::{Random, open, tiny_options};
-use crate::fixture::{key, options, value};
+use crate::fixture::{files, key, options, value};
 use std::pin::pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};

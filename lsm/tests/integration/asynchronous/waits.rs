@@ -1,9 +1,9 @@
 //! Tests that no reason for which a write waits blocks the executor.
 
 use super::executor::{EXECUTORS, Executor};
-use super::rig::{Rig, contents, files, is_wal_sync, was_inline};
+use super::rig::{Rig, contents, is_wal_sync, was_inline};
 use crate::common::tiny_options;
-use crate::fixture::{key, options, value};
+use crate::fixture::{files, is_compaction_thread, key, options, value};
 use std::path::Path;
 use std::sync::atomic::Ordering;
 use treering_lsm::io::fault::Call;
@@ -144,8 +144,7 @@ fn throttling_delays_the_future_instead_of_the_executor() {
     let mut options = options();
     options.default_keyspace.level0_tables = 1;
     let rig = Rig::new(&options);
-    let is_compaction = || std::thread::current().name().is_some_and(|it| it.contains("compact"));
-    rig.hold(move |call, path| is_compaction() && files("sst")(call, path));
+    rig.hold(|call, path| is_compaction_thread() && files("sst")(call, path));
     let add_table = || rig.db.put(b"key", b"value").and_then(|()| rig.db.flush()).unwrap();
     // A compaction that started later would take the tables out of the backlog.
     (0..8).for_each(|_| add_table());

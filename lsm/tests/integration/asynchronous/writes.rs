@@ -1,9 +1,9 @@
 //! Tests the results, the order and the durability of asynchronous writes.
 
 use super::executor::{EXECUTORS, Executor, Task};
-use super::rig::{Rig, contents, cut_power, files, is_wal_sync, was_inline};
+use super::rig::{Rig, contents, cut_power, is_wal_sync, was_inline};
 use crate::common::{Random, open, tiny_options};
-use crate::fixture::{key, options, value};
+use crate::fixture::{files, key, options, value};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use treering_lsm::io::sim::{Call, SimDisk};

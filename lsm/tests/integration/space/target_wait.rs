@@ -1,6 +1,6 @@
 //! Above the space target, ordinary writes wait for compactions, but never stop.
 
-use crate::fixture::{MIB, directory_bytes, key, value};
+use crate::fixture::{MIB, directory_bytes, files, is_compaction_thread, key, value};
 use std::path::Path;
 use std::sync::{Arc, Condvar, Mutex};
 use std::time::Duration;
@@ -60,10 +60,8 @@ fn marked(mut batch: WriteBatch) -> WriteBatch {
 
 /// Makes all automatic compactions fail, and provokes one in a keyspace without a filter.
 fn fail_automatic_compactions(db: &Db, disk: &FaultDisk) {
-    let is_automatic =
-        || std::thread::current().name().is_some_and(|name| name.starts_with("treering-compact"));
-    let matches = move |call, path: &Path| {
-        call == Call::Open && path.extension().is_some_and(|it| it == "sst") && is_automatic()
+    let matches = |call, path: &Path| {
+        call == Call::Open && files("sst")(call, path) && is_compaction_thread()
     };
     disk.fail_matching(matches, libc::EIO, false);
     let other = db.create_keyspace("other", KeyspaceOptions::default()).unwrap();
