@@ -77,44 +77,43 @@ pub(crate) fn peak_rss_bytes() -> u64 {
 
 /// Returns the sum of `visit` over the files under `directory`. Skips the files that a running
 /// engine deletes meanwhile.
-fn sum_over_files(directory: &Path, visit: fn(&Path) -> io::Result<u64>) -> Result<u64, String> {
-    let describe = |path: &Path, error| format!("{}: {error}", path.display());
-    let entries = std::fs::read_dir(directory).map_err(|error| describe(directory, error))?;
+fn sum_over_files(directory: &Path, visit: fn(&Path) -> io::Result<u64>) -> io::Result<u64> {
     let visit_entry = |entry: io::Result<std::fs::DirEntry>| {
-        let path = entry.map_err(|error| describe(directory, error))?.path();
-        if path.is_dir() {
-            let sum = sum_over_files(&path, visit);
-            return if path.exists() { sum } else { sum.or(Ok(0)) };
-        }
-        match visit(&path) {
+        let path = entry?.path();
+        match if path.is_dir() { sum_over_files(&path, visit) } else { visit(&path) } {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(0),
-            result => result.map_err(|error| describe(&path, error)),
+            result => result,
         }
     };
-    entries.map(visit_entry).sum()
+    std::fs::read_dir(directory)?.map(visit_entry).sum()
+}
+
+fn describe(directory: &Path) -> impl Fn(io::Error) -> String {
+    move |error| format!("{}: {error}", directory.display())
 }
 
 /// Returns the disk space allocated to the files under `directory`.
 pub(crate) fn allocated_bytes(directory: &Path) -> Result<u64, String> {
-    sum_over_files(directory, |path| Ok(path.metadata()?.blocks() * 512))
+    let allocated_bytes = |path: &Path| Ok(path.metadata()?.blocks() * 512);
+    sum_over_files(directory, allocated_bytes).map_err(describe(directory))
 }
 
-/// Reads the files under `directory` into the page cache, and returns their size.
-pub(crate) fn fill_page_cache(directory: &Path) -> Result<u64, String> {
-    sum_over_files(directory, |path| {
+/// Reads the files under `directory` into the page cache.
+pub(crate) fn fill_page_cache(directory: &Path) -> Result<(), String> {
+    let read = |path: &Path| {
         let mut reader = io::BufReader::with_capacity(1 << 20, std::fs::File::open(path)?);
         io::copy(&mut reader, &mut io::sink())
-    })
+    };
+    sum_over_files(directory, read).map(drop).map_err(describe(directory))
 }
 
 /// Writes all pending changes of the file system that holds `directory` to disk.
 pub(crate) fn sync_file_system(directory: &Path) -> Result<(), String> {
-    let describe = |error: io::Error| format!("{}: {error}", directory.display());
-    let file = std::fs::File::open(directory).map_err(describe)?;
+    let file = std::fs::File::open(directory).map_err(describe(directory))?;
     // SAFETY: `file` keeps the descriptor open, and `syncfs` accesses no memory of the process.
     match unsafe { libc::syncfs(file.as_raw_fd()) } {
         0 => Ok(()),
-        _ => Err(describe(io::Error::last_os_error())),
+        _ => Err(describe(directory)(io::Error::last_os_error())),
     }
 }
 
@@ -133,17 +132,5 @@ pub(crate) fn commit() -> String {
 
 /// Returns the current UTC date as YYYY-MM-DD.
 pub(crate) fn today() -> String {
-    let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
-    let days = now.map_or(0, |since| since.as_secs() / 86_400) as i64;
-    // Howard Hinnant's civil_from_days.
-    let shifted = days + 719_468;
-    let era = shifted.div_euclid(146_097);
-    let day_of_era = shifted.rem_euclid(146_097);
-    let year = (day_of_era - day_of_era / 1460 + day_of_era / 36_524 - day_of_era / 146_096) / 365;
-    let day_of_year = day_of_era - (365 * year + year / 4 - year / 100);
-    let month = (5 * day_of_year + 2) / 153;
-    let day = day_of_year - (153 * month + 2) / 5 + 1;
-    let month = if month < 10 { month + 3 } else { month - 9 };
-    let year = year + era * 400 + i64::from(month <= 2);
-    format!("{year:04}-{month:02}-{day:02}")
+    time::OffsetDateTime::now_utc().date().to_string()
 }
