@@ -77,43 +77,44 @@ pub(crate) fn peak_rss_bytes() -> u64 {
 
 /// Returns the sum of `visit` over the files under `directory`. Skips the files that a running
 /// engine deletes meanwhile.
-fn sum_over_files(directory: &Path, visit: fn(&Path) -> io::Result<u64>) -> io::Result<u64> {
+fn sum_over_files(directory: &Path, visit: fn(&Path) -> io::Result<u64>) -> Result<u64, String> {
+    let describe = |path: &Path, error| format!("{}: {error}", path.display());
+    let entries = std::fs::read_dir(directory).map_err(|error| describe(directory, error))?;
     let visit_entry = |entry: io::Result<std::fs::DirEntry>| {
-        let path = entry?.path();
-        match if path.is_dir() { sum_over_files(&path, visit) } else { visit(&path) } {
+        let path = entry.map_err(|error| describe(directory, error))?.path();
+        if path.is_dir() {
+            let sum = sum_over_files(&path, visit);
+            return if path.exists() { sum } else { sum.or(Ok(0)) };
+        }
+        match visit(&path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(0),
-            result => result,
+            result => result.map_err(|error| describe(&path, error)),
         }
     };
-    std::fs::read_dir(directory)?.map(visit_entry).sum()
-}
-
-fn describe(directory: &Path) -> impl Fn(io::Error) -> String {
-    move |error| format!("{}: {error}", directory.display())
+    entries.map(visit_entry).sum()
 }
 
 /// Returns the disk space allocated to the files under `directory`.
 pub(crate) fn allocated_bytes(directory: &Path) -> Result<u64, String> {
-    let allocated_bytes = |path: &Path| Ok(path.metadata()?.blocks() * 512);
-    sum_over_files(directory, allocated_bytes).map_err(describe(directory))
+    sum_over_files(directory, |path| Ok(path.metadata()?.blocks() * 512))
 }
 
-/// Reads the files under `directory` into the page cache.
-pub(crate) fn fill_page_cache(directory: &Path) -> Result<(), String> {
-    let read = |path: &Path| {
+/// Reads the files under `directory` into the page cache, and returns their size.
+pub(crate) fn fill_page_cache(directory: &Path) -> Result<u64, String> {
+    sum_over_files(directory, |path| {
         let mut reader = io::BufReader::with_capacity(1 << 20, std::fs::File::open(path)?);
         io::copy(&mut reader, &mut io::sink())
-    };
-    sum_over_files(directory, read).map(drop).map_err(describe(directory))
+    })
 }
 
 /// Writes all pending changes of the file system that holds `directory` to disk.
 pub(crate) fn sync_file_system(directory: &Path) -> Result<(), String> {
-    let file = std::fs::File::open(directory).map_err(describe(directory))?;
+    let describe = |error: io::Error| format!("{}: {error}", directory.display());
+    let file = std::fs::File::open(directory).map_err(describe)?;
     // SAFETY: `file` keeps the descriptor open, and `syncfs` accesses no memory of the process.
     match unsafe { libc::syncfs(file.as_raw_fd()) } {
         0 => Ok(()),
-        _ => Err(describe(directory)(io::Error::last_os_error())),
+        _ => Err(describe(io::Error::last_os_error())),
     }
 }
 
