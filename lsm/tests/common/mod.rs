@@ -12,9 +12,10 @@ pub mod workload;
 
 pub use treering_random::Random;
 
+use std::path::Path;
 use std::sync::Arc;
 use treering_lsm::base::clock::SystemClock;
-use treering_lsm::io::sim::SimDisk;
+use treering_lsm::io::sim::{Call, SimDisk};
 use treering_lsm::{
     Background, Cached, Compression, Db, Environment, FilterPolicy, Keyspace, KeyspaceOptions,
     Options, ReadOptions,
@@ -63,6 +64,21 @@ pub fn open_threaded(disk: &SimDisk, options: &Options) -> Db {
 pub fn open(disk: &SimDisk, options: &Options) -> treering_lsm::Result<Db> {
     let disk: Arc<SimDisk> = Arc::new(disk.clone());
     Db::open_in(Environment::manual(disk), "/db", options.clone())
+}
+
+/// Returns true if the file name of `path` has this extension.
+pub fn has_extension(path: &Path, extension: &str) -> bool {
+    path.extension().is_some_and(|it| it == extension)
+}
+
+/// Matches the disk calls of one kind on files with this extension.
+pub fn calls_on(kind: Call, extension: &'static str) -> impl Fn(Call, &Path) -> bool + Copy {
+    move |call, path| call == kind && has_extension(path, extension)
+}
+
+/// Matches the disk calls that make the WAL durable.
+pub fn is_wal_sync(call: Call, path: &Path) -> bool {
+    matches!(call, Call::Sync | Call::WriteDurable) && has_extension(path, "wal")
 }
 
 /// Asserts that the cache-only reads (`visit_cached` and `multi_get_cached`) agree with a normal

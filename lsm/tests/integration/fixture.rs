@@ -1,6 +1,6 @@
 //! A database on the simulated disk, with a manual clock and no background threads.
 
-use crate::common::Random;
+use crate::common::{Random, has_extension};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -46,7 +46,7 @@ pub(crate) fn directory_bytes(path: &Path) -> u64 {
 
 /// Matches the disk calls on files with this extension.
 pub(crate) fn files(extension: &'static str) -> impl Fn(Call, &Path) -> bool + Copy {
-    move |_, path| path.extension().is_some_and(|it| it == extension)
+    move |_, path| has_extension(path, extension)
 }
 
 /// Returns true on the threads that run automatic compactions.

@@ -2,7 +2,7 @@
 //! of keys, and can be shared by several databases. `large_values.rs` covers large values.
 
 use crate::common::recording_disk::RecordingDisk;
-use crate::common::{self, Random, open_threaded, tiny_options};
+use crate::common::{self, Random, calls_on, has_extension, open_threaded, tiny_options};
 use crate::resident::{assert_peak_within, in_child_process};
 use std::sync::Arc;
 use std::time::Duration;
@@ -375,17 +375,16 @@ fn shared_threads_serve_all_databases_and_end_with_the_last() {
 
 #[test]
 fn failing_jobs_of_one_database_do_not_disturb_the_others() {
-    let is_table = |path: &std::path::Path| path.extension().is_some_and(|name| name == "sst");
     let options = shared_options(16 * MIB, 4);
     let disks = [1, 2, 3, 4].map(SimDisk::new);
     let [panicking, failing, full, healthy] =
         disks.each_ref().map(|it| open_threaded(it, &options));
     let panic_on_table = move |_, path: &std::path::Path| {
-        assert!(!is_table(path) || std::thread::panicking(), "injected panic");
+        assert!(!has_extension(path, "sst") || std::thread::panicking(), "injected panic");
         false
     };
     disks[0].fail_matching(panic_on_table, Fault::Short, false);
-    disks[1].fail_matching(move |call, path| call == Call::Sync && is_table(path), 5, false);
+    disks[1].fail_matching(calls_on(Call::Sync, "sst"), 5, false);
     for db in [&panicking, &failing, &full] {
         db.put(b"key", b"value").unwrap();
     }

@@ -292,10 +292,7 @@ fn failed_sync_is_never_acknowledged() {
     // Let one more WAL sync succeed and fail all later ones.
     let calls = AtomicU64::new(0);
     let should_fail = move |call: Call, path: &Path| {
-        let syncs = matches!(call, Call::Sync | Call::WriteDurable);
-        syncs
-            && path.extension().is_some_and(|kind| kind == "wal")
-            && calls.fetch_add(1, Ordering::Relaxed) >= 1
+        is_wal_sync(call, path) && calls.fetch_add(1, Ordering::Relaxed) >= 1
     };
     disk.fail_matching(should_fail, EIO, false);
     let trackers = [WriteTracker::default(), WriteTracker::default(), WriteTracker::default()];
@@ -491,11 +488,7 @@ fn poisoned_database_writes_nothing_after_close() {
     let disk = disk();
     let db = open(&disk);
     let monitor = CloseMonitor::install(&disk);
-    let syncs = |call: Call, path: &Path| {
-        matches!(call, Call::Sync | Call::WriteDurable)
-            && path.extension().is_some_and(|kind| kind == "wal")
-    };
-    disk.fail_matching(syncs, EIO, false);
+    disk.fail_matching(is_wal_sync, EIO, false);
     let tracker = WriteTracker::default();
     let mut threads = Vec::new();
     {
@@ -614,4 +607,8 @@ fn dropping_last_handle_closes_on_any_thread() {
     for index in 0..3 {
         assert_eq!(round(db.default_keyspace(), &[index]).unwrap(), 1);
     }
+}
+
+fn is_wal_sync(call: Call, path: &Path) -> bool {
+    matches!(call, Call::Sync | Call::WriteDurable) && path.extension() == Some("wal".as_ref())
 }

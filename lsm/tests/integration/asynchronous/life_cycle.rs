@@ -2,8 +2,8 @@
 //! forked, and when a job panics.
 
 use super::executor::Executor;
-use super::rig::{Rig, contents, cut_power, is_wal_sync};
-use crate::common::{open, open_threaded, tiny_options};
+use super::rig::{Rig, contents, cut_power};
+use crate::common::{is_wal_sync, open, open_threaded, tiny_options};
 use crate::edge_cases::process::{in_forked_child, run_isolated};
 use crate::fixture::{files, key, options};
 use std::panic::{AssertUnwindSafe, catch_unwind};

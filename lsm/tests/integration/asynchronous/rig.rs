@@ -2,7 +2,6 @@
 //! or sleeps.
 
 use super::executor::{Executor, Task, is_in_task};
-use crate::fixture::files;
 use std::cell::RefCell;
 use std::future::poll_fn;
 use std::path::Path;
@@ -201,11 +200,6 @@ impl Drop for Rig {
 /// Returns the disk as it would be after losing everything that is not synced.
 pub(super) fn cut_power(sim: &SimDisk) -> SimDisk {
     sim.after_power_cut(1, LossModel::DropAll)
-}
-
-/// Matches the calls that make the WAL durable.
-pub(super) fn is_wal_sync(call: Call, path: &Path) -> bool {
-    matches!(call, Call::Sync | Call::WriteDurable) && files("wal")(call, path)
 }
 
 /// Returns true if the call that created `write` has completed it without another thread.

@@ -1,7 +1,8 @@
 //! Tests that no reason for which a write waits blocks the executor.
 
 use super::executor::{EXECUTORS, Executor};
-use super::rig::{Rig, contents, is_wal_sync, was_inline};
+use super::rig::{Rig, contents, was_inline};
+use crate::common::is_wal_sync;
 use crate::common::tiny_options;
 use crate::fixture::{files, is_compaction_thread, key, options, value};
 use std::path::Path;

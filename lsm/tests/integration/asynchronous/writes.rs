@@ -1,8 +1,8 @@
 //! Tests the results, the order and the durability of asynchronous writes.
 
 use super::executor::{EXECUTORS, Executor, Task};
-use super::rig::{Rig, contents, cut_power, is_wal_sync, was_inline};
-use crate::common::{Random, open, tiny_options};
+use super::rig::{Rig, contents, cut_power, was_inline};
+use crate::common::{Random, is_wal_sync, open, tiny_options};
 use crate::fixture::{files, key, options, value};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};

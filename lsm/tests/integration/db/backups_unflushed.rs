@@ -4,7 +4,7 @@ use super::backups::{
     data_files, environment, interrupt_at_every_call, open_backups, restored_contents,
 };
 use crate::common::workload::contents;
-use crate::common::{Random, open, open_threaded, tiny_options};
+use crate::common::{Random, calls_on, open, open_threaded, tiny_options};
 use crate::fixture::{key, value};
 use std::path::Path;
 use std::sync::Mutex;
@@ -154,9 +154,7 @@ fn backup_succeeds_if_its_flush_finds_the_disk_full() {
             true => fill(open_threaded(&source, &options()), 1),
             false => fill(open(&source, &options()).unwrap(), 1),
         };
-        let is_table_write =
-            |call, path: &Path| call == Call::Write && path.extension().is_some_and(|e| e == "sst");
-        source.fail_matching(is_table_write, libc::ENOSPC, false);
+        source.fail_matching(calls_on(Call::Write, "sst"), libc::ENOSPC, false);
         let mut backups = open_backups(&disk);
         backups.create(&db).unwrap();
         assert!(source.fault_count() > 0);

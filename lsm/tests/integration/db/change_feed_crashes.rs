@@ -8,7 +8,7 @@
 //! from the WAL. It marks a sequence number without a commit as *lost* if a crash rolled the commit
 //! back, or as *void* if no commit ever used the number.
 
-use crate::common::{open, tiny_options};
+use crate::common::{calls_on, has_extension, open, tiny_options};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -65,10 +65,6 @@ fn change_files(disk: &SimDisk) -> Vec<String> {
     names
 }
 
-fn is_change_file(path: &Path) -> bool {
-    path.extension().is_some_and(|extension| extension == "chg")
-}
-
 #[test]
 fn disabled_change_log_gap_is_reported_after_a_power_cut() {
     // Change files that reappear because their deletion was not durable must be ignored.
@@ -99,9 +95,7 @@ fn disabled_change_log_gap_is_reported_if_old_files_remain() {
     db.flush().unwrap();
     let resume_after = db.snapshot().sequence();
     db.close().unwrap();
-    let is_change_file_removal = |call, path: &Path| call == Call::Remove && is_change_file(path);
-    // The last argument of `fail_matching` is `once`: if false, the fault repeats.
-    disk.fail_matching(is_change_file_removal, libc::EIO, false);
+    disk.fail_matching(calls_on(Call::Remove, "chg"), libc::EIO, false);
     let db = open(&disk, &tiny_options()).unwrap();
     db.put(b"b", b"1").unwrap();
     db.flush().unwrap();
@@ -345,8 +339,7 @@ fn unreadable_change_file_does_not_prevent_open() {
     db.flush().unwrap();
     db.close().unwrap();
     assert!(!change_files(&disk).is_empty());
-    let is_change_file_read = |call, path: &Path| call == Call::Read && is_change_file(path);
-    disk.fail_matching(is_change_file_read, libc::EIO, false);
+    disk.fail_matching(calls_on(Call::Read, "chg"), libc::EIO, false);
     for options in [feed_options(), tiny_options()] {
         assert!(open(&disk, &options).unwrap().get(b"a").unwrap().is_some());
     }
@@ -533,9 +526,9 @@ fn resuming_at_a_failed_sync_commit_fails_after_a_power_cut() {
     let db = open(&disk, &feed_options()).unwrap();
     db.default_keyspace().put_with(b"a", b"1", &WriteOptions::sync()).unwrap();
     let durable_sequence = db.snapshot().sequence();
-    let is_wal = |path: &Path| path.extension().is_some_and(|extension| extension == "wal");
-    let writes_wal =
-        move |call, path: &Path| matches!(call, Call::Write | Call::Sync) && is_wal(path);
+    let writes_wal = move |call, path: &Path| {
+        matches!(call, Call::Write | Call::Sync) && has_extension(path, "wal")
+    };
     disk.fail_matching(writes_wal, libc::EIO, false);
     db.default_keyspace().put_with(b"b", b"1", &WriteOptions::sync()).unwrap_err();
     let last_consumed = db.changes(durable_sequence).unwrap().next().unwrap().unwrap().last();

@@ -247,7 +247,6 @@ fn run(seed: u64, has_faults: bool) -> (u64, u64) {
                 let is_faulty_call = move |call: Call, _: &Path| {
                     call != Call::Read && calls_left.fetch_sub(1, Ordering::Relaxed) == 0
                 };
-                // The last argument of `fail_matching` is `once`: if false, the fault repeats.
                 scenario.disk.fail_matching(is_faulty_call, code, true);
             }
             let result = scenario.run_operation(&db, number);

@@ -2,7 +2,7 @@
 //! crash or an I/O error while one is being created.
 
 use crate::common::workload::{History, check_prefix, contents, run_workload};
-use crate::common::{Random, open, other_options, tiny_options};
+use crate::common::{Random, has_extension, open, other_options, tiny_options};
 use crate::fixture::{key, value};
 use std::collections::BTreeSet;
 use std::os::unix::fs::MetadataExt;
@@ -239,7 +239,7 @@ fn checkpoint_under_load_is_a_commit_prefix_and_links_tables() {
     db.checkpoint(&idle_checkpoint).unwrap();
     let inodes = |path: &Path| -> BTreeSet<u64> {
         let entries = std::fs::read_dir(path).unwrap().map(Result::unwrap);
-        let tables = entries.filter(|entry| entry.path().extension().is_some_and(|e| e == "sst"));
+        let tables = entries.filter(|entry| has_extension(&entry.path(), "sst"));
         tables.map(|table| table.metadata().unwrap().ino()).collect()
     };
     let checkpoint_inodes = inodes(&idle_checkpoint);

@@ -2,8 +2,7 @@
 //! isolation of the database from slow or panicking listeners.
 
 use crate::common::workload::{History, run_workload};
-use crate::common::{Random, other_options, tiny_options};
-use std::path::Path;
+use crate::common::{Random, calls_on, other_options, tiny_options};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 use treering_lsm::io::sim::{Call, SimDisk};
@@ -50,10 +49,6 @@ fn open(disk: &SimDisk, background: Background, listener: Arc<dyn EventListener>
 fn names(lines: &Lines) -> Vec<String> {
     let lines = lines.lock().unwrap();
     lines.iter().map(|line| line.split(' ').next().unwrap().to_owned()).collect()
-}
-
-fn is_table(path: &Path) -> bool {
-    path.extension().is_some_and(|extension| extension == "sst")
 }
 
 #[test]
@@ -219,13 +214,12 @@ fn background_failures_and_recoveries_are_reported_once() {
     let db = open(&disk, Background::Manual, listener);
     db.put(b"oak", b"1").unwrap();
     for _ in 0..2 {
-        // The last argument of `fail_matching` is `once`: if false, the fault repeats.
-        disk.fail_matching(|call, path| call == Call::Open && is_table(path), libc::EIO, true);
+        disk.fail_matching(calls_on(Call::Open, "sst"), libc::EIO, true);
         assert!(db.flush().is_err());
     }
     db.flush().unwrap();
     db.put(b"oak", b"2").unwrap();
-    disk.fail_matching(|call, path| call == Call::Open && is_table(path), libc::ENOSPC, true);
+    disk.fail_matching(calls_on(Call::Open, "sst"), libc::ENOSPC, true);
     assert!(db.flush().is_err());
     while db.step().unwrap() {}
     db.put(b"oak", b"3").unwrap();

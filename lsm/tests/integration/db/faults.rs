@@ -4,7 +4,7 @@
 //! The `io-error` suite of `hunt`, the stress test runner, injects an error at every I/O call.
 
 use crate::common::workload::{History, check_prefix, contents, run_workload};
-use crate::common::{Random, open, other_options, tiny_options};
+use crate::common::{Random, is_wal_sync, open, other_options, tiny_options};
 use std::path::Path;
 use std::sync::Arc;
 use treering_lsm::io::Disk;
@@ -254,13 +254,8 @@ fn close_reports_its_error_to_every_caller_and_survives_a_full_disk() {
     let disk = disk_with_empty_db(8);
     let db = open(&disk, &tiny_options()).unwrap();
     let db_clone = db.clone();
-    let is_wal = |path: &std::path::Path| path.extension().is_some_and(|name| name == "wal");
     db.put(b"key", b"value").unwrap();
-    disk.fail_matching(
-        move |call, path| matches!(call, Call::Sync | Call::WriteDurable) && is_wal(path),
-        EIO,
-        true,
-    );
+    disk.fail_matching(is_wal_sync, EIO, true);
     let first_result = db.close();
     assert!(matches!(first_result, Err(Error::Io { .. })), "{first_result:?}");
     let second_result = db_clone.close();

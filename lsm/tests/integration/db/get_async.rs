@@ -1,6 +1,7 @@
 //! Tests asynchronous gets. Any number of them can be in flight, any thread can await them, and
 //! they return the same results as synchronous gets.
 
+use crate::common::calls_on;
 use std::future::Future;
 use std::path::Path;
 use std::pin::Pin;
@@ -307,13 +308,7 @@ fn read_error_is_returned_to_the_caller() {
         };
         assert!(issue_gets().iter().all(Result::is_ok));
         // Fail only table reads, because the WAL may still be drained in the background.
-        let is_table = |path: &Path| path.extension().is_some_and(|kind| kind == "sst");
-        // The last argument of `fail_matching` is `once`: if false, the fault repeats.
-        disk.fail_matching(
-            move |call, path| call == Call::Read && is_table(path),
-            Fault::Error(5),
-            true,
-        );
+        disk.fail_matching(calls_on(Call::Read, "sst"), Fault::Error(5), true);
         let results = issue_gets();
         assert!(disk.fault_count() > 0, "no fault fired");
         assert!(

@@ -1,8 +1,7 @@
 //! Tests idle compaction. When writes stop, the database runs compactions that it would otherwise
 //! skip, until its size is close to the size of the live data.
 
-use crate::common::{Random, tiny_options};
-use std::path::Path;
+use crate::common::{Random, calls_on, tiny_options};
 use std::sync::Arc;
 use std::time::Duration;
 use treering_lsm::base::clock::{Clock, ManualClock};
@@ -103,10 +102,7 @@ fn old_versions_are_removed_without_room_for_a_second_copy() {
 fn failed_compaction_backs_off_unless_a_caller_waits() {
     // Without backoff, one unreadable block would make an idle machine write continuously.
     let fixture = Fixture::new(9);
-    let is_table_read =
-        |call, path: &Path| call == Call::Read && path.extension() == Some("sst".as_ref());
-    // The last argument of `fail_matching` is `once`: if false, the fault repeats.
-    fixture.disk.fail_matching(is_table_read, libc::EIO, false);
+    fixture.disk.fail_matching(calls_on(Call::Read, "sst"), libc::EIO, false);
     let count_attempts = |seconds: u64| {
         let steps = (0..seconds).filter(|_| {
             fixture.clock.sleep(Duration::from_secs(1));

@@ -1,7 +1,7 @@
 //! Tests ingests and large batches, which both bypass the memtables, against concurrent reads,
 //! checkpoints and `close`. A hook on a chosen disk call forces each interleaving.
 
-use crate::common::{open, tiny_options};
+use crate::common::{has_extension, open, tiny_options};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -113,7 +113,7 @@ impl Disk for HookedDisk {
 }
 
 fn is_new_table(call: &str, path: &Path) -> bool {
-    call == "create" && path.extension().is_some_and(|extension| extension == "sst")
+    call == "create" && has_extension(path, "sst")
 }
 
 fn is_new_manifest(call: &str, path: &Path) -> bool {

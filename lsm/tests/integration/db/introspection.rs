@@ -1,7 +1,7 @@
 //! Tests the introspection API: level summaries, health reports, latency histograms and
 //! per-operation performance counters.
 
-use crate::common::{Random, open, other_options, tiny_options};
+use crate::common::{Random, calls_on, open, other_options, tiny_options};
 use treering_lsm::io::sim::{Call, SimDisk};
 use treering_lsm::{Db, Degradation, Error, HealthState, WriteOptions};
 
@@ -54,8 +54,7 @@ fn health_reports_each_failure_until_it_clears() {
         state => panic!("{state:?}"),
     };
     db.put(b"oak", b"1").unwrap();
-    // The last argument of `fail_matching` is `once`: if false, the fault repeats.
-    disk.fail_matching(|call, path| call == Call::Open && is_table(path), libc::EIO, true);
+    disk.fail_matching(calls_on(Call::Open, "sst"), libc::EIO, true);
     assert!(db.flush().is_err());
     assert!(matches!(reasons(&db)[..], [Degradation::FlushFailing { error: Error::Io { .. } }]));
     assert!(db.health().accepts_writes() && db.health().memtables_free == 1);
@@ -63,7 +62,7 @@ fn health_reports_each_failure_until_it_clears() {
     assert!(matches!(db.health().state, HealthState::Healthy));
 
     db.put(b"oak", b"2").unwrap();
-    disk.fail_matching(|call, path| call == Call::Open && is_table(path), libc::ENOSPC, true);
+    disk.fail_matching(calls_on(Call::Open, "sst"), libc::ENOSPC, true);
     assert!(db.flush().is_err());
     assert!(matches!(reasons(&db)[..], [Degradation::DiskFull { .. }]));
     assert!(!db.health().accepts_writes());
@@ -171,8 +170,4 @@ fn perf_context_counts_only_measured_operations() {
     assert_eq!(db.measure(|| ()).1, Default::default());
     let sync = || db.default_keyspace().put_with(b"a", b"2", &WriteOptions::sync()).unwrap();
     assert!(!db.measure(sync).1.sync_time.is_zero());
-}
-
-fn is_table(path: &std::path::Path) -> bool {
-    path.extension().is_some_and(|extension| extension == "sst")
 }

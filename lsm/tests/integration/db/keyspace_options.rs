@@ -264,7 +264,6 @@ fn adding_a_ttl_leaves_no_gap_in_the_change_feed() {
     keyspace.put(b"1", b"").unwrap();
     let is_manifest = |path: &Path| path.to_string_lossy().contains("MANIFEST");
     let is_manifest_write = move |call, path: &Path| call == Call::Write && is_manifest(path);
-    // The last argument of `fail_matching` is `once`: if false, the fault repeats.
     disk.fail_matching(is_manifest_write, libc::ENOSPC, false);
     let result = keyspace.set_options(new_options.clone());
     assert!(matches!(result, Err(Error::NoSpace { .. })), "{result:?}");

@@ -1,6 +1,7 @@
 //! Tests the reads that must not wait for the disk, but may use the operating system's page cache.
 
 use super::get_async::wait_for;
+use crate::common::has_extension;
 use std::path::PathBuf;
 use std::pin::pin;
 use std::task::{Context, Poll, Waker};
@@ -75,7 +76,7 @@ impl Fixture {
     fn files(&self, extension: &str) -> Vec<PathBuf> {
         let entries = std::fs::read_dir(self.directory.path().join("db")).unwrap();
         let paths = entries.map(|entry| entry.unwrap().path());
-        paths.filter(|path| path.extension().is_some_and(|it| it == extension)).collect()
+        paths.filter(|path| has_extension(path, extension)).collect()
     }
 
     fn evict(&self, extension: &str) {

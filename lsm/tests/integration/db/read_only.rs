@@ -48,7 +48,6 @@ fn read_only_open_sees_recovered_state_and_modifies_nothing() {
         db.close().unwrap();
         for image in [disk, kill_image, power_cut_image] {
             let (files_before, io_count_before) = (read_all_files(&image), image.io_count());
-            // The last argument of `fail_matching` is `once`: if false, the fault repeats.
             image.fail_matching(|call, _| is_mutation(call), libc::EROFS, false);
             let reader = open_read_only(&image, "/db").unwrap();
             let second = open_read_only(&image, "/db").unwrap();

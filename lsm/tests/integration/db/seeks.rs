@@ -250,7 +250,6 @@ fn block_read_error_is_returned_and_the_next_seek_succeeds() {
                 let options = ReadOptions { fill_cache: false, ..ReadOptions::default() };
                 let mut cursor = db.default_keyspace().cursor(&options).unwrap();
                 let faulty_table: PathBuf = table.clone();
-                // The last argument of `fail_matching` is `once`: if false, the fault repeats.
                 disk.inner.fail_matching(
                     move |call, path| call == Call::Read && path == faulty_table,
                     fault,

@@ -2,7 +2,7 @@
 //! and resuming a change feed from its position.
 
 use crate::common::{open, tiny_options};
-use std::path::Path;
+use crate::fixture::files;
 use treering_lsm::io::sim::{Call, LossModel, SimDisk};
 use treering_lsm::{
     Counter, Db, Durability, Error, Isolation, PinnedSlice, ReadOptions, Result, WriteOptions,
@@ -58,8 +58,7 @@ fn contains_key_is_exact_and_reads_no_blob_file() {
     let before = ReadOptions { snapshot: Some(db.snapshot()), ..Default::default() };
     db.delete(b"deleted").unwrap();
 
-    let is_blob = |path: &Path| path.extension().is_some_and(|extension| extension == "blob");
-    disk.fail_matching(move |_, path| is_blob(path), libc::EIO, false);
+    disk.fail_matching(files("blob"), libc::EIO, false);
     let exists = |key: &str| db.contains_key(key.as_bytes()).unwrap();
     assert_eq!(["large", "empty", "deleted", "missing"].map(exists), [true, true, false, false]);
     assert!(db.default_keyspace().contains_key_with(b"deleted", &before).unwrap());

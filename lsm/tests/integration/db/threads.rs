@@ -2,7 +2,7 @@
 //! and manual compactions, and under background failures. Tiny size limits keep the memtables and
 //! levels changing constantly.
 
-use crate::common::{Random, open_threaded, other_options, tiny_options};
+use crate::common::{Random, calls_on, has_extension, open_threaded, other_options, tiny_options};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use treering_lsm::io::sim::{Call, Fault, SimDisk};
 use treering_lsm::{Durability, Error, ReadOptions, WriteBatch, WriteOptions};
@@ -153,16 +153,12 @@ fn background_panic_poisons_the_database_and_wakes_waiters() {
         let disk = SimDisk::new(3);
         let db = open_threaded(&disk, &tiny_options());
         db.put(b"safe", b"1").unwrap();
-        // The last argument of `fail_matching` is `once`: if false, the fault repeats.
         disk.fail_matching(
             move |_, path| {
                 let is_target_name = |name: &str| name.starts_with(thread);
                 let on_target_thread = std::thread::current().name().is_some_and(is_target_name);
                 let on_target_thread = on_target_thread && !std::thread::panicking();
-                assert!(
-                    !on_target_thread || path.extension().is_none_or(|end| end != "sst"),
-                    "injected panic"
-                );
+                assert!(!on_target_thread || !has_extension(path, "sst"), "injected panic");
                 false
             },
             Fault::Short,
@@ -189,8 +185,7 @@ fn background_panic_poisons_the_database_and_wakes_waiters() {
 fn persistent_flush_failure_returns_an_error_to_stalled_writers() {
     let disk = SimDisk::new(1);
     let db = open_threaded(&disk, &tiny_options());
-    let is_table = |path: &std::path::Path| path.extension().is_some_and(|name| name == "sst");
-    disk.fail_matching(move |call, path| call == Call::Sync && is_table(path), 5, false);
+    disk.fail_matching(calls_on(Call::Sync, "sst"), 5, false);
     let mut written = 0u64;
     let error = loop {
         match db.put(&written.to_be_bytes(), &[b'v'; 1000]) {

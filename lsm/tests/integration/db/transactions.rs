@@ -153,7 +153,6 @@ fn transaction_scan_ends_at_the_first_read_error() {
             assert!(range.by_ref().take(3).all(|entry| entry.is_ok()));
         }
         let faults_before = disk.fault_count();
-        // The last argument of `fail_matching` is `once`: if false, the fault repeats.
         disk.fail_matching(|call, _| call == Call::Read, libc::EIO, false);
         let remaining_entries: Vec<_> = range.by_ref().collect();
         disk.clear_faults();

@@ -5,7 +5,7 @@
 //! number. It expires entries by writing an *expiry tombstone*: a range tombstone over all keys at
 //! the sequence number of a mark that is older than the TTL.
 
-use crate::common::{Random, tiny_options};
+use crate::common::{Random, calls_on, tiny_options};
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -357,10 +357,7 @@ fn expiry_before_flush_keeps_range_delete_visible_to_snapshots() {
     let snapshot_options = ReadOptions { snapshot: Some(db.snapshot()), ..ReadOptions::default() };
     db.put(b"zz", b"1").unwrap();
     // Fail the pending compaction once, to delay it until after the expiry.
-    let is_table = |path: &std::path::Path| path.extension().is_some_and(|e| e == "sst");
-    let is_table_write = move |call, path: &std::path::Path| call == Call::Write && is_table(path);
-    // The last argument of `fail_matching` is `once`: if false, the fault repeats.
-    disk.fail_matching(is_table_write, libc::EIO, true);
+    disk.fail_matching(calls_on(Call::Write, "sst"), libc::EIO, true);
     clock.sleep(Duration::from_secs(1));
     assert!(db.step().is_err() && disk.fault_count() == 1);
     clock.sleep(TTL + Duration::from_secs(4));

@@ -5,7 +5,7 @@ mod file_cache;
 mod file_systems;
 pub(crate) mod process;
 
-use crate::common::{open, open_threaded, tiny_options};
+use crate::common::{calls_on, open, open_threaded, tiny_options};
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -65,7 +65,6 @@ fn old_manifest_is_not_appended_to_after_current_is_renamed() {
         Call::SetSize => renamed.load(Ordering::Relaxed) && is_manifest(path),
         _ => false,
     };
-    // The last argument of `fail_matching` is `once`: if false, the fault repeats.
     disk.fail_matching(fails_after_rename, libc::ENOSPC, false);
     let mut acknowledged = Vec::new();
     for round in 0..40 {
@@ -164,9 +163,7 @@ fn writes_resume_after_a_large_batch_hits_a_full_disk() {
 fn memtable_memory_stays_bounded_when_flushes_fail() {
     let disk = SimDisk::new(3);
     let db = open(&disk, &tiny_options()).unwrap();
-    let is_table_open =
-        |call, path: &Path| call == Call::Open && path.extension().is_some_and(|e| e == "sst");
-    disk.fail_matching(is_table_open, libc::EIO, false);
+    disk.fail_matching(calls_on(Call::Open, "sst"), libc::EIO, false);
     let mut peak_bytes = 0;
     for n in 0..40u32 {
         let _result = db.put(&n.to_be_bytes(), b"value");
@@ -183,9 +180,7 @@ fn memtable_memory_stays_bounded_when_flushes_fail() {
 fn keyspace_can_be_created_while_flushes_fail() {
     let disk = SimDisk::new(4);
     let db = open(&disk, &tiny_options()).unwrap();
-    let is_table_open =
-        |call, path: &Path| call == Call::Open && path.extension().is_some_and(|e| e == "sst");
-    disk.fail_matching(is_table_open, libc::EIO, false);
+    disk.fail_matching(calls_on(Call::Open, "sst"), libc::EIO, false);
     let mut number = 0u64;
     while db.put(&number.to_be_bytes(), &[7; 1000]).is_ok() {
         number += 1;
