@@ -14,7 +14,8 @@ use super::config::{Config, Member};
 use bytes::Bytes;
 use log::Log;
 use raft_rs::eraftpb::{
-    ConfChangeSingle, ConfChangeTransition, ConfChangeType, ConfChangeV2, ConfState, MessageType,
+    ConfChangeSingle, ConfChangeTransition, ConfChangeType, ConfChangeV2, ConfState, Message,
+    MessageType,
 };
 use raft_rs::{ProgressState, RawNode, SnapshotStatus, StateRole};
 use std::ops::Range;
@@ -187,23 +188,19 @@ impl Consensus {
         let raft = &mut self.node.raft;
         let (last_index, is_current) = (raft.raft_log.last_index(), message.term == raft.term);
         match class {
-            // A log can be shorter than acknowledged if its disk was restored from a copy.
-            Class::Heartbeat if follows_only || message.commit > last_index => message.commit = 0,
+            // The leader assumes that this log still holds the entries that it has acknowledged,
+            // but a disk can be restored from a copy. Only an entry of the leader's own term proves
+            // that the logs match.
+            Class::Heartbeat
+                if follows_only
+                    || message.commit > last_index
+                    || raft.raft_log.last_term() != message.term =>
+            {
+                message.commit = 0;
+            }
             Class::Progress if is_current && message.index > last_index => return,
             Class::Progress if is_current && raft.state == StateRole::Leader => {
-                let first_cached = raft.store().first_cached();
-                let Some(progress) = raft.mut_prs().get_mut(message.from) else { return };
-                let lost = message.reject_hint + 1..=message.index;
-                if message.reject && lost.contains(&progress.matched) {
-                    progress.matched = message.reject_hint;
-                    progress.become_probe();
-                } else if message.msg_type == MessageType::MsgHeartbeatResponse
-                    && progress.state == ProgressState::Replicate
-                    && progress.next_idx < first_cached
-                {
-                    // raft-rs detects lost appends with another one, which needs cached entries.
-                    progress.become_probe();
-                }
+                self.correct_progress(&message);
             }
             // raft-rs requires that a new leader's log is durable.
             Class::Transfer if raft.raft_log.persisted < last_index => return,
@@ -211,6 +208,31 @@ impl Consensus {
         }
         // The only error is a response from a former member, which has no effect.
         let _ = self.node.step(message);
+    }
+
+    /// Handles the responses after which raft-rs would never bring a follower up to date.
+    fn correct_progress(&mut self, response: &Message) {
+        let raft = &mut self.node.raft;
+        let (last_index, committed) = (raft.raft_log.last_index(), raft.raft_log.committed);
+        let first_cached = raft.store().first_cached();
+        let Some(progress) = raft.mut_prs().get_mut(response.from) else { return };
+        if response.reject {
+            let missing = (response.reject_hint + 1).min(response.index)..=response.index;
+            if missing.contains(&progress.matched) {
+                // The follower has lost entries. Its hint may be an entry of another leader, so
+                // only its commit index is known to match.
+                progress.matched = progress.matched.min(response.commit);
+                progress.become_probe();
+            }
+        } else if response.msg_type == MessageType::MsgHeartbeatResponse {
+            if progress.state == ProgressState::Replicate && progress.next_idx < first_cached {
+                // raft-rs detects lost appends with another one, which needs cached entries.
+                progress.become_probe();
+            } else if progress.matched == last_index && response.commit < committed {
+                // The follower has ignored the commit index. An empty append checks its log.
+                raft.send_append(response.from);
+            }
+        }
     }
 
     /// Commits up to `position` if the log has it. Another replica has applied that entry.

@@ -7,6 +7,6 @@ mod helpers;
 mod hints;
 mod lifecycle;
 mod retries;
-mod rollback;
+pub(crate) mod rollback;
 mod sloppy;
 mod stores;

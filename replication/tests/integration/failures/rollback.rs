@@ -10,7 +10,7 @@ use treering_replication::sim::NodeStores;
 use treering_replication::storage::{Change, ColumnFamily, Leaf, Span, StoreRequest};
 
 /// Returns the changes that reset the store of `node` to its current contents.
-fn snapshot(mini: &TestCluster, node: u64, id: KeyspaceId) -> Vec<Change> {
+pub(crate) fn snapshot(mini: &TestCluster, node: u64, id: KeyspaceId) -> Vec<Change> {
     let everything = Span { start: Default::default(), end: None };
     let mut changes = Vec::new();
     for family in [
@@ -31,6 +31,14 @@ fn snapshot(mini: &TestCluster, node: u64, id: KeyspaceId) -> Vec<Change> {
         }
     }
     changes
+}
+
+/// Restarts `node` from a [`snapshot`].
+pub(crate) fn restore(mini: &mut TestCluster, node: NodeId, changes: Vec<Change>) {
+    mini.stop(node, false, 0);
+    let restore = StoreRequest::Write { changes, is_synced: true };
+    mini.stores.open_store(node).execute(&restore).unwrap();
+    mini.start(node);
 }
 
 #[test]
@@ -57,10 +65,7 @@ fn replicas_restored_from_different_times_erase_nothing() {
         }
         // The node with the newest copy keeps running.
         for (node, changes) in snapshots.drain(..2) {
-            mini.stop(node, false, 0);
-            let restore = StoreRequest::Write { changes, is_synced: true };
-            mini.stores.open_store(node).execute(&restore).unwrap();
-            mini.start(node);
+            restore(&mut mini, node, changes);
         }
         mini.advance_time(10_000_000);
         for node in order {

@@ -9,4 +9,5 @@ mod large_values;
 mod leaders;
 mod operations;
 mod recovery;
+mod rollback;
 mod slow_reads;
