@@ -10,6 +10,7 @@
 //! silence. A peer's process is identified by its first *incarnation number*, which grows with
 //! every restart.
 
+mod impairment;
 mod probes;
 #[cfg(test)]
 mod tests;
@@ -44,6 +45,8 @@ struct Peer {
     is_probe_due: bool,
     /// The number of the peer's consecutive probes that reported this node as unreachable.
     unanswered_count: u8,
+    /// Whether the peer's latest heartbeat asked other nodes to avoid it.
+    is_impaired: bool,
     /// The moving average of the heartbeat interval. It is at least [`HEARTBEAT_US`], because
     /// otherwise a burst of delayed heartbeats would make the next one overdue immediately.
     mean_interval_us: f64,
@@ -95,6 +98,8 @@ pub struct Peers {
     /// The offset of the local wall clock when the peers last received it.
     announced_offset_ms: Option<i64>,
     rotations: probes::Rotations,
+    /// Whether this node asks the others to avoid it.
+    is_impaired: bool,
 }
 
 impl Peers {
@@ -389,6 +394,7 @@ impl Peer {
             serves_digests: None,
             is_probe_due: false,
             unanswered_count: 0,
+            is_impaired: false,
             mean_interval_us: HEARTBEAT_US as f64,
             process: 0,
             clock: PeerClock::default(),

@@ -20,6 +20,8 @@ pub(super) const ANSWERS_PROBES: u8 = 4;
 pub(super) const IS_PROBE: u8 = 8;
 /// The sender considers the receiver unreachable.
 pub(super) const IS_UNANSWERED: u8 = 16;
+/// The sender is [impaired](super::Node::set_impaired).
+pub(super) const IS_IMPAIRED: u8 = 32;
 /// The sender serves digests, and pages with [`PageLimits`](crate::storage::PageLimits).
 pub(super) const SERVES_DIGESTS: u8 = 64;
 

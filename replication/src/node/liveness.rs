@@ -3,7 +3,8 @@
 
 use super::control::Control;
 use super::features::{
-    ANSWERS_PROBES, Features, IS_PROBE, IS_UNANSWERED, SERVES_DIGESTS, SLOPPY_KEY, flags_of,
+    ANSWERS_PROBES, Features, IS_IMPAIRED, IS_PROBE, IS_UNANSWERED, SERVES_DIGESTS, SLOPPY_KEY,
+    flags_of,
 };
 use super::io::{FEATURES_TOKEN, GOSSIP_TOKEN_BASE, Io};
 use crate::base::ids::NodeId;
@@ -115,7 +116,8 @@ impl Liveness {
         };
         let mut message = control.encode(cluster.epoch());
         self.peers.put_trailer(&mut message);
-        message.push(self.features.trailer() | flags);
+        let impaired = u8::from(self.peers.is_locally_impaired()) * IS_IMPAIRED;
+        message.push(self.features.trailer() | impaired | flags);
         io.outputs.push(Output::Send { to, message: message.into() });
     }
 
@@ -139,6 +141,7 @@ impl Liveness {
         }
         self.peers.record_digest_support(from, flags & SERVES_DIGESTS != 0);
         self.peers.record_unanswered(from, flags & IS_UNANSWERED != 0);
+        self.peers.record_impairment(from, flags & IS_IMPAIRED != 0);
         if flags & IS_PROBE != 0 {
             self.send_heartbeat(io, cluster, identity, from, 0);
         }

@@ -144,6 +144,15 @@ impl Node {
         self.cluster.nodes().map(|node| node.id).filter(|node| self.liveness.is_down(*node))
     }
 
+    /// Sets whether this node is *impaired*: it should be avoided, for example because it is about
+    /// to stop or its disk has stalled. It then hands over its Raft leaderships, and the other
+    /// nodes prefer other replicas. It still serves requests and counts towards quorums.
+    ///
+    /// The change takes effect at the next heartbeat, within [`HEARTBEAT_US`].
+    pub fn set_impaired(&mut self, is_impaired: bool) {
+        self.liveness.peers.set_locally_impaired(is_impaired);
+    }
+
     /// Sets this node's load, which gossip spreads to the other nodes.
     pub fn report_load(&mut self, load: NodeLoad) {
         self.liveness.loads.record_own(self.id, self.host.identity.process(), load);

@@ -318,12 +318,20 @@ impl<'a> EngineContext<'a> {
             && self.keyspace.tablet(tablet).copying().any(|copying_node| copying_node == node)
     }
 
-    /// Returns whether `node` is reachable from this node. This node always is, and a removed node
-    /// never is.
+    /// Returns whether messages pass between `node` and this node in both directions. This node is
+    /// always reachable, and a removed node never is.
     pub fn is_reachable(&self, node: NodeId) -> bool {
         node == self.node
             || self.cluster.node(node).is_some()
-                && self.peers.is_reachable(node, self.now.steady_us)
+                && !self.peers.is_link_broken(node, self.now.steady_us)
+    }
+
+    /// Returns whether `node`, which may be this node, should be used only if no other will do.
+    pub(crate) fn is_impaired(&self, node: NodeId) -> bool {
+        match node == self.node {
+            true => self.peers.is_locally_impaired(),
+            false => self.peers.is_impaired(node),
+        }
     }
 
     /// Returns the datacenter of `node`, or `None` if the node is not in the cluster.

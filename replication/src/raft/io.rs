@@ -142,9 +142,9 @@ impl Shared {
     }
 }
 
-/// Returns whether `node` is removed, or has not answered probes for about 1 s.
+/// Returns whether `node` is unreachable, or has not answered probes for about 1 s.
 pub(super) fn is_suspect(cx: &EngineContext<'_>, node: NodeId) -> bool {
-    node != cx.node && (cx.cluster.node(node).is_none() || cx.peers.has_failed_probes(node))
+    node != cx.node && (!cx.is_reachable(node) || cx.peers.has_failed_probes(node))
 }
 
 #[derive(Debug)]
@@ -175,6 +175,11 @@ impl<'b> Io<'_, 'b> {
 
     pub(super) fn is_suspect(&self, member: Member) -> bool {
         is_suspect(self.cx, member.node())
+    }
+
+    /// Returns whether this node should lead only the groups that have no other suitable replica.
+    pub(super) fn is_impaired(&self) -> bool {
+        self.cx.is_impaired(self.cx.node)
     }
 
     pub(super) fn records(&self) -> ColumnFamily {

@@ -73,6 +73,8 @@ pub struct Raft {
     load_counts: (usize, usize),
     /// The nodes that were suspect at the last tick, and whether each was also unreachable.
     suspects: Vec<(NodeId, bool)>,
+    /// Whether this node was impaired at the last tick.
+    is_impaired: bool,
     requests: Requests,
     has_request_timer: bool,
     shared: Shared,
@@ -146,9 +148,10 @@ impl Raft {
         cx.wake_after(until_next_us(cx, TICK_US), TICK_TOKEN);
         let suspects = cx.cluster.nodes().filter(|node| is_suspect(cx, node.id));
         let suspects: Vec<_> = suspects.map(|it| (it.id, !cx.is_reachable(it.id))).collect();
-        let (first, stride) = if suspects != self.suspects {
+        let is_impaired = cx.is_impaired(cx.node);
+        let (first, stride) = if suspects != self.suspects || is_impaired != self.is_impaired {
             // A failure or a recovery of a node may concern any group.
-            self.suspects = suspects;
+            (self.suspects, self.is_impaired) = (suspects, is_impaired);
             (0, 1)
         } else if cx.now.steady_us >= self.next_idle_us {
             self.next_idle_us = cx.now.steady_us + until_next_us(cx, IDLE_INTERVAL_US);
@@ -311,6 +314,7 @@ impl Engine for Raft {
         };
         vec![
             ("raft leaders", replicas(|it| it.is_leader())),
+            ("raft movable leaders", replicas(|it| it.can_hand_over())),
             ("raft replicas", replicas(|_| true)),
             ("raft leaderless", replicas(|it| !it.knows_leader())),
             ("raft copying", replicas(|it| it.state().lacks_data)),

@@ -241,9 +241,12 @@ impl Requests {
             || replicas.iter().copied().filter(|it| *it != cx.node && !is_suspect(cx, *it));
         let live_count = others().count() + usize::from(replicas.contains(&cx.node));
         let known = self.leaders.get(&tablet).copied();
-        let known = known.filter(|it| pending.attempt_count == 1 && !is_suspect(cx, *it));
+        let is_preferred = |node: &NodeId| !is_suspect(cx, *node) && !cx.is_impaired(*node);
+        let known = known.filter(|it| pending.attempt_count == 1 && is_preferred(it));
         let turn = (pending.attempt_count as usize - 1).checked_rem(others().count());
-        match known.or(turn.and_then(|turn| others().nth(turn))) {
+        let mut ordered =
+            others().filter(is_preferred).chain(others().filter(|it| !is_preferred(it)));
+        match known.or(turn.and_then(|turn| ordered.nth(turn))) {
             Some(to) if live_count >= needed_count => pending.forward(cx, id, to, false),
             None if pending.is_disk_full && needed_count == live_count => {
                 self.finish(cx, id, Response::Error(RequestError::NoSpace));

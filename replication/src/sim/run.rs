@@ -505,6 +505,10 @@ impl<'a> Simulation<'a> {
         let now = Now { steady_us: self.now_us + offset_us, wall_us };
         let mut outputs = Vec::new();
         let shard = &mut process.shards[index];
+        if let Some(node) = shard.node_mut() {
+            // A server detects a stalled disk outside of the state machine.
+            node.set_impaired(machine.disk_slow_until_us > self.now_us);
+        }
         shard.process(now, [event], &mut outputs);
         if let Some(node) = shard.node() {
             let lag_us = wall_us.saturating_sub(node.peers().wall_us(now.steady_us, wall_us));

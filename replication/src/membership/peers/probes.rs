@@ -118,8 +118,9 @@ impl Peers {
     /// Returns whether the messages to `node` may be getting lost: it is unreachable, or it reports
     /// that this node is. A driver should then reopen its connection.
     pub fn is_link_broken(&self, node: NodeId, monotonic_us: u64) -> bool {
-        !self.is_reachable(node, monotonic_us)
-            || self.by_node.get(&node).is_some_and(|it| it.unanswered_count >= UNANSWERED_COUNT_MAX)
+        self.by_node.get(&node).is_some_and(|peer| {
+            peer.unanswered_count >= UNANSWERED_COUNT_MAX || self.phi(peer, monotonic_us) >= PHI_MAX
+        })
     }
 
     /// Schedules a probe of `node`.

@@ -130,7 +130,8 @@ impl Forwards {
                 && (!is_local_quorum || cx.is_in_same_datacenter(*node))
         };
         let candidates = replicas.iter().copied().filter(is_candidate);
-        let replica = candidates.min_by_key(|node| !cx.is_in_same_datacenter(*node));
+        let replica =
+            candidates.min_by_key(|it| (cx.is_impaired(*it), !cx.is_in_same_datacenter(*it)));
         match replica.or_else(|| forward.next_substitute(cx, tablet, last_error.as_ref())) {
             Some(node) if node == cx.node => {
                 let write = forward.next_attempt(cx, forward.may_be_applied);

@@ -252,9 +252,10 @@ impl PendingRead {
         peers.sort_unstable();
         let start_index = self.rotation % peers.len().max(1);
         peers.rotate_left(start_index);
-        let rank = |node| (!cx.is_reachable(node), !cx.is_in_same_datacenter(node));
+        let rank =
+            |node| (!cx.is_reachable(node), cx.is_impaired(node), !cx.is_in_same_datacenter(node));
         let mut peers: SmallVec<[_; 3]> = peers.iter().map(|node| (rank(*node), *node)).collect();
-        peers.retain(|((_, is_remote), _)| !(*is_remote && level == Level::LocalQuorum));
+        peers.retain(|((.., is_remote), _)| !(*is_remote && level == Level::LocalQuorum));
         peers.sort_by_key(|(rank, _)| *rank);
         let pairs = self.substitutes.pairs();
         let candidates = local.into_iter().chain(peers.iter().map(|(_, node)| *node));

@@ -149,6 +149,11 @@ impl Leadership {
         !config.is_joint() && config.voters.iter().all(is_healthy)
     }
 
+    /// Returns whether another voter could become the leader, as of the last tick.
+    pub(super) fn has_successor(&self) -> bool {
+        self.steward.has_successor
+    }
+
     fn note_expiry(&mut self, expires_ms: Option<u64>) {
         self.next_expiry_ms = self.next_expiry_ms.into_iter().chain(expires_ms).min();
     }
@@ -217,8 +222,8 @@ impl Leadership {
             self.proposer.advance_generation(consensus, applied);
         }
         let is_moving = self.change_members(io, consensus, replica);
-        let is_misplaced =
-            self.steward.place_leader(io, consensus, replica.config, replica.is_intact);
+        let is_fit = replica.is_intact && !io.is_impaired();
+        let is_misplaced = self.steward.place_leader(io, consensus, replica.config, is_fit);
         let (last, committed) = (consensus.last().index, consensus.committed());
         let has_lagging_follower = consensus
             .followers()

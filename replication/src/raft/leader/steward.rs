@@ -24,6 +24,8 @@ const REPORT_INTERVAL_US: u64 = 500_000;
 pub(super) struct Steward {
     /// When each follower last responded, and whether it then declined the leadership.
     responses: BTreeMap<Member, (u64, bool)>,
+    /// Another voter is alive and has not declined the leadership.
+    pub(super) has_successor: bool,
     transfer_started_us: u64,
     next_transfer_us: u64,
     next_report_us: u64,
@@ -35,6 +37,7 @@ impl Steward {
     pub(super) fn new(now_us: u64, start_index: u64) -> Steward {
         Steward {
             responses: BTreeMap::new(),
+            has_successor: true,
             transfer_started_us: 0,
             next_transfer_us: now_us + FIRST_TRANSFER_US,
             next_report_us: 0,
@@ -73,6 +76,9 @@ impl Steward {
         is_fit: bool,
     ) -> bool {
         let (now_us, id) = (io.now_us(), consensus.id());
+        self.has_successor = config.voters.iter().any(|it| {
+            *it != id && !io.is_suspect(*it) && !self.responses.get(it).is_some_and(|it| it.1)
+        });
         if consensus.is_transferring() {
             if now_us >= self.transfer_started_us + TRANSFER_US_MAX {
                 consensus.abort_transfer();
@@ -82,7 +88,8 @@ impl Steward {
         let voter_on = |node: &_| config.voters.iter().copied().find(|it| it.node() == *node);
         let replicas = io.placement().members();
         let preferred = replicas.read.iter().filter_map(voter_on).chain(config.voters.clone());
-        let mut preferred = preferred.filter(|it| is_fit || *it != id);
+        let mut preferred =
+            preferred.filter(|it| if *it == id { is_fit } else { !io.cx.is_impaired(it.node()) });
         let Some(target) = preferred.find(|it| self.is_healthy(io, consensus, *it)) else {
             return true;
         };

@@ -31,6 +31,8 @@ pub(super) struct Election {
     heard_us: u64,
     /// When this replica began to doubt the leader.
     doubted_us: Option<u64>,
+    /// No leader seemed alive at the last tick, and none has been heard since.
+    has_lost_leader: bool,
     campaign_us: Option<u64>,
     retry_us: u64,
     /// The latest term that the timers account for.
@@ -53,6 +55,10 @@ impl Election {
         if now_us >= self.heard_us + RECENT_US {
             self.doubted_us.get_or_insert(now_us);
         }
+    }
+
+    pub(super) fn has_lost_leader(&self) -> bool {
+        self.has_lost_leader
     }
 
     /// Returns the leader of a follower, unless it seems to have failed.
@@ -82,7 +88,8 @@ impl Election {
         {
             io.send(leader.node(), &Message::Probe);
         }
-        if self.live_leader(io, consensus).is_some() {
+        self.has_lost_leader = self.live_leader(io, consensus).is_none();
+        if !self.has_lost_leader {
             self.campaign_us = None;
             // A change of the failure detector may have arrived while the leader was still recent.
             return self.doubted_us.is_some() || now_us < self.heard_us + RECENT_US;
@@ -100,7 +107,8 @@ impl Election {
         let campaign_us = *self.campaign_us.get_or_insert_with(|| {
             let lost = consensus.leader().map(Member::node);
             let rivals = io.placement().members().read.iter().take_while(|it| **it != id.node());
-            let rank = rivals.filter(|it| Some(**it) != lost && !is_suspect(io.cx, **it)).count();
+            let rivals = rivals.filter(|it| Some(**it) != lost && !io.cx.is_impaired(**it));
+            let rank = rivals.filter(|it| !is_suspect(io.cx, **it)).count();
             now_us + rank as u64 * RANK_DELAY_US + u64::from(!is_fit) * UNFIT_DELAY_US
         });
         if now_us >= campaign_us && is_durable {

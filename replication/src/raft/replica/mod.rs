@@ -153,8 +153,14 @@ impl Replica {
         self.leadership.is_some()
     }
 
+    /// Returns whether this replica is the leader, and another one could take over.
+    pub(super) fn can_hand_over(&self) -> bool {
+        self.leadership.as_ref().is_some_and(Leadership::has_successor)
+    }
+
+    /// Returns whether this replica is the leader, or follows one that seems alive.
     pub(super) fn knows_leader(&self) -> bool {
-        self.consensus.leader().is_some()
+        self.consensus.leader().is_some() && !self.election.has_lost_leader()
     }
 
     pub(super) fn is_corrupt(&self) -> bool {
@@ -180,8 +186,9 @@ impl Replica {
         !self.state.lacks_data && self.visible.position.index >= self.state.consistent_index
     }
 
-    fn is_fit(&self) -> bool {
-        self.is_consistent() && !self.is_corrupt
+    /// Returns whether this replica would make a good leader.
+    fn is_fit(&self, io: &Io<'_, '_>) -> bool {
+        self.is_consistent() && !self.is_corrupt && !io.is_impaired()
     }
 
     /// Returns the leader, if it is another node that seems alive.
@@ -271,7 +278,7 @@ impl Replica {
             Class::PreVote if self.remote_leader(io).is_some() => {
                 return self.election.doubt_leader(io.now_us());
             }
-            Class::Transfer if !self.is_fit() => return,
+            Class::Transfer if !self.is_fit(io) => return,
             Class::Append if self.state.lacks_data => return,
             _ => {}
         }
@@ -460,7 +467,7 @@ impl Replica {
             // The leader must not count on a replica without data, or send it entries.
             let is_progress = message.class() == Class::Progress && !message.is_term_notice();
             if !(self.state.lacks_data && is_progress) {
-                message.declines_leadership = !self.is_fit();
+                message.declines_leadership = !self.is_fit(io);
                 io.send_raft(&message);
             }
         }
@@ -672,7 +679,7 @@ impl Replica {
             self.consensus.step_down();
             self.update_leadership(io, writer);
         }
-        let status = (self.is_fit(), writer.is_idle());
+        let status = (self.is_fit(io), writer.is_idle());
         let is_busy = match &mut self.leadership {
             Some(leadership) => {
                 leadership.tick(io, &mut self.consensus, view!(self), is_idle_check)

@@ -3,6 +3,7 @@
 //! `TestCluster` step by step.
 
 mod contexts;
+mod half_alive;
 mod helpers;
 mod hints;
 mod lifecycle;

@@ -70,6 +70,10 @@ impl Fixture {
         self.mini.advance_time(10 * SECOND_US);
     }
 
+    pub(crate) fn set_impaired(&mut self, node: u64, is_impaired: bool) {
+        self.mini.nodes.get_mut(&NodeId(node)).unwrap().0.set_impaired(is_impaired);
+    }
+
     /// Destroys `nodes`, and removes them from the cluster.
     pub(crate) fn remove_dead(&mut self, nodes: &[u64]) {
         for node in nodes {

@@ -1,11 +1,12 @@
 //! The placement of leaders, failover, and the cost of idle groups.
 
-use super::fixture::{Fixture, SECOND_US, put_step, steps};
+use super::fixture::{Fixture, SECOND_US, oak, put_step, steps};
 use crate::common::{TestCluster, key};
 use treering_replication::base::ids::NodeId;
 use treering_replication::cluster::RAFT;
 use treering_replication::node::builtin_engine;
 use treering_replication::request::{Request, Response};
+use treering_replication::storage::StoreRequest;
 
 fn cluster(node_count: u64, tablets: u32) -> Fixture {
     Fixture::with(TestCluster::new(builtin_engine, node_count), RAFT, 3, tablets)
@@ -49,6 +50,69 @@ fn all_tablets_accept_writes_within_3_seconds_of_a_crash() {
             });
             assert!(it.mini.now_us <= crash_us + 3 * SECOND_US, "{} keys wait", remaining.len());
         }
+    }
+}
+
+#[test]
+fn impaired_node_hands_over_so_that_stopping_it_delays_no_write() {
+    // With 5 nodes, some requests arrive at a node without a replica.
+    for node_count in [3, 5] {
+        let mut it = cluster(node_count, 16);
+        let (keys, leaders): (Vec<_>, _) = (
+            (0..50).map(|number| key(&format!("tree {number}"), "")).collect(),
+            leader_counts(&it),
+        );
+        let write_all = |it: &mut Fixture| {
+            for (key, node) in keys.iter().zip((2..=node_count).cycle()) {
+                let started_us = it.mini.now_us;
+                it.put(node, key, "leaf").unwrap();
+                assert!(it.mini.now_us - started_us < 100_000, "{node_count} nodes: {key:?}");
+                it.mini.advance_time(10_000);
+            }
+        };
+        it.set_impaired(1, true);
+        write_all(&mut it);
+        assert_eq!([it.gauge_on(1, "raft leaders"), it.gauge("raft leaders")], [0, 16]);
+        it.mini.stop(NodeId(1), false, 0);
+        (0..6).for_each(|_| write_all(&mut it));
+        it.mini.start(NodeId(1));
+        it.wait_until(|it| leader_counts(it) == leaders);
+    }
+}
+
+#[test]
+fn leader_whose_syncs_hang_is_replaced_once_it_is_impaired() {
+    let mut it = Fixture::new(3);
+    let replicas = it.replicas();
+    let is_sync = |request: &_| matches!(request, StoreRequest::Write { is_synced: true, .. });
+    it.mini.stuck.insert(NodeId(replicas[0]), is_sync);
+    let write = it.mini.submit(replicas[1], it.keyspace, steps([put_step(&oak(), "leaf")]));
+    it.mini.advance_time(SECOND_US);
+    assert_eq!(it.mini.take_response(write), None);
+    it.set_impaired(replicas[0], true);
+    it.mini.advance_time(SECOND_US);
+    assert!(matches!(it.mini.take_response(write), Some(Response::Transaction(_))));
+}
+
+#[test]
+fn groups_keep_their_leaders_while_all_nodes_are_impaired() {
+    let mut it = cluster(3, 16);
+    assert_eq!(it.gauge("raft movable leaders"), 16);
+    let elections = it.gauge("raft elections");
+    (1..=3).for_each(|node| it.set_impaired(node, true));
+    it.mini.advance_time(SECOND_US);
+    assert_eq!([it.gauge("raft movable leaders"), it.gauge("raft elections")], [0, elections]);
+    it.put(1, &oak(), "leaf").unwrap();
+}
+
+#[test]
+fn survivor_of_a_lost_majority_counts_every_tablet_as_leaderless() {
+    for (tablets, survivor) in [(1, 1), (1, 2), (1, 3), (16, 1)] {
+        let mut it = cluster(3, tablets);
+        assert_eq!(it.gauge("raft leaderless"), 0);
+        it.others(&[survivor]).into_iter().for_each(|node| it.mini.stop(NodeId(node), false, 0));
+        it.mini.advance_time(3 * SECOND_US);
+        assert_eq!(it.gauge("raft leaderless"), tablets.into());
     }
 }
 
