@@ -25,6 +25,7 @@ use crate::node::identity::{self, Identity};
 use crate::node::keyspace_names::KeyspaceNames;
 use crate::node::membership::peer_discovery::{Eviction, PeerDiscovery};
 use crate::node::monitoring::metrics::Metrics;
+use crate::node::watchdog::Watchdog;
 use crate::service::{AdminService, AutoscaleService, KvService, PeerService};
 use crate::settings::{Scaling, Settings};
 use state_sync::StateSync;
@@ -132,8 +133,10 @@ pub async fn serve_with(
         &settings.data,
     )?);
     let store = Arc::new(LsmStore::new(db.clone(), record_options()));
+    let cannot_spawn = |error| Error::Refused(format!("cannot spawn a thread: {error}"));
     let (driver, proposals) = Driver::start_with(node, store, links.clone(), admission, &runtimes)
-        .map_err(|error| Error::Refused(format!("cannot spawn a thread: {error}")))?;
+        .map_err(cannot_spawn)?;
+    let watchdog = Watchdog::start(meta.clone(), &driver).map_err(cannot_spawn)?;
     let names = Arc::new(KeyspaceNames::new_closed(meta.watch()));
     let (run_state, mut run_state_receiver) = watch::channel(RunState::Serving);
     let eviction_sender = run_state.clone();
@@ -232,8 +235,8 @@ pub async fn serve_with(
     let mut startup_error = None;
     tokio::select! {
         () = stop => tracing::info!(
-            "shutting down: rejecting new requests and waiting up to {} s for those in \
-             flight", DRAIN_TIMEOUT.as_secs()),
+            "shutting down: handing over leaderships, then rejecting new requests and waiting up \
+             to {} s for those in flight", DRAIN_TIMEOUT.as_secs()),
         _ = run_state_receiver.wait_for(|run_state| *run_state != RunState::Serving) => {}
         Err(error) = startup => startup_error = Some(error),
         () = meta.maintain_marks() => {}
@@ -241,11 +244,14 @@ pub async fn serve_with(
     }
     let run_state = run_state_receiver.borrow().clone();
     set_health(&health, ServingStatus::NotServing).await;
+    if run_state == RunState::Serving && startup_error.is_none() {
+        watchdog.prepare_to_stop().await;
+    }
     driver.drain(DRAIN_TIMEOUT).await;
     let _ = shutdown_sender.send(true);
     threads.join().await;
     meta.stop().await;
-    drop((state_sync, console, driver));
+    drop((state_sync, console, watchdog, driver));
     db.close().map_err(|source| Error::Database { path: settings.data, source })?;
     match run_state {
         RunState::Serving => startup_error.map_or(Ok(()), Err),

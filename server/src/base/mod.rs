@@ -7,6 +7,7 @@ pub mod error;
 #[doc(hidden)]
 pub mod planted;
 pub(crate) mod semaphore;
+pub(crate) mod stall;
 pub mod text;
 pub(crate) mod toml_file;
 pub mod wire;

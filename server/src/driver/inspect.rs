@@ -1,8 +1,9 @@
 //! What other threads read from the driver: the node's state, the cluster time and the load.
 
 use super::runner::Driver;
+use crate::base::stall::CallTracker;
 use parking_lot::MutexGuard;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 use treering_replication::balance::Rates;
@@ -31,6 +32,20 @@ impl Driver {
     pub fn gauges(&self) -> Gauges {
         let of_shard = |index| self.with_shard(index, |state| state.shard.gauges());
         combine_gauges((0..self.shards.len()).map(of_shard))
+    }
+
+    /// Returns the trackers of the calls that can block on the disk.
+    pub(crate) fn disk_calls(&self) -> impl Iterator<Item = &CallTracker> {
+        self.shards.iter().map(|shard| &shard.store_calls).chain([&self.syncs])
+    }
+
+    /// Returns the peers to which messages may be getting lost.
+    pub(crate) fn broken_links(&self) -> BTreeSet<NodeId> {
+        self.inspect(|node| {
+            let (now_us, ids) =
+                (self.clock.now().steady_us, node.cluster().nodes().map(|it| it.id));
+            ids.filter(|id| node.peers().is_link_broken(*id, now_us)).collect()
+        })
     }
 
     /// Returns the cluster time in milliseconds since 1970. TTLs are measured against it.

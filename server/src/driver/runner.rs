@@ -10,6 +10,7 @@ use crate::admission::Admission;
 use crate::base::clock::Clock;
 use crate::base::deferred_wake;
 use crate::base::semaphore::Permit;
+use crate::base::stall::CallTracker;
 use crate::net::links::Transport;
 use arc_swap::ArcSwap;
 use parking_lot::Mutex;
@@ -61,6 +62,7 @@ pub struct Driver {
     pub(super) admission: Arc<Admission>,
     pub(super) clock: Clock,
     pub(super) sync_queue: mpsc::Sender<UnsyncedWrites>,
+    pub(super) syncs: CallTracker,
     pub(super) scan_queue: mpsc::Sender<ScanJob>,
     pub(super) proposal_queue: tokio::sync::mpsc::Sender<Command>,
     /// Total size of the peer messages in the inboxes.
@@ -291,10 +293,10 @@ impl Driver {
     fn start_store_requests(&self, state: &mut ShardState) {
         let is_throttled = !state.outputs.store_requests.is_empty() && self.is_write_throttled();
         let turn = is_throttled.then(|| self.throttle_lock.lock());
-        let started = self.store.start_all(&state.outputs.store_requests);
+        let ShardRunner { results, runtime, store_calls, .. } = &self.shards[state.index];
+        let started = store_calls.track(|| self.store.start_all(&state.outputs.store_requests));
         drop(turn);
         state.outputs.store_requests.clear();
-        let ShardRunner { results, runtime, .. } = &self.shards[state.index];
         for (ticket, progress) in state.outputs.store_tickets.drain(..).zip(started) {
             match progress {
                 Progress::Done(result) => state.inputs.push(Input::Stored { ticket, result }),

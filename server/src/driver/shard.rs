@@ -6,6 +6,7 @@ use super::job::Job;
 use super::outputs::Outputs;
 use super::results::ResultSink;
 use crate::base::semaphore::Permit;
+use crate::base::stall::CallTracker;
 use std::sync::Arc;
 use tokio::runtime::Handle;
 use treering_replication::node::{Input, Shard};
@@ -23,6 +24,8 @@ pub(super) struct ShardRunner {
     pub(super) runtime: Handle,
     /// Wakes the shard when its next timer is due.
     pub(super) alarm: Arc<Alarm>,
+    /// The shard's calls to the store.
+    pub(super) store_calls: CallTracker,
 }
 
 /// The state behind a combining lock: a shard and its buffered inputs and outputs.

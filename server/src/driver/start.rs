@@ -79,7 +79,13 @@ impl Driver {
                     },
                 );
                 let results = results.for_shard(index);
-                ShardRunner { lock, results, runtime, alarm: Arc::default() }
+                ShardRunner {
+                    lock,
+                    results,
+                    runtime,
+                    alarm: Arc::default(),
+                    store_calls: Default::default(),
+                }
             };
             Driver {
                 shards: shards.into_iter().zip(runtimes).enumerate().map(runner).collect(),
@@ -91,6 +97,7 @@ impl Driver {
                 clock: admission.clock,
                 admission,
                 sync_queue,
+                syncs: Default::default(),
                 scan_queue,
                 proposal_queue,
                 received_bytes: Default::default(),

@@ -42,8 +42,8 @@ pub(super) fn run(driver: &Weak<Driver>, unsynced: &Receiver<UnsyncedWrites>) {
         last_group_sizes = [count(&batches), last_group_sizes[0]];
         // An empty synced write makes all earlier writes in the WAL durable.
         let is_synced = !planted(Bug::SyncSkipped);
-        let response =
-            driver.store.execute(&StoreRequest::Write { changes: Vec::new(), is_synced });
+        let sync = StoreRequest::Write { changes: Vec::new(), is_synced };
+        let response = driver.syncs.track(|| driver.store.execute(&sync));
         let completion = |ticket| Job::Input(Input::Stored { ticket, result: response.clone() });
         for (shard, tickets) in batches {
             driver.shards[shard].lock.enqueue(tickets.into_iter().map(completion));

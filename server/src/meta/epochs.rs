@@ -72,7 +72,9 @@ async fn await_node(peers: Arc<Peers>, node: NodeId, epoch: Epoch) {
 async fn served_epoch(peers: &Peers, node: NodeId, target: Epoch) -> Option<Epoch> {
     let request = HelloRequest { await_epoch: target.0, ..HelloRequest::default() };
     let call = peers.call(node, None, |mut client| async move { client.hello(request).await });
-    let hello = timeout(RESPONSE_TIMEOUT, call).await.ok()?.ok()?;
+    // A node that seems unreachable may have just restarted, so it is still asked.
+    let limit = if peers.fitness.is_unreachable(node) { EPOCH_WAIT_MAX } else { RESPONSE_TIMEOUT };
+    let hello = timeout(limit, call).await.ok()?.ok()?;
     if (hello.cluster, hello.node) != (peers.cluster, node.0) {
         return None;
     }

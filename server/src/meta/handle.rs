@@ -215,6 +215,7 @@ impl Meta {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow();
         metrics.state == ServerState::Leader
+            && !self.peers.fitness.is_suspended()
             && metrics.millis_since_quorum_ack.is_some_and(|ms| ms < LEADER_TIMEOUT_MS)
     }
 
@@ -227,13 +228,15 @@ impl Meta {
         (metrics.current_leader.filter(|_| has_leader).map(NodeId), voters)
     }
 
-    /// Returns true if this node is the target of `request`, admits its sender, and can store what
-    /// it receives.
+    /// Returns true if this node is the target of `request`, admits its sender, and is in a
+    /// condition to perform it.
     pub(crate) fn accepts(&self, request: &RaftRequest) -> bool {
+        let is_campaign = matches!(request.request, Some(raft_request::Request::Campaign(_)));
         request.target == self.node.0
             && request.cluster == self.cluster
             && self.fence().admit(request.stamp.as_ref())
             && !self.disk_retry.is_blocked()
+            && (!is_campaign || self.peers.fitness.may_campaign())
     }
 
     /// Handles a Raft RPC from another node and returns the encoded result.
@@ -261,6 +264,7 @@ impl Meta {
             raft_request::Request::Snapshot(bytes) => {
                 encode(&self.raft.install_snapshot(decode(&bytes)?).await)
             }
+            raft_request::Request::Campaign(_) => encode(&self.raft.trigger().elect().await),
         };
         Some(Bytes::from(result))
     }

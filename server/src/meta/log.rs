@@ -10,6 +10,7 @@
 
 use super::codec::{decode, encode};
 use super::entry::LogTypes;
+use crate::base::stall::CallTracker;
 use openraft::storage::{LogFlushed, RaftLogStorage};
 use openraft::{
     AnyError, Entry, LogId, LogState, OptionalSend, RaftLogReader, StorageError, StorageIOError,
@@ -36,11 +37,15 @@ const DISK_FULL_RETRY_DELAY: Duration = Duration::from_millis(500);
 /// Retries writes while the disk is full, and exposes whether a write is currently blocked. Raft
 /// processes no messages during that time, so callers must not queue more for it.
 #[derive(Clone, Default)]
-pub(super) struct DiskFullRetry(Arc<AtomicBool>);
+pub(super) struct DiskFullRetry {
+    is_blocked: Arc<AtomicBool>,
+    /// The attempts, which all run on the Raft thread.
+    pub(super) writes: Arc<CallTracker>,
+}
 
 impl DiskFullRetry {
     pub(super) fn is_blocked(&self) -> bool {
-        self.0.load(Ordering::Relaxed)
+        self.is_blocked.load(Ordering::Relaxed)
     }
 
     pub(super) async fn write<T>(
@@ -48,9 +53,9 @@ impl DiskFullRetry {
         mut write: impl FnMut() -> Result<T, Error>,
     ) -> Result<T, Error> {
         loop {
-            match write() {
+            match self.writes.track(&mut write) {
                 Err(Error::NoSpace { .. }) => {
-                    if !self.0.swap(true, Ordering::Relaxed) {
+                    if !self.is_blocked.swap(true, Ordering::Relaxed) {
                         tracing::warn!(
                             "the disk is full; writes to the metadata log are blocked until space \
                              is freed"
@@ -59,7 +64,7 @@ impl DiskFullRetry {
                     tokio::time::sleep(DISK_FULL_RETRY_DELAY).await;
                 }
                 result => {
-                    self.0.store(false, Ordering::Relaxed);
+                    self.is_blocked.store(false, Ordering::Relaxed);
                     return result;
                 }
             }

@@ -12,6 +12,7 @@
 //! ```
 
 use crate::base::clock::Clock;
+use crate::base::stall::CallTracker;
 use crate::base::wire::peer::{Mark, Stamp};
 use parking_lot::Mutex;
 use prost::Message;
@@ -60,6 +61,7 @@ pub(crate) struct Marks {
     /// The ID of this run. It enters the history with the first successful [`Marks::save`].
     pub(super) run: u64,
     state: Mutex<State>,
+    pub(super) saves: CallTracker,
 }
 
 impl Marks {
@@ -81,7 +83,7 @@ impl Marks {
         let random = getrandom::u64();
         let random = random.map_err(|error| format!("cannot generate a random number: {error}"))?;
         let run = clock.now().wall_ms() << RUN_RANDOM_BITS | random >> (64 - RUN_RANDOM_BITS);
-        Ok(Marks { db, keyspace, run, state: Mutex::new(state) })
+        Ok(Marks { db, keyspace, run, state: Mutex::new(state), saves: CallTracker::default() })
     }
 
     pub(super) fn history(&self) -> Vec<Mark> {
@@ -144,7 +146,7 @@ impl Marks {
             batch.put(&self.keyspace, &peer_key(*node), &state.peers[node].0.encode_to_vec())?;
         }
         drop(state);
-        let written = self.db.write(&batch, &WriteOptions::sync());
+        let written = self.saves.track(|| self.db.write(&batch, &WriteOptions::sync()));
         let mut state = self.state.lock();
         match written {
             Ok(_) => {

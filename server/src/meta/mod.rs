@@ -10,8 +10,8 @@
 //! engine. The `protocol` numbers in this module are versions of the peer protocol, which
 //! `peers::PROTOCOL` lists. 0 is the first release.
 //!
-//! `handle` defines [`Meta`]. `epochs`, `gossip`, `proposals`, `autoscale` and `recovery` add
-//! operations to it, and `handle` calls none of them.
+//! `handle` defines [`Meta`]. `epochs`, `gossip`, `proposals`, `autoscale`, `resignation` and
+//! `recovery` add operations to it, and `handle` calls none of them.
 
 mod addresses;
 mod autoscale;
@@ -20,6 +20,7 @@ mod entry;
 mod epochs;
 mod error;
 mod fence;
+mod fitness;
 mod generation;
 mod gossip;
 mod handle;
@@ -34,6 +35,7 @@ mod raft_keyspaces;
 mod recovered_state;
 mod recovery;
 mod reports;
+mod resignation;
 mod state;
 mod state_machine;
 mod state_store;

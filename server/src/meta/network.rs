@@ -43,7 +43,7 @@ pub(super) struct Network(pub(super) Arc<Peers>);
 struct RpcSender {
     node: NodeId,
     /// The node's address when it joined the Raft group. Used if no newer address is known.
-    initial_address: String,
+    initial_address: Option<String>,
     peers: Arc<Peers>,
 }
 
@@ -70,15 +70,24 @@ impl RaftNetworkFactory<LogTypes> for Network {
     type Network = RaftClient;
 
     async fn new_client(&mut self, id: u64, node: &BasicNode) -> RaftClient {
-        let (initial_address, peers) = (node.addr.clone(), Arc::clone(&self.0));
+        let (initial_address, peers) = (Some(node.addr.clone()), Arc::clone(&self.0));
         let sender = RpcSender { node: NodeId(id), initial_address, peers };
         RaftClient { sender, in_flight: None, undelivered: None, acknowledged: None }
     }
 }
 
+/// Makes `node` start an election.
+pub(super) async fn request_campaign(peers: &Arc<Peers>, node: NodeId) -> Result<(), Status> {
+    let sender = RpcSender { node, initial_address: None, peers: Arc::clone(peers) };
+    sender.send(Request::Campaign(true), Duration::ZERO).await.map(drop)
+}
+
 impl RpcSender {
     /// Sends one RPC and returns its encoded result.
     async fn send(&self, request: Request, pause: Duration) -> Result<Bytes, Status> {
+        if self.peers.fitness.is_suspended() {
+            return Err(Status::unavailable("this node is isolated, or its disk has stalled"));
+        }
         let mut request = tonic::Request::new(RaftRequest {
             cluster: self.peers.cluster,
             target: self.node.0,
@@ -89,7 +98,7 @@ impl RpcSender {
         });
         request.set_timeout(CALL_TIMEOUT);
         let call =
-            self.peers.call(self.node, Some(&self.initial_address), |mut client| async move {
+            self.peers.call(self.node, self.initial_address.as_deref(), |mut client| async move {
                 client.raft(request).await
             });
         let response = call.await?;

@@ -6,6 +6,7 @@
 
 use super::addresses::Addresses;
 use super::fence::Fence;
+use super::fitness::Fitness;
 use crate::base::clock::Clock;
 use crate::base::wire::MESSAGE_BYTES_MAX;
 use crate::base::wire::peer::peer_client::PeerClient;
@@ -27,7 +28,10 @@ use treering_replication::base::ids::NodeId;
 /// - 2: adds stamps and recovery.
 /// - 3: adds replica swaps, autoscaling and slower heartbeats to learners.
 /// - 4: adds the `raft` engine.
-pub(crate) const PROTOCOL: u32 = 4;
+/// - 5: adds the request to campaign.
+pub(crate) const PROTOCOL: u32 = 5;
+/// The first version that campaigns on request.
+pub(super) const CAMPAIGN_PROTOCOL: u32 = 5;
 /// The first version that has the `raft` engine.
 pub(super) const RAFT_PROTOCOL: u32 = 4;
 /// The first version that can apply replica swaps and autoscaler steps.
@@ -62,6 +66,7 @@ pub(super) struct Peers {
     pub(super) cluster: u64,
     pub(super) clock: Clock,
     pub(super) fence: Arc<Fence>,
+    pub(super) fitness: Fitness,
     dialer: Dialer,
     addresses: Arc<Addresses>,
     /// Runs the connections, so that client load on a serving thread does not delay them.
@@ -86,6 +91,7 @@ impl Peers {
             cluster,
             clock,
             fence,
+            fitness: Fitness::default(),
             dialer,
             addresses,
             runtime,

@@ -18,8 +18,14 @@ use treering_replication::cluster::{Command, ReplicaSwap};
 
 /// How many times a proposal may be forwarded to a presumed leader.
 const HOPS_MAX: u32 = 3;
-/// A node with a full disk sends its proposals through the same peer for this long.
+/// A node whose log is stuck sends its proposals through the same peer for this long.
 const FORWARDER_ROTATION_S: u64 = 2;
+
+async fn poll_until(condition: impl Fn() -> bool) {
+    while !condition() {
+        tokio::time::sleep(RETRY_DELAY).await;
+    }
+}
 
 impl Meta {
     /// Proposes a change, forwarding it to the leader if necessary, and waits for it to commit.
@@ -32,13 +38,17 @@ impl Meta {
     }
 
     /// Like [`Meta::propose`], but returns only after this node has applied the change. After a
-    /// keyspace is created or dropped, it also waits until every live node serves the result.
+    /// keyspace is created or dropped, it also waits until every live node serves the result. A
+    /// node that is isolated, or whose disk has stalled, cannot wait for either.
     pub async fn change(&self, change: Change) -> Result<Outcome, MetaError> {
         let is_for_all_nodes = matches!(
             change,
             Change::Command(Command::CreateKeyspace(_) | Command::DropKeyspace(_))
         );
         let (outcome, index) = self.propose_with_retry(Payload::Change(change)).await?;
+        if self.is_cut_off() {
+            return Ok(outcome);
+        }
         self.await_applied(index).await;
         if is_for_all_nodes
             && tokio::time::timeout(CHANGE_TIMEOUT, self.await_all_nodes()).await.is_err()
@@ -92,13 +102,22 @@ impl Meta {
         self.raft.metrics().borrow().current_leader.map(NodeId)
     }
 
+    /// Returns whether this node is isolated or stalled, and receives no appends.
+    fn is_cut_off(&self) -> bool {
+        self.peers.fitness.is_suspended() && !self.has_leader()
+    }
+
+    /// Returns whether this node's log cannot advance, so that it does not learn of elections.
+    fn is_log_stuck(&self) -> bool {
+        self.disk_retry.is_blocked() || self.is_cut_off()
+    }
+
     /// Returns the node to send proposals to, which is normally the leader.
     ///
-    /// On a full disk the local log stalls, so this node does not learn of elections. It then
-    /// rotates through the other nodes, which forward its proposals, so that it can still report
-    /// the progress of its drain.
+    /// A node whose log is stuck rotates through the other nodes, which forward its proposals. It
+    /// can thus still report the progress of its drain.
     fn proposal_target(&self) -> Option<NodeId> {
-        if !self.disk_retry.is_blocked() {
+        if !self.is_log_stuck() {
             return self.current_leader();
         }
         let others: Vec<NodeId> =
@@ -133,15 +152,10 @@ impl Meta {
     async fn propose_once(&self, payload: Payload, hops: u32, protocol: u32) -> CommitResult {
         let leader = self.proposal_target().ok_or(MetaError::NoLeader)?;
         if leader == self.node {
-            let disk_full = async {
-                while !self.disk_retry.is_blocked() {
-                    tokio::time::sleep(RETRY_DELAY).await;
-                }
-            };
             return tokio::select! {
                 committed = self.leader.commit(payload, protocol) => committed,
                 // The entry cannot be written; the caller retries with the next leader.
-                () = disk_full => Err(MetaError::NoLeader),
+                () = poll_until(|| self.is_log_stuck()) => Err(MetaError::NoLeader),
             };
         }
         if hops >= HOPS_MAX {
@@ -171,7 +185,14 @@ impl Meta {
         let call = self.peers.call(leader, initial_address, |mut client| async move {
             client.propose(request).await
         });
-        let response = call.await.map_err(|_| MetaError::NoLeader)?;
+        let is_replaced =
+            || !self.is_log_stuck() && self.current_leader().is_some_and(|it| it != leader);
+        let response = tokio::select! {
+            biased;
+            response = call => response.map_err(|_| MetaError::NoLeader)?,
+            // A leader with a stalled disk may never respond.
+            () = poll_until(is_replaced) => return Err(MetaError::NoLeader),
+        };
         let outcome = decode::<Outcome>(&response.outcome).ok_or(MetaError::NoLeader)?;
         outcome.into_result().map(|outcome| (outcome, response.index))
     }

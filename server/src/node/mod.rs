@@ -8,6 +8,7 @@
 //! | `backup` | Creates and streams checkpoints. |
 //! | `balancing` | Swaps replicas to balance load, and frees the space that they leave. |
 //! | `monitoring` | Provides metrics, event logs and health. |
+//! | `watchdog` | Gives up leaderships after a disk stall, in isolation and before a shutdown. |
 //! | `resources` | Measures CPU and disk space. |
 //! | `engines` | Creates the built-in and the registered replication engines. |
 //! | [`keyspace_names`] | Resolves the keyspace names in client requests to IDs. |
@@ -20,6 +21,7 @@ pub mod keyspace_names;
 pub(crate) mod membership;
 pub(crate) mod monitoring;
 pub(crate) mod resources;
+pub(crate) mod watchdog;
 
 // Former paths, kept so that existing programs still compile.
 #[doc(hidden)]

@@ -66,11 +66,7 @@ impl StateSync {
             links.set(addresses.into_iter().map(|(node, address)| (node, address.peer)));
             if clock.elapsed() - reopened_at >= REOPEN_INTERVAL {
                 reopened_at = clock.elapsed();
-                let (now_us, ids) = (clock.now().steady_us, cluster.nodes().map(|node| node.id));
-                let broken: Vec<NodeId> = driver.inspect(|node| {
-                    ids.filter(|id| node.peers().is_link_broken(*id, now_us)).collect()
-                });
-                links.reopen(&broken);
+                links.reopen(&Vec::from_iter(driver.broken_links()));
             }
             names.set_cluster(&cluster);
             if is_ready {

@@ -20,6 +20,7 @@ mod demo;
 mod founders;
 mod full_disk;
 mod gossip;
+mod half_alive;
 mod http;
 mod interchange;
 mod kubernetes;

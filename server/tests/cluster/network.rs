@@ -67,6 +67,18 @@ impl Network {
         assert!(ip(&format!("-n {} link set wire{index} down", self.switch)));
     }
 
+    /// Makes a machine drop the packets for its peer port. Its own connections keep working.
+    pub(crate) fn deafen(&self, index: usize) {
+        let nft = format!("netns exec {} nft add", self.machines[index].namespace);
+        for rule in [
+            "table ip faults",
+            "chain ip faults input { type filter hook input priority 0 ; }",
+            "rule ip faults input tcp dport 4201 drop",
+        ] {
+            assert!(ip(&format!("{nft} {rule}")), "nft add {rule}");
+        }
+    }
+
     pub(crate) fn reconnect(&self, index: usize) {
         assert!(ip(&format!("-n {} link set wire{index} up", self.switch)));
     }

@@ -6,6 +6,8 @@ use treering_lsm::{Degradation, HealthReport, HealthState};
 // The gauges of the `raft` engine that indicate a fault.
 pub(crate) const RAFT_LEADERLESS: &str = "raft leaderless";
 pub(crate) const RAFT_UNUSABLE: &str = "raft unusable";
+/// The gauge that counts the leaderships that another replica could take over.
+pub(crate) const RAFT_MOVABLE_LEADERS: &str = "raft movable leaders";
 
 /// A storage fault that needs an operator. Write throttling is not one.
 #[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]

@@ -84,7 +84,7 @@ impl Peer for PeerService {
         // version.
         if !self.meta.accepts(request.get_ref()) {
             return Err(Status::unavailable(
-                "this node is not the target, has fenced the sender, or has a full disk",
+                "this node is not the target, has fenced the sender, or is unfit for the request",
             ));
         }
         let result =

@@ -1,6 +1,6 @@
 //! The Prometheus names of the values that the replication engines report.
 
-use crate::node::monitoring::health::{RAFT_LEADERLESS, RAFT_UNUSABLE};
+use crate::node::monitoring::health::{RAFT_LEADERLESS, RAFT_MOVABLE_LEADERS, RAFT_UNUSABLE};
 use prometheus_client::metrics::MetricType;
 use treering_cli::status::health::{RAFT_COPYING, RAFT_LEADERS};
 use treering_replication::quorum::metrics as quorum;
@@ -138,11 +138,17 @@ static QUORUM_METRICS: [ReplicationMetric; 19] = [
     },
 ];
 
-static RAFT_METRICS: [ReplicationMetric; 12] = [
+static RAFT_METRICS: [ReplicationMetric; 13] = [
     ReplicationMetric {
         label: RAFT_LEADERS,
         name: "replication_raft_leaders",
         help: "Tablets whose Raft group this node leads",
+        kind: MetricType::Gauge,
+    },
+    ReplicationMetric {
+        label: RAFT_MOVABLE_LEADERS,
+        name: "replication_raft_movable_leaders",
+        help: "Raft groups that this node leads, and in which another voter could take over",
         kind: MetricType::Gauge,
     },
     ReplicationMetric {
@@ -154,7 +160,7 @@ static RAFT_METRICS: [ReplicationMetric; 12] = [
     ReplicationMetric {
         label: RAFT_LEADERLESS,
         name: "replication_raft_leaderless",
-        help: "Raft replicas on this node that know no leader",
+        help: "Raft replicas on this node that know no live leader",
         kind: MetricType::Gauge,
     },
     ReplicationMetric {

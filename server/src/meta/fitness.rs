@@ -1,0 +1,33 @@
+//! The conditions under which this node must not lead the metadata group.
+
+use parking_lot::Mutex;
+use std::collections::BTreeSet;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use treering_replication::base::ids::NodeId;
+
+/// What other parts of the node have found out about its disk and its network.
+#[derive(Debug, Default)]
+pub(super) struct Fitness {
+    /// A disk operation does not return.
+    pub(super) is_stalled: AtomicBool,
+    /// This node cannot exchange messages with a majority of the voters.
+    pub(super) is_isolated: AtomicBool,
+    pub(super) is_stopping: AtomicBool,
+    pub(super) unreachable: Mutex<BTreeSet<NodeId>>,
+}
+
+impl Fitness {
+    /// Returns whether this node could not commit changes as the leader, or not receive them. It
+    /// then sends no Raft RPCs, whose heartbeats would keep the others from replacing it.
+    pub(super) fn is_suspended(&self) -> bool {
+        self.is_stalled.load(Relaxed) || self.is_isolated.load(Relaxed)
+    }
+
+    pub(super) fn may_campaign(&self) -> bool {
+        !self.is_suspended() && !self.is_stopping.load(Relaxed)
+    }
+
+    pub(super) fn is_unreachable(&self, node: NodeId) -> bool {
+        self.unreachable.lock().contains(&node)
+    }
+}

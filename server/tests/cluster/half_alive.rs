@@ -1,0 +1,163 @@
+//! Leaders that still run but cannot do their work: they are deaf, their disk has stalled, or they
+//! are about to stop.
+
+use super::network::Network;
+use super::node::{NodeProcess, Transcript, wait_until};
+use super::recover::status;
+use serde_json::Value;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use tempfile::NamedTempFile;
+
+const LOG: [&str; 2] = ["--log", "info,openraft=off"];
+
+fn succeeds(command: &mut Command) -> bool {
+    command.output().is_ok_and(|output| output.status.success())
+}
+
+/// An ext4 file system on a loop device, which can be frozen.
+struct Volume {
+    path: PathBuf,
+    _image: NamedTempFile,
+}
+
+impl Volume {
+    fn mount(path: &Path) -> Option<Volume> {
+        let image = NamedTempFile::new().unwrap();
+        image.as_file().set_len(512 << 20).unwrap();
+        let is_mounted = succeeds(Command::new("mkfs.ext4").arg("-q").arg(image.path()))
+            && succeeds(Command::new("mount").args(["-o", "loop"]).arg(image.path()).arg(path));
+        if !is_mounted {
+            println!("skipped: requires root, e2fsprogs and a loop device");
+        }
+        is_mounted.then(|| Volume { path: path.to_owned(), _image: image })
+    }
+
+    /// Blocks all writes until the result is dropped. A process cannot be killed meanwhile.
+    fn freeze(&self) -> Frozen<'_> {
+        assert!(succeeds(Command::new("fsfreeze").arg("--freeze").arg(&self.path)));
+        Frozen(self)
+    }
+}
+
+impl Drop for Volume {
+    fn drop(&mut self) {
+        succeeds(Command::new("umount").arg("--lazy").arg(&self.path));
+    }
+}
+
+struct Frozen<'a>(&'a Volume);
+
+impl Drop for Frozen<'_> {
+    fn drop(&mut self) {
+        succeeds(Command::new("fsfreeze").arg("--unfreeze").arg(&self.0.path));
+    }
+}
+
+fn launch(node: &mut NodeProcess) -> Transcript {
+    let transcript = node.launch_in_background();
+    transcript.expect_serving();
+    transcript
+}
+
+/// Returns the sum of a gauge on node `id`.
+fn gauge(status: &Value, id: usize, name: &str) -> u64 {
+    let gauges = status["nodes"][id - 1]["gauges"].as_array().unwrap().iter();
+    gauges.filter(|it| it["name"] == name).map(|it| it["value"].as_u64().unwrap()).sum()
+}
+
+/// Starts `count - 1` more nodes beside node 1, and a raft keyspace of 8 tablets. Waits until all
+/// nodes vote, and node 1 leads a tablet.
+fn grow(
+    first: &NodeProcess,
+    count: usize,
+    mut start: impl FnMut(usize, &[&str]) -> NodeProcess,
+) -> Vec<NodeProcess> {
+    first.cli_ok(&["keyspace", "drop", "default"]);
+    let flags = [LOG, ["--join", &first.peer_address]].concat();
+    let others = (1..count).map(|index| start(index, &flags)).collect();
+    let create = ["keyspace", "create", "locks", "--engine", "raft", "--tablets", "8"];
+    first.cli_ok(&[&create[..], &["--replication-factor", &count.to_string()]].concat());
+    wait_until("all nodes vote, and node 1 leads a tablet", || {
+        let status = status(first);
+        status["nodes"].as_array().unwrap().iter().all(|node| node["is_voter"] == true)
+            && gauge(&status, 1, "raft leaders") > 0
+    });
+    others
+}
+
+/// Asserts that another node takes over from node 1, and that changes and writes then succeed.
+fn assert_takes_over(node: &NodeProcess) {
+    // A change gives up after 10 s, which a loaded machine may exceed.
+    let create = |name| node.cli(&["keyspace", "create", name, "--tablets", "1"]).status.success();
+    assert!(["ash", "elm", "oak", "yew"].into_iter().any(create), "no metadata change succeeds");
+    assert!([2, 3].map(Some).contains(&status(node)["leader"].as_u64()));
+    for key in (0..16).map(|number| format!("lock{number}")) {
+        let put = |_| node.cli(&["put", &key, "held", "--keyspace", "locks"]).status.success();
+        assert!((0..5).any(put), "{key} cannot be written");
+    }
+}
+
+#[test]
+fn deaf_leader_is_replaced() {
+    let Some(network) = Network::new(3) else { return };
+    if !succeeds(Command::new("nft").arg("--version")) {
+        return println!("skipped: requires nft");
+    }
+    let first = NodeProcess::start_on(network.machine(0), &[]);
+    // The log of the others would only clutter the test's output.
+    let start = |index, flags: &[&str]| NodeProcess::start_on(network.machine(index), &flags[2..]);
+    let others = grow(&first, 3, start);
+    network.deafen(0);
+    assert_takes_over(&others[0]);
+    first.cli_ok(&["keyspace", "drop", "locks"]);
+    assert!(!others[0].cli_ok(&["keyspace", "list"]).contains("locks"));
+}
+
+#[test]
+fn leader_with_a_frozen_disk_logs_it_and_is_replaced_until_it_recovers() {
+    let mut first = NodeProcess::new(&LOG);
+    let Some(volume) = Volume::mount(first.data_path()) else { return };
+    let transcript = launch(&mut first);
+    let others = grow(&first, 3, |_, flags| NodeProcess::start(&flags[2..]));
+    let frozen = volume.freeze();
+    assert_takes_over(&others[0]);
+    transcript.expect("the disk has stalled");
+    drop(frozen);
+    transcript.expect("the disk responds again");
+    wait_until("node 1 leads tablets again", || {
+        let status = status(&others[0]);
+        gauge(&status, 1, "raft leaders") > 0
+            && (1..=3).map(|id| gauge(&status, id, "raft leaders")).sum::<u64>() == 8
+    });
+    assert_eq!(first.cli_ok(&["get", "lock7", "--keyspace", "locks"]).trim(), "held");
+}
+
+#[test]
+fn stopping_leader_hands_over_before_it_exits() {
+    for count in [3, 5] {
+        let mut first = NodeProcess::start(&[]);
+        let mut transcripts = Vec::new();
+        let mut others = grow(&first, count, |_, flags| {
+            let mut node = NodeProcess::new(flags);
+            transcripts.push(launch(&mut node));
+            node
+        });
+        // The survivors can then win no election without the vote of node 1.
+        others.truncate(count / 2);
+        let on_survivors = |status: &Value, name| -> u64 {
+            (2..2 + others.len()).map(|id| gauge(status, id, name)).sum()
+        };
+        wait_until("the dead nodes are replaced as leaders, and known to be down", || {
+            let status = status(&first);
+            on_survivors(&status, "raft leaders") + gauge(&status, 1, "raft leaders") == 8
+                && first.cli_ok(&["status"]).matches("DOWN").count() >= count / 2
+        });
+        let elections = on_survivors(&status(&first), "raft elections");
+        first.cli_ok(&["node", "set-weight", "1", "100"]);
+        assert!(first.stop());
+        assert!(on_survivors(&status(&others[0]), "raft elections") > elections);
+        let successor = others.len() + 1;
+        transcripts[0].expect(&format!("node {successor} is the metadata leader"));
+    }
+}
