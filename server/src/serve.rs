@@ -2,6 +2,7 @@
 //! replication layer and the gRPC services, and shuts them down in order.
 
 mod control;
+mod readiness;
 mod routes;
 mod startup;
 mod state_sync;
@@ -11,7 +12,6 @@ use crate::admission::{Admission, MemoryPlan};
 use crate::autoscale::{Activity, Autoscaler, provisioner};
 use crate::base::clock::Clock;
 use crate::base::error::{Error, Result};
-use crate::base::wire::v1::kv_server::KvServer;
 use crate::console::Console;
 use crate::driver::Driver;
 use crate::meta::{Address, Change, Meta, MetaState};
@@ -36,9 +36,6 @@ use std::time::Duration;
 use threads::Threads;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::watch;
-use tonic::server::NamedService;
-use tonic_health::ServingStatus;
-use tonic_health::server::HealthReporter;
 use treering_replication::base::ids::NodeId;
 use treering_replication::node::Node;
 use treering_replication::storage::{LsmStore, record_options};
@@ -209,7 +206,7 @@ pub async fn serve_with(
     let console = Console::new(&settings, &admin, &autoscale, Arc::clone(&metrics));
     let (health, services) =
         routes::services(kv, admin, autoscale, peer, &console, metrics, tokens.clone())?;
-    set_health(&health, ServingStatus::NotServing).await;
+    readiness::set_ready(&health, false).await;
 
     let (shutdown_sender, shutdown) = watch::channel(false);
     threads.serve(&services, &certificates, driver.admission(), &shutdown)?;
@@ -225,11 +222,12 @@ pub async fn serve_with(
         bootstrap_or_register(&meta, identity, &settings, &address).await?;
         state_sync.catch_up(&discovery, newest_epoch).await?;
         driver.wait_for_cluster_time().await;
-        set_health(&health, ServingStatus::Serving).await;
+        readiness::set_ready(&health, true).await;
         started(&settings, identity);
         Ok::<Infallible, Error>(tokio::select! {
             never = autoscaler.run() => never,
             never = console.run() => never,
+            never = readiness::maintain(&health, &meta, &driver) => never,
         })
     };
     let mut startup_error = None;
@@ -243,7 +241,7 @@ pub async fn serve_with(
         () = reload(hangup, certificates, tokens) => {}
     }
     let run_state = run_state_receiver.borrow().clone();
-    set_health(&health, ServingStatus::NotServing).await;
+    readiness::set_ready(&health, false).await;
     if run_state == RunState::Serving && startup_error.is_none() {
         watchdog.prepare_to_stop().await;
     }
@@ -260,13 +258,6 @@ pub async fn serve_with(
             "the metadata log failed on this node; check the errors above and restart the node"
                 .to_owned(),
         )),
-    }
-}
-
-/// Sets the gRPC health status of the `Kv` service and of the whole server (the empty name).
-async fn set_health(health: &HealthReporter, status: ServingStatus) {
-    for service in ["", KvServer::<KvService>::NAME] {
-        health.set_service_status(service, status).await;
     }
 }
 

@@ -18,6 +18,8 @@ const EPOCH_WAIT_MAX: Duration = Duration::from_secs(1);
 /// A node that does not respond within this time is treated as down. It allows for
 /// [`EPOCH_WAIT_MAX`], a TLS handshake and the request at round trips of 500 ms.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
+/// The shorter timeout for a node that seems unreachable. It may have just restarted.
+const UNREACHABLE_TIMEOUT: Duration = Duration::from_millis(1300);
 /// Pause between two requests to a node that is still behind.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -72,8 +74,8 @@ async fn await_node(peers: Arc<Peers>, node: NodeId, epoch: Epoch) {
 async fn served_epoch(peers: &Peers, node: NodeId, target: Epoch) -> Option<Epoch> {
     let request = HelloRequest { await_epoch: target.0, ..HelloRequest::default() };
     let call = peers.call(node, None, |mut client| async move { client.hello(request).await });
-    // A node that seems unreachable may have just restarted, so it is still asked.
-    let limit = if peers.fitness.is_unreachable(node) { EPOCH_WAIT_MAX } else { RESPONSE_TIMEOUT };
+    let is_unreachable = peers.fitness.is_unreachable(node);
+    let limit = if is_unreachable { UNREACHABLE_TIMEOUT } else { RESPONSE_TIMEOUT };
     let hello = timeout(limit, call).await.ok()?.ok()?;
     if (hello.cluster, hello.node) != (peers.cluster, node.0) {
         return None;

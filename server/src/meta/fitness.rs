@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use treering_replication::base::ids::NodeId;
 
-/// What other parts of the node have found out about its disk and its network.
+/// The state of this node's disk and network, as the watchdog reports it.
 #[derive(Debug, Default)]
 pub(super) struct Fitness {
     /// A disk operation does not return.

@@ -12,6 +12,7 @@ use super::peers::Peers;
 use super::state::{Address, MetaState};
 use super::state_machine::StateMachine;
 use super::state_store::{KEYSPACE, StateStore};
+use super::voters;
 use crate::base::clock::Clock;
 use crate::base::wire::peer::{RaftRequest, raft_request};
 use crate::net::dial::Dialer;
@@ -226,6 +227,12 @@ impl Meta {
         let metrics = metrics.borrow();
         let voters = metrics.membership_config.membership().voter_ids().map(NodeId).collect();
         (metrics.current_leader.filter(|_| has_leader).map(NodeId), voters)
+    }
+
+    /// Returns whether the nodes for which `counts` holds are a majority of the voters.
+    pub(super) fn has_majority(&self, counts: impl Fn(NodeId) -> bool) -> bool {
+        let membership = Arc::clone(&self.raft.metrics().borrow().membership_config);
+        voters::has_majority(membership.membership().get_joint_config(), counts)
     }
 
     /// Returns true if this node is the target of `request`, admits its sender, and is in a

@@ -154,8 +154,9 @@ impl Meta {
         if leader == self.node {
             return tokio::select! {
                 committed = self.leader.commit(payload, protocol) => committed,
-                // The entry cannot be written; the caller retries with the next leader.
-                () = poll_until(|| self.is_log_stuck()) => Err(MetaError::NoLeader),
+                // The entry cannot be written; the caller retries with the next leader. After a
+                // stall, in contrast, the entry may still commit.
+                () = poll_until(|| self.disk_retry.is_blocked()) => Err(MetaError::NoLeader),
             };
         }
         if hops >= HOPS_MAX {

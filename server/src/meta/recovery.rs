@@ -196,16 +196,6 @@ impl Meta {
         planned.collect()
     }
 
-    /// Returns whether the nodes for which `counts` holds are a majority of the metadata voters.
-    fn has_majority(&self, counts: impl Fn(NodeId) -> bool) -> bool {
-        let metrics = self.raft.metrics().borrow().clone();
-        let configs = metrics.membership_config.membership().get_joint_config();
-        let is_majority = |voters: &BTreeSet<u64>| {
-            2 * voters.iter().filter(|id| counts(NodeId(**id))).count() > voters.len()
-        };
-        !configs.is_empty() && configs.iter().all(is_majority)
-    }
-
     /// Checks that the nodes that stay cannot elect a leader without a recovery. `is_for_raft` is
     /// whether a raft keyspace needs the recovery anyway.
     fn check_majority_is_lost(

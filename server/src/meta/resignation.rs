@@ -1,9 +1,10 @@
 //! Gives up the leadership of the metadata group, which openraft has no operation for.
 //!
-//! A leader with a fault falls silent, and the others elect a new one after their timeout. A leader
-//! that is about to stop asks followers to campaign at once. A follower rejects votes for 2 s after
-//! a heartbeat unless it is a candidate itself, so the leader asks enough of them for a majority
-//! with its own vote. Among the candidates of one term, openraft elects the highest node id.
+//! A leader with a fault stops its heartbeats, and the others elect a new one after their timeout.
+//!
+//! A leader that is about to stop asks followers to campaign at once. A follower rejects votes for
+//! 2 s after a heartbeat unless it is a candidate itself, so the leader asks enough of them for a
+//! majority with its own vote. Among the candidates of a term, openraft elects the highest node id.
 
 use super::handle::Meta;
 use super::network::request_campaign;
@@ -26,34 +27,57 @@ impl Meta {
     }
 
     /// Sets the nodes with which this one cannot exchange messages in both directions. Returns
-    /// whether the others are no majority of the voters.
+    /// [`Meta::is_isolated`].
     pub(crate) fn set_unreachable(&self, nodes: BTreeSet<NodeId>) -> bool {
-        let (_, voters) = self.leader_and_voters();
-        let lost_count = voters.iter().filter(|voter| nodes.contains(voter)).count();
-        let is_isolated = lost_count > 0 && 2 * lost_count >= voters.len();
+        // A node that has just joined knows no voters.
+        let is_isolated =
+            self.has_majority(|_| true) && !self.has_majority(|node| !nodes.contains(&node));
         *self.peers.fitness.unreachable.lock() = nodes;
         self.peers.fitness.is_isolated.store(is_isolated, Relaxed);
         self.update_candidacy();
         is_isolated
     }
 
+    /// Returns whether this node cannot exchange messages with a majority of the voters.
+    pub(crate) fn is_isolated(&self) -> bool {
+        self.peers.fitness.is_isolated.load(Relaxed)
+    }
+
+    /// Returns whether `node` was in the last argument of [`Meta::set_unreachable`].
+    pub(crate) fn is_unreachable(&self, node: NodeId) -> bool {
+        self.peers.fitness.is_unreachable(node)
+    }
+
     fn update_candidacy(&self) {
         self.raft.runtime_config().elect(self.peers.fitness.may_campaign());
     }
 
-    /// Makes this node stop campaigning for good. If it is the leader and other voters can take
+    /// Makes this node stop campaigning permanently. If it is the leader and other voters can take
     /// over, waits until one has. The caller must limit the time.
     pub(crate) async fn resign(&self) {
         self.peers.fitness.is_stopping.store(true, Relaxed);
         self.update_candidacy();
-        // No checked change is half done, and none starts.
-        let _guard = self.leader.change_lock.lock().await;
-        let Some(candidates) = self.successors() else { return };
-        for candidate in candidates {
-            if let Err(status) = request_campaign(&self.peers, candidate).await {
-                return tracing::debug!(%status, "cannot hand over the metadata leadership");
+        if self.leader_and_voters().0 != Some(self.node) {
+            return;
+        }
+        // The log must not grow meanwhile, because this node votes only for a complete one.
+        let _guards = (self.leader.tablet_lock.write().await, self.leader.change_lock.lock().await);
+        let (_, voters) = self.leader_and_voters();
+        let mut missing_count = voters.len() / 2;
+        let successors = self.successors(voters);
+        if missing_count == 0 || successors.len() < missing_count {
+            return;
+        }
+        for successor in successors {
+            match request_campaign(&self.peers, successor).await {
+                Ok(()) if missing_count == 1 => return self.await_other_leader().await,
+                Ok(()) => missing_count -= 1,
+                Err(status) => tracing::debug!(%status, "a follower cannot campaign"),
             }
         }
+    }
+
+    async fn await_other_leader(&self) {
         let wait = self.raft.wait(None);
         let replaced = wait.metrics(
             |metrics| metrics.current_leader.is_some_and(|leader| leader != self.node.0),
@@ -63,20 +87,17 @@ impl Meta {
         let _ = replaced.await;
     }
 
-    /// Returns the followers to ask, in ascending order. Returns `None` if this node is not the
-    /// leader, or too few are able to campaign.
-    fn successors(&self) -> Option<Vec<NodeId>> {
-        let (leader, voters) = self.leader_and_voters();
+    /// Returns the followers among `voters` that could win an election, in ascending order.
+    fn successors(&self, voters: Vec<NodeId>) -> BTreeSet<NodeId> {
         let metrics = self.raft.metrics().borrow().clone();
-        let matched = metrics.replication.filter(|_| leader == Some(self.node))?;
+        let matched = metrics.replication.unwrap_or_default();
         let is_able = |node: &NodeId| {
+            let matched_index = matched.get(&node.0).copied().flatten().map(|it| it.index);
             *node != self.node
                 && self.peers.contact(*node).protocol >= CAMPAIGN_PROTOCOL
-                && !self.peers.fitness.is_unreachable(*node)
-                && matched.get(&node.0).is_some_and(|it| *it >= metrics.last_applied)
+                && !self.is_unreachable(*node)
+                && matched_index >= metrics.last_log_index
         };
-        let count = voters.len() / 2;
-        let able: BTreeSet<NodeId> = voters.into_iter().filter(is_able).take(count).collect();
-        (count > 0 && able.len() == count).then(|| able.into_iter().collect())
+        voters.into_iter().filter(is_able).collect()
     }
 }

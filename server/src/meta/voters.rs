@@ -58,6 +58,15 @@ fn choose(
     chosen.into_iter().map(|node| node.id.0).collect()
 }
 
+/// Returns whether the nodes for which `counts` holds are a majority of each of `voter_sets`. A
+/// joint configuration has two sets.
+pub(super) fn has_majority(voter_sets: &[BTreeSet<u64>], counts: impl Fn(NodeId) -> bool) -> bool {
+    let is_majority = |voters: &BTreeSet<u64>| {
+        2 * voters.iter().filter(|id| counts(NodeId(**id))).count() > voters.len()
+    };
+    !voter_sets.is_empty() && voter_sets.iter().all(is_majority)
+}
+
 /// Changes the membership of the Raft group. Only the leader's calls have an effect.
 pub(super) struct Voters<'a> {
     pub(super) local_node: NodeId,
@@ -116,9 +125,9 @@ impl Voters<'_> {
         if self.is_current(&chosen) {
             return Ok(());
         }
-        let membership = self.membership();
-        let has_quorum = |set: &BTreeSet<u64>| 2 * set.intersection(&live).count() > set.len();
-        if !membership.membership().get_joint_config().iter().chain([&chosen]).all(has_quorum) {
+        let mut voter_sets = self.membership().membership().get_joint_config().clone();
+        voter_sets.push(chosen.clone());
+        if !has_majority(&voter_sets, |node| live.contains(&node.0)) {
             return Err(format!("the live nodes {live:?} are not a majority of the voters"));
         }
         let changed = self.raft.change_membership(chosen, true).await;
@@ -215,6 +224,13 @@ mod tests {
         assert_eq!(choose_among_first(1, &[]), BTreeSet::from([1]));
         assert_eq!(choose_among_first(2, &[2]), BTreeSet::from([2]));
         assert_eq!(choose_among_first(4, &[1, 2, 3]), BTreeSet::from([1, 3, 4]));
+    }
+
+    #[test]
+    fn each_half_of_a_joint_configuration_needs_its_own_majority() {
+        let joint = [[1, 2, 3].into(), [1, 2, 4].into()];
+        assert!(has_majority(&joint, |node| [1, 2].contains(&node.0)));
+        assert!(!has_majority(&joint, |node| [1, 3].contains(&node.0)));
     }
 
     #[test]

@@ -8,6 +8,7 @@ use super::monitoring::health::RAFT_MOVABLE_LEADERS;
 use crate::base::stall::{CallTracker, StallDetector};
 use crate::driver::Driver;
 use crate::meta::Meta;
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -20,6 +21,9 @@ const STALL_INTERVAL_COUNT: u32 = 20;
 /// The node stays impaired for this many intervals after a stall, so that leaders do not move back
 /// and forth.
 const RECOVERY_INTERVAL_COUNT: u32 = 50;
+/// A link must stay broken for this many intervals before the metadata group reacts, because an
+/// overloaded peer also misses heartbeats.
+const BROKEN_INTERVAL_COUNT: u64 = 10;
 /// A node keeps running for this long after the handover, so that it votes for its successors and
 /// its peers learn to avoid it.
 const LINGER: Duration = Duration::from_micros(2 * HEARTBEAT_US);
@@ -64,7 +68,8 @@ impl Watchdog {
             match (std::mem::replace(&mut was_stalled, is_stalled), is_stalled) {
                 (false, true) => tracing::error!(
                     "the disk has stalled: a write has not finished for {} s, so this node gives \
-                     up its leaderships; check the device and its load",
+                     up its leaderships; check the device, and whether the storage engine stalls \
+                     writes",
                     (STALL_INTERVAL_COUNT * INTERVAL).as_secs()
                 ),
                 (true, false) => tracing::info!("the disk responds again"),
@@ -76,12 +81,15 @@ impl Watchdog {
 
     /// Also passes the impairment to the state machine, which the disk's thread must not wait for.
     async fn watch_links(self) {
-        let mut was_isolated = false;
+        let (mut was_isolated, mut broken_counts) = (false, BTreeMap::new());
         while let Some(driver) = self.driver.upgrade() {
             let is_impaired = self.has_stalled.load(Relaxed) || self.is_stopping.load(Relaxed);
             driver.update(|node| node.set_impaired(is_impaired));
-            let is_isolated = self.meta.set_unreachable(driver.broken_links());
+            let count = |node| (node, broken_counts.get(&node).map_or(0, |count| count + 1));
+            broken_counts = driver.broken_links().into_iter().map(count).collect();
             drop(driver);
+            let lost = broken_counts.iter().filter(|(_, count)| **count >= BROKEN_INTERVAL_COUNT);
+            let is_isolated = self.meta.set_unreachable(lost.map(|(node, _)| *node).collect());
             match (std::mem::replace(&mut was_isolated, is_isolated), is_isolated) {
                 (false, true) => tracing::warn!(
                     "this node cannot exchange messages with a majority of the metadata voters; \

@@ -1,5 +1,5 @@
-//! Leaders that still run but cannot do their work: they are deaf, their disk has stalled, or they
-//! are about to stop.
+//! Leaders that still run but cannot do their work: they are deaf or mute, their disk has stalled,
+//! or they are about to stop.
 
 use super::network::Network;
 use super::node::{NodeProcess, Transcript, wait_until};
@@ -7,6 +7,7 @@ use super::recover::status;
 use serde_json::Value;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::time::Duration;
 use tempfile::NamedTempFile;
 
 const LOG: [&str; 2] = ["--log", "info,openraft=off"];
@@ -74,7 +75,7 @@ fn grow(
     mut start: impl FnMut(usize, &[&str]) -> NodeProcess,
 ) -> Vec<NodeProcess> {
     first.cli_ok(&["keyspace", "drop", "default"]);
-    let flags = [LOG, ["--join", &first.peer_address]].concat();
+    let flags = ["--join", &first.peer_address];
     let others = (1..count).map(|index| start(index, &flags)).collect();
     let create = ["keyspace", "create", "locks", "--engine", "raft", "--tablets", "8"];
     first.cli_ok(&[&create[..], &["--replication-factor", &count.to_string()]].concat());
@@ -98,20 +99,65 @@ fn assert_takes_over(node: &NodeProcess) {
     }
 }
 
-#[test]
-fn deaf_leader_is_replaced() {
-    let Some(network) = Network::new(3) else { return };
+fn is_ready(node: &NodeProcess) -> bool {
+    let request = format!(
+        r"exec 3<>/dev/tcp/{}; printf 'GET /readyz HTTP/1.0\r\n\r\n' >&3; head -1 <&3",
+        node.client_address.replace(':', "/")
+    );
+    let namespace = node.namespace.as_deref().unwrap();
+    let output =
+        Command::new("ip").args(["netns", "exec", namespace, "bash", "-c", &request]).output();
+    let line = String::from_utf8(output.unwrap().stdout).unwrap();
+    assert!(line.contains(" 200 ") || line.contains(" 503 "), "{line:?}");
+    line.contains(" 200 ")
+}
+
+/// Starts 3 nodes on a network on which packets can be dropped.
+fn start_on_network() -> Option<(Network, NodeProcess, Vec<NodeProcess>)> {
     if !succeeds(Command::new("nft").arg("--version")) {
-        return println!("skipped: requires nft");
+        println!("skipped: requires nft");
+        return None;
     }
+    let network = Network::new(3)?;
     let first = NodeProcess::start_on(network.machine(0), &[]);
-    // The log of the others would only clutter the test's output.
-    let start = |index, flags: &[&str]| NodeProcess::start_on(network.machine(index), &flags[2..]);
-    let others = grow(&first, 3, start);
-    network.deafen(0);
+    let others =
+        grow(&first, 3, |index, flags| NodeProcess::start_on(network.machine(index), flags));
+    Some((network, first, others))
+}
+
+#[test]
+fn deaf_leader_is_replaced_and_forwards_changes() {
+    let Some((network, first, others)) = start_on_network() else { return };
+    network.drop_peer_packets(0, "input");
     assert_takes_over(&others[0]);
+    wait_until("node 1 is not ready", || !is_ready(&first));
     first.cli_ok(&["keyspace", "drop", "locks"]);
-    assert!(!others[0].cli_ok(&["keyspace", "list"]).contains("locks"));
+    wait_until("the keyspace is gone", || {
+        !others[0].cli_ok(&["keyspace", "list"]).contains("locks")
+    });
+}
+
+#[test]
+fn mute_node_is_not_ready_but_the_last_survivor_is() {
+    let Some((network, first, mut others)) = start_on_network() else { return };
+    let put = ["put", "lock0", "refused", "--keyspace", "locks"];
+    network.drop_peer_packets(0, "output");
+    assert_takes_over(&others[0]);
+    wait_until("node 1 is not ready", || !is_ready(&first));
+    assert!(others.iter().all(is_ready));
+    assert!(first.cli_err(&put).contains("1 of 3 replicas"));
+
+    network.accept_peer_packets(0);
+    wait_until("node 1 is ready again", || is_ready(&first));
+    let get = ["get", "lock0", "--keyspace", "locks", "--level", "one"];
+    wait_until("node 1 has caught up", || first.cli(&get).stdout.starts_with(b"held"));
+    others.clear();
+    wait_until("node 1 has no quorum", || first.cli_err(&put).contains("1 of 3 replicas"));
+    // The node must stay ready after it has noticed its isolation, which takes about 2 s more.
+    for _ in 0..15 {
+        assert!(first.cli_ok(&get).starts_with("held") && is_ready(&first));
+        std::thread::sleep(Duration::from_millis(200));
+    }
 }
 
 #[test]
@@ -119,7 +165,7 @@ fn leader_with_a_frozen_disk_logs_it_and_is_replaced_until_it_recovers() {
     let mut first = NodeProcess::new(&LOG);
     let Some(volume) = Volume::mount(first.data_path()) else { return };
     let transcript = launch(&mut first);
-    let others = grow(&first, 3, |_, flags| NodeProcess::start(&flags[2..]));
+    let others = grow(&first, 3, |_, flags| NodeProcess::start(flags));
     let frozen = volume.freeze();
     assert_takes_over(&others[0]);
     transcript.expect("the disk has stalled");
@@ -139,7 +185,7 @@ fn stopping_leader_hands_over_before_it_exits() {
         let mut first = NodeProcess::start(&[]);
         let mut transcripts = Vec::new();
         let mut others = grow(&first, count, |_, flags| {
-            let mut node = NodeProcess::new(flags);
+            let mut node = NodeProcess::new(&[flags, &LOG].concat());
             transcripts.push(launch(&mut node));
             node
         });
@@ -151,10 +197,10 @@ fn stopping_leader_hands_over_before_it_exits() {
         wait_until("the dead nodes are replaced as leaders, and known to be down", || {
             let status = status(&first);
             on_survivors(&status, "raft leaders") + gauge(&status, 1, "raft leaders") == 8
+                && gauge(&status, 1, "raft leaders") > 0
                 && first.cli_ok(&["status"]).matches("DOWN").count() >= count / 2
         });
         let elections = on_survivors(&status(&first), "raft elections");
-        first.cli_ok(&["node", "set-weight", "1", "100"]);
         assert!(first.stop());
         assert!(on_survivors(&status(&others[0]), "raft elections") > elections);
         let successor = others.len() + 1;

@@ -67,16 +67,21 @@ impl Network {
         assert!(ip(&format!("-n {} link set wire{index} down", self.switch)));
     }
 
-    /// Makes a machine drop the packets for its peer port. Its own connections keep working.
-    pub(crate) fn deafen(&self, index: usize) {
+    /// Makes a machine drop the packets for peer ports in one direction, `input` or `output`.
+    /// Connections in the other direction keep working.
+    pub(crate) fn drop_peer_packets(&self, index: usize, direction: &str) {
         let nft = format!("netns exec {} nft add", self.machines[index].namespace);
         for rule in [
             "table ip faults",
-            "chain ip faults input { type filter hook input priority 0 ; }",
-            "rule ip faults input tcp dport 4201 drop",
+            &format!("chain ip faults cut {{ type filter hook {direction} priority 0 ; }}"),
+            "rule ip faults cut tcp dport 4201 drop",
         ] {
             assert!(ip(&format!("{nft} {rule}")), "nft add {rule}");
         }
+    }
+
+    pub(crate) fn accept_peer_packets(&self, index: usize) {
+        assert!(ip(&format!("netns exec {} nft flush ruleset", self.machines[index].namespace)));
     }
 
     pub(crate) fn reconnect(&self, index: usize) {

@@ -18,6 +18,8 @@ const TRANSFER_US_MAX: u64 = 500_000;
 /// The delay before a leader's first transfer, and before each further one.
 const FIRST_TRANSFER_US: u64 = 500_000;
 const NEXT_TRANSFER_US: u64 = 3_000_000;
+/// The delay between the transfers of a leader that is unfit.
+const URGENT_TRANSFER_US: u64 = 700_000;
 const REPORT_INTERVAL_US: u64 = 500_000;
 
 #[derive(Debug)]
@@ -91,9 +93,10 @@ impl Steward {
         let mut preferred =
             preferred.filter(|it| if *it == id { is_fit } else { !io.cx.is_impaired(it.node()) });
         let Some(target) = preferred.find(|it| self.is_healthy(io, consensus, *it)) else {
-            return true;
+            return self.has_successor;
         };
-        if target != id && now_us >= self.next_transfer_us {
+        let is_urgent = !is_fit && now_us >= self.transfer_started_us + URGENT_TRANSFER_US;
+        if target != id && (is_urgent || now_us >= self.next_transfer_us) {
             (self.transfer_started_us, self.next_transfer_us) = (now_us, now_us + NEXT_TRANSFER_US);
             consensus.transfer_leadership(target);
         }

@@ -31,7 +31,7 @@ pub(super) struct Election {
     heard_us: u64,
     /// When this replica began to doubt the leader.
     doubted_us: Option<u64>,
-    /// No leader seemed alive at the last tick, and none has been heard since.
+    /// No leader seemed alive at the last tick, and none has sent a message since.
     has_lost_leader: bool,
     campaign_us: Option<u64>,
     retry_us: u64,

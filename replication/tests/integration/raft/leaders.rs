@@ -103,6 +103,10 @@ fn groups_keep_their_leaders_while_all_nodes_are_impaired() {
     it.mini.advance_time(SECOND_US);
     assert_eq!([it.gauge("raft movable leaders"), it.gauge("raft elections")], [0, elections]);
     it.put(1, &oak(), "leaf").unwrap();
+    let message_count = it.mini.message_count;
+    it.mini.advance_time(5 * SECOND_US);
+    // A heartbeat of each group at every tick would take 3,200 messages.
+    assert!(it.mini.message_count - message_count < 800);
 }
 
 #[test]
