@@ -113,10 +113,13 @@ def test_failed_node_gets_single_probes_with_exponential_backoff() -> None:
     failure = disconnected("first", "refused")
 
     def choices(now: float, is_write: bool = True) -> list[nodes.Node]:
-        return [nodes.choose([[first, second]], (), now, is_write=is_write) for _ in range(2)]
+        plan = [[first, second]]
+        return [nodes.choose(plan, (), now, lambda *_: None, is_write=is_write) for _ in range(2)]
 
     for _ in range(9):
         first.record(failure, is_write=True, now=100)
+    assert choices(200) == [second, second], "a health check must precede the probe"
+    first.record_check(nodes.Health.HEALTHY, now=100)
     assert choices(100.9) == [second, second]
     now = 101
     for backoff in [2, 4, 8, 16, 32, 32]:

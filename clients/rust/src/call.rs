@@ -12,6 +12,7 @@ use super::{Error, ErrorReason, Keyspace, Level, Options};
 use crate::attempts::{age_ms, is_outcome_unknown};
 use crate::clock::Clock;
 use crate::failover::reason;
+use crate::health::{HealthStatus, check_if_due};
 use crate::proto::kv_client::KvClient;
 use crate::proto::{RouteRequest, WriteOptions};
 use crate::wire::{MESSAGE_BYTES_MAX, Operation, Outcome};
@@ -199,22 +200,35 @@ impl Inner {
         self.channel(address).map_err(AttemptError::into_status)
     }
 
+    /// Makes later calls to `address` use a new channel. Calls in flight keep the old one.
+    pub(super) fn forget_channel(&self, address: &str) {
+        self.channels.lock().remove(address);
+    }
+
     /// Connects to `address`, unless a connection is open.
     pub(super) async fn ensure_connected(&self, address: &str) -> Result<(), Status> {
         self.pipe(address).await.map(drop).map_err(AttemptError::into_status)
     }
 
     /// Fetches and caches the routing table of a keyspace from the first node that responds. Tries
-    /// the nodes of the previous table, then the seeds.
+    /// the nodes of the previous table, then the seeds, but tries unhealthy nodes last.
     async fn fetch_routes(&self, keyspace: &str) -> Result<Arc<Routes>, Error> {
         let old_routes = self.cached_routes(keyspace);
-        let nodes = old_routes.iter().flat_map(|routes| &routes.nodes).map(|node| &node.address);
+        let nodes = old_routes.iter().flat_map(|routes| &routes.nodes).cloned();
         // Rotate the starting node, so that a dead node is not always tried first.
         let offset =
             self.lookup_count.fetch_add(1, Ordering::Relaxed) % nodes.clone().count().max(1);
         let known = nodes.clone().skip(offset).chain(nodes.take(offset));
+        let seeds = self.seeds.iter().map(|seed| self.nodes.get_or_insert(seed));
+        let mut candidates: Vec<Arc<NodeHealth>> = known.chain(seeds).collect();
+        candidates.sort_by_cached_key(|node| node.check.status());
+        // No operation checks a node that has none of the client's keys.
+        for node in candidates.iter().filter(|it| it.check.status() != HealthStatus::Healthy) {
+            check_if_due(self, node, self.clock.elapsed());
+        }
         let mut last_error = AttemptError::NotSent("no node address was specified".to_owned());
-        for address in known.chain(&self.seeds) {
+        for node in &candidates {
+            let address = &node.address;
             let channel = match self.channel(address) {
                 Ok(channel) => channel,
                 Err(error) => {
@@ -257,6 +271,7 @@ impl Inner {
                     _ => last_error = convert_status(address, &status),
                 },
                 Err(_) => {
+                    node.check.suspect();
                     last_error = AttemptError::NotSent(format!(
                         "{address}: no response within {} s",
                         ROUTE_LOOKUP_TIMEOUT.as_secs()
@@ -448,7 +463,7 @@ impl Inner {
         if let (Some((session, tablet)), false) = (session, needs_leader) {
             set_min_version(&mut operation, session.token(tablet));
         }
-        let nodes = routes.nodes_for(key, needs_leader, start);
+        let nodes = routes.nodes_for(key, needs_leader, start, |it| check_if_due(self, it, now));
         // Allow 1 µs per byte for the transfer of a large value.
         let write_timeout = ATTEMPT_TIMEOUT + Duration::from_micros(bytes as u64);
         let mut last_error = AttemptError::NotSent("the routing table has no nodes".to_owned());

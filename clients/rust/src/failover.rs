@@ -7,6 +7,7 @@ pub use self::failure::{CallError, Failure, FailureKind, is_connection_error, re
 pub(crate) use self::probe::VersionCheck;
 
 use self::probe::{Health, check_health, check_version};
+use crate::health::{CHECK_TIMEOUT, check_if_due};
 use crate::nodes::NodeHealth;
 use crate::{Client, Error, ErrorReason};
 use bytes::Bytes;
@@ -17,6 +18,10 @@ use std::time::Duration;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
 
+/// The timeout of a seed's health check while other seeds remain to be tried.
+const HEALTH_TIMEOUT: Duration = Duration::from_secs(3);
+/// The timeout of the last seed's health check.
+const LAST_HEALTH_TIMEOUT: Duration = Duration::from_secs(30);
 /// The pause before a retry.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// How long a transfer prefers other nodes to one that did not respond. Each attempt on a hung node
@@ -56,6 +61,8 @@ pub struct Failover {
     /// The rest of the round, or `None` before the first. A node that has been checked already has
     /// its channel.
     round: Option<VecDeque<(Arc<NodeHealth>, Option<Channel>)>>,
+    /// The number of nodes that were moved to the end of the round because they are not serving.
+    not_serving_count: usize,
     /// The node of the latest attempt.
     node: Option<Arc<NodeHealth>>,
     /// Whether the routing table is that of a `local` keyspace.
@@ -79,6 +86,7 @@ impl Failover {
             report: |_| {},
             awaits_keyspace: false,
             round: None,
+            not_serving_count: 0,
             node: None,
             is_local: false,
             pinned_node: None,
@@ -91,13 +99,14 @@ impl Failover {
     /// Makes one round over the nodes that the client was created with, in order.
     ///
     /// Each node gets a health check first. A node that fails it has never seen the request, so
-    /// even a write can safely go elsewhere. Nodes that are not serving are tried last.
+    /// even a write can safely go elsewhere. Impaired nodes are tried after the healthy ones, and
+    /// nodes that are not serving are tried last.
     pub fn seeds(client: &Client, response_timeout: Duration) -> Failover {
         Failover::new(client, Candidates::Seeds, response_timeout)
     }
 
     /// Tries `addresses` for a part of a long transfer, until the client's timeout has passed
-    /// without progress. Nodes that have failed recently come last.
+    /// without progress. Nodes that are unhealthy or have failed recently come last.
     ///
     /// Nodes of version 0.1.0 are skipped, because they silently ignore cursors, tablets, absolute
     /// expiry times and strict quorums. The check requires the read permission for `keyspace`.
@@ -200,7 +209,10 @@ impl Failover {
             }
             Candidates::Transfer { nodes, .. } => {
                 let mut nodes = nodes.clone();
-                nodes.sort_by_cached_key(|node| node.is_avoided(now));
+                nodes.sort_by_cached_key(|node| (node.check.status(), node.is_in_backoff(now)));
+                if nodes.len() > 1 {
+                    nodes.iter().for_each(|node| check_if_due(&inner, node, now));
+                }
                 nodes
             }
             Candidates::Replicas { keyspace, key, .. } => {
@@ -208,12 +220,15 @@ impl Failover {
                 self.failures.clear();
                 let routes = inner.routes(keyspace).await?;
                 self.is_local = routes.is_local;
-                let routed = || routes.nodes_for(key, false, inner.clock.elapsed());
+                let now = inner.clock.elapsed();
+                let routed =
+                    || routes.nodes_for(key, false, now, |it| check_if_due(&inner, it, now));
                 let nodes = self.pinned_node.as_ref().map_or_else(routed, |node| vec![node]);
                 nodes.into_iter().cloned().collect()
             }
         };
         self.round = Some(nodes.into_iter().map(|node| (node, None)).collect());
+        self.not_serving_count = 0;
         Ok(())
     }
 
@@ -222,12 +237,25 @@ impl Failover {
         let inner = Arc::clone(&self.client.0);
         let checked = match &self.candidates {
             Candidates::Seeds => {
-                let is_last = self.round.as_ref().is_none_or(VecDeque::is_empty);
-                let channel = inner.options.dialer.dial(&node.address)?;
-                match check_health(channel.clone(), self.request(())?, is_last).await {
+                let (channel, headers) =
+                    (inner.options.dialer.dial(&node.address)?, self.request(())?);
+                let round = self.round.get_or_insert_default();
+                let checked_count = round.iter().filter(|(_, channel)| channel.is_some()).count();
+                let timeout = match round.is_empty() {
+                    true => LAST_HEALTH_TIMEOUT,
+                    // An impaired node is serving. It may be the only survivor.
+                    false if checked_count > self.not_serving_count => CHECK_TIMEOUT,
+                    false => HEALTH_TIMEOUT,
+                };
+                match check_health(&channel, &headers, timeout).await {
                     Health::Serving => Ok(channel),
+                    Health::Impaired => {
+                        round.insert(round.len() - self.not_serving_count, (node, Some(channel)));
+                        return Ok(None);
+                    }
                     Health::NotServing => {
-                        self.round.get_or_insert_default().push_back((node, Some(channel)));
+                        round.push_back((node, Some(channel)));
+                        self.not_serving_count += 1;
                         return Ok(None);
                     }
                     Health::Unreachable(status) => Err(status),
@@ -346,7 +374,7 @@ impl Failover {
         if reason(&failure.status) == Some(ErrorReason::Overloaded) && now < since + OVERLOAD_WAIT {
             return self.round.get_or_insert_default().push_front((node, None));
         }
-        if is_first && !node.is_avoided(now) {
+        if is_first && !node.is_in_backoff(now) {
             (self.report)(failure);
         }
         if kind == FailureKind::Unreachable {
@@ -383,7 +411,8 @@ pub async fn check_node(client: &Client, keyspace: &str, address: &str, timeout:
     check_version(&client.0, &node, keyspace, timeout).await.is_ok()
 }
 
-/// Returns true if the client prefers other nodes to the one at `address`, after a failure.
+/// Returns true if the client prefers other nodes to the one at `address`, because it has failed a
+/// request or a health check.
 pub fn is_avoided(client: &Client, address: &str) -> bool {
     client.0.nodes.get_or_insert(address).is_avoided(client.0.clock.elapsed())
 }

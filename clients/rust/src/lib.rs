@@ -54,6 +54,9 @@
 //! retries. A slow read is *hedged*: it is also sent to a second node, and the first successful
 //! response wins.
 //!
+//! While it is in use, the client checks the health of the replicas in the background. It avoids a
+//! node that is impaired or does not respond until the node recovers, unless it has no alternative.
+//!
 //! In a keyspace with the `local` engine, each node has its own entries. The client then uses the
 //! first reachable node of those passed to [`Client::connect`]. It does not hedge reads, or retry a
 //! write whose outcome is unknown.
@@ -72,6 +75,7 @@ mod call;
 mod clock;
 mod dial;
 mod failover;
+mod health;
 mod nodes;
 mod pages;
 mod pipe;

@@ -6,11 +6,14 @@
 //! own random order, so clients spread evenly overall. A client with many requests in flight fills
 //! one node after another.
 //!
-//! A node that does not respond is avoided for a backoff period, and then probed with a single
-//! operation. The backoff doubles each time the probe fails.
+//! A node that fails a [health check](crate::health) is avoided until it passes one. So is a node
+//! that does not respond to an operation. Passing does not prove that operations succeed, so such a
+//! node is also avoided for a backoff period, and then probed with a single operation. The backoff
+//! doubles each time the probe fails.
 
 use crate::clock::Clock;
 use crate::failover::VersionCheck;
+use crate::health::{HealthCheck, HealthStatus};
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -44,6 +47,7 @@ pub(super) struct NodeHealth {
     /// Whether one of those failures was a write. If so, only a response to a write restores the
     /// node's health, because a node that is cut off from its peers can still read its own replica.
     has_failed_write: AtomicBool,
+    pub(super) check: HealthCheck,
     pub(super) version: VersionCheck,
 }
 
@@ -98,6 +102,7 @@ impl Drop for InFlight<'_> {
         }
         let now = self.clock.elapsed();
         if now.saturating_sub(self.started_at) >= self.failure_threshold {
+            self.node.check.suspect();
             self.node.has_failed_write.fetch_or(self.is_write, Ordering::Relaxed);
             let failure_count = self.node.failure_count.fetch_max(1, Ordering::Relaxed).max(1);
             let until_us = backoff_end_us(now, failure_count);
@@ -121,7 +126,19 @@ impl NodeHealth {
 
     /// Returns true if other nodes are preferred at the time `now`.
     pub(super) fn is_avoided(&self, now: Duration) -> bool {
+        self.check.status() != HealthStatus::Healthy || self.is_in_backoff(now)
+    }
+
+    /// Returns true if the outcome of an operation makes the client avoid the node.
+    pub(super) fn is_in_backoff(&self, now: Duration) -> bool {
         self.avoided_until_us.load(Ordering::Relaxed) > now.as_micros() as u64
+    }
+
+    /// Records the result of a health check. A recovery ends the backoff.
+    pub(super) fn record_check(&self, status: HealthStatus, now: Duration) {
+        if self.check.finish(status, now) {
+            self.record_response(true, 0);
+        }
     }
 
     fn record_response(&self, is_write: bool, avoided_until_us: u64) {
@@ -132,14 +149,14 @@ impl NodeHealth {
         }
     }
 
-    /// Returns the node's sort key (health, load, rank); lower is better. Among avoided nodes, one
-    /// that is only overloaded sorts before one that does not respond.
-    fn sort_key(&self, now_us: u64) -> (u32, usize, u64) {
+    /// Returns the node's sort key for health; lower is better. Among nodes in backoff, one that is
+    /// only overloaded sorts before one that does not respond.
+    fn health_key(&self, now_us: u64) -> (HealthStatus, u32) {
         let penalty = match self.avoided_until_us.load(Ordering::Relaxed) > now_us {
             true => 1 + self.failure_count.load(Ordering::Relaxed),
             false => 0,
         };
-        (penalty, self.in_flight_count.load(Ordering::Relaxed) / BUSY_IN_FLIGHT_COUNT, self.rank)
+        (self.check.status(), penalty)
     }
 
     /// Returns true if the node is healthy, or if the caller has claimed the probe after the
@@ -174,21 +191,24 @@ fn backoff_end_us(now: Duration, failure_count: u32) -> u64 {
 pub(super) fn sort(nodes: &mut [&Arc<NodeHealth>], now: Duration) {
     let now_us = now.as_micros() as u64;
     // Compute each key only once, because concurrent operations change it.
-    nodes.sort_by_cached_key(|node| node.sort_key(now_us));
+    nodes.sort_by_cached_key(|node| {
+        let load = node.in_flight_count.load(Ordering::Relaxed) / BUSY_IN_FLIGHT_COUNT;
+        (node.health_key(now_us), load, node.rank)
+    });
     claim_first(nodes, now);
 }
 
 /// Like [`sort`], but only moves the avoided nodes to the end.
 pub(super) fn sort_by_health(nodes: &mut [&Arc<NodeHealth>], now: Duration) {
     let now_us = now.as_micros() as u64;
-    nodes.sort_by_cached_key(|node| node.sort_key(now_us).0);
+    nodes.sort_by_cached_key(|node| node.health_key(now_us));
     claim_first(nodes, now);
 }
 
 /// Moves the first node to the end if another operation is probing it.
 fn claim_first(nodes: &mut [&Arc<NodeHealth>], now: Duration) {
     if let [first, _, ..] = nodes
-        && first.sort_key(now.as_micros() as u64).0 == 0
+        && !first.is_in_backoff(now)
         && !first.try_claim_first(now)
     {
         nodes.rotate_left(1);
@@ -223,6 +243,7 @@ impl Nodes {
             avoided_until_us: AtomicU64::new(0),
             failure_count: AtomicU32::new(0),
             has_failed_write: AtomicBool::new(false),
+            check: HealthCheck::new(),
             version: VersionCheck::default(),
         });
         by_address.insert(address.to_owned(), Arc::clone(&node));
@@ -268,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn unresponsive_node_gets_single_probes_with_exponential_backoff() {
+    fn failing_node_that_passes_its_checks_gets_single_probes_with_exponential_backoff() {
         let (ranked_nodes, clock) = (three_nodes(7), Clock::start());
         // Operations that fail together count as one failure.
         let concurrent =
@@ -276,6 +297,9 @@ mod tests {
         drop(concurrent);
         assert_eq!(first_choice(&ranked_nodes, START), 1);
         let mut now = clock.elapsed() + INITIAL_BACKOFF;
+        assert_eq!(first_choice(&ranked_nodes, now), 1, "a check must precede the probe");
+        ranked_nodes[0].record_check(HealthStatus::Healthy, START);
+        assert_eq!(first_choice(&ranked_nodes, START), 1);
         for doubling in 1..10 {
             assert_eq!(first_choice(&ranked_nodes, now), 0, "{doubling}");
             assert_eq!(
@@ -312,6 +336,18 @@ mod tests {
         // An operation that is cancelled early does not count against the node.
         drop(ranked_nodes[1].begin(clock, clock.elapsed(), INFINITE_THRESHOLD, true));
         assert_eq!(first_choice(&ranked_nodes, START), 1);
+    }
+
+    #[test]
+    fn recovery_ends_the_backoff() {
+        let (ranked_nodes, clock) = (three_nodes(7), Clock::start());
+        for status in [HealthStatus::Impaired, HealthStatus::Unresponsive] {
+            ranked_nodes[0].begin(clock, clock.elapsed(), INFINITE_THRESHOLD, true).fail();
+            ranked_nodes[0].record_check(status, START);
+            assert_eq!(first_choice(&ranked_nodes, Duration::from_secs(3600)), 1);
+            ranked_nodes[0].record_check(HealthStatus::Healthy, START);
+            assert_eq!(first_choice(&ranked_nodes, START), 0);
+        }
     }
 
     #[test]

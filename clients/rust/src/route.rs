@@ -2,6 +2,7 @@
 //! divided into tablets, each with its own set of replicas.
 
 use super::nodes::{self, NodeHealth, Nodes};
+use crate::health::HealthStatus;
 use crate::proto::RouteResponse;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
@@ -49,6 +50,10 @@ impl Routes {
 
     /// Returns the nodes to try for `key`: its replicas in order of preference, then all other
     /// nodes. With `needs_leader`, the healthy replicas keep the order of the routing table.
+    /// Calls `check` with the nodes whose health affects the choice.
+    ///
+    /// Even an impaired replica precedes the other nodes. They could only forward to it, and it may
+    /// be cut off from them.
     ///
     /// In a `local` keyspace, returns the contact points in order. Load and health differ between
     /// clients, which must agree on the node.
@@ -57,6 +62,7 @@ impl Routes {
         key: &[u8],
         needs_leader: bool,
         now: Duration,
+        check: impl Fn(&Arc<NodeHealth>),
     ) -> Vec<&Arc<NodeHealth>> {
         if self.is_local {
             return self.contact_points.iter().collect();
@@ -72,6 +78,16 @@ impl Routes {
             if !nodes[..replica_count].iter().any(|replica| Arc::ptr_eq(replica, node)) {
                 nodes.push(node);
             }
+        }
+        if nodes.len() > 1 {
+            let is_unresponsive =
+                |node: &&Arc<NodeHealth>| node.check.status() == HealthStatus::Unresponsive;
+            let mut candidate_count = replica_count;
+            if is_unresponsive(&nodes[0]) {
+                nodes.sort_by_cached_key(is_unresponsive);
+                candidate_count = nodes.len();
+            }
+            nodes[..candidate_count].iter().copied().for_each(check);
         }
         nodes
     }
@@ -112,7 +128,7 @@ mod tests {
         let (nodes, seeds, now) = (Nodes::new(0), ["n3", "n1"].map(String::from), Duration::ZERO);
         let routes = Routes::new(response, &nodes, &seeds);
         nodes.get_or_insert("n3").begin(Clock::start(), now, Duration::ZERO, true).fail();
-        let candidates = routes.nodes_for(b"oak", false, now);
+        let candidates = routes.nodes_for(b"oak", false, now, |_| {});
         assert!(candidates.iter().map(|node| &node.address).eq(&seeds));
     }
 
@@ -125,19 +141,37 @@ mod tests {
         let now = Duration::ZERO;
         for seed in 0..3 {
             let routes = Routes::new(response.clone(), &Nodes::new(seed), &[]);
-            let candidates = routes.nodes_for(b"oak", false, now);
+            let candidates = routes.nodes_for(b"oak", false, now, |_| {});
             let tablet = Tablets::new(2).unwrap().of(Token::of(b"oak")).0 as usize;
             let is_replica = |node: &Arc<NodeHealth>| {
                 routes.replicas[tablet].iter().any(|replica| Arc::ptr_eq(replica, node))
             };
             assert!(is_replica(candidates[0]) && is_replica(candidates[1]));
-            let leader = routes.nodes_for(b"oak", true, now)[0];
+            let leader = routes.nodes_for(b"oak", true, now, |_| {})[0];
             assert!(Arc::ptr_eq(leader, &routes.replicas[tablet][0]));
             let mut candidates: Vec<&str> =
                 candidates.iter().map(|node| &node.address[..]).collect();
             candidates.sort_unstable();
             assert_eq!(candidates, ["n1", "n2", "n3", "n4"]);
         }
-        assert!(Routes::default().nodes_for(b"oak", false, now).is_empty());
+        assert!(Routes::default().nodes_for(b"oak", false, now, |_| {}).is_empty());
+    }
+
+    #[test]
+    fn only_replica_is_bypassed_if_it_is_unresponsive_but_not_if_it_is_impaired() {
+        let addresses = (1..=2).map(|id| (id, format!("n{id}"))).collect::<HashMap<_, _>>();
+        let tablets = vec![Tablet { members: vec![1] }];
+        let response = RouteResponse { addresses, tablets, ..RouteResponse::default() };
+        let (nodes, now) = (Nodes::new(0), Duration::ZERO);
+        let routes = Routes::new(response, &nodes, &[]);
+        for (status, first) in [(HealthStatus::Impaired, "n1"), (HealthStatus::Unresponsive, "n2")]
+        {
+            nodes.get_or_insert("n1").record_check(status, now);
+            let is_checked = std::cell::Cell::new(false);
+            let check =
+                |node: &Arc<NodeHealth>| is_checked.set(is_checked.get() || node.address == "n1");
+            assert_eq!(routes.nodes_for(b"oak", false, now, check)[0].address, first);
+            assert!(is_checked.get(), "only a check can end the avoidance");
+        }
     }
 }

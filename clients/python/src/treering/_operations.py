@@ -54,7 +54,7 @@ async def close(self: Handle) -> None:
     On a handle from `keyspace`, `with_options` or `session`, this does nothing.
     """
     if self._owns_connections:
-        await self._settings.cluster.executor.pool.close()
+        await self._settings.cluster.executor.close()
 
 
 async def get(

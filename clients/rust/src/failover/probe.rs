@@ -2,6 +2,7 @@
 
 use super::{is_connection_error, within};
 use crate::call::Inner;
+use crate::health::{PREFERRED, is_serving};
 use crate::nodes::NodeHealth;
 use crate::proto::ScanRequest;
 use crate::single_flight::{SingleFlight, find_or_create};
@@ -10,29 +11,27 @@ use parking_lot::Mutex;
 use std::time::Duration;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
-use tonic_health::pb::HealthCheckRequest;
-use tonic_health::pb::health_check_response::ServingStatus;
-use tonic_health::pb::health_client::HealthClient;
-
-/// The timeout of a node's health check while other nodes remain to be tried.
-const HEALTH_TIMEOUT: Duration = Duration::from_secs(3);
-/// The timeout of the last node's health check.
-const LAST_HEALTH_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The result of a health check.
 pub(super) enum Health {
     Serving,
-    /// The node is starting or shutting down.
+    /// The node is serving, but advises clients to use the others.
+    Impaired,
+    /// The node is starting, shutting down, or cut off by a fault of its own network.
     NotServing,
     Unreachable(Status),
 }
 
-pub(super) async fn check_health(channel: Channel, headers: Request<()>, is_last: bool) -> Health {
-    let timeout = if is_last { LAST_HEALTH_TIMEOUT } else { HEALTH_TIMEOUT };
-    let request = headers.map(|()| HealthCheckRequest::default());
-    match within(timeout, HealthClient::new(channel).check(request)).await {
-        Err(status) if is_connection_error(&status) => Health::Unreachable(status),
-        Ok(response) if response.get_ref().status() == ServingStatus::Serving => Health::Serving,
+pub(super) async fn check_health(
+    channel: &Channel,
+    headers: &Request<()>,
+    timeout: Duration,
+) -> Health {
+    let check = |service| within(timeout, is_serving(channel.clone(), headers, service));
+    match tokio::join!(check(""), check(PREFERRED)) {
+        (Err(status), _) if is_connection_error(&status) => Health::Unreachable(status),
+        (Ok(true), Ok(false)) => Health::Impaired,
+        (Ok(true), _) => Health::Serving,
         // A peer port or a proxy may have no health service and still handle the request.
         _ => Health::NotServing,
     }

@@ -59,6 +59,7 @@ class Cluster:
         self.contact_points = [Node(address) for address in addresses]
         self.keyspaces: dict[str, KeyspaceState] = {}
         self._nodes = {node.address: node for node in self.contact_points}
+        self.executor.has_several_nodes = len(self._nodes) > 1
         self._datacenter = datacenter
         self._discovery = discovery
         self._id: int | None = None
@@ -100,6 +101,7 @@ class Cluster:
                 self.executor.metadata = (*self.executor.metadata, header)
             self._nodes = {node.address: node for node in (*self.contact_points, *nodes.values())}
             self._any_node = routes.any_node()
+            self.executor.has_several_nodes = len(self._nodes) > 1
             self.executor.pool.retain(self._nodes)
             state = self.keyspaces.setdefault(name, KeyspaceState(routes))
             state.routes = routes

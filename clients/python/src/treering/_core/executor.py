@@ -7,10 +7,10 @@ from typing import Generic, TypeVar
 
 from .._errors import InvalidRequestError
 from .failure import Failure, Kind
-from .nodes import Node, Plan, choose, first_untried, has_untried
+from .nodes import CHECK_TIMEOUT_S, Health, Node, Plan, choose, first_untried, has_untried
 from .pool import Connection, Pool
 from .retry import ATTEMPT_TIMEOUT_S, History, Schedule
-from .runtime import MESSAGE_BYTES_MAX, PROBE, Metadata, Runtime
+from .runtime import HEALTH_CHECK, MESSAGE_BYTES_MAX, Metadata, Runtime
 
 T = TypeVar("T")
 
@@ -19,6 +19,10 @@ log = logging.getLogger("treering")
 _FAILURE_THRESHOLD_S = ATTEMPT_TIMEOUT_S / 4
 # Leaves room for the options that each attempt sets.
 _REQUEST_BYTES_MAX = MESSAGE_BYTES_MAX - 1024
+# Messages of grpc.health.v1, encoded here to avoid a dependency. The service name `preferred` is
+# serving while a node is ready and not impaired.
+_CHECK_PREFERRED = b"\x0a\x09preferred"
+_SERVING = b"\x08\x01"
 
 
 class Request(abc.ABC, Generic[T]):
@@ -55,6 +59,13 @@ class Executor:
         self.runtime = runtime
         self.pool = Pool(runtime)
         self.metadata = metadata
+        # Health checks are useless while the client knows only one node.
+        self.has_several_nodes = False
+
+    async def close(self) -> None:
+        """Closes the connections, and ends the health checks."""
+        await self.pool.close()
+        await self.runtime.close()
 
     async def run(
         self, request: Request[T], plan: Plan, deadline: float, *, is_local: bool = False
@@ -76,7 +87,8 @@ class Executor:
                 if is_local:
                     node = first_untried(plan, tried)
                 else:
-                    node = choose(plan, tried, monotonic(), is_write=request.is_write)
+                    now, is_write = monotonic(), request.is_write
+                    node = choose(plan, tried, now, self.check_if_due, is_write=is_write)
                 return await self._attempt(request, node, schedule, is_local=is_local)
             except Failure as caught:
                 # A traceback would form a reference cycle that holds the request's data.
@@ -130,11 +142,42 @@ class Executor:
         if failure.is_unreachable:
             self.pool.retire(connection)
 
+    def check_if_due(self, node: Node, now: float) -> None:
+        """Starts a health check in the background, if one is due."""
+        if self.has_several_nodes and node.claim_check(now):
+            self.runtime.spawn(self._check(node))
+
+    async def _check(self, node: Node) -> None:
+        try:
+            connection = self.pool.acquire(node.address)
+        except Failure:
+            # Requests report a closed client or an unreadable certificate themselves.
+            return
+        try:
+            health = await _fetch_health(connection, self.metadata)
+            if health is Health.UNRESPONSIVE:
+                self.pool.retire(connection)
+        finally:
+            await self.pool.release(connection)
+        if health is not node.health:
+            log.debug("the node %s is %s", node.address, health.name.lower())
+        node.record_check(health, monotonic())
+
+
+async def _fetch_health(connection: Connection, metadata: Metadata) -> Health:
+    channel = connection.channel
+    try:
+        response = await channel.call(HEALTH_CHECK, _CHECK_PREFERRED, CHECK_TIMEOUT_S, metadata)
+    except Failure as failure:
+        # Nodes up to version 0.2.0 lack the name, and a proxy may lack the whole service.
+        return Health.HEALTHY if failure.kind is Kind.UNSUPPORTED else Health.UNRESPONSIVE
+    return Health.HEALTHY if response.startswith(_SERVING) else Health.IMPAIRED
+
 
 async def _connect(connection: Connection, timeout: float) -> None:
     """Connects first, so that a failure to connect differs from a lost or slow response."""
     try:
-        await connection.channel.call(PROBE, None, timeout, ())
+        await connection.channel.call(HEALTH_CHECK, b"", timeout, ())
     except Failure as failure:
         if failure.is_unreachable:
             raise Failure(Kind.NOT_SENT, failure.error, is_timeout=failure.is_timeout) from None

@@ -1,19 +1,43 @@
 """Node selection: the order in which the client tries nodes.
 
-A node that does not respond is avoided for a backoff period, and then probed by a single request.
-The backoff doubles each time that the probe fails. Reads and writes probe separately, because a
-node that is cut off from its peers can still read.
+A node that fails a health check is avoided until it passes one. There is no timer: a request starts
+the checks that are due, and does not wait for them.
+
+A node that does not respond to a request must pass a check too. That does not prove that requests
+succeed, so it is also avoided for a backoff period, and then probed by a single request. The
+backoff doubles each time that the probe fails. Reads and writes probe separately, because a node
+that is cut off from its peers can still read.
 """
 
+import enum
 import random
 import threading
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
+from time import monotonic
 from typing import TypeAlias
 
 from .failure import Failure
 
+CHECK_TIMEOUT_S = 1.0
+"""The timeout of a health check, including the time to connect."""
+# Also the delay of the first check, which spares short-lived clients. A node serves for about this
+# long after it has reported that it will stop.
+_CHECK_INTERVAL_S = 0.5
 _INITIAL_BACKOFF_S = 1.0
 _DOUBLING_COUNT_MAX = 5
+
+
+class Health(enum.IntEnum):
+    """The health of a node, from best to worst."""
+
+    HEALTHY = enum.auto()
+    """The node has passed its last check, or has had none."""
+    SUSPECT = enum.auto()
+    """The node has failed to respond to a request since then."""
+    IMPAIRED = enum.auto()
+    """The node reports that it is cut off from its peers, stalled, slow or about to stop."""
+    UNRESPONSIVE = enum.auto()
+    """The last check returned no status."""
 
 
 class _Backoff:
@@ -41,6 +65,8 @@ class Node:
         # A client prefers the same nodes throughout, so that they can batch its requests. Each
         # client has its own order, so that clients spread evenly.
         self.rank = random.SystemRandom().random()
+        self.health = Health.HEALTHY
+        self.check_due_at = monotonic() + _CHECK_INTERVAL_S
         self._reads, self._writes = _Backoff(), _Backoff()
         # If true, only the response to a write ends the backoff of writes.
         self._has_failed_write = False
@@ -53,6 +79,8 @@ class Node:
 
     def try_use(self, now: float, *, is_write: bool) -> bool:
         """Returns true if the node is healthy, or if the caller has claimed the probe."""
+        if self.health is not Health.HEALTHY:
+            return False
         backoff = self._writes if is_write else self._reads
         if not backoff.until:
             return True
@@ -69,6 +97,7 @@ class Node:
             return
         with self._lock:
             if failure is not None and failure.is_unreachable:
+                self.health = max(self.health, Health.SUSPECT)
                 self._has_failed_write |= is_write
                 for backoff in (self._reads, self._writes):
                     backoff.start(max(backoff.failure_count, 1), now)
@@ -79,21 +108,52 @@ class Node:
                 self._has_failed_write = False
                 self._writes.reset(delay, now)
 
+    def claim_check(self, now: float) -> bool:
+        """Returns true for one caller once a health check is due."""
+        if now < self.check_due_at:
+            return False
+        with self._lock:
+            if now < self.check_due_at:
+                return False
+            # The claim expires, because a check has no result if its event loop ends.
+            self.check_due_at = now + CHECK_TIMEOUT_S + _CHECK_INTERVAL_S
+            return True
+
+    def record_check(self, health: Health, now: float) -> None:
+        """Records the result of a health check. A recovery ends the backoff."""
+        with self._lock:
+            if health is Health.HEALTHY and self.health >= Health.IMPAIRED:
+                self._has_failed_write = False
+                for backoff in (self._reads, self._writes):
+                    backoff.reset(0.0, now)
+            self.health, self.check_due_at = health, now + _CHECK_INTERVAL_S
+
 
 Plan: TypeAlias = Sequence[Sequence[Node]]
 """The nodes that may serve a request, as groups in order of preference. Groups may overlap."""
 
 
-def choose(plan: Plan, tried: Collection[Node], now: float, *, is_write: bool) -> Node:
-    """Returns the best node that is not in `tried`. The caller must send its request there."""
+def choose(
+    plan: Plan,
+    tried: Collection[Node],
+    now: float,
+    check: Callable[[Node, float], None],
+    *,
+    is_write: bool,
+) -> Node:
+    """Returns the best node that is not in `tried`. The caller must send its request there.
+
+    Calls `check` with that node and those that it skips, and the time.
+    """
     avoided = []
     for group in plan:
         for node in group:
             if node not in tried:
+                check(node, now)
                 if node.try_use(now, is_write=is_write):
                     return node
                 avoided.append(node)
-    return min(avoided, key=lambda node: node.failure_count)
+    return min(avoided, key=lambda node: (node.health, node.failure_count))
 
 
 def first_untried(plan: Plan, tried: Collection[Node]) -> Node:

@@ -6,7 +6,7 @@ import xxhash
 
 from .._errors import InvalidRequestError, UnavailableError, UnsupportedError
 from .._proto import kv_pb2 as pb
-from .nodes import Node, Plan
+from .nodes import Health, Node, Plan
 
 
 class Routes:
@@ -42,6 +42,10 @@ class Routes:
         """Returns a key's tablet. The tablets divide the range of XXH3 tokens equally."""
         return xxhash.xxh3_64_intdigest(key) * self._tablet_count >> 64
 
+    def replicas(self, tablet: int) -> list[Node]:
+        """Returns the replicas of a tablet."""
+        return self._replicas_of(tablet)[0]
+
     def check_datacenter(self) -> None:
         """Raises an error if the client's datacenter is not one of the cluster's."""
         if self._datacenters and not self._local:
@@ -59,8 +63,6 @@ class Routes:
             # Each node has its own entries, so clients must agree on the node.
             return (self._contact_points,)
         replicas, local_replicas = ([], []) if tablet is None else self._replicas_of(tablet)
-        if needs_leader:
-            return replicas, *self.any_node()
         if must_be_local and self._nodes and not self.is_raft:
             if self._datacenter is not None:
                 return local_replicas, self._require_local()
@@ -69,6 +71,11 @@ class Routes:
                     "LOCAL_QUORUM requires the client's datacenter; pass one of "
                     f"{self._datacenters} to the client as datacenter="
                 )
+        if replicas and min([node.health for node in replicas]) is Health.IMPAIRED:
+            # Other nodes could only forward to an impaired replica, which may be cut off from them.
+            return (replicas,) if needs_leader else (local_replicas, replicas)
+        if needs_leader:
+            return replicas, *self.any_node()
         return local_replicas, self._local, replicas, self._all, self._contact_points
 
     def _require_local(self) -> list[Node]:

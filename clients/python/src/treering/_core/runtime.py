@@ -1,13 +1,13 @@
 """The I/O that the core requires. Calls fail by raising `Failure`."""
 
-from collections.abc import Sequence
+from collections.abc import Coroutine, Sequence
 from typing import Any, Protocol, TypeAlias
 
 Metadata: TypeAlias = Sequence[tuple[str, str]]
 
 MESSAGE_BYTES_MAX = 64 << 20
-PROBE = "Probe"
-"""A method without a request or an effect, which succeeds once the channel is connected."""
+HEALTH_CHECK = "HealthCheck"
+"""The method `Check` of the gRPC health service. Its request and response are encoded bytes."""
 
 
 class Responses(Protocol):
@@ -24,7 +24,7 @@ class Channel(Protocol):
     """A connection to one node, which is established by the first call."""
 
     async def call(self, method: str, request: Any, timeout: float, metadata: Metadata) -> Any:
-        """Calls a unary method of the Kv service."""
+        """Calls a unary method of the Kv service, or `HEALTH_CHECK`."""
 
     def open(self, method: str, request: Any, metadata: Metadata) -> Responses:
         """Starts a streaming call of the Kv service."""
@@ -34,13 +34,19 @@ class Channel(Protocol):
 
 
 class Runtime(Protocol):
-    """Creates channels, and waits."""
+    """Creates channels, runs background work, and waits."""
 
     def dial(self, address: str) -> Channel:
         """Creates a channel to HOST:PORT."""
 
     def has_moved(self) -> bool:
         """Returns true once if the earlier channels belong to another process or event loop."""
+
+    def spawn(self, work: Coroutine[Any, Any, None]) -> None:
+        """Runs brief background work, unless that is impossible."""
+
+    async def close(self) -> None:
+        """Cancels the background work, if it would otherwise outlive its event loop."""
 
     async def sleep(self, seconds: float) -> None:
         """Waits."""

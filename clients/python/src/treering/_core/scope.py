@@ -64,9 +64,15 @@ class Scope:
 
     def plan(self, key: bytes, *, is_write: bool) -> Plan:
         """Returns the nodes for a partition, or for the whole keyspace if `key` is empty."""
-        level = self.settings.level
+        level, tablet = self.settings.level, self.routes.tablet_of(key) if key else None
+        if tablet is not None and not self.routes.is_local:
+            # The unused replicas are checked too. When a majority fails, the survivors become
+            # impaired, and the client must not leave them for nodes that are down.
+            now = monotonic()
+            for node in self.routes.replicas(tablet):
+                self.executor.check_if_due(node, now)
         return self.routes.plan(
-            self.routes.tablet_of(key) if key else None,
+            tablet,
             needs_leader=self.routes.is_raft and (is_write or level is not Level.ONE),
             must_be_local=level is Level.LOCAL_QUORUM,
         )

@@ -2,6 +2,7 @@
 
 import asyncio
 from collections import deque
+from collections.abc import Coroutine
 from typing import Any
 
 import grpc
@@ -82,6 +83,8 @@ class AsyncRuntime:
         self._loop: asyncio.AbstractEventLoop | None = None
         self._free_slot_count = _CALL_COUNT_MAX
         self._waiters: deque[asyncio.Future[bool]] = deque()
+        # An event loop has only weak references to its tasks.
+        self._tasks: set[asyncio.Task[None]] = set()
 
     def dial(self, address: str) -> AsyncChannel:
         """See `Runtime.dial`."""
@@ -98,6 +101,20 @@ class AsyncRuntime:
             )
         self._loop = loop
         return True
+
+    def spawn(self, work: Coroutine[Any, Any, None]) -> None:
+        """See `Runtime.spawn`."""
+        task = asyncio.create_task(work, name="treering-health")
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+
+    async def close(self) -> None:
+        """See `Runtime.close`."""
+        tasks = [task for task in self._tasks if task.get_loop() is asyncio.get_running_loop()]
+        for task in tasks:
+            task.cancel()
+        if tasks:
+            await asyncio.wait(tasks)
 
     async def sleep(self, seconds: float) -> None:
         """See `Runtime.sleep`."""

@@ -105,6 +105,17 @@ class BlockingRuntime:
         previous, self._process = self._process, os.getpid()
         return previous != self._process
 
+    def spawn(self, work: Coroutine[Any, Any, None]) -> None:
+        """See `Runtime.spawn`."""
+        try:
+            threading.Thread(target=run, args=[work], name="treering-health", daemon=True).start()
+        except RuntimeError:
+            # The process has too many threads, or is exiting. Requests must still work.
+            work.close()
+
+    async def close(self) -> None:
+        """See `Runtime.close`."""
+
     async def sleep(self, seconds: float) -> None:
         """See `Runtime.sleep`."""
         time.sleep(seconds)  # noqa: ASYNC251

@@ -13,7 +13,7 @@ from google.rpc import error_details_pb2, status_pb2
 
 from .._core import failure
 from .._core.failure import Failure, Kind
-from .._core.runtime import MESSAGE_BYTES_MAX, PROBE
+from .._core.runtime import HEALTH_CHECK, MESSAGE_BYTES_MAX
 from .._errors import InvalidRequestError, WatchGapError
 from .._proto import kv_pb2 as pb
 
@@ -90,7 +90,7 @@ class Methods(dict[str, Any]):
 
     def __init__(self, channel: Any) -> None:
         super().__init__()
-        self[PROBE] = channel.unary_unary("/grpc.health.v1.Health/Check", lambda _: b"")
+        self[HEALTH_CHECK] = channel.unary_unary("/grpc.health.v1.Health/Check")
         for method in pb.DESCRIPTOR.services_by_name["Kv"].methods:
             is_stream = method.name in ("Scan", "DeleteRange", "Watch")
             self[method.name] = (channel.unary_stream if is_stream else channel.unary_unary)(
@@ -115,7 +115,8 @@ def to_failure(address: str, error: Any) -> Failure:
     if info.reason:
         retry_delay = retry.retry_delay.ToMilliseconds() / 1000
         return failure.returned(address, code.value[0], info.reason, message, retry_delay)
-    if code is grpc.StatusCode.UNIMPLEMENTED:
+    # The health service returns NOT_FOUND for a name that it lacks.
+    if code in (grpc.StatusCode.UNIMPLEMENTED, grpc.StatusCode.NOT_FOUND):
         return failure.unsupported(address)
     # The node's gRPC layer reports an expired deadline as CANCELLED.
     if code is grpc.StatusCode.DEADLINE_EXCEEDED or message == "Timeout expired":
