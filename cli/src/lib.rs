@@ -26,6 +26,14 @@ mod options;
 pub mod restore;
 pub mod status;
 
+/// Gives the fuzz targets access to the readers and writers of files.
+#[cfg(feature = "fuzz")]
+#[doc(hidden)]
+pub mod fuzz {
+    pub use crate::backup::fuzz::{encode_entries, read_data_file, reencode_manifest};
+    pub use crate::interchange::fuzz::{ImportFlags, Imported, export, import};
+}
+
 use base::exit::Result;
 use clap::Subcommand;
 use restore::OpenNodeBackups;

@@ -30,6 +30,51 @@ groups:
             Nodes down in {{ $labels.job }}: {{ $value }}. Find them with `treering status`, and
             restart them. Replace a lost node with `treering serve --replace ID`.
 
+      - alert: TreeringTabletsUnavailable
+        expr: max by (job) (treering_keyspace_unavailable_tablets) > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: >-
+            Tablets in {{ $labels.job }} have no live majority, so their requests fail. Run
+            `treering status`, and restart or reconnect the nodes that are down.
+
+      - alert: TreeringTabletsUnderReplicated
+        expr: max by (job) (treering_keyspace_under_replicated_tablets) > 0
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: >-
+            Tablets in {{ $labels.job }} have lacked a replica for 30 minutes. `treering status`
+            shows the progress of the rebuild, or why it does not start.
+
+      - alert: TreeringLinkBroken
+        expr: treering_peers_relayed > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: >-
+            {{ $labels.instance }} reaches a peer only through another node. `treering status` names
+            the peer. Check the routes and firewalls between the two.
+
+      - alert: TreeringNodeSlow
+        expr: treering_node_slow == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: >-
+            The disk or the network of {{ $labels.instance }} is much slower than that of its peers.
+            `treering status` shows which. Repair it, or replace the node.
+
+      - alert: TreeringCertificateExpiring
+        expr: treering_certificate_left_seconds < 14 * 86400
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: >-
+            The TLS certificate of {{ $labels.instance }}, or its CA, expires within 14 days or has
+            expired. Replace the files; the node reloads them.
+
       - alert: TreeringNodeRestarting
         expr: resets(treering_uptime_seconds[30m]) >= 3
         labels: {severity: warning}
@@ -175,6 +220,22 @@ groups:
           summary: >-
             {{ $labels.instance }} has found corrupt data in {{ $labels.keyspace }}, and copies it
             from other replicas. Check its disk, and replace the node if this recurs.
+
+      - alert: TreeringNodeRejoined
+        expr: treering_node_rejoined == 1 unless treering_node_rejoined offset 1h == 1
+        labels: {severity: warning}
+        annotations:
+          summary: >-
+            {{ $labels.instance }} had a corrupt database, and has rejoined the cluster empty. Check
+            its disk, and replace the node if this recurs.
+
+      - alert: TreeringCorruptionRemains
+        expr: treering_corrupt_ranges > 0
+        for: 10m
+        labels: {severity: critical}
+        annotations:
+          summary: >-
+            {{ $labels.instance }} cannot repair its corrupt data. `treering status` has the reason.
 
       - alert: TreeringHandoffPending
         expr: treering_replication_substitute_records > 0

@@ -61,6 +61,87 @@ tests:
                 Nodes down in treering: 1. Find them with `treering status`, and restart them.
                 Replace a lost node with `treering serve --replace ID`.
 
+  - name: TreeringTabletsUnavailable
+    interval: 1m
+    input_series:
+      - series: treering_keyspace_unavailable_tablets{job="treering", instance="bad"}
+        values: 1+0x1
+      - series: treering_keyspace_unavailable_tablets{job="treering-2", instance="good"}
+        values: 0+0x1
+    promql_expr_test:
+      - {expr: *firing, eval_time: 0m, exp_samples: []}
+      - expr: *firing
+        eval_time: 1m
+        exp_samples:
+          - labels: '{alertname="TreeringTabletsUnavailable", job="treering"}'
+            value: 1
+
+  - name: TreeringTabletsUnderReplicated
+    interval: 1m
+    input_series:
+      - series: treering_keyspace_under_replicated_tablets{job="treering", instance="bad"}
+        values: 1+0x30
+      - series: treering_keyspace_under_replicated_tablets{job="treering-2", instance="good"}
+        values: 0+0x30
+      - series: up{job="treering", instance="good"}
+        values: 1+0x30
+    promql_expr_test:
+      - {expr: *firing, eval_time: 29m, exp_samples: []}
+      - expr: *firing
+        eval_time: 30m
+        exp_samples:
+          - labels: '{alertname="TreeringTabletsUnderReplicated", job="treering"}'
+            value: 1
+
+  - name: TreeringLinkBroken
+    interval: 1m
+    input_series:
+      - series: treering_peers_relayed{job="treering", instance="bad"}
+        values: 1+0x5
+      - series: treering_peers_relayed{job="treering-2", instance="good"}
+        values: 0+0x5
+      - series: up{job="treering", instance="good"}
+        values: 1+0x5
+    promql_expr_test:
+      - {expr: *firing, eval_time: 4m, exp_samples: []}
+      - expr: *firing
+        eval_time: 5m
+        exp_samples:
+          - labels: '{alertname="TreeringLinkBroken", instance="bad", job="treering"}'
+            value: 1
+
+  - name: TreeringNodeSlow
+    interval: 1m
+    input_series:
+      - series: treering_node_slow{job="treering", instance="bad"}
+        values: 1+0x5
+      - series: treering_node_slow{job="treering-2", instance="good"}
+        values: 0+0x5
+      - series: up{job="treering", instance="good"}
+        values: 1+0x5
+    promql_expr_test:
+      - {expr: *firing, eval_time: 4m, exp_samples: []}
+      - expr: *firing
+        eval_time: 5m
+        exp_samples:
+          - labels: '{alertname="TreeringNodeSlow", instance="bad", job="treering"}'
+            value: 1
+
+  - name: TreeringCertificateExpiring
+    interval: 1m
+    input_series:
+      - series: treering_certificate_left_seconds{job="treering", instance="bad"}
+        values: 1209599+0x1
+      - series: treering_certificate_left_seconds{job="treering-2", instance="good"}
+        values: 1209600+0x1
+    promql_expr_test:
+      - {expr: *firing, eval_time: 0m, exp_samples: []}
+      - expr: *firing
+        eval_time: 1m
+        exp_samples:
+          - labels: '{alertname="TreeringCertificateExpiring", instance="bad", job="treering"}'
+            value: 1
+
   - name: TreeringNodeRestarting
     interval: 1m
     input_series:
@@ -384,6 +465,41 @@ tests:
         eval_time: 2m
         exp_samples:
           - labels: '{alertname="TreeringCorruptionFound", instance="bad", job="treering"}'
+            value: 1
+
+  - name: TreeringNodeRejoined
+    interval: 1m
+    input_series:
+      - series: treering_node_rejoined{job="treering", instance="bad"}
+        values: 0 0 1+0x70
+      - series: treering_node_rejoined{job="treering", instance="good"}
+        values: 0+0x72
+      - series: up{job="treering", instance="good"}
+        values: 1+0x72
+    promql_expr_test:
+      - {expr: *firing, eval_time: 1m, exp_samples: []}
+      - expr: *firing
+        eval_time: 2m
+        exp_samples:
+          - labels: '{alertname="TreeringNodeRejoined", instance="bad", job="treering"}'
+            value: 1
+      - {expr: *firing, eval_time: 63m, exp_samples: []}
+
+  - name: TreeringCorruptionRemains
+    interval: 1m
+    input_series:
+      - series: treering_corrupt_ranges{job="treering", instance="bad"}
+        values: 1+0x10
+      - series: treering_corrupt_ranges{job="treering", instance="good"}
+        values: 1+0x5 0+0x4
+      - series: up{job="treering", instance="good"}
+        values: 1+0x10
+    promql_expr_test:
+      - {expr: *firing, eval_time: 9m, exp_samples: []}
+      - expr: *firing
+        eval_time: 10m
+        exp_samples:
+          - labels: '{alertname="TreeringCorruptionRemains", instance="bad", job="treering"}'
             value: 1
 
   - name: TreeringHandoffPending

@@ -92,6 +92,7 @@
 //! | [`membership`] | failure detection, clock skew and load reports |
 //! | [`balance`] | tablet load, hot keys, and the swaps that even out load |
 //! | [`autoscale`] | the policy that derives a node count from the load |
+//! | [`healing`] | the policy that rebuilds the replicas of dead nodes |
 //! | [`request`] | client requests and their responses |
 //! | [`protocol`] | the interface of a replication engine |
 //! | [`bulk`] | operations that take many requests: scans, range deletes and batches |
@@ -107,6 +108,7 @@ pub mod base;
 pub mod bulk;
 pub mod cluster;
 mod compat;
+pub mod healing;
 pub mod local;
 pub mod membership;
 pub mod node;

@@ -107,15 +107,12 @@ impl Local {
         }
     }
 
-    /// Checks with an empty synced write whether a full disk has space again.
+    /// Checks whether a full disk has space again.
     fn probe_disk(&mut self, cx: &mut EngineContext<'_>) {
         if self.is_disk_full && self.probe_token.is_none() {
             self.last_token += 1;
             self.probe_token = Some(self.last_token);
-            cx.request_store(
-                self.last_token,
-                StoreRequest::Write { changes: Vec::new(), is_synced: true },
-            );
+            cx.request_store(self.last_token, StoreRequest::probe_disk());
         }
     }
 }
@@ -156,7 +153,7 @@ impl Engine for Local {
                     let detail = "the replication engine \"local\" does not support TTLs";
                     return cx.respond_error(id, RequestError::invalid(detail));
                 }
-                if self.is_disk_full {
+                if self.is_disk_full && write.entries.iter().any(|entry| entry.value.is_some()) {
                     let error = match write.age_ms {
                         // An earlier attempt may have been applied.
                         Some(_) => self.disk_full_error(write.operation),
@@ -169,7 +166,9 @@ impl Engine for Local {
                     Some(value) => Change::Put(column_family, entry.key.stored().clone(), value),
                     None => Change::Delete(column_family, entry.key.stored().clone()),
                 };
-                let changes = write.entries.into_iter().map(change).collect();
+                let changes = write.entries.into_iter().map(change);
+                let changes =
+                    changes.chain(self.is_disk_full.then_some(Change::AllowReserve)).collect();
                 let (operation, is_synced) = (write.operation, write.is_synced);
                 (
                     PendingRequest::Write { operation, is_synced },

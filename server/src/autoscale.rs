@@ -14,7 +14,6 @@ use crate::base::text::escape_message;
 use crate::base::wire::v1::StatusRequest;
 use crate::driver::Driver;
 use crate::meta::{Change, Meta, MetaError};
-use crate::net::dial::Dialer;
 use crate::net::status::fetch_status;
 use provisioner::Provisioner;
 use std::collections::BTreeSet;
@@ -50,7 +49,6 @@ pub(crate) struct Activity {
 pub(crate) struct Autoscaler {
     pub(crate) meta: Meta,
     pub(crate) driver: Arc<Driver>,
-    pub(crate) dialer: Dialer,
     pub(crate) clock: Clock,
     pub(crate) provisioner: Box<dyn Provisioner>,
     pub(crate) activity: watch::Sender<Activity>,
@@ -86,8 +84,9 @@ impl Autoscaler {
             if record.config.mode == Mode::Off && record.step.is_none() {
                 return;
             }
+            let dead = self.meta.observations().dead.clone();
             let view = self.view();
-            let action = controller.next(self.now(), &record, &view);
+            let action = controller.next_with_dead(self.now(), &record, &view, &dead);
             let call = action.as_ref().and_then(provisioner_call);
             self.activity.send_replace(Activity {
                 explanation: match call {
@@ -262,7 +261,7 @@ impl Autoscaler {
     /// Checks that a drained node holds no records as a substitute. It accepts no new ones.
     async fn check_handed_back(&self, node: NodeId) -> Result<(), String> {
         let fetching = async {
-            let channel = self.dialer.dial(&self.meta.addresses().get(&node)?.peer).ok()?;
+            let channel = self.meta.dial(node)?;
             let request = StatusRequest { is_local: true, ..StatusRequest::default() };
             let response = fetch_status(channel, request).await.ok()?;
             response.nodes.into_iter().find(|status| status.id == node.0)

@@ -2,7 +2,10 @@
 //! replication layer and the gRPC services, and shuts them down in order.
 
 mod control;
+mod corruption;
+mod credentials;
 mod readiness;
+mod rejoin_files;
 mod routes;
 mod startup;
 mod state_sync;
@@ -17,24 +20,26 @@ use crate::driver::Driver;
 use crate::meta::{Address, Change, Meta, MetaState};
 use crate::net::accept;
 use crate::net::links::Links;
-use crate::net::tls::{Callers, Certificates};
 use crate::net::tokens::Tokens;
 use crate::node::backup::streamer::BackupStreamer;
 use crate::node::balancing::rebalance_progress::RebalanceProgress;
 use crate::node::identity::{self, Identity};
 use crate::node::keyspace_names::KeyspaceNames;
+use crate::node::membership::detours::Detours;
 use crate::node::membership::peer_discovery::{Eviction, PeerDiscovery};
 use crate::node::monitoring::metrics::Metrics;
 use crate::node::watchdog::Watchdog;
+use crate::node::{healer, slowness};
 use crate::service::{AdminService, AutoscaleService, KvService, PeerService};
 use crate::settings::{Scaling, Settings};
+use credentials::PortCertificates;
 use state_sync::StateSync;
 use std::convert::Infallible;
 use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 use threads::Threads;
-use tokio::signal::unix::{Signal, SignalKind, signal};
+use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
 use treering_replication::base::ids::NodeId;
 use treering_replication::node::Node;
@@ -42,9 +47,6 @@ use treering_replication::storage::{LsmStore, record_options};
 
 /// How long in-flight requests may take to finish during shutdown.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
-/// The interval between reloads of the TLS certificates and the token file.
-const RELOAD_INTERVAL: Duration = Duration::from_secs(10);
-
 /// A joining node logs a warning if it has not received the cluster metadata after this long.
 const METADATA_WARNING_DELAY: Duration = Duration::from_secs(20);
 
@@ -53,7 +55,7 @@ const METADATA_WARNING_DELAY: Duration = Duration::from_secs(20);
 ///
 /// # Errors
 /// Fails if the node cannot start, is removed from the cluster, or its metadata log fails. A failed
-/// start can safely be retried.
+/// start can safely be retried, and [`Error::Corrupt`] asks for a restart.
 pub async fn serve(
     settings: Settings,
     stop: impl Future<Output = ()>,
@@ -78,7 +80,7 @@ pub async fn serve_with(
     // Bind the ports before opening the database, so that a port conflict changes nothing on disk.
     let client_listener = accept::listen(settings.listen).await?;
     let peer_listener = accept::listen(settings.peer_listen).await?;
-    let certificates = load_certificates(&settings)?;
+    let certificates = credentials::load_certificates(&settings)?;
     let tokens = settings.tokens.as_deref().map(Tokens::load).transpose()?.map(Arc::new);
     let dialer = settings.dialer();
     let advertised = |port| format!("{}:{port}", settings.advertise);
@@ -106,7 +108,10 @@ pub async fn serve_with(
         clock,
     )
     .await
-    .map_err(Error::Refused)?;
+    .map_err(|message| match corruption::explain_failure(&db) {
+        Some(cause) => corruption::request_rejoin(&settings.data, cause, Error::Refused(message)),
+        None => Error::Refused(message),
+    })?;
     // The first `Hello` then tells the peers that every earlier copy of the directory is stale.
     meta.save_marks().await;
     if identity.is_founder && meta.state().addresses.len() <= 1 {
@@ -149,6 +154,16 @@ pub async fn serve_with(
     tokio::spawn(track_rebalancing(meta.watch(), Arc::clone(&rebalance_progress), clock));
     tokio::spawn(meta.clone().propose_all(proposals));
     tokio::spawn(meta.clone().maintain_voters());
+    let detours = Detours { node: identity.node, meta: meta.clone(), dialer: dialer.clone() };
+    tokio::spawn(detours.run(Arc::downgrade(&driver)));
+    tokio::spawn(slowness::run(
+        identity.node,
+        meta.clone(),
+        Arc::downgrade(&driver),
+        watchdog.clone(),
+        clock,
+    ));
+    tokio::spawn(healer::run(meta.clone(), Arc::downgrade(&driver), clock, scaling.rebuild_after));
     crate::node::balancing::balancer::spawn(&meta, &driver, &settings, &scaling);
     tokio::spawn(crate::node::monitoring::events::log_events(
         meta.clone(),
@@ -169,7 +184,6 @@ pub async fn serve_with(
     let autoscaler = Autoscaler {
         meta: meta.clone(),
         driver: Arc::clone(&driver),
-        dialer: dialer.clone(),
         clock,
         provisioner: open_provisioner(&meta),
         activity,
@@ -177,7 +191,6 @@ pub async fn serve_with(
     let autoscale = AutoscaleService {
         node: identity.node,
         meta: meta.clone(),
-        dialer: dialer.clone(),
         provisioner: scaling.provisioner.clone(),
         activity: activity_receiver,
         tokens: tokens.clone(),
@@ -204,9 +217,11 @@ pub async fn serve_with(
         incarnation,
     );
     let console = Console::new(&settings, &admin, &autoscale, Arc::clone(&metrics));
+    let own_admin = admin.clone();
     let (health, services) =
         routes::services(kv, admin, autoscale, peer, &console, metrics, tokens.clone())?;
     readiness::set_ready(&health, false).await;
+    meta.observations().is_starting = true;
 
     let (shutdown_sender, shutdown) = watch::channel(false);
     threads.serve(&services, &certificates, driver.admission(), &shutdown)?;
@@ -222,23 +237,33 @@ pub async fn serve_with(
         bootstrap_or_register(&meta, identity, &settings, &address).await?;
         state_sync.catch_up(&discovery, newest_epoch).await?;
         driver.wait_for_cluster_time().await;
+        meta.observations().is_starting = false;
         readiness::set_ready(&health, true).await;
         started(&settings, identity);
         Ok::<Infallible, Error>(tokio::select! {
             never = autoscaler.run() => never,
             never = console.run() => never,
-            never = readiness::maintain(&health, &meta, &driver) => never,
+            never = readiness::maintain(&health, &meta, &driver, &watchdog) => never,
         })
     };
-    let mut startup_error = None;
+    let (mut startup_error, mut corruption) = (None, None);
     tokio::select! {
         () = stop => tracing::info!(
             "shutting down: handing over leaderships, then rejecting new requests and waiting up \
              to {} s for those in flight", DRAIN_TIMEOUT.as_secs()),
-        _ = run_state_receiver.wait_for(|run_state| *run_state != RunState::Serving) => {}
+        state = run_state_receiver.wait_for(|run_state| *run_state != RunState::Serving) => {
+            if state.is_ok_and(|state| *state == RunState::Failed) {
+                corruption = corruption::explain_failure(&db);
+            }
+        }
         Err(error) = startup => startup_error = Some(error),
+        cause = corruption::wait_until_beyond_repair(&own_admin, &settings.data) => {
+            corruption = Some(cause);
+        }
+        never = rejoin_files::maintain(&own_admin.meta, identity, &settings.data) => match never {},
         () = meta.maintain_marks() => {}
-        () = reload(hangup, certificates, tokens) => {}
+        () = credentials::reload(hangup, &certificates, tokens, &meta) => {}
+        () = credentials::log_failures(&certificates) => {}
     }
     let run_state = run_state_receiver.borrow().clone();
     readiness::set_ready(&health, false).await;
@@ -249,16 +274,20 @@ pub async fn serve_with(
     let _ = shutdown_sender.send(true);
     threads.join().await;
     meta.stop().await;
-    drop((state_sync, console, watchdog, driver));
-    db.close().map_err(|source| Error::Database { path: settings.data, source })?;
-    match run_state {
+    drop((state_sync, console, watchdog, own_admin, driver));
+    let closed = db.close();
+    let result = closed.map_err(|source| Error::Database { path: settings.data.clone(), source });
+    let result = result.and(match run_state {
         RunState::Serving => startup_error.map_or(Ok(()), Err),
         RunState::Evicted(eviction) => Err(eviction.into()),
         RunState::Failed => Err(Error::Refused(
             "the metadata log failed on this node; check the errors above and restart the node"
                 .to_owned(),
         )),
-    }
+    });
+    let Some(cause) = corruption else { return result };
+    let otherwise = result.err().unwrap_or_else(|| Error::Refused(cause.clone()));
+    Err(corruption::request_rejoin(&settings.data, cause, otherwise))
 }
 
 /// Whether the node can keep serving. Any state but `Serving` shuts it down.
@@ -267,38 +296,6 @@ enum RunState {
     Serving,
     Evicted(Eviction),
     Failed,
-}
-
-/// The TLS certificates of the client port and of the peer port, in that order.
-type PortCertificates = [Option<Arc<Certificates>>; 2];
-
-fn load_certificates(settings: &Settings) -> Result<PortCertificates> {
-    let Some(tls) = &settings.tls else { return Ok([None, None]) };
-    let load = |callers| Certificates::load(&tls.certificate, &tls.key, callers).map(Arc::new);
-    let clients = tls.client_ca.clone();
-    let clients = clients.map(|authorities| Callers { authorities, name: None });
-    let peers = Callers { authorities: tls.peer_ca.clone(), name: tls.peer_name.clone() };
-    Ok([Some(load(clients)?), Some(load(Some(peers))?)])
-}
-
-/// Reloads the certificates and tokens periodically and on SIGHUP. Never returns.
-async fn reload(mut hangup: Signal, certificates: PortCertificates, tokens: Option<Arc<Tokens>>) {
-    loop {
-        let _ = tokio::time::timeout(RELOAD_INTERVAL, hangup.recv()).await;
-        if let Some(Err(error)) = tokens.as_ref().map(|tokens| tokens.reload()) {
-            tracing::error!(%error, "cannot reload the token file; keeping the previous tokens");
-        }
-        for certificates in certificates.iter().flatten() {
-            match certificates.reload() {
-                Ok(true) => tracing::info!("reloaded the TLS certificates"),
-                Ok(false) => {}
-                Err(error) => {
-                    tracing::error!(%error,
-                        "cannot reload the TLS certificates; keeping the previous ones")
-                }
-            }
-        }
-    }
 }
 
 /// Bootstraps the cluster if this is its first node. Otherwise waits until the metadata includes

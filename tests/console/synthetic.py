@@ -40,6 +40,8 @@ def node(number: int, rng: random.Random) -> Json:
         "rack": f"rack{number // 3 % 3 + 1}",
         "weight": 100,
         "state": state,
+        "down_s": 754 if state == "down" else None,
+        "is_in_maintenance": number == 58,
         "is_voter": number <= 5,
         "replicas": rng.randrange(118, 128),
         "report": None if state == "down" else report,

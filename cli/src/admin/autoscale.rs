@@ -1,5 +1,6 @@
 //! `treering autoscale`: configures the autoscaler and explains its decisions.
 
+use crate::base::duration::parse_seconds;
 use crate::base::exit::Result;
 use crate::base::output;
 use crate::base::text::escape_message;
@@ -58,14 +59,6 @@ struct Flags {
 
 fn parse_percent(text: &str) -> std::result::Result<u32, &'static str> {
     text.strip_suffix('%').unwrap_or(text).parse().map_err(|_| "use a whole percentage, such as 60")
-}
-
-fn parse_seconds(text: &str) -> std::result::Result<u32, &'static str> {
-    let parse = |(unit, seconds): (&str, u32)| {
-        text.strip_suffix(unit)?.parse::<u32>().ok()?.checked_mul(seconds)
-    };
-    let units = [("s", 1), ("m", 60), ("h", 3600), ("d", 86_400)];
-    units.into_iter().find_map(parse).ok_or("use a whole number and a unit: 30s, 15m, 2h or 1d")
 }
 
 impl AutoscaleCommand {

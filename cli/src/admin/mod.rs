@@ -8,6 +8,7 @@
 pub(crate) mod autoscale;
 mod compare;
 mod keyspaces;
+mod nodes;
 
 use crate::backup;
 use crate::base::exit::{Exit, Result};
@@ -18,35 +19,39 @@ use crate::options::factor::parse_factor;
 use crate::status::render;
 use clap::Subcommand;
 use compare::Comparison;
+use nodes::NodeCommand;
 use serde_json::json;
 use std::path::PathBuf;
 use std::time::Duration;
 use treering_client::proto::{
-    ChangeNodeRequest, CheckpointRequest, CreateKeyspaceRequest, DropKeyspaceRequest,
-    RemoveNodeRequest, SetFactorRequest, StatusRequest, StatusResponse, StopMovesRequest,
+    CheckpointRequest, CreateKeyspaceRequest, DropKeyspaceRequest, SetFactorRequest, StatusRequest,
+    StatusResponse,
 };
 
-/// The polling interval of `compare --wait`.
-const COMPARE_POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// The polling interval of `compare --wait` and `node can-stop --wait`.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The administration commands.
 #[derive(Debug, Subcommand)]
 pub(crate) enum ClusterCommand {
     /// Show the state of the cluster, its nodes and its keyspaces
     ///
-    /// "state" is up, draining, drained, DEGRADED or DOWN. A DEGRADED node has a storage fault,
-    /// raft replicas without a leader, or a clock skew above 500 ms, which the line below it
-    /// describes. "owns" is the node's share of all tablet replicas. "on disk" is the size of its
-    /// SST and blob files, without the WAL. "repair age" is the longest time since anti-entropy
-    /// repair last found one of its tablets equal on all replicas. "cpu" is the share of its CPU
-    /// capacity in use, and "requests/s" counts the reads and writes that it serves as a replica.
-    /// Hot tablets and hot keys are listed last.
+    /// "state" is up, draining, drained, DEGRADED or DOWN. A DEGRADED node has a storage fault, a
+    /// slow disk or network, raft replicas without a leader, or a clock skew above 500 ms, which
+    /// the line below it describes. "owns" is the node's share of all tablet replicas. "on disk" is
+    /// the size of its SST and blob files, without the WAL. "repair age" is the longest time since
+    /// anti-entropy repair last found one of its tablets equal on all replicas. "cpu" is the share
+    /// of its CPU capacity in use, and "requests/s" counts the reads and writes that it serves as a
+    /// replica. Hot tablets and hot keys are listed last.
     Status {
         #[command(flatten)]
         target: Target,
         /// Wait until rebalancing has finished
         #[arg(long)]
         wait: bool,
+        /// Show the last 50 events that the node has logged, instead of the nodes and keyspaces
+        #[arg(long)]
+        events: bool,
     },
     /// Check that the replicas of every tablet are consistent
     ///
@@ -167,84 +172,6 @@ pub(crate) enum KeyspaceCommand {
     },
 }
 
-/// The subcommands of `treering node`.
-#[derive(Debug, Subcommand)]
-pub(crate) enum NodeCommand {
-    /// Set the weight of a node, which determines its share of the data
-    ///
-    /// Tablets are rebalanced in the background. `treering status` shows the progress.
-    #[command(
-        name = "weigh",
-        visible_alias = "set-weight",
-        override_usage = "treering node set-weight [OPTIONS] <ID> <WEIGHT>"
-    )]
-    SetWeight {
-        #[command(flatten)]
-        target: Target,
-        /// Node ID, as shown by `treering status`
-        id: u64,
-        /// Weight relative to the other nodes, from 0 to 1000000. Nodes start with 100 by default;
-        /// 0 drains the node
-        weight: u32,
-    },
-    /// Set the datacenter and rack of a node
-    ///
-    /// The replicas of a tablet are spread across racks, so this may start rebalancing.
-    #[command(
-        name = "place",
-        visible_alias = "set-location",
-        override_usage = "treering node set-location [OPTIONS] <ID>"
-    )]
-    SetLocation {
-        #[command(flatten)]
-        target: Target,
-        /// Node ID, as shown by `treering status`
-        id: u64,
-        /// New datacenter [default: keep the current one]
-        #[arg(long)]
-        datacenter: Option<String>,
-        /// New rack [default: keep the current one]
-        #[arg(long)]
-        rack: Option<String>,
-    },
-    /// Move all replicas off a node so that it can be removed
-    ///
-    /// Sets the node's weight to 0 and returns without waiting. Run `treering status --wait`, and
-    /// then `treering node remove`.
-    Drain {
-        #[command(flatten)]
-        target: Target,
-        /// Node ID, as shown by `treering status`
-        id: u64,
-    },
-    /// Remove a drained or permanently dead node from the cluster
-    Remove {
-        #[command(flatten)]
-        target: Target,
-        /// Node ID, as shown by `treering status`
-        id: u64,
-        /// Remove a permanently dead node without draining it. Its replicas are rebuilt from the
-        /// others, and writes that only this node stored are lost. Refused if a raft tablet would
-        /// lose its majority
-        #[arg(long)]
-        dead: bool,
-    },
-    /// Stop rebalancing until the next change of nodes or replication factor
-    ///
-    /// Tablets that have not switched to their new replicas keep their current ones. Replicas on
-    /// removed nodes are still replaced, and an incomplete change of replication factor is
-    /// reverted. Balancing by load is suspended for 1 hour, or until the contacted node restarts.
-    #[command(
-        name = "stop-moves",
-        visible_alias = "stop-rebalancing",
-        override_usage = "treering node stop-rebalancing [OPTIONS]"
-    )]
-    StopRebalancing {
-        #[command(flatten)]
-        target: Target,
-    },
-}
-
 /// Fetches the cluster status. With `at_rest`, the node first waits for rebalancing to finish. With
 /// `with_roots`, the status includes the Merkle root of every tablet replica.
 async fn fetch_status(target: &Target, at_rest: bool, with_roots: bool) -> Result<StatusResponse> {
@@ -258,15 +185,17 @@ macro_rules! call {
         $target.call(Effect::Change, $message, send).await?.into_inner()
     }};
 }
+use call;
 
 impl ClusterCommand {
     /// Runs the command and prints its result.
     pub(crate) async fn run(self) -> Result<()> {
         match self {
-            ClusterCommand::Status { target, wait } => {
+            ClusterCommand::Status { target, wait, events } => {
                 let status = fetch_status(&target, wait, false).await?;
                 match target.json {
                     true => output::print_json(&render::json(&status))?,
+                    false if events => output::print(render::all_events(&status))?,
                     false => output::print(render::status(&status))?,
                 }
             }
@@ -285,7 +214,7 @@ impl ClusterCommand {
                         )),
                     };
                 }
-                tokio::time::sleep(COMPARE_POLL_INTERVAL).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
             },
             ClusterCommand::Ring { target, keyspace } => {
                 let status = fetch_status(&target, false, false).await?;
@@ -297,7 +226,7 @@ impl ClusterCommand {
                     ))
                 })?;
                 match target.json {
-                    true => output::print_json(&render::keyspace_json(keyspace_status))?,
+                    true => output::print_json(&render::keyspace_json(&status, keyspace_status))?,
                     false => output::print(render::ring(&status, keyspace_status))?,
                 }
             }
@@ -361,44 +290,6 @@ impl KeyspaceCommand {
             KeyspaceCommand::SetReplicationFactor { target, name, factor: text } => {
                 let (replicas, datacenters) = parse_factor(&text)?;
                 call!(target, set_factor, SetFactorRequest { name, replicas, datacenters });
-            }
-        }
-        Ok(())
-    }
-}
-
-impl NodeCommand {
-    async fn run(self) -> Result<()> {
-        match self {
-            NodeCommand::SetWeight { target, id, weight } => {
-                let request = ChangeNodeRequest { id, weight: Some(weight), ..Default::default() };
-                call!(target, change_node, request);
-            }
-            NodeCommand::SetLocation { target, id, datacenter, rack } => {
-                let request =
-                    ChangeNodeRequest { id, datacenter, rack, ..ChangeNodeRequest::default() };
-                call!(target, change_node, request);
-            }
-            NodeCommand::Drain { target, id } => {
-                let request = ChangeNodeRequest { id, weight: Some(0), ..Default::default() };
-                call!(target, change_node, request);
-                if !target.json {
-                    output::print_line(&format!(
-                        "draining node {id}; run `treering status` to see the progress"
-                    ))?;
-                }
-            }
-            NodeCommand::Remove { target, id, dead } => {
-                let removed = call!(target, remove_node, RemoveNodeRequest { id, is_dead: dead });
-                if removed.was_unreachable && !dead {
-                    output::print_stderr(&format!(
-                        "removed node {id}, which did not respond; if it held records as a \
-                         substitute, those copies are lost"
-                    ));
-                }
-            }
-            NodeCommand::StopRebalancing { target } => {
-                call!(target, stop_moves, StopMovesRequest {});
             }
         }
         Ok(())

@@ -10,10 +10,13 @@ use bytes::Bytes;
 use crc32c::{Crc32cReader, Crc32cWriter};
 use prost::Message;
 use std::fs::File;
-use std::io::{self, BufRead, BufReader, Write};
+use std::io::{self, BufRead, BufReader, Read, Write};
 use std::path::{Path, PathBuf};
 use treering_client::proto::scan_response::Entry;
 use treering_client::wire::MESSAGE_BYTES_MAX;
+
+/// The buffer of a larger entry grows as its bytes arrive.
+const RESERVED_BYTES_MAX: usize = 1 << 20;
 
 /// Writes a data file, which gets its name only when it is complete and synced.
 pub(super) struct DataWriter {
@@ -39,11 +42,7 @@ impl DataWriter {
 
     pub(super) fn append(&mut self, entries: Vec<Entry>) -> Result<()> {
         for entry in entries {
-            let encoded = Entry { context: Bytes::new(), ..entry }.encode_to_vec();
-            let written = self.encoder.write_all(&(encoded.len() as u32).to_le_bytes());
-            written
-                .and_then(|()| self.encoder.write_all(&encoded))
-                .map_err(CommandError::file(&self.path))?;
+            write_entry(&mut self.encoder, entry).map_err(CommandError::file(&self.path))?;
             self.entry_count += 1;
         }
         Ok(())
@@ -70,7 +69,16 @@ pub(crate) fn read(
     expected: Option<Summary>,
     visit: &mut dyn FnMut(Entry) -> Result<()>,
 ) -> Result<Summary> {
-    let (file, bytes) = manifest::open(path)?;
+    read_from(manifest::open(path)?, path, expected, visit)
+}
+
+/// Like [`read`], for a file that is open and has this size.
+pub(super) fn read_from(
+    (file, bytes): (impl Read, u64),
+    path: &Path,
+    expected: Option<Summary>,
+    visit: &mut dyn FnMut(Entry) -> Result<()>,
+) -> Result<Summary> {
     if let Some(expected) = expected.filter(|expected| expected.bytes != bytes) {
         return Err(corrupt(path, format!("{bytes} bytes instead of {}", expected.bytes)));
     }
@@ -90,6 +98,12 @@ pub(crate) fn read(
     }
 }
 
+pub(super) fn write_entry(output: &mut impl Write, entry: Entry) -> io::Result<()> {
+    let encoded = Entry { context: Bytes::new(), ..entry }.encode_to_vec();
+    output.write_all(&(encoded.len() as u32).to_le_bytes())?;
+    output.write_all(&encoded)
+}
+
 fn read_entry(input: &mut impl BufRead) -> io::Result<Option<Entry>> {
     if input.fill_buf()?.is_empty() {
         return Ok(None);
@@ -100,7 +114,42 @@ fn read_entry(input: &mut impl BufRead) -> io::Result<Option<Entry>> {
     if length > MESSAGE_BYTES_MAX {
         return Err(io::Error::other("invalid entry length"));
     }
-    let mut encoded = vec![0; length];
-    input.read_exact(&mut encoded)?;
+    // The checksum comes last, so the length may be corrupt.
+    let mut encoded = Vec::with_capacity(length.min(RESERVED_BYTES_MAX));
+    if input.take(length as u64).read_to_end(&mut encoded)? < length {
+        return Err(io::Error::other("the last entry is incomplete"));
+    }
     Entry::decode(Bytes::from(encoded)).map(Some).map_err(io::Error::other)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A truncated file that records the largest buffer that it was asked to fill.
+    struct Truncated<'a>(&'a [u8], usize);
+
+    impl Read for Truncated<'_> {
+        fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+            self.1 = self.1.max(buffer.len());
+            self.0.read(buffer)
+        }
+    }
+
+    #[test]
+    fn corrupt_length_does_not_size_the_buffer() {
+        let length = (MESSAGE_BYTES_MAX as u32).to_le_bytes();
+        let mut input = BufReader::new(Truncated(&length, 0));
+        assert!(read_entry(&mut input).is_err());
+        assert!(input.get_ref().1 <= RESERVED_BYTES_MAX, "{} bytes", input.get_ref().1);
+    }
+
+    #[test]
+    fn entry_that_exceeds_the_reserved_buffer_round_trips() {
+        let entry = Entry { key: vec![7; 3 * RESERVED_BYTES_MAX].into(), ..Entry::default() };
+        let mut bytes = Vec::new();
+        write_entry(&mut bytes, entry.clone()).unwrap();
+        assert_eq!(read_entry(&mut &bytes[..]).unwrap(), Some(entry));
+        assert!(read_entry(&mut &bytes[..bytes.len() - 1]).is_err());
+    }
 }

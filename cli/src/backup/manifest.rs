@@ -152,6 +152,11 @@ impl Manifest {
         }
         let mut bytes = Vec::new();
         file.read_to_end(&mut bytes).map_err(CommandError::file(path))?;
+        Manifest::decode(&bytes, path)
+    }
+
+    /// Verifies and decodes the contents of the manifest at `path`.
+    pub(super) fn decode(bytes: &[u8], path: &Path) -> Result<Manifest> {
         let checked = bytes.split_last_chunk::<9>();
         let checked = checked.filter(|(body, end)| trailer(body).as_bytes() == *end);
         let (body, _) = checked.ok_or_else(|| corrupt(path, "checksum mismatch"))?;
@@ -167,16 +172,20 @@ impl Manifest {
         }
     }
 
-    /// Writes the manifest atomically and durably.
-    pub(super) fn write(&self, directory: &Path, name: &str) -> Result<()> {
+    pub(super) fn encode(&self) -> String {
         let json = serde_json::to_string_pretty(self).expect("a manifest is serializable");
         let mut text = format!("{TITLE}{VERSION}\n{json}\n");
         text += &trailer(text.as_bytes());
+        text
+    }
+
+    /// Writes the manifest atomically and durably.
+    pub(super) fn write(&self, directory: &Path, name: &str) -> Result<()> {
         let path = directory.join(name);
         let temporary = path.with_extension(TEMPORARY);
         let write = || {
             let mut file = File::create(&temporary)?;
-            file.write_all(text.as_bytes())?;
+            file.write_all(self.encode().as_bytes())?;
             file.sync_all()?;
             std::fs::rename(&temporary, &path)
         };

@@ -2,6 +2,8 @@
 
 pub(crate) mod cluster;
 pub(crate) mod data_file;
+#[cfg(feature = "fuzz")]
+pub(crate) mod fuzz;
 pub(crate) mod manifest;
 pub(crate) mod node;
 mod partial;

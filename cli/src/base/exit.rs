@@ -6,7 +6,8 @@ use std::path::Path;
 pub const HELP: &str = "\
 Exit codes:
   0  Success
-  1  `get`: the key has no value; `compare`: replicas differ; `serve`: the node failed
+  1  `get`: the key has no value; `compare`: replicas differ; `node can-stop`: it cannot;
+     `serve`: the node failed
   2  Invalid arguments or settings
   3  No node could be reached
   4  The request was rejected, or a local operation failed
@@ -21,7 +22,7 @@ Exit codes:
 #[non_exhaustive]
 #[allow(missing_docs, reason = "`HELP` describes the codes")]
 pub enum Exit {
-    /// The command has a negative result (a missing key or differing replicas), or `serve` failed.
+    /// The command has a negative result (such as a missing key), or `serve` failed.
     Negative = 1,
     /// The same code as for clap's own errors.
     Usage = 2,

@@ -16,7 +16,7 @@ pub enum Effect {
     Read,
     /// Writes a key. It is resent only after a rejection that guarantees that nothing was written.
     Write,
-    /// Changes the cluster or a node. It is never resent.
+    /// Changes the cluster or a node. It is resent only after a rejection with a retry delay.
     Change,
 }
 
@@ -34,12 +34,18 @@ pub(crate) fn explain(error: CallError) -> CommandError {
         return classify_status(&rejection.status, Effect::Read);
     }
     let causes = failures.iter().map(|it| format!("{} ({})", it.address, cause(&it.status)));
-    Exit::Unreachable.with_message(format!(
-        "cannot reach any node: {}; start one with `treering serve`, or specify another with \
-         --node HOST:PORT. If the node uses TLS, pass --ca and connect by a name in its \
-         certificate. A running node may be waiting for its cluster; see its log",
-        causes.collect::<Vec<_>>().join(", ")
-    ))
+    let causes = causes.collect::<Vec<_>>().join(", ");
+    // rustls reports an expiry in both spellings, for the node's and for the client's certificate.
+    let remedy =
+        match ["certificate expired", "CertificateExpired"].iter().any(|it| causes.contains(it)) {
+            true => "renew the expired certificate, or correct the clock",
+            false => {
+                "start one with `treering serve`, or specify another with --node HOST:PORT. If the \
+                  node uses TLS, pass --ca and connect by a name in its certificate. A running \
+                  node may be waiting for its cluster; see its log"
+            }
+        };
+    Exit::Unreachable.with_message(format!("cannot reach any node: {causes}; {remedy}"))
 }
 
 /// Like [`explain`], but returns `remedy` if the node is too old for the request.

@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 use tonic::transport::Channel;
 use tonic::{Request, Status};
+use tonic_types::StatusExt;
 use treering_client::proto::admin_client::AdminClient;
 use treering_client::proto::{RouteRequest, RouteResponse, StatusRequest, StatusResponse};
 use treering_client::unstable::{self, Failover};
@@ -16,7 +17,7 @@ use treering_client::{Client, Dialer, Options};
 /// The connection and output options shared by all client commands.
 #[derive(Args, Clone, Debug)]
 pub struct Target {
-    /// Client addresses of nodes, comma-separated or repeated; tried in order
+    /// Client addresses of nodes, comma-separated or repeated; the first healthy one is used
     #[arg(
         long,
         env = "TREERING_NODE",
@@ -118,7 +119,9 @@ impl Target {
             Ok(response) => Ok(Ok(response)),
             Err(status) => match classify_status(&status, effect) {
                 CommandError { exit: Exit::Unreachable, .. } => Err(status),
-                CommandError { exit: Exit::Unavailable, .. } if effect != Effect::Change => {
+                CommandError { exit: Exit::Unavailable, .. }
+                    if effect != Effect::Change || status.get_details_retry_info().is_some() =>
+                {
                     Err(status)
                 }
                 error => Ok(Err(error)),

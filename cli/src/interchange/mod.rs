@@ -7,6 +7,8 @@ mod destination;
 mod encode;
 mod escape;
 mod export;
+#[cfg(feature = "fuzz")]
+pub(crate) mod fuzz;
 mod import;
 mod input;
 mod presort;

@@ -4,19 +4,22 @@
 //! error messages from users and other nodes, so callers escape them. Its commands are safe to
 //! paste into a shell.
 
-use super::health::{DISK_FULL, HELD_RECORDS, STORAGE_FAILED, describe_skew, is_skewed};
+use super::availability::Availability;
+use super::health::{
+    DISK_FULL, HELD_RECORDS, STORAGE_FAILED, describe_certificate, describe_skew, is_skewed,
+};
+use crate::base::duration::format_duration;
 use serde::Serialize;
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
-use treering_client::proto::{
-    AutoscaleStatus, KeyspaceStatus, NodeStatus, StatusResponse, TabletStatus,
-};
+use treering_client::proto::{AutoscaleStatus, KeyspaceStatus, NodeStatus, StatusResponse};
 
 /// A disk counts as nearly full once this percentage of the available space is used.
 const DISK_WARNING_PERCENT: u64 = 90;
 /// A title names at most this many nodes.
 const NAMED_NODE_COUNT_MAX: usize = 5;
 const RESTART_COMMAND: &str = "systemctl restart treering";
+const LOG_COMMAND: &str = "journalctl -u treering -n 100";
 /// The name of the cluster that `treering demo` runs.
 pub const DEMO_CLUSTER: &str = "demo";
 
@@ -82,36 +85,63 @@ pub fn node_state(node: &NodeStatus, replica_count: usize) -> &'static str {
     }
 }
 
-/// Counts the tablets of `keyspace` that have no majority of replicas outside `down`.
-pub fn count_unavailable(keyspace: &KeyspaceStatus, down: &BTreeSet<u64>) -> usize {
-    count_tablets(keyspace, down, |live_count, count| 2 * live_count <= count)
-}
-
-/// Counts the tablets for whose numbers of live replicas and of all replicas `counts` holds.
-fn count_tablets(
-    keyspace: &KeyspaceStatus,
-    down: &BTreeSet<u64>,
-    counts: fn(usize, usize) -> bool,
-) -> usize {
-    // Every node serves its own entries of a local keyspace.
-    if keyspace.engine == "local" || down.is_empty() {
-        return 0;
-    }
-    let is_counted = |tablet: &&TabletStatus| {
-        let replicas = if tablet.is_switched { &tablet.moves_to } else { &tablet.members };
-        counts(replicas.iter().filter(|id| !down.contains(id)).count(), replicas.len())
-    };
-    keyspace.tablets.iter().filter(is_counted).count()
-}
-
-/// Returns the IDs of the nodes that are down.
-pub fn down_nodes(status: &StatusResponse) -> BTreeSet<u64> {
+fn down_nodes(status: &StatusResponse) -> BTreeSet<u64> {
     status.nodes.iter().filter(|node| node.is_down).map(|node| node.id).collect()
+}
+
+/// Describes for how long a node has been down, and the rebuild of its replicas.
+pub(crate) fn describe_absence(status: &StatusResponse, node: &NodeStatus) -> Option<String> {
+    let rebuild = node.rebuild.as_ref()?;
+    let has_replicas =
+        |it: &&KeyspaceStatus| it.tablets.iter().any(|it| it.members.contains(&node.id));
+    let mut keyspaces =
+        status.keyspaces.iter().filter(|it| it.engine != "local").filter(has_replicas);
+    let progress = match rebuild.starts_in_s {
+        _ if !node.is_down => "has returned, and takes its share back within 10 s".to_owned(),
+        _ if keyspaces.clone().next().is_none() => "it has no replicas".to_owned(),
+        _ if !rebuild.obstacle.is_empty() => {
+            let extent = if rebuild.has_started { "all " } else { "" };
+            format!("its replicas are not {extent}rebuilt: {}", rebuild.obstacle)
+        }
+        Some(seconds) => format!("its replicas are rebuilt in {}", format_duration(seconds)),
+        None if keyspaces.any(|it| it.moves_left > 0) => {
+            "its replicas are being rebuilt".to_owned()
+        }
+        None => "its replicas are not rebuilt: rebalancing was stopped".to_owned(),
+    };
+    match node.down_s.filter(|_| node.is_down) {
+        Some(seconds) => Some(format!("down for {}; {progress}", format_duration(seconds))),
+        None => (rebuild.has_started && !node.is_down).then_some(progress),
+    }
+}
+
+/// Describes the live nodes that `node` cannot reach directly, if there are any.
+pub(crate) fn describe_links(status: &StatusResponse, node: &NodeStatus) -> Option<String> {
+    let describe = |ids: &[u64], manner: &str| {
+        let is_live = |id: &u64| status.nodes.iter().any(|it| it.id == *id && !it.is_down);
+        let ids: Vec<u64> = ids.iter().copied().filter(is_live).collect();
+        (!ids.is_empty()).then(|| title(ids.into_iter(), manner, manner).to_lowercase())
+    };
+    let parts = [
+        describe(&node.unreachable, "not at all"),
+        describe(&node.relayed, "only through another node"),
+    ];
+    let parts: Vec<String> = parts.into_iter().flatten().collect();
+    (!parts.is_empty()).then(|| format!("reaches {}", parts.join(", and ")))
 }
 
 /// Returns the problems of the cluster, the most urgent first. A healthy cluster has none.
 pub fn diagnose(status: &StatusResponse) -> Vec<Problem> {
-    let checks = [outage, missing_leader, faults, full_disks, overload, clock_skew];
+    let checks = [
+        outage,
+        missing_leader,
+        faults,
+        broken_links,
+        full_disks,
+        overload,
+        clock_skew,
+        certificates,
+    ];
     let mut problems: Vec<Problem> = checks.iter().filter_map(|check| check(status)).collect();
     problems.sort_by_key(|problem| problem.severity);
     problems
@@ -134,10 +164,13 @@ pub fn diagnose_autoscaler(status: &AutoscaleStatus) -> Option<Problem> {
 fn outage(status: &StatusResponse) -> Option<Problem> {
     let down = down_nodes(status);
     let first = *down.first()?;
+    let availability = Availability::of(status);
     let mut effects: Vec<String> =
-        status.keyspaces.iter().filter_map(|it| describe_outage(it, &down)).collect();
+        status.keyspaces.iter().filter_map(|it| describe_outage(it, &availability)).collect();
     let severity = if effects.is_empty() { Severity::Warning } else { Severity::Critical };
-    if effects.is_empty() {
+    if status.keyspaces.iter().all(|it| availability.under_replicated(it) == 0) {
+        effects.push("Every tablet has all of its replicas.".to_owned());
+    } else if effects.is_empty() {
         effects.push(
             "Every tablet still has a majority of its replicas. A node receives the writes that \
              it missed when it returns."
@@ -145,7 +178,11 @@ fn outage(status: &StatusResponse) -> Option<Problem> {
         );
     }
     let title = title(down.iter().copied(), "is down", "are down");
-    let mut problem = Problem { severity, title, effects, reports: Vec::new(), remedies: vec![] };
+    let reports = status.nodes.iter().filter(|node| node.is_down);
+    let reports =
+        reports.filter_map(|it| Some(format!("Node {}: {}", it.id, describe_absence(status, it)?)));
+    let mut problem =
+        Problem { severity, title, effects, reports: reports.collect(), remedies: vec![] };
     if let Some(flags) = demo_flags(status) {
         let restart = |id| {
             remedy(format!("Start node {id} again"), format!("treering demo restart {id}{flags}"))
@@ -165,13 +202,14 @@ fn outage(status: &StatusResponse) -> Option<Problem> {
     Some(problem)
 }
 
-/// Describes the requests to `keyspace` that fail while the nodes `down` are.
-fn describe_outage(keyspace: &KeyspaceStatus, down: &BTreeSet<u64>) -> Option<String> {
+/// Describes the requests to `keyspace` that fail.
+fn describe_outage(keyspace: &KeyspaceStatus, availability: &Availability) -> Option<String> {
     let (name, total) = (&keyspace.name, keyspace.tablets.len());
     if keyspace.engine == "local" {
         return Some(format!("The entries of \"{name}\" on a node that is down are unavailable."));
     }
-    let (count, dead_count) = (count_unavailable(keyspace, down), count_dead(keyspace, down));
+    let (count, dead_count) =
+        (availability.unavailable(keyspace), availability.unreadable(keyspace));
     let effect = match keyspace.sloppy {
         true => "only sloppy quorums can serve them",
         false => "requests that need a majority fail",
@@ -183,10 +221,6 @@ fn describe_outage(keyspace: &KeyspaceStatus, down: &BTreeSet<u64>) -> Option<St
             &format!(" {dead_count} of them have no live replica, so their data is unreadable.");
     }
     (count > 0).then_some(text)
-}
-
-fn count_dead(keyspace: &KeyspaceStatus, down: &BTreeSet<u64>) -> usize {
-    count_tablets(keyspace, down, |live_count, _| live_count == 0)
 }
 
 /// Returns the flags that select this cluster in `treering demo`, or `None` if it is no demo.
@@ -201,7 +235,8 @@ fn demo_flags(status: &StatusResponse) -> Option<String> {
 
 /// Returns the alternatives for the case that the node `lost`, one of `down`, never returns.
 fn remedies_for_loss(status: &StatusResponse, down: &BTreeSet<u64>, lost: u64) -> Vec<Remedy> {
-    let unavailable = || status.keyspaces.iter().filter(|it| count_unavailable(it, down) > 0);
+    let availability = Availability::of(status);
+    let unavailable = || status.keyspaces.iter().filter(|it| availability.unavailable(it) > 0);
     if unavailable().any(|keyspace| keyspace.engine == "raft") {
         return vec![plan_recovery(down)];
     }
@@ -224,7 +259,8 @@ fn remedies_for_loss(status: &StatusResponse, down: &BTreeSet<u64>, lost: u64) -
         let command = format!("treering node remove {lost} --dead");
         remedies.push(remedy("Or remove it, and let the others rebuild its replicas", command));
     }
-    let has_last_copies = |it: &KeyspaceStatus| it.engine == "local" || count_dead(it, down) > 0;
+    let has_last_copies =
+        |it: &KeyspaceStatus| it.engine == "local" || availability.unreadable(it) > 0;
     let warning = if status.keyspaces.iter().any(has_last_copies) {
         " (this discards data that no live node has)"
     } else if unavailable().next().is_some() {
@@ -284,8 +320,34 @@ fn faults(status: &StatusResponse) -> Option<Problem> {
         problem.remedies.push(remedy(purpose, RESTART_COMMAND));
     }
     let purpose = "Read the log of a degraded node. With systemd, run on its host";
-    problem.remedies.push(remedy(purpose, "journalctl -u treering -n 100"));
+    problem.remedies.push(remedy(purpose, LOG_COMMAND));
     Some(problem)
+}
+
+fn broken_links(status: &StatusResponse) -> Option<Problem> {
+    let predicates = ["cannot reach all other nodes directly"; 2];
+    let (problem, first) = on_live_nodes(status, predicates, |node| describe_links(status, node))?;
+    let purpose = format!(
+        "Check the routes and firewalls between the peer ports. Node {first} logs the changes"
+    );
+    Some(Problem { remedies: vec![remedy(purpose, LOG_COMMAND)], ..problem })
+}
+
+fn certificates(status: &StatusResponse) -> Option<Problem> {
+    let describe = |node: &NodeStatus| describe_certificate(node.certificate_left_s?);
+    let predicates = ["needs a new certificate", "need new certificates"];
+    let (mut problem, _) = on_live_nodes(status, predicates, describe)?;
+    if status.nodes.iter().any(|node| node.certificate_left_s.is_some_and(i64::is_negative)) {
+        problem.severity = Severity::Critical;
+        problem
+            .effects
+            .push("New connections to a node with an expired certificate fail.".to_owned());
+    }
+    let purpose = "Replace the files, which a node reloads within 10 s. To see when one expires";
+    Some(Problem {
+        remedies: vec![remedy(purpose, "openssl x509 -noout -enddate -in FILE")],
+        ..problem
+    })
 }
 
 fn drain(id: u64) -> Remedy {

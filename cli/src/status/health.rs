@@ -1,4 +1,4 @@
-//! The gauges, fault messages and clock skew with which a node reports its health.
+//! The gauges, fault messages, clock skew and certificate with which a node reports its health.
 
 pub(crate) const OLDEST_UNVERIFIED_MS: &str = "oldest tablet not verified, ms";
 pub(crate) const HELD_RECORDS: &str = "records held as substitute";
@@ -17,6 +17,19 @@ pub const DISK_FULL: &str =
 pub const STORAGE_FAILED: &str = "the storage engine rejects writes until the node is restarted: ";
 
 const SKEW_MAX_MS: u64 = 500;
+/// The expiry of a certificate is reported from this many days before it.
+const CERTIFICATE_WARNING_DAYS: i64 = 14;
+
+/// Describes a certificate that is valid for `left_s` more seconds, unless that is long enough.
+pub fn describe_certificate(left_s: i64) -> Option<String> {
+    let predicate = match left_s.div_euclid(86_400) {
+        ..0 => "has expired".to_owned(),
+        0 => "expires within 1 day".to_owned(),
+        days @ ..CERTIFICATE_WARNING_DAYS => format!("expires within {} days", days + 1),
+        _ => return None,
+    };
+    Some(format!("the TLS certificate or its CA {predicate}"))
+}
 
 /// Returns true if a clock that is `skew_ms` from the cluster time counts as wrong.
 pub fn is_skewed(skew_ms: i64) -> bool {

@@ -7,14 +7,19 @@
 //! Names, addresses and error messages come from users and from other nodes, so the text forms
 //! escape them.
 
+mod events;
 mod load;
 mod problems;
 
-use crate::base::text::escape;
-use crate::status::diagnosis::{fold_gauge, is_degraded, node_state};
+use crate::base::duration::format_duration;
+use crate::base::text::{escape, escape_message};
+use crate::status::availability::Availability;
+use crate::status::diagnosis::{
+    describe_absence, describe_links, fold_gauge, is_degraded, node_state,
+};
 use crate::status::health::{
     HELD_BYTES, HELD_RECORDS, HINTS_DELIVERED, HINTS_STORED, OLDEST_UNVERIFIED_MS, RAFT_COPYING,
-    RAFT_LEADERS, describe_skew, is_skewed,
+    RAFT_LEADERS, describe_certificate, describe_skew, is_skewed,
 };
 use serde_json::{Value, json};
 use std::fmt::Write;
@@ -22,6 +27,8 @@ use treering_client::proto::{KeyspaceStatus, NodeLoad, NodeStatus, StatusRespons
 
 /// The maximum number of columns in the diagram of `treering ring`.
 const RING_COLUMN_COUNT_MAX: usize = 64;
+/// The number of events that `treering status` shows while the cluster has a problem.
+const PROBLEM_EVENT_COUNT: usize = 5;
 
 fn format_bytes(count: u64) -> String {
     let units = ["B", "KiB", "MiB", "GiB", "TiB"];
@@ -30,15 +37,6 @@ fn format_bytes(count: u64) -> String {
         (size, unit) = (size / 1024.0, unit + 1);
     }
     if unit == 0 { format!("{count} B") } else { format!("{size:.1} {}", units[unit]) }
-}
-
-fn format_duration(seconds: u64) -> String {
-    match seconds {
-        0..=119 => format!("{seconds} s"),
-        120..=7199 => format!("{} min", seconds / 60),
-        7200..=172_799 => format!("{} h", seconds / 3600),
-        _ => format!("{} days", seconds / 86400),
-    }
 }
 
 /// Returns the number of tablets of `keyspace` that have a replica on `node`.
@@ -60,19 +58,32 @@ fn faults(status: &StatusResponse) -> Vec<String> {
     let down_count = status.nodes.iter().filter(|node| node.is_down).count();
     let degraded_count =
         status.nodes.iter().filter(|node| !node.is_down && is_degraded(node)).count();
+    let availability = Availability::of(status);
+    // The replicas of a node that was removed as dead are missing, although no node is down.
+    let lacks_replicas = status.keyspaces.iter().any(|it| availability.unavailable(it) > 0);
     let faults = [
         (down_count > 0).then(|| format!("{down_count} DOWN")),
         (degraded_count > 0).then(|| format!("{degraded_count} DEGRADED")),
         (status.leader == 0).then(|| "NO LEADER".to_owned()),
+        (lacks_replicas && down_count == 0).then(|| "UNAVAILABLE TABLETS".to_owned()),
     ];
     faults.into_iter().flatten().collect()
 }
 
 /// Renders the output of `treering status`.
 pub(crate) fn status(status: &StatusResponse) -> String {
-    let keyspaces: String = status.keyspaces.iter().map(keyspace_line).collect();
-    let notes = load::hot_spots(status) + &problems::problems(status);
+    let availability = Availability::of(status);
+    let keyspaces: String =
+        status.keyspaces.iter().map(|it| keyspace_line(it, &availability)).collect();
+    let problems = problems::problems(status);
+    let event_count = if problems.is_empty() { 0 } else { PROBLEM_EVENT_COUNT };
+    let notes = load::hot_spots(status) + &events::latest(status, event_count) + &problems;
     format!("{}\n{}\n{keyspaces}{notes}", heading(status), node_table(status))
+}
+
+/// Renders the output of `treering status --events`.
+pub(crate) fn all_events(status: &StatusResponse) -> String {
+    heading(status) + &events::latest(status, usize::MAX)
 }
 
 fn heading(status: &StatusResponse) -> String {
@@ -107,7 +118,7 @@ fn node_table(status: &StatusResponse) -> String {
         "requests/s",
     ];
     let mut rows = vec![(header.map(str::to_owned), Vec::new())];
-    rows.extend(status.nodes.iter().map(|node| (node_row(status, node), node_notes(node))));
+    rows.extend(status.nodes.iter().map(|node| (node_row(status, node), node_notes(status, node))));
     let width = |column: usize| rows.iter().map(|(row, _)| row[column].chars().count()).max();
     let widths: Vec<usize> = (0..header.len()).filter_map(width).collect();
     let mut text = String::new();
@@ -145,7 +156,7 @@ fn node_row(status: &StatusResponse, node: &NodeStatus) -> [String; 11] {
 }
 
 /// Returns the lines that are printed under the row of a node.
-fn node_notes(node: &NodeStatus) -> Vec<String> {
+fn node_notes(status: &StatusResponse, node: &NodeStatus) -> Vec<String> {
     let [stored, delivered] =
         [HINTS_STORED, HINTS_DELIVERED].map(|name| fold_gauge(node, name, u64::saturating_add));
     let [held_count, held_bytes] =
@@ -154,8 +165,15 @@ fn node_notes(node: &NodeStatus) -> Vec<String> {
         [RAFT_LEADERS, RAFT_COPYING].map(|name| fold_gauge(node, name, u64::saturating_add));
     let skew = is_skewed(node.clock_skew_ms).then(|| describe_skew(node.clock_skew_ms));
     let rejected_per_s = node.load.as_ref().map_or(0, |load| load.rejected_per_s);
+    let absence = describe_absence(status, node).map(|text| escape_message(&text));
+    let names_maintenance = absence.as_ref().is_some_and(|it| it.ends_with("in maintenance"));
     let notes = [
         (!node.trouble.is_empty()).then(|| escape(&node.trouble).to_string()),
+        absence,
+        node.is_starting.then(|| "is starting, and serves no clients yet".to_owned()),
+        (node.is_in_maintenance && !names_maintenance).then(|| "is in maintenance".to_owned()),
+        describe_links(status, node),
+        node.certificate_left_s.and_then(describe_certificate),
         skew.map(|skew| format!("clock is {skew}: check its time synchronization")),
         (rejected_per_s > 0).then(|| format!("overloaded: rejects {rejected_per_s} requests/s")),
         (node.balancing_paused_s > 0).then(|| {
@@ -177,7 +195,7 @@ fn node_notes(node: &NodeStatus) -> Vec<String> {
     notes.into_iter().flatten().collect()
 }
 
-fn keyspace_line(keyspace: &KeyspaceStatus) -> String {
+fn keyspace_line(keyspace: &KeyspaceStatus, availability: &Availability) -> String {
     let datacenters = keyspace.datacenters.iter();
     let mut datacenters: Vec<String> =
         datacenters.map(|(name, count)| format!("{}={count}", escape(name))).collect();
@@ -186,15 +204,26 @@ fn keyspace_line(keyspace: &KeyspaceStatus) -> String {
         true => keyspace.replicas.to_string(),
         false => datacenters.join(","),
     };
-    let rebalancing = match (keyspace.moves_left, keyspace.moves_left_s.map(format_duration)) {
+    // A tablet without a majority does not move.
+    let time_left = keyspace.moves_left_s.filter(|_| availability.unavailable(keyspace) == 0);
+    let rebalancing = match (keyspace.moves_left, time_left.map(format_duration)) {
         (0, _) => "no pending moves".to_owned(),
         (count, None) => format!("rebalancing ({count} to move)"),
         (count, Some(time_left)) => {
             format!("rebalancing ({count} to move, about {time_left} left)")
         }
     };
+    let lacking =
+        match [availability.under_replicated(keyspace), availability.unavailable(keyspace)] {
+            [0, _] => String::new(),
+            [count, 0] => format!(" ({count} under-replicated)"),
+            [count, unavailable] => {
+                format!(" ({count} under-replicated, {unavailable} UNAVAILABLE)")
+            }
+        };
     format!(
-        "  keyspace \"{}\": replication factor {factor}, engine {}{}{}, {}, {rebalancing}\n",
+        "  keyspace \"{}\": replication factor {factor}, engine {}{}{}, {}{lacking}, \
+         {rebalancing}\n",
         escape(&keyspace.name),
         escape(&keyspace.engine),
         if keyspace.sloppy { ", sloppy" } else { "" },
@@ -244,7 +273,8 @@ pub(crate) fn ring(status: &StatusResponse, keyspace: &KeyspaceStatus) -> String
 }
 
 /// Renders a keyspace and the replicas of its tablets as JSON.
-pub(crate) fn keyspace_json(keyspace: &KeyspaceStatus) -> Value {
+pub(crate) fn keyspace_json(status: &StatusResponse, keyspace: &KeyspaceStatus) -> Value {
+    let availability = Availability::of(status);
     let tablets = keyspace.tablets.iter().map(|tablet| {
         json!({
             "members": tablet.members,
@@ -260,6 +290,8 @@ pub(crate) fn keyspace_json(keyspace: &KeyspaceStatus) -> Value {
         "last_writer_wins": keyspace.last_writer_wins,
         "sloppy": keyspace.sloppy,
         "tablets": tablets.collect::<Value>(),
+        "under_replicated_tablets": availability.under_replicated(keyspace),
+        "unavailable_tablets": availability.unavailable(keyspace),
         "moves_left": keyspace.moves_left,
         "moves_left_s": keyspace.moves_left_s,
     })
@@ -284,6 +316,18 @@ fn node_json(node: &NodeStatus) -> Value {
         "trouble": node.trouble,
         "clock_skew_ms": node.clock_skew_ms,
         "balancing_paused_s": node.balancing_paused_s,
+        "down_s": node.down_s,
+        "is_starting": node.is_starting,
+        "is_in_maintenance": node.is_in_maintenance,
+        "rebuild": node.rebuild.as_ref().map(|it| json!({
+            "starts_in_s": it.starts_in_s,
+            "has_started": it.has_started,
+            "obstacle": it.obstacle,
+        })),
+        "unreachable": node.unreachable,
+        "relayed": node.relayed,
+        "certificate_left_s": node.certificate_left_s,
+        "memtable_bytes": node.memtable_bytes,
         "load": node.load.as_ref().map(load::json),
         "gauges": gauges.collect::<Value>(),
     })
@@ -299,7 +343,8 @@ pub(crate) fn json(status: &StatusResponse) -> Value {
         "voters": voters(status).collect::<Value>(),
         "is_healthy": faults(status).is_empty(),
         "nodes": status.nodes.iter().map(node_json).collect::<Value>(),
-        "keyspaces": status.keyspaces.iter().map(keyspace_json).collect::<Value>(),
+        "keyspaces": status.keyspaces.iter().map(|it| keyspace_json(status, it)).collect::<Value>(),
+        "events": events::json(status),
     })
 }
 
@@ -356,7 +401,9 @@ mod tests {
     fn user_text_cannot_add_lines_or_control_the_terminal() {
         let render = |text: &str| {
             let mut cluster = healthy();
+            cluster.events.push(Default::default());
             let (node, keyspace) = (&mut cluster.nodes[0], &mut cluster.keyspaces[0]);
+            (node.is_down, node.down_s, node.rebuild) = (true, Some(1), Some(Default::default()));
             keyspace.datacenters.insert(text.to_owned(), 1);
             for field in [
                 &mut cluster.cluster,
@@ -364,6 +411,8 @@ mod tests {
                 &mut node.datacenter,
                 &mut node.rack,
                 &mut node.trouble,
+                &mut node.rebuild.as_mut().unwrap().obstacle,
+                &mut cluster.events[0].text,
                 &mut keyspace.name,
                 &mut keyspace.engine,
             ] {
@@ -373,6 +422,6 @@ mod tests {
         };
         let text = render("a\n\x1b[2J");
         assert_eq!(text.lines().count(), render("a").lines().count(), "{text}");
-        assert_eq!(text.matches(r"a\n\x1b[2J").count(), 9, "{text}");
+        assert_eq!(text.matches(r"a\n\x1b[2J").count(), 12, "{text}");
     }
 }

@@ -6,6 +6,7 @@ use super::record::{Member, Phase, Record, Update};
 use super::steps::{Context, Progress};
 use super::view::{Inventory, Usage, View};
 use crate::base::ids::NodeId;
+use std::collections::BTreeSet;
 
 /// The age at which the list of machines is refreshed, between steps and during one.
 const INVENTORY_TTL_MS: u64 = 60_000;
@@ -121,6 +122,40 @@ impl Controller {
         action.filter(|action| matches!(action, Action::Commit(_)) || !must_wait)
     }
 
+    /// Like [`Self::next`], in a cluster whose members `dead` are permanently dead. They do not
+    /// count as data nodes, and each is replaced once.
+    pub fn next_with_dead(
+        &mut self,
+        now: Time,
+        record: &Record,
+        view: &View,
+        dead: &BTreeSet<NodeId>,
+    ) -> Option<Action> {
+        // A drain is cancelled, because one of the data nodes is down.
+        if record.step.as_ref().is_some_and(|step| matches!(step.phase, Phase::Drain { .. })) {
+            return self.next(now, record, view);
+        }
+        let is_dead =
+            |id: &NodeId| dead.contains(id) && view.node(*id).is_some_and(|it| it.is_down);
+        let mut live_view = view.clone();
+        let nodes = live_view.nodes.iter_mut().map(|it| &mut it.node);
+        nodes.filter(|node| is_dead(&node.id)).for_each(|node| node.weight = 0);
+        let mut data_nodes = view.data_nodes().map(|it| it.node.id);
+        let due = data_nodes.find(|id| is_dead(id) && !record.replaced.contains(id));
+        let may_grow = record.config.mode == Mode::On
+            && record.step.is_none()
+            && live_view.data_nodes().count() < record.config.max_nodes as usize;
+        let Some(node) = due.filter(|_| may_grow) else {
+            return self.next(now, record, &live_view);
+        };
+        let text = format!("add a node to replace node {}, which is dead", node.0);
+        let mut update =
+            begin_growth(record.update().with_event(now.wall_ms, "grow", &text), view, 1);
+        update.record.replaced.retain(|id| view.node(*id).is_some_and(|it| it.is_down));
+        update.record.replaced.push(node);
+        Some(Action::Commit(update))
+    }
+
     /// Records the result of [`Action::List`].
     pub fn listed(&mut self, now: Time, inventory: Inventory) {
         self.inventory = Some((now.steady_ms, inventory));
@@ -181,16 +216,18 @@ impl Controller {
                 is_lasting.then(|| record_once("blocked"))?
             }
             _ if config.mode == Mode::DryRun => record_once("dry-run"),
-            Verdict::Grow(count) => {
-                let last_node = view.nodes.iter().map(|it| it.node.id.0).max().unwrap_or(0);
-                let phase = Phase::Provision { count, last_node };
-                Some(Action::Commit(event("grow").with_step(phase, &[])))
-            }
+            Verdict::Grow(count) => Some(Action::Commit(begin_growth(event("grow"), view, count))),
             Verdict::Shrink(count) => {
                 Some(Action::Commit(begin_drain(event("shrink"), view, inventory?, count)))
             }
         }
     }
+}
+
+/// Extends `update` to provision `count` machines.
+fn begin_growth(update: Update, view: &View, count: usize) -> Update {
+    let last_node = view.nodes.iter().map(|it| it.node.id.0).max().unwrap_or(0);
+    update.with_step(Phase::Provision { count, last_node }, &[])
 }
 
 /// Extends `update` to drain the nodes of the `count` newest machines together, so that none of

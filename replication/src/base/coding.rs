@@ -146,6 +146,13 @@ pub fn take_bytes<'a>(bytes: &mut &'a [u8]) -> Option<&'a [u8]> {
     Some(string)
 }
 
+/// Gives the fuzz targets access to formats whose types are private. The module of each format adds
+/// a function that decodes its input and encodes the result, or returns `None` if it is malformed.
+#[cfg(feature = "sim")]
+#[doc(hidden)]
+#[derive(Debug)]
+pub struct Reencode;
+
 #[cfg(test)]
 mod tests {
     use super::*;

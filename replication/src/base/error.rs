@@ -49,7 +49,7 @@ pub enum Error {
         node: NodeId,
     },
     /// The cluster has no node with this id.
-    #[error("node {node} is not in the cluster; see the cluster status for the list of nodes")]
+    #[error("node {} is not in the cluster; see the cluster status for the list of nodes", node.0)]
     NoSuchNode {
         /// The unknown id.
         node: NodeId,

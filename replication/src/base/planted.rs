@@ -62,6 +62,8 @@ bugs! {
         "a forwarded write that is delivered twice is coordinated twice";
     ReadDuringRebuild = "read-during-rebuild":
         "a replica that lost its records serves reads before it has been rebuilt";
+    RebuildSkipsCopy = "rebuild-skips-copy":
+        "the replacement of an excluded node's replica serves reads before it has copied anything";
     ReadRepairOneReplicaSet = "read-repair-one-replica-set":
         "while a tablet moves, read repair waits for only one of the two replica sets";
     BlindWriteKeepsSiblings = "blind-write-keeps-siblings":

@@ -10,7 +10,6 @@ use crate::base::error::{Error, Result};
 use crate::base::ids::{Epoch, KeyspaceId, NodeId, TabletId};
 use crate::placement::{NodeSpec, ReplicationFactor, WEIGHT_MAX};
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 /// A change to the cluster state: one entry of the metadata log.
@@ -143,39 +142,50 @@ impl Cluster {
             return Ok(Outcome::Done);
         }
         let (outcome, needs_new_epoch) = self.apply_change(command)?;
-        let epoch = Epoch(self.epoch.0 + 1);
-        let nodes = &self.nodes;
-        let adopted = |node| adopted_epoch(nodes, &self.adopted, node);
+        // Every command advances all keyspaces as far as possible, so only those whose inputs this
+        // command changed can advance further.
+        let has_advanced = self.advance_keyspaces(|id, can_settle| match command {
+            Command::Copied { keyspace, .. } | Command::SetFactor { keyspace, .. } => {
+                *keyspace == id
+            }
+            Command::Adopted { .. } => can_settle(),
+            Command::CreateKeyspace(_) => outcome == Outcome::Keyspace(id),
+            Command::DropKeyspace(_) => false,
+            Command::AddNode { .. }
+            | Command::ChangeNode(_)
+            | Command::RemoveNode { .. }
+            | Command::StopMoves => true,
+        });
+        self.epoch.0 += u64::from(needs_new_epoch || has_advanced);
+        Ok(outcome)
+    }
+
+    /// Advances the migrations of the keyspaces that `is_affected` selects. Its second argument
+    /// returns whether a tablet of the keyspace can settle.
+    ///
+    /// Returns whether a tablet changed. The caller must then increment the epoch.
+    pub(super) fn advance_keyspaces(
+        &mut self,
+        is_affected: impl Fn(KeyspaceId, &dyn Fn() -> bool) -> bool,
+    ) -> bool {
+        let (nodes, epoch) = (&self.nodes, Epoch(self.epoch.0 + 1));
+        // A removed node no longer responds, so it counts as having adopted every epoch.
+        let adopted = |node| match nodes.contains_key(&node) {
+            true => self.adopted.get(&node).copied().unwrap_or_default(),
+            false => Epoch(u64::MAX),
+        };
         let datacenter = |node: NodeId| nodes.get(&node).map(|node| &node.datacenter[..]);
         let mut has_advanced = false;
         for (id, keyspace) in &mut self.keyspaces {
-            // Every command advances all keyspaces as far as possible, so only those whose inputs
-            // this command changed can advance further.
-            let is_affected = match command {
-                Command::Copied { keyspace, .. } | Command::SetFactor { keyspace, .. } => {
-                    keyspace == id
+            if is_affected(*id, &|| keyspace.can_settle(adopted, datacenter)) {
+                let keyspace = Keyspace::make_mut(keyspace);
+                // One step may enable the next. The intermediate states are never visible.
+                while keyspace.advance(adopted, datacenter, epoch) {
+                    has_advanced = true;
                 }
-                Command::Adopted { .. } => keyspace.can_settle(adopted, datacenter),
-                Command::CreateKeyspace(_) => outcome == Outcome::Keyspace(*id),
-                Command::DropKeyspace(_) => false,
-                Command::AddNode { .. }
-                | Command::ChangeNode(_)
-                | Command::RemoveNode { .. }
-                | Command::StopMoves => true,
-            };
-            if !is_affected {
-                continue;
-            }
-            let keyspace = Keyspace::make_mut(keyspace);
-            // One step may enable the next. The intermediate states are never visible.
-            while keyspace.advance(adopted, datacenter, epoch) {
-                has_advanced = true;
             }
         }
-        if needs_new_epoch || has_advanced {
-            self.epoch = epoch;
-        }
-        Ok(outcome)
+        has_advanced
     }
 
     /// Performs the change. Also returns whether it affects reads or writes, and therefore needs a
@@ -205,6 +215,7 @@ impl Cluster {
                 }
                 self.nodes.remove(node);
                 self.adopted.remove(node);
+                self.maintenance.remove(node);
                 self.update_goals()?;
                 Ok((Outcome::Done, true))
             }
@@ -215,7 +226,8 @@ impl Cluster {
                 self.last_keyspace += 1;
                 let id = KeyspaceId(self.last_keyspace);
                 let epoch = Epoch(self.epoch.0 + 1);
-                let keyspace = Keyspace::new(settings.clone(), &self.node_list(), epoch)?;
+                let excluded = self.inherit_exclusions(&settings.factor);
+                let keyspace = Keyspace::new(settings.clone(), &self.node_list(), excluded, epoch)?;
                 self.keyspaces.insert(id, Arc::new(keyspace));
                 Ok((Outcome::Keyspace(id), true))
             }
@@ -225,14 +237,8 @@ impl Cluster {
                 Ok((Outcome::Done, true))
             }
             Command::SetFactor { keyspace, factor } => {
-                self.keyspace(*keyspace)?;
                 let nodes = self.node_list();
-                if let Some(keyspace) = self.keyspaces.get_mut(keyspace).map(Keyspace::make_mut) {
-                    let old_factor =
-                        std::mem::replace(&mut keyspace.settings.factor, factor.clone());
-                    keyspace.old_factor.get_or_insert(old_factor);
-                    keyspace.update_goal(&nodes)?;
-                }
+                self.keyspace_mut(*keyspace)?.set_factor(factor, &nodes)?;
                 Ok((Outcome::Done, true))
             }
             Command::StopMoves => {
@@ -283,7 +289,12 @@ impl Cluster {
         self.keyspaces.values_mut().map(Keyspace::make_mut)
     }
 
-    fn node_list(&self) -> Vec<NodeSpec> {
+    pub(super) fn keyspace_mut(&mut self, id: KeyspaceId) -> Result<&mut Keyspace> {
+        let keyspace = self.keyspaces.get_mut(&id).map(Keyspace::make_mut);
+        keyspace.ok_or_else(|| Error::NoSuchKeyspace { name: id.to_string() })
+    }
+
+    pub(super) fn node_list(&self) -> Vec<NodeSpec> {
         self.nodes.values().cloned().collect()
     }
 
@@ -297,19 +308,6 @@ impl Cluster {
             true => Ok(()),
             false => Err(Error::NoSuchNode { node }),
         }
-    }
-}
-
-/// Returns the newest epoch that `node` is known to have adopted.
-pub(super) fn adopted_epoch(
-    nodes: &BTreeMap<NodeId, NodeSpec>,
-    adopted: &BTreeMap<NodeId, Epoch>,
-    node: NodeId,
-) -> Epoch {
-    match nodes.contains_key(&node) {
-        true => adopted.get(&node).copied().unwrap_or_default(),
-        // The node has been removed and no longer responds.
-        false => Epoch(u64::MAX),
     }
 }
 

@@ -1,18 +1,16 @@
 //! The difference between two cluster states, so that saving a change costs about as many bytes as
 //! the change itself.
 //!
-//! ```text
-//! version u8 = 1 | postcard(Delta) | XXH3-64 of everything before it, little-endian
-//! ```
+//! A delta has the framing of the `encoding` module, with the prefix `version u8 = 1`. Its
+//! extension is that of the new state, in full.
 
-use super::{Cluster, Keyspace, Settings, Tablet};
+use super::{Cluster, Keyspace, Settings, Tablet, encoding};
 use crate::base::error::{Error, Result};
 use crate::base::ids::{Epoch, KeyspaceId, NodeId, TabletId};
 use crate::placement::{NodeSpec, Placement, ReplicationFactor};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use xxhash_rust::xxh3::xxh3_64;
 
 const VERSION: u8 = 1;
 
@@ -61,11 +59,7 @@ impl Cluster {
             adopted: diff_map(&base.adopted, &self.adopted),
             keyspaces: dropped.chain(changed).collect(),
         };
-        let mut bytes = postcard::to_extend(&delta, vec![VERSION])
-            .expect("encoding a delta into memory cannot fail");
-        let checksum = xxh3_64(&bytes);
-        bytes.extend_from_slice(&checksum.to_le_bytes());
-        bytes
+        encoding::encode(&[VERSION], &delta, self.extension())
     }
 
     /// Applies the output of [`Cluster::encode_delta`] to the state that was its base.
@@ -84,15 +78,8 @@ impl Cluster {
     }
 
     fn patch(mut self, bytes: &[u8], accepts_base: fn(&Epoch, &Epoch) -> bool) -> Result<Cluster> {
-        let (body, _) = bytes
-            .split_last_chunk::<8>()
-            .filter(|(body, checksum)| xxh3_64(body).to_le_bytes() == **checksum)
-            .ok_or_else(|| malformed("checksum mismatch"))?;
-        let Some((&VERSION, body)) = body.split_first() else {
-            return Err(malformed("unknown format version; upgrade this node"));
-        };
-        let delta: Delta =
-            postcard::from_bytes(body).map_err(|error| malformed(error.to_string()))?;
+        let (delta, extension): (Delta, _) =
+            encoding::decode(&[VERSION], bytes).map_err(malformed)?;
         if !accepts_base(&delta.base_epoch, &self.epoch) {
             let (expected, actual) = (delta.base_epoch.0, self.epoch.0);
             return Err(malformed(format!("it applies to epoch {expected}, not {actual}")));
@@ -106,6 +93,7 @@ impl Cluster {
             self.patch_keyspace(id, change)
                 .ok_or_else(|| malformed(format!("invalid tablets of {id}")))?;
         }
+        self.set_extension(extension);
         Ok(self)
     }
 

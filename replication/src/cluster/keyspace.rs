@@ -5,15 +5,16 @@
 //! phases of a migration.
 
 use super::consensus::FOUNDING_EPOCH;
+use super::exclusion::{take_allowed, without};
 use super::tablet::{Phase, Tablet};
 use crate::base::error::{Error, Result};
 use crate::base::ids::{Epoch, NodeId, TabletId};
 use crate::base::planted::{Bug, planted};
 use crate::base::token::{Tablets, Token};
-use crate::placement::{NodeSpec, Placement, ReplicationFactor, Request, place};
+use crate::placement::{NodeSpec, Placement, ReplicationFactor, Request, Spread, place};
 use crate::version::Conflict;
 use serde::{Deserialize, Serialize};
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::sync::{Arc, OnceLock};
 
 /// Maximum length of a keyspace name.
@@ -58,6 +59,9 @@ pub struct Keyspace {
     /// The previous replication factor, kept after a change until all tablets have reached the
     /// goal.
     pub(super) old_factor: Option<ReplicationFactor>,
+    /// The nodes that the goal avoids. Only the encodings of the cluster state store them.
+    #[serde(skip)]
+    pub(super) excluded: BTreeSet<NodeId>,
     #[serde(skip)]
     progress: ProgressCache,
 }
@@ -102,7 +106,12 @@ impl Keyspace {
         keyspace
     }
 
-    pub(super) fn new(settings: Settings, nodes: &[NodeSpec], epoch: Epoch) -> Result<Keyspace> {
+    pub(super) fn new(
+        settings: Settings,
+        nodes: &[NodeSpec],
+        excluded: BTreeSet<NodeId>,
+        epoch: Epoch,
+    ) -> Result<Keyspace> {
         let name = &settings.name;
         if name.is_empty() || name.len() > NAME_BYTES_MAX {
             let detail = format!("must be 1 to {NAME_BYTES_MAX} bytes long, got {}", name.len());
@@ -113,12 +122,13 @@ impl Keyspace {
             return Err(Error::invalid_setting("retry_ms", detail));
         }
         let (factor, tablets) = (&settings.factor, settings.tablets);
+        let nodes = &without(nodes, &excluded);
         let goal = place(&Request { nodes, factor, tablets, holders: &[] })?;
         let epoch = if settings.uses_consensus() { FOUNDING_EPOCH } else { epoch };
         let tablets =
             goal.lists().map(|(_, replicas)| Tablet::settled(replicas.to_vec(), epoch)).collect();
         let (goal, progress) = (Arc::new(goal), ProgressCache::default());
-        Ok(Keyspace { settings, goal, tablets, old_factor: None, progress })
+        Ok(Keyspace { settings, goal, tablets, old_factor: None, excluded, progress })
     }
 
     /// Returns whether the keyspace satisfies the invariants that commands maintain. Used to
@@ -201,8 +211,32 @@ impl Keyspace {
         self.tablets.iter().any(|tablet| tablet.members().contains(node))
     }
 
+    pub(super) fn set_factor(
+        &mut self,
+        factor: &ReplicationFactor,
+        nodes: &[NodeSpec],
+    ) -> Result<()> {
+        let old_factor = std::mem::replace(&mut self.settings.factor, factor.clone());
+        self.old_factor.get_or_insert(old_factor);
+        self.update_goal(nodes)
+    }
+
+    /// Ends the exclusions of removed nodes, and those that leave too few nodes. Returns `nodes`
+    /// with the weights that the placement uses.
+    fn apply_exclusions(&mut self, nodes: &[NodeSpec]) -> Vec<NodeSpec> {
+        let members = nodes.iter().map(|node| node.id).filter(|id| self.excluded.contains(id));
+        let mut candidates: Vec<NodeId> = members.collect();
+        // A node that still has replicas is the better one to keep.
+        candidates.sort_by_cached_key(|node| self.is_held_by(*node));
+        let fits =
+            |excluded: &_| Spread::of(&without(nodes, excluded), &self.settings.factor).is_ok();
+        self.excluded = take_allowed(candidates, fits);
+        without(nodes, &self.excluded)
+    }
+
     /// Recomputes the target placement for `nodes` and the current replication factor.
     pub(super) fn update_goal(&mut self, nodes: &[NodeSpec]) -> Result<()> {
+        let nodes = &self.apply_exclusions(nodes);
         let (factor, tablets) = (&self.settings.factor, self.settings.tablets);
         // Start from the actual replicas, not the previous goal, which may not have been reached.
         let holders: Vec<Vec<NodeId>> = self.tablets.iter().map(Tablet::holders).collect();
@@ -238,7 +272,8 @@ impl Keyspace {
                 old_factor.filter(|factor| factor.replica_count() as usize == max_count);
             self.settings.factor = old_factor.unwrap_or(ReplicationFactor::Total(max_count as u16));
         }
-        self.replace_removed_nodes(nodes)
+        let nodes = self.apply_exclusions(nodes);
+        self.replace_removed_nodes(&nodes)
     }
 
     /// Replaces removed nodes in the target placement, and changes nothing else.
@@ -286,12 +321,23 @@ impl Keyspace {
         self.moving().any(|tablet| {
             !self.settings.uses_consensus()
                 && tablet.phase == Phase::Switched
-                && !has_stale_read_quorum(
-                    &tablet.old,
-                    |node| adopted(node) < tablet.since,
-                    &datacenter,
-                )
+                && !has_stale_read_quorum(tablet, &self.excluded, &adopted, &datacenter)
         })
+    }
+
+    /// Returns the tablets in the order in which they may start to move, each with whether it has
+    /// to wait for an excluded node. During a rebuild, those with fewer live replicas come first.
+    fn move_order<'a>(
+        &self,
+        datacenter: impl Fn(NodeId) -> Option<&'a str>,
+    ) -> Vec<(TabletId, bool)> {
+        let order = self.tablets().map(|(id, it)| (id, self.awaits_excluded(it, &datacenter)));
+        let mut order: Vec<_> = order.collect();
+        if !self.excluded.is_empty() {
+            let is_member = |node| datacenter(node).is_some();
+            order.sort_by_cached_key(|(id, _)| self.live_count(self.tablet(*id), is_member));
+        }
+        order
     }
 
     /// Advances each tablet by one migration step where possible, and returns whether any changed.
@@ -309,18 +355,15 @@ impl Keyspace {
             *copying.entry(node).or_default() += 1;
         }
         let (mut is_changed, uses_consensus) = (false, self.settings.uses_consensus());
-        for (tablet, goal) in self.tablets.iter_mut().zip(self.goal.lists().map(|list| list.1)) {
-            let is_lost =
-                uses_consensus && tablet.has_lost_majority(|node| datacenter(node).is_some());
+        for (id, awaits_excluded) in self.move_order(&datacenter) {
+            let (tablet, goal) = (&mut self.tablets[id.0 as usize], self.goal.replicas(id));
+            let is_lost = awaits_excluded
+                || uses_consensus && tablet.has_lost_majority(|node| datacenter(node).is_some());
             match tablet.phase {
                 Phase::Switched if uses_consensus => {}
                 Phase::Switched => {
-                    let since = tablet.since;
-                    let is_readable = has_stale_read_quorum(
-                        &tablet.old,
-                        |node| adopted(node) < since,
-                        &datacenter,
-                    );
+                    let is_readable =
+                        has_stale_read_quorum(tablet, &self.excluded, &adopted, &datacenter);
                     if !is_readable || planted(Bug::SwitchNotFenced) {
                         *tablet = Tablet::settled(std::mem::take(&mut tablet.new), next_epoch);
                         is_changed = true;
@@ -331,7 +374,10 @@ impl Keyspace {
                     *tablet = Tablet::settled(std::mem::take(&mut tablet.old), next_epoch);
                     is_changed = true;
                 }
-                Phase::Copying if tablet.copying().next().is_none() => {
+                Phase::Copying
+                    if tablet.copying().next().is_none()
+                        || planted(Bug::RebuildSkipsCopy) && !self.excluded.is_empty() =>
+                {
                     tablet.phase = Phase::Switched;
                     tablet.since = next_epoch;
                     is_changed = true;
@@ -368,21 +414,26 @@ impl Keyspace {
 }
 
 /// Returns whether a coordinator with an outdated replica set could still reach a read quorum among
-/// the old `replicas`, overall or within one datacenter.
+/// the old replicas of a tablet that has switched, overall or within one datacenter.
 ///
-/// `serves` returns whether a node may still accept such reads.
+/// An excluded node does not count as a local quorum on its own.
 fn has_stale_read_quorum<'a>(
-    replicas: &[NodeId],
-    serves: impl Fn(NodeId) -> bool,
+    tablet: &Tablet,
+    excluded: &BTreeSet<NodeId>,
+    adopted: impl Fn(NodeId) -> Epoch,
     datacenter: impl Fn(NodeId) -> Option<&'a str>,
 ) -> bool {
-    let serving: Vec<NodeId> = replicas.iter().copied().filter(|node| serves(*node)).collect();
+    let replicas = &tablet.old[..];
+    let serving = replicas.iter().copied().filter(|node| adopted(*node) < tablet.since);
+    let serving: Vec<NodeId> = serving.collect();
     let count_in_datacenter = |set: &[NodeId], node| {
         set.iter().filter(|other| datacenter(**other) == datacenter(node)).count()
     };
     replicas.len() - serving.len() <= replicas.len() / 2
         || serving.iter().any(|node| {
-            count_in_datacenter(&serving, *node) > count_in_datacenter(replicas, *node) / 2
+            let count = count_in_datacenter(replicas, *node);
+            count_in_datacenter(&serving, *node) > count / 2
+                && !(count == 1 && excluded.contains(node))
         })
 }
 

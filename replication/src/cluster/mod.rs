@@ -32,7 +32,7 @@
 //!
 //! A migration does not wait for old replicas that were removed as dead. They count as rejecting
 //! all reads, and data that only they held is lost. `docs/internals/replication.md` explains the
-//! condition of each phase.
+//! condition of each phase. The `exclusion` module moves tablets away from nodes that are down.
 //!
 //! The tablets of a [`RAFT`] keyspace pass through the same phases, but their Raft groups decide
 //! when each ends; see the `consensus` module.
@@ -40,6 +40,8 @@
 mod command;
 mod consensus;
 mod delta;
+mod encoding;
+mod exclusion;
 mod keyspace;
 mod swap;
 mod tablet;
@@ -49,6 +51,7 @@ mod tests;
 pub use command::{Command, Outcome};
 pub use consensus::RAFT;
 pub(crate) use consensus::{FOUNDING_EPOCH, GROUP};
+pub use exclusion::HealingCommand;
 pub use keyspace::{Keyspace, NAME_BYTES_MAX, RETRY_MS, Settings};
 pub use swap::ReplicaSwap;
 pub use tablet::{Phase, ReplicaSet, Tablet};
@@ -57,9 +60,8 @@ use crate::base::error::{Error, Result};
 use crate::base::ids::{Epoch, KeyspaceId, NodeId};
 use crate::placement::NodeSpec;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use xxhash_rust::xxh3::xxh3_64;
 
 // Former names, kept so that existing programs still compile.
 #[doc(hidden)]
@@ -78,6 +80,9 @@ pub struct Cluster {
     /// The most recently assigned node id and keyspace id. Ids are never reused.
     pub(crate) last_node: u64,
     pub(crate) last_keyspace: u32,
+    /// The nodes for which no rebuild starts. Only [`Cluster::encode`] stores them.
+    #[serde(skip)]
+    maintenance: BTreeSet<NodeId>,
 }
 
 impl Cluster {
@@ -94,6 +99,11 @@ impl Cluster {
     /// Returns the node with this id, if it is in the cluster.
     pub fn node(&self, id: NodeId) -> Option<&NodeSpec> {
         self.nodes.get(&id)
+    }
+
+    /// Returns the datacenter of a node, or `None` if it is not in the cluster.
+    pub(crate) fn datacenter(&self, id: NodeId) -> Option<&str> {
+        self.node(id).map(|node| &node.datacenter[..])
     }
 
     /// Returns all keyspaces.
@@ -140,16 +150,9 @@ impl Cluster {
         both.is_some_and(|(keyspace, other)| Arc::ptr_eq(keyspace, other) || keyspace == other)
     }
 
-    /// Encodes the state, for storage and for peers that are behind.
-    ///
-    /// The last 8 bytes are a checksum. Without it, a flipped bit could make a node drop a
-    /// keyspace.
+    /// Encodes the state with a checksum, for storage and for peers that are behind.
     pub fn encode(&self) -> Vec<u8> {
-        let bytes = postcard::to_allocvec(self);
-        let mut bytes = bytes.expect("encoding the cluster state into memory cannot fail");
-        let checksum = xxh3_64(&bytes);
-        bytes.extend_from_slice(&checksum.to_le_bytes());
-        bytes
+        encoding::encode(&[], self, self.extension())
     }
 
     /// Decodes the output of [`Cluster::encode`].
@@ -157,13 +160,9 @@ impl Cluster {
     /// # Errors
     /// [`Error::Malformed`] if the data is corrupt or describes an invalid state.
     pub fn decode(bytes: &[u8]) -> Result<Cluster> {
-        let body = bytes.split_last_chunk::<8>();
-        let body = body.filter(|(body, checksum)| xxh3_64(body).to_le_bytes() == **checksum);
-        let Some((body, _)) = body else {
-            return Err(Error::malformed("cluster", "checksum mismatch"));
-        };
-        let cluster: Cluster = postcard::from_bytes(body)
-            .map_err(|error| Error::malformed("cluster", error.to_string()))?;
+        let (mut cluster, extension): (Cluster, _) =
+            encoding::decode(&[], bytes).map_err(|cause| Error::malformed("cluster", cause))?;
+        cluster.set_extension(extension);
         match cluster.keyspaces.iter().find(|(_, keyspace)| !keyspace.is_valid()) {
             Some((id, _)) => {
                 Err(Error::malformed("cluster", format!("invalid tablets in keyspace {id}")))

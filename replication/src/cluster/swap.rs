@@ -1,9 +1,8 @@
 //! Swaps of replicas between two nodes, which balance load without changing replica counts.
 
-use super::command::adopted_epoch;
-use super::{Cluster, Keyspace};
+use super::Cluster;
 use crate::base::error::{Error, Result};
-use crate::base::ids::{Epoch, KeyspaceId, NodeId, TabletId};
+use crate::base::ids::{KeyspaceId, NodeId, TabletId};
 use crate::placement::Placement;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -60,19 +59,13 @@ impl Cluster {
                 })
             });
             let lists = lists.collect();
-            goals.insert(id, Placement::from_lists(goal.tablets(), goal.replica_count(), lists)?);
+            let goal = Placement::from_lists(goal.tablets(), goal.replica_count(), lists)?;
+            goals.insert(id, Arc::new(goal));
         }
-        let (nodes, epoch) = (&self.nodes, Epoch(self.epoch.0 + 1));
-        let adopted = |node| adopted_epoch(nodes, &self.adopted, node);
-        let datacenter = |node: NodeId| nodes.get(&node).map(|node| &node.datacenter[..]);
-        for (id, keyspace) in &mut self.keyspaces {
-            let Some(goal) = goals.remove(id) else { continue };
-            let keyspace = Keyspace::make_mut(keyspace);
-            keyspace.goal = Arc::new(goal);
-            while keyspace.advance(adopted, datacenter, epoch) {
-                self.epoch = epoch;
-            }
+        for (id, goal) in &goals {
+            self.keyspace_mut(*id)?.goal = Arc::clone(goal);
         }
+        self.epoch.0 += u64::from(self.advance_keyspaces(|id, _| goals.contains_key(&id)));
         Ok(())
     }
 

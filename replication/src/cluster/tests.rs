@@ -4,6 +4,7 @@ use super::*;
 use crate::base::token::Tablets;
 use crate::placement::ReplicationFactor;
 use crate::version::Conflict;
+use xxhash_rust::xxh3::xxh3_64;
 
 /// Returns a command that is usually valid in `cluster`. `random_below(n)` returns a number below
 /// `n`.
@@ -72,12 +73,10 @@ fn for_each_step(mut check: impl FnMut(&Cluster, &Command, &Cluster)) {
 #[test]
 fn skipped_keyspaces_have_no_step_to_take() {
     for_each_step(|_, command, cluster| {
-        let datacenter = |node| cluster.node(node).map(|node| &node.datacenter[..]);
-        for (id, keyspace) in cluster.keyspaces() {
-            let mut advanced = keyspace.clone();
-            let adopted = |node| command::adopted_epoch(&cluster.nodes, &cluster.adopted, node);
-            advanced.advance(adopted, datacenter, Epoch(cluster.epoch.0 + 1));
-            assert_eq!(advanced, *keyspace, "{id} after {command:?}");
+        let mut advanced = cluster.clone();
+        advanced.advance_keyspaces(|_, _| true);
+        for ((id, keyspace), (_, advanced)) in cluster.keyspaces().zip(advanced.keyspaces()) {
+            assert_eq!(advanced, keyspace, "{id} after {command:?}");
             assert_eq!(advanced.moves_left(), keyspace.moves_left(), "stale cache of {id}");
             assert!(advanced.moving().eq(keyspace.moving()), "stale cache of {id}");
         }

@@ -81,15 +81,16 @@ impl From<Change> for new::Change {
     }
 }
 
-impl From<new::Change> for Change {
-    fn from(it: new::Change) -> Self {
-        match it {
-            new::Change::Put(family, key, value) => Self::Put(family.into(), key, value),
-            new::Change::Delete(family, key) => Self::Delete(family.into(), key),
-            new::Change::Add(keyspace, leaf, delta) => Self::Add(keyspace, leaf, delta),
-            new::Change::DeleteSpan(family, span) => Self::DeleteSpan(family.into(), span),
-        }
-    }
+/// Converts the changes that a released store knows. It has no reserve.
+fn released_changes(changes: Vec<new::Change>) -> Vec<Change> {
+    let convert = |change| match change {
+        new::Change::Put(family, key, value) => Some(Change::Put(family.into(), key, value)),
+        new::Change::Delete(family, key) => Some(Change::Delete(family.into(), key)),
+        new::Change::Add(keyspace, leaf, delta) => Some(Change::Add(keyspace, leaf, delta)),
+        new::Change::DeleteSpan(family, span) => Some(Change::DeleteSpan(family.into(), span)),
+        new::Change::AllowReserve => None,
+    };
+    changes.into_iter().filter_map(convert).collect()
 }
 
 #[derive(Clone, Debug, Eq, PartialEq)]
@@ -119,8 +120,8 @@ impl StoreRequest {
     }
 }
 
-fn convert_all<T: Into<U>, U>(changes: Vec<T>) -> Vec<U> {
-    changes.into_iter().map(T::into).collect()
+fn convert_all(changes: Vec<Change>) -> Vec<new::Change> {
+    changes.into_iter().map(Change::into).collect()
 }
 
 impl From<StoreRequest> for new::StoreRequest {
@@ -162,11 +163,14 @@ impl From<new::StoreRequest> for StoreRequest {
                 Self::Scan(family.into(), span, packed_limits::encode(limits))
             }
             new::StoreRequest::Write { changes, is_synced } => {
-                Self::Write { changes: convert_all(changes), is_synced }
+                Self::Write { changes: released_changes(changes), is_synced }
             }
-            new::StoreRequest::WriteIf { family, keys, hashes, changes } => {
-                Self::WriteIf { table: family.into(), keys, hashes, changes: convert_all(changes) }
-            }
+            new::StoreRequest::WriteIf { family, keys, hashes, changes } => Self::WriteIf {
+                table: family.into(),
+                keys,
+                hashes,
+                changes: released_changes(changes),
+            },
         }
     }
 }

@@ -8,7 +8,10 @@ use super::load::{LoadReport, LoadVersion};
 use crate::base::ids::NodeId;
 use crate::version::Incarnation;
 use bytes::Bytes;
-use foca::{AccumulatingRuntime, Config, Foca, Member, OwnedNotification, PostcardCodec, Timer};
+use foca::{
+    AccumulatingRuntime, Codec, Config, Foca, Header, Member, Message, OwnedNotification,
+    PostcardCodec, Timer,
+};
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
 use serde::{Deserialize, Serialize};
@@ -25,6 +28,12 @@ const DIRECT_PROBE_TIMEOUT: Duration = Duration::from_millis(300);
 /// How long a suspected node has to refute the suspicion. It is short and does not grow with the
 /// cluster, because each node confirms a verdict with its own probes.
 const SUSPICION_TIMEOUT: Duration = Duration::from_secs(2);
+/// After this many renewals of its identity, a node defers the next request for one by a
+/// [`PROBE_PERIOD`].
+///
+/// A peer that knows a higher incarnation number answers each renewal with another request. Without
+/// a limit, both would exchange packets at full speed until the numbers meet.
+const RENEWAL_BURST_MAX: u8 = 16;
 
 /// Returns the protocol settings. Only the number of times that an update is relayed depends on
 /// `node_count`, logarithmically.
@@ -115,7 +124,14 @@ impl foca::BroadcastHandler<Identity> for LoadRelay {
 
 /// An opaque timer, to be passed to [`Gossip::wake`] when it expires.
 #[derive(Clone, Debug)]
-pub struct GossipTimer(Timer<Identity>);
+pub struct GossipTimer(TimerKind);
+
+#[derive(Clone, Debug)]
+enum TimerKind {
+    Protocol(Timer<Identity>),
+    /// Ends the pause between two bursts of renewals.
+    Renewal,
+}
 
 /// An output of the gossip protocol.
 #[derive(Clone, Debug)]
@@ -139,6 +155,10 @@ pub struct Gossip {
     node_count: usize,
     /// The announcements that this process has sent in order to learn the members.
     announcement_count: usize,
+    /// The renewals of the identity since the last pause.
+    renewal_count: u8,
+    /// The packet that requests a renewal, during a pause.
+    deferred_request: Option<Bytes>,
 }
 
 impl std::fmt::Debug for Gossip {
@@ -155,7 +175,16 @@ impl Gossip {
         let foca =
             Foca::with_custom_broadcast(identity, config(1), random, PostcardCodec, loads.clone());
         let (runtime, up) = (AccumulatingRuntime::new(), BTreeSet::new());
-        Gossip { foca, runtime, loads, up, node_count: 1, announcement_count: 0 }
+        Gossip {
+            foca,
+            runtime,
+            loads,
+            up,
+            node_count: 1,
+            announcement_count: 0,
+            renewal_count: 0,
+            deferred_request: None,
+        }
     }
 
     /// Adapts the protocol to a cluster of `node_count` nodes, and forgets the loads of others.
@@ -214,14 +243,30 @@ impl Gossip {
     /// Handles a packet from another node. Invalid packets are dropped, because no caller waits for
     /// the result.
     pub fn receive(&mut self, bytes: &[u8]) -> Vec<GossipAction> {
+        if self.renewal_count >= RENEWAL_BURST_MAX && self.requests_renewal(bytes) {
+            let is_paused = self.deferred_request.replace(Bytes::copy_from_slice(bytes)).is_some();
+            let (pause_us, timer) =
+                (PROBE_PERIOD.as_micros() as u64, GossipTimer(TimerKind::Renewal));
+            return if is_paused { Vec::new() } else { vec![GossipAction::Wake(pause_us, timer)] };
+        }
         let _result = self.foca.handle_data(bytes, &mut self.runtime);
         self.take_actions()
     }
 
     /// Handles an expired timer. A stale timer is ignored.
     pub fn wake(&mut self, timer: GossipTimer) -> Vec<GossipAction> {
-        let _result = self.foca.handle_timer(timer.0, &mut self.runtime);
+        let TimerKind::Protocol(timer) = timer.0 else {
+            self.renewal_count = 0;
+            return self.deferred_request.take().map_or(Vec::new(), |packet| self.receive(&packet));
+        };
+        let _result = self.foca.handle_timer(timer, &mut self.runtime);
         self.take_actions()
+    }
+
+    /// Returns whether `packet` reports that the current identity was declared down.
+    fn requests_renewal(&self, packet: &[u8]) -> bool {
+        let header: Result<Header<Identity>, _> = PostcardCodec.decode_header(packet);
+        header.is_ok_and(|it| it.message == Message::TurnUndead && it.dst == *self.foca.identity())
     }
 
     fn take_actions(&mut self) -> Vec<GossipAction> {
@@ -231,7 +276,7 @@ impl Gossip {
         }
         while let Some((delay, timer)) = self.runtime.to_schedule() {
             let delay = u64::try_from(delay.as_micros()).unwrap_or(u64::MAX);
-            actions.push(GossipAction::Wake(delay, GossipTimer(timer)));
+            actions.push(GossipAction::Wake(delay, GossipTimer(TimerKind::Protocol(timer))));
         }
         while let Some(notification) = self.runtime.to_notify() {
             match notification {
@@ -243,9 +288,53 @@ impl Gossip {
                     self.up.remove(&identity.node);
                     actions.push(GossipAction::Down(identity.node))
                 }
+                OwnedNotification::Rejoin(_) => {
+                    self.renewal_count = self.renewal_count.saturating_add(1);
+                }
                 _ => {}
             }
         }
         actions
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Delivers packets until none is left, and returns the timers that end node 0's pauses.
+    fn settle(nodes: &mut [Gossip; 2], actions: Vec<GossipAction>) -> Vec<GossipTimer> {
+        let mut pending = Vec::from_iter(actions.into_iter().map(|action| (0, action)));
+        let (mut timers, mut packet_count) = (Vec::new(), 0);
+        while let Some((from, action)) = pending.pop() {
+            match action {
+                GossipAction::Send(NodeId(to), packet) => {
+                    packet_count += 1;
+                    assert!(packet_count < 100, "the nodes exchange packets without a pause");
+                    let actions = nodes[to as usize].receive(&packet);
+                    pending.extend(actions.into_iter().map(|action| (to, action)));
+                }
+                GossipAction::Wake(_, timer @ GossipTimer(TimerKind::Renewal)) if from == 0 => {
+                    timers.push(timer)
+                }
+                _ => {}
+            }
+        }
+        timers
+    }
+
+    #[test]
+    fn node_behind_its_earlier_incarnation_catches_up_in_bursts() {
+        let process = |node, birth| Incarnation { node: NodeId(node), birth };
+        let mut nodes = [0, 1].map(|node| Gossip::new(process(node, 1), node));
+        nodes[1].introduce(process(0, 1000));
+        let mut actions = nodes[0].introduce(process(1, 1));
+        for expected in (1..1000).step_by(RENEWAL_BURST_MAX.into()).skip(1) {
+            let [timer] = settle(&mut nodes, actions).try_into().unwrap();
+            assert_eq!(nodes[0].foca.identity().incarnation, expected);
+            actions = nodes[0].wake(timer);
+        }
+        assert!(settle(&mut nodes, actions).is_empty());
+        assert_eq!(nodes[0].foca.identity().incarnation, 1000);
     }
 }

@@ -48,3 +48,11 @@ impl Control {
         io.outputs.push(Output::Send { to, message: self.encode(epoch).into() });
     }
 }
+
+#[cfg(feature = "sim")]
+impl crate::base::coding::Reencode {
+    /// Re-encodes a control message, without its envelope and trailer.
+    pub fn control_message(bytes: &Bytes) -> Option<Vec<u8>> {
+        postcard::to_allocvec(&postcard::from_bytes::<Control>(bytes).ok()?).ok()
+    }
+}

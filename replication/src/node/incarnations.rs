@@ -39,7 +39,10 @@ impl Incarnations {
 
     pub(super) fn write(&self, io: &mut Io) {
         let number = Bytes::copy_from_slice(&self.number.to_le_bytes());
-        let changes = vec![Change::Put(ColumnFamily::System, INCARNATION_KEY.into(), number)];
+        let changes = vec![
+            Change::Put(ColumnFamily::System, INCARNATION_KEY.into(), number),
+            Change::AllowReserve,
+        ];
         io.request_store(INCARNATION_TOKEN, StoreRequest::Write { changes, is_synced: true });
     }
 

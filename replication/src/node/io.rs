@@ -8,7 +8,8 @@ pub(super) const LOAD_TOKEN: u64 = 1;
 pub(super) const INCARNATION_TOKEN: u64 = 2;
 pub(super) const HEARTBEAT_TOKEN: u64 = 3;
 pub(super) const SAVE_TOKEN: u64 = 4;
-pub(super) const FEATURES_TOKEN: u64 = 5;
+/// For store requests whose result is ignored.
+pub(super) const DETACHED_TOKEN: u64 = 5;
 pub(super) const GOSSIP_TOKEN_BASE: u64 = 1 << 32;
 
 #[derive(Debug, Default)]

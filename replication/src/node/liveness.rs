@@ -6,7 +6,7 @@ use super::features::{
     ANSWERS_PROBES, Features, IS_IMPAIRED, IS_PROBE, IS_UNANSWERED, SERVES_DIGESTS, SLOPPY_KEY,
     flags_of,
 };
-use super::io::{FEATURES_TOKEN, GOSSIP_TOKEN_BASE, Io};
+use super::io::{DETACHED_TOKEN, GOSSIP_TOKEN_BASE, Io};
 use crate::base::ids::NodeId;
 use crate::cluster::Cluster;
 use crate::membership::{Gossip, GossipAction, GossipTimer, Heartbeat, LoadReport, Loads, Peers};
@@ -204,7 +204,7 @@ impl Liveness {
                 false => Change::Delete(ColumnFamily::System, SLOPPY_KEY.into()),
             };
             let request = StoreRequest::Write { changes: vec![change], is_synced: true };
-            io.request_store(FEATURES_TOKEN, request);
+            io.request_store(DETACHED_TOKEN, request);
         }
     }
 }

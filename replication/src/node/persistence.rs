@@ -1,6 +1,6 @@
 //! Saves the cluster state, deletes the data of dropped keyspaces, and reports the saved epoch.
 
-use super::io::{Io, SAVE_TOKEN};
+use super::io::{DETACHED_TOKEN, Io, SAVE_TOKEN};
 use super::journal::Journal;
 use crate::base::ids::{Epoch, KeyspaceId, NodeId};
 use crate::cluster::{Cluster, Command, Phase};
@@ -44,6 +44,14 @@ pub(super) struct Persistence {
     pub(super) synced_epoch: Epoch,
 }
 
+/// Returns the range deletes that cover all data of a keyspace.
+fn delete_keyspace(id: KeyspaceId) -> impl Iterator<Item = Change> {
+    let delete = |family| Change::DeleteSpan(family, Span { start: Bytes::new(), end: None });
+    let system_spans = crate::quorum::saved_spans(id).into_iter();
+    let system = system_spans.map(|span| Change::DeleteSpan(ColumnFamily::System, span));
+    ColumnFamily::all_of(id).map(delete).into_iter().chain(system)
+}
+
 impl Persistence {
     /// See [`Journal::load`].
     pub(super) fn load(&mut self, entries: &[(Bytes, Bytes)]) -> Option<Cluster> {
@@ -67,13 +75,8 @@ impl Persistence {
             return;
         }
         let mut changes = self.journal.save(state.cluster);
-        for id in self.dropped_keyspaces.iter().copied() {
-            let delete =
-                |family| Change::DeleteSpan(family, Span { start: Bytes::new(), end: None });
-            changes.extend(ColumnFamily::all_of(id).map(delete));
-            let system_spans = crate::quorum::saved_spans(id);
-            changes.extend(system_spans.map(|span| Change::DeleteSpan(ColumnFamily::System, span)));
-        }
+        changes.extend(self.dropped_keyspaces.iter().copied().flat_map(delete_keyspace));
+        changes.push(Change::AllowReserve);
         let (epoch, is_synced) = (state.cluster.epoch(), state.cluster.is_moving());
         self.pending_save =
             Some(PendingSave { epoch, is_synced, dropped_count: self.dropped_keyspaces.len() });
@@ -95,6 +98,12 @@ impl Persistence {
         if is_synced && matches!(result, Ok(_) | Err(StoreError::NoSpace)) {
             self.synced_epoch = epoch;
             self.report_epoch(io, state);
+        }
+        if *result == Err(StoreError::NoSpace) && dropped_count > 0 {
+            // The reserve for the state is used up, but range deletes have one of their own.
+            let dropped = self.dropped_keyspaces[..dropped_count].iter().copied();
+            let changes = dropped.flat_map(delete_keyspace).collect();
+            io.request_store(DETACHED_TOKEN, StoreRequest::Write { changes, is_synced: false });
         }
         if result.is_err() {
             self.journal.write_failed();

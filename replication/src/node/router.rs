@@ -144,6 +144,11 @@ impl Node {
         self.cluster.nodes().map(|node| node.id).filter(|node| self.liveness.is_down(*node))
     }
 
+    /// Returns the peers that are [impaired](Node::set_impaired).
+    pub fn impaired(&self) -> impl Iterator<Item = NodeId> {
+        self.cluster().nodes().map(|node| node.id).filter(|id| self.peers().is_impaired(*id))
+    }
+
     /// Sets whether this node is *impaired*: it should be avoided, for example because it is about
     /// to stop or its disk has stalled. It then hands over its Raft leaderships, and the other
     /// nodes prefer other replicas. It still serves requests and counts towards quorums.

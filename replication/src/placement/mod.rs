@@ -95,6 +95,7 @@ mod zones;
 
 pub use map::Placement;
 pub use shares::{Share, Shares};
+pub(crate) use zones::Spread;
 pub use zones::{NODE_COUNT_MAX, NodeSpec, REPLICA_COUNT_MAX, ReplicationFactor, WEIGHT_MAX};
 
 use crate::base::error::{Error, Result};

@@ -153,6 +153,30 @@ impl Zones {
     }
 }
 
+/// The most replicas of one tablet that each datacenter can hold, in total and in one rack.
+#[derive(Debug)]
+pub(crate) struct Spread(Vec<[u32; 2]>);
+
+impl Spread {
+    /// # Errors
+    /// As for [`place`](super::place), if no placement exists.
+    pub(crate) fn of(nodes: &[NodeSpec], factor: &ReplicationFactor) -> Result<Spread> {
+        let zones = Zones::new(nodes, factor)?;
+        let highs = zones.datacenters.iter().map(|datacenter| {
+            let racks = zones.racks[datacenter.racks.clone()].iter();
+            [datacenter.bounds.high, racks.map(|rack| rack.bounds.high).max().unwrap_or(0)]
+        });
+        Ok(Spread(highs.collect()))
+    }
+
+    /// Returns whether no zone holds more replicas than in `other`, which must have the same nodes
+    /// or more, and whether no datacenter is missing.
+    pub(crate) fn is_within(&self, other: &Spread) -> bool {
+        let mut pairs = self.0.as_flattened().iter().zip(other.0.as_flattened());
+        self.0.len() == other.0.len() && pairs.all(|(own, other)| own <= other)
+    }
+}
+
 /// Returns the bounds for zones with the given numbers of nodes, spreading `total` replicas as
 /// evenly as the sizes allow.
 fn even_bounds(sizes: &[u32], total: Bounds) -> Vec<Bounds> {

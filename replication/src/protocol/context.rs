@@ -339,6 +339,16 @@ impl<'a> EngineContext<'a> {
         self.cluster.node(node).map(|node| &node.datacenter[..])
     }
 
+    /// Returns whether the tablet's move replaces a dead replica, and the operator has set no limit
+    /// on moves. It is then not throttled: redundancy matters more than foreground latency.
+    pub(crate) fn is_urgent_move(&self, tablet: TabletId) -> bool {
+        let keyspace = self.keyspace();
+        let is_dead =
+            |node| self.cluster.node(node).is_none() || keyspace.excluded().contains(&node);
+        keyspace.tablet(tablet).sources().iter().copied().any(is_dead)
+            && self.shared.moves().is_automatic()
+    }
+
     /// Returns whether `node` is in the same datacenter as this node.
     pub fn is_in_same_datacenter(&self, node: NodeId) -> bool {
         self.datacenter(node) == self.datacenter(self.node)

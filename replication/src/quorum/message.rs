@@ -264,6 +264,13 @@ impl Message {
         Message::Replicate { id, records, is_synced: true, watermark: None, is_blind: false }
     }
 
+    /// Returns a `Replicate` that is acknowledged only if the disk has room for ordinary writes. It
+    /// is a blind write without records, which earlier versions treat as a sync.
+    pub(crate) fn probe_disk(id: u64) -> Message {
+        let records = Records::new();
+        Message::Replicate { id, records, is_synced: true, watermark: None, is_blind: true }
+    }
+
     /// Returns the `Replicated` response to a request that succeeds or fails without a write.
     pub(crate) fn confirmation(id: u64, is_confirmed: bool) -> Message {
         let status = StoreStatus::of((!is_confirmed).then_some(StoreError::Failed), false, false);
@@ -483,6 +490,14 @@ impl StoreStatus {
                 is_superseded: byte & IS_SUPERSEDED != 0,
             }),
         }
+    }
+}
+
+#[cfg(feature = "sim")]
+impl crate::base::coding::Reencode {
+    /// Re-encodes a message of the quorum engine.
+    pub fn quorum_message(bytes: &Bytes) -> Option<Vec<u8>> {
+        Message::decode(bytes).ok().map(|message| message.encode())
     }
 }
 

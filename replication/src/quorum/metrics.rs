@@ -32,6 +32,8 @@ pub const ENTRIES_EXCHANGED: &str = "entries exchanged";
 pub const ROUNDS_COMPLETED: &str = "rounds completed";
 /// Counter: deleted or expired keys that were purged from the local store.
 pub const TOMBSTONES_PURGED: &str = "keys forgotten";
+/// Gauge: local tablets that were dropped because they were corrupt, and are not complete again.
+pub const TABLETS_REBUILDING: &str = "tablets rebuilding";
 /// Counter: tablets copied to this node from other replicas.
 pub const TABLETS_COPIED: &str = "tablets copied";
 /// Counter: rebuilds of a local tablet that were started because it was corrupt.

@@ -632,6 +632,7 @@ impl Engine for Quorum {
             (metrics::OLDEST_UNVERIFIED_MS, self.repair.rounds.oldest_unverified_ms()),
             (metrics::HELD_RECORDS, self.replica.held.record_count()),
             (metrics::HELD_BYTES, self.replica.held.bytes()),
+            (metrics::TABLETS_REBUILDING, self.replica.tablets.rebuild_count() as u64),
         ]
     }
 

@@ -116,6 +116,37 @@ impl BatchBuilder {
     }
 }
 
+#[cfg(feature = "sim")]
+impl crate::base::coding::Reencode {
+    /// Re-encodes a stored log entry, including the records and receipts of its batch.
+    pub fn raft_log_entry(bytes: &Bytes) -> Option<Vec<u8>> {
+        use super::layout::{decode_record, decode_state, encode_state};
+        let mut entry = super::consensus::Entry::decode(1, bytes)?;
+        if entry.is_config {
+            entry.data = encode_state(&decode_state::<super::config::Config>(&entry.data)?);
+        } else if !entry.data.is_empty() {
+            let batch = Batch::decode(&entry.data)?;
+            let mut builder = BatchBuilder::new(batch.generation);
+            for effect in batch.effects {
+                match effect {
+                    Effect::Put { key, record } => {
+                        builder.write(&key, Some(&decode_record(record)?), batch.version);
+                    }
+                    Effect::Delete { key, version } => builder.write(&key, None, version),
+                    Effect::Receipt { operation, result } => {
+                        builder.receipt(operation, &postcard::from_bytes(&result).ok()?);
+                    }
+                    Effect::Unindex { key, expires_ms } => builder.unindex(&key, expires_ms),
+                }
+            }
+            entry.data = builder.finish(batch.version);
+        }
+        let mut encoded = Vec::new();
+        entry.encode(&mut encoded);
+        Some(encoded)
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

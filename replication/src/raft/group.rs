@@ -244,8 +244,9 @@ impl Group {
                 self.follow_placement(io);
             }
             (Purpose::Write, role) => {
-                self.writer.on_written(io, response.err());
-                if let Role::Replica(replica) = role {
+                if self.writer.on_written(io, response.err())
+                    && let Role::Replica(replica) = role
+                {
                     replica.on_written(io, &self.writer);
                 }
             }

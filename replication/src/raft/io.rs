@@ -2,6 +2,7 @@
 
 use super::config::Member;
 use super::consensus::RaftMessage;
+use super::full_disk::Disk;
 use super::layout;
 use super::message::{self, Message, Reply, SnapshotPage};
 use crate::base::budget::Charge;
@@ -94,6 +95,8 @@ pub(super) enum Input {
 pub(super) enum Purpose {
     LoadState,
     LoadLog,
+    /// Checks whether a full disk has room again. It belongs to no tablet.
+    DiskProbe,
     Write,
     /// Makes the writes up to this number durable.
     Sync(u64),
@@ -132,6 +135,7 @@ pub(super) struct Shared {
     /// The tablets that have a request for a page of a snapshot in flight, or are about to.
     pub(super) copying: BTreeSet<TabletId>,
     pub(super) counters: Counters,
+    pub(super) disk: Disk,
 }
 
 impl Shared {
@@ -179,7 +183,7 @@ impl<'b> Io<'_, 'b> {
 
     /// Returns whether this node should lead only the groups that have no other suitable replica.
     pub(super) fn is_impaired(&self) -> bool {
-        self.cx.is_impaired(self.cx.node)
+        self.cx.is_impaired(self.cx.node) || self.shared.disk.is_full()
     }
 
     pub(super) fn records(&self) -> ColumnFamily {

@@ -136,3 +136,16 @@ pub(super) fn decode(bytes: &Bytes) -> Option<(TabletId, Incoming)> {
 pub(super) fn subject(bytes: &Bytes) -> MessageSubject {
     take_tablet(&mut &bytes[..]).map_or(MessageSubject::Any, MessageSubject::Tablet)
 }
+
+#[cfg(feature = "sim")]
+impl crate::base::coding::Reencode {
+    /// Re-encodes a message of the Raft engine.
+    pub fn raft_message(bytes: &Bytes) -> Option<Vec<u8>> {
+        let mut encoded = Vec::new();
+        match decode(bytes)? {
+            (tablet, Incoming::Raft(message)) => encode_raft(&mut encoded, tablet, &message),
+            (tablet, Incoming::Other(message)) => encode(&mut encoded, tablet, &message),
+        }
+        Some(encoded)
+    }
+}

@@ -12,6 +12,7 @@
 //! | `group` | loads, creates, recovers and deletes this node's replica of one tablet |
 //! | `replica` | elections, applying the log, truncation, snapshots and watches |
 //! | `leader` | evaluates writes, confirms reads, changes members and expires keys |
+//! | `full_disk` | keeps groups working on the reserve of a full disk |
 //! | `consensus` | the Raft protocol, from raft-rs |
 //! | `layout`, `batch`, `message` | the stored formats and the wire format |
 
@@ -19,6 +20,7 @@ mod batch;
 mod config;
 mod consensus;
 mod evaluate;
+mod full_disk;
 mod group;
 mod io;
 mod layout;
@@ -39,7 +41,7 @@ pub use layout::decode_record;
 use crate::base::ids::{Epoch, NodeId, TabletId};
 use crate::protocol::{Capabilities, Engine, EngineContext, MessageClassifier, RequestId};
 use crate::request::Request;
-use crate::storage::{ColumnFamily, Span, StoreResult};
+use crate::storage::{ColumnFamily, Span, StoreError, StoreRequest, StoreResult};
 use bytes::Bytes;
 use group::Group;
 use io::{Call, Caller, Io, Purpose, Shared, TABLET_TOKEN_BASE, is_suspect};
@@ -73,8 +75,8 @@ pub struct Raft {
     load_counts: (usize, usize),
     /// The nodes that were suspect at the last tick, and whether each was also unreachable.
     suspects: Vec<(NodeId, bool)>,
-    /// Whether this node was impaired at the last tick.
-    is_impaired: bool,
+    /// The nodes that were impaired at the last tick. This node also counts if its disk was full.
+    impaired: Vec<NodeId>,
     requests: Requests,
     has_request_timer: bool,
     shared: Shared,
@@ -146,12 +148,18 @@ impl Raft {
 
     fn tick(&mut self, cx: &mut EngineContext<'_>) {
         cx.wake_after(until_next_us(cx, TICK_US), TICK_TOKEN);
+        if self.shared.disk.start_probe(cx.now.steady_us) {
+            let io = &mut Io { cx, shared: &mut self.shared, tablet: TabletId(0) };
+            io.store(Purpose::DiskProbe, StoreRequest::probe_disk());
+        }
         let suspects = cx.cluster.nodes().filter(|node| is_suspect(cx, node.id));
         let suspects: Vec<_> = suspects.map(|it| (it.id, !cx.is_reachable(it.id))).collect();
-        let is_impaired = cx.is_impaired(cx.node);
-        let (first, stride) = if suspects != self.suspects || is_impaired != self.is_impaired {
+        let is_impaired =
+            |node: &NodeId| cx.is_impaired(*node) || *node == cx.node && self.shared.disk.is_full();
+        let impaired: Vec<_> = cx.cluster.nodes().map(|it| it.id).filter(is_impaired).collect();
+        let (first, stride) = if suspects != self.suspects || impaired != self.impaired {
             // A failure or a recovery of a node may concern any group.
-            (self.suspects, self.is_impaired) = (suspects, is_impaired);
+            (self.suspects, self.impaired) = (suspects, impaired);
             (0, 1)
         } else if cx.now.steady_us >= self.next_idle_us {
             self.next_idle_us = cx.now.steady_us + until_next_us(cx, IDLE_INTERVAL_US);
@@ -249,6 +257,12 @@ impl Engine for Raft {
 
     fn stored(&mut self, cx: &mut EngineContext<'_>, token: u64, response: StoreResult) {
         let Some((tablet, purpose)) = self.shared.store_requests.remove(&token) else { return };
+        if matches!(purpose, Purpose::DiskProbe) {
+            return self
+                .shared
+                .disk
+                .on_probe(cx.now.steady_us, response == Err(StoreError::NoSpace));
+        }
         let (is_load, mut is_loaded) =
             (matches!(purpose, Purpose::LoadState | Purpose::LoadLog), false);
         self.notify(cx, tablet, |group, io| {

@@ -26,7 +26,7 @@ const PAUSE_TICKS_MAX: u32 = 5;
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 enum Attempt {
     Local,
-    Forwarded { to: NodeId, resend_us: u64, is_redirected: bool },
+    Forwarded { to: NodeId, resend_us: u64, is_redirected: bool, was_impaired: bool },
     Paused { until_us: u64 },
 }
 
@@ -82,7 +82,10 @@ impl Pending {
     /// Replaces `error` if the request is a write that may take effect nevertheless.
     fn honest_error(&self, error: RequestError) -> RequestError {
         let Some(operation) = self.request.write_operation() else { return error };
-        match (self.is_in_doubt || self.attempt == Attempt::Local, self.is_disk_full) {
+        // A replica returns `NoSpace` before it proposes the write.
+        let is_rejected = error == RequestError::NoSpace;
+        let is_in_doubt = self.is_in_doubt || self.attempt == Attempt::Local && !is_rejected;
+        match (is_in_doubt, self.is_disk_full || is_rejected) {
             (true, false) => RequestError::Unknown { operation, acknowledged: 0 },
             (true, true) => RequestError::UnknownNoSpace { operation, acknowledged: 0 },
             (false, true) => RequestError::NoSpace,
@@ -111,7 +114,8 @@ impl Pending {
         let now_us = cx.now.steady_us;
         let resend_us = (RESEND_US << self.timeout_count.min(3)) + cx.budgets.write_delay_us();
         let resend_us = now_us + resend_us + wait_us(&self.request);
-        self.attempt = Attempt::Forwarded { to, resend_us, is_redirected };
+        let was_impaired = cx.is_impaired(to);
+        self.attempt = Attempt::Forwarded { to, resend_us, is_redirected, was_impaired };
         // The network may deliver the request again after any reply.
         self.is_in_doubt = true;
         let timeout_ms = (self.deadline_us.saturating_sub(now_us) / 1000) as u32;
@@ -262,6 +266,11 @@ impl Requests {
             match pending.attempt {
                 _ if now_us >= pending.deadline_us => expired.push(*id),
                 Attempt::Paused { until_us } if now_us >= until_us => {
+                    attempts.extend(pending.try_locally(cx, *id));
+                }
+                // Another leader is about to take over, so the backoff starts again.
+                Attempt::Forwarded { to, was_impaired: false, .. } if cx.is_impaired(to) => {
+                    pending.timeout_count = 0;
                     attempts.extend(pending.try_locally(cx, *id));
                 }
                 Attempt::Forwarded { to, resend_us, .. }

@@ -25,6 +25,8 @@ pub(super) struct Held {
 pub(super) struct Writer {
     queued: Vec<Change>,
     in_flight: Option<Vec<Change>>,
+    /// Whether the last attempt of the write in flight could use the reserve.
+    uses_reserve: bool,
     last_started: u64,
     /// The last write that must become durable, that a sync was requested for, and that is durable.
     sync_needed: u64,
@@ -92,21 +94,35 @@ impl Writer {
     pub(super) fn start(&mut self, io: &mut Io<'_, '_>) {
         if self.in_flight.is_none() && self.is_busy() {
             self.last_started += 1;
-            let changes = self.in_flight.insert(std::mem::take(&mut self.queued)).clone();
-            io.store(Purpose::Write, StoreRequest::Write { changes, is_synced: false });
+            self.in_flight = Some(std::mem::take(&mut self.queued));
+            self.attempt(io);
         }
     }
 
-    pub(super) fn on_written(&mut self, io: &mut Io<'_, '_>, error: Option<StoreError>) {
+    fn attempt(&mut self, io: &mut Io<'_, '_>) {
+        let Some(mut changes) = self.in_flight.clone() else { return };
+        self.uses_reserve = io.shared.disk.is_full();
+        changes.extend(self.uses_reserve.then_some(Change::AllowReserve));
+        io.store(Purpose::Write, StoreRequest::Write { changes, is_synced: false });
+    }
+
+    /// Handles the result of an attempt. Returns false if it has started the next one already.
+    pub(super) fn on_written(&mut self, io: &mut Io<'_, '_>, error: Option<StoreError>) -> bool {
+        if error == Some(StoreError::NoSpace) && !self.uses_reserve {
+            io.shared.disk.set_full(io.now_us());
+            self.attempt(io);
+            return false;
+        }
         if error.is_some() {
             (self.error, self.write_retry_us) = (error, Some(io.now_us() + RETRY_US));
-            return;
+            return true;
         }
         self.in_flight = None;
         if (self.sync_requested + 1..=self.last_started).contains(&self.sync_needed) {
             self.request_sync(io, self.last_started);
         }
         self.clear_error();
+        true
     }
 
     pub(super) fn on_synced(&mut self, io: &Io<'_, '_>, write: u64, error: Option<StoreError>) {
@@ -133,10 +149,8 @@ impl Writer {
     /// Repeats failed requests that are due.
     pub(super) fn tick(&mut self, io: &mut Io<'_, '_>) {
         let now_us = io.now_us();
-        if self.write_retry_us.take_if(|due_us| *due_us <= now_us).is_some()
-            && let Some(changes) = self.in_flight.clone()
-        {
-            io.store(Purpose::Write, StoreRequest::Write { changes, is_synced: false });
+        if self.write_retry_us.take_if(|due_us| *due_us <= now_us).is_some() {
+            self.attempt(io);
         }
         if self.sync_retry_us.take_if(|due_us| *due_us <= now_us).is_some() {
             self.request_sync(io, self.sync_requested);

@@ -25,6 +25,9 @@ impl Simulation<'_> {
                 ));
             }
         }
+        if let Some(node) = self.cluster.excluded().first() {
+            return Some(format!("{node} is still excluded"));
+        }
         for (id, keyspace) in self.cluster.keyspaces() {
             for (tablet, state) in keyspace.tablets() {
                 if state.phase() != Phase::Settled {

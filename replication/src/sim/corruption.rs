@@ -83,7 +83,7 @@ impl CorruptRecords {
             Change::DeleteSpan(column_family, span) => {
                 self.records.retain(|(family, key)| family != column_family || !span.contains(key));
             }
-            Change::Add(..) => {}
+            Change::Add(..) | Change::AllowReserve => {}
         }
     }
 }

@@ -258,7 +258,7 @@ impl Simulation<'_> {
     /// it did. Only one node per run is corrupted, because nothing is guaranteed for a record that
     /// is corrupt on all replicas.
     pub(super) fn corrupt_record(&mut self, node: NodeId, key: Option<&Key>) -> bool {
-        let is_cluster_stable = self.lost_node.is_none() && !self.cluster.is_moving();
+        let is_cluster_stable = self.lost_node.is_none() && !self.has_pending_moves();
         let others_are_healthy = self.machines.iter().all(|(id, machine)| {
             *id == node || machine.store.is_some() && !self.is_recovering(*id)
         });
@@ -298,7 +298,7 @@ impl Simulation<'_> {
     pub(super) fn replace_node(&mut self, node: NodeId) -> bool {
         let has_weight = |node_info: &&NodeSpec| node_info.weight > 0;
         let has_spare_node = self.cluster.nodes().filter(has_weight).count() > 3;
-        if self.cluster.is_moving()
+        if self.has_pending_moves()
             || !has_spare_node
             || self.lost_node.is_some()
             || self.awaits_handback()

@@ -127,7 +127,7 @@ impl Contents {
                     undo.push((*column_family, key, old_value));
                 }
             }
-            Change::DeleteSpan(..) => {}
+            Change::DeleteSpan(..) | Change::AllowReserve => {}
         }
     }
 

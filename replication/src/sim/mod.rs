@@ -20,7 +20,7 @@
 //! consistency level.
 //!
 //! [`simulate_raft`] injects the same faults into a `raft` keyspace, which has its own clients and
-//! checks.
+//! checks. [`simulate_rebuilds`] adds long outages and automatic rebuilds to either kind of run.
 //!
 //! For scripted tests without randomness, use [`TestCluster`].
 
@@ -32,11 +32,14 @@ mod corruption;
 mod coverage;
 mod faults;
 mod heads;
+mod healing;
 mod history;
 mod key_log;
 mod memory;
 mod network;
+mod plan;
 mod process;
+mod quorum_run;
 mod raft;
 mod run;
 mod sloppy;
@@ -44,11 +47,13 @@ mod targeted_faults;
 mod test_cluster;
 
 pub use faults::Fault;
+pub use healing::simulate_rebuilds;
 pub use history::{Operation, Outcome, WorkloadKind, WriteId};
 pub use memory::MemoryStores;
 pub use network::NetworkConditions;
+pub use plan::{Plan, Report};
+pub use quorum_run::{simulate, simulate_sloppy};
 pub use raft::{simulate_raft, simulate_raft_recovery};
-pub use run::{Plan, Report, simulate, simulate_sloppy};
 pub use test_cluster::{ScriptedCluster, Sent, StoreInterface, TestCluster};
 
 use crate::base::ids::NodeId;

@@ -18,7 +18,7 @@ impl Process {
         Process { shards: node.into_shards([0, 1, 2, 2, 2, 3][hash as usize % 6]) }
     }
 
-    fn node(&self) -> &Node {
+    pub(super) fn node(&self) -> &Node {
         self.shards[0].node().expect("the first shard is the control shard")
     }
 

@@ -4,134 +4,33 @@ use super::bulk::BulkClients;
 use super::clients::PendingRequest;
 use super::corruption::CorruptRecords;
 use super::faults::Fault;
+use super::healing::Healer;
 use super::history::{Operation, WorkloadKind, WriteId};
-use super::network::{Network, NetworkConditions};
+use super::network::Network;
 use super::process::Process;
 use super::raft::{self, RaftEvent};
 use super::targeted_faults::{CompletedOperation, WITNESS_COUNT};
-use super::{NodeStores, SimRandom, check, heads};
+use super::{NodeStores, Plan, Report, SimRandom, heads};
 use crate::balance::MoveLimit;
 use crate::base::ids::{Epoch, KeyspaceId, NodeId};
 use crate::base::time::Timestamp;
-use crate::base::token::Tablets;
-use crate::cluster::{Cluster, Command, Settings};
+use crate::cluster::{Cluster, Command};
 use crate::node::{Input, Node};
-use crate::placement::ReplicationFactor;
 use crate::protocol::{Now, Output, RequestId};
-use crate::storage::{ReadLimit, Store, StoreError, StoreRequest, StoreResponse, matches_hashes};
-use crate::version::Conflict;
+use crate::storage::{
+    Change, ReadLimit, Store, StoreError, StoreRequest, StoreResponse, matches_hashes,
+};
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 /// The wall clock at simulated time 0, a date in 2026.
 const WALL_MS: u64 = 1_790_000_000_000;
-/// How long the clients' last requests may remain in flight after the fault phase.
-const DRAIN_US: u64 = 4_000_000;
 /// The simulated time within which the cluster must converge after the fault phase.
 pub(super) const CONVERGENCE_TIMEOUT_US: u64 = 120_000_000;
 
 /// The datacenter names. A plan with 1 datacenter uses only the first.
 pub(super) const DATACENTERS: [&str; 2] = ["east", "west"];
-
-/// The parameters of one simulation run.
-#[derive(Clone, Debug, Eq, PartialEq)]
-pub struct Plan {
-    /// The seed for all random choices.
-    pub seed: u64,
-    /// The initial number of nodes, 3 to 8.
-    pub nodes: u64,
-    /// The number of datacenters, 1 or 2. With 2, each tablet has replicas in both.
-    pub datacenters: usize,
-    /// The number of clients.
-    pub clients: usize,
-    /// The duration of the fault phase, in simulated microseconds.
-    pub chaos_us: u64,
-    /// The kinds of faults to inject, in addition to message faults.
-    pub faults: Vec<Fault>,
-    /// The rates of message faults.
-    pub weather: NetworkConditions,
-    /// The maximum pause between a client's operations, in microseconds.
-    pub pause_us: u64,
-    /// The approximate maximum duration of a fault, in microseconds.
-    pub fault_us: u64,
-    /// The keyspaces' retry window. It is much shorter than in production, so that tombstones are
-    /// purged during the fault phase.
-    pub retry_ms: u32,
-    /// The rate of targeted faults per 1000 responses. Such a fault immediately removes a copy that
-    /// the response may have relied on. 0 disables targeted faults after responses.
-    pub ambushes: u64,
-    /// A key to trace. If the run fails, the error includes a log of the events for this key.
-    pub watch: Option<(WorkloadKind, u64)>,
-}
-
-impl Plan {
-    /// Generates a random plan from `seed`, with a random set of fault kinds and message fault
-    /// rates.
-    pub fn from_seed(seed: u64) -> Plan {
-        let mut random = SimRandom::new(seed);
-        let datacenters = 1 + usize::from(random.per_mille(150));
-        let nodes = 3 * datacenters as u64 + random.below(if datacenters > 1 { 3 } else { 4 });
-        let clients = 3 + random.below(5) as usize;
-        let fault_phase_us = 5_000_000 + random.below(10_000_000);
-        let mut faults = Fault::ALL.to_vec();
-        let uses_subset = random.per_mille(700);
-        faults.retain(|_| !uses_subset || random.per_mille(350));
-        let mut random_rate = |max| if random.per_mille(500) { random.below(max) } else { 0 };
-        let conditions = NetworkConditions {
-            lost: random_rate(300),
-            doubled: random_rate(100),
-            late: random_rate(100),
-        };
-        // Choose between high and low contention per key.
-        let pause_us = if random.per_mille(300) { 10_000 } else { 150_000 };
-        let fault_phase_us = if pause_us < 100_000 { fault_phase_us / 3 } else { fault_phase_us };
-        let fault_us = if random.per_mille(500) { 8_000_000 } else { 2_500_000 };
-        let retry_ms = 1500 + random.below(2500) as u32;
-        let targeted_fault_rate = if random.per_mille(600) { 10 + random.below(50) } else { 0 };
-        Plan {
-            seed,
-            nodes,
-            datacenters,
-            clients,
-            chaos_us: fault_phase_us,
-            faults,
-            weather: conditions,
-            pause_us,
-            fault_us,
-            retry_ms,
-            ambushes: targeted_fault_rate,
-            watch: None,
-        }
-    }
-
-    pub(super) fn loses_nodes(&self) -> bool {
-        self.faults.contains(&Fault::Replace) || self.faults.contains(&Fault::Damage)
-    }
-}
-
-/// The statistics of a run that passed all checks.
-#[derive(Clone, Debug, Default, PartialEq)]
-pub struct Report {
-    /// The number of client operations.
-    pub operations: u64,
-    /// The number of operations that succeeded.
-    pub done: u64,
-    /// The number of messages sent.
-    pub messages: u64,
-    /// The total size of those messages.
-    pub message_bytes: u64,
-    /// The number of injected faults, by name.
-    pub fired: BTreeMap<&'static str, u64>,
-    /// The number of request errors, by variant name.
-    pub refusals: BTreeMap<String, u64>,
-    /// The replication engines' gauges and counters, summed over all nodes.
-    pub gauges: BTreeMap<&'static str, u64>,
-    /// The time from the end of the fault phase to convergence, in simulated microseconds.
-    pub rest_us: u64,
-    /// A hash of all node outputs in order, for checking determinism.
-    pub trace: u64,
-}
 
 /// An entry in the event queue.
 #[derive(Debug)]
@@ -157,6 +56,8 @@ pub(super) enum SimEvent {
     StartOutage,
     /// An outage is about to end. Holds a replica that was not part of it.
     EndOutage(Option<NodeId>),
+    StartLongOutage,
+    PlanHealing,
     RestoreNetwork,
     Start(NodeId),
     Propose(Command),
@@ -200,6 +101,8 @@ pub(super) struct Simulation<'a> {
     pub(super) protocol: Protocol,
     /// The events that are due for the clients and faults of a Raft run.
     pub(super) raft_events: VecDeque<RaftEvent>,
+    /// Set in a run with automatic rebuilds.
+    pub(super) healer: Option<Healer>,
     /// The network is not restored before this time.
     pub(super) outage_end_us: u64,
     stores: &'a mut dyn NodeStores,
@@ -250,66 +153,12 @@ pub(super) struct Simulation<'a> {
     trace_hash: u64,
 }
 
-/// Runs a simulation and checks its results.
-///
-/// # Errors
-/// Describes the guarantee that was violated, with the history of the affected key.
-pub fn simulate(plan: &Plan, stores: &mut dyn NodeStores) -> Result<Report, String> {
-    run_simulation(Simulation::with_quorum_clients(plan, stores, Protocol::StrictQuorums)?)
-}
-
-/// Like [`simulate`], with sloppy requests beside the strict ones, and outages of several replicas
-/// at once. See [`Plan::sloppy_from_seed`].
-///
-/// # Errors
-/// As for [`simulate`].
-pub fn simulate_sloppy(plan: &Plan, stores: &mut dyn NodeStores) -> Result<Report, String> {
-    let mut simulation = Simulation::with_quorum_clients(plan, stores, Protocol::SloppyQuorums)?;
-    simulation.schedule(1_200_000, SimEvent::StartOutage);
-    run_simulation(simulation)
-}
-
-fn run_simulation(mut simulation: Simulation<'_>) -> Result<Report, String> {
-    let result = run_and_check(&mut simulation);
-    result.map_err(|failure| simulation.append_log(failure))
-}
-
-fn run_and_check(simulation: &mut Simulation<'_>) -> Result<Report, String> {
-    while simulation.is_fault_phase {
-        simulation.process_next_event();
-        if let Some(failure) = simulation.violation.take() {
-            return Err(failure);
-        }
-    }
-    let healed_us = simulation.now_us;
-    loop {
-        let until_us = simulation.now_us + 200_000;
-        while simulation.now_us < until_us {
-            simulation.process_next_event();
-        }
-        let Some(reason) = simulation.unconverged_reason() else {
-            if simulation.now_us > healed_us + DRAIN_US {
-                break;
-            }
-            continue;
-        };
-        if simulation.now_us > healed_us + CONVERGENCE_TIMEOUT_US {
-            simulation.log_node_states();
-            return Err(format!("the cluster did not converge: {reason}"));
-        }
-    }
-    let convergence_us = simulation.now_us - healed_us;
-    simulation.abandon_requests();
-    simulation.check_bulk_clients()?;
-    simulation.read_all()?;
-    if let Some(mismatch) =
-        simulation.find_digest_mismatch(&[simulation.siblings_keyspace, simulation.lww_keyspace])
-    {
-        return Err(mismatch);
-    }
-    simulation.check_history(healed_us + convergence_us)?;
-    check::bags(&simulation.history, &simulation.final_bag_values)?;
-    Ok(simulation.report(convergence_us))
+fn may_use_reserve(request: &StoreRequest) -> bool {
+    let (StoreRequest::Write { changes, .. } | StoreRequest::WriteIf { changes, .. }) = request
+    else {
+        return false;
+    };
+    changes.is_empty() || changes.contains(&Change::AllowReserve)
 }
 
 pub(super) fn wall_ms(now_us: u64) -> u64 {
@@ -327,6 +176,7 @@ impl<'a> Simulation<'a> {
             plan: plan.clone(),
             protocol,
             raft_events: VecDeque::new(),
+            healer: None,
             outage_end_us: 0,
             stores,
             random: SimRandom::new(plan.seed ^ 0x5eed),
@@ -372,43 +222,9 @@ impl<'a> Simulation<'a> {
         Ok(simulation)
     }
 
-    fn with_quorum_clients(
-        plan: &Plan,
-        stores: &'a mut dyn NodeStores,
-        protocol: Protocol,
-    ) -> Result<Simulation<'a>, String> {
-        let mut simulation = Simulation::new(plan, stores, protocol)?;
-        simulation.siblings_keyspace = simulation.create_keyspace("values", Conflict::Siblings)?;
-        simulation.lww_keyspace = simulation.create_keyspace("last", Conflict::LastWriterWins)?;
-        for client in 0..plan.clients {
-            simulation.schedule(1_000_000 + 1000 * client as u64, SimEvent::StartOperation(client));
-        }
-        simulation.start_bulk_clients();
-        simulation.schedule(1_500_000, SimEvent::InjectFault);
-        simulation.schedule(plan.chaos_us, SimEvent::Heal);
-        Ok(simulation)
-    }
-
-    fn create_keyspace(&mut self, name: &str, conflict: Conflict) -> Result<KeyspaceId, String> {
-        let factor = match (self.plan.datacenters, conflict) {
-            (2, Conflict::Siblings) => {
-                let counts = DATACENTERS.map(|name| (name.to_owned(), 3));
-                ReplicationFactor::PerDatacenter(counts.into())
-            }
-            _ => ReplicationFactor::Total(3),
-        };
-        let settings = Settings {
-            name: name.to_owned(),
-            engine: "quorum".to_owned(),
-            factor,
-            tablets: Tablets::new(2).map_err(|error| error.to_string())?,
-            conflict,
-            retry_ms: self.plan.retry_ms,
-        };
-        if !self.apply_command(&Command::CreateKeyspace(settings)) {
-            return Err("failed to create a keyspace".to_owned());
-        }
-        self.cluster.find_keyspace(name).map_err(|error| error.to_string())
+    /// Unlike [`Cluster::is_moving`], this includes the tablets that wait for an excluded node.
+    pub(super) fn has_pending_moves(&self) -> bool {
+        self.cluster.keyspaces().any(|(_, keyspace)| keyspace.moves_left() > 0)
     }
 
     pub(super) fn is_sloppy(&self) -> bool {
@@ -464,6 +280,8 @@ impl<'a> Simulation<'a> {
             SimEvent::InjectFault => self.inject_random_fault(),
             SimEvent::StartOutage => self.start_outage(),
             SimEvent::EndOutage(survivor) => self.end_outage(survivor),
+            SimEvent::StartLongOutage => self.start_long_outage(),
+            SimEvent::PlanHealing => self.plan_healing(),
             SimEvent::RestoreNetwork if self.now_us < self.outage_end_us => {}
             SimEvent::RestoreNetwork => self.network.restore(),
             SimEvent::Start(node) => self.start(node),
@@ -571,7 +389,10 @@ impl<'a> Simulation<'a> {
                 };
                 let Some(machine) = self.machines.get_mut(&id) else { return };
                 let Some(store) = machine.store.as_deref() else { return };
-                let is_full = machine.disk_full_until_us > self.now_us;
+                // In half of the runs with rebuilds, a full disk still has its reserve.
+                let has_reserve = self.healer.is_some() && self.plan.seed % 2 == 1;
+                let is_full = machine.disk_full_until_us > self.now_us
+                    && !(has_reserve && may_use_reserve(&call));
                 let is_slow = machine.disk_slow_until_us > self.now_us;
                 let is_uncached = self.random.per_mille(100);
                 let (mut reply, latency_max_us) = match &call {
@@ -682,7 +503,7 @@ impl<'a> Simulation<'a> {
                 }
             }
         }
-        if !self.cluster.is_moving() {
+        if !self.has_pending_moves() {
             self.lost_node = None;
         }
         true

@@ -4,11 +4,12 @@
 //! ones. Most requests for those keys are sloppy. Their reads may be stale, so only the reads after
 //! convergence are checked for lost and revived values.
 
+use super::Plan;
 use super::SimRandom;
 use super::check;
 use super::faults::Fault;
 use super::history::{Operation, WorkloadKind};
-use super::run::{Plan, SimEvent, Simulation};
+use super::run::{SimEvent, Simulation};
 use crate::base::ids::{NodeId, TabletId};
 use crate::request::QuorumMode;
 use crate::storage::{ColumnFamily, Span};

@@ -9,7 +9,7 @@
 
 use super::lsm_options::{self, options_of};
 use super::{
-    Change, ColumnFamily, PageLimits, ReadLimit, Span, Store, StoreError, StoreRequest,
+    Change, ColumnFamily, PageLimits, ReadLimit, SYNC_KEY, Span, Store, StoreError, StoreRequest,
     StoreResponse, StoreResult, bounded_read, hash_of, lsm_page, matches_hashes,
 };
 use crate::base::ids::{KeyspaceId, TabletId};
@@ -27,9 +27,6 @@ use treering_lsm::{
     Cached, CorruptRange, Counter, Db, Error, Keyspace, KeyspaceOptions, ReadOptions, WriteBatch,
     WriteOptions,
 };
-
-/// A dummy key, written when a synced write has no changes so that the WAL is still synced.
-const SYNC_KEY: &[u8] = b"sync";
 
 /// The key under which a node stores its [incarnation](crate::version::Incarnation) number.
 ///
@@ -232,7 +229,8 @@ impl LsmStore {
     /// Stores the first incarnation number of the process, durably. Returns `None` if `changes` are
     /// anything else.
     fn write_first_incarnation(&self, changes: &[Change]) -> Option<Result<StoreResponse, Error>> {
-        let [Change::Put(ColumnFamily::System, key, value)] = changes else { return None };
+        let ([put] | [put, Change::AllowReserve]) = changes else { return None };
+        let Change::Put(ColumnFamily::System, key, value) = put else { return None };
         let incarnation = decode_incarnation(value).filter(|_| key == INCARNATION_KEY)?;
         let order = Ordering::Relaxed;
         if self
@@ -352,7 +350,7 @@ impl LsmStore {
     /// Starts each request in order, like [`LsmStore::start`], and returns their states.
     ///
     /// Consecutive small requests of the same kind are combined into one read or one commit. If
-    /// that commit fails, all of its writes fail.
+    /// that commit fails, all of its writes fail, except those that may use the reserve.
     pub fn start_all(&self, requests: &[StoreRequest]) -> Vec<Progress> {
         let mut progress = Vec::with_capacity(requests.len());
         let batches = requests.chunk_by(|one, next| BatchKind::of(one) == BatchKind::of(next));
@@ -360,11 +358,12 @@ impl LsmStore {
             match BatchKind::of(&batch[0]).filter(|_| batch.len() > 1) {
                 None => progress.extend(batch.iter().map(|request| self.start(request))),
                 Some(BatchKind::Write) => {
-                    let commit = || self.write(batch.iter().flat_map(changes_of), false);
-                    let response = LazyCell::new(|| commit().map_err(store_error));
+                    let response = LazyCell::new(|| self.write_together(batch.iter()));
                     progress.extend(batch.iter().map(|request| match is_sync(request) {
                         true => Progress::Unsynced,
-                        false => Progress::Done((*response).clone()),
+                        false => {
+                            Progress::Done(self.retry_on_reserve(request, (*response).clone()))
+                        }
                     }));
                 }
                 Some(BatchKind::Read(column_family) | BatchKind::Heads(column_family)) => {
@@ -406,10 +405,31 @@ impl LsmStore {
             });
         }
         if !matched.is_empty()
-            && let Err(error) =
-                self.write(matched.iter().flat_map(|entry| changes_of(entry.1)), false)
+            && let Err(error) = self.write_together(matched.iter().map(|entry| entry.1))
         {
-            matched.iter().for_each(|(index, _)| progress[*index] = failed_progress(error.clone()));
+            for (index, request) in matched {
+                progress[index] = Progress::Done(self.retry_on_reserve(request, Err(error)));
+            }
+        }
+    }
+
+    /// Commits the changes of several requests at once, without the reserve and without a sync.
+    fn write_together<'a>(
+        &self,
+        requests: impl Iterator<Item = &'a StoreRequest> + Clone,
+    ) -> StoreResult {
+        let changes =
+            requests.flat_map(changes_of).filter(|it| !matches!(it, Change::AllowReserve));
+        self.write(changes, false).map_err(store_error)
+    }
+
+    /// Repeats a write on its own if `result`, that of its batch, failed for lack of the reserve.
+    fn retry_on_reserve(&self, request: &StoreRequest, result: StoreResult) -> StoreResult {
+        match (result, changes_of(request)) {
+            (Err(StoreError::NoSpace), changes) if changes.contains(&Change::AllowReserve) => {
+                self.write(changes, false).map_err(store_error)
+            }
+            (result, _) => result,
         }
     }
 
@@ -526,6 +546,10 @@ impl LsmStore {
                 | Change::Delete(column_family, ..)
                 | Change::DeleteSpan(column_family, ..) => *column_family,
                 Change::Add(id, ..) => ColumnFamily::LeafDigests(*id),
+                Change::AllowReserve => {
+                    batch.allow_reserve();
+                    continue;
+                }
             };
             let Some(keyspace) = keyspaces.get(&column_family) else {
                 drop(keyspaces);
@@ -542,11 +566,13 @@ impl LsmStore {
                     deletes_records |= matches!(column_family, ColumnFamily::Records(_));
                     batch.delete_range(keyspace, span_bounds(span))?
                 }
+                Change::AllowReserve => {}
             }
         }
         drop(keyspaces);
         if is_synced && batch.is_empty() {
             batch.put(&self.keyspace(ColumnFamily::System)?, SYNC_KEY, b"")?;
+            batch.allow_reserve();
         }
         let options = if is_synced { WriteOptions::sync() } else { WriteOptions::default() };
         self.db.write(&batch, &options)?;
@@ -592,6 +618,7 @@ fn change_bytes(change: &Change) -> Option<usize> {
         Change::Put(_, key, value) => Some(key.len() + value.len()),
         Change::Delete(_, key) => Some(key.len()),
         Change::Add(_, leaf, number) => Some(size_of_val(leaf) + size_of_val(number)),
+        Change::AllowReserve => Some(0),
         Change::DeleteSpan(..) => None,
     }
 }

@@ -86,6 +86,9 @@ impl ColumnFamily {
     }
 }
 
+/// A dummy key in [`ColumnFamily::System`], for writes that have nothing else to store.
+const SYNC_KEY: &[u8] = b"sync";
+
 /// A list of stored keys. The common case of one key needs no allocation.
 pub type Keys = SmallVec<[Bytes; 1]>;
 
@@ -103,6 +106,9 @@ pub enum Change {
     Add(KeyspaceId, Leaf, i64),
     /// Deletes all keys in a key range (a range delete).
     DeleteSpan(ColumnFamily, Span),
+    /// Changes nothing, but lets the write use the space that a full disk keeps in reserve. It
+    /// marks the writes that free space, and those on which freeing space depends.
+    AllowReserve,
 }
 
 /// How much a [`StoreRequest::Read`] has to return. A store may always return more.
@@ -160,6 +166,13 @@ impl StoreRequest {
     #[inline]
     pub fn read(family: ColumnFamily, keys: Keys) -> StoreRequest {
         StoreRequest::Read(family, keys, ReadLimit::None)
+    }
+
+    /// Returns a synced write that succeeds only if the disk has room for ordinary writes. An empty
+    /// one may use the reserve, because it syncs the writes that have.
+    pub(crate) fn probe_disk() -> StoreRequest {
+        let changes = vec![Change::Put(ColumnFamily::System, SYNC_KEY.into(), Bytes::new())];
+        StoreRequest::Write { changes, is_synced: true }
     }
 
     /// Returns a scan of leaf digests within one tablet, which the store may add up.

@@ -136,6 +136,27 @@ impl<'a> RecordView<'a> {
     }
 }
 
+#[cfg(feature = "sim")]
+impl crate::base::coding::Reencode {
+    /// Re-encodes a stored record as an envelope.
+    ///
+    /// # Panics
+    /// If a reader that skips part of the record disagrees with the full decoder.
+    pub fn record_envelope(stored: &Bytes) -> Option<Vec<u8>> {
+        let (view, head) = (RecordView::parse_stored(stored, 0), Record::decode_head(stored));
+        let (wire, wire_head) = (to_wire(stored.clone()), to_head(stored));
+        let record = Record::decode_stored(stored).ok()?;
+        assert_eq!(Record::decode(&wire).ok().as_ref(), Some(&record));
+        assert_eq!(view, RecordView::parse(&wire, 0));
+        assert_eq!(head.is_some(), is_envelope(stored));
+        let wire_head = wire_head.and_then(|head| Record::decode(&head).ok());
+        for head in head.into_iter().map(Some).chain([wire_head]) {
+            assert_eq!(head.map(|head| head.without_values()), Some(record.without_values()));
+        }
+        Some(record.encode_envelope().into())
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

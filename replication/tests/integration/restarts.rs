@@ -90,5 +90,6 @@ fn incarnation_follows_the_number_that_a_point_read_returns() {
         event = Input::Stored { ticket: *ticket, result: Ok(reply) };
     };
     let next_number = (stored_number + 1).to_le_bytes().to_vec().into();
-    assert_eq!(written_changes, [Change::Put(ColumnFamily::System, "birth".into(), next_number)]);
+    let birth = Change::Put(ColumnFamily::System, "birth".into(), next_number);
+    assert_eq!(written_changes, [birth, Change::AllowReserve]);
 }

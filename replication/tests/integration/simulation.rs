@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use treering_replication::quorum::metrics::{DIGEST_MISMATCHES, HEAD_FALLBACKS, HEAD_UPDATES};
 use treering_replication::sim::{
     Fault, MemoryStores, NetworkConditions, NodeStores, Plan, Report, WorkloadKind, simulate,
-    simulate_raft, simulate_raft_recovery, simulate_sloppy,
+    simulate_raft, simulate_raft_recovery, simulate_rebuilds, simulate_sloppy,
 };
 
 /// Returns the seed range from `TREERING_SEEDS=FIRST..END`, or `default_seeds` if it is not set.
@@ -53,6 +53,13 @@ fn guarantees_hold_under_random_faults() {
 fn sloppy_quorums_lose_and_revive_nothing() {
     let counts = run_seeds(0..10, Plan::sloppy_from_seed, simulate_sloppy);
     assert!(counts["responses with substitutes"] > 0 && counts["records handed back"] > 0);
+}
+
+#[test]
+fn automatic_rebuilds_lose_and_revive_nothing() {
+    // `hunt rebuilding-clusters` runs the seeds from 1.
+    let counts = run_seeds(1_000_000..1_000_014, Plan::rebuilds_from_seed, simulate_rebuilds);
+    assert!(counts["rebuild finished"] > 0 && counts["node readmitted"] > 0);
 }
 
 #[test]

@@ -181,6 +181,26 @@ fn move_waits_for_old_replica_to_sync_the_switch_unless_its_disk_is_full() {
     }
 }
 
+#[test]
+fn copy_finishes_although_full_sources_lack_a_record() {
+    let mut mini = TestCluster::new(builtin_engine, 4);
+    set_weight(&mut mini, 4, 0);
+    let (tree_key, keyspace) = (key("tree", ""), mini.create("quorum", 3, 1));
+    for node in [2, 3] {
+        mini.failing.insert(NodeId(node), |call| {
+            let StoreRequest::Write { changes, .. } = call else { return None };
+            (!changes.is_empty() && !changes.contains(&Change::AllowReserve))
+                .then_some(StoreError::NoSpace)
+        });
+    }
+    mini.execute(1, keyspace, write(vec![entry(&tree_key, Some("oak"))], Level::ONE, true));
+    set_weight(&mut mini, 4, 100);
+    set_weight(&mut mini, 1, 0);
+    mini.advance_time(10_000_000);
+    let (phase, replicas) = phase_and_replicas(&mini, keyspace);
+    assert!(phase == Phase::Settled && !replicas.contains(&1), "{phase:?} {replicas:?}");
+}
+
 /// Otherwise the node could restart as a replica of the dropped tablet and report its keys as
 /// missing.
 #[test]
@@ -191,7 +211,7 @@ fn tablet_is_dropped_only_after_the_new_epoch_is_stored() {
     mini.execute(1, keyspace, write(vec![entry(&tree_key, Some("oak"))], Level::Quorum, true));
     mini.failing.insert(NodeId(1), |call| {
         let StoreRequest::Write { changes, .. } = call else { return None };
-        matches!(changes[..], [Change::Put(ColumnFamily::System, ..)])
+        matches!(changes[..], [Change::Put(ColumnFamily::System, ..), ..])
             .then_some(StoreError::NoSpace)
     });
     set_weight(&mut mini, 2, 100);

@@ -1,7 +1,7 @@
-//! Creation of directories that hold user data.
+//! Durable creation of the directories that hold user data, and of small files in them.
 
 use std::fs::{DirBuilder, File};
-use std::io::{self, ErrorKind};
+use std::io::{self, ErrorKind, Write};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::Path;
 
@@ -19,4 +19,15 @@ pub(crate) fn create_private(path: &Path) -> io::Result<()> {
         }
     }
     Ok(())
+}
+
+/// Creates or replaces a file atomically and durably, by way of `PATH.tmp`.
+pub(crate) fn replace_file(path: &Path, contents: &[u8]) -> io::Result<()> {
+    let mut temporary = path.to_owned();
+    temporary.as_mut_os_string().push(".tmp");
+    let mut file = File::create(&temporary)?;
+    file.write_all(contents)?;
+    file.sync_all()?;
+    std::fs::rename(temporary, path)?;
+    File::open(path.with_file_name("."))?.sync_all()
 }

@@ -45,6 +45,10 @@ pub enum Error {
         /// The storage engine's error.
         source: treering_lsm::Error,
     },
+    /// The node has stopped because its data is corrupt. Restart the process: the node then sets
+    /// the data aside and rejoins its cluster, if the other nodes can replace it.
+    #[error("{0}; restart the node to rebuild it from its peers")]
+    Corrupt(String),
     /// Any other failure, such as the cluster rejecting or removing the node.
     #[error("{0}")]
     Refused(String),

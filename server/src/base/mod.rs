@@ -6,6 +6,7 @@ pub(crate) mod directory;
 pub mod error;
 #[doc(hidden)]
 pub mod planted;
+pub(crate) mod poll;
 pub(crate) mod semaphore;
 pub(crate) mod stall;
 pub mod text;

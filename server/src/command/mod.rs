@@ -11,10 +11,12 @@ mod recover;
 
 use crate::base::error::Error;
 use crate::base::text::escape_message;
+use crate::node::identity::Identity;
 use crate::serve;
 use crate::settings::{PartialScaling, PartialSettings, Scaling, Settings, available_memory_bytes};
 use clap::{Args, CommandFactory, Parser, Subcommand};
-use std::path::PathBuf;
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use treering_cli::ClientCommand;
 use treering_cli::base::exit::{self, CommandError, Exit, Result};
@@ -99,21 +101,29 @@ impl Serve {
 
 /// Runs the `treering` program with the arguments of this process: a node, or any other command.
 /// Returns the exit code, after printing any error to standard error. For invalid arguments and for
-/// `--help`, it exits the process instead.
+/// `--help`, it exits the process instead. A node that must rejoin its cluster after corruption
+/// executes the program again, with the same arguments.
 pub fn run_command_line() -> ExitCode {
-    Program::parse().run()
+    Program::parse().run_as(true)
 }
 
 impl Program {
     /// Runs the command and returns the exit code. Errors are printed to standard error.
     pub fn run(self) -> ExitCode {
+        self.run_as(false)
+    }
+
+    /// `is_process` means that the command is all that this process does, so it may restart.
+    fn run_as(self, is_process: bool) -> ExitCode {
         let result = match self.command {
             // Parse again, so that the environment variables of `serve` apply.
-            None => return Program::parse_from(["treering", "serve"]).run(),
-            Some(Command::Serve(serve)) => run(serve).map_err(|error| match error.exit {
-                Exit::Usage => error,
-                _ => Exit::Negative.with_message(error.message),
-            }),
+            None => return Program::parse_from(["treering", "serve"]).run_as(is_process),
+            Some(Command::Serve(serve)) => {
+                run(serve, is_process).map_err(|error| match error.exit {
+                    Exit::Usage => error,
+                    _ => Exit::Negative.with_message(error.message),
+                })
+            }
             Some(Command::Demo(command)) => block_on(command.run()),
             Some(Command::Manual(command)) => command.run(Program::command()),
             Some(Command::Config(serve)) => print_config(serve),
@@ -166,26 +176,47 @@ fn block_on<T>(future: impl Future<Output = Result<T>>) -> Result<T> {
     runtime.block_on(future)
 }
 
-fn run(serve: Serve) -> Result<()> {
+fn run(serve: Serve, may_restart: bool) -> Result<()> {
     let (settings, mut scaling) = serve.settings()?;
     // Without it, the local provisioner reports an error when it is first used.
     scaling.program = std::env::current_exe().ok();
     log::init(&settings)?;
     check_resource_limits(&settings);
-    let serving = serve::serve_with(settings, scaling, shutdown_signal(), |settings, identity| {
-        let banner = [
-            format!("treering node {} of cluster {:?}", identity.node.0, settings.cluster),
-            format!("  clients  {}", settings.listen),
-            format!("  peers    {}", settings.peer_listen),
-            format!("  console  {}", crate::console::url(settings)),
-            format!("  data     {}", escape_message(&settings.data.display().to_string())),
-            "  try      treering put oak '600 years'; treering get oak; treering status".to_owned(),
-        ];
-        if let Err(error) = output::print(banner.join("\n") + "\n") {
-            tracing::warn!("{}", error.message);
+    let program = scaling.program.clone().filter(|_| may_restart);
+    block_on(async {
+        let mut stop = std::pin::pin!(shutdown_signal());
+        let result = serve::serve_with(settings, scaling, &mut stop, print_banner).await;
+        let (Err(Error::Corrupt(cause)), Some(program)) = (&result, program) else {
+            return Ok(result?);
+        };
+        // A signal may have arrived during the shutdown. The next start then rejoins.
+        if tokio::time::timeout(std::time::Duration::from_millis(1), stop).await.is_ok() {
+            return Ok(());
         }
-    });
-    block_on(async { Ok(serving.await?) })
+        tracing::error!("{cause}; restarting to rejoin the cluster");
+        Err(Error::file(&program)(restart(&program)).into())
+    })
+}
+
+/// Replaces this process with a new run of `program`, which releases all memory and files.
+fn restart(program: &Path) -> std::io::Error {
+    let mut arguments = std::env::args_os();
+    let name = arguments.next().unwrap_or_default();
+    std::process::Command::new(program).arg0(name).args(arguments).exec()
+}
+
+fn print_banner(settings: &Settings, identity: Identity) {
+    let banner = [
+        format!("treering node {} of cluster {:?}", identity.node.0, settings.cluster),
+        format!("  clients  {}", settings.listen),
+        format!("  peers    {}", settings.peer_listen),
+        format!("  console  {}", crate::console::url(settings)),
+        format!("  data     {}", escape_message(&settings.data.display().to_string())),
+        "  try      treering put oak '600 years'; treering get oak; treering status".to_owned(),
+    ];
+    if let Err(error) = output::print(banner.join("\n") + "\n") {
+        tracing::warn!("{}", error.message);
+    }
 }
 
 /// Raises the soft limit on open files, from which the storage engine sizes its table cache, and

@@ -10,6 +10,7 @@ use super::view::{self, Details, Observation};
 use crate::base::wire::peer::telemetry_client::TelemetryClient;
 use crate::base::wire::peer::{NodeReport, ReportRequest, TrafficSample};
 use crate::base::wire::v1::StatusRequest;
+use crate::net::dial::Route;
 use crate::net::status::fetch_status;
 use crate::service::STATUS_TIMEOUT;
 use bytes::Bytes;
@@ -86,7 +87,7 @@ pub(super) async fn run(reporter: &Arc<Reporter>, feed: &Feed) -> Infallible {
 #[derive(Default)]
 struct Peer {
     /// The peer address, and the channel to it.
-    connection: Option<(String, Channel)>,
+    connection: Option<(Route, Channel)>,
     is_polling: bool,
     contact: Contact,
     /// The node's latest sample. All of its samples up to this one are in the sum.
@@ -161,11 +162,11 @@ impl Collector {
             *self = Collector::new(Arc::clone(&self.reporter));
         }
         let admin = &self.reporter.admin;
-        let down: BTreeSet<NodeId> = admin.driver.inspect(|node| node.down().collect());
+        let down = admin.driver.down_nodes();
         let (state, mut addresses) = (admin.meta.state(), admin.meta.addresses());
         addresses.retain(|id, _| *id == admin.node || state.addresses.contains_key(id));
         self.peers.retain(|id, _| addresses.contains_key(id));
-        for (id, address) in addresses {
+        for id in addresses.into_keys() {
             let peer = self.peers.entry(id).or_default();
             if peer.is_polling {
                 continue;
@@ -180,8 +181,10 @@ impl Collector {
                 peer.is_polling = true;
                 continue;
             }
-            let connection = peer.connection.take().filter(|(dialed, _)| *dialed == address.peer);
-            let dial = || Some((address.peer.clone(), admin.dialer.dial(&address.peer).ok()?));
+            let route = admin.meta.route(id);
+            let connection =
+                peer.connection.take().filter(|(used, _)| Some(used) == route.as_ref());
+            let dial = || route.zip(admin.meta.dial(id));
             peer.connection = if down.contains(&id) { None } else { connection.or_else(dial) };
             let Some((_, channel)) = peer.connection.clone() else {
                 peer.contact = Contact::Failed;

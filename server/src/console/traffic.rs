@@ -28,6 +28,7 @@ fn bucket_bound_s(bucket: usize) -> f64 {
 #[derive(Clone, Debug, Default)]
 pub(super) struct Totals {
     time: Duration,
+    /// The reads and the writes that have succeeded.
     reads: u64,
     writes: u64,
     failed: u64,
@@ -41,9 +42,8 @@ impl Totals {
         let reads = metrics.direct_read_count();
         let mut totals = Totals { time, reads, rejected, ..Totals::default() };
         for (method, [succeeded, failed]) in metrics.latencies() {
-            let failed_count = totals.add_latencies(failed);
-            let count = totals.add_latencies(succeeded) + failed_count;
-            totals.failed += failed_count;
+            totals.failed += totals.add_latencies(failed);
+            let count = totals.add_latencies(succeeded);
             match method {
                 "write" | "transact" => totals.writes += count,
                 _ => totals.reads += count,

@@ -11,9 +11,10 @@ use crate::base::wire::peer::{NodeReport, StorageReport};
 use crate::base::wire::v1::autoscale_settings::Mode;
 use crate::base::wire::v1::{AutoscaleStatus, KeyspaceStatus, NodeStatus, StatusResponse};
 use serde_json::{Value, json};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
+use treering_cli::status::availability::Availability;
 use treering_cli::status::diagnosis::{self, Problem, fold_gauge};
 use treering_cli::status::health::RAFT_LEADERS;
 use treering_cli::status::hot_spots::{self, is_truncated};
@@ -59,8 +60,8 @@ pub(super) fn render(observation: &Observation) -> Value {
         .map(|it| node(it, details.get(&it.id), replica_counts.get(&it.id).copied().unwrap_or(0)));
     let problems = diagnosis::diagnose(status).into_iter();
     let problems = problems.chain(diagnosis::diagnose_autoscaler(autoscaler)).map(escape_problem);
-    let down = diagnosis::down_nodes(status);
-    let keyspaces = status.keyspaces.iter().map(|it| keyspace(it, observation, &down));
+    let availability = Availability::of(status);
+    let keyspaces = status.keyspaces.iter().map(|it| keyspace(it, observation, &availability));
     json!({
         "time_ms": observation.time_ms,
         "interval_ms": observation.interval.as_millis() as u64,
@@ -73,6 +74,7 @@ pub(super) fn render(observation: &Observation) -> Value {
         "keyspaces": keyspaces.collect::<Value>(),
         "hot_keys": hot_keys(status),
         "hot_tablets": hot_tablets(status),
+        "events": events(status),
         "autoscaler": autoscaler_json(autoscaler),
         "charts": chart::render(&observation.traffic, observation.last_slot),
     })
@@ -113,6 +115,8 @@ fn node(node: &NodeStatus, details: Option<&Details>, replica_count: usize) -> V
         "weight": node.weight,
         "state": diagnosis::node_state(node, replica_count).to_lowercase(),
         "is_voter": node.is_voter,
+        "down_s": node.down_s,
+        "is_in_maintenance": node.is_in_maintenance,
         "replicas": replica_count,
         "report": report,
     })
@@ -127,7 +131,11 @@ fn storage(storage: &StorageReport) -> Value {
     })
 }
 
-fn keyspace(keyspace: &KeyspaceStatus, observation: &Observation, down: &BTreeSet<u64>) -> Value {
+fn keyspace(
+    keyspace: &KeyspaceStatus,
+    observation: &Observation,
+    availability: &Availability,
+) -> Value {
     let datacenters: BTreeMap<_, _> = keyspace.datacenters.iter().collect();
     let datacenters: Vec<String> =
         datacenters.iter().map(|(name, count)| format!("{name}={count}")).collect();
@@ -149,7 +157,8 @@ fn keyspace(keyspace: &KeyspaceStatus, observation: &Observation, down: &BTreeSe
         "is_sloppy": keyspace.sloppy,
         "is_last_writer_wins": keyspace.last_writer_wins,
         "tablets": keyspace.tablets.len(),
-        "unavailable_tablets": diagnosis::count_unavailable(keyspace, down),
+        "unavailable_tablets": availability.unavailable(keyspace),
+        "under_replicated_tablets": availability.under_replicated(keyspace),
         "moves_left": keyspace.moves_left,
         "moves_left_s": keyspace.moves_left_s,
         "disk_bytes": sizes.copied().fold(0, u64::saturating_add),
@@ -184,6 +193,14 @@ fn hot_tablets(status: &StatusResponse) -> Value {
         })
     });
     spots.collect()
+}
+
+fn events(status: &StatusResponse) -> Value {
+    let events = status.events.iter().rev().map(|event| {
+        let text = escape_message(&event.text);
+        json!({"time_ms": event.time_ms, "kind": event.severity, "text": text})
+    });
+    events.collect()
 }
 
 fn autoscaler_json(status: &AutoscaleStatus) -> Value {

@@ -4,7 +4,7 @@
 //! becomes the *combiner* and processes the inbox. If it fails, it returns, and the lock holder
 //! processes its inputs. Under full load the inbox would never become empty, so a combiner stops
 //! after [`COMBINE_COUNT_MAX`] inputs. It hands the remainder to the *worker*, a dedicated thread
-//! that runs until the inbox is empty.
+//! that runs until the inbox is empty. While processing may block, all inputs go to the worker.
 //!
 //! Invariant: while the inbox is not empty, at least one of these threads will check it later:
 //! 1. A thread that has enqueued inputs and has not tried to take the lock yet.
@@ -21,7 +21,7 @@
 
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 use std::collections::VecDeque;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 /// The number of inputs that a combiner processes before it hands off to the worker. They take a
 /// fraction of a millisecond.
@@ -35,6 +35,7 @@ pub(super) struct CombiningLock<S, I> {
     /// The state, and a buffer for the batch being processed. The buffer is empty between batches.
     state: Mutex<(S, VecDeque<I>)>,
     wake_worker: Box<dyn Fn() + Send + Sync>,
+    may_block: AtomicBool,
 }
 
 impl<S, I> CombiningLock<S, I> {
@@ -50,7 +51,13 @@ impl<S, I> CombiningLock<S, I> {
             inbox_len: AtomicUsize::new(0),
             state,
             wake_worker: Box::new(wake_worker),
+            may_block: AtomicBool::new(false),
         }
+    }
+
+    /// Sets whether processing may block. If so, a combiner stops after its current batch.
+    pub(super) fn set_may_block(&self, may_block: bool) {
+        self.may_block.store(may_block, Ordering::Relaxed);
     }
 
     /// Adds inputs to the inbox. The caller must then call `try_process`, `hand_off` or
@@ -82,7 +89,11 @@ impl<S, I> CombiningLock<S, I> {
     /// Processes up to [`COMBINE_COUNT_MAX`] inputs and hands the remainder to the worker. Does
     /// nothing if another thread holds the lock.
     pub(super) fn try_process(&self, process: impl FnMut(&mut S, &mut VecDeque<I>)) {
-        self.process_up_to(COMBINE_COUNT_MAX, process);
+        let quota = |count| match self.may_block.load(Ordering::Relaxed) {
+            true => 0,
+            false => COMBINE_COUNT_MAX - count,
+        };
+        self.process_up_to(quota, process);
     }
 
     /// Wakes the worker to process the inbox.
@@ -92,7 +103,8 @@ impl<S, I> CombiningLock<S, I> {
 
     /// Processes inputs until the inbox is empty or another thread holds the lock.
     pub(super) fn process_all(&self, process: impl FnMut(&mut S, &mut VecDeque<I>)) {
-        self.process_up_to(usize::MAX, process);
+        // Even the worker uses bounded batches, because outputs are sent between batches.
+        self.process_up_to(|_| COMBINE_COUNT_MAX, process);
     }
 
     /// Calls `update` with the state between two batches, blocking until the lock is free.
@@ -109,13 +121,19 @@ impl<S, I> CombiningLock<S, I> {
         Some(MutexGuard::map(self.state.try_lock()?, |(state, _)| state))
     }
 
-    fn process_up_to(&self, mut quota: usize, mut process: impl FnMut(&mut S, &mut VecDeque<I>)) {
+    /// `next_quota` returns the size limit of the next batch, given the number of inputs so far.
+    fn process_up_to(
+        &self,
+        next_quota: impl Fn(usize) -> usize,
+        mut process: impl FnMut(&mut S, &mut VecDeque<I>),
+    ) {
+        let (mut count, mut quota) = (0, next_quota(0));
         while let Some(mut guard) = self.state.try_lock() {
-            // Even the worker uses bounded batches, because outputs are sent between batches.
-            while quota > 0 && self.dequeue(quota.min(COMBINE_COUNT_MAX), &mut guard.1) {
+            while quota > 0 && self.dequeue(quota, &mut guard.1) {
                 let (state, inputs) = &mut *guard;
-                quota -= inputs.len();
+                count += inputs.len();
                 process(state, inputs);
+                quota = next_quota(count);
                 debug_assert!(inputs.is_empty());
                 // Yield the lock, or a thread blocked in `update` would starve under load.
                 MutexGuard::bump(&mut guard);
@@ -147,6 +165,21 @@ mod tests {
     use super::*;
     use std::sync::Arc;
     use std::sync::mpsc::sync_channel;
+
+    #[test]
+    fn combiner_leaves_inputs_that_may_block_to_the_worker() {
+        let (wake, wakeups) = sync_channel(1);
+        let lock = CombiningLock::new(Vec::new(), move || _ = wake.try_send(()));
+        lock.enqueue([1]);
+        lock.try_process(|done, inputs| {
+            done.extend(inputs.drain(..));
+            lock.enqueue([2]);
+            lock.set_may_block(true);
+        });
+        assert_eq!((lock.update(|done| done.clone()), wakeups.try_recv()), (vec![1], Ok(())));
+        lock.process_all(|done, inputs| done.extend(inputs.drain(..)));
+        assert_eq!(lock.update(|done| done.clone()), [1, 2]);
+    }
 
     const THREAD_COUNT: usize = 4;
     const ROUND_COUNT: usize = 500;

@@ -2,14 +2,15 @@
 //!
 //! A block can span several tablets, and a range delete does not stop reads from loading it. So the
 //! thread has the state machine drop and rebuild every tablet in the block's key range, and then
-//! compacts the block away.
+//! compacts the block away. The node's own state has no replica, so a node rejoins the cluster if
+//! that is corrupt.
 
 use super::job::Job;
 use super::runner::Driver;
 use std::sync::Weak;
 use std::time::Duration;
 use treering_replication::node::Input;
-use treering_replication::storage::{ColumnFamily, Span};
+use treering_replication::storage::Span;
 
 /// The pause between two checks, and between those that follow a failed compaction.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -18,19 +19,12 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// Checks the store periodically, until the driver is dropped.
 #[expect(clippy::disallowed_methods, reason = "this thread serves no requests")]
 pub(super) fn run(driver: &Weak<Driver>) {
-    let (mut pause, mut has_reported_system) = (CHECK_INTERVAL, false);
+    let mut pause = CHECK_INTERVAL;
     loop {
         std::thread::sleep(std::mem::replace(&mut pause, CHECK_INTERVAL));
         let Some(driver) = driver.upgrade() else { return };
         for (family, range) in driver.store.corruptions() {
-            if family == ColumnFamily::System {
-                if !std::mem::replace(&mut has_reported_system, true) {
-                    tracing::error!(
-                        "this node's own state is corrupt, and no replica has a copy; replace \
-                         the node"
-                    );
-                }
-            } else if !range.is_deleted {
+            if !range.is_deleted {
                 let end = Some([&range.largest[..], &[0]].concat().into());
                 let span = Span { start: range.smallest.into(), end };
                 for shard in 0..driver.shards.len() {

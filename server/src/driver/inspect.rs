@@ -48,6 +48,25 @@ impl Driver {
         })
     }
 
+    /// Returns the nodes that the failure detector marks as down.
+    pub(crate) fn down_nodes(&self) -> BTreeSet<NodeId> {
+        self.inspect(|node| node.down().collect())
+    }
+
+    /// Returns whether a peer's heartbeats arrive, and report that it receives none from this node.
+    pub(crate) fn is_mute(&self) -> bool {
+        let (broken, now_us) = (self.broken_links(), self.clock.now().steady_us);
+        self.inspect(|node| broken.iter().any(|peer| node.peers().is_reachable(*peer, now_us)))
+    }
+
+    /// Returns the mean duration of the syncs since the last call, or zero without any. A write can
+    /// block too, so the result is at least the duration of the longest slow step.
+    pub(crate) fn take_write_latency(&self) -> Duration {
+        let (total, count) = std::mem::take(&mut *self.sync_durations.lock());
+        let step = Duration::from_micros(self.slow_step_us.swap(0, Relaxed));
+        total.checked_div(count).unwrap_or_default().max(step)
+    }
+
     /// Returns the cluster time in milliseconds since 1970. TTLs are measured against it.
     ///
     /// Returns `None` while a node that has just started waits for its first heartbeats.

@@ -17,7 +17,7 @@ use parking_lot::Mutex;
 use smallvec::SmallVec;
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::DerefMut;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, mpsc};
 use treering_replication::base::ids::{Epoch, KeyspaceId};
 use treering_replication::base::token::Tablets;
@@ -35,6 +35,10 @@ pub(super) const INBOX_COUNT_MAX: usize = 64 << 10;
 const PARALLEL_COUNT_MIN: usize = 64;
 /// Maximum number of inputs in one batch. A batch's outputs are sent before the next batch starts.
 const BATCH_COUNT_MAX: usize = 64;
+/// After a step that took this long, usually because of a slow disk, only the worker runs the
+/// shard for a while. A serving thread would delay its connections, including the heartbeats.
+const SLOW_STEP_US: u64 = 50_000;
+const WORKER_ONLY_US: u64 = 1_000_000;
 
 /// The direct read handle of a keyspace, and its division into tablets.
 type KeyspaceReads = (Arc<dyn DirectReads>, Tablets);
@@ -63,6 +67,10 @@ pub struct Driver {
     pub(super) clock: Clock,
     pub(super) sync_queue: mpsc::Sender<UnsyncedWrites>,
     pub(super) syncs: CallTracker,
+    /// The total duration and the number of the recent syncs.
+    pub(super) sync_durations: parking_lot::Mutex<(std::time::Duration, u32)>,
+    /// The duration of the longest recent step that was slow, or 0.
+    pub(super) slow_step_us: AtomicU64,
     pub(super) scan_queue: mpsc::Sender<ScanJob>,
     pub(super) proposal_queue: tokio::sync::mpsc::Sender<Command>,
     /// Total size of the peer messages in the inboxes.
@@ -236,12 +244,29 @@ impl Driver {
     /// Every input takes its first step before any takes its second. The same code thus runs many
     /// times in a row, and the store receives similar requests together.
     fn run_batch(&self, state: &mut ShardState) {
-        while !state.inputs.is_empty() {
-            state.shard.process(self.clock.now(), state.inputs.drain(..), &mut state.outputs);
-            self.start_store_requests(state);
+        if !state.inputs.is_empty() {
+            let mut now = self.clock.now();
+            while !state.inputs.is_empty() {
+                state.shard.process(now, state.inputs.drain(..), &mut state.outputs);
+                self.start_store_requests(state);
+                let started_us = std::mem::replace(&mut now, self.clock.now()).steady_us;
+                self.observe_step(state, started_us, now.steady_us);
+            }
         }
         if !state.holds_outputs {
             self.send_outputs(&mut [state]);
+        }
+    }
+
+    /// Decides from the duration of a step whether only the worker may run the shard.
+    fn observe_step(&self, state: &mut ShardState, started_us: u64, now_us: u64) {
+        let lock = &self.shards[state.index].lock;
+        if now_us >= started_us + SLOW_STEP_US {
+            self.slow_step_us.fetch_max(now_us - started_us, Ordering::Relaxed);
+            state.worker_only_until_us = Some(now_us + WORKER_ONLY_US);
+            lock.set_may_block(true);
+        } else if state.worker_only_until_us.take_if(|until_us| now_us >= *until_us).is_some() {
+            lock.set_may_block(false);
         }
     }
 

@@ -41,6 +41,8 @@ pub(super) struct ShardState {
     pub(super) permits: Vec<Permit>,
     /// Batches leave their outputs in the buffers. See `Driver::process_together`.
     pub(super) holds_outputs: bool,
+    /// Until when serving threads leave the shard to its worker, because a step was slow.
+    pub(super) worker_only_until_us: Option<u64>,
 }
 
 impl ShardState {
@@ -53,6 +55,7 @@ impl ShardState {
             unsynced_tickets: Vec::new(),
             permits: Vec::new(),
             holds_outputs: false,
+            worker_only_until_us: None,
         }
     }
 }

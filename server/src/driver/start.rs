@@ -98,6 +98,8 @@ impl Driver {
                 admission,
                 sync_queue,
                 syncs: Default::default(),
+                sync_durations: Default::default(),
+                slow_step_us: Default::default(),
                 scan_queue,
                 proposal_queue,
                 received_bytes: Default::default(),

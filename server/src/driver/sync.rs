@@ -43,7 +43,13 @@ pub(super) fn run(driver: &Weak<Driver>, unsynced: &Receiver<UnsyncedWrites>) {
         // An empty synced write makes all earlier writes in the WAL durable.
         let is_synced = !planted(Bug::SyncSkipped);
         let sync = StoreRequest::Write { changes: Vec::new(), is_synced };
+        let started_at = driver.clock.elapsed();
         let response = driver.syncs.track(|| driver.store.execute(&sync));
+        {
+            let (total, count) = &mut *driver.sync_durations.lock();
+            *total += driver.clock.elapsed() - started_at;
+            *count = count.saturating_add(1);
+        }
         let completion = |ticket| Job::Input(Input::Stored { ticket, result: response.clone() });
         for (shard, tickets) in batches {
             driver.shards[shard].lock.enqueue(tickets.into_iter().map(completion));

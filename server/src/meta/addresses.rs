@@ -5,9 +5,12 @@
 //! know. Each node increments a version ([`Address::moves`]) when its own address changes. The
 //! higher version wins, regardless of the source or the order of arrival, so a stale address never
 //! replaces a newer one.
+//!
+//! The book also records the *relay* of a node that this one cannot reach directly.
 
 use super::state::{Address, MetaState};
 use crate::base::wire::peer::Place;
+use crate::net::dial::Route;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,11 +23,13 @@ pub(super) struct Addresses {
     state: watch::Receiver<Arc<MetaState>>,
     /// Addresses received from other nodes.
     gossiped: Mutex<BTreeMap<NodeId, Address>>,
+    /// The relay of each node that needs one.
+    pub(super) relays: Mutex<BTreeMap<NodeId, NodeId>>,
 }
 
 impl Addresses {
     pub(super) fn new(state: watch::Receiver<Arc<MetaState>>) -> Addresses {
-        Addresses { state, gossiped: Mutex::default() }
+        Addresses { state, gossiped: Mutex::default(), relays: Mutex::default() }
     }
 
     /// Records a gossiped address, unless one with the same or a higher version was already
@@ -42,6 +47,19 @@ impl Addresses {
         let gossiped = self.gossiped.lock().get(&node).cloned();
         // On equal versions the log wins, so that all nodes converge on the same address.
         gossiped.into_iter().chain(logged).max_by_key(|address| address.moves)
+    }
+
+    /// Returns the way to the peer port of `node`.
+    pub(super) fn route(&self, node: NodeId) -> Option<Route> {
+        let relay = self.relays.lock().get(&node).copied();
+        match relay.and_then(|relay| self.get(relay)) {
+            Some(relay) => Some(Route::relayed(&relay.peer, node)),
+            None => Some(Route::direct(&self.get(node)?.peer)),
+        }
+    }
+
+    pub(super) fn is_relayed(&self, node: NodeId) -> bool {
+        self.relays.lock().contains_key(&node)
     }
 
     /// Returns the addresses of all nodes, including nodes that are known only from gossip.

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use std::io::Cursor;
 use treering_replication::autoscale::{ConfigChange, Update};
 use treering_replication::base::ids::NodeId;
-use treering_replication::cluster::{Command, ReplicaSwap};
+use treering_replication::cluster::{Command, HealingCommand, ReplicaSwap};
 
 openraft::declare_raft_types!(
     /// The openraft types of a log without batched entries, as nodes of protocol 0 read it.
@@ -37,6 +37,8 @@ pub(super) enum Payload {
     /// Removes dead nodes at once, and lowers the replication factors that no longer fit. Requires
     /// protocol 4 on every node.
     Recover(BTreeSet<NodeId>),
+    /// Changes the exclusions or a maintenance mode. Requires protocol 5 on every live node.
+    Heal(HealingCommand),
     /// One change, encoded as in protocol 0.
     #[serde(untagged)]
     Change(Change),

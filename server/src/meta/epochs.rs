@@ -1,9 +1,11 @@
 //! Tracks and queries the epoch (the version of the cluster metadata) that each node serves.
 //!
 //! Creating or dropping a keyspace uses this to wait until the change is visible on all live nodes.
+//! It does not wait for an impaired node, which clients avoid.
 
 use super::handle::Meta;
 use super::peers::Peers;
+use crate::base::poll::poll_until;
 use crate::base::wire::peer::{HelloRequest, HelloResponse};
 use crate::base::wire::v1::StatusRequest;
 use crate::net::status::fetch_status;
@@ -18,8 +20,9 @@ const EPOCH_WAIT_MAX: Duration = Duration::from_secs(1);
 /// A node that does not respond within this time is treated as down. It allows for
 /// [`EPOCH_WAIT_MAX`], a TLS handshake and the request at round trips of 500 ms.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
-/// The shorter timeout for a node that seems unreachable. It may have just restarted.
-const UNREACHABLE_TIMEOUT: Duration = Duration::from_millis(1300);
+/// The shorter timeout for a node that seems unreachable, and is asked to respond at once. It may
+/// have just restarted.
+const UNREACHABLE_TIMEOUT: Duration = Duration::from_millis(300);
 /// Pause between two requests to a node that is still behind.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -65,17 +68,30 @@ impl Meta {
 }
 
 async fn await_node(peers: Arc<Peers>, node: NodeId, epoch: Epoch) {
-    while served_epoch(&peers, node, epoch).await.is_some_and(|served| served < epoch) {
-        tokio::time::sleep(POLL_INTERVAL).await;
+    let serving = async {
+        while served_epoch(&peers, node, epoch).await.is_some_and(|served| served < epoch) {
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    };
+    let was_unreachable = peers.fitness.is_unreachable(node);
+    let has_failed = || {
+        peers.fitness.impaired.lock().contains(&node)
+            || !was_unreachable && peers.fitness.is_unreachable(node)
+    };
+    tokio::select! {
+        () = serving => {}
+        () = poll_until(POLL_INTERVAL, has_failed) => {}
     }
 }
 
 /// Returns the epoch that `node` serves after a short wait for `target`, or `None` if it is down.
 async fn served_epoch(peers: &Peers, node: NodeId, target: Epoch) -> Option<Epoch> {
-    let request = HelloRequest { await_epoch: target.0, ..HelloRequest::default() };
+    let (await_epoch, limit) = match peers.fitness.is_unreachable(node) {
+        true => (0, UNREACHABLE_TIMEOUT),
+        false => (target.0, RESPONSE_TIMEOUT),
+    };
+    let request = HelloRequest { await_epoch, ..HelloRequest::default() };
     let call = peers.call(node, None, |mut client| async move { client.hello(request).await });
-    let is_unreachable = peers.fitness.is_unreachable(node);
-    let limit = if is_unreachable { UNREACHABLE_TIMEOUT } else { RESPONSE_TIMEOUT };
     let hello = timeout(limit, call).await.ok()?.ok()?;
     if (hello.cluster, hello.node) != (peers.cluster, node.0) {
         return None;

@@ -13,7 +13,11 @@ pub(super) struct Fitness {
     /// This node cannot exchange messages with a majority of the voters.
     pub(super) is_isolated: AtomicBool,
     pub(super) is_stopping: AtomicBool,
+    /// The other voters follow a leader, so this node campaigns only on request.
+    pub(super) would_lose: AtomicBool,
     pub(super) unreachable: Mutex<BTreeSet<NodeId>>,
+    /// The nodes that have asked the others to avoid them.
+    pub(super) impaired: Mutex<BTreeSet<NodeId>>,
 }
 
 impl Fitness {

@@ -2,6 +2,7 @@
 //! progress marks.
 
 use super::handle::Meta;
+use super::observations::Latencies;
 use super::peers::PROTOCOL;
 use super::state::Address;
 use crate::base::wire::peer::{HelloRequest, HelloResponse, Place, Stamp};
@@ -53,6 +54,10 @@ impl Meta {
     pub(crate) async fn handle_hello(&self, request: HelloRequest) -> HelloResponse {
         let caller = NodeId(request.node);
         let mut response = HelloResponse::default();
+        if request.round_trip_us > 0 && self.state().addresses.contains_key(&caller) {
+            let report = (request.round_trip_us, self.clock.elapsed());
+            self.observations().reported_round_trips.insert(caller, report);
+        }
         if request.cluster == self.cluster {
             // A separate task, so that the probes finish even if the caller stops waiting.
             let merging =
@@ -67,9 +72,12 @@ impl Meta {
             }
         }
         let (state, (leader, _)) = (self.state(), self.leader_and_voters());
+        let Latencies { sync_us, round_trip_us } = self.observations().latencies;
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow();
         HelloResponse {
+            sync_us,
+            round_trip_us,
             cluster: self.cluster,
             cluster_name: state.name.clone(),
             node: self.node.0,

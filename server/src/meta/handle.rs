@@ -8,6 +8,7 @@ use super::leader::Leader;
 use super::log::{DiskFullRetry, Log};
 use super::marks::Marks;
 use super::network::{CALL_TIMEOUT, Network};
+use super::observations::Observations;
 use super::peers::Peers;
 use super::state::{Address, MetaState};
 use super::state_machine::StateMachine;
@@ -15,7 +16,7 @@ use super::state_store::{KEYSPACE, StateStore};
 use super::voters;
 use crate::base::clock::Clock;
 use crate::base::wire::peer::{RaftRequest, raft_request};
-use crate::net::dial::Dialer;
+use crate::net::dial::{Dialer, Route};
 use bytes::Bytes;
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
 use openraft::{BasicNode, Config, Raft, ServerState, SnapshotPolicy};
@@ -25,6 +26,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::sync::{Mutex, RwLock, oneshot, watch};
+use tonic::transport::Channel;
 use treering_lsm::Db;
 use treering_replication::base::ids::{Epoch, NodeId};
 use treering_replication::storage::open_without_blobs;
@@ -63,6 +65,7 @@ pub struct Meta {
     pub(super) recovery_lock: Arc<Mutex<()>>,
     /// Held while the old addresses of moved nodes are probed.
     pub(super) probe_lock: Arc<Mutex<()>>,
+    observations: Arc<parking_lot::Mutex<Observations>>,
     /// The Raft thread exits when the last clone of this sender is dropped.
     _shutdown: Arc<oneshot::Sender<Infallible>>,
 }
@@ -162,6 +165,7 @@ impl Meta {
             dialer,
             recovery_lock: Arc::default(),
             probe_lock: Arc::default(),
+            observations: Arc::default(),
             _shutdown: Arc::new(shutdown),
         })
     }
@@ -195,6 +199,32 @@ impl Meta {
     /// Records the address that `node` reported, unless a newer one is known.
     pub fn learn_address(&self, node: NodeId, address: Address) {
         self.addresses.record_gossip(node, address);
+    }
+
+    /// Returns the way to the peer port of `node`, which may lead through a relay.
+    pub(crate) fn route(&self, node: NodeId) -> Option<Route> {
+        self.addresses.route(node)
+    }
+
+    /// Returns a new channel along [`Meta::route`], or `None` if that is unknown or invalid.
+    pub(crate) fn dial(&self, node: NodeId) -> Option<Channel> {
+        Some(self.dialer.endpoint_of(&self.route(node)?).ok()?.connect_lazy())
+    }
+
+    /// Returns the relay of each node that this one cannot reach directly.
+    pub(crate) fn relays(&self) -> parking_lot::MutexGuard<'_, BTreeMap<NodeId, NodeId>> {
+        self.addresses.relays.lock()
+    }
+
+    /// Returns this node's observations. The guard must not be held across a blocking call.
+    pub(crate) fn observations(&self) -> parking_lot::MutexGuard<'_, Observations> {
+        self.observations.lock()
+    }
+
+    /// Returns the seconds until this node's certificate or its CA expires, if it has one.
+    pub(crate) fn certificate_left_s(&self) -> Option<i64> {
+        let now_s = self.clock.now().wall_us / 1_000_000;
+        Some(self.observations().certificate_expiry_s? as i64 - now_s as i64)
     }
 
     /// Returns the fence, which decides whose messages this node accepts.
@@ -239,11 +269,15 @@ impl Meta {
     /// condition to perform it.
     pub(crate) fn accepts(&self, request: &RaftRequest) -> bool {
         let is_campaign = matches!(request.request, Some(raft_request::Request::Campaign(_)));
+        let is_from_old_leader = || {
+            let leader = self.raft.metrics().borrow().current_leader;
+            leader.zip(request.stamp.as_ref()).is_some_and(|(leader, stamp)| leader != stamp.node)
+        };
         request.target == self.node.0
             && request.cluster == self.cluster
             && self.fence().admit(request.stamp.as_ref())
             && !self.disk_retry.is_blocked()
-            && (!is_campaign || self.peers.fitness.may_campaign())
+            && (!is_campaign || self.peers.fitness.may_campaign() && !is_from_old_leader())
     }
 
     /// Handles a Raft RPC from another node and returns the encoded result.

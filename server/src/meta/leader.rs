@@ -3,10 +3,11 @@
 use super::entry::{LogTypes, Payload};
 use super::error::MetaError;
 use super::log::Log;
-use super::peers::{Peers, RAFT_PROTOCOL, SCALING_PROTOCOL};
+use super::peers::{HEALING_PROTOCOL, Peers, RAFT_PROTOCOL, SCALING_PROTOCOL};
 use super::state::{Change, MetaState, Outcome};
 use super::voters::Voters;
-use super::{limits, raft_keyspaces};
+use super::{healing, limits, raft_keyspaces};
+use crate::base::poll::poll_until;
 use openraft::{Raft, ServerState};
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -20,6 +21,8 @@ use treering_replication::cluster::Command;
 pub(super) const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// How often a leader waits for [`RETRY_DELAY`] to learn the version of every node.
 const VERSION_POLL_COUNT: u32 = 40;
+/// How long a leader waits until every node has either reported its version or become unreachable.
+const VERSION_TIMEOUT: Duration = Duration::from_secs(4);
 /// The weight of a provisioned node that asks to join with weight 0.
 const FALLBACK_WEIGHT: u32 = 100;
 
@@ -72,6 +75,7 @@ impl Leader {
                 ));
             }
             Payload::Swaps(_) => return self.write(payload).await,
+            Payload::Heal(_) => return self.commit_healing(payload).await,
             Payload::ConfigureAutoscale(change) => return self.configure_autoscale(&change).await,
             Payload::Autoscale { .. } | Payload::Recover(_) => {
                 let reason = "only the leader can create this kind of entry";
@@ -89,6 +93,7 @@ impl Leader {
         limits::check(&state, &change).map_err(MetaError::Refused)?;
         raft_keyspaces::check(&state, &change, protocol >= RAFT_PROTOCOL)
             .map_err(MetaError::Refused)?;
+        healing::check_join(&state, &change, protocol)?;
         // If there is a raft keyspace, every node has been checked, even those that are down now.
         if raft_keyspaces::is_creation(&change)
             && raft_keyspaces::of(&state.cluster).next().is_none()
@@ -100,6 +105,22 @@ impl Leader {
             self.demote(node, &state, &change).await?;
         }
         self.write(Payload::Change(change)).await
+    }
+
+    async fn commit_healing(&self, payload: Payload) -> CommitResult {
+        let is_unknown = |node| {
+            self.peers.contact(node).protocol == 0 && self.peers.fitness.is_unreachable(node)
+        };
+        let is_supported = || self.all_support_except(HEALING_PROTOCOL, is_unknown);
+        // A node that has just failed or joined needs a moment to become unreachable or known. The
+        // verdict follows under the lock, which excludes joins.
+        let _ = tokio::time::timeout(VERSION_TIMEOUT, poll_until(RETRY_DELAY, is_supported)).await;
+        let _guard = self.change_lock.lock().await;
+        self.latest_state().await?;
+        match is_supported() {
+            true => self.write(payload).await,
+            false => Err(healing::unsupported()),
+        }
     }
 
     /// Checks that every node has the `raft` engine. A node that has just joined may need a moment

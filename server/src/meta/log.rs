@@ -6,7 +6,7 @@
 //!
 //! Raft shuts down permanently at the first failed write, and the node with it. A full disk is
 //! usually temporary, however, and tends to affect several nodes at once. Writes are therefore
-//! retried until space is available.
+//! allowed to use the reserve, which drops and drains depend on, and retried once that is used up.
 
 use super::codec::{decode, encode};
 use super::entry::LogTypes;
@@ -83,6 +83,13 @@ pub(super) struct Log {
 }
 
 type RaftStorageError = StorageError<u64>;
+
+/// Returns an empty batch that may use the reserve of a full disk.
+pub(super) fn new_batch() -> WriteBatch {
+    let mut batch = WriteBatch::new();
+    batch.allow_reserve();
+    batch
+}
 
 fn entry_key(index: u64) -> Vec<u8> {
     [ENTRY_PREFIX, &index.to_be_bytes()].concat()
@@ -197,7 +204,9 @@ impl RaftLogStorage<LogTypes> for Log {
 
     async fn save_vote(&mut self, vote: &Vote<u64>) -> Result<(), RaftStorageError> {
         let vote = encode(vote);
-        let save = || self.keyspace.put_with(VOTE_KEY, &vote, &WriteOptions::sync());
+        let mut batch = new_batch();
+        batch.put(&self.keyspace, VOTE_KEY, &vote).map_err(write_error)?;
+        let save = || self.db.write(&batch, &WriteOptions::sync());
         self.disk_retry
             .write(save)
             .await
@@ -217,7 +226,7 @@ impl RaftLogStorage<LogTypes> for Log {
         I: IntoIterator<Item = Entry<LogTypes>> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
-        let mut batch = WriteBatch::new();
+        let mut batch = new_batch();
         for entry in entries {
             let bytes = encode(&entry);
             batch
@@ -240,7 +249,7 @@ impl RaftLogStorage<LogTypes> for Log {
         // the two, the node would have neither the entries nor their result.
         let is_stored = self.stored.wait_for(|stored| *stored >= Some(to)).await.map(drop);
         is_stored.map_err(write_error)?;
-        let mut batch = WriteBatch::new();
+        let mut batch = new_batch();
         batch.put(&self.keyspace, PURGED_KEY, &encode(&to)).map_err(write_error)?;
         let purged = entry_key(0)..entry_key(to.index.saturating_add(1));
         batch.delete_range(&self.keyspace, purged).map_err(write_error)?;

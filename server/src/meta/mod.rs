@@ -10,8 +10,8 @@
 //! engine. The `protocol` numbers in this module are versions of the peer protocol, which
 //! `peers::PROTOCOL` lists. 0 is the first release.
 //!
-//! `handle` defines [`Meta`]. `epochs`, `gossip`, `proposals`, `autoscale`, `resignation` and
-//! `recovery` add operations to it, and `handle` calls none of them.
+//! `handle` defines [`Meta`]. `epochs`, `gossip`, `proposals`, `autoscale`, `pre_vote`,
+//! `resignation` and `recovery` add operations to it, and `handle` calls none of them.
 
 mod addresses;
 mod autoscale;
@@ -24,12 +24,15 @@ mod fitness;
 mod generation;
 mod gossip;
 mod handle;
+mod healing;
 mod leader;
 mod limits;
 mod log;
 mod marks;
 mod network;
+mod observations;
 mod peers;
+mod pre_vote;
 mod proposals;
 mod raft_keyspaces;
 mod recovered_state;
@@ -50,7 +53,9 @@ pub use state::{
 };
 
 pub(crate) use codec::{decode, encode};
+pub(crate) use observations::{Latencies, Outage};
 pub(crate) use peers::PROTOCOL;
+pub(crate) use state_store::KEYSPACE;
 pub(crate) use stored::StoredMeta;
 
 // Former names, kept so that existing programs still compile.

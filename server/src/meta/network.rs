@@ -85,7 +85,7 @@ pub(super) async fn request_campaign(peers: &Arc<Peers>, node: NodeId) -> Result
 impl RpcSender {
     /// Sends one RPC and returns its encoded result.
     async fn send(&self, request: Request, pause: Duration) -> Result<Bytes, Status> {
-        if self.peers.fitness.is_suspended() {
+        if self.peers.fitness.is_suspended() && !matches!(request, Request::Campaign(_)) {
             return Err(Status::unavailable("this node is isolated, or its disk has stalled"));
         }
         let mut request = tonic::Request::new(RaftRequest {

@@ -8,9 +8,10 @@ use super::addresses::Addresses;
 use super::fence::Fence;
 use super::fitness::Fitness;
 use crate::base::clock::Clock;
+use crate::base::poll::poll_until;
 use crate::base::wire::MESSAGE_BYTES_MAX;
 use crate::base::wire::peer::peer_client::PeerClient;
-use crate::net::dial::Dialer;
+use crate::net::dial::{Dialer, Route};
 use parking_lot::Mutex;
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -28,10 +29,12 @@ use treering_replication::base::ids::NodeId;
 /// - 2: adds stamps and recovery.
 /// - 3: adds replica swaps, autoscaling and slower heartbeats to learners.
 /// - 4: adds the `raft` engine.
-/// - 5: adds the request to campaign.
+/// - 5: adds the request to campaign, exclusions, maintenance and relayed calls.
 pub(crate) const PROTOCOL: u32 = 5;
 /// The first version that campaigns on request.
 pub(super) const CAMPAIGN_PROTOCOL: u32 = 5;
+/// The first version that can apply exclusions and maintenance modes.
+pub(super) const HEALING_PROTOCOL: u32 = 5;
 /// The first version that has the `raft` engine.
 pub(super) const RAFT_PROTOCOL: u32 = 4;
 /// The first version that can apply replica swaps and autoscaler steps.
@@ -41,6 +44,8 @@ pub(super) const RECOVERY_PROTOCOL: u32 = 2;
 
 /// The heartbeats per second that the leader sends to all learners together.
 const LEARNER_HEARTBEATS_PER_S: u32 = 16;
+/// How often a pending call checks whether its link has been replaced by a relay.
+const RELAY_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The protocol version and liveness of one peer. Times are readings of [`Clock::elapsed`].
 #[derive(Clone, Copy, Debug, Default)]
@@ -58,7 +63,7 @@ pub(super) struct Contact {
 #[derive(Default)]
 struct Peer {
     contact: Contact,
-    connection: Option<(String, Channel)>,
+    connection: Option<(Route, Channel)>,
 }
 
 /// The other members of the metadata group.
@@ -103,28 +108,25 @@ impl Peers {
 
     /// Returns a connection to the node's current address, or to `fallback` if none is known.
     pub(super) fn channel(&self, node: NodeId, fallback: Option<&str>) -> Result<Channel, Status> {
-        let known_address = self.addresses.get(node).map(|address| address.peer);
-        let address = known_address.or(fallback.map(str::to_owned));
-        let address = address
+        let route = self.addresses.route(node).or(fallback.map(Route::direct));
+        let route = route
             .ok_or_else(|| Status::unavailable("the address of the target node is unknown"))?;
         let mut peers = self.peers.lock();
         let connection = &mut peers.entry(node).or_default().connection;
-        if let Some((_, channel)) =
-            connection.as_ref().filter(|(connected_address, _)| *connected_address == address)
-        {
+        if let Some((_, channel)) = connection.as_ref().filter(|(used, _)| *used == route) {
             return Ok(channel.clone());
         }
         let _entered = self.runtime.enter();
-        let endpoint = self.dialer.endpoint(&address);
+        let endpoint = self.dialer.endpoint_of(&route);
         let endpoint = endpoint.map_err(|error| Status::unavailable(error.to_string()))?;
         // Pings on idle connections would grow with the cluster.
         let channel = endpoint.keep_alive_while_idle(false).connect_lazy();
-        *connection = Some((address, channel.clone()));
+        *connection = Some((route, channel.clone()));
         Ok(channel)
     }
 
     /// Runs one call on the node's connection. After a failure the next call dials again, which
-    /// also picks up renewed certificates.
+    /// also picks up renewed certificates. A direct call fails once the node needs a relay.
     pub(super) async fn call<T, F>(
         &self,
         node: NodeId,
@@ -134,8 +136,16 @@ impl Peers {
     where
         F: Future<Output = Result<tonic::Response<T>, Status>>,
     {
+        let was_relayed = self.addresses.is_relayed(node);
         let client = PeerClient::new(self.channel(node, fallback)?);
-        let response = call(client.max_encoding_message_size(MESSAGE_BYTES_MAX)).await;
+        let needs_relay = || !was_relayed && self.addresses.is_relayed(node);
+        let response = tokio::select! {
+            biased;
+            response = call(client.max_encoding_message_size(MESSAGE_BYTES_MAX)) => response,
+            () = poll_until(RELAY_POLL_INTERVAL, needs_relay) => {
+                return Err(Status::unavailable("the direct link to the node has failed"));
+            }
+        };
         if response.is_err()
             && let Some(peer) = self.peers.lock().get_mut(&node)
         {

@@ -5,27 +5,22 @@ use super::entry::Payload;
 use super::error::MetaError;
 use super::handle::{CHANGE_TIMEOUT, Meta};
 use super::leader::{CommitResult, RETRY_DELAY};
-use super::peers::{PROTOCOL, RAFT_PROTOCOL};
+use super::peers::{HEALING_PROTOCOL, PROTOCOL, RAFT_PROTOCOL};
 use super::state::{Change, Outcome};
-use super::{limits, raft_keyspaces, reports};
+use super::{healing, limits, raft_keyspaces, reports};
+use crate::base::poll::poll_until;
 use crate::base::wire::peer::{HelloRequest, ProposeRequest, ProposeResponse};
 use crate::net::hello::hello;
 use bytes::Bytes;
 use std::sync::Arc;
 use tokio::sync::mpsc;
 use treering_replication::base::ids::NodeId;
-use treering_replication::cluster::{Command, ReplicaSwap};
+use treering_replication::cluster::{Command, HealingCommand, ReplicaSwap};
 
 /// How many times a proposal may be forwarded to a presumed leader.
 const HOPS_MAX: u32 = 3;
 /// A node whose log is stuck sends its proposals through the same peer for this long.
 const FORWARDER_ROTATION_S: u64 = 2;
-
-async fn poll_until(condition: impl Fn() -> bool) {
-    while !condition() {
-        tokio::time::sleep(RETRY_DELAY).await;
-    }
-}
 
 impl Meta {
     /// Proposes a change, forwarding it to the leader if necessary, and waits for it to commit.
@@ -61,6 +56,16 @@ impl Meta {
     /// Commits replica swaps. Fails while any node runs a version that cannot apply them.
     pub(crate) async fn swap_replicas(&self, swaps: Vec<ReplicaSwap>) -> Result<(), MetaError> {
         let (_, index) = self.propose_with_retry(Payload::Swaps(swaps)).await?;
+        self.await_applied(index).await;
+        Ok(())
+    }
+
+    /// Commits `command` through the leader, and waits until this node has applied it.
+    pub(crate) async fn heal(&self, command: HealingCommand) -> Result<(), MetaError> {
+        if self.has_leader() && self.leader_protocol() < HEALING_PROTOCOL {
+            return Err(healing::unsupported());
+        }
+        let (_, index) = self.propose_with_retry(Payload::Heal(command)).await?;
         self.await_applied(index).await;
         Ok(())
     }
@@ -152,11 +157,12 @@ impl Meta {
     async fn propose_once(&self, payload: Payload, hops: u32, protocol: u32) -> CommitResult {
         let leader = self.proposal_target().ok_or(MetaError::NoLeader)?;
         if leader == self.node {
+            let is_blocked = || self.disk_retry.is_blocked();
             return tokio::select! {
                 committed = self.leader.commit(payload, protocol) => committed,
                 // The entry cannot be written; the caller retries with the next leader. After a
                 // stall, in contrast, the entry may still commit.
-                () = poll_until(|| self.disk_retry.is_blocked()) => Err(MetaError::NoLeader),
+                () = poll_until(RETRY_DELAY, is_blocked) => Err(MetaError::NoLeader),
             };
         }
         if hops >= HOPS_MAX {
@@ -192,7 +198,7 @@ impl Meta {
             biased;
             response = call => response.map_err(|_| MetaError::NoLeader)?,
             // A leader with a stalled disk may never respond.
-            () = poll_until(is_replaced) => return Err(MetaError::NoLeader),
+            () = poll_until(RETRY_DELAY, is_replaced) => return Err(MetaError::NoLeader),
         };
         let outcome = decode::<Outcome>(&response.outcome).ok_or(MetaError::NoLeader)?;
         outcome.into_result().map(|outcome| (outcome, response.index))

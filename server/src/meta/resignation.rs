@@ -1,6 +1,7 @@
 //! Gives up the leadership of the metadata group, which openraft has no operation for.
 //!
-//! A leader with a fault stops its heartbeats, and the others elect a new one after their timeout.
+//! A leader that is stalled or isolated stops its heartbeats, and the others elect a new one after
+//! their timeout. An isolated or slow leader also asks them all to campaign at once.
 //!
 //! A leader that is about to stop asks followers to campaign at once. A follower rejects votes for
 //! 2 s after a heartbeat unless it is a candidate itself, so the leader asks enough of them for a
@@ -10,6 +11,7 @@ use super::handle::Meta;
 use super::network::request_campaign;
 use super::peers::CAMPAIGN_PROTOCOL;
 use crate::base::stall::CallTracker;
+use futures_util::future::join_all;
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering::Relaxed;
 use treering_replication::base::ids::NodeId;
@@ -24,6 +26,10 @@ impl Meta {
     pub(crate) fn set_stalled(&self, is_stalled: bool) {
         self.peers.fitness.is_stalled.store(is_stalled, Relaxed);
         self.update_candidacy();
+    }
+
+    pub(crate) fn is_stalled(&self) -> bool {
+        self.peers.fitness.is_stalled.load(Relaxed)
     }
 
     /// Sets the nodes with which this one cannot exchange messages in both directions. Returns
@@ -43,20 +49,62 @@ impl Meta {
         self.peers.fitness.is_isolated.load(Relaxed)
     }
 
-    /// Returns whether `node` was in the last argument of [`Meta::set_unreachable`].
-    pub(crate) fn is_unreachable(&self, node: NodeId) -> bool {
-        self.peers.fitness.is_unreachable(node)
+    /// Returns the last argument of [`Meta::set_unreachable`].
+    pub(crate) fn unreachable(&self) -> BTreeSet<NodeId> {
+        self.peers.fitness.unreachable.lock().clone()
     }
 
-    fn update_candidacy(&self) {
-        self.raft.runtime_config().elect(self.peers.fitness.may_campaign());
+    /// Sets the nodes that have asked the others to avoid them.
+    pub(crate) fn set_impaired_peers(&self, nodes: BTreeSet<NodeId>) {
+        *self.peers.fitness.impaired.lock() = nodes;
     }
 
-    /// Makes this node stop campaigning permanently. If it is the leader and other voters can take
-    /// over, waits until one has. The caller must limit the time.
-    pub(crate) async fn resign(&self) {
+    /// If this node is the leader, asks the other voters to elect one of themselves without it.
+    ///
+    /// It asks once per term, which it records in `last_term`, because a leader that receives
+    /// nothing does not learn of its successor.
+    pub(crate) async fn abdicate(&self, last_term: &mut u64) {
+        let (state, term) = {
+            let metrics = self.raft.metrics();
+            let metrics = metrics.borrow();
+            (metrics.state, metrics.current_term)
+        };
+        let is_leader = state == openraft::ServerState::Leader && term > *last_term;
+        let can_campaign = |node: NodeId| {
+            node != self.node
+                && self.peers.contact(node).protocol >= CAMPAIGN_PROTOCOL
+                && !self.peers.fitness.impaired.lock().contains(&node)
+                // An isolated node may still be able to send.
+                && (self.is_isolated() || !self.peers.fitness.is_unreachable(node))
+        };
+        if is_leader && self.has_majority(can_campaign) {
+            *last_term = term;
+            let voters = self.leader_and_voters().1.into_iter().filter(|it| can_campaign(*it));
+            // A voter that misses the request campaigns after its timeout, if need be.
+            join_all(voters.map(|voter| request_campaign(&self.peers, voter))).await;
+        }
+    }
+
+    /// Makes this node stop campaigning permanently.
+    pub(crate) fn set_stopping(&self) {
         self.peers.fitness.is_stopping.store(true, Relaxed);
         self.update_candidacy();
+    }
+
+    pub(crate) fn is_stopping(&self) -> bool {
+        self.peers.fitness.is_stopping.load(Relaxed)
+    }
+
+    pub(super) fn update_candidacy(&self) {
+        let fitness = &self.peers.fitness;
+        self.raft
+            .runtime_config()
+            .elect(fitness.may_campaign() && !fitness.would_lose.load(Relaxed));
+    }
+
+    /// If this node is the leader and other voters can take over, waits until one has. The caller
+    /// must have stopped this node's candidacy, and must limit the time.
+    pub(crate) async fn resign(&self) {
         if self.leader_and_voters().0 != Some(self.node) {
             return;
         }
@@ -95,7 +143,7 @@ impl Meta {
             let matched_index = matched.get(&node.0).copied().flatten().map(|it| it.index);
             *node != self.node
                 && self.peers.contact(*node).protocol >= CAMPAIGN_PROTOCOL
-                && !self.is_unreachable(*node)
+                && !self.peers.fitness.is_unreachable(*node)
                 && matched_index >= metrics.last_log_index
         };
         voters.into_iter().filter(is_able).collect()

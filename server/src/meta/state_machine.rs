@@ -58,6 +58,10 @@ async fn run_blocking<T: Send + 'static>(
     result.map_err(|error| StorageIOError::write_state_machine(AnyError::new(&error)).into())
 }
 
+fn outcome_of(result: treering_replication::Result<()>) -> Outcome {
+    result.map_or_else(|error| Outcome::Refused(error.to_string()), |()| Outcome::Done)
+}
+
 fn apply_entries(
     base: AppliedState,
     entries: Vec<Entry<LogTypes>>,
@@ -77,10 +81,10 @@ fn apply_entries(
                 Outcome::Done
             }
             EntryPayload::Normal(Payload::Swaps(swaps)) => {
-                match state.cluster.apply_swaps(&swaps) {
-                    Ok(()) => Outcome::Done,
-                    Err(error) => Outcome::Refused(error.to_string()),
-                }
+                outcome_of(state.cluster.apply_swaps(&swaps))
+            }
+            EntryPayload::Normal(Payload::Heal(command)) => {
+                outcome_of(state.cluster.apply_healing(&command))
             }
             EntryPayload::Normal(Payload::Recover(dead)) => {
                 match recovered(state.clone(), &dead, None) {

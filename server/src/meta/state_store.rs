@@ -15,19 +15,19 @@
 //! version 2.
 
 use super::codec::{decode, encode};
-use super::log::DiskFullRetry;
+use super::log::{DiskFullRetry, new_batch};
 use super::state::{Address, MetaState};
 use openraft::{BasicNode, LogId, StoredMembership};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use treering_lsm::{Db, Error, Keyspace, ReadOptions, WriteBatch, WriteOptions};
+use treering_lsm::{Db, Error, Keyspace, ReadOptions, WriteOptions};
 use treering_replication::autoscale::Record;
 use treering_replication::base::ids::NodeId;
 use treering_replication::cluster::Cluster;
 
 /// The storage engine keyspace that holds the Raft log and the applied state.
-pub(super) const KEYSPACE: &str = "meta";
+pub(crate) const KEYSPACE: &str = "meta";
 const VERSION: u8 = 2;
 const CHECKPOINT_KEY: &[u8] = b"state";
 const DELTA_PREFIX: &[u8] = b"state/";
@@ -135,7 +135,7 @@ impl StateStore {
             autoscale: (old.autoscale != new.autoscale).then(|| Arc::clone(&new.autoscale)),
         };
         let mut record = encode_record(&header, &cluster.encode_delta(old_cluster));
-        let mut batch = WriteBatch::new();
+        let mut batch = new_batch();
         let index = new.last.filter(|_| new.last > old.last).map(|last| last.index);
         if let Some((index, remaining)) = index.zip(self.budget_bytes.checked_sub(record.len())) {
             self.budget_bytes = remaining;

@@ -58,6 +58,15 @@ fn choose(
     chosen.into_iter().map(|node| node.id.0).collect()
 }
 
+/// Removes the `rebuilt` nodes that are not live, unless fewer than 3 live nodes remain. They are
+/// not expected back, and 3 live voters tolerate a failure, while 3 of 5 do not.
+fn drop_rebuilt(nodes: &mut Vec<&NodeSpec>, rebuilt: &BTreeSet<NodeId>, live: &BTreeSet<u64>) {
+    let is_live = |node: &NodeSpec| live.contains(&node.id.0);
+    if nodes.iter().filter(|node| is_live(node)).count() >= 3 {
+        nodes.retain(|node| is_live(node) || !rebuilt.contains(&node.id));
+    }
+}
+
 /// Returns whether the nodes for which `counts` holds are a majority of each of `voter_sets`. A
 /// joint configuration has two sets.
 pub(super) fn has_majority(voter_sets: &[BTreeSet<u64>], counts: impl Fn(NodeId) -> bool) -> bool {
@@ -145,8 +154,10 @@ impl Voters<'_> {
     }
 
     fn choose(&self, state: &MetaState, live: &BTreeSet<u64>) -> BTreeSet<u64> {
-        let nodes: Vec<&NodeSpec> = state.cluster.nodes().collect();
-        choose(&nodes, &self.membership().voter_ids().collect(), live)
+        let (mut nodes, voters) =
+            (Vec::from_iter(state.cluster.nodes()), self.membership().voter_ids().collect());
+        drop_rebuilt(&mut nodes, &state.cluster.excluded(), live);
+        choose(&nodes, &voters, live)
     }
 
     /// Returns this node and the members that acknowledged an append sent at or after `time`,
@@ -224,6 +235,19 @@ mod tests {
         assert_eq!(choose_among_first(1, &[]), BTreeSet::from([1]));
         assert_eq!(choose_among_first(2, &[2]), BTreeSet::from([2]));
         assert_eq!(choose_among_first(4, &[1, 2, 3]), BTreeSet::from([1, 3, 4]));
+    }
+
+    #[test]
+    fn rebuild_shrinks_the_voters_to_no_fewer_than_three() {
+        let all: Vec<_> = (1..=5).map(|id| NodeSpec::new(NodeId(id), 100, "east", "a")).collect();
+        let voters = |count: usize, current: &[u64], live: &[u64]| {
+            let (mut nodes, live) =
+                (all.iter().take(count).collect(), live.iter().copied().collect());
+            drop_rebuilt(&mut nodes, &[NodeId(2)].into(), &live);
+            Vec::from_iter(choose(&nodes, &current.iter().copied().collect(), &live))
+        };
+        assert_eq!(voters(5, &[1, 2, 3, 4, 5], &[1, 3, 4, 5]), [1, 3, 4]);
+        assert_eq!(voters(4, &[1, 2, 4], &[1, 4]), [1, 2, 4]);
     }
 
     #[test]

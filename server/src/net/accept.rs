@@ -87,15 +87,18 @@ pub fn spawn_receiver(certificates: Option<Arc<Certificates>>) -> (SocketSender,
                 }
                 continue;
             };
-            let (acceptor, ready) = (certificates.acceptor(), ready.clone());
+            let (certificates, ready) = (Arc::clone(certificates), ready.clone());
             tokio::spawn(async move {
+                let (acceptor, from) = (certificates.acceptor(), connection.peer_addr().ok());
                 match tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.accept(connection)).await {
                     Ok(Ok(connection)) => {
                         let _ = ready.send(Ok(Connection::Tls(Box::new(connection)))).await;
                     }
-                    Ok(Err(error)) => {
-                        tracing::debug!(%error, "TLS handshake of an incoming connection failed")
+                    // A health check may connect and close without a handshake.
+                    Ok(Err(error)) if error.kind() != io::ErrorKind::InvalidData => {
+                        tracing::debug!(%error, "a connection ended during its TLS handshake")
                     }
+                    Ok(Err(error)) => certificates.record_failure(from, &error),
                     Err(_) => tracing::debug!("TLS handshake of an incoming connection timed out"),
                 }
             });

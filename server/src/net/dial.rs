@@ -5,8 +5,36 @@ use hyper_util::rt::TokioIo;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use tokio::net::TcpStream;
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::{Channel, Endpoint, Uri};
 use treering_client::DialError;
+use treering_replication::base::ids::NodeId;
+
+/// A call whose authority is `ID.relay.invalid` asks its recipient to relay it to the node `ID`.
+const RELAY_DOMAIN: &str = ".relay.invalid";
+
+/// The way to the peer port of a node.
+#[derive(Clone, Debug, Eq, PartialEq)]
+pub(crate) struct Route {
+    /// The peer port to connect to.
+    pub(crate) address: String,
+    /// The node to which the one at `address` relays the calls, if it is not their target itself.
+    relayed_to: Option<NodeId>,
+}
+
+impl Route {
+    pub(crate) fn direct(address: &str) -> Route {
+        Route { address: address.to_owned(), relayed_to: None }
+    }
+
+    pub(crate) fn relayed(relay_address: &str, target: NodeId) -> Route {
+        Route { address: relay_address.to_owned(), relayed_to: Some(target) }
+    }
+}
+
+/// Returns the node to which a call with this URI must be relayed, if there is one.
+pub(crate) fn relay_target(uri: &Uri) -> Option<NodeId> {
+    uri.host()?.strip_suffix(RELAY_DOMAIN)?.parse().ok().map(NodeId)
+}
 
 /// The TLS configuration of outgoing connections. It is [`treering_client::Dialer`] with this
 /// crate's error type.
@@ -39,6 +67,14 @@ impl Dialer {
             Ok::<_, std::io::Error>(TokioIo::new(stream))
         };
         Ok(self.endpoint(address)?.connect_with_connector_lazy(tower::service_fn(connect)))
+    }
+
+    /// Like [`Dialer::endpoint`], for a route. TLS verifies the node that is connected to.
+    pub(crate) fn endpoint_of(&self, route: &Route) -> Result<Endpoint> {
+        let endpoint = self.endpoint(&route.address)?;
+        let Some(NodeId(target)) = route.relayed_to else { return Ok(endpoint) };
+        let origin = Uri::try_from(format!("http://{target}{RELAY_DOMAIN}"));
+        Ok(endpoint.origin(origin.expect("a number is a valid part of a host name")))
     }
 
     /// Returns the configured endpoint for `HOST:PORT`. Each call reads the certificate files.

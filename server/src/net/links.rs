@@ -18,7 +18,7 @@
 use crate::admission::MemoryPlan;
 use crate::base::deferred_wake::DeferrableWaker;
 use crate::base::wire::peer::Stamp;
-use crate::net::dial::Dialer;
+use crate::net::dial::{Dialer, Route};
 use axum::http::{self, header};
 use bytes::Bytes;
 use http_body::Frame;
@@ -136,7 +136,7 @@ impl Queue {
 }
 
 struct Link {
-    address: String,
+    route: Route,
     ping_interval: Duration,
     /// Not empty. The first carries the heartbeats.
     small: Vec<Sender>,
@@ -210,15 +210,20 @@ impl Links {
 
     /// Replaces the set of peers and their addresses. Links whose address is unchanged stay open.
     pub fn set(&self, addresses: impl IntoIterator<Item = (NodeId, String)>) {
+        self.set_routes(addresses.into_iter().map(|(node, it)| (node, Route::direct(&it))));
+    }
+
+    /// Like [`Links::set`], for routes.
+    pub(crate) fn set_routes(&self, routes: impl IntoIterator<Item = (NodeId, Route)>) {
         let mut links = self.links.write();
         let mut old_links = std::mem::take(&mut *links);
-        let addresses: Vec<_> = addresses.into_iter().filter(|it| it.0 != self.from).collect();
-        let ping_interval = PING_INTERVAL_MIN.max(PING_INTERVAL_PER_PEER * addresses.len() as u32);
-        let count = self.runtimes.len().div_ceil(addresses.len().max(1));
-        for (node, address) in addresses {
+        let routes: Vec<_> = routes.into_iter().filter(|it| it.0 != self.from).collect();
+        let ping_interval = PING_INTERVAL_MIN.max(PING_INTERVAL_PER_PEER * routes.len() as u32);
+        let count = self.runtimes.len().div_ceil(routes.len().max(1));
+        for (node, route) in routes {
             let link = match old_links.remove(&node) {
-                Some(link) if link.address == address => link,
-                _ => self.open_link(node, address, ping_interval, count),
+                Some(link) if link.route == route => link,
+                _ => self.open_link(node, route, ping_interval, count),
             };
             links.insert(node, link);
         }
@@ -230,12 +235,8 @@ impl Links {
             if let Some(link) = self.links.write().get_mut(node)
                 && link.ping_interval > PING_INTERVAL_MIN
             {
-                *link = self.open_link(
-                    *node,
-                    link.address.clone(),
-                    link.ping_interval,
-                    link.small.len(),
-                );
+                *link =
+                    self.open_link(*node, link.route.clone(), link.ping_interval, link.small.len());
             }
         }
     }
@@ -243,22 +244,22 @@ impl Links {
     fn open_link(
         &self,
         target: NodeId,
-        address: String,
+        route: Route,
         ping_interval: Duration,
         count: usize,
     ) -> Link {
         // The queues of small messages share one limit.
         let bytes = Arc::new(AtomicUsize::new(0));
-        let open = |is_bulk, bytes| self.open(target, &address, ping_interval, is_bulk, bytes);
+        let open = |is_bulk, bytes| self.open(target, &route, ping_interval, is_bulk, bytes);
         let small = (0..count).map(|_| open(false, Arc::clone(&bytes))).collect();
         let bulk = open(true, Arc::default());
-        Link { address, ping_interval, small, bulk }
+        Link { route, ping_interval, small, bulk }
     }
 
     fn open(
         &self,
         target: NodeId,
-        address: &str,
+        route: &Route,
         ping_interval: Duration,
         is_bulk: bool,
         bytes: Arc<AtomicUsize>,
@@ -269,7 +270,7 @@ impl Links {
             [(NODE_HEADER, self.from.0), (TARGET_HEADER, target.0), (CLUSTER_HEADER, self.cluster)];
         let connection = Connection {
             dialer: self.dialer.clone(),
-            address: address.to_owned(),
+            route: route.clone(),
             headers,
             stamp: self.stamp.clone(),
             ping_interval,
@@ -296,7 +297,7 @@ impl Transport for Links {
 /// The parameters for connecting one queue to its peer.
 struct Connection {
     dialer: Dialer,
-    address: String,
+    route: Route,
     headers: [(&'static str, u64); 3],
     stamp: Option<StampSource>,
     ping_interval: Duration,
@@ -308,7 +309,7 @@ impl Connection {
     /// `None` once the link is closed.
     async fn run(&self, mut queue: Queue) -> Option<Queue> {
         let connect = async {
-            let endpoint = self.dialer.endpoint(&self.address).ok()?;
+            let endpoint = self.dialer.endpoint_of(&self.route).ok()?;
             endpoint.http2_keep_alive_interval(self.ping_interval).connect().await.ok()
         };
         let (first, channel) = match self.is_bulk {
@@ -320,7 +321,7 @@ impl Connection {
             let (lent, waker) = (Some((queue, return_sender)), DeferrableWaker::new());
             let packets = Packets { queue: lent, next: first, payload: None, waker };
             let ended = self.call(channel, packets).await;
-            tracing::debug!(to = self.address, ?ended, "peer link closed");
+            tracing::debug!(to = self.route.address, ?ended, "peer link closed");
             queue = returned.await.ok()?;
         }
         queue.discard_during(tokio::time::sleep(RECONNECT_DELAY)).await?;

@@ -10,10 +10,12 @@
 
 use crate::base::error::{Error, Result};
 use crate::net::dial::read;
-use parking_lot::RwLock;
+use parking_lot::{Mutex, RwLock};
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 use tokio_rustls::rustls::client::danger::HandshakeSignatureValid;
 use tokio_rustls::rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
 use tokio_rustls::rustls::crypto::CryptoProvider;
@@ -36,8 +38,13 @@ pub struct Callers {
     pub name: Option<String>,
 }
 
-/// The contents of the files, and the acceptor and client verifier built from them.
-type LoadedConfig = (Vec<u8>, TlsAcceptor, Option<Arc<dyn ClientCertVerifier>>);
+/// The contents of the files, and what was built from them.
+struct LoadedConfig {
+    file_contents: Vec<u8>,
+    acceptor: TlsAcceptor,
+    verifier: Option<Arc<dyn ClientCertVerifier>>,
+    expiry_s: Option<u64>,
+}
 
 /// The reloadable TLS configuration of one listener.
 pub struct Certificates {
@@ -48,6 +55,8 @@ pub struct Certificates {
     current: RwLock<LoadedConfig>,
     /// The number of reloads that found changed files.
     version: AtomicU64,
+    /// The number of failed handshakes since the last report, and the latest one.
+    failures: Mutex<Option<(u64, String)>>,
 }
 
 impl Certificates {
@@ -61,12 +70,30 @@ impl Certificates {
             callers,
             current: RwLock::new(current),
             version: AtomicU64::new(0),
+            failures: Mutex::default(),
         })
     }
 
     /// Returns the acceptor for a new connection.
     pub fn acceptor(&self) -> TlsAcceptor {
-        self.current.read().1.clone()
+        self.current.read().acceptor.clone()
+    }
+
+    /// Returns when the certificate or the callers' CA expires, in seconds since 1970.
+    pub(crate) fn expiry_s(&self) -> Option<u64> {
+        self.current.read().expiry_s
+    }
+
+    pub(crate) fn record_failure(&self, from: Option<SocketAddr>, error: &std::io::Error) {
+        let from = from.map_or("an unknown address".to_owned(), |it| it.ip().to_string());
+        let mut failures = self.failures.lock();
+        let count = failures.as_ref().map_or(0, |(count, _)| *count);
+        *failures = Some((count + 1, format!("from {from}: {error}")));
+    }
+
+    /// Returns the number of failed handshakes since the last call, and describes the latest one.
+    pub(crate) fn take_failures(&self) -> Option<(u64, String)> {
+        self.failures.lock().take()
     }
 
     pub(crate) fn version(&self) -> u64 {
@@ -75,7 +102,7 @@ impl Certificates {
 
     /// Returns true if a handshake with this client certificate chain would succeed now.
     pub(crate) fn trusts(&self, chain: &[CertificateDer<'_>]) -> bool {
-        let Some(verifier) = self.current.read().2.clone() else { return true };
+        let Some(verifier) = self.current.read().verifier.clone() else { return true };
         chain.split_first().is_some_and(|(certificate, intermediates)| {
             verifier.verify_client_cert(certificate, intermediates, UnixTime::now()).is_ok()
         })
@@ -101,7 +128,7 @@ impl Certificates {
     /// configuration remains in use.
     pub fn reload(&self) -> Result<bool> {
         let loaded = build_acceptor(&self.certificate, &self.key, self.callers.as_ref())?;
-        let has_changed = self.current.read().0 != loaded.0;
+        let has_changed = self.current.read().file_contents != loaded.file_contents;
         if has_changed {
             if self.callers.is_some()
                 && let Err(error) = self.check_node_usages()
@@ -137,6 +164,26 @@ fn missing_usages(certificate: &CertificateDer<'_>) -> Vec<&'static str> {
     };
     let errors = [("serverAuth", as_server.err()), ("clientAuth", as_client)];
     errors.into_iter().filter(|(_, error)| is_about_usage(error)).map(|(usage, _)| usage).collect()
+}
+
+/// Returns when a certificate expires, in seconds since 1970, or `None` if it cannot be parsed.
+///
+/// A verifier tests the validity period first, and its error names the end of that period.
+fn expiry_s(certificate: &CertificateDer<'_>) -> Option<u64> {
+    let (roots, end_of_time) = (RootCertStore::empty(), UnixTime::since_unix_epoch(Duration::MAX));
+    let parsed = ParsedCertificate::try_from(certificate).ok()?;
+    match verify_server_cert_signed_by_trust_anchor(&parsed, &roots, &[], end_of_time, &[]) {
+        Err(TlsError::InvalidCertificate(CertificateError::ExpiredContext {
+            not_after, ..
+        })) => Some(not_after.as_secs()),
+        _ => None,
+    }
+}
+
+/// Returns the first expiry in `chain`, or the last one among `authorities` if that
+/// is earlier. During a rotation, that file also holds the old CA.
+fn chain_expiry_s(chain: &[CertificateDer<'_>], authorities: &[CertificateDer<'_>]) -> Option<u64> {
+    chain.iter().filter_map(expiry_s).chain(authorities.iter().filter_map(expiry_s).max()).min()
 }
 
 /// Returns a connector for HTTPS servers whose CA certificates are in the PEM file `authorities`.
@@ -183,9 +230,13 @@ fn build_acceptor(
     let builder = ServerConfig::builder_with_provider(provider())
         .with_safe_default_protocol_versions()
         .map_err(|error| invalid(certificate, error.to_string()))?;
-    if let Some(callers) = callers {
-        file_contents.extend(read(&callers.authorities)?);
+    let mut authorities = Vec::new();
+    if let Some(Callers { authorities: path, .. }) = callers {
+        let bytes = read(path)?;
+        authorities = parse_certificates(path, &bytes)?;
+        file_contents.extend(bytes);
     }
+    let expiry_s = chain_expiry_s(&chain, &authorities);
     let verifier = callers.map(Callers::verifier).transpose()?;
     let builder = match verifier.clone() {
         None => builder.with_no_client_auth(),
@@ -194,7 +245,7 @@ fn build_acceptor(
     let config = builder.with_single_cert(chain, private_key);
     let mut config = config.map_err(|error| invalid(certificate, error.to_string()))?;
     config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
-    Ok((file_contents, TlsAcceptor::from(Arc::new(config)), verifier))
+    Ok(LoadedConfig { file_contents, acceptor: Arc::new(config).into(), verifier, expiry_s })
 }
 
 impl Callers {
@@ -272,6 +323,24 @@ fn parse_certificates(path: &Path, bytes: &[u8]) -> Result<Vec<CertificateDer<'s
 mod tests {
     use super::*;
     use rcgen::ExtendedKeyUsagePurpose::{Any, ClientAuth, ServerAuth};
+
+    #[test]
+    fn expiry_is_that_of_the_chain_or_of_the_newest_ca() {
+        let until = |year, is_ca| {
+            let mut params = rcgen::CertificateParams::default();
+            params.not_after = rcgen::date_time_ymd(year, 1, 1);
+            if is_ca {
+                params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
+            }
+            params.self_signed(&rcgen::KeyPair::generate().unwrap()).unwrap().der().clone()
+        };
+        let [year_2000, year_2100] = [946_684_800, 4_102_444_800].map(Some);
+        let leaf = [until(2100, false)];
+        assert_eq!(chain_expiry_s(&leaf, &[]), year_2100);
+        assert_eq!(chain_expiry_s(&[until(2100, false), until(2000, true)], &[]), year_2000);
+        assert_eq!(chain_expiry_s(&leaf, &[until(2000, true)]), year_2000);
+        assert_eq!(chain_expiry_s(&leaf, &[until(2000, true), until(2200, true)]), year_2100);
+    }
 
     #[test]
     fn only_an_extended_key_usage_that_omits_a_role_is_reported() {

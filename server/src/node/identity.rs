@@ -38,7 +38,7 @@ use treering_replication::storage::open_without_blobs;
 #[doc(hidden)]
 pub use self::random_id as draw;
 
-const KEYSPACE: &str = "identity";
+pub(crate) const KEYSPACE: &str = "identity";
 const KEY: &[u8] = b"identity";
 const ADDRESS_KEY: &[u8] = b"address";
 

@@ -4,11 +4,13 @@
 //! | module | purpose |
 //! | --- | --- |
 //! | [`identity`] | Stores the node and cluster IDs; bootstraps or joins a cluster. |
-//! | `membership` | Finds peers that have moved; detects and rebuilds stale copies. |
+//! | `membership` | Finds peers that have moved or need a relay; rebuilds a stale or corrupt node. |
+//! | `healer` | Rebuilds the replicas of dead nodes. |
 //! | `backup` | Creates and streams checkpoints. |
 //! | `balancing` | Swaps replicas to balance load, and frees the space that they leave. |
 //! | `monitoring` | Provides metrics, event logs and health. |
-//! | `watchdog` | Gives up leaderships after a disk stall, in isolation and before a shutdown. |
+//! | `slowness` | Compares the disk and the network with those of the peers. |
+//! | `watchdog` | Gives up leaderships while the node is stalled, slow, isolated or stopping. |
 //! | `resources` | Measures CPU and disk space. |
 //! | `engines` | Creates the built-in and the registered replication engines. |
 //! | [`keyspace_names`] | Resolves the keyspace names in client requests to IDs. |
@@ -16,11 +18,13 @@
 pub(crate) mod backup;
 pub(crate) mod balancing;
 pub(crate) mod engines;
+pub(crate) mod healer;
 pub mod identity;
 pub mod keyspace_names;
 pub(crate) mod membership;
 pub(crate) mod monitoring;
 pub(crate) mod resources;
+pub(crate) mod slowness;
 pub(crate) mod watchdog;
 
 // Former paths, kept so that existing programs still compile.

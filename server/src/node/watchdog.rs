@@ -1,15 +1,16 @@
 //! Makes a node give up its leaderships when it cannot do a leader's work: its disk has stalled, it
-//! is cut off from the other nodes, or it is about to stop.
+//! is much slower than the other nodes or cut off from them, or it is about to stop.
 //!
 //! A stalled disk can block any thread that runs the state machine, so it is detected on a separate
 //! thread that takes no lock.
 
 use super::monitoring::health::RAFT_MOVABLE_LEADERS;
+use crate::base::poll::poll_until;
 use crate::base::stall::{CallTracker, StallDetector};
 use crate::driver::Driver;
 use crate::meta::Meta;
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering::Relaxed};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
@@ -24,6 +25,9 @@ const RECOVERY_INTERVAL_COUNT: u32 = 50;
 /// A link must stay broken for this many intervals before the metadata group reacts, because an
 /// overloaded peer also misses heartbeats.
 const BROKEN_INTERVAL_COUNT: u64 = 10;
+/// Links do not count as broken during the first intervals. Until a new connection has carried a
+/// heartbeat, which takes several round trips, the peers still report that this node is silent.
+const STARTUP_INTERVAL_COUNT: u64 = 20;
 /// A node keeps running for this long after the handover, so that it votes for its successors and
 /// its peers learn to avoid it.
 const LINGER: Duration = Duration::from_micros(2 * HEARTBEAT_US);
@@ -37,18 +41,45 @@ pub(crate) struct Watchdog {
     meta: Meta,
     driver: Weak<Driver>,
     has_stalled: Arc<AtomicBool>,
-    is_stopping: Arc<AtomicBool>,
+    /// The greatest age of a disk call, in intervals, since it was last taken.
+    call_age_max: Arc<AtomicU32>,
 }
 
 impl Watchdog {
-    /// Starts a thread, and a task on the current runtime.
+    /// Starts a thread, and tasks on the current runtime.
     pub(crate) fn start(meta: Meta, driver: &Arc<Driver>) -> std::io::Result<Watchdog> {
-        let (has_stalled, is_stopping) = (Arc::default(), Arc::default());
-        let watchdog = Watchdog { meta, driver: Arc::downgrade(driver), has_stalled, is_stopping };
+        let watchdog = Watchdog {
+            meta,
+            driver: Arc::downgrade(driver),
+            has_stalled: Arc::default(),
+            call_age_max: Arc::default(),
+        };
         let (thread, for_disk) = (std::thread::Builder::new(), watchdog.clone());
         thread.name("treering-watchdog".to_owned()).spawn(move || for_disk.watch_disk())?;
         tokio::spawn(watchdog.clone().watch_links());
+        tokio::spawn(watchdog.clone().abdicate_while_unfit());
+        tokio::spawn(watchdog.clone().repeat_pre_votes());
         Ok(watchdog)
+    }
+
+    /// Returns whether other nodes and clients should avoid this node.
+    pub(crate) fn is_impaired(&self) -> bool {
+        self.has_stalled.load(Relaxed)
+            || self.meta.is_stopping()
+            || self.meta.observations().slowness.is_some()
+    }
+
+    /// Passes the impairment to the state machine, which notifies the other nodes.
+    pub(crate) fn publish_impairment(&self) {
+        if let Some(driver) = self.driver.upgrade() {
+            driver.update(|node| node.set_impaired(self.is_impaired()));
+        }
+    }
+
+    /// Returns the longest time, rounded down, for which a disk call has been seen to block since
+    /// the last call of this method.
+    pub(crate) fn take_blocked_time(&self) -> Duration {
+        INTERVAL * self.call_age_max.swap(0, Relaxed)
     }
 
     #[expect(clippy::disallowed_methods, reason = "this thread serves no requests")]
@@ -59,7 +90,9 @@ impl Watchdog {
             let trackers = driver.disk_calls().chain(self.meta.disk_calls());
             let calls: Vec<_> = trackers.map(CallTracker::current_call).collect();
             drop(driver);
-            let is_stalled = detector.observe(&calls) >= STALL_INTERVAL_COUNT;
+            let age = detector.observe(&calls);
+            self.call_age_max.fetch_max(age, Relaxed);
+            let is_stalled = age >= STALL_INTERVAL_COUNT;
             recovery_count =
                 if is_stalled { RECOVERY_INTERVAL_COUNT } else { recovery_count.saturating_sub(1) };
             self.has_stalled.store(recovery_count > 0, Relaxed);
@@ -79,14 +112,17 @@ impl Watchdog {
         }
     }
 
-    /// Also passes the impairment to the state machine, which the disk's thread must not wait for.
+    /// Also publishes the impairment, which the disk's thread must not wait for.
     async fn watch_links(self) {
         let (mut was_isolated, mut broken_counts) = (false, BTreeMap::new());
-        while let Some(driver) = self.driver.upgrade() {
-            let is_impaired = self.has_stalled.load(Relaxed) || self.is_stopping.load(Relaxed);
-            driver.update(|node| node.set_impaired(is_impaired));
-            let count = |node| (node, broken_counts.get(&node).map_or(0, |count| count + 1));
-            broken_counts = driver.broken_links().into_iter().map(count).collect();
+        for interval in 0_u64.. {
+            let Some(driver) = self.driver.upgrade() else { return };
+            self.publish_impairment();
+            if interval >= STARTUP_INTERVAL_COUNT {
+                let count = |node| (node, broken_counts.get(&node).map_or(0, |count| count + 1));
+                broken_counts = driver.broken_links().into_iter().map(count).collect();
+            }
+            self.meta.set_impaired_peers(driver.inspect(|node| node.impaired().collect()));
             drop(driver);
             let lost = broken_counts.iter().filter(|(_, count)| **count >= BROKEN_INTERVAL_COUNT);
             let is_isolated = self.meta.set_unreachable(lost.map(|(node, _)| *node).collect());
@@ -102,10 +138,28 @@ impl Watchdog {
         }
     }
 
+    async fn abdicate_while_unfit(self) {
+        let mut last_term = 0;
+        while self.driver.strong_count() > 0 {
+            let is_slow = self.meta.observations().slowness.is_some();
+            if is_slow || self.meta.is_isolated() {
+                self.meta.abdicate(&mut last_term).await;
+            }
+            sleep(INTERVAL).await;
+        }
+    }
+
+    async fn repeat_pre_votes(self) {
+        while self.driver.strong_count() > 0 {
+            self.meta.pre_vote().await;
+            sleep(2 * INTERVAL).await;
+        }
+    }
+
     /// Asks the other nodes to avoid this one, and hands over every leadership that they can take.
     pub(crate) async fn prepare_to_stop(&self) {
         let Some(driver) = self.driver.upgrade() else { return };
-        self.is_stopping.store(true, Relaxed);
+        self.meta.set_stopping();
         let has_peers = driver.update(|node| {
             node.set_impaired(true);
             node.cluster().nodes().count() > 1
@@ -117,11 +171,7 @@ impl Watchdog {
             let mut gauges = driver.gauges().into_iter().flat_map(|(_, gauges)| gauges);
             gauges.any(|(name, count)| name == RAFT_MOVABLE_LEADERS && count > 0)
         };
-        let tablets = async {
-            while has_movable_leader() {
-                sleep(HANDOVER_POLL_INTERVAL).await;
-            }
-        };
+        let tablets = poll_until(HANDOVER_POLL_INTERVAL, || !has_movable_leader());
         let handover = async { tokio::join!(tablets, self.meta.resign()) };
         if timeout(HANDOVER_TIMEOUT, handover).await.is_err() {
             tracing::warn!("some leaderships were not handed over; their groups hold elections");

@@ -10,7 +10,9 @@ use crate::base::wire::{DESCRIPTORS, MESSAGE_BYTES_MAX};
 use crate::console::Console;
 use crate::net::tokens::{Right, Tokens};
 use crate::node::monitoring::metrics::Metrics;
-use crate::service::{AdminService, AutoscaleService, KvService, PeerService, RecoveryService};
+use crate::service::{
+    AdminService, AutoscaleService, KvService, PeerService, RecoveryService, Relay,
+};
 use axum::Router;
 use axum::extract::Request;
 use axum::http::{HeaderMap, Method, StatusCode, Version, header};
@@ -82,6 +84,7 @@ pub(super) fn services(
         .route("/healthz", get(|| async { "ok\n" }))
         .route("/readyz", readiness(health.clone()));
     let link = peer.clone().link_route();
+    let relay = Relay::new(admin.meta.clone(), admin.dialer.clone());
     let peer_routes = Routes::new(
         PeerServer::new(peer)
             .max_decoding_message_size(2 * limit)
@@ -100,7 +103,8 @@ pub(super) fn services(
         ..autoscale
     }))
     .add_service(AdminServer::new(AdminService { tokens: None, is_for_nodes: true, ..admin }));
-    let peer_routes = grpc_only(peer_routes.into_axum_router().merge(link));
+    let relay = from_fn(move |request, next| relay.clone().handle(request, next));
+    let peer_routes = grpc_only(peer_routes.into_axum_router().merge(link).route_layer(relay));
     Ok((health, [client_routes, peer_routes].map(|router| Routes::from(router).prepare())))
 }
 

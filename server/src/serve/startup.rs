@@ -1,22 +1,36 @@
 //! Opens the data directory and establishes which node it belongs to.
 
+use super::corruption;
 use crate::admission::MemoryPlan;
 use crate::base::clock::Clock;
+use crate::base::directory::create_private;
 use crate::base::error::{Error, Result};
 use crate::meta::{Address, StoredMeta};
+use crate::net::dial::Dialer;
 use crate::net::tls::Certificates;
 use crate::node::backup::checkpoint;
 use crate::node::identity::{self, Applicant, Identity};
-use crate::node::membership::copy_check::{CopyCheck, Verdict};
+use crate::node::membership::copy_check::CopyCheck;
+use crate::node::membership::member_file::Member;
 use crate::node::membership::rebuild::Rebuild;
 use crate::settings::{Scaling, Settings};
+use rustix::fs::{FlockOperation, flock};
+use rustix::io::Errno;
+use std::fs::File;
+use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 use tokio::net::TcpListener;
 use treering_lsm::{Db, Options};
 use treering_replication::version::Record;
 
+/// The pause between two attempts to rejoin after corruption.
+const REJOIN_INTERVAL: Duration = Duration::from_secs(1);
+/// A corrupt node that can still run does so after this many attempts, and tries again later.
+const REJOIN_ATTEMPT_COUNT: u32 = 10;
+
 /// Opens the database and returns the node's identity, as [`identity::identify`] does. A stale copy
-/// is first set aside, and the node joins again.
+/// or a corrupt database is first set aside, and the node joins again.
 pub(super) async fn open_and_identify(
     settings: &Settings,
     scaling: &Scaling,
@@ -25,33 +39,34 @@ pub(super) async fn open_and_identify(
     clock: Clock,
 ) -> Result<(Db, Identity)> {
     let (dialer, founders) = (settings.dialer(), &scaling.founders[..]);
+    let _lock = lock_directory(&settings.data)?;
     let mut rebuilding = Rebuild::resume(settings)?;
-    let mut db = open(settings)?;
-    if let Some((identity, last_address)) = identity::stored(&db, settings)? {
-        let stored = StoredMeta::load(&db, clock).map_err(Error::Refused)?;
-        check_usages(certificates, stored.state.addresses.len() > 1)?;
-        let dialer = &dialer;
-        let check = CopyCheck { identity, stored, last_address, settings, founders, dialer };
-        let verdict = tokio::select! {
-            verdict = check.run() => verdict?,
-            never = reject_connections(peer_listener) => match never {},
-        };
-        drop(check);
-        match verdict {
-            Verdict::Start => {}
-            Verdict::Rebuild(rebuild) => {
-                rebuild.begin(&settings.data)?;
-                let path = settings.data.clone();
-                db.close().map_err(|source| Error::Database { path, source })?;
-                rebuilding = Rebuild::resume(settings)?;
-                db = open(settings)?;
-            }
+    let inspector = Inspector { settings, founders, dialer: &dialer, certificates, clock };
+    let contents = tokio::select! {
+        biased;
+        contents = inspector.inspect() => contents?,
+        never = reject_connections(peer_listener) => match never {},
+    };
+    let db = match contents {
+        Contents::Member(db) => db,
+        Contents::Empty(db) => {
+            let seeds = &rebuilding.as_ref().map_or(settings, |(settings, _)| settings).join;
+            check_usages(certificates, !seeds.is_empty() || !founders.is_empty())?;
+            db
         }
-    } else {
-        let seeds = &rebuilding.as_ref().unwrap_or(settings).join;
-        check_usages(certificates, !seeds.is_empty() || !founders.is_empty())?;
-    }
-    let applicant = Applicant::new(rebuilding.as_ref().unwrap_or(settings), founders, &dialer)?;
+        Contents::Useless(rebuild) => {
+            rebuild.begin(&settings.data)?;
+            rebuilding = Rebuild::resume(settings)?;
+            open(settings)?
+        }
+    };
+    let applicant = match &rebuilding {
+        Some((settings, cluster)) => {
+            Rebuild::restore_other_files(&settings.data)?;
+            Applicant::new(settings, founders, &dialer)?.only_in(*cluster)
+        }
+        None => Applicant::new(settings, founders, &dialer)?,
+    };
     let identity = tokio::select! {
         // A node that has an identity must not respond as a newcomer.
         biased;
@@ -62,6 +77,125 @@ pub(super) async fn open_and_identify(
         Rebuild::finish(&settings.data)?;
     }
     Ok((db, identity))
+}
+
+/// Creates the data directory, and keeps other processes from starting on it. The database has its
+/// own lock, but is closed while the node waits to rejoin or moves its files.
+fn lock_directory(data: &Path) -> Result<File> {
+    let opened = create_private(data).and_then(|()| File::open(data));
+    let directory = opened.map_err(Error::file(data))?;
+    match flock(&directory, FlockOperation::NonBlockingLockExclusive) {
+        Err(Errno::WOULDBLOCK) => Err(Error::Refused(format!(
+            "another process is starting from {}; stop it, or use another data directory",
+            data.display()
+        ))),
+        // Some network file systems cannot lock a directory, and still lock the database.
+        _ => Ok(directory),
+    }
+}
+
+/// The contents of a data directory.
+enum Contents {
+    /// The node has no identity yet.
+    Empty(Db),
+    Member(Db),
+    /// The database is stale or corrupt. It is closed.
+    Useless(Rebuild),
+}
+
+/// Opens a data directory, and checks with the peers whether the node may run from it.
+struct Inspector<'a> {
+    settings: &'a Settings,
+    founders: &'a [String],
+    dialer: &'a Dialer,
+    certificates: &'a Option<Arc<Certificates>>,
+    clock: Clock,
+}
+
+impl Inspector<'_> {
+    async fn inspect(&self) -> Result<Contents> {
+        use treering_lsm::Error::{Corruption, NotADatabase};
+        let db = match open(self.settings) {
+            Err(
+                error @ Error::Database { source: Corruption { .. } | NotADatabase { .. }, .. },
+            ) => {
+                return self.replace_unreadable(error).await;
+            }
+            opened => opened?,
+        };
+        let check = match self.load(&db) {
+            Ok(Some(check)) => check,
+            Ok(None) => return Ok(Contents::Empty(db)),
+            Err(error) if corruption::explain_failure(&db).is_some() => {
+                self.close(db)?;
+                return self.replace_unreadable(error).await;
+            }
+            Err(error) => return Err(error),
+        };
+        check_usages(self.certificates, check.member.has_peers())?;
+        let recorded = Member::read(&self.settings.data);
+        let recorded = recorded.filter(|member| member.identity == check.member.identity);
+        let mut rebuild = None;
+        if let Some(cause) = recorded.and_then(|member| member.corruption) {
+            rebuild = plan_rejoin(&check, &cause, REJOIN_ATTEMPT_COUNT).await?;
+        }
+        if rebuild.is_none() {
+            rebuild = check.run().await?;
+        }
+        drop(check);
+        match rebuild {
+            Some(rebuild) => self.close(db).map(|()| Contents::Useless(rebuild)),
+            None => Ok(Contents::Member(db)),
+        }
+    }
+
+    /// Returns `None` if the node has no identity.
+    fn load(&self, db: &Db) -> Result<Option<CopyCheck<'_>>> {
+        let Some((identity, last_address)) = identity::stored(db, self.settings)? else {
+            return Ok(None);
+        };
+        let stored = StoredMeta::load(db, self.clock).map_err(Error::Refused)?;
+        let check = self.check(Member::new(identity, &stored.state));
+        Ok(Some(CopyCheck { stored: Some(stored), last_address: Some(last_address), ..check }))
+    }
+
+    fn check(&self, member: Member) -> CopyCheck<'_> {
+        let Inspector { settings, founders, dialer, .. } = *self;
+        CopyCheck { member, stored: None, last_address: None, settings, founders, dialer }
+    }
+
+    /// Waits until the peers can replace a database that is corrupt. Returns `error` if the node is
+    /// not known to have any.
+    async fn replace_unreadable(&self, error: Error) -> Result<Contents> {
+        let Some(member) = Member::read(&self.settings.data).filter(Member::has_peers) else {
+            return Err(error);
+        };
+        tracing::error!("{error} (this node does that by itself, if its peers are intact)");
+        let check = self.check(member);
+        let rebuild = plan_rejoin(&check, "the database is unreadable", u32::MAX).await?;
+        rebuild.map(Contents::Useless).ok_or(error)
+    }
+
+    fn close(&self, db: Db) -> Result<()> {
+        db.close().map_err(|source| Error::Database { path: self.settings.data.clone(), source })
+    }
+}
+
+/// Returns the rebuild of a corrupt node, or `None` if every attempt finds an obstacle.
+async fn plan_rejoin(check: &CopyCheck<'_>, cause: &str, count: u32) -> Result<Option<Rebuild>> {
+    let mut last_obstacle = String::new();
+    for _ in 0..count {
+        let obstacle = match check.plan_rejoin().await? {
+            Ok(rebuild) => return Ok(Some(rebuild)),
+            Err(obstacle) => obstacle,
+        };
+        if obstacle != last_obstacle {
+            tracing::warn!("{cause}; waiting to rebuild this node, because {obstacle}");
+        }
+        last_obstacle = obstacle;
+        tokio::time::sleep(REJOIN_INTERVAL).await;
+    }
+    Ok(None)
 }
 
 /// Checks that other nodes can accept this node's certificate. A single node works without that.
@@ -77,7 +211,7 @@ fn check_usages(certificates: &Option<Arc<Certificates>>, has_peers: bool) -> Re
 
 /// Closes the connections of clients once the startup takes long, so that they try another node.
 pub(super) async fn reject_clients(listener: &TcpListener) -> std::convert::Infallible {
-    tokio::time::sleep(std::time::Duration::from_secs(1)).await;
+    tokio::time::sleep(Duration::from_secs(1)).await;
     reject_connections(listener).await
 }
 
@@ -90,7 +224,6 @@ async fn reject_connections(listener: &TcpListener) -> std::convert::Infallible 
 
 fn open(settings: &Settings) -> Result<Db> {
     checkpoint::check_unmarked(&settings.data)?;
-    crate::base::directory::create_private(&settings.data).map_err(Error::file(&settings.data))?;
     let mut options = Options::default();
     options.memory_limit = MemoryPlan::new(settings.memory).engine_bytes;
     options.blob_inline_length = Some(Record::stored_head_length);

@@ -2,6 +2,7 @@
 //! the keyspace name cache. The epoch is the version of that metadata.
 
 use super::RunState;
+use crate::base::poll::poll_until;
 use crate::driver::Driver;
 use crate::meta::Meta;
 use crate::net::links::Links;
@@ -10,7 +11,7 @@ use crate::node::membership::peer_discovery::{Eviction, PeerDiscovery};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 use treering_replication::base::ids::{Epoch, NodeId};
 use treering_replication::node::Input;
 
@@ -19,6 +20,8 @@ use treering_replication::node::Input;
 const BUSY_INTERVAL: Duration = Duration::from_millis(1);
 /// The polling interval for addresses and states that arrive from peers instead of the log.
 const IDLE_INTERVAL: Duration = Duration::from_millis(250);
+/// The polling interval while a starting node catches up.
+const STARTUP_INTERVAL: Duration = Duration::from_millis(5);
 /// The interval at which broken links are reopened.
 const REOPEN_INTERVAL: Duration = Duration::from_secs(5);
 /// A starting node that is still behind after this long polls its peers again.
@@ -60,13 +63,13 @@ impl StateSync {
                 driver.inspect(|node| (node.cluster().clone(), node.is_ready()));
             // Include gossiped addresses: a node may have joined or changed its address before the
             // change reaches this node's log.
-            let mut addresses = meta.addresses();
-            addresses
-                .retain(|id, _| state.addresses.contains_key(id) || cluster.node(*id).is_some());
-            links.set(addresses.into_iter().map(|(node, address)| (node, address.peer)));
+            let peers = meta.addresses().into_keys();
+            let peers =
+                peers.filter(|id| state.addresses.contains_key(id) || cluster.node(*id).is_some());
+            links.set_routes(peers.filter_map(|id| Some((id, meta.route(id)?))));
             if clock.elapsed() - reopened_at >= REOPEN_INTERVAL {
                 reopened_at = clock.elapsed();
-                links.reopen(&Vec::from_iter(driver.broken_links()));
+                links.reopen(&Vec::from_iter(meta.unreachable()));
             }
             names.set_cluster(&cluster);
             if is_ready {
@@ -107,10 +110,9 @@ impl StateSync {
     ) -> Result<(), Eviction> {
         let log_epoch = self.meta.state().cluster.epoch();
         let epoch = || self.driver.inspect(|node| node.cluster().epoch());
-        while timeout(PEER_POLL_INTERVAL, poll_until(|| epoch() >= newest_epoch.max(log_epoch)))
-            .await
-            .is_err()
-        {
+        let reach =
+            |newest: Epoch| poll_until(STARTUP_INTERVAL, move || epoch() >= newest.max(log_epoch));
+        while timeout(PEER_POLL_INTERVAL, reach(newest_epoch)).await.is_err() {
             tracing::warn!(
                 epoch = epoch().0,
                 wanted = newest_epoch.max(log_epoch).0,
@@ -118,18 +120,13 @@ impl StateSync {
             );
             newest_epoch = newest_epoch.min(discovery.poll_peers().await?);
         }
-        let engines_ready = poll_until(|| self.driver.inspect(|node| node.is_ready()));
+        let engines_ready =
+            poll_until(STARTUP_INTERVAL, || self.driver.inspect(|node| node.is_ready()));
         if timeout(ENGINE_START_TIMEOUT, engines_ready).await.is_err() {
             tracing::warn!("some keyspaces cannot read their local state and reject requests");
         }
         self.names.set_cluster(&self.driver.inspect(|node| node.cluster().clone()));
         self.names.open();
         Ok(())
-    }
-}
-
-async fn poll_until(condition: impl Fn() -> bool) {
-    while !condition() {
-        sleep(Duration::from_millis(5)).await;
     }
 }

@@ -16,6 +16,8 @@ mod stream;
 
 pub use admin::AdminService;
 pub(crate) use admin::{AutoscaleService, STATUS_TIMEOUT};
+#[cfg(feature = "fuzz")]
+pub use kv::fuzz;
 pub use kv::{KvService, PIPE_PATH};
 pub use peer::PeerService;
-pub(crate) use peer::RecoveryService;
+pub(crate) use peer::{RecoveryService, Relay};

@@ -1,4 +1,4 @@
-//! The settings for forming, balancing and resizing a cluster.
+//! The settings for forming, balancing, healing and resizing a cluster.
 //!
 //! They share the flags, the environment and the configuration file with [`super::Settings`], but
 //! are separate types, because programs construct that one field by field.
@@ -8,9 +8,14 @@ use crate::base::error::{Error, Result};
 use clap::Args;
 use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
+use treering_cli::base::duration::parse_seconds;
 
 /// The keys of [`PartialScaling`] in a configuration file.
-const KEYS: [&str; 5] = ["founders", "balance", "move-bandwidth", "cpu-limit", "provisioner"];
+const KEYS: [&str; 6] =
+    ["founders", "balance", "rebuild-after", "move-bandwidth", "cpu-limit", "provisioner"];
+/// A shorter delay would not exceed the time that it takes to detect a failure.
+const REBUILD_DELAY_S_MIN: u32 = 5;
 
 /// Scaling settings from flags, environment variables or a file, before validation and defaults.
 #[derive(Args, Clone, Debug, Default, Deserialize)]
@@ -26,6 +31,10 @@ pub struct PartialScaling {
     /// value on the metadata leader applies [default: true]
     #[arg(long, env = "TREERING_BALANCE", num_args = 0..=1, default_missing_value = "true")]
     pub balance: Option<bool>,
+    /// Rebuild the replicas of a node on the others once it has been down for this long, such as
+    /// 90s, 2h or never. The value on the metadata leader applies [default: 15m]
+    #[arg(long, env = "TREERING_REBUILD_AFTER", value_name = "DURATION")]
+    pub rebuild_after: Option<String>,
     /// Maximum bytes per second that this node copies for tablet moves, such as 64MiB. 0 sets no
     /// limit. With auto, moves slow down while the node serves requests [default: auto]
     #[arg(long, env = "TREERING_MOVE_BANDWIDTH", value_name = "SIZE")]
@@ -50,6 +59,9 @@ pub struct Scaling {
     pub founders: Vec<String>,
     /// Whether this node balances tablets by load while it is the metadata leader.
     pub balance: bool,
+    /// How long a node must be down before its replicas are rebuilt, or `None` for never.
+    #[serde(serialize_with = "serialize_delay")]
+    pub rebuild_after: Option<Duration>,
     /// The limit on the bytes per second that this node copies for tablet moves.
     pub move_bandwidth: MoveBandwidth,
     /// The number of cores that count as 100% utilization, or `None` to detect it.
@@ -80,6 +92,29 @@ impl Serialize for MoveBandwidth {
             MoveBandwidth::Fixed(bytes) => with_unit(bytes, to),
         }
     }
+}
+
+fn serialize_delay<S: serde::Serializer>(
+    delay: &Option<Duration>,
+    to: S,
+) -> std::result::Result<S::Ok, S::Error> {
+    match delay.map(|delay| delay.as_secs()) {
+        None => to.serialize_str("never"),
+        Some(seconds) if seconds % 60 == 0 => to.collect_str(&format_args!("{}m", seconds / 60)),
+        Some(seconds) => to.collect_str(&format_args!("{seconds}s")),
+    }
+}
+
+fn parse_rebuild_delay(text: &str) -> Result<Option<Duration>> {
+    let detail = match parse_seconds(text) {
+        _ if text == "never" => return Ok(None),
+        Ok(seconds @ REBUILD_DELAY_S_MIN..) => {
+            return Ok(Some(Duration::from_secs(seconds.into())));
+        }
+        Ok(_) => format!("{text} is too short; use at least {REBUILD_DELAY_S_MIN}s, or never"),
+        Err(advice) => format!("invalid duration {text:?}; {advice}, or use never"),
+    };
+    Err(Error::setting("rebuild-after", detail))
 }
 
 impl Scaling {
@@ -114,6 +149,7 @@ impl PartialScaling {
         PartialScaling {
             founders: self.founders.or(other.founders),
             balance: self.balance.or(other.balance),
+            rebuild_after: self.rebuild_after.or(other.rebuild_after),
             move_bandwidth: self.move_bandwidth.or(other.move_bandwidth),
             cpu_limit: self.cpu_limit.or(other.cpu_limit),
             provisioner: self.provisioner.or(other.provisioner),
@@ -159,6 +195,7 @@ impl PartialScaling {
         Ok(Scaling {
             founders,
             balance: self.balance.unwrap_or(true),
+            rebuild_after: parse_rebuild_delay(self.rebuild_after.as_deref().unwrap_or("15m"))?,
             move_bandwidth,
             cpu_limit: self.cpu_limit,
             provisioner,
@@ -186,6 +223,8 @@ mod tests {
             ("cpu_limit = 1", "`cpu-limit`"),
             ("cpu-limit = nan", "out of range"),
             ("move-bandwidth = '64'", "at least 64KiB"),
+            ("rebuild-after = '15'", "30s, 15m, 2h or 1d, or use never"),
+            ("rebuild-after = '0s'", "at least 5s"),
             ("founders = ['a:1', 'b:1', 'a:1']", "listed twice"),
             ("founders = ['127.0.0.1:4200']", "client port"),
         ] {

@@ -3,7 +3,7 @@
 #[path = "../../examples/autoscale/demo/mod.rs"]
 mod demo;
 
-use super::node::{NodeProcess, PROGRAM, wait_until};
+use super::node::{NodeProcess, node_program, wait_until};
 use super::recover::{KEYSPACE, Nodes, keys, missing_keys, put_keys, status};
 use super::three_nodes::block_on;
 use demo::processes::{kill_in, running_in};
@@ -116,7 +116,7 @@ impl Drop for Machines {
 #[test]
 fn cluster_grows_and_shrinks_with_the_leader_killed_in_each_step() {
     let options =
-        demo::Options { program: PROGRAM.into(), kill_leader: true, is_load_driven: false };
+        demo::Options { program: node_program().into(), kill_leader: true, is_load_driven: false };
     block_on(demo::run(options)).unwrap();
 }
 
@@ -124,7 +124,8 @@ fn cluster_grows_and_shrinks_with_the_leader_killed_in_each_step() {
 #[ignore = "takes minutes, and needs an idle machine"]
 fn demonstration_follows_the_load() {
     for kill_leader in [true, false] {
-        let options = demo::Options { program: PROGRAM.into(), kill_leader, is_load_driven: true };
+        let options =
+            demo::Options { program: node_program().into(), kill_leader, is_load_driven: true };
         block_on(demo::run(options)).unwrap();
     }
 }

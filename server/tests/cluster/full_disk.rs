@@ -5,6 +5,7 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use tonic_types::StatusExt;
+use treering_random::Random;
 use treering_server::base::wire::v1::PutRequest;
 use treering_server::base::wire::v1::kv_client::KvClient;
 
@@ -62,11 +63,24 @@ fn restart_with_full_disk((volume, node): &mut (Volume, NodeProcess)) {
 
 /// Sends one put, without retries. On failure, returns the error's reason and message.
 fn put_once(node: &NodeProcess, keyspace: &str, key: &str) -> Result<(), (String, String)> {
+    put_sized(node, keyspace, key, 60_000)
+}
+
+/// Like [`put_once`], with an incompressible value of `value_bytes`.
+fn put_sized(
+    node: &NodeProcess,
+    keyspace: &str,
+    key: &str,
+    value_bytes: usize,
+) -> Result<(), (String, String)> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     runtime.block_on(async {
         let mut client =
             KvClient::connect(format!("http://{}", node.client_address)).await.unwrap();
-        let (keyspace, key, value) = (keyspace.to_owned(), key.to_owned().into(), vec![7; 60_000]);
+        let mut random = Random::new(key.bytes().fold(0, |sum, it| 31 * sum + u64::from(it)));
+        let value =
+            Vec::from_iter((0..value_bytes / 8).flat_map(|_| random.next_u64().to_le_bytes()));
+        let (keyspace, key) = (keyspace.to_owned(), key.to_owned().into());
         let put = PutRequest { keyspace, key, value: value.into(), ..PutRequest::default() };
         client.put(put).await.map(drop).map_err(|status| {
             let reason = status.get_details_error_info().map(|info| info.reason);
@@ -118,6 +132,68 @@ fn single_node_restarts_on_a_full_disk_serves_reads_and_resumes() {
     node.kill();
     node.launch();
     assert_eq!(node.cli_ok(&["get", "oak"]).trim(), "601");
+}
+
+/// Starts 3 nodes, and writes to a keyspace of `engine` until their disks are full. The keyspaces
+/// `quorum` and `raft` also have the key `oak`.
+fn fill_cluster(engine: &str) -> Option<Vec<(Volume, NodeProcess)>> {
+    let mut nodes = vec![start_on_volume(&[])?];
+    let seed = nodes[0].1.peer_address.clone();
+    nodes[0].1.cli_ok(&["keyspace", "drop", "default"]);
+    for _ in 0..2 {
+        nodes.push(start_on_volume(&["--join", &seed])?);
+    }
+    let node = &nodes[0].1;
+    for (name, engine) in [("quorum", "quorum"), ("raft", "raft"), ("bulk", engine)] {
+        node.cli_ok(&["keyspace", "create", name, "--engine", engine, "--tablets", "4"]);
+        node.cli_ok(&["put", "oak", "600", "-k", name]);
+    }
+    let mut keys = (0..).map(|number| format!("big{number}"));
+    // A disk that rejects large values still has room for some small ones.
+    for value_bytes in [60_000, 4000, 200] {
+        let mut failure_count = 0;
+        wait_until("the disks stay full", || {
+            let is_full = |key: String| put_sized(node, "bulk", &key, value_bytes).is_err();
+            let success_count = keys.by_ref().take(100).position(is_full);
+            failure_count = if success_count == Some(0) { failure_count + 1 } else { 0 };
+            failure_count == 30
+        });
+    }
+    Some(nodes)
+}
+
+#[test]
+#[ignore = "long"]
+fn full_cluster_deletes_and_drops_on_the_reserve() {
+    for engine in ["quorum", "raft"] {
+        let Some(nodes) = fill_cluster(engine) else { return };
+        let node = &nodes[1].1;
+        for keyspace in ["quorum", "raft", "bulk"] {
+            node.cli_ok(&["delete", "oak", "-k", keyspace]);
+            assert_eq!(node.cli(&["get", "oak", "-k", keyspace]).status.code(), Some(1));
+        }
+        node.cli_ok(&["keyspace", "drop", "bulk"]);
+        for keyspace in ["quorum", "raft"] {
+            let put = |number| put_once(node, keyspace, &format!("big{number}")).is_ok();
+            wait_until("there is room again", || (0..30).all(put));
+        }
+    }
+}
+
+#[test]
+#[ignore = "long"]
+fn full_cluster_admits_a_node_and_drains_one() {
+    for engine in ["quorum", "raft"] {
+        let Some(nodes) = fill_cluster(engine) else { return };
+        // With more weight, the join would take replicas from the others, and the drain would have
+        // to return some to their full disks.
+        let fourth = NodeProcess::start(&["--join", &nodes[1].1.peer_address, "--weight", "1"]);
+        fourth.cli_ok(&["node", "drain", "1"]);
+        wait_until("node 1 is drained", || fourth.cli(&["node", "remove", "1"]).status.success());
+        for keyspace in ["quorum", "raft", "bulk"] {
+            assert_eq!(fourth.cli_ok(&["get", "oak", "-k", keyspace]).trim(), "600");
+        }
+    }
 }
 
 #[test]

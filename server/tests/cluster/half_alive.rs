@@ -1,5 +1,5 @@
-//! Leaders that still run but cannot do their work: they are deaf or mute, their disk has stalled,
-//! or they are about to stop.
+//! Leaders that still run but cannot do their work: they are deaf or mute, their disk has stalled
+//! or is slow, one of their links is cut, or they are about to stop.
 
 use super::network::Network;
 use super::node::{NodeProcess, Transcript, wait_until};
@@ -62,7 +62,7 @@ fn launch(node: &mut NodeProcess) -> Transcript {
 }
 
 /// Returns the sum of a gauge on node `id`.
-fn gauge(status: &Value, id: usize, name: &str) -> u64 {
+pub(crate) fn gauge(status: &Value, id: usize, name: &str) -> u64 {
     let gauges = status["nodes"][id - 1]["gauges"].as_array().unwrap().iter();
     gauges.filter(|it| it["name"] == name).map(|it| it["value"].as_u64().unwrap()).sum()
 }
@@ -93,6 +93,10 @@ fn assert_takes_over(node: &NodeProcess) {
     let create = |name| node.cli(&["keyspace", "create", name, "--tablets", "1"]).status.success();
     assert!(["ash", "elm", "oak", "yew"].into_iter().any(create), "no metadata change succeeds");
     assert!([2, 3].map(Some).contains(&status(node)["leader"].as_u64()));
+    assert_writes_succeed(node);
+}
+
+fn assert_writes_succeed(node: &NodeProcess) {
     for key in (0..16).map(|number| format!("lock{number}")) {
         let put = |_| node.cli(&["put", &key, "held", "--keyspace", "locks"]).status.success();
         assert!((0..5).any(put), "{key} cannot be written");
@@ -146,6 +150,7 @@ fn mute_node_is_not_ready_but_the_last_survivor_is() {
     wait_until("node 1 is not ready", || !is_ready(&first));
     assert!(others.iter().all(is_ready));
     assert!(first.cli_err(&put).contains("1 of 3 replicas"));
+    assert!(first.cli_err(&["keyspace", "drop", "locks"]).contains("nothing was changed"));
 
     network.accept_peer_packets(0);
     wait_until("node 1 is ready again", || is_ready(&first));
@@ -158,6 +163,50 @@ fn mute_node_is_not_ready_but_the_last_survivor_is() {
         assert!(first.cli_ok(&get).starts_with("held") && is_ready(&first));
         std::thread::sleep(Duration::from_millis(200));
     }
+}
+
+#[test]
+fn nodes_with_a_cut_link_work_through_the_third_until_it_is_repaired() {
+    let Some((network, first, others)) = start_on_network() else { return };
+    let relayed = || [0, 1, 2].map(|it| status(&others[1])["nodes"][it]["relayed"].to_string());
+    network.cut_link(0, 1);
+    wait_until("both ends use the relay", || relayed() == ["[2]", "[1]", "[]"]);
+    for (node, name) in [(&first, "ash"), (&others[0], "elm")] {
+        let create = |_| node.cli(&["keyspace", "create", name, "--tablets", "1"]).status.success();
+        assert!((0..3).any(create), "{name}");
+        node.cli_ok(&["put", "oak", "600", "--keyspace", name, "--level", "all"]);
+        assert_writes_succeed(node);
+    }
+    let text = first.cli_ok(&["status"]);
+    assert!(text.contains("all up") && text.contains("node 2 only through another"), "{text}");
+    network.accept_peer_packets(0);
+    wait_until("the link is direct again", || relayed() == ["[]"; 3]);
+    assert_writes_succeed(&others[0]);
+}
+
+#[test]
+fn node_with_a_slow_disk_gives_up_its_tablets() {
+    let mut first = NodeProcess::new(&LOG);
+    let Some(volume) = Volume::mount(first.data_path()) else { return };
+    let transcript = launch(&mut first);
+    let others = grow(&first, 3, |_, flags| NodeProcess::start(flags));
+    std::thread::scope(|scope| {
+        let checks = scope.spawn(|| {
+            transcript.expect("; the other nodes avoid this one");
+            wait_until("node 1 leads no tablet", || {
+                let status = status(&others[0]);
+                gauge(&status, 2, "raft leaders") + gauge(&status, 3, "raft leaders") == 8
+            });
+        });
+        while !checks.is_finished() {
+            // Each freeze is too short to count as a stall.
+            let _frozen = volume.freeze();
+            let mut put = others[0].program();
+            put.args(["put", "oak", "1", "-k", "locks", "--node", &others[0].client_address]);
+            scope.spawn(move || put.output());
+            std::thread::sleep(Duration::from_millis(300));
+        }
+    });
 }
 
 #[test]

@@ -70,11 +70,20 @@ impl Network {
     /// Makes a machine drop the packets for peer ports in one direction, `input` or `output`.
     /// Connections in the other direction keep working.
     pub(crate) fn drop_peer_packets(&self, index: usize, direction: &str) {
+        self.drop_packets(index, direction, "tcp dport 4201");
+    }
+
+    /// Cuts the link between two machines, until the first one accepts packets again.
+    pub(crate) fn cut_link(&self, index: usize, other: usize) {
+        self.drop_packets(index, "input", &format!("ip saddr {}", self.machines[other].address));
+    }
+
+    fn drop_packets(&self, index: usize, direction: &str, filter: &str) {
         let nft = format!("netns exec {} nft add", self.machines[index].namespace);
         for rule in [
             "table ip faults",
             &format!("chain ip faults cut {{ type filter hook {direction} priority 0 ; }}"),
-            "rule ip faults cut tcp dport 4201 drop",
+            &format!("rule ip faults cut {filter} drop"),
         ] {
             assert!(ip(&format!("{nft} {rule}")), "nft add {rule}");
         }

@@ -39,6 +39,12 @@ pub(crate) struct NodeProcess {
     pub(crate) process: Option<Child>,
 }
 
+/// Returns the program of the nodes. `TEST_PROGRAM` selects another build, such as an optimised one
+/// or an earlier release.
+pub(crate) fn node_program() -> String {
+    std::env::var("TEST_PROGRAM").unwrap_or_else(|_| PROGRAM.to_owned())
+}
+
 /// Runs `treering` with `arguments` until it exits.
 pub(crate) fn run(arguments: &[&str]) -> Output {
     Command::new(PROGRAM).args(arguments).stdin(Stdio::null()).output().unwrap()
@@ -80,8 +86,7 @@ impl NodeProcess {
 
     /// Returns a command that runs `treering` in the node's network namespace, if it has one.
     pub(crate) fn program(&self) -> Command {
-        // The variable selects another build, such as an optimised one or an earlier release.
-        let program = std::env::var("TEST_PROGRAM").unwrap_or_else(|_| PROGRAM.to_owned());
+        let program = node_program();
         let Some(namespace) = &self.namespace else { return Command::new(program) };
         let mut command = Command::new("ip");
         command.args(["netns", "exec", namespace, &program]);

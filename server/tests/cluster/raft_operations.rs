@@ -159,13 +159,11 @@ fn backups_of_the_cluster_and_of_its_nodes_are_restored() {
     add_rows(&nodes[&1], &mut rows, "elm");
     nodes[&1].cli_ok(&["backup", "--cluster", &whole]);
 
-    // A dead node cannot be removed by lowering the factor first, but by a recovery.
+    // A recovery removes a dead node, and lowers the factor.
     let lost = lose(&mut nodes, &[3]);
     wait_until("node 3 is down", || {
         http::get(&nodes[&1].client_address, "/metrics").1.contains("\ntreering_nodes_down 1\n")
     });
-    let error = nodes[&1].cli_err(&["keyspace", "set-replication-factor", KEYSPACE, "2"]);
-    assert!(error.contains("`treering recover --dead 3`"), "{error}");
     let plan = recover(&nodes[&1], &[3]);
     assert_eq!(plan["keyspaces"][0]["lost_majority"], json!([]));
     let backed_up = rows.clone();

@@ -7,6 +7,9 @@ use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use tempfile::TempDir;
+use treering_server::base::wire::v1::StatusRequest;
+use treering_server::base::wire::v1::admin_client::AdminClient;
+use treering_server::net::dial::Dialer;
 
 /// The name that all node certificates include (`--tls-peer-name`).
 const PEER_NAME: &str = "node.treering";
@@ -17,6 +20,8 @@ struct CertificateAuthority {
     pem: String,
     /// The extended key usages of the certificates that it signs.
     usages: Vec<ExtendedKeyUsagePurpose>,
+    /// The year in which they expire.
+    end_year: i32,
 }
 
 impl CertificateAuthority {
@@ -25,7 +30,12 @@ impl CertificateAuthority {
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         let key = KeyPair::generate().unwrap();
         let pem = params.self_signed(&key).unwrap().pem();
-        CertificateAuthority { issuer: Issuer::new(params, key), pem, usages: Vec::new() }
+        CertificateAuthority {
+            issuer: Issuer::new(params, key),
+            pem,
+            usages: Vec::new(),
+            end_year: 4000,
+        }
     }
 
     /// Writes a certificate for 127.0.0.1 and its private key, and returns their paths.
@@ -43,6 +53,7 @@ impl CertificateAuthority {
         let hosts: Vec<String> = hosts.iter().map(|host| (*host).to_owned()).collect();
         let mut params = CertificateParams::new(hosts).unwrap();
         params.extended_key_usages = self.usages.clone();
+        params.not_after = rcgen::date_time_ymd(self.end_year, 1, 1);
         let certificate = params.signed_by(&key, &self.issuer).unwrap();
         let paths = ["crt", "key"].map(|kind| directory.join(format!("{name}.{kind}")));
         std::fs::write(&paths[0], certificate.pem()).unwrap();
@@ -88,6 +99,35 @@ fn start_secured_node(
     let node = NodeProcess::start(&flags.concat());
     let tls_flags = ["--ca", &ca, "--certificate", &client_certificate, "--key-file", &client_key];
     (node, authority, tls_flags.map(str::to_owned).to_vec(), secret)
+}
+
+#[test]
+fn expired_certificate_is_reported_by_the_log_and_the_status() {
+    let (directory, mut authority) = (tempfile::tempdir().unwrap(), CertificateAuthority::new());
+    let ca = authority.write(directory.path(), "ca.crt");
+    let [certificate, key] = authority.sign_node(directory.path(), "node");
+    let tls = ["--tls-certificate", &certificate, "--tls-key", &key, "--tls-peer-ca", &ca];
+    let mut node = NodeProcess::new(&[&tls[..], &["--log", "info,openraft=off"]].concat());
+    let transcript = node.launch_in_background();
+    transcript.expect_serving();
+
+    // A connection that is older than the certificate can still fetch the status.
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    let dialer = Dialer { authorities: Some(ca.clone().into()), identity: None };
+    let endpoint = dialer.endpoint(&node.client_address).unwrap();
+    let mut admin = AdminClient::new(runtime.block_on(endpoint.connect()).unwrap());
+    let mut diagnose = || {
+        let status = runtime.block_on(admin.status(StatusRequest::default())).unwrap();
+        format!("{:?}", treering_cli::status::diagnosis::diagnose(status.get_ref()))
+    };
+    assert!(!diagnose().contains("certificate"));
+    authority.end_year = 2020;
+    authority.sign_node(directory.path(), "node");
+    Command::new("kill").args(["-HUP", &node.process_id().to_string()]).status().unwrap();
+    wait_until("the status reports the expiry", || diagnose().contains("or its CA has expired"));
+    transcript.expect("the TLS certificate or its CA has expired");
+    assert!(node.cli_err(&["status", "--ca", &ca]).contains("expired"));
+    transcript.expect("TLS handshakes on the client port failed, the latest from 127.0.0.1");
 }
 
 #[test]
@@ -277,7 +317,7 @@ async fn streams_end_when_the_client_ca_is_replaced() {
     use treering_server::base::wire::v1::{PipeRequest, kv_client::KvClient};
     let directory = tempfile::tempdir().unwrap();
     let (node, _, tls_flags, secret) = start_secured_node(&directory);
-    let dialer = treering_server::net::dial::Dialer {
+    let dialer = Dialer {
         authorities: Some(tls_flags[1].clone().into()),
         identity: Some((tls_flags[3].clone().into(), tls_flags[5].clone().into())),
     };

@@ -1,6 +1,8 @@
 //! Tests nodes that have different numbers of threads, and so of shards.
 
+use super::half_alive::gauge;
 use super::node::{NodeProcess, wait_until};
+use super::recover::status;
 use super::three_nodes::block_on;
 use futures_util::future::join_all;
 use treering_replication::quorum::metrics::{HINTS_DELIVERED, HINTS_STORED};
@@ -10,11 +12,8 @@ const KEY_COUNT: u64 = 300;
 
 /// Returns the sum of a gauge over the nodes that are up.
 fn gauge_total(node: &NodeProcess, name: &str) -> u64 {
-    let status: serde_json::Value =
-        serde_json::from_slice(&node.cli(&["status", "--json"]).stdout).unwrap();
-    let nodes = status["nodes"].as_array().unwrap().iter();
-    let gauges = nodes.filter_map(|node| node["gauges"].as_array()).flatten();
-    gauges.filter(|gauge| gauge["name"] == name).map(|it| it["value"].as_u64().unwrap()).sum()
+    let status = status(node);
+    (1..=status["nodes"].as_array().unwrap().len()).map(|id| gauge(&status, id, name)).sum()
 }
 
 fn restart(node: &mut NodeProcess, threads: &str) {

@@ -1,6 +1,7 @@
 use super::Severity::{Critical, Warning};
 use super::*;
 use treering_client::proto::NodeLoad;
+use treering_client::proto::TabletStatus;
 
 /// Returns a healthy cluster whose first 3 nodes are the voters and hold the only tablet.
 fn cluster(node_count: u64) -> StatusResponse {

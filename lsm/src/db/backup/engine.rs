@@ -317,3 +317,12 @@ impl fmt::Debug for BackupEngine {
         write!(f, "BackupEngine({})", self.store.directory.display())
     }
 }
+
+#[cfg(feature = "sim")]
+impl BackupEngine {
+    /// Decodes the catalog of backup `id` and encodes the result, for the fuzz targets.
+    #[doc(hidden)]
+    pub fn reencode_catalog(bytes: &[u8], id: u64) -> Option<Vec<u8>> {
+        Some(Catalog::decode(bytes, id, Path::new("")).ok()?.encode(id))
+    }
+}

@@ -75,7 +75,8 @@ pub(super) fn admit(
         }
         return Admission::Forward(None);
     }
-    let local_error = if full_disks.is_local_full(cx) {
+    let needs_space = write.entries.iter().any(|entry| entry.value.is_some());
+    let local_error = if needs_space && full_disks.is_local_full(cx) {
         Some(RequestError::NoSpace)
     } else if cx.identity.incarnation().is_none() {
         // The node is between incarnations, and stays there as long as its disk is full.
@@ -99,6 +100,7 @@ pub(super) fn admit(
         state.assign(cx, full_disks, (tablet, write.level), |_| None);
         sloppy = Some(Box::new(state));
     }
+    let full_disks = if needs_space { &*full_disks } else { &FullDisks::default() };
     if let Some(error) = find_shortage(cx, full_disks, tablet, write.level, sloppy.as_deref()) {
         return Admission::RejectAttempt(error);
     }

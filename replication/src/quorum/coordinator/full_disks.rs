@@ -2,13 +2,13 @@
 //!
 //! Once a write has been sent to any replica, a failure leaves its outcome unknown. So a
 //! coordinator remembers which replicas reported a full disk, and rejects writes that cannot reach
-//! their level without them before it sends anything. It probes each such replica with an empty
-//! synced write until one succeeds. Every release understands that message.
+//! their level without them before it sends anything. It probes each such replica until it has room
+//! again. Deletes are exempt, because they may use the reserve of a full disk.
 
 use crate::base::ids::NodeId;
 use crate::protocol::EngineContext;
 use crate::quorum::io::Io;
-use crate::quorum::message::{Message, Records, StoreStatus};
+use crate::quorum::message::{Message, StoreStatus};
 use crate::quorum::peer_requests::Requester;
 use crate::quorum::replica::{JobOwner, Replica};
 use std::collections::BTreeMap;
@@ -83,8 +83,7 @@ impl FullDisks {
         }
         due.retain(|node| *node != cx.node);
         for node in due {
-            let message = |id| Message::replicate_synced(id, Records::new());
-            io.request(cx, node, Requester::DiskProbe, message);
+            io.request(cx, node, Requester::DiskProbe, Message::probe_disk);
         }
     }
 

@@ -7,14 +7,15 @@
 //!
 //! Guarantee: after a successful exchange, each side holds everything that the other held when it
 //! began. So the peer's [`Watermark`] from that time, which covers the writes that all replicas
-//! have received, is also valid here.
+//! have received, is also valid here. For a tablet copy, a peer with a full disk may still lack
+//! records.
 
 use super::merkle::{COMPARE_BYTES, leaf_digests, scan_digests, sum};
 use crate::base::id_map::IdMap;
 use crate::base::ids::{Epoch, TabletId};
 use crate::base::planted::{Bug, planted};
 use crate::protocol::EngineContext;
-use crate::quorum::exchange_request::ExchangeRequest;
+use crate::quorum::exchange_request::{ExchangeOwner, ExchangeRequest};
 use crate::quorum::io::{Io, StoreCalls};
 use crate::quorum::message::{Message, Records, StoreStatus};
 use crate::quorum::peer_requests::{CompletedRequest, Difference, PeerResponse, Requester};
@@ -298,6 +299,13 @@ impl Exchanges {
                 ExpectedResponse::PushAck { remaining_span },
                 Some(PeerResponse::Status(StoreStatus::Stored { .. })),
             ) => self.continue_leaf(cx, io, id, remaining_span),
+            // A copy only needs the peer's records, and may be what makes room there.
+            (
+                ExpectedResponse::PushAck { remaining_span },
+                Some(PeerResponse::Status(StoreStatus::NoSpace)),
+            ) if matches!(exchange.request.owner, ExchangeOwner::Copy(_)) => {
+                self.continue_leaf(cx, io, id, remaining_span)
+            }
             (expected, _) => {
                 let is_leaf = matches!(
                     expected,

@@ -93,7 +93,8 @@ impl Purges {
         watermark.merge(&request.watermark);
         let is_raised = *watermark != old_watermark;
         if is_raised {
-            io.write_detached(cx, vec![system_keys::put_watermark(cx.id, tablet, watermark)]);
+            let change = system_keys::put_watermark(cx.id, tablet, watermark);
+            io.write_detached(cx, vec![change, crate::storage::Change::AllowReserve]);
         }
         let is_running = self.walks.contains_key(&tablet);
         let walk = self.walks.entry(tablet).or_default();

@@ -336,6 +336,12 @@ impl Update {
                 changes.push(system_keys::put_watermark(cx.id, tablet, watermark));
             }
         }
+        let has_no_value = |(new, (_, record)): (&RecordSummary, &(Bytes, Record))| {
+            new.is_tombstone || record.is_empty()
+        };
+        if !changes.is_empty() && summaries.iter().zip(&self.records).all(has_no_value) {
+            changes.push(Change::AllowReserve);
+        }
         changes
     }
 }

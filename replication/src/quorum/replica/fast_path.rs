@@ -70,6 +70,9 @@ pub(super) fn conditional_write(
         let (was_tombstone, is_tombstone) = transition.tombstone_flags;
         changes.extend(tombstone_change(cx, key, was_tombstone, is_tombstone));
     }
+    if transitions.iter().all(|transition| transition.tombstone_flags.1) {
+        changes.push(Change::AllowReserve);
+    }
     let hashes = transitions.iter().map(|transition| transition.old_hash).collect();
     StoreRequest::WriteIf { family: ColumnFamily::Records(cx.id), keys, hashes, changes }
 }

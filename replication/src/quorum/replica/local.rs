@@ -18,7 +18,9 @@ use super::apply::Update;
 use super::fast_path;
 use super::heads::{RecordHeads, needs_values};
 use super::held::HeldRecords;
-use super::job::{FinishedJob, Job, JobOwner, JobResult, Progress, Remainder, TabletClosed};
+use super::job::{
+    FinishedJob, Job, JobOwner, JobResult, Progress, Remainder, Sender, TabletClosed,
+};
 use super::locks::{LockSet, LockTable, locks_of};
 use super::summary::OldRecord;
 use super::tablets::TabletStates;
@@ -291,7 +293,14 @@ impl Replica {
         }
         running.count_as_unsynced(&mut self.unsynced);
         // Without changes, this call is already the sync.
-        cx.request_store(id, StoreRequest::Write { changes, is_synced: is_unchanged });
+        let call = match running.owner {
+            JobOwner::DiskProbe(_)
+            | JobOwner::Peer(Sender { is_blind: true, tablet: None, .. }) => {
+                StoreRequest::probe_disk()
+            }
+            _ => StoreRequest::Write { changes, is_synced: is_unchanged },
+        };
+        cx.request_store(id, call);
         if is_unchanged {
             self.on_applied(cx, id);
         }

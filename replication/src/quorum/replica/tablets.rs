@@ -69,12 +69,17 @@ impl TabletStates {
             Change::DeleteSpan(ColumnFamily::EngineState(cx.id), span),
             Change::DeleteSpan(ColumnFamily::LeafDigests(cx.id), digest_span(tablet)),
             system_keys::put_watermark(cx.id, tablet, &Watermark::NONE),
+            Change::AllowReserve,
         ]
     }
 
     /// Returns true if the local records of the tablet are corrupt or incomplete.
     pub(crate) fn is_rebuilding(&self, tablet: TabletId) -> bool {
         self.rebuilds.contains_key(&tablet)
+    }
+
+    pub(crate) fn rebuild_count(&self) -> usize {
+        self.rebuilds.len()
     }
 
     /// Returns true if the tablet cannot accept writes now.

@@ -64,6 +64,9 @@ struct TabletCopy {
     required_count: usize,
     /// The same for the sources in this datacenter and writes at a local quorum.
     required_local_count: usize,
+    /// A migration whose local majority is all sources in this datacenter. It does not wait for
+    /// one that is excluded as dead.
+    needs_all_local: bool,
     pages: Pages,
     /// Sources whose records are all here.
     verified: Vec<NodeId>,
@@ -108,6 +111,7 @@ impl TabletCopy {
             sources: others,
             required_count: required(sources.len()),
             required_local_count: required(local_count),
+            needs_all_local: !is_rebuild && local_count <= 2,
             pages: Pages::new((!is_own_source).then(|| tablet_span(cx, tablet))),
             verified: Vec::new(),
             failure_counts: BTreeMap::new(),
@@ -127,7 +131,11 @@ impl TabletCopy {
         let remaining = self.sources.iter().filter(|node| cx.cluster.node(**node).is_some());
         let is_local = |node: &&NodeId| cx.is_in_same_datacenter(**node);
         let required = self.required_count.min(remaining.clone().count());
-        let required_local = self.required_local_count.min(remaining.filter(is_local).count());
+        let is_excluded = |node: &NodeId| cx.keyspace().excluded().contains(node);
+        let is_waived =
+            self.needs_all_local && self.sources.iter().filter(is_local).any(is_excluded);
+        let required_local = self.required_local_count.saturating_sub(is_waived.into());
+        let required_local = required_local.min(remaining.filter(is_local).count());
         self.verified.len() >= required
             && self.verified.iter().filter(is_local).count() >= required_local
     }
@@ -200,9 +208,7 @@ impl Copies {
         let source = copy.next_source(cx, has_enough);
         let now_us = cx.now.steady_us;
         let delay_us = cx.shared.moves().delay_us(now_us);
-        // Restoring the replicas of a dead node is more urgent than foreground latency.
-        let is_degraded = copy.sources.iter().any(|node| cx.cluster.node(*node).is_none());
-        copy.is_throttled &= !(is_degraded && cx.shared.moves().is_automatic());
+        copy.is_throttled &= !cx.is_urgent_move(tablet);
         if copy.is_throttled && source.is_some() && delay_us > 0 {
             // The limit may change, so every tick checks again.
             copy.next_step_us = now_us;

@@ -29,6 +29,8 @@ const KINDS: [MessageType; 9] = [
 const IS_REJECTION: u8 = 1;
 const STARTS_LOG: u8 = 2;
 const DECLINES_LEADERSHIP: u8 = 4;
+const IS_DISK_FULL: u8 = 8;
+const IS_OPTIONAL: u8 = 16;
 
 /// The classes of messages that the engine treats differently.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -53,6 +55,10 @@ pub(crate) struct RaftMessage {
     pub(super) starts_log: bool,
     /// The sender should not become the leader now.
     pub(crate) declines_leadership: bool,
+    /// The sender writes to the reserve of its disk. Earlier versions ignore this.
+    pub(crate) is_disk_full: bool,
+    /// The group can commit this append without the recipient, whose disk is full.
+    pub(crate) is_optional: bool,
 }
 
 impl RaftMessage {
@@ -63,7 +69,13 @@ impl RaftMessage {
             inner.msg_type = MessageType::MsgAppend;
             (inner.index, inner.log_term, inner.commit) = (start.index, start.term, start.index);
         }
-        RaftMessage { inner, starts_log, declines_leadership: false }
+        RaftMessage {
+            inner,
+            starts_log,
+            declines_leadership: false,
+            is_disk_full: false,
+            is_optional: false,
+        }
     }
 
     pub(crate) fn sender(&self) -> Member {
@@ -110,7 +122,9 @@ impl RaftMessage {
         bytes.push(
             (u8::from(it.reject) * IS_REJECTION)
                 | (u8::from(self.starts_log) * STARTS_LOG)
-                | (u8::from(self.declines_leadership) * DECLINES_LEADERSHIP),
+                | (u8::from(self.declines_leadership) * DECLINES_LEADERSHIP)
+                | (u8::from(self.is_disk_full) * IS_DISK_FULL)
+                | (u8::from(self.is_optional) * IS_OPTIONAL),
         );
         let (commit, hint) = (it.commit, it.reject_hint);
         for number in [it.from, it.to, it.term, it.log_term, it.index, commit, it.commit_term, hint]
@@ -160,6 +174,8 @@ impl RaftMessage {
             inner: it,
             starts_log: is_append && flags & STARTS_LOG != 0,
             declines_leadership: flags & DECLINES_LEADERSHIP != 0,
+            is_disk_full: flags & IS_DISK_FULL != 0,
+            is_optional: flags & IS_OPTIONAL != 0,
         })
     }
 }

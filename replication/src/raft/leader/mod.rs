@@ -4,6 +4,8 @@ mod proposer;
 mod read_barrier;
 mod steward;
 
+pub(super) use steward::FollowerStatus;
+
 use super::config::{Config, Member};
 use super::consensus::Consensus;
 use super::io::{Call, Input, Io, Purpose};
@@ -119,8 +121,24 @@ impl Leadership {
         self.reads.on_confirmed(context, index);
     }
 
-    pub(super) fn on_response(&mut self, now_us: u64, from: Member, declines_leadership: bool) {
-        self.steward.on_response(now_us, from, declines_leadership);
+    pub(super) fn on_response(&mut self, from: Member, status: FollowerStatus) {
+        self.steward.on_response(from, status);
+    }
+
+    /// See [`Steward::can_skip`].
+    pub(super) fn can_skip(
+        &self,
+        io: &Io<'_, '_>,
+        consensus: &Consensus,
+        config: &Config,
+        member: Member,
+    ) -> bool {
+        self.steward.can_skip(io, consensus, config, member)
+    }
+
+    /// See [`Steward::lacks_room`].
+    pub(super) fn lacks_room(&self, io: &Io<'_, '_>, id: Member, config: &Config) -> bool {
+        self.steward.lacks_room(io, id, config)
     }
 
     /// See [`Proposer::on_input`].

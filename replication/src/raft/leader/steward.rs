@@ -22,10 +22,18 @@ const NEXT_TRANSFER_US: u64 = 3_000_000;
 const URGENT_TRANSFER_US: u64 = 700_000;
 const REPORT_INTERVAL_US: u64 = 500_000;
 
+/// What a follower has reported with a response, and when.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct FollowerStatus {
+    pub(crate) at_us: u64,
+    pub(crate) declines_leadership: bool,
+    pub(crate) is_disk_full: bool,
+}
+
 #[derive(Debug)]
 pub(super) struct Steward {
-    /// When each follower last responded, and whether it then declined the leadership.
-    responses: BTreeMap<Member, (u64, bool)>,
+    /// The last response of each follower.
+    responses: BTreeMap<Member, FollowerStatus>,
     /// Another voter is alive and has not declined the leadership.
     pub(super) has_successor: bool,
     transfer_started_us: u64,
@@ -47,8 +55,38 @@ impl Steward {
         }
     }
 
-    pub(super) fn on_response(&mut self, now_us: u64, from: Member, declines_leadership: bool) {
-        self.responses.insert(from, (now_us, declines_leadership));
+    pub(super) fn on_response(&mut self, from: Member, status: FollowerStatus) {
+        self.responses.insert(from, status);
+    }
+
+    /// Returns whether a disk is full, and no majority of the voters is known to have room.
+    pub(super) fn lacks_room(&self, io: &Io<'_, '_>, id: Member, config: &Config) -> bool {
+        let has_room = |member| match self.responses.get(&member) {
+            _ if member == id => !io.shared.disk.is_full(),
+            response => response.is_some_and(|it| !it.is_disk_full) && !io.is_suspect(member),
+        };
+        (io.shared.disk.is_full() || self.responses.values().any(|it| it.is_disk_full))
+            && !config.has_majority(has_room)
+    }
+
+    /// Returns whether the disk of `member` is full, and it need not spend its reserve on the log:
+    /// a majority has room, or is active while `member` has fallen behind.
+    pub(super) fn can_skip(
+        &self,
+        io: &Io<'_, '_>,
+        consensus: &Consensus,
+        config: &Config,
+        member: Member,
+    ) -> bool {
+        let is_active = |it| self.is_active(io, consensus, it);
+        self.responses.get(&member).is_some_and(|it| it.is_disk_full)
+            && (!self.lacks_room(io, consensus.id(), config)
+                || self.is_behind(consensus, member) && config.has_majority(is_active))
+    }
+
+    fn is_behind(&self, consensus: &Consensus, member: Member) -> bool {
+        let min_index = consensus.committed().saturating_sub(LAG_COUNT_MAX);
+        consensus.followers().any(|it| it.member == member && it.matched < min_index)
     }
 
     /// Returns whether `member` is this leader, or is active and has intact data.
@@ -58,14 +96,15 @@ impl Steward {
         consensus: &Consensus,
         member: Member,
     ) -> bool {
-        self.is_active(io, consensus, member) && !self.responses.get(&member).is_some_and(|it| it.1)
+        self.is_active(io, consensus, member)
+            && !self.responses.get(&member).is_some_and(|it| it.declines_leadership)
     }
 
     /// Returns whether `member` is this leader, or is responsive and caught up.
     fn is_active(&self, io: &Io<'_, '_>, consensus: &Consensus, member: Member) -> bool {
         let min_index = consensus.committed().saturating_sub(LAG_COUNT_MAX).max(self.config_index);
         member == consensus.id()
-            || self.responses.get(&member).is_some_and(|it| io.now_us() < it.0 + RESPONSIVE_US)
+            || self.responses.get(&member).is_some_and(|it| io.now_us() < it.at_us + RESPONSIVE_US)
                 && consensus.followers().any(|it| it.member == member && it.matched >= min_index)
     }
 
@@ -79,7 +118,9 @@ impl Steward {
     ) -> bool {
         let (now_us, id) = (io.now_us(), consensus.id());
         self.has_successor = config.voters.iter().any(|it| {
-            *it != id && !io.is_suspect(*it) && !self.responses.get(it).is_some_and(|it| it.1)
+            *it != id
+                && !io.is_suspect(*it)
+                && !self.responses.get(it).is_some_and(|it| it.declines_leadership)
         });
         if consensus.is_transferring() {
             if now_us >= self.transfer_started_us + TRANSFER_US_MAX {

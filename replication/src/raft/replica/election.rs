@@ -16,6 +16,8 @@ const RECENT_US: u64 = 500_000;
 const PROBE_US_MAX: u64 = 1_000_000;
 /// A leader that is silent for this long is probed. It has missed 3 idle heartbeats.
 const SILENCE_US_MAX: u64 = 16_000_000;
+/// A leader on an impaired node is replaced if it has not handed over the leadership by then.
+const HANDOVER_US_MAX: u64 = 700_000;
 /// Each replica campaigns this much later than the one before it in the preference list.
 const RANK_DELAY_US: u64 = 400_000;
 /// The additional delay of a replica that could not serve requests as the leader.
@@ -33,6 +35,8 @@ pub(super) struct Election {
     doubted_us: Option<u64>,
     /// No leader seemed alive at the last tick, and none has sent a message since.
     has_lost_leader: bool,
+    /// Since when the leader's node is impaired, while a majority of the voters is not.
+    impaired_us: Option<u64>,
     campaign_us: Option<u64>,
     retry_us: u64,
     /// The latest term that the timers account for.
@@ -47,7 +51,11 @@ impl Election {
 
     /// Records a message from the leader of `term`.
     pub(super) fn on_leader_heard(&mut self, now_us: u64, term: u64) {
-        *self = Election { heard_us: now_us, ..Election::new(term) };
+        // A leader that should leave does not postpone the campaign against it.
+        if self.impaired_us.is_none() || term != self.term {
+            *self = Election::new(term);
+        }
+        (self.heard_us, self.doubted_us, self.has_lost_leader) = (now_us, None, false);
     }
 
     /// Starts probing the leader, unless it was heard recently.
@@ -61,11 +69,13 @@ impl Election {
         self.has_lost_leader
     }
 
-    /// Returns the leader of a follower, unless it seems to have failed.
+    /// Returns the leader of a follower, unless it seems to have failed or is too slow to leave.
     pub(super) fn live_leader(&self, io: &Io<'_, '_>, consensus: &Consensus) -> Option<Member> {
         let now_us = io.now_us();
         let is_unanswered = |since_us| now_us >= since_us + PROBE_US_MAX;
-        consensus.leader().filter(|leader| {
+        let is_overdue = self.impaired_us.is_some_and(|since| now_us >= since + HANDOVER_US_MAX);
+        let leader = consensus.leader().filter(|it| !is_overdue || !io.cx.is_impaired(it.node()));
+        leader.filter(|leader| {
             now_us < self.heard_us + RECENT_US
                 || !io.is_suspect(*leader) && !self.doubted_us.is_some_and(is_unanswered)
         })
@@ -88,11 +98,17 @@ impl Election {
         {
             io.send(leader.node(), &Message::Probe);
         }
+        let is_impaired = |member: Member| io.cx.is_impaired(member.node());
+        // A pre-vote forgets the leader until its next message, and must not restart the wait.
+        let was_impaired = self.impaired_us.is_some() && self.term == consensus.term();
+        let should_leave = consensus.leader().map_or(was_impaired, is_impaired)
+            && config.has_majority(|it| !is_impaired(it) && !io.is_suspect(it));
+        self.impaired_us = should_leave.then(|| self.impaired_us.unwrap_or(now_us));
         self.has_lost_leader = self.live_leader(io, consensus).is_none();
         if !self.has_lost_leader {
             self.campaign_us = None;
             // A change of the failure detector may have arrived while the leader was still recent.
-            return self.doubted_us.is_some() || now_us < self.heard_us + RECENT_US;
+            return self.doubted_us.is_some() || now_us < self.heard_us + RECENT_US || should_leave;
         }
         if !config.is_voter(id) || !config.has_majority(|it| !io.is_suspect(it)) {
             self.campaign_us = None;

@@ -12,9 +12,10 @@ pub(super) use watch::decode_entries;
 use super::batch::Batch;
 use super::config::{Config, Member};
 use super::consensus::{Class, Consensus, Entry, Position, RaftMessage, Ready, StoredLog};
+use super::full_disk::adds_data;
 use super::io::{Call, Io, Purpose, timeline_version};
 use super::layout::{self, Applied, ReplicaState, StoredGroup};
-use super::leader::{Leadership, ReplicaView};
+use super::leader::{FollowerStatus, Leadership, ReplicaView};
 use super::message::{Message, PageRequest, Recency, Reply, SnapshotPage};
 use super::reads;
 use super::writer::Writer;
@@ -22,7 +23,7 @@ use crate::base::ids::{Epoch, NodeId};
 use crate::base::planted::{Bug, planted};
 use crate::cluster::Phase;
 use crate::membership::ClusterTime;
-use crate::request::{Request, Response, Version};
+use crate::request::{Request, RequestError, Response, Version};
 use crate::storage::{Change, StoreError, StoreResponse};
 use catch_up::CatchUp;
 use election::Election;
@@ -34,6 +35,7 @@ use watch::{History, Watchers};
 const CACHED_COUNT_MAX: u64 = 8;
 /// A recovery skips this many terms, which the lost replicas may have used.
 const SKIPPED_TERM_COUNT: u64 = 1 << 20;
+const FULL_DISK_RETENTION_US: u64 = 2_000_000;
 const REPORT_INTERVAL_US: u64 = 500_000;
 
 #[derive(Debug)]
@@ -243,6 +245,13 @@ impl Replica {
                 return reads::start(io, call, self.visible.version);
             }
         }
+        let lacks_room =
+            |it: &Leadership| it.lacks_room(io, self.consensus.id(), &self.state.config);
+        if self.leadership.as_ref().is_some_and(lacks_room) && adds_data(&call.request) {
+            // The responses show when the followers have room again.
+            self.consensus.send_heartbeats();
+            return io.respond(call, Response::Error(RequestError::NoSpace));
+        }
         // A leader that is behind a session confirms that no later version exists.
         if let Some(leadership) = &mut self.leadership
             && !is_watch
@@ -280,9 +289,12 @@ impl Replica {
             }
             Class::Transfer if !self.is_fit(io) => return,
             Class::Append if self.state.lacks_data => return,
+            Class::Append if message.is_optional && io.shared.disk.is_full() => return,
             _ => {}
         }
-        let (log_start, declines_leadership) = (message.log_start(), message.declines_leadership);
+        let RaftMessage { declines_leadership, is_disk_full, .. } = message;
+        let status = FollowerStatus { at_us: io.now_us(), declines_leadership, is_disk_full };
+        let log_start = message.log_start();
         self.consensus.step(message, self.state.lacks_data);
         if term != self.consensus.term() {
             return;
@@ -293,7 +305,7 @@ impl Replica {
                 self.missed_start = log_start.or(self.missed_start);
             }
             (Class::Progress, Some(leadership)) => {
-                leadership.on_response(io.now_us(), from, declines_leadership);
+                leadership.on_response(from, status);
                 self.retention.on_follower_heard(io.now_us(), from.node());
             }
             _ => {}
@@ -403,7 +415,11 @@ impl Replica {
                     }
                 }
             }
-            Purpose::LoadState | Purpose::LoadLog | Purpose::Write | Purpose::Sync(_) => {}
+            Purpose::LoadState
+            | Purpose::LoadLog
+            | Purpose::DiskProbe
+            | Purpose::Write
+            | Purpose::Sync(_) => {}
             Purpose::Read(..) => unreachable!("the group completes the reads of clients"),
         }
         self.is_corrupt |= data_error == Some(StoreError::Corruption);
@@ -468,6 +484,10 @@ impl Replica {
             let is_progress = message.class() == Class::Progress && !message.is_term_notice();
             if !(self.state.lacks_data && is_progress) {
                 message.declines_leadership = !self.is_fit(io);
+                message.is_disk_full = io.shared.disk.is_full();
+                message.is_optional = self.leadership.as_ref().is_some_and(|it| {
+                    it.can_skip(io, &self.consensus, &self.state.config, message.recipient())
+                });
                 io.send_raft(&message);
             }
         }
@@ -555,7 +575,11 @@ impl Replica {
     }
 
     fn trim_log(&mut self, io: &mut Io<'_, '_>, writer: &mut Writer) {
-        let (limits, now_us) = (io.shared.limits, io.now_us());
+        let (mut limits, now_us) = (io.shared.limits, io.now_us());
+        if io.shared.disk.is_full() {
+            // The log holds a copy of every recent value.
+            limits.retained_log_us = limits.retained_log_us.min(FULL_DISK_RETENTION_US);
+        }
         if self.visible.position.index > self.consensus.base().index {
             self.retention.mark(&limits, now_us, &self.visible);
         }
@@ -588,8 +612,10 @@ impl Replica {
             self.missed_start = None;
             return self.end_download(io);
         };
-        if !writer.is_idle() || self.is_frozen {
-            io.shared.copying.retain(|it| *it != io.tablet || writer.error().is_none());
+        // A snapshot would use up the reserve.
+        let cannot_write = writer.error().is_some() || io.shared.disk.is_full();
+        if cannot_write || !writer.is_idle() || self.is_frozen {
+            io.shared.copying.retain(|it| *it != io.tablet || !cannot_write);
             return;
         }
         let source = self.remote_leader(io);

@@ -124,7 +124,7 @@ impl Download {
         io.shared.copying.insert(io.tablet);
         // Only moves are throttled. A voter must catch up faster than its group writes.
         let mut reserved_bytes = 0;
-        if io.placement().phase() == Phase::Copying {
+        if io.placement().phase() == Phase::Copying && !io.cx.is_urgent_move(io.tablet) {
             let delay_us = io.cx.shared.moves().delay_us(now_us);
             if delay_us > 0 {
                 self.paused_until_us = now_us + delay_us;

@@ -9,7 +9,7 @@ use crate::storage::{ColumnFamily, Span};
 /// Returns why the cluster has not converged yet, if it has not.
 pub(super) fn check(sim: &Simulation<'_>, id: KeyspaceId) -> Result<(), String> {
     let keyspace = sim.cluster.keyspace(id).map_err(|error| error.to_string())?;
-    if keyspace.moves_left() > 0 {
+    if keyspace.moves_left() > 0 || !keyspace.excluded().is_empty() {
         return Err(format!("tablets still have to move: {keyspace:?}"));
     }
     for (node, machine) in &sim.machines {

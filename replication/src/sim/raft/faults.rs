@@ -13,7 +13,7 @@ use super::event::RaftEvent;
 use super::history::{Call, Partition};
 use super::workload::{EXPIRING, PARTITIONS};
 use crate::base::ids::{Epoch, KeyspaceId, NodeId, TabletId};
-use crate::cluster::{Command, Keyspace, Phase};
+use crate::cluster::{Command, HealingCommand, Keyspace, Phase};
 use crate::node::Input;
 use crate::placement::ReplicationFactor;
 use crate::sim::Fault;
@@ -95,9 +95,15 @@ impl Faults {
     /// Does nothing after damage, because the damaged replica could become the only one.
     fn change_factor(&self, sim: &mut Simulation<'_>) -> bool {
         let factor = ReplicationFactor::Total(1 + sim.random.below(5) as u16);
-        sim.corrupted_node.is_none()
-            && self.keyspace(sim).settings().factor != factor
-            && sim.apply_command(&Command::SetFactor { keyspace: self.keyspace, factor })
+        let keyspace = self.keyspace;
+        if sim.corrupted_node.is_some() || self.keyspace(sim).settings().factor == factor {
+            return false;
+        }
+        if sim.healer.is_none() {
+            return sim.apply_command(&Command::SetFactor { keyspace, factor });
+        }
+        let command = HealingCommand::SetFactor { keyspace, factor, down: sim.stopped_nodes() };
+        sim.change_cluster(&command, |cluster| cluster.apply_healing(&command).is_ok())
     }
 
     /// Destroys `node` and adds a replacement, unless a tablet would lose a required majority.

@@ -18,8 +18,8 @@ mod workload;
 
 pub(super) use event::RaftEvent;
 
-use super::run::{CONVERGENCE_TIMEOUT_US, Plan, Protocol, Report, Simulation};
-use super::{Fault, NodeStores, SimRandom};
+use super::run::{CONVERGENCE_TIMEOUT_US, Protocol, Simulation};
+use super::{Fault, NodeStores, Plan, Report, SimRandom};
 use crate::base::ids::KeyspaceId;
 use crate::base::token::Tablets;
 use crate::cluster::{Command, RAFT, Settings};
@@ -76,7 +76,10 @@ pub fn simulate_raft_recovery(plan: &Plan, stores: &mut dyn NodeStores) -> Resul
     run_simulation(Simulation::new(plan, stores, Protocol::Raft)?, true)
 }
 
-fn run_simulation(mut sim: Simulation<'_>, loses_majorities: bool) -> Result<Report, String> {
+pub(super) fn run_simulation(
+    mut sim: Simulation<'_>,
+    loses_majorities: bool,
+) -> Result<Report, String> {
     let keyspace = create_keyspace(&mut sim)?;
     let (clients, faults) = (Clients::start(&mut sim, keyspace), Faults::start(&mut sim, keyspace));
     let mut run = RaftRun { sim, keyspace, clients, faults };

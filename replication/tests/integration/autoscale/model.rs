@@ -1,7 +1,7 @@
 //! A cluster and a provisioner with delays, driven by the real controller. The model panics on an
 //! action that would lose data.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use treering_replication::autoscale::{
     Action, Config, Controller, Event, Inventory, Machine, Mode, NodeView, Phase, Record, Time,
     View,
@@ -50,6 +50,7 @@ pub(crate) struct Model {
     pub(crate) controller: Controller,
     pub(crate) record: Record,
     pub(crate) view: View,
+    pub(crate) dead: BTreeSet<NodeId>,
     /// Machines 0 to `machine_count - 1` exist.
     pub(crate) machine_count: usize,
     /// When the node of each starting machine joins.
@@ -79,6 +80,7 @@ impl Model {
             controller: Controller::default(),
             record,
             view: View { nodes: nodes.collect(), factors, ..View::default() },
+            dead: BTreeSet::new(),
             machine_count: node_count,
             starting: BTreeMap::new(),
             boot_s: 90,
@@ -122,7 +124,9 @@ impl Model {
             node.load = Some(load);
         }
         let now = Time { steady_ms: 1000 * self.now_s, wall_ms: 1000 * self.now_s };
-        while let Some(action) = self.controller.next(now, &self.record, &self.view) {
+        while let Some(action) =
+            self.controller.next_with_dead(now, &self.record, &self.view, &self.dead)
+        {
             let result = self.perform(&action);
             match (result, &action) {
                 _ if self.crash_after == Some(self.actions.len()) => {

@@ -69,6 +69,22 @@ fn successor_finishes_a_step_after_any_action() {
 }
 
 #[test]
+fn dead_node_is_replaced_once_even_at_the_maximum() {
+    for crash_after in [None].into_iter().chain((0..8).map(Some)) {
+        // The load and the minimum alone would keep 3 live nodes.
+        let mut model = Model::new(4, config(3, 4));
+        model.crash_after = crash_after;
+        model.view.nodes[1].is_down = true;
+        model.run(1000, LOW);
+        assert_eq!(model.machine_count, 4);
+        model.dead.insert(model.view.nodes[1].node.id);
+        model.run(5000, LOW);
+        assert!(model.has_event("grow", "to replace node 2"), "{:#?}", model.events);
+        assert_eq!((model.machine_count, model.data_node_count(), model.phase()), (5, 5, None));
+    }
+}
+
+#[test]
 fn failing_provisioner_is_reported_once_and_retried_with_backoff() {
     let mut model = Model::new(3, config(3, 9));
     model.is_provisioner_broken = true;

@@ -95,6 +95,57 @@ fn leader_whose_syncs_hang_is_replaced_once_it_is_impaired() {
 }
 
 #[test]
+fn request_that_is_stuck_at_an_impaired_leader_is_repeated_soon() {
+    let mut it = Fixture::new(3);
+    let replicas = it.replicas();
+    it.put(replicas[0], &oak(), "leaf").unwrap();
+    it.mini.cut.extend(replicas[1..].iter().map(|id| (NodeId(*id), NodeId(replicas[0]))));
+    let request = it.mini.submit(replicas[1], it.keyspace, steps([put_step(&oak(), "stuck")]));
+    // Without the impairment, the attempts at 2.1 s and at 4.5 s would be consecutive.
+    for step in 0..350 {
+        it.set_impaired(replicas[0], step >= 230);
+        it.mini.advance_time(10_000);
+        for (from, to, message) in std::mem::take(&mut it.mini.held) {
+            if !message.windows(5).any(|it| it == b"stuck") {
+                it.mini.deliver(from, to, message);
+            }
+        }
+    }
+    let response = it.mini.take_response(request);
+    assert!(matches!(response, Some(Response::Transaction(_))), "{response:?}");
+}
+
+/// A transfer needs a round trip, and is aborted before this leader has completed one.
+#[test]
+fn impaired_leader_that_is_too_slow_to_hand_over_is_replaced() {
+    [None, Some(1), Some(2)].into_iter().for_each(replace_slow_leader);
+}
+
+/// The replica with the index `lagging` receives the log late, so it cannot win an election.
+fn replace_slow_leader(lagging: Option<usize>) {
+    const DELAY_STEP_COUNT: usize = 14;
+    let mut it = Fixture::new(3);
+    let replicas = it.replicas();
+    it.put(replicas[0], &oak(), "leaf").unwrap();
+    it.mini.cut.extend(replicas[1..].iter().map(|id| (NodeId(*id), NodeId(replicas[0]))));
+    it.mini.cut.extend(lagging.map(|index| (NodeId(replicas[0]), NodeId(replicas[index]))));
+    let mut delayed = std::collections::VecDeque::from(vec![Vec::new(); DELAY_STEP_COUNT]);
+    for step in 0..150 {
+        if step == 50 {
+            assert_eq!(it.gauge_on(replicas[0], "raft leaders"), 1);
+            it.set_impaired(replicas[0], true);
+        }
+        it.mini.submit(replicas[0], it.keyspace, steps([put_step(&oak(), "leaf")]));
+        it.mini.advance_time(50_000);
+        delayed.push_back(std::mem::take(&mut it.mini.held));
+        for (from, to, message) in delayed.pop_front().unwrap() {
+            it.mini.deliver(from, to, message);
+        }
+    }
+    assert_eq!([it.gauge_on(replicas[0], "raft leaders"), it.gauge("raft leaders")], [0, 1]);
+}
+
+#[test]
 fn groups_keep_their_leaders_while_all_nodes_are_impaired() {
     let mut it = cluster(3, 16);
     assert_eq!(it.gauge("raft movable leaders"), 16);

@@ -15,13 +15,13 @@
 mod process;
 
 use super::{Inventory, Machine, Provisioner};
-use crate::base::directory::create_private;
+use crate::base::directory::{create_private, replace_file};
 use crate::meta::{Meta, MetaState};
 use crate::settings::{Scaling, Settings};
 use rustix::fs::{FlockOperation, flock};
 use serde::{Deserialize, Serialize};
 use std::fs::{self, File};
-use std::io::{self, ErrorKind, Write};
+use std::io::{self, ErrorKind};
 use std::net::{SocketAddr, TcpListener};
 use std::ops::Range;
 use std::path::{Path, PathBuf};
@@ -95,12 +95,8 @@ impl Directory {
         // The duplicate keeps the lock until the write ends, even if the call is cancelled.
         let lock = self.lock.try_clone().map_err(at(&path))?;
         run_blocking(move || {
-            let (_lock, temporary) = (lock, path.with_extension("new"));
-            let written = File::create(&temporary).and_then(|mut file| {
-                file.write_all(&bytes)?;
-                file.sync_all()
-            });
-            written.and_then(|()| fs::rename(&temporary, &path)).map_err(at(&path))
+            let _lock = lock;
+            replace_file(&path, &bytes).map_err(at(&path))
         })
         .await
     }

@@ -3,6 +3,7 @@
 import { consoleUrl } from "./api.js";
 import { byId, closestWith, html, update } from "./dom.js";
 import { bytes, clockTime, count, duration, percent, plural, sum } from "./format.js";
+import { memtableBytes } from "./nodes.js";
 
 /** The number of lines of a problem that are visible before it is expanded. */
 const LINE_COUNT_MAX = 3;
@@ -129,7 +130,7 @@ function summary({ nodes, keyspaces, leader, epoch }) {
     [
       "On disk",
       bytes(sum(reports.map((report) => report.disk_bytes))),
-      `${plural(keyspaces.length, "keyspace")}, on live nodes`,
+      `and ${bytes(sum(reports.map((report) => memtableBytes(report) ?? 0)))} in memtables`,
     ],
     [
       "Tablets",

@@ -27,6 +27,11 @@ export function diskRatio({ report }) {
   return report?.disk_capacity_bytes ? report.disk_bytes / report.disk_capacity_bytes : null;
 }
 
+/** @param {NodeReport | null} report */
+export function memtableBytes(report) {
+  return report?.storage?.memtable_bytes ?? null;
+}
+
 /** @param {ClusterNode[]} nodes @param {"datacenter" | "rack"} field */
 function groupBy(nodes, field) {
   const groups = [...Map.groupBy(nodes, (node) => node[field])];
@@ -94,6 +99,7 @@ function largeTile(node, leader) {
     meter(report?.cpu_ratio),
     line("Disk", bytes(report?.disk_bytes)),
     meter(diskRatio(node)),
+    line("Memtables", bytes(memtableBytes(report))),
   ];
 }
 

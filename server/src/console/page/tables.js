@@ -1,4 +1,4 @@
-// The tables of nodes, keyspaces, LSM levels, hot keys and the autoscaler's decisions.
+// The tables of nodes, keyspaces, LSM levels, hot keys, events and the autoscaler's decisions.
 
 import { consoleUrl } from "./api.js";
 import { byId, html, update } from "./dom.js";
@@ -18,7 +18,7 @@ import {
   sum,
   userText,
 } from "./format.js";
-import { diskRatio, roleBadge } from "./nodes.js";
+import { diskRatio, memtableBytes, roleBadge } from "./nodes.js";
 
 /**
  * @template T
@@ -101,7 +101,16 @@ function nodeColumns({ nodes, leader }) {
   /** @type {(Column<ClusterNode> | false)[]} */
   const columns = [
     { title: "Node", cell: (node) => nodeName(node.id) },
-    { title: "State", cell: (node) => [stateBadge(node), " ", roleBadge(node, leader)] },
+    {
+      title: "State",
+      cell: (node) => [
+        stateBadge(node),
+        node.down_s !== null && ` for ${duration(node.down_s)}`,
+        " ",
+        roleBadge(node, leader),
+        node.is_in_maintenance && [" ", badge("Maintenance", "info")],
+      ],
+    },
     { title: "Location", cell: (node) => userText(`${node.datacenter}/${node.rack}`) },
     { title: "Address", cell: (node) => html("a", { href: consoleUrl(node) }, node.address) },
     {
@@ -123,6 +132,7 @@ function nodeColumns({ nodes, leader }) {
       ),
       cell: (node) => [bytes(node.report?.disk_bytes), meter(diskRatio(node))],
     },
+    reported("Memtables", memtableBytes, bytes, "Data that is only in memory and in the WAL"),
     {
       ...reported("Hints", (it) => it.hints_stored, count, "Stored / delivered, since startup"),
       cell: ({ report }) =>
@@ -163,16 +173,19 @@ function storageColumns(nodes) {
   }));
   return [
     { title: "Node", cell: (node) => nodeName(node.id) },
-    reported("Memtables", (it) => it.storage?.memtable_bytes ?? null, bytes),
+    reported("Memtables", memtableBytes, bytes),
     ...levels,
     reported("Compaction debt", (it) => it.storage?.debt_bytes ?? null, bytes),
   ];
 }
 
 /** @param {Keyspace} keyspace */
-function keyspaceState({ unavailable_tablets, moves_left }) {
+function keyspaceState({ unavailable_tablets, under_replicated_tablets, moves_left }) {
   if (unavailable_tablets > 0) {
     return badge(`${plural(unavailable_tablets, "tablet")} without a majority`, "critical");
+  }
+  if (under_replicated_tablets > 0) {
+    return badge(`${plural(under_replicated_tablets, "tablet")} under-replicated`, "warning");
   }
   return moves_left > 0
     ? badge(`${count(moves_left)} to move`, "info")
@@ -195,9 +208,9 @@ const KEYSPACE_COLUMNS = [
   { title: "Tablets", kind: "number", cell: (it) => count(it.tablets) },
   {
     title: "On disk",
-    hint: "All live replicas",
+    hint: "All live replicas, without the data in memtables",
     kind: "number",
-    cell: (it) => bytes(it.disk_bytes),
+    cell: (it) => (it.disk_bytes > 0 ? bytes(it.disk_bytes) : "Nothing flushed"),
   },
   { title: "Repair age", kind: "number", cell: (it) => duration(it.repair_age_s) },
 ];
@@ -211,19 +224,23 @@ const HOT_SPOT_COLUMNS = [
   { title: "Nodes", cell: (it) => it.nodes.join(", ") },
 ];
 
-/** @type {Column<Autoscaler["history"][number]>[]} */
-const DECISION_COLUMNS = [
+/** @type {Record<string, "critical" | "warning">} */
+const EVENT_TONES = { failed: "critical", error: "critical", warning: "warning" };
+
+/** @type {Column<ClusterEvent>[]} */
+const EVENT_COLUMNS = [
   {
     title: "Time",
     cell: (it) =>
       new Date(it.time_ms).toLocaleString([], { dateStyle: "short", timeStyle: "medium" }),
   },
-  { title: "Event", cell: (it) => badge(it.kind, it.kind === "failed" ? "critical" : "plain") },
-  { title: "Reason", kind: "wrap", cell: (it) => it.text },
+  { title: "Event", cell: (it) => badge(it.kind, EVENT_TONES[it.kind] ?? "plain") },
+  { title: "Description", kind: "wrap", cell: (it) => it.text },
 ];
 
 /** @param {Snapshot} snapshot */
-export function renderClusterTables({ keyspaces, hot_keys, hot_tablets, autoscaler }) {
+export function renderClusterTables({ keyspaces, hot_keys, hot_tablets, events, autoscaler }) {
+  update(byId("events"), table(EVENT_COLUMNS, events, { empty: "There are no events." }));
   update(
     byId("keyspaces"),
     table(KEYSPACE_COLUMNS, keyspaces, { empty: "There are no keyspaces." }),
@@ -243,7 +260,7 @@ export function renderClusterTables({ keyspaces, hot_keys, hot_tablets, autoscal
   update(
     byId("autoscaler"),
     html("div", { class: "inset" }, autoscalerState(autoscaler)),
-    table(DECISION_COLUMNS, autoscaler.history, { empty: "It has made no decisions." }),
+    table(EVENT_COLUMNS, autoscaler.history, { empty: "It has made no decisions." }),
   );
 }
 

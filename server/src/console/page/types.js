@@ -14,6 +14,7 @@
  * @property {Keyspace[]} keyspaces
  * @property {(HotSpot & {key: string, is_truncated: boolean})[]} hot_keys
  * @property {(HotSpot & {disk_bytes: number})[]} hot_tablets
+ * @property {ClusterEvent[]} events The newest first.
  * @property {Autoscaler} autoscaler
  * @property {Chart[]} charts
  */
@@ -36,6 +37,8 @@
  * @property {number} weight
  * @property {"up" | "down" | "degraded" | "draining" | "drained"} state
  * @property {boolean} is_voter
+ * @property {number | null} down_s
+ * @property {boolean} is_in_maintenance
  * @property {number} replicas The number of tablet replicas.
  * @property {NodeReport | null} report Null if the node is down or has not responded yet.
  */
@@ -74,6 +77,7 @@
  * @property {boolean} is_last_writer_wins
  * @property {number} tablets
  * @property {number} unavailable_tablets
+ * @property {number} under_replicated_tablets
  * @property {number} moves_left
  * @property {number | null} moves_left_s
  * @property {number} disk_bytes
@@ -97,7 +101,7 @@
  * @property {number} data_nodes
  * @property {string | null} step
  * @property {string} explanation
- * @property {{time_ms: number, kind: string, text: string}[]} history The newest first.
+ * @property {ClusterEvent[]} history The newest first.
  */
 
 /**
@@ -114,6 +118,7 @@
  * @property {{name: string, values: (number | null)[]}[]} series
  */
 
+/** @typedef {{time_ms: number, kind: string, text: string}} ClusterEvent */
 /** @typedef {{id: number, replicas: number[], moves_to: number[], is_switched: boolean}} Tablet */
 /** @typedef {{tablets: number, segments: Tablet[]}} Ring */
 /** @typedef {{token: string, tablet: Tablet}} KeyLocation */

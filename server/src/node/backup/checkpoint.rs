@@ -19,7 +19,7 @@ use treering_lsm::Db;
 #[doc(hidden)]
 pub use self::{create as make, create_atomically as make_whole};
 
-const MARKER_FILE: &str = "COPY";
+pub(crate) const MARKER_FILE: &str = "COPY";
 const MARKER_TEXT: &str = "This is a copy of one node of a multi-node cluster. `treering serve` \
     refuses to start from this directory while this file exists.\n";
 

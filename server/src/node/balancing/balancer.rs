@@ -9,7 +9,6 @@ use crate::base::clock::Clock;
 use crate::base::wire::v1::{StatusRequest, StatusResponse};
 use crate::driver::Driver;
 use crate::meta::Meta;
-use crate::net::dial::Dialer;
 use crate::net::status::fetch_status;
 use crate::settings::{Scaling, Settings};
 use futures_util::{StreamExt, TryStreamExt, stream};
@@ -37,14 +36,13 @@ pub(crate) fn spawn(meta: &Meta, driver: &Arc<Driver>, settings: &Settings, scal
     tokio::spawn(LoadSampler::new(driver, settings, scaling).run(Arc::downgrade(driver)));
     tokio::spawn(space_reclaimer::run(meta.clone(), Arc::downgrade(driver), clock));
     if scaling.balance {
-        let balancer = Balancer { meta: meta.clone(), dialer: settings.dialer(), clock };
+        let balancer = Balancer { meta: meta.clone(), clock };
         tokio::spawn(balancer.run(Arc::downgrade(driver)));
     }
 }
 
 struct Balancer {
     meta: Meta,
-    dialer: Dialer,
     clock: Clock,
 }
 
@@ -72,12 +70,11 @@ impl Balancer {
     async fn balance(&self, schedule: &mut Schedule) -> Result<(), String> {
         let state = self.meta.state();
         let nodes: Vec<NodeId> = state.cluster.nodes().map(|node| node.id).collect();
-        let addresses = self.meta.addresses();
         let fetches = stream::iter(nodes).map(|node| {
-            let (address, cluster) = (addresses.get(&node), &state.cluster);
+            let cluster = &state.cluster;
             async move {
-                let fetch = self.fetch(address.map_or("", |address| &address.peer));
-                let response = tokio::time::timeout(FETCH_TIMEOUT, fetch).await.ok().flatten();
+                let response =
+                    tokio::time::timeout(FETCH_TIMEOUT, self.fetch(node)).await.ok().flatten();
                 let response = response.filter(|response| response.node == node.0);
                 match to_report(cluster, response) {
                     Ok(report) => Ok((node, report)),
@@ -113,10 +110,10 @@ impl Balancer {
         Ok(())
     }
 
-    async fn fetch(&self, address: &str) -> Option<StatusResponse> {
+    async fn fetch(&self, node: NodeId) -> Option<StatusResponse> {
         let request =
             StatusRequest { is_local: true, with_tablet_loads: true, ..Default::default() };
-        fetch_status(self.dialer.dial(address).ok()?, request).await.ok()
+        fetch_status(self.meta.dial(node)?, request).await.ok()
     }
 }
 

@@ -41,6 +41,8 @@ pub(crate) struct Applicant<'a> {
     dialer: &'a Dialer,
     /// The founders, followed by the `--join` addresses.
     seeds: Vec<String>,
+    /// The only cluster that the node may join, if there is one.
+    cluster: Option<u64>,
     /// The description of this node that other new nodes receive.
     newcomer: watch::Sender<Newcomer>,
 }
@@ -54,7 +56,18 @@ impl<'a> Applicant<'a> {
         let seeds = [founders, &settings.join].concat();
         let newcomer =
             Newcomer { process: random_id()?, founders: founders.to_vec(), is_pristine: false };
-        Ok(Applicant { settings, dialer, seeds, newcomer: watch::Sender::new(newcomer) })
+        Ok(Applicant {
+            settings,
+            dialer,
+            seeds,
+            cluster: None,
+            newcomer: watch::Sender::new(newcomer),
+        })
+    }
+
+    /// Makes the node ignore the members of other clusters than `cluster`, if that is given.
+    pub(crate) fn only_in(self, cluster: Option<u64>) -> Applicant<'a> {
+        Applicant { cluster, ..self }
     }
 
     pub(super) fn has_seeds(&self) -> bool {
@@ -133,9 +146,12 @@ impl<'a> Applicant<'a> {
                 }
             }
         }
-        // Prefer members that have a leader, but only within the cluster of the first one.
-        let first_cluster = members.first().map(|(.., member)| member.cluster);
-        members.retain(|(.., member)| Some(member.cluster) == first_cluster);
+        // Prefer members that have a leader, but only within one cluster.
+        let cluster = self.cluster.or(members.first().map(|(.., member)| member.cluster));
+        members.retain(|(.., member)| Some(member.cluster) == cluster);
+        if members.is_empty() {
+            return Ok(Err(vec!["only nodes of another cluster respond".to_owned()]));
+        }
         members.sort_by_key(|(.., member)| member.leader == 0);
         let has_founders = !self.newcomer.borrow().founders.is_empty();
         let (mut causes, mut descriptions) = (Vec::new(), Vec::new());

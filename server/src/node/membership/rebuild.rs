@@ -1,5 +1,5 @@
-//! Rebuilds a node whose data directory is a stale copy: sets the old files aside, so that the node
-//! joins again as the replacement of its old ID.
+//! Rebuilds a node whose data directory is a stale copy or is corrupt: sets the old files aside, so
+//! that the node joins again as the replacement of its old ID.
 //!
 //! The old files move to a subdirectory, because the data directory may be a mount point. The names
 //! start with a dot, which the storage engine ignores.
@@ -8,29 +8,42 @@
 //! .rebuild          the `Rebuild`, from before the first move until the node has joined
 //! .stale-N.partial  the old files of node N, while they are being moved
 //! .stale-N          the old files of node N; never deleted
+//! .corrupt-N        the same for a corrupt node, until its replicas are rebuilt
 //! ```
 
-use crate::base::directory::create_private;
+use super::member_file::Member;
+use super::set_aside::{CORRUPT_PREFIX, SetAside};
+use crate::base::directory::{create_private, replace_file};
 use crate::base::error::{Error, Result};
 use crate::meta::{decode, encode};
 use crate::node::backup::checkpoint;
 use crate::settings::Settings;
 use serde::{Deserialize, Serialize};
-use std::fs::File;
-use std::io::{self, Write};
+use std::fs::{DirEntry, File};
+use std::io;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use treering_lsm::file::name::is_ignored;
 
 const INTENT_FILE: &str = ".rebuild";
+/// The free space that a new database may need for its reserve and the metadata.
+const JOIN_BYTES: u64 = 512 << 20;
 
 /// How a node joins again. It overrides the settings, which may not even have `join`.
 #[derive(Debug, Deserialize, Serialize)]
 pub(crate) struct Rebuild {
     /// The node's old ID.
     pub(super) replaces: u64,
+    /// The cluster's ID, because a seed address may belong to another cluster by now.
+    #[serde(default)]
+    pub(super) cluster: Option<u64>,
     pub(super) seeds: Vec<String>,
     pub(super) weight: u32,
     pub(super) datacenter: String,
     pub(super) rack: String,
+    /// False for a stale copy.
+    #[serde(default)]
+    pub(super) is_corrupt: bool,
 }
 
 fn sync(directory: &Path) -> io::Result<()> {
@@ -43,25 +56,24 @@ impl Rebuild {
         let (aside, partial) = self.aside_paths(data);
         if aside.exists() {
             return Err(Error::Refused(format!(
-                "cannot set the stale data aside, because {} exists; move it elsewhere",
+                "cannot set the old data aside, because {} exists; move it elsewhere",
                 aside.display()
             )));
         }
-        let record = || {
-            create_private(&partial)?;
-            let temporary = data.join(".rebuild.tmp");
-            let mut file = File::create(&temporary)?;
-            file.write_all(&encode(self))?;
-            file.sync_all()?;
-            std::fs::rename(temporary, data.join(INTENT_FILE))?;
-            sync(data)
-        };
-        record().map_err(Error::file(data))
+        if let Some(path) = find_mount_point(data).map_err(Error::file(data))? {
+            return Err(Error::Refused(format!(
+                "cannot set the old data aside, because {} is a mount point; unmount it",
+                path.display()
+            )));
+        }
+        create_private(&partial)
+            .and_then(|()| replace_file(&data.join(INTENT_FILE), &encode(self)))
+            .map_err(Error::file(data))
     }
 
-    /// If a rebuild has begun, finishes moving the old files and returns the settings to join with.
-    /// The database must be closed.
-    pub(crate) fn resume(settings: &Settings) -> Result<Option<Settings>> {
+    /// If a rebuild has begun, finishes moving the old files, and returns the settings to join with
+    /// and the cluster to join. The database must be closed.
+    pub(crate) fn resume(settings: &Settings) -> Result<Option<(Settings, Option<u64>)>> {
         let path = settings.data.join(INTENT_FILE);
         if !path.exists() {
             return Ok(None);
@@ -72,16 +84,28 @@ impl Rebuild {
         if partial.exists() {
             move_files(&settings.data, &partial, &aside).map_err(Error::file(&settings.data))?;
         }
+        let Rebuild { replaces, cluster, seeds, weight, datacenter, rack, is_corrupt } = rebuild;
+        let (cause, disposal) = match is_corrupt {
+            true => ("the corrupt database", "they are deleted once the copy is complete"),
+            false => ("an older copy", "delete them when they are no longer needed"),
+        };
         tracing::warn!(
-            "the data directory was an older copy of node {}; rejoining as a new node that copies \
-             its data from the peers. The old files are in {}; delete them when they are no \
-             longer needed",
-            rebuild.replaces,
+            "the data directory was {cause} of node {replaces}; rejoining as a new node that \
+             copies its data from the peers. The old files are in {}; {disposal}",
             aside.display()
         );
-        let Rebuild { replaces, seeds, weight, datacenter, rack } = rebuild;
+        make_room(&settings.data).map_err(Error::file(&settings.data))?;
         let (join, replace) = ([seeds, settings.join.clone()].concat(), Some(replaces));
-        Ok(Some(Settings { join, replace, weight, datacenter, rack, ..settings.clone() }))
+        Ok(Some((
+            Settings { join, replace, weight, datacenter, rack, ..settings.clone() },
+            cluster,
+        )))
+    }
+
+    /// Moves the operator's files of a corrupt node back. The new database must exist.
+    pub(crate) fn restore_other_files(data: &Path) -> Result<()> {
+        let restore = || SetAside::list(data)?.iter().try_for_each(SetAside::restore_other_files);
+        restore().and_then(|()| sync(data)).map_err(Error::file(data))
     }
 
     /// Ends the rebuild. The node must have stored its new identity.
@@ -91,19 +115,47 @@ impl Rebuild {
     }
 
     fn aside_paths(&self, data: &Path) -> (PathBuf, PathBuf) {
-        let name = format!(".stale-{}", self.replaces);
+        let prefix = if self.is_corrupt { CORRUPT_PREFIX } else { ".stale-" };
+        let name = format!("{prefix}{}", self.replaces);
         (data.join(&name), data.join(name + ".partial"))
     }
 }
 
-/// Moves everything that the storage engine does not ignore from `data` to `aside`.
+/// Deletes the corrupt databases if the node may be unable to join otherwise.
+fn make_room(data: &Path) -> io::Result<()> {
+    for old in SetAside::list(data)? {
+        if old.is_in_the_way(JOIN_BYTES)? {
+            tracing::warn!("deleting the old files now, because the disk has little free space");
+            old.delete_database()?;
+        }
+    }
+    Ok(())
+}
+
+fn find_mount_point(data: &Path) -> io::Result<Option<PathBuf>> {
+    let device = data.metadata()?.dev();
+    for entry in moved_entries(data)? {
+        let metadata = entry.metadata()?;
+        if metadata.is_dir() && metadata.dev() != device {
+            return Ok(Some(entry.path()));
+        }
+    }
+    Ok(None)
+}
+
+/// Returns everything in `data` that the storage engine does not ignore.
+fn moved_entries(data: &Path) -> io::Result<Vec<DirEntry>> {
+    let mut entries = data.read_dir()?.collect::<io::Result<Vec<_>>>()?;
+    entries.retain(|entry| !is_ignored(&entry.file_name().to_string_lossy()));
+    Ok(entries)
+}
+
+/// Moves the database from `data` to `aside`, by way of `partial`.
 fn move_files(data: &Path, partial: &Path, aside: &Path) -> io::Result<()> {
     checkpoint::write_marker(partial)?;
-    for entry in data.read_dir()?.collect::<io::Result<Vec<_>>>()? {
-        let name = entry.file_name();
-        if name != "lost+found" && !name.as_encoded_bytes().starts_with(b".") {
-            std::fs::rename(entry.path(), partial.join(name))?;
-        }
+    Member::remove(data)?;
+    for entry in moved_entries(data)? {
+        std::fs::rename(entry.path(), partial.join(entry.file_name()))?;
     }
     sync(partial)?;
     sync(data)?;

@@ -1,7 +1,10 @@
 //! The conditions that `status` and the event log report as faults of a node.
 
+use crate::meta;
+use crate::node::identity;
+use std::collections::BTreeSet;
 use treering_cli::status::health::{DISK_FULL, STORAGE_FAILED};
-use treering_lsm::{Degradation, HealthReport, HealthState};
+use treering_lsm::{Db, Degradation, HealthReport, HealthState};
 
 // The gauges of the `raft` engine that indicate a fault.
 pub(crate) const RAFT_LEADERLESS: &str = "raft leaderless";
@@ -46,7 +49,35 @@ pub(crate) fn describe_raft_fault(total: impl Fn(&str) -> u64) -> Option<String>
              majority of their voters is down or unreachable"
         )),
         (count, _) => Some(format!(
-            "unusable raft replicas: {count}; check the disk, and replace the node if this lasts"
+            "unusable raft replicas: {count}; check the disk, and see the log of the node"
         )),
     }
+}
+
+/// Returns the keyspaces of the storage engine in which it has found corruption, each with its
+/// number of corrupt key ranges. Deleted ranges only wait for a compaction.
+pub(crate) fn corrupt_keyspaces(db: &Db, with_deleted: bool) -> Vec<(String, u64)> {
+    let count = |name: String| {
+        // The keyspace may have just been dropped.
+        let ranges = db.keyspace(&name).ok()?.corrupt_ranges();
+        let count = ranges.iter().filter(|range| with_deleted || !range.is_deleted).count();
+        (count > 0).then_some((name, count as u64))
+    };
+    db.keyspace_names().into_iter().filter_map(count).collect()
+}
+
+/// Returns whether the keyspace of the storage engine with this name has replicas on other nodes.
+pub(crate) fn holds_tablets(name: &str) -> bool {
+    ![identity::KEYSPACE, meta::KEYSPACE, "system"].contains(&name)
+}
+
+/// Describes the result of [`corrupt_keyspaces`], unless it is empty.
+pub(crate) fn describe_corruption(keyspaces: &[(String, u64)]) -> Option<String> {
+    let part = |(name, _): &(String, u64)| match name.as_str() {
+        name if holds_tablets(name) => "tablets",
+        meta::KEYSPACE => "cluster metadata",
+        _ => "own state",
+    };
+    let parts = Vec::from_iter(keyspaces.iter().map(part).collect::<BTreeSet<_>>());
+    (!parts.is_empty()).then(|| format!("corrupt data in the node's {}", parts.join(" and ")))
 }

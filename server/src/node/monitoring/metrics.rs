@@ -5,6 +5,7 @@
 //! The metrics are served at `/metrics` on the client port. If the node uses access tokens, a
 //! scrape needs one with read permission on all keyspaces.
 
+mod availability;
 mod errors;
 mod label;
 mod replication;
@@ -314,6 +315,7 @@ impl Collector for ScrapeCollector {
         encode_load(&mut encoder, load)?;
         resources::encode(&mut encoder, &stats, &health)?;
         topology::encode(&mut encoder, &state, node_id)?;
+        availability::encode(&mut encoder, &self.meta, self.driver.down_nodes())?;
         let skew_ms = self.driver.clock_skews_ms().get(&node_id).copied().unwrap_or(0);
         let help =
             "Seconds by which this node's clock is ahead of the cluster time; negative if behind";

@@ -9,7 +9,6 @@ use crate::base::wire::v1::{
     AutoscaleSettings, AutoscaleStatus, ErrorReason, GetAutoscaleRequest, autoscale_status,
 };
 use crate::meta::{Meta, MetaError};
-use crate::net::dial::Dialer;
 use crate::net::tokens::{Right, Tokens};
 use crate::service::convert::response::{new_error, to_status};
 use std::sync::Arc;
@@ -27,7 +26,6 @@ const LEADER_TIMEOUT: Duration = Duration::from_secs(3);
 pub(crate) struct AutoscaleService {
     pub(crate) node: NodeId,
     pub(crate) meta: Meta,
-    pub(crate) dialer: Dialer,
     pub(crate) provisioner: String,
     pub(crate) activity: watch::Receiver<Activity>,
     /// The accepted tokens. `None` disables token authentication.
@@ -46,7 +44,7 @@ impl AutoscaleService {
         let (leader, _) = self.meta.leader_and_voters();
         let fetching = async {
             let leader = leader.filter(|leader| *leader != self.node && !self.is_for_nodes)?;
-            let channel = self.dialer.dial(&self.meta.addresses().get(&leader)?.peer).ok()?;
+            let channel = self.meta.dial(leader)?;
             AutoscaleClient::new(channel).get_autoscale(GetAutoscaleRequest {}).await.ok()
         };
         if let Ok(Some(response)) = tokio::time::timeout(LEADER_TIMEOUT, fetching).await {

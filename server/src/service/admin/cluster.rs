@@ -1,7 +1,4 @@
 //! The `Admin` gRPC service: cluster status, keyspace and node management, checkpoints and backups.
-//!
-//! A tablet is a token range of a keyspace. In the messages, its `members` are its replicas, and a
-//! move is its migration to other nodes.
 
 use super::authorize::authorize_cluster_call;
 use super::until_revoked::UntilRevoked;
@@ -10,23 +7,20 @@ use crate::base::wire::v1::admin_server::Admin;
 use crate::base::wire::v1::{
     BackupRequest, BackupResponse, ChangeNodeRequest, ChangeNodeResponse, CheckpointRequest,
     CheckpointResponse, CreateKeyspaceRequest, CreateKeyspaceResponse, DropKeyspaceRequest,
-    DropKeyspaceResponse, ErrorReason, Gauge, KeyspaceStatus, NodeStatus, RemoveNodeRequest,
-    RemoveNodeResponse, Roots, SetFactorRequest, SetFactorResponse, StatusRequest, StatusResponse,
-    StopMovesRequest, StopMovesResponse, TabletStatus,
+    DropKeyspaceResponse, Error, ErrorReason, RemoveNodeRequest, RemoveNodeResponse,
+    SetFactorRequest, SetFactorResponse, StatusRequest, StatusResponse, StopMovesRequest,
+    StopMovesResponse,
 };
 use crate::driver::Driver;
-use crate::meta::{Change, Meta, MetaError, MetaState, default_settings};
+use crate::meta::{Change, Meta, MetaError, default_settings};
 use crate::net::dial::Dialer;
-use crate::net::status::fetch_status;
 use crate::net::tokens::{Right, Tokens};
 use crate::node::backup::checkpoint;
 use crate::node::backup::streamer::BackupStreamer;
 use crate::node::balancing::rebalance_progress::RebalanceProgress;
 use crate::node::engines;
-use crate::node::monitoring::health::{StorageFault, describe_raft_fault};
-use crate::node::resources::disk_usage::disk_used_bytes;
 use crate::service::convert::response::{denial_error, new_error, to_status};
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -36,19 +30,15 @@ use tonic::codegen::BoxStream;
 use tonic::{Code, Request, Response, Status};
 use treering_replication::base::ids::{KeyspaceId, NodeId};
 use treering_replication::base::token::Tablets;
-use treering_replication::cluster::{Command, Keyspace, Phase};
+use treering_replication::cluster::{Command, HealingCommand};
 use treering_replication::placement::ReplicationFactor;
 use treering_replication::quorum::{SLOPPY_QUORUM, metrics::HELD_RECORDS};
-use treering_replication::storage::roots;
 use treering_replication::version::Conflict;
-
-/// The timeout for a peer's status. It covers a new TLS connection at 500 ms round trips.
-pub(crate) const STATUS_TIMEOUT: Duration = Duration::from_secs(3);
-/// The timeout for a peer's status if it includes the Merkle roots of the peer's tablets.
-const ROOTS_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// How long `StopMoves` suspends balancing by load, which would otherwise start new moves.
 const BALANCING_PAUSE: Duration = Duration::from_secs(3600);
+/// The retry delay of a change that a node cannot send.
+const MUTE_RETRY_MS: u32 = 1000;
 
 /// A node's implementation of the `Admin` service.
 #[derive(Clone)]
@@ -117,6 +107,18 @@ fn parse_factor(
     }
 }
 
+/// Returns whether some tablet can end up with fewer replicas, overall or in a datacenter.
+fn drops_replicas(old: &ReplicationFactor, new: &ReplicationFactor) -> bool {
+    use ReplicationFactor::{PerDatacenter, Total};
+    match (old, new) {
+        (Total(old), Total(new)) => new < old,
+        (PerDatacenter(old), PerDatacenter(new)) => {
+            old.iter().any(|(name, count)| new.get(name) < Some(count))
+        }
+        _ => true,
+    }
+}
+
 impl AdminService {
     /// Checks that the caller has the cluster-wide permission `right`.
     fn authorize<T>(&self, request: &Request<T>, right: Right) -> Result<(), Status> {
@@ -143,19 +145,29 @@ impl AdminService {
             }
             self.meta.change(Change::Command(command)).await
         };
-        match changing.await {
-            Ok(_) => Ok(()),
-            Err(cause @ MetaError::Refused(_)) => {
-                let error =
-                    new_error(Code::FailedPrecondition, ErrorReason::Invalid, cause.to_string());
-                Err(to_status(error))
-            }
-            Err(cause @ MetaError::NoLeader) => {
-                let error =
-                    new_error(Code::Unavailable, ErrorReason::Unavailable, cause.to_string());
-                Err(to_status(error))
-            }
+        self.commit(changing).await
+    }
+
+    /// Runs a metadata change, unless this node knows that it cannot send it.
+    async fn commit<T>(
+        &self,
+        change: impl Future<Output = Result<T, MetaError>>,
+    ) -> Result<(), Status> {
+        let unavailable = |message| new_error(Code::Unavailable, ErrorReason::Unavailable, message);
+        if self.meta.is_isolated() && self.driver.is_mute() {
+            let message = "this node cannot send to the other nodes, so nothing was changed; use \
+                another node";
+            let error = unavailable(message.to_owned());
+            return Err(to_status(Error { retry_after_ms: MUTE_RETRY_MS, ..error }));
         }
+        change.await.map(drop).map_err(|cause| {
+            to_status(match cause {
+                MetaError::NoLeader => unavailable(cause.to_string()),
+                MetaError::Refused(_) => {
+                    new_error(Code::FailedPrecondition, ErrorReason::Invalid, cause.to_string())
+                }
+            })
+        })
     }
 
     /// Checks that a drained node holds no records as a substitute. It accepts no new ones.
@@ -166,11 +178,8 @@ impl AdminService {
             // The command itself reports that the node is not drained.
             return Ok(false);
         }
-        let status = match self.meta.addresses().remove(&node) {
-            Some(address) => self.fetch_status(address.peer, StatusRequest::default()).await,
-            None => None,
-        };
-        let Some(status) = status.filter(|it| it.id == node.0) else { return Ok(false) };
+        let status = self.fetch_status(node, StatusRequest::default()).await;
+        let Some(status) = status else { return Ok(false) };
         let gauges = status.gauges.iter();
         match gauges.filter(|gauge| gauge.name == HELD_RECORDS).map(|it| it.value).sum::<u64>() {
             0 => Ok(true),
@@ -186,25 +195,32 @@ impl AdminService {
         }
     }
 
-    /// Refuses to lower the factor of a raft keyspace while a replica is down. Placement ignores
-    /// liveness, so the remaining voters of a tablet could lack a live majority.
-    fn check_factor_change(&self, id: KeyspaceId, new: &ReplicationFactor) -> Result<(), Status> {
+    /// Changes a replication factor. A lower one keeps the replicas that are live.
+    async fn change_factor(&self, id: KeyspaceId, factor: ReplicationFactor) -> Result<(), Status> {
         let state = self.meta.state();
-        let keyspace = state.cluster.keyspace(id).ok().filter(|keyspace| {
-            let settings = keyspace.settings();
-            settings.uses_consensus() && new.replica_count() < settings.factor.replica_count()
-        });
-        let Some(keyspace) = keyspace else { return Ok(()) };
-        let down: Vec<NodeId> = self.driver.inspect(|node| node.down().collect());
-        let Some(NodeId(node)) = down.into_iter().find(|node| keyspace.is_held_by(*node)) else {
-            return Ok(());
+        let old_factor = state.cluster.keyspace(id).map(|it| &it.settings().factor);
+        let mut down = BTreeSet::new();
+        if old_factor.is_ok_and(|old_factor| drops_replicas(old_factor, &factor)) {
+            // Unlike the failure detector, this finds a node that has only just failed.
+            let nodes = self.cluster_status(&StatusRequest::default()).await?.nodes;
+            down.extend(
+                nodes.iter().filter(|it| it.is_down && it.weight > 0).map(|it| NodeId(it.id)),
+            );
+        }
+        let Some(&NodeId(first)) = down.first() else {
+            return self.change(Command::SetFactor { keyspace: id, factor }).await;
         };
-        let message = format!(
-            "node {node} is down, so a lower replication factor could leave tablets of this raft \
-             keyspace without a live majority; start or replace the node first. To shrink the \
-             cluster by a dead node, run `treering recover --dead {node}`"
-        );
-        Err(to_status(new_error(Code::FailedPrecondition, ErrorReason::Invalid, message)))
+        let command = HealingCommand::SetFactor { keyspace: id, factor, down };
+        let lowering = async {
+            self.meta.heal(command).await.map_err(|error| match error {
+                MetaError::Refused(cause) => MetaError::Refused(format!(
+                    "node {first} is down, and the lower replication factor cannot keep only live \
+                     replicas: {cause}. Start or replace the node first"
+                )),
+                error => error,
+            })
+        };
+        self.commit(lowering).await
     }
 
     fn find_keyspace(
@@ -214,214 +230,6 @@ impl AdminService {
         self.meta.state().cluster.find_keyspace(name).map_err(|cause| {
             to_status(new_error(Code::NotFound, ErrorReason::NoSuchKeyspace, cause.to_string()))
         })
-    }
-
-    /// Returns this node's status, including its storage statistics and gauges.
-    pub(crate) fn local_status(&self, with_tablet_loads: bool) -> NodeStatus {
-        let state = self.meta.state();
-        let stats = self.driver.store().db().stats();
-        let fault = StorageFault::of(&self.driver.store().db().health());
-        let gauges = self.driver.gauges();
-        let (held_bytes, held_bytes_max) = self.driver.inspect(|node| node.substitute_space());
-        let substitute_fault = (held_bytes >= held_bytes_max).then(|| {
-            "the space for records held as a substitute is full; bring back or remove the nodes \
-             that are down"
-                .to_owned()
-        });
-        let raft_fault = describe_raft_fault(|name| {
-            let values = gauges.iter().flat_map(|(_, gauges)| gauges);
-            values.filter(|(label, _)| *label == name).map(|(_, value)| value).sum()
-        });
-        let fault = fault.map(|fault| fault.to_string()).or(substitute_fault).or(raft_fault);
-        let gauges = gauges.into_iter().flat_map(|(id, gauges)| {
-            let name = state.cluster.keyspace(id).map(|keyspace| keyspace.settings().name.clone());
-            let keyspace = name.unwrap_or_else(|_| id.to_string());
-            gauges.into_iter().map(move |(name, value)| Gauge {
-                keyspace: keyspace.clone(),
-                name: name.to_owned(),
-                value,
-            })
-        });
-        NodeStatus {
-            version: env!("CARGO_PKG_VERSION").to_owned(),
-            uptime_s: self.clock.elapsed().as_secs(),
-            bytes: disk_used_bytes(&stats),
-            trouble: fault.unwrap_or_default(),
-            gauges: gauges.collect(),
-            balancing_paused_s: self.driver.balancing_pause().as_secs(),
-            load: super::load::local_load(&self.driver, &state.cluster, with_tablet_loads),
-            ..self.status_from_metadata(&state, self.node)
-        }
-    }
-
-    /// Returns the part of a node's status that comes from the cluster metadata.
-    pub(crate) fn status_from_metadata(&self, state: &MetaState, id: NodeId) -> NodeStatus {
-        let address = state.addresses.get(&id).cloned().unwrap_or_default();
-        let (_, voters) = self.meta.leader_and_voters();
-        let node_info = state.cluster.node(id);
-        NodeStatus {
-            id: id.0,
-            address: address.client,
-            peer_address: address.peer,
-            datacenter: node_info.map(|node| node.datacenter.clone()).unwrap_or_default(),
-            rack: node_info.map(|node| node.rack.clone()).unwrap_or_default(),
-            weight: node_info.map_or(0, |node| node.weight),
-            is_voter: voters.contains(&id),
-            ..NodeStatus::default()
-        }
-    }
-
-    /// Returns this node's status and, if requested, the Merkle root of each tablet.
-    /// Keyspaces that have no roots, or whose roots cannot be read, are omitted.
-    async fn local_status_with_roots(&self, request: StatusRequest) -> NodeStatus {
-        let service = self.clone();
-        // Reading the storage engine's statistics can block on a manifest write.
-        let local_status =
-            tokio::task::spawn_blocking(move || service.local_status(request.with_tablet_loads))
-                .await;
-        let mut status = local_status.unwrap_or_default();
-        if request.with_roots {
-            let (state, store) = (self.meta.state(), Arc::clone(self.driver.store()));
-            let reading = tokio::task::spawn_blocking(move || {
-                let read_roots = |(id, keyspace): (KeyspaceId, &Keyspace)| {
-                    let by_tablet = roots(&*store, id, keyspace.settings().tablets).ok()?;
-                    Some(Roots { keyspace: keyspace.settings().name.clone(), by_tablet })
-                };
-                let keyspaces = state.cluster.keyspaces();
-                let keyspaces = keyspaces.filter(|(_, it)| !it.settings().uses_consensus());
-                keyspaces.filter_map(read_roots).collect()
-            });
-            status.roots = reading.await.unwrap_or_default();
-        }
-        status
-    }
-
-    /// Builds the response to `Status`. If the request sets `at_rest`, first waits for rebalancing
-    /// to finish.
-    async fn cluster_status(&self, request: &StatusRequest) -> Result<StatusResponse, Status> {
-        if request.at_rest {
-            let mut states = self.meta.watch();
-            let rebalanced = states.wait_for(|state| !state.is_rebalancing()).await;
-            rebalanced.map_err(|_| Status::unavailable("the node is shutting down"))?;
-        }
-        let (state, request) = (self.meta.state(), *request);
-        if request.is_local {
-            let mut response = self.empty_response(&state);
-            response.nodes.push(self.local_status_with_roots(request).await);
-            self.set_clock_skews(&mut response.nodes);
-            return Ok(response);
-        }
-        let mut addresses = self.meta.addresses();
-        addresses.retain(|id, _| *id != self.node && state.addresses.contains_key(id));
-        let requests = addresses.into_iter().map(|(id, address)| {
-            let (service, address) = (self.clone(), address.peer);
-            (id, tokio::spawn(async move { service.fetch_status(address, request).await }))
-        });
-        let requests: Vec<_> = requests.collect();
-        let mut reported = vec![(self.node, Some(self.local_status_with_roots(request).await))];
-        for (id, task) in requests {
-            reported.push((id, task.await.ok().flatten()));
-        }
-        Ok(self.combine(&state, reported))
-    }
-
-    /// Returns a response without nodes and keyspaces.
-    fn empty_response(&self, state: &MetaState) -> StatusResponse {
-        let (leader, _) = self.meta.leader_and_voters();
-        StatusResponse {
-            cluster: state.name.clone(),
-            epoch: state.cluster.epoch().0,
-            node: self.node.0,
-            leader: leader.map_or(0, |leader| leader.0),
-            ..StatusResponse::default()
-        }
-    }
-
-    /// Builds the cluster status from the metadata and from the status that each node reported,
-    /// which is `None` if the node did not respond.
-    pub(crate) fn combine(
-        &self,
-        state: &MetaState,
-        reported: impl IntoIterator<Item = (NodeId, Option<NodeStatus>)>,
-    ) -> StatusResponse {
-        let mut response = self.empty_response(state);
-        let down: Vec<NodeId> = self.driver.inspect(|node| node.down().collect());
-        for (id, reported) in reported {
-            let from_metadata = self.status_from_metadata(state, id);
-            let is_down = reported.is_none() || down.contains(&id);
-            let is_voter = from_metadata.is_voter;
-            response.nodes.push(NodeStatus {
-                is_down,
-                is_voter,
-                ..reported.unwrap_or(from_metadata)
-            });
-        }
-        self.set_clock_skews(&mut response.nodes);
-        response.nodes.sort_by_key(|node| node.id);
-        response.keyspaces = state
-            .cluster
-            .keyspaces()
-            .map(|(id, keyspace)| {
-                keyspace_status(id, keyspace, self.moves.time_left(self.clock.elapsed(), id))
-            })
-            .collect();
-        response
-    }
-
-    /// Fills in the clock skews that this node measured. They also cover peers that run an older
-    /// version.
-    fn set_clock_skews(&self, nodes: &mut [NodeStatus]) {
-        let skews_ms = self.driver.clock_skews_ms();
-        for node in nodes {
-            node.clock_skew_ms = skews_ms.get(&NodeId(node.id)).copied().unwrap_or(0);
-        }
-    }
-
-    /// Fetches the status of the node at `address`. Returns `None` if the call fails or times out.
-    async fn fetch_status(&self, address: String, request: StatusRequest) -> Option<NodeStatus> {
-        let channel = self.dialer.dial(&address).ok()?;
-        let call =
-            fetch_status(channel, StatusRequest { is_local: true, at_rest: false, ..request });
-        let timeout = if request.with_roots { ROOTS_TIMEOUT } else { STATUS_TIMEOUT };
-        let response = tokio::time::timeout(timeout, call).await.ok()?.ok()?;
-        response.nodes.into_iter().next()
-    }
-}
-
-fn keyspace_status(
-    id: KeyspaceId,
-    keyspace: &Keyspace,
-    time_left: Option<Duration>,
-) -> KeyspaceStatus {
-    let settings = keyspace.settings();
-    let (replicas, datacenters) = match &settings.factor {
-        ReplicationFactor::Total(replicas) => (u32::from(*replicas), HashMap::new()),
-        ReplicationFactor::PerDatacenter(per_datacenter) => (
-            0,
-            per_datacenter.iter().map(|(name, count)| (name.clone(), u32::from(*count))).collect(),
-        ),
-    };
-    let tablets = keyspace.tablets().map(|(_, tablet)| {
-        let ids = |nodes: &[NodeId]| nodes.iter().map(|node| node.0).collect();
-        let [old, new] = tablet.members().write;
-        TabletStatus {
-            members: ids(old),
-            moves_to: ids(new),
-            is_switched: tablet.phase() == Phase::Switched,
-        }
-    });
-    let sloppy = settings.engine == SLOPPY_QUORUM;
-    KeyspaceStatus {
-        id: Some(id.0),
-        name: settings.name.clone(),
-        engine: if sloppy { "quorum".to_owned() } else { settings.engine.clone() },
-        replicas,
-        datacenters,
-        last_writer_wins: settings.conflict == Conflict::LastWriterWins,
-        tablets: tablets.collect(),
-        sloppy,
-        moves_left: keyspace.moves_left() as u32,
-        moves_left_s: time_left.map(|duration| duration.as_secs_f64().ceil() as u64),
     }
 }
 
@@ -509,8 +317,7 @@ impl Admin for AdminService {
         let factor = parse_factor(request.replicas, request.datacenters)?;
         let factor =
             factor.ok_or_else(|| invalid_argument("the replication factor must be at least 1"))?;
-        self.check_factor_change(keyspace, &factor)?;
-        self.change(Command::SetFactor { keyspace, factor }).await?;
+        self.change_factor(keyspace, factor).await?;
         Ok(Response::new(SetFactorResponse {}))
     }
 
@@ -530,11 +337,18 @@ impl Admin for AdminService {
                 cause.to_string(),
             )));
         };
-        node.weight = request.weight.unwrap_or(node.weight);
-        node.datacenter = request.datacenter.unwrap_or(node.datacenter);
-        node.rack = request.rack.unwrap_or(node.rack);
-        self.change(Command::ChangeNode(node)).await?;
-        Ok(Response::new(ChangeNodeResponse {}))
+        let ChangeNodeRequest { weight, datacenter, rack, maintenance, .. } = request;
+        if maintenance.is_none() || weight.is_some() || datacenter.is_some() || rack.is_some() {
+            node.weight = weight.unwrap_or(node.weight);
+            node.datacenter = datacenter.unwrap_or(node.datacenter);
+            node.rack = rack.unwrap_or(node.rack);
+            self.change(Command::ChangeNode(node)).await?;
+        }
+        if let Some(is_on) = maintenance {
+            self.commit(self.meta.heal(HealingCommand::SetMaintenance { node: id, is_on })).await?;
+        }
+        let maintenance = maintenance.or(Some(state.cluster.maintenance().contains(&id)));
+        Ok(Response::new(ChangeNodeResponse { maintenance }))
     }
 
     async fn remove_node(

@@ -4,8 +4,9 @@ mod authorize;
 mod autoscale;
 mod cluster;
 mod load;
+mod status;
 mod until_revoked;
 
 pub(crate) use autoscale::AutoscaleService;
 pub use cluster::AdminService;
-pub(crate) use cluster::STATUS_TIMEOUT;
+pub(crate) use status::STATUS_TIMEOUT;

@@ -6,6 +6,9 @@
 
 mod batch;
 mod delete_range;
+#[cfg(feature = "fuzz")]
+#[doc(hidden)]
+pub mod fuzz;
 mod get_codec;
 mod operation;
 mod pipe;

@@ -535,7 +535,7 @@ impl Reader<'_> {
 /// Extracts the id of a `PipeRequest` of length `bytes` from its first bytes. Encoders write the id
 /// first, and omit it if it is 0. Returns `None` for any other layout, in which case the caller can
 /// only fail the whole stream.
-fn parse_request_id(head: &[u8], bytes: usize) -> Option<u64> {
+pub(super) fn parse_request_id(head: &[u8], bytes: usize) -> Option<u64> {
     let (tag, mut rest) = head.split_first()?;
     let number = take_varint(&mut rest)?;
     let is_only_field = number == (bytes - (head.len() - rest.len())) as u64;

@@ -30,7 +30,7 @@ const BURST_BYTES: usize = 64 << 10;
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(10);
 const PROGRESS_BYTES: usize = 1 << 20;
 /// [`MessageReader::skip_large`] returns this much of a message: enough for a tag and a varint.
-const HEAD_BYTES: usize = 11;
+pub(crate) const HEAD_BYTES: usize = 11;
 
 /// Returns a gRPC response with this body.
 pub(crate) fn response(body: Body) -> http::Response<Body> {

@@ -8,8 +8,8 @@ const LAYERS: [(&str, &str); 3] = [
     ("lsm", "base io format mem file version job db compat"),
     (
         "replication",
-        "base version placement cluster storage membership balance autoscale request protocol bulk \
-         quorum raft local node sim compat",
+        "base version placement cluster storage membership balance autoscale healing request \
+         protocol bulk quorum raft local node sim compat",
     ),
     (
         "server",

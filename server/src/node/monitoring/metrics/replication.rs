@@ -21,7 +21,7 @@ pub(super) fn replication_metrics() -> impl Iterator<Item = &'static Replication
 }
 
 /// Dashboards and alerts depend on the names, so they must not change.
-static QUORUM_METRICS: [ReplicationMetric; 19] = [
+static QUORUM_METRICS: [ReplicationMetric; 20] = [
     ReplicationMetric {
         label: quorum::REQUESTS_IN_FLIGHT,
         name: "replication_requests_in_work",
@@ -129,6 +129,12 @@ static QUORUM_METRICS: [ReplicationMetric; 19] = [
         name: "replication_tablets_copied",
         help: "Tablets copied to this node from other replicas",
         kind: MetricType::Counter,
+    },
+    ReplicationMetric {
+        label: quorum::TABLETS_REBUILDING,
+        name: "replication_tablets_rebuilding",
+        help: "Local tablet replicas that were dropped because of corruption, and are incomplete",
+        kind: MetricType::Gauge,
     },
     ReplicationMetric {
         label: quorum::TABLETS_REBUILT,

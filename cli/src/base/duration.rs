@@ -1,0 +1,20 @@
+//! Parses and formats durations.
+
+/// Parses a duration such as `15m` into seconds, or returns advice for the user.
+pub fn parse_seconds(text: &str) -> Result<u32, &'static str> {
+    let parse = |(unit, seconds): (&str, u32)| {
+        text.strip_suffix(unit)?.parse::<u32>().ok()?.checked_mul(seconds)
+    };
+    let units = [("s", 1), ("m", 60), ("h", 3600), ("d", 86_400)];
+    units.into_iter().find_map(parse).ok_or("use a whole number and a unit: 30s, 15m, 2h or 1d")
+}
+
+/// Formats a duration in its largest fitting unit, such as "5 min".
+pub(crate) fn format_duration(seconds: u64) -> String {
+    match seconds {
+        0..=119 => format!("{seconds} s"),
+        120..=7199 => format!("{} min", seconds / 60),
+        7200..=172_799 => format!("{} h", seconds / 3600),
+        _ => format!("{} days", seconds / 86400),
+    }
+}

@@ -1,0 +1,130 @@
+//! Decides whether the cluster can do without the data of a corrupt node.
+//!
+//! Most of that data is still readable, so it is discarded only if every other replica of it is up
+//! and intact. A node evaluates this again after it has stopped responding. Of two corrupt nodes
+//! that share a tablet, at most one can therefore discard its data.
+
+use crate::base::wire::v1::{KeyspaceStatus, NodeStatus, StatusResponse, TabletStatus};
+use treering_cli::status::availability::unfitness;
+use treering_cli::status::diagnosis::fold_gauge;
+use treering_replication::cluster::RAFT;
+use treering_replication::quorum::metrics::TABLETS_REBUILDING;
+
+/// Returns why the data of `node` is still needed, or `None` if the other nodes can replace it.
+pub(crate) fn obstacle(status: &StatusResponse, node: u64) -> Option<String> {
+    let voters = || status.nodes.iter().filter(|it| it.is_voter);
+    if 2 * voters().filter(|it| it.id != node && !it.is_down).count() <= voters().count() {
+        return Some("the other nodes have no metadata majority".to_owned());
+    }
+    status.keyspaces.iter().find_map(|keyspace| keyspace_obstacle(status, keyspace, node))
+}
+
+fn keyspace_obstacle(
+    status: &StatusResponse,
+    keyspace: &KeyspaceStatus,
+    node: u64,
+) -> Option<String> {
+    let (name, is_raft) = (&keyspace.name, keyspace.engine == RAFT);
+    let replica_sets = keyspace.tablets.iter().flat_map(|tablet| sets_with_data(tablet, is_raft));
+    let mut own_sets = replica_sets.filter(|set| set.contains(&node));
+    if keyspace.engine == "local" {
+        return Some(format!("no other node has its entries of the local keyspace {name:?}"));
+    }
+    own_sets.find_map(|set| {
+        if set.len() == 1 {
+            return Some(format!("it has the only replica of tablets of keyspace {name:?}"));
+        }
+        if is_raft && set.len() == 2 {
+            return Some(format!("tablets of keyspace {name:?} would lose their majority"));
+        }
+        set.iter().filter(|id| **id != node).find_map(|id| {
+            let fault = fault(status.nodes.iter().find(|it| it.id == *id))?;
+            Some(format!("node {id} shares tablets of keyspace {name:?} with it, and {fault}"))
+        })
+    })
+}
+
+/// Returns the replica sets that the tablet depends on. Replicas that are still copying are in
+/// none, and a Raft group needs both sets until its move ends.
+fn sets_with_data(tablet: &TabletStatus, is_raft: bool) -> impl Iterator<Item = &Vec<u64>> {
+    let old = (!tablet.is_switched || is_raft).then_some(&tablet.members);
+    old.into_iter().chain(tablet.is_switched.then_some(&tablet.moves_to))
+}
+
+fn fault(node: Option<&NodeStatus>) -> Option<&'static str> {
+    let Some(node) = node else { return Some("has not been replaced yet") };
+    if node.corrupt_ranges > Some(0) || fold_gauge(node, TABLETS_REBUILDING, u64::max) > 0 {
+        return Some("has corrupt data too");
+    }
+    let is_old = node.corrupt_ranges.is_none();
+    unfitness(node).or(is_old.then_some("cannot report corruption until all nodes are upgraded"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::base::wire::v1::Gauge;
+    use treering_cli::status::health::RAFT_COPYING;
+
+    fn gauge(name: &str) -> Gauge {
+        Gauge { keyspace: "trees".to_owned(), name: name.to_owned(), value: 1 }
+    }
+
+    /// Returns the obstacle for node 1 of 5, after `change`. Its tablet is also on nodes 2 and 3.
+    fn obstacle_after(engine: &str, change: impl FnOnce(&mut StatusResponse)) -> String {
+        let node =
+            |id| NodeStatus { id, is_voter: true, corrupt_ranges: Some(0), ..<_>::default() };
+        let tablets = vec![TabletStatus { members: vec![1, 2, 3], ..<_>::default() }];
+        let (name, engine) = ("trees".to_owned(), engine.to_owned());
+        let keyspaces = vec![KeyspaceStatus { name, engine, tablets, ..<_>::default() }];
+        let nodes = (1..=5).map(node).collect();
+        let mut status = StatusResponse { nodes, keyspaces, ..<_>::default() };
+        change(&mut status);
+        obstacle(&status, 1).unwrap_or_default()
+    }
+
+    fn placed(engine: &str, members: &[u64], moves_to: &[u64], is_switched: bool) -> String {
+        let (members, moves_to) = (members.to_vec(), moves_to.to_vec());
+        let tablet = TabletStatus { members, moves_to, is_switched };
+        obstacle_after(engine, |status| status.keyspaces[0].tablets = vec![tablet])
+    }
+
+    #[test]
+    fn every_other_replica_must_be_up_and_intact() {
+        let faults: [fn(&mut NodeStatus); 7] = [
+            |node| node.is_down = true,
+            |node| node.is_starting = true,
+            |node| node.corrupt_ranges = Some(1),
+            |node| node.corrupt_ranges = None,
+            |node| node.trouble = "slow disk".to_owned(),
+            |node| node.gauges.push(gauge(TABLETS_REBUILDING)),
+            |node| node.gauges.push(gauge(RAFT_COPYING)),
+        ];
+        for fault in faults {
+            let at = |index: usize| obstacle_after("quorum", |it| fault(&mut it.nodes[index]));
+            assert!(at(2).starts_with("node 3 shares tablets"), "{}", at(2));
+            assert_eq!([at(0), at(3)], ["", ""]);
+        }
+    }
+
+    #[test]
+    fn last_copies_and_majorities_are_kept() {
+        assert!(placed("local", &[2], &[], false).contains("local keyspace"));
+        assert!(placed("quorum", &[1], &[], false).contains("only replica"));
+        assert_eq!(placed("quorum", &[1, 2], &[], false), "");
+        assert!(placed(RAFT, &[1, 2], &[], false).contains("lose their majority"));
+        let without_majority = |status: &mut StatusResponse| {
+            status.nodes[3..].iter_mut().for_each(|node| node.is_down = true);
+        };
+        assert!(obstacle_after("quorum", without_majority).contains("metadata majority"));
+    }
+
+    #[test]
+    fn replacement_of_another_node_must_finish_first() {
+        assert!(placed("quorum", &[1, 2, 9], &[1, 2, 3], false).contains("not been replaced"));
+        assert_eq!(placed("quorum", &[1, 2, 9], &[1, 2, 3], true), "");
+        assert!(placed(RAFT, &[1, 2, 9], &[1, 2, 3], true).contains("not been replaced"));
+        // A replica that is still copying has nothing that the others lack.
+        assert_eq!(placed(RAFT, &[2, 3, 9], &[1, 2, 3], false), "");
+    }
+}

@@ -1,0 +1,110 @@
+//! Stops a running node whose corruption the replication engines cannot repair in place, so that it
+//! rejoins the cluster empty.
+//!
+//! The engines repair tablets. Nothing repairs the node's own state, its copy of the metadata, the
+//! records that it holds as a substitute or its Raft votes.
+
+use crate::base::error::{Error, Result};
+use crate::base::wire::v1::{StatusRequest, StatusResponse};
+use crate::node::membership::dispensable;
+use crate::node::membership::member_file::Member;
+use crate::node::monitoring::health::{corrupt_keyspaces, describe_corruption, holds_tablets};
+use crate::service::AdminService;
+use std::path::Path;
+use std::time::Duration;
+use tokio::task::spawn_blocking;
+use tokio::time::sleep;
+use treering_cli::status::diagnosis::fold_gauge;
+use treering_cli::status::health::RAFT_COPYING;
+use treering_lsm::Db;
+use treering_replication::cluster::RAFT;
+use treering_replication::quorum::metrics::TABLETS_REBUILDING;
+
+const INTERVAL: Duration = Duration::from_secs(1);
+/// The node rejoins after this many checks in which the engines could have repaired the corruption,
+/// and did not begin to.
+const CHECK_COUNT: u32 = 15;
+/// The count while Raft tablets of the node move. Their repair waits for that, but the move may
+/// also wait for the repair.
+const MOVING_CHECK_COUNT: u32 = 600;
+
+/// Resolves to a description of the corruption once the node should rejoin, and has recorded that.
+pub(super) async fn wait_until_beyond_repair(admin: &AdminService, data: &Path) -> String {
+    let (node, mut count, mut last_obstacle) = (admin.node.0, 0_u32, None);
+    loop {
+        sleep(INTERVAL).await;
+        let db = admin.driver.store().db().clone();
+        // An error means that the runtime is shutting down.
+        let corrupt =
+            spawn_blocking(move || corrupt_keyspaces(&db, false)).await.unwrap_or_default();
+        admin.meta.observations().corrupt_range_count = corrupt.iter().map(|it| it.1).sum();
+        let is_repairable = corrupt.iter().all(|(name, _)| holds_tablets(name));
+        let mut obstacle = None;
+        if let Some(description) = describe_corruption(&corrupt)
+            && let Ok(status) = admin.cluster_status(&StatusRequest::default()).await
+            && !(is_repairable && is_repairing(&status, node))
+        {
+            obstacle = dispensable::obstacle(&status, node);
+            // A peer that misses one status call must not restart the wait.
+            count = if obstacle.is_none() { count + 1 } else { count.saturating_sub(1) };
+            let is_moving = is_repairable && has_raft_moves(&status, node);
+            let count_min = if is_moving { MOVING_CHECK_COUNT } else { CHECK_COUNT };
+            if obstacle.is_none() && count >= count_min {
+                let (data, cause) = (data.to_owned(), description.clone());
+                let Ok(recorded) = spawn_blocking(move || record_rejoin(&data, &cause)).await
+                else {
+                    continue;
+                };
+                match recorded {
+                    Ok(()) => return description,
+                    Err(error) => obstacle = Some(format!("it cannot prepare to rejoin: {error}")),
+                }
+            }
+            if let Some(obstacle) = obstacle.as_ref().filter(|_| obstacle != last_obstacle) {
+                tracing::warn!("{description}; this node keeps its data, because {obstacle}");
+            }
+        } else {
+            count = 0;
+        }
+        admin.meta.observations().rejoin_obstacle.clone_from(&obstacle);
+        last_obstacle = obstacle;
+    }
+}
+
+/// Returns whether `node` is copying a tablet that it may have dropped as corrupt.
+fn is_repairing(status: &StatusResponse, node: u64) -> bool {
+    let Some(node) = status.nodes.iter().find(|it| it.id == node) else { return false };
+    [RAFT_COPYING, TABLETS_REBUILDING].iter().any(|name| fold_gauge(node, name, u64::max) > 0)
+}
+
+fn has_raft_moves(status: &StatusResponse, node: u64) -> bool {
+    let keyspaces = status.keyspaces.iter().filter(|it| it.engine == RAFT);
+    let mut moving = keyspaces.flat_map(|it| &it.tablets).filter(|it| !it.moves_to.is_empty());
+    moving.any(|it| it.members.contains(&node) || it.moves_to.contains(&node))
+}
+
+/// Returns a description of any corruption that the database has found. It explains a failure of
+/// the metadata log, which reports its errors only as text.
+pub(super) fn explain_failure(db: &Db) -> Option<String> {
+    describe_corruption(&corrupt_keyspaces(db, true))
+}
+
+/// Makes the next start rejoin the cluster, if that is still safe then.
+fn record_rejoin(data: &Path, corruption: &str) -> Result<()> {
+    match Member::read(data).filter(Member::has_peers) {
+        Some(member) if member.corruption.is_some() => Ok(()),
+        Some(member) => Member { corruption: Some(corruption.to_owned()), ..member }.write(data),
+        None => Err(Error::Refused("it has no record of other nodes".to_owned())),
+    }
+}
+
+/// Returns the error that requests a restart to rejoin the cluster, or else `otherwise`.
+pub(super) fn request_rejoin(data: &Path, corruption: String, otherwise: Error) -> Error {
+    match record_rejoin(data, &corruption) {
+        Ok(()) => Error::Corrupt(corruption),
+        Err(error) => {
+            tracing::error!("{corruption}, and the node cannot rejoin: {error}");
+            otherwise
+        }
+    }
+}

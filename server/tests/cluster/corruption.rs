@@ -1,0 +1,187 @@
+//! Corruption on one node heals without an operator, and never costs the last copy of a tablet.
+
+use super::healing::{Load, settled_replicas, start};
+use super::node::{NodeProcess, free_port, run, wait_until};
+use super::recover::status;
+use std::collections::BTreeSet;
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+use treering_lsm::{Db, Options, ReadOptions};
+
+/// The state of the raft keyspace, which [`start`] creates third. Its first key is a vote.
+const RAFT_STATE: &str = "k3.graves";
+
+fn files(node: &NodeProcess, part: &str) -> BTreeSet<PathBuf> {
+    let paths = node.data_path().read_dir().unwrap().map(|file| file.unwrap().path());
+    paths.filter(|path| path.file_name().unwrap().to_str().unwrap().contains(part)).collect()
+}
+
+fn overwrite(path: &Path, offset: u64) {
+    let file = std::fs::File::options().write(true).open(path).unwrap();
+    file.write_all_at(&[0xa5; 16], offset).unwrap();
+}
+
+/// Compacts a column family of a stopped node into one table, and corrupts its first block.
+fn corrupt_column_family(node: &NodeProcess, name: &str) -> PathBuf {
+    let table = compact_column_family(node, name);
+    overwrite(&table, 0);
+    table
+}
+
+fn compact_column_family(node: &NodeProcess, name: &str) -> PathBuf {
+    let db = Db::open(node.data_path(), Options::default()).unwrap();
+    let keyspace = db.keyspace(name).unwrap();
+    db.keyspace_names().iter().for_each(|it| db.keyspace(it).unwrap().flush().unwrap());
+    db.wait_for_compactions().unwrap();
+    let others = files(node, ".sst");
+    // The write makes the compaction create a table, instead of moving one.
+    let (key, value) =
+        keyspace.range(.., &ReadOptions::default()).unwrap().next().unwrap().unwrap();
+    keyspace.put(&key, &value).unwrap();
+    keyspace.compact_range(None).unwrap();
+    db.close().unwrap();
+    files(node, ".sst").difference(&others).last().unwrap().clone()
+}
+
+fn await_member_file(node: &NodeProcess) {
+    let text = || std::fs::read_to_string(node.data_path().join(".member")).unwrap_or_default();
+    wait_until("the node has recorded its peers", || text().matches("127.0.0.1").count() == 3);
+}
+
+/// Waits until `table` is gone, and the cluster has 3 healthy nodes with all replicas.
+fn await_healing(nodes: &[NodeProcess], index: usize, table: &Path) {
+    let observer = &nodes[(index + 1) % 3];
+    wait_until("the node has healed", || {
+        let status = status(observer);
+        let members = status["nodes"].as_array().unwrap().iter();
+        let healthy = members.filter(|it| it["is_down"] == false && it["trouble"] == "");
+        !table.exists()
+            && healthy.count() == 3
+            && settled_replicas(observer).is_some()
+            && files(&nodes[index], ".corrupt-").is_empty()
+    });
+}
+
+#[test]
+fn node_with_an_unreadable_database_rejoins_once_all_other_replicas_are_up() {
+    let mut nodes = start(3);
+    let load = Load::start(&nodes);
+    nodes[0].cli_ok(&["checkpoint", "monday"]);
+    nodes[0].cli_ok(&["keyspace", "create", "single", "--factor", "1", "--tablets", "4"]);
+    await_member_file(&nodes[0]);
+    // The founder has no `--join`.
+    nodes[0].kill();
+    let manifest = files(&nodes[0], "MANIFEST").pop_last().unwrap();
+    overwrite(&manifest, 100);
+    nodes[2].kill();
+    let log = nodes[0].launch_in_background();
+    log.expect("waiting to rebuild this node, because the other nodes have no metadata");
+    let data = nodes[0].data_path().to_str().unwrap();
+    let [listen, peer] = [(); 2].map(|()| format!("127.0.0.1:{}", free_port()));
+    let second = run(&["serve", "--data", data, "--listen", &listen, "--peer-listen", &peer]);
+    assert!(
+        String::from_utf8_lossy(&second.stderr).contains("another process is starting"),
+        "{second:?}"
+    );
+    nodes[2].launch();
+    log.expect("because it has the only replica of tablets of keyspace \"single\"");
+    assert!(manifest.exists());
+
+    nodes[1].cli_ok(&["keyspace", "drop", "single"]);
+    log.expect("treering node 4 ");
+    log.expect("this node has rejoined because its database was corrupt");
+    await_healing(&nodes, 0, &nodes[0].data_path().join(".corrupt-1"));
+    assert!(nodes[0].data_path().join("checkpoints/monday/CURRENT").exists());
+    nodes[1].kill();
+    load.verify();
+}
+
+#[test]
+fn running_node_with_corrupt_votes_rejoins_in_the_same_process() {
+    let mut nodes = start(3);
+    let load = Load::start(&nodes);
+    await_member_file(&nodes[2]);
+    assert!(nodes[2].stop());
+    let table = corrupt_column_family(&nodes[2], RAFT_STATE);
+    let log = nodes[2].launch_in_background();
+    log.expect("treering node 3 ");
+    log.expect("treering node 4 ");
+    await_healing(&nodes, 2, &table);
+    nodes[1].kill();
+    load.verify();
+    assert!(nodes[2].stop());
+}
+
+#[test]
+#[ignore = "long"]
+fn corrupt_applied_raft_log_heals() {
+    let mut nodes = start(3);
+    let load = Load::start(&nodes);
+    await_member_file(&nodes[2]);
+    let has_key = |key| nodes[0].cli(&["get", key, "--keyspace", "raft"]).status.success();
+    wait_until("the logs fill most of the column family", || has_key("tree1000"));
+    assert!(nodes[2].stop());
+    let table = compact_column_family(&nodes[2], RAFT_STATE);
+    overwrite(&table, table.metadata().unwrap().len() / 2);
+    // Only a compaction reads applied entries. Each restart adds a table, until one is due.
+    let mut log = nodes[2].launch_in_background();
+    for _ in 0..40 {
+        log.expect_serving();
+        std::thread::sleep(std::time::Duration::from_secs(2));
+        if log.text().contains("corrupt") {
+            break;
+        }
+        nodes[2].kill();
+        log = nodes[2].launch_in_background();
+    }
+    assert!(log.text().contains("corrupt"), "no compaction has found the corruption");
+    await_healing(&nodes, 2, &table);
+    nodes[1].kill();
+    load.verify();
+}
+
+#[test]
+#[ignore = "long"]
+fn corrupt_identity_metadata_and_own_state_heal() {
+    let mut nodes = start(3);
+    let load = Load::start(&nodes);
+    for (round, name) in ["identity", "meta", "system"].into_iter().enumerate() {
+        await_member_file(&nodes[round]);
+        nodes[round].kill();
+        let table = corrupt_column_family(&nodes[round], name);
+        let log = nodes[round].launch_in_background();
+        log.expect(&format!("treering node {} ", round + 4));
+        await_healing(&nodes, round, &table);
+    }
+    load.verify();
+}
+
+#[test]
+#[ignore = "long"]
+fn two_corrupt_nodes_keep_their_data_and_report_why() {
+    let mut nodes = start(3);
+    let mut tables = Vec::new();
+    for node in &mut nodes[1..] {
+        await_member_file(node);
+        assert!(node.stop());
+        tables.push(corrupt_column_family(node, RAFT_STATE));
+    }
+    let logs = [1, 2].map(|index| nodes[index].launch_in_background());
+    logs.iter().for_each(|log| log.expect("has corrupt data too"));
+    wait_until("the status has the reason", || {
+        let text = nodes[0].cli_ok(&["status"]);
+        text.matches("the node keeps it, because node").count() == 2
+    });
+    assert!(tables.iter().all(|table| table.exists()));
+}
+
+#[test]
+fn single_node_with_an_unreadable_database_fails_and_keeps_its_files() {
+    let mut node = NodeProcess::start(&[]);
+    wait_until("the member file exists", || node.data_path().join(".member").exists());
+    node.kill();
+    let manifest = files(&node, "MANIFEST").pop_last().unwrap();
+    overwrite(&manifest, 100);
+    let error = node.launch_expecting_failure();
+    assert!(error.contains("corrupt data in") && manifest.exists(), "{error}");
+}
