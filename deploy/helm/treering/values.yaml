@@ -15,6 +15,11 @@ autoscaling:
   # Lets the nodes resize their StatefulSet. `treering autoscale` then turns the autoscaler on.
   enabled: false
 
+updater:
+  # Runs a small pod that restarts the nodes after an upgrade, one at a time. It may list and evict
+  # the pods of the namespace. If false, a pod keeps its old settings until you delete it.
+  enabled: true
+
 tls:
   # A Secret with tls.crt, tls.key and ca.crt for the nodes. If empty, the chart generates one.
   secretName: ""

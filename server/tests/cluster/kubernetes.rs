@@ -9,6 +9,7 @@
 mod container;
 mod control_plane;
 mod kubelet;
+mod upgrade;
 
 use super::network::Network;
 use base64::prelude::{BASE64_STANDARD, Engine};
@@ -191,15 +192,7 @@ fn default_release_survives_eviction_a_lost_volume_and_a_rolling_update() {
     cluster.kubelet.container("treering-0").unwrap().exec(confirm).unwrap();
     assert_eq!(cluster.expect_size(3)[0]["id"], 4);
 
-    cluster.helm("--set podAnnotations.revision=second").unwrap();
-    cluster.run_until("all pods are updated", |_, pods| {
-        let is_updated = |pod: &&Value| pod["metadata"]["annotations"]["revision"] == "second";
-        assert!(pods.iter().filter(|pod| kubelet::is_ready(pod)).count() >= 2);
-        match pods.iter().filter(is_updated).count() {
-            3 => Ok(()),
-            count => Err(format!("{count} pods are updated")),
-        }
-    });
+    cluster.upgrade("--set podAnnotations.revision=second");
     // The token from before the upgrade still works.
     cluster.expect_size(3);
     cluster.expect_keys();

@@ -1,4 +1,5 @@
-{{/* Generates the credentials that the values do not name. An upgrade keeps them. */}}
+{{/* Generates the credentials that the values do not name. An upgrade keeps them. Like the
+volume claims, they outlive the release, and the next release of the same name adopts them. */}}
 {{- $name := include "treering.name" . }}
 {{- if not (or .Values.insecure .Values.tls.secretName) }}
 ---
@@ -8,6 +9,8 @@ metadata:
   name: {{ $name }}-tls
   namespace: {{ .Release.Namespace | quote }}
   labels: {{- include "treering.labels" . | nindent 4 }}
+  annotations:
+    helm.sh/resource-policy: keep
 type: kubernetes.io/tls
 data:
   {{- with lookup "v1" "Secret" .Release.Namespace (printf "%s-tls" $name) }}
@@ -33,6 +36,8 @@ metadata:
   name: {{ $name }}-tokens
   namespace: {{ .Release.Namespace | quote }}
   labels: {{- include "treering.labels" . | nindent 4 }}
+  annotations:
+    helm.sh/resource-policy: keep
 data:
   {{- with lookup "v1" "Secret" .Release.Namespace (printf "%s-tokens" $name) }}
   {{- toYaml .data | nindent 2 }}

@@ -17,7 +17,12 @@ spec:
   serviceName: {{ $name }}-peers
   # No founder is ready until all of them run.
   podManagementPolicy: Parallel
-  # During a rolling update, a restarted node gets this long to receive the writes that it missed.
+  # RollingUpdate would delete a healthy pod while another is down, so the updater restarts pods.
+  updateStrategy:
+    type: OnDelete
+    # Lets a client-side apply remove the field from a StatefulSet of release 0.2.0.
+    rollingUpdate: null
+  # The updater gives a restarted node this long to receive the writes that it missed.
   minReadySeconds: 10
   persistentVolumeClaimRetentionPolicy:
     whenDeleted: Retain
@@ -34,17 +39,9 @@ spec:
     spec:
       serviceAccountName: {{ $name }}
       automountServiceAccountToken: {{ .Values.autoscaling.enabled }}
-      enableServiceLinks: false
       # In-flight requests get 10 s to finish.
       terminationGracePeriodSeconds: 30
-      securityContext:
-        runAsNonRoot: true
-        runAsUser: 10001
-        runAsGroup: 10001
-        fsGroup: 10001
-        fsGroupChangePolicy: OnRootMismatch
-        seccompProfile:
-          type: RuntimeDefault
+      {{- include "treering.podSettings" . | nindent 6 }}
       topologySpreadConstraints:
         - topologyKey: topology.kubernetes.io/zone
           maxSkew: 1
@@ -59,25 +56,9 @@ spec:
               labelSelector:
                 matchLabels: {{- include "treering.selector" . | nindent 18 }}
       {{- end }}
-      {{- with .Values.nodeSelector }}
-      nodeSelector: {{- toYaml . | nindent 8 }}
-      {{- end }}
-      {{- with .Values.tolerations }}
-      tolerations: {{- toYaml . | nindent 8 }}
-      {{- end }}
-      {{- with .Values.priorityClassName }}
-      priorityClassName: {{ quote . }}
-      {{- end }}
-      {{- with .Values.image.pullSecrets }}
-      imagePullSecrets:
-        {{- range . }}
-        - name: {{ quote . }}
-        {{- end }}
-      {{- end }}
       containers:
         - name: treering
-          image: "{{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}"
-          imagePullPolicy: {{ .Values.image.pullPolicy }}
+          {{- include "treering.containerSettings" . | nindent 10 }}
           command: [treering]
           args: {{- prepend (.Values.extraArgs | default list) "serve" | toYaml | nindent 12 }}
           env:
@@ -141,11 +122,6 @@ spec:
             {{- include "treering.probe" (list . "/healthz") | nindent 12 }}
             {{- toYaml .Values.probes.liveness | nindent 12 }}
           resources: {{- toYaml .Values.resources | nindent 12 }}
-          securityContext:
-            allowPrivilegeEscalation: false
-            readOnlyRootFilesystem: true
-            capabilities:
-              drop: [ALL]
           volumeMounts:
             - {name: data, mountPath: /var/lib/treering}
             {{- if $hasTls }}

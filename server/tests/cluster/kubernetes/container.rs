@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use std::fs::{self, File, Permissions};
 use std::os::unix::fs::{PermissionsExt, chown, symlink};
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Command, ExitStatus, Stdio};
 use tempfile::TempDir;
 
 /// The mounts exist only in the process's own mount namespace.
@@ -23,7 +23,7 @@ mount --bind -o ro /usr "$root/usr"
 mount --bind -o ro "$program" "$root/opt/treering"
 mount --bind /dev/null "$root/dev/null"
 mount -t proc proc "$root/proc"
-mount --bind "$volume" "$root$volume_path"
+[ -z "$volume" ] || mount --bind "$volume" "$root$volume_path"
 exec chroot --userspec="$user" "$root" "$@""#;
 
 pub(super) struct Container {
@@ -33,7 +33,7 @@ pub(super) struct Container {
     machine: Machine,
     root: TempDir,
     environment: Vec<(String, String)>,
-    /// The directory of the claimed volume, and its path in the container.
+    /// The directory of the claimed volume, and its path in the container. Empty without a claim.
     volume: [String; 2],
     user: String,
     process: Option<Child>,
@@ -50,12 +50,13 @@ impl Container {
         let root = tempfile::tempdir().unwrap();
         let path = |name: &str| root.path().join(name.trim_start_matches('/'));
         fs::set_permissions(&root, Permissions::from_mode(0o755)).unwrap();
-        for directory in ["usr", "opt", "dev", "proc", "etc"] {
+        for directory in ["usr", "opt", "dev", "proc", "etc", "etc/alternatives"] {
             fs::create_dir(path(directory)).unwrap();
         }
         for link in ["bin", "lib", "lib64"] {
             symlink(format!("usr/{link}"), path(link)).unwrap();
         }
+        symlink(fs::canonicalize("/usr/bin/awk").unwrap(), path("etc/alternatives/awk")).unwrap();
         for (file, contents) in [
             ("opt/treering", ""),
             ("dev/null", ""),
@@ -81,6 +82,10 @@ impl Container {
                 claimed = Some([source.display().to_string(), text(&mount["mountPath"]).into()]);
                 continue;
             }
+            if volume["emptyDir"].is_object() {
+                fs::set_permissions(&directory, Permissions::from_mode(0o777)).unwrap();
+                continue;
+            }
             let mode = volume["secret"]["defaultMode"].as_u64().unwrap_or(0o644) as u32;
             for (name, contents) in volume_files(plane, pod, volume) {
                 let file = directory.join(name);
@@ -95,7 +100,7 @@ impl Container {
             spec: spec.clone(),
             machine: machine.clone(),
             environment: environment(plane, pod),
-            volume: claimed.unwrap(),
+            volume: claimed.unwrap_or_default(),
             user: format!("{}:{}", security["runAsUser"], security["runAsGroup"]),
             root,
             process: None,
@@ -116,6 +121,11 @@ impl Container {
         command.env_clear().env("PATH", "/opt:/usr/sbin:/usr/bin");
         command.envs(self.environment.iter().cloned());
         command
+    }
+
+    /// Returns the exit status of the process, if it has exited.
+    pub(super) fn exit_status(&mut self) -> Option<ExitStatus> {
+        self.process.as_mut()?.try_wait().unwrap()
     }
 
     /// Starts the process, or restarts it if it has exited.
@@ -152,9 +162,12 @@ impl Container {
         fs::read_to_string(self.root.path().join(&self.name)).unwrap_or_default()
     }
 
-    /// Runs one of the container's probes, such as `readinessProbe`.
+    /// Runs one of the container's probes, such as `readinessProbe`. An absent probe passes.
     pub(super) fn passes(&self, plane: &ControlPlane, probe: &str) -> bool {
         let probe = &self.spec[probe];
+        if probe.is_null() {
+            return true;
+        }
         let timeout = format!("{}", probe["timeoutSeconds"]);
         let get = &probe["httpGet"];
         let mut command = if get.is_null() {

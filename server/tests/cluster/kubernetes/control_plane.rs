@@ -13,7 +13,7 @@ const ADMIN_TOKEN: &str = "token-of-the-test";
 const PROGRAMS: &str =
     "etcd kube-apiserver kube-controller-manager kube-scheduler kubectl helm curl ip unshare";
 const CONTROLLERS: &str = "statefulset,garbagecollector,pvc-protection,persistentvolume-binder,\
-    serviceaccount,disruption,endpointslice";
+    serviceaccount,disruption,endpointslice,deployment,replicaset,job";
 
 /// etcd, the API server, the controller manager and the scheduler. They are killed on drop.
 pub(super) struct ControlPlane {
@@ -46,6 +46,9 @@ impl ControlPlane {
         let mut plane = ControlPlane { machine: machine.clone(), directory, processes: Vec::new() };
         plane.write_credentials();
         let address = &machine.address;
+        let gate = "PodTopologyLabelsAdmission";
+        let has_gate = plane.run("kube-apiserver --help").unwrap().contains(gate);
+        let gates = if has_gate { format!("--feature-gates={gate}=true") } else { String::new() };
         plane.spawn("etcd --data-dir=etcd");
         plane.spawn(&format!(
             "kube-apiserver --etcd-servers=http://127.0.0.1:2379 --bind-address={address} \
@@ -55,8 +58,7 @@ impl ControlPlane {
              --service-account-key-file=accounts.pub \
              --service-account-signing-key-file=accounts.key \
              --service-cluster-ip-range=10.10.0.0/24 \
-             --disable-admission-plugins=TaintNodesByCondition \
-             --feature-gates=PodTopologyLabelsAdmission=true"
+             --disable-admission-plugins=TaintNodesByCondition {gates}"
         ));
         super::eventually("the API server is ready", || {
             for process in &mut plane.processes {

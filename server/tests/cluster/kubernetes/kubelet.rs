@@ -1,20 +1,23 @@
 //! Stands in for the kubelets, the cluster DNS and the storage of a Kubernetes cluster.
 
 use super::container::Container;
-use super::control_plane::{ControlPlane, NAMESPACE, in_namespace};
+use super::control_plane::{ControlPlane, NAMESPACE, in_namespace, outcome};
 use super::{items, text};
 use crate::network::Machine;
 use serde_json::{Value, json};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::process::Command;
 use tempfile::TempDir;
 
 /// Volumes are not reused, so this bounds the number of claims in a test.
 const VOLUME_COUNT: usize = 16;
 
-/// Runs the scheduled pods. A pod has the IP address of its machine, so a machine fits one pod.
+/// Runs the scheduled pods. A pod has the IP address of its machine, so a machine fits one node.
 pub(super) struct Kubelet {
     /// The containers by the UID of their pod.
     containers: BTreeMap<String, Container>,
+    /// The names of the pods whose containers are kept from running.
+    pub(super) down: BTreeSet<&'static str>,
     machines: Vec<Machine>,
     volumes: TempDir,
 }
@@ -30,7 +33,7 @@ impl Kubelet {
             });
             let node = json!({
                 "metadata": {"name": name, "labels": labels},
-                "status": {"capacity": {"cpu": "8", "memory": "32Gi", "pods": "1"}},
+                "status": {"capacity": {"cpu": "8", "memory": "32Gi", "pods": "8"}},
             });
             plane.call("POST", "/api/v1/nodes", Some(node)).unwrap();
         }
@@ -44,14 +47,21 @@ impl Kubelet {
             let volume = json!({"metadata": {"name": name}, "spec": spec});
             plane.call("POST", "/api/v1/persistentvolumes", Some(volume)).unwrap();
         }
-        Kubelet { containers: BTreeMap::new(), machines, volumes }
+        Kubelet { containers: BTreeMap::new(), down: BTreeSet::new(), machines, volumes }
     }
 
     pub(super) fn container(&self, pod: &str) -> Result<&Container, String> {
         self.containers.values().find(|it| it.name == pod).ok_or(format!("{pod} is not running"))
     }
 
-    /// Starts and stops containers, and reports their readiness. Returns the pods as they were.
+    /// Returns the logs of the running updaters.
+    pub(super) fn updater_log(&self) -> String {
+        let updaters = self.containers.values().filter(|it| it.name.contains("-updater-"));
+        updaters.map(Container::log).collect()
+    }
+
+    /// Starts and stops containers, and reports their readiness. Returns the pods of the
+    /// StatefulSet as they were.
     pub(super) fn sync(&mut self, plane: &ControlPlane) -> Vec<Value> {
         let pods: Vec<Value> = items(&plane.get("pods")["items"]).cloned().collect();
         self.containers.retain(|uid, _| pods.iter().any(|pod| pod["metadata"]["uid"] == *uid));
@@ -71,30 +81,52 @@ impl Kubelet {
             let create = || Container::new(plane, pod, machine, self.volumes.path());
             let container = self.containers.entry(uid.to_owned()).or_insert_with(create);
             container.set_hosts(&hosts);
-            container.ensure_running();
+            // As above, the next call retries a failed update.
+            let report = |status: Value| {
+                let patch = json!({"metadata": {"uid": uid}, "status": status});
+                let _ = plane.call("PATCH", &format!("{path}/status"), Some(patch));
+            };
+            if let Some(status) = container.exit_status()
+                && pod["spec"]["restartPolicy"] == "Never"
+            {
+                report(json!({"phase": if status.success() { "Succeeded" } else { "Failed" }}));
+                continue;
+            }
+            let is_down = self.down.contains(container.name.as_str());
+            match is_down {
+                true => container.terminate(),
+                false => container.ensure_running(),
+            }
             // The probes of a waiting node run into their timeout, which would stall this loop.
-            let is_serving = container.log().contains("treering node ")
+            let is_serving = !is_down
+                && (!is_node(pod) || container.log().contains("treering node "))
                 && ["startupProbe", "livenessProbe", "readinessProbe"]
                     .iter()
                     .skip(if is_ready(pod) { 2 } else { 0 })
                     .all(|probe| container.passes(plane, probe));
             if pod["status"]["podIP"].is_null() || is_serving != is_ready(pod) {
-                // The old transition time skips `minReadySeconds`.
                 let condition = json!({
                     "type": "Ready",
                     "status": if is_serving { "True" } else { "False" },
-                    "lastTransitionTime": "2020-01-01T00:00:00Z",
+                    "lastTransitionTime": timestamp(),
                 });
-                let status = json!({
+                report(json!({
                     "phase": "Running", "podIP": machine.address, "conditions": [condition],
-                });
-                let patch = json!({"metadata": {"uid": uid}, "status": status});
-                // As above.
-                let _ = plane.call("PATCH", &format!("{path}/status"), Some(patch));
+                }));
             }
         }
-        pods
+        pods.into_iter().filter(is_node).collect()
     }
+}
+
+fn is_node(pod: &Value) -> bool {
+    pod["metadata"]["labels"]["app.kubernetes.io/name"] == "treering"
+}
+
+/// Returns the current time in the format of the API.
+fn timestamp() -> String {
+    let output = Command::new("date").args(["--utc", "+%FT%TZ"]).output().unwrap();
+    outcome(output).unwrap().trim().to_owned()
 }
 
 pub(super) fn is_ready(pod: &Value) -> bool {
