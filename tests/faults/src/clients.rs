@@ -203,9 +203,7 @@ pub(crate) fn padding(key_number: u64, id: Id) -> String {
 
 /// Returns the value of a put, which names its key and its ID.
 fn encode_value(key: Key, id: Id) -> String {
-    // A node cannot rebuild what it holds as a substitute, so those values must not be corrupted.
-    let marker = if key.workload == Workload::Sloppy { "-" } else { VALUE_MARKER };
-    format!("{marker} {key} {id} {}", padding(key.number, id))
+    format!("{VALUE_MARKER} {key} {id} {}", padding(key.number, id))
 }
 
 /// Returns the ID of the put that wrote `value`, or `Id::MAX` if no put writes these bytes.

@@ -14,8 +14,8 @@ use treering_client::proto::admin_client::AdminClient;
 use treering_client::proto::kv_client::KvClient;
 use treering_client::proto::scan_response::Entry;
 use treering_client::proto::{
-    CreateKeyspaceRequest, DropKeyspaceRequest, Level, NodeStatus, ReadOptions, ScanRequest,
-    StatusRequest, StatusResponse,
+    ChangeNodeRequest, CreateKeyspaceRequest, DropKeyspaceRequest, Level, NodeStatus, ReadOptions,
+    ScanRequest, StatusRequest, StatusResponse,
 };
 
 pub(crate) const REPLICATION_FACTOR: usize = 3;
@@ -79,6 +79,8 @@ pub(crate) struct Cluster {
     runtime: Handle,
     /// What happened to the cluster, for the report of a failure.
     pub(crate) timeline: Vec<String>,
+    /// True if each event is also printed at once.
+    pub(crate) is_verbose: bool,
 }
 
 impl Cluster {
@@ -97,6 +99,7 @@ impl Cluster {
             dispatcher,
             runtime: Handle::current(),
             timeline: Vec::new(),
+            is_verbose: false,
         })
     }
 
@@ -105,41 +108,95 @@ impl Cluster {
         self.machines[0].install(Admission::Found)?;
         self.await_serving()?;
         // Moving the many tablets of the default keyspace would take most of the run's CPU time.
-        self.wait("the default keyspace to be dropped", |cluster| {
-            let request = DropKeyspaceRequest { name: "default".to_owned() };
-            let result = cluster.admin(0, async |mut admin| admin.drop_keyspace(request).await);
-            require(cluster.status(0)?.keyspaces.is_empty(), format!("{result:?}"))
-        })?;
+        self.drop_keyspace("default")?;
         for machine in &mut self.machines[1..node_count] {
             machine.install(Admission::Join)?;
         }
         self.await_serving()?;
-        for name in self.engines.clone().into_iter().map(Engine::name) {
-            self.wait("a keyspace to be created", |cluster| {
-                let request = CreateKeyspaceRequest {
-                    name: name.to_owned(),
-                    engine: name.to_owned(),
-                    replicas: REPLICATION_FACTOR as u32,
-                    tablets: TABLET_COUNT,
-                    ..CreateKeyspaceRequest::default()
-                };
-                let result =
-                    cluster.admin(0, async |mut admin| admin.create_keyspace(request).await);
-                let keyspaces = cluster.status(0)?.keyspaces;
-                require(keyspaces.iter().any(|it| it.name == name), format!("{result:?}"))
-            })?;
+        for engine in self.engines.clone() {
+            self.create_keyspace(engine.name(), engine)?;
         }
         self.await_redundancy()
     }
 
+    /// Spreads the nodes over `datacenter_count` datacenters, and adds nodes up to `node_count`.
+    pub(crate) fn expand(&mut self, node_count: usize, datacenter_count: usize) -> Result<()> {
+        self.note(format!("expanding to {node_count} nodes in {datacenter_count} datacenters"));
+        for index in 0..MACHINE_COUNT {
+            let machine = &mut self.machines[index];
+            machine.datacenter = index % datacenter_count;
+            let (node, datacenter) = (machine.node, Some(format!("dc{}", machine.datacenter)));
+            let Some(id) = node else { continue };
+            let request = ChangeNodeRequest { id, datacenter, ..ChangeNodeRequest::default() };
+            self.wait("a node to change its datacenter", |cluster| {
+                cluster
+                    .admin(0, async |mut admin| admin.change_node(request.clone()).await)
+                    .map(drop)
+            })?;
+        }
+        let mut added = self.machines[..node_count].iter_mut().filter(|it| !it.is_installed());
+        added.try_for_each(|machine| machine.install(Admission::Join))?;
+        self.await_serving()?;
+        self.await_redundancy()
+    }
+
+    /// Creates a keyspace with [`TABLET_COUNT`] tablets.
+    pub(crate) fn create_keyspace(&mut self, name: &str, engine: Engine) -> Result<()> {
+        let request = CreateKeyspaceRequest {
+            name: name.to_owned(),
+            engine: engine.name().to_owned(),
+            replicas: REPLICATION_FACTOR as u32,
+            tablets: TABLET_COUNT,
+            ..CreateKeyspaceRequest::default()
+        };
+        self.wait(&format!("keyspace {name} to be created"), |cluster| {
+            let machine = cluster.contact();
+            let result =
+                cluster.admin(machine, async |mut it| it.create_keyspace(request.clone()).await);
+            let keyspaces = cluster.status(machine)?.keyspaces;
+            require(keyspaces.iter().any(|it| it.name == name), format!("{result:?}"))
+        })
+    }
+
+    pub(crate) fn drop_keyspace(&mut self, name: &str) -> Result<()> {
+        self.wait(&format!("keyspace {name} to be dropped"), |cluster| cluster.try_drop(name))
+    }
+
+    /// Makes one attempt to drop a keyspace. Succeeds if the keyspace does not exist afterwards.
+    pub(crate) fn try_drop(&self, name: &str) -> Progress {
+        let (machine, request) = (self.contact(), DropKeyspaceRequest { name: name.to_owned() });
+        let result = self.admin(machine, async |mut admin| admin.drop_keyspace(request).await);
+        let keyspaces = self.status(machine)?.keyspaces;
+        require(keyspaces.iter().all(|it| it.name != name), format!("{result:?}"))
+    }
+
+    /// Returns the time since the start of the run.
+    pub(crate) fn now(&self) -> Duration {
+        self.dispatcher.now()
+    }
+
     /// Adds an event to the timeline.
     pub(crate) fn note(&mut self, event: impl std::fmt::Display) {
-        self.timeline.push(format!("{:8.3}  {event}", self.dispatcher.now().as_secs_f64()));
+        let line = format!("{:8.3}  {event}", self.now().as_secs_f64());
+        if self.is_verbose {
+            eprintln!("{line}");
+        }
+        self.timeline.push(line);
     }
 
     /// Returns the machines whose nodes have joined the cluster.
     pub(crate) fn members(&self) -> Vec<usize> {
         (0..MACHINE_COUNT).filter(|index| self.machines[*index].node.is_some()).collect()
+    }
+
+    /// Returns the first member whose server is running.
+    pub(crate) fn contact(&self) -> usize {
+        self.members().into_iter().find(|it| self.machines[*it].is_running()).unwrap_or_default()
+    }
+
+    /// Returns the first machine without a node.
+    pub(crate) fn spare_machine(&self) -> Option<usize> {
+        self.machines.iter().position(|machine| !machine.is_installed())
     }
 
     /// Directs the clients to the nodes that serve, and returns their machines.
@@ -168,14 +225,24 @@ impl Cluster {
     pub(crate) fn wait(
         &mut self,
         description: &str,
-        mut condition: impl FnMut(&mut Cluster) -> Progress,
+        condition: impl FnMut(&mut Cluster) -> Progress,
     ) -> Result<()> {
+        Ok(self.wait_within(PATIENCE, description, condition)??)
+    }
+
+    /// Waits for a condition, and describes why it does not hold if `limit` passes first.
+    pub(crate) fn wait_within(
+        &mut self,
+        limit: Duration,
+        description: &str,
+        mut condition: impl FnMut(&mut Cluster) -> Progress,
+    ) -> Result<Progress> {
         let mut progress = Ok(());
-        self.watch(PATIENCE, |cluster| {
+        self.watch(limit, |cluster| {
             progress = condition(cluster);
             progress.is_ok()
         })?;
-        progress.map_err(|why| format!("waited {PATIENCE:?} for {description}: {why}").into())
+        Ok(progress.map_err(|why| format!("waited {limit:?} for {description}: {why}")))
     }
 
     /// Waits until every node serves.
@@ -202,7 +269,7 @@ impl Cluster {
         for tablet in 0..TABLET_COUNT {
             self.wait(&format!("a scan of {} tablet {tablet} at ALL", engine.name()), |cluster| {
                 let members = cluster.members();
-                let result = cluster.scan(members[0], engine, tablet, Level::All);
+                let result = cluster.scan(cluster.contact(), engine, tablet, Level::All);
                 result.map(|found| entries.extend(found)).map_err(|reason| {
                     let count = |it| Some(gauge(&cluster.local_status(it)?.0, REBUILD_GAUGE));
                     let count: u64 = members.into_iter().filter_map(count).sum();
@@ -246,7 +313,7 @@ impl Cluster {
     }
 
     /// Returns the status if all nodes are healthy, and no data or vote is about to move.
-    fn status_at_rest(&self) -> std::result::Result<StatusResponse, String> {
+    pub(crate) fn status_at_rest(&self) -> std::result::Result<StatusResponse, String> {
         let members = self.members();
         let status = self.status(members[0])?;
         let listed: Vec<u64> = status.nodes.iter().map(|node| node.id).collect();

@@ -17,6 +17,7 @@ use treering_random::Random;
 /// stay short and most keys have to keep their state through many faults.
 const ACTIVE_KEY_COUNT: u64 = 3;
 const GENERATION: Duration = Duration::from_secs(4);
+const THROTTLE_DIVISOR: u32 = 4;
 const BURST_COUNT_MAX: u64 = 3;
 const IN_FLIGHT_COUNT_MAX: usize = 256;
 const ATTEMPT_COUNT_MAX: u64 = 5;
@@ -46,6 +47,8 @@ pub(crate) struct Dispatcher {
     connections: Vec<Connection>,
     /// The machines that receive requests.
     pub(crate) targets: Mutex<Vec<usize>>,
+    /// True while the operations start at a fraction of their rate.
+    is_throttled: AtomicBool,
     is_stopped: AtomicBool,
 }
 
@@ -56,6 +59,7 @@ impl Dispatcher {
             started_at: Instant::now(),
             connections: (0..MACHINE_COUNT).map(Connection::new).collect(),
             targets: Mutex::default(),
+            is_throttled: AtomicBool::new(false),
             is_stopped: AtomicBool::new(false),
         })
     }
@@ -77,7 +81,8 @@ impl Dispatcher {
         let mut tasks = JoinSet::new();
         while !self.is_stopped.load(SeqCst) {
             let count = 1 + random.below(BURST_COUNT_MAX);
-            tokio::time::sleep(Duration::from_secs(count) / rate).await;
+            let divisor = if self.is_throttled.load(SeqCst) { THROTTLE_DIVISOR } else { 1 };
+            tokio::time::sleep(Duration::from_secs(count) * divisor / rate).await;
             while let Some(result) = tasks.try_join_next() {
                 result.expect("a client does not panic");
             }
@@ -90,6 +95,11 @@ impl Dispatcher {
             }
         }
         tasks.join_all().await;
+    }
+
+    /// Lowers or restores the rate, to leave CPU time for other requests.
+    pub(crate) fn set_throttled(&self, is_throttled: bool) {
+        self.is_throttled.store(is_throttled, SeqCst);
     }
 
     pub(crate) fn stop(&self) {

@@ -4,21 +4,25 @@ use crate::ext4_image::{Ext4Image, PowerCutMethod};
 use crate::network::{CLIENT_PORT, MACHINE_COUNT, PEER_PORT, address};
 use crate::system::{self, PATIENCE, RUN_DIRECTORY, Result, poll, run};
 use std::fs::{self, File};
-use std::os::unix::fs::FileExt;
 use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use treering_random::Random;
 
 const DISK_BYTES: u64 = 256 << 20;
+const BLOCK_BYTES: u64 = 4096;
 /// Small memtables make the node flush and compact during a short run.
 const MEMORY: &str = "8MiB";
+/// Most temporary faults are shorter than this, but some start a rebuild too.
+const REBUILD_AFTER: &str = "6s";
 
-/// The server binary, and the planted bug to enable in it.
+/// The server binary, and the settings that all nodes share.
 #[derive(Clone)]
 pub(crate) struct Program {
     pub(crate) path: PathBuf,
+    /// The planted bug to enable.
     pub(crate) bug: Option<String>,
+    /// True if a dead node is rebuilt within the run.
+    pub(crate) rebuilds: bool,
 }
 
 /// How a node becomes part of the cluster.
@@ -39,10 +43,12 @@ pub(crate) struct Machine {
     start_count: usize,
     /// Set until the node has served for the first time.
     admission: Option<Admission>,
-    /// The ID of the node, once it has served.
+    /// The ID of the node, once it has served. It changes if the node rejoins after corruption.
     pub(crate) node: Option<u64>,
     /// True once the node's removal has been requested, after which it exits by itself.
     pub(crate) is_leaving: bool,
+    /// True from SIGTERM until the server has exited.
+    is_stopping: bool,
 }
 
 /// Returns the file that receives the log of every server process on a machine.
@@ -66,6 +72,7 @@ impl Machine {
             admission: None,
             node: None,
             is_leaving: false,
+            is_stopping: false,
         };
         machine.set_clock_skew(0)?;
         Ok(machine)
@@ -96,11 +103,14 @@ impl Machine {
         command.arg(format!("FAKETIME_TIMESTAMP_FILE={}/clock", self.directory.display()));
         command.args(["FAKETIME_CACHE_DURATION=1", "FAKETIME_DONT_FAKE_MONOTONIC=1"]);
         command.args(self.program.bug.iter().map(|bug| format!("TREERING_PLANTED={bug}")));
+        // Earlier versions ignore the variable, but would reject the flag.
+        command
+            .args(self.program.rebuilds.then(|| format!("TREERING_REBUILD_AFTER={REBUILD_AFTER}")));
         // The number of shards differs between nodes, and changes with every restart.
         self.start_count += 1;
         let threads = (1 + (self.index + self.start_count) % 3).to_string();
         command.arg(&self.program.path).args(["serve", "--insecure", "--threads", &threads]);
-        command.args(["--memory", MEMORY, "--data"]).arg(self.directory.join("disk/data"));
+        command.args(["--memory", MEMORY, "--data"]).arg(self.data_path());
         command.args(["--listen", &format!("{}:{CLIENT_PORT}", address(self.index))]);
         command.args(["--datacenter", &format!("dc{}", self.datacenter)]);
         command.args(["--rack", &format!("rack{}", self.index)]);
@@ -122,22 +132,33 @@ impl Machine {
     ///
     /// # Errors
     /// Fails if the server has exited by itself. A node that could not join is restarted instead,
-    /// as an operator would do.
+    /// as an operator would do, and so is one that has stopped cleanly after SIGTERM.
     pub(crate) fn supervise(&mut self) -> Result<bool> {
         let Some(process) = &mut self.process else { return Ok(false) };
         if let Some(status) = process.try_wait()? {
             self.process = None;
             return match status.code() {
+                Some(0) if std::mem::take(&mut self.is_stopping) => self.start().map(|()| false),
                 Some(1) if self.is_leaving => Ok(false),
                 Some(1) if self.admission.is_some() => self.start().map(|()| false),
                 _ => Err(format!("the server on machine {} exited: {status}", self.index).into()),
             };
         }
         let output = fs::read_to_string(self.directory.join("stdout"))?;
-        let words = output.strip_prefix("treering node ").and_then(|it| it.split_once(' '));
+        let banner = output.lines().rev().find_map(|line| line.strip_prefix("treering node "));
+        let words = banner.and_then(|it| it.split_once(' '));
         let Some((node, _)) = words else { return Ok(false) };
         (self.node, self.admission) = (Some(node.parse()?), None);
         Ok(true)
+    }
+
+    /// Returns the mount point of the disk.
+    pub(crate) fn disk_path(&self) -> PathBuf {
+        self.directory.join("disk")
+    }
+
+    pub(crate) fn data_path(&self) -> PathBuf {
+        self.directory.join("disk/data")
     }
 
     pub(crate) fn is_installed(&self) -> bool {
@@ -155,7 +176,17 @@ impl Machine {
         Ok(process.wait()?.signal() == Some(libc::SIGKILL))
     }
 
-    fn process_id(&self) -> Result<u32> {
+    /// Sends SIGTERM. [`Machine::supervise`] starts the server again once it has exited.
+    pub(crate) fn terminate(&mut self) -> Result<()> {
+        self.is_stopping = true;
+        self.signal(libc::SIGTERM)
+    }
+
+    pub(crate) fn is_stopping(&self) -> bool {
+        self.is_stopping
+    }
+
+    pub(crate) fn process_id(&self) -> Result<u32> {
         Ok(self.process.as_ref().ok_or("the server is not running")?.id())
     }
 
@@ -185,6 +216,14 @@ impl Machine {
         let _ = run(&format!("fallocate -l {DISK_BYTES} {}/disk/filler", self.directory.display()));
     }
 
+    /// Allocates the free space of the disk, except for `left_bytes`.
+    pub(crate) fn shrink_disk(&self, left_bytes: u64) -> Result<()> {
+        let disk = self.disk_path().display().to_string();
+        let blocks: u64 = run(&format!("stat --file-system --format=%a {disk}"))?.trim().parse()?;
+        let filler_bytes = (blocks * BLOCK_BYTES).saturating_sub(left_bytes);
+        run(&format!("fallocate -l {filler_bytes} {disk}/filler")).map(drop)
+    }
+
     pub(crate) fn free_disk(&self) -> Result<()> {
         fs::remove_file(self.directory.join("disk/filler"))?;
         // Otherwise a power cut could bring the file back.
@@ -212,28 +251,5 @@ impl Machine {
         // ext4 would write a file that is overwritten in place early. The probe may not exist.
         let _ = fs::remove_file(probe);
         Ok(is_lost)
-    }
-
-    /// Flips one bit in each table or blob file that contains `marker`, at one of its occurrences.
-    /// Returns the number of such files.
-    pub(crate) fn corrupt_files(&self, marker: &[u8], random: &mut Random) -> Result<usize> {
-        let mut count = 0;
-        for entry in fs::read_dir(self.directory.join("disk/data"))? {
-            let path = entry?.path();
-            if path.extension().is_none_or(|extension| extension != "sst" && extension != "blob") {
-                continue;
-            }
-            let bytes = fs::read(&path)?;
-            let offsets: Vec<usize> =
-                (0..bytes.len()).filter(|offset| bytes[*offset..].starts_with(marker)).collect();
-            if !offsets.is_empty() {
-                let (offset, file) =
-                    (*random.pick(&offsets), File::options().write(true).open(path)?);
-                file.write_all_at(&[bytes[offset] ^ 1], offset as u64)?;
-                file.sync_all()?;
-                count += 1;
-            }
-        }
-        Ok(count)
     }
 }

@@ -1,5 +1,6 @@
 //! Fault tests on real server processes. `README.md` in this package is the manual.
 
+mod availability;
 mod check;
 mod clients;
 mod cluster;
@@ -9,21 +10,29 @@ mod dispatch;
 #[path = "../../../fuzz/hunt/src/workload/ext4_image.rs"]
 mod ext4_image;
 mod findings;
+mod freezer;
 mod history;
 mod inject;
+mod keys;
+mod load;
 mod machine;
 mod network;
+mod pacer;
 mod raft;
 mod run;
 mod schedule;
 mod system;
+mod tally;
 
 use clap::Parser;
 use cluster::Engine;
 use machine::Program;
 use parking_lot::Mutex;
+use schedule::{Change, Kinds, full_kinds, name, quick_kinds, round_kinds, trial_kinds};
+use std::ffi::OsString;
 use std::path::PathBuf;
-use std::process::{Command, ExitCode, Stdio};
+use std::process::{Command, ExitCode};
+use std::time::Instant;
 use system::Result;
 
 /// Runs Treering clusters under faults, and checks what their clients observed. Requires root.
@@ -40,8 +49,8 @@ struct Arguments {
     /// Seconds of faults in each run. A run goes on until every kind of fault has fired
     #[arg(long, default_value_t = 60, value_parser = clap::value_parser!(u64).range(..=3600))]
     secs: u64,
-    /// End each run after --secs if enough operations have succeeded, even if some kinds of fault
-    /// have not fired
+    /// Leave out the trials, FileCorruption and Rebuild. End each run after --secs if enough
+    /// operations have succeeded, even if some kinds of fault have not fired
     #[arg(long)]
     quick: bool,
     /// Test only the keyspace with this engine [default: both, in one cluster]
@@ -53,9 +62,12 @@ struct Arguments {
     /// Operations per second in each keyspace
     #[arg(long, default_value_t = 200, value_parser = clap::value_parser!(u32).range(1..=2000))]
     rate: u32,
-    /// Leave out this change, to isolate a failure
-    #[arg(long, value_name = "CHANGE")]
-    without: Option<schedule::Change>,
+    /// Inject only these kinds of fault, comma-separated
+    #[arg(long, value_name = "KIND", value_delimiter = ',', value_parser = parse_kind)]
+    only: Vec<String>,
+    /// Leave out these kinds of fault, to isolate a failure
+    #[arg(long, value_name = "KIND", value_delimiter = ',', value_parser = parse_kind)]
+    without: Vec<String>,
     /// The server binary [default: `treering`, beside this program]
     #[arg(long, value_name = "FILE")]
     server: Option<PathBuf>,
@@ -69,6 +81,9 @@ struct Arguments {
     /// Print the timeline and keep the logs of runs that pass, too
     #[arg(long)]
     keep_logs: bool,
+    /// Print the timeline to standard error while a run is in progress
+    #[arg(long)]
+    verbose: bool,
     /// Execute one run in this process, which has its own namespaces
     #[arg(long, hide = true)]
     isolated: bool,
@@ -82,9 +97,31 @@ impl Arguments {
         self.engine.map_or(vec![Engine::Quorum, Engine::Raft], |engine| vec![engine])
     }
 
+    /// Returns the kinds of fault to inject.
+    fn kinds(&self) -> Kinds {
+        let mut kinds = match (self.only.is_empty(), self.quick) {
+            (false, _) => self.only.iter().cloned().collect(),
+            (true, true) => quick_kinds(),
+            (true, false) => full_kinds(self.seed),
+        };
+        kinds.retain(|kind| !self.without.contains(kind));
+        kinds
+    }
+
+    /// Returns true if the runs have every kind of fault, both engines and no planted bug.
+    fn is_complete(&self) -> bool {
+        self.kinds() == full_kinds(self.seed) && self.engine.is_none() && self.planted.is_none()
+    }
+
     fn log_directory(&self) -> PathBuf {
         self.logs.join(format!("{}-{}", self.bug.as_deref().unwrap_or("seed"), self.seed))
     }
+}
+
+fn parse_kind(text: &str) -> std::result::Result<String, String> {
+    let kinds = Vec::from_iter(&trial_kinds() | &round_kinds());
+    let kind = kinds.iter().find(|kind| kind.eq_ignore_ascii_case(text));
+    kind.cloned().ok_or_else(|| format!("the kinds are {}", kinds.join(", ")))
 }
 
 #[derive(Clone, Copy, Eq, PartialEq)]
@@ -108,7 +145,11 @@ fn execute(arguments: &Arguments) -> Result<Exit> {
     let server = arguments.server.clone().unwrap_or_else(|| own_path.with_file_name("treering"));
     let server = std::path::absolute(server)?;
     if arguments.isolated {
-        return run::run(arguments, &Program { path: server, bug: arguments.bug.clone() });
+        let rebuilds = arguments.kinds().contains(&name(Change::Rebuild));
+        return run::run(
+            arguments,
+            &Program { path: server, bug: arguments.bug.clone(), rebuilds },
+        );
     }
     let mut missing = system::missing_requirements();
     // A server without planted bugs ignores the variable, and fails on the unknown command. Without
@@ -130,7 +171,7 @@ fn execute(arguments: &Arguments) -> Result<Exit> {
         missing.iter().for_each(|requirement| eprintln!("missing: {requirement}"));
         return Ok(Exit::MissingRequirement);
     }
-    let suite = Suite { arguments, own_path, server };
+    let (suite, started_at) = (Suite { arguments, own_path, server }, Instant::now());
     let exits = match &arguments.planted {
         None => suite.in_parallel(suite.seeds().collect(), |seed| {
             let (exit, report) = suite.run(seed, None);
@@ -143,8 +184,18 @@ fn execute(arguments: &Arguments) -> Result<Exit> {
             suite.in_parallel(bugs, |bug| suite.catch(bug))
         }
     };
-    let passed_count = exits.iter().filter(|exit| **exit == Exit::Passed).count();
-    println!("faults: {passed_count} passed, {} failed", exits.len() - passed_count);
+    let [passed, failed, inconclusive] = [Exit::Passed, Exit::Failed, Exit::Inconclusive]
+        .map(|kind| exits.iter().filter(|exit| **exit == kind).count());
+    println!("faults: {passed} passed, {failed} failed, {inconclusive} inconclusive");
+    if arguments.is_complete() {
+        // `hunt record` reads this line.
+        let (Arguments { runs, secs, seed, .. }, total_s) =
+            (arguments, started_at.elapsed().as_secs());
+        println!(
+            "row=22 runs={runs} secs_each={secs} bad={failed} inconclusive={inconclusive} \
+             secs={total_s} seed={seed}"
+        );
+    }
     let worst = [Exit::Failed, Exit::Inconclusive].into_iter().find(|exit| exits.contains(exit));
     Ok(worst.unwrap_or(Exit::Passed))
 }
@@ -177,17 +228,18 @@ impl Suite<'_> {
 
     /// Executes one run, and returns its result and its report.
     fn run(&self, seed: u64, bug: Option<&str>) -> (Exit, String) {
-        let Arguments { secs, rate, logs, keep_logs, without, quick, engine, .. } = self.arguments;
-        let mut command = system::isolated(&self.own_path);
-        command.args(format!("--isolated --seed={seed} --secs={secs} --rate={rate}").split(' '));
-        command.arg("--server").arg(&self.server).arg("--logs").arg(logs);
-        command
-            .args(bug.map(|bug| format!("--bug={bug}")))
-            .args(keep_logs.then_some("--keep-logs"));
-        command.args(without.map(|change| format!("--without={change:?}").to_lowercase()));
-        command.args(engine.map(|engine| format!("--engine={}", engine.name())));
-        command.args(quick.then_some("--quick"));
-        match command.stderr(Stdio::inherit()).output() {
+        let Arguments { secs, rate, logs, keep_logs, quick, engine, .. } = self.arguments;
+        let mut flags = vec![format!("--isolated --seed={seed} --secs={secs} --rate={rate}")];
+        flags.extend(self.arguments.only.iter().map(|kind| format!("--only={kind}")));
+        flags.extend(self.arguments.without.iter().map(|kind| format!("--without={kind}")));
+        flags.extend(engine.map(|engine| format!("--engine={}", engine.name())));
+        flags.extend(keep_logs.then(|| "--keep-logs".to_owned()));
+        flags.extend(self.arguments.verbose.then(|| "--verbose".to_owned()));
+        flags.extend(quick.then(|| "--quick".to_owned()));
+        let mut words: Vec<OsString> = flags.join(" ").split(' ').map(OsString::from).collect();
+        words.extend(["--server".into(), (&self.server).into(), "--logs".into(), logs.into()]);
+        words.extend(bug.map(|bug| format!("--bug={bug}").into()));
+        match system::run_isolated(&self.own_path, &words) {
             Ok(output) if !output.stdout.is_empty() => {
                 let mut exits = [Exit::Passed, Exit::Failed].into_iter();
                 let exit = exits.find(|exit| output.status.code() == Some(*exit as i32));
@@ -200,12 +252,13 @@ impl Suite<'_> {
         }
     }
 
-    /// Tries seeds until a check catches `bug`. An aborted run does not count as a catch.
+    /// Tries seeds until a check catches `bug`. An aborted or unavailable run is not a catch.
     fn catch(&self, bug: &str) -> Exit {
         for seed in self.seeds() {
             let (exit, report) = self.run(seed, Some(bug));
             let verdict = report.lines().next().unwrap_or_default();
-            if exit == Exit::Failed && !verdict.contains("FAILED: Aborted") {
+            let is_incidental = |it| verdict.contains(&format!("FAILED: {it}"));
+            if exit == Exit::Failed && !["Aborted", "Unavailable"].into_iter().any(is_incidental) {
                 println!("{bug}: caught in {}", verdict.replacen("FAILED:", "by", 1));
                 return Exit::Passed;
             }

@@ -41,9 +41,14 @@ pub(crate) struct Network {
 impl Network {
     /// Creates and connects the namespaces `machine0`, `machine1` and so on.
     pub(crate) fn create() -> Result<Network> {
-        // Relayed packets arrive on another device than the one that their source is routed to.
-        let settings =
-            [("ip_forward", "1"), ("conf/all/rp_filter", "0"), ("conf/default/rp_filter", "0")];
+        // Relayed packets arrive on another device than the one that their source is routed to,
+        // and those of the clients have a local source.
+        let settings = [
+            ("ip_forward", "1"),
+            ("conf/all/rp_filter", "0"),
+            ("conf/default/rp_filter", "0"),
+            ("conf/all/accept_local", "1"),
+        ];
         for (name, value) in settings {
             std::fs::write(format!("/proc/sys/net/ipv4/{name}"), value)?;
         }
@@ -79,11 +84,20 @@ impl Network {
     pub(crate) fn delay(&mut self, machines: &[usize], delay_ms: u64) -> Result<()> {
         self.relay.delay_ms.store(delay_ms, Ordering::Relaxed);
         self.relay.packet_count.store(0, Ordering::Relaxed);
-        for machine in machines {
-            let rule = format!("iif machine{machine} lookup 100");
-            run(&format!("ip rule add {rule}"))?;
-            self.relay_rules.push(rule);
-        }
+        machines
+            .iter()
+            .try_for_each(|it| self.add_relay_rule(format!("iif machine{it} lookup 100")))
+    }
+
+    /// Delays one direction of every connection of a machine, including those of the clients.
+    pub(crate) fn slow_down(&mut self, machine: usize, delay_ms: u64) -> Result<()> {
+        self.delay(&[machine], delay_ms)?;
+        self.add_relay_rule(format!("iif lo to {} lookup 100", address(machine)))
+    }
+
+    fn add_relay_rule(&mut self, rule: String) -> Result<()> {
+        run(&format!("ip rule add {rule}"))?;
+        self.relay_rules.push(rule);
         Ok(())
     }
 

@@ -1,17 +1,17 @@
 //! One run: starts a cluster, injects faults under load, and checks and reports the history.
 
-use crate::clients::Clients;
-use crate::cluster::{Cluster, Engine, require};
-use crate::dispatch::Dispatcher;
+use crate::cluster::{Cluster, Engine, REPLICATION_FACTOR, require};
 use crate::findings::Findings;
 use crate::history::Action;
 use crate::inject::Injector;
+use crate::load::Load;
 use crate::machine::{Program, log_path};
 use crate::network::{MACHINE_COUNT, Network};
-use crate::schedule::draw_cycle;
+use crate::pacer::Pacer;
+use crate::schedule::{round_kinds, trial_kinds};
 use crate::system::{self, Result};
-use crate::{Arguments, Exit, raft};
-use std::collections::BTreeMap;
+use crate::tally::Tally;
+use crate::{Arguments, Exit};
 use std::fs;
 use std::path::Path;
 use std::sync::Arc;
@@ -20,61 +20,18 @@ use tokio::runtime::Runtime;
 use tokio::task::JoinHandle;
 use treering_random::Random;
 
-/// After its time is up, a run draws up to this many more cycles for faults that have not fired, or
-/// while too few operations have succeeded.
-const EXTRA_CYCLE_COUNT_MAX: u32 = 4;
+#[derive(Clone, Copy, Eq, PartialEq)]
+struct Size {
+    node_count: usize,
+    datacenter_count: usize,
+}
 
 struct Run<'a> {
     arguments: &'a Arguments,
     runtime: &'a Runtime,
     load: Load,
     cluster: Cluster,
-    fired: BTreeMap<String, u32>,
-}
-
-/// The clients of the keyspaces under test.
-struct Load {
-    dispatcher: Arc<Dispatcher>,
-    quorum: Option<Arc<Clients>>,
-    raft: Option<Arc<raft::Clients>>,
-}
-
-impl Load {
-    fn new(engines: &[Engine]) -> Load {
-        let dispatcher = Dispatcher::new();
-        let shared = |engine| engines.contains(&engine).then(|| Arc::clone(&dispatcher));
-        let quorum = shared(Engine::Quorum).map(Clients::new);
-        let raft = shared(Engine::Raft).map(raft::Clients::new);
-        Load { dispatcher, quorum, raft }
-    }
-
-    /// Starts the clients. The tasks end after the dispatcher has stopped.
-    fn start(&self, rate: u32, mut random: Random) -> Vec<JoinHandle<()>> {
-        let mut split = || Random::scrambled(random.next_u64());
-        let quorum = self.quorum.clone().map(|it| tokio::spawn(it.generate(rate, split())));
-        let raft = self.raft.clone().map(|it| tokio::spawn(it.generate(rate, split())));
-        quorum.into_iter().chain(raft).collect()
-    }
-
-    /// Counts the operations so far. The result has gaps if too few have succeeded.
-    fn count(&self) -> Findings {
-        let mut findings = Findings::default();
-        self.quorum.iter().for_each(|clients| clients.count(&mut findings));
-        self.raft.iter().for_each(|clients| clients.count(&mut findings));
-        findings
-    }
-
-    /// Counts and checks the operations so far.
-    fn check(&self) -> Findings {
-        let mut findings = self.count();
-        self.quorum.iter().for_each(|clients| clients.check(&mut findings));
-        self.raft.iter().for_each(|clients| clients.check(&mut findings));
-        if let count @ 1.. = self.dispatcher.stray_response_count() {
-            let violation = format!("StrayResponse: {count} Pipe responses had no request");
-            findings.violations.push(violation);
-        }
-        findings
-    }
+    tally: Tally,
 }
 
 /// Runs the seed in `arguments`, in an isolated process, and prints the result. The first line
@@ -85,49 +42,54 @@ pub(crate) fn run(arguments: &Arguments, program: &Program) -> Result<Exit> {
         tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
     let _context = runtime.enter();
     let mut random = Random::scrambled(arguments.seed);
-    let [node_count, datacenter_count] = [3 + random.below(3), 2 + random.below(2)];
+    let size = Size {
+        node_count: 3 + random.below(3) as usize,
+        datacenter_count: 2 + random.below(2) as usize,
+    };
+    // Nodes compare their response times only within a datacenter of at least 3.
+    let first_size = match arguments.kinds().is_disjoint(&trial_kinds()) {
+        true => size,
+        false => Size { node_count: REPLICATION_FACTOR, datacenter_count: 1 },
+    };
     let (network, load) = (Network::create()?, Load::new(&arguments.engines()));
     let dispatcher = Arc::clone(&load.dispatcher);
     let cluster =
-        Cluster::new(datacenter_count as usize, arguments.engines(), program, dispatcher)?;
-    let mut run = Run { arguments, runtime: &runtime, load, cluster, fired: BTreeMap::new() };
-    run.cluster.note(format!("starting {node_count} nodes in {datacenter_count} datacenters"));
-    let result = run.exercise(node_count as usize, network, random);
+        Cluster::new(first_size.datacenter_count, arguments.engines(), program, dispatcher)?;
+    let tally = Tally::new(arguments.kinds());
+    let mut run = Run { arguments, runtime: &runtime, load, cluster, tally };
+    run.cluster.is_verbose = arguments.verbose;
+    let result = run.exercise([first_size, size], network, random);
     run.load.dispatcher.stop();
     run.cluster.machines.iter_mut().try_for_each(|machine| machine.kill().map(drop))?;
-    run.report(result)
+    Ok(run.report(result))
 }
 
 impl Run<'_> {
-    fn exercise(&mut self, node_count: usize, network: Network, mut random: Random) -> Result<()> {
+    /// `sizes` has the size of the cluster at first, and during the rounds.
+    fn exercise(&mut self, sizes: [Size; 2], network: Network, mut random: Random) -> Result<()> {
+        let Size { node_count, datacenter_count } = sizes[0];
+        self.cluster.note(format!("starting {node_count} nodes in {datacenter_count} datacenters"));
         self.cluster.start(node_count)?;
         let [load, victims] = [(); 2].map(|()| Random::scrambled(random.next_u64()));
         let tasks = self.load.start(self.arguments.rate, load);
         let dispatcher = &self.load.dispatcher;
         let deadline = dispatcher.now() + Duration::from_secs(self.arguments.secs);
-        let (cluster, fired) = (&mut self.cluster, &mut self.fired);
-        let mut injector = Injector { cluster, network, random: victims, fired, change: None };
-        let mut extra_cycle_count = 0;
-        while extra_cycle_count < EXTRA_CYCLE_COUNT_MAX {
-            extra_cycle_count += u32::from(dispatcher.now() > deadline);
-            for mut round in draw_cycle(&mut random) {
-                round.change.take_if(|change| Some(*change) == self.arguments.without);
-                if dispatcher.now() > deadline && round.change.is_some() {
-                    // A change counts only when it is complete.
-                    injector.finish_change()?;
-                }
-                let mut is_new = false;
-                for name in round.names() {
-                    is_new |= *injector.fired.entry(name).or_default() == 0;
-                }
-                let is_due = is_new && !self.arguments.quick || dispatcher.now() < deadline;
-                if is_due || !self.load.count().gaps.is_empty() {
-                    injector.run(round)?;
-                    if self.arguments.bug.is_some() && !self.load.check().violations.is_empty() {
-                        return Ok(());
-                    }
-                }
+        let (cluster, tally) = (&mut self.cluster, &mut self.tally);
+        let mut injector = Injector { cluster, network, random: victims, tally, change: None };
+        let mut pacer =
+            Pacer { arguments: self.arguments, load: &self.load, deadline, random: &mut random };
+        let has_rounds = !self.arguments.kinds().is_disjoint(&round_kinds());
+        if sizes[0] != sizes[1] {
+            dispatcher.set_throttled(true);
+            pacer.run_trials(&mut injector, !has_rounds)?;
+            dispatcher.set_throttled(false);
+            if has_rounds && !pacer.has_caught_bug() {
+                injector.cluster.expand(sizes[1].node_count, sizes[1].datacenter_count)?;
             }
+        }
+        pacer.run_rounds(&mut injector)?;
+        if pacer.has_caught_bug() {
+            return Ok(());
         }
         injector.finish_change()?;
         dispatcher.stop();
@@ -164,9 +126,10 @@ impl Run<'_> {
         })
     }
 
-    fn report(&self, result: Result<()>) -> Result<Exit> {
+    fn report(&self, result: Result<()>) -> Exit {
         let findings = self.load.check();
         let mut failures = findings.violations.clone();
+        failures.extend(self.tally.violations.iter().cloned());
         for machine in 0..MACHINE_COUNT {
             // A machine that never had a node has no log.
             let log = fs::read_to_string(log_path(machine)).unwrap_or_default();
@@ -187,29 +150,30 @@ impl Run<'_> {
             let timeline = self.cluster.timeline.join("\n");
             println!("Timeline, in seconds:\n{timeline}\n{}", findings.evidence);
             let directory = self.arguments.log_directory();
-            save_logs(&directory, &timeline, &findings.history)?;
-            println!("The logs and the whole history are in {}", directory.display());
+            match save_logs(&directory, &timeline, &findings.history) {
+                Ok(()) => println!("The logs and the whole history are in {}", directory.display()),
+                Err(error) => println!("cannot save the logs in {}: {error}", directory.display()),
+            }
         }
-        Ok(exit)
+        exit
     }
 
     /// Returns the statistics of the run, and the reasons why it would prove too little.
     fn summarize(&self, findings: &Findings) -> (String, Vec<String>) {
         let mut gaps = findings.gaps.clone();
-        if !self.arguments.quick || self.fired.values().all(|count| *count == 0) {
-            let unfired = self.fired.iter().filter(|(_, count)| **count == 0);
-            gaps.extend(unfired.map(|(name, _)| format!("{name} never fired")));
-        }
-        let fired: Vec<_> = self.fired.iter().map(|(name, it)| format!("{name} {it}")).collect();
-        let mut lines: Vec<_> =
-            fired.chunks(5).map(|it| format!("  fired: {}", it.join(", "))).collect();
-        lines.extend(findings.statistics.iter().map(|line| format!("  {line}")));
+        gaps.extend(self.tally.gaps(self.arguments.quick));
+        let lines = self.tally.summary().into_iter().chain(findings.statistics.iter().cloned());
+        let mut lines: Vec<_> = lines.map(|line| format!("  {line}")).collect();
         lines.push(format!("  {} s in all", self.load.dispatcher.now().as_secs()));
         (lines.join("\n"), gaps)
     }
 }
 
 fn save_logs(directory: &Path, timeline: &str, history: &str) -> Result<()> {
+    // An earlier run of the seed may have used more machines.
+    if directory.join("timeline").exists() {
+        fs::remove_dir_all(directory)?;
+    }
     fs::create_dir_all(directory)?;
     fs::write(directory.join("timeline"), format!("{timeline}\n"))?;
     fs::write(directory.join("history"), history)?;

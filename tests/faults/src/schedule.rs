@@ -1,9 +1,44 @@
 //! Draws the faults of a run from its seed.
 //!
-//! A run is a sequence of rounds. A round has one machine fault, which may overlap with a network
-//! fault and with a change that moves data.
+//! A run begins with *trials*, which inject one fault at a time into a cluster of three nodes. It
+//! continues with *rounds*. A round has one machine fault, which may overlap with a network fault
+//! and with a change that moves data.
 
+use std::collections::BTreeSet;
+use std::fmt::Debug;
 use treering_random::Random;
+
+/// A fault of one of three nodes, during which the cluster must stay available.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub(crate) enum Impairment {
+    Deaf,
+    Mute,
+    CutLink,
+    FrozenDisk,
+    OneFullDisk,
+    Crash,
+    Hang,
+    Sigterm,
+    SlowDisk,
+    SlowNetwork,
+}
+
+/// A fault that overlaps with no other.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub(crate) enum Trial {
+    Impairment(Impairment),
+    AllDisksFull,
+    LowerFactor,
+}
+
+impl Trial {
+    pub(crate) fn name(self) -> String {
+        match self {
+            Trial::Impairment(impairment) => name(impairment),
+            Trial::AllDisksFull | Trial::LowerFactor => name(self),
+        }
+    }
+}
 
 /// A fault of the network or a clock, during which all processes keep running.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -27,31 +62,67 @@ pub(crate) enum MachineFault {
 }
 
 /// An event after which the cluster has to copy tablets.
-#[derive(Clone, Copy, Debug, Eq, PartialEq, clap::ValueEnum)]
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(crate) enum Change {
     Join,
     Drain,
     Replacement,
     Corruption,
+    FileCorruption,
+    Rebuild,
 }
 
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(crate) struct Round {
     pub(crate) network: Option<NetworkFault>,
     pub(crate) change: Option<Change>,
-    pub(crate) machine: MachineFault,
+    pub(crate) machine: Option<MachineFault>,
 }
 
 impl Round {
     /// Returns the names of the round's faults.
     pub(crate) fn names(self) -> impl Iterator<Item = String> {
         let (network, change) = (self.network.map(name), self.change.map(name));
-        [network, change, Some(name(self.machine))].into_iter().flatten()
+        [network, change, self.machine.map(name)].into_iter().flatten()
+    }
+
+    /// Returns the round without the faults that `kinds` lacks.
+    pub(crate) fn restricted(self, kinds: &Kinds) -> Round {
+        Round {
+            network: self.network.filter(|it| kinds.contains(&name(it))),
+            change: self.change.filter(|it| kinds.contains(&name(it))),
+            machine: self.machine.filter(|it| kinds.contains(&name(it))),
+        }
     }
 }
 
+/// The names of some kinds of fault.
+pub(crate) type Kinds = BTreeSet<String>;
+
+pub(crate) fn trial_kinds() -> Kinds {
+    draw_trials(&mut Random::new(1)).into_iter().map(Trial::name).collect()
+}
+
+pub(crate) fn round_kinds() -> Kinds {
+    draw_rounds(&mut Random::new(1)).into_iter().flat_map(Round::names).collect()
+}
+
+/// Returns the kinds of a full run. To keep it short, the seed selects one of the 3 impairments
+/// whose faults the rounds inject too.
+pub(crate) fn full_kinds(seed: u64) -> Kinds {
+    let mut omitted =
+        [Impairment::Crash, Impairment::Hang, Impairment::OneFullDisk].map(name).to_vec();
+    omitted.remove(seed as usize % omitted.len());
+    &(&trial_kinds() | &round_kinds()) - &Kinds::from_iter(omitted)
+}
+
+/// Returns the kinds that take only seconds, and have no time limit that a busy machine could miss.
+pub(crate) fn quick_kinds() -> Kinds {
+    &round_kinds() - &[Change::FileCorruption, Change::Rebuild].map(name).into()
+}
+
 /// Returns the name under which a fault is counted.
-pub(crate) fn name(fault: impl std::fmt::Debug) -> String {
+pub(crate) fn name(fault: impl Debug) -> String {
     format!("{fault:?}")
 }
 
@@ -63,21 +134,41 @@ pub(crate) fn shuffled<T>(items: impl Into<Vec<T>>, random: &mut Random) -> Vec<
     items
 }
 
-/// Returns rounds that contain every kind of fault once.
-pub(crate) fn draw_cycle(random: &mut Random) -> Vec<Round> {
+/// Returns every trial once.
+pub(crate) fn draw_trials(random: &mut Random) -> Vec<Trial> {
+    use Impairment::*;
+    let brief = [Deaf, Mute, CutLink, FrozenDisk, OneFullDisk, Crash, Hang, Sigterm];
+    let mut trials = shuffled(brief.map(Trial::Impairment), random);
+    // A slow node is avoided for 10 s after its fault. Only an impairment has to wait for that.
+    let slow = shuffled([SlowDisk, SlowNetwork].map(Trial::Impairment), random);
+    let others = shuffled([Trial::AllDisksFull, Trial::LowerFactor], random);
+    trials.extend([slow[0], others[0], others[1], slow[1]]);
+    trials
+}
+
+/// Returns rounds that contain every kind of their faults once.
+pub(crate) fn draw_rounds(random: &mut Random) -> Vec<Round> {
     use {Change::*, MachineFault::*, NetworkFault::*};
     let machine = [Kill, Pause, FullDisk, PowerCut, TotalPowerCut, DatacenterLoss, LeaderLoss];
     let network = spread(&[Partition, OneWayPartition, Delay, ClockSkew], machine.len(), random);
     loop {
         let changes = spread(&[Join, Drain, Replacement, Corruption], machine.len(), random);
         let rounds = shuffled(machine, random).into_iter().zip(&network).zip(changes);
-        let rounds: Vec<Round> = rounds
-            .map(|((machine, &network), change)| Round { network, change, machine })
+        let mut rounds: Vec<Round> = rounds
+            .map(|((machine, &network), change)| Round { network, change, machine: Some(machine) })
             .collect();
         // With one voter destroyed and another down, 3 voters might not elect a new leader.
-        if !rounds.iter().any(|it| it.machine == LeaderLoss && it.change == Some(Replacement)) {
-            return rounds;
+        let loses_leader = |round: &Round| round.machine == Some(LeaderLoss);
+        if rounds.iter().any(|it| loses_leader(it) && it.change == Some(Replacement)) {
+            continue;
         }
+        let free = rounds.iter_mut().find(|it| it.change.is_none() && !loses_leader(it));
+        free.expect("3 rounds have no change").change = Some(FileCorruption);
+        // Other faults would postpone the rebuild, so they overlap only with the node's return.
+        let free = rounds.iter().position(|it| it.change.is_none());
+        let rebuild = Round { network: None, change: Some(Rebuild), machine: None };
+        rounds.insert(free.expect("2 rounds have no change"), rebuild);
+        return rounds;
     }
 }
 

@@ -1,8 +1,8 @@
 //! Runs system tools, isolates a run from the machine, and waits for conditions.
 
-use std::ffi::OsStr;
+use std::ffi::OsString;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::{Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
 /// A failure that ends a run before its history is complete.
@@ -16,14 +16,16 @@ pub(crate) const PATIENCE: Duration = Duration::from_secs(120);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The required tools, and their Debian packages.
-const TOOLS: [(&str, &str); 8] = [
+const TOOLS: [(&str, &str); 10] = [
     ("ip", "iproute2"),
     ("nft", "nftables"),
     ("mkfs.ext4", "e2fsprogs"),
     ("mount", "mount"),
     ("fallocate", "util-linux"),
+    ("fsfreeze", "util-linux"),
     ("nsenter", "util-linux"),
     ("setpriv", "util-linux"),
+    ("setsid", "util-linux"),
     ("unshare", "util-linux"),
 ];
 
@@ -40,23 +42,36 @@ pub(crate) fn run(command: &str) -> Result<String> {
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
-/// Returns a command that runs `program` as process 1 of new PID, mount and network namespaces.
+/// Runs `program` as process 1 of new PID, mount and network namespaces, and returns its output.
 ///
 /// It is killed when the calling thread ends, for any reason. The kernel then kills its processes
-/// and releases its mounts, loop devices and networks, so there is nothing to clean up.
-pub(crate) fn isolated(program: impl AsRef<OsStr>) -> Command {
+/// and releases its mounts, loop devices and networks. A process that writes to a frozen disk
+/// cannot be killed, so a guard outside the PID namespace thaws the disks once its input closes.
+pub(crate) fn run_isolated(program: &Path, arguments: &[OsString]) -> std::io::Result<Output> {
+    let disks = format!("{RUN_DIRECTORY}/machine*/disk");
+    let guard = format!("cat; sleep 1; for disk in {disks}; do fsfreeze --unfreeze $disk; done");
+    let script = format!(
+        "setsid --fork sh -c '{guard}' >/dev/null 2>&1; exec unshare --pid --kill-child \"$@\""
+    );
     let mut command = Command::new("setpriv");
-    command.args(["--pdeathsig", "KILL", "unshare", "--kill-child"]);
-    command.args(["--pid", "--mount", "--mount-proc", "--net"]).arg(program).stdin(Stdio::null());
-    command
+    command.args(["--pdeathsig", "KILL", "unshare", "--mount", "--net", "sh", "-c", &script, "sh"]);
+    let mut child = command
+        .arg(program)
+        .args(arguments)
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .spawn()?;
+    let _guard_input = child.stdin.take();
+    child.wait_with_output()
 }
 
 /// Mounts private directories for the run's files, the names of its network namespaces, and the
-/// shared memory that libfaketime names after process IDs. Call this in an [`isolated`] process.
+/// shared memory that libfaketime names after process IDs. Call this in an isolated process.
 pub(crate) fn mount_private_directories() -> Result<()> {
     if std::process::id() != 1 {
         return Err("--isolated is for internal use; omit it".into());
     }
+    run("mount -n -t proc proc /proc")?;
     run("mount -n -t tmpfs tmpfs /run")?;
     run("mount -n -t tmpfs tmpfs /dev/shm")?;
     Ok(std::fs::create_dir(RUN_DIRECTORY)?)
@@ -81,10 +96,33 @@ pub(crate) fn missing_requirements() -> Vec<String> {
     let devices = ["/dev/loop-control", "/dev/net/tun"].into_iter();
     missing
         .extend(devices.filter(|it| !Path::new(it).exists()).map(|it| format!("the device {it}")));
-    if missing.is_empty() && !isolated("true").output().is_ok_and(|it| it.status.success()) {
+    if missing.is_empty() && run("unshare --fork --pid --mount-proc --net true").is_err() {
         missing.push("permission to create namespaces; run as root".to_owned());
     }
     missing
+}
+
+/// The CPU time of the whole machine, in clock ticks.
+#[derive(Clone, Copy)]
+pub(crate) struct CpuTime {
+    idle: u64,
+    total: u64,
+}
+
+impl CpuTime {
+    pub(crate) fn now() -> Result<CpuTime> {
+        let text = std::fs::read_to_string("/proc/stat")?;
+        // The fields are user, nice, system, idle, iowait, irq, softirq and steal.
+        let fields = text.split_whitespace().skip(1).take(8).map(str::parse);
+        let ticks = fields.collect::<std::result::Result<Vec<u64>, _>>()?;
+        Ok(CpuTime { idle: ticks.iter().skip(3).take(2).sum(), total: ticks.iter().sum() })
+    }
+
+    /// Returns the share of the CPU time since `earlier` that was idle.
+    pub(crate) fn idle_percent_since(self, earlier: CpuTime) -> u64 {
+        100 * self.idle.saturating_sub(earlier.idle)
+            / self.total.saturating_sub(earlier.total).max(1)
+    }
 }
 
 /// Polls `condition` until it holds, and returns false if `limit` passes first.

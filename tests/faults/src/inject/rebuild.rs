@@ -1,0 +1,73 @@
+//! Loses a node for good, and checks that the others rebuild its replicas without any command.
+
+use super::Injector;
+use crate::cluster::{Cluster, REPLICATION_FACTOR, require};
+use crate::machine::Admission;
+use crate::system::Result;
+use treering_client::proto::RemoveNodeRequest;
+
+/// Returns a machine whose loss the placement rules allow to rebuild: it is not the last of its
+/// datacenter, and enough nodes remain. Adds a node if there is none.
+pub(super) fn choose_victim(injector: &mut Injector<'_>) -> Result<usize> {
+    loop {
+        let (members, _) = injector.draw_members();
+        let cluster = &mut *injector.cluster;
+        let datacenter = |machine: &usize| cluster.machines[*machine].datacenter;
+        let has_neighbor =
+            |own: &usize| members.iter().any(|it| it != own && datacenter(it) == datacenter(own));
+        let victim = members.iter().copied().find(has_neighbor);
+        if let Some(victim) = victim.filter(|_| members.len() > REPLICATION_FACTOR) {
+            return Ok(victim);
+        }
+        let spare = cluster.spare_machine().ok_or("no machine is left for a new node")?;
+        cluster.note(format!("machine {spare} joins, to make a rebuild possible"));
+        cluster.machines[spare].install(Admission::Join)?;
+        cluster.await_serving()?;
+        cluster.await_redundancy()?;
+    }
+}
+
+/// Kills a node and waits for the rebuild. The node then returns, or is removed.
+pub(super) fn lose_node(injector: &mut Injector<'_>, victim: usize, node: u64) -> Result<()> {
+    let cluster = &mut *injector.cluster;
+    cluster.machines[victim].kill()?;
+    let (killed_at, other) = (cluster.now(), cluster.contact());
+    cluster.wait("the replicas of a dead node to be rebuilt", |cluster| {
+        let status = cluster.status(other)?;
+        let dead = status.nodes.iter().find(|it| it.id == node).ok_or("the node is not listed")?;
+        let mut tablets = status.keyspaces.iter().flat_map(|it| &it.tablets);
+        let is_rebuilt =
+            tablets.all(|it| it.members.len() == REPLICATION_FACTOR && !it.members.contains(&node));
+        require(is_rebuilt, format!("its rebuild is {:?}", dead.rebuild))?;
+        require(!dead.is_voter, "it is still a metadata voter")
+    })?;
+    let elapsed_s = (cluster.now() - killed_at).as_secs_f64();
+    injector
+        .tally
+        .measurements
+        .push(format!("recovery from Rebuild: all replicas after {elapsed_s:.1} s"));
+    // Only live replicas can serve a scan at ALL.
+    cluster.engines.clone().into_iter().try_for_each(|it| cluster.read_keyspace(it).map(drop))?;
+    if injector.random.one_in(2) {
+        cluster.note(format!("machine {victim} is rebuilt, and returns"));
+        return cluster.machines[victim].start();
+    }
+    cluster.note(format!("machine {victim} is rebuilt, and is removed"));
+    cluster.machines[victim].destroy()?;
+    cluster.wait("a dead node to be removed", |cluster| {
+        let request = RemoveNodeRequest { id: node, is_dead: true };
+        let result = cluster.admin(other, async |mut admin| admin.remove_node(request).await);
+        require(cluster.status(other)?.nodes.iter().all(|it| it.id != node), format!("{result:?}"))
+    })
+}
+
+/// Waits until a node that has returned has replicas again.
+pub(super) fn await_share(cluster: &mut Cluster, machine: usize) -> Result<()> {
+    let Some(node) = cluster.machines[machine].node else { return Ok(()) };
+    cluster.wait("a rebuilt node to take its share back", |cluster| {
+        let keyspaces = cluster.status(cluster.contact())?.keyspaces;
+        let lacking =
+            keyspaces.iter().find(|it| it.tablets.iter().all(|it| !it.members.contains(&node)));
+        lacking.map_or(Ok(()), |it| Err(format!("node {node} has no replica of {}", it.name)))
+    })
+}
