@@ -1,8 +1,8 @@
 //! libFuzzer entry point for the `block` target of `treering-fuzz-targets`.
 #![no_main]
 use libfuzzer_sys::fuzz_target;
+use treering_fuzz_targets::{Target, target};
 
-fuzz_target!(|data: &[u8]| {
-    let target = treering_fuzz_targets::target("block").expect("unknown fuzz target");
-    (target.run)(data);
-});
+const TARGET: Target = *target("block").expect("unknown fuzz target");
+
+fuzz_target!(|data: &[u8]| (TARGET.run)(data));

@@ -1,6 +1,7 @@
 //! Generates the test results page from the lines recorded in `fuzz/results.txt`. The page covers
-//! the stress suites, the fuzz targets and the planted bugs (deliberate defects for mutation
-//! testing). [`RunResult`](crate::runner::RunResult) produces the lines of the suites.
+//! the stress suites, the fault tests on real processes, the fuzz targets and the planted bugs
+//! (deliberate defects for mutation testing). [`RunResult`](crate::runner::RunResult) produces the
+//! lines of the suites.
 
 #![allow(
     clippy::disallowed_methods,
@@ -26,6 +27,7 @@ how to build `hunt`, and the limits of these results.
 
 ```sh
 hunt SUITE --secs SECONDS --record   # one stress suite
+faults --runs 20 | hunt record       # the fault tests on real processes
 fuzz/run | hunt record               # all fuzz targets
 hunt planted --record                # all planted bugs
 hunt report                          # this page
@@ -42,6 +44,16 @@ Faults counts the injected faults that occurred. Each run started from the given
 
 | Suite | Guarantee | Checked | Faults | Failures | Time | Seed | Commit |
 | --- | --- | --- | --- | --- | --- | --- | --- |
+";
+
+const PROCESSES_HEADER: &str = "
+## Faults on real processes
+
+Each run of the [fault tests](../../tests/faults/README.md) injected every kind of fault, and
+checked consistency, availability and healing.
+
+| Runs | Failures | Inconclusive | Time | First seed | Commit |
+| --- | --- | --- | --- | --- | --- |
 ";
 
 const TARGETS_HEADER: &str = "
@@ -96,6 +108,7 @@ fn render(records: &[Fields]) -> String {
         text.push_str(&format!("- {}\n", machine.replace('_', " ")));
     }
     push_suites(&mut text, records);
+    push_processes(&mut text, records);
     push_targets(&mut text, records);
     push_planted(&mut text, records);
     text
@@ -122,6 +135,20 @@ fn push_suites(text: &mut String, records: &[Fields]) {
         ];
         push_table_row(text, &cells);
     }
+}
+
+/// Appends the result of the fault tests on real processes, if one was recorded.
+fn push_processes(text: &mut String, records: &[Fields]) {
+    let Some(record) = records.iter().find(|record| record.contains_key("secs_each")) else {
+        return;
+    };
+    let get = |key: &str| field(record, key).to_owned();
+    text.push_str(PROCESSES_HEADER);
+    let time = format_duration(&get("secs"));
+    push_table_row(
+        text,
+        &[get("runs"), get("bad"), get("inconclusive"), time, get("seed"), get("commit")],
+    );
 }
 
 /// Appends the table of fuzz targets, if any were recorded.
@@ -242,6 +269,7 @@ mod tests {
         let records = [
             "row=4 name=outdated n=12345 unit=kills bad=0 fired=7 secs=600 seed=1 commit=abc",
             "row=13 target=block n=5 bad=0 secs=300 commit=abc",
+            "row=22 runs=20 secs_each=60 bad=1 inconclusive=2 secs=600 seed=3 commit=abc",
             "planted=first caught=yes row=4 name=outdated",
             "planted=second caught=yes row=4 name=outdated how=hang",
             "planted=third caught=no",
@@ -250,6 +278,7 @@ mod tests {
         for expected in [
             "| 12,345 kills | 7 | 0 | 10 min | 1 | abc |",
             "| block | 5 | 0 | 5 min | abc |",
+            "| 20 | 1 | 2 | 10 min | 3 | abc |",
             "caught 2 of 3",
             "| 4 kill | 2 | 1 |",
             "- `third`",

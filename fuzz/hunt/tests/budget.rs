@@ -68,6 +68,11 @@ fn suite_19_raft_clusters() {
 }
 
 #[test]
+fn suite_21_rebuilding_clusters() {
+    run_with_ci_budget("rebuilding-clusters");
+}
+
+#[test]
 fn suite_17_soak() {
     run_with_ci_budget("soak");
 }

@@ -299,6 +299,14 @@ fn wal_start(files: &Files) -> WalPosition {
     position
 }
 
+/// Fixes the XXH3-64 that ends a cluster state, a delta or a placement. `seed` is 1 for a state or
+/// delta with an extension, and otherwise 0.
+pub(crate) fn xxh3_trailer(bytes: &mut [u8], seed: u8) {
+    if let Some((body, checksum)) = bytes.split_last_chunk_mut() {
+        *checksum = xxhash_rust::xxh3::xxh3_64_with_seed(body, seed.into()).to_le_bytes();
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

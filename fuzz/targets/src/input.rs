@@ -23,6 +23,12 @@ impl<'a> Input<'a> {
         bytes
     }
 
+    /// Consumes a byte string that [`put_part`] wrote.
+    pub(crate) fn part(&mut self) -> &'a [u8] {
+        let length = self.u16();
+        self.take(length.into())
+    }
+
     pub(crate) fn rest(self) -> &'a [u8] {
         self.rest
     }
@@ -46,4 +52,10 @@ impl<'a> Input<'a> {
     fn read_integer(&mut self, width: usize) -> u64 {
         self.take(width).iter().rev().fold(0, |value, byte| value << 8 | u64::from(*byte))
     }
+}
+
+/// Appends `part` after its length, which is a `u16`.
+pub(crate) fn put_part(input: &mut Vec<u8>, part: &[u8]) {
+    input.extend(u16::try_from(part.len()).expect("seeds are small").to_le_bytes());
+    input.extend(part);
 }

@@ -1,5 +1,6 @@
-//! Fuzz targets for the storage engine. There is one for each on-disk format: a function that takes
-//! arbitrary bytes and panics if an invariant is violated.
+//! Fuzz targets for the formats that Treering parses itself: the files of the storage engine,
+//! records, messages between nodes, client input, backups and imports. A target is a function that
+//! takes arbitrary bytes and panics if an invariant is violated.
 //!
 //! The binaries in `fuzz/fuzz_targets` run them under libFuzzer, with coverage guidance.
 //! `tests/corpus.rs` replays the saved corpus and a fixed number of mutations on stable Rust. Other
@@ -14,14 +15,16 @@
 //! Checksums would reject almost every mutation before it reached the decoders. The first byte of
 //! an input can therefore request that they be [recomputed](mod@fix_checksums) first.
 //!
-//! These targets do not cover the cluster's network protocol, real files or threads.
+//! These targets do not cover sockets, real files or threads.
 
 mod archive;
+mod backup;
 mod batch;
 mod blob;
 mod block;
 mod changes;
 mod compression;
+mod cursor;
 mod database;
 mod edit;
 mod filter;
@@ -29,12 +32,20 @@ pub mod fix_checksums;
 mod footer;
 mod fragment;
 mod header;
+mod import;
 mod index;
 mod input;
 mod manifest;
+mod memory;
 mod mutation;
+mod nodes;
 mod operations;
+mod peer;
+mod pipe;
 mod properties;
+mod raft;
+mod record;
+mod round_trip;
 mod samples;
 mod table;
 mod wal;
@@ -50,9 +61,23 @@ pub struct Target {
     pub invariant: &'static str,
     /// Runs one input, and panics if the invariant is violated.
     pub run: fn(&[u8]),
-    /// Generates inputs with the engine's own encoders, so that the corpus starts from valid data.
+    /// Generates inputs with the real encoders, so that the corpus starts from valid data.
     pub seeds: fn() -> Vec<Vec<u8>>,
 }
+
+/// Runs an input like [`Target::run`], and returns whether the parser accepted it.
+pub type Accepts = fn(&[u8]) -> bool;
+
+/// The targets that have only valid seeds.
+pub const VALID_SEEDS: &[(Target, Accepts)] = &[
+    (record::TARGET, record::accepts),
+    (peer::TARGET, peer::accepts),
+    (raft::TARGET, raft::accepts),
+    (pipe::TARGET, pipe::accepts),
+    (cursor::TARGET, cursor::accepts),
+    (backup::TARGET, backup::accepts),
+    (import::TARGET, import::accepts),
+];
 
 /// All targets. A target's position seeds its mutations, so new targets go last.
 pub const TARGETS: &[Target] = &[
@@ -73,9 +98,32 @@ pub const TARGETS: &[Target] = &[
     database::TARGET,
     operations::TARGET,
     blob::TARGET,
+    record::TARGET,
+    peer::TARGET,
+    raft::TARGET,
+    pipe::TARGET,
+    cursor::TARGET,
+    backup::TARGET,
+    import::TARGET,
 ];
 
-/// Returns the target called `name`, if there is one.
-pub fn target(name: &str) -> Option<&'static Target> {
-    TARGETS.iter().find(|target| target.name == name)
+/// Returns the target called `name`, if there is one. A binary that calls this at compile time
+/// links only that target, so libFuzzer has no counters of the others to scan.
+pub const fn target(name: &str) -> Option<&'static Target> {
+    let mut rest = TARGETS;
+    while let [target, others @ ..] = rest {
+        if is_equal(target.name.as_bytes(), name.as_bytes()) {
+            return Some(target);
+        }
+        rest = others;
+    }
+    None
+}
+
+/// Like `==`, which a `const fn` cannot call.
+const fn is_equal(one: &[u8], other: &[u8]) -> bool {
+    match (one, other) {
+        ([a, one @ ..], [b, other @ ..]) => *a == *b && is_equal(one, other),
+        _ => one.is_empty() && other.is_empty(),
+    }
 }

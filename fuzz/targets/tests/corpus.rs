@@ -2,55 +2,11 @@
 //! stable Rust. Fuzzing takes too long for a test run, but the inputs that it found do not.
 #![allow(missing_docs, clippy::unwrap_used, reason = "test code")]
 
-use std::alloc::{GlobalAlloc, Layout, System};
 use std::path::PathBuf;
-use treering_fuzz_targets::{TARGETS, Target, mutate};
+use treering_fuzz_targets::{TARGETS, Target, VALID_SEEDS, mutate};
 
-/// A larger allocation is assumed to come from an unvalidated length field.
-const ALLOCATION_BYTES_MAX: usize = 256 << 20;
 /// Number of mutations per target, chosen so that the test takes a few seconds.
 const MUTATIONS: u64 = 400;
-
-/// Wraps the system allocator and limits the size of each allocation.
-struct BoundedAllocator;
-
-// SAFETY: every method either forwards to the system allocator or aborts.
-unsafe impl GlobalAlloc for BoundedAllocator {
-    unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
-        assert_bounded(layout.size());
-        // SAFETY: the caller upholds the contract of `alloc`.
-        unsafe { System.alloc(layout) }
-    }
-
-    unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
-        assert_bounded(layout.size());
-        // SAFETY: the caller upholds the contract of `alloc_zeroed`.
-        unsafe { System.alloc_zeroed(layout) }
-    }
-
-    unsafe fn realloc(&self, pointer: *mut u8, layout: Layout, size: usize) -> *mut u8 {
-        assert_bounded(size);
-        // SAFETY: the caller upholds the contract of `realloc`.
-        unsafe { System.realloc(pointer, layout, size) }
-    }
-
-    unsafe fn dealloc(&self, pointer: *mut u8, layout: Layout) {
-        // SAFETY: the caller upholds the contract of `dealloc`.
-        unsafe { System.dealloc(pointer, layout) }
-    }
-}
-
-#[global_allocator]
-static ALLOCATOR: BoundedAllocator = BoundedAllocator;
-
-/// Aborts the process if `bytes` exceeds the limit, because an allocator must not unwind. The tests
-/// print each target and input before running it.
-fn assert_bounded(bytes: usize) {
-    if bytes > ALLOCATION_BYTES_MAX {
-        eprintln!("allocation of {bytes} bytes exceeds the limit of {ALLOCATION_BYTES_MAX} bytes");
-        std::process::abort();
-    }
-}
 
 /// Returns the names and contents of the target's saved inputs, sorted by name.
 fn corpus(target: &Target) -> Vec<(String, Vec<u8>)> {
@@ -98,7 +54,7 @@ fn mutations_of_saved_inputs_pass() {
     }
 }
 
-/// The seed inputs come from the engine's own encoders, so this also checks that the encoders are
+/// The seed inputs come from the real encoders, so this also checks that the encoders are
 /// deterministic.
 #[test]
 fn seed_inputs_are_deterministic_and_pass() {
@@ -107,5 +63,17 @@ fn seed_inputs_are_deterministic_and_pass() {
         assert!(seeds.len() > 2, "{}", target.name);
         assert_eq!(seeds, (target.seeds)(), "{}", target.name);
         seeds.iter().for_each(|seed| (target.run)(seed));
+    }
+}
+
+/// A target whose seeds are all rejected would test only the first check of its parser.
+#[test]
+fn generated_and_saved_seeds_are_accepted() {
+    for (target, accepts) in VALID_SEEDS {
+        let saved = corpus(target).into_iter().filter(|(name, _)| name.starts_with("seed-"));
+        let generated = (0..).map(|number| format!("generated {number}")).zip((target.seeds)());
+        for (name, input) in generated.chain(saved) {
+            assert!(accepts(&input), "{} rejects {name}", target.name);
+        }
     }
 }

@@ -56,6 +56,7 @@ mod instrumented {
     const CLUSTERS_SUITE: u8 = 14;
     const SLOPPY_CLUSTERS_SUITE: u8 = 18;
     const RAFT_CLUSTERS_SUITE: u8 = 19;
+    const REBUILD_SUITE: u8 = 21;
     /// The number of clusters to simulate per replication bug. The rarest bugs need several
     /// hundred.
     const CLUSTERS_MAX: u64 = 2000;
@@ -126,8 +127,13 @@ mod instrumented {
             .spawn()
             .map_err(|error| format!("cannot start a process for {name}: {error}"))?;
         let lines = stdout_lines(&mut child);
-        let long_suites =
-            [THREADS_SUITE, CLUSTERS_SUITE, SLOPPY_CLUSTERS_SUITE, RAFT_CLUSTERS_SUITE];
+        let long_suites = [
+            THREADS_SUITE,
+            CLUSTERS_SUITE,
+            SLOPPY_CLUSTERS_SUITE,
+            RAFT_CLUSTERS_SUITE,
+            REBUILD_SUITE,
+        ];
         let mut running = "nothing".to_owned();
         loop {
             // These suites can run well past the time budget.
@@ -247,6 +253,7 @@ mod instrumented {
         Some(match name {
             "substitute-not-synced" | "release-keeps-incarnation" => SLOPPY_CLUSTERS_SUITE,
             "held-records-ignored" | "released-undelivered" => SLOPPY_CLUSTERS_SUITE,
+            "rebuild-skips-copy" => REBUILD_SUITE,
             _ if name.starts_with("raft-") => RAFT_CLUSTERS_SUITE,
             _ if replication_bugs::BUGS.iter().any(|(bug, _)| *bug == name) => CLUSTERS_SUITE,
             "failed-sync-retried" => 6,

@@ -1,10 +1,11 @@
-//! Suites 14, 18 and 19: deterministic cluster simulation on the real storage engine.
+//! Suites 14, 18, 19 and 21: deterministic cluster simulation on the real storage engine.
 //!
 //! Each case runs a cluster of 3 to 8 nodes in one thread. Every node has a database on a simulated
 //! disk. While clients read and write, the seed drives network faults, clock skew, crashes with
 //! torn writes, data corruption and membership changes. The faults then stop, and the cluster must
-//! converge. Suite 18 adds sloppy quorums, and suite 19 runs the Raft engine. Those two use
-//! in-memory stores for most seeds. `treering_replication::sim` documents the checks.
+//! converge. Suite 18 adds sloppy quorums, and suite 19 runs the Raft engine. Suite 21 adds
+//! automatic rebuilds to all of them. The last three use in-memory stores for most seeds.
+//! `treering_replication::sim` documents the checks.
 
 use crate::runner::{CaseStatus, Counters, Suite, TestFailure};
 use crate::workload::{DIRECTORY, tiny_options};
@@ -16,7 +17,7 @@ use treering_lsm::{Db, Environment, Options};
 use treering_replication::base::ids::NodeId;
 use treering_replication::sim::{
     MemoryStores, NodeStores, Plan, Report, SimRandom, WorkloadKind, simulate, simulate_raft,
-    simulate_sloppy,
+    simulate_rebuilds, simulate_sloppy,
 };
 use treering_replication::storage::{LsmStore, Store, StoreError, StoreRequest, StoreResponse};
 
@@ -75,6 +76,25 @@ pub(super) const RAFT_SUITE: Suite = Suite {
             _ => simulate_raft(plan, &mut MemoryStores::default()),
         };
         run_case(Plan::raft_from_seed(seed), run_plan, counters)
+    },
+};
+
+pub(super) const REBUILD_SUITE: Suite = Suite {
+    number: 21,
+    name: "rebuilding-clusters",
+    guarantee: "While the replicas of nodes that are down or cut off are rebuilt automatically, \
+        and when they return, both engines keep their guarantees and the cluster converges",
+    unit: "clusters",
+    ci_cases: 28,
+    nightly_units: 10_000,
+    required_counters: &["rebuild started", "rebuild finished", "node readmitted"],
+    parallel: true,
+    run: |seed, counters| {
+        let run_plan = |plan: &Plan| match seed % 19 {
+            0 => simulate_rebuilds(plan, &mut ClusterDisks::new(seed)),
+            _ => simulate_rebuilds(plan, &mut MemoryStores::default()),
+        };
+        run_case(Plan::rebuilds_from_seed(seed), run_plan, counters)
     },
 };
 

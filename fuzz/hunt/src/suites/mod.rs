@@ -42,6 +42,7 @@ pub const SUITES: &[Suite] = &[
     clusters::SLOPPY_SUITE,
     clusters::RAFT_SUITE,
     full_disk::SUITE,
+    clusters::REBUILD_SUITE,
 ];
 
 /// A suite that always fails. It proves that the runner detects and reports failures.

@@ -103,7 +103,7 @@ fn unshare() -> io::Result<()> {
 /// An ext4 disk image and its mount point.
 #[derive(Debug)]
 pub struct Ext4Image {
-    create_memory_file: File,
+    backing_file: File,
     /// The loop device and its path, while mounted. Each mount uses a new device. A device's page
     /// cache outlives an unmount, so a reused device could return blocks that the power cut should
     /// have lost.
@@ -139,7 +139,7 @@ impl Ext4Image {
         }
         drop(device);
         let mut image = Ext4Image {
-            create_memory_file: backing_file,
+            backing_file,
             device: None,
             mount_point: mount_point.to_owned(),
             is_stopped: false,
@@ -159,12 +159,12 @@ impl Ext4Image {
     /// Returns the error of any failed system call.
     pub fn mount(&mut self) -> io::Result<()> {
         if self.is_stopped {
-            self.create_memory_file = sparse_copy(&self.create_memory_file)?;
+            self.backing_file = sparse_copy(&self.backing_file)?;
             self.is_stopped = false;
         }
         let target = c_path(&self.mount_point)?;
         let options = c"noinit_itable".as_ptr();
-        let (device, path) = attach_loop_device(&self.create_memory_file)?;
+        let (device, path) = attach_loop_device(&self.backing_file)?;
         let source = c_path(&path)?;
         // SAFETY: all pointers are to NUL-terminated strings.
         check_errno(unsafe {
@@ -213,7 +213,7 @@ impl Ext4Image {
                 // SAFETY: the call takes only integers, and `self.backing_file` owns the
                 // descriptor.
                 check_errno(unsafe {
-                    libc::fcntl(self.create_memory_file.as_raw_fd(), libc::F_ADD_SEALS, seal)
+                    libc::fcntl(self.backing_file.as_raw_fd(), libc::F_ADD_SEALS, seal)
                 })?;
                 self.is_stopped = true;
                 return Ok(());
@@ -242,7 +242,7 @@ impl Ext4Image {
         if self.mount().and_then(|()| self.unmount()).is_err() {
             return Ok(true);
         }
-        let (_device, path) = attach_loop_device(&self.create_memory_file)?;
+        let (_device, path) = attach_loop_device(&self.backing_file)?;
         let status = Command::new("e2fsck")
             .arg("-fn")
             .arg(path)

@@ -1,0 +1,170 @@
+//! Small in-memory clusters. They receive fuzzed messages, and their traffic and stores provide the
+//! seeds.
+
+use bytes::Bytes;
+use std::collections::BTreeMap;
+use treering_replication::base::coding::{put_varint, take_varint};
+use treering_replication::base::ids::{KeyspaceId, NodeId};
+use treering_replication::cluster::{Command, RAFT};
+use treering_replication::membership::HEARTBEAT_US;
+use treering_replication::node::builtin_engine;
+use treering_replication::request::{
+    ChangesRequest, Condition, Entry, Expectation, Level, QuorumMode, Read, ReadTarget, Request,
+    Step, Transaction, Version, Write,
+};
+use treering_replication::sim::TestCluster;
+use treering_replication::storage::{
+    ColumnFamily, Key, PageLimits, Span, StoreRequest, StoreResponse,
+};
+use treering_replication::version::OperationId;
+
+/// The keyspace of a [`cluster`].
+pub(crate) const KEYSPACE: KeyspaceId = KeyspaceId(1);
+/// The keyspace in the envelope of a control message.
+pub(crate) const CONTROL: KeyspaceId = KeyspaceId(0);
+const NODE_COUNT: u64 = 4;
+
+pub(crate) fn key(sort: &str) -> Key {
+    Key::new(b"tree", sort.as_bytes()).expect("the key is short")
+}
+
+pub(crate) fn put(sort: &str, value: &'static str, operation: u64) -> Write {
+    let write = Write::new(vec![Entry::put(&key(sort), value)], Level::Quorum);
+    write.with_operation(OperationId(operation))
+}
+
+/// Returns a cluster whose keyspace has one tablet with one entry. One node has no replica.
+pub(crate) fn cluster(engine: &str) -> TestCluster {
+    let mut cluster = TestCluster::new(builtin_engine, NODE_COUNT);
+    cluster.sent = Some(Vec::new());
+    assert_eq!(cluster.create(engine, 3, 1), KEYSPACE);
+    // Nodes accept forwarded writes only after they have exchanged heartbeats.
+    cluster.advance_time(HEARTBEAT_US);
+    cluster.execute(1, KEYSPACE, put("oak", "acorn", 1));
+    cluster
+}
+
+/// Submits a request of each kind that `engine` supports, each to the next node after `first`.
+fn submit_requests(cluster: &mut TestCluster, engine: &str, first: u64) {
+    let operation = |number| cluster.now_us + number;
+    let span = Span::partition(b"tree");
+    let read = Read::keys([key("oak")], Level::Quorum);
+    let scan = ReadTarget::Span { span: span.clone(), limits: PageLimits::bytes(1000) };
+    let mut requests: Vec<Request> = vec![
+        put("oak", "leaf", operation(0)).into(),
+        read.clone().into(),
+        Read::new(scan, Level::Quorum).into(),
+        Write::new(vec![Entry::delete(&key("yew"))], Level::Quorum).into(),
+    ];
+    if engine == RAFT {
+        let steps = vec![
+            Step::Increment { key: key("rings"), delta: 1, expires: Some(1 << 41) },
+            Step::Get(key("oak")),
+        ];
+        let conditions = vec![Condition { key: key("oak"), expectation: Expectation::Present }];
+        let mut transaction = Transaction::new(conditions, steps);
+        transaction.operation = OperationId(operation(1));
+        requests.push(transaction.into());
+        requests.push(read.in_session(Version(1)).into());
+        requests.push(ChangesRequest::new(span, Some(Version(1))).into());
+    } else {
+        requests
+            .push(Request::from(put("elm", "bark", operation(1))).with_mode(QuorumMode::Sloppy));
+        requests.push(Request::from(read).with_mode(QuorumMode::Sloppy));
+    }
+    let nodes: Vec<NodeId> = cluster.nodes.keys().copied().collect();
+    for (request, node) in requests.into_iter().zip(nodes.iter().cycle().skip(first as usize)) {
+        cluster.submit(*node, KEYSPACE, request);
+    }
+}
+
+/// Returns a [`cluster`] with requests in flight, whose messages are held back.
+fn busy_cluster(engine: &str) -> TestCluster {
+    let mut cluster = cluster(engine);
+    cluster.partition(&[1, 2, 3, 4], &[1, 2, 3, 4]);
+    submit_requests(&mut cluster, engine, 0);
+    cluster
+}
+
+fn release(cluster: &mut TestCluster) {
+    cluster.cut.clear();
+    for (from, to, message) in std::mem::take(&mut cluster.held) {
+        cluster.deliver(from, to, message);
+    }
+}
+
+/// Delivers a message to a node of a busy cluster, and lets the cluster continue. The low 2 bits of
+/// `route` select the sender, the next 2 the receiver, and the next 2 the sender's epoch.
+pub(crate) fn deliver(engine: &str, route: u8, keyspace: KeyspaceId, body: &[u8]) {
+    let [from, to] = [route, route >> 2].map(|bits| NodeId(1 + u64::from(bits) % NODE_COUNT));
+    if from == to {
+        return;
+    }
+    let (mut cluster, mut message) = (busy_cluster(engine), Vec::new());
+    let lead = [0, 1, 2, -1][usize::from(route >> 4 & 3)];
+    put_varint(&mut message, cluster.cluster.epoch().0.saturating_add_signed(lead));
+    put_varint(&mut message, keyspace.0.into());
+    message.extend(body);
+    cluster.deliver(from, to, message.into());
+    release(&mut cluster);
+    cluster.advance_time(100_000);
+}
+
+/// Returns a cluster after requests of every kind, an outage and the migration of its tablet.
+/// `observe` sees it after each of them.
+pub(crate) fn history(engine: &str, mut observe: impl FnMut(&TestCluster)) -> TestCluster {
+    let mut cluster = busy_cluster(engine);
+    cluster.sent.get_or_insert_default().extend(cluster.held.clone());
+    release(&mut cluster);
+    let mut run = |cluster: &mut TestCluster, span_us| {
+        for first in 0..NODE_COUNT {
+            submit_requests(cluster, engine, first);
+            cluster.advance_time(1000);
+        }
+        observe(cluster);
+        cluster.advance_time(span_us);
+    };
+    run(&mut cluster, 1_000_000);
+    let keyspace = cluster.cluster.keyspace(KEYSPACE).expect("the keyspace exists");
+    let replicas = keyspace.tablets().flat_map(|(_, tablet)| tablet.members().read.to_vec());
+    let replicas: Vec<NodeId> = replicas.collect();
+    replicas[1..].iter().for_each(|node| cluster.stop(*node, false, 0));
+    cluster.advance_time(10_000_000);
+    run(&mut cluster, 1_000_000);
+    replicas[1..].iter().for_each(|node| cluster.start(*node));
+    cluster.advance_time(30_000_000);
+    let mut leaving = cluster.cluster.node(replicas[0]).expect("the node exists").clone();
+    leaving.weight = 0;
+    cluster.command(&Command::ChangeNode(leaving));
+    cluster.broadcast_state();
+    run(&mut cluster, 30_000_000);
+    observe(&cluster);
+    cluster
+}
+
+/// Returns one message of each kind that a [`history`] sends for `keyspace`, as its route and body.
+pub(crate) fn messages<Kind: Ord>(
+    engine: &str,
+    keyspace: KeyspaceId,
+    kind_of: impl Fn(&[u8]) -> Kind,
+) -> Vec<Vec<u8>> {
+    let mut messages = BTreeMap::new();
+    for (from, to, message) in history(engine, |_| {}).sent.into_iter().flatten() {
+        let mut body = &message[..];
+        if take_varint(&mut body).and(take_varint(&mut body)) == Some(keyspace.0.into()) {
+            let route = ((from.0 - 1) | (to.0 - 1) << 2) as u8;
+            messages.entry(kind_of(body)).or_insert_with(|| [&[route], body].concat());
+        }
+    }
+    messages.into_values().collect()
+}
+
+/// Returns the contents of a column family on each running node.
+pub(crate) fn stored(cluster: &TestCluster, family: ColumnFamily) -> Vec<Vec<(Bytes, Bytes)>> {
+    let scan = StoreRequest::Scan(family, Span::prefix(&[]), PageLimits::bytes(1 << 20));
+    let pages = cluster.nodes.values().map(|(_, store)| match store.execute(&scan) {
+        Ok(StoreResponse::Page { entries, .. }) => entries,
+        other => panic!("expected a page, got {other:?}"),
+    });
+    pages.collect()
+}
