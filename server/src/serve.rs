@@ -93,7 +93,7 @@ pub async fn serve_with(
     let peer_port = (&peer_listener, &certificates[1]);
     let identifying =
         startup::open_and_identify(&settings, &scaling, &mut address, peer_port, clock);
-    let (db, identity) = tokio::select! {
+    let (db, identity, has_rejoined) = tokio::select! {
         identified = identifying => identified?,
         // A node may wait for its seeds indefinitely.
         () = &mut stop => return Ok(()),
@@ -112,6 +112,7 @@ pub async fn serve_with(
         Some(cause) => corruption::request_rejoin(&settings.data, cause, Error::Refused(message)),
         None => Error::Refused(message),
     })?;
+    meta.observations().has_rejoined = has_rejoined;
     // The first `Hello` then tells the peers that every earlier copy of the directory is stale.
     meta.save_marks().await;
     if identity.is_founder && meta.state().addresses.len() <= 1 {

@@ -35,7 +35,6 @@ impl Availability {
     }
 
     /// Counts the tablets for whose numbers of live replicas and of all replicas `counts` holds.
-    /// The old replicas of a switched tablet count only `with_old`.
     fn count(
         &self,
         keyspace: &KeyspaceStatus,
@@ -44,12 +43,16 @@ impl Availability {
     ) -> usize {
         let holds =
             |set: &[u64]| counts(set.iter().filter(|id| self.live.contains(id)).count(), set.len());
-        let is_counted = |tablet: &&TabletStatus| {
-            (with_old || !tablet.is_switched) && holds(&tablet.members)
-                || tablet.is_switched && holds(&tablet.moves_to)
-        };
+        let is_counted = |tablet: &&TabletStatus| sets_with_data(tablet, with_old).any(holds);
         replicated_tablets(keyspace).iter().filter(is_counted).count()
     }
+}
+
+/// Returns the replica sets that have the data of `tablet`. Replicas that are still copying are in
+/// none, and the old replicas of a switched tablet count only `with_old`.
+pub fn sets_with_data(tablet: &TabletStatus, with_old: bool) -> impl Iterator<Item = &[u64]> {
+    let old = (with_old || !tablet.is_switched).then_some(&tablet.members[..]);
+    old.into_iter().chain(tablet.is_switched.then_some(&tablet.moves_to[..]))
 }
 
 /// Every node serves its own entries of a local keyspace, so its tablets need no majority.

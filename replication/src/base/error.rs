@@ -43,7 +43,7 @@ pub enum Error {
         found: u32,
     },
     /// A node id appears twice in the node list, which could put two replicas on one node.
-    #[error("node {node} is listed twice; give each node its own id, and never reuse an id")]
+    #[error("node {} is listed twice; give each node its own id, and never reuse an id", node.0)]
     NodeTwice {
         /// The duplicate id.
         node: NodeId,
@@ -56,8 +56,9 @@ pub enum Error {
     },
     /// The node cannot be removed because it is still a replica of some tablets.
     #[error(
-        "node {node} still holds data; set its weight to 0 and wait until it is drained, or remove \
-         it as dead"
+        "node {} still holds data; set its weight to 0 and wait until it is drained, or remove it \
+         as dead",
+        node.0
     )]
     NodeHoldsData {
         /// The node that was to be removed.

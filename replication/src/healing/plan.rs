@@ -119,7 +119,8 @@ fn placement_obstacle(
     // A node that is down in maintenance cannot receive replicas either.
     let stopped =
         cluster.maintenance().iter().copied().filter(|it| outages.down_for(*it).is_some());
-    let has_room = cluster.spread(keyspace, &(&excluded | &stopped.collect())).is_some();
+    let absent = &excluded | &stopped.collect();
+    let has_room = absent == excluded || cluster.spread(keyspace, &absent).is_some();
     let Some(after) = cluster.spread(keyspace, &excluded).filter(|_| has_room) else {
         return Some(format!("too few nodes remain for the replication factor of \"{name}\""));
     };

@@ -3,7 +3,7 @@
 
 use crate::base::wire::v1::Value;
 use crate::base::wire::v1::scan_response::Entry;
-use crate::node::identity::Identity;
+use crate::node::identity::{self, Identity};
 use std::collections::BTreeSet;
 use std::fmt::Display;
 use std::path::{Path, PathBuf};
@@ -18,11 +18,6 @@ use treering_replication::quorum::offline::{self, NodeStore, ReadError};
 use treering_replication::raft::offline::StoredReplica;
 use treering_replication::storage::Key;
 use treering_replication::version::Conflict;
-
-/// The name of both the keyspace and the key under which a node stores its identity.
-const IDENTITY: &str = "identity";
-/// The first byte of the identity of a node that has joined its cluster.
-const JOINED: u8 = 1;
 
 struct NodeBackup {
     path: PathBuf,
@@ -64,11 +59,8 @@ impl NodeBackup {
     fn open(path: &Path) -> Result<NodeBackup> {
         let failed = |cause: &dyn Display| unreadable(format!("{}: {cause}", path.display()));
         let db = Db::open_read_only(path, Options::default()).map_err(|error| failed(&error))?;
-        let stored = db.keyspace(IDENTITY).and_then(|keyspace| keyspace.get(IDENTITY.as_bytes()));
-        let identity = stored.map_err(|error| failed(&error))?.and_then(|bytes| {
-            postcard::from_bytes::<Identity>(bytes.strip_prefix(&[JOINED])?).ok()
-        });
-        let identity = identity.ok_or_else(|| failed(&"it belongs to no cluster"))?;
+        let stored = identity::stored(&db).map_err(|error| failed(&error))?;
+        let (identity, _) = stored.ok_or_else(|| failed(&"it belongs to no cluster"))?;
         let store = NodeStore::new(db.clone(), path.display().to_string());
         let cluster = store.cluster().map_err(unreadable)?;
         Ok(NodeBackup { path: path.to_owned(), db, store, identity, cluster, is_latest: false })

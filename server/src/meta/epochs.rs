@@ -91,11 +91,7 @@ async fn served_epoch(peers: &Peers, node: NodeId, target: Epoch) -> Option<Epoc
         false => (target.0, RESPONSE_TIMEOUT),
     };
     let request = HelloRequest { await_epoch, ..HelloRequest::default() };
-    let call = peers.call(node, None, |mut client| async move { client.hello(request).await });
-    let hello = timeout(limit, call).await.ok()?.ok()?;
-    if (hello.cluster, hello.node) != (peers.cluster, node.0) {
-        return None;
-    }
+    let hello = peers.hello(node, request, limit).await.filter(|it| it.node == node.0)?;
     match hello.protocol {
         0 => status_epoch(peers, node).await,
         _ => Some(Epoch(hello.served_epoch)),

@@ -44,10 +44,7 @@ impl Meta {
             // A node that is not in the log has been removed, or will appear there shortly.
             place.node == self.node.0 || logged.is_some_and(|logged| logged.moves < place.moves)
         });
-        let call =
-            self.peers.call(node, None, |mut client| async move { client.hello(request).await });
-        let response = timeout(GREETING_TIMEOUT, call).await.ok()?.ok()?;
-        (response.cluster == self.cluster).then_some(response)
+        self.peers.hello(node, request, GREETING_TIMEOUT).await
     }
 
     /// Handles a `Hello`, and returns the fields of the response that the metadata determines.

@@ -37,7 +37,7 @@ pub(crate) struct Observations {
     pub(crate) slowness: Option<String>,
     /// The key ranges in which this node has found corruption, and which it has not dropped yet.
     pub(crate) corrupt_range_count: u64,
-    /// Whether this process has started beside a corrupt database that it replaces.
+    /// Whether this process has joined in order to replace a corrupt database.
     pub(crate) has_rejoined: bool,
     /// Why this node must keep its data although it is corrupt, if it must.
     pub(crate) rejoin_obstacle: Option<String>,

@@ -11,6 +11,7 @@ use crate::base::clock::Clock;
 use crate::base::poll::poll_until;
 use crate::base::wire::MESSAGE_BYTES_MAX;
 use crate::base::wire::peer::peer_client::PeerClient;
+use crate::base::wire::peer::{HelloRequest, HelloResponse};
 use crate::net::dial::{Dialer, Route};
 use parking_lot::Mutex;
 use std::collections::{BTreeSet, HashMap};
@@ -18,6 +19,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::runtime::Handle;
+use tokio::time::timeout;
 use tonic::Status;
 use tonic::transport::Channel;
 use treering_replication::base::ids::NodeId;
@@ -152,6 +154,18 @@ impl Peers {
             peer.connection = None;
         }
         response.map(tonic::Response::into_inner)
+    }
+
+    /// Sends a `Hello` to the address of `node`. Returns `None` unless a node of this cluster
+    /// responds within `limit`. That may be another node, which has taken over the address.
+    pub(super) async fn hello(
+        &self,
+        node: NodeId,
+        request: HelloRequest,
+        limit: Duration,
+    ) -> Option<HelloResponse> {
+        let call = self.call(node, None, |mut client| async move { client.hello(request).await });
+        timeout(limit, call).await.ok()?.ok().filter(|it| it.cluster == self.cluster)
     }
 
     pub(super) fn contact(&self, node: NodeId) -> Contact {

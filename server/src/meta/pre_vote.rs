@@ -10,7 +10,6 @@ use futures_util::future::join_all;
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
-use tokio::time::timeout;
 use treering_replication::base::ids::NodeId;
 
 /// A voter that responds later counts as one that would vote.
@@ -35,12 +34,8 @@ impl Meta {
 
     /// Returns `None` unless `voter` follows a live leader other than this node, or is one.
     async fn voter_and_its_leader(&self, voter: NodeId) -> Option<[NodeId; 2]> {
-        let call = self.peers.call(voter, None, |mut client| async move {
-            client.hello(HelloRequest::default()).await
-        });
-        let hello = timeout(RESPONSE_TIMEOUT, call).await.ok()?.ok()?;
-        let is_genuine = (hello.cluster, hello.node) == (self.cluster, voter.0);
-        (is_genuine && ![0, self.node.0].contains(&hello.leader))
+        let hello = self.peers.hello(voter, HelloRequest::default(), RESPONSE_TIMEOUT).await?;
+        (hello.node == voter.0 && ![0, self.node.0].contains(&hello.leader))
             .then_some([voter, NodeId(hello.leader)])
     }
 }

@@ -141,13 +141,11 @@ pub(crate) async fn identify_as(
 
 /// Returns the identity and the last peer address of a node that has joined a cluster before.
 /// Writes nothing, and leaves unreadable records for [`identify`] to report.
-pub(crate) fn stored(db: &Db, settings: &Settings) -> Result<Option<(Identity, String)>> {
+pub(crate) fn stored(db: &Db) -> treering_lsm::Result<Option<(Identity, String)>> {
     let Ok(keyspace) = db.keyspace(KEYSPACE) else { return Ok(None) };
-    let read = |key| {
-        keyspace.get(key).map_err(|source| Error::Database { path: settings.data.clone(), source })
-    };
-    let address: Address = read(ADDRESS_KEY)?.and_then(|bytes| decode(&bytes)).unwrap_or_default();
-    Ok(match read(KEY)?.and_then(|bytes| postcard::from_bytes(&bytes).ok()) {
+    let address = keyspace.get(ADDRESS_KEY)?;
+    let address: Address = address.and_then(|bytes| decode(&bytes)).unwrap_or_default();
+    Ok(match keyspace.get(KEY)?.and_then(|bytes| postcard::from_bytes(&bytes).ok()) {
         Some(StoredIdentity::Known(identity)) => Some((identity, address.peer)),
         _ => None,
     })

@@ -16,7 +16,7 @@ const INTERVAL: Duration = Duration::from_secs(1);
 /// Keeps the member file up to date, and deletes the files that were set aside.
 pub(super) async fn maintain(meta: &Meta, identity: Identity, data: &Path) -> Infallible {
     let data = data.to_owned();
-    let mut files = Files { data, identity, written: None, set_aside: None, has_rejoined: false };
+    let mut files = Files { data, identity, written: None, set_aside: None };
     let mut has_failed = false;
     loop {
         let state = meta.state();
@@ -24,7 +24,6 @@ pub(super) async fn maintain(meta: &Meta, identity: Identity, data: &Path) -> In
         // The runtime is shutting down.
         let Ok((result, returned)) = updating.await else { return std::future::pending().await };
         files = returned;
-        meta.observations().has_rejoined = files.has_rejoined;
         if let Some(error) = result.as_ref().err().filter(|_| !has_failed) {
             tracing::warn!(%error, "cannot update the data directory; retrying");
         }
@@ -39,7 +38,6 @@ struct Files {
     written: Option<Member>,
     /// `None` until they are listed. Only a start adds any.
     set_aside: Option<Vec<SetAside>>,
-    has_rejoined: bool,
 }
 
 impl Files {
@@ -61,7 +59,6 @@ impl Files {
             Some(remaining) => remaining,
             None => self.set_aside.insert(SetAside::list(&self.data)?),
         };
-        self.has_rejoined |= !remaining.is_empty();
         while let Some(old) = remaining.last() {
             let is_replaced = state.is_some_and(|state| {
                 let mut tablets = state.cluster.keyspaces().flat_map(|(_, it)| it.tablets());

@@ -12,7 +12,7 @@ use crate::node::backup::checkpoint;
 use crate::node::identity::{self, Applicant, Identity};
 use crate::node::membership::copy_check::CopyCheck;
 use crate::node::membership::member_file::Member;
-use crate::node::membership::rebuild::Rebuild;
+use crate::node::membership::rebuild::{Rebuild, Rejoin};
 use crate::settings::{Scaling, Settings};
 use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
@@ -30,14 +30,15 @@ const REJOIN_INTERVAL: Duration = Duration::from_secs(1);
 const REJOIN_ATTEMPT_COUNT: u32 = 10;
 
 /// Opens the database and returns the node's identity, as [`identity::identify`] does. A stale copy
-/// or a corrupt database is first set aside, and the node joins again.
+/// or a corrupt database is first set aside, and the node joins again. The last result is true if
+/// the node has replaced a corrupt database.
 pub(super) async fn open_and_identify(
     settings: &Settings,
     scaling: &Scaling,
     address: &mut Address,
     (peer_listener, certificates): (&TcpListener, &Option<Arc<Certificates>>),
     clock: Clock,
-) -> Result<(Db, Identity)> {
+) -> Result<(Db, Identity, bool)> {
     let (dialer, founders) = (settings.dialer(), &scaling.founders[..]);
     let _lock = lock_directory(&settings.data)?;
     let mut rebuilding = Rebuild::resume(settings)?;
@@ -50,7 +51,7 @@ pub(super) async fn open_and_identify(
     let db = match contents {
         Contents::Member(db) => db,
         Contents::Empty(db) => {
-            let seeds = &rebuilding.as_ref().map_or(settings, |(settings, _)| settings).join;
+            let seeds = &rebuilding.as_ref().map_or(settings, |it| &it.settings).join;
             check_usages(certificates, !seeds.is_empty() || !founders.is_empty())?;
             db
         }
@@ -61,7 +62,7 @@ pub(super) async fn open_and_identify(
         }
     };
     let applicant = match &rebuilding {
-        Some((settings, cluster)) => {
+        Some(Rejoin { settings, cluster, .. }) => {
             Rebuild::restore_other_files(&settings.data)?;
             Applicant::new(settings, founders, &dialer)?.only_in(*cluster)
         }
@@ -76,7 +77,7 @@ pub(super) async fn open_and_identify(
     if rebuilding.is_some() {
         Rebuild::finish(&settings.data)?;
     }
-    Ok((db, identity))
+    Ok((db, identity, rebuilding.is_some_and(|it| it.is_corrupt)))
 }
 
 /// Creates the data directory, and keeps other processes from starting on it. The database has its
@@ -151,9 +152,8 @@ impl Inspector<'_> {
 
     /// Returns `None` if the node has no identity.
     fn load(&self, db: &Db) -> Result<Option<CopyCheck<'_>>> {
-        let Some((identity, last_address)) = identity::stored(db, self.settings)? else {
-            return Ok(None);
-        };
+        let stored = identity::stored(db).map_err(|source| self.database_error(source))?;
+        let Some((identity, last_address)) = stored else { return Ok(None) };
         let stored = StoredMeta::load(db, self.clock).map_err(Error::Refused)?;
         let check = self.check(Member::new(identity, &stored.state));
         Ok(Some(CopyCheck { stored: Some(stored), last_address: Some(last_address), ..check }))
@@ -170,14 +170,21 @@ impl Inspector<'_> {
         let Some(member) = Member::read(&self.settings.data).filter(Member::has_peers) else {
             return Err(error);
         };
-        tracing::error!("{error} (this node does that by itself, if its peers are intact)");
+        tracing::error!(
+            %error,
+            "the database is unreadable; this node replaces it by itself if its peers are intact"
+        );
         let check = self.check(member);
         let rebuild = plan_rejoin(&check, "the database is unreadable", u32::MAX).await?;
         rebuild.map(Contents::Useless).ok_or(error)
     }
 
     fn close(&self, db: Db) -> Result<()> {
-        db.close().map_err(|source| Error::Database { path: self.settings.data.clone(), source })
+        db.close().map_err(|source| self.database_error(source))
+    }
+
+    fn database_error(&self, source: treering_lsm::Error) -> Error {
+        Error::Database { path: self.settings.data.clone(), source }
     }
 }
 

@@ -4,8 +4,8 @@
 //! and intact. A node evaluates this again after it has stopped responding. Of two corrupt nodes
 //! that share a tablet, at most one can therefore discard its data.
 
-use crate::base::wire::v1::{KeyspaceStatus, NodeStatus, StatusResponse, TabletStatus};
-use treering_cli::status::availability::unfitness;
+use crate::base::wire::v1::{KeyspaceStatus, NodeStatus, StatusResponse};
+use treering_cli::status::availability::{sets_with_data, unfitness};
 use treering_cli::status::diagnosis::fold_gauge;
 use treering_replication::cluster::RAFT;
 use treering_replication::quorum::metrics::TABLETS_REBUILDING;
@@ -25,6 +25,7 @@ fn keyspace_obstacle(
     node: u64,
 ) -> Option<String> {
     let (name, is_raft) = (&keyspace.name, keyspace.engine == RAFT);
+    // A Raft group needs both sets until its move ends.
     let replica_sets = keyspace.tablets.iter().flat_map(|tablet| sets_with_data(tablet, is_raft));
     let mut own_sets = replica_sets.filter(|set| set.contains(&node));
     if keyspace.engine == "local" {
@@ -44,13 +45,6 @@ fn keyspace_obstacle(
     })
 }
 
-/// Returns the replica sets that the tablet depends on. Replicas that are still copying are in
-/// none, and a Raft group needs both sets until its move ends.
-fn sets_with_data(tablet: &TabletStatus, is_raft: bool) -> impl Iterator<Item = &Vec<u64>> {
-    let old = (!tablet.is_switched || is_raft).then_some(&tablet.members);
-    old.into_iter().chain(tablet.is_switched.then_some(&tablet.moves_to))
-}
-
 fn fault(node: Option<&NodeStatus>) -> Option<&'static str> {
     let Some(node) = node else { return Some("has not been replaced yet") };
     if node.corrupt_ranges > Some(0) || fold_gauge(node, TABLETS_REBUILDING, u64::max) > 0 {
@@ -63,7 +57,7 @@ fn fault(node: Option<&NodeStatus>) -> Option<&'static str> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::base::wire::v1::Gauge;
+    use crate::base::wire::v1::{Gauge, TabletStatus};
     use treering_cli::status::health::RAFT_COPYING;
 
     fn gauge(name: &str) -> Gauge {

@@ -46,6 +46,14 @@ pub(crate) struct Rebuild {
     pub(super) is_corrupt: bool,
 }
 
+/// A rebuild whose old files have been set aside.
+pub(crate) struct Rejoin {
+    /// The settings to join with.
+    pub(crate) settings: Settings,
+    pub(crate) cluster: Option<u64>,
+    pub(crate) is_corrupt: bool,
+}
+
 fn sync(directory: &Path) -> io::Result<()> {
     File::open(directory)?.sync_all()
 }
@@ -71,9 +79,8 @@ impl Rebuild {
             .map_err(Error::file(data))
     }
 
-    /// If a rebuild has begun, finishes moving the old files, and returns the settings to join with
-    /// and the cluster to join. The database must be closed.
-    pub(crate) fn resume(settings: &Settings) -> Result<Option<(Settings, Option<u64>)>> {
+    /// If a rebuild has begun, finishes moving the old files. The database must be closed.
+    pub(crate) fn resume(settings: &Settings) -> Result<Option<Rejoin>> {
         let path = settings.data.join(INTENT_FILE);
         if !path.exists() {
             return Ok(None);
@@ -96,10 +103,8 @@ impl Rebuild {
         );
         make_room(&settings.data).map_err(Error::file(&settings.data))?;
         let (join, replace) = ([seeds, settings.join.clone()].concat(), Some(replaces));
-        Ok(Some((
-            Settings { join, replace, weight, datacenter, rack, ..settings.clone() },
-            cluster,
-        )))
+        let settings = Settings { join, replace, weight, datacenter, rack, ..settings.clone() };
+        Ok(Some(Rejoin { settings, cluster, is_corrupt }))
     }
 
     /// Moves the operator's files of a corrupt node back. The new database must exist.

@@ -9,7 +9,7 @@ use prometheus_client::metrics::gauge::ConstGauge;
 use std::collections::BTreeSet;
 use std::fmt;
 use treering_replication::base::ids::NodeId;
-use treering_replication::cluster::Keyspace;
+use treering_replication::cluster::{Keyspace, RAFT, Tablet};
 
 /// Encodes a gauge with one sample for each value of `label`.
 fn encode_family(
@@ -23,16 +23,28 @@ fn encode_family(
     })
 }
 
-/// Counts the tablets for whose numbers of live replicas and of all replicas `counts` holds.
+/// Counts the tablets for whose numbers of live replicas and of all replicas `counts` holds. The
+/// old replicas of a switched tablet count only `with_old`.
 fn count_tablets(
     keyspace: &Keyspace,
     down: &BTreeSet<NodeId>,
+    with_old: bool,
     counts: fn(usize, usize) -> bool,
 ) -> u64 {
-    let is_counted = |replicas: &&[NodeId]| {
-        counts(replicas.iter().filter(|it| !down.contains(it)).count(), replicas.len())
-    };
-    keyspace.tablets().map(|(_, tablet)| tablet.members().read).filter(is_counted).count() as u64
+    let holds =
+        |set: &[NodeId]| counts(set.iter().filter(|it| !down.contains(it)).count(), set.len());
+    let is_counted = |it: &&Tablet| holds(it.members().read) || with_old && holds(it.sources());
+    keyspace.tablets().map(|(_, tablet)| tablet).filter(is_counted).count() as u64
+}
+
+fn count_under_replicated(keyspace: &Keyspace, down: &BTreeSet<NodeId>) -> u64 {
+    count_tablets(keyspace, down, false, |live_count, count| live_count < count)
+}
+
+fn count_unavailable(keyspace: &Keyspace, down: &BTreeSet<NodeId>) -> u64 {
+    // A Raft group needs a majority of its old replicas until its move ends.
+    let is_raft = keyspace.settings().engine == RAFT;
+    count_tablets(keyspace, down, is_raft, |live_count, count| 2 * live_count <= count)
 }
 
 pub(super) fn encode(
@@ -44,19 +56,18 @@ pub(super) fn encode(
     // Every node serves its own entries of a local keyspace.
     let keyspaces =
         || cluster.keyspaces().map(|it| it.1).filter(|it| it.settings().engine != "local");
-    let replicas = keyspaces().flat_map(Keyspace::tablets).flat_map(|it| it.1.members().read);
-    down.extend(replicas.filter(|node| cluster.node(**node).is_none()));
-    let tablets = |counts| {
+    let replicas = keyspaces().flat_map(Keyspace::tablets).flat_map(|it| it.1.members().all());
+    down.extend(replicas.filter(|node| cluster.node(*node).is_none()));
+    let tablets = |count: fn(&Keyspace, &BTreeSet<NodeId>) -> u64| {
         let down = &down;
-        keyspaces()
-            .map(move |it| (label_value(&it.settings().name), count_tablets(it, down, counts)))
+        keyspaces().map(move |it| (label_value(&it.settings().name), count(it, down)))
     };
     let help = "Tablets that have a replica on a node that is down or removed";
     let names = ["keyspace_under_replicated_tablets", help, "keyspace"];
-    encode_family(encoder, names, tablets(|live_count, count| live_count < count))?;
+    encode_family(encoder, names, tablets(count_under_replicated))?;
     let help = "Tablets that have no majority of their replicas on live nodes";
     let names = ["keyspace_unavailable_tablets", help, "keyspace"];
-    encode_family(encoder, names, tablets(|live_count, count| 2 * live_count <= count))?;
+    encode_family(encoder, names, tablets(count_unavailable))?;
 
     let outages = meta.observations().outages.clone();
     let help = "Seconds for which this node has seen a peer down; absent while the peer is up";
