@@ -52,6 +52,8 @@ struct Peer {
     mean_interval_us: f64,
     /// The first incarnation number of the peer's current process, or 0 before its first heartbeat.
     process: u64,
+    /// When the peer sent the last recorded heartbeat, on its own monotonic clock.
+    sent_us: u64,
     clock: PeerClock,
     /// False for a sender that is not in the cluster as this node knows it. Its clock has no vote.
     is_member: bool,
@@ -131,7 +133,7 @@ impl Peers {
             let mean = peer.mean_interval_us + INTERVAL_WEIGHT * (interval - peer.mean_interval_us);
             peer.mean_interval_us = mean.max(HEARTBEAT_US as f64);
         }
-        peer.silent_since_us = monotonic_us;
+        (peer.silent_since_us, peer.sent_us) = (monotonic_us, heartbeat.steady_us);
         (peer.is_awaited, peer.answers_probes) = (true, false);
         peer.window_sample_count = peer.window_sample_count.saturating_add(1);
         if monotonic_us >= peer.window_end_us
@@ -145,6 +147,24 @@ impl Peers {
         peer.min_transit_us[0] = peer.min_transit_us[0].min(transit);
         let confirmed = trailer.first_chunk().map(|bytes| i64::from_le_bytes(*bytes));
         peer.clock.record_sample(monotonic_us, heartbeat.steady_us, heartbeat.wall_ms, confirmed);
+    }
+
+    /// Returns whether `heartbeat` is from an earlier process of `node`, or was overtaken by
+    /// another. After a partition, a closed connection may still deliver its backlog.
+    ///
+    /// Any heartbeat of an unreachable process counts, so a wrong send time has no lasting effect.
+    pub(crate) fn is_outdated(
+        &self,
+        node: NodeId,
+        monotonic_us: u64,
+        heartbeat: &Heartbeat,
+    ) -> bool {
+        self.by_node.get(&node).is_some_and(|peer| {
+            heartbeat.birth < peer.process
+                || heartbeat.birth == peer.process
+                    && heartbeat.steady_us < peer.sent_us
+                    && self.phi(peer, monotonic_us) < PHI_MAX
+        })
     }
 
     pub(crate) fn record_digest_support(&mut self, node: NodeId, is_supported: bool) {
@@ -397,6 +417,7 @@ impl Peer {
             is_impaired: false,
             mean_interval_us: HEARTBEAT_US as f64,
             process: 0,
+            sent_us: 0,
             clock: PeerClock::default(),
             is_member: false,
             min_transit_us: [i64::MAX; 2],

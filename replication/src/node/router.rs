@@ -340,7 +340,9 @@ impl Node {
 
     fn on_heartbeat(&mut self, from: NodeId, epoch: Epoch, heartbeat: Heartbeat, trailer: &[u8]) {
         // The sender repeats its probe until this node can answer it.
-        if heartbeat.birth < self.liveness.peers.process(from) || !self.host.has_started() {
+        if !self.host.has_started()
+            || self.liveness.peers.is_outdated(from, self.host.io.now.steady_us, &heartbeat)
+        {
             return;
         }
         let EngineHost { io, identity, counter_history, .. } = &mut self.host;

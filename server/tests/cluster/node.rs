@@ -228,8 +228,19 @@ impl NodeProcess {
     }
 
     /// Runs a CLI command, asserts that it succeeds, and returns its stdout.
+    ///
+    /// A node that has just regained a link may count it as broken for a few more heartbeats. A
+    /// refusal for lack of replicas has no effect, so it is retried for about a second.
     pub(crate) fn cli_ok(&self, arguments: &[&str]) -> String {
-        let output = self.cli(arguments);
+        let mut output = self.cli(arguments);
+        for _ in 0..5 {
+            let stderr = String::from_utf8_lossy(&output.stderr);
+            if output.status.success() || !stderr.contains("replicas are reachable") {
+                break;
+            }
+            std::thread::sleep(Duration::from_millis(200));
+            output = self.cli(arguments);
+        }
         let [stdout, stderr] =
             [output.stdout, output.stderr].map(|bytes| String::from_utf8(bytes).unwrap());
         assert!(output.status.success(), "{arguments:?}: {stderr}");

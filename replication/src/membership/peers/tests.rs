@@ -35,6 +35,17 @@ fn silent_peer_is_unreachable_until_next_heartbeat() {
 }
 
 #[test]
+fn overtaken_heartbeat_is_outdated_until_the_peer_is_unreachable() {
+    let mut peers = peers_with_regular_heartbeats(10);
+    let overtaken = heartbeat(1000, 5_000_000);
+    assert!(peers.is_outdated(PEER, 10_000_000, &overtaken));
+    assert!(!peers.is_outdated(PEER, 10_000_000, &Heartbeat { birth: 2, ..overtaken }));
+    (100..200).for_each(|count| peers.tick(count * HEARTBEAT_US));
+    assert!(!peers.is_outdated(PEER, 20_000_000, &overtaken));
+    assert!(peers.is_outdated(PEER, 20_000_000, &Heartbeat { birth: 0, ..overtaken }));
+}
+
+#[test]
 fn local_pause_keeps_peers_reachable() {
     let mut peers = peers_with_regular_heartbeats(10);
     peers.tick(60_000_000);

@@ -37,6 +37,24 @@ fn mute_or_deaf_node_refuses_at_once_and_without_effect() {
 }
 
 #[test]
+fn backlog_of_a_partition_that_arrives_late_breaks_no_link() {
+    let mut mini = TestCluster::new(builtin_engine, 3);
+    let (keyspace, oak) = (mini.create("quorum", 3, 8), key("oak", ""));
+    mini.advance_time(3 * SECOND_US);
+    receipt(mini.execute(1, keyspace, put(&oak, "leaf", Level::All)));
+    mini.partition(&[1, 2], &[3]);
+    mini.advance_time(5 * SECOND_US);
+    mini.cut.clear();
+    mini.advance_time(SECOND_US);
+    let backlog = std::mem::take(&mut mini.held);
+    assert!(backlog.len() > 100, "{}", backlog.len());
+    backlog.into_iter().for_each(|(from, to, message)| mini.deliver(from, to, message));
+    for node in 1..=3 {
+        assert_eq!(all_values(mini.execute(node, keyspace, get(&oak, Level::All))), ["leaf"]);
+    }
+}
+
+#[test]
 fn quorum_requests_do_not_wait_for_a_node_that_was_impaired_when_it_stopped() {
     let mut mini = TestCluster::new(builtin_engine, 5);
     let keyspace = mini.create("quorum", 3, 16);
