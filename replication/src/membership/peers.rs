@@ -152,7 +152,7 @@ impl Peers {
     /// Returns whether `heartbeat` is from an earlier process of `node`, or was overtaken by
     /// another. After a partition, a closed connection may still deliver its backlog.
     ///
-    /// Any heartbeat of an unreachable process counts, so a wrong send time has no lasting effect.
+    /// The order is ignored once the process has timed out, so a wrong send time does not last.
     pub(crate) fn is_outdated(
         &self,
         node: NodeId,

@@ -241,10 +241,12 @@ impl NodeProcess {
             std::thread::sleep(Duration::from_millis(200));
             output = self.cli(arguments);
         }
-        let [stdout, stderr] =
-            [output.stdout, output.stderr].map(|bytes| String::from_utf8(bytes).unwrap());
-        assert!(output.status.success(), "{arguments:?}: {stderr}");
-        stdout
+        expect_success(arguments, output)
+    }
+
+    /// Like [`NodeProcess::cli_ok`], but the first attempt must succeed.
+    pub(crate) fn cli_ok_at_once(&self, arguments: &[&str]) -> String {
+        expect_success(arguments, self.cli(arguments))
     }
 
     /// Runs a CLI command, asserts that it fails, and returns its stderr.
@@ -258,6 +260,13 @@ impl NodeProcess {
     pub(crate) fn wait_for_rebalancing(&self) -> serde_json::Value {
         serde_json::from_str(&self.cli_ok(&["status", "--wait", "--json"])).unwrap()
     }
+}
+
+fn expect_success(arguments: &[&str], output: Output) -> String {
+    let [stdout, stderr] =
+        [output.stdout, output.stderr].map(|bytes| String::from_utf8(bytes).unwrap());
+    assert!(output.status.success(), "{arguments:?}: {stderr}");
+    stdout
 }
 
 impl Drop for NodeProcess {

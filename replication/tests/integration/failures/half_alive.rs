@@ -46,8 +46,10 @@ fn backlog_of_a_partition_that_arrives_late_breaks_no_link() {
     mini.advance_time(5 * SECOND_US);
     mini.cut.clear();
     mini.advance_time(SECOND_US);
-    let backlog = std::mem::take(&mut mini.held);
-    assert!(backlog.len() > 100, "{}", backlog.len());
+    let mut backlog = std::mem::take(&mut mini.held);
+    // The responses to the other direction would repair the links at once.
+    backlog.retain(|(_, to, _)| *to == NodeId(3));
+    assert!(backlog.len() > 50, "{}", backlog.len());
     backlog.into_iter().for_each(|(from, to, message)| mini.deliver(from, to, message));
     for node in 1..=3 {
         assert_eq!(all_values(mini.execute(node, keyspace, get(&oak, Level::All))), ["leaf"]);
