@@ -134,8 +134,8 @@ pub(super) struct Simulation<'a> {
     pub(super) lost_node: Option<NodeId>,
     /// The only node on which this run corrupts records.
     pub(super) corrupted_node: Option<NodeId>,
-    /// By how much a node's cluster time was ever behind its own wall clock.
-    pub(super) time_lag_ms_max: u64,
+    /// By how much the cluster time of a process was ever behind its wall clock.
+    pub(super) time_lags_ms: BTreeMap<(NodeId, u64), u64>,
     pub(super) is_fault_phase: bool,
     /// If not empty, the next request goes to one of these nodes.
     pub(super) next_targets: Vec<NodeId>,
@@ -210,7 +210,7 @@ impl<'a> Simulation<'a> {
             violation: None,
             key_log: Vec::new(),
             substituted_count: 0,
-            time_lag_ms_max: 0,
+            time_lags_ms: BTreeMap::new(),
             message_count: 0,
             message_bytes: 0,
             trace_hash: 0,
@@ -330,7 +330,10 @@ impl<'a> Simulation<'a> {
         shard.process(now, [event], &mut outputs);
         if let Some(node) = shard.node() {
             let lag_us = wall_us.saturating_sub(node.peers().wall_us(now.steady_us, wall_us));
-            self.time_lag_ms_max = self.time_lag_ms_max.max(lag_us / 1000);
+            if lag_us > 0 {
+                let lag_ms = self.time_lags_ms.entry((id, machine.process_number)).or_default();
+                *lag_ms = (lag_us / 1000).max(*lag_ms);
+            }
         }
         let next_us = process.next_timer().map(|(next_us, _)| next_us.saturating_sub(offset_us));
         let process_number = machine.process_number;

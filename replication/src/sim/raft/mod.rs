@@ -148,15 +148,21 @@ impl RaftRun<'_> {
     }
 
     /// Returns by how much the cluster time has lagged, or `None` if clocks have jumped. A node
-    /// that starts estimates the time from its first heartbeats, so it lags by their delay.
+    /// that starts estimates the time from its first heartbeats, so it lags by their delay. If it
+    /// adopts the time of a peer, that peer's lag adds to the delay.
     fn time_lag_ms(&self) -> Result<Option<u64>, String> {
-        let lag_ms = self.sim.time_lag_ms_max;
+        if self.sim.plan.faults.contains(&Fault::ClockJump) {
+            return Ok(None);
+        }
         // A message may also wait for a paused process.
         let delay_ms_max = self.sim.network.message_age_max_us / 1000 + 1000;
-        match self.sim.plan.faults.contains(&Fault::ClockJump) {
-            true => Ok(None),
-            false if lag_ms <= delay_ms_max => Ok(Some(lag_ms)),
-            false => Err(format!("the cluster time lags by {lag_ms} ms, more than any message")),
+        let mut lags_ms: Vec<u64> = self.sim.time_lags_ms.values().copied().chain([0]).collect();
+        lags_ms.sort_unstable();
+        match lags_ms.windows(2).find(|pair| pair[1] > pair[0] + delay_ms_max) {
+            Some(pair) => {
+                Err(format!("the cluster time lags by {} ms, more than any message", pair[1]))
+            }
+            None => Ok(lags_ms.last().copied()),
         }
     }
 
