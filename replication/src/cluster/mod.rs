@@ -150,6 +150,18 @@ impl Cluster {
         both.is_some_and(|(keyspace, other)| Arc::ptr_eq(keyspace, other) || keyspace == other)
     }
 
+    /// Returns whether this state can be a later one than `earlier`: it has a higher epoch, and no
+    /// keyspace has changed a setting that is fixed at its creation.
+    pub(crate) fn can_follow(&self, earlier: &Cluster) -> bool {
+        let keeps_settings = |(id, keyspace): (&KeyspaceId, &Arc<Keyspace>)| {
+            earlier.keyspaces.get(id).is_none_or(|old| {
+                let factor = keyspace.settings.factor.clone();
+                keyspace.settings == Settings { factor, ..old.settings.clone() }
+            })
+        };
+        self.epoch() > earlier.epoch() && self.keyspaces.iter().all(keeps_settings)
+    }
+
     /// Encodes the state with a checksum, for storage and for peers that are behind.
     pub fn encode(&self) -> Vec<u8> {
         encoding::encode(&[], self, self.extension())

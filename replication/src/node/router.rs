@@ -324,12 +324,12 @@ impl Node {
             Control::Behind => self.update_peer(from, epoch),
             Control::Cluster(bytes) => {
                 if let Ok(cluster) = Cluster::decode(&bytes) {
-                    self.adopt(cluster);
+                    self.adopt_from_peer(cluster);
                 }
             }
             Control::Deltas(_) if epoch <= cluster.epoch() => {}
             Control::Deltas(deltas) => match apply_deltas(cluster, deltas) {
-                Some(cluster) => self.adopt(cluster),
+                Some(cluster) => self.adopt_from_peer(cluster),
                 None => Control::NeedsState.send(io, from, cluster.epoch()),
             },
             Control::NeedsState => {
@@ -359,6 +359,13 @@ impl Node {
     fn update_peer(&mut self, peer: NodeId, epoch: Epoch) {
         let (io, peers) = (&mut self.host.io, &mut self.liveness.peers);
         self.state_transfer.update_peer(io, &self.cluster, peers, (peer, epoch));
+    }
+
+    /// Ignores a state that contradicts the current one, on which the running engines depend.
+    fn adopt_from_peer(&mut self, cluster: Cluster) {
+        if cluster.can_follow(&self.cluster) {
+            self.adopt(cluster);
+        }
     }
 
     /// Adopts `cluster` unless it is older than the current state, and updates the engines.

@@ -6,6 +6,7 @@
 
 use crate::common::{TestCluster, entry, invalid_message, key, read, write};
 use bytes::Bytes;
+use treering_replication::base::ids::NodeId;
 use treering_replication::node::builtin_engine;
 use treering_replication::request::{ENTRY_COUNT_MAX, Entry, Level, ReadTarget, VALUE_BYTES_MAX};
 use treering_replication::sim::SimRandom;
@@ -48,6 +49,27 @@ fn corrupt_messages_do_not_crash_a_node() {
             }
         }
     }
+}
+
+#[test]
+fn state_from_a_peer_is_ignored_if_it_contradicts_the_current_one() {
+    let mut mini = TestCluster::new(builtin_engine, 3);
+    mini.create("quorum", 3, 4);
+    let current = mini.cluster.clone();
+    // Returns the state of node 1 after it has received that of another history from node 2.
+    let mut after = |engine, tablets, extra_count| {
+        let mut other = TestCluster::new(builtin_engine, 3);
+        other.create(engine, 3, tablets);
+        (0..extra_count).for_each(|_| _ = other.create("local", 1, 1));
+        // The epoch, the control keyspace, and the variant that carries a state.
+        let message = postcard::to_allocvec(&(0_u8, 0_u8, 3_u8, other.cluster.encode())).unwrap();
+        mini.deliver(NodeId(2), NodeId(1), message.into());
+        mini.nodes[&NodeId(1)].0.cluster().clone()
+    };
+    for (engine, tablets, count) in [("quorum", 8, 0), ("quorum", 8, 1), ("raft", 4, 1)] {
+        assert!(after(engine, tablets, count) == current, "{engine} {tablets} {count}");
+    }
+    assert!(after("quorum", 4, 1).epoch() > current.epoch());
 }
 
 #[test]
