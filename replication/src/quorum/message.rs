@@ -356,7 +356,16 @@ impl Message {
                 (take_fetched(bytes, rest), "Fetched")
             }
             Some((&POSTCARD, rest)) => {
-                return postcard::from_bytes(rest).map_err(|error| malformed(error.to_string()));
+                let message = postcard::from_bytes::<Message>(rest);
+                let message = message.map_err(|error| malformed(error.to_string()))?;
+                // These have their own encodings, whose checks postcard would bypass.
+                let has_own_tag = matches!(
+                    message,
+                    Message::Replicate { .. }
+                        | Message::Replicated { .. }
+                        | Message::ReplicateIf { .. }
+                );
+                ((!has_own_tag).then_some(message), "postcard message")
             }
             Some((&REPLICATE, rest)) => (take_replicate(bytes, rest), "Replicate"),
             Some((&REPLICATED, rest)) => (take_replicated(bytes, rest), "Replicated"),
@@ -506,6 +515,15 @@ mod tests {
     use super::*;
     use crate::base::ids::NodeId;
     use crate::version::Incarnation;
+
+    #[test]
+    fn message_with_its_own_encoding_is_rejected_as_postcard() {
+        let (records, transitions) = (vec![(Bytes::new(), Bytes::new())], Transitions::new());
+        let message =
+            Message::ReplicateIf { id: 1, records, transitions, is_synced: true, is_blind: true };
+        let bytes = postcard::to_extend(&message, vec![POSTCARD]).unwrap();
+        assert!(Message::decode(&bytes.into()).is_err());
+    }
 
     #[test]
     fn custom_encodings_round_trip_and_reject_wrong_lengths() {
