@@ -125,20 +125,8 @@ impl Leadership {
         self.steward.on_response(from, status);
     }
 
-    /// See [`Steward::can_skip`].
-    pub(super) fn can_skip(
-        &self,
-        io: &Io<'_, '_>,
-        consensus: &Consensus,
-        config: &Config,
-        member: Member,
-    ) -> bool {
-        self.steward.can_skip(io, consensus, config, member)
-    }
-
-    /// See [`Steward::lacks_room`].
-    pub(super) fn lacks_room(&self, io: &Io<'_, '_>, id: Member, config: &Config) -> bool {
-        self.steward.lacks_room(io, id, config)
+    pub(super) fn steward(&self) -> &Steward {
+        &self.steward
     }
 
     /// See [`Proposer::on_input`].

@@ -31,7 +31,7 @@ pub(crate) struct FollowerStatus {
 }
 
 #[derive(Debug)]
-pub(super) struct Steward {
+pub(crate) struct Steward {
     /// The last response of each follower.
     responses: BTreeMap<Member, FollowerStatus>,
     /// Another voter is alive and has not declined the leadership.
@@ -41,6 +41,16 @@ pub(super) struct Steward {
     next_report_us: u64,
     /// An index at or after the entry with the current configuration.
     config_index: u64,
+}
+
+/// Returns the index that a follower must have reached to count as caught up.
+fn caught_up_index(consensus: &Consensus) -> u64 {
+    consensus.committed().saturating_sub(LAG_COUNT_MAX)
+}
+
+/// Returns whether `member` is a follower that has acknowledged the log up to `index`.
+fn has_matched(consensus: &Consensus, member: Member, index: u64) -> bool {
+    consensus.followers().any(|it| it.member == member && it.matched >= index)
 }
 
 impl Steward {
@@ -60,7 +70,7 @@ impl Steward {
     }
 
     /// Returns whether a disk is full, and no majority of the voters is known to have room.
-    pub(super) fn lacks_room(&self, io: &Io<'_, '_>, id: Member, config: &Config) -> bool {
+    pub(crate) fn lacks_room(&self, io: &Io<'_, '_>, id: Member, config: &Config) -> bool {
         let has_room = |member| match self.responses.get(&member) {
             _ if member == id => !io.shared.disk.is_full(),
             response => response.is_some_and(|it| !it.is_disk_full) && !io.is_suspect(member),
@@ -71,7 +81,7 @@ impl Steward {
 
     /// Returns whether the disk of `member` is full, and it need not spend its reserve on the log:
     /// a majority has room, or is active while `member` has fallen behind.
-    pub(super) fn can_skip(
+    pub(crate) fn can_skip(
         &self,
         io: &Io<'_, '_>,
         consensus: &Consensus,
@@ -79,14 +89,10 @@ impl Steward {
         member: Member,
     ) -> bool {
         let is_active = |it| self.is_active(io, consensus, it);
+        let is_behind = || !has_matched(consensus, member, caught_up_index(consensus));
         self.responses.get(&member).is_some_and(|it| it.is_disk_full)
             && (!self.lacks_room(io, consensus.id(), config)
-                || self.is_behind(consensus, member) && config.has_majority(is_active))
-    }
-
-    fn is_behind(&self, consensus: &Consensus, member: Member) -> bool {
-        let min_index = consensus.committed().saturating_sub(LAG_COUNT_MAX);
-        consensus.followers().any(|it| it.member == member && it.matched < min_index)
+                || is_behind() && config.has_majority(is_active))
     }
 
     /// Returns whether `member` is this leader, or is active and has intact data.
@@ -102,10 +108,9 @@ impl Steward {
 
     /// Returns whether `member` is this leader, or is responsive and caught up.
     fn is_active(&self, io: &Io<'_, '_>, consensus: &Consensus, member: Member) -> bool {
-        let min_index = consensus.committed().saturating_sub(LAG_COUNT_MAX).max(self.config_index);
         member == consensus.id()
             || self.responses.get(&member).is_some_and(|it| io.now_us() < it.at_us + RESPONSIVE_US)
-                && consensus.followers().any(|it| it.member == member && it.matched >= min_index)
+                && has_matched(consensus, member, caught_up_index(consensus).max(self.config_index))
     }
 
     /// Starts or aborts a transfer of the leadership. Returns whether one is in progress.
@@ -131,11 +136,17 @@ impl Steward {
         let voter_on = |node: &_| config.voters.iter().copied().find(|it| it.node() == *node);
         let replicas = io.placement().members();
         let preferred = replicas.read.iter().filter_map(voter_on).chain(config.voters.clone());
-        let mut preferred =
-            preferred.filter(|it| if *it == id { is_fit } else { !io.cx.is_impaired(it.node()) });
-        let Some(target) = preferred.find(|it| self.is_healthy(io, consensus, *it)) else {
-            return self.has_successor;
+        let mut candidates = preferred
+            .filter(|it| if *it == id { is_fit } else { !io.cx.is_impaired(it.node()) })
+            .filter(|it| self.is_healthy(io, consensus, *it));
+        let target = match is_fit {
+            true => candidates.next(),
+            // A follower that is behind may need a snapshot, which a corrupt leader cannot send.
+            false => {
+                candidates.min_by_key(|it| !has_matched(consensus, *it, consensus.committed()))
+            }
         };
+        let Some(target) = target else { return self.has_successor };
         let is_urgent = !is_fit && now_us >= self.transfer_started_us + URGENT_TRANSFER_US;
         if target != id && (is_urgent || now_us >= self.next_transfer_us) {
             (self.transfer_started_us, self.next_transfer_us) = (now_us, now_us + NEXT_TRANSFER_US);

@@ -246,7 +246,7 @@ impl Replica {
             }
         }
         let lacks_room =
-            |it: &Leadership| it.lacks_room(io, self.consensus.id(), &self.state.config);
+            |it: &Leadership| it.steward().lacks_room(io, self.consensus.id(), &self.state.config);
         if self.leadership.as_ref().is_some_and(lacks_room) && adds_data(&call.request) {
             // The responses show when the followers have room again.
             self.consensus.send_heartbeats();
@@ -486,7 +486,12 @@ impl Replica {
                 message.declines_leadership = !self.is_fit(io);
                 message.is_disk_full = io.shared.disk.is_full();
                 message.is_optional = self.leadership.as_ref().is_some_and(|it| {
-                    it.can_skip(io, &self.consensus, &self.state.config, message.recipient())
+                    it.steward().can_skip(
+                        io,
+                        &self.consensus,
+                        &self.state.config,
+                        message.recipient(),
+                    )
                 });
                 io.send_raft(&message);
             }
