@@ -1,8 +1,10 @@
 //! Tracks and queries the epoch (the version of the cluster metadata) that each node serves.
 //!
 //! Creating or dropping a keyspace uses this to wait until the change is visible on all live nodes.
-//! It does not wait for an impaired node, which clients avoid.
+//! It does not wait for an impaired node, which clients avoid, and only briefly for an unreachable
+//! one.
 
+use super::fitness::Fitness;
 use super::handle::Meta;
 use super::peers::Peers;
 use crate::base::poll::poll_until;
@@ -12,7 +14,7 @@ use crate::net::status::fetch_status;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::JoinSet;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 use treering_replication::base::ids::{Epoch, NodeId};
 
 /// How long a node delays its response to a `Hello` that waits for an epoch.
@@ -23,6 +25,9 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 /// The shorter timeout for a node that seems unreachable, and is asked to respond at once. It may
 /// have just restarted.
 const UNREACHABLE_TIMEOUT: Duration = Duration::from_millis(300);
+/// How long a node that stays unreachable may take to catch up. With a stalled disk, it responds to
+/// a `Hello`, but sends no heartbeats and never serves the epoch.
+const UNREACHABLE_WAIT_MAX: Duration = Duration::from_secs(1);
 /// Pause between two requests to a node that is still behind.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -73,15 +78,21 @@ async fn await_node(peers: Arc<Peers>, node: NodeId, epoch: Epoch) {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     };
-    let was_unreachable = peers.fitness.is_unreachable(node);
-    let has_failed = || {
-        peers.fitness.impaired.lock().contains(&node)
-            || !was_unreachable && peers.fitness.is_unreachable(node)
-    };
     tokio::select! {
         () = serving => {}
-        () = poll_until(POLL_INTERVAL, has_failed) => {}
+        () = await_failure(&peers.fitness, node) => {}
     }
+}
+
+/// Returns when `node` is impaired, becomes unreachable, or has stayed unreachable for too long.
+async fn await_failure(fitness: &Fitness, node: NodeId) {
+    let grace = if fitness.is_unreachable(node) { UNREACHABLE_WAIT_MAX } else { Duration::ZERO };
+    let start = Instant::now();
+    let has_failed = || {
+        fitness.impaired.lock().contains(&node)
+            || fitness.is_unreachable(node) && start.elapsed() >= grace
+    };
+    poll_until(POLL_INTERVAL, has_failed).await;
 }
 
 /// Returns the epoch that `node` serves after a short wait for `target`, or `None` if it is down.
@@ -104,4 +115,22 @@ async fn status_epoch(peers: &Peers, node: NodeId) -> Option<Epoch> {
     let status = fetch_status(peers.channel(node, None).ok()?, request);
     let status = timeout(RESPONSE_TIMEOUT, status).await.ok()?.ok()?;
     (status.node == node.0).then_some(Epoch(status.epoch))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn change_waits_for_a_reachable_node_but_not_for_one_that_stays_unreachable() {
+        let fitness = Fitness::default();
+        fitness.unreachable.lock().insert(NodeId(2));
+        let first = async {
+            tokio::select! {
+                () = await_failure(&fitness, NodeId(2)) => 2,
+                () = await_failure(&fitness, NodeId(3)) => 3,
+            }
+        };
+        assert_eq!(timeout(Duration::from_secs(60), first).await, Ok(2));
+    }
 }
