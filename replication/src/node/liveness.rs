@@ -121,8 +121,8 @@ impl Liveness {
         io.outputs.push(Output::Send { to, message: message.into() });
     }
 
-    /// Records a heartbeat of the current process of `from`, and responds if it is a probe. Returns
-    /// whether that process is new, or was unreachable.
+    /// Records a heartbeat of the current process of `from`, and responds if it is a probe or
+    /// `from` was unreachable. Returns whether that process is new, or the link to it works again.
     pub(super) fn on_heartbeat(
         &mut self,
         io: &mut Io,
@@ -133,6 +133,7 @@ impl Liveness {
     ) -> bool {
         let is_new_process = heartbeat.birth > self.peers.process(from);
         let was_reachable = self.peers.is_reachable(from, io.now.steady_us);
+        let was_broken = self.peers.is_link_broken(from, io.now.steady_us);
         self.peers.record_heartbeat_with_trailer(from, io.now.steady_us, heartbeat, trailer);
         let flags = flags_of(trailer);
         self.features.record(from, flags);
@@ -142,14 +143,15 @@ impl Liveness {
         self.peers.record_digest_support(from, flags & SERVES_DIGESTS != 0);
         self.peers.record_unanswered(from, flags & IS_UNANSWERED != 0);
         self.peers.record_impairment(from, flags & IS_IMPAIRED != 0);
-        if flags & IS_PROBE != 0 {
+        // This node's probes have reported a broken link, so it retracts that without delay.
+        if flags & IS_PROBE != 0 || !was_reachable {
             self.send_heartbeat(io, cluster, identity, from, 0);
         }
         if is_new_process || self.gossip.as_ref().is_some_and(|gossip| !gossip.is_up(from)) {
             let process = Incarnation { node: from, birth: heartbeat.birth };
             self.step_gossip(io, cluster, |gossip| gossip.introduce(process));
         }
-        is_new_process || !was_reachable
+        is_new_process || was_broken && !self.peers.is_link_broken(from, io.now.steady_us)
     }
 
     pub(super) fn on_gossip(&mut self, io: &mut Io, cluster: &Cluster, packet: &Bytes) {

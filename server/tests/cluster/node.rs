@@ -228,25 +228,12 @@ impl NodeProcess {
     }
 
     /// Runs a CLI command, asserts that it succeeds, and returns its stdout.
-    ///
-    /// A node that has just regained a link may count it as broken for a few more heartbeats. A
-    /// refusal for lack of replicas has no effect, so it is retried for about a second.
     pub(crate) fn cli_ok(&self, arguments: &[&str]) -> String {
-        let mut output = self.cli(arguments);
-        for _ in 0..5 {
-            let stderr = String::from_utf8_lossy(&output.stderr);
-            if output.status.success() || !stderr.contains("replicas are reachable") {
-                break;
-            }
-            std::thread::sleep(Duration::from_millis(200));
-            output = self.cli(arguments);
-        }
-        expect_success(arguments, output)
-    }
-
-    /// Like [`NodeProcess::cli_ok`], but the first attempt must succeed.
-    pub(crate) fn cli_ok_at_once(&self, arguments: &[&str]) -> String {
-        expect_success(arguments, self.cli(arguments))
+        let output = self.cli(arguments);
+        let [stdout, stderr] =
+            [output.stdout, output.stderr].map(|bytes| String::from_utf8(bytes).unwrap());
+        assert!(output.status.success(), "{arguments:?}: {stderr}");
+        stdout
     }
 
     /// Runs a CLI command, asserts that it fails, and returns its stderr.
@@ -260,13 +247,6 @@ impl NodeProcess {
     pub(crate) fn wait_for_rebalancing(&self) -> serde_json::Value {
         serde_json::from_str(&self.cli_ok(&["status", "--wait", "--json"])).unwrap()
     }
-}
-
-fn expect_success(arguments: &[&str], output: Output) -> String {
-    let [stdout, stderr] =
-        [output.stdout, output.stderr].map(|bytes| String::from_utf8(bytes).unwrap());
-    assert!(output.status.success(), "{arguments:?}: {stderr}");
-    stdout
 }
 
 impl Drop for NodeProcess {

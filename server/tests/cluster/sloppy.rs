@@ -58,9 +58,9 @@ fn five_nodes_stay_writable_without_the_replicas_of_a_key() {
     // Without any replica, through a keyspace's default too.
     nodes[replicas[0]].kill();
     let node = &nodes[others[0]];
-    node.cli_ok_at_once(&["put", "oak", "acorn", "-k", "trees", "--sloppy"]);
+    node.cli_ok(&["put", "oak", "acorn", "-k", "trees", "--sloppy"]);
     for number in 0..8 {
-        node.cli_ok_at_once(&["put", &key(number), "tea", "-k", "carts"]);
+        node.cli_ok(&["put", &key(number), "tea", "-k", "carts"]);
         assert_eq!(nodes[others[1]].cli_ok(&["get", &key(number), "-k", "carts"]), "tea\n");
     }
 

@@ -37,6 +37,30 @@ fn mute_or_deaf_node_refuses_at_once_and_without_effect() {
 }
 
 #[test]
+fn first_heartbeat_after_a_one_way_cut_repairs_the_link_at_both_ends() {
+    let (deaf, peer) = (NodeId(1), NodeId(2));
+    let mut repair_count = 0;
+    // The last messages include both probes and answers.
+    for age in 1..=6 {
+        let mut mini = TestCluster::new(builtin_engine, 2);
+        mini.advance_time(3 * SECOND_US);
+        mini.cut.insert((peer, deaf));
+        mini.advance_time(3 * SECOND_US);
+        let are_broken = |mini: &TestCluster| {
+            [(deaf, peer), (peer, deaf)]
+                .map(|(from, to)| mini.nodes[&from].0.peers().is_link_broken(to, mini.now_us))
+        };
+        assert_eq!(are_broken(&mini), [true, true]);
+        let (_, _, message) = mini.held.remove(mini.held.len() - age);
+        mini.deliver(peer, deaf, message);
+        let [at_deaf, at_peer] = are_broken(&mini);
+        assert_eq!(at_deaf, at_peer, "message {age} from the end");
+        repair_count += usize::from(!at_deaf);
+    }
+    assert!(repair_count >= 2, "{repair_count}");
+}
+
+#[test]
 fn backlog_of_a_partition_that_arrives_late_breaks_no_link() {
     let mut mini = TestCluster::new(builtin_engine, 3);
     let (keyspace, oak) = (mini.create("quorum", 3, 8), key("oak", ""));
