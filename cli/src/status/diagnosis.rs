@@ -168,14 +168,15 @@ fn outage(status: &StatusResponse) -> Option<Problem> {
     let mut effects: Vec<String> =
         status.keyspaces.iter().filter_map(|it| describe_outage(it, &availability)).collect();
     let severity = if effects.is_empty() { Severity::Warning } else { Severity::Critical };
-    if status.keyspaces.iter().all(|it| availability.under_replicated(it) == 0) {
-        effects.push("Every tablet has all of its replicas.".to_owned());
-    } else if effects.is_empty() {
-        effects.push(
-            "Every tablet still has a majority of its replicas. A node receives the writes that \
-             it missed when it returns."
-                .to_owned(),
-        );
+    if effects.is_empty() {
+        let text = match status.keyspaces.iter().all(|it| availability.under_replicated(it) == 0) {
+            true => "Every tablet has all of its replicas.",
+            false => {
+                "Every tablet still has a majority of its replicas. A node receives the writes \
+                 that it missed when it returns."
+            }
+        };
+        effects.push(text.to_owned());
     }
     let title = title(down.iter().copied(), "is down", "are down");
     let reports = status.nodes.iter().filter(|node| node.is_down);

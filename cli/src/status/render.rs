@@ -215,7 +215,8 @@ fn keyspace_line(keyspace: &KeyspaceStatus, availability: &Availability) -> Stri
     };
     let lacking =
         match [availability.under_replicated(keyspace), availability.unavailable(keyspace)] {
-            [0, _] => String::new(),
+            [0, 0] => String::new(),
+            [0, unavailable] => format!(" ({unavailable} UNAVAILABLE)"),
             [count, 0] => format!(" ({count} under-replicated)"),
             [count, unavailable] => {
                 format!(" ({count} under-replicated, {unavailable} UNAVAILABLE)")

@@ -157,3 +157,15 @@ fn commands_omit_addresses_that_a_shell_would_interpret() {
     status.nodes.iter_mut().for_each(|node| node.peer_address = "a;$(b):1".to_owned());
     assert_eq!(commands(&diagnose(&status)[0])[1], "treering serve --join HOST:PORT --replace 3");
 }
+
+#[test]
+fn raft_tablet_whose_old_replicas_are_down_is_reported_as_unavailable() {
+    let mut status = with_down(cluster(6), &[5, 6]);
+    status.keyspaces[0].engine = "raft".to_owned();
+    let tablet = &mut status.keyspaces[0].tablets[0];
+    (tablet.members, tablet.moves_to, tablet.is_switched) = (vec![4, 5, 6], vec![1, 2, 3], true);
+    let [effect] = &diagnose(&status)[0].effects[..] else { panic!("expected one effect") };
+    assert!(effect.starts_with("1 of 1 tablets of \"orders\" lack a majority"), "{effect}");
+    let text = crate::status::render::status(&status);
+    assert!(text.contains("1 tablet (1 UNAVAILABLE)"), "{text}");
+}
