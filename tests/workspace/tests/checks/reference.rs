@@ -2,6 +2,7 @@
 
 use crate::process::Shell;
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 use treering_client::ErrorReason;
 use treering_workspace_tests::{files, read, repository};
 
@@ -28,7 +29,14 @@ fn metrics_page_lists_what_a_node_exports() {
     let shell = Shell::new(1);
     shell.run("examples/cluster/start 1 && treering put oak 600");
     shell.run("treering keyspace create locks --engine raft --tablets 1");
-    let response = shell.get("/metrics");
+    // Some metrics have samples, and so labels, only while a peer is down.
+    shell.run("examples/cluster/start 2 && kill -KILL $(cat $FOREST/node2.pid)");
+    let mut responses = (0..600).map(|_| {
+        std::thread::sleep(Duration::from_millis(100));
+        shell.get("/metrics")
+    });
+    let has_samples = |it: &String| it.contains("down_seconds{") && it.contains("unreachable{");
+    let response = responses.find(has_samples).expect("node 2 is never reported as down");
 
     let described = |prefix: &'static str| -> BTreeMap<&str, &str> {
         response.lines().filter_map(|line| line.strip_prefix(prefix)?.split_once(' ')).collect()
