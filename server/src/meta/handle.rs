@@ -196,6 +196,11 @@ impl Meta {
         self.addresses.all()
     }
 
+    /// Returns the newest known address of the peer port of `node`.
+    pub(crate) fn peer_address(&self, node: NodeId) -> Option<String> {
+        Some(self.addresses.get(node)?.peer)
+    }
+
     /// Records the address that `node` reported, unless a newer one is known.
     pub fn learn_address(&self, node: NodeId, address: Address) {
         self.addresses.record_gossip(node, address);

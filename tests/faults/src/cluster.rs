@@ -15,7 +15,7 @@ use treering_client::proto::kv_client::KvClient;
 use treering_client::proto::scan_response::Entry;
 use treering_client::proto::{
     ChangeNodeRequest, CreateKeyspaceRequest, DropKeyspaceRequest, Level, NodeStatus, ReadOptions,
-    ScanRequest, StatusRequest, StatusResponse,
+    RemoveNodeRequest, ScanRequest, StatusRequest, StatusResponse,
 };
 
 pub(crate) const REPLICATION_FACTOR: usize = 3;
@@ -168,6 +168,15 @@ impl Cluster {
         let result = self.admin(machine, async |mut admin| admin.drop_keyspace(request).await);
         let keyspaces = self.status(machine)?.keyspaces;
         require(keyspaces.iter().all(|it| it.name != name), format!("{result:?}"))
+    }
+
+    /// Repeats `request` through `machine` until the node is gone from the status.
+    pub(crate) fn remove_node(&mut self, machine: usize, request: RemoveNodeRequest) -> Result<()> {
+        self.wait("a node to be removed", |cluster| {
+            let result = cluster.admin(machine, async |mut admin| admin.remove_node(request).await);
+            let nodes = cluster.status(machine)?.nodes;
+            require(nodes.iter().all(|it| it.id != request.id), format!("{result:?}"))
+        })
     }
 
     /// Returns the time since the start of the run.

@@ -80,7 +80,7 @@ impl Detours {
     /// Returns whether `target` responds. A relay of an earlier version responds in its place.
     async fn responds(&self, target: NodeId, relay: Option<NodeId>) -> bool {
         let probe = async {
-            let address = self.meta.addresses().remove(&relay.unwrap_or(target))?.peer;
+            let address = self.meta.peer_address(relay.unwrap_or(target))?;
             let route = relay.map_or(Route::direct(&address), |_| Route::relayed(&address, target));
             let channel = self.dialer.endpoint_of(&route).ok()?.connect_lazy();
             hello_on(channel, HelloRequest::default()).await.ok()

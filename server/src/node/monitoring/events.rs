@@ -62,15 +62,19 @@ async fn log_health_events(meta: &Meta, driver: Arc<Driver>, clock: Clock) {
 /// Logs `events`, and keeps them for the status.
 fn publish(meta: &Meta, clock: Clock, events: Vec<Event>) {
     for event in events {
-        match &event {
-            Event::Info(line) => tracing::info!("{line}"),
-            Event::Warn(line) => tracing::warn!("{line}"),
-            Event::Error(line) => tracing::error!("{line}"),
-        }
         let (severity, text) = match event {
-            Event::Info(line) => ("info", line),
-            Event::Warn(line) => ("warning", line),
-            Event::Error(line) => ("error", line),
+            Event::Info(line) => {
+                tracing::info!("{line}");
+                ("info", line)
+            }
+            Event::Warn(line) => {
+                tracing::warn!("{line}");
+                ("warning", line)
+            }
+            Event::Error(line) => {
+                tracing::error!("{line}");
+                ("error", line)
+            }
         };
         meta.observations().add_event(clock.now().wall_us / 1000, severity, text);
     }

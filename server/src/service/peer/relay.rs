@@ -46,14 +46,14 @@ impl Relay {
     }
 
     fn channel(&self, target: NodeId) -> Option<Channel> {
-        let (state, mut addresses) = (self.meta.state(), self.meta.addresses());
+        let state = self.meta.state();
         let mut channels = self.channels.lock();
-        addresses.retain(|node, _| state.addresses.contains_key(node));
-        channels.retain(|node, (used, _)| addresses.get(node).is_some_and(|it| it.peer == *used));
-        if let Some((_, channel)) = channels.get(&target) {
+        channels.retain(|node, _| state.addresses.contains_key(node));
+        let address = self.meta.peer_address(target);
+        let address = address.filter(|_| state.addresses.contains_key(&target))?;
+        if let Some((_, channel)) = channels.get(&target).filter(|(used, _)| *used == address) {
             return Some(channel.clone());
         }
-        let address = addresses.remove(&target)?.peer;
         let channel = self.dialer.dial(&address).ok()?;
         channels.insert(target, (address, channel.clone()));
         Some(channel)

@@ -70,12 +70,7 @@ fn remove(injector: &mut Injector<'_>, index: usize) -> Result<()> {
         require(keyspaces.iter().all(|it| it.moves_left == 0), "tablets are moving")
     })?;
     injector.cluster.machines[index].is_leaving = true;
-    injector.cluster.wait("a drained node to be removed", |cluster| {
-        let request = RemoveNodeRequest { id: node, is_dead: false };
-        let result = cluster.admin(other, async |mut admin| admin.remove_node(request).await);
-        let nodes = cluster.status(other)?.nodes;
-        require(nodes.iter().all(|it| it.id != node), format!("{result:?}"))
-    })?;
+    injector.cluster.remove_node(other, RemoveNodeRequest { id: node, is_dead: false })?;
     injector.cluster.machines[index].destroy()
 }
 

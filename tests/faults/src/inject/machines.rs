@@ -2,10 +2,10 @@
 
 use super::{EFFECT_TIMEOUT, Injector};
 use crate::cluster::Cluster;
+use crate::keys::PlainKey;
 use crate::schedule::MachineFault;
 use crate::system::Result;
-use treering_client::proto::kv_client::KvClient;
-use treering_client::proto::{DeleteRequest, PutRequest};
+use treering_client::proto::Level;
 
 /// The size of the values that use up the space that a node has preallocated.
 const FILLER_BYTES: usize = 512 << 10;
@@ -63,19 +63,11 @@ pub(super) fn fill_disk(injector: &mut Injector<'_>, victim: usize) -> Result<bo
         // The node frees space when it deletes files.
         cluster.machines[victim].fill_disk();
         let keyspace = random.pick(&cluster.engines).name().to_owned();
-        let key = format!("filler-{}", random.below(64));
-        let delete = DeleteRequest {
-            keyspace: keyspace.clone(),
-            key: key.clone().into(),
-            ..DeleteRequest::default()
-        };
-        let value = vec![0; FILLER_BYTES].into();
-        let put = PutRequest { keyspace, key: key.into(), value, ..PutRequest::default() };
+        let key = PlainKey { keyspace, name: format!("filler-{}", random.below(64)) };
         // The writes are meant to fail eventually, and their keys are not checked.
         let _ = cluster.call(victim, async |channel| {
-            let mut client = KvClient::new(channel);
-            client.put(put).await?;
-            client.delete(delete).await
+            key.put(channel.clone(), vec![0; FILLER_BYTES], Level::Quorum).await?;
+            key.delete(channel).await
         });
         cluster.local_status(victim).is_some_and(|(node, _)| !node.trouble.is_empty())
     })

@@ -54,11 +54,7 @@ pub(super) fn lose_node(injector: &mut Injector<'_>, victim: usize, node: u64) -
     }
     cluster.note(format!("machine {victim} is rebuilt, and is removed"));
     cluster.machines[victim].destroy()?;
-    cluster.wait("a dead node to be removed", |cluster| {
-        let request = RemoveNodeRequest { id: node, is_dead: true };
-        let result = cluster.admin(other, async |mut admin| admin.remove_node(request).await);
-        require(cluster.status(other)?.nodes.iter().all(|it| it.id != node), format!("{result:?}"))
-    })
+    cluster.remove_node(other, RemoveNodeRequest { id: node, is_dead: true })
 }
 
 /// Waits until a node that has returned has replicas again.
