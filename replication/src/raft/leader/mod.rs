@@ -228,8 +228,8 @@ impl Leadership {
             self.proposer.advance_generation(consensus, applied);
         }
         let is_moving = self.change_members(io, consensus, replica);
-        let is_fit = replica.is_intact && !io.is_impaired();
-        let is_misplaced = self.steward.place_leader(io, consensus, replica.config, is_fit);
+        let is_misplaced =
+            self.steward.place_leader(io, consensus, replica.config, replica.is_intact);
         let (last, committed) = (consensus.last().index, consensus.committed());
         let has_lagging_follower = consensus
             .followers()

@@ -119,7 +119,7 @@ impl Steward {
         io: &Io<'_, '_>,
         consensus: &mut Consensus,
         config: &Config,
-        is_fit: bool,
+        is_intact: bool,
     ) -> bool {
         let (now_us, id) = (io.now_us(), consensus.id());
         self.has_successor = config.voters.iter().any(|it| {
@@ -133,13 +133,14 @@ impl Steward {
             }
             return true;
         }
+        let is_fit = is_intact && !io.is_impaired();
         let voter_on = |node: &_| config.voters.iter().copied().find(|it| it.node() == *node);
         let replicas = io.placement().members();
         let preferred = replicas.read.iter().filter_map(voter_on).chain(config.voters.clone());
         let mut candidates = preferred
             .filter(|it| if *it == id { is_fit } else { !io.cx.is_impaired(it.node()) })
             .filter(|it| self.is_healthy(io, consensus, *it));
-        let target = match is_fit {
+        let target = match is_intact {
             true => candidates.next(),
             // A follower that is behind may need a snapshot, which a corrupt leader cannot send.
             false => {
