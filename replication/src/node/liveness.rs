@@ -143,7 +143,7 @@ impl Liveness {
         self.peers.record_digest_support(from, flags & SERVES_DIGESTS != 0);
         self.peers.record_unanswered(from, flags & IS_UNANSWERED != 0);
         self.peers.record_impairment(from, flags & IS_IMPAIRED != 0);
-        // This node's probes have reported a broken link, so it retracts that without delay.
+        // This node's probes may have reported a broken link. The response clears that report.
         if flags & IS_PROBE != 0 || !was_reachable {
             self.send_heartbeat(io, cluster, identity, from, 0);
         }
@@ -208,5 +208,21 @@ impl Liveness {
             let request = StoreRequest::Write { changes: vec![change], is_synced: true };
             io.request_store(DETACHED_TOKEN, request);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn heartbeat_that_clears_a_reported_break_is_a_change_for_the_shards() {
+        let (mut liveness, mut io) = (Liveness::new(NodeId(1), 0), Io::default());
+        let (cluster, identity) = (Cluster::default(), Identity::default());
+        let heartbeat = Heartbeat { birth: 1, wall_ms: 0, steady_us: 0, named: None };
+        let changes = [0, IS_UNANSWERED, IS_UNANSWERED, IS_UNANSWERED, 0, 0].map(|flags| {
+            liveness.on_heartbeat(&mut io, &cluster, &identity, NodeId(2), (heartbeat, &[flags]))
+        });
+        assert_eq!(changes, [true, false, false, false, true, false]);
     }
 }

@@ -60,7 +60,7 @@ impl Meta {
         }
     }
 
-    /// Waits until every node that responds, including this one, serves the current epoch.
+    /// Waits until this node and every healthy peer serve the current epoch.
     pub(super) async fn await_all_nodes(&self) {
         let state = self.state();
         let epoch = state.cluster.epoch();
@@ -122,15 +122,20 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn change_waits_for_a_reachable_node_but_not_for_one_that_stays_unreachable() {
-        let fitness = Fitness::default();
+    async fn wait_for_a_node_that_stays_unreachable_ends_after_the_grace_period() {
+        let (fitness, start) = (Fitness::default(), Instant::now());
         fitness.unreachable.lock().insert(NodeId(2));
-        let first = async {
-            tokio::select! {
-                () = await_failure(&fitness, NodeId(2)) => 2,
-                () = await_failure(&fitness, NodeId(3)) => 3,
-            }
-        };
-        assert_eq!(timeout(Duration::from_secs(60), first).await, Ok(2));
+        timeout(Duration::from_secs(60), await_failure(&fitness, NodeId(2))).await.unwrap();
+        assert!(start.elapsed() >= UNREACHABLE_WAIT_MAX);
+    }
+
+    #[tokio::test]
+    async fn wait_for_a_reachable_node_ends_as_soon_as_it_becomes_unreachable() {
+        let fitness = Fitness::default();
+        let mut failure = std::pin::pin!(await_failure(&fitness, NodeId(2)));
+        assert!(timeout(3 * POLL_INTERVAL, &mut failure).await.is_err());
+        fitness.unreachable.lock().insert(NodeId(2));
+        // The next poll is due before this timeout, however slow the machine is.
+        timeout(2 * POLL_INTERVAL, failure).await.unwrap();
     }
 }

@@ -159,9 +159,9 @@ impl RaftRun<'_> {
         let mut lags_ms: Vec<u64> = self.sim.time_lags_ms.values().copied().chain([0]).collect();
         lags_ms.sort_unstable();
         match lags_ms.windows(2).find(|pair| pair[1] > pair[0] + delay_ms_max) {
-            Some(pair) => {
-                Err(format!("the cluster time lags by {} ms, more than any message", pair[1]))
-            }
+            Some(pair) => Err(format!(
+                "the lags of the cluster time {pair:?} differ by more than {delay_ms_max} ms"
+            )),
             None => Ok(lags_ms.last().copied()),
         }
     }

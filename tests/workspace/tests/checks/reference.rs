@@ -30,7 +30,8 @@ fn metrics_page_lists_what_a_node_exports() {
     shell.run("examples/cluster/start 1 && treering put oak 600");
     shell.run("treering keyspace create locks --engine raft --tablets 1");
     // Some metrics have samples, and so labels, only while a peer is down.
-    shell.run("examples/cluster/start 2 && kill -KILL $(cat $FOREST/node2.pid)");
+    shell.run("examples/cluster/start 2");
+    shell.run("kill -KILL $(cat $FOREST/node2.pid) && rm $FOREST/node2.pid");
     let mut responses = (0..600).map(|_| {
         std::thread::sleep(Duration::from_millis(100));
         shell.get("/metrics")
