@@ -89,21 +89,28 @@ fn down_nodes(status: &StatusResponse) -> BTreeSet<u64> {
     status.nodes.iter().filter(|node| node.is_down).map(|node| node.id).collect()
 }
 
+/// Returns the replicated keyspaces that have a replica on the node `id`.
+fn keyspaces_on(status: &StatusResponse, id: u64) -> impl Iterator<Item = &KeyspaceStatus> + Clone {
+    let has_replica =
+        move |it: &&KeyspaceStatus| it.tablets.iter().any(|it| it.members.contains(&id));
+    status.keyspaces.iter().filter(|it| it.engine != "local").filter(has_replica)
+}
+
 /// Describes for how long a node has been down, and the rebuild of its replicas.
 pub(crate) fn describe_absence(status: &StatusResponse, node: &NodeStatus) -> Option<String> {
     let rebuild = node.rebuild.as_ref()?;
-    let has_replicas =
-        |it: &&KeyspaceStatus| it.tablets.iter().any(|it| it.members.contains(&node.id));
-    let mut keyspaces =
-        status.keyspaces.iter().filter(|it| it.engine != "local").filter(has_replicas);
+    let mut keyspaces = keyspaces_on(status, node.id);
     let progress = match rebuild.starts_in_s {
         _ if !node.is_down => "has returned, and takes its share back within 10 s".to_owned(),
         _ if keyspaces.clone().next().is_none() => "it has no replicas".to_owned(),
+        _ if !has_voter_majority(status) => {
+            "its replicas are not rebuilt: the cluster metadata has no leader".to_owned()
+        }
         _ if !rebuild.obstacle.is_empty() => {
             let extent = if rebuild.has_started { "all " } else { "" };
             format!("its replicas are not {extent}rebuilt: {}", rebuild.obstacle)
         }
-        Some(seconds) => format!("its replicas are rebuilt in {}", format_duration(seconds)),
+        Some(seconds) => format!("its rebuild starts in {}", format_duration(seconds)),
         None if keyspaces.any(|it| it.moves_left > 0) => {
             "its replicas are being rebuilt".to_owned()
         }
@@ -196,8 +203,11 @@ fn outage(status: &StatusResponse) -> Option<Problem> {
         _ => "Start the nodes again. With systemd, run on each host".to_owned(),
     };
     problem.remedies.push(remedy(purpose, RESTART_COMMAND));
-    // Replacements and removals need the metadata majority, which `missing_leader` covers.
-    if has_voter_majority(status) {
+    if status.nodes.iter().any(|node| node.id == first && node.is_in_maintenance) {
+        let command = format!("treering node maintenance {first} off");
+        problem.remedies.push(remedy("Then end its maintenance", command));
+    } else if has_voter_majority(status) {
+        // Replacements and removals need the metadata majority, which `missing_leader` covers.
         problem.remedies.extend(remedies_for_loss(status, &down, first));
     }
     Some(problem)
@@ -258,7 +268,11 @@ fn remedies_for_loss(status: &StatusResponse, down: &BTreeSet<u64>, lost: u64) -
     };
     if status.keyspaces.iter().all(fits_without_it) {
         let command = format!("treering node remove {lost} --dead");
-        remedies.push(remedy("Or remove it, and let the others rebuild its replicas", command));
+        let purpose = match keyspaces_on(status, lost).next() {
+            Some(_) => "Or remove it, and let the others rebuild its replicas",
+            None => "Or remove it",
+        };
+        remedies.push(remedy(purpose, command));
     }
     let has_last_copies =
         |it: &KeyspaceStatus| it.engine == "local" || availability.unreadable(it) > 0;

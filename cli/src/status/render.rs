@@ -403,6 +403,7 @@ mod tests {
         let render = |text: &str| {
             let mut cluster = healthy();
             cluster.events.push(Default::default());
+            cluster.nodes[2].is_voter = true;
             let (node, keyspace) = (&mut cluster.nodes[0], &mut cluster.keyspaces[0]);
             (node.is_down, node.down_s, node.rebuild) = (true, Some(1), Some(Default::default()));
             keyspace.datacenters.insert(text.to_owned(), 1);

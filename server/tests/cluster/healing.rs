@@ -110,7 +110,7 @@ fn five_loaded_nodes_rebuild_two_losses_and_readmit_a_node_that_returns() {
     let text = nodes[4].cli_ok(&["status"]);
     assert!(text.contains("Every tablet has all of its replicas"), "{text}");
     let events = nodes[4].cli_ok(&["status", "--events"]);
-    assert!(events.contains("node 1 is dead, so its replicas are rebuilt"), "{events}");
+    assert!(events.contains("node 1 stays down, so the other nodes rebuild"), "{events}");
 
     nodes[1].launch();
     wait_until("node 2 has its share again", || {
@@ -145,6 +145,7 @@ fn maintenance_suspends_the_rebuild_and_can_stop_protects_majorities() {
         "keyspace_under_replicated_tablets{keyspace=\"raft\"} 12\n",
         "keyspace_unavailable_tablets{keyspace=\"raft\"} 0\n",
         "peer_down_seconds{peer=\"4\"} ",
+        "nodes_in_maintenance 1",
     ] {
         assert!(metrics.contains(&format!("\ntreering_{sample}")), "{sample}");
     }

@@ -169,3 +169,16 @@ fn raft_tablet_whose_old_replicas_are_down_is_reported_as_unavailable() {
     let text = crate::status::render::status(&status);
     assert!(text.contains("1 tablet (1 UNAVAILABLE)"), "{text}");
 }
+
+#[test]
+fn advice_for_a_down_node_follows_its_maintenance_and_its_rebuild() {
+    let mut status = with_down(cluster(4), &[4]);
+    assert!(diagnose(&status)[0].remedies[2].purpose.starts_with("Or remove it ("));
+    status.nodes[3].is_in_maintenance = true;
+    let expected = [RESTART_COMMAND, "treering node maintenance 4 off"];
+    assert_eq!(commands(&diagnose(&status)[0]), expected);
+
+    let mut status = with_down(cluster(4), &[2, 3]);
+    (status.nodes[1].down_s, status.nodes[1].rebuild) = (Some(1), Some(Default::default()));
+    assert!(describe_absence(&status, &status.nodes[1]).unwrap().ends_with("has no leader"));
+}

@@ -159,7 +159,7 @@ fn healing_changes(old: &Cluster, new: &Cluster, lines: &mut Vec<String>) {
             [false, true] if has_new_factor => {
                 Some("is down, so the lower factor drops its replicas")
             }
-            [false, true] => Some("is dead, so its replicas are rebuilt on the other nodes"),
+            [false, true] => Some("stays down, so the other nodes rebuild its replicas"),
             [true, false] => Some("takes its share of the replicas back"),
             [true, true] if holds_replicas(old, node) && !holds_replicas(new, node) => {
                 Some("has no replicas any more")

@@ -94,6 +94,11 @@ pub(super) fn encode(
             "1 if this process has rejoined to replace a corrupt database, otherwise 0",
             f64::from(u8::from(has_rejoined)),
         ),
+        (
+            "nodes_in_maintenance",
+            "Nodes in maintenance, for which no rebuild starts",
+            cluster.maintenance().len() as f64,
+        ),
         ("peers_relayed", "Peers that this node reaches through a third node", relays.len() as f64),
         (
             "node_slow",
