@@ -177,8 +177,11 @@ fn nodes_with_a_cut_link_work_through_the_third_until_it_is_repaired() {
         node.cli_ok(&["put", "oak", "600", "--keyspace", name, "--level", "all"]);
         assert_writes_succeed(node);
     }
-    let text = first.cli_ok(&["status"]);
-    assert!(text.contains("all up") && text.contains("node 2 only through another"), "{text}");
+    // A replica that campaigned during the cut may not have found its leader again yet.
+    wait_until("the status shows a healthy cluster with a relay", || {
+        let text = first.cli_ok(&["status"]);
+        text.contains("all up") && text.contains("node 2 only through another")
+    });
     network.accept_peer_packets(0);
     wait_until("the link is direct again", || relayed() == ["[]"; 3]);
     assert_writes_succeed(&others[0]);
