@@ -339,9 +339,11 @@ fn full_node_gives_away_data_without_any_requests() {
     nodes[0].kill();
     nodes[0].launch();
     let before: Vec<u64> = nodes.iter().map(data_file_bytes).collect();
-    let after = poll("node 1 holds less than half of the data", || {
-        Some(nodes.iter().map(data_file_bytes).collect::<Vec<u64>>())
-            .filter(|it| it[0] < 18_000_000)
+    // The balancer tolerates a deviation from the mean of 5% of a small disk.
+    let bytes_max = before.iter().sum::<u64>() / 3 + (160 << 20) / 20;
+    assert!(before[0] > bytes_max, "{before:?}");
+    let after = poll("the data of node 1 is within the tolerance", || {
+        Some(nodes.iter().map(data_file_bytes).collect::<Vec<u64>>()).filter(|it| it[0] < bytes_max)
     });
     println!("bytes in SST and blob files: {before:?}, then {after:?}");
 }
