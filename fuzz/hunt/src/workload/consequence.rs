@@ -61,6 +61,12 @@ pub(super) fn tolerated_reason(
         _ if kind == InjectionKind::Enospc && open_calls.contains(&remove_ballast) => {
             Some("opened_anew")
         }
+        // Without a ballast file, the open defers its recovery, which lists the directory again.
+        (Call::List, _)
+            if kind == InjectionKind::Enospc && open_calls.get(1) == Some(&(Call::List, None)) =>
+        {
+            Some("recovery_deferred")
+        }
         // The file is orphaned. The next open deletes or reuses it.
         (Call::Remove, _) => Some("remove"),
         // After a failed read-ahead, the engine reads only the value that it needs.
