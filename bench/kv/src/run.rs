@@ -123,10 +123,13 @@ impl Run {
         let mut rng = Random::new((self.settings.seed << 32).wrapping_add(client));
         let mut owned = OwnedKeys::new(&self.prefix, client);
         loop {
+            let operation_number = self.next_operation.fetch_add(1, Ordering::Relaxed);
+            if self.settings.operations.is_some_and(|count| operation_number >= count) {
+                return Ok(());
+            }
             let scheduled_at = match self.settings.rate {
                 None => Instant::now(),
                 Some(rate) => {
-                    let operation_number = self.next_operation.fetch_add(1, Ordering::Relaxed);
                     let offset_s = (operation_number as f64 / rate).min(self.settings.seconds);
                     let scheduled_at = self.start + Duration::from_secs_f64(offset_s);
                     tokio::time::sleep_until(scheduled_at.into()).await;

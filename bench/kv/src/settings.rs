@@ -42,6 +42,9 @@ pub(crate) struct Settings {
     /// Duration of each workload
     #[arg(long, value_name = "SECONDS", default_value_t = 10.0)]
     pub(crate) seconds: f64,
+    /// End each workload after this many operations, or when --seconds have passed
+    #[arg(long, value_name = "COUNT")]
+    pub(crate) operations: Option<u64>,
     /// Number of concurrent clients, each with one operation in flight
     #[arg(long, default_value_t = 64)]
     pub(crate) clients: u64,

@@ -39,6 +39,9 @@ class System:
         self.parameters = parameters
         self.host = "127." + ".".join(str(random.randint(100, 250)) for _ in range(3))
         self.processes: list[subprocess.Popen[bytes]] = []
+        # The command that runs each server, such as a profiler, and further arguments for it.
+        self.wrapper: tuple[str, ...] = ()
+        self.flags: tuple[str, ...] = ()
 
     def start(self, node_count: int) -> None:
         """Starts the servers and waits until they serve."""
@@ -63,7 +66,7 @@ class System:
         node = len(self.processes)
         for port in (port_of(node), port_of(node) + 1):
             socket.create_server((self.host, port)).close()  # Fails if the port is in use.
-        command = [str(self.program), *map(str, arguments)]
+        command = [*self.wrapper, str(self.program), *map(str, arguments), *self.flags]
         # The release has no such setting, and no limit.
         environment = {**ENVIRONMENT, "TREERING_MOVE_BANDWIDTH": "0"}
         with self.log(node).open("wb") as log:

@@ -1,0 +1,159 @@
+#!/usr/bin/env python3
+"""Counts the instructions, allocations and system calls of the servers per operation, by layer.
+
+The servers run under callgrind with one serving thread each, so the figures hardly depend on the
+speed or the load of the machine. They are sums over all nodes and threads, in user space.
+"""
+
+import argparse
+import base64
+import json
+import random
+import shutil
+import sys
+import tempfile
+from collections import defaultdict
+from dataclasses import dataclass
+from pathlib import Path
+
+import callgrind
+from callgrind import Cost
+from plan import CURRENT, GIB, VALKEY, BenchmarkError, Parameters
+from programs import KV_BENCH, find_programs, run
+from systems import RaftTreering, System, Treering, Valkey, running
+
+CLIENT_COUNT = 64
+KEY_COUNT = 5000
+# Enough overwrites that nearly every record holds its full list of superseded operations.
+WARM_UP_COUNT = 12 * KEY_COUNT
+
+
+@dataclass(frozen=True)
+class Row:
+    name: str
+    kind: type[System]
+    node_count: int
+    # A workload of `kv_bench`, or "import".
+    workload: str
+    value_bytes: int = 100
+    operation_count: int = 20_000
+
+
+ROWS = (
+    Row("quorum-put-1", Treering, 1, "puts"),
+    Row("raft-put-1", RaftTreering, 1, "puts"),
+    Row("valkey-put-1", Valkey, 1, "puts"),
+    Row("quorum-put-10kb-1", Treering, 1, "puts", 10_000, 5000),
+    Row("quorum-put-3", Treering, 3, "puts", operation_count=10_000),
+    Row("quorum-get-3", Treering, 3, "c"),
+    Row("quorum-put-10kb-3", Treering, 3, "puts", 10_000, 5000),
+    Row("import-3", Treering, 3, "import", 1000),
+    Row("raft-put-3", RaftTreering, 3, "puts", operation_count=10_000),
+    Row("raft-get-3", RaftTreering, 3, "c"),
+)
+
+
+def run_workload(row: Row, system: System, kv_bench: Path, count: int, *flags: str) -> None:
+    """Runs exactly `count` operations."""
+    output = run(
+        *(kv_bench, *system.clients()[0].arguments, "--workload", row.workload, "--uniform"),
+        *("--records", str(KEY_COUNT), "--value-bytes", str(row.value_bytes), "--json"),
+        *("--clients", str(CLIENT_COUNT), "--operations", str(count), "--seconds", "3000", *flags),
+    )
+    if (completed := json.loads(output)["completed"]) != count:
+        raise BenchmarkError(f"{row.name} completed {completed} of {count} operations")
+
+
+def run_import(row: Row, system: Treering, count: int) -> None:
+    path = system.directory / "rows.jsonl"
+    with path.open("w") as file:
+        for _ in range(count):
+            value = base64.b64encode(random.randbytes(row.value_bytes))[: row.value_bytes].decode()
+            print(json.dumps({"key": random.randbytes(10).hex(), "value": value}), file=file)
+    system.cli("import", path)
+
+
+def measure(row: Row, server: Path, kv_bench: Path, directory: Path) -> list[Path]:
+    """Runs a row, and returns the profile of each node."""
+    parameters = Parameters(KEY_COUNT, row.value_bytes, GIB, CLIENT_COUNT, seconds=0)
+    system = row.kind(server, directory / "nodes", parameters)
+    system.wrapper = callgrind.COMMAND
+    system.flags = ("--threads", "1") if isinstance(system, Treering) else ()
+
+    def operate(count: int, *flags: str) -> None:
+        if isinstance(system, Treering) and row.workload == "import":
+            run_import(row, system, count)
+        else:
+            run_workload(row, system, kv_bench, count, *flags)
+
+    with running(system, row.node_count):
+        pids = [process.pid for process in system.processes]
+        is_small_put = row.workload == "puts" and row.value_bytes <= 1000
+        operate(WARM_UP_COUNT if is_small_put and row.kind is Treering else KEY_COUNT)
+        callgrind.control(pids, "instrumentation", "on")
+        # The translation of the code stalls the nodes at first, which causes retries.
+        operate(row.operation_count // 10, "--loaded")
+        callgrind.control(pids, "zero")
+        operate(row.operation_count, "--loaded")
+        callgrind.control(pids, "dump")
+        return [
+            (system.directory / f"profile.{pid}.1").replace(directory / f"{row.name}.{node}")
+            for node, pid in enumerate(pids)
+        ]
+
+
+def print_costs(row: Row, profiles: list[Path], function_count: int) -> None:
+    layers: dict[str, Cost] = defaultdict(Cost)
+    functions: dict[str, Cost] = defaultdict(Cost)
+    total = Cost()
+    for (layer, function), cost in callgrind.costs_by_owner(profiles).items():
+        for account in (layers[layer], functions[function], total):
+            account.add(cost, 1 / row.operation_count)
+
+    def by_size(costs: dict[str, Cost]) -> list[tuple[str, Cost]]:
+        return sorted(costs.items(), key=lambda it: -it[1].instructions)
+
+    print(f"\ninstructions  allocations  system calls  clock reads  {row.name}")
+    for name, it in [("total", total), *by_size(layers), *by_size(functions)[:function_count]]:
+        print(
+            f"{it.instructions:12,.0f} {it.allocations:12.2f} {it.system_calls:13.3f} "
+            f"{it.clock_reads:12.2f}  {name}",
+            flush=True,
+        )
+
+
+def main() -> None:
+    names = [row.name for row in ROWS]
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("rows", nargs="*", metavar="ROW", help=f"any of: {', '.join(names)}")
+    parser.add_argument("--server", type=Path, help="the binary to measure, instead of building it")
+    parser.add_argument("--kv-bench", type=Path, help="the load generator, instead of building it")
+    parser.add_argument("--peers", type=Path, help="the directory of valkey-server")
+    parser.add_argument(
+        "--functions", type=int, default=0, metavar="N", help="also list the N costliest functions"
+    )
+    parser.add_argument("--keep", type=Path, metavar="DIR", help="copy the profiles to DIR")
+    options = parser.parse_args()
+    if unknown := [name for name in options.rows if name not in names]:
+        parser.error(f"unknown row {unknown[0]!r}; the rows are {', '.join(names)}")
+    if not (shutil.which("valgrind") and shutil.which("vgdb")):
+        raise BenchmarkError("valgrind was not found; install it")
+    defaults = [row.name for row in ROWS if row.kind is not Valkey or options.peers]
+    rows = [row for row in ROWS if row.name in (options.rows or defaults)]
+    given = {CURRENT: options.server, KV_BENCH: options.kv_bench}
+    systems = {VALKEY for row in rows if row.kind is Valkey}
+    programs = find_programs(systems, given, options.peers, "release")
+    for row in rows:
+        server = programs[VALKEY if row.kind is Valkey else CURRENT].path
+        with tempfile.TemporaryDirectory(prefix="treering-count-") as directory:
+            profiles = measure(row, server, programs[KV_BENCH].path, Path(directory))
+            print_costs(row, profiles, options.functions)
+            if options.keep:
+                shutil.copytree(directory, options.keep, dirs_exist_ok=True)
+
+
+if __name__ == "__main__":
+    try:
+        main()
+    except (BenchmarkError, OSError) as error:
+        sys.exit(f"count.py: {error}")
