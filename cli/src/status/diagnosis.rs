@@ -203,12 +203,16 @@ fn outage(status: &StatusResponse) -> Option<Problem> {
         _ => "Start the nodes again. With systemd, run on each host".to_owned(),
     };
     problem.remedies.push(remedy(purpose, RESTART_COMMAND));
-    if status.nodes.iter().any(|node| node.id == first && node.is_in_maintenance) {
-        let command = format!("treering node maintenance {first} off");
-        problem.remedies.push(remedy("Then end its maintenance", command));
-    } else if has_voter_majority(status) {
-        // Replacements and removals need the metadata majority, which `missing_leader` covers.
-        problem.remedies.extend(remedies_for_loss(status, &down, first));
+    let is_in_maintenance =
+        |id: &u64| status.nodes.iter().any(|node| node.id == *id && node.is_in_maintenance);
+    if let Some(id) = down.iter().copied().find(is_in_maintenance) {
+        let command = format!("treering node maintenance {id} off");
+        problem.remedies.push(remedy(format!("Then end the maintenance of node {id}"), command));
+    }
+    // Replacements and removals need the metadata majority, which `missing_leader` covers.
+    let lost = down.iter().copied().find(|id| !is_in_maintenance(id));
+    if let Some(lost) = lost.filter(|_| has_voter_majority(status)) {
+        problem.remedies.extend(remedies_for_loss(status, &down, lost));
     }
     Some(problem)
 }

@@ -303,11 +303,13 @@ impl Drop for Volume {
 #[test]
 #[ignore = "needs root to mount small file systems"]
 fn full_node_gives_away_data_without_any_requests() {
+    const DISK_BYTES: u64 = 160 << 20;
     let mut volumes = Vec::new();
     let mut nodes = start_cluster(3, "1", |flags| {
         let mut node = NodeProcess::new(flags);
         let mut mount = Command::new("mount");
-        mount.args(["-t", "tmpfs", "-o", "size=160m", "none"]).arg(node.data_path());
+        mount.args(["-t", "tmpfs", "-o", &format!("size={DISK_BYTES}"), "none"]);
+        mount.arg(node.data_path());
         assert!(mount.status().unwrap().success());
         volumes.push(Volume(node.data_path().to_owned()));
         node.launch();
@@ -340,7 +342,7 @@ fn full_node_gives_away_data_without_any_requests() {
     nodes[0].launch();
     let before: Vec<u64> = nodes.iter().map(data_file_bytes).collect();
     // The balancer tolerates a deviation from the mean of 5% of a small disk.
-    let bytes_max = before.iter().sum::<u64>() / 3 + (160 << 20) / 20;
+    let bytes_max = before.iter().sum::<u64>() / 3 + DISK_BYTES / 20;
     assert!(before[0] > bytes_max, "{before:?}");
     let after = poll("the data of node 1 is within the tolerance", || {
         Some(nodes.iter().map(data_file_bytes).collect::<Vec<u64>>()).filter(|it| it[0] < bytes_max)

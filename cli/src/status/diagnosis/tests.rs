@@ -178,6 +178,12 @@ fn advice_for_a_down_node_follows_its_maintenance_and_its_rebuild() {
     let expected = [RESTART_COMMAND, "treering node maintenance 4 off"];
     assert_eq!(commands(&diagnose(&status)[0]), expected);
 
+    let mut status = with_down(cluster(5), &[4, 5]);
+    status.nodes[3].is_in_maintenance = true;
+    let problems = diagnose(&status);
+    assert_eq!(commands(&problems[0])[..2], expected);
+    assert_eq!(commands(&problems[0]).last(), Some(&"treering node remove 5 --dead"));
+
     let mut status = with_down(cluster(4), &[2, 3]);
     (status.nodes[1].down_s, status.nodes[1].rebuild) = (Some(1), Some(Default::default()));
     assert!(describe_absence(&status, &status.nodes[1]).unwrap().ends_with("has no leader"));

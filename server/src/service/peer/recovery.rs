@@ -46,9 +46,9 @@ impl RecoveryService {
         let own_id = own.node;
         let survivors = meta.survey(&cluster, own).await.map_err(meta_status)?;
         let source = survivors.most_advanced().filter(|node| node.0 != own_id);
-        match source.and_then(|node| meta.addresses().remove(&node)) {
+        match source.and_then(|node| meta.peer_address(node)) {
             Some(address) if !self.is_for_nodes => {
-                let channel = self.dialer.dial(&address.peer);
+                let channel = self.dialer.dial(&address);
                 let channel = channel.map_err(|error| Status::internal(error.to_string()))?;
                 Ok(RecoveryClient::new(channel).recover(request).await?.into_inner())
             }
