@@ -176,8 +176,7 @@ impl BatchBuilder {
     /// [`Error::KeyTooLarge`], [`Error::ValueTooLarge`] or [`Error::BatchTooLarge`]. The batch is
     /// unchanged on error.
     pub fn push_put(&mut self, keyspace: KeyspaceId, key: &[u8], value: &[u8]) -> Result<()> {
-        let header = OperationHeader::put(keyspace, key, value)?;
-        self.push(&header, key, value)
+        self.push_with_value(Kind::Put, keyspace, key, value)
     }
 
     /// Adds a merge.
@@ -185,8 +184,7 @@ impl BatchBuilder {
     /// # Errors
     /// Same as [`BatchBuilder::push_put`].
     pub fn push_merge(&mut self, keyspace: KeyspaceId, key: &[u8], operand: &[u8]) -> Result<()> {
-        let header = OperationHeader::merge(keyspace, key, operand)?;
-        self.push(&header, key, operand)
+        self.push_with_value(Kind::Merge, keyspace, key, operand)
     }
 
     /// Adds a delete.
@@ -238,6 +236,35 @@ impl BatchBuilder {
         BatchReader::new(&self.bytes, self.count)
     }
 
+    #[inline(always)]
+    fn push_with_value(
+        &mut self,
+        kind: Kind,
+        keyspace: KeyspaceId,
+        key: &[u8],
+        value: &[u8],
+    ) -> Result<()> {
+        let is_short = keyspace.0 < 0x80 && (1..0x80).contains(&key.len()) && value.len() < 1 << 14;
+        if !is_short || self.bytes.len() > BATCH_BYTES_MAX / 2 {
+            return self.push(
+                &OperationHeader::with_value(kind, keyspace, key, value)?,
+                key,
+                value,
+            );
+        }
+        let (kind, keyspace, key_bytes) = (kind as u8, keyspace.0 as u8, key.len() as u8);
+        match (value.len() as u8, (value.len() >> 7) as u8) {
+            (low, 0) => self.bytes.extend_from_slice(&[kind, keyspace, key_bytes, low]),
+            (low, high) => {
+                self.bytes.extend_from_slice(&[kind, keyspace, key_bytes, low | 0x80, high])
+            }
+        }
+        self.bytes.extend_from_slice(key);
+        self.bytes.extend_from_slice(value);
+        self.count += 1;
+        Ok(())
+    }
+
     // The count cannot overflow: an operation takes at least 4 bytes, and a batch less than 2^31.
     fn push(&mut self, header: &OperationHeader, key: &[u8], value: &[u8]) -> Result<()> {
         let length = self.bytes.len() + header.bytes().len() + key.len() + value.len();
@@ -283,6 +310,7 @@ impl<'a> BatchReader<'a> {
         self.remaining
     }
 
+    #[inline(always)]
     fn decode(&mut self) -> std::result::Result<Operation<'a>, &'static str> {
         let input = &mut self.rest;
         let kind = take_bytes(input, 1).ok_or("batch has fewer operations than its count")?[0];
@@ -319,7 +347,41 @@ impl<'a> BatchReader<'a> {
 impl<'a> Iterator for BatchReader<'a> {
     type Item = std::result::Result<Operation<'a>, BatchDecodeError>;
 
+    #[inline(always)]
     fn next(&mut self) -> Option<Self::Item> {
+        if let Some(operation) = self.take_short() {
+            return Some(Ok(operation));
+        }
+        self.next_general()
+    }
+}
+
+impl<'a> BatchReader<'a> {
+    /// Takes a put or a merge whose header has the shortest form, as most have.
+    #[inline(always)]
+    fn take_short(&mut self) -> Option<Operation<'a>> {
+        let remaining = self.remaining.checked_sub(1)?;
+        let ([kind, keyspace @ 0..0x80, key_bytes @ 1..0x80, low], rest) =
+            self.rest.split_first_chunk()?
+        else {
+            return None;
+        };
+        let kind = Kind::from_u8(*kind).filter(|kind| matches!(kind, Kind::Put | Kind::Merge))?;
+        let (value_bytes, rest) = match (*low, rest) {
+            (0..0x80, _) => (usize::from(*low), rest),
+            (_, [high @ 1..0x80, rest @ ..]) => {
+                (usize::from(low & 0x7f) | usize::from(*high) << 7, rest)
+            }
+            _ => return None,
+        };
+        let (key, rest) = rest.split_at_checked(usize::from(*key_bytes))?;
+        let (value, rest) = rest.split_at_checked(value_bytes)?;
+        (self.rest, self.remaining) = (rest, remaining);
+        Some(Operation { kind, keyspace: KeyspaceId(u32::from(*keyspace)), key, value })
+    }
+
+    #[inline(never)]
+    fn next_general(&mut self) -> Option<<Self as Iterator>::Item> {
         let offset = self.length - self.rest.len();
         let result = if self.remaining > 0 {
             self.decode()

@@ -74,13 +74,14 @@ const SPLIT_RESERVE_BYTES: usize = (3 * LEAF_BYTES_MAX).div_ceil(HALF_LEAF_SLOTS
 /// split recomputes the heads at a deeper key offset. Each half is tested against half this value.
 const HEAD_COLLISION_THRESHOLD: usize = 16;
 
-/// A slot packed for sorting, with the head in the high bits and the entry offset in the low bits.
-/// Slots with equal heads must be ordered by comparing their entries.
+/// A slot packed for sorting, with the head in the high bits and the inverted entry offset in the
+/// low bits. Slots with equal heads must be ordered by comparing their entries. They usually hold
+/// versions of one key, which the inversion already puts in order, newest first.
 pub(super) type Pair = u128;
 
 #[inline]
 fn pair(head: u64, entry: EntryOffset) -> Pair {
-    u128::from(head) << 64 | u128::from(entry)
+    u128::from(head) << 64 | u128::from(!entry)
 }
 
 #[inline]
@@ -90,7 +91,7 @@ pub(super) fn pair_head(pair: Pair) -> u64 {
 
 #[inline]
 pub(super) fn pair_entry(pair: Pair) -> EntryOffset {
-    pair as EntryOffset
+    !(pair as EntryOffset)
 }
 
 /// The sorted entries of one keyspace, stored in an arena.
@@ -348,21 +349,17 @@ impl Skiplist {
                 neighbours.iter().for_each(|pair| Entry::prefetch(self.base(), pair_entry(*pair)));
             }
         }
-        let mut start = 0;
-        for run in pairs[..count].chunk_by_mut(|left, right| pair_head(*left) == pair_head(*right))
-        {
-            start += run.len();
-            if run.len() > 1 {
-                // A run usually holds versions of one key. Putting the newest first sorts those, so
-                // the second sort reads each entry only once.
-                run.sort_unstable_by_key(|&pair| std::cmp::Reverse(pair));
+        let runs = pairs[..count].chunk_by_mut(|left, right| pair_head(*left) == pair_head(*right));
+        for run in runs.filter(|run| run.len() > 1) {
+            let entries = run.iter().map(|pair| self.entry(pair_entry(*pair)));
+            let keys = entries.map(|entry| (entry.key(), std::cmp::Reverse(entry.tag())));
+            if !keys.is_sorted() {
                 run.sort_unstable_by(|&left, &right| {
                     let right = self.entry(pair_entry(right));
                     self.entry(pair_entry(left)).compare(right.key(), right.tag())
                 });
             }
         }
-        debug_assert_eq!(start, count);
     }
 
     /// Inserts an entry and returns its offset. Returns `None`, without changing anything, if the

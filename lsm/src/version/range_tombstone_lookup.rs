@@ -35,7 +35,12 @@ impl ReadState {
     #[inline]
     pub fn may_have_range_tombstones(&self, keyspace: KeyspaceId) -> bool {
         self.version(keyspace).is_some_and(|version| hides_entries(version))
-            || self.generations().any(|generation| generation.range_tombstone_bytes() > 0)
+            || self.generations().any(|generation| {
+                generation.range_tombstone_bytes() > 0
+                    && generation
+                        .memtable(keyspace)
+                        .is_some_and(|it| it.range_tombstone_bytes() > 0)
+            })
     }
 
     /// Returns a key in `lower..upper` that is covered by a range tombstone with a sequence number

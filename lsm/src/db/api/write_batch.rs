@@ -1,6 +1,7 @@
 //! [`WriteBatch`], a list of writes that are committed atomically.
 
 use crate::base::error::{Error, Result};
+use crate::base::key::KeyspaceId;
 use crate::base::key_range::{KeyRange, range_delete_bounds};
 use crate::db::api::keyspace::Keyspace;
 use crate::db::state::DbInner;
@@ -19,6 +20,8 @@ pub struct WriteBatch {
     pub(crate) operations: BatchBuilder,
     /// Identifies the database that the keyspaces belong to. Set by the first operation.
     owner: Option<Arc<()>>,
+    /// The last keyspace that was found to have a merge operator.
+    mergeable: Option<KeyspaceId>,
     uses_reserve: bool,
 }
 
@@ -64,7 +67,10 @@ impl WriteBatch {
     /// [`WriteBatch::put`].
     pub fn merge(&mut self, keyspace: &Keyspace, key: &[u8], operand: &[u8]) -> Result<()> {
         self.bind_owner(keyspace)?;
-        keyspace.handle.inner.check_mergeable(keyspace.id())?;
+        if self.mergeable != Some(keyspace.id()) {
+            keyspace.handle.inner.check_mergeable(keyspace.id())?;
+            self.mergeable = Some(keyspace.id());
+        }
         self.operations.push_merge(keyspace.id(), key, operand)
     }
 
@@ -128,11 +134,12 @@ impl WriteBatch {
     /// allocated memory. The batch can then be used with any database.
     pub fn clear(&mut self) {
         self.operations.clear();
-        (self.owner, self.uses_reserve) = (None, false);
+        (self.owner, self.mergeable, self.uses_reserve) = (None, None, false);
     }
 
     /// Binds the batch to the database of `keyspace`, or fails if it is bound to another. Keyspace
     /// ids are only meaningful within one database.
+    #[inline]
     fn bind_owner(&mut self, keyspace: &Keyspace) -> Result<()> {
         let identity = &keyspace.handle.inner.identity;
         match &self.owner {
