@@ -7,6 +7,7 @@ speed or the load of the machine. They are sums over all nodes and threads, in u
 
 import argparse
 import base64
+import contextlib
 import json
 import random
 import shutil
@@ -86,13 +87,19 @@ def measure(row: Row, server: Path, kv_bench: Path, directory: Path) -> list[Pat
         else:
             run_workload(row, system, kv_bench, count, *flags)
 
+    def warms_up() -> bool:
+        # Valgrind now translates all code again. The nodes stall, and clients may time out.
+        with contextlib.suppress(BenchmarkError):
+            operate(row.operation_count // 10, "--loaded")
+            return True
+        return False
+
     with running(system, row.node_count):
         pids = [process.pid for process in system.processes]
         is_small_put = row.workload == "puts" and row.value_bytes <= 1000
         operate(WARM_UP_COUNT if is_small_put and row.kind is Treering else KEY_COUNT)
         callgrind.control(pids, "instrumentation", "on")
-        # The translation of the code stalls the nodes at first, which causes retries.
-        operate(row.operation_count // 10, "--loaded")
+        system.wait_until(warms_up)
         callgrind.control(pids, "zero")
         operate(row.operation_count, "--loaded")
         callgrind.control(pids, "dump")
