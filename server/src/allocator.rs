@@ -5,6 +5,7 @@
 //! than the node's memory limit. Large blocks therefore come from the system allocator, which maps
 //! and unmaps each one and grows it without copying.
 
+use libmimalloc_sys::{mi_malloc, mi_zalloc};
 use mimalloc::MiMalloc;
 use std::alloc::{GlobalAlloc, Layout, System};
 
@@ -31,7 +32,12 @@ unsafe impl GlobalAlloc for Allocator {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         // SAFETY: see above.
         unsafe {
-            if layout.size() < LARGE_BYTES { MiMalloc.alloc(layout) } else { System.alloc(layout) }
+            match layout.size() {
+                LARGE_BYTES.. => System.alloc(layout),
+                // Every block has this alignment, and the aligned call costs twice as much.
+                size if layout.align() <= size_of::<usize>() => mi_malloc(size).cast(),
+                _ => MiMalloc.alloc(layout),
+            }
         }
     }
 
@@ -39,9 +45,10 @@ unsafe impl GlobalAlloc for Allocator {
     unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
         // SAFETY: see above.
         unsafe {
-            match layout.size() < LARGE_BYTES {
-                true => MiMalloc.alloc_zeroed(layout),
-                false => System.alloc_zeroed(layout),
+            match layout.size() {
+                LARGE_BYTES.. => System.alloc_zeroed(layout),
+                size if layout.align() <= size_of::<usize>() => mi_zalloc(size).cast(),
+                _ => MiMalloc.alloc_zeroed(layout),
             }
         }
     }

@@ -146,7 +146,9 @@ impl Store for RecordStore {
     fn execute(&self, request: &StoreRequest) -> Result<StoreResponse, StoreError> {
         Ok(match request {
             StoreRequest::Read(ColumnFamily::Records(_), keys, _) => self.read(keys),
-            StoreRequest::Read(_, keys, _) => StoreResponse::Values(vec![None; keys.len()]),
+            StoreRequest::Read(_, keys, _) => {
+                StoreResponse::Values(keys.iter().map(|_| None).collect())
+            }
             StoreRequest::Scan(..) => StoreResponse::Page { entries: Vec::new(), is_last: true },
             StoreRequest::Write { changes, .. } => self.write(changes),
             StoreRequest::WriteIf { keys, hashes, changes, .. } => match self.read(keys) {

@@ -25,18 +25,43 @@ pub(crate) struct BytesArena {
 
 impl BytesArena {
     /// Calls `write` with an empty buffer and returns the bytes that it appended.
+    #[inline]
     pub(crate) fn alloc(&mut self, write: impl FnOnce(&mut Vec<u8>)) -> Bytes {
         write(&mut self.scratch);
+        self.take_scratch()
+    }
+
+    /// Creates an arena whose first chunk has `bytes`.
+    #[cfg(feature = "lsm")]
+    pub(crate) fn with_capacity(bytes: usize) -> BytesArena {
+        BytesArena { scratch: Vec::new(), chunk: BytesMut::with_capacity(bytes) }
+    }
+
+    /// Returns a copy of `string`.
+    pub(crate) fn copy(&mut self, string: &[u8]) -> Bytes {
+        match string.len() > STRING_BYTES_MAX {
+            true => Bytes::copy_from_slice(string),
+            false => append(&mut self.chunk, string),
+        }
+    }
+
+    fn take_scratch(&mut self) -> Bytes {
         if self.scratch.len() > STRING_BYTES_MAX {
             return Bytes::from(std::mem::take(&mut self.scratch));
         }
-        if self.chunk.capacity() < self.scratch.len() {
-            self.chunk.reserve(CHUNK_BYTES);
-        }
-        self.chunk.extend_from_slice(&self.scratch);
+        let string = append(&mut self.chunk, &self.scratch);
         self.scratch.clear();
-        self.chunk.split().freeze()
+        string
     }
+}
+
+#[inline]
+fn append(chunk: &mut BytesMut, string: &[u8]) -> Bytes {
+    if chunk.capacity() < string.len() {
+        chunk.reserve(CHUNK_BYTES);
+    }
+    chunk.extend_from_slice(string);
+    chunk.split().freeze()
 }
 
 #[cfg(test)]

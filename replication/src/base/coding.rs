@@ -13,6 +13,7 @@ pub fn put_varint(bytes: &mut Vec<u8>, number: u64) {
     // Most numbers are small: counts, lengths and deltas.
     match number {
         0..0x80 => bytes.push(number as u8),
+        0x80..0x4000 => bytes.extend_from_slice(&[number as u8 | 0x80, (number >> 7) as u8]),
         _ => put_long_varint(bytes, number),
     }
 }
@@ -41,8 +42,10 @@ fn put_long_varint(bytes: &mut Vec<u8>, number: u64) {
     let end = bytes.len() + length;
     bytes.extend_from_slice(&front);
     bytes.truncate(end);
-    if number >> 56 != 0 {
-        put_varint(bytes, number >> 56);
+    match (number >> 56) as u8 {
+        0 => {}
+        last @ 1..0x80 => bytes.push(last),
+        next => bytes.extend_from_slice(&[next, 1]),
     }
 }
 
@@ -56,6 +59,11 @@ pub fn take_varint(bytes: &mut &[u8]) -> Option<u64> {
     if let [low, high @ 1..0x80, rest @ ..] = *bytes {
         *bytes = rest;
         return Some(u64::from(*low & 0x7f) | u64::from(*high) << 7);
+    }
+    if let [low, middle @ 0x80..=0xff, high @ 1..0x80, rest @ ..] = *bytes {
+        *bytes = rest;
+        let groups = [*low & 0x7f, *middle & 0x7f, *high].map(u64::from);
+        return Some(groups[0] | groups[1] << 7 | groups[2] << 14);
     }
     match bytes.first_chunk::<8>().map(|word| u64::from_le_bytes(*word)) {
         // Incarnation numbers, counters and lengths take up to 5 bytes. Decode them without a loop.
@@ -135,6 +143,37 @@ pub fn take_u8(bytes: &mut &[u8]) -> Option<u8> {
 pub fn put_bytes(bytes: &mut Vec<u8>, string: &[u8]) {
     put_varint(bytes, string.len() as u64);
     bytes.extend_from_slice(string);
+}
+
+/// Appends the postcard encoding of `value`.
+pub(crate) fn put_postcard(bytes: &mut Vec<u8>, value: &impl serde::Serialize) {
+    /// Unlike `postcard::to_extend`, this copies a slice in one step.
+    struct Append<'a>(&'a mut Vec<u8>);
+
+    impl postcard::ser_flavors::Flavor for Append<'_> {
+        type Output = ();
+
+        #[inline]
+        fn try_push(&mut self, byte: u8) -> postcard::Result<()> {
+            self.0.push(byte);
+            Ok(())
+        }
+
+        #[inline]
+        fn try_extend(&mut self, bytes: &[u8]) -> postcard::Result<()> {
+            match bytes {
+                [byte] => self.0.push(*byte),
+                _ => self.0.extend_from_slice(bytes),
+            }
+            Ok(())
+        }
+
+        fn finalize(self) -> postcard::Result<()> {
+            Ok(())
+        }
+    }
+
+    postcard::serialize_with_flavor(value, Append(bytes)).expect("the value has an encoding");
 }
 
 /// Decodes a byte string written by [`put_bytes`].

@@ -8,5 +8,7 @@ pub mod error;
 pub mod id_map;
 pub mod ids;
 pub mod planted;
+#[doc(hidden)]
+pub mod slice_writer;
 pub mod time;
 pub mod token;

@@ -66,6 +66,7 @@ impl Tablet {
     }
 
     /// Returns the replicas that currently serve reads and writes.
+    #[inline]
     pub fn members(&self) -> ReplicaSet<'_> {
         let (old, new) = (&self.old[..], &self.new[..]);
         let (read, write) = match self.phase {
@@ -121,6 +122,7 @@ impl<'a> ReplicaSet<'a> {
     }
 
     /// Returns whether `node` receives writes.
+    #[inline]
     pub fn contains(&self, node: NodeId) -> bool {
         self.write.iter().any(|set| set.contains(&node))
     }

@@ -268,7 +268,7 @@ pub struct WriteReceipt {
 impl From<WriteReceipt> for new::WriteReceipt {
     fn from(it: WriteReceipt) -> Self {
         Self {
-            seen: it.seen,
+            seen: it.seen.into(),
             replica_count: it.replica_count,
             rack_count: it.rack_count,
             synced_count: it.synced_count,
@@ -283,7 +283,7 @@ impl From<WriteReceipt> for new::WriteReceipt {
 impl From<new::WriteReceipt> for WriteReceipt {
     fn from(it: new::WriteReceipt) -> Self {
         Self {
-            seen: it.seen,
+            seen: it.seen.into_vec(),
             replica_count: it.replica_count,
             rack_count: it.rack_count,
             synced_count: it.synced_count,

@@ -185,7 +185,7 @@ pub enum StoreResponse {
 impl From<StoreResponse> for new::StoreResponse {
     fn from(it: StoreResponse) -> Self {
         match it {
-            StoreResponse::Values(values) => Self::Values(values),
+            StoreResponse::Values(values) => Self::Values(values.into()),
             StoreResponse::Page { entries, is_last } => Self::Page { entries, is_last },
             StoreResponse::Written => Self::Written,
         }
@@ -195,7 +195,7 @@ impl From<StoreResponse> for new::StoreResponse {
 impl From<new::StoreResponse> for StoreResponse {
     fn from(it: new::StoreResponse) -> Self {
         match it {
-            new::StoreResponse::Values(values) => Self::Values(values),
+            new::StoreResponse::Values(values) => Self::Values(values.into_vec()),
             new::StoreResponse::Page { entries, is_last } => Self::Page { entries, is_last },
             new::StoreResponse::Written => Self::Written,
         }

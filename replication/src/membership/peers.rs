@@ -41,6 +41,8 @@ struct Peer {
     answers_probes: bool,
     /// Whether the peer serves digests and page limits, or `None` before its first heartbeat.
     serves_digests: Option<bool>,
+    /// Whether the peer confirms the terms of many Raft groups in one message.
+    confirms_claims: bool,
     /// Whether the peer is due for a probe, usually because of other traffic.
     is_probe_due: bool,
     /// The number of the peer's consecutive probes that reported this node as unreachable.
@@ -171,6 +173,17 @@ impl Peers {
         if let Some(peer) = self.by_node.get_mut(&node) {
             peer.serves_digests = Some(is_supported);
         }
+    }
+
+    pub(crate) fn record_claim_support(&mut self, node: NodeId, is_supported: bool) {
+        if let Some(peer) = self.by_node.get_mut(&node) {
+            peer.confirms_claims = is_supported;
+        }
+    }
+
+    /// Returns whether `node` has reported that it confirms many Raft groups in one message.
+    pub(crate) fn confirms_claims(&self, node: NodeId) -> bool {
+        self.by_node.get(&node).is_some_and(|peer| peer.confirms_claims)
     }
 
     /// Returns whether `node` serves digests and page limits, or `None` if it has not reported yet.
@@ -412,6 +425,7 @@ impl Peer {
             is_awaited: true,
             answers_probes: false,
             serves_digests: None,
+            confirms_claims: false,
             is_probe_due: false,
             unanswered_count: 0,
             is_impaired: false,

@@ -24,6 +24,8 @@ pub(super) const IS_UNANSWERED: u8 = 16;
 pub(super) const IS_IMPAIRED: u8 = 32;
 /// The sender serves digests, and pages with [`PageLimits`](crate::storage::PageLimits).
 pub(super) const SERVES_DIGESTS: u8 = 64;
+/// The sender's Raft engine confirms the terms of many groups in one message.
+pub(super) const CONFIRMS_CLAIMS: u8 = 128;
 
 /// Reads the flags from the bytes after a heartbeat. The cluster time, if present, precedes them
 /// and takes 8 bytes.
@@ -42,7 +44,11 @@ pub(super) struct Features {
 impl Features {
     /// Returns the byte to append to a heartbeat.
     pub(super) fn trailer(&self) -> u8 {
-        IS_SUPPORTED | ANSWERS_PROBES | SERVES_DIGESTS | (u8::from(self.is_enabled) * IS_ENABLED)
+        IS_SUPPORTED
+            | ANSWERS_PROBES
+            | SERVES_DIGESTS
+            | CONFIRMS_CLAIMS
+            | (u8::from(self.is_enabled) * IS_ENABLED)
     }
 
     /// Records the flags of a heartbeat from `peer`.

@@ -100,17 +100,16 @@ impl EngineHost {
         node: NodeState<'_>,
         id: RequestId,
         keyspace: KeyspaceId,
-        mut request: Request,
+        request: Request,
     ) {
         if !self.has_started() {
             return self.reject(id, RequestError::Overloaded { retry_after_ms: 50 });
         }
-        let capabilities = self.engines.get(&keyspace).map(|engine| engine.capabilities());
-        match requests::admit(node.cluster, keyspace, capabilities, &mut request) {
-            Ok(()) => {
-                self.with_engine(node, keyspace, |engine, cx| engine.request(cx, id, request))
+        match self.enter(node, keyspace) {
+            Some((engine, mut cx)) => requests::submit(engine, &mut cx, id, request),
+            None => {
+                self.reject(id, requests::missing_engine_error(node.cluster, keyspace, request))
             }
-            Err(error) => self.reject(id, error),
         }
     }
 
@@ -125,10 +124,22 @@ impl EngineHost {
         id: KeyspaceId,
         step: impl FnOnce(&mut dyn Engine, &mut EngineContext<'_>),
     ) {
-        let Some(engine) = self.engines.get_mut(&id) else { return };
+        if let Some((engine, mut cx)) = self.enter(node, id) {
+            step(engine, &mut cx);
+        }
+    }
+
+    /// Returns the engine of keyspace `id`, if there is one, and the context for its steps.
+    #[inline]
+    pub(super) fn enter<'a>(
+        &'a mut self,
+        node: NodeState<'a>,
+        id: KeyspaceId,
+    ) -> Option<(&'a mut dyn Engine, EngineContext<'a>)> {
+        let engine = self.engines.get_mut(&id)?;
         let keyspace =
             node.cluster.keyspace(id).expect("an engine is removed together with its keyspace");
-        let mut cx = EngineContext {
+        let cx = EngineContext {
             now: self.io.now,
             node: node.id,
             id,
@@ -147,14 +158,10 @@ impl EngineHost {
             traffic: &mut self.traffic,
             arena: &mut self.arena,
             outputs: &mut self.io.outputs,
+            contacted: &mut self.contacted,
+            sent_bytes: 0,
         };
-        let output_count = cx.outputs.len();
-        step(&mut **engine, &mut cx);
-        for output in &self.io.outputs[output_count..] {
-            if let Output::Send { to, .. } = output {
-                self.contacted.insert(*to);
-            }
-        }
+        Some((&mut **engine, cx))
     }
 
     /// Stops the engines of the keyspaces that `next` no longer has.

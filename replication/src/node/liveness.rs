@@ -3,8 +3,8 @@
 
 use super::control::Control;
 use super::features::{
-    ANSWERS_PROBES, Features, IS_IMPAIRED, IS_PROBE, IS_UNANSWERED, SERVES_DIGESTS, SLOPPY_KEY,
-    flags_of,
+    ANSWERS_PROBES, CONFIRMS_CLAIMS, Features, IS_IMPAIRED, IS_PROBE, IS_UNANSWERED,
+    SERVES_DIGESTS, SLOPPY_KEY, flags_of,
 };
 use super::io::{DETACHED_TOKEN, GOSSIP_TOKEN_BASE, Io};
 use crate::base::ids::NodeId;
@@ -141,6 +141,7 @@ impl Liveness {
             self.peers.record_probe_support(from, flags & IS_PROBE != 0);
         }
         self.peers.record_digest_support(from, flags & SERVES_DIGESTS != 0);
+        self.peers.record_claim_support(from, flags & CONFIRMS_CLAIMS != 0);
         self.peers.record_unanswered(from, flags & IS_UNANSWERED != 0);
         self.peers.record_impairment(from, flags & IS_IMPAIRED != 0);
         // This node's probes may have reported a broken link. The response clears that report.

@@ -1,24 +1,44 @@
 //! Checks a client request against the limits, and against the capabilities of its engine.
 
 use crate::base::ids::KeyspaceId;
-use crate::cluster::Cluster;
-use crate::protocol::Capabilities;
+use crate::cluster::{Cluster, Settings};
+use crate::protocol::{Capabilities, Engine, EngineContext, RequestId};
 use crate::request::{Level, QuorumMode, ReadTarget, Request, RequestError, Write};
+
+/// Passes a client request to its engine, or rejects it.
+#[inline]
+pub(super) fn submit(
+    engine: &mut dyn Engine,
+    cx: &mut EngineContext<'_>,
+    id: RequestId,
+    mut request: Request,
+) {
+    match admit(cx.keyspace().settings(), Some(engine.capabilities()), &mut request) {
+        Ok(()) => engine.request(cx, id, request),
+        Err(error) => cx.respond_error(id, error),
+    }
+}
+
+/// Returns the error for a request to a keyspace for which the shard has no engine.
+pub(super) fn missing_engine_error(
+    cluster: &Cluster,
+    keyspace: KeyspaceId,
+    mut request: Request,
+) -> RequestError {
+    match cluster.keyspace(keyspace) {
+        Ok(state) => admit(state.settings(), None, &mut request).expect_err("there is no engine"),
+        Err(_) => RequestError::invalid(format!("keyspace {keyspace} is not known on this node")),
+    }
+}
 
 /// Checks a request and caps its timeout. `capabilities` are those of the keyspace's engine, or
 /// `None` if the shard has none.
-pub(super) fn admit(
-    cluster: &Cluster,
-    keyspace: KeyspaceId,
+#[inline]
+fn admit(
+    settings: &Settings,
     capabilities: Option<Capabilities>,
     request: &mut Request,
 ) -> Result<(), RequestError> {
-    let Ok(state) = cluster.keyspace(keyspace) else {
-        return Err(RequestError::invalid(format!(
-            "keyspace {keyspace} is not known on this node"
-        )));
-    };
-    let settings = state.settings();
     request.check(settings.tablets)?;
     if let Request::Write(write) | Request::Group(write) = request
         && write.deferred_at.is_some()

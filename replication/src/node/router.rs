@@ -73,8 +73,8 @@ impl Node {
         }
     }
 
-    /// Processes a burst of inputs in order, each followed by the expired timers, and adds the
-    /// results to `outputs`. The driver must perform them in order, after this call has returned.
+    /// Processes a burst of inputs in order, then the expired timers, and adds the results to
+    /// `outputs`. The driver must perform them in order, after this call has returned.
     ///
     /// The node reuses its own buffers, so a driver that also reuses its own allocates nothing to
     /// pass requests in and responses out.
@@ -85,8 +85,9 @@ impl Node {
         outputs: &mut impl Extend<Output>,
     ) {
         self.host.io.now = now;
-        for input in inputs {
-            self.handle(input);
+        let mut inputs = inputs.into_iter().peekable();
+        while let Some(input) = inputs.next() {
+            self.handle(input, inputs.peek().is_none());
             outputs.extend(self.host.io.outputs.drain(..));
         }
     }
@@ -256,7 +257,7 @@ impl Node {
         call(&mut self.persistence, &mut self.host.io, Adoption { node, cluster, adopted_epoch });
     }
 
-    fn handle(&mut self, input: Input) {
+    fn handle(&mut self, input: Input, ends_burst: bool) {
         if self.shards.begin_step(&self.cluster, &mut self.host.identity) {
             self.persist(Persistence::on_epoch_adopted);
         }
@@ -278,7 +279,7 @@ impl Node {
             Input::Corruption { family, span } => host.report_corruption(node, family, &span),
             Input::Time => {}
         }
-        while let Some(Ticket { keyspace, token }) = self.host.io.take_due_timer() {
+        while ends_burst && let Some(Ticket { keyspace, token }) = self.host.io.take_due_timer() {
             let (host, node, _) = self.engines();
             match keyspace {
                 Some(id) => host.with_engine(node, id, |engine, cx| engine.wake(cx, token)),
@@ -296,7 +297,7 @@ impl Node {
     fn receive(&mut self, from: NodeId, message: Bytes) {
         // An invalid envelope means that the message was corrupted in transit. Drop it, because no
         // caller could act on an error.
-        let Some((epoch, keyspace, body)) = split_envelope(&message) else { return };
+        let Some((epoch, keyspace, body)) = split_envelope(message.clone()) else { return };
         if keyspace == KeyspaceId(0) {
             return self.receive_control(from, epoch, &body);
         }

@@ -8,7 +8,7 @@ use crate::protocol::{
     MessageClassifier, MessageSubject, SharedState, shard_of_id, shard_of_tablet,
 };
 use crate::request::Request;
-use bytes::Bytes;
+use bytes::{Buf, Bytes};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -37,7 +37,7 @@ impl Routes {
 
     /// Returns the shard that handles a message from a peer.
     pub fn shard_of_message(&self, message: &Bytes) -> usize {
-        match split_envelope(message) {
+        match split_envelope(message.clone()) {
             // In any other epoch, the control shard must first update one of the two nodes.
             Some((epoch, keyspace, body)) if epoch == self.epoch => {
                 self.shard_of_body(keyspace, &body)
@@ -66,9 +66,17 @@ impl Routes {
 
 /// Returns the sender's epoch, the keyspace and the body of a message, or `None` if the envelope is
 /// invalid.
-pub(super) fn split_envelope(message: &Bytes) -> Option<(Epoch, KeyspaceId, Bytes)> {
-    let mut rest = &message[..];
+#[inline]
+pub(super) fn split_envelope(mut message: Bytes) -> Option<(Epoch, KeyspaceId, Bytes)> {
+    let (epoch, keyspace, length) = parse_envelope(&message)?;
+    message.advance(length);
+    Some((epoch, keyspace, message))
+}
+
+/// Like [`split_envelope`], but returns the length of the envelope instead of the body.
+#[inline]
+pub(super) fn parse_envelope(message: &[u8]) -> Option<(Epoch, KeyspaceId, usize)> {
+    let mut rest = message;
     let (epoch, keyspace) = (take_varint(&mut rest)?, take_varint(&mut rest)?);
-    let body = message.slice(message.len() - rest.len()..);
-    Some((Epoch(epoch), KeyspaceId(u32::try_from(keyspace).ok()?), body))
+    Some((Epoch(epoch), KeyspaceId(u32::try_from(keyspace).ok()?), message.len() - rest.len()))
 }

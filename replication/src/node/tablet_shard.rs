@@ -3,12 +3,16 @@
 use super::board::{Board, View};
 use super::host::{EngineHost, NodeState};
 use super::input::Input;
-use super::routes::split_envelope;
+use super::requests;
+use super::routes::{parse_envelope, split_envelope};
 use crate::base::ids::{Epoch, KeyspaceId, NodeId};
 use crate::cluster::Keyspace;
-use crate::protocol::{Now, Output, Ticket};
+use crate::protocol::{Engine, EngineContext, Now, Output, Ticket};
 use crate::storage::{ColumnFamily, Keys, StoreRequest};
 use std::sync::Arc;
+
+/// The outputs go to the driver once their messages have this size, so that it can drop an excess.
+const RUN_SENT_BYTES_MAX: usize = 256 << 10;
 
 #[derive(Debug)]
 pub(super) struct TabletShard {
@@ -38,6 +42,32 @@ fn state_of(id: NodeId, view: &View) -> NodeState<'_> {
         saved_epoch: view.saved_epoch,
         synced_epoch: view.synced_epoch,
         allows_sloppy_quorums: view.allows_sloppy_quorums,
+    }
+}
+
+/// Returns the keyspace whose engine handles `input`.
+#[inline]
+fn keyspace_of(input: &Input) -> Option<KeyspaceId> {
+    match input {
+        Input::Request { keyspace, .. } => Some(*keyspace),
+        Input::Message { message, .. } => parse_envelope(message).map(|envelope| envelope.1),
+        Input::Stored { ticket, .. } => ticket.keyspace,
+        Input::Cluster(_) | Input::Corruption { .. } | Input::Time => None,
+    }
+}
+
+/// Passes a message or the result of a store request to its engine.
+#[inline(always)]
+fn deliver(engine: &mut dyn Engine, cx: &mut EngineContext<'_>, input: Input) {
+    match input {
+        // The message was routed in this shard's epoch or an earlier one.
+        Input::Message { from, message } => {
+            if let Some((epoch, _, body)) = split_envelope(message) {
+                engine.receive(cx, from, epoch, body);
+            }
+        }
+        Input::Stored { ticket, result } => engine.stored(cx, ticket.token, result),
+        input => unreachable!("{input:?} is not for an engine"),
     }
 }
 
@@ -71,8 +101,14 @@ impl TabletShard {
             self.adopt(view);
         }
         let counter = self.board.load_counter(&mut self.host.identity);
-        for input in inputs {
-            self.handle(input);
+        let mut inputs = inputs.into_iter();
+        let mut next = inputs.next();
+        while let Some(input) = next {
+            next = self.handle_run(input, &mut inputs);
+            let (host, node) = (&mut self.host, state_of(self.node, &self.view));
+            while let Some(Ticket { keyspace: Some(id), token }) = host.io.take_due_timer() {
+                host.with_engine(node, id, |engine, cx| engine.wake(cx, token));
+            }
             outputs.extend(self.host.io.outputs.drain(..));
         }
         self.board.store_counter(&self.host.identity, counter);
@@ -80,19 +116,37 @@ impl TabletShard {
         outputs.extend(self.host.io.outputs.drain(..));
     }
 
-    fn handle(&mut self, input: Input) {
+    /// Handles `first`, and the inputs after it that are for the same engine. Returns the next one.
+    fn handle_run(
+        &mut self,
+        first: Input,
+        rest: &mut impl Iterator<Item = Input>,
+    ) -> Option<Input> {
+        let (keyspace, node) = (keyspace_of(&first), state_of(self.node, &self.view));
+        let entered = keyspace.filter(|_| self.host.has_started());
+        let Some((engine, mut cx)) = entered.and_then(|id| self.host.enter(node, id)) else {
+            self.handle_alone(first);
+            return rest.next();
+        };
+        let mut input = first;
+        loop {
+            match input {
+                Input::Request { id, request, .. } => {
+                    requests::submit(engine, &mut cx, id, request)
+                }
+                other => deliver(engine, &mut cx, other),
+            }
+            input = rest.next()?;
+            if keyspace_of(&input) != keyspace || cx.sent_bytes >= RUN_SENT_BYTES_MAX {
+                return Some(input);
+            }
+        }
+    }
+
+    fn handle_alone(&mut self, input: Input) {
         let (host, node) = (&mut self.host, state_of(self.node, &self.view));
         match input {
             Input::Request { id, keyspace, request } => host.request(node, id, keyspace, request),
-            // The message was routed in this shard's epoch or an earlier one.
-            Input::Message { from, message } => {
-                if let Some((epoch, id, body)) = split_envelope(&message) {
-                    host.with_engine(node, id, |engine, cx| engine.receive(cx, from, epoch, body));
-                }
-            }
-            Input::Stored { ticket: Ticket { keyspace: Some(id), token }, result } => {
-                host.with_engine(node, id, |engine, cx| engine.stored(cx, token, result));
-            }
             Input::Stored { ticket: Ticket { keyspace: None, token }, .. } => {
                 let mut status = self.board.status(host.position.index);
                 status.adopted_epoch = status.adopted_epoch.max(Epoch(token));
@@ -100,10 +154,11 @@ impl TabletShard {
                 self.wakes_control = true;
             }
             Input::Corruption { family, span } => host.report_corruption(node, family, &span),
-            Input::Cluster(_) | Input::Time => {}
-        }
-        while let Some(Ticket { keyspace: Some(id), token }) = host.io.take_due_timer() {
-            host.with_engine(node, id, |engine, cx| engine.wake(cx, token));
+            input => {
+                if let Some(id) = keyspace_of(&input) {
+                    host.with_engine(node, id, |engine, cx| deliver(engine, cx, input));
+                }
+            }
         }
     }
 

@@ -17,7 +17,7 @@ use crate::storage::{StoreRequest, StoreResponse, StoreResult};
 use crate::version::{Conflict, Dot, Incarnation};
 use bytes::Bytes;
 use std::cmp::Reverse;
-use std::collections::BinaryHeap;
+use std::collections::{BTreeSet, BinaryHeap};
 
 /// How far a client's timestamp may be ahead of this node's clock in a keyspace with siblings: 1
 /// day. A clock that is further ahead is considered broken.
@@ -219,6 +219,10 @@ pub struct EngineContext<'a> {
     pub(crate) traffic: &'a mut Traffic,
     pub(crate) arena: &'a mut BytesArena,
     pub(crate) outputs: &'a mut Vec<Output>,
+    /// The peers that engines have sent messages to.
+    pub(crate) contacted: &'a mut BTreeSet<NodeId>,
+    /// The size of the messages that were queued with this context.
+    pub(crate) sent_bytes: usize,
 }
 
 impl<'a> EngineContext<'a> {
@@ -297,6 +301,7 @@ impl<'a> EngineContext<'a> {
     }
 
     /// Returns the replica set of `tablet`.
+    #[inline]
     pub fn members(&self, tablet: TabletId) -> ReplicaSet<'a> {
         self.keyspace().tablet(tablet).members()
     }
@@ -378,48 +383,59 @@ impl<'a> EngineContext<'a> {
 
     /// Sends a message to this keyspace's engine on another node.
     pub fn send(&mut self, to: NodeId, message: &[u8]) {
-        debug_assert_ne!(to, self.node, "a node must not send messages to itself");
         self.send_all([to], |bytes| bytes.extend_from_slice(message));
     }
 
-    /// Sends the message that `write` appends to each of `nodes`. The message is encoded once and
-    /// shared.
+    /// Sends the message that `write` appends to each of `nodes`. The message is encoded at most
+    /// once, and shared.
     pub fn send_all(
         &mut self,
         nodes: impl IntoIterator<Item = NodeId>,
         write: impl FnOnce(&mut Vec<u8>),
     ) {
-        let (epoch, id) = (self.cluster.epoch(), self.id);
+        let (epoch, id, mut nodes) = (self.cluster.epoch(), self.id, nodes.into_iter());
+        let Some(mut to) = nodes.next() else { return };
         let message = self.arena.alloc(|bytes| {
             put_envelope(bytes, epoch, id);
             write(bytes);
         });
-        for to in nodes {
-            debug_assert_ne!(to, self.node, "a node must not send messages to itself");
-            self.outputs.push(Output::Send { to, message: message.clone() });
+        nodes.for_each(|next| self.queue(std::mem::replace(&mut to, next), message.clone()));
+        self.queue(to, message);
+    }
+
+    fn queue(&mut self, to: NodeId, message: Bytes) {
+        debug_assert_ne!(to, self.node, "a node must not send messages to itself");
+        if !self.contacted.contains(&to) {
+            self.contacted.insert(to);
         }
+        self.sent_bytes += message.len();
+        self.outputs.push(Output::Send { to, message });
     }
 
     /// Returns the bytes that `write` appends, for use in store requests. They share an allocation
     /// with other short-lived data, so copy them to keep them for long.
+    #[inline]
     pub fn bytes(&mut self, write: impl FnOnce(&mut Vec<u8>)) -> Bytes {
         self.arena.alloc(write)
     }
 
     /// Queues a store request. The response arrives in [`Engine::stored`](super::Engine::stored)
     /// with `token`.
+    #[inline]
     pub fn request_store(&mut self, token: u64, request: StoreRequest) {
         let ticket = Ticket { keyspace: Some(self.id), token };
         self.outputs.push(Output::Store { ticket, request });
     }
 
     /// Sets a timer that calls [`Engine::wake`](super::Engine::wake) with `token` after `after_us`.
+    /// With 0, the call may follow further inputs of the burst, and can send their joint output.
     pub fn wake_after(&mut self, after_us: u64, token: u64) {
         let ticket = Ticket { keyspace: Some(self.id), token };
         self.timers.set(self.now.steady_us.saturating_add(after_us), ticket);
     }
 
     /// Sends the response to a client request.
+    #[inline]
     pub fn send_response(&mut self, id: RequestId, response: Response) {
         self.outputs.push(Output::Respond { id, response });
     }
@@ -453,6 +469,7 @@ impl<'a> EngineContext<'a> {
 }
 
 /// Appends the header of every message between nodes: `epoch varint | keyspace varint`.
+#[inline]
 pub(crate) fn put_envelope(bytes: &mut Vec<u8>, epoch: Epoch, keyspace: KeyspaceId) {
     put_varint(bytes, epoch.0);
     put_varint(bytes, u64::from(keyspace.0));

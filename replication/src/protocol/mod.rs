@@ -33,6 +33,7 @@
 mod context;
 mod sharding;
 mod shared;
+mod syncs;
 
 pub use context::{EngineContext, Identity, Now, Output, RequestId, Ticket, Timers};
 pub use sharding::{MessageClassifier, MessageSubject, SHARD_COUNT_MAX};
@@ -40,6 +41,7 @@ pub use sharding::{MessageClassifier, MessageSubject, SHARD_COUNT_MAX};
 pub(crate) use context::put_envelope;
 pub(crate) use sharding::{ShardPosition, shard_of_id, shard_of_tablet};
 pub(crate) use shared::SharedState;
+pub(crate) use syncs::{SharedSyncs, WriteNumber};
 
 use crate::base::ids::{Epoch, NodeId};
 use crate::request::{Level, Request};

@@ -13,6 +13,7 @@ pub const SLOPPY_QUORUM: &str = "sloppy-quorum";
 
 /// Returns whether substitutes count towards `level`, or an error if the client
 /// asked for that and it is impossible.
+#[inline]
 pub(crate) fn is_sloppy(
     cx: &EngineContext<'_>,
     level: Level,
@@ -57,8 +58,7 @@ pub(crate) fn is_reached<'a>(
     predicate: impl Fn(NodeId) -> bool,
 ) -> bool {
     if !matches!(level, Level::LocalQuorum | Level::EachQuorum) {
-        return replicas.iter().filter(|node| predicate(**node)).count()
-            >= required_count(level, replicas.len());
+        return has_required_count(level, replicas, predicate);
     }
     // Per datacenter: the number of replicas, and the number that match `predicate`.
     let mut counts_by_datacenter: BTreeMap<&str, (usize, usize)> = BTreeMap::new();
@@ -82,15 +82,44 @@ pub(crate) fn is_reached<'a>(
     }
 }
 
+#[inline]
+fn has_required_count(
+    level: Level,
+    replicas: &[NodeId],
+    predicate: impl Fn(NodeId) -> bool,
+) -> bool {
+    let mut missing_count = required_count(level, replicas.len());
+    missing_count == 0
+        || replicas.iter().any(|node| {
+            missing_count -= usize::from(predicate(*node));
+            missing_count == 0
+        })
+}
+
 /// Evaluates [`is_reached`] with this node as the coordinator.
+#[inline]
 pub(crate) fn is_satisfied(
     cx: &EngineContext<'_>,
     level: Level,
     replicas: &[NodeId],
     predicate: impl Fn(NodeId) -> bool,
 ) -> bool {
-    let local_datacenter = if level == Level::LocalQuorum { cx.datacenter(cx.node) } else { None };
-    is_reached(level, replicas, |node| cx.datacenter(node), local_datacenter, predicate)
+    match level {
+        Level::LocalQuorum | Level::EachQuorum => {
+            is_satisfied_by_datacenter(cx, level, replicas, &predicate)
+        }
+        _ => has_required_count(level, replicas, predicate),
+    }
+}
+
+#[inline(never)]
+fn is_satisfied_by_datacenter(
+    cx: &EngineContext<'_>,
+    level: Level,
+    replicas: &[NodeId],
+    predicate: &dyn Fn(NodeId) -> bool,
+) -> bool {
+    is_reached(level, replicas, |node| cx.datacenter(node), cx.datacenter(cx.node), predicate)
 }
 
 /// Returns true if the replicas that match `predicate` intersect every majority, so that together
@@ -106,6 +135,7 @@ pub(crate) fn intersects_quorums(
 }
 
 /// Rejects a level that the replica set could not satisfy even with all replicas up.
+#[inline]
 pub(crate) fn check(level: Level, replicas: &[NodeId]) -> Result<(), RequestError> {
     match level {
         Level::Count(0) => {

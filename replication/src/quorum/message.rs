@@ -1,28 +1,12 @@
-//! Messages between the nodes of a quorum keyspace, and their wire format.
+//! Messages between the nodes of a quorum keyspace. `wire` encodes them.
 //!
 //! A request carries an id chosen by its sender, and the response repeats it. Any message may be
 //! lost, delayed or duplicated. That is safe because merging a record is idempotent and responses
-//! to finished requests are dropped. The first byte selects the encoding:
-//!
-//! ```text
-//! 1 | postcard; variants and fields may only be appended
-//! 2 | id varint | flags u8 | watermark if flag 2 | records                      Replicate
-//! 3 | id varint | status u8 | records if flag 8                                 Replicated
-//! 4 | id varint | flags u8 | records | one transition per record                ReplicateIf
-//!
-//! watermark:  length varint | bytes
-//! records:    count varint | for each: length varint | key | length varint | record
-//! transition: old hash u64 | digest delta u64 | tombstone flags u8 | checksum u64
-//! ```
-//!
-//! The messages on the write path have a custom encoding so that decoded keys and records are
-//! slices of the message instead of copies.
+//! to finished requests are dropped.
 //!
 //! A tablet is a token range with its own replica set, and a dot is the unique version of a write.
 //! A tablet's [`Watermark`] covers the writes that all its replicas have received.
 
-use crate::base::coding::{put_bytes, put_varint, take_bytes, take_u8, take_u64, take_varint};
-use crate::base::error::{Error, Result};
 use crate::base::ids::{NodeId, TabletId};
 use crate::base::time::Timestamp;
 use crate::request::codec::{QuorumResponseFormat, TargetFormat, WriteFormat};
@@ -34,27 +18,8 @@ use serde::{Deserialize, Serialize};
 use smallvec::SmallVec;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-pub(super) const POSTCARD: u8 = 1;
-pub(super) const REPLICATE: u8 = 2;
-pub(super) const REPLICATED: u8 = 3;
-pub(super) const REPLICATE_IF: u8 = 4;
-
-/// The position of `Fetched` in [`Message`], which postcard writes first.
-const FETCHED_VARIANT: u8 = 5;
-
-const IS_SYNCED: u8 = 1;
-const HAS_WATERMARK: u8 = 2;
-const IS_BLIND: u8 = 4;
-const IS_SUPERSEDED: u8 = 2;
-const NO_SPACE: u8 = 4;
-const FAILED: u8 = 5;
-const HAS_SIBLINGS: u8 = 8;
-const SIBLINGS_UNKNOWN: u8 = 16;
-const WAS_TOMBSTONE: u8 = 1;
-const IS_TOMBSTONE: u8 = 2;
-
-/// Pairs of stored key and encoded record.
-pub(crate) type Records = Vec<(Bytes, Bytes)>;
+/// Pairs of stored key and encoded record. The common case of one needs no allocation.
+pub(crate) type Records = SmallVec<[(Bytes, Bytes); 1]>;
 
 /// Records in key order, and the key at which the next page starts if there is one. After a
 /// reverse page, the next one ends before that key.
@@ -277,12 +242,6 @@ impl Message {
         Message::Replicated { id, status, siblings: None }
     }
 
-    pub(crate) fn encode(&self) -> Vec<u8> {
-        let mut bytes = Vec::new();
-        self.encode_to(&mut bytes);
-        bytes
-    }
-
     /// Returns true for requests and false for responses.
     pub(crate) fn is_request(&self) -> bool {
         !matches!(
@@ -298,171 +257,6 @@ impl Message {
                 | Message::Held { .. }
         )
     }
-
-    /// Appends the encoded message to `bytes`.
-    pub(crate) fn encode_to(&self, bytes: &mut Vec<u8>) {
-        match self {
-            Message::Replicate { id, records, is_synced, watermark, is_blind } => {
-                bytes.push(REPLICATE);
-                put_varint(bytes, *id);
-                let flags = [(*is_synced, IS_SYNCED), (watermark.is_some(), HAS_WATERMARK)];
-                let flags = flags.into_iter().chain([(*is_blind, IS_BLIND)]);
-                bytes.push(flags.map(|(is_set, flag)| u8::from(is_set) * flag).sum());
-                if let Some(watermark) = watermark {
-                    put_bytes(bytes, &watermark.encode());
-                }
-                put_records(bytes, records);
-            }
-            Message::ReplicateIf { id, records, transitions, is_synced, is_blind } => {
-                bytes.push(REPLICATE_IF);
-                put_varint(bytes, *id);
-                bytes.push((u8::from(*is_synced) * IS_SYNCED) | (u8::from(*is_blind) * IS_BLIND));
-                put_records(bytes, records);
-                for Transition { old_hash, digest_delta, tombstone_flags, checksum } in transitions
-                {
-                    let words = [*old_hash, *digest_delta].map(u64::to_le_bytes);
-                    bytes.extend_from_slice(words.as_flattened());
-                    bytes.push(
-                        (u8::from(tombstone_flags.0) * WAS_TOMBSTONE)
-                            | (u8::from(tombstone_flags.1) * IS_TOMBSTONE),
-                    );
-                    bytes.extend_from_slice(&checksum.to_le_bytes());
-                }
-            }
-            Message::Replicated { id, status, siblings } => {
-                bytes.push(REPLICATED);
-                put_varint(bytes, *id);
-                match siblings {
-                    Some(siblings) if siblings.is_empty() => bytes.push(status.to_byte()),
-                    Some(siblings) => {
-                        bytes.push(status.to_byte() | HAS_SIBLINGS);
-                        put_records(bytes, siblings);
-                    }
-                    None => bytes.push(status.to_byte() | SIBLINGS_UNKNOWN),
-                }
-            }
-            message => {
-                bytes.push(POSTCARD);
-                let written = postcard::to_extend(message, std::mem::take(bytes));
-                *bytes = written.expect("every message can be encoded");
-            }
-        }
-    }
-
-    pub(crate) fn decode(bytes: &Bytes) -> Result<Message> {
-        let malformed = |detail| Error::malformed("message", detail);
-        let (message, kind) = match bytes.split_first() {
-            Some((&POSTCARD, [FETCHED_VARIANT, rest @ ..])) => {
-                (take_fetched(bytes, rest), "Fetched")
-            }
-            Some((&POSTCARD, rest)) => {
-                let message = postcard::from_bytes::<Message>(rest);
-                let message = message.map_err(|error| malformed(error.to_string()))?;
-                // These have their own encodings, whose checks postcard would bypass.
-                let has_own_tag = matches!(
-                    message,
-                    Message::Replicate { .. }
-                        | Message::Replicated { .. }
-                        | Message::ReplicateIf { .. }
-                );
-                ((!has_own_tag).then_some(message), "postcard message")
-            }
-            Some((&REPLICATE, rest)) => (take_replicate(bytes, rest), "Replicate"),
-            Some((&REPLICATED, rest)) => (take_replicated(bytes, rest), "Replicated"),
-            Some((&REPLICATE_IF, rest)) => (take_replicate_if(bytes, rest), "ReplicateIf"),
-            first => {
-                let tag = first.map(|first| first.0);
-                return Err(malformed(format!("unknown message kind {tag:?}")));
-            }
-        };
-        message.ok_or_else(|| malformed(format!("{} bytes are not a valid {kind}", bytes.len())))
-    }
-}
-
-fn put_records(bytes: &mut Vec<u8>, records: &Records) {
-    put_varint(bytes, records.len() as u64);
-    for (key, record) in records {
-        put_bytes(bytes, key);
-        put_bytes(bytes, record);
-    }
-}
-
-fn take_records(message: &Bytes, rest: &mut &[u8]) -> Option<Records> {
-    let count = take_varint(rest)?;
-    let mut records = Records::with_capacity(count.min(1) as usize);
-    for _ in 0..count {
-        let (key, record) = (take_bytes(rest)?, take_bytes(rest)?);
-        records.push((message.slice_ref(key), message.slice_ref(record)));
-    }
-    Some(records)
-}
-
-/// Reads the id, the flags and the encoded watermark of a `Replicate` or `ReplicateIf`.
-pub(super) fn take_header<'a>(rest: &mut &'a [u8]) -> Option<(u64, u8, Option<&'a [u8]>)> {
-    let (id, flags) = (take_varint(rest)?, take_u8(rest)?);
-    let watermark = if flags & HAS_WATERMARK == 0 { None } else { Some(take_bytes(rest)?) };
-    Some((id, flags, watermark))
-}
-
-fn take_replicate(message: &Bytes, mut rest: &[u8]) -> Option<Message> {
-    let rest = &mut rest;
-    let (id, flags, watermark) = take_header(rest)?;
-    let watermark = watermark.map(Watermark::decode).transpose().ok()?;
-    let records = take_records(message, rest)?;
-    let is_valid = rest.is_empty() && flags <= IS_SYNCED | HAS_WATERMARK | IS_BLIND;
-    let (is_synced, is_blind) = (flags & IS_SYNCED != 0, flags & IS_BLIND != 0);
-    is_valid.then_some(Message::Replicate { id, records, is_synced, watermark, is_blind })
-}
-
-fn take_replicate_if(message: &Bytes, mut rest: &[u8]) -> Option<Message> {
-    let rest = &mut rest;
-    let (id, flags) = (take_varint(rest)?, take_u8(rest)?);
-    let records = take_records(message, rest)?;
-    let mut transitions = Transitions::with_capacity(records.len());
-    for _ in &records {
-        let (old_hash, digest_delta) = (take_u64(rest)?, take_u64(rest)?);
-        let tombstone_flags = take_u8(rest)
-            .filter(|tombstone_flags| *tombstone_flags <= WAS_TOMBSTONE | IS_TOMBSTONE)?;
-        let tombstone_flags =
-            (tombstone_flags & WAS_TOMBSTONE != 0, tombstone_flags & IS_TOMBSTONE != 0);
-        transitions.push(Transition {
-            old_hash,
-            digest_delta,
-            tombstone_flags,
-            checksum: take_u64(rest)?,
-        });
-    }
-    let is_valid = rest.is_empty() && flags & !(IS_SYNCED | IS_BLIND) == 0;
-    let (is_synced, is_blind) = (flags & IS_SYNCED != 0, flags & IS_BLIND != 0);
-    is_valid.then_some(Message::ReplicateIf { id, records, transitions, is_synced, is_blind })
-}
-
-/// Decodes the postcard encoding of `Fetched` without copying its records.
-fn take_fetched(message: &Bytes, mut rest: &[u8]) -> Option<Message> {
-    let rest = &mut rest;
-    let take_is_some = |rest: &mut &[u8]| take_u8(rest).filter(|tag| *tag <= 1).map(|tag| tag == 1);
-    let (id, mut page) = (take_varint(rest)?, None);
-    if take_is_some(rest)? {
-        let records = take_records(message, rest)?;
-        // The key may outlive the page, so it must not share the message's memory.
-        let until = if take_is_some(rest)? { Some(take_bytes(rest)?) } else { None };
-        page = Some((records, until.map(Bytes::copy_from_slice)));
-    }
-    rest.is_empty().then_some(Message::Fetched { id, page })
-}
-
-fn take_replicated(message: &Bytes, mut rest: &[u8]) -> Option<Message> {
-    let (id, status_byte) = (take_varint(&mut rest)?, take_u8(&mut rest)?);
-    let status = StoreStatus::from_byte(status_byte & !(HAS_SIBLINGS | SIBLINGS_UNKNOWN))?;
-    let siblings = match status_byte & (HAS_SIBLINGS | SIBLINGS_UNKNOWN) {
-        0 => Some(Records::new()),
-        HAS_SIBLINGS => {
-            Some(take_records(message, &mut rest).filter(|siblings| !siblings.is_empty())?)
-        }
-        SIBLINGS_UNKNOWN => None,
-        _ => return None,
-    };
-    rest.is_empty().then_some(Message::Replicated { id, status, siblings })
 }
 
 impl StoreStatus {
@@ -477,103 +271,5 @@ impl StoreStatus {
 
     pub(crate) fn is_stored(self) -> bool {
         matches!(self, StoreStatus::Stored { .. })
-    }
-
-    fn to_byte(self) -> u8 {
-        match self {
-            StoreStatus::Stored { is_synced, is_superseded } => {
-                (u8::from(is_synced) * IS_SYNCED) | (u8::from(is_superseded) * IS_SUPERSEDED)
-            }
-            StoreStatus::NoSpace => NO_SPACE,
-            StoreStatus::Failed => FAILED,
-        }
-    }
-
-    fn from_byte(byte: u8) -> Option<StoreStatus> {
-        match byte {
-            NO_SPACE => Some(StoreStatus::NoSpace),
-            FAILED => Some(StoreStatus::Failed),
-            _ if byte > IS_SYNCED | IS_SUPERSEDED => None,
-            _ => Some(StoreStatus::Stored {
-                is_synced: byte & IS_SYNCED != 0,
-                is_superseded: byte & IS_SUPERSEDED != 0,
-            }),
-        }
-    }
-}
-
-#[cfg(feature = "sim")]
-impl crate::base::coding::Reencode {
-    /// Re-encodes a message of the quorum engine.
-    pub fn quorum_message(bytes: &Bytes) -> Option<Vec<u8>> {
-        Message::decode(bytes).ok().map(|message| message.encode())
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::base::ids::NodeId;
-    use crate::version::Incarnation;
-
-    #[test]
-    fn message_with_its_own_encoding_is_rejected_as_postcard() {
-        let (records, transitions) = (vec![(Bytes::new(), Bytes::new())], Transitions::new());
-        let message =
-            Message::ReplicateIf { id: 1, records, transitions, is_synced: true, is_blind: true };
-        let bytes = postcard::to_extend(&message, vec![POSTCARD]).unwrap();
-        assert!(Message::decode(&bytes.into()).is_err());
-    }
-
-    #[test]
-    fn custom_encodings_round_trip_and_reject_wrong_lengths() {
-        let mut watermark = Watermark::NONE;
-        let incarnation = Incarnation { node: NodeId(3), birth: 300 };
-        watermark.raise(Dot { incarnation, counter: 70_000 });
-        let record = |key: &'static [u8], record: &'static [u8]| {
-            (Bytes::from_static(key), Bytes::from_static(record))
-        };
-        let mut messages = Vec::new();
-        for (watermark, is_synced) in [(None, true), (Some(watermark), false)] {
-            let records = vec![record(b"one", b"first"), record(b"two", b"")];
-            let is_blind = !is_synced;
-            messages.push(Message::Replicate { id: 300, records, is_synced, watermark, is_blind });
-        }
-        for tombstone_flags in [(false, true), (true, false)] {
-            let records = vec![record(b"one", b"first"), record(b"two", b"")];
-            let transition = |old_hash| {
-                Transition::new(old_hash, u64::MAX - old_hash, tombstone_flags, &records[0])
-            };
-            let transitions = [7, 8].map(transition).into_iter().collect();
-            let (is_synced, is_blind) = tombstone_flags;
-            messages.push(Message::ReplicateIf {
-                id: 300,
-                records,
-                transitions,
-                is_synced,
-                is_blind,
-            });
-        }
-        for status in [StoreStatus::NoSpace, StoreStatus::Failed] {
-            messages.push(Message::Replicated { id: 1, status, siblings: None });
-        }
-        for flags in 0..4 {
-            let (is_synced, is_superseded) = (flags & 1 != 0, flags & 2 != 0);
-            let status = StoreStatus::Stored { is_synced, is_superseded };
-            let siblings = (0..flags).map(|_| record(b"key", b"record")).collect();
-            messages.push(Message::Replicated { id: u64::MAX, status, siblings: Some(siblings) });
-        }
-        let records = vec![record(b"one", &[7; 300]), record(b"two", b"")];
-        for page in [None, Some((Vec::new(), None)), Some((records, Some("until".into())))] {
-            messages.push(Message::Fetched { id: u64::MAX, page });
-        }
-        for message in messages {
-            let bytes = Bytes::from(message.encode());
-            assert_eq!(Message::decode(&bytes).unwrap(), message);
-            for length in 0..bytes.len() {
-                assert!(Message::decode(&bytes.slice(..length)).is_err(), "{length} {message:?}");
-            }
-            assert!(Message::decode(&Bytes::from([&bytes[..], &[0]].concat())).is_err());
-        }
     }
 }

@@ -44,6 +44,7 @@ mod substitute;
 mod system_keys;
 mod timing;
 mod transfer;
+mod wire;
 
 pub use level::SLOPPY_QUORUM;
 pub use router::Quorum;

@@ -10,7 +10,7 @@ use super::peer_requests::{CompletedRequest, Difference, PeerResponse, Requester
 use super::repair::{CompareRequest, DigestRequest, PurgeRequest, Repair, RepairOutcome, rebuild};
 use super::replica::fetch::{FetchRequest, FetchServer};
 use super::replica::incoming::{self, IncomingRecords};
-use super::replica::{FinishedJob, JobOwner, JobResult, Replica};
+use super::replica::{FinishedJob, JobOwner, JobResult, Progress, Replica};
 use super::startup::{LoadedState, Section, Startup};
 use super::substitute::Handbacks;
 use super::substitute::requests::{self, HeldFetch, HoldRequest};
@@ -298,6 +298,16 @@ impl Quorum {
         }
     }
 
+    #[inline(always)]
+    fn on_progress(&mut self, cx: &mut EngineContext<'_>, (prepared, finished): Progress) {
+        if let Some(prepared) = prepared {
+            self.coordinator.on_write_prepared(cx, &mut self.io, &mut self.replica, prepared);
+        }
+        if let Some(finished) = finished {
+            self.on_job_finished(cx, finished);
+        }
+    }
+
     fn on_job_finished(&mut self, cx: &mut EngineContext<'_>, job: FinishedJob) {
         let Quorum { io, replica, coordinator, repair, copies, .. } = self;
         match (job.owner, job.result) {
@@ -350,8 +360,9 @@ impl Quorum {
         }
     }
 
-    fn store_hints(&mut self, cx: &mut EngineContext<'_>, missed: Option<MissedWrite>) {
-        if let Some(MissedWrite { nodes, tablet, records }) = missed {
+    fn store_hints(&mut self, cx: &mut EngineContext<'_>, missed: Option<Box<MissedWrite>>) {
+        if let Some(missed) = missed {
+            let MissedWrite { nodes, tablet, records } = *missed;
             self.repair.hints.store(cx, &mut self.io, &nodes, tablet, &records);
         }
     }
@@ -542,27 +553,28 @@ impl Engine for Quorum {
     }
 
     fn stored(&mut self, cx: &mut EngineContext<'_>, token: u64, reply: StoreResult) {
-        if reply == Err(StoreError::Corruption) && !planted(Bug::CorruptionReadAsMissing) {
+        if matches!(reply, Err(StoreError::Corruption)) && !planted(Bug::CorruptionReadAsMissing) {
             self.on_corruption(cx, token);
         }
         // Each token belongs to one part. The parts on the read and write paths come first.
         let Quorum { io, replica, coordinator, repair, .. } = self;
-        let is_replica_job = replica.has_job(token);
-        if is_replica_job || replica.held.has_job(token) {
-            let (prepared, finished) = match is_replica_job {
-                true => replica.on_store_reply(cx, token, reply),
-                false => replica.held.on_store_reply(cx, token, reply),
-            };
-            if let Some(prepared) = prepared {
-                coordinator.on_write_prepared(cx, io, replica, prepared);
-            }
-            if let Some(finished) = finished {
-                self.on_job_finished(cx, finished);
-            }
+        if replica.has_job(token) {
+            let progress = replica.on_store_reply(cx, io, token, &reply);
+            self.on_progress(cx, progress);
         } else if let Some(call) = coordinator.take_call(token) {
             coordinator.on_store_reply(cx, io, replica, call, reply);
         } else if let Some(call) = self.fetch_server.calls.take(token) {
             self.fetch_server.on_store_reply(cx, io, replica, call, reply);
+        } else if let Some(ids) = replica.syncs.complete(token) {
+            let error = reply.err();
+            for id in ids {
+                if let Some(finished) = self.replica.finish(cx, id, error) {
+                    self.on_job_finished(cx, finished);
+                }
+            }
+        } else if replica.held.has_job(token) {
+            let progress = replica.held.on_store_reply(cx, token, reply);
+            self.on_progress(cx, progress);
         } else if let Some(call) = self.handoffs.calls.take(token) {
             let request = self.handoffs.on_store_reply(cx, io, replica, call, reply);
             repair.exchanges.start(cx, io, request);

@@ -3,22 +3,16 @@
 //! The messages of reads and writes are classified by their first bytes, without copying their
 //! records. All others are decoded.
 
-use super::message::{
-    Message, POSTCARD, REPLICATE, REPLICATE_IF, REPLICATED, Records, take_header,
+use super::message::{Message, Records};
+use super::wire::{
+    FETCH, FETCH_DIGEST, FETCHED, FETCHED_DIGEST, FORWARD, FORWARDED, POSTCARD, REPLICATE,
+    REPLICATE_IF, REPLICATED, take_header,
 };
 use crate::base::coding::{take_bytes, take_u8, take_varint};
 use crate::protocol::MessageSubject;
 use crate::request::ReadTarget;
 use crate::storage::{Key, token_of};
 use bytes::Bytes;
-
-/// The positions of variants in [`Message`], which postcard writes first.
-const FORWARD: u64 = 0;
-const FORWARDED: u64 = 1;
-const FETCH: u64 = 4;
-const FETCHED: u64 = 5;
-const FETCH_DIGEST: u64 = 22;
-const FETCHED_DIGEST: u64 = 23;
 
 /// Returns the subject of an encoded message. Any shard can drop a malformed one.
 pub(super) fn classify(message: &Bytes) -> MessageSubject {
@@ -31,7 +25,7 @@ fn peek(mut rest: &[u8]) -> Option<MessageSubject> {
     match take_u8(rest)? {
         REPLICATE | REPLICATE_IF => take_header(rest).and_then(|_| take_first_key(rest)),
         REPLICATED => take_varint(rest).map(MessageSubject::Response),
-        POSTCARD => match (take_varint(rest)?, take_varint(rest)?) {
+        POSTCARD => match (take_u8(rest)?, take_varint(rest)?) {
             // The sender's incarnation and clock precede the entries.
             (FORWARD, _) => take_varint(rest).and(take_varint(rest)).and(take_first_key(rest)),
             (FETCH | FETCH_DIGEST, _) => {
@@ -101,7 +95,7 @@ mod tests {
         let (id, key) = (u64::MAX - 5, Key::new(b"oak", b"age").unwrap());
         let record = (key.stored().clone(), Bytes::from_static(b"record"));
         let write = Write::new(vec![Entry::put(&key, "600")], Level::Quorum);
-        let (is_synced, is_blind, records) = (true, true, vec![record.clone()]);
+        let (is_synced, is_blind, records) = (true, true, Records::from([record.clone()]));
         let transitions = [Transition::new(1, 2, (false, true), &record)].into();
         let watermark = Some(Watermark::NONE);
         let messages = [

@@ -12,15 +12,22 @@
 //! ```
 
 use super::layout::put_record_head;
-use crate::base::coding::{put_bytes, put_varint, take_bytes, take_u8, take_u64, take_varint};
+use crate::base::arena::BytesArena;
+use crate::base::coding::{
+    put_bytes, put_postcard, put_varint, take_bytes, take_u8, take_u64, take_varint,
+};
 use crate::request::{TransactionResult, Version, VersionedValue};
 use crate::version::OperationId;
 use bytes::Bytes;
+use smallvec::SmallVec;
 
 const PUT: u8 = 0;
 const DELETE: u8 = 1;
 const RECEIPT: u8 = 2;
 const UNINDEX: u8 = 3;
+
+/// A builder does not reuse a larger buffer.
+const KEPT_BYTES_MAX: usize = 2 << 10;
 
 #[derive(Debug, Eq, PartialEq)]
 pub(super) enum Effect {
@@ -36,16 +43,17 @@ pub(super) struct Batch {
     pub(super) version: Version,
     /// The generation of its receipts.
     pub(super) generation: u64,
-    pub(super) effects: Vec<Effect>,
+    pub(super) effects: SmallVec<[Effect; 2]>,
 }
 
 impl Batch {
     /// Decodes a batch without copying its keys and values. Returns `None` if it is malformed.
+    #[inline]
     pub(super) fn decode(data: &Bytes) -> Option<Batch> {
         let rest = &mut &data[..];
         let take = |rest: &mut &[u8]| take_bytes(rest).map(|bytes| data.slice_ref(bytes));
         let (version, generation) = (Version(take_u64(rest)?), take_varint(rest)?);
-        let mut effects = Vec::new();
+        let mut effects = SmallVec::new();
         while let Some(kind) = take_u8(rest) {
             effects.push(match kind {
                 PUT => Effect::Put { key: take(rest)?, record: take(rest)? },
@@ -61,7 +69,8 @@ impl Batch {
     }
 }
 
-#[derive(Debug)]
+/// Encodes one batch after another, in the same buffers.
+#[derive(Debug, Default)]
 pub(super) struct BatchBuilder {
     bytes: Vec<u8>,
     scratch: Vec<u8>,
@@ -69,10 +78,16 @@ pub(super) struct BatchBuilder {
 
 impl BatchBuilder {
     pub(super) fn new(generation: u64) -> BatchBuilder {
-        let mut bytes = Vec::with_capacity(256);
-        bytes.extend_from_slice(&[0; 8]);
-        put_varint(&mut bytes, generation);
-        BatchBuilder { bytes, scratch: Vec::with_capacity(32) }
+        let mut builder = BatchBuilder::default();
+        builder.start(generation);
+        builder
+    }
+
+    /// Discards the batch, and starts the next.
+    pub(super) fn start(&mut self, generation: u64) {
+        self.bytes.clear();
+        self.bytes.extend_from_slice(&[0; 8]);
+        put_varint(&mut self.bytes, generation);
     }
 
     pub(super) fn byte_count(&self) -> usize {
@@ -97,11 +112,13 @@ impl BatchBuilder {
 
     pub(super) fn receipt(&mut self, operation: OperationId, result: &TransactionResult) {
         self.scratch.clear();
-        self.scratch = postcard::to_extend(result, std::mem::take(&mut self.scratch))
-            .expect("encoding into memory cannot fail");
+        put_postcard(&mut self.scratch, result);
         self.bytes.push(RECEIPT);
         self.bytes.extend_from_slice(&operation.0.to_le_bytes());
         put_bytes(&mut self.bytes, &self.scratch);
+        if self.scratch.capacity() > KEPT_BYTES_MAX {
+            self.scratch = Vec::new();
+        }
     }
 
     pub(super) fn unindex(&mut self, key: &[u8], expires_ms: u64) {
@@ -110,9 +127,12 @@ impl BatchBuilder {
         self.bytes.extend_from_slice(&expires_ms.to_le_bytes());
     }
 
-    pub(super) fn finish(mut self, version: Version) -> Bytes {
+    pub(super) fn finish(&mut self, version: Version, arena: &mut BytesArena) -> Bytes {
         self.bytes[..8].copy_from_slice(&version.0.to_le_bytes());
-        self.bytes.into()
+        match self.bytes.capacity() > KEPT_BYTES_MAX {
+            true => std::mem::take(&mut self.bytes).into(),
+            false => arena.copy(&self.bytes),
+        }
     }
 }
 
@@ -139,7 +159,7 @@ impl crate::base::coding::Reencode {
                     Effect::Unindex { key, expires_ms } => builder.unindex(&key, expires_ms),
                 }
             }
-            entry.data = builder.finish(batch.version);
+            entry.data = builder.finish(batch.version, &mut BytesArena::default());
         }
         let mut encoded = Vec::new();
         entry.encode(&mut encoded);
@@ -161,7 +181,7 @@ mod tests {
         builder.write(b"b", None, Version(7));
         builder.receipt(OperationId(5), &TransactionResult { verdict, version: Version(7) });
         builder.unindex(b"c", 4);
-        let bytes = builder.finish(Version(7));
+        let bytes = builder.finish(Version(7), &mut BytesArena::default());
         let expected: [&[u8]; 5] = [
             b"\x07\0\0\0\0\0\0\0\x03",
             b"\0\x01a\x0a\x07\0\0\0\0\0\0\0\x09v",

@@ -21,6 +21,11 @@ impl Member {
     pub(super) fn node(self) -> NodeId {
         NodeId(self.0 >> EPOCH_BITS)
     }
+
+    /// Returns the bits of the epoch.
+    pub(super) fn created(self) -> u64 {
+        self.0 & ((1 << EPOCH_BITS) - 1)
+    }
 }
 
 /// The members of a group. A configuration entry of the log holds the whole new value.
@@ -55,6 +60,12 @@ impl Config {
         self.voters.contains(&member) || self.outgoing.contains(&member)
     }
 
+    /// Returns the voters, and the outgoing ones that are no longer among them.
+    pub(super) fn all_voters(&self) -> impl Iterator<Item = Member> {
+        let leaving = self.outgoing.iter().filter(|member| !self.voters.contains(member));
+        self.voters.iter().chain(leaving).copied()
+    }
+
     pub(super) fn contains(&self, member: Member) -> bool {
         self.is_voter(member) || self.learners.contains(&member)
     }
@@ -81,6 +92,9 @@ impl Config {
             return Some(Config { outgoing: BTreeSet::new(), ..self.clone() });
         }
         if epoch < self.epoch {
+            return None;
+        }
+        if new.is_empty() && self.learners.is_empty() {
             return None;
         }
         if tablet.phase() == Phase::Switched {

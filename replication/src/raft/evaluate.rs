@@ -4,10 +4,14 @@ use crate::request::{
     Expectation, RESULT_BYTES_MAX, Step, Transaction, Verdict, Version, VersionedValue,
 };
 use bytes::Bytes;
+use smallvec::SmallVec;
 use std::collections::BTreeMap;
 
 /// Values by stored key. `None` is an absent or deleted key.
 pub(super) type Values = BTreeMap<Bytes, Option<VersionedValue>>;
+
+/// The new values of a transaction, sorted by stored key. `None` is a deletion.
+pub(super) type Writes<'a> = SmallVec<[(&'a Bytes, Option<VersionedValue>); 1]>;
 
 /// Returns the stored keys whose current values [`evaluate`] needs, with repetitions.
 pub(super) fn read_set(transaction: &Transaction) -> impl Iterator<Item = &Bytes> {
@@ -22,13 +26,13 @@ pub(super) fn is_live(value: &VersionedValue, now_ms: u64) -> bool {
 }
 
 /// Returns the verdict of `transaction`, and its writes if it commits. They get `version`.
-pub(super) fn evaluate(
-    transaction: &Transaction,
+pub(super) fn evaluate<'a>(
+    transaction: &'a Transaction,
     values: &Values,
     version: Version,
     now_ms: u64,
-) -> (Verdict, Values) {
-    let mut writes = Values::new();
+) -> (Verdict, Writes<'a>) {
+    let mut writes = Writes::new();
     let verdict = run(transaction, values, (version, now_ms), &mut writes);
     let returned = match &verdict {
         Verdict::Committed(values) | Verdict::ConditionFailed { current: values, .. } => {
@@ -38,20 +42,22 @@ pub(super) fn evaluate(
     };
     let returned_bytes: usize = returned.iter().flatten().map(|it| it.value.len()).sum();
     match verdict {
-        _ if returned_bytes > RESULT_BYTES_MAX => (Verdict::ResultTooLarge, Values::new()),
+        _ if returned_bytes > RESULT_BYTES_MAX => (Verdict::ResultTooLarge, Writes::new()),
         Verdict::Committed(_) => (verdict, writes),
-        _ => (verdict, Values::new()),
+        _ => (verdict, Writes::new()),
     }
 }
 
-fn run(
-    transaction: &Transaction,
+fn run<'a>(
+    transaction: &'a Transaction,
     values: &Values,
     (version, now_ms): (Version, u64),
-    writes: &mut Values,
+    writes: &mut Writes<'a>,
 ) -> Verdict {
-    let get = |writes: &Values, key: &Bytes| {
-        writes.get(key).or(values.get(key))?.clone().filter(|value| is_live(value, now_ms))
+    let find = |writes: &Writes<'_>, key: &Bytes| writes.binary_search_by(|it| it.0.cmp(key));
+    let get = |writes: &Writes<'_>, key: &Bytes| {
+        let written = find(writes, key).ok().map(|index| &writes[index].1);
+        written.or(values.get(key))?.clone().filter(|value| is_live(value, now_ms))
     };
     let conditions = || transaction.conditions.iter();
     let current: Vec<_> = conditions().map(|it| get(writes, it.key.stored())).collect();
@@ -90,7 +96,11 @@ fn run(
                 (Some(counter.clone()), Some(counter))
             }
         };
-        writes.insert(key.clone(), written);
+        match find(writes, key) {
+            Ok(index) => writes[index].1 = written,
+            Err(index) if index == writes.len() => writes.push((key, written)),
+            Err(index) => writes.insert(index, (key, written)),
+        }
         results.push(result);
     }
     Verdict::Committed(results)

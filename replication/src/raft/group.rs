@@ -2,10 +2,11 @@
 //! it as the cluster state requires.
 
 use super::config::{Config, Member};
-use super::consensus::{Entry, StoredLog};
+use super::confirmation::Claim;
+use super::consensus::{Entry, RaftMessage, StoredLog};
 use super::io::{Call, Io, Purpose};
 use super::layout::{self, Applied, ReplicaState, StoredGroup};
-use super::message::{Incoming, Message};
+use super::message::Message;
 use super::reads;
 use super::recovery::Survey;
 use super::replica::{Replica, decode_entries};
@@ -93,7 +94,7 @@ impl Group {
 
     pub(super) fn load(&mut self, io: &mut Io<'_, '_>) {
         self.role = Role::Loading(None);
-        let keys = [layout::group_key(io.tablet), layout::applied_key(io.tablet)];
+        let keys = [layout::group_key(io.tablet), io.key(&layout::applied_key(io.tablet))];
         io.store(Purpose::LoadState, StoreRequest::read(io.state(), keys.into_iter().collect()));
     }
 
@@ -209,25 +210,56 @@ impl Group {
         }
     }
 
+    #[inline]
+    pub(super) fn receive_raft(&mut self, io: &Io<'_, '_>, from: NodeId, message: RaftMessage) {
+        if let Role::Replica(replica) = &mut self.role
+            && message.sender().node() == from
+        {
+            replica.receive_raft(io, &self.writer, message);
+        }
+    }
+
     /// Handles a message that does not carry a client request or its reply.
-    pub(super) fn receive(&mut self, io: &mut Io<'_, '_>, from: NodeId, message: Incoming) {
-        if let Incoming::Other(Message::Survivor { since, recency }) = message {
+    pub(super) fn receive(&mut self, io: &mut Io<'_, '_>, from: NodeId, message: Message) {
+        if let Message::Survivor { since, recency } = message {
             return self.survey.iter_mut().for_each(|survey| survey.record(from, since, recency));
         }
         let Role::Replica(replica) = &mut self.role else { return };
         match message {
-            Incoming::Raft(message) if message.sender().node() == from => {
-                replica.receive_raft(io, &self.writer, message);
-            }
-            Incoming::Other(Message::Probe) => replica.on_probe(),
-            Incoming::Other(Message::PageRequest(request)) => {
-                replica.on_page_request(io, from, request)
-            }
-            Incoming::Other(Message::Page(page)) => replica.on_page(io, &mut self.writer, page),
+            Message::Probe => replica.on_probe(),
+            Message::PageRequest(request) => replica.on_page_request(io, from, request),
+            Message::Page(page) => replica.on_page(io, &mut self.writer, page),
             _ => {}
         }
     }
 
+    /// Returns whether this node's replica is the member of `claim`, and is in its term.
+    pub(super) fn confirms(&self, claim: Claim) -> bool {
+        self.writer.error().is_none() && self.replica().is_some_and(|it| it.confirms(claim))
+    }
+
+    pub(super) fn on_claim_held(&mut self, round: u64, claim: Claim) {
+        if let Role::Replica(replica) = &mut self.role {
+            replica.on_claim_held(round, claim);
+        }
+    }
+
+    /// Handles the result of the write in flight.
+    pub(super) fn on_written(&mut self, io: &mut Io<'_, '_>, error: Option<StoreError>) {
+        if self.writer.on_written(io, error)
+            && let Role::Replica(replica) = &mut self.role
+        {
+            replica.on_written(io, &self.writer);
+        }
+    }
+
+    /// Handles the result of the sync that the write with this number has waited for.
+    pub(super) fn on_synced(&mut self, io: &Io<'_, '_>, write: u64, error: Option<StoreError>) {
+        self.writer.on_synced(io, write, error);
+    }
+
+    /// Handles the result of a read.
+    #[inline]
     pub(super) fn stored(
         &mut self,
         io: &mut Io<'_, '_>,
@@ -243,14 +275,6 @@ impl Group {
                 };
                 self.follow_placement(io);
             }
-            (Purpose::Write, role) => {
-                if self.writer.on_written(io, response.err())
-                    && let Role::Replica(replica) = role
-                {
-                    replica.on_written(io, &self.writer);
-                }
-            }
-            (Purpose::Sync(write), _) => self.writer.on_synced(io, write, response.err()),
             (Purpose::Read(call, version), role) => {
                 match response.and_then(|it| reads::finish(io, &call.request, version, it)) {
                     Ok(response) => io.respond(call, response),
@@ -261,6 +285,9 @@ impl Group {
                         reads::fail(io, call, error);
                     }
                 }
+            }
+            (Purpose::Input(id, input), Role::Replica(replica)) => {
+                replica.on_input(io, (id, input), response);
             }
             (purpose, Role::Replica(replica)) => {
                 replica.on_read(io, &mut self.writer, purpose, response);
@@ -291,6 +318,7 @@ impl Group {
     }
 
     /// Does all work that the last event has made possible. It must follow every other call.
+    #[inline]
     pub(super) fn advance(&mut self, io: &mut Io<'_, '_>) {
         if let Role::Replica(replica) = &mut self.role {
             replica.advance(io, &mut self.writer);

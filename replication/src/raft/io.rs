@@ -1,6 +1,8 @@
 //! The environment of one group: the state that all groups of an engine share, and their outputs.
 
+use super::batch::BatchBuilder;
 use super::config::Member;
+use super::confirmation::OpenRound;
 use super::consensus::RaftMessage;
 use super::full_disk::Disk;
 use super::layout;
@@ -8,15 +10,19 @@ use super::message::{self, Message, Reply, SnapshotPage};
 use crate::base::budget::Charge;
 use crate::base::id_map::IdMap;
 use crate::base::ids::{Epoch, NodeId, TabletId};
+use crate::base::planted::{Bug, planted};
 use crate::cluster::{Command, Tablet};
-use crate::protocol::EngineContext;
+use crate::protocol::{EngineContext, SharedSyncs, WriteNumber};
 use crate::request::{Level, Request, Response, Version};
-use crate::storage::{ColumnFamily, Span, StoreRequest};
+use crate::storage::{Change, ColumnFamily, Span, StoreRequest};
+use bytes::Bytes;
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
+/// The timer that sends the claims of the open round.
+pub(super) const ROUND_TOKEN: u64 = 2;
 /// The timer token of tablet 0. Lower tokens belong to the engine.
-pub(super) const TABLET_TOKEN_BASE: u64 = 2;
+pub(super) const TABLET_TOKEN_BASE: u64 = 3;
 /// The memory of a request in addition to its keys and values.
 const CALL_OVERHEAD_BYTES: usize = 512;
 
@@ -97,9 +103,6 @@ pub(super) enum Purpose {
     LoadLog,
     /// Checks whether a full disk has room again. It belongs to no tablet.
     DiskProbe,
-    Write,
-    /// Makes the writes up to this number durable.
-    Sync(u64),
     /// A client's read, of the data at this version.
     Read(Call, Version),
     /// The log entries with the changes after this version.
@@ -129,7 +132,14 @@ pub(super) struct Counters {
 pub(super) struct Shared {
     pub(super) limits: RaftLimits,
     pub(super) last_id: u64,
+    /// The reads in flight. A group has one write in flight, whose token is its tablet.
     pub(super) store_requests: IdMap<(TabletId, Purpose)>,
+    /// The groups that wait for a sync, each with the number of its own last write.
+    pub(super) syncs: SharedSyncs<(TabletId, u64)>,
+    pub(super) round: OpenRound,
+    /// Buffers that one group at a time uses.
+    pub(super) builder: BatchBuilder,
+    pub(super) messages: Vec<RaftMessage>,
     /// Replies to the requests of this node's own clients.
     pub(super) replies: VecDeque<(u64, Reply)>,
     /// The tablets that have a request for a page of a snapshot in flight, or are about to.
@@ -202,6 +212,31 @@ impl<'b> Io<'_, 'b> {
         layout::tablet_span(self.cx.keyspace().settings().tablets, self.tablet)
     }
 
+    /// Returns a copy of a key for a store request.
+    #[inline]
+    pub(super) fn key(&mut self, key: &[u8]) -> Bytes {
+        self.cx.arena.copy(key)
+    }
+
+    /// Issues the group's write.
+    pub(super) fn write(&mut self, changes: Vec<Change>) -> WriteNumber {
+        let request = StoreRequest::Write { changes, is_synced: false };
+        self.cx.request_store(self.tablet.0.into(), request);
+        self.shared.syncs.count_write()
+    }
+
+    /// Waits for a sync after the write `number`, which the group knows as `write`.
+    pub(super) fn sync(&mut self, number: WriteNumber, write: u64) {
+        let Shared { syncs, last_id, .. } = &mut *self.shared;
+        syncs.join(number, (self.tablet, write), || {
+            *last_id += 1;
+            let is_synced = !planted(Bug::RaftAckBeforeSync);
+            self.cx.request_store(*last_id, StoreRequest::Write { changes: Vec::new(), is_synced });
+            *last_id
+        });
+    }
+
+    #[inline]
     pub(super) fn store(&mut self, purpose: Purpose, request: StoreRequest) {
         let token = self.shared.next_id();
         self.shared.store_requests.insert(token, (self.tablet, purpose));
@@ -227,6 +262,7 @@ impl<'b> Io<'_, 'b> {
         self.cx.send_all(to, |bytes| message::encode_raft(bytes, tablet, message));
     }
 
+    #[inline]
     pub(super) fn reply(&mut self, Caller { node, id }: Caller, reply: Reply) {
         match node == self.cx.node {
             true => self.shared.replies.push_back((id, reply)),
@@ -234,6 +270,7 @@ impl<'b> Io<'_, 'b> {
         }
     }
 
+    #[inline]
     pub(super) fn respond(&mut self, call: Call, response: Response) {
         self.reply(call.caller, Reply::Done(response));
     }

@@ -15,7 +15,7 @@
 
 use super::config::Config;
 use super::consensus::{Position, StoredLog};
-use crate::base::coding::{put_varint, take_u64, take_varint};
+use crate::base::coding::{put_postcard, put_varint, take_u64, take_varint};
 use crate::base::ids::{Epoch, TabletId};
 use crate::base::token::Tablets;
 use crate::request::{Version, VersionedValue};
@@ -69,8 +69,15 @@ pub(super) struct Applied {
     pub(super) empty_generation: u64,
 }
 
+pub(super) fn put_state(bytes: &mut Vec<u8>, state: &impl Serialize) {
+    bytes.push(FORMAT);
+    put_postcard(bytes, state);
+}
+
 pub(super) fn encode_state(state: &impl Serialize) -> Bytes {
-    postcard::to_extend(state, vec![FORMAT]).expect("encoding into memory cannot fail").into()
+    let mut bytes = Vec::new();
+    put_state(&mut bytes, state);
+    bytes.into()
 }
 
 pub(super) fn decode_state<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
@@ -80,6 +87,11 @@ pub(super) fn decode_state<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
 pub(super) fn put_record_head(bytes: &mut Vec<u8>, value: &VersionedValue) {
     bytes.extend_from_slice(&value.version.0.to_le_bytes());
     put_varint(bytes, value.expires.map_or(0, |expires| expires.max(1)));
+}
+
+/// Returns the expiry time of a record, if it has one.
+pub(super) fn expiry_of(record: &[u8]) -> Option<u64> {
+    take_varint(&mut record.get(size_of::<Version>()..)?).filter(|expires| *expires > 0)
 }
 
 /// Decodes a value from the records of a Raft keyspace. Returns `None` if it is malformed. The
@@ -108,16 +120,31 @@ pub(super) fn group_key(tablet: TabletId) -> Bytes {
     key(tablet, GROUP, &[], &[])
 }
 
-pub(super) fn applied_key(tablet: TabletId) -> Bytes {
-    key(tablet, APPLIED, &[], &[])
+/// Like [`key`], for the keys of every write, without an allocation.
+#[inline]
+fn short_key<const BYTES: usize>(tablet: TabletId, kind: u8, numbers: &[u64]) -> [u8; BYTES] {
+    let mut key = [kind; BYTES];
+    key[..4].copy_from_slice(&tablet.0.to_be_bytes());
+    for (target, number) in key[PREFIX_BYTES..].chunks_exact_mut(8).zip(numbers) {
+        target.copy_from_slice(&number.to_be_bytes());
+    }
+    key
 }
 
-pub(super) fn log_key(tablet: TabletId, index: u64) -> Bytes {
-    key(tablet, LOG, &[index], &[])
+pub(super) fn applied_key(tablet: TabletId) -> [u8; PREFIX_BYTES] {
+    short_key(tablet, APPLIED, &[])
 }
 
-pub(super) fn receipt_key(tablet: TabletId, generation: u64, operation: OperationId) -> Bytes {
-    key(tablet, RECEIPT, &[generation, operation.0], &[])
+pub(super) fn log_key(tablet: TabletId, index: u64) -> [u8; PREFIX_BYTES + 8] {
+    short_key(tablet, LOG, &[index])
+}
+
+pub(super) fn receipt_key(
+    tablet: TabletId,
+    generation: u64,
+    operation: OperationId,
+) -> [u8; PREFIX_BYTES + 16] {
+    short_key(tablet, RECEIPT, &[generation, operation.0])
 }
 
 pub(super) fn expiry_key(tablet: TabletId, expires_ms: u64, record_key: &[u8]) -> Bytes {
@@ -144,7 +171,7 @@ pub(super) fn consensus_span(tablet: TabletId) -> Span {
 
 /// Returns the span of the log entries from `first` up to but excluding `end`.
 pub(super) fn log_span(tablet: TabletId, first: u64, end: u64) -> Span {
-    span(log_key(tablet, first), log_key(tablet, end))
+    span(key(tablet, LOG, &[first], &[]), key(tablet, LOG, &[end], &[]))
 }
 
 /// Returns the span of the receipts of all generations before `end`.

@@ -1,14 +1,18 @@
-//! The messages between the engines of a keyspace. Each concerns one tablet.
+//! The messages between the engines of a keyspace. Each names a tablet, which selects its shard.
 //!
 //! ```text
 //! tablet varint | 0 | a Raft message
 //! tablet varint | 1 | postcard(Message)
+//! tablet varint | 2 | round varint | claim...     claims to check; the tablet is that of the first
+//! tablet varint | 3 | round varint | claim...     the claims that hold
+//!   claim: tablet varint | term varint | epoch of the member's id varint
 //! ```
 
 use super::config::Config;
+use super::confirmation::Claims;
 use super::consensus::{Position, RaftMessage};
 use super::layout::Applied;
-use crate::base::coding::{put_varint, take_u8, take_varint};
+use crate::base::coding::{put_postcard, put_varint, take_u8, take_varint};
 use crate::base::ids::{Epoch, NodeId, TabletId};
 use crate::protocol::MessageSubject;
 use crate::request::codec::{RaftRequestFormat, RaftResponseFormat};
@@ -19,6 +23,8 @@ use std::sync::Arc;
 
 const RAFT: u8 = 0;
 const OTHER: u8 = 1;
+pub(super) const CLAIMS: u8 = 2;
+pub(super) const HELD_CLAIMS: u8 = 3;
 
 /// A replica's response to a client request.
 #[derive(Clone, Debug, Deserialize, Serialize)]
@@ -99,6 +105,14 @@ pub(super) enum Message {
 pub(super) enum Incoming {
     Raft(RaftMessage),
     Other(Message),
+    /// The encoding of [`Claims`], after [`CLAIMS`] or [`HELD_CLAIMS`].
+    Claims(u8, Bytes),
+}
+
+pub(super) fn encode_claims(bytes: &mut Vec<u8>, kind: u8, claims: &Claims) {
+    put_varint(bytes, claims.claims.first().map_or(0, |claim| claim.tablet.0.into()));
+    bytes.push(kind);
+    claims.encode(bytes);
 }
 
 pub(super) fn encode_raft(bytes: &mut Vec<u8>, tablet: TabletId, message: &RaftMessage) {
@@ -110,8 +124,7 @@ pub(super) fn encode_raft(bytes: &mut Vec<u8>, tablet: TabletId, message: &RaftM
 pub(super) fn encode(bytes: &mut Vec<u8>, tablet: TabletId, message: &Message) {
     put_varint(bytes, tablet.0.into());
     bytes.push(OTHER);
-    *bytes = postcard::to_extend(message, std::mem::take(bytes))
-        .expect("encoding into memory cannot fail");
+    put_postcard(bytes, message);
 }
 
 fn take_request<'a, D: Deserializer<'a>>(from: D) -> Result<Arc<Request>, D::Error> {
@@ -123,11 +136,15 @@ fn take_tablet(bytes: &mut &[u8]) -> Option<TabletId> {
 }
 
 /// Returns `None` if the message is malformed.
+#[inline]
 pub(super) fn decode(bytes: &Bytes) -> Option<(TabletId, Incoming)> {
     let mut rest = &bytes[..];
     let tablet = take_tablet(&mut rest)?;
     match take_u8(&mut rest)? {
-        RAFT => Some((tablet, Incoming::Raft(RaftMessage::decode(&bytes.slice_ref(rest))?))),
+        RAFT => Some((tablet, Incoming::Raft(RaftMessage::decode(bytes, rest)?))),
+        kind @ (CLAIMS | HELD_CLAIMS) => {
+            Some((tablet, Incoming::Claims(kind, bytes.slice_ref(rest))))
+        }
         OTHER => Some((tablet, Incoming::Other(postcard::from_bytes(rest).ok()?))),
         _ => None,
     }
@@ -145,6 +162,9 @@ impl crate::base::coding::Reencode {
         match decode(bytes)? {
             (tablet, Incoming::Raft(message)) => encode_raft(&mut encoded, tablet, &message),
             (tablet, Incoming::Other(message)) => encode(&mut encoded, tablet, &message),
+            (_, Incoming::Claims(kind, claims)) => {
+                encode_claims(&mut encoded, kind, &Claims::decode(&claims, NodeId(1))?)
+            }
         }
         Some(encoded)
     }

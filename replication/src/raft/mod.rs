@@ -12,12 +12,14 @@
 //! | `group` | loads, creates, recovers and deletes this node's replica of one tablet |
 //! | `replica` | elections, applying the log, truncation, snapshots and watches |
 //! | `leader` | evaluates writes, confirms reads, changes members and expires keys |
+//! | `confirmation` | confirms the leaders of many groups with one message to each peer |
 //! | `full_disk` | keeps groups working on the reserve of a full disk |
 //! | `consensus` | the Raft protocol, from raft-rs |
 //! | `layout`, `batch`, `message` | the stored formats and the wire format |
 
 mod batch;
 mod config;
+mod confirmation;
 mod consensus;
 mod evaluate;
 mod full_disk;
@@ -43,8 +45,9 @@ use crate::protocol::{Capabilities, Engine, EngineContext, MessageClassifier, Re
 use crate::request::Request;
 use crate::storage::{ColumnFamily, Span, StoreError, StoreRequest, StoreResult};
 use bytes::Bytes;
+use confirmation::Claims;
 use group::Group;
-use io::{Call, Caller, Io, Purpose, Shared, TABLET_TOKEN_BASE, is_suspect};
+use io::{Call, Caller, Io, Purpose, ROUND_TOKEN, Shared, TABLET_TOKEN_BASE, is_suspect};
 use message::{Incoming, Message};
 use requests::{LocalAttempt, Requests};
 use xxhash_rust::xxh3::xxh3_64;
@@ -95,6 +98,7 @@ impl Raft {
 
     /// Runs `step` on the group of `tablet`, if this shard has one. The group gets the next tick if
     /// `step` returns true.
+    #[inline]
     fn with_group(
         &mut self,
         cx: &mut EngineContext<'_>,
@@ -111,6 +115,7 @@ impl Raft {
     }
 
     /// Like `with_group`, for an event, after which the group needs a tick.
+    #[inline]
     fn notify(
         &mut self,
         cx: &mut EngineContext<'_>,
@@ -127,7 +132,53 @@ impl Raft {
         self.notify(cx, tablet, |group, io| group.submit(io, call, is_first));
     }
 
+    /// Returns the claims that hold to `from`, and passes those of other shards on.
+    fn check_claims(
+        &self,
+        cx: &mut EngineContext<'_>,
+        (from, epoch): (NodeId, Epoch),
+        mut claims: Claims,
+    ) {
+        let group = |tablet: TabletId| self.groups.get(tablet.0 as usize).map(Option::as_deref);
+        let others = claims.claims.extract_if(.., |it| matches!(group(it.tablet), Some(None)));
+        let others = Claims { round: claims.round, claims: others.collect() };
+        if let Some(first) = others.claims.first() {
+            let mut bytes = Vec::new();
+            message::encode_claims(&mut bytes, message::CLAIMS, &others);
+            cx.pass_on(first.tablet, (from, epoch), &bytes);
+        }
+        claims
+            .claims
+            .retain(|it| group(it.tablet).flatten().is_some_and(|group| group.confirms(*it)));
+        let to = (!claims.claims.is_empty()).then_some(from);
+        cx.send_all(to, |bytes| message::encode_claims(bytes, message::HELD_CLAIMS, &claims));
+    }
+
+    /// Handles the result of a read, or of a probe of the disk.
+    fn on_read(
+        &mut self,
+        cx: &mut EngineContext<'_>,
+        (tablet, purpose): (TabletId, Purpose),
+        response: StoreResult,
+    ) {
+        if matches!(purpose, Purpose::DiskProbe) {
+            let is_full = response == Err(StoreError::NoSpace);
+            return self.shared.disk.on_probe(cx.now.steady_us, is_full);
+        }
+        let (is_load, mut is_loaded) =
+            (matches!(purpose, Purpose::LoadState | Purpose::LoadLog), false);
+        self.notify(cx, tablet, |group, io| {
+            group.stored(io, purpose, response);
+            is_loaded = is_load && group.is_loaded();
+        });
+        if is_loaded {
+            self.load_counts.1 += 1;
+            self.load_more(cx);
+        }
+    }
+
     /// Delivers the replies of local replicas. Every step ends with this.
+    #[inline]
     fn finish_step(&mut self, cx: &mut EngineContext<'_>) {
         while let Some((id, reply)) = self.shared.replies.pop_front() {
             self.requests.on_reply(cx, cx.node, id, reply);
@@ -211,8 +262,9 @@ impl Engine for Raft {
     }
 
     fn start(&mut self, cx: &mut EngineContext<'_>) {
-        self.shared.last_id = cx.first_id();
         let tablets = cx.keyspace().settings().tablets;
+        // The tokens below these belong to the writes of the groups.
+        self.shared.last_id = cx.first_id().max(tablets.count().into());
         self.groups = tablets.all().map(|tablet| cx.owns(tablet).then(Box::default)).collect();
         self.owned = tablets.all().filter(|tablet| cx.owns(*tablet)).collect();
         self.load_more(cx);
@@ -230,11 +282,25 @@ impl Engine for Raft {
         self.finish_step(cx);
     }
 
-    fn receive(&mut self, cx: &mut EngineContext<'_>, from: NodeId, _: Epoch, message: Bytes) {
+    fn receive(&mut self, cx: &mut EngineContext<'_>, from: NodeId, epoch: Epoch, message: Bytes) {
         // A removed node may still run, and may hold a majority of a group that has been recovered.
         let message = message::decode(&message).filter(|_| cx.cluster.node(from).is_some());
         let Some((tablet, message)) = message else { return };
         match message {
+            Incoming::Raft(message) => {
+                self.notify(cx, tablet, |group, io| group.receive_raft(io, from, message))
+            }
+            Incoming::Claims(message::CLAIMS, claims) => {
+                if let Some(claims) = Claims::decode(&claims, cx.node) {
+                    self.check_claims(cx, (from, epoch), claims);
+                }
+            }
+            Incoming::Claims(_, claims) => {
+                let Some(Claims { round, claims }) = Claims::decode(&claims, from) else { return };
+                for claim in claims {
+                    self.notify(cx, claim.tablet, |group, _| group.on_claim_held(round, claim));
+                }
+            }
             Incoming::Other(Message::Reply { id, reply }) => {
                 self.requests.on_reply(cx, from, id, reply)
             }
@@ -250,28 +316,23 @@ impl Engine for Raft {
                     None => io.decline(caller),
                 });
             }
-            message => self.notify(cx, tablet, |group, io| group.receive(io, from, message)),
+            Incoming::Other(message) => {
+                self.notify(cx, tablet, |group, io| group.receive(io, from, message))
+            }
         }
         self.finish_step(cx);
     }
 
     fn stored(&mut self, cx: &mut EngineContext<'_>, token: u64, response: StoreResult) {
-        let Some((tablet, purpose)) = self.shared.store_requests.remove(&token) else { return };
-        if matches!(purpose, Purpose::DiskProbe) {
-            return self
-                .shared
-                .disk
-                .on_probe(cx.now.steady_us, response == Err(StoreError::NoSpace));
-        }
-        let (is_load, mut is_loaded) =
-            (matches!(purpose, Purpose::LoadState | Purpose::LoadLog), false);
-        self.notify(cx, tablet, |group, io| {
-            group.stored(io, purpose, response);
-            is_loaded = is_load && group.is_loaded();
-        });
-        if is_loaded {
-            self.load_counts.1 += 1;
-            self.load_more(cx);
+        let error = response.as_ref().err().copied();
+        if token < self.groups.len() as u64 {
+            self.notify(cx, TabletId(token as u32), |group, io| group.on_written(io, error));
+        } else if let Some(read) = self.shared.store_requests.remove(&token) {
+            self.on_read(cx, read, response);
+        } else if let Some(waiters) = self.shared.syncs.complete(token) {
+            for &(tablet, write) in &waiters {
+                self.notify(cx, tablet, |group, io| group.on_synced(io, write, error));
+            }
         }
         self.finish_step(cx);
     }
@@ -279,6 +340,12 @@ impl Engine for Raft {
     fn wake(&mut self, cx: &mut EngineContext<'_>, token: u64) {
         match token {
             TICK_TOKEN => self.tick(cx),
+            ROUND_TOKEN => {
+                for (peer, claims) in self.shared.round.close() {
+                    let to = cx.cluster.node(peer).map(|_| peer);
+                    cx.send_all(to, |it| message::encode_claims(it, message::CLAIMS, &claims));
+                }
+            }
             REQUESTS_TOKEN => {
                 self.has_request_timer = false;
                 self.requests
@@ -292,6 +359,7 @@ impl Engine for Raft {
     }
 
     fn cluster_changed(&mut self, cx: &mut EngineContext<'_>) {
+        self.requests.on_cluster_changed();
         for index in 0..self.owned.len() {
             self.notify(cx, self.owned[index], Group::follow_placement);
         }

@@ -146,7 +146,8 @@ mod tests {
         for (index, (sort, text)) in (1..).zip(writes) {
             let (mut batch, mut bytes) = (BatchBuilder::new(0), Vec::new());
             batch.write(key(sort).stored(), text.map(value).as_ref(), Version(1));
-            let (position, data) = (Position { term, index }, batch.finish(Version(1)));
+            let data = batch.finish(Version(1), &mut Default::default());
+            let position = Position { term, index };
             Entry { position, is_config: false, data }.encode(&mut bytes);
             log.put(&layout::log_key(TABLET, index), &bytes).unwrap();
         }

@@ -31,9 +31,7 @@ fn distinct_keys(transaction: &Transaction) -> Keys {
 pub(super) fn start(io: &mut Io<'_, '_>, call: Call, version: Version) {
     let request = match &*call.request {
         Request::Read(read) => match &read.target {
-            ReadTarget::Keys(keys) => {
-                bounded_read::request(io.records(), keys.iter().map(Key::stored).cloned().collect())
-            }
+            ReadTarget::Keys(_) => bounded_read::request(io.records(), read.target.stored_keys()),
             ReadTarget::Span { span, .. } => {
                 StoreRequest::Scan(io.records(), span.clone(), page_limits(read))
             }
@@ -96,18 +94,19 @@ pub(super) fn finish(
             Request::Read(Read { target: ReadTarget::Keys(keys), .. }),
             StoreResponse::Values(records),
         ) => {
-            let records = bounded_read::trim(records, keys.len());
+            let mut records = bounded_read::trim(records, keys.len());
             if records.len() < keys.len() {
                 return Ok(Response::Error(RequestError::invalid(format!(
                     "the values of the requested keys exceed {} MiB; read fewer keys at a time",
                     READ_BYTES_MAX >> 20
                 ))));
             }
-            let entries = keys.iter().zip(records).map(|(key, record)| {
+            let mut entries = Vec::with_capacity(keys.len());
+            for (key, record) in keys.iter().zip(&mut records) {
                 io.cx.traffic().record(key.stored(), record.as_ref().map_or(0, Bytes::len));
-                entry(key.clone(), record)
-            });
-            (entries.collect::<Result<Vec<_>, StoreError>>()?, None)
+                entries.push(entry(key.clone(), record.take())?);
+            }
+            (entries, None)
         }
         (Request::Read(read), StoreResponse::Page { mut entries, is_last }) => {
             io.cx.traffic().record_page(&entries);

@@ -8,6 +8,7 @@ use super::io::{Call, Caller, Shared, is_suspect, request_bytes, timeline_versio
 use super::message::{self, Message, Reply};
 use super::translate;
 use crate::base::budget::Charge;
+use crate::base::id_map::IdMap;
 use crate::base::ids::{NodeId, TabletId};
 use crate::protocol::{EngineContext, RequestId};
 use crate::request::{Request, RequestError, Response};
@@ -49,7 +50,9 @@ struct Pending {
 
 #[derive(Debug, Default)]
 pub(super) struct Requests {
-    pending: BTreeMap<u64, Pending>,
+    pending: IdMap<Pending>,
+    /// The number of racks in the receipts of each tablet, until the cluster changes.
+    rack_counts: IdMap<u8>,
     /// For tablets without a local replica, the last leader that was not the preferred one.
     leaders: BTreeMap<TabletId, NodeId>,
 }
@@ -164,7 +167,7 @@ impl Requests {
                 return None;
             }
         };
-        let pending = Pending {
+        let mut pending = Pending {
             client,
             is_write,
             deadline_us: deadline_us(cx, &request, timeout_ms),
@@ -177,7 +180,9 @@ impl Requests {
             is_disk_full: false,
             _charge,
         };
-        self.pending.entry(id).or_insert(pending).try_locally(cx, id)
+        let attempt = pending.try_locally(cx, id);
+        self.pending.insert(id, pending);
+        attempt
     }
 
     fn finish(&mut self, cx: &mut EngineContext<'_>, id: u64, response: Response) {
@@ -185,7 +190,11 @@ impl Requests {
         let response = match response {
             Response::Error(error) => Response::Error(pending.honest_error(error)),
             Response::Transaction(result) if pending.is_write => {
-                Response::Written(translate::to_receipt(cx, pending.tablet, result.version))
+                let (tablet, version) = (pending.tablet, result.version);
+                let rack_count = self.rack_counts.entry(tablet.0.into());
+                let rack_count =
+                    *rack_count.or_insert_with(|| translate::min_rack_count(cx, tablet));
+                Response::Written(translate::to_receipt(cx, tablet, version, rack_count))
             }
             response => response,
         };
@@ -193,6 +202,7 @@ impl Requests {
     }
 
     /// Handles the reply of the replica on `from`, which may be this node.
+    #[inline]
     pub(super) fn on_reply(
         &mut self,
         cx: &mut EngineContext<'_>,
@@ -200,13 +210,22 @@ impl Requests {
         id: u64,
         reply: Reply,
     ) {
-        let Some(pending) = self.pending.get_mut(&id) else { return };
-        let (leader, was_proposed, is_disk_full) = match reply {
-            Reply::Done(response) => return self.finish(cx, id, response),
+        match reply {
+            Reply::Done(response) => self.finish(cx, id, response),
             Reply::Retry { leader, was_proposed, is_disk_full } => {
-                (leader, was_proposed, is_disk_full)
+                self.retry(cx, (from, id), leader, (was_proposed, is_disk_full));
             }
-        };
+        }
+    }
+
+    fn retry(
+        &mut self,
+        cx: &mut EngineContext<'_>,
+        (from, id): (NodeId, u64),
+        leader: Option<NodeId>,
+        (was_proposed, is_disk_full): (bool, bool),
+    ) {
+        let Some(pending) = self.pending.get_mut(&id) else { return };
         pending.is_in_doubt |= was_proposed;
         let leader = leader.filter(|it| ![cx.node, from].contains(it) && !is_suspect(cx, *it));
         let (attempt, tablet) = (pending.attempt, pending.tablet);
@@ -262,7 +281,10 @@ impl Requests {
     /// Fails the requests that are out of time, and returns the next attempts of others.
     pub(super) fn tick(&mut self, cx: &mut EngineContext<'_>) -> Vec<LocalAttempt> {
         let (now_us, mut attempts, mut expired) = (cx.now.steady_us, Vec::new(), Vec::new());
-        for (id, pending) in &mut self.pending {
+        let is_due =
+            |pending: &Pending| pending.attempt != Attempt::Local || now_us >= pending.deadline_us;
+        for id in &self.sorted_ids(is_due) {
+            let Some(pending) = self.pending.get_mut(id) else { continue };
             match pending.attempt {
                 _ if now_us >= pending.deadline_us => expired.push(*id),
                 Attempt::Paused { until_us } if now_us >= until_us => {
@@ -291,8 +313,21 @@ impl Requests {
 
     /// Fails all requests, because the keyspace is dropped.
     pub(super) fn drop_all(&mut self, cx: &mut EngineContext<'_>) {
-        for Pending { client, .. } in std::mem::take(&mut self.pending).into_values() {
-            cx.respond_error(client, RequestError::dropped());
+        for id in self.sorted_ids(|_| true) {
+            let client = self.pending.remove(&id).map(|pending| pending.client);
+            client.into_iter().for_each(|it| cx.respond_error(it, RequestError::dropped()));
         }
+    }
+
+    pub(super) fn on_cluster_changed(&mut self) {
+        self.rack_counts.clear();
+    }
+
+    /// Returns the ids of the matching requests, oldest first.
+    fn sorted_ids(&self, matches: impl Fn(&Pending) -> bool) -> Vec<u64> {
+        let matching = self.pending.iter().filter(|(_, pending)| matches(pending));
+        let mut ids: Vec<u64> = matching.map(|(id, _)| *id).collect();
+        ids.sort_unstable();
+        ids
     }
 }

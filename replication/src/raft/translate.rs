@@ -14,12 +14,15 @@ pub(super) fn to_transaction(write: Write) -> Transaction {
         Some(value) => Step::Put { key, value, expires },
         None => Step::Delete(key),
     };
+    // `collect` would shrink the allocation of the entries, which costs more than a new one.
+    let mut steps = Vec::with_capacity(write.entries.len());
+    steps.extend(write.entries.into_iter().map(step));
     Transaction {
         operation: write.operation,
         age_ms: write.age_ms,
         level: write.level,
         timeout_ms: write.timeout_ms,
-        ..Transaction::new(Vec::new(), write.entries.into_iter().map(step).collect())
+        ..Transaction::new(Vec::new(), steps)
     }
 }
 
@@ -28,21 +31,23 @@ pub(super) fn to_receipt(
     cx: &EngineContext<'_>,
     tablet: TabletId,
     version: Version,
+    rack_count: u8,
 ) -> WriteReceipt {
-    let replicas = cx.members(tablet).read;
-    let majority = replicas.len() / 2 + 1;
+    let majority = cx.members(tablet).read.len() / 2 + 1;
     WriteReceipt {
         replica_count: majority as u8,
         synced_count: majority as u8,
-        rack_count: min_rack_count(cx, replicas, majority),
+        rack_count,
         time: version.to_timestamp(),
         version: Some(version),
         ..WriteReceipt::default()
     }
 }
 
-/// Returns the least number of racks that `count` of `replicas` can be in.
-fn min_rack_count(cx: &EngineContext<'_>, replicas: &[NodeId], count: usize) -> u8 {
+/// Returns the least number of racks that a majority of the tablet's replicas can be in.
+pub(super) fn min_rack_count(cx: &EngineContext<'_>, tablet: TabletId) -> u8 {
+    let replicas = cx.members(tablet).read;
+    let count = replicas.len() / 2 + 1;
     let rack = |node: &NodeId| cx.cluster.node(*node).map(|it| (&it.datacenter, &it.rack));
     let mut racks: SmallVec<[_; 5]> = replicas.iter().map(rack).collect();
     racks.sort_unstable();

@@ -2,29 +2,28 @@
 //!
 //! One unsynced write is in flight at a time, and a failed one is repeated. A later write can
 //! therefore never succeed in place of an earlier one. The sync is a separate request, which does
-//! not delay the next write and which the driver shares between all groups.
+//! not delay the next write and which the groups share.
 
-use super::consensus::RaftMessage;
-use super::io::{Io, Purpose};
-use crate::base::planted::{Bug, planted};
-use crate::storage::{Change, StoreError, StoreRequest};
+use super::consensus::{Position, RaftMessage};
+use super::io::Io;
+use crate::protocol::WriteNumber;
+use crate::storage::{Change, StoreError};
 use std::collections::VecDeque;
 
 const RETRY_US: u64 = 500_000;
 
-/// The outputs of a step of the Raft protocol that wait for a sync.
-#[derive(Debug)]
-pub(super) struct Held {
-    write: u64,
-    pub(super) ready_number: u64,
-    pub(super) messages: Vec<RaftMessage>,
-}
+/// An idle group keeps the memory for this many changes or messages.
+const KEPT_COUNT: usize = 4;
 
 /// Writes are numbered from 1.
 #[derive(Debug, Default)]
 pub(super) struct Writer {
     queued: Vec<Change>,
-    in_flight: Option<Vec<Change>>,
+    /// The changes of the write in flight, if `is_writing`.
+    in_flight: Vec<Change>,
+    is_writing: bool,
+    /// The position of its last attempt among the writes of all groups.
+    attempt_number: WriteNumber,
     /// Whether the last attempt of the write in flight could use the reserve.
     uses_reserve: bool,
     last_started: u64,
@@ -32,7 +31,9 @@ pub(super) struct Writer {
     sync_needed: u64,
     sync_requested: u64,
     synced: u64,
-    held: VecDeque<Held>,
+    /// The ends of the log, and the messages, that wait for the sync of a write.
+    held_ends: VecDeque<(u64, Position)>,
+    held_messages: VecDeque<(u64, RaftMessage)>,
     /// The last error, until the writer has recovered.
     error: Option<StoreError>,
     /// When to repeat the write in flight, or the sync, after its failure.
@@ -52,7 +53,7 @@ impl Writer {
 
     /// Returns whether a change has yet to be written.
     pub(super) fn is_busy(&self) -> bool {
-        self.in_flight.is_some() || !self.queued.is_empty() || self.sync_needed > self.last_started
+        self.is_writing || !self.queued.is_empty() || self.sync_needed > self.last_started
     }
 
     /// Returns whether everything is written, and synced if it has to be.
@@ -65,6 +66,7 @@ impl Writer {
         self.synced >= write
     }
 
+    #[inline]
     pub(super) fn push(&mut self, change: Change) {
         self.queued.push(change);
     }
@@ -75,35 +77,51 @@ impl Writer {
         self.sync_needed
     }
 
-    /// Holds the outputs of a step until every sync that has been required is complete.
-    pub(super) fn hold(&mut self, ready_number: u64, messages: Vec<RaftMessage>) {
-        self.held.push_back(Held { write: self.sync_needed, ready_number, messages });
+    /// Holds the new end of the log until every sync that has been required is complete.
+    pub(super) fn hold_end(&mut self, end: Position) {
+        self.held_ends.push_back((self.sync_needed, end));
     }
 
-    pub(super) fn release(&mut self) -> Option<Held> {
-        self.held.front().filter(|held| held.write <= self.synced)?;
-        self.held.pop_front()
+    /// Like [`Writer::hold_end`], for a message.
+    pub(super) fn hold_message(&mut self, message: RaftMessage) {
+        self.held_messages.push_back((self.sync_needed, message));
+    }
+
+    #[inline]
+    pub(super) fn release_end(&mut self) -> Option<Position> {
+        self.held_ends.front().filter(|(write, _)| *write <= self.synced)?;
+        self.held_ends.pop_front().map(|(_, end)| end)
+    }
+
+    #[inline]
+    pub(super) fn release_message(&mut self) -> Option<RaftMessage> {
+        self.held_messages.front().filter(|(write, _)| *write <= self.synced)?;
+        self.held_messages.pop_front().map(|(_, message)| message)
     }
 
     /// Drops the held outputs, because their Raft state machine is gone.
     pub(super) fn drop_held(&mut self) {
-        self.held.clear();
+        self.held_ends.clear();
+        self.held_messages.clear();
     }
 
     /// Starts writing the queued changes, unless a write is in flight.
+    #[inline]
     pub(super) fn start(&mut self, io: &mut Io<'_, '_>) {
-        if self.in_flight.is_none() && self.is_busy() {
-            self.last_started += 1;
-            self.in_flight = Some(std::mem::take(&mut self.queued));
+        if !self.is_writing && self.is_busy() {
+            (self.last_started, self.is_writing) = (self.last_started + 1, true);
+            std::mem::swap(&mut self.in_flight, &mut self.queued);
             self.attempt(io);
         }
     }
 
     fn attempt(&mut self, io: &mut Io<'_, '_>) {
-        let Some(mut changes) = self.in_flight.clone() else { return };
+        let mut changes = self.in_flight.clone();
         self.uses_reserve = io.shared.disk.is_full();
-        changes.extend(self.uses_reserve.then_some(Change::AllowReserve));
-        io.store(Purpose::Write, StoreRequest::Write { changes, is_synced: false });
+        if self.uses_reserve {
+            changes.push(Change::AllowReserve);
+        }
+        self.attempt_number = io.write(changes);
     }
 
     /// Handles the result of an attempt. Returns false if it has started the next one already.
@@ -117,7 +135,9 @@ impl Writer {
             (self.error, self.write_retry_us) = (error, Some(io.now_us() + RETRY_US));
             return true;
         }
-        self.in_flight = None;
+        self.is_writing = false;
+        self.in_flight.clear();
+        self.in_flight.shrink_to(KEPT_COUNT);
         if (self.sync_requested + 1..=self.last_started).contains(&self.sync_needed) {
             self.request_sync(io, self.last_started);
         }
@@ -142,13 +162,15 @@ impl Writer {
 
     fn request_sync(&mut self, io: &mut Io<'_, '_>, write: u64) {
         self.sync_requested = write;
-        let is_synced = !planted(Bug::RaftAckBeforeSync);
-        io.store(Purpose::Sync(write), StoreRequest::Write { changes: Vec::new(), is_synced });
+        io.sync(self.attempt_number, write);
     }
 
     /// Repeats failed requests that are due.
     pub(super) fn tick(&mut self, io: &mut Io<'_, '_>) {
         let now_us = io.now_us();
+        if self.held_messages.is_empty() {
+            self.held_messages.shrink_to(KEPT_COUNT);
+        }
         if self.write_retry_us.take_if(|due_us| *due_us <= now_us).is_some() {
             self.attempt(io);
         }

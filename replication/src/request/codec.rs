@@ -10,7 +10,7 @@ use super::{
 };
 use crate::base::time::Timestamp;
 use crate::storage::{Key, PageLimits, Span};
-use crate::version::{CausalContext, OperationId};
+use crate::version::OperationId;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use smallvec::SmallVec;
@@ -76,7 +76,7 @@ pub(crate) enum QuorumResponseFormat {
 #[derive(Deserialize, Serialize)]
 #[serde(remote = "WriteReceipt")]
 struct ReceiptFormat {
-    seen: Vec<CausalContext>,
+    seen: super::Contexts,
     replica_count: u8,
     rack_count: u8,
     synced_count: u8,

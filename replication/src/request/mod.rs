@@ -15,7 +15,7 @@ mod write;
 pub use changes::{CHANGES_WAIT_MS_MAX, ChangePage, ChangesRequest, KeyChange, LogHint};
 pub use level::{Level, QuorumMode};
 pub use read::{PAGE_BYTES_MAX, Read, ReadTarget};
-pub use response::{Page, ReadEntry, RequestError, Response, Value, WriteReceipt};
+pub use response::{Contexts, Page, ReadEntry, RequestError, Response, Value, WriteReceipt};
 pub use transaction::{
     Condition, Expectation, RESULT_BYTES_MAX, Step, TRANSACTION_BYTES_MAX, Transaction,
     TransactionResult, Verdict, Version, VersionedValue,

@@ -2,7 +2,7 @@
 
 use super::{DEFAULT_TIMEOUT_MS, ENTRY_COUNT_MAX, Level, QuorumMode, RequestError, Version};
 use crate::base::token::Token;
-use crate::storage::{Key, PageLimits, Span};
+use crate::storage::{Key, Keys, PageLimits, Span};
 use smallvec::SmallVec;
 
 /// Maximum size of a page of a scan, not counting its last entry.
@@ -27,7 +27,24 @@ pub enum ReadTarget {
 impl ReadTarget {
     /// Returns the point read of one key. It needs no allocation.
     pub fn key(key: Key) -> ReadTarget {
-        ReadTarget::Keys([key].into())
+        ReadTarget::Keys(SmallVec::from_buf([key]))
+    }
+
+    /// Like [`Clone::clone`], which takes several times as long for a single key.
+    pub(crate) fn duplicate(&self) -> ReadTarget {
+        match self {
+            ReadTarget::Keys(keys) if keys.len() == 1 => ReadTarget::key(keys[0].clone()),
+            target => target.clone(),
+        }
+    }
+
+    /// Returns the stored keys of a point read, and none for a scan.
+    pub(crate) fn stored_keys(&self) -> Keys {
+        match self {
+            ReadTarget::Keys(keys) if keys.len() == 1 => Keys::from_buf([keys[0].stored().clone()]),
+            ReadTarget::Keys(keys) => keys.iter().map(Key::stored).cloned().collect(),
+            ReadTarget::Span { .. } => Keys::new(),
+        }
     }
 
     /// Returns the options of a scan's page, within [`PAGE_BYTES_MAX`], or `None` for a point read.

@@ -15,6 +15,7 @@ use crate::storage::Key;
 use crate::version::{CausalContext, OperationId, SIBLING_COUNT_WARNED};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
+use smallvec::SmallVec;
 
 /// The result of a [`Request`](super::Request).
 #[derive(Clone, Debug, Eq, PartialEq)]
@@ -48,6 +49,9 @@ impl Response {
     }
 }
 
+/// The causal contexts of a write's entries. The common case of one entry needs no allocation.
+pub type Contexts = SmallVec<[CausalContext; 1]>;
+
 /// The acknowledgement of a successful write.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 #[non_exhaustive]
@@ -56,7 +60,7 @@ pub struct WriteReceipt {
     /// write and what the client had read, but not siblings that the client has never read.
     ///
     /// Empty if the engine does not support contexts, or if the write is deferred.
-    pub seen: Vec<CausalContext>,
+    pub seen: Contexts,
     /// The number of replicas, each on a different node, that had stored the write when the
     /// response was sent.
     pub replica_count: u8,

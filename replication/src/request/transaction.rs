@@ -170,7 +170,8 @@ impl Transaction {
 
     /// Returns the total size of the keys and values.
     pub fn byte_count(&self) -> usize {
-        self.keys().map(Key::stored).chain(self.values()).map(Bytes::len).sum()
+        let key_bytes: usize = self.keys().map(|key| key.stored().len()).sum();
+        key_bytes + self.values().map(Bytes::len).sum::<usize>()
     }
 
     pub(super) fn check(&self) -> Result<(), String> {
@@ -183,9 +184,11 @@ impl Transaction {
                 return Err(format!("the transaction has {count} {noun}; the limit is {limit}"));
             }
         }
-        let partition = first.parts().map(|parts| parts.0);
-        if self.keys().any(|key| key.parts().map(|parts| parts.0) != partition) {
-            return Err("all keys of a transaction must be in one partition".to_owned());
+        if self.conditions.len() + self.steps.len() > 1 {
+            let partition = first.partition();
+            if self.keys().any(|key| key.partition() != partition) {
+                return Err("all keys of a transaction must be in one partition".to_owned());
+            }
         }
         if let Some(length) = self.values().map(Bytes::len).find(|it| *it > VALUE_BYTES_MAX) {
             return Err(format!("a value has {length} bytes; the limit is {VALUE_BYTES_MAX}"));

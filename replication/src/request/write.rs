@@ -177,8 +177,7 @@ impl Write {
             );
             return Err(RequestError::invalid(detail));
         }
-        let partition = first.key.parts().map(|parts| parts.0);
-        let (mut keys, mut bytes) = (BTreeSet::new(), 0);
+        let mut bytes = 0;
         for entry in &self.entries {
             let length = entry.value.as_ref().map_or(0, Bytes::len);
             if length > VALUE_BYTES_MAX {
@@ -186,11 +185,6 @@ impl Write {
                 return Err(RequestError::invalid(detail));
             }
             bytes += length;
-            if entry.key.parts().is_none_or(|parts| !is_group && Some(parts.0) != partition) {
-                return Err(RequestError::invalid(
-                    "all entries of a write must be in one partition",
-                ));
-            }
             let context_entry_count = entry.seen.as_ref().map_or(0, |causal_context| {
                 causal_context.operations.len().max(causal_context.context.last_dots().count())
             });
@@ -201,7 +195,14 @@ impl Write {
                 );
                 return Err(RequestError::invalid(detail));
             }
-            if self.entries.len() > 1 && !keys.insert(entry.key.stored()) {
+        }
+        if self.entries.len() > 1 {
+            let (partition, mut keys) = (first.key.partition(), BTreeSet::new());
+            if !is_group && self.entries.iter().any(|entry| entry.key.partition() != partition) {
+                let detail = "all entries of a write must be in one partition";
+                return Err(RequestError::invalid(detail));
+            }
+            if !self.entries.iter().all(|entry| keys.insert(entry.key.stored())) {
                 return Err(RequestError::invalid("the write contains the same key twice"));
             }
         }

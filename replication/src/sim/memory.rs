@@ -148,7 +148,7 @@ impl Store for MemoryStore {
         let mut contents = self.0.borrow_mut();
         Ok(match request {
             StoreRequest::Read(column_family, keys, _) => {
-                StoreResponse::Values(contents.read(*column_family, keys))
+                StoreResponse::Values(contents.read(*column_family, keys).into())
             }
             StoreRequest::Scan(column_family, span, limits) => {
                 let map = contents.maps.get(column_family).filter(|_| !is_empty(span));
@@ -168,7 +168,7 @@ impl Store for MemoryStore {
             StoreRequest::WriteIf { family: column_family, keys, hashes, changes } => {
                 let values = contents.read(*column_family, keys);
                 if !matches_hashes(&values, hashes) {
-                    return Ok(StoreResponse::Values(values));
+                    return Ok(StoreResponse::Values(values.into()));
                 }
                 contents.write(changes);
                 StoreResponse::Written

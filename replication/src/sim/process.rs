@@ -8,6 +8,10 @@ use xxhash_rust::xxh3::xxh3_64;
 #[derive(Debug)]
 pub(super) struct Process {
     pub(super) shards: Vec<Shard>,
+    /// The inputs of each shard's next burst.
+    pub(super) inboxes: Vec<Vec<Input>>,
+    /// During faults, a tablet shard collects inputs for this long, like a busy thread.
+    pub(super) burst_us: u64,
 }
 
 impl Process {
@@ -15,7 +19,9 @@ impl Process {
     pub(super) fn new(node: Node, seed: u64, process_number: u64) -> Process {
         let NodeId(id) = node.id();
         let hash = xxh3_64([seed, id, process_number].map(u64::to_le_bytes).as_flattened());
-        Process { shards: node.into_shards([0, 1, 2, 2, 2, 3][hash as usize % 6]) }
+        let shards = node.into_shards([0, 1, 2, 2, 2, 3][hash as usize % 6]);
+        let inboxes = shards.iter().map(|_| Vec::new()).collect();
+        Process { shards, inboxes, burst_us: [0, 0, 300, 3000][(hash >> 32) as usize % 4] }
     }
 
     pub(super) fn node(&self) -> &Node {

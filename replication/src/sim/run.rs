@@ -317,6 +317,15 @@ impl<'a> Simulation<'a> {
         }
         let Some(process) = &mut machine.node else { return };
         let index = shard.unwrap_or_else(|| process.shard_of(&event));
+        let waits = self.is_fault_phase && index > 0 && !matches!(event, Input::Time);
+        let (process_number, burst_us) = (machine.process_number, process.burst_us);
+        process.inboxes[index].push(event);
+        if waits && burst_us > 0 {
+            if process.inboxes[index].len() == 1 {
+                self.schedule(burst_us, SimEvent::Internal(id, process_number, index, Input::Time));
+            }
+            return;
+        }
         let wall_ms = wall_ms(self.now_us).saturating_add_signed(machine.wall_offset_ms);
         let offset_us = machine.monotonic_offset_us;
         let wall_us = wall_ms * 1000 + self.now_us % 1000;
@@ -327,16 +336,15 @@ impl<'a> Simulation<'a> {
             // A server detects a stalled disk outside of the state machine.
             node.set_impaired(machine.disk_slow_until_us > self.now_us);
         }
-        shard.process(now, [event], &mut outputs);
+        shard.process(now, process.inboxes[index].drain(..), &mut outputs);
         if let Some(node) = shard.node() {
             let lag_us = wall_us.saturating_sub(node.peers().wall_us(now.steady_us, wall_us));
             if lag_us > 0 {
-                let lag_ms = self.time_lags_ms.entry((id, machine.process_number)).or_default();
+                let lag_ms = self.time_lags_ms.entry((id, process_number)).or_default();
                 *lag_ms = (lag_us / 1000).max(*lag_ms);
             }
         }
         let next_us = process.next_timer().map(|(next_us, _)| next_us.saturating_sub(offset_us));
-        let process_number = machine.process_number;
         if let Some(next_us) = next_us.filter(|next_us| *next_us < machine.wake_us) {
             machine.wake_us = next_us;
             self.schedule(next_us.saturating_sub(self.now_us), SimEvent::Wake(id, process_number));

@@ -1,12 +1,12 @@
 //! Point reads that stop at a size limit, like RocksDB's `value_size_soft_limit`.
 
-use super::{ColumnFamily, Keys, ReadLimit, StoreRequest};
+use super::{ColumnFamily, Keys, ReadLimit, StoreRequest, Values};
 use bytes::Bytes;
 
 /// The total size of the values that a bounded read yields.
 pub(crate) const READ_BYTES_MAX: usize = 48 << 20;
 /// The number of values that a bounded read loads at a time, and so the most that it loads in vain.
-const LOAD_COUNT_MAX: usize = 4;
+pub(super) const LOAD_COUNT_MAX: usize = 4;
 
 /// Returns a bounded read of `keys`. Pass the values of its response to [`trim`].
 pub(crate) fn request(family: ColumnFamily, keys: Keys) -> StoreRequest {
@@ -16,7 +16,7 @@ pub(crate) fn request(family: ColumnFamily, keys: Keys) -> StoreRequest {
 }
 
 /// Returns the values of as many of the first `key_count` keys as fit in [`READ_BYTES_MAX`].
-pub(crate) fn trim(mut values: Vec<Option<Bytes>>, key_count: usize) -> Vec<Option<Bytes>> {
+pub(crate) fn trim(mut values: Values, key_count: usize) -> Values {
     let mut bytes = 0;
     let fitting = values.iter().take(key_count).take_while(|value| {
         bytes += value.as_ref().map_or(0, Bytes::len);
@@ -35,7 +35,7 @@ pub(super) async fn read(
     keys: Vec<Bytes>,
     bytes_max: usize,
     has_blobs: bool,
-) -> Result<Vec<Option<Bytes>>, treering_lsm::Error> {
+) -> Result<Values, treering_lsm::Error> {
     use treering_lsm::{Cached, ReadOptions};
 
     let options = ReadOptions { snapshot: Some(snapshot), ..ReadOptions::default() };
@@ -48,7 +48,7 @@ pub(super) async fn read(
         drop(keyspace.inline_only().multi_get_async(&uncached, &options).await);
     }
     let (mut chunks, mut loaded) = (uncached.chunks(LOAD_COUNT_MAX), Vec::new().into_iter());
-    let (mut values, mut bytes) = (Vec::with_capacity(keys.len()), 0);
+    let (mut values, mut bytes) = (Values::with_capacity(keys.len()), 0);
     for cached in cached {
         let value = match cached? {
             Cached::Value(value) => Some(value),

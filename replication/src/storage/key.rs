@@ -16,7 +16,7 @@ use crate::base::coding::{put_varint, take_varint};
 use crate::base::error::{Error, Result};
 use crate::base::ids::TabletId;
 use crate::base::token::{Tablets, Token};
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
 
 /// Maximum combined size of the partition key and the sort key.
@@ -69,6 +69,28 @@ impl Key {
         Ok(())
     }
 
+    /// Like [`Key::new`], but splits the key off `buffer`, which must be empty. It allocates only
+    /// if the buffer lacks the capacity.
+    ///
+    /// # Errors
+    /// The same as [`Key::new`].
+    #[doc(hidden)]
+    #[inline]
+    pub fn new_in(partition: &[u8], sort: &[u8], buffer: &mut BytesMut) -> Result<Key> {
+        if partition.is_empty() || partition.len() >= 0x80 || sort.len() > KEY_BYTES_MAX / 2 {
+            return Key::new(partition, sort);
+        }
+        assert!(buffer.is_empty(), "the key would include the contents of the buffer");
+        let mut prefix = [partition.len() as u8; 9];
+        prefix[..8].copy_from_slice(&Token::of(partition).to_bytes());
+        buffer.extend_from_slice(&prefix);
+        buffer.extend_from_slice(partition);
+        if !sort.is_empty() {
+            buffer.extend_from_slice(sort);
+        }
+        Ok(Key(buffer.split().freeze()))
+    }
+
     /// Creates a key from its stored encoding.
     ///
     /// # Errors
@@ -103,6 +125,10 @@ impl Key {
         let mut rest = self.0.get(8..)?;
         let length = usize::try_from(take_varint(&mut rest)?).ok()?;
         rest.split_at_checked(length).filter(|(partition, _)| !partition.is_empty())
+    }
+
+    pub(crate) fn partition(&self) -> Option<&[u8]> {
+        self.parts().map(|parts| parts.0)
     }
 }
 
@@ -306,6 +332,12 @@ mod tests {
         assert!(!Span::partition(b"a").contains(long.stored()));
         assert_eq!(short.parts(), Some((&b"a"[..], &b"b"[..])));
         assert!(Key::new(b"", b"x").is_err());
+        let lengths = [0, 1, 0x7f, 0x80, KEY_BYTES_MAX];
+        for (partition, sort) in lengths.into_iter().flat_map(|it| lengths.map(|sort| (it, sort))) {
+            let (partition, sort) = (vec![1; partition], vec![2; sort]);
+            let key = Key::new_in(&partition, &sort, &mut BytesMut::new());
+            assert_eq!(key.ok(), Key::new(&partition, &sort).ok());
+        }
         assert!(Key::new(b"x", &vec![0; KEY_BYTES_MAX]).is_err());
         assert!(Key::from_stored(Bytes::from_static(b"not a key")).is_err());
         assert_eq!(Span::prefix(&[0xff, 0xff]).end, None);

@@ -5,16 +5,19 @@
 //! for its tombstone index. The node's own state is in `system`. The digests use the `counter`
 //! merge operator, so updating a leaf needs no read.
 //!
-//! Point reads do not copy values. A returned value pins its block or memtable until it is dropped.
+//! Point reads copy only small values. Any other pins its block or memtable until it is dropped.
 
+use super::bounded_read::LOAD_COUNT_MAX;
 use super::lsm_options::{self, options_of};
 use super::{
     Change, ColumnFamily, PageLimits, ReadLimit, SYNC_KEY, Span, Store, StoreError, StoreRequest,
-    StoreResponse, StoreResult, bounded_read, hash_of, lsm_page, matches_hashes,
+    StoreResponse, StoreResult, Values, bounded_read, hash_of, lsm_page, matches_hashes,
 };
+use crate::base::arena::BytesArena;
 use crate::base::ids::{KeyspaceId, TabletId};
 use crate::base::token::Tablets;
 use bytes::Bytes;
+use smallvec::smallvec;
 use std::cell::LazyCell;
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -39,6 +42,8 @@ const INCARNATION_KEY: &[u8] = b"birth";
 /// full batch fits in the smallest memtable.
 const BATCHED_REQUEST_BYTES_MAX: usize = 4 << 10;
 const BATCH_REQUEST_COUNT_MAX: usize = 64;
+/// A batch of reads copies the values of up to this size.
+const COPIED_BYTES_MAX: usize = 512;
 /// The memtable overhead of one change, in addition to its key and value.
 const CHANGE_OVERHEAD_BYTES: usize = 128;
 /// The usual size of the same overhead in a write batch.
@@ -54,30 +59,28 @@ enum BatchKind {
 }
 
 impl BatchKind {
+    #[inline]
     fn of(request: &StoreRequest) -> Option<BatchKind> {
-        let kind = match request {
-            StoreRequest::Read(column_family, keys, _)
-                if reads_incarnation(*column_family, keys) =>
-            {
-                return None;
-            }
-            StoreRequest::Read(column_family, keys, ReadLimit::None) if keys.len() == 1 => {
-                BatchKind::Read(*column_family)
-            }
-            StoreRequest::Write { is_synced: false, .. } => BatchKind::Write,
-            _ if is_sync(request) => BatchKind::Write,
-            StoreRequest::Read(column_family, keys, ReadLimit::Heads)
-            | StoreRequest::WriteIf { family: column_family, keys, .. }
-                if keys.len() == 1 =>
-            {
-                BatchKind::Heads(*column_family)
-            }
-            _ => return None,
+        let is_small = |changes: &[Change]| {
+            let add = |total, change| Some(total + change_bytes(change)? + CHANGE_OVERHEAD_BYTES);
+            changes.iter().try_fold(0, add).is_some_and(|it| it <= BATCHED_REQUEST_BYTES_MAX)
         };
-        let bytes = changes_of(request).iter().map(change_bytes);
-        let bytes =
-            bytes.sum::<Option<usize>>()? + changes_of(request).len() * CHANGE_OVERHEAD_BYTES;
-        (bytes <= BATCHED_REQUEST_BYTES_MAX).then_some(kind)
+        match request {
+            StoreRequest::Read(family, keys, _) if reads_incarnation(*family, keys) => None,
+            StoreRequest::Read(family, keys, ReadLimit::None) => {
+                (1..=LOAD_COUNT_MAX).contains(&keys.len()).then_some(BatchKind::Read(*family))
+            }
+            StoreRequest::Read(family, keys, ReadLimit::Heads) => {
+                (keys.len() == 1).then_some(BatchKind::Heads(*family))
+            }
+            StoreRequest::WriteIf { family, keys, changes, .. } => {
+                (keys.len() == 1 && is_small(changes)).then_some(BatchKind::Heads(*family))
+            }
+            StoreRequest::Write { changes, is_synced } => {
+                (changes.is_empty() || !is_synced && is_small(changes)).then_some(BatchKind::Write)
+            }
+            StoreRequest::Read(..) | StoreRequest::Scan(..) => None,
+        }
     }
 }
 
@@ -293,23 +296,22 @@ impl LsmStore {
         }
     }
 
-    /// Looks up `keys` in memory only, and returns the results in the same order. An error yields
-    /// `Cached::Unknown`, and the [`StoreRequest::Read`] that follows reports it.
+    /// Looks up `keys` in memory only, and returns the results in the same order. The
+    /// [`StoreRequest::Read`] that follows an error reports it.
     fn read_cached(
         &self,
         column_family: ColumnFamily,
         keys: &[&[u8]],
         extent: Extent,
-    ) -> Vec<Cached> {
+    ) -> Vec<Result<Cached, Error>> {
         let Ok(keyspace) = self.keyspace(column_family) else {
-            return vec![Cached::Unknown; keys.len()];
+            return vec![Ok(Cached::Unknown); keys.len()];
         };
         let options = ReadOptions::default();
-        let result = match extent {
+        match extent {
             Extent::Whole | Extent::Bounded(_) => keyspace.multi_get_cached(keys, &options),
             Extent::Inline => keyspace.inline_only().multi_get_cached(keys, &options),
-        };
-        result.into_iter().map(|result| result.unwrap_or(Cached::Unknown)).collect()
+        }
     }
 
     /// Starts a request without waiting for disk I/O. Any remaining work sees the store as of this
@@ -352,63 +354,80 @@ impl LsmStore {
     /// Consecutive small requests of the same kind are combined into one read or one commit. If
     /// that commit fails, all of its writes fail, except those that may use the reserve.
     pub fn start_all(&self, requests: &[StoreRequest]) -> Vec<Progress> {
-        let mut progress = Vec::with_capacity(requests.len());
-        let batches = requests.chunk_by(|one, next| BatchKind::of(one) == BatchKind::of(next));
-        for batch in batches.flat_map(|batch| batch.chunks(BATCH_REQUEST_COUNT_MAX)) {
-            match BatchKind::of(&batch[0]).filter(|_| batch.len() > 1) {
-                None => progress.extend(batch.iter().map(|request| self.start(request))),
-                Some(BatchKind::Write) => {
-                    let response = LazyCell::new(|| self.write_together(batch.iter()));
-                    progress.extend(batch.iter().map(|request| match is_sync(request) {
-                        true => Progress::Unsynced,
-                        false => {
-                            Progress::Done(self.retry_on_reserve(request, (*response).clone()))
-                        }
-                    }));
-                }
+        let (mut progress, mut rest) = (Vec::with_capacity(requests.len()), requests);
+        while let [first, later @ ..] = rest {
+            let kind = BatchKind::of(first);
+            let is_same_kind = |it: &&StoreRequest| kind.is_some() && BatchKind::of(it) == kind;
+            let count = later.iter().take(BATCH_REQUEST_COUNT_MAX - 1).take_while(is_same_kind);
+            let batch;
+            (batch, rest) = rest.split_at(1 + count.count());
+            match kind.filter(|_| batch.len() > 1) {
+                None => progress.push(self.start(first)),
+                Some(BatchKind::Write) => self.start_write_batch(batch, &mut progress),
                 Some(BatchKind::Read(column_family) | BatchKind::Heads(column_family)) => {
-                    self.start_single_key_batch(column_family, batch, &mut progress);
+                    self.start_read_batch(column_family, batch, &mut progress);
                 }
             }
         }
         progress
     }
 
-    /// Starts a batch of single-key reads or single-key conditional writes. The caller must ensure
-    /// that no request in the batch changes the key of another.
-    fn start_single_key_batch(
+    fn start_write_batch(&self, batch: &[StoreRequest], progress: &mut Vec<Progress>) {
+        let error = LazyCell::new(|| self.write_together(batch.iter()).err());
+        for request in batch {
+            progress.push(match is_sync(request) {
+                true => Progress::Unsynced,
+                false => Progress::Done(match *error {
+                    None => Ok(StoreResponse::Written),
+                    Some(error) => self.retry_on_reserve(request, error),
+                }),
+            });
+        }
+    }
+
+    /// Starts a batch of reads, or of single-key conditional writes. The caller must ensure that no
+    /// request in the batch changes the key of another.
+    fn start_read_batch(
         &self,
         column_family: ColumnFamily,
         batch: &[StoreRequest],
         progress: &mut Vec<Progress>,
     ) {
-        let keys: Vec<&[u8]> = batch.iter().flat_map(keys_of).map(|key| &key[..]).collect();
+        let mut keys: Vec<&[u8]> = Vec::with_capacity(2 * batch.len());
+        batch.iter().for_each(|request| keys_of(request).iter().for_each(|key| keys.push(key)));
         // The conditional writes whose condition holds, as (index in `progress`, request).
         let mut matched = Vec::new();
         let extent = self.extent_of(&batch[0]);
-        for (request, result) in batch.iter().zip(self.read_cached(column_family, &keys, extent)) {
-            let done = |response| Progress::Done(Ok(response));
-            progress.push(match (request, result) {
-                (StoreRequest::WriteIf { hashes, .. }, Cached::Value(value))
-                    if hashes[..] == [hash_of(&value)] =>
-                {
-                    matched.push((progress.len(), request));
-                    done(StoreResponse::Written)
-                }
-                (_, Cached::Value(value)) => {
-                    done(StoreResponse::Values(vec![Some(Bytes::from_owner(value))]))
-                }
-                (_, Cached::Nothing) => done(StoreResponse::Values(vec![None])),
-                (_, Cached::Unknown) => self
-                    .start_read(column_family, keys_of(request), extent)
-                    .unwrap_or_else(failed_progress),
-            });
+        let mut results = self.read_cached(column_family, &keys, extent);
+        let copied_bytes = results.iter().map(|result| match result {
+            Ok(Cached::Value(value)) if value.len() <= COPIED_BYTES_MAX => value.len(),
+            _ => 0,
+        });
+        let mut copies = BytesArena::with_capacity(copied_bytes.sum());
+        let mut results = &mut results[..];
+        for request in batch {
+            let own;
+            (own, results) = results.split_at_mut(keys_of(request).len());
+            if let (StoreRequest::WriteIf { hashes, .. }, [Ok(Cached::Value(value))]) =
+                (request, &*own)
+                && hashes[..] == [hash_of(value)]
+            {
+                matched.push((progress.len(), request));
+                progress.push(Progress::Done(Ok(StoreResponse::Written)));
+            } else if own.iter().all(|it| matches!(it, Ok(Cached::Value(_) | Cached::Nothing))) {
+                let mut values = Values::new();
+                own.iter_mut().for_each(|result| values.push(take_value(result, &mut copies)));
+                progress.push(Progress::Done(Ok(StoreResponse::Values(values))));
+            } else {
+                let read = self.start_read(column_family, keys_of(request), extent);
+                progress.push(read.unwrap_or_else(failed_progress));
+            }
         }
         if !matched.is_empty()
             && let Err(error) = self.write_together(matched.iter().map(|entry| entry.1))
         {
             for (index, request) in matched {
-                progress[index] = Progress::Done(self.retry_on_reserve(request, Err(error)));
+                progress[index] = Progress::Done(self.retry_on_reserve(request, error));
             }
         }
     }
@@ -423,13 +442,12 @@ impl LsmStore {
         self.write(changes, false).map_err(store_error)
     }
 
-    /// Repeats a write on its own if `result`, that of its batch, failed for lack of the reserve.
-    fn retry_on_reserve(&self, request: &StoreRequest, result: StoreResult) -> StoreResult {
-        match (result, changes_of(request)) {
-            (Err(StoreError::NoSpace), changes) if changes.contains(&Change::AllowReserve) => {
-                self.write(changes, false).map_err(store_error)
-            }
-            (result, _) => result,
+    /// Repeats a write on its own if its batch has failed for lack of the reserve.
+    fn retry_on_reserve(&self, request: &StoreRequest, error: StoreError) -> StoreResult {
+        let changes = changes_of(request);
+        match error == StoreError::NoSpace && changes.contains(&Change::AllowReserve) {
+            true => self.write(changes, false).map_err(store_error),
+            false => Err(error),
         }
     }
 
@@ -443,7 +461,7 @@ impl LsmStore {
             return Ok(Progress::Done(Ok(self.read_with_incarnation(keys)?)));
         }
         let Some(keyspace) = self.keyspace_to_read(column_family)? else {
-            return Ok(Progress::Done(Ok(StoreResponse::Values(vec![None; keys.len()]))));
+            return Ok(Progress::Done(Ok(StoreResponse::Values(smallvec![None; keys.len()]))));
         };
         let options = ReadOptions::default();
         if let [key] = keys {
@@ -451,7 +469,7 @@ impl LsmStore {
                 Extent::Whole | Extent::Bounded(_) => keyspace.get_async(key, &options),
                 Extent::Inline => keyspace.inline_only().get_async(key, &options),
             };
-            return Ok(poll_once(value, |value| Ok(vec![value?.map(Bytes::from_owner)])));
+            return Ok(poll_once(value, |value| Ok(smallvec![value?.map(Bytes::from_owner)])));
         }
         if let Extent::Bounded(bytes_max) = extent {
             let has_blobs = matches!(column_family, ColumnFamily::Records(_))
@@ -502,7 +520,7 @@ impl LsmStore {
             return self.read_with_incarnation(keys);
         }
         let Some(keyspace) = self.keyspace_to_read(column_family)? else {
-            return Ok(StoreResponse::Values(vec![None; keys.len()]));
+            return Ok(StoreResponse::Values(smallvec![None; keys.len()]));
         };
         if let Extent::Inline = extent {
             // The caller prevents changes, so no snapshot is needed.
@@ -510,11 +528,11 @@ impl LsmStore {
             return keys.iter().map(get).collect::<Result<_, Error>>().map(StoreResponse::Values);
         }
         if let [key] = keys {
-            return Ok(StoreResponse::Values(vec![keyspace.get(key)?.map(Bytes::from_owner)]));
+            return Ok(StoreResponse::Values(smallvec![keyspace.get(key)?.map(Bytes::from_owner)]));
         }
         let keys: Vec<&[u8]> = keys.iter().map(|key| &key[..]).collect();
         let values = keyspace.multi_get(&keys, &ReadOptions::default());
-        let values: Result<Vec<Option<Bytes>>, Error> =
+        let values: Result<Values, Error> =
             values.into_iter().map(|value| Ok(value?.map(Bytes::from_owner))).collect();
         Ok(StoreResponse::Values(values?))
     }
@@ -540,6 +558,8 @@ impl LsmStore {
         // Take the lock once for all changes, because this runs hundreds of thousands of times per
         // second.
         let keyspaces = self.keyspaces.read().unwrap_or_else(|poisoned| poisoned.into_inner());
+        // Most writes alternate between 2 column families.
+        let mut recent: [Option<(ColumnFamily, &Keyspace)>; 2] = [None; 2];
         for change in changes.clone() {
             let column_family = match change {
                 Change::Put(column_family, ..)
@@ -551,7 +571,11 @@ impl LsmStore {
                     continue;
                 }
             };
-            let Some(keyspace) = keyspaces.get(&column_family) else {
+            let slot = &mut recent[usize::from(matches!(column_family, ColumnFamily::Records(_)))];
+            if slot.is_none_or(|(family, _)| family != column_family) {
+                *slot = keyspaces.get(&column_family).map(|keyspace| (column_family, keyspace));
+            }
+            let Some((_, keyspace)) = *slot else {
                 drop(keyspaces);
                 self.keyspace(column_family)?;
                 return self.write(changes, is_synced);
@@ -584,6 +608,18 @@ impl LsmStore {
 }
 
 const EMPTY_PAGE: StoreResponse = StoreResponse::Page { entries: Vec::new(), is_last: true };
+
+/// Takes the value out of a result. A copy of a small one costs less than an owner for its pin.
+fn take_value(result: &mut Result<Cached, Error>, copies: &mut BytesArena) -> Option<Bytes> {
+    match result {
+        Ok(Cached::Value(value)) if value.len() <= COPIED_BYTES_MAX => Some(copies.copy(value)),
+        Ok(Cached::Value(_)) => match std::mem::replace(result, Ok(Cached::Unknown)) {
+            Ok(Cached::Value(value)) => Some(Bytes::from_owner(value)),
+            _ => None,
+        },
+        _ => None,
+    }
+}
 
 fn reads_incarnation(column_family: ColumnFamily, keys: &[Bytes]) -> bool {
     column_family == ColumnFamily::System && keys.iter().any(|key| key == INCARNATION_KEY)
@@ -626,7 +662,7 @@ fn change_bytes(change: &Change) -> Option<usize> {
 /// Polls a read once. Only a read that waits for the disk is moved to the heap.
 fn poll_once<F: Future + Send + Unpin + 'static>(
     mut read: F,
-    to_values: impl FnOnce(F::Output) -> Result<Vec<Option<Bytes>>, Error> + Send + 'static,
+    to_values: impl FnOnce(F::Output) -> Result<Values, Error> + Send + 'static,
 ) -> Progress {
     let respond = move |output| to_values(output).map(StoreResponse::Values).map_err(store_error);
     match Pin::new(&mut read).poll(&mut Context::from_waker(Waker::noop())) {

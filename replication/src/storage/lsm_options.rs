@@ -44,7 +44,9 @@ pub(super) fn options_of(family: ColumnFamily, records: &KeyspaceOptions) -> Key
             options.compression.fill(Compression::None);
             options.level0_tables = DIGEST_LEVEL0_TABLES;
         }
-        ColumnFamily::EngineState(_) | ColumnFamily::System => {}
+        // Most of a Raft log, and most receipts, are deleted before they leave level 0.
+        ColumnFamily::EngineState(_) => options.compression[0] = Compression::None,
+        ColumnFamily::System => {}
     }
     without_blobs(options)
 }

@@ -92,6 +92,15 @@ const SYNC_KEY: &[u8] = b"sync";
 /// A list of stored keys. The common case of one key needs no allocation.
 pub type Keys = SmallVec<[Bytes; 1]>;
 
+/// Like [`Clone::clone`], which takes several times as long for a single key.
+#[inline]
+pub(crate) fn clone_keys(keys: &[Bytes]) -> Keys {
+    if let [key] = keys { Keys::from_buf([key.clone()]) } else { keys.iter().cloned().collect() }
+}
+
+/// The results of a point read. Up to 2 need no allocation.
+pub type Values = SmallVec<[Option<Bytes>; 2]>;
+
 /// One change within a write.
 #[derive(Clone, Debug, Eq, PartialEq)]
 #[non_exhaustive]
@@ -203,7 +212,7 @@ pub fn matches_hashes(values: &[Option<Bytes>], hashes: &[u64]) -> bool {
 pub enum StoreResponse {
     /// The values for a [`StoreRequest::Read`] in request order, or for a [`StoreRequest::WriteIf`]
     /// that changed nothing.
-    Values(Vec<Option<Bytes>>),
+    Values(Values),
     /// The result of a [`StoreRequest::Scan`].
     Page {
         /// The keys and values, in key order.

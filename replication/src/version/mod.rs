@@ -16,6 +16,7 @@
 mod actor;
 mod blind;
 mod dot;
+mod overwrite;
 mod record;
 mod record_view;
 mod stored;
@@ -34,7 +35,8 @@ pub use watermark::Watermark;
 
 pub(crate) use actor::Actor;
 pub(crate) use blind::CLOCK_MARGIN_MS;
-pub(crate) use stored::{to_head, to_wire};
+pub(crate) use overwrite::{BlindWrite, overwrite};
+pub(crate) use stored::{envelope_of, head_of, to_head, to_wire};
 
 // Former names, kept so that existing programs still compile.
 #[doc(hidden)]

@@ -24,6 +24,7 @@ use super::dot::{Dot, OperationId};
 use super::version_vector::VersionVector;
 use super::watermark::Watermark;
 use crate::base::planted::{Bug, planted};
+use crate::base::slice_writer::{SPARE_BYTES, SliceWriter};
 use crate::base::time::Timestamp;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -102,6 +103,34 @@ impl CausalContext {
     /// The empty context. A write with it replaces nothing.
     pub const EMPTY: CausalContext =
         CausalContext { context: VersionVector::EMPTY, operations: Vec::new() };
+
+    /// Returns an upper bound on the buffer that [`CausalContext::write`] needs, or `None` if the
+    /// version vector is too long for it.
+    #[doc(hidden)]
+    #[inline]
+    pub fn written_bytes_max(&self) -> Option<usize> {
+        // The length of the version vector must fit in 1 byte.
+        let length = |number: u64| (number | 1).ilog2() as usize / 7 + 1;
+        let entry_bytes = |dot: Dot| {
+            length(dot.incarnation.node.0) + length(dot.incarnation.birth) + length(dot.counter)
+        };
+        let is_short = self.context.entries.len() <= 4
+            || self.context.last_dots().map(entry_bytes).sum::<usize>() < 0x7f;
+        is_short.then(|| {
+            12 + 30 * self.context.entries.len() + 10 * self.operations.len() + SPARE_BYTES
+        })
+    }
+
+    /// Writes the postcard encoding.
+    #[doc(hidden)]
+    #[inline(always)]
+    pub fn write(&self, writer: &mut SliceWriter<'_>) {
+        let ([length], start) = (writer.take(), writer.remaining());
+        self.context.write(writer);
+        *length = (start - writer.remaining()) as u8;
+        writer.varint(self.operations.len() as u64);
+        self.operations.iter().for_each(|operation| writer.varint(operation.0));
+    }
 
     fn covers(&self, sibling: &Sibling) -> bool {
         self.context.covers(sibling.dot)
@@ -447,22 +476,13 @@ impl Record {
     /// It covers the version vector and the sibling dots. The values need not be hashed, because a
     /// dot identifies its value.
     pub fn version_hash(&self, key: &[u8]) -> u64 {
-        let (context, siblings) = (self.context.last_dots(), self.siblings.iter());
-        let dots = context.chain(siblings.map(|sibling| sibling.dot)).map(Dot::to_bytes);
-        let count = self.context.entries.len() + self.siblings.len();
-        // Avoid a heap allocation in the common case of few dots.
-        let (mut inline, heap): ([[u8; 24]; 6], Vec<[u8; 24]>);
-        let dots = if count <= 6 {
-            inline = [[0; 24]; 6];
-            inline.iter_mut().zip(dots).for_each(|(slot, dot)| *slot = dot);
-            &inline[..count]
-        } else {
-            heap = dots.collect();
-            &heap[..]
-        };
-        // The seed separates the version vector's dots from the siblings' dots.
-        let version = xxh3_64_with_seed(dots.as_flattened(), self.context.entries.len() as u64);
-        xxh3_64_with_seed(key, version)
+        match &self.siblings[..] {
+            [only] => hash_version(key, &self.context, &[only.dot]),
+            siblings => {
+                let dots: Vec<Dot> = siblings.iter().map(|sibling| sibling.dot).collect();
+                hash_version(key, &self.context, &dots)
+            }
+        }
     }
 
     fn insert(&mut self, sibling: Sibling) {
@@ -619,4 +639,22 @@ impl Record {
             self.evicted.add(removed.dot);
         }
     }
+}
+
+/// Implements [`Record::version_hash`].
+pub(super) fn hash_version(key: &[u8], context: &VersionVector, siblings: &[Dot]) -> u64 {
+    let (entries, count) = (&context.entries[..], context.entries.len() + siblings.len());
+    // Avoid a heap allocation in the common case of few dots.
+    let (mut inline, mut heap) = ([[0; 24]; 5], Vec::new());
+    let dots = inline.get_mut(..count).unwrap_or_else(|| {
+        heap.resize(count, [0; 24]);
+        &mut heap
+    });
+    let (of_context, of_siblings) = dots.split_at_mut(entries.len());
+    for (slot, &(incarnation, counter)) in of_context.iter_mut().zip(entries) {
+        *slot = Dot { incarnation, counter }.to_bytes();
+    }
+    of_siblings.iter_mut().zip(siblings).for_each(|(slot, dot)| *slot = dot.to_bytes());
+    // The seed separates the version vector's dots from the siblings' dots.
+    xxh3_64_with_seed(key, xxh3_64_with_seed(dots.as_flattened(), entries.len() as u64))
 }

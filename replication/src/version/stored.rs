@@ -14,9 +14,11 @@
 
 use super::record::Record;
 use super::record_view::RecordView;
-use crate::base::coding::{put_bytes, take_bytes};
+use super::wire::skip_history;
+use crate::base::coding::{put_bytes, put_varint, take_bytes};
 use crate::base::error::{Error, Result};
 use bytes::Bytes;
+use std::ops::Range;
 
 const ENVELOPE: u8 = 4;
 
@@ -30,6 +32,24 @@ fn split(stored: &[u8]) -> Option<(&[u8], &[u8])> {
 #[inline]
 fn is_envelope(stored: &[u8]) -> bool {
     stored.first() == Some(&ENVELOPE)
+}
+
+/// Returns the head of an envelope, which may be cut short after it. Returns any other bytes whole.
+#[inline]
+pub(crate) fn head_of(stored: &[u8]) -> &[u8] {
+    split(stored).map_or(stored, |(head, _)| head)
+}
+
+/// Converts a record in the wire encoding to an envelope. `value` is the position of its only
+/// value, including the length, or is empty.
+pub(crate) fn envelope_of(record: &[u8], value: Range<usize>) -> Bytes {
+    let empty_value = if value.is_empty() { &[][..] } else { &[0] };
+    let head = [&record[..value.start], empty_value, &record[value.end..]];
+    let mut bytes = Vec::with_capacity(record.len() + 8);
+    bytes.push(ENVELOPE);
+    put_varint(&mut bytes, head.iter().map(|part| part.len() as u64).sum());
+    head.into_iter().chain([&record[value]]).for_each(|part| bytes.extend_from_slice(part));
+    bytes.into()
 }
 
 /// Converts a stored record to the wire encoding. Malformed bytes are returned unchanged, and their
@@ -84,6 +104,17 @@ impl Record {
             *value = stored.slice_ref(take_bytes(&mut rest).ok_or_else(malformed)?);
         }
         if rest.is_empty() { Ok(()) } else { Err(malformed()) }
+    }
+
+    /// Like [`Record::decode_stored_in_place`], for a record that is only read. It may lack its
+    /// superseded operations, so it must never be stored or merged.
+    pub(crate) fn decode_for_reading(&mut self, stored: &Bytes) -> Option<()> {
+        if is_envelope(stored) {
+            return self.decode_stored_in_place(stored).ok();
+        }
+        let rest = &mut &stored[..];
+        self.take_versions(stored, rest)?;
+        skip_history(rest).filter(|()| rest.is_empty())
     }
 
     /// Decodes the start of a stored record, and returns the record with every value empty. Returns
@@ -209,6 +240,7 @@ mod tests {
         let envelope = b"\x04\x14\x03\x01\x01\x02\x03\x01\x01\x00\x00TIMETIME\x00\x00\x00\x03oak";
         let record = Record::decode_stored(&Bytes::from_static(plain)).unwrap();
         assert_eq!(record.encode_envelope(), envelope[..]);
+        assert_eq!(envelope_of(plain, 17..21), envelope[..]);
         let view = RecordView::parse_stored(envelope, 0).unwrap();
         assert_eq!((Some(view), view.value), (RecordView::parse(plain, 0), Some(&b"oak"[..])));
         assert_eq!(RecordView::parse_stored(&envelope[..envelope.len() - 1], 0), None);

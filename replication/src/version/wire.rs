@@ -38,17 +38,18 @@ use crate::base::coding::{
 };
 use crate::base::error::{Error, Result};
 use crate::base::ids::NodeId;
+use crate::base::slice_writer::SliceWriter;
 use crate::base::time::Timestamp;
 use bytes::Bytes;
 
-const VERSION: u8 = 3;
-const HAS_VALUE: u8 = 1;
-const EXPIRES: u8 = 2;
-const HAS_OPERATION: u8 = 4;
+pub(super) const VERSION: u8 = 3;
+pub(super) const HAS_VALUE: u8 = 1;
+pub(super) const EXPIRES: u8 = 2;
+pub(super) const HAS_OPERATION: u8 = 4;
 /// The write was retried.
-const IS_RETRIED: u8 = 8;
+pub(super) const IS_RETRIED: u8 = 8;
 /// The id of the superseding operation follows, because it is not the previous entry's operation.
-const HAS_SUPERSEDED_BY: u8 = 16;
+pub(super) const HAS_SUPERSEDED_BY: u8 = 16;
 
 impl VersionVector {
     /// Encodes the version vector. Clients receive these bytes and pass them back.
@@ -77,8 +78,20 @@ impl VersionVector {
         }
     }
 
+    /// Like [`VersionVector::encode`], into a buffer with 10 bytes and 30 more for each entry.
+    #[inline(always)]
+    pub(super) fn write(&self, writer: &mut SliceWriter<'_>) {
+        writer.varint(self.entries.len() as u64);
+        for (incarnation, counter) in &self.entries {
+            writer.varint(incarnation.node.0);
+            writer.varint(incarnation.birth);
+            writer.varint(*counter);
+        }
+    }
+
     /// Decodes entries from the front of `bytes` into this vector, which must be empty.
-    fn take_entries(&mut self, bytes: &mut &[u8]) -> Option<()> {
+    #[inline]
+    pub(super) fn take_entries(&mut self, bytes: &mut &[u8]) -> Option<()> {
         let mut previous = None;
         for _ in 0..take_varint(bytes)? {
             let node = NodeId(take_varint(bytes)?);
@@ -192,7 +205,8 @@ impl Record {
         bytes.first() == Some(&VERSION)
     }
 
-    fn take(&mut self, buffer: &Bytes, rest: &mut &[u8]) -> Option<()> {
+    /// Decodes the version vector and the siblings, which are all that a read returns.
+    pub(super) fn take_versions(&mut self, buffer: &Bytes, rest: &mut &[u8]) -> Option<()> {
         if take_u8(rest)? != VERSION {
             return None;
         }
@@ -206,6 +220,11 @@ impl Record {
             }
             self.siblings.push(sibling);
         }
+        Some(())
+    }
+
+    fn take(&mut self, buffer: &Bytes, rest: &mut &[u8]) -> Option<()> {
+        self.take_versions(buffer, rest)?;
         let count = take_varint(rest)?;
         let capacity = count.min(SUPERSEDED_COUNT_MAX as u64) as usize;
         // One entry is stored inline. If the list needs the heap anyway, reserve space for the
@@ -246,6 +265,7 @@ impl Record {
     }
 
     /// Appends `dot`, relative to the entry of the version vector that covers it.
+    #[inline]
     fn put_dot(&self, dot: Dot, bytes: &mut Vec<u8>) {
         let entries = &self.context.entries;
         let entry = entries.iter().position(|entry| entry.0 == dot.incarnation);
@@ -296,15 +316,21 @@ impl<'a> RecordView<'a> {
             SiblingFields::take(flags, &mut rest)?;
         // Only writes need the remaining fields. Skip them anyway: if they end exactly at the end
         // of the record, the value is complete.
-        for _ in 0..take_varint(&mut rest)? {
-            let has_superseded_by = take_u8(&mut rest)? & HAS_SUPERSEDED_BY != 0;
-            skip_varints::<3>(&mut rest)?;
-            rest = rest.get(size_of::<OperationId>() << u8::from(has_superseded_by)..)?;
-        }
-        (0..take_varint(&mut rest)?).try_for_each(|_| skip_varints::<2>(&mut rest))?;
+        skip_history(&mut rest)?;
         let value = value.filter(|_| expires.is_none_or(|expires| now_millis < expires));
         rest.is_empty().then_some(RecordView { value, time, expires, context, operation })
     }
+}
+
+/// Skips the superseded operations and the evicted dots.
+#[inline(always)]
+pub(super) fn skip_history(rest: &mut &[u8]) -> Option<()> {
+    for _ in 0..take_varint(rest)? {
+        let has_superseded_by = take_u8(rest)? & HAS_SUPERSEDED_BY != 0;
+        skip_varints::<3>(rest)?;
+        *rest = rest.get(size_of::<OperationId>() << u8::from(has_superseded_by)..)?;
+    }
+    (0..take_varint(rest)?).try_for_each(|_| skip_varints::<2>(rest))
 }
 
 fn take_sibling(context: &VersionVector, buffer: &Bytes, rest: &mut &[u8]) -> Option<Sibling> {
@@ -316,16 +342,16 @@ fn take_sibling(context: &VersionVector, buffer: &Bytes, rest: &mut &[u8]) -> Op
 }
 
 /// The fields of an encoded sibling that follow its dot.
-struct SiblingFields<'a> {
-    time: Timestamp,
-    operation: OperationId,
-    expires: Option<u64>,
-    value: Option<&'a [u8]>,
+pub(super) struct SiblingFields<'a> {
+    pub(super) time: Timestamp,
+    pub(super) operation: OperationId,
+    pub(super) expires: Option<u64>,
+    pub(super) value: Option<&'a [u8]>,
 }
 
 impl<'a> SiblingFields<'a> {
     #[inline(always)]
-    fn take(flags: u8, rest: &mut &'a [u8]) -> Option<SiblingFields<'a>> {
+    pub(super) fn take(flags: u8, rest: &mut &'a [u8]) -> Option<SiblingFields<'a>> {
         if flags > HAS_VALUE | EXPIRES | HAS_OPERATION | IS_RETRIED {
             return None;
         }
@@ -347,7 +373,7 @@ impl<'a> SiblingFields<'a> {
 }
 
 #[inline(always)]
-fn take_dot(context: &VersionVector, rest: &mut &[u8]) -> Option<Dot> {
+pub(super) fn take_dot(context: &VersionVector, rest: &mut &[u8]) -> Option<Dot> {
     let (incarnation, last_counter) =
         *context.entries.get(usize::try_from(take_varint(rest)?).ok()?)?;
     let counter = last_counter.checked_sub(take_varint(rest)?).filter(|counter| *counter > 0)?;

@@ -273,7 +273,7 @@ fn batched_and_multi_key_head_reads_need_no_blob_file() {
     store.execute(&requests[2]).unwrap();
     for (progress, count) in store.start_all(&requests).into_iter().zip([1, 1, 2]) {
         let Progress::Done(response) = progress else { panic!("the read was not cached") };
-        assert_eq!(response, Ok(StoreResponse::Values(vec![head.clone(); count])));
+        assert_eq!(response, Ok(StoreResponse::Values(vec![head.clone(); count].into())));
     }
 }
 

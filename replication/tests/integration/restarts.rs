@@ -80,9 +80,9 @@ fn incarnation_follows_the_number_that_a_point_read_returns() {
         node.process(Now { steady_us: 1, wall_us: 0 }, [event], &mut outputs);
         let [Output::Store { ticket, request: call }] = &outputs[..] else { panic!("{outputs:?}") };
         let reply = match call {
-            StoreRequest::Read(..) => {
-                StoreResponse::Values(vec![Some(stored_number.to_le_bytes().to_vec().into())])
-            }
+            StoreRequest::Read(..) => StoreResponse::Values(
+                vec![Some(stored_number.to_le_bytes().to_vec().into())].into(),
+            ),
             StoreRequest::Scan(..) => StoreResponse::Page { entries: Vec::new(), is_last: true },
             StoreRequest::Write { changes, .. } => break changes.clone(),
             other => panic!("{other:?}"),

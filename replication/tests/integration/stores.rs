@@ -45,7 +45,7 @@ fn check_conditional_write(execute: impl Fn(&StoreRequest) -> StoreResponse) {
     let five = Bytes::copy_from_slice(&5_i64.to_le_bytes());
     assert_eq!(
         execute(&read_digest),
-        StoreResponse::Values(vec![Some(five)]),
+        StoreResponse::Values(vec![Some(five)].into()),
         "the digest update must be applied exactly once"
     );
 }

@@ -222,7 +222,7 @@ fn tablet_is_dropped_only_after_the_new_epoch_is_stored() {
         mini.advance_time(5_000_000);
         assert_eq!(phase_and_replicas(&mini, keyspace), (Phase::Settled, vec![2]));
         let stored = mini.nodes[&NodeId(1)].1.execute(&read).unwrap();
-        assert_eq!(stored == StoreResponse::Values(vec![None]), is_dropped);
+        assert_eq!(stored == StoreResponse::Values(vec![None].into()), is_dropped);
         mini.failing.clear();
     }
 }

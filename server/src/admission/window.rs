@@ -106,11 +106,17 @@ impl Window {
 
     /// Releases a finished operation's permit, and updates the throughput and size estimates.
     pub(crate) fn complete(&self, cost: Cost, permit: Permit, response: &Response) {
+        self.observe(cost, response);
+        drop(permit);
+    }
+
+    /// Like [`Window::complete`], for a caller that releases the permit itself.
+    #[inline]
+    pub(crate) fn observe(&self, cost: Cost, response: &Response) {
         // Rejections are fast, but must not count as throughput.
         if !matches!(response, Response::Error(_)) {
             self.completed_bytes.fetch_add(self.bytes_of(cost), Relaxed);
         }
-        drop(permit);
         let estimate = match cost {
             Cost::Get(_) => &self.get_result_bytes,
             Cost::Scan => &self.scan_result_bytes,

@@ -68,16 +68,12 @@ impl<S, I> CombiningLock<S, I> {
         self.inbox_len.store(inbox.len(), Ordering::Release);
     }
 
-    /// Like `enqueue`, but returns the input as an error if the inbox already holds `count_max`
-    /// inputs.
-    pub(super) fn try_enqueue(&self, count_max: usize, input: I) -> Result<(), I> {
+    /// Like `enqueue`, for one input.
+    #[inline]
+    pub(super) fn enqueue_one(&self, input: I) {
         let mut inbox = self.inbox.lock();
-        if inbox.len() >= count_max {
-            return Err(input);
-        }
         inbox.push_back(input);
         self.inbox_len.store(inbox.len(), Ordering::Release);
-        Ok(())
     }
 
     /// Returns the number of inputs in the inbox, without taking a lock. It includes the calling
@@ -261,7 +257,6 @@ mod tests {
         lock.try_process(&mut process);
         assert_eq!(lock.update(|processed| *processed), COMBINE_COUNT_MAX);
         assert_eq!(wakeups.try_recv(), Ok(()), "the worker was not woken");
-        assert_eq!(lock.try_enqueue(3 * COMBINE_COUNT_MAX, ()), Err(()));
-        assert_eq!(lock.try_enqueue(3 * COMBINE_COUNT_MAX + 1, ()), Ok(()));
+        assert_eq!(lock.inbox_len(), 3 * COMBINE_COUNT_MAX);
     }
 }

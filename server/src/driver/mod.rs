@@ -46,6 +46,7 @@ mod start;
 mod sync;
 
 pub use direct::{DIRECT_BYTES_MAX, Get};
+pub(crate) use job::{ResponseSink, SinkResponse};
 pub(crate) use requests::{DeferredProcessing, RETRY_AFTER_MS};
 pub use runner::Driver;
 

@@ -1,13 +1,14 @@
 //! Sorts the outputs of a shard into buffers, from which they leave in batches.
 
-use super::job::Callback;
+use super::job::{Callback, SinkResponse};
 use bytes::Bytes;
+use std::sync::Arc;
 use treering_replication::base::id_map::IdMap;
 use treering_replication::base::ids::NodeId;
 use treering_replication::cluster::Command;
 use treering_replication::node::Input;
 use treering_replication::protocol::{Output, RequestId, Ticket};
-use treering_replication::request::Response;
+use treering_replication::request::{RequestError, Response};
 use treering_replication::storage::StoreRequest;
 
 /// Messages of this size and above count against the memory of a batch.
@@ -18,7 +19,8 @@ const LARGE_MESSAGE_BYTES: usize = 256 << 10;
 pub(super) struct Outputs {
     last_request_id: u64,
     callbacks: IdMap<Callback>,
-    pub(super) responses: Vec<(Callback, Response)>,
+    responses: Vec<(Callback, Response)>,
+    sink_responses: Vec<SinkResponse>,
     /// Store requests that have not been started yet, and their tickets in the same order.
     pub(super) store_requests: Vec<StoreRequest>,
     pub(super) store_tickets: Vec<Ticket>,
@@ -45,9 +47,28 @@ impl Outputs {
 
     /// Returns true if a client has yet to get its response.
     pub(super) fn has_requests(&self) -> bool {
-        !(self.callbacks.is_empty() && self.responses.is_empty())
+        !(self.callbacks.is_empty() && self.responses.is_empty() && self.sink_responses.is_empty())
     }
 
+    /// Passes the responses to their callbacks. Returns how many of them report an overload.
+    pub(super) fn deliver_responses(&mut self) -> usize {
+        let is_overloaded =
+            |it: &Response| matches!(it, Response::Error(RequestError::Overloaded { .. }));
+        let mut overloaded_count = 0;
+        for (callback, response) in self.responses.drain(..) {
+            overloaded_count += usize::from(is_overloaded(&response));
+            callback.call(response);
+        }
+        let sink_responses = &self.sink_responses;
+        overloaded_count += sink_responses.iter().filter(|it| is_overloaded(&it.response)).count();
+        for run in sink_responses.chunk_by(|one, next| Arc::ptr_eq(&one.sink, &next.sink)) {
+            run[0].sink.deliver(run);
+        }
+        self.sink_responses.clear();
+        overloaded_count
+    }
+
+    #[inline(always)]
     fn push(&mut self, output: Output) {
         match output {
             Output::Send { to, message } if message.len() < LARGE_MESSAGE_BYTES => {
@@ -63,11 +84,13 @@ impl Outputs {
                     self.messages.push((to, message));
                 }
             }
-            Output::Respond { id, response } => {
-                if let Some(callback) = self.callbacks.remove(&id.0) {
-                    self.responses.push((callback, response));
+            Output::Respond { id, response } => match self.callbacks.remove(&id.0) {
+                Some(Callback::Sink(sink, index)) => {
+                    self.sink_responses.push(SinkResponse { sink, index, response });
                 }
-            }
+                Some(callback) => self.responses.push((callback, response)),
+                None => {}
+            },
             Output::Store { ticket, request } => {
                 self.store_tickets.push(ticket);
                 self.store_requests.push(request);

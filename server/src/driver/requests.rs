@@ -1,9 +1,11 @@
 //! Admits client requests, peer messages and other inputs to the inboxes of the shards.
 
-use super::job::{Callback, Job};
+use super::job::{Callback, Job, ResponseSink};
 use super::runner::{Driver, INBOX_COUNT_MAX};
+use crate::net::link_queue::PACKET_COUNT_MAX;
 use std::future::poll_fn;
 use std::pin::pin;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 use treering_replication::base::ids::{KeyspaceId, NodeId};
@@ -33,28 +35,50 @@ impl Driver {
         request: Request,
         callback: impl FnOnce(Response) + Send + 'static,
     ) -> bool {
-        self.enqueue_boxed(keyspace, request, Box::new(callback))
+        let callback = Callback::Single(Box::new(callback));
+        self.enqueue_each(keyspace, std::iter::once((request, callback)))
     }
 
-    fn enqueue_boxed(&self, keyspace: KeyspaceId, request: Request, callback: Callback) -> bool {
+    /// Like [`Driver::enqueue`], for a batch of requests whose responses go to `sink`.
+    pub(crate) fn enqueue_all(
+        &self,
+        keyspace: KeyspaceId,
+        requests: Vec<Request>,
+        sink: Arc<dyn ResponseSink>,
+    ) {
+        let callbacks = (0..).map(|index| Callback::Sink(Arc::clone(&sink), index));
+        self.enqueue_each(keyspace, requests.into_iter().zip(callbacks));
+    }
+
+    /// Returns true if any request was queued.
+    fn enqueue_each(
+        &self,
+        keyspace: KeyspaceId,
+        requests: impl Iterator<Item = (Request, Callback)>,
+    ) -> bool {
         let overloaded =
             |retry_after_ms| Response::Error(RequestError::Overloaded { retry_after_ms });
         if self.is_draining.load(Ordering::Relaxed) {
-            callback(overloaded(0));
+            requests.for_each(|(_, callback)| callback.call(overloaded(0)));
             return false;
         }
         let inbox_count_max = match self.is_write_throttled() {
             true => THROTTLED_INBOX_COUNT_MAX / (self.shards.len() - 1).clamp(1, 4),
             false => INBOX_COUNT_MAX,
         };
-        let shard = &self.shards[self.routes.load().shards.shard_for(keyspace, &request)];
-        let job = Job::Request(keyspace, request, callback);
-        let Err(Job::Request(.., callback)) = shard.lock.try_enqueue(inbox_count_max, job) else {
-            return true;
-        };
-        self.load.count_rejection();
-        callback(overloaded(RETRY_AFTER_MS));
-        false
+        let (routes, mut has_queued) = (self.routes.load(), false);
+        for (request, callback) in requests {
+            let lock = &self.shards[routes.shards.shard_for(keyspace, &request)].lock;
+            // Concurrent callers may exceed the limit by one request each.
+            if lock.inbox_len() < inbox_count_max {
+                lock.enqueue_one(Job::Request(keyspace, request, callback));
+                has_queued = true;
+            } else {
+                self.load.count_rejection();
+                callback.call(overloaded(RETRY_AFTER_MS));
+            }
+        }
+        has_queued
     }
 
     /// Passes an input that is not a client request to the control shard.
@@ -72,16 +96,21 @@ impl Driver {
     }
 
     /// Like [`Driver::receive`], but the caller must then call [`Driver::process_inbox`].
-    pub(crate) fn enqueue_messages(&self, from: NodeId, messages: Vec<bytes::Bytes>) {
+    pub(crate) fn enqueue_messages(
+        &self,
+        from: NodeId,
+        messages: impl IntoIterator<Item = bytes::Bytes>,
+    ) {
         if self.received_bytes.load(Ordering::Relaxed) >= RECEIVED_BYTES_MAX {
             return;
         }
         let routes = self.routes.load();
         let shard_of = |message: bytes::Bytes| (routes.shards.shard_of_message(&message), message);
-        let mut messages: Vec<_> = messages.into_iter().map(shard_of).collect();
+        let mut sorted = Vec::with_capacity(PACKET_COUNT_MAX);
+        sorted.extend(messages.into_iter().map(shard_of));
         drop(routes);
-        messages.sort_by_key(|(shard, _)| *shard);
-        for group in messages.chunk_by_mut(|one, next| one.0 == next.0) {
+        sorted.sort_by_key(|(shard, _)| *shard);
+        for group in sorted.chunk_by_mut(|one, next| one.0 == next.0) {
             let lock = &self.shards[group[0].0].lock;
             if lock.inbox_len() < INBOX_COUNT_MAX {
                 let bytes = group.iter().map(|(_, message)| message.len()).sum();

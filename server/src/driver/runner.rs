@@ -24,8 +24,7 @@ use treering_replication::base::token::Tablets;
 use treering_replication::cluster::Command;
 use treering_replication::node::{Input, Node, Routes};
 use treering_replication::protocol::DirectReads;
-use treering_replication::request::{RequestError, Response};
-use treering_replication::storage::{LsmStore, Progress};
+use treering_replication::storage::{LsmStore, Progress, StoreResponse};
 
 /// New requests and messages are rejected once the inbox of their shard holds this many inputs,
 /// which is about 100 ms of work.
@@ -205,6 +204,7 @@ impl Driver {
     /// Feeds `jobs` to the state machine in batches, and performs the resulting outputs.
     pub(super) fn process_jobs(&self, state: &mut ShardState, jobs: &mut VecDeque<Job>) {
         let (guard, mut received_bytes) = (AbortOnPanic, 0);
+        let mut is_throttled = self.is_write_throttled();
         for job in jobs.drain(..) {
             match job {
                 Job::Request(keyspace, request, callback) => {
@@ -223,8 +223,9 @@ impl Driver {
                 }
                 Job::SendOutputs => continue,
             }
-            if state.inputs.len() >= BATCH_COUNT_MAX || self.is_write_throttled() {
+            if state.inputs.len() >= BATCH_COUNT_MAX || is_throttled {
                 self.run_batch(state);
+                is_throttled = self.is_write_throttled();
             }
         }
         self.run_batch(state);
@@ -278,13 +279,12 @@ impl Driver {
             }
             states.iter_mut().for_each(|state| self.send_local_outputs(state));
         });
-        let mut unsynced = Vec::new();
-        for state in states {
-            if !state.unsynced_tickets.is_empty() {
-                unsynced.push((state.index, std::mem::take(&mut state.unsynced_tickets)));
-            }
+        let mut unsynced = UnsyncedWrites::default();
+        for state in states.iter_mut().filter(|state| !state.unsynced_tickets.is_empty()) {
+            unsynced.tickets.push((state.index, std::mem::take(&mut state.unsynced_tickets)));
+            unsynced.count += std::mem::take(&mut state.unsynced_count).max(1);
         }
-        if !unsynced.is_empty() {
+        if !unsynced.tickets.is_empty() {
             // Sending cannot fail: the sync thread runs until the driver is dropped.
             let _ = self.sync_queue.send(unsynced);
         }
@@ -301,12 +301,7 @@ impl Driver {
                 self.shards[to].lock.hand_off();
             }
         }
-        for (callback, response) in state.outputs.responses.drain(..) {
-            if matches!(response, Response::Error(RequestError::Overloaded { .. })) {
-                self.load.count_rejection();
-            }
-            callback(response);
-        }
+        (0..state.outputs.deliver_responses()).for_each(|_| self.load.count_rejection());
         for command in state.outputs.commands.drain(..) {
             // If the queue is full, the proposal is dropped. The state machine repeats it for as
             // long as it is needed.
@@ -316,15 +311,21 @@ impl Driver {
 
     /// Starts the buffered store requests. Those that complete immediately become new inputs.
     fn start_store_requests(&self, state: &mut ShardState) {
-        let is_throttled = !state.outputs.store_requests.is_empty() && self.is_write_throttled();
-        let turn = is_throttled.then(|| self.throttle_lock.lock());
+        if state.outputs.store_requests.is_empty() {
+            return;
+        }
+        let turn = self.is_write_throttled().then(|| self.throttle_lock.lock());
         let ShardRunner { results, runtime, store_calls, .. } = &self.shards[state.index];
         let started = store_calls.track(|| self.store.start_all(&state.outputs.store_requests));
         drop(turn);
         state.outputs.store_requests.clear();
+        let earlier_write_count = std::mem::take(&mut state.write_count);
         for (ticket, progress) in state.outputs.store_tickets.drain(..).zip(started) {
             match progress {
-                Progress::Done(result) => state.inputs.push(Input::Stored { ticket, result }),
+                Progress::Done(result) => {
+                    state.write_count += usize::from(matches!(result, Ok(StoreResponse::Written)));
+                    state.inputs.push(Input::Stored { ticket, result });
+                }
                 Progress::Reading(read) => drop(runtime.spawn(results.clone().read(ticket, read))),
                 Progress::Scanning(scan) => {
                     drop(self.scan_queue.send((results.clone(), ticket, scan)))
@@ -332,6 +333,10 @@ impl Driver {
                 Progress::Unsynced => state.unsynced_tickets.push(ticket),
                 _ => unreachable!("the driver cannot continue this store request"),
             }
+        }
+        if !state.unsynced_tickets.is_empty() {
+            // An engine requests one sync for the writes that it has just seen complete.
+            state.unsynced_count += earlier_write_count;
         }
     }
 }

@@ -12,8 +12,14 @@ use tokio::runtime::Handle;
 use treering_replication::node::{Input, Shard};
 use treering_replication::protocol::Ticket;
 
-/// Writes that wait for a sync, by shard.
-pub(super) type UnsyncedWrites = Vec<(usize, Vec<Ticket>)>;
+/// Requests for a sync.
+#[derive(Default)]
+pub(super) struct UnsyncedWrites {
+    /// By shard.
+    pub(super) tickets: Vec<(usize, Vec<Ticket>)>,
+    /// About how many writes wait for them.
+    pub(super) count: usize,
+}
 
 /// A shard behind its lock, and the resources that serve it.
 #[repr(align(128))]
@@ -35,8 +41,11 @@ pub(super) struct ShardState {
     /// The next burst.
     pub(super) inputs: Vec<Input>,
     pub(super) outputs: Outputs,
-    /// Writes that have been applied but not yet passed to the sync thread.
+    /// Requests for a sync that have yet to be passed to the sync thread.
     pub(super) unsynced_tickets: Vec<Ticket>,
+    /// About how many writes wait for those tickets, and how many the last step has applied.
+    pub(super) unsynced_count: usize,
+    pub(super) write_count: usize,
     /// Released at the end of the batch.
     pub(super) permits: Vec<Permit>,
     /// Batches leave their outputs in the buffers. See `Driver::process_together`.
@@ -53,6 +62,8 @@ impl ShardState {
             inputs: Vec::new(),
             outputs: Outputs::new(message_bytes_max),
             unsynced_tickets: Vec::new(),
+            unsynced_count: 0,
+            write_count: 0,
             permits: Vec::new(),
             holds_outputs: false,
             worker_only_until_us: None,

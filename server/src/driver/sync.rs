@@ -19,8 +19,9 @@ use treering_replication::storage::{Store, StoreRequest};
 /// The longest time that a sync waits for more writes to join its group.
 const GROUP_WAIT_MAX: Duration = Duration::from_millis(1);
 
-fn count(writes: &UnsyncedWrites) -> usize {
-    writes.iter().map(|(_, tickets)| tickets.len()).sum()
+fn add(group: &mut UnsyncedWrites, writes: UnsyncedWrites) {
+    group.tickets.extend(writes.tickets);
+    group.count += writes.count;
 }
 
 /// Syncs the writes received from `unsynced` and reports their completion, until the driver is
@@ -31,15 +32,15 @@ pub(super) fn run(driver: &Weak<Driver>, unsynced: &Receiver<UnsyncedWrites>) {
         let Some(driver) = driver.upgrade() else { return };
         let deadline = driver.clock.elapsed() + GROUP_WAIT_MAX;
         let target_size = last_group_sizes[0].max(last_group_sizes[1]) / 2;
-        let mut batches = first;
-        while count(&batches) < target_size
+        let mut group = first;
+        while group.count < target_size
             && let Ok(batch) =
                 unsynced.recv_timeout(deadline.saturating_sub(driver.clock.elapsed()))
         {
-            batches.extend(batch);
+            add(&mut group, batch);
         }
-        batches.extend(unsynced.try_iter().flatten());
-        last_group_sizes = [count(&batches), last_group_sizes[0]];
+        unsynced.try_iter().for_each(|batch| add(&mut group, batch));
+        last_group_sizes = [group.count, last_group_sizes[0]];
         // An empty synced write makes all earlier writes in the WAL durable.
         let is_synced = !planted(Bug::SyncSkipped);
         let sync = StoreRequest::Write { changes: Vec::new(), is_synced };
@@ -51,7 +52,7 @@ pub(super) fn run(driver: &Weak<Driver>, unsynced: &Receiver<UnsyncedWrites>) {
             *count = count.saturating_add(1);
         }
         let completion = |ticket| Job::Input(Input::Stored { ticket, result: response.clone() });
-        for (shard, tickets) in batches {
+        for (shard, tickets) in group.tickets {
             driver.shards[shard].lock.enqueue(tickets.into_iter().map(completion));
         }
         driver.process_inbox();

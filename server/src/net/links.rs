@@ -1,7 +1,7 @@
 //! The sending end of the peer links. A link is a gRPC stream of packets, each of which holds
 //! replication messages for one other node.
 //!
-//! All queued messages are batched into one packet, so a message on a busy link costs a fraction of
+//! The messages of a batch share one packet, so a message on a busy link costs a fraction of
 //! a call. Delivery is best effort, and dropping a message is better than delaying it: messages are
 //! dropped while there is no connection and when the queue is full. The replication protocols
 //! retransmit them as needed.
@@ -16,47 +16,28 @@
 //! stays small, and the links that the failure detector finds broken are reopened instead.
 
 use crate::admission::MemoryPlan;
-use crate::base::deferred_wake::DeferrableWaker;
 use crate::base::wire::peer::Stamp;
 use crate::net::dial::{Dialer, Route};
+use crate::net::link_queue::{self, Packets, QUEUE_BYTES_MIN, Queue, SMALL_BYTES_MAX, Sender};
 use axum::http::{self, header};
 use bytes::Bytes;
-use http_body::Frame;
 use parking_lot::RwLock;
 use prost::Message;
+use smallvec::SmallVec;
 use std::collections::HashMap;
-use std::convert::Infallible;
 use std::future::poll_fn;
-use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::task::{Context, Poll, ready};
 use std::time::Duration;
 use tokio::runtime::Handle;
-use tokio::sync::{mpsc, oneshot};
 use tonic::body::Body;
 use tonic::client::GrpcService;
 use tonic::metadata::GRPC_CONTENT_TYPE;
 use tonic::transport::Channel;
-use treering_replication::base::coding::put_varint;
 use treering_replication::base::ids::NodeId;
 
-/// Maximum number of messages queued for a slow connection.
-const QUEUE_COUNT_MAX: usize = 16 << 10;
-/// Bounds of a queue's share of the node's link memory. A queue below its limit accepts a message
-/// of any size.
-const QUEUE_BYTES_MIN: usize = 4 << 20;
+/// The largest share of the node's link memory that a queue gets.
 const QUEUE_BYTES_MAX: usize = 64 << 20;
-/// Messages of up to this size, such as heartbeats, are limited by count alone.
-const TINY_BYTES_MAX: usize = 256;
-/// Larger messages use the bulk connection, and are sent without being copied.
-const SMALL_BYTES_MAX: usize = 384 << 10;
-/// Maximum number of messages in one packet.
-const PACKET_COUNT_MAX: usize = 64;
-/// A packet ends once it has this many bytes.
-const PACKET_BYTES_MAX: usize = 96 << 10;
-/// The protobuf tag of `Packet::messages`.
-const MESSAGES_TAG: u8 = 0x0a;
 /// Delay between connection attempts.
 const RECONNECT_DELAY: Duration = Duration::from_millis(200);
 /// The interval between keep-alive pings is this long for each peer, but at least the minimum.
@@ -82,57 +63,6 @@ type StampSource = Arc<dyn Fn() -> Stamp + Send + Sync>;
 pub trait Transport: Send + Sync {
     /// Sends the messages of one shard without blocking, and leaves `messages` empty.
     fn send_all(&self, shard: usize, messages: &mut Vec<(NodeId, Bytes)>);
-}
-
-/// The sending side of a queue.
-struct Sender {
-    messages: mpsc::Sender<Bytes>,
-    /// Total size of the queued messages.
-    bytes: Arc<AtomicUsize>,
-}
-
-impl Sender {
-    fn send(&self, message: Bytes, queue_bytes_max: usize) {
-        let length = message.len();
-        if length <= TINY_BYTES_MAX || self.bytes.load(Ordering::Relaxed) < queue_bytes_max {
-            // Count the bytes first, so that the receiver never subtracts them before they are
-            // added.
-            self.bytes.fetch_add(length, Ordering::Relaxed);
-            if self.messages.try_send(message).is_err() {
-                self.bytes.fetch_sub(length, Ordering::Relaxed);
-            }
-        }
-    }
-}
-
-/// The receiving side of a queue.
-struct Queue {
-    messages: mpsc::Receiver<Bytes>,
-    bytes: Arc<AtomicUsize>,
-}
-
-impl Queue {
-    fn poll_recv(&mut self, context: &mut Context<'_>) -> Poll<Option<Bytes>> {
-        let message = ready!(self.messages.poll_recv(context));
-        let length = message.as_ref().map_or(0, Bytes::len);
-        self.bytes.fetch_sub(length, Ordering::Relaxed);
-        Poll::Ready(message)
-    }
-
-    async fn recv(&mut self) -> Option<Bytes> {
-        poll_fn(|context| self.poll_recv(context)).await
-    }
-
-    /// Drops messages until `work` is done. Returns `None` if the link was closed first.
-    async fn discard_during<T>(&mut self, future: impl Future<Output = T>) -> Option<T> {
-        let mut future = pin!(future);
-        loop {
-            tokio::select! {
-                output = &mut future => return Some(output),
-                message = self.recv() => drop(message?),
-            }
-        }
-    }
 }
 
 struct Link {
@@ -194,18 +124,7 @@ impl Links {
     /// Queues a message for `to` without blocking. Drops it if the node is unknown or its queue is
     /// full.
     pub fn send(&self, to: NodeId, message: Bytes) {
-        self.send_on(&self.links.read(), 0, to, message);
-    }
-
-    fn send_on(&self, links: &HashMap<NodeId, Link>, shard: usize, to: NodeId, message: Bytes) {
-        let Some(link) = links.get(&to) else { return };
-        let queue_bytes_max =
-            (self.memory_bytes / links.len()).clamp(QUEUE_BYTES_MIN, QUEUE_BYTES_MAX);
-        let count = link.small.len();
-        match message.len() <= SMALL_BYTES_MAX {
-            true => link.small[shard % count].send(message, queue_bytes_max),
-            false => link.bulk.send(message, queue_bytes_max),
-        }
+        self.send_all(0, &mut vec![(to, message)]);
     }
 
     /// Replaces the set of peers and their addresses. Links whose address is unchanged stay open.
@@ -264,8 +183,7 @@ impl Links {
         is_bulk: bool,
         bytes: Arc<AtomicUsize>,
     ) -> Sender {
-        let (messages, queue) = mpsc::channel(QUEUE_COUNT_MAX);
-        let mut queue = Queue { messages: queue, bytes: Arc::clone(&bytes) };
+        let (sender, mut queue) = link_queue::open(bytes);
         let headers =
             [(NODE_HEADER, self.from.0), (TARGET_HEADER, target.0), (CLUSTER_HEADER, self.cluster)];
         let connection = Connection {
@@ -283,14 +201,45 @@ impl Links {
                 queue = returned;
             }
         });
-        Sender { messages, bytes }
+        sender
     }
 }
 
 impl Transport for Links {
     fn send_all(&self, shard: usize, messages: &mut Vec<(NodeId, Bytes)>) {
         let links = self.links.read();
-        messages.drain(..).for_each(|(to, message)| self.send_on(&links, shard, to, message));
+        let queue_bytes_max =
+            (self.memory_bytes / links.len().max(1)).clamp(QUEUE_BYTES_MIN, QUEUE_BYTES_MAX);
+        let mut peers = SmallVec::<[NodeId; 8]>::new();
+        for (to, _) in &*messages {
+            if let Err(index) = peers.binary_search(to) {
+                peers.insert(index, *to);
+            }
+        }
+        // Each peer takes a pass over its share of the messages.
+        let is_sorted = peers.spilled();
+        if is_sorted {
+            messages.sort_by_key(|(to, _)| *to);
+        }
+        let mut rest = &messages[..];
+        for peer in peers {
+            let mut share = rest;
+            if is_sorted {
+                (share, rest) = rest.split_at(rest.partition_point(|(to, _)| *to == peer));
+            }
+            let Some(link) = links.get(&peer) else { continue };
+            let mut large = Vec::new();
+            let own = share.iter().filter(|(to, _)| *to == peer).map(|(_, message)| message);
+            let small = own.filter(|message| {
+                large.extend((message.len() > SMALL_BYTES_MAX).then_some(*message));
+                message.len() <= SMALL_BYTES_MAX
+            });
+            link.small[shard % link.small.len()].send(small, queue_bytes_max);
+            if !large.is_empty() {
+                link.bulk.send(large.into_iter(), queue_bytes_max);
+            }
+        }
+        messages.clear();
     }
 }
 
@@ -317,9 +266,7 @@ impl Connection {
             false => (None, queue.discard_during(connect).await?),
         };
         if let Some(channel) = channel {
-            let (return_sender, returned) = oneshot::channel();
-            let (lent, waker) = (Some((queue, return_sender)), DeferrableWaker::new());
-            let packets = Packets { queue: lent, next: first, payload: None, waker };
+            let (packets, returned) = queue.lend(first);
             let ended = self.call(channel, packets).await;
             tracing::debug!(to = self.route.address, ?ended, "peer link closed");
             queue = returned.await.ok()?;
@@ -347,69 +294,5 @@ impl Connection {
         let request = request.body(Body::new(packets))?;
         poll_fn(|context| GrpcService::<Body>::poll_ready(&mut channel, context)).await?;
         Ok(tonic::Status::from_header_map(channel.call(request).await?.headers()))
-    }
-}
-
-/// A queue as the body of a `Link` call. tonic's encoder would copy each message, and keep a buffer
-/// of the largest one for as long as the link lives.
-struct Packets {
-    /// The queue, and the channel that returns it when the connection drops this body.
-    queue: Option<(Queue, oneshot::Sender<Queue>)>,
-    /// A message that was taken from the queue before the connection was made.
-    next: Option<Bytes>,
-    /// A large message whose header has been sent.
-    payload: Option<Bytes>,
-    waker: DeferrableWaker,
-}
-
-impl http_body::Body for Packets {
-    type Data = Bytes;
-    type Error = Infallible;
-
-    fn poll_frame(
-        self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
-        let Packets { queue: Some((queue, _)), next, payload, waker } = self.get_mut() else {
-            return Poll::Ready(None);
-        };
-        let context = &mut waker.wrap(context);
-        if let Some(payload) = payload.take() {
-            return Poll::Ready(Some(Ok(Frame::data(payload))));
-        }
-        let first = match next.take() {
-            None => ready!(queue.poll_recv(context)),
-            first => first,
-        };
-        let Some(mut message) = first else { return Poll::Ready(None) };
-        // The gRPC prefix: a compression flag, and the length that is filled in below.
-        let mut packet = Vec::with_capacity(1 << 10);
-        packet.extend_from_slice(&[0; 5]);
-        for count in 1.. {
-            packet.push(MESSAGES_TAG);
-            put_varint(&mut packet, message.len() as u64);
-            if message.len() > SMALL_BYTES_MAX {
-                *payload = Some(message);
-                break;
-            }
-            packet.extend_from_slice(&message);
-            if count == PACKET_COUNT_MAX || packet.len() >= PACKET_BYTES_MAX {
-                break;
-            }
-            let Poll::Ready(Some(next_message)) = queue.poll_recv(context) else { break };
-            message = next_message;
-        }
-        let length = packet.len() - 5 + payload.as_ref().map_or(0, Bytes::len);
-        packet[1..5].copy_from_slice(&(length as u32).to_be_bytes());
-        Poll::Ready(Some(Ok(Frame::data(packet.into()))))
-    }
-}
-
-impl Drop for Packets {
-    fn drop(&mut self) {
-        if let Some((queue, return_sender)) = self.queue.take() {
-            // Fails only if the runtime is shutting down.
-            drop(return_sender.send(queue));
-        }
     }
 }

@@ -3,6 +3,7 @@
 pub mod accept;
 pub mod dial;
 pub mod hello;
+pub(crate) mod link_queue;
 pub mod links;
 pub(crate) mod status;
 pub mod tls;

@@ -174,7 +174,9 @@ fn nodes_with_a_cut_link_work_through_the_third_until_it_is_repaired() {
     for (node, name) in [(&first, "ash"), (&others[0], "elm")] {
         let create = |_| node.cli(&["keyspace", "create", name, "--tablets", "1"]).status.success();
         assert!((0..3).any(create), "{name}");
-        node.cli_ok(&["put", "oak", "600", "--keyspace", name, "--level", "all"]);
+        // The other end counts as down until a heartbeat has passed the relay.
+        let put = ["put", "oak", "600", "--keyspace", name, "--level", "all"];
+        wait_until("a write reaches all replicas", || node.cli(&put).status.success());
         assert_writes_succeed(node);
     }
     // A replica that campaigned during the cut may not have found its leader again yet.

@@ -8,6 +8,7 @@
 )]
 
 mod address_reuse;
+mod allocations;
 mod autoscale;
 mod backup;
 mod balancing;

@@ -100,7 +100,7 @@ pub(super) fn admit(
         state.assign(cx, full_disks, (tablet, write.level), |_| None);
         sloppy = Some(Box::new(state));
     }
-    let full_disks = if needs_space { &*full_disks } else { &FullDisks::default() };
+    let full_disks = needs_space.then_some(&*full_disks);
     if let Some(error) = find_shortage(cx, full_disks, tablet, write.level, sloppy.as_deref()) {
         return Admission::RejectAttempt(error);
     }
@@ -111,18 +111,20 @@ pub(super) fn admit(
 }
 
 /// Returns the error for a write whose level cannot be reached with the nodes that are available.
+/// `full_disks` is `None` if the write needs no space.
 fn find_shortage(
     cx: &EngineContext<'_>,
-    full_disks: &FullDisks,
+    full_disks: Option<&FullDisks>,
     tablet: TabletId,
     level: Level,
     sloppy: Option<&SloppyWrite>,
 ) -> Option<RequestError> {
     let can_store = |node: NodeId| match sloppy {
         Some(sloppy) => {
-            sloppy.can_write_to(cx, full_disks, node) || sloppy.substitutes.replaces(node)
+            sloppy.can_write_to(cx, full_disks.unwrap_or(&FullDisks::default()), node)
+                || sloppy.substitutes.replaces(node)
         }
-        None => cx.is_reachable(node) && !full_disks.contains(node),
+        None => cx.is_reachable(node) && !full_disks.is_some_and(|it| it.contains(node)),
     };
     let replicas = cx.members(tablet);
     let set = replicas.write_sets().find(|set| !is_satisfied(cx, level, set, can_store))?;

@@ -16,6 +16,7 @@ mod pending_write;
 mod read;
 mod read_result;
 mod replay_window;
+mod replica_order;
 mod sloppy_write;
 mod substitutes;
 mod write;
@@ -122,11 +123,12 @@ impl Coordinator {
         let id = io.next_id();
         let pre_read = plan_pre_read(id, &write, cx.members(tablet).read.len());
         self.writes.insert(id, PendingWrite::new(cx, origin, write, tablet, charge, sloppy));
-        let outcome = match pre_read {
-            Some(pre_read) => self.reads.start(cx, io, replica, pre_read, is_sloppy),
-            None => Some(ReadOutcome::PreRead { write_id: id, records: Vec::new() }),
-        };
-        self.on_read_outcome(cx, io, replica, outcome);
+        if let Some(pre_read) = pre_read {
+            let outcome = self.reads.start(cx, io, replica, pre_read, is_sloppy);
+            return self.on_read_outcome(cx, io, replica, outcome);
+        }
+        let request = self.writes.assign_dots(cx, io, replica, &mut self.responder, id, Vec::new());
+        self.forward(cx, io, replica, request);
     }
 
     /// Continues the write that was waiting for a read.
@@ -153,6 +155,7 @@ impl Coordinator {
         }
     }
 
+    #[inline]
     fn forward(
         &mut self,
         cx: &mut EngineContext<'_>,
@@ -214,6 +217,7 @@ impl Coordinator {
         self.reads.contains(id)
     }
 
+    #[inline]
     pub(super) fn on_write_prepared(
         &mut self,
         cx: &mut EngineContext<'_>,
@@ -225,6 +229,7 @@ impl Coordinator {
     }
 
     /// Handles the result of the local replica's job for a write.
+    #[inline]
     pub(super) fn on_write_job(
         &mut self,
         cx: &mut EngineContext<'_>,
@@ -232,7 +237,7 @@ impl Coordinator {
         replica: &mut Replica,
         id: u64,
         result: JobResult,
-    ) -> Option<MissedWrite> {
+    ) -> Option<Box<MissedWrite>> {
         let is_held = self.writes.get(id).is_some_and(|it| it.actor() == Actor::Substitute);
         match result {
             JobResult::Executed { status, .. }
@@ -263,6 +268,7 @@ impl Coordinator {
     }
 
     /// Handles a peer's response to a write, sent in `epoch`.
+    #[inline]
     pub(super) fn on_write_ack(
         &mut self,
         cx: &mut EngineContext<'_>,
@@ -271,7 +277,7 @@ impl Coordinator {
         id: u64,
         epoch: Epoch,
         ack: Ack,
-    ) -> Option<MissedWrite> {
+    ) -> Option<Box<MissedWrite>> {
         if !self.writes.accepts_epoch(id, epoch) {
             return None;
         }
@@ -361,7 +367,7 @@ impl Coordinator {
         cx: &mut EngineContext<'_>,
         io: &mut Io,
         replica: &mut Replica,
-        mut on_missed: impl FnMut(&mut EngineContext<'_>, &mut Io, MissedWrite),
+        mut on_missed: impl FnMut(&mut EngineContext<'_>, &mut Io, Box<MissedWrite>),
     ) {
         let now_us = cx.now.steady_us;
         self.writes.full_disks.tick(cx, io, replica);

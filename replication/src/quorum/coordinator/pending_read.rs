@@ -4,6 +4,7 @@
 //! several siblings (concurrent values), each identified by a dot (a unique version).
 
 use super::read_result::{MergedResponses, ReplicaResponse};
+use super::replica_order::{Candidate, ReplicaOrders};
 use super::substitutes::Substitutes;
 use crate::base::budget::Charge;
 use crate::base::ids::{Epoch, NodeId, TabletId};
@@ -84,6 +85,7 @@ pub(super) struct PendingRead {
 }
 
 impl PendingRead {
+    #[inline]
     pub(super) fn new(
         cx: &EngineContext<'_>,
         owner: ReadOwner,
@@ -243,25 +245,17 @@ impl PendingRead {
     pub(super) fn select_targets(
         &self,
         cx: &EngineContext<'_>,
+        orders: &mut ReplicaOrders,
         fanout: Fanout,
         skips_local: bool,
     ) -> Nodes {
         let (level, replicas) = (self.read.level, cx.members(self.tablet).read);
-        let mut peers: Nodes = replicas.iter().copied().filter(|node| *node != cx.node).collect();
-        let local = (peers.len() < replicas.len() && !skips_local).then_some(cx.node);
-        peers.sort_unstable();
-        let start_index = self.rotation % peers.len().max(1);
-        peers.rotate_left(start_index);
-        let rank =
-            |node| (!cx.is_reachable(node), cx.is_impaired(node), !cx.is_in_same_datacenter(node));
-        let mut peers: SmallVec<[_; 3]> = peers.iter().map(|node| (rank(*node), *node)).collect();
-        peers.retain(|((.., is_remote), _)| !(*is_remote && level == Level::LocalQuorum));
-        peers.sort_by_key(|(rank, _)| *rank);
-        let pairs = self.substitutes.pairs();
-        let candidates = local.into_iter().chain(peers.iter().map(|(_, node)| *node));
-        let is_reverse = self.read.target.is_reverse();
+        let (pairs, is_reverse) = (self.substitutes.pairs(), self.read.target.is_reverse());
         let mut targets = Nodes::new();
-        for node in candidates.chain(pairs.iter().map(|(_, substitute)| *substitute)) {
+        for &Candidate { node, is_remote } in orders.nearest_first(cx, replicas, self.rotation) {
+            if is_remote && level == Level::LocalQuorum || skips_local && node == cx.node {
+                continue;
+            }
             let is_chosen = |node| targets.contains(&node) || self.asked.contains(&node);
             if fanout == Fanout::Minimal
                 && pairs.is_empty()
@@ -269,14 +263,28 @@ impl PendingRead {
             {
                 break;
             }
-            let is_skipped = self.has_responded(node)
-                || fanout != Fanout::Unanswered && self.asked.contains(&node)
-                || is_reverse && node != cx.node && cx.peers.serves_digests(node) != Some(true);
-            if !is_skipped {
+            if self.may_ask(cx, node, fanout, is_reverse) {
                 targets.push(node);
             }
         }
+        for &(_, substitute) in pairs {
+            if self.may_ask(cx, substitute, fanout, is_reverse) {
+                targets.push(substitute);
+            }
+        }
         targets
+    }
+
+    fn may_ask(
+        &self,
+        cx: &EngineContext<'_>,
+        node: NodeId,
+        fanout: Fanout,
+        is_reverse: bool,
+    ) -> bool {
+        !self.has_responded(node)
+            && (fanout == Fanout::Unanswered || !self.asked.contains(&node))
+            && (!is_reverse || node == cx.node || cx.peers.serves_digests(node) == Some(true))
     }
 
     pub(super) fn has_responded(&self, node: NodeId) -> bool {
@@ -342,8 +350,8 @@ impl PendingRead {
         cx: &EngineContext<'_>,
     ) -> Option<Vec<(NodeId, DecodedRecords)>> {
         let conflict = cx.keyspace().settings().conflict;
-        let merged =
-            MergedResponses::new(&self.responses, self.read.target.is_reverse(), conflict)?;
+        let usage = (self.read.target.is_reverse(), self.uses_digests);
+        let merged = MergedResponses::new(&self.responses, usage, conflict)?;
         let mut stale = Vec::new();
         if !matches!(self.owner, ReadOwner::PreRead(_))
             && self.responses.len() > 1
@@ -358,8 +366,9 @@ impl PendingRead {
         }
         let is_current = |node: &NodeId| stale.iter().all(|(stale, _)| stale != node);
         let responders = self.responses.iter().map(|response| response.node);
-        self.holders =
-            responders.filter(is_current).chain(self.digests.iter().map(|it| it.0)).collect();
+        self.holders.clear();
+        responders.filter(is_current).for_each(|node| self.holders.push(node));
+        self.digests.iter().for_each(|digest| self.holders.push(digest.0));
         self.merged = Some(merged);
         Some(stale)
     }

@@ -23,8 +23,9 @@ use crate::quorum::message::{Message, Records, StoreStatus, Transitions};
 use crate::quorum::records::{index_of_key, size_bytes};
 use crate::quorum::replica::PreparedWrite;
 use crate::quorum::timing::{RESEND_US, cap_queueing_delay_us};
-use crate::request::{Level, RequestError, Write, WriteReceipt};
-use crate::version::{Actor, CausalContext, Conflict, Dot, Record};
+use crate::quorum::wire::{put_replicate, put_replicate_if};
+use crate::request::{Contexts, Level, RequestError, Write, WriteReceipt};
+use crate::version::{Actor, Conflict, Dot, Record};
 use bytes::Bytes;
 use smallvec::SmallVec;
 use std::sync::Arc;
@@ -72,7 +73,7 @@ pub(super) struct PendingWrite {
     /// One per record, or none.
     transitions: Transitions,
     /// The causal context to return for each entry.
-    contexts: Vec<CausalContext>,
+    contexts: Contexts,
     time: Timestamp,
     /// The first dot that this node assigned to the write.
     pub(super) first_dot: Option<Dot>,
@@ -84,7 +85,7 @@ pub(super) struct PendingWrite {
     /// The write is blind and was not yet resent to cover siblings.
     is_blind: bool,
     /// The siblings that replicas reported.
-    siblings: Records,
+    siblings: Vec<(Bytes, Bytes)>,
     /// Replicas that could not report their siblings.
     siblings_unknown: SmallVec<[NodeId; 1]>,
     pub(super) arrived_us: u64,
@@ -97,6 +98,7 @@ pub(super) struct PendingWrite {
 }
 
 impl PendingWrite {
+    #[inline]
     pub(super) fn new(
         cx: &EngineContext<'_>,
         origin: Origin,
@@ -120,14 +122,14 @@ impl PendingWrite {
             sloppy,
             records: Records::new(),
             transitions: Transitions::new(),
-            contexts: Vec::new(),
+            contexts: Contexts::new(),
             time: Timestamp(0),
             first_dot: None,
             acks: SmallVec::new(),
             failed_replicas: Vec::new(),
             is_superseded: false,
             is_blind,
-            siblings: Records::new(),
+            siblings: Vec::new(),
             siblings_unknown: SmallVec::new(),
             arrived_us: now_us,
             deadline_us: now_us + u64::from(write.timeout_ms) * 1000,
@@ -187,6 +189,7 @@ impl PendingWrite {
         self.sloppy.as_ref().map_or(&[], |sloppy| sloppy.substitutes.pairs())
     }
 
+    #[inline]
     pub(super) fn set_prepared(&mut self, prepared: PreparedWrite) {
         (self.records, self.transitions) = (prepared.records, prepared.transitions);
         (self.contexts, self.time) = (prepared.contexts, prepared.time);
@@ -216,26 +219,17 @@ impl PendingWrite {
                 }
             }
         }
-        let targets: SmallVec<[NodeId; 4]> = self
-            .replicas(cx)
-            .filter(|node| *node != cx.node && !is_done(*node) && cx.is_reachable(*node))
-            .collect();
-        // The records move into the message and back, which avoids a copy.
-        let records = std::mem::take(&mut self.records);
-        let transitions = std::mem::take(&mut self.transitions);
-        let (is_synced, is_blind) = (self.write.is_synced, self.is_blind);
-        let message = match transitions.is_empty() {
-            true => Message::Replicate { id, records, is_synced, watermark: None, is_blind },
-            false => Message::ReplicateIf { id, records, transitions, is_synced, is_blind },
-        };
-        cx.send_all(targets, |bytes| message.encode_to(bytes));
-        match message {
-            Message::Replicate { records, .. } => self.records = records,
-            Message::ReplicateIf { records, transitions, .. } => {
-                (self.records, self.transitions) = (records, transitions);
+        let mut targets = SmallVec::<[NodeId; 4]>::new();
+        for node in self.replicas(cx) {
+            if node != cx.node && !is_done(node) && cx.is_reachable(node) {
+                targets.push(node);
             }
-            _ => {}
         }
+        let flags = (self.write.is_synced, self.is_blind);
+        cx.send_all(targets.iter().copied(), |bytes| match self.transitions.is_empty() {
+            true => put_replicate(bytes, id, flags, None, &self.records),
+            false => put_replicate_if(bytes, id, flags, &self.records, &self.transitions),
+        });
         let delay_us = match self.origin {
             Some(_) => cap_queueing_delay_us(cx.budgets.write_delay_us(), self.write.timeout_ms),
             None => cx.budgets.straggler_delay_us(),
@@ -243,6 +237,7 @@ impl PendingWrite {
         self.resend_us = cx.now.steady_us + RESEND_US + delay_us;
     }
 
+    #[inline]
     pub(super) fn record_ack(&mut self, Ack { node, status, siblings, is_held }: Ack) {
         if is_held != self.is_substitute(node) {
             // The node has had another role in this write.
@@ -250,8 +245,12 @@ impl PendingWrite {
         }
         match siblings {
             Some(siblings) if status.is_stored() => {
-                self.siblings.extend(siblings);
-                self.siblings_unknown.retain(|other| *other != node);
+                if !siblings.is_empty() {
+                    self.siblings.extend(siblings);
+                }
+                if !self.siblings_unknown.is_empty() {
+                    self.siblings_unknown.retain(|other| *other != node);
+                }
             }
             Some(_) => {}
             None => self.siblings_unknown.push(node),
@@ -329,8 +328,11 @@ impl PendingWrite {
     /// Extends a blind write's context to cover the earlier siblings that replicas reported.
     /// Returns true if that changed the records, which then have to be replicated again.
     pub(super) fn cover_siblings(&mut self) -> bool {
+        if self.siblings.is_empty() {
+            return false;
+        }
         let siblings = std::mem::take(&mut self.siblings);
-        if siblings.is_empty() || !std::mem::take(&mut self.is_blind) {
+        if !std::mem::take(&mut self.is_blind) {
             return false;
         }
         let (write, mut is_changed) = (&self.write, false);
@@ -409,7 +411,7 @@ impl PendingWrite {
             record.find_operation(operation)?;
             Some(record.causal_context_for_writer(operation, || entry.seen.clone()))
         });
-        let contexts: Option<Vec<CausalContext>> = contexts.collect();
+        let contexts: Option<Contexts> = contexts.collect();
         self.contexts = contexts.ok_or(RequestError::Unknown { operation, acknowledged: 0 })?;
         let latest = records.iter().filter_map(|(_, record)| record.latest());
         self.time = latest.map(|sibling| sibling.time).max().unwrap_or_default();
@@ -419,18 +421,20 @@ impl PendingWrite {
     }
 
     /// Builds the receipt, which takes the causal contexts.
+    #[inline]
     pub(super) fn take_receipt(&mut self, cx: &EngineContext<'_>) -> WriteReceipt {
-        let mut racks: SmallVec<[(&str, &str); 3]> = SmallVec::new();
-        for node in self.acks.iter().filter_map(|ack| cx.cluster.node(ack.0)) {
-            let rack = (node.datacenter.as_str(), node.rack.as_str());
-            if !racks.contains(&rack) {
-                racks.push(rack);
-            }
-        }
+        let rack_of = |ack: &(NodeId, bool)| {
+            cx.cluster.node(ack.0).map(|node| (&node.datacenter, &node.rack))
+        };
+        let starts_rack = |(index, ack): &(usize, &(NodeId, bool))| {
+            let rack = rack_of(ack);
+            rack.is_some() && !self.acks[..*index].iter().any(|other| rack_of(other) == rack)
+        };
+        let rack_count = self.acks.iter().enumerate().filter(starts_rack).count() as u8;
         WriteReceipt {
             seen: std::mem::take(&mut self.contexts),
             replica_count: self.ack_count(),
-            rack_count: racks.len() as u8,
+            rack_count,
             synced_count: self.acks.iter().filter(|ack| ack.1).count() as u8,
             is_deferred: false,
             is_superseded: self.is_superseded,

@@ -20,6 +20,7 @@
 //! of this, and repairs nothing: the handback does that.
 
 use super::pending_read::{Fanout, PendingRead, ReadOwner};
+use super::replica_order::ReplicaOrders;
 use crate::base::id_map::IdMap;
 use crate::base::ids::{NodeId, TabletId};
 use crate::base::planted::{Bug, planted};
@@ -33,6 +34,7 @@ use crate::quorum::replica::held_read::{held_page_of, read_held_call};
 use crate::quorum::replica::local_read::{LocalPage, LocalRead};
 use crate::quorum::replica::{Job, JobOwner, Replica};
 use crate::quorum::timing::RESEND_US;
+use crate::quorum::wire::put_fetch_digest;
 use crate::request::{Level, Read, ReadTarget, RequestError, Response};
 use crate::storage::StoreResult;
 use bytes::Bytes;
@@ -61,6 +63,7 @@ pub(crate) enum ReadCall {
 pub(super) struct Reads {
     pending: IdMap<PendingRead>,
     pub(super) calls: StoreCalls<ReadCall>,
+    orders: ReplicaOrders,
     pub(super) repair_count: u64,
     pub(super) mismatch_count: u64,
 }
@@ -120,19 +123,23 @@ impl Reads {
         if fanout != Fanout::Minimal {
             pending.assign_substitutes(cx, skips_local);
         }
-        let targets = pending.select_targets(cx, fanout, skips_local);
+        let targets = pending.select_targets(cx, &mut self.orders, fanout, skips_local);
         if pending.uses_digests && !pending.can_use_digests(cx, fanout, &targets) {
             return self.fetch_records(cx, io, replica, id, fanout);
         }
-        for node in targets {
+        for &node in &targets {
             let is_first = !pending.asked.contains(&node);
             let is_substitute = pending.substitutes.contains(node);
             let send = |cx: &mut EngineContext<'_>, message: Message| {
                 cx.send_all([node], |bytes| message.encode_to(bytes));
             };
             if pending.uses_digests && !pending.asked.is_empty() {
-                let Some(target) = pending.digest_target() else { return };
-                send(cx, Message::FetchDigest { id, target });
+                if let Some(key) = pending.read.only_key() {
+                    cx.send_all([node], |bytes| put_fetch_digest(bytes, id, key));
+                } else {
+                    let Some(target) = pending.digest_target() else { return };
+                    send(cx, Message::FetchDigest { id, target });
+                }
             } else if node != cx.node {
                 let target = pending.target_for(cx, node);
                 match is_substitute {
@@ -144,7 +151,7 @@ impl Reads {
                 let is_reverse = pending.read.target.is_reverse();
                 self.calls.issue(cx, io, ReadCall::ReadHeld { id, keys, is_reverse }, call);
             } else if is_first {
-                let read = LocalRead::new(pending.read.target.clone());
+                let read = LocalRead::new(pending.read.target.duplicate());
                 let call = read.call(cx);
                 self.calls.issue(cx, io, ReadCall::Read { id, read }, call);
             }

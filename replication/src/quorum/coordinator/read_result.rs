@@ -39,17 +39,21 @@ pub(super) struct MergedResponses {
 
 impl MergedResponses {
     /// Merges the records in the key range that all responses cover. Returns `None` if a record
-    /// cannot be decoded.
+    /// cannot be decoded. With `is_final`, the result will not be stored or merged.
     pub(super) fn new(
         responses: &[ReplicaResponse],
-        is_reverse: bool,
+        (is_reverse, is_final): (bool, bool),
         conflict: Conflict,
     ) -> Option<MergedResponses> {
         if let [ReplicaResponse { records: stored, until, .. }] = responses {
             let mut records = DecodedRecords::with_capacity(stored.len());
             for (key, bytes) in stored {
                 records.push((key.clone(), Record::default()));
-                records.last_mut()?.1.decode_stored_in_place(bytes).ok()?;
+                let (_, record) = records.last_mut()?;
+                match is_final {
+                    true => record.decode_for_reading(bytes)?,
+                    false => record.decode_stored_in_place(bytes).ok()?,
+                }
             }
             return Some(MergedResponses { records, until: until.clone() });
         }

@@ -57,6 +57,7 @@ impl Writes {
         self.pending.get(&id)
     }
 
+    #[inline]
     pub(super) fn insert(&mut self, id: u64, pending: PendingWrite) {
         self.pending.insert(id, pending);
     }
@@ -164,6 +165,10 @@ impl Writes {
         let id = prepared.write_id;
         let Some(pending) = self.pending.get_mut(&id) else { return };
         pending.set_prepared(prepared);
+        if pending.sloppy.is_none() && cx.members(pending.tablet).since == pending.replica_set_epoch
+        {
+            return pending.send(cx, id);
+        }
         self.check_replica_set(cx, io, replica, responder, id);
         self.send(cx, id);
     }
@@ -189,7 +194,7 @@ impl Writes {
         responder: &mut Responder,
         id: u64,
         ack: Ack,
-    ) -> Option<MissedWrite> {
+    ) -> Option<Box<MissedWrite>> {
         let (is_disk_full, has_failed) =
             (ack.status == StoreStatus::NoSpace, !ack.status.is_stored());
         if is_disk_full && ack.is_held {
@@ -217,7 +222,7 @@ impl Writes {
         replica: &mut Replica,
         responder: &mut Responder,
         id: u64,
-    ) -> Option<MissedWrite> {
+    ) -> Option<Box<MissedWrite>> {
         let pending = self.pending.get_mut(&id)?;
         if let Some(origin) = pending.origin {
             let response = match pending.level_status(cx) {
@@ -270,17 +275,17 @@ impl Writes {
     }
 
     /// Removes a write and returns the replicas that need hints for it, if any.
-    fn finish(&mut self, cx: &EngineContext<'_>, id: u64) -> Option<MissedWrite> {
+    fn finish(&mut self, cx: &EngineContext<'_>, id: u64) -> Option<Box<MissedWrite>> {
         let pending = self.pending.remove(&id)?;
         let replicas = cx.members(pending.tablet);
-        if !replicas.contains(cx.node) {
-            // Hints need the local record. The replicas repair each other instead.
+        let has_missed = |node: &NodeId| *node != cx.node && !pending.is_acked_by(*node);
+        // Hints need the local record. Without it, the replicas repair each other instead.
+        if !replicas.all().any(|node| has_missed(&node)) || !replicas.contains(cx.node) {
             return None;
         }
-        let missed = replicas.all().filter(|node| *node != cx.node && !pending.is_acked_by(*node));
-        let nodes: Vec<NodeId> = missed.collect();
+        let nodes = replicas.all().filter(has_missed).collect();
         let PendingWrite { tablet, records, .. } = pending;
-        (!nodes.is_empty()).then_some(MissedWrite { nodes, tablet, records })
+        Some(Box::new(MissedWrite { nodes, tablet, records }))
     }
 
     /// Returns the writes for which [`Self::on_timer`] has something to do.
@@ -300,7 +305,7 @@ impl Writes {
         replica: &mut Replica,
         responder: &mut Responder,
         id: u64,
-    ) -> Option<MissedWrite> {
+    ) -> Option<Box<MissedWrite>> {
         let now_us = cx.now.steady_us;
         let pending = self.pending.get_mut(&id)?;
         if pending.deadline_us <= now_us

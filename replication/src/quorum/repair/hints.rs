@@ -143,10 +143,10 @@ impl Hints {
     ) -> Option<ExchangeRequest> {
         match (call, reply) {
             (HintCall::Scan(node), Ok(StoreResponse::Page { entries, .. })) => {
-                return self.on_page(cx, io, node, entries);
+                return self.on_page(cx, io, node, entries.into());
             }
             (HintCall::Records { node, hints, keys }, Ok(StoreResponse::Values(values))) => {
-                self.send(cx, io, node, hints, keys, values)
+                self.send(cx, io, node, hints, keys, values.into_vec())
             }
             (HintCall::Scan(node) | HintCall::Records { node, .. }, _) => self.back_off(cx, node),
         }

@@ -170,7 +170,10 @@ impl MerkleServer {
                 MerkleCall::Compare(request, _, watermark),
                 Ok(StoreResponse::Page { entries, is_last }),
             ) => {
-                cx.send(request.from, &compare(&request, entries, is_last, watermark).encode());
+                cx.send(
+                    request.from,
+                    &compare(&request, entries.into(), is_last, watermark).encode(),
+                );
             }
             // Without a response, the requester retransmits or times out.
             _ => {}

@@ -17,6 +17,7 @@ use crate::quorum::message::{Records, Transition, Transitions};
 use crate::storage::{Change, ColumnFamily, Keys, StoreRequest, hash_of};
 use crate::version::{Record, Watermark};
 use bytes::Bytes;
+use smallvec::SmallVec;
 
 /// Returns the transitions from the `old` records of a write to the new `records`. The result is
 /// empty unless every old and new record has exactly one value and is small.
@@ -68,12 +69,15 @@ pub(super) fn conditional_write(
             changes.push(digest_change(cx, key, transition.digest_delta));
         }
         let (was_tombstone, is_tombstone) = transition.tombstone_flags;
-        changes.extend(tombstone_change(cx, key, was_tombstone, is_tombstone));
+        if let Some(change) = tombstone_change(cx, key, was_tombstone, is_tombstone) {
+            changes.push(change);
+        }
     }
     if transitions.iter().all(|transition| transition.tombstone_flags.1) {
         changes.push(Change::AllowReserve);
     }
-    let hashes = transitions.iter().map(|transition| transition.old_hash).collect();
+    let mut hashes = SmallVec::new();
+    transitions.iter().for_each(|transition| hashes.push(transition.old_hash));
     StoreRequest::WriteIf { family: ColumnFamily::Records(cx.id), keys, hashes, changes }
 }
 

@@ -155,8 +155,10 @@ fn sum_of_leaves(reply: StoreResult) -> Option<u64> {
 /// Returns the sum of the version hashes of a page. Returns `None` if a record cannot be decoded,
 /// or if the page ends before its span does.
 fn digest_of((records, until): RecordPage) -> Option<u64> {
-    let add = |digest: u64, (key, record): &(Bytes, Bytes)| {
-        Some(digest.wrapping_add(Record::decode_stored(record).ok()?.version_hash(key)))
+    let add = |digest: u64, (key, stored): &(Bytes, Bytes)| {
+        let mut record = Record::default();
+        record.decode_for_reading(stored)?;
+        Some(digest.wrapping_add(record.version_hash(key)))
     };
     records.iter().try_fold(0, add).filter(|_| until.is_none())
 }

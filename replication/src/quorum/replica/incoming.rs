@@ -36,11 +36,13 @@ pub(crate) fn accept(
     incoming: IncomingRecords,
 ) {
     let IncomingRecords { id, mut records, transitions, watermark, is_synced, is_blind } = incoming;
-    let others: Records = records.extract_if(.., |(key, _)| !cx.owns(tablet_of(cx, key))).collect();
-    let remainder = others.first().map(|(key, _)| tablet_of(cx, key)).map(|tablet| {
+    let mut tablets = records.iter().map(|(key, _)| tablet_of(cx, key));
+    let remainder = tablets.find(|tablet| !cx.owns(*tablet)).map(|tablet| {
+        let (own, others) = records.drain(..).partition(|(key, _)| cx.owns(tablet_of(cx, key)));
+        records = own;
         let watermark = watermark.clone();
         let message = Message::Replicate { id, records: others, is_synced, watermark, is_blind };
-        Remainder { tablet, epoch, message }
+        Box::new(Remainder { tablet, epoch, message })
     });
     // The shards share the WAL, so the sync of the last one covers all.
     let is_synced = is_synced && remainder.is_none();
@@ -82,7 +84,9 @@ pub(crate) fn accept(
         }
     };
     let job_id = replica.enqueue(cx, io, JobOwner::Peer(sender), job);
-    replica.remainders.extend(remainder.map(|remainder| (job_id, remainder)));
+    if let Some(remainder) = remainder {
+        replica.remainders.insert(job_id, remainder);
+    }
 }
 
 /// Sends the result of a job to the peer that sent its records, or passes the remaining ones on.
@@ -93,14 +97,16 @@ pub(crate) fn acknowledge(
     status: StoreStatus,
     records: &[(Bytes, Record)],
 ) {
-    if let Some(Remainder { tablet, epoch, message }) = replica.remainders.remove(&job_id)
+    if let Some(remainder) = replica.remainders.remove(&job_id)
         && status.is_stored()
     {
+        let Remainder { tablet, epoch, message } = *remainder;
         return cx.pass_on(tablet, (sender.node, epoch), &message.encode());
     }
     let is_incomplete = sender.was_rebuilding
         || sender.tablet.is_some_and(|tablet| replica.tablets.is_rebuilding(tablet));
-    let siblings = || if sender.is_blind { records_with_siblings(records) } else { Records::new() };
+    let lists_siblings = sender.is_blind && !records.is_empty();
+    let siblings = || if lists_siblings { records_with_siblings(records) } else { Records::new() };
     let siblings = (!is_incomplete).then(siblings);
     let message = Message::Replicated { id: sender.request_id, status, siblings };
     cx.send_all([sender.node], |bytes| message.encode_to(bytes));

@@ -8,9 +8,9 @@ use crate::base::ids::{Epoch, NodeId, TabletId};
 use crate::base::time::Timestamp;
 use crate::quorum::message::{Message, Records, StoreStatus, Transitions};
 use crate::quorum::records::DecodedRecords;
-use crate::request::{RequestError, Write};
+use crate::request::{Contexts, RequestError, Write};
 use crate::storage::Keys;
-use crate::version::{Actor, CausalContext, Dot, Watermark};
+use crate::version::{Actor, Dot, Watermark};
 use bytes::Bytes;
 use std::sync::Arc;
 
@@ -67,6 +67,13 @@ impl Job {
     /// Returns the job's keys, sorted and without duplicates.
     pub(super) fn keys(&self) -> Keys {
         let mut keys: Keys = match self {
+            // Collecting a single key takes several times as long.
+            Job::Coordinate { write, .. } if write.entries.len() == 1 => {
+                return Keys::from_buf([write.entries[0].key.stored().clone()]);
+            }
+            Job::StoreIf { records, .. } if records.len() == 1 => {
+                return Keys::from_buf([records[0].0.clone()]);
+            }
             Job::Coordinate { write, .. } => {
                 write.entries.iter().map(|entry| entry.key.stored().clone()).collect()
             }
@@ -154,7 +161,7 @@ pub(crate) struct PreparedWrite {
     /// Empty unless the other replicas may use the fast path.
     pub(crate) transitions: Transitions,
     /// The causal context to return to the client for each entry.
-    pub(crate) contexts: Vec<CausalContext>,
+    pub(crate) contexts: Contexts,
     /// The latest timestamp in the records.
     pub(crate) time: Timestamp,
     /// The first dot assigned, or `None` if an earlier attempt had assigned them all.

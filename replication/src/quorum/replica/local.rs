@@ -19,9 +19,10 @@ use super::fast_path;
 use super::heads::{RecordHeads, needs_values};
 use super::held::HeldRecords;
 use super::job::{
-    FinishedJob, Job, JobOwner, JobResult, Progress, Remainder, Sender, TabletClosed,
+    FinishedJob, Job, JobOwner, JobResult, PreparedWrite, Progress, Remainder, Sender, TabletClosed,
 };
 use super::locks::{LockSet, LockTable, locks_of};
+use super::overwrite::{self, Applied};
 use super::summary::OldRecord;
 use super::tablets::TabletStates;
 use super::unsynced::{SharedCounts, UnsyncedKeys};
@@ -29,14 +30,14 @@ use crate::base::budget::Charge;
 use crate::base::id_map::IdMap;
 use crate::base::ids::TabletId;
 use crate::base::planted::{Bug, planted};
-use crate::protocol::{EngineContext, Identity};
+use crate::protocol::{EngineContext, Identity, SharedSyncs, WriteNumber};
 use crate::quorum::io::{Io, sync_call};
 use crate::quorum::limits::OVERLOADED;
 use crate::quorum::message::{Records, StoreStatus};
 use crate::quorum::records::{self, tablet_of, tablet_span};
 use crate::request::RequestError;
 use crate::storage::{
-    ColumnFamily, Keys, ReadLimit, StoreError, StoreRequest, StoreResponse, StoreResult,
+    ColumnFamily, Keys, ReadLimit, StoreError, StoreRequest, StoreResponse, StoreResult, clone_keys,
 };
 use crate::version::{Dot, Record, Watermark};
 use bytes::Bytes;
@@ -60,6 +61,8 @@ struct RunningJob {
     is_counted_as_unsynced: bool,
     /// The store has applied the changes and the locks are released. Only the sync remains.
     is_applied: bool,
+    /// The job's latest write to the store.
+    write_number: WriteNumber,
     /// Covers stored records that a coordinated write has read and may keep as siblings.
     charge: Option<Charge>,
 }
@@ -71,12 +74,14 @@ pub(crate) struct Replica {
     pub(crate) held: HeldRecords,
     pub(crate) heads: RecordHeads,
     /// The records of peers' messages that other shards must store, by the id of this shard's job.
-    pub(super) remainders: IdMap<Remainder>,
+    pub(super) remainders: IdMap<Box<Remainder>>,
     /// Keyed by job id, which is also the token of the job's store calls.
     jobs: IdMap<RunningJob>,
     newest_job_id: u64,
     locks: LockTable,
     unsynced: UnsyncedKeys,
+    /// The ids of the jobs that only wait for a sync.
+    pub(crate) syncs: SharedSyncs<u64>,
     /// Assigned dots whose jobs have not finished, in ascending order.
     pending_dots: VecDeque<Dot>,
 }
@@ -158,7 +163,7 @@ impl Replica {
         let keys = job.keys();
         let locks = locks_of(&keys);
         let missing_lock_count = self.locks.acquire(id, &locks);
-        let running = RunningJob {
+        let mut running = RunningJob {
             owner,
             is_synced: job.is_synced(),
             job,
@@ -169,52 +174,38 @@ impl Replica {
             reads_heads: false,
             is_counted_as_unsynced: false,
             is_applied: false,
+            write_number: WriteNumber::default(),
             charge: None,
         };
         self.newest_job_id = id;
-        self.jobs.insert(id, running);
         if missing_lock_count == 0 {
-            self.on_locked(cx, id);
+            running.start(cx, id, &self.heads, &mut self.unsynced, &mut self.syncs);
         }
+        self.jobs.insert(id, running);
         id
-    }
-
-    /// Issues the first store call of a job that holds all its locks.
-    fn on_locked(&mut self, cx: &mut EngineContext<'_>, id: u64) {
-        let Some(running) = self.jobs.get_mut(&id) else { return };
-        let keys = running.keys.clone();
-        let Job::StoreIf { records, transitions, .. } = &running.job else {
-            let table = ColumnFamily::Records(cx.id);
-            running.reads_heads = self.heads.min_bytes.is_some();
-            return match running.reads_heads {
-                true => cx.request_store(id, StoreRequest::Read(table, keys, ReadLimit::Heads)),
-                false => cx.request_store(id, StoreRequest::read(table, keys)),
-            };
-        };
-        running.reads_heads = true;
-        let call = fast_path::conditional_write(cx, keys, records, transitions);
-        running.count_as_unsynced(&mut self.unsynced);
-        cx.request_store(id, call);
     }
 
     /// Advances a job after the store has replied to its call.
     pub(crate) fn on_store_reply(
         &mut self,
         cx: &mut EngineContext<'_>,
+        io: &mut Io,
         id: u64,
-        reply: StoreResult,
+        reply: &StoreResult,
     ) -> Progress {
         match reply {
-            Ok(StoreResponse::Values(values)) => self.execute(cx, id, &values),
+            Ok(StoreResponse::Values(values)) => match self.overwrite(cx, id, values) {
+                None => self.execute(cx, id, values),
+                prepared => (prepared, None),
+            },
             Ok(StoreResponse::Written) => {
-                if !self
-                    .jobs
-                    .get(&id)
-                    .is_some_and(|running| running.is_synced && !running.is_applied)
-                {
-                    return (None, self.finish(cx, id, None));
-                }
-                cx.request_store(id, sync_call());
+                let running = self.jobs.get(&id).filter(|it| it.is_synced && !it.is_applied);
+                let Some(running) = running else { return (None, self.finish(cx, id, None)) };
+                self.syncs.join(running.write_number, id, || {
+                    let token = io.next_id();
+                    cx.request_store(token, sync_call());
+                    token
+                });
                 self.on_applied(cx, id);
                 (None, None)
             }
@@ -223,11 +214,33 @@ impl Replica {
                 let count = self.jobs.get(&id).map_or(0, |running| running.keys.len());
                 self.execute(cx, id, &vec![None; count])
             }
-            Err(error) => (None, self.finish(cx, id, Some(error))),
+            Err(error) => (None, self.finish(cx, id, Some(*error))),
         }
     }
 
+    /// Like [`Replica::execute`], if the job can take the shortcut of [`overwrite`].
+    fn overwrite(
+        &mut self,
+        cx: &mut EngineContext<'_>,
+        id: u64,
+        values: &[Option<Bytes>],
+    ) -> Option<PreparedWrite> {
+        let running = self.jobs.get_mut(&id)?;
+        let (JobOwner::Write(write_id), [stored]) = (running.owner, values) else { return None };
+        let (replica, job) = ((&self.tablets, &mut self.heads), (write_id, &running.job));
+        let Applied { changes, prepared } = overwrite::apply(cx, replica, job, stored.as_ref())?;
+        if let Some(dot) = prepared.first_dot {
+            running.update.dots.push(dot);
+            self.pending_dots.push_back(dot);
+        }
+        running.count_as_unsynced(&mut self.unsynced);
+        cx.request_store(id, StoreRequest::Write { changes, is_synced: false });
+        running.write_number = self.syncs.count_write();
+        Some(prepared)
+    }
+
     /// Applies a job to the stored `values` of its keys and writes the result.
+    #[inline(never)]
     fn execute(
         &mut self,
         cx: &mut EngineContext<'_>,
@@ -301,6 +314,7 @@ impl Replica {
             _ => StoreRequest::Write { changes, is_synced: is_unchanged },
         };
         cx.request_store(id, call);
+        running.write_number = self.syncs.count_write();
         if is_unchanged {
             self.on_applied(cx, id);
         }
@@ -330,27 +344,33 @@ impl Replica {
     fn on_applied(&mut self, cx: &mut EngineContext<'_>, id: u64) {
         let Some(running) = self.jobs.get_mut(&id) else { return };
         running.is_applied = true;
-        let locks = running.locks.clone();
+        let locks = LockSet::from_slice(&running.locks);
         self.unlock(cx, &locks);
     }
 
+    /// Ends a job that has written nothing.
     fn reject(
         &mut self,
         cx: &mut EngineContext<'_>,
         id: u64,
         error: RequestError,
     ) -> Option<FinishedJob> {
-        let owner = self.remove(cx, id)?.owner;
+        let RunningJob { owner, locks, .. } = self.jobs.remove(&id)?;
+        self.unlock(cx, &locks);
         Some(FinishedJob { id, owner, result: JobResult::Rejected(error) })
     }
 
-    fn finish(
+    /// Ends a job whose last store call has succeeded, or has failed with `error`.
+    pub(crate) fn finish(
         &mut self,
         cx: &mut EngineContext<'_>,
         id: u64,
         error: Option<StoreError>,
     ) -> Option<FinishedJob> {
-        let running = self.remove(cx, id)?;
+        let running = self.jobs.remove(&id)?;
+        if !running.is_applied {
+            self.unlock(cx, &running.locks);
+        }
         if running.is_counted_as_unsynced && running.is_applied && error.is_some() {
             self.unsynced.on_sync_failed(&running.locks, self.newest_job_id);
         } else if running.is_counted_as_unsynced {
@@ -377,14 +397,6 @@ impl Replica {
         Some(FinishedJob { id, owner: running.owner, result })
     }
 
-    fn remove(&mut self, cx: &mut EngineContext<'_>, id: u64) -> Option<RunningJob> {
-        let running = self.jobs.remove(&id)?;
-        if !running.is_applied {
-            self.unlock(cx, &running.locks);
-        }
-        Some(running)
-    }
-
     /// Releases locks and starts the jobs that then hold all of theirs.
     fn unlock(&mut self, cx: &mut EngineContext<'_>, locks: &[u64]) {
         for lock in locks {
@@ -393,7 +405,13 @@ impl Replica {
             {
                 waiting.missing_lock_count -= 1;
                 if waiting.missing_lock_count == 0 {
-                    self.on_locked(cx, next_job_id);
+                    waiting.start(
+                        cx,
+                        next_job_id,
+                        &self.heads,
+                        &mut self.unsynced,
+                        &mut self.syncs,
+                    );
                 }
             }
         }
@@ -401,6 +419,29 @@ impl Replica {
 }
 
 impl RunningJob {
+    /// Issues the first store call of a job that holds all its locks.
+    fn start(
+        &mut self,
+        cx: &mut EngineContext<'_>,
+        id: u64,
+        heads: &RecordHeads,
+        unsynced: &mut UnsyncedKeys,
+        syncs: &mut SharedSyncs<u64>,
+    ) {
+        let keys = clone_keys(&self.keys);
+        let Job::StoreIf { records, transitions, .. } = &self.job else {
+            self.reads_heads = heads.min_bytes.is_some();
+            let limit = if self.reads_heads { ReadLimit::Heads } else { ReadLimit::None };
+            let read = StoreRequest::Read(ColumnFamily::Records(cx.id), keys, limit);
+            return cx.request_store(id, read);
+        };
+        self.reads_heads = true;
+        let call = fast_path::conditional_write(cx, keys, records, transitions);
+        self.count_as_unsynced(unsynced);
+        cx.request_store(id, call);
+        self.write_number = syncs.count_write();
+    }
+
     /// Must be called before the store receives the changes, which are visible before their sync.
     fn count_as_unsynced(&mut self, unsynced: &mut UnsyncedKeys) {
         if self.is_synced && !self.is_counted_as_unsynced {

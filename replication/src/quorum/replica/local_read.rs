@@ -59,9 +59,9 @@ impl LocalRead {
                 StoreRequest::Scan(table, span.clone(), limits)
             }
             _ if self.reads_heads => {
-                StoreRequest::Read(table, self.keys().cloned().collect(), ReadLimit::Heads)
+                StoreRequest::Read(table, self.target.stored_keys(), ReadLimit::Heads)
             }
-            _ => StoreRequest::read(table, self.keys().cloned().collect()),
+            _ => StoreRequest::read(table, self.target.stored_keys()),
         }
     }
 
@@ -94,10 +94,13 @@ pub(super) fn stored_page_of<'a>(
     reply: StoreResult,
 ) -> Option<RecordPage> {
     match reply.ok()? {
-        StoreResponse::Values(values) => {
+        StoreResponse::Values(mut values) => {
             let mut records = Records::with_capacity(values.len());
-            let entries = keys.into_iter().zip(values);
-            records.extend(entries.filter_map(|(key, value)| Some((key.clone(), value?))));
+            for (key, value) in keys.into_iter().zip(&mut values) {
+                if let Some(value) = value.take() {
+                    records.push((key.clone(), value));
+                }
+            }
             // Pages are in key order, regardless of the order of the requested keys.
             records.sort_unstable_by(|a, b| a.0.cmp(&b.0));
             Some((records, None))
@@ -105,7 +108,7 @@ pub(super) fn stored_page_of<'a>(
         StoreResponse::Page { entries, is_last } => {
             let until =
                 PageLimits { is_reverse, ..PageLimits::bytes(0) }.boundary(&entries, is_last);
-            Some((entries, until))
+            Some((entries.into(), until))
         }
         StoreResponse::Written => None,
     }

@@ -18,11 +18,12 @@ pub(super) fn lock_of(key: &[u8]) -> u64 {
 }
 
 pub(super) fn locks_of(keys: &[Bytes]) -> LockSet {
-    let mut locks: LockSet = keys.iter().map(|key| lock_of(key)).collect();
-    if locks.len() > 1 {
-        locks.sort_unstable();
-        locks.dedup();
+    if let [key] = keys {
+        return LockSet::from_buf([lock_of(key)]);
     }
+    let mut locks: LockSet = keys.iter().map(|key| lock_of(key)).collect();
+    locks.sort_unstable();
+    locks.dedup();
     locks
 }
 
@@ -50,10 +51,9 @@ impl LockTable {
 
     /// Releases a lock and returns the job that now holds it, if any.
     pub(super) fn release(&mut self, lock: u64) -> Option<u64> {
-        let next = self.waiters.get_mut(&lock)?.pop_front();
-        if next.is_none() {
-            self.waiters.remove(&lock);
-        }
-        next
+        let mut waiters = self.waiters.remove(&lock)?;
+        let next = waiters.pop_front()?;
+        self.waiters.insert(lock, waiters);
+        Some(next)
     }
 }

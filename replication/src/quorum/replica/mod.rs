@@ -16,13 +16,14 @@ mod job;
 mod local;
 pub(crate) mod local_read;
 mod locks;
+mod overwrite;
 mod summary;
 mod tablets;
 mod unsynced;
 
 pub(crate) use held::HeldJob;
 pub(crate) use held_format::HeldEntry;
-pub(crate) use job::{FinishedJob, Job, JobOwner, JobResult, PreparedWrite};
+pub(crate) use job::{FinishedJob, Job, JobOwner, JobResult, PreparedWrite, Progress};
 pub(crate) use local::Replica;
 pub(crate) use summary::version_hash;
 pub(crate) use tablets::{RebuildStage, TabletStates};

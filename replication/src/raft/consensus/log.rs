@@ -42,18 +42,24 @@ impl Entry {
         Some(Entry { position: Position { term, index }, is_config: kind == 1, data })
     }
 
-    pub(super) fn from_raft(entry: eraftpb::Entry) -> Entry {
+    /// Takes the data of `entry`.
+    pub(super) fn from_raft(entry: &mut eraftpb::Entry) -> Entry {
         let position = Position { term: entry.term, index: entry.index };
-        Entry { position, is_config: entry.entry_type != EntryType::EntryNormal, data: entry.data }
+        let is_config = entry.entry_type != EntryType::EntryNormal;
+        Entry { position, is_config, data: std::mem::take(&mut entry.data) }
     }
 
-    pub(super) fn to_raft(&self) -> eraftpb::Entry {
-        let entry_type = match self.is_config {
+    #[inline]
+    #[expect(clippy::field_reassign_with_default, reason = "it avoids dropping the defaults")]
+    pub(super) fn into_raft(self) -> eraftpb::Entry {
+        let mut entry = eraftpb::Entry::default();
+        entry.entry_type = match self.is_config {
             true => EntryType::EntryConfChangeV2,
             false => EntryType::EntryNormal,
         };
-        let (Position { term, index }, data) = (self.position, self.data.clone());
-        eraftpb::Entry { entry_type, term, index, data, ..eraftpb::Entry::default() }
+        (entry.term, entry.index, entry.data) =
+            (self.position.term, self.position.index, self.data);
+        entry
     }
 }
 
@@ -86,6 +92,12 @@ impl Log {
         self.last_index + 1 - self.cache.len() as u64
     }
 
+    /// Returns an entry that is in memory.
+    pub(super) fn cached(&self, index: u64) -> &Entry {
+        &self.cache[(index - self.first_cached()) as usize]
+    }
+
+    #[inline]
     pub(super) fn term_of(&self, index: u64) -> Option<u64> {
         let StoredLog { base, term_starts, .. } = &self.stored;
         let start = term_starts.iter().rev().find(|start| start.index <= index).unwrap_or(base);
@@ -113,8 +125,9 @@ impl Log {
 
     /// Drops the entries up to `index` from memory.
     pub(super) fn evict(&mut self, index: u64) {
-        let count = (index + 1).saturating_sub(self.first_cached()) as usize;
-        self.cache.drain(..count.min(self.cache.len()));
+        while self.cache.front().is_some_and(|entry| entry.position.index <= index) {
+            self.cache.pop_front();
+        }
     }
 
     /// Makes the log start after `base`. It keeps the later entries only if it contains `base`.
@@ -153,25 +166,29 @@ impl Storage for Log {
         };
         if let Some(offset) = low.checked_sub(self.first_cached()) {
             let entries = self.cache.iter().skip(offset as usize);
-            Ok(entries.take_while(is_wanted).map(Entry::to_raft).collect())
+            Ok(entries.take_while(is_wanted).cloned().map(Entry::into_raft).collect())
         } else if self.fetched.first().is_some_and(|entry| entry.position.index == low) {
-            Ok(self.fetched.iter().take_while(is_wanted).map(Entry::to_raft).collect())
+            Ok(self.fetched.iter().take_while(is_wanted).cloned().map(Entry::into_raft).collect())
         } else {
             Err(Error::Store(StorageError::LogTemporarilyUnavailable))
         }
     }
 
+    #[inline]
     fn term(&self, index: u64) -> raft_rs::Result<u64> {
-        self.term_of(index).ok_or(Error::Store(match index < self.stored.base.index {
-            true => StorageError::Compacted,
-            false => StorageError::Unavailable,
-        }))
+        match self.term_of(index) {
+            Some(term) => Ok(term),
+            None if index < self.stored.base.index => Err(Error::Store(StorageError::Compacted)),
+            None => Err(Error::Store(StorageError::Unavailable)),
+        }
     }
 
+    #[inline]
     fn first_index(&self) -> raft_rs::Result<u64> {
         Ok(self.stored.base.index + 1)
     }
 
+    #[inline]
     fn last_index(&self) -> raft_rs::Result<u64> {
         Ok(self.last_index)
     }

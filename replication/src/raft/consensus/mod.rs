@@ -26,21 +26,21 @@ const APPEND_BYTES_MAX: u64 = 256 << 10;
 const IN_FLIGHT_COUNT_MAX: usize = 64;
 /// The size of the entries that one store write applies.
 const APPLY_BYTES_MAX: u64 = 1 << 20;
+/// An idle group keeps the memory for this many messages.
+const KEPT_MESSAGE_COUNT: usize = 4;
 
-/// The work that has accumulated since the last [`Consensus::take_ready`].
-#[derive(Debug, Default)]
+/// The work that has accumulated since the last [`Consensus::take_ready`]. Its entries are those of
+/// [`Consensus::entry`], and its other outputs are left for `take_messages` and `take_reads`.
+#[derive(Debug)]
 pub(super) struct Ready {
-    /// Pass this to [`Consensus::on_durable`] once the entries and the state are durable.
-    pub(super) number: u64,
-    pub(super) entries: Vec<Entry>,
+    /// The indexes of the entries to store. Pass the last to [`Consensus::on_durable`] afterwards.
+    pub(super) appended: Range<u64>,
     /// The indexes of stored entries that are no longer part of the log.
     pub(super) discarded: Range<u64>,
     /// [`Consensus::stored`] has changed.
     pub(super) is_state_changed: bool,
-    pub(super) committed: Vec<Entry>,
-    /// The context and the index of each confirmed read.
-    pub(super) reads: Vec<(u64, u64)>,
-    pub(super) messages: Vec<RaftMessage>,
+    /// The indexes of the entries to apply.
+    pub(super) committed: Range<u64>,
 }
 
 /// What a leader knows about the log of a member.
@@ -55,6 +55,9 @@ pub(super) struct Progress {
 
 pub(super) struct Consensus {
     node: RawNode<Log>,
+    /// The commit index at the last [`Ready`], and the last entry that one has asked to apply.
+    ready_commit: u64,
+    delivered_index: u64,
 }
 
 impl std::fmt::Debug for Consensus {
@@ -98,11 +101,11 @@ impl Consensus {
             skip_bcast_commit: true,
             max_size_per_msg: APPEND_BYTES_MAX,
             max_inflight_msgs: IN_FLIGHT_COUNT_MAX,
-            max_committed_size_per_ready: APPLY_BYTES_MAX,
             ..raft_rs::Config::new(id.0)
         };
         let logger = slog::Logger::root(slog::Discard, slog::o!());
-        Some(Consensus { node: RawNode::new(&settings, log, &logger).ok()? })
+        let (ready_commit, node) = (log.stored.commit, RawNode::new(&settings, log, &logger).ok()?);
+        Some(Consensus { node, ready_commit, delivered_index: applied })
     }
 
     /// Restarts as a follower with `config`, at least in `term`, that has applied up to `applied`.
@@ -140,6 +143,10 @@ impl Consensus {
 
     pub(super) fn leader(&self) -> Option<Member> {
         Some(Member(self.node.raft.leader_id)).filter(|leader| leader.0 != 0)
+    }
+
+    pub(super) fn last_index(&self) -> u64 {
+        self.node.raft.raft_log.last_index()
     }
 
     pub(super) fn last(&self) -> Position {
@@ -184,7 +191,7 @@ impl Consensus {
 
     /// Processes a message. With `follows_only`, a heartbeat names the leader but commits nothing.
     pub(super) fn step(&mut self, message: RaftMessage, follows_only: bool) {
-        let (class, mut message) = (message.class(), message.inner);
+        let (class, mut message) = (message.class(), message.into_raft());
         let raft = &mut self.node.raft;
         let (last_index, is_current) = (raft.raft_log.last_index(), message.term == raft.term);
         match class {
@@ -263,7 +270,7 @@ impl Consensus {
         debug_assert!(self.is_leader());
         let entry = Entry { position: Position::default(), is_config, data };
         let raft = &mut self.node.raft;
-        let is_appended = raft.append_entry(&mut [entry.to_raft()]);
+        let is_appended = raft.append_entry(&mut [entry.into_raft()]);
         assert!(is_appended, "the size of uncommitted entries is not limited in raft-rs");
         let index = raft.raft_log.last_index();
         if is_config {
@@ -331,18 +338,40 @@ impl Consensus {
         is_applied
     }
 
-    /// Takes the accumulated work, or returns `None` if there is none.
-    pub(super) fn take_ready(&mut self) -> Option<Ready> {
-        if !self.node.has_ready() {
-            return None;
-        }
-        let mut ready = self.node.ready();
+    /// Returns the last entry that may be applied. It must also be durable here.
+    fn applicable_index(&self) -> u64 {
+        self.committed().min(self.node.raft.raft_log.persisted)
+    }
+
+    /// Returns whether [`Consensus::take_ready`] has any work.
+    #[inline]
+    pub(super) fn has_ready(&self) -> bool {
+        let (raft, stored) = (&self.node.raft, self.stored());
+        !raft.msgs.is_empty()
+            || !raft.raft_log.unstable.entries.is_empty()
+            || self.committed() != self.ready_commit
+            || self.applicable_index() > self.delivered_index
+            || !raft.read_states.is_empty()
+            || (stored.term, stored.vote) != (raft.term, raft.vote)
+    }
+
+    /// Takes the accumulated work.
+    ///
+    /// This reads the state of raft-rs directly. Its own `Ready` copies every entry twice, and
+    /// costs more than the protocol itself.
+    pub(super) fn take_ready(&mut self) -> Ready {
         let (term, vote, commit) = (self.term(), self.node.raft.vote, self.committed());
-        let entries: Vec<Entry> = ready.take_entries().into_iter().map(Entry::from_raft).collect();
-        let log = self.node.mut_store();
-        let old_end = log.last_index + 1;
+        let applicable_index = self.applicable_index();
+        let raft_log = &mut self.node.raft.raft_log;
+        let (log, unstable) = (&mut raft_log.store, &mut raft_log.unstable);
+        let (old_end, first) = (log.last_index + 1, unstable.offset);
         let mut is_state_changed = (log.stored.term, log.stored.vote) != (term, vote);
-        entries.iter().for_each(|entry| is_state_changed |= log.append(entry.clone()));
+        for entry in &mut unstable.entries {
+            is_state_changed |= log.append(Entry::from_raft(entry));
+        }
+        if let Some(last) = unstable.entries.last() {
+            unstable.stable_entries(last.index, last.term);
+        }
         // A replica that forgot that a configuration is committed could campaign with an outdated
         // one, so the commit index is durable before the replica reports it.
         let is_unsaved_config =
@@ -351,30 +380,55 @@ impl Consensus {
         if is_state_changed {
             (log.stored.term, log.stored.vote, log.stored.commit) = (term, vote, commit);
         }
-        let discarded = log.last_index + 1..old_end;
-        let reads = ready.take_read_states().into_iter().filter_map(|read| {
-            Some((u64::from_le_bytes(read.request_ctx.try_into().ok()?), read.index))
-        });
-        let messages = ready.take_messages().into_iter().chain(ready.take_persisted_messages());
-        let work = Ready {
-            number: ready.number(),
-            entries,
-            discarded,
-            is_state_changed,
-            committed: ready.take_committed_entries().into_iter().map(Entry::from_raft).collect(),
-            reads: reads.collect(),
-            messages: messages.map(RaftMessage::from_raft).collect(),
-        };
-        self.node.advance_append_async(ready);
-        for message in work.messages.iter().filter(|message| message.starts_log) {
-            // The follower pulls its snapshot, so the leader only keeps probing.
-            self.node.report_snapshot(message.inner.to, SnapshotStatus::Failure);
+        let (first_committed, mut bytes) = (self.delivered_index + 1, 0);
+        while self.delivered_index < applicable_index && bytes < APPLY_BYTES_MAX {
+            self.delivered_index += 1;
+            bytes += log.cached(self.delivered_index).data.len() as u64;
         }
-        Some(work)
+        self.ready_commit = commit;
+        Ready {
+            appended: first..unstable.offset,
+            discarded: log.last_index + 1..old_end,
+            is_state_changed,
+            committed: first_committed..self.delivered_index + 1,
+        }
     }
 
-    pub(super) fn on_durable(&mut self, ready_number: u64) {
-        self.node.on_persist_ready(ready_number);
+    /// Returns an entry that is not applied yet.
+    pub(super) fn entry(&self, index: u64) -> &Entry {
+        self.node.store().cached(index)
+    }
+
+    /// Moves the messages of the last [`Consensus::take_ready`] to `messages`.
+    #[inline]
+    pub(super) fn take_messages(&mut self, messages: &mut Vec<RaftMessage>) {
+        if self.node.raft.msgs.is_empty() {
+            return;
+        }
+        messages.extend(self.node.raft.msgs.iter_mut().map(RaftMessage::from_raft));
+        self.node.raft.msgs.clear();
+        self.node.raft.msgs.shrink_to(KEPT_MESSAGE_COUNT);
+        for message in messages.iter().filter(|message| message.starts_log) {
+            // The follower pulls its snapshot, so the leader only keeps probing.
+            self.node.report_snapshot(message.recipient().0, SnapshotStatus::Failure);
+        }
+    }
+
+    /// Takes the context and the index of each confirmed read.
+    #[inline]
+    pub(super) fn take_reads(&mut self, mut on_read: impl FnMut(u64, u64)) {
+        if !self.node.raft.read_states.is_empty() {
+            for read in std::mem::take(&mut self.node.raft.read_states) {
+                if let Ok(context) = read.request_ctx.try_into() {
+                    on_read(u64::from_le_bytes(context), read.index);
+                }
+            }
+        }
+    }
+
+    /// Records that the log is durable up to an entry, unless that has been replaced since.
+    pub(super) fn on_durable(&mut self, Position { term, index }: Position) {
+        self.node.raft.on_persist_entries(index, term);
     }
 
     pub(super) fn on_applied(&mut self, index: u64) {

@@ -9,6 +9,7 @@
 
 use super::log::{Entry, Position};
 use crate::base::coding::{put_bytes, put_varint, take_bytes, take_u8, take_varint};
+use crate::base::slice_writer::SliceWriter;
 use crate::raft::config::Member;
 use bytes::Bytes;
 use raft_rs::eraftpb::{self, MessageType};
@@ -25,6 +26,9 @@ const KINDS: [MessageType; 9] = [
     MessageType::MsgRequestVoteResponse,
     MessageType::MsgTimeoutNow,
 ];
+
+/// The kind, the flags, 8 numbers and the length of the context.
+const HEADER_BYTES_MAX: usize = 2 + 9 * 10;
 
 const IS_REJECTION: u8 = 1;
 const STARTS_LOG: u8 = 2;
@@ -46,10 +50,21 @@ pub(crate) enum Class {
     Transfer,
 }
 
-/// A message of the Raft protocol.
+/// A message of the Raft protocol. That of raft-rs is too large to pass around.
 #[derive(Debug)]
 pub(crate) struct RaftMessage {
-    pub(super) inner: eraftpb::Message,
+    kind: MessageType,
+    is_rejection: bool,
+    from: u64,
+    to: u64,
+    term: u64,
+    log_term: u64,
+    index: u64,
+    commit: u64,
+    commit_term: u64,
+    reject_hint: u64,
+    context: Bytes,
+    entries: Vec<eraftpb::Entry>,
     /// The message is an empty append at the start of the sender's log. A follower that cannot
     /// match it needs a snapshot.
     pub(super) starts_log: bool,
@@ -62,15 +77,31 @@ pub(crate) struct RaftMessage {
 }
 
 impl RaftMessage {
-    pub(super) fn from_raft(mut inner: eraftpb::Message) -> RaftMessage {
-        let starts_log = inner.msg_type == MessageType::MsgSnapshot;
+    /// Takes the contents of `message`.
+    #[inline]
+    pub(super) fn from_raft(message: &mut eraftpb::Message) -> RaftMessage {
+        let starts_log = message.msg_type == MessageType::MsgSnapshot;
         if starts_log {
-            let start = inner.take_snapshot().take_metadata();
-            inner.msg_type = MessageType::MsgAppend;
-            (inner.index, inner.log_term, inner.commit) = (start.index, start.term, start.index);
+            let start = message.take_snapshot().take_metadata();
+            message.msg_type = MessageType::MsgAppend;
+            (message.index, message.log_term, message.commit) =
+                (start.index, start.term, start.index);
         }
+        let eraftpb::Message { from, to, term, log_term, index, commit, commit_term, .. } =
+            *message;
         RaftMessage {
-            inner,
+            kind: message.msg_type,
+            is_rejection: message.reject,
+            from,
+            to,
+            term,
+            log_term,
+            index,
+            commit,
+            commit_term,
+            reject_hint: message.reject_hint,
+            context: std::mem::take(&mut message.context),
+            entries: message.take_entries().into_vec(),
             starts_log,
             declines_leadership: false,
             is_disk_full: false,
@@ -78,32 +109,44 @@ impl RaftMessage {
         }
     }
 
+    #[inline]
+    pub(super) fn into_raft(self) -> eraftpb::Message {
+        let RaftMessage { from, to, term, log_term, index, commit, commit_term, .. } = self;
+        let mut message = eraftpb::Message::default();
+        (message.msg_type, message.reject) = (self.kind, self.is_rejection);
+        (message.from, message.to, message.term) = (from, to, term);
+        (message.log_term, message.index, message.reject_hint) =
+            (log_term, index, self.reject_hint);
+        (message.commit, message.commit_term) = (commit, commit_term);
+        (message.context, message.entries) = (self.context, self.entries.into());
+        message
+    }
+
     pub(crate) fn sender(&self) -> Member {
-        Member(self.inner.from)
+        Member(self.from)
     }
 
     pub(crate) fn recipient(&self) -> Member {
-        Member(self.inner.to)
+        Member(self.to)
     }
 
     pub(crate) fn term(&self) -> u64 {
-        self.inner.term
+        self.term
     }
 
     /// Returns the position at which the sender's log starts, if the recipient seems to lack it.
     pub(crate) fn log_start(&self) -> Option<Position> {
-        self.starts_log.then_some(Position { term: self.inner.log_term, index: self.inner.index })
+        self.starts_log.then_some(Position { term: self.log_term, index: self.index })
     }
 
     /// Returns whether this only reports a newer term to a deposed leader. It
     /// acknowledges nothing.
     pub(crate) fn is_term_notice(&self) -> bool {
-        let it = &self.inner;
-        it.msg_type == MessageType::MsgAppendResponse && it.index == 0 && !it.reject
+        self.kind == MessageType::MsgAppendResponse && self.index == 0 && !self.is_rejection
     }
 
     pub(crate) fn class(&self) -> Class {
-        match self.inner.msg_type {
+        match self.kind {
             MessageType::MsgAppend => Class::Append,
             MessageType::MsgHeartbeat => Class::Heartbeat,
             MessageType::MsgAppendResponse | MessageType::MsgHeartbeatResponse => Class::Progress,
@@ -115,63 +158,71 @@ impl RaftMessage {
     }
 
     pub(crate) fn encode(&self, bytes: &mut Vec<u8>) {
-        let it = &self.inner;
-        let kind = KINDS.iter().position(|kind| *kind == it.msg_type);
-        bytes.reserve(64 + it.entries.iter().map(|entry| entry.data.len() + 16).sum::<usize>());
-        bytes.push(kind.expect("only the leader proposes and requests a read index") as u8);
-        bytes.push(
-            (u8::from(it.reject) * IS_REJECTION)
-                | (u8::from(self.starts_log) * STARTS_LOG)
-                | (u8::from(self.declines_leadership) * DECLINES_LEADERSHIP)
-                | (u8::from(self.is_disk_full) * IS_DISK_FULL)
-                | (u8::from(self.is_optional) * IS_OPTIONAL),
-        );
-        let (commit, hint) = (it.commit, it.reject_hint);
-        for number in [it.from, it.to, it.term, it.log_term, it.index, commit, it.commit_term, hint]
-        {
-            put_varint(bytes, number);
+        let kind = KINDS.iter().position(|kind| *kind == self.kind);
+        let kind = kind.expect("only the leader proposes and requests a read index") as u8;
+        let flags = (u8::from(self.is_rejection) * IS_REJECTION)
+            | (u8::from(self.starts_log) * STARTS_LOG)
+            | (u8::from(self.declines_leadership) * DECLINES_LEADERSHIP)
+            | (u8::from(self.is_disk_full) * IS_DISK_FULL)
+            | (u8::from(self.is_optional) * IS_OPTIONAL);
+        let mut header = [0; HEADER_BYTES_MAX];
+        let mut writer = SliceWriter::new(&mut header);
+        *writer.take() = [kind, flags];
+        let RaftMessage { from, to, term, log_term, index, commit, commit_term, .. } = *self;
+        for number in [from, to, term, log_term, index, commit, commit_term, self.reject_hint] {
+            writer.varint(number);
         }
-        put_bytes(bytes, &it.context);
-        for entry in &it.entries {
+        writer.varint(self.context.len() as u64);
+        let length = HEADER_BYTES_MAX - writer.remaining();
+        bytes.extend_from_slice(&header[..length]);
+        if !self.context.is_empty() {
+            bytes.extend_from_slice(&self.context);
+        }
+        bytes.reserve(self.entries.iter().map(|entry| entry.data.len() + 16).sum());
+        for entry in &self.entries {
             put_varint(bytes, entry.term);
             bytes.push(u8::from(entry.entry_type != eraftpb::EntryType::EntryNormal));
             put_bytes(bytes, &entry.data);
         }
     }
 
-    /// Decodes a message without copying its entries. Returns `None` if it is malformed.
-    pub(crate) fn decode(bytes: &Bytes) -> Option<RaftMessage> {
-        let rest = &mut &bytes[..];
-        let (msg_type, flags) = (*KINDS.get(usize::from(take_u8(rest)?))?, take_u8(rest)?);
-        let reject = flags & IS_REJECTION != 0;
-        let mut it = eraftpb::Message { msg_type, reject, ..eraftpb::Message::default() };
-        for number in [
-            &mut it.from,
-            &mut it.to,
-            &mut it.term,
-            &mut it.log_term,
-            &mut it.index,
-            &mut it.commit,
-            &mut it.commit_term,
-            &mut it.reject_hint,
-        ] {
+    /// Decodes `rest`, a part of `bytes`, without copying its entries. Returns `None` if it is
+    /// malformed.
+    #[inline]
+    pub(crate) fn decode(bytes: &Bytes, mut rest: &[u8]) -> Option<RaftMessage> {
+        let rest = &mut rest;
+        let (kind, flags) = (*KINDS.get(usize::from(take_u8(rest)?))?, take_u8(rest)?);
+        let mut numbers = [0; 8];
+        for number in &mut numbers {
             // raft-rs adds to these numbers without checking.
             *number = take_varint(rest).filter(|number| *number < 1 << 63)?;
         }
-        it.context = bytes.slice_ref(take_bytes(rest)?);
-        let mut position = Position { term: it.log_term, index: it.index };
+        let [from, to, term, log_term, index, commit, commit_term, reject_hint] = numbers;
+        // raft-rs treats term 0 as a local message, and as the term of every missing entry.
+        let is_append = kind == MessageType::MsgAppend;
+        (term > 0 && !(is_append && log_term == 0 && index > 0)).then_some(())?;
+        let context = take_bytes(rest)?;
+        let (mut entries, mut position) = (Vec::new(), Position { term: log_term, index });
         while !rest.is_empty() {
-            let terms = position.term.max(1)..=it.term;
+            let terms = position.term.max(1)..=term;
             let term = take_varint(rest).filter(|term| terms.contains(term))?;
             position = Position { term, index: position.index + 1 };
             let (is_config, data) = (take_u8(rest)? != 0, bytes.slice_ref(take_bytes(rest)?));
-            it.entries.push(Entry { position, is_config, data }.to_raft());
+            entries.push(Entry { position, is_config, data }.into_raft());
         }
-        // raft-rs treats term 0 as a local message, and as the term of every missing entry.
-        let is_append = msg_type == MessageType::MsgAppend;
-        let is_valid = it.term > 0 && !(is_append && it.log_term == 0 && it.index > 0);
-        is_valid.then_some(RaftMessage {
-            inner: it,
+        Some(RaftMessage {
+            kind,
+            is_rejection: flags & IS_REJECTION != 0,
+            from,
+            to,
+            term,
+            log_term,
+            index,
+            commit,
+            commit_term,
+            reject_hint,
+            context: if context.is_empty() { Bytes::new() } else { bytes.slice_ref(context) },
+            entries,
             starts_log: is_append && flags & STARTS_LOG != 0,
             declines_leadership: flags & DECLINES_LEADERSHIP != 0,
             is_disk_full: flags & IS_DISK_FULL != 0,

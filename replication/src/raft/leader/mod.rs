@@ -13,9 +13,9 @@ use super::layout::{Applied, expiry_span, split_key};
 use super::reads;
 use crate::base::ids::NodeId;
 use crate::base::planted::{Bug, planted};
-use crate::storage::{PageLimits, StoreError, StoreRequest};
+use crate::storage::{PageLimits, StoreError, StoreRequest, Values};
 use bytes::Bytes;
-use proposer::Proposer;
+use proposer::{Proposer, earliest};
 use read_barrier::ReadBarrier;
 use steward::Steward;
 
@@ -80,10 +80,10 @@ impl Leadership {
     pub(super) fn submit(&mut self, io: &mut Io<'_, '_>, replica: ReplicaView<'_>, call: Call) {
         // A sole voter cannot have been deposed, so it also serves reads while its disk is full.
         let needs_no_round =
-            replica.config.has_voters(&[io.cx.node]) || planted(Bug::RaftReadWithoutQuorum);
+            || replica.config.has_voters(&[io.cx.node]) || planted(Bug::RaftReadWithoutQuorum);
         if call.request.has_writes() {
             self.proposer.submit(call);
-        } else if needs_no_round && self.is_ready(replica) {
+        } else if needs_no_round() && self.is_ready(replica) {
             reads::start(io, call, replica.visible.version);
         } else {
             self.reads.submit(call);
@@ -91,6 +91,7 @@ impl Leadership {
     }
 
     /// Continues the client requests as far as possible.
+    #[inline]
     pub(super) fn advance(
         &mut self,
         io: &mut Io<'_, '_>,
@@ -98,7 +99,7 @@ impl Leadership {
         replica: ReplicaView<'_>,
     ) {
         if planted(Bug::RaftLeaderServesEarly) {
-            self.proposer.start_batch(io, replica.applied);
+            self.proposer.advance(io, replica.applied);
         }
         if !self.is_ready(replica) {
             return;
@@ -107,18 +108,29 @@ impl Leadership {
         self.note_expiry(expires_ms);
         // A read must see all changes up to its version, or a watch from there would miss some.
         while replica.visible == replica.applied
-            && let Some(calls) = self.reads.release(replica.visible.position.index)
+            && let Some(call) = self.reads.release(replica.visible.position.index)
         {
-            calls.into_iter().for_each(|call| reads::start(io, call, replica.visible.version));
+            reads::start(io, call, replica.visible.version);
         }
-        self.reads.start_round(io, consensus);
+        self.reads.advance(io, consensus, replica.config);
         if !consensus.is_transferring() {
-            self.proposer.start_batch(io, replica.applied);
+            self.proposer.advance(io, replica.applied);
         }
     }
 
     pub(super) fn on_read_confirmed(&mut self, context: u64, index: u64) {
         self.reads.on_confirmed(context, index);
+    }
+
+    /// Counts the claim about `member` that has held in `round`. `id` is this replica.
+    pub(super) fn on_claim_held(
+        &mut self,
+        round: u64,
+        member: Member,
+        id: Member,
+        config: &Config,
+    ) {
+        self.reads.on_claim_held(round, member, id, config);
     }
 
     pub(super) fn on_response(&mut self, from: Member, status: FollowerStatus) {
@@ -135,7 +147,7 @@ impl Leadership {
         io: &mut Io<'_, '_>,
         consensus: &mut Consensus,
         batch: (u64, Input),
-        input: Result<Vec<Option<Bytes>>, StoreError>,
+        input: Result<Values, StoreError>,
     ) -> Result<(), StoreError> {
         let result = self.proposer.on_input(io, consensus, batch, input);
         // The failed batch may have held expiries.
@@ -161,7 +173,7 @@ impl Leadership {
     }
 
     fn note_expiry(&mut self, expires_ms: Option<u64>) {
-        self.next_expiry_ms = self.next_expiry_ms.into_iter().chain(expires_ms).min();
+        self.next_expiry_ms = earliest(self.next_expiry_ms, expires_ms);
     }
 
     /// Handles the first keys of the expiry index, or `None` if the read failed.
@@ -216,7 +228,7 @@ impl Leadership {
     ) -> bool {
         let now_us = io.now_us();
         self.proposer.drop_expired(now_us);
-        self.reads.drop_expired(now_us);
+        self.reads.tick(now_us, consensus);
         self.purge_expired(io, replica);
         let applied = replica.applied;
         let generation_us =
@@ -225,12 +237,12 @@ impl Leadership {
             && applied.generation < applied.empty_generation
             && now_us >= replica.generation_since_us + generation_us
         {
-            self.proposer.advance_generation(consensus, applied);
+            self.proposer.advance_generation(io, consensus, applied);
         }
         let is_moving = self.change_members(io, consensus, replica);
         let is_misplaced =
             self.steward.place_leader(io, consensus, replica.config, replica.is_intact);
-        let (last, committed) = (consensus.last().index, consensus.committed());
+        let (last, committed) = (consensus.last_index(), consensus.committed());
         let has_lagging_follower = consensus
             .followers()
             .any(|it| (it.matched < last || it.committed < committed) && !io.is_suspect(it.member));
@@ -238,11 +250,11 @@ impl Leadership {
             || is_misplaced
             || has_lagging_follower
             || committed < last
-            || !self.reads.is_idle();
+            || self.reads.needs_heartbeats();
         // While appends keep informing every follower of new commits, they replace heartbeats.
         let ticked_index = std::mem::replace(&mut self.ticked_index, last);
         let is_streaming = !is_moving
-            && self.reads.is_idle()
+            && !self.reads.needs_heartbeats()
             && consensus
                 .followers()
                 .all(|it| it.matched > ticked_index && it.committed >= ticked_index);
@@ -251,7 +263,7 @@ impl Leadership {
         }
         let expires_soon =
             self.next_expiry_ms.is_some_and(|it| it <= io.wall_us() / 1000 + EXPIRY_LEAD_MS);
-        is_busy || expires_soon || !self.proposer.is_idle()
+        is_busy || expires_soon || !self.proposer.is_idle() || !self.reads.is_idle()
     }
 
     /// Returns all calls to their callers.

@@ -8,7 +8,7 @@
 use crate::base::planted::{Bug, planted};
 use crate::raft::batch::BatchBuilder;
 use crate::raft::consensus::Consensus;
-use crate::raft::evaluate::{Values, evaluate, read_set};
+use crate::raft::evaluate::{Values, Writes, evaluate, read_set};
 use crate::raft::io::{Call, Input, Io, Purpose};
 use crate::raft::layout::{Applied, decode_record, receipt_key};
 use crate::raft::message::Reply;
@@ -16,10 +16,10 @@ use crate::raft::reads;
 use crate::request::{RESULT_BYTES_MAX, Step, Verdict, VersionedValue};
 use crate::request::{Request, Response, Transaction, TransactionResult, Version};
 use crate::storage::bounded_read::{self, READ_BYTES_MAX};
-use crate::storage::{Keys, ReadLimit, StoreError, StoreRequest};
+use crate::storage::{self, Keys, ReadLimit, StoreError, StoreRequest};
 use crate::version::OperationId;
 use bytes::Bytes;
-use smallvec::{SmallVec, smallvec};
+use smallvec::SmallVec;
 use std::collections::{BTreeMap, VecDeque};
 
 /// Limits of one batch: its transactions, the records that it reads, and its encoded size.
@@ -38,7 +38,7 @@ pub(super) type Expiry = (u64, Bytes);
 #[derive(Debug, Default)]
 struct Evaluation {
     id: u64,
-    calls: Vec<Call>,
+    calls: SmallVec<[Call; 1]>,
     expiries: Vec<Expiry>,
     /// The values that the batch reads. A key is removed if its read did not yield it.
     values: Values,
@@ -46,12 +46,12 @@ struct Evaluation {
     stored_keys: Keys,
     head_keys: Keys,
     /// For each call, its receipt in the current and in the previous generation.
-    receipts: Vec<Option<Bytes>>,
+    receipts: storage::Values,
     awaited_count: u8,
 }
 
 impl Evaluation {
-    fn fill(&mut self, kind: Input, input: Vec<Option<Bytes>>) -> Result<(), StoreError> {
+    fn fill(&mut self, kind: Input, input: storage::Values) -> Result<(), StoreError> {
         match kind {
             Input::Receipts => self.receipts = bounded_read::trim(input, 2 * self.calls.len()),
             Input::Records => {
@@ -82,8 +82,8 @@ impl Evaluation {
 struct Proposal {
     index: u64,
     byte_count: usize,
-    operations: Vec<OperationId>,
-    keys: Vec<Bytes>,
+    operations: SmallVec<[OperationId; 1]>,
+    writes: SmallVec<[(Bytes, Option<VersionedValue>); 1]>,
     /// The earliest time at which the expiry index needs attention because of this entry.
     expires_ms: Option<u64>,
 }
@@ -97,8 +97,10 @@ pub(super) struct Proposer {
     evaluation: Option<Evaluation>,
     proposals: VecDeque<Proposal>,
     unapplied_bytes: usize,
-    /// The latest value of each key in `proposals`, with the index of its entry.
+    /// The latest value of each key in the first `overlay_count` proposals, with the index of its
+    /// entry. The others are added only when a batch reads, so blind writes never pay for it.
     overlay: BTreeMap<Bytes, (u64, Option<VersionedValue>)>,
+    overlay_count: usize,
     /// The result of each operation in `proposals`, and the attempts that wait for it.
     results: BTreeMap<OperationId, (TransactionResult, SmallVec<[Call; 1]>)>,
     /// The latest version and generation that this leader has proposed.
@@ -118,6 +120,11 @@ fn transaction(call: &Call) -> &Transaction {
 fn expiring_keys(transaction: &Transaction) -> impl Iterator<Item = &Bytes> {
     let steps = transaction.steps.iter();
     steps.filter(|it| matches!(it, Step::Put { expires: Some(_), .. })).map(|it| it.key().stored())
+}
+
+/// Returns the earlier of two times, where `None` is never.
+pub(super) fn earliest(one: Option<u64>, other: Option<u64>) -> Option<u64> {
+    one.zip(other).map(|(one, other)| one.min(other)).or(one).or(other)
 }
 
 impl Proposer {
@@ -144,6 +151,7 @@ impl Proposer {
     }
 
     /// Adds `call` to an earlier attempt that is in the log, or returns it.
+    #[inline]
     fn join_earlier_attempt(&mut self, io: &mut Io<'_, '_>, call: Call) -> Option<Call> {
         let Some((_, calls)) = self.results.get_mut(&transaction(&call).operation) else {
             return Some(call);
@@ -156,30 +164,42 @@ impl Proposer {
 
     /// Starts reading the inputs of the next batch, if there is work and room for it. All entries
     /// of earlier leaders must be in the store.
-    pub(super) fn start_batch(&mut self, io: &mut Io<'_, '_>, applied: &Applied) {
+    #[inline]
+    pub(super) fn advance(&mut self, io: &mut Io<'_, '_>, applied: &Applied) {
         let has_work = !self.queue.is_empty() || !self.expiries.is_empty();
-        if !has_work || self.evaluation.is_some() || self.unapplied_bytes >= UNAPPLIED_BYTES_MAX {
-            return;
+        if has_work && self.evaluation.is_none() && self.unapplied_bytes < UNAPPLIED_BYTES_MAX {
+            self.start_batch(io, applied);
         }
+    }
+
+    fn start_batch(&mut self, io: &mut Io<'_, '_>, applied: &Applied) {
         self.version = self.version.max(applied.version);
         self.generation = self.generation.max(applied.generation);
         let (id, expiries) = (io.shared.next_id(), std::mem::take(&mut self.expiries));
-        let mut expiring: Keys = expiries.iter().map(|(_, key)| key.clone()).collect();
+        let mut expiring: Vec<Bytes> = expiries.iter().map(|(_, key)| key.clone()).collect();
         let mut batch = Evaluation { id, expiries, ..Evaluation::default() };
-        let mut receipt_keys = Keys::new();
+        let mut receipt_keys = Vec::with_capacity(2 * self.queue.len().min(CALL_COUNT_MAX));
         while batch.calls.len() < CALL_COUNT_MAX
             && batch.stored_keys.len() + expiring.len() < READ_COUNT_MAX
             && let Some(call) = self.queue.pop_front()
         {
-            let call = Some(call).filter(|call| io.now_us() < call.deadline_us);
-            let Some(call) = call.and_then(|it| self.join_earlier_attempt(io, it)) else {
+            if io.now_us() >= call.deadline_us {
                 continue;
-            };
-            let keys = read_set(transaction(&call)).cloned();
-            batch.stored_keys.extend(keys.filter(|key| self.add_input(&mut batch.values, key)));
-            expiring.extend(expiring_keys(transaction(&call)).cloned());
+            }
+            let Some(call) = self.join_earlier_attempt(io, call) else { continue };
+            let transaction = transaction(&call);
+            read_set(transaction).for_each(|key| {
+                if self.add_input(&mut batch.values, key) {
+                    batch.stored_keys.push(key.clone());
+                }
+            });
+            expiring_keys(transaction).for_each(|key| expiring.push(key.clone()));
             for generation in [self.generation, self.generation.saturating_sub(1)] {
-                receipt_keys.push(receipt_key(io.tablet, generation, transaction(&call).operation));
+                receipt_keys.push(io.key(&receipt_key(
+                    io.tablet,
+                    generation,
+                    transaction.operation,
+                )));
             }
             batch.calls.push(call);
         }
@@ -187,17 +207,20 @@ impl Proposer {
             return;
         }
         // These come last, so that a key that a transaction reads is read whole.
-        expiring.retain(|key| self.add_input(&mut batch.values, key));
-        match std::mem::take(&mut self.needs_whole_records) {
-            true => batch.stored_keys.extend(expiring),
-            false => batch.head_keys = expiring,
+        let needs_whole_records = std::mem::take(&mut self.needs_whole_records);
+        for key in expiring {
+            match self.add_input(&mut batch.values, &key) {
+                true if needs_whole_records => batch.stored_keys.push(key),
+                true => batch.head_keys.push(key),
+                false => {}
+            }
         }
         let (state, records) = (io.state(), io.records());
         let mut read = |input, request| {
             io.store(Purpose::Input(id, input), request);
             batch.awaited_count += 1;
         };
-        read(Input::Receipts, bounded_read::request(state, receipt_keys));
+        read(Input::Receipts, bounded_read::request(state, receipt_keys.into()));
         if !batch.stored_keys.is_empty() {
             read(Input::Records, bounded_read::request(records, batch.stored_keys.clone()));
         }
@@ -211,7 +234,12 @@ impl Proposer {
     }
 
     /// Adds `key` to `values`. Returns true if it is new there and must be read from the store.
-    fn add_input(&self, values: &mut Values, key: &Bytes) -> bool {
+    fn add_input(&mut self, values: &mut Values, key: &Bytes) -> bool {
+        for Proposal { index, writes, .. } in self.proposals.range(self.overlay_count..) {
+            self.overlay
+                .extend(writes.iter().map(|(key, value)| (key.clone(), (*index, value.clone()))));
+        }
+        self.overlay_count = self.proposals.len();
         let proposed = self.overlay.get(key).filter(|_| !planted(Bug::RaftOverlayIgnored));
         let value = proposed.and_then(|(_, value)| value.clone());
         values.insert(key.clone(), value).is_none() && proposed.is_none()
@@ -226,16 +254,19 @@ impl Proposer {
         io: &mut Io<'_, '_>,
         consensus: &mut Consensus,
         (id, kind): (u64, Input),
-        input: Result<Vec<Option<Bytes>>, StoreError>,
+        input: Result<storage::Values, StoreError>,
     ) -> Result<(), StoreError> {
-        let Some(mut batch) = self.evaluation.take_if(|batch| batch.id == id) else {
+        let Some(batch) = self.evaluation.as_mut().filter(|batch| batch.id == id) else {
             return Ok(());
         };
         let stored = input.and_then(|input| batch.fill(kind, input));
         batch.awaited_count -= 1;
+        let Some(batch) = self.evaluation.take_if(|it| it.awaited_count == 0 || stored.is_err())
+        else {
+            return Ok(());
+        };
         match stored {
             Err(error) => batch.calls.into_iter().for_each(|call| reads::fail(io, call, error)),
-            Ok(()) if batch.awaited_count > 0 => self.evaluation = Some(batch),
             // The next leader must have the whole log.
             Ok(()) if consensus.is_transferring() => {
                 batch.calls.into_iter().rev().for_each(|call| self.queue.push_front(call));
@@ -252,8 +283,9 @@ impl Proposer {
 
     fn propose(&mut self, io: &mut Io<'_, '_>, consensus: &mut Consensus, batch: Evaluation) {
         let Evaluation { calls, expiries, mut values, receipts, .. } = batch;
-        let mut builder = BatchBuilder::new(self.generation);
-        let mut proposal = Proposal { index: consensus.last().index + 1, ..Proposal::default() };
+        let mut builder = std::mem::take(&mut io.shared.builder);
+        builder.start(self.generation);
+        let mut proposal = Proposal { index: consensus.last_index() + 1, ..Proposal::default() };
         for (expires_ms, key) in expiries {
             let Some(value) = values.get(&key) else {
                 self.needs_whole_records = true;
@@ -288,31 +320,35 @@ impl Proposer {
             let Some(call) = self.join_earlier_attempt(io, call) else { continue };
             let (version, operation) = (self.next_version(io), transaction(&call).operation);
             let now_ms = io.wall_us() / 1000;
-            let (verdict, writes) = match has_inputs {
+            let (verdict, mut writes) = match has_inputs {
                 true => evaluate(transaction(&call), &values, version, now_ms),
-                false => (Verdict::ResultTooLarge, Values::new()),
+                false => (Verdict::ResultTooLarge, Writes::new()),
             };
-            for (key, value) in writes {
+            for (key, value) in &mut writes {
                 self.version = version;
+                let (key, value) = (Bytes::clone(key), value.take());
                 self.add_write((&mut builder, &mut proposal), &mut values, key, value);
             }
+            drop(writes);
             let result = TransactionResult { verdict, version: self.version };
             builder.receipt(operation, &result);
             proposal.operations.push(operation);
-            self.results.insert(operation, (result, smallvec![call]));
+            self.results.insert(operation, (result, SmallVec::from_buf([call])));
         }
         calls.rev().for_each(|call| self.queue.push_front(call));
         if !proposal.operations.is_empty() || proposal.expires_ms.is_some() {
             proposal.byte_count = builder.byte_count();
             self.unapplied_bytes += proposal.byte_count;
-            consensus.propose(false, builder.finish(self.version));
+            consensus.propose(false, builder.finish(self.version, io.cx.arena));
             self.proposals.push_back(proposal);
         }
+        io.shared.builder = builder;
     }
 
     /// Adds a write at the current version to the entry, and makes it visible to later ones.
+    #[inline]
     fn add_write(
-        &mut self,
+        &self,
         (builder, proposal): (&mut BatchBuilder, &mut Proposal),
         values: &mut Values,
         key: Bytes,
@@ -320,7 +356,7 @@ impl Proposer {
     ) {
         builder.write(&key, value.as_ref(), self.version);
         let expires_ms = value.as_ref().and_then(|value| value.expires);
-        proposal.expires_ms = proposal.expires_ms.into_iter().chain(expires_ms).min();
+        proposal.expires_ms = earliest(proposal.expires_ms, expires_ms);
         if let Some(input) = values.get_mut(&key) {
             let old_ms = input.as_ref().and_then(|old| old.expires);
             if let Some(old_ms) = old_ms.filter(|old_ms| Some(*old_ms) != expires_ms) {
@@ -328,42 +364,57 @@ impl Proposer {
             }
             input.clone_from(&value);
         }
-        self.overlay.insert(key.clone(), (proposal.index, value));
-        proposal.keys.push(key);
+        proposal.writes.push((key, value));
     }
 
     /// Starts the next generation of receipts, which deletes those before the current one.
-    pub(super) fn advance_generation(&mut self, consensus: &mut Consensus, applied: &Applied) {
+    pub(super) fn advance_generation(
+        &mut self,
+        io: &mut Io<'_, '_>,
+        consensus: &mut Consensus,
+        applied: &Applied,
+    ) {
         if self.generation <= applied.generation && !consensus.is_transferring() {
             self.generation = applied.generation + 1;
             self.version = self.version.max(applied.version);
-            consensus.propose(false, BatchBuilder::new(self.generation).finish(self.version));
+            consensus.propose(
+                false,
+                BatchBuilder::new(self.generation).finish(self.version, io.cx.arena),
+            );
         }
     }
 
     /// Responds to the writes up to `index`, which are now in the store. Returns the earliest
     /// expiry among them.
+    #[inline]
     pub(super) fn on_applied(&mut self, io: &mut Io<'_, '_>, index: u64) -> Option<u64> {
         let mut expires_ms = None;
-        while self.proposals.front().is_some_and(|proposal| proposal.index <= index)
-            && let Some(proposal) = self.proposals.pop_front()
-        {
-            self.unapplied_bytes -= proposal.byte_count;
-            expires_ms = proposal.expires_ms.into_iter().chain(expires_ms).min();
-            for key in &proposal.keys {
+        while self.proposals.front().is_some_and(|proposal| proposal.index <= index) {
+            expires_ms = earliest(expires_ms, self.complete_first(io, index));
+        }
+        expires_ms
+    }
+
+    fn complete_first(&mut self, io: &mut Io<'_, '_>, index: u64) -> Option<u64> {
+        let proposal = self.proposals.pop_front()?;
+        self.unapplied_bytes -= proposal.byte_count;
+        if let Some(count) = self.overlay_count.checked_sub(1) {
+            self.overlay_count = count;
+            for (key, _) in &proposal.writes {
                 if self.overlay.get(key).is_some_and(|(written, _)| *written <= index) {
                     self.overlay.remove(key);
                 }
             }
-            for operation in &proposal.operations {
-                let Some((result, calls)) = self.results.remove(operation) else { continue };
-                let results = std::iter::repeat_n(result, calls.len());
-                for (call, result) in calls.into_iter().zip(results) {
-                    io.respond(call, Response::Transaction(result));
-                }
-            }
         }
-        expires_ms
+        for operation in &proposal.operations {
+            let Some((result, mut calls)) = self.results.remove(operation) else { continue };
+            let Some(last) = calls.pop() else { continue };
+            calls.iter().for_each(|call| {
+                io.reply(call.caller, Reply::Done(Response::Transaction(result.clone())))
+            });
+            io.respond(last, Response::Transaction(result));
+        }
+        proposal.expires_ms
     }
 
     /// Returns all calls to their callers, because the leadership has ended.

@@ -34,6 +34,8 @@ pub(crate) struct FollowerStatus {
 pub(crate) struct Steward {
     /// The last response of each follower.
     responses: BTreeMap<Member, FollowerStatus>,
+    /// A response of this term has reported a full disk. Otherwise none needs to be looked up.
+    has_full_follower: bool,
     /// Another voter is alive and has not declined the leadership.
     pub(super) has_successor: bool,
     transfer_started_us: u64,
@@ -57,6 +59,7 @@ impl Steward {
     pub(super) fn new(now_us: u64, start_index: u64) -> Steward {
         Steward {
             responses: BTreeMap::new(),
+            has_full_follower: false,
             has_successor: true,
             transfer_started_us: 0,
             next_transfer_us: now_us + FIRST_TRANSFER_US,
@@ -67,6 +70,7 @@ impl Steward {
 
     pub(super) fn on_response(&mut self, from: Member, status: FollowerStatus) {
         self.responses.insert(from, status);
+        self.has_full_follower |= status.is_disk_full;
     }
 
     /// Returns whether a disk is full, and no majority of the voters is known to have room.
@@ -75,7 +79,8 @@ impl Steward {
             _ if member == id => !io.shared.disk.is_full(),
             response => response.is_some_and(|it| !it.is_disk_full) && !io.is_suspect(member),
         };
-        (io.shared.disk.is_full() || self.responses.values().any(|it| it.is_disk_full))
+        let has_full_follower = || self.responses.values().any(|it| it.is_disk_full);
+        (io.shared.disk.is_full() || self.has_full_follower && has_full_follower())
             && !config.has_majority(has_room)
     }
 
@@ -89,8 +94,11 @@ impl Steward {
         member: Member,
     ) -> bool {
         let is_active = |it| self.is_active(io, consensus, it);
-        let is_behind = || !has_matched(consensus, member, caught_up_index(consensus));
-        self.responses.get(&member).is_some_and(|it| it.is_disk_full)
+        let index = caught_up_index(consensus);
+        let is_behind =
+            || consensus.followers().any(|it| it.member == member && it.matched < index);
+        self.has_full_follower
+            && self.responses.get(&member).is_some_and(|it| it.is_disk_full)
             && (!self.lacks_room(io, consensus.id(), config)
                 || is_behind() && config.has_majority(is_active))
     }
@@ -136,7 +144,8 @@ impl Steward {
         let is_fit = is_intact && !io.is_impaired();
         let voter_on = |node: &_| config.voters.iter().copied().find(|it| it.node() == *node);
         let replicas = io.placement().members();
-        let preferred = replicas.read.iter().filter_map(voter_on).chain(config.voters.clone());
+        let preferred =
+            replicas.read.iter().filter_map(voter_on).chain(config.voters.iter().copied());
         let mut candidates = preferred
             .filter(|it| if *it == id { is_fit } else { !io.cx.is_impaired(it.node()) })
             .filter(|it| self.is_healthy(io, consensus, *it));

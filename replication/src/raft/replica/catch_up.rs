@@ -25,6 +25,7 @@ pub(super) struct CatchUp {
 
 impl CatchUp {
     /// Starts reading entries that a follower needs and that are no longer in memory.
+    #[inline]
     pub(super) fn fetch_entries(&mut self, io: &mut Io<'_, '_>, consensus: &Consensus) {
         if consensus.is_leader()
             && io.now_us() >= self.next_fetch_us
@@ -55,6 +56,10 @@ impl CatchUp {
             consensus.send_entries(to, entries);
         }
         Ok(())
+    }
+
+    pub(super) fn has_page_requests(&self) -> bool {
+        !self.page_requests.is_empty()
     }
 
     pub(super) fn on_page_request(&mut self, from: NodeId, request: PageRequest) {

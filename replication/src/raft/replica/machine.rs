@@ -3,12 +3,13 @@
 use super::watch::Watchers;
 use crate::raft::batch::{Batch, Effect};
 use crate::raft::io::Io;
-use crate::raft::layout::{Applied, decode_record, expiry_key, receipt_key, receipts_before};
+use crate::raft::layout::{Applied, expiry_key, expiry_of, receipt_key, receipts_before};
 use crate::raft::writer::Writer;
 use crate::storage::Change;
 use bytes::Bytes;
 
 /// Queues the changes of `batch`, and advances the version and the generation of `applied`.
+#[inline]
 pub(super) fn apply(
     io: &mut Io<'_, '_>,
     writer: &mut Writer,
@@ -26,7 +27,7 @@ pub(super) fn apply(
             Effect::Put { key, record } => {
                 io.cx.traffic().record(&key, record.len());
                 watchers.note_change(&key);
-                if let Some(expires_ms) = decode_record(record.clone()).and_then(|it| it.expires) {
+                if let Some(expires_ms) = expiry_of(&record) {
                     let index_key = expiry_key(tablet, expires_ms, &key);
                     writer.push(Change::Put(state, index_key, Bytes::new()));
                 }
@@ -39,7 +40,8 @@ pub(super) fn apply(
             }
             Effect::Receipt { operation, result } => {
                 applied.empty_generation = batch.generation.saturating_add(2);
-                Change::Put(state, receipt_key(tablet, batch.generation, operation), result)
+                let key = io.key(&receipt_key(tablet, batch.generation, operation));
+                Change::Put(state, key, result)
             }
             Effect::Unindex { key, expires_ms } => {
                 Change::Delete(state, expiry_key(tablet, expires_ms, &key))

@@ -11,9 +11,10 @@ pub(super) use watch::decode_entries;
 
 use super::batch::Batch;
 use super::config::{Config, Member};
+use super::confirmation::Claim;
 use super::consensus::{Class, Consensus, Entry, Position, RaftMessage, Ready, StoredLog};
 use super::full_disk::adds_data;
-use super::io::{Call, Io, Purpose, timeline_version};
+use super::io::{Call, Input, Io, Purpose, timeline_version};
 use super::layout::{self, Applied, ReplicaState, StoredGroup};
 use super::leader::{FollowerStatus, Leadership, ReplicaView};
 use super::message::{Message, PageRequest, Recency, Reply, SnapshotPage};
@@ -24,11 +25,12 @@ use crate::base::planted::{Bug, planted};
 use crate::cluster::Phase;
 use crate::membership::ClusterTime;
 use crate::request::{Request, RequestError, Response, Version};
-use crate::storage::{Change, StoreError, StoreResponse};
+use crate::storage::{Change, StoreError, StoreResponse, StoreResult};
 use catch_up::CatchUp;
 use election::Election;
 use retention::Retention;
 use snapshot::{Download, Snapshot};
+use std::ops::Range;
 use watch::{History, Watchers};
 
 /// Between ticks, a leader keeps this many applied entries in memory for slower followers.
@@ -92,7 +94,7 @@ macro_rules! history {
 }
 
 fn save_entry(io: &mut Io<'_, '_>, writer: &mut Writer, entry: &Entry) {
-    let key = layout::log_key(io.tablet, entry.position.index);
+    let key = io.key(&layout::log_key(io.tablet, entry.position.index));
     writer.push(Change::Put(io.state(), key, io.cx.bytes(|bytes| entry.encode(bytes))));
 }
 
@@ -189,6 +191,7 @@ impl Replica {
     }
 
     /// Returns whether this replica would make a good leader.
+    #[inline]
     fn is_fit(&self, io: &Io<'_, '_>) -> bool {
         self.is_consistent() && !self.is_corrupt && !io.is_impaired()
     }
@@ -205,8 +208,9 @@ impl Replica {
         writer.push(Change::Put(io.state(), key, value));
     }
 
-    fn save_applied(&self, io: &Io<'_, '_>, writer: &mut Writer) {
-        let (key, value) = (layout::applied_key(io.tablet), layout::encode_state(&self.applied));
+    fn save_applied(&self, io: &mut Io<'_, '_>, writer: &mut Writer) {
+        let key = io.key(&layout::applied_key(io.tablet));
+        let value = io.cx.bytes(|bytes| layout::put_state(bytes, &self.applied));
         writer.push(Change::Put(io.state(), key, value));
     }
 
@@ -221,7 +225,8 @@ impl Replica {
     ) {
         // Expiry needs the cluster time.
         let knows_time = io.cx.peers.cluster_time() != ClusterTime::Unknown;
-        let (leader, min_version) = (self.remote_leader(io), timeline_version(&call.request));
+        let leader = if self.is_leader() { None } else { self.remote_leader(io) };
+        let min_version = timeline_version(&call.request);
         let is_watch = matches!(*call.request, Request::Changes(_));
         if self.applied != self.visible
             && !writer.has_failed_write()
@@ -312,6 +317,19 @@ impl Replica {
         }
     }
 
+    /// Returns whether a leader may count this replica towards a read, like its heartbeat response.
+    pub(super) fn confirms(&self, claim: Claim) -> bool {
+        (self.consensus.id(), self.consensus.term()) == (claim.member, claim.term)
+            && !self.is_frozen
+            && !self.state.lacks_data
+    }
+
+    pub(super) fn on_claim_held(&mut self, round: u64, claim: Claim) {
+        if let Some(leadership) = self.leadership.as_mut().filter(|it| it.term == claim.term) {
+            leadership.on_claim_held(round, claim.member, self.consensus.id(), &self.state.config);
+        }
+    }
+
     pub(super) fn on_probe(&mut self) {
         self.consensus.send_heartbeats();
     }
@@ -340,6 +358,7 @@ impl Replica {
     }
 
     /// Returns the entry from which this replica needs a snapshot, or `None` if it needs none.
+    #[inline]
     fn snapshot_start(&self) -> Option<Position> {
         let missed = self.missed_start.filter(|start| {
             start.index > self.consensus.committed() && !self.consensus.contains(*start)
@@ -355,12 +374,31 @@ impl Replica {
             self.visible = self.applied;
             self.watchers.on_applied(io, history!(self));
         }
-        for call in std::mem::take(&mut self.deferred_reads) {
-            self.submit(io, writer, call, false);
+        if !self.deferred_reads.is_empty() {
+            for call in std::mem::take(&mut self.deferred_reads) {
+                self.submit(io, writer, call, false);
+            }
         }
     }
 
-    /// Handles the response to a read that the replica or one of its parts has started.
+    /// Handles the response to a point read for the leader's next batch.
+    #[inline]
+    pub(super) fn on_input(
+        &mut self,
+        io: &mut Io<'_, '_>,
+        batch: (u64, Input),
+        response: StoreResult,
+    ) {
+        let Some(leadership) = &mut self.leadership else { return };
+        let values = response.and_then(|response| match response {
+            StoreResponse::Values(values) => Ok(values),
+            _ => Err(StoreError::Failed),
+        });
+        let result = leadership.on_input(io, &mut self.consensus, batch, values);
+        self.is_corrupt |= result == Err(StoreError::Corruption);
+    }
+
+    /// Handles the response to a scan that the replica or one of its parts has started.
     pub(super) fn on_read(
         &mut self,
         io: &mut Io<'_, '_>,
@@ -369,24 +407,15 @@ impl Replica {
         response: Result<StoreResponse, StoreError>,
     ) {
         let leadership = self.leadership.as_mut();
-        let (values, page) = match response {
-            Ok(StoreResponse::Values(values)) => (Ok(values), Err(StoreError::Failed)),
-            Ok(StoreResponse::Page { entries, is_last }) => {
-                (Err(StoreError::Failed), Ok((entries, is_last)))
-            }
-            Ok(StoreResponse::Written) => unreachable!("the writer handles writes"),
-            Err(error) => (Err(error), Err(error)),
-        };
+        let page = response.and_then(|response| match response {
+            StoreResponse::Page { entries, is_last } => Ok((entries, is_last)),
+            _ => Err(StoreError::Failed),
+        });
         let log_entries = |page: Result<(Vec<_>, bool), StoreError>| {
             decode_entries(&page?.0).filter(|it| !it.is_empty()).ok_or(StoreError::Corruption)
         };
         let (mut data_error, mut log_error) = (None, None);
         match purpose {
-            Purpose::Input(id, input) => {
-                let (batch, consensus) = ((id, input), &mut self.consensus);
-                data_error =
-                    leadership.and_then(|it| it.on_input(io, consensus, batch, values).err());
-            }
             Purpose::Expiries(term) => {
                 data_error = page.as_ref().err().copied();
                 if let Some(leadership) = leadership.filter(|it| it.term == term) {
@@ -415,12 +444,7 @@ impl Replica {
                     }
                 }
             }
-            Purpose::LoadState
-            | Purpose::LoadLog
-            | Purpose::DiskProbe
-            | Purpose::Write
-            | Purpose::Sync(_) => {}
-            Purpose::Read(..) => unreachable!("the group completes the reads of clients"),
+            purpose => unreachable!("the group handles the response for {purpose:?}"),
         }
         self.is_corrupt |= data_error == Some(StoreError::Corruption);
         if log_error == Some(StoreError::Corruption) {
@@ -431,10 +455,13 @@ impl Replica {
 
     /// Does all work that the last event has made possible.
     pub(super) fn advance(&mut self, io: &mut Io<'_, '_>, writer: &mut Writer) {
+        let phase = io.placement().phase();
         loop {
-            while let Some(held) = writer.release() {
-                self.consensus.on_durable(held.ready_number);
-                self.send(io, held.messages);
+            while let Some(end) = writer.release_end() {
+                self.consensus.on_durable(end);
+            }
+            while let Some(message) = writer.release_message() {
+                self.send(io, message);
             }
             self.update_leadership(io, writer);
             if let Some(leadership) = &mut self.leadership {
@@ -442,26 +469,42 @@ impl Replica {
                 if leadership.has_expiry_backlog() {
                     leadership.purge_expired(io, view!(self));
                 }
-                if io.placement().phase() != Phase::Settled {
+                if phase != Phase::Settled {
                     leadership.change_members(io, &mut self.consensus, view!(self));
                 }
             }
             if writer.is_busy() {
                 break;
             }
-            let leader = self.leadership.as_ref().filter(|_| !self.is_corrupt);
-            self.catch_up.serve_pages(io, &self.consensus, (&self.state, self.applied), leader);
-            match self.consensus.take_ready() {
-                Some(ready) => self.handle_ready(io, writer, ready),
-                None => break,
+            if self.catch_up.has_page_requests() {
+                let leader = self.leadership.as_ref().filter(|_| !self.is_corrupt);
+                self.catch_up.serve_pages(io, &self.consensus, (&self.state, self.applied), leader);
             }
+            if !self.consensus.has_ready() {
+                break;
+            }
+            self.handle_ready(io, writer);
         }
         self.catch_up.fetch_entries(io, &self.consensus);
-        self.advance_download(io, writer);
-        self.report_copied(io);
+        if self.download.is_some() || self.missed_start.is_some() || self.snapshot_start().is_some()
+        {
+            self.advance_download(io, writer);
+        }
+        if phase == Phase::Copying {
+            self.report_copied(io);
+        }
     }
 
+    #[inline]
     fn update_leadership(&mut self, io: &mut Io<'_, '_>, writer: &Writer) {
+        let term = self.consensus.is_leader().then(|| self.consensus.term());
+        if self.leadership.as_ref().map(|it| it.term) != term || writer.error().is_some() {
+            self.change_leadership(io, writer);
+        }
+    }
+
+    #[cold]
+    fn change_leadership(&mut self, io: &mut Io<'_, '_>, writer: &Writer) {
         if self.consensus.is_leader()
             && writer.error().is_some()
             && !self.state.config.has_voters(&[io.cx.node])
@@ -478,60 +521,62 @@ impl Replica {
         }
     }
 
-    fn send(&self, io: &mut Io<'_, '_>, messages: Vec<RaftMessage>) {
-        for mut message in messages {
-            // The leader must not count on a replica without data, or send it entries.
-            let is_progress = message.class() == Class::Progress && !message.is_term_notice();
-            if !(self.state.lacks_data && is_progress) {
-                message.declines_leadership = !self.is_fit(io);
-                message.is_disk_full = io.shared.disk.is_full();
-                message.is_optional = self.leadership.as_ref().is_some_and(|it| {
-                    it.steward().can_skip(
-                        io,
-                        &self.consensus,
-                        &self.state.config,
-                        message.recipient(),
-                    )
-                });
-                io.send_raft(&message);
-            }
+    #[inline]
+    fn send(&self, io: &mut Io<'_, '_>, mut message: RaftMessage) {
+        // The leader must not count on a replica without data, or send it entries.
+        if self.state.lacks_data && message.class() == Class::Progress && !message.is_term_notice()
+        {
+            return;
         }
+        message.declines_leadership = !self.is_fit(io);
+        message.is_disk_full = io.shared.disk.is_full();
+        message.is_optional = self.leadership.as_ref().is_some_and(|it| {
+            it.steward().can_skip(io, &self.consensus, &self.state.config, message.recipient())
+        });
+        io.send_raft(&message);
     }
 
-    fn handle_ready(&mut self, io: &mut Io<'_, '_>, writer: &mut Writer, ready: Ready) {
-        let (tablet, family) = (io.tablet, io.state());
-        ready.entries.iter().for_each(|entry| save_entry(io, writer, entry));
-        if !ready.discarded.is_empty() {
-            let span = layout::log_span(tablet, ready.discarded.start, ready.discarded.end);
-            writer.push(Change::DeleteSpan(family, span));
+    #[inline(never)]
+    fn handle_ready(&mut self, io: &mut Io<'_, '_>, writer: &mut Writer) {
+        let Ready { appended, discarded, is_state_changed, committed } =
+            self.consensus.take_ready();
+        appended.clone().for_each(|index| save_entry(io, writer, self.consensus.entry(index)));
+        if !discarded.is_empty() {
+            let span = layout::log_span(io.tablet, discarded.start, discarded.end);
+            writer.push(Change::DeleteSpan(io.state(), span));
         }
-        if ready.is_state_changed {
+        if is_state_changed {
             self.save_state(io, writer);
         }
-        if ready.is_state_changed || !ready.entries.is_empty() {
+        if is_state_changed || !appended.is_empty() {
             let write = writer.require_sync();
             if self.stored_term.0 != self.consensus.term() {
                 self.stored_term = (self.consensus.term(), write);
             }
         }
+        if let Some(last) = appended.last() {
+            writer.hold_end(self.consensus.entry(last).position);
+        }
+        let mut messages = std::mem::take(&mut io.shared.messages);
+        self.consensus.take_messages(&mut messages);
         // A leader replicates entries while it syncs them. Its term must be durable, though.
-        if self.consensus.is_leader() && writer.is_durable(self.stored_term.1) {
-            self.send(io, ready.messages);
-            writer.hold(ready.number, Vec::new());
-        } else {
-            writer.hold(ready.number, ready.messages);
+        let may_send = self.consensus.is_leader() && writer.is_durable(self.stored_term.1);
+        for message in messages.drain(..) {
+            if may_send { self.send(io, message) } else { writer.hold_message(message) }
         }
-        if let Some(leadership) = &mut self.leadership {
-            ready.reads.iter().for_each(|it| leadership.on_read_confirmed(it.0, it.1));
-        }
-        if !ready.committed.is_empty() && !self.state.lacks_data {
-            self.apply(io, writer, ready.committed);
+        io.shared.messages = messages;
+        self.consensus.take_reads(|context, index| {
+            self.leadership.iter_mut().for_each(|it| it.on_read_confirmed(context, index));
+        });
+        if !committed.is_empty() && !self.state.lacks_data {
+            self.apply(io, writer, committed);
         }
     }
 
-    fn apply(&mut self, io: &mut Io<'_, '_>, writer: &mut Writer, entries: Vec<Entry>) {
+    fn apply(&mut self, io: &mut Io<'_, '_>, writer: &mut Writer, indexes: Range<u64>) {
         let generation = self.applied.generation;
-        for entry in entries {
+        for index in indexes {
+            let entry = self.consensus.entry(index).clone();
             if self.apply_entry(io, writer, &entry).is_none() {
                 // The entry is malformed, so only a snapshot can bring this replica past it.
                 self.state.lacks_data = true;
@@ -550,10 +595,8 @@ impl Replica {
         self.save_applied(io, writer);
         let index = self.applied.position.index;
         self.consensus.on_applied(index);
-        let needed = self
-            .retention
-            .min_matched(&self.consensus, io.now_us())
-            .max(index.saturating_sub(CACHED_COUNT_MAX));
+        let matched = self.retention.min_matched(&self.consensus, io.now_us());
+        let needed = matched.max(index.saturating_sub(CACHED_COUNT_MAX));
         self.consensus.evict(needed.min(index));
         self.trim_log(io, writer);
     }
@@ -612,6 +655,7 @@ impl Replica {
         }
     }
 
+    #[cold]
     fn advance_download(&mut self, io: &mut Io<'_, '_>, writer: &mut Writer) {
         let Some(min_position) = self.snapshot_start() else {
             self.missed_start = None;

@@ -42,10 +42,12 @@ impl Retention {
 
     /// Returns the index up to which all live followers of a leader have its log.
     pub(super) fn min_matched(&self, consensus: &Consensus, now_us: u64) -> u64 {
+        if !consensus.is_leader() {
+            return u64::MAX;
+        }
         let is_live =
             |node| self.followers_heard_us.get(&node).is_some_and(|it| now_us < it + LIVE_US);
-        let live =
-            consensus.followers().filter(|it| consensus.is_leader() && is_live(it.member.node()));
+        let live = consensus.followers().filter(|it| is_live(it.member.node()));
         live.map(|follower| follower.matched).min().unwrap_or(u64::MAX)
     }
 
@@ -67,6 +69,7 @@ impl Retention {
     }
 
     /// Removes and returns the latest mark up to which the log may be truncated.
+    #[inline]
     pub(super) fn take_due(
         &mut self,
         limits: &RaftLimits,
@@ -81,6 +84,7 @@ impl Retention {
                 && (mark.position.index <= self.min_matched(consensus, now_us)
                     || later_bytes >= limits.retained_log_bytes.saturating_mul(LAG_FACTOR))
         };
+        self.marks.front().filter(is_due)?;
         let count = self.marks.iter().take_while(is_due).count();
         self.marks.drain(..count).next_back()
     }

@@ -1,5 +1,6 @@
 //! Scripted tests of the Raft engine on a `TestCluster`. `simulation.rs` has the randomized ones.
 
+mod claims;
 mod corruption;
 mod driver;
 pub(crate) mod fixture;

@@ -123,6 +123,13 @@ impl Metrics {
         self.count_error(error);
     }
 
+    /// Like [`Metrics::end`], for `count` requests that have succeeded together.
+    pub(crate) fn end_all(&self, method: Method, started_at: Duration, count: usize) {
+        let seconds = self.clock.elapsed().saturating_sub(started_at).as_secs_f64();
+        let [histogram, _] = &self.latencies[MethodLabel::from(method).0];
+        (0..count).for_each(|_| histogram.observe(seconds));
+    }
+
     /// Counts the reason of a request's error, if it has one.
     pub(crate) fn count_error(&self, error: Option<&Error>) {
         if let Some(error) = error {

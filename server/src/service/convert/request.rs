@@ -10,7 +10,6 @@ use crate::base::wire::v1::{
     WriteOptions, WriteRequest,
 };
 use crate::driver::Driver;
-use bytes::Bytes;
 use std::time::Duration;
 use tonic::Code;
 use tonic::metadata::MetadataMap;
@@ -22,9 +21,9 @@ use treering_replication::storage::Key;
 use treering_replication::version::{CausalContext, OperationId};
 
 /// The timeout of an operation if the client sets neither a timeout nor a deadline.
-const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
+const DEFAULT_TIMEOUT_MS: u32 = 5000;
 /// Longer timeouts are clamped to this value.
-const TIMEOUT_MAX: Duration = Duration::from_secs(3600);
+const TIMEOUT_MS_MAX: u32 = 3_600_000;
 
 pub(crate) fn invalid_argument(message: impl Into<String>) -> Error {
     new_error(Code::InvalidArgument, ErrorReason::Invalid, message)
@@ -48,13 +47,15 @@ pub(crate) fn parse_grpc_timeout(headers: &MetadataMap) -> Option<Duration> {
 }
 
 /// Returns the timeout of an operation from its options and the deadline of its call.
+#[inline]
 pub(crate) fn timeout_ms(requested_timeout: u32, deadline: Option<Duration>) -> u32 {
-    let requested_timeout =
-        (requested_timeout > 0).then(|| Duration::from_millis(requested_timeout.into()));
     // Leave 10% of the deadline for the response to reach the client.
-    let deadline = deadline.map(|deadline| deadline.mul_f64(0.9));
-    let timeout = requested_timeout.into_iter().chain(deadline).min().unwrap_or(DEFAULT_TIMEOUT);
-    timeout.clamp(Duration::from_millis(1), TIMEOUT_MAX).as_millis() as u32
+    let deadline_ms = deadline.map(|it| it.mul_f64(0.9).as_millis().try_into().unwrap_or(u32::MAX));
+    let timeout_ms = match requested_timeout {
+        0 => deadline_ms.unwrap_or(DEFAULT_TIMEOUT_MS),
+        requested_ms => deadline_ms.map_or(requested_ms, |it| it.min(requested_ms)),
+    };
+    timeout_ms.clamp(1, TIMEOUT_MS_MAX)
 }
 
 #[inline]
@@ -102,8 +103,8 @@ pub(crate) fn build_key(key: &[u8], sort: &[u8]) -> Result<Key, Error> {
     Key::new(key, sort).map_err(|error| invalid_argument(error.to_string()))
 }
 
-fn decode_context(context: Option<&Bytes>) -> Result<Option<CausalContext>, Error> {
-    let decode = |bytes: &Bytes| match bytes.is_empty() {
+pub(crate) fn decode_context(context: Option<&[u8]>) -> Result<Option<CausalContext>, Error> {
+    let decode = |bytes: &[u8]| match bytes.is_empty() {
         true => Ok(CausalContext::EMPTY),
         false => postcard::from_bytes(bytes).map_err(|_| {
             invalid_argument(
@@ -116,6 +117,7 @@ fn decode_context(context: Option<&Bytes>) -> Result<Option<CausalContext>, Erro
 }
 
 /// Converts a TTL to an expiry in cluster time. A TTL of 0 means that the value does not expire.
+#[inline]
 pub(crate) fn expiry_ms(ttl_ms: u64, driver: &Driver) -> Result<Option<u64>, Error> {
     if ttl_ms == 0 {
         return Ok(None);
@@ -152,6 +154,7 @@ fn write_request(
     build_write(entries, options, timeout_ms).map(Request::Write)
 }
 
+#[inline]
 pub(crate) fn build_write(
     entries: Vec<Entry>,
     options: Option<&WriteOptions>,
@@ -191,7 +194,7 @@ pub(crate) fn from_put(
     let entry = Entry {
         key: build_key(&request.key, &request.sort)?,
         value: Some(request.value),
-        seen: decode_context(request.context.as_ref())?,
+        seen: decode_context(request.context.as_deref())?,
         expires: expiry_ms(request.ttl_ms, driver)?,
     };
     write_request(vec![entry], request.options.as_ref(), timeout_ms)
@@ -200,7 +203,7 @@ pub(crate) fn from_put(
 /// Converts a delete.
 pub(crate) fn from_delete(request: &DeleteRequest, timeout_ms: u32) -> Result<Request, Error> {
     let (key, causal_context) =
-        (build_key(&request.key, &request.sort)?, decode_context(request.context.as_ref())?);
+        (build_key(&request.key, &request.sort)?, decode_context(request.context.as_deref())?);
     let entry = Entry { key, value: None, seen: causal_context, expires: None };
     write_request(vec![entry], request.options.as_ref(), timeout_ms)
 }
@@ -219,7 +222,7 @@ pub(crate) fn from_batch(
         Ok(Entry {
             key: build_key(&request.key, &mutation.sort)?,
             value: mutation.value,
-            seen: decode_context(mutation.context.as_ref())?,
+            seen: decode_context(mutation.context.as_deref())?,
             expires: match (mutation.ttl_ms, expires_ms) {
                 (ttl_ms, 0) => expiry_ms(ttl_ms, driver)?,
                 (0, expires_ms) => Some(expires_ms),

@@ -1,9 +1,8 @@
 //! Gives the fuzz targets access to the framing and the hand-written parsers of `Pipe`.
 
-use super::get_codec::PipeGet;
 use super::pipe::parse_request_id;
-use crate::base::wire::{Operation, PipeRequest};
-use crate::service::convert::request;
+use super::pipe_parser::parses_like_prost;
+use crate::base::wire::PipeRequest;
 use crate::service::stream::framing::{self, BURST_COUNT_MAX, MessageReader, ReadItem};
 use bytes::Bytes;
 use http_body::Frame;
@@ -53,7 +52,7 @@ pub fn read_stream(
                     messages.extend(framing::messages(&burst).map(<[u8]>::to_vec));
                 }
                 ReadItem::Large(bytes) if bytes <= admitted_bytes_max => {
-                    messages.push(reader.read_large(bytes).await?);
+                    messages.push(reader.read_large(bytes).await?.into());
                 }
                 ReadItem::Large(bytes) => {
                     let head = reader.skip_large(bytes).await?;
@@ -76,17 +75,7 @@ pub fn read_stream(
 /// If a hand-written parser disagrees with prost.
 pub fn reencode_request(message: &[u8]) -> Option<Vec<u8>> {
     let decoded = PipeRequest::decode(message).ok();
-    let parsed = PipeGet::parse(message).filter(|get| str::from_utf8(get.keyspace).is_ok());
-    if let Some(PipeGet { id, keyspace, get }) = parsed {
-        let Some(PipeRequest { id: expected_id, operation: Some(Operation::Get(expected)) }) =
-            &decoded
-        else {
-            panic!("prost decodes {parsed:?} as {decoded:?}");
-        };
-        assert_eq!((id, keyspace), (*expected_id, expected.keyspace.as_bytes()));
-        assert_eq!((get.key, get.sort), (&expected.key[..], &expected.sort[..]));
-        assert_eq!(Some(get.level), request::read_level(expected.options));
-    }
+    parses_like_prost(message);
     let (decoded, mut encoded) = (decoded?, Vec::new());
     framing::put_message(&mut encoded, &decoded);
     let body = &encoded[framing::PREFIX_BYTES..];

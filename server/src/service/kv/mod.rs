@@ -9,9 +9,12 @@ mod delete_range;
 #[cfg(feature = "fuzz")]
 #[doc(hidden)]
 pub mod fuzz;
-mod get_codec;
 mod operation;
 mod pipe;
+mod pipe_batch;
+mod pipe_encoder;
+mod pipe_operation;
+mod pipe_parser;
 mod routes;
 mod scan;
 mod scan_page;

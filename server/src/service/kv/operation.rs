@@ -6,21 +6,18 @@
 
 use super::state::{KvService, Timing};
 use crate::admission::Cost;
-use crate::base::planted::{Bug, planted};
 use crate::base::semaphore::Permit;
 use crate::base::wire::Operation;
 use crate::base::wire::v1::{Error, ErrorReason, TransactRequest, WriteOptions, condition, step};
 use crate::node::keyspace_names::ResolvedKeyspace;
 use crate::service::convert::request::{self};
 use crate::service::convert::response::{new_error, reject_overloaded};
-use bytes::Bytes;
 use prost::Message;
 use std::sync::Arc;
 use std::time::Duration;
 use tonic::Code;
 use treering_replication::request::{ENTRY_COUNT_MAX, Request, Response};
 use treering_replication::storage::PageLimits;
-use treering_replication::version::OperationId;
 
 /// A decoded context takes up to this many times its encoded size.
 const CONTEXT_EXPANSION: usize = 8;
@@ -134,6 +131,12 @@ pub(super) fn too_large_error(bytes: usize, bytes_max: usize) -> Error {
     new_error(Code::InvalidArgument, ErrorReason::Invalid, message)
 }
 
+/// Returns the memory of a written entry with this key, sort key, value and encoded context.
+#[inline]
+pub(super) fn write_bytes([key, sort, value]: [&[u8]; 3], context: Option<&[u8]>) -> usize {
+    key.len() + sort.len() + value.len() + context.map_or(0, <[u8]>::len) * CONTEXT_EXPANSION
+}
+
 /// Accessors for the [`Operation`] type of the client crate.
 pub(super) trait OperationExt {
     fn keyspace(&self) -> &str;
@@ -170,8 +173,6 @@ impl OperationExt for Operation {
 impl KvService {
     /// Returns the cost of an operation in the in-flight window. Fails if a write is too large.
     pub(super) fn cost(&self, operation: &Operation) -> Result<Cost, Error> {
-        let context_bytes =
-            |it: &Option<Bytes>| it.as_ref().map_or(0, Bytes::len) * CONTEXT_EXPANSION;
         let bytes = match operation {
             Operation::Get(it) => return Ok(Cost::Get(it.key.len() + it.sort.len())),
             Operation::Scan(it) => {
@@ -179,18 +180,14 @@ impl KvService {
                 return Ok(if is_short { Cost::ShortScan } else { Cost::Scan });
             }
             Operation::Put(it) => {
-                it.key.len() + it.sort.len() + it.value.len() + context_bytes(&it.context)
+                write_bytes([&it.key, &it.sort, &it.value], it.context.as_deref())
             }
-            Operation::Delete(it) => it.key.len() + it.sort.len() + context_bytes(&it.context),
+            Operation::Delete(it) => write_bytes([&it.key, &it.sort, &[]], it.context.as_deref()),
             Operation::Write(write) => {
                 // Every entry gets a copy of the partition key.
                 let entries = write.mutations.iter().map(|it| {
-                    let value_bytes = it.value.as_ref().map_or(0, Bytes::len);
-                    ENTRY_BYTES
-                        + write.key.len()
-                        + it.sort.len()
-                        + value_bytes
-                        + context_bytes(&it.context)
+                    let value = it.value.as_deref().unwrap_or_default();
+                    ENTRY_BYTES + write_bytes([&write.key, &it.sort, value], it.context.as_deref())
                 });
                 entries.sum()
             }
@@ -253,16 +250,8 @@ impl KvService {
                 unreachable!("scans and transactions build their own requests")
             }
         };
-        if planted(Bug::OperationIdDropped)
-            && let Request::Write(write) = &mut request
-        {
-            (write.operation, write.age_ms) = (OperationId::NONE, None);
-        }
-        // Deduplication relies on the age of a retry, so add the time spent waiting for admission.
-        if let Request::Write(write) = &mut request
-            && let Some(age_ms) = &mut write.age_ms
-        {
-            *age_ms = age_ms.saturating_add(timing.waited.as_millis() as u32);
+        if let Request::Write(write) = &mut request {
+            timing.adjust(write);
         }
         Ok(request)
     }

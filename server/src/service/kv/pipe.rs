@@ -1,29 +1,29 @@
 //! The `Pipe` call: pipelines many operations on one stream, and responds in order of completion.
 //!
 //! The stream's reader task takes all available operations at once, as a burst. It serves the
-//! cached reads among them immediately, as one batch. Reads from disk or from other nodes do not
-//! block later operations. The task stops reading while the node is at capacity or the client is
-//! not reading its responses, so HTTP/2 flow control applies backpressure to the client.
+//! cached reads among them immediately, as one batch, and submits the other gets and puts as
+//! another (`pipe_batch`). Reads from disk or from other nodes do not block later operations. The
+//! task stops reading while the node is at capacity or the client is not reading its responses, so
+//! HTTP/2 flow control applies backpressure to the client.
 
-use super::get_codec::{GetEncoder, PipeGet};
 use super::operation::{self, OperationExt};
-use super::scan_page::{next_response, to_scan_response};
-use super::state::{KvService, Timing, draining_error};
-use super::transaction;
-use crate::admission::{Cost, Reservation};
-use crate::base::planted::{Bug, planted};
+use super::pipe_batch::{BatchBuilder, Parsed};
+use super::pipe_encoder::ResponseEncoder;
+use super::pipe_operation::{PendingOperation, Stream};
+use super::pipe_parser::{PipeGet, is_same_name};
+use super::state::KvService;
+use crate::admission::Cost;
 use crate::base::semaphore::Permit;
-use crate::base::wire::v1::{Error, ErrorReason, ScanRequest, TransactRequest};
-use crate::base::wire::{MESSAGE_BYTES_MAX, Operation, Outcome, PipeRequest, PipeResponse};
+use crate::base::wire::v1::{Error, ErrorReason};
+use crate::base::wire::{Operation, PipeRequest};
 use crate::driver::DeferredProcessing;
 use crate::meta::keyspace_name;
 use crate::net::tokens::{Denial, Grant, Right, Tokens};
-use crate::node::keyspace_names::ResolvedKeyspace;
 use crate::node::monitoring::metrics::{Method, MethodLabel};
 use crate::service::convert::request;
 use crate::service::convert::response::{self, new_error, reject_overloaded, to_status};
 use crate::service::stream::framing::{self, BURST_COUNT_MAX, MessageReader, ReadItem};
-use crate::service::stream::outbox::{Outbox, RESPONSE_OVERHEAD_BYTES};
+use crate::service::stream::outbox::Outbox;
 use axum::body::Body;
 use axum::http;
 use axum::routing::MethodRouter;
@@ -50,8 +50,6 @@ const UNSENT_BYTES_MAX: usize = 32 << 20;
 const CREDIT_BYTES_MAX: usize = 256 << 10;
 /// A large message waits this long for memory, which slow senders may hold, before it is rejected.
 const MEMORY_WAIT_MAX: Duration = Duration::from_secs(20);
-/// Memory of a task that waits for an unknown keyspace, excluding its operation.
-const TASK_BYTES: usize = 2 << 10;
 /// A practical lower bound on the encoded size of a get, for preallocation.
 const GET_BYTES_MIN: usize = 16;
 /// The protobuf tag of `PipeRequest::id`.
@@ -73,6 +71,7 @@ impl Caller {
         Ok(Caller { tokens, headers: headers.clone(), version, grant })
     }
 
+    #[inline]
     fn check(&mut self, is_read: bool, keyspace: &str) -> Result<(), Denial> {
         let Some(tokens) = &self.tokens else { return Ok(()) };
         if tokens.version() != self.version {
@@ -84,14 +83,6 @@ impl Caller {
         let grant = self.grant.as_ref().ok_or(Denial::Unknown)?;
         grant.check(right, Some(keyspace_name(keyspace)))
     }
-}
-
-/// The state that the reader of a stream shares with its operations in flight.
-struct Stream {
-    service: KvService,
-    outbox: Outbox,
-    /// The deadline from `grpc-timeout`, as a reading of the node's clock.
-    deadline: Option<Duration>,
 }
 
 impl KvService {
@@ -140,180 +131,6 @@ fn open(service: KvService, request: http::Request<Body>) -> Result<http::Respon
     Ok(response)
 }
 
-/// An operation that has not received its response yet.
-struct PendingOperation {
-    stream: Arc<Stream>,
-    id: u64,
-    method: MethodLabel,
-    started_at: Duration,
-    /// The memory reservation of a large request message.
-    _memory: Option<Permit>,
-}
-
-impl PendingOperation {
-    fn complete(self, outcome: Result<Outcome, Error>) {
-        self.complete_reserved(outcome, None);
-    }
-
-    /// Sends the response. `reservation` is its memory, if the caller has reserved that already.
-    fn complete_reserved(
-        self,
-        outcome: Result<Outcome, Error>,
-        mut reservation: Option<Reservation>,
-    ) {
-        let Stream { service, outbox, .. } = &*self.stream;
-        let id = if planted(Bug::PipeIdTruncated) { self.id & 0xff } else { self.id };
-        let respond = |outcome| PipeResponse { id, outcome: Some(outcome) };
-        let mut response = respond(outcome.unwrap_or_else(Outcome::Error));
-        if let Some(Outcome::Found(_) | Outcome::Scanned(_)) = response.outcome {
-            let bytes = response.encoded_len();
-            if bytes > MESSAGE_BYTES_MAX {
-                // An oversized message would fail the stream and every operation on it.
-                response = respond(Outcome::Error(response::too_many_siblings_error(bytes)));
-            } else {
-                reservation =
-                    outbox.response_memory.try_reserve_for_stream(RESPONSE_OVERHEAD_BYTES + bytes);
-                if reservation.is_none() {
-                    let error = reject_overloaded(service.admission(), "unsent responses");
-                    response = respond(Outcome::Error(error));
-                }
-            }
-        }
-        // Write acknowledgements bypass the memory limit: a stored write must never be reported as
-        // rejected.
-        let reservation = reservation.unwrap_or_else(|| {
-            outbox.response_memory.reserve(RESPONSE_OVERHEAD_BYTES + response.encoded_len())
-        });
-        let error = match &response.outcome {
-            Some(Outcome::Error(error)) => Some(error),
-            _ => None,
-        };
-        service.metrics.end_with(self.method, self.started_at, error);
-        outbox.send(response, reservation);
-    }
-
-    /// Queues an admitted operation. Returns true if the caller must then call
-    /// `Driver::process_inbox`.
-    #[must_use]
-    fn submit(
-        self,
-        keyspace: ResolvedKeyspace,
-        operation: Operation,
-        admitted: (Cost, Permit),
-    ) -> bool {
-        let stream = Arc::clone(&self.stream);
-        let (service, now) = (&stream.service, stream.service.clock.elapsed());
-        // The stream's deadline shortens the timeout of an operation, but never extends it.
-        let requested_ms = request::timeout_ms(operation.timeout_ms(), None);
-        let timeout_ms = request::timeout_ms(
-            requested_ms,
-            stream.deadline.map(|deadline| deadline.saturating_sub(now)),
-        );
-        let timing = Timing { waited: now.saturating_sub(self.started_at), timeout_ms };
-        let is_get = matches!(operation, Operation::Get(_));
-        let request = match operation {
-            _ if service.driver.is_draining() => Err(draining_error()),
-            Operation::Scan(scan) => return self.submit_scan(keyspace, scan, timeout_ms, admitted),
-            Operation::Transact(request) => {
-                return self.submit_transaction(keyspace, request, timing, admitted);
-            }
-            operation => service.build_request(operation, timing),
-        };
-        match request {
-            Ok(request) => service.submit(keyspace, request, admitted, move |response| {
-                let outcome = match is_get {
-                    true => response::into_get_response(response, keyspace).map(Outcome::Found),
-                    false => {
-                        response::into_write_response(response, keyspace).map(Outcome::Written)
-                    }
-                };
-                self.complete(outcome);
-            }),
-            Err(error) => {
-                self.complete(Err(error));
-                false
-            }
-        }
-    }
-
-    /// Like [`PendingOperation::submit`], for a transaction.
-    fn submit_transaction(
-        self,
-        keyspace: ResolvedKeyspace,
-        request: TransactRequest,
-        timing: Timing,
-        admitted: (Cost, Permit),
-    ) -> bool {
-        let stream = Arc::clone(&self.stream);
-        let memory = (Arc::clone(&stream.outbox.response_memory), transaction::Delivery::Stream);
-        stream.service.submit_transaction(keyspace, (request, timing), admitted, memory, |result| {
-            match result {
-                Ok((response, reservation)) => {
-                    self.complete_reserved(Ok(Outcome::Transacted(response)), Some(reservation));
-                }
-                Err(error) => self.complete(Err(error)),
-            }
-        })
-    }
-
-    /// Like [`PendingOperation::submit`], for the first page of a scan.
-    fn submit_scan(
-        self,
-        keyspace: ResolvedKeyspace,
-        request: ScanRequest,
-        timeout_ms: u32,
-        admitted: (Cost, Permit),
-    ) -> bool {
-        let (stream, options) = (Arc::clone(&self.stream), request.options);
-        let is_one_partition = !request.key.is_empty();
-        let prepared = stream.service.new_scan(keyspace, request).and_then(|mut scan| {
-            let read =
-                scan.next_target(1).map(|(_, it)| request::build_read(it, options, timeout_ms));
-            Ok((scan, read.transpose()?))
-        });
-        let outcome = match prepared {
-            Ok((mut scan, Some(read))) => {
-                let callback = move |response| {
-                    let page = response::into_page(response, keyspace);
-                    let page = page.map(|page| next_response(&mut scan, page, is_one_partition));
-                    self.complete(page.map(Outcome::Scanned));
-                };
-                return stream.service.submit(keyspace, read, admitted, callback);
-            }
-            Ok((scan, None)) => Ok(Outcome::Scanned(to_scan_response(scan.empty_page(), None))),
-            Err(error) => Err(error),
-        };
-        self.complete(outcome);
-        false
-    }
-
-    /// Waits in a separate task for a keyspace that may have just been created, so that the stream
-    /// is not blocked.
-    fn await_keyspace(self, operation: Operation, cost: Cost) {
-        let service = self.stream.service.clone();
-        let admission = service.admission();
-        let bytes = TASK_BYTES + operation.keyspace().len() + admission.window.bytes_of(cost);
-        let Some(slot) = admission.calls.try_acquire(bytes) else {
-            return self.complete(Err(reject_overloaded(admission, "open calls")));
-        };
-        tokio::spawn(async move {
-            let admitting = async {
-                let keyspace = service.resolve_keyspace(operation.keyspace()).await?;
-                Ok((keyspace, service.admit(cost, Duration::MAX).await?.0))
-            };
-            match admitting.await {
-                Ok((keyspace, permit)) => {
-                    if self.submit(keyspace, operation, (cost, permit)) {
-                        service.driver.process_inbox();
-                    }
-                }
-                Err(error) => self.complete(Err(error)),
-            }
-            drop(slot);
-        });
-    }
-}
-
 /// The task that reads a stream.
 struct Reader<'a> {
     stream: &'a Arc<Stream>,
@@ -353,12 +170,60 @@ impl Reader<'_> {
             return Ok(());
         }
         let started_at = self.stream.service.metrics.begin();
-        for (message, _) in framing::messages(&burst).zip(is_pending).filter(|it| it.1) {
-            // Copied, because a slice would keep the whole burst in memory.
-            self.execute(Bytes::copy_from_slice(message), None, started_at, pending_count).await?;
+        let mut batch = None;
+        for (message, _) in framing::messages(&burst).zip(&is_pending).filter(|it| *it.1) {
+            if !self.add_to_batch(&mut batch, message, started_at, pending_count) {
+                self.submit_batch(batch.take());
+                // Copied, because a slice would keep the whole burst in memory.
+                let message = Bytes::copy_from_slice(message);
+                self.execute(message, None, started_at, pending_count).await?;
+            }
             pending_count -= 1;
         }
+        self.submit_batch(batch);
         Ok(())
+    }
+
+    /// Adds a get or a put to `batch`, or to a new batch after it. Returns false if `message` is
+    /// anything else, must wait, or is rejected. [`Reader::execute`] handles all of these.
+    fn add_to_batch<'m>(
+        &mut self,
+        batch: &mut Option<BatchBuilder<'m>>,
+        message: &'m [u8],
+        started_at: Duration,
+        pending_count: usize,
+    ) -> bool {
+        let service = &self.stream.service;
+        let Some(parsed) = Parsed::of(message) else { return false };
+        let (cost, window) = (parsed.cost(), &service.admission().window);
+        let bytes = window.bytes_of(cost);
+        if !batch.as_ref().is_some_and(|batch| batch.accepts(parsed.keyspace(), bytes)) {
+            self.submit_batch(batch.take());
+            let name = str::from_utf8(parsed.keyspace()).ok();
+            let Some((name, keyspace)) = name.and_then(|it| Some((it, service.names.resolve(it)?)))
+            else {
+                return false;
+            };
+            if self.credit.as_ref().is_none_or(|credit| credit.bytes() < bytes) {
+                self.credit = None;
+                self.credit = window.try_admit(credit_bytes(bytes, pending_count));
+            }
+            let Some(credit) = self.credit.take_if(|_| !service.driver.is_draining()) else {
+                return false;
+            };
+            let target = (name, keyspace);
+            *batch =
+                Some(BatchBuilder::new(self.stream, target, credit, started_at, pending_count));
+        }
+        let Some(batch) = batch else { return false };
+        self.caller.check(parsed.is_get(), batch.name).is_ok() && batch.add(parsed, (cost, bytes))
+    }
+
+    fn submit_batch(&mut self, batch: Option<BatchBuilder<'_>>) {
+        if let Some(batch) = batch {
+            self.credit = Some(batch.submit());
+            self.deferred.has_queued = true;
+        }
     }
 
     async fn read_large(
@@ -381,7 +246,7 @@ impl Reader<'_> {
             };
             if permit.is_some() {
                 let message = self.deferred.wait(input.read_large(bytes)).await?;
-                return self.execute(message.into(), permit, started_at, 1).await;
+                return self.execute(message, permit, started_at, 1).await;
             }
             reject_overloaded(admission, "request memory")
         };
@@ -407,14 +272,14 @@ impl Reader<'_> {
                 gets.push((get, index));
             }
         }
-        for gets in gets.chunk_by(|one, next| one.0.has_same_keyspace(&next.0)) {
+        for gets in gets.chunk_by(|one, next| is_same_name(one.0.keyspace, next.0.keyspace)) {
             let name = str::from_utf8(gets[0].0.keyspace).ok();
             let name = name.filter(|name| self.caller.check(true, name).is_ok());
             let Some(keyspace) = name.and_then(|name| service.direct_read_keyspace(name)) else {
                 continue;
             };
             // Gets whose responses find no memory stay pending, and are executed individually.
-            let mut send = |encoder: GetEncoder, indexes: &[usize]| {
+            let mut send = |encoder: ResponseEncoder, indexes: &[usize]| {
                 let bytes = encoder.finish();
                 if let Some(memory) =
                     outbox.response_memory.try_reserve_for_stream(bytes.capacity())
@@ -425,17 +290,17 @@ impl Reader<'_> {
                 }
             };
             let (mut encoder, mut encoded) =
-                (GetEncoder::new(gets.len()), Vec::with_capacity(gets.len()));
+                (ResponseEncoder::new(gets.len()), Vec::with_capacity(gets.len()));
             let mut remaining_count = gets.len();
             let reads = gets.iter().map(|(pipe_get, _)| pipe_get.get);
             service.driver.read_directly(keyspace, reads, |position, view| {
                 let (pipe_get, index) = &gets[position];
-                encoder.put(pipe_get.id, view);
+                encoder.put_view(pipe_get.id, view);
                 encoded.push(*index);
                 if encoder.is_full() {
                     remaining_count -= encoded.len();
                     send(
-                        std::mem::replace(&mut encoder, GetEncoder::new(remaining_count)),
+                        std::mem::replace(&mut encoder, ResponseEncoder::new(remaining_count)),
                         &encoded,
                     );
                     encoded.clear();
@@ -519,10 +384,7 @@ impl Reader<'_> {
         let window = &self.stream.service.admission().window;
         if self.credit.as_ref().is_none_or(|credit| credit.bytes() < window.bytes_of(cost)) {
             self.credit = None;
-            let credit_bytes = || {
-                let bytes = window.bytes_of(cost);
-                (bytes * count).min(CREDIT_BYTES_MAX).max(bytes)
-            };
+            let credit_bytes = || credit_bytes(window.bytes_of(cost), count);
             self.credit = match window.try_admit(credit_bytes()) {
                 None => self.pause(window.admit(credit_bytes)).await,
                 credit => credit,
@@ -530,6 +392,11 @@ impl Reader<'_> {
         }
         Some(self.credit.as_mut()?.split(window.bytes_of(cost)))
     }
+}
+
+/// Returns how much of the in-flight window to reserve for `count` operations of `bytes` each.
+fn credit_bytes(bytes: usize, count: usize) -> usize {
+    (bytes * count).min(CREDIT_BYTES_MAX).max(bytes)
 }
 
 /// Extracts the id of a `PipeRequest` of length `bytes` from its first bytes. Encoders write the id

@@ -130,7 +130,7 @@ impl KvService {
                 let reserved;
                 (reserved, waited) = Box::pin(self.reserve_message(bytes, &headers)).await?;
                 permit = Some(reserved);
-                reader.read_large(bytes).await?.into()
+                reader.read_large(bytes).await?
             }
         };
         if !matches!(reader.next_with_timeout().await?, ReadItem::End) {

@@ -2,6 +2,7 @@
 
 use crate::admission::{Admission, Reservation, ResponseMemory};
 use crate::base::clock::Clock;
+use crate::base::planted::{Bug, planted};
 use crate::base::wire::v1::{Error, ErrorReason};
 use crate::driver::Driver;
 use crate::meta::keyspace_name;
@@ -18,6 +19,8 @@ use std::time::Duration;
 use tonic::metadata::MetadataMap;
 use tonic::{Code, Request, Status};
 use treering_replication::base::ids::{KeyspaceId, NodeId};
+use treering_replication::request::Write;
+use treering_replication::version::OperationId;
 
 /// The longest that a unary call waits for admission. It also waits no more than half of its
 /// timeout.
@@ -30,6 +33,19 @@ const QUOTED_NAME_LENGTH_MAX: usize = 256;
 pub(super) struct Timing {
     pub(super) waited: Duration,
     pub(super) timeout_ms: u32,
+}
+
+impl Timing {
+    /// Adds the wait to the age of a retry, on which its deduplication relies.
+    #[inline]
+    pub(super) fn adjust(self, write: &mut Write) {
+        if planted(Bug::OperationIdDropped) {
+            (write.operation, write.age_ms) = (OperationId::NONE, None);
+        }
+        if let Some(age_ms) = &mut write.age_ms {
+            *age_ms = age_ms.saturating_add(self.waited.as_millis() as u32);
+        }
+    }
 }
 
 /// The timing and the response memory of a unary call.

@@ -9,16 +9,19 @@ use crate::base::semaphore::attach_guard;
 use crate::base::wire::MESSAGE_BYTES_MAX;
 use crate::base::wire::peer::{Packet, Stamp};
 use crate::driver::DeferredProcessing;
+use crate::net::link_queue::MESSAGES_TAG;
 use crate::net::links::{LINK_PATH, STAMP_HEADER};
 use crate::service::stream::framing::{self, MessageReader, ReadItem};
 use axum::Router;
 use axum::body::Body;
 use axum::http;
+use bytes::Bytes;
 use prost::Message;
 use std::future::poll_fn;
 use std::time::Duration;
 use tonic::Status;
 use tonic::metadata::MetadataMap;
+use treering_replication::base::coding::take_bytes;
 use treering_replication::base::ids::NodeId;
 
 /// Packets of up to this size need no reservation. The limits of the driver's inbox bound them.
@@ -32,6 +35,12 @@ const MEMORY_WAIT_MAX: Duration = Duration::from_secs(2);
 const READ_TIMEOUT_PER_MIB: Duration = Duration::from_secs(10);
 /// The interval at which the sender of an open link is checked again.
 const FENCE_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Takes the next element of `Packet::messages`, without the cost of prost.
+fn take_message<'a>(packet: &mut &'a [u8]) -> Option<&'a [u8]> {
+    let mut rest = packet.strip_prefix(&[MESSAGES_TAG])?;
+    take_bytes(&mut rest).inspect(|_| *packet = rest)
+}
 
 impl PeerService {
     /// Returns the route of the `Link` call.
@@ -59,9 +68,16 @@ impl PeerService {
     }
 
     async fn receive_packets(&self, from: NodeId, body: Body) -> Result<(), Status> {
-        let deliver = |packet| -> Result<(), Status> {
-            let packet = Packet::decode(packet).map_err(|it| Status::internal(it.to_string()))?;
-            self.driver.enqueue_messages(from, packet.messages);
+        let deliver = |packet: Bytes| -> Result<(), Status> {
+            let mut rest = &packet[..];
+            let messages = std::iter::from_fn(|| take_message(&mut rest));
+            self.driver.enqueue_messages(from, messages.map(|it| packet.slice_ref(it)));
+            if !rest.is_empty() {
+                // The packet has another encoding than `net::link_queue` uses, or was dropped.
+                let rest = Packet::decode(packet.slice_ref(rest));
+                let rest = rest.map_err(|error| Status::internal(error.to_string()))?;
+                self.driver.enqueue_messages(from, rest.messages);
+            }
             Ok(())
         };
         let mut reader =

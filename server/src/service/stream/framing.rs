@@ -81,6 +81,8 @@ pub(crate) struct MessageReader<B> {
     /// `None` once the body has ended or failed.
     body: Option<B>,
     buffer: BytesMut,
+    /// The start of a large message, which has bypassed the empty `buffer`.
+    large_start: Bytes,
     /// The error that ended the body, if any.
     error: Option<Status>,
     small_bytes_max: usize,
@@ -92,7 +94,14 @@ impl<B: http_body::Body<Data = Bytes, Error: ToString> + Unpin> MessageReader<B>
     /// [`ReadItem::Large`].
     pub(crate) fn new(body: B, small_bytes_max: usize) -> MessageReader<B> {
         let (buffer, message_bytes_max) = (BytesMut::new(), MESSAGE_BYTES_MAX);
-        MessageReader { body: Some(body), buffer, error: None, small_bytes_max, message_bytes_max }
+        MessageReader {
+            body: Some(body),
+            buffer,
+            large_start: Bytes::new(),
+            error: None,
+            small_bytes_max,
+            message_bytes_max,
+        }
     }
 
     /// Replaces the limit on the length of a message.
@@ -106,7 +115,7 @@ impl<B: http_body::Body<Data = Bytes, Error: ToString> + Unpin> MessageReader<B>
         context: &mut Context<'_>,
     ) -> Poll<Result<ReadItem, Status>> {
         loop {
-            let length = self.front_length()?;
+            let length = self.length_of(&self.buffer)?;
             if let Some(length) = length.filter(|it| *it > self.small_bytes_max) {
                 self.buffer.advance(PREFIX_BYTES);
                 return Poll::Ready(Ok(ReadItem::Large(length)));
@@ -116,7 +125,17 @@ impl<B: http_body::Body<Data = Bytes, Error: ToString> + Unpin> MessageReader<B>
                 break;
             }
             match self.poll_data(context) {
-                Poll::Ready(Some(data)) => self.buffer.extend_from_slice(&data),
+                Poll::Ready(Some(mut data)) => {
+                    if self.buffer.is_empty()
+                        && let Some(length) = self.length_of(&data)?
+                        && length > self.small_bytes_max
+                    {
+                        data.advance(PREFIX_BYTES);
+                        self.large_start = data;
+                        return Poll::Ready(Ok(ReadItem::Large(length)));
+                    }
+                    self.buffer.extend_from_slice(&data);
+                }
                 _ if is_complete => break,
                 Poll::Pending => {
                     if self.buffer.is_empty() {
@@ -143,9 +162,13 @@ impl<B: http_body::Body<Data = Bytes, Error: ToString> + Unpin> MessageReader<B>
         next.await.unwrap_or_else(|_| Err(too_slow_error()))
     }
 
-    /// Reads the message reported by [`ReadItem::Large`] into a separate buffer.
-    pub(crate) async fn read_large(&mut self, length: usize) -> Result<Vec<u8>, Status> {
-        self.consume(length, length).await
+    /// Reads the message reported by [`ReadItem::Large`]. It is copied into a separate buffer,
+    /// unless it is exactly one frame of the body.
+    pub(crate) async fn read_large(&mut self, length: usize) -> Result<Bytes, Status> {
+        match self.large_start.len() == length {
+            true => Ok(std::mem::take(&mut self.large_start)),
+            false => self.consume(length, length).await.map(Bytes::from),
+        }
     }
 
     /// Discards the message reported by [`ReadItem::Large`], and returns its first bytes.
@@ -157,7 +180,10 @@ impl<B: http_body::Body<Data = Bytes, Error: ToString> + Unpin> MessageReader<B>
     async fn consume(&mut self, length: usize, output_length: usize) -> Result<Vec<u8>, Status> {
         let mut output = Vec::with_capacity(output_length);
         let mut remaining = length;
-        let mut data = std::mem::take(&mut self.buffer).freeze();
+        let mut data = match self.buffer.is_empty() {
+            true => std::mem::take(&mut self.large_start),
+            false => std::mem::take(&mut self.buffer).freeze(),
+        };
         while remaining > 0 {
             let remaining_target = remaining.saturating_sub(PROGRESS_BYTES);
             let step = poll_fn(|context| {
@@ -180,10 +206,10 @@ impl<B: http_body::Body<Data = Bytes, Error: ToString> + Unpin> MessageReader<B>
         Ok(output)
     }
 
-    /// Checks the prefix of the first buffered message and returns its length.
+    /// Checks the prefix of the first message in `bytes` and returns its length.
     #[inline]
-    fn front_length(&self) -> Result<Option<usize>, Status> {
-        let Some([compressed, length @ ..]) = self.buffer.first_chunk::<PREFIX_BYTES>() else {
+    fn length_of(&self, bytes: &[u8]) -> Result<Option<usize>, Status> {
+        let Some([compressed, length @ ..]) = bytes.first_chunk::<PREFIX_BYTES>() else {
             return Ok(None);
         };
         match (compressed, u32::from_be_bytes(*length) as usize, self.message_bytes_max) {
@@ -270,8 +296,9 @@ mod tests {
             (&[1, 0, 0, 0, 0], Code::Unimplemented),
             (b"GET /", Code::Internal),
         ];
-        for ((end, expected), size) in
-            endings.into_iter().flat_map(|it| [3, 1000, usize::MAX].map(|size| (it, size)))
+        for ((end, expected), size) in endings
+            .into_iter()
+            .flat_map(|it| [3, PREFIX_BYTES, 1000, usize::MAX].map(|size| (it, size)))
         {
             let mut reader =
                 MessageReader::new(ChunkedBody([&encoded, end].concat().into(), size, false), 1000);
@@ -283,7 +310,7 @@ mod tests {
                         received.extend(messages(&burst).map(<[u8]>::to_vec));
                     }
                     Ok(ReadItem::Large(length)) => match reader.read_large(length).await {
-                        Ok(message) => received.push(message),
+                        Ok(message) => received.push(message.into()),
                         Err(status) => break status.code(),
                     },
                     Ok(ReadItem::End) => break Code::Ok,

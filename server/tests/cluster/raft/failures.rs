@@ -88,7 +88,6 @@ async fn a_majority_continues_and_a_minority_serves_only_level_one() {
         assert_eq!(describe(&receive(watch, 3).await), ["=2", "=3", "=4"]);
     }
 
-    // A session read makes sure that the survivor has applied the last write.
     let (mut survivor, min_version) =
         (grpc::connect(&nodes[2]).await, session.get("hits").await.unwrap().version().unwrap());
     drop(watches);
@@ -103,7 +102,14 @@ async fn a_majority_continues_and_a_minority_serves_only_level_one() {
         }),
         ..GetRequest::default()
     };
-    survivor.get(get(v1::Level::One, min_version, 50_000)).await.unwrap();
+    // With the session's version, another replica could serve the read.
+    let mut has_applied = async || {
+        let found = survivor.get(get(v1::Level::One, 0, 50_000)).await.unwrap().into_inner();
+        found.values.first().is_some_and(|it| it.value == "4")
+    };
+    while !has_applied().await {
+        assert!(started_at.elapsed().as_secs() < 200, "the survivor has not applied the write");
+    }
     nodes[1].kill();
     let mut write = grpc::increment(42, 0);
     write.options.get_or_insert_default().timeout_ms = 500;
