@@ -8,7 +8,7 @@ use smallvec::SmallVec;
 use std::collections::BTreeMap;
 
 /// Values by stored key. `None` is an absent or deleted key.
-pub(super) type Values = BTreeMap<Bytes, Option<VersionedValue>>;
+pub(super) type Inputs = BTreeMap<Bytes, Option<VersionedValue>>;
 
 /// The new values of a transaction, sorted by stored key. `None` is a deletion.
 pub(super) type Writes<'a> = SmallVec<[(&'a Bytes, Option<VersionedValue>); 1]>;
@@ -28,7 +28,7 @@ pub(super) fn is_live(value: &VersionedValue, now_ms: u64) -> bool {
 /// Returns the verdict of `transaction`, and its writes if it commits. They get `version`.
 pub(super) fn evaluate<'a>(
     transaction: &'a Transaction,
-    values: &Values,
+    values: &Inputs,
     version: Version,
     now_ms: u64,
 ) -> (Verdict, Writes<'a>) {
@@ -50,7 +50,7 @@ pub(super) fn evaluate<'a>(
 
 fn run<'a>(
     transaction: &'a Transaction,
-    values: &Values,
+    values: &Inputs,
     (version, now_ms): (Version, u64),
     writes: &mut Writes<'a>,
 ) -> Verdict {

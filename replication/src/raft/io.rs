@@ -132,7 +132,7 @@ pub(super) struct Counters {
 pub(super) struct Shared {
     pub(super) limits: RaftLimits,
     pub(super) last_id: u64,
-    /// The reads in flight. A group has one write in flight, whose token is its tablet.
+    /// The reads and disk probes in flight. The token of a group's only write is its tablet.
     pub(super) store_requests: IdMap<(TabletId, Purpose)>,
     /// The groups that wait for a sync, each with the number of its own last write.
     pub(super) syncs: SharedSyncs<(TabletId, u64)>,

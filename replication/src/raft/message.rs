@@ -105,8 +105,10 @@ pub(super) enum Message {
 pub(super) enum Incoming {
     Raft(RaftMessage),
     Other(Message),
-    /// The encoding of [`Claims`], after [`CLAIMS`] or [`HELD_CLAIMS`].
-    Claims(u8, Bytes),
+    /// Encoded [`Claims`] about this node.
+    Claims(Bytes),
+    /// Encoded [`Claims`] that hold on the sender.
+    HeldClaims(Bytes),
 }
 
 pub(super) fn encode_claims(bytes: &mut Vec<u8>, kind: u8, claims: &Claims) {
@@ -142,9 +144,8 @@ pub(super) fn decode(bytes: &Bytes) -> Option<(TabletId, Incoming)> {
     let tablet = take_tablet(&mut rest)?;
     match take_u8(&mut rest)? {
         RAFT => Some((tablet, Incoming::Raft(RaftMessage::decode(bytes, rest)?))),
-        kind @ (CLAIMS | HELD_CLAIMS) => {
-            Some((tablet, Incoming::Claims(kind, bytes.slice_ref(rest))))
-        }
+        CLAIMS => Some((tablet, Incoming::Claims(bytes.slice_ref(rest)))),
+        HELD_CLAIMS => Some((tablet, Incoming::HeldClaims(bytes.slice_ref(rest)))),
         OTHER => Some((tablet, Incoming::Other(postcard::from_bytes(rest).ok()?))),
         _ => None,
     }
@@ -162,8 +163,11 @@ impl crate::base::coding::Reencode {
         match decode(bytes)? {
             (tablet, Incoming::Raft(message)) => encode_raft(&mut encoded, tablet, &message),
             (tablet, Incoming::Other(message)) => encode(&mut encoded, tablet, &message),
-            (_, Incoming::Claims(kind, claims)) => {
-                encode_claims(&mut encoded, kind, &Claims::decode(&claims, NodeId(1))?)
+            (_, Incoming::Claims(claims)) => {
+                encode_claims(&mut encoded, CLAIMS, &Claims::decode(&claims, NodeId(1))?)
+            }
+            (_, Incoming::HeldClaims(claims)) => {
+                encode_claims(&mut encoded, HELD_CLAIMS, &Claims::decode(&claims, NodeId(1))?)
             }
         }
         Some(encoded)

@@ -290,12 +290,12 @@ impl Engine for Raft {
             Incoming::Raft(message) => {
                 self.notify(cx, tablet, |group, io| group.receive_raft(io, from, message))
             }
-            Incoming::Claims(message::CLAIMS, claims) => {
+            Incoming::Claims(claims) => {
                 if let Some(claims) = Claims::decode(&claims, cx.node) {
                     self.check_claims(cx, (from, epoch), claims);
                 }
             }
-            Incoming::Claims(_, claims) => {
+            Incoming::HeldClaims(claims) => {
                 let Some(Claims { round, claims }) = Claims::decode(&claims, from) else { return };
                 for claim in claims {
                     self.notify(cx, claim.tablet, |group, _| group.on_claim_held(round, claim));

@@ -1,6 +1,6 @@
 //! Reads a replica's records for a client. The caller has decided that the replica may serve them.
 
-use super::evaluate::{Values, evaluate, is_live, read_set};
+use super::evaluate::{Inputs, evaluate, is_live, read_set};
 use super::io::{Call, Io, Purpose, timeline_version};
 use super::layout::decode_record;
 use crate::base::planted::{Bug, planted};
@@ -79,7 +79,7 @@ pub(super) fn finish(
     };
     let (entries, next) = match (request, response) {
         (Request::Transaction(transaction), StoreResponse::Values(records)) => {
-            let (keys, mut values) = (distinct_keys(transaction), Values::new());
+            let (keys, mut values) = (distinct_keys(transaction), Inputs::new());
             for (key, record) in keys.iter().zip(bounded_read::trim(records, keys.len())) {
                 io.cx.traffic().record(key, record.as_ref().map_or(0, Bytes::len));
                 values.insert(key.clone(), decode(record)?);

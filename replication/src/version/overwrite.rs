@@ -126,7 +126,7 @@ pub(crate) fn overwrite(
     let time = sibling.as_ref().map_or(write.min_time, |it| write.min_time.max(it.time.next()));
 
     let front_bytes = SIBLING_BYTES_MAX + context.entries.len() * VERSION_BYTES_MAX;
-    append(bytes, front_bytes, |writer| put_front(writer, &context, index, write, time))?;
+    append(bytes, front_bytes, |writer| put_front(writer, &context, index, write, time));
     let value_start = bytes.len();
     if let Some(value) = write.value {
         // A large value must not be copied again when the buffer grows.
@@ -153,18 +153,18 @@ pub(crate) fn overwrite(
 
 /// Appends the up to `bytes_max` bytes that `write` writes.
 #[inline(always)]
-fn append(
+fn append<T>(
     bytes: &mut Vec<u8>,
     bytes_max: usize,
-    write: impl FnOnce(&mut SliceWriter<'_>) -> Option<()>,
-) -> Option<()> {
+    write: impl FnOnce(&mut SliceWriter<'_>) -> T,
+) -> T {
     let start = bytes.len();
     bytes.resize(start + bytes_max + SPARE_BYTES, 0);
     let mut writer = SliceWriter::new(&mut bytes[start..]);
-    write(&mut writer)?;
+    let result = write(&mut writer);
     let unused_bytes = writer.remaining();
     bytes.truncate(bytes.len() - unused_bytes);
-    Some(())
+    result
 }
 
 /// Writes the fields that precede the value. `index` is that of the write's incarnation.
@@ -175,7 +175,7 @@ fn put_front(
     index: usize,
     write: BlindWrite<'_>,
     time: Timestamp,
-) -> Option<()> {
+) {
     *writer.take() = [VERSION];
     context.write(writer);
     let flags = HAS_OPERATION
@@ -187,7 +187,6 @@ fn put_front(
     if let Some(expires) = write.expires {
         writer.varint(expires);
     }
-    Some(())
 }
 
 /// Writes the superseded operations and the evicted dots. `rest` holds those of the old record.
@@ -271,7 +270,10 @@ impl Overwritten {
         let time = record.latest().map_or(min_time, |old| min_time.max(old.time.next()));
         let value = write.value.map(bytes::Bytes::copy_from_slice);
         let sibling = Sibling { dot, time, operation, is_again: false, expires, value };
+        let mut latest = record.clone();
+        latest.put(Put { sibling: sibling.clone(), seen: None }, Conflict::LastWriterWins);
         record.put(Put { sibling, seen: None }, Conflict::Siblings);
+        assert_eq!(latest, record);
         assert_eq!((&result.context, result.time), (record.context(), time));
         assert_eq!(result.hash_delta, record.version_hash(b"key").wrapping_sub(old_hash));
         assert_eq!(bytes, record.encode());

@@ -43,8 +43,9 @@ pub(super) struct ShardState {
     pub(super) outputs: Outputs,
     /// Requests for a sync that have yet to be passed to the sync thread.
     pub(super) unsynced_tickets: Vec<Ticket>,
-    /// About how many writes wait for those tickets, and how many the last step has applied.
+    /// An upper bound on the number of writes that wait for those tickets.
     pub(super) unsynced_count: usize,
+    /// The number of writes that the last step has applied.
     pub(super) write_count: usize,
     /// Released at the end of the batch.
     pub(super) permits: Vec<Permit>,

@@ -216,3 +216,27 @@ fn batched_reads_each_get_their_own_response() {
         assert_eq!(keyspaces[0].get("1").await.unwrap().values().len(), 1);
     });
 }
+
+#[test]
+fn burst_of_reads_writes_and_invalid_requests_gets_matching_responses() {
+    let node = NodeProcess::start(&[]);
+    // Linearizable reads pass the state machine, and their responses fill several buffers.
+    node.cli_ok(&["keyspace", "create", "forest", "--engine", "raft", "--tablets", "1"]);
+    block_on(async {
+        let options = Options { streams: 1, ..Options::default() };
+        let client = Client::connect_with([&node.client_address], options).await.unwrap();
+        let forest = client.keyspace("forest");
+        let value = |number: usize| vec![number as u8; 1800 + number];
+        let puts = join_all((0..300).map(|it| forest.put(format!("{it}"), value(it)))).await;
+        assert!(puts.iter().all(Result::is_ok));
+        let operate = async |number: usize| match (number % 100, format!("{number}")) {
+            (97, key) => assert!(forest.put(key, "new").await.is_ok()),
+            (98, key) => assert!(forest.put(key.repeat(20_000), "new").await.is_err()),
+            (99, key) => assert!(forest.delete(key).await.is_ok()),
+            (_, key) => assert!(forest.get(key).await.unwrap().value() == Some(&value(number))),
+        };
+        join_all((0..300).map(operate)).await;
+        assert_eq!(forest.get("197").await.unwrap().value(), Some(&b"new"[..]));
+        assert_eq!(forest.get("199").await.unwrap().value(), None);
+    });
+}

@@ -399,7 +399,7 @@ impl Consensus {
         self.node.store().cached(index)
     }
 
-    /// Moves the messages of the last [`Consensus::take_ready`] to `messages`.
+    /// Moves the messages of the last [`Consensus::take_ready`] to the empty `messages`.
     #[inline]
     pub(super) fn take_messages(&mut self, messages: &mut Vec<RaftMessage>) {
         if self.node.raft.msgs.is_empty() {

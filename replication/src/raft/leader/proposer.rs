@@ -8,7 +8,7 @@
 use crate::base::planted::{Bug, planted};
 use crate::raft::batch::BatchBuilder;
 use crate::raft::consensus::Consensus;
-use crate::raft::evaluate::{Values, Writes, evaluate, read_set};
+use crate::raft::evaluate::{Inputs, Writes, evaluate, read_set};
 use crate::raft::io::{Call, Input, Io, Purpose};
 use crate::raft::layout::{Applied, decode_record, receipt_key};
 use crate::raft::message::Reply;
@@ -41,7 +41,7 @@ struct Evaluation {
     calls: SmallVec<[Call; 1]>,
     expiries: Vec<Expiry>,
     /// The values that the batch reads. A key is removed if its read did not yield it.
-    values: Values,
+    values: Inputs,
     /// The keys that come from the store: whole, or with a value that may be cut short.
     stored_keys: Keys,
     head_keys: Keys,
@@ -234,7 +234,7 @@ impl Proposer {
     }
 
     /// Adds `key` to `values`. Returns true if it is new there and must be read from the store.
-    fn add_input(&mut self, values: &mut Values, key: &Bytes) -> bool {
+    fn add_input(&mut self, values: &mut Inputs, key: &Bytes) -> bool {
         for Proposal { index, writes, .. } in self.proposals.range(self.overlay_count..) {
             self.overlay
                 .extend(writes.iter().map(|(key, value)| (key.clone(), (*index, value.clone()))));
@@ -350,7 +350,7 @@ impl Proposer {
     fn add_write(
         &self,
         (builder, proposal): (&mut BatchBuilder, &mut Proposal),
-        values: &mut Values,
+        values: &mut Inputs,
         key: Bytes,
         value: Option<VersionedValue>,
     ) {

@@ -3,7 +3,7 @@
 //! leases, so no read depends on a clock.
 //!
 //! A round normally consists of [claims](crate::raft::confirmation), which many groups send
-//! together. It uses the group's own heartbeats if a voter is too old for that, or if it is slow:
+//! together. It uses the group's own heartbeats if a live voter runs 0.2.0, or if it is slow:
 //! heartbeats are repeated, and make a deposed leader step down.
 
 use crate::base::planted::{Bug, planted};
@@ -78,8 +78,10 @@ impl ReadBarrier {
     fn start_round(&mut self, io: &mut Io<'_, '_>, consensus: &mut Consensus, config: &Config) {
         let (id, term) = (consensus.id(), consensus.term());
         let others = || config.all_voters().filter(|member| *member != id);
+        let needs_heartbeats =
+            |node| !io.cx.peers.confirms_claims(node) && io.cx.is_reachable(node);
         let has_heartbeats = config.has_voters(&[id.node()])
-            || !others().all(|member| io.cx.peers.confirms_claims(member.node()));
+            || others().any(|member| needs_heartbeats(member.node()));
         let context = match io.shared.round.id.filter(|_| !has_heartbeats) {
             _ if planted(Bug::RaftStaleReadIndex) => 1,
             Some(open) => open,
@@ -91,8 +93,9 @@ impl ReadBarrier {
             if io.shared.round.id.replace(context).is_none() {
                 io.cx.wake_after(0, ROUND_TOKEN);
             }
-            others()
-                .for_each(|member| io.shared.round.add(Claim { tablet: io.tablet, term, member }));
+            for member in others().filter(|member| io.cx.peers.confirms_claims(member.node())) {
+                io.shared.round.add(Claim { tablet: io.tablet, term, member });
+            }
         }
         self.confirming = Some(Round {
             context,

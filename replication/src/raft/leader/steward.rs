@@ -35,7 +35,7 @@ pub(crate) struct Steward {
     /// The last response of each follower.
     responses: BTreeMap<Member, FollowerStatus>,
     /// A response of this term has reported a full disk. Otherwise none needs to be looked up.
-    has_full_follower: bool,
+    had_full_follower: bool,
     /// Another voter is alive and has not declined the leadership.
     pub(super) has_successor: bool,
     transfer_started_us: u64,
@@ -59,7 +59,7 @@ impl Steward {
     pub(super) fn new(now_us: u64, start_index: u64) -> Steward {
         Steward {
             responses: BTreeMap::new(),
-            has_full_follower: false,
+            had_full_follower: false,
             has_successor: true,
             transfer_started_us: 0,
             next_transfer_us: now_us + FIRST_TRANSFER_US,
@@ -70,7 +70,7 @@ impl Steward {
 
     pub(super) fn on_response(&mut self, from: Member, status: FollowerStatus) {
         self.responses.insert(from, status);
-        self.has_full_follower |= status.is_disk_full;
+        self.had_full_follower |= status.is_disk_full;
     }
 
     /// Returns whether a disk is full, and no majority of the voters is known to have room.
@@ -80,7 +80,7 @@ impl Steward {
             response => response.is_some_and(|it| !it.is_disk_full) && !io.is_suspect(member),
         };
         let has_full_follower = || self.responses.values().any(|it| it.is_disk_full);
-        (io.shared.disk.is_full() || self.has_full_follower && has_full_follower())
+        (io.shared.disk.is_full() || self.had_full_follower && has_full_follower())
             && !config.has_majority(has_room)
     }
 
@@ -97,7 +97,7 @@ impl Steward {
         let index = caught_up_index(consensus);
         let is_behind =
             || consensus.followers().any(|it| it.member == member && it.matched < index);
-        self.has_full_follower
+        self.had_full_follower
             && self.responses.get(&member).is_some_and(|it| it.is_disk_full)
             && (!self.lacks_room(io, consensus.id(), config)
                 || is_behind() && config.has_majority(is_active))

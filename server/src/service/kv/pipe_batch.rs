@@ -15,7 +15,6 @@ use crate::driver::{ResponseSink, SinkResponse};
 use crate::node::keyspace_names::ResolvedKeyspace;
 use crate::node::monitoring::metrics::Method;
 use crate::service::convert::request;
-use crate::service::convert::response::reject_overloaded;
 use bytes::{Bytes, BytesMut};
 use parking_lot::Mutex;
 use std::sync::Arc;
@@ -26,6 +25,9 @@ use treering_replication::storage::Key;
 /// Keys and small values share buffers of up to this size. One slow request keeps its buffer in
 /// memory, so this is a small multiple of the fixed cost of an operation in the window.
 const BUFFER_BYTES_MAX: usize = 4 << 10;
+/// A new buffer has this much room to spare for each earlier operation, because the batch may end
+/// at any point.
+const SPARE_BYTES_PER_OPERATION: usize = 512;
 const SHARED_VALUE_BYTES_MAX: usize = 1 << 10;
 /// What the stored encoding adds to a short key.
 const KEY_OVERHEAD_BYTES: usize = 9;
@@ -156,8 +158,9 @@ impl<'a> BatchBuilder<'a> {
     fn build_key(&mut self, key: &[u8], sort: &[u8], value_bytes: usize) -> Option<Key> {
         let bytes = KEY_OVERHEAD_BYTES + key.len() + sort.len() + value_bytes;
         if self.buffer.capacity() < bytes {
-            let later_bytes = (self.remaining_count * bytes).min(BUFFER_BYTES_MAX);
-            self.buffer = BytesMut::with_capacity(later_bytes.max(bytes));
+            let covered_bytes = bytes + self.operations.len() * SPARE_BYTES_PER_OPERATION;
+            let wanted_bytes = (self.remaining_count * bytes).min(BUFFER_BYTES_MAX);
+            self.buffer = BytesMut::with_capacity(wanted_bytes.clamp(bytes, covered_bytes));
         }
         Key::new_in(key, sort, &mut self.buffer).ok()
     }
@@ -194,7 +197,8 @@ impl<'a> BatchBuilder<'a> {
     /// Queues the requests, and returns the unused credit. The caller must then call
     /// `Driver::process_inbox`.
     pub(super) fn submit(self) -> Permit {
-        let BatchBuilder { stream, keyspace, started_at, mut credit, operations, .. } = self;
+        let BatchBuilder { stream, keyspace, started_at, mut credit, mut operations, .. } = self;
+        operations.shrink_to(2 * operations.len());
         let permit = Mutex::new(credit.split(self.used_bytes));
         let batch = Arc::new(Batch { stream, keyspace, started_at, operations, permit });
         batch.stream.service.driver.enqueue_all(keyspace.id, self.requests, batch.clone());
@@ -213,14 +217,17 @@ struct Batch {
 }
 
 impl Batch {
-    fn pending(&self, operation: &Admitted) -> PendingOperation {
-        PendingOperation {
+    /// Sends a response as if its operation had been decoded and submitted on its own.
+    fn respond_alone(&self, SinkResponse { index, response, .. }: &SinkResponse) {
+        let operation = &self.operations[*index];
+        let pending = PendingOperation {
             stream: Arc::clone(&self.stream),
             id: operation.id,
             method: operation.method().into(),
             started_at: self.started_at,
             _memory: None,
-        }
+        };
+        pending.respond(response.clone(), self.keyspace, operation.is_get());
     }
 }
 
@@ -228,25 +235,25 @@ impl ResponseSink for Batch {
     fn deliver(&self, responses: &[SinkResponse]) {
         let Stream { service, outbox, .. } = &*self.stream;
         let operation_of = |response: &SinkResponse| &self.operations[response.index];
-        let mut released_bytes = 0;
+        let (mut released_bytes, mut get_count) = (0, 0);
         for it in responses {
             service.admission().window.observe(operation_of(it).cost, &it.response);
             released_bytes += operation_of(it).permit_bytes;
+            get_count += usize::from(operation_of(it).is_get());
         }
         drop(self.permit.lock().split(released_bytes));
 
-        let [mut writes, mut reads] = [(); 2].map(|()| ResponseEncoder::new(responses.len()));
-        let (mut write_count, mut encoded_reads) = (0, Vec::new());
+        let [mut writes, mut reads] =
+            [responses.len() - get_count, get_count].map(ResponseEncoder::new);
+        let (mut write_count, mut encoded_reads) = (0, Vec::with_capacity(get_count));
         for it in responses {
-            let (operation, id) = (operation_of(it), response_id(operation_of(it).id));
+            let id = response_id(operation_of(it).id);
             match &it.response {
                 Response::Written(receipt) if writes.put_receipt(id, receipt) => write_count += 1,
-                Response::Read(page) if reads.put_page(id, page) => encoded_reads.push(operation),
-                other => self.pending(operation).respond(
-                    other.clone(),
-                    self.keyspace,
-                    operation.is_get(),
-                ),
+                Response::Read(page) if !reads.is_full() && reads.put_page(id, page) => {
+                    encoded_reads.push(it);
+                }
+                _ => self.respond_alone(it),
             }
         }
         if write_count > 0 {
@@ -261,10 +268,8 @@ impl ResponseSink for Batch {
             let bytes = reads.finish();
             let Some(memory) = outbox.response_memory.try_reserve_for_stream(bytes.capacity())
             else {
-                let reject = || Err(reject_overloaded(service.admission(), "unsent responses"));
-                return encoded_reads
-                    .into_iter()
-                    .for_each(|it| self.pending(it).complete(reject()));
+                // Small responses may still fit in the connection's allowance.
+                return encoded_reads.into_iter().for_each(|it| self.respond_alone(it));
             };
             service.metrics.end_all(Method::Get, self.started_at, encoded_reads.len());
             outbox.send_encoded(bytes, memory);

@@ -70,10 +70,12 @@ impl PeerService {
     async fn receive_packets(&self, from: NodeId, body: Body) -> Result<(), Status> {
         let deliver = |packet: Bytes| -> Result<(), Status> {
             let mut rest = &packet[..];
-            let messages = std::iter::from_fn(|| take_message(&mut rest));
-            self.driver.enqueue_messages(from, messages.map(|it| packet.slice_ref(it)));
+            let mut messages = std::iter::from_fn(|| take_message(&mut rest)).fuse();
+            self.driver.enqueue_messages(from, messages.by_ref().map(|it| packet.slice_ref(it)));
+            // An overloaded driver leaves the messages that it drops.
+            messages.for_each(drop);
             if !rest.is_empty() {
-                // The packet has another encoding than `net::link_queue` uses, or was dropped.
+                // The packet has another encoding than `net::link_queue` uses.
                 let rest = Packet::decode(packet.slice_ref(rest));
                 let rest = rest.map_err(|error| Status::internal(error.to_string()))?;
                 self.driver.enqueue_messages(from, rest.messages);

@@ -162,11 +162,11 @@ impl<B: http_body::Body<Data = Bytes, Error: ToString> + Unpin> MessageReader<B>
         next.await.unwrap_or_else(|_| Err(too_slow_error()))
     }
 
-    /// Reads the message reported by [`ReadItem::Large`]. It is copied into a separate buffer,
-    /// unless it is exactly one frame of the body.
+    /// Reads the message reported by [`ReadItem::Large`] into a separate buffer. A slice of a
+    /// frame would keep the connection's whole read buffer in memory.
     pub(crate) async fn read_large(&mut self, length: usize) -> Result<Bytes, Status> {
         match self.large_start.len() == length {
-            true => Ok(std::mem::take(&mut self.large_start)),
+            true => Ok(Bytes::copy_from_slice(&std::mem::take(&mut self.large_start))),
             false => self.consume(length, length).await.map(Bytes::from),
         }
     }
