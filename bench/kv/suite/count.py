@@ -38,6 +38,7 @@ class Row:
     workload: str
     value_bytes: int = 100
     operation_count: int = 20_000
+    client_count: int = CLIENT_COUNT
 
 
 ROWS = (
@@ -47,7 +48,8 @@ ROWS = (
     Row("quorum-put-10kb-1", Treering, 1, "puts", 10_000, 5000),
     Row("quorum-put-3", Treering, 3, "puts", operation_count=10_000),
     Row("quorum-get-3", Treering, 3, "c"),
-    Row("quorum-put-10kb-3", Treering, 3, "puts", 10_000, 5000),
+    # With more clients, callgrind slows the nodes so much that requests time out.
+    Row("quorum-put-10kb-3", Treering, 3, "puts", 10_000, 3000, client_count=8),
     Row("import-3", Treering, 3, "import", 1000),
     Row("raft-put-3", RaftTreering, 3, "puts", operation_count=10_000),
     Row("raft-get-3", RaftTreering, 3, "c"),
@@ -59,7 +61,8 @@ def run_workload(row: Row, system: System, kv_bench: Path, count: int, *flags: s
     output = run(
         *(kv_bench, *system.clients()[0].arguments, "--workload", row.workload, "--uniform"),
         *("--records", str(KEY_COUNT), "--value-bytes", str(row.value_bytes), "--json"),
-        *("--clients", str(CLIENT_COUNT), "--operations", str(count), "--seconds", "3000", *flags),
+        *("--clients", str(row.client_count), "--operations", str(count), "--seconds", "3000"),
+        *flags,
     )
     if (completed := json.loads(output)["completed"]) != count:
         raise BenchmarkError(f"{row.name} completed {completed} of {count} operations")
@@ -76,7 +79,7 @@ def run_import(row: Row, system: Treering, count: int) -> None:
 
 def measure(row: Row, server: Path, kv_bench: Path, directory: Path) -> list[Path]:
     """Runs a row, and returns the profile of each node."""
-    parameters = Parameters(KEY_COUNT, row.value_bytes, GIB, CLIENT_COUNT, seconds=0)
+    parameters = Parameters(KEY_COUNT, row.value_bytes, GIB, row.client_count, seconds=0)
     system = row.kind(server, directory / "nodes", parameters)
     system.wrapper = callgrind.COMMAND
     system.flags = ("--threads", "1") if isinstance(system, Treering) else ()
