@@ -59,7 +59,8 @@ ROWS = (
 def run_workload(row: Row, system: System, kv_bench: Path, count: int, *flags: str) -> None:
     """Runs exactly `count` operations."""
     output = run(
-        *(kv_bench, *system.clients()[0].arguments, "--workload", row.workload, "--uniform"),
+        kv_bench,
+        *(*system.clients()[0].arguments, "--workload", row.workload, "--uniform"),
         *("--records", str(KEY_COUNT), "--value-bytes", str(row.value_bytes), "--json"),
         *("--clients", str(row.client_count), "--operations", str(count), "--seconds", "3000"),
         *flags,
