@@ -3,7 +3,7 @@
 //! Each test runs its nodes inside a child process of its own, and counts all threads except the
 //! client's. `bench/kv/suite/count.py` shows which functions allocate.
 
-use super::node::{NodeProcess, wait_until};
+use super::node::NodeProcess;
 use super::three_nodes::block_on;
 use futures_util::future::join_all;
 use std::alloc::{GlobalAlloc, Layout, System};
@@ -18,8 +18,10 @@ use treering_server::settings::PartialSettings;
 const CHILD_VARIABLE: &str = "TREERING_TEST_COUNTS_ALLOCATIONS";
 const CLIENT_COUNT: u64 = 64;
 const KEY_COUNT: u64 = 10 * CLIENT_COUNT;
-/// Background work adds allocations by time. The best round has the least of it.
-const ROUND_COUNT: usize = 40;
+/// After these bursts, each record has its full list of superseded operations.
+const WARM_UP_COUNT: u64 = 100;
+const BURST_COUNT_MIN: u64 = 300;
+const BURST_COUNT_MAX: u64 = 5000;
 
 static ALLOCATION_COUNT: AtomicU64 = AtomicU64::new(0);
 
@@ -60,22 +62,31 @@ fn start_node(seed: Option<&NodeProcess>) -> NodeProcess {
         ..PartialSettings::default()
     };
     let settings = settings.complete().unwrap();
-    std::thread::spawn(|| block_on(serve(settings, std::future::pending(), |_, _| {})));
-    wait_until("the node serves", || node.cli(&["status"]).status.success());
+    let (sender, started) = std::sync::mpsc::channel();
+    std::thread::spawn(move || {
+        block_on(serve(settings, std::future::pending(), |_, _| sender.send(()).unwrap())).unwrap();
+    });
+    started.recv().unwrap();
     node
 }
 
-/// Returns the fewest allocations per request in any round.
-async fn count(request: impl AsyncFn(String)) -> f64 {
-    let mut count_min = u64::MAX;
-    for _ in 0..ROUND_COUNT {
-        let start = ALLOCATION_COUNT.load(Ordering::Relaxed);
-        for first in (0..KEY_COUNT).step_by(CLIENT_COUNT as usize) {
-            join_all((first..first + CLIENT_COUNT).map(|key| request(format!("key{key}")))).await;
+/// Returns the fewest allocations per request in any burst. Background work adds some, and so does
+/// a busy machine that splits the burst, so the search goes on while they are above `limit`.
+async fn count(limit: f64, request: impl AsyncFn(String)) -> f64 {
+    let mut count_min = f64::MAX;
+    for burst in 0..BURST_COUNT_MAX {
+        let (start, first) = (ALLOCATION_COUNT.load(Ordering::Relaxed), burst * CLIENT_COUNT);
+        let keys = (first..first + CLIENT_COUNT).map(|key| format!("key{}", key % KEY_COUNT));
+        join_all(keys.map(|key| request(key))).await;
+        let count = ALLOCATION_COUNT.load(Ordering::Relaxed) - start;
+        if burst >= WARM_UP_COUNT {
+            count_min = count_min.min(count as f64 / CLIENT_COUNT as f64);
         }
-        count_min = count_min.min(ALLOCATION_COUNT.load(Ordering::Relaxed) - start);
+        if burst >= BURST_COUNT_MIN && count_min <= limit {
+            break;
+        }
     }
-    count_min as f64 / KEY_COUNT as f64
+    count_min
 }
 
 /// Checks the allocations of all nodes per put and per get, for each engine.
@@ -98,8 +109,9 @@ fn check(node_count: usize, limits: [(&str, [f64; 2]); 2]) {
             let options = Options { timeout: Duration::from_secs(50), ..Options::default() };
             let client = Client::connect_with([&nodes[0].client_address], options).await.unwrap();
             let keyspace: Keyspace = client.keyspace(engine);
-            let put = count(async |key| drop(keyspace.put(key, &[7; 100][..]).await.unwrap()));
-            let get = count(async |key| drop(keyspace.get(key).await.unwrap()));
+            let put =
+                count(put_max, async |key| drop(keyspace.put(key, &[7; 100][..]).await.unwrap()));
+            let get = count(get_max, async |key| drop(keyspace.get(key).await.unwrap()));
             [put.await, get.await]
         });
         println!("{engine}: {put:.2} allocations per put, {get:.2} per get");
@@ -115,5 +127,5 @@ fn requests_to_one_node_allocate_little() {
 
 #[test]
 fn replicated_requests_allocate_little() {
-    check(3, [("quorum", [12.0, 7.0]), ("raft", [24.0, 8.0])]);
+    check(3, [("quorum", [11.0, 6.5]), ("raft", [23.0, 7.5])]);
 }

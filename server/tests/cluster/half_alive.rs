@@ -90,7 +90,11 @@ fn grow(
 /// Asserts that another node takes over from node 1, and that changes and writes then succeed.
 fn assert_takes_over(node: &NodeProcess) {
     // A change gives up after 10 s, which a loaded machine may exceed.
-    let create = |name| node.cli(&["keyspace", "create", name, "--tablets", "1"]).status.success();
+    let create = |name| {
+        let output = node.cli(&["keyspace", "create", name, "--tablets", "1"]);
+        eprint!("{}", String::from_utf8_lossy(&output.stderr));
+        output.status.success()
+    };
     assert!(["ash", "elm", "oak", "yew"].into_iter().any(create), "no metadata change succeeds");
     assert!([2, 3].map(Some).contains(&status(node)["leader"].as_u64()));
     assert_writes_succeed(node);
