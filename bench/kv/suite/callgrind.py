@@ -20,7 +20,7 @@ LAYERS = {
     "raft": r"treering_replication::raft::",
     "node": r"treering_replication::(node|membership|balance)::",
     "driver": r"treering_server::driver::",
-    "peer links": r"treering_server::(net::links|service::peer)::",
+    "peer links": r"treering_server::(net::links|net::link_queue|service::peer)::",
     "service": r"treering_server::(service|admission)::",
     "HTTP/2 and runtime": r"\b(h2|hyper|tonic|mio|tokio::(runtime|net|io|time))::",
 }

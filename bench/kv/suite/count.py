@@ -1,8 +1,8 @@
 #!/usr/bin/env python3
 """Counts the instructions, allocations and system calls of the servers per operation, by layer.
 
-The servers run under callgrind with one serving thread each, so the figures hardly depend on the
-speed or the load of the machine. They are sums over all nodes and threads, in user space.
+The servers run under callgrind with one serving thread each. The figures are sums over all nodes
+and threads, in user space. Those of 3 nodes vary, because callgrind does not slow the timers.
 """
 
 import argparse
