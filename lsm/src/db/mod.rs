@@ -17,7 +17,7 @@
 //! | `background` | Flushes, compactions, TTL expiry and their threads |
 //! | `write` | Commits, including batches larger than a memtable |
 //! | `read` | Point reads, multi-gets, cursors and size estimates |
-//! | `bulk` | Checkpoints, exports, ingests and SST files |
+//! | `bulk` | Checkpoints, exports, ingests, loads and SST files |
 //! | `admin` | Keyspace options, dropping keyspaces, the high-water mark |
 //! | `stats` | Statistics, health reports and level summaries |
 //! | `open` | Opening, closing and destroying a database |

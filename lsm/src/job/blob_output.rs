@@ -21,6 +21,8 @@ pub(super) struct BlobOutput<'a> {
     context: &'a JobContext,
     options: &'a KeyspaceOptions,
     compression: Compression,
+    /// Whether the job writes its files with direct I/O.
+    pub(super) is_direct: bool,
     writer: Option<BlobWriter>,
     /// The current table's use of the blob files of the job's input, in their order.
     old_files: Vec<BlobReference>,
@@ -39,6 +41,7 @@ impl<'a> BlobOutput<'a> {
             // A value keeps its stored form as its pointer moves down, and most of the data ends up
             // in the last level.
             compression: options.compression[options.compression.len() - 1],
+            is_direct: context.direct,
             writer: None,
             old_files: Vec::new(),
             new_files: Vec::new(),
@@ -102,13 +105,13 @@ impl<'a> BlobOutput<'a> {
         match &mut self.writer {
             Some(writer) => Ok(writer),
             empty => {
-                let JobContext { disk, directory, direct, cache, .. } = self.context;
+                let JobContext { disk, directory, cache, .. } = self.context;
                 let number = self.context.new_file_number();
                 let path = name::blob(directory, number);
                 self.created_paths.push(path.clone());
                 let (compression, budget) = (self.compression, cache.budget());
                 let writer =
-                    BlobWriter::create(disk, &path, number.0, compression, *direct, budget);
+                    BlobWriter::create(disk, &path, number.0, compression, self.is_direct, budget);
                 Ok(empty.insert(writer?))
             }
         }

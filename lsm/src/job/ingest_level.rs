@@ -1,4 +1,4 @@
-//! Chooses the level for an ingested table, as a pure function of a [`Version`].
+//! Chooses the level for an ingested or loaded table, as a pure function of a [`Version`].
 //!
 //! An ingested table is newer than all existing data, so it can go into any level as long as
 //! neither that level nor one above it overlaps its key range. The deepest such level saves the
@@ -31,6 +31,22 @@ pub fn choose_level(
     // A table above the base level would have to be compacted immediately, so use L0 instead.
     let base_level = pick::targets(&pick::level_bytes(version), options).base_level;
     if deepest_free < base_level { 0 } else { deepest_free }
+}
+
+/// Returns the deepest level, down to `level_max`, in which a table with this key range overlaps no
+/// other and would not have to be compacted immediately. The levels above it may overlap the range.
+pub(crate) fn deepest_free_level(
+    version: &Version,
+    options: &KeyspaceOptions,
+    (smallest, largest): (&[u8], &[u8]),
+    level_max: usize,
+) -> Option<usize> {
+    if overlaps_running_compactions(version, smallest, largest) {
+        return None;
+    }
+    let base_level = pick::targets(&pick::level_bytes(version), options).base_level;
+    (base_level..=level_max)
+        .rfind(|level| version.level(*level).overlapping_tables(smallest, largest).next().is_none())
 }
 
 /// Returns true if the key range overlaps the combined range of all running compactions' inputs.

@@ -106,6 +106,12 @@ impl<'a> Output<'a> {
         }
     }
 
+    /// Sets whether the files are written with direct I/O, instead of as the context says.
+    pub(crate) fn direct(mut self, is_direct: bool) -> Output<'a> {
+        self.blobs.is_direct = is_direct;
+        self
+    }
+
     /// Sets whether blocks are inserted into the block cache as they are written.
     pub fn warm_cache(mut self, warm_cache: bool) -> Output<'a> {
         self.warm_cache = warm_cache;
@@ -258,7 +264,7 @@ impl<'a> Output<'a> {
             prefix_bytes: self.options.prefix_bytes,
             keyspace: self.keyspace,
             level: self.level as u8,
-            direct: self.context.direct,
+            direct: self.blobs.is_direct,
             applied: self.applied_sequence,
         };
         self.created_paths.push(path.clone());

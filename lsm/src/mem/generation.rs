@@ -234,6 +234,19 @@ impl Generation {
         }
     }
 
+    /// Removes keys that enter the keyspace without a memtable from its empty ranges. The rules of
+    /// [`Generation::add_empty_range`] apply.
+    pub(crate) fn exclude_from_empty_ranges<'a>(
+        &self,
+        keyspace: KeyspaceId,
+        keys: impl Iterator<Item = &'a [u8]>,
+    ) {
+        if let Some(memtable) = self.memtable(keyspace).filter(|it| it.has_empty_ranges()) {
+            let exclude = || keys.for_each(|key| memtable.exclude_from_empty_ranges(key));
+            self.update_empty_ranges(memtable, exclude);
+        }
+    }
+
     /// Takes over the empty ranges of `previous`. No write may come between the two generations.
     pub fn inherit_empty_ranges(&self, previous: &Generation) {
         for (keyspace, old) in previous.memtables().filter(|(_, old)| old.has_empty_ranges()) {

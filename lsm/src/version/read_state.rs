@@ -80,6 +80,8 @@ pub struct CurrentReadState {
     /// Serializes updates of the read state.
     update: Mutex<()>,
     visible_sequence: AtomicU64,
+    /// The sequence number of the latest load.
+    bulk_load_sequence: AtomicU64,
     /// Detects a forked child, whose reads fail and must not take locks first.
     process: Process,
     secondary: Option<Arc<SecondaryStates>>,
@@ -92,6 +94,7 @@ impl CurrentReadState {
             state: ArcSwap::from_pointee(state),
             update: Mutex::new(()),
             visible_sequence: AtomicU64::new(visible_sequence),
+            bulk_load_sequence: AtomicU64::new(0),
             process: Process::current(),
             secondary: None,
         }
@@ -111,9 +114,26 @@ impl CurrentReadState {
         {
             return self.read_secondary(states, keyspace, snapshot);
         }
-        let state = self.load(keyspace);
-        let sequence = snapshot.unwrap_or_else(|| self.visible_sequence());
-        (state, sequence)
+        loop {
+            let bulk_load_sequence = self.bulk_load_sequence();
+            let state = self.load(keyspace);
+            let sequence = snapshot.unwrap_or_else(|| self.visible_sequence());
+            // A state from before a load lacks its tables, but has the memtable with later commits.
+            if self.bulk_load_sequence() == bulk_load_sequence {
+                return (state, sequence);
+            }
+        }
+    }
+
+    /// Returns the sequence number of the latest load, or 0.
+    #[inline]
+    pub(crate) fn bulk_load_sequence(&self) -> SequenceNumber {
+        self.bulk_load_sequence.load(Ordering::Acquire)
+    }
+
+    /// Records that the read state has gained the tables of a load, before `sequence` is published.
+    pub(crate) fn record_bulk_load(&self, sequence: SequenceNumber) {
+        self.bulk_load_sequence.store(sequence, Ordering::Release);
     }
 
     /// Returns the current read state, with an up-to-date expiry cutoff for `keyspace`.

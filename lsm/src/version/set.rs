@@ -64,9 +64,9 @@ pub struct VersionSet {
     timeline: Arc<Timeline>,
     /// Range tombstones discarded since the last edit. The next edit records them.
     discarded_tombstones: Vec<(KeyspaceId, RangeTombstone)>,
-    /// Number of the generation (the memtables of all keyspaces that are flushed together) that was
-    /// started by the most recent ingestion. A batch larger than a memtable counts as an ingestion,
-    /// because it is written to tables.
+    /// Number of the first generation (the memtables of all keyspaces that are flushed together)
+    /// that began after the most recent ingestion. A load or a batch larger than a memtable counts
+    /// as an ingestion, because it is written to tables.
     ingest_generation: u64,
     /// Memory budget reservation for all range tombstones.
     range_tombstone_charge: Charge,
@@ -231,14 +231,13 @@ impl VersionSet {
         Ok(())
     }
 
-    /// Records that tables were ingested at the start of memtable generation `generation`. They are
-    /// newer than all earlier generations.
+    /// Records that tables were ingested before memtable generation `generation` began. Earlier
+    /// generations may hold older commits.
     pub fn record_ingest(&mut self, generation: u64) {
         self.ingest_generation = generation;
     }
 
-    /// Returns the generation that was started by the most recent ingestion, or 0 if there was
-    /// none.
+    /// Returns the first generation after the most recent ingestion, or 0 if there was none.
     pub fn ingest_generation(&self) -> u64 {
         self.ingest_generation
     }

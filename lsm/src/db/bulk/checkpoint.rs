@@ -136,21 +136,17 @@ impl DbInner {
     /// captured at a point when the tables contain a prefix of the commit order. Holding the
     /// versions keeps their tables from being unlinked.
     ///
-    /// Ingests and large batches bypass the memtables, so their tables can hold a commit while
-    /// earlier commits are still unflushed. A checkpoint of that state would have a gap, so this
-    /// function then waits for those flushes.
+    /// Ingests, loads and large batches bypass the memtables, so their tables can hold a commit
+    /// while earlier commits are still unflushed. A checkpoint of that state would have a gap, so
+    /// this function then waits for those flushes.
     fn capture_commit_prefix(&self) -> Result<(VersionEdit, Versions)> {
-        // Returns the number of the generation that the last ingest or large batch started, and
-        // the captured state if all older generations have been flushed.
+        // Returns the number of the first generation that has only later commits, and the captured
+        // state if all older generations have been flushed.
         let try_capture = || {
             let versions = self.versions.lock();
-            let (ingest_generation, schedule_state) =
-                (versions.ingest_generation(), self.schedule.state.lock());
-            let has_older_unflushed = schedule_state
-                .frozen
-                .iter()
-                .any(|frozen| frozen.generation.number() < ingest_generation);
-            drop(schedule_state);
+            let (ingest_generation, state) = (versions.ingest_generation(), self.current.state());
+            let has_older_unflushed =
+                state.generations().any(|it| it.number() < ingest_generation && !it.is_empty());
             let captured =
                 (!has_older_unflushed).then(|| (versions.checkpoint(), versions.versions()));
             (ingest_generation, captured)
@@ -158,13 +154,18 @@ impl DbInner {
         if let (_, Some(captured)) = try_capture() {
             return Ok(captured);
         }
-        // Holding the commit lock blocks further ingests and large batches. Flushes do not need the
-        // lock, so they can still finish.
-        let _commit_guard = self.commit.lock();
+        // Holding the commit lock blocks further ones. Flushes do not need the lock, so they can
+        // still finish.
+        let mut commit = self.commit.lock();
         loop {
-            match try_capture() {
+            let ingest_generation = match try_capture() {
                 (_, Some(captured)) => return Ok(captured),
-                (ingest_generation, None) => self.wait_until_flushed(ingest_generation)?,
+                (ingest_generation, None) => ingest_generation,
+            };
+            self.wait_until_flushed(ingest_generation)?;
+            // A load leaves its generation active.
+            if commit.active.number() < ingest_generation && !commit.active.is_empty() {
+                self.freeze(&mut commit, 0)?;
             }
         }
     }

@@ -3,6 +3,7 @@
 mod checkpoint;
 mod export;
 mod ingest;
+mod load;
 mod sst_file;
 
 pub use ingest::IngestOptions;

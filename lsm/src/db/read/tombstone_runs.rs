@@ -5,11 +5,11 @@
 //! range*, which later scans pass with one seek. An empty range is not a write. It has no sequence
 //! number, so snapshots, conflict checks, the WAL and the change feed are unaffected.
 //!
-//! The range must not have been written since the scan's sequence number. Every write either goes
-//! through the active memtable or starts a new one (an ingest or a large batch). It is therefore
-//! enough that the active memtable was started before that sequence number and has no newer entry
-//! in the range. If this does not hold, or the scan would have to wait for the commit lock, the run
-//! is left to the next scan.
+//! The range must not have been written since the scan's sequence number. Every write goes
+//! through the active memtable, starts a new one (an ingest or a large batch), or is a load. It is
+//! therefore enough that the active memtable and the last load are older than that sequence number,
+//! and that the memtable has no newer entry in the range. If this does not hold, or the scan would
+//! have to wait for the commit lock, the run is left to the next scan.
 
 use crate::base::key::{KeyspaceId, SequenceNumber};
 use crate::base::options::MEMTABLE_COUNT_MAX;
@@ -42,7 +42,7 @@ impl DbInner {
     pub(crate) fn record_tombstone_run(&self, run: &TombstoneRun<'_>) {
         let Some(commit) = self.commit.try_lock() else { return };
         let sequence = run.complete_through.min(run.reader.sequence);
-        if commit.active_base_sequence > sequence {
+        if commit.active_base_sequence.max(self.current.bulk_load_sequence()) > sequence {
             return;
         }
         let (start, end) = (run.smallest, &[run.largest, &[0]].concat()[..]);

@@ -7,9 +7,9 @@ use crate::base::error::{Error, Result};
 use crate::base::key::KeyspaceId;
 use crate::base::options::Durability;
 use crate::base::planted::{Bug, planted};
+use crate::db::lookup::ConflictChecker;
 use crate::db::snapshot::Snapshot;
 use crate::db::state::DbInner;
-use crate::db::transaction::conflict::ConflictChecker;
 use crate::db::transaction::overlay::Overlay;
 use crate::db::write::{WriteClass, WriteProgress, is_small_write};
 use std::collections::BTreeSet;
@@ -76,7 +76,10 @@ impl Commit {
             return Ok(());
         }
         let _commit_guard = db.commit.lock();
-        check_keys(&mut ConflictChecker::new(self.snapshot.sequence(), db), &self.keys_for_update)
+        check_keys(
+            &mut ConflictChecker::new(self.snapshot.sequence(), db.current.state_full()),
+            &self.keys_for_update,
+        )
     }
 
     /// Validates the read and write sets. The caller must hold the commit lock.
@@ -87,7 +90,7 @@ impl Commit {
         if db.current.visible_sequence() == snapshot_sequence && self.are_keyspaces_live(db) {
             return Ok(());
         }
-        let mut checker = ConflictChecker::new(snapshot_sequence, db);
+        let mut checker = ConflictChecker::new(snapshot_sequence, db.current.state_full());
         for (keyspace, key) in self.writes.keys() {
             check_key(&mut checker, keyspace, key)?;
         }

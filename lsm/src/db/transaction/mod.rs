@@ -2,7 +2,6 @@
 //! reads see those writes before the commit.
 
 mod commit;
-mod conflict;
 mod derived_reads;
 mod empty_prefix;
 mod indexed_batch;

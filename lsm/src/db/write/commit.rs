@@ -156,11 +156,7 @@ impl DbInner {
             return self.write_large_batch(operations, class, check);
         }
         let check_all = |commit: &CommitState| {
-            if !commit.active.has_all_keyspaces_up_to(keyspace_max) {
-                for operation in BatchReader::new(bytes, count).flatten() {
-                    self.check_not_dropped(commit, operation.keyspace)?;
-                }
-            }
+            self.check_none_dropped(commit, operations, keyspace_max)?;
             check()
         };
         let apply = |generation: &Generation, first| apply_batch(generation, bytes, count, first);
@@ -172,6 +168,56 @@ impl DbInner {
         )?;
         if has_merges {
             self.after_batch(bytes, count, first_sequence);
+        }
+        Ok(())
+    }
+
+    /// Writes a batch, which may be empty, if `install` returns true. `install` runs under the
+    /// commit lock, and the sequence numbers that it takes are published with those of the batch.
+    pub(crate) fn write_batch_after(
+        &self,
+        operations: &BatchBuilder,
+        install: impl FnOnce(&mut CommitState) -> Result<bool>,
+    ) -> Result<bool> {
+        let (bytes, count, class) = (operations.bytes(), operations.len(), WriteClass::Ordinary);
+        let BatchSummary { cost, keyspace_max, has_merges, .. } = BatchSummary::new(bytes, count);
+        let mut commit = self.lock_with_room(bytes.len(), cost, class)?;
+        self.check_none_dropped(&commit, operations, keyspace_max)?;
+        if !install(&mut commit)? {
+            return Ok(false);
+        }
+        if count == 0 {
+            self.current.publish(commit.last_sequence);
+            return Ok(true);
+        }
+        let record = Record { parts: &[bytes], count, cost, class };
+        let apply = |generation: &Generation, first| apply_batch(generation, bytes, count, first);
+        let result = self.commit_admitted(commit, record, bytes.len(), Durability::Buffered, apply);
+        // What `install` has done is durable, so it must not stay hidden.
+        let publish = |_: &Error| {
+            let commit = self.commit.lock();
+            self.current.publish(commit.last_sequence);
+        };
+        let (first_sequence, _) = result.inspect_err(publish)?;
+        if has_merges {
+            self.after_batch(bytes, count, first_sequence);
+        }
+        Ok(true)
+    }
+
+    /// Returns an error if a keyspace of a batch, whose largest is `keyspace_max`, has been
+    /// dropped.
+    #[inline]
+    fn check_none_dropped(
+        &self,
+        commit: &CommitState,
+        operations: &BatchBuilder,
+        keyspace_max: KeyspaceId,
+    ) -> Result<()> {
+        if !commit.active.has_all_keyspaces_up_to(keyspace_max) {
+            for operation in BatchReader::new(operations.bytes(), operations.len()).flatten() {
+                self.check_not_dropped(commit, operation.keyspace)?;
+            }
         }
         Ok(())
     }
@@ -199,18 +245,8 @@ impl DbInner {
         check: impl FnOnce(&CommitState) -> std::result::Result<(), E>,
         apply: impl FnOnce(&Generation, SequenceNumber),
     ) -> std::result::Result<SequenceNumber, E> {
-        self.await_acceptance(class)?;
         let bytes: usize = parts.iter().map(|part| part.len()).sum();
-        self.throttle_write(bytes);
-        let mut commit = self.commit.lock();
-        // Check again, because the health may have changed while this thread waited for the lock.
-        self.check_accepts(class)?;
-        if commit.space_credit_bytes < bytes as u64 || !commit.active.has_room(cost) {
-            commit = self.make_room(commit, bytes as u64, cost, class)?;
-        } else {
-            commit.space_credit_bytes -= bytes as u64;
-        }
-        // Run the check after `make_room`, which may release the lock temporarily.
+        let commit = self.lock_with_room(bytes, cost, class)?;
         check(&commit)?;
         let (first_sequence, lsn) =
             self.commit_admitted(commit, record, bytes, durability, apply)?;
@@ -220,6 +256,26 @@ impl DbInner {
             sync_result.map_err(|error| self.record_failure(error))?;
         }
         Ok(first_sequence)
+    }
+
+    /// Admits a record of `bytes`, and takes the commit lock with room for `cost` in the memtables.
+    #[inline(always)]
+    fn lock_with_room(
+        &self,
+        bytes: usize,
+        cost: usize,
+        class: WriteClass,
+    ) -> Result<MutexGuard<'_, CommitState>> {
+        self.await_acceptance(class)?;
+        self.throttle_write(bytes);
+        let mut commit = self.commit.lock();
+        // Check again, because the health may have changed while this thread waited for the lock.
+        self.check_accepts(class)?;
+        if commit.space_credit_bytes < bytes as u64 || !commit.active.has_room(cost) {
+            return self.make_room(commit, bytes as u64, cost, class);
+        }
+        commit.space_credit_bytes -= bytes as u64;
+        Ok(commit)
     }
 
     /// Logs, inserts and publishes a record of `bytes` for which there is room, and releases the

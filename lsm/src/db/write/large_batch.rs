@@ -79,13 +79,11 @@ impl DbInner {
         let _file_operation = self.begin_file_operation()?;
         self.throttle_write(operations.bytes().len());
         let (last_writes, ranges) = last_operations(operations);
-        let new_tables = self
+        let tables = self
             .write_batch_tables(&last_writes)
             .inspect_err(|error| self.record_job_error(error))?;
         drop(last_writes);
-        let created_paths = self.table_paths(&new_tables);
-        let tables =
-            new_tables.into_iter().map(|(id, info)| (id, mark_as_ingested(info))).collect();
+        let created_paths = self.table_paths(&tables);
         let ranges = ranges
             .iter()
             .flat_map(|(id, ranges)| ranges.iter_tombstones().map(|range| (*id, range)));
@@ -110,7 +108,8 @@ impl DbInner {
         for entries in last_writes.chunk_by(|a, b| a.keyspace == b.keyspace) {
             let id = entries[0].keyspace;
             let keyspace = keyspaces.get(id).ok_or_else(|| self.keyspace_dropped_error(id));
-            match keyspace.and_then(|keyspace| self.write_keyspace_tables(keyspace, entries)) {
+            let entries = entries.iter().map(|entry| (entry.key, entry.kind, entry.value));
+            match keyspace.and_then(|it| self.write_tables(it, entries, self.jobs.direct)) {
                 Ok(infos) => tables.extend(infos.into_iter().map(|info| (id, info))),
                 Err(error) => {
                     remove_files(&*self.environment.disk, &self.table_paths(&tables));
@@ -121,23 +120,24 @@ impl DbInner {
         Ok(tables)
     }
 
-    fn write_keyspace_tables(
+    /// Writes sorted entries to tables that get their sequence number at commit.
+    pub(crate) fn write_tables<'a>(
         &self,
         keyspace: &KeyspaceState,
-        entries: &[NumberedOperation<'_>],
+        entries: impl Iterator<Item = (&'a [u8], Kind, &'a [u8])>,
+        is_direct: bool,
     ) -> Result<Vec<TableInfo>> {
         let options = space::scale(&keyspace.record.options, self.assess_space().step_bytes);
-        let mut output = Output::new(&self.jobs, keyspace.record.id, 0, &options);
+        let mut output = Output::new(&self.jobs, keyspace.record.id, 0, &options).direct(is_direct);
         let mut guard_tracker = keyspace.version.guard_keys().tracker();
-        for entry in entries {
-            if guard_tracker.crosses_guard(entry.key) || output.table_bytes() >= options.table_bytes
-            {
+        for (key, kind, value) in entries {
+            if guard_tracker.crosses_guard(key) || output.table_bytes() >= options.table_bytes {
                 output.finish_table()?;
                 self.jobs.check_open()?;
             }
-            output.add(entry.key, Tag::new(0, entry.kind), entry.value)?;
+            output.add(key, Tag::new(0, kind), value)?;
         }
-        output.finish()
+        Ok(output.finish()?.into_iter().map(mark_as_ingested).collect())
     }
 
     fn table_paths(&self, tables: &[(KeyspaceId, TableInfo)]) -> Vec<PathBuf> {

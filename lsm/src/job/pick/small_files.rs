@@ -14,6 +14,9 @@ use std::sync::Arc;
 
 /// The number of small files that are merged at once.
 pub(super) const RUN_MIN: usize = 8;
+/// Until a level has this many tables, a loaded or ingested table must be 8 times smaller than
+/// others to count as small. Otherwise all loaded data would be written twice.
+const LOADED_TABLE_COUNT_MAX: usize = 1024;
 /// A blob file of this size is never small, so that flushes of full memtables are not rewritten.
 const SMALL_BLOB_FILE_BYTES: u64 = 256 << 10;
 
@@ -61,7 +64,12 @@ impl Picker<'_> {
     /// Returns true if adjacent tables are small, and merging them gives a single table.
     pub(super) fn is_small_run(&self, level: usize, run: &[Arc<Table>]) -> bool {
         let weights = || run.iter().map(|table| weight(self.version, table));
-        if weights().any(|bytes| bytes >= self.options.table_bytes / RUN_MIN as u64) {
+        let has_room = self.version.level(level).tables().len() < LOADED_TABLE_COUNT_MAX;
+        let is_small = |(table, bytes): (&Arc<Table>, u64)| {
+            let is_spared = has_room && table.info().ingested.is_some();
+            bytes < self.options.table_bytes / (RUN_MIN as u64).pow(if is_spared { 2 } else { 1 })
+        };
+        if !run.iter().zip(weights()).all(is_small) {
             return false;
         }
         let (smallest, largest) = (&run[0].info().smallest, &run[run.len() - 1].info().largest);

@@ -2,6 +2,7 @@
 
 mod backups;
 mod backups_unflushed;
+mod bulk_loads;
 mod caches;
 mod change_feed;
 mod change_feed_crashes;

@@ -1,5 +1,5 @@
-//! Conflict detection for transactions: checks whether a key or range was modified after the
-//! transaction's snapshot.
+//! Conflict detection for transactions and loads: checks whether a key or range was modified after
+//! a snapshot.
 //!
 //! Guarantees:
 //! 1. The result is exact as long as the caller holds that snapshot and the commit lock. Compaction
@@ -15,7 +15,6 @@ use crate::base::error::Result;
 use crate::base::hash::key_hash;
 use crate::base::key::{KeyspaceId, SEQUENCE_MAX, SequenceNumber, Tag};
 use crate::base::perf;
-use crate::db::state::DbInner;
 use crate::file::table_cursor::{ReadAhead, TableCursorOptions};
 use crate::mem::generation::RangeWrites;
 use crate::version::read_state::ReadState;
@@ -33,13 +32,12 @@ pub(crate) struct ConflictChecker {
 }
 
 impl ConflictChecker {
-    /// Creates a checker over the current read state.
-    pub(crate) fn new(snapshot_sequence: SequenceNumber, db: &DbInner) -> ConflictChecker {
-        ConflictChecker {
-            read_state: db.current.state_full(),
-            snapshot_sequence,
-            newer_tables: BTreeMap::new(),
-        }
+    /// Creates a checker over `read_state`, which must be the current one.
+    pub(crate) fn new(
+        snapshot_sequence: SequenceNumber,
+        read_state: Arc<ReadState>,
+    ) -> ConflictChecker {
+        ConflictChecker { read_state, snapshot_sequence, newer_tables: BTreeMap::new() }
     }
 
     /// Returns `true` if a commit after the snapshot wrote or deleted `key`.
