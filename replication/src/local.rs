@@ -15,6 +15,7 @@ use crate::request::{
 };
 use crate::storage::{
     Change, ColumnFamily, Key, PageLimits, StoreError, StoreRequest, StoreResponse, StoreResult,
+    keys_of,
 };
 use crate::version::{CausalContext, OperationId, RecordView};
 use bytes::Bytes;
@@ -177,7 +178,7 @@ impl Engine for Local {
             }
             Request::Read(read) => match (read.target.page_limits(), read.target) {
                 (_, ReadTarget::Keys(keys)) => {
-                    let stored_keys = keys.iter().map(|key| key.stored().clone()).collect();
+                    let stored_keys = keys_of(&keys, Key::stored);
                     (PendingRequest::Read(keys), StoreRequest::read(column_family, stored_keys))
                 }
                 (limits, ReadTarget::Span { span, .. }) => {

@@ -15,6 +15,7 @@ use crate::admission::{Admission, MemoryPlan};
 use crate::autoscale::{Activity, Autoscaler, provisioner};
 use crate::base::clock::Clock;
 use crate::base::error::{Error, Result};
+use crate::base::spare_blocks::SpareBlocks;
 use crate::console::Console;
 use crate::driver::Driver;
 use crate::meta::{Address, Change, Meta, MetaState};
@@ -127,6 +128,7 @@ pub async fn serve_with(
     let mut threads = Threads::start(settings.threads)?;
     let runtimes = threads.runtimes.clone();
     let admission = Admission::new(MemoryPlan::new(settings.memory), clock);
+    SpareBlocks::lock().set_limit(admission.plan.spare_block_bytes);
     let links = Links::new(identity.node, identity.cluster, dialer.clone(), runtimes[0].clone());
     let links = links.with_runtimes(&runtimes);
     let fence = Arc::clone(meta.fence());

@@ -8,11 +8,13 @@ pub(crate) const VALUE_BYTES_MAX: usize = 16 << 20;
 pub(crate) const SIBLING_COUNT_MAX: usize = 100;
 /// The maximum number of writes in a batch.
 pub(crate) const ENTRY_COUNT_MAX: usize = 1024;
+/// The maximum number of rows in a load.
+pub(crate) const LOAD_ROW_COUNT_MAX: usize = 16_384;
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use treering_replication::{engine, store, version};
+    use treering_replication::{engine, request, store, version};
 
     #[test]
     fn limits_are_those_of_the_nodes() {
@@ -20,5 +22,6 @@ mod tests {
         assert_eq!(VALUE_BYTES_MAX, engine::VALUE_BYTES_MAX);
         assert_eq!(SIBLING_COUNT_MAX, version::SIBLING_COUNT_MAX);
         assert_eq!(ENTRY_COUNT_MAX, engine::ENTRY_COUNT_MAX);
+        assert_eq!(LOAD_ROW_COUNT_MAX, request::GROUP_ENTRY_COUNT_MAX);
     }
 }

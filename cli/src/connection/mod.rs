@@ -4,6 +4,7 @@
 //! command uses only the nodes in `--node`, which may be the only ones that it can reach. A
 //! *transfer* (a backup, restore, export or import) uses all nodes, and retries for a time.
 
+pub(crate) mod bulk_loads;
 pub(crate) mod cluster;
 pub(crate) mod errors;
 pub(crate) mod target;

@@ -1,16 +1,38 @@
-//! The independent writes of a `BatchWrite` call, and their outcomes over several attempts.
+//! The independent writes of `BulkLoad` and `BatchWrite` calls, and their outcomes over several
+//! attempts.
 
+use super::bulk_loads::{LoadSize, weight};
 use super::errors::{Effect, classify_status};
-use std::cell::{Cell, RefCell};
+use crate::base::limits::ENTRY_COUNT_MAX;
+use prost::Message;
+use std::cell::{Cell, RefCell, RefMut};
 use std::collections::HashMap;
+use std::ops::Range;
+use std::time::Instant;
 use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt};
 use treering_client::proto::batch_write_response::outcome::Outcome;
+use treering_client::proto::bulk_load_request::Row;
 use treering_client::proto::{
-    BatchWriteRequest, BatchWriteResponse, Error, ErrorReason, WriteRequest, WriteResponse,
+    BatchWriteRequest, BatchWriteResponse, BulkLoadRequest, Error, ErrorReason, Mutation,
+    WriteRequest, WriteResponse,
 };
 use treering_client::unstable::{CallError, Failover, WriteAttempts, reason};
 use treering_client::wire::kv_client;
+
+/// The size of a `BatchWrite` call, unless it has a single write. Nodes queue larger messages
+/// separately.
+const CALL_BYTES_MAX: usize = 448 << 10;
+
+/// Returns how many of the first `writes` fit in a `BatchWrite` call. The first always does.
+pub(crate) fn call_length<'a>(writes: impl Iterator<Item = &'a WriteRequest>) -> usize {
+    let mut bytes = 0;
+    let fits = |(index, write): &(usize, &WriteRequest)| {
+        bytes += write.encoded_len();
+        *index == 0 || bytes <= CALL_BYTES_MAX
+    };
+    writes.take(ENTRY_COUNT_MAX).enumerate().take_while(fits).count()
+}
 
 /// A write, and its outcome so far.
 #[derive(Debug)]
@@ -25,6 +47,12 @@ pub(crate) struct Write {
 impl Write {
     pub(crate) fn new(request: WriteRequest) -> Write {
         Write { request, attempts: WriteAttempts::default(), outcome: Err(no_response("")) }
+    }
+
+    /// Returns the weight of a write with one mutation in a load.
+    fn weight(&self) -> usize {
+        let Mutation { sort, value, .. } = &self.request.mutations[0];
+        weight(self.request.key.len() + sort.len() + value.as_ref().map_or(0, |value| value.len()))
     }
 
     /// Returns true if a further attempt can succeed.
@@ -47,17 +75,24 @@ fn no_response(message: &str) -> Error {
     Error { message: message.to_owned(), retry_after_ms: 1, ..Error::default() }
 }
 
-/// The writes of one call. They are shared, so that an interrupted command can report their state.
+/// The writes for one node. They are shared, so that an interrupted command can report their state.
 #[derive(Debug)]
 pub(crate) struct Writes {
     pub(crate) list: RefCell<Vec<Write>>,
+    /// The writes of the current `BatchWrite` call.
+    call: RefCell<Range<usize>>,
     is_stopped: Cell<bool>,
 }
 
 impl Writes {
     pub(crate) fn new(requests: impl IntoIterator<Item = WriteRequest>) -> Writes {
-        let list = RefCell::new(requests.into_iter().map(Write::new).collect());
-        Writes { list, is_stopped: Cell::new(false) }
+        let list: Vec<Write> = requests.into_iter().map(Write::new).collect();
+        let call = RefCell::new(0..list.len());
+        Writes { list: RefCell::new(list), call, is_stopped: Cell::new(false) }
+    }
+
+    fn of_call(&self) -> RefMut<'_, [Write]> {
+        RefMut::map(self.list.borrow_mut(), |list| &mut list[self.call.borrow().clone()])
     }
 
     /// Makes [`Writes::send`] return after its current attempt.
@@ -66,16 +101,16 @@ impl Writes {
     }
 
     fn acknowledged_count(&self) -> usize {
-        self.list.borrow().iter().filter(|write| write.outcome.is_ok()).count()
+        self.of_call().iter().filter(|write| write.outcome.is_ok()).count()
     }
 
     pub(crate) fn pending_count(&self) -> usize {
         self.list.borrow().iter().filter(|write| write.is_pending()).count()
     }
 
-    /// Starts an attempt of each pending write. [`Writes::record`] must follow.
+    /// Starts an attempt of each pending write of the call. [`Writes::record`] must follow.
     pub(crate) fn begin(&self, keyspace: &str, group: bool) -> BatchWriteRequest {
-        let mut writes = self.list.borrow_mut();
+        let mut writes = self.of_call();
         let writes = writes.iter_mut().filter(|write| write.is_pending()).map(|write| {
             write.request.options.get_or_insert_default().age_ms = write.attempts.begin();
             write.request.clone()
@@ -86,7 +121,7 @@ impl Writes {
 
     /// Records the result of an attempt. Fails if the whole call has.
     pub(crate) fn record(&self, result: Result<BatchWriteResponse, Status>) -> Result<(), Status> {
-        let mut writes = self.list.borrow_mut();
+        let mut writes = self.of_call();
         let pending = writes.iter_mut().filter(|write| write.is_pending());
         let mut outcomes = match result {
             Ok(response) => response.outcomes.into_iter().map(|it| it.outcome),
@@ -114,9 +149,96 @@ impl Writes {
         Ok(())
     }
 
-    /// Sends the writes until all are acknowledged, or one has a permanent error. `replica` is a
-    /// node that may replicate them in groups.
+    /// Makes the first attempt of the writes with `BulkLoad` calls, and leaves those that fail to
+    /// [`Writes::send`]. The writes must be in one tablet, and have one put each, equal contexts
+    /// and consecutive operation IDs.
+    pub(crate) async fn load(
+        &self,
+        failover: &mut Failover,
+        keyspace: &str,
+        size: &LoadSize,
+    ) -> Result<(), CallError> {
+        let mut start = 0;
+        while !self.is_stopped.get() {
+            let count = size.first_count(self.list.borrow()[start..].iter().map(Write::weight));
+            if count < 2 {
+                break;
+            }
+            let (range, mut client) = (start..start + count, kv_client(failover.next().await?));
+            let (request, sent_at) = (self.begin_load(keyspace, range.clone()), Instant::now());
+            let result = failover.receive(client.bulk_load(failover.request(request)?)).await;
+            let status = match result {
+                Ok(response) => {
+                    let receipt = WriteResponse { time: response.get_ref().time, ..<_>::default() };
+                    let mut writes = self.list.borrow_mut();
+                    writes[range].iter_mut().for_each(|it| it.outcome = Ok(receipt.clone()));
+                    size.observe(Some(sent_at.elapsed()));
+                    failover.succeed();
+                    start += count;
+                    continue;
+                }
+                Err(status) => status,
+            };
+            // Nodes of version 0.2.0 lack the call.
+            let is_unknown_call = status.code() == Code::Unimplemented;
+            let reason = reason(&status).or(is_unknown_call.then_some(ErrorReason::Invalid));
+            self.list.borrow_mut()[range].iter_mut().for_each(|it| it.attempts.on_error(reason));
+            if self.list.borrow()[start].is_uncertain() {
+                size.observe(None);
+                return failover.fail(status);
+            } else if reason != Some(ErrorReason::Overloaded) {
+                // The cause may concern only loads, or only one write.
+                failover.succeed();
+                break;
+            }
+            failover.fail(status)?;
+        }
+        Ok(())
+    }
+
+    /// Starts the first attempt of the writes in `range`.
+    fn begin_load(&self, keyspace: &str, range: Range<usize>) -> BulkLoadRequest {
+        let writes = &mut self.list.borrow_mut()[range];
+        let (request, mut attempts) = (&writes[0].request, writes[0].attempts);
+        let (options, keeps_values) = (request.options, request.mutations[0].context.is_some());
+        attempts.begin();
+        let rows = writes.iter_mut().map(|write| {
+            write.attempts = attempts;
+            let WriteRequest { key, mutations, expires_ms, .. } = &write.request;
+            let Mutation { sort, value, ttl_ms, .. } = &mutations[0];
+            let (value, expires_ms) = (value.clone().unwrap_or_default(), expires_ms.iter().sum());
+            Row { key: key.clone(), sort: sort.clone(), value, ttl_ms: *ttl_ms, expires_ms }
+        });
+        BulkLoadRequest {
+            keyspace: keyspace.to_owned(),
+            rows: rows.collect(),
+            options,
+            keeps_values,
+        }
+    }
+
+    /// Sends the writes, in as many calls as the limits require, until all are acknowledged or one
+    /// has a permanent error. `replica` is a node that may replicate them in groups.
     pub(crate) async fn send(
+        &self,
+        failover: &mut Failover,
+        keyspace: &str,
+        replica: Option<&str>,
+    ) -> Result<(), CallError> {
+        loop {
+            let Some(start) = self.list.borrow().iter().position(|it| it.outcome.is_err()) else {
+                return Ok(());
+            };
+            let count = call_length(self.list.borrow()[start..].iter().map(|it| &it.request));
+            self.call.replace(start..start + count);
+            self.send_call(failover, keyspace, replica).await?;
+            if self.is_stopped.get() || self.acknowledged_count() < count {
+                return Ok(());
+            }
+        }
+    }
+
+    async fn send_call(
         &self,
         failover: &mut Failover,
         keyspace: &str,
@@ -148,7 +270,7 @@ impl Writes {
 
     /// Returns the most serious temporary error, unless there is a permanent one.
     fn cause_of_retry(&self) -> Option<Status> {
-        let writes = self.list.borrow();
+        let writes = self.of_call();
         let errors = writes.iter().filter_map(|write| write.outcome.as_ref().err());
         let rank = |it: &&Error| (it.retry_after_ms > 0, it.reason() == ErrorReason::Overloaded);
         let error = errors.min_by_key(rank).filter(|error| error.retry_after_ms > 0)?;

@@ -9,6 +9,7 @@
 //! 3. The siblings of an entry are sent in successive rounds.
 
 use super::input::Entry;
+use super::reader::Segment;
 use crate::base::exit::CommandError;
 use crate::connection::writes::Writes;
 use bytes::Bytes;
@@ -33,7 +34,7 @@ struct Progress {
     is_uncertain: bool,
 }
 
-/// Consecutive entries of the input. There is at least one.
+/// Consecutive entries of the input, or of a sorted segment of it. There is at least one.
 #[derive(Debug)]
 pub(super) struct Batch {
     id: u64,
@@ -47,6 +48,8 @@ pub(super) struct Batch {
     pub(super) calls: Vec<Call>,
     /// The first line whose write has failed permanently, and its error.
     pub(super) error: Option<(u64, CommandError)>,
+    /// `None` if the entries are in input order.
+    pub(super) segment: Option<Segment>,
     _memory: Vec<OwnedSemaphorePermit>,
 }
 
@@ -55,6 +58,7 @@ impl Batch {
     pub(super) fn new(
         entries: Vec<Entry>,
         memory: Vec<OwnedSemaphorePermit>,
+        segment: Option<Segment>,
         earlier: &VecDeque<Batch>,
     ) -> Batch {
         let keys = || entries.iter().map(|entry| (&entry.key, &entry.sort));
@@ -79,6 +83,7 @@ impl Batch {
             predecessor,
             calls: Vec::new(),
             error: None,
+            segment,
             _memory: memory,
         }
     }

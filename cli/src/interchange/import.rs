@@ -2,7 +2,7 @@
 
 use super::batch::Batch;
 use super::input::{Entry, InputError, InputOptions, Tallies};
-use super::reader::{self, BATCH_COUNT_MAX, Parsed, ReadError, Source, receive_batch};
+use super::reader::{self, Order, Parsed, ReadError, Source, receive_batch};
 use super::session::{Session, SessionOptions};
 use super::writer::Writer;
 use super::{Format, counted, describe_rate, progress_counter, until_interrupted};
@@ -17,6 +17,9 @@ use std::path::{Path, PathBuf};
 use std::time::Instant;
 use tokio::sync::mpsc;
 
+/// A smaller file has too few rows per tablet to gain from sorting.
+const SORTED_FILE_BYTES_MIN: u64 = 8 << 20;
+
 /// The arguments of `treering import`.
 #[derive(clap::Args, Debug)]
 pub(crate) struct Import {
@@ -30,8 +33,8 @@ pub(crate) struct Import {
     /// Check the whole input without connecting to the cluster
     #[arg(long)]
     dry_run: bool,
-    /// Sort the rows by token in a temporary file in $TMPDIR before writing them, which makes a
-    /// large import faster. A failed import must then be repeated from the start
+    /// Sort all rows by token in a temporary file in $TMPDIR before writing any, also those of a
+    /// pipe. A failed import must then be repeated from the start
     #[arg(long, conflicts_with = "from_line")]
     presort: bool,
     #[command(flatten)]
@@ -46,6 +49,9 @@ struct State {
     /// All rows before this line were written or skipped.
     next_line: u64,
     tallies: Tallies,
+    /// The number of written rows in the current sorted segment, and its last line if there are
+    /// any.
+    unsettled: (u64, Option<u64>),
     /// The batches that are not written yet, or follow one that is not.
     batches: VecDeque<Batch>,
 }
@@ -63,15 +69,18 @@ impl Import {
             }
             None => Box::new(std::io::stdin()),
         };
-        let writer = match self.dry_run {
-            true => None,
-            false => Some(Writer::connect(Session::open(&self.session).await?).await?),
-        };
+        let (mut writer, mut order, mut tablet_count) = (None, Order::Input, 0);
+        if !self.dry_run {
+            let session = Session::open(&self.session).await?;
+            (order, tablet_count) = (self.order(path, &session), session.routes.tablets.len());
+            writer = Some(Writer::connect(session).await?);
+        }
         let progress = progress_counter(!self.session.is_json());
         let source = Source { stream, format, options: self.input.clone() };
-        let parsed = reader::spawn(source, self.presort && !self.dry_run, progress.clone());
+        let parsed = reader::spawn(source, order, tablet_count, progress.clone());
         let mut state = State { next_line: self.input.from_line, ..State::default() };
-        let result = until_interrupted(Self::copy(parsed, writer, &progress, &mut state)).await;
+        let copying = Self::copy(parsed, order, writer, &progress, &mut state);
+        let result = until_interrupted(copying).await;
         progress.finish_and_clear();
         let result = result.map_err(|error| self.explain(error, &mut state));
         for notice in state.tallies.describe() {
@@ -100,9 +109,24 @@ impl Import {
         result
     }
 
+    /// Chooses the order of the writes. A pipe may be slow, so its rows do not wait for later ones.
+    fn order(&self, path: Option<&Path>, session: &Session) -> Order {
+        let metadata = path.and_then(|path| path.metadata().ok());
+        let is_large = metadata.is_some_and(|it| it.is_file() && it.len() >= SORTED_FILE_BYTES_MIN);
+        match self.presort {
+            true => Order::Sorted,
+            // Only the `quorum` engine has loads.
+            false if is_large && !session.routes.is_raft && !session.routes.is_local => {
+                Order::SortedSegments
+            }
+            false => Order::Input,
+        }
+    }
+
     /// Writes all entries, up to the first error in the input.
     async fn copy(
         mut parsed: mpsc::Receiver<Parsed>,
+        order: Order,
         mut writer: Option<Writer>,
         progress: &ProgressBar,
         state: &mut State,
@@ -111,9 +135,8 @@ impl Import {
         let (tallies, error) = loop {
             let is_done = |batch: &Batch| writer.is_none() || batch.is_done();
             while state.batches.front().is_some_and(is_done) {
-                let batch = state.batches.pop_front();
-                batch.iter().flat_map(Batch::entries).for_each(|entry| state.advance(entry));
-                progress.set_position(state.row_count);
+                state.pop_batch();
+                progress.set_position(state.row_count + state.unsettled.0);
             }
             if let Some(end) = end.take_if(|_| state.batches.is_empty()) {
                 break end;
@@ -121,7 +144,7 @@ impl Import {
             if let Some(writer) = &mut writer {
                 writer.send_due(&mut state.batches)?;
             }
-            let has_room = end.is_none() && state.batches.len() < BATCH_COUNT_MAX;
+            let has_room = end.is_none() && state.batches.len() < order.batch_count_max();
             let round = tokio::select! {
                 biased;
                 Some(round) = async { writer.as_mut()?.next_round().await } => Some(round),
@@ -138,14 +161,14 @@ impl Import {
         };
         state.tallies = tallies;
         let message = match error {
-            None => return Ok(()),
+            None | Some(ReadError::Stopped) => return Ok(()),
             Some(ReadError::Input(InputError { line, message })) => {
                 state.next_line = state.next_line.max(line);
                 format!("line {line}: {message}")
             }
             Some(ReadError::TemporaryFile(error)) => format!(
                 "cannot sort the rows in {}: {error}; set TMPDIR to a directory with space for the \
-                 whole input, or omit --presort",
+                 whole input, or pipe the input in without --presort",
                 std::env::temp_dir().display()
             ),
         };
@@ -164,20 +187,26 @@ impl Import {
             batch.entries().iter().enumerate().map(move |(index, entry)| (batch, index, entry))
         });
         let mut entries = entries.peekable();
-        while let Some((.., entry)) = entries.next_if(|(batch, index, _)| batch.is_written(*index))
-        {
+        let is_written = |(batch, index, _): &(&Batch, usize, _)| {
+            batch.segment.is_none() && batch.is_written(*index)
+        };
+        while let Some((.., entry)) = entries.next_if(is_written) {
             state.advance(entry);
+        }
+        if let Some((.., entry)) = entries.peek().filter(|(batch, ..)| batch.segment.is_none()) {
+            state.next_line = entry.first_line;
         }
         if self.presort {
             state.next_line = self.input.from_line;
-        } else if let Some((.., entry)) = entries.peek() {
-            state.next_line = entry.first_line;
+            state.row_count += state.unsettled.0;
         }
         let (line, rows) = (state.next_line, counted(state.row_count, "row"));
         let exit =
             if batches.iter().any(Batch::is_uncertain) { Exit::UnknownOutcome } else { error.exit };
         let last_touched = entries.rfind(|(batch, index, _)| batch.is_touched(*index));
-        let written = match last_touched.map(|(.., entry)| entry.last_line) {
+        let last_touched = last_touched
+            .map(|(batch, _, entry)| batch.segment.map_or(entry.last_line, |it| it.last_line));
+        let written = match last_touched.or(state.unsettled.1) {
             None if state.row_count == 0 => {
                 return error.exit.with_message(format!("{cause}. Nothing was written"));
             }
@@ -210,21 +239,39 @@ impl State {
         &mut self,
         messages: impl Iterator<Item = Parsed>,
     ) -> Option<(Tallies, Option<ReadError>)> {
-        let (mut entries, mut permits, mut end) = (Vec::new(), Vec::new(), None);
+        let (mut entries, mut permits) = (Vec::new(), Vec::new());
+        let (mut segment, mut end) = (None, None);
         for message in messages {
             match message {
                 Parsed::Entry(entry, permit) => {
                     entries.push(entry);
                     permits.push(permit);
                 }
+                Parsed::Sorted(batch, permit, of) => {
+                    (entries, permits, segment) = (batch, vec![permit], Some(of))
+                }
                 Parsed::End(tallies, error) => end = Some((tallies, error)),
             }
         }
         if !entries.is_empty() {
-            let batch = Batch::new(entries, permits, &self.batches);
+            let batch = Batch::new(entries, permits, segment, &self.batches);
             self.batches.push_back(batch);
         }
         end
+    }
+
+    /// Removes the first batch, which is written.
+    fn pop_batch(&mut self) {
+        let Some(batch) = self.batches.pop_front() else { return };
+        let Some(segment) = batch.segment else {
+            return batch.entries().iter().for_each(|entry| self.advance(entry));
+        };
+        let row_count: usize = batch.entries().iter().map(|entry| entry.values.len()).sum();
+        self.unsettled = (self.unsettled.0 + row_count as u64, Some(segment.last_line));
+        if segment.is_end {
+            self.row_count += std::mem::take(&mut self.unsettled).0;
+            (self.next_line, self.tallies) = (segment.last_line + 1, segment.tallies);
+        }
     }
 
     /// Records that `entry` and all entries before it are written.

@@ -2,24 +2,58 @@
 
 use super::Format;
 use super::input::{Entries, Entry, InputError, InputOptions, Tallies};
-use super::presort::{RUN_BYTES, Sorter};
+use super::presort::{RUN_BYTES, Sorted, Sorter};
 use crate::base::output;
 use crate::base::system::wall_ms;
+use crate::connection::bulk_loads::{Batcher, weight};
 use indicatif::ProgressBar;
+use std::fs::File;
 use std::io::{self, Read};
 use std::sync::Arc;
 use tokio::runtime::Handle;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+use treering_client::unstable::tablet_of;
 
 /// The maximum number of entries in a batch, and of those that are read ahead of it. A batch has
 /// several entries for each tablet, which share the cost of replication.
 const BATCH_ENTRY_COUNT_MAX: usize = 4096;
 /// A batch ends at this size, which leaves memory for the other batches and for reading ahead.
 const BATCH_BYTES_MAX: usize = BUFFERED_BYTES_MAX / (BATCH_COUNT_MAX + 1);
-/// The maximum number of batches in flight.
-pub(super) const BATCH_COUNT_MAX: usize = 3;
+/// The maximum number of batches in flight. A sorted one keeps only the replicas of one tablet
+/// busy.
+const BATCH_COUNT_MAX: usize = 3;
+const SORTED_BATCH_COUNT_MAX: usize = 8;
 /// The maximum size of all entries that are in flight or read ahead. It exceeds the largest entry.
 const BUFFERED_BYTES_MAX: usize = 32 << 20;
+
+/// A segment ends at this size, which bounds the temporary file and the work that a failure loses.
+const SEGMENT_BYTES_MAX: u64 = 8 << 30;
+
+/// The order in which the entries are written.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub(super) enum Order {
+    Input,
+    /// Each segment is in token order.
+    SortedSegments,
+    /// The whole input is in token order.
+    Sorted,
+}
+
+impl Order {
+    pub(super) fn batch_count_max(self) -> usize {
+        if self == Order::Input { BATCH_COUNT_MAX } else { SORTED_BATCH_COUNT_MAX }
+    }
+}
+
+/// Consecutive entries of the input that are sorted together, as seen from one of their batches.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Segment {
+    pub(super) last_line: u64,
+    /// The tallies of the input up to that line.
+    pub(super) tallies: Tallies,
+    /// Whether the batch is the last of the segment.
+    pub(super) is_end: bool,
+}
 
 /// The input of an import.
 pub(super) struct Source {
@@ -32,6 +66,8 @@ pub(super) struct Source {
 pub(super) enum Parsed {
     /// An entry, with its share of [`BUFFERED_BYTES_MAX`].
     Entry(Entry, OwnedSemaphorePermit),
+    /// A whole batch of a sorted segment, with the share of its entries.
+    Sorted(Vec<Entry>, OwnedSemaphorePermit, Segment),
     /// The end of the input, or its first error.
     End(Tallies, Option<ReadError>),
 }
@@ -40,26 +76,36 @@ pub(super) enum Parsed {
 pub(super) enum ReadError {
     Input(InputError),
     TemporaryFile(io::Error),
+    /// The import takes no more entries.
+    Stopped,
 }
 
-/// Parses `source` on a new thread, because reading a pipe can block for any length of time. With
-/// `presort`, the thread first reads all entries, and counts their rows in `progress`.
+impl From<io::Error> for ReadError {
+    fn from(error: io::Error) -> ReadError {
+        ReadError::TemporaryFile(error)
+    }
+}
+
+/// Parses `source` on a new thread, because reading a pipe can block for any length of time. While
+/// it sorts, the thread counts the rows in `progress`.
 pub(super) fn spawn(
     source: Source,
-    presort: bool,
+    order: Order,
+    tablet_count: usize,
     progress: ProgressBar,
 ) -> mpsc::Receiver<Parsed> {
-    let (sender, receiver) = mpsc::channel(BATCH_ENTRY_COUNT_MAX);
+    let (sender, receiver) =
+        mpsc::channel(if order == Order::Input { BATCH_ENTRY_COUNT_MAX } else { 1 });
     let memory = Arc::new(Semaphore::new(BUFFERED_BYTES_MAX));
-    let reader = Reader { sender, memory, runtime: Handle::current() };
+    let reader = Reader { sender, memory, runtime: Handle::current(), progress };
     std::thread::spawn(move || {
         let Source { stream, format, options } = source;
         let (tallies, result) = match Entries::open(stream, format, options, &output::print_stderr)
         {
             Ok(mut entries) => {
-                let result = match presort {
-                    true => reader.send_sorted(&mut entries, &progress),
-                    false => reader.send_all(|| next_entry(&mut entries)),
+                let result = match order {
+                    Order::Input => reader.send_in_order(&mut entries),
+                    _ => reader.send_sorted(&mut entries, tablet_count, order == Order::Sorted),
                 };
                 (entries.tallies(), result)
             }
@@ -75,9 +121,10 @@ pub(super) fn spawn(
 pub(super) async fn receive_batch(parsed: &mut mpsc::Receiver<Parsed>, messages: &mut Vec<Parsed>) {
     let (mut next, mut bytes) = (parsed.recv().await, 0);
     while let Some(message) = next.take() {
-        if let Parsed::Entry(_, permit) = &message {
-            bytes += permit.num_permits();
-        }
+        bytes += match &message {
+            Parsed::Entry(_, permit) => permit.num_permits(),
+            Parsed::Sorted(..) | Parsed::End(..) => BATCH_BYTES_MAX,
+        };
         messages.push(message);
         if messages.len() < BATCH_ENTRY_COUNT_MAX && bytes < BATCH_BYTES_MAX {
             next = parsed.try_recv().ok();
@@ -89,50 +136,96 @@ struct Reader {
     sender: mpsc::Sender<Parsed>,
     memory: Arc<Semaphore>,
     runtime: Handle,
+    progress: ProgressBar,
 }
 
 fn next_entry(entries: &mut Entries<'_>) -> Result<Option<Entry>, ReadError> {
     entries.next(wall_ms()).map_err(ReadError::Input)
 }
 
+/// Returns a temporary file, if one can be created, and how large it may become.
+fn spare_file() -> (Option<File>, u64) {
+    let file = tempfile::tempfile().ok();
+    let space = file.as_ref().and_then(|file| rustix::fs::fstatvfs(file).ok());
+    let free_bytes = space.map_or(0, |space| space.f_bavail.saturating_mul(space.f_frsize));
+    (file, SEGMENT_BYTES_MAX.min(free_bytes / 4))
+}
+
 impl Reader {
-    /// Sends entries until `next` has no more, or the import has stopped.
-    fn send_all(
-        &self,
-        mut next: impl FnMut() -> Result<Option<Entry>, ReadError>,
-    ) -> Result<(), ReadError> {
-        while let Some(entry) = next()? {
-            let (bytes, memory) = (entry.bytes() as u32, || Arc::clone(&self.memory));
-            let permit = memory().try_acquire_many_owned(bytes).unwrap_or_else(|_| {
-                let permit = self.runtime.block_on(memory().acquire_many_owned(bytes));
-                permit.expect("the semaphore is never closed")
-            });
-            if self.sender.blocking_send(Parsed::Entry(entry, permit)).is_err() {
-                break;
-            }
+    /// Waits until `bytes` more may be read ahead.
+    fn reserve(&self, bytes: usize) -> OwnedSemaphorePermit {
+        let (bytes, memory) = (bytes as u32, || Arc::clone(&self.memory));
+        memory().try_acquire_many_owned(bytes).unwrap_or_else(|_| {
+            let permit = self.runtime.block_on(memory().acquire_many_owned(bytes));
+            permit.expect("the semaphore is never closed")
+        })
+    }
+
+    fn send(&self, message: Parsed) -> Result<(), ReadError> {
+        self.sender.blocking_send(message).map_err(|_| ReadError::Stopped)
+    }
+
+    fn send_in_order(&self, entries: &mut Entries<'_>) -> Result<(), ReadError> {
+        while let Some(entry) = next_entry(entries)? {
+            let permit = self.reserve(entry.bytes());
+            self.send(Parsed::Entry(entry, permit))?;
         }
         Ok(())
     }
 
-    /// Sends the entries in token order. Sends none if the input has an error.
+    /// Sends the entries one sorted segment after the other. If they must be one segment
+    /// (`is_whole`), it sends none if the input has an error.
     fn send_sorted(
         &self,
         entries: &mut Entries<'_>,
-        progress: &ProgressBar,
+        tablet_count: usize,
+        is_whole: bool,
     ) -> Result<(), ReadError> {
-        let mut sorter = Sorter::new(RUN_BYTES).map_err(ReadError::TemporaryFile)?;
-        progress.set_message(" read");
-        while let Some(entry) = next_entry(entries)? {
-            sorter.push(&entry).map_err(ReadError::TemporaryFile)?;
-            progress.inc(entry.values.len() as u64);
+        let mut row_count = 0;
+        loop {
+            let (file, file_bytes_max) =
+                if is_whole { (Some(tempfile::tempfile()?), u64::MAX) } else { spare_file() };
+            let (mut sorter, mut segment) = (Sorter::new(RUN_BYTES, file), Segment::default());
+            self.progress.set_message(" read");
+            let end = loop {
+                match next_entry(entries) {
+                    Ok(Some(entry)) => {
+                        sorter.push(&entry)?;
+                        (segment.last_line, segment.tallies) = (entry.last_line, entry.tallies);
+                        row_count += entry.values.len() as u64;
+                        self.progress.set_position(row_count);
+                    }
+                    Err(error) if is_whole => return Err(error),
+                    end => break Some(end.map(drop)),
+                }
+                if sorter.is_full(file_bytes_max) {
+                    break None;
+                }
+            };
+            self.progress.set_message("");
+            self.send_segment(sorter.finish()?, segment, tablet_count)?;
+            if let Some(end) = end {
+                return end;
+            }
         }
-        let (mut sorted, tallies) =
-            (sorter.finish().map_err(ReadError::TemporaryFile)?, entries.tallies());
-        progress.set_position(0);
-        progress.set_message("");
-        self.send_all(|| {
-            let entry = sorted.next().map_err(ReadError::TemporaryFile)?;
-            Ok(entry.map(|entry| Entry { tallies, ..entry }))
-        })
+    }
+
+    fn send_segment(
+        &self,
+        mut sorted: Sorted,
+        segment: Segment,
+        tablet_count: usize,
+    ) -> Result<(), ReadError> {
+        let send = |entries: Vec<Entry>, is_end| {
+            let permit = self.reserve(entries.iter().map(Entry::bytes).sum());
+            self.send(Parsed::Sorted(entries, permit, Segment { is_end, ..segment }))
+        };
+        let mut batcher = Batcher::new();
+        while let Some((token, entry)) = sorted.next()? {
+            let (tablet, weight) = (tablet_of(token, tablet_count), weight(entry.bytes()));
+            batcher.push(entry, tablet, weight).map_or(Ok(()), |batch| send(batch, false))?;
+        }
+        let batch = batcher.finish();
+        if batch.is_empty() { Ok(()) } else { send(batch, true) }
     }
 }

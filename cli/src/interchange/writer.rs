@@ -6,13 +6,12 @@
 use super::batch::Batch;
 use super::session::Session;
 use crate::base::exit::Result;
-use crate::base::limits::ENTRY_COUNT_MAX;
 use crate::base::system::operation_id;
+use crate::connection::bulk_loads::LoadSize;
 use crate::connection::errors::classify_write_error;
-use crate::connection::writes::Writes;
+use crate::connection::writes::{Writes, call_length};
 use futures_util::future::{FutureExt, LocalBoxFuture, join_all};
 use futures_util::stream::{FuturesUnordered, StreamExt};
-use prost::Message;
 use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
 use std::time::Duration;
@@ -21,8 +20,8 @@ use treering_client::unstable::{
     CallError, SharedProgress, check_node, is_avoided, tablet_of, token_of,
 };
 
-/// The size of a call, unless it has a single write. Nodes queue larger messages separately.
-const CALL_BYTES_MAX: usize = 448 << 10;
+/// With fewer writes to a tablet, a `BatchWrite` call for several tablets costs less than a load.
+const LOAD_COUNT_MIN: usize = 32;
 /// The number of replicas to connect to. With more, each call would hold only a few writes.
 const REPLICA_COUNT_MAX: usize = 32;
 /// A replica that does not respond within this time at the start is not used directly.
@@ -38,6 +37,7 @@ pub(super) struct Writer {
     replicas: BTreeMap<u64, String>,
     rounds: FuturesUnordered<LocalBoxFuture<'static, Round>>,
     progress: SharedProgress,
+    load_size: Rc<LoadSize>,
     last_operation: u64,
     /// The largest timestamp of the acknowledged writes.
     last_time: u64,
@@ -57,6 +57,7 @@ impl Writer {
             replicas: replicas.into_iter().flatten().collect(),
             rounds: FuturesUnordered::new(),
             progress: SharedProgress::default(),
+            load_size: Rc::default(),
             last_operation: operation_id()?,
             last_time: 0,
         })
@@ -97,20 +98,32 @@ impl Writer {
             ..WriteOptions::default()
         };
         let mut calls = Vec::new();
-        for (node, indexes) in self.assign_replicas(batch) {
-            let writes = indexes.into_iter().map(|index| {
+        for (node, pending) in self.assign_replicas(batch) {
+            let writes = pending.iter().map(|(_, index)| {
                 self.last_operation += 1;
-                let options = WriteOptions { operation: self.last_operation, ..options };
-                (batch.next_write(index, options), index)
+                batch.next_write(*index, WriteOptions { operation: self.last_operation, ..options })
             });
-            for (requests, indexes) in split_into_calls(writes) {
-                let replica = node.map(|node| self.replicas[&node].clone());
+            let mut writes = Vec::from_iter(writes).into_iter();
+            let replica = node.map(|node| self.replicas[&node].clone());
+            let may_group = replica.is_some() && !routes.is_raft;
+            while writes.len() > 0 {
+                let pending = &pending[pending.len() - writes.len()..];
+                let load_count = load_length(writes.as_slice(), pending);
+                let is_load = may_group && load_count >= LOAD_COUNT_MIN;
+                let count =
+                    if is_load { load_count } else { call_length(writes.as_slice().iter()) };
+                let writes = Rc::new(Writes::new(writes.by_ref().take(count)));
+                batch
+                    .calls
+                    .push((Rc::clone(&writes), pending[..count].iter().map(|it| it.1).collect()));
                 let mut failover =
                     self.session.failover(replica.as_deref()).sharing(&self.progress);
-                let (keyspace, replica) = (keyspace.clone(), replica.filter(|_| !routes.is_raft));
-                let writes = Rc::new(Writes::new(requests));
-                batch.calls.push((Rc::clone(&writes), indexes));
+                let (keyspace, replica) = (keyspace.clone(), replica.clone().filter(|_| may_group));
+                let load_size = Rc::clone(&self.load_size);
                 calls.push(async move {
+                    if is_load {
+                        writes.load(&mut failover, &keyspace, &load_size).await?;
+                    }
                     writes.send(&mut failover, &keyspace, replica.as_deref()).await
                 });
             }
@@ -119,9 +132,9 @@ impl Writer {
         self.rounds.push(join_all(calls).map(move |results| (id, results)).boxed_local());
     }
 
-    /// Groups the pending entries by a usable replica, or under `None` if they have none. The
-    /// tablets are spread evenly over their replicas.
-    fn assign_replicas(&self, batch: &Batch) -> BTreeMap<Option<u64>, Vec<usize>> {
+    /// Groups the pending entries, as pairs of tablet and index, by a usable replica, or under
+    /// `None` if they have none. The tablets are spread evenly over their replicas.
+    fn assign_replicas(&self, batch: &Batch) -> BTreeMap<Option<u64>, Vec<(usize, usize)>> {
         let Session { client, routes, .. } = &self.session;
         let usable = self.replicas.iter().filter(|(_, address)| !is_avoided(client, address));
         let usable: Vec<u64> = usable.map(|(node, _)| *node).collect();
@@ -136,7 +149,8 @@ impl Writer {
         pending.sort_unstable();
         let mut by_node: BTreeMap<_, Vec<_>> = BTreeMap::new();
         for (token, index) in pending {
-            by_node.entry(choose(tablet_of(token, routes.tablets.len()))).or_default().push(index);
+            let tablet = tablet_of(token, routes.tablets.len());
+            by_node.entry(choose(tablet)).or_default().push((tablet, index));
         }
         by_node
     }
@@ -170,23 +184,12 @@ impl Writer {
     }
 }
 
-/// Divides writes, each with the index of its entry, into calls within the limits.
-fn split_into_calls(
-    writes: impl Iterator<Item = (WriteRequest, usize)>,
-) -> Vec<(Vec<WriteRequest>, Vec<usize>)> {
-    let (mut calls, mut bytes) = (Vec::<(Vec<_>, Vec<_>)>::new(), 0);
-    for (write, index) in writes {
-        let write_bytes = write.encoded_len();
-        bytes += write_bytes;
-        match calls.last_mut() {
-            Some(call) if bytes <= CALL_BYTES_MAX && call.0.len() < ENTRY_COUNT_MAX => {
-                call.extend([(write, index)]);
-            }
-            _ => {
-                calls.push((vec![write], vec![index]));
-                bytes = write_bytes;
-            }
-        }
-    }
-    calls
+/// Returns how many of the first `writes` can form a load. `pending` has the tablet of each.
+fn load_length(writes: &[WriteRequest], pending: &[(usize, usize)]) -> usize {
+    let kinds = writes
+        .iter()
+        .zip(pending)
+        .map(|(write, (tablet, _))| (tablet, &write.mutations[0].context));
+    let first = kinds.clone().next();
+    kinds.take_while(|kind| Some(*kind) == first).count()
 }

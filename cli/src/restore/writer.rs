@@ -1,17 +1,20 @@
 //! Writes the entries of a backup to the cluster, synced and at a strict `QUORUM`.
 //!
-//! A thread reads the backup into batches, and each batch goes in `BatchWrite` calls to a
-//! replica of its first key. The oldest value of an entry replaces the current values. Each later
-//! sibling is added after the previous one is acknowledged, which preserves their order.
+//! A thread reads the backup into batches. In a quorum keyspace, the entries of each tablet go to a
+//! replica in `BulkLoad` calls. In others, a batch goes to a replica of its first key in a
+//! `BatchWrite` call. The oldest value of an entry replaces the current values. Each later sibling
+//! is added after the previous one is acknowledged, which preserves their order.
 //!
 //! A merge never replaces a concurrent write. It adds siblings instead, or in a raft keyspace
 //! writes each entry on the condition that it is absent.
 
+use super::existing::Lookup;
 use super::keyspace::Plan;
 use super::source::{Counts, Source};
 use crate::base::exit::{Exit, Result};
 use crate::base::system::{operation_id, run_blocking, wall_ms};
-use crate::connection::cluster::{Connection, Destination, OPERATION_TIMEOUT_MS, strict_quorum};
+use crate::connection::bulk_loads::{Batcher, LoadSize, weight};
+use crate::connection::cluster::{Connection, Destination, OPERATION_TIMEOUT_MS};
 use crate::connection::errors::classify_write_error;
 use crate::connection::writes::{Write, Writes, temporary_status};
 use bytes::Bytes;
@@ -25,29 +28,59 @@ use tonic::transport::Channel;
 use tonic::{Request, Status};
 use treering_client::proto::scan_response::Entry;
 use treering_client::proto::{
-    Condition, ErrorReason, GetRequest, Level, Mutation, RouteRequest, RouteResponse, Step,
-    TransactRequest, Value, WriteOptions, WriteRequest, condition, step,
+    Condition, ErrorReason, Level, Mutation, RouteRequest, RouteResponse, Step, TransactRequest,
+    Value, WriteOptions, WriteRequest, condition, step,
 };
 use treering_client::unstable::{Failover, WriteAttempts, reason, tablet_of, token_of};
 use treering_client::wire::kv_client;
 
-/// The limits of a batch with several entries.
+/// The limits of a batch with several entries, unless it is for loads.
 const BATCH_BYTES_MAX: u64 = 128 << 10;
 const BATCH_ENTRY_COUNT_MAX: usize = 128;
 /// No further batch starts while this many bytes are in flight.
-const IN_FLIGHT_BYTES_MAX: u64 = 16 << 20;
+const IN_FLIGHT_BYTES_MAX: u64 = 24 << 20;
 /// The number of batches in flight starts at 1. It grows by 1 with each batch that completes within
 /// `TARGET_LATENCY`, and is halved otherwise. A fixed number would make the writes to a slow
 /// cluster time out, and their retries would slow it further.
 const WINDOW_COUNT_MAX: usize = 64;
 const TARGET_LATENCY: Duration = Duration::from_secs(1);
-/// The number of conditional writes of one batch that are in flight at once.
+/// The numbers of conditional writes, and of loads, of one batch that are in flight at once.
 const CONDITIONAL_COUNT_MAX: usize = 16;
+const LOAD_COUNT_MAX: usize = 16;
 
-#[derive(Default)]
-struct Batch {
-    entries: Vec<Entry>,
-    bytes: u64,
+/// Entries in token order, with the size of each.
+type Batch = Vec<(Entry, u64)>;
+
+fn bytes_of(batch: &Batch) -> u64 {
+    batch.iter().map(|(_, bytes)| bytes).sum()
+}
+
+/// Passes the entries of a keyspace's `part` to `send`, and adds them to `counts`. With
+/// `tablet_count`, the batches are sized for loads.
+fn read_batches(
+    (source, keyspace, part): (&dyn Source, &str, Option<u64>),
+    tablet_count: Option<usize>,
+    counts: &mut Counts,
+    send: impl Fn(Batch) -> Result<()>,
+) -> Result<()> {
+    let (mut batcher, mut batch_count, mut batch_bytes) = (Batcher::new(), 0, 0);
+    source.read(keyspace, part, &mut |mut entry| {
+        let bytes = counts.admit(&mut entry, wall_ms());
+        if entry.values.is_empty() {
+            return Ok(());
+        }
+        (batch_count, batch_bytes) = (batch_count + 1, batch_bytes + bytes);
+        if tablet_count.is_none()
+            && batch_count > 1
+            && (batch_count > BATCH_ENTRY_COUNT_MAX || batch_bytes > BATCH_BYTES_MAX)
+        {
+            (batch_count, batch_bytes) = (1, bytes);
+            send(batcher.finish())?;
+        }
+        let tablet = tablet_of(token_of(&entry.key), tablet_count.unwrap_or(1));
+        batcher.push((entry, bytes), tablet, weight(bytes as usize)).map_or(Ok(()), &send)
+    })?;
+    send(batcher.finish())
 }
 
 /// Writes the entries of a keyspace, and returns their counts once they are durable. A merge skips
@@ -59,8 +92,11 @@ pub(super) async fn restore(
     is_merge: bool,
     progress: &ProgressBar,
 ) -> Result<Counts> {
-    let any_node = Writer { connection, keyspace: &plan.name, destination: Destination::ANY };
-    let RouteResponse { tablets, is_raft, .. } = any_node.route().await?;
+    let (keyspace, destination) = (&plan.name, Destination::ANY);
+    let any_node = Writer { connection, keyspace, destination, load_size: None };
+    let RouteResponse { tablets, is_raft, is_local, .. } = any_node.route().await?;
+    let load_size = (!is_raft && !is_local).then(LoadSize::default);
+    let tablet_count = load_size.is_some().then_some(tablets.len());
     let (sender, mut batches) = mpsc::channel(1);
     let (source, name, parts) = (Arc::clone(source), plan.source_name.clone(), plan.parts.clone());
     let reading = run_blocking(move || {
@@ -70,47 +106,40 @@ pub(super) async fn restore(
             let send = |batch| {
                 sender.blocking_send((to, batch)).map_err(|_| Exit::Failed.with_message("aborted"))
             };
-            let mut batch = Batch::default();
-            source.read(&name, from, &mut |mut entry| {
-                let bytes = counts.admit(&mut entry, wall_ms());
-                if batch.entries.len() == BATCH_ENTRY_COUNT_MAX
-                    || batch.bytes + bytes > BATCH_BYTES_MAX
-                {
-                    send(std::mem::take(&mut batch))?;
-                }
-                batch.bytes += bytes;
-                batch.entries.extend((!entry.values.is_empty()).then_some(entry));
-                Ok(())
-            })?;
-            send(batch)?;
+            read_batches((&*source, &name, from), tablet_count, &mut counts, send)?;
         }
         Ok(counts)
     });
     let skipped = RefCell::new(Counts::default());
-    let write = async |node: Option<u64>, mut batch: Batch| -> Result<(u64, Duration)> {
-        let start = Instant::now();
-        let token = batch.entries.first().map_or(0, |entry| token_of(&entry.key));
-        let replicas = tablets.get(tablet_of(token, tablets.len()));
-        let preferred = Destination::Prefer(replicas.map_or(&[], |tablet| &tablet.members));
-        let writer = Writer { destination: node.map_or(preferred, Destination::Only), ..any_node };
+    let writer_of = |node: Option<u64>, tablet: usize| {
+        let preferred = Destination::Prefer(tablets.get(tablet).map_or(&[], |it| &it.members));
+        let destination = node.map_or(preferred, Destination::Only);
+        Writer { destination, load_size: load_size.as_ref(), ..any_node }
+    };
+    let tablet = |entry: &Entry| tablet_of(token_of(&entry.key), tablets.len());
+    let write = async |node: Option<u64>, batch: Batch| -> Result<(u64, Duration)> {
+        let (start, bytes) = (Instant::now(), bytes_of(&batch));
+        let mut entries: Vec<Entry> = batch.into_iter().map(|(entry, _)| entry).collect();
+        let writer = writer_of(node, entries.first().map_or(0, tablet));
         if is_merge {
-            for entry in &mut batch.entries {
-                if writer.has_value(entry).await? {
-                    skipped.borrow_mut().admit(entry, 0);
-                    entry.values.clear();
-                }
-            }
-            batch.entries.retain(|entry| !entry.values.is_empty());
+            writer.skip_existing(&mut entries, &skipped).await?;
         }
+        // A merge keeps a concurrent write as a sibling, except with the `local` engine.
+        let context = (is_merge && node.is_none()).then(Bytes::new);
         if is_merge && is_raft {
-            let puts = stream::iter(&batch.entries).map(|entry| writer.put_if_absent(entry));
+            let puts = stream::iter(&entries).map(|entry| writer.put_if_absent(entry));
             puts.buffer_unordered(CONDITIONAL_COUNT_MAX).try_collect::<()>().await?;
+        } else if load_size.is_some() {
+            let loads = entries.chunk_by_mut(|one, next| tablet(one) == tablet(next));
+            let loads = stream::iter(loads).map(async |entries| {
+                writer_of(node, tablet(&entries[0])).write(entries, context.clone()).await
+            });
+            loads.buffer_unordered(LOAD_COUNT_MAX).try_collect::<()>().await?;
         } else {
-            // A merge keeps a concurrent write as a sibling, except with the `local` engine.
-            writer.write(batch.entries, (is_merge && node.is_none()).then(Bytes::new)).await?;
+            writer.write(&mut entries, context).await?;
         }
-        progress.inc(batch.bytes);
-        Ok((batch.bytes, start.elapsed()))
+        progress.inc(bytes);
+        Ok((bytes, start.elapsed()))
     };
     let writing = async {
         let (mut in_flight, mut bytes, mut window) = (FuturesUnordered::new(), 0, 1);
@@ -118,7 +147,7 @@ pub(super) async fn restore(
             let has_room = in_flight.len() < window && bytes < IN_FLIGHT_BYTES_MAX;
             tokio::select! {
                 Some((node, batch)) = batches.recv(), if has_room => {
-                    bytes += batch.bytes;
+                    bytes += bytes_of(&batch);
                     in_flight.push(write(node, batch));
                 }
                 Some(written) = in_flight.next() => {
@@ -156,6 +185,8 @@ struct Writer<'a> {
     connection: &'a Connection<'a>,
     keyspace: &'a str,
     destination: Destination<'a>,
+    /// `None` if the keyspace has no loads.
+    load_size: Option<&'a LoadSize>,
 }
 
 impl Writer<'_> {
@@ -178,21 +209,29 @@ impl Writer<'_> {
         Ok(self.call(request, send).await?.into_inner())
     }
 
-    async fn has_value(&self, entry: &Entry) -> Result<bool> {
-        let (keyspace, options) = (self.keyspace.to_owned(), strict_quorum());
-        let get =
-            GetRequest { keyspace, key: entry.key.clone(), sort: entry.sort.clone(), options };
-        let send = async |channel, request| kv_client(channel).get(request).await;
-        Ok(!self.call(get, send).await?.get_ref().values.is_empty())
+    /// Removes the entries that have a value in the cluster, and adds them to `skipped`.
+    async fn skip_existing(
+        &self,
+        entries: &mut Vec<Entry>,
+        skipped: &RefCell<Counts>,
+    ) -> Result<()> {
+        let Writer { keyspace, destination, .. } = *self;
+        let lookup = Lookup { keyspace, destination, failover: &|| self.failover() };
+        let mut have_values = lookup.have_values(entries).await?.into_iter();
+        for mut entry in entries.extract_if(.., |_| have_values.next() == Some(true)) {
+            skipped.borrow_mut().admit(&mut entry, 0);
+        }
+        Ok(())
     }
 
     /// Writes the values of `entries`, oldest first. The first ones have the causal `context`.
-    async fn write(&self, mut entries: Vec<Entry>, mut context: Option<Bytes>) -> Result<()> {
-        let mut latest_time = 0;
+    async fn write(&self, entries: &mut [Entry], mut context: Option<Bytes>) -> Result<()> {
+        let (mut entries, mut latest_time) = (Vec::from_iter(entries), 0);
         // Without a context a write replaces all values, and with an empty one it replaces none.
         while !entries.is_empty() {
             let options = write_options(latest_time)?;
-            let partitions = entries.chunk_by_mut(|one, next| one.key == next.key);
+            let partitions =
+                entries.chunk_by_mut(|one, next| self.load_size.is_none() && one.key == next.key);
             let requests = partitions.zip(options.operation..).map(|(partition, operation)| {
                 let key = partition[0].key.clone();
                 let mutations = partition.iter_mut().filter_map(|entry| {
@@ -218,9 +257,12 @@ impl Writer<'_> {
     /// new write if it `replaces` the values. Otherwise that could duplicate a sibling.
     async fn complete(&self, writes: &Writes, replaces: bool) -> Result<()> {
         let mut failover = self.failover();
+        let explain = |error| self.destination.explain(self.keyspace, error);
+        if let Some(size) = self.load_size {
+            writes.load(&mut failover, self.keyspace, size).await.map_err(explain)?;
+        }
         while writes.pending_count() > 0 {
-            let sent = writes.send(&mut failover, self.keyspace, None).await;
-            sent.map_err(|error| self.destination.explain(self.keyspace, error))?;
+            writes.send(&mut failover, self.keyspace, None).await.map_err(explain)?;
             for write in writes.list.borrow_mut().iter_mut() {
                 let Some(error) = write.permanent_error() else { continue };
                 if !replaces || error.reason() != ErrorReason::Forgotten {

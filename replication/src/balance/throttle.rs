@@ -1,11 +1,9 @@
 //! The token bucket that paces the tablet moves of one node, across all keyspaces.
 
-use crate::base::budget::{Budget, Charge};
 use crate::membership::NodeLoad;
-use std::sync::Arc;
 
-/// The bounds on the size of a page of a bulk copy. The state machine serves no request while it
-/// merges a page, so throttled copies use small ones.
+/// The bounds on the size of a page of a bulk copy. Throttled copies use small ones, which other
+/// messages do not wait long behind.
 const PAGE_BYTES_MIN: u32 = 16 << 10;
 const PAGE_BYTES_MAX: u32 = 256 << 10;
 /// The shortest time that a page should cover. Timers are accurate to about half of it.
@@ -17,8 +15,6 @@ const RECORD_WORK_BYTES: usize = 512;
 const EXCHANGE_WORK_BYTES: usize = 128 << 10;
 /// Exchanges continue up to this debt, so bulk copies cannot starve them.
 const EXCHANGE_DEBT_BYTES: f64 = 2.0 * PAGE_BYTES_MAX as f64;
-/// The memory for all copies that read ahead, which they do only while there is no limit.
-const READ_AHEAD_BYTES_MAX: usize = 8 << 20;
 
 /// A cluster counts as idle while every node serves fewer requests per second.
 const IDLE_PER_S: u32 = 100;
@@ -61,20 +57,12 @@ impl MoveLimit {
 
 /// Enforces a [`MoveLimit`]. A step may start whenever there is no debt, and may then incur any
 /// amount, so a record of any size can be copied.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct MoveThrottle {
     limit: MoveLimit,
     /// The bytes charged beyond the limit at `updated_us`. A negative value is credit.
     debt_bytes: f64,
     updated_us: u64,
-    read_ahead: Arc<Budget>,
-}
-
-impl Default for MoveThrottle {
-    fn default() -> MoveThrottle {
-        let read_ahead = Budget::new(READ_AHEAD_BYTES_MAX);
-        MoveThrottle { limit: MoveLimit::None, debt_bytes: 0.0, updated_us: 0, read_ahead }
-    }
 }
 
 impl MoveThrottle {
@@ -130,11 +118,6 @@ impl MoveThrottle {
         let bytes = bytes.clamp(PAGE_BYTES_MIN, PAGE_BYTES_MAX);
         self.add_debt(now_us, f64::from(bytes));
         bytes
-    }
-
-    /// Reserves memory for a copy that reads ahead. Returns `None` if other copies have taken it.
-    pub(crate) fn try_read_ahead(&self, bytes: usize) -> Option<Charge> {
-        self.read_ahead.try_charge(bytes)
     }
 
     /// Charges for transferred records, of which `reserved_bytes` were charged in advance.

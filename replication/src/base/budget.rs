@@ -1,5 +1,6 @@
 //! Byte budgets that bound the memory of requests in flight, across all keyspaces of a node.
 
+use super::bulk_buffer::BulkLimits;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -88,10 +89,11 @@ pub(crate) struct Budgets {
     pub(crate) stragglers: Arc<Budget>,
     /// Records that reads and read-modify-write steps hold.
     pub(crate) records: Arc<Budget>,
+    pub(crate) bulk_loads: BulkLimits,
 }
 
 impl Budgets {
-    /// Splits `bytes` between the budgets.
+    /// Splits `bytes` between the budgets of requests. Tablet copies get 1/14 on top.
     pub(crate) fn new(bytes: usize) -> Budgets {
         let share = bytes / 7;
         Budgets {
@@ -99,6 +101,7 @@ impl Budgets {
             forwards: Budget::new(2 * share),
             stragglers: Budget::new(share),
             records: Budget::new(2 * share),
+            bulk_loads: BulkLimits::new(share / 2),
         }
     }
 

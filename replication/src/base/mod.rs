@@ -3,6 +3,7 @@
 
 pub(crate) mod arena;
 pub(crate) mod budget;
+pub(crate) mod bulk_buffer;
 pub mod coding;
 pub mod error;
 pub mod id_map;

@@ -9,6 +9,7 @@
 //! keyspace. Versions up to 0.2.0 would ignore an extension, so its seed makes them reject it.
 
 use super::exclusion::Extension;
+use crate::base::coding::put_postcard;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
@@ -18,11 +19,9 @@ pub(super) fn encode(
     value: &impl Serialize,
     extension: Option<Extension>,
 ) -> Vec<u8> {
-    let bytes = match &extension {
-        None => postcard::to_extend(value, prefix.to_vec()),
-        Some(extension) => postcard::to_extend(&(value, extension), prefix.to_vec()),
-    };
-    let mut bytes = bytes.expect("encoding into memory cannot fail");
+    let mut bytes = prefix.to_vec();
+    put_postcard(&mut bytes, value);
+    extension.iter().for_each(|extension| put_postcard(&mut bytes, extension));
     let checksum = xxh3_64_with_seed(&bytes, extension.is_some().into());
     bytes.extend_from_slice(&checksum.to_le_bytes());
     bytes

@@ -19,7 +19,9 @@ impl From<new::Progress> for Progress {
             new::Progress::Reading(read) => {
                 Self::Reading(Box::pin(async { to_released(read.await) }))
             }
-            new::Progress::Scanning(scan) => Self::Scanning(Box::new(|| to_released(scan()))),
+            new::Progress::Scanning(run) | new::Progress::BulkLoading(run) => {
+                Self::Scanning(Box::new(|| to_released(run())))
+            }
             new::Progress::Unsynced => Self::Unsynced,
         }
     }

@@ -171,6 +171,9 @@ impl From<new::StoreRequest> for StoreRequest {
                 hashes,
                 changes: released_changes(changes),
             },
+            new::StoreRequest::BulkLoad(load) => {
+                Self::Write { changes: released_changes(load.changes()), is_synced: true }
+            }
         }
     }
 }

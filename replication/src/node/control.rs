@@ -2,6 +2,7 @@
 //! cluster state.
 
 use super::io::Io;
+use crate::base::coding::put_postcard;
 use crate::base::ids::{Epoch, KeyspaceId, NodeId};
 use crate::membership::{Heartbeat, LoadReport};
 use crate::protocol::{Output, put_envelope};
@@ -41,7 +42,8 @@ impl Control {
     pub(super) fn encode(&self, epoch: Epoch) -> Vec<u8> {
         let mut bytes = Vec::new();
         put_envelope(&mut bytes, epoch, KeyspaceId(0));
-        postcard::to_extend(self, bytes).expect("encoding into memory cannot fail")
+        put_postcard(&mut bytes, self);
+        bytes
     }
 
     pub(super) fn send(&self, io: &mut Io, to: NodeId, epoch: Epoch) {

@@ -99,6 +99,12 @@ impl Node {
         self.host.budgets = Budgets::new(bytes);
     }
 
+    /// Limits the memory of tablet copies alone, so that even a few records make a load.
+    #[cfg(feature = "sim")]
+    pub(crate) fn limit_bulk_loads(&mut self, bytes: usize) {
+        self.host.budgets.bulk_loads = crate::base::bulk_buffer::BulkLimits::new(bytes);
+    }
+
     /// Limits the total size of the records that this node holds as a substitute for other nodes.
     /// Beyond it, the node refuses to substitute. The default is 4 GiB.
     pub fn limit_substitute_space(&mut self, bytes: u64) {

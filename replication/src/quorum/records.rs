@@ -33,6 +33,17 @@ pub(crate) fn index_of_key<T>(records: &[(Bytes, T)], key: &Bytes) -> Option<usi
     records.binary_search_by(|entry| entry.0.cmp(key)).ok()
 }
 
+/// Like [`index_of_key`], for a key that is usually at `position`, because its list is sorted too.
+#[inline]
+pub(crate) fn index_of_key_at<T>(
+    records: &[(Bytes, T)],
+    key: &Bytes,
+    position: usize,
+) -> Option<usize> {
+    let is_there = records.get(position).is_some_and(|entry| entry.0 == *key);
+    if is_there { Some(position) } else { index_of_key(records, key) }
+}
+
 /// Returns the key at which the page after `entries` starts, or `None` after the last page.
 pub(crate) fn next_page_start(entries: &[(Bytes, Bytes)], is_last: bool) -> Option<Bytes> {
     let (key, _) = entries.last().filter(|_| !is_last)?;

@@ -281,7 +281,10 @@ impl Quorum {
                     copies.discard(tablet);
                 }
             }
-            Requester::Copy(id) => copies.on_page(cx, io, replica, id, completed.response),
+            Requester::Copy(id) => {
+                let request = copies.on_page(cx, io, replica, id, completed.response);
+                repair.exchanges.start(cx, io, request);
+            }
             Requester::Handback(id) => {
                 let is_stored = completed.is_acknowledged();
                 self.handbacks.on_response(cx, io, replica, (id, completed.peer), is_stored)
@@ -342,6 +345,8 @@ impl Quorum {
                 JobOwner::CopyPage(id) => {
                     let request = copies.on_page_stored(cx, io, replica, id, status);
                     repair.exchanges.start(cx, io, request);
+                    // Other copies may be waiting for its buffer.
+                    self.advance_copies(cx);
                 }
                 JobOwner::CopySync(id) => {
                     let Some(copy) = copies.on_synced(id, status) else { return };

@@ -61,10 +61,12 @@ impl Message {
     pub(crate) fn encode_to(&self, bytes: &mut Vec<u8>) {
         match self {
             Message::Replicate { id, records, is_synced, watermark, is_blind } => {
-                put_replicate(bytes, *id, (*is_synced, *is_blind), watermark.as_ref(), records);
+                let flags = WriteFlags { is_synced: *is_synced, is_blind: *is_blind };
+                put_replicate(bytes, *id, flags, watermark.as_ref(), records);
             }
             Message::ReplicateIf { id, records, transitions, is_synced, is_blind } => {
-                put_replicate_if(bytes, *id, (*is_synced, *is_blind), records, transitions);
+                let flags = WriteFlags { is_synced: *is_synced, is_blind: *is_blind };
+                put_replicate_if(bytes, *id, flags, records, transitions);
             }
             Message::Replicated { id, status, siblings } => {
                 bytes.push(REPLICATED);
@@ -119,21 +121,30 @@ impl Message {
     }
 }
 
+/// The flags that `Replicate` and `ReplicateIf` share.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct WriteFlags {
+    pub(super) is_synced: bool,
+    pub(super) is_blind: bool,
+}
+
+impl WriteFlags {
+    fn bits(self) -> u8 {
+        (u8::from(self.is_synced) * IS_SYNCED) | (u8::from(self.is_blind) * IS_BLIND)
+    }
+}
+
 /// Appends a `Replicate` whose fields the caller keeps.
 pub(super) fn put_replicate(
     bytes: &mut Vec<u8>,
     id: u64,
-    (is_synced, is_blind): (bool, bool),
+    flags: WriteFlags,
     watermark: Option<&Watermark>,
     records: &Records,
 ) {
     bytes.push(REPLICATE);
     put_varint(bytes, id);
-    bytes.push(
-        (u8::from(is_synced) * IS_SYNCED)
-            | (u8::from(watermark.is_some()) * HAS_WATERMARK)
-            | (u8::from(is_blind) * IS_BLIND),
-    );
+    bytes.push(flags.bits() | (u8::from(watermark.is_some()) * HAS_WATERMARK));
     if let Some(watermark) = watermark {
         put_bytes(bytes, &watermark.encode());
     }
@@ -144,13 +155,13 @@ pub(super) fn put_replicate(
 pub(super) fn put_replicate_if(
     bytes: &mut Vec<u8>,
     id: u64,
-    (is_synced, is_blind): (bool, bool),
+    flags: WriteFlags,
     records: &Records,
     transitions: &Transitions,
 ) {
     bytes.push(REPLICATE_IF);
     put_varint(bytes, id);
-    bytes.push((u8::from(is_synced) * IS_SYNCED) | (u8::from(is_blind) * IS_BLIND));
+    bytes.push(flags.bits());
     put_records(bytes, records);
     for Transition { old_hash, digest_delta, tombstone_flags, checksum } in transitions {
         let words = [*old_hash, *digest_delta].map(u64::to_le_bytes);
@@ -163,7 +174,14 @@ pub(super) fn put_replicate_if(
     }
 }
 
+/// The usual size of the lengths of a key and a record, with some room for later fields.
+const LENGTHS_BYTES: usize = 8;
+
 fn put_records(bytes: &mut Vec<u8>, records: &Records) {
+    if records.len() > 1 {
+        // Growing step by step would copy a large message again.
+        bytes.reserve(records.iter().map(|it| it.0.len() + it.1.len() + LENGTHS_BYTES).sum());
+    }
     put_varint(bytes, records.len() as u64);
     for (key, record) in records {
         put_bytes(bytes, key);

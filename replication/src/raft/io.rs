@@ -14,7 +14,7 @@ use crate::base::planted::{Bug, planted};
 use crate::cluster::{Command, Tablet};
 use crate::protocol::{EngineContext, SharedSyncs, WriteNumber};
 use crate::request::{Level, Request, Response, Version};
-use crate::storage::{Change, ColumnFamily, Span, StoreRequest};
+use crate::storage::{ColumnFamily, Span, StoreRequest};
 use bytes::Bytes;
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -219,8 +219,7 @@ impl<'b> Io<'_, 'b> {
     }
 
     /// Issues the group's write.
-    pub(super) fn write(&mut self, changes: Vec<Change>) -> WriteNumber {
-        let request = StoreRequest::Write { changes, is_synced: false };
+    pub(super) fn write(&mut self, request: StoreRequest) -> WriteNumber {
         self.cx.request_store(self.tablet.0.into(), request);
         self.shared.syncs.count_write()
     }

@@ -104,12 +104,8 @@ pub fn decode_record(record: Bytes) -> Option<VersionedValue> {
 }
 
 fn key(tablet: TabletId, kind: u8, numbers: &[u64], suffix: &[u8]) -> Bytes {
-    let mut key = Vec::with_capacity(PREFIX_BYTES + size_of_val(numbers) + suffix.len());
-    key.extend_from_slice(&tablet.0.to_be_bytes());
-    key.push(kind);
-    numbers.iter().for_each(|number| key.extend_from_slice(&number.to_be_bytes()));
-    key.extend_from_slice(suffix);
-    key.into()
+    let start: [u8; PREFIX_BYTES + 16] = short_key(tablet, kind, numbers);
+    [&start[..PREFIX_BYTES + size_of_val(numbers)], suffix].concat().into()
 }
 
 fn span(start: Bytes, end: Bytes) -> Span {
@@ -120,7 +116,7 @@ pub(super) fn group_key(tablet: TabletId) -> Bytes {
     key(tablet, GROUP, &[], &[])
 }
 
-/// Like [`key`], for the keys of every write, without an allocation.
+/// Returns a key without a suffix, in an array, because every write needs some.
 #[inline]
 fn short_key<const BYTES: usize>(tablet: TabletId, kind: u8, numbers: &[u64]) -> [u8; BYTES] {
     let mut key = [kind; BYTES];

@@ -7,8 +7,10 @@
 use super::consensus::{Position, RaftMessage};
 use super::io::Io;
 use crate::protocol::WriteNumber;
-use crate::storage::{Change, StoreError};
+use crate::storage::{BulkLoad, Change, StoreError, StoreRequest};
+use bytes::Bytes;
 use std::collections::VecDeque;
+use std::sync::Arc;
 
 const RETRY_US: u64 = 500_000;
 
@@ -22,6 +24,8 @@ pub(super) struct Writer {
     /// The changes of the write in flight, if `is_writing`.
     in_flight: Vec<Change>,
     is_writing: bool,
+    /// The write in flight, if it is a load. A failed one is repeated as an ordinary write.
+    load: Option<Arc<BulkLoad>>,
     /// The position of its last attempt among the writes of all groups.
     attempt_number: WriteNumber,
     /// Whether the last attempt of the write in flight could use the reserve.
@@ -69,6 +73,21 @@ impl Writer {
     #[inline]
     pub(super) fn push(&mut self, change: Change) {
         self.queued.push(change);
+    }
+
+    /// Writes records, in key order, whose keys have no value. No other write may be pending.
+    pub(super) fn add_records(&mut self, io: &mut Io<'_, '_>, records: Vec<(Bytes, Bytes)>) {
+        let sizes = records.iter().map(|(key, value)| key.len() + value.len());
+        debug_assert!(!self.is_busy(), "a load must not overtake other changes");
+        if !io.cx.budgets.bulk_loads.is_worthwhile(sizes) {
+            let puts =
+                records.into_iter().map(|(key, value)| Change::Put(io.records(), key, value));
+            return self.queued.extend(puts);
+        }
+        let load = self.load.insert(Arc::new(BulkLoad::of_records(io.cx.id, records)));
+        self.attempt_number = io.write(StoreRequest::BulkLoad(Arc::clone(load)));
+        (self.last_started, self.is_writing, self.uses_reserve) =
+            (self.last_started + 1, true, false);
     }
 
     /// Requires a sync of all changes so far. Returns the number of their write.
@@ -121,11 +140,14 @@ impl Writer {
         if self.uses_reserve {
             changes.push(Change::AllowReserve);
         }
-        self.attempt_number = io.write(changes);
+        self.attempt_number = io.write(StoreRequest::Write { changes, is_synced: false });
     }
 
     /// Handles the result of an attempt. Returns false if it has started the next one already.
     pub(super) fn on_written(&mut self, io: &mut Io<'_, '_>, error: Option<StoreError>) -> bool {
+        if let Some(load) = self.load.take().filter(|_| error.is_some()) {
+            self.in_flight = load.changes();
+        }
         if error == Some(StoreError::NoSpace) && !self.uses_reserve {
             io.shared.disk.set_full(io.now_us());
             self.attempt(io);

@@ -28,6 +28,8 @@ use crate::version::OperationId;
 
 /// Maximum number of entries in a write, or of keys in a read.
 pub const ENTRY_COUNT_MAX: usize = 1024;
+/// Maximum number of entries in a [`Request::Group`].
+pub const GROUP_ENTRY_COUNT_MAX: usize = 16_384;
 
 const DEFAULT_TIMEOUT_MS: u32 = 1000;
 

@@ -2,7 +2,7 @@
 
 use super::{DEFAULT_TIMEOUT_MS, ENTRY_COUNT_MAX, Level, QuorumMode, RequestError, Version};
 use crate::base::token::Token;
-use crate::storage::{Key, Keys, PageLimits, Span};
+use crate::storage::{Key, Keys, PageLimits, Span, keys_of};
 use smallvec::SmallVec;
 
 /// Maximum size of a page of a scan, not counting its last entry.
@@ -41,8 +41,7 @@ impl ReadTarget {
     /// Returns the stored keys of a point read, and none for a scan.
     pub(crate) fn stored_keys(&self) -> Keys {
         match self {
-            ReadTarget::Keys(keys) if keys.len() == 1 => Keys::from_buf([keys[0].stored().clone()]),
-            ReadTarget::Keys(keys) => keys.iter().map(Key::stored).cloned().collect(),
+            ReadTarget::Keys(keys) => keys_of(keys, Key::stored),
             ReadTarget::Span { .. } => Keys::new(),
         }
     }

@@ -1,6 +1,8 @@
 //! Writes, and their size limits.
 
-use super::{DEFAULT_TIMEOUT_MS, ENTRY_COUNT_MAX, Level, QuorumMode, RequestError};
+use super::{
+    DEFAULT_TIMEOUT_MS, ENTRY_COUNT_MAX, GROUP_ENTRY_COUNT_MAX, Level, QuorumMode, RequestError,
+};
 use crate::base::planted::{Bug, planted};
 use crate::base::time::Timestamp;
 use crate::base::token::Tablets;
@@ -170,11 +172,10 @@ impl Write {
         let Some(first) = self.entries.first() else {
             return Err(RequestError::invalid("a write without entries is not allowed"));
         };
-        if self.entries.len() > ENTRY_COUNT_MAX {
-            let detail = format!(
-                "the write has {} entries; the limit is {ENTRY_COUNT_MAX}",
-                self.entries.len()
-            );
+        let count_max = if is_group { GROUP_ENTRY_COUNT_MAX } else { ENTRY_COUNT_MAX };
+        if self.entries.len() > count_max {
+            let detail =
+                format!("the write has {} entries; the limit is {count_max}", self.entries.len());
             return Err(RequestError::invalid(detail));
         }
         let mut bytes = 0;
@@ -202,7 +203,9 @@ impl Write {
                 let detail = "all entries of a write must be in one partition";
                 return Err(RequestError::invalid(detail));
             }
-            if !self.entries.iter().all(|entry| keys.insert(entry.key.stored())) {
+            if !self.entries.is_sorted_by(|previous, next| previous.key < next.key)
+                && !self.entries.iter().all(|entry| keys.insert(entry.key.stored()))
+            {
                 return Err(RequestError::invalid("the write contains the same key twice"));
             }
         }

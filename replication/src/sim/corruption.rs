@@ -57,6 +57,9 @@ impl CorruptRecords {
         {
             changes.iter().for_each(|change| self.clear_overwritten(change));
         }
+        if let StoreRequest::BulkLoad(load) = request {
+            load.changes().iter().for_each(|change| self.clear_overwritten(change));
+        }
         Ok(response)
     }
 
@@ -71,7 +74,7 @@ impl CorruptRecords {
                 .records
                 .iter()
                 .any(|(family, key)| family == column_family && span.contains(key)),
-            StoreRequest::Write { .. } => false,
+            StoreRequest::Write { .. } | StoreRequest::BulkLoad(_) => false,
         }
     }
 

@@ -165,6 +165,11 @@ impl Store for MemoryStore {
                 }
                 StoreResponse::Written
             }
+            StoreRequest::BulkLoad(load) => {
+                contents.write(&load.changes());
+                contents.unsynced.clear();
+                StoreResponse::Written
+            }
             StoreRequest::WriteIf { family: column_family, keys, hashes, changes } => {
                 let values = contents.read(*column_family, keys);
                 if !matches_hashes(&values, hashes) {

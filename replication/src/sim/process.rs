@@ -15,10 +15,15 @@ pub(super) struct Process {
 }
 
 impl Process {
-    /// Divides `node` into 0 to 3 tablet shards. The count varies between nodes and restarts.
-    pub(super) fn new(node: Node, seed: u64, process_number: u64) -> Process {
+    /// Divides `node` into 0 to 3 tablet shards. The count and the size of its loads vary between
+    /// nodes and restarts.
+    pub(super) fn new(mut node: Node, seed: u64, process_number: u64) -> Process {
         let NodeId(id) = node.id();
         let hash = xxh3_64([seed, id, process_number].map(u64::to_le_bytes).as_flattened());
+        if hash >> 63 == 1 {
+            // Any 2 records make a load.
+            node.limit_bulk_loads(12_000);
+        }
         let shards = node.into_shards([0, 1, 2, 2, 2, 3][hash as usize % 6]);
         let inboxes = shards.iter().map(|_| Vec::new()).collect();
         Process { shards, inboxes, burst_us: [0, 0, 300, 3000][(hash >> 32) as usize % 4] }

@@ -16,7 +16,7 @@ use crate::base::ids::{Epoch, KeyspaceId, NodeId};
 use crate::base::time::Timestamp;
 use crate::cluster::{Cluster, Command};
 use crate::node::{Input, Node};
-use crate::protocol::{Now, Output, RequestId};
+use crate::protocol::{Now, Output, RequestId, Ticket};
 use crate::storage::{
     Change, ReadLimit, Store, StoreError, StoreRequest, StoreResponse, matches_hashes,
 };
@@ -42,6 +42,9 @@ pub(super) enum SimEvent {
     Internal(NodeId, u64, usize, Input),
     /// A sync completes, and a shard then receives its response. The fields are as for `Internal`.
     Sync(NodeId, u64, usize, Input),
+    /// A load takes effect, later than the requests that followed it: (node, process number, shard,
+    /// ticket, request).
+    BulkLoad(NodeId, u64, usize, Ticket, StoreRequest),
     /// A node's timer expires: (node, process number).
     Wake(NodeId, u64),
     /// The client with this index starts its next operation.
@@ -262,6 +265,19 @@ impl<'a> Simulation<'a> {
                     self.step_shard(node, Some(shard), event);
                 }
             }
+            SimEvent::BulkLoad(node, process_number, shard, ticket, request) => {
+                let machine =
+                    self.machines.get_mut(&node).filter(|it| it.process_number == process_number);
+                let Some(machine) = machine else { return };
+                let Some(store) = machine.store.as_deref() else { return };
+                let result = match machine.disk_full_until_us > self.now_us {
+                    true => Err(StoreError::NoSpace),
+                    false => machine.corrupt_records.execute(store, &request),
+                };
+                *self.fault_counts.entry("late bulk load").or_default() += 1;
+                let (delay_us, event) = (self.random.below(1000), Input::Stored { ticket, result });
+                self.schedule(delay_us, SimEvent::Internal(node, process_number, shard, event));
+            }
             SimEvent::Wake(node, process_number) => {
                 let machine =
                     self.machines.get_mut(&node).filter(|it| it.process_number == process_number);
@@ -384,6 +400,15 @@ impl<'a> Simulation<'a> {
                 for delay_us in self.network.delivery_delays(id, to, &mut self.random) {
                     self.schedule(delay_us, SimEvent::Deliver(id, to, message.clone()));
                 }
+            }
+            Output::Store { ticket, request: request @ StoreRequest::BulkLoad(_) } => {
+                self.log_store_request(id, &request);
+                let is_slow = self.is_fault_phase && self.random.per_mille(200);
+                let delay_us = self.random.below(if is_slow { 400_000 } else { 10_000 });
+                self.schedule(
+                    delay_us,
+                    SimEvent::BulkLoad(id, process_number, shard, ticket, request),
+                );
             }
             Output::Store { ticket, request: mut call } => {
                 self.log_store_request(id, &call);

@@ -15,23 +15,20 @@
 //!    responses. A read, even one that waits for the disk, sees exactly the successful
 //!    [`StoreRequest::Write`]s issued before it: no later one, and no unsynced one that has failed.
 //!    The `raft` engine derives the version of a read and the position of a snapshot from this.
+//!    Only a [`StoreRequest::BulkLoad`] may take effect later.
 
 pub(crate) mod bounded_read;
+mod bulk_load;
 mod key;
 #[cfg(feature = "lsm")]
 mod lsm;
-#[cfg(feature = "lsm")]
-mod lsm_options;
-#[cfg(feature = "lsm")]
-mod lsm_page;
 mod page_limits;
 mod roots;
 
 #[cfg(feature = "lsm")]
-pub use lsm::{LsmStore, Progress};
-#[cfg(feature = "lsm")]
-pub use lsm_options::{open_without_blobs, record_options};
+pub use lsm::{LsmStore, Progress, open_without_blobs, record_options};
 
+pub use bulk_load::BulkLoad;
 pub use page_limits::PageLimits;
 pub use roots::roots;
 
@@ -40,6 +37,7 @@ pub use key::{KEY_BYTES_MAX, Key, LEAVES_PER_TABLET, Leaf, Span, token_of};
 use crate::base::ids::KeyspaceId;
 use bytes::Bytes;
 use smallvec::SmallVec;
+use std::sync::Arc;
 use xxhash_rust::xxh3::xxh3_64;
 
 /// The encoded size from which the server stores a record in a blob file. Below it, the copy of the
@@ -92,10 +90,13 @@ const SYNC_KEY: &[u8] = b"sync";
 /// A list of stored keys. The common case of one key needs no allocation.
 pub type Keys = SmallVec<[Bytes; 1]>;
 
-/// Like [`Clone::clone`], which takes several times as long for a single key.
+/// Clones the key of each item. `collect` alone takes several times as long for a single one.
 #[inline]
-pub(crate) fn clone_keys(keys: &[Bytes]) -> Keys {
-    if let [key] = keys { Keys::from_buf([key.clone()]) } else { keys.iter().cloned().collect() }
+pub(crate) fn keys_of<T>(items: &[T], key: impl Fn(&T) -> &Bytes) -> Keys {
+    match items {
+        [item] => Keys::from_buf([key(item).clone()]),
+        _ => items.iter().map(|item| key(item).clone()).collect(),
+    }
 }
 
 /// The results of a point read. Up to 2 need no allocation.
@@ -168,6 +169,10 @@ pub enum StoreRequest {
         /// The changes, applied like an unsynced [`StoreRequest::Write`].
         changes: Vec<Change>,
     },
+    /// Adds many new records atomically, like a synced [`StoreRequest::Write`] of
+    /// [`BulkLoad::changes`]. It may take effect at any time before its response, so the caller
+    /// must prevent concurrent changes to the keys. A later range delete of them makes it void.
+    BulkLoad(Arc<BulkLoad>),
 }
 
 impl StoreRequest {

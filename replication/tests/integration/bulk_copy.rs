@@ -1,9 +1,9 @@
-//! The pages in which a new replica copies a tablet: their size, their number in flight, and what
-//! happens when one is lost. In each test, all tablets move from node 1 to node 2.
+//! The pages in which a new replica copies a tablet: their size, the loads that store them, and
+//! what happens when one fails. In each test, all tablets move from node 1 to node 2.
 
 use crate::common::{TestCluster, entry, key, set_weight, write};
 use bytes::Bytes;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicIsize, Ordering};
 use treering_replication::balance::MoveLimit;
 use treering_replication::base::ids::{KeyspaceId, NodeId};
 use treering_replication::node::builtin_engine;
@@ -14,10 +14,14 @@ use treering_replication::storage::{
 
 const SOURCE: NodeId = NodeId(1);
 const TARGET: NodeId = NodeId(2);
+/// With this much memory for requests, a load is full at 1 MiB.
+const REQUEST_BYTES: usize = 56 << 20;
+const PAGES_PER_LOAD: usize = 4;
 
 /// Returns a cluster whose source has `keyspace_count` keyspaces with one tablet of `record_count`
 /// records each, and the stored records of the last keyspace.
 fn loaded(
+    engine: &str,
     keyspace_count: usize,
     record_count: usize,
     value_bytes: usize,
@@ -27,7 +31,7 @@ fn loaded(
     let value = Bytes::from(vec![7; value_bytes]);
     let mut keyspace = KeyspaceId(0);
     for number in 0..keyspace_count {
-        let mut settings = TestCluster::settings("quorum", 1, 1);
+        let mut settings = TestCluster::settings(engine, 1, 1);
         settings.name = format!("k{number}");
         keyspace = mini.create_with(settings);
         for partition in 0..record_count / 100 {
@@ -51,7 +55,9 @@ fn stored(mini: &TestCluster, node: NodeId, keyspace: KeyspaceId) -> StoreRespon
 }
 
 fn start_move(mini: &mut TestCluster, limit: MoveLimit) {
-    mini.nodes.get_mut(&TARGET).unwrap().0.limit_moves(limit);
+    let target = &mut mini.nodes.get_mut(&TARGET).unwrap().0;
+    target.limit_moves(limit);
+    target.limit_request_memory(REQUEST_BYTES);
     mini.sent = Some(Vec::new());
     set_weight(mini, TARGET.0, 100);
     set_weight(mini, SOURCE.0, 0);
@@ -64,9 +70,8 @@ fn page_sizes(mini: &TestCluster) -> Vec<usize> {
     sizes.filter(|size| *size > 0).collect()
 }
 
-fn writes_records(request: &StoreRequest) -> bool {
-    matches!(request, StoreRequest::Write { changes, .. }
-        if matches!(changes.first(), Some(Change::Put(ColumnFamily::Records(_), ..))))
+fn is_load(request: &StoreRequest) -> bool {
+    matches!(request, StoreRequest::BulkLoad(_))
 }
 
 /// Finishes the move, and asserts that the pages alone delivered `records`.
@@ -75,13 +80,13 @@ fn assert_copied_in_bulk(mini: &mut TestCluster, keyspace: KeyspaceId, records: 
     assert!(!mini.cluster.is_moving());
     assert!(stored(mini, TARGET, keyspace) == *records, "the records differ");
     let counters = mini.nodes[&TARGET].0.gauges().remove(0).1;
-    assert!(counters.contains(&("entries exchanged", 0)), "{counters:?}");
+    assert!(counters.iter().all(|it| it.0 != "entries exchanged" || it.1 == 0), "{counters:?}");
 }
 
 #[test]
 fn pages_hold_256_kib_unless_the_limit_is_low() {
     for limit in [MoveLimit::None, MoveLimit::Bytes(1 << 30)] {
-        let (mut mini, keyspace, records) = loaded(1, 1000, 3900);
+        let (mut mini, keyspace, records) = loaded("quorum", 1, 1000, 3900);
         start_move(&mut mini, limit);
         assert_copied_in_bulk(&mut mini, keyspace, &records);
         assert_eq!(page_sizes(&mini), [1; 15], "{limit:?}");
@@ -90,30 +95,48 @@ fn pages_hold_256_kib_unless_the_limit_is_low() {
 
 /// While the target's disk hangs, every page that it has fetched stays in memory.
 #[test]
-fn only_4_copies_of_a_node_fetch_a_second_page_and_none_does_under_a_limit() {
-    for (limit, page_count) in [(MoveLimit::None, 6 + 4), (MoveLimit::Bytes(1 << 30), 6)] {
-        let (mut mini, ..) = loaded(6, 500, 3900);
-        mini.stuck.insert(TARGET, writes_records);
+fn only_4_copies_of_a_node_collect_pages_and_only_3_under_a_limit() {
+    for (limit, copy_count) in [(MoveLimit::None, 4), (MoveLimit::Bytes(1 << 30), 3)] {
+        let (mut mini, ..) = loaded("quorum", 6, 500, 3900);
+        mini.stuck.insert(TARGET, is_load);
         start_move(&mut mini, limit);
         mini.advance_time(5_000_000);
-        assert_eq!(page_sizes(&mini).len(), page_count, "{limit:?}");
+        assert_eq!(page_sizes(&mini).len(), 6 + copy_count * (PAGES_PER_LOAD - 1), "{limit:?}");
         assert!(mini.cluster.is_moving(), "a copy finished before its pages were stored");
     }
 }
 
-/// The next page is already in flight when the write fails, and must not move the copy past it.
 #[test]
-fn page_that_could_not_be_stored_is_fetched_again() {
-    static WRITES_UNTIL_FAILURE: AtomicUsize = AtomicUsize::new(0);
-    for failing_page in [1, 2, 3, 14, 15] {
-        let (mut mini, keyspace, records) = loaded(1, 1000, 3900);
-        WRITES_UNTIL_FAILURE.store(failing_page, Ordering::Relaxed);
+fn all_records_of_all_copies_arrive_in_loads() {
+    for engine in ["quorum", "raft"] {
+        let (mut mini, keyspace, records) = loaded(engine, 6, 500, 3900);
         mini.failing.insert(TARGET, |request| {
-            let is_due = || WRITES_UNTIL_FAILURE.fetch_sub(1, Ordering::Relaxed) == 1;
-            (writes_records(request) && is_due()).then_some(StoreError::Failed)
+            let StoreRequest::Write { changes, .. } = request else { return None };
+            let changes_records = |change: &Change| {
+                use {Change::*, ColumnFamily::Records};
+                matches!(change, Put(Records(_), ..) | DeleteSpan(Records(_), _))
+            };
+            assert!(!changes.iter().any(changes_records));
+            None
         });
         start_move(&mut mini, MoveLimit::None);
         assert_copied_in_bulk(&mut mini, keyspace, &records);
-        assert!(page_sizes(&mini).len() > 15, "no write failed for page {failing_page}");
+    }
+}
+
+#[test]
+fn records_of_a_failed_load_are_not_lost() {
+    static LOADS_UNTIL_FAILURE: AtomicIsize = AtomicIsize::new(0);
+    for (engine, failing_load) in ["quorum", "raft"].map(|it| [(it, 1), (it, 2), (it, 7)]).concat()
+    {
+        let (mut mini, keyspace, records) = loaded(engine, 1, 1000, 3900);
+        LOADS_UNTIL_FAILURE.store(failing_load, Ordering::Relaxed);
+        mini.failing.insert(TARGET, |request| {
+            let is_due = || LOADS_UNTIL_FAILURE.fetch_sub(1, Ordering::Relaxed) == 1;
+            (is_load(request) && is_due()).then_some(StoreError::Failed)
+        });
+        start_move(&mut mini, MoveLimit::None);
+        assert_copied_in_bulk(&mut mini, keyspace, &records);
+        assert!(LOADS_UNTIL_FAILURE.load(Ordering::Relaxed) <= 0, "{engine}: no load has failed");
     }
 }

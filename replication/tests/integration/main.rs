@@ -6,6 +6,8 @@ mod autoscale;
 mod balancing;
 mod bulk;
 mod bulk_copy;
+#[cfg(feature = "lsm")]
+mod bulk_loads;
 mod clocks;
 mod cluster_state;
 mod common;

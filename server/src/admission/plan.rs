@@ -47,6 +47,8 @@ pub(crate) struct MemoryPlan {
     pub(crate) link_bytes: usize,
     /// Memory for responses that clients have not received yet.
     pub(crate) response_bytes: usize,
+    /// Memory for the large blocks that the allocator keeps for reuse.
+    pub(crate) spare_block_bytes: usize,
 }
 
 impl MemoryPlan {
@@ -69,6 +71,7 @@ impl MemoryPlan {
             replication_bytes: scale_bytes / 16 * 7,
             link_bytes: scale_bytes / 8,
             response_bytes: (scale_bytes / 8).max(2 * LARGEST_PUT_BYTES),
+            spare_block_bytes: (scale_bytes / 32).min(64 * MIB),
         }
     }
 }

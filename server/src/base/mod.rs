@@ -8,6 +8,8 @@ pub mod error;
 pub mod planted;
 pub(crate) mod poll;
 pub(crate) mod semaphore;
+#[doc(hidden)]
+pub mod spare_blocks;
 pub(crate) mod stall;
 pub mod text;
 pub(crate) mod toml_file;

@@ -24,3 +24,12 @@ pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descrip
 
 /// The maximum number of concurrent calls on one connection. Clients queue further calls.
 pub(crate) const CALL_COUNT_MAX: u32 = 1024;
+
+/// Length of the prefix before each gRPC message: a compression flag and the length.
+pub(crate) const PREFIX_BYTES: usize = 5;
+
+/// Returns the prefix for a message of `length` bytes.
+pub(crate) fn prefix(length: usize) -> [u8; PREFIX_BYTES] {
+    let [a, b, c, d] = (length as u32).to_be_bytes();
+    [0, a, b, c, d]
+}

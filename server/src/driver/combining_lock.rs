@@ -68,12 +68,16 @@ impl<S, I> CombiningLock<S, I> {
         self.inbox_len.store(inbox.len(), Ordering::Release);
     }
 
-    /// Like `enqueue`, for one input.
+    /// Like `enqueue`, for one input. Returns it if the inbox already holds `count_max` inputs.
     #[inline]
-    pub(super) fn enqueue_one(&self, input: I) {
+    pub(super) fn try_enqueue(&self, input: I, count_max: usize) -> Result<(), I> {
         let mut inbox = self.inbox.lock();
+        if inbox.len() >= count_max {
+            return Err(input);
+        }
         inbox.push_back(input);
         self.inbox_len.store(inbox.len(), Ordering::Release);
+        Ok(())
     }
 
     /// Returns the number of inputs in the inbox, without taking a lock. It includes the calling
@@ -181,6 +185,14 @@ mod tests {
     const ROUND_COUNT: usize = 500;
 
     /// Every input is processed exactly once, even if no other thread arrives afterwards.
+    #[test]
+    fn full_inbox_returns_the_input() {
+        let lock = CombiningLock::new(Vec::new(), || {});
+        assert_eq!([1, 2, 3].map(|input| lock.try_enqueue(input, 2)), [Ok(()), Ok(()), Err(3)]);
+        lock.try_process(|processed, inputs| processed.extend(inputs.drain(..)));
+        assert_eq!((lock.update(std::mem::take), lock.try_enqueue(4, 2)), (vec![1, 2], Ok(())));
+    }
+
     #[test]
     fn every_input_is_processed_exactly_once() {
         let (sender, wakeups) = sync_channel(1);

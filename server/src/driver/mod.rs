@@ -29,6 +29,7 @@
 //! [`Driver::read_directly`].
 
 mod alarm;
+mod blocking_pool;
 mod cluster_time;
 mod combining_lock;
 mod corruption;
@@ -40,7 +41,6 @@ mod outputs;
 mod requests;
 mod results;
 mod runner;
-mod scan_pool;
 mod shard;
 mod start;
 mod sync;

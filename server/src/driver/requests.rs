@@ -69,13 +69,12 @@ impl Driver {
         let (routes, mut has_queued) = (self.routes.load(), false);
         for (request, callback) in requests {
             let lock = &self.shards[routes.shards.shard_for(keyspace, &request)].lock;
-            // Concurrent callers may exceed the limit by one request each.
-            if lock.inbox_len() < inbox_count_max {
-                lock.enqueue_one(Job::Request(keyspace, request, callback));
-                has_queued = true;
-            } else {
+            let job = Job::Request(keyspace, request, callback);
+            if let Err(Job::Request(.., callback)) = lock.try_enqueue(job, inbox_count_max) {
                 self.load.count_rejection();
                 callback.call(overloaded(RETRY_AFTER_MS));
+            } else {
+                has_queued = true;
             }
         }
         has_queued

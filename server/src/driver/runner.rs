@@ -1,10 +1,10 @@
 //! Runs the shards: passes them bursts of inputs, and performs their outputs.
 
+use super::blocking_pool::BlockingJob;
 use super::cluster_time::AtomicClusterTime;
 use super::job::Job;
 use super::load::LoadMeter;
 use super::results::Inboxes;
-use super::scan_pool::ScanJob;
 use super::shard::{ShardRunner, ShardState, UnsyncedWrites};
 use crate::admission::Admission;
 use crate::base::clock::Clock;
@@ -70,7 +70,8 @@ pub struct Driver {
     pub(super) sync_durations: parking_lot::Mutex<(std::time::Duration, u32)>,
     /// The duration of the longest recent step that was slow, or 0.
     pub(super) slow_step_us: AtomicU64,
-    pub(super) scan_queue: mpsc::Sender<ScanJob>,
+    pub(super) scan_queue: mpsc::Sender<BlockingJob>,
+    pub(super) bulk_load_queue: mpsc::Sender<BlockingJob>,
     pub(super) proposal_queue: tokio::sync::mpsc::Sender<Command>,
     /// Total size of the peer messages in the inboxes.
     pub(super) received_bytes: AtomicUsize,
@@ -329,6 +330,9 @@ impl Driver {
                 Progress::Reading(read) => drop(runtime.spawn(results.clone().read(ticket, read))),
                 Progress::Scanning(scan) => {
                     drop(self.scan_queue.send((results.clone(), ticket, scan)))
+                }
+                Progress::BulkLoading(load) => {
+                    drop(self.bulk_load_queue.send((results.clone(), ticket, load)))
                 }
                 Progress::Unsynced => state.unsynced_tickets.push(ticket),
                 _ => unreachable!("the driver cannot continue this store request"),

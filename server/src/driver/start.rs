@@ -6,7 +6,7 @@ use super::load::LoadMeter;
 use super::results::ResultSink;
 use super::runner::Driver;
 use super::shard::{ShardRunner, ShardState};
-use super::{corruption, scan_pool, sync};
+use super::{blocking_pool, corruption, sync};
 use crate::admission::{Admission, MemoryPlan};
 use crate::base::clock::Clock;
 use crate::net::links::{Links, Transport};
@@ -61,7 +61,8 @@ impl Driver {
     ) -> Started {
         node.limit_request_memory(admission.plan.replication_bytes);
         let (sync_queue, sync_receiver) = mpsc::channel();
-        let (scan_queue, scan_receiver) = mpsc::channel();
+        let scan_queue = blocking_pool::start("treering-scan", &Handle::current())?;
+        let bulk_load_queue = blocking_pool::start("treering-bulk", &Handle::current())?;
         let (proposal_queue, proposal_receiver) = tokio::sync::mpsc::channel(PROPOSAL_COUNT_MAX);
         let shards = node.into_shards(runtimes.len());
         let runtimes = [Handle::current()].into_iter().chain(runtimes.iter().cloned());
@@ -101,6 +102,7 @@ impl Driver {
                 sync_durations: Default::default(),
                 slow_step_us: Default::default(),
                 scan_queue,
+                bulk_load_queue,
                 proposal_queue,
                 received_bytes: Default::default(),
                 throttle_lock: Default::default(),
@@ -113,7 +115,6 @@ impl Driver {
         let (sync_driver, repair_driver) = (Arc::downgrade(&driver), Arc::downgrade(&driver));
         spawn("treering-sync", move || sync::run(&sync_driver, &sync_receiver))?;
         spawn("treering-repair", move || corruption::run(&repair_driver))?;
-        scan_pool::start(scan_receiver, &Handle::current())?;
         Ok((driver, proposal_receiver))
     }
 

@@ -1,6 +1,7 @@
 //! The bounded queue of one connection of a peer link. It packs messages into gRPC messages.
 
 use crate::base::deferred_wake::DeferrableWaker;
+use crate::base::wire::{PREFIX_BYTES, prefix};
 use bytes::Bytes;
 use http_body::Frame;
 use smallvec::SmallVec;
@@ -27,8 +28,7 @@ pub(crate) const PACKET_COUNT_MAX: usize = 64;
 const PACKET_BYTES_MAX: usize = 96 << 10;
 /// Queued packets of up to this size are copied into one HTTP/2 frame, which costs less.
 const MERGED_BYTES_MAX: usize = 4 << 10;
-/// The length of the gRPC prefix, and the most that a packet adds to a message.
-const PREFIX_BYTES: usize = 5;
+/// The most that a packet adds to a message.
 const MESSAGE_OVERHEAD_BYTES: usize = 6;
 /// The protobuf tag of `Packet::messages`.
 pub(crate) const MESSAGES_TAG: u8 = 0x0a;
@@ -46,8 +46,7 @@ impl Packet {
         let overhead_bytes = PREFIX_BYTES + messages.len() * MESSAGE_OVERHEAD_BYTES;
         let bytes = Vec::with_capacity(overhead_bytes + copied().map(|it| it.len()).sum::<usize>());
         let mut packet = Packet { bytes, payload: None };
-        // The prefix is a compression flag, and the length that is filled in below.
-        packet.bytes.extend_from_slice(&[0; PREFIX_BYTES]);
+        packet.bytes.extend_from_slice(&prefix(0));
         for &message in messages {
             packet.bytes.push(MESSAGES_TAG);
             put_varint(&mut packet.bytes, message.len() as u64);
@@ -56,8 +55,8 @@ impl Packet {
                 false => packet.payload = Some(message.clone()),
             }
         }
-        let length = (packet.len() - PREFIX_BYTES) as u32;
-        packet.bytes[1..PREFIX_BYTES].copy_from_slice(&length.to_be_bytes());
+        let length = packet.len() - PREFIX_BYTES;
+        packet.bytes[..PREFIX_BYTES].copy_from_slice(&prefix(length));
         packet
     }
 

@@ -210,26 +210,14 @@ impl Transport for Links {
         let links = self.links.read();
         let queue_bytes_max =
             (self.memory_bytes / links.len().max(1)).clamp(QUEUE_BYTES_MIN, QUEUE_BYTES_MAX);
-        let mut peers = SmallVec::<[NodeId; 8]>::new();
-        for (to, _) in &*messages {
-            if let Err(index) = peers.binary_search(to) {
-                peers.insert(index, *to);
-            }
-        }
-        // Each peer takes a pass over its share of the messages.
-        let is_sorted = peers.spilled();
-        if is_sorted {
-            messages.sort_by_key(|(to, _)| *to);
-        }
-        let mut rest = &messages[..];
-        for peer in peers {
-            let mut share = rest;
-            if is_sorted {
-                (share, rest) = rest.split_at(rest.partition_point(|(to, _)| *to == peer));
-            }
-            let Some(link) = links.get(&peer) else { continue };
+        // Sorting indexes moves less memory than sorting the messages would.
+        let peers = messages.iter().enumerate().map(|(index, (to, _))| (*to, index));
+        let mut order: SmallVec<[(NodeId, usize); 128]> = peers.collect();
+        order.sort_unstable();
+        for share in order.chunk_by(|one, next| one.0 == next.0) {
+            let Some(link) = links.get(&share[0].0) else { continue };
             let mut large = Vec::new();
-            let own = share.iter().filter(|(to, _)| *to == peer).map(|(_, message)| message);
+            let own = share.iter().map(|(_, index)| &messages[*index].1);
             let small = own.filter(|message| {
                 large.extend((message.len() > SMALL_BYTES_MAX).then_some(*message));
                 message.len() <= SMALL_BYTES_MAX

@@ -33,6 +33,14 @@ pub(crate) fn get(address: &str, path: &str) -> (u16, String) {
     request(address, &format!("GET {path}"), None, b"")
 }
 
+/// Returns the sum of the samples of a metric, whose `name` lacks the prefix `treering_`.
+pub(crate) fn metric(node: &NodeProcess, name: &str) -> u64 {
+    let (_, text) = get(&node.client_address, "/metrics");
+    let samples = text.lines().filter(|line| line.starts_with(&format!("treering_{name}")));
+    let values = samples.map(|line| line.rsplit(' ').next().unwrap().parse::<u64>().unwrap());
+    values.reduce(|sum, value| sum + value).unwrap_or_else(|| panic!("no {name} in:\n{text}"))
+}
+
 #[test]
 fn grpc_routes_reject_other_content_types() {
     let node = NodeProcess::start(&[]);

@@ -1,6 +1,6 @@
 //! Values of 10 KB, which are stored in blob files: overwrites, space, corruption and backups.
 
-use super::http::get;
+use super::http::metric;
 use super::node::{NodeProcess, wait_until};
 use super::three_nodes::block_on;
 use futures_util::{StreamExt, stream};
@@ -62,14 +62,6 @@ fn assert_round(node: &NodeProcess, level: Level, round: u64) {
 fn restart(node: &mut NodeProcess) {
     node.kill();
     node.launch();
-}
-
-/// Returns the sum of the samples of a metric.
-fn metric(node: &NodeProcess, name: &str) -> u64 {
-    let (_, text) = get(&node.client_address, "/metrics");
-    let samples = text.lines().filter(|line| line.starts_with(&format!("treering_{name}")));
-    let values = samples.map(|line| line.rsplit(' ').next().unwrap().parse::<u64>().unwrap());
-    values.reduce(|sum, value| sum + value).unwrap_or_else(|| panic!("no {name} in:\n{text}"))
 }
 
 fn files(directory: &Path, extension: &str) -> Vec<PathBuf> {

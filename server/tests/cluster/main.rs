@@ -13,6 +13,7 @@ mod autoscale;
 mod backup;
 mod balancing;
 mod bulk;
+mod bulk_loads;
 mod cli;
 mod configuration;
 mod console;

@@ -350,8 +350,8 @@ impl PendingRead {
         cx: &EngineContext<'_>,
     ) -> Option<Vec<(NodeId, DecodedRecords)>> {
         let conflict = cx.keyspace().settings().conflict;
-        let usage = (self.read.target.is_reverse(), self.uses_digests);
-        let merged = MergedResponses::new(&self.responses, usage, conflict)?;
+        let merged =
+            MergedResponses::new(&self.responses, &self.read.target, conflict, self.uses_digests)?;
         let mut stale = Vec::new();
         if !matches!(self.owner, ReadOwner::PreRead(_))
             && self.responses.len() > 1

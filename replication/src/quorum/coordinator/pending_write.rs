@@ -23,7 +23,7 @@ use crate::quorum::message::{Message, Records, StoreStatus, Transitions};
 use crate::quorum::records::{index_of_key, size_bytes};
 use crate::quorum::replica::PreparedWrite;
 use crate::quorum::timing::{RESEND_US, cap_queueing_delay_us};
-use crate::quorum::wire::{put_replicate, put_replicate_if};
+use crate::quorum::wire::{WriteFlags, put_replicate, put_replicate_if};
 use crate::request::{Contexts, Level, RequestError, Write, WriteReceipt};
 use crate::version::{Actor, Conflict, Dot, Record};
 use bytes::Bytes;
@@ -225,7 +225,7 @@ impl PendingWrite {
                 targets.push(node);
             }
         }
-        let flags = (self.write.is_synced, self.is_blind);
+        let flags = WriteFlags { is_synced: self.write.is_synced, is_blind: self.is_blind };
         cx.send_all(targets.iter().copied(), |bytes| match self.transitions.is_empty() {
             true => put_replicate(bytes, id, flags, None, &self.records),
             false => put_replicate_if(bytes, id, flags, &self.records, &self.transitions),
@@ -331,18 +331,19 @@ impl PendingWrite {
         if self.siblings.is_empty() {
             return false;
         }
-        let siblings = std::mem::take(&mut self.siblings);
+        let mut siblings = std::mem::take(&mut self.siblings);
         if !std::mem::take(&mut self.is_blind) {
             return false;
         }
         let (write, mut is_changed) = (&self.write, false);
-        for (key, encoded) in &mut self.records {
-            let index = write.entries.iter().position(|entry| entry.key.stored() == key);
-            let Some(index) = index.filter(|index| write.entries[*index].seen.is_none()) else {
-                continue;
-            };
+        siblings.sort_by(|a, b| a.0.cmp(&b.0));
+        for (index, entry) in write.entries.iter().enumerate().filter(|it| it.1.seen.is_none()) {
+            let key = entry.key.stored();
+            let Some(position) = index_of_key(&self.records, key) else { continue };
+            let encoded = &mut self.records[position].1;
             let mut record = Record::decode(encoded).expect("this node encoded the record");
-            let reported = siblings.iter().filter(|reported| reported.0 == *key);
+            let reported = siblings[siblings.partition_point(|it| it.0 < *key)..].iter();
+            let reported = reported.take_while(|reported| reported.0 == *key);
             let (operation, mut has_earlier) = (write.operation_of(index, self.is_group), false);
             for reported in reported.filter_map(|(_, bytes)| Record::decode(bytes).ok()) {
                 has_earlier |= record.replace_earlier(operation, &reported);

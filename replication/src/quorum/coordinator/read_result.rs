@@ -42,8 +42,9 @@ impl MergedResponses {
     /// cannot be decoded. With `is_final`, the result will not be stored or merged.
     pub(super) fn new(
         responses: &[ReplicaResponse],
-        (is_reverse, is_final): (bool, bool),
+        target: &ReadTarget,
         conflict: Conflict,
+        is_final: bool,
     ) -> Option<MergedResponses> {
         if let [ReplicaResponse { records: stored, until, .. }] = responses {
             let mut records = DecodedRecords::with_capacity(stored.len());
@@ -58,10 +59,10 @@ impl MergedResponses {
             return Some(MergedResponses { records, until: until.clone() });
         }
         let boundaries = responses.iter().filter_map(|response| response.until.clone());
-        let until = if is_reverse { boundaries.max() } else { boundaries.min() };
+        let until = if target.is_reverse() { boundaries.max() } else { boundaries.min() };
         let mut merged: BTreeMap<Bytes, (Bytes, Record)> = BTreeMap::new();
         for (key, bytes) in responses.iter().flat_map(|response| &response.records) {
-            if until.as_ref().is_some_and(|until| (key >= until) != is_reverse) {
+            if until.as_ref().is_some_and(|until| (key >= until) != target.is_reverse()) {
                 continue;
             }
             match merged.get_mut(key) {

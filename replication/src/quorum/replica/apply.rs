@@ -14,7 +14,7 @@ use crate::base::time::Timestamp;
 use crate::protocol::EngineContext;
 use crate::quorum::limits::OVERLOADED;
 use crate::quorum::message::{Records, Transitions};
-use crate::quorum::records::{DecodedRecords, index_of_key, tablet_of};
+use crate::quorum::records::{DecodedRecords, index_of_key, index_of_key_at, tablet_of};
 use crate::quorum::system_keys;
 use crate::quorum::timing::{age_ms, clock_error};
 use crate::request::{Entry, RequestError, VALUE_BYTES_MAX, Write};
@@ -64,8 +64,10 @@ impl Update {
                 self.assign_dots(cx, (write, *is_group), *actor, *arrived_us, watermark)?;
             }
             Job::Merge { records, watermark, .. } => {
-                for (key, record) in records {
-                    let Some(index) = index_of_key(&self.records, key) else { continue };
+                for (position, (key, record)) in records.iter().enumerate() {
+                    let Some(index) = index_of_key_at(&self.records, key, position) else {
+                        continue;
+                    };
                     let local = &mut self.records[index].1;
                     let local_watermark = tablets.get_watermark(tablet_of(cx, key));
                     local.merge(
@@ -144,7 +146,9 @@ impl Update {
             return Err(error);
         }
         for (position, entry) in write.entries.iter().enumerate() {
-            let Some(index) = index_of_key(&self.records, entry.key.stored()) else { continue };
+            let Some(index) = index_of_key_at(&self.records, entry.key.stored(), position) else {
+                continue;
+            };
             let record = &mut self.records[index].1;
             let operation = write.operation_of(position, is_group);
             if is_group && is_applied(record, operation) {
@@ -254,7 +258,8 @@ impl Update {
     ) -> PreparedWrite {
         let context = |(position, entry): (usize, &Entry)| {
             let operation = write.operation_of(position, is_group);
-            index_of_key(&self.records, entry.key.stored()).map_or(CausalContext::EMPTY, |index| {
+            let index = index_of_key_at(&self.records, entry.key.stored(), position);
+            index.map_or(CausalContext::EMPTY, |index| {
                 self.records[index].1.causal_context_for_writer(operation, || entry.seen.clone())
             })
         };

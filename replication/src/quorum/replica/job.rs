@@ -9,7 +9,7 @@ use crate::base::time::Timestamp;
 use crate::quorum::message::{Message, Records, StoreStatus, Transitions};
 use crate::quorum::records::DecodedRecords;
 use crate::request::{Contexts, RequestError, Write};
-use crate::storage::Keys;
+use crate::storage::{Keys, keys_of};
 use crate::version::{Actor, Dot, Watermark};
 use bytes::Bytes;
 use std::sync::Arc;
@@ -66,23 +66,14 @@ impl Job {
 
     /// Returns the job's keys, sorted and without duplicates.
     pub(super) fn keys(&self) -> Keys {
-        let mut keys: Keys = match self {
-            // Collecting a single key takes several times as long.
-            Job::Coordinate { write, .. } if write.entries.len() == 1 => {
-                return Keys::from_buf([write.entries[0].key.stored().clone()]);
-            }
-            Job::StoreIf { records, .. } if records.len() == 1 => {
-                return Keys::from_buf([records[0].0.clone()]);
-            }
-            Job::Coordinate { write, .. } => {
-                write.entries.iter().map(|entry| entry.key.stored().clone()).collect()
-            }
-            Job::Merge { records, .. } => records.iter().map(|(key, _)| key.clone()).collect(),
-            Job::StoreIf { records, .. } => records.iter().map(|(key, _)| key.clone()).collect(),
-            Job::HandBack { entries } => entries.iter().map(|(key, _)| key.clone()).collect(),
-            Job::Purge { keys, .. } => keys.iter().cloned().collect(),
+        let mut keys = match self {
+            Job::Coordinate { write, .. } => keys_of(&write.entries, |entry| entry.key.stored()),
+            Job::Merge { records, .. } => keys_of(records, |record| &record.0),
+            Job::StoreIf { records, .. } => keys_of(records, |record| &record.0),
+            Job::HandBack { entries } => keys_of(entries, |entry| &entry.0),
+            Job::Purge { keys, .. } => keys_of(keys, |key| key),
         };
-        if keys.len() > 1 {
+        if !keys.is_sorted_by(|previous, next| previous < next) {
             keys.sort_unstable();
             keys.dedup();
         }

@@ -37,12 +37,14 @@ use crate::quorum::message::{Records, StoreStatus};
 use crate::quorum::records::{self, tablet_of, tablet_span};
 use crate::request::RequestError;
 use crate::storage::{
-    ColumnFamily, Keys, ReadLimit, StoreError, StoreRequest, StoreResponse, StoreResult, clone_keys,
+    BulkLoad, Change, ColumnFamily, Keys, ReadLimit, StoreError, StoreRequest, StoreResponse,
+    StoreResult, keys_of, token_of,
 };
 use crate::version::{Dot, Record, Watermark};
 use bytes::Bytes;
 use smallvec::SmallVec;
 use std::collections::VecDeque;
+use std::sync::Arc;
 
 #[derive(Debug)]
 struct RunningJob {
@@ -311,7 +313,8 @@ impl Replica {
             | JobOwner::Peer(Sender { is_blind: true, tablet: None, .. }) => {
                 StoreRequest::probe_disk()
             }
-            _ => StoreRequest::Write { changes, is_synced: is_unchanged },
+            _ if is_unchanged => StoreRequest::Write { changes, is_synced: true },
+            _ => write_request(cx, &running.keys, values, changes),
         };
         cx.request_store(id, call);
         running.write_number = self.syncs.count_write();
@@ -418,6 +421,29 @@ impl Replica {
     }
 }
 
+/// Returns the request that stores the `changes` of a job. `values` were stored under its `keys`.
+///
+/// Many new records make a load, unless they are a batch in one partition, which must stay fast.
+fn write_request(
+    cx: &EngineContext<'_>,
+    keys: &[Bytes],
+    values: &[Option<Bytes>],
+    changes: Vec<Change>,
+) -> StoreRequest {
+    let records = changes.iter().filter_map(|change| match change {
+        Change::Put(ColumnFamily::Records(_), key, value) => Some((key, value)),
+        _ => None,
+    });
+    let mut stored = keys.iter().zip(values);
+    let is_load = matches!(keys, [first, .., last] if token_of(first) != token_of(last))
+        && cx.budgets.bulk_loads.is_worthwhile(records.clone().map(|it| it.0.len() + it.1.len()))
+        && records.clone().all(|(key, _)| stored.any(|it| it.1.is_none() && it.0 == key));
+    match if is_load { BulkLoad::from_changes(cx.id, changes) } else { Err(changes) } {
+        Ok(load) => StoreRequest::BulkLoad(Arc::new(load)),
+        Err(changes) => StoreRequest::Write { changes, is_synced: false },
+    }
+}
+
 impl RunningJob {
     /// Issues the first store call of a job that holds all its locks.
     fn start(
@@ -428,7 +454,7 @@ impl RunningJob {
         unsynced: &mut UnsyncedKeys,
         syncs: &mut SharedSyncs<u64>,
     ) {
-        let keys = clone_keys(&self.keys);
+        let keys = keys_of(&self.keys, |key| key);
         let Job::StoreIf { records, transitions, .. } = &self.job else {
             self.reads_heads = heads.min_bytes.is_some();
             let limit = if self.reads_heads { ReadLimit::Heads } else { ReadLimit::None };

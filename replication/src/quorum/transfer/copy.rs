@@ -1,12 +1,12 @@
 //! Copies a tablet (a token range) to this node, when the node becomes a replica or rebuilds a
 //! corrupt tablet.
 //!
-//! A new replica first fetches the records of one old replica in pages. Then it runs a Merkle
-//! tree exchange with every old replica that responds, which is cheap where the bulk copy was
-//! complete. It needs at least a majority of them, and a majority of those in its own datacenter,
-//! because any single replica may lack an acknowledged write. Old replicas reject requests from
-//! nodes that do not know of the migration, so every later write is also sent here. Finally it
-//! syncs and reports the copy to the cluster.
+//! A new replica first fetches the records of one old replica in pages, and bulk loads them. Then
+//! it runs a Merkle tree exchange with every old replica that responds, which is cheap where the
+//! bulk copy was complete. It needs at least a majority of them, and a majority of those in its own
+//! datacenter, because any single replica may lack an acknowledged write. Old replicas reject
+//! requests from nodes that do not know of the migration, so every later write is also sent here.
+//! Finally it syncs and reports the copy to the cluster.
 //!
 //! The pages and exchanges of a migration wait for the node's move throttle.
 
@@ -17,7 +17,7 @@ use crate::cluster::Command;
 use crate::protocol::EngineContext;
 use crate::quorum::exchange_request::{ExchangeOwner, ExchangeRequest};
 use crate::quorum::io::Io;
-use crate::quorum::message::{Message, StoreStatus};
+use crate::quorum::message::{Message, Records, StoreStatus};
 use crate::quorum::peer_requests::{PeerResponse, Requester};
 use crate::quorum::records::{self, tablet_span};
 use crate::quorum::replica::{Job, JobOwner, RebuildStage, Replica, TabletStates};
@@ -75,7 +75,7 @@ struct TabletCopy {
     is_throttled: bool,
     /// The copy is complete and synced.
     is_finished: bool,
-    /// A fetch, an exchange or the sync is in flight.
+    /// A fetch, a store of pages, an exchange or the sync is in flight.
     is_busy: bool,
     next_step_us: u64,
 }
@@ -122,8 +122,33 @@ impl TabletCopy {
         }
     }
 
-    fn can_advance(&self) -> bool {
-        !self.is_busy && !self.pages.is_blocked()
+    /// Starts again at the first page, because records were lost.
+    fn restart(&mut self, cx: &EngineContext<'_>, tablet: TabletId) {
+        self.pages = Pages::new(Some(tablet_span(cx, tablet)));
+    }
+
+    /// Submits fetched records, if there are any. Returns false if that has failed.
+    fn store(
+        &mut self,
+        cx: &mut EngineContext<'_>,
+        io: &mut Io,
+        replica: &mut Replica,
+        tablet: TabletId,
+        encoded: Records,
+    ) -> bool {
+        if encoded.is_empty() {
+            self.pages.on_stored();
+            return true;
+        }
+        // The replica stores the received bytes of each record that the merge leaves unchanged.
+        self.is_busy = records::decode(&encoded).is_some_and(|records| {
+            let job = Job::Merge { records, encoded, watermark: Watermark::NONE, is_synced: false };
+            replica.submit(cx, io, JobOwner::CopyPage(self.id), job).is_ok()
+        });
+        if !self.is_busy {
+            self.restart(cx, tablet);
+        }
+        self.is_busy
     }
 
     fn has_enough_sources(&self, cx: &EngineContext<'_>) -> bool {
@@ -188,10 +213,8 @@ impl Copies {
 
     /// Returns the tablets whose copy is ready for [`Self::advance`].
     pub(crate) fn due_tablets(&self, now_us: u64) -> Vec<TabletId> {
-        let due = self
-            .running
-            .iter()
-            .filter(|(_, copy)| copy.can_advance() && copy.next_step_us <= now_us);
+        let due =
+            self.running.iter().filter(|(_, copy)| !copy.is_busy && copy.next_step_us <= now_us);
         due.map(|(tablet, _)| *tablet).collect()
     }
 
@@ -203,7 +226,7 @@ impl Copies {
         replica: &mut Replica,
         tablet: TabletId,
     ) -> Option<ExchangeRequest> {
-        let copy = self.running.get_mut(&tablet).filter(|copy| copy.can_advance())?;
+        let copy = self.running.get_mut(&tablet).filter(|copy| !copy.is_busy)?;
         let has_enough = copy.has_enough_sources(cx);
         let source = copy.next_source(cx, has_enough);
         let now_us = cx.now.steady_us;
@@ -218,18 +241,23 @@ impl Copies {
             }
             return None;
         }
+        let is_limited = copy.is_throttled && cx.shared.moves().is_limited();
+        if source.is_some() && !copy.pages.reserve(&cx.budgets.bulk_loads, is_limited) {
+            copy.next_step_us = now_us;
+            return None;
+        }
         copy.next_step_us = now_us + RETRY_US;
         let Some(peer) = source else {
             // If too few sources are reachable, a later tick retries.
-            copy.pages.on_stalled();
-            copy.is_busy = has_enough && !copy.pages.is_storing();
-            if copy.is_busy {
+            let records = copy.pages.take_all();
+            if copy.store(cx, io, replica, tablet, records) && has_enough && !copy.is_busy {
+                copy.is_busy = true;
                 replica.sync(cx, io, JobOwner::CopySync(copy.id));
             }
             return None;
         };
         copy.is_busy = true;
-        let page = copy.pages.request(&mut cx.shared.moves(), now_us, copy.is_throttled);
+        let page = copy.pages.request(is_limited.then_some(&mut cx.shared.moves()), now_us);
         let Some((span, bytes_max)) = page else {
             return Some(ExchangeRequest { tablet, peer, owner: ExchangeOwner::Copy(copy.id) });
         };
@@ -238,20 +266,14 @@ impl Copies {
         None
     }
 
-    /// Returns the copy `id` if it still runs.
-    fn find(&mut self, id: u64) -> Option<(TabletId, &mut TabletCopy)> {
+    /// Marks the current step of the copy `id` as ended, and returns the copy if it still runs.
+    fn end_step(&mut self, id: u64) -> Option<(TabletId, &mut TabletCopy)> {
         let (tablet, copy) = self.running.iter_mut().find(|(_, copy)| copy.id == id)?;
+        copy.is_busy = false;
         Some((*tablet, copy))
     }
 
-    /// Marks the current step of the copy `id` as ended, and returns the copy if it still runs.
-    fn end_step(&mut self, id: u64) -> Option<(TabletId, &mut TabletCopy)> {
-        let (tablet, copy) = self.find(id)?;
-        copy.is_busy = false;
-        Some((tablet, copy))
-    }
-
-    /// Submits a fetched page to the replica, and fetches the next one if the copy reads ahead.
+    /// Collects a fetched page, and fetches the next one unless a load is due.
     pub(crate) fn on_page(
         &mut self,
         cx: &mut EngineContext<'_>,
@@ -259,26 +281,22 @@ impl Copies {
         replica: &mut Replica,
         id: u64,
         response: Option<PeerResponse>,
-    ) {
-        let Some((tablet, copy)) = self.end_step(id) else { return };
-        let Some(PeerResponse::Page(Some(page))) = response else { return copy.pages.on_stalled() };
+    ) -> Option<ExchangeRequest> {
+        let (tablet, copy) = self.end_step(id)?;
+        let Some(PeerResponse::Page(Some(page))) = response else {
+            let records = copy.pages.take_all();
+            copy.store(cx, io, replica, tablet, records);
+            return None;
+        };
         let now_us = cx.now.steady_us;
         if copy.is_throttled {
             cx.shared.moves().charge(now_us, &page.0, copy.pages.requested_bytes());
         }
-        let Some(records) = records::decode(&page.0) else { return copy.pages.on_stalled() };
-        if !copy.pages.accept(now_us, &page) {
-            return;
+        let records = copy.pages.accept(&cx.budgets.bulk_loads, now_us, page);
+        if !copy.store(cx, io, replica, tablet, records) {
+            return None;
         }
-        // The replica stores the received bytes of each record that the merge leaves unchanged.
-        let (encoded, watermark) = (page.0, Watermark::NONE);
-        let job = Job::Merge { records, encoded, watermark, is_synced: false };
-        if replica.submit(cx, io, JobOwner::CopyPage(id), job).is_err() {
-            copy.pages.on_stored();
-            return copy.pages.restart(tablet_span(cx, tablet));
-        }
-        let exchange = self.advance(cx, io, replica, tablet);
-        debug_assert!(exchange.is_none(), "an exchange must wait until all pages are stored");
+        self.advance(cx, io, replica, tablet)
     }
 
     pub(crate) fn on_page_stored(
@@ -289,10 +307,10 @@ impl Copies {
         id: u64,
         status: StoreStatus,
     ) -> Option<ExchangeRequest> {
-        let (tablet, copy) = self.find(id)?;
+        let (tablet, copy) = self.end_step(id)?;
         copy.pages.on_stored();
         if !status.is_stored() {
-            copy.pages.restart(tablet_span(cx, tablet));
+            copy.restart(cx, tablet);
             return None;
         }
         self.advance(cx, io, replica, tablet)

@@ -55,6 +55,8 @@ pub(super) struct Replica {
     retention: Retention,
     watchers: Watchers,
     download: Option<Download>,
+    /// False only for a new replica that waits for the first page of its snapshot.
+    has_records: bool,
     /// The leader's log starts here, and this replica's log did not reach it.
     missed_start: Option<Position>,
     catch_up: CatchUp,
@@ -122,6 +124,7 @@ impl Replica {
             retention: Retention::default(),
             watchers: Watchers::default(),
             download: None,
+            has_records: true,
             missed_start: None,
             catch_up: CatchUp::default(),
             deferred_reads: Vec::new(),
@@ -146,7 +149,7 @@ impl Replica {
         let replica = Replica::open(io, writer, stored, Applied::default(), Vec::new());
         let replica = replica.expect("an empty replica is consistent");
         replica.save_state(io, writer);
-        replica
+        Replica { has_records: !lacks_data, ..replica }
     }
 
     pub(super) fn state(&self) -> &ReplicaState {
@@ -349,7 +352,11 @@ impl Replica {
         let Some(min_position) = self.snapshot_start() else { return };
         let is_accepted = !self.is_frozen
             && self.leadership.is_none()
-            && self.download.as_mut().is_some_and(|it| it.on_page(io, writer, page, min_position));
+            && self
+                .download
+                .as_mut()
+                .is_some_and(|it| it.on_page(io, writer, page, min_position, self.has_records));
+        self.has_records |= is_accepted;
         if is_accepted && !self.state.lacks_data {
             self.state.lacks_data = true;
             self.save_state(io, writer);
@@ -670,9 +677,12 @@ impl Replica {
         let source = self.remote_leader(io);
         let is_repair = !self.state.lacks_data && min_position == self.applied.position;
         let download = self.download.get_or_insert_with(|| Download::new(io));
+        if download.write_records(io, writer) {
+            return;
+        }
         match download.take_snapshot() {
             Some(snapshot) => self.install(io, writer, snapshot),
-            None => download.request_page(io, source, min_position, is_repair),
+            None => download.request_page(io, writer, source, min_position, is_repair),
         }
     }
 
@@ -710,7 +720,7 @@ impl Replica {
     }
 
     fn finish_restart(&mut self, io: &mut Io<'_, '_>, writer: &mut Writer) {
-        (self.state.lacks_data, self.missed_start) = (false, None);
+        (self.state.lacks_data, self.has_records, self.missed_start) = (false, true, None);
         self.end_download(io);
         self.update_leadership(io, writer);
         self.election = Election::new(self.consensus.term());

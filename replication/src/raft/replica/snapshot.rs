@@ -5,6 +5,7 @@
 //! A replica keeps its votes and its log during a copy, but acknowledges no entries. It deletes its
 //! old data only when the first page has arrived.
 
+use crate::base::bulk_buffer::BulkBuffer;
 use crate::base::ids::NodeId;
 use crate::base::planted::{Bug, planted};
 use crate::cluster::Phase;
@@ -20,6 +21,8 @@ use bytes::Bytes;
 /// The number of tablets of one engine that request pages at a time.
 const COPY_COUNT_MAX: usize = 4;
 const PAGE_TIMEOUT_US: u64 = 1_000_000;
+/// How often a copy that waits for a buffer tries again.
+const BUFFER_WAIT_US: u64 = 20_000;
 
 /// Returns the column family and the remaining keys of the part of the data that `cursor` is in.
 fn remainder(io: &Io<'_, '_>, cursor: &SnapshotCursor) -> (ColumnFamily, Span) {
@@ -67,6 +70,8 @@ pub(super) struct Download {
     last_page_us: u64,
     /// No request is sent before this time.
     paused_until_us: u64,
+    /// The records that have arrived, and are not being written yet.
+    buffer: BulkBuffer,
 }
 
 /// A complete copy.
@@ -87,6 +92,7 @@ impl Download {
             in_flight: None,
             last_page_us: 0,
             paused_until_us: 0,
+            buffer: BulkBuffer::default(),
         }
     }
 
@@ -97,24 +103,25 @@ impl Download {
     }
 
     /// Requests the next page from `source` if that is due. A new copy must start at `min_position`
-    /// or later. Any replica can continue a copy, because all apply the same log.
+    /// or later. Any replica can continue a copy, because all apply the same log. The `writer` must
+    /// be idle.
     pub(super) fn request_page(
         &mut self,
         io: &mut Io<'_, '_>,
+        writer: &mut Writer,
         source: Option<NodeId>,
         min_position: Position,
         is_repair: bool,
     ) {
         let now_us = io.now_us();
+        self.buffer.release();
         let timeout_us = PAGE_TIMEOUT_US + 2 * self.last_page_us;
         if self.in_flight.take_if(|(sent_us, _)| now_us >= *sent_us + timeout_us).is_some() {
-            // Let another tablet take its turn.
-            io.shared.copying.remove(&io.tablet);
+            self.end_turn(io, writer);
             self.paused_until_us = now_us + PAGE_TIMEOUT_US / 5;
         }
         let (Some(source), Some(cursor)) = (source, &self.cursor) else {
-            io.shared.copying.remove(&io.tablet);
-            return;
+            return self.end_turn(io, writer);
         };
         let has_turn =
             io.shared.copying.len() < COPY_COUNT_MAX || io.shared.copying.contains(&io.tablet);
@@ -123,8 +130,15 @@ impl Download {
         }
         io.shared.copying.insert(io.tablet);
         // Only moves are throttled. A voter must catch up faster than its group writes.
+        let is_throttled =
+            io.placement().phase() == Phase::Copying && !io.cx.is_urgent_move(io.tablet);
+        let is_limited = is_throttled && io.cx.shared.moves().is_limited();
+        if !self.buffer.reserve(&io.cx.budgets.bulk_loads, is_limited) {
+            self.paused_until_us = now_us + BUFFER_WAIT_US;
+            return io.wake_after(BUFFER_WAIT_US);
+        }
         let mut reserved_bytes = 0;
-        if io.placement().phase() == Phase::Copying && !io.cx.is_urgent_move(io.tablet) {
+        if is_throttled {
             let delay_us = io.cx.shared.moves().delay_us(now_us);
             if delay_us > 0 {
                 self.paused_until_us = now_us + delay_us;
@@ -143,13 +157,20 @@ impl Download {
         io.send(source, &Message::PageRequest(request));
     }
 
-    /// Queues the changes for a page. Returns false if the page is not the expected one.
+    /// Leaves the turn and the memory to another tablet.
+    fn end_turn(&mut self, io: &mut Io<'_, '_>, writer: &mut Writer) {
+        io.shared.copying.remove(&io.tablet);
+        writer.add_records(io, self.buffer.take_all());
+    }
+
+    /// Collects a page. Returns false if it is not the expected one.
     pub(super) fn on_page(
         &mut self,
         io: &mut Io<'_, '_>,
         writer: &mut Writer,
         page: SnapshotPage,
         min_position: Position,
+        has_records: bool,
     ) -> bool {
         let Some(cursor) = self.cursor.as_ref().filter(|_| page.id == self.id) else {
             return false;
@@ -157,13 +178,17 @@ impl Download {
         let ((family, span), is_in_records) = (remainder(io, cursor), cursor.is_in_records);
         let SnapshotPage { applied, config, end_index, entries, is_last, .. } = page;
         let is_valid = entries.iter().all(|(key, _)| span.contains(key))
+            && entries.is_sorted_by(|a, b| a.0 < b.0)
             && (self.start.is_some()
                 || applied.position.index >= min_position.index && config.is_valid());
         if !is_valid {
             return false;
         }
         if self.start.is_none() {
-            writer.push(Change::DeleteSpan(io.records(), io.record_span()));
+            // The store cannot load records while a range delete is in its memtables.
+            if has_records {
+                writer.push(Change::DeleteSpan(io.records(), io.record_span()));
+            }
             // The installation deletes the rest of the state span, without leaving a gap.
             let data = Span { start: data_span(io.tablet).start, ..io.state_span() };
             writer.push(Change::DeleteSpan(io.state(), data));
@@ -184,7 +209,25 @@ impl Download {
                 io.cx.shared.moves().charge(io.now_us(), &entries, reserved_bytes);
             }
         }
-        entries.into_iter().for_each(|(key, value)| writer.push(Change::Put(family, key, value)));
+        if is_in_records {
+            self.buffer.extend(entries);
+        } else {
+            entries
+                .into_iter()
+                .for_each(|(key, value)| writer.push(Change::Put(family, key, value)));
+        }
         true
+    }
+
+    /// Starts writing the collected records if they are due, and returns whether they were. The
+    /// `writer` must be idle.
+    pub(super) fn write_records(&mut self, io: &mut Io<'_, '_>, writer: &mut Writer) -> bool {
+        let records = match self.cursor.as_ref().is_some_and(|cursor| cursor.is_in_records) {
+            true => self.buffer.take_full(&io.cx.budgets.bulk_loads).unwrap_or_default(),
+            false => self.buffer.take_all(),
+        };
+        let is_due = !records.is_empty();
+        writer.add_records(io, records);
+        is_due
     }
 }

@@ -223,6 +223,11 @@ impl Collector for ScrapeCollector {
                 "Bytes of keys and values written to the storage engine",
                 stats.user_bytes_written,
             ),
+            (
+                "engine_bulk_loaded_bytes",
+                "Bytes of keys and values that imports, restores and moves wrote straight to SSTs",
+                stats.ingested_bytes,
+            ),
             ("engine_log_syncs", "Syncs of the write-ahead log", stats.wal_syncs),
             ("engine_flushed_bytes", "Bytes written by memtable flushes", stats.flush_bytes),
             (

@@ -6,10 +6,11 @@
 use super::response::new_error;
 use crate::base::planted::{Bug, planted};
 use crate::base::wire::v1::{
-    DeleteRequest, Error, ErrorReason, GetRequest, Level as WireLevel, PutRequest, ReadOptions,
-    WriteOptions, WriteRequest,
+    BulkLoadRequest, DeleteRequest, Error, ErrorReason, GetRequest, Level as WireLevel, PutRequest,
+    ReadOptions, WriteOptions, WriteRequest,
 };
 use crate::driver::Driver;
+use bytes::BytesMut;
 use std::time::Duration;
 use tonic::Code;
 use tonic::metadata::MetadataMap;
@@ -24,6 +25,8 @@ use treering_replication::version::{CausalContext, OperationId};
 const DEFAULT_TIMEOUT_MS: u32 = 5000;
 /// Longer timeouts are clamped to this value.
 const TIMEOUT_MS_MAX: u32 = 3_600_000;
+/// The size of the token and the length that precede a short stored key.
+const KEY_PREFIX_BYTES: usize = 9;
 
 pub(crate) fn invalid_argument(message: impl Into<String>) -> Error {
     new_error(Code::InvalidArgument, ErrorReason::Invalid, message)
@@ -223,14 +226,40 @@ pub(crate) fn from_batch(
             key: build_key(&request.key, &mutation.sort)?,
             value: mutation.value,
             seen: decode_context(mutation.context.as_deref())?,
-            expires: match (mutation.ttl_ms, expires_ms) {
-                (ttl_ms, 0) => expiry_ms(ttl_ms, driver)?,
-                (0, expires_ms) => Some(expires_ms),
-                _ => return Err(invalid_argument("set either ttl_ms or expires_ms, not both")),
-            },
+            expires: either_expiry_ms(mutation.ttl_ms, expires_ms, driver)?,
         })
     });
     write_request(entries.collect::<Result<_, Error>>()?, request.options.as_ref(), timeout_ms)
+}
+
+fn either_expiry_ms(ttl_ms: u64, expires_ms: u64, driver: &Driver) -> Result<Option<u64>, Error> {
+    match (ttl_ms, expires_ms) {
+        (ttl_ms, 0) => expiry_ms(ttl_ms, driver),
+        (0, expires_ms) => Ok(Some(expires_ms)),
+        _ => Err(invalid_argument("set either ttl_ms or expires_ms, not both")),
+    }
+}
+
+/// Converts the rows of a load to the entries of a group. Their keys share one buffer.
+pub(crate) fn from_bulk_load(
+    load: BulkLoadRequest,
+    driver: &Driver,
+    timeout_ms: u32,
+) -> Result<Write, Error> {
+    let key_bytes = load.rows.iter().map(|row| KEY_PREFIX_BYTES + row.key.len() + row.sort.len());
+    let mut keys = BytesMut::with_capacity(key_bytes.sum());
+    let mut entries = Vec::with_capacity(load.rows.len());
+    for row in load.rows {
+        let key = Key::new_in(&row.key, &row.sort, &mut keys);
+        entries.push(Entry {
+            key: key.map_err(|error| invalid_argument(error.to_string()))?,
+            value: Some(row.value),
+            seen: load.keeps_values.then_some(CausalContext::EMPTY),
+            expires: either_expiry_ms(row.ttl_ms, row.expires_ms, driver)?,
+        });
+    }
+    let options = load.options.unwrap_or_default();
+    build_write(entries, Some(&WriteOptions { strict: !options.sloppy, ..options }), timeout_ms)
 }
 
 #[cfg(test)]

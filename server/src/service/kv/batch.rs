@@ -31,7 +31,7 @@ use treering_replication::version::OperationId;
 const CREDIT_BYTES_MAX: usize = 256 << 10;
 
 /// The memory of a write in a group, beyond its encoded size.
-const GROUPED_WRITE_BYTES: usize = 768;
+pub(super) const GROUPED_WRITE_BYTES: usize = 768;
 
 type WriteResult = Result<WriteResponse, Error>;
 

@@ -5,6 +5,7 @@
 //! calls, and most other modules implement one call.
 
 mod batch;
+mod bulk_load;
 mod delete_range;
 #[cfg(feature = "fuzz")]
 #[doc(hidden)]

@@ -16,7 +16,7 @@ use prost::Message;
 use std::sync::Arc;
 use std::time::Duration;
 use tonic::Code;
-use treering_replication::request::{ENTRY_COUNT_MAX, Request, Response};
+use treering_replication::request::{ENTRY_COUNT_MAX, GROUP_ENTRY_COUNT_MAX, Request, Response};
 use treering_replication::storage::PageLimits;
 
 /// A decoded context takes up to this many times its encoded size.
@@ -58,7 +58,8 @@ struct PipeOutline {
     transact: Option<TransactOutline>,
 }
 
-/// The outline of a `MultiGetRequest` or a `BatchWriteRequest`, which counts its keys or writes.
+/// The outline of a `MultiGetRequest`, `BatchWriteRequest` or `BulkLoadRequest`, which counts its
+/// items.
 #[derive(Message)]
 struct ListOutline {
     #[prost(message, repeated, tag = "2")]
@@ -84,10 +85,14 @@ fn outline<T: Message + Default>(message: &[u8]) -> T {
 
 /// Rejects a call with more keys or mutations than the limit.
 pub(super) fn check_count(count: usize, noun: &str) -> Result<(), Error> {
-    if count <= ENTRY_COUNT_MAX {
+    check_limit(count, ENTRY_COUNT_MAX, noun)
+}
+
+fn check_limit(count: usize, count_max: usize, noun: &str) -> Result<(), Error> {
+    if count <= count_max {
         return Ok(());
     }
-    let message = format!("the request has {count} {noun}; the limit is {ENTRY_COUNT_MAX}");
+    let message = format!("the request has {count} {noun}; the limit is {count_max}");
     Err(new_error(Code::InvalidArgument, ErrorReason::Invalid, message))
 }
 
@@ -106,6 +111,11 @@ pub(super) fn check_batch_write(message: &[u8]) -> Result<(), Error> {
     check_count(outline::<ListOutline>(message).items.len(), "writes")?;
     let BatchOutline { writes } = outline(message);
     check_count(writes.iter().map(|write| write.mutations.len()).sum(), "entries")
+}
+
+/// Checks the number of rows in an encoded `BulkLoadRequest`.
+pub(super) fn check_bulk_load(message: &[u8]) -> Result<(), Error> {
+    check_limit(outline::<ListOutline>(message).items.len(), GROUP_ENTRY_COUNT_MAX, "rows")
 }
 
 /// Checks the number of conditions and steps in an encoded `TransactRequest`.
@@ -211,7 +221,7 @@ impl KvService {
     }
 
     /// Returns `bytes` if one request may take that much memory.
-    fn check_size(&self, bytes: usize) -> Result<usize, Error> {
+    pub(super) fn check_size(&self, bytes: usize) -> Result<usize, Error> {
         let bytes_max = self.admission().plan.request_bytes_max;
         if bytes > bytes_max { Err(too_large_error(bytes, bytes_max)) } else { Ok(bytes) }
     }

@@ -73,6 +73,7 @@ impl KvService {
             .route(&path("Delete"), unary!(delete, unchecked))
             .route(&path("Write"), unary!(write, operation::check_write))
             .route(&path("BatchWrite"), unary!(batch_write, operation::check_batch_write))
+            .route(&path("BulkLoad"), unary!(bulk_load, operation::check_bulk_load))
             .route(&path("MultiGet"), unary!(multi_get, operation::check_multi_get))
             .route(&path("Transact"), unary!(transact, operation::check_transaction))
             .route(&path("Route"), unary!(route, unchecked))

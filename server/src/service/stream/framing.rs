@@ -20,8 +20,8 @@ use std::time::Duration;
 use tonic::Status;
 use tonic::metadata::GRPC_CONTENT_TYPE;
 
-/// Length of the prefix before each message.
-pub(crate) const PREFIX_BYTES: usize = 5;
+pub(crate) use crate::base::wire::{PREFIX_BYTES, prefix};
+
 /// Maximum number of messages in one burst.
 pub(crate) const BURST_COUNT_MAX: usize = 256;
 /// Reading stops once this many bytes are buffered, unless the first message is still incomplete.
@@ -38,12 +38,6 @@ pub(crate) fn response(body: Body) -> http::Response<Body> {
     response.headers_mut().insert(header::CONTENT_TYPE, GRPC_CONTENT_TYPE);
     response.headers_mut().insert("grpc-accept-encoding", HeaderValue::from_static("identity"));
     response
-}
-
-/// Returns the prefix for a message of `length` bytes.
-pub(crate) fn prefix(length: usize) -> [u8; PREFIX_BYTES] {
-    let [a, b, c, d] = (length as u32).to_be_bytes();
-    [0, a, b, c, d]
 }
 
 /// Appends `message` and its prefix to `bytes`.

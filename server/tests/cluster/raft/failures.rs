@@ -102,6 +102,7 @@ async fn a_majority_continues_and_a_minority_serves_only_level_one() {
         }),
         ..GetRequest::default()
     };
+    survivor.get(get(v1::Level::One, min_version, 50_000)).await.unwrap();
     // With the session's version, another replica could serve the read.
     let mut has_applied = async || {
         let found = survivor.get(get(v1::Level::One, 0, 50_000)).await.unwrap().into_inner();

@@ -260,6 +260,37 @@ class BatchWriteResponse(_message.Message):
     outcomes: _containers.RepeatedCompositeFieldContainer[BatchWriteResponse.Outcome]
     def __init__(self, outcomes: _Optional[_Iterable[_Union[BatchWriteResponse.Outcome, _Mapping]]] = ...) -> None: ...
 
+class BulkLoadRequest(_message.Message):
+    __slots__ = ("keyspace", "rows", "options", "keeps_values")
+    class Row(_message.Message):
+        __slots__ = ("key", "sort", "value", "ttl_ms", "expires_ms")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        SORT_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        TTL_MS_FIELD_NUMBER: _ClassVar[int]
+        EXPIRES_MS_FIELD_NUMBER: _ClassVar[int]
+        key: bytes
+        sort: bytes
+        value: bytes
+        ttl_ms: int
+        expires_ms: int
+        def __init__(self, key: _Optional[bytes] = ..., sort: _Optional[bytes] = ..., value: _Optional[bytes] = ..., ttl_ms: _Optional[int] = ..., expires_ms: _Optional[int] = ...) -> None: ...
+    KEYSPACE_FIELD_NUMBER: _ClassVar[int]
+    ROWS_FIELD_NUMBER: _ClassVar[int]
+    OPTIONS_FIELD_NUMBER: _ClassVar[int]
+    KEEPS_VALUES_FIELD_NUMBER: _ClassVar[int]
+    keyspace: str
+    rows: _containers.RepeatedCompositeFieldContainer[BulkLoadRequest.Row]
+    options: WriteOptions
+    keeps_values: bool
+    def __init__(self, keyspace: _Optional[str] = ..., rows: _Optional[_Iterable[_Union[BulkLoadRequest.Row, _Mapping]]] = ..., options: _Optional[_Union[WriteOptions, _Mapping]] = ..., keeps_values: _Optional[bool] = ...) -> None: ...
+
+class BulkLoadResponse(_message.Message):
+    __slots__ = ("time",)
+    TIME_FIELD_NUMBER: _ClassVar[int]
+    time: int
+    def __init__(self, time: _Optional[int] = ...) -> None: ...
+
 class KeyRef(_message.Message):
     __slots__ = ("key", "sort", "min_version")
     KEY_FIELD_NUMBER: _ClassVar[int]

@@ -1,6 +1,6 @@
 //! Reads a page with [`PageLimits`] from the storage engine.
 
-use super::{ColumnFamily, Leaf, PageLimits, Span, StoreResponse};
+use crate::storage::{ColumnFamily, Leaf, PageLimits, Span, StoreResponse};
 use bytes::{Bytes, BytesMut};
 use std::path::Path;
 use treering_lsm::{Error, Keyspace, ReadOptions, Snapshot, scan_cached};
@@ -13,6 +13,8 @@ const NO_READ_AHEAD_COUNT_MAX: u32 = 16;
 /// A blocking read prefetches the rest of its page once it meets a value of this size. Smaller
 /// values share disk pages, so they gain less than the second pass over their keys costs.
 const PREFETCH_VALUE_BYTES_MIN: usize = 4 << 10;
+/// The number of lookups that cost clearly more than a seek.
+const SEEK_KEY_COUNT_MIN: usize = 32;
 /// The entries of a page share buffers, which double in size up to this.
 const BUFFER_BYTES_MAX: usize = 256 << 10;
 
@@ -28,6 +30,19 @@ pub(super) fn read_cached(
     }
     // The blocking read that follows reports any error.
     scan_cached(|| read_within(keyspace, family, span, limits, None, CACHED_BYTES_MAX)).ok()??
+}
+
+/// Returns true if memory alone shows that there is no entry from the first to the last of many
+/// sorted keys. For the keys of a load, that one seek replaces thousands of lookups.
+pub(super) fn are_all_absent(keyspace: &Keyspace, family: ColumnFamily, keys: &[Bytes]) -> bool {
+    if keys.len() < SEEK_KEY_COUNT_MIN || !keys.is_sorted() {
+        return false;
+    }
+    let end = [&keys[keys.len() - 1][..], &[0]].concat().into();
+    let span = Span { start: keys[0].clone(), end: Some(end) };
+    let limits = PageLimits { count_max: 1, reads_heads: true, ..PageLimits::UNLIMITED };
+    let page = read_cached(keyspace, family, &span, limits);
+    matches!(page, Some(StoreResponse::Page { entries, .. }) if entries.is_empty())
 }
 
 /// Returns the page as of `snapshot`, or else as of now.

@@ -1,6 +1,6 @@
 //! The storage engine options of each column family.
 
-use super::{ColumnFamily, LARGE_RECORD_BYTES, RECORD_HEAD_BYTES};
+use crate::storage::{ColumnFamily, LARGE_RECORD_BYTES, RECORD_HEAD_BYTES};
 use treering_lsm::{
     Compression, Counter, Db, Error, FilterPolicy, Keyspace, KeyspaceOptions, MergeOperator,
 };
