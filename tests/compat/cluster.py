@@ -109,6 +109,16 @@ class Cluster:
             command, capture_output=True, text=True, env=ENVIRONMENT, timeout=TIMEOUT_S
         )
 
+    def run_program(self, program: Path, node: Node, *arguments: str, text: str = "") -> str:
+        """Runs a command of `program` with `text` as its input, and returns its output."""
+        command = [str(program), *arguments, "--node", node.client]
+        result = subprocess.run(
+            command, input=text, capture_output=True, text=True, env=ENVIRONMENT, timeout=TIMEOUT_S
+        )
+        if result.returncode:
+            raise CheckError(f"`{' '.join(arguments)}` failed on node {node.id}: {result.stderr}")
+        return result.stdout
+
     def change(self, node: Node, *arguments: str) -> None:
         """Runs an admin command on a settled cluster, where it must succeed at once."""
         result = self.run(node, *arguments)

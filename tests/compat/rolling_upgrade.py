@@ -5,10 +5,12 @@ After each node's upgrade, keyspaces are created and a fourth node joins, drains
 happens once under a released leader and once under an upgraded leader while versions are mixed.
 The check fails if a request fails after retries or if an acknowledged write is lost.
 
-From a release that has the `raft` engine, the load includes Raft keyspaces from the start.
+From a release that has the `raft` engine, the load includes Raft keyspaces from the start, and the
+new CLI imports rows while nodes lack its calls.
 """
 
 import argparse
+import json
 import shutil
 import subprocess
 import sys
@@ -22,6 +24,7 @@ from workload import Client, Workload
 
 START = time.monotonic()
 RELEASES_WITHOUT_RAFT = {"0.1.0"}
+IMPORTED_ROW_COUNT = 6000
 
 
 def report(message: str) -> None:
@@ -62,6 +65,21 @@ def reconfigure(cluster: Cluster, load: Workload, joiner_binary: Path) -> None:
     report(f"  created 3 keyspaces, moved {moved} replicas to node {joiner.id} and back")
 
 
+def import_rows(cluster: Cluster, cli: Path) -> None:
+    """Imports rows in sorted order, which uses bulk loads where a node has them."""
+    node, rows = cluster.nodes[0], [f"{it},{it:01000}" for it in range(IMPORTED_ROW_COUNT)]
+    cluster.change(node, "keyspace", "create", "imported", "--tablets", "4")
+    cluster.settle()
+    text, flags = "\n".join(["key,value", *rows]), ("-k", "imported", "--format", "csv")
+    cluster.run_program(cli, node, "import", "-", *flags, "--presort", text=text)
+    exported = cluster.run_program(cli, node, "export", "-k", "imported")
+    entries = map(json.loads, exported.splitlines())
+    if sorted(f"{it['key']},{it['value']}" for it in entries) != sorted(rows):
+        raise CheckError("the export differs from the imported rows")
+    cluster.change(node, "keyspace", "drop", "imported")
+    cluster.settle()
+
+
 def upgrade(cluster: Cluster, load: Workload, old: Path, new: Path) -> None:
     load.advance()
     leader = cluster.leader()
@@ -79,6 +97,8 @@ def upgrade(cluster: Cluster, load: Workload, old: Path, new: Path) -> None:
             raise CheckError(f"no node that runs {leader_binary} became the leader")
         report(f"  the leader is node {current.id} ({'old' if current.binary == old else 'new'})")
         reconfigure(cluster, load, joiner)
+        if load.raft_keyspace:
+            import_rows(cluster, new)
 
 
 def verify(cluster: Cluster, load: Workload) -> None:

@@ -7,7 +7,7 @@
 
 use crate::base::limits::LOAD_ROW_COUNT_MAX;
 use std::cell::Cell;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 const ENTRY_OVERHEAD_BYTES: usize = 768;
 /// The weights from which replicas write tables, and at which larger loads gain nothing.
@@ -16,6 +16,8 @@ const WEIGHT_MAX: usize = 8 << 20;
 /// Loads shrink, down to this weight, while they take longer than [`TARGET_LATENCY`].
 const SLOW_WEIGHT_MIN: usize = 256 << 10;
 const TARGET_LATENCY: Duration = Duration::from_secs(1);
+/// After a cluster has refused a load, none is sent for this long. An upgrade may end meanwhile.
+const REFUSAL_PAUSE: Duration = Duration::from_secs(30);
 const _: () = assert!(WEIGHT_MAX / ENTRY_OVERHEAD_BYTES < LOAD_ROW_COUNT_MAX);
 
 /// Returns the weight of an entry whose keys and values have `bytes`.
@@ -68,26 +70,44 @@ impl<T> Batcher<T> {
 
 /// The weight of a load, which adapts to the speed of the cluster so that loads do not time out.
 #[derive(Debug)]
-pub(crate) struct LoadSize(Cell<usize>);
+pub(crate) struct LoadSize {
+    weight: Cell<usize>,
+    refused_at: Cell<Option<Instant>>,
+    has_succeeded: Cell<bool>,
+}
 
 impl Default for LoadSize {
     fn default() -> LoadSize {
-        LoadSize(Cell::new(WEIGHT_MAX / 2))
+        let (refused_at, has_succeeded) = Default::default();
+        LoadSize { weight: Cell::new(WEIGHT_MAX / 2), refused_at, has_succeeded }
     }
 }
 
 impl LoadSize {
     /// Records how long a load has taken, or `None` if its outcome is unknown.
     pub(super) fn observe(&self, latency: Option<Duration>) {
+        self.has_succeeded.set(self.has_succeeded.get() || latency.is_some());
         let is_fast = latency.is_some_and(|latency| latency <= TARGET_LATENCY);
-        let weight = if is_fast { self.0.get() * 2 } else { self.0.get() / 2 };
-        self.0.set(weight.clamp(SLOW_WEIGHT_MIN, WEIGHT_MAX));
+        let weight = if is_fast { self.weight.get() * 2 } else { self.weight.get() / 2 };
+        self.weight.set(weight.clamp(SLOW_WEIGHT_MIN, WEIGHT_MAX));
+    }
+
+    /// Records that a node lacks the call, or finds a load invalid. The cause of the latter may be
+    /// the level of the command, unless a load has succeeded.
+    pub(super) fn observe_refusal(&self, is_unknown_call: bool) {
+        if is_unknown_call || !self.has_succeeded.get() {
+            self.refused_at.set(Some(Instant::now()));
+        }
+    }
+
+    pub(crate) fn is_refused(&self) -> bool {
+        self.refused_at.get().is_some_and(|time| time.elapsed() < REFUSAL_PAUSE)
     }
 
     /// Returns the number of entries in the first of several similar loads that hold `weights`.
     pub(super) fn first_count(&self, weights: impl Iterator<Item = usize> + Clone) -> usize {
         let total: usize = weights.clone().sum();
-        let (share, mut sum) = (total.div_ceil(total.div_ceil(self.0.get()).max(1)), 0);
+        let (share, mut sum) = (total.div_ceil(total.div_ceil(self.weight.get()).max(1)), 0);
         let fits = |weight: &usize| {
             let is_short = sum < share;
             sum += weight;
@@ -124,6 +144,16 @@ mod tests {
         let half = WEIGHT_MIN / 2;
         assert_eq!(batch_weights(&[(0, 1, half), (1, 1, half), (2, 1, half)]), [2 * half, half]);
         assert_eq!(batch_weights(&[(0, 1, half), (0, 2, 16 << 20)]), [half, 16 << 20, 16 << 20]);
+    }
+
+    #[test]
+    fn invalid_row_does_not_pause_loads_that_have_worked() {
+        for (has_worked, is_unknown_call) in [(false, false), (true, false), (true, true)] {
+            let size = LoadSize::default();
+            size.observe(has_worked.then_some(Duration::ZERO));
+            size.observe_refusal(is_unknown_call);
+            assert_eq!(size.is_refused(), is_unknown_call || !has_worked);
+        }
     }
 
     #[test]

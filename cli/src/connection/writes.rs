@@ -159,7 +159,7 @@ impl Writes {
         size: &LoadSize,
     ) -> Result<(), CallError> {
         let mut start = 0;
-        while !self.is_stopped.get() {
+        while !self.is_stopped.get() && !size.is_refused() {
             let count = size.first_count(self.list.borrow()[start..].iter().map(Write::weight));
             if count < 2 {
                 break;
@@ -188,6 +188,9 @@ impl Writes {
                 return failover.fail(status);
             } else if reason != Some(ErrorReason::Overloaded) {
                 // The cause may concern only loads, or only one write.
+                if reason == Some(ErrorReason::Invalid) {
+                    size.observe_refusal(is_unknown_call);
+                }
                 failover.succeed();
                 break;
             }

@@ -109,7 +109,8 @@ impl Writer {
             while writes.len() > 0 {
                 let pending = &pending[pending.len() - writes.len()..];
                 let load_count = load_length(writes.as_slice(), pending);
-                let is_load = may_group && load_count >= LOAD_COUNT_MIN;
+                let is_load =
+                    may_group && load_count >= LOAD_COUNT_MIN && !self.load_size.is_refused();
                 let count =
                     if is_load { load_count } else { call_length(writes.as_slice().iter()) };
                 let writes = Rc::new(Writes::new(writes.by_ref().take(count)));

@@ -37,7 +37,7 @@ use treering_client::wire::kv_client;
 /// The limits of a batch with several entries, unless it is for loads.
 const BATCH_BYTES_MAX: u64 = 128 << 10;
 const BATCH_ENTRY_COUNT_MAX: usize = 128;
-/// No further batch starts while this many bytes are in flight.
+/// No further batch starts while those in flight take this much memory.
 const IN_FLIGHT_BYTES_MAX: u64 = 24 << 20;
 /// The number of batches in flight starts at 1. It grows by 1 with each batch that completes within
 /// `TARGET_LATENCY`, and is halved otherwise. A fixed number would make the writes to a slow
@@ -53,6 +53,11 @@ type Batch = Vec<(Entry, u64)>;
 
 fn bytes_of(batch: &Batch) -> u64 {
     batch.iter().map(|(_, bytes)| bytes).sum()
+}
+
+/// Estimates the memory of a batch while it is written.
+fn weight_of(batch: &Batch) -> u64 {
+    batch.iter().map(|(_, bytes)| weight(*bytes as usize) as u64).sum()
 }
 
 /// Passes the entries of a keyspace's `part` to `send`, and adds them to `counts`. With
@@ -118,7 +123,7 @@ pub(super) async fn restore(
     };
     let tablet = |entry: &Entry| tablet_of(token_of(&entry.key), tablets.len());
     let write = async |node: Option<u64>, batch: Batch| -> Result<(u64, Duration)> {
-        let (start, bytes) = (Instant::now(), bytes_of(&batch));
+        let (start, bytes, weight) = (Instant::now(), bytes_of(&batch), weight_of(&batch));
         let mut entries: Vec<Entry> = batch.into_iter().map(|(entry, _)| entry).collect();
         let writer = writer_of(node, entries.first().map_or(0, tablet));
         if is_merge {
@@ -139,7 +144,7 @@ pub(super) async fn restore(
             writer.write(&mut entries, context).await?;
         }
         progress.inc(bytes);
-        Ok((bytes, start.elapsed()))
+        Ok((weight, start.elapsed()))
     };
     let writing = async {
         let (mut in_flight, mut bytes, mut window) = (FuturesUnordered::new(), 0, 1);
@@ -147,7 +152,7 @@ pub(super) async fn restore(
             let has_room = in_flight.len() < window && bytes < IN_FLIGHT_BYTES_MAX;
             tokio::select! {
                 Some((node, batch)) = batches.recv(), if has_room => {
-                    bytes += bytes_of(&batch);
+                    bytes += weight_of(&batch);
                     in_flight.push(write(node, batch));
                 }
                 Some(written) = in_flight.next() => {

@@ -105,6 +105,36 @@ fn loom_a_reader_sees_all_of_a_batch_and_every_acknowledged_commit() {
     });
 }
 
+/// Fails if `CurrentReadState::read` does not retry after a load. A frozen generation stands for
+/// the load's tables.
+#[test]
+fn loom_a_reader_that_sees_a_commit_sees_the_load_before_it() {
+    check("load", 4, || {
+        let (active, loaded) = (generation(2, 2), generation(1, 2));
+        apply(&loaded, 0, 1);
+        let read_state = ReadState {
+            active: Arc::clone(&active),
+            frozen: Vec::new(),
+            versions: Default::default(),
+        };
+        let current = Arc::new(CurrentReadState::new(read_state, 0));
+        let loader = {
+            let current = Arc::clone(&current);
+            thread::spawn(move || {
+                current.update(|state| ReadState { frozen: vec![loaded], ..state.clone() });
+                current.record_bulk_load(1);
+                apply(&active, 1, 2);
+                current.publish(2);
+            })
+        };
+        let (read_state, sequence) = current.read(KeyspaceId(0), None);
+        let [load, commit] = [0, 1].map(|keyspace| find(&read_state, keyspace, sequence));
+        assert_eq!(load.is_some(), commit.is_some());
+        drop(read_state);
+        loader.join().expect("the loader thread panicked");
+    });
+}
+
 /// Simulates a flush. Returns a generation with the versions that a real flush would keep.
 fn flush(frozen: &Generation, snapshots: Vec<SequenceNumber>) -> Arc<Generation> {
     let flushed = generation(frozen.number(), 1);

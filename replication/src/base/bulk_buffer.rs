@@ -39,6 +39,10 @@ impl BulkLimits {
     pub(crate) fn is_worthwhile(&self, sizes: impl Iterator<Item = usize>) -> bool {
         sizes.map(BulkLimits::weight).sum::<usize>() >= self.weight_min
     }
+
+    fn try_charge(&self) -> Option<Charge> {
+        self.buffers.try_charge(self.weight_max)
+    }
 }
 
 fn weight_of((key, value): &(Bytes, Bytes)) -> usize {
@@ -51,6 +55,7 @@ pub(crate) struct BulkBuffer {
     records: Vec<(Bytes, Bytes)>,
     weight: usize,
     charge: Option<Charge>,
+    is_throttled: bool,
 }
 
 impl BulkBuffer {
@@ -61,9 +66,10 @@ impl BulkBuffer {
     /// Returns whether the copy may fetch another page. All but the first need memory, for which
     /// the copy may have to wait. Throttled copies are slow to return it, so they leave some.
     pub(crate) fn reserve(&mut self, limits: &BulkLimits, is_throttled: bool) -> bool {
+        self.is_throttled = is_throttled;
         if !self.is_empty() && self.charge.is_none() {
-            let charge = || limits.buffers.try_charge(limits.weight_max);
-            self.charge = charge().filter(|_| !is_throttled || charge().is_some());
+            self.charge = limits.try_charge();
+            self.charge.take_if(|_| is_throttled && limits.try_charge().is_none());
         }
         self.is_empty() || self.charge.is_some()
     }
@@ -75,8 +81,12 @@ impl BulkBuffer {
     }
 
     /// Takes the records of a load, if there are enough. It leaves enough for another load, because
-    /// the copy may end with the next page.
+    /// the copy may end with the next page. A throttled copy takes all if no buffer is free.
     pub(crate) fn take_full(&mut self, limits: &BulkLimits) -> Option<Vec<(Bytes, Bytes)>> {
+        let is_holding = self.charge.is_some() && !self.is_empty();
+        if self.is_throttled && is_holding && limits.try_charge().is_none() {
+            return Some(self.take_all());
+        }
         if self.weight < limits.weight_max {
             return None;
         }
@@ -141,5 +151,11 @@ mod tests {
         buffers[0].take_all();
         buffers[0].release();
         assert_eq!(reserve(&mut buffers[1..], false), 4);
+        // The throttle begins while they hold all buffers.
+        assert_eq!(buffers[1].take_full(&limits), None);
+        assert_eq!(reserve(&mut buffers[1..], true), 4);
+        assert!(buffers[1].take_full(&limits).is_some());
+        buffers[1].release();
+        assert_eq!(buffers[2].take_full(&limits), None);
     }
 }

@@ -1,7 +1,8 @@
 //! Lets the writes of a burst share one request for a sync.
 //!
-//! Store requests take effect in the order in which they are issued. A sync therefore covers all
-//! writes that were issued before it, including those whose responses have yet to arrive.
+//! Writes take effect in the order in which they are issued. A sync therefore covers all writes
+//! that were issued before it, including those whose responses have yet to arrive. It does not
+//! cover a bulk load that is still running.
 
 use crate::base::id_map::IdMap;
 use smallvec::SmallVec;

@@ -226,12 +226,11 @@ impl<'b> Io<'_, 'b> {
 
     /// Waits for a sync after the write `number`, which the group knows as `write`.
     pub(super) fn sync(&mut self, number: WriteNumber, write: u64) {
-        let Shared { syncs, last_id, .. } = &mut *self.shared;
-        syncs.join(number, (self.tablet, write), || {
-            *last_id += 1;
+        let token = self.shared.next_id();
+        self.shared.syncs.join(number, (self.tablet, write), || {
             let is_synced = !planted(Bug::RaftAckBeforeSync);
-            self.cx.request_store(*last_id, StoreRequest::Write { changes: Vec::new(), is_synced });
-            *last_id
+            self.cx.request_store(token, StoreRequest::Write { changes: Vec::new(), is_synced });
+            token
         });
     }
 

@@ -78,7 +78,7 @@ impl Writer {
     /// Writes records, in key order, whose keys have no value. No other write may be pending.
     pub(super) fn add_records(&mut self, io: &mut Io<'_, '_>, records: Vec<(Bytes, Bytes)>) {
         let sizes = records.iter().map(|(key, value)| key.len() + value.len());
-        debug_assert!(!self.is_busy(), "a load must not overtake other changes");
+        debug_assert!(records.is_empty() || !self.is_busy(), "a load must not overtake a change");
         if !io.cx.budgets.bulk_loads.is_worthwhile(sizes) {
             let puts =
                 records.into_iter().map(|(key, value)| Change::Put(io.records(), key, value));

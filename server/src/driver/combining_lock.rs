@@ -184,7 +184,6 @@ mod tests {
     const THREAD_COUNT: usize = 4;
     const ROUND_COUNT: usize = 500;
 
-    /// Every input is processed exactly once, even if no other thread arrives afterwards.
     #[test]
     fn full_inbox_returns_the_input() {
         let lock = CombiningLock::new(Vec::new(), || {});
@@ -193,6 +192,7 @@ mod tests {
         assert_eq!((lock.update(std::mem::take), lock.try_enqueue(4, 2)), (vec![1, 2], Ok(())));
     }
 
+    /// Every input is processed exactly once, even if no other thread arrives afterwards.
     #[test]
     fn every_input_is_processed_exactly_once() {
         let (sender, wakeups) = sync_channel(1);

@@ -78,17 +78,18 @@ fn import_restore_and_join_load_their_records() {
     let fourth = NodeProcess::start(&["--join", &seed, "--weight", "1000"]);
     fourth.wait_for_rebalancing();
     assert!(loaded_bytes(&fourth) >= DATA_BYTES * 13 / 4, "{} bytes", loaded_bytes(&fourth));
-    for keyspace in ["trees", "copy", "merged"] {
-        fourth.cli_ok(&["compare", "--wait", "-k", keyspace]);
-    }
+    fourth.cli_ok(&["compare", "--wait"]);
     assert!(export(&fourth, "ledger") == ledger);
 }
 
 #[test]
 fn sorted_import_writes_the_rows_before_an_error_even_without_a_temporary_file() {
     let (node, directory) = (NodeProcess::start(&[]), tempfile::tempdir().unwrap());
-    let line = rows().lines().count() + 1;
-    let file = write_file(directory.path(), &(rows() + "bad,,value,soon,\nlast,,value,,\n"));
+    // These fill the first segment, so that the overwrite is in the second.
+    let filler: String = (0..250).map(|it| format!("f{it},,{},,\n", "x".repeat(100_000))).collect();
+    let rows = rows().replace("k1,0,replaced", &(filler + "k1,0,replaced"));
+    let line = rows.lines().count() + 1;
+    let file = write_file(directory.path(), &(rows + "bad,,value,soon,\nlast,,value,,\n"));
     let mut command = node.program();
     command.args(["import", &file, "--json", "--node", &node.client_address]);
     let output = command.env("TMPDIR", "/missing").output().unwrap();
@@ -97,7 +98,8 @@ fn sorted_import_writes_the_rows_before_an_error_even_without_a_temporary_file()
     assert!(error.contains(&written), "{error}");
     let summary: Value = serde_json::from_slice(&output.stdout).unwrap();
     assert_eq!([&summary["resume_line"], &summary["duplicate_rows"]], [line, 1]);
-    assert_eq!(export(&node, "default").lines().count(), ROW_COUNT + 2);
+    assert_eq!(export(&node, "default").lines().count(), ROW_COUNT + 252);
+    assert_eq!(node.cli_ok(&["get", "k1", "--sort", "0"]), "replaced\n");
 }
 
 #[test]

@@ -38,6 +38,14 @@ fn has_global_sequence(properties: &Properties) -> bool {
     info.ingested.is_some() || info.sequence_max == 0 && properties.level == 0
 }
 
+/// Returns the info with which to read a table of a bulk load that no manifest describes. Its
+/// `applied` field holds a sequence number that orders its entries correctly.
+fn loaded_info(properties: &Properties) -> Option<TableInfo> {
+    let TableInfo { table_id, applied, ingested, .. } = properties.info;
+    let is_loaded = has_global_sequence(properties) && ingested.is_none() && applied > 0;
+    is_loaded.then(|| properties.info.clone().ingested_as(table_id, applied))
+}
+
 /// The usable and corrupt files found in a database directory.
 #[derive(Debug)]
 pub(super) struct Inventory {
@@ -117,6 +125,16 @@ impl Inventory {
         }
         inventory.read_tables(database, &table_numbers)?;
         inventory.base_is_complete = inventory.is_base_complete();
+        let is_loaded = |table: &&IntactTable| {
+            let number = FileNumber(table.info.table_id);
+            let listed = inventory.base.as_ref().and_then(|it| it.state.ingested_table(number));
+            table.info.ingested.is_some() && listed.is_none()
+        };
+        if inventory.live_tables().iter().any(is_loaded) {
+            let note = "tables of bulk loads are kept; their entries are not in the WAL, so older \
+                values of their keys may reappear from there";
+            inventory.notes.push(note.to_owned());
+        }
         inventory.blobs =
             BlobInventory::collect(database, &blob_numbers, &inventory.live_tables())?;
         // The number of a missing blob file must not be reused either.
@@ -209,14 +227,20 @@ impl Inventory {
             let is_removed = base.is_some_and(|state| state.removed_tables.contains(&number.0));
             let open_result = match ingested_entry {
                 Some((_, info)) => database.open_table_with_info(info),
-                None => database.open_table(number),
+                None => database.open_table(number).and_then(|reader| {
+                    let info = loaded_info(reader.properties());
+                    info.map_or(Ok(reader), |info| database.open_table_with_info(&info))
+                }),
             };
             let verify_result = open_result.and_then(|reader| {
                 reader.verify()?;
                 let mut properties = reader.properties().clone();
                 match ingested_entry {
                     Some((keyspace, _)) => properties.keyspace = keyspace,
-                    None if has_global_sequence(&properties) && !is_removed => {
+                    None if properties.info.sequence_max == 0
+                        && has_global_sequence(&properties)
+                        && !is_removed =>
+                    {
                         let mut source = "it".to_owned();
                         if properties.info.blob_count > 0 {
                             source = format!("its copy {}", self_contained_name(&properties.info));
@@ -303,7 +327,7 @@ impl Inventory {
             let reason = match (is_merged, is_rewritten) {
                 (true, _) => "merged into new tables",
                 (_, true) => "rewritten, because of its pointers into blob files",
-                _ => "the manifest has removed it",
+                _ => "the manifest does not list it",
             };
             (format!("{:06}.sst", table.info.table_id), reason.to_owned())
         });
@@ -324,9 +348,12 @@ impl Inventory {
     }
 }
 
-/// Returns true if `table` appears to be the output of a compaction that was killed before its
-/// manifest edit. The manifest still lists the inputs, so the table is not needed.
+/// Returns true if `table` appears to be the output of a compaction or a bulk load that was killed
+/// before its manifest edit. The manifest still lists the inputs, so the table is not needed.
 fn is_uncommitted_output(state: &ManifestState, table: &IntactTable) -> bool {
+    if table.info.ingested.is_some() {
+        return true;
+    }
     let mut listed = state.tables().filter(|(keyspace, ..)| keyspace.record.id.0 == table.keyspace);
     if table.properties.level == 0 {
         // Blob garbage collection and repair rewrite an L0 table within its level. A flush writes

@@ -10,16 +10,16 @@
 //! and after which the WAL has no holes. (A flush covers all operations of a keyspace up to some
 //! sequence number.) Recycled segments leave harmless holes before that point.
 //!
-//! Writes with `Durability::None`, ingests, and batches larger than a memtable bypass the WAL. If
-//! more is replayed than necessary, an older logged value of such a key may reappear. This happens
-//! when all of a keyspace's sequence numbers were reset to 0, so that its flush position is
-//! unknown.
+//! Writes with `Durability::None`, ingests, loads and batches larger than a memtable bypass the
+//! WAL. An older logged value of such a key may reappear if it is replayed although it was flushed:
+//! because its segment has unflushed records, or because all of a keyspace's sequence numbers were
+//! reset to 0, so that its flush position is unknown.
 //!
 //! If the required part of the WAL has a hole, repair copies the readable records to a new WAL and
 //! moves the old files to `lost-<n>`. The next open would reject a WAL that ends before its durable
 //! LSN.
 
-use super::inventory::Inventory;
+use super::inventory::{IntactTable, Inventory};
 use crate::database::Database;
 use crate::report::format_count;
 use crate::wal::Segment;
@@ -96,7 +96,7 @@ impl WalPlan {
         plan.files.extend(slots.map(|slot| format!("{slot:06}.wal")));
         plan.files.extend(inventory.wal_files.has_ring.then(|| "RING".to_owned()));
 
-        let flushed_sequences = flushed_sequences_by_keyspace(inventory);
+        let flushed_sequences = flushed_sequences_by_keyspace(database, inventory, from)?;
         let mut summaries: Vec<RecordSummary> = Vec::new();
         let walk_result = walk::walk(&database.disk, &database.path, from, &mut |record| {
             let mut all_flushed = true;
@@ -180,16 +180,29 @@ impl WalPlan {
 /// Returns, for each keyspace, the sequence number up to which its operations are in tables.
 ///
 /// The map is empty if any table is corrupt, because the WAL may still hold that table's data.
-/// Ingested tables are ignored, because they can be newer than an unflushed memtable.
-fn flushed_sequences_by_keyspace(inventory: &Inventory) -> BTreeMap<u32, u64> {
-    let mut flushed = BTreeMap::new();
-    if inventory.corrupt_tables.is_empty() {
-        for table in inventory.tables.iter().filter(|table| table.info.ingested.is_none()) {
-            let highest = flushed.entry(table.keyspace).or_insert(0);
-            *highest = table.info.sequence_max.max(*highest);
-        }
+/// An ingested or loaded entry can be newer than an unflushed memtable. The largest sequence number
+/// of a compaction's output therefore counts only if it belongs to a logged operation.
+fn flushed_sequences_by_keyspace(
+    database: &Database,
+    inventory: &Inventory,
+    from: WalStart,
+) -> Result<BTreeMap<u32, u64>> {
+    if !inventory.corrupt_tables.is_empty() {
+        return Ok(BTreeMap::new());
     }
-    flushed
+    let tables = inventory.tables.iter().filter(|table| table.info.ingested.is_none());
+    let newest = |table: &IntactTable| (table.keyspace, table.info.sequence_max);
+    let candidates: BTreeSet<(u32, u64)> = tables.clone().map(newest).collect();
+    let mut flushed: BTreeSet<_> =
+        tables.filter(|it| it.properties.level == 0).map(newest).collect();
+    walk::walk(&database.disk, &database.path, from, &mut |record| {
+        let operations = BatchReader::new(record.batch, record.count).map_while(|item| item.ok());
+        let logged = operations.map(|operation| operation.keyspace.0).zip(record.sequence..);
+        flushed.extend(logged.filter(|it| candidates.contains(it)));
+        Ok(())
+    })?;
+    // The last pair of each keyspace has its largest sequence number.
+    Ok(flushed.into_iter().collect())
 }
 
 /// Returns true if `hole` was left by recycled segments: it spans whole segments, and no file with

@@ -14,8 +14,8 @@ use treering_lsm::format::edit::VersionEdit;
 use treering_lsm::io::Disk;
 use treering_lsm::io::posix::PosixDisk;
 use treering_lsm::{
-    Compression, Db, Environment, Error, FilterPolicy, IngestOptions, Options, SstFileWriter,
-    WriteBatch, WriteOptions,
+    Compression, Db, Durability, Environment, Error, FilterPolicy, IngestOptions, Options,
+    SstFileWriter, WriteBatch, WriteOptions,
 };
 
 /// Returns the seeds to run: `TREERING_SEEDS` of them if that variable is set, or else
@@ -192,6 +192,86 @@ fn large_batch_table_is_set_aside_without_a_manifest() {
     assert_eq!(db.get(b"k").unwrap().as_deref(), Some(&b"new"[..]));
     assert!(db.get(b"gone").unwrap().is_none() && db.get(b"m\x05").unwrap().is_some());
     db.close().unwrap();
+}
+
+/// Copies an open database without its manifest, as after a kill, and opens the repaired copy.
+fn repaired_without_manifest(fixture: &Fixture, live_path: &Path) -> Db {
+    fs::create_dir(fixture.path()).unwrap();
+    for path in files(live_path, |name| name != "LOCK" && !name.starts_with("MANIFEST")) {
+        fs::copy(&path, fixture.path().join(path.file_name().unwrap())).unwrap();
+    }
+    repair(fixture);
+    Db::open(fixture.path(), large_l0_options()).unwrap()
+}
+
+fn bulk_load(db: &Db, keys: &[&str]) {
+    let entries: Vec<_> = keys.iter().map(|key| (key.as_bytes(), &b"loaded"[..])).collect();
+    assert!(db.default_keyspace().bulk_load(&entries, &WriteBatch::new(), || Ok(())).unwrap());
+}
+
+#[test]
+fn loaded_tables_keep_their_order_without_a_manifest() {
+    let fixture = Fixture::new(19);
+    let live_path = fixture.directory.path().join("busy");
+    let db = open_manual(&live_path);
+    db.put_with(b"a", b"old", &WriteOptions { durability: Some(Durability::None) }).unwrap();
+    db.compact().unwrap();
+    bulk_load(&db, &["a", "b", "c"]);
+    db.put(b"b", b"new").unwrap();
+    db.flush().unwrap();
+    let db = repaired_without_manifest(&fixture, &live_path);
+    for (key, value) in [("a", "loaded"), ("b", "new"), ("c", "loaded")] {
+        assert_eq!(db.get(key.as_bytes()).unwrap().unwrap()[..], *value.as_bytes(), "{key}");
+    }
+}
+
+#[test]
+fn unfinished_load_is_set_aside_if_the_manifest_is_intact() {
+    let fixture = Fixture::new(21);
+    let live_path = fixture.directory.path().join("busy");
+    let db = open_manual(&live_path);
+    db.put(b"a", b"1").unwrap();
+    db.flush().unwrap();
+    fs::create_dir(fixture.path()).unwrap();
+    let kill = || {
+        for path in files(&live_path, |name| name != "LOCK" && name != "CURRENT") {
+            fs::copy(&path, fixture.path().join(path.file_name().unwrap())).unwrap();
+        }
+        Ok(())
+    };
+    assert!(db.default_keyspace().bulk_load(&[(b"b", b"2")], &WriteBatch::new(), kill).unwrap());
+    repair(&fixture);
+    let db = Db::open(fixture.path(), large_l0_options()).unwrap();
+    assert_eq!([b"a", b"b"].map(|key| db.get(key).unwrap().is_some()), [true, false]);
+}
+
+#[test]
+fn wal_records_older_than_a_compacted_load_are_replayed() {
+    let fixture = Fixture::new(20);
+    let live_path = fixture.directory.path().join("busy");
+    let mut options = Options::default();
+    options.write_buffer_bytes = Some(1 << 20);
+    options.default_keyspace.level0_tables = 2;
+    let environment = Environment::manual(Arc::new(PosixDisk::new()));
+    let db = Db::open_in(environment, &live_path, options).unwrap();
+    // The snapshot keeps the compaction from resetting the sequence numbers.
+    let _snapshot = db.snapshot();
+    for _ in 0..2 {
+        [b"a", b"c"].repeat(15).into_iter().for_each(|key| db.put(key, &[7; 10_000]).unwrap());
+        db.flush().unwrap();
+    }
+    // The first WAL segment ends among the unflushed records.
+    let keys: Vec<_> = (0..60).map(|number| format!("x{number}")).collect();
+    keys.iter().for_each(|key| db.put(key.as_bytes(), &[7; 10_000]).unwrap());
+    bulk_load(&db, &["b"]);
+    while db.step().unwrap() {}
+    assert_eq!((db.stats().flush_count, db.stats().compaction_count), (2, 1));
+    assert_eq!(
+        db.default_keyspace().level_summary().levels.iter().map(|it| it.tables).sum::<u64>(),
+        1
+    );
+    let db = repaired_without_manifest(&fixture, &live_path);
+    assert!(keys.iter().all(|key| db.get(key.as_bytes()).unwrap().is_some()));
 }
 
 #[test]

@@ -11,6 +11,7 @@ mod database_shorthands;
 mod database_stats;
 mod inline_values;
 mod keyspace;
+mod keyspace_loads;
 mod keyspace_reads;
 mod range;
 mod write_batch;

@@ -3,7 +3,8 @@
 //!
 //! Guarantees:
 //! 1. The backup contains exactly the commits that a read saw when the capture began. Later writes,
-//!    such as deletes on a full disk, are neither blocked nor included.
+//!    such as deletes on a full disk, are neither blocked nor included. The tables of a load that
+//!    is committing may be.
 //! 2. The database is not changed. Nothing is written to its disk or its block cache, so the
 //!    numbers of the new files may be ones that the database uses later.
 

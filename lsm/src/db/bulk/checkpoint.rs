@@ -123,6 +123,7 @@ impl DbInner {
         // later ones. The manifest's last sequence number cannot be used instead, because it
         // includes commits made during the flush that are not in tables.
         let sequence = self.current.visible_sequence();
+        let _capturing = Arc::clone(&self.checkpoint_token);
         if !planted(Bug::CheckpointUnflushed) {
             self.flush_all()?;
         }
@@ -130,6 +131,12 @@ impl DbInner {
         let files = keyspace_versions.iter().flat_map(|it| PinnedFile::all_in(it)).collect();
         let manifest_number = self.jobs.new_file_number();
         Ok(Checkpoint { sequence, manifest_number, manifest_edit, files })
+    }
+
+    /// Returns true while a checkpoint is being captured. A load would make it flush again, with
+    /// all writes blocked.
+    pub(super) fn is_checkpointing(&self) -> bool {
+        Arc::strong_count(&self.checkpoint_token) > 1
     }
 
     /// Returns the checkpoint's manifest contents and the matching `Version` of each keyspace,

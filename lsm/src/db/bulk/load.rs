@@ -12,7 +12,8 @@
 //! it neither a flush nor a compaction. Where that is impossible, it declines.
 //!
 //! Guarantees:
-//! 1. Readers see all of the entries and the batch, or none of them.
+//! 1. Readers see all of the entries and the batch, or none of them. A backup of a database that
+//!    cannot flush may have only the entries, as after a crash.
 //! 2. The entries are durable on return, as is every logged commit from before the WAL sync. A
 //!    crash may lose the batch, and the commits between that sync and the load.
 //! 3. No memtable has a range tombstone for the keyspace at the commit, as for an ingest.
@@ -130,9 +131,11 @@ impl DbInner {
         let puts = entries.0.iter().map(|(key, value)| (*key, Kind::Put, *value));
         // The tables would push the working set out of the page cache, unless they belong to it.
         let is_direct = self.jobs.direct || !self.jobs.read_activity.is_active();
-        let tables = self.write_tables(&state, puts, is_direct);
-        let tables = tables.inspect_err(|error| self.record_job_error(error))?;
+        // No commit between the snapshot and the load has any of the keys, so the files can record
+        // a sequence number that orders them correctly. A repair without a manifest uses it.
         let sequence = snapshot.sequence();
+        let tables = self.write_tables(&state, puts, is_direct, sequence + 1);
+        let tables = tables.inspect_err(|error| self.record_job_error(error))?;
         let staged = Staged { keyspace, entries, tables, level_max, sequence };
         let mut edit = None;
         let result = before_commit().and_then(|()| {
@@ -168,6 +171,7 @@ impl DbInner {
         let Some(deepest) = free_level(LEVEL_COUNT - 1) else { return Ok(None) };
         // The change log and the TTL take their order from the memtables.
         if self.change_log.is_some()
+            || self.is_checkpointing()
             || options.ttl.is_some()
             || has_unflushed_range_delete(&state, keyspace)
             || entries.are_in_memtables(&state, keyspace)
@@ -200,7 +204,7 @@ impl DbInner {
                 }
             }
         }
-        if has_unflushed_range_delete(&self.current.state(), keyspace) {
+        if self.is_checkpointing() || has_unflushed_range_delete(&self.current.state(), keyspace) {
             return Ok(false);
         }
         let mut versions = self.versions.lock();

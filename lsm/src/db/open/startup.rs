@@ -270,6 +270,7 @@ fn start(
         }),
         current: if is_secondary { current.into_secondary() } else { current },
         versions: Mutex::new(versions),
+        checkpoint_token: Arc::default(),
         snapshots: Arc::new(Snapshots::new(Arc::clone(&timeline))),
         expiry: ExpiryState { last_run: Mutex::default(), timeline },
         schedule: Schedule::default(),

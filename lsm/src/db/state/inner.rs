@@ -82,6 +82,8 @@ pub(crate) struct DbInner {
     /// The manifest and the current set of tables of each keyspace.
     pub(crate) versions: Mutex<VersionSet>,
     pub(crate) snapshots: Arc<Snapshots>,
+    /// Each checkpoint holds a clone while it is being captured.
+    pub(crate) checkpoint_token: Arc<()>,
     pub(crate) expiry: ExpiryState,
     pub(crate) schedule: Schedule,
     pub(crate) write_controller: WriteController,

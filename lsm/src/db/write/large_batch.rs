@@ -109,7 +109,7 @@ impl DbInner {
             let id = entries[0].keyspace;
             let keyspace = keyspaces.get(id).ok_or_else(|| self.keyspace_dropped_error(id));
             let entries = entries.iter().map(|entry| (entry.key, entry.kind, entry.value));
-            match keyspace.and_then(|it| self.write_tables(it, entries, self.jobs.direct)) {
+            match keyspace.and_then(|it| self.write_tables(it, entries, self.jobs.direct, 0)) {
                 Ok(infos) => tables.extend(infos.into_iter().map(|info| (id, info))),
                 Err(error) => {
                     remove_files(&*self.environment.disk, &self.table_paths(&tables));
@@ -126,9 +126,11 @@ impl DbInner {
         keyspace: &KeyspaceState,
         entries: impl Iterator<Item = (&'a [u8], Kind, &'a [u8])>,
         is_direct: bool,
+        applied: SequenceNumber,
     ) -> Result<Vec<TableInfo>> {
         let options = space::scale(&keyspace.record.options, self.assess_space().step_bytes);
-        let mut output = Output::new(&self.jobs, keyspace.record.id, 0, &options).direct(is_direct);
+        let output = Output::new(&self.jobs, keyspace.record.id, 0, &options);
+        let mut output = output.direct(is_direct).applied_sequence(applied);
         let mut guard_tracker = keyspace.version.guard_keys().tracker();
         for (key, kind, value) in entries {
             if guard_tracker.crosses_guard(key) || output.table_bytes() >= options.table_bytes {

@@ -88,12 +88,21 @@ fn load_declines_if_a_conflicting_commit_precedes_or_overtakes_it() {
                 commit_conflict();
             }
             let batch = put_batch(&db, b"batch", b"");
-            let is_loaded = load_with(&db, &entries(0..10, "loaded"), &batch, || {
-                commit_conflict();
+            let result = load_with(&db, &entries(0..10, "loaded"), &batch, || {
+                if overtakes {
+                    commit_conflict();
+                }
                 Ok(())
             });
-            assert!(!is_loaded.unwrap(), "conflict {index}");
-            assert_eq!(Some(contents(&db)), expected);
+            // A load can stay above an older table.
+            let is_loaded = result.unwrap();
+            assert!(!is_loaded || !overtakes && index >= 3, "conflict {index}");
+            let mut expected = expected.unwrap();
+            if is_loaded {
+                expected.extend(entries(0..10, "loaded"));
+                expected.insert(b"batch".into(), Vec::new());
+            }
+            assert_eq!(contents(&db), expected);
             let files = treering_lsm::io::Disk::list(&disk, "/db".as_ref()).unwrap();
             let file_count = files.iter().filter(|name| name.ends_with(".sst")).count();
             assert_eq!(file_count, table_counts(&db).iter().sum(), "conflict {index}");
@@ -234,7 +243,11 @@ fn readers_and_checkpoints_see_a_prefix_of_the_loads_and_writes() {
             }
         });
         for number in (0..).take_while(|number| *number == 0 || !writer.is_finished()) {
-            check(&db);
+            // Loads decline during a checkpoint, so leave time for one.
+            let file_count = db.stats().ingested_files;
+            while db.stats().ingested_files == file_count && !writer.is_finished() {
+                check(&db);
+            }
             let path = format!("/checkpoint{number}");
             db.checkpoint(&path).unwrap();
             let environment = treering_lsm::Environment::manual(std::sync::Arc::new(disk.clone()));

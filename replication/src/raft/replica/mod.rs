@@ -3,42 +3,35 @@
 mod catch_up;
 mod election;
 mod machine;
+mod ready;
+mod restart;
 mod retention;
 mod snapshot;
 mod watch;
 
 pub(super) use watch::decode_entries;
 
-use super::batch::Batch;
 use super::config::{Config, Member};
 use super::confirmation::Claim;
-use super::consensus::{Class, Consensus, Entry, Position, RaftMessage, Ready, StoredLog};
+use super::consensus::{Class, Consensus, Entry, Position, RaftMessage, StoredLog};
 use super::full_disk::adds_data;
 use super::io::{Call, Input, Io, Purpose, timeline_version};
 use super::layout::{self, Applied, ReplicaState, StoredGroup};
 use super::leader::{FollowerStatus, Leadership, ReplicaView};
-use super::message::{Message, PageRequest, Recency, Reply, SnapshotPage};
+use super::message::{Message, PageRequest, Recency, Reply};
 use super::reads;
 use super::writer::Writer;
 use crate::base::ids::{Epoch, NodeId};
 use crate::base::planted::{Bug, planted};
 use crate::cluster::Phase;
 use crate::membership::ClusterTime;
-use crate::request::{Request, RequestError, Response, Version};
+use crate::request::{Request, RequestError, Response};
 use crate::storage::{Change, StoreError, StoreResponse, StoreResult};
 use catch_up::CatchUp;
 use election::Election;
 use retention::Retention;
-use snapshot::{Download, Snapshot};
-use std::ops::Range;
+use snapshot::Download;
 use watch::{History, Watchers};
-
-/// Between ticks, a leader keeps this many applied entries in memory for slower followers.
-const CACHED_COUNT_MAX: u64 = 8;
-/// A recovery skips this many terms, which the lost replicas may have used.
-const SKIPPED_TERM_COUNT: u64 = 1 << 20;
-const FULL_DISK_RETENTION_US: u64 = 2_000_000;
-const REPORT_INTERVAL_US: u64 = 500_000;
 
 #[derive(Debug)]
 pub(super) struct Replica {
@@ -348,32 +341,6 @@ impl Replica {
         self.catch_up.on_page_request(from, request);
     }
 
-    pub(super) fn on_page(&mut self, io: &mut Io<'_, '_>, writer: &mut Writer, page: SnapshotPage) {
-        let Some(min_position) = self.snapshot_start() else { return };
-        let is_accepted = !self.is_frozen
-            && self.leadership.is_none()
-            && self
-                .download
-                .as_mut()
-                .is_some_and(|it| it.on_page(io, writer, page, min_position, self.has_records));
-        self.has_records |= is_accepted;
-        if is_accepted && !self.state.lacks_data {
-            self.state.lacks_data = true;
-            self.save_state(io, writer);
-            self.watchers.abandon(io);
-        }
-    }
-
-    /// Returns the entry from which this replica needs a snapshot, or `None` if it needs none.
-    #[inline]
-    fn snapshot_start(&self) -> Option<Position> {
-        let missed = self.missed_start.filter(|start| {
-            start.index > self.consensus.committed() && !self.consensus.contains(*start)
-        });
-        let start = missed.unwrap_or(self.applied.position);
-        (missed.is_some() || self.state.lacks_data || self.is_corrupt).then_some(start)
-    }
-
     /// Records that a write has succeeded or failed. Entries are applied only while the writer is
     /// not busy, so no later write has any.
     pub(super) fn on_written(&mut self, io: &mut Io<'_, '_>, writer: &Writer) {
@@ -541,209 +508,6 @@ impl Replica {
             it.steward().can_skip(io, &self.consensus, &self.state.config, message.recipient())
         });
         io.send_raft(&message);
-    }
-
-    #[inline(never)]
-    fn handle_ready(&mut self, io: &mut Io<'_, '_>, writer: &mut Writer) {
-        let Ready { appended, discarded, is_state_changed, committed } =
-            self.consensus.take_ready();
-        appended.clone().for_each(|index| save_entry(io, writer, self.consensus.entry(index)));
-        if !discarded.is_empty() {
-            let span = layout::log_span(io.tablet, discarded.start, discarded.end);
-            writer.push(Change::DeleteSpan(io.state(), span));
-        }
-        if is_state_changed {
-            self.save_state(io, writer);
-        }
-        if is_state_changed || !appended.is_empty() {
-            let write = writer.require_sync();
-            if self.stored_term.0 != self.consensus.term() {
-                self.stored_term = (self.consensus.term(), write);
-            }
-        }
-        if let Some(last) = appended.last() {
-            writer.hold_end(self.consensus.entry(last).position);
-        }
-        let mut messages = std::mem::take(&mut io.shared.messages);
-        self.consensus.take_messages(&mut messages);
-        // A leader replicates entries while it syncs them. Its term must be durable, though.
-        let may_send = self.consensus.is_leader() && writer.is_durable(self.stored_term.1);
-        for message in messages.drain(..) {
-            if may_send { self.send(io, message) } else { writer.hold_message(message) }
-        }
-        io.shared.messages = messages;
-        self.consensus.take_reads(|context, index| {
-            self.leadership.iter_mut().for_each(|it| it.on_read_confirmed(context, index));
-        });
-        if !committed.is_empty() && !self.state.lacks_data {
-            self.apply(io, writer, committed);
-        }
-    }
-
-    fn apply(&mut self, io: &mut Io<'_, '_>, writer: &mut Writer, indexes: Range<u64>) {
-        let generation = self.applied.generation;
-        for index in indexes {
-            let entry = self.consensus.entry(index).clone();
-            if self.apply_entry(io, writer, &entry).is_none() {
-                // The entry is malformed, so only a snapshot can bring this replica past it.
-                self.state.lacks_data = true;
-                self.missed_start = Some(entry.position);
-                self.consensus.step_down();
-                self.watchers.abandon(io);
-                self.save_state(io, writer);
-                break;
-            }
-            self.applied.position = entry.position;
-            self.retention.count_entry(entry.data.len());
-        }
-        if self.applied.generation != generation {
-            self.generation_since_us = io.now_us();
-        }
-        self.save_applied(io, writer);
-        let index = self.applied.position.index;
-        self.consensus.on_applied(index);
-        let matched = self.retention.min_matched(&self.consensus, io.now_us());
-        let needed = matched.max(index.saturating_sub(CACHED_COUNT_MAX));
-        self.consensus.evict(needed.min(index));
-        self.trim_log(io, writer);
-    }
-
-    fn apply_entry(
-        &mut self,
-        io: &mut Io<'_, '_>,
-        writer: &mut Writer,
-        entry: &Entry,
-    ) -> Option<()> {
-        if entry.is_config {
-            let config = layout::decode_state::<Config>(&entry.data).filter(Config::is_valid)?;
-            // A recovery overrides the changes that were still in the log.
-            if config.epoch >= self.state.config.epoch {
-                self.consensus.apply_config(&self.state.config, &config).then_some(())?;
-                self.state.config = config;
-                self.save_state(io, writer);
-            }
-        } else if !entry.data.is_empty() {
-            let batch = Batch::decode(&entry.data)?;
-            machine::apply(io, writer, &mut self.watchers, &mut self.applied, batch);
-        }
-        Some(())
-    }
-
-    fn trim_log(&mut self, io: &mut Io<'_, '_>, writer: &mut Writer) {
-        let (mut limits, now_us) = (io.shared.limits, io.now_us());
-        if io.shared.disk.is_full() {
-            // The log holds a copy of every recent value.
-            limits.retained_log_us = limits.retained_log_us.min(FULL_DISK_RETENTION_US);
-        }
-        if self.visible.position.index > self.consensus.base().index {
-            self.retention.mark(&limits, now_us, &self.visible);
-        }
-        let due = self.retention.take_due(&limits, now_us, &self.consensus);
-        if let Some(mark) = due {
-            self.truncate_log(io, writer, mark.position, mark.version);
-        }
-    }
-
-    fn truncate_log(
-        &mut self,
-        io: &mut Io<'_, '_>,
-        writer: &mut Writer,
-        base: Position,
-        version: Version,
-    ) {
-        let first = self.consensus.base().index + 1;
-        if base.index >= first {
-            io.shared.counters.truncations += 1;
-            self.consensus.truncate(base);
-            self.state.truncated_version = version;
-            let span = layout::log_span(io.tablet, first, base.index + 1);
-            writer.push(Change::DeleteSpan(io.state(), span));
-            self.save_state(io, writer);
-        }
-    }
-
-    #[cold]
-    fn advance_download(&mut self, io: &mut Io<'_, '_>, writer: &mut Writer) {
-        let Some(min_position) = self.snapshot_start() else {
-            self.missed_start = None;
-            return self.end_download(io);
-        };
-        // A snapshot would use up the reserve.
-        let cannot_write = writer.error().is_some() || io.shared.disk.is_full();
-        if cannot_write || !writer.is_idle() || self.is_frozen {
-            io.shared.copying.retain(|it| *it != io.tablet || !cannot_write);
-            return;
-        }
-        let source = self.remote_leader(io);
-        let is_repair = !self.state.lacks_data && min_position == self.applied.position;
-        let download = self.download.get_or_insert_with(|| Download::new(io));
-        if download.write_records(io, writer) {
-            return;
-        }
-        match download.take_snapshot() {
-            Some(snapshot) => self.install(io, writer, snapshot),
-            None => download.request_page(io, writer, source, min_position, is_repair),
-        }
-    }
-
-    fn end_download(&mut self, io: &mut Io<'_, '_>) {
-        if self.download.take().is_some() {
-            io.shared.copying.remove(&io.tablet);
-        }
-    }
-
-    fn install(&mut self, io: &mut Io<'_, '_>, writer: &mut Writer, snapshot: Snapshot) {
-        io.shared.counters.snapshots += 1;
-        let Snapshot { applied, config, consistent_index } = snapshot;
-        let position = applied.position;
-        self.consensus.restart(&config, position.term, position, true);
-        (self.state.config, self.state.consistent_index) = (config, consistent_index);
-        (self.applied, self.state.truncated_version) = (applied, applied.version);
-        (self.retention, self.generation_since_us) = (Retention::default(), io.now_us());
-        self.is_corrupt = false;
-        // The store discards a corrupt block only once range deletes cover it. The same atomic
-        // write restores the votes and the entries after the snapshot.
-        writer.push(Change::DeleteSpan(io.state(), layout::consensus_span(io.tablet)));
-        self.consensus.entries().for_each(|entry| save_entry(io, writer, entry));
-        self.save_applied(io, writer);
-        self.finish_restart(io, writer);
-    }
-
-    /// Makes this replica the only voter, with the data and the log that it has.
-    pub(super) fn recover(&mut self, io: &mut Io<'_, '_>, writer: &mut Writer, epoch: Epoch) {
-        io.shared.counters.recoveries += 1;
-        self.state.config = Config::of_voters(epoch, [self.consensus.id()]);
-        self.state.consistent_index = 0;
-        let term = self.consensus.term() + SKIPPED_TERM_COUNT;
-        self.consensus.restart(&self.state.config, term, self.applied.position, false);
-        self.finish_restart(io, writer);
-    }
-
-    fn finish_restart(&mut self, io: &mut Io<'_, '_>, writer: &mut Writer) {
-        (self.state.lacks_data, self.has_records, self.missed_start) = (false, true, None);
-        self.end_download(io);
-        self.update_leadership(io, writer);
-        self.election = Election::new(self.consensus.term());
-        writer.drop_held();
-        self.save_state(io, writer);
-        self.stored_term = (self.consensus.term(), writer.require_sync());
-    }
-
-    /// Reports that this replica is a learner with all data, if a move waits for that. Returns
-    /// whether one does.
-    fn report_copied(&mut self, io: &mut Io<'_, '_>) -> bool {
-        let tablet = io.placement();
-        let is_awaited =
-            tablet.phase() == Phase::Copying && tablet.copying().any(|it| it == io.cx.node);
-        if is_awaited
-            && self.is_consistent()
-            && self.state.config.contains(self.consensus.id())
-            && io.now_us() >= self.next_report_us
-        {
-            self.next_report_us = io.now_us() + REPORT_INTERVAL_US;
-            io.report(io.cx.node, tablet.members().since);
-        }
-        is_awaited
     }
 
     /// Does the periodic work. Returns whether the replica needs the next tick.

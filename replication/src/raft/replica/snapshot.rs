@@ -123,6 +123,7 @@ impl Download {
         let (Some(source), Some(cursor)) = (source, &self.cursor) else {
             return self.end_turn(io, writer);
         };
+        // Only a copy with a turn holds a buffer, so waiting for one cannot deadlock.
         let has_turn =
             io.shared.copying.len() < COPY_COUNT_MAX || io.shared.copying.contains(&io.tablet);
         if self.in_flight.is_some() || now_us < self.paused_until_us || !has_turn {
@@ -161,6 +162,17 @@ impl Download {
     fn end_turn(&mut self, io: &mut Io<'_, '_>, writer: &mut Writer) {
         io.shared.copying.remove(&io.tablet);
         writer.add_records(io, self.buffer.take_all());
+    }
+
+    /// Like [`Download::end_turn`], for a replica that cannot write. The collected records will be
+    /// fetched again.
+    pub(super) fn suspend(&mut self, io: &mut Io<'_, '_>) {
+        io.shared.copying.remove(&io.tablet);
+        if let Some((start, _)) = self.buffer.take_all().into_iter().next() {
+            self.cursor = Some(SnapshotCursor { is_in_records: true, start });
+        }
+        (self.id, self.in_flight) = (io.shared.next_id(), None);
+        self.buffer.release();
     }
 
     /// Collects a page. Returns false if it is not the expected one.

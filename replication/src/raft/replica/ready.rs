@@ -1,0 +1,138 @@
+//! Carries out what Raft has decided: stores and applies entries, sends messages, and truncates
+//! the log.
+
+use super::{Replica, machine, save_entry};
+use crate::raft::batch::Batch;
+use crate::raft::config::Config;
+use crate::raft::consensus::{Entry, Position, Ready};
+use crate::raft::io::Io;
+use crate::raft::layout;
+use crate::raft::writer::Writer;
+use crate::request::Version;
+use crate::storage::Change;
+use std::ops::Range;
+
+/// Between ticks, a leader keeps this many applied entries in memory for slower followers.
+const CACHED_COUNT_MAX: u64 = 8;
+const FULL_DISK_RETENTION_US: u64 = 2_000_000;
+
+impl Replica {
+    #[inline(never)]
+    pub(super) fn handle_ready(&mut self, io: &mut Io<'_, '_>, writer: &mut Writer) {
+        let Ready { appended, discarded, is_state_changed, committed } =
+            self.consensus.take_ready();
+        appended.clone().for_each(|index| save_entry(io, writer, self.consensus.entry(index)));
+        if !discarded.is_empty() {
+            let span = layout::log_span(io.tablet, discarded.start, discarded.end);
+            writer.push(Change::DeleteSpan(io.state(), span));
+        }
+        if is_state_changed {
+            self.save_state(io, writer);
+        }
+        if is_state_changed || !appended.is_empty() {
+            let write = writer.require_sync();
+            if self.stored_term.0 != self.consensus.term() {
+                self.stored_term = (self.consensus.term(), write);
+            }
+        }
+        if let Some(last) = appended.last() {
+            writer.hold_end(self.consensus.entry(last).position);
+        }
+        let mut messages = std::mem::take(&mut io.shared.messages);
+        self.consensus.take_messages(&mut messages);
+        // A leader replicates entries while it syncs them. Its term must be durable, though.
+        let may_send = self.consensus.is_leader() && writer.is_durable(self.stored_term.1);
+        for message in messages.drain(..) {
+            if may_send { self.send(io, message) } else { writer.hold_message(message) }
+        }
+        io.shared.messages = messages;
+        self.consensus.take_reads(|context, index| {
+            self.leadership.iter_mut().for_each(|it| it.on_read_confirmed(context, index));
+        });
+        if !committed.is_empty() && !self.state.lacks_data {
+            self.apply(io, writer, committed);
+        }
+    }
+
+    fn apply(&mut self, io: &mut Io<'_, '_>, writer: &mut Writer, indexes: Range<u64>) {
+        let generation = self.applied.generation;
+        for index in indexes {
+            let entry = self.consensus.entry(index).clone();
+            if self.apply_entry(io, writer, &entry).is_none() {
+                // The entry is malformed, so only a snapshot can bring this replica past it.
+                self.state.lacks_data = true;
+                self.missed_start = Some(entry.position);
+                self.consensus.step_down();
+                self.watchers.abandon(io);
+                self.save_state(io, writer);
+                break;
+            }
+            self.applied.position = entry.position;
+            self.retention.count_entry(entry.data.len());
+        }
+        if self.applied.generation != generation {
+            self.generation_since_us = io.now_us();
+        }
+        self.save_applied(io, writer);
+        let index = self.applied.position.index;
+        self.consensus.on_applied(index);
+        let matched = self.retention.min_matched(&self.consensus, io.now_us());
+        let needed = matched.max(index.saturating_sub(CACHED_COUNT_MAX));
+        self.consensus.evict(needed.min(index));
+        self.trim_log(io, writer);
+    }
+
+    fn apply_entry(
+        &mut self,
+        io: &mut Io<'_, '_>,
+        writer: &mut Writer,
+        entry: &Entry,
+    ) -> Option<()> {
+        if entry.is_config {
+            let config = layout::decode_state::<Config>(&entry.data).filter(Config::is_valid)?;
+            // A recovery overrides the changes that were still in the log.
+            if config.epoch >= self.state.config.epoch {
+                self.consensus.apply_config(&self.state.config, &config).then_some(())?;
+                self.state.config = config;
+                self.save_state(io, writer);
+            }
+        } else if !entry.data.is_empty() {
+            let batch = Batch::decode(&entry.data)?;
+            machine::apply(io, writer, &mut self.watchers, &mut self.applied, batch);
+        }
+        Some(())
+    }
+
+    pub(super) fn trim_log(&mut self, io: &mut Io<'_, '_>, writer: &mut Writer) {
+        let (mut limits, now_us) = (io.shared.limits, io.now_us());
+        if io.shared.disk.is_full() {
+            // The log holds a copy of every recent value.
+            limits.retained_log_us = limits.retained_log_us.min(FULL_DISK_RETENTION_US);
+        }
+        if self.visible.position.index > self.consensus.base().index {
+            self.retention.mark(&limits, now_us, &self.visible);
+        }
+        let due = self.retention.take_due(&limits, now_us, &self.consensus);
+        if let Some(mark) = due {
+            self.truncate_log(io, writer, mark.position, mark.version);
+        }
+    }
+
+    pub(super) fn truncate_log(
+        &mut self,
+        io: &mut Io<'_, '_>,
+        writer: &mut Writer,
+        base: Position,
+        version: Version,
+    ) {
+        let first = self.consensus.base().index + 1;
+        if base.index >= first {
+            io.shared.counters.truncations += 1;
+            self.consensus.truncate(base);
+            self.state.truncated_version = version;
+            let span = layout::log_span(io.tablet, first, base.index + 1);
+            writer.push(Change::DeleteSpan(io.state(), span));
+            self.save_state(io, writer);
+        }
+    }
+}
