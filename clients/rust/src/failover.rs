@@ -221,10 +221,14 @@ impl Failover {
                 let routes = inner.routes(keyspace).await?;
                 self.is_local = routes.is_local;
                 let now = inner.clock.elapsed();
-                let routed =
-                    || routes.nodes_for(key, false, now, |it| check_if_due(&inner, it, now));
-                let nodes = self.pinned_node.as_ref().map_or_else(routed, |node| vec![node]);
-                nodes.into_iter().cloned().collect()
+                let check = |node: &Arc<NodeHealth>| check_if_due(&inner, node, now);
+                match &self.pinned_node {
+                    Some(node) => vec![Arc::clone(node)],
+                    None => {
+                        let nodes = routes.nodes_for(routes.tablet_of(key), false, now, check);
+                        nodes.into_iter().cloned().collect()
+                    }
+                }
             }
         };
         self.round = Some(nodes.into_iter().map(|node| (node, None)).collect());
@@ -266,7 +270,7 @@ impl Failover {
             }
             Candidates::Replicas { is_write: true, .. } if self.is_local => {
                 // The status of the call itself does not show whether the request was sent.
-                let connected = inner.ensure_connected(&node.address).await;
+                let connected = inner.ensure_connected(&node).await;
                 if connected.is_ok() {
                     self.pinned_node = Some(Arc::clone(&node));
                 }

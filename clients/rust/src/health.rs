@@ -3,8 +3,8 @@
 //! There is no timer. An operation starts a check of its candidate nodes if one is due, and does
 //! not wait for it. An idle or short-lived client therefore sends no checks.
 
-use crate::call::Inner;
 use crate::failover::within;
+use crate::inner::Inner;
 use crate::nodes::NodeHealth;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, AtomicU64, Ordering::Relaxed};

@@ -69,6 +69,7 @@
 //! multiplexed over a few long-lived gRPC streams per node, and cost the server less when many are
 //! in flight on the same stream.
 
+mod attempt_error;
 mod attempts;
 mod bulk;
 mod call;
@@ -76,6 +77,7 @@ mod clock;
 mod dial;
 mod failover;
 mod health;
+mod inner;
 mod nodes;
 mod pages;
 mod pipe;
@@ -217,7 +219,7 @@ pub enum Error {
 
 /// A connection to a cluster. Clones share their streams and routing tables.
 #[derive(Clone)]
-pub struct Client(Arc<call::Inner>);
+pub struct Client(Arc<inner::Inner>);
 
 impl std::fmt::Debug for Client {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -251,7 +253,7 @@ impl Client {
         options: Options,
     ) -> Result<Client, Error> {
         let nodes = nodes.into_iter().map(Into::into).collect();
-        Ok(Client(Arc::new(call::Inner::connect(nodes, options).await?)))
+        Ok(Client(Arc::new(inner::Inner::connect(nodes, options).await?)))
     }
 
     /// Returns a handle to a keyspace, with level `QUORUM` and synced writes.
@@ -354,7 +356,8 @@ impl Keyspace {
     /// # Errors
     /// Fails on an error that is not retryable, or when the timeout expires.
     pub async fn get(&self, key: impl Into<Bytes>) -> Result<Entry, Error> {
-        self.get_sorted(key, Bytes::new()).await
+        let mut get = self.get_operation(key.into(), Bytes::new());
+        into_entry(self.call(&mut get).await)
     }
 
     /// Reads the entry with partition key `key` and sort key `sort`.
@@ -366,13 +369,8 @@ impl Keyspace {
         key: impl Into<Bytes>,
         sort: impl Into<Bytes>,
     ) -> Result<Entry, Error> {
-        let (key, keyspace) = (key.into(), self.name.to_string());
-        let options = self.read_options();
-        let get = GetRequest { keyspace, key: key.clone(), sort: sort.into(), options };
-        match self.call(&key, Operation::Get(get)).await? {
-            Outcome::Found(response) => Ok(Entry(response)),
-            other => Err(unexpected_response(&other)),
-        }
+        let mut get = self.get_operation(key.into(), sort.into());
+        into_entry(self.call(&mut get).await)
     }
 
     /// Writes a value, replacing the current values of `key`.
@@ -385,7 +383,8 @@ impl Keyspace {
         key: impl Into<Bytes>,
         value: impl Into<Bytes>,
     ) -> Result<Receipt, Error> {
-        self.write_one(key.into(), Some(value.into()), None).await
+        let mut put = self.write_operation(key.into(), Some(value.into()), None);
+        into_receipt(self.call(&mut put).await)
     }
 
     /// Writes a value that replaces the values in `read`, an earlier result of [`Keyspace::get`]
@@ -402,7 +401,9 @@ impl Keyspace {
         read: &Entry,
         value: impl Into<Bytes>,
     ) -> Result<Receipt, Error> {
-        self.write_one(key.into(), Some(value.into()), Some(read.0.context.clone())).await
+        let context = Some(read.0.context.clone());
+        let mut put = self.write_operation(key.into(), Some(value.into()), context);
+        into_receipt(self.call(&mut put).await)
     }
 
     /// Deletes the entry of `key` that has an empty sort key. Other entries of the partition
@@ -411,7 +412,8 @@ impl Keyspace {
     /// # Errors
     /// See [`Keyspace::put`].
     pub async fn delete(&self, key: impl Into<Bytes>) -> Result<Receipt, Error> {
-        self.write_one(key.into(), None, None).await
+        let mut delete = self.write_operation(key.into(), None, None);
+        into_receipt(self.call(&mut delete).await)
     }
 
     /// Atomically applies up to 1,024 puts and deletes to the partition `key`. Each [`Mutation`]
@@ -427,48 +429,38 @@ impl Keyspace {
         let (key, keyspace) = (key.into(), self.name.to_string());
         let write = WriteRequest {
             keyspace,
-            key: key.clone(),
+            key,
             mutations,
             options: self.write_options(),
             expires_ms: Vec::new(),
         };
-        self.send_write(&key, Operation::Write(write)).await
+        into_receipt(self.call(&mut Operation::Write(write)).await)
     }
 
-    async fn write_one(
+    fn get_operation(&self, key: Bytes, sort: Bytes) -> Operation {
+        let (keyspace, options) = (String::from(&*self.name), self.read_options());
+        Operation::Get(GetRequest { keyspace, key, sort, options })
+    }
+
+    /// Returns a put, or a delete if `value` is `None`.
+    fn write_operation(
         &self,
         key: Bytes,
         value: Option<Bytes>,
         context: Option<Bytes>,
-    ) -> Result<Receipt, Error> {
-        let (keyspace, sort, options) = (self.name.to_string(), Bytes::new(), self.write_options());
-        let operation = match value {
+    ) -> Operation {
+        let (keyspace, options) = (String::from(&*self.name), self.write_options());
+        let (sort, ttl_ms) = (Bytes::new(), 0);
+        match value {
             Some(value) => {
-                let (key, ttl_ms) = (key.clone(), 0);
-                let put = PutRequest { keyspace, key, sort, value, context, ttl_ms, options };
-                Operation::Put(put)
+                Operation::Put(PutRequest { keyspace, key, sort, value, context, ttl_ms, options })
             }
-            None => {
-                let key = key.clone();
-                Operation::Delete(DeleteRequest { keyspace, key, sort, context, options })
-            }
-        };
-        self.send_write(&key, operation).await
-    }
-
-    async fn send_write(&self, key: &Bytes, operation: Operation) -> Result<Receipt, Error> {
-        match self.call(key, operation).await? {
-            Outcome::Written(receipt) => Ok(receipt),
-            other => Err(unexpected_response(&other)),
+            None => Operation::Delete(DeleteRequest { keyspace, key, sort, context, options }),
         }
     }
 
-    fn call(
-        &self,
-        key: &[u8],
-        operation: Operation,
-    ) -> impl Future<Output = Result<Outcome, Error>> {
-        self.client.0.call(self, key, operation)
+    fn call(&self, operation: &mut Operation) -> impl Future<Output = Result<Outcome, Error>> {
+        self.client.0.call(self, operation)
     }
 
     fn write_options(&self) -> Option<WriteOptions> {
@@ -480,6 +472,20 @@ impl Keyspace {
     fn read_options(&self) -> Option<ReadOptions> {
         let (sloppy, strict) = (self.is_sloppy == Some(true), self.is_sloppy == Some(false));
         Some(ReadOptions { level: self.level as i32, sloppy, strict, ..ReadOptions::default() })
+    }
+}
+
+fn into_entry(result: Result<Outcome, Error>) -> Result<Entry, Error> {
+    match result? {
+        Outcome::Found(response) => Ok(Entry(response)),
+        other => Err(unexpected_response(&other)),
+    }
+}
+
+fn into_receipt(result: Result<Outcome, Error>) -> Result<Receipt, Error> {
+    match result? {
+        Outcome::Written(receipt) => Ok(receipt),
+        other => Err(unexpected_response(&other)),
     }
 }
 

@@ -14,7 +14,9 @@
 use crate::clock::Clock;
 use crate::failover::VersionCheck;
 use crate::health::{HealthCheck, HealthStatus};
+use crate::pipe::Pipe;
 use parking_lot::Mutex;
+use smallvec::SmallVec;
 use std::collections::HashMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
@@ -49,6 +51,8 @@ pub(super) struct NodeHealth {
     has_failed_write: AtomicBool,
     pub(super) check: HealthCheck,
     pub(super) version: VersionCheck,
+    /// The open streams.
+    pub(super) pipes: Mutex<Vec<Arc<Pipe>>>,
 }
 
 /// A guard for an operation that is in flight on a node. Dropping it without recording a response
@@ -74,8 +78,8 @@ impl InFlight<'_> {
     }
 
     /// Records the success of a single-key operation. If it was slow, the node is avoided briefly.
-    pub(super) fn succeed_unless_slow(self) {
-        match self.clock.elapsed().saturating_sub(self.started_at) <= SLOW_RESPONSE_THRESHOLD {
+    pub(super) fn succeed_unless_slow(self, now: Duration) {
+        match now.saturating_sub(self.started_at) <= SLOW_RESPONSE_THRESHOLD {
             true => self.succeed(),
             false => self.back_off(INITIAL_BACKOFF),
         }
@@ -190,8 +194,7 @@ fn backoff_end_us(now: Duration, failure_count: u32) -> u64 {
 /// must then send its operation there.
 pub(super) fn sort(nodes: &mut [&Arc<NodeHealth>], now: Duration) {
     let now_us = now.as_micros() as u64;
-    // Compute each key only once, because concurrent operations change it.
-    nodes.sort_by_cached_key(|node| {
+    sort_by_snapshot(nodes, |node| {
         let load = node.in_flight_count.load(Ordering::Relaxed) / BUSY_IN_FLIGHT_COUNT;
         (node.health_key(now_us), load, node.rank)
     });
@@ -201,8 +204,17 @@ pub(super) fn sort(nodes: &mut [&Arc<NodeHealth>], now: Duration) {
 /// Like [`sort`], but only moves the avoided nodes to the end.
 pub(super) fn sort_by_health(nodes: &mut [&Arc<NodeHealth>], now: Duration) {
     let now_us = now.as_micros() as u64;
-    nodes.sort_by_cached_key(|node| node.health_key(now_us));
+    sort_by_snapshot(nodes, |node| node.health_key(now_us));
     claim_first(nodes, now);
+}
+
+/// Sorts stably, and computes each key only once, because concurrent operations change it.
+fn sort_by_snapshot<K: Copy + Ord>(nodes: &mut [&Arc<NodeHealth>], key: impl Fn(&NodeHealth) -> K) {
+    if nodes.len() > 1 {
+        let mut keyed: SmallVec<[_; 5]> = nodes.iter().map(|node| (key(node), *node)).collect();
+        keyed.sort_by_key(|(key, _)| *key);
+        nodes.iter_mut().zip(&keyed).for_each(|(node, sorted)| *node = sorted.1);
+    }
 }
 
 /// Moves the first node to the end if another operation is probing it.
@@ -245,6 +257,7 @@ impl Nodes {
             has_failed_write: AtomicBool::new(false),
             check: HealthCheck::new(),
             version: VersionCheck::default(),
+            pipes: Mutex::default(),
         });
         by_address.insert(address.to_owned(), Arc::clone(&node));
         node

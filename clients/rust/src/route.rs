@@ -4,10 +4,14 @@
 use super::nodes::{self, NodeHealth, Nodes};
 use crate::health::HealthStatus;
 use crate::proto::RouteResponse;
+use smallvec::SmallVec;
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use xxhash_rust::xxh3::xxh3_64;
+
+/// The nodes to try for an operation, in order.
+type Candidates<'a> = SmallVec<[&'a Arc<NodeHealth>; 6]>;
 
 /// The routing table of one keyspace.
 #[derive(Debug, Default)]
@@ -43,12 +47,20 @@ impl Routes {
         Routes { replicas, nodes, cluster, is_raft, is_local, contact_points, latest_timestamp }
     }
 
+    /// Raises [`Routes::latest_timestamp`].
+    pub(super) fn observe_timestamp(&self, time: u64) {
+        // Most reads return an older one, and then leave the cache line shared.
+        if time > self.latest_timestamp.load(Ordering::Relaxed) {
+            self.latest_timestamp.fetch_max(time, Ordering::Relaxed);
+        }
+    }
+
     /// Returns the index of the tablet that holds a partition key.
     pub(super) fn tablet_of(&self, key: &[u8]) -> usize {
         tablet_of(token_of(key), self.replicas.len())
     }
 
-    /// Returns the nodes to try for `key`: its replicas in order of preference, then all other
+    /// Returns the nodes to try for `tablet`: its replicas in order of preference, then all other
     /// nodes. With `needs_leader`, the healthy replicas keep the order of the routing table.
     /// Calls `check` with the nodes whose health affects the choice.
     ///
@@ -59,16 +71,16 @@ impl Routes {
     /// clients, which must agree on the node.
     pub(super) fn nodes_for(
         &self,
-        key: &[u8],
+        tablet: usize,
         needs_leader: bool,
         now: Duration,
         check: impl Fn(&Arc<NodeHealth>),
-    ) -> Vec<&Arc<NodeHealth>> {
+    ) -> Candidates<'_> {
         if self.is_local {
             return self.contact_points.iter().collect();
         }
-        let replicas = self.replicas.get(self.tablet_of(key));
-        let mut nodes: Vec<&Arc<NodeHealth>> = replicas.into_iter().flatten().collect();
+        let replicas = self.replicas.get(tablet).map_or(&[][..], Vec::as_slice);
+        let mut nodes: Candidates<'_> = replicas.iter().collect();
         match needs_leader {
             true => nodes::sort_by_health(&mut nodes, now),
             false => nodes::sort(&mut nodes, now),
@@ -128,7 +140,7 @@ mod tests {
         let (nodes, seeds, now) = (Nodes::new(0), ["n3", "n1"].map(String::from), Duration::ZERO);
         let routes = Routes::new(response, &nodes, &seeds);
         nodes.get_or_insert("n3").begin(Clock::start(), now, Duration::ZERO, true).fail();
-        let candidates = routes.nodes_for(b"oak", false, now, |_| {});
+        let candidates = routes.nodes_for(routes.tablet_of(b"oak"), false, now, |_| {});
         assert!(candidates.iter().map(|node| &node.address).eq(&seeds));
     }
 
@@ -141,20 +153,20 @@ mod tests {
         let now = Duration::ZERO;
         for seed in 0..3 {
             let routes = Routes::new(response.clone(), &Nodes::new(seed), &[]);
-            let candidates = routes.nodes_for(b"oak", false, now, |_| {});
+            let candidates = routes.nodes_for(routes.tablet_of(b"oak"), false, now, |_| {});
             let tablet = Tablets::new(2).unwrap().of(Token::of(b"oak")).0 as usize;
             let is_replica = |node: &Arc<NodeHealth>| {
                 routes.replicas[tablet].iter().any(|replica| Arc::ptr_eq(replica, node))
             };
             assert!(is_replica(candidates[0]) && is_replica(candidates[1]));
-            let leader = routes.nodes_for(b"oak", true, now, |_| {})[0];
+            let leader = routes.nodes_for(routes.tablet_of(b"oak"), true, now, |_| {})[0];
             assert!(Arc::ptr_eq(leader, &routes.replicas[tablet][0]));
             let mut candidates: Vec<&str> =
                 candidates.iter().map(|node| &node.address[..]).collect();
             candidates.sort_unstable();
             assert_eq!(candidates, ["n1", "n2", "n3", "n4"]);
         }
-        assert!(Routes::default().nodes_for(b"oak", false, now, |_| {}).is_empty());
+        assert!(Routes::default().nodes_for(0, false, now, |_| {}).is_empty());
     }
 
     #[test]
@@ -170,7 +182,10 @@ mod tests {
             let is_checked = std::cell::Cell::new(false);
             let check =
                 |node: &Arc<NodeHealth>| is_checked.set(is_checked.get() || node.address == "n1");
-            assert_eq!(routes.nodes_for(b"oak", false, now, check)[0].address, first);
+            assert_eq!(
+                routes.nodes_for(routes.tablet_of(b"oak"), false, now, check)[0].address,
+                first
+            );
             assert!(is_checked.get(), "only a check can end the avoidance");
         }
     }

@@ -7,7 +7,6 @@ use crate::proto::kv_client::KvClient;
 use crate::proto::{ScanRequest, ScanResponse, Segment};
 use crate::wire::{Operation, Outcome};
 use bytes::Bytes;
-use std::sync::atomic::Ordering;
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status, Streaming};
 
@@ -174,7 +173,7 @@ impl ScanPages {
         self.has_started = true;
         // A lookup here could be cancelled, and the page would be lost.
         if let Some(routes) = self.keyspace.client.0.cached_routes(&self.keyspace.name) {
-            routes.latest_timestamp.fetch_max(page.time, Ordering::Relaxed);
+            routes.observe_timestamp(page.time);
             if let (Some(session), false) = (&self.keyspace.session, key.is_empty()) {
                 session.observe(routes.tablet_of(&key), page.tablet_version);
             }
@@ -188,8 +187,8 @@ impl ScanPages {
         if self.has_started || key.is_empty() || !(1..=PIPED_LIMIT_MAX).contains(limit) {
             return Ok(None);
         }
-        let operation = Operation::Scan(self.pages.request.clone());
-        match self.keyspace.call(key, operation).await {
+        let mut operation = Operation::Scan(self.pages.request.clone());
+        match self.keyspace.call(&mut operation).await {
             Ok(Outcome::Scanned(page)) => Ok(Some(page)),
             Ok(other) => Err(unexpected_response(&other)),
             // Version 0.1.0 has no scans on a `Pipe`. An invalid request fails again as a stream.

@@ -146,8 +146,7 @@ impl Keyspace {
     pub async fn transact(&self, transaction: Transaction) -> Result<Committed, Error> {
         let (keyspace, options) = (self.name.to_string(), self.write_options());
         let request = TransactRequest { keyspace, options, ..transaction.0 };
-        let key = request.key.clone();
-        let response = match self.call(&key, Operation::Transact(request)).await? {
+        let response = match self.call(&mut Operation::Transact(request)).await? {
             Outcome::Transacted(response) => response,
             other => return Err(unexpected_response(&other)),
         };

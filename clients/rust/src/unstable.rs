@@ -9,7 +9,7 @@ pub use crate::failover::{check_node, is_avoided, is_connection_error, reason};
 pub use crate::pages::{PagedRequest, Pages, Remainder};
 pub use crate::route::{tablet_of, token_of};
 
-use crate::call::Inner;
+use crate::inner::Inner;
 use crate::{Client, Error, Options};
 use std::sync::Arc;
 

@@ -37,6 +37,19 @@ pub const WATCH_GAP_REASON: &str = "WATCH_GAP";
 /// The `ErrorInfo` metadata key of [`WATCH_GAP_REASON`] with the oldest available version.
 pub const OLDEST_VERSION_KEY: &str = "oldest_version";
 
+/// Length of the prefix before each gRPC message: a compression flag and the length.
+pub const PREFIX_BYTES: usize = 5;
+
+/// The protobuf tag of `PipeRequest::id`.
+pub const REQUEST_ID_TAG: u8 = 0x08;
+
+/// Returns the prefix for a message of `length` bytes.
+#[inline]
+pub fn prefix(length: usize) -> [u8; PREFIX_BYTES] {
+    let [a, b, c, d] = (length as u32).to_be_bytes();
+    [0, a, b, c, d]
+}
+
 /// Returns a stub of the `Kv` service that accepts responses up to [`MESSAGE_BYTES_MAX`].
 pub fn kv_client(channel: Channel) -> KvClient<Channel> {
     KvClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX)

@@ -4,6 +4,7 @@ pub(crate) use treering_client::wire::{CONNECTION_WINDOW_BYTES, FRAME_BYTES_MAX}
 pub use treering_client::wire::{MESSAGE_BYTES_MAX, SmallCodec};
 pub(crate) use treering_client::wire::{OLDEST_VERSION_KEY, WATCH_GAP_REASON};
 pub(crate) use treering_client::wire::{Operation, Outcome, PipeRequest, PipeResponse};
+pub(crate) use treering_client::wire::{PREFIX_BYTES, REQUEST_ID_TAG, prefix};
 
 /// The public API: the client crate's messages and stubs, and the server stubs.
 #[allow(missing_docs, unreachable_pub, clippy::all, reason = "generated from the .proto files")]
@@ -24,12 +25,3 @@ pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descrip
 
 /// The maximum number of concurrent calls on one connection. Clients queue further calls.
 pub(crate) const CALL_COUNT_MAX: u32 = 1024;
-
-/// Length of the prefix before each gRPC message: a compression flag and the length.
-pub(crate) const PREFIX_BYTES: usize = 5;
-
-/// Returns the prefix for a message of `length` bytes.
-pub(crate) fn prefix(length: usize) -> [u8; PREFIX_BYTES] {
-    let [a, b, c, d] = (length as u32).to_be_bytes();
-    [0, a, b, c, d]
-}

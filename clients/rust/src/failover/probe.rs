@@ -1,8 +1,8 @@
 //! The checks of a node before it receives a request.
 
 use super::{is_connection_error, within};
-use crate::call::Inner;
 use crate::health::{PREFERRED, is_serving};
+use crate::inner::Inner;
 use crate::nodes::NodeHealth;
 use crate::proto::ScanRequest;
 use crate::single_flight::{SingleFlight, find_or_create};

@@ -37,6 +37,18 @@ pub enum Operation {
 }
 
 impl Operation {
+    /// Returns the partition key.
+    pub fn key(&self) -> &[u8] {
+        match self {
+            Operation::Get(GetRequest { key, .. })
+            | Operation::Put(PutRequest { key, .. })
+            | Operation::Delete(DeleteRequest { key, .. })
+            | Operation::Write(WriteRequest { key, .. })
+            | Operation::Scan(ScanRequest { key, .. })
+            | Operation::Transact(TransactRequest { key, .. }) => key,
+        }
+    }
+
     /// Returns whether the operation cannot change anything.
     pub fn is_read(&self) -> bool {
         match self {

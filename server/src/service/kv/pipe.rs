@@ -15,7 +15,7 @@ use super::state::KvService;
 use crate::admission::Cost;
 use crate::base::semaphore::Permit;
 use crate::base::wire::v1::{Error, ErrorReason};
-use crate::base::wire::{Operation, PipeRequest};
+use crate::base::wire::{Operation, PipeRequest, REQUEST_ID_TAG};
 use crate::driver::DeferredProcessing;
 use crate::meta::keyspace_name;
 use crate::net::tokens::{Denial, Grant, Right, Tokens};
@@ -52,8 +52,6 @@ const CREDIT_BYTES_MAX: usize = 256 << 10;
 const MEMORY_WAIT_MAX: Duration = Duration::from_secs(20);
 /// A practical lower bound on the encoded size of a get, for preallocation.
 const GET_BYTES_MIN: usize = 16;
-/// The protobuf tag of `PipeRequest::id`.
-const ID_TAG: u8 = 0x08;
 
 /// The credentials of a stream's client, and its cached permissions. They are refreshed after the
 /// token file is reloaded.
@@ -400,13 +398,13 @@ fn credit_bytes(bytes: usize, count: usize) -> usize {
 }
 
 /// Extracts the id of a `PipeRequest` of length `bytes` from its first bytes. Encoders write the id
-/// first, and omit it if it is 0. Returns `None` for any other layout, in which case the caller can
-/// only fail the whole stream.
+/// first, and may omit it if it is 0. Returns `None` for any other layout, in which case the caller
+/// can only fail the whole stream.
 pub(super) fn parse_request_id(head: &[u8], bytes: usize) -> Option<u64> {
     let (tag, mut rest) = head.split_first()?;
     let number = take_varint(&mut rest)?;
     let is_only_field = number == (bytes - (head.len() - rest.len())) as u64;
-    if *tag == ID_TAG { Some(number) } else { is_only_field.then_some(0) }
+    if *tag == REQUEST_ID_TAG { Some(number) } else { is_only_field.then_some(0) }
 }
 
 fn unknown_operation() -> Error {
