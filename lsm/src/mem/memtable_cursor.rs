@@ -18,8 +18,9 @@ use crate::base::prefetch::prefetch;
 use crate::base::slice::PinnedSlice;
 use crate::mem::entry::Entry;
 use crate::mem::leaf::{LEAF_SLOTS, Leaf};
+use crate::mem::leaf_sort::{Pair, pair_entry, pair_head};
 use crate::mem::memtable::Memtable;
-use crate::mem::skiplist::{Pair, Position, Root, pair_entry, pair_head};
+use crate::mem::skiplist::{Position, Root};
 use crate::mem::tower::Tower;
 
 /// The number of entries to prefetch ahead of the cursor.

@@ -9,6 +9,7 @@ mod key_filter;
 mod key_index;
 pub(crate) mod large;
 mod leaf;
+mod leaf_sort;
 mod lookup;
 #[cfg(all(test, loom))]
 mod loom_models;

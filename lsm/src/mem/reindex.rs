@@ -11,8 +11,9 @@ use crate::base::sync::fine::AtomicUsize;
 use crate::mem::arena::WriterGuard;
 use crate::mem::entry::EntryOffset;
 use crate::mem::leaf::{HALF_LEAF_SLOTS, LEAF_SLOTS, Leaf, SKIP_PREFIX};
+use crate::mem::leaf_sort::pair_entry;
 use crate::mem::prefix::Prefix;
-use crate::mem::skiplist::{Position, Root, Skiplist, WriterState, pair_entry, random_height};
+use crate::mem::skiplist::{Position, Root, Skiplist, WriterState, random_height};
 use crate::mem::tower::{HEIGHT_MAX, Tower, TowerMemory};
 use treering_random::Random;
 

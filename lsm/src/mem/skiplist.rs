@@ -60,6 +60,7 @@ use crate::base::sync::fine::{AtomicBool, AtomicPtr, AtomicU64, AtomicUsize, Ord
 use crate::mem::arena::{Arena, WriterGuard};
 use crate::mem::entry::{Entry, EntryOffset};
 use crate::mem::leaf::{HALF_LEAF_SLOTS, LEAF_SLOTS, Leaf, SKIP_PREFIX};
+use crate::mem::leaf_sort::{self, Pair, pair, pair_entry, pair_head};
 use crate::mem::prefix::Prefix;
 use crate::mem::tower::{HEIGHT_MAX, Link, Tower, TowerMemory};
 use treering_random::Random;
@@ -73,26 +74,6 @@ const SPLIT_RESERVE_BYTES: usize = (3 * LEAF_BYTES_MAX).div_ceil(HALF_LEAF_SLOTS
 /// If this many of a leaf's 128 slots have the same head as a neighbour with a different key, a
 /// split recomputes the heads at a deeper key offset. Each half is tested against half this value.
 const HEAD_COLLISION_THRESHOLD: usize = 16;
-
-/// A slot packed for sorting, with the head in the high bits and the inverted entry offset in the
-/// low bits. Slots with equal heads must be ordered by comparing their entries. They usually hold
-/// versions of one key, which the inversion already puts in order, newest first.
-pub(super) type Pair = u128;
-
-#[inline]
-fn pair(head: u64, entry: EntryOffset) -> Pair {
-    u128::from(head) << 64 | u128::from(!entry)
-}
-
-#[inline]
-pub(super) fn pair_head(pair: Pair) -> u64 {
-    (pair >> 64) as u64
-}
-
-#[inline]
-pub(super) fn pair_entry(pair: Pair) -> EntryOffset {
-    !(pair as EntryOffset)
-}
 
 /// The sorted entries of one keyspace, stored in an arena.
 pub(super) struct Skiplist {
@@ -328,38 +309,7 @@ impl Skiplist {
 
     /// Copies the first `count` slots of `leaf` into `pairs`, sorted in entry order.
     pub(super) fn sort_leaf(&self, leaf: &Leaf, count: usize, pairs: &mut [Pair; LEAF_SLOTS]) {
-        let sorted_count = leaf.sorted_count(count);
-        let slots = leaf.heads(count).iter().zip(leaf.entries(count));
-        if sorted_count == count {
-            for (slot, (&head, &entry)) in pairs.iter_mut().zip(slots) {
-                *slot = pair(head, entry);
-            }
-            return;
-        }
-        let mut unordered = [0; LEAF_SLOTS];
-        for (slot, (&head, &entry)) in unordered.iter_mut().zip(slots) {
-            *slot = pair(head, entry);
-        }
-        unordered[sorted_count..count].sort_unstable();
-        merge(&unordered[..sorted_count], &unordered[sorted_count..count], &mut pairs[..count]);
-        // Runs of equal heads still need to be sorted by their full keys and tags. A split holds
-        // the commit lock, so the cache misses on those entries are overlapped first.
-        for neighbours in pairs[..count].windows(2) {
-            if pair_head(neighbours[0]) == pair_head(neighbours[1]) {
-                neighbours.iter().for_each(|pair| Entry::prefetch(self.base(), pair_entry(*pair)));
-            }
-        }
-        let runs = pairs[..count].chunk_by_mut(|left, right| pair_head(*left) == pair_head(*right));
-        for run in runs.filter(|run| run.len() > 1) {
-            let entries = run.iter().map(|pair| self.entry(pair_entry(*pair)));
-            let keys = entries.map(|entry| (entry.key(), std::cmp::Reverse(entry.tag())));
-            if !keys.is_sorted() {
-                run.sort_unstable_by(|&left, &right| {
-                    let right = self.entry(pair_entry(right));
-                    self.entry(pair_entry(left)).compare(right.key(), right.tag())
-                });
-            }
-        }
+        leaf_sort::sort(leaf, &mut pairs[..count], self.base(), |offset| self.entry(offset));
     }
 
     /// Inserts an entry and returns its offset. Returns `None`, without changing anything, if the
@@ -635,19 +585,4 @@ enum SplitResult<'a> {
 /// Returns a random tower height, geometrically distributed with p = 1/2.
 pub(super) fn random_height(random: &mut Random) -> usize {
     (1 + random.next_u64().trailing_ones() as usize).min(HEIGHT_MAX)
-}
-
-/// Merges two sorted runs, without branches that depend on the order of the pairs.
-fn merge(left: &[Pair], right: &[Pair], merged: &mut [Pair]) {
-    let (mut left_index, mut right_index, mut merged_index) = (0, 0, 0);
-    while left_index < left.len() && right_index < right.len() {
-        let (from_left, from_right) = (left[left_index], right[right_index]);
-        let is_left = from_left <= from_right;
-        merged[merged_index] = if is_left { from_left } else { from_right };
-        left_index += usize::from(is_left);
-        right_index += usize::from(!is_left);
-        merged_index += 1;
-    }
-    let rest = if left_index < left.len() { &left[left_index..] } else { &right[right_index..] };
-    merged[merged_index..].copy_from_slice(rest);
 }

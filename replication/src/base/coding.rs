@@ -87,6 +87,14 @@ pub fn take_varint(bytes: &mut &[u8]) -> Option<u64> {
     }
 }
 
+/// Skips a varint that [`take_varint`] accepts, if it ends within 8 bytes that are all present.
+#[inline(always)]
+pub(crate) fn skip_short_varint(bytes: &mut &[u8]) -> Option<()> {
+    let word = bytes.first_chunk::<8>()?;
+    let last = (!u64::from_le_bytes(*word) & CONTINUATION_BITS).trailing_zeros() as usize / 8;
+    (*word.get(last)? != 0 || last == 0).then(|| *bytes = &bytes[last + 1..])
+}
+
 /// Decodes byte by byte. Used for varints longer than 8 bytes, and near the end of the input.
 fn take_long_varint(bytes: &mut &[u8]) -> Option<u64> {
     let mut number = 0;
@@ -222,7 +230,11 @@ mod tests {
             bytes.extend([0xff; 8]);
             let mut rest = &bytes[..];
             assert_eq!((take_varint(&mut rest), rest), (Some(number), &[0xff; 8][..]));
+            let mut rest = &bytes[..];
+            let rest = skip_short_varint(&mut rest).map(|()| rest);
+            assert_eq!(rest, (number < 1 << 56).then_some(&[0xff; 8][..]));
         }
+        assert_eq!(skip_short_varint(&mut &[0x80, 0, 1, 1, 1, 1, 1, 1][..]), None);
         assert_eq!(take_varint(&mut &[0x80, 0][..]), None, "overlong encoding");
         assert_eq!(
             take_varint(&mut &[0x80, 0, 1, 1, 1, 1, 1, 1][..]),

@@ -11,7 +11,7 @@ use super::wire::{
     EXPIRES, HAS_OPERATION, HAS_SUPERSEDED_BY, HAS_VALUE, IS_RETRIED, SiblingFields, VERSION,
     take_dot,
 };
-use crate::base::coding::{put_varint, take_u8, take_varint};
+use crate::base::coding::{put_varint, skip_short_varint, take_u8, take_varint};
 use crate::base::slice_writer::{SPARE_BYTES, SliceWriter};
 use crate::base::time::Timestamp;
 use std::ops::Range;
@@ -220,7 +220,7 @@ fn put_history(
         let (index, distance) = rebase.take(rest)?;
         // The time and the operations are relative to the previous entry, and stay as they are.
         let fields = *rest;
-        take_varint(rest)?;
+        skip_short_varint(rest)?;
         let (id, later) = rest.split_first_chunk()?;
         let id = OperationId(u64::from_le_bytes(*id));
         (id != operation && id != replaced.operation).then_some(())?;

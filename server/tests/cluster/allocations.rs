@@ -127,5 +127,5 @@ fn requests_to_one_node_allocate_little() {
 
 #[test]
 fn replicated_requests_allocate_little() {
-    check(3, [("quorum", [11.0, 6.5]), ("raft", [23.0, 7.5])]);
+    check(3, [("quorum", [9.0, 5.5]), ("raft", [21.0, 6.5])]);
 }

@@ -144,18 +144,12 @@ impl SegmentFile {
         Ok(())
     }
 
-    /// Extends the file with zeros towards `size`, by at most one `buffer` per call. Returns true
+    /// Extends the file with zeros towards `size`, by at most `zeros` per call. Returns true
     /// once it has reached `size`.
-    pub(super) fn extend_with_zeros(
-        &mut self,
-        size: u64,
-        buffer: &mut AlignedBuffer,
-    ) -> Result<bool> {
+    pub(super) fn extend_with_zeros(&mut self, size: u64, zeros: &AlignedBuffer) -> Result<bool> {
         if self.size < size {
-            let length = (size - self.size).min(buffer.capacity() as u64) as usize;
-            buffer.set_length(length);
-            buffer.fill(0);
-            self.write(self.size, buffer, false)?;
+            let length = (size - self.size).min(zeros.len() as u64) as usize;
+            self.write(self.size, &zeros[..length], false)?;
         }
         Ok(self.size >= size)
     }

@@ -398,7 +398,7 @@ impl Wal {
     /// Writes zeros ahead of the write position in the newest segment, and prepares a spare once
     /// that segment is half full.
     fn preallocate(&self) -> Result<()> {
-        let mut zeros = AlignedBuffer::with_capacity(ZERO_FILL_BYTES as usize);
+        let zeros = AlignedBuffer::zeroed(ZERO_FILL_BYTES as usize);
         let steps_max = PREALLOCATE_BYTES / ZERO_FILL_BYTES;
         for _ in 0..steps_max {
             let mut writer = self.writer.lock();
@@ -410,7 +410,7 @@ impl Wal {
             segment.unsynced |= segment.segment_file.size < size;
             let is_preallocated = segment
                 .segment_file
-                .extend_with_zeros(size, &mut zeros)
+                .extend_with_zeros(size, &zeros)
                 .map_err(|error| self.handle_write_error(error))?;
             MutexGuard::unlock_fair(writer);
             if is_preallocated {
@@ -427,14 +427,14 @@ impl Wal {
                 SegmentFile::create(&*self.disk, &self.directory, &mut writer.next_slot, true);
             spare.map_err(|error| self.handle_write_error(error))?
         };
-        let spare = self.fill_spare(spare, &mut zeros)?;
+        let spare = self.fill_spare(spare, &zeros)?;
         self.writer.lock().spares.push(spare);
         Ok(())
     }
 
     /// Zero-fills the start of a new spare and syncs it. No other thread can see the file yet. A
     /// full disk leaves a shorter spare, which is still usable.
-    fn fill_spare(&self, mut spare: SegmentFile, zeros: &mut AlignedBuffer) -> Result<SegmentFile> {
+    fn fill_spare(&self, mut spare: SegmentFile, zeros: &AlignedBuffer) -> Result<SegmentFile> {
         let size = WAL_HEADER_BYTES as u64 + self.options.segment_bytes.min(PREALLOCATE_BYTES);
         loop {
             match spare.extend_with_zeros(size, zeros) {

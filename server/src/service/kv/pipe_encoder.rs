@@ -4,6 +4,7 @@
 //! numbers are those of `kv.proto`, and the tests check the results against prost.
 
 use super::pipe_parser::{DELIMITED, FIXED_64, VARINT};
+use crate::base::wire::FRAME_BYTES_MAX;
 use crate::driver::DIRECT_BYTES_MAX;
 use crate::service::stream::framing;
 use treering_replication::base::slice_writer::SliceWriter;
@@ -31,9 +32,8 @@ const FOUND: u8 = 2;
 const WRITTEN: u8 = 3;
 /// Larger results of the state machine are not copied while its lock is held.
 const COPIED_BYTES_MAX: usize = 2 << 10;
-/// An encoder is full at this size. A larger buffer would be copied as it grows, and would leave
-/// the CPU cache before it is sent.
-const FULL_BYTES: usize = 64 << 10;
+/// An encoder is full at this size, so that its output fits in one frame and one system call.
+const FULL_BYTES: usize = FRAME_BYTES_MAX as usize - DIRECT_BYTES_MAX - OVERHEAD_BYTES_MAX;
 /// Lower bound on the estimated size of a response, for preallocation.
 const ESTIMATED_RESPONSE_BYTES: usize = 256;
 /// The buffer is zeroed in chunks of this size, which are still in the L1 cache when they are

@@ -1,0 +1,105 @@
+//! Sorts the slots of a leaf, which are stored in insertion order, for a split or a cursor.
+
+use crate::base::key::{abbreviated_key, common_prefix_len};
+use crate::mem::entry::{Entry, EntryOffset};
+use crate::mem::leaf::{LEAF_SLOTS, Leaf};
+use std::cmp::Reverse;
+use std::ptr::NonNull;
+
+/// Shorter runs of equal heads are sorted by comparing their entries.
+const LONG_RUN_SLOTS: usize = 8;
+
+/// A slot packed for sorting, with the head in the high bits and the inverted entry offset in the
+/// low bits. Slots with equal heads must be ordered by comparing their entries. They usually hold
+/// versions of one key, which the inversion already puts in order, newest first.
+pub(super) type Pair = u128;
+
+#[inline]
+pub(super) fn pair(head: u64, entry: EntryOffset) -> Pair {
+    u128::from(head) << 64 | u128::from(!entry)
+}
+
+#[inline]
+pub(super) fn pair_head(pair: Pair) -> u64 {
+    (pair >> 64) as u64
+}
+
+#[inline]
+pub(super) fn pair_entry(pair: Pair) -> EntryOffset {
+    !(pair as EntryOffset)
+}
+
+/// Fills `pairs` with the first slots of `leaf`, in entry order. `entry` finds an entry in the
+/// arena at `base`.
+#[inline]
+pub(super) fn sort<'a>(
+    leaf: &Leaf,
+    pairs: &mut [Pair],
+    base: NonNull<u8>,
+    entry: impl Fn(EntryOffset) -> Entry<'a>,
+) {
+    let (count, sorted_count) = (pairs.len(), leaf.sorted_count(pairs.len()));
+    let fill = |pairs: &mut [Pair]| {
+        let slots = leaf.heads(count).iter().zip(leaf.entries(count));
+        pairs.iter_mut().zip(slots).for_each(|(slot, (head, entry))| *slot = pair(*head, *entry));
+    };
+    if sorted_count == count {
+        return fill(pairs);
+    }
+    let mut unordered = [0; LEAF_SLOTS];
+    fill(&mut unordered);
+    unordered[sorted_count..count].sort_unstable();
+    merge(&unordered[..sorted_count], &unordered[sorted_count..count], pairs);
+    // Runs of equal heads still need to be sorted by their full keys and tags. A split holds the
+    // commit lock, so the cache misses on those entries are overlapped first.
+    for run in runs(pairs) {
+        run.iter().for_each(|pair| Entry::prefetch(base, pair_entry(*pair)));
+    }
+    runs(pairs).for_each(|run| sort_run(run, |pair| entry(pair_entry(pair))));
+}
+
+/// Returns the runs of several pairs with equal heads.
+#[inline]
+fn runs(pairs: &mut [Pair]) -> impl Iterator<Item = &mut [Pair]> {
+    let runs = pairs.chunk_by_mut(|left, right| pair_head(*left) == pair_head(*right));
+    runs.filter(|run| run.len() > 1)
+}
+
+/// Sorts pairs with equal heads.
+#[inline]
+fn sort_run<'a>(run: &mut [Pair], entry: impl Fn(Pair) -> Entry<'a>) {
+    let order = |pair: &Pair| (entry(*pair).key(), Reverse(entry(*pair).tag()));
+    if run.is_sorted_by_key(order) {
+        return;
+    }
+    if run.len() < LONG_RUN_SLOTS {
+        return run.sort_unstable_by_key(order);
+    }
+    // Keys that end in a counter differ only after their heads. Heads from the first differing byte
+    // cost less than the comparisons that they save.
+    let (head, first) = (pair_head(run[0]), entry(run[0]).key());
+    let shared = run
+        .iter()
+        .fold(first, |shared, pair| &shared[..common_prefix_len(shared, entry(*pair).key())]);
+    for slot in run.iter_mut() {
+        *slot = pair(abbreviated_key(entry(*slot).key(), shared.len()), pair_entry(*slot));
+    }
+    run.sort_unstable();
+    runs(run).for_each(|run| run.sort_unstable_by_key(order));
+    run.iter_mut().for_each(|slot| *slot = pair(head, pair_entry(*slot)));
+}
+
+/// Merges two sorted runs, without branches that depend on the order of the pairs.
+fn merge(left: &[Pair], right: &[Pair], merged: &mut [Pair]) {
+    let (mut left_index, mut right_index, mut merged_index) = (0, 0, 0);
+    while left_index < left.len() && right_index < right.len() {
+        let (from_left, from_right) = (left[left_index], right[right_index]);
+        let is_left = from_left <= from_right;
+        merged[merged_index] = if is_left { from_left } else { from_right };
+        left_index += usize::from(is_left);
+        right_index += usize::from(!is_left);
+        merged_index += 1;
+    }
+    let rest = if left_index < left.len() { &left[left_index..] } else { &right[right_index..] };
+    merged[merged_index..].copy_from_slice(rest);
+}
