@@ -35,9 +35,11 @@ impl BulkLimits {
         bytes + RECORD_OVERHEAD_BYTES
     }
 
-    /// Returns whether records of these sizes should be written as a load.
-    pub(crate) fn is_worthwhile(&self, sizes: impl Iterator<Item = usize>) -> bool {
-        sizes.map(BulkLimits::weight).sum::<usize>() >= self.weight_min
+    /// Returns whether records of these sizes should be written as a load. A copy is
+    /// worth it sooner, because no client waits for it, and it is a tablet's only small load.
+    pub(crate) fn is_worthwhile(&self, sizes: impl Iterator<Item = usize>, is_copy: bool) -> bool {
+        let weight_min = if is_copy { self.weight_min / 4 } else { self.weight_min };
+        sizes.map(BulkLimits::weight).sum::<usize>() >= weight_min
     }
 
     fn try_charge(&self) -> Option<Charge> {

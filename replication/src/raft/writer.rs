@@ -79,7 +79,7 @@ impl Writer {
     pub(super) fn add_records(&mut self, io: &mut Io<'_, '_>, records: Vec<(Bytes, Bytes)>) {
         let sizes = records.iter().map(|(key, value)| key.len() + value.len());
         debug_assert!(records.is_empty() || !self.is_busy(), "a load must not overtake a change");
-        if !io.cx.budgets.bulk_loads.is_worthwhile(sizes) {
+        if !io.cx.budgets.bulk_loads.is_worthwhile(sizes, true) {
             let puts =
                 records.into_iter().map(|(key, value)| Change::Put(io.records(), key, value));
             return self.queued.extend(puts);

@@ -314,7 +314,7 @@ impl Replica {
                 StoreRequest::probe_disk()
             }
             _ if is_unchanged => StoreRequest::Write { changes, is_synced: true },
-            _ => write_request(cx, &running.keys, values, changes),
+            _ => write_request(cx, running.owner, &running.keys, values, changes),
         };
         cx.request_store(id, call);
         running.write_number = self.syncs.count_write();
@@ -426,6 +426,7 @@ impl Replica {
 /// Many new records make a load, unless they are a batch in one partition, which must stay fast.
 fn write_request(
     cx: &EngineContext<'_>,
+    owner: JobOwner,
     keys: &[Bytes],
     values: &[Option<Bytes>],
     changes: Vec<Change>,
@@ -434,9 +435,10 @@ fn write_request(
         Change::Put(ColumnFamily::Records(_), key, value) => Some((key, value)),
         _ => None,
     });
+    let sizes = records.clone().map(|(key, value)| key.len() + value.len());
     let mut stored = keys.iter().zip(values);
     let is_load = matches!(keys, [first, .., last] if token_of(first) != token_of(last))
-        && cx.budgets.bulk_loads.is_worthwhile(records.clone().map(|it| it.0.len() + it.1.len()))
+        && cx.budgets.bulk_loads.is_worthwhile(sizes, matches!(owner, JobOwner::CopyPage(_)))
         && records.clone().all(|(key, _)| stored.any(|it| it.1.is_none() && it.0 == key));
     match if is_load { BulkLoad::from_changes(cx.id, changes) } else { Err(changes) } {
         Ok(load) => StoreRequest::BulkLoad(Arc::new(load)),
