@@ -10,13 +10,10 @@ from pathlib import Path
 
 # The commit of each release, oldest first.
 RELEASES = {"0.1.0": "2e535d2", "0.2.0": "210786d5"}
-# The release that the server benchmarks compare with, and its commit.
-BASELINE = "0.1.0"
-RELEASE_COMMIT = RELEASES[BASELINE]
 REPOSITORY = Path(__file__).resolve().parents[2]
 
 
-def export_release(release: str = BASELINE) -> Path:
+def export_release(release: str) -> Path:
     """Exports the sources of `release` below `target/compat`, once, and returns their directory."""
     sources = REPOSITORY / "target" / "compat" / RELEASES[release]
     if not sources.exists():

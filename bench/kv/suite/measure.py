@@ -5,6 +5,7 @@ import contextlib
 import json
 import os
 import random
+import shutil
 import time
 from collections.abc import Callable, Generator, Iterator
 from dataclasses import dataclass, replace
@@ -12,6 +13,7 @@ from pathlib import Path
 
 import page_cache
 from plan import (
+    BUILDS,
     C_ALL,
     CURRENT,
     E_QUORUM,
@@ -19,6 +21,7 @@ from plan import (
     JOIN,
     LOAD,
     READ_ALL,
+    RESTORE,
     SHORT_SCANS,
     BenchmarkError,
     DataSet,
@@ -68,7 +71,7 @@ class Session:
         clients: dict[Step, Client] = {}
         with contextlib.ExitStack() as stack:
             for name in dict.fromkeys(name for _, name in steps):
-                kind = RaftTreering if self.setup.uses_raft and name == CURRENT else KINDS[name]
+                kind = RaftTreering if self.setup.uses_raft and name in BUILDS else KINDS[name]
                 system = kind(self.programs[name].path, self.directory / name, self.parameters)
                 try:
                     stack.enter_context(running(system, 1 if self.setup is Setup.SINGLE else 3))
@@ -187,6 +190,13 @@ class Session:
             flags = ("--loaded", "--workload", "read-all")
             client = system.clients()[0]
             yield READ_ALL, self.observe(system, lambda: self.kv_bench(client, *flags))
+        if RESTORE in measurements:
+            backup = system.directory / "backup"
+            system.cli("backup", "--cluster", backup)
+            system.cli("keyspace", "drop", "default")
+            self.settle([system], loaded.seconds)
+            yield RESTORE, self.observe(system, lambda: self.restore(system, backup))
+            shutil.rmtree(backup)
         if JOIN in measurements:
             self.settle([system], loaded.seconds)
             joined = self.observe(system, lambda: self.join(system))
@@ -275,6 +285,14 @@ class Session:
         if count != self.parameters.records:
             raise BenchmarkError(f"the import wrote {count} of {self.parameters.records} rows")
         return Sample(seconds, count, client="`treering import`")
+
+    def restore(self, system: Treering, backup: Path) -> Sample:
+        start = time.monotonic()
+        output = system.cli("restore", backup)
+        seconds = round(time.monotonic() - start, 6)
+        if f"restored {self.parameters.records} entries" not in output:
+            raise BenchmarkError(f"the restore lacks records: {output}")
+        return Sample(seconds, self.parameters.records)
 
     def join(self, system: Treering) -> Sample:
         start = time.monotonic()

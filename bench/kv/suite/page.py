@@ -12,7 +12,7 @@ from plan import (
     IDLE_KEYSPACE_COUNT,
     MEASUREMENTS,
     MIB,
-    RELEASE,
+    RELEASES,
     ROWS,
     DataSet,
     Measurement,
@@ -23,12 +23,11 @@ from results import Entry, Origin, Quantity, Results
 
 NAMES = {
     CURRENT: "Treering",
-    RELEASE: "Release",
+    **{release: release for release in RELEASES},
     "valkey": "Valkey",
     "kvrocks": "Kvrocks",
     "etcd": "etcd",
 }
-RELEASES = {"2e535d2": "0.1.0", "210786d5": "0.2.0"}
 SECTIONS = {
     Setup.SINGLE: "One node",
     Setup.DURABLE: "Quorum writes",
@@ -67,7 +66,7 @@ measurement first waits a limited time for compactions to end. Unless the data i
 memory, its files are read into the page cache, and reads at `ALL` warm the caches for YCSB.
 
 **Load.** `kv_bench` runs a closed loop with random values and Zipfian keys, and uses the current
-Rust client for both builds. A short trial picks the fastest number of threads and connections for
+Rust client for all builds. A short trial picks the fastest number of threads and connections for
 each system. A failed operation or a missing record fails the whole measurement.
 
 **Durability.** Every timed write is synced before it is acknowledged, by a majority in a cluster.
@@ -81,8 +80,9 @@ The suite evicts its files from the page cache every 100 ms. Valkey and etcd ski
 **Scans** read a second copy of the records, in partitions of 1,000.
 
 **Bulk data.** Each round loads a new cluster with `treering import`, or release 0.1.0 with 256
-concurrent puts. `scan_pages` then streams the keyspace. A fourth node joins with no bandwidth limit
-and no other load, and takes 75% of the records. All replicas must then be equal.
+concurrent puts. `scan_pages` then streams the keyspace. It is backed up, dropped and restored. A
+fourth node joins with no bandwidth limit and no other load, and takes 75% of the records. All
+replicas must then be equal.
 
 **Raft.** For compare-and-set, each client owns 16 keys and requires the version of its last write;
 etcd gets a `Txn` on `mod_revision`. All clients increment one counter, which must end up exact.
@@ -138,7 +138,7 @@ def describe(origins: list[Origin]) -> str:
     dates = sorted({it.date for it in origins})
     period = f"on {dates[0]}" if len(dates) == 1 else f"from {dates[0]} to {dates[-1]}"
     compared = dict.fromkeys(
-        f"{NAMES[name]} {RELEASES.get(it.versions[name], it.versions[name])}"
+        f"{'Treering' if name in RELEASES else NAMES[name]} {it.versions[name]}"
         for name in NAMES
         for it in origins
         if name != CURRENT and name in it.versions

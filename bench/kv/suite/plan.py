@@ -6,8 +6,10 @@ from enum import Enum
 MIB = 1 << 20
 GIB = 1 << 30
 
-CURRENT, RELEASE, VALKEY, KVROCKS, ETCD = "current", "release", "valkey", "kvrocks", "etcd"
-BUILDS = (CURRENT, RELEASE)
+CURRENT, VALKEY, KVROCKS, ETCD = "current", "valkey", "kvrocks", "etcd"
+RELEASES = ("0.2.0", "0.1.0")
+BUILDS = (CURRENT, *RELEASES)
+SYSTEMS = (*BUILDS, VALKEY, KVROCKS, ETCD)
 IDLE_KEYSPACE_COUNT = 10
 
 
@@ -98,6 +100,7 @@ READS = Measurement("reads", "Reads", ("--workload", "c"))
 PUTS = Measurement("puts", "Synced puts", ("--workload", "puts"))
 LOAD = Measurement("load", "Load")
 READ_ALL = Measurement("read-all", "Scan")
+RESTORE = Measurement("restore", "Restore")
 JOIN = Measurement("join", "Join")
 LINEARIZABLE_READS = Measurement("linearizable", "Linearizable reads", ("--workload", "c"))
 COMPARE_AND_SET = Measurement("cas", "Compare-and-set", ("--workload", "compare-and-set"))
@@ -106,8 +109,8 @@ FAILOVER = Measurement("failover", "Failover")
 IDLE = Measurement("idle", "Idle")
 # In the order in which a round takes them.
 MEASUREMENTS = (
-    *(C_QUORUM, C_ONE, C_UNARY, SHORT_SCANS, E_QUORUM, READS, PUTS, LOAD, READ_ALL, JOIN),
-    *(INCREMENTS, COMPARE_AND_SET, LINEARIZABLE_READS, FAILOVER, IDLE),
+    *(C_QUORUM, C_ONE, C_UNARY, SHORT_SCANS, E_QUORUM, READS, PUTS, LOAD, READ_ALL, RESTORE),
+    *(JOIN, INCREMENTS, COMPARE_AND_SET, LINEARIZABLE_READS, FAILOVER, IDLE),
 )
 
 # A measurement on a system.
@@ -128,7 +131,8 @@ class Row:
     def steps(self, data_set: DataSet) -> list[Step]:
         """Returns the steps of one round.
 
-        The release has no Raft engine. Valkey and etcd require that the data fits in memory.
+        Release 0.1.0 has no Raft engine and no cluster backups. Valkey and etcd require that the
+        data fits in memory.
         """
         if self.setup.uses_raft and data_set.name != self.data_set:
             return []
@@ -136,8 +140,9 @@ class Row:
         peers = [it for it in self.peers if it not in excluded]
         if self.peers and not peers:
             return []
-        builds = (CURRENT,) if self.setup.uses_raft else BUILDS
-        return [(it, system) for it in self.measurements for system in (*builds, *peers)]
+        builds = BUILDS[:-1] if self.setup.uses_raft or RESTORE in self.measurements else BUILDS
+        systems = [*builds, *peers] if self.setup.has_records else [CURRENT]
+        return [(it, system) for it in self.measurements for system in systems]
 
 
 ROWS = (
@@ -146,6 +151,7 @@ ROWS = (
     Row("quorum", Setup.YCSB, "1kb", (C_QUORUM, C_ONE)),
     Row("read-all", Setup.BULK, "1kb", (READ_ALL,)),
     Row("load", Setup.BULK, "1kb", (LOAD,)),
+    Row("restore", Setup.BULK, "1kb", (RESTORE,)),
     Row("join", Setup.BULK, "1kb", (JOIN,)),
     Row("reads", Setup.SINGLE, "100b", (READS,), (VALKEY, KVROCKS)),
     Row("puts", Setup.SINGLE, "100b", (PUTS,), (VALKEY, KVROCKS)),

@@ -11,12 +11,12 @@ import sys
 from dataclasses import dataclass
 from pathlib import Path
 
-from plan import CURRENT, ETCD, GIB, KVROCKS, RELEASE, VALKEY, BenchmarkError
+from plan import CURRENT, ETCD, GIB, KVROCKS, RELEASES, VALKEY, BenchmarkError
 
 REPOSITORY = Path(__file__).resolve().parents[3]
 sys.path.append(str(REPOSITORY / "tests" / "compat"))
 
-from history import RELEASE_COMMIT, export_release  # noqa: E402
+from history import export_release  # noqa: E402
 
 KV_BENCH = "kv_bench"
 PEER_PROGRAMS = {VALKEY: "valkey-server", KVROCKS: "kvrocks", ETCD: "etcd"}
@@ -57,8 +57,8 @@ def find_programs(
             raise BenchmarkError(f"{path} is not an executable file")
         if path:
             paths[name] = path.resolve()
-    if RELEASE in systems and RELEASE not in paths:
-        paths[RELEASE] = build(export_release(), "treering-server", "treering", profile)
+    for release in systems.intersection(RELEASES) - paths.keys():
+        paths[release] = build(export_release(release), "treering-server", "treering", profile)
     if CURRENT not in paths:
         paths[CURRENT] = build(REPOSITORY, "treering-server", "treering", profile)
     if KV_BENCH not in paths:
@@ -90,8 +90,9 @@ def build(sources: Path, package: str, binary: str, profile: str) -> Path:
 def describe(name: str, path: Path) -> Program:
     with path.open("rb") as file:
         checksum = hashlib.file_digest(file, "sha256").hexdigest()[:12]
-    if name == RELEASE:
-        return Program(path, RELEASE_COMMIT, checksum)
+    if name in RELEASES:
+        # Both binaries report 0.1.0.
+        return Program(path, name, checksum)
     version = re.search(r"\d+\.\d+\.\d+", run(path, "--version", timeout_s=60))
     return Program(path, version[0] if version else "of unknown version", checksum)
 

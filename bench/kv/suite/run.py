@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Compares the server with the last release, Valkey, Kvrocks and etcd, on real processes.
+"""Compares the server with its releases, Valkey, Kvrocks and etcd, on real processes.
 
 Saves the results and regenerates docs/benchmarks/server.md, which describes the method, after every
 measurement. Exits with 1 if a measurement failed. Requires Linux; use an idle machine.
@@ -22,8 +22,9 @@ from plan import (
     CURRENT,
     DATA_SETS,
     MEASUREMENTS,
-    RELEASE,
+    RELEASES,
     ROWS,
+    SYSTEMS,
     BenchmarkError,
     DataSet,
     Parameters,
@@ -67,6 +68,8 @@ def parse_arguments() -> argparse.Namespace:
         names = [it.name for it in items]
         description = f"comma-separated (default: {','.join(names)})"
         add(flag, type=names_from(names), default=names, metavar="NAMES", help=description)
+    description = f"systems to leave out, which --resume can add (any of {','.join(SYSTEMS)})"
+    add("--skip", type=names_from(SYSTEMS), default=[], metavar="NAMES", help=description)
     add("--scale", type=positive(float), default=1.0, help="fraction of the data (default: 1)")
     add("--rounds", type=positive(int), help="number of rounds (default: 5)")
     add("--seconds", type=positive(float), help="duration of a timed workload (default: 3)")
@@ -77,7 +80,7 @@ def parse_arguments() -> argparse.Namespace:
     add("--render", action="store_true", help="only regenerate the page from the results")
     for flag, description in (
         ("--current", "treering binary of the working tree (default: build it)"),
-        ("--release", "treering binary of the last release (default: build it)"),
+        *((f"--release-{it}", f"treering binary of {it} (default: build it)") for it in RELEASES),
         ("--kv-bench", "kv_bench binary (default: build it)"),
         ("--peers", "directory with valkey-server, kvrocks and etcd (default: search PATH)"),
         ("--dir", f"directory on the disk to test (default: {relative(SCRATCH)})"),
@@ -116,7 +119,8 @@ def plan_groups(
     # A limited run should cover each row's main data set, and then the one that differs most.
     selected.sort(key=lambda it: (it[0].data_set != it[1].name, not it[1].exceeds_memory))
     systems = {system for row, data_set in selected for _, system in row.steps(data_set)}
-    given = {CURRENT: arguments.current, RELEASE: arguments.release, KV_BENCH: arguments.kv_bench}
+    given = {CURRENT: arguments.current, KV_BENCH: arguments.kv_bench}
+    given |= {release: getattr(arguments, f"release_{release}") for release in RELEASES}
     programs = find_programs(
         systems, given, arguments.peers, "dev" if arguments.quick else "release"
     )
@@ -137,9 +141,11 @@ def plan_groups(
     return [(*key, entries) for key, entries in groups.items()], programs
 
 
-def schedule_of(entries: dict[Row, Entry], data_set: DataSet, round_count: int) -> Schedule:
+def schedule_of(
+    entries: dict[Row, Entry], data_set: DataSet, round_count: int, skipped: Sequence[str] = ()
+) -> Schedule:
     """Returns the steps that lack a result. The order of the systems rotates with each round."""
-    systems = sorted({system for row in entries for _, system in row.steps(data_set)})
+    systems = sorted({it for row in entries for _, it in row.steps(data_set)} - set(skipped))
     schedule = {}
     for index in range(round_count):
         missing = {
@@ -150,8 +156,8 @@ def schedule_of(entries: dict[Row, Entry], data_set: DataSet, round_count: int) 
         }
         rotated = systems[index % len(systems) :] + systems[: index % len(systems)]
         steps = [(measurement, system) for measurement in MEASUREMENTS for system in rotated]
-        if missing:
-            schedule[index] = [step for step in steps if step in missing]
+        if due := [step for step in steps if step in missing]:
+            schedule[index] = due
     return schedule
 
 
@@ -175,7 +181,7 @@ def measure(arguments: argparse.Namespace, results: Results) -> int:
         print(f"{setup.value}{records if setup.has_records else ''}", flush=True)
         with tempfile.TemporaryDirectory(dir=arguments.dir) as directory:
             session = Session(setup, data_set, parameters, programs, Path(directory))
-            schedule = schedule_of(entries, data_set, arguments.rounds)
+            schedule = schedule_of(entries, data_set, arguments.rounds, arguments.skip)
             with contextlib.closing(session.run(schedule)) as outcomes:
                 for index, step, sample in outcomes:
                     for row, entry in entries.items():

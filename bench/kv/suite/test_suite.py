@@ -14,7 +14,7 @@ from plan import (
     IDLE,
     LOAD,
     PUTS,
-    RELEASE,
+    RELEASES,
     ROWS,
     BenchmarkError,
     Parameters,
@@ -26,6 +26,7 @@ from results import Entry, Origin, Results, Sample
 from run import PAGE, RESULTS, schedule_of
 
 ROW = next(it for it in ROWS if it.name == "load")
+RELEASE, OLDER_RELEASE = RELEASES
 DATA_SET = next(it for it in DATA_SETS if it.name == ROW.data_set)
 
 
@@ -59,8 +60,8 @@ class SuiteTest(unittest.TestCase):
     def test_resume_takes_only_failed_and_missing_steps_in_rotating_order(self) -> None:
         entry = self.results.resume(ROW, DATA_SET, replace(self.entry, rounds=[]))
         new, old = (LOAD, CURRENT), (LOAD, RELEASE)
-        expected = {1: [new], 3: [old, new], 4: [new, old]}
-        self.assertEqual(schedule_of({ROW: entry}, DATA_SET, 5), expected)
+        expected = {1: [new], 3: [new, old], 4: [old, new]}
+        self.assertEqual(schedule_of({ROW: entry}, DATA_SET, 5, [OLDER_RELEASE]), expected)
 
     def test_resume_rejects_other_settings_and_programs(self) -> None:
         smaller = replace(self.entry, parameters=replace(self.entry.parameters, records=1))
@@ -88,8 +89,9 @@ class SuiteTest(unittest.TestCase):
 
     def test_figures_in_which_a_peer_wins_are_bold(self) -> None:
         ours, theirs = Sample(1, 4000, p99_us=30), Sample(1, 1000, p99_us=20)
-        text = self.render_round("raft-puts", {(PUTS, CURRENT): ours, (PUTS, ETCD): theirs})
-        self.assertIn("| 4,000 / 1,000 | 0.03 / **0.02** | 4 |", text)
+        samples = {(PUTS, CURRENT): ours, (PUTS, RELEASE): ours, (PUTS, ETCD): theirs}
+        text = self.render_round("raft-puts", samples)
+        self.assertIn("| 4,000 / 4,000 / 1,000 | 0.03 / 0.03 / **0.02** | 1 | 4 |", text)
 
     def test_failover_and_idle_cpu_are_reported(self) -> None:
         text = self.render_round("raft-failover", {(FAILOVER, CURRENT): Sample(3.5, 256)})
