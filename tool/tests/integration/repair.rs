@@ -215,6 +215,8 @@ fn loaded_tables_keep_their_order_without_a_manifest() {
     let live_path = fixture.directory.path().join("busy");
     let db = open_manual(&live_path);
     db.put_with(b"a", b"old", &WriteOptions { durability: Some(Durability::None) }).unwrap();
+    // Enough for a second level, above the old value.
+    (0..10_000).for_each(|number| db.put(format!("x{number}").as_bytes(), b"").unwrap());
     db.compact().unwrap();
     bulk_load(&db, &["a", "b", "c"]);
     db.put(b"b", b"new").unwrap();
@@ -251,21 +253,23 @@ fn wal_records_older_than_a_compacted_load_are_replayed() {
     let live_path = fixture.directory.path().join("busy");
     let mut options = Options::default();
     options.write_buffer_bytes = Some(1 << 20);
-    options.default_keyspace.level0_tables = 2;
+    options.default_keyspace.level0_tables = 1;
     let environment = Environment::manual(Arc::new(PosixDisk::new()));
     let db = Db::open_in(environment, &live_path, options).unwrap();
     // The snapshot keeps the compaction from resetting the sequence numbers.
     let _snapshot = db.snapshot();
-    for _ in 0..2 {
-        [b"a", b"c"].repeat(15).into_iter().for_each(|key| db.put(key, &[7; 10_000]).unwrap());
+    for _ in 0..4 {
+        [b"a", b"c"].repeat(8).into_iter().for_each(|key| db.put(key, &[7; 10_000]).unwrap());
         db.flush().unwrap();
     }
-    // The first WAL segment ends among the unflushed records.
-    let keys: Vec<_> = (0..60).map(|number| format!("x{number}")).collect();
+    let keys: Vec<_> = (0..85).map(|number| format!("x{number}")).collect();
     keys.iter().for_each(|key| db.put(key.as_bytes(), &[7; 10_000]).unwrap());
     bulk_load(&db, &["b"]);
     while db.step().unwrap() {}
-    assert_eq!((db.stats().flush_count, db.stats().compaction_count), (2, 1));
+    // This needs a new memtable, and with it a new WAL segment.
+    db.put(b"z", &[7; 250_000]).unwrap();
+    db.sync_wal().unwrap();
+    assert_eq!((db.stats().flush_count, db.stats().compaction_count), (4, 1));
     assert_eq!(
         db.default_keyspace().level_summary().levels.iter().map(|it| it.tables).sum::<u64>(),
         1

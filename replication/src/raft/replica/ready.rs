@@ -1,7 +1,8 @@
 //! Carries out what Raft has decided: stores and applies entries, sends messages, and truncates
 //! the log.
 
-use super::{Replica, machine, save_entry};
+use super::events::{Replica, save_entry};
+use super::machine;
 use crate::raft::batch::Batch;
 use crate::raft::config::Config;
 use crate::raft::consensus::{Entry, Position, Ready};

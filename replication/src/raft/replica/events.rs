@@ -1,0 +1,543 @@
+//! The state of a replica, which passes each event to its parts.
+
+use super::catch_up::CatchUp;
+use super::election::Election;
+use super::retention::Retention;
+use super::snapshot::Download;
+use super::watch::{self, History, Watchers, decode_entries};
+use crate::base::ids::{Epoch, NodeId};
+use crate::base::planted::{Bug, planted};
+use crate::cluster::Phase;
+use crate::membership::ClusterTime;
+use crate::raft::config::{Config, Member};
+use crate::raft::confirmation::Claim;
+use crate::raft::consensus::{Class, Consensus, Entry, Position, RaftMessage, StoredLog};
+use crate::raft::full_disk::adds_data;
+use crate::raft::io::{Call, Input, Io, Purpose, timeline_version};
+use crate::raft::layout::{self, Applied, ReplicaState, StoredGroup};
+use crate::raft::leader::{FollowerStatus, Leadership, ReplicaView};
+use crate::raft::message::{Message, PageRequest, Recency, Reply};
+use crate::raft::reads;
+use crate::raft::writer::Writer;
+use crate::request::{Request, RequestError, Response};
+use crate::storage::{Change, StoreError, StoreResponse, StoreResult};
+
+#[derive(Debug)]
+pub(crate) struct Replica {
+    pub(super) state: ReplicaState,
+    pub(super) consensus: Consensus,
+    /// The entries whose changes are issued to the store, and those whose changes are complete.
+    pub(super) applied: Applied,
+    pub(super) visible: Applied,
+    pub(super) generation_since_us: u64,
+    /// The term in the last stored state, and the number of the write that stored it.
+    pub(super) stored_term: (u64, u64),
+    pub(super) leadership: Option<Leadership>,
+    pub(super) election: Election,
+    pub(super) retention: Retention,
+    pub(super) watchers: Watchers,
+    pub(super) download: Option<Download>,
+    /// False only for a new replica that waits for the first page of its snapshot.
+    pub(super) has_records: bool,
+    /// The leader's log starts here, and this replica's log did not reach it.
+    pub(super) missed_start: Option<Position>,
+    catch_up: CatchUp,
+    /// Reads that wait for the outcome of the write in flight, which determines their version.
+    deferred_reads: Vec<Call>,
+    /// A read of the data has found corruption.
+    pub(super) is_corrupt: bool,
+    /// The group has lost its majority, and the log must not change until the recovery.
+    pub(super) is_frozen: bool,
+    pub(super) next_report_us: u64,
+}
+
+/// Splits the borrow of a replica for a call to its leadership.
+macro_rules! view {
+    ($replica:ident) => {
+        ReplicaView {
+            config: &$replica.state.config,
+            applied: &$replica.applied,
+            visible: &$replica.visible,
+            generation_since_us: $replica.generation_since_us,
+            is_intact: !$replica.is_corrupt && !$replica.state.lacks_data,
+        }
+    };
+}
+
+/// Splits the borrow of a replica for a call to its watchers.
+macro_rules! history {
+    ($replica:ident) => {
+        History {
+            consensus: &$replica.consensus,
+            retention: &$replica.retention,
+            truncated_version: $replica.state.truncated_version,
+            visible: &$replica.visible,
+            is_applying: $replica.applied != $replica.visible,
+        }
+    };
+}
+
+pub(super) fn save_entry(io: &mut Io<'_, '_>, writer: &mut Writer, entry: &Entry) {
+    let key = io.key(&layout::log_key(io.tablet, entry.position.index));
+    writer.push(Change::Put(io.state(), key, io.cx.bytes(|bytes| entry.encode(bytes))));
+}
+
+impl Replica {
+    /// Starts a replica from its stored state. Returns `None` if that is inconsistent.
+    pub(crate) fn open(
+        io: &Io<'_, '_>,
+        writer: &mut Writer,
+        (state, log): (ReplicaState, StoredLog),
+        applied: Applied,
+        entries: Vec<Entry>,
+    ) -> Option<Replica> {
+        let id = Member::new(io.cx.node, state.created);
+        let consensus = Consensus::new(id, &state.config, log, applied.position.index, entries)?;
+        Some(Replica {
+            // The previous process may have written more than it synced.
+            stored_term: (consensus.term(), writer.require_sync()),
+            election: Election::new(consensus.term()),
+            state,
+            consensus,
+            applied,
+            visible: applied,
+            generation_since_us: io.now_us(),
+            leadership: None,
+            retention: Retention::default(),
+            watchers: Watchers::default(),
+            download: None,
+            has_records: true,
+            missed_start: None,
+            catch_up: CatchUp::default(),
+            deferred_reads: Vec::new(),
+            is_corrupt: false,
+            is_frozen: false,
+            next_report_us: 0,
+        })
+    }
+
+    /// Creates an empty replica. Without the first configuration, it starts from a snapshot.
+    pub(crate) fn create(
+        io: &Io<'_, '_>,
+        writer: &mut Writer,
+        created: Epoch,
+        founders: Option<Config>,
+    ) -> Replica {
+        let (lacks_data, config) = (founders.is_none(), founders.unwrap_or_default());
+        let stored = (
+            ReplicaState { created, config, lacks_data, ..Default::default() },
+            StoredLog::default(),
+        );
+        let replica = Replica::open(io, writer, stored, Applied::default(), Vec::new());
+        let replica = replica.expect("an empty replica is consistent");
+        replica.save_state(io, writer);
+        Replica { has_records: !lacks_data, ..replica }
+    }
+
+    pub(crate) fn state(&self) -> &ReplicaState {
+        &self.state
+    }
+
+    pub(crate) fn is_leader(&self) -> bool {
+        self.leadership.is_some()
+    }
+
+    /// Returns whether this replica is the leader, and another one could take over.
+    pub(crate) fn can_hand_over(&self) -> bool {
+        self.leadership.as_ref().is_some_and(Leadership::has_successor)
+    }
+
+    /// Returns whether this replica is the leader, or follows one that seems alive.
+    pub(crate) fn knows_leader(&self) -> bool {
+        self.consensus.leader().is_some() && !self.election.has_lost_leader()
+    }
+
+    pub(crate) fn is_corrupt(&self) -> bool {
+        self.is_corrupt
+    }
+
+    pub(crate) fn recency(&self) -> Recency {
+        (!self.state.lacks_data, !self.is_corrupt, self.consensus.last())
+    }
+
+    pub(crate) fn mark_corrupt(&mut self) {
+        self.is_corrupt = true;
+    }
+
+    pub(crate) fn set_frozen(&mut self, is_frozen: bool) {
+        if is_frozen {
+            self.consensus.step_down();
+        }
+        self.is_frozen = is_frozen;
+    }
+
+    pub(super) fn is_consistent(&self) -> bool {
+        !self.state.lacks_data && self.visible.position.index >= self.state.consistent_index
+    }
+
+    /// Returns whether this replica would make a good leader.
+    #[inline]
+    fn is_fit(&self, io: &Io<'_, '_>) -> bool {
+        self.is_consistent() && !self.is_corrupt && !io.is_impaired()
+    }
+
+    /// Returns the leader, if it is another node that seems alive.
+    pub(super) fn remote_leader(&self, io: &Io<'_, '_>) -> Option<NodeId> {
+        let leader = self.election.live_leader(io, &self.consensus).map(Member::node);
+        leader.filter(|leader| *leader != io.cx.node)
+    }
+
+    pub(super) fn save_state(&self, io: &Io<'_, '_>, writer: &mut Writer) {
+        let stored = StoredGroup::Replica(self.state.clone(), self.consensus.stored().clone());
+        let (key, value) = (layout::group_key(io.tablet), layout::encode_state(&stored));
+        writer.push(Change::Put(io.state(), key, value));
+    }
+
+    pub(super) fn save_applied(&self, io: &mut Io<'_, '_>, writer: &mut Writer) {
+        let key = io.key(&layout::applied_key(io.tablet));
+        let value = io.cx.bytes(|bytes| layout::put_state(bytes, &self.applied));
+        writer.push(Change::Put(io.state(), key, value));
+    }
+
+    /// Serves a client request or returns it. With `prefers_leader`, a follower also returns a
+    /// watch, because it learns of commits later.
+    pub(crate) fn submit(
+        &mut self,
+        io: &mut Io<'_, '_>,
+        writer: &Writer,
+        call: Call,
+        prefers_leader: bool,
+    ) {
+        // Expiry needs the cluster time.
+        let knows_time = io.cx.peers.cluster_time() != ClusterTime::Unknown;
+        let leader = if self.is_leader() { None } else { self.remote_leader(io) };
+        let min_version = timeline_version(&call.request);
+        let is_watch = matches!(*call.request, Request::Changes(_));
+        if self.applied != self.visible
+            && !writer.has_failed_write()
+            && !is_watch
+            && !call.request.has_writes()
+            && (min_version.is_some() || self.state.config.has_voters(&[io.cx.node]))
+        {
+            return self.deferred_reads.push(call);
+        }
+        if let Some(min_version) = min_version {
+            let is_current =
+                self.visible.version >= min_version || planted(Bug::RaftSessionTokenIgnored);
+            let is_intact = !self.is_corrupt || leader.is_none();
+            // A replica that is cut off would report that nothing changes.
+            let is_following = leader.is_some() && writer.error().is_none() && !prefers_leader;
+            if is_watch && self.is_consistent() && (self.is_leader() || is_following) {
+                return self.watchers.submit(io, history!(self), call);
+            }
+            let is_readable = self.is_consistent() || planted(Bug::RaftReadDuringSnapshot);
+            if !is_watch && knows_time && is_readable && is_current && is_intact {
+                return reads::start(io, call, self.visible.version);
+            }
+        }
+        let lacks_room =
+            |it: &Leadership| it.steward().lacks_room(io, self.consensus.id(), &self.state.config);
+        if self.leadership.as_ref().is_some_and(lacks_room) && adds_data(&call.request) {
+            // The responses show when the followers have room again.
+            self.consensus.send_heartbeats();
+            return io.respond(call, Response::Error(RequestError::NoSpace));
+        }
+        // A leader that is behind a session confirms that no later version exists.
+        if let Some(leadership) = &mut self.leadership
+            && !is_watch
+            && knows_time
+            && (writer.error().is_none() || !call.request.has_writes())
+        {
+            return leadership.submit(io, view!(self), call);
+        }
+        self.election.doubt_leader(io.now_us());
+        let is_disk_full = writer.error() == Some(StoreError::NoSpace);
+        io.reply(call.caller, Reply::Retry { leader, was_proposed: false, is_disk_full });
+    }
+
+    pub(crate) fn receive_raft(&mut self, io: &Io<'_, '_>, writer: &Writer, message: RaftMessage) {
+        let (class, from, term) = (message.class(), message.sender(), message.term());
+        if message.recipient() != self.consensus.id() || self.is_frozen || writer.error().is_some()
+        {
+            return;
+        }
+        match class {
+            // A pre-vote names the term after its sender's. If the sender's is later than this one,
+            // the leader is outdated, and may not know the sender or any other live member.
+            Class::PreVote if term > self.consensus.term() + 1 => self.consensus.step_down(),
+            // A replica that cannot reach a working leader must not depose it.
+            Class::PreVote if self.consensus.is_leader() => {
+                return self.consensus.send_heartbeats();
+            }
+            Class::PreVote
+                if self.consensus.leader() == Some(from) && term > self.consensus.term() =>
+            {
+                self.consensus.step_down();
+            }
+            Class::PreVote if self.remote_leader(io).is_some() => {
+                return self.election.doubt_leader(io.now_us());
+            }
+            Class::Transfer if !self.is_fit(io) => return,
+            Class::Append if self.state.lacks_data => return,
+            Class::Append if message.is_optional && io.shared.disk.is_full() => return,
+            _ => {}
+        }
+        let RaftMessage { declines_leadership, is_disk_full, .. } = message;
+        let status = FollowerStatus { at_us: io.now_us(), declines_leadership, is_disk_full };
+        let log_start = message.log_start();
+        self.consensus.step(message, self.state.lacks_data);
+        if term != self.consensus.term() {
+            return;
+        }
+        match (class, &mut self.leadership) {
+            (Class::Append | Class::Heartbeat, _) => {
+                self.election.on_leader_heard(io.now_us(), term);
+                self.missed_start = log_start.or(self.missed_start);
+            }
+            (Class::Progress, Some(leadership)) => {
+                leadership.on_response(from, status);
+                self.retention.on_follower_heard(io.now_us(), from.node());
+            }
+            _ => {}
+        }
+    }
+
+    /// Returns whether a leader may count this replica towards a read, like its heartbeat response.
+    pub(crate) fn confirms(&self, claim: Claim) -> bool {
+        (self.consensus.id(), self.consensus.term()) == (claim.member, claim.term)
+            && !self.is_frozen
+            && !self.state.lacks_data
+    }
+
+    pub(crate) fn on_claim_held(&mut self, round: u64, claim: Claim) {
+        if let Some(leadership) = self.leadership.as_mut().filter(|it| it.term == claim.term) {
+            leadership.on_claim_held(round, claim.member, self.consensus.id(), &self.state.config);
+        }
+    }
+
+    pub(crate) fn on_probe(&mut self) {
+        self.consensus.send_heartbeats();
+    }
+
+    pub(crate) fn on_page_request(&mut self, io: &Io<'_, '_>, from: NodeId, request: PageRequest) {
+        if request.is_repair {
+            // The responses show whether the group can spare that replica.
+            self.consensus.send_heartbeats();
+        }
+        // A new leader may need the requester's acknowledgement to learn that by itself.
+        self.consensus.learn_commit(request.min_position);
+        self.retention.on_follower_heard(io.now_us(), from);
+        self.catch_up.on_page_request(from, request);
+    }
+
+    /// Records that a write has succeeded or failed. Entries are applied only while the writer is
+    /// not busy, so no later write has any.
+    pub(crate) fn on_written(&mut self, io: &mut Io<'_, '_>, writer: &Writer) {
+        if !writer.has_failed_write() && self.visible != self.applied {
+            self.visible = self.applied;
+            self.watchers.on_applied(io, history!(self));
+        }
+        if !self.deferred_reads.is_empty() {
+            for call in std::mem::take(&mut self.deferred_reads) {
+                self.submit(io, writer, call, false);
+            }
+        }
+    }
+
+    /// Handles the response to a point read for the leader's next batch.
+    #[inline]
+    pub(crate) fn on_input(
+        &mut self,
+        io: &mut Io<'_, '_>,
+        batch: (u64, Input),
+        response: StoreResult,
+    ) {
+        let Some(leadership) = &mut self.leadership else { return };
+        let values = response.and_then(|response| match response {
+            StoreResponse::Values(values) => Ok(values),
+            _ => Err(StoreError::Failed),
+        });
+        let result = leadership.on_input(io, &mut self.consensus, batch, values);
+        self.is_corrupt |= result == Err(StoreError::Corruption);
+    }
+
+    /// Handles the response to a scan that the replica or one of its parts has started.
+    pub(crate) fn on_read(
+        &mut self,
+        io: &mut Io<'_, '_>,
+        writer: &mut Writer,
+        purpose: Purpose,
+        response: Result<StoreResponse, StoreError>,
+    ) {
+        let leadership = self.leadership.as_mut();
+        let page = response.and_then(|response| match response {
+            StoreResponse::Page { entries, is_last } => Ok((entries, is_last)),
+            _ => Err(StoreError::Failed),
+        });
+        let log_entries = |page: Result<(Vec<_>, bool), StoreError>| {
+            decode_entries(&page?.0).filter(|it| !it.is_empty()).ok_or(StoreError::Corruption)
+        };
+        let (mut data_error, mut log_error) = (None, None);
+        match purpose {
+            Purpose::Expiries(term) => {
+                data_error = page.as_ref().err().copied();
+                if let Some(leadership) = leadership.filter(|it| it.term == term) {
+                    leadership.on_expiries(io, page.ok().map(|page| page.0));
+                }
+            }
+            Purpose::Page(to, mut reply) => match page {
+                Ok(page) => {
+                    (reply.entries, reply.is_last) = page;
+                    io.send(to, &Message::Page(*reply));
+                }
+                Err(error) => data_error = Some(error),
+            },
+            Purpose::Entries(to, term) => {
+                let (consensus, entries) = (&mut self.consensus, log_entries(page));
+                log_error = self.catch_up.on_entries(io, consensus, (to, term), entries).err();
+            }
+            Purpose::Changes(call, after) => {
+                let changes =
+                    |it: Vec<_>| watch::changes(&call, after, &it).ok_or(StoreError::Corruption);
+                match log_entries(page).and_then(changes) {
+                    Ok(page) => io.respond(call, Response::Changes(page)),
+                    Err(error) => {
+                        log_error = Some(error);
+                        reads::fail(io, call, error);
+                    }
+                }
+            }
+            purpose => unreachable!("the group handles the response for {purpose:?}"),
+        }
+        self.is_corrupt |= data_error == Some(StoreError::Corruption);
+        if log_error == Some(StoreError::Corruption) {
+            // Applied entries are dispensable. Followers then get a snapshot, and watches a gap.
+            self.truncate_log(io, writer, self.visible.position, self.visible.version);
+        }
+    }
+
+    /// Does all work that the last event has made possible.
+    pub(crate) fn advance(&mut self, io: &mut Io<'_, '_>, writer: &mut Writer) {
+        let phase = io.placement().phase();
+        loop {
+            while let Some(end) = writer.release_end() {
+                self.consensus.on_durable(end);
+            }
+            while let Some(message) = writer.release_message() {
+                self.send(io, message);
+            }
+            self.update_leadership(io, writer);
+            if let Some(leadership) = &mut self.leadership {
+                leadership.advance(io, &mut self.consensus, view!(self));
+                if leadership.has_expiry_backlog() {
+                    leadership.purge_expired(io, view!(self));
+                }
+                if phase != Phase::Settled {
+                    leadership.change_members(io, &mut self.consensus, view!(self));
+                }
+            }
+            if writer.is_busy() {
+                break;
+            }
+            if self.catch_up.has_page_requests() {
+                let leader = self.leadership.as_ref().filter(|_| !self.is_corrupt);
+                self.catch_up.serve_pages(io, &self.consensus, (&self.state, self.applied), leader);
+            }
+            if !self.consensus.has_ready() {
+                break;
+            }
+            self.handle_ready(io, writer);
+        }
+        self.catch_up.fetch_entries(io, &self.consensus);
+        if self.download.is_some() || self.missed_start.is_some() || self.snapshot_start().is_some()
+        {
+            self.advance_download(io, writer);
+        }
+        if phase == Phase::Copying {
+            self.report_copied(io);
+        }
+    }
+
+    #[inline]
+    pub(super) fn update_leadership(&mut self, io: &mut Io<'_, '_>, writer: &Writer) {
+        let term = self.consensus.is_leader().then(|| self.consensus.term());
+        if self.leadership.as_ref().map(|it| it.term) != term || writer.error().is_some() {
+            self.change_leadership(io, writer);
+        }
+    }
+
+    #[cold]
+    fn change_leadership(&mut self, io: &mut Io<'_, '_>, writer: &Writer) {
+        if self.consensus.is_leader()
+            && writer.error().is_some()
+            && !self.state.config.has_voters(&[io.cx.node])
+        {
+            self.consensus.step_down();
+        }
+        let term = self.consensus.is_leader().then(|| self.consensus.term());
+        if let Some(ended) = self.leadership.take_if(|it| Some(it.term) != term) {
+            ended.abandon(io);
+        }
+        if term.is_some() && self.leadership.is_none() {
+            self.election = Election::new(self.consensus.term());
+            self.leadership = Some(Leadership::new(io, &self.consensus));
+        }
+    }
+
+    #[inline]
+    pub(super) fn send(&self, io: &mut Io<'_, '_>, mut message: RaftMessage) {
+        // The leader must not count on a replica without data, or send it entries.
+        if self.state.lacks_data && message.class() == Class::Progress && !message.is_term_notice()
+        {
+            return;
+        }
+        message.declines_leadership = !self.is_fit(io);
+        message.is_disk_full = io.shared.disk.is_full();
+        message.is_optional = self.leadership.as_ref().is_some_and(|it| {
+            it.steward().can_skip(io, &self.consensus, &self.state.config, message.recipient())
+        });
+        io.send_raft(&message);
+    }
+
+    /// Does the periodic work. Returns whether the replica needs the next tick.
+    pub(crate) fn tick(
+        &mut self,
+        io: &mut Io<'_, '_>,
+        writer: &mut Writer,
+        is_idle_check: bool,
+    ) -> bool {
+        self.watchers.tick(io);
+        if !self.state.lacks_data {
+            self.trim_log(io, writer);
+        }
+        self.consensus.evict(self.applied.position.index);
+        if self.leadership.is_some()
+            && !self.state.config.has_majority(|it| io.cx.is_reachable(it.node()))
+        {
+            self.consensus.step_down();
+            self.update_leadership(io, writer);
+        }
+        let status = (self.is_fit(io), writer.is_idle());
+        let is_busy = match &mut self.leadership {
+            Some(leadership) => {
+                leadership.tick(io, &mut self.consensus, view!(self), is_idle_check)
+            }
+            None if self.is_frozen || writer.error().is_some() => false,
+            None => self.election.tick(io, &mut self.consensus, &self.state.config, status),
+        };
+        self.report_copied(io)
+            || is_busy
+            || !self.watchers.is_empty()
+            || self.snapshot_start().is_some()
+    }
+
+    /// Returns all calls to their callers, because the replica is about to be deleted.
+    pub(crate) fn close(mut self, io: &mut Io<'_, '_>) {
+        self.end_download(io);
+        self.watchers.abandon(io);
+        self.deferred_reads.into_iter().for_each(|call| io.decline(call.caller));
+        if let Some(leadership) = self.leadership {
+            leadership.abandon(io);
+        }
+    }
+}
