@@ -44,6 +44,8 @@ struct LeafPosition {
     root: *const Root,
     tower: Tower,
     next: Option<Tower>,
+    /// The leaf and the number of its slots that were copied. Those slots never change.
+    slots: (*const Leaf, usize),
 }
 
 // SAFETY: the raw pointers point into the memtable, which is `Sync` and which the cursor keeps
@@ -82,7 +84,11 @@ impl MemtableCursor {
         let list = self.memtable.skiplist();
         let Position { tower, leaf, next } = position;
         self.count = leaf.count();
-        list.sort_leaf(leaf, self.count, &mut self.pairs);
+        let slots = (std::ptr::from_ref(leaf), self.count);
+        // A scan skips the old versions of a key with a seek, which often stays in its leaf.
+        if self.leaf_position.is_none_or(|copied| copied.slots != slots) {
+            list.sort_leaf(leaf, self.count, &mut self.pairs);
+        }
         if let Some(next) = next {
             prefetch_leaf(next.leaf());
             let separator = list.entry(next.separator());
@@ -93,7 +99,7 @@ impl MemtableCursor {
                 self.count = self.pairs[..self.count].partition_point(is_below);
             }
         }
-        self.leaf_position = Some(LeafPosition { root, tower, next });
+        self.leaf_position = Some(LeafPosition { root, tower, next, slots });
     }
 
     fn load_tower(&mut self, tower: Tower) {

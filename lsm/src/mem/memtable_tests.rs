@@ -230,6 +230,21 @@ fn long_keys_and_values_match_model() {
 }
 
 #[test]
+fn reused_cursor_finds_each_entry_that_was_inserted_since_its_last_seek() {
+    let memtable = Arc::new(Memtable::new(stale_pool(1 << 20).take(0).unwrap(), b""));
+    let (mut cursor, mut random) = (memtable.cursor(), Random::new(1));
+    for sequence in 1..scaled_count(3000) {
+        let (key, tag) = (random.below(50).to_be_bytes(), Tag::new(sequence, Kind::Put));
+        cursor.seek(&key, Tag::MAX).unwrap();
+        assert!(memtable.insert(&key, tag, b""));
+        for _ in 0..2 {
+            cursor.seek(&key, Tag::MAX).unwrap();
+            assert_eq!((cursor.key(), cursor.tag()), (&key[..], tag));
+        }
+    }
+}
+
+#[test]
 fn hot_key_spanning_many_leaves_matches_model() {
     for neighbours in [0, 1, 50] {
         let mut step = 0;

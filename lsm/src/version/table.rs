@@ -10,7 +10,7 @@
 
 use crate::base::cache_only::check_may_read;
 use crate::base::error::{Error, Result};
-use crate::base::key::FileNumber;
+use crate::base::key::{FileNumber, abbreviated_key};
 use crate::base::sync::Mutex;
 use crate::base::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use crate::file::blob::BlobReader;
@@ -109,6 +109,8 @@ impl TableContext {
 /// A handle to one table file, shared by all versions that contain the table.
 pub struct Table {
     info: TableInfo,
+    /// The abbreviated smallest and largest key.
+    heads: [u64; 2],
     context: Arc<TableContext>,
     reader: OnceLock<Arc<TableReader>>,
     open_lock: Mutex<()>,
@@ -134,6 +136,7 @@ impl Table {
         let bytes = size_of::<Table>() + key_bytes + list_bytes;
         Table {
             _charge: context.budget.charge(MemoryCategory::TableMetadata, bytes as u64),
+            heads: [&info.smallest, &info.largest].map(|key| abbreviated_key(key, 0)),
             info,
             context,
             reader: OnceLock::new(),
@@ -292,7 +295,9 @@ impl Table {
     /// Returns true if `key` is within the table's key range.
     #[inline]
     pub fn covers(&self, key: &[u8]) -> bool {
-        key >= &self.info.smallest[..] && key <= &self.info.largest[..]
+        let (head, [smallest, largest]) = (abbreviated_key(key, 0), self.heads);
+        (head > smallest || head == smallest && key >= &self.info.smallest[..])
+            && (head < largest || head == largest && key <= &self.info.largest[..])
     }
 
     /// Returns true if the table's key range overlaps `smallest..=largest`.

@@ -26,7 +26,8 @@ impl BatchSummary {
             has_merges: false,
             has_puts: false,
         };
-        for Operation { kind, keyspace, key, value } in BatchReader::new(bytes, count).flatten() {
+        let operations = BatchReader::new(bytes, count).map_while(Result::ok);
+        for Operation { kind, keyspace, key, value } in operations {
             // Range tombstones are stored on the heap, not in the arena.
             if kind != Kind::DeleteRange {
                 summary.cost += Memtable::insert_cost(key.len(), value.len());

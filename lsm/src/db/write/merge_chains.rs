@@ -34,7 +34,8 @@ impl DbInner {
         if !sequences.clone().any(is_sampled) {
             return;
         }
-        for (operation, sequence) in BatchReader::new(bytes, count).flatten().zip(sequences) {
+        let operations = BatchReader::new(bytes, count).map_while(Result::ok);
+        for (operation, sequence) in operations.zip(sequences) {
             if operation.kind == Kind::Merge {
                 self.after_merge(operation.keyspace, operation.key, sequence);
             }
