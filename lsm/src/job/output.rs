@@ -63,6 +63,7 @@ pub struct Output<'a> {
     keyspace: KeyspaceId,
     level: usize,
     options: &'a KeyspaceOptions,
+    is_direct: bool,
     writer: Option<(PathBuf, TableWriter)>,
     blobs: BlobOutput<'a>,
     /// The encoding of the last blob pointer.
@@ -90,8 +91,9 @@ impl<'a> Output<'a> {
             keyspace,
             level,
             options,
+            is_direct: context.direct,
             writer: None,
-            blobs: BlobOutput::new(context, options),
+            blobs: BlobOutput::new(context, options, context.direct),
             pointer_buffer: Vec::new(),
             // A value that would be inline in full gains nothing from a blob file.
             blob_min_bytes: options.blob_min_bytes.map_or(usize::MAX, |bytes| {
@@ -106,9 +108,11 @@ impl<'a> Output<'a> {
         }
     }
 
-    /// Sets whether the files are written with direct I/O, instead of as the context says.
+    /// Sets whether the files are written with direct I/O, instead of as the context says. No
+    /// entry may have been added.
     pub(crate) fn direct(mut self, is_direct: bool) -> Output<'a> {
-        self.blobs.is_direct = is_direct;
+        self.is_direct = is_direct;
+        self.blobs = BlobOutput::new(self.context, self.options, is_direct);
         self
     }
 
@@ -264,7 +268,7 @@ impl<'a> Output<'a> {
             prefix_bytes: self.options.prefix_bytes,
             keyspace: self.keyspace,
             level: self.level as u8,
-            direct: self.blobs.is_direct,
+            direct: self.is_direct,
             applied: self.applied_sequence,
         };
         self.created_paths.push(path.clone());

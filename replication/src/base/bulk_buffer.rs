@@ -39,7 +39,7 @@ impl BulkLimits {
     /// worth it sooner, because no client waits for it, and it is a tablet's only small load.
     pub(crate) fn is_worthwhile(&self, sizes: impl Iterator<Item = usize>, is_copy: bool) -> bool {
         let weight_min = if is_copy { self.weight_min / 4 } else { self.weight_min };
-        sizes.map(BulkLimits::weight).sum::<usize>() >= weight_min
+        sizes.map(BulkLimits::weight).sum::<usize>() >= weight_min.max(1)
     }
 
     fn try_charge(&self) -> Option<Charge> {

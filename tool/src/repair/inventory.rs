@@ -38,6 +38,11 @@ fn has_global_sequence(properties: &Properties) -> bool {
     info.ingested.is_some() || info.sequence_max == 0 && properties.level == 0
 }
 
+/// Returns true if the table needs a global sequence number, and was opened without one.
+fn lacks_sequence(properties: &Properties) -> bool {
+    has_global_sequence(properties) && properties.info.sequence_max == 0
+}
+
 /// Returns the info with which to read a table of a bulk load that no manifest describes. Its
 /// `applied` field holds a sequence number that orders its entries correctly.
 fn loaded_info(properties: &Properties) -> Option<TableInfo> {
@@ -237,10 +242,7 @@ impl Inventory {
                 let mut properties = reader.properties().clone();
                 match ingested_entry {
                     Some((keyspace, _)) => properties.keyspace = keyspace,
-                    None if properties.info.sequence_max == 0
-                        && has_global_sequence(&properties)
-                        && !is_removed =>
-                    {
+                    None if lacks_sequence(&properties) && !is_removed => {
                         let mut source = "it".to_owned();
                         if properties.info.blob_count > 0 {
                             source = format!("its copy {}", self_contained_name(&properties.info));

@@ -28,7 +28,6 @@ use crate::db::lookup::ConflictChecker;
 use crate::db::observability::span;
 use crate::db::state::{CommitState, DbInner};
 use crate::db::write::WriteClass;
-use crate::file::name;
 use crate::format::batch::{BatchBuilder, OperationHeader};
 use crate::format::edit::VersionEdit;
 use crate::format::table_info::TableInfo;
@@ -143,8 +142,7 @@ impl DbInner {
             self.write_batch_after(batch, |commit| self.install_load(commit, &staged, &mut edit))
         });
         let Some(edit) = edit else {
-            let paths = staged.tables.iter().flat_map(|it| name::new_files(&self.directory, it));
-            remove_files(&*self.environment.disk, &Vec::from_iter(paths));
+            remove_files(&*self.environment.disk, &self.table_paths(staged.tables.iter()));
             return result;
         };
         self.schedule.wake();

@@ -83,7 +83,7 @@ impl DbInner {
             .write_batch_tables(&last_writes)
             .inspect_err(|error| self.record_job_error(error))?;
         drop(last_writes);
-        let created_paths = self.table_paths(&tables);
+        let created_paths = self.table_paths(tables.iter().map(|(_, info)| info));
         let ranges = ranges
             .iter()
             .flat_map(|(id, ranges)| ranges.iter_tombstones().map(|range| (*id, range)));
@@ -112,7 +112,8 @@ impl DbInner {
             match keyspace.and_then(|it| self.write_tables(it, entries, self.jobs.direct, 0)) {
                 Ok(infos) => tables.extend(infos.into_iter().map(|info| (id, info))),
                 Err(error) => {
-                    remove_files(&*self.environment.disk, &self.table_paths(&tables));
+                    let paths = self.table_paths(tables.iter().map(|(_, info)| info));
+                    remove_files(&*self.environment.disk, &paths);
                     return Err(error);
                 }
             }
@@ -142,8 +143,12 @@ impl DbInner {
         Ok(output.finish()?.into_iter().map(mark_as_ingested).collect())
     }
 
-    fn table_paths(&self, tables: &[(KeyspaceId, TableInfo)]) -> Vec<PathBuf> {
-        tables.iter().flat_map(|(_, info)| name::new_files(&self.directory, info)).collect()
+    /// Returns the paths of the files that [`DbInner::write_tables`] has created.
+    pub(crate) fn table_paths<'a>(
+        &self,
+        tables: impl Iterator<Item = &'a TableInfo>,
+    ) -> Vec<PathBuf> {
+        tables.flat_map(|info| name::new_files(&self.directory, info)).collect()
     }
 }
 

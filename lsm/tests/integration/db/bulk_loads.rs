@@ -96,7 +96,7 @@ fn load_declines_if_a_conflicting_commit_precedes_or_overtakes_it() {
             });
             // A load can stay above an older table.
             let is_loaded = result.unwrap();
-            assert!(!is_loaded || !overtakes && index >= 3, "conflict {index}");
+            assert_eq!(is_loaded, !overtakes && index >= 3, "conflict {index}");
             let mut expected = expected.unwrap();
             if is_loaded {
                 expected.extend(entries(0..10, "loaded"));
