@@ -87,19 +87,24 @@ pub(crate) struct Budgets {
     pub(crate) forwards: Arc<Budget>,
     /// Writes that were acknowledged to the client but not yet by a slow replica.
     pub(crate) stragglers: Arc<Budget>,
+    /// Records that peers have sent, until they are stored. A replica that is slower than the
+    /// quorum would otherwise collect them without limit.
+    pub(crate) received: Arc<Budget>,
     /// Records that reads and read-modify-write steps hold.
     pub(crate) records: Arc<Budget>,
     pub(crate) bulk_loads: BulkLimits,
 }
 
 impl Budgets {
-    /// Splits `bytes` between the budgets of requests. Tablet copies get 1/14 on top.
+    /// Splits `bytes` between the budgets of requests. Received records get 2/7 on top, and tablet
+    /// copies 1/14.
     pub(crate) fn new(bytes: usize) -> Budgets {
         let share = bytes / 7;
         Budgets {
             writes: Budget::new(2 * share),
             forwards: Budget::new(2 * share),
             stragglers: Budget::new(share),
+            received: Budget::new(2 * share),
             records: Budget::new(2 * share),
             bulk_loads: BulkLimits::new(share / 2),
         }

@@ -6,11 +6,11 @@ use treering_replication::base::ids::{KeyspaceId, NodeId};
 use treering_replication::bulk::{RangeDelete, Scan, ScanOptions, ScanPage, Segment, Selection};
 use treering_replication::node::builtin_engine;
 use treering_replication::protocol::Engine;
-use treering_replication::quorum::Quorum;
+use treering_replication::quorum::{Quorum, metrics};
 use treering_replication::request::{
     Entry, Level, ReadTarget, Request, RequestError, Response, Write,
 };
-use treering_replication::storage::{ColumnFamily, Key, StoreError, StoreRequest};
+use treering_replication::storage::{ColumnFamily, Key, StoreError, StoreRequest, StoreResponse};
 use treering_replication::version::OperationId;
 
 const NODE: NodeId = NodeId(1);
@@ -447,6 +447,34 @@ fn group_replaces_values_that_its_coordinator_has_missed() {
     fixture.mini.cut.clear();
     fixture.write_group(1, puts(&keys, "new", 200));
     assert_eq!(fixture.values(), ["new"; 3]);
+}
+
+#[test]
+fn slow_replica_holds_a_bounded_size_of_groups_and_gets_the_others_later() {
+    let (mut fixture, slow) = (Fixture::new("quorum", 3), NodeId(3));
+    // Received records get 2/7 of this, which is less than 4 of the groups.
+    fixture.mini.nodes.get_mut(&slow).unwrap().0.limit_request_memory(14 << 20);
+    fixture.mini.stuck.insert(slow, |request| matches!(request, StoreRequest::BulkLoad(_)));
+    let (keys, value) = (fixture.keys_in(0, 200), Bytes::from(vec![7; 105_000]));
+    for keys in keys.chunks(10) {
+        let entries = keys.iter().map(|key| Entry::put(key, value.clone())).collect();
+        let response = fixture.write_group(1, Write::new(entries, Level::Quorum));
+        assert!(matches!(response, Response::Written(_)), "{response:?}");
+    }
+    fixture.mini.advance_time(1_000_000);
+    let gauges = fixture.mini.nodes[&slow].0.gauges().remove(0).1;
+    assert!(gauges.contains(&(metrics::RECORDS_IN_FLIGHT, 3)), "{gauges:?}");
+
+    fixture.mini.stop(slow, false, 0);
+    fixture.mini.stuck.clear();
+    fixture.mini.start(slow);
+    fixture.mini.advance_time(30_000_000);
+    let stored = keys.iter().map(|key| key.stored().clone()).collect();
+    let read = StoreRequest::read(ColumnFamily::Records(fixture.keyspace), stored);
+    let Ok(StoreResponse::Values(values)) = fixture.mini.nodes[&slow].1.execute(&read) else {
+        panic!("the read failed");
+    };
+    assert_eq!(values.iter().flatten().count(), 200);
 }
 
 #[test]

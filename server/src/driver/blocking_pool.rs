@@ -16,8 +16,8 @@ const THREAD_COUNT_MAX: usize = 16;
 /// A request, with the destination and the ticket of its result.
 pub(super) type BlockingJob = (ResultSink, Ticket, Box<dyn FnOnce() -> StoreResult + Send>);
 
-/// Starts a pool, whose threads end when the returned queue is dropped. Admission control and the
-/// backlog limit of the replication engines bound the queue.
+/// Starts a pool, whose threads end when the returned queue is dropped. Admission control, and the
+/// budgets and the backlog limit of the replication engines, bound the queue.
 pub(super) fn start(name: &str, runtime: &Handle) -> std::io::Result<mpsc::Sender<BlockingJob>> {
     let (queue, jobs) = mpsc::channel::<BlockingJob>();
     let core_count = std::thread::available_parallelism().map_or(1, usize::from);

@@ -3,6 +3,7 @@
 use super::fast_path;
 use super::job::{Job, JobOwner, Remainder, Sender};
 use super::local::Replica;
+use crate::base::bulk_buffer::BulkLimits;
 use crate::base::ids::{Epoch, NodeId};
 use crate::protocol::EngineContext;
 use crate::quorum::io::Io;
@@ -26,7 +27,8 @@ pub(crate) struct IncomingRecords {
 /// Starts the job that stores a peer's records.
 ///
 /// Drops the message if it is malformed, if this node does not replicate a key or has closed its
-/// tablet, or if the sender used an outdated replica set.
+/// tablet, if the sender used an outdated replica set, or if too many records wait for the store.
+/// The sender then repeats it, or stores hints.
 pub(crate) fn accept(
     cx: &mut EngineContext<'_>,
     io: &mut Io,
@@ -36,6 +38,8 @@ pub(crate) fn accept(
     incoming: IncomingRecords,
 ) {
     let IncomingRecords { id, mut records, transitions, watermark, is_synced, is_blind } = incoming;
+    let weights = records.iter().map(|(key, record)| BulkLimits::weight(key.len() + record.len()));
+    let Some(charge) = cx.budgets.received.try_charge(weights.sum()) else { return };
     let mut tablets = records.iter().map(|(key, _)| tablet_of(cx, key));
     let remainder = tablets.find(|tablet| !cx.owns(*tablet)).map(|tablet| {
         let (own, others) = records.drain(..).partition(|(key, _)| cx.owns(tablet_of(cx, key)));
@@ -83,7 +87,7 @@ pub(crate) fn accept(
             Job::Merge { records: decoded, encoded: records, watermark, is_synced }
         }
     };
-    let job_id = replica.enqueue(cx, io, JobOwner::Peer(sender), job);
+    let job_id = replica.enqueue(cx, io, JobOwner::Peer(sender), job, Some(charge));
     if let Some(remainder) = remainder {
         replica.remainders.insert(job_id, remainder);
     }

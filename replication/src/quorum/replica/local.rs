@@ -8,7 +8,7 @@
 //!
 //! Invariants:
 //! 1. A leaf's digest always equals the sum of its records' version hashes, because both change in
-//!    one batch.
+//!    one batch. After a crash during a [`BulkLoad`], the store restores this before it uses them.
 //! 2. A dot (the unique version of a write) leaves this node only after its record was submitted to
 //!    the store. If that write fails, the node ends its incarnation ([`Identity::end`]). The dot
 //!    may be known elsewhere but not here, and the next dot of the same incarnation would claim to
@@ -65,7 +65,8 @@ struct RunningJob {
     is_applied: bool,
     /// The job's latest write to the store.
     write_number: WriteNumber,
-    /// Covers stored records that a coordinated write has read and may keep as siblings.
+    /// Covers the records of a peer, or the stored records that a coordinated write has read and
+    /// may keep as siblings.
     charge: Option<Charge>,
 }
 
@@ -142,21 +143,22 @@ impl Replica {
         if job.first_key().is_some_and(|key| self.tablets.is_closed(tablet_of(cx, key))) {
             return Err(TabletClosed);
         }
-        Ok(self.enqueue(cx, io, owner, job))
+        Ok(self.enqueue(cx, io, owner, job, None))
     }
 
     /// Starts a job that finishes when everything stored so far is synced to disk.
     pub(crate) fn sync(&mut self, cx: &mut EngineContext<'_>, io: &mut Io, owner: JobOwner) {
-        self.enqueue(cx, io, owner, Job::merge(Vec::new(), true));
+        self.enqueue(cx, io, owner, Job::merge(Vec::new(), true), None);
     }
 
-    /// Starts a job whose tablet is known to be open.
+    /// Starts a job whose tablet is known to be open. It holds `charge` until it ends.
     pub(super) fn enqueue(
         &mut self,
         cx: &mut EngineContext<'_>,
         io: &mut Io,
         owner: JobOwner,
         job: Job,
+        charge: Option<Charge>,
     ) -> u64 {
         if let Job::Coordinate { write, .. } = &job {
             cx.count_write(write);
@@ -177,7 +179,7 @@ impl Replica {
             is_counted_as_unsynced: false,
             is_applied: false,
             write_number: WriteNumber::default(),
-            charge: None,
+            charge,
         };
         self.newest_job_id = id;
         if missing_lock_count == 0 {
@@ -262,8 +264,8 @@ impl Replica {
             && write.entries.iter().any(|entry| entry.seen.is_some())
         {
             let bytes = values.iter().flatten().map(Bytes::len).sum();
-            running.charge = cx.budgets.records.try_charge(bytes);
-            if running.charge.is_none() {
+            let charge = running.charge.get_or_insert_with(|| cx.budgets.records.empty_charge());
+            if !charge.try_grow_to(bytes) {
                 return (None, self.reject(cx, id, OVERLOADED));
             }
         }
@@ -332,8 +334,7 @@ impl Replica {
                 let detail = "the group needs large stored values; send its writes one by one";
                 return (None, self.reject(cx, id, RequestError::invalid(detail)));
             }
-            (running.update, running.charge) = (Update::default(), None);
-            running.reads_heads = false;
+            (running.update, running.reads_heads) = (Update::default(), false);
             self.heads.miss_count += 1;
             cx.request_store(
                 id,
