@@ -21,6 +21,8 @@ const HOT_KEY_SHARE: f64 = 0.04;
 const HOT_TABLET_FACTOR: f64 = 4.0;
 /// A key with fewer samples may have been picked by chance.
 const HOT_SAMPLE_COUNT: u32 = 8;
+/// The number of counters that preselect the hot keys.
+const BUCKET_COUNT: usize = 1024;
 /// The maximum number of hot tablets, and of hot keys, that a node names.
 const HOT_COUNT_MAX: usize = 8;
 
@@ -133,9 +135,14 @@ impl Rates {
 
     /// Returns the partition keys that receive at least 4% of the requests, busiest first.
     pub fn hot_keys(&self) -> Vec<HotKey> {
+        let samples = || self.intervals.iter().flat_map(|interval| &interval.samples);
+        // Most keys are sampled once. Counting by a few bits of the token rules them out cheaply.
+        let bucket = |key: &SampledKey| key.token.0 as usize % BUCKET_COUNT;
+        let mut bucket_counts = [0; BUCKET_COUNT];
+        samples().flat_map(|(keys, _)| keys).for_each(|key| bucket_counts[bucket(key)] += 1);
         let mut tallies = BTreeMap::new();
-        for (keys, weight) in self.intervals.iter().flat_map(|interval| &interval.samples) {
-            for key in keys {
+        for (keys, weight) in samples() {
+            for key in keys.iter().filter(|key| bucket_counts[bucket(key)] >= HOT_SAMPLE_COUNT) {
                 let (_, sample_count, request_count) =
                     tallies.entry((key.keyspace, key.token)).or_insert((key, 0, 0));
                 *sample_count += 1;

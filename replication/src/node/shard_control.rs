@@ -12,7 +12,7 @@ use crate::request::Level;
 use crate::storage::token_of;
 use crate::version::{Incarnation, RecordView};
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 #[derive(Debug, Default)]
 pub(super) struct ShardControl {
@@ -142,7 +142,8 @@ impl ShardControl {
         let parts: Vec<_> = statuses.map(|status| status.direct_reads.clone()).collect();
         let combine = |(&keyspace, &(tablets, _))| {
             let shards = parts.iter().map(|part| part.get(&keyspace).cloned()).collect();
-            (keyspace, Arc::new(ShardedReads { keyspace, tablets, shards }) as Arc<dyn DirectReads>)
+            let reads = ShardedReads { keyspace, tablets, shards, owners: OnceLock::new() };
+            (keyspace, Arc::new(reads) as Arc<dyn DirectReads>)
         };
         self.routes.keyspaces.iter().map(combine).collect()
     }
@@ -155,13 +156,16 @@ struct ShardedReads {
     tablets: Tablets,
     /// Indexed by shard, minus 1.
     shards: Vec<Option<Arc<dyn DirectReads>>>,
+    /// For each tablet, its index in `shards`. The first read computes them.
+    owners: OnceLock<Box<[u8]>>,
 }
 
 impl ShardedReads {
-    #[inline]
+    #[inline(always)]
     fn owner(&self, key: &[u8]) -> Option<&dyn DirectReads> {
-        let tablet = self.tablets.of(token_of(key));
-        self.shards[shard_of_tablet(self.keyspace, tablet, self.shards.len()) - 1].as_deref()
+        let owner = |tablet| (shard_of_tablet(self.keyspace, tablet, self.shards.len()) - 1) as u8;
+        let owners = self.owners.get_or_init(|| self.tablets.all().map(owner).collect());
+        self.shards[usize::from(owners[self.tablets.of(token_of(key)).0 as usize])].as_deref()
     }
 }
 

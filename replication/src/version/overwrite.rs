@@ -236,24 +236,29 @@ fn put_history(
 
     let [evicted_count] = writer.take();
     *evicted_count = 0;
-    let mut put_evicted = |(index, distance): RelativeDot| {
-        *evicted_count += 1;
-        *writer.take() = [index as u8];
-        writer.varint(distance);
-    };
     let mut previous_index = None;
     for _ in 0..take_u8(rest).filter(|count| usize::from(*count) <= rebase.old.len())? {
         let (index, mut distance) = rebase.take(rest)?;
         (previous_index.replace(index) < Some(index)).then_some(())?;
         match oldest.take_if(|oldest| oldest.0 <= index) {
             Some(oldest) if oldest.0 == index => distance = distance.min(oldest.1),
-            Some(oldest) => put_evicted(oldest),
+            Some(oldest) => put_evicted(writer, evicted_count, oldest),
             None => {}
         }
-        put_evicted((index, distance));
+        put_evicted(writer, evicted_count, (index, distance));
     }
-    oldest.into_iter().for_each(put_evicted);
+    if let Some(oldest) = oldest {
+        put_evicted(writer, evicted_count, oldest);
+    }
     rest.is_empty().then_some(())
+}
+
+/// Appends an evicted dot. As a closure, it would keep the writer out of the registers.
+#[inline(always)]
+fn put_evicted(writer: &mut SliceWriter<'_>, count: &mut u8, (index, distance): RelativeDot) {
+    *count += 1;
+    *writer.take() = [index as u8];
+    writer.varint(distance);
 }
 
 #[cfg(test)]

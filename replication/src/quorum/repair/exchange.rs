@@ -10,7 +10,8 @@
 //! have received, is also valid here. For a tablet copy, a peer with a full disk may still lack
 //! records.
 
-use super::merkle::{COMPARE_BYTES, leaf_digests, scan_digests, sum};
+use super::merkle::{COMPARE_BYTES, scan_digests};
+use super::tree::Tree;
 use crate::base::id_map::IdMap;
 use crate::base::ids::{Epoch, TabletId};
 use crate::base::planted::{Bug, planted};
@@ -86,8 +87,8 @@ struct PendingMerge {
 struct Exchange {
     request: ExchangeRequest,
     replica_set_epoch: Epoch,
-    /// The local digest of each leaf.
-    digests: Vec<u64>,
+    /// The local tree when the exchange began.
+    tree: Tree,
     /// The peer's watermark when the exchange began.
     peer_watermark: Watermark,
     /// Differing leaves that wait to be compared.
@@ -102,7 +103,7 @@ impl Exchange {
         FinishedExchange {
             request: self.request,
             watermark: (!self.has_failed).then_some(self.peer_watermark),
-            leaf_count: self.digests.iter().filter(|digest| **digest != 0).count(),
+            leaf_count: self.tree.nonempty_leaf_count(),
             has_compared_records: self.has_compared_records,
         }
     }
@@ -139,7 +140,7 @@ impl Exchanges {
         let exchange = Exchange {
             replica_set_epoch: cx.members(request.tablet).since,
             request,
-            digests: Vec::new(),
+            tree: Tree::default(),
             peer_watermark: Watermark::NONE,
             queued_leaves: Vec::new(),
             active_leaf_count: 0,
@@ -169,10 +170,10 @@ impl Exchanges {
             return self.fail(id, span.is_some());
         };
         let Some(Span { start, end: leaf_end }) = span else {
-            let Some(digests) = leaf_digests(exchange.request.tablet, &entries) else {
+            let Some(tree) = Tree::decode(exchange.request.tablet, &entries) else {
                 return self.fail(id, false);
             };
-            exchange.digests = digests;
+            exchange.tree = tree;
             let width = LEAVES_PER_TABLET as u16;
             return self.request_digests(cx, io, id, ExpectedResponse::RootDigest, vec![0], width);
         };
@@ -236,31 +237,31 @@ impl Exchanges {
     ) -> Option<FinishedExchange> {
         let (id, expected) = self.requests.remove(&completed.id)?;
         let exchange = self.running.get_mut(&id)?;
-        let group_len = usize::from(LEAVES_PER_GROUP);
+        let groups = (0..LEAVES_PER_TABLET as u16).step_by(LEAVES_PER_GROUP.into());
         match (expected, completed.response) {
             (ExpectedResponse::RootDigest, Some(PeerResponse::Digests(remote, watermark))) => {
                 exchange.peer_watermark = watermark;
-                if remote == [sum(&exchange.digests)] || exchange.has_failed {
+                let root = exchange.tree.digest(0, LEAVES_PER_TABLET as u16);
+                if remote == [root] || exchange.has_failed {
                     return self.finish(id);
                 }
-                let first_leaves = (0..LEAVES_PER_TABLET as u16).step_by(group_len).collect();
                 self.request_digests(
                     cx,
                     io,
                     id,
                     ExpectedResponse::GroupDigests,
-                    first_leaves,
+                    groups.collect(),
                     LEAVES_PER_GROUP,
                 )
             }
             (ExpectedResponse::GroupDigests, Some(PeerResponse::Digests(remote, _)))
-                if remote.len() == exchange.digests.len() / group_len =>
+                if remote.len() == groups.len() =>
             {
-                let groups = exchange.digests.chunks(group_len).zip(remote).enumerate();
-                let differing = groups.filter(|(_, (local, remote))| sum(*local) != *remote);
-                let first_leaves = differing.map(|(group, _)| group as u16 * LEAVES_PER_GROUP);
-                let leaves: Vec<u16> = first_leaves
-                    .flat_map(|first_leaf| first_leaf..first_leaf + LEAVES_PER_GROUP)
+                let differing = groups.zip(remote).filter(|(first_leaf, remote)| {
+                    exchange.tree.digest(*first_leaf, LEAVES_PER_GROUP) != *remote
+                });
+                let leaves: Vec<u16> = differing
+                    .flat_map(|(first_leaf, _)| first_leaf..first_leaf + LEAVES_PER_GROUP)
                     .collect();
                 self.request_digests(
                     cx,
@@ -276,7 +277,7 @@ impl Exchanges {
             {
                 let pairs = leaves.into_iter().zip(remote);
                 let differing =
-                    pairs.filter(|(leaf, remote)| exchange.digests[usize::from(*leaf)] != *remote);
+                    pairs.filter(|(leaf, remote)| exchange.tree.digest(*leaf, 1) != *remote);
                 let first_leaf = Leaf::first(exchange.request.tablet).0;
                 exchange.queued_leaves =
                     differing.map(|(leaf, _)| Leaf(first_leaf + u32::from(leaf))).collect();

@@ -1,14 +1,13 @@
 //! Reads the Merkle tree of a tablet (a token range), and serves the `Digest` and `Compare`
 //! requests of anti-entropy exchanges.
 //!
-//! Each leaf stores the sum of its records' version hashes, and inner nodes are sums of leaves.
-//!
 //! A [`Watermark`] covers the writes that all replicas have received. The watermark in a response
 //! is always taken *before* the data is read. A later one could cover a write that arrived in
 //! between, which would then look deleted. The simulator cannot show this, because a watermark
 //! rises only `retry_ms` after all replicas have the writes below it. That delay exists for
 //! clients, though, and correctness must not depend on it.
 
+use super::tree::Tree;
 use crate::base::ids::{Epoch, NodeId, TabletId};
 use crate::protocol::EngineContext;
 use crate::quorum::io::{Io, StoreCalls, sync_call};
@@ -16,8 +15,7 @@ use crate::quorum::message::{Message, Records};
 use crate::quorum::records::{digest_span, next_page_start};
 use crate::quorum::replica::{TabletStates, version_hash};
 use crate::storage::{
-    ColumnFamily, LEAVES_PER_TABLET, Leaf, PageLimits, Span, StoreRequest, StoreResponse,
-    StoreResult,
+    ColumnFamily, LEAVES_PER_TABLET, PageLimits, Span, StoreRequest, StoreResponse, StoreResult,
 };
 use crate::version::{Record, Watermark, to_wire};
 use bytes::Bytes;
@@ -160,10 +158,8 @@ impl MerkleServer {
             (MerkleCall::Digests(request, watermark), Ok(StoreResponse::Page { entries, .. })) => {
                 let DigestRequest { from, id, tablet, first_leaves, width, .. } = request;
                 // As after a failed read, the requester times out.
-                let Some(leaves) = leaf_digests(tablet, &entries) else { return };
-                let digest =
-                    |first_leaf: u16| sum(leaves.iter().skip(first_leaf.into()).take(width.into()));
-                let digests = first_leaves.into_iter().map(digest).collect();
+                let Some(tree) = Tree::decode(tablet, &entries) else { return };
+                let digests = first_leaves.into_iter().map(|it| tree.digest(it, width)).collect();
                 cx.send(from, &Message::Digests { id, digests, watermark }.encode());
             }
             (
@@ -212,20 +208,4 @@ pub(super) fn scan_digests(cx: &EngineContext<'_>, tablet: TabletId) -> StoreReq
         digest_span(tablet),
         PageLimits::bytes(1 << 20),
     )
-}
-
-/// Returns one digest per leaf of the tablet. Leaves without a stored entry get 0. Returns `None`
-/// if an entry is malformed.
-pub(super) fn leaf_digests(tablet: TabletId, entries: &[(Bytes, Bytes)]) -> Option<Vec<u64>> {
-    let mut digests = vec![0; LEAVES_PER_TABLET as usize];
-    for (key, value) in entries {
-        let index = Leaf::from_stored(key)?.0.checked_sub(Leaf::first(tablet).0)?;
-        *digests.get_mut(index as usize)? = Leaf::decode_digest(value)?;
-    }
-    Some(digests)
-}
-
-/// Combines digests into the digest of their parent.
-pub(super) fn sum<'a>(digests: impl IntoIterator<Item = &'a u64>) -> u64 {
-    digests.into_iter().fold(0, |sum, digest| sum.wrapping_add(*digest))
 }

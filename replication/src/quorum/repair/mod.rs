@@ -7,6 +7,7 @@
 //! | --- | --- |
 //! | `hints` | delivers the writes that a replica missed |
 //! | `exchange`, `merkle` | the initiating and the responding side of a Merkle tree comparison |
+//! | `tree` | the Merkle tree of a tablet |
 //! | `round` | runs exchanges among all replicas of a tablet and establishes a watermark |
 //! | `sloppy_dots` | decides when a watermark may cover sloppy writes |
 //! | `catch_up` | checks that this replica has the writes below a peer's watermark |
@@ -27,6 +28,7 @@ mod round;
 mod scrub;
 mod sloppy_dots;
 mod source_check;
+mod tree;
 
 pub(super) use merkle::{CompareRequest, DigestRequest};
 pub(super) use purge::PurgeRequest;

@@ -148,9 +148,11 @@ impl Rounds {
                 && replicas.iter().find(|node| cx.is_reachable(**node)) == Some(&cx.node)
         });
         let led_tablets: Vec<TabletId> = led_tablets.map(|(id, _)| id).collect();
-        self.verified_us = (led_tablets.iter().filter(|id| cx.owns(**id)))
-            .map(|id| (*id, self.verified_us.get(id).copied().unwrap_or(now_us)))
-            .collect();
+        let owned = led_tablets.iter().filter(|id| cx.owns(**id));
+        if !owned.clone().eq(self.verified_us.keys()) {
+            let verified_us = |id| self.verified_us.get(id).copied().unwrap_or(now_us);
+            self.verified_us = owned.map(|id| (*id, verified_us(id))).collect();
+        }
         // Each shard takes the share of the node's rate that it has of the tablets.
         let share = self.verified_us.len() as u64;
         self.pause_us = (PAUSE_US * led_tablets.len() as u64).checked_div(share).unwrap_or(0);
