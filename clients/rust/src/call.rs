@@ -35,15 +35,12 @@ impl Inner {
         first_attempt_at: Option<Duration>,
     ) -> Result<Outcome, AttemptError> {
         let in_flight = node.begin(self.clock, now, self.failure_threshold, !operation.is_read());
-        let pipe = match self.pick_pipe(node) {
-            Some(pipe) => pipe,
-            None => match Box::pin(self.open_pipe(node)).await {
-                Ok(pipe) => pipe,
-                Err(error) => {
-                    in_flight.fail();
-                    return Err(error);
-                }
-            },
+        let pipe = match self.pipe(node).await {
+            Ok(pipe) => pipe,
+            Err(error) => {
+                in_flight.fail();
+                return Err(error);
+            }
         };
         // Compute the age only now, because opening the stream may have taken a while.
         let retry = first_attempt_at.map(|start| with_age(operation, self.clock.elapsed() - start));

@@ -7,6 +7,7 @@ pub use self::failure::{CallError, Failure, FailureKind, is_connection_error, re
 pub(crate) use self::probe::VersionCheck;
 
 use self::probe::{Health, check_health, check_version};
+use crate::attempt_error::AttemptError;
 use crate::health::{CHECK_TIMEOUT, check_if_due};
 use crate::nodes::NodeHealth;
 use crate::{Client, Error, ErrorReason};
@@ -270,7 +271,8 @@ impl Failover {
             }
             Candidates::Replicas { is_write: true, .. } if self.is_local => {
                 // The status of the call itself does not show whether the request was sent.
-                let connected = inner.ensure_connected(&node).await;
+                let connected =
+                    inner.pipe(&node).await.map(drop).map_err(AttemptError::into_status);
                 if connected.is_ok() {
                     self.pinned_node = Some(Arc::clone(&node));
                 }

@@ -50,8 +50,6 @@ pub(super) struct Inner {
     routes: SharedMap<(Duration, Arc<Routes>)>,
     /// For each keyspace, ensures that only one task at a time fetches the initial routing table.
     route_flights: SharedMap<Arc<SingleFlight<Error>>>,
-    /// For each address, ensures that only one task at a time opens a stream.
-    pipe_flights: SharedMap<Arc<SingleFlight<AttemptError>>>,
     channels: SharedMap<Channel>,
     /// The operation ID of the next write, counting up from a random value. It is `None` if the OS
     /// provided no random number; writes then carry the ID 0 and are not deduplicated.
@@ -74,7 +72,6 @@ impl Inner {
             nodes: Nodes::new(getrandom::u64().unwrap_or(0)),
             routes: Mutex::default(),
             route_flights: Mutex::default(),
-            pipe_flights: Mutex::default(),
             channels: Mutex::default(),
             next_operation_id: getrandom::u64().ok().map(AtomicU64::new),
             lookup_count: AtomicUsize::new(0),
@@ -120,14 +117,6 @@ impl Inner {
     /// Makes later calls to `address` use a new channel. Calls in flight keep the old one.
     pub(super) fn forget_channel(&self, address: &str) {
         self.channels.lock().remove(address);
-    }
-
-    /// Connects to `node`, unless a connection is open.
-    pub(super) async fn ensure_connected(&self, node: &NodeHealth) -> Result<(), Status> {
-        if self.pick_pipe(node).is_some() {
-            return Ok(());
-        }
-        self.open_pipe(node).await.map(drop).map_err(AttemptError::into_status)
     }
 
     /// Fetches and caches the routing table of a keyspace from the first node that responds. Tries
@@ -275,13 +264,17 @@ impl Inner {
         }
     }
 
-    /// Opens a stream to a node, unless a concurrent call does. Each stream has its own connection,
+    /// Returns a stream to a node, and opens one if necessary. Each stream has its own connection,
     /// so that the server can spread them over its threads.
-    pub(super) async fn open_pipe(&self, node: &NodeHealth) -> Result<Arc<Pipe>, AttemptError> {
-        // Open streams one at a time. Otherwise hundreds of concurrent tasks would open one each.
-        let flight = Arc::clone(self.pipe_flights.lock().entry(node.address.clone()).or_default());
+    #[inline]
+    pub(super) async fn pipe(&self, node: &NodeHealth) -> Result<Arc<Pipe>, AttemptError> {
         let find = || self.pick_pipe(node);
-        find_or_create(&flight, self.clock, PIPE_RETRY_DELAY, find, self.connect_pipe(node)).await
+        if let Some(pipe) = find() {
+            return Ok(pipe);
+        }
+        let (flight, clock) = (&node.pipe_flight, self.clock);
+        Box::pin(find_or_create(flight, clock, PIPE_RETRY_DELAY, find, self.connect_pipe(node)))
+            .await
     }
 
     async fn connect_pipe(&self, node: &NodeHealth) -> Result<Arc<Pipe>, AttemptError> {
@@ -300,7 +293,7 @@ impl Inner {
     /// Picks one of the streams to a node, or returns `None` if fewer than `Options::streams` are
     /// open. The same stream is picked until it is busy, so that concurrent requests share a
     /// packet.
-    pub(super) fn pick_pipe(&self, node: &NodeHealth) -> Option<Arc<Pipe>> {
+    fn pick_pipe(&self, node: &NodeHealth) -> Option<Arc<Pipe>> {
         let mut pipes = node.pipes.lock();
         let (mut best, mut kept_count) = ((usize::MAX, 0), 0);
         pipes.retain(|pipe| {
@@ -324,13 +317,12 @@ mod tests {
     #[tokio::test]
     async fn hung_node_does_not_block_connecting_to_another() {
         let inner = Inner::new(Vec::new(), Options::default(), 0);
-        let hung_flight =
-            Arc::clone(inner.pipe_flights.lock().entry("hangs".to_owned()).or_default());
-        let _guard = hung_flight.lock().await;
+        let hung_node = inner.nodes.get_or_insert("hangs");
+        let _guard = hung_node.pipe_flight.lock().await;
         // The listener is dropped immediately, so connections to this address are refused.
         let closed_address =
             std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
-        let opened = inner.open_pipe(&inner.nodes.get_or_insert(&closed_address.to_string())).await;
+        let opened = inner.pipe(&inner.nodes.get_or_insert(&closed_address.to_string())).await;
         assert!(matches!(opened, Err(AttemptError::NotSent(_))));
     }
 }

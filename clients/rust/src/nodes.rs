@@ -11,10 +11,12 @@
 //! node is also avoided for a backoff period, and then probed with a single operation. The backoff
 //! doubles each time the probe fails.
 
+use crate::attempt_error::AttemptError;
 use crate::clock::Clock;
 use crate::failover::VersionCheck;
 use crate::health::{HealthCheck, HealthStatus};
 use crate::pipe::Pipe;
+use crate::single_flight::SingleFlight;
 use parking_lot::Mutex;
 use smallvec::SmallVec;
 use std::collections::HashMap;
@@ -53,6 +55,8 @@ pub(super) struct NodeHealth {
     pub(super) version: VersionCheck,
     /// The open streams.
     pub(super) pipes: Mutex<Vec<Arc<Pipe>>>,
+    /// Lets one task at a time open a stream. Otherwise hundreds of them would open one each.
+    pub(super) pipe_flight: SingleFlight<AttemptError>,
 }
 
 /// A guard for an operation that is in flight on a node. Dropping it without recording a response
@@ -258,6 +262,7 @@ impl Nodes {
             check: HealthCheck::new(),
             version: VersionCheck::default(),
             pipes: Mutex::default(),
+            pipe_flight: SingleFlight::default(),
         });
         by_address.insert(address.to_owned(), Arc::clone(&node));
         node

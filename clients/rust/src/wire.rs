@@ -40,6 +40,9 @@ pub const OLDEST_VERSION_KEY: &str = "oldest_version";
 /// Length of the prefix before each gRPC message: a compression flag and the length.
 pub const PREFIX_BYTES: usize = 5;
 
+/// The memory that a node reserves for each row of a group or a bulk load, beyond its encoded size.
+pub const ROW_OVERHEAD_BYTES: usize = 768;
+
 /// The protobuf tag of `PipeRequest::id`.
 pub const REQUEST_ID_TAG: u8 = 0x08;
 
@@ -48,6 +51,14 @@ pub const REQUEST_ID_TAG: u8 = 0x08;
 pub fn prefix(length: usize) -> [u8; PREFIX_BYTES] {
     let [a, b, c, d] = (length as u32).to_be_bytes();
     [0, a, b, c, d]
+}
+
+/// Returns the compression flag and the length in the prefix that `bytes` start with, or `None` if
+/// it is incomplete.
+#[inline]
+pub fn parse_prefix(bytes: &[u8]) -> Option<(u8, usize)> {
+    let [compressed, length @ ..] = *bytes.first_chunk::<PREFIX_BYTES>()?;
+    Some((compressed, u32::from_be_bytes(length) as usize))
 }
 
 /// Returns a stub of the `Kv` service that accepts responses up to [`MESSAGE_BYTES_MAX`].

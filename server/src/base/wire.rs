@@ -1,10 +1,12 @@
 //! The generated protobuf types, and the limits of the gRPC transport.
 
-pub(crate) use treering_client::wire::{CONNECTION_WINDOW_BYTES, FRAME_BYTES_MAX};
+pub(crate) use treering_client::wire::{
+    CONNECTION_WINDOW_BYTES, FRAME_BYTES_MAX, ROW_OVERHEAD_BYTES,
+};
 pub use treering_client::wire::{MESSAGE_BYTES_MAX, SmallCodec};
 pub(crate) use treering_client::wire::{OLDEST_VERSION_KEY, WATCH_GAP_REASON};
 pub(crate) use treering_client::wire::{Operation, Outcome, PipeRequest, PipeResponse};
-pub(crate) use treering_client::wire::{PREFIX_BYTES, REQUEST_ID_TAG, prefix};
+pub(crate) use treering_client::wire::{PREFIX_BYTES, REQUEST_ID_TAG, parse_prefix, prefix};
 
 /// The public API: the client crate's messages and stubs, and the server stubs.
 #[allow(missing_docs, unreachable_pub, clippy::all, reason = "generated from the .proto files")]

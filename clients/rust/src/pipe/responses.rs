@@ -1,7 +1,7 @@
 //! Decodes the responses of a stream from its HTTP/2 frames. Keys and values are slices of the
 //! frame, so only a message that spans several frames is copied.
 
-use crate::wire::{MESSAGE_BYTES_MAX, PREFIX_BYTES, PipeResponse};
+use crate::wire::{MESSAGE_BYTES_MAX, PREFIX_BYTES, PipeResponse, parse_prefix};
 use bytes::{Buf, Bytes};
 use prost::Message;
 
@@ -18,11 +18,9 @@ pub(super) struct ResponseDecoder {
 /// Returns the length of the first message in `bytes` with its prefix, or that of the prefix if
 /// that is incomplete.
 fn framed_length(bytes: &[u8]) -> Result<usize, Malformed> {
-    let Some([compressed, length @ ..]) = bytes.first_chunk::<PREFIX_BYTES>() else {
-        return Ok(PREFIX_BYTES);
-    };
-    match (compressed, u32::from_be_bytes(*length) as usize) {
-        (0, length @ ..=MESSAGE_BYTES_MAX) => Ok(PREFIX_BYTES + length),
+    match parse_prefix(bytes) {
+        None => Ok(PREFIX_BYTES),
+        Some((0, length @ ..=MESSAGE_BYTES_MAX)) => Ok(PREFIX_BYTES + length),
         _ => Err(Malformed),
     }
 }

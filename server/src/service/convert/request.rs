@@ -26,7 +26,7 @@ const DEFAULT_TIMEOUT_MS: u32 = 5000;
 /// Longer timeouts are clamped to this value.
 const TIMEOUT_MS_MAX: u32 = 3_600_000;
 /// The size of the token and the length that precede a short stored key.
-const KEY_PREFIX_BYTES: usize = 9;
+pub(crate) const KEY_OVERHEAD_BYTES: usize = 9;
 
 pub(crate) fn invalid_argument(message: impl Into<String>) -> Error {
     new_error(Code::InvalidArgument, ErrorReason::Invalid, message)
@@ -246,7 +246,7 @@ pub(crate) fn from_bulk_load(
     driver: &Driver,
     timeout_ms: u32,
 ) -> Result<Write, Error> {
-    let key_bytes = load.rows.iter().map(|row| KEY_PREFIX_BYTES + row.key.len() + row.sort.len());
+    let key_bytes = load.rows.iter().map(|row| KEY_OVERHEAD_BYTES + row.key.len() + row.sort.len());
     let mut keys = BytesMut::with_capacity(key_bytes.sum());
     let mut entries = Vec::with_capacity(load.rows.len());
     for row in load.rows {

@@ -5,11 +5,11 @@ use super::state::{CallState, KvService, draining_error};
 use super::write_group;
 use crate::admission::Cost;
 use crate::base::semaphore::Permit;
-use crate::base::wire::Operation;
 use crate::base::wire::v1::batch_write_response::{Outcome, outcome};
 use crate::base::wire::v1::{
     BatchWriteRequest, BatchWriteResponse, Error, WriteOptions, WriteRequest, WriteResponse,
 };
+use crate::base::wire::{Operation, ROW_OVERHEAD_BYTES};
 use crate::driver::DeferredProcessing;
 use crate::net::tokens::Right;
 use crate::node::keyspace_names::ResolvedKeyspace;
@@ -29,9 +29,6 @@ use treering_replication::version::OperationId;
 /// A call reserves up to this much of the in-flight window at once, so that its writes stay batched
 /// when several calls compete for the window.
 const CREDIT_BYTES_MAX: usize = 256 << 10;
-
-/// The memory of a write in a group, beyond its encoded size.
-pub(super) const GROUPED_WRITE_BYTES: usize = 768;
 
 type WriteResult = Result<WriteResponse, Error>;
 
@@ -176,8 +173,7 @@ impl Submitter<'_> {
     ) -> SubmittedGroup {
         let (service, timeout_ms) =
             (self.service, writes[0].options.unwrap_or_default().timeout_ms);
-        let cost =
-            Cost::Write(writes.iter().map(|it| GROUPED_WRITE_BYTES + it.encoded_len()).sum());
+        let cost = Cost::Write(writes.iter().map(|it| ROW_OVERHEAD_BYTES + it.encoded_len()).sum());
         let permit = self.admit(cost, remaining_count, timeout_ms).await?;
         let timing = self.call.timing(timeout_ms, self.waited());
         let request = write_group::combine(writes.iter().cloned().map(|mut write| {

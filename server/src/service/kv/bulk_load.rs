@@ -1,8 +1,8 @@
 //! The `BulkLoad` call: many puts to one tablet, which are replicated as one [`Request::Group`].
 
-use super::batch::GROUPED_WRITE_BYTES;
 use super::state::{CallState, KvService, draining_error};
 use crate::admission::Cost;
+use crate::base::wire::ROW_OVERHEAD_BYTES;
 use crate::base::wire::v1::bulk_load_request::Row;
 use crate::base::wire::v1::{BulkLoadRequest, BulkLoadResponse, Error};
 use crate::net::tokens::Right;
@@ -33,7 +33,7 @@ impl KvService {
         load: BulkLoadRequest,
         call: &CallState,
     ) -> Result<BulkLoadResponse, Error> {
-        let bytes = |it: &Row| GROUPED_WRITE_BYTES + it.key.len() + it.sort.len() + it.value.len();
+        let bytes = |it: &Row| ROW_OVERHEAD_BYTES + it.key.len() + it.sort.len() + it.value.len();
         let cost = Cost::Write(self.check_size(load.rows.iter().map(bytes).sum())?);
         let keyspace = self.resolve_keyspace(&load.keyspace).await?;
         let timeout_ms = load.options.unwrap_or_default().timeout_ms;

@@ -14,7 +14,7 @@ use crate::base::semaphore::Permit;
 use crate::driver::{ResponseSink, SinkResponse};
 use crate::node::keyspace_names::ResolvedKeyspace;
 use crate::node::monitoring::metrics::Method;
-use crate::service::convert::request;
+use crate::service::convert::request::{self, KEY_OVERHEAD_BYTES};
 use bytes::{Bytes, BytesMut};
 use parking_lot::Mutex;
 use std::sync::Arc;
@@ -29,8 +29,6 @@ const BUFFER_BYTES_MAX: usize = 4 << 10;
 /// at any point.
 const SPARE_BYTES_PER_OPERATION: usize = 512;
 const SHARED_VALUE_BYTES_MAX: usize = 1 << 10;
-/// What the stored encoding adds to a short key.
-const KEY_OVERHEAD_BYTES: usize = 9;
 
 /// An operation that was parsed in place.
 pub(super) enum Parsed<'a> {

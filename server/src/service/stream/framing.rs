@@ -8,7 +8,7 @@
 //! tonic's decoder returns each message separately, in its own buffer, which took 10% of the CPU
 //! time of reads on `Pipe`.
 
-use crate::base::wire::MESSAGE_BYTES_MAX;
+use crate::base::wire::{MESSAGE_BYTES_MAX, parse_prefix};
 use axum::body::Body;
 use axum::http::{self, HeaderValue, header};
 use bytes::{Buf, Bytes, BytesMut};
@@ -203,10 +203,8 @@ impl<B: http_body::Body<Data = Bytes, Error: ToString> + Unpin> MessageReader<B>
     /// Checks the prefix of the first message in `bytes` and returns its length.
     #[inline]
     fn length_of(&self, bytes: &[u8]) -> Result<Option<usize>, Status> {
-        let Some([compressed, length @ ..]) = bytes.first_chunk::<PREFIX_BYTES>() else {
-            return Ok(None);
-        };
-        match (compressed, u32::from_be_bytes(*length) as usize, self.message_bytes_max) {
+        let Some((compressed, length)) = parse_prefix(bytes) else { return Ok(None) };
+        match (compressed, length, self.message_bytes_max) {
             (0, length, limit) if length <= limit => Ok(Some(length)),
             (0, length, limit) => Err(Status::out_of_range(format!(
                 "the message has {length} bytes; the limit is {limit}"
