@@ -125,13 +125,18 @@ impl fmt::Display for Comparison {
                 count => writeln!(f, ", and {count} have an unreachable replica")?,
             }
             for Difference { tablet, groups } in differences.iter().take(LISTED_TABLET_COUNT_MAX) {
-                let groups = groups.iter().map(|(root, nodes)| {
+                write!(f, "  tablet {tablet:>5}: nodes ")?;
+                for (index, (root, nodes)) in groups.iter().enumerate() {
                     let nodes: Vec<String> = nodes.iter().map(u64::to_string).collect();
+                    let separator = match index.checked_sub(1).map(|it| &groups[it].0) {
+                        None => "",
+                        Some(previous) if previous.is_some() && root.is_some() => " vs. ",
+                        Some(_) => "; ",
+                    };
                     let suffix = if root.is_none() { " (unreachable)" } else { "" };
-                    format!("{}{suffix}", nodes.join(", "))
-                });
-                let groups: Vec<String> = groups.collect();
-                writeln!(f, "  tablet {tablet:>5}: nodes {}", groups.join(" vs. "))?;
+                    write!(f, "{separator}{}{suffix}", nodes.join(", "))?;
+                }
+                writeln!(f)?;
             }
             if differences.len() > LISTED_TABLET_COUNT_MAX {
                 writeln!(f, "  and {} more", differences.len() - LISTED_TABLET_COUNT_MAX)?;

@@ -53,7 +53,7 @@ pub(crate) enum ClusterCommand {
         #[arg(long)]
         events: bool,
     },
-    /// Check that the replicas of every tablet are consistent
+    /// Check that the replicas of every quorum keyspace are consistent
     ///
     /// Compares the Merkle roots of the replicas in all keyspaces that use the quorum engine. It
     /// repairs nothing; anti-entropy repair runs continuously in the background. The exit code is 1

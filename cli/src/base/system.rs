@@ -1,7 +1,8 @@
-//! The wall clock, random numbers and blocking work.
+//! The wall clock, random numbers, blocking work and signals.
 
 use super::exit::{Exit, Result};
 use std::time::{SystemTime, UNIX_EPOCH};
+use tokio::signal::unix::{SignalKind, signal};
 
 /// Returns the milliseconds since the Unix epoch.
 pub(crate) fn wall_ms() -> u64 {
@@ -22,4 +23,17 @@ pub(crate) async fn run_blocking<T: Send + 'static>(
 ) -> Result<T> {
     let result = tokio::task::spawn_blocking(work).await;
     result.map_err(|error| Exit::Failed.with_message(error.to_string()))?
+}
+
+/// Runs `work` until it completes, or fails if the process receives SIGINT or SIGTERM.
+pub(crate) async fn until_interrupted<T>(work: impl Future<Output = Result<T>>) -> Result<T> {
+    let signals = (signal(SignalKind::interrupt()), signal(SignalKind::terminate()));
+    // Without handlers, the signals still end the process.
+    let (Ok(mut interrupt), Ok(mut terminate)) = signals else { return work.await };
+    tokio::select! {
+        result = work => return result,
+        _ = interrupt.recv() => {}
+        _ = terminate.recv() => {}
+    }
+    Err(Exit::Failed.with_message("interrupted by a signal"))
 }

@@ -7,12 +7,11 @@ use super::destination::PartialFile;
 use super::encode::Encoder;
 use super::escape::Escaping;
 use super::session::{Session, SessionOptions};
-use super::{
-    Format, counted, describe_rate, extension, parse_delimiter, progress_counter, until_interrupted,
-};
+use super::{Format, counted, describe_rate, extension, parse_delimiter, progress_counter};
 use crate::base::exit::{Exit, Result};
 use crate::base::limits::{SIBLING_COUNT_MAX, VALUE_BYTES_MAX};
 use crate::base::output;
+use crate::base::system::until_interrupted;
 use crate::base::text::escape;
 use crate::options::level::Consistency;
 use crate::options::segment::parse_segment;

@@ -5,9 +5,11 @@ use super::input::{Entry, InputError, InputOptions, Tallies};
 use super::reader::{self, Order, Parsed, ReadError, Source, receive_batch};
 use super::session::{Session, SessionOptions};
 use super::writer::Writer;
-use super::{Format, counted, describe_rate, progress_counter, until_interrupted};
+use super::{Format, counted, describe_rate, progress_counter};
 use crate::base::exit::{CommandError, Exit, Result};
 use crate::base::output;
+use crate::base::system::until_interrupted;
+use crate::connection::bulk_loads::has_loads;
 use indicatif::ProgressBar;
 use serde_json::json;
 use std::collections::VecDeque;
@@ -82,7 +84,7 @@ impl Import {
         let copying = Self::copy(parsed, order, writer, &progress, &mut state);
         let result = until_interrupted(copying).await;
         progress.finish_and_clear();
-        let result = result.map_err(|error| self.explain(error, &mut state));
+        let result = result.map_err(|error| self.explain(error, order, &mut state));
         for notice in state.tallies.describe() {
             output::print_stderr(&notice);
         }
@@ -116,9 +118,7 @@ impl Import {
         match self.presort {
             true => Order::Sorted,
             // Only the `quorum` engine has loads.
-            false if is_large && !session.routes.is_raft && !session.routes.is_local => {
-                Order::SortedSegments
-            }
+            false if is_large && has_loads(&session.routes) => Order::SortedSegments,
             false => Order::Input,
         }
     }
@@ -176,7 +176,7 @@ impl Import {
     }
 
     /// Accounts for unfinished batches, and adds to `error` what was written and how to continue.
-    fn explain(&self, error: CommandError, state: &mut State) -> CommandError {
+    fn explain(&self, error: CommandError, order: Order, state: &mut State) -> CommandError {
         let cause = error.message;
         if self.dry_run {
             return error.exit.with_message(format!("{cause}. Nothing was written (--dry-run)"));
@@ -213,10 +213,14 @@ impl Import {
             _ if self.presort => {
                 return exit.with_message(format!(
                     "{cause}. Rows from all parts of the input may have been written (--presort). \
-                     To finish the import, repeat the command"
+                     Once the cause is resolved, repeat the command"
                 ));
             }
             None => format!("Written: {rows} before line {line}, and nothing from there on"),
+            Some(last) if matches!(order, Order::SortedSegments) => format!(
+                "Written: {rows} before line {line}, and possibly many of lines {line} to {last}, \
+                 which were sorted by token, but nothing after them"
+            ),
             Some(last) if last == line => {
                 format!(
                     "Written: {rows} before line {line}, possibly that line, and nothing after it"

@@ -20,7 +20,6 @@ use crate::base::exit::{Exit, Result};
 use indicatif::{ProgressBar, ProgressStyle};
 use std::path::Path;
 use std::time::Instant;
-use tokio::signal::unix::{SignalKind, signal};
 
 /// The commands that move entries between a keyspace and a file.
 #[derive(Debug, clap::Subcommand)]
@@ -63,6 +62,10 @@ impl Format {
         match extension(file).as_str() {
             "jsonl" | "ndjson" | "json" => Ok(Format::Jsonl),
             "csv" | "tsv" | "txt" => Ok(Format::Csv),
+            _ if file.is_dir() => {
+                Err(Exit::Usage
+                    .with_message(format!("{} is a directory; name a file", file.display())))
+            }
             _ => Err(Exit::Usage.with_message(format!(
                 "{} does not end in .jsonl or .csv; pass --format jsonl or --format csv",
                 file.display()
@@ -101,7 +104,10 @@ fn counted(count: u64, noun: &str) -> String {
 /// Returns the elapsed time and the throughput, for a summary.
 fn describe_rate(row_count: u64, start: Instant) -> String {
     let seconds = start.elapsed().as_secs_f64();
-    format!("in {seconds:.1} s ({:.0} rows/s)", row_count as f64 / seconds)
+    match row_count as f64 / seconds {
+        rate @ 1.0.. => format!("in {seconds:.1} s ({rate:.0} rows/s)"),
+        _ => format!("in {seconds:.1} s"),
+    }
 }
 
 /// Returns a row counter, which is drawn on standard error if that is a terminal.
@@ -109,17 +115,4 @@ fn progress_counter(is_visible: bool) -> ProgressBar {
     let progress = if is_visible { ProgressBar::no_length() } else { ProgressBar::hidden() };
     let style = ProgressStyle::with_template("{human_pos} rows{msg}, {elapsed}");
     progress.with_style(style.expect("the progress template is valid"))
-}
-
-/// Runs `work` until it completes, or fails if the process receives SIGINT or SIGTERM.
-async fn until_interrupted<T>(work: impl Future<Output = Result<T>>) -> Result<T> {
-    let signals = (signal(SignalKind::interrupt()), signal(SignalKind::terminate()));
-    // Without handlers, the signals still end the process.
-    let (Ok(mut interrupt), Ok(mut terminate)) = signals else { return work.await };
-    tokio::select! {
-        result = work => return result,
-        _ = interrupt.recv() => {}
-        _ = terminate.recv() => {}
-    }
-    Err(Exit::Failed.with_message("interrupted by a signal"))
 }

@@ -58,11 +58,23 @@ impl Buffer {
     }
 }
 
-/// The thread that writes the previous run. It returns the file and the empty buffer.
-type Spill = JoinHandle<io::Result<(BufWriter<File>, Buffer)>>;
+/// The temporary file.
+enum Spill {
+    Empty(File),
+    /// The thread that writes the previous run.
+    Writing(JoinHandle<io::Result<(BufWriter<File>, Buffer)>>),
+}
 
+/// Waits until the previous run is written. Returns the file and an empty buffer.
 fn join(spill: Spill) -> io::Result<(BufWriter<File>, Buffer)> {
-    spill.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+    match spill {
+        Spill::Empty(file) => {
+            Ok((BufWriter::with_capacity(BUFFER_BYTES_MAX, file), Buffer::default()))
+        }
+        Spill::Writing(thread) => {
+            thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+        }
+    }
 }
 
 /// Collects entries, and writes them to a temporary file in sorted runs.
@@ -77,8 +89,7 @@ pub(super) struct Sorter {
 
 impl Sorter {
     pub(super) fn new(run_bytes: usize, file: Option<File>) -> Sorter {
-        let file = file.map(|file| BufWriter::with_capacity(BUFFER_BYTES_MAX, file));
-        let spill = file.map(|file| std::thread::spawn(|| Ok((file, Buffer::default()))));
+        let spill = file.map(Spill::Empty);
         Sorter { spill, run_bytes, runs: Vec::new(), buffer: Buffer::default() }
     }
 
@@ -110,7 +121,8 @@ impl Sorter {
         let (mut full, start) = (std::mem::replace(&mut self.buffer, empty), self.file_bytes());
         self.runs
             .push(start..start + (full.encoded.len() + HEADER_BYTES * full.index.len()) as u64);
-        self.spill = Some(std::thread::spawn(move || full.write(&mut file).map(|()| (file, full))));
+        let write = move || full.write(&mut file).map(|()| (file, full));
+        self.spill = Some(Spill::Writing(std::thread::spawn(write)));
         Ok(())
     }
 

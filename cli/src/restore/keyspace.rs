@@ -191,9 +191,10 @@ impl Plan {
             }
             if has_entry {
                 return Err(Exit::Failed.with_message(format!(
-                    "keyspace {:?} is not empty; drop it, or restore under another name with \
-                     --keyspace and --as. To write over its entries, as after an interrupted \
-                     restore, pass --overwrite. To add only the missing ones, pass --merge",
+                    "keyspace {:?} is not empty, so nothing was restored. Select another with \
+                     --keyspace, or restore this one under another name with --as. To write over \
+                     its entries, as after an interrupted restore, pass --overwrite. To add only \
+                     the missing ones, pass --merge",
                     self.name
                 )));
             }

@@ -14,7 +14,7 @@ pub use source::{Contents, OpenNodeBackups, Source, Visitor};
 use crate::backup::cluster::progress_bar;
 use crate::base::exit::{Exit, Result};
 use crate::base::output;
-use crate::base::system::{run_blocking, wall_ms};
+use crate::base::system::{run_blocking, until_interrupted, wall_ms};
 use crate::connection::Target;
 use crate::connection::cluster::Connection;
 use crate::options::factor::parse_factor;
@@ -118,14 +118,19 @@ impl Restore {
         let template = "{wide_bar} {bytes} of {total_bytes}, {eta} left";
         let progress = progress_bar(&self.target, bytes, template);
         let mut counts = Vec::new();
-        for plan in &plans {
-            let written = writer::restore(&connection, &source, plan, self.merge, &progress).await;
-            counts.push(written.map_err(|error| {
-                let flag = if self.merge { "--merge" } else { "--overwrite" };
-                let remedy = format!("the restore is incomplete, so run it again with {flag}");
-                error.exit.with_message(format!("{}; {remedy}", error.message))
-            })?);
-        }
+        let writing = async {
+            for plan in &plans {
+                counts.push(
+                    writer::restore(&connection, &source, plan, self.merge, &progress).await?,
+                );
+            }
+            Ok(())
+        };
+        until_interrupted(writing).await.map_err(|error| {
+            let flag = if self.merge { "--merge" } else { "--overwrite" };
+            let remedy = format!("the restore is incomplete, so run it again with {flag}");
+            error.exit.with_message(format!("{}; {remedy}", error.message))
+        })?;
         drop(progress);
         self.report(&keyspaces, &counts, &findings)
     }
@@ -208,6 +213,7 @@ impl Restore {
                     "values": counts.values,
                     "bytes": counts.bytes,
                     "expired_values": counts.expired,
+                    "kept_entries": counts.kept,
                     "missing_tablets": contents.missing_tablets,
                     "minority_tablets": contents.minority_tablets,
                 })
@@ -219,14 +225,13 @@ impl Restore {
                 "losses": findings.losses,
             }));
         }
-        for (contents, Counts { entries, bytes, expired, .. }) in results {
+        for (contents, Counts { entries, bytes, expired, kept, .. }) in results {
             let (name, bytes) = (self.name_of(contents), HumanBytes(*bytes));
             let verb = if self.verify { "verified" } else { "restored" };
-            let note = if *expired > 0 {
-                format!("; expired values skipped: {expired}")
-            } else {
-                String::new()
-            };
+            let notes = [("existing entries kept", kept), ("expired values skipped", expired)];
+            let notes = notes.iter().filter(|(_, count)| **count > 0);
+            let note = notes.map(|(name, count)| format!("; {name}: {count}")).collect::<Vec<_>>();
+            let note = note.concat();
             let noun = if *entries == 1 { "entry" } else { "entries" };
             output::print_line(&format!("{name}: {verb} {entries} {noun}, {bytes}{note}"))?;
         }

@@ -102,6 +102,8 @@ pub(super) struct Counts {
     pub(super) expired: u64,
     /// Siblings beyond the limits of a write. Merging replicas can exceed those limits.
     pub(super) excess: u64,
+    /// The entries that a merge has skipped, because they have a value in the cluster.
+    pub(super) kept: u64,
 }
 
 impl Counts {

@@ -13,7 +13,7 @@ use super::keyspace::Plan;
 use super::source::{Counts, Source};
 use crate::base::exit::{Exit, Result};
 use crate::base::system::{operation_id, run_blocking, wall_ms};
-use crate::connection::bulk_loads::{Batcher, LoadSize, weight};
+use crate::connection::bulk_loads::{Batcher, LoadSize, has_loads, weight};
 use crate::connection::cluster::{Connection, Destination, OPERATION_TIMEOUT_MS};
 use crate::connection::errors::classify_write_error;
 use crate::connection::writes::{Write, Writes, temporary_status};
@@ -34,9 +34,8 @@ use treering_client::proto::{
 use treering_client::unstable::{Failover, WriteAttempts, reason, tablet_of, token_of};
 use treering_client::wire::kv_client;
 
-/// The limits of a batch with several entries, unless it is for loads.
-const BATCH_BYTES_MAX: u64 = 128 << 10;
-const BATCH_ENTRY_COUNT_MAX: usize = 128;
+/// The limit of a batch with several entries, unless it is for loads.
+const BATCH_WEIGHT_MAX: usize = 192 << 10;
 /// No further batch starts while those in flight take this much memory.
 const IN_FLIGHT_BYTES_MAX: u64 = 24 << 20;
 /// The number of batches in flight starts at 1. It grows by 1 with each batch that completes within
@@ -68,19 +67,14 @@ fn read_batches(
     counts: &mut Counts,
     send: impl Fn(Batch) -> Result<()>,
 ) -> Result<()> {
-    let (mut batcher, mut batch_count, mut batch_bytes) = (Batcher::new(), 0, 0);
+    let mut batcher = match tablet_count {
+        Some(_) => Batcher::new(),
+        None => Batcher::with_weight_max(BATCH_WEIGHT_MAX),
+    };
     source.read(keyspace, part, &mut |mut entry| {
         let bytes = counts.admit(&mut entry, wall_ms());
         if entry.values.is_empty() {
             return Ok(());
-        }
-        (batch_count, batch_bytes) = (batch_count + 1, batch_bytes + bytes);
-        if tablet_count.is_none()
-            && batch_count > 1
-            && (batch_count > BATCH_ENTRY_COUNT_MAX || batch_bytes > BATCH_BYTES_MAX)
-        {
-            (batch_count, batch_bytes) = (1, bytes);
-            send(batcher.finish())?;
         }
         let tablet = tablet_of(token_of(&entry.key), tablet_count.unwrap_or(1));
         batcher.push((entry, bytes), tablet, weight(bytes as usize)).map_or(Ok(()), &send)
@@ -99,8 +93,9 @@ pub(super) async fn restore(
 ) -> Result<Counts> {
     let (keyspace, destination) = (&plan.name, Destination::ANY);
     let any_node = Writer { connection, keyspace, destination, load_size: None };
-    let RouteResponse { tablets, is_raft, is_local, .. } = any_node.route().await?;
-    let load_size = (!is_raft && !is_local).then(LoadSize::default);
+    let routes = any_node.route().await?;
+    let load_size = has_loads(&routes).then(LoadSize::default);
+    let RouteResponse { tablets, is_raft, .. } = routes;
     let tablet_count = load_size.is_some().then_some(tablets.len());
     let (sender, mut batches) = mpsc::channel(1);
     let (source, name, parts) = (Arc::clone(source), plan.source_name.clone(), plan.parts.clone());
@@ -166,6 +161,7 @@ pub(super) async fn restore(
         }
     };
     let (mut counts, skipped) = (tokio::try_join!(reading, writing)?.0, skipped.into_inner());
+    counts.kept = skipped.entries;
     counts.entries -= skipped.entries;
     counts.values -= skipped.values;
     counts.bytes -= skipped.bytes;

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Stdio};
+use std::process::{Child, Command, Stdio};
 use treering_client::{Client, Keyspace, Level, Mutation, Options};
 
 /// The values and expiry times of each entry, by partition key and sort key.
@@ -207,4 +207,28 @@ fn interrupted_backup_resumes_and_restores_into_other_cluster_sizes() {
     nodes[0].cli_ok(&["restore", &second, "-k", "default", "--as", "copy", "--factor", "3"]);
     assert_eq!(scan(&nodes[0], "copy"), expected[0]);
     assert_eq!(json(&nodes[0], &["ring", "-k", "copy"])["replicas"], 3);
+}
+
+#[test]
+fn interrupted_restore_explains_how_to_finish() {
+    let (mut nodes, directory) = (start_three_nodes(), tempfile::tempdir().unwrap());
+    let backup = directory.path().join("backup").display().to_string();
+    nodes[0].cli_ok(&["put", "oak", "600 years"]);
+    nodes[0].cli_ok(&["backup", "--cluster", &backup]);
+    // Without a quorum, the restore retries its write for a minute.
+    nodes[1..].iter_mut().for_each(NodeProcess::kill);
+    let mut command = nodes[0].program();
+    command.args(["restore", &backup, "--overwrite", "--node", &nodes[0].client_address]);
+    let restore = command.stderr(Stdio::piped()).spawn().unwrap();
+    wait_until("the restore handles SIGINT", || {
+        let status = std::fs::read_to_string(format!("/proc/{}/status", restore.id())).unwrap();
+        let caught = status.lines().find_map(|line| line.strip_prefix("SigCgt:")).unwrap();
+        u64::from_str_radix(caught.trim(), 16).unwrap() & 0b10 != 0
+    });
+    assert!(
+        Command::new("kill").args(["-INT", &restore.id().to_string()]).status().unwrap().success()
+    );
+    let error = String::from_utf8(restore.wait_with_output().unwrap().stderr).unwrap();
+    let expected = "by a signal; the restore is incomplete, so run it again with --overwrite";
+    assert!(error.contains(expected), "{error}");
 }

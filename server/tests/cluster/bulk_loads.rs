@@ -68,7 +68,12 @@ fn import_restore_and_join_load_their_records() {
     assert!(nodes[0].cli_ok(&merge).contains(&format!("restored {ROW_COUNT} entries")));
     assert!(total() - before >= DATA_BYTES * 3 / 2);
     assert!(export(&nodes[0], "merged") == expected.replace("replaced", "newer"));
-    assert!(nodes[0].cli_ok(&merge).contains("restored 0 entries"));
+    assert!(
+        nodes[0].cli_ok(&merge).contains(&format!(
+            "restored 0 entries, 0 B; existing entries kept: {}",
+            ROW_COUNT + 1
+        ))
+    );
 
     nodes[0].cli_ok(&["keyspace", "create", "ledger", "--engine", "raft", "--tablets", "2"]);
     let file = write_file(directory.path(), rows().split_once("pair").unwrap().0);
@@ -112,7 +117,9 @@ fn failed_write_of_a_sorted_import_resumes_at_the_start_of_its_segment() {
     let error = node.cli_err(&["import", &write_file(directory.path(), &text), "--from-line", "3"]);
     let last = text.lines().count();
     assert!(error.contains("line 3: ") && error.contains("--from-line 3"), "{error}");
-    assert!(error.contains(&format!("0 rows before line 3, possibly some of lines 3 to {last}")));
+    let written =
+        format!("before line 3, and possibly many of lines 3 to {last}, which were sorted");
+    assert!(error.contains(&written), "{error}");
 }
 
 #[test]

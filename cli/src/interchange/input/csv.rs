@@ -81,10 +81,13 @@ impl Header {
                 }
             }
         }
-        let (number, title) = titles.into_iter().next().unwrap_or((1, "nothing".to_owned()));
+        let (number, start) = match titles.into_iter().next() {
+            Some((number, title)) => (number, format!("starts with {title}")),
+            None => (1, "is empty".to_owned()),
+        };
         let message = format!(
             "expected a header with the columns `{}` and `{}` within {HEADER_LINE_MAX} lines, but \
-             the input starts with {title}; add a header, or describe it with --key-column, \
+             the input {start}; add a header, or describe it with --key-column, \
              --value-column and --delimiter",
             Field::Key.name(options),
             Field::Value.name(options)

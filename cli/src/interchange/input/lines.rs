@@ -25,7 +25,9 @@ impl Lines {
                 return refuse("the input is a workbook or an archive; save it as \"CSV UTF-8\"");
             }
             [0x1f, 0x8b, ..] | [0x28, 0xb5, 0x2f, 0xfd] => {
-                return refuse("the input is compressed; pipe it through zcat or zstdcat");
+                return refuse(
+                    "the input is compressed; pipe it through zcat or zstdcat, and pass --format",
+                );
             }
             [0xff, 0xfe, 0, 0] | [0, ..] | [_, 0, ..] => {
                 return refuse(
