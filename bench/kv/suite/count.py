@@ -21,9 +21,11 @@ import callgrind
 from callgrind import Cost
 from plan import CURRENT, GIB, VALKEY, BenchmarkError, Parameters
 from programs import KV_BENCH, find_programs, run
-from systems import RaftTreering, System, Treering, Valkey, running
+from systems import RaftTreering, System, Treering, Valkey, running, wait_until_idle
 
 CLIENT_COUNT = 64
+# With more clients of large values, callgrind slows the nodes so much that requests time out.
+LARGE_CLIENT_COUNT = 8
 KEY_COUNT = 5000
 # Enough overwrites that nearly every record holds its full list of superseded operations.
 WARM_UP_COUNT = 12 * KEY_COUNT
@@ -45,11 +47,11 @@ ROWS = (
     Row("quorum-put-1", Treering, 1, "puts"),
     Row("raft-put-1", RaftTreering, 1, "puts"),
     Row("valkey-put-1", Valkey, 1, "puts"),
-    Row("quorum-put-10kb-1", Treering, 1, "puts", 10_000, 5000),
+    Row("quorum-get-1", Treering, 1, "c", operation_count=100_000),
+    Row("quorum-put-10kb-1", Treering, 1, "puts", 10_000, 5000, LARGE_CLIENT_COUNT),
     Row("quorum-put-3", Treering, 3, "puts", operation_count=10_000),
     Row("quorum-get-3", Treering, 3, "c"),
-    # With more clients, callgrind slows the nodes so much that requests time out.
-    Row("quorum-put-10kb-3", Treering, 3, "puts", 10_000, 3000, client_count=8),
+    Row("quorum-put-10kb-3", Treering, 3, "puts", 10_000, 3000, LARGE_CLIENT_COUNT),
     Row("import-3", Treering, 3, "import", 1000),
     Row("raft-put-3", RaftTreering, 3, "puts", operation_count=10_000),
     Row("raft-get-3", RaftTreering, 3, "c"),
@@ -102,6 +104,7 @@ def measure(row: Row, server: Path, kv_bench: Path, directory: Path) -> list[Pat
         pids = [process.pid for process in system.processes]
         is_small_put = row.workload == "puts" and row.value_bytes <= 1000
         operate(WARM_UP_COUNT if is_small_put and row.kind is Treering else KEY_COUNT)
+        wait_until_idle([system], timeout_s=60)
         callgrind.control(pids, "instrumentation", "on")
         system.wait_until(warms_up)
         callgrind.control(pids, "zero")

@@ -1,5 +1,6 @@
 """Tests of the bookkeeping, which need no server. `run.py --quick` tests the rest."""
 
+import importlib
 import tempfile
 import unittest
 from dataclasses import replace
@@ -43,6 +44,10 @@ class SuiteTest(unittest.TestCase):
         results.put(ROW, DATA_SET, self.entry)
         results.save()
         self.results = Results(path)
+
+    def test_every_release_is_compared(self) -> None:
+        released = importlib.import_module("history").RELEASES
+        self.assertEqual(RELEASES, tuple(reversed(released)))
 
     def test_failed_round_is_reported_and_gives_no_figure(self) -> None:
         text = page.render(self.results)
