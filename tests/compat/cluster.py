@@ -101,35 +101,32 @@ class Cluster:
         self.nodes.remove(node)
         node.kill()
 
-    def run(self, node: Node, *arguments: str) -> subprocess.CompletedProcess[str]:
+    def run(
+        self, node: Node, *arguments: str, program: Path | None = None, text: str = ""
+    ) -> subprocess.CompletedProcess[str]:
+        """Runs a command of the cluster's CLI, or of `program`, with `text` as its input."""
         for it in self.nodes:
             it.check_running()
-        command = [str(self.cli), *arguments, "--node", node.client, "--json"]
+        command = [str(program or self.cli), *arguments, "--node", node.client]
         return subprocess.run(
-            command, capture_output=True, text=True, env=ENVIRONMENT, timeout=TIMEOUT_S
-        )
-
-    def run_program(self, program: Path, node: Node, *arguments: str, text: str = "") -> str:
-        """Runs a command of `program` with `text` as its input, and returns its output."""
-        command = [str(program), *arguments, "--node", node.client]
-        result = subprocess.run(
             command, input=text, capture_output=True, text=True, env=ENVIRONMENT, timeout=TIMEOUT_S
         )
+
+    def output(
+        self, node: Node, *arguments: str, program: Path | None = None, text: str = ""
+    ) -> str:
+        """Like `run`, for a command that must succeed."""
+        result = self.run(node, *arguments, program=program, text=text)
         if result.returncode:
             raise CheckError(f"`{' '.join(arguments)}` failed on node {node.id}: {result.stderr}")
         return result.stdout
 
     def change(self, node: Node, *arguments: str) -> None:
         """Runs an admin command on a settled cluster, where it must succeed at once."""
-        result = self.run(node, *arguments)
-        if result.returncode:
-            raise CheckError(f"`{' '.join(arguments)}` failed on node {node.id}: {result.stderr}")
+        self.output(node, *arguments, "--json")
 
     def status(self, node: Node) -> Any:
-        result = self.run(node, "status")
-        if result.returncode:
-            raise CheckError(f"`status` failed on node {node.id}: {result.stderr}")
-        return json.loads(result.stdout)
+        return json.loads(self.output(node, "status", "--json"))
 
     def leader(self) -> Node:
         leader_id = self.settle()["leader"]

@@ -71,8 +71,8 @@ def import_rows(cluster: Cluster, cli: Path) -> None:
     cluster.change(node, "keyspace", "create", "imported", "--tablets", "4")
     cluster.settle()
     text, flags = "\n".join(["key,value", *rows]), ("-k", "imported", "--format", "csv")
-    cluster.run_program(cli, node, "import", "-", *flags, "--presort", text=text)
-    exported = cluster.run_program(cli, node, "export", "-k", "imported")
+    cluster.output(node, "import", "-", *flags, "--presort", program=cli, text=text)
+    exported = cluster.output(node, "export", "-k", "imported", program=cli)
     entries = map(json.loads, exported.splitlines())
     if sorted(f"{it['key']},{it['value']}" for it in entries) != sorted(rows):
         raise CheckError("the export differs from the imported rows")
