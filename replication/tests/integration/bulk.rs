@@ -461,7 +461,6 @@ fn slow_replica_holds_a_bounded_size_of_groups_and_gets_the_others_later() {
         let response = fixture.write_group(1, Write::new(entries, Level::Quorum));
         assert!(matches!(response, Response::Written(_)), "{response:?}");
     }
-    fixture.mini.advance_time(1_000_000);
     let gauges = fixture.mini.nodes[&slow].0.gauges().remove(0).1;
     assert!(gauges.contains(&(metrics::RECORDS_IN_FLIGHT, 3)), "{gauges:?}");
 

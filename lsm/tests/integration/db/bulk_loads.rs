@@ -94,15 +94,9 @@ fn load_declines_if_a_conflicting_commit_precedes_or_overtakes_it() {
                 }
                 Ok(())
             });
-            // A load can stay above an older table.
-            let is_loaded = result.unwrap();
-            assert_eq!(is_loaded, !overtakes && index >= 3, "conflict {index}");
-            let mut expected = expected.unwrap();
-            if is_loaded {
-                expected.extend(entries(0..10, "loaded"));
-                expected.insert(b"batch".into(), Vec::new());
-            }
-            assert_eq!(contents(&db), expected);
+            // Only the last level is in use, so there is no room above an older table.
+            assert!(!result.unwrap(), "conflict {index}");
+            assert_eq!(contents(&db), expected.unwrap());
             let files = treering_lsm::io::Disk::list(&disk, "/db".as_ref()).unwrap();
             let file_count = files.iter().filter(|name| name.ends_with(".sst")).count();
             assert_eq!(file_count, table_counts(&db).iter().sum(), "conflict {index}");
