@@ -39,25 +39,17 @@ pub(crate) struct Batcher<T> {
     /// The last items that weigh at least [`WEIGHT_MIN`] start at this index, after this weight.
     cut: Option<(usize, usize)>,
     tablet: usize,
-    /// A further limit on the weight of a batch with several items.
-    weight_max: usize,
 }
 
 impl<T> Batcher<T> {
     pub(crate) fn new() -> Batcher<T> {
-        Batcher::with_weight_max(usize::MAX)
-    }
-
-    /// Creates a batcher for ordinary writes, whose batches are much smaller than loads.
-    pub(crate) fn with_weight_max(weight_max: usize) -> Batcher<T> {
-        Batcher { items: Vec::new(), weight: 0, cut: None, tablet: 0, weight_max }
+        Batcher { items: Vec::new(), weight: 0, cut: None, tablet: 0 }
     }
 
     /// Adds an item, and returns the batch before it if that is complete.
     pub(crate) fn push(&mut self, item: T, tablet: usize, weight: usize) -> Option<Vec<T>> {
         let is_new_tablet = std::mem::replace(&mut self.tablet, tablet) != tablet;
         let batch = match self.cut {
-            _ if self.weight + weight > self.weight_max => Some(self.finish()),
             _ if is_new_tablet && self.weight >= WEIGHT_MIN => Some(self.finish()),
             _ if weight >= WEIGHT_MIN && self.weight + weight > WEIGHT_MAX => Some(self.finish()),
             Some((index, before)) if self.weight >= before + WEIGHT_MIN => {
@@ -158,13 +150,6 @@ mod tests {
         let half = WEIGHT_MIN / 2;
         assert_eq!(batch_weights(&[(0, 1, half), (1, 1, half), (2, 1, half)]), [2 * half, half]);
         assert_eq!(batch_weights(&[(0, 1, half), (0, 2, 16 << 20)]), [half, 16 << 20, 16 << 20]);
-    }
-
-    #[test]
-    fn batches_of_ordinary_writes_stay_within_their_limit() {
-        let mut batcher = Batcher::with_weight_max(10);
-        let batches = [11, 4, 6, 1, 11, 1].into_iter().filter_map(|it| batcher.push(it, it, it));
-        assert_eq!(Vec::from_iter(batches), [vec![11], vec![4, 6], vec![1], vec![11]]);
     }
 
     #[test]

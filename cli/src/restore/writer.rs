@@ -34,8 +34,9 @@ use treering_client::proto::{
 use treering_client::unstable::{Failover, WriteAttempts, reason, tablet_of, token_of};
 use treering_client::wire::kv_client;
 
-/// The limit of a batch with several entries, unless it is for loads.
-const BATCH_WEIGHT_MAX: usize = 192 << 10;
+/// The limits of a batch with several entries, unless it is for loads.
+const BATCH_BYTES_MAX: u64 = 128 << 10;
+const BATCH_ENTRY_COUNT_MAX: usize = 128;
 /// No further batch starts while those in flight take this much memory.
 const IN_FLIGHT_BYTES_MAX: u64 = 24 << 20;
 /// The number of batches in flight starts at 1. It grows by 1 with each batch that completes within
@@ -67,14 +68,19 @@ fn read_batches(
     counts: &mut Counts,
     send: impl Fn(Batch) -> Result<()>,
 ) -> Result<()> {
-    let mut batcher = match tablet_count {
-        Some(_) => Batcher::new(),
-        None => Batcher::with_weight_max(BATCH_WEIGHT_MAX),
-    };
+    let (mut batcher, mut batch_count, mut batch_bytes) = (Batcher::new(), 0, 0);
     source.read(keyspace, part, &mut |mut entry| {
         let bytes = counts.admit(&mut entry, wall_ms());
         if entry.values.is_empty() {
             return Ok(());
+        }
+        (batch_count, batch_bytes) = (batch_count + 1, batch_bytes + bytes);
+        if tablet_count.is_none()
+            && batch_count > 1
+            && (batch_count > BATCH_ENTRY_COUNT_MAX || batch_bytes > BATCH_BYTES_MAX)
+        {
+            (batch_count, batch_bytes) = (1, bytes);
+            send(batcher.finish())?;
         }
         let tablet = tablet_of(token_of(&entry.key), tablet_count.unwrap_or(1));
         batcher.push((entry, bytes), tablet, weight(bytes as usize)).map_or(Ok(()), &send)

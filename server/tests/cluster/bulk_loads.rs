@@ -118,7 +118,7 @@ fn failed_write_of_a_sorted_import_resumes_at_the_start_of_its_segment() {
     let last = text.lines().count();
     assert!(error.contains("line 3: ") && error.contains("--from-line 3"), "{error}");
     let written =
-        format!("before line 3, and possibly many of lines 3 to {last}, which were sorted");
+        format!("0 rows before line 3, and possibly many of lines 3 to {last}, which were sorted");
     assert!(error.contains(&written), "{error}");
 }
 
