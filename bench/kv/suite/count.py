@@ -2,7 +2,8 @@
 """Counts the instructions, allocations and system calls of the servers per operation, by layer.
 
 The servers run under callgrind with one serving thread each. The figures are sums over all nodes
-and threads, in user space. Those of 3 nodes vary, because callgrind does not slow the timers.
+and threads, in user space. The clocks are slowed about as much as callgrind slows the code. In real
+time, the counts would include too many heartbeats and retransmissions.
 """
 
 import argparse
@@ -21,14 +22,16 @@ import callgrind
 from callgrind import Cost
 from plan import CURRENT, GIB, VALKEY, BenchmarkError, Parameters
 from programs import KV_BENCH, find_programs, run
+from slow_clock import SlowClock
 from systems import RaftTreering, System, Treering, Valkey, running, wait_until_idle
 
 CLIENT_COUNT = 64
-# With more clients of large values, callgrind slows the nodes so much that requests time out.
-LARGE_CLIENT_COUNT = 8
+SLOWDOWN = 30
 KEY_COUNT = 5000
 # Enough overwrites that nearly every record holds its full list of superseded operations.
 WARM_UP_COUNT = 12 * KEY_COUNT
+
+Command = tuple[str | Path, ...]
 
 
 @dataclass(frozen=True)
@@ -40,7 +43,6 @@ class Row:
     workload: str
     value_bytes: int = 100
     operation_count: int = 20_000
-    client_count: int = CLIENT_COUNT
 
 
 ROWS = (
@@ -48,50 +50,51 @@ ROWS = (
     Row("raft-put-1", RaftTreering, 1, "puts"),
     Row("valkey-put-1", Valkey, 1, "puts"),
     Row("quorum-get-1", Treering, 1, "c", operation_count=100_000),
-    Row("quorum-put-10kb-1", Treering, 1, "puts", 10_000, 5000, LARGE_CLIENT_COUNT),
+    Row("quorum-put-10kb-1", Treering, 1, "puts", 10_000, 5000),
     Row("quorum-put-3", Treering, 3, "puts", operation_count=10_000),
     Row("quorum-get-3", Treering, 3, "c"),
-    Row("quorum-put-10kb-3", Treering, 3, "puts", 10_000, 3000, LARGE_CLIENT_COUNT),
+    Row("quorum-put-10kb-3", Treering, 3, "puts", 10_000, 3000),
     Row("import-3", Treering, 3, "import", 1000),
     Row("raft-put-3", RaftTreering, 3, "puts", operation_count=10_000),
     Row("raft-get-3", RaftTreering, 3, "c"),
 )
 
 
-def run_workload(row: Row, system: System, kv_bench: Path, count: int, *flags: str) -> None:
+def run_workload(row: Row, system: System, kv_bench: Command, count: int, *flags: str) -> None:
     """Runs exactly `count` operations."""
     output = run(
-        kv_bench,
+        *kv_bench,
         *(*system.clients()[0].arguments, "--workload", row.workload, "--uniform"),
         *("--records", str(KEY_COUNT), "--value-bytes", str(row.value_bytes), "--json"),
-        *("--clients", str(row.client_count), "--operations", str(count), "--seconds", "3000"),
+        *("--clients", str(CLIENT_COUNT), "--operations", str(count), "--seconds", "3000"),
         *flags,
     )
     if (completed := json.loads(output)["completed"]) != count:
         raise BenchmarkError(f"{row.name} completed {completed} of {count} operations")
 
 
-def run_import(row: Row, system: Treering, count: int) -> None:
+def run_import(row: Row, system: System, cli: Command, count: int) -> None:
     path = system.directory / "rows.jsonl"
     with path.open("w") as file:
         for _ in range(count):
             value = base64.b64encode(random.randbytes(row.value_bytes))[: row.value_bytes].decode()
             print(json.dumps({"key": random.randbytes(10).hex(), "value": value}), file=file)
-    system.cli("import", path)
+    run(*cli, "import", path, "--node", system.address(0))
 
 
-def measure(row: Row, server: Path, kv_bench: Path, directory: Path) -> list[Path]:
+def measure(row: Row, server: Path, kv_bench: Path, directory: Path, slowdown: int) -> list[Path]:
     """Runs a row, and returns the profile of each node."""
-    parameters = Parameters(KEY_COUNT, row.value_bytes, GIB, row.client_count, seconds=0)
+    parameters = Parameters(KEY_COUNT, row.value_bytes, GIB, CLIENT_COUNT, seconds=0)
     system = row.kind(server, directory / "nodes", parameters)
-    system.wrapper = callgrind.COMMAND
+    clock = SlowClock(directory)
+    system.wrapper = (*clock.wrapper, *callgrind.COMMAND)
     system.flags = ("--threads", "1") if isinstance(system, Treering) else ()
 
     def operate(count: int, *flags: str) -> None:
-        if isinstance(system, Treering) and row.workload == "import":
-            run_import(row, system, count)
+        if row.workload == "import":
+            run_import(row, system, (*clock.wrapper, server), count)
         else:
-            run_workload(row, system, kv_bench, count, *flags)
+            run_workload(row, system, (*clock.wrapper, kv_bench), count, *flags)
 
     def warms_up() -> bool:
         # Valgrind now translates all code again. The nodes stall, and clients may time out.
@@ -105,6 +108,7 @@ def measure(row: Row, server: Path, kv_bench: Path, directory: Path) -> list[Pat
         is_small_put = row.workload == "puts" and row.value_bytes <= 1000
         operate(WARM_UP_COUNT if is_small_put and row.kind is Treering else KEY_COUNT)
         wait_until_idle([system], timeout_s=60)
+        clock.slow_down(slowdown)
         callgrind.control(pids, "instrumentation", "on")
         system.wait_until(warms_up)
         callgrind.control(pids, "zero")
@@ -147,6 +151,7 @@ def main() -> None:
         "--functions", type=int, default=0, metavar="N", help="also list the N costliest functions"
     )
     parser.add_argument("--keep", type=Path, metavar="DIR", help="copy the profiles to DIR")
+    parser.add_argument("--real-time", action="store_true", help="do not slow the clocks")
     options = parser.parse_args()
     if unknown := [name for name in options.rows if name not in names]:
         parser.error(f"unknown row {unknown[0]!r}; the rows are {', '.join(names)}")
@@ -157,10 +162,11 @@ def main() -> None:
     given = {CURRENT: options.server, KV_BENCH: options.kv_bench}
     systems = {VALKEY for row in rows if row.kind is Valkey}
     programs = find_programs(systems, given, options.peers, "release")
+    slowdown = 1 if options.real_time else SLOWDOWN
     for row in rows:
         server = programs[VALKEY if row.kind is Valkey else CURRENT].path
         with tempfile.TemporaryDirectory(prefix="treering-count-") as directory:
-            profiles = measure(row, server, programs[KV_BENCH].path, Path(directory))
+            profiles = measure(row, server, programs[KV_BENCH].path, Path(directory), slowdown)
             print_costs(row, profiles, options.functions)
             if options.keep:
                 shutil.copytree(directory, options.keep, dirs_exist_ok=True)
