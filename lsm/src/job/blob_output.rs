@@ -21,7 +21,8 @@ pub(super) struct BlobOutput<'a> {
     context: &'a JobContext,
     options: &'a KeyspaceOptions,
     compression: Compression,
-    is_direct: bool,
+    /// Whether the job writes its files with direct I/O.
+    pub(super) is_direct: bool,
     writer: Option<BlobWriter>,
     /// The current table's use of the blob files of the job's input, in their order.
     old_files: Vec<BlobReference>,
@@ -33,18 +34,14 @@ pub(super) struct BlobOutput<'a> {
 }
 
 impl<'a> BlobOutput<'a> {
-    pub(super) fn new(
-        context: &'a JobContext,
-        options: &'a KeyspaceOptions,
-        is_direct: bool,
-    ) -> BlobOutput<'a> {
+    pub(super) fn new(context: &'a JobContext, options: &'a KeyspaceOptions) -> BlobOutput<'a> {
         BlobOutput {
             context,
             options,
             // A value keeps its stored form as its pointer moves down, and most of the data ends up
             // in the last level.
             compression: options.compression[options.compression.len() - 1],
-            is_direct,
+            is_direct: context.direct,
             writer: None,
             old_files: Vec::new(),
             new_files: Vec::new(),

@@ -63,7 +63,6 @@ pub struct Output<'a> {
     keyspace: KeyspaceId,
     level: usize,
     options: &'a KeyspaceOptions,
-    is_direct: bool,
     writer: Option<(PathBuf, TableWriter)>,
     blobs: BlobOutput<'a>,
     /// The encoding of the last blob pointer.
@@ -91,9 +90,8 @@ impl<'a> Output<'a> {
             keyspace,
             level,
             options,
-            is_direct: context.direct,
             writer: None,
-            blobs: BlobOutput::new(context, options, context.direct),
+            blobs: BlobOutput::new(context, options),
             pointer_buffer: Vec::new(),
             // A value that would be inline in full gains nothing from a blob file.
             blob_min_bytes: options.blob_min_bytes.map_or(usize::MAX, |bytes| {
@@ -108,11 +106,9 @@ impl<'a> Output<'a> {
         }
     }
 
-    /// Sets whether the files are written with direct I/O, instead of as the context says. No
-    /// entry may have been added.
+    /// Sets whether the files are written with direct I/O, instead of as the context says.
     pub(crate) fn direct(mut self, is_direct: bool) -> Output<'a> {
-        self.is_direct = is_direct;
-        self.blobs = BlobOutput::new(self.context, self.options, is_direct);
+        self.blobs.is_direct = is_direct;
         self
     }
 
@@ -268,7 +264,7 @@ impl<'a> Output<'a> {
             prefix_bytes: self.options.prefix_bytes,
             keyspace: self.keyspace,
             level: self.level as u8,
-            direct: self.is_direct,
+            direct: self.blobs.is_direct,
             applied: self.applied_sequence,
         };
         self.created_paths.push(path.clone());
