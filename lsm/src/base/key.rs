@@ -130,13 +130,30 @@ impl Tag {
 #[inline]
 pub fn abbreviated_key(key: &[u8], prefix_len: usize) -> u64 {
     let rest = key.get(prefix_len..).unwrap_or(&[]);
-    match rest.first_chunk::<8>() {
-        Some(bytes) => u64::from_be_bytes(*bytes),
-        None => {
-            let mut bytes = [0; 8];
-            bytes[..rest.len()].copy_from_slice(rest);
-            u64::from_be_bytes(bytes)
-        }
+    if let Some(bytes) = rest.first_chunk() {
+        return u64::from_be_bytes(*bytes);
+    }
+    let word = |bytes: &[u8; 4]| u64::from(u32::from_be_bytes(*bytes));
+    match rest.first_chunk().zip(rest.last_chunk()) {
+        Some((first, last)) => word(first) << 32 | word(last) << (64 - 8 * rest.len()),
+        None => rest.iter().rfold(0, |later, byte| later >> 8 | u64::from(*byte) << 56),
+    }
+}
+
+/// Returns whether 2 keys are equal. Short ones are compared without a call to `memcmp`.
+#[inline(always)]
+pub(crate) fn is_same_key(left: &[u8], right: &[u8]) -> bool {
+    #[inline(always)]
+    fn has_same_ends<const BYTES: usize>(left: &[u8], right: &[u8]) -> bool {
+        left.first_chunk::<BYTES>() == right.first_chunk()
+            && left.last_chunk::<BYTES>() == right.last_chunk()
+    }
+    match left.len() {
+        length if length != right.len() => false,
+        4..8 => has_same_ends::<4>(left, right),
+        8..16 => has_same_ends::<8>(left, right),
+        16..=32 => has_same_ends::<16>(left, right),
+        _ => left == right,
     }
 }
 
@@ -169,6 +186,21 @@ mod tests {
             assert!(abbreviated_key(pair[0], 0) <= abbreviated_key(pair[1], 0));
         }
         assert_eq!(abbreviated_key(b"user0001", 4), u64::from_be_bytes(*b"0001\0\0\0\0"));
+    }
+
+    #[test]
+    fn every_byte_of_a_short_key_is_compared_and_abbreviated() {
+        for length in 0..40 {
+            let key: Vec<u8> = (1..=length).collect();
+            let padded = [&key[..], &[0; 8]].concat();
+            assert_eq!(abbreviated_key(&key, 0).to_be_bytes(), padded[..8]);
+            assert!(is_same_key(&key, &key.clone()) && !is_same_key(&key, &padded[..=key.len()]));
+            for index in 0..key.len() {
+                let mut other = key.clone();
+                other[index] = 0;
+                assert!(!is_same_key(&key, &other));
+            }
+        }
     }
 
     #[test]

@@ -153,11 +153,49 @@ fn check_length(key: &[u8], max: usize) -> Result<()> {
 const LARGE_VALUE_BYTES: usize = 1 << 20;
 const LARGE_VALUE_SLACK_BYTES: usize = 128 << 10;
 
+/// The properties of a batch that are needed before it is inserted into the memtables.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct BatchSummary {
+    /// The number of operations other than range deletes.
+    pub(crate) entry_count: usize,
+    /// The size of their keys and values, rounded up to 8 bytes for each.
+    pub(crate) padded_bytes: usize,
+    keyspace_max: u32,
+    pub(crate) has_merges: bool,
+    pub(crate) has_puts: bool,
+}
+
+impl BatchSummary {
+    /// Summarizes an encoded batch, as far as it is valid.
+    pub(crate) fn read(bytes: &[u8], count: u32) -> BatchSummary {
+        let mut summary = BatchSummary::default();
+        BatchReader::new(bytes, count).flatten().for_each(|operation| summary.add(operation));
+        summary
+    }
+
+    /// Returns the largest keyspace id.
+    pub(crate) fn keyspace_max(&self) -> KeyspaceId {
+        KeyspaceId(self.keyspace_max)
+    }
+
+    #[inline(always)]
+    fn add(&mut self, Operation { kind, keyspace, key, value }: Operation<'_>) {
+        if kind != Kind::DeleteRange {
+            self.entry_count += 1;
+            self.padded_bytes += (key.len() + value.len() + 7) & !7;
+        }
+        self.keyspace_max = self.keyspace_max.max(keyspace.0);
+        self.has_merges |= kind == Kind::Merge;
+        self.has_puts |= kind == Kind::Put;
+    }
+}
+
 /// Encodes operations into a batch.
 #[derive(Clone, Debug, Default)]
 pub struct BatchBuilder {
     bytes: Vec<u8>,
     count: u32,
+    summary: BatchSummary,
 }
 
 impl BatchBuilder {
@@ -167,7 +205,7 @@ impl BatchBuilder {
     }
 
     pub(crate) fn with_capacity(bytes: usize) -> BatchBuilder {
-        BatchBuilder { bytes: Vec::with_capacity(bytes), count: 0 }
+        BatchBuilder { bytes: Vec::with_capacity(bytes), ..BatchBuilder::default() }
     }
 
     /// Adds a put.
@@ -175,6 +213,7 @@ impl BatchBuilder {
     /// # Errors
     /// [`Error::KeyTooLarge`], [`Error::ValueTooLarge`] or [`Error::BatchTooLarge`]. The batch is
     /// unchanged on error.
+    #[inline]
     pub fn push_put(&mut self, keyspace: KeyspaceId, key: &[u8], value: &[u8]) -> Result<()> {
         self.push_with_value(Kind::Put, keyspace, key, value)
     }
@@ -183,6 +222,7 @@ impl BatchBuilder {
     ///
     /// # Errors
     /// Same as [`BatchBuilder::push_put`].
+    #[inline]
     pub fn push_merge(&mut self, keyspace: KeyspaceId, key: &[u8], operand: &[u8]) -> Result<()> {
         self.push_with_value(Kind::Merge, keyspace, key, operand)
     }
@@ -193,7 +233,7 @@ impl BatchBuilder {
     /// [`Error::KeyTooLarge`] or [`Error::BatchTooLarge`]. The batch is unchanged on error.
     pub fn push_delete(&mut self, keyspace: KeyspaceId, key: &[u8]) -> Result<()> {
         let header = OperationHeader::delete(keyspace, key)?;
-        self.push(&header, key, &[])
+        self.push(&header, Operation { kind: Kind::Delete, keyspace, key, value: &[] })
     }
 
     /// Adds a range delete of `start..end`. An empty `end` means that the range is unbounded.
@@ -207,13 +247,17 @@ impl BatchBuilder {
         end: &[u8],
     ) -> Result<()> {
         let header = OperationHeader::delete_range(keyspace, start, end)?;
-        self.push(&header, start, end)
+        self.push(&header, Operation { kind: Kind::DeleteRange, keyspace, key: start, value: end })
     }
 
     /// Removes all operations, but keeps the allocation.
     pub fn clear(&mut self) {
         self.bytes.clear();
-        self.count = 0;
+        (self.count, self.summary) = Default::default();
+    }
+
+    pub(crate) fn summary(&self) -> &BatchSummary {
+        &self.summary
     }
 
     /// Returns the number of operations.
@@ -246,12 +290,10 @@ impl BatchBuilder {
     ) -> Result<()> {
         let is_short = keyspace.0 < 0x80 && (1..0x80).contains(&key.len()) && value.len() < 1 << 14;
         if !is_short || self.bytes.len() > BATCH_BYTES_MAX / 2 {
-            return self.push(
-                &OperationHeader::with_value(kind, keyspace, key, value)?,
-                key,
-                value,
-            );
+            let header = OperationHeader::with_value(kind, keyspace, key, value)?;
+            return self.push(&header, Operation { kind, keyspace, key, value });
         }
+        self.summary.add(Operation { kind, keyspace, key, value });
         let (kind, keyspace, key_bytes) = (kind as u8, keyspace.0 as u8, key.len() as u8);
         match (value.len() as u8, (value.len() >> 7) as u8) {
             (low, 0) => self.bytes.extend_from_slice(&[kind, keyspace, key_bytes, low]),
@@ -266,7 +308,8 @@ impl BatchBuilder {
     }
 
     // The count cannot overflow: an operation takes at least 4 bytes, and a batch less than 2^31.
-    fn push(&mut self, header: &OperationHeader, key: &[u8], value: &[u8]) -> Result<()> {
+    fn push(&mut self, header: &OperationHeader, operation: Operation<'_>) -> Result<()> {
+        let Operation { key, value, .. } = operation;
         let length = self.bytes.len() + header.bytes().len() + key.len() + value.len();
         if length > BATCH_BYTES_MAX {
             return Err(Error::BatchTooLarge { length, max: BATCH_BYTES_MAX });
@@ -274,6 +317,7 @@ impl BatchBuilder {
         if value.len() >= LARGE_VALUE_BYTES {
             self.bytes.reserve(length - self.bytes.len() + LARGE_VALUE_SLACK_BYTES);
         }
+        self.summary.add(operation);
         self.bytes.extend_from_slice(header.bytes());
         self.bytes.extend_from_slice(key);
         self.bytes.extend_from_slice(value);

@@ -48,7 +48,7 @@ use crate::base::sync::Mutex;
 use crate::base::sync::atomic::AtomicBool;
 
 /// Offsets within an arena are counted in units of this many bytes, so that they fit in a `u32`.
-pub(super) const UNIT_BYTES: usize = 8;
+pub(crate) const UNIT_BYTES: usize = 8;
 
 /// The maximum arena size (32 GiB): the range of a `u32` offset in 8-byte units.
 pub const ARENA_BYTES_MAX: usize = UNIT_BYTES << 32;

@@ -87,6 +87,13 @@ impl<'a> Entry<'a> {
         (0..3).for_each(|line| prefetch(pointer.wrapping_add(64 * line)));
     }
 
+    /// Prefetches the tag of an entry, and its key if that is short.
+    #[inline]
+    pub(super) fn prefetch_key(base: NonNull<u8>, offset: EntryOffset) {
+        let pointer = base.as_ptr().wrapping_add(offset as usize * UNIT_BYTES);
+        (0..2).for_each(|line| prefetch(pointer.wrapping_add(64 * line)));
+    }
+
     /// Prefetches the first 4 cache lines of an entry, for a caller that will read a small value.
     #[inline]
     pub(super) fn prefetch_with_value(base: NonNull<u8>, offset: EntryOffset) {

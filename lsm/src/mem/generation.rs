@@ -10,7 +10,7 @@
 mod recent_writes;
 
 use crate::base::cursor::EntryCursor;
-use crate::base::key::{KeyspaceId, Kind, SequenceNumber, Tag};
+use crate::base::key::{KeyspaceId, Kind, SequenceNumber, Tag, is_same_key};
 use crate::base::keyspace_map::KeyspaceMap;
 use crate::base::perf;
 use crate::base::sync::atomic::{AtomicU64, Ordering};
@@ -343,7 +343,7 @@ impl Generation {
         sequence: SequenceNumber,
     ) -> Option<(Tag, &[u8])> {
         let entry = self.entry(self.shared.index.get(self.index_id(keyspace)?, hash)?);
-        let is_match = entry.tag().sequence() <= sequence && entry.key() == key;
+        let is_match = entry.tag().sequence() <= sequence && is_same_key(entry.key(), key);
         is_match.then(|| (entry.tag(), entry.value()))
     }
 

@@ -270,6 +270,53 @@ impl Skiplist {
         }
     }
 
+    /// Like `descend_to`, and passes the last tower of each level to `on_level`. The writer sees
+    /// the exact `next_head` of every link, so it loads a tower's separator only for an equal head.
+    #[inline(always)]
+    fn descend_as_writer(
+        &self,
+        _: &mut WriterState,
+        root: &Root,
+        target: &SearchTarget<'_>,
+        mut on_level: impl FnMut(usize, Tower),
+    ) -> Tower {
+        let (mut tower, mut overshoot, head) = (root.first, None, target.head);
+        for level in (0..root.height.load(Ordering::Relaxed)).rev() {
+            loop {
+                // SAFETY: `tower` is the first tower, which has every level, or was reached on this
+                // level or a higher one.
+                let link = unsafe { tower.link(level) };
+                let next_head = link.next_head();
+                if next_head > head {
+                    break;
+                }
+                let Some(next) = link.next() else { break };
+                if next_head == head && self.overshoots(next, &mut overshoot, target) {
+                    break;
+                }
+                tower = next;
+            }
+            on_level(level, tower);
+        }
+        tower
+    }
+
+    /// Like `sorts_after`, and remembers in `last` the tower for which that was true.
+    #[cold]
+    #[inline(never)]
+    fn overshoots(
+        &self,
+        tower: Tower,
+        last: &mut Option<Tower>,
+        target: &SearchTarget<'_>,
+    ) -> bool {
+        let is_after = *last == Some(tower) || self.sorts_after(tower, target);
+        if is_after {
+            *last = Some(tower);
+        }
+        is_after
+    }
+
     /// Tries to follow `link`. Returns `Ok` with the next tower if it is not after the target, and
     /// otherwise `Err` with that tower, if any. `overshoot` remembers the last tower found to be
     /// after the target, to avoid comparing it again on a lower level.
@@ -307,9 +354,18 @@ impl Skiplist {
         self.has_out_of_order_tags.load(Ordering::Relaxed)
     }
 
-    /// Copies the first `count` slots of `leaf` into `pairs`, sorted in entry order.
-    pub(super) fn sort_leaf(&self, leaf: &Leaf, count: usize, pairs: &mut [Pair; LEAF_SLOTS]) {
-        leaf_sort::sort(leaf, &mut pairs[..count], self.base(), |offset| self.entry(offset));
+    /// Copies the first `count` slots of `leaf` into `pairs`, sorted in entry order. Returns false
+    /// only if no 2 different keys among them have the same head.
+    pub(super) fn sort_leaf(
+        &self,
+        leaf: &Leaf,
+        count: usize,
+        pairs: &mut [Pair; LEAF_SLOTS],
+    ) -> bool {
+        let base = self.base();
+        // SAFETY: as in `Skiplist::entry`.
+        let entry = move |offset| unsafe { Entry::from_offset(base, offset) };
+        leaf_sort::sort(leaf, &mut pairs[..count], base, entry)
     }
 
     /// Inserts an entry and returns its offset. Returns `None`, without changing anything, if the
@@ -329,7 +385,8 @@ impl Skiplist {
         writer.tag_max = writer.tag_max.max(tag);
         let mut root = self.root().unwrap_or_else(|| self.create_root(writer));
         let mut target = SearchTarget { head: root.prefix.head(key), key, tag };
-        let mut position = self.descend_to(root, &target);
+        let mut position =
+            self.position_of(self.descend_as_writer(writer, root, &target, |_, _| {}));
         let mut count = position.leaf.count();
         if count == LEAF_SLOTS {
             if let Some(new_root) = self.improve_prefix(&guard, writer, root, position.leaf) {
@@ -438,11 +495,13 @@ impl Skiplist {
             return SplitResult::Extended;
         }
         let mut pairs = [0; LEAF_SLOTS];
-        self.sort_leaf(leaf, LEAF_SLOTS, &mut pairs);
+        let may_collide = self.sort_leaf(leaf, LEAF_SLOTS, &mut pairs);
         let (lower, upper) = pairs.split_at_mut(HALF_LEAF_SLOTS);
         let separator = pair_entry(upper[0]);
         let (mut lower_skip, mut upper_skip) = (leaf.head_offset(), leaf.head_offset());
-        if self.has_many_head_collisions(lower) || self.has_many_head_collisions(upper) {
+        if may_collide
+            && (self.has_many_head_collisions(lower) || self.has_many_head_collisions(upper))
+        {
             let middle = self.entry(separator).key();
             if tower != root.first {
                 let low = self.entry(tower.separator()).key();
@@ -498,8 +557,9 @@ impl Skiplist {
     fn has_many_head_collisions(&self, pairs: &[Pair]) -> bool {
         let has_equal_heads = |pair: &&[Pair]| pair_head(pair[0]) == pair_head(pair[1]);
         let key = |pair: Pair| self.entry(pair_entry(pair)).key();
-        pairs.windows(2).filter(has_equal_heads).filter(|pair| key(pair[0]) != key(pair[1])).count()
-            >= HEAD_COLLISION_THRESHOLD / 2
+        let mut collisions =
+            pairs.windows(2).filter(has_equal_heads).filter(|pair| key(pair[0]) != key(pair[1]));
+        collisions.nth(HEAD_COLLISION_THRESHOLD / 2 - 1).is_some()
     }
 
     /// Recomputes the heads of a leaf that covers the keys from `low` to `high`, skipping the
@@ -530,16 +590,7 @@ impl Skiplist {
         let height = random_height(&mut writer.random);
         let new_tower = writer.memory.allocate_tower(height, target.head, separator, leaf);
         let mut previous = [root.first; HEIGHT_MAX];
-        let mut tower = root.first;
-        let mut overshoot = None;
-        for level in (0..root.height.load(Ordering::Relaxed)).rev() {
-            // SAFETY: `tower` is the first tower, which has every level, or was reached on this
-            // level or a higher one.
-            while let Ok(next) = self.step(unsafe { tower.link(level) }, &mut overshoot, &target) {
-                tower = next;
-            }
-            previous[level] = tower;
-        }
+        self.descend_as_writer(writer, root, &target, |level, tower| previous[level] = tower);
         for (level, previous) in previous.iter().enumerate().take(height) {
             // SAFETY: `new_tower` has `height` levels. `previous` is either the first tower, which
             // has every level, or was reached on this level or a higher one.

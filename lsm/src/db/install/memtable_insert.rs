@@ -3,41 +3,16 @@
 
 use crate::base::hash::key_hash;
 use crate::base::key::{KeyspaceId, Kind, SequenceNumber, Tag};
-use crate::format::batch::{BatchReader, Operation};
+use crate::format::batch::{BatchReader, BatchSummary, Operation};
+use crate::mem::arena::UNIT_BYTES;
 use crate::mem::generation::Generation;
 use crate::mem::memtable::Memtable;
 
-/// The properties of a batch that are needed before it is inserted.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct BatchSummary {
-    /// An upper bound on the arena bytes needed.
-    pub(crate) cost: usize,
-    /// The largest keyspace id.
-    pub(crate) keyspace_max: KeyspaceId,
-    pub(crate) has_merges: bool,
-    pub(crate) has_puts: bool,
-}
-
-impl BatchSummary {
-    pub(crate) fn new(bytes: &[u8], count: u32) -> BatchSummary {
-        let mut summary = BatchSummary {
-            cost: 0,
-            keyspace_max: KeyspaceId(0),
-            has_merges: false,
-            has_puts: false,
-        };
-        let operations = BatchReader::new(bytes, count).map_while(Result::ok);
-        for Operation { kind, keyspace, key, value } in operations {
-            // Range tombstones are stored on the heap, not in the arena.
-            if kind != Kind::DeleteRange {
-                summary.cost += Memtable::insert_cost(key.len(), value.len());
-            }
-            summary.keyspace_max = summary.keyspace_max.max(keyspace);
-            summary.has_merges |= kind == Kind::Merge;
-            summary.has_puts |= kind == Kind::Put;
-        }
-        summary
-    }
+/// Returns an upper bound on the arena bytes that a batch needs. Range tombstones need none.
+#[inline]
+pub(crate) fn batch_cost(summary: &BatchSummary) -> usize {
+    const { assert!(UNIT_BYTES == 8, "the summary pads each entry to 8 bytes") };
+    summary.padded_bytes + summary.entry_count * Memtable::insert_cost(0, 0)
 }
 
 /// Inserts the operations of a batch, with sequence numbers starting at `first_sequence`. Skips

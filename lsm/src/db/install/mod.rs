@@ -5,4 +5,4 @@ mod memtable_insert;
 mod memtable_switch;
 mod version_edit;
 
-pub(crate) use memtable_insert::{BatchSummary, apply_batch, apply_entry};
+pub(crate) use memtable_insert::{apply_batch, apply_entry, batch_cost};

@@ -10,12 +10,12 @@ use crate::base::error::{Error, Result};
 use crate::base::key::{KeyspaceId, SequenceNumber};
 use crate::base::keyspace_map::KeyspaceMap;
 use crate::base::planted::{Bug, planted};
-use crate::db::install::{BatchSummary, apply_batch};
+use crate::db::install::{apply_batch, batch_cost};
 use crate::db::recovery::orphaned_files::list_change_files;
 use crate::db::state::{ChangeBuffer, scan_change_files};
 use crate::file::name;
 use crate::file::wal::RecordOrder;
-use crate::format::batch::BatchReader;
+use crate::format::batch::{BatchReader, BatchSummary};
 use crate::format::change::FrameKind;
 use crate::format::edit::VersionEdit;
 use crate::io::Disk;
@@ -110,7 +110,7 @@ impl<'a> Replay<'a> {
         }
         let count =
             if planted(Bug::BatchTruncatedInReplay) && count > 1 { count - 1 } else { count };
-        let cost = BatchSummary::new(batch, count).cost;
+        let cost = batch_cost(&BatchSummary::read(batch, count));
         if self.generation.as_ref().is_some_and(|generation| !generation.has_room(cost)) {
             self.flush()?;
         }

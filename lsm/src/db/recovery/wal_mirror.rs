@@ -7,9 +7,10 @@
 use crate::base::error::{Error, Result};
 use crate::base::key::SequenceNumber;
 use crate::base::options::Options;
-use crate::db::install::{BatchSummary, apply_batch};
+use crate::db::install::{apply_batch, batch_cost};
 use crate::db::recovery::replay::validate_record;
 use crate::file::wal::{Lsn, RecordOrder, TailEnd, TailRecord, WalStart, WalTail};
+use crate::format::batch::BatchSummary;
 use crate::io::Disk;
 use crate::mem::arena::ArenaPool;
 use crate::mem::generation::Generation;
@@ -162,7 +163,7 @@ impl WalMirror {
         record: &QueuedRecord,
         versions: &VersionSet,
     ) -> Result<&Generation> {
-        let cost = BatchSummary::new(&record.batch, record.count).cost;
+        let cost = batch_cost(&BatchSummary::read(&record.batch, record.count));
         let newest = self.generations.last();
         if newest.is_none_or(|it| it.first_lsn < record.sealed_lsn || !it.generation.has_room(cost))
         {

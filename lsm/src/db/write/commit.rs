@@ -22,13 +22,13 @@ use crate::base::options::{Durability, MEMTABLE_COUNT_MAX};
 use crate::base::perf;
 use crate::base::planted::{Bug, planted};
 use crate::base::sync::MutexGuard;
-use crate::db::install::{BatchSummary, apply_batch, apply_entry};
+use crate::db::install::{apply_batch, apply_entry, batch_cost};
 use crate::db::observability::TimedOperation;
 use crate::db::state::{CommitState, DbInner};
 use crate::db::write::admission::WriteClass;
 use crate::db::write::large_batch::is_large_batch;
 use crate::file::wal::Lsn;
-use crate::format::batch::{BatchBuilder, BatchReader, OperationHeader};
+use crate::format::batch::{BatchBuilder, BatchReader, BatchSummary, OperationHeader};
 use crate::mem::generation::Generation;
 use crate::mem::memtable::Memtable;
 
@@ -48,8 +48,7 @@ pub(super) struct Record<'a> {
 pub(super) fn batch_class(summary: &BatchSummary, count: u32, class: WriteClass) -> WriteClass {
     match summary.has_puts || summary.has_merges {
         true => class,
-        // Only range deletes take no memtable space.
-        false if summary.cost == 0 && count == 1 => WriteClass::RangeDelete,
+        false if summary.entry_count == 0 && count == 1 => WriteClass::RangeDelete,
         false => WriteClass::Delete,
     }
 }
@@ -147,16 +146,15 @@ impl DbInner {
         check: impl FnOnce() -> std::result::Result<(), E>,
     ) -> std::result::Result<(), E> {
         let (bytes, count) = (operations.bytes(), operations.len());
-        let summary = BatchSummary::new(bytes, count);
-        let BatchSummary { cost, keyspace_max, has_merges, .. } = summary;
-        let class = batch_class(&summary, count, class);
+        let cost = batch_cost(operations.summary());
+        let class = batch_class(operations.summary(), count, class);
         // The change log records only batches that go through the memtables.
         let has_change_log = self.change_log.is_some();
         if !has_change_log && is_large_batch(operations, cost, self.options.write_buffer_bytes()) {
             return self.write_large_batch(operations, class, check);
         }
         let check_all = |commit: &CommitState| {
-            self.check_none_dropped(commit, operations, keyspace_max)?;
+            self.check_none_dropped(commit, operations)?;
             check()
         };
         let apply = |generation: &Generation, first| apply_batch(generation, bytes, count, first);
@@ -166,7 +164,7 @@ impl DbInner {
             check_all,
             apply,
         )?;
-        if has_merges {
+        if operations.summary().has_merges {
             self.after_batch(bytes, count, first_sequence);
         }
         Ok(())
@@ -180,9 +178,9 @@ impl DbInner {
         install: impl FnOnce(&mut CommitState) -> Result<bool>,
     ) -> Result<bool> {
         let (bytes, count, class) = (operations.bytes(), operations.len(), WriteClass::Ordinary);
-        let BatchSummary { cost, keyspace_max, has_merges, .. } = BatchSummary::new(bytes, count);
+        let cost = batch_cost(operations.summary());
         let mut commit = self.lock_with_room(bytes.len(), cost, class)?;
-        self.check_none_dropped(&commit, operations, keyspace_max)?;
+        self.check_none_dropped(&commit, operations)?;
         if !install(&mut commit)? {
             return Ok(false);
         }
@@ -199,22 +197,16 @@ impl DbInner {
             self.current.publish(commit.last_sequence);
         };
         let (first_sequence, _) = result.inspect_err(publish)?;
-        if has_merges {
+        if operations.summary().has_merges {
             self.after_batch(bytes, count, first_sequence);
         }
         Ok(true)
     }
 
-    /// Returns an error if a keyspace of a batch, whose largest is `keyspace_max`, has been
-    /// dropped.
+    /// Returns an error if a keyspace of a batch has been dropped.
     #[inline]
-    fn check_none_dropped(
-        &self,
-        commit: &CommitState,
-        operations: &BatchBuilder,
-        keyspace_max: KeyspaceId,
-    ) -> Result<()> {
-        if !commit.active.has_all_keyspaces_up_to(keyspace_max) {
+    fn check_none_dropped(&self, commit: &CommitState, operations: &BatchBuilder) -> Result<()> {
+        if !commit.active.has_all_keyspaces_up_to(operations.summary().keyspace_max()) {
             for operation in BatchReader::new(operations.bytes(), operations.len()).flatten() {
                 self.check_not_dropped(commit, operation.keyspace)?;
             }

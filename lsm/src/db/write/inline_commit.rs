@@ -8,7 +8,7 @@ use crate::base::error::Result;
 use crate::base::options::Durability;
 use crate::base::sync::MutexGuard;
 use crate::base::sync::atomic::Ordering;
-use crate::db::install::{BatchSummary, apply_batch};
+use crate::db::install::{apply_batch, batch_cost};
 use crate::db::state::{CommitState, DbInner};
 use crate::db::write::admission::WriteClass;
 use crate::db::write::commit::{Record, batch_class};
@@ -43,8 +43,8 @@ impl DbInner {
         if !is_small_write(count as usize, bytes.len()) {
             return None;
         }
-        let summary = BatchSummary::new(bytes, count);
-        let (cost, class) = (summary.cost, batch_class(&summary, count, class));
+        let summary = operations.summary();
+        let (cost, class) = (batch_cost(summary), batch_class(summary, count, class));
         let mut commit = self.try_lock_commit()?;
         if let Err(error) = self.check_accepts(class) {
             // The blocking path may wait for space.
@@ -55,7 +55,7 @@ impl DbInner {
             && active.has_room(cost)
             && !is_large_batch(operations, cost, self.options.write_buffer_bytes())
             && (durability == Durability::None || self.wal.can_append_without_io(bytes.len()));
-        let are_keyspaces_live = active.has_all_keyspaces_up_to(summary.keyspace_max)
+        let are_keyspaces_live = active.has_all_keyspaces_up_to(summary.keyspace_max())
             || operations.reader().flatten().all(|it| active.memtable(it.keyspace).is_some());
         // A sampled merge reads its key afterwards.
         let mut sequences = commit.last_sequence + 1..=commit.last_sequence + u64::from(count);
