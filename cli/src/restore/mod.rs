@@ -3,6 +3,7 @@
 //! Every check comes before the first write. Writing an entry replaces its current values, so a
 //! restore can be repeated after an interruption.
 
+mod conditional;
 mod existing;
 mod keyspace;
 mod source;

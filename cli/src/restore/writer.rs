@@ -8,6 +8,7 @@
 //! A merge never replaces a concurrent write. It adds siblings instead, or in a raft keyspace
 //! writes each entry on the condition that it is absent.
 
+use super::conditional::{self, PutIfAbsent};
 use super::existing::Lookup;
 use super::keyspace::Plan;
 use super::source::{Counts, Source};
@@ -16,7 +17,7 @@ use crate::base::system::{operation_id, run_blocking, wall_ms};
 use crate::connection::bulk_loads::{Batcher, LoadSize, has_loads, weight};
 use crate::connection::cluster::{Connection, Destination, OPERATION_TIMEOUT_MS};
 use crate::connection::errors::classify_write_error;
-use crate::connection::writes::{Write, Writes, temporary_status};
+use crate::connection::writes::{Write, Writes};
 use bytes::Bytes;
 use futures_util::stream::{self, FuturesUnordered, StreamExt, TryStreamExt};
 use indicatif::ProgressBar;
@@ -28,10 +29,9 @@ use tonic::transport::Channel;
 use tonic::{Request, Status};
 use treering_client::proto::scan_response::Entry;
 use treering_client::proto::{
-    Condition, ErrorReason, Level, Mutation, RouteRequest, RouteResponse, Step, TransactRequest,
-    Value, WriteOptions, WriteRequest, condition, step,
+    ErrorReason, Level, Mutation, RouteRequest, RouteResponse, Value, WriteOptions, WriteRequest,
 };
-use treering_client::unstable::{Failover, WriteAttempts, reason, tablet_of, token_of};
+use treering_client::unstable::{Failover, tablet_of, token_of};
 use treering_client::wire::kv_client;
 
 /// The limits of a batch with several entries, unless it is for loads.
@@ -44,7 +44,7 @@ const IN_FLIGHT_BYTES_MAX: u64 = 24 << 20;
 /// cluster time out, and their retries would slow it further.
 const WINDOW_COUNT_MAX: usize = 64;
 const TARGET_LATENCY: Duration = Duration::from_secs(1);
-/// The numbers of conditional writes, and of loads, of one batch that are in flight at once.
+/// The numbers of repeated conditional writes, and of loads, that one batch has in flight.
 const CONDITIONAL_COUNT_MAX: usize = 16;
 const LOAD_COUNT_MAX: usize = 16;
 
@@ -133,8 +133,7 @@ pub(super) async fn restore(
         // A merge keeps a concurrent write as a sibling, except with the `local` engine.
         let context = (is_merge && node.is_none()).then(Bytes::new);
         if is_merge && is_raft {
-            let puts = stream::iter(&entries).map(|entry| writer.put_if_absent(entry));
-            puts.buffer_unordered(CONDITIONAL_COUNT_MAX).try_collect::<()>().await?;
+            writer.put_if_absent(&entries).await?;
         } else if load_size.is_some() {
             let loads = entries.chunk_by_mut(|one, next| tablet(one) == tablet(next));
             let loads = stream::iter(loads).map(async |entries| {
@@ -285,37 +284,17 @@ impl Writer<'_> {
         Ok(())
     }
 
-    /// Writes an entry of a raft keyspace unless it has a value. Whatever the verdict, it has one
-    /// afterwards.
-    async fn put_if_absent(&self, Entry { key, sort, values, .. }: &Entry) -> Result<()> {
-        let Value { value, expires_ms, .. } = &values[0];
-        let expected = Some(condition::Expected::Exists(false));
-        let request = TransactRequest {
-            keyspace: self.keyspace.to_owned(),
-            key: key.clone(),
-            conditions: vec![Condition { sort: sort.clone(), expected }],
-            ..TransactRequest::default()
-        };
-        let (mut options, mut attempts) = (write_options(0)?, WriteAttempts::default());
-        let send = async |channel, mut request: Request<TransactRequest>| {
-            // A transaction takes no absolute expiry time, and a TTL of 0 would mean none.
-            let ttl_ms = expires_ms.saturating_sub(wall_ms()).max((*expires_ms).min(1));
-            let action = Some(step::Action::Put(step::Put { value: value.clone(), ttl_ms }));
-            request.get_mut().steps.push(Step { sort: sort.clone(), action });
-            request.get_mut().options = Some(WriteOptions { age_ms: attempts.begin(), ..options });
-            let Err(status) = kv_client(channel).transact(request).await else { return Ok(()) };
-            if reason(&status) == Some(ErrorReason::Forgotten) {
-                // The condition makes it safe to start a new write.
-                (options.operation, attempts) = (options.operation + 1, WriteAttempts::default());
-                return Err(temporary_status(
-                    status.code(),
-                    ErrorReason::Forgotten,
-                    status.message(),
-                ));
-            }
-            attempts.on_error(reason(&status));
-            Err(status)
-        };
-        self.call(request, send).await
+    /// Writes the entries of a raft keyspace together, and then those that have failed one by one.
+    async fn put_if_absent(&self, entries: &[Entry]) -> Result<()> {
+        let put = |entry| Ok(PutIfAbsent::new(self.keyspace, entry, write_options(0)?));
+        let mut puts = entries.iter().map(put).collect::<Result<Vec<_>>>()?;
+        if puts.len() > 1 {
+            self.call((), async |to, call| conditional::send_all(&mut puts, to, call).await)
+                .await?;
+        }
+        puts.retain(|put| !put.is_done);
+        let calls = stream::iter(puts)
+            .map(|mut put| self.call((), async move |to, call| put.send(to, call).await));
+        calls.buffer_unordered(CONDITIONAL_COUNT_MAX).try_collect().await
     }
 }

@@ -1,0 +1,84 @@
+//! Writes the entries of a raft keyspace that have no value. Whatever the verdict of such a write,
+//! its entry has a value afterwards.
+
+use crate::base::system::wall_ms;
+use crate::connection::writes::temporary_status;
+use futures_util::stream;
+use tonic::transport::Channel;
+use tonic::{Request, Status};
+use treering_client::proto::pipe_request::ExtendedOperation;
+use treering_client::proto::pipe_response::{ExtendedOutcome, Outcome};
+use treering_client::proto::scan_response::Entry;
+use treering_client::proto::{
+    Condition, ErrorReason, PipeRequest, Step, TransactRequest, Value, WriteOptions, condition,
+    step,
+};
+use treering_client::unstable::{WriteAttempts, reason};
+use treering_client::wire::kv_client;
+
+pub(super) struct PutIfAbsent<'a> {
+    keyspace: &'a str,
+    entry: &'a Entry,
+    options: WriteOptions,
+    attempts: WriteAttempts,
+    pub(super) is_done: bool,
+}
+
+impl<'a> PutIfAbsent<'a> {
+    pub(super) fn new(keyspace: &'a str, entry: &'a Entry, options: WriteOptions) -> Self {
+        PutIfAbsent { keyspace, entry, options, attempts: WriteAttempts::default(), is_done: false }
+    }
+
+    fn begin_attempt(&mut self) -> TransactRequest {
+        let Entry { key, sort, values, .. } = self.entry;
+        let Value { value, expires_ms, .. } = &values[0];
+        // A transaction takes no absolute expiry time, and a TTL of 0 would mean none.
+        let ttl_ms = expires_ms.saturating_sub(wall_ms()).max((*expires_ms).min(1));
+        let action = Some(step::Action::Put(step::Put { value: value.clone(), ttl_ms }));
+        let expected = Some(condition::Expected::Exists(false));
+        TransactRequest {
+            keyspace: self.keyspace.to_owned(),
+            key: key.clone(),
+            conditions: vec![Condition { sort: sort.clone(), expected }],
+            steps: vec![Step { sort: sort.clone(), action }],
+            options: Some(WriteOptions { age_ms: self.attempts.begin(), ..self.options }),
+            ..TransactRequest::default()
+        }
+    }
+
+    /// Makes one attempt in a call of its own, whose status explains a failure.
+    pub(super) async fn send(&mut self, channel: Channel, call: Request<()>) -> Result<(), Status> {
+        let request = call.map(|()| self.begin_attempt());
+        let Err(status) = kv_client(channel).transact(request).await else { return Ok(()) };
+        if reason(&status) == Some(ErrorReason::Forgotten) {
+            // The condition makes it safe to start a new write.
+            self.options.operation += 1;
+            self.attempts = WriteAttempts::default();
+            return Err(temporary_status(status.code(), ErrorReason::Forgotten, status.message()));
+        }
+        self.attempts.on_error(reason(&status));
+        Err(status)
+    }
+}
+
+/// Makes one attempt of each unfinished put on a `Pipe` stream, so that they share log entries.
+pub(super) async fn send_all(
+    puts: &mut [PutIfAbsent<'_>],
+    channel: Channel,
+    call: Request<()>,
+) -> Result<(), Status> {
+    let unfinished = (0..).zip(&mut *puts).filter(|(_, put)| !put.is_done);
+    let requests = Vec::from_iter(unfinished.map(|(id, put)| {
+        let extended_operation = Some(ExtendedOperation::Transact(put.begin_attempt()));
+        PipeRequest { id, operation: None, extended_operation }
+    }));
+    let mut responses = kv_client(channel).pipe(call.map(|()| stream::iter(requests))).await?;
+    while let Some(response) = responses.get_mut().message().await? {
+        let Some(put) = puts.get_mut(response.id as usize) else { continue };
+        put.is_done |= matches!(response.extended_outcome, Some(ExtendedOutcome::Transacted(_)));
+        if let Some(Outcome::Error(error)) = response.outcome {
+            put.attempts.on_error(Some(error.reason()));
+        }
+    }
+    Ok(())
+}
