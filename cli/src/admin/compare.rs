@@ -149,3 +149,17 @@ impl fmt::Display for Comparison {
         Ok(())
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unreachable_replica_is_not_shown_as_differing() {
+        let groups = vec![(Some(7), vec![1, 2]), (Some(8), vec![3]), (None, vec![4])];
+        let differences = vec![Difference { tablet: 0, groups }];
+        let keyspace = KeyspaceComparison { name: "oaks".into(), tablet_count: 1, differences };
+        let text = Comparison { compared: vec![keyspace], skipped: Vec::new() }.to_string();
+        assert!(text.ends_with(": nodes 1, 2 vs. 3; 4 (unreachable)\n"), "{text}");
+    }
+}

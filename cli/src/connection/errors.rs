@@ -4,7 +4,7 @@ use crate::base::exit::{CommandError, Exit};
 use std::error::Error as _;
 use tonic::{Code, Status};
 use tonic_types::StatusExt;
-use treering_client::unstable::{CallError, Failure, FailureKind, is_connection_error};
+use treering_client::unstable::{CallError, Failure, FailureKind, is_connection_error, reason};
 use treering_client::wire::WATCH_GAP_REASON;
 use treering_client::{DialError, ErrorReason, proto};
 
@@ -66,8 +66,17 @@ pub(crate) fn explain_transfer(error: CallError) -> Option<CommandError> {
             .or_else(|| failures.iter().rfind(|it| it.kind != FailureKind::Unsupported))?,
         _ => return Some(Exit::Failed.with_message(error.to_string())),
     };
-    let CommandError { exit, message } = classify_status(&failure.status, Effect::Read);
+    let CommandError { exit, message } = classify_transfer_status(&failure.status);
     Some(exit.with_message(format!("{}: {message}", failure.address)))
+}
+
+/// Omits a node's remedy for an unknown outcome, which is meant for the sender of a single write.
+fn classify_transfer_status(status: &Status) -> CommandError {
+    let error = classify_status(status, Effect::Read);
+    match (reason(status), error.message.rsplit_once("; ")) {
+        (Some(ErrorReason::UnknownOutcome), Some((cause, _))) => error.exit.with_message(cause),
+        _ => error,
+    }
 }
 
 /// Returns the last temporary error, which explains more than a later failure to reach a node.
@@ -126,6 +135,15 @@ pub(crate) fn classify_status(status: &Status, effect: Effect) -> CommandError {
 mod tests {
     use super::*;
     use tonic_types::ErrorDetails;
+
+    #[test]
+    fn transfer_omits_only_the_remedy_for_an_unknown_outcome() {
+        for (reason, expected) in [("UNKNOWN_OUTCOME", "cause"), ("NO_SPACE", "cause; remedy")] {
+            let details = ErrorDetails::with_error_info(reason, "treering", []);
+            let status = Status::with_error_details(Code::Unavailable, "cause; remedy", details);
+            assert_eq!(classify_transfer_status(&status).message, expected);
+        }
+    }
 
     #[test]
     fn a_write_that_may_have_been_applied_is_never_reported_as_retryable() {

@@ -57,15 +57,16 @@ enum Format {
 
 impl Format {
     /// Returns `flag`, or else the format that the file's extension names. Pipes use JSON Lines.
+    /// A directory has no format.
     fn choose(flag: Option<Format>, file: Option<&Path>) -> Result<Format> {
+        if let Some(path) = file.filter(|path| path.is_dir()) {
+            let message = format!("{} is a directory; name a file", path.display());
+            return Err(Exit::Usage.with_message(message));
+        }
         let (None, Some(file)) = (flag, file) else { return Ok(flag.unwrap_or(Format::Jsonl)) };
         match extension(file).as_str() {
             "jsonl" | "ndjson" | "json" => Ok(Format::Jsonl),
             "csv" | "tsv" | "txt" => Ok(Format::Csv),
-            _ if file.is_dir() => {
-                Err(Exit::Usage
-                    .with_message(format!("{} is a directory; name a file", file.display())))
-            }
             _ => Err(Exit::Usage.with_message(format!(
                 "{} does not end in .jsonl or .csv; pass --format jsonl or --format csv",
                 file.display()
