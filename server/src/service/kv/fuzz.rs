@@ -42,7 +42,8 @@ pub fn read_stream(
     small_bytes_max: usize,
     admitted_bytes_max: usize,
 ) -> (Vec<Vec<u8>>, bool) {
-    let mut reader = MessageReader::new(Chunks(chunks.into_iter()), small_bytes_max);
+    let mut reader =
+        MessageReader::new(Chunks(chunks.into_iter()), small_bytes_max).sharing_frames();
     let mut messages = Vec::new();
     let read = async {
         loop {

@@ -121,7 +121,7 @@ fn open(service: KvService, request: http::Request<Body>) -> Result<http::Respon
             }
             expired = service.await_deadline(deadline) => outbox.finish(Err(expired)),
             () = outbox.closed() => {}
-            result = reader.read(MessageReader::new(body, SMALL_BYTES_MAX)) => {
+            result = reader.read(MessageReader::new(body, SMALL_BYTES_MAX).sharing_frames()) => {
                 outbox.finish(result)
             }
         }

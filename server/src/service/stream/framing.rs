@@ -26,6 +26,8 @@ pub(crate) use crate::base::wire::{PREFIX_BYTES, prefix};
 pub(crate) const BURST_COUNT_MAX: usize = 256;
 /// Reading stops once this many bytes are buffered, unless the first message is still incomplete.
 const BURST_BYTES: usize = 64 << 10;
+/// Smaller frames are always copied, so that several form one burst.
+const SHARED_BYTES_MIN: usize = 2 << 10;
 /// A sender that holds reserved memory must send [`PROGRESS_BYTES`] within this time.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(10);
 const PROGRESS_BYTES: usize = 1 << 20;
@@ -51,11 +53,9 @@ pub(crate) fn put_message(bytes: &mut Vec<u8>, message: &impl Message) {
 /// Returns the complete, uncompressed messages at the front of `bytes`.
 pub(crate) fn messages(mut bytes: &[u8]) -> impl Iterator<Item = &[u8]> {
     std::iter::from_fn(move || {
-        let ([0, length @ ..], rest) = bytes.split_first_chunk::<PREFIX_BYTES>()? else {
-            return None;
-        };
+        let (0, length) = parse_prefix(bytes)? else { return None };
         let message;
-        (message, bytes) = rest.split_at_checked(u32::from_be_bytes(*length) as usize)?;
+        (message, bytes) = bytes[PREFIX_BYTES..].split_at_checked(length)?;
         Some(message)
     })
 }
@@ -81,6 +81,7 @@ pub(crate) struct MessageReader<B> {
     error: Option<Status>,
     small_bytes_max: usize,
     message_bytes_max: usize,
+    shares_frames: bool,
 }
 
 impl<B: http_body::Body<Data = Bytes, Error: ToString> + Unpin> MessageReader<B> {
@@ -95,12 +96,19 @@ impl<B: http_body::Body<Data = Bytes, Error: ToString> + Unpin> MessageReader<B>
             error: None,
             small_bytes_max,
             message_bytes_max,
+            shares_frames: false,
         }
     }
 
     /// Replaces the limit on the length of a message.
     pub(crate) fn with_limit(self, message_bytes_max: usize) -> MessageReader<B> {
         MessageReader { message_bytes_max, ..self }
+    }
+
+    /// Lets a burst be a slice of a received frame. It then keeps the connection's whole read
+    /// buffer in memory, so the caller must drop it before it reads on.
+    pub(crate) fn sharing_frames(self) -> MessageReader<B> {
+        MessageReader { shares_frames: true, ..self }
     }
 
     /// Waits for the next message. An error is returned after all messages that precede it.
@@ -128,6 +136,14 @@ impl<B: http_body::Body<Data = Bytes, Error: ToString> + Unpin> MessageReader<B>
                         self.large_start = data;
                         return Poll::Ready(Ok(ReadItem::Large(length)));
                     }
+                    if self.shares_frames
+                        && self.buffer.is_empty()
+                        && let length @ SHARED_BYTES_MIN.. = self.burst_length(&data)
+                    {
+                        self.buffer.extend_from_slice(&data[length..]);
+                        data.truncate(length);
+                        return Poll::Ready(Ok(ReadItem::Burst(data)));
+                    }
                     self.buffer.extend_from_slice(&data);
                 }
                 _ if is_complete => break,
@@ -144,9 +160,13 @@ impl<B: http_body::Body<Data = Bytes, Error: ToString> + Unpin> MessageReader<B>
                 Poll::Ready(None) => return Poll::Ready(Err(self.truncation_error())),
             }
         }
-        let burst = messages(&self.buffer).take_while(|it| it.len() <= self.small_bytes_max);
-        let length = burst.take(BURST_COUNT_MAX).map(|it| PREFIX_BYTES + it.len()).sum();
+        let length = self.burst_length(&self.buffer);
         Poll::Ready(Ok(ReadItem::Burst(self.buffer.split_to(length).freeze())))
+    }
+
+    fn burst_length(&self, bytes: &[u8]) -> usize {
+        let burst = messages(bytes).take_while(|it| it.len() <= self.small_bytes_max);
+        burst.take(BURST_COUNT_MAX).map(|it| PREFIX_BYTES + it.len()).sum()
     }
 
     /// Like [`MessageReader::poll_next`], but fails after [`PROGRESS_TIMEOUT`].
@@ -275,7 +295,7 @@ mod tests {
 
     #[tokio::test]
     async fn all_messages_arrive_for_any_chunking_and_trailing_error() {
-        let lengths = (0..600).map(|number| number % 7).chain([2 * BURST_BYTES, 0, 3]);
+        let lengths = (0..600).map(|number| number % 17).chain([2 * BURST_BYTES, 0, 3]);
         let sent: Vec<Vec<u8>> = lengths.map(|length| vec![length as u8; length]).collect();
         let encoded: Vec<u8> =
             sent.iter().flat_map(|it| [&prefix(it.len())[..], it].concat()).collect();
@@ -288,12 +308,13 @@ mod tests {
             (&[1, 0, 0, 0, 0], Code::Unimplemented),
             (b"GET /", Code::Internal),
         ];
-        for ((end, expected), size) in endings
-            .into_iter()
-            .flat_map(|it| [3, PREFIX_BYTES, 1000, usize::MAX].map(|size| (it, size)))
+        let chunkings =
+            [3, PREFIX_BYTES, 1000, 2500, usize::MAX].map(|it| [(it, false), (it, true)]);
+        for ((end, expected), &(size, shares_frames)) in
+            endings.into_iter().flat_map(|it| chunkings.iter().flatten().map(move |how| (it, how)))
         {
-            let mut reader =
-                MessageReader::new(ChunkedBody([&encoded, end].concat().into(), size, false), 1000);
+            let body = ChunkedBody([&encoded, end].concat().into(), size, false);
+            let mut reader = MessageReader { shares_frames, ..MessageReader::new(body, 1000) };
             let mut received = Vec::new();
             let code = loop {
                 match reader.next_with_timeout().await {
