@@ -105,10 +105,10 @@ def measure(row: Row, server: Path, kv_bench: Path, directory: Path, slowdown: i
 
     with running(system, row.node_count):
         pids = [process.pid for process in system.processes]
+        clock.slow_down(slowdown)
         is_small_put = row.workload == "puts" and row.value_bytes <= 1000
         operate(WARM_UP_COUNT if is_small_put and row.kind is Treering else KEY_COUNT)
         wait_until_idle([system], timeout_s=60)
-        clock.slow_down(slowdown)
         callgrind.control(pids, "instrumentation", "on")
         system.wait_until(warms_up)
         callgrind.control(pids, "zero")
