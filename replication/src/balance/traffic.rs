@@ -5,7 +5,6 @@ use crate::base::ids::KeyspaceId;
 use crate::base::token::{Tablets, Token};
 use crate::storage::token_of;
 use bytes::Bytes;
-use std::collections::BTreeMap;
 
 /// The number of bytes of a partition key that a sample keeps.
 pub const KEY_PREFIX_BYTES: usize = 64;
@@ -16,8 +15,8 @@ const SAMPLE_COUNT_MAX: usize = 256;
 /// so does each page of a scan.
 #[derive(Debug, Default)]
 pub struct Traffic {
-    /// Indexed by tablet. Only keyspaces with requests have an entry.
-    pub(super) counts: BTreeMap<KeyspaceId, Vec<Counts>>,
+    /// Sorted by keyspace, and indexed by tablet. Only keyspaces with requests have an entry.
+    pub(super) counts: Vec<(KeyspaceId, Vec<Counts>)>,
     pub(super) sample: KeySample,
 }
 
@@ -41,15 +40,21 @@ impl Traffic {
     pub fn take(&mut self) -> Traffic {
         // With the same random numbers, every interval would sample the same positions.
         let sample = KeySample { random: self.sample.random, ..KeySample::default() };
-        std::mem::replace(self, Traffic { counts: BTreeMap::new(), sample })
+        std::mem::replace(self, Traffic { counts: Vec::new(), sample })
     }
 
     /// Returns the recorder for a keyspace. Every call for `id` must pass the same `tablets`.
     #[inline]
     pub fn keyspace(&mut self, id: KeyspaceId, tablets: Tablets) -> KeyspaceTraffic<'_> {
-        let zeros = || vec![Counts::default(); tablets.count() as usize];
-        let counts = self.counts.entry(id).or_insert_with(zeros);
-        KeyspaceTraffic { id, tablets, counts, sample: &mut self.sample }
+        let found = self.counts.binary_search_by_key(&id, |(id, _)| *id);
+        let index = found.unwrap_or_else(|index| self.add_keyspace(index, id, tablets));
+        KeyspaceTraffic { id, tablets, counts: &mut self.counts[index].1, sample: &mut self.sample }
+    }
+
+    #[cold]
+    fn add_keyspace(&mut self, index: usize, id: KeyspaceId, tablets: Tablets) -> usize {
+        self.counts.insert(index, (id, vec![Counts::default(); tablets.count() as usize]));
+        index
     }
 }
 

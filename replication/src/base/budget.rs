@@ -33,6 +33,11 @@ impl Budget {
         charge.try_grow_to(bytes).then_some(charge)
     }
 
+    /// Like [`Budget::try_charge`], but never admits an oversized charge.
+    pub(crate) fn try_charge_whole(self: &Arc<Budget>, bytes: usize) -> Option<Charge> {
+        self.try_charge(bytes).filter(|charge| charge.bytes == bytes)
+    }
+
     /// Returns a charge of 0 bytes that can grow later.
     pub(crate) fn empty_charge(self: &Arc<Budget>) -> Charge {
         Charge { budget: Arc::clone(self), bytes: 0 }
@@ -92,12 +97,14 @@ pub(crate) struct Budgets {
     pub(crate) received: Arc<Budget>,
     /// Records that reads and read-modify-write steps hold.
     pub(crate) records: Arc<Budget>,
+    /// The filters of the receipts of Raft leaders.
+    pub(crate) filters: Arc<Budget>,
     pub(crate) bulk_loads: BulkLimits,
 }
 
 impl Budgets {
-    /// Splits `bytes` between the budgets of requests. Received records get 2/7 on top, and tablet
-    /// copies 1/14.
+    /// Splits `bytes` between the budgets of requests. Received records get 2/7 on top, tablet
+    /// copies 1/14, and filters 1/28.
     pub(crate) fn new(bytes: usize) -> Budgets {
         let share = bytes / 7;
         Budgets {
@@ -106,6 +113,7 @@ impl Budgets {
             stragglers: Budget::new(share),
             received: Budget::new(2 * share),
             records: Budget::new(2 * share),
+            filters: Budget::new(share / 4),
             bulk_loads: BulkLimits::new(share / 2),
         }
     }

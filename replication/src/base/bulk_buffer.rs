@@ -47,7 +47,7 @@ impl BulkLimits {
     }
 }
 
-fn weight_of((key, value): &(Bytes, Bytes)) -> usize {
+pub(crate) fn weight_of((key, value): &(Bytes, Bytes)) -> usize {
     BulkLimits::weight(key.len() + value.len())
 }
 

@@ -5,7 +5,7 @@
 //! or invalid.
 
 /// The top bit of each of 8 bytes. It is set in every byte of a varint except the last.
-const CONTINUATION_BITS: u64 = 0x8080_8080_8080_8080;
+pub(crate) const CONTINUATION_BITS: u64 = 0x8080_8080_8080_8080;
 
 /// Appends `number` as a varint: 7 bits per byte, least significant first.
 #[inline]
@@ -24,17 +24,43 @@ pub fn put_varint(bytes: &mut Vec<u8>, number: u64) {
 /// If `number` is at least 2^56, the caller must append the varint of `number >> 56`.
 #[inline(always)]
 pub fn varint_front(number: u64) -> ([u8; 8], usize) {
+    match number >> 56 {
+        0 => encode_groups(to_groups(number)),
+        _ => ((to_groups(number) | CONTINUATION_BITS).to_le_bytes(), 8),
+    }
+}
+
+/// Puts each 7 of the low 56 bits of `number` into a byte. This keeps the order of numbers.
+#[inline(always)]
+pub(crate) fn to_groups(number: u64) -> u64 {
     let word = (number & 0x0fff_ffff) | ((number & 0x00ff_ffff_f000_0000) << 4);
     let word = (word & 0x0000_3fff_0000_3fff) | ((word & 0x0fff_c000_0fff_c000) << 2);
-    let word = (word & 0x007f_007f_007f_007f) | ((word & 0x3f80_3f80_3f80_3f80) << 1);
-    if number >> 56 != 0 {
-        return ((word | CONTINUATION_BITS).to_le_bytes(), 8);
-    }
-    let last_index = (word | 1).ilog2() / 8;
-    (
-        (word | (CONTINUATION_BITS & ((1 << (8 * last_index)) - 1))).to_le_bytes(),
-        last_index as usize + 1,
-    )
+    (word & 0x007f_007f_007f_007f) | ((word & 0x3f80_3f80_3f80_3f80) << 1)
+}
+
+/// Reverses [`to_groups`], and ignores the continuation bits.
+#[inline(always)]
+fn from_groups(word: u64) -> u64 {
+    let word = (word & 0x007f_007f_007f_007f) | ((word & 0x7f00_7f00_7f00_7f00) >> 1);
+    let word = (word & 0x0000_3fff_0000_3fff) | ((word & 0x3fff_0000_3fff_0000) >> 2);
+    (word & 0x0fff_ffff) | ((word & 0x0fff_ffff_0000_0000) >> 4)
+}
+
+/// Returns the varint of the result of [`to_groups`], and its length.
+#[inline(always)]
+pub(crate) fn encode_groups(groups: u64) -> ([u8; 8], usize) {
+    let last_bit = (groups | 1).ilog2();
+    ((groups | CONTINUATION_BITS & ((1 << last_bit) - 1)).to_le_bytes(), last_bit as usize / 8 + 1)
+}
+
+/// Returns the varint at the start of `word`, followed by zeros, and its length. Returns `None` if
+/// it is overlong or has more than 8 bytes.
+#[inline(always)]
+pub(crate) fn short_varint(word: [u8; 8]) -> Option<(u64, usize)> {
+    let word = u64::from_le_bytes(word);
+    let ends = !word & CONTINUATION_BITS;
+    let mask = ends ^ ends.checked_sub(1)?;
+    (word & mask | 1 > mask >> 8).then(|| (word & mask, ends.trailing_zeros() as usize / 8 + 1))
 }
 
 fn put_long_varint(bytes: &mut Vec<u8>, number: u64) {
@@ -65,54 +91,25 @@ pub fn take_varint(bytes: &mut &[u8]) -> Option<u64> {
         let groups = [*low & 0x7f, *middle & 0x7f, *high].map(u64::from);
         return Some(groups[0] | groups[1] << 7 | groups[2] << 14);
     }
-    match bytes.first_chunk::<8>().map(|word| u64::from_le_bytes(*word)) {
-        // Incarnation numbers, counters and lengths take up to 5 bytes. Decode them without a loop.
-        Some(word) if word & CONTINUATION_BITS != CONTINUATION_BITS => {
-            let length = (!word & CONTINUATION_BITS).trailing_zeros() as usize / 8 + 1;
-            let word = word & (u64::MAX >> (64 - 8 * length));
-            if word >> (8 * (length - 1)) == 0 {
-                return None;
-            }
-            let word = (word & 0x007f_007f_007f_007f) | ((word & 0x7f00_7f00_7f00_7f00) >> 1);
-            let word = (word & 0x0000_3fff_0000_3fff) | ((word & 0x3fff_0000_3fff_0000) >> 2);
-            *bytes = &bytes[length..];
-            Some((word & 0x0fff_ffff) | ((word & 0x0fff_ffff_0000_0000) >> 4))
-        }
-        _ => {
-            // Pass a copy. If the address of `bytes` escaped, the compiler could not keep the slice
-            // in registers on the fast paths either.
-            let mut rest = *bytes;
-            take_long_varint(&mut rest).inspect(|_| *bytes = rest)
-        }
-    }
+    let (number, length) = decode_long_varint(bytes);
+    (length > 0).then(|| {
+        *bytes = &bytes[length..];
+        number
+    })
 }
 
-/// Skips a varint that [`take_varint`] accepts, if it ends within 8 bytes that are all present.
-#[inline(always)]
-pub(crate) fn skip_short_varint(bytes: &mut &[u8]) -> Option<()> {
-    let word = bytes.first_chunk::<8>()?;
-    let last = (!u64::from_le_bytes(*word) & CONTINUATION_BITS).trailing_zeros() as usize / 8;
-    (*word.get(last)? != 0 || last == 0).then(|| *bytes = &bytes[last + 1..])
-}
-
-/// Decodes byte by byte. Used for varints longer than 8 bytes, and near the end of the input.
-fn take_long_varint(bytes: &mut &[u8]) -> Option<u64> {
-    let mut number = 0;
-    for (index, &byte) in bytes.iter().enumerate().take(10) {
-        let bits = u64::from(byte & 0x7f);
-        if index == 9 && bits > 1 {
-            return None;
-        }
-        number |= bits << (7 * index);
-        if byte < 0x80 {
-            if byte == 0 && index > 0 {
-                return None;
-            }
-            *bytes = &bytes[index + 1..];
-            return Some(number);
-        }
+/// Returns a varint and its length, which is 0 if it is invalid. Both fit in registers.
+fn decode_long_varint(bytes: &[u8]) -> (u64, usize) {
+    let padded = || bytes.iter().rfold(u64::MAX, |later, byte| later << 8 | u64::from(*byte));
+    let word = bytes.first_chunk().map_or_else(padded, |word| u64::from_le_bytes(*word));
+    if word & CONTINUATION_BITS != CONTINUATION_BITS {
+        return short_varint(word.to_le_bytes()).map_or((0, 0), |it| (from_groups(it.0), it.1));
     }
-    None
+    match bytes.get(8..) {
+        Some([last @ 1..0x80, ..]) => (from_groups(word) | u64::from(*last) << 56, 9),
+        Some([next @ 0x80..=0xff, 1, ..]) => (from_groups(word) | u64::from(*next) << 56, 10),
+        _ => (0, 0),
+    }
 }
 
 /// Skips `COUNT` varints, where `COUNT` is at least 1.
@@ -230,11 +227,13 @@ mod tests {
             bytes.extend([0xff; 8]);
             let mut rest = &bytes[..];
             assert_eq!((take_varint(&mut rest), rest), (Some(number), &[0xff; 8][..]));
-            let mut rest = &bytes[..];
-            let rest = skip_short_varint(&mut rest).map(|()| rest);
-            assert_eq!(rest, (number < 1 << 56).then_some(&[0xff; 8][..]));
+            let length = short_varint(*bytes.first_chunk().unwrap()).map(|(_, length)| length);
+            assert_eq!(length, (number < 1 << 56).then_some(bytes.len() - 8));
         }
-        assert_eq!(skip_short_varint(&mut &[0x80, 0, 1, 1, 1, 1, 1, 1][..]), None);
+        for length in 1..10 {
+            let overlong = [&[0x81; 9][..length], &[0; 9]].concat();
+            assert_eq!(take_varint(&mut &overlong[..]), None);
+        }
         assert_eq!(take_varint(&mut &[0x80, 0][..]), None, "overlong encoding");
         assert_eq!(
             take_varint(&mut &[0x80, 0, 1, 1, 1, 1, 1, 1][..]),

@@ -7,6 +7,8 @@ pub(crate) mod bulk_buffer;
 pub mod coding;
 pub mod error;
 pub mod id_map;
+#[doc(hidden)]
+pub mod id_table;
 pub mod ids;
 pub mod planted;
 #[doc(hidden)]

@@ -108,6 +108,10 @@ bugs! {
         "a replica serves reads at level ONE while it installs a snapshot";
     RaftWatchGapIgnored = "raft-watch-gap-ignored":
         "a watch skips the changes that were truncated from the log, instead of reporting a gap";
+    RaftAppliedNotRecovered = "raft-applied-not-recovered":
+        "a restarted replica trusts its stored applied position, although its data is ahead of it";
+    RaftFilterTrustedEarly = "raft-filter-trusted-early":
+        "a new leader looks up only the receipts of the operations that it has proposed itself";
     RaftSettledEarly = "raft-settled-early":
         "a tablet move finishes although the group's voters have not changed";
 }

@@ -42,17 +42,16 @@ impl<'a> SliceWriter<'a> {
         self.0 = rest;
     }
 
-    /// Writes the first `length` bytes of `source`. A copy of `BYTES` needs no function call, so it
-    /// may also overwrite that many.
+    /// Returns the unwritten bytes, for a caller that then calls [`SliceWriter::advance`].
     #[inline(always)]
-    pub(crate) fn put_prefix<const BYTES: usize>(&mut self, source: &[u8], length: usize) {
-        match (source.first_chunk::<BYTES>(), self.0.first_chunk_mut()) {
-            (Some(source), Some(target)) if length <= BYTES => {
-                *target = *source;
-                self.0 = &mut std::mem::take(&mut self.0)[length..];
-            }
-            _ => self.put(&source[..length]),
-        }
+    pub(crate) fn unwritten(&mut self) -> &mut [u8] {
+        self.0
+    }
+
+    /// Counts the next `length` bytes as written.
+    #[inline(always)]
+    pub(crate) fn advance(&mut self, length: usize) {
+        self.0 = &mut std::mem::take(&mut self.0)[length..];
     }
 
     /// Writes a varint.
@@ -66,7 +65,7 @@ impl<'a> SliceWriter<'a> {
             _ => {
                 let (front, length) = varint_front(number);
                 self.0[..front.len()].copy_from_slice(&front);
-                self.0 = &mut std::mem::take(&mut self.0)[length..];
+                self.advance(length);
                 match group(8) {
                     0 => {}
                     last @ 1..0x80 => *self.take() = [last],

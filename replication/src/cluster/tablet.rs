@@ -121,10 +121,16 @@ impl<'a> ReplicaSet<'a> {
         old.iter().chain(new.iter().filter(|node| !old.contains(node))).copied()
     }
 
+    /// Returns whether any replica that receives writes matches. It may be tested twice.
+    #[inline(always)]
+    pub(crate) fn any(&self, matches: impl Fn(NodeId) -> bool) -> bool {
+        self.write.iter().any(|set| set.iter().any(|node| matches(*node)))
+    }
+
     /// Returns whether `node` receives writes.
     #[inline]
     pub fn contains(&self, node: NodeId) -> bool {
-        self.write.iter().any(|set| set.contains(&node))
+        self.any(|replica| replica == node)
     }
 
     /// Returns the one or two sets in which a write must reach its consistency level.

@@ -47,6 +47,7 @@ impl Routes {
     }
 
     /// Like [`Routes::shard_of_message`], for a message without its envelope.
+    #[inline]
     pub(super) fn shard_of_body(&self, keyspace: KeyspaceId, body: &Bytes) -> usize {
         let Some((tablets, classify)) = self.keyspaces.get(&keyspace) else { return 0 };
         let of_tablet = |tablet| shard_of_tablet(keyspace, tablet, self.shard_count);
@@ -66,7 +67,7 @@ impl Routes {
 
 /// Returns the sender's epoch, the keyspace and the body of a message, or `None` if the envelope is
 /// invalid.
-#[inline]
+#[inline(always)]
 pub(super) fn split_envelope(mut message: Bytes) -> Option<(Epoch, KeyspaceId, Bytes)> {
     let (epoch, keyspace, length) = parse_envelope(&message)?;
     message.advance(length);
@@ -74,7 +75,7 @@ pub(super) fn split_envelope(mut message: Bytes) -> Option<(Epoch, KeyspaceId, B
 }
 
 /// Like [`split_envelope`], but returns the length of the envelope instead of the body.
-#[inline]
+#[inline(always)]
 pub(super) fn parse_envelope(message: &[u8]) -> Option<(Epoch, KeyspaceId, usize)> {
     let mut rest = message;
     let (epoch, keyspace) = (take_varint(&mut rest)?, take_varint(&mut rest)?);

@@ -46,7 +46,7 @@ fn state_of(id: NodeId, view: &View) -> NodeState<'_> {
 }
 
 /// Returns the keyspace whose engine handles `input`.
-#[inline]
+#[inline(always)]
 fn keyspace_of(input: &Input) -> Option<KeyspaceId> {
     match input {
         Input::Request { keyspace, .. } => Some(*keyspace),
@@ -56,10 +56,11 @@ fn keyspace_of(input: &Input) -> Option<KeyspaceId> {
     }
 }
 
-/// Passes a message or the result of a store request to its engine.
+/// Passes a request, a message or the result of a store request to its engine.
 #[inline(always)]
 fn deliver(engine: &mut dyn Engine, cx: &mut EngineContext<'_>, input: Input) {
     match input {
+        Input::Request { id, request, .. } => requests::submit(engine, cx, id, request),
         // The message was routed in this shard's epoch or an earlier one.
         Input::Message { from, message } => {
             if let Some((epoch, _, body)) = split_envelope(message) {
@@ -67,7 +68,7 @@ fn deliver(engine: &mut dyn Engine, cx: &mut EngineContext<'_>, input: Input) {
             }
         }
         Input::Stored { ticket, result } => engine.stored(cx, ticket.token, result),
-        input => unreachable!("{input:?} is not for an engine"),
+        _ => unreachable!("the input is not for an engine"),
     }
 }
 
@@ -128,19 +129,14 @@ impl TabletShard {
             self.handle_alone(first);
             return rest.next();
         };
-        let mut input = first;
-        loop {
-            match input {
-                Input::Request { id, request, .. } => {
-                    requests::submit(engine, &mut cx, id, request)
-                }
-                other => deliver(engine, &mut cx, other),
-            }
-            input = rest.next()?;
+        deliver(engine, &mut cx, first);
+        for input in rest {
             if keyspace_of(&input) != keyspace || cx.sent_bytes >= RUN_SENT_BYTES_MAX {
                 return Some(input);
             }
+            deliver(engine, &mut cx, input);
         }
+        None
     }
 
     fn handle_alone(&mut self, input: Input) {

@@ -325,6 +325,7 @@ impl<'a> EngineContext<'a> {
 
     /// Returns whether messages pass between `node` and this node in both directions. This node is
     /// always reachable, and a removed node never is.
+    #[inline]
     pub fn is_reachable(&self, node: NodeId) -> bool {
         node == self.node
             || self.cluster.node(node).is_some()

@@ -4,7 +4,7 @@
 //! that were issued before it, including those whose responses have yet to arrive. It does not
 //! cover a bulk load that is still running.
 
-use crate::base::id_map::IdMap;
+use crate::base::id_table::IdTable;
 use smallvec::SmallVec;
 
 /// The position of a write among those that an engine has issued.
@@ -20,13 +20,13 @@ pub(crate) struct SharedSyncs<T> {
     last_write: WriteNumber,
     /// The token of the latest sync, and the last write that it covers.
     latest: (u64, WriteNumber),
-    by_token: IdMap<Waiters<T>>,
+    by_token: IdTable<Waiters<T>>,
 }
 
 impl<T> Default for SharedSyncs<T> {
     fn default() -> Self {
         let last_write = WriteNumber::default();
-        SharedSyncs { last_write, latest: (0, last_write), by_token: IdMap::default() }
+        SharedSyncs { last_write, latest: (0, last_write), by_token: IdTable::default() }
     }
 }
 

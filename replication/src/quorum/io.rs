@@ -6,7 +6,7 @@
 
 use super::message::Message;
 use super::peer_requests::{PeerRequests, Requester};
-use crate::base::id_map::IdMap;
+use crate::base::id_table::IdTable;
 use crate::base::ids::NodeId;
 use crate::protocol::EngineContext;
 use crate::storage::{Change, StoreRequest};
@@ -65,17 +65,18 @@ impl Io {
 /// The store calls that one part has in flight, each with a continuation of type `T`.
 #[derive(Debug)]
 pub(crate) struct StoreCalls<T> {
-    pending: IdMap<T>,
+    pending: IdTable<T>,
 }
 
 impl<T> Default for StoreCalls<T> {
     fn default() -> Self {
-        StoreCalls { pending: IdMap::default() }
+        StoreCalls { pending: IdTable::default() }
     }
 }
 
 impl<T> StoreCalls<T> {
     /// Issues `call` under a new token.
+    #[inline]
     pub(crate) fn issue(
         &mut self,
         cx: &mut EngineContext<'_>,
@@ -92,6 +93,7 @@ impl<T> StoreCalls<T> {
         self.pending.get(&token)
     }
 
+    #[inline]
     pub(crate) fn take(&mut self, token: u64) -> Option<T> {
         self.pending.remove(&token)
     }

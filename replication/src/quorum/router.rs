@@ -22,7 +22,9 @@ use crate::protocol::{
     Capabilities, DirectReads, Engine, EngineContext, MessageClassifier, RequestId,
 };
 use crate::request::{Request, Response};
-use crate::storage::{ColumnFamily, LARGE_RECORD_BYTES, Span, StoreError, StoreResult};
+use crate::storage::{
+    ColumnFamily, LARGE_RECORD_BYTES, Span, StoreError, StoreResponse, StoreResult,
+};
 use crate::version::{Actor, Watermark};
 use bytes::Bytes;
 use std::sync::Arc;
@@ -301,10 +303,36 @@ impl Quorum {
         }
     }
 
-    #[inline(always)]
+    /// Advances a job of the replica after the store has replied to its call.
+    fn on_job_reply(&mut self, cx: &mut EngineContext<'_>, id: u64, reply: &StoreResult) {
+        let Quorum { io, replica, coordinator, .. } = self;
+        let progress = match reply {
+            Ok(StoreResponse::Values(values)) => {
+                match replica
+                    .overwrite(cx, id, values, |write_id| coordinator.prepared_of(write_id))
+                {
+                    Some(write_id) => {
+                        return coordinator.on_write_prepared(cx, io, replica, write_id);
+                    }
+                    None => replica.execute(cx, id, values),
+                }
+            }
+            Ok(StoreResponse::Written) => {
+                let Some(finished) = replica.on_written(cx, io, id) else { return };
+                return self.on_job_finished(cx, finished);
+            }
+            Ok(StoreResponse::Page { .. }) => unreachable!("jobs do not scan"),
+            Err(error) => replica.on_store_error(cx, id, *error),
+        };
+        self.on_progress(cx, progress);
+    }
+
     fn on_progress(&mut self, cx: &mut EngineContext<'_>, (prepared, finished): Progress) {
-        if let Some(prepared) = prepared {
-            self.coordinator.on_write_prepared(cx, &mut self.io, &mut self.replica, prepared);
+        if let Some((id, prepared)) = prepared
+            && let Some(target) = self.coordinator.prepared_of(id)
+        {
+            *target = prepared;
+            self.coordinator.on_write_prepared(cx, &mut self.io, &mut self.replica, id);
         }
         if let Some(finished) = finished {
             self.on_job_finished(cx, finished);
@@ -365,6 +393,7 @@ impl Quorum {
         }
     }
 
+    #[inline]
     fn store_hints(&mut self, cx: &mut EngineContext<'_>, missed: Option<Box<MissedWrite>>) {
         if let Some(missed) = missed {
             let MissedWrite { nodes, tablet, records } = *missed;
@@ -549,7 +578,7 @@ impl Engine for Quorum {
 
     fn receive(&mut self, cx: &mut EngineContext<'_>, from: NodeId, epoch: Epoch, message: Bytes) {
         // Undecodable messages are corrupt or from a newer version. The sender will time out.
-        let Ok(message) = Message::decode(&message) else { return };
+        let Some(message) = Message::decode(&message) else { return };
         let should_shed =
             message.is_request() && self.backlog_count() >= backlog_count_max(cx.engine_count());
         if self.startup.is_done() && !should_shed {
@@ -564,8 +593,7 @@ impl Engine for Quorum {
         // Each token belongs to one part. The parts on the read and write paths come first.
         let Quorum { io, replica, coordinator, repair, .. } = self;
         if replica.has_job(token) {
-            let progress = replica.on_store_reply(cx, io, token, &reply);
-            self.on_progress(cx, progress);
+            self.on_job_reply(cx, token, &reply);
         } else if let Some(call) = coordinator.take_call(token) {
             coordinator.on_store_reply(cx, io, replica, call, reply);
         } else if let Some(call) = self.fetch_server.calls.take(token) {

@@ -16,7 +16,7 @@ use bytes::Bytes;
 
 /// Returns the subject of an encoded message. Any shard can drop a malformed one.
 pub(super) fn classify(message: &Bytes) -> MessageSubject {
-    let decoded = || Message::decode(message).ok().map(|message| subject_of(&message));
+    let decoded = || Message::decode(message).map(|message| subject_of(&message));
     peek(message).or_else(decoded).unwrap_or(MessageSubject::Any)
 }
 

@@ -18,7 +18,6 @@ use super::message::{Message, Records, StoreStatus, Transition, Transitions};
 use crate::base::coding::{
     put_bytes, put_postcard, put_varint, skip_varints, take_bytes, take_u8, take_u64, take_varint,
 };
-use crate::base::error::{Error, Result};
 use crate::request::ReadTarget;
 use crate::storage::Key;
 use crate::version::Watermark;
@@ -80,6 +79,12 @@ impl Message {
                     None => bytes.push(status.to_byte() | SIBLINGS_UNKNOWN),
                 }
             }
+            Message::FetchedDigest { id, digest } => {
+                bytes.extend_from_slice(&[POSTCARD, FETCHED_DIGEST]);
+                put_varint(bytes, *id);
+                bytes.push(digest.is_some().into());
+                digest.iter().for_each(|digest| put_varint(bytes, *digest));
+            }
             message => {
                 bytes.push(POSTCARD);
                 put_postcard(bytes, message);
@@ -87,37 +92,28 @@ impl Message {
         }
     }
 
-    pub(crate) fn decode(bytes: &Bytes) -> Result<Message> {
-        let malformed = |detail| Error::malformed("message", detail);
-        let (message, kind) = match bytes.split_first() {
-            Some((&POSTCARD, [FETCHED, rest @ ..])) => (take_fetched(bytes, rest), "Fetched"),
-            Some((&POSTCARD, [FETCHED_DIGEST, rest @ ..])) => {
-                (take_fetched_digest(rest), "FetchedDigest")
+    /// Returns `None` if the message is malformed, or of an unknown kind.
+    pub(crate) fn decode(bytes: &Bytes) -> Option<Message> {
+        match bytes.split_first()? {
+            (&POSTCARD, [FETCHED, rest @ ..]) => take_fetched(bytes, rest),
+            (&POSTCARD, [FETCHED_DIGEST, rest @ ..]) => take_fetched_digest(rest),
+            (&POSTCARD, [FETCH_DIGEST, rest @ ..]) if is_for_one_key(rest) => {
+                take_fetch_digest(bytes, rest)
             }
-            Some((&POSTCARD, [FETCH_DIGEST, rest @ ..])) if is_for_one_key(rest) => {
-                (take_fetch_digest(bytes, rest), "FetchDigest")
-            }
-            Some((&POSTCARD, rest)) => {
-                let message = postcard::from_bytes::<Message>(rest);
-                let message = message.map_err(|error| malformed(error.to_string()))?;
-                // These have their own encodings, whose checks postcard would bypass.
-                let has_own_tag = matches!(
+            // Postcard would bypass the checks of the messages that have their own encodings.
+            (&POSTCARD, rest) => postcard::from_bytes(rest).ok().filter(|message| {
+                !matches!(
                     message,
                     Message::Replicate { .. }
                         | Message::Replicated { .. }
                         | Message::ReplicateIf { .. }
-                );
-                ((!has_own_tag).then_some(message), "postcard message")
-            }
-            Some((&REPLICATE, rest)) => (take_replicate(bytes, rest), "Replicate"),
-            Some((&REPLICATED, rest)) => (take_replicated(bytes, rest), "Replicated"),
-            Some((&REPLICATE_IF, rest)) => (take_replicate_if(bytes, rest), "ReplicateIf"),
-            first => {
-                let tag = first.map(|first| first.0);
-                return Err(malformed(format!("unknown message kind {tag:?}")));
-            }
-        };
-        message.ok_or_else(|| malformed(format!("{} bytes are not a valid {kind}", bytes.len())))
+                )
+            }),
+            (&REPLICATE, rest) => take_replicate(bytes, rest),
+            (&REPLICATED, rest) => take_replicated(bytes, rest),
+            (&REPLICATE_IF, rest) => take_replicate_if(bytes, rest),
+            _ => None,
+        }
     }
 }
 
@@ -178,10 +174,8 @@ pub(super) fn put_replicate_if(
 const LENGTHS_BYTES: usize = 8;
 
 fn put_records(bytes: &mut Vec<u8>, records: &Records) {
-    if records.len() > 1 {
-        // Growing step by step would copy a large message again.
-        bytes.reserve(records.iter().map(|it| it.0.len() + it.1.len() + LENGTHS_BYTES).sum());
-    }
+    // Growing step by step would copy a large message again.
+    bytes.reserve(records.iter().map(|it| it.0.len() + it.1.len() + LENGTHS_BYTES).sum());
     put_varint(bytes, records.len() as u64);
     for (key, record) in records {
         put_bytes(bytes, key);
@@ -189,6 +183,7 @@ fn put_records(bytes: &mut Vec<u8>, records: &Records) {
     }
 }
 
+#[inline(always)]
 fn take_records(message: &Bytes, rest: &mut &[u8]) -> Option<Records> {
     let count = take_varint(rest)?;
     let mut records = Records::new();
@@ -200,6 +195,7 @@ fn take_records(message: &Bytes, rest: &mut &[u8]) -> Option<Records> {
 }
 
 /// Reads the id, the flags and the encoded watermark of a `Replicate` or `ReplicateIf`.
+#[inline(always)]
 pub(super) fn take_header<'a>(rest: &mut &'a [u8]) -> Option<(u64, u8, Option<&'a [u8]>)> {
     let (id, flags) = (take_varint(rest)?, take_u8(rest)?);
     let watermark = if flags & HAS_WATERMARK == 0 { None } else { Some(take_bytes(rest)?) };
@@ -213,7 +209,11 @@ fn take_replicate(message: &Bytes, mut rest: &[u8]) -> Option<Message> {
     let records = take_records(message, rest)?;
     let is_valid = rest.is_empty() && flags <= IS_SYNCED | HAS_WATERMARK | IS_BLIND;
     let (is_synced, is_blind) = (flags & IS_SYNCED != 0, flags & IS_BLIND != 0);
-    is_valid.then_some(Message::Replicate { id, records, is_synced, watermark, is_blind })
+    if is_valid {
+        Some(Message::Replicate { id, records, is_synced, watermark, is_blind })
+    } else {
+        None
+    }
 }
 
 fn take_replicate_if(message: &Bytes, mut rest: &[u8]) -> Option<Message> {
@@ -236,7 +236,11 @@ fn take_replicate_if(message: &Bytes, mut rest: &[u8]) -> Option<Message> {
     }
     let is_valid = rest.is_empty() && flags & !(IS_SYNCED | IS_BLIND) == 0;
     let (is_synced, is_blind) = (flags & IS_SYNCED != 0, flags & IS_BLIND != 0);
-    is_valid.then_some(Message::ReplicateIf { id, records, transitions, is_synced, is_blind })
+    if is_valid {
+        Some(Message::ReplicateIf { id, records, transitions, is_synced, is_blind })
+    } else {
+        None
+    }
 }
 
 /// Decodes the postcard encoding of `Fetched` without copying its records.
@@ -250,7 +254,7 @@ fn take_fetched(message: &Bytes, mut rest: &[u8]) -> Option<Message> {
         let until = if take_is_some(rest)? { Some(take_bytes(rest)?) } else { None };
         page = Some((records, until.map(Bytes::copy_from_slice)));
     }
-    rest.is_empty().then_some(Message::Fetched { id, page })
+    if rest.is_empty() { Some(Message::Fetched { id, page }) } else { None }
 }
 
 /// Appends the postcard encoding of a `FetchDigest` for one key.
@@ -281,7 +285,7 @@ fn take_fetched_digest(mut rest: &[u8]) -> Option<Message> {
         1 => Some(take_varint(&mut rest)?),
         _ => return None,
     };
-    rest.is_empty().then_some(Message::FetchedDigest { id, digest })
+    if rest.is_empty() { Some(Message::FetchedDigest { id, digest }) } else { None }
 }
 
 fn take_replicated(message: &Bytes, mut rest: &[u8]) -> Option<Message> {
@@ -295,7 +299,7 @@ fn take_replicated(message: &Bytes, mut rest: &[u8]) -> Option<Message> {
         SIBLINGS_UNKNOWN => None,
         _ => return None,
     };
-    rest.is_empty().then_some(Message::Replicated { id, status, siblings })
+    if rest.is_empty() { Some(Message::Replicated { id, status, siblings }) } else { None }
 }
 
 impl StoreStatus {
@@ -326,7 +330,7 @@ impl StoreStatus {
 impl crate::base::coding::Reencode {
     /// Re-encodes a message of the quorum engine.
     pub fn quorum_message(bytes: &Bytes) -> Option<Vec<u8>> {
-        Message::decode(bytes).ok().map(|message| message.encode())
+        Message::decode(bytes).map(|message| message.encode())
     }
 }
 
@@ -343,7 +347,7 @@ mod tests {
         let message =
             Message::ReplicateIf { id: 1, records, transitions, is_synced: true, is_blind: true };
         let bytes = postcard::to_extend(&message, vec![POSTCARD]).unwrap();
-        assert!(Message::decode(&bytes.into()).is_err());
+        assert!(Message::decode(&bytes.into()).is_none());
     }
 
     #[test]
@@ -389,7 +393,9 @@ mod tests {
             messages.push(Message::Fetched { id: u64::MAX, page });
         }
         for digest in [None, Some(0), Some(u64::MAX)] {
-            messages.push(Message::FetchedDigest { id: 300, digest });
+            let message = Message::FetchedDigest { id: 300, digest };
+            assert_eq!(message.encode()[1..], postcard::to_allocvec(&message).unwrap());
+            messages.push(message);
         }
         for count in 0..3 {
             let keys = (0..count).map(|sort| Key::new(b"oak", &[sort]).unwrap()).collect();
@@ -405,9 +411,9 @@ mod tests {
             let bytes = Bytes::from(message.encode());
             assert_eq!(Message::decode(&bytes).unwrap(), message);
             for length in 0..bytes.len() {
-                assert!(Message::decode(&bytes.slice(..length)).is_err(), "{length} {message:?}");
+                assert!(Message::decode(&bytes.slice(..length)).is_none(), "{length} {message:?}");
             }
-            assert!(Message::decode(&Bytes::from([&bytes[..], &[0]].concat())).is_err());
+            assert!(Message::decode(&Bytes::from([&bytes[..], &[0]].concat())).is_none());
         }
     }
 }

@@ -67,6 +67,13 @@ impl Batch {
         }
         Some(Batch { version, generation, effects })
     }
+
+    /// Returns the receipt that ends the batch, if that continues `generation`. Such a receipt
+    /// proves that the batch was applied; see [`opening`](super::opening).
+    pub(super) fn proof(&self, generation: u64) -> Option<(OperationId, &Bytes)> {
+        let Effect::Receipt { operation, result } = self.effects.last()? else { return None };
+        (self.generation == generation).then_some((*operation, result))
+    }
 }
 
 /// Encodes one batch after another, in the same buffers.

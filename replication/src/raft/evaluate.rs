@@ -25,15 +25,16 @@ pub(super) fn is_live(value: &VersionedValue, now_ms: u64) -> bool {
     value.expires.is_none_or(|expires| now_ms < expires)
 }
 
-/// Returns the verdict of `transaction`, and its writes if it commits. They get `version`.
+/// Returns the verdict of `transaction`. If it commits, the empty `writes` receives its writes,
+/// which get `version`.
+#[inline]
 pub(super) fn evaluate<'a>(
     transaction: &'a Transaction,
     values: &Inputs,
-    version: Version,
-    now_ms: u64,
-) -> (Verdict, Writes<'a>) {
-    let mut writes = Writes::new();
-    let verdict = run(transaction, values, (version, now_ms), &mut writes);
+    (version, now_ms): (Version, u64),
+    writes: &mut Writes<'a>,
+) -> Verdict {
+    let mut verdict = run(transaction, values, (version, now_ms), writes);
     let returned = match &verdict {
         Verdict::Committed(values) | Verdict::ConditionFailed { current: values, .. } => {
             &values[..]
@@ -41,11 +42,13 @@ pub(super) fn evaluate<'a>(
         _ => &[],
     };
     let returned_bytes: usize = returned.iter().flatten().map(|it| it.value.len()).sum();
-    match verdict {
-        _ if returned_bytes > RESULT_BYTES_MAX => (Verdict::ResultTooLarge, Writes::new()),
-        Verdict::Committed(_) => (verdict, writes),
-        _ => (verdict, Writes::new()),
+    if returned_bytes > RESULT_BYTES_MAX {
+        verdict = Verdict::ResultTooLarge;
     }
+    if !matches!(verdict, Verdict::Committed(_)) {
+        writes.clear();
+    }
+    verdict
 }
 
 fn run<'a>(
@@ -60,9 +63,8 @@ fn run<'a>(
         written.or(values.get(key))?.clone().filter(|value| is_live(value, now_ms))
     };
     let conditions = || transaction.conditions.iter();
-    let current: Vec<_> = conditions().map(|it| get(writes, it.key.stored())).collect();
-    let failed = conditions().zip(&current).position(|(condition, current)| {
-        match (&condition.expectation, current) {
+    let failed = conditions().position(|condition| {
+        match (&condition.expectation, get(writes, condition.key.stored())) {
             (Expectation::Absent, current) => current.is_some(),
             (_, None) => true,
             (Expectation::Present, Some(_)) => false,
@@ -71,6 +73,7 @@ fn run<'a>(
         }
     });
     if let Some(index) = failed {
+        let current = conditions().map(|it| get(writes, it.key.stored())).collect();
         return Verdict::ConditionFailed { index: index as u32, current };
     }
     let mut results = Vec::with_capacity(transaction.steps.len());

@@ -3,10 +3,11 @@
 
 use super::config::{Config, Member};
 use super::confirmation::Claim;
-use super::consensus::{Entry, RaftMessage, StoredLog};
+use super::consensus::RaftMessage;
 use super::io::{Call, Io, Purpose};
 use super::layout::{self, Applied, ReplicaState, StoredGroup};
 use super::message::Message;
+use super::opening::Opening;
 use super::reads;
 use super::recovery::Survey;
 use super::replica::{Replica, decode_entries};
@@ -19,14 +20,6 @@ use crate::storage::{
 
 /// After this time, a corrupt range that is still reported may be a new one with the same bounds.
 const REPAIR_INTERVAL_US: u64 = 3_600_000_000;
-
-/// A replica whose unapplied entries are being read.
-#[derive(Debug)]
-struct Opening {
-    stored: (ReplicaState, StoredLog),
-    applied: Applied,
-    entries: Vec<Entry>,
-}
 
 #[derive(Debug, Default)]
 enum Role {
@@ -95,7 +88,7 @@ impl Group {
     pub(super) fn load(&mut self, io: &mut Io<'_, '_>) {
         self.role = Role::Loading(None);
         let keys = [layout::group_key(io.tablet), io.key(&layout::applied_key(io.tablet))];
-        io.store(Purpose::LoadState, StoreRequest::read(io.state(), keys.into_iter().collect()));
+        io.store(Purpose::Load, StoreRequest::read(io.state(), keys.into_iter().collect()));
     }
 
     /// Continues loading. Returns `None` if the stored state is corrupt.
@@ -104,13 +97,13 @@ impl Group {
             (Role::Loading(None), StoreResponse::Values(values)) => {
                 let [stored, applied] = &values[..] else { return None };
                 let Some(stored) = stored else { return Some(Role::Absent(None)) };
-                let stored = match layout::decode_state(stored)? {
+                let (state, log) = match layout::decode_state(stored)? {
                     StoredGroup::Retired(epoch) => return Some(Role::Absent(Some(epoch))),
                     StoredGroup::Replica(state, log) => (state, log),
                 };
                 let applied = applied.as_ref().map(|it| layout::decode_state(it));
                 let applied = applied.unwrap_or(Some(Applied::default()))?;
-                Box::new(Opening { stored, applied, entries: Vec::new() })
+                Box::new(Opening { state, log, applied, ..Opening::default() })
             }
             (Role::Loading(Some(mut opening)), StoreResponse::Page { entries, is_last }) => {
                 let entries = decode_entries(&entries)?;
@@ -118,21 +111,32 @@ impl Group {
                 entries.first().is_none_or(|it| it.position.index == expected).then_some(())?;
                 opening.entries.extend(entries);
                 if is_last {
-                    let Opening { stored, applied, entries } = *opening;
-                    let replica = Replica::open(io, &mut self.writer, stored, applied, entries)?;
-                    return Some(Role::Replica(Box::new(replica)));
+                    let keys = opening.receipt_keys(io.tablet);
+                    if keys.is_empty() {
+                        return self.open(io, *opening);
+                    }
+                    io.store(Purpose::LoadReceipts, StoreRequest::read(io.state(), keys));
+                    return Some(Role::Loading(Some(opening)));
                 }
                 opening
+            }
+            (Role::Loading(Some(mut opening)), StoreResponse::Values(receipts)) => {
+                opening.on_receipts(io.tablet, &receipts);
+                return self.open(io, *opening);
             }
             _ => return None,
         };
         let span = layout::log_span(io.tablet, opening.next_index(), u64::MAX);
         let page_bytes = io.shared.limits.page_bytes as usize;
         io.store(
-            Purpose::LoadLog,
+            Purpose::Load,
             StoreRequest::Scan(io.state(), span, PageLimits::bytes(page_bytes)),
         );
         Some(Role::Loading(Some(opening)))
+    }
+
+    fn open(&mut self, io: &Io<'_, '_>, opening: Opening) -> Option<Role> {
+        Some(Role::Replica(Box::new(Replica::open(io, &mut self.writer, opening)?)))
     }
 
     /// Creates, recovers or deletes the replica according to the cluster state. That state may be
@@ -267,7 +271,15 @@ impl Group {
         response: Result<StoreResponse, StoreError>,
     ) {
         match (purpose, &mut self.role) {
-            (Purpose::LoadState | Purpose::LoadLog, _) => {
+            (Purpose::LoadReceipts, Role::Loading(Some(opening)))
+                if response == Err(StoreError::Corruption) =>
+            {
+                opening.on_corrupt_receipts(io.tablet);
+                let opening = std::mem::take(&mut **opening);
+                self.role = self.open(io, opening).unwrap_or(Role::Unusable);
+                self.follow_placement(io);
+            }
+            (Purpose::Load | Purpose::LoadReceipts, _) => {
                 self.role = match response {
                     Ok(response) => self.on_loaded(io, response).unwrap_or(Role::Unusable),
                     Err(StoreError::Corruption) => Role::Unusable,
@@ -324,11 +336,5 @@ impl Group {
             replica.advance(io, &mut self.writer);
         }
         self.writer.start(io);
-    }
-}
-
-impl Opening {
-    fn next_index(&self) -> u64 {
-        self.applied.position.index + self.entries.len() as u64 + 1
     }
 }

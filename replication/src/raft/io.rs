@@ -8,7 +8,7 @@ use super::full_disk::Disk;
 use super::layout;
 use super::message::{self, Message, Reply, SnapshotPage};
 use crate::base::budget::Charge;
-use crate::base::id_map::IdMap;
+use crate::base::id_table::IdTable;
 use crate::base::ids::{Epoch, NodeId, TabletId};
 use crate::base::planted::{Bug, planted};
 use crate::cluster::{Command, Tablet};
@@ -99,8 +99,9 @@ pub(super) enum Input {
 /// The continuation of a store request.
 #[derive(Debug)]
 pub(super) enum Purpose {
-    LoadState,
-    LoadLog,
+    /// The state or the log of a replica that is being opened, and then its receipts.
+    Load,
+    LoadReceipts,
     /// Checks whether a full disk has room again. It belongs to no tablet.
     DiskProbe,
     /// A client's read, of the data at this version.
@@ -133,7 +134,7 @@ pub(super) struct Shared {
     pub(super) limits: RaftLimits,
     pub(super) last_id: u64,
     /// The reads and disk probes in flight. The token of a group's only write is its tablet.
-    pub(super) store_requests: IdMap<(TabletId, Purpose)>,
+    pub(super) store_requests: IdTable<(TabletId, Purpose)>,
     /// The groups that wait for a sync, each with the number of its own last write.
     pub(super) syncs: SharedSyncs<(TabletId, u64)>,
     pub(super) round: OpenRound,
@@ -219,6 +220,7 @@ impl<'b> Io<'_, 'b> {
     }
 
     /// Issues the group's write.
+    #[inline(always)]
     pub(super) fn write(&mut self, request: StoreRequest) -> WriteNumber {
         self.cx.request_store(self.tablet.0.into(), request);
         self.shared.syncs.count_write()
@@ -260,7 +262,7 @@ impl<'b> Io<'_, 'b> {
         self.cx.send_all(to, |bytes| message::encode_raft(bytes, tablet, message));
     }
 
-    #[inline]
+    #[inline(always)]
     pub(super) fn reply(&mut self, Caller { node, id }: Caller, reply: Reply) {
         match node == self.cx.node {
             true => self.shared.replies.push_back((id, reply)),
@@ -268,7 +270,7 @@ impl<'b> Io<'_, 'b> {
         }
     }
 
-    #[inline]
+    #[inline(always)]
     pub(super) fn respond(&mut self, call: Call, response: Response) {
         self.reply(call.caller, Reply::Done(response));
     }

@@ -12,6 +12,7 @@
 //! ```
 //!
 //! The records, the receipts and the expiry index are the group's *data*, which a snapshot copies.
+//! The stored applied position may be behind the data; see [`opening`](super::opening).
 
 use super::config::Config;
 use super::consensus::{Position, StoredLog};
@@ -67,6 +68,13 @@ pub(super) struct Applied {
     pub(super) generation: u64,
     /// There are no receipts once `generation` has reached this number.
     pub(super) empty_generation: u64,
+}
+
+impl Applied {
+    /// Records that the current generation has a receipt.
+    pub(super) fn note_receipt(&mut self) {
+        self.empty_generation = self.generation.saturating_add(2);
+    }
 }
 
 pub(super) fn put_state(bytes: &mut Vec<u8>, state: &impl Serialize) {

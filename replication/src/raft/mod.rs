@@ -10,6 +10,7 @@
 //! | --- | --- |
 //! | `requests` | routes and retries the requests of this node's clients |
 //! | `group` | loads, creates, recovers and deletes this node's replica of one tablet |
+//! | `opening` | determines how far a stored replica has applied its log |
 //! | `replica` | elections, applying the log, truncation, snapshots and watches |
 //! | `leader` | evaluates writes, confirms reads, changes members and expires keys |
 //! | `confirmation` | confirms the leaders of many groups with one message to each peer |
@@ -30,6 +31,7 @@ mod leader;
 mod message;
 #[cfg(feature = "lsm")]
 pub mod offline;
+mod opening;
 mod reads;
 mod recovery;
 mod replica;
@@ -166,7 +168,7 @@ impl Raft {
             return self.shared.disk.on_probe(cx.now.steady_us, is_full);
         }
         let (is_load, mut is_loaded) =
-            (matches!(purpose, Purpose::LoadState | Purpose::LoadLog), false);
+            (matches!(purpose, Purpose::Load | Purpose::LoadReceipts), false);
         self.notify(cx, tablet, |group, io| {
             group.stored(io, purpose, response);
             is_loaded = is_load && group.is_loaded();
@@ -221,7 +223,9 @@ impl Raft {
         };
         let checked = self.owned.iter().skip(first).step_by(stride).map(|it| (*it, false));
         let mut due: Vec<_> = checked.chain(self.active.drain(..).map(|it| (it, true))).collect();
-        due.sort_unstable();
+        due.sort_unstable_by_key(|&(tablet, is_active)| {
+            2 * u64::from(tablet.0) + u64::from(is_active)
+        });
         due.dedup_by_key(|(tablet, _)| *tablet);
         for (tablet, is_only_active) in due {
             self.with_group(cx, tablet, |group, io| {

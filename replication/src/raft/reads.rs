@@ -1,6 +1,6 @@
 //! Reads a replica's records for a client. The caller has decided that the replica may serve them.
 
-use super::evaluate::{Inputs, evaluate, is_live, read_set};
+use super::evaluate::{Inputs, Writes, evaluate, is_live, read_set};
 use super::io::{Call, Io, Purpose, timeline_version};
 use super::layout::decode_record;
 use crate::base::planted::{Bug, planted};
@@ -85,7 +85,7 @@ pub(super) fn finish(
                 values.insert(key.clone(), decode(record)?);
             }
             let verdict = match values.len() == keys.len() {
-                true => evaluate(transaction, &values, version, now_ms).0,
+                true => evaluate(transaction, &values, (version, now_ms), &mut Writes::new()),
                 false => Verdict::ResultTooLarge,
             };
             return Ok(Response::Transaction(TransactionResult { verdict, version }));

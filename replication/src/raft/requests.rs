@@ -8,7 +8,7 @@ use super::io::{Call, Caller, Shared, is_suspect, request_bytes, timeline_versio
 use super::message::{self, Message, Reply};
 use super::translate;
 use crate::base::budget::Charge;
-use crate::base::id_map::IdMap;
+use crate::base::id_table::IdTable;
 use crate::base::ids::{NodeId, TabletId};
 use crate::protocol::{EngineContext, RequestId};
 use crate::request::{Request, RequestError, Response};
@@ -50,9 +50,9 @@ struct Pending {
 
 #[derive(Debug, Default)]
 pub(super) struct Requests {
-    pending: IdMap<Pending>,
+    pending: IdTable<Pending>,
     /// The number of racks in the receipts of each tablet, until the cluster changes.
-    rack_counts: IdMap<u8>,
+    rack_counts: IdTable<u8>,
     /// For tablets without a local replica, the last leader that was not the preferred one.
     leaders: BTreeMap<TabletId, NodeId>,
 }
@@ -101,6 +101,7 @@ impl Pending {
         self.attempt = Attempt::Paused { until_us: now_us + pause_us };
     }
 
+    #[inline]
     fn try_locally(&mut self, cx: &EngineContext<'_>, id: u64) -> Option<LocalAttempt> {
         self.attempt_count += 1;
         let Some(_charge) = charge_replica(cx, &self.request) else {
@@ -167,7 +168,7 @@ impl Requests {
                 return None;
             }
         };
-        let mut pending = Pending {
+        let pending = self.pending.insert_with(id, || Pending {
             client,
             is_write,
             deadline_us: deadline_us(cx, &request, timeout_ms),
@@ -179,26 +180,28 @@ impl Requests {
             is_in_doubt: age_ms.is_some(),
             is_disk_full: false,
             _charge,
-        };
-        let attempt = pending.try_locally(cx, id);
-        self.pending.insert(id, pending);
-        attempt
+        });
+        pending.try_locally(cx, id)
     }
 
     fn finish(&mut self, cx: &mut EngineContext<'_>, id: u64, response: Response) {
-        let Some(pending) = self.pending.remove(&id) else { return };
-        let response = match response {
-            Response::Error(error) => Response::Error(pending.honest_error(error)),
+        let Some(pending) = self.pending.get(&id) else { return };
+        let (client, tablet) = (pending.client, pending.tablet);
+        match response {
+            Response::Error(error) => cx.respond_error(client, pending.honest_error(error)),
             Response::Transaction(result) if pending.is_write => {
-                let (tablet, version) = (pending.tablet, result.version);
-                let rack_count = self.rack_counts.entry(tablet.0.into());
-                let rack_count =
-                    *rack_count.or_insert_with(|| translate::min_rack_count(cx, tablet));
-                Response::Written(translate::to_receipt(cx, tablet, version, rack_count))
+                let rack_count = match self.rack_counts.get(&tablet.0.into()) {
+                    Some(count) => *count,
+                    None => *self
+                        .rack_counts
+                        .insert_with(tablet.0.into(), || translate::min_rack_count(cx, tablet)),
+                };
+                let receipt = translate::to_receipt(cx, tablet, result.version, rack_count);
+                cx.send_response(client, Response::Written(receipt));
             }
-            response => response,
-        };
-        cx.send_response(pending.client, response);
+            response => cx.send_response(client, response),
+        }
+        self.pending.discard(&id);
     }
 
     /// Handles the reply of the replica on `from`, which may be this node.
@@ -283,7 +286,7 @@ impl Requests {
         let (now_us, mut attempts, mut expired) = (cx.now.steady_us, Vec::new(), Vec::new());
         let is_due =
             |pending: &Pending| pending.attempt != Attempt::Local || now_us >= pending.deadline_us;
-        for id in &self.sorted_ids(is_due) {
+        for id in &self.pending.matching_ids(is_due) {
             let Some(pending) = self.pending.get_mut(id) else { continue };
             match pending.attempt {
                 _ if now_us >= pending.deadline_us => expired.push(*id),
@@ -313,21 +316,13 @@ impl Requests {
 
     /// Fails all requests, because the keyspace is dropped.
     pub(super) fn drop_all(&mut self, cx: &mut EngineContext<'_>) {
-        for id in self.sorted_ids(|_| true) {
+        for id in self.pending.matching_ids(|_| true) {
             let client = self.pending.remove(&id).map(|pending| pending.client);
             client.into_iter().for_each(|it| cx.respond_error(it, RequestError::dropped()));
         }
     }
 
     pub(super) fn on_cluster_changed(&mut self) {
-        self.rack_counts.clear();
-    }
-
-    /// Returns the ids of the matching requests, oldest first.
-    fn sorted_ids(&self, matches: impl Fn(&Pending) -> bool) -> Vec<u64> {
-        let matching = self.pending.iter().filter(|(_, pending)| matches(pending));
-        let mut ids: Vec<u64> = matching.map(|(id, _)| *id).collect();
-        ids.sort_unstable();
-        ids
+        self.rack_counts = IdTable::default();
     }
 }

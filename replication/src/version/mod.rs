@@ -35,7 +35,9 @@ pub use watermark::Watermark;
 
 pub(crate) use actor::Actor;
 pub(crate) use blind::CLOCK_MARGIN_MS;
-pub(crate) use overwrite::{BlindWrite, overwrite};
+pub(crate) use overwrite::{
+    BlindWrite, Overwritten, hash_only_version, overwrite, repeat_overwrite,
+};
 pub(crate) use stored::{envelope_of, head_of, to_head, to_wire};
 
 // Former names, kept so that existing programs still compile.

@@ -4,26 +4,32 @@
 //! then most of the record, and only the distances of their dots from the version vector change.
 //! The result is exactly that of [`Record::put`](super::Record::put), which handles the rest.
 
-use super::dot::{Dot, OperationId};
+use super::dot::{Dot, Incarnation, OperationId};
 use super::record::{SUPERSEDED_COUNT_MAX, hash_version};
 use super::version_vector::VersionVector;
 use super::wire::{
     EXPIRES, HAS_OPERATION, HAS_SUPERSEDED_BY, HAS_VALUE, IS_RETRIED, SiblingFields, VERSION,
-    take_dot,
+    skip_history, take_dot,
 };
-use crate::base::coding::{put_varint, skip_short_varint, take_u8, take_varint};
+use crate::base::coding::{
+    CONTINUATION_BITS, encode_groups, put_varint, short_varint, take_u8, take_varint, to_groups,
+};
 use crate::base::slice_writer::{SPARE_BYTES, SliceWriter};
 use crate::base::time::Timestamp;
 use std::ops::Range;
 
 /// Records that more incarnations have written are left to the general path.
 const INCARNATION_COUNT_MAX: usize = 16;
+/// So are counters whose varint has more than 8 bytes.
+const COUNTER_LIMIT: u64 = 1 << 56;
 /// Upper bounds on the encoded size of an entry of the version vector, of the other fields before
 /// the value, of a superseded operation, and of an evicted dot.
 const VERSION_BYTES_MAX: usize = 30;
 const SIBLING_BYTES_MAX: usize = 48;
-const SUPERSEDED_BYTES_MAX: usize = 38;
+const SUPERSEDED_BYTES_MAX: usize = 34;
 const EVICTED_BYTES_MAX: usize = 11;
+/// The usual buffer that [`overwrite`] needs for a record without its value.
+const HEAD_CAPACITY_BYTES: usize = 1280;
 
 /// The first attempt of a write that has no causal context.
 #[derive(Clone, Copy, Debug)]
@@ -37,96 +43,125 @@ pub(crate) struct BlindWrite<'a> {
 }
 
 /// The outcome of [`overwrite`].
-#[derive(Debug)]
+#[derive(Debug, Eq, PartialEq)]
 pub(crate) struct Overwritten {
-    /// The version vector of the new record.
-    pub(crate) context: VersionVector,
     pub(crate) time: Timestamp,
     /// The new version hash minus the old one.
     pub(crate) hash_delta: u64,
-    /// The old value was deleted, or had an expiry time.
-    pub(crate) was_tombstone: bool,
+    /// Whether the old value, and the new one, is a deletion or has an expiry time.
+    pub(crate) tombstone_flags: (bool, bool),
     /// The position of the value in the new record, including its length.
     pub(crate) value: Range<usize>,
 }
 
-/// The only sibling of the old record.
-struct OldSibling {
-    dot: Dot,
-    time: Timestamp,
-    operation: OperationId,
+impl BlindWrite<'_> {
+    fn is_tombstone(&self) -> bool {
+        self.value.is_none() || self.expires.is_some()
+    }
 }
 
-/// A dot as it is encoded: an index into the version vector, and a distance from that counter.
-type RelativeDot = (usize, u64);
+/// Decodes the version vector of a record into the empty `context`. Returns the write of its
+/// sibling and the remaining bytes, unless it has several siblings or a retried one.
+#[inline(always)]
+fn split_record<'a>(
+    record: &'a [u8],
+    context: &mut VersionVector,
+) -> Option<(BlindWrite<'a>, &'a [u8])> {
+    let mut rest = record.strip_prefix(&[VERSION])?;
+    context.take_entries(&mut rest)?;
+    rest = rest.strip_prefix(&[1])?;
+    let flags = take_u8(&mut rest).filter(|flags| flags & IS_RETRIED == 0)?;
+    let dot = take_dot(context, &mut rest)?;
+    let SiblingFields { time, operation, expires, value } = SiblingFields::take(flags, &mut rest)?;
+    Some((BlindWrite { dot, min_time: time, operation, expires, value }, rest))
+}
+
+#[inline(never)]
+fn hash_with(key: &[u8], context: &VersionVector, sibling: &Dot) -> u64 {
+    hash_version(key, context, std::slice::from_ref(sibling))
+}
+
+/// Returns the version hash of a whole record that has one sibling, unless that was retried.
+pub(crate) fn hash_only_version(key: &[u8], record: &[u8]) -> Option<u64> {
+    let mut context = VersionVector::EMPTY;
+    let (sibling, mut rest) = split_record(record, &mut context)?;
+    skip_history(&mut rest)?;
+    rest.is_empty().then(|| hash_with(key, &context, &sibling.dot))
+}
+
+/// A dot as it is encoded: an index into the version vector, and a distance from that counter. The
+/// distance is in the form of [`to_groups`], in which it can be added to without decoding it.
+type RelativeDot = (u8, u64);
 
 /// Converts dots that are relative to the old version vector, for the new one.
-#[derive(Clone, Copy)]
 struct Rebase<'a> {
-    old: &'a [(super::Incarnation, u64)],
-    /// The entry of the write's incarnation in the new vector.
-    index: usize,
-    /// How much its counter has grown, or `None` if the entry is new.
-    growth: Option<u64>,
+    new: &'a [(Incarnation, u64)],
+    /// The entry of the write's incarnation, and whether it is new.
+    index: u8,
+    is_inserted: bool,
+    /// Its old counter, and how much that has grown, in the form of [`to_groups`].
+    old_counter: u64,
+    growth: u64,
 }
 
 impl Rebase<'_> {
     #[inline(always)]
-    fn take(self, rest: &mut &[u8]) -> Option<RelativeDot> {
-        let (index, distance) = (usize::from(take_u8(rest)?), take_varint(rest)?);
-        (distance < self.old.get(index)?.1).then_some(())?;
-        Some(match self.growth {
-            Some(growth) if index == self.index => (index, distance + growth),
-            None if index >= self.index => (index + 1, distance),
-            _ => (index, distance),
-        })
+    fn convert(&self, (index, distance): RelativeDot) -> Option<RelativeDot> {
+        if index == self.index && distance < self.old_counter {
+            // The continuation bits pass each carry on to the next group.
+            let sum = (distance | CONTINUATION_BITS).wrapping_add(self.growth);
+            return Some((index, sum & !CONTINUATION_BITS));
+        }
+        self.convert_other(index, distance).map(|index| (index, distance))
+    }
+
+    #[inline(never)]
+    fn convert_other(&self, index: u8, distance: u64) -> Option<u8> {
+        let index = index.checked_add((self.is_inserted && index >= self.index).into())?;
+        (index != self.index && distance < to_groups(self.new.get(usize::from(index))?.1))
+            .then_some(index)
     }
 }
 
-/// Writes the record that `write` makes of `old` into the empty `bytes`. The value of `old` is not
-/// needed, and may be empty.
+/// Writes the record that `write` makes of `old` into `bytes`, and its version vector into
+/// `context`. Both must be empty. The value of `old` is not needed, and may be empty.
 ///
 /// Returns `None` if `old` is malformed, has siblings or retried operations, or knows the write.
-/// The caller must then discard `bytes`.
+/// The caller must then discard both outputs.
 pub(crate) fn overwrite(
     key: &[u8],
     old: Option<&[u8]>,
     write: BlindWrite<'_>,
+    context: &mut VersionVector,
     bytes: &mut Vec<u8>,
 ) -> Option<Overwritten> {
     let BlindWrite { dot, operation, .. } = write;
-    let (mut old_context, mut rest) = (VersionVector::EMPTY, &[][..]);
-    let (mut sibling, mut was_tombstone, mut old_hash) = (None, false, 0);
+    let (mut sibling, mut rest, mut old_hash) = (None, &[][..], 0);
     if let Some(old) = old {
-        rest = old.strip_prefix(&[VERSION])?;
-        old_context.take_entries(&mut rest)?;
-        rest = rest.strip_prefix(&[1])?;
-        let flags = take_u8(&mut rest).filter(|flags| flags & IS_RETRIED == 0)?;
-        let dot = take_dot(&old_context, &mut rest)?;
-        let SiblingFields { time, operation, expires, value } =
-            SiblingFields::take(flags, &mut rest)?;
-        sibling = Some(OldSibling { dot, time, operation });
-        was_tombstone = value.is_none() || expires.is_some();
-        old_hash = hash_version(key, &old_context, &[dot]);
+        let only;
+        (only, rest) = split_record(old, context)?;
+        (sibling, old_hash) = (Some(only), hash_with(key, context, &only.dot));
     }
-    let old = &old_context.entries[..];
-    let index = old.iter().take_while(|entry| entry.0 < dot.incarnation).count();
-    let growth = match old.get(index).filter(|entry| entry.0 == dot.incarnation) {
-        Some(entry) => Some(dot.counter.checked_sub(entry.1).filter(|growth| *growth > 0)?),
-        None => None,
+    let entries = &mut context.entries;
+    let index = entries.iter().take_while(|entry| entry.0 < dot.incarnation).count();
+    let old_counter = match entries.get_mut(index).filter(|entry| entry.0 == dot.incarnation) {
+        Some(entry) => std::mem::replace(&mut entry.1, dot.counter),
+        None => {
+            entries.insert(index, (dot.incarnation, dot.counter));
+            0
+        }
     };
-    if operation == OperationId::NONE || old.len() >= INCARNATION_COUNT_MAX {
+    if operation == OperationId::NONE
+        || dot.counter <= old_counter
+        || entries.len() > INCARNATION_COUNT_MAX
+        || entries.iter().any(|entry| entry.1 >= COUNTER_LIMIT)
+    {
         return None;
     }
-    let mut context = VersionVector { entries: smallvec::SmallVec::from_slice(old) };
-    match growth {
-        Some(_) => context.entries[index].1 = dot.counter,
-        None => context.entries.insert(index, (dot.incarnation, dot.counter)),
-    }
-    let time = sibling.as_ref().map_or(write.min_time, |it| write.min_time.max(it.time.next()));
+    let time = sibling.map_or(write.min_time, |it| write.min_time.max(it.min_time.next()));
 
     let front_bytes = SIBLING_BYTES_MAX + context.entries.len() * VERSION_BYTES_MAX;
-    append(bytes, front_bytes, |writer| put_front(writer, &context, index, write, time));
+    append(bytes, front_bytes, |writer| put_front(writer, context, index, write, time));
     let value_start = bytes.len();
     if let Some(value) = write.value {
         // A large value must not be copied again when the buffer grows.
@@ -138,17 +173,40 @@ pub(crate) fn overwrite(
     match sibling {
         None => bytes.extend_from_slice(&[0, 0]),
         Some(sibling) => {
-            let history_bytes = SUPERSEDED_COUNT_MAX * SUPERSEDED_BYTES_MAX
-                + context.entries.len() * EVICTED_BYTES_MAX
-                + 2;
-            let rebase = Rebase { old, index, growth };
+            let history_bytes = (SUPERSEDED_COUNT_MAX + 1) * SUPERSEDED_BYTES_MAX
+                + context.entries.len() * EVICTED_BYTES_MAX;
+            let rebase = Rebase {
+                new: &context.entries,
+                index: index as u8,
+                is_inserted: old_counter == 0,
+                old_counter: to_groups(old_counter),
+                growth: to_groups(dot.counter - old_counter),
+            };
             append(bytes, history_bytes, |writer| {
-                put_history(writer, rest, rebase, (&context, time, operation), sibling)
+                put_history(writer, rest, &rebase, (time, operation), sibling)
             })?;
         }
     }
-    let hash_delta = hash_version(key, &context, &[dot]).wrapping_sub(old_hash);
-    Some(Overwritten { context, time, hash_delta, was_tombstone, value })
+    let hash_delta = hash_with(key, context, &dot).wrapping_sub(old_hash);
+    let tombstone_flags = (sibling.is_some_and(|it| it.is_tombstone()), write.is_tombstone());
+    Some(Overwritten { time, hash_delta, tombstone_flags, value })
+}
+
+/// Returns the dot and the outcome of the write for which [`overwrite`] makes `new` of `old`, if
+/// there is one. It does not copy the value.
+pub(crate) fn repeat_overwrite(
+    key: &[u8],
+    old: Option<&[u8]>,
+    new: &[u8],
+) -> Option<(Dot, Overwritten)> {
+    let (write, history) = split_record(new, &mut VersionVector::default())?;
+    let write = BlindWrite { value: write.value.map(|_| &[][..]), ..write };
+    let mut head = Vec::with_capacity(HEAD_CAPACITY_BYTES);
+    let result = overwrite(key, old, write, &mut VersionVector::default(), &mut head)?;
+    let is_equal =
+        new.starts_with(&head[..result.value.start]) && head[result.value.end..] == *history;
+    let value = result.value.start..new.len() - history.len();
+    is_equal.then_some((write.dot, Overwritten { value, ..result }))
 }
 
 /// Appends the up to `bytes_max` bytes that `write` writes.
@@ -194,9 +252,9 @@ fn put_front(
 fn put_history(
     writer: &mut SliceWriter<'_>,
     mut rest: &[u8],
-    rebase: Rebase<'_>,
-    (context, time, operation): (&VersionVector, Timestamp, OperationId),
-    replaced: OldSibling,
+    rebase: &Rebase<'_>,
+    (time, operation): (Timestamp, OperationId),
+    replaced: BlindWrite<'_>,
 ) -> Option<()> {
     let rest = &mut rest;
     let count = usize::from(take_u8(rest)?);
@@ -206,39 +264,28 @@ fn put_history(
         let mut entry = rest.get(2..)?;
         take_varint(&mut entry).and(take_varint(&mut entry)).filter(|age| *age > 0)
     };
-    let is_newest = count == 0 || is_newest().is_some_and(|age| age <= replaced.time.0);
+    let is_newest = count == 0 || is_newest().is_some_and(|age| age <= replaced.min_time.0);
     (is_new && is_newest && count <= SUPERSEDED_COUNT_MAX).then_some(())?;
-    let index = context.entries.iter().position(|entry| entry.0 == replaced.dot.incarnation)?;
+    let index = rebase.new.iter().position(|entry| entry.0 == replaced.dot.incarnation)?;
     *writer.take() = [SUPERSEDED_COUNT_MAX.min(count + 1) as u8, 0, index as u8];
-    writer.varint(context.entries[index].1 - replaced.dot.counter);
-    writer.varint(time.0.wrapping_sub(replaced.time.0));
+    writer.varint(rebase.new[index].1 - replaced.dot.counter);
+    writer.varint(time.0.wrapping_sub(replaced.min_time.0));
     *writer.take() = replaced.operation.0.to_le_bytes();
 
-    let mut oldest = None;
-    for position in 1..=count {
-        let flags = take_u8(rest).filter(|flags| flags & !HAS_SUPERSEDED_BY == 0)?;
-        let (index, distance) = rebase.take(rest)?;
-        // The time and the operations are relative to the previous entry, and stay as they are.
-        let fields = *rest;
-        skip_short_varint(rest)?;
-        let (id, later) = rest.split_first_chunk()?;
-        let id = OperationId(u64::from_le_bytes(*id));
-        (id != operation && id != replaced.operation).then_some(())?;
-        *rest = if flags == 0 { later } else { later.get(size_of::<OperationId>()..)? };
-        if position == SUPERSEDED_COUNT_MAX {
-            oldest = Some((index, distance));
-        } else {
-            *writer.take() = [flags, index as u8];
-            writer.varint(distance);
-            writer.put_prefix::<16>(fields, fields.len() - rest.len());
-        }
-    }
+    let (operations, output) = ([operation, replaced.operation], writer.unwritten());
+    let moved = move_superseded(rest, count, rebase, operations, output)?;
+    let is_full = count == SUPERSEDED_COUNT_MAX;
+    writer.advance(if is_full { moved.last_start } else { moved.written_bytes });
+    let mut oldest = is_full.then_some(moved.last_dot);
+    *rest = moved.rest;
 
     let [evicted_count] = writer.take();
     *evicted_count = 0;
     let mut previous_index = None;
-    for _ in 0..take_u8(rest).filter(|count| usize::from(*count) <= rebase.old.len())? {
-        let (index, mut distance) = rebase.take(rest)?;
+    for _ in 0..take_u8(rest).filter(|count| usize::from(*count) <= rebase.new.len())? {
+        let (index, distance) =
+            (take_u8(rest)?, take_varint(rest).filter(|it| *it < COUNTER_LIMIT)?);
+        let (index, mut distance) = rebase.convert((index, to_groups(distance)))?;
         (previous_index.replace(index) < Some(index)).then_some(())?;
         match oldest.take_if(|oldest| oldest.0 <= index) {
             Some(oldest) if oldest.0 == index => distance = distance.min(oldest.1),
@@ -257,17 +304,69 @@ fn put_history(
 #[inline(always)]
 fn put_evicted(writer: &mut SliceWriter<'_>, count: &mut u8, (index, distance): RelativeDot) {
     *count += 1;
-    *writer.take() = [index as u8];
-    writer.varint(distance);
+    *writer.take() = [index];
+    let (distance, length) = encode_groups(distance);
+    writer.unwritten()[..8].copy_from_slice(&distance);
+    writer.advance(length);
+}
+
+/// The outcome of [`move_superseded`].
+struct Moved<'a> {
+    rest: &'a [u8],
+    written_bytes: usize,
+    /// Where the last entry starts in the output, and its dot.
+    last_start: usize,
+    last_dot: RelativeDot,
+}
+
+/// Copies `count` superseded operations to `output`, with their dots converted. Their times and ids
+/// are relative to the previous entry, and stay as they are. None may be among `operations`.
+#[inline(never)]
+fn move_superseded<'a>(
+    mut rest: &'a [u8],
+    count: usize,
+    rebase: &Rebase<'_>,
+    operations: [OperationId; 2],
+    output: &mut [u8],
+) -> Option<Moved<'a>> {
+    let (mut end, mut last_start, mut last_dot) = (0, 0, (0, 0));
+    for _ in 0..count {
+        let &[flags, index, ref distance @ ..] = rest.first_chunk::<10>()?;
+        let (distance, length) = short_varint(*distance)?;
+        last_dot = rebase.convert((index, distance & !CONTINUATION_BITS))?;
+        rest = &rest[2 + length..];
+        let time = *rest.first_chunk()?;
+        let (_, time_length) = short_varint(time)?;
+        let id;
+        (id, rest) = rest[time_length..].split_first_chunk()?;
+        let operation = OperationId(u64::from_le_bytes(*id));
+        (operation != operations[0] && operation != operations[1]).then_some(())?;
+
+        let entry = output.get_mut(end..)?.first_chunk_mut::<SUPERSEDED_BYTES_MAX>()?;
+        let (distance, length) = encode_groups(last_dot.1);
+        entry[..2].copy_from_slice(&[flags, last_dot.0]);
+        entry[2..10].copy_from_slice(&distance);
+        entry[2 + length..][..8].copy_from_slice(&time);
+        entry[2 + length + time_length..][..8].copy_from_slice(id);
+        (last_start, end) = (end, end + 10 + length + time_length);
+        if flags != 0 {
+            let successor;
+            (successor, rest) =
+                rest.split_first_chunk::<8>().filter(|_| flags == HAS_SUPERSEDED_BY)?;
+            entry[end - last_start..][..8].copy_from_slice(successor);
+            end += 8;
+        }
+    }
+    Some(Moved { rest, written_bytes: end, last_start, last_dot })
 }
 
 #[cfg(test)]
 impl Overwritten {
     /// Like [`overwrite`], and panics unless the result equals that of the general path.
     fn checked(old: Option<&bytes::Bytes>, write: BlindWrite<'_>) -> Option<Vec<u8>> {
-        use super::{Conflict, Put, Record, Sibling};
-        let mut bytes = Vec::new();
-        let result = overwrite(b"key", old.map(|old| &old[..]), write, &mut bytes)?;
+        use super::{Conflict, Put, Record, Sibling, Watermark};
+        let (mut context, mut bytes) = (VersionVector::EMPTY, Vec::new());
+        let result = overwrite(b"key", old.map(|old| &old[..]), write, &mut context, &mut bytes)?;
         let mut record = old.map_or(Ok(Record::default()), Record::decode).expect("it is valid");
         let old_hash = old.map_or(0, |_| record.version_hash(b"key"));
         let BlindWrite { dot, min_time, operation, expires, .. } = write;
@@ -279,9 +378,19 @@ impl Overwritten {
         latest.put(Put { sibling: sibling.clone(), seen: None }, Conflict::LastWriterWins);
         record.put(Put { sibling, seen: None }, Conflict::Siblings);
         assert_eq!(latest, record);
-        assert_eq!((&result.context, result.time), (record.context(), time));
+        assert_eq!((&context, result.time), (record.context(), time));
         assert_eq!(result.hash_delta, record.version_hash(b"key").wrapping_sub(old_hash));
         assert_eq!(bytes, record.encode());
+        let repeated = repeat_overwrite(b"key", old.map(|old| &old[..]), &bytes);
+        assert_eq!(repeated, Some((dot, result)));
+        assert_eq!(repeat_overwrite(b"key", Some(&bytes), &bytes), None);
+        assert_eq!(repeat_overwrite(b"key", None, &bytes).is_some(), old.is_none());
+        for conflict in [Conflict::Siblings, Conflict::LastWriterWins] {
+            let mut merged = old.map_or(Record::default(), |it| Record::decode(it).unwrap());
+            merged.merge(&record, conflict, &Watermark::NONE, &Watermark::NONE);
+            assert_eq!(merged, record);
+        }
+        assert_eq!(hash_only_version(b"key", &bytes), Some(record.version_hash(b"key")));
         Some(bytes)
     }
 }
@@ -290,7 +399,7 @@ impl Overwritten {
 mod tests {
     use super::*;
     use crate::base::ids::NodeId;
-    use crate::version::{Conflict, Incarnation, Put, Record, Sibling};
+    use crate::version::{Conflict, Put, Record, Sibling};
     use bytes::Bytes;
     use treering_random::Random;
 
@@ -339,9 +448,12 @@ mod tests {
             let write = random_write(&mut random, number, 3);
             stored = Overwritten::checked(stored.as_ref(), write).map(Bytes::from).or(stored);
         }
-        let (stored, write) = (stored.unwrap(), random_write(&mut random, 1 << 15, 3));
+        let (stored, write) = (stored.unwrap(), random_write(&mut random, 1 << 13, 3));
         let write = BlindWrite { operation: OperationId(9), ..write };
-        let is_accepted = |old: &[u8]| overwrite(b"key", Some(old), write, &mut vec![]).is_some();
+        let is_accepted = |old: &[u8]| {
+            overwrite(b"key", Some(old), write, &mut VersionVector::default(), &mut vec![])
+                .is_some()
+        };
         assert!(is_accepted(&stored));
         for offset in 0..stored.len() {
             assert!(!is_accepted(&stored[..offset]));

@@ -642,6 +642,7 @@ impl Record {
 }
 
 /// Implements [`Record::version_hash`].
+#[inline(always)]
 pub(super) fn hash_version(key: &[u8], context: &VersionVector, siblings: &[Dot]) -> u64 {
     let (entries, count) = (&context.entries[..], context.entries.len() + siblings.len());
     // Avoid a heap allocation in the common case of few dots.

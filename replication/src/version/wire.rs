@@ -90,7 +90,7 @@ impl VersionVector {
     }
 
     /// Decodes entries from the front of `bytes` into this vector, which must be empty.
-    #[inline]
+    #[inline(always)]
     pub(super) fn take_entries(&mut self, bytes: &mut &[u8]) -> Option<()> {
         let mut previous = None;
         for _ in 0..take_varint(bytes)? {

@@ -3,7 +3,7 @@
 use super::job::{Callback, SinkResponse};
 use bytes::Bytes;
 use std::sync::Arc;
-use treering_replication::base::id_map::IdMap;
+use treering_replication::base::id_table::IdTable;
 use treering_replication::base::ids::NodeId;
 use treering_replication::cluster::Command;
 use treering_replication::node::Input;
@@ -18,7 +18,7 @@ const LARGE_MESSAGE_BYTES: usize = 256 << 10;
 #[derive(Default)]
 pub(super) struct Outputs {
     last_request_id: u64,
-    callbacks: IdMap<Callback>,
+    callbacks: IdTable<Callback>,
     responses: Vec<(Callback, Response)>,
     sink_responses: Vec<SinkResponse>,
     /// Store requests that have not been started yet, and their tickets in the same order.
@@ -39,6 +39,7 @@ impl Outputs {
     }
 
     /// Returns the id of a new request, whose response goes to `callback`.
+    #[inline]
     pub(super) fn expect_response(&mut self, callback: Callback) -> RequestId {
         self.last_request_id += 1;
         self.callbacks.insert(self.last_request_id, callback);
@@ -100,7 +101,8 @@ impl Outputs {
                 self.transfers.push((shard, Input::Message { from, message }));
             }
             Output::Wake(shard) => self.transfers.push((shard, Input::Time)),
-            output => unreachable!("the driver cannot perform {output:?}"),
+            // Formatting the output would make every other one pass through the stack.
+            _ => unreachable!("the driver cannot perform this output"),
         }
     }
 }

@@ -44,6 +44,7 @@ use origin::Responder;
 use pending_read::ReadOwner;
 use pending_write::PendingWrite;
 use read::{ReadCall, ReadOutcome, Reads};
+use std::sync::Arc;
 use write::Writes;
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -122,7 +123,9 @@ impl Coordinator {
         };
         let id = io.next_id();
         let pre_read = plan_pre_read(id, &write, cx.members(tablet).read.len());
-        self.writes.insert(id, PendingWrite::new(cx, origin, write, tablet, charge, sloppy));
+        let write = Arc::new(write);
+        self.writes
+            .insert_with(id, || PendingWrite::new(cx, origin, write, tablet, charge, sloppy));
         if let Some(pre_read) = pre_read {
             let outcome = self.reads.start(cx, io, replica, pre_read, is_sloppy);
             return self.on_read_outcome(cx, io, replica, outcome);
@@ -132,6 +135,7 @@ impl Coordinator {
     }
 
     /// Continues the write that was waiting for a read.
+    #[inline]
     fn on_read_outcome(
         &mut self,
         cx: &mut EngineContext<'_>,
@@ -217,15 +221,21 @@ impl Coordinator {
         self.reads.contains(id)
     }
 
+    /// Returns the state of a write that the local replica fills before `on_write_prepared`.
+    #[inline]
+    pub(super) fn prepared_of(&mut self, id: u64) -> Option<&mut PreparedWrite> {
+        self.writes.prepared_of(id)
+    }
+
     #[inline]
     pub(super) fn on_write_prepared(
         &mut self,
         cx: &mut EngineContext<'_>,
         io: &mut Io,
         replica: &mut Replica,
-        prepared: PreparedWrite,
+        id: u64,
     ) {
-        self.writes.on_prepared(cx, io, replica, &mut self.responder, prepared);
+        self.writes.on_prepared(cx, io, replica, &mut self.responder, id);
     }
 
     /// Handles the result of the local replica's job for a write.
@@ -328,6 +338,7 @@ impl Coordinator {
         self.reads.tablet_of_call(token)
     }
 
+    #[inline]
     pub(super) fn take_call(&mut self, token: u64) -> Option<CoordinatorCall> {
         let read = self.reads.calls.take(token).map(CoordinatorCall::Read);
         read.or_else(|| self.responder.deferred.calls.take(token).map(CoordinatorCall::Deferred))

@@ -36,6 +36,7 @@ pub(super) struct Responder {
 }
 
 impl Responder {
+    #[inline(always)]
     pub(super) fn respond(
         &mut self,
         cx: &mut EngineContext<'_>,
@@ -43,13 +44,9 @@ impl Responder {
         origin: Origin,
         response: Response,
     ) {
-        let substitute_count = response.substitute_count();
         match origin {
             Origin::Client(client) | Origin::Group(client) => cx.send_response(client, response),
-            Origin::Peer(node, id) if substitute_count > 0 => {
-                cx.send(node, &Message::ForwardedSloppy { id, response, substitute_count }.encode())
-            }
-            Origin::Peer(node, id) => cx.send(node, &Message::Forwarded { id, response }.encode()),
+            Origin::Peer(node, id) => respond_to_peer(cx, node, id, response),
             Origin::Deferred(operation) => {
                 self.deferred.on_attempt_finished(cx, io, operation, &response)
             }
@@ -111,4 +108,12 @@ impl Responder {
 /// succeeded. `Forgotten` means that the retry can no longer be deduplicated.
 pub(super) fn is_final(error: &RequestError) -> bool {
     matches!(error, RequestError::Forgotten | RequestError::Invalid { .. })
+}
+
+fn respond_to_peer(cx: &mut EngineContext<'_>, node: NodeId, id: u64, response: Response) {
+    let message = match response.substitute_count() {
+        0 => Message::Forwarded { id, response },
+        substitute_count => Message::ForwardedSloppy { id, response, substitute_count },
+    };
+    cx.send_all([node], |bytes| message.encode_to(bytes));
 }

@@ -85,7 +85,7 @@ pub(super) struct PendingRead {
 }
 
 impl PendingRead {
-    #[inline]
+    #[inline(always)]
     pub(super) fn new(
         cx: &EngineContext<'_>,
         owner: ReadOwner,
@@ -94,7 +94,7 @@ impl PendingRead {
         is_sloppy: bool,
     ) -> Self {
         let timeout_us = u64::from(read.timeout_ms) * 1000;
-        let mut pending = PendingRead {
+        PendingRead {
             owner,
             tablet,
             replica_set_epoch: cx.members(tablet).since,
@@ -113,10 +113,7 @@ impl PendingRead {
             deadline_us: cx.now.steady_us + timeout_us,
             charge: cx.budgets.records.empty_charge(),
             read,
-        };
-        pending.choose_method(cx);
-        pending.schedule_hedge(cx);
-        pending
+        }
     }
 
     /// Discards all progress, for a new replica set.
@@ -129,7 +126,7 @@ impl PendingRead {
 
     /// Uses digests unless the read needs the records of several replicas. A write needs their
     /// superseded operations, and during a move the result is usually written to further replicas.
-    fn choose_method(&mut self, cx: &EngineContext<'_>) {
+    pub(super) fn choose_method(&mut self, cx: &EngineContext<'_>) {
         self.uses_digests = matches!(self.owner, ReadOwner::Client(_))
             && cx.members(self.tablet).write_sets().nth(1).is_none();
         if !self.uses_digests {

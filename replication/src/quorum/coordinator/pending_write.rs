@@ -16,16 +16,15 @@ use super::sloppy_write::SloppyWrite;
 use crate::base::budget::Charge;
 use crate::base::ids::{Epoch, NodeId, TabletId};
 use crate::base::planted::{Bug, planted};
-use crate::base::time::Timestamp;
 use crate::protocol::EngineContext;
 use crate::quorum::level::{intersects_quorums, is_satisfied};
-use crate::quorum::message::{Message, Records, StoreStatus, Transitions};
+use crate::quorum::message::{Message, Records, StoreStatus};
 use crate::quorum::records::{index_of_key, size_bytes};
 use crate::quorum::replica::PreparedWrite;
 use crate::quorum::timing::{RESEND_US, cap_queueing_delay_us};
 use crate::quorum::wire::{WriteFlags, put_replicate, put_replicate_if};
 use crate::request::{Contexts, Level, RequestError, Write, WriteReceipt};
-use crate::version::{Actor, Conflict, Dot, Record};
+use crate::version::{Actor, Conflict, Record};
 use bytes::Bytes;
 use smallvec::SmallVec;
 use std::sync::Arc;
@@ -69,14 +68,7 @@ pub(super) struct PendingWrite {
     /// `None` for a strict write.
     pub(super) sloppy: Option<Box<SloppyWrite>>,
     /// Empty until the write has its dots.
-    pub(super) records: Records,
-    /// One per record, or none.
-    transitions: Transitions,
-    /// The causal context to return for each entry.
-    contexts: Contexts,
-    time: Timestamp,
-    /// The first dot that this node assigned to the write.
-    pub(super) first_dot: Option<Dot>,
+    pub(super) prepared: PreparedWrite,
     /// Replicas that acknowledged the write, and whether each has synced it.
     acks: SmallVec<[(NodeId, bool); 3]>,
     /// Replicas that could not store the write.
@@ -87,7 +79,7 @@ pub(super) struct PendingWrite {
     /// The siblings that replicas reported.
     siblings: Vec<(Bytes, Bytes)>,
     /// Replicas that could not report their siblings.
-    siblings_unknown: SmallVec<[NodeId; 1]>,
+    siblings_unknown: Vec<NodeId>,
     pub(super) arrived_us: u64,
     pub(super) deadline_us: u64,
     pub(super) resend_us: u64,
@@ -98,11 +90,11 @@ pub(super) struct PendingWrite {
 }
 
 impl PendingWrite {
-    #[inline]
+    #[inline(always)]
     pub(super) fn new(
         cx: &EngineContext<'_>,
         origin: Origin,
-        write: Write,
+        write: Arc<Write>,
         tablet: TabletId,
         charge: Charge,
         sloppy: Option<Box<SloppyWrite>>,
@@ -120,28 +112,24 @@ impl PendingWrite {
             tablet,
             replica_set_epoch: cx.members(tablet).since,
             sloppy,
-            records: Records::new(),
-            transitions: Transitions::new(),
-            contexts: Contexts::new(),
-            time: Timestamp(0),
-            first_dot: None,
+            prepared: PreparedWrite::default(),
             acks: SmallVec::new(),
             failed_replicas: Vec::new(),
             is_superseded: false,
             is_blind,
             siblings: Vec::new(),
-            siblings_unknown: SmallVec::new(),
+            siblings_unknown: Vec::new(),
             arrived_us: now_us,
             deadline_us: now_us + u64::from(write.timeout_ms) * 1000,
             resend_us: now_us + RESEND_US + delay_us,
-            write: Arc::new(write),
+            write,
             charge,
             is_straggling: false,
         }
     }
 
     pub(super) fn has_dots(&self) -> bool {
-        !self.records.is_empty()
+        !self.prepared.records.is_empty()
     }
 
     /// Returns the role in which this node coordinates the write.
@@ -159,7 +147,8 @@ impl PendingWrite {
 
     /// Returns the number of substitutes that have acknowledged the write.
     pub(super) fn substitute_count(&self) -> u8 {
-        self.acks.iter().filter(|ack| self.is_substitute(ack.0)).count() as u8
+        let Some(sloppy) = &self.sloppy else { return 0 };
+        self.acks.iter().filter(|ack| sloppy.substitutes.contains(ack.0)).count() as u8
     }
 
     /// Finds substitutes for the nodes that have failed since the last call, while the client
@@ -189,13 +178,9 @@ impl PendingWrite {
         self.sloppy.as_ref().map_or(&[], |sloppy| sloppy.substitutes.pairs())
     }
 
-    #[inline]
-    pub(super) fn set_prepared(&mut self, prepared: PreparedWrite) {
-        (self.records, self.transitions) = (prepared.records, prepared.transitions);
-        (self.contexts, self.time) = (prepared.contexts, prepared.time);
-        self.first_dot = prepared.first_dot;
-        // With their siblings, the records can be much larger than the write.
-        self.charge.grow_to(size_bytes(&self.records));
+    /// Accounts for the prepared records. With their siblings, they can far exceed the write.
+    pub(super) fn charge_records(&mut self) {
+        self.charge.grow_to(size_bytes(&self.prepared.records));
     }
 
     /// Sends the records to the reachable replicas and substitutes that have not acknowledged them.
@@ -210,7 +195,7 @@ impl PendingWrite {
         if let Some(sloppy) = &self.sloppy {
             for &(replica, node) in sloppy.substitutes.pairs() {
                 if node != cx.node && !is_done(node) {
-                    let (records, terms) = (self.records.clone(), sloppy.terms(replica));
+                    let (records, terms) = (self.prepared.records.clone(), sloppy.terms(replica));
                     let (is_synced, is_blind) = (self.write.is_synced, self.is_blind);
                     cx.send(
                         node,
@@ -220,15 +205,21 @@ impl PendingWrite {
             }
         }
         let mut targets = SmallVec::<[NodeId; 4]>::new();
-        for node in self.replicas(cx) {
+        self.replicas(cx).for_each(|node| {
             if node != cx.node && !is_done(node) && cx.is_reachable(node) {
                 targets.push(node);
             }
-        }
+        });
         let flags = WriteFlags { is_synced: self.write.is_synced, is_blind: self.is_blind };
-        cx.send_all(targets.iter().copied(), |bytes| match self.transitions.is_empty() {
-            true => put_replicate(bytes, id, flags, None, &self.records),
-            false => put_replicate_if(bytes, id, flags, &self.records, &self.transitions),
+        cx.send_all(targets.iter().copied(), |bytes| match self.prepared.transitions.is_empty() {
+            true => put_replicate(bytes, id, flags, None, &self.prepared.records),
+            false => put_replicate_if(
+                bytes,
+                id,
+                flags,
+                &self.prepared.records,
+                &self.prepared.transitions,
+            ),
         });
         let delay_us = match self.origin {
             Some(_) => cap_queueing_delay_us(cx.budgets.write_delay_us(), self.write.timeout_ms),
@@ -237,7 +228,7 @@ impl PendingWrite {
         self.resend_us = cx.now.steady_us + RESEND_US + delay_us;
     }
 
-    #[inline]
+    #[inline(always)]
     pub(super) fn record_ack(&mut self, Ack { node, status, siblings, is_held }: Ack) {
         if is_held != self.is_substitute(node) {
             // The node has had another role in this write.
@@ -339,8 +330,8 @@ impl PendingWrite {
         siblings.sort_by(|a, b| a.0.cmp(&b.0));
         for (index, entry) in write.entries.iter().enumerate().filter(|it| it.1.seen.is_none()) {
             let key = entry.key.stored();
-            let Some(position) = index_of_key(&self.records, key) else { continue };
-            let encoded = &mut self.records[position].1;
+            let Some(position) = index_of_key(&self.prepared.records, key) else { continue };
+            let encoded = &mut self.prepared.records[position].1;
             let mut record = Record::decode(encoded).expect("this node encoded the record");
             let reported = siblings[siblings.partition_point(|it| it.0 < *key)..].iter();
             let reported = reported.take_while(|reported| reported.0 == *key);
@@ -351,14 +342,14 @@ impl PendingWrite {
             if has_earlier {
                 is_changed = true;
                 *encoded = Bytes::from(record.encode());
-                if let Some(context) = self.contexts.get_mut(index) {
+                if let Some(context) = self.prepared.contexts.get_mut(index) {
                     *context = record.causal_context_for_writer(operation, || None);
                 }
             }
         }
         if is_changed {
             self.discard_responses();
-            self.transitions.clear();
+            self.prepared.transitions.clear();
         }
         is_changed
     }
@@ -372,12 +363,11 @@ impl PendingWrite {
         self.is_blind = false;
         let replicas = cx.members(self.tablet);
         let is_stored_here = self.is_acked_by(cx.node);
+        let is_awaited = |node| !self.counts_toward_level(cx, node) && cx.is_reachable(node);
+        let has_stragglers = self.actor() != Actor::Substitute && replicas.any(is_awaited)
+            || self.substitute_pairs().iter().any(|(_, substitute)| is_awaited(*substitute));
         (is_stored_here || !replicas.contains(cx.node))
-            && (self
-                .replicas(cx)
-                .chain(self.substitute_pairs().iter().map(|(_, substitute)| *substitute))
-                .all(|node| self.counts_toward_level(cx, node) || !cx.is_reachable(node))
-                || is_stored_here && !self.keep_for_stragglers(cx))
+            && (!has_stragglers || is_stored_here && !self.keep_for_stragglers(cx))
     }
 
     /// Moves the write to the straggler budget after its response, so that a slow replica does not
@@ -391,7 +381,8 @@ impl PendingWrite {
         if let Some(write) = Arc::get_mut(&mut self.write) {
             write.entries = Vec::new();
         }
-        let bytes = overhead_bytes(self.records.len()) + size_bytes(&self.records);
+        let bytes =
+            overhead_bytes(self.prepared.records.len()) + size_bytes(&self.prepared.records);
         let Some(charge) = cx.budgets.stragglers.try_charge(bytes) else { return false };
         (self.charge, self.is_straggling) = (charge, true);
         true
@@ -413,16 +404,17 @@ impl PendingWrite {
             Some(record.causal_context_for_writer(operation, || entry.seen.clone()))
         });
         let contexts: Option<Contexts> = contexts.collect();
-        self.contexts = contexts.ok_or(RequestError::Unknown { operation, acknowledged: 0 })?;
+        self.prepared.contexts =
+            contexts.ok_or(RequestError::Unknown { operation, acknowledged: 0 })?;
         let latest = records.iter().filter_map(|(_, record)| record.latest());
-        self.time = latest.map(|sibling| sibling.time).max().unwrap_or_default();
+        self.prepared.time = latest.map(|sibling| sibling.time).max().unwrap_or_default();
         // If the write is to be synced, the read has already waited for that.
         self.acks = holders.iter().map(|node| (*node, self.write.is_synced)).collect();
         Ok(self.take_receipt(cx))
     }
 
     /// Builds the receipt, which takes the causal contexts.
-    #[inline]
+    #[inline(always)]
     pub(super) fn take_receipt(&mut self, cx: &EngineContext<'_>) -> WriteReceipt {
         let rack_of = |ack: &(NodeId, bool)| {
             cx.cluster.node(ack.0).map(|node| (&node.datacenter, &node.rack))
@@ -433,13 +425,13 @@ impl PendingWrite {
         };
         let rack_count = self.acks.iter().enumerate().filter(starts_rack).count() as u8;
         WriteReceipt {
-            seen: std::mem::take(&mut self.contexts),
+            seen: std::mem::take(&mut self.prepared.contexts),
             replica_count: self.ack_count(),
             rack_count,
             synced_count: self.acks.iter().filter(|ack| ack.1).count() as u8,
             is_deferred: false,
             is_superseded: self.is_superseded,
-            time: self.time,
+            time: self.prepared.time,
             substitute_count: self.substitute_count(),
             version: None,
         }

@@ -21,7 +21,7 @@
 
 use super::pending_read::{Fanout, PendingRead, ReadOwner};
 use super::replica_order::ReplicaOrders;
-use crate::base::id_map::IdMap;
+use crate::base::id_table::IdTable;
 use crate::base::ids::{NodeId, TabletId};
 use crate::base::planted::{Bug, planted};
 use crate::protocol::{EngineContext, RequestId};
@@ -61,7 +61,7 @@ pub(crate) enum ReadCall {
 /// The reads that this node is coordinating, by id.
 #[derive(Debug, Default)]
 pub(super) struct Reads {
-    pending: IdMap<PendingRead>,
+    pending: IdTable<PendingRead>,
     pub(super) calls: StoreCalls<ReadCall>,
     orders: ReplicaOrders,
     pub(super) repair_count: u64,
@@ -84,13 +84,6 @@ impl Reads {
         })
     }
 
-    fn matching_ids(&self, matches: impl Fn(&PendingRead) -> bool) -> Vec<u64> {
-        let matching = self.pending.iter().filter(|(_, pending)| matches(pending));
-        let mut ids: Vec<u64> = matching.map(|(id, _)| *id).collect();
-        ids.sort_unstable();
-        ids
-    }
-
     pub(super) fn start(
         &mut self,
         cx: &mut EngineContext<'_>,
@@ -99,12 +92,20 @@ impl Reads {
         (owner, read): (ReadOwner, Read),
         is_sloppy: bool,
     ) -> Option<ReadOutcome> {
-        let pending = match admit(cx, replica, owner, read, is_sloppy) {
-            Ok(pending) => pending,
+        let tablet = match check(cx, &read, is_sloppy) {
+            Ok(tablet) => tablet,
             Err(error) => return report_error(cx, owner, error),
         };
-        let id = io.next_id();
-        self.pending.insert(id, pending);
+        let (id, skips_local) = (io.next_id(), replica.tablets.is_rebuilding(tablet));
+        let pending =
+            self.pending.insert_with(id, || PendingRead::new(cx, owner, read, tablet, is_sloppy));
+        pending.choose_method(cx);
+        pending.schedule_hedge(cx);
+        if !pending.assign_substitutes(cx, skips_local) {
+            let can_respond = |node| cx.is_reachable(node) && !(skips_local && node == cx.node);
+            let error = unavailable_error(cx.members(tablet).read, can_respond);
+            return self.fail(cx, id, error);
+        }
         self.fetch(cx, io, replica, id, Fanout::Minimal);
         None
     }
@@ -375,15 +376,13 @@ impl Reads {
 
     /// Delivers the merged result, unless it has to wait for the cluster time.
     fn finish(&mut self, cx: &mut EngineContext<'_>, id: u64) -> Option<ReadOutcome> {
-        let mut pending = self.pending.remove(&id)?;
+        let pending = self.pending.get_mut(&id)?;
         let now_ms = cluster_time_ms(cx);
         if now_ms.is_none() && pending.depends_on_time() {
             pending.awaits_time = true;
-            self.pending.insert(id, pending);
             return None;
         }
-        let merged = pending.merged.take()?;
-        match pending.owner {
+        let outcome = pending.merged.take().and_then(|merged| match pending.owner {
             ReadOwner::Client(client) => {
                 let page = pending.build_page(cx, merged, now_ms.unwrap_or(0));
                 cx.send_response(client, Response::Read(page));
@@ -393,10 +392,12 @@ impl Reads {
                 Some(ReadOutcome::PreRead { write_id, records: merged.records })
             }
             ReadOwner::Lookup(write_id) => {
-                let (records, holders) = (merged.records, pending.holders.into_vec());
+                let (records, holders) = (merged.records, pending.holders.to_vec());
                 Some(ReadOutcome::Lookup { write_id, records, holders })
             }
-        }
+        });
+        self.pending.discard(&id);
+        outcome
     }
 
     fn fail(
@@ -412,7 +413,7 @@ impl Reads {
     /// Answers the reads that were waiting for the cluster time, if it is known by now.
     pub(super) fn finish_awaiting_time(&mut self, cx: &mut EngineContext<'_>) {
         if cluster_time_ms(cx).is_some() {
-            for id in self.matching_ids(|pending| pending.awaits_time) {
+            for id in self.pending.matching_ids(|pending| pending.awaits_time) {
                 // Only client reads wait for the time, and they have no outcome.
                 self.finish(cx, id);
             }
@@ -421,7 +422,7 @@ impl Reads {
 
     /// Returns the reads for which [`Self::on_timer`] has something to do.
     pub(super) fn due_ids(&self, now_us: u64) -> Vec<u64> {
-        self.matching_ids(|pending| pending.resend_us.min(pending.deadline_us) <= now_us)
+        self.pending.matching_ids(|pending| pending.resend_us.min(pending.deadline_us) <= now_us)
     }
 
     /// Times out a read, or retransmits its fetches or repairs.
@@ -459,6 +460,7 @@ impl Reads {
         replica: &Replica,
     ) {
         for old_id in self
+            .pending
             .matching_ids(|pending| cx.members(pending.tablet).since != pending.replica_set_epoch)
         {
             let Some(mut pending) = self.pending.remove(&old_id) else { continue };
@@ -478,14 +480,8 @@ impl Reads {
     }
 }
 
-/// Returns the state of a new read, or an error if the read is invalid or cannot reach its level.
-fn admit(
-    cx: &EngineContext<'_>,
-    replica: &Replica,
-    owner: ReadOwner,
-    read: Read,
-    is_sloppy: bool,
-) -> Result<PendingRead, RequestError> {
+/// Returns the tablet of a read, or an error if it is invalid or its replicas cannot serve it.
+fn check(cx: &EngineContext<'_>, read: &Read, is_sloppy: bool) -> Result<TabletId, RequestError> {
     let tablet = single_tablet(cx, &read.target).ok_or_else(|| {
         RequestError::invalid("a read must target keys or a span within one tablet")
     })?;
@@ -501,18 +497,15 @@ fn admit(
         }
         let can_respond = |node| is_upgraded(node) && cx.is_reachable(node);
         if !is_sloppy && !level::is_satisfied(cx, read.level, replicas, can_respond) {
-            let reachable = replicas.iter().filter(|node| can_respond(**node)).count() as u8;
-            return Err(RequestError::Unavailable { reachable, members: replicas.len() as u8 });
+            return Err(unavailable_error(replicas, can_respond));
         }
     }
-    let skips_local = replica.tablets.is_rebuilding(tablet);
-    let mut pending = PendingRead::new(cx, owner, read, tablet, is_sloppy);
-    if !pending.assign_substitutes(cx, skips_local) {
-        let can_respond = |node| cx.is_reachable(node) && !(skips_local && node == cx.node);
-        let reachable = replicas.iter().filter(|node| can_respond(**node)).count() as u8;
-        return Err(RequestError::Unavailable { reachable, members: replicas.len() as u8 });
-    }
-    Ok(pending)
+    Ok(tablet)
+}
+
+fn unavailable_error(replicas: &[NodeId], can_respond: impl Fn(NodeId) -> bool) -> RequestError {
+    let reachable = replicas.iter().filter(|node| can_respond(**node)).count() as u8;
+    RequestError::Unavailable { reachable, members: replicas.len() as u8 }
 }
 
 fn report_error(

@@ -15,7 +15,7 @@ use super::full_disks::FullDisks;
 use super::origin::Responder;
 use super::pending_write::{Ack, LevelStatus, PendingWrite};
 use super::substitutes::Substitutes;
-use crate::base::id_map::IdMap;
+use crate::base::id_table::IdTable;
 use crate::base::ids::{Epoch, NodeId, TabletId};
 use crate::base::planted::{Bug, planted};
 use crate::protocol::{EngineContext, RequestId};
@@ -44,7 +44,7 @@ pub(crate) struct MissedWrite {
 /// The writes that this node is coordinating, by id.
 #[derive(Debug, Default)]
 pub(super) struct Writes {
-    pending: IdMap<PendingWrite>,
+    pending: IdTable<PendingWrite>,
     pub(super) full_disks: FullDisks,
 }
 
@@ -57,25 +57,23 @@ impl Writes {
         self.pending.get(&id)
     }
 
+    #[inline(always)]
+    pub(super) fn insert_with(&mut self, id: u64, build: impl FnOnce() -> PendingWrite) {
+        self.pending.insert_with(id, build);
+    }
+
     #[inline]
-    pub(super) fn insert(&mut self, id: u64, pending: PendingWrite) {
-        self.pending.insert(id, pending);
+    pub(super) fn prepared_of(&mut self, id: u64) -> Option<&mut PreparedWrite> {
+        Some(&mut self.pending.get_mut(&id)?.prepared)
     }
 
     pub(super) fn waiting_clients(&self) -> impl Iterator<Item = RequestId> {
         self.pending.values().filter_map(|pending| pending.origin?.client())
     }
 
-    /// Returns the ids of the matching writes, oldest first.
-    fn matching_ids(&self, matches: impl Fn(&PendingWrite) -> bool) -> Vec<u64> {
-        let matching = self.pending.iter().filter(|(_, pending)| matches(pending));
-        let mut ids: Vec<u64> = matching.map(|(id, _)| *id).collect();
-        ids.sort_unstable();
-        ids
-    }
-
     /// Has the local replica assign dots to a write, after merging `pre_read`. Returns the write
     /// for forwarding if the tablet has left this node in the meantime.
+    #[inline(always)]
     pub(super) fn assign_dots(
         &mut self,
         cx: &mut EngineContext<'_>,
@@ -154,17 +152,17 @@ impl Writes {
     }
 
     /// Sends a write that now has its dots to the other replicas.
+    #[inline(always)]
     pub(super) fn on_prepared(
         &mut self,
         cx: &mut EngineContext<'_>,
         io: &mut Io,
         replica: &mut Replica,
         responder: &mut Responder,
-        prepared: PreparedWrite,
+        id: u64,
     ) {
-        let id = prepared.write_id;
         let Some(pending) = self.pending.get_mut(&id) else { return };
-        pending.set_prepared(prepared);
+        pending.charge_records();
         if pending.sloppy.is_none() && cx.members(pending.tablet).since == pending.replica_set_epoch
         {
             return pending.send(cx, id);
@@ -186,6 +184,7 @@ impl Writes {
         self.pending.get(&id).is_some_and(|pending| pending.replica_set_epoch <= epoch)
     }
 
+    #[inline(always)]
     pub(super) fn on_ack(
         &mut self,
         cx: &mut EngineContext<'_>,
@@ -255,6 +254,7 @@ impl Writes {
 
     /// Replicates a write whose records have changed. It gets a new id, so that acknowledgements of
     /// the old records do not count.
+    #[cold]
     fn restart(
         &mut self,
         cx: &mut EngineContext<'_>,
@@ -276,21 +276,23 @@ impl Writes {
 
     /// Removes a write and returns the replicas that need hints for it, if any.
     fn finish(&mut self, cx: &EngineContext<'_>, id: u64) -> Option<Box<MissedWrite>> {
-        let pending = self.pending.remove(&id)?;
-        let replicas = cx.members(pending.tablet);
+        let pending = self.pending.get_mut(&id)?;
+        let (tablet, replicas) = (pending.tablet, cx.members(pending.tablet));
         let has_missed = |node: &NodeId| *node != cx.node && !pending.is_acked_by(*node);
+        let mut missed = None;
         // Hints need the local record. Without it, the replicas repair each other instead.
-        if !replicas.all().any(|node| has_missed(&node)) || !replicas.contains(cx.node) {
-            return None;
+        if replicas.any(|node| has_missed(&node)) && replicas.contains(cx.node) {
+            let nodes = replicas.all().filter(has_missed).collect();
+            let records = std::mem::take(&mut pending.prepared.records);
+            missed = Some(Box::new(MissedWrite { nodes, tablet, records }));
         }
-        let nodes = replicas.all().filter(has_missed).collect();
-        let PendingWrite { tablet, records, .. } = pending;
-        Some(Box::new(MissedWrite { nodes, tablet, records }))
+        self.pending.discard(&id);
+        missed
     }
 
     /// Returns the writes for which [`Self::on_timer`] has something to do.
     pub(super) fn due_ids(&self, now_us: u64) -> Vec<u64> {
-        self.matching_ids(|pending| {
+        self.pending.matching_ids(|pending| {
             pending.resend_us <= now_us
                 || pending.arrived_us + HINT_AFTER_US <= now_us
                 || (pending.origin.is_some() && pending.deadline_us <= now_us)
@@ -332,13 +334,14 @@ impl Writes {
         replica: &mut Replica,
         responder: &mut Responder,
     ) {
-        for id in self.matching_ids(PendingWrite::has_dots) {
+        for id in self.pending.matching_ids(PendingWrite::has_dots) {
             self.check_replica_set(cx, io, replica, responder, id);
         }
     }
 
     /// If the replica set has changed, replicates the write to all replicas again. One that had
     /// acknowledged it may have left and rejoined.
+    #[cold]
     fn check_replica_set(
         &mut self,
         cx: &mut EngineContext<'_>,
@@ -380,6 +383,7 @@ impl Writes {
     }
 
     /// Stores the records of a write on the local replica, which has not acknowledged them.
+    #[cold]
     fn store_locally(
         &mut self,
         cx: &mut EngineContext<'_>,
@@ -389,7 +393,8 @@ impl Writes {
         id: u64,
     ) {
         let Some(pending) = self.pending.get(&id) else { return };
-        let records = records::decode(&pending.records).expect("this node encoded the records");
+        let records =
+            records::decode(&pending.prepared.records).expect("this node encoded the records");
         let job = Job::merge(records, pending.write.is_synced);
         if !submit(cx, io, replica, id, pending, job) {
             let ack = Ack::local(cx, StoreStatus::Failed, false);
@@ -414,7 +419,7 @@ impl Writes {
         tablet: TabletId,
     ) {
         let node = cx.node;
-        for id in self.matching_ids(|pending| {
+        for id in self.pending.matching_ids(|pending| {
             pending.tablet == tablet && pending.has_dots() && !pending.is_acked_by(node)
         }) {
             self.store_locally(cx, io, replica, responder, id);
@@ -425,13 +430,13 @@ impl Writes {
     /// has not acknowledged it.
     pub(super) fn first_unstored_dot(&self, node: NodeId) -> Option<Dot> {
         let unstored = self.pending.values().filter(|pending| !pending.is_acked_by(node));
-        unstored.filter_map(|pending| pending.first_dot).min()
+        unstored.filter_map(|pending| pending.prepared.first_dot).min()
     }
 
     /// Returns true if a sloppy write below `watermark` may still be acknowledged.
     pub(super) fn has_sloppy_write(&self, tablet: TabletId, watermark: &Watermark) -> bool {
         self.pending.values().any(|pending| {
-            let dot = pending.first_dot.map(|dot| dot.with_actor(pending.actor()));
+            let dot = pending.prepared.first_dot.map(|dot| dot.with_actor(pending.actor()));
             pending.tablet == tablet
                 && dot.is_some_and(|dot| dot.is_sloppy() && watermark.covers(dot))
         })
@@ -440,6 +445,7 @@ impl Writes {
 
 /// Submits a job of the write `id` to the local replica, or to the held records on a substitute.
 /// Returns false if the tablet is closed.
+#[inline(always)]
 fn submit(
     cx: &mut EngineContext<'_>,
     io: &mut Io,

@@ -159,7 +159,12 @@ impl Rounds {
         if share == 0 {
             self.next_round_us = now_us + PAUSE_US;
         }
-        let ended_us = |id: &&TabletId| self.history.get(id).map_or(0, |history| history.ended_us);
+        // Both maps are sorted, so one pass replaces a lookup for each tablet.
+        let mut history = self.history.iter().peekable();
+        let ended_us = |id: &&TabletId| {
+            while history.next_if(|(earlier, _)| earlier < id).is_some() {}
+            history.next_if(|(next, _)| next == id).map_or(0, |(_, history)| history.ended_us)
+        };
         let tablet = *self.verified_us.keys().min_by_key(ended_us)?;
         self.start(cx, io, replica, purges, tablet)
     }

@@ -223,7 +223,7 @@ impl Update {
         job: &Job,
         old: &[OldRecord<'_>],
         write_id: Option<u64>,
-    ) -> (Vec<Change>, Option<PreparedWrite>) {
+    ) -> (Vec<Change>, Option<(u64, PreparedWrite)>) {
         let summaries = self.records.iter().map(|(key, record)| RecordSummary::of(key, record));
         let summaries: SmallVec<[RecordSummary; 1]> = summaries.collect();
         let (Job::Coordinate { write, is_group, pre_read, .. }, Some(write_id)) = (job, write_id)
@@ -255,7 +255,7 @@ impl Update {
         (write, is_group): (&Write, bool),
         records: Records,
         transitions: Transitions,
-    ) -> PreparedWrite {
+    ) -> (u64, PreparedWrite) {
         let context = |(position, entry): (usize, &Entry)| {
             let operation = write.operation_of(position, is_group);
             let index = index_of_key_at(&self.records, entry.key.stored(), position);
@@ -267,7 +267,7 @@ impl Update {
         let latest = self.records.iter().filter_map(|(_, record)| record.latest());
         let time = latest.map(|sibling| sibling.time).max().unwrap_or_default();
         let first_dot = self.dots.first().copied();
-        PreparedWrite { write_id, records, transitions, contexts, time, first_dot }
+        (write_id, PreparedWrite { records, transitions, contexts, time, first_dot })
     }
 
     /// Returns the changes to records, leaf digests and the tombstone index. `encoded` holds the

@@ -7,7 +7,7 @@
 //! replica merges. No transitions are sent when replicas may hold data unknown to the coordinator.
 //!
 //! Large records do not take this path. The hash would need the old value, and the stored form
-//! differs from the received one.
+//! differs from the received one. They take the shortcut of `overwrite`, as do new keys.
 
 use super::heads::RecordHeads;
 use super::summary::{OldRecord, RecordSummary, digest_change, tombstone_change};

@@ -16,7 +16,7 @@ use crate::quorum::io::{Io, StoreCalls, sync_call};
 use crate::quorum::message::{Message, RecordPage};
 use crate::request::ReadTarget;
 use crate::storage::{Key, Leaf, StoreRequest, StoreResponse, StoreResult};
-use crate::version::{Record, to_wire};
+use crate::version::{Record, hash_only_version, head_of, to_wire};
 use bytes::Bytes;
 
 /// A peer's `Fetch` or `FetchDigest` request, without its target.
@@ -114,6 +114,13 @@ impl FetchServer {
         let is_copy = || cx.keyspace().tablet(tablet).copying().any(|node| node == request.peer);
         if !read.is_scan() || !is_copy() {
             read.count(cx, &reply);
+        }
+        if request.is_digest
+            && let Some((key, stored)) = read.only_record(&reply)
+            && !replica.is_unsynced(key)
+            && let Some(digest) = hash_only_version(key, head_of(stored))
+        {
+            return send_digest(cx, request, Some(digest));
         }
         match read.on_reply(reply) {
             LocalPage::Repeat => {

@@ -3,13 +3,13 @@
 use super::fast_path;
 use super::job::{Job, JobOwner, Remainder, Sender};
 use super::local::Replica;
-use crate::base::bulk_buffer::BulkLimits;
+use crate::base::bulk_buffer::weight_of;
 use crate::base::ids::{Epoch, NodeId};
 use crate::protocol::EngineContext;
 use crate::quorum::io::Io;
 use crate::quorum::message::{Message, Records, StoreStatus, Transitions};
 use crate::quorum::records::tablet_of;
-use crate::version::{Record, Watermark};
+use crate::version::{Record, RecordView, Watermark};
 use bytes::Bytes;
 
 /// The fields of a `Replicate` or `ReplicateIf` message.
@@ -29,6 +29,7 @@ pub(crate) struct IncomingRecords {
 /// Drops the message if it is malformed, if this node does not replicate a key or has closed its
 /// tablet, if the sender used an outdated replica set, or if too many records wait for the store.
 /// The sender then repeats it, or stores hints.
+#[inline]
 pub(crate) fn accept(
     cx: &mut EngineContext<'_>,
     io: &mut Io,
@@ -38,7 +39,7 @@ pub(crate) fn accept(
     incoming: IncomingRecords,
 ) {
     let IncomingRecords { id, mut records, transitions, watermark, is_synced, is_blind } = incoming;
-    let weights = records.iter().map(|(key, record)| BulkLimits::weight(key.len() + record.len()));
+    let weights = records.iter().map(weight_of);
     let Some(charge) = cx.budgets.received.try_charge(weights.sum()) else { return };
     let mut tablets = records.iter().map(|(key, _)| tablet_of(cx, key));
     let remainder = tablets.find(|tablet| !cx.owns(*tablet)).map(|tablet| {
@@ -68,9 +69,13 @@ pub(crate) fn accept(
     let was_rebuilding = tablet.is_some_and(|tablet| replica.tablets.is_rebuilding(tablet));
     let sender = Sender { node: from, request_id: id, tablet, is_blind, was_rebuilding };
     let is_small = || !records.iter().any(|(_, record)| replica.heads.is_large(record));
+    let is_one_value = || matches!(&records[..], [(_, it)] if RecordView::parse(it, 0).is_some());
     let job = match transitions.filter(|_| remainder.is_none()) {
         Some(transitions) if is_small() && fast_path::is_valid(&records, &transitions) => {
             Job::StoreIf { records, transitions, is_synced }
+        }
+        None if watermark.is_none() && is_one_value() => {
+            Job::StoreIf { records, transitions: Transitions::new(), is_synced }
         }
         _ => {
             let mut decoded = Vec::with_capacity(records.len());

@@ -34,7 +34,8 @@ pub(crate) enum Job {
     /// Merges the records of another replica, under its watermark if it sent one. `encoded` holds
     /// the same records as received, or is empty.
     Merge { records: DecodedRecords, encoded: Records, watermark: Watermark, is_synced: bool },
-    /// Stores the records as they are if the transitions apply, and merges them otherwise.
+    /// Stores the records as they are if the transitions apply, and merges them otherwise. Without
+    /// transitions, the only record must result from an [`overwrite`](super::overwrite) instead.
     StoreIf { records: Records, transitions: Transitions, is_synced: bool },
     /// Merges the entries that a substitute has held, and syncs them.
     HandBack { entries: Vec<(Bytes, HeldEntry)> },
@@ -54,6 +55,7 @@ impl Job {
         Job::Merge { records, encoded: Records::new(), watermark: Watermark::NONE, is_synced }
     }
 
+    #[inline]
     pub(super) fn first_key(&self) -> Option<&Bytes> {
         match self {
             Job::Coordinate { write, .. } => write.entries.first().map(|entry| entry.key.stored()),
@@ -65,6 +67,7 @@ impl Job {
     }
 
     /// Returns the job's keys, sorted and without duplicates.
+    #[inline]
     pub(super) fn keys(&self) -> Keys {
         let mut keys = match self {
             Job::Coordinate { write, .. } => keys_of(&write.entries, |entry| entry.key.stored()),
@@ -144,9 +147,8 @@ pub(super) struct Remainder {
 }
 
 /// A coordinated write that has its dots and was submitted to the store.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct PreparedWrite {
-    pub(crate) write_id: u64,
     /// The new records, to send to the other replicas.
     pub(crate) records: Records,
     /// Empty unless the other replicas may use the fast path.
@@ -175,9 +177,9 @@ pub(crate) struct FinishedJob {
     pub(crate) result: JobResult,
 }
 
-/// The outcomes of one store reply. A coordinated write is prepared first and finishes later, or
-/// does both at once if it changes nothing.
-pub(crate) type Progress = (Option<PreparedWrite>, Option<FinishedJob>);
+/// The outcomes of one store reply. A coordinated write, given with its id, is prepared first and
+/// finishes later, or does both at once if it changes nothing.
+pub(crate) type Progress = (Option<(u64, PreparedWrite)>, Option<FinishedJob>);
 
 /// A job was not started because its tablet is being dropped for a rebuild.
 #[derive(Debug)]

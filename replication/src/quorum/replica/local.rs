@@ -22,12 +22,12 @@ use super::job::{
     FinishedJob, Job, JobOwner, JobResult, PreparedWrite, Progress, Remainder, Sender, TabletClosed,
 };
 use super::locks::{LockSet, LockTable, locks_of};
-use super::overwrite::{self, Applied};
+use super::overwrite;
 use super::summary::OldRecord;
 use super::tablets::TabletStates;
 use super::unsynced::{SharedCounts, UnsyncedKeys};
 use crate::base::budget::Charge;
-use crate::base::id_map::IdMap;
+use crate::base::id_table::IdTable;
 use crate::base::ids::TabletId;
 use crate::base::planted::{Bug, planted};
 use crate::protocol::{EngineContext, Identity, SharedSyncs, WriteNumber};
@@ -37,8 +37,7 @@ use crate::quorum::message::{Records, StoreStatus};
 use crate::quorum::records::{self, tablet_of, tablet_span};
 use crate::request::RequestError;
 use crate::storage::{
-    BulkLoad, Change, ColumnFamily, Keys, ReadLimit, StoreError, StoreRequest, StoreResponse,
-    StoreResult, keys_of, token_of,
+    BulkLoad, Change, ColumnFamily, Keys, ReadLimit, StoreError, StoreRequest, keys_of, token_of,
 };
 use crate::version::{Dot, Record, Watermark};
 use bytes::Bytes;
@@ -77,9 +76,9 @@ pub(crate) struct Replica {
     pub(crate) held: HeldRecords,
     pub(crate) heads: RecordHeads,
     /// The records of peers' messages that other shards must store, by the id of this shard's job.
-    pub(super) remainders: IdMap<Box<Remainder>>,
+    pub(super) remainders: IdTable<Box<Remainder>>,
     /// Keyed by job id, which is also the token of the job's store calls.
-    jobs: IdMap<RunningJob>,
+    jobs: IdTable<RunningJob>,
     newest_job_id: u64,
     locks: LockTable,
     unsynced: UnsyncedKeys,
@@ -115,7 +114,11 @@ impl Replica {
 
     /// Returns true if the stored version of any of these records may be waiting for its sync.
     pub(crate) fn has_unsynced(&self, records: &Records) -> bool {
-        records.iter().any(|(key, _)| self.unsynced.contains(key))
+        records.iter().any(|(key, _)| self.is_unsynced(key))
+    }
+
+    pub(super) fn is_unsynced(&self, key: &[u8]) -> bool {
+        self.unsynced.contains(key)
     }
 
     /// Returns true if any stored record may be waiting for its sync.
@@ -133,6 +136,7 @@ impl Replica {
 
     /// Starts a job and returns its id. If the tablet is closed, the job produces no
     /// [`FinishedJob`], and the caller must handle the failure itself.
+    #[inline(always)]
     pub(crate) fn submit(
         &mut self,
         cx: &mut EngineContext<'_>,
@@ -167,9 +171,10 @@ impl Replica {
         let keys = job.keys();
         let locks = locks_of(&keys);
         let missing_lock_count = self.locks.acquire(id, &locks);
-        let mut running = RunningJob {
+        let is_synced = job.is_synced();
+        let running = self.jobs.insert_with(id, || RunningJob {
             owner,
-            is_synced: job.is_synced(),
+            is_synced,
             job,
             keys,
             locks,
@@ -180,72 +185,72 @@ impl Replica {
             is_applied: false,
             write_number: WriteNumber::default(),
             charge,
-        };
+        });
         self.newest_job_id = id;
         if missing_lock_count == 0 {
             running.start(cx, id, &self.heads, &mut self.unsynced, &mut self.syncs);
         }
-        self.jobs.insert(id, running);
         id
     }
 
-    /// Advances a job after the store has replied to its call.
-    pub(crate) fn on_store_reply(
+    /// Advances a job after the store has applied its changes.
+    pub(crate) fn on_written(
         &mut self,
         cx: &mut EngineContext<'_>,
         io: &mut Io,
         id: u64,
-        reply: &StoreResult,
-    ) -> Progress {
-        match reply {
-            Ok(StoreResponse::Values(values)) => match self.overwrite(cx, id, values) {
-                None => self.execute(cx, id, values),
-                prepared => (prepared, None),
-            },
-            Ok(StoreResponse::Written) => {
-                let running = self.jobs.get(&id).filter(|it| it.is_synced && !it.is_applied);
-                let Some(running) = running else { return (None, self.finish(cx, id, None)) };
-                self.syncs.join(running.write_number, id, || {
-                    let token = io.next_id();
-                    cx.request_store(token, sync_call());
-                    token
-                });
-                self.on_applied(cx, id);
-                (None, None)
-            }
-            Ok(StoreResponse::Page { .. }) => unreachable!("jobs do not scan"),
-            Err(StoreError::Corruption) if planted(Bug::CorruptionReadAsMissing) => {
-                let count = self.jobs.get(&id).map_or(0, |running| running.keys.len());
-                self.execute(cx, id, &vec![None; count])
-            }
-            Err(error) => (None, self.finish(cx, id, Some(*error))),
-        }
+    ) -> Option<FinishedJob> {
+        let running = self.jobs.get(&id).filter(|it| it.is_synced && !it.is_applied);
+        let Some(running) = running else { return self.finish(cx, id, None) };
+        self.syncs.join(running.write_number, id, || {
+            let token = io.next_id();
+            cx.request_store(token, sync_call());
+            token
+        });
+        self.on_applied(cx, id);
+        None
     }
 
-    /// Like [`Replica::execute`], if the job can take the shortcut of [`overwrite`].
-    fn overwrite(
+    /// Ends a job whose store call has failed.
+    pub(crate) fn on_store_error(
+        &mut self,
+        cx: &mut EngineContext<'_>,
+        id: u64,
+        error: StoreError,
+    ) -> Progress {
+        if error == StoreError::Corruption && planted(Bug::CorruptionReadAsMissing) {
+            let count = self.jobs.get(&id).map_or(0, |running| running.keys.len());
+            return self.execute(cx, id, &vec![None; count]);
+        }
+        (None, self.finish(cx, id, Some(error)))
+    }
+
+    /// Like [`Replica::execute`], if the job can take the shortcut of [`overwrite`]. It then fills
+    /// the empty state that `prepared_of` returns for the id of its write, and returns that id.
+    #[inline]
+    pub(crate) fn overwrite<'a>(
         &mut self,
         cx: &mut EngineContext<'_>,
         id: u64,
         values: &[Option<Bytes>],
-    ) -> Option<PreparedWrite> {
+        prepared_of: impl FnOnce(u64) -> Option<&'a mut PreparedWrite>,
+    ) -> Option<u64> {
         let running = self.jobs.get_mut(&id)?;
         let (JobOwner::Write(write_id), [stored]) = (running.owner, values) else { return None };
-        let (replica, job) = ((&self.tablets, &mut self.heads), (write_id, &running.job));
-        let Applied { changes, prepared } = overwrite::apply(cx, replica, job, stored.as_ref())?;
+        let (replica, prepared) = ((&self.tablets, &mut self.heads), prepared_of(write_id)?);
+        let changes = overwrite::apply(cx, replica, &running.job, stored.as_ref(), prepared)?;
         if let Some(dot) = prepared.first_dot {
             running.update.dots.push(dot);
             self.pending_dots.push_back(dot);
         }
-        running.count_as_unsynced(&mut self.unsynced);
-        cx.request_store(id, StoreRequest::Write { changes, is_synced: false });
-        running.write_number = self.syncs.count_write();
-        Some(prepared)
+        let call = StoreRequest::Write { changes, is_synced: false };
+        running.write(cx, id, call, &mut self.unsynced, &mut self.syncs);
+        Some(write_id)
     }
 
     /// Applies a job to the stored `values` of its keys and writes the result.
     #[inline(never)]
-    fn execute(
+    pub(crate) fn execute(
         &mut self,
         cx: &mut EngineContext<'_>,
         id: u64,
@@ -253,7 +258,14 @@ impl Replica {
     ) -> Progress {
         let Some(running) = self.jobs.get_mut(&id) else { return (None, None) };
         if let Job::StoreIf { records, is_synced, .. } = &running.job {
-            // The stored records differ, or had to be read from disk. Fall back to a merge.
+            let replica = (&self.tablets, &mut self.heads);
+            if let ([record], [stored]) = (&records[..], values)
+                && let Some(changes) = overwrite::repeat(cx, replica, record, stored.as_ref())
+            {
+                let call = StoreRequest::Write { changes, is_synced: false };
+                running.write(cx, id, call, &mut self.unsynced, &mut self.syncs);
+                return (None, None);
+            }
             let (encoded, is_synced) = (records.clone(), *is_synced);
             let Some(records) = records::decode(&encoded) else {
                 return (None, self.finish(cx, id, Some(StoreError::Failed)));
@@ -308,7 +320,6 @@ impl Replica {
         if is_unchanged && !running.is_synced {
             return (prepared, self.finish(cx, id, None));
         }
-        running.count_as_unsynced(&mut self.unsynced);
         // Without changes, this call is already the sync.
         let call = match running.owner {
             JobOwner::DiskProbe(_)
@@ -318,8 +329,7 @@ impl Replica {
             _ if is_unchanged => StoreRequest::Write { changes, is_synced: true },
             _ => write_request(cx, running.owner, &running.keys, values, changes),
         };
-        cx.request_store(id, call);
-        running.write_number = self.syncs.count_write();
+        running.write(cx, id, call, &mut self.unsynced, &mut self.syncs);
         if is_unchanged {
             self.on_applied(cx, id);
         }
@@ -348,8 +358,7 @@ impl Replica {
     fn on_applied(&mut self, cx: &mut EngineContext<'_>, id: u64) {
         let Some(running) = self.jobs.get_mut(&id) else { return };
         running.is_applied = true;
-        let locks = LockSet::from_slice(&running.locks);
-        self.unlock(cx, &locks);
+        self.unlock(cx, id);
     }
 
     /// Ends a job that has written nothing.
@@ -359,8 +368,8 @@ impl Replica {
         id: u64,
         error: RequestError,
     ) -> Option<FinishedJob> {
-        let RunningJob { owner, locks, .. } = self.jobs.remove(&id)?;
-        self.unlock(cx, &locks);
+        self.unlock(cx, id);
+        let owner = self.jobs.remove(&id)?.owner;
         Some(FinishedJob { id, owner, result: JobResult::Rejected(error) })
     }
 
@@ -371,10 +380,10 @@ impl Replica {
         id: u64,
         error: Option<StoreError>,
     ) -> Option<FinishedJob> {
-        let running = self.jobs.remove(&id)?;
-        if !running.is_applied {
-            self.unlock(cx, &running.locks);
+        if !self.jobs.get(&id)?.is_applied {
+            self.unlock(cx, id);
         }
+        let running = self.jobs.get_mut(&id)?;
         if running.is_counted_as_unsynced && running.is_applied && error.is_some() {
             self.unsynced.on_sync_failed(&running.locks, self.newest_job_id);
         } else if running.is_counted_as_unsynced {
@@ -383,13 +392,13 @@ impl Replica {
         if running.is_applied && error.is_none() {
             self.unsynced.on_synced(id);
         }
-        let Update { records, dots, is_superseded } = running.update;
-        let status = StoreStatus::of(error, running.is_synced, is_superseded);
+        let Update { records, dots, is_superseded } = &mut running.update;
+        let status = StoreStatus::of(error, running.is_synced, *is_superseded);
         if error.is_some() && !dots.is_empty() {
             // See invariant 2.
             cx.identity.end();
         }
-        for dot in &dots {
+        for dot in &*dots {
             // Jobs usually finish in order.
             if self.pending_dots.front() == Some(dot) {
                 self.pending_dots.pop_front();
@@ -397,13 +406,15 @@ impl Replica {
                 self.pending_dots.remove(index);
             }
         }
-        let result = JobResult::Executed { status, records };
-        Some(FinishedJob { id, owner: running.owner, result })
+        let (owner, records) = (running.owner, std::mem::take(records));
+        self.jobs.discard(&id);
+        Some(FinishedJob { id, owner, result: JobResult::Executed { status, records } })
     }
 
-    /// Releases locks and starts the jobs that then hold all of theirs.
-    fn unlock(&mut self, cx: &mut EngineContext<'_>, locks: &[u64]) {
-        for lock in locks {
+    /// Releases the locks of a job, and starts the jobs that then hold all of theirs.
+    fn unlock(&mut self, cx: &mut EngineContext<'_>, id: u64) {
+        for index in 0.. {
+            let Some(lock) = self.jobs.get(&id).and_then(|it| it.locks.get(index)) else { return };
             if let Some(next_job_id) = self.locks.release(*lock)
                 && let Some(waiting) = self.jobs.get_mut(&next_job_id)
             {
@@ -458,25 +469,38 @@ impl RunningJob {
         syncs: &mut SharedSyncs<u64>,
     ) {
         let keys = keys_of(&self.keys, |key| key);
-        let Job::StoreIf { records, transitions, .. } = &self.job else {
-            self.reads_heads = heads.min_bytes.is_some();
-            let limit = if self.reads_heads { ReadLimit::Heads } else { ReadLimit::None };
-            let read = StoreRequest::Read(ColumnFamily::Records(cx.id), keys, limit);
-            return cx.request_store(id, read);
+        let (records, transitions) = match &self.job {
+            Job::StoreIf { records, transitions, .. } if !transitions.is_empty() => {
+                (records, transitions)
+            }
+            _ => {
+                self.reads_heads = heads.min_bytes.is_some();
+                let limit = if self.reads_heads { ReadLimit::Heads } else { ReadLimit::None };
+                let read = StoreRequest::Read(ColumnFamily::Records(cx.id), keys, limit);
+                return cx.request_store(id, read);
+            }
         };
         self.reads_heads = true;
         let call = fast_path::conditional_write(cx, keys, records, transitions);
-        self.count_as_unsynced(unsynced);
-        cx.request_store(id, call);
-        self.write_number = syncs.count_write();
+        self.write(cx, id, call, unsynced, syncs);
     }
 
-    /// Must be called before the store receives the changes, which are visible before their sync.
-    fn count_as_unsynced(&mut self, unsynced: &mut UnsyncedKeys) {
+    /// Issues a write. Its keys first count as unsynced, because it is visible before its sync.
+    #[inline(always)]
+    fn write(
+        &mut self,
+        cx: &mut EngineContext<'_>,
+        id: u64,
+        call: StoreRequest,
+        unsynced: &mut UnsyncedKeys,
+        syncs: &mut SharedSyncs<u64>,
+    ) {
         if self.is_synced && !self.is_counted_as_unsynced {
             self.is_counted_as_unsynced = true;
             unsynced.add(&self.locks);
         }
+        cx.request_store(id, call);
+        self.write_number = syncs.count_write();
     }
 }
 

@@ -51,6 +51,7 @@ impl LocalRead {
     }
 
     /// Returns the store call to issue.
+    #[inline]
     pub(crate) fn call(&self, cx: &EngineContext<'_>) -> StoreRequest {
         let table = ColumnFamily::Records(cx.id);
         match (&self.target, self.target.page_limits()) {
@@ -70,7 +71,18 @@ impl LocalRead {
         cx.count_read(self.keys(), reply);
     }
 
+    /// Returns the key and the stored bytes, if the read is for one record and has found it.
+    pub(super) fn only_record<'a>(
+        &'a self,
+        reply: &'a StoreResult,
+    ) -> Option<(&'a Bytes, &'a Bytes)> {
+        let Ok(StoreResponse::Values(values)) = reply else { return None };
+        let [stored] = &values[..] else { return None };
+        self.keys().next().zip(stored.as_ref())
+    }
+
     /// Handles the reply to [`LocalRead::call`].
+    #[inline]
     pub(crate) fn on_reply(&mut self, reply: StoreResult) -> LocalPage {
         let mut page = stored_page_of(self.keys(), self.target.is_reverse(), reply);
         if let Some((records, _)) = page.as_mut().filter(|_| self.reads_heads) {
@@ -88,6 +100,7 @@ impl LocalRead {
 
 /// Converts the reply to a read of `keys`, or to a scan, into a page. Returns `None` if the read
 /// failed.
+#[inline]
 pub(super) fn stored_page_of<'a>(
     keys: impl IntoIterator<Item = &'a Bytes>,
     is_reverse: bool,

@@ -3,20 +3,21 @@
 //! A job queues for all its locks at once, and each queue is in arrival order, so jobs cannot
 //! deadlock. A lock is identified by the hash of its key; a collision only causes needless waiting.
 
-use crate::base::id_map::IdMap;
+use crate::base::id_table::IdTable;
 use bytes::Bytes;
 use smallvec::SmallVec;
 use std::collections::VecDeque;
-use std::collections::hash_map::Entry;
 use xxhash_rust::xxh3::xxh3_64;
 
 /// The locks of one job, without duplicates.
 pub(super) type LockSet = SmallVec<[u64; 1]>;
 
+#[inline]
 pub(super) fn lock_of(key: &[u8]) -> u64 {
     xxh3_64(key)
 }
 
+#[inline]
 pub(super) fn locks_of(keys: &[Bytes]) -> LockSet {
     if let [key] = keys {
         return LockSet::from_buf([lock_of(key)]);
@@ -30,19 +31,20 @@ pub(super) fn locks_of(keys: &[Bytes]) -> LockSet {
 /// The locks that are held, each with the jobs that wait for it.
 #[derive(Debug, Default)]
 pub(super) struct LockTable {
-    waiters: IdMap<VecDeque<u64>>,
+    waiters: IdTable<VecDeque<u64>>,
 }
 
 impl LockTable {
     /// Takes the free locks and queues `job` for the others. Returns the number of the latter.
+    #[inline]
     pub(super) fn acquire(&mut self, job: u64, locks: &[u64]) -> usize {
         let mut missing_count = 0;
         for lock in locks {
-            match self.waiters.entry(*lock) {
-                Entry::Vacant(entry) => drop(entry.insert(VecDeque::new())),
-                Entry::Occupied(mut entry) => {
+            match self.waiters.get_mut(lock) {
+                None => self.waiters.insert(*lock, VecDeque::new()),
+                Some(waiters) => {
                     missing_count += 1;
-                    entry.get_mut().push_back(job);
+                    waiters.push_back(job);
                 }
             }
         }
@@ -50,10 +52,12 @@ impl LockTable {
     }
 
     /// Releases a lock and returns the job that now holds it, if any.
+    #[inline]
     pub(super) fn release(&mut self, lock: u64) -> Option<u64> {
-        let mut waiters = self.waiters.remove(&lock)?;
-        let next = waiters.pop_front()?;
-        self.waiters.insert(lock, waiters);
-        Some(next)
+        let next = self.waiters.get_mut(&lock)?.pop_front();
+        if next.is_none() {
+            self.waiters.discard(&lock);
+        }
+        next
     }
 }

@@ -1,4 +1,4 @@
-//! Coordinates a blind write of one key on the stored bytes, if [`overwrite`] can apply it.
+//! Applies a blind write of one key to the stored bytes, if [`overwrite`] can apply it.
 //!
 //! This is a shortcut for [`Update`](super::apply::Update), with the same result. It rejects
 //! nothing: whatever is unusual about a write sends it to the general path.
@@ -8,31 +8,27 @@ use super::job::{Job, PreparedWrite};
 use super::summary::{digest_change, tombstone_change};
 use super::tablets::TabletStates;
 use crate::protocol::EngineContext;
-use crate::quorum::message::{Records, Transition, Transitions};
+use crate::quorum::message::Transition;
 use crate::quorum::records::tablet_of;
 use crate::quorum::timing::clock_error;
-use crate::request::{Contexts, Write};
+use crate::request::Write;
 use crate::storage::{Change, ColumnFamily, hash_of};
 use crate::version::{
-    BlindWrite, CausalContext, Dot, RecordView, Watermark, envelope_of, head_of, overwrite,
+    BlindWrite, CausalContext, Dot, Overwritten, Record, RecordView, VersionVector, Watermark,
+    envelope_of, head_of, overwrite, repeat_overwrite,
 };
 use bytes::Bytes;
 
-/// A write that has been applied to its record.
-pub(super) struct Applied {
-    pub(super) changes: Vec<Change>,
-    pub(super) prepared: PreparedWrite,
-}
-
-/// Applies the job of the write `write_id` to `stored`, which may be only the start of a large
-/// record. Assigns a dot only if it returns a result.
+/// Applies a job to `stored`, which may be only the start of a large record, and returns the store
+/// changes. Only then has it assigned a dot, and filled the empty `prepared`.
 #[inline]
 pub(super) fn apply(
     cx: &mut EngineContext<'_>,
     (tablets, heads): (&TabletStates, &mut RecordHeads),
-    (write_id, job): (u64, &Job),
+    job: &Job,
     stored: Option<&Bytes>,
-) -> Option<Applied> {
+    prepared: &mut PreparedWrite,
+) -> Option<Vec<Change>> {
     let Job::Coordinate { write, actor, pre_read, deadline_us, .. } = job else { return None };
     let Write { entries, operation, age_ms: None, deferred_at: None, .. } = &**write else {
         return None;
@@ -42,9 +38,9 @@ pub(super) fn apply(
     if !is_usual || clock_error(cx).is_some() {
         return None;
     }
-    let (key, no_watermark) = (entry.key.stored(), Watermark::NONE);
+    let key = entry.key.stored();
     let tablet = tablet_of(cx, key);
-    let watermark = tablets.get_watermark(tablet).unwrap_or(&no_watermark);
+    let watermark = tablets.get_watermark(tablet).unwrap_or(const { &Watermark::NONE });
     let last_dot = cx.identity.last_dot()?;
     let dot = Dot { counter: last_dot.counter + 1, ..last_dot }.with_actor(*actor);
     if stored.is_none() && watermark.covers(dot) {
@@ -54,37 +50,69 @@ pub(super) fn apply(
     let (operation, expires, value) = (*operation, entry.expires, entry.value.as_deref());
     let blind_write = BlindWrite { dot, min_time, operation, expires, value };
     let old = stored.map(|stored| head_of(stored));
-    let mut result = None;
-    let record = cx.bytes(|bytes| result = overwrite(key, old, blind_write, bytes));
+    let (mut context, mut result) = (VersionVector::EMPTY, None);
+    let record = cx.bytes(|bytes| result = overwrite(key, old, blind_write, &mut context, bytes));
     let result = result?;
-    let first_dot = cx.identity.next_dot();
+    (prepared.first_dot, prepared.time) = (cx.identity.next_dot(), result.time);
 
-    let is_large = heads.is_large(&record);
-    let tombstone_flags = (result.was_tombstone, value.is_none() || expires.is_some());
-    let stored_form = if is_large { envelope_of(&record, result.value) } else { record.clone() };
-    let mut changes = Vec::with_capacity(2);
-    changes.push(Change::Put(ColumnFamily::Records(cx.id), key.clone(), stored_form));
-    changes.push(digest_change(cx, key, result.hash_delta));
-    if tombstone_flags != (false, false) {
-        changes.extend(tombstone_change(cx, key, tombstone_flags.0, tombstone_flags.1));
-        changes.extend(tombstone_flags.1.then_some(Change::AllowReserve));
+    let record = (key.clone(), record);
+    let changes = changes_of(cx, heads, &record, stored, &result);
+    // A sole replica sends nothing, and the hashes are a tenth of its work.
+    if let Some(stored) = stored
+        && cx.members(tablet).any(|node| node != cx.node)
+        && Record::has_supported_version(stored)
+        && !heads.is_large(stored)
+        && !heads.is_large(&record.1)
+    {
+        let Overwritten { hash_delta, tombstone_flags, .. } = result;
+        prepared.transitions.push(Transition::new(
+            hash_of(stored),
+            hash_delta,
+            tombstone_flags,
+            &record,
+        ));
     }
-    let records = Records::from_buf([(key.clone(), record)]);
-    let mut transitions = Transitions::new();
-    match stored.zip(old) {
-        Some((stored, head)) if head.len() < stored.len() => {
-            heads.hit_count += u64::from(RecordView::parse_stored(stored, 0).is_none());
-        }
-        // A sole replica sends nothing, and the hashes are a tenth of its work.
-        _ if cx.members(tablet).all().nth(1).is_none() => {}
-        Some((stored, _)) if !is_large && !heads.is_large(stored) => {
-            let (old_hash, delta) = (hash_of(stored), result.hash_delta);
-            transitions.push(Transition::new(old_hash, delta, tombstone_flags, &records[0]));
-        }
-        _ => {}
+    prepared.records.push(record);
+    prepared.contexts.push(CausalContext { context, operations: vec![operation] });
+    Some(changes)
+}
+
+/// Returns the changes that store a peer's `record`, if a blind write makes exactly that record of
+/// `stored`. Merging the two would have the same result.
+pub(super) fn repeat(
+    cx: &EngineContext<'_>,
+    (tablets, heads): (&TabletStates, &mut RecordHeads),
+    record: &(Bytes, Bytes),
+    stored: Option<&Bytes>,
+) -> Option<Vec<Change>> {
+    let (dot, result) = repeat_overwrite(&record.0, stored.map(|it| head_of(it)), &record.1)?;
+    // A delayed message must not recreate a key that was purged.
+    let is_old = tablets.get_watermark(tablet_of(cx, &record.0)).is_some_and(|it| it.covers(dot));
+    (!is_old).then(|| changes_of(cx, heads, record, stored, &result))
+}
+
+#[inline(always)]
+fn changes_of(
+    cx: &EngineContext<'_>,
+    heads: &mut RecordHeads,
+    (key, record): &(Bytes, Bytes),
+    stored: Option<&Bytes>,
+    result: &Overwritten,
+) -> Vec<Change> {
+    let is_head = |it: &Bytes| {
+        !Record::has_supported_version(it) && RecordView::parse_stored(it, 0).is_none()
+    };
+    heads.hit_count += u64::from(stored.is_some_and(is_head));
+    let stored_form = match heads.is_large(record) {
+        true => envelope_of(record, result.value.clone()),
+        false => record.clone(),
+    };
+    let put = Change::Put(ColumnFamily::Records(cx.id), key.clone(), stored_form);
+    let mut changes = vec![put, digest_change(cx, key, result.hash_delta)];
+    let (was_tombstone, is_tombstone) = result.tombstone_flags;
+    if was_tombstone || is_tombstone {
+        changes.extend(tombstone_change(cx, key, was_tombstone, is_tombstone));
+        changes.extend(is_tombstone.then_some(Change::AllowReserve));
     }
-    let context = CausalContext { context: result.context, operations: vec![operation] };
-    let (contexts, time) = (Contexts::from_buf([context]), result.time);
-    let prepared = PreparedWrite { write_id, records, transitions, contexts, time, first_dot };
-    Some(Applied { changes, prepared })
+    changes
 }

@@ -3,8 +3,7 @@
 //! Reads above level `ONE` must not return such a value, because a power failure could undo it.
 
 use super::locks::lock_of;
-use crate::base::id_map::IdMap;
-use std::collections::hash_map::Entry;
+use crate::base::id_table::IdTable;
 use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -40,11 +39,13 @@ impl SharedCounts {
         &self.0[1 + (lock as usize & (self.0.len() - 2))]
     }
 
+    #[inline]
     fn add(&self, lock: u64) {
         self.bucket(lock).fetch_add(1, Ordering::Release);
         self.0[0].fetch_add(1, Ordering::Release);
     }
 
+    #[inline]
     fn remove(&self, lock: u64) {
         self.bucket(lock).fetch_sub(1, Ordering::Release);
         self.0[0].fetch_sub(1, Ordering::Release);
@@ -61,7 +62,7 @@ impl SharedCounts {
 /// The number of unsynced writes per key lock.
 #[derive(Debug, Default)]
 pub(super) struct UnsyncedKeys {
-    counts: IdMap<u32>,
+    counts: IdTable<u32>,
     pub(super) shared: SharedCounts,
     /// Locks whose sync failed, as pairs of the newest job id at that time and the lock. A
     /// successful sync by any later job covers them.
@@ -70,21 +71,26 @@ pub(super) struct UnsyncedKeys {
 
 impl UnsyncedKeys {
     /// Counts a write. Must be called before the store receives it.
+    #[inline]
     pub(super) fn add(&mut self, locks: &[u64]) {
         for lock in locks {
-            *self.counts.entry(*lock).or_default() += 1;
+            match self.counts.get_mut(lock) {
+                Some(count) => *count += 1,
+                None => self.counts.insert(*lock, 1),
+            }
             self.shared.add(*lock);
         }
     }
 
     /// Stops counting a write that was synced, or that the store never applied.
+    #[inline]
     pub(super) fn remove(&mut self, locks: &[u64]) {
         for lock in locks {
-            if let Entry::Occupied(mut count) = self.counts.entry(*lock) {
+            if let Some(count) = self.counts.get_mut(lock) {
                 self.shared.remove(*lock);
-                *count.get_mut() -= 1;
-                if *count.get() == 0 {
-                    count.remove();
+                *count -= 1;
+                if *count == 0 {
+                    self.counts.discard(lock);
                 }
             }
         }
@@ -96,6 +102,7 @@ impl UnsyncedKeys {
     }
 
     /// Stops counting the writes whose failed sync is covered by the sync of `job`.
+    #[inline]
     pub(super) fn on_synced(&mut self, job: u64) {
         if !self.failed.is_empty() {
             let covered = self.failed.extract_if(.., |(newest_job_id, _)| *newest_job_id < job);

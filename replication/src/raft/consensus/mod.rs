@@ -149,6 +149,11 @@ impl Consensus {
         self.node.raft.raft_log.last_index()
     }
 
+    /// Like [`Consensus::last_index`], without the entries that a restart drops.
+    pub(super) fn stored_last_index(&self) -> u64 {
+        self.node.store().last_index
+    }
+
     pub(super) fn last(&self) -> Position {
         let log = &self.node.raft.raft_log;
         Position { term: log.last_term(), index: log.last_index() }
@@ -347,7 +352,7 @@ impl Consensus {
     #[inline]
     pub(super) fn has_ready(&self) -> bool {
         let (raft, stored) = (&self.node.raft, self.stored());
-        !raft.msgs.is_empty()
+        self.has_messages()
             || !raft.raft_log.unstable.entries.is_empty()
             || self.committed() != self.ready_commit
             || self.applicable_index() > self.delivered_index
@@ -399,12 +404,13 @@ impl Consensus {
         self.node.store().cached(index)
     }
 
+    pub(super) fn has_messages(&self) -> bool {
+        !self.node.raft.msgs.is_empty()
+    }
+
     /// Moves the messages of the last [`Consensus::take_ready`] to the empty `messages`.
     #[inline]
     pub(super) fn take_messages(&mut self, messages: &mut Vec<RaftMessage>) {
-        if self.node.raft.msgs.is_empty() {
-            return;
-        }
         messages.extend(self.node.raft.msgs.iter_mut().map(RaftMessage::from_raft));
         self.node.raft.msgs.clear();
         self.node.raft.msgs.shrink_to(KEPT_MESSAGE_COUNT);

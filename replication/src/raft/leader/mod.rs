@@ -2,6 +2,7 @@
 
 mod proposer;
 mod read_barrier;
+mod receipt_filter;
 mod steward;
 
 pub(super) use steward::FollowerStatus;
@@ -90,31 +91,36 @@ impl Leadership {
         }
     }
 
-    /// Continues the client requests as far as possible.
+    /// Continues the client requests as far as possible. While the replica `is_writing` to the
+    /// store, new writes collect for one entry.
     #[inline]
     pub(super) fn advance(
         &mut self,
         io: &mut Io<'_, '_>,
         consensus: &mut Consensus,
         replica: ReplicaView<'_>,
+        is_writing: bool,
     ) {
         if planted(Bug::RaftLeaderServesEarly) {
-            self.proposer.advance(io, replica.applied);
+            self.proposer.advance(io, consensus, replica.applied);
         }
         if !self.is_ready(replica) {
             return;
         }
-        let expires_ms = self.proposer.on_applied(io, replica.visible.position.index);
-        self.note_expiry(expires_ms);
-        // A read must see all changes up to its version, or a watch from there would miss some.
-        while replica.visible == replica.applied
-            && let Some(call) = self.reads.release(replica.visible.position.index)
-        {
-            reads::start(io, call, replica.visible.version);
+        if let expires_ms @ Some(_) = self.proposer.on_applied(io, replica.visible.position.index) {
+            self.note_expiry(expires_ms);
         }
-        self.reads.advance(io, consensus, replica.config);
-        if !consensus.is_transferring() {
-            self.proposer.advance(io, replica.applied);
+        if !self.reads.is_idle() {
+            // A read must see all changes up to its version, or a watch from it would miss some.
+            while replica.visible == replica.applied
+                && let Some(call) = self.reads.release(replica.visible.position.index)
+            {
+                reads::start(io, call, replica.visible.version);
+            }
+            self.reads.advance(io, consensus, replica.config);
+        }
+        if !is_writing && !consensus.is_transferring() {
+            self.proposer.advance(io, consensus, replica.applied);
         }
     }
 

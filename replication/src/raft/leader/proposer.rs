@@ -5,6 +5,8 @@
 //! yet form an overlay on the store. That is safe because an entry commits only with all earlier
 //! ones. Every result is logged, also a failed condition, so that a retry returns the same one.
 
+use super::receipt_filter::{ReceiptFilter, hash_of};
+use crate::base::id_table::IdTable;
 use crate::base::planted::{Bug, planted};
 use crate::raft::batch::BatchBuilder;
 use crate::raft::consensus::Consensus;
@@ -17,13 +19,12 @@ use crate::request::{RESULT_BYTES_MAX, Step, Verdict, VersionedValue};
 use crate::request::{Request, Response, Transaction, TransactionResult, Version};
 use crate::storage::bounded_read::{self, READ_BYTES_MAX};
 use crate::storage::{self, Keys, ReadLimit, StoreError, StoreRequest};
-use crate::version::OperationId;
 use bytes::Bytes;
 use smallvec::SmallVec;
 use std::collections::{BTreeMap, VecDeque};
 
 /// Limits of one batch: its transactions, the records that it reads, and its encoded size.
-const CALL_COUNT_MAX: usize = 128;
+const CALL_COUNT_MAX: usize = u128::BITS as usize;
 const READ_COUNT_MAX: usize = 256;
 const BATCH_BYTES_MAX: usize = 1 << 20;
 /// No batch starts while this many bytes are proposed and not applied.
@@ -34,18 +35,21 @@ const _: () = assert!(2 * (RESULT_BYTES_MAX + (1 << 20)) <= READ_BYTES_MAX);
 /// An entry of the expiry index that is due: the expiry time and the record's key.
 pub(super) type Expiry = (u64, Bytes);
 
-/// A batch that waits for its inputs from the store.
+/// A batch and its inputs.
 #[derive(Debug, Default)]
 struct Evaluation {
     id: u64,
-    calls: SmallVec<[Call; 1]>,
+    /// Its calls are the first ones of the queue.
+    call_count: usize,
     expiries: Vec<Expiry>,
     /// The values that the batch reads. A key is removed if its read did not yield it.
     values: Inputs,
     /// The keys that come from the store: whole, or with a value that may be cut short.
     stored_keys: Keys,
     head_keys: Keys,
-    /// For each call, its receipt in the current and in the previous generation.
+    /// A bit for each call that may be a retry.
+    possible_retries: u128,
+    /// For each of those, its receipt in the current and in the previous generation.
     receipts: storage::Values,
     awaited_count: u8,
 }
@@ -53,7 +57,7 @@ struct Evaluation {
 impl Evaluation {
     fn fill(&mut self, kind: Input, input: storage::Values) -> Result<(), StoreError> {
         match kind {
-            Input::Receipts => self.receipts = bounded_read::trim(input, 2 * self.calls.len()),
+            Input::Receipts => self.receipts = bounded_read::trim(input, usize::MAX),
             Input::Records => {
                 let mut records = bounded_read::trim(input, self.stored_keys.len()).into_iter();
                 for key in &self.stored_keys {
@@ -82,7 +86,8 @@ impl Evaluation {
 struct Proposal {
     index: u64,
     byte_count: usize,
-    operations: SmallVec<[OperationId; 1]>,
+    /// The hashes of its operations.
+    operations: SmallVec<[u64; 1]>,
     writes: SmallVec<[(Bytes, Option<VersionedValue>); 1]>,
     /// The earliest time at which the expiry index needs attention because of this entry.
     expires_ms: Option<u64>,
@@ -94,15 +99,18 @@ pub(super) struct Proposer {
     expiries: Vec<Expiry>,
     /// The head of an expired record lacked its expiry time, so the next batch reads no heads.
     needs_whole_records: bool,
-    evaluation: Option<Evaluation>,
+    /// The batch that waits for the store.
+    evaluation: Option<Box<Evaluation>>,
     proposals: VecDeque<Proposal>,
     unapplied_bytes: usize,
     /// The latest value of each key in the first `overlay_count` proposals, with the index of its
     /// entry. The others are added only when a batch reads, so blind writes never pay for it.
     overlay: BTreeMap<Bytes, (u64, Option<VersionedValue>)>,
     overlay_count: usize,
-    /// The result of each operation in `proposals`, and the attempts that wait for it.
-    results: BTreeMap<OperationId, (TransactionResult, SmallVec<[Call; 1]>)>,
+    /// The result of each operation in `proposals`, and the attempts that wait for it. The key is
+    /// [`hash_of`] the operation, which is unique.
+    results: IdTable<(TransactionResult, SmallVec<[Call; 1]>)>,
+    filter: ReceiptFilter,
     /// The latest version and generation that this leader has proposed.
     version: Version,
     generation: u64,
@@ -120,6 +128,12 @@ fn transaction(call: &Call) -> &Transaction {
 fn expiring_keys(transaction: &Transaction) -> impl Iterator<Item = &Bytes> {
     let steps = transaction.steps.iter();
     steps.filter(|it| matches!(it, Step::Put { expires: Some(_), .. })).map(|it| it.key().stored())
+}
+
+/// Returns true only if a transaction has neither a [`read_set`] nor [`expiring_keys`].
+fn is_blind(Transaction { conditions, steps, .. }: &Transaction) -> bool {
+    conditions.is_empty()
+        && steps.iter().all(|it| matches!(it, Step::Put { expires: None, .. } | Step::Delete(_)))
 }
 
 /// Returns the earlier of two times, where `None` is never.
@@ -147,65 +161,93 @@ impl Proposer {
     }
 
     pub(super) fn drop_expired(&mut self, now_us: u64) {
-        self.queue.retain(|call| now_us < call.deadline_us);
+        let mut evaluated = 0..self.evaluation.as_ref().map_or(0, |batch| batch.call_count);
+        self.queue.retain(|call| evaluated.next().is_some() || now_us < call.deadline_us);
     }
 
-    /// Adds `call` to an earlier attempt that is in the log, or returns it.
-    #[inline]
-    fn join_earlier_attempt(&mut self, io: &mut Io<'_, '_>, call: Call) -> Option<Call> {
-        let Some((_, calls)) = self.results.get_mut(&transaction(&call).operation) else {
-            return Some(call);
-        };
+    /// Makes `call` wait for the earlier attempt that is in `results` under `hash`.
+    #[cold]
+    fn join_earlier_attempt(&mut self, io: &mut Io<'_, '_>, hash: u64, call: Call) {
+        let (_, calls) = self.results.get_mut(&hash).expect("the attempt is in the log");
         io.shared.counters.deduplicated += 1;
         calls.retain(|earlier| earlier.caller != call.caller);
         calls.push(call);
-        None
     }
 
-    /// Starts reading the inputs of the next batch, if there is work and room for it. All entries
-    /// of earlier leaders must be in the store.
+    /// Proposes the next batch or starts reading its inputs, if there is work and room for it. All
+    /// entries of earlier leaders must be in the store.
     #[inline]
-    pub(super) fn advance(&mut self, io: &mut Io<'_, '_>, applied: &Applied) {
+    pub(super) fn advance(
+        &mut self,
+        io: &mut Io<'_, '_>,
+        consensus: &mut Consensus,
+        applied: &Applied,
+    ) {
         let has_work = !self.queue.is_empty() || !self.expiries.is_empty();
         if has_work && self.evaluation.is_none() && self.unapplied_bytes < UNAPPLIED_BYTES_MAX {
-            self.start_batch(io, applied);
+            self.start_batch(io, consensus, applied);
         }
     }
 
-    fn start_batch(&mut self, io: &mut Io<'_, '_>, applied: &Applied) {
+    #[inline(never)]
+    fn start_batch(&mut self, io: &mut Io<'_, '_>, consensus: &mut Consensus, applied: &Applied) {
         self.version = self.version.max(applied.version);
         self.generation = self.generation.max(applied.generation);
+        self.filter.start(if planted(Bug::RaftFilterTrustedEarly) {
+            0
+        } else {
+            applied.empty_generation
+        });
+        let needs_no_inputs = |call: &Call| {
+            is_blind(transaction(call))
+                && io.now_us() < call.deadline_us
+                && !self.filter.may_contain(self.generation, hash_of(transaction(call).operation))
+        };
+        let call_count = self.queue.len().min(CALL_COUNT_MAX);
+        if self.expiries.is_empty() && (0..call_count).all(|it| needs_no_inputs(&self.queue[it])) {
+            return self.propose(io, consensus, call_count, None);
+        }
+        let mut batch = self.read_inputs(io);
+        match batch.awaited_count {
+            0 => self.propose(io, consensus, batch.call_count, Some(&mut batch)),
+            _ => self.evaluation = Some(batch),
+        }
+    }
+
+    /// Chooses the calls of a batch, and starts reading the inputs that the overlay lacks.
+    fn read_inputs(&mut self, io: &mut Io<'_, '_>) -> Box<Evaluation> {
         let (id, expiries) = (io.shared.next_id(), std::mem::take(&mut self.expiries));
         let mut expiring: Vec<Bytes> = expiries.iter().map(|(_, key)| key.clone()).collect();
-        let mut batch = Evaluation { id, expiries, ..Evaluation::default() };
-        let mut receipt_keys = Vec::with_capacity(2 * self.queue.len().min(CALL_COUNT_MAX));
-        while batch.calls.len() < CALL_COUNT_MAX
+        let mut batch = Box::new(Evaluation { id, expiries, ..Evaluation::default() });
+        let (mut queue, mut receipt_keys) = (std::mem::take(&mut self.queue), Vec::new());
+        while batch.call_count < CALL_COUNT_MAX
             && batch.stored_keys.len() + expiring.len() < READ_COUNT_MAX
-            && let Some(call) = self.queue.pop_front()
+            && let Some(call) = queue.get(batch.call_count)
         {
-            if io.now_us() >= call.deadline_us {
+            let (transaction, is_expired) = (transaction(call), io.now_us() >= call.deadline_us);
+            let hash = hash_of(transaction.operation);
+            if is_expired || self.results.contains_key(&hash) {
+                if let Some(call) = queue.remove(batch.call_count).filter(|_| !is_expired) {
+                    self.join_earlier_attempt(io, hash, call);
+                }
                 continue;
             }
-            let Some(call) = self.join_earlier_attempt(io, call) else { continue };
-            let transaction = transaction(&call);
             read_set(transaction).for_each(|key| {
                 if self.add_input(&mut batch.values, key) {
                     batch.stored_keys.push(key.clone());
                 }
             });
             expiring_keys(transaction).for_each(|key| expiring.push(key.clone()));
-            for generation in [self.generation, self.generation.saturating_sub(1)] {
-                receipt_keys.push(io.key(&receipt_key(
-                    io.tablet,
-                    generation,
-                    transaction.operation,
-                )));
+            if self.filter.may_contain(self.generation, hash) {
+                batch.possible_retries |= 1 << batch.call_count;
+                for generation in [self.generation, self.generation.saturating_sub(1)] {
+                    let key = receipt_key(io.tablet, generation, transaction.operation);
+                    receipt_keys.push(io.key(&key));
+                }
             }
-            batch.calls.push(call);
+            batch.call_count += 1;
         }
-        if batch.calls.is_empty() && batch.expiries.is_empty() {
-            return;
-        }
+        self.queue = queue;
         // These come last, so that a key that a transaction reads is read whole.
         let needs_whole_records = std::mem::take(&mut self.needs_whole_records);
         for key in expiring {
@@ -220,17 +262,17 @@ impl Proposer {
             io.store(Purpose::Input(id, input), request);
             batch.awaited_count += 1;
         };
-        read(Input::Receipts, bounded_read::request(state, receipt_keys.into()));
+        if !receipt_keys.is_empty() {
+            read(Input::Receipts, bounded_read::request(state, receipt_keys.into()));
+        }
         if !batch.stored_keys.is_empty() {
             read(Input::Records, bounded_read::request(records, batch.stored_keys.clone()));
         }
         if !batch.head_keys.is_empty() {
-            read(
-                Input::Heads,
-                StoreRequest::Read(records, batch.head_keys.clone(), ReadLimit::Heads),
-            );
+            let keys = batch.head_keys.clone();
+            read(Input::Heads, StoreRequest::Read(records, keys, ReadLimit::Heads));
         }
-        self.evaluation = Some(batch);
+        batch
     }
 
     /// Adds `key` to `values`. Returns true if it is new there and must be read from the store.
@@ -261,54 +303,68 @@ impl Proposer {
         };
         let stored = input.and_then(|input| batch.fill(kind, input));
         batch.awaited_count -= 1;
-        let Some(batch) = self.evaluation.take_if(|it| it.awaited_count == 0 || stored.is_err())
+        let Some(mut batch) =
+            self.evaluation.take_if(|it| it.awaited_count == 0 || stored.is_err())
         else {
             return Ok(());
         };
         match stored {
-            Err(error) => batch.calls.into_iter().for_each(|call| reads::fail(io, call, error)),
-            // The next leader must have the whole log.
-            Ok(()) if consensus.is_transferring() => {
-                batch.calls.into_iter().rev().for_each(|call| self.queue.push_front(call));
-                self.expire(batch.expiries);
+            Err(error) => {
+                self.queue.drain(..batch.call_count).for_each(|call| reads::fail(io, call, error))
             }
-            Ok(()) => self.propose(io, consensus, batch),
+            // The next leader must have the whole log.
+            Ok(()) if consensus.is_transferring() => self.expire(batch.expiries),
+            Ok(()) => self.propose(io, consensus, batch.call_count, Some(&mut batch)),
         }
         stored
     }
 
-    fn next_version(&self, io: &Io<'_, '_>) -> Version {
-        Version(io.wall_us().max(self.version.0 + 1))
+    fn next_version(&self, wall_us: u64) -> Version {
+        Version(wall_us.max(self.version.0 + 1))
     }
 
-    fn propose(&mut self, io: &mut Io<'_, '_>, consensus: &mut Consensus, batch: Evaluation) {
-        let Evaluation { calls, expiries, mut values, receipts, .. } = batch;
-        let mut builder = std::mem::take(&mut io.shared.builder);
-        builder.start(self.generation);
-        let mut proposal = Proposal { index: consensus.last_index() + 1, ..Proposal::default() };
-        for (expires_ms, key) in expiries {
-            let Some(value) = values.get(&key) else {
+    /// Evaluates up to `call_count` calls and logs them. Without `batch`, they need no inputs.
+    fn propose(
+        &mut self,
+        io: &mut Io<'_, '_>,
+        consensus: &mut Consensus,
+        call_count: usize,
+        batch: Option<&mut Evaluation>,
+    ) {
+        let (mut no_values, wall_us) = (Inputs::new(), io.wall_us());
+        let (values, expiries, possible_retries, receipts) = match batch {
+            Some(it) => (&mut it.values, &it.expiries[..], it.possible_retries, &it.receipts[..]),
+            None => (&mut no_values, &[][..], 0, &[][..]),
+        };
+        io.shared.builder.start(self.generation);
+        let mut proposal = Proposal::default();
+        for &(expires_ms, ref key) in expiries {
+            let Some(value) = values.get(key) else {
                 self.needs_whole_records = true;
-                self.expiries.push((expires_ms, key));
+                self.expiries.push((expires_ms, key.clone()));
                 continue;
             };
-            builder.unindex(&key, expires_ms);
+            io.shared.builder.unindex(key, expires_ms);
             // More entries of the index may be due.
             proposal.expires_ms = Some(0);
             if value.as_ref().is_some_and(|value| value.expires == Some(expires_ms)) {
                 io.shared.counters.expired += 1;
-                self.version = self.next_version(io);
-                self.add_write((&mut builder, &mut proposal), &mut values, key, None);
+                self.version = self.next_version(wall_us);
+                self.add_write((&mut io.shared.builder, &mut proposal), values, key.clone(), None);
             }
         }
-        let mut calls = calls.into_iter().peekable();
-        for (index, receipts) in receipts.chunks_exact(2).enumerate() {
-            let is_known = |key| values.contains_key(key);
-            let has_inputs = calls.peek().is_some_and(|it| read_set(transaction(it)).all(is_known));
+        let mut receipts = receipts.chunks_exact(2);
+        for index in 0..call_count {
+            let has_inputs =
+                read_set(transaction(&self.queue[0])).all(|it| values.contains_key(it));
             // The keys of the first call are read first, so no later batch would have more of them.
-            let fits = builder.byte_count() < BATCH_BYTES_MAX && (has_inputs || index == 0);
-            let Some(call) = calls.next_if(|_| fits) else { break };
-            let receipt = receipts.iter().flatten().next();
+            let fits =
+                io.shared.builder.byte_count() < BATCH_BYTES_MAX && (has_inputs || index == 0);
+            let own =
+                if possible_retries >> index & 1 == 1 { receipts.next() } else { Some(&[][..]) };
+            let Some(own) = own.filter(|_| fits) else { break };
+            let Some(call) = self.queue.pop_front() else { break };
+            let receipt = own.iter().flatten().next();
             if let Some(receipt) = receipt.filter(|_| !planted(Bug::RaftRetryAppliedTwice)) {
                 io.shared.counters.deduplicated += 1;
                 match postcard::from_bytes(receipt) {
@@ -317,32 +373,38 @@ impl Proposer {
                 }
                 continue;
             }
-            let Some(call) = self.join_earlier_attempt(io, call) else { continue };
-            let (version, operation) = (self.next_version(io), transaction(&call).operation);
-            let now_ms = io.wall_us() / 1000;
-            let (verdict, mut writes) = match has_inputs {
-                true => evaluate(transaction(&call), &values, version, now_ms),
-                false => (Verdict::ResultTooLarge, Writes::new()),
+            let (version, operation) = (self.next_version(wall_us), transaction(&call).operation);
+            let hash = hash_of(operation);
+            if self.results.contains_key(&hash) {
+                self.join_earlier_attempt(io, hash, call);
+                continue;
+            }
+            let mut writes = Writes::new();
+            let verdict = match has_inputs {
+                true => {
+                    evaluate(transaction(&call), values, (version, wall_us / 1000), &mut writes)
+                }
+                false => Verdict::ResultTooLarge,
             };
             for (key, value) in &mut writes {
                 self.version = version;
                 let (key, value) = (Bytes::clone(key), value.take());
-                self.add_write((&mut builder, &mut proposal), &mut values, key, value);
+                self.add_write((&mut io.shared.builder, &mut proposal), values, key, value);
             }
             drop(writes);
             let result = TransactionResult { verdict, version: self.version };
-            builder.receipt(operation, &result);
-            proposal.operations.push(operation);
-            self.results.insert(operation, (result, SmallVec::from_buf([call])));
+            io.shared.builder.receipt(operation, &result);
+            proposal.operations.push(hash);
+            self.filter.add(&io.cx.budgets.filters, self.generation, hash);
+            self.results.insert_with(hash, || (result, SmallVec::from_buf([call])));
         }
-        calls.rev().for_each(|call| self.queue.push_front(call));
         if !proposal.operations.is_empty() || proposal.expires_ms.is_some() {
-            proposal.byte_count = builder.byte_count();
+            proposal.byte_count = io.shared.builder.byte_count();
             self.unapplied_bytes += proposal.byte_count;
-            consensus.propose(false, builder.finish(self.version, io.cx.arena));
+            let data = io.shared.builder.finish(self.version, io.cx.arena);
+            proposal.index = consensus.propose(false, data);
             self.proposals.push_back(proposal);
         }
-        io.shared.builder = builder;
     }
 
     /// Adds a write at the current version to the entry, and makes it visible to later ones.
@@ -376,6 +438,7 @@ impl Proposer {
     ) {
         if self.generation <= applied.generation && !consensus.is_transferring() {
             self.generation = applied.generation + 1;
+            self.filter.advance(self.generation);
             self.version = self.version.max(applied.version);
             consensus.propose(
                 false,
@@ -395,6 +458,7 @@ impl Proposer {
         expires_ms
     }
 
+    #[inline(never)]
     fn complete_first(&mut self, io: &mut Io<'_, '_>, index: u64) -> Option<u64> {
         let proposal = self.proposals.pop_front()?;
         self.unapplied_bytes -= proposal.byte_count;
@@ -419,9 +483,8 @@ impl Proposer {
 
     /// Returns all calls to their callers, because the leadership has ended.
     pub(super) fn abandon(self, io: &mut Io<'_, '_>) {
-        let evaluated = self.evaluation.into_iter().flat_map(|batch| batch.calls);
-        evaluated.chain(self.queue).for_each(|call| io.decline(call.caller));
-        for call in self.results.into_values().flat_map(|(_, calls)| calls) {
+        self.queue.iter().for_each(|call| io.decline(call.caller));
+        for call in self.results.values().flat_map(|(_, calls)| calls) {
             let reply = Reply::Retry { leader: None, was_proposed: true, is_disk_full: false };
             io.reply(call.caller, reply);
         }

@@ -21,16 +21,25 @@ pub(super) struct CatchUp {
     page_requests: BTreeMap<NodeId, PageRequest>,
     /// Entries for a follower are not read from the store before this time.
     next_fetch_us: u64,
+    /// No follower has needed such entries since the last response or tick.
+    is_checked: bool,
 }
 
 impl CatchUp {
+    /// Makes [`CatchUp::fetch_entries`] look at the progress of the followers again.
+    pub(super) fn check_followers(&mut self) {
+        self.is_checked = false;
+    }
+
     /// Starts reading entries that a follower needs and that are no longer in memory.
     #[inline]
     pub(super) fn fetch_entries(&mut self, io: &mut Io<'_, '_>, consensus: &Consensus) {
-        if consensus.is_leader()
-            && io.now_us() >= self.next_fetch_us
-            && let Some((to, indexes)) = consensus.missing_entries()
-        {
+        if self.is_checked || !consensus.is_leader() || io.now_us() < self.next_fetch_us {
+            return;
+        }
+        let missing = consensus.missing_entries();
+        self.is_checked = missing.is_none();
+        if let Some((to, indexes)) = missing {
             self.next_fetch_us = u64::MAX;
             let span = log_span(io.tablet, indexes.start, indexes.end);
             let scan = StoreRequest::Scan(

@@ -125,7 +125,8 @@ impl Election {
             let rivals = io.placement().members().read.iter().take_while(|it| **it != id.node());
             let rivals = rivals.filter(|it| Some(**it) != lost && !io.cx.is_impaired(**it));
             let rank = rivals.filter(|it| !is_suspect(io.cx, **it)).count();
-            now_us + rank as u64 * RANK_DELAY_US + u64::from(!is_fit) * UNFIT_DELAY_US
+            let gives_way = !is_fit && !config.has_voters(&[id.node()]);
+            now_us + rank as u64 * RANK_DELAY_US + u64::from(gives_way) * UNFIT_DELAY_US
         });
         if now_us >= campaign_us && is_durable {
             self.retry_us = (2 * self.retry_us).clamp(RETRY_US_MIN, RETRY_US_MAX);

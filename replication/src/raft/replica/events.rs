@@ -11,12 +11,13 @@ use crate::cluster::Phase;
 use crate::membership::ClusterTime;
 use crate::raft::config::{Config, Member};
 use crate::raft::confirmation::Claim;
-use crate::raft::consensus::{Class, Consensus, Entry, Position, RaftMessage, StoredLog};
+use crate::raft::consensus::{Class, Consensus, Entry, Position, RaftMessage};
 use crate::raft::full_disk::adds_data;
 use crate::raft::io::{Call, Input, Io, Purpose, timeline_version};
 use crate::raft::layout::{self, Applied, ReplicaState, StoredGroup};
 use crate::raft::leader::{FollowerStatus, Leadership, ReplicaView};
 use crate::raft::message::{Message, PageRequest, Recency, Reply};
+use crate::raft::opening::{Opening, UnsavedEntries};
 use crate::raft::reads;
 use crate::raft::writer::Writer;
 use crate::request::{Request, RequestError, Response};
@@ -29,6 +30,7 @@ pub(crate) struct Replica {
     /// The entries whose changes are issued to the store, and those whose changes are complete.
     pub(super) applied: Applied,
     pub(super) visible: Applied,
+    pub(super) unsaved: UnsavedEntries,
     pub(super) generation_since_us: u64,
     /// The term in the last stored state, and the number of the write that stored it.
     pub(super) stored_term: (u64, u64),
@@ -78,22 +80,21 @@ macro_rules! history {
 }
 
 pub(super) fn save_entry(io: &mut Io<'_, '_>, writer: &mut Writer, entry: &Entry) {
-    let key = io.key(&layout::log_key(io.tablet, entry.position.index));
-    writer.push(Change::Put(io.state(), key, io.cx.bytes(|bytes| entry.encode(bytes))));
+    let key = layout::log_key(io.tablet, entry.position.index);
+    let mut value = io.cx.bytes(|bytes| {
+        bytes.extend_from_slice(&key);
+        entry.encode(bytes);
+    });
+    writer.push(Change::Put(io.state(), value.split_to(key.len()), value));
 }
 
 impl Replica {
     /// Starts a replica from its stored state. Returns `None` if that is inconsistent.
-    pub(crate) fn open(
-        io: &Io<'_, '_>,
-        writer: &mut Writer,
-        (state, log): (ReplicaState, StoredLog),
-        applied: Applied,
-        entries: Vec<Entry>,
-    ) -> Option<Replica> {
+    pub(crate) fn open(io: &Io<'_, '_>, writer: &mut Writer, opening: Opening) -> Option<Replica> {
+        let Opening { state, log, applied, entries, unsaved, is_corrupt } = opening;
         let id = Member::new(io.cx.node, state.created);
         let consensus = Consensus::new(id, &state.config, log, applied.position.index, entries)?;
-        Some(Replica {
+        let replica = Replica {
             // The previous process may have written more than it synced.
             stored_term: (consensus.term(), writer.require_sync()),
             election: Election::new(consensus.term()),
@@ -101,6 +102,7 @@ impl Replica {
             consensus,
             applied,
             visible: applied,
+            unsaved,
             generation_since_us: io.now_us(),
             leadership: None,
             retention: Retention::default(),
@@ -110,10 +112,15 @@ impl Replica {
             missed_start: None,
             catch_up: CatchUp::default(),
             deferred_reads: Vec::new(),
-            is_corrupt: false,
+            is_corrupt,
             is_frozen: false,
             next_report_us: 0,
-        })
+        };
+        if is_corrupt {
+            // Replaying entries over newer data makes the receipts of later ones meaningless.
+            replica.save_state(io, writer);
+        }
+        Some(replica)
     }
 
     /// Creates an empty replica. Without the first configuration, it starts from a snapshot.
@@ -124,11 +131,8 @@ impl Replica {
         founders: Option<Config>,
     ) -> Replica {
         let (lacks_data, config) = (founders.is_none(), founders.unwrap_or_default());
-        let stored = (
-            ReplicaState { created, config, lacks_data, ..Default::default() },
-            StoredLog::default(),
-        );
-        let replica = Replica::open(io, writer, stored, Applied::default(), Vec::new());
+        let state = ReplicaState { created, config, lacks_data, ..Default::default() };
+        let replica = Replica::open(io, writer, Opening { state, ..Opening::default() });
         let replica = replica.expect("an empty replica is consistent");
         replica.save_state(io, writer);
         Replica { has_records: !lacks_data, ..replica }
@@ -193,7 +197,8 @@ impl Replica {
         writer.push(Change::Put(io.state(), key, value));
     }
 
-    pub(super) fn save_applied(&self, io: &mut Io<'_, '_>, writer: &mut Writer) {
+    pub(super) fn save_applied(&mut self, io: &mut Io<'_, '_>, writer: &mut Writer) {
+        self.unsaved = UnsavedEntries::default();
         let key = io.key(&layout::applied_key(io.tablet));
         let value = io.cx.bytes(|bytes| layout::put_state(bytes, &self.applied));
         writer.push(Change::Put(io.state(), key, value));
@@ -296,6 +301,7 @@ impl Replica {
             }
             (Class::Progress, Some(leadership)) => {
                 leadership.on_response(from, status);
+                self.catch_up.check_followers();
                 self.retention.on_follower_heard(io.now_us(), from.node());
             }
             _ => {}
@@ -335,7 +341,9 @@ impl Replica {
     pub(crate) fn on_written(&mut self, io: &mut Io<'_, '_>, writer: &Writer) {
         if !writer.has_failed_write() && self.visible != self.applied {
             self.visible = self.applied;
-            self.watchers.on_applied(io, history!(self));
+            if !self.watchers.is_empty() {
+                self.watchers.on_applied(io, history!(self));
+            }
         }
         if !self.deferred_reads.is_empty() {
             for call in std::mem::take(&mut self.deferred_reads) {
@@ -428,7 +436,7 @@ impl Replica {
             }
             self.update_leadership(io, writer);
             if let Some(leadership) = &mut self.leadership {
-                leadership.advance(io, &mut self.consensus, view!(self));
+                leadership.advance(io, &mut self.consensus, view!(self), writer.is_busy());
                 if leadership.has_expiry_backlog() {
                     leadership.purge_expired(io, view!(self));
                 }
@@ -507,6 +515,10 @@ impl Replica {
         is_idle_check: bool,
     ) -> bool {
         self.watchers.tick(io);
+        self.catch_up.check_followers();
+        if is_idle_check && !self.unsaved.is_empty() {
+            self.save_applied(io, writer);
+        }
         if !self.state.lacks_data {
             self.trim_log(io, writer);
         }

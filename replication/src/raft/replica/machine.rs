@@ -39,7 +39,7 @@ pub(super) fn apply(
                 Change::Delete(records, key)
             }
             Effect::Receipt { operation, result } => {
-                applied.empty_generation = batch.generation.saturating_add(2);
+                applied.note_receipt();
                 let key = io.key(&receipt_key(tablet, batch.generation, operation));
                 Change::Put(state, key, result)
             }

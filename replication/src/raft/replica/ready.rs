@@ -39,14 +39,9 @@ impl Replica {
         if let Some(last) = appended.last() {
             writer.hold_end(self.consensus.entry(last).position);
         }
-        let mut messages = std::mem::take(&mut io.shared.messages);
-        self.consensus.take_messages(&mut messages);
-        // A leader replicates entries while it syncs them. Its term must be durable, though.
-        let may_send = self.consensus.is_leader() && writer.is_durable(self.stored_term.1);
-        for message in messages.drain(..) {
-            if may_send { self.send(io, message) } else { writer.hold_message(message) }
+        if self.consensus.has_messages() {
+            self.send_or_hold_messages(io, writer);
         }
-        io.shared.messages = messages;
         self.consensus.take_reads(|context, index| {
             self.leadership.iter_mut().for_each(|it| it.on_read_confirmed(context, index));
         });
@@ -55,40 +50,59 @@ impl Replica {
         }
     }
 
+    fn send_or_hold_messages(&mut self, io: &mut Io<'_, '_>, writer: &mut Writer) {
+        let mut messages = std::mem::take(&mut io.shared.messages);
+        self.consensus.take_messages(&mut messages);
+        // A leader replicates entries while it syncs them. Its term must be durable, though.
+        let may_send = self.consensus.is_leader() && writer.is_durable(self.stored_term.1);
+        for message in messages.drain(..) {
+            if may_send { self.send(io, message) } else { writer.hold_message(message) }
+        }
+        io.shared.messages = messages;
+    }
+
     fn apply(&mut self, io: &mut Io<'_, '_>, writer: &mut Writer, indexes: Range<u64>) {
         let generation = self.applied.generation;
+        let mut is_provable = self.applied.position.index >= self.state.consistent_index;
         for index in indexes {
             let entry = self.consensus.entry(index).clone();
-            if self.apply_entry(io, writer, &entry).is_none() {
+            let Some(has_proof) = self.apply_entry(io, writer, &entry) else {
                 // The entry is malformed, so only a snapshot can bring this replica past it.
                 self.state.lacks_data = true;
                 self.missed_start = Some(entry.position);
                 self.consensus.step_down();
                 self.watchers.abandon(io);
                 self.save_state(io, writer);
+                is_provable = false;
                 break;
-            }
+            };
+            is_provable &= has_proof && self.unsaved.add(&entry);
             self.applied.position = entry.position;
             self.retention.count_entry(entry.data.len());
         }
         if self.applied.generation != generation {
             self.generation_since_us = io.now_us();
         }
-        self.save_applied(io, writer);
+        if !is_provable {
+            self.save_applied(io, writer);
+        }
         let index = self.applied.position.index;
         self.consensus.on_applied(index);
         let matched = self.retention.min_matched(&self.consensus, io.now_us());
         let needed = matched.max(index.saturating_sub(CACHED_COUNT_MAX));
         self.consensus.evict(needed.min(index));
-        self.trim_log(io, writer);
+        if self.retention.is_trim_due(&io.shared.limits) {
+            self.trim_log(io, writer);
+        }
     }
 
+    /// Returns whether the entry has a [`Batch::proof`], or `None` if it is malformed.
     fn apply_entry(
         &mut self,
         io: &mut Io<'_, '_>,
         writer: &mut Writer,
         entry: &Entry,
-    ) -> Option<()> {
+    ) -> Option<bool> {
         if entry.is_config {
             let config = layout::decode_state::<Config>(&entry.data).filter(Config::is_valid)?;
             // A recovery overrides the changes that were still in the log.
@@ -99,9 +113,11 @@ impl Replica {
             }
         } else if !entry.data.is_empty() {
             let batch = Batch::decode(&entry.data)?;
+            let has_proof = batch.proof(self.applied.generation).is_some();
             machine::apply(io, writer, &mut self.watchers, &mut self.applied, batch);
+            return Some(has_proof);
         }
-        Some(())
+        Some(false)
     }
 
     pub(super) fn trim_log(&mut self, io: &mut Io<'_, '_>, writer: &mut Writer) {
@@ -134,6 +150,7 @@ impl Replica {
             let span = layout::log_span(io.tablet, first, base.index + 1);
             writer.push(Change::DeleteSpan(io.state(), span));
             self.save_state(io, writer);
+            self.save_applied(io, writer);
         }
     }
 }

@@ -31,6 +31,7 @@ impl Replica {
         if is_accepted && !self.state.lacks_data {
             self.state.lacks_data = true;
             self.save_state(io, writer);
+            self.save_applied(io, writer);
             self.watchers.abandon(io);
         }
     }
@@ -97,7 +98,13 @@ impl Replica {
     pub(crate) fn recover(&mut self, io: &mut Io<'_, '_>, writer: &mut Writer, epoch: Epoch) {
         io.shared.counters.recoveries += 1;
         self.state.config = Config::of_voters(epoch, [self.consensus.id()]);
-        self.state.consistent_index = 0;
+        // The rest of a snapshot's entries is lost, but the sole voter commits its whole log.
+        if !self.is_consistent() {
+            self.state.consistent_index = self.consensus.stored_last_index();
+            // The snapshot may have brought receipts of the lost entries.
+            self.applied.note_receipt();
+            self.save_applied(io, writer);
+        }
         let term = self.consensus.term() + SKIPPED_TERM_COUNT;
         self.consensus.restart(&self.state.config, term, self.applied.position, false);
         self.finish_restart(io, writer);

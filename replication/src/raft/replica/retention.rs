@@ -55,6 +55,15 @@ impl Retention {
         self.total_bytes += data_bytes as u64 + ENTRY_OVERHEAD_BYTES;
     }
 
+    /// Returns whether the log has grown so much that marking or truncating it cannot wait for the
+    /// next tick.
+    pub(super) fn is_trim_due(&self, limits: &RaftLimits) -> bool {
+        let since =
+            |mark: Option<&Mark>| mark.map_or(u64::MAX, |it| self.total_bytes - it.total_bytes);
+        since(self.marks.back()) >= limits.retained_log_bytes / 2
+            || since(self.marks.front()) >= limits.retained_log_bytes
+    }
+
     /// Sets a mark at `applied` if the last one is far enough back.
     pub(super) fn mark(&mut self, limits: &RaftLimits, now_us: u64, applied: &Applied) {
         let is_due = |last: &Mark| {

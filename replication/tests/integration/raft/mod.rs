@@ -10,5 +10,6 @@ mod large_values;
 mod leaders;
 mod operations;
 mod recovery;
+mod restarts;
 mod rollback;
 mod slow_reads;

@@ -1,7 +1,7 @@
 //! Store reads that complete after the state of their replica has changed.
 
 use super::driver::SLOW_REQUEST;
-use super::fixture::{Fixture, SECOND_US, oak, put_step, steps};
+use super::fixture::{Fixture, SECOND_US, increment_step, oak, put_step, steps};
 use crate::common::{TestCluster, key, values};
 use treering_replication::base::ids::NodeId;
 use treering_replication::cluster::RAFT;
@@ -47,7 +47,7 @@ fn expiry_survives_a_batch_that_an_aborted_transfer_interrupts() {
     it.wait_until(|it| it.gauge_on(leader, "raft leaders") == 1);
     let expires = Some(it.mini.wall_ms(NodeId(leader)) + 1000);
     it.transact(leader, steps([Step::Put { key: oak(), value: "leaf".into(), expires }])).unwrap();
-    let write = Request::Transaction(steps([put_step(&key("tree", "elm"), "bud")]));
+    let write = Request::Transaction(steps([increment_step(&key("tree", "elm"), 1)]));
     let delayed = it.submit_with_slow_store(leader, write);
     // The scan of the expiry index completes while the batch waits.
     it.mini.advance_time(60 * SECOND_US);

@@ -1,0 +1,108 @@
+//! Determines how far a stored replica has applied its log.
+//!
+//! A replica does not store its applied position with every entry. An entry's receipts are written
+//! atomically with its other effects, so they prove that it was applied. The position is stored:
+//!
+//! - after an entry that has no receipt or starts a generation, or that exceeds [`UnsavedEntries`];
+//! - until a snapshot is consistent, because its receipts may be ahead of its records;
+//! - with any deletion of applied entries or of receipts.
+
+use super::batch::Batch;
+use super::consensus::{Entry, StoredLog};
+use super::layout::{Applied, ReplicaState, receipt_key};
+use crate::base::ids::TabletId;
+use crate::base::planted::{Bug, planted};
+use crate::storage::Keys;
+use bytes::Bytes;
+
+/// These are part of the stored format, and may only be raised.
+const UNSAVED_COUNT_MAX: u64 = 32;
+const UNSAVED_BYTES_MAX: usize = 64 << 10;
+
+/// Counts the applied entries after the stored position, to bound the reads of a restart.
+#[derive(Debug, Default)]
+pub(super) struct UnsavedEntries {
+    count: u64,
+    bytes: usize,
+}
+
+impl UnsavedEntries {
+    /// Counts an entry. Returns false if the position must be stored with it.
+    pub(super) fn add(&mut self, entry: &Entry) -> bool {
+        (self.count, self.bytes) = (self.count + 1, self.bytes + entry.data.len());
+        self.count <= UNSAVED_COUNT_MAX && self.bytes <= UNSAVED_BYTES_MAX
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.count == 0
+    }
+}
+
+/// A replica that is being read from the store.
+#[derive(Debug, Default)]
+pub(super) struct Opening {
+    pub(super) state: ReplicaState,
+    pub(super) log: StoredLog,
+    pub(super) applied: Applied,
+    /// The entries after `applied`.
+    pub(super) entries: Vec<Entry>,
+    pub(super) unsaved: UnsavedEntries,
+    pub(super) is_corrupt: bool,
+}
+
+/// The last receipt of an entry, and the state after that entry.
+struct Proof {
+    key: Bytes,
+    result: Bytes,
+    applied: Applied,
+}
+
+impl Opening {
+    pub(super) fn next_index(&self) -> u64 {
+        self.applied.position.index + self.entries.len() as u64 + 1
+    }
+
+    /// Returns a proof for each of the first entries that may have been applied.
+    fn proofs(&self, tablet: TabletId) -> Vec<Proof> {
+        let Applied { position, generation, .. } = self.applied;
+        let is_consistent = !self.state.lacks_data && position.index >= self.state.consistent_index;
+        if !is_consistent || planted(Bug::RaftAppliedNotRecovered) {
+            return Vec::new();
+        }
+        let mut unsaved = UnsavedEntries::default();
+        let proof = |entry: &Entry| {
+            (!entry.is_config && unsaved.add(entry)).then_some(())?;
+            let batch = Batch::decode(&entry.data)?;
+            let (operation, result) = batch.proof(generation)?;
+            let key = Bytes::copy_from_slice(&receipt_key(tablet, generation, operation));
+            let mut applied =
+                Applied { position: entry.position, version: batch.version, ..self.applied };
+            applied.note_receipt();
+            Some(Proof { key, result: result.clone(), applied })
+        };
+        self.entries.iter().map_while(proof).collect()
+    }
+
+    /// Returns the keys whose values [`Opening::on_receipts`] needs.
+    pub(super) fn receipt_keys(&self, tablet: TabletId) -> Keys {
+        self.proofs(tablet).into_iter().map(|proof| proof.key).collect()
+    }
+
+    /// Advances past the entries whose receipts are stored.
+    pub(super) fn on_receipts(&mut self, tablet: TabletId, stored: &[Option<Bytes>]) {
+        // After a recovery, a lost attempt of the operation may have left another result.
+        let is_proven =
+            |(proof, stored): &(Proof, &Option<Bytes>)| stored.as_ref() == Some(&proof.result);
+        for (proof, _) in self.proofs(tablet).into_iter().zip(stored).take_while(is_proven) {
+            self.applied = proof.applied;
+            self.unsaved.add(&self.entries.remove(0));
+        }
+    }
+
+    /// Treats the data like a snapshot that may include any of the entries in question.
+    pub(super) fn on_corrupt_receipts(&mut self, tablet: TabletId) {
+        self.state.consistent_index =
+            self.applied.position.index + self.proofs(tablet).len() as u64;
+        self.is_corrupt = true;
+    }
+}
