@@ -143,6 +143,11 @@ mod tests {
 
     /// Returns a read that finds the put of `put_us`.
     fn get(at_us: u64, put_us: u64) -> Call {
+        Call { outcome: get_at_version(put_us, put_us).outcome, ..get_at_version(at_us, put_us) }
+    }
+
+    /// Like `get`, but the read reports its start time as its version.
+    fn get_at_version(at_us: u64, put_us: u64) -> Call {
         call(at_us, vec![Step::Get(register())], vec![value(put_us, put_us)])
     }
 
@@ -179,6 +184,13 @@ mod tests {
         assert_fails(&[get(10, 20), put(20)], "ordered before");
         assert_fails(&[put(10), get(20, 11)], "matches no state");
         assert_fails(&[unfinished(put(10), Outcome::Refused), get(20, 10)], "failed took effect");
+    }
+
+    #[test]
+    fn read_that_reports_an_earlier_or_later_version_than_its_data_fails() {
+        check(&[put(10), put(20), get_at_version(19, 10), get_at_version(21, 20)], None).unwrap();
+        assert_fails(&[put(10), put(20), get_at_version(19, 20)], "reports another version");
+        assert_fails(&[put(10), put(20), get_at_version(21, 10)], "reports another version");
     }
 
     #[test]

@@ -12,6 +12,7 @@
 //!    all operations that ended before it began. The earliest state constrains later operations the
 //!    least, so no search is needed. A session read follows only its own client's operations.
 //! 4. Each write must follow all operations that ended before it began.
+//! 5. A read must also match the state at the version that it reports.
 
 use super::history::{Call, KeyState, Outcome, unique_value, value_of};
 use super::model::Model;
@@ -54,7 +55,9 @@ pub(super) fn check(calls: &[&Call]) -> Result<Model, String> {
             (None, Some(_)) => {
                 let first = if call.is_session_read() { *session_state } else { ended_state };
                 let state = (first..=model.last_state()).find(|it| explains(&model, *it, call));
-                state.ok_or_else(|| describe_misfit(&model, &writes, first, call))?
+                let state = state.ok_or_else(|| describe_misfit(&model, &writes, first, call))?;
+                check_reported_version(&model, &writes, call)?;
+                state
             }
         };
         if call.response().is_some() {
@@ -63,6 +66,21 @@ pub(super) fn check(calls: &[&Call]) -> Result<Model, String> {
         }
     }
     Ok(model)
+}
+
+/// Sessions and watches continue from the version of a read, so it must be that of its data.
+fn check_reported_version(model: &Model, writes: &Writes<'_>, call: &Call) -> Result<(), String> {
+    let reported = match call.response() {
+        Some(Response::Transaction(result)) => Some(result.version),
+        Some(Response::Read(page)) => page.version,
+        _ => None,
+    };
+    let state =
+        reported.map(|reported| writes.partition_point(|(version, _)| *version <= reported));
+    match state.is_none_or(|state| explains(model, state, call)) {
+        true => Ok(()),
+        false => Err(format!("a read reports another version than that of its data\n  {call}")),
+    }
 }
 
 fn find_writes<'a>(calls: &[&'a Call]) -> Result<Writes<'a>, String> {
