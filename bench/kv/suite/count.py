@@ -2,8 +2,12 @@
 """Counts the instructions, allocations and system calls of the servers per operation, by layer.
 
 The servers run under callgrind with one serving thread each. The figures are sums over all nodes
-and threads, in user space. The clocks are slowed about as much as callgrind slows the code. In real
-time, the counts would include too many heartbeats and retransmissions.
+and threads, in user space. Unless `--plain` is given, 2 distortions of callgrind are corrected:
+
+- The clocks are slowed about as much as the code. In real time, the counts would include too many
+  heartbeats and retransmissions.
+- The C library copies and fills memory in vector loops. Callgrind would count its `rep movsb` and
+  `rep stosb` as one instruction for each byte.
 """
 
 import argparse
@@ -27,6 +31,9 @@ from systems import RaftTreering, System, Treering, Valkey, running, wait_until_
 
 CLIENT_COUNT = 64
 SLOWDOWN = 30
+VECTOR_LOOPS = "GLIBC_TUNABLES=" + ":".join(
+    f"glibc.cpu.x86_rep_{name}_threshold={GIB}" for name in ("movsb", "stosb")
+)
 KEY_COUNT = 5000
 # Enough overwrites that nearly every record holds its full list of superseded operations.
 WARM_UP_COUNT = 12 * KEY_COUNT
@@ -54,7 +61,8 @@ ROWS = (
     Row("quorum-put-3", Treering, 3, "puts", operation_count=10_000),
     Row("quorum-get-3", Treering, 3, "c"),
     Row("quorum-put-10kb-3", Treering, 3, "puts", 10_000, 3000),
-    Row("import-3", Treering, 3, "import", 1000),
+    # Enough rows for each tablet to receive a bulk load.
+    Row("import-3", Treering, 3, "import", 1000, 200_000),
     Row("raft-put-3", RaftTreering, 3, "puts", operation_count=10_000),
     Row("raft-get-3", RaftTreering, 3, "c"),
 )
@@ -82,12 +90,12 @@ def run_import(row: Row, system: System, cli: Command, count: int) -> None:
     run(*cli, "import", path, "--node", system.address(0))
 
 
-def measure(row: Row, server: Path, kv_bench: Path, directory: Path, slowdown: int) -> list[Path]:
+def measure(row: Row, server: Path, kv_bench: Path, directory: Path, is_plain: bool) -> list[Path]:
     """Runs a row, and returns the profile of each node."""
     parameters = Parameters(KEY_COUNT, row.value_bytes, GIB, CLIENT_COUNT, seconds=0)
     system = row.kind(server, directory / "nodes", parameters)
     clock = SlowClock(directory)
-    system.wrapper = (*clock.wrapper, *callgrind.COMMAND)
+    system.wrapper = (*clock.wrapper, *(() if is_plain else (VECTOR_LOOPS,)), *callgrind.COMMAND)
     system.flags = ("--threads", "1") if isinstance(system, Treering) else ()
 
     def operate(count: int, *flags: str) -> None:
@@ -105,7 +113,7 @@ def measure(row: Row, server: Path, kv_bench: Path, directory: Path, slowdown: i
 
     with running(system, row.node_count):
         pids = [process.pid for process in system.processes]
-        clock.slow_down(slowdown)
+        clock.slow_down(1 if is_plain else SLOWDOWN)
         is_small_put = row.workload == "puts" and row.value_bytes <= 1000
         operate(WARM_UP_COUNT if is_small_put and row.kind is Treering else KEY_COUNT)
         wait_until_idle([system], timeout_s=60)
@@ -151,7 +159,7 @@ def main() -> None:
         "--functions", type=int, default=0, metavar="N", help="also list the N costliest functions"
     )
     parser.add_argument("--keep", type=Path, metavar="DIR", help="copy the profiles to DIR")
-    parser.add_argument("--real-time", action="store_true", help="do not slow the clocks")
+    parser.add_argument("--plain", action="store_true", help="do not correct callgrind's distortions")
     options = parser.parse_args()
     if unknown := [name for name in options.rows if name not in names]:
         parser.error(f"unknown row {unknown[0]!r}; the rows are {', '.join(names)}")
@@ -162,11 +170,10 @@ def main() -> None:
     given = {CURRENT: options.server, KV_BENCH: options.kv_bench}
     systems = {VALKEY for row in rows if row.kind is Valkey}
     programs = find_programs(systems, given, options.peers, "release")
-    slowdown = 1 if options.real_time else SLOWDOWN
     for row in rows:
         server = programs[VALKEY if row.kind is Valkey else CURRENT].path
         with tempfile.TemporaryDirectory(prefix="treering-count-") as directory:
-            profiles = measure(row, server, programs[KV_BENCH].path, Path(directory), slowdown)
+            profiles = measure(row, server, programs[KV_BENCH].path, Path(directory), options.plain)
             print_costs(row, profiles, options.functions)
             if options.keep:
                 shutil.copytree(directory, options.keep, dirs_exist_ok=True)
