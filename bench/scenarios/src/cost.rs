@@ -261,7 +261,7 @@ impl<S: Store> Harness<S> {
                 let allocations_at_start = ALLOCATIONS.get();
                 let start = cpu_time(ClockId::ThreadCPUTime);
                 for (node_index, _, event) in events {
-                    self.nodes[node_index].process(now, [event], &mut outputs);
+                    outputs.extend(self.nodes[node_index].process(now, [event]).drain());
                     action_ends.push((node_index, outputs.len()));
                 }
                 self.allocations +=

@@ -31,6 +31,13 @@ impl BytesArena {
         self.take_scratch()
     }
 
+    /// Lends an empty buffer to `work`, for a small temporary result.
+    pub(crate) fn with_buffer<T>(&mut self, work: impl FnOnce(&mut Vec<u8>) -> T) -> T {
+        let result = work(&mut self.scratch);
+        self.scratch.clear();
+        result
+    }
+
     /// Creates an arena whose first chunk has `bytes`.
     #[cfg(feature = "lsm")]
     pub(crate) fn with_capacity(bytes: usize) -> BytesArena {

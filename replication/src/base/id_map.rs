@@ -1,13 +1,7 @@
-//! A hash map for sequentially allocated ids, such as those of requests in flight.
+//! A released hash map for sequentially allocated ids, kept so that existing programs still
+//! compile. This crate uses `IdTable` instead.
 //!
-//! Hundreds of thousands of entries per second are inserted, looked up by id and removed. A B-tree
-//! would allocate and free a node of several kilobytes for every few entries. This map stops
-//! allocating once it has grown.
-//!
-//! The hash is trivial and unkeyed. That is safe because the node allocates the ids itself, so an
-//! attacker cannot choose ids that collide. Consecutive ids use adjacent buckets and therefore few
-//! cache lines; a multiplicative hash makes a quorum write 2% slower. The iteration order is
-//! deterministic but otherwise unspecified.
+//! The hash is trivial and unkeyed, so the ids must not come from an untrusted source.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasherDefault, Hasher};

@@ -101,6 +101,25 @@ impl<V> IdTable<V> {
         slot.value.as_mut().expect("the slot was just filled")
     }
 
+    /// Returns the value of `id`, after adding the one from `build` if there is none.
+    #[inline(always)]
+    pub(crate) fn get_or_insert_with(&mut self, id: u64, build: impl FnOnce() -> V) -> &mut V {
+        match self.find(id) {
+            Some((_, index)) => self.slots[index].value.as_mut().expect("the slot is in a chain"),
+            None => self.insert_with(id, build),
+        }
+    }
+
+    /// Removes the value of `id` unless `update` returns true for it.
+    #[inline(always)]
+    pub(crate) fn update(&mut self, id: u64, update: impl FnOnce(&mut V) -> bool) {
+        if let Some(found @ (_, index)) = self.find(id)
+            && !self.slots[index].value.as_mut().is_some_and(update)
+        {
+            *self.free(id, found) = None;
+        }
+    }
+
     /// Adds a free slot to a table that has none.
     #[cold]
     fn add_slot(&mut self) {
@@ -118,28 +137,26 @@ impl<V> IdTable<V> {
     /// Removes and returns a value.
     #[inline(always)]
     pub fn remove(&mut self, id: &u64) -> Option<V> {
-        self.free(*id, Option::take)
+        self.free(*id, self.find(*id)?).take()
     }
 
     /// Drops a value in its slot.
     #[inline(always)]
     pub(crate) fn discard(&mut self, id: &u64) {
-        self.free(*id, |value| {
-            *value = None;
-            Some(())
-        });
+        self.update(*id, |_| false);
     }
 
+    /// Unlinks the slot that `find` has returned. The caller must clear the returned value.
     #[inline(always)]
-    fn free<T>(&mut self, id: u64, clear: impl FnOnce(&mut Option<V>) -> Option<T>) -> Option<T> {
-        let ((previous, index), chain) = (self.find(id)?, self.chain_of(id));
+    fn free(&mut self, id: u64, (previous, index): (usize, usize)) -> &mut Option<V> {
+        let chain = self.chain_of(id);
         let next = std::mem::replace(&mut self.slots[index].next, self.first_free);
         *self.slots.get_mut(previous).map_or(&mut self.chains[chain], |it| &mut it.next) = next;
         (self.first_free, self.len) = (index as u32, self.len - 1);
         if self.len == 0 && self.slots.len() > KEPT_COUNT_MAX {
             self.keep_only(index);
         }
-        clear(&mut self.slots[self.first_free as usize].value)
+        &mut self.slots[self.first_free as usize].value
     }
 
     /// Frees all slots of an empty table but one, whose value has yet to be cleared.
@@ -190,7 +207,9 @@ mod tests {
                     Some(value) => assert_eq!(table.remove(&id), Some((value, live.clone()))),
                     None => {
                         assert!(table.remove(&id).is_none());
-                        table.insert(id, (step, live.clone()));
+                        table.get_or_insert_with(id, || (step, live.clone()));
+                        table.update(id, |it| it.0 == step);
+                        assert_eq!(table.get_or_insert_with(id, || unreachable!()).0, step);
                         model.insert(id, step);
                     }
                 }

@@ -6,6 +6,7 @@ pub(crate) mod budget;
 pub(crate) mod bulk_buffer;
 pub mod coding;
 pub mod error;
+#[doc(hidden)]
 pub mod id_map;
 #[doc(hidden)]
 pub mod id_table;

@@ -133,8 +133,7 @@ macro_rules! released_methods {
         }
 
         fn process_one(&mut self, now: Now, input: Input, actions: &mut Vec<Action>) {
-            let mut outputs = Vec::new();
-            self.process(now, [input], &mut outputs);
+            let outputs = self.process(now, [input]).drain().collect();
             self.pending().convert(outputs, actions);
         }
 

@@ -5,7 +5,7 @@ use super::io::Io;
 use crate::base::coding::put_postcard;
 use crate::base::ids::{Epoch, KeyspaceId, NodeId};
 use crate::membership::{Heartbeat, LoadReport};
-use crate::protocol::{Output, put_envelope};
+use crate::protocol::put_envelope;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
@@ -47,7 +47,7 @@ impl Control {
     }
 
     pub(super) fn send(&self, io: &mut Io, to: NodeId, epoch: Epoch) {
-        io.outputs.push(Output::Send { to, message: self.encode(epoch).into() });
+        io.outputs.send(to, self.encode(epoch).into());
     }
 }
 

@@ -9,7 +9,7 @@ use crate::base::ids::{Epoch, KeyspaceId, NodeId};
 use crate::cluster::{Cluster, Keyspace};
 use crate::membership::{CounterHistory, Peers};
 use crate::protocol::{
-    DirectReads, Engine, EngineContext, EngineFactory, Identity, Output, RequestId, ShardPosition,
+    DirectReads, Engine, EngineContext, EngineFactory, Identity, RequestId, ShardPosition,
     SharedState,
 };
 use crate::request::{Request, RequestError, Response};
@@ -114,7 +114,7 @@ impl EngineHost {
     }
 
     pub(super) fn reject(&mut self, id: RequestId, error: RequestError) {
-        self.io.outputs.push(Output::Respond { id, response: Response::Error(error) });
+        self.io.outputs.responses.push((id, Response::Error(error)));
     }
 
     /// Runs `step` on the engine of keyspace `id`, if there is one.
@@ -159,7 +159,6 @@ impl EngineHost {
             arena: &mut self.arena,
             outputs: &mut self.io.outputs,
             contacted: &mut self.contacted,
-            sent_bytes: 0,
         };
         Some((&mut **engine, cx))
     }

@@ -1,6 +1,6 @@
 //! The clock, the timers and the outputs of one shard.
 
-use crate::protocol::{Now, Output, Ticket, Timers};
+use crate::protocol::{Now, Outputs, Ticket, Timers};
 use crate::storage::StoreRequest;
 
 /// Tokens for the control shard's own store requests and timers.
@@ -17,8 +17,7 @@ pub(super) struct Io {
     /// The time of the current burst.
     pub(super) now: Now,
     pub(super) timers: Timers,
-    /// The outputs of the current input. The buffer is reused.
-    pub(super) outputs: Vec<Output>,
+    pub(super) outputs: Outputs,
 }
 
 impl Io {
@@ -30,7 +29,7 @@ impl Io {
 
     /// Queues a store request that belongs to no engine.
     pub(super) fn request_store(&mut self, token: u64, request: StoreRequest) {
-        self.outputs.push(Output::Store { ticket: Ticket { keyspace: None, token }, request });
+        self.outputs.request_store(Ticket { keyspace: None, token }, request);
     }
 
     pub(super) fn take_due_timer(&mut self) -> Option<Ticket> {

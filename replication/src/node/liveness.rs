@@ -10,7 +10,7 @@ use super::io::{DETACHED_TOKEN, GOSSIP_TOKEN_BASE, Io};
 use crate::base::ids::NodeId;
 use crate::cluster::Cluster;
 use crate::membership::{Gossip, GossipAction, GossipTimer, Heartbeat, LoadReport, Loads, Peers};
-use crate::protocol::{Identity, Output};
+use crate::protocol::Identity;
 use crate::storage::{Change, ColumnFamily, StoreRequest};
 use crate::version::Incarnation;
 use bytes::Bytes;
@@ -118,7 +118,7 @@ impl Liveness {
         self.peers.put_trailer(&mut message);
         let impaired = u8::from(self.peers.is_locally_impaired()) * IS_IMPAIRED;
         message.push(self.features.trailer() | impaired | flags);
-        io.outputs.push(Output::Send { to, message: message.into() });
+        io.outputs.send(to, message.into());
     }
 
     /// Records a heartbeat of the current process of `from`, and responds if it is a probe or

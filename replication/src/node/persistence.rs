@@ -137,7 +137,7 @@ impl Persistence {
                 && tablet.sources().contains(&node)
         });
         if is_awaited {
-            io.outputs.push(Output::Propose(Command::Adopted { node, epoch }));
+            io.outputs.others.push(Output::Propose(Command::Adopted { node, epoch }));
         }
     }
 }

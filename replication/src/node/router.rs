@@ -18,7 +18,7 @@ use crate::base::budget::Budgets;
 use crate::base::ids::{Epoch, KeyspaceId, NodeId};
 use crate::cluster::Cluster;
 use crate::membership::{HEARTBEAT_US, Heartbeat, NodeLoad, Peers};
-use crate::protocol::{DirectReads, Engine, Now, Output, Ticket};
+use crate::protocol::{DirectReads, Engine, Now, Output, Outputs, Ticket};
 use crate::request::RequestError;
 use crate::storage::StoreResult;
 use crate::version::Incarnation;
@@ -73,23 +73,17 @@ impl Node {
         }
     }
 
-    /// Processes a burst of inputs in order, then the expired timers, and adds the results to
-    /// `outputs`. The driver must perform them in order, after this call has returned.
+    /// Processes a burst of inputs in order, then the expired timers. Returns the outputs that the
+    /// driver has yet to perform.
     ///
-    /// The node reuses its own buffers, so a driver that also reuses its own allocates nothing to
-    /// pass requests in and responses out.
-    pub fn process(
-        &mut self,
-        now: Now,
-        inputs: impl IntoIterator<Item = Input>,
-        outputs: &mut impl Extend<Output>,
-    ) {
+    /// The node reuses its buffers, so it allocates nothing to pass requests in and responses out.
+    pub fn process(&mut self, now: Now, inputs: impl IntoIterator<Item = Input>) -> &mut Outputs {
         self.host.io.now = now;
         let mut inputs = inputs.into_iter().peekable();
         while let Some(input) = inputs.next() {
             self.handle(input, inputs.peek().is_none());
-            outputs.extend(self.host.io.outputs.drain(..));
         }
+        &mut self.host.io.outputs
     }
 
     /// Limits the memory of the requests that this node coordinates to about `bytes`. Requests
@@ -314,7 +308,7 @@ impl Node {
         let (host, node, shards) = self.engines();
         match shards.routes.shard_of_body(keyspace, &body) {
             0 => host.with_engine(node, keyspace, |it, cx| it.receive(cx, from, epoch, body)),
-            shard => host.io.outputs.push(Output::Redirect { shard, from, message }),
+            shard => host.io.outputs.others.push(Output::Redirect { shard, from, message }),
         }
     }
 

@@ -37,12 +37,14 @@ impl Routes {
 
     /// Returns the shard that handles a message from a peer.
     pub fn shard_of_message(&self, message: &Bytes) -> usize {
-        match split_envelope(message.clone()) {
-            // In any other epoch, the control shard must first update one of the two nodes.
-            Some((epoch, keyspace, body)) if epoch == self.epoch => {
-                self.shard_of_body(keyspace, &body)
+        // In any other epoch, the control shard must first update one of the two nodes.
+        match parse_envelope(message).filter(|(epoch, ..)| *epoch == self.epoch) {
+            // A single shard needs no classification.
+            Some((_, keyspace, _)) if self.shard_count == 1 => {
+                self.keyspaces.contains_key(&keyspace).into()
             }
-            _ => 0,
+            Some((_, keyspace, length)) => self.shard_of_body(keyspace, &message.slice(length..)),
+            None => 0,
         }
     }
 

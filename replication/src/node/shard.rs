@@ -7,7 +7,7 @@ use super::router::Node;
 use super::tablet_shard::TabletShard;
 use crate::balance::Traffic;
 use crate::base::ids::KeyspaceId;
-use crate::protocol::{Now, Output, SHARD_COUNT_MAX, ShardPosition};
+use crate::protocol::{Now, Outputs, SHARD_COUNT_MAX, ShardPosition};
 use crate::quorum::metrics::OLDEST_UNVERIFIED_MS;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,7 +19,8 @@ use std::sync::Arc;
 /// - It passes requests and messages to the shard that [`Node::routes`] selects,
 ///   [`Input::Cluster`] to shard 0, [`Input::Corruption`] to every shard, and a store response to
 ///   the shard that made the request.
-/// - It performs [`Output::Redirect`] and [`Output::Wake`].
+/// - It performs [`Output::Redirect`](crate::protocol::Output::Redirect) and
+///   [`Output::Wake`](crate::protocol::Output::Wake).
 /// - All shards use one store. Only the store requests of one shard must be executed in order.
 #[derive(Debug)]
 pub struct Shard(Role);
@@ -80,16 +81,16 @@ impl Shard {
     }
 
     /// Like [`Node::process`].
-    pub fn process(
-        &mut self,
-        now: Now,
-        inputs: impl IntoIterator<Item = Input>,
-        outputs: &mut impl Extend<Output>,
-    ) {
+    pub fn process(&mut self, now: Now, inputs: impl IntoIterator<Item = Input>) -> &mut Outputs {
         match &mut self.0 {
-            Role::Control(node) => node.process(now, inputs, outputs),
-            Role::Tablets(shard) => shard.process(now, inputs, outputs),
+            Role::Control(node) => node.process(now, inputs),
+            Role::Tablets(shard) => shard.process(now, inputs),
         }
+    }
+
+    /// Returns the outputs that the driver has yet to perform.
+    pub fn outputs(&mut self) -> &mut Outputs {
+        &mut self.host_mut().io.outputs
     }
 
     /// Like [`Node::next_us`].

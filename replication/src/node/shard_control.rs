@@ -120,7 +120,7 @@ impl ShardControl {
             });
         }
         if std::mem::take(&mut self.wakes_shards) {
-            host.io.outputs.extend((1..=self.routes.shard_count).map(Output::Wake));
+            host.io.outputs.others.extend((1..=self.routes.shard_count).map(Output::Wake));
         }
     }
 

@@ -7,12 +7,9 @@ use super::requests;
 use super::routes::{parse_envelope, split_envelope};
 use crate::base::ids::{Epoch, KeyspaceId, NodeId};
 use crate::cluster::Keyspace;
-use crate::protocol::{Engine, EngineContext, Now, Output, Ticket};
+use crate::protocol::{Engine, EngineContext, Now, Output, Outputs, Ticket};
 use crate::storage::{ColumnFamily, Keys, StoreRequest};
 use std::sync::Arc;
-
-/// The outputs go to the driver once their messages have this size, so that it can drop an excess.
-const RUN_SENT_BYTES_MAX: usize = 256 << 10;
 
 #[derive(Debug)]
 pub(super) struct TabletShard {
@@ -95,8 +92,7 @@ impl TabletShard {
         &mut self,
         now: Now,
         inputs: impl IntoIterator<Item = Input>,
-        outputs: &mut impl Extend<Output>,
-    ) {
+    ) -> &mut Outputs {
         self.host.io.now = now;
         if let Some(view) = self.board.newer_view(&mut self.view_version) {
             self.adopt(view);
@@ -110,11 +106,10 @@ impl TabletShard {
             while let Some(Ticket { keyspace: Some(id), token }) = host.io.take_due_timer() {
                 host.with_engine(node, id, |engine, cx| engine.wake(cx, token));
             }
-            outputs.extend(self.host.io.outputs.drain(..));
         }
         self.board.store_counter(&self.host.identity, counter);
         self.report_status();
-        outputs.extend(self.host.io.outputs.drain(..));
+        &mut self.host.io.outputs
     }
 
     /// Handles `first`, and the inputs after it that are for the same engine. Returns the next one.
@@ -131,7 +126,7 @@ impl TabletShard {
         };
         deliver(engine, &mut cx, first);
         for input in rest {
-            if keyspace_of(&input) != keyspace || cx.sent_bytes >= RUN_SENT_BYTES_MAX {
+            if keyspace_of(&input) != keyspace {
                 return Some(input);
             }
             deliver(engine, &mut cx, input);
@@ -229,7 +224,7 @@ impl TabletShard {
             }
         }
         if std::mem::take(&mut self.wakes_control) {
-            self.host.io.outputs.push(Output::Wake(0));
+            self.host.io.outputs.others.push(Output::Wake(0));
         }
     }
 }

@@ -3,7 +3,7 @@
 //! An engine does no I/O. It reads the time and the cluster state from an [`EngineContext`], and
 //! queues [`Output`]s there. The *driver* (the server or the simulator) performs them.
 
-use super::{ShardPosition, SharedState, shard_of_tablet};
+use super::{Output, Outputs, RequestId, ShardPosition, SharedState, Ticket, shard_of_tablet};
 use crate::balance::{KeyspaceTraffic, Traffic};
 use crate::base::arena::BytesArena;
 use crate::base::budget::Budgets;
@@ -38,61 +38,6 @@ impl Now {
     pub fn wall_ms(self) -> u64 {
         self.wall_us / 1000
     }
-}
-
-/// Identifies a client request. The node's driver assigns it.
-#[derive(Clone, Copy, Debug, Eq, Hash, Ord, PartialEq, PartialOrd)]
-pub struct RequestId(pub u64);
-
-/// Identifies a store request, so that its response reaches the component that issued it. Timers
-/// are identified in the same way.
-#[derive(Clone, Copy, Debug, Eq, Hash, Ord, PartialEq, PartialOrd)]
-pub struct Ticket {
-    /// The keyspace of the requesting engine, or `None` for the node itself.
-    pub keyspace: Option<KeyspaceId>,
-    /// An id that the requester chose.
-    pub token: u64,
-}
-
-/// An operation that the node's driver must perform.
-#[derive(Clone, Debug, PartialEq)]
-#[non_exhaustive]
-pub enum Output {
-    /// Sends a message to another node. Delivery is not guaranteed.
-    Send {
-        /// The recipient.
-        to: NodeId,
-        /// The bytes for the recipient's [`Input::Message`](crate::node::Input::Message).
-        message: Bytes,
-    },
-    /// Executes a store request, and passes the result to the same shard with the ticket. A shard's
-    /// store requests must be executed in order.
-    Store {
-        /// The id of the store request.
-        ticket: Ticket,
-        /// The store request to execute.
-        request: StoreRequest,
-    },
-    /// Sends a response to a client.
-    Respond {
-        /// The request that has completed.
-        id: RequestId,
-        /// The response.
-        response: Response,
-    },
-    /// Proposes a command to the metadata log. It may be dropped if the log is unreachable.
-    Propose(Command),
-    /// Passes an [`Input::Message`](crate::node::Input::Message) to another shard of this node.
-    Redirect {
-        /// The index of that shard.
-        shard: usize,
-        /// The node that sent the message.
-        from: NodeId,
-        /// The message.
-        message: Bytes,
-    },
-    /// Passes an [`Input::Time`](crate::node::Input::Time) to the shard with this index.
-    Wake(usize),
 }
 
 /// The node's current [`Incarnation`] and write counter, from which it assigns a unique id (a
@@ -218,11 +163,9 @@ pub struct EngineContext<'a> {
     pub(crate) budgets: &'a Budgets,
     pub(crate) traffic: &'a mut Traffic,
     pub(crate) arena: &'a mut BytesArena,
-    pub(crate) outputs: &'a mut Vec<Output>,
+    pub(crate) outputs: &'a mut Outputs,
     /// The peers that engines have sent messages to.
     pub(crate) contacted: &'a mut BTreeSet<NodeId>,
-    /// The size of the messages that were queued with this context.
-    pub(crate) sent_bytes: usize,
 }
 
 impl<'a> EngineContext<'a> {
@@ -264,7 +207,7 @@ impl<'a> EngineContext<'a> {
         put_envelope(&mut bytes, epoch, self.id);
         bytes.extend_from_slice(message);
         let shard = shard_of_tablet(self.id, tablet, self.shard.count);
-        self.outputs.push(Output::Redirect { shard, from, message: bytes.into() });
+        self.outputs.others.push(Output::Redirect { shard, from, message: bytes.into() });
     }
 
     /// Returns the recorder for the requests that this node serves as a replica. Load balancing
@@ -409,8 +352,7 @@ impl<'a> EngineContext<'a> {
         if !self.contacted.contains(&to) {
             self.contacted.insert(to);
         }
-        self.sent_bytes += message.len();
-        self.outputs.push(Output::Send { to, message });
+        self.outputs.send(to, message);
     }
 
     /// Returns the bytes that `write` appends, for use in store requests. They share an allocation
@@ -422,10 +364,9 @@ impl<'a> EngineContext<'a> {
 
     /// Queues a store request. The response arrives in [`Engine::stored`](super::Engine::stored)
     /// with `token`.
-    #[inline]
+    #[inline(always)]
     pub fn request_store(&mut self, token: u64, request: StoreRequest) {
-        let ticket = Ticket { keyspace: Some(self.id), token };
-        self.outputs.push(Output::Store { ticket, request });
+        self.outputs.request_store(Ticket { keyspace: Some(self.id), token }, request);
     }
 
     /// Sets a timer that calls [`Engine::wake`](super::Engine::wake) with `token` after `after_us`.
@@ -438,7 +379,7 @@ impl<'a> EngineContext<'a> {
     /// Sends the response to a client request.
     #[inline]
     pub fn send_response(&mut self, id: RequestId, response: Response) {
-        self.outputs.push(Output::Respond { id, response });
+        self.outputs.responses.push((id, response));
     }
 
     /// Responds to a client request with an error.
@@ -460,12 +401,12 @@ impl<'a> EngineContext<'a> {
             let since = state.members().since;
             Output::Propose(Command::Copied { keyspace, tablet, node, since })
         });
-        self.outputs.extend(accepted);
+        self.outputs.others.extend(accepted);
     }
 
     /// Proposes a change to the cluster state.
     pub fn propose(&mut self, command: Command) {
-        self.outputs.push(Output::Propose(command));
+        self.outputs.others.push(Output::Propose(command));
     }
 }
 

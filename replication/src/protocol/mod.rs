@@ -31,11 +31,13 @@
 //! called on a new engine.
 
 mod context;
+mod outputs;
 mod sharding;
 mod shared;
 mod syncs;
 
-pub use context::{EngineContext, Identity, Now, Output, RequestId, Ticket, Timers};
+pub use context::{EngineContext, Identity, Now, Timers};
+pub use outputs::{Output, Outputs, RequestId, Ticket};
 pub use sharding::{MessageClassifier, MessageSubject, SHARD_COUNT_MAX};
 
 pub(crate) use context::put_envelope;

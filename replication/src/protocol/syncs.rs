@@ -5,14 +5,13 @@
 //! cover a bulk load that is still running.
 
 use crate::base::id_table::IdTable;
-use smallvec::SmallVec;
+
+/// A new sync reserves room for at most this many further waiters.
+const WAITER_COUNT_MAX: u64 = 63;
 
 /// The position of a write among those that an engine has issued.
 #[derive(Clone, Copy, Debug, Default, Eq, Ord, PartialEq, PartialOrd)]
 pub(crate) struct WriteNumber(u64);
-
-/// The waiters of one sync, in the order in which they joined it.
-pub(crate) type Waiters<T> = SmallVec<[T; 1]>;
 
 /// The syncs that an engine has in flight. `T` identifies a waiter.
 #[derive(Debug)]
@@ -20,7 +19,7 @@ pub(crate) struct SharedSyncs<T> {
     last_write: WriteNumber,
     /// The token of the latest sync, and the last write that it covers.
     latest: (u64, WriteNumber),
-    by_token: IdTable<Waiters<T>>,
+    by_token: IdTable<Vec<T>>,
 }
 
 impl<T> Default for SharedSyncs<T> {
@@ -46,12 +45,15 @@ impl<T> SharedSyncs<T> {
         {
             return waiters.push(waiter);
         }
+        // The writes that were issued after this one are about to join too.
+        let count = (self.last_write.0 - write.0).min(WAITER_COUNT_MAX) as usize + 1;
         self.latest = (issue(), self.last_write);
-        self.by_token.insert(self.latest.0, Waiters::from_buf([waiter]));
+        self.by_token.insert_with(self.latest.0, || Vec::with_capacity(count)).push(waiter);
     }
 
-    /// Returns the waiters of the sync `token`, or `None` if that is another request.
-    pub(crate) fn complete(&mut self, token: u64) -> Option<Waiters<T>> {
+    /// Returns the waiters of the sync `token` in the order in which they joined it, or `None` if
+    /// that is another request.
+    pub(crate) fn complete(&mut self, token: u64) -> Option<Vec<T>> {
         self.by_token.remove(&token)
     }
 }

@@ -95,29 +95,21 @@ impl Quorum {
         message: Message,
     ) {
         let Quorum { io, replica, coordinator, repair, .. } = self;
+        let actor = match message {
+            Message::ForwardSloppy { as_substitute: true, .. } => Actor::Substitute,
+            Message::ForwardSloppy { .. } => Actor::Sloppy,
+            _ => Actor::Strict,
+        };
         match message {
-            Message::Forward { id, incarnation, sent_us, write, receiver_incarnation } => {
-                let actor = Actor::Strict;
-                let forwarded = ForwardedWrite {
-                    from,
-                    id,
-                    incarnation,
-                    sent_us,
-                    write,
-                    receiver_incarnation,
-                    actor,
-                };
-                coordinator.on_forward(cx, io, replica, forwarded);
-            }
-            Message::ForwardSloppy {
+            Message::Forward { id, incarnation, sent_us, write, receiver_incarnation }
+            | Message::ForwardSloppy {
                 id,
                 incarnation,
                 sent_us,
                 write,
                 receiver_incarnation,
-                as_substitute,
+                ..
             } => {
-                let actor = if as_substitute { Actor::Substitute } else { Actor::Sloppy };
                 let forwarded = ForwardedWrite {
                     from,
                     id,
@@ -578,10 +570,13 @@ impl Engine for Quorum {
 
     fn receive(&mut self, cx: &mut EngineContext<'_>, from: NodeId, epoch: Epoch, message: Bytes) {
         // Undecodable messages are corrupt or from a newer version. The sender will time out.
-        let Some(message) = Message::decode(&message) else { return };
-        let should_shed =
-            message.is_request() && self.backlog_count() >= backlog_count_max(cx.engine_count());
-        if self.startup.is_done() && !should_shed {
+        let message = Message::decode(&message);
+        let should_shed = message.as_ref().is_some_and(Message::is_request)
+            && self.backlog_count() >= backlog_count_max(cx.engine_count());
+        if self.startup.is_done()
+            && !should_shed
+            && let Some(message) = message
+        {
             self.on_message(cx, from, epoch, message);
         }
     }

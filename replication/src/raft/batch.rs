@@ -19,7 +19,6 @@ use crate::base::coding::{
 use crate::request::{TransactionResult, Version, VersionedValue};
 use crate::version::OperationId;
 use bytes::Bytes;
-use smallvec::SmallVec;
 
 const PUT: u8 = 0;
 const DELETE: u8 = 1;
@@ -29,50 +28,69 @@ const UNINDEX: u8 = 3;
 /// A builder does not reuse a larger buffer.
 const KEPT_BYTES_MAX: usize = 2 << 10;
 
-#[derive(Debug, Eq, PartialEq)]
-pub(super) enum Effect {
-    Put { key: Bytes, record: Bytes },
-    Delete { key: Bytes, version: Version },
-    Receipt { operation: OperationId, result: Bytes },
-    Unindex { key: Bytes, expires_ms: u64 },
+/// `B` is the type of the byte strings.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub(super) enum Effect<B = Bytes> {
+    Put { key: B, record: B },
+    Delete { key: B, version: Version },
+    Receipt { operation: OperationId, result: B },
+    Unindex { key: B, expires_ms: u64 },
 }
 
+impl<B> Effect<B> {
+    /// Decodes the effect at the start of `rest`, and converts its byte strings with `convert`.
+    #[inline(always)]
+    fn take<'a>(rest: &mut &'a [u8], convert: impl Fn(&'a [u8]) -> B) -> Option<Effect<B>> {
+        let take = |rest: &mut &'a [u8]| take_bytes(rest).map(&convert);
+        Some(match take_u8(rest)? {
+            PUT => Effect::Put { key: take(rest)?, record: take(rest)? },
+            DELETE => Effect::Delete { key: take(rest)?, version: Version(take_u64(rest)?) },
+            RECEIPT => {
+                Effect::Receipt { operation: OperationId(take_u64(rest)?), result: take(rest)? }
+            }
+            UNINDEX => Effect::Unindex { key: take(rest)?, expires_ms: take_u64(rest)? },
+            _ => return None,
+        })
+    }
+}
+
+/// An encoded batch that is known to be valid.
 #[derive(Debug)]
-pub(super) struct Batch {
+pub(super) struct Batch<'a> {
     /// The tablet's version after this batch.
     pub(super) version: Version,
     /// The generation of its receipts.
     pub(super) generation: u64,
-    pub(super) effects: SmallVec<[Effect; 2]>,
+    data: &'a Bytes,
+    effects: &'a [u8],
+    last_effect: Option<Effect<&'a [u8]>>,
 }
 
-impl Batch {
-    /// Decodes a batch without copying its keys and values. Returns `None` if it is malformed.
+impl<'a> Batch<'a> {
+    /// Checks a batch. Returns `None` if it is malformed.
     #[inline]
-    pub(super) fn decode(data: &Bytes) -> Option<Batch> {
+    pub(super) fn decode(data: &'a Bytes) -> Option<Batch<'a>> {
         let rest = &mut &data[..];
-        let take = |rest: &mut &[u8]| take_bytes(rest).map(|bytes| data.slice_ref(bytes));
         let (version, generation) = (Version(take_u64(rest)?), take_varint(rest)?);
-        let mut effects = SmallVec::new();
-        while let Some(kind) = take_u8(rest) {
-            effects.push(match kind {
-                PUT => Effect::Put { key: take(rest)?, record: take(rest)? },
-                DELETE => Effect::Delete { key: take(rest)?, version: Version(take_u64(rest)?) },
-                RECEIPT => {
-                    Effect::Receipt { operation: OperationId(take_u64(rest)?), result: take(rest)? }
-                }
-                UNINDEX => Effect::Unindex { key: take(rest)?, expires_ms: take_u64(rest)? },
-                _ => return None,
-            });
+        let (effects, mut last_effect) = (*rest, None);
+        while !rest.is_empty() {
+            last_effect = Some(Effect::take(rest, |bytes| bytes)?);
         }
-        Some(Batch { version, generation, effects })
+        Some(Batch { version, generation, data, effects, last_effect })
+    }
+
+    /// Returns the effects, without copying their keys and values.
+    #[inline(always)]
+    pub(super) fn effects(&self) -> impl Iterator<Item = Effect> + use<'a> {
+        let (data, mut rest) = (self.data, self.effects);
+        std::iter::from_fn(move || Effect::take(&mut rest, |bytes| data.slice_ref(bytes)))
     }
 
     /// Returns the receipt that ends the batch, if that continues `generation`. Such a receipt
     /// proves that the batch was applied; see [`opening`](super::opening).
-    pub(super) fn proof(&self, generation: u64) -> Option<(OperationId, &Bytes)> {
-        let Effect::Receipt { operation, result } = self.effects.last()? else { return None };
-        (self.generation == generation).then_some((*operation, result))
+    pub(super) fn proof(&self, generation: u64) -> Option<(OperationId, &'a [u8])> {
+        let Effect::Receipt { operation, result } = self.last_effect? else { return None };
+        (self.generation == generation).then_some((operation, result))
     }
 }
 
@@ -154,7 +172,7 @@ impl crate::base::coding::Reencode {
         } else if !entry.data.is_empty() {
             let batch = Batch::decode(&entry.data)?;
             let mut builder = BatchBuilder::new(batch.generation);
-            for effect in batch.effects {
+            for effect in batch.effects() {
                 match effect {
                     Effect::Put { key, record } => {
                         builder.write(&key, Some(&decode_record(record)?), batch.version);
@@ -197,7 +215,7 @@ mod tests {
             b"\x03\x01c\x04\0\0\0\0\0\0\0",
         ];
         assert_eq!(bytes, expected.concat());
-        assert_eq!(Batch::decode(&bytes).unwrap().effects.len(), 4);
+        assert_eq!(Batch::decode(&bytes).unwrap().effects().count(), 4);
         assert!(Batch::decode(&bytes.slice(..bytes.len() - 1)).is_none());
     }
 }

@@ -121,7 +121,7 @@ impl Group {
                 opening
             }
             (Role::Loading(Some(mut opening)), StoreResponse::Values(receipts)) => {
-                opening.on_receipts(io.tablet, &receipts);
+                opening.on_receipts(&receipts);
                 return self.open(io, *opening);
             }
             _ => return None,
@@ -274,7 +274,7 @@ impl Group {
             (Purpose::LoadReceipts, Role::Loading(Some(opening)))
                 if response == Err(StoreError::Corruption) =>
             {
-                opening.on_corrupt_receipts(io.tablet);
+                opening.on_corrupt_receipts();
                 let opening = std::mem::take(&mut **opening);
                 self.role = self.open(io, opening).unwrap_or(Role::Unusable);
                 self.follow_placement(io);

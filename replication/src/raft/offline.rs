@@ -68,8 +68,8 @@ impl<'a> StoredReplica<'a> {
             if entry.is_config || entry.data.is_empty() {
                 continue;
             }
-            let effects = Batch::decode(&entry.data).ok_or_else(malformed)?.effects;
-            unapplied.extend(effects.into_iter().filter_map(|effect| match effect {
+            let effects = Batch::decode(&entry.data).ok_or_else(malformed)?.effects();
+            unapplied.extend(effects.filter_map(|effect| match effect {
                 Effect::Put { key, record } => Some((key, Some(record))),
                 Effect::Delete { key, .. } => Some((key, None)),
                 Effect::Receipt { .. } | Effect::Unindex { .. } => None,

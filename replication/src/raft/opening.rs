@@ -48,10 +48,13 @@ pub(super) struct Opening {
     pub(super) entries: Vec<Entry>,
     pub(super) unsaved: UnsavedEntries,
     pub(super) is_corrupt: bool,
+    /// Those of the first entries, while their receipts are being read.
+    pub(super) proofs: Vec<Proof>,
 }
 
 /// The last receipt of an entry, and the state after that entry.
-struct Proof {
+#[derive(Debug)]
+pub(super) struct Proof {
     key: Bytes,
     result: Bytes,
     applied: Applied,
@@ -63,7 +66,7 @@ impl Opening {
     }
 
     /// Returns a proof for each of the first entries that may have been applied.
-    fn proofs(&self, tablet: TabletId) -> Vec<Proof> {
+    fn find_proofs(&self, tablet: TabletId) -> Vec<Proof> {
         let Applied { position, generation, .. } = self.applied;
         let is_consistent = !self.state.lacks_data && position.index >= self.state.consistent_index;
         if !is_consistent || planted(Bug::RaftAppliedNotRecovered) {
@@ -78,31 +81,31 @@ impl Opening {
             let mut applied =
                 Applied { position: entry.position, version: batch.version, ..self.applied };
             applied.note_receipt();
-            Some(Proof { key, result: result.clone(), applied })
+            Some(Proof { key, result: entry.data.slice_ref(result), applied })
         };
         self.entries.iter().map_while(proof).collect()
     }
 
     /// Returns the keys whose values [`Opening::on_receipts`] needs.
-    pub(super) fn receipt_keys(&self, tablet: TabletId) -> Keys {
-        self.proofs(tablet).into_iter().map(|proof| proof.key).collect()
+    pub(super) fn receipt_keys(&mut self, tablet: TabletId) -> Keys {
+        self.proofs = self.find_proofs(tablet);
+        self.proofs.iter().map(|proof| proof.key.clone()).collect()
     }
 
     /// Advances past the entries whose receipts are stored.
-    pub(super) fn on_receipts(&mut self, tablet: TabletId, stored: &[Option<Bytes>]) {
+    pub(super) fn on_receipts(&mut self, stored: &[Option<Bytes>]) {
         // After a recovery, a lost attempt of the operation may have left another result.
         let is_proven =
             |(proof, stored): &(Proof, &Option<Bytes>)| stored.as_ref() == Some(&proof.result);
-        for (proof, _) in self.proofs(tablet).into_iter().zip(stored).take_while(is_proven) {
+        for (proof, _) in self.proofs.drain(..).zip(stored).take_while(is_proven) {
             self.applied = proof.applied;
             self.unsaved.add(&self.entries.remove(0));
         }
     }
 
     /// Treats the data like a snapshot that may include any of the entries in question.
-    pub(super) fn on_corrupt_receipts(&mut self, tablet: TabletId) {
-        self.state.consistent_index =
-            self.applied.position.index + self.proofs(tablet).len() as u64;
+    pub(super) fn on_corrupt_receipts(&mut self) {
+        self.state.consistent_index = self.applied.position.index + self.proofs.len() as u64;
         self.is_corrupt = true;
     }
 }

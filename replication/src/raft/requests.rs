@@ -190,12 +190,8 @@ impl Requests {
         match response {
             Response::Error(error) => cx.respond_error(client, pending.honest_error(error)),
             Response::Transaction(result) if pending.is_write => {
-                let rack_count = match self.rack_counts.get(&tablet.0.into()) {
-                    Some(count) => *count,
-                    None => *self
-                        .rack_counts
-                        .insert_with(tablet.0.into(), || translate::min_rack_count(cx, tablet)),
-                };
+                let count_racks = || translate::min_rack_count(cx, tablet);
+                let rack_count = *self.rack_counts.get_or_insert_with(tablet.0.into(), count_racks);
                 let receipt = translate::to_receipt(cx, tablet, result.version, rack_count);
                 cx.send_response(client, Response::Written(receipt));
             }

@@ -346,13 +346,13 @@ impl<'a> Simulation<'a> {
         let offset_us = machine.monotonic_offset_us;
         let wall_us = wall_ms * 1000 + self.now_us % 1000;
         let now = Now { steady_us: self.now_us + offset_us, wall_us };
-        let mut outputs = Vec::new();
         let shard = &mut process.shards[index];
         if let Some(node) = shard.node_mut() {
             // A server detects a stalled disk outside of the state machine.
             node.set_impaired(machine.disk_slow_until_us > self.now_us);
         }
-        shard.process(now, process.inboxes[index].drain(..), &mut outputs);
+        let mut outputs =
+            Vec::from_iter(shard.process(now, process.inboxes[index].drain(..)).drain());
         if let Some(node) = shard.node() {
             let lag_us = wall_us.saturating_sub(node.peers().wall_us(now.steady_us, wall_us));
             if lag_us > 0 {

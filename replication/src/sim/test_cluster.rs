@@ -417,9 +417,7 @@ impl<S: StoreInterface + ?Sized> ScriptedCluster<S> {
         let now = self.now(id);
         // Inputs for a node that is down are dropped.
         let Some((node, _)) = self.nodes.get_mut(&id) else { return };
-        let mut outputs = Vec::new();
-        node.process(now, [input], &mut outputs);
-        self.pending_outputs.extend(outputs.into_iter().map(|output| (id, output)));
+        self.pending_outputs.extend(node.process(now, [input]).drain().map(|output| (id, output)));
     }
 
     /// Executes the nodes' outputs until the queue is empty.

@@ -28,8 +28,6 @@ const VERSION_BYTES_MAX: usize = 30;
 const SIBLING_BYTES_MAX: usize = 48;
 const SUPERSEDED_BYTES_MAX: usize = 34;
 const EVICTED_BYTES_MAX: usize = 11;
-/// The usual buffer that [`overwrite`] needs for a record without its value.
-const HEAD_CAPACITY_BYTES: usize = 1280;
 
 /// The first attempt of a write that has no causal context.
 #[derive(Clone, Copy, Debug)]
@@ -193,16 +191,16 @@ pub(crate) fn overwrite(
 }
 
 /// Returns the dot and the outcome of the write for which [`overwrite`] makes `new` of `old`, if
-/// there is one. It does not copy the value.
+/// there is one. It writes the record without its value into `head`, which must be empty.
 pub(crate) fn repeat_overwrite(
     key: &[u8],
     old: Option<&[u8]>,
     new: &[u8],
+    head: &mut Vec<u8>,
 ) -> Option<(Dot, Overwritten)> {
     let (write, history) = split_record(new, &mut VersionVector::default())?;
     let write = BlindWrite { value: write.value.map(|_| &[][..]), ..write };
-    let mut head = Vec::with_capacity(HEAD_CAPACITY_BYTES);
-    let result = overwrite(key, old, write, &mut VersionVector::default(), &mut head)?;
+    let result = overwrite(key, old, write, &mut VersionVector::default(), head)?;
     let is_equal =
         new.starts_with(&head[..result.value.start]) && head[result.value.end..] == *history;
     let value = result.value.start..new.len() - history.len();
@@ -381,10 +379,10 @@ impl Overwritten {
         assert_eq!((&context, result.time), (record.context(), time));
         assert_eq!(result.hash_delta, record.version_hash(b"key").wrapping_sub(old_hash));
         assert_eq!(bytes, record.encode());
-        let repeated = repeat_overwrite(b"key", old.map(|old| &old[..]), &bytes);
+        let repeated = repeat_overwrite(b"key", old.map(|old| &old[..]), &bytes, &mut vec![]);
         assert_eq!(repeated, Some((dot, result)));
-        assert_eq!(repeat_overwrite(b"key", Some(&bytes), &bytes), None);
-        assert_eq!(repeat_overwrite(b"key", None, &bytes).is_some(), old.is_none());
+        assert_eq!(repeat_overwrite(b"key", Some(&bytes), &bytes, &mut vec![]), None);
+        assert_eq!(repeat_overwrite(b"key", None, &bytes, &mut vec![]).is_some(), old.is_none());
         for conflict in [Conflict::Siblings, Conflict::LastWriterWins] {
             let mut merged = old.map_or(Record::default(), |it| Record::decode(it).unwrap());
             merged.merge(&record, conflict, &Watermark::NONE, &Watermark::NONE);

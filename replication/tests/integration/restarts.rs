@@ -76,8 +76,8 @@ fn incarnation_follows_the_number_that_a_point_read_returns() {
     let (mut node, stored_number) = (Node::with_engines(NodeId(1), 0, builtin_engine), 1_u64 << 30);
     let mut event = Input::Time;
     let written_changes = loop {
-        let mut outputs = Vec::new();
-        node.process(Now { steady_us: 1, wall_us: 0 }, [event], &mut outputs);
+        let outputs =
+            Vec::from_iter(node.process(Now { steady_us: 1, wall_us: 0 }, [event]).drain());
         let [Output::Store { ticket, request: call }] = &outputs[..] else { panic!("{outputs:?}") };
         let reply = match call {
             StoreRequest::Read(..) => StoreResponse::Values(

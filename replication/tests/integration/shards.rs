@@ -60,9 +60,7 @@ impl Sharded {
         let now = Now { steady_us: 1_000_000, wall_us: 1_790_000_000_000_000 };
         while let Some(next) = self.events.iter().position(|it| Some(it.0) != self.stalled) {
             let (index, event) = self.events.remove(next).unwrap();
-            let mut outputs = Vec::new();
-            self.shards[index].process(now, [event], &mut outputs);
-            for output in outputs {
+            for output in Vec::from_iter(self.shards[index].process(now, [event]).drain()) {
                 match output {
                     Output::Store { ticket, request: call } => {
                         let is_write = matches!(call, StoreRequest::Write { .. }) && index > 0;

@@ -26,7 +26,17 @@ impl Clock {
     )]
     pub fn now(&self) -> Now {
         let wall = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        Now { steady_us: self.elapsed().as_micros() as u64 + 1, wall_us: wall.as_micros() as u64 }
+        Now { steady_us: self.steady_us(), wall_us: wall.as_micros() as u64 }
+    }
+
+    /// Like [`Clock::now`] shortly after `earlier`, but reads only the monotonic clock.
+    pub(crate) fn now_after(&self, earlier: Now) -> Now {
+        let steady_us = self.steady_us();
+        Now { steady_us, wall_us: earlier.wall_us + (steady_us - earlier.steady_us) }
+    }
+
+    fn steady_us(&self) -> u64 {
+        self.elapsed().as_micros() as u64 + 1
     }
 
     /// Converts a value of [`Clock::elapsed`] to a timer deadline, without reading the clock.

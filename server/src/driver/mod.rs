@@ -30,6 +30,7 @@
 
 mod alarm;
 mod blocking_pool;
+mod callbacks;
 mod cluster_time;
 mod combining_lock;
 mod corruption;
@@ -37,7 +38,6 @@ mod direct;
 mod inspect;
 mod job;
 mod load;
-mod outputs;
 mod requests;
 mod results;
 mod runner;
@@ -45,8 +45,8 @@ mod shard;
 mod start;
 mod sync;
 
+pub(crate) use callbacks::{ResponseSink, SinkResponse};
 pub use direct::{DIRECT_BYTES_MAX, Get};
-pub(crate) use job::{ResponseSink, SinkResponse};
 pub(crate) use requests::{DeferredProcessing, RETRY_AFTER_MS};
 pub use runner::Driver;
 

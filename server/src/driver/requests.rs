@@ -1,6 +1,7 @@
 //! Admits client requests, peer messages and other inputs to the inboxes of the shards.
 
-use super::job::{Callback, Job, ResponseSink};
+use super::callbacks::{Callback, ResponseSink};
+use super::job::Job;
 use super::runner::{Driver, INBOX_COUNT_MAX};
 use crate::net::link_queue::PACKET_COUNT_MAX;
 use std::future::poll_fn;
@@ -129,7 +130,7 @@ impl Driver {
             // completed or registered its callback.
             let is_done = (0..self.shards.len()).all(|index| {
                 self.shards[index].lock.inbox_len() == 0
-                    && self.with_shard(index, |state| !state.outputs.has_requests())
+                    && self.with_shard(index, |state| state.callbacks.is_empty())
             });
             if is_done || self.clock.elapsed() >= deadline {
                 return;

@@ -23,7 +23,7 @@ use treering_replication::base::ids::{Epoch, KeyspaceId};
 use treering_replication::base::token::Tablets;
 use treering_replication::cluster::Command;
 use treering_replication::node::{Input, Node, Routes};
-use treering_replication::protocol::DirectReads;
+use treering_replication::protocol::{DirectReads, Now, Output};
 use treering_replication::storage::{LsmStore, Progress, StoreResponse};
 
 /// New requests and messages are rejected once the inbox of their shard holds this many inputs,
@@ -205,31 +205,32 @@ impl Driver {
     /// Feeds `jobs` to the state machine in batches, and performs the resulting outputs.
     pub(super) fn process_jobs(&self, state: &mut ShardState, jobs: &mut VecDeque<Job>) {
         let (guard, mut received_bytes) = (AbortOnPanic, 0);
-        let mut is_throttled = self.is_write_throttled();
-        for job in jobs.drain(..) {
-            match job {
-                Job::Request(keyspace, request, callback) => {
-                    let id = state.outputs.expect_response(callback);
-                    state.inputs.push(Input::Request { id, keyspace, request });
-                }
-                Job::Input(input) => {
-                    if let Input::Message { message, .. } = &input {
-                        received_bytes += message.len();
+        while !jobs.is_empty() {
+            let count = if self.is_write_throttled() { 1 } else { BATCH_COUNT_MAX.min(jobs.len()) };
+            let ShardState { shard, callbacks, permits, .. } = state;
+            let inputs = jobs.drain(..count).filter_map(
+                #[inline(always)]
+                |job| match job {
+                    Job::Request(keyspace, request, callback) => {
+                        Some(Input::Request { id: callbacks.add(callback), keyspace, request })
                     }
-                    state.inputs.push(input);
-                }
-                Job::Release(permit) => {
-                    state.permits.push(permit);
-                    continue;
-                }
-                Job::SendOutputs => continue,
-            }
-            if state.inputs.len() >= BATCH_COUNT_MAX || is_throttled {
-                self.run_batch(state);
-                is_throttled = self.is_write_throttled();
-            }
+                    Job::Input(input) => {
+                        if let Input::Message { message, .. } = &input {
+                            received_bytes += message.len();
+                        }
+                        Some(input)
+                    }
+                    Job::Release(permit) => {
+                        permits.push(permit);
+                        None
+                    }
+                    Job::SendOutputs => None,
+                },
+            );
+            let now = self.clock.now();
+            shard.process(now, inputs);
+            self.finish_batch(state, now);
         }
-        self.run_batch(state);
         if received_bytes > 0 {
             self.received_bytes.fetch_sub(received_bytes, Ordering::Relaxed);
         }
@@ -241,19 +242,27 @@ impl Driver {
     }
 
     /// Steps the state machine until no store request completes synchronously, and then sends the
-    /// outputs.
+    /// outputs. The first step of the batch began at `now`.
     ///
     /// Every input takes its first step before any takes its second. The same code thus runs many
     /// times in a row, and the store receives similar requests together.
-    fn run_batch(&self, state: &mut ShardState) {
-        if !state.inputs.is_empty() {
-            let mut now = self.clock.now();
-            while !state.inputs.is_empty() {
-                state.shard.process(now, state.inputs.drain(..), &mut state.outputs);
-                self.start_store_requests(state);
-                let started_us = std::mem::replace(&mut now, self.clock.now()).steady_us;
-                self.observe_step(state, started_us, now.steady_us);
+    fn finish_batch(&self, state: &mut ShardState, mut now: Now) {
+        loop {
+            let started = self.start_store_requests(state);
+            let started_us = now.steady_us;
+            now = self.clock.now_after(now);
+            self.observe_step(state, started_us, now.steady_us);
+            if !started.iter().any(|progress| matches!(progress, Progress::Done(_))) {
+                break;
             }
+            let results = state.store_tickets.iter().zip(started);
+            state.shard.process(
+                now,
+                results.filter_map(|(&ticket, progress)| match progress {
+                    Progress::Done(result) => Some(Input::Stored { ticket, result }),
+                    _ => None,
+                }),
+            );
         }
         if !state.holds_outputs {
             self.send_outputs(&mut [state]);
@@ -275,8 +284,11 @@ impl Driver {
     /// Sends the buffered outputs. All store requests that preceded them must have been started.
     fn send_outputs(&self, states: &mut [impl DerefMut<Target = ShardState>]) {
         deferred_wake::batch(|| {
-            for state in states.iter_mut().filter(|state| !state.outputs.messages.is_empty()) {
-                self.transport.send_all(state.index, &mut state.outputs.messages);
+            for state in states.iter_mut() {
+                let (index, messages) = (state.index, &mut state.shard.outputs().messages);
+                if !messages.is_empty() {
+                    self.transport.send_all(index, messages);
+                }
             }
             states.iter_mut().for_each(|state| self.send_local_outputs(state));
         });
@@ -293,40 +305,56 @@ impl Driver {
 
     /// Delivers the outputs for other shards, for clients and for the metadata log.
     fn send_local_outputs(&self, state: &mut ShardState) {
-        state.outputs.message_bytes = 0;
         state.permits.clear();
-        for (to, input) in state.outputs.transfers.drain(..) {
-            if self.admit_input(to, &input) {
-                // This thread holds a shard's lock already, so it must not run another one.
-                self.shards[to].lock.enqueue([Job::Input(input)]);
-                self.shards[to].lock.hand_off();
+        let outputs = state.shard.outputs();
+        for output in outputs.others.drain(..) {
+            match output {
+                Output::Redirect { shard, from, message } => {
+                    self.transfer(shard, Input::Message { from, message })
+                }
+                Output::Wake(shard) => self.transfer(shard, Input::Time),
+                // If the queue is full, the proposal is dropped. The state machine repeats it for
+                // as long as it is needed.
+                Output::Propose(command) => drop(self.proposal_queue.try_send(command)),
+                output => unreachable!("the driver cannot perform {output:?}"),
             }
         }
-        (0..state.outputs.deliver_responses()).for_each(|_| self.load.count_rejection());
-        for command in state.outputs.commands.drain(..) {
-            // If the queue is full, the proposal is dropped. The state machine repeats it for as
-            // long as it is needed.
-            let _ = self.proposal_queue.try_send(command);
+        if !outputs.responses.is_empty() {
+            let overloaded_count = state.callbacks.deliver(&mut outputs.responses);
+            (0..overloaded_count).for_each(|_| self.load.count_rejection());
         }
     }
 
-    /// Starts the buffered store requests. Those that complete immediately become new inputs.
-    fn start_store_requests(&self, state: &mut ShardState) {
-        if state.outputs.store_requests.is_empty() {
-            return;
+    /// Passes an input to another shard. This thread holds a shard's lock already, so it must not
+    /// run that one.
+    fn transfer(&self, shard: usize, input: Input) {
+        if self.admit_input(shard, &input) {
+            self.shards[shard].lock.enqueue([Job::Input(input)]);
+            self.shards[shard].lock.hand_off();
+        }
+    }
+
+    /// Starts the queued store requests, and passes those that must wait to other threads. Returns
+    /// the progress of each of `state.store_tickets`, of which only the results are left to handle.
+    fn start_store_requests(&self, state: &mut ShardState) -> Vec<Progress> {
+        let outputs = state.shard.outputs();
+        if outputs.store_requests.is_empty() {
+            return Vec::new();
         }
         let turn = self.is_write_throttled().then(|| self.throttle_lock.lock());
         let ShardRunner { results, runtime, store_calls, .. } = &self.shards[state.index];
-        let started = store_calls.track(|| self.store.start_all(&state.outputs.store_requests));
+        let mut started = store_calls.track(|| self.store.start_all(&outputs.store_requests));
         drop(turn);
-        state.outputs.store_requests.clear();
+        outputs.store_requests.clear();
+        state.store_tickets.clear();
+        std::mem::swap(&mut state.store_tickets, &mut outputs.store_tickets);
         let earlier_write_count = std::mem::take(&mut state.write_count);
-        for (ticket, progress) in state.outputs.store_tickets.drain(..).zip(started) {
-            match progress {
-                Progress::Done(result) => {
-                    state.write_count += usize::from(matches!(result, Ok(StoreResponse::Written)));
-                    state.inputs.push(Input::Stored { ticket, result });
-                }
+        for (&ticket, progress) in state.store_tickets.iter().zip(&mut started) {
+            if let Progress::Done(result) = progress {
+                state.write_count += usize::from(matches!(result, Ok(StoreResponse::Written)));
+                continue;
+            }
+            match std::mem::replace(progress, Progress::Unsynced) {
                 Progress::Reading(read) => drop(runtime.spawn(results.clone().read(ticket, read))),
                 Progress::Scanning(scan) => {
                     drop(self.scan_queue.send((results.clone(), ticket, scan)))
@@ -342,6 +370,7 @@ impl Driver {
             // An engine requests one sync for the writes that it has just seen complete.
             state.unsynced_count += earlier_write_count;
         }
+        started
     }
 }
 

@@ -1,15 +1,15 @@
 //! One shard of the state machine, with its buffers and the resources that serve it.
 
 use super::alarm::Alarm;
+use super::callbacks::Callbacks;
 use super::combining_lock::CombiningLock;
 use super::job::Job;
-use super::outputs::Outputs;
 use super::results::ResultSink;
 use crate::base::semaphore::Permit;
 use crate::base::stall::CallTracker;
 use std::sync::Arc;
 use tokio::runtime::Handle;
-use treering_replication::node::{Input, Shard};
+use treering_replication::node::Shard;
 use treering_replication::protocol::Ticket;
 
 /// Requests for a sync.
@@ -34,13 +34,13 @@ pub(super) struct ShardRunner {
     pub(super) store_calls: CallTracker,
 }
 
-/// The state behind a combining lock: a shard and its buffered inputs and outputs.
+/// The state behind a combining lock: a shard and the progress of its batch.
 pub(super) struct ShardState {
     pub(super) index: usize,
     pub(super) shard: Shard,
-    /// The next burst.
-    pub(super) inputs: Vec<Input>,
-    pub(super) outputs: Outputs,
+    pub(super) callbacks: Callbacks,
+    /// The tickets of the store requests that are being started. The buffer is reused.
+    pub(super) store_tickets: Vec<Ticket>,
     /// Requests for a sync that have yet to be passed to the sync thread.
     pub(super) unsynced_tickets: Vec<Ticket>,
     /// An upper bound on the number of writes that wait for those tickets.
@@ -56,12 +56,13 @@ pub(super) struct ShardState {
 }
 
 impl ShardState {
-    pub(super) fn new(index: usize, shard: Shard, message_bytes_max: usize) -> ShardState {
+    pub(super) fn new(index: usize, mut shard: Shard, message_bytes_max: usize) -> ShardState {
+        shard.outputs().limit_large_messages(message_bytes_max);
         ShardState {
             index,
             shard,
-            inputs: Vec::new(),
-            outputs: Outputs::new(message_bytes_max),
+            callbacks: Callbacks::default(),
+            store_tickets: Vec::new(),
             unsynced_tickets: Vec::new(),
             unsynced_count: 0,
             write_count: 0,

@@ -24,7 +24,7 @@ use bytes::Bytes;
 use parking_lot::RwLock;
 use prost::Message;
 use smallvec::SmallVec;
-use std::collections::HashMap;
+use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -84,7 +84,7 @@ pub struct Links {
     /// The memory budget shared by the queues of all links.
     memory_bytes: usize,
     stamp: Option<StampSource>,
-    links: RwLock<HashMap<NodeId, Link>>,
+    links: RwLock<BTreeMap<NodeId, Link>>,
 }
 
 // The stamp source only reads, so a panic cannot leave it inconsistent.

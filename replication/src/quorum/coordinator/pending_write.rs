@@ -416,14 +416,13 @@ impl PendingWrite {
     /// Builds the receipt, which takes the causal contexts.
     #[inline(always)]
     pub(super) fn take_receipt(&mut self, cx: &EngineContext<'_>) -> WriteReceipt {
-        let rack_of = |ack: &(NodeId, bool)| {
-            cx.cluster.node(ack.0).map(|node| (&node.datacenter, &node.rack))
-        };
-        let starts_rack = |(index, ack): &(usize, &(NodeId, bool))| {
-            let rack = rack_of(ack);
-            rack.is_some() && !self.acks[..*index].iter().any(|other| rack_of(other) == rack)
-        };
-        let rack_count = self.acks.iter().enumerate().filter(starts_rack).count() as u8;
+        let mut racks = SmallVec::<[_; 3]>::new();
+        for node in self.acks.iter().filter_map(|ack| cx.cluster.node(ack.0)) {
+            if !racks.contains(&(&node.rack, &node.datacenter)) {
+                racks.push((&node.rack, &node.datacenter));
+            }
+        }
+        let rack_count = racks.len() as u8;
         WriteReceipt {
             seen: std::mem::take(&mut self.prepared.contexts),
             replica_count: self.ack_count(),

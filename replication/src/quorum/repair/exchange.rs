@@ -12,7 +12,7 @@
 
 use super::merkle::{COMPARE_BYTES, scan_digests};
 use super::tree::Tree;
-use crate::base::id_map::IdMap;
+use crate::base::id_table::IdTable;
 use crate::base::ids::{Epoch, TabletId};
 use crate::base::planted::{Bug, planted};
 use crate::protocol::EngineContext;
@@ -21,7 +21,7 @@ use crate::quorum::io::{Io, StoreCalls};
 use crate::quorum::message::{Message, Records, StoreStatus};
 use crate::quorum::peer_requests::{CompletedRequest, Difference, PeerResponse, Requester};
 use crate::quorum::records::{self, DecodedRecords, next_page_start};
-use crate::quorum::replica::{Job, JobOwner, Replica, version_hash};
+use crate::quorum::replica::{Job, JobOwner, Merge, Replica, version_hash};
 use crate::storage::{
     ColumnFamily, LEAVES_PER_TABLET, Leaf, PageLimits, Span, StoreRequest, StoreResponse,
     StoreResult,
@@ -115,9 +115,9 @@ pub(crate) struct Exchanges {
     running: BTreeMap<u64, Exchange>,
     pub(super) calls: StoreCalls<ExchangeCall>,
     /// The exchange and its step, by the id of the peer request.
-    requests: IdMap<(u64, ExpectedResponse)>,
+    requests: IdTable<(u64, ExpectedResponse)>,
     /// Keyed by the id of the replica job.
-    merges: IdMap<PendingMerge>,
+    merges: IdTable<PendingMerge>,
     /// The active leaves that wait for the move throttle, each with the id of its exchange.
     throttled_spans: Vec<(u64, Span)>,
     pub(crate) started_count: u64,
@@ -337,7 +337,7 @@ impl Exchanges {
         // Merging an empty record under the peer's watermark removes what the peer has purged.
         records.extend(missing_keys.into_iter().map(|key| (key, Record::default())));
         // Both sides sync, because tombstones may be purged once the replicas are reported equal.
-        let job = Job::Merge { records, encoded: Records::new(), watermark, is_synced: true };
+        let job = Job::from(Merge { records, watermark, is_synced: true, ..Merge::default() });
         // Taken before the job reads the records, for the reason given in the `merkle` module.
         let watermark = replica.tablets.watermark(self.running.get(&id)?.request.tablet);
         let Ok(job_id) = replica.submit(cx, io, JobOwner::Exchange, job) else {

@@ -7,7 +7,7 @@
 //!
 //! All shards keep their hints in one key range, and each delivers those of its own tablets.
 
-use crate::base::id_map::IdMap;
+use crate::base::id_table::IdTable;
 use crate::base::ids::{NodeId, TabletId};
 use crate::protocol::EngineContext;
 use crate::quorum::exchange_request::{ExchangeOwner, ExchangeRequest};
@@ -79,7 +79,7 @@ pub(crate) struct Hints {
     backlogs: BTreeMap<NodeId, Backlog>,
     pub(super) calls: StoreCalls<HintCall>,
     /// The hints that are being delivered, by the id of the peer request.
-    in_flight: IdMap<Vec<Bytes>>,
+    in_flight: IdTable<Vec<Bytes>>,
     pub(crate) stored_count: u64,
     pub(crate) delivered_count: u64,
 }

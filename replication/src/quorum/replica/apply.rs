@@ -6,7 +6,7 @@
 
 use super::fast_path;
 use super::heads::RecordHeads;
-use super::job::{Job, PreparedWrite};
+use super::job::{Job, Merge, PreparedWrite};
 use super::summary::{OldRecord, RecordSummary, digest_change, tombstone_change};
 use super::tablets::TabletStates;
 use crate::base::planted::{Bug, planted};
@@ -63,7 +63,8 @@ impl Update {
                 }
                 self.assign_dots(cx, (write, *is_group), *actor, *arrived_us, watermark)?;
             }
-            Job::Merge { records, watermark, .. } => {
+            Job::Merge(merge) => {
+                let Merge { records, watermark, .. } = &**merge;
                 for (position, (key, record)) in records.iter().enumerate() {
                     let Some(index) = index_of_key_at(&self.records, key, position) else {
                         continue;
@@ -92,7 +93,7 @@ impl Update {
                     local.order_blind_writes(&entry.record, entry.replaces_before);
                 }
             }
-            Job::StoreIf { .. } => unreachable!("a failed conditional write becomes a merge"),
+            Job::StoreIf { .. } | Job::Repeat { .. } => unreachable!("this job has become a merge"),
             Job::Purge { expired_before_ms, is_handoff_complete, .. } => {
                 for (key, record) in &mut self.records {
                     let tablet = tablet_of(cx, key);
@@ -296,13 +297,14 @@ impl Update {
             let encoded = is_kept.then(|| match (job, encoded.get(index)) {
                 (_, Some((_, encoded))) => encoded.clone(),
                 // Usually the received record replaces the local one, so its bytes can be reused.
-                (Job::Merge { records, encoded, .. }, _)
-                    if !encoded.is_empty()
-                        && records
+                (Job::Merge(merge), _)
+                    if !merge.encoded.is_empty()
+                        && merge
+                            .records
                             .get(index)
                             .is_some_and(|received| received.0 == *key && received.1 == *new) =>
                 {
-                    encoded[index].1.clone()
+                    merge.encoded[index].1.clone()
                 }
                 _ => cx.bytes(|bytes| new.encode_to(bytes)),
             });
@@ -322,8 +324,7 @@ impl Update {
             } else if old.stored.is_some() {
                 changes.push(Change::Delete(table, key.clone()));
             }
-            let skips_digest =
-                planted(Bug::MerkleUpdateSkipped) && matches!(job, Job::Merge { .. });
+            let skips_digest = planted(Bug::MerkleUpdateSkipped) && matches!(job, Job::Merge(_));
             if old_summary.hash != new_summary.hash && !skips_digest {
                 changes.push(digest_change(
                     cx,

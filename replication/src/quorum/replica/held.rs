@@ -13,7 +13,7 @@ use super::held_format::{HeldEntry, HeldTablet};
 use super::job::{FinishedJob, Job, JobOwner, JobResult, Progress};
 use super::locks::{LockSet, LockTable, locks_of};
 use super::tablets::TabletStates;
-use crate::base::id_map::IdMap;
+use crate::base::id_table::IdTable;
 use crate::base::ids::TabletId;
 use crate::base::planted::{Bug, planted};
 use crate::protocol::EngineContext;
@@ -84,9 +84,9 @@ impl RunningJob {
 pub(crate) struct HeldRecords {
     tablets: BTreeMap<TabletId, HeldTablet>,
     /// Keyed by job id, which is also the token of the job's store calls.
-    jobs: IdMap<RunningJob>,
+    jobs: IdTable<RunningJob>,
     /// The summaries that the store is deleting, with their versions. Keyed by token.
-    removals: IdMap<(TabletId, u64)>,
+    removals: IdTable<(TabletId, u64)>,
     locks: LockTable,
     /// No release ends the incarnation before this time.
     next_renewal_us: u64,
@@ -172,10 +172,10 @@ impl HeldRecords {
         job: HeldJob,
     ) {
         let keys = match &job {
-            HeldJob::Store(job, _) => job.keys(),
+            HeldJob::Store(job, _) => job.sorted_keys(),
             HeldJob::Release(entries) => entries.iter().map(|(key, _)| key.clone()).collect(),
         };
-        let (id, tablet, locks) = (io.next_id(), tablet_of(cx, &keys[0]), locks_of(&keys));
+        let (id, tablet, locks) = (io.next_id(), tablet_of(cx, &keys[0]), locks_of(keys.iter()));
         let missing_lock_count = self.locks.acquire(id, &locks);
         let (update, growth) = Default::default();
         let running =

@@ -1,7 +1,7 @@
 //! Stores the records that peers send for writes and repairs, and acknowledges them.
 
 use super::fast_path;
-use super::job::{Job, JobOwner, Remainder, Sender};
+use super::job::{Job, JobOwner, Merge, Remainder, Sender};
 use super::local::Replica;
 use crate::base::bulk_buffer::weight_of;
 use crate::base::ids::{Epoch, NodeId};
@@ -74,9 +74,7 @@ pub(crate) fn accept(
         Some(transitions) if is_small() && fast_path::is_valid(&records, &transitions) => {
             Job::StoreIf { records, transitions, is_synced }
         }
-        None if watermark.is_none() && is_one_value() => {
-            Job::StoreIf { records, transitions: Transitions::new(), is_synced }
-        }
+        None if watermark.is_none() && is_one_value() => Job::Repeat { records, is_synced },
         _ => {
             let mut decoded = Vec::with_capacity(records.len());
             for (key, encoded) in &records {
@@ -89,7 +87,7 @@ pub(crate) fn accept(
                 }
             }
             let watermark = watermark.unwrap_or_default();
-            Job::Merge { records: decoded, encoded: records, watermark, is_synced }
+            Merge { records: decoded, encoded: records, watermark, is_synced }.into()
         }
     };
     let job_id = replica.enqueue(cx, io, JobOwner::Peer(sender), job, Some(charge));

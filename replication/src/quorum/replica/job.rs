@@ -9,7 +9,7 @@ use crate::base::time::Timestamp;
 use crate::quorum::message::{Message, Records, StoreStatus, Transitions};
 use crate::quorum::records::DecodedRecords;
 use crate::request::{Contexts, RequestError, Write};
-use crate::storage::{Keys, keys_of};
+use crate::storage::Keys;
 use crate::version::{Actor, Dot, Watermark};
 use bytes::Bytes;
 use std::sync::Arc;
@@ -31,12 +31,13 @@ pub(crate) enum Job {
         /// elsewhere, or `pre_read` may be stale.
         deadline_us: u64,
     },
-    /// Merges the records of another replica, under its watermark if it sent one. `encoded` holds
-    /// the same records as received, or is empty.
-    Merge { records: DecodedRecords, encoded: Records, watermark: Watermark, is_synced: bool },
-    /// Stores the records as they are if the transitions apply, and merges them otherwise. Without
-    /// transitions, the only record must result from an [`overwrite`](super::overwrite) instead.
+    /// Merges the records of another replica.
+    Merge(Box<Merge>),
+    /// Stores the records as they are if the transitions apply, and merges them otherwise.
     StoreIf { records: Records, transitions: Transitions, is_synced: bool },
+    /// Stores the only record as it is if it results from an [`overwrite`](super::overwrite) of the
+    /// local one, and merges it otherwise.
+    Repeat { records: Records, is_synced: bool },
     /// Merges the entries that a substitute has held, and syncs them.
     HandBack { entries: Vec<(Bytes, HeldEntry)> },
     /// Removes deleted and expired keys that are below the tablet's watermark.
@@ -49,33 +50,58 @@ pub(crate) enum Job {
     },
 }
 
+/// The contents of a [`Job::Merge`].
+#[derive(Debug, Default)]
+pub(crate) struct Merge {
+    pub(crate) records: DecodedRecords,
+    /// The same records as they were received, or empty.
+    pub(crate) encoded: Records,
+    /// The sender's watermark, if it sent one.
+    pub(crate) watermark: Watermark,
+    pub(crate) is_synced: bool,
+}
+
+impl From<Merge> for Job {
+    fn from(merge: Merge) -> Job {
+        Job::Merge(Box::new(merge))
+    }
+}
+
 impl Job {
     /// Returns a job that merges `records` without a watermark.
     pub(crate) fn merge(records: DecodedRecords, is_synced: bool) -> Job {
-        Job::Merge { records, encoded: Records::new(), watermark: Watermark::NONE, is_synced }
+        Merge { records, is_synced, ..Merge::default() }.into()
     }
 
-    #[inline]
-    pub(super) fn first_key(&self) -> Option<&Bytes> {
-        match self {
-            Job::Coordinate { write, .. } => write.entries.first().map(|entry| entry.key.stored()),
-            Job::Merge { records, .. } => records.first().map(|record| &record.0),
-            Job::StoreIf { records, .. } => records.first().map(|record| &record.0),
-            Job::HandBack { entries } => entries.first().map(|entry| &entry.0),
-            Job::Purge { keys, .. } => keys.first(),
-        }
+    /// Returns the job's keys, in any order and possibly with duplicates.
+    #[inline(always)]
+    pub(super) fn keys(&self) -> impl ExactSizeIterator<Item = &Bytes> {
+        let count = match self {
+            Job::Coordinate { write, .. } => write.entries.len(),
+            Job::Merge(merge) => merge.records.len(),
+            Job::StoreIf { records, .. } | Job::Repeat { records, .. } => records.len(),
+            Job::HandBack { entries } => entries.len(),
+            Job::Purge { keys, .. } => keys.len(),
+        };
+        (0..count).map(move |index| match self {
+            Job::Coordinate { write, .. } => write.entries[index].key.stored(),
+            Job::Merge(merge) => &merge.records[index].0,
+            Job::StoreIf { records, .. } | Job::Repeat { records, .. } => &records[index].0,
+            Job::HandBack { entries } => &entries[index].0,
+            Job::Purge { keys, .. } => &keys[index],
+        })
     }
 
     /// Returns the job's keys, sorted and without duplicates.
-    #[inline]
-    pub(super) fn keys(&self) -> Keys {
-        let mut keys = match self {
-            Job::Coordinate { write, .. } => keys_of(&write.entries, |entry| entry.key.stored()),
-            Job::Merge { records, .. } => keys_of(records, |record| &record.0),
-            Job::StoreIf { records, .. } => keys_of(records, |record| &record.0),
-            Job::HandBack { entries } => keys_of(entries, |entry| &entry.0),
-            Job::Purge { keys, .. } => keys_of(keys, |key| key),
-        };
+    #[inline(always)]
+    pub(super) fn sorted_keys(&self) -> Keys {
+        let mut keys = self.keys();
+        if keys.len() == 1
+            && let Some(key) = keys.next()
+        {
+            return Keys::from_buf([key.clone()]);
+        }
+        let mut keys: Keys = keys.cloned().collect();
         if !keys.is_sorted_by(|previous, next| previous < next) {
             keys.sort_unstable();
             keys.dedup();
@@ -86,7 +112,8 @@ impl Job {
     pub(super) fn is_synced(&self) -> bool {
         match self {
             Job::Coordinate { write, .. } => write.is_synced,
-            Job::Merge { is_synced, .. } | Job::StoreIf { is_synced, .. } => *is_synced,
+            Job::Merge(merge) => merge.is_synced,
+            Job::StoreIf { is_synced, .. } | Job::Repeat { is_synced, .. } => *is_synced,
             Job::HandBack { .. } => true,
             Job::Purge { .. } => false,
         }

@@ -19,7 +19,8 @@ use super::fast_path;
 use super::heads::{RecordHeads, needs_values};
 use super::held::HeldRecords;
 use super::job::{
-    FinishedJob, Job, JobOwner, JobResult, PreparedWrite, Progress, Remainder, Sender, TabletClosed,
+    FinishedJob, Job, JobOwner, JobResult, Merge, PreparedWrite, Progress, Remainder, Sender,
+    TabletClosed,
 };
 use super::locks::{LockSet, LockTable, locks_of};
 use super::overwrite;
@@ -37,9 +38,9 @@ use crate::quorum::message::{Records, StoreStatus};
 use crate::quorum::records::{self, tablet_of, tablet_span};
 use crate::request::RequestError;
 use crate::storage::{
-    BulkLoad, Change, ColumnFamily, Keys, ReadLimit, StoreError, StoreRequest, keys_of, token_of,
+    BulkLoad, Change, ColumnFamily, ReadLimit, StoreError, StoreRequest, token_of,
 };
-use crate::version::{Dot, Record, Watermark};
+use crate::version::{Dot, Record};
 use bytes::Bytes;
 use smallvec::SmallVec;
 use std::collections::VecDeque;
@@ -49,8 +50,6 @@ use std::sync::Arc;
 struct RunningJob {
     owner: JobOwner,
     job: Job,
-    /// Sorted, without duplicates.
-    keys: Keys,
     locks: LockSet,
     /// How many of `locks` other jobs still hold.
     missing_lock_count: usize,
@@ -103,13 +102,13 @@ impl Replica {
     }
 
     pub(crate) fn tablet_of_job(&self, cx: &EngineContext<'_>, id: u64) -> Option<TabletId> {
-        self.jobs.get(&id)?.keys.first().map(|key| tablet_of(cx, key))
+        self.jobs.get(&id)?.job.keys().next().map(|key| tablet_of(cx, key))
     }
 
     /// Returns true if any job involves a key of the tablet.
     pub(crate) fn is_busy(&self, cx: &EngineContext<'_>, tablet: TabletId) -> bool {
         let span = tablet_span(cx, tablet);
-        self.jobs.values().flat_map(|running| &running.keys).any(|key| span.contains(key))
+        self.jobs.values().flat_map(|running| running.job.keys()).any(|key| span.contains(key))
     }
 
     /// Returns true if the stored version of any of these records may be waiting for its sync.
@@ -144,7 +143,7 @@ impl Replica {
         owner: JobOwner,
         job: Job,
     ) -> Result<u64, TabletClosed> {
-        if job.first_key().is_some_and(|key| self.tablets.is_closed(tablet_of(cx, key))) {
+        if job.keys().next().is_some_and(|key| self.tablets.is_closed(tablet_of(cx, key))) {
             return Err(TabletClosed);
         }
         Ok(self.enqueue(cx, io, owner, job, None))
@@ -168,15 +167,13 @@ impl Replica {
             cx.count_write(write);
         }
         let id = io.next_id();
-        let keys = job.keys();
-        let locks = locks_of(&keys);
+        let locks = locks_of(job.keys());
         let missing_lock_count = self.locks.acquire(id, &locks);
         let is_synced = job.is_synced();
         let running = self.jobs.insert_with(id, || RunningJob {
             owner,
             is_synced,
             job,
-            keys,
             locks,
             missing_lock_count,
             update: Update::default(),
@@ -219,7 +216,7 @@ impl Replica {
         error: StoreError,
     ) -> Progress {
         if error == StoreError::Corruption && planted(Bug::CorruptionReadAsMissing) {
-            let count = self.jobs.get(&id).map_or(0, |running| running.keys.len());
+            let count = self.jobs.get(&id).map_or(0, |running| running.job.sorted_keys().len());
             return self.execute(cx, id, &vec![None; count]);
         }
         (None, self.finish(cx, id, Some(error)))
@@ -257,7 +254,9 @@ impl Replica {
         values: &[Option<Bytes>],
     ) -> Progress {
         let Some(running) = self.jobs.get_mut(&id) else { return (None, None) };
-        if let Job::StoreIf { records, is_synced, .. } = &running.job {
+        if let Job::StoreIf { records, is_synced, .. } | Job::Repeat { records, is_synced } =
+            &running.job
+        {
             let replica = (&self.tablets, &mut self.heads);
             if let ([record], [stored]) = (&records[..], values)
                 && let Some(changes) = overwrite::repeat(cx, replica, record, stored.as_ref())
@@ -270,7 +269,7 @@ impl Replica {
             let Some(records) = records::decode(&encoded) else {
                 return (None, self.finish(cx, id, Some(StoreError::Failed)));
             };
-            running.job = Job::Merge { records, encoded, watermark: Watermark::NONE, is_synced };
+            running.job = Merge { records, encoded, is_synced, ..Merge::default() }.into();
         }
         if let Job::Coordinate { write, .. } = &running.job
             && write.entries.iter().any(|entry| entry.seen.is_some())
@@ -281,10 +280,10 @@ impl Replica {
                 return (None, self.reject(cx, id, OVERLOADED));
             }
         }
-        let update = &mut running.update;
+        let (keys, update) = (running.job.sorted_keys(), &mut running.update);
         let mut old_records: SmallVec<[OldRecord<'_>; 1]> = SmallVec::new();
         update.records.reserve_exact(values.len());
-        for (key, stored) in running.keys.iter().zip(values) {
+        for (key, stored) in keys.iter().zip(values) {
             update.records.push((key.clone(), Record::default()));
             let Some((_, record)) = update.records.last_mut() else { continue };
             let undecoded = stored.as_ref().filter(|it| record.decode_stored_in_place(it).is_err());
@@ -327,7 +326,7 @@ impl Replica {
                 StoreRequest::probe_disk()
             }
             _ if is_unchanged => StoreRequest::Write { changes, is_synced: true },
-            _ => write_request(cx, running.owner, &running.keys, values, changes),
+            _ => write_request(cx, running.owner, &keys, values, changes),
         };
         running.write(cx, id, call, &mut self.unsynced, &mut self.syncs);
         if is_unchanged {
@@ -348,7 +347,7 @@ impl Replica {
             self.heads.miss_count += 1;
             cx.request_store(
                 id,
-                StoreRequest::read(ColumnFamily::Records(cx.id), running.keys.clone()),
+                StoreRequest::read(ColumnFamily::Records(cx.id), running.job.sorted_keys()),
             );
         }
         (None, None)
@@ -413,21 +412,16 @@ impl Replica {
 
     /// Releases the locks of a job, and starts the jobs that then hold all of theirs.
     fn unlock(&mut self, cx: &mut EngineContext<'_>, id: u64) {
-        for index in 0.. {
-            let Some(lock) = self.jobs.get(&id).and_then(|it| it.locks.get(index)) else { return };
-            if let Some(next_job_id) = self.locks.release(*lock)
-                && let Some(waiting) = self.jobs.get_mut(&next_job_id)
-            {
-                waiting.missing_lock_count -= 1;
-                if waiting.missing_lock_count == 0 {
-                    waiting.start(
-                        cx,
-                        next_job_id,
-                        &self.heads,
-                        &mut self.unsynced,
-                        &mut self.syncs,
-                    );
-                }
+        let Some(running) = self.jobs.get(&id) else { return };
+        let mut next_ids = Vec::new();
+        for lock in &running.locks {
+            next_ids.extend(self.locks.release(*lock));
+        }
+        for next_id in next_ids {
+            let Some(waiting) = self.jobs.get_mut(&next_id) else { continue };
+            waiting.missing_lock_count -= 1;
+            if waiting.missing_lock_count == 0 {
+                waiting.start(cx, next_id, &self.heads, &mut self.unsynced, &mut self.syncs);
             }
         }
     }
@@ -468,17 +462,12 @@ impl RunningJob {
         unsynced: &mut UnsyncedKeys,
         syncs: &mut SharedSyncs<u64>,
     ) {
-        let keys = keys_of(&self.keys, |key| key);
-        let (records, transitions) = match &self.job {
-            Job::StoreIf { records, transitions, .. } if !transitions.is_empty() => {
-                (records, transitions)
-            }
-            _ => {
-                self.reads_heads = heads.min_bytes.is_some();
-                let limit = if self.reads_heads { ReadLimit::Heads } else { ReadLimit::None };
-                let read = StoreRequest::Read(ColumnFamily::Records(cx.id), keys, limit);
-                return cx.request_store(id, read);
-            }
+        let keys = self.job.sorted_keys();
+        let Job::StoreIf { records, transitions, .. } = &self.job else {
+            self.reads_heads = heads.min_bytes.is_some();
+            let limit = if self.reads_heads { ReadLimit::Heads } else { ReadLimit::None };
+            let read = StoreRequest::Read(ColumnFamily::Records(cx.id), keys, limit);
+            return cx.request_store(id, read);
         };
         self.reads_heads = true;
         let call = fast_path::conditional_write(cx, keys, records, transitions);

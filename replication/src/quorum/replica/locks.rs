@@ -17,12 +17,14 @@ pub(super) fn lock_of(key: &[u8]) -> u64 {
     xxh3_64(key)
 }
 
-#[inline]
-pub(super) fn locks_of(keys: &[Bytes]) -> LockSet {
-    if let [key] = keys {
+#[inline(always)]
+pub(super) fn locks_of<'a>(mut keys: impl ExactSizeIterator<Item = &'a Bytes>) -> LockSet {
+    if keys.len() == 1
+        && let Some(key) = keys.next()
+    {
         return LockSet::from_buf([lock_of(key)]);
     }
-    let mut locks: LockSet = keys.iter().map(|key| lock_of(key)).collect();
+    let mut locks: LockSet = keys.map(|key| lock_of(key)).collect();
     locks.sort_unstable();
     locks.dedup();
     locks
@@ -36,28 +38,31 @@ pub(super) struct LockTable {
 
 impl LockTable {
     /// Takes the free locks and queues `job` for the others. Returns the number of the latter.
-    #[inline]
+    #[inline(always)]
     pub(super) fn acquire(&mut self, job: u64, locks: &[u64]) -> usize {
         let mut missing_count = 0;
         for lock in locks {
-            match self.waiters.get_mut(lock) {
-                None => self.waiters.insert(*lock, VecDeque::new()),
-                Some(waiters) => {
-                    missing_count += 1;
-                    waiters.push_back(job);
-                }
+            let mut is_free = false;
+            let waiters = self.waiters.get_or_insert_with(*lock, || {
+                is_free = true;
+                VecDeque::new()
+            });
+            if !is_free {
+                missing_count += 1;
+                waiters.push_back(job);
             }
         }
         missing_count
     }
 
     /// Releases a lock and returns the job that now holds it, if any.
-    #[inline]
+    #[inline(always)]
     pub(super) fn release(&mut self, lock: u64) -> Option<u64> {
-        let next = self.waiters.get_mut(&lock)?.pop_front();
-        if next.is_none() {
-            self.waiters.discard(&lock);
-        }
+        let mut next = None;
+        self.waiters.update(lock, |waiters| {
+            next = waiters.pop_front();
+            next.is_some()
+        });
         next
     }
 }

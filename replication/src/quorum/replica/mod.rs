@@ -23,7 +23,7 @@ mod unsynced;
 
 pub(crate) use held::HeldJob;
 pub(crate) use held_format::HeldEntry;
-pub(crate) use job::{FinishedJob, Job, JobOwner, JobResult, PreparedWrite, Progress};
+pub(crate) use job::{FinishedJob, Job, JobOwner, JobResult, Merge, PreparedWrite, Progress};
 pub(crate) use local::Replica;
 pub(crate) use summary::version_hash;
 pub(crate) use tablets::{RebuildStage, TabletStates};

@@ -80,12 +80,14 @@ pub(super) fn apply(
 /// Returns the changes that store a peer's `record`, if a blind write makes exactly that record of
 /// `stored`. Merging the two would have the same result.
 pub(super) fn repeat(
-    cx: &EngineContext<'_>,
+    cx: &mut EngineContext<'_>,
     (tablets, heads): (&TabletStates, &mut RecordHeads),
     record: &(Bytes, Bytes),
     stored: Option<&Bytes>,
 ) -> Option<Vec<Change>> {
-    let (dot, result) = repeat_overwrite(&record.0, stored.map(|it| head_of(it)), &record.1)?;
+    let old = stored.map(|it| head_of(it));
+    let (dot, result) =
+        cx.arena.with_buffer(|head| repeat_overwrite(&record.0, old, &record.1, head))?;
     // A delayed message must not recreate a key that was purged.
     let is_old = tablets.get_watermark(tablet_of(cx, &record.0)).is_some_and(|it| it.covers(dot));
     (!is_old).then(|| changes_of(cx, heads, record, stored, &result))

@@ -6,7 +6,7 @@
 
 use super::direct::{Access, DirectReadState};
 use super::unsynced::SharedCounts;
-use crate::base::id_map::IdMap;
+use crate::base::id_table::IdTable;
 use crate::base::ids::{Epoch, TabletId};
 use crate::protocol::{DirectReads, EngineContext};
 use crate::quorum::records::{digest_span, tablet_span};
@@ -30,8 +30,8 @@ pub(crate) enum RebuildStage {
 /// The state of all tablets of a keyspace on this node.
 #[derive(Debug, Default)]
 pub(crate) struct TabletStates {
-    /// Keyed by tablet number. This is a hash map because every record update consults it.
-    watermarks: IdMap<Watermark>,
+    /// Keyed by tablet number. Every record update consults it.
+    watermarks: IdTable<Watermark>,
     /// The latest dots of former replicas that keep tombstones from being purged.
     pub(super) foreign_dots: BTreeMap<TabletId, Watermark>,
     rebuilds: BTreeMap<TabletId, RebuildStage>,
@@ -51,7 +51,7 @@ impl TabletStates {
     }
 
     pub(crate) fn watermark_mut(&mut self, tablet: TabletId) -> &mut Watermark {
-        self.watermarks.entry(tablet.0.into()).or_default()
+        self.watermarks.get_or_insert_with(tablet.0.into(), Watermark::default)
     }
 
     /// Returns the latest dots of former replicas that keep tombstones from being purged.
@@ -62,7 +62,7 @@ impl TabletStates {
     /// Resets a tablet's watermark and returns the changes that delete its records, its tombstone
     /// index and its Merkle digests from the store.
     pub(crate) fn drop_tablet(&mut self, cx: &EngineContext<'_>, tablet: TabletId) -> Vec<Change> {
-        self.watermarks.remove(&tablet.0.into());
+        self.watermarks.discard(&tablet.0.into());
         let span = tablet_span(cx, tablet);
         vec![
             Change::DeleteSpan(ColumnFamily::Records(cx.id), span.clone()),

@@ -71,28 +71,23 @@ pub(super) struct UnsyncedKeys {
 
 impl UnsyncedKeys {
     /// Counts a write. Must be called before the store receives it.
-    #[inline]
+    #[inline(always)]
     pub(super) fn add(&mut self, locks: &[u64]) {
         for lock in locks {
-            match self.counts.get_mut(lock) {
-                Some(count) => *count += 1,
-                None => self.counts.insert(*lock, 1),
-            }
+            *self.counts.get_or_insert_with(*lock, || 0) += 1;
             self.shared.add(*lock);
         }
     }
 
     /// Stops counting a write that was synced, or that the store never applied.
-    #[inline]
+    #[inline(always)]
     pub(super) fn remove(&mut self, locks: &[u64]) {
         for lock in locks {
-            if let Some(count) = self.counts.get_mut(lock) {
+            self.counts.update(*lock, |count| {
                 self.shared.remove(*lock);
                 *count -= 1;
-                if *count == 0 {
-                    self.counts.discard(lock);
-                }
-            }
+                *count > 0
+            });
         }
     }
 

@@ -20,11 +20,10 @@ use crate::quorum::io::Io;
 use crate::quorum::message::{Message, Records, StoreStatus};
 use crate::quorum::peer_requests::{PeerResponse, Requester};
 use crate::quorum::records::{self, tablet_span};
-use crate::quorum::replica::{Job, JobOwner, RebuildStage, Replica, TabletStates};
+use crate::quorum::replica::{Job, JobOwner, Merge, RebuildStage, Replica, TabletStates};
 use crate::quorum::timing::{COPY_TOKEN, TICK_US};
 use crate::request::ReadTarget;
 use crate::storage::PageLimits;
-use crate::version::Watermark;
 use std::collections::BTreeMap;
 
 /// Pause after a failed step, and between two reports of the same finished copy.
@@ -142,7 +141,7 @@ impl TabletCopy {
         }
         // The replica stores the received bytes of each record that the merge leaves unchanged.
         self.is_busy = records::decode(&encoded).is_some_and(|records| {
-            let job = Job::Merge { records, encoded, watermark: Watermark::NONE, is_synced: false };
+            let job = Job::from(Merge { records, encoded, ..Merge::default() });
             replica.submit(cx, io, JobOwner::CopyPage(self.id), job).is_ok()
         });
         if !self.is_busy {

@@ -196,6 +196,7 @@ impl Leadership {
     }
 
     /// Starts reading the expiry index if an entry may be due.
+    #[inline(never)]
     pub(super) fn purge_expired(&mut self, io: &mut Io<'_, '_>, replica: ReplicaView<'_>) {
         if self.is_ready(replica)
             && !self.is_reading_expiries
@@ -214,6 +215,7 @@ impl Leadership {
     }
 
     /// Advances a move of the tablet. Returns whether it still needs this leader.
+    #[inline(never)]
     pub(super) fn change_members(
         &mut self,
         io: &mut Io<'_, '_>,

@@ -75,6 +75,7 @@ impl ReadBarrier {
         }
     }
 
+    #[inline(never)]
     fn start_round(&mut self, io: &mut Io<'_, '_>, consensus: &mut Consensus, config: &Config) {
         let (id, term) = (consensus.id(), consensus.term());
         let others = || config.all_voters().filter(|member| *member != id);

@@ -77,6 +77,7 @@ impl CatchUp {
 
     /// Starts reading the requested pages. The store must hold exactly the entries up to `applied`.
     /// Only a leader without corrupt data serves repairs.
+    #[inline(never)]
     pub(super) fn serve_pages(
         &mut self,
         io: &mut Io<'_, '_>,

@@ -91,7 +91,7 @@ pub(super) fn save_entry(io: &mut Io<'_, '_>, writer: &mut Writer, entry: &Entry
 impl Replica {
     /// Starts a replica from its stored state. Returns `None` if that is inconsistent.
     pub(crate) fn open(io: &Io<'_, '_>, writer: &mut Writer, opening: Opening) -> Option<Replica> {
-        let Opening { state, log, applied, entries, unsaved, is_corrupt } = opening;
+        let Opening { state, log, applied, entries, unsaved, is_corrupt, .. } = opening;
         let id = Member::new(io.cx.node, state.created);
         let consensus = Consensus::new(id, &state.config, log, applied.position.index, entries)?;
         let replica = Replica {
@@ -426,7 +426,6 @@ impl Replica {
 
     /// Does all work that the last event has made possible.
     pub(crate) fn advance(&mut self, io: &mut Io<'_, '_>, writer: &mut Writer) {
-        let phase = io.placement().phase();
         loop {
             while let Some(end) = writer.release_end() {
                 self.consensus.on_durable(end);
@@ -440,7 +439,7 @@ impl Replica {
                 if leadership.has_expiry_backlog() {
                     leadership.purge_expired(io, view!(self));
                 }
-                if phase != Phase::Settled {
+                if io.placement().phase() != Phase::Settled {
                     leadership.change_members(io, &mut self.consensus, view!(self));
                 }
             }
@@ -461,7 +460,7 @@ impl Replica {
         {
             self.advance_download(io, writer);
         }
-        if phase == Phase::Copying {
+        if io.placement().phase() == Phase::Copying {
             self.report_copied(io);
         }
     }

@@ -15,14 +15,14 @@ pub(super) fn apply(
     writer: &mut Writer,
     watchers: &mut Watchers,
     applied: &mut Applied,
-    batch: Batch,
+    batch: &Batch<'_>,
 ) {
     let (tablet, records, state) = (io.tablet, io.records(), io.state());
     if batch.generation > applied.generation {
         writer.push(Change::DeleteSpan(state, receipts_before(tablet, batch.generation - 1)));
     }
     (applied.version, applied.generation) = (batch.version, batch.generation);
-    for effect in batch.effects {
+    for effect in batch.effects() {
         let change = match effect {
             Effect::Put { key, record } => {
                 io.cx.traffic().record(&key, record.len());

@@ -122,6 +122,7 @@ impl Replica {
 
     /// Reports that this replica is a learner with all data, if a move waits for that. Returns
     /// whether one does.
+    #[inline(never)]
     pub(super) fn report_copied(&mut self, io: &mut Io<'_, '_>) -> bool {
         let tablet = io.placement();
         let is_awaited =

@@ -137,7 +137,7 @@ pub(super) fn changes(call: &Call, after: Version, entries: &[Entry]) -> Option<
     for entry in entries.iter().filter(|entry| !entry.is_config && !entry.data.is_empty()) {
         let batch = Batch::decode(&entry.data)?;
         page.version = page.version.max(batch.version);
-        for effect in batch.effects {
+        for effect in batch.effects() {
             let (key, version, value, expires) = match effect {
                 Effect::Put { key, record } => {
                     let record = decode_record(record)?;

@@ -135,8 +135,7 @@ impl Network {
         let offset_us = self.clock_offsets_us.get(&id).copied().unwrap_or(0);
         let now = Now { steady_us: self.now_us, wall_us: WALL_US + self.now_us + offset_us };
         let Some(process) = self.processes.get_mut(&id) else { return };
-        let mut outputs = Vec::new();
-        process.node.process(now, [event], &mut outputs);
+        let outputs = Vec::from_iter(process.node.process(now, [event]).drain());
         let next_us = process.node.next_us().unwrap_or(u64::MAX);
         if next_us < process.alarm_us || process.alarm_us <= self.now_us {
             process.alarm_us = next_us;

@@ -24,7 +24,7 @@ fn reads_of_many_groups_share_one_message_per_peer() {
     let requests =
         ids().map(|id| Input::Request { id, keyspace, request: read(key(&id.0.to_string(), "")) });
     let now = Now { steady_us: it.mini.now_us, wall_us: it.mini.wall_ms(leader) * 1000 };
-    it.mini.nodes.get_mut(&leader).unwrap().0.process(now, requests, &mut outputs);
+    outputs.extend(it.mini.nodes.get_mut(&leader).unwrap().0.process(now, requests).drain());
     assert_eq!(outputs.len(), 2, "{outputs:?}");
 
     // One follower completes the majority, without any time passing.

@@ -12,9 +12,10 @@ pub(crate) const SLOW_REQUEST: RequestId = RequestId(u64::MAX);
 impl Fixture {
     /// Passes `input` to a node and performs its outputs. Returns the store's results, undelivered.
     pub(crate) fn step(&mut self, node: u64, input: Input) -> Vec<Input> {
-        let (id, mut outputs, mut responses) = (NodeId(node), Vec::new(), Vec::new());
+        let (id, mut responses) = (NodeId(node), Vec::new());
         let now = Now { steady_us: self.mini.now_us, wall_us: self.mini.wall_ms(id) * 1000 };
-        self.mini.nodes.get_mut(&id).unwrap().0.process(now, [input], &mut outputs);
+        let outputs =
+            Vec::from_iter(self.mini.nodes.get_mut(&id).unwrap().0.process(now, [input]).drain());
         let mut messages = Vec::new();
         for output in outputs {
             match output {

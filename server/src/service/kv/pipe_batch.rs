@@ -216,8 +216,8 @@ struct Batch {
 
 impl Batch {
     /// Sends a response as if its operation had been decoded and submitted on its own.
-    fn respond_alone(&self, SinkResponse { index, response, .. }: &SinkResponse) {
-        let operation = &self.operations[*index];
+    fn respond_alone(&self, &SinkResponse { index, response }: &SinkResponse<'_>) {
+        let operation = &self.operations[index];
         let pending = PendingOperation {
             stream: Arc::clone(&self.stream),
             id: operation.id,
@@ -230,12 +230,12 @@ impl Batch {
 }
 
 impl ResponseSink for Batch {
-    fn deliver(&self, responses: &[SinkResponse]) {
+    fn deliver(&self, responses: &[SinkResponse<'_>]) {
         let Stream { service, outbox, .. } = &*self.stream;
-        let operation_of = |response: &SinkResponse| &self.operations[response.index];
+        let operation_of = |response: &SinkResponse<'_>| &self.operations[response.index];
         let (mut released_bytes, mut get_count) = (0, 0);
         for it in responses {
-            service.admission().window.observe(operation_of(it).cost, &it.response);
+            service.admission().window.observe(operation_of(it).cost, it.response);
             released_bytes += operation_of(it).permit_bytes;
             get_count += usize::from(operation_of(it).is_get());
         }
@@ -246,7 +246,7 @@ impl ResponseSink for Batch {
         let (mut write_count, mut encoded_reads) = (0, Vec::with_capacity(get_count));
         for it in responses {
             let id = response_id(operation_of(it).id);
-            match &it.response {
+            match it.response {
                 Response::Written(receipt) if writes.put_receipt(id, receipt) => write_count += 1,
                 Response::Read(page) if !reads.is_full() && reads.put_page(id, page) => {
                     encoded_reads.push(it);
