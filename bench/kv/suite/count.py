@@ -159,7 +159,7 @@ def main() -> None:
         "--functions", type=int, default=0, metavar="N", help="also list the N costliest functions"
     )
     parser.add_argument("--keep", type=Path, metavar="DIR", help="copy the profiles to DIR")
-    parser.add_argument("--plain", action="store_true", help="do not correct callgrind's distortions")
+    parser.add_argument("--plain", action="store_true", help="leave the distortions in")
     options = parser.parse_args()
     if unknown := [name for name in options.rows if name not in names]:
         parser.error(f"unknown row {unknown[0]!r}; the rows are {', '.join(names)}")

@@ -60,6 +60,7 @@ use crate::base::error::{Error, Result};
 use crate::base::ids::{Epoch, KeyspaceId, NodeId};
 use crate::placement::NodeSpec;
 use serde::{Deserialize, Serialize};
+use smallvec::SmallVec;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -104,6 +105,17 @@ impl Cluster {
     /// Returns the datacenter of a node, or `None` if it is not in the cluster.
     pub(crate) fn datacenter(&self, id: NodeId) -> Option<&str> {
         self.node(id).map(|node| &node.datacenter[..])
+    }
+
+    /// Returns the number of racks that `nodes` are in. Removed nodes do not count.
+    pub(crate) fn rack_count(&self, nodes: impl Iterator<Item = NodeId>) -> u8 {
+        let mut racks = SmallVec::<[_; 3]>::new();
+        for node in nodes.filter_map(|id| self.node(id)) {
+            if !racks.contains(&(&node.rack, &node.datacenter)) {
+                racks.push((&node.rack, &node.datacenter));
+            }
+        }
+        racks.len() as u8
     }
 
     /// Returns all keyspaces.

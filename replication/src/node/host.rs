@@ -114,7 +114,7 @@ impl EngineHost {
     }
 
     pub(super) fn reject(&mut self, id: RequestId, error: RequestError) {
-        self.io.outputs.responses.push((id, Response::Error(error)));
+        self.io.outputs.respond(id, Response::Error(error));
     }
 
     /// Runs `step` on the engine of keyspace `id`, if there is one.

@@ -137,7 +137,7 @@ impl Persistence {
                 && tablet.sources().contains(&node)
         });
         if is_awaited {
-            io.outputs.others.push(Output::Propose(Command::Adopted { node, epoch }));
+            io.outputs.push_other(Output::Propose(Command::Adopted { node, epoch }));
         }
     }
 }

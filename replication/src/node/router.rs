@@ -308,7 +308,7 @@ impl Node {
         let (host, node, shards) = self.engines();
         match shards.routes.shard_of_body(keyspace, &body) {
             0 => host.with_engine(node, keyspace, |it, cx| it.receive(cx, from, epoch, body)),
-            shard => host.io.outputs.others.push(Output::Redirect { shard, from, message }),
+            shard => host.io.outputs.push_other(Output::Redirect { shard, from, message }),
         }
     }
 

@@ -120,7 +120,8 @@ impl ShardControl {
             });
         }
         if std::mem::take(&mut self.wakes_shards) {
-            host.io.outputs.others.extend((1..=self.routes.shard_count).map(Output::Wake));
+            (1..=self.routes.shard_count)
+                .for_each(|it| host.io.outputs.push_other(Output::Wake(it)));
         }
     }
 

@@ -224,7 +224,7 @@ impl TabletShard {
             }
         }
         if std::mem::take(&mut self.wakes_control) {
-            self.host.io.outputs.others.push(Output::Wake(0));
+            self.host.io.outputs.push_other(Output::Wake(0));
         }
     }
 }

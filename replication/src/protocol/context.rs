@@ -207,7 +207,7 @@ impl<'a> EngineContext<'a> {
         put_envelope(&mut bytes, epoch, self.id);
         bytes.extend_from_slice(message);
         let shard = shard_of_tablet(self.id, tablet, self.shard.count);
-        self.outputs.others.push(Output::Redirect { shard, from, message: bytes.into() });
+        self.outputs.push_other(Output::Redirect { shard, from, message: bytes.into() });
     }
 
     /// Returns the recorder for the requests that this node serves as a replica. Load balancing
@@ -379,7 +379,7 @@ impl<'a> EngineContext<'a> {
     /// Sends the response to a client request.
     #[inline]
     pub fn send_response(&mut self, id: RequestId, response: Response) {
-        self.outputs.responses.push((id, response));
+        self.outputs.respond(id, response);
     }
 
     /// Responds to a client request with an error.
@@ -401,12 +401,12 @@ impl<'a> EngineContext<'a> {
             let since = state.members().since;
             Output::Propose(Command::Copied { keyspace, tablet, node, since })
         });
-        self.outputs.others.extend(accepted);
+        accepted.for_each(|output| self.outputs.push_other(output));
     }
 
     /// Proposes a change to the cluster state.
     pub fn propose(&mut self, command: Command) {
-        self.outputs.others.push(Output::Propose(command));
+        self.outputs.push_other(Output::Propose(command));
     }
 }
 

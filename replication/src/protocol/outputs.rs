@@ -6,7 +6,7 @@ use crate::request::Response;
 use crate::storage::StoreRequest;
 use bytes::Bytes;
 
-/// Messages of this size and above count against [`Outputs::limit_large_messages`].
+/// Messages of this size and above count against the limit of [`Outputs::use_queues`].
 const LARGE_MESSAGE_BYTES: usize = 256 << 10;
 
 /// Identifies a client request. The node's driver assigns it.
@@ -66,13 +66,12 @@ pub enum Output {
 
 /// The [`Output`]s that a driver has yet to perform, in one queue for each destination.
 ///
-/// A driver either calls [`Outputs::drain`], or empties the queues itself, which saves moving each
-/// output. It must start the queued store requests before it performs any other output.
+/// A driver calls [`Outputs::drain`], unless it has called [`Outputs::use_queues`].
 #[derive(Debug, Default)]
 pub struct Outputs {
     /// The requests of [`Output::Store`].
     pub store_requests: Vec<StoreRequest>,
-    /// The ticket of each store request.
+    /// The ticket of each store request. The driver must empty both queues together.
     pub store_tickets: Vec<Ticket>,
     /// The contents of [`Output::Send`].
     pub messages: Vec<(NodeId, Bytes)>,
@@ -80,36 +79,83 @@ pub struct Outputs {
     pub responses: Vec<(RequestId, Response)>,
     /// All other outputs.
     pub others: Vec<Output>,
+    /// The queue of each output, for `drain`.
+    order: Vec<Queue>,
+    /// Set by `use_queues`.
     large_message_bytes_max: Option<usize>,
 }
 
+#[derive(Clone, Copy, Debug)]
+enum Queue {
+    Store,
+    Messages,
+    Responses,
+    Others,
+}
+
 impl Outputs {
-    /// Removes and returns all outputs, in an order in which they may be performed.
+    /// Removes and returns all outputs, in the order in which the driver must perform them.
+    ///
+    /// # Panics
+    /// After [`Outputs::use_queues`].
     pub fn drain(&mut self) -> impl Iterator<Item = Output> + '_ {
-        let requests = self.store_tickets.drain(..).zip(self.store_requests.drain(..));
-        (requests.map(|(ticket, request)| Output::Store { ticket, request }))
-            .chain(self.messages.drain(..).map(|(to, message)| Output::Send { to, message }))
-            .chain(self.responses.drain(..).map(|(id, response)| Output::Respond { id, response }))
-            .chain(self.others.drain(..))
+        assert!(self.large_message_bytes_max.is_none(), "the order of the outputs is not recorded");
+        let mut requests = self.store_tickets.drain(..).zip(self.store_requests.drain(..));
+        let (mut messages, mut responses) = (self.messages.drain(..), self.responses.drain(..));
+        let mut others = self.others.drain(..);
+        self.order.drain(..).filter_map(move |queue| match queue {
+            Queue::Store => {
+                requests.next().map(|(ticket, request)| Output::Store { ticket, request })
+            }
+            Queue::Messages => messages.next().map(|(to, message)| Output::Send { to, message }),
+            Queue::Responses => {
+                responses.next().map(|(id, response)| Output::Respond { id, response })
+            }
+            Queue::Others => others.next(),
+        })
     }
 
-    /// Drops further large messages while the queued ones have `bytes_max`. One burst can otherwise
-    /// produce more than the network would accept.
-    pub fn limit_large_messages(&mut self, bytes_max: usize) {
-        self.large_message_bytes_max = Some(bytes_max);
+    /// Declares that the driver empties the queues itself, which saves moving each output. It must
+    /// start the queued store requests before it performs any other output.
+    ///
+    /// Large messages are then dropped while the queued ones have `large_message_bytes_max`. One
+    /// burst could otherwise produce more than the network would accept.
+    pub fn use_queues(&mut self, large_message_bytes_max: usize) {
+        (self.order, self.large_message_bytes_max) = (Vec::new(), Some(large_message_bytes_max));
+    }
+
+    #[inline(always)]
+    fn record(&mut self, queue: Queue) {
+        if self.large_message_bytes_max.is_none() {
+            self.order.push(queue);
+        }
     }
 
     #[inline(always)]
     pub(crate) fn request_store(&mut self, ticket: Ticket, request: StoreRequest) {
         self.store_requests.push(request);
         self.store_tickets.push(ticket);
+        self.record(Queue::Store);
     }
 
     #[inline]
     pub(crate) fn send(&mut self, to: NodeId, message: Bytes) {
         if message.len() < LARGE_MESSAGE_BYTES || self.has_room_for(&message) {
             self.messages.push((to, message));
+            self.record(Queue::Messages);
         }
+    }
+
+    #[inline(always)]
+    pub(crate) fn respond(&mut self, id: RequestId, response: Response) {
+        self.responses.push((id, response));
+        self.record(Queue::Responses);
+    }
+
+    /// Adds an output that has no queue of its own.
+    pub(crate) fn push_other(&mut self, output: Output) {
+        self.others.push(output);
+        self.record(Queue::Others);
     }
 
     #[cold]
@@ -125,11 +171,33 @@ impl Outputs {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::request::Version;
+    use crate::storage::ColumnFamily;
+
+    #[test]
+    fn outputs_are_drained_in_their_order() {
+        let (mut outputs, mut expected) = (Outputs::default(), Vec::new());
+        for token in 0..3 {
+            let (to, id, ticket) =
+                (NodeId(token), RequestId(token), Ticket { keyspace: None, token });
+            let message = Bytes::from(vec![token as u8]);
+            let request = StoreRequest::read(ColumnFamily::System, [message.clone()].into());
+            let response = Response::Gap { oldest: Version(token) };
+            outputs.send(to, message.clone());
+            outputs.push_other(Output::Wake(1));
+            outputs.respond(id, response.clone());
+            outputs.request_store(ticket, request.clone());
+            expected.extend([Output::Send { to, message }, Output::Wake(1)]);
+            expected.extend([Output::Respond { id, response }, Output::Store { ticket, request }]);
+        }
+        assert_eq!(Vec::from_iter(outputs.drain()), expected);
+        assert_eq!(outputs.drain().count(), 0);
+    }
 
     #[test]
     fn large_messages_past_the_limit_are_dropped_until_the_queue_is_emptied() {
         let mut outputs = Outputs::default();
-        outputs.limit_large_messages(2 * LARGE_MESSAGE_BYTES);
+        outputs.use_queues(2 * LARGE_MESSAGE_BYTES);
         for _ in 0..2 {
             for (byte, length) in (0..).zip([0, 0, 0, 1].map(|less| LARGE_MESSAGE_BYTES - less)) {
                 let message = Bytes::from(vec![byte; length]);

@@ -7,7 +7,7 @@
 use crate::base::id_table::IdTable;
 
 /// A new sync reserves room for at most this many further waiters.
-const WAITER_COUNT_MAX: u64 = 63;
+const RESERVED_COUNT_MAX: u64 = 63;
 
 /// The position of a write among those that an engine has issued.
 #[derive(Clone, Copy, Debug, Default, Eq, Ord, PartialEq, PartialOrd)]
@@ -46,7 +46,7 @@ impl<T> SharedSyncs<T> {
             return waiters.push(waiter);
         }
         // The writes that were issued after this one are about to join too.
-        let count = (self.last_write.0 - write.0).min(WAITER_COUNT_MAX) as usize + 1;
+        let count = (self.last_write.0 - write.0).min(RESERVED_COUNT_MAX) as usize + 1;
         self.latest = (issue(), self.last_write);
         self.by_token.insert_with(self.latest.0, || Vec::with_capacity(count)).push(waiter);
     }

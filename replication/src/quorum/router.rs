@@ -95,6 +95,7 @@ impl Quorum {
         message: Message,
     ) {
         let Quorum { io, replica, coordinator, repair, .. } = self;
+        // The role in which this node coordinates a forwarded write.
         let actor = match message {
             Message::ForwardSloppy { as_substitute: true, .. } => Actor::Substitute,
             Message::ForwardSloppy { .. } => Actor::Sloppy,
@@ -571,6 +572,7 @@ impl Engine for Quorum {
     fn receive(&mut self, cx: &mut EngineContext<'_>, from: NodeId, epoch: Epoch, message: Bytes) {
         // Undecodable messages are corrupt or from a newer version. The sender will time out.
         let message = Message::decode(&message);
+        // The message is large, so it stays where it was decoded until it is handled.
         let should_shed = message.as_ref().is_some_and(Message::is_request)
             && self.backlog_count() >= backlog_count_max(cx.engine_count());
         if self.startup.is_done()

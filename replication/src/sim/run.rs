@@ -365,7 +365,7 @@ impl<'a> Simulation<'a> {
             machine.wake_us = next_us;
             self.schedule(next_us.saturating_sub(self.now_us), SimEvent::Wake(id, process_number));
         }
-        // Like the server, pass inputs to other shards last.
+        // Like the server, pass inputs to other shards after the store requests and messages.
         outputs.sort_by_key(|output| match output {
             Output::Wake(_) => 1,
             Output::Redirect { .. } => 2,

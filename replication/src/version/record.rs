@@ -644,18 +644,12 @@ impl Record {
 /// Implements [`Record::version_hash`].
 #[inline(always)]
 pub(super) fn hash_version(key: &[u8], context: &VersionVector, siblings: &[Dot]) -> u64 {
-    let (entries, count) = (&context.entries[..], context.entries.len() + siblings.len());
-    // Avoid a heap allocation in the common case of few dots.
-    let (mut inline, mut heap) = ([[0; 24]; 5], Vec::new());
-    let dots = inline.get_mut(..count).unwrap_or_else(|| {
-        heap.resize(count, [0; 24]);
-        &mut heap
-    });
-    let (of_context, of_siblings) = dots.split_at_mut(entries.len());
-    for (slot, &(incarnation, counter)) in of_context.iter_mut().zip(entries) {
-        *slot = Dot { incarnation, counter }.to_bytes();
+    let entries = &context.entries[..];
+    let mut dots = SmallVec::<[[u8; 24]; 6]>::new();
+    for &(incarnation, counter) in entries {
+        dots.push(Dot { incarnation, counter }.to_bytes());
     }
-    of_siblings.iter_mut().zip(siblings).for_each(|(slot, dot)| *slot = dot.to_bytes());
+    siblings.iter().for_each(|dot| dots.push(dot.to_bytes()));
     // The seed separates the version vector's dots from the siblings' dots.
     xxh3_64_with_seed(key, xxh3_64_with_seed(dots.as_flattened(), entries.len() as u64))
 }

@@ -70,6 +70,7 @@ impl Callbacks {
             overloaded_count += usize::from(is_overloaded);
             match self.by_id.remove(&id.0) {
                 Some(Callback::Single(callback)) => {
+                    // Nothing reads the placeholder.
                     callback(std::mem::replace(response, Response::Error(RequestError::Forgotten)))
                 }
                 Some(Callback::Sink(sink, index)) => {
@@ -87,5 +88,58 @@ impl Callbacks {
         drop(run);
         responses.clear();
         overloaded_count
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::sync::mpsc::{Sender, channel};
+
+    /// Reports each call with the name of its receiver, and the index and delay of each response.
+    struct Recorder(&'static str, Sender<(&'static str, Vec<(usize, u32)>)>);
+
+    impl ResponseSink for Recorder {
+        fn deliver(&self, responses: &[SinkResponse<'_>]) {
+            let delay_of = |it: &SinkResponse<'_>| match it.response {
+                Response::Error(RequestError::Overloaded { retry_after_ms }) => {
+                    (it.index, *retry_after_ms)
+                }
+                other => panic!("{other:?}"),
+            };
+            self.1.send((self.0, responses.iter().map(delay_of).collect())).unwrap();
+        }
+    }
+
+    #[test]
+    fn each_response_reaches_its_callback_once_and_runs_of_a_sink_stay_together() {
+        let (sender, calls) = channel();
+        let [a, b, single] = ["a", "b", "single"]
+            .map(|name| Arc::new(Recorder(name, sender.clone())) as Arc<dyn ResponseSink>);
+        let single = move |response| Callback::Sink(single, 0).call(response);
+        let mut callbacks = Callbacks::default();
+        let mut ids = [
+            Callback::Sink(a.clone(), 2),
+            Callback::Single(Box::new(single)),
+            Callback::Sink(a.clone(), 0),
+            Callback::Sink(b, 0),
+            Callback::Sink(a, 1),
+        ]
+        .map(|callback| callbacks.add(callback))
+        .to_vec();
+        ids.insert(3, ids[0]);
+        let overloaded =
+            |retry_after_ms| Response::Error(RequestError::Overloaded { retry_after_ms });
+        let mut responses: Vec<_> = ids.into_iter().zip((10..).map(overloaded)).collect();
+
+        assert_eq!(callbacks.deliver(&mut responses), 6);
+        let expected = [
+            ("single", vec![(0, 11)]),
+            ("a", vec![(2, 10), (0, 12)]),
+            ("b", vec![(0, 14)]),
+            ("a", vec![(1, 15)]),
+        ];
+        assert_eq!(Vec::from_iter(calls.try_iter()), expected);
+        assert!(callbacks.is_empty() && responses.is_empty());
     }
 }

@@ -32,7 +32,7 @@ pub(super) const INBOX_COUNT_MAX: usize = 64 << 10;
 /// A thread that finds several shards with this many inputs runs one, and wakes the workers of the
 /// others. Fewer inputs do not repay the wake-up, and the packets and syncs of a divided batch.
 const PARALLEL_COUNT_MIN: usize = 64;
-/// Maximum number of inputs in one batch. A batch's outputs are sent before the next batch starts.
+/// Maximum number of jobs in one batch. A batch's outputs are sent before the next batch starts.
 const BATCH_COUNT_MAX: usize = 64;
 /// After a step that took this long, usually because of a slow disk, only the worker runs the
 /// shard for a while. A serving thread would delay its connections, including the heartbeats.
@@ -338,6 +338,7 @@ impl Driver {
     /// the progress of each of `state.store_tickets`, of which only the results are left to handle.
     fn start_store_requests(&self, state: &mut ShardState) -> Vec<Progress> {
         let outputs = state.shard.outputs();
+        state.store_tickets.clear();
         if outputs.store_requests.is_empty() {
             return Vec::new();
         }
@@ -346,7 +347,6 @@ impl Driver {
         let mut started = store_calls.track(|| self.store.start_all(&outputs.store_requests));
         drop(turn);
         outputs.store_requests.clear();
-        state.store_tickets.clear();
         std::mem::swap(&mut state.store_tickets, &mut outputs.store_tickets);
         let earlier_write_count = std::mem::take(&mut state.write_count);
         for (&ticket, progress) in state.store_tickets.iter().zip(&mut started) {
@@ -354,6 +354,7 @@ impl Driver {
                 state.write_count += usize::from(matches!(result, Ok(StoreResponse::Written)));
                 continue;
             }
+            // The caller ignores whatever is left in place of the request.
             match std::mem::replace(progress, Progress::Unsynced) {
                 Progress::Reading(read) => drop(runtime.spawn(results.clone().read(ticket, read))),
                 Progress::Scanning(scan) => {

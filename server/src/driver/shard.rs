@@ -57,7 +57,7 @@ pub(super) struct ShardState {
 
 impl ShardState {
     pub(super) fn new(index: usize, mut shard: Shard, message_bytes_max: usize) -> ShardState {
-        shard.outputs().limit_large_messages(message_bytes_max);
+        shard.outputs().use_queues(message_bytes_max);
         ShardState {
             index,
             shard,

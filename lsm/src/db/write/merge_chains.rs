@@ -31,11 +31,9 @@ impl DbInner {
     /// Like `after_merge`, for each merge in a batch of `count` operations.
     pub(super) fn after_batch(&self, bytes: &[u8], count: u32, first_sequence: SequenceNumber) {
         let sequences = first_sequence..first_sequence + u64::from(count);
-        if !sequences.clone().any(is_sampled) {
-            return;
-        }
+        let Some(last) = sequences.rev().find(|it| is_sampled(*it)) else { return };
         let operations = BatchReader::new(bytes, count).map_while(Result::ok);
-        for (operation, sequence) in operations.zip(sequences) {
+        for (operation, sequence) in operations.zip(first_sequence..last + 1) {
             if operation.kind == Kind::Merge {
                 self.after_merge(operation.keyspace, operation.key, sequence);
             }

@@ -204,23 +204,20 @@ impl PendingWrite {
                 }
             }
         }
-        let mut targets = SmallVec::<[NodeId; 4]>::new();
-        self.replicas(cx).for_each(|node| {
-            if node != cx.node && !is_done(node) && cx.is_reachable(node) {
-                targets.push(node);
-            }
-        });
-        let flags = WriteFlags { is_synced: self.write.is_synced, is_blind: self.is_blind };
-        cx.send_all(targets.iter().copied(), |bytes| match self.prepared.transitions.is_empty() {
-            true => put_replicate(bytes, id, flags, None, &self.prepared.records),
-            false => put_replicate_if(
-                bytes,
-                id,
-                flags,
-                &self.prepared.records,
-                &self.prepared.transitions,
-            ),
-        });
+        if cx.members(self.tablet).any(|node| node != cx.node) {
+            let mut targets = SmallVec::<[NodeId; 4]>::new();
+            self.replicas(cx).for_each(|node| {
+                if node != cx.node && !is_done(node) && cx.is_reachable(node) {
+                    targets.push(node);
+                }
+            });
+            let flags = WriteFlags { is_synced: self.write.is_synced, is_blind: self.is_blind };
+            let PreparedWrite { records, transitions, .. } = &self.prepared;
+            cx.send_all(targets.iter().copied(), |bytes| match transitions.is_empty() {
+                true => put_replicate(bytes, id, flags, None, records),
+                false => put_replicate_if(bytes, id, flags, records, transitions),
+            });
+        }
         let delay_us = match self.origin {
             Some(_) => cap_queueing_delay_us(cx.budgets.write_delay_us(), self.write.timeout_ms),
             None => cx.budgets.straggler_delay_us(),
@@ -416,13 +413,10 @@ impl PendingWrite {
     /// Builds the receipt, which takes the causal contexts.
     #[inline(always)]
     pub(super) fn take_receipt(&mut self, cx: &EngineContext<'_>) -> WriteReceipt {
-        let mut racks = SmallVec::<[_; 3]>::new();
-        for node in self.acks.iter().filter_map(|ack| cx.cluster.node(ack.0)) {
-            if !racks.contains(&(&node.rack, &node.datacenter)) {
-                racks.push((&node.rack, &node.datacenter));
-            }
-        }
-        let rack_count = racks.len() as u8;
+        let rack_count = match self.acks[..] {
+            [(node, _)] if node == cx.node => 1,
+            _ => cx.cluster.rack_count(self.acks.iter().map(|ack| ack.0)),
+        };
         WriteReceipt {
             seen: std::mem::take(&mut self.prepared.contexts),
             replica_count: self.ack_count(),

@@ -48,7 +48,8 @@ pub(super) fn transitions(
 /// Returns true if the transitions belong to these records and this version knows the records'
 /// format. The fast path validates nothing else.
 pub(super) fn is_valid(records: &Records, transitions: &Transitions) -> bool {
-    records.len() == transitions.len()
+    !records.is_empty()
+        && records.len() == transitions.len()
         && records.is_sorted_by(|previous, next| previous.0 < next.0)
         && records.iter().zip(transitions).all(|(record, transition)| {
             Record::has_supported_version(&record.1) && transition.matches(record)

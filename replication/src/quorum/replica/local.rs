@@ -102,7 +102,7 @@ impl Replica {
     }
 
     pub(crate) fn tablet_of_job(&self, cx: &EngineContext<'_>, id: u64) -> Option<TabletId> {
-        self.jobs.get(&id)?.job.keys().next().map(|key| tablet_of(cx, key))
+        self.jobs.get(&id)?.job.keys().min().map(|key| tablet_of(cx, key))
     }
 
     /// Returns true if any job involves a key of the tablet.
