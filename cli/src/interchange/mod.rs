@@ -59,7 +59,8 @@ impl Format {
     /// Returns `flag`, or else the format that the file's extension names. Pipes use JSON Lines.
     /// A directory has no format.
     fn choose(flag: Option<Format>, file: Option<&Path>) -> Result<Format> {
-        if let Some(path) = file.filter(|path| path.is_dir()) {
+        let is_directory = |path: &&Path| path.is_dir() || path.to_string_lossy().ends_with('/');
+        if let Some(path) = file.filter(is_directory) {
             let message = format!("{} is a directory; name a file", path.display());
             return Err(Exit::Usage.with_message(message));
         }

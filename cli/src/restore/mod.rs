@@ -63,7 +63,7 @@ pub(crate) struct Restore {
     #[arg(long)]
     overwrite: bool,
     /// Write into keyspaces that are not empty, but only the entries that have no value there. This
-    /// also brings back entries that were deleted after the backup
+    /// also brings back entries that were deleted or expired after the backup
     #[arg(long, conflicts_with = "overwrite")]
     merge: bool,
     /// Continue although some data cannot be restored, such as tablets that are in no node backup

@@ -91,6 +91,10 @@ fn entries_survive_a_round_trip_in_both_formats() {
     }
     let file = format!("{}/missing.csv", directory.path().display());
     assert!(node.cli_err(&["export", &file, "-k", "missing"]).contains("was not written"));
+    for name in [".", "missing/"] {
+        let path = format!("{}/{name}", directory.path().display());
+        assert!(node.cli_err(&["export", &path]).contains("is a directory; name a file"));
+    }
     assert_eq!(directory.path().read_dir().unwrap().count(), 2);
 
     let mut export = node.program();
