@@ -61,8 +61,8 @@ ROWS = (
     Row("quorum-put-3", Treering, 3, "puts", operation_count=10_000),
     Row("quorum-get-3", Treering, 3, "c"),
     Row("quorum-put-10kb-3", Treering, 3, "puts", 10_000, 3000),
-    # Enough rows for each tablet to receive a bulk load.
-    Row("import-3", Treering, 3, "import", 1000, 200_000),
+    # Far more than the memtables hold, so that the count includes flushes and compactions.
+    Row("import-3", Treering, 3, "import", 1000, 1_000_000),
     Row("raft-put-3", RaftTreering, 3, "puts", operation_count=10_000),
     Row("raft-get-3", RaftTreering, 3, "c"),
 )
@@ -107,7 +107,7 @@ def measure(row: Row, server: Path, kv_bench: Path, directory: Path, is_plain: b
     def warms_up() -> bool:
         # Valgrind now translates all code again. The nodes stall, and clients may time out.
         with contextlib.suppress(BenchmarkError):
-            operate(row.operation_count // 10, "--loaded")
+            operate(min(row.operation_count // 10, 10_000), "--loaded")
             return True
         return False
 
@@ -121,6 +121,8 @@ def measure(row: Row, server: Path, kv_bench: Path, directory: Path, is_plain: b
         system.wait_until(warms_up)
         callgrind.control(pids, "zero")
         operate(row.operation_count, "--loaded")
+        if row.workload == "import":
+            wait_until_idle([system], timeout_s=600, quiet_s=3)
         callgrind.control(pids, "dump")
         return [
             (system.directory / f"profile.{pid}.1").replace(directory / f"{row.name}.{node}")
