@@ -213,7 +213,7 @@ impl BatchBuilder {
     /// # Errors
     /// [`Error::KeyTooLarge`], [`Error::ValueTooLarge`] or [`Error::BatchTooLarge`]. The batch is
     /// unchanged on error.
-    #[inline]
+    #[inline(always)]
     pub fn push_put(&mut self, keyspace: KeyspaceId, key: &[u8], value: &[u8]) -> Result<()> {
         self.push_with_value(Kind::Put, keyspace, key, value)
     }
@@ -222,7 +222,7 @@ impl BatchBuilder {
     ///
     /// # Errors
     /// Same as [`BatchBuilder::push_put`].
-    #[inline]
+    #[inline(always)]
     pub fn push_merge(&mut self, keyspace: KeyspaceId, key: &[u8], operand: &[u8]) -> Result<()> {
         self.push_with_value(Kind::Merge, keyspace, key, operand)
     }

@@ -40,10 +40,13 @@ const MAPPED_BYTES_MIN: usize = 512 << 10;
 const SAMPLE_COUNT: usize = 4;
 const SAMPLE_BYTES: usize = 128 << 10;
 
-/// After this many incompressible blocks in a row, only 1 in `PROBE_INTERVAL` is tried, until one
-/// compresses again. Data with even a few percent of compressible blocks rarely has such a run.
+/// After this many incompressible blocks in a row, the blocks that follow a failed attempt are
+/// skipped. Data with even a few percent of compressible blocks rarely has such a run.
 const INCOMPRESSIBLE_RUN_MIN: u64 = 128;
-const PROBE_INTERVAL: u64 = 7;
+/// The number of skipped blocks is the run so far divided by this.
+const SKIPPED_DIVISOR: u64 = 16;
+/// With the next attempt, this gives a prime period, which rarely falls in step with the data.
+const SKIPPED_COUNT_MAX: u64 = 60;
 /// Larger blocks are always tried, which bounds the space that a skipped block can waste.
 const SKIPPED_BYTES_MAX: usize = 16 << 10;
 
@@ -75,6 +78,8 @@ pub struct Compressor {
     large_output: Option<AlignedBuffer>,
     /// The number of blocks since the last one that was compressed.
     uncompressed_run: u64,
+    /// The number of blocks to skip before the next attempt.
+    skip_count: u64,
 }
 
 impl Compressor {
@@ -91,6 +96,7 @@ impl Compressor {
             output: Vec::new(),
             large_output: None,
             uncompressed_run: 0,
+            skip_count: 0,
         }
     }
 
@@ -115,10 +121,8 @@ impl Compressor {
             return (Compression::None, raw);
         }
         self.uncompressed_run += 1;
-        if self.uncompressed_run > INCOMPRESSIBLE_RUN_MIN
-            && !self.uncompressed_run.is_multiple_of(PROBE_INTERVAL)
-            && raw.len() <= SKIPPED_BYTES_MAX
-        {
+        if self.skip_count > 0 && raw.len() <= SKIPPED_BYTES_MAX {
+            self.skip_count -= 1;
             return (Compression::None, raw);
         }
         let output: &mut [u8] = if output_bytes_max >= MAPPED_BYTES_MIN {
@@ -147,10 +151,16 @@ impl Compressor {
         };
         match compressed_bytes {
             Some(bytes) => {
-                self.uncompressed_run = 0;
+                (self.uncompressed_run, self.skip_count) = (0, 0);
                 (self.kind, &output[..4 + bytes])
             }
-            None => (Compression::None, raw),
+            None => {
+                if self.uncompressed_run >= INCOMPRESSIBLE_RUN_MIN {
+                    self.skip_count =
+                        SKIPPED_COUNT_MAX.min(self.uncompressed_run / SKIPPED_DIVISOR);
+                }
+                (Compression::None, raw)
+            }
         }
     }
 }
@@ -265,7 +275,7 @@ mod tests {
     #[test]
     fn compression_is_skipped_only_in_a_long_incompressible_run() {
         let mut random = Random::new(1);
-        let noise: Vec<u8> = (0..4096).map(|_| random.below(256) as u8).collect();
+        let noise: Vec<u8> = (0..=SKIPPED_BYTES_MAX).map(|_| random.below(256) as u8).collect();
         for kind in codecs() {
             let mut compressor = Compressor::new(kind);
             let mut uncompressed_count = |block: &[u8], count: u64| {
@@ -273,11 +283,15 @@ mod tests {
             };
             for (run, block_bytes, skipped_count) in [
                 (INCOMPRESSIBLE_RUN_MIN - 1, 4096, 0),
-                (100 * PROBE_INTERVAL, 4096, PROBE_INTERVAL - 1),
-                (100 * PROBE_INTERVAL, SKIPPED_BYTES_MAX + 1, 0),
+                (INCOMPRESSIBLE_RUN_MIN, 4096, 8),
+                (700, 4096, 43),
+                (2000, 4096, SKIPPED_COUNT_MAX),
+                (700, SKIPPED_BYTES_MAX + 1, 0),
             ] {
-                assert_eq!(uncompressed_count(&noise, run), run);
-                assert_eq!(uncompressed_count(&vec![0; block_bytes], 50), skipped_count);
+                assert_eq!(uncompressed_count(&noise[..4096], run - 1), run - 1);
+                // A large block is always tried.
+                assert_eq!(uncompressed_count(&noise, 1), 1);
+                assert_eq!(uncompressed_count(&vec![0; block_bytes], 100), skipped_count);
             }
         }
     }

@@ -31,6 +31,8 @@ pub struct JobContext {
     pub cache: Arc<BlockCache>,
     /// Tracks whether the database is currently serving reads.
     pub read_activity: ReadActivity,
+    /// The same for values in blob files. A read of only their inline bytes does not count.
+    pub blob_read_activity: ReadActivity,
     /// Limits the CPU usage of jobs.
     pub cpu_throttle: CpuThrottle,
     /// A compaction ends a table early once its filter and index take this much memory to build.
@@ -173,7 +175,7 @@ impl<'a> Output<'a> {
     #[inline(never)]
     fn add_separated(&mut self, key: &[u8], tag: Tag, value: &[u8], warm: bool) -> Result<()> {
         self.ensure_table()?;
-        let pointer = self.blobs.add(value, warm)?;
+        let pointer = self.blobs.add(value, warm && self.context.blob_read_activity.is_active())?;
         let mut inline_bytes = usize::from(self.options.blob_inline_bytes);
         if let Some(length) = self.context.blob_inline_length.filter(|_| inline_bytes > 0) {
             inline_bytes = inline_bytes.min(length(value));

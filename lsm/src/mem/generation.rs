@@ -189,7 +189,7 @@ impl Generation {
 
     /// Inserts the newest version of a key, like [`Memtable::insert`]. `hash` is the key's hash.
     /// Returns `None` if the keyspace has no memtable, and `Some(false)` if the arena is full.
-    #[inline]
+    #[inline(always)]
     pub fn insert(
         &self,
         keyspace: KeyspaceId,
@@ -334,7 +334,7 @@ impl Generation {
     /// Looks up `key` in the hash index. A hit equals the result of [`Memtable::get`]. `None` is
     /// inconclusive, and the caller must then search the memtable. `sequence` must already be
     /// published.
-    #[inline]
+    #[inline(always)]
     pub fn get_indexed(
         &self,
         keyspace: KeyspaceId,
@@ -357,7 +357,7 @@ impl Generation {
 
     /// Prefetches the indexed entry, which [`get_indexed`](Self::get_indexed) reads after the
     /// bucket.
-    #[inline]
+    #[inline(always)]
     pub fn prefetch_entry(&self, keyspace: KeyspaceId, hash: u64) {
         if let Some(offset) = self.index_id(keyspace).and_then(|id| self.shared.index.get(id, hash))
         {

@@ -47,7 +47,7 @@ impl Prefix {
     }
 
     /// Returns the order-preserving head of `key` (invariant 1).
-    #[inline]
+    #[inline(always)]
     pub(crate) fn head(&self, key: &[u8]) -> u64 {
         if self.matches(key) {
             key::abbreviated_key(key, self.bytes.len())

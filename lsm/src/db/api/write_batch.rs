@@ -45,7 +45,7 @@ impl WriteBatch {
     /// - [`Error::InvalidOption`] if the batch already uses a keyspace of another database.
     ///
     /// On error, the operation is not added.
-    #[inline]
+    #[inline(always)]
     pub fn put(&mut self, keyspace: &Keyspace, key: &[u8], value: &[u8]) -> Result<()> {
         self.bind_owner(keyspace)?;
         self.operations.push_put(keyspace.id(), key, value)
@@ -66,7 +66,7 @@ impl WriteBatch {
     /// # Errors
     /// [`Error::InvalidOption`] if the keyspace has no merge operator. Otherwise the same as
     /// [`WriteBatch::put`].
-    #[inline]
+    #[inline(always)]
     pub fn merge(&mut self, keyspace: &Keyspace, key: &[u8], operand: &[u8]) -> Result<()> {
         self.bind_owner(keyspace)?;
         if self.mergeable != Some(keyspace.id()) {

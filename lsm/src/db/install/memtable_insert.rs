@@ -35,7 +35,7 @@ pub(crate) fn apply_batch(
 }
 
 /// Inserts a put, delete or merge, unless its keyspace has been dropped.
-#[inline]
+#[inline(always)]
 pub(crate) fn apply_entry(
     generation: &Generation,
     keyspace: KeyspaceId,

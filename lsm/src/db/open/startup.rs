@@ -168,6 +168,7 @@ fn start(
         direct: options.direct_io,
         cache: Arc::clone(&table_context.cache),
         read_activity: ReadActivity::default(),
+        blob_read_activity: ReadActivity::default(),
         cpu_throttle: CpuThrottle::for_process(
             Arc::clone(&environment.clock),
             options.throttle_background_cpu,

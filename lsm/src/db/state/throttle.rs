@@ -40,10 +40,11 @@ impl DbInner {
         perf::count(|counts| counts.pace_time += delay);
     }
 
-    /// Returns true if tables are currently being read at a significant rate.
+    /// Samples the reads of tables and of blob files. Returns true if their rate is significant.
     pub(crate) fn reads_active(&self) -> bool {
-        let cache = &self.jobs.cache;
-        self.jobs.read_activity.update(cache.hits() + cache.misses(), self.environment.clock.now())
+        let (cache, now) = (&self.jobs.cache, self.environment.clock.now());
+        self.jobs.blob_read_activity.update(cache.blob_lookups(), now);
+        self.jobs.read_activity.update(cache.hits() + cache.misses(), now)
     }
 
     /// Recomputes the write delay from the compaction backlog, and updates the memtables' memory

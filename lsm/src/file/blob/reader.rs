@@ -105,7 +105,7 @@ impl BlobReader {
     /// Returns the value if it is in the block cache.
     #[inline]
     pub(crate) fn cached(&self, pointer: BlobPointer) -> Option<Arc<Block>> {
-        self.cache.get(self.number, pointer.frame.offset)
+        self.cache.get_blob(self.number, pointer.frame.offset)
     }
 
     pub(crate) fn fill_cache_if(&self, fill_cache: bool, pointer: BlobPointer, block: &Arc<Block>) {

@@ -28,7 +28,7 @@
 //! 2. Once `sync(upto)` returns, everything below `upto` survives power loss. The surviving records
 //!    are always a prefix of the appends, because recovery stops at the first gap.
 //! 3. Where possible, a sync overwrites existing file blocks, because growing a file costs a file
-//!    system journal commit. Segments are recycled, and once a sync has been requested `drain`
+//!    system journal commit. Segments are recycled, and while small syncs are requested, `drain`
 //!    preallocates space by writing zeros.
 //! 4. Invalid data below the *durable LSN* is reported as corruption. Above it, it is a torn tail.
 //!    The durable LSN is recorded in the WAL itself (a *sync mark* before the next append), in the

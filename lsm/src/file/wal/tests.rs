@@ -169,6 +169,25 @@ fn newer_format_version_is_rejected() {
 }
 
 #[test]
+fn space_is_preallocated_only_while_syncs_are_small() {
+    let disk: Arc<dyn Disk> = Arc::new(SimDisk::new(1));
+    let directory = Path::new("db");
+    disk.create_directory(directory).unwrap();
+    let wal = Wal::create(&disk, directory, options(64 << 20), START, &[]).unwrap();
+    let mut sequences = 1..;
+    for (bytes, is_preallocated) in [(100, true), (200_000, false), (100, true)] {
+        for sequence in sequences.by_ref().take(40) {
+            wal.sync(wal.append(sequence, 1, &[&vec![7; bytes]]).unwrap()).unwrap();
+            wal.drain().unwrap();
+        }
+        let file = disk.open(&name::wal(directory, 1), OpenMode::READ).unwrap();
+        assert_eq!(file.size().unwrap() > wal.appended_lsn() + (1 << 20), is_preallocated);
+    }
+    wal.close().unwrap();
+    assert_eq!(records(&disk, directory).0.len(), 120);
+}
+
+#[test]
 fn space_is_preallocated_after_the_first_sync() {
     let disk: Arc<dyn Disk> = Arc::new(SimDisk::new(1));
     let directory = Path::new("db");

@@ -22,6 +22,9 @@ use std::sync::Arc;
 const CHUNK_BYTES: u64 = 1 << 20;
 /// Bytes of zeros to keep preallocated ahead of the write position.
 const PREALLOCATE_BYTES: u64 = 4 << 20;
+/// Space is preallocated only while the mean sync is smaller than this. Zeros double the bytes that
+/// a new segment costs, and save each sync only an update of the file's metadata.
+const SMALL_SYNC_BYTES: u64 = 128 << 10;
 /// Bytes of zeros written per acquisition of the writer lock. Takes about 0.5 ms.
 const ZERO_FILL_BYTES: u64 = 1 << 20;
 
@@ -37,6 +40,8 @@ pub(super) struct Writer {
     directory_dirty: bool,
     /// Segments below this LSN can be freed once they are drained.
     release_before: Lsn,
+    /// A moving average of the bytes that one sync makes durable.
+    mean_sync_bytes: u64,
     buffer: AlignedBuffer,
 }
 
@@ -65,6 +70,7 @@ impl Writer {
             next_slot,
             directory_dirty: false,
             release_before: 0,
+            mean_sync_bytes: 0,
             // A write is never larger than the ring buffer.
             buffer: AlignedBuffer::with_capacity(CHUNK_BYTES.min(options.ring_bytes) as usize),
         })
@@ -106,7 +112,8 @@ impl Wal {
         self.check_usable()?;
         self.reclaim(0);
         self.needs_preallocation.store(false, Ordering::Relaxed);
-        if self.sync_requested.load(Ordering::Relaxed) && !self.is_space_tight() {
+        if self.sync_requested.load(Ordering::Relaxed) && self.may_preallocate(&self.writer.lock())
+        {
             // Preallocation is only an optimization. The write that needs the space will report a
             // full disk.
             self.preallocate()
@@ -186,9 +193,13 @@ impl Wal {
         let writer = &mut *writer;
         self.check_usable()?;
         let target = self.appended_lsn();
-        if self.durable.load(Ordering::Relaxed) >= target {
+        let sync_bytes = target.saturating_sub(self.durable.load(Ordering::Relaxed));
+        if sync_bytes == 0 {
             return Ok(());
         }
+        // The cap keeps a single large sync from outweighing many small ones.
+        writer.mean_sync_bytes =
+            (7 * writer.mean_sync_bytes + sync_bytes.min(4 * SMALL_SYNC_BYTES)) / 8;
         if planted(Bug::AcknowledgedBeforeWrite) {
             self.durable.store(target, Ordering::Release);
             return Ok(());
@@ -386,12 +397,16 @@ impl Wal {
             && writer.segments.back().is_some_and(|segment| drained - segment.base > half)
     }
 
+    fn may_preallocate(&self, writer: &Writer) -> bool {
+        !self.is_space_tight() && writer.mean_sync_bytes < SMALL_SYNC_BYTES
+    }
+
     fn should_preallocate(&self, writer: &Writer) -> bool {
         // Preallocate again once half of the preallocated space is used.
         let is_low = |segment: &Segment| {
             segment.segment_file.size < self.preallocated_size(segment, PREALLOCATE_BYTES / 2)
         };
-        !self.is_space_tight()
+        self.may_preallocate(writer)
             && (writer.segments.back().is_some_and(is_low) || self.needs_spare(writer))
     }
 

@@ -61,6 +61,7 @@ const WAITS_MAX: usize = 4;
 struct CounterStripe {
     hits: AtomicU64,
     misses: AtomicU64,
+    blob_lookups: AtomicU64,
 }
 
 /// A cache of uncompressed blocks, shared by all tables of a database.
@@ -121,6 +122,13 @@ impl BlockCache {
             None => self.stripe().misses.fetch_add(1, Ordering::Relaxed),
         };
         block
+    }
+
+    /// Like [`get`](Self::get), for a value in a blob file.
+    #[inline]
+    pub(crate) fn get_blob(&self, file_id: u64, offset: u32) -> Option<Arc<Block>> {
+        self.stripe().blob_lookups.fetch_add(1, Ordering::Relaxed);
+        self.get(file_id, offset)
     }
 
     #[inline]
@@ -314,6 +322,11 @@ impl BlockCache {
     /// Returns the number of block lookups that missed.
     pub fn misses(&self) -> u64 {
         self.stripes.iter().map(|stripe| stripe.misses.load(Ordering::Relaxed)).sum()
+    }
+
+    /// Returns how many of the hits and misses were for values in blob files.
+    pub(crate) fn blob_lookups(&self) -> u64 {
+        self.stripes.iter().map(|stripe| stripe.blob_lookups.load(Ordering::Relaxed)).sum()
     }
 
     /// Returns the heap usage of all cached values in bytes.

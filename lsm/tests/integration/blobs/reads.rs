@@ -116,6 +116,30 @@ fn inline_reads_do_not_touch_blob_files() {
 }
 
 #[test]
+fn flush_caches_values_only_while_whole_values_are_read() {
+    let mut options = options();
+    options.default_keyspace.blob_inline_bytes = 5;
+    for reads_values in [false, true] {
+        let fixture = Fixture::new(&options);
+        let (keyspace, read) = (fixture.db.default_keyspace(), ReadOptions::default());
+        fixture.fill(0..1, 5000);
+        for _ in 0..5000 {
+            let value = if reads_values {
+                keyspace.get(&key(0))
+            } else {
+                keyspace.inline_only().get(&key(0))
+            };
+            assert!(value.unwrap().is_some());
+        }
+        fixture.fill(1..2, 5000);
+        let head = keyspace.inline_only().multi_get_cached(&[&key(1)], &read).remove(0);
+        assert!(matches!(head, Ok(Cached::Value(_))));
+        let value = keyspace.get_cached(&key(1), &read).unwrap();
+        assert_eq!(matches!(value, Cached::Value(_)), reads_values);
+    }
+}
+
+#[test]
 fn merges_apply_to_a_base_in_a_blob_file() {
     let mut options = options();
     options.default_keyspace.merge_operator = Some(treering_lsm::Append::NAME.into());
