@@ -4,7 +4,6 @@ use crate::base::deferred_wake::DeferrableWaker;
 use crate::base::wire::{PREFIX_BYTES, prefix};
 use bytes::Bytes;
 use http_body::Frame;
-use smallvec::SmallVec;
 use std::convert::Infallible;
 use std::future::poll_fn;
 use std::pin::{Pin, pin};
@@ -40,11 +39,23 @@ pub(super) struct Packet {
 }
 
 impl Packet {
-    /// Encodes `messages`, of which only the last may be large.
-    fn of(messages: &[&Bytes]) -> Packet {
-        let copied = || messages.iter().filter(|message| message.len() <= SMALL_BYTES_MAX);
-        let overhead_bytes = PREFIX_BYTES + messages.len() * MESSAGE_OVERHEAD_BYTES;
-        let bytes = Vec::with_capacity(overhead_bytes + copied().map(|it| it.len()).sum::<usize>());
+    /// Encodes as many of the first messages as a packet holds. A large one ends it.
+    fn take(rest: &mut &[&Bytes]) -> Packet {
+        let (mut count, mut copied_bytes) = (0, 0);
+        for message in rest.iter().take(PACKET_COUNT_MAX) {
+            count += 1;
+            if message.len() > SMALL_BYTES_MAX {
+                break;
+            }
+            copied_bytes += message.len();
+            if copied_bytes >= PACKET_BYTES_MAX {
+                break;
+            }
+        }
+        let messages;
+        (messages, *rest) = rest.split_at(count);
+        let bytes =
+            Vec::with_capacity(PREFIX_BYTES + count * MESSAGE_OVERHEAD_BYTES + copied_bytes);
         let mut packet = Packet { bytes, payload: None };
         packet.bytes.extend_from_slice(&prefix(0));
         for &message in messages {
@@ -79,29 +90,19 @@ pub(super) struct Sender {
 }
 
 impl Sender {
-    /// Sends `messages` in order, without those for which the queue has no room.
-    pub(super) fn send<'a>(
-        &self,
-        messages: impl Iterator<Item = &'a Bytes>,
-        queue_bytes_max: usize,
-    ) {
-        let mut batch = SmallVec::<[&Bytes; PACKET_COUNT_MAX]>::new();
-        let (mut queued_bytes, mut batch_bytes) = (self.bytes.load(Ordering::Relaxed), 0);
-        for message in messages {
-            let allowance = if message.len() <= TINY_BYTES_MAX { QUEUE_BYTES_MIN } else { 0 };
-            if queued_bytes + batch_bytes >= queue_bytes_max + allowance {
-                continue;
-            }
-            batch.push(message);
-            batch_bytes += message.len();
-            if batch.len() == PACKET_COUNT_MAX || batch_bytes >= PACKET_BYTES_MAX {
-                self.send_packet(Packet::of(&batch));
-                batch.clear();
-                (queued_bytes, batch_bytes) = (self.bytes.load(Ordering::Relaxed), 0);
-            }
-        }
-        if !batch.is_empty() {
-            self.send_packet(Packet::of(&batch));
+    /// Removes the `messages` for which the queue has no room, and sends the others in order.
+    pub(super) fn send(&self, messages: &mut Vec<&Bytes>, queue_bytes_max: usize) {
+        let mut queued_bytes = self.bytes.load(Ordering::Relaxed);
+        messages.retain(|message| {
+            let has_room = queued_bytes < queue_bytes_max
+                || message.len() <= TINY_BYTES_MAX
+                    && queued_bytes < queue_bytes_max + QUEUE_BYTES_MIN;
+            queued_bytes += if has_room { message.len() } else { 0 };
+            has_room
+        });
+        let mut rest = &messages[..];
+        while !rest.is_empty() {
+            self.send_packet(Packet::take(&mut rest));
         }
     }
 
@@ -239,7 +240,9 @@ mod tests {
         let messages: Vec<Bytes> = sizes.map(|size| vec![size as u8; size].into()).collect();
         for batch_count in [1, 7, messages.len()] {
             let (sender, queue) = open(Arc::default());
-            messages.chunks(batch_count).for_each(|it| sender.send(it.iter(), QUEUE_BYTES_MIN));
+            messages
+                .chunks(batch_count)
+                .for_each(|it| sender.send(&mut it.iter().collect(), QUEUE_BYTES_MIN));
             let packets = receive(queue);
             let count_max = packets.iter().map(Vec::len).max();
             assert_eq!(count_max, Some(batch_count.min(PACKET_COUNT_MAX)));
@@ -252,8 +255,8 @@ mod tests {
     fn full_queue_accepts_only_tiny_messages_and_only_so_many() {
         let (sender, queue) = open(Arc::default());
         let [large, tiny] = [1 << 20, TINY_BYTES_MAX].map(|size| Bytes::from(vec![1; size]));
-        sender.send(std::iter::repeat_n(&large, 100), QUEUE_BYTES_MIN);
-        sender.send(std::iter::repeat_n(&tiny, 100_000), QUEUE_BYTES_MIN);
+        sender.send(&mut vec![&large; 100], QUEUE_BYTES_MIN);
+        sender.send(&mut vec![&tiny; 100_000], QUEUE_BYTES_MIN);
         let messages = receive(queue).concat();
         let count = |message| messages.iter().filter(|it| *it == message).count();
         assert_eq!(count(&large), 4);

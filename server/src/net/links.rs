@@ -18,7 +18,9 @@
 use crate::admission::MemoryPlan;
 use crate::base::wire::peer::Stamp;
 use crate::net::dial::{Dialer, Route};
-use crate::net::link_queue::{self, Packets, QUEUE_BYTES_MIN, Queue, SMALL_BYTES_MAX, Sender};
+use crate::net::link_queue::{
+    self, PACKET_COUNT_MAX, Packets, QUEUE_BYTES_MIN, Queue, SMALL_BYTES_MAX, Sender,
+};
 use axum::http::{self, header};
 use bytes::Bytes;
 use parking_lot::RwLock;
@@ -210,23 +212,22 @@ impl Transport for Links {
         let links = self.links.read();
         let queue_bytes_max =
             (self.memory_bytes / links.len().max(1)).clamp(QUEUE_BYTES_MIN, QUEUE_BYTES_MAX);
-        // Sorting indexes moves less memory than sorting the messages would.
-        let peers = messages.iter().enumerate().map(|(index, (to, _))| (*to, index));
-        let mut order: SmallVec<[(NodeId, usize); 128]> = peers.collect();
-        order.sort_unstable();
-        for share in order.chunk_by(|one, next| one.0 == next.0) {
-            let Some(link) = links.get(&share[0].0) else { continue };
-            let mut large = Vec::new();
-            let own = share.iter().map(|(_, index)| &messages[*index].1);
-            let small = own.filter(|message| {
-                large.extend((message.len() > SMALL_BYTES_MAX).then_some(*message));
-                message.len() <= SMALL_BYTES_MAX
+        // Up to dozens of recipients, searching them costs less than sorting the messages.
+        let mut shares = SmallVec::<[((NodeId, bool), Vec<&Bytes>); 4]>::new();
+        for (to, message) in &*messages {
+            let queue = (*to, message.len() > SMALL_BYTES_MAX);
+            let index = shares.iter().position(|share| share.0 == queue).unwrap_or_else(|| {
+                shares.push((queue, Vec::with_capacity(PACKET_COUNT_MAX)));
+                shares.len() - 1
             });
-            link.small[shard % link.small.len()].send(small, queue_bytes_max);
-            if !large.is_empty() {
-                link.bulk.send(large.into_iter(), queue_bytes_max);
-            }
+            shares[index].1.push(message);
         }
+        for ((to, is_large), share) in &mut shares {
+            let Some(link) = links.get(to) else { continue };
+            let sender = if *is_large { &link.bulk } else { &link.small[shard % link.small.len()] };
+            sender.send(share, queue_bytes_max);
+        }
+        drop(shares);
         messages.clear();
     }
 }

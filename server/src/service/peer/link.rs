@@ -37,6 +37,7 @@ const READ_TIMEOUT_PER_MIB: Duration = Duration::from_secs(10);
 const FENCE_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Takes the next element of `Packet::messages`, without the cost of prost.
+#[inline(always)]
 fn take_message<'a>(packet: &mut &'a [u8]) -> Option<&'a [u8]> {
     let mut rest = packet.strip_prefix(&[MESSAGES_TAG])?;
     take_bytes(&mut rest).inspect(|_| *packet = rest)
