@@ -173,7 +173,7 @@ impl Engine for Local {
                 let (operation, is_synced) = (write.operation, write.is_synced);
                 (
                     PendingRequest::Write { operation, is_synced },
-                    StoreRequest::Write { changes, is_synced },
+                    StoreRequest::write(changes, is_synced),
                 )
             }
             Request::Read(read) => match (read.target.page_limits(), read.target) {

@@ -292,9 +292,10 @@ impl<S: Store> Harness<S> {
             Output::Store { ticket, mut request } => {
                 if let StoreRequest::Write { changes, .. } | StoreRequest::WriteIf { changes, .. } =
                     &mut request
+                    && self.skips_digests
                 {
-                    changes
-                        .retain(|change| !self.skips_digests || !matches!(change, Change::Add(..)));
+                    let others = changes.iter().filter(|it| !matches!(it, Change::Add(..)));
+                    *changes = Vec::from_iter(others.cloned()).into();
                 }
                 let reply = self.stores[node_index].execute(&request);
                 self.queue.push((node_index, is_write, Input::Stored { ticket, result: reply }));

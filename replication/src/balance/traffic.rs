@@ -60,7 +60,7 @@ impl Traffic {
 
 impl KeyspaceTraffic<'_> {
     /// Counts a read or write of a key, which is in its stored encoding.
-    #[inline]
+    #[inline(always)]
     pub fn record(&mut self, key: &[u8], value_bytes: usize) {
         self.counts_of(key).add(1, key.len() + value_bytes);
         self.sample.offer(self.id, key);

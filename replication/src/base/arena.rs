@@ -62,7 +62,7 @@ impl BytesArena {
     }
 }
 
-#[inline]
+#[inline(always)]
 fn append(chunk: &mut BytesMut, string: &[u8]) -> Bytes {
     if chunk.capacity() < string.len() {
         chunk.reserve(CHUNK_BYTES);

@@ -68,10 +68,7 @@ impl Tablets {
     /// Returns the tablet that contains `token`.
     #[inline]
     pub fn of(self, token: Token) -> TabletId {
-        match self.count.trailing_zeros() {
-            0 => TabletId(0),
-            bits => TabletId((token.0 >> (64 - bits)) as u32),
-        }
+        TabletId((((token.0 >> 32) * u64::from(self.count)) >> 32) as u32)
     }
 
     /// Returns the token range of `tablet`.

@@ -138,11 +138,14 @@ impl From<StoreRequest> for new::StoreRequest {
                 Self::Scan(family.into(), span, packed_limits::decode(number))
             }
             StoreRequest::Write { changes, is_synced } => {
-                Self::Write { changes: convert_all(changes), is_synced }
+                Self::write(convert_all(changes), is_synced)
             }
-            StoreRequest::WriteIf { table, keys, hashes, changes } => {
-                Self::WriteIf { family: table.into(), keys, hashes, changes: convert_all(changes) }
-            }
+            StoreRequest::WriteIf { table, keys, hashes, changes } => Self::WriteIf {
+                family: table.into(),
+                keys,
+                hashes,
+                changes: convert_all(changes).into(),
+            },
         }
     }
 }
@@ -163,13 +166,13 @@ impl From<new::StoreRequest> for StoreRequest {
                 Self::Scan(family.into(), span, packed_limits::encode(limits))
             }
             new::StoreRequest::Write { changes, is_synced } => {
-                Self::Write { changes: released_changes(changes), is_synced }
+                Self::Write { changes: released_changes(changes.into()), is_synced }
             }
             new::StoreRequest::WriteIf { family, keys, hashes, changes } => Self::WriteIf {
                 table: family.into(),
                 keys,
                 hashes,
-                changes: released_changes(changes),
+                changes: released_changes(changes.into()),
             },
             new::StoreRequest::BulkLoad(load) => {
                 Self::Write { changes: released_changes(load.changes()), is_synced: true }

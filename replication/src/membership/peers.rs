@@ -41,8 +41,8 @@ struct Peer {
     answers_probes: bool,
     /// Whether the peer serves digests and page limits, or `None` before its first heartbeat.
     serves_digests: Option<bool>,
-    /// Whether the peer confirms the terms of many Raft groups in one message.
-    confirms_claims: bool,
+    /// Whether the peer understands batches of Raft claims and of acknowledgements.
+    accepts_batches: bool,
     /// Whether the peer is due for a probe, usually because of other traffic.
     is_probe_due: bool,
     /// The number of the peer's consecutive probes that reported this node as unreachable.
@@ -175,15 +175,16 @@ impl Peers {
         }
     }
 
-    pub(crate) fn record_claim_support(&mut self, node: NodeId, is_supported: bool) {
+    pub(crate) fn record_batch_support(&mut self, node: NodeId, is_supported: bool) {
         if let Some(peer) = self.by_node.get_mut(&node) {
-            peer.confirms_claims = is_supported;
+            peer.accepts_batches = is_supported;
         }
     }
 
-    /// Returns whether `node` has reported that it confirms many Raft groups in one message.
-    pub(crate) fn confirms_claims(&self, node: NodeId) -> bool {
-        self.by_node.get(&node).is_some_and(|peer| peer.confirms_claims)
+    /// Returns whether `node` has reported that it understands batches of claims and of
+    /// acknowledgements.
+    pub(crate) fn accepts_batches(&self, node: NodeId) -> bool {
+        self.by_node.get(&node).is_some_and(|peer| peer.accepts_batches)
     }
 
     /// Returns whether `node` serves digests and page limits, or `None` if it has not reported yet.
@@ -425,7 +426,7 @@ impl Peer {
             is_awaited: true,
             answers_probes: false,
             serves_digests: None,
-            confirms_claims: false,
+            accepts_batches: false,
             is_probe_due: false,
             unanswered_count: 0,
             is_impaired: false,

@@ -24,8 +24,9 @@ pub(super) const IS_UNANSWERED: u8 = 16;
 pub(super) const IS_IMPAIRED: u8 = 32;
 /// The sender serves digests, and pages with [`PageLimits`](crate::storage::PageLimits).
 pub(super) const SERVES_DIGESTS: u8 = 64;
-/// The sender's Raft engine confirms the terms of many groups in one message.
-pub(super) const CONFIRMS_CLAIMS: u8 = 128;
+/// The sender understands the messages that claim the terms of many Raft groups, and those that
+/// acknowledge many quorum writes.
+pub(super) const ACCEPTS_BATCHES: u8 = 128;
 
 /// Reads the flags from the bytes after a heartbeat. The cluster time, if present, precedes them
 /// and takes 8 bytes.
@@ -47,7 +48,7 @@ impl Features {
         IS_SUPPORTED
             | ANSWERS_PROBES
             | SERVES_DIGESTS
-            | CONFIRMS_CLAIMS
+            | ACCEPTS_BATCHES
             | (u8::from(self.is_enabled) * IS_ENABLED)
     }
 

@@ -43,7 +43,7 @@ impl Incarnations {
             Change::Put(ColumnFamily::System, INCARNATION_KEY.into(), number),
             Change::AllowReserve,
         ];
-        io.request_store(INCARNATION_TOKEN, StoreRequest::Write { changes, is_synced: true });
+        io.request_store(INCARNATION_TOKEN, StoreRequest::write(changes, true));
     }
 
     /// Returns the number of the incarnation that may begin now, or schedules a retry of the write.

@@ -3,7 +3,7 @@
 
 use super::control::Control;
 use super::features::{
-    ANSWERS_PROBES, CONFIRMS_CLAIMS, Features, IS_IMPAIRED, IS_PROBE, IS_UNANSWERED,
+    ACCEPTS_BATCHES, ANSWERS_PROBES, Features, IS_IMPAIRED, IS_PROBE, IS_UNANSWERED,
     SERVES_DIGESTS, SLOPPY_KEY, flags_of,
 };
 use super::io::{DETACHED_TOKEN, GOSSIP_TOKEN_BASE, Io};
@@ -141,7 +141,7 @@ impl Liveness {
             self.peers.record_probe_support(from, flags & IS_PROBE != 0);
         }
         self.peers.record_digest_support(from, flags & SERVES_DIGESTS != 0);
-        self.peers.record_claim_support(from, flags & CONFIRMS_CLAIMS != 0);
+        self.peers.record_batch_support(from, flags & ACCEPTS_BATCHES != 0);
         self.peers.record_unanswered(from, flags & IS_UNANSWERED != 0);
         self.peers.record_impairment(from, flags & IS_IMPAIRED != 0);
         // This node's probes may have reported a broken link. The response clears that report.
@@ -206,7 +206,7 @@ impl Liveness {
                 true => Change::Put(ColumnFamily::System, SLOPPY_KEY.into(), Bytes::new()),
                 false => Change::Delete(ColumnFamily::System, SLOPPY_KEY.into()),
             };
-            let request = StoreRequest::Write { changes: vec![change], is_synced: true };
+            let request = StoreRequest::write(vec![change], true);
             io.request_store(DETACHED_TOKEN, request);
         }
     }

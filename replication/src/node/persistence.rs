@@ -80,7 +80,7 @@ impl Persistence {
         let (epoch, is_synced) = (state.cluster.epoch(), state.cluster.is_moving());
         self.pending_save =
             Some(PendingSave { epoch, is_synced, dropped_count: self.dropped_keyspaces.len() });
-        io.request_store(SAVE_TOKEN, StoreRequest::Write { changes, is_synced });
+        io.request_store(SAVE_TOKEN, StoreRequest::write(changes, is_synced));
     }
 
     pub(super) fn save_if_needed(&mut self, io: &mut Io, state: Adoption<'_>) {
@@ -103,7 +103,7 @@ impl Persistence {
             // The reserve for the state is used up, but range deletes have one of their own.
             let dropped = self.dropped_keyspaces[..dropped_count].iter().copied();
             let changes = dropped.flat_map(delete_keyspace).collect();
-            io.request_store(DETACHED_TOKEN, StoreRequest::Write { changes, is_synced: false });
+            io.request_store(DETACHED_TOKEN, StoreRequest::write(changes, false));
         }
         if result.is_err() {
             self.journal.write_failed();

@@ -36,6 +36,7 @@ impl Routes {
     }
 
     /// Returns the shard that handles a message from a peer.
+    #[inline(always)]
     pub fn shard_of_message(&self, message: &Bytes) -> usize {
         // In any other epoch, the control shard must first update one of the two nodes.
         match parse_envelope(message).filter(|(epoch, ..)| *epoch == self.epoch) {

@@ -164,15 +164,25 @@ struct ShardedReads {
 impl ShardedReads {
     #[inline(always)]
     fn owner(&self, key: &[u8]) -> Option<&dyn DirectReads> {
+        let owner = self.owners.get()?[self.tablets.of(token_of(key)).0 as usize];
+        self.shards[usize::from(owner)].as_deref()
+    }
+
+    #[cold]
+    #[inline(never)]
+    fn begin_first(&self, key: &[u8], level: Level) -> Option<u32> {
         let owner = |tablet| (shard_of_tablet(self.keyspace, tablet, self.shards.len()) - 1) as u8;
-        let owners = self.owners.get_or_init(|| self.tablets.all().map(owner).collect());
-        self.shards[usize::from(owners[self.tablets.of(token_of(key)).0 as usize])].as_deref()
+        self.owners.get_or_init(|| self.tablets.all().map(owner).collect());
+        self.begin(key, level)
     }
 }
 
 impl DirectReads for ShardedReads {
     fn begin(&self, key: &[u8], level: Level) -> Option<u32> {
-        self.owner(key)?.begin(key, level)
+        match self.owners.get() {
+            Some(_) => self.owner(key)?.begin(key, level),
+            None => self.begin_first(key, level),
+        }
     }
 
     fn end<'a>(

@@ -4,11 +4,12 @@ use super::board::{Board, View};
 use super::host::{EngineHost, NodeState};
 use super::input::Input;
 use super::requests;
-use super::routes::{parse_envelope, split_envelope};
+use super::routes::parse_envelope;
 use crate::base::ids::{Epoch, KeyspaceId, NodeId};
 use crate::cluster::Keyspace;
 use crate::protocol::{Engine, EngineContext, Now, Output, Outputs, Ticket};
 use crate::storage::{ColumnFamily, Keys, StoreRequest};
+use bytes::Buf;
 use std::sync::Arc;
 
 #[derive(Debug)]
@@ -53,20 +54,28 @@ fn keyspace_of(input: &Input) -> Option<KeyspaceId> {
     }
 }
 
-/// Passes a request, a message or the result of a store request to its engine.
+/// Passes a request, a message or the result of a store request to `engine`. Returns the input if
+/// it is not for that engine.
 #[inline(always)]
-fn deliver(engine: &mut dyn Engine, cx: &mut EngineContext<'_>, input: Input) {
+fn deliver(engine: &mut dyn Engine, cx: &mut EngineContext<'_>, input: Input) -> Option<Input> {
     match input {
-        Input::Request { id, request, .. } => requests::submit(engine, cx, id, request),
-        // The message was routed in this shard's epoch or an earlier one.
-        Input::Message { from, message } => {
-            if let Some((epoch, _, body)) = split_envelope(message) {
-                engine.receive(cx, from, epoch, body);
-            }
+        Input::Request { id, keyspace, request } if keyspace == cx.id => {
+            requests::submit(engine, cx, id, request)
         }
-        Input::Stored { ticket, result } => engine.stored(cx, ticket.token, result),
-        _ => unreachable!("the input is not for an engine"),
+        Input::Message { from, mut message } => match parse_envelope(&message) {
+            // The message was routed in this shard's epoch or an earlier one.
+            Some((epoch, keyspace, length)) if keyspace == cx.id => {
+                message.advance(length);
+                engine.receive(cx, from, epoch, message);
+            }
+            _ => return Some(Input::Message { from, message }),
+        },
+        Input::Stored { ticket, result } if ticket.keyspace == Some(cx.id) => {
+            engine.stored(cx, ticket.token, result)
+        }
+        other => return Some(other),
     }
+    None
 }
 
 impl TabletShard {
@@ -126,10 +135,9 @@ impl TabletShard {
         };
         deliver(engine, &mut cx, first);
         for input in rest {
-            if keyspace_of(&input) != keyspace {
-                return Some(input);
+            if let Some(other) = deliver(engine, &mut cx, input) {
+                return Some(other);
             }
-            deliver(engine, &mut cx, input);
         }
         None
     }
@@ -147,7 +155,7 @@ impl TabletShard {
             Input::Corruption { family, span } => host.report_corruption(node, family, &span),
             input => {
                 if let Some(id) = keyspace_of(&input) {
-                    host.with_engine(node, id, |engine, cx| deliver(engine, cx, input));
+                    host.with_engine(node, id, |engine, cx| drop(deliver(engine, cx, input)));
                 }
             }
         }

@@ -138,7 +138,7 @@ impl Outputs {
         self.record(Queue::Store);
     }
 
-    #[inline]
+    #[inline(always)]
     pub(crate) fn send(&mut self, to: NodeId, message: Bytes) {
         if message.len() < LARGE_MESSAGE_BYTES || self.has_room_for(&message) {
             self.messages.push((to, message));

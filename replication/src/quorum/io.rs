@@ -13,7 +13,7 @@ use crate::storage::{Change, StoreRequest};
 
 /// Returns a call that completes when all earlier writes are synced to disk.
 pub(crate) fn sync_call() -> StoreRequest {
-    StoreRequest::Write { changes: Vec::new(), is_synced: true }
+    StoreRequest::write(Vec::new(), true)
 }
 
 /// The id sequence and the request tables that all parts of the engine share.
@@ -45,7 +45,7 @@ impl Io {
     pub(crate) fn write_detached(&mut self, cx: &mut EngineContext<'_>, changes: Vec<Change>) {
         let token = self.next_id();
         self.detached_writes.pending.insert(token, ());
-        cx.request_store(token, StoreRequest::Write { changes, is_synced: false });
+        cx.request_store(token, StoreRequest::write(changes, false));
     }
 
     /// Sends a request with retransmission and returns its id. `build_message` receives that id.

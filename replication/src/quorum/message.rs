@@ -221,6 +221,9 @@ pub(crate) enum Message {
     /// The response to `FetchDigest`. It is `None` if the records could not be read, or exceed the
     /// limits of the page.
     FetchedDigest { id: u64, digest: Option<u64> },
+    /// Replaces several `Replicated` with [`StoreStatus::SYNCED`] and no siblings. One shard has
+    /// issued all of the ids.
+    Synced { ids: Vec<u64> },
 }
 
 impl Message {
@@ -254,12 +257,17 @@ impl Message {
                 | Message::Compared { .. }
                 | Message::RoundBegun { .. }
                 | Message::ForwardedSloppy { .. }
+                | Message::Synced { .. }
                 | Message::Held { .. }
         )
     }
 }
 
 impl StoreStatus {
+    /// The usual result of a synced write.
+    pub(crate) const SYNCED: StoreStatus =
+        StoreStatus::Stored { is_synced: true, is_superseded: false };
+
     /// Returns the status of a write that failed with `error`, or succeeded for `None`.
     pub(crate) fn of(error: Option<StoreError>, is_synced: bool, is_superseded: bool) -> Self {
         match error {

@@ -1,19 +1,21 @@
 //! The top level of the quorum engine: routes events to its parts, and their outcomes onward.
 
-use super::coordinator::{Ack, Coordinator, ForwardedWrite, MissedWrite, Origin};
+mod messages;
+
+use super::coordinator::{Coordinator, MissedWrite, Origin};
 use super::io::{Io, StoreCalls};
 use super::level;
 use super::limits::{OVERLOADED, REQUEST_COUNT_MAX, backlog_count_max};
 use super::message::Message;
 use super::metrics;
-use super::peer_requests::{CompletedRequest, Difference, PeerResponse, Requester, RoundReport};
-use super::repair::{CompareRequest, DigestRequest, PurgeRequest, Repair, RepairOutcome, rebuild};
-use super::replica::fetch::{FetchRequest, FetchServer};
-use super::replica::incoming::{self, IncomingRecords};
+use super::peer_requests::{CompletedRequest, Requester};
+use super::repair::{Repair, RepairOutcome, rebuild};
+use super::replica::fetch::FetchServer;
+use super::replica::incoming;
 use super::replica::{FinishedJob, JobOwner, JobResult, Progress, Replica};
 use super::startup::{LoadedState, Section, Startup};
 use super::substitute::Handbacks;
-use super::substitute::requests::{self, HeldFetch, HoldRequest};
+use super::substitute::requests::{self, HeldFetch};
 use super::timing::{COPY_TOKEN, TICK_TOKEN, TICK_US};
 use super::transfer::{Copies, Handoffs};
 use crate::base::ids::{Epoch, NodeId, TabletId};
@@ -21,7 +23,7 @@ use crate::base::planted::{Bug, planted};
 use crate::protocol::{
     Capabilities, DirectReads, Engine, EngineContext, MessageClassifier, RequestId,
 };
-use crate::request::{Request, Response};
+use crate::request::Request;
 use crate::storage::{
     ColumnFamily, LARGE_RECORD_BYTES, Span, StoreError, StoreResponse, StoreResult,
 };
@@ -85,184 +87,6 @@ impl Quorum {
             + self.handoffs.calls.len()
             + self.replica.held.job_count()
             + self.held_fetches.len()
-    }
-
-    fn on_message(
-        &mut self,
-        cx: &mut EngineContext<'_>,
-        from: NodeId,
-        epoch: Epoch,
-        message: Message,
-    ) {
-        let Quorum { io, replica, coordinator, repair, .. } = self;
-        // The role in which this node coordinates a forwarded write.
-        let actor = match message {
-            Message::ForwardSloppy { as_substitute: true, .. } => Actor::Substitute,
-            Message::ForwardSloppy { .. } => Actor::Sloppy,
-            _ => Actor::Strict,
-        };
-        match message {
-            Message::Forward { id, incarnation, sent_us, write, receiver_incarnation }
-            | Message::ForwardSloppy {
-                id,
-                incarnation,
-                sent_us,
-                write,
-                receiver_incarnation,
-                ..
-            } => {
-                let forwarded = ForwardedWrite {
-                    from,
-                    id,
-                    incarnation,
-                    sent_us,
-                    write,
-                    receiver_incarnation,
-                    actor,
-                };
-                coordinator.on_forward(cx, io, replica, forwarded);
-            }
-            Message::Forwarded { id, response } => {
-                coordinator.on_forward_response(cx, io, replica, (from, id), response)
-            }
-            Message::ForwardedSloppy { id, mut response, substitute_count } => {
-                if let Response::Written(receipt) = &mut response {
-                    receipt.substitute_count = substitute_count;
-                }
-                coordinator.on_forward_response(cx, io, replica, (from, id), response)
-            }
-            Message::Replicate { id, records, is_synced, watermark, is_blind } => {
-                let transitions = None;
-                let request =
-                    IncomingRecords { id, records, transitions, watermark, is_synced, is_blind };
-                incoming::accept(cx, io, replica, from, epoch, request);
-            }
-            Message::ReplicateIf { id, records, transitions, is_synced, is_blind } => {
-                let (transitions, watermark) = (Some(transitions), None);
-                let request =
-                    IncomingRecords { id, records, transitions, watermark, is_synced, is_blind };
-                incoming::accept(cx, io, replica, from, epoch, request);
-            }
-            Message::Replicated { id, status, siblings } if coordinator.has_write(id) => {
-                let ack = Ack { node: from, status, siblings, is_held: false };
-                let missed = coordinator.on_write_ack(cx, io, replica, id, epoch, ack);
-                self.store_hints(cx, missed);
-            }
-            Message::Replicated { id, status, .. } if coordinator.has_read(id) => {
-                coordinator.on_read_repaired(cx, io, replica, id, from, status)
-            }
-            Message::Replicated { id, status, .. } => {
-                self.on_response(cx, from, id, PeerResponse::Status(status))
-            }
-            Message::Fetch { target, .. } if repair.rebuilds.source_checks.ignores(cx, &target) => {
-            }
-            Message::Fetch { id, target } => {
-                let request = FetchRequest { peer: from, id, is_digest: false };
-                self.fetch_server.on_request(cx, io, replica, request, epoch, target)
-            }
-            Message::FetchDigest { id, target } => {
-                let request = FetchRequest { peer: from, id, is_digest: true };
-                self.fetch_server.on_request(cx, io, replica, request, epoch, target)
-            }
-            Message::FetchedDigest { id, digest } => {
-                coordinator.on_read_digest(cx, io, replica, id, from, digest)
-            }
-            Message::Fetched { id, page } if coordinator.has_read(id) => {
-                coordinator.on_read_response(cx, io, replica, id, from, page)
-            }
-            Message::Fetched { id, page } => {
-                self.on_response(cx, from, id, PeerResponse::Page(page))
-            }
-            Message::Digest { id, tablet, first_leaves, width } => {
-                let request = DigestRequest { from, epoch, id, tablet, first_leaves, width };
-                repair.merkle.on_digest(cx, io, &replica.tablets, request);
-            }
-            Message::Digests { id, digests, watermark } => {
-                self.on_response(cx, from, id, PeerResponse::Digests(digests, watermark))
-            }
-            Message::Compare { id, span, versions } => {
-                let request = CompareRequest { from, epoch, id, span, versions };
-                repair.merkle.on_compare(cx, io, &replica.tablets, request);
-            }
-            Message::Compared { id, records, missing_keys, until, watermark } => {
-                let difference = Difference { records, missing_keys, until, watermark };
-                self.on_response(cx, from, id, PeerResponse::Difference(difference));
-            }
-            Message::BeginRound { id, tablet, watermark, expired_before_ms } => {
-                let (request, waiter) = (PurgeRequest::new(tablet, watermark), Some((from, id)));
-                self.on_watermark(
-                    cx,
-                    (from, epoch),
-                    PurgeRequest { expired_before_ms, waiter, ..request },
-                );
-            }
-            Message::RoundBegun { id, last_dots, wall_ms, has_tombstones } => {
-                let report = RoundReport { last_dots, wall_ms, has_tombstones };
-                self.on_response(cx, from, id, PeerResponse::RoundBegun(report));
-            }
-            Message::RaiseWatermark {
-                tablet,
-                watermark,
-                expired_before_ms,
-                is_handoff_complete,
-            } => {
-                let request = PurgeRequest::new(tablet, watermark);
-                let request = PurgeRequest { expired_before_ms, is_handoff_complete, ..request };
-                self.on_watermark(cx, (from, epoch), request);
-            }
-            Message::CheckHandoff { id, tablet } => {
-                self.handoffs.on_check(cx, from, epoch, id, tablet)
-            }
-            Message::Hold { id, records, terms, is_synced, is_blind } => {
-                let request = HoldRequest { id, records, terms, is_synced, is_blind };
-                requests::on_hold(cx, io, replica, from, request);
-            }
-            Message::Held { id, status, siblings } => {
-                let ack = Ack { node: from, status, siblings: Some(siblings), is_held: true };
-                let missed = coordinator.on_write_ack(cx, io, replica, id, epoch, ack);
-                self.store_hints(cx, missed);
-            }
-            Message::FetchHeld { id, target } => {
-                HeldFetch::start(cx, io, &mut self.held_fetches, (from, id), &target)
-            }
-            Message::HandBack { id, tablet, entries } => {
-                let owner = JobOwner::HandBack { peer: from, id };
-                if !requests::accept_handback(cx, io, replica, owner, (tablet, epoch), &entries) {
-                    cx.send(from, &Message::confirmation(id, false).encode());
-                }
-            }
-            Message::CheckHeld { id, tablet, watermark } => {
-                let is_clear = cx.keyspace().has_tablet(tablet)
-                    && cx.is_current(tablet, epoch)
-                    && self.handoffs.is_complete(cx, tablet)
-                    && has_no_sloppy_writes(replica, coordinator, tablet, &watermark);
-                cx.send(from, &Message::confirmation(id, is_clear).encode());
-            }
-        }
-    }
-
-    fn on_watermark(
-        &mut self,
-        cx: &mut EngineContext<'_>,
-        (leader, epoch): (NodeId, Epoch),
-        request: PurgeRequest,
-    ) {
-        if self.replica.tablets.can_adopt_watermark(cx, request.tablet, epoch) {
-            self.repair.on_watermark(cx, &mut self.io, &mut self.replica, leader, request);
-        }
-    }
-
-    /// Handles a response to a background request.
-    fn on_response(
-        &mut self,
-        cx: &mut EngineContext<'_>,
-        from: NodeId,
-        id: u64,
-        response: PeerResponse,
-    ) {
-        if let Some(completed) = self.io.peer_requests.complete(from, id, response) {
-            self.on_request_completed(cx, completed);
-        }
     }
 
     fn on_request_completed(&mut self, cx: &mut EngineContext<'_>, completed: CompletedRequest) {
@@ -571,14 +395,10 @@ impl Engine for Quorum {
 
     fn receive(&mut self, cx: &mut EngineContext<'_>, from: NodeId, epoch: Epoch, message: Bytes) {
         // Undecodable messages are corrupt or from a newer version. The sender will time out.
-        let message = Message::decode(&message);
-        // The message is large, so it stays where it was decoded until it is handled.
-        let should_shed = message.as_ref().is_some_and(Message::is_request)
-            && self.backlog_count() >= backlog_count_max(cx.engine_count());
-        if self.startup.is_done()
-            && !should_shed
-            && let Some(message) = message
-        {
+        let Some(message) = Message::decode(&message) else { return };
+        let should_shed =
+            message.is_request() && self.backlog_count() >= backlog_count_max(cx.engine_count());
+        if self.startup.is_done() && !should_shed {
             self.on_message(cx, from, epoch, message);
         }
     }
@@ -618,6 +438,7 @@ impl Engine for Quorum {
             let outcome = repair.on_store_reply(cx, io, replica, token, reply);
             self.on_repair_outcome(cx, outcome);
         }
+        self.replica.acks.flush(cx);
     }
 
     fn wake(&mut self, cx: &mut EngineContext<'_>, token: u64) {

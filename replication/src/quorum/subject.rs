@@ -6,9 +6,9 @@
 use super::message::{Message, Records};
 use super::wire::{
     FETCH, FETCH_DIGEST, FETCHED, FETCHED_DIGEST, FORWARD, FORWARDED, POSTCARD, REPLICATE,
-    REPLICATE_IF, REPLICATED, take_header,
+    REPLICATE_IF, REPLICATED, SYNCED, take_header,
 };
-use crate::base::coding::{take_bytes, take_u8, take_varint};
+use crate::base::coding::{take_bytes, take_u8, take_u64, take_varint};
 use crate::protocol::MessageSubject;
 use crate::request::ReadTarget;
 use crate::storage::{Key, token_of};
@@ -25,6 +25,7 @@ fn peek(mut rest: &[u8]) -> Option<MessageSubject> {
     match take_u8(rest)? {
         REPLICATE | REPLICATE_IF => take_header(rest).and_then(|_| take_first_key(rest)),
         REPLICATED => take_varint(rest).map(MessageSubject::Response),
+        SYNCED => take_varint(rest).and(take_u64(rest)).map(MessageSubject::Response),
         POSTCARD => match (take_u8(rest)?, take_varint(rest)?) {
             // The sender's incarnation and clock precede the entries.
             (FORWARD, _) => take_varint(rest).and(take_varint(rest)).and(take_first_key(rest)),
@@ -80,6 +81,9 @@ fn subject_of(message: &Message) -> MessageSubject {
         | Message::Compared { id, .. }
         | Message::RoundBegun { id, .. }
         | Message::Held { id, .. } => MessageSubject::Response(*id),
+        Message::Synced { ids } => {
+            ids.first().copied().map_or(MessageSubject::Any, MessageSubject::Response)
+        }
     }
 }
 
@@ -115,6 +119,7 @@ mod tests {
             Message::Replicate { id, records: records.clone(), is_synced, watermark, is_blind },
             Message::ReplicateIf { id, records, transitions, is_synced, is_blind },
             Message::confirmation(id, true),
+            Message::Synced { ids: vec![id, id + 1] },
         ];
         for message in messages {
             assert_eq!(peek(&message.encode()), Some(subject_of(&message)), "{message:?}");

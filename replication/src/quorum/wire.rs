@@ -5,6 +5,7 @@
 //! 2 | id varint | flags u8 | watermark if flag 2 | records                      Replicate
 //! 3 | id varint | status u8 | records if flag 8                                 Replicated
 //! 4 | id varint | flags u8 | records | one transition per record                ReplicateIf
+//! 5 | count varint | id u64...                                                  Synced
 //!
 //! watermark:  length varint | bytes
 //! records:    count varint | for each: length varint | key | length varint | record
@@ -27,6 +28,7 @@ pub(super) const POSTCARD: u8 = 1;
 pub(super) const REPLICATE: u8 = 2;
 pub(super) const REPLICATED: u8 = 3;
 pub(super) const REPLICATE_IF: u8 = 4;
+pub(super) const SYNCED: u8 = 5;
 
 /// The positions of variants in [`Message`], which postcard writes first.
 pub(super) const FORWARD: u8 = 0;
@@ -68,17 +70,9 @@ impl Message {
                 put_replicate_if(bytes, *id, flags, records, transitions);
             }
             Message::Replicated { id, status, siblings } => {
-                bytes.push(REPLICATED);
-                put_varint(bytes, *id);
-                match siblings {
-                    Some(siblings) if siblings.is_empty() => bytes.push(status.to_byte()),
-                    Some(siblings) => {
-                        bytes.push(status.to_byte() | HAS_SIBLINGS);
-                        put_records(bytes, siblings);
-                    }
-                    None => bytes.push(status.to_byte() | SIBLINGS_UNKNOWN),
-                }
+                put_replicated(bytes, *id, *status, siblings.as_ref());
             }
+            Message::Synced { ids } => put_synced(bytes, ids.iter().copied()),
             Message::FetchedDigest { id, digest } => {
                 bytes.extend_from_slice(&[POSTCARD, FETCHED_DIGEST]);
                 put_varint(bytes, *id);
@@ -93,6 +87,7 @@ impl Message {
     }
 
     /// Returns `None` if the message is malformed, or of an unknown kind.
+    #[inline(always)]
     pub(crate) fn decode(bytes: &Bytes) -> Option<Message> {
         match bytes.split_first()? {
             (&POSTCARD, [FETCHED, rest @ ..]) => take_fetched(bytes, rest),
@@ -107,11 +102,13 @@ impl Message {
                     Message::Replicate { .. }
                         | Message::Replicated { .. }
                         | Message::ReplicateIf { .. }
+                        | Message::Synced { .. }
                 )
             }),
             (&REPLICATE, rest) => take_replicate(bytes, rest),
             (&REPLICATED, rest) => take_replicated(bytes, rest),
             (&REPLICATE_IF, rest) => take_replicate_if(bytes, rest),
+            (&SYNCED, rest) => take_synced(rest),
             _ => None,
         }
     }
@@ -168,6 +165,33 @@ pub(super) fn put_replicate_if(
         );
         bytes.extend_from_slice(&checksum.to_le_bytes());
     }
+}
+
+/// Appends a `Replicated`.
+#[inline]
+pub(super) fn put_replicated(
+    bytes: &mut Vec<u8>,
+    id: u64,
+    status: StoreStatus,
+    siblings: Option<&Records>,
+) {
+    bytes.push(REPLICATED);
+    put_varint(bytes, id);
+    match siblings {
+        Some(siblings) if siblings.is_empty() => bytes.push(status.to_byte()),
+        Some(siblings) => {
+            bytes.push(status.to_byte() | HAS_SIBLINGS);
+            put_records(bytes, siblings);
+        }
+        None => bytes.push(status.to_byte() | SIBLINGS_UNKNOWN),
+    }
+}
+
+/// Appends a `Synced`.
+pub(super) fn put_synced(bytes: &mut Vec<u8>, ids: impl ExactSizeIterator<Item = u64>) {
+    bytes.push(SYNCED);
+    put_varint(bytes, ids.len() as u64);
+    ids.for_each(|id| bytes.extend_from_slice(&id.to_le_bytes()));
 }
 
 /// The usual size of the lengths of a key and a record, with some room for later fields.
@@ -302,6 +326,13 @@ fn take_replicated(message: &Bytes, mut rest: &[u8]) -> Option<Message> {
     if rest.is_empty() { Some(Message::Replicated { id, status, siblings }) } else { None }
 }
 
+fn take_synced(mut rest: &[u8]) -> Option<Message> {
+    let count = take_varint(&mut rest)?;
+    let (ids, []) = rest.as_chunks() else { return None };
+    let ids = ids.iter().map(|id| u64::from_le_bytes(*id));
+    (count == ids.len() as u64).then(|| Message::Synced { ids: ids.collect() })
+}
+
 impl StoreStatus {
     fn to_byte(self) -> u8 {
         match self {
@@ -358,7 +389,7 @@ mod tests {
         let record = |key: &'static [u8], record: &'static [u8]| {
             (Bytes::from_static(key), Bytes::from_static(record))
         };
-        let mut messages = Vec::new();
+        let mut messages = vec![Message::Synced { ids: vec![u64::MAX, 0, 300] }];
         for (watermark, is_synced) in [(None, true), (Some(watermark), false)] {
             let records: Records = smallvec![record(b"one", b"first"), record(b"two", b"")];
             let is_blind = !is_synced;

@@ -138,9 +138,8 @@ pub(super) struct Shared {
     /// The groups that wait for a sync, each with the number of its own last write.
     pub(super) syncs: SharedSyncs<(TabletId, u64)>,
     pub(super) round: OpenRound,
-    /// Buffers that one group at a time uses.
+    /// One group at a time uses its buffers.
     pub(super) builder: BatchBuilder,
-    pub(super) messages: Vec<RaftMessage>,
     /// Replies to the requests of this node's own clients.
     pub(super) replies: VecDeque<(u64, Reply)>,
     /// The tablets that have a request for a page of a snapshot in flight, or are about to.
@@ -231,7 +230,7 @@ impl<'b> Io<'_, 'b> {
         let token = self.shared.next_id();
         self.shared.syncs.join(number, (self.tablet, write), || {
             let is_synced = !planted(Bug::RaftAckBeforeSync);
-            self.cx.request_store(token, StoreRequest::Write { changes: Vec::new(), is_synced });
+            self.cx.request_store(token, StoreRequest::write(Vec::new(), is_synced));
             token
         });
     }

@@ -133,6 +133,7 @@ fn take_request<'a, D: Deserializer<'a>>(from: D) -> Result<Arc<Request>, D::Err
     RaftRequestFormat::deserialize(from).map(Arc::new)
 }
 
+#[inline(always)]
 fn take_tablet(bytes: &mut &[u8]) -> Option<TabletId> {
     Some(TabletId(take_varint(bytes)?.try_into().ok()?))
 }

@@ -180,13 +180,19 @@ impl Raft {
     }
 
     /// Delivers the replies of local replicas. Every step ends with this.
-    #[inline]
+    #[inline(always)]
     fn finish_step(&mut self, cx: &mut EngineContext<'_>) {
-        while let Some((id, reply)) = self.shared.replies.pop_front() {
-            self.requests.on_reply(cx, cx.node, id, reply);
+        if !self.shared.replies.is_empty() {
+            self.deliver_replies(cx);
         }
         if self.requests.len() > 0 && !std::mem::replace(&mut self.has_request_timer, true) {
             cx.wake_after(requests::TICK_US, REQUESTS_TOKEN);
+        }
+    }
+
+    fn deliver_replies(&mut self, cx: &mut EngineContext<'_>) {
+        while let Some((id, reply)) = self.shared.replies.pop_front() {
+            self.requests.on_reply(cx, cx.node, id, reply);
         }
     }
 
@@ -288,8 +294,10 @@ impl Engine for Raft {
 
     fn receive(&mut self, cx: &mut EngineContext<'_>, from: NodeId, epoch: Epoch, message: Bytes) {
         // A removed node may still run, and may hold a majority of a group that has been recovered.
-        let message = message::decode(&message).filter(|_| cx.cluster.node(from).is_some());
-        let Some((tablet, message)) = message else { return };
+        if cx.cluster.node(from).is_none() {
+            return;
+        }
+        let Some((tablet, message)) = message::decode(&message) else { return };
         match message {
             Incoming::Raft(message) => {
                 self.notify(cx, tablet, |group, io| group.receive_raft(io, from, message))

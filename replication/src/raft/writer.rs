@@ -21,8 +21,8 @@ const KEPT_COUNT: usize = 4;
 #[derive(Debug, Default)]
 pub(super) struct Writer {
     queued: Vec<Change>,
-    /// The changes of the write in flight, if `is_writing`.
-    in_flight: Vec<Change>,
+    /// The changes of the write in flight, if `is_writing`. The store request shares them.
+    in_flight: Arc<Vec<Change>>,
     is_writing: bool,
     /// The write in flight, if it is a load. A failed one is repeated as an ordinary write.
     load: Option<Arc<BulkLoad>>,
@@ -129,24 +129,25 @@ impl Writer {
     pub(super) fn start(&mut self, io: &mut Io<'_, '_>) {
         if !self.is_writing && self.is_busy() {
             (self.last_started, self.is_writing) = (self.last_started + 1, true);
-            std::mem::swap(&mut self.in_flight, &mut self.queued);
+            std::mem::swap(Arc::make_mut(&mut self.in_flight), &mut self.queued);
             self.attempt(io);
         }
     }
 
     fn attempt(&mut self, io: &mut Io<'_, '_>) {
-        let mut changes = self.in_flight.clone();
+        let mut changes = Arc::clone(&self.in_flight);
         self.uses_reserve = io.shared.disk.is_full();
         if self.uses_reserve {
-            changes.push(Change::AllowReserve);
+            Arc::make_mut(&mut changes).push(Change::AllowReserve);
         }
-        self.attempt_number = io.write(StoreRequest::Write { changes, is_synced: false });
+        self.attempt_number =
+            io.write(StoreRequest::Write { changes: changes.into(), is_synced: false });
     }
 
     /// Handles the result of an attempt. Returns false if it has started the next one already.
     pub(super) fn on_written(&mut self, io: &mut Io<'_, '_>, error: Option<StoreError>) -> bool {
         if let Some(load) = self.load.take().filter(|_| error.is_some()) {
-            self.in_flight = load.changes();
+            self.in_flight = load.changes().into();
         }
         if error == Some(StoreError::NoSpace) && !self.uses_reserve {
             io.shared.disk.set_full(io.now_us());
@@ -158,8 +159,13 @@ impl Writer {
             return true;
         }
         self.is_writing = false;
-        self.in_flight.clear();
-        self.in_flight.shrink_to(KEPT_COUNT);
+        match Arc::get_mut(&mut self.in_flight) {
+            Some(written) => {
+                written.clear();
+                written.shrink_to(KEPT_COUNT);
+            }
+            None => self.in_flight = Arc::default(),
+        }
         if (self.sync_requested + 1..=self.last_started).contains(&self.sync_needed) {
             self.request_sync(io, self.last_started);
         }

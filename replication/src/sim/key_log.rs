@@ -73,7 +73,7 @@ impl Simulation<'_> {
         let Some((workload, number)) = self.plan.watch else { return };
         let key: Key = super::clients::key(workload, number);
         let (changes, suffix) = match request {
-            StoreRequest::BulkLoad(load) => (&load.changes(), " (in a load)"),
+            StoreRequest::BulkLoad(load) => (&load.changes().into(), " (in a load)"),
             StoreRequest::Write { changes, is_synced: true } => (changes, " (synced)"),
             StoreRequest::Write { changes, .. } => (changes, ""),
             StoreRequest::WriteIf { changes, .. } => (changes, " (conditional)"),

@@ -19,6 +19,7 @@
 
 pub(crate) mod bounded_read;
 mod bulk_load;
+mod changes;
 mod key;
 #[cfg(feature = "lsm")]
 mod lsm;
@@ -29,6 +30,7 @@ mod roots;
 pub use lsm::{LsmStore, Progress, open_without_blobs, record_options};
 
 pub use bulk_load::BulkLoad;
+pub use changes::Changes;
 pub use page_limits::PageLimits;
 pub use roots::roots;
 
@@ -146,7 +148,7 @@ pub enum StoreRequest {
     /// Applies changes atomically.
     Write {
         /// The changes, applied in order.
-        changes: Vec<Change>,
+        changes: Changes,
         /// If true, the response is sent once the changes survive a power failure. Otherwise it is
         /// sent once they survive a process crash.
         is_synced: bool,
@@ -167,7 +169,7 @@ pub enum StoreRequest {
         /// For each key, the expected hash of its value, as computed by [`hash_of`].
         hashes: SmallVec<[u64; 1]>,
         /// The changes, applied like an unsynced [`StoreRequest::Write`].
-        changes: Vec<Change>,
+        changes: Changes,
     },
     /// Adds many new records atomically, like a synced [`StoreRequest::Write`] of
     /// [`BulkLoad::changes`]. It may take effect at any time before its response, so the caller
@@ -182,11 +184,17 @@ impl StoreRequest {
         StoreRequest::Read(family, keys, ReadLimit::None)
     }
 
+    /// Returns a [`StoreRequest::Write`].
+    #[inline(always)]
+    pub fn write(changes: Vec<Change>, is_synced: bool) -> StoreRequest {
+        StoreRequest::Write { changes: changes.into(), is_synced }
+    }
+
     /// Returns a synced write that succeeds only if the disk has room for ordinary writes. An empty
     /// one may use the reserve, because it syncs the writes that have.
     pub(crate) fn probe_disk() -> StoreRequest {
         let changes = vec![Change::Put(ColumnFamily::System, SYNC_KEY.into(), Bytes::new())];
-        StoreRequest::Write { changes, is_synced: true }
+        StoreRequest::write(changes, true)
     }
 
     /// Returns a scan of leaf digests within one tablet, which the store may add up.

@@ -38,7 +38,7 @@ pub(crate) use blind::CLOCK_MARGIN_MS;
 pub(crate) use overwrite::{
     BlindWrite, Overwritten, hash_only_version, overwrite, repeat_overwrite,
 };
-pub(crate) use stored::{envelope_of, head_of, to_head, to_wire};
+pub(crate) use stored::{envelope_of, head_of, lacks_values, to_head, to_wire};
 
 // Former names, kept so that existing programs still compile.
 #[doc(hidden)]

@@ -100,6 +100,8 @@ struct Rebase<'a> {
     /// Its old counter, and how much that has grown, in the form of [`to_groups`].
     old_counter: u64,
     growth: u64,
+    /// The counters of `new` in that form, and 0 for the write's own entry.
+    other_counters: [u64; INCARNATION_COUNT_MAX],
 }
 
 impl Rebase<'_> {
@@ -113,11 +115,10 @@ impl Rebase<'_> {
         self.convert_other(index, distance).map(|index| (index, distance))
     }
 
-    #[inline(never)]
+    #[inline(always)]
     fn convert_other(&self, index: u8, distance: u64) -> Option<u8> {
         let index = index.checked_add((self.is_inserted && index >= self.index).into())?;
-        (index != self.index && distance < to_groups(self.new.get(usize::from(index))?.1))
-            .then_some(index)
+        (distance < *self.other_counters.get(usize::from(index))?).then_some(index)
     }
 }
 
@@ -173,13 +174,17 @@ pub(crate) fn overwrite(
         Some(sibling) => {
             let history_bytes = (SUPERSEDED_COUNT_MAX + 1) * SUPERSEDED_BYTES_MAX
                 + context.entries.len() * EVICTED_BYTES_MAX;
-            let rebase = Rebase {
+            let mut rebase = Rebase {
                 new: &context.entries,
                 index: index as u8,
                 is_inserted: old_counter == 0,
                 old_counter: to_groups(old_counter),
                 growth: to_groups(dot.counter - old_counter),
+                other_counters: [0; INCARNATION_COUNT_MAX],
             };
+            for (other, entry) in rebase.new.iter().enumerate().filter(|it| it.0 != index) {
+                rebase.other_counters[other] = to_groups(entry.1);
+            }
             append(bytes, history_bytes, |writer| {
                 put_history(writer, rest, &rebase, (time, operation), sibling)
             })?;

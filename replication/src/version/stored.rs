@@ -15,7 +15,7 @@
 use super::record::Record;
 use super::record_view::RecordView;
 use super::wire::skip_history;
-use crate::base::coding::{put_bytes, put_varint, take_bytes};
+use crate::base::coding::{put_bytes, take_bytes, varint_front};
 use crate::base::error::{Error, Result};
 use bytes::Bytes;
 use std::ops::Range;
@@ -40,14 +40,22 @@ pub(crate) fn head_of(stored: &[u8]) -> &[u8] {
     split(stored).map_or(stored, |(head, _)| head)
 }
 
+/// Returns whether the bytes are an envelope that ends before the end of its first value.
+#[inline]
+pub(crate) fn lacks_values(stored: &[u8]) -> bool {
+    split(stored).is_some_and(|(_, mut values)| take_bytes(&mut values).is_none())
+}
+
 /// Converts a record in the wire encoding to an envelope. `value` is the position of its only
 /// value, including the length, or is empty.
 pub(crate) fn envelope_of(record: &[u8], value: Range<usize>) -> Bytes {
     let empty_value = if value.is_empty() { &[][..] } else { &[0] };
     let head = [&record[..value.start], empty_value, &record[value.end..]];
-    let mut bytes = Vec::with_capacity(record.len() + 8);
+    let (length, length_bytes) = varint_front(head.iter().map(|part| part.len() as u64).sum());
+    // With spare capacity, the conversion to `Bytes` would allocate again.
+    let mut bytes = Vec::with_capacity(1 + length_bytes + empty_value.len() + record.len());
     bytes.push(ENVELOPE);
-    put_varint(&mut bytes, head.iter().map(|part| part.len() as u64).sum());
+    bytes.extend_from_slice(&length[..length_bytes]);
     head.into_iter().chain([&record[value]]).for_each(|part| bytes.extend_from_slice(part));
     bytes.into()
 }
@@ -154,7 +162,7 @@ impl Record {
 
 impl<'a> RecordView<'a> {
     /// Like [`RecordView::parse`], for a stored record.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn parse_stored(stored: &'a [u8], now_millis: u64) -> Option<RecordView<'a>> {
         let Some((head, mut rest)) = split(stored) else {
             return RecordView::parse(stored, now_millis);

@@ -300,7 +300,7 @@ impl<'a> RecordView<'a> {
     /// `now_millis` (since the Unix epoch).
     ///
     /// Returns `None` unless the bytes are a well-formed record with exactly one sibling.
-    #[inline]
+    #[inline(always)]
     pub fn parse(record: &'a [u8], now_millis: u64) -> Option<RecordView<'a>> {
         let start = record.strip_prefix(&[VERSION])?;
         let mut rest = start;

@@ -62,7 +62,7 @@ impl Replicas {
         for chunk in numbers.chunks(1000) {
             let change = |number| replicas.changes(number, 0, 2);
             let changes = chunk.iter().flat_map(|number| change(*number)).collect();
-            let request = StoreRequest::Write { changes, is_synced: true };
+            let request = StoreRequest::write(changes, true);
             for (_, store) in replicas.mini.nodes.values() {
                 store.execute(&request).unwrap();
             }
@@ -154,7 +154,7 @@ fn repair_traffic_is_proportional_to_the_differences() {
             changes.extend(replicas.changes(index * key_stride, 2, write_count));
         }
         let store = replicas.mini.stores.open_store(node);
-        store.execute(&StoreRequest::Write { changes, is_synced: true }).unwrap();
+        store.execute(&StoreRequest::write(changes, true)).unwrap();
         let bytes_at_start = replicas.mini.message_bytes;
         replicas.mini.start(node);
         let (digests, records) = (

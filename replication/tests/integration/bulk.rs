@@ -308,7 +308,7 @@ fn small_pages_are_read_in_place_only_from_memory() {
     let all = [numbered(0..10), vec![key("o", ""), key("q", "")]].concat();
     let put = |key: &Key| Change::Put(family, key.stored().clone(), vec![7; 5000].into());
     let changes = all.iter().map(put).collect();
-    store.execute(&StoreRequest::Write { changes, is_synced: true }).unwrap();
+    store.execute(&StoreRequest::write(changes, true)).unwrap();
     assert_eq!(scan(&store, true, false), (true, numbered(8..10), 5000));
     store.db().flush().unwrap();
     drop(store);
@@ -348,7 +348,7 @@ fn cold_pages_of_large_values_are_prefetched() {
             Change::Put(family, key.stored().clone(), value)
         };
         let changes = numbered(0..60).iter().map(put).collect();
-        store.execute(&StoreRequest::Write { changes, is_synced: true }).unwrap();
+        store.execute(&StoreRequest::write(changes, true)).unwrap();
         store.db().flush().unwrap();
         let mut paths = std::fs::read_dir(directory.path()).unwrap().map(|it| it.unwrap().path());
         let path = paths.find(|path| path.extension().is_some_and(|it| it == "blob")).unwrap();

@@ -42,7 +42,7 @@ fn load(prefix: &str) -> StoreRequest {
 }
 
 fn write(store: &LsmStore, changes: Vec<Change>) -> StoreResult {
-    store.execute(&StoreRequest::Write { changes, is_synced: true })
+    store.execute(&StoreRequest::write(changes, true))
 }
 
 fn scan(store: &LsmStore, family: ColumnFamily) -> Vec<(Bytes, Bytes)> {

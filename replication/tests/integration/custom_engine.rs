@@ -143,7 +143,7 @@ fn write_request(
         Some(value) => Change::Put(column_family, entry.key.stored().clone(), value),
         None => Change::Delete(column_family, entry.key.stored().clone()),
     };
-    StoreRequest::Write { changes: entries.into_iter().map(change).collect(), is_synced }
+    StoreRequest::write(entries.into_iter().map(change).collect(), is_synced)
 }
 
 fn read_entry((key, value): (Key, Option<Bytes>)) -> ReadEntry {

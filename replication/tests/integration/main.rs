@@ -1,6 +1,7 @@
 //! The integration tests. They share one binary, which saves most of their build time.
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
+mod acks;
 mod anti_entropy;
 mod autoscale;
 mod balancing;

@@ -264,7 +264,7 @@ fn batched_and_multi_key_head_reads_need_no_blob_file() {
     let store = LsmStore::new(open(&disk), record_options());
     let keys = ["a", "b"].map(Bytes::from);
     let changes = keys.iter().map(|key| Change::Put(family, key.clone(), value(1))).collect();
-    store.execute(&StoreRequest::Write { changes, is_synced: false }).unwrap();
+    store.execute(&StoreRequest::write(changes, false)).unwrap();
     store.db().flush().unwrap();
     let head = Some(value(1).slice(..usize::from(RECORD_HEAD_BYTES)));
     let requests = [&keys[..1], &keys[1..], &keys[..]];
@@ -285,7 +285,7 @@ fn existing_keyspaces_get_their_blob_options() {
     let (store, id) = (LsmStore::new(db.clone(), record_options()), KeyspaceId(1));
     for family in [ColumnFamily::Records(id), ColumnFamily::EngineState(id), ColumnFamily::System] {
         let changes = vec![Change::Put(family, "key".into(), value(1))];
-        store.execute(&StoreRequest::Write { changes, is_synced: false }).unwrap();
+        store.execute(&StoreRequest::write(changes, false)).unwrap();
     }
     open_without_blobs(&db, "meta").unwrap().put(b"entry", &value(1)).unwrap();
     db.flush().unwrap();

@@ -84,7 +84,7 @@ fn incarnation_follows_the_number_that_a_point_read_returns() {
                 vec![Some(stored_number.to_le_bytes().to_vec().into())].into(),
             ),
             StoreRequest::Scan(..) => StoreResponse::Page { entries: Vec::new(), is_last: true },
-            StoreRequest::Write { changes, .. } => break changes.clone(),
+            StoreRequest::Write { changes, .. } => break changes.to_vec(),
             other => panic!("{other:?}"),
         };
         event = Input::Stored { ticket: *ticket, result: Ok(reply) };

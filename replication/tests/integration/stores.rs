@@ -20,7 +20,12 @@ fn put(key: &'static str, value: &'static str) -> Change {
 fn write_if(expected: [&str; 2], changes: Vec<Change>) -> StoreRequest {
     let keys = ["one", "two"].map(|key| Bytes::from_static(key.as_bytes())).into_iter().collect();
     let hashes = expected.iter().map(|value| hash_of(value.as_bytes())).collect();
-    StoreRequest::WriteIf { family: ColumnFamily::Records(KEYSPACE), keys, hashes, changes }
+    StoreRequest::WriteIf {
+        family: ColumnFamily::Records(KEYSPACE),
+        keys,
+        hashes,
+        changes: changes.into(),
+    }
 }
 
 fn check_conditional_write(execute: impl Fn(&StoreRequest) -> StoreResponse) {
@@ -33,10 +38,7 @@ fn check_conditional_write(execute: impl Fn(&StoreRequest) -> StoreResponse) {
     // match.
     assert_eq!(execute(&write_if(["a", "x"], new_changes())), values([None, None]));
     let first = vec![put("one", "a"), put("two", "other")];
-    assert_eq!(
-        execute(&StoreRequest::Write { changes: first, is_synced: false }),
-        StoreResponse::Written
-    );
+    assert_eq!(execute(&StoreRequest::write(first, false)), StoreResponse::Written);
     assert_eq!(execute(&write_if(["a", "x"], new_changes())), values([Some("a"), Some("other")]));
     assert_eq!(execute(&write_if(["a", "other"], new_changes())), StoreResponse::Written);
     assert_eq!(execute(&write_if(["a", "other"], new_changes())), values([Some("b"), Some("y")]));
@@ -94,7 +96,11 @@ fn batched_requests_match_sequential_execution() {
     for run in 0..90 {
         for number in 0..=random.below(100) {
             let key = Bytes::from(vec![number as u8]);
-            let length = if random.per_mille(20) { 5000 } else { random.below(2) as usize };
+            let length = match random.per_mille(20) {
+                true => 20_000,
+                false if run % 10 == 0 => 10_000,
+                false => random.below(2) as usize,
+            };
             let value = Bytes::from(vec![7; length]);
             let changes = vec![
                 Change::Put(column_family, key.clone(), value),
@@ -105,10 +111,10 @@ fn batched_requests_match_sequential_execution() {
                     family: column_family,
                     keys: [key].into(),
                     hashes: [hash_of(&[7])].into(),
-                    changes,
+                    changes: changes.into(),
                 },
                 1 => StoreRequest::read(column_family, [key].into()),
-                _ => StoreRequest::Write { changes, is_synced: false },
+                _ => StoreRequest::write(changes, false),
             });
         }
     }
@@ -122,8 +128,8 @@ fn batched_requests_match_sequential_execution() {
     };
     assert!(responses().eq(requests.iter().map(|request| reference.execute(request))));
     // A sync between writes does not complete with their commit.
-    let write = StoreRequest::Write { changes: vec![put("one", "1")], is_synced: false };
-    let sync = StoreRequest::Write { changes: Vec::new(), is_synced: true };
+    let write = StoreRequest::write(vec![put("one", "1")], false);
+    let sync = StoreRequest::write(Vec::new(), true);
     assert!(matches!(
         batched.start_all(&[write.clone(), sync, write])[..],
         [Progress::Done(Ok(_)), Progress::Unsynced, Progress::Done(Ok(_))]
@@ -143,7 +149,7 @@ fn lsm_store_adds_up_the_leaf_digests_of_a_span() {
     let store = LsmStore::new(db, KeyspaceOptions::default());
     let deltas = [(1, 1000), (3, 5), (3, 20), (4, -2), (5, 2000)];
     let changes = deltas.map(|(leaf, delta)| Change::Add(KEYSPACE, Leaf(leaf), delta)).into();
-    store.execute(&StoreRequest::Write { changes, is_synced: false }).unwrap();
+    store.execute(&StoreRequest::write(changes, false)).unwrap();
     let mut limits = PageLimits::bytes(1 << 20);
     limits.reads_heads = true;
     let total = (Leaf(3).stored(), Bytes::copy_from_slice(&23_u64.to_le_bytes()));
@@ -156,7 +162,7 @@ fn lsm_store_adds_up_the_leaf_digests_of_a_span() {
         assert_eq!(sum_until(end), Ok(StoreResponse::Page { entries, is_last: true }));
     }
     let changes = vec![Change::Put(family, Leaf(2).stored(), "short".into())];
-    store.execute(&StoreRequest::Write { changes, is_synced: false }).unwrap();
+    store.execute(&StoreRequest::write(changes, false)).unwrap();
     assert_eq!(sum_until(5), Err(StoreError::Corruption));
     let each_leaf = StoreRequest::Scan(
         family,
@@ -166,6 +172,6 @@ fn lsm_store_adds_up_the_leaf_digests_of_a_span() {
     assert_eq!(store.execute(&each_leaf), Err(StoreError::Corruption));
     let malformed_key = Change::Put(family, "key".into(), "8 bytes.".into());
     let changes = vec![Change::Delete(family, Leaf(2).stored()), malformed_key];
-    store.execute(&StoreRequest::Write { changes, is_synced: false }).unwrap();
+    store.execute(&StoreRequest::write(changes, false)).unwrap();
     assert_eq!(store.execute(&each_leaf), Err(StoreError::Corruption));
 }

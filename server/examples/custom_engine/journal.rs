@@ -100,7 +100,7 @@ impl Journal {
             None => Change::Delete(records, entry.key.stored().clone()),
         }));
         self.next_index = Some(index + 1);
-        let request = StoreRequest::Write { changes, is_synced: true };
+        let request = StoreRequest::write(changes, true);
         self.store(cx, Pending::Append { index, client }, request);
     }
 

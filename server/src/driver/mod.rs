@@ -44,6 +44,7 @@ mod runner;
 mod shard;
 mod start;
 mod sync;
+mod sync_queue;
 
 pub(crate) use callbacks::{ResponseSink, SinkResponse};
 pub use direct::{DIRECT_BYTES_MAX, Get};

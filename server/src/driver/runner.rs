@@ -5,7 +5,8 @@ use super::cluster_time::AtomicClusterTime;
 use super::job::Job;
 use super::load::LoadMeter;
 use super::results::Inboxes;
-use super::shard::{ShardRunner, ShardState, UnsyncedWrites};
+use super::shard::{ShardRunner, ShardState};
+use super::sync_queue::SyncSender;
 use crate::admission::Admission;
 use crate::base::clock::Clock;
 use crate::base::deferred_wake;
@@ -64,7 +65,7 @@ pub struct Driver {
     pub(super) transport: Arc<dyn Transport>,
     pub(super) admission: Arc<Admission>,
     pub(super) clock: Clock,
-    pub(super) sync_queue: mpsc::Sender<UnsyncedWrites>,
+    pub(super) sync_queue: SyncSender,
     pub(super) syncs: CallTracker,
     /// The total duration and the number of the recent syncs.
     pub(super) sync_durations: parking_lot::Mutex<(std::time::Duration, u32)>,
@@ -292,14 +293,13 @@ impl Driver {
             }
             states.iter_mut().for_each(|state| self.send_local_outputs(state));
         });
-        let mut unsynced = UnsyncedWrites::default();
-        for state in states.iter_mut().filter(|state| !state.unsynced_tickets.is_empty()) {
-            unsynced.tickets.push((state.index, std::mem::take(&mut state.unsynced_tickets)));
-            unsynced.count += std::mem::take(&mut state.unsynced_count).max(1);
-        }
-        if !unsynced.tickets.is_empty() {
-            // Sending cannot fail: the sync thread runs until the driver is dropped.
-            let _ = self.sync_queue.send(unsynced);
+        let waiting = states.iter_mut().filter(|state| !state.unsynced_tickets.is_empty());
+        let write_count = waiting.map(|it| std::mem::take(&mut it.unsynced_count).max(1)).sum();
+        if write_count > 0 {
+            let tickets = states.iter_mut().flat_map(|state| {
+                std::iter::repeat(state.index).zip(state.unsynced_tickets.drain(..))
+            });
+            self.sync_queue.send(tickets, write_count);
         }
     }
 

@@ -12,15 +12,6 @@ use tokio::runtime::Handle;
 use treering_replication::node::Shard;
 use treering_replication::protocol::Ticket;
 
-/// Requests for a sync.
-#[derive(Default)]
-pub(super) struct UnsyncedWrites {
-    /// By shard.
-    pub(super) tickets: Vec<(usize, Vec<Ticket>)>,
-    /// About how many writes wait for them.
-    pub(super) count: usize,
-}
-
 /// A shard behind its lock, and the resources that serve it.
 #[repr(align(128))]
 pub(super) struct ShardRunner {

@@ -6,7 +6,7 @@ use super::load::LoadMeter;
 use super::results::ResultSink;
 use super::runner::Driver;
 use super::shard::{ShardRunner, ShardState};
-use super::{blocking_pool, corruption, sync};
+use super::{blocking_pool, corruption, sync, sync_queue};
 use crate::admission::{Admission, MemoryPlan};
 use crate::base::clock::Clock;
 use crate::net::links::{Links, Transport};
@@ -60,7 +60,7 @@ impl Driver {
         runtimes: &[Handle],
     ) -> Started {
         node.limit_request_memory(admission.plan.replication_bytes);
-        let (sync_queue, sync_receiver) = mpsc::channel();
+        let (sync_queue, sync_receiver) = sync_queue::open();
         let scan_queue = blocking_pool::start("treering-scan", &Handle::current())?;
         let bulk_load_queue = blocking_pool::start("treering-bulk", &Handle::current())?;
         let (proposal_queue, proposal_receiver) = tokio::sync::mpsc::channel(PROPOSAL_COUNT_MAX);

@@ -34,7 +34,7 @@ fn create_store(mut input: Input<'_>, fixes_checksums: bool) -> NodeStore {
     let db = samples::open(&SimDisk::new(1)).expect("no faults are injected");
     let store = LsmStore::new(db.clone(), samples::tiny_options().default_keyspace);
     // If the database refuses a key, the store stays empty and is rejected.
-    let _result = store.execute(&StoreRequest::Write { changes, is_synced: false });
+    let _result = store.execute(&StoreRequest::write(changes, false));
     NodeStore::new(db, "node".to_owned())
 }
 

@@ -72,7 +72,7 @@ impl DeferredWrites {
         let key = system_keys::deferred_write(cx.id, write.operation);
         let value = codec::encode_write(&write);
         let changes = vec![Change::Put(ColumnFamily::System, key, Bytes::from(value))];
-        let call = StoreRequest::Write { changes, is_synced: write.is_synced };
+        let call = StoreRequest::write(changes, write.is_synced);
         self.calls.issue(cx, io, DeferredCall::Put(client, write.operation), call);
     }
 

@@ -137,7 +137,7 @@ impl Rebuilds {
             let mut changes = replica.tablets.drop_tablet(cx, tablet);
             let marker = system_keys::rebuild_marker(cx.id, tablet);
             changes.push(Change::Put(ColumnFamily::System, marker, Bytes::new()));
-            self.calls.issue(cx, io, tablet, StoreRequest::Write { changes, is_synced: true });
+            self.calls.issue(cx, io, tablet, StoreRequest::write(changes, true));
         }
         idle
     }

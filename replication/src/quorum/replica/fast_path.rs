@@ -77,9 +77,16 @@ pub(super) fn conditional_write(
     if transitions.iter().all(|transition| transition.tombstone_flags.1) {
         changes.push(Change::AllowReserve);
     }
-    let mut hashes = SmallVec::new();
-    transitions.iter().for_each(|transition| hashes.push(transition.old_hash));
-    StoreRequest::WriteIf { family: ColumnFamily::Records(cx.id), keys, hashes, changes }
+    let hashes = match transitions[..] {
+        [only] => SmallVec::from_buf([only.old_hash]),
+        _ => transitions.iter().map(|transition| transition.old_hash).collect(),
+    };
+    StoreRequest::WriteIf {
+        family: ColumnFamily::Records(cx.id),
+        keys,
+        hashes,
+        changes: changes.into(),
+    }
 }
 
 /// Returns true if merging gives the same result as the transitions, for debug assertions.

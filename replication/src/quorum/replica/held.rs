@@ -155,7 +155,7 @@ impl HeldRecords {
             let (token, key) = (io.next_id(), system_keys::held_tablet(cx.id, tablet));
             let changes = vec![Change::Delete(ColumnFamily::System, key)];
             self.removals.insert(token, (tablet, version));
-            cx.request_store(token, StoreRequest::Write { changes, is_synced: false });
+            cx.request_store(token, StoreRequest::write(changes, false));
         }
     }
 
@@ -267,7 +267,7 @@ impl HeldRecords {
         }
         let key = system_keys::held_tablet(cx.id, running.tablet);
         changes.push(Change::Put(ColumnFamily::System, key, summary.encode()));
-        cx.request_store(id, StoreRequest::Write { changes, is_synced: false });
+        cx.request_store(id, StoreRequest::write(changes, false));
         Ok((prepared, None))
     }
 

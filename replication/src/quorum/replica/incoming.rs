@@ -115,8 +115,7 @@ pub(crate) fn acknowledge(
     let lists_siblings = sender.is_blind && !records.is_empty();
     let siblings = || if lists_siblings { records_with_siblings(records) } else { Records::new() };
     let siblings = (!is_incomplete).then(siblings);
-    let message = Message::Replicated { id: sender.request_id, status, siblings };
-    cx.send_all([sender.node], |bytes| message.encode_to(bytes));
+    replica.acks.send(cx, (sender.node, sender.request_id), status, siblings.as_ref());
 }
 
 /// Returns the records that have several siblings (concurrent values), with the values removed.

@@ -83,13 +83,16 @@ impl Job {
             Job::HandBack { entries } => entries.len(),
             Job::Purge { keys, .. } => keys.len(),
         };
-        (0..count).map(move |index| match self {
-            Job::Coordinate { write, .. } => write.entries[index].key.stored(),
-            Job::Merge(merge) => &merge.records[index].0,
-            Job::StoreIf { records, .. } | Job::Repeat { records, .. } => &records[index].0,
-            Job::HandBack { entries } => &entries[index].0,
-            Job::Purge { keys, .. } => &keys[index],
-        })
+        (0..count).map(
+            #[inline(always)]
+            move |index| match self {
+                Job::Coordinate { write, .. } => write.entries[index].key.stored(),
+                Job::Merge(merge) => &merge.records[index].0,
+                Job::StoreIf { records, .. } | Job::Repeat { records, .. } => &records[index].0,
+                Job::HandBack { entries } => &entries[index].0,
+                Job::Purge { keys, .. } => &keys[index],
+            },
+        )
     }
 
     /// Returns the job's keys, sorted and without duplicates.

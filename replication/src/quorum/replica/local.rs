@@ -14,6 +14,7 @@
 //!    may be known elsewhere but not here, and the next dot of the same incarnation would claim to
 //!    have seen it.
 
+use super::acks::Acks;
 use super::apply::Update;
 use super::fast_path;
 use super::heads::{RecordHeads, needs_values};
@@ -74,6 +75,7 @@ pub(crate) struct Replica {
     pub(crate) tablets: TabletStates,
     pub(crate) held: HeldRecords,
     pub(crate) heads: RecordHeads,
+    pub(crate) acks: Acks,
     /// The records of peers' messages that other shards must store, by the id of this shard's job.
     pub(super) remainders: IdTable<Box<Remainder>>,
     /// Keyed by job id, which is also the token of the job's store calls.
@@ -197,14 +199,15 @@ impl Replica {
         io: &mut Io,
         id: u64,
     ) -> Option<FinishedJob> {
-        let running = self.jobs.get(&id).filter(|it| it.is_synced && !it.is_applied);
+        let running = self.jobs.get_mut(&id).filter(|it| it.is_synced && !it.is_applied);
         let Some(running) = running else { return self.finish(cx, id, None) };
         self.syncs.join(running.write_number, id, || {
             let token = io.next_id();
             cx.request_store(token, sync_call());
             token
         });
-        self.on_applied(cx, id);
+        running.is_applied = true;
+        self.unlock(cx, id);
         None
     }
 
@@ -240,7 +243,7 @@ impl Replica {
             running.update.dots.push(dot);
             self.pending_dots.push_back(dot);
         }
-        let call = StoreRequest::Write { changes, is_synced: false };
+        let call = StoreRequest::write(changes, false);
         running.write(cx, id, call, &mut self.unsynced, &mut self.syncs);
         Some(write_id)
     }
@@ -261,7 +264,7 @@ impl Replica {
             if let ([record], [stored]) = (&records[..], values)
                 && let Some(changes) = overwrite::repeat(cx, replica, record, stored.as_ref())
             {
-                let call = StoreRequest::Write { changes, is_synced: false };
+                let call = StoreRequest::write(changes, false);
                 running.write(cx, id, call, &mut self.unsynced, &mut self.syncs);
                 return (None, None);
             }
@@ -325,12 +328,13 @@ impl Replica {
             | JobOwner::Peer(Sender { is_blind: true, tablet: None, .. }) => {
                 StoreRequest::probe_disk()
             }
-            _ if is_unchanged => StoreRequest::Write { changes, is_synced: true },
+            _ if is_unchanged => StoreRequest::write(changes, true),
             _ => write_request(cx, running.owner, &keys, values, changes),
         };
         running.write(cx, id, call, &mut self.unsynced, &mut self.syncs);
         if is_unchanged {
-            self.on_applied(cx, id);
+            running.is_applied = true;
+            self.unlock(cx, id);
         }
         (prepared, None)
     }
@@ -353,13 +357,6 @@ impl Replica {
         (None, None)
     }
 
-    /// Releases the locks of a job that only waits for its sync.
-    fn on_applied(&mut self, cx: &mut EngineContext<'_>, id: u64) {
-        let Some(running) = self.jobs.get_mut(&id) else { return };
-        running.is_applied = true;
-        self.unlock(cx, id);
-    }
-
     /// Ends a job that has written nothing.
     fn reject(
         &mut self,
@@ -379,10 +376,11 @@ impl Replica {
         id: u64,
         error: Option<StoreError>,
     ) -> Option<FinishedJob> {
-        if !self.jobs.get(&id)?.is_applied {
+        let mut running = self.jobs.get_mut(&id)?;
+        if !running.is_applied {
             self.unlock(cx, id);
+            running = self.jobs.get_mut(&id)?;
         }
-        let running = self.jobs.get_mut(&id)?;
         if running.is_counted_as_unsynced && running.is_applied && error.is_some() {
             self.unsynced.on_sync_failed(&running.locks, self.newest_job_id);
         } else if running.is_counted_as_unsynced {
@@ -448,7 +446,7 @@ fn write_request(
         && records.clone().all(|(key, _)| stored.any(|it| it.1.is_none() && it.0 == key));
     match if is_load { BulkLoad::from_changes(cx.id, changes) } else { Err(changes) } {
         Ok(load) => StoreRequest::BulkLoad(Arc::new(load)),
-        Err(changes) => StoreRequest::Write { changes, is_synced: false },
+        Err(changes) => StoreRequest::write(changes, false),
     }
 }
 

@@ -3,6 +3,7 @@
 //! Other parts submit a [`Job`] to the [`Replica`], and the engine routes the [`FinishedJob`] back
 //! to its [`JobOwner`]. [`incoming`] and [`fetch`] serve the writes and reads of peers.
 
+mod acks;
 mod apply;
 mod direct;
 mod fast_path;

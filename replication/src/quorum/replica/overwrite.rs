@@ -14,8 +14,8 @@ use crate::quorum::timing::clock_error;
 use crate::request::Write;
 use crate::storage::{Change, ColumnFamily, hash_of};
 use crate::version::{
-    BlindWrite, CausalContext, Dot, Overwritten, Record, RecordView, VersionVector, Watermark,
-    envelope_of, head_of, overwrite, repeat_overwrite,
+    BlindWrite, CausalContext, Dot, Overwritten, Record, VersionVector, Watermark, envelope_of,
+    head_of, lacks_values, overwrite, repeat_overwrite,
 };
 use bytes::Bytes;
 
@@ -101,10 +101,7 @@ fn changes_of(
     stored: Option<&Bytes>,
     result: &Overwritten,
 ) -> Vec<Change> {
-    let is_head = |it: &Bytes| {
-        !Record::has_supported_version(it) && RecordView::parse_stored(it, 0).is_none()
-    };
-    heads.hit_count += u64::from(stored.is_some_and(is_head));
+    heads.hit_count += u64::from(stored.is_some_and(|it| lacks_values(it)));
     let stored_form = match heads.is_large(record) {
         true => envelope_of(record, result.value.clone()),
         false => record.clone(),

@@ -172,12 +172,7 @@ impl Handoffs {
         }
         self.dropped_tablets.insert(tablet);
         let changes = replica.tablets.drop_tablet(cx, tablet);
-        self.calls.issue(
-            cx,
-            io,
-            HandoffCall::Drop(tablet),
-            StoreRequest::Write { changes, is_synced: false },
-        );
+        self.calls.issue(cx, io, HandoffCall::Drop(tablet), StoreRequest::write(changes, false));
         None
     }
 

@@ -30,7 +30,7 @@ const APPLY_BYTES_MAX: u64 = 1 << 20;
 const KEPT_MESSAGE_COUNT: usize = 4;
 
 /// The work that has accumulated since the last [`Consensus::take_ready`]. Its entries are those of
-/// [`Consensus::entry`], and its other outputs are left for `take_messages` and `take_reads`.
+/// [`Consensus::entry`], and its other outputs are left for `take_message` and `take_reads`.
 #[derive(Debug)]
 pub(super) struct Ready {
     /// The indexes of the entries to store. Pass the last to [`Consensus::on_durable`] afterwards.
@@ -408,16 +408,21 @@ impl Consensus {
         !self.node.raft.msgs.is_empty()
     }
 
-    /// Moves the messages of the last [`Consensus::take_ready`] to the empty `messages`.
-    #[inline]
-    pub(super) fn take_messages(&mut self, messages: &mut Vec<RaftMessage>) {
-        messages.extend(self.node.raft.msgs.iter_mut().map(RaftMessage::from_raft));
-        self.node.raft.msgs.clear();
-        self.node.raft.msgs.shrink_to(KEPT_MESSAGE_COUNT);
-        for message in messages.iter().filter(|message| message.starts_log) {
+    /// Takes the message at `position` among those of the last [`Consensus::take_ready`]. The
+    /// caller must take all of them in order, until this returns `None`.
+    #[inline(always)]
+    pub(super) fn take_message(&mut self, position: usize) -> Option<RaftMessage> {
+        let messages = &mut self.node.raft.msgs;
+        let Some(message) = messages.get_mut(position).map(RaftMessage::from_raft) else {
+            messages.clear();
+            messages.shrink_to(KEPT_MESSAGE_COUNT);
+            return None;
+        };
+        if message.starts_log {
             // The follower pulls its snapshot, so the leader only keeps probing.
             self.node.report_snapshot(message.recipient().0, SnapshotStatus::Failure);
         }
+        Some(message)
     }
 
     /// Takes the context and the index of each confirmed read.

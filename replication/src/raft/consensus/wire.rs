@@ -63,7 +63,8 @@ pub(crate) struct RaftMessage {
     commit: u64,
     commit_term: u64,
     reject_hint: u64,
-    context: Bytes,
+    /// `None` if it is empty.
+    context: Option<Bytes>,
     entries: Vec<eraftpb::Entry>,
     /// The message is an empty append at the start of the sender's log. A follower that cannot
     /// match it needs a snapshot.
@@ -100,8 +101,11 @@ impl RaftMessage {
             commit,
             commit_term,
             reject_hint: message.reject_hint,
-            context: std::mem::take(&mut message.context),
-            entries: message.take_entries().into_vec(),
+            context: (!message.context.is_empty()).then(|| message.take_context()),
+            entries: match message.entries.is_empty() {
+                true => Vec::new(),
+                false => message.take_entries().into_vec(),
+            },
             starts_log,
             declines_leadership: false,
             is_disk_full: false,
@@ -118,7 +122,10 @@ impl RaftMessage {
         (message.log_term, message.index, message.reject_hint) =
             (log_term, index, self.reject_hint);
         (message.commit, message.commit_term) = (commit, commit_term);
-        (message.context, message.entries) = (self.context, self.entries.into());
+        message.entries = self.entries.into();
+        if let Some(context) = self.context {
+            message.context = context;
+        }
         message
     }
 
@@ -169,14 +176,14 @@ impl RaftMessage {
         let mut writer = SliceWriter::new(&mut header);
         *writer.take() = [kind, flags];
         let RaftMessage { from, to, term, log_term, index, commit, commit_term, .. } = *self;
-        for number in [from, to, term, log_term, index, commit, commit_term, self.reject_hint] {
-            writer.varint(number);
+        for number in &[from, to, term, log_term, index, commit, commit_term, self.reject_hint] {
+            writer.varint(*number);
         }
-        writer.varint(self.context.len() as u64);
+        writer.varint(self.context.as_ref().map_or(0, Bytes::len) as u64);
         let length = HEADER_BYTES_MAX - writer.remaining();
         bytes.extend_from_slice(&header[..length]);
-        if !self.context.is_empty() {
-            bytes.extend_from_slice(&self.context);
+        if let Some(context) = &self.context {
+            bytes.extend_from_slice(context);
         }
         bytes.reserve(self.entries.iter().map(|entry| entry.data.len() + 16).sum());
         for entry in &self.entries {
@@ -221,7 +228,7 @@ impl RaftMessage {
             commit,
             commit_term,
             reject_hint,
-            context: if context.is_empty() { Bytes::new() } else { bytes.slice_ref(context) },
+            context: (!context.is_empty()).then(|| bytes.slice_ref(context)),
             entries,
             starts_log: is_append && flags & STARTS_LOG != 0,
             declines_leadership: flags & DECLINES_LEADERSHIP != 0,

@@ -80,7 +80,7 @@ impl ReadBarrier {
         let (id, term) = (consensus.id(), consensus.term());
         let others = || config.all_voters().filter(|member| *member != id);
         let needs_heartbeats =
-            |node| !io.cx.peers.confirms_claims(node) && io.cx.is_reachable(node);
+            |node| !io.cx.peers.accepts_batches(node) && io.cx.is_reachable(node);
         let has_heartbeats = config.has_voters(&[id.node()])
             || others().any(|member| needs_heartbeats(member.node()));
         let context = match io.shared.round.id.filter(|_| !has_heartbeats) {
@@ -94,7 +94,7 @@ impl ReadBarrier {
             if io.shared.round.id.replace(context).is_none() {
                 io.cx.wake_after(0, ROUND_TOKEN);
             }
-            for member in others().filter(|member| io.cx.peers.confirms_claims(member.node())) {
+            for member in others().filter(|member| io.cx.peers.accepts_batches(member.node())) {
                 io.shared.round.add(Claim { tablet: io.tablet, term, member });
             }
         }

@@ -51,14 +51,12 @@ impl Replica {
     }
 
     fn send_or_hold_messages(&mut self, io: &mut Io<'_, '_>, writer: &mut Writer) {
-        let mut messages = std::mem::take(&mut io.shared.messages);
-        self.consensus.take_messages(&mut messages);
         // A leader replicates entries while it syncs them. Its term must be durable, though.
         let may_send = self.consensus.is_leader() && writer.is_durable(self.stored_term.1);
-        for message in messages.drain(..) {
+        for position in 0.. {
+            let Some(message) = self.consensus.take_message(position) else { break };
             if may_send { self.send(io, message) } else { writer.hold_message(message) }
         }
-        io.shared.messages = messages;
     }
 
     fn apply(&mut self, io: &mut Io<'_, '_>, writer: &mut Writer, indexes: Range<u64>) {

@@ -9,12 +9,14 @@ use crate::storage::{
     hash_of,
 };
 use bytes::Bytes;
+use smallvec::SmallVec;
 use std::cell::LazyCell;
 use treering_lsm::{Cached, Error, ReadOptions};
 
-/// Limits on the size of a request that is batched with others, and on the requests per batch. A
-/// full batch fits in the smallest memtable.
-const BATCHED_REQUEST_BYTES_MAX: usize = 4 << 10;
+/// The limit on the size of a request that is batched with others.
+const BATCHED_REQUEST_BYTES_MAX: usize = 16 << 10;
+/// The limits of a batch. A full one fits in the smallest memtable.
+const BATCH_BYTES_MAX: usize = 256 << 10;
 const BATCH_REQUEST_COUNT_MAX: usize = 64;
 /// A batch of reads copies the values of up to this size.
 const COPIED_BYTES_MAX: usize = 512;
@@ -31,11 +33,17 @@ enum BatchKind {
 }
 
 impl BatchKind {
-    #[inline]
-    fn of(request: &StoreRequest) -> Option<BatchKind> {
-        let is_small = |changes: &[Change]| {
+    /// Returns the kind of `request` if it fits in `room_bytes`, and takes its share of them.
+    #[inline(always)]
+    fn of(request: &StoreRequest, room_bytes: &mut usize) -> Option<BatchKind> {
+        let mut fits = |changes: &[Change]| {
             let add = |total, change| Some(total + change_bytes(change)? + CHANGE_OVERHEAD_BYTES);
-            changes.iter().try_fold(0, add).is_some_and(|it| it <= BATCHED_REQUEST_BYTES_MAX)
+            let bytes =
+                changes.iter().try_fold(0, add).filter(|it| *it <= BATCHED_REQUEST_BYTES_MAX);
+            bytes
+                .and_then(|it| room_bytes.checked_sub(it))
+                .inspect(|it| *room_bytes = *it)
+                .is_some()
         };
         match request {
             StoreRequest::Read(family, keys, _) if reads_incarnation(*family, keys) => None,
@@ -46,25 +54,33 @@ impl BatchKind {
                 (keys.len() == 1).then_some(BatchKind::Heads(*family))
             }
             StoreRequest::WriteIf { family, keys, changes, .. } => {
-                (keys.len() == 1 && is_small(changes)).then_some(BatchKind::Heads(*family))
+                (keys.len() == 1 && fits(changes)).then_some(BatchKind::Heads(*family))
             }
             StoreRequest::Write { changes, is_synced } => {
-                (changes.is_empty() || !is_synced && is_small(changes)).then_some(BatchKind::Write)
+                (changes.is_empty() || !is_synced && fits(changes)).then_some(BatchKind::Write)
             }
             StoreRequest::Read(..) | StoreRequest::Scan(..) | StoreRequest::BulkLoad(_) => None,
         }
     }
 }
 
+/// Returns the kind and the length of the batch that starts with `first`.
+#[inline]
+fn plan_batch(first: &StoreRequest, later: &[StoreRequest]) -> (Option<BatchKind>, usize) {
+    let mut room_bytes = BATCH_BYTES_MAX;
+    let kind = BatchKind::of(first, &mut room_bytes);
+    let is_same_kind =
+        |it: &&StoreRequest| kind.is_some() && BatchKind::of(it, &mut room_bytes) == kind;
+    (kind, 1 + later.iter().take(BATCH_REQUEST_COUNT_MAX - 1).take_while(is_same_kind).count())
+}
+
 /// Implements [`LsmStore::start_all`].
 pub(super) fn start_all(store: &LsmStore, requests: &[StoreRequest]) -> Vec<Progress> {
     let (mut progress, mut rest) = (Vec::with_capacity(requests.len()), requests);
     while let [first, later @ ..] = rest {
-        let kind = BatchKind::of(first);
-        let is_same_kind = |it: &&StoreRequest| kind.is_some() && BatchKind::of(it) == kind;
-        let count = later.iter().take(BATCH_REQUEST_COUNT_MAX - 1).take_while(is_same_kind);
+        let (kind, count) = plan_batch(first, later);
         let batch;
-        (batch, rest) = rest.split_at(1 + count.count());
+        (batch, rest) = rest.split_at(count);
         match kind.filter(|_| batch.len() > 1) {
             None => progress.push(store.start(first)),
             Some(BatchKind::Write) => start_write_batch(store, batch, &mut progress),
@@ -100,7 +116,7 @@ fn start_read_batch(
     let mut keys: Vec<&[u8]> = Vec::with_capacity(2 * batch.len());
     batch.iter().for_each(|request| keys_of(request).iter().for_each(|key| keys.push(key)));
     // The conditional writes whose condition holds, as (index in `progress`, request).
-    let mut matched = Vec::new();
+    let mut matched = SmallVec::<[_; BATCH_REQUEST_COUNT_MAX]>::new();
     let extent = store.extent_of(&batch[0]);
     let mut results = read_cached(store, column_family, &keys, extent);
     let copied_bytes = results.iter().map(|result| match result {
@@ -194,5 +210,19 @@ fn changes_of(request: &StoreRequest) -> &[Change] {
     match request {
         StoreRequest::Write { changes, .. } | StoreRequest::WriteIf { changes, .. } => changes,
         _ => &[],
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn batch_ends_at_its_count_or_its_size() {
+        for (value_bytes, count) in [(100, 64), (10_000, 25), (20_000, 1)] {
+            let put = Change::Put(ColumnFamily::System, "oak".into(), vec![7; value_bytes].into());
+            let requests = vec![StoreRequest::write(vec![put], false); 100];
+            assert_eq!(plan_batch(&requests[0], &requests[1..]).1, count);
+        }
     }
 }

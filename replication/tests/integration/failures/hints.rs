@@ -27,7 +27,7 @@ fn tablet_hint_on_a_non_replica_is_removed_without_fetching_the_tablet() {
     mini.stop(NodeId(non_replica), false, 0);
     let changes = vec![Change::Put(ColumnFamily::System, hint.clone(), Bytes::new())];
     let store = mini.stores.open_store(NodeId(non_replica));
-    store.execute(&StoreRequest::Write { changes, is_synced: true }).unwrap();
+    store.execute(&StoreRequest::write(changes, true)).unwrap();
     mini.start(NodeId(non_replica));
     mini.advance_time(10_000_000);
     let full_span = Span { start: Bytes::new(), end: None };

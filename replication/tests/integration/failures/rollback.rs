@@ -36,7 +36,7 @@ pub(crate) fn snapshot(mini: &TestCluster, node: u64, id: KeyspaceId) -> Vec<Cha
 /// Restarts `node` from a [`snapshot`].
 pub(crate) fn restore(mini: &mut TestCluster, node: NodeId, changes: Vec<Change>) {
     mini.stop(node, false, 0);
-    let restore = StoreRequest::Write { changes, is_synced: true };
+    let restore = StoreRequest::write(changes, true);
     mini.stores.open_store(node).execute(&restore).unwrap();
     mini.start(node);
 }
