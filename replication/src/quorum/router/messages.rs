@@ -1,6 +1,6 @@
 //! Routes the messages of peers to the parts of the engine.
 
-use super::{Quorum, has_no_sloppy_writes};
+use super::events::{Quorum, has_no_sloppy_writes};
 use crate::base::ids::{Epoch, NodeId};
 use crate::protocol::EngineContext;
 use crate::quorum::coordinator::{Ack, ForwardedWrite};

@@ -1,28 +1,26 @@
-//! The top level of the quorum engine: routes events to its parts, and their outcomes onward.
+//! The parts of the engine, and the routing of requests, store responses, timers and outcomes.
 
-mod messages;
-
-use super::coordinator::{Coordinator, MissedWrite, Origin};
-use super::io::{Io, StoreCalls};
-use super::level;
-use super::limits::{OVERLOADED, REQUEST_COUNT_MAX, backlog_count_max};
-use super::message::Message;
-use super::metrics;
-use super::peer_requests::{CompletedRequest, Requester};
-use super::repair::{Repair, RepairOutcome, rebuild};
-use super::replica::fetch::FetchServer;
-use super::replica::incoming;
-use super::replica::{FinishedJob, JobOwner, JobResult, Progress, Replica};
-use super::startup::{LoadedState, Section, Startup};
-use super::substitute::Handbacks;
-use super::substitute::requests::{self, HeldFetch};
-use super::timing::{COPY_TOKEN, TICK_TOKEN, TICK_US};
-use super::transfer::{Copies, Handoffs};
 use crate::base::ids::{Epoch, NodeId, TabletId};
 use crate::base::planted::{Bug, planted};
 use crate::protocol::{
     Capabilities, DirectReads, Engine, EngineContext, MessageClassifier, RequestId,
 };
+use crate::quorum::coordinator::{Coordinator, MissedWrite, Origin};
+use crate::quorum::io::{Io, StoreCalls};
+use crate::quorum::level;
+use crate::quorum::limits::{OVERLOADED, REQUEST_COUNT_MAX, backlog_count_max};
+use crate::quorum::message::Message;
+use crate::quorum::metrics;
+use crate::quorum::peer_requests::{CompletedRequest, Requester};
+use crate::quorum::repair::{Repair, RepairOutcome, rebuild};
+use crate::quorum::replica::fetch::FetchServer;
+use crate::quorum::replica::incoming;
+use crate::quorum::replica::{FinishedJob, JobOwner, JobResult, Progress, Replica};
+use crate::quorum::startup::{LoadedState, Section, Startup};
+use crate::quorum::substitute::Handbacks;
+use crate::quorum::substitute::requests::{self, HeldFetch};
+use crate::quorum::timing::{COPY_TOKEN, TICK_TOKEN, TICK_US};
+use crate::quorum::transfer::{Copies, Handoffs};
 use crate::request::Request;
 use crate::storage::{
     ColumnFamily, LARGE_RECORD_BYTES, Span, StoreError, StoreResponse, StoreResult,
@@ -34,16 +32,16 @@ use std::sync::Arc;
 /// The quorum replication engine for one keyspace on one node.
 #[derive(Debug, Default)]
 pub struct Quorum {
-    io: Io,
+    pub(super) io: Io,
     startup: Startup,
-    replica: Replica,
-    fetch_server: FetchServer,
-    coordinator: Coordinator,
-    repair: Repair,
+    pub(super) replica: Replica,
+    pub(super) fetch_server: FetchServer,
+    pub(super) coordinator: Coordinator,
+    pub(super) repair: Repair,
     copies: Copies,
-    handoffs: Handoffs,
+    pub(super) handoffs: Handoffs,
     handbacks: Handbacks,
-    held_fetches: StoreCalls<HeldFetch>,
+    pub(super) held_fetches: StoreCalls<HeldFetch>,
 }
 
 impl Quorum {
@@ -89,7 +87,11 @@ impl Quorum {
             + self.held_fetches.len()
     }
 
-    fn on_request_completed(&mut self, cx: &mut EngineContext<'_>, completed: CompletedRequest) {
+    pub(super) fn on_request_completed(
+        &mut self,
+        cx: &mut EngineContext<'_>,
+        completed: CompletedRequest,
+    ) {
         let Quorum { io, replica, coordinator, repair, copies, .. } = self;
         match completed.requester {
             Requester::DiskProbe => {
@@ -211,7 +213,11 @@ impl Quorum {
     }
 
     #[inline]
-    fn store_hints(&mut self, cx: &mut EngineContext<'_>, missed: Option<Box<MissedWrite>>) {
+    pub(super) fn store_hints(
+        &mut self,
+        cx: &mut EngineContext<'_>,
+        missed: Option<Box<MissedWrite>>,
+    ) {
         if let Some(missed) = missed {
             let MissedWrite { nodes, tablet, records } = *missed;
             self.repair.hints.store(cx, &mut self.io, &nodes, tablet, &records);
@@ -334,7 +340,7 @@ impl Quorum {
 
 /// Returns true if this node holds no record of the tablet as a substitute, and coordinates no
 /// sloppy write below `watermark`.
-fn has_no_sloppy_writes(
+pub(super) fn has_no_sloppy_writes(
     replica: &Replica,
     coordinator: &Coordinator,
     tablet: TabletId,
@@ -358,7 +364,7 @@ impl Engine for Quorum {
     }
 
     fn message_classifier(&self) -> Option<MessageClassifier> {
-        Some(super::subject::classify)
+        Some(crate::quorum::subject::classify)
     }
 
     fn start(&mut self, cx: &mut EngineContext<'_>) {

@@ -1,0 +1,6 @@
+//! The top level of the quorum engine: routes events to its parts, and their outcomes onward.
+
+mod events;
+mod messages;
+
+pub use events::Quorum;
