@@ -27,7 +27,15 @@ from callgrind import Cost
 from plan import CURRENT, GIB, VALKEY, BenchmarkError, Parameters
 from programs import KV_BENCH, find_programs, run
 from slow_clock import SlowClock
-from systems import RaftTreering, System, Treering, Valkey, running, wait_until_idle
+from systems import (
+    RaftTreering,
+    System,
+    Treering,
+    Valkey,
+    running,
+    stop_servers_on_signals,
+    wait_until_idle,
+)
 
 CLIENT_COUNT = 64
 SLOWDOWN = 30
@@ -172,6 +180,7 @@ def main() -> None:
     given = {CURRENT: options.server, KV_BENCH: options.kv_bench}
     systems = {VALKEY for row in rows if row.kind is Valkey}
     programs = find_programs(systems, given, options.peers, "release")
+    stop_servers_on_signals()
     for row in rows:
         server = programs[VALKEY if row.kind is Valkey else CURRENT].path
         with tempfile.TemporaryDirectory(prefix="treering-count-") as directory:
@@ -186,3 +195,5 @@ if __name__ == "__main__":
         main()
     except (BenchmarkError, OSError) as error:
         sys.exit(f"count.py: {error}")
+    except KeyboardInterrupt:
+        sys.exit("count.py: interrupted")

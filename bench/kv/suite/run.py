@@ -9,7 +9,6 @@ import argparse
 import contextlib
 import datetime
 import math
-import signal
 import sys
 import tempfile
 import time
@@ -34,6 +33,7 @@ from plan import (
 )
 from programs import KV_BENCH, REPOSITORY, Program, describe_commit, describe_machine, find_programs
 from results import Entry, Origin, Results, Sample, write_atomically
+from systems import stop_servers_on_signals
 
 RESULTS = REPOSITORY / "bench" / "kv" / "results.json"
 PAGE = REPOSITORY / "docs" / "benchmarks" / "server.md"
@@ -202,9 +202,7 @@ def measure(arguments: argparse.Namespace, results: Results) -> int:
 
 def main() -> None:
     arguments = parse_arguments()
-    # Unwinds the stack, which kills the servers.
-    for it in (signal.SIGTERM, signal.SIGHUP):
-        signal.signal(it, signal.default_int_handler)
+    stop_servers_on_signals()
     try:
         for directory in (arguments.dir, arguments.json.parent, arguments.out.parent):
             directory.mkdir(parents=True, exist_ok=True)

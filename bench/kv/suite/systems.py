@@ -6,6 +6,7 @@ import json
 import os
 import random
 import shutil
+import signal
 import socket
 import subprocess
 import time
@@ -118,6 +119,12 @@ class System:
             process.kill()
         for process in self.processes:
             process.wait()
+
+
+def stop_servers_on_signals() -> None:
+    """Makes SIGTERM and SIGHUP raise `KeyboardInterrupt`, so that `running` kills its servers."""
+    for it in (signal.SIGTERM, signal.SIGHUP):
+        signal.signal(it, signal.default_int_handler)
 
 
 def port_of(node: int) -> int:
