@@ -122,10 +122,10 @@ fn check(node_count: usize, limits: [(&str, [f64; 2]); 2]) {
 
 #[test]
 fn requests_to_one_node_allocate_little() {
-    check(1, [("quorum", [5.5, 1.0]), ("raft", [9.0, 4.3])]);
+    check(1, [("quorum", [5.5, 1.0]), ("raft", [6.0, 4.3])]);
 }
 
 #[test]
 fn replicated_requests_allocate_little() {
-    check(3, [("quorum", [9.0, 5.5]), ("raft", [20.0, 6.5])]);
+    check(3, [("quorum", [9.0, 5.5]), ("raft", [16.0, 6.5])]);
 }
