@@ -212,7 +212,7 @@ impl Transport for Links {
         let links = self.links.read();
         let queue_bytes_max =
             (self.memory_bytes / links.len().max(1)).clamp(QUEUE_BYTES_MIN, QUEUE_BYTES_MAX);
-        // Up to dozens of recipients, searching them costs less than sorting the messages.
+        // With few recipients, searching them costs less than sorting the messages.
         let mut shares = SmallVec::<[((NodeId, bool), Vec<&Bytes>); 4]>::new();
         for (to, message) in &*messages {
             let queue = (*to, message.len() > SMALL_BYTES_MAX);
