@@ -102,8 +102,13 @@ impl Config {
                 self.voters.iter().chain(&self.learners).copied().find(|it| it.node() == *node)
             };
             let voters: BTreeSet<Member> = new.iter().map(member).collect::<Option<_>>()?;
+            if voters == self.voters {
+                // The switch may be repeated after a recovery of the metadata. Committing its epoch
+                // proves that these voters are current.
+                return (self.epoch < epoch).then(|| Config::of_voters(epoch, voters));
+            }
             let (outgoing, learners) = (self.voters.clone(), BTreeSet::new());
-            return (voters != self.voters).then_some(Config { epoch, voters, outgoing, learners });
+            return Some(Config { epoch, voters, outgoing, learners });
         }
         let joining = new.iter().filter(|node| !old.contains(node));
         let learners: BTreeSet<Member> = joining.map(|node| Member::new(*node, epoch)).collect();

@@ -200,7 +200,9 @@ impl Steward {
             member == id
                 || followers.any(|it| it.member == member && it.committed >= self.config_index)
         };
-        let is_done = config.has_voters(replicas.read)
+        // A deposed leader may have the same voters from before the tablet moved away and back.
+        let is_done = config.epoch >= replicas.since
+            && config.has_voters(replicas.read)
             && !consensus.has_pending_config()
             && config.has_majority(knows_config);
         if (is_done || skips_change) && io.now_us() >= self.next_report_us {

@@ -1,9 +1,9 @@
 //! The placement of leaders, failover, and the cost of idle groups.
 
 use super::fixture::{Fixture, SECOND_US, oak, put_step, steps};
-use crate::common::{TestCluster, key};
-use treering_replication::base::ids::NodeId;
-use treering_replication::cluster::RAFT;
+use crate::common::{TestCluster, key, set_weight};
+use treering_replication::base::ids::{NodeId, TabletId};
+use treering_replication::cluster::{Command, Phase, RAFT};
 use treering_replication::node::builtin_engine;
 use treering_replication::request::{Request, Response};
 use treering_replication::storage::StoreRequest;
@@ -184,4 +184,64 @@ fn idle_groups_send_rare_heartbeats_and_elect_nobody() {
     let (one, many) = (idle_traffic(1), idle_traffic(256));
     // Every 5 s, a leader sends a heartbeat to 2 followers, which respond. Probes add a few.
     assert!(many <= one + 256 * 10, "1 tablet takes {one} messages, and 256 take {many}");
+}
+
+#[test]
+fn deposed_leader_does_not_end_a_move_back_to_its_own_voters() {
+    let mut it = Fixture::new(4);
+    let tablet =
+        |it: &Fixture| it.mini.cluster.keyspace(it.keyspace).unwrap().tablet(TabletId(0)).clone();
+    let replicas = it.replicas();
+    let (leader, follower, spare) = (replicas[0], replicas[2], it.others(&replicas)[0]);
+    it.put(leader, &oak(), "before").unwrap();
+    it.mini.advance_time(SECOND_US);
+    let paused = it.mini.nodes.remove(&NodeId(leader)).unwrap();
+    set_weight(&mut it.mini, follower, 0);
+    it.wait_until(|it| !tablet(it).members().contains(NodeId(follower)));
+
+    // The follower copies the tablet again, but a partition keeps it from becoming a voter.
+    it.mini.proposed = Some(Vec::new());
+    set_weight(&mut it.mini, follower, 100);
+    set_weight(&mut it.mini, spare, 0);
+    it.mini.advance_time(SECOND_US);
+    it.mini.nodes.insert(NodeId(leader), paused);
+    (1..=4).for_each(|node| it.mini.partition(&[node], &it.others(&[node])));
+    it.mini.resume_metadata_log();
+    it.mini.advance_time(SECOND_US);
+    assert_eq!(tablet(&it).phase(), Phase::Switched);
+
+    it.heal();
+    it.settle();
+    it.isolate(&[leader]);
+    it.put(follower, &oak(), "after").unwrap();
+}
+
+#[test]
+fn move_ends_if_the_metadata_repeats_a_switch_that_the_group_has_made() {
+    let mut it = Fixture::new(4);
+    let replicas = it.replicas();
+    it.mini.proposed = Some(Vec::new());
+    set_weight(&mut it.mini, replicas[2], 0);
+    // Applies only the first report: that of the founding, and then that of the copy.
+    let mut report = || {
+        it.mini.advance_time(2 * SECOND_US);
+        let mut proposed = it.mini.proposed.replace(Vec::new()).unwrap().into_iter();
+        let command = proposed.find(|it| matches!(it, Command::Copied { .. })).unwrap();
+        let before = it.mini.cluster.clone();
+        it.mini.command(&command);
+        it.mini.broadcast_state();
+        (before, command)
+    };
+    report();
+    let (copying, copied) = report();
+    it.mini.advance_time(2 * SECOND_US);
+
+    // The metadata loses the switch, and repeats it in a later epoch.
+    (it.mini.cluster, it.mini.proposed) = (copying, None);
+    it.mini.command(&Command::CreateKeyspace(TestCluster::settings("quorum", 1, 1)));
+    it.mini.command(&copied);
+    it.mini.broadcast_state();
+    it.settle();
+    assert!(!it.replicas().contains(&replicas[2]));
+    it.put(replicas[0], &oak(), "after").unwrap();
 }
