@@ -11,11 +11,6 @@ use crate::base::ids::NodeId;
 use crate::protocol::EngineContext;
 use crate::storage::{Change, StoreRequest};
 
-/// Returns a call that completes when all earlier writes are synced to disk.
-pub(crate) fn sync_call() -> StoreRequest {
-    StoreRequest::write(Vec::new(), true)
-}
-
 /// The id sequence and the request tables that all parts of the engine share.
 #[derive(Debug, Default)]
 pub(crate) struct Io {

@@ -260,7 +260,7 @@ impl<'a> Simulation<'a> {
                 let machine =
                     self.machines.get(&node).filter(|it| it.process_number == process_number);
                 if let Some(store) = machine.and_then(|machine| machine.store.as_deref()) {
-                    let sync = StoreRequest::write(Vec::new(), true);
+                    let sync = StoreRequest::sync();
                     store.execute(&sync).expect("a simulated sync succeeds");
                     self.step_shard(node, Some(shard), event);
                 }

@@ -190,6 +190,11 @@ impl StoreRequest {
         StoreRequest::Write { changes: changes.into(), is_synced }
     }
 
+    /// Returns a request that completes when all earlier writes are synced to disk.
+    pub(crate) fn sync() -> StoreRequest {
+        StoreRequest::write(Vec::new(), true)
+    }
+
     /// Returns a synced write that succeeds only if the disk has room for ordinary writes. An empty
     /// one may use the reserve, because it syncs the writes that have.
     pub(crate) fn probe_disk() -> StoreRequest {

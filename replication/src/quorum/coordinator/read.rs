@@ -25,7 +25,7 @@ use crate::base::id_table::IdTable;
 use crate::base::ids::{NodeId, TabletId};
 use crate::base::planted::{Bug, planted};
 use crate::protocol::{EngineContext, RequestId};
-use crate::quorum::io::{Io, StoreCalls, sync_call};
+use crate::quorum::io::{Io, StoreCalls};
 use crate::quorum::level;
 use crate::quorum::limits::OVERLOADED;
 use crate::quorum::message::{Message, RecordPage, StoreStatus};
@@ -36,7 +36,7 @@ use crate::quorum::replica::{Job, JobOwner, Replica};
 use crate::quorum::timing::RESEND_US;
 use crate::quorum::wire::put_fetch_digest;
 use crate::request::{Level, Read, ReadTarget, RequestError, Response};
-use crate::storage::StoreResult;
+use crate::storage::{StoreRequest, StoreResult};
 use bytes::Bytes;
 
 /// The result of a read on behalf of a write. Client reads are answered directly.
@@ -212,7 +212,7 @@ impl Reads {
                     LocalPage::Done(Some(page))
                         if level != Level::ONE && replica.has_unsynced(&page.0) =>
                     {
-                        self.calls.issue(cx, io, ReadCall::Sync { id, page }, sync_call());
+                        self.calls.issue(cx, io, ReadCall::Sync { id, page }, StoreRequest::sync());
                         return None;
                     }
                     LocalPage::Done(page) => (id, page),

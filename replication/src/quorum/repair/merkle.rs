@@ -10,7 +10,7 @@
 use super::tree::Tree;
 use crate::base::ids::{Epoch, NodeId, TabletId};
 use crate::protocol::EngineContext;
-use crate::quorum::io::{Io, StoreCalls, sync_call};
+use crate::quorum::io::{Io, StoreCalls};
 use crate::quorum::message::{Message, Records};
 use crate::quorum::records::{digest_span, next_page_start};
 use crate::quorum::replica::{TabletStates, version_hash};
@@ -87,7 +87,7 @@ impl MerkleServer {
             .iter()
             .any(|call| matches!(call, MerkleCall::Sync(pending) if is_same(pending)))
         {
-            self.calls.issue(cx, io, MerkleCall::Sync(request), sync_call());
+            self.calls.issue(cx, io, MerkleCall::Sync(request), StoreRequest::sync());
         }
     }
 

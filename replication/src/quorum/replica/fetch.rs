@@ -12,7 +12,7 @@ use super::local_read::{LocalPage, LocalRead};
 use crate::base::ids::{Epoch, NodeId, TabletId};
 use crate::base::planted::{Bug, planted};
 use crate::protocol::EngineContext;
-use crate::quorum::io::{Io, StoreCalls, sync_call};
+use crate::quorum::io::{Io, StoreCalls};
 use crate::quorum::message::{Message, RecordPage};
 use crate::request::ReadTarget;
 use crate::storage::{Key, Leaf, StoreRequest, StoreResponse, StoreResult};
@@ -102,7 +102,7 @@ impl FetchServer {
                     // The keys of the span are unknown, so any unsynced record may be among them.
                     Some(digest) if replica.has_any_unsynced() => {
                         let call = FetchCall::SyncLeaves { request, digest };
-                        self.calls.issue(cx, io, call, sync_call())
+                        self.calls.issue(cx, io, call, StoreRequest::sync())
                     }
                     digest => send_digest(cx, request, digest),
                 };
@@ -128,7 +128,7 @@ impl FetchServer {
                 self.calls.issue(cx, io, FetchCall::Read { request, read, tablet }, call);
             }
             LocalPage::Done(Some(page)) if replica.has_unsynced(&page.0) => {
-                self.calls.issue(cx, io, FetchCall::Sync { request, page }, sync_call());
+                self.calls.issue(cx, io, FetchCall::Sync { request, page }, StoreRequest::sync());
             }
             LocalPage::Done(page) => respond(cx, request, page),
         }

@@ -17,7 +17,7 @@ use crate::base::id_table::IdTable;
 use crate::base::ids::TabletId;
 use crate::base::planted::{Bug, planted};
 use crate::protocol::EngineContext;
-use crate::quorum::io::{Io, sync_call};
+use crate::quorum::io::Io;
 use crate::quorum::message::{HoldTerms, Records, StoreStatus, Transitions};
 use crate::quorum::records::{self, tablet_of};
 use crate::quorum::system_keys;
@@ -204,7 +204,7 @@ impl HeldRecords {
         let executed = match reply {
             Ok(StoreResponse::Values(values)) => self.execute(cx, id, &mut running, &values),
             Ok(_) if running.needs_sync() => {
-                cx.request_store(id, sync_call());
+                cx.request_store(id, StoreRequest::sync());
                 Ok((None, None))
             }
             reply => Err(self.finish(cx, &mut running, reply.err())),

@@ -33,7 +33,7 @@ use crate::base::id_table::IdTable;
 use crate::base::ids::TabletId;
 use crate::base::planted::{Bug, planted};
 use crate::protocol::{EngineContext, Identity, SharedSyncs, WriteNumber};
-use crate::quorum::io::{Io, sync_call};
+use crate::quorum::io::Io;
 use crate::quorum::limits::OVERLOADED;
 use crate::quorum::message::{Records, StoreStatus};
 use crate::quorum::records::{self, tablet_of, tablet_span};
@@ -203,7 +203,7 @@ impl Replica {
         let Some(running) = running else { return self.finish(cx, id, None) };
         self.syncs.join(running.write_number, id, || {
             let token = io.next_id();
-            cx.request_store(token, sync_call());
+            cx.request_store(token, StoreRequest::sync());
             token
         });
         running.is_applied = true;
