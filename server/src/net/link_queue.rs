@@ -32,10 +32,17 @@ const MESSAGE_OVERHEAD_BYTES: usize = 6;
 /// The protobuf tag of `Packet::messages`.
 pub(crate) const MESSAGES_TAG: u8 = 0x0a;
 
+/// Returns how much of a queue's limit `message` takes.
+fn charged_bytes(message: &Bytes) -> usize {
+    message.len() + MESSAGE_OVERHEAD_BYTES
+}
+
 /// A gRPC message with its prefix. The contents of a large last message follow in `payload`.
 pub(super) struct Packet {
     bytes: Vec<u8>,
     payload: Option<Bytes>,
+    /// The sum of [`charged_bytes`] over its messages.
+    charged_bytes: usize,
 }
 
 impl Packet {
@@ -56,9 +63,10 @@ impl Packet {
         (messages, *rest) = rest.split_at(count);
         let bytes =
             Vec::with_capacity(PREFIX_BYTES + count * MESSAGE_OVERHEAD_BYTES + copied_bytes);
-        let mut packet = Packet { bytes, payload: None };
+        let mut packet = Packet { bytes, payload: None, charged_bytes: 0 };
         packet.bytes.extend_from_slice(&prefix(0));
         for &message in messages {
+            packet.charged_bytes += charged_bytes(message);
             packet.bytes.push(MESSAGES_TAG);
             put_varint(&mut packet.bytes, message.len() as u64);
             match message.len() <= SMALL_BYTES_MAX {
@@ -76,7 +84,7 @@ impl Packet {
     }
 }
 
-/// Creates a queue that counts the size of its packets in `bytes`, which other queues may share.
+/// Creates a queue that charges its messages to `bytes`, which other queues may share.
 pub(super) fn open(bytes: Arc<AtomicUsize>) -> (Sender, Queue) {
     let (sender, receiver) = mpsc::channel(QUEUE_COUNT_MAX);
     (Sender { packets: sender, bytes: Arc::clone(&bytes) }, Queue { packets: receiver, bytes })
@@ -85,33 +93,36 @@ pub(super) fn open(bytes: Arc<AtomicUsize>) -> (Sender, Queue) {
 /// The sending side of a queue.
 pub(super) struct Sender {
     packets: mpsc::Sender<Packet>,
-    /// Total size of the queued packets.
+    /// The charges of the messages that are admitted and have not left their queue.
     bytes: Arc<AtomicUsize>,
 }
 
 impl Sender {
     /// Removes the `messages` for which the queue has no room, and sends the others in order.
     pub(super) fn send(&self, messages: &mut Vec<&Bytes>, queue_bytes_max: usize) {
-        let mut queued_bytes = self.bytes.load(Ordering::Relaxed);
-        messages.retain(|message| {
-            let has_room = queued_bytes < queue_bytes_max
-                || message.len() <= TINY_BYTES_MAX
-                    && queued_bytes < queue_bytes_max + QUEUE_BYTES_MIN;
-            queued_bytes += if has_room { message.len() } else { 0 };
-            has_room
-        });
+        self.admit(messages, queue_bytes_max);
         let mut rest = &messages[..];
         while !rest.is_empty() {
-            self.send_packet(Packet::take(&mut rest));
+            if let Err(error) = self.packets.try_send(Packet::take(&mut rest)) {
+                self.bytes.fetch_sub(error.into_inner().charged_bytes, Ordering::Relaxed);
+            }
         }
     }
 
-    fn send_packet(&self, packet: Packet) {
-        // Count the bytes first, so that the receiver never subtracts them before they are added.
-        let length = packet.len();
-        self.bytes.fetch_add(length, Ordering::Relaxed);
-        if self.packets.try_send(packet).is_err() {
-            self.bytes.fetch_sub(length, Ordering::Relaxed);
+    /// Charges the messages that have room, and removes the others. The check and the charge are
+    /// one atomic step, so concurrent senders cannot count on the same room.
+    fn admit(&self, messages: &mut Vec<&Bytes>, queue_bytes_max: usize) {
+        let try_charge = |bytes: usize, limit_bytes: usize| {
+            let add = |queued_bytes| (queued_bytes < limit_bytes).then_some(queued_bytes + bytes);
+            self.bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add).is_ok()
+        };
+        // Usually all of them fit.
+        let total_bytes = messages.iter().map(|message| charged_bytes(message)).sum();
+        if !try_charge(total_bytes, queue_bytes_max.saturating_sub(total_bytes)) {
+            messages.retain(|message| {
+                let extra_bytes = if message.len() <= TINY_BYTES_MAX { QUEUE_BYTES_MIN } else { 0 };
+                try_charge(charged_bytes(message), queue_bytes_max + extra_bytes)
+            });
         }
     }
 }
@@ -125,7 +136,7 @@ pub(super) struct Queue {
 impl Queue {
     fn poll_recv(&mut self, context: &mut Context<'_>) -> Poll<Option<Packet>> {
         let packet = ready!(self.packets.poll_recv(context));
-        self.bytes.fetch_sub(packet.as_ref().map_or(0, Packet::len), Ordering::Relaxed);
+        self.bytes.fetch_sub(packet.as_ref().map_or(0, |it| it.charged_bytes), Ordering::Relaxed);
         Poll::Ready(packet)
     }
 
@@ -249,6 +260,24 @@ mod tests {
             assert!(packets.concat() == messages);
             assert_eq!(sender.bytes.load(Ordering::Relaxed), 0);
         }
+    }
+
+    #[test]
+    fn concurrent_senders_share_the_limit() {
+        let bytes = Arc::default();
+        let [(first, _first_queue), (second, queue)] = [(); 2].map(|()| open(Arc::clone(&bytes)));
+        let large = Bytes::from(vec![1; 1 << 20]);
+        // The first sender has not yet queued its packets.
+        first.admit(&mut vec![&large; 3], QUEUE_BYTES_MIN);
+        second.send(&mut vec![&large; 3], QUEUE_BYTES_MIN);
+        assert_eq!(receive(queue).concat().len(), 1);
+    }
+
+    #[test]
+    fn closed_queue_keeps_no_charge() {
+        let (sender, _) = open(Arc::default());
+        sender.send(&mut vec![&Bytes::from_static(b"lost"); 100], QUEUE_BYTES_MIN);
+        assert_eq!(sender.bytes.load(Ordering::Relaxed), 0);
     }
 
     #[test]
