@@ -65,10 +65,11 @@ ROWS = (
     Row("raft-put-1", RaftTreering, 1, "puts"),
     Row("valkey-put-1", Valkey, 1, "puts"),
     Row("quorum-get-1", Treering, 1, "c", operation_count=100_000),
-    Row("quorum-put-10kb-1", Treering, 1, "puts", 10_000, 5000),
+    # The large values fill several memtables, so that the count has a fair share of flushes.
+    Row("quorum-put-10kb-1", Treering, 1, "puts", 10_000),
     Row("quorum-put-3", Treering, 3, "puts", operation_count=10_000),
     Row("quorum-get-3", Treering, 3, "c"),
-    Row("quorum-put-10kb-3", Treering, 3, "puts", 10_000, 3000),
+    Row("quorum-put-10kb-3", Treering, 3, "puts", 10_000),
     # Far more than the memtables hold, so that the count includes flushes and compactions.
     Row("import-3", Treering, 3, "import", 1000, 1_000_000),
     Row("raft-put-3", RaftTreering, 3, "puts", operation_count=10_000),

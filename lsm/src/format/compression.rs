@@ -77,7 +77,7 @@ pub struct Compressor {
     output: Vec<u8>,
     large_output: Option<AlignedBuffer>,
     /// The number of blocks since the last one that was compressed.
-    uncompressed_run: u64,
+    pub(crate) uncompressed_run: u64,
     /// The number of blocks to skip before the next attempt.
     skip_count: u64,
 }
@@ -111,6 +111,11 @@ impl Compressor {
     /// Frees the output buffer of a large block.
     pub(crate) fn release_large_output(&mut self) {
         self.large_output = None;
+    }
+
+    /// Makes [`Compressor::compress`] try the next block, even during a long run.
+    pub(crate) fn stop_skipping(&mut self) {
+        self.skip_count = 0;
     }
 
     /// Returns the compression type and payload to store for `raw`. The payload is `raw` itself if

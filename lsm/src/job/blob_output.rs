@@ -4,8 +4,10 @@
 //! final size, and the file respects the keyspace's guard keys.
 
 use crate::base::error::Result;
+use crate::base::key::KeyspaceId;
 use crate::base::options::{Compression, KeyspaceOptions};
 use crate::base::planted::{Bug, planted};
+use crate::base::sync::atomic::{AtomicU64, Ordering};
 use crate::file::blob::{BlobWriter, may_use_dictionary};
 use crate::file::name;
 use crate::format::blob::{BlobPointer, HEADER_BYTES};
@@ -21,6 +23,8 @@ pub(super) struct BlobOutput<'a> {
     context: &'a JobContext,
     options: &'a KeyspaceOptions,
     compression: Compression,
+    /// The keyspace's entry of [`JobContext::uncompressed_runs`].
+    uncompressed_run: &'a AtomicU64,
     /// Whether the job writes its files with direct I/O.
     pub(super) is_direct: bool,
     writer: Option<BlobWriter>,
@@ -34,13 +38,19 @@ pub(super) struct BlobOutput<'a> {
 }
 
 impl<'a> BlobOutput<'a> {
-    pub(super) fn new(context: &'a JobContext, options: &'a KeyspaceOptions) -> BlobOutput<'a> {
+    pub(super) fn new(
+        context: &'a JobContext,
+        keyspace: KeyspaceId,
+        options: &'a KeyspaceOptions,
+    ) -> BlobOutput<'a> {
+        let runs = &context.uncompressed_runs;
         BlobOutput {
             context,
             options,
             // A value keeps its stored form as its pointer moves down, and most of the data ends up
             // in the last level.
             compression: options.compression[options.compression.len() - 1],
+            uncompressed_run: &runs[keyspace.0 as usize % runs.len()],
             is_direct: context.direct,
             writer: None,
             old_files: Vec::new(),
@@ -112,7 +122,8 @@ impl<'a> BlobOutput<'a> {
                 let (compression, budget) = (self.compression, cache.budget());
                 let writer =
                     BlobWriter::create(disk, &path, number.0, compression, self.is_direct, budget);
-                Ok(empty.insert(writer?))
+                let run = self.uncompressed_run.load(Ordering::Relaxed);
+                Ok(empty.insert(writer?.continue_run(run)))
             }
         }
     }
@@ -122,6 +133,7 @@ impl<'a> BlobOutput<'a> {
         let (number, file_bytes) = (writer.number(), writer.file_bytes());
         let bytes = file_bytes - HEADER_BYTES as u64;
         self.new_files.push(BlobReference { number, file_bytes, bytes });
+        self.uncompressed_run.store(writer.uncompressed_run(), Ordering::Relaxed);
         writer.finish()
     }
 

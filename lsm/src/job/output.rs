@@ -39,6 +39,9 @@ pub struct JobContext {
     pub table_metadata_bytes_max: u64,
     /// See [`Options::blob_inline_length`](crate::Options::blob_inline_length).
     pub blob_inline_length: Option<fn(&[u8]) -> usize>,
+    /// The number of uncompressed values at the end of each keyspace's latest blob files. It is
+    /// only a hint, so keyspaces whose ids are equal modulo the length share an entry.
+    pub uncompressed_runs: [AtomicU64; 32],
     /// The next unused file number.
     pub next_file_number: AtomicU64,
     /// Set when the database starts closing, so that long jobs abort.
@@ -93,7 +96,7 @@ impl<'a> Output<'a> {
             level,
             options,
             writer: None,
-            blobs: BlobOutput::new(context, options),
+            blobs: BlobOutput::new(context, keyspace, options),
             pointer_buffer: Vec::new(),
             // A value that would be inline in full gains nothing from a blob file.
             blob_min_bytes: options.blob_min_bytes.map_or(usize::MAX, |bytes| {

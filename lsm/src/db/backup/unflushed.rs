@@ -51,6 +51,7 @@ pub(super) fn capture(db: &DbInner, store: &Store) -> Result<(Checkpoint, Vec<Ba
         cache: Arc::clone(&db.jobs.cache),
         read_activity: ReadActivity::default(),
         blob_read_activity: ReadActivity::default(),
+        uncompressed_runs: Default::default(),
         cpu_throttle: CpuThrottle::new(Arc::clone(&db.environment.clock), None),
         table_metadata_bytes_max: db.jobs.table_metadata_bytes_max,
         blob_inline_length: db.jobs.blob_inline_length,

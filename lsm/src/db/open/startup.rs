@@ -169,6 +169,7 @@ fn start(
         cache: Arc::clone(&table_context.cache),
         read_activity: ReadActivity::default(),
         blob_read_activity: ReadActivity::default(),
+        uncompressed_runs: Default::default(),
         cpu_throttle: CpuThrottle::for_process(
             Arc::clone(&environment.clock),
             options.throttle_background_cpu,

@@ -167,6 +167,10 @@ impl Encoder {
         let mut alone = None;
         let is_sampling = matches!(phase, Phase::Sampling(_));
         let is_trial = matches!(phase, Phase::Trial(_));
+        if is_trial {
+            // Any candidate would gain against a value that was skipped.
+            compressor.stop_skipping();
+        }
         let is_usual = if !may_use_dictionary || is_sampling || dictionaries.is_empty() {
             let (_, payload) = alone.insert(compressor.compress(value));
             is_similar(Ratio { stored_bytes: payload.len(), raw_bytes: value.len() }, *usual_ratio)

@@ -54,6 +54,19 @@ impl BlobWriter {
         self.output.offset()
     }
 
+    /// Returns how many values in a row were stored uncompressed, among those that
+    /// [`BlobWriter::add`] has encoded without a dictionary.
+    pub fn uncompressed_run(&self) -> u64 {
+        self.encoder.compressor.uncompressed_run
+    }
+
+    /// Continues the [run](BlobWriter::uncompressed_run) of an earlier file with similar values. It
+    /// has no effect if the first value is compressible.
+    pub fn continue_run(mut self, uncompressed_run: u64) -> BlobWriter {
+        self.encoder.compressor.uncompressed_run = uncompressed_run;
+        self
+    }
+
     /// Compresses and appends a value.
     pub fn add(&mut self, value: &[u8]) -> Result<BlobPointer> {
         let value_bytes = value.len() as u32;

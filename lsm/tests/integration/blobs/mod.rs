@@ -6,4 +6,5 @@ mod dictionary_reads;
 pub(crate) mod documents;
 mod flush_ahead;
 mod garbage;
+mod incompressible;
 mod reads;
