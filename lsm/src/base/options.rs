@@ -162,6 +162,7 @@ pub struct Options {
     /// Size of one memtable in bytes, from 16 KiB to 1 GiB. Larger memtables mean fewer, larger
     /// flushes. Up to 3 memtables exist at once, and together they must fit in `memory_limit`.
     /// With `shared_resources`, that means their limit divided by their number of databases.
+    /// Memtables are flushed before they are full if they would take too much disk space.
     ///
     /// Default: `None`, which uses 1/12 of `memory_limit`, clamped to between 256 KiB and 64 MiB.
     pub write_buffer_bytes: Option<u64>,

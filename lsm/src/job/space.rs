@@ -55,6 +55,9 @@ const TARGET_BYTES_MIN: u64 = 540 * MIB;
 const TARGET_RESERVE_BYTES_MIN: u64 = 80 * MIB;
 /// The target applies only while the garbage is at least the data divided by this.
 const TARGET_GARBAGE_DIVISOR: u64 = 10;
+/// Memtables of large values are at most the distance from the live data to the target, divided by
+/// this.
+const BLOB_MEMTABLE_DIVISOR: u64 = 16;
 
 /// What a database uses at one moment.
 #[derive(Clone, Copy, Debug, Default)]
@@ -125,6 +128,17 @@ impl Usage {
         let unthrottled_bytes =
             self.target_used_bytes() + self.target_reserve_bytes() + self.data.garbage_bytes / 4;
         bytes.max(previous_bytes.min(unthrottled_bytes))
+    }
+
+    /// Returns a smaller size for the memtables, if the database overwrites large values and full
+    /// ones would leave little room for garbage under the target. Blob files would then be
+    /// collected while most of their values are live. More flushes cost little, because compactions
+    /// rewrite only the pointers.
+    pub fn blob_memtable_bytes(&self) -> Option<u64> {
+        let DataSize { file_bytes, blob_bytes, garbage_bytes, live_bytes, .. } = self.data;
+        let bytes = self.target(0).saturating_sub(live_bytes) / BLOB_MEMTABLE_DIVISOR;
+        let overwrites_blobs = garbage_bytes > file_bytes / 32 && blob_bytes > file_bytes / 8 * 7;
+        (overwrites_blobs && bytes < self.memtable_bytes).then_some(bytes)
     }
 
     /// Returns the size of the reserve under `capacity_bytes`, given the size of a step.
@@ -321,8 +335,8 @@ impl Assessment {
         // The WAL and the flushes take up to 6 memtables of the space that garbage could take.
         let is_near_target = self.target.is_some() && self.is_urgent();
         let target_share = self.usage.committed_bytes().max(TARGET_BYTES_MIN) / 32;
-        let bytes =
-            if is_near_target { self.step_bytes.min(target_share) } else { self.step_bytes };
+        let usual_bytes = self.step_bytes.min(self.usage.blob_memtable_bytes().unwrap_or(u64::MAX));
+        let bytes = if is_near_target { usual_bytes.min(target_share) } else { usual_bytes };
         (bytes < self.usage.memtable_bytes).then_some(bytes)
     }
 
@@ -389,6 +403,27 @@ mod tests {
             let bound_mib = if live_mib < 1024 { 3 * live_mib.max(200) } else { live_mib * 5 / 2 };
             assert!((2 * live_mib..=bound_mib * 91 / 100).contains(&target_mib), "{live_mib}");
         }
+    }
+
+    #[test]
+    fn memtables_shrink_only_in_a_small_database_that_overwrites_large_values() {
+        let flush_mib = |live_mib: u64, garbage_mib: u64, blob_percent: u64| {
+            let file_bytes = (live_mib + garbage_mib) * MIB;
+            let data = DataSize {
+                file_bytes,
+                blob_bytes: file_bytes / 100 * blob_percent,
+                garbage_bytes: garbage_mib * MIB,
+                live_bytes: live_mib * MIB,
+                ..DataSize::default()
+            };
+            let usage = Usage { data, memtable_bytes: 64 * MIB, ..Usage::default() };
+            let space = Assessment::new(usage, u64::MAX, u64::MAX, usage.target(0));
+            space.flush_bytes().map(|bytes| bytes / MIB)
+        };
+        assert_eq!(flush_mib(100, 20, 98), Some(27));
+        assert_eq!(flush_mib(100, 1, 98), None);
+        assert_eq!(flush_mib(100, 20, 50), None);
+        assert_eq!(flush_mib(700, 140, 98), None);
     }
 
     #[test]

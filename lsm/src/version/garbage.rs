@@ -22,6 +22,8 @@ use std::sync::Arc;
 pub struct DataSize {
     /// The size of the tables and blob files.
     pub file_bytes: u64,
+    /// The part of `file_bytes` that is in blob files.
+    pub blob_bytes: u64,
     /// The estimated part of `file_bytes` that compactions can free.
     pub garbage_bytes: u64,
     /// The estimated size of the live data: uncompressed, or as stored if that is larger.
@@ -37,6 +39,7 @@ impl std::iter::Sum for DataSize {
     fn sum<I: Iterator<Item = DataSize>>(sizes: I) -> DataSize {
         sizes.fold(DataSize::default(), |sum, size| DataSize {
             file_bytes: sum.file_bytes + size.file_bytes,
+            blob_bytes: sum.blob_bytes + size.blob_bytes,
             garbage_bytes: sum.garbage_bytes + size.garbage_bytes,
             live_bytes: sum.live_bytes.saturating_add(size.live_bytes),
             largest_step_bytes: sum.largest_step_bytes.max(size.largest_step_bytes),
@@ -75,6 +78,7 @@ impl Version {
         let live_share = (bytes - dead_bytes) as f64 / bytes.max(1) as f64;
         DataSize {
             file_bytes: bytes + unreferenced_bytes,
+            blob_bytes: self.blob_files().file_bytes(),
             garbage_bytes: dead_bytes + unreferenced_bytes,
             live_bytes: (sums.uncompressed_bytes as f64 * live_share) as u64,
             largest_step_bytes: sums.largest_step_bytes,

@@ -69,6 +69,8 @@ impl DbInner {
             0.0
         });
         self.wal.set_space_tight(!space.allows_preallocation());
+        // A segment also holds the write that fills the memtables, and preallocated space.
+        self.wal.limit_spares(usage.blob_memtable_bytes().map_or(u64::MAX, |bytes| bytes / 2 * 3));
         space
     }
 

@@ -197,6 +197,8 @@ pub struct Wal {
     needs_preallocation: AtomicBool,
     /// Set while disk space is short. Segments are then neither preallocated nor kept for reuse.
     is_space_tight: AtomicBool,
+    /// Larger segment files are not kept for reuse.
+    spare_bytes_max: AtomicU64,
     /// The size of the segment files.
     segment_file_bytes: AtomicU64,
     syncs: AtomicU64,
@@ -242,6 +244,7 @@ impl Wal {
             segment_file_bytes: AtomicU64::new(writer.file_bytes()),
             writer: Mutex::new(writer),
             is_space_tight: AtomicBool::new(false),
+            spare_bytes_max: AtomicU64::new(u64::MAX),
             group: SyncGroup::new(),
             appended: CachePadded(AtomicU64::new(start.lsn)),
             drained: CachePadded(AtomicU64::new(start.lsn)),
@@ -355,6 +358,11 @@ impl Wal {
     /// Sets whether disk space is too short for spare segments and preallocation.
     pub fn set_space_tight(&self, is_tight: bool) {
         self.is_space_tight.store(is_tight, Ordering::Relaxed);
+    }
+
+    /// Sets the size of the largest segment file that is kept for reuse.
+    pub fn limit_spares(&self, bytes_max: u64) {
+        self.spare_bytes_max.store(bytes_max, Ordering::Relaxed);
     }
 
     /// Returns the current statistics.

@@ -222,6 +222,24 @@ fn space_is_preallocated_after_the_first_sync() {
 }
 
 #[test]
+fn released_segment_is_kept_only_within_the_limit_on_spares() {
+    for (bytes_max, is_kept) in [(200_000, true), (50_000, false)] {
+        let disk: Arc<dyn Disk> = Arc::new(SimDisk::new(1));
+        let directory = Path::new("db");
+        disk.create_directory(directory).unwrap();
+        let wal = Wal::create(&disk, directory, options(256 << 10), START, &[]).unwrap();
+        wal.limit_spares(bytes_max);
+        wal.append(1, 1, &[&[7; 100_000]]).unwrap();
+        let start = wal.rotate().unwrap();
+        wal.append(2, 1, &[&[7; 100_000]]).unwrap();
+        wal.drain().unwrap();
+        wal.release(start);
+        let exists = |slot| disk.open(&name::wal(directory, slot), OpenMode::READ).is_ok();
+        assert_eq!((exists(1), exists(2)), (is_kept, true));
+    }
+}
+
+#[test]
 fn unsynced_wal_uses_buffered_io_and_detects_writeback_errors() {
     for is_synced in [false, true] {
         let sim = SimDisk::new(1);

@@ -355,6 +355,8 @@ impl Wal {
                     .spares
                     .extend(writer.segments.pop_front().map(|segment| segment.segment_file));
             }
+            let bytes_max = self.spare_bytes_max.load(Ordering::Relaxed);
+            surplus.extend(writer.spares.extract_if(.., |spare| spare.size > bytes_max));
             let spare_count = if self.is_space_tight() { 0 } else { self.options.spare_slots };
             while writer.spares.len() > spare_count {
                 surplus.extend(writer.spares.pop());
