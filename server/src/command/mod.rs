@@ -212,7 +212,8 @@ fn print_banner(settings: &Settings, identity: Identity) {
         format!("  peers    {}", settings.peer_listen),
         format!("  console  {}", crate::console::url(settings)),
         format!("  data     {}", escape_message(&settings.data.display().to_string())),
-        "  try      treering put oak '600 years'; treering get oak; treering status".to_owned(),
+        format!("  try      export TREERING_NODE='{}'", settings.listen),
+        "           treering put oak '600 years'; treering get oak; treering status".to_owned(),
     ];
     if let Err(error) = output::print(banner.join("\n") + "\n") {
         tracing::warn!("{}", error.message);

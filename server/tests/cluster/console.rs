@@ -61,6 +61,13 @@ fn data_routes(keyspace: &Value) -> [String; 3] {
 }
 
 #[test]
+fn banner_points_its_examples_at_the_node() {
+    let mut node = NodeProcess::new(&[]);
+    let command = format!("export TREERING_NODE='{}'\n", node.client_address);
+    node.launch_in_background().expect(&command);
+}
+
+#[test]
 fn banner_names_a_page_that_needs_no_other_host() {
     let mut node = NodeProcess::new(&[]);
     let url = format!("console  http://{}/console/\n", node.client_address);
