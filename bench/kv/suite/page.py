@@ -11,6 +11,7 @@ from plan import (
     IDLE,
     IDLE_KEYSPACE_COUNT,
     MEASUREMENTS,
+    PUTS,
     MIB,
     RELEASES,
     ROWS,
@@ -118,7 +119,9 @@ def origins(results: Results) -> str:
     by_machine: dict[str, list[tuple[str, Origin]]] = {}
     for setup in Setup:
         for (measurement, data_set), entry in lines_of(results, setup).items():
-            name = f"{measurement.title} (`{data_set.name}`)"
+            # Only puts appear in several sections.
+            section = f"{SECTIONS[setup]}, " if measurement is PUTS else ""
+            name = f"{measurement.title} ({section}`{data_set.name}`)"
             by_machine.setdefault(entry.origin.machine, []).append((name, entry.origin))
     if not by_machine:
         return "No results have been recorded."
