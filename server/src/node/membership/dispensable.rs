@@ -10,6 +10,8 @@ use treering_cli::status::diagnosis::fold_gauge;
 use treering_replication::cluster::RAFT;
 use treering_replication::quorum::metrics::TABLETS_REBUILDING;
 
+const CORRUPT: &str = "has corrupt data too";
+
 /// Returns why the data of `node` is still needed, or `None` if the other nodes can replace it.
 pub(crate) fn obstacle(status: &StatusResponse, node: u64) -> Option<String> {
     let voters = || status.nodes.iter().filter(|it| it.is_voter);
@@ -38,17 +40,19 @@ fn keyspace_obstacle(
         if is_raft && set.len() == 2 {
             return Some(format!("tablets of keyspace {name:?} would lose their majority"));
         }
-        set.iter().filter(|id| **id != node).find_map(|id| {
-            let fault = fault(status.nodes.iter().find(|it| it.id == *id))?;
-            Some(format!("node {id} shares tablets of keyspace {name:?} with it, and {fault}"))
-        })
+        let others = set.iter().filter(|id| **id != node);
+        let faults =
+            others.filter_map(|id| Some((id, fault(status.nodes.iter().find(|it| it.id == *id))?)));
+        // Two corrupt replicas leave the third without a leader, which makes its node degraded.
+        let (id, fault) = faults.min_by_key(|(_, fault)| *fault != CORRUPT)?;
+        Some(format!("node {id} shares tablets of keyspace {name:?} with it, and {fault}"))
     })
 }
 
 fn fault(node: Option<&NodeStatus>) -> Option<&'static str> {
     let Some(node) = node else { return Some("has not been replaced yet") };
     if node.corrupt_ranges > Some(0) || fold_gauge(node, TABLETS_REBUILDING, u64::max) > 0 {
-        return Some("has corrupt data too");
+        return Some(CORRUPT);
     }
     let is_old = node.corrupt_ranges.is_none();
     unfitness(node).or(is_old.then_some("cannot report corruption until all nodes are upgraded"))
@@ -99,6 +103,15 @@ mod tests {
             assert!(at(2).starts_with("node 3 shares tablets"), "{}", at(2));
             assert_eq!([at(0), at(3)], ["", ""]);
         }
+    }
+
+    #[test]
+    fn corrupt_replica_is_named_before_a_degraded_one() {
+        let obstacle = obstacle_after(RAFT, |status| {
+            status.nodes[1].trouble = "raft replicas without a leader: 1".to_owned();
+            status.nodes[2].corrupt_ranges = Some(1);
+        });
+        assert!(obstacle.starts_with("node 3 ") && obstacle.ends_with(CORRUPT), "{obstacle}");
     }
 
     #[test]
