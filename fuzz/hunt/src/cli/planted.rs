@@ -123,7 +123,7 @@ mod instrumented {
             .env(PLANTED_VARIABLE, name)
             .args(["planted", "--secs", &arguments.secs.to_string()])
             .stdout(Stdio::piped())
-            .stderr(Stdio::null())
+            .stderr(if name == NO_BUG { Stdio::inherit() } else { Stdio::null() })
             .spawn()
             .map_err(|error| format!("cannot start a process for {name}: {error}"))?;
         let lines = stdout_lines(&mut child);

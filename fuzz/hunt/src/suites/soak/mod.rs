@@ -60,7 +60,7 @@ struct Sizes {
 impl Sizes {
     fn for_duration(duration: Duration) -> Sizes {
         let (image_bytes, keys) =
-            if duration >= LONG_DURATION { (256 << 20, 50_000) } else { (96 << 20, 10_000) };
+            if duration >= LONG_DURATION { (384 << 20, 50_000) } else { (96 << 20, 10_000) };
         Sizes { image_bytes, layout: LedgerLayout { threads: 2, keys, value_bytes: 400 } }
     }
 }
