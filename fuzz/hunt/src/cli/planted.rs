@@ -64,8 +64,11 @@ mod instrumented {
     /// crash could not be attributed to the planted bug.
     const NO_BUG: &str = "none";
 
+    /// No suite catches this bug. A scripted test in `failures::sloppy` checks it instead.
+    const SCRIPTED_BUG: &str = "held-records-ignored";
+
     /// The bugs that `--quick` skips. They need a separate build, or take many cases to trigger.
-    const SLOW_BUGS: [&str; 11] = [
+    const SLOW_BUGS: [&str; 10] = [
         "batch-published-early",
         "drained-before-written",
         "incarnation-not-renewed",
@@ -74,7 +77,6 @@ mod instrumented {
         "switch-not-fenced",
         "duplicate-coordinated",
         "read-during-rebuild",
-        "held-records-ignored",
         "release-keeps-incarnation",
         "request-on-wrong-shard",
     ];
@@ -88,6 +90,7 @@ mod instrumented {
                 && !(arguments.quick && SLOW_BUGS.contains(&bug.0))
         };
         let all = lsm_bugs::BUGS.iter().chain(replication_bugs::BUGS);
+        let all = all.filter(|(name, _)| *name != SCRIPTED_BUG);
         let bugs: Vec<&(&str, &str)> = all.clone().filter(is_selected).collect();
         if bugs.is_empty() {
             let names: Vec<&str> = all.map(|(name, _)| *name).collect();
@@ -252,7 +255,7 @@ mod instrumented {
     fn expected_suite(name: &str) -> Option<u8> {
         Some(match name {
             "substitute-not-synced" | "release-keeps-incarnation" => SLOPPY_CLUSTERS_SUITE,
-            "held-records-ignored" | "released-undelivered" => SLOPPY_CLUSTERS_SUITE,
+            "released-undelivered" => SLOPPY_CLUSTERS_SUITE,
             "rebuild-skips-copy" => REBUILD_SUITE,
             _ if name.starts_with("raft-") => RAFT_CLUSTERS_SUITE,
             _ if replication_bugs::BUGS.iter().any(|(bug, _)| *bug == name) => CLUSTERS_SUITE,
