@@ -90,7 +90,7 @@ fn idle_traffic_and_detection_time_hold_at_100_nodes() {
 }
 
 #[test]
-#[ignore = "takes about 15 minutes"]
+#[ignore = "takes 15 to 45 minutes"]
 fn idle_traffic_and_detection_time_hold_at_500_nodes() {
     check_sizes(&[10, 100, 500], 20, 120);
 }
