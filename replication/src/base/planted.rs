@@ -114,6 +114,36 @@ bugs! {
         "a new leader looks up only the receipts of the operations that it has proposed itself";
     RaftSettledEarly = "raft-settled-early":
         "a tablet move finishes although the group's voters have not changed";
+    TxnLateCommit = "raft-txn-late-commit":
+        "a coordinator commits an attempt that it has reported as aborted";
+    TxnDuplicatedPrepare = "raft-txn-duplicated-prepare":
+        "a participant applies a commit again to the intent of a duplicated prepare";
+    TxnDeposedLeaderAborts = "raft-txn-deposed-leader-aborts":
+        "a deposed leader reports the attempts of its successor as aborted";
+    TxnDecisionNotInherited = "raft-txn-decision-not-inherited":
+        "a new leader ignores the decisions of earlier leaders";
+    TxnDecisionDeletedEarly = "raft-txn-decision-deleted-early":
+        "a coordinator deletes its decision once the first participant has applied it";
+    TxnLocksNotInherited = "raft-txn-locks-not-inherited":
+        "a new leader does not lock the keys of the stored intents";
+    TxnLocksExpire = "raft-txn-locks-expire":
+        "a participant releases an old lock without asking its coordinator";
+    TxnReadsNotLocked = "raft-txn-reads-not-locked":
+        "a write does not wait for the transactions that have read its key";
+    TxnWriteIgnoresLocks = "raft-txn-write-ignores-locks":
+        "a write within one partition does not wait for locks";
+    TxnReadIgnoresIntents = "raft-txn-read-ignores-intents":
+        "a read does not wait for the intents on its keys";
+    TxnStateNotLoaded = "raft-txn-state-not-loaded":
+        "a replica has no intents and decisions after a restart or a snapshot";
+    StreamSkipsDeletes = "raft-stream-skips-deletes":
+        "an entry that starts with a deletion is left out of the change stream";
+    StreamPositionOmitted = "raft-stream-position-omitted":
+        "a transaction's changes take the position of its version, which consumers have passed";
+    StreamNotInSnapshot = "raft-stream-not-in-snapshot":
+        "a snapshot lacks the retained changes";
+    HistoryLossIgnored = "raft-history-loss-ignored":
+        "a leader does not record a recovery, so consumers continue after lost writes";
 }
 
 /// The enabled bug's index in `BUGS` plus 1, or 0 if no bug is enabled.

@@ -8,7 +8,7 @@
 //! The checksum covers everything before it. Without it, a flipped bit could make a node drop a
 //! keyspace. Versions up to 0.2.0 would ignore an extension, so its seed makes them reject it.
 
-use super::exclusion::Extension;
+use super::extension::Extension;
 use crate::base::coding::put_postcard;
 use serde::Serialize;
 use serde::de::DeserializeOwned;

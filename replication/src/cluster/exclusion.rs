@@ -5,16 +5,15 @@
 //! live, and a wrong exclusion loses nothing. The [`healing`](crate::healing) module decides when a
 //! node is excluded and when it is readmitted.
 //!
-//! Versions up to 0.2.0 would derive other states from the same commands. A state that has
-//! exclusions or nodes in maintenance therefore has an [`Extension`], which makes its encodings
-//! invalid for those versions. All other states are encoded as before.
+//! Versions up to 0.2.0 would derive other states from the same commands. Exclusions and nodes in
+//! maintenance are therefore stored in the [`extension`](super::extension).
 
 use super::{Cluster, Keyspace, Tablet};
 use crate::base::error::{Error, Result};
 use crate::base::ids::{KeyspaceId, NodeId};
 use crate::placement::{NodeSpec, ReplicationFactor, Spread};
 use serde::{Deserialize, Serialize};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 /// A change of the exclusions: one entry of the metadata log.
 ///
@@ -46,13 +45,6 @@ pub enum HealingCommand {
         /// Whether the maintenance starts.
         is_on: bool,
     },
-}
-
-/// The part of the state that follows the released fields in an encoding, unless it is empty.
-#[derive(Debug, Default, Deserialize, PartialEq, Serialize)]
-pub(super) struct Extension {
-    excluded: BTreeMap<KeyspaceId, BTreeSet<NodeId>>,
-    maintenance: BTreeSet<NodeId>,
 }
 
 /// Returns `nodes` with weight 0 for those in `excluded`.
@@ -174,22 +166,5 @@ impl Cluster {
     /// fit.
     pub(crate) fn spread(&self, of: &Keyspace, excluded: &BTreeSet<NodeId>) -> Option<Spread> {
         Spread::of(&without(&self.node_list(), excluded), &of.settings.factor).ok()
-    }
-
-    pub(super) fn extension(&self) -> Option<Extension> {
-        let keyspaces = self.keyspaces().filter(|(_, keyspace)| !keyspace.excluded.is_empty());
-        let excluded = keyspaces.map(|(id, keyspace)| (id, keyspace.excluded.clone())).collect();
-        Some(Extension { excluded, maintenance: self.maintenance.clone() })
-            .filter(|extension| *extension != Extension::default())
-    }
-
-    pub(super) fn set_extension(&mut self, mut extension: Extension) {
-        self.maintenance = extension.maintenance;
-        for (id, keyspace) in &mut self.keyspaces {
-            let excluded = extension.excluded.remove(id).unwrap_or_default();
-            if keyspace.excluded != excluded {
-                Keyspace::make_mut(keyspace).excluded = excluded;
-            }
-        }
     }
 }

@@ -6,6 +6,7 @@
 
 use super::consensus::FOUNDING_EPOCH;
 use super::exclusion::{take_allowed, without};
+use super::features::ChangeRetention;
 use super::tablet::{Phase, Tablet};
 use crate::base::error::{Error, Result};
 use crate::base::ids::{Epoch, NodeId, TabletId};
@@ -62,6 +63,9 @@ pub struct Keyspace {
     /// The nodes that the goal avoids. Only the encodings of the cluster state store them.
     #[serde(skip)]
     pub(super) excluded: BTreeSet<NodeId>,
+    /// It is stored like `excluded`.
+    #[serde(skip)]
+    pub(super) retention: Option<ChangeRetention>,
     #[serde(skip)]
     progress: ProgressCache,
 }
@@ -128,7 +132,15 @@ impl Keyspace {
         let tablets =
             goal.lists().map(|(_, replicas)| Tablet::settled(replicas.to_vec(), epoch)).collect();
         let (goal, progress) = (Arc::new(goal), ProgressCache::default());
-        Ok(Keyspace { settings, goal, tablets, old_factor: None, excluded, progress })
+        Ok(Keyspace {
+            settings,
+            goal,
+            tablets,
+            old_factor: None,
+            excluded,
+            retention: None,
+            progress,
+        })
     }
 
     /// Returns whether the keyspace satisfies the invariants that commands maintain. Used to

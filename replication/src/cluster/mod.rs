@@ -42,6 +42,8 @@ mod consensus;
 mod delta;
 mod encoding;
 mod exclusion;
+mod extension;
+mod features;
 mod keyspace;
 mod swap;
 mod tablet;
@@ -52,6 +54,7 @@ pub use command::{Command, Outcome};
 pub use consensus::RAFT;
 pub(crate) use consensus::{FOUNDING_EPOCH, GROUP};
 pub use exclusion::HealingCommand;
+pub use features::{ChangeRetention, FeatureCommand};
 pub use keyspace::{Keyspace, NAME_BYTES_MAX, RETRY_MS, Settings};
 pub use swap::ReplicaSwap;
 pub use tablet::{Phase, ReplicaSet, Tablet};
@@ -84,6 +87,9 @@ pub struct Cluster {
     /// The nodes for which no rebuild starts. Only [`Cluster::encode`] stores them.
     #[serde(skip)]
     maintenance: BTreeSet<NodeId>,
+    /// Only [`Cluster::encode`] stores it.
+    #[serde(skip)]
+    has_extended_raft: bool,
 }
 
 impl Cluster {

@@ -179,6 +179,7 @@ impl protocol::Engine for ReleasedEngine {
             sloppy_quorums,
             groups,
             versions,
+            extended_raft: false,
         }
     }
 

@@ -250,6 +250,9 @@ impl From<new::Request> for Submission {
             }
             new::Request::Transaction(it) => Submission::Ordered(OrderedRequest::Transaction(it)),
             new::Request::Changes(it) => Submission::Ordered(OrderedRequest::Changes(it)),
+            new::Request::Distributed(_) | new::Request::Feed(_) | new::Request::Bounds(_) => {
+                unreachable!("no released engine has the capability for this request")
+            }
         }
     }
 }
@@ -381,7 +384,7 @@ impl From<new::Response> for OrderedResponse {
             new::Response::Changes(page) => Self::Changes(page),
             new::Response::Gap { oldest } => Self::Gap { oldest },
             new::Response::Error(error) => Self::Refused(error),
-            new::Response::Written(_) => Self::Refused(wrong_kind()),
+            _ => Self::Refused(wrong_kind()),
         }
     }
 }

@@ -56,6 +56,12 @@ fn admit(
         if !capabilities.versions {
             return Err(RequestError::no_versions(&settings.name, engine));
         }
+        if !capabilities.extended_raft
+            && matches!(request, Request::Distributed(_) | Request::Feed(_) | Request::Bounds(_))
+        {
+            let feature = "transactions across partitions or change streams";
+            return Err(RequestError::unsupported(engine, feature));
+        }
     } else if let Some(feature) = missing_feature(request, capabilities) {
         return Err(RequestError::unsupported(engine, feature));
     }
@@ -71,7 +77,7 @@ fn missing_feature(request: &Request, has: Capabilities) -> Option<&'static str>
     let (level, mode) = match request {
         Request::Read(read) => (read.level, read.mode),
         Request::Write(write) | Request::Group(write) => (write.level, write.mode),
-        Request::Transaction(_) | Request::Changes(_) => return None,
+        _ => return None,
     };
     Some(match (level, request) {
         (Level::Linearizable, _) if !has.linearizable => "linearizable reads and writes",

@@ -210,6 +210,28 @@ impl<'a> EngineContext<'a> {
         self.outputs.push_other(Output::Redirect { shard, from, message: bytes.into() });
     }
 
+    /// Sends the message that `write` appends to the engine that owns a tablet of any keyspace. It
+    /// may be on this node.
+    pub(crate) fn send_to_tablet(
+        &mut self,
+        to: NodeId,
+        (keyspace, tablet): (KeyspaceId, TabletId),
+        write: impl FnOnce(&mut Vec<u8>),
+    ) {
+        let message = self.arena.alloc(|bytes| {
+            put_envelope(bytes, self.cluster.epoch(), keyspace);
+            write(bytes);
+        });
+        if to != self.node {
+            return self.queue(to, message);
+        }
+        let shard = match self.shard.index {
+            0 => 0,
+            _ => shard_of_tablet(keyspace, tablet, self.shard.count),
+        };
+        self.outputs.push_other(Output::Redirect { shard, from: to, message });
+    }
+
     /// Returns the recorder for the requests that this node serves as a replica. Load balancing
     /// and autoscaling use these counts.
     #[inline]

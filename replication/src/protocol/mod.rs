@@ -75,6 +75,9 @@ pub struct Capabilities {
     /// The writes of a tablet have a total order, which [`Request::Transaction`],
     /// [`Request::Changes`] and reads with a session token require.
     pub versions: bool,
+    /// [`Request::Distributed`], [`Request::Feed`] and [`Request::Bounds`]. Only the `raft` engine
+    /// has them.
+    pub(crate) extended_raft: bool,
 }
 
 /// A fast path for point reads that bypasses the node's state machine. Any number of threads can

@@ -51,7 +51,8 @@ pub enum Output {
     },
     /// Proposes a command to the metadata log. It may be dropped if the log is unreachable.
     Propose(Command),
-    /// Passes an [`Input::Message`](crate::node::Input::Message) to another shard of this node.
+    /// Passes an [`Input::Message`](crate::node::Input::Message) to a shard of this node, which
+    /// may be the same one. An undivided node is shard 0.
     Redirect {
         /// The index of that shard.
         shard: usize,

@@ -9,14 +9,25 @@
 //!          1 | key | version u64       a deletion
 //!          2 | operation u64 | result  a receipt
 //!          3 | key | expiry u64        a removal from the expiry index
+//!          4 | slot varint | item      a put of resident data
+//!          5 | slot varint             a deletion of resident data
+//!          6 | version u64 | u64       the position of the following writes with that version
+//!          7 | record, or empty        the old value of the following write
+//!          8                           the change stream retains the writes of this batch
+//!          9 | position u64            a deletion of the retained changes up to a position
 //! ```
+//!
+//! The effects from 4 on require [`has_extended_raft`](crate::cluster::Cluster::has_extended_raft).
+//! The change stream stores a batch with only the effects 0, 1, 6 and 7.
 
-use super::layout::put_record_head;
+use super::layout::{decode_record, put_record_head};
+use super::resident::Slot;
 use crate::base::arena::BytesArena;
 use crate::base::coding::{
     put_bytes, put_postcard, put_varint, take_bytes, take_u8, take_u64, take_varint,
 };
-use crate::request::{TransactionResult, Version, VersionedValue};
+use crate::request::{FeedChange, KeyChange, TransactionResult, Version, VersionedValue};
+use crate::storage::Key;
 use crate::version::OperationId;
 use bytes::Bytes;
 
@@ -24,6 +35,12 @@ const PUT: u8 = 0;
 const DELETE: u8 = 1;
 const RECEIPT: u8 = 2;
 const UNINDEX: u8 = 3;
+const SET: u8 = 4;
+const CLEAR: u8 = 5;
+const PLACE: u8 = 6;
+const OLD: u8 = 7;
+const RETAIN: u8 = 8;
+const TRIM: u8 = 9;
 
 /// A builder does not reuse a larger buffer.
 const KEPT_BYTES_MAX: usize = 2 << 10;
@@ -35,6 +52,12 @@ pub(super) enum Effect<B = Bytes> {
     Delete { key: B, version: Version },
     Receipt { operation: OperationId, result: B },
     Unindex { key: B, expires_ms: u64 },
+    Set { slot: Slot, item: B },
+    Clear { slot: Slot },
+    Place { version: Version, position: Version },
+    Old { record: B },
+    Retain,
+    Trim { position: Version },
 }
 
 impl<B> Effect<B> {
@@ -49,6 +72,15 @@ impl<B> Effect<B> {
                 Effect::Receipt { operation: OperationId(take_u64(rest)?), result: take(rest)? }
             }
             UNINDEX => Effect::Unindex { key: take(rest)?, expires_ms: take_u64(rest)? },
+            SET => Effect::Set { slot: Slot(take_varint(rest)?), item: take(rest)? },
+            CLEAR => Effect::Clear { slot: Slot(take_varint(rest)?) },
+            PLACE => Effect::Place {
+                version: Version(take_u64(rest)?),
+                position: Version(take_u64(rest)?),
+            },
+            OLD => Effect::Old { record: take(rest)? },
+            RETAIN => Effect::Retain,
+            TRIM => Effect::Trim { position: Version(take_u64(rest)?) },
             _ => return None,
         })
     }
@@ -84,6 +116,54 @@ impl<'a> Batch<'a> {
     pub(super) fn effects(&self) -> impl Iterator<Item = Effect> + use<'a> {
         let (data, mut rest) = (self.data, self.effects);
         std::iter::from_fn(move || Effect::take(&mut rest, |bytes| data.slice_ref(bytes)))
+    }
+
+    /// Appends the encoding that the change stream stores.
+    pub(super) fn put_changes(&self, bytes: &mut Vec<u8>) {
+        bytes.extend_from_slice(&self.data[..self.data.len() - self.effects.len()]);
+        let (mut start, mut rest) = (self.effects, self.effects);
+        while Effect::take(&mut rest, |_| ()).is_some() {
+            if matches!(start[0], PUT | DELETE | PLACE | OLD) {
+                bytes.extend_from_slice(&start[..start.len() - rest.len()]);
+            }
+            start = rest;
+        }
+    }
+
+    /// Visits the writes of the stored keys for which `is_wanted` holds. Returns `None` if one is
+    /// malformed.
+    pub(super) fn for_each_change(
+        &self,
+        is_wanted: impl Fn(&[u8]) -> bool,
+        mut visit: impl FnMut(FeedChange),
+    ) -> Option<()> {
+        let (mut place, mut old) = (None, None);
+        for effect in self.effects() {
+            let (key, version, value, expires) = match effect {
+                Effect::Put { key, record } => {
+                    let record = decode_record(record)?;
+                    (key, record.version, Some(record.value), record.expires)
+                }
+                Effect::Delete { key, version } => (key, version, None, None),
+                Effect::Place { version, position } => {
+                    place = Some((version, position));
+                    continue;
+                }
+                Effect::Old { record } => {
+                    old = Some(if record.is_empty() { None } else { Some(decode_record(record)?) });
+                    continue;
+                }
+                _ => continue,
+            };
+            let old = old.take();
+            if is_wanted(&key) {
+                let position = place.filter(|it| it.0 == version).map_or(version, |it| it.1);
+                let change =
+                    KeyChange { key: Key::from_stored(key).ok()?, version, value, expires };
+                visit(FeedChange { change, position, old });
+            }
+        }
+        Some(())
     }
 
     /// Returns the receipt that ends the batch, if that continues `generation`. Such a receipt
@@ -123,9 +203,23 @@ impl BatchBuilder {
     pub(super) fn write(&mut self, key: &[u8], value: Option<&VersionedValue>, version: Version) {
         self.bytes.push(if value.is_some() { PUT } else { DELETE });
         put_bytes(&mut self.bytes, key);
-        let Some(value) = value else {
-            return self.bytes.extend_from_slice(&version.0.to_le_bytes());
-        };
+        match value {
+            Some(value) => self.put_record(value),
+            None => self.bytes.extend_from_slice(&version.0.to_le_bytes()),
+        }
+    }
+
+    /// Adds the value that the next write replaces.
+    pub(super) fn old_value(&mut self, value: Option<&VersionedValue>) {
+        self.bytes.push(OLD);
+        match value {
+            Some(value) => self.put_record(value),
+            None => put_bytes(&mut self.bytes, &[]),
+        }
+    }
+
+    #[inline(always)]
+    fn put_record(&mut self, value: &VersionedValue) {
         self.scratch.clear();
         put_record_head(&mut self.scratch, value);
         // Leave room for a receipt, so that it does not double the buffer of a large value.
@@ -136,20 +230,50 @@ impl BatchBuilder {
     }
 
     pub(super) fn receipt(&mut self, operation: OperationId, result: &TransactionResult) {
-        self.scratch.clear();
-        put_postcard(&mut self.scratch, result);
         self.bytes.push(RECEIPT);
         self.bytes.extend_from_slice(&operation.0.to_le_bytes());
+        self.put_encoded(result);
+    }
+
+    pub(super) fn set(&mut self, slot: Slot, item: &impl serde::Serialize) {
+        self.bytes.push(SET);
+        put_varint(&mut self.bytes, slot.0);
+        self.put_encoded(item);
+    }
+
+    #[inline(always)]
+    fn put_encoded(&mut self, value: &impl serde::Serialize) {
+        self.scratch.clear();
+        put_postcard(&mut self.scratch, value);
         put_bytes(&mut self.bytes, &self.scratch);
         if self.scratch.capacity() > KEPT_BYTES_MAX {
             self.scratch = Vec::new();
         }
     }
 
-    pub(super) fn unindex(&mut self, key: &[u8], expires_ms: u64) {
-        self.bytes.push(UNINDEX);
-        put_bytes(&mut self.bytes, key);
-        self.bytes.extend_from_slice(&expires_ms.to_le_bytes());
+    /// Adds an effect whose byte strings are already encoded.
+    pub(super) fn push(&mut self, effect: Effect<&[u8]>) {
+        let mut put = |kind, slot: Option<Slot>, before: &[&[u8]], numbers: &[u64]| {
+            self.bytes.push(kind);
+            slot.into_iter().for_each(|slot| put_varint(&mut self.bytes, slot.0));
+            before.iter().for_each(|string| put_bytes(&mut self.bytes, string));
+            numbers.iter().for_each(|it| self.bytes.extend_from_slice(&it.to_le_bytes()));
+        };
+        match effect {
+            Effect::Put { key, record } => put(PUT, None, &[key, record], &[]),
+            Effect::Delete { key, version } => put(DELETE, None, &[key], &[version.0]),
+            Effect::Receipt { operation, result } => {
+                put(RECEIPT, None, &[], &[operation.0]);
+                put_bytes(&mut self.bytes, result);
+            }
+            Effect::Unindex { key, expires_ms } => put(UNINDEX, None, &[key], &[expires_ms]),
+            Effect::Set { slot, item } => put(SET, Some(slot), &[item], &[]),
+            Effect::Clear { slot } => put(CLEAR, Some(slot), &[], &[]),
+            Effect::Place { version, position } => put(PLACE, None, &[], &[version.0, position.0]),
+            Effect::Old { record } => put(OLD, None, &[record], &[]),
+            Effect::Retain => put(RETAIN, None, &[], &[]),
+            Effect::Trim { position } => put(TRIM, None, &[], &[position.0]),
+        }
     }
 
     pub(super) fn finish(&mut self, version: Version, arena: &mut BytesArena) -> Bytes {
@@ -165,23 +289,24 @@ impl BatchBuilder {
 impl crate::base::coding::Reencode {
     /// Re-encodes a stored log entry, including the records and receipts of its batch.
     pub fn raft_log_entry(bytes: &Bytes) -> Option<Vec<u8>> {
-        use super::layout::{decode_record, decode_state, encode_state};
+        use super::layout::{decode_state, encode_state};
         let mut entry = super::consensus::Entry::decode(1, bytes)?;
         if entry.is_config {
             entry.data = encode_state(&decode_state::<super::config::Config>(&entry.data)?);
         } else if !entry.data.is_empty() {
             let batch = Batch::decode(&entry.data)?;
             let mut builder = BatchBuilder::new(batch.generation);
-            for effect in batch.effects() {
+            let mut rest = batch.effects;
+            while let Some(effect) = Effect::take(&mut rest, |bytes| bytes) {
                 match effect {
                     Effect::Put { key, record } => {
-                        builder.write(&key, Some(&decode_record(record)?), batch.version);
+                        let value = decode_record(batch.data.slice_ref(record))?;
+                        builder.write(key, Some(&value), batch.version);
                     }
-                    Effect::Delete { key, version } => builder.write(&key, None, version),
                     Effect::Receipt { operation, result } => {
-                        builder.receipt(operation, &postcard::from_bytes(&result).ok()?);
+                        builder.receipt(operation, &postcard::from_bytes(result).ok()?);
                     }
-                    Effect::Unindex { key, expires_ms } => builder.unindex(&key, expires_ms),
+                    effect => builder.push(effect),
                 }
             }
             entry.data = builder.finish(batch.version, &mut BytesArena::default());
@@ -205,17 +330,28 @@ mod tests {
         builder.write(b"a", Some(&value), Version(7));
         builder.write(b"b", None, Version(7));
         builder.receipt(OperationId(5), &TransactionResult { verdict, version: Version(7) });
-        builder.unindex(b"c", 4);
+        builder.push(Effect::Unindex { key: b"c", expires_ms: 4 });
+        builder.set(Slot::STREAM, &9u8);
+        builder.push(Effect::Clear { slot: Slot::INTENTS });
+        builder.push(Effect::Place { version: Version(5), position: Version(6) });
+        builder.old_value(Some(&value));
+        builder.old_value(None);
+        builder.push(Effect::Retain);
+        builder.push(Effect::Trim { position: Version(2) });
         let bytes = builder.finish(Version(7), &mut BytesArena::default());
-        let expected: [&[u8]; 5] = [
+        let expected: [&[u8]; 9] = [
             b"\x07\0\0\0\0\0\0\0\x03",
             b"\0\x01a\x0a\x07\0\0\0\0\0\0\0\x09v",
             b"\x01\x01b\x07\0\0\0\0\0\0\0",
             b"\x02\x05\0\0\0\0\0\0\0\x09\0\x01\x01\x01v\x07\x01\x09\x07",
             b"\x03\x01c\x04\0\0\0\0\0\0\0",
+            b"\x04\x01\x01\x09\x05\x80\x80\x80\x80\x10",
+            b"\x06\x05\0\0\0\0\0\0\0\x06\0\0\0\0\0\0\0",
+            b"\x07\x0a\x07\0\0\0\0\0\0\0\x09v\x07\0",
+            b"\x08\x09\x02\0\0\0\0\0\0\0",
         ];
         assert_eq!(bytes, expected.concat());
-        assert_eq!(Batch::decode(&bytes).unwrap().effects().count(), 4);
+        assert_eq!(Batch::decode(&bytes).unwrap().effects().count(), 11);
         assert!(Batch::decode(&bytes.slice(..bytes.len() - 1)).is_none());
     }
 }

@@ -46,6 +46,6 @@ impl Disk {
 
 /// Returns whether `request` can store a value. The engine turns every write into a transaction.
 pub(super) fn adds_data(request: &Request) -> bool {
-    let stores = |step: &Step| matches!(step, Step::Put { .. } | Step::Increment { .. });
-    matches!(request, Request::Transaction(it) if it.steps.iter().any(stores))
+    let stores = |step: &Step| !matches!(step, Step::Get(_) | Step::Delete(_));
+    request.transaction().is_some_and(|it| it.steps.iter().any(stores))
 }

@@ -1,6 +1,7 @@
 //! This node's part in the group of one tablet: loads its replica, and creates, recovers or deletes
 //! it as the cluster state requires.
 
+use super::commit::CommitMessage;
 use super::config::{Config, Member};
 use super::confirmation::Claim;
 use super::consensus::RaftMessage;
@@ -15,7 +16,7 @@ use super::writer::Writer;
 use crate::base::ids::{Epoch, NodeId};
 use crate::cluster::{FOUNDING_EPOCH, Phase};
 use crate::storage::{
-    Change, ColumnFamily, PageLimits, Span, StoreError, StoreRequest, StoreResponse,
+    Change, ColumnFamily, PageLimits, Span, StoreError, StoreRequest, StoreResponse, StoreResult,
 };
 
 /// After this time, a corrupt range that is still reported may be a new one with the same bounds.
@@ -47,6 +48,30 @@ pub(super) struct Group {
     shared_repairs: Vec<((ColumnFamily, Span), u64)>,
     /// The group is in the engine's list for the next tick.
     pub(super) is_active: bool,
+}
+
+fn read_page(io: &mut Io<'_, '_>, purpose: Purpose, span: Span) {
+    let limits = PageLimits::bytes(io.shared.limits.page_bytes as usize);
+    io.store(purpose, StoreRequest::Scan(io.state(), span, limits));
+}
+
+fn read_log(io: &mut Io<'_, '_>, opening: &Opening) {
+    read_page(io, Purpose::Load, layout::log_span(io.tablet, opening.next_index(), u64::MAX));
+}
+
+/// Handles a page of the resident data, or its corruption, and continues loading.
+fn load_resident(io: &mut Io<'_, '_>, opening: &mut Opening, response: StoreResult) {
+    if let Ok(StoreResponse::Page { entries, is_last }) = response {
+        opening.resident.load(&entries);
+        if let Some((key, _)) = entries.last().filter(|_| !is_last) {
+            let rest = layout::resident_span(io.tablet).after(key);
+            return read_page(io, Purpose::LoadResident, rest);
+        }
+    } else {
+        (opening.is_corrupt, opening.resident.is_corrupt) =
+            (true, io.cx.cluster.has_extended_raft());
+    }
+    read_log(io, opening);
 }
 
 impl Group {
@@ -103,7 +128,9 @@ impl Group {
                 };
                 let applied = applied.as_ref().map(|it| layout::decode_state(it));
                 let applied = applied.unwrap_or(Some(Applied::default()))?;
-                Box::new(Opening { state, log, applied, ..Opening::default() })
+                read_page(io, Purpose::LoadResident, layout::resident_span(io.tablet));
+                let opening = Opening { state, log, applied, ..Opening::default() };
+                return Some(Role::Loading(Some(Box::new(opening))));
             }
             (Role::Loading(Some(mut opening)), StoreResponse::Page { entries, is_last }) => {
                 let entries = decode_entries(&entries)?;
@@ -126,12 +153,7 @@ impl Group {
             }
             _ => return None,
         };
-        let span = layout::log_span(io.tablet, opening.next_index(), u64::MAX);
-        let page_bytes = io.shared.limits.page_bytes as usize;
-        io.store(
-            Purpose::Load,
-            StoreRequest::Scan(io.state(), span, PageLimits::bytes(page_bytes)),
-        );
+        read_log(io, &opening);
         Some(Role::Loading(Some(opening)))
     }
 
@@ -223,6 +245,12 @@ impl Group {
         }
     }
 
+    pub(super) fn receive_commit(&mut self, io: &mut Io<'_, '_>, message: CommitMessage) {
+        if let Role::Replica(replica) = &mut self.role {
+            replica.receive_commit(io, &self.writer, message);
+        }
+    }
+
     /// Handles a message that does not carry a client request or its reply.
     pub(super) fn receive(&mut self, io: &mut Io<'_, '_>, from: NodeId, message: Message) {
         if let Message::Survivor { since, recency } = message {
@@ -233,6 +261,9 @@ impl Group {
             Message::Probe => replica.on_probe(),
             Message::PageRequest(request) => replica.on_page_request(io, from, request),
             Message::Page(page) => replica.on_page(io, &mut self.writer, page),
+            Message::Commit(message) => replica.receive_commit(io, &self.writer, *message),
+            Message::LogRequest { end } => replica.on_log_request(io, from, end),
+            Message::LogPage(page) => replica.on_log_page(page),
             _ => {}
         }
     }
@@ -279,7 +310,12 @@ impl Group {
                 self.role = self.open(io, opening).unwrap_or(Role::Unusable);
                 self.follow_placement(io);
             }
-            (Purpose::Load | Purpose::LoadReceipts, _) => {
+            (Purpose::LoadResident, Role::Loading(Some(opening)))
+                if matches!(response, Ok(_) | Err(StoreError::Corruption)) =>
+            {
+                load_resident(io, opening, response);
+            }
+            (Purpose::Load | Purpose::LoadResident | Purpose::LoadReceipts, _) => {
                 self.role = match response {
                     Ok(response) => self.on_loaded(io, response).unwrap_or(Role::Unusable),
                     Err(StoreError::Corruption) => Role::Unusable,

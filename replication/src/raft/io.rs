@@ -1,9 +1,10 @@
 //! The environment of one group: the state that all groups of an engine share, and their outputs.
 
 use super::batch::BatchBuilder;
+use super::commit::{Address, CommitMessage};
 use super::config::Member;
 use super::confirmation::OpenRound;
-use super::consensus::RaftMessage;
+use super::consensus::{Position, RaftMessage};
 use super::full_disk::Disk;
 use super::layout;
 use super::message::{self, Message, Reply, SnapshotPage};
@@ -12,6 +13,7 @@ use crate::base::id_table::IdTable;
 use crate::base::ids::{Epoch, NodeId, TabletId};
 use crate::base::planted::{Bug, planted};
 use crate::cluster::{Command, Tablet};
+use crate::membership::ClusterTime;
 use crate::protocol::{EngineContext, SharedSyncs, WriteNumber};
 use crate::request::{Level, Request, Response, Version};
 use crate::storage::{ColumnFamily, Span, StoreRequest};
@@ -70,6 +72,10 @@ pub(super) fn request_bytes(request: &Request) -> usize {
         + match request {
             Request::Transaction(transaction) => transaction.byte_count(),
             Request::Changes(request) => 2 * request.span.start.len(),
+            Request::Feed(it) => 2 * it.poll.span.start.len() + it.prefix.len(),
+            Request::Distributed(it) => {
+                it.transaction.byte_count() + it.keyspaces.len() * CALL_OVERHEAD_BYTES
+            }
             _ => 0,
         }
 }
@@ -82,8 +88,10 @@ pub(super) fn timeline_version(request: &Request) -> Option<Version> {
         Request::Transaction(it) => {
             (it.level == Level::ONE && !it.has_writes()).then_some(it.min_version)
         }
-        Request::Changes(_) => Some(Version(0)),
-        Request::Write(_) | Request::Group(_) => None,
+        Request::Changes(_) | Request::Feed(_) => Some(Version(0)),
+        Request::Write(_) | Request::Group(_) | Request::Distributed(_) | Request::Bounds(_) => {
+            None
+        }
     }
 }
 
@@ -99,15 +107,18 @@ pub(super) enum Input {
 /// The continuation of a store request.
 #[derive(Debug)]
 pub(super) enum Purpose {
-    /// The state or the log of a replica that is being opened, and then its receipts.
+    /// The state or the log of a replica that is being opened, its resident data and its receipts.
     Load,
+    LoadResident,
     LoadReceipts,
     /// Checks whether a full disk has room again. It belongs to no tablet.
     DiskProbe,
     /// A client's read, of the data at this version.
     Read(Call, Version),
-    /// The log entries with the changes after this version.
-    Changes(Call, Version),
+    /// The log entries or the retained changes after the first version, up to the second.
+    Changes(Call, (Version, Version)),
+    /// The log entries up to this one, for a node that has installed a snapshot.
+    LogPage(NodeId, Position),
     /// The log entries for a lagging follower, which the leader of this term requested.
     Entries(Member, u64),
     /// The entries of a page for this node.
@@ -127,6 +138,9 @@ pub(super) struct Counters {
     pub(super) config_changes: u64,
     pub(super) recoveries: u64,
     pub(super) expired: u64,
+    pub(super) transactions: u64,
+    pub(super) aborted: u64,
+    pub(super) lock_waits: u64,
 }
 
 #[derive(Debug, Default)]
@@ -142,6 +156,8 @@ pub(super) struct Shared {
     pub(super) builder: BatchBuilder,
     /// Replies to the requests of this node's own clients.
     pub(super) replies: VecDeque<(u64, Reply)>,
+    /// Messages between the groups of this engine.
+    pub(super) commit_messages: VecDeque<(TabletId, CommitMessage)>,
     /// The tablets that have a request for a page of a snapshot in flight, or are about to.
     pub(super) copying: BTreeSet<TabletId>,
     pub(super) counters: Counters,
@@ -176,6 +192,15 @@ impl<'b> Io<'_, 'b> {
     /// Returns the cluster time in microseconds.
     pub(super) fn wall_us(&self) -> u64 {
         self.cx.peers.wall_us(self.cx.now.steady_us, self.cx.now.wall_us)
+    }
+
+    /// Returns whether [`Io::wall_us`] is valid, which versions and expiry require.
+    pub(super) fn knows_time(&self) -> bool {
+        self.cx.peers.cluster_time() != ClusterTime::Unknown
+    }
+
+    pub(super) fn address(&self) -> Address {
+        Address { keyspace: self.cx.id, tablet: self.tablet }
     }
 
     /// Returns the tablet's replicas according to the cluster state.
@@ -277,6 +302,11 @@ impl<'b> Io<'_, 'b> {
     /// Returns a request that has had no effect here, for a retry elsewhere or later.
     pub(super) fn decline(&mut self, caller: Caller) {
         self.reply(caller, Reply::Retry { leader: None, was_proposed: false, is_disk_full: false });
+    }
+
+    /// Like [`Io::decline`], for a request that may still take effect.
+    pub(super) fn return_proposed(&mut self, caller: Caller) {
+        self.reply(caller, Reply::Retry { leader: None, was_proposed: true, is_disk_full: false });
     }
 
     /// Reports the end of the tablet's phase that began in `since`; see `cluster::consensus`.

@@ -9,15 +9,19 @@
 //! tablet u32 | 2 | index u64                      -> a log entry
 //! tablet u32 | 3 | generation u64 | operation u64 -> postcard(TransactionResult), a *receipt*
 //! tablet u32 | 4 | expiry u64 | key               -> empty, the expiry index
+//! tablet u32 | 5 | slot u64                       -> an item of the resident data
+//! tablet u32 | 6 | version u64                    -> the changes of the batch with that version
 //! ```
 //!
-//! The records, the receipts and the expiry index are the group's *data*, which a snapshot copies.
+//! The records and the kinds from 3 on are the group's *data*, which a snapshot copies.
 //! The stored applied position may be behind the data; see [`opening`](super::opening).
 
 use super::config::Config;
 use super::consensus::{Position, StoredLog};
+use super::resident::Slot;
 use crate::base::coding::{put_postcard, put_varint, take_u64, take_varint};
 use crate::base::ids::{Epoch, TabletId};
+use crate::base::planted::{Bug, planted};
 use crate::base::token::Tablets;
 use crate::request::{Version, VersionedValue};
 use crate::storage::Span;
@@ -33,6 +37,8 @@ const APPLIED: u8 = 1;
 const LOG: u8 = 2;
 const RECEIPT: u8 = 3;
 const EXPIRY: u8 = 4;
+const RESIDENT: u8 = 5;
+const CHANGES: u8 = 6;
 /// The length of a key's tablet and kind.
 const PREFIX_BYTES: usize = 5;
 
@@ -187,7 +193,31 @@ pub(super) fn expiry_span(tablet: TabletId) -> Span {
     Span::prefix(&key(tablet, EXPIRY, &[], &[]))
 }
 
-/// Returns the span of the receipts and the expiry index.
+pub(super) fn slot_key(tablet: TabletId, slot: Slot) -> [u8; PREFIX_BYTES + 8] {
+    short_key(tablet, RESIDENT, &[slot.0])
+}
+
+/// Returns the slot of a key, if it belongs to the resident data.
+pub(super) fn split_slot_key(key: &[u8]) -> Option<Slot> {
+    let number = key.get(PREFIX_BYTES - 1..)?.strip_prefix(&[RESIDENT])?;
+    Some(Slot(u64::from_be_bytes(number.try_into().ok()?)))
+}
+
+pub(super) fn resident_span(tablet: TabletId) -> Span {
+    Span::prefix(&key(tablet, RESIDENT, &[], &[]))
+}
+
+pub(super) fn changes_key(tablet: TabletId, version: Version) -> [u8; PREFIX_BYTES + 8] {
+    short_key(tablet, CHANGES, &[version.0])
+}
+
+/// Returns the span of the changes of the batches after `after`, up to and including `last`.
+pub(super) fn changes_span(tablet: TabletId, after: Version, last: Version) -> Span {
+    span(key(tablet, CHANGES, &[after.0], &[0]), key(tablet, CHANGES, &[last.0], &[1]))
+}
+
+/// Returns the span of the group's data, apart from its records.
 pub(super) fn data_span(tablet: TabletId) -> Span {
-    span(key(tablet, RECEIPT, &[], &[]), key(tablet, EXPIRY + 1, &[], &[]))
+    let end = if planted(Bug::StreamNotInSnapshot) { CHANGES } else { CHANGES + 1 };
+    span(key(tablet, RECEIPT, &[], &[]), key(tablet, end, &[], &[]))
 }

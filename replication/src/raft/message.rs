@@ -8,6 +8,7 @@
 //!   claim: tablet varint | term varint | epoch of the member's id varint
 //! ```
 
+use super::commit::CommitMessage;
 use super::config::Config;
 use super::confirmation::Claims;
 use super::consensus::{Position, RaftMessage};
@@ -16,7 +17,7 @@ use crate::base::coding::{put_postcard, put_varint, take_u8, take_varint};
 use crate::base::ids::{Epoch, NodeId, TabletId};
 use crate::protocol::MessageSubject;
 use crate::request::codec::{RaftRequestFormat, RaftResponseFormat};
-use crate::request::{Request, Response};
+use crate::request::{Request, Response, Version};
 use bytes::Bytes;
 use serde::{Deserialize, Deserializer, Serialize};
 use std::sync::Arc;
@@ -71,6 +72,18 @@ pub(super) struct SnapshotPage {
     pub(super) is_last: bool,
 }
 
+/// Committed entries from before a replica's snapshot.
+#[derive(Debug, Deserialize, Serialize)]
+pub(super) struct LogPage {
+    /// The last entry.
+    pub(super) end: Position,
+    pub(super) entries: Vec<(Bytes, Bytes)>,
+    /// The entry before the first, or `None` if the sender has no more entries.
+    pub(super) base: Option<Position>,
+    /// The tablet's version at `base`, if the sender knows it.
+    pub(super) version: Option<Version>,
+}
+
 /// How much of a tablet a survivor has: whether its data is complete, whether it is intact, and the
 /// end of its log.
 pub(super) type Recency = (bool, bool, Position);
@@ -99,6 +112,12 @@ pub(super) enum Message {
         since: Epoch,
         recency: Recency,
     },
+    // The following require `Cluster::has_extended_raft`.
+    Commit(Box<CommitMessage>),
+    LogRequest {
+        end: Position,
+    },
+    LogPage(LogPage),
 }
 
 #[derive(Debug)]

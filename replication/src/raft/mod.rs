@@ -14,17 +14,21 @@
 //! | `replica` | elections, applying the log, truncation, snapshots and watches |
 //! | `leader` | evaluates writes, confirms reads, changes members and expires keys |
 //! | `confirmation` | confirms the leaders of many groups with one message to each peer |
+//! | `commit` | the protocol of transactions across tablets |
+//! | `resident`, `stream`, `history` | the replicated state that replicas also keep in memory |
 //! | `full_disk` | keeps groups working on the reserve of a full disk |
 //! | `consensus` | the Raft protocol, from raft-rs |
 //! | `layout`, `batch`, `message` | the stored formats and the wire format |
 
 mod batch;
+mod commit;
 mod config;
 mod confirmation;
 mod consensus;
 mod evaluate;
 mod full_disk;
 mod group;
+mod history;
 mod io;
 mod layout;
 mod leader;
@@ -36,6 +40,8 @@ mod reads;
 mod recovery;
 mod replica;
 mod requests;
+mod resident;
+mod stream;
 mod translate;
 mod writer;
 
@@ -167,8 +173,10 @@ impl Raft {
             let is_full = response == Err(StoreError::NoSpace);
             return self.shared.disk.on_probe(cx.now.steady_us, is_full);
         }
-        let (is_load, mut is_loaded) =
-            (matches!(purpose, Purpose::Load | Purpose::LoadReceipts), false);
+        let (is_load, mut is_loaded) = (
+            matches!(purpose, Purpose::Load | Purpose::LoadReceipts | Purpose::LoadResident),
+            false,
+        );
         self.notify(cx, tablet, |group, io| {
             group.stored(io, purpose, response);
             is_loaded = is_load && group.is_loaded();
@@ -179,10 +187,10 @@ impl Raft {
         }
     }
 
-    /// Delivers the replies of local replicas. Every step ends with this.
+    /// Delivers the messages and replies of local replicas. Every step ends with this.
     #[inline(always)]
     fn finish_step(&mut self, cx: &mut EngineContext<'_>) {
-        if !self.shared.replies.is_empty() {
+        if !self.shared.replies.is_empty() || !self.shared.commit_messages.is_empty() {
             self.deliver_replies(cx);
         }
         if self.requests.len() > 0 && !std::mem::replace(&mut self.has_request_timer, true) {
@@ -191,6 +199,9 @@ impl Raft {
     }
 
     fn deliver_replies(&mut self, cx: &mut EngineContext<'_>) {
+        while let Some((tablet, message)) = self.shared.commit_messages.pop_front() {
+            self.notify(cx, tablet, |group, io| group.receive_commit(io, message));
+        }
         while let Some((id, reply)) = self.shared.replies.pop_front() {
             self.requests.on_reply(cx, cx.node, id, reply);
         }
@@ -264,6 +275,7 @@ impl Engine for Raft {
             sloppy_quorums: false,
             groups: false,
             versions: true,
+            extended_raft: true,
         }
     }
 
@@ -406,6 +418,10 @@ impl Engine for Raft {
         let replicas = |counts: fn(&replica::Replica) -> bool| {
             self.count(|group| group.replica().is_some_and(counts))
         };
+        let of_leaders = |measure: fn(&resident::Resident) -> u64| {
+            let replicas = self.groups.iter().flatten().filter_map(|group| group.replica());
+            replicas.filter(|it| it.is_leader()).map(|it| measure(it.resident())).sum()
+        };
         vec![
             ("raft leaders", replicas(|it| it.is_leader())),
             ("raft movable leaders", replicas(|it| it.can_hand_over())),
@@ -413,6 +429,8 @@ impl Engine for Raft {
             ("raft leaderless", replicas(|it| !it.knows_leader())),
             ("raft copying", replicas(|it| it.state().lacks_data)),
             ("raft unusable", self.count(Group::is_unusable)),
+            ("raft intents", of_leaders(|it| it.of_kind(resident::Slot::INTENTS).count() as u64)),
+            ("raft change bytes", of_leaders(|it| it.stream.byte_count())),
         ]
     }
 
@@ -426,6 +444,9 @@ impl Engine for Raft {
             ("raft membership changes", counters.config_changes),
             ("raft recoveries", counters.recoveries),
             ("raft keys expired", counters.expired),
+            ("raft distributed transactions", counters.transactions),
+            ("raft transactions aborted", counters.aborted),
+            ("raft lock waits", counters.lock_waits),
         ]
     }
 }

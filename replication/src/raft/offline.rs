@@ -72,7 +72,7 @@ impl<'a> StoredReplica<'a> {
             unapplied.extend(effects.filter_map(|effect| match effect {
                 Effect::Put { key, record } => Some((key, Some(record))),
                 Effect::Delete { key, .. } => Some((key, None)),
-                Effect::Receipt { .. } | Effect::Unindex { .. } => None,
+                _ => None,
             }));
         }
         let is_complete = !state.lacks_data && last.index >= state.consistent_index;

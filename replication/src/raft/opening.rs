@@ -10,6 +10,7 @@
 use super::batch::Batch;
 use super::consensus::{Entry, StoredLog};
 use super::layout::{Applied, ReplicaState, receipt_key};
+use super::resident::Resident;
 use crate::base::ids::TabletId;
 use crate::base::planted::{Bug, planted};
 use crate::storage::Keys;
@@ -44,6 +45,7 @@ pub(super) struct Opening {
     pub(super) state: ReplicaState,
     pub(super) log: StoredLog,
     pub(super) applied: Applied,
+    pub(super) resident: Resident,
     /// The entries after `applied`.
     pub(super) entries: Vec<Entry>,
     pub(super) unsaved: UnsavedEntries,

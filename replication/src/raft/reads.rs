@@ -3,6 +3,7 @@
 use super::evaluate::{Inputs, Writes, evaluate, is_live, read_set};
 use super::io::{Call, Io, Purpose, timeline_version};
 use super::layout::decode_record;
+use super::resident::{Resident, Slot};
 use crate::base::planted::{Bug, planted};
 use crate::request::{
     Page, Read, ReadEntry, ReadTarget, Request, RequestError, Response, Transaction,
@@ -24,6 +25,29 @@ fn distinct_keys(transaction: &Transaction) -> Keys {
     keys.sort_unstable();
     keys.dedup();
     keys
+}
+
+/// Returns an intent up to `horizon` that may change the result of `request`.
+#[inline]
+pub(super) fn find_intent(
+    resident: &Resident,
+    request: &Request,
+    horizon: Version,
+) -> Option<(Slot, Version)> {
+    if !resident.has_transactions() || horizon == Version(0) || planted(Bug::TxnReadIgnoresIntents)
+    {
+        return None;
+    }
+    let mut keys = match request {
+        Request::Read(Read { target: ReadTarget::Span { span, .. }, .. }) => {
+            return resident.find_intent(horizon, |key| span.contains(key));
+        }
+        Request::Read(read) => read.target.stored_keys(),
+        Request::Transaction(transaction) => read_set(transaction).cloned().collect(),
+        _ => return resident.find_intent(horizon, |_| true),
+    };
+    keys.sort_unstable();
+    resident.find_intent(horizon, |key| keys.binary_search_by(|it| it[..].cmp(key)).is_ok())
 }
 
 /// Starts a read or a transaction without writes. The store must have the data of exactly

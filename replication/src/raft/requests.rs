@@ -11,7 +11,7 @@ use crate::base::budget::Charge;
 use crate::base::id_table::IdTable;
 use crate::base::ids::{NodeId, TabletId};
 use crate::protocol::{EngineContext, RequestId};
-use crate::request::{Request, RequestError, Response};
+use crate::request::{Request, RequestError, Response, TRANSACTION_BYTES_MAX, Verdict};
 use crate::version::OperationId;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -62,7 +62,7 @@ pub(super) type LocalAttempt = (TabletId, Call, bool);
 
 /// Returns how long a request may wait at a replica by design.
 fn wait_us(request: &Request) -> u64 {
-    if let Request::Changes(request) = request { 1000 * u64::from(request.wait_ms) } else { 0 }
+    request.poll().map_or(0, |poll| 1000 * u64::from(poll.wait_ms))
 }
 
 /// Returns the deadline of a request that arrives now with this timeout.
@@ -123,7 +123,13 @@ impl Pending {
         // The network may deliver the request again after any reply.
         self.is_in_doubt = true;
         let timeout_ms = (self.deadline_us.saturating_sub(now_us) / 1000) as u32;
-        let forward = Message::Forward { id, timeout_ms, request: Arc::clone(&self.request) };
+        let request = match &*self.request {
+            Request::Feed(it) if !cx.cluster.has_extended_raft() => {
+                Arc::new(it.poll.clone().into())
+            }
+            _ => Arc::clone(&self.request),
+        };
+        let forward = Message::Forward { id, timeout_ms, request };
         cx.send_all([to], |bytes| message::encode(bytes, self.tablet, &forward));
     }
 }
@@ -147,7 +153,12 @@ impl Requests {
             request => (false, request),
         };
         let (timeout_ms, mut age_ms) = (*request.timeout_ms_mut(), None);
-        if let Request::Transaction(transaction) = &mut request {
+        let transaction = match &mut request {
+            Request::Transaction(transaction) => Some(transaction),
+            Request::Distributed(it) => Some(&mut it.transaction),
+            _ => None,
+        };
+        if let Some(transaction) = transaction {
             if transaction.operation == OperationId::NONE {
                 let unique = [cx.node.0, id].map(u64::to_le_bytes);
                 transaction.operation = OperationId(xxh3_64(unique.as_flattened()));
@@ -189,6 +200,19 @@ impl Requests {
         let (client, tablet) = (pending.client, pending.tablet);
         match response {
             Response::Error(error) => cx.respond_error(client, pending.honest_error(error)),
+            Response::Changes(page) if matches!(*pending.request, Request::Feed(_)) => {
+                cx.send_response(client, Response::Feed(page.into()));
+            }
+            Response::Transaction(it)
+                if pending.is_write && matches!(it.verdict, Verdict::ResultTooLarge) =>
+            {
+                let detail = format!(
+                    "the new values and the old values for the change stream exceed {} MiB, so \
+                     nothing was written; write fewer entries at a time",
+                    TRANSACTION_BYTES_MAX >> 20
+                );
+                cx.respond_error(client, RequestError::invalid(detail));
+            }
             Response::Transaction(result) if pending.is_write => {
                 let count_racks = || translate::min_rack_count(cx, tablet);
                 let rack_count = *self.rack_counts.get_or_insert_with(tablet.0.into(), count_racks);

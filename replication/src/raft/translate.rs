@@ -3,8 +3,8 @@
 use crate::base::ids::{NodeId, TabletId};
 use crate::protocol::EngineContext;
 use crate::request::{
-    CHANGES_WAIT_MS_MAX, Entry, Level, ReadTarget, Request, RequestError, Step, Transaction,
-    Version, Write, WriteReceipt,
+    CHANGES_WAIT_MS_MAX, DistributedTransaction, Entry, Level, ReadTarget, Request, RequestError,
+    Step, Transaction, Version, Write, WriteReceipt,
 };
 use crate::storage::Span;
 use smallvec::SmallVec;
@@ -57,10 +57,58 @@ pub(super) fn min_rack_count(cx: &EngineContext<'_>, tablet: TabletId) -> u8 {
     (1..=sizes.len()).find(is_enough).unwrap_or(1) as u8
 }
 
+/// Checks that every node can decode a request.
+#[cold]
+fn check_released(request: &Request) -> Result<(), RequestError> {
+    let feature = match request {
+        Request::Distributed(_) => "transactions across partitions",
+        Request::Transaction(it) if it.is_extended() => {
+            "conditions on a range, and steps that change or keep a TTL,"
+        }
+        Request::Feed(it) if it.is_stream => "change streams",
+        Request::Bounds(_) => "change streams",
+        _ => return Ok(()),
+    };
+    Err(RequestError::invalid(format!(
+        "{feature} require every node to run a version later than 0.2.0; start or upgrade the \
+         other nodes"
+    )))
+}
+
+fn check_keyspaces(
+    cx: &EngineContext<'_>,
+    it: &DistributedTransaction,
+) -> Result<(), RequestError> {
+    if it.keyspaces.first() != Some(&cx.id) {
+        let detail = "a transaction must be sent to the keyspace of its first key";
+        return Err(RequestError::invalid(detail));
+    }
+    for id in it.keyspaces.iter().filter(|id| **id != cx.id) {
+        match cx.cluster.keyspace(*id).map(|keyspace| keyspace.settings()) {
+            Ok(it) if it.uses_consensus() => {}
+            Ok(it) => return Err(RequestError::no_versions(&it.name, &it.engine)),
+            // The coordinator reports a dropped keyspace, unless it finds a receipt.
+            Err(_) if id.0 <= cx.cluster.created_keyspace_count() => {}
+            Err(_) => return Err(RequestError::Overloaded { retry_after_ms: 10 }),
+        }
+    }
+    Ok(())
+}
+
 /// Returns the tablet of a request that this engine can serve.
 pub(super) fn check(cx: &EngineContext<'_>, request: &Request) -> Result<TabletId, RequestError> {
     let keyspace = cx.keyspace();
     request.check(keyspace.settings().tablets)?;
+    if !cx.cluster.has_extended_raft() {
+        check_released(request)?;
+    }
+    if let Some(wait_ms) =
+        request.poll().map(|it| it.wait_ms).filter(|it| *it > CHANGES_WAIT_MS_MAX)
+    {
+        let detail =
+            format!("the request would wait {wait_ms} ms; the limit is {CHANGES_WAIT_MS_MAX}");
+        return Err(RequestError::invalid(detail));
+    }
     let token = request.token().ok_or_else(|| RequestError::invalid("the read has no keys"))?;
     let tablet = keyspace.tablet_of(token);
     let is_within = |span: &Span| keyspace.tablet_of(span.last_token()) <= tablet;
@@ -72,11 +120,11 @@ pub(super) fn check(cx: &EngineContext<'_>, request: &Request) -> Result<TabletI
             ReadTarget::Span { span, .. } => (is_within(span), read.level),
         },
         Request::Transaction(transaction) => (true, transaction.level),
-        Request::Changes(request) if request.wait_ms > CHANGES_WAIT_MS_MAX => {
-            let (wait_ms, limit) = (request.wait_ms, CHANGES_WAIT_MS_MAX);
-            let detail = format!("the request would wait {wait_ms} ms; the limit is {limit}");
-            return Err(RequestError::invalid(detail));
+        Request::Distributed(it) => {
+            check_keyspaces(cx, it).map(|()| (true, it.transaction.level))?
         }
+        Request::Bounds(_) => (true, Level::Linearizable),
+        Request::Feed(request) => (is_within(&request.poll.span), Level::ONE),
         Request::Changes(request) => (is_within(&request.span), Level::ONE),
         Request::Write(_) | Request::Group(_) => unreachable!("a write becomes a transaction"),
     };

@@ -5,8 +5,9 @@
 //! without a decision on how its new part travels. Use them with `#[serde(with = "...")]`.
 
 use super::{
-    ChangePage, ChangesRequest, Entry, Level, Page, QuorumMode, Read, ReadEntry, ReadTarget,
-    Request, RequestError, Response, Transaction, TransactionResult, Version, Write, WriteReceipt,
+    BoundsRequest, ChangePage, ChangesRequest, DistributedTransaction, Entry, FeedPage,
+    FeedRequest, Level, Page, QuorumMode, Read, ReadEntry, ReadTarget, Request, RequestError,
+    Response, StreamBounds, Transaction, TransactionResult, Version, Write, WriteReceipt,
 };
 use crate::base::time::Timestamp;
 use crate::storage::{Key, PageLimits, Span};
@@ -70,6 +71,10 @@ pub(crate) enum QuorumResponseFormat {
     Gap {
         oldest: Version,
     },
+    #[serde(skip)]
+    Feed(FeedPage),
+    #[serde(skip)]
+    Bounds(StreamBounds),
 }
 
 /// The number of substitutes is a field of the message.
@@ -96,6 +101,10 @@ pub(crate) enum RaftRequestFormat {
     Read(#[serde(with = "SessionReadFormat")] Read),
     Transaction(Transaction),
     Changes(ChangesRequest),
+    // These 3 require `Cluster::has_extended_raft`.
+    Distributed(Box<DistributedTransaction>),
+    Feed(Box<FeedRequest>),
+    Bounds(BoundsRequest),
     #[serde(skip)]
     Write(Write),
     #[serde(skip)]
@@ -126,6 +135,8 @@ pub(crate) enum RaftResponseFormat {
         oldest: Version,
     },
     Error(RequestError),
+    Feed(FeedPage),
+    Bounds(StreamBounds),
     #[serde(skip)]
     Written(WriteReceipt),
 }

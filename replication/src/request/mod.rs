@@ -6,6 +6,8 @@
 
 mod changes;
 pub(crate) mod codec;
+mod distributed;
+mod feed;
 mod level;
 mod read;
 mod response;
@@ -13,6 +15,10 @@ mod transaction;
 mod write;
 
 pub use changes::{CHANGES_WAIT_MS_MAX, ChangePage, ChangesRequest, KeyChange, LogHint};
+pub use distributed::{AbortCause, DistributedTransaction};
+pub use feed::{
+    BoundsRequest, ChangeHold, FeedChange, FeedPage, FeedRequest, HOLD_MS_MAX, StreamBounds,
+};
 pub use level::{Level, QuorumMode};
 pub use read::{PAGE_BYTES_MAX, Read, ReadTarget};
 pub use response::{Contexts, Page, ReadEntry, RequestError, Response, Value, WriteReceipt};
@@ -33,7 +39,7 @@ pub const GROUP_ENTRY_COUNT_MAX: usize = 16_384;
 
 const DEFAULT_TIMEOUT_MS: u32 = 1000;
 
-/// A client request. It concerns one tablet. Any request can return [`Response::Error`].
+/// A client request. One tablet receives it. Any request can return [`Response::Error`].
 #[derive(Clone, Debug, Eq, PartialEq)]
 #[non_exhaustive]
 pub enum Request {
@@ -53,6 +59,12 @@ pub enum Request {
     Transaction(Transaction),
     /// One poll of a watch. Returns [`Response::Changes`] or [`Response::Gap`].
     Changes(ChangesRequest),
+    /// A transaction across partitions. Returns [`Response::Transaction`].
+    Distributed(Box<DistributedTransaction>),
+    /// One poll of a watch or a change stream. Returns [`Response::Feed`] or [`Response::Gap`].
+    Feed(Box<FeedRequest>),
+    /// Returns [`Response::Bounds`].
+    Bounds(BoundsRequest),
 }
 
 impl Request {
@@ -74,6 +86,29 @@ impl Request {
             }
             Request::Transaction(transaction) => transaction.keys().next().map(Key::token),
             Request::Changes(request) => Some(request.span.first_token()),
+            Request::Distributed(it) => it.transaction.keys().next().map(Key::token),
+            Request::Feed(request) => Some(request.poll.span.first_token()),
+            Request::Bounds(request) => Some(Token(request.token)),
+        }
+    }
+
+    /// Returns the conditions and steps of either kind of transaction.
+    #[inline]
+    pub(crate) fn transaction(&self) -> Option<&Transaction> {
+        match self {
+            Request::Transaction(transaction) => Some(transaction),
+            Request::Distributed(it) => Some(&it.transaction),
+            _ => None,
+        }
+    }
+
+    /// Returns the range and the position of either kind of request for changes.
+    #[inline]
+    pub(crate) fn poll(&self) -> Option<&ChangesRequest> {
+        match self {
+            Request::Changes(poll) => Some(poll),
+            Request::Feed(request) => Some(&request.poll),
+            _ => None,
         }
     }
 
@@ -81,8 +116,7 @@ impl Request {
     pub fn write_operation(&self) -> Option<OperationId> {
         match self {
             Request::Write(write) | Request::Group(write) => Some(write.operation),
-            Request::Transaction(it) => it.has_writes().then_some(it.operation),
-            Request::Read(_) | Request::Changes(_) => None,
+            _ => self.transaction().filter(|it| it.has_writes()).map(|it| it.operation),
         }
     }
 
@@ -96,7 +130,7 @@ impl Request {
         match self {
             Request::Read(read) => read.session.is_some(),
             Request::Write(_) | Request::Group(_) => false,
-            Request::Transaction(_) | Request::Changes(_) => true,
+            _ => true,
         }
     }
 
@@ -106,6 +140,9 @@ impl Request {
             Request::Write(write) | Request::Group(write) => &mut write.timeout_ms,
             Request::Transaction(transaction) => &mut transaction.timeout_ms,
             Request::Changes(request) => &mut request.timeout_ms,
+            Request::Distributed(it) => &mut it.transaction.timeout_ms,
+            Request::Feed(request) => &mut request.poll.timeout_ms,
+            Request::Bounds(request) => &mut request.timeout_ms,
         }
     }
 
@@ -120,7 +157,12 @@ impl Request {
             Request::Write(write) => write.check(),
             Request::Group(write) => write.check_group(tablets),
             Request::Transaction(it) => it.check().map_err(RequestError::invalid),
-            Request::Changes(_) => Ok(()),
+            Request::Distributed(it) => it.check().map_err(RequestError::invalid),
+            Request::Bounds(BoundsRequest { hold: Some(it), .. }) if it.ttl_ms > HOLD_MS_MAX => {
+                let detail = format!("the hold lasts {} ms; the limit is {HOLD_MS_MAX}", it.ttl_ms);
+                Err(RequestError::invalid(detail))
+            }
+            Request::Changes(_) | Request::Feed(_) | Request::Bounds(_) => Ok(()),
         }
     }
 }
@@ -140,6 +182,24 @@ impl From<Write> for Request {
 impl From<Transaction> for Request {
     fn from(transaction: Transaction) -> Request {
         Request::Transaction(transaction)
+    }
+}
+
+impl From<DistributedTransaction> for Request {
+    fn from(request: DistributedTransaction) -> Request {
+        Request::Distributed(Box::new(request))
+    }
+}
+
+impl From<FeedRequest> for Request {
+    fn from(request: FeedRequest) -> Request {
+        Request::Feed(Box::new(request))
+    }
+}
+
+impl From<BoundsRequest> for Request {
+    fn from(request: BoundsRequest) -> Request {
+        Request::Bounds(request)
     }
 }
 

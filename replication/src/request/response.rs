@@ -9,7 +9,7 @@
 //!
 //! The outcome of a retried write covers all of its attempts.
 
-use super::{ChangePage, TransactionResult, Version};
+use super::{ChangePage, FeedPage, StreamBounds, TransactionResult, Version};
 use crate::base::time::Timestamp;
 use crate::storage::Key;
 use crate::version::{CausalContext, OperationId, SIBLING_COUNT_WARNED};
@@ -36,6 +36,10 @@ pub enum Response {
     },
     /// The request failed, or its outcome is unknown.
     Error(RequestError),
+    /// The next changes of a watch or a change stream.
+    Feed(FeedPage),
+    /// The extent of a tablet's change stream.
+    Bounds(StreamBounds),
 }
 
 impl Response {

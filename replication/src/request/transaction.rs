@@ -1,7 +1,7 @@
 //! Transactions within a partition, with conditions and counters, and the versions that order the
 //! writes of a tablet.
 
-use super::{ENTRY_COUNT_MAX, Level, VALUE_BYTES_MAX};
+use super::{AbortCause, ENTRY_COUNT_MAX, Level, VALUE_BYTES_MAX};
 use crate::base::time::Timestamp;
 use crate::storage::Key;
 use crate::version::OperationId;
@@ -60,6 +60,13 @@ pub enum Expectation {
     Version(Version),
     /// The key has this value.
     Value(Bytes),
+    /// The key is a counter within these inclusive bounds. An absent one counts as 0.
+    Range {
+        /// The smallest count.
+        min: i64,
+        /// The largest count.
+        max: i64,
+    },
 }
 
 /// A precondition of a [`Transaction`].
@@ -98,15 +105,39 @@ pub enum Step {
         /// The expiry time of the counter if this step creates it. An existing one keeps its own.
         expires: Option<u64>,
     },
+    /// Changes the expiry time of a key, which gives it a new version. It returns both without the
+    /// value's bytes. If the key is absent, it writes and returns nothing.
+    Touch {
+        /// The key to change.
+        key: Key,
+        /// The new expiry time, or `None` to keep the value forever.
+        expires: Option<u64>,
+    },
+    /// Like [`Step::Put`], but an existing value keeps its expiry time.
+    Replace {
+        /// The key to write.
+        key: Key,
+        /// The new value.
+        value: Bytes,
+        /// The expiry time if this step creates the key.
+        expires: Option<u64>,
+    },
 }
 
 impl Step {
+    /// Returns whether the step depends on the current value of its key.
+    pub(crate) fn reads(&self) -> bool {
+        !matches!(self, Step::Put { .. } | Step::Delete(_))
+    }
+
     /// Returns the key that the step reads or writes.
     pub fn key(&self) -> &Key {
         let (Step::Get(key)
         | Step::Put { key, .. }
         | Step::Delete(key)
-        | Step::Increment { key, .. }) = self;
+        | Step::Increment { key, .. }
+        | Step::Touch { key, .. }
+        | Step::Replace { key, .. }) = self;
         key
     }
 }
@@ -163,7 +194,7 @@ impl Transaction {
             _ => None,
         });
         compared.chain(self.steps.iter().filter_map(|step| match step {
-            Step::Put { value, .. } => Some(value),
+            Step::Put { value, .. } | Step::Replace { value, .. } => Some(value),
             _ => None,
         }))
     }
@@ -174,20 +205,36 @@ impl Transaction {
         key_bytes + self.values().map(Bytes::len).sum::<usize>()
     }
 
+    /// Returns whether it has a condition or a step that version 0.2.0 lacks.
+    pub(crate) fn is_extended(&self) -> bool {
+        self.conditions.iter().any(|it| matches!(it.expectation, Expectation::Range { .. }))
+            || self.steps.iter().any(|it| matches!(it, Step::Touch { .. } | Step::Replace { .. }))
+    }
+
+    /// Returns whether all keys are in one partition.
+    pub fn is_in_one_partition(&self) -> bool {
+        self.conditions.len() + self.steps.len() <= 1 || {
+            let partition = self.keys().next().and_then(Key::partition);
+            self.keys().all(|key| key.partition() == partition)
+        }
+    }
+
     pub(super) fn check(&self) -> Result<(), String> {
-        let Some(first) = self.keys().next() else {
+        self.check_sizes()?;
+        match self.is_in_one_partition() {
+            true => Ok(()),
+            false => Err("all keys of a transaction must be in one partition".to_owned()),
+        }
+    }
+
+    pub(super) fn check_sizes(&self) -> Result<(), String> {
+        if self.conditions.is_empty() && self.steps.is_empty() {
             return Err("a transaction needs at least one condition or step".to_owned());
-        };
+        }
         for (count, noun) in [(self.conditions.len(), "conditions"), (self.steps.len(), "steps")] {
             if count > ENTRY_COUNT_MAX {
                 let limit = ENTRY_COUNT_MAX;
                 return Err(format!("the transaction has {count} {noun}; the limit is {limit}"));
-            }
-        }
-        if self.conditions.len() + self.steps.len() > 1 {
-            let partition = first.partition();
-            if self.keys().any(|key| key.partition() != partition) {
-                return Err("all keys of a transaction must be in one partition".to_owned());
             }
         }
         if let Some(length) = self.values().map(Bytes::len).find(|it| *it > VALUE_BYTES_MAX) {
@@ -209,8 +256,8 @@ impl Transaction {
 #[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
 #[non_exhaustive]
 pub enum Verdict {
-    /// All steps ran. Holds one element per step: the value that a get found or an increment
-    /// produced, and `None` for the other steps.
+    /// All steps ran. Holds one element per step: the value that a get found, or that an increment
+    /// or a touch produced, and `None` for the other steps.
     Committed(Vec<Option<VersionedValue>>),
     /// A condition does not hold.
     ConditionFailed {
@@ -223,8 +270,11 @@ pub enum Verdict {
     NotACounter(u32),
     /// The increment with this index would leave the range of a signed 64-bit integer.
     Overflow(u32),
-    /// The values to return exceed [`RESULT_BYTES_MAX`], or those to load exceed 48 MiB.
+    /// The values to return exceed [`RESULT_BYTES_MAX`], those to load exceed 48 MiB, or those to
+    /// log exceed [`TRANSACTION_BYTES_MAX`].
     ResultTooLarge,
+    /// A transaction across partitions could not lock all its keys.
+    Aborted(AbortCause),
 }
 
 /// The result of a [`Transaction`].

@@ -299,7 +299,11 @@ impl Simulation<'_> {
         let causal_context =
             causal_context.filter(|_| is_inspected && self.plan.ambushes > 0).cloned();
         let mut outcome = match response {
-            Response::Transaction(_) | Response::Changes(_) | Response::Gap { .. } => {
+            Response::Transaction(_)
+            | Response::Changes(_)
+            | Response::Gap { .. }
+            | Response::Feed(_)
+            | Response::Bounds(_) => {
                 unreachable!("these clients only read and write")
             }
             Response::Written(receipt) => Outcome::Written { is_deferred: receipt.is_deferred },

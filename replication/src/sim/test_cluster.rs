@@ -241,6 +241,13 @@ impl<S: StoreInterface + ?Sized> ScriptedCluster<S> {
         outcome.unwrap_or_else(|error| panic!("{command:?}: {error}"))
     }
 
+    /// Applies a command for the features of Raft keyspaces, and sends the state to every node.
+    pub fn feature(&mut self, command: &crate::cluster::FeatureCommand) -> Outcome {
+        let outcome = self.cluster.apply_feature(command);
+        self.broadcast_state();
+        outcome.unwrap_or_else(|error| panic!("{command:?}: {error}"))
+    }
+
     fn propose(&mut self, command: &Command) {
         let epoch = self.cluster.epoch();
         self.command(command);
@@ -452,7 +459,10 @@ impl<S: StoreInterface + ?Sized> ScriptedCluster<S> {
                     Some(proposed) => proposed.push(command),
                     None => self.propose(&command),
                 },
-                Output::Redirect { .. } | Output::Wake(_) => {
+                Output::Redirect { from, message, .. } => {
+                    self.step(id, Input::Message { from, message })
+                }
+                Output::Wake(_) => {
                     unreachable!("the node is not divided")
                 }
             }

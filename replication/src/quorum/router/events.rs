@@ -360,6 +360,7 @@ impl Engine for Quorum {
             sloppy_quorums: true,
             groups: true,
             versions: false,
+            extended_raft: false,
         }
     }
 

@@ -123,6 +123,25 @@ impl Log {
         is_changed
     }
 
+    /// Makes the log start after `base`. Returns false unless `entries` lead from there to its
+    /// current start.
+    pub(super) fn prepend(&mut self, base: Position, entries: &[Entry]) -> bool {
+        let (mut previous, mut term_starts) = (base, Vec::new());
+        for &Entry { position, .. } in entries {
+            if Some(position.index) != previous.index.checked_add(1) || position < previous {
+                return false;
+            }
+            term_starts.extend((position.term != previous.term).then_some(position));
+            previous = position;
+        }
+        let is_adjacent = !entries.is_empty() && previous == self.stored.base;
+        if is_adjacent {
+            self.stored.term_starts.splice(..0, term_starts);
+            self.stored.base = base;
+        }
+        is_adjacent
+    }
+
     /// Drops the entries up to `index` from memory.
     pub(super) fn evict(&mut self, index: u64) {
         while self.cache.front().is_some_and(|entry| entry.position.index <= index) {

@@ -456,6 +456,16 @@ impl Consensus {
         self.node.mut_store().truncate(base);
     }
 
+    /// See [`Log::prepend`].
+    pub(super) fn prepend(&mut self, base: Position, entries: &[Entry]) -> bool {
+        self.node.mut_store().prepend(base, entries)
+    }
+
+    /// Returns the position of a stored entry, or of the one before the first.
+    pub(super) fn position(&self, index: u64) -> Option<Position> {
+        Some(Position { term: self.node.store().term_of(index)?, index })
+    }
+
     /// Returns a follower that awaits entries from the store, and their indexes.
     pub(super) fn missing_entries(&self) -> Option<(Member, Range<u64>)> {
         let log = self.node.store();

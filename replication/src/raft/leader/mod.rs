@@ -1,29 +1,46 @@
 //! The work of a replica for the duration of one term as the leader.
 
+mod blocked_reads;
+mod draft;
+mod evaluation;
 mod proposer;
 mod read_barrier;
 mod receipt_filter;
 mod steward;
+mod tasks;
+mod transactions;
+mod upkeep;
+mod work;
 
 pub(super) use steward::FollowerStatus;
 
+use super::commit::CommitMessage;
 use super::config::{Config, Member};
 use super::consensus::Consensus;
 use super::io::{Call, Input, Io, Purpose};
 use super::layout::{Applied, expiry_span, split_key};
 use super::reads;
+use super::resident::Resident;
 use crate::base::ids::NodeId;
 use crate::base::planted::{Bug, planted};
+use crate::request::Request;
 use crate::storage::{PageLimits, StoreError, StoreRequest, Values};
+use blocked_reads::BlockedReads;
 use bytes::Bytes;
-use proposer::{Proposer, earliest};
+use draft::earliest;
+use proposer::Proposer;
 use read_barrier::ReadBarrier;
 use steward::Steward;
+use transactions::Transactions;
+use upkeep::Upkeep;
+use work::Work;
 
 /// The number of expired keys that one entry deletes.
 const EXPIRY_COUNT_MAX: u32 = 128;
 /// A group with an expiry this close stays active, which must cover the interval of idle checks.
 const EXPIRY_LEAD_MS: u64 = 10_000;
+/// The delay before the deletion of an expired key that is locked is tried again.
+const EXPIRY_RETRY_MS: u64 = 100;
 /// A generation of receipts lasts this many times the keyspace's `retry_ms`: once each for the age
 /// of a retry, its timeout, and the delay of a message.
 const GENERATION_FACTOR: u64 = 3;
@@ -36,10 +53,19 @@ pub(super) struct ReplicaView<'a> {
     pub(super) applied: &'a Applied,
     /// The entries whose write has succeeded.
     pub(super) visible: &'a Applied,
+    /// It corresponds to `applied`.
+    pub(super) resident: &'a Resident,
     /// When the replica applied the start of the current generation of receipts, or later.
     pub(super) generation_since_us: u64,
     /// The replica's data is complete and not known to be corrupt.
     pub(super) is_intact: bool,
+}
+
+/// The parts of a leader that start from the replicated state.
+#[derive(Debug)]
+struct Serving {
+    transactions: Transactions,
+    upkeep: Upkeep,
 }
 
 #[derive(Debug)]
@@ -47,8 +73,14 @@ pub(super) struct Leadership {
     pub(super) term: u64,
     /// The first entry of this term. The store lacks writes of earlier leaders until it is applied.
     start_index: u64,
+    /// When the replica was opened or founded.
+    started_us: Option<u64>,
+    /// `None` until the first entry is applied. The calls wait in `early` meanwhile.
+    serving: Option<Box<Serving>>,
+    early: Vec<Call>,
     proposer: Proposer,
     reads: ReadBarrier,
+    blocked: BlockedReads,
     steward: Steward,
     /// A lower bound of the times in the expiry index, or `None` if no check is due.
     next_expiry_ms: Option<u64>,
@@ -58,13 +90,21 @@ pub(super) struct Leadership {
 }
 
 impl Leadership {
-    pub(super) fn new(io: &mut Io<'_, '_>, consensus: &Consensus) -> Leadership {
+    pub(super) fn new(
+        io: &mut Io<'_, '_>,
+        consensus: &Consensus,
+        started_us: Option<u64>,
+    ) -> Leadership {
         io.shared.counters.elections += 1;
         let start_index = consensus.last().index;
         Leadership {
             term: consensus.term(),
             start_index,
+            started_us,
+            serving: None,
+            early: Vec::new(),
             proposer: Proposer::default(),
+            blocked: BlockedReads::default(),
             reads: ReadBarrier::default(),
             steward: Steward::new(io.now_us(), start_index),
             next_expiry_ms: Some(0),
@@ -79,15 +119,67 @@ impl Leadership {
 
     /// Accepts a write or a linearizable read.
     pub(super) fn submit(&mut self, io: &mut Io<'_, '_>, replica: ReplicaView<'_>, call: Call) {
-        // A sole voter cannot have been deposed, so it also serves reads while its disk is full.
-        let needs_no_round =
-            || replica.config.has_voters(&[io.cx.node]) || planted(Bug::RaftReadWithoutQuorum);
-        if call.request.has_writes() {
-            self.proposer.submit(call);
-        } else if needs_no_round() && self.is_ready(replica) {
-            reads::start(io, call, replica.visible.version);
-        } else {
-            self.reads.submit(call);
+        let Some(serving) = &mut self.serving else { return self.early.push(call) };
+        match &*call.request {
+            Request::Bounds(_) => serving.upkeep.submit(call),
+            request if request.has_writes() || matches!(request, Request::Distributed(_)) => {
+                serving.transactions.submit(io, &mut self.proposer, call);
+            }
+            // A sole voter cannot have been deposed, so it also serves reads while its disk is
+            // full. A failed write may have resolved an intent in memory only, though.
+            _ if (replica.config.has_voters(&[io.cx.node])
+                || planted(Bug::RaftReadWithoutQuorum))
+                && (replica.visible == replica.applied || !self.proposer.has_unapplied_tasks()) =>
+            {
+                self.read(io, replica, call);
+            }
+            _ => self.reads.submit(call),
+        }
+    }
+
+    #[inline]
+    fn read(&mut self, io: &mut Io<'_, '_>, replica: ReplicaView<'_>, call: Call) {
+        if let Some(call) = self.blocked.start(io, replica, call)
+            && let Some(serving) = &mut self.serving
+        {
+            serving.transactions.submit(io, &mut self.proposer, call);
+        }
+    }
+
+    /// Handles a message from another group. Its sender repeats it if it comes too early.
+    pub(super) fn receive_commit(
+        &mut self,
+        io: &mut Io<'_, '_>,
+        message: CommitMessage,
+        lacks_room: bool,
+    ) {
+        if let Some(serving) = &mut self.serving {
+            serving.transactions.receive(io, &mut self.proposer, message, lacks_room);
+        }
+    }
+
+    /// Starts serving once the entries of earlier leaders are applied.
+    #[cold]
+    fn start(&mut self, io: &mut Io<'_, '_>, consensus: &mut Consensus, replica: ReplicaView<'_>) {
+        if planted(Bug::RaftLeaderServesEarly) {
+            let is_local = |it: &mut Call| matches!(*it.request, Request::Transaction(_));
+            self.early.extract_if(.., is_local).for_each(|it| self.proposer.submit(Work::Call(it)));
+            self.proposer.start(replica.applied);
+            self.proposer.advance(io, consensus);
+        }
+        if !self.is_ready(replica) || replica.visible != replica.applied || !io.knows_time() {
+            return;
+        }
+        self.proposer.start(replica.applied);
+        let leader = (self.term, replica.config.epoch);
+        let transactions = Transactions::new(io, &mut self.proposer, replica.resident, leader);
+        let upkeep = Upkeep::new(replica.resident, self.started_us);
+        self.serving = transactions.map(|transactions| Box::new(Serving { transactions, upkeep }));
+        for call in std::mem::take(&mut self.early) {
+            match self.serving {
+                Some(_) => self.submit(io, replica, call),
+                None => reads::fail(io, call, StoreError::Corruption),
+            }
         }
     }
 
@@ -101,26 +193,38 @@ impl Leadership {
         replica: ReplicaView<'_>,
         is_writing: bool,
     ) {
-        if planted(Bug::RaftLeaderServesEarly) {
-            self.proposer.advance(io, consensus, replica.applied);
+        if self.serving.is_none() {
+            self.start(io, consensus, replica);
         }
-        if !self.is_ready(replica) {
-            return;
+        let Some(serving) = &mut self.serving else { return };
+        let index = replica.visible.position.index;
+        let may_propose = !is_writing && !consensus.is_transferring();
+        if let expires_ms @ Some(_) = self.proposer.on_applied(io, index) {
+            self.next_expiry_ms = earliest(self.next_expiry_ms, expires_ms);
         }
-        if let expires_ms @ Some(_) = self.proposer.on_applied(io, replica.visible.position.index) {
-            self.note_expiry(expires_ms);
+        if may_propose {
+            self.proposer.keep_up(io, consensus, &mut serving.upkeep);
+        }
+        while let Some(call) = serving.upkeep.release(index) {
+            self.reads.submit(call);
+        }
+        while let Some(outcome) = self.proposer.outcomes.pop_front() {
+            serving.transactions.on_outcome(io, outcome);
+        }
+        // A read must see all changes up to its version, or a watch from it would miss some.
+        if !self.blocked.is_empty() && replica.visible == replica.applied {
+            self.blocked.advance(io, replica);
         }
         if !self.reads.is_idle() {
-            // A read must see all changes up to its version, or a watch from it would miss some.
             while replica.visible == replica.applied
-                && let Some(call) = self.reads.release(replica.visible.position.index)
+                && let Some(call) = self.reads.release(index)
             {
-                reads::start(io, call, replica.visible.version);
+                self.read(io, replica, call);
             }
             self.reads.advance(io, consensus, replica.config);
         }
-        if !is_writing && !consensus.is_transferring() {
-            self.proposer.advance(io, consensus, replica.applied);
+        if may_propose {
+            self.proposer.advance(io, consensus);
         }
     }
 
@@ -190,15 +294,23 @@ impl Leadership {
         };
         let horizon_ms = purge_horizon_ms(io);
         let expiries = entries.iter().filter_map(|(key, _)| split_key(key));
-        let (due, later): (Vec<_>, Vec<_>) = expiries.partition(|it| it.0 <= horizon_ms);
+        let (mut due, later): (Vec<_>, Vec<_>) = expiries.partition(|it| it.0 <= horizon_ms);
         self.note_expiry(later.first().map(|(expires_ms, _)| *expires_ms));
+        // A transaction that has locked a key may write it with an earlier version than this purge.
+        let is_locked = |key: &Bytes| {
+            self.serving.as_ref().is_some_and(|it| it.transactions.is_locked(key))
+                || self.proposer.is_resolving(key)
+        };
+        if due.extract_if(.., |(_, key)| is_locked(key)).count() > 0 {
+            self.note_expiry(Some(horizon_ms + EXPIRY_RETRY_MS));
+        }
         self.proposer.expire(due);
     }
 
     /// Starts reading the expiry index if an entry may be due.
     #[inline(never)]
-    pub(super) fn purge_expired(&mut self, io: &mut Io<'_, '_>, replica: ReplicaView<'_>) {
-        if self.is_ready(replica)
+    pub(super) fn purge_expired(&mut self, io: &mut Io<'_, '_>) {
+        if self.serving.is_some()
             && !self.is_reading_expiries
             && self.next_expiry_ms.take_if(|due_ms| *due_ms <= purge_horizon_ms(io)).is_some()
         {
@@ -237,11 +349,21 @@ impl Leadership {
         let now_us = io.now_us();
         self.proposer.drop_expired(now_us);
         self.reads.tick(now_us, consensus);
-        self.purge_expired(io, replica);
+        self.early.retain(|call| now_us < call.deadline_us);
+        self.blocked.drop_expired(now_us);
+        if let Some(serving) = &mut self.serving {
+            if !serving.transactions.is_idle() {
+                serving.transactions.tick(io, &mut self.proposer);
+            }
+            if is_idle_check {
+                serving.upkeep.schedule();
+            }
+        }
+        self.purge_expired(io);
         let applied = replica.applied;
         let generation_us =
             GENERATION_FACTOR * 1000 * u64::from(io.cx.keyspace().settings().retry_ms);
-        if self.is_ready(replica)
+        if self.serving.is_some()
             && applied.generation < applied.empty_generation
             && now_us >= replica.generation_since_us + generation_us
         {
@@ -271,13 +393,24 @@ impl Leadership {
         }
         let expires_soon =
             self.next_expiry_ms.is_some_and(|it| it <= io.wall_us() / 1000 + EXPIRY_LEAD_MS);
-        is_busy || expires_soon || !self.proposer.is_idle() || !self.reads.is_idle()
+        let has_transactions = self.serving.as_ref().is_none_or(|it| !it.transactions.is_idle());
+        is_busy
+            || expires_soon
+            || has_transactions
+            || !self.proposer.is_idle()
+            || !self.reads.is_idle()
     }
 
     /// Returns all calls to their callers.
     pub(super) fn abandon(self, io: &mut Io<'_, '_>) {
         self.proposer.abandon(io);
         self.reads.abandon(io);
+        self.blocked.abandon(io);
+        self.early.iter().for_each(|call| io.decline(call.caller));
+        if let Some(serving) = self.serving {
+            serving.transactions.abandon(io);
+            serving.upkeep.abandon(io);
+        }
     }
 }
 

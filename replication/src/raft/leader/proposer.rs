@@ -5,20 +5,29 @@
 //! yet form an overlay on the store. That is safe because an entry commits only with all earlier
 //! ones. Every result is logged, also a failed condition, so that a retry returns the same one.
 
+use super::draft::{Draft, Proposal, Tail, earliest};
+use super::evaluation::{Evaluation, Expiry};
 use super::receipt_filter::{ReceiptFilter, hash_of};
+use super::tasks::{Decided, Outcome};
+use super::upkeep::Upkeep;
+use super::work::{Use, Work, transaction};
 use crate::base::id_table::IdTable;
 use crate::base::planted::{Bug, planted};
-use crate::raft::batch::BatchBuilder;
+use crate::raft::batch::{BatchBuilder, Effect};
 use crate::raft::consensus::Consensus;
-use crate::raft::evaluate::{Inputs, Writes, evaluate, read_set};
-use crate::raft::io::{Call, Input, Io, Purpose};
-use crate::raft::layout::{Applied, decode_record, receipt_key};
+use crate::raft::evaluate::{Inputs, Writes, evaluate, value_bytes};
+use crate::raft::io::{Call, Input, Io};
+use crate::raft::layout::{Applied, receipt_key};
 use crate::raft::message::Reply;
 use crate::raft::reads;
-use crate::request::{RESULT_BYTES_MAX, Step, Verdict, VersionedValue};
-use crate::request::{Request, Response, Transaction, TransactionResult, Version};
-use crate::storage::bounded_read::{self, READ_BYTES_MAX};
-use crate::storage::{self, Keys, ReadLimit, StoreError, StoreRequest};
+use crate::raft::resident::Slot;
+use crate::request::{
+    RESULT_BYTES_MAX, Response, TRANSACTION_BYTES_MAX, Transaction, TransactionResult, Verdict,
+    VersionedValue,
+};
+use crate::storage::bounded_read::READ_BYTES_MAX;
+use crate::storage::{self, StoreError};
+use crate::version::OperationId;
 use bytes::Bytes;
 use smallvec::SmallVec;
 use std::collections::{BTreeMap, VecDeque};
@@ -32,72 +41,11 @@ const UNAPPLIED_BYTES_MAX: usize = 4 << 20;
 // Every batch makes progress, because the 2 receipts of its first call fit in one read.
 const _: () = assert!(2 * (RESULT_BYTES_MAX + (1 << 20)) <= READ_BYTES_MAX);
 
-/// An entry of the expiry index that is due: the expiry time and the record's key.
-pub(super) type Expiry = (u64, Bytes);
-
-/// A batch and its inputs.
-#[derive(Debug, Default)]
-struct Evaluation {
-    id: u64,
-    /// Its calls are the first ones of the queue.
-    call_count: usize,
-    expiries: Vec<Expiry>,
-    /// The values that the batch reads. A key is removed if its read did not yield it.
-    values: Inputs,
-    /// The keys that come from the store: whole, or with a value that may be cut short.
-    stored_keys: Keys,
-    head_keys: Keys,
-    /// A bit for each call that may be a retry.
-    possible_retries: u128,
-    /// For each of those, its receipt in the current and in the previous generation.
-    receipts: storage::Values,
-    awaited_count: u8,
-}
-
-impl Evaluation {
-    fn fill(&mut self, kind: Input, input: storage::Values) -> Result<(), StoreError> {
-        match kind {
-            Input::Receipts => self.receipts = bounded_read::trim(input, usize::MAX),
-            Input::Records => {
-                let mut records = bounded_read::trim(input, self.stored_keys.len()).into_iter();
-                for key in &self.stored_keys {
-                    match records.next() {
-                        Some(record) => self.values.insert(key.clone(), reads::decode(record)?),
-                        None => self.values.remove(key),
-                    };
-                }
-            }
-            Input::Heads => {
-                for (key, head) in self.head_keys.iter().zip(input) {
-                    match head.map(decode_record) {
-                        // A renewal then leaves its old entry in the index until that is due.
-                        Some(None) => self.values.remove(key),
-                        value => self.values.insert(key.clone(), value.flatten()),
-                    };
-                }
-            }
-        }
-        Ok(())
-    }
-}
-
-/// An entry that is not applied yet.
-#[derive(Debug, Default)]
-struct Proposal {
-    index: u64,
-    byte_count: usize,
-    /// The hashes of its operations.
-    operations: SmallVec<[u64; 1]>,
-    writes: SmallVec<[(Bytes, Option<VersionedValue>); 1]>,
-    /// The earliest time at which the expiry index needs attention because of this entry.
-    expires_ms: Option<u64>,
-}
-
 #[derive(Debug, Default)]
 pub(super) struct Proposer {
-    queue: VecDeque<Call>,
+    queue: VecDeque<Work>,
     expiries: Vec<Expiry>,
-    /// The head of an expired record lacked its expiry time, so the next batch reads no heads.
+    /// The head of an expired record lacked its expiry time, so the next purge reads no heads.
     needs_whole_records: bool,
     /// The batch that waits for the store.
     evaluation: Option<Box<Evaluation>>,
@@ -111,39 +59,96 @@ pub(super) struct Proposer {
     /// [`hash_of`] the operation, which is unique.
     results: IdTable<(TransactionResult, SmallVec<[Call; 1]>)>,
     filter: ReceiptFilter,
-    /// The latest version and generation that this leader has proposed.
-    version: Version,
-    generation: u64,
+    tail: Tail,
+    /// The slots that the next entry clears.
+    cleared: Vec<Slot>,
+    /// The outcomes of the tasks that are applied or have failed.
+    pub(super) outcomes: VecDeque<Outcome>,
 }
 
-fn transaction(call: &Call) -> &Transaction {
-    match &*call.request {
-        Request::Transaction(transaction) => transaction,
-        _ => unreachable!("only transactions write"),
+/// Adds the writes of a transaction within this tablet, and returns its result.
+#[inline]
+fn run_call(
+    io: &mut Io<'_, '_>,
+    draft: &mut Draft<'_>,
+    it: &Transaction,
+    has_inputs: bool,
+) -> TransactionResult {
+    let (version, mut writes) = (draft.next_version(), Writes::new());
+    let mut verdict = match has_inputs {
+        true => evaluate(it, draft.values, (version, draft.wall_us / 1000), &mut writes),
+        false => Verdict::ResultTooLarge,
+    };
+    // Only values from the store can make the writes larger than the request.
+    if !draft.values.is_empty() {
+        let bytes: usize = writes.iter().map(|(key, value)| key.len() + value_bytes([value])).sum();
+        if bytes + draft.old_bytes(writes.iter().map(|it| it.0)) > TRANSACTION_BYTES_MAX {
+            (verdict, writes) = (Verdict::ResultTooLarge, Writes::new());
+        }
     }
+    for (key, value) in &mut writes {
+        draft.tail.version = version;
+        draft.write(io, (Bytes::clone(key), value.take()), version);
+    }
+    TransactionResult { verdict, version: draft.tail.version }
 }
 
-/// Returns the keys of puts with a TTL. Their old expiry times are read, so that renewing a TTL
-/// does not grow the expiry index.
-fn expiring_keys(transaction: &Transaction) -> impl Iterator<Item = &Bytes> {
-    let steps = transaction.steps.iter();
-    steps.filter(|it| matches!(it, Step::Put { expires: Some(_), .. })).map(|it| it.key().stored())
-}
-
-/// Returns true only if a transaction has neither a [`read_set`] nor [`expiring_keys`].
-fn is_blind(Transaction { conditions, steps, .. }: &Transaction) -> bool {
-    conditions.is_empty()
-        && steps.iter().all(|it| matches!(it, Step::Put { expires: None, .. } | Step::Delete(_)))
-}
-
-/// Returns the earlier of two times, where `None` is never.
-pub(super) fn earliest(one: Option<u64>, other: Option<u64>) -> Option<u64> {
-    one.zip(other).map(|(one, other)| one.min(other)).or(one).or(other)
+/// Adds the deletions of expired keys. Returns false if the records of some were not read.
+#[cold]
+fn purge(io: &mut Io<'_, '_>, draft: &mut Draft<'_>, expiries: &[Expiry]) -> bool {
+    // More entries of the index may be due.
+    draft.proposal.expires_ms = Some(0);
+    for &(expires_ms, ref key) in expiries {
+        let Some(value) = draft.values.get(key) else { continue };
+        io.shared.builder.push(Effect::Unindex { key, expires_ms });
+        if value.as_ref().is_some_and(|value| value.expires == Some(expires_ms)) {
+            io.shared.counters.expired += 1;
+            draft.tail.version = draft.next_version();
+            draft.write(io, (key.clone(), None), draft.tail.version);
+        }
+    }
+    expiries.iter().all(|(_, key)| draft.values.contains_key(key))
 }
 
 impl Proposer {
-    pub(super) fn submit(&mut self, call: Call) {
-        self.queue.push_back(call);
+    #[inline]
+    pub(super) fn submit(&mut self, work: Work) {
+        self.queue.push_back(work);
+    }
+
+    /// Deletes an item of the resident data at the start of the next entry.
+    pub(super) fn clear_later(&mut self, slot: Slot) {
+        self.cleared.push(slot);
+    }
+
+    /// Returns whether the queue has a committed write of `key`, whose lock is already released.
+    pub(super) fn is_resolving(&self, key: &Bytes) -> bool {
+        self.queue.iter().any(|work| matches!(work, Work::Task(task) if task.resolves(key)))
+    }
+
+    pub(super) fn has_unapplied_tasks(&self) -> bool {
+        self.proposals.iter().any(|proposal| !proposal.outcomes.is_empty())
+    }
+
+    /// Runs `upkeep` if it is due. It can change which inputs a batch needs, so none may be waiting.
+    #[inline]
+    pub(super) fn keep_up(
+        &mut self,
+        io: &mut Io<'_, '_>,
+        consensus: &mut Consensus,
+        upkeep: &mut Upkeep,
+    ) {
+        if upkeep.is_due(io, &self.tail) && self.evaluation.is_none() {
+            upkeep.run(io, consensus, (&mut self.tail, std::mem::take(&mut self.cleared)));
+        }
+    }
+
+    /// Continues from `applied`, which must include all entries of earlier leaders.
+    pub(super) fn start(&mut self, applied: &Applied) {
+        self.tail.version = self.tail.version.max(applied.version);
+        self.tail.generation = self.tail.generation.max(applied.generation);
+        let is_trusted = planted(Bug::RaftFilterTrustedEarly);
+        self.filter.start(if is_trusted { 0 } else { applied.empty_generation });
     }
 
     pub(super) fn expire(&mut self, expiries: Vec<Expiry>) {
@@ -162,49 +167,66 @@ impl Proposer {
 
     pub(super) fn drop_expired(&mut self, now_us: u64) {
         let mut evaluated = 0..self.evaluation.as_ref().map_or(0, |batch| batch.call_count);
-        self.queue.retain(|call| evaluated.next().is_some() || now_us < call.deadline_us);
+        self.queue.retain(|work| evaluated.next().is_some() || !work.is_expired(now_us));
     }
 
-    /// Makes `call` wait for the earlier attempt that is in `results` under `hash`.
+    /// Makes `work` wait for the earlier attempt of `operation` that is in `results`.
     #[cold]
-    fn join_earlier_attempt(&mut self, io: &mut Io<'_, '_>, hash: u64, call: Call) {
-        let (_, calls) = self.results.get_mut(&hash).expect("the attempt is in the log");
+    fn join_earlier_attempt(&mut self, io: &mut Io<'_, '_>, operation: OperationId, work: Work) {
         io.shared.counters.deduplicated += 1;
+        let Work::Call(call) = work else {
+            return self.outcomes.push_back(Outcome::Decided(operation, Decided::Duplicate));
+        };
+        let (_, calls) = self.results.get_mut(&hash_of(operation)).expect("the attempt is logged");
         calls.retain(|earlier| earlier.caller != call.caller);
         calls.push(call);
     }
 
-    /// Proposes the next batch or starts reading its inputs, if there is work and room for it. All
-    /// entries of earlier leaders must be in the store.
-    #[inline]
-    pub(super) fn advance(
+    /// Completes a retry with the result in the receipt of its earlier attempt.
+    #[cold]
+    fn repeat_result(
         &mut self,
         io: &mut Io<'_, '_>,
-        consensus: &mut Consensus,
-        applied: &Applied,
+        (operation, work): (OperationId, Work),
+        receipt: &[u8],
     ) {
-        let has_work = !self.queue.is_empty() || !self.expiries.is_empty();
-        if has_work && self.evaluation.is_none() && self.unapplied_bytes < UNAPPLIED_BYTES_MAX {
-            self.start_batch(io, consensus, applied);
+        io.shared.counters.deduplicated += 1;
+        match (work, postcard::from_bytes(receipt).map_err(|_| StoreError::Corruption)) {
+            (Work::Call(call), Ok(result)) => io.respond(call, Response::Transaction(result)),
+            (Work::Call(call), Err(error)) => reads::fail(io, call, error),
+            (Work::Task(_), result) => {
+                let decided = result.map_or_else(Decided::Failed, Decided::Ended);
+                self.outcomes.push_back(Outcome::Decided(operation, decided));
+            }
         }
     }
 
+    /// Proposes the next batch or starts reading its inputs, if there is work and room for it.
+    #[inline]
+    pub(super) fn advance(&mut self, io: &mut Io<'_, '_>, consensus: &mut Consensus) {
+        let has_work = !self.queue.is_empty() || !self.expiries.is_empty();
+        if has_work && self.evaluation.is_none() && self.unapplied_bytes < UNAPPLIED_BYTES_MAX {
+            self.start_batch(io, consensus);
+        }
+    }
+
+    #[inline]
+    fn may_have_receipt(&self, operation: OperationId) -> bool {
+        self.filter.may_contain(self.tail.generation, hash_of(operation))
+    }
+
     #[inline(never)]
-    fn start_batch(&mut self, io: &mut Io<'_, '_>, consensus: &mut Consensus, applied: &Applied) {
-        self.version = self.version.max(applied.version);
-        self.generation = self.generation.max(applied.generation);
-        self.filter.start(if planted(Bug::RaftFilterTrustedEarly) {
-            0
-        } else {
-            applied.empty_generation
-        });
-        let needs_no_inputs = |call: &Call| {
-            is_blind(transaction(call))
-                && io.now_us() < call.deadline_us
-                && !self.filter.may_contain(self.generation, hash_of(transaction(call).operation))
+    fn start_batch(&mut self, io: &mut Io<'_, '_>, consensus: &mut Consensus) {
+        let needs_no_inputs = |work: &Work| {
+            work.all_keys(|_, usage| usage == Use::Write)
+                && !work.is_expired(io.now_us())
+                && !work.operation().is_some_and(|it| self.may_have_receipt(it))
         };
         let call_count = self.queue.len().min(CALL_COUNT_MAX);
-        if self.expiries.is_empty() && (0..call_count).all(|it| needs_no_inputs(&self.queue[it])) {
+        if self.expiries.is_empty()
+            && !self.tail.keeps_old_values
+            && (0..call_count).all(|it| needs_no_inputs(&self.queue[it]))
+        {
             return self.propose(io, consensus, call_count, None);
         }
         let mut batch = self.read_inputs(io);
@@ -222,34 +244,37 @@ impl Proposer {
         let (mut queue, mut receipt_keys) = (std::mem::take(&mut self.queue), Vec::new());
         while batch.call_count < CALL_COUNT_MAX
             && batch.stored_keys.len() + expiring.len() < READ_COUNT_MAX
-            && let Some(call) = queue.get(batch.call_count)
+            && let Some(work) = queue.get(batch.call_count)
         {
-            let (transaction, is_expired) = (transaction(call), io.now_us() >= call.deadline_us);
-            let hash = hash_of(transaction.operation);
-            if is_expired || self.results.contains_key(&hash) {
-                if let Some(call) = queue.remove(batch.call_count).filter(|_| !is_expired) {
-                    self.join_earlier_attempt(io, hash, call);
+            let (operation, is_expired) = (work.operation(), work.is_expired(io.now_us()));
+            let logged = operation.filter(|it| self.results.contains_key(&hash_of(*it)));
+            if is_expired || logged.is_some() {
+                if let Some((operation, work)) = logged.zip(queue.remove(batch.call_count)) {
+                    self.join_earlier_attempt(io, operation, work);
                 }
                 continue;
             }
-            read_set(transaction).for_each(|key| {
-                if self.add_input(&mut batch.values, key) {
-                    batch.stored_keys.push(key.clone());
+            work.for_each_key(|key, usage| {
+                if usage == Use::Read || self.tail.keeps_old_values {
+                    if self.add_input(&mut batch.values, key) {
+                        batch.stored_keys.push(key.clone());
+                    }
+                } else if usage == Use::ExpiringWrite {
+                    expiring.push(key.clone());
                 }
             });
-            expiring_keys(transaction).for_each(|key| expiring.push(key.clone()));
-            if self.filter.may_contain(self.generation, hash) {
+            if let Some(operation) = operation.filter(|it| self.may_have_receipt(*it)) {
                 batch.possible_retries |= 1 << batch.call_count;
-                for generation in [self.generation, self.generation.saturating_sub(1)] {
-                    let key = receipt_key(io.tablet, generation, transaction.operation);
-                    receipt_keys.push(io.key(&key));
+                for generation in [self.tail.generation, self.tail.generation.saturating_sub(1)] {
+                    receipt_keys.push(io.key(&receipt_key(io.tablet, generation, operation)));
                 }
             }
             batch.call_count += 1;
         }
         self.queue = queue;
         // These come last, so that a key that a transaction reads is read whole.
-        let needs_whole_records = std::mem::take(&mut self.needs_whole_records);
+        let needs_whole_records = self.tail.keeps_old_values
+            || !batch.expiries.is_empty() && std::mem::take(&mut self.needs_whole_records);
         for key in expiring {
             match self.add_input(&mut batch.values, &key) {
                 true if needs_whole_records => batch.stored_keys.push(key),
@@ -257,21 +282,7 @@ impl Proposer {
                 false => {}
             }
         }
-        let (state, records) = (io.state(), io.records());
-        let mut read = |input, request| {
-            io.store(Purpose::Input(id, input), request);
-            batch.awaited_count += 1;
-        };
-        if !receipt_keys.is_empty() {
-            read(Input::Receipts, bounded_read::request(state, receipt_keys.into()));
-        }
-        if !batch.stored_keys.is_empty() {
-            read(Input::Records, bounded_read::request(records, batch.stored_keys.clone()));
-        }
-        if !batch.head_keys.is_empty() {
-            let keys = batch.head_keys.clone();
-            read(Input::Heads, StoreRequest::Read(records, keys, ReadLimit::Heads));
-        }
+        batch.start_reads(io, receipt_keys);
         batch
     }
 
@@ -309,9 +320,7 @@ impl Proposer {
             return Ok(());
         };
         match stored {
-            Err(error) => {
-                self.queue.drain(..batch.call_count).for_each(|call| reads::fail(io, call, error))
-            }
+            Err(error) => self.fail(io, batch.call_count, error),
             // The next leader must have the whole log.
             Ok(()) if consensus.is_transferring() => self.expire(batch.expiries),
             Ok(()) => self.propose(io, consensus, batch.call_count, Some(&mut batch)),
@@ -319,8 +328,18 @@ impl Proposer {
         stored
     }
 
-    fn next_version(&self, wall_us: u64) -> Version {
-        Version(wall_us.max(self.version.0 + 1))
+    /// Fails the first `count` items of the queue, apart from those that must take effect.
+    #[cold]
+    fn fail(&mut self, io: &mut Io<'_, '_>, count: usize, error: StoreError) {
+        for work in self.queue.drain(..count).rev().collect::<Vec<_>>() {
+            match work {
+                Work::Call(call) => reads::fail(io, call, error),
+                Work::Task(mut task) => match task.fail(error) {
+                    Some(outcome) => self.outcomes.push_back(outcome),
+                    None => self.queue.push_front(Work::Task(task)),
+                },
+            }
+        }
     }
 
     /// Evaluates up to `call_count` calls and logs them. Without `batch`, they need no inputs.
@@ -331,102 +350,77 @@ impl Proposer {
         call_count: usize,
         batch: Option<&mut Evaluation>,
     ) {
-        let (mut no_values, wall_us) = (Inputs::new(), io.wall_us());
+        let (mut no_values, wall_us, is_blind) = (Inputs::new(), io.wall_us(), batch.is_none());
         let (values, expiries, possible_retries, receipts) = match batch {
             Some(it) => (&mut it.values, &it.expiries[..], it.possible_retries, &it.receipts[..]),
             None => (&mut no_values, &[][..], 0, &[][..]),
         };
-        io.shared.builder.start(self.generation);
+        io.shared.builder.start(self.tail.generation);
+        self.cleared.iter().for_each(|&slot| io.shared.builder.push(Effect::Clear { slot }));
         let mut proposal = Proposal::default();
-        for &(expires_ms, ref key) in expiries {
-            let Some(value) = values.get(key) else {
-                self.needs_whole_records = true;
-                self.expiries.push((expires_ms, key.clone()));
-                continue;
-            };
-            io.shared.builder.unindex(key, expires_ms);
-            // More entries of the index may be due.
-            proposal.expires_ms = Some(0);
-            if value.as_ref().is_some_and(|value| value.expires == Some(expires_ms)) {
-                io.shared.counters.expired += 1;
-                self.version = self.next_version(wall_us);
-                self.add_write((&mut io.shared.builder, &mut proposal), values, key.clone(), None);
-            }
+        if !expiries.is_empty() {
+            let draft =
+                &mut Draft { tail: &mut self.tail, values, proposal: &mut proposal, wall_us };
+            self.needs_whole_records |= !purge(io, draft, expiries);
         }
         let mut receipts = receipts.chunks_exact(2);
         for index in 0..call_count {
-            let has_inputs =
-                read_set(transaction(&self.queue[0])).all(|it| values.contains_key(it));
+            let is_optional = |usage| usage != Use::Read && !self.tail.keeps_old_values;
+            let has_inputs = is_blind
+                || self.queue[0].all_keys(|key, it| is_optional(it) || values.contains_key(key));
             // The keys of the first call are read first, so no later batch would have more of them.
             let fits =
                 io.shared.builder.byte_count() < BATCH_BYTES_MAX && (has_inputs || index == 0);
             let own =
                 if possible_retries >> index & 1 == 1 { receipts.next() } else { Some(&[][..]) };
             let Some(own) = own.filter(|_| fits) else { break };
-            let Some(call) = self.queue.pop_front() else { break };
-            let receipt = own.iter().flatten().next();
-            if let Some(receipt) = receipt.filter(|_| !planted(Bug::RaftRetryAppliedTwice)) {
-                io.shared.counters.deduplicated += 1;
-                match postcard::from_bytes(receipt) {
-                    Ok(result) => io.respond(call, Response::Transaction(result)),
-                    Err(_) => reads::fail(io, call, StoreError::Corruption),
+            let Some(work) = self.queue.pop_front() else { break };
+            let operation = work.operation().map(|operation| (operation, hash_of(operation)));
+            if let Some((operation, hash)) = operation {
+                let receipt = own.iter().flatten().next();
+                if let Some(receipt) = receipt.filter(|_| !planted(Bug::RaftRetryAppliedTwice)) {
+                    self.repeat_result(io, (operation, work), receipt);
+                    continue;
                 }
-                continue;
-            }
-            let (version, operation) = (self.next_version(wall_us), transaction(&call).operation);
-            let hash = hash_of(operation);
-            if self.results.contains_key(&hash) {
-                self.join_earlier_attempt(io, hash, call);
-                continue;
-            }
-            let mut writes = Writes::new();
-            let verdict = match has_inputs {
-                true => {
-                    evaluate(transaction(&call), values, (version, wall_us / 1000), &mut writes)
+                if self.results.contains_key(&hash) {
+                    self.join_earlier_attempt(io, operation, work);
+                    continue;
                 }
-                false => Verdict::ResultTooLarge,
+            }
+            let draft =
+                &mut Draft { tail: &mut self.tail, values, proposal: &mut proposal, wall_us };
+            let (result, calls) = match work {
+                Work::Call(call) => (
+                    run_call(io, draft, transaction(&call), has_inputs),
+                    SmallVec::from_buf([call]),
+                ),
+                Work::Task(task) => {
+                    let outcome = task.run(io, draft, has_inputs);
+                    proposal.outcomes.push(outcome);
+                    match proposal.outcomes.last() {
+                        Some(Outcome::Decided(
+                            _,
+                            Decided::Committed(it, _) | Decided::Ended(it),
+                        )) => (it.clone(), SmallVec::new()),
+                        _ => continue,
+                    }
+                }
             };
-            for (key, value) in &mut writes {
-                self.version = version;
-                let (key, value) = (Bytes::clone(key), value.take());
-                self.add_write((&mut io.shared.builder, &mut proposal), values, key, value);
-            }
-            drop(writes);
-            let result = TransactionResult { verdict, version: self.version };
+            let Some((operation, hash)) = operation else { continue };
             io.shared.builder.receipt(operation, &result);
             proposal.operations.push(hash);
-            self.filter.add(&io.cx.budgets.filters, self.generation, hash);
-            self.results.insert_with(hash, || (result, SmallVec::from_buf([call])));
+            self.filter.add(&io.cx.budgets.filters, self.tail.generation, hash);
+            self.results.insert_with(hash, || (result, calls));
         }
-        if !proposal.operations.is_empty() || proposal.expires_ms.is_some() {
-            proposal.byte_count = io.shared.builder.byte_count();
+        if !(proposal.operations.is_empty() && proposal.outcomes.is_empty() && expiries.is_empty())
+        {
+            self.cleared.clear();
+            proposal.byte_count += io.shared.builder.byte_count();
             self.unapplied_bytes += proposal.byte_count;
-            let data = io.shared.builder.finish(self.version, io.cx.arena);
+            let data = io.shared.builder.finish(self.tail.version, io.cx.arena);
             proposal.index = consensus.propose(false, data);
             self.proposals.push_back(proposal);
         }
-    }
-
-    /// Adds a write at the current version to the entry, and makes it visible to later ones.
-    #[inline]
-    fn add_write(
-        &self,
-        (builder, proposal): (&mut BatchBuilder, &mut Proposal),
-        values: &mut Inputs,
-        key: Bytes,
-        value: Option<VersionedValue>,
-    ) {
-        builder.write(&key, value.as_ref(), self.version);
-        let expires_ms = value.as_ref().and_then(|value| value.expires);
-        proposal.expires_ms = earliest(proposal.expires_ms, expires_ms);
-        if let Some(input) = values.get_mut(&key) {
-            let old_ms = input.as_ref().and_then(|old| old.expires);
-            if let Some(old_ms) = old_ms.filter(|old_ms| Some(*old_ms) != expires_ms) {
-                builder.unindex(&key, old_ms);
-            }
-            input.clone_from(&value);
-        }
-        proposal.writes.push((key, value));
     }
 
     /// Starts the next generation of receipts, which deletes those before the current one.
@@ -436,14 +430,11 @@ impl Proposer {
         consensus: &mut Consensus,
         applied: &Applied,
     ) {
-        if self.generation <= applied.generation && !consensus.is_transferring() {
-            self.generation = applied.generation + 1;
-            self.filter.advance(self.generation);
-            self.version = self.version.max(applied.version);
-            consensus.propose(
-                false,
-                BatchBuilder::new(self.generation).finish(self.version, io.cx.arena),
-            );
+        let Tail { generation, version, .. } = &mut self.tail;
+        if *generation <= applied.generation && !consensus.is_transferring() {
+            *generation = applied.generation + 1;
+            self.filter.advance(*generation);
+            consensus.propose(false, BatchBuilder::new(*generation).finish(*version, io.cx.arena));
         }
     }
 
@@ -478,15 +469,20 @@ impl Proposer {
             });
             io.respond(last, Response::Transaction(result));
         }
+        if !proposal.outcomes.is_empty() {
+            self.outcomes.extend(proposal.outcomes);
+        }
         proposal.expires_ms
     }
 
     /// Returns all calls to their callers, because the leadership has ended.
     pub(super) fn abandon(self, io: &mut Io<'_, '_>) {
-        self.queue.iter().for_each(|call| io.decline(call.caller));
-        for call in self.results.values().flat_map(|(_, calls)| calls) {
-            let reply = Reply::Retry { leader: None, was_proposed: true, is_disk_full: false };
-            io.reply(call.caller, reply);
+        for work in &self.queue {
+            if let Work::Call(call) = work {
+                io.decline(call.caller);
+            }
         }
+        let proposed = self.results.values().flat_map(|(_, calls)| calls);
+        proposed.for_each(|call| io.return_proposed(call.caller));
     }
 }

@@ -1,14 +1,15 @@
 //! The state of a replica, which passes each event to its parts.
 
+use super::backfill::Backfill;
 use super::catch_up::CatchUp;
 use super::election::Election;
 use super::retention::Retention;
 use super::snapshot::Download;
-use super::watch::{self, History, Watchers, decode_entries};
+use super::watch::{self, Retained, Watchers, decode_entries};
 use crate::base::ids::{Epoch, NodeId};
 use crate::base::planted::{Bug, planted};
 use crate::cluster::Phase;
-use crate::membership::ClusterTime;
+use crate::raft::commit::{Body, CommitMessage};
 use crate::raft::config::{Config, Member};
 use crate::raft::confirmation::Claim;
 use crate::raft::consensus::{Class, Consensus, Entry, Position, RaftMessage};
@@ -19,8 +20,9 @@ use crate::raft::leader::{FollowerStatus, Leadership, ReplicaView};
 use crate::raft::message::{Message, PageRequest, Recency, Reply};
 use crate::raft::opening::{Opening, UnsavedEntries};
 use crate::raft::reads;
+use crate::raft::resident::Resident;
 use crate::raft::writer::Writer;
-use crate::request::{Request, RequestError, Response};
+use crate::request::{RequestError, Response};
 use crate::storage::{Change, StoreError, StoreResponse, StoreResult};
 
 #[derive(Debug)]
@@ -30,6 +32,10 @@ pub(crate) struct Replica {
     /// The entries whose changes are issued to the store, and those whose changes are complete.
     pub(super) applied: Applied,
     pub(super) visible: Applied,
+    /// It corresponds to `applied`.
+    pub(super) resident: Resident,
+    /// When it was opened or founded. `None` if it has joined an existing group.
+    started_us: Option<u64>,
     pub(super) unsaved: UnsavedEntries,
     pub(super) generation_since_us: u64,
     /// The term in the last stored state, and the number of the write that stored it.
@@ -39,6 +45,7 @@ pub(crate) struct Replica {
     pub(super) retention: Retention,
     pub(super) watchers: Watchers,
     pub(super) download: Option<Download>,
+    pub(super) backfill: Option<Box<Backfill>>,
     /// False only for a new replica that waits for the first page of its snapshot.
     pub(super) has_records: bool,
     /// The leader's log starts here, and this replica's log did not reach it.
@@ -60,6 +67,7 @@ macro_rules! view {
             config: &$replica.state.config,
             applied: &$replica.applied,
             visible: &$replica.visible,
+            resident: &$replica.resident,
             generation_since_us: $replica.generation_since_us,
             is_intact: !$replica.is_corrupt && !$replica.state.lacks_data,
         }
@@ -69,7 +77,8 @@ macro_rules! view {
 /// Splits the borrow of a replica for a call to its watchers.
 macro_rules! history {
     ($replica:ident) => {
-        History {
+        Retained {
+            resident: &$replica.resident,
             consensus: &$replica.consensus,
             retention: &$replica.retention,
             truncated_version: $replica.state.truncated_version,
@@ -91,7 +100,7 @@ pub(super) fn save_entry(io: &mut Io<'_, '_>, writer: &mut Writer, entry: &Entry
 impl Replica {
     /// Starts a replica from its stored state. Returns `None` if that is inconsistent.
     pub(crate) fn open(io: &Io<'_, '_>, writer: &mut Writer, opening: Opening) -> Option<Replica> {
-        let Opening { state, log, applied, entries, unsaved, is_corrupt, .. } = opening;
+        let Opening { state, log, applied, resident, entries, unsaved, is_corrupt, .. } = opening;
         let id = Member::new(io.cx.node, state.created);
         let consensus = Consensus::new(id, &state.config, log, applied.position.index, entries)?;
         let replica = Replica {
@@ -102,12 +111,15 @@ impl Replica {
             consensus,
             applied,
             visible: applied,
+            resident,
+            started_us: Some(io.now_us()),
             unsaved,
             generation_since_us: io.now_us(),
             leadership: None,
             retention: Retention::default(),
             watchers: Watchers::default(),
             download: None,
+            backfill: None,
             has_records: true,
             missed_start: None,
             catch_up: CatchUp::default(),
@@ -135,7 +147,12 @@ impl Replica {
         let replica = Replica::open(io, writer, Opening { state, ..Opening::default() });
         let replica = replica.expect("an empty replica is consistent");
         replica.save_state(io, writer);
-        Replica { has_records: !lacks_data, ..replica }
+        let started_us = replica.started_us.filter(|_| !lacks_data);
+        Replica { has_records: !lacks_data, started_us, ..replica }
+    }
+
+    pub(crate) fn resident(&self) -> &Resident {
+        &self.resident
     }
 
     pub(crate) fn state(&self) -> &ReplicaState {
@@ -213,11 +230,10 @@ impl Replica {
         call: Call,
         prefers_leader: bool,
     ) {
-        // Expiry needs the cluster time.
-        let knows_time = io.cx.peers.cluster_time() != ClusterTime::Unknown;
+        let knows_time = io.knows_time();
         let leader = if self.is_leader() { None } else { self.remote_leader(io) };
         let min_version = timeline_version(&call.request);
-        let is_watch = matches!(*call.request, Request::Changes(_));
+        let is_watch = call.request.poll().is_some();
         if self.applied != self.visible
             && !writer.has_failed_write()
             && !is_watch
@@ -227,12 +243,15 @@ impl Replica {
             return self.deferred_reads.push(call);
         }
         if let Some(min_version) = min_version {
-            let is_current =
-                self.visible.version >= min_version || planted(Bug::RaftSessionTokenIgnored);
+            // The token may be the version of a transaction that is only prepared here.
+            let is_current = self.visible.version >= min_version
+                && reads::find_intent(&self.resident, &call.request, min_version).is_none()
+                && (!self.resident.is_corrupt || min_version.0 == 0)
+                || planted(Bug::RaftSessionTokenIgnored);
             let is_intact = !self.is_corrupt || leader.is_none();
             // A replica that is cut off would report that nothing changes.
             let is_following = leader.is_some() && writer.error().is_none() && !prefers_leader;
-            if is_watch && self.is_consistent() && (self.is_leader() || is_following) {
+            if is_watch && self.has_history_for(&call) && (self.is_leader() || is_following) {
                 return self.watchers.submit(io, history!(self), call);
             }
             let is_readable = self.is_consistent() || planted(Bug::RaftReadDuringSnapshot);
@@ -240,11 +259,7 @@ impl Replica {
                 return reads::start(io, call, self.visible.version);
             }
         }
-        let lacks_room =
-            |it: &Leadership| it.steward().lacks_room(io, self.consensus.id(), &self.state.config);
-        if self.leadership.as_ref().is_some_and(lacks_room) && adds_data(&call.request) {
-            // The responses show when the followers have room again.
-            self.consensus.send_heartbeats();
+        if self.lacks_room(io, || adds_data(&call.request)) {
             return io.respond(call, Response::Error(RequestError::NoSpace));
         }
         // A leader that is behind a session confirms that no later version exists.
@@ -258,6 +273,44 @@ impl Replica {
         self.election.doubt_leader(io.now_us());
         let is_disk_full = writer.error() == Some(StoreError::NoSpace);
         io.reply(call.caller, Reply::Retry { leader, was_proposed: false, is_disk_full });
+    }
+
+    fn has_history_for(&self, call: &Call) -> bool {
+        let after = call.request.poll().and_then(|poll| poll.after);
+        let is_copying = self.backfill.as_ref().zip(after).is_some_and(|(it, at)| at < it.version);
+        self.is_consistent() && !self.resident.is_corrupt && !is_copying
+    }
+
+    /// Returns whether this replica is the leader, and must reject a request for lack of space.
+    #[inline]
+    fn lacks_room(&mut self, io: &Io<'_, '_>, adds_data: impl FnOnce() -> bool) -> bool {
+        let is_full =
+            |it: &Leadership| it.steward().lacks_room(io, self.consensus.id(), &self.state.config);
+        let lacks_room = self.leadership.as_ref().is_some_and(is_full) && adds_data();
+        if lacks_room {
+            // The responses show when the followers have room again.
+            self.consensus.send_heartbeats();
+        }
+        lacks_room
+    }
+
+    /// Handles a message for the leader, or passes it on.
+    pub(crate) fn receive_commit(
+        &mut self,
+        io: &mut Io<'_, '_>,
+        writer: &Writer,
+        message: CommitMessage,
+    ) {
+        let adds_data = || matches!(message.body, Body::Prepare { adds_data: true, .. });
+        let lacks_room = self.lacks_room(io, adds_data);
+        if let Some(leadership) = self.leadership.as_mut().filter(|_| writer.error().is_none()) {
+            return leadership.receive_commit(io, message, lacks_room);
+        }
+        self.election.doubt_leader(io.now_us());
+        if let Some(leader) = self.remote_leader(io).filter(|_| !message.is_relayed) {
+            let relayed = CommitMessage { is_relayed: true, ..message };
+            io.send(leader, &Message::Commit(Box::new(relayed)));
+        }
     }
 
     pub(crate) fn receive_raft(&mut self, io: &Io<'_, '_>, writer: &Writer, message: RaftMessage) {
@@ -404,16 +457,13 @@ impl Replica {
                 let (consensus, entries) = (&mut self.consensus, log_entries(page));
                 log_error = self.catch_up.on_entries(io, consensus, (to, term), entries).err();
             }
-            Purpose::Changes(call, after) => {
-                let changes =
-                    |it: Vec<_>| watch::changes(&call, after, &it).ok_or(StoreError::Corruption);
-                match log_entries(page).and_then(changes) {
-                    Ok(page) => io.respond(call, Response::Changes(page)),
-                    Err(error) => {
-                        log_error = Some(error);
-                        reads::fail(io, call, error);
-                    }
-                }
+            Purpose::LogPage(to, end) => {
+                self.send_log_page(io, (to, end), page.map(|page| page.0).unwrap_or_default());
+            }
+            Purpose::Changes(call, range) => {
+                let is_stream = watch::stream_request(&call).is_some();
+                let error = watch::on_read(io, call, range, page).err();
+                *(if is_stream { &mut data_error } else { &mut log_error }) = error;
             }
             purpose => unreachable!("the group handles the response for {purpose:?}"),
         }
@@ -437,7 +487,7 @@ impl Replica {
             if let Some(leadership) = &mut self.leadership {
                 leadership.advance(io, &mut self.consensus, view!(self), writer.is_busy());
                 if leadership.has_expiry_backlog() {
-                    leadership.purge_expired(io, view!(self));
+                    leadership.purge_expired(io);
                 }
                 if io.placement().phase() != Phase::Settled {
                     leadership.change_members(io, &mut self.consensus, view!(self));
@@ -449,6 +499,9 @@ impl Replica {
             if self.catch_up.has_page_requests() {
                 let leader = self.leadership.as_ref().filter(|_| !self.is_corrupt);
                 self.catch_up.serve_pages(io, &self.consensus, (&self.state, self.applied), leader);
+            }
+            if self.backfill.is_some() {
+                self.advance_backfill(io, writer);
             }
             if !self.consensus.has_ready() {
                 break;
@@ -487,7 +540,7 @@ impl Replica {
         }
         if term.is_some() && self.leadership.is_none() {
             self.election = Election::new(self.consensus.term());
-            self.leadership = Some(Leadership::new(io, &self.consensus));
+            self.leadership = Some(Leadership::new(io, &self.consensus, self.started_us));
         }
     }
 
@@ -539,6 +592,7 @@ impl Replica {
         self.report_copied(io)
             || is_busy
             || !self.watchers.is_empty()
+            || self.backfill.is_some()
             || self.snapshot_start().is_some()
     }
 

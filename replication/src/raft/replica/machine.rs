@@ -3,8 +3,13 @@
 use super::watch::Watchers;
 use crate::raft::batch::{Batch, Effect};
 use crate::raft::io::Io;
-use crate::raft::layout::{Applied, expiry_key, expiry_of, receipt_key, receipts_before};
+use crate::raft::layout::{
+    Applied, changes_key, changes_span, expiry_key, expiry_of, receipt_key, receipts_before,
+    slot_key,
+};
+use crate::raft::resident::{Resident, Slot};
 use crate::raft::writer::Writer;
+use crate::request::Version;
 use crate::storage::Change;
 use bytes::Bytes;
 
@@ -14,7 +19,7 @@ pub(super) fn apply(
     io: &mut Io<'_, '_>,
     writer: &mut Writer,
     watchers: &mut Watchers,
-    applied: &mut Applied,
+    (applied, resident): (&mut Applied, &mut Resident),
     batch: &Batch<'_>,
 ) {
     let (tablet, records, state) = (io.tablet, io.records(), io.state());
@@ -46,6 +51,25 @@ pub(super) fn apply(
             Effect::Unindex { key, expires_ms } => {
                 Change::Delete(state, expiry_key(tablet, expires_ms, &key))
             }
+            Effect::Set { slot, item } => {
+                resident.set(slot, &item);
+                if slot == Slot::HISTORY {
+                    watchers.note_break();
+                }
+                Change::Put(state, io.key(&slot_key(tablet, slot)), item)
+            }
+            Effect::Clear { slot } => {
+                resident.clear(slot);
+                Change::Delete(state, io.key(&slot_key(tablet, slot)))
+            }
+            Effect::Retain => {
+                let key = io.key(&changes_key(tablet, batch.version));
+                Change::Put(state, key, io.cx.bytes(|bytes| batch.put_changes(bytes)))
+            }
+            Effect::Trim { position } => {
+                Change::DeleteSpan(state, changes_span(tablet, Version(0), position))
+            }
+            Effect::Place { .. } | Effect::Old { .. } => continue,
         };
         writer.push(change);
     }

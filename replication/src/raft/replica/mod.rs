@@ -1,5 +1,6 @@
 //! One replica of a group, and its parts.
 
+mod backfill;
 mod catch_up;
 mod election;
 mod events;

@@ -112,7 +112,8 @@ impl Replica {
         } else if !entry.data.is_empty() {
             let batch = Batch::decode(&entry.data)?;
             let has_proof = batch.proof(self.applied.generation).is_some();
-            machine::apply(io, writer, &mut self.watchers, &mut self.applied, &batch);
+            let state = (&mut self.applied, &mut self.resident);
+            machine::apply(io, writer, &mut self.watchers, state, &batch);
             return Some(has_proof);
         }
         Some(false)

@@ -1,5 +1,6 @@
 //! Restarts a replica from a snapshot, or as the only voter after a recovery.
 
+use super::backfill::Backfill;
 use super::election::Election;
 use super::events::{Replica, save_entry};
 use super::retention::Retention;
@@ -8,25 +9,26 @@ use crate::base::ids::Epoch;
 use crate::cluster::Phase;
 use crate::raft::config::Config;
 use crate::raft::consensus::Position;
+use crate::raft::history::SKIPPED_TERM_COUNT;
 use crate::raft::io::Io;
 use crate::raft::layout;
 use crate::raft::message::SnapshotPage;
+use crate::raft::resident::Resident;
 use crate::raft::writer::Writer;
 use crate::storage::Change;
 
-/// A recovery skips this many terms, which the lost replicas may have used.
-const SKIPPED_TERM_COUNT: u64 = 1 << 20;
 const REPORT_INTERVAL_US: u64 = 500_000;
 
 impl Replica {
     pub(crate) fn on_page(&mut self, io: &mut Io<'_, '_>, writer: &mut Writer, page: SnapshotPage) {
         let Some(min_position) = self.snapshot_start() else { return };
+        let target = (&mut *writer, &mut self.resident);
         let is_accepted = !self.is_frozen
             && self.leadership.is_none()
             && self
                 .download
                 .as_mut()
-                .is_some_and(|it| it.on_page(io, writer, page, min_position, self.has_records));
+                .is_some_and(|it| it.on_page(io, target, page, min_position, self.has_records));
         self.has_records |= is_accepted;
         if is_accepted && !self.state.lacks_data {
             self.state.lacks_data = true;
@@ -86,6 +88,7 @@ impl Replica {
         (self.applied, self.state.truncated_version) = (applied, applied.version);
         (self.retention, self.generation_since_us) = (Retention::default(), io.now_us());
         self.is_corrupt = false;
+        self.backfill = io.cx.cluster.has_extended_raft().then(|| Box::new(Backfill::new(applied)));
         // The store discards a corrupt block only once range deletes cover it. The same atomic
         // write restores the votes and the entries after the snapshot.
         writer.push(Change::DeleteSpan(io.state(), layout::consensus_span(io.tablet)));
@@ -104,6 +107,10 @@ impl Replica {
             // The snapshot may have brought receipts of the lost entries.
             self.applied.note_receipt();
             self.save_applied(io, writer);
+        }
+        if self.resident.is_corrupt {
+            self.resident = Resident::default();
+            writer.push(Change::DeleteSpan(io.state(), layout::resident_span(io.tablet)));
         }
         let term = self.consensus.term() + SKIPPED_TERM_COUNT;
         self.consensus.restart(&self.state.config, term, self.applied.position, false);
@@ -129,6 +136,7 @@ impl Replica {
             tablet.phase() == Phase::Copying && tablet.copying().any(|it| it == io.cx.node);
         if is_awaited
             && self.is_consistent()
+            && self.backfill.is_none()
             && self.state.config.contains(self.consensus.id())
             && io.now_us() >= self.next_report_us
         {

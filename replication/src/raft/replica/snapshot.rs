@@ -14,6 +14,7 @@ use crate::raft::consensus::Position;
 use crate::raft::io::{Io, Purpose};
 use crate::raft::layout::{Applied, ReplicaState, data_span};
 use crate::raft::message::{Message, PageRequest, SnapshotCursor, SnapshotPage};
+use crate::raft::resident::Resident;
 use crate::raft::writer::Writer;
 use crate::storage::{Change, ColumnFamily, PageLimits, Span, StoreRequest};
 use bytes::Bytes;
@@ -179,7 +180,7 @@ impl Download {
     pub(super) fn on_page(
         &mut self,
         io: &mut Io<'_, '_>,
-        writer: &mut Writer,
+        (writer, resident): (&mut Writer, &mut Resident),
         page: SnapshotPage,
         min_position: Position,
         has_records: bool,
@@ -204,6 +205,7 @@ impl Download {
             // The installation deletes the rest of the state span, without leaving a gap.
             let data = Span { start: data_span(io.tablet).start, ..io.state_span() };
             writer.push(Change::DeleteSpan(io.state(), data));
+            *resident = Resident::default();
             self.start = Some((applied, config));
         }
         self.end_index = self.end_index.max(end_index);
@@ -224,6 +226,7 @@ impl Download {
         if is_in_records {
             self.buffer.extend(entries);
         } else {
+            resident.load(&entries);
             entries
                 .into_iter()
                 .for_each(|(key, value)| writer.push(Change::Put(family, key, value)));

@@ -1,21 +1,26 @@
-//! Serves the requests of watches from the applied log. A request that is up to date waits here
-//! until one of its keys changes.
+//! Serves watches from the applied log, and change streams from the retained changes. A request
+//! that is up to date waits here until one of its keys changes.
 
 use super::retention::Retention;
 use crate::base::planted::{Bug, planted};
-use crate::raft::batch::{Batch, Effect};
+use crate::raft::batch::Batch;
 use crate::raft::consensus::{Consensus, Entry, Position};
 use crate::raft::io::{Call, Io, Purpose};
-use crate::raft::layout::{Applied, decode_record, log_span, split_key};
-use crate::request::{ChangePage, ChangesRequest, KeyChange, LogHint, Request, Response, Version};
-use crate::storage::{Key, PageLimits, StoreRequest};
+use crate::raft::layout::{Applied, changes_span, log_span, split_key};
+use crate::raft::reads;
+use crate::raft::resident::Resident;
+use crate::request::{
+    ChangesRequest, FeedChange, FeedPage, FeedRequest, LogHint, Request, Response, Version,
+};
+use crate::storage::{PageLimits, StoreError, StoreRequest};
 use bytes::Bytes;
 
-/// The part of a replica's log that is applied and retained.
+/// The changes that a replica has applied and retained.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct History<'a> {
+pub(super) struct Retained<'a> {
     pub(super) consensus: &'a Consensus,
     pub(super) retention: &'a Retention,
+    pub(super) resident: &'a Resident,
     pub(super) truncated_version: Version,
     pub(super) visible: &'a Applied,
     /// Later entries are being applied, and have already passed [`Watchers::note_change`].
@@ -38,9 +43,13 @@ pub(super) struct Watchers {
 }
 
 fn request(call: &Call) -> &ChangesRequest {
+    call.request.poll().expect("only requests for changes are watchers")
+}
+
+pub(super) fn stream_request(call: &Call) -> Option<&FeedRequest> {
     match &*call.request {
-        Request::Changes(request) => request,
-        _ => unreachable!("only requests for changes are watchers"),
+        Request::Feed(request) if request.is_stream => Some(request),
+        _ => None,
     }
 }
 
@@ -48,8 +57,15 @@ fn hint_at(Position { term, index }: Position) -> LogHint {
     LogHint { term, index }
 }
 
-fn respond_empty(io: &mut Io<'_, '_>, call: Call, version: Version, hint: LogHint) {
-    io.respond(call, Response::Changes(ChangePage { changes: Vec::new(), version, hint }));
+fn respond(io: &mut Io<'_, '_>, call: Call, page: FeedPage) {
+    match *call.request {
+        Request::Feed(_) => io.respond(call, Response::Feed(page)),
+        _ => io.respond(call, Response::Changes(page.into())),
+    }
+}
+
+fn empty_page(position: Version, hint: LogHint) -> FeedPage {
+    FeedPage { changes: Vec::new(), position, latest: position, hint }
 }
 
 impl Watchers {
@@ -57,36 +73,52 @@ impl Watchers {
         self.waiting.is_empty()
     }
 
-    pub(super) fn submit(&mut self, io: &mut Io<'_, '_>, history: History<'_>, call: Call) {
+    pub(super) fn submit(&mut self, io: &mut Io<'_, '_>, history: Retained<'_>, call: Call) {
         let ChangesRequest { after, hint, wait_ms, .. } = *request(&call);
         let Some(after) = after else {
             let Applied { position, version, .. } = *history.visible;
-            return respond_empty(io, call, version, hint_at(position));
+            return respond(io, call, empty_page(version, hint_at(position)));
         };
         let end_us = io.now_us() + 1000 * u64::from(wait_ms);
         self.serve(io, history, Watcher { call, after, hint, is_touched: false, end_us });
     }
 
-    fn serve(&mut self, io: &mut Io<'_, '_>, history: History<'_>, watcher: Watcher) {
+    fn serve(&mut self, io: &mut Io<'_, '_>, history: Retained<'_>, watcher: Watcher) {
         let Watcher { after, hint: LogHint { term, index }, .. } = watcher;
-        let History { consensus, visible, truncated_version: oldest, .. } = history;
-        if after < oldest && !planted(Bug::RaftWatchGapIgnored) {
+        let Retained { consensus, visible, resident, .. } = history;
+        let (stream, latest) = (stream_request(&watcher.call), visible.version);
+        let oldest = match stream {
+            Some(_) => resident.stream.since.unwrap_or(latest),
+            None => history.truncated_version,
+        };
+        let gap = resident.history.gap(after).max((after < oldest).then_some(oldest));
+        if let Some(oldest) = gap.filter(|_| !planted(Bug::RaftWatchGapIgnored)) {
             return io.respond(watcher.call, Response::Gap { oldest });
         }
         if after >= visible.version {
             let (hint, is_touched) = (hint_at(visible.position), history.is_applying);
             return self.waiting.push(Watcher { hint, is_touched, ..watcher });
         }
+        if stream.is_some_and(|request| request.is_probe) {
+            return respond(
+                io,
+                watcher.call,
+                FeedPage { latest, ..empty_page(after, watcher.hint) },
+            );
+        }
         let is_hint_valid =
             index < visible.position.index && consensus.contains(Position { term, index });
         let known = history.retention.index_before(after).max(consensus.base().index);
         let known = if is_hint_valid { known.max(index) } else { known };
-        let span = log_span(io.tablet, known + 1, visible.position.index + 1);
+        let span = match stream {
+            Some(_) => changes_span(io.tablet, after, latest),
+            None => log_span(io.tablet, known + 1, visible.position.index + 1),
+        };
         // The released store interface can combine a count limit only with a power of 2.
         let bytes = PageLimits::bytes(1 << io.shared.limits.page_bytes.max(1).ilog2());
         let limits = PageLimits { count_max: PageLimits::SHORT_COUNT_MAX, ..bytes };
         let scan = StoreRequest::Scan(io.state(), span, limits);
-        io.store(Purpose::Changes(watcher.call, after), scan);
+        io.store(Purpose::Changes(watcher.call, (after, latest)), scan);
     }
 
     /// Records that an entry that is being applied changes `key`.
@@ -96,8 +128,13 @@ impl Watchers {
         }
     }
 
+    /// Records that an entry that is being applied may invalidate the position of any watcher.
+    pub(super) fn note_break(&mut self) {
+        self.waiting.iter_mut().for_each(|watcher| watcher.is_touched = true);
+    }
+
     /// Continues the watchers after the applied entries have become visible.
-    pub(super) fn on_applied(&mut self, io: &mut Io<'_, '_>, history: History<'_>) {
+    pub(super) fn on_applied(&mut self, io: &mut Io<'_, '_>, history: Retained<'_>) {
         let touched: Vec<Watcher> = self.waiting.extract_if(.., |it| it.is_touched).collect();
         for watcher in &mut self.waiting {
             watcher.after = watcher.after.max(history.visible.version);
@@ -112,7 +149,7 @@ impl Watchers {
         for Watcher { call, after, hint, .. } in
             self.waiting.extract_if(.., |it| it.end_us <= now_us)
         {
-            respond_empty(io, call, after, hint);
+            respond(io, call, empty_page(after, hint));
         }
     }
 
@@ -130,27 +167,50 @@ pub(crate) fn decode_entries(stored: &[(Bytes, Bytes)]) -> Option<Vec<Entry>> {
     entries.windows(2).all(follows).then_some(entries)
 }
 
-/// Returns the changes of `entries` that `call` requests. Returns `None` if a batch is malformed.
-pub(super) fn changes(call: &Call, after: Version, entries: &[Entry]) -> Option<ChangePage> {
-    let hint = hint_at(entries.last()?.position);
-    let mut page = ChangePage { changes: Vec::new(), version: after, hint };
-    for entry in entries.iter().filter(|entry| !entry.is_config && !entry.data.is_empty()) {
-        let batch = Batch::decode(&entry.data)?;
-        page.version = page.version.max(batch.version);
-        for effect in batch.effects() {
-            let (key, version, value, expires) = match effect {
-                Effect::Put { key, record } => {
-                    let record = decode_record(record)?;
-                    (key, record.version, Some(record.value), record.expires)
-                }
-                Effect::Delete { key, version } => (key, version, None, None),
-                Effect::Receipt { .. } | Effect::Unindex { .. } => continue,
-            };
-            if version > after && request(call).span.contains(&key) {
-                let key = Key::from_stored(key).ok()?;
-                page.changes.push(KeyChange { key, version, value, expires });
-            }
+/// Responds with the changes in a page of the store, or fails the call and returns the error.
+pub(super) fn on_read(
+    io: &mut Io<'_, '_>,
+    call: Call,
+    range: (Version, Version),
+    page: Result<(Vec<(Bytes, Bytes)>, bool), StoreError>,
+) -> Result<(), StoreError> {
+    match page.and_then(|page| decode_page(&call, range, page).ok_or(StoreError::Corruption)) {
+        Ok(page) => respond(io, call, page),
+        Err(error) => {
+            reads::fail(io, call, error);
+            return Err(error);
         }
     }
-    Some(page)
+    Ok(())
+}
+
+/// Returns the changes that `call` requests, or `None` if the stored entries are malformed.
+fn decode_page(
+    call: &Call,
+    (after, latest): (Version, Version),
+    (stored, is_last): (Vec<(Bytes, Bytes)>, bool),
+) -> Option<FeedPage> {
+    let (stream, mut page) = (stream_request(call), empty_page(after, LogHint::default()));
+    let batches: Vec<Bytes> = if stream.is_some() {
+        page.position = if is_last { latest } else { after };
+        stored.into_iter().map(|(_, batch)| batch).collect()
+    } else {
+        let entries = decode_entries(&stored)?;
+        page.hint = hint_at(entries.last()?.position);
+        let batches = entries.into_iter().filter(|it| !it.is_config && !it.data.is_empty());
+        batches.map(|entry| entry.data).collect()
+    };
+    let prefix = stream.map_or(&[][..], |request| &request.prefix);
+    for batch in &batches {
+        let batch = Batch::decode(batch)?;
+        page.position = page.position.max(batch.version);
+        let add = |it: FeedChange| {
+            if it.position > after && it.key().partition().is_some_and(|it| it.starts_with(prefix))
+            {
+                page.changes.push(FeedChange { old: stream.and(it.old), ..it });
+            }
+        };
+        batch.for_each_change(|key| request(call).span.contains(key), add)?;
+    }
+    Some(FeedPage { latest, ..page })
 }

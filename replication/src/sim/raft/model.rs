@@ -78,6 +78,9 @@ impl Model {
         writes: &mut BTreeMap<Key, Option<VersionedValue>>,
     ) -> Verdict {
         let holds = |it: &Condition| match (&it.expectation, self.get(state, &it.key)) {
+            (Expectation::Range { min, max }, found) => {
+                number_of(found).is_some_and(|count| *min <= count && count <= *max)
+            }
             (expectation, None) => *expectation == Expectation::Absent,
             (Expectation::Absent, Some(_)) => false,
             (Expectation::Present, Some(_)) => true,
@@ -103,6 +106,14 @@ impl Model {
                     None,
                 ),
                 Step::Delete(_) => (None, None),
+                Step::Replace { value, expires, .. } => {
+                    let expires = old.map_or(*expires, |old| old.expires);
+                    (Some(VersionedValue { value: value.clone(), version, expires }), None)
+                }
+                Step::Touch { expires, .. } => {
+                    let new = old.map(|old| VersionedValue { version, expires: *expires, ..old });
+                    (new.clone(), new.map(|new| VersionedValue { value: "".into(), ..new }))
+                }
                 Step::Increment { delta, expires, .. } => {
                     let Some(number) = number_of(old.as_ref()) else {
                         return Verdict::NotACounter(index);

@@ -1,0 +1,43 @@
+//! The part of the cluster state that follows the released fields in an encoding.
+//!
+//! Versions up to 0.2.0 cannot act on it, so they reject an encoding that has one. A state whose
+//! extension is empty is encoded as in those versions.
+
+use super::{ChangeRetention, Cluster, Keyspace};
+use crate::base::ids::{KeyspaceId, NodeId};
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+
+#[derive(Debug, Default, Deserialize, PartialEq, Serialize)]
+pub(super) struct Extension {
+    excluded: BTreeMap<KeyspaceId, BTreeSet<NodeId>>,
+    maintenance: BTreeSet<NodeId>,
+    has_extended_raft: bool,
+    retentions: BTreeMap<KeyspaceId, ChangeRetention>,
+}
+
+impl Cluster {
+    pub(super) fn extension(&self) -> Option<Extension> {
+        let excluding = self.keyspaces().filter(|(_, keyspace)| !keyspace.excluded.is_empty());
+        let extension = Extension {
+            excluded: excluding.map(|(id, keyspace)| (id, keyspace.excluded.clone())).collect(),
+            maintenance: self.maintenance.clone(),
+            has_extended_raft: self.has_extended_raft,
+            retentions: self.keyspaces().filter_map(|(id, it)| Some((id, it.retention?))).collect(),
+        };
+        (extension != Extension::default()).then_some(extension)
+    }
+
+    pub(super) fn set_extension(&mut self, mut extension: Extension) {
+        self.maintenance = extension.maintenance;
+        self.has_extended_raft = extension.has_extended_raft;
+        for (id, keyspace) in &mut self.keyspaces {
+            let excluded = extension.excluded.remove(id).unwrap_or_default();
+            let retention = extension.retentions.remove(id);
+            if keyspace.excluded != excluded || keyspace.retention != retention {
+                let keyspace = Keyspace::make_mut(keyspace);
+                (keyspace.excluded, keyspace.retention) = (excluded, retention);
+            }
+        }
+    }
+}

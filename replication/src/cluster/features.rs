@@ -1,0 +1,96 @@
+//! The features of Raft keyspaces that version 0.2.0 lacks, and their settings.
+
+use super::{Cluster, Command, Keyspace, Outcome, Settings};
+use crate::base::error::{Error, Result};
+use crate::base::ids::KeyspaceId;
+use serde::{Deserialize, Serialize};
+
+/// Which changes the change stream of a keyspace retains. This is a stored format.
+#[derive(Clone, Copy, Debug, Deserialize, Eq, PartialEq, Serialize)]
+#[non_exhaustive]
+pub struct ChangeRetention {
+    /// How long a change is retained.
+    pub keep_ms: u64,
+    /// The size of one copy of the retained changes. Each tablet gets an equal share, and deletes
+    /// its oldest changes early to stay within it.
+    pub bytes_max: u64,
+    /// Whether each change includes the value that it replaced.
+    pub has_old_values: bool,
+}
+
+impl ChangeRetention {
+    /// Retains up to 16 GiB of changes for `keep_ms`, without old values.
+    pub fn new(keep_ms: u64) -> ChangeRetention {
+        ChangeRetention { keep_ms, bytes_max: 16 << 30, has_old_values: false }
+    }
+}
+
+/// An entry of the metadata log that makes [`Cluster::has_extended_raft`] true.
+///
+/// The variant and field names are part of the stored JSON format.
+#[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
+#[non_exhaustive]
+pub enum FeatureCommand {
+    /// Changes nothing else.
+    ExtendRaft,
+    /// Creates a keyspace, whose change stream starts with its first write.
+    CreateKeyspace(Settings, Option<ChangeRetention>),
+    /// Starts or changes the change stream of a keyspace, or for `None` deletes it.
+    KeepChanges(KeyspaceId, Option<ChangeRetention>),
+}
+
+impl Keyspace {
+    /// Returns the settings of the change stream, if the keyspace has one.
+    pub fn change_retention(&self) -> Option<ChangeRetention> {
+        self.retention
+    }
+
+    fn keep_changes(&mut self, retention: Option<ChangeRetention>) -> Result<()> {
+        let Settings { name, engine, .. } = &self.settings;
+        let detail = match retention {
+            Some(_) if !self.settings.uses_consensus() => {
+                format!("requires the raft engine, but keyspace {name:?} uses {engine:?}")
+            }
+            Some(it) if it.keep_ms == 0 || it.bytes_max == 0 => {
+                "its duration and its size must be greater than 0".to_owned()
+            }
+            _ => {
+                self.retention = retention;
+                return Ok(());
+            }
+        };
+        Err(Error::invalid_setting("change stream", detail))
+    }
+}
+
+impl Cluster {
+    /// Returns whether Raft groups may use the log entries and messages that version 0.2.0 lacks.
+    /// Transactions across partitions and change streams require them.
+    pub fn has_extended_raft(&self) -> bool {
+        self.has_extended_raft
+    }
+
+    /// Applies a command. Every node must run a version later than 0.2.0.
+    ///
+    /// # Errors
+    /// As for [`Cluster::apply`]. After an error the state is unchanged.
+    pub fn apply_feature(&mut self, command: &FeatureCommand) -> Result<Outcome> {
+        let mut next = Cluster { has_extended_raft: true, ..self.clone() };
+        let mut outcome = Outcome::Done;
+        match command {
+            FeatureCommand::ExtendRaft => {}
+            FeatureCommand::CreateKeyspace(settings, retention) => {
+                outcome = next.apply(&Command::CreateKeyspace(settings.clone()))?;
+                next.keyspace_mut(KeyspaceId(next.last_keyspace))?.keep_changes(*retention)?;
+            }
+            FeatureCommand::KeepChanges(id, retention) => {
+                next.keyspace_mut(*id)?.keep_changes(*retention)?;
+            }
+        }
+        if next != *self {
+            next.epoch.0 = self.epoch.0 + 1;
+            *self = next;
+        }
+        Ok(outcome)
+    }
+}

@@ -1,0 +1,252 @@
+//! The 3 steps of a transaction across tablets that a leader logs.
+
+use super::draft::Draft;
+use super::work::Use;
+use crate::base::planted::{Bug, planted};
+use crate::raft::batch::Effect;
+use crate::raft::commit::{
+    Access, Address, AttemptId, Commit, Decision, Intent, Peer, Prepared, Vote,
+};
+use crate::raft::evaluate::{Writes, evaluate_with, value_bytes};
+use crate::raft::io::Io;
+use crate::raft::resident::Slot;
+use crate::request::{
+    DistributedTransaction, RESULT_BYTES_MAX, Request, TRANSACTION_BYTES_MAX, TransactionResult,
+    Verdict, Version,
+};
+use crate::storage::StoreError;
+use crate::version::OperationId;
+use bytes::Bytes;
+use std::sync::Arc;
+
+pub(super) fn distributed(request: &Request) -> &DistributedTransaction {
+    match request {
+        Request::Distributed(transaction) => transaction,
+        _ => unreachable!("only distributed transactions have a coordinator"),
+    }
+}
+
+#[derive(Debug)]
+pub(super) enum Task {
+    Prepare(Prepare),
+    Decide(Decide),
+    Resolve(Resolve),
+}
+
+/// The result of a task. It takes effect once the task's entry is applied.
+#[derive(Debug)]
+pub(super) enum Outcome {
+    /// The attempt and the id of the task, and the vote unless a read has failed.
+    Prepared((AttemptId, u64), Option<Vote>),
+    Decided(OperationId, Decided),
+    Resolved(AttemptId, Option<Peer>),
+}
+
+#[derive(Debug)]
+pub(super) enum Decided {
+    Committed(TransactionResult, Decision),
+    /// No other tablet has anything to apply for this attempt.
+    Ended(TransactionResult),
+    /// Another write with the same operation id is in the log, and not applied yet.
+    Duplicate,
+    Failed(StoreError),
+}
+
+impl Task {
+    pub(super) fn operation(&self) -> Option<OperationId> {
+        if let Task::Decide(task) = self { task.request.write_operation() } else { None }
+    }
+
+    pub(super) fn for_each_key(&self, visit: &mut dyn FnMut(&Bytes, Use)) {
+        let mut visit_all = |keys: &[Access], blind| {
+            keys.iter().for_each(|it| visit(&it.key, if it.reads { Use::Read } else { blind }));
+        };
+        match self {
+            Task::Prepare(task) => visit_all(&task.keys, Use::Write),
+            Task::Decide(task) => {
+                let mut steps = distributed(&task.request).transaction.steps.iter();
+                let has_ttl = steps.any(|step| Use::of_step(step) == Use::ExpiringWrite);
+                visit_all(&task.keys, if has_ttl { Use::ExpiringWrite } else { Use::Write });
+            }
+            Task::Resolve(Resolve { commit: Some(commit), is_blind: false, .. }) => {
+                for (key, value) in &commit.writes {
+                    let has_ttl = value.as_ref().is_some_and(|it| it.expires.is_some());
+                    visit(key, if has_ttl { Use::ExpiringWrite } else { Use::Write });
+                }
+            }
+            Task::Resolve(_) => {}
+        }
+    }
+
+    /// Returns whether it writes `key` with a version that is already fixed.
+    pub(super) fn resolves(&self, key: &Bytes) -> bool {
+        let Task::Resolve(Resolve { commit: Some(commit), .. }) = self else { return false };
+        commit.writes.iter().any(|(written, _)| written == key)
+    }
+
+    /// Handles the failure of its reads. Returns `None` if the task must run without them.
+    pub(super) fn fail(&mut self, error: StoreError) -> Option<Outcome> {
+        match self {
+            Task::Prepare(task) => Some(Outcome::Prepared((task.attempt, task.id), None)),
+            Task::Decide(it) => {
+                Some(Outcome::Decided(it.attempt.operation, Decided::Failed(error)))
+            }
+            Task::Resolve(task) => {
+                task.is_blind = true;
+                None
+            }
+        }
+    }
+
+    /// Adds the effects, apart from a receipt. `has_inputs` is false if they were too large.
+    #[inline(never)]
+    pub(super) fn run(
+        self,
+        io: &mut Io<'_, '_>,
+        draft: &mut Draft<'_>,
+        has_inputs: bool,
+    ) -> Outcome {
+        match self {
+            Task::Prepare(it) => {
+                Outcome::Prepared((it.attempt, it.id), Some(it.run(io, draft, has_inputs)))
+            }
+            Task::Decide(it) => {
+                Outcome::Decided(it.attempt.operation, it.run(io, draft, has_inputs))
+            }
+            Task::Resolve(task) => task.run(io, draft),
+        }
+    }
+}
+
+/// Reads the locked keys of a participant, and stores its intent.
+#[derive(Debug)]
+pub(super) struct Prepare {
+    pub(super) id: u64,
+    pub(super) attempt: AttemptId,
+    pub(super) keys: Vec<Access>,
+    pub(super) slot: Slot,
+    /// The prepare version, if the intent exists and its vote was lost.
+    pub(super) version: Option<Version>,
+}
+
+impl Prepare {
+    fn run(self, io: &mut Io<'_, '_>, draft: &mut Draft<'_>, has_inputs: bool) -> Vote {
+        let Prepare { attempt, keys, slot, version, .. } = self;
+        let read = |it: &Access| draft.values.get(&it.key).filter(|_| it.reads)?.clone();
+        let values: Vec<_> = keys.iter().map(read).collect();
+        let old_bytes = draft.old_bytes(keys.iter().filter(|it| it.writes).map(|it| &it.key));
+        if !has_inputs || value_bytes(&values).max(old_bytes) > RESULT_BYTES_MAX {
+            return Vote::Refused(Verdict::ResultTooLarge);
+        }
+        // The values stay in memory as long as the entry.
+        draft.proposal.byte_count += value_bytes(&values);
+        let version = version.unwrap_or_else(|| {
+            draft.tail.version = draft.next_version();
+            io.shared.builder.set(slot, &Intent { version: draft.tail.version, attempt, keys });
+            draft.tail.version
+        });
+        Vote::Prepared((version, values))
+    }
+}
+
+/// Evaluates a whole transaction at its coordinator. Its entry is the commit point.
+#[derive(Debug)]
+pub(super) struct Decide {
+    pub(super) attempt: AttemptId,
+    pub(super) slot: Slot,
+    pub(super) request: Arc<Request>,
+    /// The keys in this tablet.
+    pub(super) keys: Vec<Access>,
+    /// The keys and the vote of each participant, or the verdict of an abort.
+    pub(super) votes: Result<Vec<(Address, Vec<Access>, Prepared)>, Verdict>,
+}
+
+impl Decide {
+    fn run(self, io: &mut Io<'_, '_>, draft: &mut Draft<'_>, has_inputs: bool) -> Decided {
+        let unwritten =
+            |verdict| Decided::Ended(TransactionResult { verdict, version: Version(0) });
+        let votes = match self.votes {
+            Ok(votes) if has_inputs => votes,
+            votes => return unwritten(votes.err().unwrap_or(Verdict::ResultTooLarge)),
+        };
+        let prepared = votes.iter().map(|(.., vote)| vote.0.0.saturating_add(1));
+        let version = draft.version_from(prepared.fold(draft.wall_us, u64::max));
+        // Tablets and stored keys both sort by token, so this is in order.
+        let remote = votes.iter().flat_map(|(address, keys, (_, values))| {
+            keys.iter().map(|it| (address.keyspace, &it.key)).zip(values)
+        });
+        let (remote, mut writes) = (remote.collect::<Vec<_>>(), Writes::new());
+        let DistributedTransaction { transaction, keyspaces } = distributed(&self.request);
+        let verdict = evaluate_with(
+            transaction,
+            |index, key| (keyspaces[index], key),
+            |name| match remote.binary_search_by_key(&name, |it| it.0) {
+                Ok(index) => remote[index].1.as_ref(),
+                Err(_) => draft.values.get(name.1)?.as_ref(),
+            },
+            (version, draft.wall_us / 1000),
+            &mut writes,
+        );
+        if writes.is_empty() {
+            return unwritten(verdict);
+        }
+        let writes_of = |keyspace, keys: &[Access]| -> Vec<_> {
+            let find = |key| writes.binary_search_by_key(&(keyspace, key), |it| it.0).ok();
+            let write = |it: usize| (writes[it].0.1.clone(), writes[it].1.clone());
+            keys.iter().filter_map(|it| find(&it.key)).map(write).collect()
+        };
+        let own = writes_of(io.cx.id, &self.keys);
+        let bytes: usize = writes.iter().map(|it| it.0.1.len() + value_bytes([&it.1])).sum();
+        if bytes + draft.old_bytes(own.iter().map(|it| &it.0)) > TRANSACTION_BYTES_MAX {
+            return unwritten(Verdict::ResultTooLarge);
+        }
+        draft.tail.version = version;
+        own.into_iter().for_each(|write| draft.write(io, write, version));
+        let result = TransactionResult { verdict, version };
+        if votes.is_empty() {
+            return Decided::Ended(result);
+        }
+        let commits = votes.iter().map(|&(address, ref keys, (prepared, _))| {
+            (address, Commit { prepared, version, writes: writes_of(address.keyspace, keys) })
+        });
+        let decision = Decision { attempt: self.attempt, commits: commits.collect() };
+        io.shared.builder.set(self.slot, &decision);
+        Decided::Committed(result, decision)
+    }
+}
+
+/// Deletes the intent of a participant, and applies its writes. This cannot fail.
+#[derive(Debug)]
+pub(super) struct Resolve {
+    attempt: AttemptId,
+    /// The coordinator, if it awaits an acknowledgement.
+    pub(super) coordinator: Option<Peer>,
+    pub(super) slot: Option<Slot>,
+    pub(super) commit: Option<Commit>,
+    /// The old records are unreadable.
+    is_blind: bool,
+}
+
+impl Resolve {
+    pub(super) fn new(attempt: AttemptId, coordinator: Option<Peer>) -> Resolve {
+        Resolve { attempt, coordinator, slot: None, commit: None, is_blind: false }
+    }
+
+    fn run(self, io: &mut Io<'_, '_>, draft: &mut Draft<'_>) -> Outcome {
+        if let Some(Commit { version, writes, .. }) = self.commit {
+            let position = draft.version_from(version.0);
+            draft.tail.version = position;
+            if position != version && !planted(Bug::StreamPositionOmitted) {
+                io.shared.builder.push(Effect::Place { version, position });
+            }
+            // `Prepare` has not checked this size if old values were off then.
+            let fits = draft.old_bytes(writes.iter().map(|it| &it.0)) <= RESULT_BYTES_MAX;
+            let keeps_old_values = draft.tail.keeps_old_values;
+            draft.tail.keeps_old_values &= fits;
+            writes.into_iter().for_each(|write| draft.write(io, write, version));
+            draft.tail.keeps_old_values = keeps_old_values;
+        }
+        self.slot.into_iter().for_each(|slot| io.shared.builder.push(Effect::Clear { slot }));
+        Outcome::Resolved(self.attempt, self.coordinator)
+    }
+}

@@ -1,0 +1,223 @@
+//! A leader's part in transactions across tablets; see [`commit`](crate::raft::commit).
+//!
+//! Every write passes the lock table before it enters the proposer's queue, which keeps its order.
+//! Only a participant holds locks. A write within this tablet, and a coordinator's own keys, merely
+//! wait until they are free.
+
+mod coordination;
+mod coordinator;
+mod locks;
+mod participant;
+mod routing;
+
+use super::proposer::Proposer;
+use super::tasks::{Outcome, Task};
+use super::work::Work;
+use crate::base::budget::Charge;
+use crate::base::ids::Epoch;
+use crate::base::planted::{Bug, planted};
+use crate::raft::commit::{Access, AttemptId, Body, CommitMessage, Peer, Vote};
+use crate::raft::evaluate::accesses;
+use crate::raft::io::{Call, Io};
+use crate::raft::resident::Resident;
+use crate::request::{AbortCause, Request, Verdict};
+use crate::storage::Key;
+use coordinator::Coordinator;
+use locks::Locks;
+use participant::Participant;
+
+/// A request that waits for locks.
+#[derive(Debug)]
+enum Waiter {
+    Call(Call),
+    Prepare { from: Peer, deadline_us: u64, charge: Charge },
+    Decide,
+}
+
+/// The lock table and the proposer's queue, for the duration of one event.
+struct Scheduler<'a> {
+    locks: &'a mut Locks<Waiter>,
+    proposer: &'a mut Proposer,
+    /// The holders for which an older request has started to wait.
+    wounded: Vec<AttemptId>,
+}
+
+impl Scheduler<'_> {
+    fn run(&mut self, task: Task) {
+        self.proposer.submit(Work::Task(Box::new(task)));
+    }
+
+    fn wait(&mut self, io: &mut Io<'_, '_>, id: AttemptId, keys: Vec<Access>, waiter: Waiter) {
+        io.shared.counters.lock_waits += 1;
+        self.wounded.extend(self.locks.holders(&keys).filter(|holder| *holder > id));
+        self.locks.wait(id, keys, waiter);
+    }
+}
+
+/// Sorts the accesses, and combines those of each key.
+fn merge_accesses(accesses: impl Iterator<Item = Access>) -> Vec<Access> {
+    let mut accesses: Vec<Access> = accesses.collect();
+    accesses.sort_unstable_by(|one, other| one.key.cmp(&other.key));
+    accesses.dedup_by(|next, kept| {
+        let is_same = next.key == kept.key;
+        kept.reads |= is_same && next.reads;
+        kept.writes |= is_same && next.writes;
+        is_same
+    });
+    accesses
+}
+
+fn are_valid(io: &Io<'_, '_>, keys: &[Access]) -> bool {
+    let is_own = |key: Key| io.cx.keyspace().tablet_of(key.token()) == io.tablet;
+    keys.is_sorted_by(|one, next| one.key < next.key)
+        && keys.iter().all(|it| Key::from_stored(it.key.clone()).is_ok_and(is_own))
+}
+
+#[derive(Debug)]
+pub(super) struct Transactions {
+    locks: Locks<Waiter>,
+    coordinator: Coordinator,
+    participant: Participant,
+}
+
+impl Transactions {
+    /// Takes over the open transactions. All entries of earlier leaders must be applied. Returns
+    /// `None` if the records of the transactions are corrupt.
+    pub(super) fn new(
+        io: &Io<'_, '_>,
+        proposer: &mut Proposer,
+        resident: &Resident,
+        leader: (u64, Epoch),
+    ) -> Option<Transactions> {
+        let mut locks = Locks::new();
+        let scheduler = &mut Scheduler { locks: &mut locks, proposer, wounded: Vec::new() };
+        let participant = Participant::new(resident, scheduler).filter(|_| !resident.is_corrupt)?;
+        Some(Transactions {
+            locks,
+            coordinator: Coordinator::new(io, resident, leader)?,
+            participant,
+        })
+    }
+
+    pub(super) fn is_idle(&self) -> bool {
+        self.coordinator.is_idle() && self.participant.is_idle()
+    }
+
+    pub(super) fn is_locked(&self, key: &[u8]) -> bool {
+        self.locks.contains(key)
+    }
+
+    /// Runs `event`, and then continues the requests that it has unblocked.
+    fn step(
+        &mut self,
+        io: &mut Io<'_, '_>,
+        proposer: &mut Proposer,
+        event: impl FnOnce(&mut Io<'_, '_>, &mut Scheduler<'_>, &mut Coordinator, &mut Participant),
+    ) {
+        let Transactions { locks, coordinator, participant } = self;
+        let scheduler = &mut Scheduler { locks, proposer, wounded: Vec::new() };
+        event(io, scheduler, coordinator, participant);
+        while let Some((attempt, (keys, waiter))) = scheduler.locks.next_granted() {
+            match waiter {
+                Waiter::Call(call) => scheduler.proposer.submit(Work::Call(call)),
+                Waiter::Prepare { from, charge, .. } => {
+                    participant.lock(io, scheduler, (from, attempt), keys, charge);
+                }
+                Waiter::Decide => {
+                    coordinator.find(attempt).into_iter().for_each(|it| it.decide(scheduler, None));
+                }
+            }
+        }
+        scheduler.wounded.iter().for_each(|attempt| participant.wound(io, *attempt));
+    }
+
+    /// Accepts a transaction of either kind.
+    #[inline(always)]
+    pub(super) fn submit(&mut self, io: &mut Io<'_, '_>, proposer: &mut Proposer, call: Call) {
+        let is_free = self.locks.is_empty() || planted(Bug::TxnWriteIgnoresLocks);
+        match is_free && matches!(*call.request, Request::Transaction(_)) {
+            true => proposer.submit(Work::Call(call)),
+            false => self.submit_with_locks(io, proposer, call),
+        }
+    }
+
+    #[inline(never)]
+    fn submit_with_locks(&mut self, io: &mut Io<'_, '_>, proposer: &mut Proposer, call: Call) {
+        self.step(io, proposer, |io, scheduler, coordinator, _| match &*call.request {
+            Request::Distributed(it) => {
+                coordinator.submit(io, scheduler, (it.transaction.operation, call));
+            }
+            Request::Transaction(it)
+                if it.keys().any(|it| scheduler.locks.contains(it.stored())) =>
+            {
+                let id = coordinator.new_attempt(io, it.operation);
+                let keys = merge_accesses(accesses(it));
+                match scheduler.locks.is_blocked(id, &keys) {
+                    true => scheduler.wait(io, id, keys, Waiter::Call(call)),
+                    false => scheduler.proposer.submit(Work::Call(call)),
+                }
+            }
+            _ => scheduler.proposer.submit(Work::Call(call)),
+        });
+    }
+
+    /// Handles a message from another group. `lacks_room` is whether this one rejects new data.
+    pub(super) fn receive(
+        &mut self,
+        io: &mut Io<'_, '_>,
+        proposer: &mut Proposer,
+        CommitMessage { from, attempt, body, .. }: CommitMessage,
+        lacks_room: bool,
+    ) {
+        self.step(io, proposer, |io, scheduler, coordinator, participant| match body {
+            _ if from.address == io.address() => {}
+            body if attempt.home == io.address() => {
+                coordinator.receive(io, scheduler, (from, attempt), body);
+            }
+            Body::Prepare { adds_data: true, .. } if lacks_room => {
+                let vote = Vote::Refused(Verdict::Aborted(AbortCause::NoSpace));
+                routing::send(io, from, attempt, Body::Vote(vote));
+            }
+            Body::Prepare { keys, .. } if are_valid(io, &keys) => {
+                participant.on_prepare(io, scheduler, (from, attempt), keys);
+            }
+            Body::Resolve(commit) => participant.on_resolve(scheduler, (from, attempt), commit),
+            _ => {}
+        });
+    }
+
+    /// Continues after a task has been applied, or has failed.
+    #[inline(never)]
+    pub(super) fn on_outcome(&mut self, io: &mut Io<'_, '_>, outcome: Outcome) {
+        match outcome {
+            Outcome::Prepared(task, vote) => self.participant.on_prepared(io, task, vote),
+            Outcome::Decided(operation, it) => self.coordinator.on_decided(io, operation, it),
+            Outcome::Resolved(attempt, coordinator) => coordinator
+                .into_iter()
+                .for_each(|to| routing::send(io, to, attempt, Body::Resolved)),
+        }
+    }
+
+    pub(super) fn tick(&mut self, io: &mut Io<'_, '_>, proposer: &mut Proposer) {
+        self.step(io, proposer, |io, scheduler, coordinator, participant| {
+            scheduler.locks.cancel_if(|waiter| match waiter {
+                Waiter::Call(Call { deadline_us, .. }) | Waiter::Prepare { deadline_us, .. } => {
+                    io.now_us() >= *deadline_us
+                }
+                Waiter::Decide => false,
+            });
+            coordinator.tick(io, scheduler);
+            participant.tick(io, scheduler);
+        });
+    }
+
+    /// Returns all calls to their callers, because the leadership has ended.
+    pub(super) fn abandon(self, io: &mut Io<'_, '_>) {
+        self.coordinator.abandon(io);
+        for waiter in self.locks.into_waiting() {
+            if let Waiter::Call(call) = waiter {
+                io.decline(call.caller);
+            }
+        }
+    }
+}

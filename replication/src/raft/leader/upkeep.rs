@@ -1,0 +1,161 @@
+//! Logs the changes of a tablet's [`History`] and [`Stream`], between the batches of writes.
+
+use super::draft::Tail;
+use crate::base::ids::Epoch;
+use crate::base::planted::{Bug, planted};
+use crate::cluster::ChangeRetention;
+use crate::raft::batch::Effect;
+use crate::raft::consensus::Consensus;
+use crate::raft::history::History;
+use crate::raft::io::{Call, Io};
+use crate::raft::resident::{Resident, Slot};
+use crate::raft::stream::Stream;
+use crate::request::{BoundsRequest, Request, RequestError, Response, Version};
+use std::collections::VecDeque;
+
+#[derive(Debug)]
+pub(super) struct Upkeep {
+    /// The state as of the last entry that this leader has proposed, and the index of that entry.
+    history: History,
+    stream: Stream,
+    index: u64,
+    /// When the replica started from its disk or as a founder, until the history reflects that.
+    started_us: Option<u64>,
+    /// The next run is due in another epoch, or at this size of new changes.
+    epoch: Epoch,
+    due_bytes: u64,
+    /// The requests for bounds that wait for the next run, and then for the entry with an index.
+    requests: Vec<Call>,
+    logged: VecDeque<(u64, Call)>,
+}
+
+impl Upkeep {
+    pub(super) fn new(resident: &Resident, started_us: Option<u64>) -> Upkeep {
+        Upkeep {
+            history: resident.history.clone(),
+            stream: resident.stream.clone(),
+            index: 0,
+            started_us,
+            epoch: Epoch(0),
+            due_bytes: 0,
+            requests: Vec::new(),
+            logged: VecDeque::new(),
+        }
+    }
+
+    pub(super) fn submit(&mut self, call: Call) {
+        self.requests.push(call);
+        self.schedule();
+    }
+
+    pub(super) fn schedule(&mut self) {
+        self.due_bytes = 0;
+    }
+
+    #[inline]
+    pub(super) fn is_due(&self, io: &Io<'_, '_>, tail: &Tail) -> bool {
+        tail.change_bytes >= self.due_bytes || self.epoch != io.cx.cluster.epoch()
+    }
+
+    /// Proposes an entry if the state has changed, or if there are slots to clear.
+    #[cold]
+    pub(super) fn run(
+        &mut self,
+        io: &mut Io<'_, '_>,
+        consensus: &mut Consensus,
+        (tail, cleared): (&mut Tail, Vec<Slot>),
+    ) {
+        let (version, before) = (tail.version, self.stream.clone());
+        io.shared.builder.start(tail.generation);
+        let empty_bytes = io.shared.builder.byte_count();
+        cleared.into_iter().for_each(|slot| io.shared.builder.push(Effect::Clear { slot }));
+        if io.cx.cluster.has_extended_raft() && !planted(Bug::HistoryLossIgnored) {
+            self.update_history(io, consensus.term(), tail);
+        }
+        tail.version_min = self.history.end();
+        let mut accepted = Vec::new();
+        for call in std::mem::take(&mut self.requests) {
+            let Request::Bounds(request) = &*call.request else { continue };
+            match self.accept(io, request, tail) {
+                Ok(()) => accepted.push(call),
+                Err(error) => io.respond(call, Response::Error(error)),
+            }
+        }
+        self.update_stream(io, tail);
+        if self.stream != before {
+            io.shared.builder.set(Slot::STREAM, &self.stream);
+        }
+        if tail.version != version || io.shared.builder.byte_count() > empty_bytes {
+            let data = io.shared.builder.finish(tail.version, io.cx.arena);
+            self.index = consensus.propose(false, data);
+        }
+        self.logged.extend(accepted.into_iter().map(|call| (self.index, call)));
+        self.logged.retain(|(_, call)| io.now_us() < call.deadline_us);
+        (self.epoch, self.due_bytes) = (io.cx.cluster.epoch(), self.stream.segment_bytes().max(1));
+    }
+
+    fn update_history(&mut self, io: &mut Io<'_, '_>, term: u64, tail: &mut Tail) {
+        let before = self.history.clone();
+        self.history.note_term(term, tail.version.max(Version(io.wall_us())));
+        tail.version = tail.version.max(self.history.start);
+        if let Some(started_us) = self.started_us.take() {
+            let started = Version(io.wall_us().saturating_sub(io.now_us() - started_us));
+            self.history.note_start(tail.version, started);
+        }
+        if self.history != before {
+            io.shared.builder.set(Slot::HISTORY, &self.history);
+        }
+    }
+
+    fn accept(
+        &mut self,
+        io: &Io<'_, '_>,
+        request: &BoundsRequest,
+        tail: &mut Tail,
+    ) -> Result<(), RequestError> {
+        if let Some(hold) = request.hold {
+            if hold.ttl_ms > 0 && io.shared.disk.is_full() {
+                return Err(RequestError::NoSpace);
+            }
+            if !self.stream.hold(hold, tail.version, io.wall_us() / 1000) {
+                return Err(RequestError::invalid(
+                    "too many backups or consumers hold the changes of this keyspace; wait until \
+                     one of them has finished or its hold has expired",
+                ));
+            }
+        }
+        if request.close > tail.version.max(tail.version_min) {
+            tail.version = request.close;
+        }
+        Ok(())
+    }
+
+    fn update_stream(&mut self, io: &mut Io<'_, '_>, tail: &mut Tail) {
+        let (keyspace, now_ms) = (io.cx.keyspace(), io.wall_us() / 1000);
+        let count = u64::from(keyspace.settings().tablets.count());
+        let share = |it: ChangeRetention| ChangeRetention { bytes_max: it.bytes_max / count, ..it };
+        self.stream.configure(keyspace.change_retention().map(share), io.cx.cluster.epoch());
+        if io.shared.disk.is_full() {
+            self.stream.release_holds();
+        }
+        self.stream.append(tail.version, std::mem::take(&mut tail.change_bytes), now_ms);
+        if let Some(position) = self.stream.trim(tail.version, now_ms) {
+            io.shared.builder.push(Effect::Trim { position });
+        }
+        tail.keeps_changes = self.stream.since.is_some();
+        tail.keeps_old_values = self.stream.has_old_values();
+    }
+
+    /// Removes and returns a request whose effects are among the entries up to `index`.
+    #[inline]
+    pub(super) fn release(&mut self, index: u64) -> Option<Call> {
+        self.logged.front().filter(|(needed, _)| *needed <= index)?;
+        self.logged.pop_front().map(|(_, call)| call)
+    }
+
+    /// Returns all calls to their callers, because the leadership has ended.
+    pub(super) fn abandon(self, io: &mut Io<'_, '_>) {
+        let logged = self.logged.into_iter().map(|(_, call)| call);
+        logged.chain(self.requests).for_each(|call| io.decline(call.caller));
+    }
+}

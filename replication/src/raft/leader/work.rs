@@ -1,0 +1,80 @@
+//! The items of the proposer's queue, and the records that each needs.
+
+use super::tasks::Task;
+use crate::raft::io::Call;
+use crate::request::{Request, Step, Transaction};
+use crate::version::OperationId;
+use bytes::Bytes;
+
+/// Why a batch may need the current record of a key.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub(super) enum Use {
+    Read,
+    Write,
+    /// A put with a TTL. The old expiry time is read, so that renewing a TTL does not grow the
+    /// expiry index.
+    ExpiringWrite,
+}
+
+impl Use {
+    pub(super) fn of_step(step: &Step) -> Use {
+        match step {
+            Step::Put { expires: Some(_), .. } => Use::ExpiringWrite,
+            _ if step.reads() => Use::Read,
+            _ => Use::Write,
+        }
+    }
+}
+
+#[derive(Debug)]
+pub(super) enum Work {
+    /// A transaction within this tablet.
+    Call(Call),
+    /// A step of a transaction across tablets.
+    Task(Box<Task>),
+}
+
+#[inline]
+pub(super) fn transaction(call: &Call) -> &Transaction {
+    match &*call.request {
+        Request::Transaction(transaction) => transaction,
+        _ => unreachable!("only transactions write"),
+    }
+}
+
+impl Work {
+    /// Returns the operation whose receipt it stores.
+    #[inline]
+    pub(super) fn operation(&self) -> Option<OperationId> {
+        match self {
+            Work::Call(call) => Some(transaction(call).operation),
+            Work::Task(task) => task.operation(),
+        }
+    }
+
+    /// Returns whether it may be dropped. A task never is, because later work depends on its locks.
+    #[inline]
+    pub(super) fn is_expired(&self, now_us: u64) -> bool {
+        matches!(self, Work::Call(call) if now_us >= call.deadline_us)
+    }
+
+    /// Visits its keys, with repetitions.
+    #[inline]
+    pub(super) fn for_each_key(&self, mut visit: impl FnMut(&Bytes, Use)) {
+        match self {
+            Work::Call(call) => {
+                let Transaction { conditions, steps, .. } = transaction(call);
+                conditions.iter().for_each(|it| visit(it.key.stored(), Use::Read));
+                steps.iter().for_each(|step| visit(step.key().stored(), Use::of_step(step)));
+            }
+            Work::Task(task) => task.for_each_key(&mut visit),
+        }
+    }
+
+    #[inline]
+    pub(super) fn all_keys(&self, holds: impl Fn(&Bytes, Use) -> bool) -> bool {
+        let mut all = true;
+        self.for_each_key(|key, usage| all &= holds(key, usage));
+        all
+    }
+}

@@ -1,0 +1,117 @@
+//! The *resident* part of a group's data, which every replica also keeps in memory: its open
+//! transactions, the state of its change stream, and the breaks in its history.
+//!
+//! Each item is the postcard encoding of one value in a [`Slot`]. This is a stored format.
+
+use super::commit::Intent;
+use super::history::History;
+use super::layout::split_slot_key;
+use super::stream::Stream;
+use crate::base::planted::{Bug, planted};
+use crate::request::Version;
+use bytes::Bytes;
+use std::collections::BTreeMap;
+
+/// Identifies an item. The high 32 bits are its kind.
+#[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
+pub(super) struct Slot(pub(super) u64);
+
+impl Slot {
+    pub(super) const HISTORY: Slot = Slot(0);
+    pub(super) const STREAM: Slot = Slot(1);
+    /// The first slot of an [`Intent`].
+    pub(super) const INTENTS: Slot = Slot(1 << 32);
+    /// The first slot of a [`Decision`](super::commit::Decision).
+    pub(super) const DECISIONS: Slot = Slot(2 << 32);
+}
+
+/// Assigns the slots of one kind. It reuses them, so that they leave few tombstones in the store.
+#[derive(Debug)]
+pub(super) struct FreeSlots {
+    released: Vec<Slot>,
+    next: Slot,
+}
+
+impl FreeSlots {
+    pub(super) fn new(resident: &Resident, first: Slot) -> FreeSlots {
+        let next = resident.of_kind(first).last().map_or(first, |(last, _)| Slot(last.0 + 1));
+        FreeSlots { released: Vec::new(), next }
+    }
+
+    pub(super) fn take(&mut self) -> Slot {
+        self.released.pop().unwrap_or_else(|| {
+            self.next.0 += 1;
+            Slot(self.next.0 - 1)
+        })
+    }
+
+    pub(super) fn release(&mut self, slot: Slot) {
+        self.released.push(slot);
+    }
+}
+
+/// A copy of the items in the store, including those whose write has been queued.
+#[derive(Debug, Default)]
+pub(super) struct Resident {
+    pub(super) history: History,
+    pub(super) stream: Stream,
+    /// Followers rarely read these, so they stay encoded.
+    transactions: BTreeMap<Slot, Bytes>,
+    /// Some items are unreadable, so any key may be locked.
+    pub(super) is_corrupt: bool,
+}
+
+impl Resident {
+    pub(super) fn set(&mut self, slot: Slot, value: &Bytes) {
+        let decoded = match slot {
+            Slot::HISTORY => postcard::from_bytes(value).map(|it| self.history = it),
+            Slot::STREAM => postcard::from_bytes(value).map(|it| self.stream = it),
+            // `value` shares the buffer of many messages.
+            _ => return drop(self.transactions.insert(slot, Bytes::copy_from_slice(value))),
+        };
+        self.is_corrupt |= decoded.is_err();
+    }
+
+    pub(super) fn clear(&mut self, slot: Slot) {
+        self.transactions.remove(&slot);
+    }
+
+    /// Adds the items among these entries of the group's state.
+    pub(super) fn load(&mut self, entries: &[(Bytes, Bytes)]) {
+        for (key, value) in entries {
+            let is_kept = |it: &Slot| *it < Slot::INTENTS || !planted(Bug::TxnStateNotLoaded);
+            if let Some(slot) = split_slot_key(key).filter(is_kept) {
+                self.set(slot, value);
+            }
+        }
+    }
+
+    /// Returns the items of the kind that starts at `first`.
+    pub(super) fn of_kind(&self, first: Slot) -> impl Iterator<Item = (Slot, &Bytes)> {
+        self.transactions.range(first..Slot(first.0 + (1 << 32))).map(|(slot, it)| (*slot, it))
+    }
+
+    #[inline]
+    pub(super) fn has_transactions(&self) -> bool {
+        !self.transactions.is_empty()
+    }
+
+    /// Returns the slot and the version of an intent up to `horizon` that may write a key for which
+    /// `is_read` holds.
+    pub(super) fn find_intent(
+        &self,
+        horizon: Version,
+        is_read: impl Fn(&[u8]) -> bool,
+    ) -> Option<(Slot, Version)> {
+        self.of_kind(Slot::INTENTS).find_map(|(slot, bytes)| {
+            let Intent { version, keys, .. } = postcard::from_bytes::<Intent<&[u8]>>(bytes).ok()?;
+            let blocks = version <= horizon && keys.iter().any(|it| it.writes && is_read(it.key));
+            blocks.then_some((slot, version))
+        })
+    }
+
+    /// Returns whether a result of [`Resident::find_intent`] is still unresolved.
+    pub(super) fn has_intent(&self, (slot, version): (Slot, Version)) -> bool {
+        self.transactions.get(&slot).is_some_and(|it| postcard::from_bytes(it) == Ok(version))
+    }
+}

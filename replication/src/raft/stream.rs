@@ -1,0 +1,136 @@
+//! The replicated state of a tablet's change stream, which determines the changes that it retains.
+//!
+//! Changes are deleted in *segments*, so that a tablet needs few range deletes and no reads.
+
+use crate::base::ids::Epoch;
+use crate::cluster::ChangeRetention;
+use crate::request::{ChangeHold, Version};
+use serde::{Deserialize, Serialize};
+
+/// A segment ends at this fraction of the retained time or size.
+const SEGMENT_DIVISOR: u64 = 16;
+/// Changes are deleted this fraction of the time or size after new consumers stop getting them.
+/// Otherwise a consumer that starts at the oldest change would race with its deletion.
+const GRACE_DIVISOR: u64 = 8;
+const SEGMENT_COUNT_MAX: usize = 64;
+const HOLD_COUNT_MAX: usize = 16;
+
+#[derive(Clone, Copy, Debug, Deserialize, PartialEq, Serialize)]
+struct Segment {
+    end: Version,
+    start_ms: u64,
+    end_ms: u64,
+    bytes: u64,
+}
+
+#[derive(Clone, Copy, Debug, Deserialize, PartialEq, Serialize)]
+struct Hold {
+    id: u64,
+    since: Version,
+    until_ms: u64,
+}
+
+/// This is a stored format.
+#[derive(Clone, Debug, Default, Deserialize, PartialEq, Serialize)]
+pub(super) struct Stream {
+    /// The keyspace's settings in `epoch`, with this tablet's share of the size.
+    retention: Option<ChangeRetention>,
+    epoch: Epoch,
+    holds: Vec<Hold>,
+    /// All changes after this position are stored. `None` while the stream is off.
+    pub(super) since: Option<Version>,
+    segments: Vec<Segment>,
+}
+
+impl Stream {
+    pub(super) fn has_old_values(&self) -> bool {
+        self.retention.is_some_and(|it| it.has_old_values)
+    }
+
+    pub(super) fn byte_count(&self) -> u64 {
+        self.segments.iter().fold(0, |total, it| total.saturating_add(it.bytes))
+    }
+
+    /// Returns the size at which a segment ends.
+    pub(super) fn segment_bytes(&self) -> u64 {
+        self.retention.map_or(u64::MAX, |it| it.bytes_max.max(self.byte_count())) / SEGMENT_DIVISOR
+    }
+
+    /// Adopts the settings of `epoch`, unless those of a later one are in effect.
+    pub(super) fn configure(&mut self, retention: Option<ChangeRetention>, epoch: Epoch) {
+        if retention != self.retention && epoch > self.epoch {
+            (self.retention, self.epoch) = (retention, epoch);
+        }
+    }
+
+    /// Starts, extends or releases a hold. Returns false if there are too many.
+    pub(super) fn hold(&mut self, hold: ChangeHold, latest: Version, now_ms: u64) -> bool {
+        let (id, until_ms) = (hold.id, now_ms + u64::from(hold.ttl_ms));
+        let has_room = self.holds.len() < HOLD_COUNT_MAX;
+        match self.holds.iter_mut().find(|it| it.id == id) {
+            Some(known) => known.until_ms = until_ms,
+            None if hold.ttl_ms == 0 => {}
+            None if has_room => self.holds.push(Hold { id, since: latest, until_ms }),
+            None => return false,
+        }
+        true
+    }
+
+    pub(super) fn release_holds(&mut self) {
+        self.holds.clear();
+    }
+
+    /// Records that the changes since the last call end at `latest`, and take `bytes`.
+    pub(super) fn append(&mut self, latest: Version, bytes: u64, now_ms: u64) {
+        if self.segments.last().map(|it| it.end).or(self.since).is_none_or(|end| end >= latest) {
+            return;
+        }
+        let end_ms = now_ms.min(latest.to_timestamp().millis());
+        let span_ms = self.retention.map_or(u64::MAX, |it| it.keep_ms) / SEGMENT_DIVISOR;
+        let (bytes_max, is_full) = (self.segment_bytes(), self.segments.len() >= SEGMENT_COUNT_MAX);
+        let is_open =
+            |it: &Segment| it.bytes < bytes_max && end_ms.saturating_sub(it.start_ms) < span_ms;
+        let open = self.segments.pop_if(|last| is_full || is_open(last));
+        let (start_ms, earlier_bytes) = open.map_or((end_ms, 0), |it| (it.start_ms, it.bytes));
+        let bytes = bytes.saturating_add(earlier_bytes);
+        self.segments.push(Segment { end: latest, start_ms, end_ms, bytes });
+    }
+
+    /// Returns the first segments, which are older than `keep_ms` or exceed `bytes_max`. The last
+    /// one may have any size, so that a large write reaches the consumers that keep up.
+    fn excess(&self, now_ms: u64, keep_ms: u64, bytes_max: u64) -> &[Segment] {
+        let mut total = self.byte_count();
+        let excess = self.segments.iter().take_while(|segment| {
+            let is_too_large = total > bytes_max && total > segment.bytes;
+            total = total.saturating_sub(segment.bytes);
+            is_too_large || now_ms.saturating_sub(segment.end_ms) >= keep_ms
+        });
+        &self.segments[..excess.count()]
+    }
+
+    /// Turns the stream on or off, and drops its old segments. Returns the position up to which
+    /// the stored changes must be deleted, if any.
+    pub(super) fn trim(&mut self, latest: Version, now_ms: u64) -> Option<Version> {
+        self.holds.retain(|hold| now_ms < hold.until_ms);
+        if self.retention.is_none() && self.holds.is_empty() {
+            self.segments = Vec::new();
+            return self.since.take().map(|_| latest);
+        }
+        self.since.get_or_insert(latest);
+        let (keep_ms, bytes_max) = self.retention.map_or((0, 0), |it| (it.keep_ms, it.bytes_max));
+        let excess =
+            self.excess(now_ms, keep_ms.saturating_add(keep_ms / GRACE_DIVISOR), bytes_max);
+        let is_free = |it: &&Segment| self.holds.iter().all(|hold| it.end <= hold.since);
+        let count = excess.iter().take_while(is_free).count();
+        self.since = Some(self.segments.drain(..count).next_back()?.end);
+        self.since
+    }
+
+    /// Returns the position after which a new consumer should start.
+    pub(super) fn oldest(&self, now_ms: u64) -> Option<Version> {
+        let excess = self.retention.and_then(|ChangeRetention { keep_ms, bytes_max, .. }| {
+            self.excess(now_ms, keep_ms, bytes_max - bytes_max / GRACE_DIVISOR).last()
+        });
+        excess.map(|segment| segment.end).or(self.since)
+    }
+}
