@@ -39,8 +39,8 @@ impl<'a> PutIfAbsent<'a> {
         TransactRequest {
             keyspace: self.keyspace.to_owned(),
             key: key.clone(),
-            conditions: vec![Condition { sort: sort.clone(), expected }],
-            steps: vec![Step { sort: sort.clone(), action }],
+            conditions: vec![Condition { sort: sort.clone(), expected, ..Default::default() }],
+            steps: vec![Step { sort: sort.clone(), action, ..Default::default() }],
             options: Some(WriteOptions { age_ms: self.attempts.begin(), ..self.options }),
             ..TransactRequest::default()
         }
