@@ -18,7 +18,12 @@ pub(crate) fn obstacle(status: &StatusResponse, node: u64) -> Option<String> {
     if 2 * voters().filter(|it| it.id != node && !it.is_down).count() <= voters().count() {
         return Some("the other nodes have no metadata majority".to_owned());
     }
-    status.keyspaces.iter().find_map(|keyspace| keyspace_obstacle(status, keyspace, node))
+    first_cause(status.keyspaces.iter().filter_map(|it| keyspace_obstacle(status, it, node)))
+}
+
+/// Prefers corruption, because 2 corrupt replicas also make the node of the third degraded.
+fn first_cause(obstacles: impl Iterator<Item = String>) -> Option<String> {
+    obstacles.min_by_key(|obstacle| !obstacle.ends_with(CORRUPT))
 }
 
 fn keyspace_obstacle(
@@ -29,24 +34,22 @@ fn keyspace_obstacle(
     let (name, is_raft) = (&keyspace.name, keyspace.engine == RAFT);
     // A Raft group needs both sets until its move ends.
     let replica_sets = keyspace.tablets.iter().flat_map(|tablet| sets_with_data(tablet, is_raft));
-    let mut own_sets = replica_sets.filter(|set| set.contains(&node));
+    let own_sets = replica_sets.filter(|set| set.contains(&node));
     if keyspace.engine == "local" {
         return Some(format!("no other node has its entries of the local keyspace {name:?}"));
     }
-    own_sets.find_map(|set| {
+    first_cause(own_sets.filter_map(|set| {
         if set.len() == 1 {
             return Some(format!("it has the only replica of tablets of keyspace {name:?}"));
         }
         if is_raft && set.len() == 2 {
             return Some(format!("tablets of keyspace {name:?} would lose their majority"));
         }
-        let others = set.iter().filter(|id| **id != node);
-        let faults =
-            others.filter_map(|id| Some((id, fault(status.nodes.iter().find(|it| it.id == *id))?)));
-        // Two corrupt replicas leave the third without a leader, which makes its node degraded.
-        let (id, fault) = faults.min_by_key(|(_, fault)| *fault != CORRUPT)?;
-        Some(format!("node {id} shares tablets of keyspace {name:?} with it, and {fault}"))
-    })
+        first_cause(set.iter().filter(|id| **id != node).filter_map(|id| {
+            let fault = fault(status.nodes.iter().find(|it| it.id == *id))?;
+            Some(format!("node {id} shares tablets of keyspace {name:?} with it, and {fault}"))
+        }))
+    }))
 }
 
 fn fault(node: Option<&NodeStatus>) -> Option<&'static str> {
@@ -110,6 +113,8 @@ mod tests {
         let obstacle = obstacle_after(RAFT, |status| {
             status.nodes[1].trouble = "raft replicas without a leader: 1".to_owned();
             status.nodes[2].corrupt_ranges = Some(1);
+            let earlier = TabletStatus { members: vec![1, 2, 4], ..<_>::default() };
+            status.keyspaces[0].tablets.insert(0, earlier);
         });
         assert!(obstacle.starts_with("node 3 ") && obstacle.ends_with(CORRUPT), "{obstacle}");
     }
