@@ -3,7 +3,7 @@
 use crate::common::{TestCluster, key};
 use bytes::Bytes;
 use treering_replication::base::ids::{KeyspaceId, NodeId, TabletId};
-use treering_replication::cluster::{Command, RAFT};
+use treering_replication::cluster::{Command, FeatureCommand, RAFT};
 use treering_replication::node::builtin_engine;
 use treering_replication::request::{
     Level, Read, Request, RequestError, Response, Step, Transaction, TransactionResult, Verdict,
@@ -42,6 +42,13 @@ impl Fixture {
         Fixture::with(TestCluster::new(builtin_engine, node_count), RAFT, 3, 1)
     }
 
+    /// Starts a cluster whose nodes all have the features that version 0.2.0 lacks.
+    pub(crate) fn extended(node_count: u64, factor: u16, tablets: u32) -> Fixture {
+        let mut mini = TestCluster::new(builtin_engine, node_count);
+        mini.feature(&FeatureCommand::ExtendRaft);
+        Fixture::with(mini, RAFT, factor, tablets)
+    }
+
     pub(crate) fn with(mut mini: TestCluster, engine: &str, factor: u16, tablets: u32) -> Fixture {
         let keyspace = mini.create(engine, factor, tablets);
         mini.advance_time(3 * SECOND_US);
@@ -68,6 +75,12 @@ impl Fixture {
     pub(crate) fn heal(&mut self) {
         self.mini.cut.clear();
         self.mini.advance_time(10 * SECOND_US);
+    }
+
+    pub(crate) fn restart(&mut self, node: u64) {
+        self.mini.stop(NodeId(node), false, 0);
+        self.mini.start(NodeId(node));
+        self.mini.advance_time(3 * SECOND_US);
     }
 
     pub(crate) fn set_impaired(&mut self, node: u64, is_impaired: bool) {

@@ -2,8 +2,10 @@
 
 mod claims;
 mod corruption;
+mod distributed;
 mod driver;
 pub(crate) mod fixture;
+mod history;
 mod invalid_input;
 #[cfg(feature = "lsm")]
 mod large_values;
