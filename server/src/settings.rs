@@ -401,23 +401,7 @@ fn with_unit<S: serde::Serializer>(
     serializer.serialize_str(&format!("{}{unit}", bytes >> shift))
 }
 
-/// Parses a size such as `2GiB` into bytes. Units are case-insensitive and always binary, so `2g`
-/// and `2GB` mean the same. Returns `None` if the text is invalid or the size overflows.
-pub fn parse_bytes(text: &str) -> Option<u64> {
-    let text = text.trim();
-    let digit_count =
-        text.find(|character: char| !character.is_ascii_digit()).unwrap_or(text.len());
-    let number: u64 = text[..digit_count].parse().ok()?;
-    let shift = match text[digit_count..].trim().to_ascii_lowercase().as_str() {
-        "" | "b" => 0,
-        "k" | "kb" | "kib" => 10,
-        "m" | "mb" | "mib" => 20,
-        "g" | "gb" | "gib" => 30,
-        "t" | "tb" | "tib" => 40,
-        _ => return None,
-    };
-    number.checked_mul(1 << shift)
-}
+pub use treering_cli::status::size::parse_bytes;
 
 #[cfg(test)]
 mod tests {

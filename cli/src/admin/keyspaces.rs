@@ -2,18 +2,23 @@
 
 use crate::base::output::json_line;
 use crate::base::text::escape;
+use crate::status::retention;
 use serde_json::json;
-use treering_client::proto::KeyspaceStatus;
+use treering_client::proto::{KeyspaceStatus, StatusResponse};
 
-/// Returns a table with a heading and one line per keyspace.
-pub(crate) fn table(keyspaces: &[KeyspaceStatus]) -> String {
-    let heading = ["NAME", "FACTOR", "ENGINE", "TABLETS", "CONFLICTS"].map(str::to_owned);
-    let rows: Vec<_> = std::iter::once(heading).chain(keyspaces.iter().map(row)).collect();
-    let widths: [usize; 5] = std::array::from_fn(|column| {
+/// Returns a table with a heading and one line per keyspace. The last column appears only if a
+/// keyspace keeps changes.
+pub(crate) fn table(status: &StatusResponse) -> String {
+    let has_changes = status.keyspaces.iter().any(|it| it.change_retention.is_some());
+    let column_count = if has_changes { 6 } else { 5 };
+    let heading = ["NAME", "FACTOR", "ENGINE", "TABLETS", "CONFLICTS", "CHANGES"];
+    let mut rows = vec![heading.map(str::to_owned)];
+    rows.extend(status.keyspaces.iter().map(|keyspace| row(status, keyspace)));
+    let widths: [usize; 6] = std::array::from_fn(|column| {
         rows.iter().map(|row| row[column].chars().count()).max().unwrap_or(0)
     });
-    let line = |row: &[String; 5]| {
-        let cells = row.iter().zip(widths).map(|(cell, width)| {
+    let line = |row: &[String; 6]| {
+        let cells = row.iter().zip(widths).take(column_count).map(|(cell, width)| {
             // Format widths are limited to 16 bits, and names are not.
             cell.clone() + &" ".repeat(width - cell.chars().count() + 2)
         });
@@ -22,7 +27,7 @@ pub(crate) fn table(keyspaces: &[KeyspaceStatus]) -> String {
     rows.iter().map(line).collect()
 }
 
-fn row(keyspace: &KeyspaceStatus) -> [String; 5] {
+fn row(status: &StatusResponse, keyspace: &KeyspaceStatus) -> [String; 6] {
     let datacenters = keyspace.datacenters.iter();
     let mut factors: Vec<_> = datacenters
         .map(|(name, replica_count)| format!("{}={replica_count}", escape(name)))
@@ -39,11 +44,12 @@ fn row(keyspace: &KeyspaceStatus) -> [String; 5] {
         format!("{}{}", escape(&keyspace.engine), if keyspace.sloppy { " (sloppy)" } else { "" }),
         keyspace.tablets.len().to_string(),
         conflicts.to_owned(),
+        retention::describe(status, keyspace).unwrap_or_else(|| "off".to_owned()),
     ]
 }
 
 /// Returns one JSON document per keyspace and line.
-pub(crate) fn json_lines(keyspaces: &[KeyspaceStatus]) -> String {
+pub(crate) fn json_lines(status: &StatusResponse) -> String {
     let line = |keyspace: &KeyspaceStatus| {
         json_line(&json!({
             "name": keyspace.name,
@@ -52,9 +58,10 @@ pub(crate) fn json_lines(keyspaces: &[KeyspaceStatus]) -> String {
             "datacenters": keyspace.datacenters,
             "last_writer_wins": keyspace.last_writer_wins,
             "sloppy": keyspace.sloppy,
+            "changes": retention::json(status, keyspace),
             "tablet_count": keyspace.tablets.len(),
             "moves_left": keyspace.moves_left,
         }))
     };
-    keyspaces.iter().map(line).collect()
+    status.keyspaces.iter().map(line).collect()
 }

@@ -6,6 +6,7 @@
 //! compatibility tests find commands by their primary name in `--help`.
 
 pub(crate) mod autoscale;
+mod changes;
 mod compare;
 mod keyspaces;
 mod nodes;
@@ -17,15 +18,15 @@ use crate::connection::target::admin_client;
 use crate::connection::{Effect, Target};
 use crate::options::factor::parse_factor;
 use crate::status::render;
+use changes::{RetentionOptions, parse_keep_s};
 use clap::Subcommand;
 use compare::Comparison;
 use nodes::NodeCommand;
 use serde_json::json;
-use std::path::PathBuf;
 use std::time::Duration;
 use treering_client::proto::{
-    CheckpointRequest, CreateKeyspaceRequest, DropKeyspaceRequest, SetFactorRequest, StatusRequest,
-    StatusResponse,
+    CheckpointRequest, CreateKeyspaceRequest, DropKeyspaceRequest, KeepChangesRequest,
+    SetFactorRequest, StatusRequest, StatusResponse,
 };
 
 /// The polling interval of `compare --wait` and `node can-stop --wait`.
@@ -95,20 +96,13 @@ pub(crate) enum ClusterCommand {
     ///
     /// With --cluster, the backup holds one compressed copy of every keyspace, with every write
     /// that was acknowledged at QUORUM before it began. It requires the read permission. If it is
-    /// interrupted, run the same command again to resume it.
+    /// interrupted, run the same command again to resume it. All raft keyspaces form one snapshot,
+    /// which holds only whole transactions.
     ///
     /// Without --cluster, the backup is a copy of one node's database, and requires the admin
     /// permission. `treering restore` loads both kinds into a running cluster. A single-node
     /// deployment can also start from its node backup, with `treering serve --data DIRECTORY`.
-    Backup {
-        #[command(flatten)]
-        target: Target,
-        /// Destination, which must not exist. It appears once the backup is complete and synced
-        directory: PathBuf,
-        /// Back up the data of the whole cluster instead of one node
-        #[arg(long)]
-        cluster: bool,
-    },
+    Backup(backup::Backup),
 }
 
 /// The subcommands of `treering keyspace`.
@@ -146,6 +140,27 @@ pub(crate) enum KeyspaceCommand {
         /// reads can miss acknowledged writes. Only for the quorum engine
         #[arg(long)]
         sloppy: bool,
+        /// Retain every change for this long, such as 30m, 24h or 7d, for `treering changes`. Only
+        /// for the raft engine [default: off]
+        #[arg(long, value_name = "DURATION", value_parser = parse_keep_s)]
+        keep_changes: Option<u32>,
+        #[command(flatten)]
+        retention: RetentionOptions,
+    },
+    /// Turn the change stream of a raft keyspace on or off, or replace its settings
+    ///
+    /// Once the command has turned it on, all later writes are retained for `treering changes`.
+    /// Omitted options return to their defaults. "off" deletes the retained changes.
+    KeepChanges {
+        #[command(flatten)]
+        target: Target,
+        /// Keyspace name
+        name: String,
+        /// How long to retain each change, such as 30m, 24h or 7d, or "off"
+        #[arg(value_name = "DURATION", value_parser = parse_keep_s)]
+        keep_changes: u32,
+        #[command(flatten)]
+        retention: RetentionOptions,
     },
     /// Drop a keyspace and delete all its data
     Drop {
@@ -232,12 +247,7 @@ impl ClusterCommand {
             }
             ClusterCommand::Keyspace(command) => command.run().await?,
             ClusterCommand::Node(command) => command.run().await?,
-            ClusterCommand::Backup { target, directory, cluster: true } => {
-                backup::cluster::run(&target, &directory).await?;
-            }
-            ClusterCommand::Backup { target, directory, cluster: false } => {
-                backup::node::run(&target, &directory).await?;
-            }
+            ClusterCommand::Backup(backup) => backup.run().await?,
             ClusterCommand::Checkpoint { target, name } => {
                 target.require_one_node("checkpoint")?;
                 let checkpoint = call!(target, checkpoint, CheckpointRequest { name });
@@ -255,11 +265,11 @@ impl KeyspaceCommand {
     async fn run(self) -> Result<()> {
         match self {
             KeyspaceCommand::List { target } => {
-                let mut statuses = fetch_status(&target, false, false).await?.keyspaces;
-                statuses.sort_by(|one, other| one.name.cmp(&other.name));
+                let mut status = fetch_status(&target, false, false).await?;
+                status.keyspaces.sort_by(|one, other| one.name.cmp(&other.name));
                 match target.json {
-                    true => output::print(keyspaces::json_lines(&statuses))?,
-                    false => output::print(keyspaces::table(&statuses))?,
+                    true => output::print(keyspaces::json_lines(&status))?,
+                    false => output::print(keyspaces::table(&status))?,
                 }
             }
             KeyspaceCommand::Create {
@@ -270,6 +280,8 @@ impl KeyspaceCommand {
                 tablets,
                 last_writer_wins,
                 sloppy,
+                keep_changes,
+                retention,
             } => {
                 let (replicas, datacenters) =
                     text.as_deref().map(parse_factor).transpose()?.unwrap_or_default();
@@ -282,7 +294,14 @@ impl KeyspaceCommand {
                     last_writer_wins,
                     sloppy,
                 };
+                if let Some(retention) = retention.with_duration(keep_changes.unwrap_or(0))? {
+                    return changes::create_keyspace(&target, request, retention).await;
+                }
                 call!(target, create_keyspace, request);
+            }
+            KeyspaceCommand::KeepChanges { target, name, keep_changes, retention } => {
+                let retention = retention.with_duration(keep_changes)?;
+                changes::keep(&target, KeepChangesRequest { name, retention }).await?;
             }
             KeyspaceCommand::Drop { target, name } => {
                 call!(target, drop_keyspace, DropKeyspaceRequest { name });

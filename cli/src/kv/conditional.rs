@@ -45,8 +45,10 @@ pub(super) async fn write_if(
     expected: Expected,
     action: Action,
 ) -> Result<()> {
-    let conditions = vec![Condition { sort: sort.clone(), expected: Some(expected) }];
-    commit(common, key, conditions, vec![Step { sort, action: Some(action) }], 0).await.map(drop)
+    let conditions =
+        vec![Condition { sort: sort.clone(), expected: Some(expected), ..Condition::default() }];
+    let steps = vec![Step { sort, action: Some(action), ..Step::default() }];
+    commit(common, key, conditions, steps, 0).await.map(drop)
 }
 
 /// The arguments of `treering increment`.
@@ -74,7 +76,8 @@ impl Increment {
         let (key, sort) =
             (common.decode_key("key", self.key)?, common.decode_key("sort", self.sort)?);
         let increment = step::Increment { delta: self.delta, ttl_ms: parse_ttl_ms(self.ttl)? };
-        let steps = vec![Step { sort, action: Some(Action::Increment(increment)) }];
+        let steps =
+            vec![Step { sort, action: Some(Action::Increment(increment)), ..Step::default() }];
         let response = commit(common, key, Vec::new(), steps, 0).await?;
         match response.results.first().and_then(|result| result.value.as_ref()) {
             Some(counter) if !common.target.json => {

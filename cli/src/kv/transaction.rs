@@ -8,17 +8,31 @@ use crate::base::output;
 use bytes::Bytes;
 use serde_json::Value;
 use std::ffi::OsString;
-use treering_client::proto::condition::Expected;
+use treering_client::proto::condition::{Expected, Range};
 use treering_client::proto::step::{self, Action};
 use treering_client::proto::{Condition, Step};
 
-/// The arguments of `treering transaction`.
+/// Run conditions, reads and writes atomically in raft keyspaces
+///
+/// Standard input has one JSON object, such as {"if":[{"key":"a","at_least":3}],
+/// "then":[{"key":"a","increment":"","by":-3}, {"key":"b","put":"","value":"x"}]}. Without the KEY
+/// argument, each condition and step has a partition "key", and may have a "keyspace".
+///
+/// A condition may have a "sort" key. It has "exists" (true or false), "version", "value", or the
+/// bounds "at_least" and "at_most" of a counter.
+///
+/// A step has "get", "put", "delete", "increment" or "touch", whose value is the sort key. A put or
+/// increment may have a "ttl" in seconds. With "keep_ttl":true, a put keeps the expiry time of an
+/// existing value. A touch only sets the "ttl", which may be "never".
+///
+/// The results of gets and increments are printed. The exit code is 8 if a condition does not hold.
+/// Conflicts with other transactions are retried for about 10 s, and then the exit code is 5.
 #[derive(clap::Args, Debug)]
 pub(crate) struct Transaction {
     #[command(flatten)]
     common: KvOptions,
-    /// Partition key
-    key: OsString,
+    /// Partition key of all conditions and steps
+    key: Option<OsString>,
     /// Session token for a transaction without writes at --level one, as for `get`
     #[arg(long, value_name = "VERSION")]
     min_version: Option<u64>,
@@ -34,7 +48,7 @@ fn invalid(error: CommandError) -> CommandError {
 impl Transaction {
     pub(super) async fn run(self) -> Result<()> {
         let common = &self.common;
-        let key = common.decode_key("key", self.key.clone())?;
+        let key = common.decode_key("key", self.key.clone().unwrap_or_default())?;
         let (conditions, steps) = self.parse(&read_input()?).map_err(invalid)?;
         let min_version = self.min_version.unwrap_or(0);
         let response = commit(common, key.clone(), conditions, steps.clone(), min_version).await?;
@@ -42,12 +56,15 @@ impl Transaction {
             return Ok(());
         }
         let lines = steps.iter().zip(&response.results).filter_map(|(step, result)| {
-            let key = common.display_key(&key, &step.sort);
+            let key = common.display_key(if key.is_empty() { &step.key } else { &key }, &step.sort);
             match (&result.value, &step.action) {
+                (Some(_), Some(Action::Touch(_))) => None,
                 (Some(it), _) => {
                     Some(format!("{key} = {}\n", common.encoding.values().display(&it.value)))
                 }
-                (None, Some(Action::Get(_))) => Some(format!("{key} has no value\n")),
+                (None, Some(Action::Get(_) | Action::Touch(_))) => {
+                    Some(format!("{key} has no value\n"))
+                }
                 (None, _) => None,
             }
         });
@@ -69,24 +86,46 @@ impl Transaction {
     }
 
     fn decode_condition(&self, input: Json) -> Result<Condition> {
-        let mut input = input.into_object(&["sort", "exists", "version", "value"])?;
-        let expected = match input.one_of(&["exists", "version", "value"])? {
+        let tests = ["exists", "version", "value", "at_least", "at_most"];
+        let mut input = input.into_object(&[&["key", "keyspace", "sort"], &tests[..]].concat())?;
+        let (keyspace, key) = self.take_partition(&mut input)?;
+        let sort = input.take_string("sort")?.unwrap_or_default();
+        // The two bounds are the only tests that can be combined.
+        let at_least = take_integer(&mut input, "at_least")?;
+        let test = if at_least.is_some() { "at_least" } else { input.one_of(&tests)? };
+        let expected = match test {
             "exists" => {
                 input.take_scalar("exists", "true or false", Value::as_bool)?.map(Expected::Exists)
             }
             "version" => input
                 .take_scalar("version", "an integer from 0 to 2^64 - 1", Value::as_u64)?
                 .map(Expected::Version),
-            _ => self.take_value(&mut input)?.map(Expected::Value),
+            "value" => self.take_value(&mut input)?.map(Expected::Value),
+            _ => {
+                let at_most = take_integer(&mut input, "at_most")?;
+                if at_least.zip(at_most).is_some_and(|(min, max)| min > max) {
+                    return Err(mistake(r#""at_least" exceeds "at_most""#));
+                }
+                Some(Expected::Range(Range { at_least, at_most }))
+            }
         };
-        let sort = input.take_string("sort")?.unwrap_or_default();
-        Ok(Condition { sort: self.common.decode_key("sort", sort.into())?, expected })
+        if let Some(name) = input.remaining() {
+            return Err(mistake(format!("only one of {name:?} and {test:?} is allowed")));
+        }
+        Ok(Condition {
+            keyspace,
+            key,
+            sort: self.common.decode_key("sort", sort.into())?,
+            expected,
+        })
     }
 
     /// Decodes a step. The member that names its action holds the sort key.
     fn decode_step(&self, input: Json) -> Result<Step> {
-        let verbs = ["get", "put", "delete", "increment"];
-        let mut input = input.into_object(&[&verbs[..], &["value", "by", "ttl"]].concat())?;
+        let verbs = ["get", "put", "delete", "increment", "touch"];
+        let others = ["key", "keyspace", "value", "by", "ttl", "keep_ttl"];
+        let mut input = input.into_object(&[&verbs[..], &others].concat())?;
+        let (keyspace, key) = self.take_partition(&mut input)?;
         let verb = input.one_of(&verbs)?;
         let sort = input.take_string(verb)?.unwrap_or_default();
         let action = match verb {
@@ -95,18 +134,44 @@ impl Transaction {
             "put" => {
                 let value = self.take_value(&mut input)?;
                 let value = value.ok_or_else(|| mistake(r#""put" requires a "value""#))?;
-                Action::Put(step::Put { value, ttl_ms: take_ttl_ms(&mut input)? })
+                let put = step::Put { value, ttl_ms: take_ttl_ms(&mut input)? };
+                match input.take_scalar("keep_ttl", "true or false", Value::as_bool)? {
+                    Some(true) => Action::PutKeepingTtl(put),
+                    _ => Action::Put(put),
+                }
+            }
+            "touch" => {
+                let convert =
+                    |it: &Value| if it == "never" { Some(None) } else { it.as_f64().map(Some) };
+                let seconds =
+                    input.take_scalar("ttl", r#"a number of seconds or "never""#, convert)?;
+                let seconds = seconds.ok_or_else(|| mistake(r#""touch" requires a "ttl""#))?;
+                Action::Touch(step::Touch { ttl_ms: convert_ttl(seconds)? })
             }
             _ => {
-                let kind = "an integer from -2^63 to 2^63 - 1";
-                let delta = input.take_scalar("by", kind, Value::as_i64)?.unwrap_or(1);
+                let delta = take_integer(&mut input, "by")?.unwrap_or(1);
                 Action::Increment(step::Increment { delta, ttl_ms: take_ttl_ms(&mut input)? })
             }
         };
         if let Some(name) = input.remaining() {
             return Err(mistake(format!("{verb:?} takes no {name:?}")));
         }
-        Ok(Step { sort: self.common.decode_key("sort", sort.into())?, action: Some(action) })
+        let sort = self.common.decode_key("sort", sort.into())?;
+        Ok(Step { keyspace, key, sort, action: Some(action) })
+    }
+
+    /// Takes the keyspace and the partition key of an item. They are empty if it inherits them.
+    fn take_partition(&self, input: &mut Object) -> Result<(String, Bytes)> {
+        let (keyspace, key) = (input.take_string("keyspace")?, input.take_string("key")?);
+        let key = key.map(|it| self.common.decode_key("key", it.into())).transpose()?;
+        Err(mistake(match (&self.key, keyspace.as_deref(), key) {
+            (Some(_), None, None) => return Ok((String::new(), Bytes::new())),
+            (Some(_), ..) => r#""key" and "keyspace" are not allowed with the KEY argument"#,
+            (None, _, None) => r#""key" is required without the KEY argument"#,
+            (None, Some(""), _) => r#""keyspace" must not be empty"#,
+            (None, _, Some(key)) if key.is_empty() => r#""key" must not be empty"#,
+            (None, _, Some(key)) => return Ok((keyspace.unwrap_or_default(), key)),
+        }))
     }
 
     fn take_value(&self, input: &mut Object) -> Result<Option<Bytes>> {
@@ -128,7 +193,14 @@ fn decode_each<T>(
     items.into_iter().enumerate().map(decode_item).collect()
 }
 
+fn take_integer(input: &mut Object, name: &str) -> Result<Option<i64>> {
+    input.take_scalar(name, "an integer from -2^63 to 2^63 - 1", Value::as_i64)
+}
+
 fn take_ttl_ms(input: &mut Object) -> Result<u64> {
-    let seconds = input.take_scalar("ttl", "a number of seconds", Value::as_f64)?;
+    convert_ttl(input.take_scalar("ttl", "a number of seconds", Value::as_f64)?)
+}
+
+fn convert_ttl(seconds: Option<f64>) -> Result<u64> {
     seconds.map_or(Ok(0), ttl_to_ms).map_err(|cause| mistake(format!(r#""ttl" {cause}"#)))
 }

@@ -9,6 +9,8 @@ pub(crate) const HINTS_DELIVERED: &str = "hints delivered";
 pub const RAFT_LEADERS: &str = "raft leaders";
 /// The gauge that counts the Raft snapshots that a node receives.
 pub const RAFT_COPYING: &str = "raft copying";
+/// The gauge of the retained changes of the tablets that a node leads.
+pub const RAFT_CHANGE_BYTES: &str = "raft change bytes";
 
 /// The fault of a node whose disk is full.
 pub const DISK_FULL: &str =

@@ -5,3 +5,5 @@ pub mod diagnosis;
 pub mod health;
 pub mod hot_spots;
 pub(crate) mod render;
+pub(crate) mod retention;
+pub mod size;

@@ -21,6 +21,8 @@ use crate::status::health::{
     HELD_BYTES, HELD_RECORDS, HINTS_DELIVERED, HINTS_STORED, OLDEST_UNVERIFIED_MS, RAFT_COPYING,
     RAFT_LEADERS, describe_certificate, describe_skew, is_skewed,
 };
+use crate::status::retention;
+use crate::status::size::format_bytes;
 use serde_json::{Value, json};
 use std::fmt::Write;
 use treering_client::proto::{KeyspaceStatus, NodeLoad, NodeStatus, StatusResponse};
@@ -29,15 +31,6 @@ use treering_client::proto::{KeyspaceStatus, NodeLoad, NodeStatus, StatusRespons
 const RING_COLUMN_COUNT_MAX: usize = 64;
 /// The number of events that `treering status` shows while the cluster has a problem.
 const PROBLEM_EVENT_COUNT: usize = 5;
-
-fn format_bytes(count: u64) -> String {
-    let units = ["B", "KiB", "MiB", "GiB", "TiB"];
-    let (mut size, mut unit) = (count as f64, 0);
-    while size >= 1024.0 && unit + 1 < units.len() {
-        (size, unit) = (size / 1024.0, unit + 1);
-    }
-    if unit == 0 { format!("{count} B") } else { format!("{size:.1} {}", units[unit]) }
-}
 
 /// Returns the number of tablets of `keyspace` that have a replica on `node`.
 fn count_replicas(keyspace: &KeyspaceStatus, node: u64) -> usize {
@@ -74,7 +67,7 @@ fn faults(status: &StatusResponse) -> Vec<String> {
 pub(crate) fn status(status: &StatusResponse) -> String {
     let availability = Availability::of(status);
     let keyspaces: String =
-        status.keyspaces.iter().map(|it| keyspace_line(it, &availability)).collect();
+        status.keyspaces.iter().map(|it| keyspace_line(status, it, &availability)).collect();
     let problems = problems::problems(status);
     let event_count = if problems.is_empty() { 0 } else { PROBLEM_EVENT_COUNT };
     let notes = load::hot_spots(status) + &events::latest(status, event_count) + &problems;
@@ -195,7 +188,11 @@ fn node_notes(status: &StatusResponse, node: &NodeStatus) -> Vec<String> {
     notes.into_iter().flatten().collect()
 }
 
-fn keyspace_line(keyspace: &KeyspaceStatus, availability: &Availability) -> String {
+fn keyspace_line(
+    status: &StatusResponse,
+    keyspace: &KeyspaceStatus,
+    availability: &Availability,
+) -> String {
     let datacenters = keyspace.datacenters.iter();
     let mut datacenters: Vec<String> =
         datacenters.map(|(name, count)| format!("{}={count}", escape(name))).collect();
@@ -222,9 +219,11 @@ fn keyspace_line(keyspace: &KeyspaceStatus, availability: &Availability) -> Stri
                 format!(" ({count} under-replicated, {unavailable} UNAVAILABLE)")
             }
         };
+    let changes = retention::describe(status, keyspace)
+        .map_or(String::new(), |it| format!(", keeps changes for {it}"));
     format!(
         "  keyspace \"{}\": replication factor {factor}, engine {}{}{}, {}{lacking}, \
-         {rebalancing}\n",
+         {rebalancing}{changes}\n",
         escape(&keyspace.name),
         escape(&keyspace.engine),
         if keyspace.sloppy { ", sloppy" } else { "" },
@@ -290,6 +289,7 @@ pub(crate) fn keyspace_json(status: &StatusResponse, keyspace: &KeyspaceStatus) 
         "datacenters": keyspace.datacenters,
         "last_writer_wins": keyspace.last_writer_wins,
         "sloppy": keyspace.sloppy,
+        "changes": retention::json(status, keyspace),
         "tablets": tablets.collect::<Value>(),
         "under_replicated_tablets": availability.under_replicated(keyspace),
         "unavailable_tablets": availability.unavailable(keyspace),
@@ -342,6 +342,7 @@ pub(crate) fn json(status: &StatusResponse) -> Value {
         "node": status.node,
         "leader": status.leader,
         "voters": voters(status).collect::<Value>(),
+        "has_extended_raft": status.has_extended_raft,
         "is_healthy": faults(status).is_empty(),
         "nodes": status.nodes.iter().map(node_json).collect::<Value>(),
         "keyspaces": status.keyspaces.iter().map(|it| keyspace_json(status, it)).collect::<Value>(),

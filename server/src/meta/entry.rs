@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use std::io::Cursor;
 use treering_replication::autoscale::{ConfigChange, Update};
 use treering_replication::base::ids::NodeId;
-use treering_replication::cluster::{Command, HealingCommand, ReplicaSwap};
+use treering_replication::cluster::{Command, FeatureCommand, HealingCommand, ReplicaSwap};
 
 openraft::declare_raft_types!(
     /// The openraft types of a log without batched entries, as nodes of protocol 0 read it.
@@ -39,6 +39,9 @@ pub(super) enum Payload {
     Recover(BTreeSet<NodeId>),
     /// Changes the exclusions or a maintenance mode. Requires protocol 5 on every live node.
     Heal(HealingCommand),
+    /// Enables or configures the features of raft keyspaces that 0.2.0 lacks. Requires protocol 6
+    /// on every node.
+    Feature(FeatureCommand),
     /// One change, encoded as in protocol 0.
     #[serde(untagged)]
     Change(Change),

@@ -3,6 +3,7 @@
 use super::addresses::Addresses;
 use super::codec::{decode, encode};
 use super::entry::LogTypes;
+use super::error::MetaError;
 use super::fence::Fence;
 use super::leader::Leader;
 use super::log::{DiskFullRetry, Log};
@@ -316,7 +317,8 @@ impl Meta {
     }
 
     /// Keeps the Raft membership up to date whenever this node is the leader: chooses the voters,
-    /// and adds all other nodes as learners. Runs until Raft stops.
+    /// and adds all other nodes as learners. Also completes a rolling upgrade. Runs until
+    /// Raft stops.
     pub async fn maintain_voters(self) {
         let mut state = self.watch();
         loop {
@@ -329,6 +331,10 @@ impl Meta {
                 Ok(Ok(())) => {}
                 Ok(Err(error)) => tracing::debug!(error, "cannot change the metadata voters"),
                 Err(_) => tracing::debug!("a membership change timed out"),
+            }
+            let finished = tokio::time::timeout(CHANGE_TIMEOUT, self.leader.finish_upgrade()).await;
+            if let Err(error) = finished.unwrap_or(Err(MetaError::NoLeader)) {
+                tracing::debug!(%error, "cannot enable the new features of raft keyspaces");
             }
         }
     }

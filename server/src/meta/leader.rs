@@ -3,10 +3,12 @@
 use super::entry::{LogTypes, Payload};
 use super::error::MetaError;
 use super::log::Log;
-use super::peers::{HEALING_PROTOCOL, Peers, RAFT_PROTOCOL, SCALING_PROTOCOL};
+use super::peers::{
+    EXTENDED_RAFT_PROTOCOL, HEALING_PROTOCOL, Peers, RAFT_PROTOCOL, SCALING_PROTOCOL,
+};
 use super::state::{Change, MetaState, Outcome};
 use super::voters::Voters;
-use super::{healing, limits, raft_keyspaces};
+use super::{features, healing, limits, raft_keyspaces};
 use crate::base::poll::poll_until;
 use openraft::{Raft, ServerState};
 use std::collections::BTreeSet;
@@ -15,7 +17,7 @@ use std::time::Duration;
 use tokio::sync::{Mutex, RwLock, watch};
 use treering_replication::autoscale::{ConfigChange, Phase, Record, Update};
 use treering_replication::base::ids::{Epoch, NodeId};
-use treering_replication::cluster::Command;
+use treering_replication::cluster::{Command, FeatureCommand};
 
 /// Pause between two attempts to reach a leader.
 pub(super) const RETRY_DELAY: Duration = Duration::from_millis(50);
@@ -76,6 +78,7 @@ impl Leader {
             }
             Payload::Swaps(_) => return self.write(payload).await,
             Payload::Heal(_) => return self.commit_healing(payload).await,
+            Payload::Feature(command) => return self.commit_feature(command).await,
             Payload::ConfigureAutoscale(change) => return self.configure_autoscale(&change).await,
             Payload::Autoscale { .. } | Payload::Recover(_) => {
                 let reason = "only the leader can create this kind of entry";
@@ -94,11 +97,20 @@ impl Leader {
         raft_keyspaces::check(&state, &change, protocol >= RAFT_PROTOCOL)
             .map_err(MetaError::Refused)?;
         healing::check_join(&state, &change, protocol)?;
-        // If there is a raft keyspace, every node has been checked, even those that are down now.
-        if raft_keyspaces::is_creation(&change)
-            && raft_keyspaces::of(&state.cluster).next().is_none()
+        features::check_join(&state, &change, protocol)?;
+        if let Change::Command(Command::CreateKeyspace(settings)) = &change
+            && settings.uses_consensus()
         {
-            self.await_raft_support().await?;
+            let is_extended = state.cluster.has_extended_raft();
+            // In both cases every node has been checked, even those that are down now.
+            let is_checked = is_extended || raft_keyspaces::of(&state.cluster).next().is_some();
+            if !is_checked && !self.await_support(RAFT_PROTOCOL).await {
+                return Err(MetaError::Refused(raft_keyspaces::UNSUPPORTED.to_owned()));
+            }
+            if is_extended || self.all_support(EXTENDED_RAFT_PROTOCOL) {
+                let command = FeatureCommand::CreateKeyspace(settings.clone(), None);
+                return self.write(Payload::Feature(command)).await;
+            }
         }
         self.adapt_join(term, &state, &mut change).await?;
         if let Some(node) = removed_node {
@@ -123,12 +135,38 @@ impl Leader {
         }
     }
 
-    /// Checks that every node has the `raft` engine. A node that has just joined may need a moment
-    /// to report its version.
-    async fn await_raft_support(&self) -> Result<(), MetaError> {
+    async fn commit_feature(&self, command: FeatureCommand) -> CommitResult {
+        let _guard = self.change_lock.lock().await;
+        let (_, state) = self.latest_state().await?;
+        if let FeatureCommand::CreateKeyspace(settings, _) = &command {
+            limits::check_new_keyspace(&state.cluster, settings).map_err(MetaError::Refused)?;
+        }
+        match state.cluster.has_extended_raft() || self.await_support(EXTENDED_RAFT_PROTOCOL).await
+        {
+            true => self.write(Payload::Feature(command)).await,
+            false => Err(features::unsupported()),
+        }
+    }
+
+    /// Gives existing raft keyspaces the features that 0.2.0 lacks, once all nodes are upgraded.
+    pub(super) async fn finish_upgrade(&self) -> Result<(), MetaError> {
+        let state = self.state.borrow().clone();
+        if !state.cluster.has_extended_raft()
+            && raft_keyspaces::of(&state.cluster).next().is_some()
+            && self.all_support(EXTENDED_RAFT_PROTOCOL)
+        {
+            // This checks the versions again, under the lock that excludes joins.
+            self.commit_feature(FeatureCommand::ExtendRaft).await?;
+        }
+        Ok(())
+    }
+
+    /// Returns whether every node supports `protocol`. A node that has just joined may need a
+    /// moment to report its version. Requires the change lock.
+    async fn await_support(&self, protocol: u32) -> bool {
         for _ in 0..VERSION_POLL_COUNT {
-            if self.all_support(RAFT_PROTOCOL) {
-                return Ok(());
+            if self.all_support(protocol) {
+                return true;
             }
             // This adds the nodes that have joined to the group, which otherwise needs the lock.
             let state = self.state.borrow().clone();
@@ -137,7 +175,7 @@ impl Leader {
             }
             tokio::time::sleep(RETRY_DELAY).await;
         }
-        Err(MetaError::Refused(raft_keyspaces::UNSUPPORTED.to_owned()))
+        false
     }
 
     /// Commits a confirmed recovery, unless the cluster has changed since `epoch`. The cluster must

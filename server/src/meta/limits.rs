@@ -76,7 +76,7 @@ pub(super) fn check(state: &MetaState, change: &Change) -> Result<(), String> {
     }
 }
 
-fn check_new_keyspace(cluster: &Cluster, settings: &Settings) -> Result<(), String> {
+pub(super) fn check_new_keyspace(cluster: &Cluster, settings: &Settings) -> Result<(), String> {
     if cluster.find_keyspace(&settings.name).is_ok() {
         // Applying the command reports the duplicate, and callers rely on that error.
         return Ok(());

@@ -19,6 +19,7 @@ mod codec;
 mod entry;
 mod epochs;
 mod error;
+mod features;
 mod fence;
 mod fitness;
 mod generation;

@@ -32,7 +32,10 @@ use treering_replication::base::ids::NodeId;
 /// - 3: adds replica swaps, autoscaling and slower heartbeats to learners.
 /// - 4: adds the `raft` engine.
 /// - 5: adds the request to campaign, exclusions, maintenance and relayed calls.
-pub(crate) const PROTOCOL: u32 = 5;
+/// - 6: adds transactions across partitions and change streams.
+pub(crate) const PROTOCOL: u32 = 6;
+/// The first version that can apply a `FeatureCommand`.
+pub(super) const EXTENDED_RAFT_PROTOCOL: u32 = 6;
 /// The first version that campaigns on request.
 pub(super) const CAMPAIGN_PROTOCOL: u32 = 5;
 /// The first version that can apply exclusions and maintenance modes.

@@ -5,9 +5,9 @@ use super::entry::Payload;
 use super::error::MetaError;
 use super::handle::{CHANGE_TIMEOUT, Meta};
 use super::leader::{CommitResult, RETRY_DELAY};
-use super::peers::{HEALING_PROTOCOL, PROTOCOL, RAFT_PROTOCOL};
+use super::peers::{EXTENDED_RAFT_PROTOCOL, HEALING_PROTOCOL, PROTOCOL, RAFT_PROTOCOL};
 use super::state::{Change, Outcome};
-use super::{healing, limits, raft_keyspaces, reports};
+use super::{features, healing, limits, raft_keyspaces, reports};
 use crate::base::poll::poll_until;
 use crate::base::wire::peer::{HelloRequest, ProposeRequest, ProposeResponse};
 use crate::net::hello::hello;
@@ -15,12 +15,23 @@ use bytes::Bytes;
 use std::sync::Arc;
 use tokio::sync::mpsc;
 use treering_replication::base::ids::NodeId;
-use treering_replication::cluster::{Command, HealingCommand, ReplicaSwap};
+use treering_replication::cluster::{Command, FeatureCommand, HealingCommand, ReplicaSwap};
 
 /// How many times a proposal may be forwarded to a presumed leader.
 const HOPS_MAX: u32 = 3;
 /// A node whose log is stuck sends its proposals through the same peer for this long.
 const FORWARDER_ROTATION_S: u64 = 2;
+
+/// Returns the error for a proposal that a leader of version `protocol` must not receive.
+fn refusal_of(payload: &Payload, protocol: u32) -> Option<MetaError> {
+    match payload {
+        Payload::Change(it) if protocol < RAFT_PROTOCOL && raft_keyspaces::is_creation(it) => {
+            Some(MetaError::Refused(raft_keyspaces::UNSUPPORTED.to_owned()))
+        }
+        Payload::Feature(_) if protocol < EXTENDED_RAFT_PROTOCOL => Some(features::unsupported()),
+        _ => None,
+    }
+}
 
 impl Meta {
     /// Proposes a change, forwarding it to the leader if necessary, and waits for it to commit.
@@ -41,8 +52,22 @@ impl Meta {
             Change::Command(Command::CreateKeyspace(_) | Command::DropKeyspace(_))
         );
         let (outcome, index) = self.propose_with_retry(Payload::Change(change)).await?;
+        self.await_effect(index, is_for_all_nodes).await;
+        Ok(outcome)
+    }
+
+    /// Like [`Meta::change`] of a keyspace. Returns whether this node serves the result already.
+    pub(crate) async fn change_feature(&self, command: FeatureCommand) -> Result<bool, MetaError> {
+        let (_, index) = self.propose_with_retry(Payload::Feature(command)).await?;
+        self.await_effect(index, true).await;
+        let applied = self.raft.metrics().borrow().last_applied;
+        let epoch = self.state().cluster.epoch();
+        Ok(applied.is_some_and(|it| it.index >= index) && self.await_served(epoch).await >= epoch)
+    }
+
+    async fn await_effect(&self, index: u64, is_for_all_nodes: bool) {
         if self.is_cut_off() {
-            return Ok(outcome);
+            return;
         }
         self.await_applied(index).await;
         if is_for_all_nodes
@@ -50,7 +75,6 @@ impl Meta {
         {
             tracing::warn!("a keyspace change is committed, but some nodes have not applied it");
         }
-        Ok(outcome)
     }
 
     /// Commits replica swaps. Fails while any node runs a version that cannot apply them.
@@ -168,14 +192,9 @@ impl Meta {
         if hops >= HOPS_MAX {
             return Err(MetaError::NoLeader);
         }
-        if self.leader_protocol() < RAFT_PROTOCOL
-            && matches!(&payload, Payload::Change(change) if raft_keyspaces::is_creation(change))
-        {
+        if let Some(refusal) = refusal_of(&payload, self.leader_protocol()) {
             // The version of the leader is known only once it has sent an append.
-            return Err(match self.has_leader() {
-                true => MetaError::Refused(raft_keyspaces::UNSUPPORTED.to_owned()),
-                false => MetaError::NoLeader,
-            });
+            return Err(if self.has_leader() { refusal } else { MetaError::NoLeader });
         }
         if self.leader_protocol() == 0 {
             // A leader of protocol 0 checks no limits and cannot decode a batch.

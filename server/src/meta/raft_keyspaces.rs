@@ -91,7 +91,7 @@ pub(super) mod tests {
     use treering_replication::base::token::Tablets;
     use treering_replication::cluster::{RAFT, Settings};
 
-    fn join(ticket: u64, replaces: Option<u64>) -> Change {
+    pub(in crate::meta) fn join(ticket: u64, replaces: Option<u64>) -> Change {
         let (datacenter, rack) = ("dc1".to_owned(), "rack1".to_owned());
         let address = Address { peer: ticket.to_string(), ..Address::default() };
         let replaces = replaces.map(NodeId);

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use treering_replication::autoscale::Update;
 use treering_replication::base::ids::{KeyspaceId, NodeId};
 use treering_replication::base::token::Tablets;
-use treering_replication::cluster::{self, Cluster, Command, RETRY_MS, Settings};
+use treering_replication::cluster::{self, Cluster, Command, FeatureCommand, RETRY_MS, Settings};
 use treering_replication::placement::{NodeSpec, ReplicationFactor};
 use treering_replication::version::Conflict;
 
@@ -89,6 +89,14 @@ pub enum Outcome {
 }
 
 impl Outcome {
+    fn of(outcome: cluster::Outcome) -> Outcome {
+        match outcome {
+            cluster::Outcome::Done => Outcome::Done,
+            cluster::Outcome::Node(node) => Outcome::Node(node),
+            cluster::Outcome::Keyspace(keyspace) => Outcome::Keyspace(keyspace),
+        }
+    }
+
     /// Converts [`Outcome::Refused`] to an error, and returns any other outcome unchanged.
     pub fn into_result(self) -> Result<Outcome, MetaError> {
         match self {
@@ -165,6 +173,12 @@ impl MetaState {
             }
             Err(reason) => Outcome::Refused(reason),
         }
+    }
+
+    /// Like [`MetaState::apply`], for a command that 0.2.0 lacks.
+    pub(super) fn apply_feature(&mut self, command: &FeatureCommand) -> Outcome {
+        let applied = self.cluster.apply_feature(command);
+        applied.map_or_else(|error| Outcome::Refused(error.to_string()), Outcome::of)
     }
 
     /// Applies the weights of an autoscaler update atomically. No tablet moves in between, so it
@@ -254,11 +268,7 @@ impl MetaState {
         let is_member = |node: &NodeId| self.cluster.node(*node).is_some();
         self.addresses.retain(|node, _| is_member(node));
         self.tickets.retain(|_, node| is_member(node));
-        Ok(match outcome {
-            cluster::Outcome::Done => Outcome::Done,
-            cluster::Outcome::Node(node) => Outcome::Node(node),
-            cluster::Outcome::Keyspace(keyspace) => Outcome::Keyspace(keyspace),
-        })
+        Ok(Outcome::of(outcome))
     }
 
     /// Returns the number of nodes with a nonzero weight.

@@ -86,6 +86,7 @@ fn apply_entries(
             EntryPayload::Normal(Payload::Heal(command)) => {
                 outcome_of(state.cluster.apply_healing(&command))
             }
+            EntryPayload::Normal(Payload::Feature(command)) => state.apply_feature(&command),
             EntryPayload::Normal(Payload::Recover(dead)) => {
                 match recovered(state.clone(), &dead, None) {
                     Ok(recovered) => {

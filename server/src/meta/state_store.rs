@@ -15,6 +15,7 @@
 //! version 2.
 
 use super::codec::{decode, encode};
+use super::features;
 use super::log::{DiskFullRetry, new_batch};
 use super::state::{Address, MetaState};
 use openraft::{BasicNode, LogId, StoredMembership};
@@ -119,8 +120,8 @@ impl StateStore {
 
     /// Replaces `old`, which must be the stored state, with `new`. Returns the bytes written.
     ///
-    /// The write is synced only if a keyspace was created or dropped: after a power failure a node
-    /// must not serve a dropped keyspace while it waits for a leader.
+    /// The write is synced only if the set of keyspaces or their features have changed: after a
+    /// power failure a node must not serve a dropped keyspace while it waits for a leader.
     pub(super) async fn save(
         &mut self,
         old: &AppliedState,
@@ -151,7 +152,8 @@ impl StateStore {
             batch.delete_range(&self.keyspace, delta_key(0)..delta_key(u64::MAX))?;
         }
         let has_same_keyspaces =
-            cluster.keyspaces().map(|(id, _)| id).eq(old_cluster.keyspaces().map(|(id, _)| id));
+            cluster.keyspaces().map(|(id, _)| id).eq(old_cluster.keyspaces().map(|(id, _)| id))
+                && features::commands_of(cluster).eq(features::commands_of(old_cluster));
         let options =
             if has_same_keyspaces { WriteOptions::default() } else { WriteOptions::sync() };
         self.disk_retry.write(|| self.db.write(&batch, &options)).await?;

@@ -6,6 +6,7 @@ use crate::base::wire::peer::peer_server::PeerServer;
 use crate::base::wire::peer::recovery_server::RecoveryServer;
 use crate::base::wire::v1::admin_server::AdminServer;
 use crate::base::wire::v1::autoscale_server::AutoscaleServer;
+use crate::base::wire::v1::change_admin_server::ChangeAdminServer;
 use crate::base::wire::{DESCRIPTORS, MESSAGE_BYTES_MAX};
 use crate::console::Console;
 use crate::net::tokens::{Right, Tokens};
@@ -59,6 +60,9 @@ pub(super) fn services(
     };
     let control_routes =
         Routes::new(AdminServer::new(admin.clone()).max_decoding_message_size(control_limit))
+            .add_service(
+                ChangeAdminServer::new(admin.clone()).max_decoding_message_size(control_limit),
+            )
             .add_service(
                 RecoveryServer::new(recovery.clone()).max_decoding_message_size(control_limit),
             )

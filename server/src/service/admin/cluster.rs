@@ -30,7 +30,7 @@ use tonic::codegen::BoxStream;
 use tonic::{Code, Request, Response, Status};
 use treering_replication::base::ids::{KeyspaceId, NodeId};
 use treering_replication::base::token::Tablets;
-use treering_replication::cluster::{Command, HealingCommand};
+use treering_replication::cluster::{Command, HealingCommand, Settings};
 use treering_replication::placement::ReplicationFactor;
 use treering_replication::quorum::{SLOPPY_QUORUM, metrics::HELD_RECORDS};
 use treering_replication::version::Conflict;
@@ -65,7 +65,7 @@ pub struct AdminService {
     pub is_for_nodes: bool,
 }
 
-fn invalid_argument(message: impl Into<String>) -> Status {
+pub(super) fn invalid_argument(message: impl Into<String>) -> Status {
     to_status(new_error(Code::InvalidArgument, ErrorReason::Invalid, message))
 }
 
@@ -121,7 +121,7 @@ fn drops_replicas(old: &ReplicationFactor, new: &ReplicationFactor) -> bool {
 
 impl AdminService {
     /// Checks that the caller has the cluster-wide permission `right`.
-    fn authorize<T>(&self, request: &Request<T>, right: Right) -> Result<(), Status> {
+    pub(super) fn authorize<T>(&self, request: &Request<T>, right: Right) -> Result<(), Status> {
         authorize_cluster_call(self.tokens.as_deref(), self.is_for_nodes, request, right)
     }
 
@@ -145,14 +145,14 @@ impl AdminService {
             }
             self.meta.change(Change::Command(command)).await
         };
-        self.commit(changing).await
+        self.commit(changing).await.map(drop)
     }
 
     /// Runs a metadata change, unless this node knows that it cannot send it.
-    async fn commit<T>(
+    pub(super) async fn commit<T>(
         &self,
         change: impl Future<Output = Result<T, MetaError>>,
-    ) -> Result<(), Status> {
+    ) -> Result<T, Status> {
         let unavailable = |message| new_error(Code::Unavailable, ErrorReason::Unavailable, message);
         if self.meta.is_isolated() && self.driver.is_mute() {
             let message = "this node cannot send to the other nodes, so nothing was changed; use \
@@ -160,7 +160,7 @@ impl AdminService {
             let error = unavailable(message.to_owned());
             return Err(to_status(Error { retry_after_ms: MUTE_RETRY_MS, ..error }));
         }
-        change.await.map(drop).map_err(|cause| {
+        change.await.map_err(|cause| {
             to_status(match cause {
                 MetaError::NoLeader => unavailable(cause.to_string()),
                 MetaError::Refused(_) => {
@@ -223,38 +223,8 @@ impl AdminService {
         self.commit(lowering).await
     }
 
-    fn find_keyspace(
-        &self,
-        name: &str,
-    ) -> Result<treering_replication::base::ids::KeyspaceId, Status> {
-        self.meta.state().cluster.find_keyspace(name).map_err(|cause| {
-            to_status(new_error(Code::NotFound, ErrorReason::NoSuchKeyspace, cause.to_string()))
-        })
-    }
-}
-
-#[tonic::async_trait]
-impl Admin for AdminService {
-    async fn status(
-        &self,
-        request: Request<StatusRequest>,
-    ) -> Result<Response<StatusResponse>, Status> {
-        // The status names hot keys, so the token must be able to read every keyspace.
-        self.authorize(&request, Right::Read)?;
-        tokio::select! {
-            // The revocation takes precedence if both are ready.
-            biased;
-            denial = self.revoked(&request, Right::Read) => Err(denial),
-            response = self.cluster_status(request.get_ref()) => response.map(Response::new),
-        }
-    }
-
-    async fn create_keyspace(
-        &self,
-        request: Request<CreateKeyspaceRequest>,
-    ) -> Result<Response<CreateKeyspaceResponse>, Status> {
-        self.authorize(&request, Right::Admin)?;
-        let request = request.into_inner();
+    /// Checks a request to create a keyspace, and fills in the defaults.
+    pub(super) fn new_settings(&self, request: CreateKeyspaceRequest) -> Result<Settings, Status> {
         let node_count = self.meta.state().cluster.nodes().filter(|node| node.weight > 0).count();
         let mut settings = default_settings(&request.name, (node_count as u16).clamp(1, 3));
         if let Some(factor) = parse_factor(request.replicas, request.datacenters)? {
@@ -293,6 +263,40 @@ impl Admin for AdminService {
             }
             settings.conflict = Conflict::LastWriterWins;
         }
+        Ok(settings)
+    }
+
+    pub(super) fn find_keyspace(&self, name: &str) -> Result<(KeyspaceId, Settings), Status> {
+        let cluster = &self.meta.state().cluster;
+        let with_settings = |id| Ok((id, cluster.keyspace(id)?.settings().clone()));
+        cluster.find_keyspace(name).and_then(with_settings).map_err(|cause| {
+            to_status(new_error(Code::NotFound, ErrorReason::NoSuchKeyspace, cause.to_string()))
+        })
+    }
+}
+
+#[tonic::async_trait]
+impl Admin for AdminService {
+    async fn status(
+        &self,
+        request: Request<StatusRequest>,
+    ) -> Result<Response<StatusResponse>, Status> {
+        // The status names hot keys, so the token must be able to read every keyspace.
+        self.authorize(&request, Right::Read)?;
+        tokio::select! {
+            // The revocation takes precedence if both are ready.
+            biased;
+            denial = self.revoked(&request, Right::Read) => Err(denial),
+            response = self.cluster_status(request.get_ref()) => response.map(Response::new),
+        }
+    }
+
+    async fn create_keyspace(
+        &self,
+        request: Request<CreateKeyspaceRequest>,
+    ) -> Result<Response<CreateKeyspaceResponse>, Status> {
+        self.authorize(&request, Right::Admin)?;
+        let settings = self.new_settings(request.into_inner())?;
         self.change(Command::CreateKeyspace(settings)).await?;
         Ok(Response::new(CreateKeyspaceResponse {}))
     }
@@ -302,7 +306,7 @@ impl Admin for AdminService {
         request: Request<DropKeyspaceRequest>,
     ) -> Result<Response<DropKeyspaceResponse>, Status> {
         self.authorize(&request, Right::Admin)?;
-        let keyspace = self.find_keyspace(&request.get_ref().name)?;
+        let (keyspace, _) = self.find_keyspace(&request.get_ref().name)?;
         self.change(Command::DropKeyspace(keyspace)).await?;
         Ok(Response::new(DropKeyspaceResponse {}))
     }
@@ -313,7 +317,7 @@ impl Admin for AdminService {
     ) -> Result<Response<SetFactorResponse>, Status> {
         self.authorize(&request, Right::Admin)?;
         let request = request.into_inner();
-        let keyspace = self.find_keyspace(&request.name)?;
+        let (keyspace, _) = self.find_keyspace(&request.name)?;
         let factor = parse_factor(request.replicas, request.datacenters)?;
         let factor =
             factor.ok_or_else(|| invalid_argument("the replication factor must be at least 1"))?;

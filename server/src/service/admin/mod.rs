@@ -2,6 +2,7 @@
 
 mod authorize;
 mod autoscale;
+mod changes;
 mod cluster;
 mod load;
 mod status;

@@ -5,7 +5,8 @@
 
 use super::cluster::AdminService;
 use crate::base::wire::v1::{
-    Gauge, KeyspaceStatus, NodeStatus, Rebuild, Roots, StatusRequest, StatusResponse, TabletStatus,
+    ChangeRetention, Gauge, KeyspaceStatus, NodeStatus, Rebuild, Roots, StatusRequest,
+    StatusResponse, TabletStatus,
 };
 use crate::meta::MetaState;
 use crate::net::status::fetch_status;
@@ -180,6 +181,7 @@ impl AdminService {
             cluster: state.name.clone(),
             epoch: state.cluster.epoch().0,
             node: self.node.0,
+            has_extended_raft: state.cluster.has_extended_raft(),
             leader: leader.map_or(0, |leader| leader.0),
             ..StatusResponse::default()
         }
@@ -286,6 +288,11 @@ fn keyspace_status(
         last_writer_wins: settings.conflict == Conflict::LastWriterWins,
         tablets: tablets.collect(),
         sloppy,
+        change_retention: keyspace.change_retention().map(|it| ChangeRetention {
+            keep_ms: it.keep_ms,
+            bytes_max: it.bytes_max,
+            old_values: it.has_old_values,
+        }),
         moves_left: keyspace.moves_left() as u32,
         moves_left_s: time_left.map(|duration| duration.as_secs_f64().ceil() as u64),
     }

@@ -23,6 +23,8 @@ use treering_replication::storage::PageLimits;
 const CONTEXT_EXPANSION: usize = 8;
 /// Memory of one decoded entry, without its key, value and context.
 const ENTRY_BYTES: usize = 256;
+/// The cost of each further partition of a transaction, for its locks and its messages.
+const PARTITION_BYTES: usize = 1 << 10;
 
 /// The outline of a `WriteRequest`: decoding it counts the mutations without allocating them.
 #[derive(Message)]
@@ -149,6 +151,7 @@ pub(super) fn write_bytes([key, sort, value]: [&[u8]; 3], context: Option<&[u8]>
 
 /// Accessors for the [`Operation`] type of the client crate.
 pub(super) trait OperationExt {
+    /// Returns the keyspace that receives the operation.
     fn keyspace(&self) -> &str;
     /// Returns the timeout in the operation's options, or 0.
     fn timeout_ms(&self) -> u32;
@@ -162,7 +165,7 @@ impl OperationExt for Operation {
             Operation::Delete(delete) => &delete.keyspace,
             Operation::Write(write) => &write.keyspace,
             Operation::Scan(scan) => &scan.keyspace,
-            Operation::Transact(transaction) => &transaction.keyspace,
+            Operation::Transact(transaction) => transaction.first_partition().0,
         }
     }
 
@@ -208,16 +211,29 @@ impl KvService {
 
     /// Like [`KvService::cost`], for a transaction.
     pub(super) fn transaction_cost(&self, transaction: &TransactRequest) -> Result<Cost, Error> {
-        let conditions = transaction.conditions.iter().map(|it| match &it.expected {
-            Some(condition::Expected::Value(value)) => it.sort.len() + value.len(),
-            _ => it.sort.len(),
+        let conditions = transaction.conditions.iter().map(|it| {
+            let value_bytes = match &it.expected {
+                Some(condition::Expected::Value(value)) => value.len(),
+                _ => 0,
+            };
+            (&it.keyspace, &it.key, it.sort.len() + value_bytes)
         });
-        let steps = transaction.steps.iter().map(|it| match &it.action {
-            Some(step::Action::Put(put)) => it.sort.len() + put.value.len(),
-            _ => it.sort.len(),
+        let steps = transaction.steps.iter().map(|it| {
+            let value_bytes = match &it.action {
+                Some(step::Action::Put(put) | step::Action::PutKeepingTtl(put)) => put.value.len(),
+                _ => 0,
+            };
+            (&it.keyspace, &it.key, it.sort.len() + value_bytes)
         });
-        let entries = conditions.chain(steps).map(|it| ENTRY_BYTES + transaction.key.len() + it);
-        self.check_size(entries.sum()).map(Cost::Transaction)
+        let (mut bytes, mut last) = (0, None);
+        conditions.chain(steps).for_each(|(keyspace, key, other_bytes)| {
+            bytes += ENTRY_BYTES + keyspace.len() + transaction.key.len() + key.len() + other_bytes;
+            // Comparing only neighbours can overestimate the partitions, but needs no memory.
+            if !key.is_empty() && last.replace((keyspace, key)).is_some_and(|it| Some(it) != last) {
+                bytes += PARTITION_BYTES;
+            }
+        });
+        self.check_size(transaction.keyspace.len() + bytes).map(Cost::Transaction)
     }
 
     /// Returns `bytes` if one request may take that much memory.

@@ -12,6 +12,7 @@ use super::pipe_encoder::ResponseEncoder;
 use super::pipe_operation::{PendingOperation, Stream};
 use super::pipe_parser::{PipeGet, is_same_name};
 use super::state::KvService;
+use super::transaction::named_keyspaces;
 use crate::admission::Cost;
 use crate::base::semaphore::Permit;
 use crate::base::wire::v1::{Error, ErrorReason};
@@ -80,6 +81,15 @@ impl Caller {
         let right = if is_read { Right::Read } else { Right::Write };
         let grant = self.grant.as_ref().ok_or(Denial::Unknown)?;
         grant.check(right, Some(keyspace_name(keyspace)))
+    }
+
+    fn check_operation(&mut self, is_read: bool, operation: &Operation) -> Result<(), Denial> {
+        if let Operation::Transact(request) = operation
+            && let Some(mut keyspaces) = named_keyspaces(request)
+        {
+            return keyspaces.try_for_each(|(name, right)| self.check(right == Right::Read, name));
+        }
+        self.check(is_read, operation.keyspace())
     }
 }
 
@@ -353,12 +363,17 @@ impl Reader<'_> {
         let pending = self.new_pending(id, method, started_at, memory);
         let checked = operation.ok_or_else(unknown_operation).and_then(|operation| {
             self.caller
-                .check(is_read, operation.keyspace())
+                .check_operation(is_read, &operation)
                 .map_err(|denial| response::denial_error(&denial))?;
             Ok((service.cost(&operation)?, operation))
         });
         match checked {
             Err(error) => pending.complete(Err(error)),
+            Ok((cost, Operation::Transact(it)))
+                if service.unknown_named_keyspace(&it).is_some() =>
+            {
+                pending.await_keyspace(Operation::Transact(it), cost);
+            }
             Ok((cost, operation)) => match service.names.resolve(operation.keyspace()) {
                 None => pending.await_keyspace(operation, cost),
                 Some(keyspace) => match self.admit(cost, pending_count).await {

@@ -200,7 +200,10 @@ impl PendingOperation {
         };
         tokio::spawn(async move {
             let admitting = async {
-                let keyspace = service.resolve_keyspace(operation.keyspace()).await?;
+                let keyspace = match &operation {
+                    Operation::Transact(request) => service.resolve_transaction(request).await?,
+                    operation => service.resolve_keyspace(operation.keyspace()).await?,
+                };
                 Ok((keyspace, service.admit(cost, Duration::MAX).await?.0))
             };
             match admitting.await {

@@ -7,7 +7,7 @@ use crate::base::wire::v1::{Error, ErrorReason};
 use crate::driver::Driver;
 use crate::meta::keyspace_name;
 use crate::net::links::CLUSTER_HEADER;
-use crate::net::tokens::{Right, Tokens};
+use crate::net::tokens::{Denial, Grant, Right, Tokens};
 use crate::node::keyspace_names::{KeyspaceNames, ResolvedKeyspace};
 use crate::node::monitoring::metrics::Metrics;
 use crate::service::convert::request;
@@ -148,11 +148,21 @@ impl KvService {
         right: Right,
         keyspace: impl FnOnce(&T) -> &str,
     ) -> Result<(T, Arc<CallState>), Status> {
+        self.authorize_with(request, |it, grant| {
+            grant.check(right, Some(keyspace_name(keyspace(it))))
+        })
+    }
+
+    /// Like [`KvService::authorize`], with any `check` of the caller's permissions.
+    pub(super) fn authorize_with<T>(
+        &self,
+        request: Request<T>,
+        check: impl FnOnce(&T, &Grant) -> Result<(), Denial>,
+    ) -> Result<(T, Arc<CallState>), Status> {
         self.check_cluster(request.metadata())?;
         if let Some(tokens) = &self.tokens {
-            let keyspace = keyspace_name(keyspace(request.get_ref()));
             let grant = tokens.grant(request.metadata());
-            let allowed = grant.and_then(|grant| grant.check(right, Some(keyspace)));
+            let allowed = grant.and_then(|grant| check(request.get_ref(), &grant));
             allowed.map_err(|denial| to_status(response::denial_error(&denial)))?;
         }
         // The state is missing if the call did not come through `KvService::routes`.
@@ -178,12 +188,7 @@ impl KvService {
                 let error = new_error(Code::Unavailable, ErrorReason::Unavailable, message);
                 return Error { retry_after_ms: 200, ..error };
             }
-            let name: String = name.chars().take(QUOTED_NAME_LENGTH_MAX).collect();
-            let message = format!(
-                "keyspace {name:?} does not exist; check the name, or run `treering keyspace \
-                 create`"
-            );
-            new_error(Code::NotFound, ErrorReason::NoSuchKeyspace, message)
+            no_such_keyspace_error(name)
         })
     }
 
@@ -195,6 +200,14 @@ impl KvService {
             .filter(|it| !it.is_raft && !self.driver.is_draining())
             .map(|it| it.id)
     }
+}
+
+pub(super) fn no_such_keyspace_error(name: &str) -> Error {
+    let name: String = name.chars().take(QUOTED_NAME_LENGTH_MAX).collect();
+    let message = format!(
+        "keyspace {name:?} does not exist; check the name, or run `treering keyspace create`"
+    );
+    new_error(Code::NotFound, ErrorReason::NoSuchKeyspace, message)
 }
 
 /// Returns the error for a request that arrives while the node is shutting down.

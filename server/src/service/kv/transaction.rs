@@ -1,19 +1,20 @@
-//! The `Transact` call and its `Pipe` operation: converts a transaction and its result.
+//! The `Transact` call and its `Pipe` operation: submits a transaction, and converts its result.
+
+mod request;
+
+pub(super) use request::named_keyspaces;
 
 use super::state::{KvService, Timing, draining_error};
 use crate::admission::{Admission, Cost, Reservation, ResponseMemory};
-use crate::base::planted::{Bug, planted};
 use crate::base::semaphore::Permit;
-use crate::base::wire::v1::condition::Expected;
-use crate::base::wire::v1::step::Action;
 use crate::base::wire::v1::{
     self, Error, ErrorReason, StepResult, TransactRequest, TransactResponse,
 };
-use crate::driver::Driver;
+use crate::meta::keyspace_name;
 use crate::net::tokens::Right;
 use crate::node::keyspace_names::ResolvedKeyspace;
 use crate::node::monitoring::metrics::MethodLabel;
-use crate::service::convert::request::{self, build_key, expiry_ms, invalid_argument};
+use crate::service::convert::request::invalid_argument;
 use crate::service::convert::response::{self, Access, new_error, reject_overloaded, to_status};
 use crate::service::stream::outbox::RESPONSE_OVERHEAD_BYTES;
 use prost::Message;
@@ -21,10 +22,8 @@ use std::sync::Arc;
 use tokio::sync::oneshot;
 use tonic::{Code, Status};
 use treering_replication::request::{
-    Condition, Expectation, QuorumMode, RESULT_BYTES_MAX, Response, Step, Transaction,
-    TransactionResult, Verdict, Version, VersionedValue,
+    AbortCause, RESULT_BYTES_MAX, Response, TransactionResult, Verdict, VersionedValue,
 };
-use treering_replication::version::OperationId;
 
 /// The response to a write bypasses the limit on response memory up to this size.
 const ACKNOWLEDGEMENT_BYTES_MAX: usize = 4 << 10;
@@ -44,11 +43,17 @@ impl KvService {
         // The permission to write includes the permission to read.
         let has_writes = request.get_ref().has_writes();
         let right = if has_writes { Right::Write } else { Right::Read };
-        let (request, call) = self.authorize(request, right, |it| &it.keyspace)?;
+        let (request, call) = self.authorize_with(request, |request, grant| {
+            let check = |(name, right)| grant.check(right, Some(keyspace_name(name)));
+            match named_keyspaces(request) {
+                Some(mut keyspaces) => keyspaces.try_for_each(check),
+                None => check((&request.keyspace, right)),
+            }
+        })?;
         let started_at = self.metrics.begin();
         let executing = async {
             let cost = self.transaction_cost(&request)?;
-            let keyspace = self.resolve_keyspace(&request.keyspace).await?;
+            let keyspace = self.resolve_transaction(&request).await?;
             let timeout_ms = request.options.map_or(0, |options| options.timeout_ms);
             let (permit, waited) = self.admit(cost, call.max_wait(timeout_ms)).await?;
             if self.driver.is_draining() {
@@ -73,6 +78,25 @@ impl KvService {
         Ok(tonic::Response::new(response))
     }
 
+    /// Like [`KvService::resolve_keyspace`], for all keyspaces of `request`. Returns the first.
+    pub(super) async fn resolve_transaction(
+        &self,
+        request: &TransactRequest,
+    ) -> Result<ResolvedKeyspace, Error> {
+        while let Some(name) = self.unknown_named_keyspace(request) {
+            self.resolve_keyspace(name).await?;
+        }
+        self.resolve_keyspace(request.first_partition().0).await
+    }
+
+    /// Returns the first of the [`named_keyspaces`] that this node does not know.
+    pub(super) fn unknown_named_keyspace<'a>(
+        &self,
+        request: &'a TransactRequest,
+    ) -> Option<&'a str> {
+        named_keyspaces(request)?.map(|it| it.0).find(|name| self.names.resolve(name).is_none())
+    }
+
     /// Like [`KvService::submit`], for a transaction. `callback` receives the response with its
     /// reservation of `memory`.
     #[must_use]
@@ -84,7 +108,7 @@ impl KvService {
         (memory, delivery): (Arc<ResponseMemory>, Delivery),
         callback: impl FnOnce(Result<(TransactResponse, Reservation), Error>) + Send + 'static,
     ) -> bool {
-        let transaction = match build_transaction(request, &self.driver, timing) {
+        let transaction = match request::build(self, keyspace.id, request, timing) {
             Ok(transaction) => transaction,
             Err(error) => {
                 callback(Err(error));
@@ -92,7 +116,7 @@ impl KvService {
             }
         };
         let (admission, has_writes) = (Arc::clone(self.admission()), transaction.has_writes());
-        self.driver.enqueue(keyspace.id, transaction.into(), move |response| {
+        self.driver.enqueue(keyspace.id, transaction, move |response| {
             let access = if has_writes { Access::Write } else { Access::Read };
             let result = into_transact_response(response, access).map(|it| (it.encoded_len(), it));
             admission.window.complete_transaction(
@@ -128,62 +152,6 @@ fn no_memory(admission: &Admission, has_writes: bool) -> Error {
     Error { retry_after_ms: rejection.retry_after_ms, ..unknown }
 }
 
-fn build_transaction(
-    request: TransactRequest,
-    driver: &Driver,
-    timing: Timing,
-) -> Result<Transaction, Error> {
-    if request::write_mode(request.options)? == QuorumMode::Sloppy {
-        return Err(invalid_argument("a transaction cannot use a sloppy quorum"));
-    }
-    let partition = &request.key;
-    let conditions = request.conditions.into_iter().enumerate().map(|(index, condition)| {
-        let expectation = match condition.expected {
-            Some(Expected::Exists(false)) => Expectation::Absent,
-            Some(Expected::Exists(true)) => Expectation::Present,
-            Some(Expected::Version(version)) => Expectation::Version(Version(version)),
-            Some(Expected::Value(value)) => Expectation::Value(value),
-            None => {
-                let message = format!("condition {index} must set exists, version or value");
-                return Err(invalid_argument(message));
-            }
-        };
-        Ok(Condition { key: build_key(partition, &condition.sort)?, expectation })
-    });
-    let steps = request.steps.into_iter().enumerate().map(|(index, step)| {
-        let key = build_key(partition, &step.sort)?;
-        Ok(match step.action {
-            Some(Action::Get(_)) => Step::Get(key),
-            Some(Action::Put(put)) => {
-                Step::Put { key, value: put.value, expires: expiry_ms(put.ttl_ms, driver)? }
-            }
-            Some(Action::Delete(_)) => Step::Delete(key),
-            Some(Action::Increment(it)) => {
-                Step::Increment { key, delta: it.delta, expires: expiry_ms(it.ttl_ms, driver)? }
-            }
-            None => {
-                let message = format!("step {index} must set get, put, delete or increment");
-                return Err(invalid_argument(message));
-            }
-        })
-    });
-    let mut transaction = Transaction::new(
-        conditions.collect::<Result<_, Error>>()?,
-        steps.collect::<Result<_, Error>>()?,
-    );
-    let options = request.options.unwrap_or_default();
-    transaction.level = request::require_level(options.level, options.replicas)?;
-    transaction.min_version = Version(request.min_version);
-    transaction.timeout_ms = timing.timeout_ms;
-    if !planted(Bug::OperationIdDropped) {
-        transaction.operation = OperationId(options.operation);
-        // Deduplication relies on the age of a retry, so add the time spent waiting for admission.
-        let age_ms = options.age_ms.saturating_add(timing.waited.as_millis() as u32);
-        transaction.age_ms = (options.age_ms > 0).then_some(age_ms);
-    }
-    Ok(transaction)
-}
-
 /// Converts a value of a raft keyspace.
 pub(super) fn to_proto_value(stored: VersionedValue) -> v1::Value {
     let VersionedValue { value, version, expires } = stored;
@@ -212,10 +180,22 @@ fn into_transact_response(response: Response, access: Access) -> Result<Transact
         }
         Verdict::NotACounter(index) => (v1::Verdict::NotACounter, index),
         Verdict::Overflow(index) => (v1::Verdict::Overflow, index),
+        Verdict::Aborted(AbortCause::Conflict) => (v1::Verdict::Conflict, 0),
+        Verdict::Aborted(AbortCause::Unavailable) => (v1::Verdict::Unavailable, 0),
+        Verdict::Aborted(AbortCause::NoSpace) => {
+            // There is no retry delay, because the same operation id would get the same result.
+            let message = "too few replicas of one of the transaction's partitions have disk \
+                space, so nothing was written; free some, and retry with a new operation id";
+            return Err(new_error(Code::ResourceExhausted, ErrorReason::NoSpace, message));
+        }
+        Verdict::Aborted(AbortCause::KeyspaceDropped) => {
+            let message = "one of the transaction's keyspaces was dropped, so nothing was written";
+            return Err(new_error(Code::NotFound, ErrorReason::NoSuchKeyspace, message));
+        }
         Verdict::ResultTooLarge => {
             return Err(invalid_argument(format!(
                 "the values that the transaction would return exceed {} MiB, or those that it \
-                 tests are too large to load, so nothing was written; read or test fewer entries",
+                 tests or replaces are too large, so nothing was written; use fewer entries",
                 RESULT_BYTES_MAX >> 20
             )));
         }

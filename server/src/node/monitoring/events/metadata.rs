@@ -146,6 +146,13 @@ fn keyspace_changes(old: &Cluster, new: &Cluster, lines: &mut Vec<String>) {
             }
             Ok(_) => {}
         }
+        let retention = keyspace.change_retention();
+        if retention != old.keyspace(id).ok().and_then(|it| it.change_retention()) {
+            lines.push(match retention.map(|it| it.keep_ms.div_ceil(1000)) {
+                Some(keep_s) => format!("keyspace \"{name}\" keeps its changes for {keep_s} s"),
+                None => format!("keyspace \"{name}\" no longer keeps its changes"),
+            });
+        }
     }
 }
 

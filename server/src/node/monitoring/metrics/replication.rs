@@ -2,7 +2,7 @@
 
 use crate::node::monitoring::health::{RAFT_LEADERLESS, RAFT_MOVABLE_LEADERS, RAFT_UNUSABLE};
 use prometheus_client::metrics::MetricType;
-use treering_cli::status::health::{RAFT_COPYING, RAFT_LEADERS};
+use treering_cli::status::health::{RAFT_CHANGE_BYTES, RAFT_COPYING, RAFT_LEADERS};
 use treering_replication::quorum::metrics as quorum;
 
 /// How a value that a replication engine reports is exported to Prometheus.
@@ -144,7 +144,7 @@ static QUORUM_METRICS: [ReplicationMetric; 20] = [
     },
 ];
 
-static RAFT_METRICS: [ReplicationMetric; 13] = [
+static RAFT_METRICS: [ReplicationMetric; 18] = [
     ReplicationMetric {
         label: RAFT_LEADERS,
         name: "replication_raft_leaders",
@@ -221,6 +221,36 @@ static RAFT_METRICS: [ReplicationMetric; 13] = [
         label: "raft keys expired",
         name: "replication_raft_keys_expired",
         help: "Expired keys whose deletion this node proposed as a leader",
+        kind: MetricType::Counter,
+    },
+    ReplicationMetric {
+        label: "raft intents",
+        name: "replication_raft_intents",
+        help: "Prepared and unresolved transactions in the tablets that this node leads",
+        kind: MetricType::Gauge,
+    },
+    ReplicationMetric {
+        label: RAFT_CHANGE_BYTES,
+        name: "replication_raft_change_bytes",
+        help: "Size of the retained changes of the tablets that this node leads",
+        kind: MetricType::Gauge,
+    },
+    ReplicationMetric {
+        label: "raft distributed transactions",
+        name: "replication_raft_distributed_transactions",
+        help: "Transactions across partitions that this node has coordinated",
+        kind: MetricType::Counter,
+    },
+    ReplicationMetric {
+        label: "raft transactions aborted",
+        name: "replication_raft_transactions_aborted",
+        help: "Transactions across partitions that this node has aborted",
+        kind: MetricType::Counter,
+    },
+    ReplicationMetric {
+        label: "raft lock waits",
+        name: "replication_raft_lock_waits",
+        help: "Times that a request on this node has waited for a transaction's locks",
         kind: MetricType::Counter,
     },
 ];

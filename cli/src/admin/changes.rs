@@ -1,0 +1,76 @@
+//! `keyspace keep-changes`, and `keyspace create --keep-changes`.
+
+use crate::base::duration::parse_seconds;
+use crate::base::exit::{Exit, Result};
+use crate::connection::{Effect, Target};
+use crate::status::size::parse_bytes;
+use tonic::{Code, Status};
+use treering_client::proto::change_admin_client::ChangeAdminClient;
+use treering_client::proto::{
+    ChangeRetention, CreateKeyspaceRequest, CreateKeyspaceWithChangesRequest, KeepChangesRequest,
+};
+
+/// The settings of a change stream other than its duration.
+#[derive(clap::Args, Debug)]
+pub(crate) struct RetentionOptions {
+    /// Keep the previous value with each change
+    #[arg(long, requires = "keep_changes")]
+    old_values: bool,
+    /// Size limit for one copy of the changes, such as 500MiB. Each tablet gets an equal share, and
+    /// deletes its oldest changes early to stay within it [default: 16GiB]
+    #[arg(long, value_name = "SIZE", value_parser = parse_size, requires = "keep_changes")]
+    changes_size: Option<u64>,
+}
+
+fn parse_size(text: &str) -> std::result::Result<u64, &'static str> {
+    parse_bytes(text).filter(|it| *it > 0).ok_or("use a whole number above 0: 500MiB or 16GiB")
+}
+
+/// Parses how long changes are kept into seconds. "off" is 0.
+pub(super) fn parse_keep_s(text: &str) -> std::result::Result<u32, &'static str> {
+    match parse_seconds(text) {
+        _ if text == "off" => Ok(0),
+        Ok(0) => Err("use a duration above 0, or \"off\" to keep no changes"),
+        parsed => parsed,
+    }
+}
+
+impl RetentionOptions {
+    /// Returns the settings for a result of [`parse_keep_s`], or `None` if the stream is off.
+    pub(super) fn with_duration(self, keep_s: u32) -> Result<Option<ChangeRetention>> {
+        let (old_values, bytes_max) = (self.old_values, self.changes_size.unwrap_or(0));
+        match u64::from(keep_s) * 1000 {
+            0 if old_values || bytes_max > 0 => Err(Exit::Usage
+                .with_message("--old-values and --changes-size cannot be used with \"off\"")),
+            0 => Ok(None),
+            keep_ms => Ok(Some(ChangeRetention { keep_ms, bytes_max, old_values })),
+        }
+    }
+}
+
+fn explain_unimplemented(status: Status) -> Status {
+    let message = "change streams require every node to run a version later than 0.2.0; upgrade \
+        the nodes, and check that --node is a client port";
+    if status.code() == Code::Unimplemented { Status::unimplemented(message) } else { status }
+}
+
+pub(super) async fn create_keyspace(
+    target: &Target,
+    keyspace: CreateKeyspaceRequest,
+    retention: ChangeRetention,
+) -> Result<()> {
+    let request =
+        CreateKeyspaceWithChangesRequest { keyspace: Some(keyspace), retention: Some(retention) };
+    let send = async |channel, request| {
+        let created = ChangeAdminClient::new(channel).create_keyspace_with_changes(request).await;
+        created.map_err(explain_unimplemented)
+    };
+    target.call(Effect::Change, request, send).await.map(drop)
+}
+
+pub(super) async fn keep(target: &Target, request: KeepChangesRequest) -> Result<()> {
+    let send = async |channel, request| {
+        ChangeAdminClient::new(channel).keep_changes(request).await.map_err(explain_unimplemented)
+    };
+    target.call(Effect::Change, request, send).await.map(drop)
+}

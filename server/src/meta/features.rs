@@ -1,0 +1,78 @@
+//! Guards [`Cluster::has_extended_raft`], which is never true while a member may run 0.2.0.
+//!
+//! Such a node could not apply the logs of its Raft groups. Unlike for healing, a node that is down
+//! therefore counts as older until it has reported its version to the current leader.
+
+use super::error::MetaError;
+use super::peers::EXTENDED_RAFT_PROTOCOL;
+use super::state::{Change, MetaState};
+use treering_replication::cluster::{Cluster, FeatureCommand};
+
+pub(super) fn unsupported() -> MetaError {
+    let reason = "change streams require every node to run a version later than 0.2.0, and some \
+        are down or older; start or upgrade them";
+    MetaError::Refused(reason.to_owned())
+}
+
+/// Refuses the join of a node of version `protocol` if it could not read `state`.
+pub(super) fn check_join(
+    state: &MetaState,
+    change: &Change,
+    protocol: u32,
+) -> Result<(), MetaError> {
+    let is_readable = protocol >= EXTENDED_RAFT_PROTOCOL || !state.cluster.has_extended_raft();
+    match change {
+        Change::Join { ticket, .. } if !is_readable && !state.tickets.contains_key(ticket) => {
+            let reason = "the cluster uses features of the raft engine that require a version \
+                later than 0.2.0, and the joining node is older; upgrade that node";
+            Err(MetaError::Refused(reason.to_owned()))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Returns the commands that establish the features of `cluster` and their settings.
+pub(super) fn commands_of(cluster: &Cluster) -> impl Iterator<Item = FeatureCommand> {
+    let retaining = cluster.keyspaces().filter(|(_, it)| it.change_retention().is_some());
+    let retentions =
+        retaining.map(|(id, it)| FeatureCommand::KeepChanges(id, it.change_retention()));
+    cluster.has_extended_raft().then_some(FeatureCommand::ExtendRaft).into_iter().chain(retentions)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::meta::generation::Generation;
+    use crate::meta::peers::{PROTOCOL, RAFT_PROTOCOL};
+    use crate::meta::raft_keyspaces::tests::{join, state_with};
+    use crate::meta::recovered_state::recovered;
+    use crate::meta::{Outcome, decode, encode};
+    use treering_replication::base::ids::NodeId;
+    use treering_replication::cluster::{ChangeRetention, RAFT};
+
+    #[test]
+    fn earlier_version_can_join_only_until_raft_is_extended() {
+        let mut state = state_with(RAFT, 1);
+        assert!(check_join(&state, &join(9, None), RAFT_PROTOCOL).is_ok());
+        assert_eq!(state.apply_feature(&FeatureCommand::ExtendRaft), Outcome::Done);
+        assert!(check_join(&state, &join(9, None), RAFT_PROTOCOL).is_err());
+        assert!(check_join(&state, &join(9, None), PROTOCOL).is_ok());
+    }
+
+    #[test]
+    fn snapshots_and_recoveries_neither_lose_nor_add_features() {
+        let mut state = state_with(RAFT, 3);
+        let id = state.cluster.find_keyspace("locks").unwrap();
+        let keep_changes = FeatureCommand::KeepChanges(id, Some(ChangeRetention::new(5000)));
+        let mut applied = Vec::new();
+        for command in [None, Some(FeatureCommand::ExtendRaft), Some(keep_changes)] {
+            applied
+                .extend(command.inspect(|it| assert_eq!(state.apply_feature(it), Outcome::Done)));
+            let recover = |it| recovered(state.clone(), &[2, 3].map(NodeId).into(), it).unwrap();
+            let snapshot = decode(&encode(&state)).unwrap();
+            for copy in [snapshot, recover(None), recover(Some(Generation(1001)))] {
+                assert_eq!(commands_of(&copy.cluster).collect::<Vec<_>>(), applied);
+            }
+        }
+    }
+}

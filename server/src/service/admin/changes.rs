@@ -1,0 +1,121 @@
+//! The `ChangeAdmin` gRPC service, which turns change streams on and off.
+
+use super::cluster::{AdminService, invalid_argument};
+use crate::base::wire::v1::change_admin_server::ChangeAdmin;
+use crate::base::wire::v1::{
+    self, CreateKeyspaceResponse, CreateKeyspaceWithChangesRequest, ErrorReason,
+    KeepChangesRequest, KeepChangesResponse,
+};
+use crate::driver::Driver;
+use crate::net::tokens::Right;
+use crate::service::convert::response::{new_error, to_status};
+use futures_util::{StreamExt, TryStreamExt, stream};
+use std::time::Duration;
+use tokio::sync::oneshot;
+use tonic::{Code, Request, Response, Status};
+use treering_replication::base::ids::{KeyspaceId, TabletId};
+use treering_replication::base::token::{Tablets, Token};
+use treering_replication::cluster::{ChangeRetention, FeatureCommand, Settings};
+use treering_replication::request::{self, BoundsRequest};
+
+/// The number of tablets that confirm new settings at the same time.
+const CONFIRMATION_COUNT_MAX: usize = 128;
+/// The time for one tablet to confirm them, which covers an election.
+const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(10);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
+
+fn require_raft(settings: &Settings) -> Result<(), Status> {
+    match settings.uses_consensus() {
+        true => Ok(()),
+        false => Err(invalid_argument(format!(
+            "a change stream requires the raft engine, but the engine of the keyspace is {:?}; \
+             create one with --engine raft",
+            settings.engine
+        ))),
+    }
+}
+
+fn parse_retention(message: v1::ChangeRetention) -> Result<ChangeRetention, Status> {
+    if message.keep_ms == 0 {
+        return Err(invalid_argument("the time for which changes are kept must not be 0"));
+    }
+    let mut retention = ChangeRetention::new(message.keep_ms);
+    retention.has_old_values = message.old_values;
+    if message.bytes_max > 0 {
+        retention.bytes_max = message.bytes_max;
+    }
+    Ok(retention)
+}
+
+fn unconfirmed(subject: &str) -> Status {
+    let message = format!(
+        "the setting is stored, but {subject} has not confirmed it, so new writes may not be \
+         retained yet; check `treering status`, and repeat the call"
+    );
+    to_status(new_error(Code::Unavailable, ErrorReason::Unavailable, message))
+}
+
+/// Returns whether the tablet of `token` retains changes. Before it responds, its leader logs the
+/// settings of this node's epoch or of a later one.
+async fn is_retaining(driver: &Driver, keyspace: KeyspaceId, token: Token) -> bool {
+    let (sender, response) = oneshot::channel();
+    // Sending fails only if the call has ended.
+    if driver.enqueue(keyspace, BoundsRequest::new(token).into(), |it| drop(sender.send(it))) {
+        driver.process_inbox();
+    }
+    matches!(response.await, Ok(request::Response::Bounds(it)) if it.oldest.is_some())
+}
+
+/// Waits until every tablet of a keyspace retains changes.
+async fn confirm(driver: &Driver, keyspace: KeyspaceId, tablets: Tablets) -> Result<(), Status> {
+    let confirmations = stream::iter(0..tablets.count()).map(|tablet| async move {
+        let retrying = async {
+            while !is_retaining(driver, keyspace, Token(*tablets.tokens(TabletId(tablet)).start()))
+                .await
+            {
+                tokio::time::sleep(RETRY_DELAY).await;
+            }
+        };
+        let confirmed = tokio::time::timeout(CONFIRMATION_TIMEOUT, retrying).await;
+        confirmed.map_err(|_| unconfirmed(&format!("tablet {tablet}")))
+    });
+    confirmations.buffer_unordered(CONFIRMATION_COUNT_MAX).try_collect().await
+}
+
+#[tonic::async_trait]
+impl ChangeAdmin for AdminService {
+    async fn create_keyspace_with_changes(
+        &self,
+        request: Request<CreateKeyspaceWithChangesRequest>,
+    ) -> Result<Response<CreateKeyspaceResponse>, Status> {
+        self.authorize(&request, Right::Admin)?;
+        let request = request.into_inner();
+        let Some((keyspace, retention)) = request.keyspace.zip(request.retention) else {
+            return Err(invalid_argument("the request must set both keyspace and retention"));
+        };
+        let settings = self.new_settings(keyspace)?;
+        require_raft(&settings)?;
+        let command = FeatureCommand::CreateKeyspace(settings, Some(parse_retention(retention)?));
+        self.commit(self.meta.change_feature(command)).await?;
+        Ok(Response::new(CreateKeyspaceResponse {}))
+    }
+
+    async fn keep_changes(
+        &self,
+        request: Request<KeepChangesRequest>,
+    ) -> Result<Response<KeepChangesResponse>, Status> {
+        self.authorize(&request, Right::Admin)?;
+        let KeepChangesRequest { name, retention } = request.into_inner();
+        let (id, settings) = self.find_keyspace(&name)?;
+        require_raft(&settings)?;
+        let retention = retention.map(parse_retention).transpose()?;
+        let command = FeatureCommand::KeepChanges(id, retention);
+        let is_served = self.commit(self.meta.change_feature(command)).await?;
+        match retention {
+            Some(_) if is_served => confirm(&self.driver, id, settings.tablets).await?,
+            Some(_) => return Err(unconfirmed("this node")),
+            None => {}
+        }
+        Ok(Response::new(KeepChangesResponse {}))
+    }
+}
