@@ -26,10 +26,20 @@ pub(crate) enum Check {
     /// A read returned an older state than an earlier read.
     NotMonotonic,
     NotLinearizable,
+    /// The transactions have no serial order that respects real time.
+    NotSerializable,
     /// A response contradicts its request or itself.
     BadResponse,
     /// The balances of a bank do not add up to its total.
     WrongTotal,
+    /// The change stream repeated a change, or reordered the changes of a key.
+    ChangeOutOfOrder,
+    /// The change stream skipped a change, or reported a gap.
+    ChangeMissing,
+    /// A consistent point of the change stream divides a transaction, or lacks an earlier write.
+    InconsistentPoint,
+    /// The replica that was built from the change stream differs from the keyspace.
+    ReplicaDiffers,
 }
 
 #[derive(Debug, Eq, PartialEq)]

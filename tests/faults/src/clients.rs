@@ -4,7 +4,7 @@ use crate::check::check;
 use crate::cluster::Engine;
 use crate::connection::{Request, Response};
 use crate::dispatch::{Dispatcher, Event, Failure};
-use crate::findings::Findings;
+use crate::findings::{Findings, Frequency};
 use crate::history::{Action, Context, History, Id, Key, Operation, Outcome, Workload};
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -152,7 +152,11 @@ impl Clients {
                 count(|it| it.outcome == Outcome::Unknown),
                 count(|it| it.retried_at.is_some()),
             ));
-            findings.require_successes(format!("{workload:?} operations"), reads.min(writes));
+            findings.require_successes(
+                format!("{workload:?} operations"),
+                Frequency::High,
+                reads.min(writes),
+            );
         }
         let substitute_count = self.substitute_count.load(SeqCst);
         findings.statistics.push(format!("{substitute_count} responses with substitutes"));

@@ -11,11 +11,13 @@ use tokio::runtime::Handle;
 use tonic::Status;
 use tonic::transport::Channel;
 use treering_client::proto::admin_client::AdminClient;
+use treering_client::proto::change_admin_client::ChangeAdminClient;
 use treering_client::proto::kv_client::KvClient;
 use treering_client::proto::scan_response::Entry;
 use treering_client::proto::{
-    ChangeNodeRequest, CreateKeyspaceRequest, DropKeyspaceRequest, Level, NodeStatus, ReadOptions,
-    RemoveNodeRequest, ScanRequest, StatusRequest, StatusResponse,
+    ChangeNodeRequest, ChangeRetention, CreateKeyspaceRequest, CreateKeyspaceWithChangesRequest,
+    DropKeyspaceRequest, Level, NodeStatus, ReadOptions, RemoveNodeRequest, ScanRequest,
+    StatusRequest, StatusResponse,
 };
 
 pub(crate) const REPLICATION_FACTOR: usize = 3;
@@ -26,6 +28,9 @@ const SUBSTITUTE_GAUGE: &str = "records held as substitute";
 /// The gauges that are 0 while every Raft replica of a node is complete and knows its leader.
 const RAFT_TROUBLE_GAUGES: [&str; 3] = ["raft leaderless", "raft copying", UNUSABLE_GAUGE];
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
+/// The equivalent of `--keep-changes 24h --old-values`.
+const RETENTION: ChangeRetention =
+    ChangeRetention { keep_ms: 24 * 3_600_000, bytes_max: 0, old_values: true };
 
 /// A replication engine. The cluster has one keyspace for each engine under test.
 #[derive(Clone, Copy, Debug, Eq, PartialEq, clap::ValueEnum)]
@@ -140,7 +145,7 @@ impl Cluster {
         self.await_redundancy()
     }
 
-    /// Creates a keyspace with [`TABLET_COUNT`] tablets.
+    /// Creates a keyspace with [`TABLET_COUNT`] tablets. The one named `raft` keeps its changes.
     pub(crate) fn create_keyspace(&mut self, name: &str, engine: Engine) -> Result<()> {
         let request = CreateKeyspaceRequest {
             name: name.to_owned(),
@@ -151,8 +156,14 @@ impl Cluster {
         };
         self.wait(&format!("keyspace {name} to be created"), |cluster| {
             let machine = cluster.contact();
-            let result =
-                cluster.admin(machine, async |mut it| it.create_keyspace(request.clone()).await);
+            let result = cluster.call(machine, async |channel| {
+                if name != Engine::Raft.name() {
+                    return AdminClient::new(channel).create_keyspace(request.clone()).await;
+                }
+                let (keyspace, retention) = (Some(request.clone()), Some(RETENTION));
+                let request = CreateKeyspaceWithChangesRequest { keyspace, retention };
+                ChangeAdminClient::new(channel).create_keyspace_with_changes(request).await
+            });
             let keyspaces = cluster.status(machine)?.keyspaces;
             require(keyspaces.iter().any(|it| it.name == name), format!("{result:?}"))
         })

@@ -3,11 +3,18 @@
 use crate::check::Verdict;
 use std::fmt::Display;
 
-/// A run is inconclusive if a workload has fewer successful reads or writes than this.
-const SUCCESS_COUNT_MIN: usize = 50;
+/// How often a kind of operation succeeds, which determines how many a run needs.
+#[derive(Clone, Copy)]
+pub(crate) enum Frequency {
+    High,
+    Low,
+    Rare,
+}
 
 #[derive(Default)]
 pub(crate) struct Findings {
+    /// True if the run is short, and needs fewer successes.
+    pub(crate) is_quick: bool,
     pub(crate) violations: Vec<String>,
     /// The reasons why the run would prove too little.
     pub(crate) gaps: Vec<String>,
@@ -20,7 +27,7 @@ pub(crate) struct Findings {
 }
 
 impl Findings {
-    /// Adds the history of one key or partition.
+    /// Adds the history of one key or key set.
     pub(crate) fn add(&mut self, key: impl Display, operations: &[impl Display], verdict: Verdict) {
         let lines = operations.iter().enumerate().map(|(id, it)| format!("{id:4} {it}\n"));
         let history = format!("History of {key}:\n{}", lines.collect::<String>());
@@ -38,8 +45,18 @@ impl Findings {
     }
 
     /// Requires enough successful operations of one kind.
-    pub(crate) fn require_successes(&mut self, kind: impl Display, count: usize) {
-        if count < SUCCESS_COUNT_MIN {
+    pub(crate) fn require_successes(
+        &mut self,
+        kind: impl Display,
+        frequency: Frequency,
+        count: usize,
+    ) {
+        let count_min = match (frequency, self.is_quick) {
+            (Frequency::High, _) | (Frequency::Low, false) => 50,
+            (Frequency::Low, true) | (Frequency::Rare, false) => 10,
+            (Frequency::Rare, true) => 1,
+        };
+        if count < count_min {
             self.gaps.push(format!("too few {kind} succeeded"));
         }
     }

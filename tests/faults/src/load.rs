@@ -14,15 +14,16 @@ pub(crate) struct Load {
     pub(crate) dispatcher: Arc<Dispatcher>,
     pub(crate) quorum: Option<Arc<Clients>>,
     pub(crate) raft: Option<Arc<raft::Clients>>,
+    is_quick: bool,
 }
 
 impl Load {
-    pub(crate) fn new(engines: &[Engine]) -> Load {
+    pub(crate) fn new(engines: &[Engine], is_quick: bool) -> Load {
         let dispatcher = Dispatcher::new();
         let shared = |engine| engines.contains(&engine).then(|| Arc::clone(&dispatcher));
         let quorum = shared(Engine::Quorum).map(Clients::new);
         let raft = shared(Engine::Raft).map(raft::Clients::new);
-        Load { dispatcher, quorum, raft }
+        Load { dispatcher, quorum, raft, is_quick }
     }
 
     /// Starts the clients. The tasks end after the dispatcher has stopped.
@@ -35,7 +36,7 @@ impl Load {
 
     /// Counts the operations so far. The result has gaps if too few have succeeded.
     pub(crate) fn count(&self) -> Findings {
-        let mut findings = Findings::default();
+        let mut findings = Findings { is_quick: self.is_quick, ..Findings::default() };
         self.quorum.iter().for_each(|clients| clients.count(&mut findings));
         self.raft.iter().for_each(|clients| clients.count(&mut findings));
         findings

@@ -59,7 +59,7 @@ struct Arguments {
     /// Number of runs at a time
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..))]
     jobs: u8,
-    /// Operations per second in each keyspace
+    /// Operations per second in each keyspace. The workloads across partitions add 25%
     #[arg(long, default_value_t = 200, value_parser = clap::value_parser!(u32).range(1..=2000))]
     rate: u32,
     /// Inject only these kinds of fault, comma-separated

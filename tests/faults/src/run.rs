@@ -1,6 +1,6 @@
 //! One run: starts a cluster, injects faults under load, and checks and reports the history.
 
-use crate::cluster::{Cluster, Engine, REPLICATION_FACTOR, require};
+use crate::cluster::{Cluster, REPLICATION_FACTOR, require};
 use crate::findings::Findings;
 use crate::history::Action;
 use crate::inject::Injector;
@@ -51,7 +51,7 @@ pub(crate) fn run(arguments: &Arguments, program: &Program) -> Result<Exit> {
         true => size,
         false => Size { node_count: REPLICATION_FACTOR, datacenter_count: 1 },
     };
-    let (network, load) = (Network::create()?, Load::new(&arguments.engines()));
+    let (network, load) = (Network::create()?, Load::new(&arguments.engines(), arguments.quick));
     let dispatcher = Arc::clone(&load.dispatcher);
     let cluster =
         Cluster::new(first_size.datacenter_count, arguments.engines(), program, dispatcher)?;
@@ -99,8 +99,11 @@ impl Run<'_> {
         self.cluster.await_convergence()?;
         self.cluster.note("converged");
         if let Some(clients) = &self.load.raft {
-            let start = dispatcher.now();
-            clients.record_final_scan(start, &self.cluster.read_keyspace(Engine::Raft)?);
+            clients.read_final_state(&mut self.cluster)?;
+            if let Err(reason) = clients.await_unlocked(&mut self.cluster)? {
+                self.tally.violations.push(format!("StillLocked: {reason}"));
+            }
+            self.cluster.note("final Raft checks ended");
         }
         self.read_quorum_keys(&mut random)
     }

@@ -1,4 +1,5 @@
-//! Checks that a partition behaves as one linearizable object, with porcupine-rs.
+//! Checks that a partition behaves as one linearizable object, with porcupine-rs. [`serial`]
+//! orders the operations of the key sets that have several partitions.
 //!
 //! Writes must take effect in the order of their versions. A session read may take effect before
 //! it began, but not before a write that its token covers.
@@ -16,6 +17,7 @@
 //! start are kept. A write also waits for the reads that cannot follow it. Otherwise the search
 //! would notice a skipped read only at its end, and then try every subset of the reads in between.
 
+mod serial;
 #[cfg(test)]
 mod tests;
 
@@ -52,6 +54,14 @@ impl State {
 
     fn satisfies(&self, conditions: &[(Key, Expectation)]) -> bool {
         conditions.iter().all(|(key, it)| holds(*it, self.entries.get(key).copied()))
+    }
+
+    /// Executes steps, and returns true if they produce `results`, which is empty if unknown.
+    fn run(&mut self, steps: &[Step], version: Option<Version>, results: &[Option<Entry>]) -> bool {
+        steps.iter().enumerate().all(|(index, step)| {
+            let result = self.execute(*step, version).zip(results.get(index));
+            result.is_none_or(|(key, entry)| self.contains(key, *entry))
+        })
     }
 
     /// Executes a step, and returns its key if it has a result.
@@ -140,15 +150,10 @@ impl Model for Partition {
             Action::Write { request, version, results, .. } => {
                 next.read_counts.remove(&state.version);
                 next.version = *version;
-                for (index, step) in request.steps.iter().enumerate() {
-                    let result = next.execute(*step, Some(*version)).zip(results.get(index));
-                    is_legal &= result.is_none_or(|(key, entry)| next.contains(key, *entry));
-                }
+                is_legal = next.run(&request.steps, Some(*version), results);
             }
             Action::Anonymous(request) if state.satisfies(&request.conditions) => {
-                for step in &request.steps {
-                    next.execute(*step, None);
-                }
+                is_legal = next.run(&request.steps, None, &[]);
             }
             Action::Anonymous(_) => {}
         }
@@ -156,13 +161,15 @@ impl Model for Partition {
     }
 }
 
-/// Checks the operations on one partition. Without a final read, the verdict is never `Valid`.
+/// Checks the operations on one key set. Without a final read, the verdict is never `Valid`.
 pub(super) fn check(workload: Workload, operations: &[Operation]) -> Verdict {
     for (id, operation) in operations.iter().enumerate() {
-        if let Some(problem) = find_inconsistency(operation) {
+        if let Some(problem) = find_inconsistency(workload, operation) {
             return Verdict::Violated(Check::BadResponse, format!("operation {id} {problem}"));
         }
-        if workload == Workload::Bank && !operation.request.is_write() {
+        let request = &operation.request;
+        let is_single = workload.is_cross() && !request.spans_partitions(workload);
+        if workload.is_bank() && !request.is_write() && !is_single {
             let total = total(operation);
             if total != 0 {
                 let description = format!("read {id} found a total of {total} instead of 0");
@@ -174,6 +181,9 @@ pub(super) fn check(workload: Workload, operations: &[Operation]) -> Verdict {
     if !is_complete && workload != Workload::CompareAndSet {
         return Verdict::Undecided;
     }
+    if workload.is_cross() {
+        return serial::check(operations);
+    }
     match linearize::<Partition>(actions(operations)) {
         Verdict::Valid if !is_complete => Verdict::Undecided,
         verdict => verdict,
@@ -181,7 +191,7 @@ pub(super) fn check(workload: Workload, operations: &[Operation]) -> Verdict {
 }
 
 /// Describes how a response contradicts its request or itself.
-fn find_inconsistency(operation: &Operation) -> Option<&'static str> {
+fn find_inconsistency(workload: Workload, operation: &Operation) -> Option<&'static str> {
     let Request { conditions, steps, .. } = &operation.request;
     let is_matching = match &operation.outcome {
         Outcome::Unknown | Outcome::Rejected => true,
@@ -195,9 +205,13 @@ fn find_inconsistency(operation: &Operation) -> Option<&'static str> {
         }
     };
     let newest = operation.entries().into_iter().filter_map(|it| Some(it.1?.version)).max();
+    let has_token = !operation.request.spans_partitions(workload)
+        || operation.is_committed() && operation.request.is_write();
     match is_matching {
         false => Some("has a response that does not match its request"),
-        true if newest > operation.version() => Some("returned a version beyond its session token"),
+        true if has_token && newest > operation.version() => {
+            Some("returned a version beyond its session token")
+        }
         true => None,
     }
 }

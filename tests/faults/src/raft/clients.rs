@@ -1,12 +1,15 @@
 //! The clients of the Raft keyspace, which record their operations in a history.
 
 use super::check::check;
+use super::consumer::Consumer;
 use super::history::{
-    Consistency, Key, Operation, Outcome, Partition, Request, Step, Version, Workload,
+    Consistency, Key, KeySet, Operation, Outcome, Request, Step, Version, Workload,
 };
-use super::{wire, workload};
+use super::{locks, wire, workload};
+use crate::cluster::{Cluster, Engine, Progress};
 use crate::dispatch::{Dispatcher, Event, Failure};
-use crate::findings::Findings;
+use crate::findings::{Findings, Frequency};
+use crate::system::Result;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,68 +17,102 @@ use std::time::Duration;
 use treering_client::proto::scan_response;
 use treering_random::Random;
 
+/// The workloads across partitions run at this fraction of the rate, because they cost more.
+const CROSS_RATE_DIVISOR: u32 = 4;
+
 pub(crate) struct Clients {
     dispatcher: Arc<Dispatcher>,
-    /// The operations on each partition. An operation is recorded before it is sent.
-    history: Mutex<BTreeMap<Partition, Vec<Operation>>>,
+    /// The operations on each key set. An operation is recorded before it is sent.
+    history: Mutex<BTreeMap<KeySet, Vec<Operation>>>,
+    consumer: Consumer,
 }
 
 impl Clients {
     pub(crate) fn new(dispatcher: Arc<Dispatcher>) -> Arc<Clients> {
-        Arc::new(Clients { dispatcher, history: Mutex::default() })
+        let consumer = Consumer::new(Arc::clone(&dispatcher));
+        Arc::new(Clients { dispatcher, history: Mutex::default(), consumer })
     }
 
-    /// Runs the workloads until the dispatcher stops.
-    pub(crate) async fn generate(self: Arc<Self>, rate: u32, random: Random) {
+    /// Runs the workloads and the consumer of the change stream until the dispatcher stops.
+    pub(crate) async fn generate(self: Arc<Self>, rate: u32, mut random: Random) {
+        let [stream, cross] = [(); 2].map(|()| Random::scrambled(random.next_u64()));
+        let clients = Arc::clone(&self);
+        let consumer = tokio::spawn(async move { clients.consumer.run(stream).await });
+        let cross_rate = rate.div_ceil(CROSS_RATE_DIVISOR);
+        let cross = tokio::spawn(Arc::clone(&self).run(&Workload::CROSS, cross_rate, cross));
+        self.run(&Workload::LOCAL, rate, random).await;
+        cross.await.expect("a client does not panic");
+        consumer.abort();
+        assert!(consumer.await.is_err_and(|it| it.is_cancelled()), "the consumer has panicked");
+    }
+
+    async fn run(self: Arc<Self>, workloads: &[Workload], rate: u32, random: Random) {
         let operation = |workload, number, random| {
-            Arc::clone(&self).execute(Partition { workload, number }, random)
+            Arc::clone(&self).execute(KeySet { workload, number }, random)
         };
-        self.dispatcher.generate(rate, &Workload::ALL, random, operation).await;
+        self.dispatcher.generate(rate, workloads, random, operation).await;
     }
 
     /// Draws, executes and records one operation.
-    async fn execute(self: Arc<Self>, partition: Partition, mut random: Random) {
+    async fn execute(self: Arc<Self>, set: KeySet, mut random: Random) {
         let (id, request) = {
             let mut history = self.history.lock();
-            let operations = history.entry(partition).or_default();
-            let request = workload::draw(partition.workload, operations, &mut random);
+            let operations = history.entry(set).or_default();
+            let request = workload::draw(set.workload, operations, &mut random);
             operations.push(Operation::new(request.clone(), self.dispatcher.now()));
             (operations.len() - 1, request)
         };
         let record = |event| {
-            self.update(partition, id, |operation| match event {
+            self.update(set, id, |operation| match event {
                 Event::Retry(_) => operation.is_retried = true,
                 Event::Attempt(description) => operation.attempts.push(description),
             });
         };
         let is_plain = random.one_in(2);
-        let encode = |options| wire::encode(partition, &request, is_plain, options);
+        let encode = |options| wire::encode(set, &request, is_plain, options);
         let outcome =
             match self.dispatcher.send(request.is_write(), encode, record, &mut random).await {
-                Ok(response) => wire::decode(partition, response),
+                Ok(response) => wire::decode(set, &request, response),
                 Err(Failure::Rejected) => Outcome::Rejected,
                 Err(Failure::Unknown) => Outcome::Unknown,
                 Err(Failure::Abandoned) => return,
             };
-        self.update(partition, id, |it| (it.outcome, it.end) = (outcome, self.dispatcher.now()));
+        self.update(set, id, |it| (it.outcome, it.end) = (outcome, self.dispatcher.now()));
     }
 
-    fn update(&self, partition: Partition, id: usize, change: impl FnOnce(&mut Operation)) {
-        change(&mut self.history.lock().get_mut(&partition).expect("the operation has begun")[id]);
+    fn update(&self, set: KeySet, id: usize, change: impl FnOnce(&mut Operation)) {
+        change(&mut self.history.lock().get_mut(&set).expect("the operation has begun")[id]);
     }
 
-    /// Records a linearizable scan of the keyspace as the final read of every partition. The scan
+    /// Scans the keyspace, and reads the rest of its change stream. The clients must have stopped.
+    pub(crate) fn read_final_state(&self, cluster: &mut Cluster) -> Result<()> {
+        let start = self.dispatcher.now();
+        let entries = cluster.read_keyspace(Engine::Raft)?;
+        self.record_final_scan(start, &entries);
+        self.consumer.finish(cluster, &entries)
+    }
+
+    /// Waits until no key that a transaction could have locked is locked. This deletes those keys.
+    pub(crate) fn await_unlocked(&self, cluster: &mut Cluster) -> Result<Progress> {
+        let mut keys = Vec::new();
+        for (&set, operations) in self.history.lock().iter().filter(|it| it.0.workload.is_cross()) {
+            keys.extend(all_keys(set, operations).map(|key| wire::full_key(set, key)));
+        }
+        locks::await_deletion(cluster, keys)
+    }
+
+    /// Records a linearizable scan of the keyspace as the final read of every key set. The scan
     /// began at `start`, after all other operations had ended.
-    pub(crate) fn record_final_scan(&self, start: Duration, entries: &[scan_response::Entry]) {
-        let values: BTreeMap<_, _> =
-            entries.iter().map(|it| ((&it.key[..], &it.sort[..]), it.values.first())).collect();
-        for (&partition, operations) in self.history.lock().iter_mut() {
-            let name = partition.to_string();
-            let markers = operations.iter().flat_map(|it| it.request.markers());
-            let keys: Vec<Key> = partition.workload.keys().chain(markers).collect();
+    fn record_final_scan(&self, start: Duration, entries: &[scan_response::Entry]) {
+        let values: BTreeMap<_, _> = entries
+            .iter()
+            .map(|it| ((it.key.clone(), it.sort.clone()), it.values.first()))
+            .collect();
+        for (&set, operations) in self.history.lock().iter_mut() {
+            let keys: Vec<Key> = all_keys(set, operations).collect();
             let result = |key: &Key| {
-                let value = (*values.get(&(name.as_bytes(), &wire::encode_key(*key)[..]))?)?;
-                Some(wire::decode_entry(partition, value))
+                let value = (*values.get(&wire::full_key(set, *key))?)?;
+                Some(wire::decode_entry(set, value))
             };
             let results = keys.iter().map(result).collect();
             let steps = keys.into_iter().map(Step::Get);
@@ -91,18 +128,20 @@ impl Clients {
     /// Checks the history so far.
     pub(crate) fn check(&self, findings: &mut Findings) {
         let history = self.history.lock().clone();
-        for (partition, operations) in &history {
-            findings.add(partition, operations, check(partition.workload, operations));
+        for (set, operations) in &history {
+            findings.add(set, operations, check(set.workload, operations));
         }
+        self.consumer.check(&history, findings);
     }
 
     /// Counts the operations so far, and requires that enough have succeeded.
     pub(crate) fn count(&self, findings: &mut Findings) {
-        let history = self.history.lock();
-        for workload in Workload::ALL {
+        let (history, mut retried_count) = (self.history.lock(), 0);
+        for workload in Workload::LOCAL.into_iter().chain(Workload::CROSS) {
+            let sets = history.iter().filter(|it| it.0.workload == workload);
+            let operations = sets.flat_map(|it| it.1);
             let count = |is_counted: fn(&Operation) -> bool| {
-                let partitions = history.iter().filter(|it| it.0.workload == workload);
-                partitions.flat_map(|it| it.1).filter(|it| is_counted(it)).count()
+                operations.clone().filter(|it| is_counted(it)).count()
             };
             let sessions = count(|it| it.is_committed() && is_session(it));
             let reads = count(|it| it.is_committed() && !it.request.is_write() && !is_session(it));
@@ -115,12 +154,84 @@ impl Clients {
                 count(|it| it.outcome == Outcome::Unknown),
                 count(|it| it.is_retried),
             ));
-            let operations = format!("{workload:?} operations");
-            findings.require_successes(operations, reads.min(sessions).min(writes));
+            if workload.is_cross() {
+                retried_count += count_cross(workload, operations, findings);
+            } else {
+                let (kind, count) =
+                    (format!("{workload:?} operations"), reads.min(sessions).min(writes));
+                findings.require_successes(kind, Frequency::High, count);
+            }
         }
+        findings.require_successes("retries across partitions", Frequency::Rare, retried_count);
+        self.consumer.count(findings);
     }
+}
+
+/// Requires enough successes across partitions and on single keys. Returns the number of
+/// transactions across partitions that committed, and were retried under one operation ID.
+fn count_cross<'a>(
+    workload: Workload,
+    operations: impl Iterator<Item = &'a Operation>,
+    findings: &mut Findings,
+) -> usize {
+    let successes = operations
+        .filter(|it| it.is_committed() && it.request.consistency == Consistency::Linearizable);
+    let (across, single): (Vec<_>, Vec<_>) =
+        successes.partition(|it| it.request.spans_partitions(workload));
+    let [(reads, writes), (single_reads, single_writes)] = [&across, &single].map(|operations| {
+        let writes = operations.iter().filter(|it| it.request.is_write()).count();
+        (operations.len() - writes, writes)
+    });
+    let retried = across.iter().filter(|it| it.is_retried).count();
+    findings.statistics.push(format!(
+        "  of those, {reads} reads and {writes} writes across partitions, {retried} after a retry"
+    ));
+    let kind = format!("{workload:?} operations across partitions");
+    findings.require_successes(kind, Frequency::Low, reads.min(writes));
+    // A write of one account would change the total of a bank.
+    let count = if workload.is_bank() { single_reads } else { single_reads.min(single_writes) };
+    findings.require_successes(
+        format!("{workload:?} operations on one key"),
+        Frequency::Low,
+        count,
+    );
+    retried
+}
+
+/// Returns the keys of a key set, including its markers.
+fn all_keys(set: KeySet, operations: &[Operation]) -> impl Iterator<Item = Key> {
+    set.workload.keys().chain(operations.iter().flat_map(|it| it.request.markers()))
 }
 
 fn is_session(operation: &Operation) -> bool {
     matches!(operation.request.consistency, Consistency::Session(_))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_successes_across_partitions_make_a_run_conclusive() {
+        let gaps = |second: u64, outcome: Outcome, is_quick| {
+            let keys = [Key::Data(0), Key::Data(second)];
+            let requests = [
+                Request::of([Step::Get(keys[0])]),
+                Request::of(keys.map(Step::Get)),
+                Request::of(keys.map(Step::Delete)),
+            ];
+            let operations = requests.map(|it| Operation {
+                outcome: outcome.clone(),
+                ..Operation::new(it, Duration::ZERO)
+            });
+            let mut findings = Findings { is_quick, ..Findings::default() };
+            count_cross(Workload::CrossBank, operations.iter().cycle().take(30), &mut findings);
+            findings.gaps.len()
+        };
+        let committed = || Outcome::Committed { results: Vec::new(), version: 1 };
+        assert_eq!(gaps(1, committed(), true), 0);
+        assert_eq!(gaps(1, committed(), false), 2);
+        assert_eq!(gaps(0, committed(), true), 1);
+        assert_eq!(gaps(1, Outcome::Rejected, true), 2);
+    }
 }

@@ -1,13 +1,16 @@
-//! The record of the operations on Raft partitions.
+//! The record of the operations on the Raft keyspace.
 
 use std::fmt;
 use std::time::Duration;
 
-/// Identifies an operation within the history of its partition.
+/// Identifies an operation within the history of its key set.
 pub(super) type Id = usize;
 pub(super) type Version = u64;
 
-/// The kind of operations that a partition receives.
+/// The number of partitions in a key set of [`Workload::CROSS`].
+const PARTITION_COUNT: u64 = 4;
+
+/// The kind of operations that a key set receives.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
 pub(super) enum Workload {
     /// Gets, puts and deletes of one key, most of them conditional.
@@ -18,30 +21,44 @@ pub(super) enum Workload {
     Transaction,
     /// Transfers between accounts whose balances add up to 0.
     Bank,
+    /// As `Transaction`, across partitions, and mixed with operations on single keys.
+    CrossTransaction,
+    /// As `Bank`, with each account in a partition of its own.
+    CrossBank,
 }
 
 impl Workload {
-    pub(super) const ALL: [Workload; 4] =
+    pub(super) const LOCAL: [Workload; 4] =
         [Workload::CompareAndSet, Workload::Counter, Workload::Transaction, Workload::Bank];
+    pub(super) const CROSS: [Workload; 2] = [Workload::CrossTransaction, Workload::CrossBank];
 
-    /// Returns the keys of a partition, without its markers.
+    pub(super) fn is_cross(self) -> bool {
+        Workload::CROSS.contains(&self)
+    }
+
+    pub(super) fn is_bank(self) -> bool {
+        matches!(self, Workload::Bank | Workload::CrossBank)
+    }
+
+    /// Returns the keys of a key set, without its markers.
     pub(super) fn keys(self) -> impl Iterator<Item = Key> {
         let count = match self {
             Workload::CompareAndSet => 1,
             Workload::Counter => 2,
             Workload::Transaction | Workload::Bank => 4,
+            Workload::CrossTransaction | Workload::CrossBank => PARTITION_COUNT,
         };
         (0..count).map(Key::Data)
     }
 }
 
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
-pub(super) struct Partition {
+pub(super) struct KeySet {
     pub(super) workload: Workload,
     pub(super) number: u64,
 }
 
-impl fmt::Display for Partition {
+impl fmt::Display for KeySet {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:?}-{}", self.workload, self.number)
     }
@@ -53,6 +70,16 @@ pub(super) enum Key {
     Data(u64),
     /// A key that only this operation writes. The final read thus shows whether it took effect.
     Marker(Id),
+}
+
+impl Key {
+    /// Returns the index of the key's partition, if its key set has several.
+    pub(super) fn partition(self) -> u64 {
+        match self {
+            Key::Data(number) => number,
+            Key::Marker(id) => id as u64 % PARTITION_COUNT,
+        }
+    }
 }
 
 #[derive(Clone, Copy, Debug, Eq, Hash, Ord, PartialEq, PartialOrd)]
@@ -86,6 +113,14 @@ pub(super) enum Step {
     Increment(Key, i64),
 }
 
+impl Step {
+    pub(super) fn key(self) -> Key {
+        let (Step::Get(key) | Step::Put(key, _) | Step::Delete(key) | Step::Increment(key, _)) =
+            self;
+        key
+    }
+}
+
 /// The state that a read may return.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub(super) enum Consistency {
@@ -93,7 +128,7 @@ pub(super) enum Consistency {
     Linearizable,
     /// A read at `ONE`, with this session token.
     Session(Version),
-    /// A linearizable scan of the partition, after all other operations.
+    /// A linearizable scan of the key set, after all other operations.
     Final,
 }
 
@@ -113,6 +148,19 @@ impl Request {
         self.steps.iter().any(|step| !matches!(step, Step::Get(_)))
     }
 
+    pub(super) fn keys(&self) -> impl Iterator<Item = Key> {
+        self.conditions.iter().map(|it| it.0).chain(self.steps.iter().map(|it| it.key()))
+    }
+
+    pub(super) fn writes(&self, key: Key) -> bool {
+        self.steps.iter().any(|step| step.key() == key && !matches!(step, Step::Get(_)))
+    }
+
+    pub(super) fn spans_partitions(&self, workload: Workload) -> bool {
+        let partitions = || self.keys().map(Key::partition);
+        workload.is_cross() && partitions().min() != partitions().max()
+    }
+
     /// Returns true for a write that stores no value by which a read could identify it.
     pub(super) fn is_anonymous(&self) -> bool {
         self.is_write() && !self.steps.iter().any(|step| matches!(step, Step::Put(_, Value::Of(_))))
@@ -127,7 +175,8 @@ impl Request {
     }
 }
 
-/// The result of an operation. `version` is that of its writes, or else its session token.
+/// The result of an operation. `version` is that of its writes, or else its session token. A
+/// transaction across partitions that wrote nothing has no token.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub(super) enum Outcome {
     /// The operation is in flight, or it is a write that may have been applied.

@@ -1,11 +1,11 @@
-//! Draws the next operation on a partition, from the responses that its clients have received.
+//! Draws the next operation on a key set, from the responses that its clients have received.
 
 use super::history::{
     Consistency, Entry, Expectation, Id, Key, Operation, Outcome, Request, Step, Value, Workload,
 };
 use treering_random::Random;
 
-/// A partition has at most this many anonymous writes without a known outcome, because each one
+/// A key set has at most this many anonymous writes without a known outcome, because each one
 /// doubles the search of the checker.
 const ANONYMOUS_COUNT_MAX: usize = 5;
 /// The counter of the workload `Transaction`. Its other keys hold the values of puts.
@@ -18,15 +18,17 @@ pub(super) fn draw(workload: Workload, history: &[Operation], random: &mut Rando
         return source.read(workload);
     }
     let mut request = match workload {
-        Workload::CompareAndSet => return source.compare_and_set(),
+        Workload::CompareAndSet => return source.compare_and_set(Key::Data(0)),
         Workload::Counter if source.may_be_anonymous() && !source.random.one_in(3) => {
             return Request::of([Step::Increment(source.key(2), source.amount())]);
         }
         Workload::Counter => {
             Request::of(workload.keys().map(|key| Step::Increment(key, -source.amount())))
         }
-        Workload::Transaction => source.transaction(),
-        Workload::Bank => source.transfer(),
+        Workload::Transaction => source.transaction(workload),
+        Workload::CrossTransaction if source.random.one_in(3) => return source.single_write(),
+        Workload::CrossTransaction => source.transaction(workload),
+        Workload::Bank | Workload::CrossBank => source.transfer(),
     };
     request.steps.push(Step::Put(Key::Marker(source.id), Value::Of(source.id)));
     request
@@ -71,6 +73,9 @@ impl Source<'_> {
     }
 
     fn read(&mut self, workload: Workload) -> Request {
+        if workload.is_cross() {
+            return self.cross_read(workload);
+        }
         let keys: Vec<Key> = workload.keys().collect();
         let request = match workload != Workload::Bank && self.random.one_in(2) {
             true => Request::of([Step::Get(*self.random.pick(&keys))]),
@@ -84,9 +89,36 @@ impl Source<'_> {
         Request { consistency: Consistency::Session(token), ..request }
     }
 
+    /// Reads one key or several. The first key varies, because it determines the coordinator.
+    fn cross_read(&mut self, workload: Workload) -> Request {
+        let first = self.random.below(4);
+        if self.random.one_in(2) {
+            let count = if workload.is_bank() { 4 } else { 2 + self.random.below(3) };
+            return Request::of((first..first + count).map(|it| Step::Get(Key::Data(it % 4))));
+        }
+        let key = Key::Data(first);
+        let mut request = Request::of([Step::Get(key)]);
+        if self.random.one_in(3) {
+            let writes =
+                self.history.iter().filter(|it| it.is_committed() && it.request.writes(key));
+            let token = writes.filter_map(Operation::version).max().unwrap_or(0);
+            request.consistency = Consistency::Session(token);
+        }
+        request
+    }
+
+    /// Writes one key of `CrossTransaction`, mostly without a condition.
+    fn single_write(&mut self) -> Request {
+        if self.may_be_anonymous() && self.random.one_in(4) {
+            return Request::of([Step::Increment(COUNTER, self.amount())]);
+        }
+        let key = self.key(3);
+        let request = self.compare_and_set(key);
+        if self.random.one_in(2) { Request::of(request.steps) } else { request }
+    }
+
     /// Never tests for presence, which could depend on a put that no response identifies.
-    fn compare_and_set(&mut self) -> Request {
-        let key = Key::Data(0);
+    fn compare_and_set(&mut self, key: Key) -> Request {
         let step = match self.may_be_anonymous() && self.random.one_in(6) {
             true => Step::Delete(key),
             false => Step::Put(key, Value::Of(self.id)),
@@ -95,11 +127,13 @@ impl Source<'_> {
         Request { conditions, ..Request::of([step]) }
     }
 
-    fn transaction(&mut self) -> Request {
+    fn transaction(&mut self, workload: Workload) -> Request {
         let mut request = Request::default();
         for _ in 0..self.random.below(3) {
             let key = self.key(4);
-            request.conditions.push(match self.random.one_in(4) {
+            // See `compare_and_set`, whose puts share these keys.
+            let may_test_presence = key == COUNTER || !workload.is_cross();
+            request.conditions.push(match may_test_presence && self.random.one_in(4) {
                 true => (key, Expectation::Present),
                 false => self.unchanged(key),
             });

@@ -14,43 +14,43 @@ use crate::raft::history::{
 };
 use std::time::Duration;
 
-const A: Key = Data(0);
-const B: Key = Data(1);
+pub(super) const A: Key = Data(0);
+pub(super) const B: Key = Data(1);
 
-fn entry(value: Value, version: Version) -> Option<Entry> {
+pub(super) fn entry(value: Value, version: Version) -> Option<Entry> {
     Some(Entry { value, version })
 }
 
-fn operation(start: u64, steps: &[Step], outcome: Outcome) -> Operation {
+pub(super) fn operation(start: u64, steps: &[Step], outcome: Outcome) -> Operation {
     let [start, end] = [start, start + 5].map(Duration::from_millis);
     Operation { outcome, end, ..Operation::new(Request::of(steps.to_vec()), start) }
 }
 
-fn committed(start: u64, steps: &[Step], results: &[Option<Entry>]) -> Operation {
+pub(super) fn committed(start: u64, steps: &[Step], results: &[Option<Entry>]) -> Operation {
     operation(start, steps, Outcome::Committed { results: results.to_vec(), version: start })
 }
 
-fn put(start: u64, id: Id) -> Operation {
+pub(super) fn put(start: u64, id: Id) -> Operation {
     committed(start, &[Put(A, Of(id))], &[None])
 }
 
-fn read(start: u64, found: &[(Key, Option<Entry>)]) -> Operation {
+pub(super) fn read(start: u64, found: &[(Key, Option<Entry>)]) -> Operation {
     let (steps, results): (Vec<_>, Vec<_>) = found.iter().map(|it| (Get(it.0), it.1)).unzip();
     committed(start, &steps, &results)
 }
 
-fn at(consistency: Consistency, mut operation: Operation) -> Operation {
+pub(super) fn at(consistency: Consistency, mut operation: Operation) -> Operation {
     operation.request.consistency = consistency;
     operation
 }
 
-fn provided(expectation: Expectation, mut operation: Operation) -> Operation {
+pub(super) fn provided(expectation: Expectation, mut operation: Operation) -> Operation {
     operation.request.conditions.push((A, expectation));
     operation
 }
 
 /// Returns the check that `history` violates if its final read finds `state`.
-fn violation(
+pub(super) fn violation(
     workload: Workload,
     history: &[Operation],
     state: &[(Key, Option<Entry>)],
@@ -202,7 +202,7 @@ fn many_concurrent_reads_of_different_versions_are_decided() {
 
 #[test]
 fn history_without_a_final_read_does_not_pass() {
-    for workload in Workload::ALL {
+    for workload in Workload::LOCAL.into_iter().chain(Workload::CROSS) {
         assert_eq!(check(workload, &[put(10, 0)]), Verdict::Undecided);
     }
 }
