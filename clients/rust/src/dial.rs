@@ -5,6 +5,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint, Identity};
 
+pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+
 /// The TLS configuration of outgoing connections. The default is plaintext.
 #[derive(Clone, Debug, Default)]
 pub struct Dialer {
@@ -61,7 +63,7 @@ impl Dialer {
             .tcp_nodelay(true)
             .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
             .max_frame_size(FRAME_BYTES_MAX)
-            .connect_timeout(Duration::from_secs(2))
+            .connect_timeout(CONNECT_TIMEOUT)
             .http2_keep_alive_interval(Duration::from_secs(2))
             .keep_alive_timeout(Duration::from_secs(3))
             .keep_alive_while_idle(true);

@@ -6,7 +6,7 @@ mod probe;
 pub use self::failure::{CallError, Failure, FailureKind, is_connection_error, reason};
 pub(crate) use self::probe::VersionCheck;
 
-use self::probe::{Health, check_health, check_version};
+use self::probe::{Health, check_health, check_version, first_responsive};
 use crate::attempt_error::AttemptError;
 use crate::health::{CHECK_TIMEOUT, check_if_due};
 use crate::nodes::NodeHealth;
@@ -178,6 +178,15 @@ impl Failover {
             }
             if self.round.as_ref().is_none_or(VecDeque::is_empty) {
                 self.start_round().await?;
+            } else if matches!(self.candidates, Candidates::Replicas { .. })
+                && !self.is_local
+                && !self.has_time(Duration::ZERO)
+            {
+                // A hung node has used up the time. Only a live one is worth another attempt.
+                let rest = self.round.replace(VecDeque::new()).into_iter().flatten();
+                let rest: Vec<_> = rest.map(|(node, _)| node).collect();
+                let node = first_responsive(&self.client.0, rest).await;
+                self.round = Some(node.into_iter().map(|node| (node, None)).collect());
             }
             let Some((node, channel)) = self.round.as_mut().and_then(VecDeque::pop_front) else {
                 return Err(self.give_up());

@@ -5,8 +5,8 @@ use crate::clock::Clock;
 use crate::health::{HealthStatus, check_if_due};
 use crate::nodes::{NodeHealth, Nodes};
 use crate::pipe::Pipe;
-use crate::proto::RouteRequest;
 use crate::proto::kv_client::KvClient;
+use crate::proto::{RouteRequest, RouteResponse};
 use crate::route::Routes;
 use crate::single_flight::{SingleFlight, find_or_create};
 use crate::wire::CLUSTER_HEADER;
@@ -16,20 +16,24 @@ use parking_lot::Mutex;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
-use tonic::Status;
+use tokio::task::JoinSet;
+use tokio::time::{timeout, timeout_at};
 use tonic::transport::Channel;
+use tonic::{Code, Status};
 
-/// The base timeout of one attempt, after which the client tries the next node.
+/// How long an attempt may go without progress before the client also tries the next node.
 pub(super) const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a routing table is cached. A stale route costs an extra hop, not an error.
 const ROUTES_TTL: Duration = Duration::from_secs(10);
 /// The minimum time between two refreshes of a routing table, even if it is known to be wrong.
 const ROUTES_REFRESH_INTERVAL_MIN: Duration = Duration::from_secs(1);
-/// The timeout of a `Route` call to one node, including the time to connect.
+/// How long a `Route` call may take, including the time to connect, before the next node gets one.
 const ROUTE_LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
-/// The timeout for opening a stream. It is shorter than [`ATTEMPT_TIMEOUT`], so that waiting
-/// operations receive the connection error instead of timing out.
-const PIPE_OPEN_TIMEOUT: Duration = Duration::from_millis(800);
+/// How long operations wait for a stream to open. It is shorter than [`ATTEMPT_TIMEOUT`], so that
+/// they receive the connection error instead of timing out.
+const PIPE_OPEN_WAIT: Duration = Duration::from_millis(800);
+/// The timeout for opening a stream.
+const PIPE_OPEN_TIMEOUT: Duration = Duration::from_secs(4);
 /// How long a failure to open a stream is cached. Meanwhile, operations skip the node immediately.
 const PIPE_RETRY_DELAY: Duration = Duration::from_millis(100);
 
@@ -136,59 +140,64 @@ impl Inner {
             check_if_due(self, node, self.clock.elapsed());
         }
         let mut last_error = AttemptError::NotSent("no node address was specified".to_owned());
-        for node in &candidates {
-            let address = &node.address;
-            let channel = match self.channel(address) {
-                Ok(channel) => channel,
-                Err(error) => {
-                    last_error = error;
-                    continue;
-                }
-            };
-            let request = self.request(RouteRequest { keyspace: keyspace.to_owned() })?;
-            let mut client = KvClient::new(channel);
-            match tokio::time::timeout(ROUTE_LOOKUP_TIMEOUT, client.route(request)).await {
-                Ok(Ok(response)) => {
-                    let mut routes = Routes::new(response.into_inner(), &self.nodes, &self.seeds);
-                    // Only the first cluster ID is kept.
-                    let (cluster_id, ordering) = (routes.cluster, Ordering::Relaxed);
-                    let _ = self.cluster.compare_exchange(0, cluster_id, ordering, ordering);
-                    let mut known = self.routes.lock();
-                    if let Some((_, old_routes)) = known.get(keyspace) {
-                        routes.latest_timestamp = Arc::clone(&old_routes.latest_timestamp);
+        let (mut lookups, started_at) = (JoinSet::new(), self.clock.elapsed());
+        // A slow lookup continues beside the later ones. The last turn only waits for those.
+        for node in candidates.iter().map(Some).chain([None]) {
+            let mut wait = self
+                .options
+                .timeout
+                .max(ROUTE_LOOKUP_TIMEOUT)
+                .saturating_sub(self.clock.elapsed() - started_at);
+            if let Some(node) = node.cloned() {
+                let mut client = match self.channel(&node.address) {
+                    Ok(channel) => KvClient::new(channel),
+                    Err(error) => {
+                        last_error = error;
+                        continue;
                     }
-                    let routes = Arc::new(routes);
-                    let entry = (self.clock.elapsed(), Arc::clone(&routes));
-                    known.insert(keyspace.to_owned(), entry);
-                    return Ok(routes);
-                }
-                Ok(Err(status)) => match status.code() {
-                    tonic::Code::NotFound => {
-                        let reason = ErrorReason::NoSuchKeyspace;
-                        return Err(Error::Refused {
-                            reason,
-                            message: status.message().to_owned(),
-                        });
+                };
+                let request = self.request(RouteRequest { keyspace: keyspace.to_owned() })?;
+                lookups.spawn(async move { (client.route(request).await, node) });
+                wait = ROUTE_LOOKUP_TIMEOUT.min(self.options.timeout / 2);
+            }
+            let until = tokio::time::sleep(wait).deadline();
+            loop {
+                match timeout_at(until, lookups.join_next()).await {
+                    Ok(Some(Ok((Ok(response), _)))) => {
+                        return Ok(self.store_routes(keyspace, response.into_inner()));
                     }
-                    tonic::Code::Unauthenticated | tonic::Code::PermissionDenied => {
-                        let reason = ErrorReason::NotAllowed;
-                        return Err(Error::Refused {
-                            reason,
-                            message: status.message().to_owned(),
-                        });
+                    Ok(Some(Ok((Err(status), failed)))) => {
+                        last_error = retryable_lookup_error(&failed.address, &status)?;
+                        if node.is_some_and(|node| Arc::ptr_eq(node, &failed)) {
+                            break;
+                        }
                     }
-                    _ => last_error = convert_status(address, &status),
-                },
-                Err(_) => {
-                    node.check.suspect();
-                    last_error = AttemptError::NotSent(format!(
-                        "{address}: no response within {} s",
-                        ROUTE_LOOKUP_TIMEOUT.as_secs()
-                    ));
+                    _ => {
+                        if let Some(node) = node {
+                            node.check.suspect();
+                            last_error =
+                                AttemptError::NotSent(format!("{}: no response", node.address));
+                        }
+                        break;
+                    }
                 }
             }
         }
         Err(last_error.into_error())
+    }
+
+    fn store_routes(&self, keyspace: &str, response: RouteResponse) -> Arc<Routes> {
+        let mut routes = Routes::new(response, &self.nodes, &self.seeds);
+        // Only the first cluster ID is kept.
+        let (cluster_id, ordering) = (routes.cluster, Ordering::Relaxed);
+        let _ = self.cluster.compare_exchange(0, cluster_id, ordering, ordering);
+        let mut known = self.routes.lock();
+        if let Some((_, old_routes)) = known.get(keyspace) {
+            routes.latest_timestamp = Arc::clone(&old_routes.latest_timestamp);
+        }
+        let routes = Arc::new(routes);
+        known.insert(keyspace.to_owned(), (self.clock.elapsed(), Arc::clone(&routes)));
+        routes
     }
 
     /// Wraps `message` in a request with the access token and the cluster ID, which makes nodes of
@@ -229,12 +238,22 @@ impl Inner {
                 // Renew the timestamp, so that other tasks use the old table during the refresh.
                 let entry = (self.clock.elapsed(), Arc::clone(&old_routes));
                 self.routes.lock().insert(keyspace.to_owned(), entry);
-                let timeout = self.options.timeout / 4;
-                let fetched = tokio::time::timeout(timeout, self.fetch_routes(keyspace)).await;
+                let fetched = timeout(self.options.timeout / 4, self.fetch_routes(keyspace)).await;
                 Ok(fetched.ok().and_then(Result::ok).unwrap_or(old_routes))
             }
             None => self.fetch_initial_routes(keyspace).await,
         }
+    }
+
+    /// Like [`Inner::routes`], but fails after `limit`, however many nodes remain to be tried.
+    pub(super) async fn routes_within(
+        &self,
+        keyspace: &str,
+        limit: Duration,
+    ) -> Result<Arc<Routes>, Error> {
+        let timed_out =
+            |_| Error::Unreachable(format!("no routing table for keyspace {keyspace:?}"));
+        timeout(limit, self.routes(keyspace)).await.map_err(timed_out)?
     }
 
     /// Fetches the initial routing table once for all concurrent callers. Thousands of simultaneous
@@ -272,6 +291,12 @@ impl Inner {
         if let Some(pipe) = find() {
             return Ok(pipe);
         }
+        // Use a stream whose opening has outlasted its callers, before waiting for another.
+        if node.opening.try_lock().is_ok_and(|mut it| it.take_if(|it| it.is_finished()).is_some())
+            && let Some(pipe) = node.pipes.lock().last()
+        {
+            return Ok(Arc::clone(pipe));
+        }
         let (flight, clock) = (&node.pipe_flight, self.clock);
         Box::pin(find_or_create(flight, clock, PIPE_RETRY_DELAY, find, self.connect_pipe(node)))
             .await
@@ -279,15 +304,33 @@ impl Inner {
 
     async fn connect_pipe(&self, node: &NodeHealth) -> Result<Arc<Pipe>, AttemptError> {
         let address = &node.address;
-        let request = self.request(());
-        let request = request.map_err(|it| AttemptError::NotSent(format!("{address}: {it}")))?;
-        let opening = Pipe::open(self.dial(address)?, request.into_parts().0, self.clock);
-        let opened = tokio::time::timeout(PIPE_OPEN_TIMEOUT, opening).await;
-        let opened = opened
-            .map_err(|_| AttemptError::NotSent(format!("{address}: timed out connecting")))?;
-        let pipe = Arc::new(opened.map_err(|status| convert_status(address, &status))?);
-        node.pipes.lock().push(Arc::clone(&pipe));
-        Ok(pipe)
+        let timed_out = || AttemptError::NotSent(format!("{address}: timed out connecting"));
+        let mut opening = node.opening.lock().await;
+        let task = match opening.take().filter(|task| !task.is_finished()) {
+            Some(task) => task,
+            None => {
+                let request = self.request(());
+                let request =
+                    request.map_err(|it| AttemptError::NotSent(format!("{address}: {it}")))?;
+                let endpoint = self.options.dialer.endpoint(address);
+                let endpoint = endpoint.map_err(|it| AttemptError::NotSent(it.to_string()))?;
+                let open = Pipe::open(endpoint, request.into_parts().0, self.clock);
+                let (node, timed_out) = (self.nodes.get_or_insert(address), timed_out());
+                tokio::spawn(async move {
+                    let opened = timeout(PIPE_OPEN_TIMEOUT, open).await.map_err(|_| timed_out)?;
+                    let pipe = Arc::new(opened.map_err(|it| convert_status(&node.address, &it))?);
+                    node.pipes.lock().push(Arc::clone(&pipe));
+                    Ok(pipe)
+                })
+            }
+        };
+        match timeout(PIPE_OPEN_WAIT, opening.insert(task)).await {
+            Ok(Ok(opened)) => {
+                *opening = None;
+                opened
+            }
+            _ => Err(timed_out()),
+        }
     }
 
     /// Picks one of the streams to a node, or returns `None` if fewer than `Options::streams` are
@@ -308,6 +351,16 @@ impl Inner {
     pub(super) fn new_operation_id(&self) -> u64 {
         self.next_operation_id.as_ref().map_or(0, |next| next.fetch_add(1, Ordering::Relaxed))
     }
+}
+
+/// Converts the status of a `Route` call. Fails if other nodes would return the same.
+fn retryable_lookup_error(address: &str, status: &Status) -> Result<AttemptError, Error> {
+    let reason = match status.code() {
+        Code::NotFound => ErrorReason::NoSuchKeyspace,
+        Code::Unauthenticated | Code::PermissionDenied => ErrorReason::NotAllowed,
+        _ => return Ok(convert_status(address, status)),
+    };
+    Err(Error::Refused { reason, message: status.message().to_owned() })
 }
 
 #[cfg(test)]

@@ -43,8 +43,8 @@
 //!
 //! A keyspace with the `raft` engine has versions instead of siblings, and its reads are
 //! linearizable. It also serves [`Keyspace::put_if`], [`Keyspace::delete_if`],
-//! [`Keyspace::increment`], [`Keyspace::transact`] and [`Keyspace::watch`]. For reads from any
-//! replica, see [`Keyspace::session`].
+//! [`Keyspace::increment`], [`Keyspace::transact`], [`Keyspace::lock`] and [`Keyspace::watch`]. For
+//! reads from any replica, see [`Keyspace::session`].
 //!
 //! # Routing and retries
 //!
@@ -73,11 +73,14 @@ mod attempt_error;
 mod attempts;
 mod bulk;
 mod call;
+mod changes;
 mod clock;
+mod conflicts;
 mod dial;
 mod failover;
 mod health;
 mod inner;
+mod lock;
 mod nodes;
 mod pages;
 mod pipe;
@@ -98,7 +101,9 @@ pub mod proto {
     tonic::include_proto!("treering.v1");
 }
 
+pub use crate::changes::{ChangePage, ChangePages, ChangeStream, StreamChange};
 pub use crate::dial::{DialError, Dialer};
+pub use crate::lock::Lock;
 pub use crate::proto::scan_response::Entry as ScannedEntry;
 pub use crate::proto::watch_response::Change;
 pub use crate::proto::{ErrorReason, Level, Mutation, Value};
@@ -125,8 +130,8 @@ pub struct Options {
     pub dialer: Dialer,
     /// The access token, if the cluster requires one.
     pub token: Option<String>,
-    /// The time limit of an operation, including its retries. For a scan, it applies to each page.
-    /// The default is 5 s.
+    /// The time limit of an operation, including its retries. For a scan, range delete or watch, it
+    /// applies to each page on each node that responds to a health check. The default is 5 s.
     pub timeout: Duration,
     /// The delay after which a pending read is also sent to a second node. At most about 10% of
     /// reads are hedged. The default is 30 ms.
@@ -191,7 +196,8 @@ pub enum Error {
         index: usize,
         /// The current value of each condition's entry, or `None` if it has none.
         current: Vec<Option<Value>>,
-        /// The version of the tablet at the time of the test, for [`Watch::after`].
+        /// The version of the tablet at the time of the test, for [`Watch::after`]. It is 0 for a
+        /// transaction across partitions.
         tablet_version: u64,
     },
     /// An increment found a value that is not a counter. Nothing was written.
@@ -215,6 +221,19 @@ pub enum Error {
         /// The smallest version after which all changes are available.
         oldest_version: u64,
     },
+    /// A change stream cannot continue without omitting changes. Start again from a scan.
+    #[error("{message}")]
+    #[non_exhaustive]
+    ChangesGap {
+        /// A description for people.
+        message: String,
+    },
+    /// Other transactions kept the entries of a transaction across partitions locked during all of
+    /// its attempts. Nothing was written.
+    #[error(
+        "the transaction conflicted with others until its timeout, and wrote nothing; retry it"
+    )]
+    Conflict,
 }
 
 /// A connection to a cluster. Clones share their streams and routing tables.
@@ -388,7 +407,7 @@ impl Keyspace {
     }
 
     /// Writes a value that replaces the values in `read`, an earlier result of [`Keyspace::get`]
-    /// for the same key.
+    /// for the same key. The new value does not expire; see [`Keyspace::replace_keeping_ttl`].
     ///
     /// This is not a compare-and-set. Values written since that read do not make it fail; they are
     /// kept as siblings, unless the keyspace uses last-writer-wins. See [`Keyspace::put_if`].
@@ -404,6 +423,29 @@ impl Keyspace {
         let context = Some(read.0.context.clone());
         let mut put = self.write_operation(key.into(), Some(value.into()), context);
         into_receipt(self.call(&mut put).await)
+    }
+
+    /// Like [`Keyspace::replace`], but the new value expires when the newest value in `read` does.
+    /// In a raft keyspace, use [`Transaction::put_keeping_ttl`]. Nodes of version 0.1.0 ignore the
+    /// expiry time.
+    ///
+    /// # Errors
+    /// See [`Keyspace::put`].
+    pub async fn replace_keeping_ttl(
+        &self,
+        key: impl Into<Bytes>,
+        read: &Entry,
+        value: impl Into<Bytes>,
+    ) -> Result<Receipt, Error> {
+        let (value, context) = (Some(value.into()), Some(read.0.context.clone()));
+        let write = WriteRequest {
+            keyspace: self.name.to_string(),
+            key: key.into(),
+            mutations: vec![Mutation { value, context, ..Mutation::default() }],
+            options: self.write_options(),
+            expires_ms: Vec::from_iter(read.values().first().map(|value| value.expires_ms)),
+        };
+        into_receipt(self.call(&mut Operation::Write(write)).await)
     }
 
     /// Deletes the entry of `key` that has an empty sort key. Other entries of the partition
@@ -460,7 +502,7 @@ impl Keyspace {
     }
 
     fn call(&self, operation: &mut Operation) -> impl Future<Output = Result<Outcome, Error>> {
-        self.client.0.call(self, operation)
+        self.client.0.call(self, operation, self.client.0.options.timeout)
     }
 
     fn write_options(&self) -> Option<WriteOptions> {

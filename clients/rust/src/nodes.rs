@@ -15,8 +15,9 @@ use crate::attempt_error::AttemptError;
 use crate::clock::Clock;
 use crate::failover::VersionCheck;
 use crate::health::{HealthCheck, HealthStatus};
-use crate::pipe::Pipe;
+use crate::pipe::{Pipe, Transfer};
 use crate::single_flight::SingleFlight;
+use crate::watch::SharedWatches;
 use parking_lot::Mutex;
 use smallvec::SmallVec;
 use std::collections::HashMap;
@@ -24,6 +25,7 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
+use tokio::task::JoinHandle;
 
 /// The number of in-flight operations at which a node counts as busy. Further operations prefer the
 /// next node.
@@ -34,6 +36,9 @@ const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
 const DOUBLING_COUNT_MAX: u32 = 5;
 /// A node whose response takes longer than this is avoided briefly, because others may be faster.
 const SLOW_RESPONSE_THRESHOLD: Duration = Duration::from_millis(300);
+
+/// A task that opens a stream.
+type Opening = JoinHandle<Result<Arc<Pipe>, AttemptError>>;
 
 /// The load and health of a node, as observed by this client.
 #[derive(Debug)]
@@ -57,6 +62,11 @@ pub(super) struct NodeHealth {
     pub(super) pipes: Mutex<Vec<Arc<Pipe>>>,
     /// Lets one task at a time open a stream. Otherwise hundreds of them would open one each.
     pub(super) pipe_flight: SingleFlight<AttemptError>,
+    /// The latest opening, which continues when its callers move on to another node.
+    pub(super) opening: tokio::sync::Mutex<Option<Opening>>,
+    pub(super) watches: SharedWatches,
+    /// The start and the end of the oldest slow operation that has succeeded recently.
+    backlog_head: Mutex<(Duration, Duration)>,
 }
 
 /// A guard for an operation that is in flight on a node. Dropping it without recording a response
@@ -85,7 +95,10 @@ impl InFlight<'_> {
     pub(super) fn succeed_unless_slow(self, now: Duration) {
         match now.saturating_sub(self.started_at) <= SLOW_RESPONSE_THRESHOLD {
             true => self.succeed(),
-            false => self.back_off(INITIAL_BACKOFF),
+            false => {
+                self.node.record_slow_success(self.started_at, now);
+                self.back_off(INITIAL_BACKOFF);
+            }
         }
     }
 
@@ -130,6 +143,26 @@ impl NodeHealth {
     ) -> InFlight<'_> {
         self.in_flight_count.fetch_add(1, Ordering::Relaxed);
         InFlight { node: self, clock, started_at, failure_threshold, is_write, has_response: false }
+    }
+
+    fn record_slow_success(&self, started_at: Duration, now: Duration) {
+        let mut head = self.backlog_head.lock();
+        if started_at <= head.0 || now > head.1 + SLOW_RESPONSE_THRESHOLD {
+            *head = (started_at, now);
+        }
+    }
+
+    /// Returns when the node last completed an operation that had waited about as long as one from
+    /// `started_at`, or 0. Later operations show no progress: a half-alive node serves some kinds.
+    pub(super) fn backlog_progress_at(&self, started_at: Duration) -> Duration {
+        let head = *self.backlog_head.lock();
+        if head.0 <= started_at + SLOW_RESPONSE_THRESHOLD { head.1 } else { Duration::ZERO }
+    }
+
+    /// Returns [`Pipe::transfer`] for all streams together.
+    pub(super) fn transfer(&self, started_at: Duration, now: Duration) -> Transfer {
+        let pipes = self.pipes.lock();
+        pipes.iter().map(|it| it.transfer(started_at, now)).fold(<_>::default(), Transfer::merge)
     }
 
     /// Returns true if other nodes are preferred at the time `now`.
@@ -263,6 +296,9 @@ impl Nodes {
             version: VersionCheck::default(),
             pipes: Mutex::default(),
             pipe_flight: SingleFlight::default(),
+            opening: <_>::default(),
+            watches: SharedWatches::default(),
+            backlog_head: Mutex::default(),
         });
         by_address.insert(address.to_owned(), Arc::clone(&node));
         node

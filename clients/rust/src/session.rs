@@ -26,8 +26,9 @@ impl Keyspace {
     ///
     /// In a raft keyspace, any replica may serve a read at [`Level::One`](crate::Level::One). In a
     /// session, such a read sees the session's earlier writes, and is never older than the
-    /// session's earlier reads. Scans of a whole keyspace are not covered. In other keyspaces, a
-    /// session has no effect.
+    /// session's earlier reads. Scans of a whole keyspace are not covered, and neither is the
+    /// absence of an entry in a transaction across partitions that wrote nothing. In other
+    /// keyspaces, a session has no effect.
     pub fn session(&self) -> Keyspace {
         Keyspace { session: Some(Arc::default()), ..self.clone() }
     }

@@ -4,6 +4,7 @@
 //! This module is unstable. Its items may change or disappear in any release.
 
 pub use crate::attempts::WriteAttempts;
+pub use crate::conflicts::ConflictBackoff;
 pub use crate::failover::{CallError, Failover, Failure, FailureKind, SharedProgress};
 pub use crate::failover::{check_node, is_avoided, is_connection_error, reason};
 pub use crate::pages::{PagedRequest, Pages, Remainder};

@@ -1,7 +1,13 @@
 //! Watches: the ordered changes of a partition of a raft keyspace.
 
-use super::failover::{CallError, Failover};
-use super::pages::{PagedRequest, Pages, Remainder};
+mod shared;
+mod source;
+
+pub(crate) use self::shared::SharedWatches;
+
+use self::source::Source;
+use super::failover::CallError;
+use super::pages::{PagedRequest, Remainder};
 use super::{Change, Error, Keyspace};
 use crate::proto::kv_client::KvClient;
 use crate::proto::{WatchRequest, WatchResponse};
@@ -63,10 +69,13 @@ impl PagedRequest for WatchRequest {
 }
 
 /// A watch in progress, returned by [`Keyspace::watch`]. Dropping it ends the watch.
+///
+/// A client's watches share one stream per node. One that is not consumed buffers about 2 MiB, and
+/// then pauses without delaying the others.
 #[derive(Debug)]
 pub struct Changes {
     keyspace: Keyspace,
-    pages: Pages<WatchRequest>,
+    source: Source,
     /// The version up to which the caller has received all changes.
     version: u64,
     /// A response with changes that the caller has not received yet.
@@ -85,7 +94,7 @@ impl Changes {
     pub async fn next_changes(&mut self) -> Result<Vec<Change>, Error> {
         loop {
             if let Some(version) = self.pending.as_ref().map(|it| it.version) {
-                self.keyspace.observe(&self.pages.request.key, version).await?;
+                self.keyspace.observe(&self.source.request.key, version).await?;
             }
             if let Some(response) = self.pending.take() {
                 self.version = response.version;
@@ -101,9 +110,9 @@ impl Changes {
     }
 
     async fn receive(&mut self) -> Result<(), Error> {
-        match self.pages.next().await.map_err(CallError::into_error)? {
-            Some(response) if response.changes.is_empty() => self.version = response.version,
-            response => self.pending = response,
+        match self.source.next().await.map_err(CallError::into_error)? {
+            response if response.changes.is_empty() => self.version = response.version,
+            response => self.pending = Some(response),
         }
         Ok(())
     }
@@ -130,9 +139,9 @@ impl Keyspace {
     /// See [`Changes::next_changes`].
     pub async fn watch(&self, watch: Watch) -> Result<Changes, Error> {
         let request = WatchRequest { keyspace: self.name.to_string(), ..watch.0 };
-        let failover = Failover::replicas(&self.client, &self.name, request.key.clone(), false);
-        let (version, pages) = (request.after_version.unwrap_or(0), Pages::new(failover, request));
-        let mut changes = Changes { keyspace: self.clone(), pages, version, pending: None };
+        let version = request.after_version.unwrap_or(0);
+        let source = Source::new(&self.client, request);
+        let mut changes = Changes { keyspace: self.clone(), source, version, pending: None };
         changes.receive().await?;
         Ok(changes)
     }

@@ -34,6 +34,9 @@ pub const CLUSTER_HEADER: &str = "treering-cluster";
 /// `ErrorReason`, because callers may match on all variants of that enum.
 pub const WATCH_GAP_REASON: &str = "WATCH_GAP";
 
+/// The `ErrorInfo` reason of a change stream that cannot continue without omitting changes.
+pub const CHANGES_GAP_REASON: &str = "CHANGES_GAP";
+
 /// The `ErrorInfo` metadata key of [`WATCH_GAP_REASON`] with the oldest available version.
 pub const OLDEST_VERSION_KEY: &str = "oldest_version";
 

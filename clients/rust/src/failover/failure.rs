@@ -1,6 +1,6 @@
 //! The failures of attempts and of whole calls.
 
-use crate::wire::{OLDEST_VERSION_KEY, WATCH_GAP_REASON};
+use crate::wire::{CHANGES_GAP_REASON, OLDEST_VERSION_KEY, WATCH_GAP_REASON};
 use crate::{DialError, Error, ErrorReason};
 use std::error::Error as _;
 use tonic::{Code, Status};
@@ -61,16 +61,23 @@ pub fn is_connection_error(status: &Status) -> bool {
     status.source().is_some() || (status.code() == Code::Unavailable && status.details().is_empty())
 }
 
-/// Returns the oldest available version if `status` reports a gap.
-fn watch_gap(status: &Status) -> Option<u64> {
-    let info = status.get_details_error_info().filter(|info| info.reason == WATCH_GAP_REASON)?;
-    info.metadata.get(OLDEST_VERSION_KEY)?.parse().ok()
+/// Returns the error if `status` reports a gap in a watch or a change stream.
+fn gap(status: &Status) -> Option<Error> {
+    let info = status.get_details_error_info()?;
+    match &*info.reason {
+        WATCH_GAP_REASON => {
+            let oldest_version = info.metadata.get(OLDEST_VERSION_KEY)?.parse().ok()?;
+            Some(Error::WatchGap { oldest_version })
+        }
+        CHANGES_GAP_REASON => Some(Error::ChangesGap { message: status.message().to_owned() }),
+        _ => None,
+    }
 }
 
 impl Failure {
     pub(super) fn new(address: &str, status: Status) -> Failure {
         let kind = match reason(&status) {
-            _ if watch_gap(&status).is_some() => FailureKind::Permanent,
+            _ if gap(&status).is_some() => FailureKind::Permanent,
             None if status.code() == Code::Unimplemented => FailureKind::Unsupported,
             None | Some(ErrorReason::OtherCluster) => FailureKind::Unreachable,
             _ if status.get_details_retry_info().is_some() => FailureKind::Temporary,
@@ -88,18 +95,19 @@ impl Failure {
 
     /// Returns true if every node would fail in the same way.
     pub(super) fn is_definitive(&self) -> bool {
-        reason(&self.status) == Some(ErrorReason::Invalid) || watch_gap(&self.status).is_some()
+        reason(&self.status) == Some(ErrorReason::Invalid) || gap(&self.status).is_some()
     }
 
     fn into_error(self) -> Error {
         let Failure { kind, address, status } = self;
-        if let Some(oldest_version) = watch_gap(&status) {
-            return Error::WatchGap { oldest_version };
+        if let Some(error) = gap(&status) {
+            return error;
         }
         if kind == FailureKind::Unsupported {
             let message = format!(
-                "{address} runs an older version, which has no watches, range deletes, cursors, \
-                 reverse order, prefixes, key-only scans or segments; upgrade the nodes"
+                "{address} runs an older version, which lacks this feature (change streams, \
+                 watches, range deletes, cursors, reverse order, prefixes, key-only scans or \
+                 segments); upgrade the nodes"
             );
             return Error::Refused { reason: ErrorReason::Invalid, message };
         }

@@ -1,14 +1,16 @@
 //! The checks of a node before it receives a request.
 
 use super::{is_connection_error, within};
-use crate::health::{PREFERRED, is_serving};
+use crate::health::{CHECK_TIMEOUT, PREFERRED, is_serving};
 use crate::inner::Inner;
 use crate::nodes::NodeHealth;
 use crate::proto::ScanRequest;
 use crate::single_flight::{SingleFlight, find_or_create};
 use crate::wire::kv_client;
 use parking_lot::Mutex;
+use std::sync::Arc;
 use std::time::Duration;
+use tokio::task::JoinSet;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
 
@@ -35,6 +37,28 @@ pub(super) async fn check_health(
         // A peer port or a proxy may have no health service and still handle the request.
         _ => Health::NotServing,
     }
+}
+
+/// Checks `nodes` concurrently. Returns the first that is healthy, or else any that responds.
+pub(super) async fn first_responsive(
+    inner: &Inner,
+    nodes: Vec<Arc<NodeHealth>>,
+) -> Option<Arc<NodeHealth>> {
+    let (mut checks, mut impaired) = (JoinSet::new(), None);
+    let timeout = CHECK_TIMEOUT.min(inner.options.timeout);
+    for node in nodes {
+        if let (Ok(channel), Ok(headers)) = (inner.call_channel(&node.address), inner.request(())) {
+            checks.spawn(async move { (check_health(&channel, &headers, timeout).await, node) });
+        }
+    }
+    while let Some(Ok((health, node))) = checks.join_next().await {
+        match health {
+            Health::Serving => return Some(node),
+            Health::Impaired | Health::NotServing => impaired = Some(node),
+            Health::Unreachable(_) => {}
+        }
+    }
+    impaired
 }
 
 /// Whether a node runs a version later than 0.1.0, once that is known.

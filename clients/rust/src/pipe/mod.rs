@@ -6,9 +6,13 @@
 
 mod requests;
 mod responses;
+mod traffic;
+
+pub(super) use self::traffic::Transfer;
 
 use self::requests::{Chunk, RequestQueue};
 use self::responses::ResponseDecoder;
+use self::traffic::{Connector, Traffic};
 use crate::clock::Clock;
 use crate::wire::{Operation, Outcome, PipeResponse};
 use bytes::Bytes;
@@ -22,10 +26,11 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 use tokio::sync::Notify;
+use tokio::task::AbortHandle;
 use tonic::body::Body;
 use tonic::codegen::{Service, http};
 use tonic::metadata::{GRPC_CONTENT_TYPE, MetadataMap};
-use tonic::transport::Channel;
+use tonic::transport::Endpoint;
 use tonic::{Code, Status};
 
 /// Callers wait while the send queue has this weight, and are woken at half of it.
@@ -55,6 +60,8 @@ struct State {
     weight: usize,
     /// Whether the responses have ended.
     is_broken: bool,
+    /// The task that reads the responses.
+    receiver: Option<AbortHandle>,
 }
 
 /// What the callers, the request body and the task that reads the responses share.
@@ -68,6 +75,7 @@ struct Shared {
     /// Wakes the callers that wait for room. A semaphore would hand the room to futures that may
     /// not be polled for a long time.
     has_room: Notify,
+    traffic: Arc<Traffic>,
 }
 
 impl Shared {
@@ -111,11 +119,13 @@ pub(super) struct PipeBroken;
 
 impl Pipe {
     pub(super) async fn open(
-        mut channel: Channel,
+        endpoint: Endpoint,
         headers: MetadataMap,
         clock: Clock,
     ) -> Result<Pipe, Status> {
         let pipe = Pipe::default();
+        let connector = Connector(Arc::clone(&pipe.0.traffic), clock);
+        let mut channel = endpoint.connect_with_connector_lazy(connector);
         let mut request = http::Request::new(Body::new(RequestBody(Arc::clone(&pipe.0))));
         *request.method_mut() = http::Method::POST;
         *request.version_mut() = http::Version::HTTP_2;
@@ -131,8 +141,28 @@ impl Pipe {
         {
             return Err(status);
         }
-        tokio::spawn(Receiver(Arc::clone(&pipe.0)).run(response.into_body(), clock));
+        let receiver = tokio::spawn(Receiver(Arc::clone(&pipe.0)).run(response.into_body(), clock));
+        pipe.0.state.lock().receiver = Some(receiver.abort_handle());
         Ok(pipe)
+    }
+
+    /// Returns the activity on incomplete messages that may belong to an attempt from `started_at`.
+    pub(super) fn transfer(&self, started_at: Duration, now: Duration) -> Transfer {
+        self.0.traffic.transfer(started_at, now)
+    }
+
+    /// Ends the connection if it has pending operations, and all of them were cancelled. That is
+    /// the only way to stop their responses.
+    pub(super) fn reset_if_unwanted(&self) {
+        let mut state = self.0.state.lock();
+        let is_wanted = state.slots.iter().any(|it| matches!(it.1, Slot::Pending(_, Some(_))));
+        if state.weight > 0 && !is_wanted {
+            let (waker, receiver) = (state.requests.close(), state.receiver.take());
+            self.0.load.store(usize::MAX, Ordering::Relaxed);
+            drop(state);
+            waker.into_iter().for_each(Waker::wake);
+            receiver.iter().for_each(AbortHandle::abort);
+        }
     }
 
     /// Returns the pending weight in multiples of [`BUSY_WEIGHT`], rounded down, or `None` if the
@@ -141,21 +171,25 @@ impl Pipe {
         Some(self.0.load.load(Ordering::Relaxed)).filter(|load| *load != usize::MAX)
     }
 
-    /// Sends an operation of about `bytes`, and returns its outcome with the time at which that
-    /// arrived. Cancel safe: the response is then discarded.
-    pub(super) async fn call(
-        &self,
-        operation: &Operation,
-        bytes: usize,
-    ) -> Result<(Outcome, Duration), PipeBroken> {
+    /// Waits until the send queue has room for a call.
+    pub(super) async fn await_room(&self) {
         while self.is_full() {
             let has_room = Box::pin(self.0.has_room.notified());
             if self.is_full() {
                 has_room.await;
             }
         }
+    }
+
+    /// Sends an operation of about `bytes`, and returns its outcome with the time at which that
+    /// arrived. Cancel safe: the response is then discarded.
+    pub(super) fn call<'a>(
+        &'a self,
+        operation: &'a Operation,
+        bytes: usize,
+    ) -> impl Future<Output = Result<(Outcome, Duration), PipeBroken>> {
         let weight = 1 + bytes / BYTES_PER_WEIGHT;
-        Call { shared: &self.0, unsent: Some((operation, weight)), index: None }.await
+        Call { shared: &self.0, unsent: Some((operation, weight)), index: None }
     }
 
     fn is_full(&self) -> bool {
@@ -236,9 +270,16 @@ impl Receiver {
         while let Some(Ok(frame)) = poll_fn(|it| Pin::new(&mut body).poll_frame(it)).await
             && let Ok(data) = frame.into_data()
         {
-            let now = clock.elapsed();
-            if decoder.decode(data, |response| self.0.deliver(response, now)).is_err() {
+            let (now, mut has_response) = (clock.elapsed(), false);
+            let deliver = |response| {
+                has_response = true;
+                self.0.deliver(response, now);
+            };
+            if decoder.decode(data, deliver).is_err() {
                 return;
+            }
+            if has_response {
+                self.0.traffic.record_response(now);
             }
         }
     }
@@ -322,6 +363,7 @@ mod tests {
 
     fn start(pipe: &Pipe, weight: usize) -> Started<'_> {
         let call = async move {
+            pipe.await_room().await;
             match pipe.call(&GET, (weight - 1) * BYTES_PER_WEIGHT).await {
                 Ok((Outcome::Written(response), _)) => Some(response.time),
                 _ => None,

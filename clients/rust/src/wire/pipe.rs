@@ -6,6 +6,7 @@ use crate::proto::{
     DeleteRequest, Error, GetRequest, GetResponse, PutRequest, ScanRequest, ScanResponse,
     TransactRequest, TransactResponse, WriteRequest, WriteResponse,
 };
+use bytes::Bytes;
 
 /// See [`crate::proto::PipeRequest`].
 #[derive(Clone, PartialEq, prost::Message)]
@@ -37,15 +38,15 @@ pub enum Operation {
 }
 
 impl Operation {
-    /// Returns the partition key.
+    /// Returns the partition key, or the first one of a transaction across partitions.
     pub fn key(&self) -> &[u8] {
         match self {
             Operation::Get(GetRequest { key, .. })
             | Operation::Put(PutRequest { key, .. })
             | Operation::Delete(DeleteRequest { key, .. })
             | Operation::Write(WriteRequest { key, .. })
-            | Operation::Scan(ScanRequest { key, .. })
-            | Operation::Transact(TransactRequest { key, .. }) => key,
+            | Operation::Scan(ScanRequest { key, .. }) => key,
+            Operation::Transact(transaction) => transaction.first_partition().1,
         }
     }
 
@@ -63,6 +64,20 @@ impl TransactRequest {
     /// Returns whether any step is not a get.
     pub fn has_writes(&self) -> bool {
         self.steps.iter().any(|step| !matches!(step.action, Some(Action::Get(_))))
+    }
+
+    /// Returns the keyspace and the partition key whose leader coordinates the transaction.
+    #[doc(hidden)]
+    pub fn first_partition(&self) -> (&str, &Bytes) {
+        let first = if self.key.is_empty() { self.partitions().next() } else { None };
+        first.unwrap_or((&self.keyspace, &self.key))
+    }
+
+    /// Returns the keyspace and the own partition key of each condition, then of each step.
+    pub(crate) fn partitions(&self) -> impl Iterator<Item = (&str, &Bytes)> {
+        let conditions = self.conditions.iter().map(|it| (&*it.keyspace, &it.key));
+        let all = conditions.chain(self.steps.iter().map(|it| (&*it.keyspace, &it.key)));
+        all.map(|(name, key)| (if name.is_empty() { &*self.keyspace } else { name }, key))
     }
 }
 

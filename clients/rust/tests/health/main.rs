@@ -1,6 +1,11 @@
-//! The avoidance of half-alive nodes, on mock nodes whose health a test controls.
+//! The client on mock nodes. This file tests the avoidance of nodes whose health a test controls.
 
 #![allow(clippy::unwrap_used, reason = "the mocks are test code")]
+
+mod deadlines;
+mod scripted;
+mod transactions;
+mod watches;
 
 use parking_lot::Mutex;
 use std::convert::Infallible;
