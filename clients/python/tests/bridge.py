@@ -6,7 +6,7 @@ import threading
 from collections.abc import AsyncIterator, Callable, Iterator
 from typing import Any
 
-from treering import AsyncClient, AsyncScan, AsyncWatch
+from treering import AsyncClient, AsyncJsonView, AsyncLock
 
 _loop = asyncio.new_event_loop()
 threading.Thread(target=_loop.run_forever, daemon=True).start()
@@ -18,7 +18,7 @@ def _call(function: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         return await result if inspect.isawaitable(result) else result
 
     result = asyncio.run_coroutine_threadsafe(call(), _loop).result()
-    is_async = isinstance(result, (AsyncClient, AsyncScan, AsyncWatch, AsyncIterator))
+    is_async = isinstance(result, (AsyncClient, AsyncJsonView, AsyncLock, AsyncIterator))
     return Bridge(result) if is_async else result
 
 

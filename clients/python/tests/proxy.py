@@ -1,7 +1,8 @@
 """A gRPC proxy in front of a real node, which records requests and injects faults."""
 
+import contextlib
 import threading
-from collections import defaultdict, deque
+from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
@@ -16,11 +17,16 @@ Fault = Callable[[Forward, grpc.ServicerContext], Iterator[bytes]]
 
 
 class Proxy(grpc.GenericRpcHandler):
-    """Each call of a method consumes the next of `faults[method]`, if there is one."""
+    """Each call of a method consumes the next of `faults[method]`, if there is one.
+
+    Like a node of version 0.2.0, it lacks `Watches`, unless `has_watches` is set.
+    """
 
     def __init__(self, node_address: str) -> None:
         self.faults: dict[str, deque[Fault]] = defaultdict(deque)
         self.requests: dict[str, list[Any]] = defaultdict(list)
+        self.has_watches = False
+        self.call_counts: Counter[str] = Counter()
         options = [("grpc.enable_http_proxy", 0), ("grpc.max_receive_message_length", -1)]
         self._channel = grpc.insecure_channel(node_address, options)
         self._server = grpc.server(ThreadPoolExecutor(16), [self], options=options)
@@ -33,10 +39,26 @@ class Proxy(grpc.GenericRpcHandler):
 
     def service(self, details: Any) -> Any:
         name = details.method.rsplit("/", 1)[1]
+        self.call_counts[name] += 1
+        if name == "Watches" and not self.has_watches:
+            return None
 
-        def handle(request: bytes, context: grpc.ServicerContext) -> Iterator[bytes]:
+        def record(request: bytes) -> bytes:
+            if hasattr(pb, f"{name}Request"):
+                self.requests[name].append(getattr(pb, f"{name}Request").FromString(request))
+            return request
+
+        def record_all(requests: Iterator[bytes]) -> Iterator[bytes]:
+            # The client ends the call by cancelling it.
+            with contextlib.suppress(grpc.RpcError):
+                yield from map(record, requests)
+
+        def handle(request: Any, context: grpc.ServicerContext) -> Iterator[bytes]:
             def forward() -> Iterator[bytes]:
-                call = self._channel.unary_stream(details.method)(request)
+                if name == "Watches":
+                    call = self._channel.stream_stream(details.method)(record_all(request))
+                else:
+                    call = self._channel.unary_stream(details.method)(request)
                 context.add_callback(call.cancel)
                 try:
                     yield from call
@@ -44,10 +66,12 @@ class Proxy(grpc.GenericRpcHandler):
                     context.set_trailing_metadata(error.trailing_metadata())
                     context.abort(error.code(), error.details())
 
-            if hasattr(pb, f"{name}Request"):
-                self.requests[name].append(getattr(pb, f"{name}Request").FromString(request))
+            if name != "Watches":
+                record(request)
             return self.faults[name].popleft()(forward, context) if self.faults[name] else forward()
 
+        if name == "Watches":
+            return grpc.stream_stream_rpc_method_handler(handle)
         return grpc.unary_stream_rpc_method_handler(handle)
 
 

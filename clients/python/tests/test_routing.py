@@ -32,8 +32,8 @@ def test_requests_go_to_the_replica_that_the_server_chose(
     single.put_many(dict.fromkeys(keys, ""))
     keys_by_address: dict[str, list[bytes]] = {node.address: [] for node in cluster}
     with grpc.insecure_channel(cluster[0].address, [("grpc.enable_http_proxy", 0)]) as channel:
-        kv = Methods(channel)
-        table = kv["Route"](pb.RouteRequest(keyspace="single"))
+        kv = Methods(channel.unary_stream)
+        (table,) = kv["Route"](pb.RouteRequest(keyspace="single"))
         routes = Routes(table, {}, [], None)
         for index, tablet in enumerate(table.tablets):
             options = pb.ReadOptions(timeout_ms=int(TIMEOUT * 1000))

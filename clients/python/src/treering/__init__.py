@@ -10,16 +10,22 @@
 """
 
 from ._arguments import Data, Key, Level, Resolver
-from ._async_client import AsyncClient, AsyncScan, AsyncWatch
-from ._client import Client, Scan, Watch
+from ._async_client import AsyncChangeStream, AsyncClient, AsyncScan, AsyncWatch
+from ._client import ChangeStream, Client, Scan, Watch
+from ._codec import to_json
 from ._errors import (
     AuthenticationError,
     BatchError,
+    ChangesGapError,
     ClientClosedError,
     ConditionFailedError,
+    ConflictError,
     CounterOverflowError,
+    DecodeError,
     InvalidRequestError,
     KeyspaceNotFoundError,
+    LockLostError,
+    LockTimeoutError,
     NoSpaceError,
     NotACounterError,
     OverloadedError,
@@ -34,30 +40,44 @@ from ._errors import (
     UnsupportedError,
     WatchGapError,
 )
-from ._results import Change, Committed, Entry, Page, Receipt, Value
+from ._json import AsyncJsonView, JsonView
+from ._locks import AsyncLock, Lock
+from ._results import Change, Committed, Entry, KeyspaceChange, Page, Receipt, Value
 from ._writes import Delete, Put, Transaction
 
 __version__ = "0.3.0"
 
 __all__ = [
+    "AsyncChangeStream",
     "AsyncClient",
+    "AsyncJsonView",
+    "AsyncLock",
     "AsyncScan",
     "AsyncWatch",
     "AuthenticationError",
     "BatchError",
     "Change",
+    "ChangeStream",
+    "ChangesGapError",
     "Client",
     "ClientClosedError",
     "Committed",
     "ConditionFailedError",
+    "ConflictError",
     "CounterOverflowError",
     "Data",
+    "DecodeError",
     "Delete",
     "Entry",
     "InvalidRequestError",
+    "JsonView",
     "Key",
+    "KeyspaceChange",
     "KeyspaceNotFoundError",
     "Level",
+    "Lock",
+    "LockLostError",
+    "LockTimeoutError",
     "NoSpaceError",
     "NotACounterError",
     "OverloadedError",
@@ -79,6 +99,7 @@ __all__ = [
     "Value",
     "Watch",
     "WatchGapError",
+    "to_json",
 ]
 
 # Tracebacks and pickles then show the public names.

@@ -3,9 +3,9 @@
 import enum
 import math
 import re
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from datetime import timedelta
-from typing import TypeAlias, TypeVar
+from typing import Any, TypeAlias, TypeVar
 
 from ._errors import InvalidRequestError
 
@@ -87,6 +87,13 @@ def to_pair(pair: tuple[T, U], name: str, form: str) -> tuple[T, U]:
     return pair
 
 
+def to_items(items: Mapping[Any, T] | Iterable[tuple[Key, T]]) -> list[tuple[Key, T]]:
+    """Converts a mapping, or pairs of a key and a value."""
+    check_collection(items, "items")
+    pairs = items.items() if isinstance(items, Mapping) else items
+    return [to_pair(pair, "an item", "(key, value)") for pair in pairs]
+
+
 def to_opaque(data: bytes | None, name: str) -> bytes | None:
     """Converts a context or a cursor."""
     if data is not None and not isinstance(data, (bytes, bytearray, memoryview)):
@@ -118,6 +125,11 @@ def to_seconds(duration: Duration, name: str, *, may_be_zero: bool = False) -> f
 def to_timeout(timeout: Duration) -> float:
     """Converts a timeout to seconds."""
     return min(to_seconds(timeout, "timeout"), _TIMEOUT_MAX_S)
+
+
+def to_wait(wait: Duration | None, name: str) -> float:
+    """Converts a time to wait, which may be 0. None means no limit."""
+    return math.inf if wait is None else to_seconds(wait, name, may_be_zero=True)
 
 
 def to_ttl_ms(ttl: Duration | None) -> int:

@@ -7,11 +7,14 @@ from typing import Any
 
 from . import _operations as operations
 from ._arguments import Duration
+from ._core.feed import ChangeReader, Watcher
 from ._handle import Handle
 from ._io.aio import AsyncRuntime
 from ._io.common import Dialer
-from ._iterators import ScanBase, WatchBase, returning
-from ._results import Change, Entry, Page
+from ._iterators import ChangeStreamBase, ScanBase, WatchBase, returning
+from ._json import AsyncJsonView
+from ._locks import AsyncLock
+from ._results import Change, Entry, KeyspaceChange, Page
 
 
 class AsyncScan(ScanBase):
@@ -35,8 +38,13 @@ class AsyncScan(ScanBase):
 class AsyncWatch(WatchBase):
     """`Watch` for `async for`. A cancelled iteration loses no change.
 
-    The watch starts when it is entered with `async with`, awaited, or first iterated.
+    The watch starts in the background when it is created, or on first use if no event loop was
+    running. Awaiting it or entering it with `async with` waits for the start.
     """
+
+    def __init__(self, watcher: Watcher) -> None:
+        super().__init__(watcher)
+        watcher.start_soon()
 
     def __await__(self) -> Generator[Any, None, AsyncWatch]:
         return self.__aenter__().__await__()
@@ -66,6 +74,41 @@ class AsyncWatch(WatchBase):
         self._watcher.close()
 
 
+class AsyncChangeStream(ChangeStreamBase):
+    """`ChangeStream` for `async for`. It starts and can be cancelled like an `AsyncWatch`."""
+
+    def __init__(self, reader: ChangeReader) -> None:
+        super().__init__(reader)
+        reader.start_soon()
+
+    def __await__(self) -> Generator[Any, None, AsyncChangeStream]:
+        return self.__aenter__().__await__()
+
+    async def __aenter__(self) -> AsyncChangeStream:
+        await self._reader.start()
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.close()
+
+    def __aiter__(self) -> AsyncChangeStream:
+        return self
+
+    async def __anext__(self) -> KeyspaceChange:
+        change = await self._reader.next_change()
+        if change is None:
+            raise StopAsyncIteration
+        return change
+
+    async def poll(self, timeout: Duration | None = None) -> list[KeyspaceChange]:
+        """See `ChangeStream.poll`."""
+        return await self._reader.poll(timeout)
+
+    async def close(self) -> None:
+        """Ends the stream."""
+        self._reader.close()
+
+
 class AsyncClient(Handle):
     """`Client` for asyncio.
 
@@ -73,7 +116,9 @@ class AsyncClient(Handle):
             await client.put("oak", "600 years")
 
     Share one client among the tasks of an event loop. It has up to 256 requests in flight, and
-    further ones wait within their timeouts. A cancelled write may still be applied.
+    queues the others. While requests succeed, the time in that queue does not count against the
+    timeout of a handle. It always counts against a `timeout` that is passed to a call. A cancelled
+    write may still be applied.
     """
 
     @staticmethod
@@ -102,6 +147,10 @@ class AsyncClient(Handle):
     put_if = operations.put_if
     delete_if = operations.delete_if
     increment = operations.increment
+    touch = operations.touch
     observe = operations.observe
     scan = returning(AsyncScan, operations.scan)
     watch = returning(AsyncWatch, operations.watch)
+    changes = returning(AsyncChangeStream, operations.changes)
+    lock = returning(AsyncLock, operations.lock)
+    json = returning(AsyncJsonView, operations.json)

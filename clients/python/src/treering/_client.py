@@ -2,20 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Coroutine, Iterator
-from typing import Any, Concatenate, ParamSpec, TypeVar
+from collections.abc import Iterator
 
 from . import _operations as operations
 from ._arguments import Duration
-from ._core.watch import Watcher
+from ._core.feed import ChangeReader, Watcher
 from ._handle import Handle
 from ._io.blocking import BlockingRuntime, run
 from ._io.common import Dialer
-from ._iterators import ScanBase, WatchBase, returning
-from ._results import Change, Entry, Page
-
-P = ParamSpec("P")
-T = TypeVar("T")
+from ._iterators import ChangeStreamBase, ScanBase, WatchBase, blocking, returning
+from ._json import JsonView
+from ._locks import Lock
+from ._results import Change, Entry, KeyspaceChange, Page
 
 
 class Scan(ScanBase):
@@ -65,7 +63,7 @@ class Watch(WatchBase):
     def poll(self, timeout: Duration | None = None) -> list[Change]:
         """Returns the next changes, or none after `timeout` seconds or once the watch is closed.
 
-        The changes of a transaction arrive together. A failover can outlast `timeout`.
+        The changes of a transaction arrive together.
         """
         return run(self._watcher.poll(timeout))
 
@@ -74,10 +72,43 @@ class Watch(WatchBase):
         self._watcher.close()
 
 
-def _blocking(
-    operation: Callable[Concatenate[Handle, P], Coroutine[Any, Any, T]],
-) -> Callable[Concatenate[Handle, P], T]:
-    return returning(run, operation)
+class ChangeStream(ChangeStreamBase):
+    """An iterator over the changes of a keyspace.
+
+    It raises `ChangesGapError` if the next changes are lost. After any other error, iterating again
+    continues where it stopped. Only one thread may iterate, but any may close it.
+    """
+
+    def __init__(self, reader: ChangeReader) -> None:
+        super().__init__(reader)
+        run(reader.start())
+
+    def __enter__(self) -> ChangeStream:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def __iter__(self) -> ChangeStream:
+        return self
+
+    def __next__(self) -> KeyspaceChange:
+        change = run(self._reader.next_change())
+        if change is None:
+            raise StopIteration
+        return change
+
+    def poll(self, timeout: Duration | None = None) -> list[KeyspaceChange]:
+        """Returns the next page of changes.
+
+        It returns none after `timeout` seconds, or once the stream has ended or is closed. It also
+        returns when `has_caught_up` becomes true.
+        """
+        return run(self._reader.poll(timeout))
+
+    def close(self) -> None:
+        """Ends the stream."""
+        self._reader.close()
 
 
 class Client(Handle):
@@ -101,22 +132,26 @@ class Client(Handle):
     def __exit__(self, *_: object) -> None:
         self.close()
 
-    ping = _blocking(operations.ping)
-    close = _blocking(operations.close)
-    get = _blocking(operations.get)
-    put = _blocking(operations.put)
-    delete = _blocking(operations.delete)
-    update = _blocking(operations.update)
-    write = _blocking(operations.write)
-    get_many = _blocking(operations.get_many)
-    put_many = _blocking(operations.put_many)
-    delete_many = _blocking(operations.delete_many)
-    write_batch = _blocking(operations.write_batch)
-    delete_range = _blocking(operations.delete_range)
-    transact = _blocking(operations.transact)
-    put_if = _blocking(operations.put_if)
-    delete_if = _blocking(operations.delete_if)
-    increment = _blocking(operations.increment)
-    observe = _blocking(operations.observe)
+    ping = blocking(operations.ping)
+    close = blocking(operations.close)
+    get = blocking(operations.get)
+    put = blocking(operations.put)
+    delete = blocking(operations.delete)
+    update = blocking(operations.update)
+    write = blocking(operations.write)
+    get_many = blocking(operations.get_many)
+    put_many = blocking(operations.put_many)
+    delete_many = blocking(operations.delete_many)
+    write_batch = blocking(operations.write_batch)
+    delete_range = blocking(operations.delete_range)
+    transact = blocking(operations.transact)
+    put_if = blocking(operations.put_if)
+    delete_if = blocking(operations.delete_if)
+    increment = blocking(operations.increment)
+    touch = blocking(operations.touch)
+    observe = blocking(operations.observe)
     scan = returning(Scan, operations.scan)
     watch = returning(Watch, operations.watch)
+    changes = returning(ChangeStream, operations.changes)
+    lock = returning(Lock, operations.lock)
+    json = returning(JsonView, operations.json)

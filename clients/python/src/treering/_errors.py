@@ -48,6 +48,10 @@ class NoSpaceError(UnavailableError):
     """Too many replicas have a full disk."""
 
 
+class ConflictError(UnavailableError):
+    """Other transactions kept the entries of this one locked until the timeout."""
+
+
 class InvalidRequestError(TreeringError, ValueError):
     """An argument is invalid, exceeds a limit, or does not suit the keyspace's engine."""
 
@@ -87,6 +91,7 @@ class ConditionFailedError(TreeringError):
         index: The index of the first such condition.
         current: The value of each condition's entry, or None if it has none.
         tablet_version: The version at which the conditions were tested, for `watch(after=...)`.
+            It is 0 for a transaction across partitions.
     """
 
     def __init__(
@@ -127,6 +132,22 @@ class WatchGapError(TreeringError):
     def __init__(self, message: str, *, oldest_version: int = 0) -> None:
         super().__init__(message, reason="WATCH_GAP")
         self.oldest_version = oldest_version
+
+
+class ChangesGapError(TreeringError):
+    """Changes after the cursor are lost. Discard what was derived, and use `start="scan"`."""
+
+
+class LockTimeoutError(TreeringError, TimeoutError):
+    """Other owners held the lock for the whole of `wait`."""
+
+
+class LockLostError(TreeringError):
+    """The lock is no longer held, so another owner may have acquired it."""
+
+
+class DecodeError(TreeringError, ValueError):
+    """A stored value is not JSON."""
 
 
 class BatchError(TreeringError):

@@ -114,6 +114,7 @@ class Handle(abc.ABC):
                 survives a process crash, but can be lost in a power failure.
         """
         settings = self._override(level, timeout, resolver)
+        settings = dataclasses.replace(settings, is_timeout_fixed=False)
         if sloppy is not None:
             settings = dataclasses.replace(settings, sloppy=bool(sloppy))
         if synced is not None:
@@ -141,7 +142,7 @@ class Handle(abc.ABC):
         if level is not None:
             changes["level"] = to_level(level)
         if timeout is not None:
-            changes["timeout"] = to_timeout(timeout)
+            changes.update(timeout=to_timeout(timeout), is_timeout_fixed=True)
         if resolver is not None:
             changes["resolver"] = _to_resolver(resolver)
         return dataclasses.replace(self._settings, **changes) if changes else self._settings

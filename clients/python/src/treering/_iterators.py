@@ -2,25 +2,26 @@
 
 import functools
 import inspect
-from collections.abc import Callable
-from typing import Concatenate, ParamSpec, TypeVar
+from collections.abc import Callable, Coroutine
+from typing import Any, Concatenate, ParamSpec, TypeVar
 
+from ._core.feed import ChangeReader, Watcher
 from ._core.scan import Scanner
-from ._core.watch import Watcher
-from ._handle import Handle
+from ._io.blocking import run
 
 P = ParamSpec("P")
+S = TypeVar("S")
 T = TypeVar("T")
 U = TypeVar("U")
 
 
 def returning(
-    convert: Callable[[T], U], operation: Callable[Concatenate[Handle, P], T]
-) -> Callable[Concatenate[Handle, P], U]:
+    convert: Callable[[T], U], operation: Callable[Concatenate[S, P], T]
+) -> Callable[Concatenate[S, P], U]:
     """Returns a method with the parameters and docstring of `operation` and a converted result."""
 
     @functools.wraps(operation)
-    def method(self: Handle, /, *args: P.args, **kwargs: P.kwargs) -> U:
+    def method(self: S, /, *args: P.args, **kwargs: P.kwargs) -> U:
         return convert(operation(self, *args, **kwargs))
 
     signature = inspect.signature(operation)
@@ -30,6 +31,13 @@ def returning(
     # Otherwise `unittest.mock` would take the method for a coroutine function.
     del method.__wrapped__
     return method
+
+
+def blocking(
+    operation: Callable[Concatenate[S, P], Coroutine[Any, Any, T]],
+) -> Callable[Concatenate[S, P], T]:
+    """Returns the method of the blocking interface for `operation`."""
+    return returning(run, operation)
 
 
 class ScanBase:
@@ -63,3 +71,28 @@ class WatchBase:
     def version(self) -> int:
         """The version up to which all changes have been returned, for `watch(after=...)`."""
         return self._watcher.version
+
+
+class ChangeStreamBase:
+    """The position of a change stream."""
+
+    def __init__(self, reader: ChangeReader) -> None:
+        self._reader = reader
+
+    @property
+    def cursor(self) -> bytes | None:
+        """The position for `changes(cursor=...)` on any client, or None before the start.
+
+        It is exact after `poll` and at the end. During iteration it advances page by page, so a
+        stream that resumes from it can repeat changes, but omits none.
+        """
+        return self._reader.cursor
+
+    @property
+    def has_caught_up(self) -> bool:
+        """True once every write that was acknowledged before the start has been returned.
+
+        When `poll` or the end of the stream makes it true, the changes so far are whole
+        transactions, so they form a consistent state.
+        """
+        return self._reader.has_caught_up

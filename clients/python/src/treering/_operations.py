@@ -1,9 +1,7 @@
 """The operations. Each function is a method of both `Client` and `AsyncClient`."""
 
-import random
 from collections.abc import Callable, Iterable, Mapping
-from time import monotonic
-from typing import Any
+from typing import Any, Literal
 
 from ._arguments import (
     Data,
@@ -14,42 +12,53 @@ from ._arguments import (
     check_collection,
     to_bytes,
     to_integer,
+    to_items,
     to_key,
     to_key_pair,
     to_opaque,
     to_pair,
+    to_seconds,
     to_ttl_ms,
+    to_wait,
 )
 from ._core import batch, stream, unary
+from ._core.feed import ChangeReader, Watcher
+from ._core.retry import ConflictBackoff
 from ._core.scan import Scanner
-from ._core.scope import Scope
-from ._core.watch import Watcher
+from ._core.transaction import run as run_transaction
 from ._errors import (
     BatchError,
     ConditionFailedError,
     InvalidRequestError,
     TreeringError,
     UnresolvedSiblingsError,
+    UnsupportedError,
 )
 from ._handle import Handle
+from ._locks import LockOptions
 from ._proto import kv_pb2 as pb
-from ._results import Committed, Entry, Receipt, to_committed, to_entry, to_receipt
-from ._writes import Delete, Put, Transaction, to_transact_request, to_write_request
+from ._results import Committed, Entry, Receipt, to_entry, to_receipt
+from ._writes import Delete, Put, Transaction, to_write_request
 
-# The range of the pause before `update` tries again after a conflict.
-_CONFLICT_PAUSE_MIN_S = 0.002
-_CONFLICT_PAUSE_MAX_S = 0.1
+_STARTS = {
+    "oldest": pb.ChangesRequest.START_OLDEST,
+    "now": pb.ChangesRequest.START_NOW,
+    "scan": pb.ChangesRequest.START_SCAN,
+}
 
 
 async def ping(self: Handle, *, timeout: Duration | None = None) -> None:
     """Checks that a node responds, accepts the token and has the keyspace."""
     settings = self._override(None, timeout)
-    deadline = monotonic() + settings.timeout
+    deadline = settings.start_timeout()
     await settings.cluster.look_up(settings.keyspace, deadline, is_refresh=True)
 
 
 async def close(self: Handle) -> None:
-    """Closes the connections and ends all watches. Requests in flight may still complete.
+    """Closes the connections. Requests in flight may still complete, but are not retried.
+
+    Later calls raise `ClientClosedError`, as do scans, watches and change streams after the results
+    that they have buffered. Locks are lost, and expire.
 
     On a handle from `keyspace`, `with_options` or `session`, this does nothing.
     """
@@ -143,6 +152,7 @@ async def update(
     *,
     sort: Data = b"",
     ttl: Duration | None = None,
+    keep_ttl: bool = False,
     resolver: Resolver | None = None,
     level: LevelLike | None = None,
     timeout: Duration | None = None,
@@ -151,8 +161,11 @@ async def update(
 
     In a raft keyspace, this is atomic: after a conflict, it calls `function` again with the new
     value. Elsewhere, it merges siblings with `resolver` and replaces exactly the values that it
-    has read, so a concurrent write becomes a sibling, or competes under last-writer-wins. The new
-    value expires only if `ttl` is set.
+    has read, so a concurrent write becomes a sibling, or competes under last-writer-wins.
+
+    By default, the old TTL is dropped: the new value expires only if `ttl` is set. With `keep_ttl`,
+    an existing entry keeps its expiry time, which is the latest one if it has siblings, and `ttl`
+    applies only to a new entry.
 
     Raises:
         UnresolvedSiblingsError: The entry has siblings, and there is no resolver.
@@ -160,10 +173,10 @@ async def update(
     """
     key, sort, ttl_ms = to_key(key), to_bytes(sort, "sort"), to_ttl_ms(ttl)
     scope = await self._override(level, timeout, resolver).enter()
-    pause_max = _CONFLICT_PAUSE_MIN_S
+    backoff = ConflictBackoff(scope.deadline)
     while True:
-        started_at = monotonic()
-        entry = to_entry(key, sort, await unary.get(scope, key, sort), scope.settings.resolver)
+        found = await unary.get(scope, key, sort)
+        entry = to_entry(key, sort, found, scope.settings.resolver)
         if len(entry.siblings) > 1 and scope.settings.resolver is None:
             message = f"the entry has {len(entry.siblings)} siblings; pass a resolver to merge them"
             raise UnresolvedSiblingsError(message)
@@ -173,22 +186,27 @@ async def update(
             request = pb.WriteRequest(key=key)
             context = None if scope.routes.is_local else entry.context
             ttl_ms = 0 if value is None else ttl_ms
+            if keep_ttl and entry and value is not None:
+                ttl_ms, expiries = 0, [it.expires_ms for it in found.values]
+                if all(expiries):
+                    if not scope.routes.accepts_expiry_times:
+                        raise UnsupportedError("keep_ttl requires version 0.2.0; upgrade the nodes")
+                    request.expires_ms.append(max(expiries))
             request.mutations.add(sort=sort, value=value, context=context, ttl_ms=ttl_ms)
             await unary.write(scope, "Write", request)
             return value
         swap = Transaction(key).require(sort, version=entry.version)
+        if value is None:
+            swap.delete(sort)
+        else:
+            swap.put(sort, value, ttl=ttl, keep_ttl=keep_ttl)
         try:
-            await _run(
-                scope, swap.delete(sort) if value is None else swap.put(sort, value, ttl=ttl)
-            )
+            await run_transaction(scope.settings, swap, scope.deadline)
             return value
         except ConditionFailedError:
-            pause, now = random.uniform(0, pause_max), monotonic()
-            # A round that the deadline interrupts would have an unknown outcome.
-            if now + pause + 2 * (now - started_at) >= scope.deadline:
+            if (delay := backoff.next_delay()) is None:
                 raise
-        await scope.executor.runtime.sleep(pause)
-        pause_max = min(2 * pause_max, _CONFLICT_PAUSE_MAX_S)
+        await scope.executor.sleep(delay)
 
 
 async def write(
@@ -271,10 +289,7 @@ async def put_many(
     Each key is a partition key, or a tuple of a partition key and a sort key. If a key repeats, its
     last value is written, and all of its pairs have the outcome of that write.
     """
-    check_collection(items, "items")
-    pairs = items.items() if isinstance(items, Mapping) else items
-    checked = (to_pair(pair, "an item", "(key, value)") for pair in pairs)
-    entries = [(to_key_pair(key), value) for key, value in checked]
+    entries = [(to_key_pair(key), value) for key, value in to_items(items)]
     messages = {
         (key, sort): to_write_request(key, [Put(sort, value, ttl=ttl)])
         for (key, sort), value in entries
@@ -317,7 +332,8 @@ def scan(
     """Returns an iterator over a partition in sort key order, or over the keyspace in token order.
 
     It is not a snapshot. If a node fails, it continues on another, without repeating or omitting an
-    entry. In a `local` keyspace, it stays on its node.
+    entry. In a `local` keyspace, it stays on its node. It sends nothing before the first iteration,
+    and needs no closing.
 
     Args:
         key: The partition. By default, the whole keyspace is scanned.
@@ -343,10 +359,7 @@ def scan(
     _set_range(message, prefix, start, end)
     if key is None and (message.sort_prefix or message.sort_from or message.sort_to):
         raise InvalidRequestError("prefix, start and end select sort keys, so they require a key")
-    if segment is not None:
-        index, count = to_pair(segment, "segment", "(index, count)")
-        message.segment.count = to_integer(count, "the segment count", 1, 2**32 - 1)
-        message.segment.index = to_integer(index, "the segment index", 0, count - 1)
+    _set_segment(message, segment)
     limit = None if limit is None else to_integer(limit, "limit")
     settings = self._override(level, timeout, resolver)
     return Scanner(settings, message, limit, to_integer(page_size, "page_size", 1))
@@ -376,6 +389,15 @@ async def delete_range(
     return await stream.delete_range(self._override(level, timeout), message)
 
 
+def _set_segment(
+    message: pb.ScanRequest | pb.ChangesRequest, segment: tuple[int, int] | None
+) -> None:
+    if segment is not None:
+        index, count = to_pair(segment, "segment", "(index, count)")
+        message.segment.count = to_integer(count, "the segment count", 1, 2**32 - 1)
+        message.segment.index = to_integer(index, "the segment index", 0, count - 1)
+
+
 def _set_range(
     message: pb.ScanRequest | pb.DeleteRangeRequest, prefix: Data, start: Data, end: Data | None
 ) -> None:
@@ -399,18 +421,17 @@ async def transact(
     level: LevelLike | None = None,
     timeout: Duration | None = None,
 ) -> Committed:
-    """Runs a transaction in a raft keyspace. All of its writes take effect once, or none does.
+    """Runs a transaction in raft keyspaces. All of its writes take effect once, or none does.
+
+    If it spans partitions and conflicts with another, it is repeated after a random pause.
 
     Raises:
         ConditionFailedError: A condition does not hold.
+        ConflictError: The conflicts lasted until the timeout.
         NotACounterError, CounterOverflowError: An increment failed.
         UnknownOutcomeError: The transaction may or may not have committed.
     """
-    return await _run(await self._override(level, timeout).enter(), transaction)
-
-
-async def _run(scope: Scope, transaction: Transaction) -> Committed:
-    return to_committed(await unary.transact(scope, to_transact_request(transaction)))
+    return await run_transaction(self._override(level, timeout), transaction)
 
 
 async def put_if(
@@ -469,6 +490,50 @@ async def increment(
     return (await transact(self, transaction, timeout=timeout)).counter(0)
 
 
+async def touch(
+    self: Handle,
+    key: Data,
+    ttl: Duration | None,
+    *,
+    sort: Data = b"",
+    timeout: Duration | None = None,
+) -> bool:
+    """Makes an entry of a raft keyspace expire `ttl` seconds from now, or never if that is None.
+
+    The entry keeps its value and gets a new version. Returns false if it does not exist.
+    """
+    committed = await transact(self, Transaction(key).touch(sort, ttl), timeout=timeout)
+    return committed.results[0] is not None
+
+
+def lock(
+    self: Handle, key: Data, *, ttl: Duration = 10.0, wait: Duration | None = None
+) -> LockOptions:
+    """Returns a lock in a raft keyspace, which a `with` statement acquires and releases.
+
+    Entering raises `LockTimeoutError` after `wait`, and leaving raises `LockLostError` if the lock
+    was lost meanwhile. Each request has the timeout of this handle. Waiters have no order.
+
+    Args:
+        key: The partition whose entry with the empty sort key stores the owner.
+        ttl: The seconds for which the lock outlives a holder that has died. The client renews it
+            in the background after each third of this time.
+        wait: How long to wait for other owners. 0 tries once. By default, there is no limit.
+    """
+    seconds = to_seconds(ttl, "ttl")
+    if not 0.1 <= seconds <= 30 * 86400:
+        raise InvalidRequestError(f"a lock's ttl must be from 0.1 s to 30 days, not {seconds} s")
+    return LockOptions(self._settings, to_key(key), seconds, to_wait(wait, "wait"))
+
+
+def json(self: Handle) -> Handle:
+    """Returns a view with the options of this handle, which reads and writes objects as JSON.
+
+    For other operations, use `to_json` and the `json` property of their results.
+    """
+    return self
+
+
 def watch(
     self: Handle,
     key: Data,
@@ -482,6 +547,9 @@ def watch(
 
     If a node fails, it continues on another, without repeating or omitting a change. Use it in a
     `with` statement, or close it.
+
+    `Client` returns once the watch has started. `AsyncClient` starts it in the background, before
+    its own later requests for `key`. Await or enter the watch before another client writes.
 
     Args:
         key: The partition.
@@ -501,6 +569,47 @@ def watch(
         after_version=None if after is None else to_integer(after, "after"),
     )
     return Watcher(self._override(None, timeout), message)
+
+
+def changes(
+    self: Handle,
+    *,
+    prefix: Data = b"",
+    segment: tuple[int, int] | None = None,
+    start: Literal["oldest", "now", "scan"] = "oldest",
+    cursor: bytes | None = None,
+    follow: bool = False,
+    timeout: Duration | None = None,
+) -> ChangeReader:
+    """Returns an iterator over the change stream of a raft keyspace that keeps its changes.
+
+    The changes of each entry arrive in order. It starts, fails over and closes as `watch` does.
+
+    Args:
+        prefix: Selects the partition keys that start with this.
+        segment: (index, count) selects one of `count` disjoint parts of the keyspace.
+        start: Without a cursor, starts at the "oldest" retained change, "now", or with a "scan" of
+            the current entries that the later changes follow.
+        cursor: Continues from the `cursor` of a stream with the same prefix and segment.
+        follow: Waits for further changes. By default, the iterator ends once it has caught up.
+        timeout: How long to look for a node that serves the stream.
+
+    Raises:
+        ChangesGapError: Changes after the cursor are lost. Iteration can raise this too.
+    """
+    if not isinstance(start, str) or start not in _STARTS:
+        raise InvalidRequestError(f'start must be "oldest", "now" or "scan", not {start!r}')
+    message = pb.ChangesRequest(
+        key_prefix=to_bytes(prefix, "prefix"),
+        start=_STARTS[start],
+        cursor=to_opaque(cursor, "cursor"),
+        follow=bool(follow),
+    )
+    # The protocol takes it for no cursor, which could skip changes without a gap.
+    if cursor is not None and not message.cursor:
+        raise InvalidRequestError("cursor must not be empty; use None to begin at `start`")
+    _set_segment(message, segment)
+    return ChangeReader(self._override(None, timeout), message)
 
 
 async def observe(

@@ -2,9 +2,18 @@
 
 from collections.abc import Iterable
 from dataclasses import dataclass, field
+from typing import Any
 
 from ._arguments import Resolver, to_bytes
-from ._errors import ConditionFailedError, CounterOverflowError, NotACounterError, TreeringError
+from ._codec import from_json
+from ._errors import (
+    ConditionFailedError,
+    ConflictError,
+    CounterOverflowError,
+    NotACounterError,
+    TreeringError,
+    UnavailableError,
+)
 from ._proto import kv_pb2 as pb
 
 
@@ -23,6 +32,11 @@ class Value:
     written_at: float
     expires_at: float | None
     version: int
+
+    @property
+    def json(self) -> Any:
+        """The data, decoded as JSON. It may raise `DecodeError`."""
+        return from_json(self.value)
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,6 +73,11 @@ class Entry:
     def text(self) -> str | None:
         """The value, decoded as UTF-8."""
         return None if self.value is None else self.value.decode()
+
+    @property
+    def json(self) -> Any:
+        """The value, decoded as JSON, or None if there is none. It may raise `DecodeError`."""
+        return from_json(self.value, (self.key, self.sort) if self.sort else self.key)
 
     @property
     def version(self) -> int:
@@ -110,6 +129,7 @@ class Committed:
 
     Attributes:
         version: The version of the written entries, or that of the tablet if there are none.
+            It is 0 if a transaction across partitions wrote nothing.
         results: For each step, the value that it read or produced. It is None for a put, a delete
             and a read of an absent entry.
     """
@@ -136,6 +156,41 @@ class Change:
     sort: bytes
     value: bytes | None
     version: int
+
+    @property
+    def json(self) -> Any:
+        """The value, decoded as JSON, or None if there is none. It may raise `DecodeError`."""
+        return from_json(self.value, (self.key, self.sort) if self.sort else self.key)
+
+
+@dataclass(frozen=True, slots=True)
+class KeyspaceChange:
+    """An item of a change stream.
+
+    Attributes:
+        key: The partition key.
+        sort: The sort key.
+        value: The new value, or None after a delete or an expiry.
+        version: The version of the write, which all changes of a transaction share.
+        expires_at: The expiry time of the new value, as in `Value`.
+        old: The previous value. It is None if there was none, or unless `is_old_known`.
+        is_old_known: True if the keyspace has retained the previous state of the entry.
+        is_scanned: True for an entry from the scan of `start="scan"`.
+    """
+
+    key: bytes
+    sort: bytes
+    value: bytes | None
+    version: int
+    expires_at: float | None = field(repr=False)
+    old: Value | None = field(repr=False)
+    is_old_known: bool = field(repr=False)
+    is_scanned: bool = field(repr=False)
+
+    @property
+    def json(self) -> Any:
+        """The value, decoded as JSON, or None if there is none. It may raise `DecodeError`."""
+        return from_json(self.value, (self.key, self.sort) if self.sort else self.key)
 
 
 def _to_value(value: pb.Value) -> Value:
@@ -182,6 +237,20 @@ def to_receipt(written: pb.WriteResponse) -> Receipt:
     )
 
 
+def to_keyspace_change(change: pb.ChangesResponse.Change) -> KeyspaceChange:
+    """Converts an item of a change stream."""
+    return KeyspaceChange(
+        key=change.key,
+        sort=change.sort,
+        value=change.value.value if change.HasField("value") else None,
+        version=change.version,
+        expires_at=change.value.expires_ms / 1000 or None,
+        old=_to_value(change.old_value) if change.HasField("old_value") else None,
+        is_old_known=change.is_old_value_known,
+        is_scanned=change.is_scanned,
+    )
+
+
 def _to_step_values(results: Iterable[pb.StepResult]) -> tuple[Value | None, ...]:
     return tuple(_to_value(it.value) if it.HasField("value") else None for it in results)
 
@@ -204,4 +273,10 @@ def to_committed(response: pb.TransactResponse) -> Committed:
     if verdict == pb.VERDICT_OVERFLOW:
         message = f"the increment would overflow a signed 64-bit integer (step {index})"
         raise CounterOverflowError(message, step=index)
+    if verdict == pb.VERDICT_CONFLICT:
+        message = "other transactions kept the entries locked; nothing was written, so try again"
+        raise ConflictError(message, reason="CONFLICT")
+    if verdict == pb.VERDICT_UNAVAILABLE:
+        message = "a partition did not respond in time; nothing was written, so try again"
+        raise UnavailableError(message, reason="UNAVAILABLE")
     raise TreeringError(f"the transaction has the unknown verdict {verdict}; upgrade the client")

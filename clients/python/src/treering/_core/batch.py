@@ -11,12 +11,10 @@ from typing import Any
 
 from .._errors import TreeringError, UnavailableError
 from .._proto import kv_pb2 as pb
-from .executor import Request
+from .attempt import Attempt, Request
 from .failure import Failure, Kind, from_message
 from .nodes import Node
-from .pool import Connection
-from .retry import History, new_operation_id
-from .runtime import Metadata
+from .retry import History, new_operation_id, to_node_timeout_ms
 from .scope import Scope, Settings
 
 _CHUNK_ENTRIES_MAX = 512
@@ -36,12 +34,16 @@ class _Item:
         self.result: Any = None
 
 
-class _Chunk(Request[None]):
+class _Chunk(Request[bool]):
     def __init__(self, scope: Scope, items: list[_Item], is_write: bool) -> None:
-        super().__init__(is_write=is_write, size_bytes=sum(item.size_bytes for item in items))
+        method = "BatchWrite" if is_write else "MultiGet"
+        size_bytes = sum(it.size_bytes for it in items)
+        super().__init__(method, is_write=is_write, size_bytes=size_bytes)
         # Whether a write may have been applied is a property of each item.
         self.history = History(is_write=False)
         self._scope, self._items = scope, items
+        # The items of each attempt, by the identity of its message.
+        self._sent: dict[int, list[_Item]] = {}
         for item in items:
             if is_write:
                 scope.set_options(item.message.options)
@@ -52,21 +54,20 @@ class _Chunk(Request[None]):
     def may_retry(self) -> bool:
         return any(item.result is None for item in self._items)
 
-    async def attempt(self, connection: Connection, timeout: float, metadata: Metadata) -> None:
-        pending = [item for item in self._items if item.result is None]
-        method, message = self._build(pending)
-        try:
-            response = await connection.channel.call(method, message, timeout, metadata)
-        except Failure as failure:
-            for item in pending:
+    def record_lost_call(self, failure: Failure) -> None:
+        for item in self._items:
+            if item.result is None:
                 item.history.record(failure)
                 if not self._scope.is_retry_safe(item.history):
                     item.result = item.history.error()
-            raise
+
+    def accept(self, attempt: Attempt, response: Any) -> bool:
         retryable = None
-        for item, outcome in zip(pending, response.outcomes, strict=True):
+        for item, outcome in zip(self._sent[id(attempt.message)], response.outcomes, strict=True):
             if outcome.HasField("error"):
-                rejection = from_message(connection.address, outcome.error)
+                if item.result is not None:
+                    continue
+                rejection = from_message(attempt.node.address, outcome.error)
                 item.history.record(rejection)
                 if rejection.kind is Kind.PERMANENT or not self._scope.is_retry_safe(item.history):
                     item.result = item.history.error()
@@ -77,17 +78,25 @@ class _Chunk(Request[None]):
                 self._scope.observe(item.message.key, item.result)
         if retryable is not None:
             raise retryable
+        return True
 
-    def _build(self, items: list[_Item]) -> tuple[str, Any]:
+    def prepare(self, timeout: float) -> Any:
+        pending = [item for item in self._items if item.result is None]
+        message = self._build(pending, timeout)
+        self._sent[id(message)] = pending
+        return message
+
+    def _build(self, items: list[_Item], timeout: float) -> Any:
         keyspace, messages = self._scope.settings.keyspace, [item.message for item in items]
         if not self.is_write:
             request = pb.MultiGetRequest(keyspace=keyspace, keys=messages)
             self._scope.set_options(request.options)
-            return "MultiGet", request
+            return request
         now = monotonic()
         for item in items:
             item.message.options.age_ms = item.history.begin_attempt(now)
-        return "BatchWrite", pb.BatchWriteRequest(keyspace=keyspace, writes=messages)
+            item.message.options.timeout_ms = to_node_timeout_ms(timeout)
+        return pb.BatchWriteRequest(keyspace=keyspace, writes=messages)
 
 
 def _split(scope: Scope, items: list[_Item], is_write: bool) -> Iterator[list[_Item]]:
@@ -115,14 +124,16 @@ async def _send(scope: Scope, items: list[_Item], is_write: bool) -> TreeringErr
     """Decides every item of a chunk. Returns the error if it had to give up on some."""
     try:
         plan = scope.plan(items[0].message.key, is_write=is_write)
-        deadline = monotonic() + scope.settings.timeout
         chunk = _Chunk(scope, items, is_write)
-        await scope.executor.run(chunk, plan, deadline, is_local=scope.routes.is_local)
+        await scope.executor.run(chunk, plan, scope.deadline, is_local=scope.routes.is_local)
     except TreeringError as error:
         for item in items:
             if item.result is None:
                 item.result = item.history.error() if item.history.failure else error
         return error
+    finally:
+        # The first chunk shares its timeout with the lookup of the routes.
+        scope.deadline = scope.settings.start_timeout()
     return None
 
 
@@ -130,6 +141,7 @@ async def read(settings: Settings, keys: Sequence[pb.KeyRef]) -> list[pb.GetResp
     """Returns the response for each key, or raises the first error."""
     items = [_Item(key, is_write=False) for key in keys]
     scope = await settings.enter()
+    await scope.wait_for_watches(it.key for it in keys)
     for chunk in _split(scope, items, is_write=False):
         await _send(scope, chunk, is_write=False)
         for item in chunk:
@@ -144,6 +156,7 @@ async def write(
     """Returns the outcome of each write. It stops early if the cluster is unavailable."""
     items = [_Item(message, is_write=True) for message in writes]
     scope = await settings.enter()
+    await scope.wait_for_watches(it.key for it in writes)
     for chunk in _split(scope, items, is_write=True):
         error = await _send(scope, chunk, is_write=True)
         is_outage = isinstance(error, UnavailableError) or (

@@ -6,12 +6,13 @@ from time import monotonic
 
 from .._errors import KeyspaceNotFoundError, TreeringError
 from .._proto import kv_pb2 as pb
-from .executor import Executor, Request
+from .attempt import Attempt, Request
+from .barriers import Barriers
+from .executor import Executor
 from .nodes import Node, Plan
-from .pool import Connection
-from .retry import ATTEMPT_TIMEOUT_S
+from .retry import ATTEMPT_TIMEOUT_S, Deadline
 from .routes import Routes
-from .runtime import Metadata, Runtime
+from .runtime import Runtime
 
 # A stale route costs an extra hop, not an error.
 _ROUTES_TTL_S = 10.0
@@ -56,6 +57,7 @@ class Cluster:
     ) -> None:
         metadata = () if token is None else (("authorization", f"Bearer {token}"),)
         self.executor = Executor(runtime, metadata)
+        self.barriers = Barriers()
         self.contact_points = [Node(address) for address in addresses]
         self.keyspaces: dict[str, KeyspaceState] = {}
         self._nodes = {node.address: node for node in self.contact_points}
@@ -66,15 +68,15 @@ class Cluster:
         self._any_node: Plan = [self.contact_points]
         self._lock = threading.Lock()
 
-    async def keyspace(self, name: str, deadline: float) -> KeyspaceState:
+    async def keyspace(self, name: str, deadline: Deadline) -> KeyspaceState:
         """Returns the state of a keyspace, and fetches its routes if they are missing or stale."""
         state, now = self.keyspaces.get(name), monotonic()
         if state is None:
             return await self.look_up(name, deadline, is_refresh=False)
         if state.claim_refresh(now):
             try:
-                budget = min((deadline - now) / 4, ATTEMPT_TIMEOUT_S)
-                await self.look_up(name, now + budget, is_refresh=True)
+                budget = min(deadline.remaining() / 4, ATTEMPT_TIMEOUT_S)
+                await self.look_up(name, Deadline(budget), is_refresh=True)
             except KeyspaceNotFoundError:
                 self.keyspaces.pop(name, None)
                 raise
@@ -83,7 +85,7 @@ class Cluster:
                 pass
         return state
 
-    async def look_up(self, name: str, deadline: float, *, is_refresh: bool) -> KeyspaceState:
+    async def look_up(self, name: str, deadline: Deadline, *, is_refresh: bool) -> KeyspaceState:
         """Fetches the routing table of a keyspace."""
         return await self.executor.run(_Lookup(self, name, is_refresh), self._any_node, deadline)
 
@@ -110,15 +112,15 @@ class Cluster:
 
 class _Lookup(Request[KeyspaceState]):
     def __init__(self, cluster: Cluster, name: str, is_refresh: bool) -> None:
-        super().__init__(is_write=False)
+        super().__init__("Route", is_write=False)
+        self.is_urgent = is_refresh
         self._cluster, self._name, self._is_refresh = cluster, name, is_refresh
 
     def cached_result(self) -> KeyspaceState | None:
         return None if self._is_refresh else self._cluster.keyspaces.get(self._name)
 
-    async def attempt(
-        self, connection: Connection, timeout: float, metadata: Metadata
-    ) -> KeyspaceState:
-        request = pb.RouteRequest(keyspace=self._name)
-        response = await connection.channel.call("Route", request, timeout, metadata)
+    def prepare(self, timeout: float) -> pb.RouteRequest:
+        return pb.RouteRequest(keyspace=self._name)
+
+    def accept(self, attempt: Attempt, response: pb.RouteResponse) -> KeyspaceState:
         return self._cluster.install(self._name, response)

@@ -1,5 +1,6 @@
 """Classifies the failure of one attempt."""
 
+import copy
 import enum
 
 from .. import _errors as errors
@@ -55,6 +56,12 @@ class Failure(Exception):
         self.retry_delay = retry_delay
         self.is_timeout = is_timeout
         self.is_outcome_unknown = is_outcome_unknown or kind is Kind.NO_RESPONSE
+
+    def copy(self) -> "Failure":
+        """Returns a failure to raise. Raising a stored one would keep its traceback alive."""
+        duplicate = Failure(self.kind, self.error)
+        vars(duplicate).update(vars(self), error=copy.copy(self.error))
+        return duplicate
 
     @property
     def is_unreachable(self) -> bool:

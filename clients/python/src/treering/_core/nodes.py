@@ -25,6 +25,9 @@ CHECK_TIMEOUT_S = 1.0
 _CHECK_INTERVAL_S = 0.5
 _INITIAL_BACKOFF_S = 1.0
 _DOUBLING_COUNT_MAX = 5
+# A node counts as fast after this many responses in time, and this long after a late one.
+_FAST_RESPONSE_COUNT = 16
+_SLOW_PERIOD_S = 60.0
 
 
 class Health(enum.IntEnum):
@@ -71,6 +74,19 @@ class Node:
         # If true, only the response to a write ends the backoff of writes.
         self._has_failed_write = False
         self._lock = threading.Lock()
+        # These need no lock, because a lost update is harmless.
+        self._response_count = 0
+        self._slow_until = 0.0
+
+    def is_fast(self, now: float) -> bool:
+        """Returns true if a late response is more likely due to a failure than to a slow link."""
+        return self._response_count >= _FAST_RESPONSE_COUNT and now >= self._slow_until
+
+    def record_latency(self, *, is_late: bool, now: float) -> None:
+        """Records whether a successful request took longer than a first attempt may."""
+        self._response_count += 1
+        if is_late:
+            self._slow_until = now + _SLOW_PERIOD_S
 
     @property
     def failure_count(self) -> int:

@@ -2,11 +2,15 @@
 
 import threading
 import weakref
-from collections.abc import Collection
+from collections.abc import Callable, Collection
+from typing import TYPE_CHECKING
 
 from .._errors import ClientClosedError
 from .failure import Failure, Kind
 from .runtime import Channel, Responses, Runtime
+
+if TYPE_CHECKING:
+    from .multiplexer import Multiplexer
 
 # A node accepts 1,024 concurrent calls on a connection. Watches must not use them all.
 _CALL_COUNT_MAX = 512
@@ -20,6 +24,7 @@ class Connection:
         self.channel = channel
         self.has_responded = False
         self.attempt_count = 0
+        self.multiplexer: Multiplexer | None = None
         # Weak, so that dropping a watch ends its call.
         self.streams: weakref.WeakSet[Responses] = weakref.WeakSet()
 
@@ -59,12 +64,23 @@ class Pool:
             connection.attempt_count += 1
             return connection
 
-    async def release(self, connection: Connection) -> None:
+    def share(self, connection: Connection) -> None:
+        """Acquires the connection of an open stream."""
+        with self._lock:
+            connection.attempt_count += 1
+
+    def multiplexer(
+        self, connection: Connection, create: Callable[[], "Multiplexer"]
+    ) -> "Multiplexer":
+        """Returns the only multiplexer of a connection."""
+        with self._lock:
+            connection.multiplexer = connection.multiplexer or create()
+            return connection.multiplexer
+
+    def release(self, connection: Connection) -> None:
         """Ends an attempt."""
         with self._lock:
             connection.attempt_count -= 1
-        if self._retired:
-            await self._close_unused()
 
     def add_stream(self, connection: Connection, stream: Responses) -> None:
         """Keeps an acquired connection open until the stream is removed or dropped."""
@@ -88,6 +104,17 @@ class Pool:
                 connections.remove(connection)
                 self._retired.append(connection)
 
+    def restore(self, connection: Connection) -> None:
+        """Undoes `retire` for a connection that was only slow, unless its successor works."""
+        with self._lock:
+            successors = self._active.get(connection.address)
+            if successors is None or connection not in self._retired:
+                return
+            if not any(it.has_responded for it in successors):
+                self._retired.remove(connection)
+                self._retired += successors
+                self._active[connection.address] = [connection]
+
     def retain(self, addresses: Collection[str]) -> None:
         """Retires the connections to all other addresses."""
         with self._lock:
@@ -104,13 +131,16 @@ class Pool:
             streams = [(it, stream) for it in self._retired for stream in it.streams]
         for connection, stream in streams:
             self.remove_stream(connection, stream)
-        await self._close_unused()
+        await self.close_unused()
 
     def _forget_foreign_connections(self) -> None:
         if self._runtime.has_moved():
             self._active, self._retired = {}, []
 
-    async def _close_unused(self) -> None:
+    async def close_unused(self) -> None:
+        """Closes the retired connections whose calls have ended."""
+        if not self._retired:
+            return
         with self._lock:
             unused = [it for it in self._retired if not it.load()]
             self._retired = [it for it in self._retired if it not in unused]

@@ -2,17 +2,39 @@
 
 import random
 import secrets
+from time import monotonic
 
 from .._errors import TimedOutError, TreeringError, UnknownOutcomeError
 from .failure import Failure, Kind
 
 ATTEMPT_TIMEOUT_S = 1.0
-"""The timeout of the first attempt. It doubles after each attempt that times out."""
+"""The time after which the first attempt is overdue. It doubles after each overdue attempt."""
 # A retry with less time would probably replace a definite error with an unknown outcome.
-_ATTEMPT_MIN_S = 0.05
+ATTEMPT_MIN_S = 0.05
 _UNREACHABLE_DELAY_S = 0.05
 # This many nodes are tried before the client honours a retry delay.
 _IMMEDIATE_ATTEMPT_COUNT = 3
+# The range of the longest pause after a conflict.
+_CONFLICT_PAUSE_MIN_S = 0.002
+_CONFLICT_PAUSE_MAX_S = 0.1
+
+
+class Deadline:
+    """The end of an operation. Unless it `is_fixed`, the wait for a slot can postpone it."""
+
+    __slots__ = ("at", "is_fixed")
+
+    def __init__(self, timeout: float, *, is_fixed: bool = True) -> None:
+        self.at, self.is_fixed = monotonic() + timeout, is_fixed
+
+    def remaining(self) -> float:
+        """Returns the seconds that are left, which may be negative."""
+        return self.at - monotonic()
+
+
+def to_node_timeout_ms(timeout: float) -> int:
+    """Returns the timeout with which a node reports its own error before the client gives up."""
+    return min(int(max(timeout, 0.0) * 900) + 1, 2**32 - 1)
 
 
 def new_operation_id() -> int:
@@ -69,18 +91,18 @@ class Schedule:
 
     __slots__ = ("_attempt_timeout", "_deadline", "_failure_count")
 
-    def __init__(self, deadline: float, attempt_timeout: float) -> None:
+    def __init__(self, deadline: Deadline, attempt_timeout: float) -> None:
         self._deadline = deadline
         self._attempt_timeout = attempt_timeout
         self._failure_count = 0
 
     def remaining(self, now: float) -> float:
         """Returns the time until the deadline."""
-        return self._deadline - now
+        return self._deadline.at - now
 
     def attempt_timeout(self, now: float) -> float:
         """Returns the timeout of an attempt that starts now."""
-        return min(self._attempt_timeout, self._deadline - now)
+        return min(self._attempt_timeout, self.remaining(now))
 
     def delay_after(self, failure: Failure, *, has_tried_all: bool, now: float) -> float | None:
         """Returns the pause before the next attempt, or None if there must be none."""
@@ -96,4 +118,22 @@ class Schedule:
             delay = failure.retry_delay
         # The jitter keeps clients that were rejected together from returning together.
         delay *= random.uniform(1.0, 1.25)
-        return delay if delay + _ATTEMPT_MIN_S <= self.remaining(now) else None
+        return delay if delay + ATTEMPT_MIN_S <= self.remaining(now) else None
+
+
+class ConflictBackoff:
+    """The pauses between the rounds of an operation that conflicts with others."""
+
+    def __init__(self, deadline: Deadline) -> None:
+        self._deadline = deadline
+        self._pause_max = _CONFLICT_PAUSE_MIN_S
+        self._remaining_at_start = deadline.remaining()
+        self._reserve = deadline.remaining() / 10
+
+    def next_delay(self) -> float | None:
+        """Returns the pause before the next round, or None if there is no time for one."""
+        pause, remaining = random.uniform(0, self._pause_max), self._deadline.remaining()
+        self._pause_max = min(2 * self._pause_max, _CONFLICT_PAUSE_MAX_S)
+        duration, self._remaining_at_start = self._remaining_at_start - remaining, remaining - pause
+        # A round that the deadline interrupts would have an unknown outcome.
+        return pause if pause + max(2 * duration, self._reserve) < remaining else None

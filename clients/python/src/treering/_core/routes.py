@@ -25,6 +25,8 @@ class Routes:
     ) -> None:
         self.is_raft = response.is_raft
         self.is_local = response.is_local
+        # Version 0.1.0, which reports no datacenters, ignores `WriteRequest.expires_ms`.
+        self.accepts_expiry_times = bool(response.datacenters)
         self._tablets = response.tablets
         self._tablet_count = len(response.tablets)
         self._nodes = nodes

@@ -69,7 +69,8 @@ class Scanner:
     async def _fetch(self) -> None:
         message, size_bytes = self._message, 0
         message.limit = min(self._page_size, self._remaining or self._page_size)
-        while (response := await self._stream.receive()) is not None:
+        while True:
+            response = await self._stream.receive()
             entries = list(to_entries(response, self._resolver))
             self._entries += entries
             self._is_at_end, message.cursor = response.is_last, response.cursor

@@ -1,6 +1,7 @@
 """The settings of a handle, and their application to one operation."""
 
 import threading
+from collections.abc import Iterable
 from dataclasses import dataclass
 from time import monotonic
 from typing import Any
@@ -9,7 +10,7 @@ from .._arguments import Level, Resolver
 from .._proto import kv_pb2 as pb
 from .cluster import Cluster, KeyspaceState
 from .nodes import Plan
-from .retry import History
+from .retry import Deadline, History
 
 _LEVELS = {level: pb.Level.Value(f"LEVEL_{level.name}") for level in Level}
 
@@ -43,10 +44,18 @@ class Settings:
     sloppy: bool | None = None
     synced: bool = True
     session: Session | None = None
+    # True for the timeout of a single call, which always includes the wait for a slot.
+    is_timeout_fixed: bool = False
+    is_urgent: bool = False
 
-    async def enter(self) -> "Scope":
-        """Starts an operation, and its timeout."""
-        deadline = monotonic() + self.timeout
+    def start_timeout(self) -> Deadline:
+        """Returns the deadline of an operation that starts now."""
+        return Deadline(self.timeout, is_fixed=self.is_timeout_fixed)
+
+    async def enter(self, deadline: Deadline | None = None) -> "Scope":
+        """Starts an operation and its timeout, or continues one that has a deadline."""
+        self.cluster.executor.check_open()
+        deadline = deadline or self.start_timeout()
         return Scope(self, await self.cluster.keyspace(self.keyspace, deadline), deadline)
 
 
@@ -55,12 +64,17 @@ class Scope:
 
     __slots__ = ("_state", "deadline", "executor", "routes", "settings")
 
-    def __init__(self, settings: Settings, state: KeyspaceState, deadline: float) -> None:
+    def __init__(self, settings: Settings, state: KeyspaceState, deadline: Deadline) -> None:
         self.settings = settings
         self.executor = settings.cluster.executor
         self.routes = state.routes
         self.deadline = deadline
         self._state = state
+
+    async def wait_for_watches(self, keys: Iterable[bytes]) -> None:
+        """Waits until the client's watches of these partitions have started."""
+        if barriers := self.settings.cluster.barriers:
+            await barriers.wait(self.settings.keyspace, keys, self.deadline)
 
     def plan(self, key: bytes, *, is_write: bool) -> Plan:
         """Returns the nodes for a partition, or for the whole keyspace if `key` is empty."""

@@ -1,5 +1,6 @@
 """What both runtimes share: channel settings, the method table and the decoding of a status."""
 
+import abc
 import os
 import ssl
 from collections.abc import Iterable
@@ -13,8 +14,8 @@ from google.rpc import error_details_pb2, status_pb2
 
 from .._core import failure
 from .._core.failure import Failure, Kind
-from .._core.runtime import HEALTH_CHECK, MESSAGE_BYTES_MAX
-from .._errors import InvalidRequestError, WatchGapError
+from .._core.runtime import HEALTH_CHECK, MESSAGE_BYTES_MAX, Event
+from .._errors import ChangesGapError, InvalidRequestError, WatchGapError
 from .._proto import kv_pb2 as pb
 
 FilePath: TypeAlias = str | os.PathLike[str]
@@ -86,18 +87,64 @@ def target(address: str) -> str:
 
 
 class Methods(dict[str, Any]):
-    """The callables of a blocking or asyncio channel, by method name."""
+    """The callables of a blocking or asyncio channel, by method name.
 
-    def __init__(self, channel: Any) -> None:
+    `create` is the channel's `unary_unary`, `unary_stream` or `stream_stream`. These do not differ
+    on the wire, but only a call with a stream of responses reports its headers on arrival.
+    """
+
+    def __init__(self, create: Any) -> None:
         super().__init__()
-        self[HEALTH_CHECK] = channel.unary_unary("/grpc.health.v1.Health/Check")
-        for method in pb.DESCRIPTOR.services_by_name["Kv"].methods:
-            is_stream = method.name in ("Scan", "DeleteRange", "Watch")
-            self[method.name] = (channel.unary_stream if is_stream else channel.unary_unary)(
-                f"/treering.v1.Kv/{method.name}",
-                getattr(pb, method.input_type.name).SerializeToString,
-                getattr(pb, method.output_type.name).FromString,
-            )
+        self._create = create
+        self[HEALTH_CHECK] = create("/grpc.health.v1.Health/Check")
+
+    def __missing__(self, name: str) -> Any:
+        method = pb.DESCRIPTOR.services_by_name["Kv"].methods_by_name[name]
+        self[name] = self._create(
+            f"/treering.v1.Kv/{name}",
+            getattr(pb, method.input_type.name).SerializeToString,
+            getattr(pb, method.output_type.name).FromString,
+        )
+        return self[name]
+
+
+class Reader(abc.ABC):
+    """`Responses` that are read in the background, one at a time and only on demand."""
+
+    detects_silence = False
+
+    def __init__(self, address: str, method: str, call: Any, ready: Event) -> None:
+        self._address, self._call, self._ready = address, call, ready
+        # The response of a unary method counts only together with its status.
+        self._is_unary = method not in ("Scan", "DeleteRange", "Watch", "Watches", "Changes")
+        self._is_reading = False
+        self._result: Any = None
+        self.has_headers = False
+
+    def take(self) -> Any | None:
+        """See `Responses.take`."""
+        if not self._is_reading:
+            self._start_read()
+            self._is_reading = True
+        if (result := self._result) is None:
+            return None
+        if isinstance(result, Failure):
+            raise result.copy()
+        self._result, self._is_reading = None, False
+        return result
+
+    def cancel(self) -> None:
+        """See `Responses.cancel`."""
+        self._call.cancel()
+
+    @abc.abstractmethod
+    def _start_read(self) -> None:
+        """Starts a read that ends with `_finish_read`."""
+
+    def _finish_read(self, result: Any) -> None:
+        """Stores a response, a failure, or None for the end of the call."""
+        self._result = end_of_stream(self._address) if result is None else result
+        self._ready.set()
 
 
 def end_of_stream(address: str) -> Failure:
@@ -112,6 +159,8 @@ def to_failure(address: str, error: Any) -> Failure:
     if info.reason == "WATCH_GAP":
         oldest_version = int(info.metadata.get("oldest_version") or 0)
         return Failure(Kind.PERMANENT, WatchGapError(message, oldest_version=oldest_version))
+    if info.reason == "CHANGES_GAP":
+        return Failure(Kind.PERMANENT, ChangesGapError(message, reason=info.reason))
     if info.reason:
         retry_delay = retry.retry_delay.ToMilliseconds() / 1000
         return failure.returned(address, code.value[0], info.reason, message, retry_delay)

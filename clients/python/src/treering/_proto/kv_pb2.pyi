@@ -27,6 +27,8 @@ class Verdict(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     VERDICT_CONDITION_FAILED: _ClassVar[Verdict]
     VERDICT_NOT_A_COUNTER: _ClassVar[Verdict]
     VERDICT_OVERFLOW: _ClassVar[Verdict]
+    VERDICT_CONFLICT: _ClassVar[Verdict]
+    VERDICT_UNAVAILABLE: _ClassVar[Verdict]
 
 class ErrorReason(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     __slots__ = ()
@@ -59,6 +61,8 @@ VERDICT_COMMITTED: Verdict
 VERDICT_CONDITION_FAILED: Verdict
 VERDICT_NOT_A_COUNTER: Verdict
 VERDICT_OVERFLOW: Verdict
+VERDICT_CONFLICT: Verdict
+VERDICT_UNAVAILABLE: Verdict
 ERROR_REASON_UNSPECIFIED: ErrorReason
 ERROR_REASON_UNKNOWN_OUTCOME: ErrorReason
 ERROR_REASON_UNAVAILABLE: ErrorReason
@@ -422,19 +426,37 @@ class DeleteRangeResponse(_message.Message):
     def __init__(self, deleted: _Optional[int] = ..., cursor: _Optional[bytes] = ..., is_last: _Optional[bool] = ..., time: _Optional[int] = ..., substitutes: _Optional[int] = ..., version: _Optional[int] = ...) -> None: ...
 
 class Condition(_message.Message):
-    __slots__ = ("sort", "exists", "version", "value")
+    __slots__ = ("sort", "exists", "version", "value", "range", "key", "keyspace")
+    class Range(_message.Message):
+        __slots__ = ("at_least", "at_most")
+        AT_LEAST_FIELD_NUMBER: _ClassVar[int]
+        AT_MOST_FIELD_NUMBER: _ClassVar[int]
+        at_least: int
+        at_most: int
+        def __init__(self, at_least: _Optional[int] = ..., at_most: _Optional[int] = ...) -> None: ...
     SORT_FIELD_NUMBER: _ClassVar[int]
     EXISTS_FIELD_NUMBER: _ClassVar[int]
     VERSION_FIELD_NUMBER: _ClassVar[int]
     VALUE_FIELD_NUMBER: _ClassVar[int]
+    RANGE_FIELD_NUMBER: _ClassVar[int]
+    KEY_FIELD_NUMBER: _ClassVar[int]
+    KEYSPACE_FIELD_NUMBER: _ClassVar[int]
     sort: bytes
     exists: bool
     version: int
     value: bytes
-    def __init__(self, sort: _Optional[bytes] = ..., exists: _Optional[bool] = ..., version: _Optional[int] = ..., value: _Optional[bytes] = ...) -> None: ...
+    range: Condition.Range
+    key: bytes
+    keyspace: str
+    def __init__(self, sort: _Optional[bytes] = ..., exists: _Optional[bool] = ..., version: _Optional[int] = ..., value: _Optional[bytes] = ..., range: _Optional[_Union[Condition.Range, _Mapping]] = ..., key: _Optional[bytes] = ..., keyspace: _Optional[str] = ...) -> None: ...
 
 class Step(_message.Message):
-    __slots__ = ("sort", "get", "put", "delete", "increment")
+    __slots__ = ("sort", "get", "put", "delete", "increment", "touch", "put_keeping_ttl", "key", "keyspace")
+    class Touch(_message.Message):
+        __slots__ = ("ttl_ms",)
+        TTL_MS_FIELD_NUMBER: _ClassVar[int]
+        ttl_ms: int
+        def __init__(self, ttl_ms: _Optional[int] = ...) -> None: ...
     class Get(_message.Message):
         __slots__ = ()
         def __init__(self) -> None: ...
@@ -460,12 +482,20 @@ class Step(_message.Message):
     PUT_FIELD_NUMBER: _ClassVar[int]
     DELETE_FIELD_NUMBER: _ClassVar[int]
     INCREMENT_FIELD_NUMBER: _ClassVar[int]
+    TOUCH_FIELD_NUMBER: _ClassVar[int]
+    PUT_KEEPING_TTL_FIELD_NUMBER: _ClassVar[int]
+    KEY_FIELD_NUMBER: _ClassVar[int]
+    KEYSPACE_FIELD_NUMBER: _ClassVar[int]
     sort: bytes
     get: Step.Get
     put: Step.Put
     delete: Step.Delete
     increment: Step.Increment
-    def __init__(self, sort: _Optional[bytes] = ..., get: _Optional[_Union[Step.Get, _Mapping]] = ..., put: _Optional[_Union[Step.Put, _Mapping]] = ..., delete: _Optional[_Union[Step.Delete, _Mapping]] = ..., increment: _Optional[_Union[Step.Increment, _Mapping]] = ...) -> None: ...
+    touch: Step.Touch
+    put_keeping_ttl: Step.Put
+    key: bytes
+    keyspace: str
+    def __init__(self, sort: _Optional[bytes] = ..., get: _Optional[_Union[Step.Get, _Mapping]] = ..., put: _Optional[_Union[Step.Put, _Mapping]] = ..., delete: _Optional[_Union[Step.Delete, _Mapping]] = ..., increment: _Optional[_Union[Step.Increment, _Mapping]] = ..., touch: _Optional[_Union[Step.Touch, _Mapping]] = ..., put_keeping_ttl: _Optional[_Union[Step.Put, _Mapping]] = ..., key: _Optional[bytes] = ..., keyspace: _Optional[str] = ...) -> None: ...
 
 class TransactRequest(_message.Message):
     __slots__ = ("keyspace", "key", "conditions", "steps", "options", "min_version")
@@ -533,6 +563,95 @@ class WatchResponse(_message.Message):
     changes: _containers.RepeatedCompositeFieldContainer[WatchResponse.Change]
     version: int
     def __init__(self, changes: _Optional[_Iterable[_Union[WatchResponse.Change, _Mapping]]] = ..., version: _Optional[int] = ...) -> None: ...
+
+class WatchesRequest(_message.Message):
+    __slots__ = ("id", "watch")
+    ID_FIELD_NUMBER: _ClassVar[int]
+    WATCH_FIELD_NUMBER: _ClassVar[int]
+    id: int
+    watch: WatchRequest
+    def __init__(self, id: _Optional[int] = ..., watch: _Optional[_Union[WatchRequest, _Mapping]] = ...) -> None: ...
+
+class WatchesResponse(_message.Message):
+    __slots__ = ("events",)
+    class Event(_message.Message):
+        __slots__ = ("id", "changed", "error", "oldest_version")
+        ID_FIELD_NUMBER: _ClassVar[int]
+        CHANGED_FIELD_NUMBER: _ClassVar[int]
+        ERROR_FIELD_NUMBER: _ClassVar[int]
+        OLDEST_VERSION_FIELD_NUMBER: _ClassVar[int]
+        id: int
+        changed: WatchResponse
+        error: Error
+        oldest_version: int
+        def __init__(self, id: _Optional[int] = ..., changed: _Optional[_Union[WatchResponse, _Mapping]] = ..., error: _Optional[_Union[Error, _Mapping]] = ..., oldest_version: _Optional[int] = ...) -> None: ...
+    EVENTS_FIELD_NUMBER: _ClassVar[int]
+    events: _containers.RepeatedCompositeFieldContainer[WatchesResponse.Event]
+    def __init__(self, events: _Optional[_Iterable[_Union[WatchesResponse.Event, _Mapping]]] = ...) -> None: ...
+
+class ChangesRequest(_message.Message):
+    __slots__ = ("keyspace", "key_prefix", "segment", "start", "cursor", "follow", "until_version", "hold")
+    class Start(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+        __slots__ = ()
+        START_OLDEST: _ClassVar[ChangesRequest.Start]
+        START_NOW: _ClassVar[ChangesRequest.Start]
+        START_SCAN: _ClassVar[ChangesRequest.Start]
+    START_OLDEST: ChangesRequest.Start
+    START_NOW: ChangesRequest.Start
+    START_SCAN: ChangesRequest.Start
+    class Hold(_message.Message):
+        __slots__ = ("id", "ttl_ms")
+        ID_FIELD_NUMBER: _ClassVar[int]
+        TTL_MS_FIELD_NUMBER: _ClassVar[int]
+        id: int
+        ttl_ms: int
+        def __init__(self, id: _Optional[int] = ..., ttl_ms: _Optional[int] = ...) -> None: ...
+    KEYSPACE_FIELD_NUMBER: _ClassVar[int]
+    KEY_PREFIX_FIELD_NUMBER: _ClassVar[int]
+    SEGMENT_FIELD_NUMBER: _ClassVar[int]
+    START_FIELD_NUMBER: _ClassVar[int]
+    CURSOR_FIELD_NUMBER: _ClassVar[int]
+    FOLLOW_FIELD_NUMBER: _ClassVar[int]
+    UNTIL_VERSION_FIELD_NUMBER: _ClassVar[int]
+    HOLD_FIELD_NUMBER: _ClassVar[int]
+    keyspace: str
+    key_prefix: bytes
+    segment: Segment
+    start: ChangesRequest.Start
+    cursor: bytes
+    follow: bool
+    until_version: int
+    hold: ChangesRequest.Hold
+    def __init__(self, keyspace: _Optional[str] = ..., key_prefix: _Optional[bytes] = ..., segment: _Optional[_Union[Segment, _Mapping]] = ..., start: _Optional[_Union[ChangesRequest.Start, str]] = ..., cursor: _Optional[bytes] = ..., follow: _Optional[bool] = ..., until_version: _Optional[int] = ..., hold: _Optional[_Union[ChangesRequest.Hold, _Mapping]] = ...) -> None: ...
+
+class ChangesResponse(_message.Message):
+    __slots__ = ("changes", "cursor", "is_consistent", "latest_version")
+    class Change(_message.Message):
+        __slots__ = ("key", "sort", "value", "version", "old_value", "is_old_value_known", "is_scanned")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        SORT_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        VERSION_FIELD_NUMBER: _ClassVar[int]
+        OLD_VALUE_FIELD_NUMBER: _ClassVar[int]
+        IS_OLD_VALUE_KNOWN_FIELD_NUMBER: _ClassVar[int]
+        IS_SCANNED_FIELD_NUMBER: _ClassVar[int]
+        key: bytes
+        sort: bytes
+        value: Value
+        version: int
+        old_value: Value
+        is_old_value_known: bool
+        is_scanned: bool
+        def __init__(self, key: _Optional[bytes] = ..., sort: _Optional[bytes] = ..., value: _Optional[_Union[Value, _Mapping]] = ..., version: _Optional[int] = ..., old_value: _Optional[_Union[Value, _Mapping]] = ..., is_old_value_known: _Optional[bool] = ..., is_scanned: _Optional[bool] = ...) -> None: ...
+    CHANGES_FIELD_NUMBER: _ClassVar[int]
+    CURSOR_FIELD_NUMBER: _ClassVar[int]
+    IS_CONSISTENT_FIELD_NUMBER: _ClassVar[int]
+    LATEST_VERSION_FIELD_NUMBER: _ClassVar[int]
+    changes: _containers.RepeatedCompositeFieldContainer[ChangesResponse.Change]
+    cursor: bytes
+    is_consistent: bool
+    latest_version: int
+    def __init__(self, changes: _Optional[_Iterable[_Union[ChangesResponse.Change, _Mapping]]] = ..., cursor: _Optional[bytes] = ..., is_consistent: _Optional[bool] = ..., latest_version: _Optional[int] = ...) -> None: ...
 
 class PipeRequest(_message.Message):
     __slots__ = ("id", "get", "put", "delete", "write", "scan", "transact")

@@ -1,0 +1,81 @@
+"""Runs a transaction, and repeats it if the cluster aborts it."""
+
+import dataclasses
+from collections.abc import Iterable
+
+from .._arguments import Level
+from .._proto import kv_pb2 as pb
+from .._results import Committed, to_committed
+from .._writes import Transaction, to_transact_request
+from . import unary
+from .retry import ConflictBackoff, Deadline, new_operation_id
+from .scope import Scope, Settings
+
+
+async def run(
+    settings: Settings, transaction: Transaction, deadline: Deadline | None = None
+) -> Committed:
+    """Returns the result of a transaction. One that only has gets is a read."""
+    message = to_transact_request(transaction, settings.keyspace)
+    is_write = any(not step.HasField("get") for step in message.steps)
+    scope = await _enter(settings, message.keyspace, deadline)
+    if not message.key:
+        return to_committed(await _run_across_partitions(scope, message, is_write))
+    if is_write:
+        message.options.operation = new_operation_id()
+    else:
+        message.min_version = scope.session_token(message.key)
+    return to_committed(await unary.Call(scope, "Transact", message, is_write=is_write).run())
+
+
+async def _enter(settings: Settings, keyspace: str, deadline: Deadline | None) -> Scope:
+    if keyspace and keyspace != settings.keyspace:
+        settings = dataclasses.replace(settings, keyspace=keyspace)
+    return await settings.enter(deadline)
+
+
+async def _run_across_partitions(
+    scope: Scope, message: pb.TransactRequest, is_write: bool
+) -> pb.TransactResponse:
+    parts: list[pb.Condition | pb.Step] = [*message.conditions, *message.steps]
+    settings, deadline = scope.settings, scope.deadline
+    if settings.level is Level.ONE:
+        # Only leaders serve such a transaction.
+        settings = dataclasses.replace(settings, level=Level.QUORUM)
+    # The lookups come first, because no error may follow the commit. Only a session needs them all.
+    keyspaces = {it.keyspace for it in parts} if settings.session else {""}
+    scopes = {it: await _enter(settings, it, deadline) for it in keyspaces}
+    if barriers := settings.cluster.barriers:
+        for part in parts:
+            await barriers.wait(part.keyspace or message.keyspace, [part.key], deadline)
+    backoff, slowness = ConflictBackoff(deadline), 1
+    while True:
+        # A verdict is final for its operation ID.
+        message.options.operation = new_operation_id()
+        call = unary.Call(scopes[""], "Transact", message, is_write=is_write)
+        call.attempt_timeout *= slowness
+        response: pb.TransactResponse = await call.run(parts[0].key)
+        is_aborted = response.verdict in (pb.VERDICT_CONFLICT, pb.VERDICT_UNAVAILABLE)
+        if not is_aborted or (delay := backoff.next_delay()) is None:
+            break
+        if response.verdict == pb.VERDICT_UNAVAILABLE:
+            slowness = min(2 * slowness, 16)
+        await scope.executor.sleep(delay)
+    if settings.session is not None:
+        if response.version:
+            for part in parts:
+                scopes[part.keyspace].observe_version(part.key, response.version)
+        elif not is_aborted:
+            await _observe_leaders(scopes, parts)
+    return response
+
+
+async def _observe_leaders(
+    scopes: dict[str, Scope], parts: Iterable[pb.Condition | pb.Step]
+) -> None:
+    """Fetches session tokens, which a transaction that wrote nothing does not return."""
+    by_tablet = {(it.keyspace, scopes[it.keyspace].routes.tablet_of(it.key)): it for it in parts}
+    for part in by_tablet.values():
+        # The response has the version of the tablet, whichever the verdict.
+        probe = pb.TransactRequest(key=part.key, conditions=[{"sort": part.sort, "exists": True}])
+        await unary.Call(scopes[part.keyspace], "Transact", probe, is_write=False).run()
