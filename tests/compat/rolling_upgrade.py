@@ -7,6 +7,8 @@ The check fails if a request fails after retries or if an acknowledged write is 
 
 From a release that has the `raft` engine, the load includes Raft keyspaces from the start, and the
 new CLI imports rows while nodes lack its calls.
+
+The new features of Raft keyspaces must be refused until the last node is upgraded, and then work.
 """
 
 import argparse
@@ -18,6 +20,7 @@ import tempfile
 import time
 from pathlib import Path
 
+import raft_features
 from cluster import CheckError, Cluster, Node, wait_until
 from history import RELEASES, REPOSITORY, build_server, export_release
 from workload import Client, Workload
@@ -37,6 +40,9 @@ def restart(cluster: Cluster, load: Workload, node: Node, binary: Path) -> None:
     load.advance()
     other = next(it for it in cluster.nodes if it is not node)
     wait_until("another node leads", lambda: cluster.status(other)["leader"] not in (0, node.id))
+    if node.binary != binary and all(it is node or it.binary == binary for it in cluster.nodes):
+        # The last released node counts even while it is down.
+        raft_features.check_refused(cluster, binary, load.raft_keyspace)
     node.binary = binary
     node.start()
     cluster.settle()
@@ -96,9 +102,16 @@ def upgrade(cluster: Cluster, load: Workload, old: Path, new: Path) -> None:
         else:
             raise CheckError(f"no node that runs {leader_binary} became the leader")
         report(f"  the leader is node {current.id} ({'old' if current.binary == old else 'new'})")
+        if node is not last:
+            raft_features.check_refused(cluster, new, load.raft_keyspace)
+        elif load.raft_keyspace:
+            raft_features.await_enabled(cluster, new)
         reconfigure(cluster, load, joiner)
         if load.raft_keyspace:
             import_rows(cluster, new)
+    raft_features.check_available(cluster, new, load.raft_keyspace)
+    raft_features.check_join_refused(cluster, old)
+    report("the new features of raft keyspaces work, and a released node cannot join")
 
 
 def verify(cluster: Cluster, load: Workload) -> None:

@@ -91,7 +91,7 @@ impl Marks {
     }
 
     /// Returns the newest mark that this node has seen from `node`.
-    pub(super) fn of(&self, node: NodeId) -> Option<Mark> {
+    pub(crate) fn of(&self, node: NodeId) -> Option<Mark> {
         self.state.lock().peers.get(&node).map(|(mark, _)| *mark)
     }
 

@@ -52,6 +52,8 @@ pub(crate) struct MethodLabel(usize);
 
 impl MethodLabel {
     pub(crate) const TRANSACT: MethodLabel = MethodLabel(4);
+    /// One request of a change stream to a tablet.
+    pub(crate) const CHANGES: MethodLabel = MethodLabel(5);
 }
 
 impl From<Method> for MethodLabel {
@@ -60,7 +62,7 @@ impl From<Method> for MethodLabel {
     }
 }
 
-const METHODS: [&str; 5] = ["get", "write", "multi_get", "scan", "transact"];
+const METHODS: [&str; 6] = ["get", "write", "multi_get", "scan", "transact", "changes"];
 
 /// A released name that breaks the Prometheus naming rules. Its successor ends in `_seconds`.
 const DEPRECATED_METRIC: &str = "treering_replication_oldest_tablet_not_verified_ms";
@@ -272,8 +274,8 @@ impl Collector for ScrapeCollector {
             ),
             (
                 "open_watches",
-                "Watch calls that are open on this node",
-                admission.watches.used() as u64,
+                "Watches that are open on this node",
+                (admission.watches.used() + admission.shared_watches.used()) as u64,
             ),
             (
                 "engine_memory_bytes",

@@ -28,12 +28,12 @@ const INVALID_TRANSACTIONS: [(&str, &str); 22] = [
     (r#"{"then":[{"increment":"a","by":1.5}]}"#, r#""by" must be an integer"#),
     (r#"{"then":[{"increment":"a","ttl":1e30}]}"#, r#""ttl" is too large"#),
     (r#"{"then":[{"increment":"a","ttl":-1}]}"#, r#""ttl" must be at least 0.001"#),
-    (r#"{"if":[{}]}"#, r#"one of "exists", "version" and "value" is required"#),
+    (r#"{"if":[{}]}"#, r#"one of "exists", "version", "value", "at_least" and "at_most" is"#),
     (r#"{"if":[{"exists":true,"value":"7"}]}"#, r#"only one of "exists" and "value""#),
 ];
 
 /// Runs a command in the raft keyspace. Returns its exit code, stdout and stderr.
-fn run(node: &NodeProcess, arguments: &str, input: &str) -> (i32, String, String) {
+pub(super) fn run(node: &NodeProcess, arguments: &str, input: &str) -> (i32, String, String) {
     let mut command = node.program();
     command.args(arguments.split(' ')).args(["-k", KEYSPACE, "--node", &node.client_address]);
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());

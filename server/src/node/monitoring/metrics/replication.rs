@@ -21,7 +21,7 @@ pub(super) fn replication_metrics() -> impl Iterator<Item = &'static Replication
 }
 
 /// Dashboards and alerts depend on the names, so they must not change.
-static QUORUM_METRICS: [ReplicationMetric; 20] = [
+static QUORUM_METRICS: [ReplicationMetric; 21] = [
     ReplicationMetric {
         label: quorum::REQUESTS_IN_FLIGHT,
         name: "replication_requests_in_work",
@@ -142,6 +142,12 @@ static QUORUM_METRICS: [ReplicationMetric; 20] = [
         help: "Rebuilds of a local tablet replica that were started because of corruption",
         kind: MetricType::Counter,
     },
+    ReplicationMetric {
+        label: quorum::RUNS_SKIPPED,
+        name: "replication_tombstone_runs_skipped",
+        help: "Runs of tombstones that scans skipped without reading them",
+        kind: MetricType::Counter,
+    },
 ];
 
 static RAFT_METRICS: [ReplicationMetric; 18] = [
@@ -238,7 +244,7 @@ static RAFT_METRICS: [ReplicationMetric; 18] = [
     ReplicationMetric {
         label: "raft distributed transactions",
         name: "replication_raft_distributed_transactions",
-        help: "Transactions across partitions that this node has coordinated",
+        help: "Transactions across partitions that this node has coordinated, including retries",
         kind: MetricType::Counter,
     },
     ReplicationMetric {
