@@ -27,8 +27,17 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
 }
 
 /// The methods that `service` routes itself. The released server traits must not gain methods.
-const ROUTED: [&str; 7] =
-    ["Pipe", "Link", "BatchWrite", "BulkLoad", "DeleteRange", "Transact", "Watch"];
+const ROUTED: [&str; 9] = [
+    "Pipe",
+    "Link",
+    "BatchWrite",
+    "BulkLoad",
+    "DeleteRange",
+    "Transact",
+    "Watch",
+    "Watches",
+    "Changes",
+];
 
 /// Generates tonic's stubs with `SmallCodec`. The client stubs of the public API are in
 /// `treering-client`. The [`ROUTED`] methods get no server stubs.

@@ -5,7 +5,7 @@ use std::error::Error as _;
 use tonic::{Code, Status};
 use tonic_types::StatusExt;
 use treering_client::unstable::{CallError, Failure, FailureKind, is_connection_error, reason};
-use treering_client::wire::WATCH_GAP_REASON;
+use treering_client::wire::{CHANGES_GAP_REASON, WATCH_GAP_REASON};
 use treering_client::{DialError, ErrorReason, proto};
 
 /// The side effect of a request, which determines whether it may be retried on another node.
@@ -124,7 +124,7 @@ pub(crate) fn classify_status(status: &Status, effect: Effect) -> CommandError {
         (Code::Unavailable | Code::ResourceExhausted | Code::DeadlineExceeded, _) => {
             Exit::Unavailable
         }
-        (_, Some(WATCH_GAP_REASON)) => Exit::WatchGap,
+        (_, Some(WATCH_GAP_REASON | CHANGES_GAP_REASON)) => Exit::WatchGap,
         (Code::Unauthenticated | Code::PermissionDenied, _) => Exit::Denied,
         _ => Exit::Failed,
     };

@@ -1,8 +1,10 @@
 //! The key-value commands: `get`, `put`, `delete`, `scan`, `delete-range` and `batch`, and for raft
-//! keyspaces `increment`, `transaction` and `watch`.
+//! keyspaces `increment`, `transaction`, `watch` and `changes`.
 
 mod batch;
+mod changes;
 mod conditional;
+mod cursor_file;
 mod delete_range;
 mod json;
 mod range;
@@ -157,13 +159,6 @@ pub(crate) enum KvCommand {
     /// A counter is a signed 64-bit integer that is stored as decimal text. An absent one counts as
     /// 0. Any other value and an overflow are rejected.
     Increment(conditional::Increment),
-    /// Run conditions, reads and writes atomically in one partition of a raft keyspace
-    ///
-    /// Standard input has one JSON object, such as {"if":[{"sort":"a","version":7}],
-    /// "then":[{"put":"a","value":"x"}, {"increment":"b","by":-3}, {"get":"c"}, {"delete":"d"}]}.
-    /// A condition has "exists" (true or false), "version" or "value". Each step names a sort key,
-    /// and a put or increment may have a "ttl" in seconds. The results of gets and increments are
-    /// printed. The exit code is 8 if a condition does not hold.
     Transaction(transaction::Transaction),
     /// Print the changes of a key or a partition of a raft keyspace as they happen
     ///
@@ -171,6 +166,13 @@ pub(crate) enum KvCommand {
     /// `scan`. An expiry appears as a delete. If a node fails, the watch continues on another of
     /// --node. The exit code is 9 if the requested changes are no longer retained.
     Watch(watch::Watch),
+    /// Print the retained changes of a whole raft keyspace
+    ///
+    /// The keyspace must have --keep-changes. Each change is one line, as for `watch`; --json also
+    /// has the old values if the keyspace keeps them. The changes of each key are in order. Without
+    /// --follow, the output ends after all acknowledged writes, and never inside a transaction. The
+    /// exit code is 9 if the requested changes are no longer retained.
+    Changes(changes::Changes),
 }
 
 impl KvCommand {
@@ -227,6 +229,7 @@ impl KvCommand {
             KvCommand::Increment(increment) => increment.run().await,
             KvCommand::Transaction(transaction) => transaction.run().await,
             KvCommand::Watch(watch) => watch.run().await,
+            KvCommand::Changes(changes) => changes.run().await,
         }
     }
 }
@@ -279,8 +282,7 @@ impl KvOptions {
 
     /// Returns KEY or KEY/SORT, escaped. The first " = " of a line therefore always ends it.
     fn display_key(&self, key: &[u8], sort: &[u8]) -> String {
-        let (keys, separator) = (self.encoding.keys(), if sort.is_empty() { "" } else { "/" });
-        format!("{}{separator}{}", keys.display(key), keys.display(sort)).replace(" =", r" \x3d")
+        self.encoding.keys().display_key(key, sort)
     }
 
     /// Returns the JSON members of a value. The version and the expiry appear in raft keyspaces.
@@ -362,11 +364,11 @@ async fn get(
     min_version: u64,
 ) -> Result<()> {
     let (keys, values) = (common.encoding.keys(), common.encoding.values());
-    let key = common.decode_key("key", key)?;
+    let (key, sort) = (common.decode_key("key", key)?, common.decode_key("sort", sort)?);
     let get = GetRequest {
         keyspace: common.keyspace.clone(),
         key: key.clone(),
-        sort: common.decode_key("sort", sort)?,
+        sort: sort.clone(),
         options: Some(common.read_options(min_version)),
     };
     let send = async |channel, request| kv_client(channel).get(request).await;
@@ -385,9 +387,8 @@ async fn get(
         output::print_stderr(SUBSTITUTES_WARNING);
     }
     let Some(newest) = response.values.first() else {
-        return Err(
-            Exit::Negative.with_message(format!("key \"{}\" has no value", keys.display(&key)))
-        );
+        let key = common.display_key(&key, &sort);
+        return Err(Exit::Negative.with_message(format!("key \"{key}\" has no value")));
     };
     let printed = match (is_raw, std::io::stdout().is_terminal()) {
         (true, _) => values.raw(&newest.value),

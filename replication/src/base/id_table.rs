@@ -179,7 +179,7 @@ impl<V> IdTable<V> {
     }
 
     /// Returns the ids of the matching values in ascending order.
-    pub(crate) fn matching_ids(&self, matches: impl Fn(&V) -> bool) -> Vec<u64> {
+    pub fn matching_ids(&self, matches: impl Fn(&V) -> bool) -> Vec<u64> {
         let matching = self.iter().filter(|(_, value)| matches(value));
         let mut ids: Vec<u64> = matching.map(|(id, _)| *id).collect();
         ids.sort_unstable();

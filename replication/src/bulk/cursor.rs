@@ -45,13 +45,7 @@ impl Cursors {
 
     /// Returns the part of `span` that remains after `cursor`, or `None` at the end of the scan.
     pub(super) fn resume(self, span: Span, cursor: &[u8]) -> Result<Option<Span>, RequestError> {
-        let malformed = || {
-            RequestError::invalid(
-                "the cursor is malformed; pass back a response's cursor unchanged",
-            )
-        };
-        let (body, stored_checksum) = cursor.split_last_chunk().ok_or_else(malformed)?;
-        let rest = body.strip_prefix(&[VERSION]).filter(|_| checksum(body) == *stored_checksum);
+        let rest = verified_body(cursor, VERSION);
         let (scan, position) = rest.and_then(<[u8]>::split_first_chunk).ok_or_else(malformed)?;
         if u64::from_le_bytes(*scan) != self.scan {
             return Err(RequestError::invalid(
@@ -75,7 +69,17 @@ impl Cursors {
     }
 }
 
-fn checksum(bytes: &[u8]) -> [u8; 4] {
+pub(super) fn malformed() -> RequestError {
+    RequestError::invalid("the cursor is malformed; pass back a response's cursor unchanged")
+}
+
+/// Returns the bytes between a cursor's first byte and its checksum, if both are right.
+pub(super) fn verified_body(cursor: &[u8], first: u8) -> Option<&[u8]> {
+    let (body, stored_checksum) = cursor.split_last_chunk()?;
+    body.strip_prefix(&[first]).filter(|_| checksum(body) == *stored_checksum)
+}
+
+pub(super) fn checksum(bytes: &[u8]) -> [u8; 4] {
     (xxh3_64(bytes) as u32).to_le_bytes()
 }
 

@@ -7,6 +7,7 @@
 //! | connections | while the connection is open | the connection is closed |
 //! | calls | while the call is open | `OVERLOADED` |
 //! | watches | while the watch is open | `OVERLOADED` |
+//! | polls | while the shared watch or the change stream is open | `OVERLOADED` |
 //! | messages | from the length prefix to the result | the stream waits |
 //! | in-flight [`Window`] | while the replication layer works on it | the stream waits |
 //! | [`ResponseMemory`] | until the response is sent | a read gets `OVERLOADED` |
@@ -21,7 +22,7 @@ mod window;
 
 pub(crate) use connection::{MeteredConnection, Reservation, ResponseMemory};
 pub(crate) use plan::MemoryPlan;
-pub(crate) use window::{Cost, Window, page_bytes};
+pub(crate) use window::{Cost, Window, feed_bytes, page_bytes};
 
 use crate::base::clock::Clock;
 use crate::base::semaphore::{ByteSemaphore, Permit};
@@ -64,6 +65,10 @@ pub(crate) struct Admission {
     pub(crate) control_calls: Arc<ByteSemaphore>,
     /// Open watches. They mostly wait, so they take no part of the in-flight window.
     pub(crate) watches: Arc<ByteSemaphore>,
+    /// The memory of change streams and of the watches of `Watches` calls.
+    pub(crate) polls: Arc<ByteSemaphore>,
+    /// The number of those watches. It has no limit of its own.
+    pub(crate) shared_watches: Arc<ByteSemaphore>,
     pub(crate) client_messages: MessagePools,
     pub(crate) peer_messages: MessagePools,
     pub(crate) window: Window,
@@ -84,6 +89,8 @@ impl Admission {
             calls: ByteSemaphore::new(plan.call_bytes),
             control_calls: ByteSemaphore::new(plan.call_bytes),
             watches: ByteSemaphore::new(plan.watch_count),
+            polls: ByteSemaphore::new(plan.poll_bytes),
+            shared_watches: ByteSemaphore::new(0),
             client_messages: MessagePools::new(plan.message_bytes),
             peer_messages: MessagePools::new(plan.message_bytes),
             window: Window::new(plan.in_flight_bytes, clock),

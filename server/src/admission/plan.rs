@@ -26,6 +26,8 @@ pub(crate) struct MemoryPlan {
     pub(crate) connection_count: usize,
     /// Maximum number of open watches. Together they take about 1/4 of `call_bytes`.
     pub(crate) watch_count: usize,
+    /// Memory for change streams, and for the watches that share a stream.
+    pub(crate) poll_bytes: usize,
     /// HTTP/2 receive window of a client's stream.
     pub(crate) stream_window_bytes: usize,
     /// Largest HTTP/2 frame from a client. Each connection keeps a buffer of this size.
@@ -61,6 +63,7 @@ impl MemoryPlan {
                 .max(memory_bytes.min(ENGINE_BYTES_MIN)),
             connection_count: total_bytes / (128 * KIB),
             watch_count: total_bytes / (256 * KIB),
+            poll_bytes: scale_bytes / 8,
             stream_window_bytes: (scale_bytes / 1024).min(MIB),
             frame_bytes: (scale_bytes / (16 * KIB)).min(128 * KIB),
             call_bytes: total_bytes / 8,

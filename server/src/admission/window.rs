@@ -14,7 +14,9 @@ use parking_lot::Mutex;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
-use treering_replication::request::{Page, RequestError, Response, VALUE_BYTES_MAX};
+use treering_replication::request::{
+    FeedChange, FeedPage, Page, RequestError, Response, VALUE_BYTES_MAX,
+};
 
 /// The fixed cost of an operation.
 const OPERATION_BYTES: usize = 1 << 10;
@@ -127,6 +129,7 @@ impl Window {
         let old_estimate = estimate.load(Relaxed);
         let new_estimate = match response {
             Response::Read(page) => next_estimate(old_estimate, page_bytes(page)),
+            Response::Feed(page) => next_estimate(old_estimate, feed_bytes(page)),
             // The results in flight did not fit the replication layer's budget.
             Response::Error(RequestError::Overloaded { .. }) => {
                 (2 * old_estimate + 1).min(VALUE_BYTES_MAX)
@@ -186,6 +189,15 @@ pub(crate) fn page_bytes(page: &Page) -> usize {
             + entry.values.iter().map(|sibling| sibling.value.len()).sum::<usize>()
     });
     entries.sum()
+}
+
+/// Returns the size of the keys, the values and the old values of a page of changes.
+pub(crate) fn feed_bytes(page: &FeedPage) -> usize {
+    let changes = page.changes.iter().map(|FeedChange { change, old, .. }| {
+        let values = old.iter().flatten().map(|old| &old.value).chain(&change.value);
+        change.key.stored().len() + values.map(|value| value.len()).sum::<usize>()
+    });
+    changes.sum()
 }
 
 #[cfg(test)]

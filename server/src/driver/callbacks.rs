@@ -9,6 +9,8 @@ use treering_replication::request::{RequestError, Response};
 /// Receives the response to a client request.
 pub(super) enum Callback {
     Single(Box<dyn FnOnce(Response) + Send>),
+    /// For a request that waits for changes, which must not delay a shutdown.
+    Poll(Box<dyn FnOnce(Response) + Send>),
     /// The sink of a batch, and the index of the request in it.
     Sink(Arc<dyn ResponseSink>, usize),
 }
@@ -30,7 +32,7 @@ pub(crate) struct SinkResponse<'a> {
 impl Callback {
     pub(super) fn call(self, response: Response) {
         match self {
-            Callback::Single(callback) => callback(response),
+            Callback::Single(callback) | Callback::Poll(callback) => callback(response),
             Callback::Sink(sink, index) => {
                 sink.deliver(&[SinkResponse { index, response: &response }])
             }
@@ -54,6 +56,14 @@ impl Callbacks {
         RequestId(self.last_id)
     }
 
+    /// Responds to all polls as a draining node does. Their real responses will be dropped.
+    pub(super) fn reject_polls(&mut self) {
+        let ids = self.by_id.matching_ids(|callback| matches!(callback, Callback::Poll(_)));
+        for callback in ids.iter().filter_map(|id| self.by_id.remove(id)) {
+            callback.call(Response::Error(RequestError::Overloaded { retry_after_ms: 0 }));
+        }
+    }
+
     pub(super) fn is_empty(&self) -> bool {
         self.by_id.is_empty()
     }
@@ -69,7 +79,7 @@ impl Callbacks {
                 matches!(response, Response::Error(RequestError::Overloaded { .. }));
             overloaded_count += usize::from(is_overloaded);
             match self.by_id.remove(&id.0) {
-                Some(Callback::Single(callback)) => {
+                Some(Callback::Single(callback) | Callback::Poll(callback)) => {
                     // Nothing reads the placeholder.
                     callback(std::mem::replace(response, Response::Error(RequestError::Forgotten)))
                 }

@@ -40,6 +40,18 @@ impl Driver {
         self.enqueue_each(keyspace, std::iter::once((request, callback)))
     }
 
+    /// Like [`Driver::enqueue`], for a request that waits for changes. [`Driver::drain`] rejects it
+    /// instead of waiting for it.
+    #[must_use]
+    pub(crate) fn enqueue_poll(
+        &self,
+        keyspace: KeyspaceId,
+        request: Request,
+        callback: impl FnOnce(Response) + Send + 'static,
+    ) -> bool {
+        self.enqueue_each(keyspace, std::iter::once((request, Callback::Poll(Box::new(callback)))))
+    }
+
     /// Like [`Driver::enqueue`], for a batch of requests whose responses go to `sink`.
     pub(crate) fn enqueue_all(
         &self,
@@ -130,7 +142,10 @@ impl Driver {
             // completed or registered its callback.
             let is_done = (0..self.shards.len()).all(|index| {
                 self.shards[index].lock.inbox_len() == 0
-                    && self.with_shard(index, |state| state.callbacks.is_empty())
+                    && self.with_shard(index, |state| {
+                        state.callbacks.reject_polls();
+                        state.callbacks.is_empty()
+                    })
             });
             if is_done || self.clock.elapsed() >= deadline {
                 return;

@@ -105,6 +105,7 @@ pub(crate) enum Access {
     Read,
     Write,
     Watch,
+    Changes,
 }
 
 /// Like [`from_request_error`], for a raft keyspace. Its requests depend on a leader and a
@@ -131,6 +132,9 @@ pub(crate) fn from_raft_error(cause: &RequestError, access: Access) -> Error {
         }
         (RequestError::TimedOut { .. }, Access::Watch) => {
             format!("the watch timed out, probably because {NO_LEADER}")
+        }
+        (RequestError::TimedOut { .. }, Access::Changes) => {
+            format!("the change stream timed out, probably because {NO_LEADER}")
         }
         (RequestError::Unknown { .. }, _) => {
             "the write may or may not have been applied: a majority of the replicas did not \

@@ -6,6 +6,8 @@
 
 mod batch;
 mod bulk_load;
+mod change_reader;
+mod changes;
 mod delete_range;
 #[cfg(feature = "fuzz")]
 #[doc(hidden)]
@@ -16,6 +18,7 @@ mod pipe_batch;
 mod pipe_encoder;
 mod pipe_operation;
 mod pipe_parser;
+mod polling;
 mod routes;
 mod scan;
 mod scan_page;
@@ -24,6 +27,7 @@ mod streaming;
 mod transaction;
 mod unary;
 mod watch;
+mod watches;
 mod write_group;
 
 pub use pipe::PIPE_PATH;

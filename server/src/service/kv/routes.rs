@@ -1,5 +1,5 @@
 //! HTTP routes for the `Kv` calls that have a single request message: the unary calls, `Scan`,
-//! `DeleteRange` and `Watch`.
+//! `DeleteRange`, `Watch` and `Changes`.
 //!
 //! They replace tonic's generated server, which allocates a message buffer as soon as it has read
 //! the length prefix, and does not report when a response has been sent. These routes reserve
@@ -66,8 +66,16 @@ impl KvService {
                 })
             }};
         }
+        macro_rules! streaming {
+            ($method:ident) => {{
+                let service = Arc::clone(&service);
+                post(move |request: http::Request<Body>| async move {
+                    service.$method(request).await.unwrap_or_else(Status::into_http)
+                })
+            }};
+        }
         let unchecked: Check = |_| Ok(());
-        let router = Router::new()
+        Router::new()
             .route(&path("Get"), unary!(get, unchecked))
             .route(&path("Put"), unary!(put, unchecked))
             .route(&path("Delete"), unary!(delete, unchecked))
@@ -77,22 +85,12 @@ impl KvService {
             .route(&path("MultiGet"), unary!(multi_get, operation::check_multi_get))
             .route(&path("Transact"), unary!(transact, operation::check_transaction))
             .route(&path("Route"), unary!(route, unchecked))
-            .route(PIPE_PATH, self.pipe_route());
-        let deleter = Arc::clone(&service);
-        let delete_range = move |request: http::Request<Body>| async move {
-            deleter.serve_delete_range(request).await.unwrap_or_else(Status::into_http)
-        };
-        let watcher = Arc::clone(&service);
-        let watch = move |request: http::Request<Body>| async move {
-            watcher.serve_watch(request).await.unwrap_or_else(Status::into_http)
-        };
-        let scan = move |request: http::Request<Body>| async move {
-            service.serve_scan(request).await.unwrap_or_else(Status::into_http)
-        };
-        router
-            .route(&path("Scan"), post(scan))
-            .route(&path("DeleteRange"), post(delete_range))
-            .route(&path("Watch"), post(watch))
+            .route(&path("Scan"), streaming!(serve_scan))
+            .route(&path("DeleteRange"), streaming!(serve_delete_range))
+            .route(&path("Watch"), streaming!(serve_watch))
+            .route(&path("Changes"), streaming!(serve_changes))
+            .route(&path("Watches"), self.clone().watches_route())
+            .route(PIPE_PATH, self.pipe_route())
     }
 
     /// Admits a call that needs `bytes` of memory in addition to its headers. Returns its permit
@@ -218,6 +216,16 @@ impl KvService {
         let (request, outbox, response) = self.receive_for_stream(request).await?;
         let (deleter, abort_conditions) = self.open_delete_range(request).await?;
         tokio::spawn(deleter.run(abort_conditions, outbox));
+        Ok(response)
+    }
+
+    async fn serve_changes(
+        &self,
+        request: http::Request<Body>,
+    ) -> Result<http::Response<Body>, Status> {
+        let (request, outbox, response) = self.receive_for_stream(request).await?;
+        let (sender, abort_conditions) = self.open_changes(request).await?;
+        tokio::spawn(sender.run(abort_conditions, outbox));
         Ok(response)
     }
 

@@ -1,5 +1,5 @@
-//! What `Scan`, `DeleteRange` and `Watch` share: calls that execute one request per page, and
-//! stream the results.
+//! What `Scan`, `DeleteRange`, `Watch` and `Changes` share: calls that execute one request per
+//! page, and stream the results.
 
 use super::state::{CallState, KvService, draining_error};
 use crate::admission::Cost;

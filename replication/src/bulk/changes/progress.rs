@@ -1,0 +1,108 @@
+//! The set of changes that a consumer has received.
+//!
+//! A change belongs to it if any of these holds:
+//!
+//! - Its version is at most [`Progress::floor`].
+//! - Its position is at most [`Range::complete`].
+//! - Its position is at most [`Range::read`], and its version is at most [`Progress::cut`].
+//!
+//! The changes of one key ascend in version and in position, so the set has a prefix of them.
+
+use super::types::StreamChange;
+use crate::base::ids::TabletId;
+use crate::base::token::Tablets;
+use crate::bulk::ScanPage;
+use crate::request::{FeedChange, FeedPage, KeyChange, ReadEntry, Value, Version};
+use crate::storage::Span;
+use bytes::Bytes;
+
+/// The selected tokens of one tablet. Each position is one that the tablet has returned, because it
+/// may take any other for part of a lost history.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Range {
+    pub(super) first_token: u64,
+    pub(super) last_token: u64,
+    pub(super) complete: Version,
+    /// It is after `complete` once the cut has held back a change.
+    pub(super) read: Version,
+    /// The tablet's position before the cut was chosen.
+    pub(super) surveyed: Version,
+    /// No change up to the cut has a later position.
+    pub(super) end: Version,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Progress {
+    pub(super) ranges: Vec<Range>,
+    pub(super) floor: Version,
+    /// While this is set, the changes with later versions are held back.
+    pub(super) cut: Option<Version>,
+    /// No later write has affected the changes or the entries that the consumer has received.
+    pub(super) newest: Version,
+    /// The cursor of the initial scan, until that has ended.
+    pub(super) scan: Option<Bytes>,
+}
+
+impl Progress {
+    pub(super) fn new(tablets: Tablets, span: &Span) -> Progress {
+        let (first, last) = (span.first_token(), span.last_token());
+        let ranges = (tablets.of(first).0..=tablets.of(last).0).map(|tablet| {
+            let (start, end) = tablets.tokens(TabletId(tablet)).into_inner();
+            let (first_token, last_token) = (start.max(first.0), end.min(last.0));
+            Range { first_token, last_token, ..Range::default() }
+        });
+        Progress { ranges: ranges.collect(), ..Progress::default() }
+    }
+
+    /// Returns the earliest version that can still become a consistent point.
+    pub(super) fn horizon(&self) -> Version {
+        self.floor.max(self.newest).max(self.cut.unwrap_or_default())
+    }
+
+    /// Advances a range past `page`, and appends the changes that the consumer gets now.
+    pub(super) fn add_changes(&mut self, index: usize, page: FeedPage, to: &mut Vec<StreamChange>) {
+        let (range, cut) = (&mut self.ranges[index], self.cut.unwrap_or(Version(u64::MAX)));
+        if range.complete == range.read {
+            range.complete = match page.changes.iter().find(|it| it.change.version > cut) {
+                None => page.position.max(range.read),
+                Some(held) => {
+                    // The latest known position is the last to leave the retention.
+                    let known = page.changes.iter().map(|it| it.position).chain([range.surveyed]);
+                    known.filter(|it| *it < held.position).fold(range.read, Version::max)
+                }
+            };
+        }
+        range.read = range.read.max(page.position).max(range.complete);
+        for FeedChange { change, old, .. } in page.changes {
+            if self.floor < change.version && change.version <= cut {
+                self.newest = self.newest.max(change.version);
+                to.push(StreamChange { change, old, is_scanned: false });
+            }
+        }
+    }
+
+    /// Advances the scan past `page`, and appends its entries up to the floor. The later ones will
+    /// arrive as changes.
+    pub(super) fn add_entries(
+        &mut self,
+        page: ScanPage,
+        prefix: &[u8],
+        to: &mut Vec<StreamChange>,
+    ) {
+        self.scan = (!page.is_last).then_some(page.cursor);
+        for ReadEntry { key, mut values, .. } in page.entries {
+            let Some(Value { value, time, expires }) = values.pop() else { continue };
+            let version = Version::from_timestamp(time);
+            if version <= self.floor && key.partition().is_some_and(|it| it.starts_with(prefix)) {
+                let change = KeyChange { key, version, value: Some(value), expires };
+                to.push(StreamChange { change, old: None, is_scanned: true });
+            }
+        }
+    }
+
+    /// Returns to the changes that were held back, after every range has reached its end.
+    pub(super) fn finish_cut(&mut self) {
+        self.floor = self.floor.max(self.cut.take().unwrap_or_default());
+        self.ranges.iter_mut().for_each(|range| range.read = range.complete);
+    }
+}
