@@ -29,6 +29,8 @@ mod evaluate;
 mod full_disk;
 mod group;
 mod history;
+#[cfg(feature = "sim")]
+pub(crate) mod inspect;
 mod io;
 mod layout;
 mod leader;

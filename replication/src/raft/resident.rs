@@ -19,6 +19,8 @@ pub(super) struct Slot(pub(super) u64);
 impl Slot {
     pub(super) const HISTORY: Slot = Slot(0);
     pub(super) const STREAM: Slot = Slot(1);
+    /// An empty item that exists once the tablet has stored an intent or a decision.
+    pub(super) const HAS_TRANSACTED: Slot = Slot(2);
     /// The first slot of an [`Intent`].
     pub(super) const INTENTS: Slot = Slot(1 << 32);
     /// The first slot of a [`Decision`](super::commit::Decision).
@@ -57,6 +59,9 @@ pub(super) struct Resident {
     pub(super) stream: Stream,
     /// Followers rarely read these, so they stay encoded.
     transactions: BTreeMap<Slot, Bytes>,
+    pub(super) has_transacted: bool,
+    /// The version of the last batch that has deleted an item since the replica was opened.
+    pub(super) cleared_version: Version,
     /// Some items are unreadable, so any key may be locked.
     pub(super) is_corrupt: bool,
 }
@@ -66,6 +71,7 @@ impl Resident {
         let decoded = match slot {
             Slot::HISTORY => postcard::from_bytes(value).map(|it| self.history = it),
             Slot::STREAM => postcard::from_bytes(value).map(|it| self.stream = it),
+            Slot::HAS_TRANSACTED => return self.has_transacted = true,
             // `value` shares the buffer of many messages.
             _ => return drop(self.transactions.insert(slot, Bytes::copy_from_slice(value))),
         };

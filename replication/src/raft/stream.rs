@@ -80,12 +80,11 @@ impl Stream {
         self.holds.clear();
     }
 
-    /// Records that the changes since the last call end at `latest`, and take `bytes`.
-    pub(super) fn append(&mut self, latest: Version, bytes: u64, now_ms: u64) {
+    /// Records that the changes since the last call end at `latest` and `end_ms`, and take `bytes`.
+    pub(super) fn append(&mut self, latest: Version, bytes: u64, end_ms: u64) {
         if self.segments.last().map(|it| it.end).or(self.since).is_none_or(|end| end >= latest) {
             return;
         }
-        let end_ms = now_ms.min(latest.to_timestamp().millis());
         let span_ms = self.retention.map_or(u64::MAX, |it| it.keep_ms) / SEGMENT_DIVISOR;
         let (bytes_max, is_full) = (self.segment_bytes(), self.segments.len() >= SEGMENT_COUNT_MAX);
         let is_open =

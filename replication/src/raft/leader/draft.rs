@@ -20,6 +20,9 @@ pub(super) struct Tail {
     pub(super) version: Version,
     /// New versions must also exceed this one.
     pub(super) version_min: Version,
+    /// When `version` may last have been raised to one from the past. The stream must not take that
+    /// position for an old one.
+    pub(super) raised_ms: u64,
     pub(super) generation: u64,
     pub(super) keeps_changes: bool,
     pub(super) keeps_old_values: bool,

@@ -164,13 +164,14 @@ impl Leadership {
         if planted(Bug::RaftLeaderServesEarly) {
             let is_local = |it: &mut Call| matches!(*it.request, Request::Transaction(_));
             self.early.extract_if(.., is_local).for_each(|it| self.proposer.submit(Work::Call(it)));
-            self.proposer.start(replica.applied);
+            self.proposer.start(replica.applied, io.wall_us() / 1000);
             self.proposer.advance(io, consensus);
         }
         if !self.is_ready(replica) || replica.visible != replica.applied || !io.knows_time() {
             return;
         }
-        self.proposer.start(replica.applied);
+        self.proposer.start(replica.applied, io.wall_us() / 1000);
+        self.blocked = BlockedReads::after(replica.applied.version);
         let leader = (self.term, replica.config.epoch);
         let transactions = Transactions::new(io, &mut self.proposer, replica.resident, leader);
         let upkeep = Upkeep::new(replica.resident, self.started_us);
@@ -208,12 +209,14 @@ impl Leadership {
         while let Some(call) = serving.upkeep.release(index) {
             self.reads.submit(call);
         }
-        while let Some(outcome) = self.proposer.outcomes.pop_front() {
-            serving.transactions.on_outcome(io, outcome);
-        }
         // A read must see all changes up to its version, or a watch from it would miss some.
         if !self.blocked.is_empty() && replica.visible == replica.applied {
-            self.blocked.advance(io, replica);
+            self.proposer.outcomes.extend(self.blocked.advance(io, replica));
+        }
+        while let Some(outcome) = self.proposer.outcomes.pop_front() {
+            if let Some(outcome) = self.blocked.admit(io.now_us(), outcome) {
+                serving.transactions.on_outcome(io, outcome);
+            }
         }
         if !self.reads.is_idle() {
             while replica.visible == replica.applied

@@ -144,7 +144,8 @@ impl Proposer {
     }
 
     /// Continues from `applied`, which must include all entries of earlier leaders.
-    pub(super) fn start(&mut self, applied: &Applied) {
+    pub(super) fn start(&mut self, applied: &Applied, now_ms: u64) {
+        self.tail.raised_ms = now_ms;
         self.tail.version = self.tail.version.max(applied.version);
         self.tail.generation = self.tail.generation.max(applied.generation);
         let is_trusted = planted(Bug::RaftFilterTrustedEarly);

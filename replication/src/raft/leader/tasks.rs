@@ -235,7 +235,7 @@ impl Resolve {
     fn run(self, io: &mut Io<'_, '_>, draft: &mut Draft<'_>) -> Outcome {
         if let Some(Commit { version, writes, .. }) = self.commit {
             let position = draft.version_from(version.0);
-            draft.tail.version = position;
+            (draft.tail.version, draft.tail.raised_ms) = (position, draft.wall_us / 1000);
             if position != version && !planted(Bug::StreamPositionOmitted) {
                 io.shared.builder.push(Effect::Place { version, position });
             }

@@ -125,9 +125,16 @@ impl Upkeep {
             }
         }
         if request.close > tail.version.max(tail.version_min) {
-            tail.version = request.close;
+            self.count_changes(io, tail);
+            (tail.version, tail.raised_ms) = (request.close, io.wall_us() / 1000);
         }
         Ok(())
+    }
+
+    fn count_changes(&mut self, io: &Io<'_, '_>, tail: &mut Tail) {
+        let end_ms =
+            tail.version.to_timestamp().millis().max(tail.raised_ms).min(io.wall_us() / 1000);
+        self.stream.append(tail.version, std::mem::take(&mut tail.change_bytes), end_ms);
     }
 
     fn update_stream(&mut self, io: &mut Io<'_, '_>, tail: &mut Tail) {
@@ -138,7 +145,7 @@ impl Upkeep {
         if io.shared.disk.is_full() {
             self.stream.release_holds();
         }
-        self.stream.append(tail.version, std::mem::take(&mut tail.change_bytes), now_ms);
+        self.count_changes(io, tail);
         if let Some(position) = self.stream.trim(tail.version, now_ms) {
             io.shared.builder.push(Effect::Trim { position });
         }

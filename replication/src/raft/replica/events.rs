@@ -243,10 +243,13 @@ impl Replica {
             return self.deferred_reads.push(call);
         }
         if let Some(min_version) = min_version {
+            // A failed write may have resolved an intent in memory only.
+            let knows_intents =
+                !self.resident.is_corrupt && self.resident.cleared_version <= self.visible.version;
             // The token may be the version of a transaction that is only prepared here.
             let is_current = self.visible.version >= min_version
                 && reads::find_intent(&self.resident, &call.request, min_version).is_none()
-                && (!self.resident.is_corrupt || min_version.0 == 0)
+                && (knows_intents || min_version.0 == 0)
                 || planted(Bug::RaftSessionTokenIgnored);
             let is_intact = !self.is_corrupt || leader.is_none();
             // A replica that is cut off would report that nothing changes.

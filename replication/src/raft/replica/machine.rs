@@ -56,10 +56,15 @@ pub(super) fn apply(
                 if slot == Slot::HISTORY {
                     watchers.note_break();
                 }
+                if slot >= Slot::INTENTS && !std::mem::replace(&mut resident.has_transacted, true) {
+                    let key = io.key(&slot_key(tablet, Slot::HAS_TRANSACTED));
+                    writer.push(Change::Put(state, key, Bytes::new()));
+                }
                 Change::Put(state, io.key(&slot_key(tablet, slot)), item)
             }
             Effect::Clear { slot } => {
                 resident.clear(slot);
+                resident.cleared_version = batch.version;
                 Change::Delete(state, io.key(&slot_key(tablet, slot)))
             }
             Effect::Retain => {

@@ -82,7 +82,12 @@ impl Participant {
                 scheduler.locks.hold(attempt, &keys);
             }
             let holder = Holder::new(Peer { address: attempt.home, node: None }, keys, slot);
-            holders.insert(attempt, Holder { version: Some(version), ..holder });
+            // A recovery from an incomplete snapshot can leave 2 intents of one attempt.
+            if let Some(other) =
+                holders.insert(attempt, Holder { version: Some(version), ..holder })
+            {
+                scheduler.proposer.clear_later(other.slot);
+            }
         }
         Some(Participant { holders, slots: FreeSlots::new(resident, Slot::INTENTS) })
     }
