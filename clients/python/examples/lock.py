@@ -5,41 +5,18 @@ Usage: treering keyspace create ledger --engine raft
 """
 
 import asyncio
-import contextlib
 import sys
 import uuid
-from collections.abc import AsyncIterator
 
-from treering import AsyncClient, ConditionFailedError, Transaction
-
-
-@contextlib.asynccontextmanager
-async def lock(ledger: AsyncClient, key: str, owner: str) -> AsyncIterator[int]:
-    """Holds the lock of the partition `key` for up to 30 s. Yields its version."""
-    while True:
-        try:
-            version = await ledger.put_if(key, owner, sort="lock", exists=False, ttl=30)
-            break
-        except ConditionFailedError as held:
-            # Waits for a release or an expiry since the failed attempt.
-            async with ledger.watch(key, sort="lock", after=held.tablet_version) as watch:
-                async for change in watch:
-                    if change.value is None:
-                        break
-    try:
-        yield version
-    finally:
-        # The condition fails if the lock has expired, and then there is nothing to release.
-        with contextlib.suppress(ConditionFailedError):
-            await ledger.delete_if(key, sort="lock", version=version)
+from treering import AsyncClient, Transaction
 
 
 async def work(ledger: AsyncClient, key: str, name: str) -> None:
     """Runs 3 jobs, each under the lock."""
     for _ in range(3):
-        async with lock(ledger, key, name) as version:
-            # The condition fences off a worker that has paused until its lock expired.
-            job = Transaction(key).require("lock", version=version).increment("jobs")
+        async with ledger.lock(key) as lock:
+            # The guard fences off a worker that has paused until its lock expired.
+            job = lock.guard(Transaction(key).increment("jobs"))
             print(f"job {(await ledger.transact(job)).counter(0)}: {name}")
 
 

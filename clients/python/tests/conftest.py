@@ -17,6 +17,7 @@ KEYSPACES = {
     "default": "--factor 3 --tablets 2",
     "trees": "--factor 3 --tablets 4",
     "ledger": "--factor 3 --tablets 1 --engine raft",
+    "shop": "--factor 3 --tablets 2 --engine raft --keep-changes 1h --old-values",
     "single": "--factor 1 --tablets 16",
     "latest": "--factor 3 --tablets 1 --last-writer-wins",
     "regional": "--factor east=2,west=1 --tablets 2",
@@ -68,6 +69,12 @@ def trees(cluster: list[Node], connect: Callable[..., Client]) -> Client:
 def ledger(trees: Client) -> Client:
     """A raft keyspace."""
     return trees.keyspace("ledger")
+
+
+@pytest.fixture
+def shop(trees: Client) -> Client:
+    """A raft keyspace with several tablets and a change stream."""
+    return trees.keyspace("shop")
 
 
 @pytest.fixture

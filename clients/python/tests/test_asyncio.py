@@ -63,12 +63,12 @@ def test_iterator_rejects_a_second_consumer(cluster: list[Node], key: bytes) -> 
     async def main() -> None:
         async with AsyncClient(cluster[0].address, keyspace="ledger", timeout=TIMEOUT) as client:
             watch = await client.watch(key)
-            await client.write(key, [Put("a", ""), Put("b", "")])
             for iterator in [watch, client.scan(key)]:
                 first = asyncio.ensure_future(anext(iterator))
                 await asyncio.sleep(0)
                 with pytest.raises(RuntimeError, match="another thread or task"):
                     await anext(iterator)
+                await client.write(key, [Put("a", ""), Put("b", "")])
                 assert [(await first).sort, (await anext(iterator)).sort] == [b"a", b"b"]
 
     asyncio.run(main())

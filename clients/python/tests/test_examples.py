@@ -4,6 +4,7 @@ import re
 import subprocess
 import sys
 
+import pytest
 from nodes import REPOSITORY, TIMEOUT, Node
 
 
@@ -31,11 +32,14 @@ def test_lock(cluster: list[Node]) -> None:
     assert total == "total: 12"
 
 
-def test_manual(cluster: list[Node]) -> None:
-    page = (REPOSITORY / "docs" / "developing" / "python.md").read_text()
+@pytest.mark.parametrize("name", ["python.md", "examples.md"])
+def test_manual(cluster: list[Node], name: str) -> None:
+    page = (REPOSITORY / "docs" / "developing" / name).read_text()
+    for command in re.findall(r"^treering (keyspace create .*)", page, re.MULTILINE):
+        cluster[0].cli(*command.split())
     blocks = re.findall(r"^```python\n(.*?)^```", page, re.MULTILINE | re.DOTALL)
     # The other blocks name hosts and files that do not exist here.
     source = "\n".join(block for block in blocks if "example.com" not in block)
     expected = re.findall(r"print\(.*\)  # (.*)", source)
-    assert len(expected) > 10
+    assert len(expected) > 8
     assert run(source.replace("127.0.0.1:4200", cluster[0].address)) == expected

@@ -33,6 +33,8 @@ _UPLOAD_BYTES_PER_S = 32 << 10
 _SMALL_REQUEST_BYTES_MAX = 16 << 10
 # The share of the timeout that a transfer has for itself. The rest remains for another node.
 _TRANSFER_SHARE = 0.7
+# A plain call to the only node lasts longer, because a retry could only replace its connection.
+_ONLY_NODE_TIMEOUT_MAX_S = 4.0
 # Messages of grpc.health.v1, encoded here to avoid a dependency. The service name `preferred` is
 # serving while a node is ready and not impaired.
 _CHECK_PREFERRED = b"\x0a\x09preferred"
@@ -228,8 +230,11 @@ class _Execution(Generic[T]):
                 attempt.connect(self._wakeup(), deadline)
             elif is_small and not is_retry and node.is_fast(now):
                 message = attempt.message = request.prepare(attempt.timeout)
-                call = connection.channel.call
-                response = await call(request.method, message, attempt.timeout, executor.metadata)
+                timeout, call = attempt.timeout, connection.channel.call
+                if not executor.has_several_nodes:
+                    share = deadline.remaining() * _TRANSFER_SHARE
+                    timeout = max(timeout, min(share, _ONLY_NODE_TIMEOUT_MAX_S))
+                response = await call(request.method, message, timeout, executor.metadata)
                 self._accept(attempt, response)
             else:
                 self._send(attempt)
@@ -319,7 +324,7 @@ class _Execution(Generic[T]):
         was_overdue, attempt.is_overdue = attempt.is_overdue, True
         if was_overdue and failure.kind is not Kind.PERMANENT:
             # Its retry is planned already.
-            self._request.history.record(failure.with_traceback(None))
+            self._request.history.record(failure)
             return
         if not failure.is_timeout or monotonic() - attempt.started_at >= _FAILURE_THRESHOLD_S:
             node, is_write = attempt.node, self._request.is_write
@@ -329,8 +334,7 @@ class _Execution(Generic[T]):
     def _plan_retry(self, node: Node, failure: Failure) -> None:
         request, now = self._request, monotonic()
         log.debug("an attempt on %s failed: %r", node.address, failure.error)
-        # A traceback would form a reference cycle that holds the request's data.
-        request.history.record(failure.with_traceback(None))
+        request.history.record(failure)
         is_slow = failure.is_timeout and failure.kind is Kind.NO_RESPONSE
         is_down = failure.is_unreachable and not is_slow
         if self._is_local and (not is_down or request.history.may_be_applied):

@@ -25,8 +25,10 @@ CHECK_TIMEOUT_S = 1.0
 _CHECK_INTERVAL_S = 0.5
 _INITIAL_BACKOFF_S = 1.0
 _DOUBLING_COUNT_MAX = 5
-# A node counts as fast after this many responses in time, and this long after a late one.
+# A node counts as fast after this many responses, if the latest is within the busy period and none
+# was late within the slow period.
 _FAST_RESPONSE_COUNT = 16
+_BUSY_PERIOD_S = 1.0
 _SLOW_PERIOD_S = 60.0
 
 
@@ -76,15 +78,17 @@ class Node:
         self._lock = threading.Lock()
         # These need no lock, because a lost update is harmless.
         self._response_count = 0
-        self._slow_until = 0.0
+        self._slow_until = self._busy_until = 0.0
 
     def is_fast(self, now: float) -> bool:
         """Returns true if a late response is more likely due to a failure than to a slow link."""
-        return self._response_count >= _FAST_RESPONSE_COUNT and now >= self._slow_until
+        is_busy = self._response_count >= _FAST_RESPONSE_COUNT and now < self._busy_until
+        return is_busy and now >= self._slow_until
 
     def record_latency(self, *, is_late: bool, now: float) -> None:
         """Records whether a successful request took longer than a first attempt may."""
         self._response_count += 1
+        self._busy_until = now + _BUSY_PERIOD_S
         if is_late:
             self._slow_until = now + _SLOW_PERIOD_S
 
@@ -114,6 +118,8 @@ class Node:
         with self._lock:
             if failure is not None and failure.is_unreachable:
                 self.health = max(self.health, Health.SUSPECT)
+                if failure.is_timeout:
+                    self._slow_until = now + _SLOW_PERIOD_S
                 self._has_failed_write |= is_write
                 for backoff in (self._reads, self._writes):
                     backoff.start(max(backoff.failure_count, 1), now)

@@ -65,6 +65,8 @@ class History:
 
     def record(self, failure: Failure) -> None:
         """Adds a failed attempt."""
+        # Tracebacks would keep the data of the request, and the connection of its call.
+        failure.__traceback__ = failure.__context__ = None
         self.may_be_applied |= self._is_write and failure.is_outcome_unknown
         if self.failure is None or failure.kind >= self.failure.kind:
             self.failure = failure

@@ -4,6 +4,7 @@ import dataclasses
 from collections.abc import Iterable
 
 from .._arguments import Level
+from .._errors import InvalidRequestError, UnsupportedError
 from .._proto import kv_pb2 as pb
 from .._results import Committed, to_committed
 from .._writes import Transaction, to_transact_request
@@ -11,21 +12,43 @@ from . import unary
 from .retry import ConflictBackoff, Deadline, new_operation_id
 from .scope import Scope, Settings
 
+# Version 0.2.0 skips the fields that it lacks, and then rejects the request with one of these.
+_ERRORS_OF_OLD_NODES = (
+    "must set get, put, delete or increment",
+    "must set exists, version or value",
+    "the partition key has 0 bytes",
+)
+
 
 async def run(
     settings: Settings, transaction: Transaction, deadline: Deadline | None = None
 ) -> Committed:
     """Returns the result of a transaction. One that only has gets is a read."""
     message = to_transact_request(transaction, settings.keyspace)
-    is_write = any(not step.HasField("get") for step in message.steps)
     scope = await _enter(settings, message.keyspace, deadline)
-    if not message.key:
-        return to_committed(await _run_across_partitions(scope, message, is_write))
+    is_write = any(not step.HasField("get") for step in message.steps)
+    send = _run_in_partition if message.key else _run_across_partitions
+    try:
+        return to_committed(await send(scope, message, is_write))
+    except InvalidRequestError as error:
+        if not any(text in str(error) for text in _ERRORS_OF_OLD_NODES):
+            raise
+        raise UnsupportedError(
+            "transactions across partitions, ranges, touch, keep_ttl and locks require version "
+            "0.3.0; upgrade the nodes"
+        ) from error
+
+
+async def _run_in_partition(
+    scope: Scope, message: pb.TransactRequest, is_write: bool
+) -> pb.TransactResponse:
     if is_write:
         message.options.operation = new_operation_id()
     else:
         message.min_version = scope.session_token(message.key)
-    return to_committed(await unary.Call(scope, "Transact", message, is_write=is_write).run())
+    call = unary.Call(scope, "Transact", message, is_write=is_write)
+    response: pb.TransactResponse = await call.run()
+    return response
 
 
 async def _enter(settings: Settings, keyspace: str, deadline: Deadline | None) -> Scope:

@@ -1,0 +1,55 @@
+"""Change streams."""
+
+from collections.abc import Iterator
+from typing import Any
+
+import grpc
+import pytest
+from proxy import Forward, Proxy, break_after_first, reject
+
+import treering
+from treering import Client, Put
+from treering._proto import kv_pb2 as pb
+
+
+def test_scan_and_cursor_cover_every_change(shop: Client, key: bytes) -> None:
+    keys = sorted(key + b"%d" % number for number in range(20))
+    shop.put_many(dict.fromkeys([*keys, b"other"], "1"), ttl=3600)
+    segments = [list(shop.changes(prefix=key, segment=(index, 2))) for index in range(2)]
+    assert sorted(it.key for segment in segments for it in segment) == keys
+
+    scan = shop.changes(prefix=key, start="scan")
+    assert not scan.has_caught_up
+    assert sorted(it.key for it in scan if it.is_scanned and it.expires_at) == keys
+    assert scan.has_caught_up and scan.poll() == []
+    version = shop.delete(keys[0]).version
+    (change,) = shop.changes(prefix=key, cursor=scan.cursor)
+    assert (change.key, change.value, change.version) == (keys[0], None, version)
+    assert change.is_old_known and change.old.value == b"1"
+
+
+def test_broken_stream_repeats_and_omits_nothing(proxied: Client, proxy: Proxy, key: bytes) -> None:
+    def break_after_a_change(forward: Forward, context: Any) -> Iterator[bytes]:
+        for response in forward():
+            yield response
+            if pb.ChangesResponse.FromString(response).changes:
+                context.abort(grpc.StatusCode.UNAVAILABLE, "the stream broke")
+
+    shop = proxied.keyspace("shop")
+    shop.put(key, "before")
+    proxy.faults["Changes"] += [break_after_first, break_after_a_change]
+    with shop.changes(prefix=key, start="now", follow=True) as stream:
+        shop.write(key, [Put("a", ""), Put("b", "")])
+        assert next(stream).sort == b"a"
+        within = stream.cursor
+        assert next(stream).sort == b"b"
+        shop.put(key, "", sort="c")
+        assert next(stream).sort == b"c"
+    assert list(stream) == [] and len(proxy.requests["Changes"]) >= 3
+    assert [it.sort for it in shop.changes(prefix=key, cursor=within)][-2:] == [b"b", b"c"]
+
+
+def test_gap_is_a_typed_error(proxied: Client, proxy: Proxy) -> None:
+    proxy.faults["Changes"] += [break_after_first, reject("CHANGES_GAP")]
+    with pytest.raises(treering.ChangesGapError):
+        list(proxied.keyspace("shop").changes(follow=True))

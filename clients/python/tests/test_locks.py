@@ -1,0 +1,63 @@
+"""Locks: exclusion, renewal, fencing and loss."""
+
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+from nodes import TIMEOUT, wait_until
+from proxy import Proxy, hang, lose_response, reject
+
+import treering
+from treering import Client, LockLostError, Transaction
+
+
+def test_waiter_acquires_after_the_release(proxied: Client, proxy: Proxy, key: bytes) -> None:
+    ledger = proxied.keyspace("ledger")
+    second = ledger.lock(key, ttl=3600)
+    with ThreadPoolExecutor() as threads, ledger.lock(key, ttl=3600) as first:
+        assert first.token == ledger.get(key).version
+        with pytest.raises(treering.LockTimeoutError), ledger.lock(key, wait=0):
+            pass
+        with pytest.raises(RuntimeError, match="not reentrant"):
+            first.acquire()
+        waiting = threads.submit(second.acquire)
+        wait_until(lambda: proxy.requests["Watch"])
+        assert not second.is_held
+    assert waiting.result() and second.token > first.token
+    assert not first.is_held and not first.wait_lost()
+    shop, write = proxied.keyspace("shop"), Transaction(key).increment("")
+    with pytest.raises(treering.ConditionFailedError):
+        shop.transact(first.guard(write))
+    assert shop.transact(second.guard(write)).counter(0) == 1
+    proxied.close()
+    assert second.wait_lost(TIMEOUT)
+
+
+def test_lock_is_renewed_until_it_is_replaced(ledger: Client, key: bytes) -> None:
+    # A loaded machine can lose the shorter ones.
+    for ttl in [0.3, 3, 30]:
+        ledger.put(key, "a holder that has died", ttl=0.05)
+        lock = ledger.lock(key, ttl=ttl)
+        assert lock.acquire()
+        if not lock.wait_lost(1.1 * ttl):
+            break
+    assert ledger.get(key).version > lock.token
+    ledger.put(key, "another owner")
+    assert lock.wait_lost(TIMEOUT)
+    with pytest.raises(LockLostError):
+        lock.release()
+    assert ledger.get(key).text == "another owner"
+
+
+def test_holder_that_is_cut_off_notices_the_loss(proxied: Client, proxy: Proxy, key: bytes) -> None:
+    with pytest.raises(LockLostError), proxied.keyspace("ledger").lock(key, ttl=0.2) as lock:
+        proxy.faults["Transact"] += [hang] * 10
+        assert lock.wait_lost(TIMEOUT) and not lock.is_held
+        proxy.faults["Transact"].clear()
+
+
+def test_unknown_acquisition_is_withdrawn(proxied: Client, proxy: Proxy, key: bytes) -> None:
+    ledger = proxied.keyspace("ledger")
+    proxy.faults["Transact"] += [lose_response, reject("FORGOTTEN")]
+    with pytest.raises(treering.UnknownOutcomeError):
+        ledger.lock(key, ttl=3600).acquire()
+    wait_until(lambda: not ledger.get(key))
