@@ -17,6 +17,7 @@ mod settings;
 mod tablets;
 mod target;
 mod threads;
+mod transfers;
 mod workload;
 
 use clap::Parser;

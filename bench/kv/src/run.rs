@@ -7,6 +7,7 @@ use crate::report::{Histograms, Report, progress_bar};
 use crate::settings::Settings;
 use crate::target::{BoxError, Target};
 use crate::threads::Threads;
+use crate::transfers::{AccountPair, PAIR_COUNT};
 use crate::workload::{Operation, Workload};
 use bytes::Bytes;
 use hdrhistogram::Histogram;
@@ -122,6 +123,8 @@ impl Run {
     ) -> Result<(), BoxError> {
         let mut rng = Random::new((self.settings.seed << 32).wrapping_add(client));
         let mut owned = OwnedKeys::new(&self.prefix, client);
+        let mut accounts =
+            Vec::from_iter((0..PAIR_COUNT).map(|it| AccountPair::new(&self.prefix, client, it)));
         loop {
             let operation_number = self.next_operation.fetch_add(1, Ordering::Relaxed);
             if self.settings.operations.is_some_and(|count| operation_number >= count) {
@@ -142,7 +145,7 @@ impl Run {
             let record_count = self.record_count.load(Ordering::Relaxed);
             let operation =
                 self.workload.random_operation(self.zipf.as_ref(), record_count, &mut rng);
-            self.execute(&target, operation, &mut owned, &mut rng).await?;
+            self.execute(&target, operation, &mut owned, &mut accounts, &mut rng).await?;
             let latency_us = scheduled_at.elapsed().as_micros() as u64;
             histogram_of(&mut lock(&histograms), operation.name())?.record(latency_us.max(1))?;
             if client == 0 {
@@ -156,6 +159,7 @@ impl Run {
         target: &Target,
         operation: Operation,
         owned: &mut OwnedKeys,
+        accounts: &mut [AccountPair],
         rng: &mut Random,
     ) -> Result<(), BoxError> {
         let mut value = || random_value(self.settings.value_bytes, rng);
@@ -173,6 +177,7 @@ impl Run {
                 target.write(hashed_key(record), value()).await
             }
             Operation::CompareAndSet(index) => owned.compare_and_set(target, index, value()).await,
+            Operation::Transfer(index) => accounts[index as usize].transfer(target).await,
             Operation::Increment => {
                 target.keyspace()?.increment(self.counter(), 1).await?;
                 Ok(())

@@ -158,16 +158,7 @@ impl Target {
                 Ok(keyspace.put_if(key, value, expected).await?)
             }
             Target::Etcd(client) => {
-                let compare = etcd::Compare {
-                    target: etcd::compare::CompareTarget::Mod.into(),
-                    key: key.clone(),
-                    mod_revision: Some(version.unwrap_or(0) as i64),
-                };
-                let put = etcd::RequestOp { request_put: Some(etcd::PutRequest { key, value }) };
-                let request = etcd::TxnRequest { compare: vec![compare], success: vec![put] };
-                let response = client.clone().txn(request).await?.into_inner();
-                let header = response.header.filter(|_| response.succeeded);
-                Ok(header.ok_or("the condition of a compare-and-set failed")?.revision as u64)
+                put_if_unchanged(client, key.clone(), version.unwrap_or(0), [(key, value)]).await
             }
             Target::Calls(..) | Target::Redis(_) => {
                 Err("workload compare-and-set requires --target treering or --target etcd".into())
@@ -241,6 +232,23 @@ impl Target {
         }
         Ok(count)
     }
+}
+
+/// Writes `puts` to etcd in one transaction, and returns its revision. It is an error if the last
+/// write of `key` does not have `revision`, which is 0 for an absent key.
+pub(crate) async fn put_if_unchanged<const N: usize>(
+    client: &KvClient<Channel>,
+    key: Bytes,
+    revision: u64,
+    puts: [(Bytes, Bytes); N],
+) -> Result<u64, BoxError> {
+    let target = etcd::compare::CompareTarget::Mod.into();
+    let compare = vec![etcd::Compare { target, key, mod_revision: Some(revision as i64) }];
+    let put = |(key, value)| etcd::RequestOp { request_put: Some(etcd::PutRequest { key, value }) };
+    let request = etcd::TxnRequest { compare, success: puts.map(put).into() };
+    let response = client.clone().txn(request).await?.into_inner();
+    let header = response.header.filter(|_| response.succeeded);
+    Ok(header.ok_or("the condition of a transaction failed")?.revision as u64)
 }
 
 pub(crate) async fn connect_channel(node: &str) -> Result<Channel, BoxError> {

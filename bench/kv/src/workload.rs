@@ -2,6 +2,7 @@
 
 use crate::keys::{Zipf, uniform};
 use crate::ordered::OWNED_KEY_COUNT;
+use crate::transfers::PAIR_COUNT;
 use clap::ValueEnum;
 use treering_random::Random;
 
@@ -35,6 +36,8 @@ pub(crate) enum Workload {
     CompareAndSet,
     /// 100% increments of one counter, whose total is then verified; needs a raft keyspace
     Increments,
+    /// 100% uncontended transfers between 2 partitions; needs a raft keyspace or etcd
+    Transfers,
     /// One write to every tablet, regardless of --seconds and --clients
     EachTablet,
 }
@@ -56,6 +59,8 @@ pub(crate) enum Operation {
     CompareAndSet(u64),
     /// Adds 1 to the counter that all clients share.
     Increment,
+    /// Moves 1 unit within the client's own pair of accounts with this index.
+    Transfer(u64),
 }
 
 impl Operation {
@@ -69,6 +74,7 @@ impl Operation {
             Operation::ReadModifyWrite(_) => "read-modify-write",
             Operation::CompareAndSet(_) => "compare-and-set",
             Operation::Increment => "increment",
+            Operation::Transfer(_) => "transfer",
         }
     }
 }
@@ -96,6 +102,7 @@ impl Workload {
             Workload::Puts => Operation::Update(random_record(rng)),
             Workload::CompareAndSet => Operation::CompareAndSet(rng.below(OWNED_KEY_COUNT)),
             Workload::Increments => Operation::Increment,
+            Workload::Transfers => Operation::Transfer(rng.below(PAIR_COUNT)),
             Workload::A if sample < 0.5 => Operation::Update(random_record(rng)),
             Workload::B if sample < 0.05 => Operation::Update(random_record(rng)),
             Workload::D | Workload::E if sample < 0.05 => Operation::Insert,
@@ -133,6 +140,7 @@ mod tests {
             (Workload::ShortScans, "scan", 1.0),
             (Workload::CompareAndSet, "compare-and-set", 1.0),
             (Workload::Increments, "increment", 1.0),
+            (Workload::Transfers, "transfer", 1.0),
             (Workload::F, "read-modify-write", 0.5),
         ] {
             assert!((fraction_of(workload, name) - expected).abs() < 0.02, "{workload:?}");

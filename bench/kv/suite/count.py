@@ -28,6 +28,7 @@ from plan import CURRENT, GIB, VALKEY, BenchmarkError, Parameters
 from programs import KV_BENCH, find_programs, run
 from slow_clock import SlowClock
 from systems import (
+    ChangesTreering,
     RaftTreering,
     System,
     Treering,
@@ -73,6 +74,8 @@ ROWS = (
     # Far more than the memtables hold, so that the count includes flushes and compactions.
     Row("import-3", Treering, 3, "import", 1000, 1_000_000),
     Row("raft-put-3", RaftTreering, 3, "puts", operation_count=10_000),
+    Row("raft-put-changes-3", ChangesTreering, 3, "puts", operation_count=10_000),
+    Row("raft-transfer-3", RaftTreering, 3, "transfers", operation_count=5000),
     Row("raft-get-3", RaftTreering, 3, "c"),
 )
 

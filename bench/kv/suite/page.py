@@ -5,6 +5,7 @@ import textwrap
 from collections.abc import Iterable, Sequence
 
 from plan import (
+    CHANGES,
     CURRENT,
     DATA_SETS,
     FAILOVER,
@@ -25,6 +26,7 @@ from results import Entry, Origin, Quantity, Results
 NAMES = {
     CURRENT: "Treering",
     **{release: release for release in RELEASES},
+    CHANGES: "Treering with `--keep-changes`",
     "valkey": "Valkey",
     "kvrocks": "Kvrocks",
     "etcd": "etcd",
@@ -35,6 +37,7 @@ SECTIONS = {
     Setup.YCSB: "Quorum reads",
     Setup.BULK: "Bulk data",
     Setup.RAFT: "Raft",
+    Setup.STREAM: "Change stream",
 }
 COLUMNS: dict[Quantity, str] = {
     "rate": "Per second",
@@ -88,7 +91,13 @@ replicas must then be equal.
 **Raft.** For compare-and-set, each client owns 16 keys and requires the version of its last write;
 etcd gets a `Txn` on `mod_revision`. All clients increment one counter, which must end up exact.
 Failover kills the node that leads the most tablets, and includes the start and the retries of a new
-client."""
+client.
+
+**Transfers** move 1 unit between 2 accounts of one client, which are in different tablets. Each is
+one request with 1 condition and 2 writes of a few bytes. Treering tests `at_least` and increments.
+etcd tests `mod_revision` and puts balances that the client has cached, so it needs no read first.
+
+**Change stream.** A second cluster has `--keep-changes 24h`, without old values or a consumer."""
 
 # The entry that holds each measurement on each data set.
 Lines = dict[tuple[Measurement, DataSet], Entry]
@@ -144,7 +153,7 @@ def describe(origins: list[Origin]) -> str:
         f"{'Treering' if name in RELEASES else NAMES[name]} {it.versions[name]}"
         for name in NAMES
         for it in origins
-        if name != CURRENT and name in it.versions
+        if name not in (CURRENT, CHANGES) and name in it.versions
     )
     return f"Measured {period}: {origins[0].machine}. Compared: {', '.join(compared) or 'none'}."
 

@@ -9,12 +9,18 @@ GIB = 1 << 30
 CURRENT, VALKEY, KVROCKS, ETCD = "current", "valkey", "kvrocks", "etcd"
 RELEASES = ("0.2.0", "0.1.0")
 BUILDS = (CURRENT, *RELEASES)
-SYSTEMS = (*BUILDS, VALKEY, KVROCKS, ETCD)
+# The current build, with a keyspace that keeps its changes.
+CHANGES = "changes"
+SYSTEMS = (*BUILDS, CHANGES, VALKEY, KVROCKS, ETCD)
 IDLE_KEYSPACE_COUNT = 10
 
 
 class BenchmarkError(Exception):
     """A program is missing, or a server or a measurement failed."""
+
+
+def program_of(system: str) -> str:
+    return CURRENT if system == CHANGES else system
 
 
 class Setup(Enum):
@@ -25,12 +31,13 @@ class Setup(Enum):
     YCSB = "3 nodes with YCSB records"
     BULK = "3 nodes with bulk data"
     RAFT = "3 nodes with a raft keyspace"
+    STREAM = "3 nodes with a raft keyspace, with and without a change stream"
     FAILOVER = "3 nodes with a raft keyspace, of which one is killed"
     IDLE = "3 idle nodes with raft keyspaces"
 
     @property
     def uses_raft(self) -> bool:
-        return self in (Setup.RAFT, Setup.FAILOVER, Setup.IDLE)
+        return self in (Setup.RAFT, Setup.STREAM, Setup.FAILOVER, Setup.IDLE)
 
     @property
     def has_records(self) -> bool:
@@ -76,6 +83,7 @@ def size_of(setup: Setup, data_set: DataSet, scale: float, is_quick: bool) -> tu
         Setup.SINGLE: min(100_000, 10**8 // value_bytes),
         Setup.DURABLE: 10_000,
         Setup.RAFT: 10_000,
+        Setup.STREAM: 10_000,
         Setup.YCSB: int(scale * 10**9 / max(value_bytes, 1000)),
         Setup.BULK: int(scale * 2 * GIB / max(value_bytes, 1000)),
     }[setup]
@@ -105,12 +113,13 @@ JOIN = Measurement("join", "Join")
 LINEARIZABLE_READS = Measurement("linearizable", "Linearizable reads", ("--workload", "c"))
 COMPARE_AND_SET = Measurement("cas", "Compare-and-set", ("--workload", "compare-and-set"))
 INCREMENTS = Measurement("increments", "Increments of one key", ("--workload", "increments"))
+TRANSFERS = Measurement("transfers", "Two-partition transfers", ("--workload", "transfers"))
 FAILOVER = Measurement("failover", "Failover")
 IDLE = Measurement("idle", "Idle")
 # In the order in which a round takes them.
 MEASUREMENTS = (
     *(C_QUORUM, C_ONE, C_UNARY, SHORT_SCANS, E_QUORUM, READS, PUTS, LOAD, READ_ALL, RESTORE),
-    *(JOIN, INCREMENTS, COMPARE_AND_SET, LINEARIZABLE_READS, FAILOVER, IDLE),
+    *(JOIN, INCREMENTS, COMPARE_AND_SET, TRANSFERS, LINEARIZABLE_READS, FAILOVER, IDLE),
 )
 
 # A measurement on a system.
@@ -127,6 +136,8 @@ class Row:
     data_set: str
     measurements: tuple[Measurement, ...]
     peers: tuple[str, ...] = ()
+    # Whether the row measures a feature that no release has.
+    is_unreleased: bool = False
 
     def steps(self, data_set: DataSet) -> list[Step]:
         """Returns the steps of one round.
@@ -141,7 +152,8 @@ class Row:
         if self.peers and not peers:
             return []
         builds = BUILDS[:-1] if self.setup.uses_raft or RESTORE in self.measurements else BUILDS
-        systems = [*builds, *peers] if self.setup.has_records else [CURRENT]
+        has_releases = self.setup.has_records and not self.is_unreleased
+        systems = [*(builds if has_releases else [CURRENT]), *peers]
         return [(it, system) for it in self.measurements for system in systems]
 
 
@@ -158,6 +170,8 @@ ROWS = (
     Row("etcd", Setup.DURABLE, "100b", (PUTS,), (ETCD,)),
     Row("raft-puts", Setup.RAFT, "100b", (PUTS,), (ETCD,)),
     Row("raft-cas", Setup.RAFT, "100b", (COMPARE_AND_SET,), (ETCD,)),
+    Row("raft-transfers", Setup.RAFT, "100b", (TRANSFERS,), (ETCD,), is_unreleased=True),
+    Row("raft-changes", Setup.STREAM, "100b", (PUTS,), (CHANGES,), is_unreleased=True),
     Row("raft-increments", Setup.RAFT, "100b", (INCREMENTS,)),
     Row("raft-reads", Setup.RAFT, "100b", (LINEARIZABLE_READS,), (ETCD,)),
     Row("raft-failover", Setup.FAILOVER, "100b", (FAILOVER,)),

@@ -29,6 +29,7 @@ from plan import (
     Parameters,
     Row,
     Setup,
+    program_of,
     size_of,
 )
 from programs import KV_BENCH, REPOSITORY, Program, describe_commit, describe_machine, find_programs
@@ -122,8 +123,12 @@ def plan_groups(
     given = {CURRENT: arguments.current, KV_BENCH: arguments.kv_bench}
     given |= {release: getattr(arguments, f"release_{release}") for release in RELEASES}
     programs = find_programs(
-        systems, given, arguments.peers, "dev" if arguments.quick else "release"
+        {program_of(it) for it in systems},
+        given,
+        arguments.peers,
+        "dev" if arguments.quick else "release",
     )
+    programs |= {it: programs[program_of(it)] for it in systems}
     date, commit = datetime.date.today().isoformat(), describe_commit()
     machine = describe_machine(arguments.dir)
     groups: dict[tuple[Setup, DataSet], dict[Row, Entry]] = {}

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from plan import BUILDS, ETCD, KVROCKS, MIB, VALKEY, BenchmarkError, Parameters
+from plan import BUILDS, CHANGES, ETCD, KVROCKS, MIB, VALKEY, BenchmarkError, Parameters
 from programs import CORE_COUNT, ENVIRONMENT, run
 
 START_TIMEOUT_S = 120
@@ -193,6 +193,7 @@ class RaftTreering(Treering):
     """A cluster that has only keyspaces with the Raft engine. Its clients use the first."""
 
     keyspace_count = 1
+    keyspace_flags: tuple[str, ...] = ()
 
     def start(self, node_count: int) -> None:
         self.add_node()
@@ -201,7 +202,7 @@ class RaftTreering(Treering):
             self.add_node()
         self.wait_for_voters()
         for index in range(self.keyspace_count):
-            self.cli("keyspace", "create", f"raft{index}", "--engine", "raft")
+            self.cli("keyspace", "create", f"raft{index}", "--engine", "raft", *self.keyspace_flags)
 
         def has_leaders() -> bool:
             counts, total = self.leader_counts(), self.tablet_count()
@@ -227,6 +228,12 @@ class RaftTreering(Treering):
     def client_without(self, victim: int) -> Client:
         nodes = (self.address(it) for it in range(len(self.processes)) if it != victim)
         return Client(threads_title(1), ("--nodes", ",".join(nodes), "--keyspace", "raft0"))
+
+
+class ChangesTreering(RaftTreering):
+    """A cluster whose keyspace keeps its changes."""
+
+    keyspace_flags = ("--keep-changes", "24h")
 
 
 class RespServer(System):
@@ -321,7 +328,7 @@ class Etcd(System):
 
 
 KINDS: dict[str, type[System]] = {VALKEY: Valkey, KVROCKS: Kvrocks, ETCD: Etcd}
-KINDS |= dict.fromkeys(BUILDS, Treering)
+KINDS |= dict.fromkeys(BUILDS, Treering) | {CHANGES: ChangesTreering}
 
 
 @contextlib.contextmanager

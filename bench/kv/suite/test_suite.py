@@ -8,6 +8,7 @@ from pathlib import Path
 
 import page
 from plan import (
+    CHANGES,
     CURRENT,
     DATA_SETS,
     ETCD,
@@ -17,6 +18,7 @@ from plan import (
     PUTS,
     RELEASES,
     ROWS,
+    TRANSFERS,
     BenchmarkError,
     Parameters,
     Setup,
@@ -97,6 +99,11 @@ class SuiteTest(unittest.TestCase):
         samples = {(PUTS, CURRENT): ours, (PUTS, RELEASE): ours, (PUTS, ETCD): theirs}
         text = self.render_round("raft-puts", samples)
         self.assertIn("| 4,000 / 4,000 / 1,000 | 0.03 / 0.03 / **0.02** | 1 | 4 |", text)
+
+    def test_unreleased_features_are_compared_only_with_their_peers(self) -> None:
+        for row, it, peer in (("raft-transfers", TRANSFERS, ETCD), ("raft-changes", PUTS, CHANGES)):
+            text = self.render_round(row, {(it, CURRENT): Sample(1, 50), (it, peer): Sample(1, 40)})
+            self.assertIn(f"| {it.title} | `100b` | 50 / 40 | 1.25 |", text)
 
     def test_failover_and_idle_cpu_are_reported(self) -> None:
         text = self.render_round("raft-failover", {(FAILOVER, CURRENT): Sample(3.5, 256)})
