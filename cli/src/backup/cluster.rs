@@ -1,31 +1,22 @@
-//! `treering backup --cluster`: scans every tablet at a strict `QUORUM` into compressed files.
+//! `treering backup --cluster`: copies every keyspace into compressed files.
 //!
-//! The first run fixes the keyspaces and their files in a plan. A file is the unit of parallelism
-//! and of resumption, and holds one page of a scan in memory while it is written.
+//! The first run divides the keyspaces into files, and stores that plan for later runs. The raft
+//! keyspaces are copied first and together, because the cluster retains their changes meanwhile.
 
-use super::data_file::DataWriter;
-use super::manifest::{DataFile, Definition, KeyspaceFiles, Manifest, PLAN, Summary};
+use super::copier::Copier;
+use super::manifest::{Definition, KeyspaceFiles, Manifest, PLAN, Snapshot};
 use super::partial::Partial;
 use super::resume;
-use crate::base::exit::{Exit, Result};
+use super::snapshot::RaftBackup;
+use crate::base::exit::{CommandError, Result};
 use crate::base::output;
-use crate::base::system::{run_blocking, wall_ms};
+use crate::base::system::wall_ms;
 use crate::connection::Target;
-use crate::connection::cluster::{Connection, Destination, strict_quorum};
-use futures_util::stream::{self, StreamExt, TryStreamExt};
+use crate::connection::cluster::Connection;
 use indicatif::{HumanBytes, ProgressBar, ProgressFinish, ProgressStyle};
-use prost::Message;
 use serde_json::json;
-use std::cell::Cell;
 use std::path::Path;
-use treering_client::proto::scan_response::Entry;
-use treering_client::proto::{ScanRequest, StatusRequest, StatusResponse};
-use treering_client::unstable::{Pages, tablet_of, token_of};
-
-/// The number of files that are written in parallel.
-const PARALLEL_FILE_COUNT: usize = 8;
-/// The maximum number of files of a replicated keyspace. Like tablet counts, it is a power of 2.
-const FILE_COUNT_MAX: u32 = 64;
+use treering_client::proto::{StatusRequest, StatusResponse};
 
 /// Returns a progress bar on standard error, which is hidden unless that is a terminal.
 pub(crate) fn progress_bar(target: &Target, length: u64, template: &str) -> ProgressBar {
@@ -35,7 +26,7 @@ pub(crate) fn progress_bar(target: &Target, length: u64, template: &str) -> Prog
 }
 
 /// Creates or resumes a backup, and prints the result.
-pub(crate) async fn run(target: &Target, directory: &Path) -> Result<()> {
+pub(crate) async fn run(target: &Target, directory: &Path, skips_snapshot: bool) -> Result<()> {
     let partial = Partial::open(directory)?;
     let earlier_plan = partial.plan()?;
     let connection = Connection::open(target).await?;
@@ -51,26 +42,19 @@ pub(crate) async fn run(target: &Target, directory: &Path) -> Result<()> {
             (manifest, Default::default())
         }
     };
-    let (resumed_count, mut summaries) = (finished.len(), finished);
-    let pending = manifest.keyspaces.iter().flat_map(|keyspace| {
-        let files = keyspace.files.iter().filter(|file| !summaries.contains_key(&file.number));
-        files.map(|file| (&keyspace.definition, file))
-    });
-    let pending: Vec<_> = pending.collect();
-    let tablet_count = pending.iter().map(|(_, file)| file.tablets.len() as u64).sum();
+    let pending = manifest.files().filter(|(_, file)| !finished.contains_key(&file.number));
+    let tablet_count = pending.map(|(_, file)| file.tablets.len() as u64).sum();
     let template = "{wide_bar} {pos} of {len} tablets{msg}, {eta} left";
-    let copier = Copier {
-        connection: &connection,
-        directory: &partial.path,
-        progress: progress_bar(target, tablet_count, template),
-        received_bytes: Cell::new(0),
-    };
-    let copies = stream::iter(pending).map(|(definition, file)| copier.copy_file(definition, file));
-    let copied: Result<Vec<_>> = copies.buffer_unordered(PARALLEL_FILE_COUNT).try_collect().await;
-    drop(copier);
-    summaries.extend(copied.map_err(|error| {
+    let progress = progress_bar(target, tablet_count, template);
+    let mut copier = Copier::new(&connection, &partial.path, finished, progress);
+    let add_remedy = |error: CommandError| {
         error.exit.with_message(format!("{}; run the same command to resume", error.message))
-    })?);
+    };
+    let raft_backup = RaftBackup { target, copier: &mut copier, plan: &mut manifest };
+    raft_backup.run(skips_snapshot).await.map_err(add_remedy)?;
+    copier.copy(manifest.files()).await.map_err(add_remedy)?;
+    let (resumed_count, summaries) = (copier.resumed.len(), std::mem::take(&mut copier.finished));
+    drop(copier);
     // The nodes in `--node` may have failed meanwhile, which is no reason to discard the backup.
     if let Ok(status) = target.status(StatusRequest::default()).await {
         resume::check_not_recreated(&partial.path, &manifest, &status)?;
@@ -85,85 +69,16 @@ pub(crate) async fn run(target: &Target, directory: &Path) -> Result<()> {
 /// Divides the keyspaces into files.
 fn plan(connection: &Connection<'_>) -> Manifest {
     let StatusResponse { cluster, epoch, nodes, keyspaces, .. } = &connection.status;
-    let mut number = 0;
-    let keyspaces = keyspaces.iter().map(Definition::of).map(|definition| {
-        let mut file = |node, tablets| {
-            number += 1;
-            DataFile { number, node, tablets, summary: Summary::default() }
-        };
-        let count = definition.tablets;
-        if definition.is_local() {
-            let ids =
-                |is_down| nodes.iter().filter(move |it| it.is_down == is_down).map(|it| it.id);
-            let files = ids(false).map(|id| file(Some(id), 0..count)).collect();
-            return KeyspaceFiles { definition, absent_nodes: ids(true).collect(), files };
-        }
-        let step = count.div_ceil(FILE_COUNT_MAX);
-        let files = (0..count).step_by(step as usize).map(|first| file(None, first..first + step));
-        KeyspaceFiles { definition, absent_nodes: Vec::new(), files: files.collect() }
-    });
-    Manifest {
+    let mut plan = Manifest {
         cluster: cluster.clone(),
         cluster_id: connection.cluster_id,
         epoch: *epoch,
         started_ms: wall_ms(),
-        keyspaces: keyspaces.collect(),
-    }
-}
-
-/// Copies tablets from the cluster into files.
-struct Copier<'a> {
-    connection: &'a Connection<'a>,
-    directory: &'a Path,
-    progress: ProgressBar,
-    received_bytes: Cell<u64>,
-}
-
-impl Copier<'_> {
-    async fn copy_file(&self, definition: &Definition, file: &DataFile) -> Result<(u32, Summary)> {
-        let status = self.connection.status.keyspaces.iter().find(|it| it.name == definition.name);
-        let path = self.directory.join(file.name());
-        let mut writer = run_blocking(move || DataWriter::create(&path)).await?;
-        for tablet in file.tablets.clone() {
-            let replicas = status.and_then(|keyspace| keyspace.tablets.get(tablet as usize));
-            let replicas = Destination::Prefer(replicas.map_or(&[], |it| &it.members));
-            let destination = file.node.map_or(replicas, Destination::Only);
-            writer = self.copy_tablet(definition, tablet, destination, writer).await?;
-            self.progress.inc(1);
-        }
-        Ok((file.number, run_blocking(|| writer.finish()).await?))
-    }
-
-    /// Appends a tablet's entries.
-    async fn copy_tablet(
-        &self,
-        definition: &Definition,
-        tablet: u32,
-        destination: Destination<'_>,
-        mut writer: DataWriter,
-    ) -> Result<DataWriter> {
-        let (keyspace, options) = (definition.name.clone(), strict_quorum());
-        let scan = ScanRequest { keyspace, tablet: Some(tablet), options, ..Default::default() };
-        let mut pages = Pages::new(self.connection.failover(&definition.name, destination), scan);
-        let explain = |error| destination.explain(&definition.name, error);
-        while let Some(page) = pages.next().await.map_err(explain)? {
-            let (entries, count) = (page.entries, definition.tablets as usize);
-            if entries.iter().any(|it| tablet_of(token_of(&it.key), count) != tablet as usize) {
-                return Err(Exit::Failed.with_message(format!(
-                    "a scan of tablet {tablet} of keyspace {:?} returned a key of another tablet, \
-                     so the keyspace was recreated during the backup",
-                    definition.name
-                )));
-            }
-            if !entries.is_empty() {
-                let bytes: usize = entries.iter().map(Entry::encoded_len).sum();
-                self.received_bytes.set(self.received_bytes.get() + bytes as u64);
-                self.progress.set_message(format!(", {}", HumanBytes(self.received_bytes.get())));
-                writer = run_blocking(|| writer.append(entries).map(|()| writer)).await?;
-            }
-        }
-        Ok(writer)
-    }
+        snapshot: None,
+        keyspaces: Vec::new(),
+    };
+    keyspaces.iter().for_each(|keyspace| plan.add_keyspace(Definition::of(keyspace), nodes));
+    plan
 }
 
 fn report(target: &Target, directory: &Path, manifest: &Manifest, resumed: usize) -> Result<()> {
@@ -179,8 +94,12 @@ fn report(target: &Target, directory: &Path, manifest: &Manifest, resumed: usize
         let count: u64 = files.iter().map(|file| file.summary.entries).sum();
         entries += count;
         bytes += files.iter().map(|file| file.summary.bytes).sum::<u64>();
-        keyspaces
-            .push(json!({"name": definition.name, "entries": count, "absent_nodes": absent_nodes}));
+        keyspaces.push(json!({
+            "name": definition.name,
+            "entries": count,
+            "absent_nodes": absent_nodes,
+            "is_snapshot": definition.is_raft() && manifest.snapshot == Some(Snapshot::Complete),
+        }));
     }
     let path = directory.display().to_string();
     if target.json {

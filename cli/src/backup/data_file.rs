@@ -40,7 +40,7 @@ impl DataWriter {
         create().map_err(CommandError::file(path))
     }
 
-    pub(super) fn append(&mut self, entries: Vec<Entry>) -> Result<()> {
+    pub(super) fn append(&mut self, entries: impl IntoIterator<Item = Entry>) -> Result<()> {
         for entry in entries {
             write_entry(&mut self.encoder, entry).map_err(CommandError::file(&self.path))?;
             self.entry_count += 1;
@@ -104,7 +104,7 @@ pub(super) fn write_entry(output: &mut impl Write, entry: Entry) -> io::Result<(
     output.write_all(&encoded)
 }
 
-fn read_entry(input: &mut impl BufRead) -> io::Result<Option<Entry>> {
+pub(super) fn read_entry(input: &mut impl BufRead) -> io::Result<Option<Entry>> {
     if input.fill_buf()?.is_empty() {
         return Ok(None);
     }

@@ -7,13 +7,14 @@
 
 use super::sync_directory;
 use crate::base::exit::{CommandError, Exit, Result};
+use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::fs::File;
 use std::io::{ErrorKind, Read, Write};
 use std::path::Path;
-use treering_client::proto::KeyspaceStatus;
+use treering_client::proto::{ChangeRetention, KeyspaceStatus, NodeStatus};
 
 /// The manifest of a complete backup.
 pub(crate) const MANIFEST: &str = "MANIFEST";
@@ -25,6 +26,11 @@ const TITLE: &str = "treering cluster backup ";
 const VERSION: &str = "1";
 /// Enough for the largest number of keyspaces, all with the `local` engine, on the most nodes.
 const MANIFEST_BYTES_MAX: u64 = 128 << 20;
+/// The maximum number of files of a replicated keyspace. Like tablet counts, it is a power of 2.
+const FILE_COUNT_MAX: u32 = 64;
+
+/// The summaries of data files, by file number.
+pub(super) type Summaries = BTreeMap<u32, Summary>;
 
 #[derive(Debug, Deserialize, Serialize)]
 pub(crate) struct Manifest {
@@ -34,7 +40,28 @@ pub(crate) struct Manifest {
     pub(crate) epoch: u64,
     /// When the first run began, in milliseconds since the Unix epoch.
     pub(crate) started_ms: u64,
+    /// `None` without raft keyspaces, and in the backups of version 0.2.0.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) snapshot: Option<Snapshot>,
     pub(crate) keyspaces: Vec<KeyspaceFiles>,
+}
+
+/// Whether the files of the raft keyspaces form a snapshot.
+#[derive(Debug, Deserialize, Eq, PartialEq, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Snapshot {
+    /// They will once the changes are merged. Only a plan has this state.
+    Held(Hold),
+    Complete,
+    Skipped,
+}
+
+/// A lease on the changes of the raft keyspaces.
+#[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
+pub(crate) struct Hold {
+    pub(super) id: u64,
+    /// By keyspace, a position in its change stream from before its scan.
+    pub(super) cursors: BTreeMap<String, Bytes>,
 }
 
 #[derive(Debug, Deserialize, Serialize)]
@@ -60,6 +87,28 @@ pub struct Definition {
     pub tablets: u32,
     pub last_writer_wins: bool,
     pub sloppy: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub change_retention: Option<Retention>,
+}
+
+/// The settings of a keyspace's change stream.
+#[derive(Clone, Copy, Debug, Deserialize, Eq, PartialEq, Serialize)]
+pub struct Retention {
+    pub(crate) keep_ms: u64,
+    pub(crate) bytes_max: u64,
+    pub(crate) old_values: bool,
+}
+
+impl Retention {
+    /// Creates the settings from their fields.
+    pub fn new(keep_ms: u64, bytes_max: u64, old_values: bool) -> Retention {
+        Retention { keep_ms, bytes_max, old_values }
+    }
+
+    pub(crate) fn to_proto(self) -> ChangeRetention {
+        let Retention { keep_ms, bytes_max, old_values } = self;
+        ChangeRetention { keep_ms, bytes_max, old_values }
+    }
 }
 
 /// A file with the entries of consecutive tablets.
@@ -93,6 +142,9 @@ impl Definition {
             tablets: status.tablets.len() as u32,
             last_writer_wins: status.last_writer_wins,
             sloppy: status.sloppy,
+            change_retention: status
+                .change_retention
+                .map(|it| Retention::new(it.keep_ms, it.bytes_max, it.old_values)),
         }
     }
 
@@ -144,6 +196,38 @@ fn trailer(body: &[u8]) -> String {
 }
 
 impl Manifest {
+    /// Adds a keyspace to a plan, and divides it into files.
+    pub(super) fn add_keyspace(&mut self, definition: Definition, nodes: &[NodeStatus]) {
+        let mut number = self.files().next_back().map_or(0, |(_, file)| file.number);
+        let mut file = |node, tablets| {
+            number += 1;
+            DataFile { number, node, tablets, summary: Summary::default() }
+        };
+        let count = definition.tablets;
+        let (files, absent_nodes) = if definition.is_local() {
+            let ids =
+                |is_down| nodes.iter().filter(move |it| it.is_down == is_down).map(|it| it.id);
+            (ids(false).map(|id| file(Some(id), 0..count)).collect(), ids(true).collect())
+        } else {
+            let step = count.div_ceil(FILE_COUNT_MAX);
+            let firsts = (0..count).step_by(step as usize);
+            (firsts.map(|first| file(None, first..first + step)).collect(), Vec::new())
+        };
+        self.keyspaces.push(KeyspaceFiles { definition, absent_nodes, files });
+    }
+
+    pub(super) fn files(&self) -> impl DoubleEndedIterator<Item = (&Definition, &DataFile)> {
+        self.keyspaces.iter().flat_map(|it| it.files.iter().map(|file| (&it.definition, file)))
+    }
+
+    pub(super) fn raft_files(&self) -> impl Iterator<Item = (&Definition, &DataFile)> {
+        self.files().filter(|(definition, _)| definition.is_raft())
+    }
+
+    pub(super) fn raft_keyspaces(&self) -> impl Iterator<Item = &KeyspaceFiles> {
+        self.keyspaces.iter().filter(|keyspace| keyspace.definition.is_raft())
+    }
+
     /// Reads and verifies a manifest.
     pub(crate) fn read(path: &Path) -> Result<Manifest> {
         let (mut file, size) = open(path)?;

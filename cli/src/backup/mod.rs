@@ -1,21 +1,52 @@
 //! `treering backup`: a copy of one node's files, or with `--cluster` of the entries of a cluster.
 
 pub(crate) mod cluster;
+mod copier;
 pub(crate) mod data_file;
 #[cfg(feature = "fuzz")]
 pub(crate) mod fuzz;
+mod hold;
 pub(crate) mod manifest;
+mod merge;
 pub(crate) mod node;
 mod partial;
 mod resume;
+mod snapshot;
+mod versions;
 
 use crate::base::exit::{CommandError, Exit, Result};
+use crate::connection::Target;
+use clap::Args;
 use std::fs::File;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 /// The file of a node's database that names its manifest.
 pub(crate) const CURRENT: &str = "CURRENT";
+
+#[derive(Args, Debug)]
+pub(crate) struct Backup {
+    #[command(flatten)]
+    target: Target,
+    /// Destination, which must not exist. It appears once the backup is complete and synced
+    directory: PathBuf,
+    /// Back up the data of the whole cluster instead of one node
+    #[arg(long)]
+    cluster: bool,
+    /// Only scan the raft keyspaces, so that the backup may hold a part of a transaction
+    #[arg(long, requires = "cluster")]
+    no_snapshot: bool,
+}
+
+impl Backup {
+    /// Runs the command and prints its result.
+    pub(crate) async fn run(self) -> Result<()> {
+        match self.cluster {
+            true => cluster::run(&self.target, &self.directory, self.no_snapshot).await,
+            false => node::run(&self.target, &self.directory).await,
+        }
+    }
+}
 
 fn sync_directory(path: &Path) -> Result<()> {
     File::open(path).and_then(|directory| directory.sync_all()).map_err(CommandError::file(path))

@@ -1,11 +1,10 @@
 //! Decides whether an interrupted cluster backup can continue, and which of its files are finished.
 
 use super::data_file;
-use super::manifest::{Definition, KeyspaceFiles, Manifest, Summary};
+use super::manifest::{Definition, KeyspaceFiles, Manifest, Summaries};
 use crate::base::exit::{CommandError, Exit, Result};
 use crate::base::system::run_blocking;
 use crate::connection::cluster::Connection;
-use std::collections::BTreeMap;
 use std::path::Path;
 use treering_client::proto::StatusResponse;
 
@@ -39,7 +38,7 @@ pub(super) async fn finished_files(
     connection: &Connection<'_>,
     directory: &Path,
     plan: &Manifest,
-) -> Result<BTreeMap<u32, Summary>> {
+) -> Result<Summaries> {
     let status = &connection.status;
     if plan.cluster_id != connection.cluster_id {
         return Err(refuse(
@@ -48,7 +47,7 @@ pub(super) async fn finished_files(
         ));
     }
     check_not_recreated(directory, plan, status)?;
-    let mut finished = BTreeMap::new();
+    let mut finished = Summaries::new();
     for KeyspaceFiles { definition, files, .. } in &plan.keyspaces {
         let name = &definition.name;
         let Some(current) = status.keyspaces.iter().find(|it| it.name == *name) else {
@@ -70,7 +69,7 @@ pub(super) async fn finished_files(
 /// Removes the unfinished files of `local` keyspaces whose node is down or was removed.
 pub(super) fn omit_absent_nodes(
     plan: &mut Manifest,
-    finished: &BTreeMap<u32, Summary>,
+    finished: &Summaries,
     status: &StatusResponse,
 ) {
     let is_absent = |id: &u64| status.nodes.iter().all(|node| node.id != *id || node.is_down);

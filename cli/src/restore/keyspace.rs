@@ -3,14 +3,20 @@
 
 use super::Findings;
 use super::source::Contents;
-use crate::backup::manifest::Definition;
+use crate::backup::manifest::{Definition, Retention};
+use crate::base::duration::format_duration;
 use crate::base::exit::{Exit, Result};
+use crate::base::output;
 use crate::connection::cluster::{Connection, Destination, strict_quorum};
 use crate::connection::target::admin_client;
 use crate::connection::{Effect, Target};
+use indicatif::HumanBytes;
 use std::collections::HashMap;
+use tonic::Code;
+use treering_client::proto::change_admin_client::ChangeAdminClient;
 use treering_client::proto::{
-    CreateKeyspaceRequest, ScanRequest, SetFactorRequest, StatusResponse,
+    CreateKeyspaceRequest, CreateKeyspaceWithChangesRequest, ScanRequest, SetFactorRequest,
+    StatusResponse,
 };
 use treering_client::unstable::Pages;
 
@@ -20,7 +26,7 @@ type Factor = (u32, HashMap<String, u32>);
 /// The metadata change that prepares a keyspace.
 #[derive(Debug)]
 enum Change {
-    Create(CreateKeyspaceRequest),
+    Create(CreateKeyspaceRequest, Option<Retention>),
     SetFactor(SetFactorRequest),
     None,
 }
@@ -45,6 +51,15 @@ fn format_factor((replicas, datacenters): &Factor) -> String {
         datacenters.iter().map(|(name, count)| format!("{name}={count}")).collect();
     parts.sort();
     if parts.is_empty() { replicas.to_string() } else { parts.join(",") }
+}
+
+fn format_retention(retention: Option<Retention>) -> String {
+    let Some(Retention { keep_ms, bytes_max, old_values }) = retention else {
+        return "change stream turned off".to_owned();
+    };
+    let (time, size) = (format_duration(keep_ms / 1000), HumanBytes(bytes_max));
+    let note = if old_values { " with old values" } else { "" };
+    format!("change retention of {time} and {size}{note}")
 }
 
 /// Lowers a factor to the number of nodes. It becomes a total if the cluster lacks a datacenter.
@@ -117,13 +132,58 @@ fn check_existing(
         let factor =
             keeps_factor.then(|| format!("replication factor {}", format_factor(&factor_of(it))));
         let quorums = if it.sloppy { "sloppy quorums" } else { "strict quorums" };
-        [factor.unwrap_or_default(), format!("{} tablets", it.tablets), quorums.to_owned()]
+        [
+            factor.unwrap_or_default(),
+            format!("{} tablets", it.tablets),
+            quorums.to_owned(),
+            format_retention(it.change_retention),
+        ]
     };
     for (kept, stored) in settings(existing).iter().zip(&settings(stored)).filter(|it| it.0 != it.1)
     {
         findings.warnings.push(format!(
             "keyspace {name:?} exists and keeps its {kept}; the backup has {stored}"
         ));
+    }
+    Ok(())
+}
+
+/// Creates a keyspace, with its change stream if the cluster supports that.
+async fn create(
+    target: &Target,
+    keyspace: &CreateKeyspaceRequest,
+    retention: Option<Retention>,
+    findings: &mut Findings,
+) -> Result<()> {
+    if let Some(retention) = retention.map(Retention::to_proto) {
+        let request = CreateKeyspaceWithChangesRequest {
+            keyspace: Some(keyspace.clone()),
+            retention: Some(retention),
+        };
+        let send = async |channel, request| match ChangeAdminClient::new(channel)
+            .create_keyspace_with_changes(request)
+            .await
+        {
+            Err(it) if matches!(it.code(), Code::Unimplemented | Code::FailedPrecondition) => {
+                Ok(false)
+            }
+            created => created.map(|_| true),
+        };
+        if target.call(Effect::Change, request, send).await? {
+            return Ok(());
+        }
+    }
+    let send = async |channel, request| admin_client(channel).create_keyspace(request).await;
+    target.call(Effect::Change, keyspace.clone(), send).await?;
+    if retention.is_some() {
+        let warning = format!(
+            "keyspace {:?} does not get its {}, which requires every node to run a version later \
+             than 0.2.0",
+            keyspace.name,
+            format_retention(retention)
+        );
+        output::print_stderr(&format!("warning: {warning}"));
+        findings.warnings.push(warning);
     }
     Ok(())
 }
@@ -160,15 +220,18 @@ impl Plan {
                     ));
                 }
                 let (replicas, datacenters) = factor.unwrap_or(fitted);
-                Change::Create(CreateKeyspaceRequest {
-                    name: name.clone(),
-                    replicas,
-                    datacenters,
-                    engine: stored.engine.clone(),
-                    tablets: stored.tablets,
-                    last_writer_wins: stored.last_writer_wins,
-                    sloppy: stored.sloppy,
-                })
+                Change::Create(
+                    CreateKeyspaceRequest {
+                        name: name.clone(),
+                        replicas,
+                        datacenters,
+                        engine: stored.engine.clone(),
+                        tablets: stored.tablets,
+                        last_writer_wins: stored.last_writer_wins,
+                        sloppy: stored.sloppy,
+                    },
+                    stored.change_retention,
+                )
             }
         };
         let parts = assign_nodes(contents, status, findings);
@@ -177,7 +240,7 @@ impl Plan {
 
     /// Fails if the keyspace has an entry where the restore would write.
     pub(super) async fn require_empty(&self, connection: &Connection<'_>) -> Result<()> {
-        if matches!(self.change, Change::Create(_)) {
+        if matches!(self.change, Change::Create(..)) {
             return Ok(());
         }
         let (keyspace, options) = (self.name.clone(), strict_quorum());
@@ -203,11 +266,10 @@ impl Plan {
     }
 
     /// Creates the keyspace or sets its replication factor, if necessary.
-    pub(super) async fn apply(&self, target: &Target) -> Result<()> {
+    pub(super) async fn apply(&self, target: &Target, findings: &mut Findings) -> Result<()> {
         let result = match &self.change {
-            Change::Create(create) => {
-                let send = async |channel, it| admin_client(channel).create_keyspace(it).await;
-                target.call(Effect::Change, create.clone(), send).await.map(drop)
+            Change::Create(request, retention) => {
+                create(target, request, *retention, findings).await
             }
             Change::SetFactor(set_factor) => {
                 let send = async |channel, it| admin_client(channel).set_factor(it).await;

@@ -9,7 +9,7 @@ mod keyspace;
 mod source;
 mod writer;
 
-pub use crate::backup::manifest::Definition;
+pub use crate::backup::manifest::{Definition, Retention};
 pub use source::{Contents, OpenNodeBackups, Source, Visitor};
 
 use crate::backup::cluster::progress_bar;
@@ -67,6 +67,7 @@ pub(crate) struct Restore {
     #[arg(long, conflicts_with = "overwrite")]
     merge: bool,
     /// Continue although some data cannot be restored, such as tablets that are in no node backup
+    /// or the rest of a transaction
     #[arg(long)]
     accept_loss: bool,
 }
@@ -113,7 +114,7 @@ impl Restore {
         let verified = self.verify(&source, &keyspaces, &mut findings).await?;
         self.accept(&findings)?;
         for plan in &plans {
-            plan.apply(&self.target).await?;
+            plan.apply(&self.target, &mut findings).await?;
         }
         let bytes = verified.iter().map(|counts| counts.bytes).sum();
         let template = "{wide_bar} {bytes} of {total_bytes}, {eta} left";

@@ -1,7 +1,7 @@
 //! The input of a restore: a cluster backup or a set of node backups, behind one interface.
 
 use super::Findings;
-use crate::backup::manifest::{Definition, KeyspaceFiles, MANIFEST, Manifest, PLAN};
+use crate::backup::manifest::{Definition, KeyspaceFiles, MANIFEST, Manifest, PLAN, Snapshot};
 use crate::backup::{CURRENT, data_file};
 use crate::base::exit::{CommandError, Exit, Result};
 use crate::base::limits::{SIBLING_COUNT_MAX, VALUE_BYTES_MAX};
@@ -46,6 +46,10 @@ pub struct Contents {
     pub missing_tablets: Vec<u32>,
     /// Other tablets of which it has only a minority of the replicas.
     pub minority_tablets: Vec<u32>,
+    /// Node backups may hold only a part of a transaction across partitions.
+    pub may_divide_transaction: bool,
+    /// A cluster backup has only scanned this raft keyspace.
+    lacks_snapshot: bool,
 }
 
 impl Contents {
@@ -57,6 +61,8 @@ impl Contents {
             absent_nodes: Vec::new(),
             missing_tablets: Vec::new(),
             minority_tablets: Vec::new(),
+            may_divide_transaction: false,
+            lacks_snapshot: false,
         }
     }
 
@@ -74,6 +80,19 @@ impl Contents {
             findings
                 .losses
                 .push(format!("no backup covers {tablets}; the backups of more nodes are needed"));
+        }
+        if self.may_divide_transaction {
+            findings.losses.push(format!(
+                "the node backups are not known to be from one moment, and may hold only a part of \
+                 a transaction of keyspace {name:?}; use a cluster backup (`treering backup \
+                 --cluster`), or the data directories of all nodes after they have stopped"
+            ));
+        }
+        if self.lacks_snapshot {
+            findings.warnings.push(format!(
+                "the backup of keyspace {name:?} is not a snapshot, and may hold a part of a \
+                 transaction"
+            ));
         }
         if !self.minority_tablets.is_empty() {
             findings.warnings.push(format!(
@@ -218,6 +237,8 @@ impl Source for ClusterBackup {
             let mut contents = Contents::new(definition.clone());
             let of_nodes = files.iter().filter(|it| it.node.is_some() && it.summary.entries > 0);
             contents.parts.extend(of_nodes.map(|file| file.node));
+            contents.lacks_snapshot =
+                definition.is_raft() && self.manifest.snapshot == Some(Snapshot::Skipped);
             Contents { absent_nodes: absent_nodes.clone(), ..contents }
         };
         Ok(self.manifest.keyspaces.iter().map(describe).collect())

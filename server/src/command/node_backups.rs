@@ -1,21 +1,24 @@
 //! A set of node backups as the source of a restore. The databases are opened read-only, and
 //! [`offline::merge`] combines their records. A tablet of a raft keyspace comes from one of them.
 
+use crate::base::clock::Clock;
 use crate::base::wire::v1::Value;
 use crate::base::wire::v1::scan_response::Entry;
+use crate::meta::StoredMeta;
+use crate::node::backup::checkpoint;
 use crate::node::identity::{self, Identity};
 use std::collections::BTreeSet;
 use std::fmt::Display;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use treering_cli::base::exit::{CommandError, Exit, Result};
-use treering_cli::restore::{Contents, Definition, Source, Visitor};
+use treering_cli::restore::{Contents, Definition, Retention, Source, Visitor};
 use treering_lsm::{Db, Options};
 use treering_replication::base::ids::{KeyspaceId, NodeId, TabletId};
-use treering_replication::cluster::{Cluster, Keyspace, Settings};
+use treering_replication::cluster::{Cluster, Keyspace};
 use treering_replication::placement::ReplicationFactor;
 use treering_replication::quorum::offline::{self, NodeStore, ReadError};
-use treering_replication::raft::offline::StoredReplica;
+use treering_replication::raft::offline::{StoredReplica, Transactions};
 use treering_replication::storage::Key;
 use treering_replication::version::Conflict;
 
@@ -27,12 +30,15 @@ struct NodeBackup {
     cluster: Cluster,
     /// False if the set has a later backup of the same node.
     is_latest: bool,
+    /// It has what the node stored before this time: 0 if unknown, and `u64::MAX` for everything.
+    complete_until_us: u64,
 }
 
 struct NodeBackups {
     backups: Vec<NodeBackup>,
     /// The newest cluster state in any backup.
     cluster: Cluster,
+    transactions: Transactions,
 }
 
 fn unreadable(cause: impl Display) -> CommandError {
@@ -63,7 +69,15 @@ impl NodeBackup {
         let (identity, _) = stored.ok_or_else(|| failed(&"it belongs to no cluster"))?;
         let store = NodeStore::new(db.clone(), path.display().to_string());
         let cluster = store.cluster().map_err(unreadable)?;
-        Ok(NodeBackup { path: path.to_owned(), db, store, identity, cluster, is_latest: false })
+        Ok(NodeBackup {
+            path: path.to_owned(),
+            db,
+            store,
+            identity,
+            cluster,
+            is_latest: false,
+            complete_until_us: 0,
+        })
     }
 }
 
@@ -85,7 +99,31 @@ impl NodeBackups {
         let mut nodes = BTreeSet::new();
         backups.iter_mut().for_each(|it| it.is_latest = nodes.insert(it.identity.node));
         let newest = backups.iter().map(|it| &it.cluster).max_by_key(|cluster| cluster.epoch());
-        Ok(NodeBackups { cluster: newest.cloned().unwrap_or_default(), backups })
+        let cluster = newest.cloned().unwrap_or_default();
+        let mut set = NodeBackups { backups, cluster, transactions: Transactions::default() };
+        if set.cluster.has_extended_raft() {
+            set.date_backups()?;
+        }
+        // A log can have transactions before its node has stored the state that allows them.
+        let compared = Transactions::compare(&set.cluster, |id, it| set.raft_replica(id, it));
+        set.transactions = compared.map_err(unreadable)?;
+        Ok(set)
+    }
+
+    /// Determines how recent each backup is. One without a marker is the final state of its node,
+    /// unless another has seen that node make further progress.
+    fn date_backups(&mut self) -> Result<()> {
+        let load = |NodeBackup { db, path, .. }: &NodeBackup| {
+            let marks = StoredMeta::load(db, Clock::start()).map(|stored| stored.marks);
+            marks.map_err(|error| unreadable(format!("{}: {error}", path.display())))
+        };
+        let marks = self.backups.iter().map(load).collect::<Result<Vec<_>>>()?;
+        for (backup, own) in self.backups.iter_mut().zip(&marks) {
+            let is_stale = marks.iter().any(|it| own.lacks(it.of(backup.identity.node).as_ref()));
+            let unmarked_us = if is_stale || !backup.is_latest { 0 } else { u64::MAX };
+            backup.complete_until_us = checkpoint::started_us(&backup.path).unwrap_or(unmarked_us);
+        }
+        Ok(())
     }
 
     fn latest(&self) -> impl Iterator<Item = &NodeBackup> {
@@ -141,24 +179,39 @@ impl NodeBackups {
         Ok(contents)
     }
 
-    /// Returns the best replica of a raft tablet, or `None` if no backup has a complete one.
-    fn raft_replica(&self, id: KeyspaceId, tablet: TabletId) -> Result<Option<StoredReplica<'_>>> {
-        let mut best = None;
+    /// Returns the best replica of a raft tablet, or `None` if no backup has a complete one. It has
+    /// every entry that was committed before the time that is returned with it.
+    fn raft_replica(
+        &self,
+        id: KeyspaceId,
+        tablet: TabletId,
+    ) -> std::result::Result<Option<(StoredReplica<'_>, u64)>, ReadError> {
+        let Ok(keyspace) = self.cluster.keyspace(id) else { return Ok(None) };
+        let voters = keyspace.tablet(tablet).members().read;
+        let (mut best, mut times_us) = (None, vec![0; voters.len()]);
         for backup in &self.backups {
-            let replica = StoredReplica::open(&backup.store, id, tablet).map_err(unreadable)?;
-            best = StoredReplica::most_recent(best.into_iter().chain(replica));
+            let Some(replica) = StoredReplica::open(&backup.store, id, tablet)? else { continue };
+            best = StoredReplica::most_recent(best.into_iter().chain([replica]));
+            if let Some(index) = voters.iter().position(|node| *node == backup.identity.node) {
+                times_us[index] = backup.complete_until_us.max(times_us[index]);
+            }
         }
-        Ok(best)
+        // The later half of the replicas includes one of every majority.
+        times_us.sort_unstable();
+        Ok(best.map(|replica| (replica, times_us.get(voters.len() / 2).copied().unwrap_or(0))))
     }
 }
 
-fn definition(settings: &Settings) -> Definition {
+fn definition(keyspace: &Keyspace) -> Definition {
+    let (settings, retention) = (keyspace.settings(), keyspace.change_retention());
     let mut definition = Definition::default();
     definition.name = settings.name.clone();
     definition.sloppy = settings.engine == treering_replication::quorum::SLOPPY_QUORUM;
     definition.engine = if definition.sloppy { "quorum" } else { &settings.engine }.to_owned();
     definition.tablets = settings.tablets.count();
     definition.last_writer_wins = settings.conflict == Conflict::LastWriterWins;
+    definition.change_retention =
+        retention.map(|it| Retention::new(it.keep_ms, it.bytes_max, it.has_old_values));
     match &settings.factor {
         ReplicationFactor::Total(count) => definition.replicas = u32::from(*count),
         ReplicationFactor::PerDatacenter(counts) => {
@@ -178,7 +231,8 @@ fn entry(key: &Key, values: Vec<Value>) -> Entry {
 impl Source for NodeBackups {
     fn keyspaces(&self) -> Result<Vec<Contents>> {
         let describe = |(id, keyspace): (KeyspaceId, &Keyspace)| {
-            let contents = Contents::new(definition(keyspace.settings()));
+            let mut contents = Contents::new(definition(keyspace));
+            contents.may_divide_transaction = self.transactions.may_be_divided(id);
             match contents.definition.is_local() {
                 true => self.describe_local(id, contents),
                 false => self.describe_coverage(id, keyspace, contents),
@@ -205,7 +259,11 @@ impl Source for NodeBackups {
         if settings.uses_consensus() {
             return settings.tablets.all().try_for_each(|tablet| {
                 // A missing tablet has been reported as a loss.
-                let Some(replica) = self.raft_replica(id, tablet)? else { return Ok(()) };
+                let Some((mut replica, _)) = self.raft_replica(id, tablet).map_err(unreadable)?
+                else {
+                    return Ok(());
+                };
+                self.transactions.complete(&mut replica);
                 let read = replica.read(settings.tablets, |key, stored| {
                     let (value, expires_ms) = (stored.value, stored.expires.unwrap_or(0));
                     visit(entry(&key, vec![Value { value, expires_ms, ..Value::default() }]))

@@ -11,8 +11,9 @@
 use crate::base::directory::create_private;
 use crate::base::error::{Error, Result};
 use std::fs::File;
-use std::io::Write;
+use std::io::{Read, Write};
 use std::path::Path;
+use std::time::{SystemTime, UNIX_EPOCH};
 use treering_lsm::Db;
 
 // Former names, kept so that existing programs still compile.
@@ -22,6 +23,8 @@ pub use self::{create as make, create_atomically as make_whole};
 pub(crate) const MARKER_FILE: &str = "COPY";
 const MARKER_TEXT: &str = "This is a copy of one node of a multi-node cluster. `treering serve` \
     refuses to start from this directory while this file exists.\n";
+/// Starts the line of the marker with the time before the copy, which a restore relies on.
+const TIME_LABEL: &str = "started_us: ";
 
 /// Creates a durable checkpoint in `directory`, and adds the marker file unless `is_alone`, which
 /// means a single-node cluster. A crash can leave the checkpoint without its marker.
@@ -31,6 +34,7 @@ const MARKER_TEXT: &str = "This is a copy of one node of a multi-node cluster. `
 /// created, or if the marker cannot be written, in which case the checkpoint is removed.
 pub fn create(db: &Db, directory: &Path, is_alone: bool) -> Result<()> {
     create_private(directory).map_err(Error::file(directory))?;
+    let started_us = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_micros();
     db.checkpoint(directory).map_err(|error| {
         // This only removes an empty directory, and the checkpoint's error matters more.
         let _ = std::fs::remove_dir(directory);
@@ -39,7 +43,9 @@ pub fn create(db: &Db, directory: &Path, is_alone: bool) -> Result<()> {
     if is_alone {
         return Ok(());
     }
-    write_marker(directory).map_err(Error::file(directory)).inspect_err(|_| discard(directory))
+    write_marker_text(directory, &format!("{MARKER_TEXT}{TIME_LABEL}{started_us}\n"))
+        .map_err(Error::file(directory))
+        .inspect_err(|_| discard(directory))
 }
 
 /// Like [`create`], but builds the checkpoint in `DIRECTORY.partial` and then renames it. A crash
@@ -76,10 +82,25 @@ fn discard(directory: &Path) {
 }
 
 pub(crate) fn write_marker(directory: &Path) -> std::io::Result<()> {
+    write_marker_text(directory, MARKER_TEXT)
+}
+
+fn write_marker_text(directory: &Path, text: &str) -> std::io::Result<()> {
     let mut file = File::create(directory.join(MARKER_FILE))?;
-    file.write_all(MARKER_TEXT.as_bytes())?;
+    file.write_all(text.as_bytes())?;
     file.sync_all()?;
     File::open(directory)?.sync_all()
+}
+
+/// Returns when a copy was started, in microseconds since the Unix epoch, or 0 if that is unknown.
+/// Returns `None` if the directory has no marker.
+pub(crate) fn started_us(directory: &Path) -> Option<u64> {
+    let path = directory.join(MARKER_FILE);
+    let read = || {
+        let text = std::io::read_to_string(File::open(&path).ok()?.take(4096)).ok()?;
+        text.lines().find_map(|line| line.strip_prefix(TIME_LABEL))?.parse().ok()
+    };
+    path.exists().then(|| read().unwrap_or(0))
 }
 
 /// Checks that a node may start from this data directory.

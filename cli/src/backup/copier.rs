@@ -1,0 +1,129 @@
+//! Scans tablets at a strict `QUORUM` into data files.
+//!
+//! A file is the unit of parallelism and of resumption, and holds one page of a scan in memory
+//! while it is written.
+
+use super::data_file::DataWriter;
+use super::manifest::{DataFile, Definition, Summaries, Summary};
+use crate::base::exit::{CommandError, Exit, Result};
+use crate::base::system::run_blocking;
+use crate::connection::cluster::{Connection, Destination, strict_quorum};
+use futures_util::stream::{self, StreamExt, TryStreamExt};
+use indicatif::{HumanBytes, ProgressBar};
+use prost::Message;
+use std::cell::Cell;
+use std::collections::BTreeSet;
+use std::io::ErrorKind;
+use std::path::Path;
+use treering_client::proto::ScanRequest;
+use treering_client::proto::scan_response::Entry;
+use treering_client::unstable::{Pages, tablet_of, token_of};
+
+/// The number of files that are written in parallel.
+const PARALLEL_FILE_COUNT: usize = 8;
+
+/// Copies tablets from the cluster into files.
+pub(super) struct Copier<'a> {
+    pub(super) connection: &'a Connection<'a>,
+    pub(super) directory: &'a Path,
+    pub(super) finished: Summaries,
+    /// The finished files that earlier runs have scanned.
+    pub(super) resumed: BTreeSet<u32>,
+    progress: ProgressBar,
+    received_bytes: Cell<u64>,
+}
+
+impl<'a> Copier<'a> {
+    pub(super) fn new(
+        connection: &'a Connection<'a>,
+        directory: &'a Path,
+        finished: Summaries,
+        progress: ProgressBar,
+    ) -> Copier<'a> {
+        let resumed = finished.keys().copied().collect();
+        Copier { connection, directory, finished, resumed, progress, received_bytes: Cell::new(0) }
+    }
+
+    pub(super) fn is_finished(&self, file: &DataFile) -> bool {
+        self.finished.contains_key(&file.number)
+    }
+
+    /// Lengthens the progress bar.
+    pub(super) fn expect_tablets(&self, count: usize) {
+        self.progress.inc_length(count as u64);
+    }
+
+    pub(super) fn show_activity(&self, activity: &str) {
+        self.progress.set_message(format!(", {activity}"));
+    }
+
+    /// Deletes a file if it exists, so that it is scanned again. The caller syncs the directory.
+    pub(super) fn discard(&mut self, file: &DataFile) -> Result<()> {
+        self.resumed.remove(&file.number);
+        if self.finished.remove(&file.number).is_some() {
+            self.expect_tablets(file.tablets.len());
+        }
+        let path = self.directory.join(file.name());
+        match std::fs::remove_file(&path) {
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+            result => result.map_err(CommandError::file(&path)),
+        }
+    }
+
+    /// Writes those of `files` that are not finished.
+    pub(super) async fn copy<'f>(
+        &mut self,
+        files: impl Iterator<Item = (&'f Definition, &'f DataFile)>,
+    ) -> Result<()> {
+        let pending = stream::iter(files.filter(|(_, file)| !self.is_finished(file)));
+        let copies = pending.map(|(definition, file)| self.copy_file(definition, file));
+        let copied: Vec<_> = copies.buffer_unordered(PARALLEL_FILE_COUNT).try_collect().await?;
+        self.finished.extend(copied);
+        Ok(())
+    }
+
+    async fn copy_file(&self, definition: &Definition, file: &DataFile) -> Result<(u32, Summary)> {
+        let status = self.connection.status.keyspaces.iter().find(|it| it.name == definition.name);
+        let path = self.directory.join(file.name());
+        let mut writer = run_blocking(move || DataWriter::create(&path)).await?;
+        for tablet in file.tablets.clone() {
+            let replicas = status.and_then(|keyspace| keyspace.tablets.get(tablet as usize));
+            let replicas = Destination::Prefer(replicas.map_or(&[], |it| &it.members));
+            let destination = file.node.map_or(replicas, Destination::Only);
+            writer = self.copy_tablet(definition, tablet, destination, writer).await?;
+            self.progress.inc(1);
+        }
+        Ok((file.number, run_blocking(|| writer.finish()).await?))
+    }
+
+    /// Appends a tablet's entries.
+    async fn copy_tablet(
+        &self,
+        definition: &Definition,
+        tablet: u32,
+        destination: Destination<'_>,
+        mut writer: DataWriter,
+    ) -> Result<DataWriter> {
+        let (keyspace, options) = (definition.name.clone(), strict_quorum());
+        let scan = ScanRequest { keyspace, tablet: Some(tablet), options, ..Default::default() };
+        let mut pages = Pages::new(self.connection.failover(&definition.name, destination), scan);
+        let explain = |error| destination.explain(&definition.name, error);
+        while let Some(page) = pages.next().await.map_err(explain)? {
+            let (entries, count) = (page.entries, definition.tablets as usize);
+            if entries.iter().any(|it| tablet_of(token_of(&it.key), count) != tablet as usize) {
+                return Err(Exit::Failed.with_message(format!(
+                    "a scan of tablet {tablet} of keyspace {:?} returned a key of another tablet, \
+                     so the keyspace was recreated during the backup",
+                    definition.name
+                )));
+            }
+            if !entries.is_empty() {
+                let bytes: usize = entries.iter().map(Entry::encoded_len).sum();
+                self.received_bytes.set(self.received_bytes.get() + bytes as u64);
+                self.progress.set_message(format!(", {}", HumanBytes(self.received_bytes.get())));
+                writer = run_blocking(|| writer.append(entries).map(|()| writer)).await?;
+            }
+        }
+        Ok(writer)
+    }
+}
