@@ -92,6 +92,10 @@ bugs! {
         "a leader reuses the context of a ReadIndex, so a late response confirms a later read";
     RaftRetryAppliedTwice = "raft-retry-applied-twice":
         "a leader ignores the receipt of an earlier attempt, and applies the retry again";
+    RunSurvivesWrite = "run-survives-write":
+        "a write into a run of tombstones leaves the run in place";
+    RunOfOneReplicaSkipped = "run-of-one-replica-skipped":
+        "a scan skips a run of tombstones that only one replica reports";
     RaftAckBeforeSync = "raft-ack-before-sync":
         "a replica acknowledges entries and votes without syncing them";
     RaftReadWithoutQuorum = "raft-read-without-quorum":

@@ -19,12 +19,15 @@ fn is_scaled(seed: u64) -> bool {
 /// Creates an engine for the process `number` of a run. For some processes no record is large, as
 /// for version 0.1.0 in a rolling upgrade.
 pub(super) fn create_engine(seed: u64, number: u64, name: &str) -> Option<Box<dyn Engine + Send>> {
-    let min_bytes = match (name, number % 4) {
-        ("quorum" | SLOPPY_QUORUM, 0) => u32::MAX,
-        ("quorum" | SLOPPY_QUORUM, _) if is_scaled(seed) => SCALED_LARGE_RECORD_BYTES,
+    let engine = match (name, number % 4) {
+        ("quorum" | SLOPPY_QUORUM, 0) => Quorum::for_server().with_record_heads(u32::MAX),
+        ("quorum" | SLOPPY_QUORUM, _) if is_scaled(seed) => {
+            Quorum::for_server().with_record_heads(SCALED_LARGE_RECORD_BYTES)
+        }
+        ("quorum" | SLOPPY_QUORUM, _) => Quorum::for_server(),
         _ => return builtin_engine(name),
     };
-    Some(Box::new(Quorum::for_server().with_record_heads(min_bytes)))
+    Some(Box::new(if seed % 16 > 8 { engine.with_short_runs() } else { engine }))
 }
 
 /// Removes up to 11 bytes from the large records that a conditional write or a read of heads

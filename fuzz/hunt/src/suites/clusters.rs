@@ -16,8 +16,8 @@ use treering_lsm::io::sim::{LossModel, SimDisk};
 use treering_lsm::{Db, Environment, Options};
 use treering_replication::base::ids::NodeId;
 use treering_replication::sim::{
-    MemoryStores, NodeStores, Plan, Report, SimRandom, WorkloadKind, simulate, simulate_raft,
-    simulate_rebuilds, simulate_sloppy,
+    Fault, MemoryStores, NodeStores, Plan, Report, SimRandom, WorkloadKind, simulate,
+    simulate_raft, simulate_raft_recovery, simulate_rebuilds, simulate_sloppy,
 };
 use treering_replication::storage::{LsmStore, Store, StoreError, StoreRequest, StoreResponse};
 
@@ -63,19 +63,27 @@ pub(super) const SLOPPY_SUITE: Suite = Suite {
 pub(super) const RAFT_SUITE: Suite = Suite {
     number: 19,
     name: "raft-clusters",
-    guarantee: "Under the same faults, registers, counters and transactions of a Raft keyspace are \
-        linearizable, retries apply once, sessions and watches miss nothing, and replicas converge",
+    guarantee: "Under the same faults, transactions across Raft keyspaces are strictly \
+        serializable, retries apply once, sessions, watches and change streams miss nothing, and \
+        replicas converge",
     unit: "clusters",
     ci_cases: 100,
     nightly_units: 10_000,
     required_counters: RAFT_COUNTERS,
     parallel: true,
     run: |seed, counters| {
+        let (mut plan, recovers) = (Plan::raft_from_seed(seed), seed.is_multiple_of(11));
+        if recovers {
+            // A corrupt replica could become the only one.
+            plan.faults.retain(|fault| *fault != Fault::Damage);
+            plan.faults.extend(vec![Fault::Replace; 1 + plan.faults.len() / 2]);
+        }
+        let simulate = if recovers { simulate_raft_recovery } else { simulate_raft };
         let run_plan = |plan: &Plan| match seed % 19 {
-            0 => simulate_raft(plan, &mut ClusterDisks::new(seed)),
-            _ => simulate_raft(plan, &mut MemoryStores::default()),
+            0 => simulate(plan, &mut ClusterDisks::new(seed)),
+            _ => simulate(plan, &mut MemoryStores::default()),
         };
-        run_case(Plan::raft_from_seed(seed), run_plan, counters)
+        run_case(plan, run_plan, counters)
     },
 };
 
@@ -102,12 +110,19 @@ pub(super) const REBUILD_SUITE: Suite = Suite {
 const RAFT_COUNTERS: &[&str] = &[
     "raft elections", "raft snapshots", "raft truncations", "raft retries deduplicated",
     "raft membership changes", "raft keys expired",
-    "committed writes", "session reads", "watched changes", "watch gaps",
+    "committed writes", "session reads", "watched changes", "watch gaps", "raft recoveries",
+    // Transactions across partitions, and change streams.
+    "writes across partitions", "writes across keyspaces", "reads across partitions", "conflicts",
+    "unavailable participants", "raft lock waits", "inquiries", "wounds", "range conditions",
+    "touches", "puts keeping a ttl", "streamed changes", "streamed scan entries",
+    "streamed old values", "stream consistent points", "stream gaps", "stream replicas compared",
     // Faults.
     "partition", "one way", "slow link", "echo", "kill", "power loss", "pause", "clock jump",
     "join", "leave", "replace", "reweigh", "damage", "full disk", "slow disk", "factor change",
     "lost response", "leader killed", "leader deposed", "power loss of all replicas",
-    "partition after switch",
+    "partition after switch", "vote delayed", "commit lost", "coordinator killed",
+    "participant killed", "prepare duplicated", "vote sent to a deposed leader",
+    "stream turned off", "raft extended late",
 ];
 
 fn run_case(
@@ -137,7 +152,8 @@ fn run_case(
         !name.ends_with("in work")
             && !name.ends_with("held as substitute")
             && !name.starts_with("oldest")
-            && !["raft leaders", "raft replicas"].contains(name)
+            && !["raft leaders", "raft replicas", "raft intents", "raft change bytes"]
+                .contains(name)
     };
     for (name, count) in report.gauges.iter().filter(|(name, _)| is_counter(name)) {
         counters.record(name, *count);

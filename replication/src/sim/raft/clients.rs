@@ -3,14 +3,19 @@
 //! A client has one operation in flight. It retries a write through other nodes with the same
 //! operation id, and sometimes discards a response, as if the connection had failed.
 
+use super::checks::Losses;
 use super::event::RaftEvent;
 use super::history::{Call, Outcome, Partition};
+use super::keys::{PARTITIONS, is_marker, partition_of, span, tablet_of};
 use super::plain;
-use super::workload::{PARTITIONS, TIMEOUT_MS, Workload, key, span};
+use super::workload::{TIMEOUT_MS, Workload, get};
 use crate::base::ids::{KeyspaceId, NodeId, TabletId};
 use crate::node::Input;
 use crate::protocol::RequestId;
-use crate::request::{ChangesRequest, Request, RequestError, Response, Version};
+use crate::request::{
+    AbortCause, ChangesRequest, Expectation, Request, RequestError, Response, Step, Verdict,
+    Version,
+};
 use crate::sim::run::{SimEvent, Simulation};
 use crate::version::OperationId;
 use std::collections::BTreeMap;
@@ -22,6 +27,7 @@ const CLIENT_TIMEOUT_US: u64 = (TIMEOUT_MS + WATCH_WAIT_MS + 100) as u64 * 1000;
 /// A running node must have responded after this time, even if it was paused.
 const RESPONSE_DEADLINE_US: u64 = 6_000_000;
 const ATTEMPTS_MAX: u32 = 5;
+const RUSH_COUNT: usize = 12;
 
 #[derive(Debug)]
 enum Role {
@@ -40,7 +46,7 @@ struct Client {
     role: Role,
     pending: Option<Pending>,
     /// The session token of each tablet.
-    tokens: BTreeMap<TabletId, Version>,
+    tokens: BTreeMap<(KeyspaceId, TabletId), Version>,
 }
 
 #[derive(Debug)]
@@ -67,32 +73,63 @@ struct OpenRequest {
 
 #[derive(Debug)]
 pub(super) struct Clients {
-    keyspace: KeyspaceId,
     workload: Workload,
     clients: Vec<Client>,
     open_requests: BTreeMap<RequestId, OpenRequest>,
     last_id: u64,
-    /// A retry may return another result than the first attempt, and a session may be rejected.
-    pub(super) expects_lost_writes: bool,
+    /// In these partitions, a retry may return another result, and a session may be rejected.
+    pub(super) losses: Losses,
     /// The operations that have ended, in that order.
     pub(super) history: Vec<Call>,
     /// How often clients met the cases that a run is meant to reach.
     pub(super) counts: BTreeMap<&'static str, u64>,
 }
 
+/// Returns whether a node has rejected a request only because its cluster state is old.
+pub(super) fn is_outdated_node(detail: &str) -> bool {
+    detail.contains("not known on this node") || detail.contains("later than 0.2.0")
+}
+
+/// Returns the cases that a run is meant to reach, each with whether `call` is one.
+fn cases(call: &Call) -> [(&'static str, bool); 10] {
+    let committed = call.committed_version().and(call.request.transaction());
+    let has_step =
+        |matches: fn(&Step) -> bool| committed.is_some_and(|it| it.steps.iter().any(matches));
+    let mut conditions = committed.iter().flat_map(|it| &it.conditions);
+    let spans_keyspaces = matches!(&call.request, Request::Distributed(it) if it.keyspaces.iter().any(|id| *id != it.keyspaces[0]));
+    let is_read = committed.is_none() && matches!(call.verdict(), Some(Verdict::Committed(_)));
+    let is_aborted = |cause| call.verdict() == Some(&Verdict::Aborted(cause));
+    [
+        ("session reads", call.is_session_read() && call.response().is_some()),
+        ("committed writes", committed.is_some()),
+        ("writes across partitions", committed.is_some() && call.is_distributed()),
+        ("writes across keyspaces", committed.is_some() && spans_keyspaces),
+        ("reads across partitions", is_read && call.is_distributed()),
+        ("conflicts", is_aborted(AbortCause::Conflict)),
+        ("unavailable participants", is_aborted(AbortCause::Unavailable)),
+        (
+            "range conditions",
+            conditions.any(|it| matches!(it.expectation, Expectation::Range { .. })),
+        ),
+        ("touches", has_step(|step| matches!(step, Step::Touch { .. }))),
+        ("puts keeping a ttl", has_step(|step| matches!(step, Step::Replace { .. }))),
+    ]
+}
+
 impl Clients {
     /// Creates the plan's clients and 2 watchers, and schedules their first operations.
-    pub(super) fn start(sim: &mut Simulation<'_>, keyspace: KeyspaceId) -> Clients {
+    pub(super) fn start(sim: &mut Simulation<'_>, loses_majorities: bool) -> Clients {
         let mut clients = Clients {
-            keyspace,
             workload: Workload::new(sim.random.next_u64()),
             clients: Vec::new(),
             open_requests: BTreeMap::new(),
             last_id: 0,
-            expects_lost_writes: false,
+            losses: Losses::default(),
             history: Vec::new(),
             counts: BTreeMap::new(),
         };
+        clients.workload.is_idempotent = loses_majorities;
+        sim.schedule(1_200_000, SimEvent::Raft(RaftEvent::Rush));
         let watcher = |partition, prefix, after| {
             let mut request = ChangesRequest::new(span(partition, prefix), after);
             (request.wait_ms, request.timeout_ms) = (WATCH_WAIT_MS, TIMEOUT_MS);
@@ -128,6 +165,7 @@ impl Clients {
     /// Starts the next operation of an idle worker or watcher.
     pub(super) fn start_next(&mut self, sim: &mut Simulation<'_>, client: usize) {
         self.last_id += 1;
+        self.workload.is_extended = sim.cluster.has_extended_raft();
         let (partition, request) = match &self.clients[client].role {
             Role::Watcher(partition, it) => (*partition, Request::Changes(it.clone())),
             _ => self.workload.next(self.last_id, sim.wall_ms()),
@@ -136,17 +174,53 @@ impl Clients {
     }
 
     /// Has a new client send a request through `nodes`, or through any node if there are none.
-    /// `request` receives the operation id.
+    /// `request` receives the workload and the operation id.
     pub(super) fn probe(
         &mut self,
         sim: &mut Simulation<'_>,
         partition: Partition,
         nodes: Vec<NodeId>,
-        request: impl FnOnce(u64) -> Request,
+        request: impl FnOnce(&Workload, u64) -> Request,
     ) {
         self.last_id += 1;
-        let (client, request) = (self.add(Role::Witness), request(self.last_id));
+        let (client, request) = (self.add(Role::Witness), request(&self.workload, self.last_id));
         self.begin(sim, client, (partition, request), nodes);
+    }
+
+    /// Starts random operations that compete for locks, and schedules the next ones.
+    pub(super) fn rush(&mut self, sim: &mut Simulation<'_>) {
+        for number in 0..RUSH_COUNT {
+            self.last_id += 1;
+            let operation = match self.workload.is_extended && number % 3 > 0 {
+                true => self.workload.across_partitions(self.last_id, sim.wall_ms()),
+                false => self.workload.next(self.last_id, sim.wall_ms()),
+            };
+            let client = self.add(Role::Witness);
+            self.begin(sim, client, operation, Vec::new());
+        }
+        let pause_us = sim.random.below(4_000_000);
+        sim.schedule(pause_us, SimEvent::Raft(RaftEvent::Rush));
+    }
+
+    /// Has witnesses read and write the keys of the transaction `id`.
+    pub(super) fn contend(&mut self, sim: &mut Simulation<'_>, id: u64) {
+        let pending = self.clients.iter().filter_map(|it| Some(&it.pending.as_ref()?.call));
+        let call = pending.chain(&self.history).find(|call| call.id == id);
+        let Some(transaction) = call.and_then(|it| it.request.transaction()).cloned() else {
+            return;
+        };
+        for key in transaction.keys().filter(|key| !is_marker(key)) {
+            let writes = sim.random.per_mille(500);
+            self.probe(sim, partition_of(key), Vec::new(), |workload, id| {
+                if writes { workload.overwrite(key, id) } else { get(key) }
+            });
+        }
+    }
+
+    /// Starts new sessions, for which no write is lost.
+    pub(super) fn forget_losses(&mut self) {
+        self.losses = Losses::default();
+        self.clients.iter_mut().for_each(|client| client.tokens.clear());
     }
 
     /// Sends the write at `index` of the history again, as a late retry.
@@ -170,7 +244,7 @@ impl Clients {
         (partition, mut request): (Partition, Request),
         nodes: Vec<NodeId>,
     ) {
-        let token = self.clients[client].tokens.get(&self.tablet_of(sim, partition));
+        let token = self.clients[client].tokens.get(&tablet_of(&sim.cluster, partition));
         match &mut request {
             Request::Read(read) => read.session = Some(*token.unwrap_or(&Version(0))),
             Request::Transaction(it) => it.min_version = *token.unwrap_or(&Version(0)),
@@ -185,19 +259,18 @@ impl Clients {
         self.send(sim, client);
     }
 
-    pub(super) fn tablet_of(&self, sim: &Simulation<'_>, partition: Partition) -> TabletId {
-        let keyspace = sim.cluster.keyspace(self.keyspace).expect("the keyspace is never dropped");
-        keyspace.tablet_of(key(partition, "").token())
-    }
-
     /// Sends the next attempt of the client's operation. Its node may be down or paused.
     pub(super) fn send(&mut self, sim: &mut Simulation<'_>, client: usize) {
         let Some(pending) = &mut self.clients[client].pending else { return };
         sim.last_request += 1;
-        let (id, keyspace) = (RequestId(sim.last_request), self.keyspace);
+        let (id, keyspace) =
+            (RequestId(sim.last_request), tablet_of(&sim.cluster, pending.call.partition).0);
         let mut request = pending.call.request.clone();
-        if let (Request::Transaction(it), 1..) = (&mut request, pending.attempt_count) {
-            it.age_ms = Some((sim.now_us - pending.call.begin_us).div_ceil(1000) as u32);
+        let age_ms = (sim.now_us - pending.call.begin_us).div_ceil(1000) as u32;
+        match (&mut request, pending.attempt_count) {
+            (Request::Transaction(it), 1..) => it.age_ms = Some(age_ms),
+            (Request::Distributed(it), 1..) => it.transaction.age_ms = Some(age_ms),
+            _ => {}
         }
         (pending.attempt, pending.attempt_count) = (id, pending.attempt_count + 1);
         let node = sim.random.pick(&pending.nodes).copied().unwrap_or_else(|| sim.random_node());
@@ -256,13 +329,11 @@ impl Clients {
         if sim.plan.watch == Some(call.partition) {
             sim.log_event(|| format!("operation {} gets {response:?}", call.id));
         }
-        let fail = |reason: String| {
-            Err(format!("{:?} {}: {reason}\n  {call}", call.partition.0, call.partition.1))
-        };
+        let fail = |reason: String| Err(call.failure(reason));
+        let has_lost_writes = self.losses.includes(call.partition);
         let may_retry = has_writes && pending.attempt_count < ATTEMPTS_MAX;
         let is_expected = |detail: &str| {
-            detail.contains("not known on this node")
-                || self.expects_lost_writes && detail.contains("lost in a recovery")
+            is_outdated_node(detail) || has_lost_writes && detail.contains("lost in a recovery")
         };
         let outcome = match response {
             Response::Error(RequestError::Invalid { detail }) if !is_expected(&detail) => {
@@ -281,7 +352,7 @@ impl Clients {
                 }
             }
             response
-                if !self.expects_lost_writes
+                if !has_lost_writes
                     && pending.discarded.as_ref().is_some_and(|first| *first != response) =>
             {
                 let first = &pending.discarded;
@@ -314,19 +385,17 @@ impl Clients {
 
     fn finish(&mut self, sim: &mut Simulation<'_>, index: usize, outcome: Outcome) {
         let Some(Pending { mut call, .. }) = self.clients[index].pending.take() else { return };
-        let tablet = self.tablet_of(sim, call.partition);
         let client = &mut self.clients[index];
         call.outcome = outcome;
         if call.outcome != Outcome::Unknown {
             call.end_us = sim.now_us;
         }
         let mut count = |name, count| *self.counts.entry(name).or_default() += count;
-        let token = client.tokens.entry(tablet).or_default();
+        for partition in call.partitions() {
+            let token = client.tokens.entry(tablet_of(&sim.cluster, partition)).or_default();
+            *token = call.reported_version().unwrap_or_default().max(*token);
+        }
         match (call.response(), &mut client.role) {
-            (Some(Response::Read(page)), _) => {
-                *token = page.version.unwrap_or_default().max(*token)
-            }
-            (Some(Response::Transaction(it)), _) => *token = it.version.max(*token),
             (Some(Response::Changes(page)), Role::Watcher(_, request)) => {
                 count("watched changes", page.changes.len() as u64);
                 request.continue_after(page);
@@ -337,8 +406,7 @@ impl Clients {
             }
             _ => {}
         }
-        count("session reads", u64::from(call.is_session_read() && call.response().is_some()));
-        count("committed writes", u64::from(call.committed_version().is_some()));
+        cases(&call).into_iter().for_each(|(name, is_met)| count(name, is_met.into()));
         self.workload.observe(call.observations());
         if call.request.has_writes() && call.response().is_some() && sim.random.per_mille(200) {
             let delay_us = sim.random.below(u64::from(sim.plan.retry_ms) * 1100);

@@ -1,27 +1,37 @@
-//! The state that a Raft keyspace must reach after the faults stop.
+//! The state that the Raft keyspaces must reach after the faults stop.
 
+use super::keys::{KEYSPACES, keyspace};
 use crate::base::ids::{KeyspaceId, NodeId};
 use crate::raft::decode_record;
+use crate::raft::inspect::transactions_span;
+use crate::request::VersionedValue;
 use crate::sim::Fault;
 use crate::sim::run::Simulation;
-use crate::storage::{ColumnFamily, Span};
+use crate::storage::{ColumnFamily, Key, Span};
+use std::collections::BTreeMap;
 
-/// Returns why the cluster has not converged yet, if it has not.
-pub(super) fn check(sim: &Simulation<'_>, id: KeyspaceId) -> Result<(), String> {
-    let keyspace = sim.cluster.keyspace(id).map_err(|error| error.to_string())?;
-    if keyspace.moves_left() > 0 || !keyspace.excluded().is_empty() {
-        return Err(format!("tablets still have to move: {keyspace:?}"));
+/// The records of all keyspaces.
+pub(super) type Records = BTreeMap<Key, VersionedValue>;
+
+/// Returns the records on which all replicas agree, or why the cluster has not converged yet.
+pub(super) fn check(sim: &Simulation<'_>) -> Result<Records, String> {
+    let keyspaces = KEYSPACES.map(|id| keyspace(&sim.cluster, id));
+    if let Some(it) = keyspaces.iter().find(|it| it.moves_left() > 0 || !it.excluded().is_empty()) {
+        return Err(format!("tablets still have to move: {it:?}"));
     }
     for (node, machine) in &sim.machines {
         let process = machine.node.as_ref().filter(|it| it.epoch() == sim.cluster.epoch());
         let process = process.ok_or_else(|| format!("{node} is not at the current epoch"))?;
-        let lists = || keyspace.tablets().map(|(_, tablet)| tablet.members().read);
+        let lists = || {
+            keyspaces.iter().flat_map(|it| it.tablets()).map(|(_, tablet)| tablet.members().read)
+        };
         for (name, expected) in [
             ("raft leaders", lists().filter(|list| list[0] == *node).count()),
             ("raft replicas", lists().filter(|list| list.contains(node)).count()),
             ("raft leaderless", 0),
             ("raft copying", 0),
             ("raft unusable", 0),
+            ("raft intents", 0),
         ] {
             let value = process.gauge(name);
             if value != expected as u64 {
@@ -29,6 +39,13 @@ pub(super) fn check(sim: &Simulation<'_>, id: KeyspaceId) -> Result<(), String> 
             }
         }
     }
+    let mut records = Records::new();
+    KEYSPACES.into_iter().try_for_each(|id| check_stores(sim, id, &mut records))?;
+    Ok(records)
+}
+
+fn check_stores(sim: &Simulation<'_>, id: KeyspaceId, agreed: &mut Records) -> Result<(), String> {
+    let keyspace = keyspace(&sim.cluster, id);
     for (tablet, state) in keyspace.tablets() {
         let span = Span::tablet(keyspace.settings().tablets, tablet);
         let records = |node: NodeId| sim.scan_store(node, ColumnFamily::Records(id), &span);
@@ -41,6 +58,14 @@ pub(super) fn check(sim: &Simulation<'_>, id: KeyspaceId) -> Result<(), String> 
                 let (found, expected) = (found.len(), expected.len());
                 return Err(format!(
                     "{node} has the wrong records of {tablet} ({found} in place of {expected})"
+                ));
+            }
+            if !sim
+                .scan_store(*node, ColumnFamily::EngineState(id), &transactions_span(tablet))
+                .is_empty()
+            {
+                return Err(format!(
+                    "{node} still has an intent or a decision of {tablet} of {id}"
                 ));
             }
             // A former replica keeps one key, which marks it as retired.
@@ -57,6 +82,7 @@ pub(super) fn check(sim: &Simulation<'_>, id: KeyspaceId) -> Result<(), String> 
             if value.expires.is_some() && !sim.plan.faults.contains(&Fault::ClockJump) {
                 return Err(format!("{key:?} has not been purged: {value:?}"));
             }
+            agreed.insert(Key::from_stored(key).map_err(|error| error.to_string())?, value);
         }
     }
     Ok(())

@@ -1,7 +1,7 @@
 //! The events of the clients and faults of a Raft run.
 
 use super::history::Partition;
-use crate::base::ids::NodeId;
+use crate::base::ids::{KeyspaceId, NodeId};
 use crate::protocol::RequestId;
 use crate::request::Response;
 use crate::storage::{Change, ColumnFamily, StoreRequest};
@@ -19,11 +19,20 @@ pub(in crate::sim) enum RaftEvent {
     Repeat(usize),
     Timeout(usize, RequestId),
     InjectFault,
+    /// Many witnesses start operations at once.
+    Rush,
+    /// The consumer with this index starts its next call.
+    Consume(usize),
+    SwitchStream(KeyspaceId),
+    /// Witnesses use the keys of the transaction with this id.
+    Contend(u64),
+    /// A witness has a partition coordinate a transaction, through one of the nodes.
+    TransactThrough(Partition, Vec<NodeId>),
     /// The nodes are cut off from all others, and from the metadata log.
     Isolate(Vec<NodeId>),
     /// A witness writes a register through one of the nodes.
     WriteThrough(Partition, Vec<NodeId>),
-    /// A witness reads that register through the node.
+    /// A witness reads that register through a deposed leader that has just resumed.
     ReadThrough(Partition, NodeId),
     /// A node has deleted the records of a tablet, because it leaves or starts a snapshot.
     RecordsDeleted(NodeId),

@@ -9,11 +9,12 @@
 //! | a tablet switches | its old and new replicas are partitioned | unsafe changes of the voters |
 //! | a snapshot starts | witnesses scan through its receiver | reads of incomplete data |
 
+use super::commit_faults::CommitFaults;
 use super::event::RaftEvent;
 use super::history::{Call, Partition};
-use super::workload::{EXPIRING, PARTITIONS};
-use crate::base::ids::{Epoch, KeyspaceId, NodeId, TabletId};
-use crate::cluster::{Command, HealingCommand, Keyspace, Phase};
+use super::keys::{EXPIRING, KEYSPACES, PARTITIONS, keyspace, tablet_of};
+use crate::base::ids::{Epoch, KeyspaceId, NodeId};
+use crate::cluster::{Command, HealingCommand, Phase, Tablet};
 use crate::node::Input;
 use crate::placement::ReplicationFactor;
 use crate::sim::Fault;
@@ -31,7 +32,7 @@ const TARGETED_PAUSE_US: u64 = 1_500_000;
 
 #[derive(Debug)]
 pub(super) struct Faults {
-    keyspace: KeyspaceId,
+    pub(super) commits: CommitFaults,
     /// The latest messages, as (delivery time, sender, receiver, payload).
     recent_messages: VecDeque<(u64, NodeId, NodeId, Bytes)>,
     /// The epoch up to which tablets have been inspected for switches.
@@ -39,10 +40,10 @@ pub(super) struct Faults {
     next_targeted_us: u64,
     /// A node has a corrupt log or other corrupt state, which may make a replica unusable.
     has_corrupt_state: bool,
-    pub(super) removes_majorities: bool,
+    removes_majorities: bool,
 }
 
-fn count(sim: &mut Simulation<'_>, name: &'static str) {
+pub(super) fn count(sim: &mut Simulation<'_>, name: &'static str) {
     sim.log_event(|| format!("fault: {name}"));
     *sim.fault_counts.entry(name).or_default() += 1;
 }
@@ -51,22 +52,22 @@ fn others(sim: &Simulation<'_>, nodes: &[NodeId]) -> Vec<NodeId> {
     sim.machines.keys().copied().filter(|node| !nodes.contains(node)).collect()
 }
 
+fn tablets<'a>(sim: &'a Simulation<'_>) -> impl Iterator<Item = &'a Tablet> {
+    sim.cluster.keyspaces().flat_map(|(_, it)| it.tablets()).map(|(_, tablet)| tablet)
+}
+
 impl Faults {
-    pub(super) fn start(sim: &mut Simulation<'_>, keyspace: KeyspaceId) -> Faults {
+    pub(super) fn start(sim: &mut Simulation<'_>, removes_majorities: bool) -> Faults {
         sim.schedule(1_500_000, SimEvent::Raft(RaftEvent::InjectFault));
         sim.schedule(sim.plan.chaos_us, SimEvent::Heal);
         Faults {
-            keyspace,
+            commits: CommitFaults::default(),
             recent_messages: VecDeque::new(),
             epoch: Epoch(0),
             next_targeted_us: 0,
             has_corrupt_state: false,
-            removes_majorities: false,
+            removes_majorities,
         }
-    }
-
-    fn keyspace<'a>(&self, sim: &'a Simulation<'_>) -> &'a Keyspace {
-        sim.cluster.keyspace(self.keyspace).expect("the keyspace is never dropped")
     }
 
     /// Injects a random fault from the plan, and schedules the next injection.
@@ -82,9 +83,10 @@ impl Faults {
             }
             Fault::Damage => (fault.name(), self.damage(sim, node)),
             Fault::Reweigh | Fault::Join if sim.random.per_mille(400) => {
-                ("factor change", self.change_factor(sim))
+                let keyspace = KEYSPACES[usize::from(sim.random.per_mille(300))];
+                ("factor change", Faults::change_factor(sim, keyspace))
             }
-            Fault::Leave if self.remove_drained(sim) => ("drained node removed", true),
+            Fault::Leave if Faults::remove_drained(sim) => ("drained node removed", true),
             _ => return sim.inject_fault(fault, node),
         };
         if was_injected {
@@ -93,23 +95,22 @@ impl Faults {
     }
 
     /// Does nothing after damage, because the damaged replica could become the only one.
-    fn change_factor(&self, sim: &mut Simulation<'_>) -> bool {
+    fn change_factor(sim: &mut Simulation<'_>, id: KeyspaceId) -> bool {
         let factor = ReplicationFactor::Total(1 + sim.random.below(5) as u16);
-        let keyspace = self.keyspace;
-        if sim.corrupted_node.is_some() || self.keyspace(sim).settings().factor == factor {
+        if sim.corrupted_node.is_some() || keyspace(&sim.cluster, id).settings().factor == factor {
             return false;
         }
         if sim.healer.is_none() {
-            return sim.apply_command(&Command::SetFactor { keyspace, factor });
+            return sim.apply_command(&Command::SetFactor { keyspace: id, factor });
         }
-        let command = HealingCommand::SetFactor { keyspace, factor, down: sim.stopped_nodes() };
+        let command = HealingCommand::SetFactor { keyspace: id, factor, down: sim.stopped_nodes() };
         sim.change_cluster(&command, |cluster| cluster.apply_healing(&command).is_ok())
     }
 
     /// Destroys `node` and adds a replacement, unless a tablet would lose a required majority.
     fn replace(&self, sim: &mut Simulation<'_>, node: NodeId) -> bool {
         let remains = |other| other != node && sim.cluster.node(other).is_some();
-        let is_fatal = self.keyspace(sim).tablets().any(|(_, it)| it.has_lost_majority(remains));
+        let is_fatal = tablets(sim).any(|it| it.has_lost_majority(remains));
         if is_fatal && !self.removes_majorities {
             return false;
         }
@@ -134,8 +135,7 @@ impl Faults {
         let Some(node) = sim.corrupted_node.filter(|_| self.has_corrupt_state) else { return };
         let process = sim.machines.get(&node).and_then(|machine| machine.node.as_ref());
         let Some(process) = process else { return };
-        let tablets = self.keyspace(sim).tablets();
-        let expected = tablets.filter(|(_, it)| it.members().contains(node)).count() as u64;
+        let expected = tablets(sim).filter(|it| it.members().contains(node)).count() as u64;
         if process.gauge("raft unusable") > 0
             && process.gauge("raft replicas") < expected
             && self.replace(sim, node)
@@ -144,9 +144,11 @@ impl Faults {
         }
     }
 
-    fn remove_drained(&self, sim: &mut Simulation<'_>) -> bool {
+    fn remove_drained(sim: &mut Simulation<'_>) -> bool {
         let drained = sim.cluster.nodes().filter(|it| it.weight == 0).map(|it| it.id);
-        let node = drained.filter(|node| !self.keyspace(sim).is_held_by(*node)).min();
+        let node = drained
+            .filter(|node| !sim.cluster.keyspaces().any(|(_, it)| it.is_held_by(*node)))
+            .min();
         let Some(node) = node else { return false };
         let is_removed = sim.apply_command(&Command::RemoveNode { node, is_dead: false });
         if is_removed {
@@ -159,20 +161,19 @@ impl Faults {
     /// Corrupts a record, a log entry or other state on `node`, if every tablet has 2 other
     /// replicas. Only one node per run is corrupted.
     fn damage(&mut self, sim: &mut Simulation<'_>, node: NodeId) -> bool {
-        let keyspace = self.keyspace(sim);
-        if keyspace.moves_left() > 0
-            || keyspace.settings().factor.replica_count() < 3
+        let id = KEYSPACES[usize::from(sim.random.per_mille(300))];
+        if sim.has_pending_moves()
+            || tablets(sim).any(|it| it.members().read.len() < 3)
             || sim.corrupted_node.is_some_and(|corrupted| corrupted != node)
         {
             return false;
         }
         let family = match sim.random.per_mille(400) {
-            true => ColumnFamily::EngineState(self.keyspace),
-            false => ColumnFamily::Records(self.keyspace),
+            true => ColumnFamily::EngineState(id),
+            false => ColumnFamily::Records(id),
         };
         // The first key of a tablet's state holds its votes, which are read only by a restart.
-        let hits_votes =
-            family != ColumnFamily::Records(self.keyspace) && sim.random.per_mille(400);
+        let hits_votes = family != ColumnFamily::Records(id) && sim.random.per_mille(400);
         let votes_key = hits_votes.then(|| Bytes::from_static(&[0; 5]));
         let (seed, delay_us) = (sim.random.next_u64(), sim.random.below(4_000_000));
         let key = sim.machines.get_mut(&node).and_then(|machine| {
@@ -190,7 +191,7 @@ impl Faults {
             sim.crash(node, false);
             sim.schedule(10_000, SimEvent::Start(node));
         }
-        self.has_corrupt_state |= family != ColumnFamily::Records(self.keyspace);
+        self.has_corrupt_state |= family != ColumnFamily::Records(id);
         sim.schedule(delay_us, SimEvent::Raft(RaftEvent::Scrub(node, family, key)));
         true
     }
@@ -213,6 +214,7 @@ impl Faults {
 
     /// Called before each event. Remembers messages, and may partition a tablet that has switched.
     pub(super) fn observe(&mut self, sim: &mut Simulation<'_>) {
+        while sim.is_fault_phase && self.commits.intercept(sim) {}
         if !sim.is_fault_phase || sim.plan.ambushes == 0 {
             return;
         }
@@ -226,8 +228,7 @@ impl Faults {
         }
         let previous = std::mem::replace(&mut self.epoch, sim.cluster.epoch());
         if previous != self.epoch && sim.plan.faults.contains(&Fault::Partition) {
-            let tablets = self.keyspace(sim).tablets().map(|(_, tablet)| tablet);
-            let old = tablets
+            let old = tablets(sim)
                 .filter(|it| it.phase() == Phase::Switched)
                 .find(|it| it.members().since > previous)
                 .map(|it| it.sources().to_vec());
@@ -259,7 +260,7 @@ impl Faults {
     }
 
     /// May inject a targeted fault after `call`, which has just ended.
-    pub(super) fn after_call(&mut self, sim: &mut Simulation<'_>, call: &Call, tablet: TabletId) {
+    pub(super) fn after_call(&mut self, sim: &mut Simulation<'_>, call: &Call) {
         if call.response().is_none()
             || call.is_session_read()
             || call.partition == EXPIRING
@@ -268,7 +269,9 @@ impl Faults {
         {
             return;
         }
-        let replicas: Vec<NodeId> = self.keyspace(sim).tablet(tablet).members().all().collect();
+        let (id, tablet) = tablet_of(&sim.cluster, call.partition);
+        let replicas: Vec<NodeId> =
+            keyspace(&sim.cluster, id).tablet(tablet).members().all().collect();
         let has = |fault| sim.plan.faults.contains(&fault);
         let (has_power_loss, has_kill) = (has(Fault::PowerLoss), has(Fault::Kill));
         let has_partition = has(Fault::Partition) || has(Fault::Pause);
@@ -299,7 +302,7 @@ impl Faults {
 
     /// Pauses and isolates `leader` until its successor has accepted a write. When it resumes, it
     /// receives a read, and duplicates of the messages that it received last.
-    fn depose(&self, sim: &mut Simulation<'_>, leader: NodeId, partition: Partition) {
+    fn depose(&mut self, sim: &mut Simulation<'_>, leader: NodeId, partition: Partition) {
         let Some(machine) = sim.machines.get_mut(&leader) else { return };
         let resume_us = ELECTION_US + 100_000;
         machine.paused_until_us = sim.now_us + resume_us;
@@ -309,6 +312,11 @@ impl Faults {
         for delay_us in [ELECTION_US - 700_000, ELECTION_US] {
             let event = RaftEvent::WriteThrough(partition, others(sim, &[leader]));
             sim.schedule(delay_us, SimEvent::Raft(event));
+        }
+        if sim.cluster.has_extended_raft() {
+            self.commits.await_deposed(sim.now_us + resume_us);
+            let event = RaftEvent::TransactThrough(partition, others(sim, &[leader]));
+            sim.schedule(ELECTION_US - 100_000, SimEvent::Raft(event));
         }
         // Scheduled now, the read precedes the timers that expire during the pause.
         sim.schedule(resume_us, SimEvent::Raft(RaftEvent::ReadThrough(partition, leader)));

@@ -1,9 +1,13 @@
 //! The operations of a Raft run, as their clients observed them.
 
-use crate::request::{Level, ReadEntry, Request, Response, Step, Verdict, Version, VersionedValue};
+use super::keys::partition_of;
+use crate::request::{
+    KeyChange, Level, ReadEntry, Request, Response, Step, Verdict, Version, VersionedValue,
+};
 use crate::sim::WorkloadKind;
 use crate::storage::Key;
 use bytes::Bytes;
+use std::collections::BTreeSet;
 use std::fmt;
 
 /// A partition, by the name that [`Plan::watch`](crate::sim::Plan::watch) uses for it.
@@ -28,6 +32,7 @@ pub(super) struct Call {
     /// A unique number, which is the operation id of a write.
     pub(super) id: u64,
     pub(super) client: usize,
+    /// The partition of its first key.
     pub(super) partition: Partition,
     pub(super) request: Request,
     pub(super) begin_us: u64,
@@ -50,6 +55,12 @@ pub(super) fn value_of(entry: &ReadEntry) -> Option<VersionedValue> {
     })
 }
 
+/// Returns the state of a key after a change.
+pub(super) fn state_of(change: &KeyChange) -> KeyState {
+    let KeyChange { key, version, value, expires } = change.clone();
+    (key, value.map(|value| VersionedValue { value, version, expires }))
+}
+
 /// Returns the number that a counter holds, or `None` if it holds other text. An absent one is 0.
 pub(super) fn number_of(value: Option<&VersionedValue>) -> Option<i64> {
     value.map_or(Some(0), |it| str::from_utf8(&it.value).ok()?.parse().ok())
@@ -58,6 +69,38 @@ pub(super) fn number_of(value: Option<&VersionedValue>) -> Option<i64> {
 impl Call {
     pub(super) fn response(&self) -> Option<&Response> {
         if let Outcome::Done(response) = &self.outcome { Some(response) } else { None }
+    }
+
+    pub(super) fn verdict(&self) -> Option<&Verdict> {
+        if let Response::Transaction(result) = self.response()? {
+            Some(&result.verdict)
+        } else {
+            None
+        }
+    }
+
+    pub(super) fn is_distributed(&self) -> bool {
+        matches!(self.request, Request::Distributed(_))
+    }
+
+    pub(super) fn partitions(&self) -> BTreeSet<Partition> {
+        let keys = self.request.transaction().into_iter().flat_map(|it| it.keys());
+        keys.map(partition_of).chain([self.partition]).collect()
+    }
+
+    /// Returns the session token in the response, which is valid for all of its partitions.
+    pub(super) fn reported_version(&self) -> Option<Version> {
+        match self.response()? {
+            _ if self.is_distributed() => self.committed_version(),
+            Response::Transaction(result) => Some(result.version),
+            Response::Read(page) => page.version,
+            _ => None,
+        }
+    }
+
+    /// Describes a violation that involves this operation.
+    pub(super) fn failure(&self, reason: impl fmt::Display) -> String {
+        format!("{:?} {}: {reason}\n  {self}", self.partition.0, self.partition.1)
     }
 
     /// Returns whether this is a read that any replica may serve.
@@ -78,19 +121,12 @@ impl Call {
 
     /// Returns the states of keys that the response reveals.
     pub(super) fn observations(&self) -> Vec<KeyState> {
-        match (&self.request, self.response()) {
+        match (self.request.transaction(), self.response()) {
             (_, Some(Response::Read(page))) => {
                 page.entries.iter().map(|entry| (entry.key.clone(), value_of(entry))).collect()
             }
-            (_, Some(Response::Changes(page))) => {
-                let states = page.changes.iter().cloned().map(|change| {
-                    let (version, expires) = (change.version, change.expires);
-                    let value = change.value;
-                    (change.key, value.map(|value| VersionedValue { value, version, expires }))
-                });
-                states.collect()
-            }
-            (Request::Transaction(request), Some(Response::Transaction(result))) => {
+            (_, Some(Response::Changes(page))) => page.changes.iter().map(state_of).collect(),
+            (Some(request), Some(Response::Transaction(result))) => {
                 let state_after = |(step, found): (&Step, &Option<VersionedValue>)| match step {
                     Step::Put { key, value, expires } => {
                         let (value, version, expires) = (value.clone(), result.version, *expires);
@@ -100,7 +136,10 @@ impl Call {
                 };
                 match &result.verdict {
                     Verdict::Committed(found) => {
-                        request.steps.iter().zip(found).map(state_after).collect()
+                        let is_partial =
+                            |it: &Step| matches!(it, Step::Touch { .. } | Step::Replace { .. });
+                        let steps = request.steps.iter().zip(found);
+                        steps.filter(|it| !is_partial(it.0)).map(state_after).collect()
                     }
                     Verdict::ConditionFailed { current, .. } => {
                         let keys = request.conditions.iter().map(|it| it.key.clone());

@@ -1,38 +1,43 @@
-//! Runs with a `raft` keyspace.
+//! Runs with 2 `raft` keyspaces.
 //!
 //! The nodes, network and faults are those of the other runs. [`workload`] generates registers,
-//! counters, transactions, transfers, scans, session reads and expiring keys, and 2 clients watch.
-//! After the faults stop, the cluster must [converge](convergence) and accept writes, and the
-//! history must pass the [`checks`].
+//! counters, transfers and other transactions within and across partitions, scans, session reads
+//! and expiring keys. 2 clients watch, and 3 [`consumers`] read the change streams. After the
+//! faults stop, the cluster must [converge](convergence) and accept writes, and the history must
+//! pass the [`checks`].
 
 mod checks;
 mod clients;
+mod commit_faults;
+mod consumers;
 mod convergence;
 mod event;
 mod faults;
+mod features;
+mod feed;
 mod history;
-mod linearizability;
-mod model;
+mod keys;
 mod plain;
 mod workload;
 
 pub(super) use event::RaftEvent;
 
-use super::run::{CONVERGENCE_TIMEOUT_US, Protocol, Simulation};
+use super::run::{CONVERGENCE_TIMEOUT_US, Protocol, SimEvent, Simulation};
 use super::{Fault, NodeStores, Plan, Report, SimRandom};
-use crate::base::ids::KeyspaceId;
-use crate::base::token::Tablets;
-use crate::cluster::{Command, RAFT, Settings};
+use crate::cluster::RAFT;
 use crate::node::builtin_engine;
-use crate::placement::ReplicationFactor;
 use crate::protocol::Engine;
 use crate::raft::{Raft, RaftLimits};
-use crate::request::{Request, Response};
-use crate::version::Conflict;
+use crate::request::{Request, Response, Verdict};
+use checks::{Clock, Losses, Rules};
 use clients::Clients;
+use consumers::Consumers;
+use convergence::Records;
 use faults::Faults;
+use features::Features;
 use history::{Call, Partition};
-use workload::{PARTITIONS, at_level_one, get_register, put_register, scan, span};
+use keys::{EXPIRING, KEYSPACES, PARTITIONS, span};
+use workload::{Workload, at_level_one, get_register, put_register, scan};
 
 /// How often convergence is checked.
 const POLL_US: u64 = 500_000;
@@ -53,10 +58,10 @@ impl Plan {
     }
 }
 
-/// Like [`simulate`](super::simulate), with one `raft` keyspace. See [`Plan::raft_from_seed`].
+/// Like [`simulate`](super::simulate), with 2 `raft` keyspaces. See [`Plan::raft_from_seed`].
 ///
 /// The faults also change the replication factor. They never remove the majority of a tablet, or
-/// corrupt its only copy. The history of each partition must be linearizable, apart from reads at
+/// corrupt its only copy. The history must be strictly serializable, apart from reads at
 /// level `ONE`, which must respect their sessions.
 ///
 /// # Errors
@@ -67,8 +72,9 @@ pub fn simulate_raft(plan: &Plan, stores: &mut dyn NodeStores) -> Result<Report,
 }
 
 /// Like [`simulate_raft`], but [`Fault::Replace`] also removes the majorities of tablets. Their
-/// recovery can lose writes, so the history is not checked. The cluster must converge and accept
-/// writes.
+/// recovery can lose writes, so the checks omit their keys and the atomicity of the transactions
+/// that they coordinate. Change streams must report the loss. After the cluster has converged,
+/// further operations must keep all guarantees.
 ///
 /// # Errors
 /// As for [`simulate_raft`].
@@ -80,28 +86,12 @@ pub(super) fn run_simulation(
     mut sim: Simulation<'_>,
     loses_majorities: bool,
 ) -> Result<Report, String> {
-    let keyspace = create_keyspace(&mut sim)?;
-    let (clients, faults) = (Clients::start(&mut sim, keyspace), Faults::start(&mut sim, keyspace));
-    let mut run = RaftRun { sim, keyspace, clients, faults };
-    (run.faults.removes_majorities, run.clients.expects_lost_writes) =
-        (loses_majorities, loses_majorities);
+    let features = Features::create_keyspaces(&mut sim)?;
+    let (clients, consumers) =
+        (Clients::start(&mut sim, loses_majorities), Consumers::start(&mut sim));
+    let faults = Faults::start(&mut sim, loses_majorities);
+    let mut run = RaftRun { sim, features, clients, consumers, faults };
     run.run_and_check().map_err(|failure| run.sim.append_log(failure))
-}
-
-fn create_keyspace(sim: &mut Simulation<'_>) -> Result<KeyspaceId, String> {
-    let factor = [1, 2, 5, 5].get(sim.random.below(16) as usize).copied().unwrap_or(3);
-    // With 16 tablets, most groups are idle.
-    let tablet_count = if sim.random.per_mille(70) { 16 } else { 1 << sim.random.below(3) };
-    let settings = Settings {
-        name: RAFT.to_owned(),
-        engine: RAFT.to_owned(),
-        factor: ReplicationFactor::Total(factor.min(sim.plan.nodes as u16)),
-        tablets: Tablets::new(tablet_count).map_err(|error| error.to_string())?,
-        conflict: Conflict::LastWriterWins,
-        retry_ms: sim.plan.retry_ms,
-    };
-    sim.apply_command(&Command::CreateKeyspace(settings));
-    sim.cluster.find_keyspace(RAFT).map_err(|error| error.to_string())
 }
 
 /// Creates an engine for the process `number` of a run. Most have tiny limits, so that truncations,
@@ -120,8 +110,9 @@ pub(super) fn create_engine(seed: u64, number: u64, name: &str) -> Option<Box<dy
 
 struct RaftRun<'a> {
     sim: Simulation<'a>,
-    keyspace: KeyspaceId,
+    features: Features,
     clients: Clients,
+    consumers: Consumers,
     faults: Faults,
 }
 
@@ -131,20 +122,82 @@ impl RaftRun<'_> {
             self.step()?;
         }
         let healed_us = self.sim.now_us;
+        self.consumers.end_calls();
+        let messages = self.sim.queue.iter().filter(|it| matches!(it.1, SimEvent::Deliver(..)));
+        let last_message_us = messages.map(|((at_us, _), _)| *at_us).max().unwrap_or(0);
         self.converge()?;
         let convergence_us = self.sim.now_us - healed_us;
+        // A delayed request must not take effect between the final scans.
+        while self.sim.now_us < last_message_us + POLL_US {
+            self.step()?;
+        }
         self.run_final_operations()?;
         self.converge()?;
+        self.compare_stream_replicas()?;
         self.clients.check_responses(&self.sim)?;
-        let history = &self.clients.history;
-        if !self.clients.expects_lost_writes {
-            checks::check(history, self.time_lag_ms()?)?;
+        let (clock, losses) = (Clock { lag_ms: self.time_lag_ms()? }, self.clients.losses.clone());
+        let rules = Rules { clock, losses, initial: Records::new() };
+        checks::check(&self.clients.history, &self.consumers.feeds(), &rules)?;
+        if PARTITIONS.into_iter().any(|it| rules.losses.includes(it)) {
+            self.check_after_recovery(clock)?;
         }
+        let (history, commits) = (&self.clients.history, &self.faults.commits);
         let mut report = self.sim.report(convergence_us);
         report.operations = history.len() as u64;
         report.done = history.iter().filter_map(Call::response).count() as u64;
         report.gauges.extend(&self.clients.counts);
+        report.gauges.extend(self.consumers.counts());
+        report
+            .gauges
+            .extend([("inquiries", commits.inquiry_count), ("wounds", commits.wound_count)]);
         Ok(report)
+    }
+
+    /// Lets each consumer reach a consistent point, where it must have the records of its keyspace.
+    fn compare_stream_replicas(&mut self) -> Result<(), String> {
+        if !self.sim.cluster.has_extended_raft() {
+            return Ok(());
+        }
+        KEYSPACES.into_iter().for_each(|id| self.features.switch_stream(&mut self.sim, id));
+        let deadline_us = self.sim.now_us + CONVERGENCE_TIMEOUT_US;
+        let mut records = self.converge()?;
+        loop {
+            let since_us = Some(self.sim.now_us);
+            for index in 0..self.consumers.current().count() {
+                self.consumers.call(&mut self.sim, &self.features, index)?;
+                while self.consumers.is_calling(index) && self.sim.now_us < deadline_us {
+                    self.step()?;
+                }
+            }
+            // After a clock jump, a key may expire meanwhile.
+            let is_unchanged = std::mem::replace(&mut records, self.converge()?) == records;
+            let behind = self
+                .consumers
+                .current()
+                .find(|it| it.pages.last().and_then(|page| page.consistent_since_us) < since_us);
+            match behind {
+                None if is_unchanged => {
+                    return self.consumers.current().try_for_each(|it| it.check_equals(&records));
+                }
+                Some(feed) if self.sim.now_us > deadline_us => {
+                    return Err(format!("{feed} never reached a consistent point"));
+                }
+                _ => {}
+            }
+        }
+    }
+
+    /// Checks further operations, which start from the records that the recoveries have left.
+    fn check_after_recovery(&mut self, clock: Clock) -> Result<(), String> {
+        let rules = Rules { clock, losses: Losses::default(), initial: self.converge()? };
+        let first = self.clients.history.len();
+        self.clients.forget_losses();
+        for _ in 0..10 {
+            (0..self.sim.plan.clients).for_each(|it| self.clients.start_next(&mut self.sim, it));
+            self.await_clients()?;
+        }
+        self.scan_partitions()?;
+        checks::check(&self.clients.history[first..], &[], &rules)
     }
 
     /// Returns by how much the cluster time has lagged, or `None` if clocks have jumped. A node
@@ -168,6 +221,7 @@ impl RaftRun<'_> {
 
     /// Processes the next event of the simulator, and all that it makes due here.
     fn step(&mut self) -> Result<(), String> {
+        let epoch = self.sim.cluster.epoch();
         self.faults.observe(&mut self.sim);
         self.sim.process_next_event();
         while let Some(event) = self.sim.raft_events.pop_front() {
@@ -175,17 +229,22 @@ impl RaftRun<'_> {
                 && self.sim.is_fault_phase
                 && let Some(call) = self.clients.history.last()
             {
-                let tablet = self.clients.tablet_of(&self.sim, call.partition);
-                self.faults.after_call(&mut self.sim, call, tablet);
+                self.faults.after_call(&mut self.sim, call);
             }
+        }
+        if self.sim.cluster.epoch() != epoch {
+            self.clients.losses.observe(&self.sim.cluster, self.sim.now_us);
         }
         Ok(())
     }
 
     /// Returns whether the event ended an operation.
     fn handle(&mut self, event: RaftEvent) -> Result<bool, String> {
-        let RaftRun { sim, clients, faults, .. } = self;
+        let RaftRun { sim, features, clients, consumers, faults } = self;
         match event {
+            RaftEvent::Response(id, response) if consumers.owns(id) => {
+                consumers.on_response(sim, (features, &clients.losses), id, response)?;
+            }
             RaftEvent::Response(id, response) => return clients.on_response(sim, id, response),
             RaftEvent::Timeout(client, id) => return clients.on_timeout(sim, client, id),
             RaftEvent::Retry(client) => clients.send(sim, client),
@@ -193,45 +252,60 @@ impl RaftRun<'_> {
             _ if !sim.is_fault_phase => {}
             RaftEvent::Start(client) => clients.start_next(sim, client),
             RaftEvent::Repeat(index) => clients.repeat(sim, index),
+            RaftEvent::Consume(index) => consumers.call(sim, features, index)?,
+            RaftEvent::SwitchStream(keyspace) => features.switch_stream(sim, keyspace),
+            RaftEvent::Contend(id) => clients.contend(sim, id),
+            RaftEvent::TransactThrough(home, nodes) => {
+                clients.probe(sim, home, nodes, |it, id| it.write_everywhere(home, id));
+            }
+            RaftEvent::Rush => clients.rush(sim),
             RaftEvent::InjectFault => faults.inject_random(sim),
             RaftEvent::RecordsDeleted(node) => Faults::scan_during_snapshot(sim, node),
             RaftEvent::ScanThrough(partition, node) => {
-                clients
-                    .probe(sim, partition, vec![node], |_| at_level_one(scan(span(partition, ""))));
+                clients.probe(sim, partition, vec![node], |_, _| {
+                    at_level_one(scan(span(partition, "")))
+                });
             }
             RaftEvent::Isolate(nodes) => Faults::isolate(sim, &nodes),
             RaftEvent::WriteThrough(partition, nodes) => {
-                clients.probe(sim, partition, nodes, |id| put_register(partition, id));
+                clients.probe(sim, partition, nodes, |_, id| put_register(partition, id));
             }
             RaftEvent::ReadThrough(partition, node) => {
-                clients.probe(sim, partition, vec![node], |_| get_register(partition));
+                clients.probe(sim, partition, vec![node], |_, _| get_register(partition));
+                faults.commits.on_resumed(sim, node);
             }
         }
         Ok(false)
     }
 
-    fn converge(&mut self) -> Result<(), String> {
+    fn converge(&mut self) -> Result<Records, String> {
         let deadline_us = self.sim.now_us + CONVERGENCE_TIMEOUT_US;
         loop {
             let until_us = self.sim.now_us + POLL_US;
             while self.sim.now_us < until_us || !self.clients.is_idle() {
                 self.step()?;
             }
-            match convergence::check(&self.sim, self.keyspace) {
-                Ok(()) => return Ok(()),
+            match convergence::check(&self.sim) {
+                Ok(records) => return Ok(records),
                 Err(reason) if self.sim.now_us > deadline_us => {
                     self.sim.log_node_states();
                     return Err(format!("the cluster did not converge: {reason}"));
                 }
-                Err(_) => self.faults.replace_unusable(&mut self.sim),
+                Err(_) => {
+                    self.faults.replace_unusable(&mut self.sim);
+                    self.clients.losses.observe(&self.sim.cluster, self.sim.now_us);
+                }
             }
         }
     }
 
     /// Writes to each partition, lets the watchers catch up, and scans each partition.
     fn run_final_operations(&mut self) -> Result<(), String> {
+        if self.sim.cluster.has_extended_raft() {
+            self.execute(PARTITIONS[0], |it, id| it.write_everywhere(PARTITIONS[0], id))?;
+        }
         for partition in PARTITIONS {
-            self.execute(partition, |id| put_register(partition, id))?;
+            self.execute(partition, |_, id| put_register(partition, id))?;
             let version = self.clients.history.last().and_then(Call::committed_version);
             let is_behind = |it: &(usize, Partition, _)| it.1 == partition && it.2 < version;
             let deadline_us = self.sim.now_us + CONVERGENCE_TIMEOUT_US;
@@ -244,14 +318,21 @@ impl RaftRun<'_> {
             }
         }
         // The scans come last, so that they find every write that another response has seen.
-        PARTITIONS.into_iter().try_for_each(|it| self.execute(it, |_| scan(span(it, ""))))
+        self.scan_partitions()
+    }
+
+    fn scan_partitions(&mut self) -> Result<(), String> {
+        PARTITIONS
+            .into_iter()
+            .chain([EXPIRING])
+            .try_for_each(|it| self.execute(it, |_, _| scan(span(it, ""))))
     }
 
     /// Runs an operation until it succeeds. A late change of leaders may fail a few attempts.
     fn execute(
         &mut self,
         partition: Partition,
-        request: impl Fn(u64) -> Request,
+        request: impl Fn(&Workload, u64) -> Request,
     ) -> Result<(), String> {
         for _ in 0..3 {
             self.clients.probe(&mut self.sim, partition, Vec::new(), &request);
@@ -260,11 +341,12 @@ impl RaftRun<'_> {
                 Some(Response::Read(page)) if page.next.is_some() => {
                     return Err(format!("the final scan of {partition:?} is incomplete"));
                 }
+                Some(Response::Transaction(it)) if matches!(it.verdict, Verdict::Aborted(_)) => {}
                 Some(_) => return Ok(()),
                 None => {}
             }
         }
-        Err(format!("after convergence, {:?} keeps failing", request(0)))
+        Err(format!("after convergence, {:?} keeps failing", self.clients.history.last()))
     }
 
     fn await_clients(&mut self) -> Result<(), String> {

@@ -1,68 +1,33 @@
-//! Generates the requests of a Raft run.
-//!
-//! Each of the [`PARTITIONS`] has these sort keys:
-//!
-//! | sort key | contents |
-//! | --- | --- |
-//! | `a0` to `a3` | bank accounts, between which transactions transfer money |
-//! | `c0`, `c1` | counters |
-//! | `m` and an operation id | a marker, which proves that the operation took effect |
-//! | `r0` to `r2` | registers with unique values |
+//! Generates the requests of a Raft run, on its [`keys`](super::keys).
 //!
 //! A write that only puts `r0` or `r1` has no marker, so that single-key writes occur too. Its
 //! value serves as the proof, because every response that depends on such a value contains it.
+//! A step that depends on whether `r3` has expired has a condition on that, so that the marker
+//! determines its effect.
 
-use super::history::{Call, KeyState, Partition, number_of, unique_value};
-use crate::request::{
-    Condition, Expectation, Level, PAGE_BYTES_MAX, Read, ReadTarget, Request, Response, Step,
-    Transaction, Version, VersionedValue,
+use super::history::{KeyState, Partition, number_of, unique_value};
+use super::keys::{
+    BANKS, EXPIRING, PARTITIONS, accounts, distributed, key, marker, partition_of, span,
 };
-use crate::sim::clients::partition as partition_key;
-use crate::sim::{SimRandom, WorkloadKind};
+use crate::request::{
+    Condition, Expectation, Level, PAGE_BYTES_MAX, Read, ReadTarget, Request, Step, Transaction,
+    Version, VersionedValue,
+};
+use crate::sim::SimRandom;
 use crate::storage::{Key, PageLimits, Span};
 use crate::version::OperationId;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-/// The partitions whose histories must be linearizable.
-pub(super) const PARTITIONS: [Partition; 3] =
-    [(WorkloadKind::Register, 0), (WorkloadKind::Register, 1), (WorkloadKind::Register, 2)];
-/// The partition whose keys are written once, with a short TTL.
-pub(super) const EXPIRING: Partition = (WorkloadKind::Brief, 0);
 /// The timeout that clients set in their requests.
 pub(super) const TIMEOUT_MS: u32 = 700;
 
-pub(super) fn key((kind, number): Partition, sort: &str) -> Key {
-    Key::new(&partition_key(kind, number), sort.as_bytes()).expect("a short key is valid")
-}
-
-/// Returns the keys of `partition` whose sort keys start with `prefix`.
-pub(super) fn span(partition: Partition, prefix: &str) -> Span {
-    Span::prefix(key(partition, prefix).stored())
-}
-
-pub(super) fn accounts(partition: Partition) -> [Key; 4] {
-    ["a0", "a1", "a2", "a3"].map(|sort| key(partition, sort))
-}
-
-/// Returns whether the response of `call` has the balances of all accounts.
-pub(super) fn reads_all_accounts(call: &Call) -> bool {
-    let mut accounts = accounts(call.partition).into_iter();
-    match (&call.request, call.response()) {
-        (Request::Transaction(it), Some(_)) => {
-            accounts.all(|key| it.steps.contains(&Step::Get(key)))
-        }
-        (Request::Read(read), Some(Response::Read(page))) => {
-            matches!(&read.target, ReadTarget::Span { span, .. }
-                if page.next.is_none() && accounts.all(|key| span.contains(key.stored())))
-        }
-        _ => false,
-    }
-}
+/// The conditions and steps of a transaction, without its markers.
+type Parts = (Vec<Condition>, Vec<Step>);
 
 fn transaction(id: u64, conditions: Vec<Condition>, steps: Vec<Step>) -> Request {
     let mut transaction = Transaction::new(conditions, steps);
     (transaction.operation, transaction.timeout_ms) = (OperationId(id), TIMEOUT_MS);
-    Request::Transaction(transaction)
+    if transaction.is_in_one_partition() { transaction.into() } else { distributed(transaction) }
 }
 
 fn read(target: ReadTarget) -> Request {
@@ -83,8 +48,12 @@ pub(super) fn put_register(partition: Partition, id: u64) -> Request {
     transaction(id, Vec::new(), vec![put(key(partition, "r0"), id)])
 }
 
+pub(super) fn get(key: &Key) -> Request {
+    read(ReadTarget::key(key.clone()))
+}
+
 pub(super) fn get_register(partition: Partition) -> Request {
-    read(ReadTarget::key(key(partition, "r0")))
+    get(&key(partition, "r0"))
 }
 
 /// Returns a scan of the keys of `span` in one page.
@@ -109,11 +78,25 @@ pub(super) struct Workload {
     known: BTreeMap<Key, Option<VersionedValue>>,
     /// The keys of [`EXPIRING`], oldest first.
     expiring_keys: Vec<Key>,
+    /// It may use the features that version 0.2.0 lacks.
+    pub(super) is_extended: bool,
+    /// The rate of transactions across partitions, per 1000 operations.
+    distributed_rate: u64,
+    /// A transaction requires that its markers are absent. The loss of its receipt then cannot
+    /// make it apply twice in a partition that has lost nothing.
+    pub(super) is_idempotent: bool,
 }
 
 impl Workload {
     pub(super) fn new(seed: u64) -> Workload {
-        Workload { random: SimRandom::new(seed), known: BTreeMap::new(), expiring_keys: Vec::new() }
+        Workload {
+            random: SimRandom::new(seed),
+            known: BTreeMap::new(),
+            expiring_keys: Vec::new(),
+            is_extended: false,
+            distributed_rate: 100 << (seed % 3),
+            is_idempotent: false,
+        }
     }
 
     pub(super) fn observe(&mut self, states: Vec<KeyState>) {
@@ -122,9 +105,14 @@ impl Workload {
 
     /// Returns a random request for the operation `id`, without a session token.
     pub(super) fn next(&mut self, id: u64, wall_ms: u64) -> (Partition, Request) {
-        let partition = PARTITIONS[self.random.below(PARTITIONS.len() as u64) as usize];
+        if self.is_extended && self.random.per_mille(self.distributed_rate) {
+            return self.across_partitions(id, wall_ms);
+        }
+        // The first partitions get the most contention.
+        let count = PARTITIONS.len() as u64;
+        let partition = PARTITIONS[self.random.below(count).min(self.random.below(count)) as usize];
         let (partition, request) = match self.random.below(20) {
-            0..9 => (partition, self.write(partition, id)),
+            0..9 => (partition, self.write(partition, id, wall_ms)),
             9..18 => (partition, self.read(partition, id)),
             _ => (EXPIRING, self.expiring(id, wall_ms)),
         };
@@ -146,18 +134,138 @@ impl Workload {
         Condition { key: key.clone(), expectation }
     }
 
-    fn write(&mut self, partition: Partition, id: u64) -> Request {
+    /// Returns a transaction with a marker in each partition that it writes.
+    fn marked(&self, id: u64, (mut conditions, mut steps): Parts) -> Request {
+        let writes = steps.iter().filter(|step| !matches!(step, Step::Get(_)));
+        let markers: BTreeSet<Key> =
+            writes.map(|step| marker(partition_of(step.key()), id)).collect();
+        if self.is_idempotent {
+            // The first key selects the coordinator.
+            let first = steps.first().map(|step| partition_of(step.key()));
+            let (own, others): (Vec<_>, Vec<_>) =
+                markers.iter().cloned().partition(|key| Some(partition_of(key)) == first);
+            conditions.extend(
+                own.into_iter()
+                    .chain(others)
+                    .map(|key| Condition { key, expectation: Expectation::Absent }),
+            );
+        }
+        steps.extend(markers.into_iter().map(|key| put(key, id)));
+        transaction(id, conditions, steps)
+    }
+
+    /// Returns a transaction that `home` coordinates, and that writes to every partition.
+    pub(super) fn write_everywhere(&self, home: Partition, id: u64) -> Request {
+        let partitions = [home].into_iter().chain(PARTITIONS.into_iter().filter(|it| *it != home));
+        self.marked(id, (Vec::new(), partitions.map(|it| increment(key(it, "c0"), 1)).collect()))
+    }
+
+    /// Returns a write of a register, a counter or an account that keeps the totals of the banks.
+    pub(super) fn overwrite(&self, key: &Key, id: u64) -> Request {
+        let is_register = key.parts().is_some_and(|(_, sort)| sort.starts_with(b"r"));
+        let step = if is_register { put(key.clone(), id) } else { increment(key.clone(), 0) };
+        self.marked(id, (Vec::new(), vec![step]))
+    }
+
+    fn shuffled<T: Clone>(&mut self, items: &[T]) -> Vec<T> {
+        let mut items = items.to_vec();
+        items.sort_by_cached_key(|_| self.random.next_u64());
+        items
+    }
+
+    pub(super) fn across_partitions(&mut self, id: u64, wall_ms: u64) -> (Partition, Request) {
+        let bank =
+            self.random.pick(&BANKS[PARTITIONS.len()..]).expect("some banks span partitions");
+        let parts = match self.random.below(10) {
+            0..3 => self.transfer(bank),
+            3..5 => (Vec::new(), self.shuffled(bank).into_iter().map(Step::Get).collect()),
+            kind => {
+                let (mut conditions, mut steps) = Parts::default();
+                for partition in
+                    self.shuffled(&PARTITIONS).into_iter().take(2 + self.random.below(2) as usize)
+                {
+                    let register = self.pick(partition, 'r', 4);
+                    match self.random.below(if kind == 5 { 3 } else { 10 }) {
+                        0 => steps.push(Step::Get(register)),
+                        1 => steps.push(Step::Get(self.pick(partition, 'c', 2))),
+                        2 => conditions.push(self.unchanged(&register)),
+                        3 | 4 => steps.push(put(register, id)),
+                        _ => {
+                            let part = self.update(partition, id, wall_ms);
+                            conditions.extend(part.0);
+                            steps.extend(part.1);
+                        }
+                    }
+                }
+                (conditions, steps)
+            }
+        };
+        let request = self.marked(id, parts);
+        let first = request.transaction().and_then(|it| it.keys().next());
+        (partition_of(first.expect("a transaction has a key")), request)
+    }
+
+    fn transfer(&mut self, bank: &[Key]) -> Parts {
+        let (bank, amount) = (self.shuffled(bank), 1 + self.random.below(100) as i64);
+        let (from, to) = (&bank[0], &bank[1]);
+        let increments = vec![increment(from.clone(), -amount), increment(to.clone(), amount)];
+        let within = |key: &Key, min, max| Condition {
+            key: key.clone(),
+            expectation: Expectation::Range { min, max },
+        };
+        match self.random.below(3) {
+            0 => (Vec::new(), increments),
+            1 if self.is_extended => {
+                (vec![within(from, amount - 150, i64::MAX), within(to, i64::MIN, 100)], increments)
+            }
+            _ => {
+                let set = |key: &Key, delta: i64| {
+                    let known = self.known.get(key).and_then(Option::as_ref);
+                    let value = (number_of(known).unwrap_or(0) + delta).to_string().into();
+                    Step::Put { key: key.clone(), value, expires: None }
+                };
+                let steps = vec![set(from, -amount), set(to, amount)];
+                (vec![self.unchanged(from), self.unchanged(to)], steps)
+            }
+        }
+    }
+
+    fn update_with_ttl(&mut self, partition: Partition, id: u64, wall_ms: u64) -> Parts {
+        let (lasting, key, value) = (key(partition, "r2"), key(partition, "r3"), unique_value(id));
+        let expires = Some(wall_ms + (20 << self.random.below(8)));
+        let tested = key.clone();
+        let (expectation, step) = match self.random.below(if self.is_extended { 8 } else { 1 }) {
+            0 | 1 => (None, Step::Put { key, value, expires }),
+            2 => (None, Step::Touch { key: lasting, expires: None }),
+            3 => (Some(Expectation::Present), Step::Touch { key, expires: None }),
+            4 | 5 => (Some(Expectation::Present), Step::Touch { key, expires }),
+            6 => (Some(Expectation::Present), Step::Replace { key, value, expires }),
+            _ => (Some(Expectation::Absent), Step::Replace { key, value, expires }),
+        };
+        (
+            Vec::from_iter(expectation.map(|expectation| Condition { key: tested, expectation })),
+            vec![step],
+        )
+    }
+
+    fn write(&mut self, partition: Partition, id: u64, wall_ms: u64) -> Request {
+        let register = self.pick(partition, 'r', 2);
+        match self.random.below(7) {
+            0 => transaction(id, Vec::new(), vec![put(register, id)]),
+            1 => transaction(id, vec![self.unchanged(&register)], vec![put(register, id)]),
+            _ => {
+                let parts = self.update(partition, id, wall_ms);
+                self.marked(id, parts)
+            }
+        }
+    }
+
+    fn update(&mut self, partition: Partition, id: u64, wall_ms: u64) -> Parts {
         let (register, counter) = (self.pick(partition, 'r', 2), self.pick(partition, 'c', 2));
         let other = key(partition, "r2");
         let amount = 1 + self.random.below(100) as i64;
-        let mut accounts = accounts(partition);
-        accounts.rotate_left(self.random.below(4) as usize);
-        let [from, to, ..] = accounts;
-        let (conditions, mut steps) = match self.random.below(12) {
-            0 | 1 => return transaction(id, Vec::new(), vec![put(register, id)]),
-            2 | 3 => {
-                return transaction(id, vec![self.unchanged(&register)], vec![put(register, id)]);
-            }
+        match self.random.below(12) {
+            0..4 => self.update_with_ttl(partition, id, wall_ms),
             4 => (Vec::new(), vec![Step::Delete(register), put(other, id)]),
             5 => {
                 let is_present =
@@ -170,23 +278,12 @@ impl Workload {
             6 | 7 => (Vec::new(), vec![increment(counter, amount)]),
             // Fails with `NotACounter`, unless the register is absent.
             8 => (Vec::new(), vec![increment(counter, amount), increment(other, 1)]),
-            9 => (Vec::new(), vec![increment(from, -amount), increment(to, amount)]),
-            _ => {
-                let set = |key: &Key, delta: i64| {
-                    let known = self.known.get(key).and_then(Option::as_ref);
-                    let value = (number_of(known).unwrap_or(0) + delta).to_string().into();
-                    Step::Put { key: key.clone(), value, expires: None }
-                };
-                let steps = vec![set(&from, -amount), set(&to, amount)];
-                (vec![self.unchanged(&from), self.unchanged(&to)], steps)
-            }
-        };
-        steps.push(put(key(partition, &format!("m{id}")), id));
-        transaction(id, conditions, steps)
+            _ => self.transfer(&accounts(partition)),
+        }
     }
 
     fn read(&mut self, partition: Partition, id: u64) -> Request {
-        let (register, counter) = (self.pick(partition, 'r', 3), self.pick(partition, 'c', 2));
+        let (register, counter) = (self.pick(partition, 'r', 4), self.pick(partition, 'c', 2));
         match self.random.below(10) {
             0..4 => read(ReadTarget::key(register)),
             4 => read(ReadTarget::Keys(vec![register, counter].into())),
@@ -210,6 +307,6 @@ impl Workload {
         let key = key(EXPIRING, &format!("e{id}"));
         self.expiring_keys.push(key.clone());
         let expires = Some(wall_ms + 100 + self.random.below(2000));
-        transaction(id, Vec::new(), vec![Step::Put { key, value: unique_value(id), expires }])
+        self.marked(id, (Vec::new(), vec![Step::Put { key, value: unique_value(id), expires }]))
     }
 }
