@@ -15,7 +15,7 @@ Exit codes:
   6  The write or change may or may not have been applied
   7  The token is missing, unknown or lacks the required permission
   8  A condition does not hold, so nothing was written
-  9  `watch`: the requested changes are no longer retained";
+  9  `watch`, `changes`: the requested changes are no longer retained";
 
 /// The exit code of a failed command. See [`HELP`].
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]

@@ -14,6 +14,16 @@ pub fn escape<T: AsRef<[u8]> + ?Sized>(text: &T) -> Escaped<'_> {
     Escaped(text.as_ref())
 }
 
+/// Returns the name of an entry as KEY or KEY/SORT, [escaped](Escaped).
+///
+/// A slash in the partition key becomes `\/`, so the first bare slash starts the sort key. The
+/// result never contains " =", so the first " = " of a line ends it.
+pub(crate) fn escape_key(key: &[u8], sort: &[u8]) -> String {
+    let key = escape(key).to_string().replace('/', r"\/");
+    let separator = if sort.is_empty() { "" } else { "/" };
+    format!("{key}{separator}{}", escape(sort)).replace(" =", r" \x3d")
+}
+
 /// Returns true for characters that control a terminal, break a line or reorder text.
 pub fn is_unprintable(character: char) -> bool {
     character.is_control() || matches!(character, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')

@@ -1,17 +1,14 @@
 //! `treering watch`.
 
+use super::changes::SILENCE_MAX;
 use super::{KvOptions, UNSUPPORTED};
 use crate::base::exit::{Exit, Result};
 use crate::base::output;
 use crate::connection::errors::explain_or_upgrade;
 use std::ffi::OsString;
-use std::time::Duration;
 use treering_client::proto::WatchRequest;
 use treering_client::proto::watch_response::Change;
 use treering_client::unstable::Pages;
-
-/// A node whose progress report is this late counts as unreachable.
-const SILENCE_MAX: Duration = Duration::from_secs(10);
 
 /// The arguments of `treering watch`.
 #[derive(clap::Args, Debug)]
@@ -84,25 +81,11 @@ impl Watch {
 
     /// Formats a change, including the newline.
     fn line(&self, key: &[u8], change: &Change) -> String {
-        let (common, version) = (&self.common, change.version);
+        let (common, value) = (&self.common, change.value.as_ref());
         if common.target.json {
-            let keys = common.encoding.keys();
-            let mut fields =
-                change.value.as_ref().map(|it| common.value_fields(it)).unwrap_or_default();
-            fields.extend([
-                keys.json_field("key", key),
-                keys.json_field("sort", &change.sort),
-                ("version".to_owned(), version.into()),
-                ("is_deleted".to_owned(), change.value.is_none().into()),
-            ]);
+            let fields = common.change_fields(key, &change.sort, value, change.version);
             return output::json_line(&fields.into());
         }
-        let key = common.display_key(key, &change.sort);
-        match &change.value {
-            Some(it) => {
-                format!("{version} put {key} = {}\n", common.encoding.values().display(&it.value))
-            }
-            None => format!("{version} delete {key}\n"),
-        }
+        common.change_line(key, &change.sort, value, change.version)
     }
 }

@@ -1,7 +1,7 @@
 //! The encoding of keys and values in arguments and output: text, escaped text or hexadecimal.
 
 use crate::base::exit::{Exit, Result};
-use crate::base::text::escape;
+use crate::base::text::{escape, escape_key};
 use bytes::Bytes;
 use clap::Args;
 
@@ -51,6 +51,14 @@ impl Encoding {
         match self {
             Encoding::Text => escape(bytes).to_string(),
             Encoding::Hex => hex::encode(bytes),
+        }
+    }
+
+    /// Returns KEY or KEY/SORT as printable text. Different entries never look the same.
+    pub(crate) fn display_key(self, key: &[u8], sort: &[u8]) -> String {
+        match self {
+            Encoding::Text => escape_key(key, sort),
+            Encoding::Hex => escape_key(hex::encode(key).as_bytes(), hex::encode(sort).as_bytes()),
         }
     }
 
