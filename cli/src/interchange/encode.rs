@@ -101,6 +101,16 @@ fn put_csv_row(cells: [&str; 6], delimiter: u8, output: &mut Vec<u8>) {
     };
     let style =
         if cells.iter().any(is_fragile) { QuoteStyle::Always } else { QuoteStyle::Necessary };
+    put_csv_cells(cells, delimiter, style, output);
+}
+
+/// Appends a row of CSV.
+pub(super) fn put_csv_cells(
+    cells: impl IntoIterator<Item: AsRef<[u8]>>,
+    delimiter: u8,
+    style: QuoteStyle,
+    output: &mut Vec<u8>,
+) {
     let mut builder = WriterBuilder::new();
     builder.delimiter(delimiter).quote_style(style).buffer_capacity(1 << 10);
     // Dropping the writer flushes it.

@@ -8,6 +8,9 @@ use crate::base::text::is_unprintable;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use std::borrow::Cow;
 
+/// The name of the column `escaped` in a table, where that name may be taken. If a table has this
+/// column, its header is escaped too.
+pub(super) const ESCAPED_COLUMN: &str = "treering_escaped";
 const BASE64_PREFIX: &str = "base64:";
 /// The characters that start a formula, including their full-width forms.
 const FORMULA_STARTS: [char; 8] = ['=', '+', '-', '@', '＝', '＋', '－', '＠'];
@@ -31,15 +34,36 @@ impl Escaping {
     ) -> ([Cow<'_, str>; N], bool) {
         let cells = row.map(|bytes| self.as_text(bytes, delimiter).ok_or(bytes));
         let is_escaped = cells.iter().any(|cell| !cell.is_ok_and(|text| !self.is_at_risk(text)));
-        let is_reserved = |text: &str| text.starts_with('\'') || text.starts_with(BASE64_PREFIX);
         let cells = cells.map(|cell| match cell {
             Ok(text) if is_escaped && (is_reserved(text) || self.is_at_risk(text)) => {
                 format!("'{text}").into()
             }
             Ok(text) => text.into(),
-            Err(bytes) => format!("{BASE64_PREFIX}{}", BASE64_STANDARD.encode(bytes)).into(),
+            Err(bytes) => to_base64_cell(bytes).into(),
         });
         (cells, is_escaped)
+    }
+
+    /// Returns true if a table cannot hold the text as it is. Unlike entries, tables have escapes
+    /// only for safety, so that their numbers and dates come back as they were imported.
+    pub(super) fn changes_table_cell(self, text: &str, delimiter: u8) -> bool {
+        self.is_for_spreadsheet && is_formula(text) || self.hides_table_cell(text, delimiter)
+    }
+
+    fn hides_table_cell(self, text: &str, delimiter: u8) -> bool {
+        self.is_for_terminal && text.contains(is_unprintable)
+            || self.is_for_spreadsheet && hidden_cells(text, delimiter).any(is_formula)
+    }
+
+    /// Returns the cell for `text` in an escaped row of a table.
+    pub(super) fn table_cell(self, text: &str, delimiter: u8) -> String {
+        if self.hides_table_cell(text, delimiter) {
+            to_base64_cell(text.as_bytes())
+        } else if is_reserved(text) || self.changes_table_cell(text, delimiter) {
+            format!("'{text}")
+        } else {
+            text.to_owned()
+        }
     }
 
     /// Returns `None` if the bytes must be written in Base64.
@@ -47,11 +71,8 @@ impl Escaping {
         let text = std::str::from_utf8(bytes).ok()?;
         let is_layout = |character| matches!(character, '\t' | '\n' | '\r');
         let is_unsafe = |c| is_unprintable(c) && (self.is_for_terminal || !is_layout(c));
-        // A spreadsheet that expects another delimiter ignores the quotes, and starts a cell after
-        // each of its own delimiters and each line break.
-        let starts_cell = |c| matches!(c, ';' | '\n' | '\r') || (c == ',' && delimiter != b',');
         let hides_formula = self.is_for_spreadsheet
-            && text.split(starts_cell).skip(1).any(|part| part.starts_with(FORMULA_STARTS));
+            && hidden_cells(text, delimiter).any(|part| part.starts_with(FORMULA_STARTS));
         (!text.contains(is_unsafe) && !hides_formula).then_some(text)
     }
 
@@ -70,6 +91,28 @@ impl Escaping {
             || (is_number_or_date && !is_short_integer)
             || is_rounded_number(text.trim())
     }
+}
+
+fn is_reserved(text: &str) -> bool {
+    text.starts_with('\'') || text.starts_with(BASE64_PREFIX)
+}
+
+fn to_base64_cell(bytes: &[u8]) -> String {
+    format!("{BASE64_PREFIX}{}", BASE64_STANDARD.encode(bytes))
+}
+
+/// Returns the further cells that a spreadsheet finds in `text` if it expects another delimiter.
+/// It ignores the quotes, and starts a cell after each of its own delimiters and each line break.
+fn hidden_cells(text: &str, delimiter: u8) -> impl Iterator<Item = &str> {
+    text.split(move |c| matches!(c, ';' | '\n' | '\r') || (c == ',' && delimiter != b',')).skip(1)
+}
+
+/// Returns true if a spreadsheet would evaluate the text, unless it is a number or a phone number.
+fn is_formula(text: &str) -> bool {
+    let text = text.trim_start();
+    text.starts_with(FORMULA_STARTS)
+        && !text.bytes().all(|byte| b"0123456789.,/+-%() ".contains(&byte))
+        && text.parse::<f64>().is_err()
 }
 
 /// Returns the bytes of a cell in an escaped row.

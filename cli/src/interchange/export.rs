@@ -7,12 +7,13 @@ use super::destination::PartialFile;
 use super::encode::Encoder;
 use super::escape::Escaping;
 use super::session::{Session, SessionOptions};
+use super::table::{TableOptions, TableWriter};
 use super::{Format, counted, describe_rate, extension, parse_delimiter, progress_counter};
 use crate::base::exit::{Exit, Result};
 use crate::base::limits::{SIBLING_COUNT_MAX, VALUE_BYTES_MAX};
 use crate::base::output;
 use crate::base::system::until_interrupted;
-use crate::base::text::escape;
+use crate::base::text::escape_key;
 use crate::options::level::Consistency;
 use crate::options::segment::parse_segment;
 use futures_util::stream::{self, TryStreamExt};
@@ -60,6 +61,8 @@ pub(crate) struct Export {
         value_parser = clap::value_parser!(u32).range(1..=64)
     )]
     parallel: u32,
+    #[command(flatten)]
+    table: TableOptions,
 }
 
 /// The size of an export.
@@ -161,27 +164,42 @@ impl Export {
         let progress = progress_counter(shows_progress && !self.session.is_json());
         let mut totals = Totals::default();
         let mut rows = if self.bom { "\u{feff}".into() } else { Vec::new() };
-        encoder.put_header(&mut rows);
+        let mut table = TableWriter::open(&self.table, encoder)?;
+        if table.is_none() {
+            encoder.put_header(&mut rows);
+        }
+        let mut write = |rows: &[u8]| {
+            totals.bytes += rows.len() as u64;
+            write(rows)
+        };
         loop {
             if !write(&rows)? {
                 return Ok(None);
             }
-            totals.bytes += rows.len() as u64;
             rows.clear();
             let page = pages.try_next().await.map_err(|error| {
                 let error = session.explain(error);
                 let (cause, rows) = (error.message, counted(totals.row_count, "row"));
                 error.exit.with_message(format!("the export stopped after {rows}: {cause}"))
             })?;
-            let Some(entries) = page else { return Ok(Some(totals)) };
+            let Some(entries) = page else { break };
             for entry in entries.iter().filter(|entry| !entry.values.is_empty()) {
-                warn_if_too_large(entry);
-                encoder.put_entry(entry, &mut rows);
+                if let Some(table) = &mut table {
+                    table.put_entry(entry, &mut rows)?;
+                } else {
+                    warn_if_too_large(entry);
+                    encoder.put_entry(entry, &mut rows);
+                }
                 totals.entry_count += 1;
                 totals.row_count += entry.values.len() as u64;
             }
             progress.set_position(totals.row_count);
         }
+        let Some(table) = table else { return Ok(Some(totals)) };
+        progress.finish_and_clear();
+        table.notices().for_each(output::print_stderr);
+        let is_complete = table.finish(write).await?;
+        Ok(is_complete.then_some(totals))
     }
 }
 
@@ -192,7 +210,7 @@ fn warn_if_too_large(entry: &Entry) {
         output::print_stderr(&format!(
             "warning: the {count} siblings of the key `{}` exceed the limits of an import; remove \
              some of their rows before you import them",
-            escape(&entry.key)
+            escape_key(&entry.key, &entry.sort)
         ));
     }
 }

@@ -11,9 +11,11 @@ mod export;
 pub(crate) mod fuzz;
 mod import;
 mod input;
+mod object;
 mod presort;
 mod reader;
 mod session;
+mod table;
 mod writer;
 
 use crate::base::exit::{Exit, Result};
@@ -34,6 +36,7 @@ pub(crate) enum InterchangeCommand {
     ///
     /// Each row replaces the current values of its key, so the last row of a repeated key wins. The
     /// columns are key, value and optionally sort, and either ttl (seconds) or expires (RFC 3339).
+    /// For any other table, pass --key-column, which stores each row as a JSON object.
     /// The import stops at the first error, and reports which lines were written.
     Import(import::Import),
 }

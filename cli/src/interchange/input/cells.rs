@@ -4,8 +4,8 @@
 //! which would otherwise merge rows silently.
 
 use super::lines::Lines;
-use super::row::FIELD_COUNT_MAX;
 use super::{InputError, Result, excerpt};
+use crate::interchange::object::FIELD_COUNT_MAX;
 use csv_core::{ReadFieldResult, ReaderBuilder};
 
 /// How a cell was written.

@@ -1,132 +1,44 @@
-//! Reads rows from CSV: finds the header and its delimiter, and matches cells to columns.
+//! Reads rows from CSV, and matches their cells to the columns of the header.
 
 use super::cells::{Cell, Quoting, Splitter};
+use super::header::{Header, detect_layout};
+use super::layout::Layout;
 use super::lines::{Lines, to_text};
 use super::row::{Field, Fields, Row, unknown_field};
+use super::table::Table;
 use super::{InputError, InputOptions, Notify, Result, Spaces, Tallies, excerpt};
-use crate::interchange::{counted, parse_delimiter};
+use crate::interchange::counted;
+use crate::interchange::escape::{ESCAPED_COLUMN, is_rounded_number};
 
-/// The header must be among this many lines at the start of the input.
-const HEADER_LINE_MAX: u64 = 50;
 /// The labels of a spreadsheet's row of sums. They are also valid keys, so they are only reported.
 const TOTAL_LABELS: [&str; 4] = ["total", "totals", "subtotal", "grand total"];
-
-/// A line that names the key and value columns.
-struct Header {
-    delimiter: u8,
-    splitter: Splitter,
-    names: Vec<String>,
-}
-
-impl Header {
-    /// Returns `None` unless `line` is a header with this delimiter.
-    fn parse(line: &[u8], delimiter: u8, options: &InputOptions) -> Option<Header> {
-        let mut splitter = Splitter::new(delimiter, true);
-        let cells = splitter.split(&mut line.to_vec(), 0, None).ok()?;
-        let name = |cell: &Cell| String::from_utf8_lossy(&cell.bytes).trim().to_owned();
-        let names: Vec<String> = cells.iter().map(name).collect();
-        let has = |fields: [Field; 2]| {
-            names
-                .iter()
-                .filter_map(|name| Field::find(name, options))
-                .any(|it| fields.contains(&it))
-        };
-        (has([Field::Key, Field::KeyBase64]) && has([Field::Value, Field::ValueBase64]))
-            .then_some(Header { delimiter, splitter, names })
-    }
-
-    /// Reads up to and including the header, and returns it with the text of its line.
-    fn find(
-        lines: &mut Lines,
-        options: &InputOptions,
-        notify: Notify<'_>,
-    ) -> Result<(Header, Vec<u8>)> {
-        let (mut chosen, mut titles) = (options.delimiter, Vec::new());
-        let mut line = Vec::new();
-        while lines.number < HEADER_LINE_MAX && lines.append(&mut line)? {
-            let (line, number) = (std::mem::take(&mut line), lines.number);
-            if let Some(declared) = declared_delimiter(&line) {
-                if chosen.replace(declared).is_some_and(|chosen| chosen != declared) {
-                    let line = excerpt(line.trim_ascii());
-                    let message = format!("{line} contradicts --delimiter; remove one of them");
-                    return Err(InputError::new(number, message));
-                }
-                notify(&format!("line {number} sets the delimiter {}", excerpt([declared])));
-                continue;
-            }
-            if line.trim_ascii().is_empty() {
-                continue;
-            }
-            let delimiters = chosen.as_ref().map_or(&b",;\t"[..], std::slice::from_ref);
-            let mut headers = delimiters.iter().filter_map(|it| Header::parse(&line, *it, options));
-            match (headers.next(), headers.next()) {
-                (None, _) => titles.push((number, excerpt(line.trim_ascii()))),
-                (Some(header), None) => {
-                    for (number, title) in titles {
-                        notify(&format!("skipped line {number} above the header: {title}"));
-                    }
-                    if chosen.is_none() && header.delimiter != b',' {
-                        notify(&format!("detected the delimiter {}", excerpt([header.delimiter])));
-                    }
-                    return Ok((header, line));
-                }
-                (Some(first), Some(second)) => {
-                    let [first, second] = [first, second].map(|it| excerpt([it.delimiter]));
-                    let message = format!(
-                        "the delimiter of the header {} could be {first} or {second}; choose one \
-                         with --delimiter",
-                        excerpt(line.trim_ascii())
-                    );
-                    return Err(InputError::new(number, message));
-                }
-            }
-        }
-        let (number, start) = match titles.into_iter().next() {
-            Some((number, title)) => (number, format!("starts with {title}")),
-            None => (1, "is empty".to_owned()),
-        };
-        let message = format!(
-            "expected a header with the columns `{}` and `{}` within {HEADER_LINE_MAX} lines, but \
-             the input {start}; add a header, or describe it with --key-column, \
-             --value-column and --delimiter",
-            Field::Key.name(options),
-            Field::Value.name(options)
-        );
-        Err(InputError::new(number, message))
-    }
-}
-
-/// Returns the delimiter that a line such as `sep=;` declares for Excel.
-fn declared_delimiter(line: &[u8]) -> Option<u8> {
-    let text = std::str::from_utf8(line).ok()?.trim_end_matches(['\r', '\n', ' ']);
-    let (name, delimiter) = text.trim_matches('"').split_once('=')?;
-    name.eq_ignore_ascii_case("sep").then(|| parse_delimiter(delimiter).ok())?
-}
 
 /// Reads the rows of a CSV input.
 pub(super) struct Reader {
     pub(super) lines: Lines,
     splitter: Splitter,
     header_text: Vec<u8>,
-    /// The field of each column of the header, or `None` if it is unnamed or ignored.
+    /// The field of each column of the header, if it has one.
     columns: Vec<Option<Field>>,
     /// The number of columns up to the last one that has a name.
     named_count: usize,
+    table: Option<Table>,
 }
 
 impl Reader {
     /// Reads and validates the header.
-    pub(super) fn open(
-        mut lines: Lines,
-        options: &InputOptions,
-        notify: Notify<'_>,
-    ) -> Result<Reader> {
+    pub(super) fn open(lines: Lines, options: &InputOptions, notify: Notify<'_>) -> Result<Reader> {
+        let (mut lines, layout) = detect_layout(lines, options);
         let (Header { delimiter, mut splitter, names }, line) =
-            Header::find(&mut lines, options, notify)?;
+            Header::find(&mut lines, layout, options, notify)?;
+        layout.report(options, notify);
+        let table = (layout == Layout::Table).then(|| to_text(&line).and(Table::new(&names)));
+        let table = table.transpose().map_err(|message| InputError::new(lines.number, message))?;
         let error = |message| Err(InputError::new(lines.number, message));
         let mut columns = Vec::new();
         for (index, name) in names.iter().enumerate() {
-            let field = Field::find(name, options);
+            let is_mark = table.is_some() && name == ESCAPED_COLUMN;
+            let field = if is_mark { Some(Field::Escaped) } else { layout.field(name, options) };
             match field {
                 Some(_) if columns.contains(&field) => {
                     return error(format!(
@@ -134,6 +46,7 @@ impl Reader {
                         excerpt(name)
                     ));
                 }
+                None if table.is_some() && !name.is_empty() => {}
                 None if options.ignore_unknown => {
                     notify(&format!("ignoring column {}, {}", index + 1, excerpt(name)));
                 }
@@ -144,7 +57,8 @@ impl Reader {
         }
         let header_text = line.trim_ascii().to_vec();
         let mut parts = header_text.split(|byte| *byte == delimiter).skip(1);
-        let is_spaced = parts.all(|part| part.is_empty() || part.starts_with(b" "));
+        let is_spaced =
+            names.len() > 1 && parts.all(|part| part.is_empty() || part.starts_with(b" "));
         splitter.trims = options.spaces.map_or(is_spaced, |spaces| spaces == Spaces::Trim);
         if is_spaced && options.spaces.is_none() {
             notify(
@@ -153,7 +67,7 @@ impl Reader {
         }
         let named_count =
             names.iter().rposition(|name| !name.is_empty()).map_or(0, |last| last + 1);
-        Ok(Reader { lines, splitter, header_text, columns, named_count })
+        Ok(Reader { lines, splitter, header_text, columns, named_count, table })
     }
 
     /// Returns the next row that is not skipped, or `None` at the end.
@@ -235,14 +149,20 @@ impl Reader {
         options: &InputOptions,
         tallies: &mut Tallies,
     ) -> Result<Row> {
-        let (mut fields, mut has_spaces) = (Fields::new(options, line), false);
+        let mut fields = Fields::new(options, line);
+        let (mut has_spaces, mut has_rounded) = (false, false);
         for (index, (cell, column)) in cells.iter().zip(&self.columns).enumerate() {
-            if let Some(field) = *column {
+            if column.is_some() || self.table.as_ref().is_some_and(|table| table.stores(index)) {
                 let text =
                     to_text(&cell.bytes).map_err(|message| InputError::new(line, message))?;
-                has_spaces |=
-                    field.is_data() && cell.quoting == Quoting::Bare && text.trim() != text;
-                fields.insert(field, text.to_owned());
+                has_spaces |= column.is_none_or(Field::is_data)
+                    && cell.quoting == Quoting::Bare
+                    && text.trim() != text;
+                if let Some(field) = *column {
+                    fields.insert(field, text.to_owned());
+                } else {
+                    has_rounded |= is_rounded_number(text.trim());
+                }
             } else if !cell.is_blank() && !options.ignore_unknown {
                 let message = format!(
                     "{} is in column {}, which has no name; name the column, enclose a cell that \
@@ -256,7 +176,14 @@ impl Reader {
         if !options.allow_scientific {
             fields.check_not_rounded()?;
         }
+        if let Some(table) = &self.table {
+            let object = table.object_of(&cells, fields.flag(Field::Escaped)?);
+            fields.insert(Field::Value, object.map_err(|message| InputError::new(line, message))?);
+        }
         let row = fields.into_row(self.lines.number)?;
+        if has_rounded && !options.allow_scientific {
+            tallies.rounded.add(line);
+        }
         if has_spaces && options.spaces != Some(Spaces::Keep) {
             tallies.spaces_kept.add(line);
         }

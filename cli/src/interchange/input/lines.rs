@@ -52,7 +52,27 @@ impl Lines {
             let input = BufReader::with_capacity(BUFFER_BYTES, source);
             source = Box::new(Utf16 { input, to_unit });
         }
-        Ok(Lines { input: BufReader::with_capacity(BUFFER_BYTES, source), number: 0 })
+        Ok(Lines::new(Box::new(RepeatingErrors { source, error: None })))
+    }
+
+    fn new(source: Box<dyn Read>) -> Lines {
+        Lines { input: BufReader::with_capacity(BUFFER_BYTES, source), number: 0 }
+    }
+
+    /// Passes the first lines to `visit` until it returns a result, and then rewinds the input. It
+    /// stops after `count_max` lines or [`ROW_BYTES_MAX`].
+    pub(super) fn peek<T>(
+        mut self,
+        count_max: u64,
+        mut visit: impl FnMut(&[u8]) -> Option<T>,
+    ) -> (Lines, Option<T>) {
+        let (mut text, mut start, mut result) = (Vec::new(), 0, None);
+        // An error occurs again when its line is read.
+        while result.is_none() && self.number < count_max && self.append(&mut text).unwrap_or(false)
+        {
+            (result, start) = (visit(&text[start..]), text.len());
+        }
+        (Lines::new(Box::new(Cursor::new(text).chain(self.input))), result)
     }
 
     /// Appends the next line to `row`, with its line break. The last line gets one if it has none.
@@ -96,6 +116,21 @@ impl Lines {
             }
         }
         Ok(true)
+    }
+}
+
+/// A source that keeps failing once it has failed.
+struct RepeatingErrors {
+    source: Box<dyn Read>,
+    error: Option<String>,
+}
+
+impl Read for RepeatingErrors {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        match &self.error {
+            Some(error) => Err(io::Error::other(error.clone())),
+            None => self.source.read(buffer).inspect_err(|it| self.error = Some(it.to_string())),
+        }
     }
 }
 

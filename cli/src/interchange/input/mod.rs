@@ -1,13 +1,17 @@
 //! Parses the input of an import into entries. It needs no cluster.
 //!
 //! `lines` decodes the text. `csv` and `json` split it into named fields, which `row` validates.
+//! `layout` decides whether the value is one of them, or the whole row.
 //! This module joins the rows of siblings into entries, and counts the rows that it skips.
 
 mod cells;
 mod csv;
+mod header;
 mod json;
+mod layout;
 mod lines;
 mod row;
+mod table;
 mod tallies;
 #[cfg(test)]
 mod tests;
@@ -45,6 +49,10 @@ pub(super) struct InputOptions {
     /// Column or JSON member with the value [default: value]
     #[arg(long, value_name = "NAME")]
     value_column: Option<String>,
+    /// Store each row as a JSON object. --key-column implies this, unless the rows have a value and
+    /// nothing unknown
+    #[arg(long, conflicts_with = "value_column")]
+    table: bool,
     /// Ignore unknown columns and JSON members instead of failing
     #[arg(long)]
     ignore_unknown: bool,
@@ -183,7 +191,7 @@ impl<'a> Entries<'a> {
         let lines = Lines::open(source, notify)?;
         let rows = match format {
             Format::Csv => Rows::Csv(Box::new(csv::Reader::open(lines, &options, notify)?)),
-            Format::Jsonl => Rows::Json(json::Reader::new(lines, notify)),
+            Format::Jsonl => Rows::Json(json::Reader::new(lines, &options, notify)),
         };
         let (key_hashes, tallies) = Default::default();
         Ok(Entries { rows, options, lookahead: None, key_hashes, tallies })

@@ -6,8 +6,6 @@ use crate::interchange::escape::{from_base64, is_digits, is_rounded_number, unes
 use bytes::Bytes;
 use chrono::{DateTime, FixedOffset};
 
-/// The maximum number of cells or members in a row. Spreadsheets have this many columns.
-pub(super) const FIELD_COUNT_MAX: usize = 16_384;
 /// A smaller expiry time, before March 1973, is more likely in seconds than in milliseconds.
 const EXPIRES_MS_MIN: u64 = 100_000_000_000;
 
@@ -77,7 +75,8 @@ impl Field {
 pub(super) fn unknown_field(noun: &str, name: &str) -> String {
     format!(
         "unknown {noun} {}; rename it to key, sort, value, ttl or expires, select it with \
-         --key-column, --sort-column or --value-column, or pass --ignore-unknown",
+         --key-column, --sort-column or --value-column, or pass --ignore-unknown. To store each \
+         row as a JSON object, pass --table and name its key with --key-column",
         excerpt(name)
     )
 }
@@ -201,7 +200,8 @@ impl<'a> Fields<'a> {
         Ok(Some(bytes.into()))
     }
 
-    fn flag(&self, field: Field) -> Result<bool> {
+    /// Returns the value of a field that is yes or no.
+    pub(super) fn flag(&self, field: Field) -> Result<bool> {
         match self.trimmed(field).to_lowercase().as_str() {
             "yes" | "true" => Ok(true),
             "" | "no" | "false" => Ok(false),

@@ -32,6 +32,7 @@ pub(crate) struct Tallies {
     pub(super) spaces_kept: Tally,
     pub(super) extra_cells: Tally,
     pub(super) total: Tally,
+    pub(super) rounded: Tally,
 }
 
 impl Tallies {
@@ -45,6 +46,7 @@ impl Tallies {
             (self.sibling, SIBLING),
             (self.spaces_kept, "with spaces around a cell, which were kept; see --spaces"),
             (self.extra_cells, "with empty cells beyond the header, which were ignored"),
+            (self.rounded, "with a cell such as 1.7E+12, which a spreadsheet may have rounded"),
             (self.total, "with a key such as \"Total\", treated as data; remove it if it is a sum"),
         ];
         let describe = |(tally, kind): (Tally, &str)| {

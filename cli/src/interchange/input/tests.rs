@@ -163,8 +163,8 @@ fn json_lines_accept_only_unambiguous_objects() {
     let input = r#"{"id":"a","value":"1","tags":[{}]}"#;
     assert_reads(Jsonl, "--key-column id --ignore-unknown", input, "a/=1", "member `tags`");
     for (input, error) in [
-        (r#"{"key":1,"value":""}"#, "2: `key` must be a string, but is 1;"),
-        (r#"{"key":"a","value":{"b":[1]}}"#, "2: `value` must be a string, but is an object"),
+        (r#"{"key":1.0,"value":""}"#, "2: `key` must be a string or an integer, but is `1.0`;"),
+        (r#"{"key":"a","value_base64":1234}"#, "2: `value_base64` must be a string, but is `1234`"),
         (r#"{"key":"a","value":null}"#, "2: `value` must be a string, but is null"),
         (r#"{"key":"a"}"#, "2: the row has no `value`"),
         (r#"{"key":"a","value":"","KEY":"b"}"#, "2: the member `KEY` appears twice"),
