@@ -99,12 +99,14 @@ pub(crate) struct Budgets {
     pub(crate) records: Arc<Budget>,
     /// The filters of the receipts of Raft leaders.
     pub(crate) filters: Arc<Budget>,
+    /// The runs of tombstones that scans skip.
+    pub(crate) tombstone_runs: Arc<Budget>,
     pub(crate) bulk_loads: BulkLimits,
 }
 
 impl Budgets {
     /// Splits `bytes` between the budgets of requests. Received records get 2/7 on top, tablet
-    /// copies 1/14, and filters 1/28.
+    /// copies 1/14, filters 1/28, and runs of tombstones 1/56.
     pub(crate) fn new(bytes: usize) -> Budgets {
         let share = bytes / 7;
         Budgets {
@@ -114,6 +116,7 @@ impl Budgets {
             received: Budget::new(2 * share),
             records: Budget::new(2 * share),
             filters: Budget::new(share / 4),
+            tombstone_runs: Budget::new(share / 8),
             bulk_loads: BulkLimits::new(share / 2),
         }
     }

@@ -96,6 +96,32 @@ pub(crate) struct HoldTerms {
     pub(crate) replaces_before: Timestamp,
 }
 
+/// A range of stored keys within one partition.
+pub(crate) type Run = std::ops::Range<Bytes>;
+
+/// Identifies a consistency level together with a replica set. A run of tombstones is valid only
+/// in the scope of the read that found it.
+#[derive(Clone, Copy, Debug, Deserialize, Eq, PartialEq, Serialize)]
+pub(crate) struct RunScope(pub(crate) u64);
+
+/// A range in which a completed read has found only tombstones.
+#[derive(Clone, Debug, Deserialize, PartialEq, Serialize)]
+pub(crate) struct RunProposal {
+    pub(crate) scope: RunScope,
+    pub(crate) run: Run,
+    /// The number of the tombstones, and the sum of their version hashes.
+    pub(crate) count: u32,
+    pub(crate) digest: u64,
+}
+
+/// Selects the first runs of tombstones that a scan of `range` would meet.
+#[derive(Clone, Debug, Deserialize, PartialEq, Serialize)]
+pub(crate) struct RunQuery {
+    pub(crate) scope: RunScope,
+    pub(crate) range: Run,
+    pub(crate) is_reverse: bool,
+}
+
 #[derive(Clone, Debug, Deserialize, PartialEq, Serialize)]
 pub(crate) enum Message {
     /// Asks a replica to coordinate a client's write. `incarnation` and `receiver_incarnation`
@@ -224,6 +250,12 @@ pub(crate) enum Message {
     /// Replaces several `Replicated` with [`StoreStatus::SYNCED`] and no siblings. One shard has
     /// issued all of the ids.
     Synced { ids: Vec<u64> },
+    /// Asks a replica to remember a run of tombstones. There is no response.
+    ProposeRun(RunProposal),
+    /// Requests the runs that a replica remembers.
+    FindRuns { id: u64, query: RunQuery },
+    /// The response to `FindRuns`.
+    FoundRuns { id: u64, runs: Vec<Run> },
 }
 
 impl Message {
@@ -258,6 +290,7 @@ impl Message {
                 | Message::RoundBegun { .. }
                 | Message::ForwardedSloppy { .. }
                 | Message::Synced { .. }
+                | Message::FoundRuns { .. }
                 | Message::Held { .. }
         )
     }

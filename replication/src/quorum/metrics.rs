@@ -20,6 +20,8 @@ pub const HELD_BYTES: &str = "bytes held as substitute";
 pub const READ_REPAIRS: &str = "read repairs";
 /// Counter: reads that fetched the records from further replicas, because their digests differed.
 pub const DIGEST_MISMATCHES: &str = "digest mismatches";
+/// Counter: runs of tombstones that scans have skipped without reading them.
+pub const RUNS_SKIPPED: &str = "tombstone runs skipped";
 /// Counter: hints stored for replicas that missed a write.
 pub const HINTS_STORED: &str = "hints noted";
 /// Counter: hints whose records the target replica has acknowledged.

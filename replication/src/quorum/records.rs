@@ -47,7 +47,12 @@ pub(crate) fn index_of_key_at<T>(
 /// Returns the key at which the page after `entries` starts, or `None` after the last page.
 pub(crate) fn next_page_start(entries: &[(Bytes, Bytes)], is_last: bool) -> Option<Bytes> {
     let (key, _) = entries.last().filter(|_| !is_last)?;
-    Some(Bytes::from([&key[..], &[0]].concat()))
+    Some(successor(key))
+}
+
+/// Returns the smallest key above `key`.
+pub(crate) fn successor(key: &[u8]) -> Bytes {
+    [key, &[0]].concat().into()
 }
 
 /// Returns the tablet of a stored key.

@@ -66,6 +66,8 @@ fn subject_of(message: &Message) -> MessageSubject {
             ReadTarget::Span { span, .. } => MessageSubject::Token(span.first_token()),
         },
         Message::Compare { span, .. } => MessageSubject::Token(span.first_token()),
+        Message::ProposeRun(proposal) => MessageSubject::Token(token_of(&proposal.run.start)),
+        Message::FindRuns { query, .. } => MessageSubject::Token(token_of(&query.range.start)),
         Message::Digest { tablet, .. }
         | Message::BeginRound { tablet, .. }
         | Message::RaiseWatermark { tablet, .. }
@@ -80,6 +82,7 @@ fn subject_of(message: &Message) -> MessageSubject {
         | Message::Digests { id, .. }
         | Message::Compared { id, .. }
         | Message::RoundBegun { id, .. }
+        | Message::FoundRuns { id, .. }
         | Message::Held { id, .. } => MessageSubject::Response(*id),
         Message::Synced { ids } => {
             ids.first().copied().map_or(MessageSubject::Any, MessageSubject::Response)

@@ -2,6 +2,7 @@
 //!
 //! A write passes `admission`, and is then replicated by `write`, sent to a replica by `forward`,
 //! or stored for later by `deferred`. Some writes first need a quorum read from `read`.
+//! `skipping` narrows the reads of a partition that has long runs of tombstones.
 //! For a sloppy quorum, `substitutes` chooses the nodes that stand in for unavailable replicas.
 //! [`Coordinator`] connects these steps. Its only outcome for the rest of the engine is a
 //! [`MissedWrite`], for which hints have to be stored.
@@ -17,6 +18,8 @@ mod read;
 mod read_result;
 mod replay_window;
 mod replica_order;
+mod run_bounds;
+mod skipping;
 mod sloppy_write;
 mod substitutes;
 mod write;
@@ -31,7 +34,7 @@ use crate::base::planted::{Bug, planted};
 use crate::protocol::{EngineContext, RequestId};
 use crate::quorum::io::Io;
 use crate::quorum::level::required_count;
-use crate::quorum::message::{RecordPage, StoreStatus};
+use crate::quorum::message::{RecordPage, Run, StoreStatus};
 use crate::quorum::replica::{JobResult, PreparedWrite, Replica};
 use crate::request::{Level, Read, ReadTarget, RequestError, Response, Write};
 use crate::storage::StoreResult;
@@ -44,6 +47,7 @@ use origin::Responder;
 use pending_read::ReadOwner;
 use pending_write::PendingWrite;
 use read::{ReadCall, ReadOutcome, Reads};
+use skipping::{PartitionScan, ScannedWindow, Skipping};
 use std::sync::Arc;
 use write::Writes;
 use xxhash_rust::xxh3::xxh3_64;
@@ -59,6 +63,7 @@ pub(super) enum CoordinatorCall {
 #[derive(Debug, Default)]
 pub(super) struct Coordinator {
     reads: Reads,
+    skipping: Skipping,
     writes: Writes,
     forwards: Forwards,
     forward_filter: ForwardFilter,
@@ -70,6 +75,12 @@ impl Coordinator {
     pub(super) fn enable_full_disk_errors(&mut self) {
         self.responder.reports_full_disks = true;
         self.writes.full_disks.suspect_local();
+    }
+
+    #[cfg(feature = "sim")]
+    pub(super) fn use_short_runs(&mut self) {
+        self.skipping.thresholds =
+            run_bounds::RunThresholds { new_count: 1, extension_count: 1, margin_count: 0 };
     }
 
     pub(super) fn full_disks(&mut self) -> &mut FullDisks {
@@ -89,9 +100,59 @@ impl Coordinator {
             let detail = "level ANY is valid only for writes; read at level ONE or higher";
             return cx.respond_error(client, RequestError::invalid(detail));
         }
+        if let ReadTarget::Span { span, .. } = &read.target
+            && replica.runs.touch(span.first_token())
+            && let Some(scan) = PartitionScan::new(cx, client, &read, is_sloppy)
+        {
+            let scan = self.skipping.start(cx, io, replica, scan);
+            return self.read_window(cx, io, replica, scan);
+        }
         let outcome =
-            self.reads.start(cx, io, replica, (ReadOwner::Client(client), read), is_sloppy);
+            self.reads.start(cx, io, replica, (ReadOwner::Client(client), read), is_sloppy, None);
         self.on_read_outcome(cx, io, replica, outcome);
+    }
+
+    /// Reads the keys that a scan cannot skip.
+    fn read_window(
+        &mut self,
+        cx: &mut EngineContext<'_>,
+        io: &mut Io,
+        replica: &mut Replica,
+        scan: Option<Box<PartitionScan>>,
+    ) {
+        let Some(scan) = scan else { return };
+        let read = (ReadOwner::Client(scan.client), scan.window_read(cx));
+        let outcome = self.reads.start(cx, io, replica, read, scan.is_sloppy, Some(scan));
+        self.on_read_outcome(cx, io, replica, outcome);
+    }
+
+    #[inline(never)]
+    fn on_scanned(
+        &mut self,
+        cx: &mut EngineContext<'_>,
+        io: &mut Io,
+        replica: &mut Replica,
+        scanned: ScannedWindow,
+    ) {
+        let scan = self.skipping.on_scanned(cx, io, replica, scanned);
+        self.read_window(cx, io, replica, scan);
+    }
+
+    pub(super) fn on_runs_found(
+        &mut self,
+        cx: &mut EngineContext<'_>,
+        io: &mut Io,
+        replica: &mut Replica,
+        response: (NodeId, u64),
+        runs: Vec<Run>,
+    ) {
+        let scan = self.skipping.on_report(cx, response, runs);
+        self.read_window(cx, io, replica, scan);
+    }
+
+    /// Records that `peer` responds to queries for runs of tombstones.
+    pub(super) fn record_run_support(&mut self, cx: &EngineContext<'_>, peer: NodeId) {
+        self.skipping.record_support(cx, peer);
     }
 
     /// Starts a write, which this node coordinates in the role `actor` if it can.
@@ -127,14 +188,14 @@ impl Coordinator {
         self.writes
             .insert_with(id, || PendingWrite::new(cx, origin, write, tablet, charge, sloppy));
         if let Some(pre_read) = pre_read {
-            let outcome = self.reads.start(cx, io, replica, pre_read, is_sloppy);
+            let outcome = self.reads.start(cx, io, replica, pre_read, is_sloppy, None);
             return self.on_read_outcome(cx, io, replica, outcome);
         }
         let request = self.writes.assign_dots(cx, io, replica, &mut self.responder, id, Vec::new());
         self.forward(cx, io, replica, request);
     }
 
-    /// Continues the write that was waiting for a read.
+    /// Continues the write or the scan that was waiting for a read.
     #[inline]
     fn on_read_outcome(
         &mut self,
@@ -152,6 +213,7 @@ impl Coordinator {
             Some(ReadOutcome::Lookup { write_id, records, holders }) => {
                 writes.finish_lookup(cx, io, responder, write_id, &records, &holders);
             }
+            Some(ReadOutcome::Scanned(scanned)) => self.on_scanned(cx, io, replica, *scanned),
             Some(ReadOutcome::Failed { write_id, error }) => {
                 writes.reject(cx, io, responder, write_id, error);
             }
@@ -390,7 +452,13 @@ impl Coordinator {
         self.forwards.tick(cx, io, &mut self.responder);
         self.coordinate_as_substitute(cx, io, replica);
         self.responder.deferred.tick(cx, io);
-        self.reads.finish_awaiting_time(cx);
+        for outcome in self.reads.finish_awaiting_time(cx) {
+            self.on_read_outcome(cx, io, replica, Some(outcome));
+        }
+        for id in self.skipping.due_ids(cx) {
+            let scan = self.skipping.finish_if_done(cx, id);
+            self.read_window(cx, io, replica, scan);
+        }
         for id in self.reads.due_ids(now_us) {
             let outcome = self.reads.on_timer(cx, io, replica, id);
             self.on_read_outcome(cx, io, replica, outcome);
@@ -429,6 +497,7 @@ impl Coordinator {
         let mut clients: Vec<RequestId> = (self.responder.deferred.waiting_clients())
             .chain(self.writes.waiting_clients())
             .chain(self.reads.waiting_clients())
+            .chain(self.skipping.waiting_clients())
             .chain(self.forwards.waiting_clients())
             .collect();
         clients.sort_unstable();
@@ -447,7 +516,7 @@ impl Coordinator {
     }
 
     pub(super) fn request_count(&self) -> usize {
-        self.reads.len() + self.writes.len() + self.forwards.len()
+        self.reads.len() + self.skipping.len() + self.writes.len() + self.forwards.len()
     }
 
     pub(super) fn store_call_count(&self) -> usize {
@@ -456,6 +525,10 @@ impl Coordinator {
 
     pub(super) fn read_repair_count(&self) -> u64 {
         self.reads.repair_count
+    }
+
+    pub(super) fn skipped_run_count(&self) -> u64 {
+        self.skipping.skipped_count
     }
 
     pub(super) fn digest_mismatch_count(&self) -> u64 {

@@ -5,6 +5,7 @@
 
 use super::read_result::{MergedResponses, ReplicaResponse};
 use super::replica_order::{Candidate, ReplicaOrders};
+use super::skipping::PartitionScan;
 use super::substitutes::Substitutes;
 use crate::base::budget::Charge;
 use crate::base::ids::{Epoch, NodeId, TabletId};
@@ -55,6 +56,8 @@ pub(super) enum Fanout {
 pub(super) struct PendingRead {
     pub(super) owner: ReadOwner,
     pub(super) read: Read,
+    /// The request of which `read` is a window, if its partition has runs of tombstones.
+    pub(super) scan: Option<Box<PartitionScan>>,
     pub(super) tablet: TabletId,
     /// The epoch of the replica set that the responses refer to.
     pub(super) replica_set_epoch: Epoch,
@@ -64,7 +67,7 @@ pub(super) struct PendingRead {
     pub(super) asked: Nodes,
     /// Selects among equally near replicas.
     rotation: usize,
-    is_sloppy: bool,
+    pub(super) is_sloppy: bool,
     /// Empty unless the read is sloppy, and too few replicas are available for its level.
     pub(super) substitutes: Substitutes,
     /// Until this time, a read with substitutes waits for every reachable node. Any of them may
@@ -96,6 +99,7 @@ impl PendingRead {
         let timeout_us = u64::from(read.timeout_ms) * 1000;
         PendingRead {
             owner,
+            scan: None,
             tablet,
             replica_set_epoch: cx.members(tablet).since,
             uses_digests: false,
@@ -395,7 +399,7 @@ impl PendingRead {
     pub(super) fn build_page(
         &self,
         cx: &EngineContext<'_>,
-        merged: MergedResponses,
+        merged: &MergedResponses,
         wall_ms: u64,
     ) -> Page {
         let latest_only = self.read.level == Level::Linearizable
@@ -403,7 +407,7 @@ impl PendingRead {
         let entries = merged.entries(&self.read.target, latest_only, wall_ms);
         Page {
             entries,
-            next: merged.until,
+            next: merged.until.clone(),
             replica_count: self.response_count(),
             substitute_count: self.substitute_count(),
             version: None,

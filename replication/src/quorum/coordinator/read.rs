@@ -21,6 +21,7 @@
 
 use super::pending_read::{Fanout, PendingRead, ReadOwner};
 use super::replica_order::ReplicaOrders;
+use super::skipping::{PartitionScan, ScannedWindow};
 use crate::base::id_table::IdTable;
 use crate::base::ids::{NodeId, TabletId};
 use crate::base::planted::{Bug, planted};
@@ -39,12 +40,14 @@ use crate::request::{Level, Read, ReadTarget, RequestError, Response};
 use crate::storage::{StoreRequest, StoreResult};
 use bytes::Bytes;
 
-/// The result of a read on behalf of a write. Client reads are answered directly.
+/// The result of a read on behalf of a write, or of a scan of a partition with tombstones. Other
+/// reads are answered directly.
 #[derive(Debug)]
 pub(super) enum ReadOutcome {
     PreRead { write_id: u64, records: DecodedRecords },
     Lookup { write_id: u64, records: DecodedRecords, holders: Vec<NodeId> },
     Failed { write_id: u64, error: RequestError },
+    Scanned(Box<ScannedWindow>),
 }
 
 /// The continuation of a store call for the local replica's part of the read `id`.
@@ -91,6 +94,7 @@ impl Reads {
         replica: &Replica,
         (owner, read): (ReadOwner, Read),
         is_sloppy: bool,
+        scan: Option<Box<PartitionScan>>,
     ) -> Option<ReadOutcome> {
         let tablet = match check(cx, &read, is_sloppy) {
             Ok(tablet) => tablet,
@@ -99,6 +103,7 @@ impl Reads {
         let (id, skips_local) = (io.next_id(), replica.tablets.is_rebuilding(tablet));
         let pending =
             self.pending.insert_with(id, || PendingRead::new(cx, owner, read, tablet, is_sloppy));
+        pending.scan = scan;
         pending.choose_method(cx);
         pending.schedule_hedge(cx);
         if !pending.assign_substitutes(cx, skips_local) {
@@ -384,7 +389,14 @@ impl Reads {
         }
         let outcome = pending.merged.take().and_then(|merged| match pending.owner {
             ReadOwner::Client(client) => {
-                let page = pending.build_page(cx, merged, now_ms.unwrap_or(0));
+                let page = pending.build_page(cx, &merged, now_ms.unwrap_or(0));
+                if pending.scan.is_none() && merged.records.len() > page.entries.len() {
+                    pending.scan = PartitionScan::new(cx, client, &pending.read, pending.is_sloppy);
+                }
+                if let Some(scan) = pending.scan.take() {
+                    let scanned = ScannedWindow { scan, merged, page };
+                    return Some(ReadOutcome::Scanned(Box::new(scanned)));
+                }
                 cx.send_response(client, Response::Read(page));
                 None
             }
@@ -410,14 +422,13 @@ impl Reads {
         report_error(cx, owner, error)
     }
 
-    /// Answers the reads that were waiting for the cluster time, if it is known by now.
-    pub(super) fn finish_awaiting_time(&mut self, cx: &mut EngineContext<'_>) {
-        if cluster_time_ms(cx).is_some() {
-            for id in self.pending.matching_ids(|pending| pending.awaits_time) {
-                // Only client reads wait for the time, and they have no outcome.
-                self.finish(cx, id);
-            }
+    /// Finishes the reads that were waiting for the cluster time, if it is known by now.
+    pub(super) fn finish_awaiting_time(&mut self, cx: &mut EngineContext<'_>) -> Vec<ReadOutcome> {
+        if cluster_time_ms(cx).is_none() {
+            return Vec::new();
         }
+        let ids = self.pending.matching_ids(|pending| pending.awaits_time);
+        ids.into_iter().filter_map(|id| self.finish(cx, id)).collect()
     }
 
     /// Returns the reads for which [`Self::on_timer`] has something to do.

@@ -8,7 +8,7 @@
 //! a span of whole leaves, the replica therefore adds up their digests and reads no records.
 
 use super::local::Replica;
-use super::local_read::{LocalPage, LocalRead};
+use super::local_read::{LocalPage, LocalRead, digest_of};
 use crate::base::ids::{Epoch, NodeId, TabletId};
 use crate::base::planted::{Bug, planted};
 use crate::protocol::EngineContext;
@@ -16,8 +16,7 @@ use crate::quorum::io::{Io, StoreCalls};
 use crate::quorum::message::{Message, RecordPage};
 use crate::request::ReadTarget;
 use crate::storage::{Key, Leaf, StoreRequest, StoreResponse, StoreResult};
-use crate::version::{Record, hash_only_version, head_of, to_wire};
-use bytes::Bytes;
+use crate::version::{hash_only_version, head_of, to_wire};
 
 /// A peer's `Fetch` or `FetchDigest` request, without its target.
 #[derive(Clone, Copy, Debug)]
@@ -157,15 +156,4 @@ fn sum_of_leaves(reply: StoreResult) -> Option<u64> {
     entries
         .iter()
         .try_fold(0u64, |sum, (_, digest)| Some(sum.wrapping_add(Leaf::decode_digest(digest)?)))
-}
-
-/// Returns the sum of the version hashes of a page. Returns `None` if a record cannot be decoded,
-/// or if the page ends before its span does.
-fn digest_of((records, until): RecordPage) -> Option<u64> {
-    let add = |digest: u64, (key, stored): &(Bytes, Bytes)| {
-        let mut record = Record::default();
-        record.decode_for_reading(stored)?;
-        Some(digest.wrapping_add(record.version_hash(key)))
-    };
-    records.iter().try_fold(0, add).filter(|_| until.is_none())
 }

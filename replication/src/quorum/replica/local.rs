@@ -27,15 +27,16 @@ use super::locks::{LockSet, LockTable, locks_of};
 use super::overwrite;
 use super::summary::OldRecord;
 use super::tablets::TabletStates;
+use super::tombstone_runs::TombstoneRuns;
 use super::unsynced::{SharedCounts, UnsyncedKeys};
 use crate::base::budget::Charge;
 use crate::base::id_table::IdTable;
-use crate::base::ids::TabletId;
+use crate::base::ids::{Epoch, TabletId};
 use crate::base::planted::{Bug, planted};
 use crate::protocol::{EngineContext, Identity, SharedSyncs, WriteNumber};
 use crate::quorum::io::Io;
 use crate::quorum::limits::OVERLOADED;
-use crate::quorum::message::{Records, StoreStatus};
+use crate::quorum::message::{Records, Run, RunProposal, RunQuery, StoreStatus};
 use crate::quorum::records::{self, tablet_of, tablet_span};
 use crate::request::RequestError;
 use crate::storage::{
@@ -76,6 +77,7 @@ pub(crate) struct Replica {
     pub(crate) held: HeldRecords,
     pub(crate) heads: RecordHeads,
     pub(crate) acks: Acks,
+    pub(crate) runs: TombstoneRuns,
     /// The records of peers' messages that other shards must store, by the id of this shard's job.
     pub(super) remainders: IdTable<Box<Remainder>>,
     /// Keyed by job id, which is also the token of the job's store calls.
@@ -125,6 +127,35 @@ impl Replica {
     /// Returns true if any stored record may be waiting for its sync.
     pub(super) fn has_any_unsynced(&self) -> bool {
         !self.unsynced.is_empty()
+    }
+
+    /// Returns the runs of tombstones for a query sent in `epoch`. There are none unless this node
+    /// could serve a read of them.
+    pub(crate) fn find_runs(
+        &mut self,
+        cx: &EngineContext<'_>,
+        epoch: Epoch,
+        query: &RunQuery,
+    ) -> Vec<Run> {
+        let tablet = tablet_of(cx, &query.range.start);
+        let can_serve = self.tablets.can_serve_repair(cx, tablet, epoch)
+            && cx.members(tablet).read.contains(&cx.node);
+        if can_serve { self.runs.find(query) } else { Vec::new() }
+    }
+
+    /// Starts to check a run of tombstones, unless the check could miss a write that is in flight.
+    pub(crate) fn propose_run(
+        &mut self,
+        cx: &mut EngineContext<'_>,
+        io: &mut Io,
+        proposal: RunProposal,
+    ) {
+        let is_writing = |running: &RunningJob| {
+            !running.is_applied && running.job.keys().any(|key| proposal.run.contains(key))
+        };
+        if self.runs.can_check(&proposal) && !self.jobs.values().any(is_writing) {
+            self.runs.check(cx, io, proposal);
+        }
     }
 
     /// Returns the latest dot of this node up to which all its writes are in the store.
@@ -187,7 +218,7 @@ impl Replica {
         });
         self.newest_job_id = id;
         if missing_lock_count == 0 {
-            running.start(cx, id, &self.heads, &mut self.unsynced, &mut self.syncs);
+            running.start(cx, id, &self.heads, &mut self.unsynced, &mut self.syncs, &mut self.runs);
         }
         id
     }
@@ -244,7 +275,7 @@ impl Replica {
             self.pending_dots.push_back(dot);
         }
         let call = StoreRequest::write(changes, false);
-        running.write(cx, id, call, &mut self.unsynced, &mut self.syncs);
+        running.write(cx, id, call, &mut self.unsynced, &mut self.syncs, &mut self.runs);
         Some(write_id)
     }
 
@@ -265,7 +296,7 @@ impl Replica {
                 && let Some(changes) = overwrite::repeat(cx, replica, record, stored.as_ref())
             {
                 let call = StoreRequest::write(changes, false);
-                running.write(cx, id, call, &mut self.unsynced, &mut self.syncs);
+                running.write(cx, id, call, &mut self.unsynced, &mut self.syncs, &mut self.runs);
                 return (None, None);
             }
             let (encoded, is_synced) = (records.clone(), *is_synced);
@@ -331,7 +362,7 @@ impl Replica {
             _ if is_unchanged => StoreRequest::write(changes, true),
             _ => write_request(cx, running.owner, &keys, values, changes),
         };
-        running.write(cx, id, call, &mut self.unsynced, &mut self.syncs);
+        running.write(cx, id, call, &mut self.unsynced, &mut self.syncs, &mut self.runs);
         if is_unchanged {
             running.is_applied = true;
             self.unlock(cx, id);
@@ -419,7 +450,14 @@ impl Replica {
             let Some(waiting) = self.jobs.get_mut(&next_id) else { continue };
             waiting.missing_lock_count -= 1;
             if waiting.missing_lock_count == 0 {
-                waiting.start(cx, next_id, &self.heads, &mut self.unsynced, &mut self.syncs);
+                waiting.start(
+                    cx,
+                    next_id,
+                    &self.heads,
+                    &mut self.unsynced,
+                    &mut self.syncs,
+                    &mut self.runs,
+                );
             }
         }
     }
@@ -459,6 +497,7 @@ impl RunningJob {
         heads: &RecordHeads,
         unsynced: &mut UnsyncedKeys,
         syncs: &mut SharedSyncs<u64>,
+        runs: &mut TombstoneRuns,
     ) {
         let keys = self.job.sorted_keys();
         let Job::StoreIf { records, transitions, .. } = &self.job else {
@@ -469,7 +508,7 @@ impl RunningJob {
         };
         self.reads_heads = true;
         let call = fast_path::conditional_write(cx, keys, records, transitions);
-        self.write(cx, id, call, unsynced, syncs);
+        self.write(cx, id, call, unsynced, syncs, runs);
     }
 
     /// Issues a write. Its keys first count as unsynced, because it is visible before its sync.
@@ -481,11 +520,13 @@ impl RunningJob {
         call: StoreRequest,
         unsynced: &mut UnsyncedKeys,
         syncs: &mut SharedSyncs<u64>,
+        runs: &mut TombstoneRuns,
     ) {
         if self.is_synced && !self.is_counted_as_unsynced {
             self.is_counted_as_unsynced = true;
             unsynced.add(&self.locks);
         }
+        runs.on_write(&call);
         cx.request_store(id, call);
         self.write_number = syncs.count_write();
     }

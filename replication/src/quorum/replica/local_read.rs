@@ -6,7 +6,7 @@ use crate::request::ReadTarget;
 use crate::storage::{
     ColumnFamily, Key, PageLimits, ReadLimit, StoreRequest, StoreResponse, StoreResult,
 };
-use crate::version::to_head;
+use crate::version::{Record, to_head};
 use bytes::Bytes;
 
 /// A read of the local store that is in flight.
@@ -125,4 +125,15 @@ pub(super) fn stored_page_of<'a>(
         }
         StoreResponse::Written => None,
     }
+}
+
+/// Returns the sum of the version hashes of a page. Returns `None` if a record cannot be decoded,
+/// or if the page ends before its span does.
+pub(super) fn digest_of((records, until): RecordPage) -> Option<u64> {
+    let add = |digest: u64, (key, stored): &(Bytes, Bytes)| {
+        let mut record = Record::default();
+        record.decode_for_reading(stored)?;
+        Some(digest.wrapping_add(record.version_hash(key)))
+    };
+    records.iter().try_fold(0, add).filter(|_| until.is_none())
 }

@@ -18,8 +18,10 @@ mod local;
 pub(crate) mod local_read;
 mod locks;
 mod overwrite;
+mod run_set;
 mod summary;
 mod tablets;
+pub(crate) mod tombstone_runs;
 mod unsynced;
 
 pub(crate) use held::HeldJob;

@@ -75,6 +75,13 @@ impl Quorum {
         self
     }
 
+    /// Makes scans skip even single tombstones, so that small workloads exercise that protocol.
+    #[cfg(feature = "sim")]
+    pub(crate) fn with_short_runs(mut self) -> Quorum {
+        self.coordinator.use_short_runs();
+        self
+    }
+
     /// Returns the number of store calls and replica jobs in flight.
     fn backlog_count(&self) -> usize {
         self.replica.job_count()
@@ -316,6 +323,7 @@ impl Quorum {
         coordinator.tick(cx, io, replica, |cx, io, missed| {
             repair.hints.store(cx, io, &missed.nodes, missed.tablet, &missed.records);
         });
+        replica.runs.tick(cx.now.steady_us);
         repair.hints.tick(cx, io);
         repair.scrubber.tick(cx, io);
         repair.rebuilds.tick(cx, io);
@@ -439,6 +447,8 @@ impl Engine for Quorum {
             fetch.respond(cx, reply);
         } else if let Some(id) = self.handbacks.calls.take(token) {
             self.handbacks.on_store_reply(cx, io, replica, id, reply);
+        } else if replica.runs.has_check(token) {
+            replica.runs.on_store_reply(token, reply);
         } else if let Some(section) = self.startup.calls.take(token) {
             self.on_startup_reply(cx, section, reply);
         } else if io.detached_writes.take(token).is_none() {
@@ -511,6 +521,7 @@ impl Engine for Quorum {
         vec![
             (metrics::READ_REPAIRS, self.coordinator.read_repair_count()),
             (metrics::DIGEST_MISMATCHES, self.coordinator.digest_mismatch_count()),
+            (metrics::RUNS_SKIPPED, self.coordinator.skipped_run_count()),
             (metrics::HINTS_STORED, repair.hints.stored_count),
             (metrics::HINTS_DELIVERED, repair.hints.delivered_count),
             (metrics::EXCHANGES, repair.exchanges.started_count),

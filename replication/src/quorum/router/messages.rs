@@ -105,6 +105,17 @@ impl Quorum {
             Message::Fetched { id, page } => {
                 self.on_response(cx, from, id, PeerResponse::Page(page))
             }
+            Message::ProposeRun(proposal) => {
+                coordinator.record_run_support(cx, from);
+                replica.propose_run(cx, io, proposal);
+            }
+            Message::FindRuns { id, query } => {
+                let runs = replica.find_runs(cx, epoch, &query);
+                cx.send(from, &Message::FoundRuns { id, runs }.encode());
+            }
+            Message::FoundRuns { id, runs } => {
+                coordinator.on_runs_found(cx, io, replica, (from, id), runs)
+            }
             Message::Digest { id, tablet, first_leaves, width } => {
                 let request = DigestRequest { from, epoch, id, tablet, first_leaves, width };
                 repair.merkle.on_digest(cx, io, &replica.tablets, request);

@@ -1,0 +1,287 @@
+//! Lets scans of a partition skip long runs of tombstones, such as the deleted head of a queue.
+//!
+//! A read that has passed many tombstones proposes them to the replicas as a
+//! [run](crate::quorum::replica::tombstone_runs). Later scans of that partition first query the
+//! replicas for their runs, and read only the keys outside those that enough replicas report.
+//!
+//! This equals a read of the skipped keys at the same level. None of those replicas has a value
+//! there, so merging their records would yield none. The earlier read has already repaired their
+//! tombstones, so reads stay monotonic.
+//!
+//! Versions up to 0.2.0 ignore the messages. A query therefore waits only for the processes that
+//! have sent one.
+
+use super::read_result::MergedResponses;
+use super::run_bounds::{RunThresholds, Window, between, sides};
+use crate::base::coding::put_postcard;
+use crate::base::id_table::IdTable;
+use crate::base::ids::NodeId;
+use crate::protocol::{EngineContext, RequestId};
+use crate::quorum::io::Io;
+use crate::quorum::level::is_satisfied;
+use crate::quorum::message::{Message, Run, RunProposal, RunQuery, RunScope};
+use crate::quorum::records::tablet_of;
+use crate::quorum::replica::Replica;
+use crate::request::{Level, Page, Read, ReadTarget, Response};
+use crate::storage::{Span, token_of};
+use std::collections::BTreeMap;
+use xxhash_rust::xxh3::xxh3_64;
+
+/// How long a query whose reports are enough, but differ, waits for the remaining ones.
+const PATIENCE_US: u64 = 40_000;
+/// A query may take this fraction of a read's timeout. The read then skips nothing.
+const TIMEOUT_DIVISOR: u64 = 4;
+/// The number of runs that one page proposes.
+const PROPOSAL_COUNT_MAX: usize = 4;
+
+/// A client's request for one page of a partition.
+#[derive(Debug)]
+pub(super) struct PartitionScan {
+    pub(super) client: RequestId,
+    pub(super) is_sloppy: bool,
+    read: Read,
+    start_us: u64,
+    /// The range that the page has not passed yet.
+    remaining: Run,
+    window: Window,
+}
+
+impl PartitionScan {
+    /// Returns `None` unless `read` is a scan within one partition.
+    pub(super) fn new(
+        cx: &EngineContext<'_>,
+        client: RequestId,
+        read: &Read,
+        is_sloppy: bool,
+    ) -> Option<Box<PartitionScan>> {
+        let ReadTarget::Span { span, .. } = &read.target else { return None };
+        let remaining = span.start.clone()..span.end.clone()?;
+        (!remaining.is_empty() && span.first_token() == token_of(&remaining.end)).then(|| {
+            let (read, start_us) = (read.clone(), cx.now.steady_us);
+            let window = Window::whole(remaining.clone());
+            Box::new(PartitionScan { client, is_sloppy, read, start_us, remaining, window })
+        })
+    }
+
+    /// Returns the read of the window, with the rest of the timeout.
+    pub(super) fn window_read(&self, cx: &EngineContext<'_>) -> Read {
+        let (mut read, Run { start, end }) = (self.read.clone(), self.window.range.clone());
+        if let ReadTarget::Span { span, .. } = &mut read.target {
+            *span = Span { start, end: Some(end) };
+        }
+        let elapsed_ms = cx.now.steady_us.saturating_sub(self.start_us) / 1000;
+        read.timeout_ms = u64::from(read.timeout_ms).saturating_sub(elapsed_ms) as u32;
+        read
+    }
+
+    fn patience_us(&self) -> u64 {
+        u64::from(self.read.timeout_ms) * 1000 / TIMEOUT_DIVISOR
+    }
+
+    fn query(&self, cx: &EngineContext<'_>) -> RunQuery {
+        let (range, is_reverse) = (self.remaining.clone(), self.read.target.is_reverse());
+        RunQuery { scope: self.scope(cx), range, is_reverse }
+    }
+
+    /// Hashes everything that decides which replicas are enough for the read.
+    fn scope(&self, cx: &EngineContext<'_>) -> RunScope {
+        let (level, replicas) = (self.read.level, cx.members(tablet_of(cx, &self.remaining.start)));
+        let home = cx.datacenter(cx.node).filter(|_| level == Level::LocalQuorum);
+        let mut bytes = Vec::with_capacity(64);
+        put_postcard(&mut bytes, &(level, replicas.since, home));
+        for node in replicas.all() {
+            put_postcard(&mut bytes, &(node, cx.datacenter(node)));
+        }
+        RunScope(xxh3_64(&bytes))
+    }
+
+    fn is_enough(&self, cx: &EngineContext<'_>, nodes: &[NodeId]) -> bool {
+        let replicas = cx.members(tablet_of(cx, &self.remaining.start)).read;
+        !nodes.is_empty() && is_satisfied(cx, self.read.level, replicas, |it| nodes.contains(&it))
+    }
+
+    /// Returns the replicas whose runs are of use.
+    fn replicas(&self, cx: &EngineContext<'_>) -> Vec<NodeId> {
+        if self.is_enough(cx, &[cx.node]) {
+            return vec![cx.node];
+        }
+        let counts = |node| self.read.level != Level::LocalQuorum || cx.is_in_same_datacenter(node);
+        let replicas = cx.members(tablet_of(cx, &self.remaining.start)).read.iter().copied();
+        replicas.filter(|node| counts(*node) && cx.is_reachable(*node)).collect()
+    }
+}
+
+/// A completed read of a window, which the client has not received yet.
+#[derive(Debug)]
+pub(super) struct ScannedWindow {
+    pub(super) scan: Box<PartitionScan>,
+    pub(super) merged: MergedResponses,
+    pub(super) page: Page,
+}
+
+#[derive(Debug)]
+struct PendingQuery {
+    scan: Box<PartitionScan>,
+    query: RunQuery,
+    sent_us: u64,
+    awaited: Vec<NodeId>,
+    reports: Vec<(NodeId, Vec<Run>)>,
+}
+
+impl PendingQuery {
+    fn is_done(&self, cx: &EngineContext<'_>) -> bool {
+        let waited_us = cx.now.steady_us.saturating_sub(self.sent_us);
+        if self.awaited.is_empty() || waited_us >= self.scan.patience_us() {
+            return true;
+        }
+        let mut nodes: Vec<NodeId> = self.reports.iter().map(|it| it.0).collect();
+        if self.scan.is_enough(cx, &nodes) {
+            return waited_us >= PATIENCE_US
+                || self.reports.windows(2).all(|it| it[0].1 == it[1].1);
+        }
+        nodes.extend(self.awaited.iter().filter(|node| cx.is_reachable(**node)));
+        !self.scan.is_enough(cx, &nodes)
+    }
+}
+
+/// The queries for runs that are in flight. A method that returns a scan has chosen its window,
+/// which the caller must read.
+#[derive(Debug, Default)]
+pub(super) struct Skipping {
+    pending: IdTable<PendingQuery>,
+    /// For each peer, its latest process that is known to support runs.
+    supporting: BTreeMap<NodeId, u64>,
+    pub(super) thresholds: RunThresholds,
+    pub(super) skipped_count: u64,
+}
+
+impl Skipping {
+    pub(super) fn len(&self) -> usize {
+        self.pending.len()
+    }
+
+    pub(super) fn waiting_clients(&self) -> impl Iterator<Item = RequestId> {
+        self.pending.values().map(|pending| pending.scan.client)
+    }
+
+    pub(super) fn record_support(&mut self, cx: &EngineContext<'_>, peer: NodeId) {
+        if self.supporting.insert(peer, cx.peers.process(peer)).is_none() {
+            self.supporting.retain(|node, _| cx.cluster.node(*node).is_some());
+        }
+    }
+
+    fn has_support(&self, cx: &EngineContext<'_>, peer: NodeId) -> bool {
+        self.supporting.get(&peer) == Some(&cx.peers.process(peer))
+    }
+
+    /// Queries the replicas for their runs.
+    pub(super) fn start(
+        &mut self,
+        cx: &mut EngineContext<'_>,
+        io: &mut Io,
+        replica: &mut Replica,
+        scan: Box<PartitionScan>,
+    ) -> Option<Box<PartitionScan>> {
+        let (id, query, sent_us) = (io.next_id(), scan.query(cx), cx.now.steady_us);
+        let (mut awaited, mut reports) = (Vec::new(), Vec::new());
+        for node in scan.replicas(cx) {
+            if node == cx.node {
+                reports.push((node, replica.find_runs(cx, cx.cluster.epoch(), &query)));
+            } else {
+                cx.send(node, &Message::FindRuns { id, query: query.clone() }.encode());
+                awaited.extend(self.has_support(cx, node).then_some(node));
+            }
+        }
+        self.pending.insert(id, PendingQuery { scan, query, sent_us, awaited, reports });
+        self.finish_if_done(cx, id)
+    }
+
+    pub(super) fn on_report(
+        &mut self,
+        cx: &EngineContext<'_>,
+        (node, id): (NodeId, u64),
+        runs: Vec<Run>,
+    ) -> Option<Box<PartitionScan>> {
+        self.record_support(cx, node);
+        let pending = self.pending.get_mut(&id)?;
+        let index = pending.awaited.iter().position(|awaited| *awaited == node)?;
+        pending.reports.push((pending.awaited.swap_remove(index), runs));
+        self.finish_if_done(cx, id)
+    }
+
+    /// Returns the queries that have waited long enough.
+    pub(super) fn due_ids(&self, cx: &EngineContext<'_>) -> Vec<u64> {
+        self.pending.matching_ids(|pending| pending.is_done(cx))
+    }
+
+    pub(super) fn finish_if_done(
+        &mut self,
+        cx: &EngineContext<'_>,
+        id: u64,
+    ) -> Option<Box<PartitionScan>> {
+        self.pending.get(&id).filter(|pending| pending.is_done(cx))?;
+        let PendingQuery { mut scan, query, reports, .. } = self.pending.remove(&id)?;
+        scan.window = match scan.scope(cx) == query.scope {
+            true => Window::first(&query, &reports, |nodes| scan.is_enough(cx, nodes)),
+            false => Window::whole(query.range),
+        };
+        self.skipped_count += u64::from(scan.window.follows_run);
+        Some(scan)
+    }
+
+    /// Proposes the runs that a read has found. Then responds to the client, unless the read has
+    /// reached the next run without finding an entry.
+    pub(super) fn on_scanned(
+        &mut self,
+        cx: &mut EngineContext<'_>,
+        io: &mut Io,
+        replica: &mut Replica,
+        ScannedWindow { mut scan, merged, mut page }: ScannedWindow,
+    ) -> Option<Box<PartitionScan>> {
+        let query = scan.query(cx);
+        // A read with substitutes has repaired nothing.
+        if page.substitute_count == 0 {
+            let proposals = scan.window.proposals(&query, &merged, self.thresholds);
+            for proposal in proposals.into_iter().take(PROPOSAL_COUNT_MAX) {
+                self.propose(cx, io, replica, &scan, proposal);
+            }
+        }
+        if scan.window.precedes_run && page.next.is_none() {
+            let (_, next) = sides(&scan.window.range, query.is_reverse);
+            let has_time = cx.now.steady_us < scan.start_us + scan.patience_us();
+            if page.entries.is_empty() && page.substitute_count == 0 && has_time {
+                let (_, far) = sides(&query.range, query.is_reverse);
+                scan.remaining = between(next, far, query.is_reverse);
+                return self.start(cx, io, replica, scan);
+            }
+            page.next = Some(next.clone());
+        }
+        cx.send_response(scan.client, Response::Read(page));
+        None
+    }
+
+    fn propose(
+        &self,
+        cx: &mut EngineContext<'_>,
+        io: &mut Io,
+        replica: &mut Replica,
+        scan: &PartitionScan,
+        proposal: RunProposal,
+    ) {
+        if !replica.runs.track(cx, token_of(&proposal.run.start)) {
+            return;
+        }
+        for node in scan.replicas(cx) {
+            if node == cx.node {
+                replica.propose_run(cx, io, proposal.clone());
+                continue;
+            }
+            cx.send(node, &Message::ProposeRun(proposal.clone()).encode());
+            if !self.has_support(cx, node) {
+                // A response shows that the next scan can wait for this replica.
+                let message = Message::FindRuns { id: io.next_id(), query: scan.query(cx) };
+                cx.send(node, &message.encode());
+            }
+        }
+    }
+}
