@@ -7,6 +7,7 @@ pub mod imports;
 #[doc = include_str!("../../../README.md")]
 #[doc = include_str!("../../../clients/rust/README.md")]
 #[doc = include_str!("../../../lsm/README.md")]
+#[doc = include_str!("../../../docs/developing/changes.md")]
 #[doc = include_str!("../../../docs/developing/clients.md")]
 #[doc = include_str!("../../../docs/developing/embedding.md")]
 #[doc = include_str!("../../../docs/developing/transactions.md")]

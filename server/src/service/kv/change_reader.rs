@@ -6,7 +6,7 @@ use crate::admission::{Cost, Reservation, ResponseMemory, feed_bytes, page_bytes
 use crate::base::semaphore::Permit;
 use crate::base::wire::v1::{Error, ErrorReason};
 use crate::node::keyspace_names::ResolvedKeyspace;
-use crate::node::monitoring::metrics::Method;
+use crate::node::monitoring::metrics::MethodLabel;
 use crate::service::convert::request::invalid_argument;
 use crate::service::convert::response::{Access, from_raft_error, new_error, reject_overloaded};
 use futures_util::{StreamExt, stream};
@@ -97,7 +97,7 @@ impl ChangeReader {
         let submitting =
             service.submit_when_admitted(*keyspace, request, cost, move |it, _| reserve(it));
         let result = async { submitting.await?.result().await }.await;
-        service.metrics.end_with(Method::Scan, started_at, result.as_ref().err());
+        service.metrics.end_with(MethodLabel::CHANGES, started_at, result.as_ref().err());
         result
     }
 
