@@ -70,7 +70,11 @@ async fn lock_is_lost_while_its_renewal_hangs() {
         (TIMEOUT * 10 * u32::from(log.len() > 2), verdict(Verdict::Committed).1)
     })
     .await;
-    let lock = client.keyspace("jobs").lock("cron", Duration::from_secs(1)).await.unwrap();
-    tokio::time::timeout(TIMEOUT, lock.lost()).await.unwrap();
-    assert!(lock.is_lost());
+    // Spawning also checks that the futures of locks, watches and transactions are `Send`.
+    let holder = tokio::spawn(async move {
+        let lock = client.keyspace("jobs").lock("cron", Duration::from_secs(1)).await.unwrap();
+        lock.lost().await;
+        lock.is_lost()
+    });
+    assert!(tokio::time::timeout(TIMEOUT, holder).await.unwrap().unwrap());
 }
