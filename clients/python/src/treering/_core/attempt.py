@@ -37,7 +37,7 @@ class Request(abc.ABC, Generic[T]):
             )
         self.method, self.is_write, self.size_bytes = method, is_write, size_bytes
         self.history = History(is_write=is_write)
-        self.may_have_large_response = method in ("Get", "MultiGet", "Transact", "Scan", "Route")
+        self.may_have_large_response = method in ("Get", "MultiGet", "Scan")
         # Allows 1 microsecond per byte for the transfer.
         self.attempt_timeout = ATTEMPT_TIMEOUT_S + size_bytes / 1e6
 
@@ -57,7 +57,9 @@ class Request(abc.ABC, Generic[T]):
         self, connection: Connection, message: Any, metadata: Metadata, ready: Event, timeout: float
     ) -> Responses:
         """Starts a call."""
-        return connection.channel.open(self.method, message, metadata, ready, timeout)
+        channel = connection.channel
+        start = channel.open if self.may_have_large_response else channel.start
+        return start(self.method, message, metadata, ready, timeout)
 
     @abc.abstractmethod
     def accept(self, attempt: "Attempt", response: Any) -> T:
@@ -82,7 +84,7 @@ class Attempt:
     def connect(self, ready: Event, deadline: Deadline) -> None:
         """Connects first, so that a failure to connect differs from a lost or slow response."""
         self.is_connecting, channel = True, self.connection.channel
-        self.responses = channel.open(HEALTH_CHECK, b"", (), ready, deadline.remaining())
+        self.responses = channel.start(HEALTH_CHECK, b"", (), ready, deadline.remaining())
 
     def has_connected(self) -> bool:
         """Returns true once `connect` has succeeded. Raises `Failure` if it has failed."""

@@ -72,7 +72,12 @@ class Cluster:
         """Returns the state of a keyspace, and fetches its routes if they are missing or stale."""
         state, now = self.keyspaces.get(name), monotonic()
         if state is None:
-            return await self.look_up(name, deadline, is_refresh=False)
+            budget = deadline.remaining()
+            state = await self.look_up(name, deadline, is_refresh=False)
+            if self.executor.slots.has_queue and not deadline.is_fixed:
+                # The first lookups of a burst have waited while the event loop started the rest.
+                deadline.at = monotonic() + budget
+            return state
         if state.claim_refresh(now):
             try:
                 budget = min(deadline.remaining() / 4, ATTEMPT_TIMEOUT_S)

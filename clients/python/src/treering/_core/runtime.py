@@ -57,10 +57,15 @@ class Channel(Protocol):
     async def call(self, method: str, request: Any, timeout: float, metadata: Metadata) -> Any:
         """Calls a unary method of the Kv service, or `HEALTH_CHECK`."""
 
+    def start(
+        self, method: str, request: Any, metadata: Metadata, ready: Event, timeout: float
+    ) -> Responses:
+        """Starts a unary call without waiting. It does not report its headers."""
+
     def open(
         self, method: str, request: Any, metadata: Metadata, ready: Event, timeout: float | None
     ) -> Responses:
-        """Starts a call without waiting. For a unary method, it costs twice as much as `call`."""
+        """Starts any call without waiting. It reports its headers, and costs more than `start`."""
 
     def open_watches(self, metadata: Metadata, ready: Event) -> Duplex:
         """Starts a `Watches` call."""

@@ -20,6 +20,11 @@ class Slots:
         self._waiters: OrderedDict[Event, None] = OrderedDict()
         self._succeeded_at = 0.0
 
+    @property
+    def has_queue(self) -> bool:
+        """True if any request waits for a slot."""
+        return bool(self._waiters)
+
     async def acquire(self, deadline: Deadline, *, is_urgent: bool) -> bool:
         """Waits for a slot, ahead of the others if `is_urgent`. Returns false at the deadline."""
         if self._free_count is None:

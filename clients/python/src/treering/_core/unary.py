@@ -18,6 +18,9 @@ class Call(Request[Any]):
         message.keyspace = scope.settings.keyspace
         scope.set_options(message.options)
         super().__init__(method, is_write=is_write, size_bytes=message.ByteSize())
+        if isinstance(message, pb.TransactRequest):
+            has_get = any(step.HasField("get") for step in message.steps)
+            self.may_have_large_response = has_get or bool(message.conditions)
         self.is_urgent = scope.settings.is_urgent
         self._scope, self._message = scope, message
 

@@ -86,6 +86,13 @@ class AsyncResponses(Reader):
         return None if response is grpc.aio.EOF else response
 
 
+class AsyncResponse(AsyncResponses):
+    """The response of a unary call."""
+
+    async def _read(self) -> Any:
+        return await self._call
+
+
 class AsyncWatches(AsyncResponses):
     """The `Duplex` of a `Watches` call."""
 
@@ -139,6 +146,13 @@ class AsyncChannel:
             return await self._methods[method](request, timeout=timeout, metadata=metadata)
         except grpc.RpcError as error:
             raise to_failure(self._address, error) from None
+
+    def start(
+        self, method: str, request: Any, metadata: Metadata, ready: Event, timeout: float
+    ) -> AsyncResponse:
+        """See `Channel.start`."""
+        call = self._methods[method](request, timeout=timeout, metadata=metadata)
+        return AsyncResponse(self._address, method, call, ready)
 
     def open(
         self, method: str, request: Any, metadata: Metadata, ready: Event, timeout: float | None

@@ -58,6 +58,17 @@ class BlockingResponses(Reader):
             self._finish_read(result)
 
 
+class BlockingResponse(Reader):
+    """The response of a unary call."""
+
+    def _start_read(self) -> None:
+        self._call.add_done_callback(self._collect)
+
+    def _collect(self, call: Any) -> None:
+        is_ok = call.code() is grpc.StatusCode.OK
+        self._finish_read(call.result() if is_ok else to_failure(self._address, call))
+
+
 class BlockingWatches(BlockingResponses):
     """The `Duplex` of a `Watches` call."""
 
@@ -103,6 +114,13 @@ class BlockingChannel:
                 future.cancel()
         except grpc.RpcError as error:
             raise to_failure(self._address, error) from None
+
+    def start(
+        self, method: str, request: Any, metadata: Metadata, ready: Event, timeout: float
+    ) -> BlockingResponse:
+        """See `Channel.start`."""
+        call = self._methods[method].future(request, timeout=timeout, metadata=metadata)
+        return BlockingResponse(self._address, method, call, ready)
 
     def open(
         self, method: str, request: Any, metadata: Metadata, ready: Event, timeout: float | None
