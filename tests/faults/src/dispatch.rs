@@ -21,6 +21,9 @@ const THROTTLE_DIVISOR: u32 = 4;
 const BURST_COUNT_MAX: u64 = 3;
 const IN_FLIGHT_COUNT_MAX: usize = 256;
 const ATTEMPT_COUNT_MAX: u64 = 5;
+/// One in this many responses to a write across partitions is discarded, so that the number of
+/// their retries does not depend on the speed of the machine.
+const DISCARD_ODDS: u64 = 8;
 /// A client abandons an operation if an attempt has no response for this long.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -140,6 +143,7 @@ impl Dispatcher {
             let (machine, is_piped) = (*random.pick(&targets), random.one_in(2));
             let route = format!("{} {machine}", if is_piped { "pipe" } else { "unary" });
             let (connection, request) = (&self.connections[machine], request(options));
+            let is_keyed = matches!(&request, Request::Transact(it) if it.key.is_empty());
             let sending = async {
                 match is_piped {
                     true => connection.send(request).await,
@@ -150,6 +154,11 @@ impl Dispatcher {
                 record(Event::Attempt(format!("{route}: abandoned")));
                 return Err(Failure::Abandoned);
             };
+            if is_write && is_keyed && result.is_ok() && random.one_in(DISCARD_ODDS) {
+                record(Event::Attempt(format!("{route}: discarded")));
+                is_unknown = true;
+                continue;
+            }
             let description = result.as_ref().map_or_else(|it| format!("{it:?}"), |_| "ok".into());
             record(Event::Attempt(format!("{route}: {description}")));
             match result {

@@ -20,10 +20,12 @@ use treering_client::proto::kv_client::KvClient;
 use treering_client::proto::{ChangesRequest, scan_response};
 use treering_random::Random;
 
-/// A call is abandoned after this time, because its node may have been stopped.
-const CALL_TIMEOUT: Duration = Duration::from_secs(3);
+/// A call is abandoned if it has no response for this long, because its node may have been stopped.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 const PAUSE_MS_MAX: u64 = 300;
-const RESPONSE_COUNT_MAX: u64 = 20;
+/// The most responses of a call that follows. Short calls end before their consistent point, and
+/// long ones last into the next fault.
+const RESPONSE_COUNTS_MAX: [u64; 3] = [3, 20, 100];
 
 #[derive(Default)]
 struct State {
@@ -52,14 +54,10 @@ impl Consumer {
                 continue;
             }
             let machine = *random.pick(&targets);
-            let limit = random.one_in(2).then(|| 1 + random.below(RESPONSE_COUNT_MAX));
-            let end = match tokio::time::timeout(CALL_TIMEOUT, self.call(channel(machine), limit))
-                .await
-            {
-                Ok(Ok(())) => "ok".to_owned(),
-                Ok(Err(status)) => status.message().to_owned(),
-                Err(_) => "abandoned".to_owned(),
-            };
+            let count_max = *random.pick(&RESPONSE_COUNTS_MAX);
+            let limit = random.one_in(2).then(|| 1 + random.below(count_max));
+            let result = self.call(channel(machine), limit).await;
+            let end = result.as_ref().map_or_else(Status::message, |()| "ok");
             let now = self.dispatcher.now().as_secs_f64();
             self.state.lock().log.push(format!("{now:8.4} end of a call to {machine}: {end}"));
         }
@@ -100,9 +98,9 @@ impl Consumer {
             ..ChangesRequest::default()
         };
         let mut client = KvClient::new(channel).max_decoding_message_size(usize::MAX);
-        let mut responses = client.changes(request).await?.into_inner();
+        let mut responses = in_time(client.changes(request)).await?.into_inner();
         for _ in 0..limit.unwrap_or(u64::MAX) {
-            let response = responses.message().await?;
+            let response = in_time(responses.message()).await?;
             let response = response.ok_or_else(|| Status::aborted("the call ended early"))?;
             let mut state = self.state.lock();
             state.cursor = response.cursor;
@@ -140,6 +138,15 @@ impl Consumer {
         findings.statistics.push(format!(
             "Change stream: {changes} changes, {points} consistent points between them"
         ));
-        findings.require_successes("calls of Changes", Frequency::Rare, points);
+        // A consistent point needs a leader in every tablet, which a short run may have only at its
+        // end. The verdict on the stream always requires that last point.
+        if !findings.is_quick {
+            findings.require_successes("calls of Changes", Frequency::Rare, points);
+        }
     }
+}
+
+async fn in_time<T>(response: impl Future<Output = tonic::Result<T>>) -> tonic::Result<T> {
+    let result = tokio::time::timeout(RESPONSE_TIMEOUT, response).await;
+    result.unwrap_or_else(|_| Err(Status::deadline_exceeded("abandoned")))
 }
