@@ -19,6 +19,9 @@ use treering_random::Random;
 
 /// The workloads across partitions run at this fraction of the rate, because they cost more.
 const CROSS_RATE_DIVISOR: u32 = 4;
+/// One in this many writes across partitions is raced by reads, after each of these pauses.
+const RACE_ODDS: u64 = 3;
+const RACE_PAUSES_MS: [u64; 5] = [1, 2, 10, 50, 250];
 
 pub(crate) struct Clients {
     dispatcher: Arc<Dispatcher>,
@@ -55,13 +58,47 @@ impl Clients {
 
     /// Draws, executes and records one operation.
     async fn execute(self: Arc<Self>, set: KeySet, mut random: Random) {
-        let (id, request) = {
-            let mut history = self.history.lock();
-            let operations = history.entry(set).or_default();
-            let request = workload::draw(set.workload, operations, &mut random);
-            operations.push(Operation::new(request.clone(), self.dispatcher.now()));
-            (operations.len() - 1, request)
-        };
+        let (id, request) =
+            self.begin(set, |history| workload::draw(set.workload, history, &mut random));
+        let is_raced = request.is_write()
+            && request.spans_partitions(set.workload)
+            && random.one_in(RACE_ODDS);
+        let race = is_raced.then(|| {
+            let random = Random::scrambled(random.next_u64());
+            tokio::spawn(Arc::clone(&self).race(set, id, request.keys().collect(), random))
+        });
+        self.send(set, id, &request, &mut random).await;
+        if let Some(race) = race {
+            race.await.expect("a client does not panic");
+        }
+    }
+
+    /// Reads a write's first key and then another, while the write is in flight. The coordinator
+    /// applies the first key before the others, and random reads rarely hit that interval.
+    async fn race(self: Arc<Self>, set: KeySet, write: usize, keys: Vec<Key>, mut random: Random) {
+        for pause_ms in RACE_PAUSES_MS {
+            tokio::time::sleep(Duration::from_millis(pause_ms)).await;
+            for key in [keys[0], *random.pick(&keys[1..])] {
+                if self.history.lock()[&set][write].end != Duration::MAX {
+                    return;
+                }
+                let (id, request) = self.begin(set, |_| Request::of([Step::Get(key)]));
+                self.send(set, id, &request, &mut random).await;
+            }
+        }
+    }
+
+    /// Records the start of an operation, which `draw` derives from the earlier ones.
+    fn begin(&self, set: KeySet, draw: impl FnOnce(&[Operation]) -> Request) -> (usize, Request) {
+        let mut history = self.history.lock();
+        let operations = history.entry(set).or_default();
+        let request = draw(operations);
+        operations.push(Operation::new(request.clone(), self.dispatcher.now()));
+        (operations.len() - 1, request)
+    }
+
+    /// Sends an operation that has begun, and records its outcome.
+    async fn send(&self, set: KeySet, id: usize, request: &Request, random: &mut Random) {
         let record = |event| {
             self.update(set, id, |operation| match event {
                 Event::Retry(_) => operation.is_retried = true,
@@ -69,14 +106,13 @@ impl Clients {
             });
         };
         let is_plain = random.one_in(2);
-        let encode = |options| wire::encode(set, &request, is_plain, options);
-        let outcome =
-            match self.dispatcher.send(request.is_write(), encode, record, &mut random).await {
-                Ok(response) => wire::decode(set, &request, response),
-                Err(Failure::Rejected) => Outcome::Rejected,
-                Err(Failure::Unknown) => Outcome::Unknown,
-                Err(Failure::Abandoned) => return,
-            };
+        let encode = |options| wire::encode(set, request, is_plain, options);
+        let outcome = match self.dispatcher.send(request.is_write(), encode, record, random).await {
+            Ok(response) => wire::decode(set, request, response),
+            Err(Failure::Rejected) => Outcome::Rejected,
+            Err(Failure::Unknown) => Outcome::Unknown,
+            Err(Failure::Abandoned) => return,
+        };
         self.update(set, id, |it| (it.outcome, it.end) = (outcome, self.dispatcher.now()));
     }
 
