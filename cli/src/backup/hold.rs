@@ -63,7 +63,12 @@ async fn send(connection: &Connection<'_>, request: ChangesRequest) -> Result<Ch
             Err(status) => classify(&keyspace, &status).map(Err).ok_or(status),
         }
     });
-    call.await.map_err(|error| Destination::ANY.explain(&keyspace, error))?
+    call.await.map_err(|error| {
+        let CommandError { exit, message } = Destination::ANY.explain(&keyspace, error);
+        exit.with_message(format!(
+            "cannot hold the changes for a snapshot, which --no-snapshot omits: {message}"
+        ))
+    })?
 }
 
 impl Hold {
