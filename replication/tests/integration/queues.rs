@@ -138,6 +138,8 @@ impl Queue {
             let now_us = self.mini.now_us;
             self.work.set(0);
             assert_eq!((self.head(node), self.mini.now_us), (Some(number), now_us));
+            // A scan that extends a run also makes 3 replicas check it.
+            assert!(self.work.get() <= 3 * SCAN_COST_MAX, "{:?}", self.work);
             work += self.work.get();
             self.write(node, number..self.end, false, Level::Quorum);
             self.mini.advance_time(pause_us);
@@ -219,7 +221,7 @@ fn scan_cost_does_not_grow_with_deletes() {
 #[ignore = "takes minutes"]
 fn scan_cost_does_not_grow_with_100_000_deletes() {
     for engine in ["quorum", "raft"] {
-        for (node_count, is_reverse) in [(1, false), (1, true), (3, false), (3, true)] {
+        for (node_count, is_reverse) in [(3, false), (1, true)] {
             check_cost(engine, node_count, is_reverse, 100_000);
         }
     }

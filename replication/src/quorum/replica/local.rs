@@ -27,7 +27,7 @@ use super::locks::{LockSet, LockTable, locks_of};
 use super::overwrite;
 use super::summary::OldRecord;
 use super::tablets::TabletStates;
-use super::tombstone_runs::TombstoneRuns;
+use super::tombstone_runs::{OldRecords, TombstoneRuns};
 use super::unsynced::{SharedCounts, UnsyncedKeys};
 use crate::base::budget::Charge;
 use crate::base::id_table::IdTable;
@@ -275,7 +275,7 @@ impl Replica {
             self.pending_dots.push_back(dot);
         }
         let call = StoreRequest::write(changes, false);
-        running.write(cx, id, call, &mut self.unsynced, &mut self.syncs, &mut self.runs);
+        running.write(cx, id, (call, None), &mut self.unsynced, &mut self.syncs, &mut self.runs);
         Some(write_id)
     }
 
@@ -296,7 +296,14 @@ impl Replica {
                 && let Some(changes) = overwrite::repeat(cx, replica, record, stored.as_ref())
             {
                 let call = StoreRequest::write(changes, false);
-                running.write(cx, id, call, &mut self.unsynced, &mut self.syncs, &mut self.runs);
+                running.write(
+                    cx,
+                    id,
+                    (call, None),
+                    &mut self.unsynced,
+                    &mut self.syncs,
+                    &mut self.runs,
+                );
                 return (None, None);
             }
             let (encoded, is_synced) = (records.clone(), *is_synced);
@@ -362,7 +369,14 @@ impl Replica {
             _ if is_unchanged => StoreRequest::write(changes, true),
             _ => write_request(cx, running.owner, &keys, values, changes),
         };
-        running.write(cx, id, call, &mut self.unsynced, &mut self.syncs, &mut self.runs);
+        running.write(
+            cx,
+            id,
+            (call, Some((&keys, values))),
+            &mut self.unsynced,
+            &mut self.syncs,
+            &mut self.runs,
+        );
         if is_unchanged {
             running.is_applied = true;
             self.unlock(cx, id);
@@ -508,7 +522,7 @@ impl RunningJob {
         };
         self.reads_heads = true;
         let call = fast_path::conditional_write(cx, keys, records, transitions);
-        self.write(cx, id, call, unsynced, syncs, runs);
+        self.write(cx, id, (call, None), unsynced, syncs, runs);
     }
 
     /// Issues a write. Its keys first count as unsynced, because it is visible before its sync.
@@ -517,7 +531,7 @@ impl RunningJob {
         &mut self,
         cx: &mut EngineContext<'_>,
         id: u64,
-        call: StoreRequest,
+        (call, old): (StoreRequest, Option<OldRecords<'_>>),
         unsynced: &mut UnsyncedKeys,
         syncs: &mut SharedSyncs<u64>,
         runs: &mut TombstoneRuns,
@@ -526,7 +540,7 @@ impl RunningJob {
             self.is_counted_as_unsynced = true;
             unsynced.add(&self.locks);
         }
-        runs.on_write(&call);
+        runs.on_write(&call, old);
         cx.request_store(id, call);
         self.write_number = syncs.count_write();
     }

@@ -6,7 +6,9 @@
 //! 1. The coordinator of that read proposes the run with the digest of its tombstones. The replica
 //!    reads the range, and accepts it if the digest is the same, or if it has no record there.
 //! 2. A record is excluded from all runs and proposals before the store receives it.
-//! 3. Purging a record or dropping a tablet cannot break the invariant, so runs outlast both.
+//! 3. Purging a record or dropping a tablet cannot break the invariant, so runs outlast both. The
+//!    same holds for a tombstone that is rewritten without having seen another write, as when
+//!    anti-entropy passes on a peer's purge.
 //!
 //! Runs are only a cache. They are lost at a restart, when unused, and when memory is short.
 
@@ -21,6 +23,7 @@ use crate::quorum::io::Io;
 use crate::quorum::message::{Run, RunProposal, RunQuery, RunScope};
 use crate::request::PAGE_BYTES_MAX;
 use crate::storage::{Change, ColumnFamily, PageLimits, Span, StoreRequest, StoreResult, token_of};
+use crate::version::Record;
 use bytes::Bytes;
 
 /// The number of proposals that are checked at a time. A later scan repeats any other.
@@ -33,6 +36,20 @@ const REPORTED_COUNT_MAX: usize = 4;
 const PARTITION_BYTES: usize = 512;
 /// A partition that was not scanned for a whole period of this length is dropped.
 const EXPIRY_PERIOD_US: u64 = 600_000_000;
+
+/// The sorted keys of a job, and the records that were stored under them.
+pub(super) type OldRecords<'a> = (&'a [Bytes], &'a [Option<Bytes>]);
+
+/// Returns true if `new` has no value, and has seen the same writes as the old record of `key`.
+fn is_same_deletion((keys, stored): OldRecords<'_>, key: &Bytes, new: &Bytes) -> bool {
+    let old = keys.binary_search(key).ok().and_then(|index| stored.get(index)?.as_ref());
+    let decode = |bytes| {
+        let record = Record::decode_stored(bytes).ok()?;
+        record.siblings().iter().all(|it| it.value.is_none()).then_some(record)
+    };
+    old.and_then(decode)
+        .is_some_and(|old| decode(new).is_some_and(|it| it.context() == old.context()))
+}
 
 #[derive(Debug)]
 struct Partition {
@@ -163,18 +180,21 @@ impl TombstoneRuns {
 
     /// Excludes the records that `call` may store. Must be called before the store receives it.
     #[inline(always)]
-    pub(super) fn on_write(&mut self, call: &StoreRequest) {
+    pub(super) fn on_write(&mut self, call: &StoreRequest, old: Option<OldRecords<'_>>) {
         if !self.partitions.is_empty() && !planted(Bug::RunSurvivesWrite) {
-            self.exclude_records(call);
+            self.exclude_records(call, old);
         }
     }
 
     #[inline(never)]
-    fn exclude_records(&mut self, call: &StoreRequest) {
+    fn exclude_records(&mut self, call: &StoreRequest, old: Option<OldRecords<'_>>) {
         match call {
             StoreRequest::Write { changes, .. } | StoreRequest::WriteIf { changes, .. } => {
                 for change in changes {
-                    if let Change::Put(ColumnFamily::Records(_), key, _) = change {
+                    if let Change::Put(ColumnFamily::Records(_), key, new) = change
+                        && self.partitions.contains_key(&token_of(key).0)
+                        && !old.is_some_and(|old| is_same_deletion(old, key, new))
+                    {
                         self.exclude(key);
                     }
                 }
