@@ -190,6 +190,9 @@ impl Reader {
         if cells.len() > self.columns.len() {
             tallies.extra_cells.add(line);
         }
+        if row.key.strip_suffix(b".0").is_some_and(|whole| whole.iter().all(u8::is_ascii_digit)) {
+            tallies.decimal_key.add(line);
+        }
         if TOTAL_LABELS.iter().any(|label| label.as_bytes().eq_ignore_ascii_case(&row.key)) {
             tallies.total.add(line);
         }

@@ -33,6 +33,7 @@ pub(crate) struct Tallies {
     pub(super) extra_cells: Tally,
     pub(super) total: Tally,
     pub(super) rounded: Tally,
+    pub(super) decimal_key: Tally,
 }
 
 impl Tallies {
@@ -47,6 +48,7 @@ impl Tallies {
             (self.spaces_kept, "with spaces around a cell, which were kept; see --spaces"),
             (self.extra_cells, "with empty cells beyond the header, which were ignored"),
             (self.rounded, "with a cell such as 1.7E+12, which a spreadsheet may have rounded"),
+            (self.decimal_key, "with a key such as 7.0, which was kept and differs from the key 7"),
             (self.total, "with a key such as \"Total\", treated as data; remove it if it is a sum"),
         ];
         let describe = |(tally, kind): (Tally, &str)| {

@@ -109,6 +109,7 @@ fn foreign_csv_cells_are_literal() {
     let expected = "'a/='=1 b/=base64:AA== c/=5\" nail d/=x\\r\\n\"y \u{feff}e/=";
     assert_reads(Csv, "", input, expected, "");
     assert_reads(Csv, "", "key,value\na, 1 \n", "a/= 1 ", "spaces around a cell");
+    assert_reads(Csv, "", "key,value\n7.0,a\n", "7.0/=a", "differs from the key 7");
     assert_reads(Csv, "", "key,value\nTotal,3\n", "Total/=3", "treated as data");
     assert_reads(Csv, "--spaces trim", "key,value\na, 1 \n", "a/=1", "");
     assert_reads(Csv, "--spaces keep", "key, value\na, 1\n", "a/= 1", "");
