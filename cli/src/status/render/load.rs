@@ -1,7 +1,7 @@
 //! Renders the load of the nodes, and their hot tablets and hot keys.
 
 use super::format_bytes;
-use crate::base::text::escape;
+use crate::base::text::{escape, escape_key};
 use crate::status::hot_spots::{HotSpot, hot_keys, hot_tablets, is_truncated};
 use serde_json::{Value, json};
 use treering_client::proto::{HotKey, NodeLoad, StatusResponse, TabletLoad};
@@ -26,7 +26,7 @@ pub(super) fn hot_spots(status: &StatusResponse) -> String {
         let key = spot.first;
         format!(
             "  hot key \"{}\"{} in tablet {} of \"{}\": {}\n",
-            escape(&key.key_prefix),
+            escape_key(&key.key_prefix, b""),
             if is_truncated(key) { "..." } else { "" },
             key.tablet,
             escape(&key.keyspace),
