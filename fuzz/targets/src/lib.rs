@@ -47,6 +47,7 @@ mod raft;
 mod record;
 mod round_trip;
 mod samples;
+mod stream_cursor;
 mod table;
 mod wal;
 
@@ -75,6 +76,7 @@ pub const VALID_SEEDS: &[(Target, Accepts)] = &[
     (raft::TARGET, raft::accepts),
     (pipe::TARGET, pipe::accepts),
     (cursor::TARGET, cursor::accepts),
+    (stream_cursor::TARGET, stream_cursor::accepts),
     (backup::TARGET, backup::accepts),
     (import::TARGET, import::accepts),
 ];
@@ -103,6 +105,7 @@ pub const TARGETS: &[Target] = &[
     raft::TARGET,
     pipe::TARGET,
     cursor::TARGET,
+    stream_cursor::TARGET,
     backup::TARGET,
     import::TARGET,
 ];

@@ -5,12 +5,13 @@ use bytes::Bytes;
 use std::collections::BTreeMap;
 use treering_replication::base::coding::{put_varint, take_varint};
 use treering_replication::base::ids::{KeyspaceId, NodeId};
-use treering_replication::cluster::{Command, RAFT};
+use treering_replication::cluster::{ChangeRetention, Command, FeatureCommand, RAFT, Settings};
 use treering_replication::membership::HEARTBEAT_US;
 use treering_replication::node::builtin_engine;
 use treering_replication::request::{
-    ChangesRequest, Condition, Entry, Expectation, Level, QuorumMode, Read, ReadTarget, Request,
-    Step, Transaction, Version, Write,
+    BoundsRequest, ChangeHold, ChangesRequest, Condition, DistributedTransaction, Entry,
+    Expectation, FeedRequest, Level, QuorumMode, Read, ReadTarget, Request, Step, Transaction,
+    Version, Write,
 };
 use treering_replication::sim::TestCluster;
 use treering_replication::storage::{
@@ -20,6 +21,8 @@ use treering_replication::version::OperationId;
 
 /// The keyspace of a [`cluster`].
 pub(crate) const KEYSPACE: KeyspaceId = KeyspaceId(1);
+/// A second Raft keyspace, for transactions across tablets.
+const OTHER: KeyspaceId = KeyspaceId(2);
 /// The keyspace in the envelope of a control message.
 pub(crate) const CONTROL: KeyspaceId = KeyspaceId(0);
 const NODE_COUNT: u64 = 4;
@@ -35,13 +38,44 @@ pub(crate) fn put(sort: &str, value: &'static str, operation: u64) -> Write {
 
 /// Returns a cluster whose keyspace has one tablet with one entry. One node has no replica.
 pub(crate) fn cluster(engine: &str) -> TestCluster {
+    cluster_with_tablets(engine, 1)
+}
+
+/// Like [`cluster`]. A Raft keyspace has a change stream with old values.
+pub(crate) fn cluster_with_tablets(engine: &str, tablet_count: u32) -> TestCluster {
     let mut cluster = TestCluster::new(builtin_engine, NODE_COUNT);
     cluster.sent = Some(Vec::new());
-    assert_eq!(cluster.create(engine, 3, 1), KEYSPACE);
+    assert_eq!(cluster.create(engine, 3, tablet_count), KEYSPACE);
+    if engine == RAFT {
+        let mut retention = ChangeRetention::new(20_000);
+        retention.has_old_values = true;
+        cluster.feature(&FeatureCommand::KeepChanges(KEYSPACE, Some(retention)));
+        assert_eq!(
+            cluster.create_with(Settings {
+                name: "other".to_owned(),
+                ..TestCluster::settings(RAFT, 3, 4)
+            }),
+            OTHER
+        );
+    }
     // Nodes accept forwarded writes only after they have exchanged heartbeats.
     cluster.advance_time(HEARTBEAT_US);
     cluster.execute(1, KEYSPACE, put("oak", "acorn", 1));
     cluster
+}
+
+/// Returns a transaction that `home` coordinates, with keys in several partitions of `other`.
+fn across([home, other]: [KeyspaceId; 2], operation: u64) -> Request {
+    let expectation = Expectation::Range { min: 0, max: 1000 };
+    let mut steps = vec![Step::Touch { key: key("oak"), expires: None }];
+    steps.extend([b"fern", b"moss", b"reed"].map(|partition| {
+        let key = Key::new(partition, b"").expect("the key is short");
+        Step::Replace { key, value: "spore".into(), expires: Some(1 << 41) }
+    }));
+    let mut transaction =
+        Transaction::new(vec![Condition { key: key("rings"), expectation }], steps);
+    transaction.operation = OperationId(operation);
+    DistributedTransaction::new(transaction, vec![home, other, other, other, other]).into()
 }
 
 /// Submits a request of each kind that `engine` supports, each to the next node after `first`.
@@ -66,7 +100,14 @@ fn submit_requests(cluster: &mut TestCluster, engine: &str, first: u64) {
         transaction.operation = OperationId(operation(1));
         requests.push(transaction.into());
         requests.push(read.in_session(Version(1)).into());
-        requests.push(ChangesRequest::new(span, Some(Version(1))).into());
+        let poll = ChangesRequest::new(span, Some(Version(1)));
+        requests.push(poll.clone().into());
+        requests.push(FeedRequest::of_stream(poll).into());
+        let mut bounds = BoundsRequest::new(key("").token());
+        (bounds.close, bounds.hold) = (Version(2), Some(ChangeHold::new(1, 1000)));
+        requests.push(bounds.into());
+        requests.push(across([KEYSPACE, OTHER], operation(2)));
+        requests.push(across([OTHER, KEYSPACE], operation(3)));
     } else {
         requests
             .push(Request::from(put("elm", "bark", operation(1))).with_mode(QuorumMode::Sloppy));
@@ -74,7 +115,9 @@ fn submit_requests(cluster: &mut TestCluster, engine: &str, first: u64) {
     }
     let nodes: Vec<NodeId> = cluster.nodes.keys().copied().collect();
     for (request, node) in requests.into_iter().zip(nodes.iter().cycle().skip(first as usize)) {
-        cluster.submit(*node, KEYSPACE, request);
+        let keyspace =
+            if let Request::Distributed(it) = &request { it.keyspaces[0] } else { KEYSPACE };
+        cluster.submit(*node, keyspace, request);
     }
 }
 

@@ -1,5 +1,6 @@
 //! Fuzzes the messages of the Raft engine and its log entries. Forwarded requests carry session
-//! tokens and the positions of watches, which are plain numbers for clients.
+//! tokens and the positions of watches, which are plain numbers for clients. The cluster has a
+//! change stream and open transactions across tablets.
 //!
 //! ```text
 //! input:  0 │ route u8 │ message        the route selects the sender and the receiver
@@ -26,6 +27,8 @@ pub(crate) const TARGET: Target = Target {
 
 const MESSAGE: u8 = 0;
 const LOG_ENTRY: u8 = 1;
+/// The messages of the commit protocol, and the request and the page of a copy of the log.
+const EXTENDED_VARIANTS: [u8; 3] = [6, 7, 8];
 
 pub(crate) fn accepts(data: &[u8]) -> bool {
     let mut input = Input::new(data);
@@ -42,12 +45,18 @@ pub(crate) fn accepts(data: &[u8]) -> bool {
 fn seeds() -> Vec<Vec<u8>> {
     // The kind follows the tablet. Messages of different sizes have different contents.
     let messages = nodes::messages(RAFT, KEYSPACE, |body| (body[1], body[2], body.len().ilog2()));
+    for variant in EXTENDED_VARIANTS {
+        assert!(
+            messages.iter().any(|it| it[2..4] == [1, variant]),
+            "no seed has variant {variant}"
+        );
+    }
     let mut entries = BTreeMap::new();
     nodes::history(RAFT, |cluster| {
         for (key, entry) in nodes::stored(cluster, ColumnFamily::EngineState(KEYSPACE)).concat() {
             // The key of a log entry has the kind 2 after its tablet.
             if key[4] == 2 {
-                entries.entry((entry[1], entry.len() / 16)).or_insert(entry);
+                entries.entry((entry[1], entry.len().isqrt())).or_insert(entry);
             }
         }
     });

@@ -19,7 +19,7 @@
 //! The [`check`](mod@check) module then verifies the client history against the guarantees of each
 //! consistency level.
 //!
-//! [`simulate_raft`] injects the same faults into a `raft` keyspace, which has its own clients and
+//! [`simulate_raft`] injects the same faults into `raft` keyspaces, with their own clients and
 //! checks. [`simulate_rebuilds`] adds long outages and automatic rebuilds to either kind of run.
 //!
 //! For scripted tests without randomness, use [`TestCluster`].

@@ -4,6 +4,9 @@
 //! `TREERING_PLANTED` enables a planted bug, a deliberate fault that the simulator must detect. It
 //! requires `--cfg planted`. The bug affects the whole process, so select only `simulation::`.
 
+#[path = "raft/isolation.rs"]
+mod isolation;
+
 use std::collections::BTreeMap;
 use treering_replication::quorum::metrics::{DIGEST_MISMATCHES, HEAD_FALLBACKS, HEAD_UPDATES};
 use treering_replication::sim::{
@@ -88,10 +91,10 @@ fn raft_operations_succeed_without_faults() {
 }
 
 #[test]
-fn raft_is_linearizable_under_random_faults() {
+fn raft_is_strictly_serializable_under_random_faults() {
     // `hunt raft-clusters` runs the seeds from 1.
     let counts = run_seeds(1_000_000..1_000_010, Plan::raft_from_seed, simulate_raft);
-    assert!(counts["committed writes"] > 0);
+    assert!(counts["writes across keyspaces"] > 0 && counts["stream replicas compared"] > 0);
 }
 
 #[test]

@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use treering_lsm::io::sim::SimDisk;
 use treering_replication::cluster::RAFT;
 use treering_replication::quorum::offline::{NodeStore, ReadError, merge};
-use treering_replication::raft::offline::StoredReplica;
+use treering_replication::raft::offline::{StoredReplica, Transactions};
 use treering_replication::sim::TestCluster;
 use treering_replication::storage::{Change, ColumnFamily, LsmStore, Store, StoreRequest};
 
@@ -45,7 +45,11 @@ pub(super) fn read(input: Input<'_>, fixes_checksums: bool) -> Result<usize, Rea
         count += 1;
         Ok::<_, ReadError>(())
     };
-    for (id, keyspace) in store.cluster()?.keyspaces() {
+    let cluster = store.cluster()?;
+    Transactions::compare(&cluster, |id, tablet| {
+        Ok(StoredReplica::open(&store, id, tablet)?.map(|replica| (replica, 0)))
+    })?;
+    for (id, keyspace) in cluster.keyspaces() {
         let settings = keyspace.settings();
         store.rebuilding_tablets(id)?;
         if !settings.uses_consensus() {
@@ -83,7 +87,7 @@ pub(super) fn stores() -> Vec<Vec<u8>> {
     let mut stores = BTreeMap::new();
     for engine in ["quorum", RAFT] {
         nodes::history(engine, |cluster| {
-            for store in contents(cluster) {
+            for store in contents(cluster).into_iter().filter(|it| it.len() <= BYTES_MAX) {
                 stores.entry((engine, store.len() / 256)).or_insert(store);
             }
         });

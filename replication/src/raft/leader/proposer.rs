@@ -130,7 +130,7 @@ impl Proposer {
         self.proposals.iter().any(|proposal| !proposal.outcomes.is_empty())
     }
 
-    /// Runs `upkeep` if it is due. It can change which inputs a batch needs, so none may be waiting.
+    /// Runs `upkeep` if it is due. It can change which inputs a batch needs, so none may wait.
     #[inline]
     pub(super) fn keep_up(
         &mut self,

@@ -6,7 +6,7 @@
 use super::checks::Losses;
 use super::event::RaftEvent;
 use super::history::{Call, Outcome, Partition};
-use super::keys::{PARTITIONS, is_marker, partition_of, span, tablet_of};
+use super::keys::{KEYSPACES, PARTITIONS, is_marker, keyspace_of, partition_of, span, tablet_of};
 use super::plain;
 use super::workload::{TIMEOUT_MS, Workload, get};
 use crate::base::ids::{KeyspaceId, NodeId, TabletId};
@@ -96,14 +96,15 @@ fn cases(call: &Call) -> [(&'static str, bool); 10] {
     let has_step =
         |matches: fn(&Step) -> bool| committed.is_some_and(|it| it.steps.iter().any(matches));
     let mut conditions = committed.iter().flat_map(|it| &it.conditions);
-    let spans_keyspaces = matches!(&call.request, Request::Distributed(it) if it.keyspaces.iter().any(|id| *id != it.keyspaces[0]));
+    let keys = || committed.into_iter().flat_map(|it| it.keys());
+    let spans_keyspaces = KEYSPACES.iter().all(|id| keys().any(|key| keyspace_of(key) == *id));
     let is_read = committed.is_none() && matches!(call.verdict(), Some(Verdict::Committed(_)));
     let is_aborted = |cause| call.verdict() == Some(&Verdict::Aborted(cause));
     [
         ("session reads", call.is_session_read() && call.response().is_some()),
         ("committed writes", committed.is_some()),
         ("writes across partitions", committed.is_some() && call.is_distributed()),
-        ("writes across keyspaces", committed.is_some() && spans_keyspaces),
+        ("writes across keyspaces", spans_keyspaces),
         ("reads across partitions", is_read && call.is_distributed()),
         ("conflicts", is_aborted(AbortCause::Conflict)),
         ("unavailable participants", is_aborted(AbortCause::Unavailable)),

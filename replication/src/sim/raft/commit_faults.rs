@@ -6,7 +6,7 @@
 //! | a commit | it is lost for a while, and witnesses use its partitions | missing locks |
 //! | a commit | it is lost, and its sender or its receiver crashes | state that only a leader has |
 //! | a vote | it is late, so that an older transaction wounds the attempt | a late commit |
-//! | a vote | a deposed leader also gets it, before the commit arrives | an abort without authority |
+//! | a vote | a deposed leader also gets it, before the commit | an abort without authority |
 
 use super::event::RaftEvent;
 use super::faults::count;

@@ -19,6 +19,8 @@ pub(in crate::sim) enum RaftEvent {
     Repeat(usize),
     Timeout(usize, RequestId),
     InjectFault,
+    /// The nodes fail permanently, and are replaced.
+    Destroy(Vec<NodeId>),
     /// Many witnesses start operations at once.
     Rush,
     /// The consumer with this index starts its next call.

@@ -8,6 +8,7 @@
 //! | a linearizable read | the leader is paused and deposed, then gets old messages | stale reads |
 //! | a tablet switches | its old and new replicas are partitioned | unsafe changes of the voters |
 //! | a snapshot starts | witnesses scan through its receiver | reads of incomplete data |
+//! | a replacement | all replicas but a stale one are destroyed | unreported losses |
 
 use super::commit_faults::CommitFaults;
 use super::event::RaftEvent;
@@ -78,6 +79,9 @@ impl Faults {
         let node = sim.random_node();
         sim.log_event(|| format!("fault: {} may hit {node}", fault.name()));
         let (name, was_injected) = match fault {
+            Fault::Replace if self.removes_majorities && sim.random.per_mille(300) => {
+                return Faults::leave_stale_survivor(sim);
+            }
             Fault::Replace => {
                 (fault.name(), sim.corrupted_node.is_none() && self.replace(sim, node))
             }
@@ -127,6 +131,27 @@ impl Faults {
         sim.crash(node, true); // With a power loss.
         sim.machines.remove(&node);
         joins_first || sim.join(datacenter).is_some()
+    }
+
+    /// Lets a replica fall behind, and then destroys the others, so that a recovery loses writes.
+    fn leave_stale_survivor(sim: &mut Simulation<'_>) {
+        let (id, tablet) = tablet_of(&sim.cluster, PARTITIONS[0]);
+        let mut doomed = keyspace(&sim.cluster, id).tablet(tablet).members().read.to_vec();
+        Faults::isolate(sim, doomed.pop().as_slice());
+        let delay_us = 300_000 + sim.random.below(1_200_000);
+        sim.schedule(delay_us, SimEvent::Raft(RaftEvent::Destroy(doomed)));
+        sim.schedule(delay_us, SimEvent::RestoreNetwork);
+    }
+
+    pub(super) fn destroy(&self, sim: &mut Simulation<'_>, nodes: Vec<NodeId>) {
+        for node in nodes {
+            if sim.corrupted_node.is_none()
+                && sim.machines.contains_key(&node)
+                && self.replace(sim, node)
+            {
+                count(sim, "current replica destroyed");
+            }
+        }
     }
 
     /// Replaces the corrupted node if it has restarted with an unusable replica, as an operator

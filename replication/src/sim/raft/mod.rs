@@ -259,6 +259,7 @@ impl RaftRun<'_> {
                 clients.probe(sim, home, nodes, |it, id| it.write_everywhere(home, id));
             }
             RaftEvent::Rush => clients.rush(sim),
+            RaftEvent::Destroy(nodes) => faults.destroy(sim, nodes),
             RaftEvent::InjectFault => faults.inject_random(sim),
             RaftEvent::RecordsDeleted(node) => Faults::scan_during_snapshot(sim, node),
             RaftEvent::ScanThrough(partition, node) => {

@@ -130,7 +130,8 @@ pub(super) fn check_gap(history: &[Call], feed: &Feed, rules: &Rules) -> Result<
     match has_cause || rules.losses.has_hit(feed.keyspace, gap_us) {
         true => Ok(()),
         false => Err(format!(
-            "the gap at {gap_us} us is spurious: the consumer was current at {current_us} us, and the rule is {rule:?}"
+            "the gap at {gap_us} us is spurious: the consumer was current at {current_us} us, and \
+             the rule is {rule:?}"
         )),
     }
 }
