@@ -9,6 +9,7 @@ mod bulk;
 mod bulk_copy;
 #[cfg(feature = "lsm")]
 mod bulk_loads;
+mod change_stream;
 mod clocks;
 mod cluster_state;
 mod common;
@@ -22,6 +23,7 @@ mod local;
 mod malformed_input;
 mod pacelc;
 mod placement;
+mod queues;
 mod raft;
 #[cfg(feature = "lsm")]
 mod record_heads;

@@ -50,4 +50,5 @@ mod shutdown;
 mod single_node;
 mod sloppy;
 mod stale_copy;
+mod tables;
 mod three_nodes;

@@ -1,8 +1,13 @@
 //! Raft keyspaces as their users see them: through the client, gRPC and the CLI, and with failures.
 
+mod backup;
+mod changes;
 mod cli;
+mod client;
+mod distributed;
 mod failures;
 mod grpc;
+mod watches;
 
 use super::node::NodeProcess;
 use bytes::Bytes;
