@@ -18,7 +18,6 @@
 
 use super::config::Config;
 use super::consensus::{Position, StoredLog};
-use super::resident::Slot;
 use crate::base::coding::{put_postcard, put_varint, take_u64, take_varint};
 use crate::base::ids::{Epoch, TabletId};
 use crate::base::planted::{Bug, planted};
@@ -41,6 +40,21 @@ const RESIDENT: u8 = 5;
 const CHANGES: u8 = 6;
 /// The length of a key's tablet and kind.
 const PREFIX_BYTES: usize = 5;
+
+/// Identifies an item of the [`resident`](super::resident) data. The high 32 bits are its kind.
+#[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
+pub(super) struct Slot(pub(super) u64);
+
+impl Slot {
+    pub(super) const HISTORY: Slot = Slot(0);
+    pub(super) const STREAM: Slot = Slot(1);
+    /// An empty item that exists once the tablet has stored an intent or a decision.
+    pub(super) const HAS_TRANSACTED: Slot = Slot(2);
+    /// The first slot of an [`Intent`](super::commit::Intent).
+    pub(super) const INTENTS: Slot = Slot(1 << 32);
+    /// The first slot of a [`Decision`](super::commit::Decision).
+    pub(super) const DECISIONS: Slot = Slot(2 << 32);
+}
 
 /// What a node stores about its part in a group.
 #[derive(Clone, Debug, Deserialize, Serialize)]

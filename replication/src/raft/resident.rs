@@ -5,27 +5,13 @@
 
 use super::commit::Intent;
 use super::history::History;
+pub(super) use super::layout::Slot;
 use super::layout::split_slot_key;
 use super::stream::Stream;
 use crate::base::planted::{Bug, planted};
 use crate::request::Version;
 use bytes::Bytes;
 use std::collections::BTreeMap;
-
-/// Identifies an item. The high 32 bits are its kind.
-#[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
-pub(super) struct Slot(pub(super) u64);
-
-impl Slot {
-    pub(super) const HISTORY: Slot = Slot(0);
-    pub(super) const STREAM: Slot = Slot(1);
-    /// An empty item that exists once the tablet has stored an intent or a decision.
-    pub(super) const HAS_TRANSACTED: Slot = Slot(2);
-    /// The first slot of an [`Intent`].
-    pub(super) const INTENTS: Slot = Slot(1 << 32);
-    /// The first slot of a [`Decision`](super::commit::Decision).
-    pub(super) const DECISIONS: Slot = Slot(2 << 32);
-}
 
 /// Assigns the slots of one kind. It reuses them, so that they leave few tombstones in the store.
 #[derive(Debug)]

@@ -4,9 +4,6 @@
 //! `TREERING_PLANTED` enables a planted bug, a deliberate fault that the simulator must detect. It
 //! requires `--cfg planted`. The bug affects the whole process, so select only `simulation::`.
 
-#[path = "raft/isolation.rs"]
-mod isolation;
-
 use std::collections::BTreeMap;
 use treering_replication::quorum::metrics::{DIGEST_MISMATCHES, HEAD_FALLBACKS, HEAD_UPDATES};
 use treering_replication::sim::{

@@ -1,10 +1,10 @@
 //! The generated protobuf types, and the limits of the gRPC transport.
 
+pub(crate) use treering_client::wire::{CHANGES_GAP_REASON, OLDEST_VERSION_KEY, WATCH_GAP_REASON};
 pub(crate) use treering_client::wire::{
     CONNECTION_WINDOW_BYTES, FRAME_BYTES_MAX, ROW_OVERHEAD_BYTES,
 };
 pub use treering_client::wire::{MESSAGE_BYTES_MAX, SmallCodec};
-pub(crate) use treering_client::wire::{CHANGES_GAP_REASON, OLDEST_VERSION_KEY, WATCH_GAP_REASON};
 pub(crate) use treering_client::wire::{Operation, Outcome, PipeRequest, PipeResponse};
 pub(crate) use treering_client::wire::{PREFIX_BYTES, REQUEST_ID_TAG, parse_prefix, prefix};
 

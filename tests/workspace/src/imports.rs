@@ -70,6 +70,12 @@ impl Imports {
                 {
                     self.add_path(module, module.to_vec(), rest)
                 }
+                // `pub(in path)` only limits who may use an item.
+                (TokenTree::Ident(word), [TokenTree::Group(scope), after @ ..])
+                    if word == "pub" && scope.stream().to_string().starts_with("in ") =>
+                {
+                    after
+                }
                 (TokenTree::Group(group), _) => {
                     self.scan(module, group.stream());
                     tail

@@ -5,8 +5,8 @@
 //! a write that follows such a commit. It also waits for the later intents whose votes are sent.
 //! The leader withholds further votes meanwhile, so that the read does not starve.
 
-use super::ReplicaView;
-use super::tasks::Outcome;
+use super::outcome::Outcome;
+use super::view::ReplicaView;
 use crate::raft::commit::Vote;
 use crate::raft::io::{Call, Io};
 use crate::raft::reads;

@@ -1,6 +1,6 @@
 //! A log entry while the proposer adds effects to it. Its bytes are in the shared builder.
 
-use super::tasks::Outcome;
+use super::outcome::Outcome;
 use crate::base::planted::{Bug, planted};
 use crate::raft::batch::Effect;
 use crate::raft::evaluate::{Inputs, value_bytes};

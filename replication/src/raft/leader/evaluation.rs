@@ -4,11 +4,32 @@ use crate::raft::evaluate::Inputs;
 use crate::raft::io::{Input, Io, Purpose};
 use crate::raft::layout::decode_record;
 use crate::raft::reads;
+use crate::request::Step;
 use crate::storage::{self, Keys, ReadLimit, StoreError, StoreRequest, bounded_read};
 use bytes::Bytes;
 
 /// An entry of the expiry index that is due: the expiry time and the record's key.
 pub(super) type Expiry = (u64, Bytes);
+
+/// Why a batch may need the current record of a key.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub(super) enum Use {
+    Read,
+    Write,
+    /// A put with a TTL. The old expiry time is read, so that renewing a TTL does not grow the
+    /// expiry index.
+    ExpiringWrite,
+}
+
+impl Use {
+    pub(super) fn of_step(step: &Step) -> Use {
+        match step {
+            Step::Put { expires: Some(_), .. } => Use::ExpiringWrite,
+            _ if step.reads() => Use::Read,
+            _ => Use::Write,
+        }
+    }
+}
 
 /// A batch and its inputs.
 #[derive(Debug, Default)]

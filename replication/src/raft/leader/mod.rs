@@ -3,6 +3,7 @@
 mod blocked_reads;
 mod draft;
 mod evaluation;
+mod outcome;
 mod proposer;
 mod read_barrier;
 mod receipt_filter;
@@ -10,17 +11,18 @@ mod steward;
 mod tasks;
 mod transactions;
 mod upkeep;
+mod view;
 mod work;
 
 pub(super) use steward::FollowerStatus;
+pub(super) use view::ReplicaView;
 
 use super::commit::CommitMessage;
 use super::config::{Config, Member};
 use super::consensus::Consensus;
 use super::io::{Call, Input, Io, Purpose};
-use super::layout::{Applied, expiry_span, split_key};
+use super::layout::{expiry_span, split_key};
 use super::reads;
-use super::resident::Resident;
 use crate::base::ids::NodeId;
 use crate::base::planted::{Bug, planted};
 use crate::request::Request;
@@ -44,22 +46,6 @@ const EXPIRY_RETRY_MS: u64 = 100;
 /// A generation of receipts lasts this many times the keyspace's `retry_ms`: once each for the age
 /// of a retry, its timeout, and the delay of a message.
 const GENERATION_FACTOR: u64 = 3;
-
-/// The state of the replica that its leadership reads.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct ReplicaView<'a> {
-    pub(super) config: &'a Config,
-    /// The entries whose write has been issued.
-    pub(super) applied: &'a Applied,
-    /// The entries whose write has succeeded.
-    pub(super) visible: &'a Applied,
-    /// It corresponds to `applied`.
-    pub(super) resident: &'a Resident,
-    /// When the replica applied the start of the current generation of receipts, or later.
-    pub(super) generation_since_us: u64,
-    /// The replica's data is complete and not known to be corrupt.
-    pub(super) is_intact: bool,
-}
 
 /// The parts of a leader that start from the replicated state.
 #[derive(Debug)]

@@ -6,11 +6,11 @@
 //! ones. Every result is logged, also a failed condition, so that a retry returns the same one.
 
 use super::draft::{Draft, Proposal, Tail, earliest};
-use super::evaluation::{Evaluation, Expiry};
+use super::evaluation::{Evaluation, Expiry, Use};
+use super::outcome::{Decided, Outcome};
 use super::receipt_filter::{ReceiptFilter, hash_of};
-use super::tasks::{Decided, Outcome};
 use super::upkeep::Upkeep;
-use super::work::{Use, Work, transaction};
+use super::work::{Work, transaction};
 use crate::base::id_table::IdTable;
 use crate::base::planted::{Bug, planted};
 use crate::raft::batch::{BatchBuilder, Effect};

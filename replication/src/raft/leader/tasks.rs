@@ -1,7 +1,8 @@
 //! The 3 steps of a transaction across tablets that a leader logs.
 
 use super::draft::Draft;
-use super::work::Use;
+use super::evaluation::Use;
+use super::outcome::{Decided, Outcome};
 use crate::base::planted::{Bug, planted};
 use crate::raft::batch::Effect;
 use crate::raft::commit::{
@@ -31,25 +32,6 @@ pub(super) enum Task {
     Prepare(Prepare),
     Decide(Decide),
     Resolve(Resolve),
-}
-
-/// The result of a task. It takes effect once the task's entry is applied.
-#[derive(Debug)]
-pub(super) enum Outcome {
-    /// The attempt and the id of the task, and the vote unless a read has failed.
-    Prepared((AttemptId, u64), Option<Vote>),
-    Decided(OperationId, Decided),
-    Resolved(AttemptId, Option<Peer>),
-}
-
-#[derive(Debug)]
-pub(super) enum Decided {
-    Committed(TransactionResult, Decision),
-    /// No other tablet has anything to apply for this attempt.
-    Ended(TransactionResult),
-    /// Another write with the same operation id is in the log, and not applied yet.
-    Duplicate,
-    Failed(StoreError),
 }
 
 impl Task {

@@ -1,30 +1,11 @@
 //! The items of the proposer's queue, and the records that each needs.
 
+use super::evaluation::Use;
 use super::tasks::Task;
 use crate::raft::io::Call;
-use crate::request::{Request, Step, Transaction};
+use crate::request::{Request, Transaction};
 use crate::version::OperationId;
 use bytes::Bytes;
-
-/// Why a batch may need the current record of a key.
-#[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub(super) enum Use {
-    Read,
-    Write,
-    /// A put with a TTL. The old expiry time is read, so that renewing a TTL does not grow the
-    /// expiry index.
-    ExpiringWrite,
-}
-
-impl Use {
-    pub(super) fn of_step(step: &Step) -> Use {
-        match step {
-            Step::Put { expires: Some(_), .. } => Use::ExpiringWrite,
-            _ if step.reads() => Use::Read,
-            _ => Use::Write,
-        }
-    }
-}
 
 #[derive(Debug)]
 pub(super) enum Work {

@@ -10,34 +10,15 @@ use crate::cluster::Phase;
 use crate::raft::batch::Batch;
 use crate::raft::consensus::Position;
 use crate::raft::io::{Io, Purpose};
-use crate::raft::layout::{Applied, log_span, split_key};
+use crate::raft::layout::{log_span, split_key};
 use crate::raft::message::{LogPage, Message};
 use crate::raft::writer::Writer;
-use crate::request::Version;
 use crate::storage::{PageLimits, StoreRequest};
 use bytes::Bytes;
 
 const RESEND_US: u64 = 1_000_000;
 /// The copy ends after this many requests without a response.
 const ATTEMPT_COUNT_MAX: u32 = 5;
-
-#[derive(Debug)]
-pub(super) struct Backfill {
-    /// The version of the snapshot. Other replicas serve the watches from before it.
-    pub(super) version: Version,
-    /// The last entry of the next page.
-    end: Position,
-    page: Option<LogPage>,
-    copied_bytes: u64,
-    attempt_count: u32,
-    next_us: u64,
-}
-
-impl Backfill {
-    pub(super) fn new(Applied { position: end, version, .. }: Applied) -> Backfill {
-        Backfill { version, end, page: None, copied_bytes: 0, attempt_count: 0, next_us: 0 }
-    }
-}
 
 impl Replica {
     /// Starts reading the page of the log that ends with `end`.

@@ -1,10 +1,9 @@
 //! The state of a replica, which passes each event to its parts.
 
-use super::backfill::Backfill;
 use super::catch_up::CatchUp;
 use super::election::Election;
 use super::retention::Retention;
-use super::snapshot::Download;
+use super::snapshot::{Backfill, Download};
 use super::watch::{self, Retained, Watchers, decode_entries};
 use crate::base::ids::{Epoch, NodeId};
 use crate::base::planted::{Bug, planted};

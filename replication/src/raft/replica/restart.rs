@@ -1,10 +1,9 @@
 //! Restarts a replica from a snapshot, or as the only voter after a recovery.
 
-use super::backfill::Backfill;
 use super::election::Election;
 use super::events::{Replica, save_entry};
 use super::retention::Retention;
-use super::snapshot::{Download, Snapshot};
+use super::snapshot::{Backfill, Download, Snapshot};
 use crate::base::ids::Epoch;
 use crate::cluster::Phase;
 use crate::raft::config::Config;

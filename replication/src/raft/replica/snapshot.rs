@@ -13,9 +13,10 @@ use crate::raft::config::Config;
 use crate::raft::consensus::Position;
 use crate::raft::io::{Io, Purpose};
 use crate::raft::layout::{Applied, ReplicaState, data_span};
-use crate::raft::message::{Message, PageRequest, SnapshotCursor, SnapshotPage};
+use crate::raft::message::{LogPage, Message, PageRequest, SnapshotCursor, SnapshotPage};
 use crate::raft::resident::Resident;
 use crate::raft::writer::Writer;
+use crate::request::Version;
 use crate::storage::{Change, ColumnFamily, PageLimits, Span, StoreRequest};
 use bytes::Bytes;
 
@@ -73,6 +74,25 @@ pub(super) struct Download {
     paused_until_us: u64,
     /// The records that have arrived, and are not being written yet.
     buffer: BulkBuffer,
+}
+
+/// The progress of the [copy of the log](super::backfill) that follows a snapshot.
+#[derive(Debug)]
+pub(super) struct Backfill {
+    /// The version of the snapshot. Other replicas serve the watches from before it.
+    pub(super) version: Version,
+    /// The last entry of the next page.
+    pub(super) end: Position,
+    pub(super) page: Option<LogPage>,
+    pub(super) copied_bytes: u64,
+    pub(super) attempt_count: u32,
+    pub(super) next_us: u64,
+}
+
+impl Backfill {
+    pub(super) fn new(Applied { position: end, version, .. }: Applied) -> Backfill {
+        Backfill { version, end, page: None, copied_bytes: 0, attempt_count: 0, next_us: 0 }
+    }
 }
 
 /// A complete copy.

@@ -7,6 +7,7 @@ mod driver;
 pub(crate) mod fixture;
 mod history;
 mod invalid_input;
+mod isolation;
 #[cfg(feature = "lsm")]
 mod large_values;
 mod leaders;

@@ -8,12 +8,12 @@
 //! Copies made by other tools, and checkpoints taken while the cluster had a single node, have no
 //! marker. `copy_check` detects those with the help of the peers.
 
+use crate::base::clock::Clock;
 use crate::base::directory::create_private;
 use crate::base::error::{Error, Result};
 use std::fs::File;
 use std::io::{Read, Write};
 use std::path::Path;
-use std::time::{SystemTime, UNIX_EPOCH};
 use treering_lsm::Db;
 
 // Former names, kept so that existing programs still compile.
@@ -34,7 +34,7 @@ const TIME_LABEL: &str = "started_us: ";
 /// created, or if the marker cannot be written, in which case the checkpoint is removed.
 pub fn create(db: &Db, directory: &Path, is_alone: bool) -> Result<()> {
     create_private(directory).map_err(Error::file(directory))?;
-    let started_us = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_micros();
+    let started_us = Clock::start().now().wall_us;
     db.checkpoint(directory).map_err(|error| {
         // This only removes an empty directory, and the checkpoint's error matters more.
         let _ = std::fs::remove_dir(directory);

@@ -108,4 +108,5 @@ fn cycles_are_detected() {
     assert_eq!(cycles("use crate::base::Key;"), 0);
     assert_eq!(cycles("use super::a::A;"), 3);
     assert_eq!(cycles("use super::Parent;"), 1);
+    assert_eq!(cycles("pub(in crate::p) struct C(pub (super::Parent, u8));"), 1);
 }

@@ -1,7 +1,7 @@
 //! One transaction at its coordinator, from its arrival until every participant has resolved it.
 
 use super::routing;
-use super::{Scheduler, Waiter, merge_accesses};
+use super::scheduler::{Scheduler, Waiter, merge_accesses};
 use crate::base::budget::Charge;
 use crate::base::planted::{Bug, planted};
 use crate::raft::commit::{Access, Address, AttemptId, Body, Commit, Decision, Peer, Prepared};

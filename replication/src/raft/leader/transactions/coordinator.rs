@@ -1,12 +1,13 @@
 //! The transactions that a leader coordinates, because their first key is in its tablet.
 
 use super::coordination::Coordination;
-use super::{Scheduler, routing};
+use super::routing;
+use super::scheduler::Scheduler;
 use crate::base::ids::Epoch;
 use crate::base::planted::{Bug, planted};
 use crate::raft::commit::{AttemptId, Body, Decision, Peer, Vote};
 use crate::raft::io::{Call, Io};
-use crate::raft::leader::tasks::Decided;
+use crate::raft::leader::outcome::Decided;
 use crate::raft::reads;
 use crate::raft::resident::{FreeSlots, Resident, Slot};
 use crate::request::Verdict;

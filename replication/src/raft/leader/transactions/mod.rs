@@ -9,14 +9,14 @@ mod coordinator;
 mod locks;
 mod participant;
 mod routing;
+mod scheduler;
 
+use super::outcome::Outcome;
 use super::proposer::Proposer;
-use super::tasks::{Outcome, Task};
 use super::work::Work;
-use crate::base::budget::Charge;
 use crate::base::ids::Epoch;
 use crate::base::planted::{Bug, planted};
-use crate::raft::commit::{Access, AttemptId, Body, CommitMessage, Peer, Vote};
+use crate::raft::commit::{Access, Body, CommitMessage, Vote};
 use crate::raft::evaluate::accesses;
 use crate::raft::io::{Call, Io};
 use crate::raft::resident::Resident;
@@ -25,47 +25,7 @@ use crate::storage::Key;
 use coordinator::Coordinator;
 use locks::Locks;
 use participant::Participant;
-
-/// A request that waits for locks.
-#[derive(Debug)]
-enum Waiter {
-    Call(Call),
-    Prepare { from: Peer, deadline_us: u64, charge: Charge },
-    Decide,
-}
-
-/// The lock table and the proposer's queue, for the duration of one event.
-struct Scheduler<'a> {
-    locks: &'a mut Locks<Waiter>,
-    proposer: &'a mut Proposer,
-    /// The holders for which an older request has started to wait.
-    wounded: Vec<AttemptId>,
-}
-
-impl Scheduler<'_> {
-    fn run(&mut self, task: Task) {
-        self.proposer.submit(Work::Task(Box::new(task)));
-    }
-
-    fn wait(&mut self, io: &mut Io<'_, '_>, id: AttemptId, keys: Vec<Access>, waiter: Waiter) {
-        io.shared.counters.lock_waits += 1;
-        self.wounded.extend(self.locks.holders(&keys).filter(|holder| *holder > id));
-        self.locks.wait(id, keys, waiter);
-    }
-}
-
-/// Sorts the accesses, and combines those of each key.
-fn merge_accesses(accesses: impl Iterator<Item = Access>) -> Vec<Access> {
-    let mut accesses: Vec<Access> = accesses.collect();
-    accesses.sort_unstable_by(|one, other| one.key.cmp(&other.key));
-    accesses.dedup_by(|next, kept| {
-        let is_same = next.key == kept.key;
-        kept.reads |= is_same && next.reads;
-        kept.writes |= is_same && next.writes;
-        is_same
-    });
-    accesses
-}
+use scheduler::{Scheduler, Waiter, merge_accesses};
 
 fn are_valid(io: &Io<'_, '_>, keys: &[Access]) -> bool {
     let is_own = |key: Key| io.cx.keyspace().tablet_of(key.token()) == io.tablet;

@@ -1,7 +1,7 @@
 //! The locks that a leader holds for the transactions of other groups.
 
 use super::routing::{self, send};
-use super::{Scheduler, Waiter};
+use super::scheduler::{Scheduler, Waiter};
 use crate::base::budget::Charge;
 use crate::base::planted::{Bug, planted};
 use crate::raft::commit::{Access, AttemptId, Body, Commit, Intent, Peer, Vote};
