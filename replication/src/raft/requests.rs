@@ -159,11 +159,13 @@ impl Requests {
             _ => None,
         };
         if let Some(transaction) = transaction {
-            if transaction.operation == OperationId::NONE {
+            // A read that waits for locks must not share the result of another request with its id.
+            let has_writes = transaction.has_writes();
+            if transaction.operation == OperationId::NONE || !has_writes {
                 let unique = [cx.node.0, id].map(u64::to_le_bytes);
                 transaction.operation = OperationId(xxh3_64(unique.as_flattened()));
             }
-            age_ms = transaction.age_ms.filter(|_| transaction.has_writes());
+            age_ms = transaction.age_ms.filter(|_| has_writes);
         }
         let admitted = translate::check(cx, &request).and_then(|tablet| {
             if age_ms.is_some_and(|age_ms| age_ms > cx.keyspace().settings().retry_ms) {

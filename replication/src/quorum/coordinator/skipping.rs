@@ -6,7 +6,7 @@
 //!
 //! This equals a read of the skipped keys at the same level. None of those replicas has a value
 //! there, so merging their records would yield none. The earlier read has already repaired their
-//! tombstones, so reads stay monotonic.
+//! tombstones, so reads stay monotonic. It is a separate read, though, so a page is not atomic.
 //!
 //! Versions up to 0.2.0 ignore the messages. A query therefore waits only for the processes that
 //! have sent one.

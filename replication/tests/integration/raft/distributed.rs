@@ -87,6 +87,16 @@ fn crash_after_any_message_leaves_all_or_nothing_within_10_s_and_a_retry_applies
 }
 
 #[test]
+fn write_does_not_join_an_open_read_with_its_operation_id() {
+    let mut it = Fixture::extended(3, 3, 4);
+    let keys = [1, 2].map(|leader| key_led_by(&it, leader));
+    let read = across(&it, 7, steps(keys.clone().map(Step::Get)));
+    assert!(!run_partly(&mut it, read, 0));
+    assert_committed(it.execute(1, increments(&it, 7, &keys)));
+    assert_eq!(it.get(3, &keys[1]).as_deref(), Some("1"));
+}
+
+#[test]
 fn replaying_all_messages_changes_nothing() {
     let mut it = Fixture::extended(3, 3, 4);
     let keys = [1, 2].map(|leader| key_led_by(&it, leader));
