@@ -18,7 +18,7 @@ fn shutdown_under_load_keeps_exactly_the_acknowledged_writes() {
                 let mut client = KvClient::connect(format!("http://{address}")).await.unwrap();
                 let mut acknowledged = Vec::new();
                 for number in 0_u32.. {
-                    let key = format!("{writer}/{number}");
+                    let key = format!("{writer}:{number}");
                     let put = PutRequest {
                         key: key.clone().into(),
                         value: "ring".into(),
