@@ -17,6 +17,8 @@ from treering._core import executor, nodes
 from treering._core.failure import disconnected
 from treering._proto import kv_pb2 as pb
 
+pytestmark = pytest.mark.waits
+
 
 class MockNode(grpc.GenericRpcHandler):
     """Counts its calls. `state` is `healthy`, `impaired`, `hung`, or `old` for version 0.2.0."""

@@ -70,6 +70,7 @@ def test_write_to_a_local_keyspace_is_not_repeated(
     assert len(proxy.requests["Put"]) == len(proxy.requests["BatchWrite"]) == 2
 
 
+@pytest.mark.waits
 def test_local_keyspace_stays_on_its_first_reachable_contact_point(
     cluster: list[Node], connect: Callable[..., Client], proxy: Proxy, key: bytes
 ) -> None:
@@ -150,6 +151,7 @@ def test_unreachable_cluster_is_a_connection_error(connect: Callable[..., Client
     assert isinstance(caught.value, (ConnectionError, TimeoutError))
 
 
+@pytest.mark.waits
 def test_timeout_ends_a_call_that_hangs(proxied: Client, proxy: Proxy, key: bytes) -> None:
     proxied.put(key, "connected")
     for method in ["Get", "Put", "Scan"]:
@@ -182,6 +184,7 @@ def test_broken_streams_resume(proxied: Client, proxy: Proxy, key: bytes) -> Non
     assert proxy.requests["DeleteRange"][-1].cursor
 
 
+@pytest.mark.waits
 def test_watch_leaves_a_silent_node(proxied: Client, proxy: Proxy, key: bytes) -> None:
     ledger = proxied.keyspace("ledger")
     version = ledger.put(key, "before").version
@@ -200,6 +203,7 @@ def test_watch_leaves_a_silent_node(proxied: Client, proxy: Proxy, key: bytes) -
     assert len(proxy.requests["Watch"]) > 1
 
 
+@pytest.mark.waits
 def test_polling_without_waiting_leaves_a_silent_node(
     proxied: Client, proxy: Proxy, key: bytes
 ) -> None:
