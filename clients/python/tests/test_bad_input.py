@@ -57,6 +57,7 @@ CALLS: list[tuple[Callable[[Any], object], type[Exception], str]] = [
     (lambda it: it.changes(cursor=b""), InvalidRequestError, "cursor must not be empty"),
     (lambda it: it.changes(), InvalidRequestError, "raft"),
     (lambda it: it.keyspace("shop").changes(cursor=b"junk"), InvalidRequestError, "cursor"),
+    (lambda it: it.lock("k", ttl=366 * 86400), InvalidRequestError, "ttl must be from"),
     (lambda it: it.lock("k", ttl=0.01), InvalidRequestError, "ttl must be from"),
     (lambda it: it.lock("k").acquire(), InvalidRequestError, "raft"),
     (lambda it: it.lock("k").token, RuntimeError, "not been acquired"),

@@ -1,13 +1,16 @@
 """Locks: exclusion, renewal, fencing and loss."""
 
 from concurrent.futures import ThreadPoolExecutor
+from unittest.mock import AsyncMock
 
 import pytest
 from nodes import TIMEOUT, wait_until
 from proxy import Proxy, hang, lose_response, reject
 
 import treering
-from treering import Client, LockLostError, Transaction
+from treering import Client, Level, LockLostError, Transaction
+from treering._core import lock as lease
+from treering._proto import kv_pb2 as pb
 
 
 def test_waiter_acquires_after_the_release(proxied: Client, proxy: Proxy, key: bytes) -> None:
@@ -53,6 +56,30 @@ def test_holder_that_is_cut_off_notices_the_loss(proxied: Client, proxy: Proxy, 
         proxy.faults["Transact"] += [hang] * 10
         assert lock.wait_lost(TIMEOUT) and not lock.is_held
         proxy.faults["Transact"].clear()
+
+
+def test_lease_ends_before_its_entry_expires(
+    ledger: Client, key: bytes, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    now, ttl = 0.0, 365 * 86400
+    monkeypatch.setattr(lease, "monotonic", lambda: now)
+    monkeypatch.setattr(lease.Lease, "_renew", AsyncMock())
+    monkeypatch.setattr(lease.Lease, "_stop_renewing", lambda _: None)
+    lock = ledger.lock(key, ttl=ttl)
+    assert lock.acquire()
+    now = 0.89 * ttl
+    assert lock.is_held
+    now = 0.91 * ttl
+    assert not lock.is_held
+
+
+def test_lock_ignores_the_level_of_its_handle(proxied: Client, proxy: Proxy, key: bytes) -> None:
+    for level in [Level.ONE, Level.ALL, 3]:
+        ledger = proxied.keyspace("ledger").with_options(level=level, sloppy=True, synced=False)
+        with ledger.lock(key, ttl=365 * 86400):
+            pass
+    sent = [it.options for it in proxy.requests["Transact"]]
+    assert {(it.level, it.sloppy, it.unsynced) for it in sent} == {(pb.LEVEL_QUORUM, False, False)}
 
 
 def test_unknown_acquisition_is_withdrawn(proxied: Client, proxy: Proxy, key: bytes) -> None:

@@ -4,19 +4,21 @@
 //! same protocol, so the two exclude each other.
 
 use crate::conflicts::jitter;
-use crate::{Error, ErrorReason, Expected, Keyspace, Level, Transaction, Watch};
+use crate::{Error, ErrorReason, Expected, Keyspace, Level, Transaction, Value, Watch};
 use bytes::Bytes;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 use tokio::sync::watch;
 use tokio::task::AbortHandle;
-use tokio::time::{Instant, sleep, sleep_until, timeout_at};
+use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 
 const TTL_RANGE: RangeInclusive<Duration> =
     Duration::from_millis(100)..=Duration::from_secs(365 * 24 * 3600);
 /// The longest pause after a failed renewal.
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(1);
+/// The least time between attempts to take over an expired lock.
+const TAKEOVER_DELAY_MIN: Duration = Duration::from_millis(100);
 
 /// One owner's claim on a lock entry.
 #[derive(Debug)]
@@ -98,7 +100,19 @@ pub struct Lock {
 enum Acquisition {
     Acquired(Lock),
     /// The lock had an owner at this version of its tablet.
-    Held(u64),
+    Held {
+        version: u64,
+        time_left: Duration,
+    },
+}
+
+/// Returns the time until a value expires, by this machine's clock.
+fn time_left(value: &Value) -> Duration {
+    let now = UNIX_EPOCH.elapsed().unwrap_or_default();
+    match value.expires_ms {
+        0 => Duration::MAX,
+        expires_ms => Duration::from_millis(expires_ms).saturating_sub(now),
+    }
 }
 
 impl Lock {
@@ -114,7 +128,7 @@ impl Lock {
             message: format!("cannot generate the owner ID of a lock: {error}"),
         })?;
         let lease = Arc::new(Lease {
-            keyspace: Keyspace { is_synced: true, ..keyspace.at(Level::Quorum) },
+            keyspace: Keyspace { is_synced: true, is_sloppy: None, ..keyspace.at(Level::Quorum) },
             key,
             owner: format!("{:032x}", u128::from_le_bytes(random)).into(),
             ttl,
@@ -130,9 +144,10 @@ impl Lock {
         // A node that could not renew the lock rejects this step, and so the whole claim.
         let claim = claim.touch("", lease.ttl);
         self.token = match lease.keyspace.transact(claim).await {
-            Err(Error::ConditionFailed { tablet_version, .. }) => {
+            Err(Error::ConditionFailed { current, tablet_version, .. }) => {
                 self.needs_release = false;
-                return Ok(Acquisition::Held(tablet_version));
+                let time_left = current.iter().flatten().next().map_or(Duration::ZERO, time_left);
+                return Ok(Acquisition::Held { version: tablet_version, time_left });
             }
             result => result?.version(),
         };
@@ -140,7 +155,7 @@ impl Lock {
         if sent_at.elapsed() > lease.ttl / 3 {
             sent_at = Instant::now();
             if !lease.renew().await? {
-                return Ok(Acquisition::Held(self.token));
+                return Ok(Acquisition::Held { version: self.token, time_left: Duration::ZERO });
             }
         }
         lease.valid_until.send_replace(lease.end(sent_at));
@@ -216,13 +231,16 @@ impl Keyspace {
     pub async fn lock(&self, key: impl Into<Bytes>, ttl: Duration) -> Result<Lock, Error> {
         let key = key.into();
         loop {
-            let version = match Lock::new(self, key.clone(), ttl)?.acquire().await? {
+            let (version, time_left) = match Lock::new(self, key.clone(), ttl)?.acquire().await? {
                 Acquisition::Acquired(lock) => return Ok(lock),
-                Acquisition::Held(version) => version,
+                Acquisition::Held { version, time_left } => (version, time_left),
             };
-            match self.await_deletion(Watch::key(key.clone()).after(version)).await {
-                Ok(()) | Err(Error::WatchGap { .. }) => {}
-                Err(error) => return Err(error),
+            // A watch reports an expiry only when the node deletes the entry, which can be much
+            // later. The TTL limits the wait in case this machine's clock is behind.
+            let wait = time_left.min(ttl).max(TAKEOVER_DELAY_MIN);
+            match timeout(wait, self.await_deletion(Watch::key(key.clone()).after(version))).await {
+                Ok(Ok(()) | Err(Error::WatchGap { .. })) | Err(_) => {}
+                Ok(Err(error)) => return Err(error),
             }
         }
     }
@@ -238,7 +256,7 @@ impl Keyspace {
     ) -> Result<Option<Lock>, Error> {
         Ok(match Lock::new(self, key.into(), ttl)?.acquire().await? {
             Acquisition::Acquired(lock) => Some(lock),
-            Acquisition::Held(_) => None,
+            Acquisition::Held { .. } => None,
         })
     }
 

@@ -513,16 +513,17 @@ def lock(
 
     Entering raises `LockTimeoutError` after `wait`, and leaving raises `LockLostError` if the lock
     was lost meanwhile. Each request has the timeout of this handle. Waiters have no order.
+    The lock is always written at `Level.QUORUM` and synced.
 
     Args:
         key: The partition whose entry with the empty sort key stores the owner.
         ttl: The seconds for which the lock outlives a holder that has died. The client renews it
-            in the background after each third of this time.
+            in the background after each third of this time, and counts it as lost after 90%.
         wait: How long to wait for other owners. 0 tries once. By default, there is no limit.
     """
     seconds = to_seconds(ttl, "ttl")
-    if not 0.1 <= seconds <= 30 * 86400:
-        raise InvalidRequestError(f"a lock's ttl must be from 0.1 s to 30 days, not {seconds} s")
+    if not 0.1 <= seconds <= 365 * 86400:
+        raise InvalidRequestError(f"a lock's ttl must be from 0.1 s to 365 days, not {seconds} s")
     return LockOptions(self._settings, to_key(key), seconds, to_wait(wait, "wait"))
 
 

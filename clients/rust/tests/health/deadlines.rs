@@ -26,7 +26,18 @@ fn written(delay_ms: u64) -> (Duration, Outcome) {
     (Duration::from_millis(delay_ms), Outcome::Written(<_>::default()))
 }
 
-#[tokio::test]
+#[test]
+fn timeout_is_spent_on_attempts_that_progress() {
+    run_together!(
+        slow_download_has_the_link_to_itself,
+        slow_upload_completes_on_its_first_node,
+        slow_connections_and_responses_are_not_abandoned,
+        backlog_that_advances_is_not_sent_again,
+        served_reads_do_not_keep_a_write_on_a_half_alive_node,
+        streaming_calls_do_not_spend_their_timeout_on_each_hung_node
+    );
+}
+
 async fn slow_download_has_the_link_to_itself() {
     let link = slow_link();
     let (client, _) = start_pipes(&link, TIMEOUT, |_| found(VALUE_BYTES)).await;
@@ -39,14 +50,12 @@ async fn slow_download_has_the_link_to_itself() {
     }
 }
 
-#[tokio::test]
 async fn slow_upload_completes_on_its_first_node() {
     let (client, log) = start_pipes(&slow_link(), TIMEOUT, |_| written(0)).await;
     client.keyspace("default").put("oak", vec![7; VALUE_BYTES * 3 / 4]).await.unwrap();
     assert_eq!(log.lock().len(), 1);
 }
 
-#[tokio::test]
 async fn slow_connections_and_responses_are_not_abandoned() {
     let link = Arc::new(Link { setup_time: Duration::from_millis(1100), ..Link::default() });
     let (client, log) = start_pipes(&link, TIMEOUT, |_| written(1100)).await;
@@ -54,7 +63,6 @@ async fn slow_connections_and_responses_are_not_abandoned() {
     assert!(log.lock().len() <= 3, "a node has one attempt at a time");
 }
 
-#[tokio::test]
 async fn backlog_that_advances_is_not_sent_again() {
     let (client, log) =
         start_pipes(&Arc::default(), TIMEOUT, |log| written(log.len() as u64 * 6)).await;
@@ -64,7 +72,6 @@ async fn backlog_that_advances_is_not_sent_again() {
     assert_eq!(log.lock().len(), 500);
 }
 
-#[tokio::test]
 async fn served_reads_do_not_keep_a_write_on_a_half_alive_node() {
     let (client, log) = start_pipes(&Arc::default(), TIMEOUT * 10, |log| match log.last() {
         Some((_, Operation::Get(_))) => found(10_000),
@@ -92,7 +99,6 @@ async fn served_reads_do_not_keep_a_write_on_a_half_alive_node() {
     assert!(options[1].age_ms > 0);
 }
 
-#[tokio::test]
 async fn streaming_calls_do_not_spend_their_timeout_on_each_hung_node() {
     static CALL_COUNT: AtomicUsize = AtomicUsize::new(0);
     let client = start(Arc::default(), Duration::from_secs(2), |_, request| {

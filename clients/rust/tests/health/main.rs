@@ -2,7 +2,20 @@
 
 #![allow(clippy::unwrap_used, reason = "the mocks are test code")]
 
+/// Runs async functions at once, each on a thread with its name. They mostly wait for the client's
+/// timers, and as separate tests only one would run per core.
+macro_rules! run_together {
+    ($($scenario:ident),+) => {
+        std::thread::scope(|scope| {$(
+            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+            let thread = std::thread::Builder::new().name(stringify!($scenario).to_owned());
+            thread.spawn_scoped(scope, || runtime.unwrap().block_on($scenario())).unwrap();
+        )+})
+    };
+}
+
 mod deadlines;
+mod locks;
 mod scripted;
 mod transactions;
 mod watches;
@@ -194,17 +207,24 @@ async fn assert_avoided_until_recovery(state: State) {
     write_until(&keyspace, &leader.write_count, 10).await;
 }
 
-#[tokio::test]
+#[test]
+fn requests_follow_the_health_of_nodes() {
+    run_together!(
+        impaired_node_gets_no_requests_until_it_recovers,
+        hung_node_gets_no_requests_until_it_recovers,
+        impaired_survivor_precedes_unresponsive_nodes,
+        old_node_keeps_its_requests
+    );
+}
+
 async fn impaired_node_gets_no_requests_until_it_recovers() {
     assert_avoided_until_recovery(State::Impaired).await;
 }
 
-#[tokio::test]
 async fn hung_node_gets_no_requests_until_it_recovers() {
     assert_avoided_until_recovery(State::Hung).await;
 }
 
-#[tokio::test]
 async fn impaired_survivor_precedes_unresponsive_nodes() {
     let nodes = start([State::Hung, State::Hung, State::Impaired]);
     let keyspace = connect(&nodes[2]).await;
@@ -217,7 +237,6 @@ async fn impaired_survivor_precedes_unresponsive_nodes() {
     assert_eq!(write_counts(), before);
 }
 
-#[tokio::test]
 async fn old_node_keeps_its_requests() {
     let [leader, follower, _] = start([State::Old, State::Healthy, State::Healthy]);
     let keyspace = connect(&follower).await;

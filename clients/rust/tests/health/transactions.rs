@@ -1,4 +1,4 @@
-//! The routing, sessions and retries of transactions, and a lock whose renewals get no response.
+//! The routing, sessions and retries of transactions.
 
 use crate::TIMEOUT;
 use crate::scripted::start_pipes;
@@ -10,7 +10,7 @@ use treering_client::unstable::{tablet_of, token_of};
 use treering_client::wire::{Operation, Outcome};
 use treering_client::{Error, Expected, Level, Transaction};
 
-fn verdict(verdict: Verdict) -> (Duration, Outcome) {
+pub(crate) fn verdict(verdict: Verdict) -> (Duration, Outcome) {
     let response = TransactResponse { verdict: verdict.into(), version: 77, ..<_>::default() };
     (Duration::ZERO, Outcome::Transacted(response))
 }
@@ -62,19 +62,4 @@ async fn aborted_transaction_is_retried_with_new_ids_until_its_timeout() {
     });
     assert_eq!(ids.collect::<HashSet<_>>().len(), log.len());
     assert!((5..45).contains(&log.len()), "{}", log.len());
-}
-
-#[tokio::test]
-async fn lock_is_lost_while_its_renewal_hangs() {
-    let (client, _) = start_pipes(&Arc::default(), TIMEOUT * 10, |log| {
-        (TIMEOUT * 10 * u32::from(log.len() > 2), verdict(Verdict::Committed).1)
-    })
-    .await;
-    // Spawning also checks that the futures of locks, watches and transactions are `Send`.
-    let holder = tokio::spawn(async move {
-        let lock = client.keyspace("jobs").lock("cron", Duration::from_secs(1)).await.unwrap();
-        lock.lost().await;
-        lock.is_lost()
-    });
-    assert!(tokio::time::timeout(TIMEOUT, holder).await.unwrap().unwrap());
 }

@@ -3,7 +3,9 @@
 use super::{KEYSPACE, connect, describe, receive, start_node};
 use futures_util::future::join_all;
 use std::time::Duration;
-use treering_client::{Error, ErrorReason, Expected, Keyspace, Mutation, Transaction, Watch};
+use treering_client::{
+    Client, Error, ErrorReason, Expected, Keyspace, Level, Mutation, Transaction, Watch,
+};
 
 const HOUR: Duration = Duration::from_secs(3600);
 
@@ -94,6 +96,19 @@ async fn lock_excludes_renews_and_fences() {
     lock.lost().await;
     assert!(!lock.release().await.unwrap());
     assert!(successor.release().await.unwrap());
+
+    let lock = jobs.at(Level::All).sloppy(true).lock("cron", 365 * 24 * HOUR).await.unwrap();
+    assert!(lock.release().await.unwrap());
+}
+
+#[tokio::test]
+#[ignore = "requires a machine that is not overloaded"]
+async fn gathered_increments_meet_the_default_timeout() {
+    let node = start_node(&[]);
+    connect(&node).await.keyspace(KEYSPACE).put("hits", "0").await.unwrap();
+    let ledger = Client::connect([&node.client_address]).await.unwrap().keyspace(KEYSPACE);
+    let counts = join_all((0..10_000).map(|_| ledger.increment("hits", 1))).await;
+    assert_eq!(counts.into_iter().map(Result::unwrap).max(), Some(10_000));
 }
 
 #[tokio::test]

@@ -2,11 +2,13 @@
 
 import contextlib
 import dataclasses
+import math
 import secrets
 import threading
 import time
 from time import monotonic
 
+from .._arguments import Level
 from .._errors import (
     ConditionFailedError,
     LockLostError,
@@ -25,32 +27,40 @@ from .scope import Settings
 
 # The pause after a failed renewal, and the least between attempts to take over an expired lock.
 _RETRY_DELAY_S = 0.1
+# The share of the TTL that a holder relies on. The rest is a margin for the clocks.
+_VALID_SHARE = 0.9
 
 
 class Lease:
     """One acquisition of a lock. It is thread-safe.
 
-    It is valid for the TTL from the moment at which the latest successful write was sent. The node
-    starts the TTL later, so the holder notices a loss before another owner can acquire the lock.
+    It is valid for 90% of the TTL from the moment at which the latest successful write was sent, so
+    the holder notices a loss before another owner can acquire the lock.
     """
 
     def __init__(self, settings: Settings, key: bytes, ttl: float) -> None:
         # A renewal must not wait behind a burst of the application's requests.
-        self._settings = dataclasses.replace(settings, is_urgent=True)
+        self._settings = dataclasses.replace(
+            settings, level=Level.QUORUM, sloppy=None, synced=True, is_urgent=True
+        )
         self._executor = settings.cluster.executor
         self._key, self._ttl = key, ttl
         self.owner = secrets.token_hex(16)
         self.token = 0
-        self._valid_until = 0.0
+        self._sent_at = -math.inf
         self._loss: str | None = None
         self._ended = self._executor.runtime.create_event()
         self._lock = threading.Lock()
 
     @property
+    def _valid_until(self) -> float:
+        return self._sent_at + self._ttl * _VALID_SHARE
+
+    @property
     def is_held(self) -> bool:
         """True until the lease is released or lost. It never becomes true again."""
         if monotonic() >= self._valid_until:
-            self._end(f"it was not renewed within its TTL of {self._ttl} s")
+            self._end(f"it was not renewed within {_VALID_SHARE:.0%} of its TTL of {self._ttl} s")
         return not self._ended.is_set()
 
     def check(self) -> None:
@@ -108,9 +118,9 @@ class Lease:
         # With the touch, a cluster that is too old to renew the lock does not grant it.
         claim.put(b"", self.owner, ttl=self._ttl).touch(b"", self._ttl)
         try:
-            self._valid_until = monotonic() + self._ttl
+            self._sent_at = monotonic()
             self.token = (await transaction.run(self._settings, claim)).version
-            if self._valid_until - monotonic() < self._ttl / 2:
+            if monotonic() - self._sent_at > self._ttl / 3:
                 # Retries have used up much of the TTL.
                 await self._touch(None)
         except ConditionFailedError as held:
@@ -134,7 +144,8 @@ class Lease:
             return
         # A watch reports an expiry only when the node deletes the entry, which can be later.
         left = self._ttl if holder.expires_at is None else holder.expires_at - time.time()
-        until = Deadline(min(deadline.remaining(), max(left, _RETRY_DELAY_S)))
+        # The TTL limits the wait in case this machine's clock is behind.
+        until = Deadline(min(deadline.remaining(), self._ttl, max(left, _RETRY_DELAY_S)))
         request = pb.WatchRequest(key=self._key, sort=b"", after_version=held.tablet_version)
         watcher = Watcher(self._settings, request)
         # After a gap, the next attempt reads the current state.
@@ -146,13 +157,13 @@ class Lease:
     async def _touch(self, deadline: Deadline | None) -> None:
         sent_at = monotonic()
         await transaction.run(self._settings, self._if_owner().touch(b"", self._ttl), deadline)
-        self._valid_until = sent_at + self._ttl
+        self._sent_at = sent_at
 
     async def _renew(self) -> None:
         pause = 0.0
         with self._executor.on_close(self._stop_renewing):
             while True:
-                due_in = self._valid_until - 2 * self._ttl / 3 - monotonic()
+                due_in = self._sent_at + self._ttl / 3 - monotonic()
                 if await self._ended.wait(max(due_in, pause)) or not self.is_held:
                     return
                 try:
