@@ -12,6 +12,14 @@ pub(crate) const COPY_TOKEN: u64 = 1;
 
 /// How long to wait for a response before retransmitting a request.
 pub(crate) const RESEND_US: u64 = 200_000;
+/// After this long without enough responses, a read asks every replica that has not responded.
+pub(crate) const HEDGE_DELAY_US: u64 = 40_000;
+
+/// Returns the time of a read's next retransmission, allowing for the current queueing delay.
+#[inline]
+pub(crate) fn read_resend_us(cx: &EngineContext<'_>, after_us: u64, timeout_ms: u32) -> u64 {
+    cx.now.steady_us + after_us + cap_queueing_delay_us(cx.budgets.read_delay_us(), timeout_ms)
+}
 
 /// Caps the queueing delay that a request allows for, so that it has time to retransmit.
 pub(crate) fn cap_queueing_delay_us(delay_us: u64, timeout_ms: u32) -> u64 {

@@ -4,9 +4,13 @@
 //! entries. After a failure, and often without one, they continue from their cursor through another
 //! node. Batches add siblings, or in seeds of their own overwrite the values, as imports do. Range
 //! deletes replace the values that they have read. All requests are at `QUORUM`.
+//!
+//! Where scans skip short runs of tombstones, some clients each use a partition as a queue. They
+//! reuse its keys, so they write into runs, and scan before a lagging replica can catch up.
 
 use super::check;
 use super::coverage::{self, Coverage, KEY_COUNT, PARTITION_COUNT, SORT_KEYS};
+use super::heads::has_short_runs;
 use super::history::{Operation, Outcome, WorkloadKind, WriteId};
 use super::run::{SimEvent, Simulation};
 use crate::base::ids::NodeId;
@@ -25,6 +29,8 @@ use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 
 const CLIENT_COUNT: usize = 4;
+/// The number of those clients that may use a queue.
+const QUEUE_COUNT: usize = 2;
 /// In failure messages, the keys of the bulk clients start at this number.
 const FIRST_KEY: u64 = 1000;
 const TIMEOUT_MS: u32 = 700;
@@ -37,6 +43,8 @@ const FAILURE_COUNT_MAX: u32 = 4;
 #[derive(Debug, Default)]
 pub(super) struct BulkClients {
     tasks: Vec<Task>,
+    /// The next step of each client that uses a queue.
+    queues: Vec<QueueStep>,
     calls: BTreeMap<RequestId, Call>,
     history: Vec<Operation>,
     deletions: BTreeSet<WriteId>,
@@ -59,6 +67,16 @@ enum Task {
     Scan(Box<(Progress, Scan, BTreeMap<PageId, RequestId>)>),
     Delete(Box<(Progress, RangeDelete, DeleteStep)>),
     Batch(Vec<BatchWrite>),
+}
+
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+enum QueueStep {
+    /// Puts 1 item.
+    Push,
+    /// Reads and deletes all items, without a pause after the put.
+    Drain,
+    /// Scans the empty queue, which turns its tombstones into a run.
+    Poll,
 }
 
 /// What the client of a scan or a range delete knows, apart from the node that serves it.
@@ -97,6 +115,9 @@ type Step = Result<Option<Task>, String>;
 impl Simulation<'_> {
     pub(super) fn start_bulk_clients(&mut self) {
         if self.plan.seed % 4 == 2 || self.bulk_workload() == WorkloadKind::Over {
+            if has_short_runs(self.plan.seed) {
+                self.bulk.queues = vec![QueueStep::Push; QUEUE_COUNT];
+            }
             for client in 0..CLIENT_COUNT {
                 self.bulk.tasks.push(Task::Idle { until_us: 0 });
                 self.schedule(1_000_000, SimEvent::PollBulk(client));
@@ -118,6 +139,7 @@ impl Simulation<'_> {
             task @ Task::Idle { until_us } if until_us > self.now_us || !self.is_fault_phase => {
                 Ok(Some(task))
             }
+            Task::Idle { .. } if client < self.bulk.queues.len() => self.start_queue_task(client),
             Task::Idle { .. } => self.start_task(client),
             Task::Scan(task) => self.poll_scan(client, task.0, task.1, task.2),
             Task::Delete(task) => self.poll_delete(client, task.0, task.1, task.2),
@@ -128,7 +150,10 @@ impl Simulation<'_> {
             None
         });
         self.bulk.tasks[client] = task.unwrap_or_else(|| {
-            let pause_us = 1000 + self.random.below(self.plan.pause_us);
+            let pause_us = match self.bulk.queues.get(client) {
+                Some(QueueStep::Drain) => 1,
+                _ => 1000 + self.random.below(self.plan.pause_us),
+            };
             self.schedule(pause_us, SimEvent::PollBulk(client));
             Task::Idle { until_us: self.now_us + pause_us }
         });
@@ -163,7 +188,11 @@ impl Simulation<'_> {
         let mut options =
             ScanOptions { page_bytes: 64 << self.random.below(5), ..Default::default() };
         match self.random.below(10) {
-            0..4 => Ok(Some(self.start_batch(client))),
+            0..4 => {
+                let (count, node) = (1 + self.random.below(8), self.random_node());
+                let keys = (0..count).map(|_| self.random.below(KEY_COUNT)).collect();
+                Ok(Some(self.start_batch(client, node, keys)))
+            }
             4..6 => {
                 let selection = self.random_range();
                 options.page_count = Some(1 + self.random.below(6) as u32);
@@ -180,6 +209,31 @@ impl Simulation<'_> {
                 }
                 options.is_reverse = self.random.per_mille(400);
                 options.is_keys_only = self.random.per_mille(300);
+                let progress = self.new_progress(selection, options);
+                self.open_scan(client, progress)
+            }
+        }
+    }
+
+    fn start_queue_task(&mut self, client: usize) -> Step {
+        let partition = coverage::partition(client as u64).into();
+        let selection = Selection { partition, ..Selection::default() };
+        match self.bulk.queues[client] {
+            QueueStep::Push => {
+                self.bulk.queues[client] = QueueStep::Drain;
+                let (slot, node) = (self.random.below(SORT_KEYS.len() as u64), self.random_node());
+                let key = slot * PARTITION_COUNT + client as u64;
+                Ok(Some(self.start_batch(client, node, vec![key])))
+            }
+            QueueStep::Drain => {
+                self.bulk.queues[client] = QueueStep::Poll;
+                let progress = self.new_progress(selection, ScanOptions::default());
+                self.open_delete(client, progress)
+            }
+            QueueStep::Poll => {
+                self.bulk.queues[client] = QueueStep::Push;
+                let is_reverse = self.random.per_mille(500);
+                let options = ScanOptions { is_reverse, ..Default::default() };
                 let progress = self.new_progress(selection, options);
                 self.open_scan(client, progress)
             }
@@ -456,13 +510,11 @@ impl Simulation<'_> {
         (operation.outcome, operation.end_us) = (outcome, self.now_us);
     }
 
-    fn start_batch(&mut self, client: usize) -> Task {
-        let (first, count) = (OperationId(self.last_write + 1), 1 + self.random.below(8));
-        self.last_write += count;
-        let (node, mut writes) = (self.random_node(), Vec::new());
+    fn start_batch(&mut self, client: usize, node: NodeId, mut keys: Vec<u64>) -> Task {
+        let (first, mut writes) = (OperationId(self.last_write + 1), Vec::new());
+        self.last_write += keys.len() as u64;
         let tablets = self.bulk_tablets();
         let tablet_of = |key: u64| tablets.of(coverage::key(key).token());
-        let mut keys: Vec<u64> = (0..count).map(|_| self.random.below(KEY_COUNT)).collect();
         keys.sort_by_key(|key| tablet_of(*key));
         for (position, key) in keys.into_iter().enumerate() {
             let operation = batch_operation(first, position);

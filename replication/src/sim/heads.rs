@@ -16,6 +16,11 @@ fn is_scaled(seed: u64) -> bool {
     seed % 3 == 1
 }
 
+/// Returns true if the scans of this seed skip even single tombstones.
+pub(super) fn has_short_runs(seed: u64) -> bool {
+    seed % 16 > 8
+}
+
 /// Creates an engine for the process `number` of a run. For some processes no record is large, as
 /// for version 0.1.0 in a rolling upgrade.
 pub(super) fn create_engine(seed: u64, number: u64, name: &str) -> Option<Box<dyn Engine + Send>> {
@@ -27,7 +32,7 @@ pub(super) fn create_engine(seed: u64, number: u64, name: &str) -> Option<Box<dy
         ("quorum" | SLOPPY_QUORUM, _) => Quorum::for_server(),
         _ => return builtin_engine(name),
     };
-    Some(Box::new(if seed % 16 > 8 { engine.with_short_runs() } else { engine }))
+    Some(Box::new(if has_short_runs(seed) { engine.with_short_runs() } else { engine }))
 }
 
 /// Removes up to 11 bytes from the large records that a conditional write or a read of heads

@@ -15,9 +15,16 @@ use treering_replication::storage::{
     ColumnFamily, Key, Store, StoreError, StoreRequest, StoreResponse, StoreResult,
 };
 
+const PARTITION: &str = "pending-jobs";
 const SECOND_US: u64 = 1_000_000;
 /// The average number of entries that all replicas together may visit for one scan.
 const SCAN_COST_MAX: u64 = 80;
+/// The delay after which a read is retransmitted, plus a tick of the timers.
+const HEDGE_US: u64 = 60_000;
+/// The variants of the messages that version 0.2.0 lacks.
+const PROPOSE_RUN: u8 = 25;
+const FIND_RUNS: u8 = 26;
+const FOUND_RUNS: u8 = 27;
 
 /// Counts the records that scans return. The function also returns any other work.
 struct CountingStore<F>(F, Rc<Cell<u64>>);
@@ -74,7 +81,7 @@ impl Queue {
     }
 
     fn item(&self, number: u32) -> Key {
-        key("queue", &format!("{:06}", self.mirror(number)))
+        key(PARTITION, &format!("{:06}", self.mirror(number)))
     }
 
     fn write(&mut self, node: u64, numbers: Range<u32>, is_put: bool, level: Level) {
@@ -97,7 +104,7 @@ impl Queue {
 
     fn open(&self, limit: u64) -> Scan {
         let (mut selection, mut options) = (Selection::default(), ScanOptions::default());
-        selection.partition = "queue".into();
+        selection.partition = PARTITION.into();
         (options.limit, options.is_reverse) = (Some(limit), self.is_reverse);
         let tablets = self.mini.cluster.keyspace(self.keyspace).unwrap().settings().tablets;
         Scan::new(1, tablets, &selection, options).unwrap()
@@ -117,6 +124,39 @@ impl Queue {
 
     fn head(&mut self, node: u64) -> Option<u32> {
         self.scan(node, 1, Level::Quorum).pop()
+    }
+
+    /// Returns a queue on 3 nodes whose only item follows 500 tombstones.
+    fn with_one_item() -> Queue {
+        let mut queue = Queue::new(3, false);
+        queue.churn(500);
+        queue.write(1, 500..501, true, Level::All);
+        queue
+    }
+
+    /// Finds that item through node 1, and returns the simulated duration. `is_lost` selects among
+    /// the messages between node 1 and its peers, by peer and variant. Heartbeats always arrive.
+    fn time_head(&mut self, level: Level, mut is_lost: impl FnMut(u64, u8) -> bool) -> u64 {
+        let ((_, target), start_us) = (self.open(1).next_target(1).unwrap(), self.mini.now_us);
+        self.work.set(0);
+        self.mini.partition(&[1], &[2, 3]);
+        let id = self.mini.submit(NodeId(1), self.keyspace, read(target, level));
+        loop {
+            while !self.mini.held.is_empty() {
+                let (from, to, message) = self.mini.held.remove(0);
+                match message[..] {
+                    // The epoch, the keyspace, and the tag of postcard.
+                    [_, 1..=127, 1, variant, ..] if is_lost(from.max(to).0, variant) => {}
+                    _ => self.mini.deliver(from, to, message),
+                }
+            }
+            if let Some(response) = self.mini.take_response(id) {
+                assert_eq!(page(response).entries[0].key, self.item(500));
+                self.mini.cut.clear();
+                return self.mini.now_us - start_us;
+            }
+            self.mini.advance_time(1000);
+        }
     }
 
     /// Scans the empty queue once through each node, which may pass every tombstone.
@@ -322,23 +362,84 @@ fn scans_match_a_model_while_writes_split_the_runs() {
 
 #[test]
 fn scans_do_not_wait_for_replicas_that_ignore_the_messages_of_runs() {
-    let (mut queue, mut ignored_count) = (Queue::new(3, false), 0);
-    queue.churn(500);
-    queue.write(1, 500..501, true, Level::All);
-    queue.mini.partition(&[1], &[2, 3]);
+    let (mut queue, mut ignored_count) = (Queue::with_one_item(), 0);
     for _ in 0..3 {
-        let (_, target) = queue.open(1).next_target(1).unwrap();
-        let id = queue.mini.submit(NodeId(1), queue.keyspace, read(target, Level::Quorum));
-        while let Some((from, to, message)) = queue.mini.held.pop() {
-            match message[..] {
-                // The epoch, the keyspace, the tag of postcard, and a variant that 0.2.0 lacks.
-                [_, _, 1, 25..=27, ..] => ignored_count += 1,
-                _ => queue.mini.deliver(from, to, message),
-            }
-        }
-        assert_eq!(page(queue.mini.take_response(id).unwrap()).entries[0].key, queue.item(500));
+        let duration_us = queue.time_head(Level::Quorum, |_, variant| {
+            ignored_count += u32::from(variant >= PROPOSE_RUN);
+            variant >= PROPOSE_RUN
+        });
+        assert_eq!(duration_us, 0);
     }
     assert!(ignored_count > 0);
+}
+
+#[test]
+fn lost_queries_for_runs_are_retransmitted() {
+    for (level, lost) in [(Level::Quorum, FIND_RUNS), (Level::All, FOUND_RUNS)] {
+        let (mut queue, mut peers) = (Queue::with_one_item(), BTreeSet::new());
+        queue.time_head(level, |_, _| false);
+        let duration_us = queue.time_head(level, |peer, it| it == lost && peers.insert(peer));
+        assert!((1..=HEDGE_US).contains(&duration_us), "{duration_us}");
+        assert!(queue.work.get() <= SCAN_COST_MAX, "{:?}", queue.work);
+    }
+}
+
+#[test]
+fn scan_uses_an_older_replica_instead_of_waiting_for_a_half_alive_one() {
+    let mut queue = Queue::with_one_item();
+    let is_ignored = |peer, variant| peer == 2 && variant >= PROPOSE_RUN;
+    queue.time_head(Level::Quorum, is_ignored);
+    let duration_us = queue.time_head(Level::Quorum, |peer, it| peer == 3 || is_ignored(peer, it));
+    // The read may ask node 3 first, too.
+    assert!((1..=2 * HEDGE_US).contains(&duration_us), "{duration_us}");
+}
+
+#[test]
+fn silent_replica_delays_one_query_and_is_used_again_once_it_responds() {
+    let mut queue = Queue::with_one_item();
+    // Node 2 never gets the run, so skipping depends on node 3.
+    let is_proposal = |peer, variant| (peer, variant) == (2, PROPOSE_RUN);
+    let is_lost = |peer, variant| is_proposal(peer, variant) || (peer, variant) == (3, FIND_RUNS);
+    queue.time_head(Level::Quorum, is_proposal);
+    assert!((1..=HEDGE_US).contains(&queue.time_head(Level::Quorum, is_lost)));
+    assert_eq!(queue.time_head(Level::Quorum, is_lost), 0);
+    assert_eq!(queue.counter(RUNS_SKIPPED), 0);
+    for _ in 0..2 {
+        queue.time_head(Level::Quorum, is_proposal);
+    }
+    assert!(queue.work.get() <= SCAN_COST_MAX, "{:?}", queue.work);
+}
+
+#[test]
+fn overlong_bound_of_one_scan_does_not_break_the_cursor_of_another() {
+    let mut queue = Queue::new(1, false);
+    queue.churn(300);
+    queue.write(1, 0..1, true, Level::Quorum);
+    let tablets = queue.mini.cluster.keyspace(queue.keyspace).unwrap().settings().tablets;
+    for sort_from in ["0".repeat(40_000), String::new()] {
+        let (mut selection, mut options) = (Selection::default(), ScanOptions::default());
+        (selection.partition, selection.sort_from) = (PARTITION.into(), sort_from.into());
+        let mut scan = Scan::new(1, tablets, &selection, options.clone()).unwrap();
+        let request = read(scan.next_target(1).unwrap().1, Level::Quorum);
+        let response = queue.mini.execute(NodeId(1), queue.keyspace, request);
+        options.cursor = scan.consume(page(response)).cursor;
+        Scan::new(1, tablets, &selection, options).unwrap();
+    }
+}
+
+#[test]
+fn runs_with_long_keys_cannot_exceed_the_memory_limit() {
+    for (key_bytes, is_kept) in [(10, true), (2000, false)] {
+        let mut queue = Queue::new(1, false);
+        queue.mini.nodes.values_mut().for_each(|it| it.0.limit_request_memory(56 * 2000));
+        queue.churn(300);
+        queue.warm_up();
+        // This key splits the run, and becomes a bound of both parts.
+        let entry = Entry::delete(&key(PARTITION, &format!("000100{}", "x".repeat(key_bytes))));
+        queue.mini.execute(NodeId(1), queue.keyspace, write(vec![entry], Level::Quorum, false));
+        assert_eq!(queue.head(1), None);
+        assert_eq!(queue.counter(RUNS_SKIPPED) > 0, is_kept);
+    }
 }
 
 #[test]

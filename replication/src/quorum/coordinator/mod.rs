@@ -455,8 +455,8 @@ impl Coordinator {
         for outcome in self.reads.finish_awaiting_time(cx) {
             self.on_read_outcome(cx, io, replica, Some(outcome));
         }
-        for id in self.skipping.due_ids(cx) {
-            let scan = self.skipping.finish_if_done(cx, id);
+        for id in self.skipping.due_ids(now_us) {
+            let scan = self.skipping.on_timer(cx, id);
             self.read_window(cx, io, replica, scan);
         }
         for id in self.reads.due_ids(now_us) {

@@ -14,15 +14,13 @@ use crate::protocol::{EngineContext, RequestId};
 use crate::quorum::level::is_satisfied;
 use crate::quorum::message::RecordPage;
 use crate::quorum::records::{DecodedRecords, size_bytes};
-use crate::quorum::timing::cap_queueing_delay_us;
+use crate::quorum::timing::{HEDGE_DELAY_US, cap_queueing_delay_us, read_resend_us};
 use crate::request::{Level, PAGE_BYTES_MAX, Page, Read, ReadTarget};
 use crate::storage::{PageLimits, Span};
 use crate::version::Conflict;
 use smallvec::SmallVec;
 
-/// After this long without enough responses, the remaining replicas are asked too.
-const HEDGE_DELAY_US: u64 = 40_000;
-/// The same for a full page of many partitions, which takes longer and is more costly to repeat.
+/// The hedge delay of a full page of many partitions, which is slower and more costly to repeat.
 const BULK_HEDGE_DELAY_US: u64 = 400_000;
 /// Reads prefer the same replicas for this long, so that their messages share packets.
 const ROTATION_US: u64 = 8_000;
@@ -212,8 +210,7 @@ impl PendingRead {
 
     /// Schedules the next retransmission, allowing for the current queueing delay.
     pub(super) fn schedule_resend(&mut self, cx: &EngineContext<'_>, after_us: u64) {
-        let delay_us = cap_queueing_delay_us(cx.budgets.read_delay_us(), self.read.timeout_ms);
-        self.resend_us = cx.now.steady_us + after_us + delay_us;
+        self.resend_us = read_resend_us(cx, after_us, self.read.timeout_ms);
     }
 
     /// Assigns substitutes if the read is sloppy and needs them. Returns whether the available

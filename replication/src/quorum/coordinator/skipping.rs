@@ -8,8 +8,11 @@
 //! there, so merging their records would yield none. The earlier read has already repaired their
 //! tombstones, so reads stay monotonic. It is a separate read, though, so a page is not atomic.
 //!
+//! A query is retransmitted on the schedule of a read. After the hedge delay, it waits for silent
+//! replicas only if the read would need them too.
+//!
 //! Versions up to 0.2.0 ignore the messages. A query therefore waits only for the processes that
-//! have sent one.
+//! have sent one, and have not left a query unanswered since.
 
 use super::read_result::MergedResponses;
 use super::run_bounds::{RunThresholds, Window, between, sides};
@@ -22,13 +25,12 @@ use crate::quorum::level::is_satisfied;
 use crate::quorum::message::{Message, Run, RunProposal, RunQuery, RunScope};
 use crate::quorum::records::tablet_of;
 use crate::quorum::replica::Replica;
+use crate::quorum::timing::{HEDGE_DELAY_US, RESEND_US, read_resend_us};
 use crate::request::{Level, Page, Read, ReadTarget, Response};
 use crate::storage::{Span, token_of};
 use std::collections::BTreeMap;
 use xxhash_rust::xxh3::xxh3_64;
 
-/// How long a query whose reports are enough, but differ, waits for the remaining ones.
-const PATIENCE_US: u64 = 40_000;
 /// A query may take this fraction of a read's timeout. The read then skips nothing.
 const TIMEOUT_DIVISOR: u64 = 4;
 /// The number of runs that one page proposes.
@@ -123,24 +125,45 @@ pub(super) struct ScannedWindow {
 struct PendingQuery {
     scan: Box<PartitionScan>,
     query: RunQuery,
-    sent_us: u64,
-    awaited: Vec<NodeId>,
+    resend_us: u64,
+    deadline_us: u64,
+    /// The hedge delay has passed.
+    is_late: bool,
     reports: Vec<(NodeId, Vec<Run>)>,
 }
 
 impl PendingQuery {
-    fn is_done(&self, cx: &EngineContext<'_>) -> bool {
-        let waited_us = cx.now.steady_us.saturating_sub(self.sent_us);
-        if self.awaited.is_empty() || waited_us >= self.scan.patience_us() {
-            return true;
+    fn has_reported(&self, node: NodeId) -> bool {
+        self.reports.iter().any(|it| it.0 == node)
+    }
+
+    /// Returns the reachable peers whose reports are missing.
+    fn silent_peers(&self, cx: &EngineContext<'_>) -> Vec<NodeId> {
+        let mut nodes = self.scan.replicas(cx);
+        nodes.retain(|node| *node != cx.node && !self.has_reported(*node));
+        nodes
+    }
+
+    /// Sends the query to the silent peers, and schedules its retransmission.
+    fn send(&mut self, cx: &mut EngineContext<'_>, id: u64, resend_after_us: u64) {
+        for node in self.silent_peers(cx) {
+            cx.send(node, &Message::FindRuns { id, query: self.query.clone() }.encode());
         }
-        let mut nodes: Vec<NodeId> = self.reports.iter().map(|it| it.0).collect();
-        if self.scan.is_enough(cx, &nodes) {
-            return waited_us >= PATIENCE_US
-                || self.reports.windows(2).all(|it| it[0].1 == it[1].1);
-        }
-        nodes.extend(self.awaited.iter().filter(|node| cx.is_reachable(**node)));
-        !self.scan.is_enough(cx, &nodes)
+        self.resend_us = read_resend_us(cx, resend_after_us, self.scan.read.timeout_ms);
+    }
+
+    fn is_done(&self, cx: &EngineContext<'_>, is_awaited: impl Fn(NodeId) -> bool) -> bool {
+        let (awaited, others): (Vec<_>, Vec<_>) =
+            self.silent_peers(cx).into_iter().partition(|node| is_awaited(*node));
+        let is_enough_with = |mut nodes: Vec<NodeId>| {
+            nodes.extend(self.reports.iter().map(|it| it.0));
+            self.scan.is_enough(cx, &nodes)
+        };
+        awaited.is_empty()
+            || self.deadline_us <= cx.now.steady_us
+            || self.reports.windows(2).all(|it| it[0].1 == it[1].1) && is_enough_with(Vec::new())
+            || self.is_late && is_enough_with(others)
+            || !is_enough_with(awaited)
     }
 }
 
@@ -149,7 +172,7 @@ impl PendingQuery {
 #[derive(Debug, Default)]
 pub(super) struct Skipping {
     pending: IdTable<PendingQuery>,
-    /// For each peer, its latest process that is known to support runs.
+    /// For each peer, its latest process that is expected to respond to queries.
     supporting: BTreeMap<NodeId, u64>,
     pub(super) thresholds: RunThresholds,
     pub(super) skipped_count: u64,
@@ -182,17 +205,15 @@ impl Skipping {
         replica: &mut Replica,
         scan: Box<PartitionScan>,
     ) -> Option<Box<PartitionScan>> {
-        let (id, query, sent_us) = (io.next_id(), scan.query(cx), cx.now.steady_us);
-        let (mut awaited, mut reports) = (Vec::new(), Vec::new());
-        for node in scan.replicas(cx) {
-            if node == cx.node {
-                reports.push((node, replica.find_runs(cx, cx.cluster.epoch(), &query)));
-            } else {
-                cx.send(node, &Message::FindRuns { id, query: query.clone() }.encode());
-                awaited.extend(self.has_support(cx, node).then_some(node));
-            }
+        let (id, query, mut reports) = (io.next_id(), scan.query(cx), Vec::new());
+        if scan.replicas(cx).contains(&cx.node) {
+            reports.push((cx.node, replica.find_runs(cx, cx.cluster.epoch(), &query)));
         }
-        self.pending.insert(id, PendingQuery { scan, query, sent_us, awaited, reports });
+        let deadline_us = cx.now.steady_us + scan.patience_us();
+        let mut pending =
+            PendingQuery { scan, query, resend_us: 0, deadline_us, is_late: false, reports };
+        pending.send(cx, id, HEDGE_DELAY_US);
+        self.pending.insert(id, pending);
         self.finish_if_done(cx, id)
     }
 
@@ -203,24 +224,38 @@ impl Skipping {
         runs: Vec<Run>,
     ) -> Option<Box<PartitionScan>> {
         self.record_support(cx, node);
-        let pending = self.pending.get_mut(&id)?;
-        let index = pending.awaited.iter().position(|awaited| *awaited == node)?;
-        pending.reports.push((pending.awaited.swap_remove(index), runs));
+        let pending = self.pending.get_mut(&id).filter(|it| !it.has_reported(node))?;
+        pending.reports.push((node, runs));
         self.finish_if_done(cx, id)
     }
 
-    /// Returns the queries that have waited long enough.
-    pub(super) fn due_ids(&self, cx: &EngineContext<'_>) -> Vec<u64> {
-        self.pending.matching_ids(|pending| pending.is_done(cx))
+    /// Returns the queries for which [`Self::on_timer`] has something to do.
+    pub(super) fn due_ids(&self, now_us: u64) -> Vec<u64> {
+        self.pending.matching_ids(|pending| pending.resend_us.min(pending.deadline_us) <= now_us)
     }
 
-    pub(super) fn finish_if_done(
+    /// Retransmits a query, and ends it unless its read needs a silent replica.
+    pub(super) fn on_timer(
         &mut self,
-        cx: &EngineContext<'_>,
+        cx: &mut EngineContext<'_>,
         id: u64,
     ) -> Option<Box<PartitionScan>> {
-        self.pending.get(&id).filter(|pending| pending.is_done(cx))?;
-        let PendingQuery { mut scan, query, reports, .. } = self.pending.remove(&id)?;
+        let pending = self.pending.get_mut(&id)?;
+        pending.is_late = true;
+        // Even if the query ends now, a response makes the next one wait for that peer again.
+        pending.send(cx, id, RESEND_US);
+        self.finish_if_done(cx, id)
+    }
+
+    fn finish_if_done(&mut self, cx: &EngineContext<'_>, id: u64) -> Option<Box<PartitionScan>> {
+        self.pending.get(&id).filter(|it| it.is_done(cx, |node| self.has_support(cx, node)))?;
+        let pending = self.pending.remove(&id)?;
+        if pending.is_late {
+            for node in pending.silent_peers(cx) {
+                self.supporting.remove(&node);
+            }
+        }
+        let PendingQuery { mut scan, query, reports, .. } = pending;
         scan.window = match scan.scope(cx) == query.scope {
             true => Window::first(&query, &reports, |nodes| scan.is_enough(cx, nodes)),
             false => Window::whole(query.range),

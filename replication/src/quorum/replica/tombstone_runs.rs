@@ -14,7 +14,7 @@
 
 use super::local_read::{digest_of, stored_page_of};
 use super::run_set::{RunSet, overlaps};
-use crate::base::budget::Charge;
+use crate::base::budget::{Budget, Charge};
 use crate::base::id_table::IdTable;
 use crate::base::planted::{Bug, planted};
 use crate::base::token::Token;
@@ -22,9 +22,12 @@ use crate::protocol::EngineContext;
 use crate::quorum::io::Io;
 use crate::quorum::message::{Run, RunProposal, RunQuery, RunScope};
 use crate::request::PAGE_BYTES_MAX;
-use crate::storage::{Change, ColumnFamily, PageLimits, Span, StoreRequest, StoreResult, token_of};
+use crate::storage::{
+    Change, ColumnFamily, KEY_BYTES_MAX, PageLimits, Span, StoreRequest, StoreResult, token_of,
+};
 use crate::version::Record;
 use bytes::Bytes;
+use std::sync::Arc;
 
 /// The number of proposals that are checked at a time. A later scan repeats any other.
 const CHECK_COUNT_MAX: usize = 8;
@@ -32,6 +35,9 @@ const CHECK_COUNT_MAX: usize = 8;
 const SCOPE_COUNT_MAX: usize = 8;
 /// The number of runs in a response. A read uses 2: one to skip, and one to stop at.
 const REPORTED_COUNT_MAX: usize = 4;
+/// The size of a run's bounds. A page can end at one, so it must fit into a cursor, which the
+/// bounds of a client's scan need not.
+const BOUND_BYTES_MAX: usize = KEY_BYTES_MAX + 16;
 /// The memory of a partition without its runs, including the slack of the tables.
 const PARTITION_BYTES: usize = 512;
 /// A partition that was not scanned for a whole period of this length is dropped.
@@ -55,10 +61,24 @@ fn is_same_deletion((keys, stored): OldRecords<'_>, key: &Bytes, new: &Bytes) ->
 struct Partition {
     sets: Vec<(RunScope, RunSet)>,
     is_used: bool,
-    charge: Charge,
+    budget: Arc<Budget>,
+    /// Covers [`PARTITION_BYTES`].
+    _charge: Charge,
+    sets_charge: Option<Charge>,
 }
 
 impl Partition {
+    /// Returns `None` if memory is short.
+    fn new(budget: &Arc<Budget>) -> Option<Partition> {
+        Some(Partition {
+            sets: Vec::new(),
+            is_used: true,
+            budget: Arc::clone(budget),
+            _charge: budget.try_charge_whole(PARTITION_BYTES)?,
+            sets_charge: None,
+        })
+    }
+
     fn set(&self, scope: RunScope) -> Option<&RunSet> {
         self.sets.iter().find(|it| it.0 == scope).map(|it| &it.1)
     }
@@ -82,7 +102,10 @@ impl Partition {
 
     fn charge_or_clear(&mut self) {
         let bytes: usize = self.sets.iter().map(|(_, set)| set.bytes()).sum();
-        if !self.charge.try_grow_to(PARTITION_BYTES + bytes) {
+        // A charge cannot shrink, so the old one is returned first.
+        drop(self.sets_charge.take());
+        self.sets_charge = self.budget.try_charge_whole(bytes);
+        if self.sets_charge.is_none() {
             self.sets.clear();
         }
     }
@@ -111,9 +134,8 @@ impl TombstoneRuns {
     /// if memory is short.
     pub(crate) fn track(&mut self, cx: &EngineContext<'_>, token: Token) -> bool {
         if !self.touch(token) {
-            let budget = &cx.budgets.tombstone_runs;
-            let Some(charge) = budget.try_charge(PARTITION_BYTES) else { return false };
-            self.partitions.insert(token.0, Partition { sets: Vec::new(), is_used: true, charge });
+            let Some(partition) = Partition::new(&cx.budgets.tombstone_runs) else { return false };
+            self.partitions.insert(token.0, partition);
         }
         true
     }
@@ -143,6 +165,7 @@ impl TombstoneRuns {
         let token = token_of(&run.start);
         !run.is_empty()
             && token == token_of(&run.end)
+            && run.start.len().max(run.end.len()) <= BOUND_BYTES_MAX
             && self.checks.len() < CHECK_COUNT_MAX
             && !self.checks.iter().any(|check| overlaps(&check.proposal.run, run))
             && !self.set(token, *scope).is_some_and(|set| set.covers(run))
