@@ -53,3 +53,10 @@ def test_gap_is_a_typed_error(proxied: Client, proxy: Proxy) -> None:
     proxy.faults["Changes"] += [break_after_first, reject("CHANGES_GAP")]
     with pytest.raises(treering.ChangesGapError):
         list(proxied.keyspace("shop").changes(follow=True))
+
+
+def test_poll_returns_on_catching_up(shop: Client, key: bytes) -> None:
+    with shop.changes(prefix=key, start="now", follow=True) as stream:
+        assert stream.poll() == [] and stream.has_caught_up
+        shop.put(key, "1")
+        assert [it.value for it in stream.poll()] == [b"1"]

@@ -92,3 +92,23 @@ def test_update_keeps_the_ttl_on_request(trees: Client, key: bytes) -> None:
     expiry = trees.get(key).siblings[0].expires_at
     trees.put(key, "short", ttl=3600, context=b"")
     assert update(trees, keep_ttl=True) == expiry
+
+
+def test_errors_name_the_entry(shop: Client, key: bytes) -> None:
+    def message(transaction: Transaction) -> str:
+        with pytest.raises(treering.TreeringError) as caught:
+            shop.transact(transaction)
+        return str(caught.value)
+
+    for failing in [
+        Transaction(key).require("", exists=True),
+        Transaction(key).put("", "oak").increment(""),
+        Transaction(key).increment("", 2**63 - 1).increment(""),
+    ]:
+        assert message(failing).endswith(f"key {key!r} in keyspace 'shop'")
+    across = Transaction(key).require("", version=0)
+    across.require(b"\n\x1b\xff", exists=True, key="k" * 500, keyspace="ledger")
+    assert message(across) == (
+        f"the condition at index 1 does not hold for key b'{'k' * 64}'..., "
+        r"sort key b'\n\x1b\xff' in keyspace 'ledger'"
+    )

@@ -16,6 +16,8 @@ from ._errors import (
 )
 from ._proto import kv_pb2 as pb
 
+_QUOTED_BYTES_MAX = 64
+
 
 @dataclass(frozen=True, slots=True)
 class Value:
@@ -255,24 +257,40 @@ def _to_step_values(results: Iterable[pb.StepResult]) -> tuple[Value | None, ...
     return tuple(_to_value(it.value) if it.HasField("value") else None for it in results)
 
 
-def to_committed(response: pb.TransactResponse) -> Committed:
+def _quote(key: bytes) -> str:
+    return repr(key[:_QUOTED_BYTES_MAX]) + ("..." if len(key) > _QUOTED_BYTES_MAX else "")
+
+
+def _name_entry(request: pb.TransactRequest, part: pb.Condition | pb.Step) -> str:
+    name = f"key {_quote(part.key or request.key)}"
+    if part.sort:
+        name += f", sort key {_quote(part.sort)}"
+    if keyspace := part.keyspace or request.keyspace:
+        name += f" in keyspace {keyspace!r}"
+    return name
+
+
+def to_committed(request: pb.TransactRequest, response: pb.TransactResponse) -> Committed:
     """Converts the response to a transaction, and raises an error unless it has committed."""
     verdict, index = response.verdict, response.failed_index
     if verdict == pb.VERDICT_COMMITTED:
         return Committed(response.version, _to_step_values(response.results))
     if verdict == pb.VERDICT_CONDITION_FAILED:
+        entry = _name_entry(request, request.conditions[index])
         raise ConditionFailedError(
-            f"the condition at index {index} does not hold",
+            f"the condition at index {index} does not hold for {entry}",
             index=index,
             current=_to_step_values(response.current),
             tablet_version=response.version,
         )
     if verdict == pb.VERDICT_NOT_A_COUNTER:
         message = f"the value to increment is not a signed 64-bit decimal integer (step {index})"
-        raise NotACounterError(message, step=index)
+        entry = _name_entry(request, request.steps[index])
+        raise NotACounterError(f"{message}: {entry}", step=index)
     if verdict == pb.VERDICT_OVERFLOW:
         message = f"the increment would overflow a signed 64-bit integer (step {index})"
-        raise CounterOverflowError(message, step=index)
+        entry = _name_entry(request, request.steps[index])
+        raise CounterOverflowError(f"{message}: {entry}", step=index)
     if verdict == pb.VERDICT_CONFLICT:
         message = "other transactions kept the entries locked; nothing was written, so try again"
         raise ConflictError(message, reason="CONFLICT")

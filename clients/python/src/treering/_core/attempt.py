@@ -78,6 +78,8 @@ class Attempt:
         self.due_at = self.started_at + timeout
         self.is_overdue = False
         self.is_connecting = False
+        # The time that the operation had left when the request was sent.
+        self._budget = 0.0
         self.message: Any = None
         self.responses: Responses | None = None
 
@@ -105,8 +107,15 @@ class Attempt:
         """Sends the request. The call may last until the deadline."""
         self.is_connecting, self.is_overdue = False, False
         self.due_at, self.message = monotonic() + self.timeout, request.prepare(self.timeout)
-        timeout = deadline.remaining()
+        timeout = self._budget = deadline.remaining()
         self.responses = request.open(self.connection, self.message, metadata, ready, timeout)
+
+    def discount_queueing(self, deadline: Deadline) -> None:
+        """Excludes the wait behind successful requests. A retry would only lengthen that queue."""
+        assert self.responses is not None
+        if (at := self.responses.queued_until) > self.started_at:
+            self.started_at, self.due_at = at, max(self.due_at, at + self.timeout)
+            deadline.postpone(at + self._budget)
 
     def classify(self, failure: Failure) -> Failure:
         """Returns what a failure of the current call means for the request."""

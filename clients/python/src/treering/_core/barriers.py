@@ -5,6 +5,7 @@ from collections.abc import Iterable
 from .._errors import TimedOutError
 from .retry import Deadline
 from .runtime import Event
+from .slots import Slots
 
 
 class Barriers:
@@ -14,7 +15,8 @@ class Barriers:
     write that overtook the start would be missed, and so would any write after such a read.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, slots: Slots) -> None:
+        self._slots = slots
         self._starts: dict[tuple[str, bytes], set[Event]] = {}
 
     def __bool__(self) -> bool:
@@ -37,7 +39,7 @@ class Barriers:
             covered = {key for _, key in self._starts}
         starts = [it for key in {b"", *covered} for it in self._starts.get((keyspace, key), ())]
         for started in starts:
-            if not await started.wait(deadline.remaining()):
+            if not await self._slots.wait(started, deadline):
                 raise TimedOutError(
                     "the request was not sent, because an earlier watch or change stream of its "
                     "key did not start in time"

@@ -57,7 +57,7 @@ class Cluster:
     ) -> None:
         metadata = () if token is None else (("authorization", f"Bearer {token}"),)
         self.executor = Executor(runtime, metadata)
-        self.barriers = Barriers()
+        self.barriers = Barriers(self.executor.slots)
         self.contact_points = [Node(address) for address in addresses]
         self.keyspaces: dict[str, KeyspaceState] = {}
         self._nodes = {node.address: node for node in self.contact_points}
@@ -74,9 +74,9 @@ class Cluster:
         if state is None:
             budget = deadline.remaining()
             state = await self.look_up(name, deadline, is_refresh=False)
-            if self.executor.slots.has_queue and not deadline.is_fixed:
+            if self.executor.slots.has_queue:
                 # The first lookups of a burst have waited while the event loop started the rest.
-                deadline.at = monotonic() + budget
+                deadline.postpone(monotonic() + budget)
             return state
         if state.claim_refresh(now):
             try:

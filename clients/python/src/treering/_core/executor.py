@@ -269,6 +269,7 @@ class _Execution(Generic[T]):
     def _poll(self, attempt: Attempt) -> bool:
         """Returns true if the state of an attempt has changed."""
         assert attempt.responses is not None
+        attempt.discount_queueing(self._deadline)
         if not attempt.is_connecting and (response := attempt.responses.take()) is not None:
             self._accept(attempt, response)
             return True

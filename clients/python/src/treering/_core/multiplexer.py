@@ -8,6 +8,7 @@ import itertools
 import threading
 import weakref
 from collections import deque
+from time import monotonic
 
 from .._errors import WatchGapError
 from .._proto import kv_pb2 as pb
@@ -33,6 +34,7 @@ class Subscription:
         self._owner = owner
         self.message, self.ready, self.silence_max = message, ready, silence_max
         self.id = 0
+        self.queued_until = 0.0
         self.is_paused = False
         # Encoded, because a decoded event keeps the events of the other watches in memory.
         self._buffer: deque[bytes] = deque()
@@ -94,6 +96,8 @@ class Multiplexer:
         self._ids = itertools.count(1)
         # Weak, so that dropping a watch ends it. The garbage collector cannot take the lock.
         self._watches: dict[int, weakref.ref[Subscription]] = {}
+        # The watches without a response. gRPC sends their requests one at a time, in order of ID.
+        self._starting_ids: set[int] = set()
         self._dropped_ids: deque[int] = deque()
 
     def subscribe(self, message: pb.WatchRequest, ready: Event, silence_max: float) -> Subscription:
@@ -114,10 +118,11 @@ class Multiplexer:
             self._pool.add_stream(self._connection, call)
             self._runtime.spawn(self._read(call, ready), "watches", lambda: self._end(call, None))
             self._call = call
-        self._watches.pop(watch.id, None)
+        self._forget(watch.id)
         watch.id = id_ = next(self._ids)
         watch.is_paused = False
         self._watches[id_] = weakref.ref(watch, lambda _: self._dropped_ids.append(id_))
+        self._starting_ids.add(id_)
         self._call.send(pb.WatchesRequest(id=id_, watch=watch.message))
 
     def remove(self, watch: Subscription, fallback: Responses | None) -> None:
@@ -134,8 +139,12 @@ class Multiplexer:
         self._pool.add_stream(self._connection, call)
         return call
 
+    def _forget(self, id_: int) -> bool:
+        self._starting_ids.discard(id_)
+        return self._watches.pop(id_, None) is not None
+
     def _cancel(self, id_: int) -> None:
-        if self._watches.pop(id_, None) and self._call is not None:
+        if self._forget(id_) and self._call is not None:
             self._call.send(pb.WatchesRequest(id=id_))
 
     async def _read(self, call: Duplex, ready: Event) -> None:
@@ -151,12 +160,24 @@ class Multiplexer:
                 continue
             silence = silence + _TICK_S if response is None else 0.0
             with self.lock:
-                for event in () if response is None else response.events:
-                    self._dispatch(call, event)
+                if response is not None:
+                    self._record_starts(response)
+                    for event in response.events:
+                        self._dispatch(call, event)
                 self._remove_abandoned(silence)
                 if not self._watches:
                     self._call = None
                     return
+
+    def _record_starts(self, response: pb.WatchesResponse) -> None:
+        """Reports progress only to the watches behind a started one, so a stuck one times out."""
+        started = self._starting_ids & {it.id for it in response.events if it.HasField("changed")}
+        if started:
+            self._starting_ids -= started
+            first, now = min(started), monotonic()
+            for id_ in self._starting_ids:
+                if id_ > first and (watch := self._watches[id_]()) is not None:
+                    watch.queued_until = now
 
     def _dispatch(self, call: Duplex, event: pb.WatchesResponse.Event) -> None:
         reference = self._watches.get(event.id)
@@ -168,10 +189,10 @@ class Multiplexer:
             if watch.is_paused:
                 call.send(pb.WatchesRequest(id=event.id))
         elif event.HasField("error"):
-            del self._watches[event.id]
+            self._forget(event.id)
             watch.fail(from_message(self._connection.address, event.error))
         elif event.HasField("oldest_version"):
-            del self._watches[event.id]
+            self._forget(event.id)
             oldest = event.oldest_version
             message = (
                 f"the next changes are no longer retained, only those after version {oldest}; "
@@ -199,6 +220,7 @@ class Multiplexer:
             if failure.kind is Kind.UNSUPPORTED:
                 self._unsupported = failure
             watches, self._watches, self._call = self._watches, {}, None
+            self._starting_ids.clear()
             for reference in watches.values():
                 if (watch := reference()) is not None:
                     watch.fail(failure)

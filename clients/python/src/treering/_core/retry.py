@@ -20,7 +20,7 @@ _CONFLICT_PAUSE_MAX_S = 0.1
 
 
 class Deadline:
-    """The end of an operation. Unless it `is_fixed`, the wait for a slot can postpone it."""
+    """The end of an operation. Unless it `is_fixed`, waiting in a queue can postpone it."""
 
     __slots__ = ("at", "is_fixed")
 
@@ -30,6 +30,11 @@ class Deadline:
     def remaining(self) -> float:
         """Returns the seconds that are left, which may be negative."""
         return self.at - monotonic()
+
+    def postpone(self, at: float) -> None:
+        """Moves the end to `at`, unless it is fixed or later."""
+        if not self.is_fixed:
+            self.at = max(self.at, at)
 
 
 def to_node_timeout_ms(timeout: float) -> int:

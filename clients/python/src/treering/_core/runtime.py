@@ -37,6 +37,10 @@ class Responses(Protocol):
     def detects_silence(self) -> bool:
         """True if the call fails by itself when the node is silent for too long."""
 
+    @property
+    def queued_until(self) -> float:
+        """When a request ahead of this one on a shared call last succeeded, or else 0."""
+
     def take(self) -> Any | None:
         """Returns the next response. After None, the call's event is set once it has arrived."""
 

@@ -37,10 +37,7 @@ class Slots:
         self._waiters.move_to_end(turn, last=not is_urgent)
         is_acquired = False
         try:
-            while not turn.is_set() and deadline.remaining() > 0:
-                await turn.wait(deadline.remaining())
-                if not deadline.is_fixed:
-                    deadline.at = max(deadline.at, self._succeeded_at + budget)
+            await self.wait(turn, deadline)
             # A write that is sent just before its deadline would have an unknown outcome.
             is_acquired = turn.is_set() and deadline.remaining() >= min(ATTEMPT_MIN_S, budget / 2)
             return is_acquired
@@ -48,6 +45,14 @@ class Slots:
             self._waiters.pop(turn, None)
             if turn.is_set() and not is_acquired:
                 self.release()
+
+    async def wait(self, event: Event, deadline: Deadline) -> bool:
+        """Waits for an event that depends on the queue. Returns false at the deadline."""
+        budget = deadline.remaining()
+        while not event.is_set() and deadline.remaining() > 0:
+            await event.wait(deadline.remaining())
+            deadline.postpone(self._succeeded_at + budget)
+        return event.is_set()
 
     def release(self) -> None:
         """Passes a slot to the next waiter."""

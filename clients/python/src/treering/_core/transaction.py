@@ -29,7 +29,7 @@ async def run(
     is_write = any(not step.HasField("get") for step in message.steps)
     send = _run_in_partition if message.key else _run_across_partitions
     try:
-        return to_committed(await send(scope, message, is_write))
+        return to_committed(message, await send(scope, message, is_write))
     except InvalidRequestError as error:
         if not any(text in str(error) for text in _ERRORS_OF_OLD_NODES):
             raise

@@ -112,6 +112,7 @@ class Reader(abc.ABC):
     """`Responses` that are read in the background, one at a time and only on demand."""
 
     detects_silence = False
+    queued_until = 0.0
 
     def __init__(self, address: str, method: str, call: Any, ready: Event) -> None:
         self._address, self._call, self._ready = address, call, ready
