@@ -56,6 +56,25 @@ pub(crate) fn log_path(machine: usize) -> PathBuf {
     Path::new(RUN_DIRECTORY).join(format!("machine{machine}.log"))
 }
 
+/// The part of a machine's log that was written after the creation of this value.
+pub(crate) struct LogTail {
+    machine: usize,
+    offset: usize,
+}
+
+impl LogTail {
+    pub(crate) fn new(machine: usize) -> Result<LogTail> {
+        Ok(LogTail { machine, offset: fs::metadata(log_path(machine))?.len() as usize })
+    }
+
+    /// Returns true if the tail contains the lowercase `text`, in any case.
+    pub(crate) fn contains(&self, text: &str) -> bool {
+        fs::read(log_path(self.machine)).is_ok_and(|log| {
+            String::from_utf8_lossy(&log[self.offset..]).to_lowercase().contains(text)
+        })
+    }
+}
+
 impl Machine {
     /// Creates a machine without a node.
     pub(crate) fn new(index: usize, datacenter: usize, program: Program) -> Result<Machine> {

@@ -3,7 +3,7 @@
 use super::{EFFECT_TIMEOUT, Injector};
 use crate::clients::VALUE_MARKER;
 use crate::cluster::{Cluster, REBUILD_GAUGE, TABLET_COUNT, UNUSABLE_GAUGE, gauge, require};
-use crate::machine::log_path;
+use crate::machine::LogTail;
 use crate::schedule::Change;
 use crate::system::Result;
 use std::collections::BTreeMap;
@@ -97,15 +97,14 @@ fn scan_replicas(cluster: &Cluster, machine: usize) -> Vec<String> {
 /// Finds out whether a node has noticed corruption.
 struct Detector {
     machine: usize,
-    /// The node's ID, and the size of its log, before the corruption.
+    /// The node's ID before the corruption.
     node: Option<u64>,
-    log_bytes: usize,
+    log: LogTail,
 }
 
 impl Detector {
     fn new(cluster: &Cluster, machine: usize) -> Result<Detector> {
-        let log_bytes = fs::metadata(log_path(machine))?.len() as usize;
-        Ok(Detector { machine, node: cluster.machines[machine].node, log_bytes })
+        Ok(Detector { machine, node: cluster.machines[machine].node, log: LogTail::new(machine)? })
     }
 
     fn poll(&self, cluster: &Cluster) -> bool {
@@ -118,9 +117,7 @@ impl Detector {
             }
         }
         // A node that cannot open its database does not respond until it has rejoined.
-        fs::read(log_path(self.machine)).is_ok_and(|log| {
-            String::from_utf8_lossy(&log[self.log_bytes..]).to_lowercase().contains("corrupt")
-        })
+        self.log.contains("corrupt")
     }
 }
 

@@ -3,12 +3,16 @@
 use super::{EFFECT_TIMEOUT, Injector};
 use crate::cluster::Cluster;
 use crate::keys::PlainKey;
+use crate::machine::LogTail;
 use crate::schedule::MachineFault;
 use crate::system::Result;
 use treering_client::proto::Level;
 
 /// The size of the values that use up the space that a node has preallocated.
 const FILLER_BYTES: usize = 512 << 10;
+/// Parts of the storage faults that a full disk causes.
+const FULL_DISK_REPORTS: [&str; 3] = ["disk full", "no space left", FAILED_SYNC_REPORT];
+const FAILED_SYNC_REPORT: &str = "until the node is restarted";
 
 /// Begins a fault, and returns the machines that it has hit.
 pub(super) fn disrupt(injector: &mut Injector<'_>, fault: MachineFault) -> Result<Vec<usize>> {
@@ -58,7 +62,7 @@ pub(super) fn disrupt(injector: &mut Injector<'_>, fault: MachineFault) -> Resul
 
 /// Fills a disk, and writes until its node reports that. Returns false if it does not.
 pub(super) fn fill_disk(injector: &mut Injector<'_>, victim: usize) -> Result<bool> {
-    let random = &mut injector.random;
+    let (random, log) = (&mut injector.random, LogTail::new(victim)?);
     injector.cluster.watch(EFFECT_TIMEOUT, |cluster| {
         // The node frees space when it deletes files.
         cluster.machines[victim].fill_disk();
@@ -69,7 +73,11 @@ pub(super) fn fill_disk(injector: &mut Injector<'_>, victim: usize) -> Result<bo
             key.put(channel.clone(), vec![0; FILLER_BYTES], Level::Quorum).await?;
             key.delete(channel).await
         });
-        cluster.local_status(victim).is_some_and(|(node, _)| !node.trouble.is_empty())
+        // The status waits for the shards, which may in turn wait for space.
+        FULL_DISK_REPORTS.iter().any(|it| log.contains(it))
+            || cluster.local_status(victim).is_some_and(|(node, _)| {
+                FULL_DISK_REPORTS.iter().any(|it| node.trouble.contains(it))
+            })
     })
 }
 
@@ -116,7 +124,7 @@ pub(super) fn free_disk(injector: &mut Injector<'_>, victim: usize) -> Result<()
     injector.cluster.note(format!("machine {victim} has free space"));
     // The manual requires a restart if a sync has failed, and only then.
     let status = injector.cluster.local_status(victim);
-    if status.is_some_and(|(node, _)| node.trouble.contains("until the node is restarted")) {
+    if status.is_some_and(|(node, _)| node.trouble.contains(FAILED_SYNC_REPORT)) {
         injector.cluster.note(format!("machine {victim} restarts after a failed sync"));
         injector.cluster.machines[victim].kill()?;
         injector.cluster.machines[victim].start()?;
