@@ -83,6 +83,20 @@ impl Meta {
         Ok(Survivors(survivors))
     }
 
+    /// Returns whether the recovery needs a metadata leader that the survivors have yet to elect.
+    pub(crate) fn needs_election(
+        &self,
+        cluster: &Cluster,
+        survivors: &Survivors,
+        request: &RecoverRequest,
+    ) -> bool {
+        let state = self.newest_state(cluster.clone(), survivors);
+        survivors.0.values().all(|hello| hello.leader != hello.node)
+            && self.has_majority(|node| survivors.0.contains_key(&node))
+            && dead_nodes(&state, survivors, request)
+                .is_ok_and(|dead| blocks_removal(&state.cluster, &dead))
+    }
+
     /// Plans a recovery from `cluster`, the newest state that this node has adopted, and performs
     /// it if the request confirms the plan.
     ///
@@ -98,6 +112,11 @@ impl Meta {
         let Ok(_guard) = self.recovery_lock.try_lock() else {
             return refuse("another recovery is in progress; retry when it has finished");
         };
+        if self.leader_and_voters().0 == Some(self.node) {
+            // A new leader may have applied less than its followers. If it cannot catch up, the
+            // checks below refuse the plan.
+            let _ = tokio::time::timeout(CHANGE_TIMEOUT, self.leader.latest_state()).await;
+        }
         let old = self.newest_state(cluster, survivors);
         let dead = dead_nodes(&old, survivors, request)?;
         let mut plan = RecoveryPlan {

@@ -10,7 +10,13 @@ use crate::net::dial::Dialer;
 use crate::net::tokens::{Right, Tokens};
 use crate::service::convert::response::{denial_error, new_error, to_status};
 use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::Instant;
 use tonic::{Code, Request, Response, Status};
+
+/// How long a recovery of raft tablets waits for a metadata leader. It covers several split votes.
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(20);
+const SURVEY_INTERVAL: Duration = Duration::from_millis(250);
 
 /// A node's implementation of the `Recovery` service.
 #[derive(Clone)]
@@ -40,11 +46,20 @@ fn meta_status(error: MetaError) -> Status {
 impl RecoveryService {
     async fn run(self, request: RecoverRequest) -> Result<RecoveryPlan, Status> {
         let meta = &self.peer.meta;
-        let cluster = self.peer.driver.inspect(|node| node.cluster().clone());
-        let mut own = self.peer.answer_hello(HelloRequest::default()).await;
-        own.epoch = own.epoch.max(cluster.epoch().0);
-        let own_id = own.node;
-        let survivors = meta.survey(&cluster, own).await.map_err(meta_status)?;
+        let deadline = Instant::now() + ELECTION_TIMEOUT;
+        let (cluster, survivors, own_id) = loop {
+            let cluster = self.peer.driver.inspect(|node| node.cluster().clone());
+            let mut own = self.peer.answer_hello(HelloRequest::default()).await;
+            own.epoch = own.epoch.max(cluster.epoch().0);
+            let own_id = own.node;
+            let survivors = meta.survey(&cluster, own).await.map_err(meta_status)?;
+            // Only the first node waits, because only it can forward the call to the winner.
+            let may_wait = !self.is_for_nodes && Instant::now() < deadline;
+            if !may_wait || !meta.needs_election(&cluster, &survivors, &request) {
+                break (cluster, survivors, own_id);
+            }
+            tokio::time::sleep(SURVEY_INTERVAL).await;
+        };
         let source = survivors.most_advanced().filter(|node| node.0 != own_id);
         match source.and_then(|node| meta.peer_address(node)) {
             Some(address) if !self.is_for_nodes => {

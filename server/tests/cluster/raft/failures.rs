@@ -1,8 +1,9 @@
 //! A raft keyspace on three nodes, of which first one and then two are down.
 
 use super::{KEYSPACE, cli, connect, describe, grpc, receive};
-use crate::node::NodeProcess;
+use crate::node::{NodeProcess, wait_until};
 use futures_util::future::join_all;
+use serde_json::{Value, json};
 use std::time::Instant;
 use treering_server::base::wire::v1::{self, GetRequest, ReadOptions, RouteRequest};
 use treering_server::client::{Keyspace, Level, Transaction, Watch};
@@ -119,4 +120,24 @@ async fn a_majority_continues_and_a_minority_serves_only_level_one() {
     survivor.get(get(v1::Level::One, min_version + 3_600_000_000, 500)).await.unwrap_err();
     assert_eq!(ledger.at(Level::One).get("hits").await.unwrap().value(), Some(&b"4"[..]));
     cli::check_errors_without_majority(&nodes[2]);
+}
+
+#[tokio::test]
+#[ignore = "waits for a metadata election"]
+async fn recovery_waits_for_the_next_metadata_leader() {
+    let mut nodes = start_cluster().await;
+    let run = |node: &NodeProcess, arguments: &[&str]| -> Value {
+        serde_json::from_str(&node.cli_ok(&[arguments, &["--json"]].concat())).unwrap()
+    };
+    let status = |node: &NodeProcess| run(node, &["status"]);
+    for node in &nodes {
+        wait_until("all voters are promoted", || status(node)["voters"] == json!([1, 2, 3]));
+    }
+    wait_until("the leader is killed", || {
+        let leader = nodes.iter().map(status).position(|it| it["leader"] == it["node"]);
+        leader.map(|index| nodes.remove(index)).is_some()
+    });
+    for node in &nodes {
+        assert_eq!(run(node, &["recover", "--dry-run"])["keeps_metadata"], true);
+    }
 }

@@ -136,9 +136,12 @@ async fn cluster_hands_back_held_records_and_completes_raft_moves() {
     let is_moving = |tablet: &Value| items(&tablet["moves_to"]).count() == 3;
     assert!(items(&growing["tablets"]).any(is_moving), "the fixture has no move: {growing}");
     retry_increments(&first, &operations).await;
-    let mut keys = Keys::default();
-    keys.add("recover", &output(&mut first.command("recover --dead 3 --dry-run --json")));
-    assert_kept("treering-json-recover", &keys.lines);
+    // At least one of the nodes has to forward the command to the metadata leader.
+    for node in [&first, &second] {
+        let mut keys = Keys::default();
+        keys.add("recover", &output(&mut node.command("recover --dead 3 --dry-run --json")));
+        assert_kept("treering-json-recover", &keys.lines);
+    }
 
     let [third] = fixture.start([2]);
     for node in [&first, &second, &third] {
