@@ -6,8 +6,8 @@
 use super::copier::Copier;
 use super::manifest::{Definition, KeyspaceFiles, Manifest, PLAN, Snapshot};
 use super::partial::Partial;
-use super::resume;
 use super::snapshot::RaftBackup;
+use super::{dropped, resume};
 use crate::base::exit::{CommandError, Result};
 use crate::base::output;
 use crate::base::system::wall_ms;
@@ -50,9 +50,9 @@ pub(crate) async fn run(target: &Target, directory: &Path, skips_snapshot: bool)
     let add_remedy = |error: CommandError| {
         error.exit.with_message(format!("{}; run the same command to resume", error.message))
     };
-    let raft_backup = RaftBackup { target, copier: &mut copier, plan: &mut manifest };
+    let raft_backup = RaftBackup { copier: &mut copier, plan: &mut manifest };
     raft_backup.run(skips_snapshot).await.map_err(add_remedy)?;
-    copier.copy(manifest.files()).await.map_err(add_remedy)?;
+    copy_rest(&mut copier, &mut manifest).await.map_err(add_remedy)?;
     let (resumed_count, summaries) = (copier.resumed.len(), std::mem::take(&mut copier.finished));
     drop(copier);
     // The nodes in `--node` may have failed meanwhile, which is no reason to discard the backup.
@@ -64,6 +64,19 @@ pub(crate) async fn run(target: &Target, directory: &Path, skips_snapshot: bool)
     }
     partial.commit(&manifest)?;
     report(target, directory, &manifest, resumed_count)
+}
+
+/// Scans the unfinished files. A keyspace that is dropped after its scan stays in the backup.
+async fn copy_rest(copier: &mut Copier<'_>, plan: &mut Manifest) -> Result<()> {
+    while let Err(error) = copier.copy(plan.files()).await {
+        let is_pending = |it: &&KeyspaceFiles| !it.files.iter().all(|it| copier.is_finished(it));
+        let pending = plan.keyspaces.iter().filter(is_pending);
+        let names: Vec<_> = pending.map(|it| it.definition.name.clone()).collect();
+        if !dropped::may_cause(&error) || !dropped::omit(copier, plan, &names).await? {
+            return Err(error);
+        }
+    }
+    Ok(())
 }
 
 /// Divides the keyspaces into files.

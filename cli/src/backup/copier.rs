@@ -4,27 +4,36 @@
 //! while it is written.
 
 use super::data_file::DataWriter;
-use super::manifest::{DataFile, Definition, Summaries, Summary};
+use super::manifest::{DataFile, Definition, Summaries, Summary, TEMPORARY};
 use crate::base::exit::{CommandError, Exit, Result};
 use crate::base::system::run_blocking;
 use crate::connection::cluster::{Connection, Destination, strict_quorum};
-use futures_util::stream::{self, StreamExt, TryStreamExt};
+use futures_util::stream::{self, StreamExt};
 use indicatif::{HumanBytes, ProgressBar};
 use prost::Message;
 use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::io::ErrorKind;
 use std::path::Path;
-use treering_client::proto::ScanRequest;
 use treering_client::proto::scan_response::Entry;
+use treering_client::proto::{ScanRequest, StatusResponse};
 use treering_client::unstable::{Pages, tablet_of, token_of};
 
 /// The number of files that are written in parallel.
 const PARALLEL_FILE_COUNT: usize = 8;
 
+fn remove_if_present(path: &Path) -> Result<()> {
+    match std::fs::remove_file(path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+        result => result.map_err(CommandError::file(path)),
+    }
+}
+
 /// Copies tablets from the cluster into files.
 pub(super) struct Copier<'a> {
     pub(super) connection: &'a Connection<'a>,
+    /// The newest status so far. It is at least as new as every keyspace of the plan.
+    pub(super) status: StatusResponse,
     pub(super) directory: &'a Path,
     pub(super) finished: Summaries,
     /// The finished files that earlier runs have scanned.
@@ -41,7 +50,16 @@ impl<'a> Copier<'a> {
         progress: ProgressBar,
     ) -> Copier<'a> {
         let resumed = finished.keys().copied().collect();
-        Copier { connection, directory, finished, resumed, progress, received_bytes: Cell::new(0) }
+        let (status, received_bytes) = (connection.status.clone(), Cell::new(0));
+        Copier { connection, status, directory, finished, resumed, progress, received_bytes }
+    }
+
+    pub(super) async fn refresh_status(&mut self) -> Result<()> {
+        let status = self.connection.fetch_status().await?;
+        if status.epoch > self.status.epoch {
+            self.status = status;
+        }
+        Ok(())
     }
 
     pub(super) fn is_finished(&self, file: &DataFile) -> bool {
@@ -63,27 +81,36 @@ impl<'a> Copier<'a> {
         if self.finished.remove(&file.number).is_some() {
             self.expect_tablets(file.tablets.len());
         }
-        let path = self.directory.join(file.name());
-        match std::fs::remove_file(&path) {
-            Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
-            result => result.map_err(CommandError::file(&path)),
-        }
+        remove_if_present(&self.directory.join(file.name()))
+    }
+
+    /// Like [`Copier::discard`], for a file that is not scanned again.
+    pub(super) fn abandon(&mut self, file: &DataFile) -> Result<()> {
+        self.discard(file)?;
+        self.progress.dec_length(file.tablets.len() as u64);
+        remove_if_present(&self.directory.join(file.name()).with_extension(TEMPORARY))
     }
 
     /// Writes those of `files` that are not finished.
+    ///
+    /// After an error it starts no further file, but completes those in progress. Their blocking
+    /// writes cannot be cancelled, and would corrupt the files of a later call.
     pub(super) async fn copy<'f>(
         &mut self,
         files: impl Iterator<Item = (&'f Definition, &'f DataFile)>,
     ) -> Result<()> {
-        let pending = stream::iter(files.filter(|(_, file)| !self.is_finished(file)));
-        let copies = pending.map(|(definition, file)| self.copy_file(definition, file));
-        let copied: Vec<_> = copies.buffer_unordered(PARALLEL_FILE_COUNT).try_collect().await?;
-        self.finished.extend(copied);
-        Ok(())
+        let has_failed = Cell::new(false);
+        let pending = files.filter(|(_, file)| !has_failed.get() && !self.is_finished(file));
+        let copies = stream::iter(pending).map(async |(definition, file)| {
+            self.copy_file(definition, file).await.inspect_err(|_| has_failed.set(true))
+        });
+        let results: Vec<_> = copies.buffer_unordered(PARALLEL_FILE_COUNT).collect().await;
+        self.finished.extend(results.iter().flatten().copied());
+        results.into_iter().try_for_each(|result| result.map(drop))
     }
 
     async fn copy_file(&self, definition: &Definition, file: &DataFile) -> Result<(u32, Summary)> {
-        let status = self.connection.status.keyspaces.iter().find(|it| it.name == definition.name);
+        let status = self.status.keyspaces.iter().find(|it| it.name == definition.name);
         let path = self.directory.join(file.name());
         let mut writer = run_blocking(move || DataWriter::create(&path)).await?;
         for tablet in file.tablets.clone() {

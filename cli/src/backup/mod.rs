@@ -3,6 +3,7 @@
 pub(crate) mod cluster;
 mod copier;
 pub(crate) mod data_file;
+mod dropped;
 #[cfg(feature = "fuzz")]
 pub(crate) mod fuzz;
 mod hold;

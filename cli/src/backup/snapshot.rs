@@ -15,15 +15,11 @@ use super::copier::Copier;
 use super::hold::HoldError;
 use super::manifest::{Definition, Hold, Manifest, PLAN, Snapshot};
 use super::merge::{BUFFER_BYTES, Merger};
-use super::{sync_directory, versions};
+use super::{dropped, sync_directory, versions};
 use crate::base::exit::{CommandError, Exit, Result};
 use crate::base::output;
 use crate::base::system::{operation_id, run_blocking};
-use crate::connection::Target;
-use crate::connection::cluster::{Connection, Destination};
-use crate::connection::target::admin_client;
 use std::collections::BTreeMap;
-use treering_client::proto::StatusRequest;
 
 /// How often a run returns to the tablets that have changed, or to keyspaces that are new.
 const ROUND_COUNT_MAX: u32 = 5;
@@ -39,7 +35,6 @@ fn impossible(cause: &str) -> CommandError {
 
 /// The raft keyspaces of a backup in progress.
 pub(super) struct RaftBackup<'a, 'b> {
-    pub(super) target: &'a Target,
     pub(super) copier: &'a mut Copier<'b>,
     pub(super) plan: &'a mut Manifest,
 }
@@ -76,7 +71,11 @@ impl RaftBackup<'_, '_> {
             Err(HoldError::Failed(error)) => return Err(error),
             Err(HoldError::Gap(cause) | HoldError::Refused(cause)) => {
                 self.end_hold(Snapshot::Skipped).await?;
-                self.copy_until_unchanged(&cause).await?;
+                while let Err(error) = self.copy_until_unchanged(&cause).await {
+                    if !dropped::may_cause(&error) || !self.omit_dropped().await? {
+                        return Err(error);
+                    }
+                }
             }
         }
         self.end_hold(Snapshot::Complete).await
@@ -103,7 +102,24 @@ impl RaftBackup<'_, '_> {
         Ok(())
     }
 
+    /// Omits even the keyspaces that are scanned, because they lack their changes.
+    async fn omit_dropped(&mut self) -> Result<bool> {
+        let names = self.names();
+        dropped::omit(self.copier, self.plan, &names).await
+    }
+
+    /// Resumes after each drop of a keyspace, with the files and cursors of the others.
     async fn copy_with_hold(&mut self) -> HoldResult {
+        loop {
+            match self.resume_with_hold().await {
+                Err(HoldError::Failed(it)) if !dropped::may_cause(&it) => return Err(it.into()),
+                Err(_) if self.omit_dropped().await? => {}
+                result => return result,
+            }
+        }
+    }
+
+    async fn resume_with_hold(&mut self) -> HoldResult {
         let connection = self.copier.connection;
         let mut hold = match &self.plan.snapshot {
             Some(Snapshot::Held(hold)) => hold.clone(),
@@ -177,17 +193,11 @@ impl RaftBackup<'_, '_> {
     /// Adds the raft keyspaces that the plan lacks, because a transaction may span them and the
     /// others. Returns whether there were any.
     async fn add_new_keyspaces(&mut self) -> Result<bool> {
-        let status = match Connection::open(self.target).await {
-            Ok(connection) => connection.status,
-            // The nodes in `--node` may have failed meanwhile.
-            Err(_) => {
-                let name = &self.names()[0];
-                let mut failover = self.copier.connection.failover(name, Destination::ANY);
-                let send = async |channel, request| admin_client(channel).status(request).await;
-                let status = failover.call(StatusRequest::default(), send).await;
-                status.map_err(|error| Destination::ANY.explain(name, error))?.into_inner()
-            }
-        };
+        // The call reads the route of a keyspace, and so fails if that is dropped at that moment.
+        if self.copier.refresh_status().await.is_err() {
+            self.copier.refresh_status().await?;
+        }
+        let status = &self.copier.status;
         let count = self.plan.keyspaces.len();
         for definition in status.keyspaces.iter().map(Definition::of).filter(Definition::is_raft) {
             if self.plan.keyspaces.iter().all(|it| it.definition.name != definition.name) {

@@ -125,6 +125,17 @@ impl<'a> Connection<'a> {
         }
     }
 
+    /// Fetches the status again, even if the nodes in `--node` have failed meanwhile.
+    pub(crate) async fn fetch_status(&self) -> Result<StatusResponse> {
+        let addresses = self.status.nodes.iter().map(|node| node.address.clone());
+        let target = self.target.with_fallbacks(addresses);
+        let Connection { status, cluster_id, .. } = Connection::open(&target).await?;
+        if status.cluster != self.status.cluster || ![0, self.cluster_id].contains(&cluster_id) {
+            return Err(Exit::Failed.with_message("a node of another cluster has responded"));
+        }
+        Ok(status)
+    }
+
     /// Returns the attempts of an operation on `keyspace`.
     pub(crate) fn failover(&self, keyspace: &str, destination: Destination<'_>) -> Failover {
         let turn = self.turn.replace(self.turn.get() + 1);

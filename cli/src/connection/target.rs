@@ -70,6 +70,13 @@ impl Target {
         self.node.iter().map(|address| address.trim()).filter(|address| !address.is_empty())
     }
 
+    /// Returns a target that tries `addresses` after those in `--node`.
+    pub(super) fn with_fallbacks(&self, addresses: impl Iterator<Item = String>) -> Target {
+        let mut target = self.clone();
+        target.node.extend(addresses.filter(|address| !self.node.contains(address)));
+        target
+    }
+
     /// Fails if several nodes were given to `command`, whose result depends on the node.
     pub(crate) fn require_one_node(&self, command: &str) -> Result<()> {
         match self.addresses().count() {

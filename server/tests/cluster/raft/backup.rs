@@ -1,5 +1,7 @@
 //! Backups of a bank whose transfers span partitions and keyspaces.
 
+mod paused;
+
 use crate::node::{NodeProcess, run, wait_until};
 use crate::three_nodes::block_on;
 use serde_json::{Value, json};

@@ -1,0 +1,127 @@
+//! Changes of the cluster while a backup is in the middle of its scans.
+
+use super::{
+    BANK, back_up, balances, create, new_path, open_bank, open_changes, read_manifest,
+    restored_total, start_empty, start_load, transfer_all,
+};
+use crate::node::{NodeProcess, wait_until};
+use std::fs;
+use std::io::read_to_string;
+use std::path::PathBuf;
+use std::process::{Child, Command, Stdio};
+use std::time::Duration;
+use tempfile::TempDir;
+use treering_client::proto::changes_request::Hold;
+
+fn list(directory: &str) -> impl Iterator<Item = PathBuf> {
+    fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path())
+}
+
+/// A backup that is blocked in the creation of one file, whose name belongs to a FIFO.
+struct PausedBackup {
+    process: Child,
+    fifo: String,
+}
+
+impl PausedBackup {
+    /// Returns once all files but the one with `number` are scanned.
+    fn start(node: &NodeProcess, path: &str, number: u32) -> PausedBackup {
+        // The command accepts an existing directory only if it has a manifest.
+        back_up(node, path, &["--no-snapshot"]);
+        let partial = format!("{path}.partial");
+        fs::rename(path, &partial).unwrap();
+        let files = || list(&partial).filter(|it| it.extension().is_some_and(|it| it == "zst"));
+        let count = files().count();
+        files().for_each(|file| fs::remove_file(file).unwrap());
+        let fifo = format!("{partial}/{number:06}.tmp");
+        assert!(Command::new("mkfifo").arg(&fifo).status().unwrap().success());
+
+        let mut command = node.program();
+        command.args(["backup", "--cluster", path, "--node", &node.client_address]);
+        let process = command.stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
+        let backup = PausedBackup { process, fifo };
+        wait_until("the other files are scanned", || {
+            node.cli_ok(&["keyspace", "list"]);
+            files().count() == count - 1
+        });
+        backup
+    }
+
+    /// Lets the backup succeed, and returns its warnings.
+    fn finish(mut self) -> String {
+        let id = self.process.id().to_string();
+        let signal =
+            |it: &str| assert!(Command::new("kill").args([it, &id]).status().unwrap().success());
+        // After a stop the kernel restarts the blocked `open`, which then creates a regular file.
+        wait_until("all threads have stopped", || {
+            signal("-STOP");
+            list(&format!("/proc/{id}/task"))
+                .all(|it| fs::read_to_string(it.join("stat")).is_ok_and(|it| it.contains(") T ")))
+        });
+        fs::remove_file(&self.fifo).unwrap();
+        signal("-CONT");
+        let stderr = read_to_string(self.process.stderr.take().unwrap()).unwrap();
+        assert!(self.process.wait().unwrap().success(), "{stderr}");
+        stderr
+    }
+}
+
+impl Drop for PausedBackup {
+    fn drop(&mut self) {
+        self.process.kill().unwrap();
+        self.process.wait().unwrap();
+    }
+}
+
+#[test]
+fn backup_omits_a_dropped_keyspace() {
+    let (node, target, directory) = (start_empty(), start_empty(), TempDir::new().unwrap());
+    open_bank(&node);
+    // File 17 is that of the dropped keyspace, so a pause at 16 follows its scan.
+    for (engine, file, is_held) in
+        [("raft", 16, true), ("raft", 17, true), ("quorum", 17, true), ("raft", 16, false)]
+    {
+        if !is_held {
+            assert!((1..=16).all(|id| open_changes(&node, Some(Hold { id, ttl_ms: 3_600_000 }))));
+        }
+        node.cli_ok(&["keyspace", "create", "loans", "--engine", engine, "--tablets", "1"]);
+        let path = new_path(&directory);
+        let backup = PausedBackup::start(&node, &path, file);
+        node.cli_ok(&["keyspace", "drop", "loans"]);
+        if engine == "raft" {
+            transfer_all(&node, BANK);
+        }
+        let warnings = backup.finish();
+        assert!(warnings.contains(r#""loans" was dropped"#), "{warnings}");
+        assert!(!warnings.contains("scanned again"), "{warnings}");
+        assert_eq!(list(&path).count(), 17, "the manifest and the files of the bank");
+        assert_eq!(read_manifest(&format!("{path}/MANIFEST"))["snapshot"], "complete");
+        target.cli_ok(&["restore", "--overwrite", &path]);
+        assert_eq!(balances(&target, &BANK), balances(&node, &BANK));
+    }
+}
+
+#[test]
+#[ignore = "outlasts the renewal of a hold, which takes a minute"]
+fn slow_backup_renews_its_hold_and_survives_the_loss_of_a_node() {
+    const SHORT_HOLD_MS: u32 = 100_000;
+    let (mut first, directory) = (start_empty(), TempDir::new().unwrap());
+    let others = [(); 2].map(|()| NodeProcess::start(&["--join", &first.peer_address]));
+    BANK.iter().for_each(|name| create(&first, name, &["--factor", "3"]));
+    wait_until("all voters are promoted", || first.wait_for_rebalancing()["voters"][2] == 3);
+    transfer_all(&first, BANK);
+    let (path, loads) = (new_path(&directory), [&first, &others[0]].map(start_load));
+    let backup = PausedBackup::start(&first, &path, 16);
+
+    // Without a renewal, the shortened hold expires during the pause.
+    let plan = read_manifest(&format!("{path}.partial/PLAN"));
+    let id = plan["snapshot"]["held"]["id"].as_u64().unwrap();
+    assert!(open_changes(&first, Some(Hold { id, ttl_ms: SHORT_HOLD_MS })));
+    first.kill();
+    std::thread::sleep(Duration::from_millis(u64::from(SHORT_HOLD_MS) + 5000));
+    let late_load = start_load(&others[1]);
+    let warnings = backup.finish();
+    drop((loads, late_load));
+    assert!(!warnings.contains("scanned again"), "{warnings}");
+    assert_eq!(restored_total(&start_empty(), &[&path]), 0);
+}
