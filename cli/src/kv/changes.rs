@@ -137,7 +137,8 @@ impl Changes {
 }
 
 impl KvOptions {
-    /// Returns the JSON members of a put, or of a deletion if there is no value.
+    /// Returns the JSON members of a put, or of a deletion if there is no value. In a watch,
+    /// `version` is the position to resume after, which can exceed the version of the value.
     pub(super) fn change_fields(
         &self,
         key: &[u8],
@@ -152,6 +153,7 @@ impl KvOptions {
             ("version".to_owned(), version.into()),
             ("is_deleted".to_owned(), value.is_none().into()),
         ]);
+        fields.extend(value.map(|it| ("value_version".to_owned(), it.version.into())));
         fields
     }
 

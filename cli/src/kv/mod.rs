@@ -165,6 +165,9 @@ pub(crate) enum KvCommand {
     /// Each change is one line, VERSION put KEY = VALUE or VERSION delete KEY, escaped as for
     /// `scan`. An expiry appears as a delete. If a node fails, the watch continues on another of
     /// --node. The exit code is 9 if the requested changes are no longer retained.
+    ///
+    /// Pass VERSION to --after. For --if-version, use `value_version` of --json, which can be lower
+    /// if a transaction across partitions has written the value.
     Watch(watch::Watch),
     /// Print the retained changes of a whole raft keyspace
     ///

@@ -89,3 +89,20 @@ impl Watch {
         common.change_line(key, &change.sort, value, change.version)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use clap::{Args, Command, FromArgMatches};
+    use treering_client::proto::Value;
+
+    #[test]
+    fn json_has_both_the_position_and_the_version_of_the_value() {
+        let command = Watch::augment_args(Command::new("watch"));
+        let matches = command.get_matches_from(["watch", "oak", "--json"]);
+        let watch = Watch::from_arg_matches(&matches).unwrap();
+        let value = Some(Value { version: 5, ..Value::default() });
+        let line = watch.line(b"oak", &Change { value, version: 9, ..Change::default() });
+        assert!(line.contains(r#""version":9"#) && line.contains(r#""value_version":5"#), "{line}");
+    }
+}

@@ -133,6 +133,8 @@ fn commands_report_results_and_failed_conditions() {
     let changes: Vec<Value> = watched.lines().map(|line| json(line.to_owned())).collect();
     assert_eq!((&changes[0]["value"], &changes[1]["is_deleted"]), (&json!("7"), &json!(true)));
     assert_eq!(json(ok("scan ada --json"))["version"], changes[0]["version"]);
+    assert_eq!(changes[0]["value_version"], changes[0]["version"]);
+    assert_eq!(changes[1].get("value_version"), None);
     assert_eq!(ok("increment ada 0 --sort a"), "7\n", "an invalid transaction writes nothing");
     let stderr = expect(4, "batch", r#"{"key":"elm","sort":null,"delete":true}"#).1;
     assert!(stderr.contains(r#"line 1: "sort" must not be null"#), "{stderr}");
