@@ -9,40 +9,63 @@ use super::job::Job;
 use super::runner::Driver;
 use std::sync::Weak;
 use std::time::Duration;
+use treering_lsm::CorruptRange;
 use treering_replication::node::Input;
-use treering_replication::storage::Span;
+use treering_replication::storage::{ColumnFamily, Span};
 
-/// The pause between two checks, and between those that follow a failed compaction.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-const RETRY_INTERVAL: Duration = Duration::from_secs(5);
+/// A failed compaction is repeated after this many checks, or once the corrupt ranges change.
+const RETRY_CHECK_COUNT: u32 = 5;
+/// The logged part of a key. It identifies the tablet, and holds no user data.
+const LOGGED_KEY_BYTES: usize = 5;
 
 /// Checks the store periodically, until the driver is dropped.
 #[expect(clippy::disallowed_methods, reason = "this thread serves no requests")]
 pub(super) fn run(driver: &Weak<Driver>) {
-    let mut pause = CHECK_INTERVAL;
+    let (mut known, mut checks_until_retry) = (Vec::new(), 0_u32);
     loop {
-        std::thread::sleep(std::mem::replace(&mut pause, CHECK_INTERVAL));
+        std::thread::sleep(CHECK_INTERVAL);
         let Some(driver) = driver.upgrade() else { return };
-        for (family, range) in driver.store.corruptions() {
-            if !range.is_deleted {
-                let end = Some([&range.largest[..], &[0]].concat().into());
-                let span = Span { start: range.smallest.into(), end };
-                for shard in 0..driver.shards.len() {
-                    driver.submit(
-                        shard,
-                        [Job::Input(Input::Corruption { family, span: span.clone() })],
-                    );
-                }
-            } else if let Err(error) = driver.store.remove_corruption(family, &range) {
-                tracing::warn!(%error, "cannot remove a corrupt block yet; retrying");
-                pause = RETRY_INTERVAL;
-            } else {
+        let ranges = driver.store.corruptions();
+        for found @ (family, range) in ranges.iter().filter(|(_, range)| !range.is_deleted) {
+            if !known.contains(found) {
+                let [from, to] = [&range.smallest, &range.largest]
+                    .map(|key| &key[..key.len().min(LOGGED_KEY_BYTES)]);
                 tracing::warn!(
-                    "removed a corrupt block; its tablets are rebuilt from other replicas"
+                    "found a corrupt block in {family:?}, keys {from:02x?} to {to:02x?}"
                 );
-                // The compaction may have removed the remaining ranges too.
-                break;
             }
+            request_rebuild(&driver, *family, range);
         }
+        checks_until_retry = checks_until_retry.saturating_sub(1);
+        if checks_until_retry == 0 || ranges != known {
+            remove_deleted(&driver, &ranges);
+            checks_until_retry = RETRY_CHECK_COUNT;
+        }
+        known = ranges;
+    }
+}
+
+fn request_rebuild(driver: &Driver, family: ColumnFamily, range: &CorruptRange) {
+    let end = Some([&range.largest[..], &[0]].concat().into());
+    let span = Span { start: range.smallest.clone().into(), end };
+    for shard in 0..driver.shards.len() {
+        driver.submit(shard, [Job::Input(Input::Corruption { family, span: span.clone() })]);
+    }
+}
+
+/// Compacts the deleted ranges in turn until one succeeds, which may remove the others too. A
+/// compaction fails if its tables have another corrupt block that is not deleted yet.
+fn remove_deleted(driver: &Driver, ranges: &[(ColumnFamily, CorruptRange)]) {
+    let mut last_error = None;
+    for (family, range) in ranges.iter().filter(|(_, range)| range.is_deleted) {
+        last_error = driver.store.remove_corruption(*family, range).err();
+        if last_error.is_none() {
+            tracing::warn!("removed a corrupt block; its tablets are rebuilt from other replicas");
+            return;
+        }
+    }
+    if let Some(error) = last_error {
+        tracing::warn!(%error, "cannot remove a corrupt block yet; retrying");
     }
 }

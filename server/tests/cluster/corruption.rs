@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use treering_lsm::{Db, Options, ReadOptions};
+use treering_server::client::Client;
 
 /// The state of the raft keyspace, which [`start`] creates third. Its first key is a vote.
 const RAFT_STATE: &str = "k3.graves";
@@ -138,6 +139,60 @@ fn corrupt_applied_raft_log_heals() {
     await_healing(&nodes, 2, &table);
     nodes[1].kill();
     load.verify();
+}
+
+/// Writes `count` values to the keyspace `followed`, and waits until `node` has applied them.
+fn put_followed(node: &NodeProcess, prefix: &str, count: usize) {
+    let value = |number| format!("{prefix}{number:04}");
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    let client = runtime.block_on(Client::connect([node.client_address.clone()])).unwrap();
+    for number in 0..count {
+        let put = || async { client.keyspace("followed").put("oak", value(number)).await };
+        wait_until("the put succeeds", || runtime.block_on(put()).is_ok());
+    }
+    wait_until("the node has the last value", || {
+        let output = node.cli(&["get", "oak", "-k", "followed", "--level", "one"]);
+        output.stdout.starts_with(value(count - 1).as_bytes())
+    });
+}
+
+/// Corrupts an old table with a log, receipts and retained changes, and requires a repair in place.
+/// `choose` gets the offsets of the last log entry and of the first change.
+fn assert_old_raft_state_is_repaired(choose: fn(usize, usize) -> usize) {
+    let mut nodes = start(3);
+    let create = "keyspace create followed --engine raft --tablets 1 --keep-changes 1h";
+    let create = Vec::from_iter(create.split(' '));
+    wait_until("the keyspace exists", || nodes[0].cli(&create).status.success());
+    // The receipts fill the blocks between the log and the changes.
+    put_followed(&nodes[2], "leaf", 400);
+    // A restart flushes the WAL to an uncompressed table.
+    nodes[2].kill();
+    nodes[2].launch();
+    // These writes move the stored applied position past that table.
+    put_followed(&nodes[2], "twig", 70);
+    assert!(nodes[2].stop());
+    let last = |bytes: &[u8], text: &[u8]| bytes.windows(text.len()).rposition(|it| it == text);
+    let found = files(&nodes[2], ".sst").into_iter().find_map(|path| {
+        let bytes = std::fs::read(&path).unwrap();
+        let first_change = last(&bytes, b"leaf0000")?;
+        Some((path, choose(last(&bytes[..first_change], b"leaf0399")?, first_change)))
+    });
+    let (table, offset) = found.expect("a table has the log and the changes");
+    // A block may end near the offset.
+    [offset - 200, offset, offset + 200].into_iter().for_each(|it| overwrite(&table, it as u64));
+    let log = nodes[2].launch_in_background();
+    log.expect_serving();
+    await_healing(&nodes, 2, &table);
+    assert!(!log.text().contains("rejoin"), "{}", log.text());
+    nodes[1].kill();
+    put_followed(&nodes[2], "bud", 1);
+    assert!(nodes[2].cli_ok(&["changes", "-k", "followed", "--json"]).contains("leaf0000"));
+}
+
+#[test]
+#[ignore = "long"]
+fn corrupt_retained_changes_are_repaired_in_place() {
+    assert_old_raft_state_is_repaired(|_, first_change| first_change);
 }
 
 #[test]
