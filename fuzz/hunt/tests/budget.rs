@@ -1,4 +1,4 @@
-//! Runs each suite with a small budget as part of `cargo test`. Long runs use the same code.
+//! Runs each suite with a small budget in `cargo test` or `.ci/long`. Long runs use the same code.
 
 use treering_hunt::runner::{Budget, Verdict, regression_seeds, run};
 use treering_hunt::suites::{CANARY, SUITES, find};
@@ -23,6 +23,7 @@ fn run_with_ci_budget(name: &str) {
 }
 
 #[test]
+#[ignore = "long"]
 fn suite_01_crash_exhaustive() {
     run_with_ci_budget("crash-exhaustive");
 }
@@ -43,6 +44,7 @@ fn suite_04_kill() {
 }
 
 #[test]
+#[ignore = "long"]
 fn suite_05_io_error() {
     run_with_ci_budget("io-error");
 }
@@ -53,6 +55,7 @@ fn suite_06_fsync_failure() {
 }
 
 #[test]
+#[ignore = "long"]
 fn suite_14_clusters() {
     run_with_ci_budget("clusters");
 }
@@ -78,6 +81,7 @@ fn suite_17_soak() {
 }
 
 #[test]
+#[ignore = "long"]
 fn suite_07_bit_flip() {
     run_with_ci_budget("bit-flip");
 }
@@ -93,6 +97,7 @@ fn suite_09_model() {
 }
 
 #[test]
+#[ignore = "long"]
 fn suite_10_metamorphic() {
     run_with_ci_budget("metamorphic");
 }

@@ -85,6 +85,7 @@ fn check_sizes(node_counts: &[u64], kill_count: u64, loss_s: u64) {
 }
 
 #[test]
+#[ignore = "long"]
 fn idle_traffic_and_detection_time_hold_at_100_nodes() {
     check_sizes(&[10, 100], 2, 20);
 }

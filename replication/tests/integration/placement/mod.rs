@@ -18,6 +18,7 @@ use treering_replication::placement::{
 };
 
 #[test]
+#[ignore = "long"]
 fn random_changes_copy_the_minimum_number_of_replicas() {
     // Checks zone spreading, shares, order and minimal copying after every kind of cluster change.
     let seed = 1;
