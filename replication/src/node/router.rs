@@ -161,6 +161,10 @@ impl Node {
 
     /// Sets this node's load, which gossip spreads to the other nodes.
     pub fn report_load(&mut self, load: NodeLoad) {
+        if load.disk_capacity_bytes > 0 {
+            let free_bytes = load.disk_capacity_bytes.saturating_sub(load.disk_used_bytes);
+            self.host.shared.set_free_bytes(free_bytes);
+        }
         self.liveness.loads.record_own(self.id, self.host.identity.process(), load);
     }
 

@@ -16,6 +16,8 @@ pub(crate) struct SharedState {
     /// The size of the records that this node holds as a substitute, and its limit.
     held_bytes: AtomicU64,
     held_bytes_max: AtomicU64,
+    /// The free space on the disk, as of the last load report.
+    free_bytes: AtomicU64,
     moves: Mutex<MoveThrottle>,
     sequential_id_count: AtomicU64,
     /// The shard of each recent sequential id. Allocated on first use.
@@ -29,6 +31,7 @@ impl Default for SharedState {
         SharedState {
             held_bytes: AtomicU64::new(0),
             held_bytes_max: AtomicU64::new(4 << 30),
+            free_bytes: AtomicU64::new(u64::MAX),
             moves: Mutex::default(),
             sequential_id_count: AtomicU64::new(0),
             sequential_id_shards: OnceLock::new(),
@@ -38,6 +41,14 @@ impl Default for SharedState {
 }
 
 impl SharedState {
+    pub(crate) fn free_bytes(&self) -> u64 {
+        self.free_bytes.load(Relaxed)
+    }
+
+    pub(crate) fn set_free_bytes(&self, bytes: u64) {
+        self.free_bytes.store(bytes, Relaxed);
+    }
+
     pub(crate) fn limit_substitute_space(&self, bytes: u64) {
         self.held_bytes_max.store(bytes, Relaxed);
     }

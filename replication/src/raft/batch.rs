@@ -20,8 +20,7 @@
 //! The effects from 4 on require [`has_extended_raft`](crate::cluster::Cluster::has_extended_raft).
 //! The change stream stores a batch with only the effects 0, 1, 6 and 7.
 
-use super::layout::{decode_record, put_record_head};
-use super::resident::Slot;
+use super::layout::{Slot, decode_record, put_record_head};
 use crate::base::arena::BytesArena;
 use crate::base::coding::{
     put_bytes, put_postcard, put_varint, take_bytes, take_u8, take_u64, take_varint,

@@ -20,7 +20,7 @@ const VERSION_MIN: Version = Version(1_000_000_000_000_000);
 #[derive(Clone, Debug, Default, Deserialize, PartialEq, Serialize)]
 pub(super) struct History {
     recovery_count: u64,
-    /// The version at which the tablet restarted after its last recovery.
+    /// Earlier versions precede the last recovery, or a range that `unused` has no room for.
     pub(super) start: Version,
     /// The latest ranges of versions that were never assigned, with exclusive bounds.
     unused: Vec<(Version, Version)>,
@@ -53,7 +53,9 @@ impl History {
         if started > version.max(self.end()) {
             self.unused.pop_if(|range| range.0 == version);
             self.unused.push((version, started));
-            self.unused.drain(..self.unused.len().saturating_sub(UNUSED_COUNT_MAX));
+            if self.unused.len() > UNUSED_COUNT_MAX {
+                self.start = self.unused.remove(0).1;
+            }
         }
     }
 }

@@ -1,9 +1,8 @@
 //! Lets the simulator aim its faults at the commit protocol, and find what that leaves behind.
 
 use super::commit::{Body, Vote};
-use super::layout::{resident_span, slot_key};
+use super::layout::{Slot, resident_span, slot_key};
 use super::message::{self, Incoming, Message};
-use super::resident::Slot;
 use crate::base::coding::take_varint;
 use crate::base::ids::TabletId;
 use crate::storage::Span;

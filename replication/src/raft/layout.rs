@@ -48,8 +48,8 @@ pub(super) struct Slot(pub(super) u64);
 impl Slot {
     pub(super) const HISTORY: Slot = Slot(0);
     pub(super) const STREAM: Slot = Slot(1);
-    /// An empty item that exists once the tablet has stored an intent or a decision.
-    pub(super) const HAS_TRANSACTED: Slot = Slot(2);
+    /// A version after which no batch has changed an intent or a decision. Absent if none has.
+    pub(super) const TRANSACTED_UNTIL: Slot = Slot(2);
     /// The first slot of an [`Intent`](super::commit::Intent).
     pub(super) const INTENTS: Slot = Slot(1 << 32);
     /// The first slot of a [`Decision`](super::commit::Decision).

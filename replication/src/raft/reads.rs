@@ -2,8 +2,8 @@
 
 use super::evaluate::{Inputs, Writes, evaluate, is_live, read_set};
 use super::io::{Call, Io, Purpose, timeline_version};
-use super::layout::decode_record;
-use super::resident::{Resident, Slot};
+use super::layout::{Slot, decode_record};
+use super::resident::Resident;
 use crate::base::planted::{Bug, planted};
 use crate::request::{
     Page, Read, ReadEntry, ReadTarget, Request, RequestError, Response, Transaction,

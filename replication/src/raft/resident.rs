@@ -5,9 +5,9 @@
 
 use super::commit::Intent;
 use super::history::History;
-pub(super) use super::layout::Slot;
-use super::layout::split_slot_key;
+use super::layout::{Slot, split_slot_key};
 use super::stream::Stream;
+use crate::base::coding::put_varint;
 use crate::base::planted::{Bug, planted};
 use crate::request::Version;
 use bytes::Bytes;
@@ -45,7 +45,7 @@ pub(super) struct Resident {
     pub(super) stream: Stream,
     /// Followers rarely read these, so they stay encoded.
     transactions: BTreeMap<Slot, Bytes>,
-    pub(super) has_transacted: bool,
+    transacted_until: Version,
     /// The version of the last batch that has deleted an item since the replica was opened.
     pub(super) cleared_version: Version,
     /// Some items are unreadable, so any key may be locked.
@@ -57,7 +57,9 @@ impl Resident {
         let decoded = match slot {
             Slot::HISTORY => postcard::from_bytes(value).map(|it| self.history = it),
             Slot::STREAM => postcard::from_bytes(value).map(|it| self.stream = it),
-            Slot::HAS_TRANSACTED => return self.has_transacted = true,
+            Slot::TRANSACTED_UNTIL => {
+                postcard::from_bytes(value).map(|it| self.transacted_until = it)
+            }
             // `value` shares the buffer of many messages.
             _ => return drop(self.transactions.insert(slot, Bytes::copy_from_slice(value))),
         };
@@ -66,6 +68,17 @@ impl Resident {
 
     pub(super) fn clear(&mut self, slot: Slot) {
         self.transactions.remove(&slot);
+    }
+
+    /// Records that a batch with `version` changes an intent or a decision. Returns the new item of
+    /// [`Slot::TRANSACTED_UNTIL`], which is rounded up so that there rarely is one.
+    pub(super) fn note_transaction(&mut self, version: Version) -> Option<Bytes> {
+        (version > self.transacted_until).then(|| {
+            self.transacted_until = Version(version.0 | ((1 << 20) - 1));
+            let mut item = Vec::new();
+            put_varint(&mut item, self.transacted_until.0);
+            item.into()
+        })
     }
 
     /// Adds the items among these entries of the group's state.

@@ -14,6 +14,8 @@ const SEGMENT_DIVISOR: u64 = 16;
 const GRACE_DIVISOR: u64 = 8;
 const SEGMENT_COUNT_MAX: usize = 64;
 const HOLD_COUNT_MAX: usize = 16;
+/// The size that is divided into segments while only holds retain changes.
+const HOLD_ONLY_BYTES: u64 = 16 << 20;
 
 #[derive(Clone, Copy, Debug, Deserialize, PartialEq, Serialize)]
 struct Segment {
@@ -21,6 +23,10 @@ struct Segment {
     start_ms: u64,
     end_ms: u64,
     bytes: u64,
+}
+
+fn total_bytes<'a>(segments: impl Iterator<Item = &'a Segment>) -> u64 {
+    segments.fold(0, |total, it| total.saturating_add(it.bytes))
 }
 
 #[derive(Clone, Copy, Debug, Deserialize, PartialEq, Serialize)]
@@ -48,12 +54,12 @@ impl Stream {
     }
 
     pub(super) fn byte_count(&self) -> u64 {
-        self.segments.iter().fold(0, |total, it| total.saturating_add(it.bytes))
+        total_bytes(self.segments.iter())
     }
 
     /// Returns the size at which a segment ends.
     pub(super) fn segment_bytes(&self) -> u64 {
-        self.retention.map_or(u64::MAX, |it| it.bytes_max.max(self.byte_count())) / SEGMENT_DIVISOR
+        self.retention.map_or(HOLD_ONLY_BYTES, |it| it.bytes_max) / SEGMENT_DIVISOR
     }
 
     /// Adopts the settings of `epoch`, unless those of a later one are in effect.
@@ -76,8 +82,14 @@ impl Stream {
         true
     }
 
-    pub(super) fn release_holds(&mut self) {
-        self.holds.clear();
+    /// Ends the holds that retain `bytes_max` or more.
+    pub(super) fn limit_holds(&mut self, bytes_max: u64, now_ms: u64) {
+        let mut holds = std::mem::take(&mut self.holds);
+        holds.retain(|hold| {
+            let held = self.expired(now_ms).iter().filter(|it| it.end > hold.since);
+            total_bytes(held) < bytes_max
+        });
+        self.holds = holds;
     }
 
     /// Records that the changes since the last call end at `latest` and `end_ms`, and take `bytes`.
@@ -86,13 +98,28 @@ impl Stream {
             return;
         }
         let span_ms = self.retention.map_or(u64::MAX, |it| it.keep_ms) / SEGMENT_DIVISOR;
-        let (bytes_max, is_full) = (self.segment_bytes(), self.segments.len() >= SEGMENT_COUNT_MAX);
+        let bytes_max = self.segment_bytes();
         let is_open =
             |it: &Segment| it.bytes < bytes_max && end_ms.saturating_sub(it.start_ms) < span_ms;
-        let open = self.segments.pop_if(|last| is_full || is_open(last));
+        let open = self.segments.pop_if(|last| is_open(last));
         let (start_ms, earlier_bytes) = open.map_or((end_ms, 0), |it| (it.start_ms, it.bytes));
         let bytes = bytes.saturating_add(earlier_bytes);
         self.segments.push(Segment { end: latest, start_ms, end_ms, bytes });
+        if self.segments.len() > SEGMENT_COUNT_MAX {
+            self.merge_oldest_segments();
+        }
+    }
+
+    /// Joins 2 segments that the same holds retain. Recent ones stay small, so that the end of a
+    /// hold does not delete them.
+    fn merge_oldest_segments(&mut self) {
+        let is_joinable = |pair: &[Segment]| {
+            self.holds.iter().all(|hold| !(pair[0].end..pair[1].end).contains(&hold.since))
+        };
+        let index = self.segments.windows(2).position(is_joinable).unwrap_or(0);
+        let (first, second) = (self.segments.remove(index), &mut self.segments[index]);
+        (second.start_ms, second.bytes) =
+            (first.start_ms, first.bytes.saturating_add(second.bytes));
     }
 
     /// Returns the first segments, which are older than `keep_ms` or exceed `bytes_max`. The last
@@ -107,6 +134,12 @@ impl Stream {
         &self.segments[..excess.count()]
     }
 
+    /// Returns the segments that only a hold can retain.
+    fn expired(&self, now_ms: u64) -> &[Segment] {
+        let (keep_ms, bytes_max) = self.retention.map_or((0, 0), |it| (it.keep_ms, it.bytes_max));
+        self.excess(now_ms, keep_ms.saturating_add(keep_ms / GRACE_DIVISOR), bytes_max)
+    }
+
     /// Turns the stream on or off, and drops its old segments. Returns the position up to which
     /// the stored changes must be deleted, if any.
     pub(super) fn trim(&mut self, latest: Version, now_ms: u64) -> Option<Version> {
@@ -116,11 +149,8 @@ impl Stream {
             return self.since.take().map(|_| latest);
         }
         self.since.get_or_insert(latest);
-        let (keep_ms, bytes_max) = self.retention.map_or((0, 0), |it| (it.keep_ms, it.bytes_max));
-        let excess =
-            self.excess(now_ms, keep_ms.saturating_add(keep_ms / GRACE_DIVISOR), bytes_max);
         let is_free = |it: &&Segment| self.holds.iter().all(|hold| it.end <= hold.since);
-        let count = excess.iter().take_while(is_free).count();
+        let count = self.expired(now_ms).iter().take_while(is_free).count();
         self.since = Some(self.segments.drain(..count).next_back()?.end);
         self.since
     }
@@ -131,5 +161,25 @@ impl Stream {
             self.excess(now_ms, keep_ms, bytes_max - bytes_max / GRACE_DIVISOR).last()
         });
         excess.map(|segment| segment.end).or(self.since)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn end_of_a_long_hold_keeps_what_others_retain() {
+        let mut stream = Stream::default();
+        let retention = ChangeRetention { bytes_max: 1600, ..ChangeRetention::new(60_000) };
+        stream.configure(Some(retention), Epoch(1));
+        stream.trim(Version(0), 0);
+        for (id, start) in [(1, 0), (2, 500)] {
+            assert!(stream.hold(ChangeHold::new(id, 10 * id as u32), Version(start), 0));
+            (1..=500).for_each(|step| stream.append(Version(start + step), 100, 0));
+        }
+        assert_eq!((stream.segments.len(), stream.byte_count()), (SEGMENT_COUNT_MAX, 100_000));
+        let trimmed = [0, 10, 20].map(|now_ms| stream.trim(Version(1000), now_ms));
+        assert_eq!(trimmed, [None, Some(Version(500)), Some(Version(984))]);
     }
 }

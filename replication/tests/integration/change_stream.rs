@@ -10,6 +10,7 @@ use treering_replication::bulk::{
     StreamRequestId, StreamStart,
 };
 use treering_replication::cluster::{ChangeRetention, Command, FeatureCommand};
+use treering_replication::membership::NodeLoad;
 use treering_replication::protocol::RequestId;
 use treering_replication::request::{
     ChangeHold, DistributedTransaction, KeyChange, Request, RequestError, Response, Version,
@@ -244,6 +245,46 @@ fn hold_keeps_changes_up_to_a_chosen_version_until_it_is_released() {
     );
     assert_eq!(Call::new(&it, 2, hold(0)).unwrap().run(&mut it), Ok(Vec::new()));
     assert_eq!(read(&mut it, after(&end)), Err(StreamError::Gap(GapCause::TurnedOff)));
+}
+
+#[test]
+fn hold_ends_before_its_changes_fill_the_disk() {
+    let mut it = Fixture::extended(3, 3, 1);
+    let mut load = NodeLoad::default();
+    load.disk_capacity_bytes = 64 << 10;
+    it.mini.nodes.values_mut().for_each(|(node, _)| node.report_load(load));
+    let hold = Some(ChangeHold::new(1, 600_000));
+    let start = options(|it| (it.start, it.hold) = (StreamStart::Now, hold));
+    let (_, cursor) = read(&mut it, start).unwrap();
+    for expected in [Ok(1), Err(StreamError::Gap(GapCause::TurnedOff))] {
+        it.put(1, &oak(), &"x".repeat(40_000)).unwrap();
+        it.mini.advance_time(20 * SECOND_US);
+        assert_eq!(read(&mut it, after(&cursor)).map(|(changes, _)| changes.len()), expected);
+    }
+}
+
+#[test]
+fn recheck_finds_a_gap_before_the_scan_ends() {
+    for pause_us in [0, 2000 * KEEP_MS] {
+        let mut it = start_cluster(3);
+        fill(&mut it, "ash");
+        let mut call = Call::new(&it, 1, options(|it| it.start = StreamStart::Scan)).unwrap();
+        while !call.stream.has_page() {
+            call.step(&mut it).unwrap();
+            it.mini.advance_time(1000);
+        }
+        it.put(1, &oak(), "during the scan").unwrap();
+        it.mini.advance_time(pause_us);
+        call.stream.recheck();
+        let earlier_count = call.request_count;
+        let result = call.run(&mut it).map(|pages| pages.last().unwrap().is_consistent);
+        if pause_us == 0 {
+            assert_eq!(result, Ok(true));
+        } else {
+            assert_eq!(result, Err(StreamError::Gap(GapCause::NotRetained)));
+            assert_eq!(call.request_count - earlier_count, call.stream.tablet_count());
+        }
+    }
 }
 
 #[test]

@@ -46,6 +46,8 @@ enum Phase {
     /// Waits until the first page is taken.
     Opened,
     Scan,
+    /// Interrupts a scan to probe the positions, like `Verify`.
+    Recheck,
     /// Finds a version that covers the writes during the scan.
     Survey,
     Close,
@@ -66,6 +68,7 @@ pub struct ChangeStream {
     name: String,
     options: StreamOptions,
     is_resumed: bool,
+    is_recheck_due: bool,
     cursors: Cursors,
     progress: Progress,
     scan: Scan,
@@ -115,6 +118,7 @@ impl ChangeStream {
             name: settings.name.clone(),
             options,
             is_resumed: !cursor.is_empty(),
+            is_recheck_due: false,
             cursors,
             scan: Scan::new(scope, settings.tablets, &selection, scan_options)?,
             phase: Phase::Open,
@@ -146,6 +150,12 @@ impl ChangeStream {
         self.phase == Phase::Done
     }
 
+    /// Has a scan in progress check that the changes since its start are still retained. It would
+    /// otherwise find a gap only at its end.
+    pub fn recheck(&mut self) {
+        self.is_recheck_due = true;
+    }
+
     /// Returns the next request to execute, if any. At most `depth_max` of the outstanding ones
     /// read a page.
     pub fn next_request(&mut self, depth_max: usize) -> Option<(StreamRequestId, Request)> {
@@ -168,7 +178,7 @@ impl ChangeStream {
                     .into()
             }
             Phase::Open => BoundsRequest { hold: self.options.hold, ..bounds }.into(),
-            Phase::Verify => self.feed_request(id),
+            Phase::Verify | Phase::Recheck => self.feed_request(id),
             Phase::Survey => bounds.into(),
             _ => BoundsRequest { close: self.closed.unwrap_or_default(), ..bounds }.into(),
         };
@@ -229,7 +239,7 @@ impl ChangeStream {
         let span = Span::tokens(range.first_token, range.last_token);
         let wait_ms = if is_probe { CHANGES_WAIT_MS_MAX } else { 0 };
         let (after, is_probe) = match self.phase {
-            Phase::Verify => (range.complete, true),
+            Phase::Verify | Phase::Recheck => (range.complete, true),
             _ => (range.read, is_probe),
         };
         let poll = ChangesRequest { wait_ms, ..ChangesRequest::new(span, Some(after)) };
@@ -241,7 +251,7 @@ impl ChangeStream {
         match response {
             Response::Bounds(_) if self.releases_hold() => {}
             Response::Bounds(bounds) => self.apply_bounds(index, bounds)?,
-            Response::Feed(_) if self.phase == Phase::Verify => {}
+            Response::Feed(_) if matches!(self.phase, Phase::Verify | Phase::Recheck) => {}
             Response::Feed(page) => self.apply_changes(index, page),
             Response::Read(page) => {
                 self.progress.newest = self.progress.newest.max(page.version.unwrap_or_default());
@@ -312,6 +322,8 @@ impl ChangeStream {
                     self.enter(Phase::Verify, |it| it.complete < it.surveyed)
                 }
                 Phase::Open | Phase::CloseStart | Phase::Verify => self.phase = Phase::Opened,
+                Phase::Scan if self.is_recheck_due => self.enter(Phase::Recheck, |_| true),
+                Phase::Recheck => (self.phase, self.is_recheck_due) = (Phase::Scan, false),
                 Phase::Scan if !self.scan.is_done() => self.due.push_back(0),
                 Phase::Scan => {
                     self.progress.scan = None;

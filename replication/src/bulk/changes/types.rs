@@ -76,8 +76,8 @@ pub struct StreamPage {
 pub enum GapCause {
     /// A tablet does not have the history after the position.
     #[error(
-        "some changes are no longer retained, because they exceeded the retained time or size, the \
-         stream was turned off, or the cluster was recovered"
+        "some changes are no longer retained, because they exceeded --keep-changes or \
+         --changes-size, the stream was turned off, or the cluster was recovered"
     )]
     NotRetained,
     /// The position is that of another keyspace with the same name.

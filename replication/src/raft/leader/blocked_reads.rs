@@ -9,8 +9,8 @@ use super::outcome::Outcome;
 use super::view::ReplicaView;
 use crate::raft::commit::Vote;
 use crate::raft::io::{Call, Io};
+use crate::raft::layout::Slot;
 use crate::raft::reads;
-use crate::raft::resident::Slot;
 use crate::request::{ReadTarget, Request, Response, StreamBounds, Version};
 
 /// How long a read withholds votes. The transactions that it awaits may depend on them.

@@ -192,17 +192,11 @@ impl Leadership {
         if may_propose {
             self.proposer.keep_up(io, consensus, &mut serving.upkeep);
         }
-        while let Some(call) = serving.upkeep.release(index) {
-            self.reads.submit(call);
-        }
-        // A read must see all changes up to its version, or a watch from it would miss some.
-        if !self.blocked.is_empty() && replica.visible == replica.applied {
-            self.proposer.outcomes.extend(self.blocked.advance(io, replica));
-        }
-        while let Some(outcome) = self.proposer.outcomes.pop_front() {
-            if let Some(outcome) = self.blocked.admit(io.now_us(), outcome) {
-                serving.transactions.on_outcome(io, outcome);
-            }
+        if serving.upkeep.has_logged()
+            || !self.blocked.is_empty()
+            || !self.proposer.outcomes.is_empty()
+        {
+            self.resume_waiting(io, replica);
         }
         if !self.reads.is_idle() {
             while replica.visible == replica.applied
@@ -214,6 +208,24 @@ impl Leadership {
         }
         if may_propose {
             self.proposer.advance(io, consensus);
+        }
+    }
+
+    /// Continues the requests for bounds, the blocked reads and the transactions across tablets.
+    #[inline(never)]
+    fn resume_waiting(&mut self, io: &mut Io<'_, '_>, replica: ReplicaView<'_>) {
+        let Some(serving) = &mut self.serving else { return };
+        while let Some(call) = serving.upkeep.release(replica.visible.position.index) {
+            self.reads.submit(call);
+        }
+        // A read must see all changes up to its version, or a watch from it would miss some.
+        if !self.blocked.is_empty() && replica.visible == replica.applied {
+            self.proposer.outcomes.extend(self.blocked.advance(io, replica));
+        }
+        while let Some(outcome) = self.proposer.outcomes.pop_front() {
+            if let Some(outcome) = self.blocked.admit(io.now_us(), outcome) {
+                serving.transactions.on_outcome(io, outcome);
+            }
         }
     }
 
@@ -345,7 +357,11 @@ impl Leadership {
                 serving.transactions.tick(io, &mut self.proposer);
             }
             if is_idle_check {
-                serving.upkeep.schedule();
+                serving.upkeep.schedule(self.steward.lacks_room(
+                    io,
+                    consensus.id(),
+                    replica.config,
+                ));
             }
         }
         self.purge_expired(io);

@@ -17,10 +17,9 @@ use crate::raft::batch::{BatchBuilder, Effect};
 use crate::raft::consensus::Consensus;
 use crate::raft::evaluate::{Inputs, Writes, evaluate, value_bytes};
 use crate::raft::io::{Call, Input, Io};
-use crate::raft::layout::{Applied, receipt_key};
+use crate::raft::layout::{Applied, Slot, receipt_key};
 use crate::raft::message::Reply;
 use crate::raft::reads;
-use crate::raft::resident::Slot;
 use crate::request::{
     RESULT_BYTES_MAX, Response, TRANSACTION_BYTES_MAX, Transaction, TransactionResult, Verdict,
     VersionedValue,

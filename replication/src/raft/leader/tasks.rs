@@ -10,7 +10,7 @@ use crate::raft::commit::{
 };
 use crate::raft::evaluate::{Writes, evaluate_with, value_bytes};
 use crate::raft::io::Io;
-use crate::raft::resident::Slot;
+use crate::raft::layout::Slot;
 use crate::request::{
     DistributedTransaction, RESULT_BYTES_MAX, Request, TRANSACTION_BYTES_MAX, TransactionResult,
     Verdict, Version,

@@ -8,10 +8,15 @@ use crate::raft::batch::Effect;
 use crate::raft::consensus::Consensus;
 use crate::raft::history::History;
 use crate::raft::io::{Call, Io};
-use crate::raft::resident::{Resident, Slot};
+use crate::raft::layout::Slot;
+use crate::raft::resident::Resident;
 use crate::raft::stream::Stream;
 use crate::request::{BoundsRequest, Request, RequestError, Response, Version};
 use std::collections::VecDeque;
+
+/// A hold can retain this many times a tablet's equal share of the free disk space. That space
+/// shrinks as the tablets grow, so at least 1/5 of it stays free.
+const HOLD_SHARE_COUNT: u64 = 4;
 
 #[derive(Debug)]
 pub(super) struct Upkeep {
@@ -24,6 +29,8 @@ pub(super) struct Upkeep {
     /// The next run is due in another epoch, or at this size of new changes.
     epoch: Epoch,
     due_bytes: u64,
+    /// No majority of the group had disk space when the next run was scheduled.
+    lacks_room: bool,
     /// The requests for bounds that wait for the next run, and then for the entry with an index.
     requests: Vec<Call>,
     logged: VecDeque<(u64, Call)>,
@@ -38,6 +45,7 @@ impl Upkeep {
             started_us,
             epoch: Epoch(0),
             due_bytes: 0,
+            lacks_room: false,
             requests: Vec::new(),
             logged: VecDeque::new(),
         }
@@ -45,11 +53,11 @@ impl Upkeep {
 
     pub(super) fn submit(&mut self, call: Call) {
         self.requests.push(call);
-        self.schedule();
+        self.due_bytes = 0;
     }
 
-    pub(super) fn schedule(&mut self) {
-        self.due_bytes = 0;
+    pub(super) fn schedule(&mut self, lacks_room: bool) {
+        (self.due_bytes, self.lacks_room) = (0, lacks_room);
     }
 
     #[inline]
@@ -142,10 +150,10 @@ impl Upkeep {
         let count = u64::from(keyspace.settings().tablets.count());
         let share = |it: ChangeRetention| ChangeRetention { bytes_max: it.bytes_max / count, ..it };
         self.stream.configure(keyspace.change_retention().map(share), io.cx.cluster.epoch());
-        if io.shared.disk.is_full() {
-            self.stream.release_holds();
-        }
         self.count_changes(io, tail);
+        let is_full = io.shared.disk.is_full() || std::mem::take(&mut self.lacks_room);
+        let free_bytes = if is_full { 0 } else { io.cx.shared.free_bytes() };
+        self.stream.limit_holds(free_bytes / (count / HOLD_SHARE_COUNT).max(1), now_ms);
         if let Some(position) = self.stream.trim(tail.version, now_ms) {
             io.shared.builder.push(Effect::Trim { position });
         }
@@ -153,8 +161,12 @@ impl Upkeep {
         tail.keeps_old_values = self.stream.has_old_values();
     }
 
-    /// Removes and returns a request whose effects are among the entries up to `index`.
     #[inline]
+    pub(super) fn has_logged(&self) -> bool {
+        !self.logged.is_empty()
+    }
+
+    /// Removes and returns a request whose effects are among the entries up to `index`.
     pub(super) fn release(&mut self, index: u64) -> Option<Call> {
         self.logged.front().filter(|(needed, _)| *needed <= index)?;
         self.logged.pop_front().map(|(_, call)| call)

@@ -6,8 +6,7 @@ use crate::quorum::offline::{NodeStore, ReadError};
 use crate::raft::batch::{Batch, Effect};
 use crate::raft::commit::Address;
 use crate::raft::consensus::{Entry, Position};
-use crate::raft::layout::{self, Applied, StoredGroup, decode_record};
-use crate::raft::resident::Slot;
+use crate::raft::layout::{self, Applied, Slot, StoredGroup, decode_record};
 use crate::request::{Version, VersionedValue};
 use crate::storage::{Key, Span};
 use bytes::Bytes;
@@ -93,7 +92,7 @@ impl<'a> StoredReplica<'a> {
             applied_version: applied.version,
             version: applied.version,
             unapplied: Writes::new(),
-            has_transacted: resident.contains_key(&Slot::HAS_TRANSACTED),
+            has_transacted: resident.contains_key(&Slot::TRANSACTED_UNTIL),
             resident,
         };
         read_log(

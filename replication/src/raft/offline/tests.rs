@@ -10,8 +10,8 @@ use crate::quorum::offline::NodeStore;
 use crate::raft::batch::{Batch, BatchBuilder, Effect};
 use crate::raft::commit::{Access, Address, AttemptId, Commit, Decision, Intent};
 use crate::raft::consensus::{Entry, Position};
-use crate::raft::layout::{self, Applied, ReplicaState, StoredGroup};
-use crate::raft::resident::Slot;
+use crate::raft::layout::{self, Applied, ReplicaState, Slot, StoredGroup};
+use crate::raft::resident::Resident;
 use crate::request::{Version, VersionedValue};
 use crate::storage::Key;
 use crate::version::{Conflict, OperationId};
@@ -88,7 +88,8 @@ fn store(db: &Db, id: KeyspaceId, (steps, truncated_count): (&[Step], usize)) {
             let written = match effect {
                 Effect::Put { key, record } => records.put(&key, &record),
                 Effect::Set { slot, item } => {
-                    state.put(&layout::slot_key(TABLET, Slot::HAS_TRANSACTED), b"").unwrap();
+                    let until = Resident::default().note_transaction(version).unwrap();
+                    state.put(&layout::slot_key(TABLET, Slot::TRANSACTED_UNTIL), &until).unwrap();
                     state.put(&layout::slot_key(TABLET, slot), &item)
                 }
                 Effect::Clear { slot } => state.delete(&layout::slot_key(TABLET, slot)),
@@ -169,6 +170,8 @@ fn truncated_logs_are_accepted_if_they_cannot_hide_a_cut() {
     assert_eq!(restore([(&[Overwrite(30)], 1), (&[], 0)], UNKNOWN), Some([30, 0]));
     let idle = [(&[Decide, Forget, Overwrite(30)][..], 3), (&[Prepare(10), Resolve][..], 2)];
     assert_eq!([UNKNOWN, LONG_AFTER].map(|it| restore(idle, it)), [None, Some([30, 20])]);
+    let busy = [(&[Decide, Forget, Overwrite(LONG_AFTER)][..], 3), idle[1]];
+    assert_eq!(restore(busy, LONG_AFTER), Some([LONG_AFTER, 20]));
     let open = [(&[Overwrite(30)][..], 1), (&[Prepare(10)][..], 1)];
     assert_eq!([LONG_AFTER, STOPPED].map(|it| restore(open, it)), [None, Some([30, 0])]);
 }

@@ -11,8 +11,7 @@ use crate::base::ids::{KeyspaceId, TabletId};
 use crate::cluster::Cluster;
 use crate::raft::batch::Effect;
 use crate::raft::commit::{Address, AttemptId, Commit, Decision, Intent};
-use crate::raft::layout::{decode_record, put_record_head};
-use crate::raft::resident::Slot;
+use crate::raft::layout::{Slot, decode_record, put_record_head};
 use crate::request::Version;
 use std::collections::{BTreeMap, BTreeSet};
 use xxhash_rust::xxh3::xxh3_128;
@@ -114,7 +113,11 @@ impl Comparison {
         for (_, item) in replica.resident.range(Slot::DECISIONS..) {
             self.repair(&replica.decode(item)?);
         }
-        let (mut intents, mut hidden_until) = (BTreeMap::<Slot, Intent>::new(), log_start);
+        let mut hidden_until = match replica.resident.get(&Slot::TRANSACTED_UNTIL) {
+            Some(item) => log_start.min(replica.decode(item)?),
+            None => Version(0),
+        };
+        let mut intents = BTreeMap::<Slot, Intent>::new();
         replica.for_each_batch(|batch| {
             // The writes of a part directly precede the deletion of its intent.
             let mut last_write = None;

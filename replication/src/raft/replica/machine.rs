@@ -4,10 +4,10 @@ use super::watch::Watchers;
 use crate::raft::batch::{Batch, Effect};
 use crate::raft::io::Io;
 use crate::raft::layout::{
-    Applied, changes_key, changes_span, expiry_key, expiry_of, receipt_key, receipts_before,
+    Applied, Slot, changes_key, changes_span, expiry_key, expiry_of, receipt_key, receipts_before,
     slot_key,
 };
-use crate::raft::resident::{Resident, Slot};
+use crate::raft::resident::Resident;
 use crate::raft::writer::Writer;
 use crate::request::Version;
 use crate::storage::Change;
@@ -56,15 +56,13 @@ pub(super) fn apply(
                 if slot == Slot::HISTORY {
                     watchers.note_break();
                 }
-                if slot >= Slot::INTENTS && !std::mem::replace(&mut resident.has_transacted, true) {
-                    let key = io.key(&slot_key(tablet, Slot::HAS_TRANSACTED));
-                    writer.push(Change::Put(state, key, Bytes::new()));
-                }
+                note_transaction(io, writer, resident, (slot, batch.version));
                 Change::Put(state, io.key(&slot_key(tablet, slot)), item)
             }
             Effect::Clear { slot } => {
                 resident.clear(slot);
                 resident.cleared_version = batch.version;
+                note_transaction(io, writer, resident, (slot, batch.version));
                 Change::Delete(state, io.key(&slot_key(tablet, slot)))
             }
             Effect::Retain => {
@@ -77,5 +75,20 @@ pub(super) fn apply(
             Effect::Place { .. } | Effect::Old { .. } => continue,
         };
         writer.push(change);
+    }
+}
+
+#[inline(never)]
+fn note_transaction(
+    io: &mut Io<'_, '_>,
+    writer: &mut Writer,
+    resident: &mut Resident,
+    (slot, version): (Slot, Version),
+) {
+    if slot >= Slot::INTENTS
+        && let Some(item) = resident.note_transaction(version)
+    {
+        let key = io.key(&slot_key(io.tablet, Slot::TRANSACTED_UNTIL));
+        writer.push(Change::Put(io.state(), key, item));
     }
 }

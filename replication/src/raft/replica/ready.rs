@@ -95,6 +95,7 @@ impl Replica {
     }
 
     /// Returns whether the entry has a [`Batch::proof`], or `None` if it is malformed.
+    #[inline(always)]
     fn apply_entry(
         &mut self,
         io: &mut Io<'_, '_>,

@@ -11,6 +11,7 @@ use crate::service::convert::request::invalid_argument;
 use crate::service::convert::response::{Access, from_raft_error, new_error, reject_overloaded};
 use futures_util::{StreamExt, stream};
 use std::sync::Arc;
+use std::time::Duration;
 use tonic::Code;
 use treering_replication::base::token::Token;
 use treering_replication::bulk::StreamChange;
@@ -18,7 +19,7 @@ use treering_replication::request::{
     BoundsRequest, Request, RequestError, Response, StreamBounds, Version,
 };
 
-/// A client may close a version that is this far ahead of the cluster time.
+/// A call waits for a version that is at most this far ahead of the cluster time.
 const AHEAD_MS_MAX: u64 = 5000;
 /// The number of tablets whose versions are requested at once.
 const SURVEY_DEPTH: usize = 16;
@@ -106,7 +107,10 @@ impl ChangeReader {
     pub(super) async fn check_version(&self, version: Version) -> Result<(), Error> {
         let KvService { driver, clock, names, .. } = &self.service;
         let now_ms = driver.cluster_time_ms().unwrap_or_else(|| clock.now().wall_us / 1000);
-        if version.0 / 1000 <= now_ms + AHEAD_MS_MAX {
+        let ahead_ms = (version.0 / 1000).saturating_sub(now_ms);
+        if ahead_ms <= AHEAD_MS_MAX {
+            // Versions that ran ahead of the time could recur in a later history of the tablet.
+            tokio::time::sleep(Duration::from_millis(ahead_ms)).await;
             return Ok(());
         }
         let state = names.state();

@@ -39,6 +39,8 @@ const TASK_COUNT: usize = 64;
 /// Each response has a cursor for all tablets, so smaller responses are at least this far apart.
 const RESPONSE_BYTES: usize = 64 << 10;
 const RESPONSE_INTERVAL: Duration = Duration::from_millis(5);
+/// A scan fails this soon after the changes since its start are deleted.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(30);
 /// How often, and at which interval, a node looks for a stream that may just have been turned on.
 const METADATA_CHECK_COUNT: u32 = 10;
 const METADATA_INTERVAL: Duration = Duration::from_millis(50);
@@ -115,7 +117,12 @@ impl ChangeSender {
         let (clock, memory) = (self.reader.service.clock, &outbox.response_memory);
         let (mut tasks, mut unsent, mut sent_at) =
             (JoinSet::new(), memory.reserve(0), clock.elapsed());
+        let mut checked_at = sent_at;
         while !self.stream.is_done() {
+            if sent_at >= checked_at + RECHECK_INTERVAL {
+                checked_at = sent_at;
+                self.stream.recheck();
+            }
             let depth = if memory.allows_read_ahead() { READ_DEPTH } else { 1 };
             while let Some((id, request)) = self.stream.next_request(depth) {
                 let reader = Arc::clone(&self.reader);

@@ -173,11 +173,13 @@ impl Watcher {
     }
 }
 
+/// Copies the bytes, because an unsent response would otherwise pin whole log entries.
 fn to_proto_change(FeedChange { change, position, .. }: FeedChange) -> Change {
     let KeyChange { key, version, value, expires } = change;
     let (_, sort) = key.parts().unwrap_or_default();
+    let value = value.as_deref().map(Bytes::copy_from_slice);
     let value = value.map(|value| to_proto_value(VersionedValue { value, version, expires }));
-    Change { sort: key.stored().slice_ref(sort), value, version: position.0 }
+    Change { sort: Bytes::copy_from_slice(sort), value, version: position.0 }
 }
 
 fn gap_status(Version(oldest): Version) -> Status {

@@ -8,8 +8,8 @@ use crate::raft::commit::{Access, Address, AttemptId, Body, Commit, Decision, Pe
 use crate::raft::evaluate::{accesses, value_bytes};
 use crate::raft::full_disk::adds_data;
 use crate::raft::io::{Call, Io, request_bytes};
+use crate::raft::layout::Slot;
 use crate::raft::leader::tasks::{Decide, Task, distributed};
-use crate::raft::resident::Slot;
 use crate::request::{AbortCause, Request, Response, TransactionResult, Verdict};
 use crate::storage::bounded_read::READ_BYTES_MAX;
 use crate::storage::token_of;

@@ -6,8 +6,9 @@ use crate::base::budget::Charge;
 use crate::base::planted::{Bug, planted};
 use crate::raft::commit::{Access, AttemptId, Body, Commit, Intent, Peer, Vote};
 use crate::raft::io::Io;
+use crate::raft::layout::Slot;
 use crate::raft::leader::tasks::{Prepare, Resolve, Task};
-use crate::raft::resident::{FreeSlots, Resident, Slot};
+use crate::raft::resident::{FreeSlots, Resident};
 use crate::request::Version;
 use std::collections::BTreeMap;
 
