@@ -8,6 +8,7 @@ use tonic::{Code, Status};
 use treering_client::proto::change_admin_client::ChangeAdminClient;
 use treering_client::proto::{
     ChangeRetention, CreateKeyspaceRequest, CreateKeyspaceWithChangesRequest, KeepChangesRequest,
+    StatusRequest,
 };
 
 /// The settings of a change stream other than its duration.
@@ -68,7 +69,21 @@ pub(super) async fn create_keyspace(
     target.call(Effect::Change, request, send).await.map(drop)
 }
 
-pub(super) async fn keep(target: &Target, request: KeepChangesRequest) -> Result<()> {
+/// Sends `request`, with the current values of the settings that it leaves unset.
+pub(super) async fn keep(
+    target: &Target,
+    mut request: KeepChangesRequest,
+    stops_old_values: bool,
+) -> Result<()> {
+    if let Some(retention) = &mut request.retention {
+        let status = target.status(StatusRequest::default()).await?;
+        let keyspace = status.keyspaces.iter().find(|it| it.name == request.name);
+        let current = keyspace.and_then(|it| it.change_retention).unwrap_or_default();
+        retention.old_values |= current.old_values && !stops_old_values;
+        if retention.bytes_max == 0 {
+            retention.bytes_max = current.bytes_max;
+        }
+    }
     let send = async |channel, request| {
         ChangeAdminClient::new(channel).keep_changes(request).await.map_err(explain_unimplemented)
     };

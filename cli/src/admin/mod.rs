@@ -147,10 +147,10 @@ pub(crate) enum KeyspaceCommand {
         #[command(flatten)]
         retention: RetentionOptions,
     },
-    /// Turn the change stream of a raft keyspace on or off, or replace its settings
+    /// Turn the change stream of a raft keyspace on or off, or change its settings
     ///
     /// Once the command has turned it on, all later writes are retained for `treering changes`.
-    /// Omitted options return to their defaults. "off" deletes the retained changes.
+    /// Omitted options keep their current values. "off" deletes the changes and the settings.
     KeepChanges {
         #[command(flatten)]
         target: Target,
@@ -161,6 +161,9 @@ pub(crate) enum KeyspaceCommand {
         keep_changes: u32,
         #[command(flatten)]
         retention: RetentionOptions,
+        /// Stop keeping the previous value with each change
+        #[arg(long, conflicts_with = "old_values")]
+        no_old_values: bool,
     },
     /// Drop a keyspace and delete all its data
     Drop {
@@ -299,9 +302,16 @@ impl KeyspaceCommand {
                 }
                 call!(target, create_keyspace, request);
             }
-            KeyspaceCommand::KeepChanges { target, name, keep_changes, retention } => {
+            KeyspaceCommand::KeepChanges {
+                target,
+                name,
+                keep_changes,
+                retention,
+                no_old_values,
+            } => {
                 let retention = retention.with_duration(keep_changes)?;
-                changes::keep(&target, KeepChangesRequest { name, retention }).await?;
+                changes::keep(&target, KeepChangesRequest { name, retention }, no_old_values)
+                    .await?;
             }
             KeyspaceCommand::Drop { target, name } => {
                 call!(target, drop_keyspace, DropKeyspaceRequest { name });

@@ -99,17 +99,33 @@ impl<'a> Copier<'a> {
         &mut self,
         files: impl Iterator<Item = (&'f Definition, &'f DataFile)>,
     ) -> Result<()> {
+        self.copy_until(files, &|| false).await
+    }
+
+    /// Like [`Copier::copy`], but each scan fails at its next page once `is_cancelled` is true.
+    pub(super) async fn copy_until<'f>(
+        &mut self,
+        files: impl Iterator<Item = (&'f Definition, &'f DataFile)>,
+        is_cancelled: &dyn Fn() -> bool,
+    ) -> Result<()> {
         let has_failed = Cell::new(false);
         let pending = files.filter(|(_, file)| !has_failed.get() && !self.is_finished(file));
         let copies = stream::iter(pending).map(async |(definition, file)| {
-            self.copy_file(definition, file).await.inspect_err(|_| has_failed.set(true))
+            self.copy_file(definition, file, is_cancelled)
+                .await
+                .inspect_err(|_| has_failed.set(true))
         });
         let results: Vec<_> = copies.buffer_unordered(PARALLEL_FILE_COUNT).collect().await;
         self.finished.extend(results.iter().flatten().copied());
         results.into_iter().try_for_each(|result| result.map(drop))
     }
 
-    async fn copy_file(&self, definition: &Definition, file: &DataFile) -> Result<(u32, Summary)> {
+    async fn copy_file(
+        &self,
+        definition: &Definition,
+        file: &DataFile,
+        is_cancelled: &dyn Fn() -> bool,
+    ) -> Result<(u32, Summary)> {
         let status = self.status.keyspaces.iter().find(|it| it.name == definition.name);
         let path = self.directory.join(file.name());
         let mut writer = run_blocking(move || DataWriter::create(&path)).await?;
@@ -117,7 +133,8 @@ impl<'a> Copier<'a> {
             let replicas = status.and_then(|keyspace| keyspace.tablets.get(tablet as usize));
             let replicas = Destination::Prefer(replicas.map_or(&[], |it| &it.members));
             let destination = file.node.map_or(replicas, Destination::Only);
-            writer = self.copy_tablet(definition, tablet, destination, writer).await?;
+            writer =
+                self.copy_tablet(definition, tablet, destination, writer, is_cancelled).await?;
             self.progress.inc(1);
         }
         Ok((file.number, run_blocking(|| writer.finish()).await?))
@@ -130,12 +147,16 @@ impl<'a> Copier<'a> {
         tablet: u32,
         destination: Destination<'_>,
         mut writer: DataWriter,
+        is_cancelled: &dyn Fn() -> bool,
     ) -> Result<DataWriter> {
         let (keyspace, options) = (definition.name.clone(), strict_quorum());
         let scan = ScanRequest { keyspace, tablet: Some(tablet), options, ..Default::default() };
         let mut pages = Pages::new(self.connection.failover(&definition.name, destination), scan);
         let explain = |error| destination.explain(&definition.name, error);
         while let Some(page) = pages.next().await.map_err(explain)? {
+            if is_cancelled() {
+                return Err(Exit::Failed.with_message("the scan was cancelled"));
+            }
             let (entries, count) = (page.entries, definition.tablets as usize);
             if entries.iter().any(|it| tablet_of(token_of(&it.key), count) != tablet as usize) {
                 return Err(Exit::Failed.with_message(format!(

@@ -2,10 +2,11 @@
 
 use super::manifest::Hold;
 use super::merge::Merger;
-use crate::base::exit::CommandError;
+use crate::base::exit::{CommandError, Exit};
 use crate::base::system::run_blocking;
 use crate::connection::cluster::{Connection, Destination};
 use futures_util::future::join_all;
+use std::cell::OnceCell;
 use std::convert::Infallible;
 use std::time::Duration;
 use tonic::Status;
@@ -90,14 +91,25 @@ impl Hold {
         Ok(())
     }
 
-    /// Renews the hold until the future is dropped.
-    pub(super) async fn keep_renewing(&self, connection: &Connection<'_>) -> Infallible {
+    /// Renews the hold once. If an error persists, [`Hold::acquire`] reports it.
+    pub(super) async fn renew(&self, connection: &Connection<'_>) {
+        let requests = self.cursors.keys().map(|it| self.request(it, Some(HOLD_MS)));
+        join_all(requests.map(|it| send(connection, it))).await;
+    }
+
+    /// Renews the hold until the future is dropped. Stores the cause of the first gap in `gap`.
+    pub(super) async fn keep_renewing(
+        &self,
+        connection: &Connection<'_>,
+        gap: &OnceCell<String>,
+    ) -> Infallible {
         let renewals = self.cursors.keys().map(async |keyspace| {
             loop {
                 tokio::time::sleep(RENEWAL_INTERVAL).await;
-                // If an error matters, reading the changes reports a gap.
+                // Other errors matter only if the hold expires, which causes a gap.
                 let renewed = send(connection, self.request(keyspace, Some(HOLD_MS))).await;
-                if matches!(renewed, Err(HoldError::Gap(_))) {
+                if let Err(HoldError::Gap(cause)) = renewed {
+                    gap.get_or_init(|| cause);
                     return;
                 }
             }
@@ -140,7 +152,9 @@ impl Hold {
             }
             Destination::ANY.explain(name, error).into()
         };
+        let mut is_complete = false;
         while let Some(page) = pages.next().await.map_err(explain)? {
+            is_complete |= page.is_consistent;
             let changes = page.changes.into_iter().map(|Change { key, sort, value, .. }| Entry {
                 key,
                 sort,
@@ -148,6 +162,11 @@ impl Hold {
                 ..Entry::default()
             });
             merger = run_blocking(|| merger.extend(changes).map(|()| merger)).await?;
+        }
+        if !is_complete {
+            let message =
+                format!("the changes of keyspace {name:?} ended before version {version}");
+            return Err(Exit::Unavailable.with_message(message).into());
         }
         Ok(merger)
     }

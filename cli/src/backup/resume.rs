@@ -1,10 +1,11 @@
 //! Decides whether an interrupted cluster backup can continue, and which of its files are finished.
 
 use super::data_file;
-use super::manifest::{Definition, KeyspaceFiles, Manifest, Summaries};
+use super::manifest::{Definition, KeyspaceFiles, Manifest, Snapshot, Summaries};
 use crate::base::exit::{CommandError, Exit, Result};
 use crate::base::system::run_blocking;
 use crate::connection::cluster::Connection;
+use std::cell::OnceCell;
 use std::path::Path;
 use treering_client::proto::StatusResponse;
 
@@ -47,8 +48,7 @@ pub(super) async fn finished_files(
         ));
     }
     check_not_recreated(directory, plan, status)?;
-    let mut finished = Summaries::new();
-    for KeyspaceFiles { definition, files, .. } in &plan.keyspaces {
+    for KeyspaceFiles { definition, .. } in &plan.keyspaces {
         let name = &definition.name;
         let Some(current) = status.keyspaces.iter().find(|it| it.name == *name) else {
             return Err(refuse(directory, &format!("keyspace {name:?} was dropped")));
@@ -56,14 +56,28 @@ pub(super) async fn finished_files(
         if plan.epoch != status.epoch && definition.id.and(current.id).is_none() {
             return Err(refuse(directory, &format!("keyspace {name:?} may have been recreated")));
         }
-        for file in files {
-            let path = directory.join(file.name());
-            // A missing or corrupt file is written again.
-            let read = run_blocking(move || data_file::read(&path, None, &mut |_| Ok(()))).await;
-            finished.extend(read.ok().map(|summary| (file.number, summary)));
-        }
     }
-    Ok(finished)
+    let verifying = verify_files(directory, plan);
+    let Some(Snapshot::Held(hold)) = &plan.snapshot else { return Ok(verifying.await) };
+    // Reading the files can take longer than the hold lasts.
+    hold.renew(connection).await;
+    // A gap is permanent, so the snapshot finds it again when it acquires the hold.
+    let gap = OnceCell::new();
+    tokio::select! {
+        finished = verifying => Ok(finished),
+        never = hold.keep_renewing(connection, &gap) => match never {},
+    }
+}
+
+async fn verify_files(directory: &Path, plan: &Manifest) -> Summaries {
+    let mut finished = Summaries::new();
+    for (_, file) in plan.files() {
+        let path = directory.join(file.name());
+        // A missing or corrupt file is written again.
+        let read = run_blocking(move || data_file::read(&path, None, &mut |_| Ok(()))).await;
+        finished.extend(read.ok().map(|summary| (file.number, summary)));
+    }
+    finished
 }
 
 /// Removes the unfinished files of `local` keyspaces whose node is down or was removed.

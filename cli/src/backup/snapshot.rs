@@ -19,6 +19,7 @@ use super::{dropped, sync_directory, versions};
 use crate::base::exit::{CommandError, Exit, Result};
 use crate::base::output;
 use crate::base::system::{operation_id, run_blocking};
+use std::cell::OnceCell;
 use std::collections::BTreeMap;
 
 /// How often a run returns to the tablets that have changed, or to keyspaces that are new.
@@ -136,9 +137,10 @@ impl RaftBackup<'_, '_> {
                 }
             }
             self.save(Snapshot::Held(hold.clone()))?;
+            let gap = OnceCell::new();
             tokio::select! {
-                merged = self.scan_and_merge(&hold) => merged?,
-                never = hold.keep_renewing(connection) => match never {},
+                merged = self.scan_and_merge(&hold, &gap) => merged?,
+                never = hold.keep_renewing(connection, &gap) => match never {},
             }
             if !self.add_new_keyspaces().await? {
                 return Ok(());
@@ -147,9 +149,14 @@ impl RaftBackup<'_, '_> {
         Err(impossible("new ones keep being created").into())
     }
 
-    async fn scan_and_merge(&mut self, hold: &Hold) -> HoldResult {
+    /// Stops scanning once a renewal has set `gap`.
+    async fn scan_and_merge(&mut self, hold: &Hold, gap: &OnceCell<String>) -> HoldResult {
         let connection = self.copier.connection;
-        self.copier.copy(self.plan.raft_files()).await?;
+        let copied = self.copier.copy_until(self.plan.raft_files(), &|| gap.get().is_some()).await;
+        if let Some(cause) = gap.get() {
+            return Err(HoldError::Gap(cause.clone()));
+        }
+        copied?;
         self.copier.show_activity("merging changes");
         let version = hold.latest_version(connection).await?;
         for keyspace in self.plan.raft_keyspaces() {

@@ -36,7 +36,10 @@ impl TableOptions {
     /// Returns a value of `entry` as an object on one line, with the keys that were asked for.
     fn object_of(&self, entry: &Entry, value: &[u8]) -> std::result::Result<String, String> {
         let not_object = |cause: &dyn std::fmt::Display| {
-            format!("its value is not a JSON object ({cause}); omit the table options")
+            format!(
+                "its value is not a JSON object ({cause}); omit the table options, or use `import \
+                 --table` to store whole rows as objects"
+            )
         };
         let text = std::str::from_utf8(value).map_err(|error| not_object(&error))?.trim_ascii();
         let body = text.strip_prefix('{').ok_or_else(|| not_object(&"expected `{`"))?;

@@ -38,15 +38,15 @@ impl ConditionOptions {
     }
 }
 
-/// Applies `action` to an entry if it is in the `expected` state.
+/// Applies `action` to an entry unless it differs from an `expected` state.
 pub(super) async fn write_if(
     common: &KvOptions,
     (key, sort): (Bytes, Bytes),
-    expected: Expected,
+    expected: Option<Expected>,
     action: Action,
 ) -> Result<()> {
-    let conditions =
-        vec![Condition { sort: sort.clone(), expected: Some(expected), ..Condition::default() }];
+    let condition = |it| Condition { sort: sort.clone(), expected: Some(it), ..<_>::default() };
+    let conditions = Vec::from_iter(expected.map(condition));
     let steps = vec![Step { sort, action: Some(action), ..Step::default() }];
     commit(common, key, conditions, steps, 0).await.map(drop)
 }

@@ -45,10 +45,13 @@ impl Json {
 }
 
 impl Object {
+    pub(super) fn has(&self, name: &str) -> bool {
+        self.0.iter().any(|it| it.0 == name)
+    }
+
     /// Returns the only one of `names` that is a member.
     pub(super) fn one_of<'a>(&self, names: &[&'a str]) -> Result<&'a str> {
-        let is_member = |name: &&str| self.0.iter().any(|it| it.0 == *name);
-        let present: Vec<&str> = names.iter().copied().filter(is_member).collect();
+        let present: Vec<&str> = names.iter().copied().filter(|name| self.has(name)).collect();
         match present[..] {
             [name] => Ok(name),
             [] => Err(mistake(format!("one of {} is required", list(names)))),

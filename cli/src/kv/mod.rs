@@ -109,6 +109,9 @@ pub(crate) enum KvCommand {
         /// Time to live in seconds, at least 0.001 [default: no expiry]
         #[arg(long, value_name = "SECONDS")]
         ttl: Option<f64>,
+        /// In a raft keyspace, keep the expiry time of an existing value
+        #[arg(long, conflicts_with = "context")]
+        keep_ttl: bool,
         /// Causal context printed by `get --json`. Replaces only the values that were read, and
         /// keeps concurrent writes as siblings [default: replace the current values]
         #[arg(long, value_name = "HEX", value_parser = from_hex, conflicts_with = "condition")]
@@ -185,12 +188,15 @@ impl KvCommand {
             KvCommand::Get { common, key, sort, raw, min_version } => {
                 get(&common, (key, sort), raw, min_version.unwrap_or(0)).await
             }
-            KvCommand::Put { common, key, value, sort, ttl, context, condition } => {
+            KvCommand::Put { common, key, value, sort, ttl, keep_ttl, context, condition } => {
                 let (key, sort) =
                     (common.decode_key("key", key)?, common.decode_key("sort", sort)?);
                 let (ttl_ms, value) = (parse_ttl_ms(ttl)?, common.decode_value(value)?);
-                if let Some(expected) = condition.decode(&common)? {
-                    let action = Action::Put(step::Put { value, ttl_ms });
+                let expected = condition.decode(&common)?;
+                if expected.is_some() || keep_ttl {
+                    let put = step::Put { value, ttl_ms };
+                    let action =
+                        if keep_ttl { Action::PutKeepingTtl(put) } else { Action::Put(put) };
                     return conditional::write_if(&common, (key, sort), expected, action).await;
                 }
                 let put = PutRequest {
@@ -210,7 +216,7 @@ impl KvCommand {
             KvCommand::Delete { common, key, sort, context, condition } => {
                 let (key, sort) =
                     (common.decode_key("key", key)?, common.decode_key("sort", sort)?);
-                if let Some(expected) = condition.decode(&common)? {
+                if let expected @ Some(_) = condition.decode(&common)? {
                     let action = Action::Delete(step::Delete {});
                     return conditional::write_if(&common, (key, sort), expected, action).await;
                 }

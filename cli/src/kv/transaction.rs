@@ -5,8 +5,10 @@ use super::transact::commit;
 use super::{INPUT_BYTES_MAX, KvOptions, read_input, ttl_to_ms};
 use crate::base::exit::{CommandError, Result};
 use crate::base::output;
+use crate::base::text::escape;
 use bytes::Bytes;
 use serde_json::Value;
+use std::collections::BTreeSet;
 use std::ffi::OsString;
 use treering_client::proto::condition::{Expected, Range};
 use treering_client::proto::step::{self, Action};
@@ -25,8 +27,9 @@ use treering_client::proto::{Condition, Step};
 /// increment may have a "ttl" in seconds. With "keep_ttl":true, a put keeps the expiry time of an
 /// existing value. A touch only sets the "ttl", which may be "never".
 ///
-/// The results of gets and increments are printed. The exit code is 8 if a condition does not hold.
-/// Conflicts with other transactions are retried for about 10 s, and then the exit code is 5.
+/// The results of gets and increments are printed, after "KEYSPACE: " if the transaction spans
+/// keyspaces. The exit code is 8 if a condition does not hold. Conflicts with other transactions
+/// are retried for about 10 s, and then the exit code is 5.
 #[derive(clap::Args, Debug)]
 pub(crate) struct Transaction {
     #[command(flatten)]
@@ -50,6 +53,12 @@ impl Transaction {
         let common = &self.common;
         let key = common.decode_key("key", self.key.clone().unwrap_or_default())?;
         let (conditions, steps) = self.parse(&read_input()?).map_err(invalid)?;
+        let keyspace = |name: &str| {
+            escape(if name.is_empty() { common.keyspace.as_str() } else { name }).to_string()
+        };
+        let names = conditions.iter().map(|it| keyspace(&it.keyspace));
+        let names: BTreeSet<_> =
+            names.chain(steps.iter().map(|it| keyspace(&it.keyspace))).collect();
         let min_version = self.min_version.unwrap_or(0);
         let response = commit(common, key.clone(), conditions, steps.clone(), min_version).await?;
         if common.target.json {
@@ -57,6 +66,8 @@ impl Transaction {
         }
         let lines = steps.iter().zip(&response.results).filter_map(|(step, result)| {
             let key = common.display_key(if key.is_empty() { &step.key } else { &key }, &step.sort);
+            let key =
+                if names.len() > 1 { format!("{}: {key}", keyspace(&step.keyspace)) } else { key };
             match (&result.value, &step.action) {
                 (Some(_), Some(Action::Touch(_))) => None,
                 (Some(it), _) => {
@@ -122,6 +133,11 @@ impl Transaction {
 
     /// Decodes a step. The member that names its action holds the sort key.
     fn decode_step(&self, input: Json) -> Result<Step> {
+        if matches!(&input, Json::Object(it) if it.has("sort")) {
+            return Err(mistake(
+                r#"a step has no "sort": its action names the sort key, as in {"get":"SORT"}"#,
+            ));
+        }
         let verbs = ["get", "put", "delete", "increment", "touch"];
         let others = ["key", "keyspace", "value", "by", "ttl", "keep_ttl"];
         let mut input = input.into_object(&[&verbs[..], &others].concat())?;

@@ -107,6 +107,7 @@ fn json_rows_and_values_are_stored_as_written() {
     assert!(tables.run("export --key-column z").unwrap_err().contains("is not its key"));
     tables.run("put a/b text").unwrap();
     let error = tables.run("export out.csv --table").unwrap_err();
+    assert!(error.contains("`import --table`"), "{error}");
     assert!(error.contains(r"`a\/b` does not fit a table: its value is not a JSON"), "{error}");
     assert!(!tables.directory.path().join("out.csv").exists());
 }

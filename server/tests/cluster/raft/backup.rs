@@ -156,10 +156,9 @@ fn cluster_backups_under_load_keep_the_total() {
     };
     assert!((0..20).any(|_| total(&["--no-snapshot"]) != 0), "no scan has divided a transfer");
     assert_eq!([total(&[]), total(&[])], [0, 0]);
-    assert!(!open_changes(&node, None), "the hold was not released");
     assert_has_retention(&target, &directory);
 
-    // Other holds have the effect of a full disk.
+    // Other holds have the effect of a full disk. All 16 fit only if the backups released theirs.
     assert!((1..=16).all(|id| open_changes(&node, Some(Hold { id, ttl_ms: 3_600_000 }))));
     let load = start_load(&node);
     let mut attempts = (0..20).map(|_| new_path(&directory));
@@ -215,6 +214,9 @@ fn node_backups_keep_the_total_or_are_refused() {
         node.cli_ok(&["backup", &path]);
         path
     };
+    let both = nodes.each_ref().map(|node| node.client_address.as_str()).join(",");
+    let refused = run(&["backup", &new_path(&directory), "--node", &both]);
+    assert!(String::from_utf8(refused.stderr).unwrap().contains("pass --cluster"));
     let [early, other] = nodes.each_ref().map(copy);
     assert_eq!(restored_total(&target, &[&early, &other]), 0);
     assert_has_retention(&target, &directory);

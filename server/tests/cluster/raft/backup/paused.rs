@@ -1,12 +1,13 @@
 //! Changes of the cluster while a backup is in the middle of its scans.
 
 use super::{
-    BANK, back_up, balances, create, new_path, open_bank, open_changes, read_manifest,
-    restored_total, start_empty, start_load, transfer_all,
+    BANK, back_up, balances, create, interrupt_backup, new_path, open_bank, open_changes,
+    read_manifest, restored_total, start_empty, start_load, transfer_all,
 };
 use crate::node::{NodeProcess, wait_until};
 use std::fs;
 use std::io::read_to_string;
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
@@ -17,13 +18,26 @@ fn list(directory: &str) -> impl Iterator<Item = PathBuf> {
     fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path())
 }
 
-/// A backup that is blocked in the creation of one file, whose name belongs to a FIFO.
+fn hold_id(path: &str) -> u64 {
+    read_manifest(&format!("{path}.partial/PLAN"))["snapshot"]["held"]["id"].as_u64().unwrap()
+}
+
+/// A backup that is blocked on one file, whose name belongs to a FIFO.
 struct PausedBackup {
     process: Child,
     fifo: String,
 }
 
 impl PausedBackup {
+    fn spawn(node: &NodeProcess, path: &str, fifo: String) -> PausedBackup {
+        assert!(Command::new("mkfifo").arg(&fifo).status().unwrap().success());
+
+        let mut command = node.program();
+        command.args(["backup", "--cluster", path, "--node", &node.client_address]);
+        let process = command.stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
+        PausedBackup { process, fifo }
+    }
+
     /// Returns once all files but the one with `number` are scanned.
     fn start(node: &NodeProcess, path: &str, number: u32) -> PausedBackup {
         // The command accepts an existing directory only if it has a manifest.
@@ -33,13 +47,7 @@ impl PausedBackup {
         let files = || list(&partial).filter(|it| it.extension().is_some_and(|it| it == "zst"));
         let count = files().count();
         files().for_each(|file| fs::remove_file(file).unwrap());
-        let fifo = format!("{partial}/{number:06}.tmp");
-        assert!(Command::new("mkfifo").arg(&fifo).status().unwrap().success());
-
-        let mut command = node.program();
-        command.args(["backup", "--cluster", path, "--node", &node.client_address]);
-        let process = command.stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
-        let backup = PausedBackup { process, fifo };
+        let backup = PausedBackup::spawn(node, path, format!("{partial}/{number:06}.tmp"));
         wait_until("the other files are scanned", || {
             node.cli_ok(&["keyspace", "list"]);
             files().count() == count - 1
@@ -48,7 +56,11 @@ impl PausedBackup {
     }
 
     /// Lets the backup succeed, and returns its warnings.
-    fn finish(mut self) -> String {
+    fn finish(self) -> String {
+        self.finish_with(0)
+    }
+
+    fn finish_with(mut self, exit_code: i32) -> String {
         let id = self.process.id().to_string();
         let signal =
             |it: &str| assert!(Command::new("kill").args([it, &id]).status().unwrap().success());
@@ -61,7 +73,7 @@ impl PausedBackup {
         fs::remove_file(&self.fifo).unwrap();
         signal("-CONT");
         let stderr = read_to_string(self.process.stderr.take().unwrap()).unwrap();
-        assert!(self.process.wait().unwrap().success(), "{stderr}");
+        assert_eq!(self.process.wait().unwrap().code(), Some(exit_code), "{stderr}");
         stderr
     }
 }
@@ -114,8 +126,7 @@ fn slow_backup_renews_its_hold_and_survives_the_loss_of_a_node() {
     let backup = PausedBackup::start(&first, &path, 16);
 
     // Without a renewal, the shortened hold expires during the pause.
-    let plan = read_manifest(&format!("{path}.partial/PLAN"));
-    let id = plan["snapshot"]["held"]["id"].as_u64().unwrap();
+    let id = hold_id(&path);
     assert!(open_changes(&first, Some(Hold { id, ttl_ms: SHORT_HOLD_MS })));
     first.kill();
     std::thread::sleep(Duration::from_millis(u64::from(SHORT_HOLD_MS) + 5000));
@@ -123,5 +134,46 @@ fn slow_backup_renews_its_hold_and_survives_the_loss_of_a_node() {
     let warnings = backup.finish();
     drop((loads, late_load));
     assert!(!warnings.contains("scanned again"), "{warnings}");
+    assert_eq!(restored_total(&start_empty(), &[&path]), 0);
+}
+
+#[test]
+fn resumed_backup_renews_its_hold_before_it_verifies_files() {
+    let (node, directory) = (start_empty(), TempDir::new().unwrap());
+    open_bank(&node);
+    let path = interrupt_backup(&node, &directory);
+    // A renewal is visible, because it takes the last of the 16 holds again.
+    let hold = |id, ttl_ms| open_changes(&node, Some(Hold { id, ttl_ms }));
+    assert!((1..16).all(|id| hold(id, 3_600_000)) && hold(hold_id(&path), 0));
+    let file = format!("{path}.partial/000001.zst");
+    fs::remove_file(&file).unwrap();
+    let backup = PausedBackup::spawn(&node, &path, file);
+    let mut writer = None;
+    wait_until("the backup reads the file", || {
+        let mut options = fs::File::options();
+        writer = options.write(true).custom_flags(libc::O_NONBLOCK).open(&backup.fifo).ok();
+        writer.is_some()
+    });
+    assert!(!hold(16, 3_600_000), "the hold was not renewed");
+}
+
+#[test]
+#[ignore = "outlasts the renewal of a hold, which takes a minute"]
+fn gap_in_a_renewal_stops_the_scan() {
+    let (node, directory) = (start_empty(), TempDir::new().unwrap());
+    open_bank(&node);
+    let path = new_path(&directory);
+    let backup = PausedBackup::start(&node, &path, 16);
+    assert!(open_changes(&node, Some(Hold { id: hold_id(&path), ttl_ms: 0 })));
+    transfer_all(&node, BANK);
+    // The second attempt fails to discard this file, which preserves those of the first.
+    let obstacle = format!("{path}.partial/000001.zst");
+    fs::remove_file(&obstacle).unwrap();
+    fs::create_dir(&obstacle).unwrap();
+    std::thread::sleep(Duration::from_secs(75));
+    assert!(backup.finish_with(4).contains("scanned again"));
+    assert!(!fs::exists(format!("{path}.partial/000016.zst")).unwrap());
+    fs::remove_dir(&obstacle).unwrap();
+    back_up(&node, &path, &[]);
     assert_eq!(restored_total(&start_empty(), &[&path]), 0);
 }

@@ -45,7 +45,14 @@ fn stock_moves_only_while_there_is_enough() {
     node.cli_ok(&words("keyspace create orders --engine raft --tablets 1"));
     let order = r#"{"if": [{"keyspace": "orders", "key": "o", "at_most": 0}], "then": [
         {"key": "o", "get": ""}, {"keyspace": "orders", "key": "o", "put": "", "value": "x"}]}"#;
-    expect(&node, "transaction", order, 0, "o has no value\n");
+    expect(&node, "transaction", order, 0, "ledger: o has no value\n");
+    let read = |name| {
+        json!({"then": [{"key": "stock:a", "get": ""},
+            {"keyspace": name, "key": "o", "get": ""}]})
+        .to_string()
+    };
+    expect(&node, "transaction", &read("orders"), 0, "ledger: stock:a = 2\norders: o = x\n");
+    expect(&node, "transaction", &read("ledger"), 0, "stock:a = 2\no has no value\n");
     expect(&node, "transaction", order, 8, r#""o" of keyspace "orders" has a value that is not"#);
 }
 
@@ -62,6 +69,8 @@ fn value_and_ttl_change_independently() {
     let touch = r#"{"then":[{"key":"session","touch":"","ttl":9000}]}"#;
     expect(&node, "transaction", touch, 0, "session has no value\n");
     let first = apply(json!({"put": "", "value": "a", "ttl": 1000, "keep_ttl": true})).1.unwrap();
+    node.cli_ok(&words("put session z --keep-ttl -k ledger"));
+    node.cli_ok(&words("put session y --keep-ttl --ttl 5 --if-value z -k ledger"));
     let kept = apply(json!({"put": "", "value": "b", "ttl": 5, "keep_ttl": true}));
     assert_eq!(kept, (json!("b"), Some(first)));
     let (value, extended) = apply(json!({"touch": "", "ttl": 3000}));
@@ -89,6 +98,7 @@ fn invalid_input_is_rejected_before_it_is_sent() {
         (r#"{"if":[{"at_least":1.5}]}"#, r#""at_least" must be an integer"#),
         (r#"{"if":[{"at_least":1,"exists":true}]}"#, r#"only one of "exists" and "at_least""#),
         (r#"{"if":[{"at_most":1,"value":"1"}]}"#, r#"only one of "value" and "at_most""#),
+        (r#"{"then":[{"get":"","sort":"a"}]}"#, "its action names the sort key"),
         (r#"{"then":[{"touch":""}]}"#, r#""touch" requires a "ttl""#),
         (r#"{"then":[{"touch":"","ttl":0}]}"#, r#""ttl" must be at least 0.001"#),
         (r#"{"then":[{"touch":"","ttl":"1h"}]}"#, r#"seconds or "never""#),

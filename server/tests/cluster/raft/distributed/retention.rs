@@ -48,7 +48,9 @@ fn stream_starts_with_the_next_write_and_survives_a_restart() {
     }
 
     node.cli_ok(&words("keyspace keep-changes ledger 30m"));
-    assert_eq!(settings(&node), json!([1_800_000, false, 16_u64 << 30]));
+    assert_eq!(settings(&node), json!([1_800_000, true, 1 << 20]));
+    node.cli_ok(&words("keyspace keep-changes ledger 30m --no-old-values --changes-size 2MiB"));
+    assert_eq!(settings(&node), json!([1_800_000, false, 2 << 20]));
     node.cli_ok(&words("keyspace keep-changes ledger off"));
     assert_eq!(stream(&node), Value::Null);
     node.cli_err(&words("changes -k ledger"));
@@ -71,6 +73,7 @@ fn invalid_settings_change_nothing() {
         ("keep-changes default 1h", "requires the raft engine"),
         ("keep-changes default 0s", "above 0"),
         ("keep-changes default off --old-values", "cannot be used"),
+        ("keep-changes default 1h --old-values --no-old-values", "cannot be used"),
         ("keep-changes missing 1h", "does not exist"),
     ] {
         let error = node.cli_err(&words(&format!("keyspace {line}")));
