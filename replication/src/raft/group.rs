@@ -315,7 +315,28 @@ impl Group {
             {
                 load_resident(io, opening, response);
             }
-            (Purpose::Load | Purpose::LoadResident | Purpose::LoadReceipts, _) => {
+            // A scan reads a block of every table, even one with only applied or deleted entries.
+            // A lookup skips those tables, and the log has no gaps.
+            (Purpose::Load, Role::Loading(Some(opening)))
+                if response == Err(StoreError::Corruption) =>
+            {
+                let key = io.key(&layout::log_key(io.tablet, opening.next_index()));
+                let keys = std::iter::once(key).collect();
+                io.store(Purpose::LoadEntry, StoreRequest::read(io.state(), keys));
+            }
+            (Purpose::LoadEntry, Role::Loading(Some(opening))) if response.is_ok() => {
+                let Ok(StoreResponse::Values(values)) = response else {
+                    unreachable!("a read returns values")
+                };
+                let key = io.key(&layout::log_key(io.tablet, opening.next_index()));
+                let entries = Vec::from_iter(values[0].clone().map(|entry| (key, entry)));
+                let page = StoreResponse::Page { is_last: entries.is_empty(), entries };
+                self.stored(io, Purpose::Load, Ok(page));
+            }
+            (
+                Purpose::Load | Purpose::LoadEntry | Purpose::LoadResident | Purpose::LoadReceipts,
+                _,
+            ) => {
                 self.role = match response {
                     Ok(response) => self.on_loaded(io, response).unwrap_or(Role::Unusable),
                     Err(StoreError::Corruption) => Role::Unusable,

@@ -111,6 +111,8 @@ pub(super) enum Purpose {
     Load,
     LoadResident,
     LoadReceipts,
+    /// Its next log entry, if the scan of the log has met a corrupt block.
+    LoadEntry,
     /// Checks whether a full disk has room again. It belongs to no tablet.
     DiskProbe,
     /// A client's read, of the data at this version.

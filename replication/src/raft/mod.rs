@@ -176,7 +176,10 @@ impl Raft {
             return self.shared.disk.on_probe(cx.now.steady_us, is_full);
         }
         let (is_load, mut is_loaded) = (
-            matches!(purpose, Purpose::Load | Purpose::LoadReceipts | Purpose::LoadResident),
+            matches!(
+                purpose,
+                Purpose::Load | Purpose::LoadEntry | Purpose::LoadReceipts | Purpose::LoadResident
+            ),
             false,
         );
         self.notify(cx, tablet, |group, io| {

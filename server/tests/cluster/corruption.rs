@@ -197,6 +197,12 @@ fn corrupt_retained_changes_are_repaired_in_place() {
 
 #[test]
 #[ignore = "long"]
+fn corrupt_end_of_an_applied_log_is_repaired_in_place() {
+    assert_old_raft_state_is_repaired(|last_entry, _| last_entry);
+}
+
+#[test]
+#[ignore = "long"]
 fn corrupt_identity_metadata_and_own_state_heal() {
     let mut nodes = start(3);
     let load = Load::start(&nodes);
