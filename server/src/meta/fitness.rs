@@ -10,6 +10,8 @@ use treering_replication::base::ids::NodeId;
 pub(super) struct Fitness {
     /// A disk operation does not return.
     pub(super) is_stalled: AtomicBool,
+    /// A write to the log waits for disk space.
+    pub(super) lacks_space: AtomicBool,
     /// This node cannot exchange messages with a majority of the voters.
     pub(super) is_isolated: AtomicBool,
     pub(super) is_stopping: AtomicBool,
@@ -24,7 +26,9 @@ impl Fitness {
     /// Returns whether this node could not commit changes as the leader, or not receive them. It
     /// then sends no Raft RPCs, whose heartbeats would keep the others from replacing it.
     pub(super) fn is_suspended(&self) -> bool {
-        self.is_stalled.load(Relaxed) || self.is_isolated.load(Relaxed)
+        self.is_stalled.load(Relaxed)
+            || self.lacks_space.load(Relaxed)
+            || self.is_isolated.load(Relaxed)
     }
 
     pub(super) fn may_campaign(&self) -> bool {

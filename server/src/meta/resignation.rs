@@ -22,10 +22,16 @@ impl Meta {
         [&self.disk_retry.writes, &self.fence().marks.saves]
     }
 
-    /// Sets whether this node's disk has stalled. Never blocks.
-    pub(crate) fn set_stalled(&self, is_stalled: bool) {
+    /// Sets whether this node's disk has stalled, and samples [`Meta::lacks_space`]. Never blocks.
+    pub(crate) fn report_disk(&self, is_stalled: bool) {
         self.peers.fitness.is_stalled.store(is_stalled, Relaxed);
+        self.peers.fitness.lacks_space.store(self.lacks_space(), Relaxed);
         self.update_candidacy();
+    }
+
+    /// Returns whether the log cannot advance, because even the reserve of the disk is used up.
+    pub(crate) fn lacks_space(&self) -> bool {
+        self.disk_retry.is_blocked()
     }
 
     pub(crate) fn is_stalled(&self) -> bool {

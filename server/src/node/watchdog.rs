@@ -65,6 +65,7 @@ impl Watchdog {
     /// Returns whether other nodes and clients should avoid this node.
     pub(crate) fn is_impaired(&self) -> bool {
         self.has_stalled.load(Relaxed)
+            || self.meta.lacks_space()
             || self.meta.is_stopping()
             || self.meta.observations().slowness.is_some()
     }
@@ -97,7 +98,7 @@ impl Watchdog {
                 if is_stalled { RECOVERY_INTERVAL_COUNT } else { recovery_count.saturating_sub(1) };
             self.has_stalled.store(recovery_count > 0, Relaxed);
             // This precedes the log line, which may be written to the same disk.
-            self.meta.set_stalled(is_stalled);
+            self.meta.report_disk(is_stalled);
             match (std::mem::replace(&mut was_stalled, is_stalled), is_stalled) {
                 (false, true) => tracing::error!(
                     "the disk has stalled: a write has not finished for {} s, so this node gives \
