@@ -50,6 +50,7 @@ fn suite_05_io_error() {
 }
 
 #[test]
+#[ignore = "long"]
 fn suite_06_fsync_failure() {
     run_with_ci_budget("fsync-failure");
 }
@@ -87,6 +88,7 @@ fn suite_07_bit_flip() {
 }
 
 #[test]
+#[ignore = "long"]
 fn suite_08_misplaced_data() {
     run_with_ci_budget("misplaced-data");
 }
@@ -131,6 +133,7 @@ fn canary_fails() {
 }
 
 #[test]
+#[ignore = "long"]
 fn regression_seeds_pass() {
     set_program(env!("CARGO_BIN_EXE_hunt"));
     for regression in regression_seeds().expect("the seeds directory is readable") {

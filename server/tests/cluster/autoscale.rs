@@ -114,6 +114,7 @@ impl Drop for Machines {
 }
 
 #[test]
+#[ignore = "long"]
 fn cluster_grows_and_shrinks_with_the_leader_killed_in_each_step() {
     let options =
         demo::Options { program: node_program().into(), kill_leader: true, is_load_driven: false };

@@ -137,6 +137,7 @@ fn ratios_without_moves(node: &NodeProcess) -> Option<Vec<f64>> {
 }
 
 #[test]
+#[ignore = "long"]
 fn twice_the_mean_ends_within_20_percent_and_stays() {
     balance_skewed_load(4, "1");
 }

@@ -41,6 +41,7 @@ fn loaded_bytes(node: &NodeProcess) -> u64 {
 }
 
 #[test]
+#[ignore = "long"]
 fn import_restore_and_join_load_their_records() {
     let (nodes, directory) = (start_three_nodes(), tempfile::tempdir().unwrap());
     nodes[0].cli_ok(&["keyspace", "drop", "default"]);

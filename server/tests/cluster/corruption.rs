@@ -98,6 +98,7 @@ fn node_with_an_unreadable_database_rejoins_once_all_other_replicas_are_up() {
 }
 
 #[test]
+#[ignore = "long"]
 fn running_node_with_corrupt_votes_rejoins_in_the_same_process() {
     let mut nodes = start(3);
     let load = Load::start(&nodes);

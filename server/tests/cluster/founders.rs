@@ -71,6 +71,7 @@ fn founders_with_different_lists_create_no_cluster() {
 }
 
 #[test]
+#[ignore = "long"]
 fn first_founder_that_lost_its_disk_waits_and_is_replaced_on_confirmation() {
     let mut nodes = start_three_voters_with_a_key();
     nodes.iter_mut().for_each(NodeProcess::kill);

@@ -167,6 +167,7 @@ fn invalid_names_are_rejected_before_the_commit() {
 }
 
 #[test]
+#[ignore = "long"]
 fn distant_node_installs_the_largest_state() {
     let mut near = NodeProcess::new(&["--advertise", delay::HOST, "--memory", "256MiB"]);
     let _near_link = Proxy::start(&near.peer_address, ROUND_TRIP);

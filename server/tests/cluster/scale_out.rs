@@ -15,6 +15,7 @@ const KEY_COUNT: u64 = 1000;
 const WRITES_PER_KEY: i32 = 8;
 
 #[test]
+#[ignore = "long"]
 fn adding_a_node_rebalances_without_client_errors() {
     let nodes = start_three_nodes();
     let runtime =

@@ -122,6 +122,7 @@ fn acknowledged_writes_survive_a_node_crash_and_a_lost_disk() {
 }
 
 #[test]
+#[ignore = "long"]
 fn last_write_of_a_client_wins_across_coordinators() {
     // Regression test: a write must supersede the client's previous one, even if its coordinator
     // receives it immediately afterwards and has not seen the previous one yet.

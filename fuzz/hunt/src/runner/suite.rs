@@ -28,7 +28,7 @@ pub struct Suite {
     pub guarantee: &'static str,
     /// The unit in which the suite counts its checks, such as disk images or kills.
     pub unit: &'static str,
-    /// The number of cases that `cargo test` runs.
+    /// The number of cases that the test `budget` runs.
     pub ci_cases: u64,
     /// The number of units to check when the command line gives no limit.
     pub nightly_units: u64,
