@@ -68,6 +68,10 @@ pub fn escape_json(json: &str) -> String {
 }
 
 fn replace_unprintable(text: &str, replacement: impl Fn(char) -> String) -> String {
+    // Without an early exit, this test of large values is vectorized.
+    if text.bytes().fold(true, |is_plain, byte| is_plain & matches!(byte, b' '..=b'~')) {
+        return text.to_owned();
+    }
     let mut replaced = String::with_capacity(text.len());
     for character in text.chars() {
         match is_unprintable(character) {

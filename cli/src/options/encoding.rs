@@ -36,6 +36,13 @@ pub(crate) enum Encoding {
     Hex,
 }
 
+/// Like [`hex::encode`], which is slow for large values because it appends characters.
+fn to_hex(bytes: &[u8]) -> String {
+    let mut digits = vec![0; 2 * bytes.len()];
+    hex::encode_to_slice(bytes, &mut digits).expect("the length is exact");
+    String::from_utf8(digits).expect("the digits are ASCII")
+}
+
 impl Encoding {
     /// Decodes the argument or input called `name`.
     pub(crate) fn decode(self, name: &str, input: Vec<u8>) -> Result<Bytes> {
@@ -50,7 +57,7 @@ impl Encoding {
     pub(crate) fn display(self, bytes: &[u8]) -> String {
         match self {
             Encoding::Text => escape(bytes).to_string(),
-            Encoding::Hex => hex::encode(bytes),
+            Encoding::Hex => to_hex(bytes),
         }
     }
 
@@ -66,7 +73,7 @@ impl Encoding {
     pub(crate) fn raw(self, bytes: &Bytes) -> Bytes {
         match self {
             Encoding::Text => bytes.clone(),
-            Encoding::Hex => hex::encode(bytes).into(),
+            Encoding::Hex => to_hex(bytes).into(),
         }
     }
 
@@ -74,7 +81,7 @@ impl Encoding {
     pub(crate) fn json_field(self, name: &str, bytes: &[u8]) -> (String, serde_json::Value) {
         match (self, std::str::from_utf8(bytes)) {
             (Encoding::Text, Ok(text)) => (name.to_owned(), text.into()),
-            _ => (format!("{name}_hex"), hex::encode(bytes).into()),
+            _ => (format!("{name}_hex"), to_hex(bytes).into()),
         }
     }
 }
