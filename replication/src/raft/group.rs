@@ -293,9 +293,9 @@ impl Group {
         self.writer.on_synced(io, write, error);
     }
 
-    /// Handles the result of a read.
-    #[inline]
-    pub(super) fn stored(
+    /// Handles the result of a read that loads the group.
+    #[cold]
+    pub(super) fn on_load_read(
         &mut self,
         io: &mut Io<'_, '_>,
         purpose: Purpose,
@@ -331,12 +331,9 @@ impl Group {
                 let key = io.key(&layout::log_key(io.tablet, opening.next_index()));
                 let entries = Vec::from_iter(values[0].clone().map(|entry| (key, entry)));
                 let page = StoreResponse::Page { is_last: entries.is_empty(), entries };
-                self.stored(io, Purpose::Load, Ok(page));
+                self.on_load_read(io, Purpose::Load, Ok(page));
             }
-            (
-                Purpose::Load | Purpose::LoadEntry | Purpose::LoadResident | Purpose::LoadReceipts,
-                _,
-            ) => {
+            _ => {
                 self.role = match response {
                     Ok(response) => self.on_loaded(io, response).unwrap_or(Role::Unusable),
                     Err(StoreError::Corruption) => Role::Unusable,
@@ -344,6 +341,18 @@ impl Group {
                 };
                 self.follow_placement(io);
             }
+        }
+    }
+
+    /// Handles the result of any other read.
+    #[inline]
+    pub(super) fn stored(
+        &mut self,
+        io: &mut Io<'_, '_>,
+        purpose: Purpose,
+        response: Result<StoreResponse, StoreError>,
+    ) {
+        match (purpose, &mut self.role) {
             (Purpose::Read(call, version), role) => {
                 match response.and_then(|it| reads::finish(io, &call.request, version, it)) {
                     Ok(response) => io.respond(call, response),
@@ -389,9 +398,18 @@ impl Group {
     /// Does all work that the last event has made possible. It must follow every other call.
     #[inline]
     pub(super) fn advance(&mut self, io: &mut Io<'_, '_>) {
-        if let Role::Replica(replica) = &mut self.role {
-            replica.advance(io, &mut self.writer);
+        while self.step(io) {}
+    }
+
+    /// Inside the loop, the compiler would compute the addresses of all parts on every call.
+    #[inline(never)]
+    fn step(&mut self, io: &mut Io<'_, '_>) -> bool {
+        if let Role::Replica(replica) = &mut self.role
+            && replica.step(io, &mut self.writer)
+        {
+            return true;
         }
         self.writer.start(io);
+        false
     }
 }

@@ -158,7 +158,7 @@ fn take_tablet(bytes: &mut &[u8]) -> Option<TabletId> {
 }
 
 /// Returns `None` if the message is malformed.
-#[inline]
+#[inline(always)]
 pub(super) fn decode(bytes: &Bytes) -> Option<(TabletId, Incoming)> {
     let mut rest = &bytes[..];
     let tablet = take_tablet(&mut rest)?;

@@ -175,16 +175,16 @@ impl Raft {
             let is_full = response == Err(StoreError::NoSpace);
             return self.shared.disk.on_probe(cx.now.steady_us, is_full);
         }
-        let (is_load, mut is_loaded) = (
-            matches!(
-                purpose,
-                Purpose::Load | Purpose::LoadEntry | Purpose::LoadReceipts | Purpose::LoadResident
-            ),
-            false,
-        );
+        if !matches!(
+            purpose,
+            Purpose::Load | Purpose::LoadEntry | Purpose::LoadReceipts | Purpose::LoadResident
+        ) {
+            return self.notify(cx, tablet, |group, io| group.stored(io, purpose, response));
+        }
+        let mut is_loaded = false;
         self.notify(cx, tablet, |group, io| {
-            group.stored(io, purpose, response);
-            is_loaded = is_load && group.is_loaded();
+            group.on_load_read(io, purpose, response);
+            is_loaded = group.is_loaded();
         });
         if is_loaded {
             self.load_counts.1 += 1;

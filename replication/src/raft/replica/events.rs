@@ -476,28 +476,26 @@ impl Replica {
         }
     }
 
-    /// Does all work that the last event has made possible.
-    pub(crate) fn advance(&mut self, io: &mut Io<'_, '_>, writer: &mut Writer) {
-        loop {
-            while let Some(end) = writer.release_end() {
-                self.consensus.on_durable(end);
+    /// Does work that the last event has made possible. Returns whether there may be more.
+    #[inline]
+    pub(crate) fn step(&mut self, io: &mut Io<'_, '_>, writer: &mut Writer) -> bool {
+        while let Some(end) = writer.release_end() {
+            self.consensus.on_durable(end);
+        }
+        while let Some(message) = writer.release_message() {
+            self.send(io, message);
+        }
+        self.update_leadership(io, writer);
+        if let Some(leadership) = &mut self.leadership {
+            leadership.advance(io, &mut self.consensus, view!(self), writer.is_busy());
+            if leadership.has_expiry_backlog() {
+                leadership.purge_expired(io);
             }
-            while let Some(message) = writer.release_message() {
-                self.send(io, message);
+            if io.placement().phase() != Phase::Settled {
+                leadership.change_members(io, &mut self.consensus, view!(self));
             }
-            self.update_leadership(io, writer);
-            if let Some(leadership) = &mut self.leadership {
-                leadership.advance(io, &mut self.consensus, view!(self), writer.is_busy());
-                if leadership.has_expiry_backlog() {
-                    leadership.purge_expired(io);
-                }
-                if io.placement().phase() != Phase::Settled {
-                    leadership.change_members(io, &mut self.consensus, view!(self));
-                }
-            }
-            if writer.is_busy() {
-                break;
-            }
+        }
+        if !writer.is_busy() {
             if self.catch_up.has_page_requests() {
                 let leader = self.leadership.as_ref().filter(|_| !self.is_corrupt);
                 self.catch_up.serve_pages(io, &self.consensus, (&self.state, self.applied), leader);
@@ -505,10 +503,10 @@ impl Replica {
             if self.backfill.is_some() {
                 self.advance_backfill(io, writer);
             }
-            if !self.consensus.has_ready() {
-                break;
+            if self.consensus.has_ready() {
+                self.handle_ready(io, writer);
+                return true;
             }
-            self.handle_ready(io, writer);
         }
         self.catch_up.fetch_entries(io, &self.consensus);
         if self.download.is_some() || self.missed_start.is_some() || self.snapshot_start().is_some()
@@ -518,6 +516,7 @@ impl Replica {
         if io.placement().phase() == Phase::Copying {
             self.report_copied(io);
         }
+        false
     }
 
     #[inline]

@@ -59,6 +59,7 @@ impl Replica {
         }
     }
 
+    #[inline(always)]
     fn apply(&mut self, io: &mut Io<'_, '_>, writer: &mut Writer, indexes: Range<u64>) {
         let generation = self.applied.generation;
         let mut is_provable = self.applied.position.index >= self.state.consistent_index;
