@@ -108,7 +108,8 @@ def render(results: Results) -> str:
     recorded = {title: it for setup, title in SECTIONS.items() if (it := lines_of(results, setup))}
     for title, lines in recorded.items():
         sections += [f"## {title}", comparison(lines)]
-    sections += raft_figures(results)
+    if figures := raft_figures(results):
+        sections += ["## Raft failover and idle cost", *figures]
     return "\n\n".join([*sections, METHOD, data_sets(recorded)]) + "\n"
 
 
