@@ -30,7 +30,7 @@ use porcupine_rs::Model;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// A stored value and its version, which is not known after an anonymous write.
+/// A stored value and its version, which after an anonymous write is unknown until it is read.
 type Stored = (Value, Option<Version>);
 
 #[derive(Clone, Debug, Default, Eq, Hash, PartialEq)]
@@ -52,6 +52,15 @@ impl State {
         }
     }
 
+    /// Adopts the versions of entries that the state contains, so that conditions can name them.
+    fn learn_versions(&mut self, entries: &[(Key, Option<Entry>)]) {
+        for (key, entry) in entries {
+            if let Some((stored, entry)) = self.entries.get_mut(key).zip(*entry) {
+                stored.1.get_or_insert(entry.version);
+            }
+        }
+    }
+
     fn satisfies(&self, conditions: &[(Key, Expectation)]) -> bool {
         conditions.iter().all(|(key, it)| holds(*it, self.entries.get(key).copied()))
     }
@@ -60,7 +69,10 @@ impl State {
     fn run(&mut self, steps: &[Step], version: Option<Version>, results: &[Option<Entry>]) -> bool {
         steps.iter().enumerate().all(|(index, step)| {
             let result = self.execute(*step, version).zip(results.get(index));
-            result.is_none_or(|(key, entry)| self.contains(key, *entry))
+            result.is_none_or(|(key, entry)| {
+                self.learn_versions(&[(key, *entry)]);
+                self.contains(key, *entry)
+            })
         })
     }
 
@@ -146,7 +158,10 @@ impl Model for Partition {
         }
         let (mut next, mut is_legal) = (state.clone(), true);
         match action {
-            Action::Read(read) => *next.read_counts.entry(read.newest).or_default() += 1,
+            Action::Read(read) => {
+                next.learn_versions(&read.entries);
+                *next.read_counts.entry(read.newest).or_default() += 1;
+            }
             Action::Write { request, version, results, .. } => {
                 next.read_counts.remove(&state.version);
                 next.version = *version;

@@ -135,6 +135,7 @@ pub(super) fn check(operations: &[Operation]) -> Verdict {
     while let Some(mut prefix) = stack.pop() {
         while let Some(index) = search.matching_read(&prefix) {
             prefix.has_run[index] = true;
+            prefix.state.learn_versions(&search.transactions[index].entries);
         }
         let required = search.pending(&prefix).filter(|it| it.1.kind != Kind::Anonymous);
         let required: Vec<Id> = required.map(|it| it.1.id).collect();

@@ -109,6 +109,17 @@ fn unknown_delete_takes_effect_at_most_once() {
 }
 
 #[test]
+fn condition_can_name_the_version_of_an_unknown_increment() {
+    let increment = operation(0, &[Increment(A, 7)], Outcome::Unknown);
+    let requiring = |version| {
+        let write =
+            provided(Expectation::Version(version), committed(30, &[Put(B, Of(2))], &[None]));
+        anomaly(&[increment.clone(), read(20, &[(A, entry(Number(7), 3))]), write])
+    };
+    assert_eq!([3, 4].map(requiring), [None, REJECTED]);
+}
+
+#[test]
 fn transfer_is_applied_wholly_once_or_never() {
     let steps = [Increment(A, -7), Increment(B, 7), Put(Marker(0), Of(0))];
     let ends_with = |outcome, balances: [i64; 2], is_marked: bool| {
