@@ -8,7 +8,6 @@ use tonic::{Code, Status};
 use treering_client::proto::change_admin_client::ChangeAdminClient;
 use treering_client::proto::{
     ChangeRetention, CreateKeyspaceRequest, CreateKeyspaceWithChangesRequest, KeepChangesRequest,
-    StatusRequest,
 };
 
 /// The settings of a change stream other than its duration.
@@ -69,21 +68,20 @@ pub(super) async fn create_keyspace(
     target.call(Effect::Change, request, send).await.map(drop)
 }
 
-/// Sends `request`, with the current values of the settings that it leaves unset.
+/// Applies a result of [`RetentionOptions::with_duration`]. Its unset settings stay as they are.
 pub(super) async fn keep(
     target: &Target,
-    mut request: KeepChangesRequest,
+    name: String,
+    retention: Option<ChangeRetention>,
     stops_old_values: bool,
 ) -> Result<()> {
-    if let Some(retention) = &mut request.retention {
-        let status = target.status(StatusRequest::default()).await?;
-        let keyspace = status.keyspaces.iter().find(|it| it.name == request.name);
-        let current = keyspace.and_then(|it| it.change_retention).unwrap_or_default();
-        retention.old_values |= current.old_values && !stops_old_values;
-        if retention.bytes_max == 0 {
-            retention.bytes_max = current.bytes_max;
-        }
-    }
+    let ChangeRetention { keep_ms, bytes_max, old_values } = retention.unwrap_or_default();
+    let request = KeepChangesRequest {
+        name,
+        keep_ms,
+        bytes_max: (bytes_max > 0).then_some(bytes_max),
+        old_values: (old_values || stops_old_values).then_some(old_values),
+    };
     let send = async |channel, request| {
         ChangeAdminClient::new(channel).keep_changes(request).await.map_err(explain_unimplemented)
     };

@@ -25,8 +25,8 @@ use nodes::NodeCommand;
 use serde_json::json;
 use std::time::Duration;
 use treering_client::proto::{
-    CheckpointRequest, CreateKeyspaceRequest, DropKeyspaceRequest, KeepChangesRequest,
-    SetFactorRequest, StatusRequest, StatusResponse,
+    CheckpointRequest, CreateKeyspaceRequest, DropKeyspaceRequest, SetFactorRequest, StatusRequest,
+    StatusResponse,
 };
 
 /// The polling interval of `compare --wait` and `node can-stop --wait`.
@@ -310,8 +310,7 @@ impl KeyspaceCommand {
                 no_old_values,
             } => {
                 let retention = retention.with_duration(keep_changes)?;
-                changes::keep(&target, KeepChangesRequest { name, retention }, no_old_values)
-                    .await?;
+                changes::keep(&target, name, retention, no_old_values).await?;
             }
             KeyspaceCommand::Drop { target, name } => {
                 call!(target, drop_keyspace, DropKeyspaceRequest { name });

@@ -35,8 +35,20 @@ pub enum FeatureCommand {
     ExtendRaft,
     /// Creates a keyspace, whose change stream starts with its first write.
     CreateKeyspace(Settings, Option<ChangeRetention>),
-    /// Starts or changes the change stream of a keyspace, or for `None` deletes it.
+    /// Replaces the settings of a keyspace's change stream, or for `None` deletes the stream.
     KeepChanges(KeyspaceId, Option<ChangeRetention>),
+    /// Starts or changes the change stream of a keyspace. A setting that is `None` keeps its
+    /// current value, or else gets its default.
+    AmendChanges {
+        /// The keyspace.
+        id: KeyspaceId,
+        /// See [`ChangeRetention::keep_ms`].
+        keep_ms: u64,
+        /// See [`ChangeRetention::bytes_max`].
+        bytes_max: Option<u64>,
+        /// See [`ChangeRetention::has_old_values`].
+        has_old_values: Option<bool>,
+    },
 }
 
 impl Keyspace {
@@ -85,6 +97,15 @@ impl Cluster {
             }
             FeatureCommand::KeepChanges(id, retention) => {
                 next.keyspace_mut(*id)?.keep_changes(*retention)?;
+            }
+            &FeatureCommand::AmendChanges { id, keep_ms, bytes_max, has_old_values } => {
+                let keyspace = next.keyspace_mut(id)?;
+                let current = keyspace.retention.unwrap_or(ChangeRetention::new(keep_ms));
+                keyspace.keep_changes(Some(ChangeRetention {
+                    keep_ms,
+                    bytes_max: bytes_max.unwrap_or(current.bytes_max),
+                    has_old_values: has_old_values.unwrap_or(current.has_old_values),
+                }))?;
             }
         }
         if next != *self {

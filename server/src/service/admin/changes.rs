@@ -105,16 +105,20 @@ impl ChangeAdmin for AdminService {
         request: Request<KeepChangesRequest>,
     ) -> Result<Response<KeepChangesResponse>, Status> {
         self.authorize(&request, Right::Admin)?;
-        let KeepChangesRequest { name, retention } = request.into_inner();
+        let KeepChangesRequest { name, keep_ms, bytes_max, old_values } = request.into_inner();
         let (id, settings) = self.find_keyspace(&name)?;
         require_raft(&settings)?;
-        let retention = retention.map(parse_retention).transpose()?;
-        let command = FeatureCommand::KeepChanges(id, retention);
-        let is_served = self.commit(self.meta.change_feature(command)).await?;
-        match retention {
-            Some(_) if is_served => confirm(&self.driver, id, settings.tablets).await?,
-            Some(_) => return Err(unconfirmed("this node")),
-            None => {}
+        if keep_ms > 0 {
+            let command =
+                FeatureCommand::AmendChanges { id, keep_ms, bytes_max, has_old_values: old_values };
+            if !self.commit(self.meta.change_feature(command)).await? {
+                return Err(unconfirmed("this node"));
+            }
+            confirm(&self.driver, id, settings.tablets).await?;
+        } else if bytes_max.is_some() || old_values.is_some() {
+            return Err(invalid_argument("a call that turns the stream off takes no settings"));
+        } else {
+            self.commit(self.meta.change_feature(FeatureCommand::KeepChanges(id, None))).await?;
         }
         Ok(Response::new(KeepChangesResponse {}))
     }

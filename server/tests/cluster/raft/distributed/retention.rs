@@ -51,6 +51,14 @@ fn stream_starts_with_the_next_write_and_survives_a_restart() {
     assert_eq!(settings(&node), json!([1_800_000, true, 1 << 20]));
     node.cli_ok(&words("keyspace keep-changes ledger 30m --no-old-values --changes-size 2MiB"));
     assert_eq!(settings(&node), json!([1_800_000, false, 2 << 20]));
+    std::thread::scope(|scope| {
+        for flag in ["--old-values", "--changes-size=3MiB"] {
+            let node = &node;
+            scope.spawn(move || node.cli_ok(&["keyspace", "keep-changes", "ledger", "30m", flag]));
+        }
+    });
+    node.cli_err(&words("keyspace keep-changes ledger off --no-old-values"));
+    assert_eq!(settings(&node), json!([1_800_000, true, 3 << 20]));
     node.cli_ok(&words("keyspace keep-changes ledger off"));
     assert_eq!(stream(&node), Value::Null);
     node.cli_err(&words("changes -k ledger"));
