@@ -72,9 +72,7 @@ async fn copy_rest(copier: &mut Copier<'_>, plan: &mut Manifest) -> Result<()> {
         let is_pending = |it: &&KeyspaceFiles| !it.files.iter().all(|it| copier.is_finished(it));
         let pending = plan.keyspaces.iter().filter(is_pending);
         let names: Vec<_> = pending.map(|it| it.definition.name.clone()).collect();
-        if !dropped::may_cause(&error) || !dropped::omit(copier, plan, &names).await? {
-            return Err(error);
-        }
+        dropped::recover(error, copier, plan, &names).await?;
     }
     Ok(())
 }

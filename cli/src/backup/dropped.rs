@@ -14,9 +14,16 @@ use std::time::Duration;
 const CHECK_COUNT: u32 = 3;
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Returns false for the errors that a drop does not cause.
-pub(super) fn may_cause(error: &CommandError) -> bool {
-    !matches!(error.exit, Exit::Unavailable | Exit::Unreachable | Exit::Denied)
+/// Calls [`omit`] if a drop may have caused `error`. Returns `error` unless a retry makes sense.
+pub(super) async fn recover(
+    error: CommandError,
+    copier: &mut Copier<'_>,
+    plan: &mut Manifest,
+    names: &[String],
+) -> Result<()> {
+    let has_other_cause =
+        matches!(error.exit, Exit::Unavailable | Exit::Unreachable | Exit::Denied);
+    if !has_other_cause && omit(copier, plan, names).await? { Ok(()) } else { Err(error) }
 }
 
 /// Removes the dropped keyspaces among `names` from the plan. Returns whether there were any.

@@ -2,7 +2,7 @@
 
 use super::manifest::Hold;
 use super::merge::Merger;
-use crate::base::exit::{CommandError, Exit};
+use crate::base::exit::CommandError;
 use crate::base::system::run_blocking;
 use crate::connection::cluster::{Connection, Destination};
 use futures_util::future::join_all;
@@ -152,9 +152,7 @@ impl Hold {
             }
             Destination::ANY.explain(name, error).into()
         };
-        let mut is_complete = false;
         while let Some(page) = pages.next().await.map_err(explain)? {
-            is_complete |= page.is_consistent;
             let changes = page.changes.into_iter().map(|Change { key, sort, value, .. }| Entry {
                 key,
                 sort,
@@ -162,11 +160,6 @@ impl Hold {
                 ..Entry::default()
             });
             merger = run_blocking(|| merger.extend(changes).map(|()| merger)).await?;
-        }
-        if !is_complete {
-            let message =
-                format!("the changes of keyspace {name:?} ended before version {version}");
-            return Err(Exit::Unavailable.with_message(message).into());
         }
         Ok(merger)
     }

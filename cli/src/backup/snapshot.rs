@@ -73,9 +73,8 @@ impl RaftBackup<'_, '_> {
             Err(HoldError::Gap(cause) | HoldError::Refused(cause)) => {
                 self.end_hold(Snapshot::Skipped).await?;
                 while let Err(error) = self.copy_until_unchanged(&cause).await {
-                    if !dropped::may_cause(&error) || !self.omit_dropped().await? {
-                        return Err(error);
-                    }
+                    let names = self.names();
+                    dropped::recover(error, self.copier, self.plan, &names).await?;
                 }
             }
         }
@@ -103,21 +102,20 @@ impl RaftBackup<'_, '_> {
         Ok(())
     }
 
-    /// Omits even the keyspaces that are scanned, because they lack their changes.
-    async fn omit_dropped(&mut self) -> Result<bool> {
-        let names = self.names();
-        dropped::omit(self.copier, self.plan, &names).await
-    }
-
-    /// Resumes after each drop of a keyspace, with the files and cursors of the others.
+    /// Resumes after each drop of a keyspace, with the files and cursors of the others. It omits
+    /// even a keyspace that is scanned, because that lacks its changes.
     async fn copy_with_hold(&mut self) -> HoldResult {
-        loop {
-            match self.resume_with_hold().await {
-                Err(HoldError::Failed(it)) if !dropped::may_cause(&it) => return Err(it.into()),
-                Err(_) if self.omit_dropped().await? => {}
-                result => return result,
+        while let Err(error) = self.resume_with_hold().await {
+            let names = self.names();
+            match error {
+                HoldError::Failed(it) => {
+                    dropped::recover(it, self.copier, self.plan, &names).await?
+                }
+                _ if dropped::omit(self.copier, self.plan, &names).await? => {}
+                _ => return Err(error),
             }
         }
+        Ok(())
     }
 
     async fn resume_with_hold(&mut self) -> HoldResult {

@@ -7,7 +7,7 @@ use super::commit::Intent;
 use super::history::History;
 use super::layout::{Slot, split_slot_key};
 use super::stream::Stream;
-use crate::base::coding::put_varint;
+use crate::base::coding::put_postcard;
 use crate::base::planted::{Bug, planted};
 use crate::request::Version;
 use bytes::Bytes;
@@ -76,7 +76,7 @@ impl Resident {
         (version > self.transacted_until).then(|| {
             self.transacted_until = Version(version.0 | ((1 << 20) - 1));
             let mut item = Vec::new();
-            put_varint(&mut item, self.transacted_until.0);
+            put_postcard(&mut item, &self.transacted_until);
             item.into()
         })
     }

@@ -1,5 +1,6 @@
 //! The conditions under which this node must not lead the metadata group.
 
+use super::log::DiskFullRetry;
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
@@ -10,8 +11,7 @@ use treering_replication::base::ids::NodeId;
 pub(super) struct Fitness {
     /// A disk operation does not return.
     pub(super) is_stalled: AtomicBool,
-    /// A write to the log waits for disk space.
-    pub(super) lacks_space: AtomicBool,
+    pub(super) disk_retry: DiskFullRetry,
     /// This node cannot exchange messages with a majority of the voters.
     pub(super) is_isolated: AtomicBool,
     pub(super) is_stopping: AtomicBool,
@@ -27,7 +27,7 @@ impl Fitness {
     /// then sends no Raft RPCs, whose heartbeats would keep the others from replacing it.
     pub(super) fn is_suspended(&self) -> bool {
         self.is_stalled.load(Relaxed)
-            || self.lacks_space.load(Relaxed)
+            || self.disk_retry.is_blocked()
             || self.is_isolated.load(Relaxed)
     }
 

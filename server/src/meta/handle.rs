@@ -5,6 +5,7 @@ use super::codec::{decode, encode};
 use super::entry::LogTypes;
 use super::error::MetaError;
 use super::fence::Fence;
+use super::fitness::Fitness;
 use super::leader::Leader;
 use super::log::{DiskFullRetry, Log};
 use super::marks::Marks;
@@ -56,7 +57,6 @@ pub struct Meta {
     pub(super) served_epoch: watch::Sender<Option<Epoch>>,
     state: watch::Receiver<Arc<MetaState>>,
     pub(super) addresses: Arc<Addresses>,
-    pub(super) disk_retry: DiskFullRetry,
     /// When the last append from a leader arrived, plus the pause that it announced, as a value of
     /// `now_ms`. 0 means never.
     leader_contact_ms: Arc<AtomicU64>,
@@ -123,8 +123,16 @@ impl Meta {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         let runtime = runtime.map_err(|error| error.to_string())?;
         let handle = runtime.handle().clone();
-        let peers =
-            Peers::new(cluster, clock, dialer.clone(), Arc::clone(&addresses), fence, handle);
+        let fitness = Fitness { disk_retry, ..Fitness::default() };
+        let peers = Peers::new(
+            cluster,
+            clock,
+            dialer.clone(),
+            Arc::clone(&addresses),
+            fence,
+            fitness,
+            handle,
+        );
         let peers = Arc::new(peers);
         let (network, raft_log) = (Network(Arc::clone(&peers)), log.clone());
         // Log appends block on fsync, so Raft gets a thread of its own.
@@ -160,7 +168,6 @@ impl Meta {
             served_epoch: watch::Sender::default(),
             state,
             addresses,
-            disk_retry,
             leader_contact_ms: Arc::default(),
             clock,
             dialer,
@@ -282,7 +289,7 @@ impl Meta {
         request.target == self.node.0
             && request.cluster == self.cluster
             && self.fence().admit(request.stamp.as_ref())
-            && !self.disk_retry.is_blocked()
+            && !self.lacks_space()
             && (!is_campaign || self.peers.fitness.may_campaign() && !is_from_old_leader())
     }
 

@@ -36,7 +36,7 @@ const DISK_FULL_RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// Retries writes while the disk is full, and exposes whether a write is currently blocked. Raft
 /// processes no messages during that time, so callers must not queue more for it.
-#[derive(Clone, Default)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct DiskFullRetry {
     is_blocked: Arc<AtomicBool>,
     /// The attempts, which all run on the Raft thread.

@@ -93,6 +93,7 @@ impl Peers {
         dialer: Dialer,
         addresses: Arc<Addresses>,
         fence: Arc<Fence>,
+        fitness: Fitness,
         runtime: Handle,
     ) -> Peers {
         let (peers, has_rejected_batch) = (Mutex::default(), AtomicBool::new(false));
@@ -101,7 +102,7 @@ impl Peers {
             cluster,
             clock,
             fence,
-            fitness: Fitness::default(),
+            fitness,
             dialer,
             addresses,
             runtime,

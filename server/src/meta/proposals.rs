@@ -138,7 +138,7 @@ impl Meta {
 
     /// Returns whether this node's log cannot advance, so that it does not learn of elections.
     fn is_log_stuck(&self) -> bool {
-        self.disk_retry.is_blocked() || self.is_cut_off()
+        self.lacks_space() || self.is_cut_off()
     }
 
     /// Returns the node to send proposals to, which is normally the leader.
@@ -181,7 +181,7 @@ impl Meta {
     async fn propose_once(&self, payload: Payload, hops: u32, protocol: u32) -> CommitResult {
         let leader = self.proposal_target().ok_or(MetaError::NoLeader)?;
         if leader == self.node {
-            let is_blocked = || self.disk_retry.is_blocked();
+            let is_blocked = || self.lacks_space();
             return tokio::select! {
                 committed = self.leader.commit(payload, protocol) => committed,
                 // The entry cannot be written; the caller retries with the next leader. After a

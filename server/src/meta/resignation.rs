@@ -19,19 +19,18 @@ use treering_replication::base::ids::NodeId;
 impl Meta {
     /// Returns the trackers of the calls that can block on the disk.
     pub(crate) fn disk_calls(&self) -> [&CallTracker; 2] {
-        [&self.disk_retry.writes, &self.fence().marks.saves]
+        [&self.peers.fitness.disk_retry.writes, &self.fence().marks.saves]
     }
 
-    /// Sets whether this node's disk has stalled, and samples [`Meta::lacks_space`]. Never blocks.
+    /// Sets whether this node's disk has stalled, and updates its candidacy. Never blocks.
     pub(crate) fn report_disk(&self, is_stalled: bool) {
         self.peers.fitness.is_stalled.store(is_stalled, Relaxed);
-        self.peers.fitness.lacks_space.store(self.lacks_space(), Relaxed);
         self.update_candidacy();
     }
 
     /// Returns whether the log cannot advance, because even the reserve of the disk is used up.
     pub(crate) fn lacks_space(&self) -> bool {
-        self.disk_retry.is_blocked()
+        self.peers.fitness.disk_retry.is_blocked()
     }
 
     pub(crate) fn is_stalled(&self) -> bool {
