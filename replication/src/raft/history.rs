@@ -59,3 +59,22 @@ impl History {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn evicted_range_is_still_a_gap() {
+        let at = |offset: usize| Version(VERSION_MIN.0 + offset as u64);
+        let mut history = History::default();
+        for index in 1..=UNUSED_COUNT_MAX + 1 {
+            assert_eq!(history.gap(at(100)), None);
+            history.note_start(at(index * 100), at(index * 100 + 50));
+            assert_eq!(history.gap(at(125)), Some(at(150)));
+        }
+        assert_eq!(history.unused.len(), UNUSED_COUNT_MAX);
+        let gaps = [100, 150, 200, 225].map(|offset| history.gap(at(offset)));
+        assert_eq!(gaps, [Some(at(150)), None, None, Some(at(250))]);
+    }
+}

@@ -73,6 +73,24 @@ fn command_prints_each_change_once_and_exits_with_9_on_a_gap() {
 }
 
 #[tokio::test]
+async fn stream_until_the_near_future_does_not_move_versions_ahead_of_the_time() {
+    let node = NodeProcess::start(&[]);
+    node.cli_ok(&CREATE);
+    let keyspace = connect(&node).await.keyspace(KEYSPACE);
+    let until = keyspace.put("oak", "1").await.unwrap().version + 1_500_000;
+    let request = ChangesRequest {
+        keyspace: KEYSPACE.into(),
+        until_version: Some(until),
+        ..Default::default()
+    };
+    let mut pages = grpc::connect(&node).await.changes(request).await.unwrap().into_inner();
+    while !pages.message().await.unwrap().unwrap().is_consistent {}
+    let version = keyspace.put("oak", "2").await.unwrap().version;
+    let now_us = std::time::UNIX_EPOCH.elapsed().unwrap().as_micros() as u64;
+    assert!((until + 1..now_us + 100_000).contains(&version), "{until} {version} {now_us}");
+}
+
+#[tokio::test]
 async fn invalid_requests_name_their_cause() {
     let node = start_node(&[]);
     let client = grpc::connect(&node).await;
