@@ -20,7 +20,7 @@ use xxhash_rust::xxh3::xxh3_64;
 const SCOPE: u64 = 7;
 const KEEP_MS: u64 = 60_000;
 
-fn keep_changes(it: &mut Fixture, is_on: bool) {
+pub(crate) fn keep_changes(it: &mut Fixture, is_on: bool) {
     let mut retention = ChangeRetention::new(KEEP_MS);
     retention.has_old_values = true;
     it.mini.feature(&FeatureCommand::KeepChanges(it.keyspace, is_on.then_some(retention)));
@@ -104,7 +104,7 @@ impl Call {
 }
 
 /// Returns the changes of a whole call, and its last cursor.
-fn read(
+pub(crate) fn read(
     it: &mut Fixture,
     options: StreamOptions,
 ) -> Result<(Vec<StreamChange>, Bytes), StreamError> {

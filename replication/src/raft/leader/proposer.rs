@@ -229,6 +229,9 @@ impl Proposer {
         {
             return self.propose(io, consensus, call_count, None);
         }
+        if self.queue.front().and_then(Work::retry_us).is_some_and(|it| io.now_us() < it) {
+            return;
+        }
         let mut batch = self.read_inputs(io);
         match batch.awaited_count {
             0 => self.propose(io, consensus, batch.call_count, Some(&mut batch)),
@@ -270,6 +273,10 @@ impl Proposer {
                 }
             }
             batch.call_count += 1;
+            // The keys of later work may be the unreadable ones.
+            if work.retry_us().is_some() {
+                break;
+            }
         }
         self.queue = queue;
         // These come last, so that a key that a transaction reads is read whole.
@@ -334,10 +341,12 @@ impl Proposer {
         for work in self.queue.drain(..count).rev().collect::<Vec<_>>() {
             match work {
                 Work::Call(call) => reads::fail(io, call, error),
-                Work::Task(mut task) => match task.fail(error) {
-                    Some(outcome) => self.outcomes.push_back(outcome),
-                    None => self.queue.push_front(Work::Task(task)),
-                },
+                Work::Task(mut task) => {
+                    match task.fail(error, io.now_us(), self.tail.keeps_old_values) {
+                        Some(outcome) => self.outcomes.push_back(outcome),
+                        None => self.queue.push_front(Work::Task(task)),
+                    }
+                }
             }
         }
     }

@@ -20,6 +20,11 @@ use crate::version::OperationId;
 use bytes::Bytes;
 use std::sync::Arc;
 
+/// A commit waits this long for old values that are unreadable. A corrupt leader needs less time to
+/// hand over to an intact replica, which then resolves the intent.
+const OLD_VALUES_WAIT_US: u64 = 5_000_000;
+const READ_RETRY_US: u64 = 100_000;
+
 pub(super) fn distributed(request: &Request) -> &DistributedTransaction {
     match request {
         Request::Distributed(transaction) => transaction,
@@ -66,15 +71,27 @@ impl Task {
         commit.writes.iter().any(|(written, _)| written == key)
     }
 
-    /// Handles the failure of its reads. Returns `None` if the task must run without them.
-    pub(super) fn fail(&mut self, error: StoreError) -> Option<Outcome> {
+    /// Returns when to repeat its reads, if they have failed.
+    pub(super) fn retry_us(&self) -> Option<u64> {
+        if let Task::Resolve(task) = self { task.retry_us } else { None }
+    }
+
+    /// Handles the failure of its reads. Returns `None` if the task must still run.
+    pub(super) fn fail(
+        &mut self,
+        error: StoreError,
+        now_us: u64,
+        needs_old_values: bool,
+    ) -> Option<Outcome> {
         match self {
             Task::Prepare(task) => Some(Outcome::Prepared((task.attempt, task.id), None)),
             Task::Decide(it) => {
                 Some(Outcome::Decided(it.attempt.operation, Decided::Failed(error)))
             }
             Task::Resolve(task) => {
-                task.is_blind = true;
+                let deadline_us = *task.deadline_us.get_or_insert(now_us + OLD_VALUES_WAIT_US);
+                task.is_blind = task.commit.is_none() || !needs_old_values || now_us >= deadline_us;
+                task.retry_us = (!task.is_blind).then_some(now_us + READ_RETRY_US);
                 None
             }
         }
@@ -205,13 +222,24 @@ pub(super) struct Resolve {
     pub(super) coordinator: Option<Peer>,
     pub(super) slot: Option<Slot>,
     pub(super) commit: Option<Commit>,
-    /// The old records are unreadable.
+    /// It runs without the old records, because they are unreadable.
     is_blind: bool,
+    retry_us: Option<u64>,
+    /// The end of the retries.
+    deadline_us: Option<u64>,
 }
 
 impl Resolve {
     pub(super) fn new(attempt: AttemptId, coordinator: Option<Peer>) -> Resolve {
-        Resolve { attempt, coordinator, slot: None, commit: None, is_blind: false }
+        Resolve {
+            attempt,
+            coordinator,
+            slot: None,
+            commit: None,
+            is_blind: false,
+            retry_us: None,
+            deadline_us: None,
+        }
     }
 
     fn run(self, io: &mut Io<'_, '_>, draft: &mut Draft<'_>) -> Outcome {

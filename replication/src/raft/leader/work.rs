@@ -39,6 +39,12 @@ impl Work {
         matches!(self, Work::Call(call) if now_us >= call.deadline_us)
     }
 
+    /// See [`Task::retry_us`].
+    #[inline]
+    pub(super) fn retry_us(&self) -> Option<u64> {
+        if let Work::Task(task) = self { task.retry_us() } else { None }
+    }
+
     /// Visits its keys, with repetitions.
     #[inline]
     pub(super) fn for_each_key(&self, mut visit: impl FnMut(&Bytes, Use)) {

@@ -106,7 +106,7 @@ impl Consumers {
             feed.begin_us = sim.now_us;
             feed.options.hold =
                 retention.is_none().then_some(ChangeHold::new(index as u64, HOLD_MS_MAX));
-            // A participant has to commit even if the old value is unreadable.
+            // A participant has to commit even if no available replica can read the old value.
             feed.has_old_values = retention.is_some_and(|it| it.has_old_values)
                 && !sim.plan.faults.contains(&Fault::Damage);
         }

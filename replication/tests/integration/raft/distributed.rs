@@ -1,6 +1,7 @@
 //! Transactions across tablets.
 
 use super::fixture::{Fixture, SECOND_US, increment_step, put_step, steps};
+use crate::change_stream;
 use crate::common::{TestCluster, invalid_message, key, set_weight};
 use treering_replication::base::ids::{NodeId, TabletId};
 use treering_replication::cluster::{Command, RAFT, Settings};
@@ -8,7 +9,7 @@ use treering_replication::request::{
     AbortCause, Condition, DistributedTransaction, Expectation, Request, Response, Step,
     Transaction, Verdict,
 };
-use treering_replication::storage::Key;
+use treering_replication::storage::{ColumnFamily, Key, StoreError, StoreRequest};
 use treering_replication::version::OperationId;
 
 fn replicas_of(it: &Fixture, key: &Key) -> Vec<NodeId> {
@@ -84,6 +85,52 @@ fn crash_after_any_message_leaves_all_or_nothing_within_10_s_and_a_retry_applies
         assert!(outcomes.is_sorted() && outcomes.ends_with(&[true]), "{outcomes:?}");
         assert_eq!(outcomes[0], victim != 1, "only a live coordinator continues");
     }
+}
+
+/// Makes a participant's reads fail for `failure_us` after it has voted. Returns whether the change
+/// of its key has the old value.
+fn has_old_value(
+    factor: u16,
+    fail: fn(&StoreRequest) -> Option<StoreError>,
+    failure_us: u64,
+) -> bool {
+    for count in 0.. {
+        let mut it = Fixture::extended(3, factor, 4);
+        change_stream::keep_changes(&mut it, true);
+        let keys = [1, 2].map(|leader| key_led_by(&it, leader));
+        it.put(2, &keys[1], "41").unwrap();
+        let request = increments(&it, 7, &keys);
+        run_partly(&mut it, request, count);
+        if it.gauge_on(2, "raft intents") == 0 {
+            continue;
+        }
+        it.mini.failing.insert(NodeId(2), fail);
+        for (from, to, message) in std::mem::take(&mut it.mini.held) {
+            it.mini.deliver(from, to, message);
+        }
+        assert_eq!(it.gauge_on(2, "raft intents"), 1);
+        it.mini.advance_time(failure_us);
+        it.mini.failing.clear();
+        it.mini.advance_time(10 * SECOND_US - failure_us);
+        assert_eq!(it.gauge("raft intents"), 0);
+        let (changes, _) = change_stream::read(&mut it, Default::default()).unwrap();
+        let last = changes.into_iter().rfind(|it| it.change.key == keys[1]).unwrap();
+        assert_eq!(last.change.value.unwrap(), "42");
+        return last.old.inspect(|old| assert_eq!(old.as_ref().unwrap().value, "41")).is_some();
+    }
+    unreachable!()
+}
+
+#[test]
+fn commit_loses_its_old_value_only_if_no_replica_can_read_it() {
+    fn reads_records(request: &StoreRequest) -> bool {
+        matches!(request, StoreRequest::Read(ColumnFamily::Records(_), ..))
+    }
+    let corrupt = |it: &StoreRequest| reads_records(it).then_some(StoreError::Corruption);
+    let failed = |it: &StoreRequest| reads_records(it).then_some(StoreError::Failed);
+    assert!(has_old_value(3, corrupt, 9 * SECOND_US));
+    assert!(has_old_value(1, failed, SECOND_US));
+    assert!(!has_old_value(1, corrupt, 9 * SECOND_US));
 }
 
 #[test]
