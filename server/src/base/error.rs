@@ -60,6 +60,15 @@ impl Error {
         move |source| Error::File { path: path.to_owned(), source }
     }
 
+    pub(crate) fn is_disk_full(&self) -> bool {
+        use std::io::ErrorKind::{QuotaExceeded, StorageFull};
+        match self {
+            Error::File { source, .. } => matches!(source.kind(), StorageFull | QuotaExceeded),
+            Error::Database { source, .. } => matches!(source, treering_lsm::Error::NoSpace { .. }),
+            _ => false,
+        }
+    }
+
     /// Creates an [`Error::Setting`].
     pub fn setting(setting: impl Into<String>, detail: impl Into<String>) -> Error {
         Error::Setting { setting: setting.into(), detail: detail.into() }

@@ -21,6 +21,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::TcpListener;
+use tokio::time::timeout;
 use treering_lsm::{Db, Options};
 use treering_replication::version::Record;
 
@@ -28,6 +29,8 @@ use treering_replication::version::Record;
 const REJOIN_INTERVAL: Duration = Duration::from_secs(1);
 /// A corrupt node that can still run does so after this many attempts, and tries again later.
 const REJOIN_ATTEMPT_COUNT: u32 = 10;
+/// The pause between two attempts to rejoin on a full disk.
+const SPACE_RETRY_DELAY: Duration = Duration::from_secs(3);
 
 /// Opens the database and returns the node's identity, as [`identity::identify`] does. A stale copy
 /// or a corrupt database is first set aside, and the node joins again. The last result is true if
@@ -41,8 +44,29 @@ pub(super) async fn open_and_identify(
 ) -> Result<(Db, Identity, bool)> {
     let (dialer, founders) = (settings.dialer(), &scaling.founders[..]);
     let _lock = lock_directory(&settings.data)?;
-    let mut rebuilding = Rebuild::resume(settings)?;
     let inspector = Inspector { settings, founders, dialer: &dialer, certificates, clock };
+    let mut is_rebuilding = Rebuild::has_begun(&settings.data);
+    loop {
+        match try_identify(&inspector, address, peer_listener, &mut is_rebuilding).await {
+            // A rebuild can continue from any step, as it does after a crash.
+            Err(error) if is_rebuilding && error.is_disk_full() => {
+                tracing::warn!(%error, "waiting to rebuild this node, because its disk is full");
+                let _ = timeout(SPACE_RETRY_DELAY, reject_connections(peer_listener)).await;
+            }
+            result => return result,
+        }
+    }
+}
+
+/// One attempt of [`open_and_identify`]. Sets `is_rebuilding` once it has decided on a rebuild.
+async fn try_identify(
+    inspector: &Inspector<'_>,
+    address: &mut Address,
+    peer_listener: &TcpListener,
+    is_rebuilding: &mut bool,
+) -> Result<(Db, Identity, bool)> {
+    let Inspector { settings, founders, dialer, certificates, .. } = *inspector;
+    let mut rebuilding = Rebuild::resume(settings)?;
     let contents = tokio::select! {
         biased;
         contents = inspector.inspect() => contents?,
@@ -56,6 +80,7 @@ pub(super) async fn open_and_identify(
             db
         }
         Contents::Useless(rebuild) => {
+            *is_rebuilding = true;
             rebuild.begin(&settings.data)?;
             rebuilding = Rebuild::resume(settings)?;
             open(settings)?
@@ -64,9 +89,9 @@ pub(super) async fn open_and_identify(
     let applicant = match &rebuilding {
         Some(Rejoin { settings, cluster, .. }) => {
             Rebuild::restore_other_files(&settings.data)?;
-            Applicant::new(settings, founders, &dialer)?.only_in(*cluster)
+            Applicant::new(settings, founders, dialer)?.only_in(*cluster)
         }
-        None => Applicant::new(settings, founders, &dialer)?,
+        None => Applicant::new(settings, founders, dialer)?,
     };
     let identity = tokio::select! {
         // A node that has an identity must not respond as a newcomer.
@@ -179,8 +204,10 @@ impl Inspector<'_> {
         rebuild.map(Contents::Useless).ok_or(error)
     }
 
+    /// Closes a database that the node has not written to, so a full disk loses nothing.
     fn close(&self, db: Db) -> Result<()> {
-        db.close().map_err(|source| self.database_error(source))
+        let closed = db.close().map_err(|source| self.database_error(source));
+        closed.or_else(|error| if error.is_disk_full() { Ok(()) } else { Err(error) })
     }
 
     fn database_error(&self, source: treering_lsm::Error) -> Error {

@@ -44,7 +44,7 @@ fn compact_column_family(node: &NodeProcess, name: &str) -> PathBuf {
     files(node, ".sst").difference(&others).last().unwrap().clone()
 }
 
-fn await_member_file(node: &NodeProcess) {
+pub(super) fn await_member_file(node: &NodeProcess) {
     let text = || std::fs::read_to_string(node.data_path().join(".member")).unwrap_or_default();
     wait_until("the node has recorded its peers", || text().matches("127.0.0.1").count() == 3);
 }

@@ -233,3 +233,22 @@ fn full_replicas_fail_writes_with_no_space_and_can_be_drained() {
         assert_eq!(fourth.cli_ok(&["get", key, "--level", "all"]).trim(), "600");
     }
 }
+
+#[test]
+fn corrupt_node_waits_for_space_to_rejoin() {
+    let first = NodeProcess::start(&[]);
+    let join = ["--join", &first.peer_address];
+    let _second = NodeProcess::start(&join);
+    let Some((volume, node)) = &mut start_on_volume(&join) else { return };
+    first.wait_for_rebalancing();
+    first.cli_ok(&["put", "oak", "leaf"]);
+    super::corruption::await_member_file(node);
+    node.kill();
+    std::fs::write(node.data_path().join("CURRENT"), "corrupt").unwrap();
+    volume.fill();
+    let log = node.launch_in_background();
+    log.expect("waiting to rebuild this node, because its disk is full");
+    volume.free();
+    log.expect("treering node 4 ");
+    assert_eq!(node.cli_ok(&["get", "oak"]).trim(), "leaf");
+}

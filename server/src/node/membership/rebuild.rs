@@ -79,12 +79,16 @@ impl Rebuild {
             .map_err(Error::file(data))
     }
 
+    pub(crate) fn has_begun(data: &Path) -> bool {
+        data.join(INTENT_FILE).exists()
+    }
+
     /// If a rebuild has begun, finishes moving the old files. The database must be closed.
     pub(crate) fn resume(settings: &Settings) -> Result<Option<Rejoin>> {
-        let path = settings.data.join(INTENT_FILE);
-        if !path.exists() {
+        if !Rebuild::has_begun(&settings.data) {
             return Ok(None);
         }
+        let path = settings.data.join(INTENT_FILE);
         let rebuild: Rebuild = decode(&crate::net::dial::read(&path)?)
             .ok_or_else(|| Error::file(&path)(io::ErrorKind::InvalidData.into()))?;
         let (aside, partial) = rebuild.aside_paths(&settings.data);
