@@ -375,8 +375,8 @@ impl Leadership {
             self.proposer.advance_generation(io, consensus, applied);
         }
         let is_moving = self.change_members(io, consensus, replica);
-        let is_misplaced =
-            self.steward.place_leader(io, consensus, replica.config, replica.is_intact);
+        let is_intact = replica.is_intact && self.proposer.retry_us().is_none();
+        let is_misplaced = self.steward.place_leader(io, consensus, replica.config, is_intact);
         let (last, committed) = (consensus.last_index(), consensus.committed());
         let has_lagging_follower = consensus
             .followers()

@@ -125,6 +125,11 @@ impl Proposer {
         self.queue.iter().any(|work| matches!(work, Work::Task(task) if task.resolves(key)))
     }
 
+    /// Returns when the first work repeats its failed reads. All other work waits for it.
+    pub(super) fn retry_us(&self) -> Option<u64> {
+        self.queue.front()?.retry_us()
+    }
+
     pub(super) fn has_unapplied_tasks(&self) -> bool {
         self.proposals.iter().any(|proposal| !proposal.outcomes.is_empty())
     }
@@ -229,7 +234,7 @@ impl Proposer {
         {
             return self.propose(io, consensus, call_count, None);
         }
-        if self.queue.front().and_then(Work::retry_us).is_some_and(|it| io.now_us() < it) {
+        if self.retry_us().is_some_and(|it| io.now_us() < it) {
             return;
         }
         let mut batch = self.read_inputs(io);
@@ -241,13 +246,16 @@ impl Proposer {
 
     /// Chooses the calls of a batch, and starts reading the inputs that the overlay lacks.
     fn read_inputs(&mut self, io: &mut Io<'_, '_>) -> Box<Evaluation> {
-        let (id, expiries) = (io.shared.next_id(), std::mem::take(&mut self.expiries));
+        // A retry has a batch to itself, because other keys may be the unreadable ones.
+        let (id, is_retry) = (io.shared.next_id(), self.retry_us().is_some());
+        let expiries = if is_retry { Vec::new() } else { std::mem::take(&mut self.expiries) };
         let mut expiring: Vec<Bytes> = expiries.iter().map(|(_, key)| key.clone()).collect();
         let mut batch = Box::new(Evaluation { id, expiries, ..Evaluation::default() });
         let (mut queue, mut receipt_keys) = (std::mem::take(&mut self.queue), Vec::new());
         while batch.call_count < CALL_COUNT_MAX
             && batch.stored_keys.len() + expiring.len() < READ_COUNT_MAX
             && let Some(work) = queue.get(batch.call_count)
+            && (batch.call_count == 0 || !is_retry && work.retry_us().is_none())
         {
             let (operation, is_expired) = (work.operation(), work.is_expired(io.now_us()));
             let logged = operation.filter(|it| self.results.contains_key(&hash_of(*it)));
@@ -273,10 +281,6 @@ impl Proposer {
                 }
             }
             batch.call_count += 1;
-            // The keys of later work may be the unreadable ones.
-            if work.retry_us().is_some() {
-                break;
-            }
         }
         self.queue = queue;
         // These come last, so that a key that a transaction reads is read whole.

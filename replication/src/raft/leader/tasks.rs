@@ -20,7 +20,7 @@ use crate::version::OperationId;
 use bytes::Bytes;
 use std::sync::Arc;
 
-/// A commit waits this long for old values that are unreadable. A corrupt leader needs less time to
+/// A commit waits this long for old values that are unreadable. Its leader needs less time to
 /// hand over to an intact replica, which then resolves the intent.
 const OLD_VALUES_WAIT_US: u64 = 5_000_000;
 const READ_RETRY_US: u64 = 100_000;

@@ -87,38 +87,40 @@ fn crash_after_any_message_leaves_all_or_nothing_within_10_s_and_a_retry_applies
     }
 }
 
-/// Makes a participant's reads fail for `failure_us` after it has voted. Returns whether the change
-/// of its key has the old value.
-fn has_old_value(
-    factor: u16,
-    fail: fn(&StoreRequest) -> Option<StoreError>,
-    failure_us: u64,
-) -> bool {
-    for count in 0.. {
-        let mut it = Fixture::extended(3, factor, 4);
-        change_stream::keep_changes(&mut it, true);
-        let keys = [1, 2].map(|leader| key_led_by(&it, leader));
-        it.put(2, &keys[1], "41").unwrap();
-        let request = increments(&it, 7, &keys);
-        run_partly(&mut it, request, count);
-        if it.gauge_on(2, "raft intents") == 0 {
-            continue;
-        }
-        it.mini.failing.insert(NodeId(2), fail);
-        for (from, to, message) in std::mem::take(&mut it.mini.held) {
-            it.mini.deliver(from, to, message);
-        }
-        assert_eq!(it.gauge_on(2, "raft intents"), 1);
-        it.mini.advance_time(failure_us);
-        it.mini.failing.clear();
-        it.mini.advance_time(10 * SECOND_US - failure_us);
-        assert_eq!(it.gauge("raft intents"), 0);
-        let (changes, _) = change_stream::read(&mut it, Default::default()).unwrap();
-        let last = changes.into_iter().rfind(|it| it.change.key == keys[1]).unwrap();
-        assert_eq!(last.change.value.unwrap(), "42");
-        return last.old.inspect(|old| assert_eq!(old.as_ref().unwrap().value, "41")).is_some();
+type Failure = fn(&StoreRequest) -> Option<StoreError>;
+
+/// Makes a participant's reads fail for `failure_s` after it has voted for 2 transactions. Returns
+/// how many of their changes there have the old value.
+fn old_value_count(factor: u16, fail: Failure, failure_s: u64) -> usize {
+    let mut it = Fixture::extended(3, factor, 4);
+    change_stream::keep_changes(&mut it, true);
+    let [home, remote] = [1, 2].map(|leader| key_led_by(&it, leader));
+    let partition = str::from_utf8(remote.partition().unwrap()).unwrap();
+    let keys = ["a", "b"].map(|sort| key(partition, sort));
+    for key in &keys {
+        it.put(2, key, "41").unwrap();
     }
-    unreachable!()
+    it.mini.partition(&[1, 2, 3], &[1, 2, 3]);
+    for (operation, key) in (7..).zip(&keys) {
+        it.mini.submit(1, it.keyspace, increments(&it, operation, &[home.clone(), key.clone()]));
+    }
+    while !it.mini.held.is_empty() {
+        if it.gauge_on(2, "raft intents") == 2 {
+            it.mini.failing.insert(NodeId(2), fail);
+        }
+        let (from, to, message) = it.mini.held.remove(0);
+        it.mini.deliver(from, to, message);
+    }
+    assert_eq!(it.gauge_on(2, "raft intents"), 2);
+    it.mini.cut.clear();
+    it.mini.advance_time(failure_s * SECOND_US);
+    it.mini.failing.clear();
+    it.mini.advance_time(SECOND_US);
+    assert_eq!(it.gauge("raft intents"), 0);
+    let (mut changes, _) = change_stream::read(&mut it, Default::default()).unwrap();
+    changes.retain(|it| it.change.value.as_deref() == Some(b"42"));
+    assert_eq!(changes.len(), 2);
+    changes.into_iter().filter_map(|it| it.old?).filter(|old| old.value == "41").count()
 }
 
 #[test]
@@ -126,11 +128,12 @@ fn commit_loses_its_old_value_only_if_no_replica_can_read_it() {
     fn reads_records(request: &StoreRequest) -> bool {
         matches!(request, StoreRequest::Read(ColumnFamily::Records(_), ..))
     }
-    let corrupt = |it: &StoreRequest| reads_records(it).then_some(StoreError::Corruption);
-    let failed = |it: &StoreRequest| reads_records(it).then_some(StoreError::Failed);
-    assert!(has_old_value(3, corrupt, 9 * SECOND_US));
-    assert!(has_old_value(1, failed, SECOND_US));
-    assert!(!has_old_value(1, corrupt, 9 * SECOND_US));
+    let corrupt: Failure = |it| reads_records(it).then_some(StoreError::Corruption);
+    let failed: Failure = |it| reads_records(it).then_some(StoreError::Failed);
+    for fail in [corrupt, failed] {
+        assert_eq!(old_value_count(3, fail, 12), 2);
+        assert_eq!([4, 6, 12].map(|failure_s| old_value_count(1, fail, failure_s)), [2, 1, 0]);
+    }
 }
 
 #[test]
