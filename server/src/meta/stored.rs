@@ -17,6 +17,11 @@ pub(crate) struct StoredMeta {
 }
 
 impl StoredMeta {
+    /// Creates the metadata's keyspace, after which a node can start on a full disk.
+    pub(crate) fn create(db: &Db) -> treering_lsm::Result<()> {
+        open_without_blobs(db, KEYSPACE).map(drop)
+    }
+
     pub(crate) fn load(db: &Db, clock: Clock) -> Result<StoredMeta, String> {
         let keyspace = open_without_blobs(db, KEYSPACE);
         let keyspace = keyspace.map_err(|error| error.to_string())?;

@@ -50,7 +50,10 @@ pub(super) async fn open_and_identify(
         match try_identify(&inspector, address, peer_listener, &mut is_rebuilding).await {
             // A rebuild can continue from any step, as it does after a crash.
             Err(error) if is_rebuilding && error.is_disk_full() => {
-                tracing::warn!(%error, "waiting to rebuild this node, because its disk is full");
+                tracing::warn!(
+                    %error,
+                    "waiting to rebuild this node, because its disk is full; free some space"
+                );
                 let _ = timeout(SPACE_RETRY_DELAY, reject_connections(peer_listener)).await;
             }
             result => return result,
@@ -88,6 +91,7 @@ async fn try_identify(
     };
     let applicant = match &rebuilding {
         Some(Rejoin { settings, cluster, .. }) => {
+            StoredMeta::create(&db).map_err(|source| inspector.database_error(source))?;
             Rebuild::restore_other_files(&settings.data)?;
             Applicant::new(settings, founders, dialer)?.only_in(*cluster)
         }

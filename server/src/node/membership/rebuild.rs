@@ -23,7 +23,7 @@ use std::fs::{DirEntry, File};
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use treering_lsm::file::name::is_ignored;
+use treering_lsm::file::name::{BALLAST, is_ignored};
 
 const INTENT_FILE: &str = ".rebuild";
 /// The free space that a new database may need for its reserve and the metadata.
@@ -74,6 +74,8 @@ impl Rebuild {
                 path.display()
             )));
         }
+        // This makes room on a full disk, unless the storage engine has already deleted the file.
+        let _ = std::fs::remove_file(data.join(BALLAST));
         create_private(&partial)
             .and_then(|()| replace_file(&data.join(INTENT_FILE), &encode(self)))
             .map_err(Error::file(data))
