@@ -94,9 +94,9 @@ type Failure = fn(&StoreRequest) -> Option<StoreError>;
 fn old_value_count(factor: u16, fail: Failure, failure_s: u64) -> usize {
     let mut it = Fixture::extended(3, factor, 4);
     change_stream::keep_changes(&mut it, true);
-    let [home, remote] = [1, 2].map(|leader| key_led_by(&it, leader));
-    let partition = str::from_utf8(remote.partition().unwrap()).unwrap();
-    let keys = ["a", "b"].map(|sort| key(partition, sort));
+    let home = key_led_by(&it, 1);
+    let mut pairs = (0..1000).map(|number| ["a", "b"].map(|sort| key(&number.to_string(), sort)));
+    let keys = pairs.find(|keys| replicas_of(&it, &keys[0])[0] == NodeId(2)).unwrap();
     for key in &keys {
         it.put(2, key, "41").unwrap();
     }
