@@ -14,7 +14,7 @@ use crate::node::membership::copy_check::CopyCheck;
 use crate::node::membership::member_file::Member;
 use crate::node::membership::rebuild::{Rebuild, Rejoin};
 use crate::settings::{Scaling, Settings};
-use rustix::fs::{FlockOperation, flock};
+use rustix::fs::{FlockOperation, flock, statvfs};
 use rustix::io::Errno;
 use std::fs::File;
 use std::path::Path;
@@ -29,8 +29,11 @@ use treering_replication::version::Record;
 const REJOIN_INTERVAL: Duration = Duration::from_secs(1);
 /// A corrupt node that can still run does so after this many attempts, and tries again later.
 const REJOIN_ATTEMPT_COUNT: u32 = 10;
-/// The pause between two attempts to rejoin on a full disk.
-const SPACE_RETRY_DELAY: Duration = Duration::from_secs(3);
+/// The pause between two checks of a full disk.
+const SPACE_POLL_INTERVAL: Duration = Duration::from_secs(3);
+/// A node tries to rejoin after this many checks, even if its disk still appears full.
+const SPACE_POLL_COUNT_MAX: u32 = 20;
+const FREE_BYTES_MIN: u64 = 1 << 20;
 
 /// Opens the database and returns the node's identity, as [`identity::identify`] does. A stale copy
 /// or a corrupt database is first set aside, and the node joins again. The last result is true if
@@ -54,9 +57,18 @@ pub(super) async fn open_and_identify(
                     %error,
                     "waiting to rebuild this node, because its disk is full; free some space"
                 );
-                let _ = timeout(SPACE_RETRY_DELAY, reject_connections(peer_listener)).await;
+                wait_for_space(&settings.data, peer_listener).await;
             }
             result => return result,
+        }
+    }
+}
+
+async fn wait_for_space(data: &Path, peer_listener: &TcpListener) {
+    for _ in 0..SPACE_POLL_COUNT_MAX {
+        let Err(_elapsed) = timeout(SPACE_POLL_INTERVAL, reject_connections(peer_listener)).await;
+        if !statvfs(data).is_ok_and(|it| it.f_bavail * it.f_frsize < FREE_BYTES_MIN) {
+            return;
         }
     }
 }

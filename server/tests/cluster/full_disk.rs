@@ -30,6 +30,10 @@ impl Volume {
     fn fill(&self) {
         // The node may have deleted it already.
         let _ = std::fs::remove_file(self.0.join("BALLAST"));
+        self.fill_around_ballast();
+    }
+
+    fn fill_around_ballast(&self) {
         let mut file = std::fs::File::options();
         let mut file = file.create(true).append(true).open(self.0.join(FILLER_FILE_NAME)).unwrap();
         while file.write_all(&[0; 4096]).is_ok() {}
@@ -234,8 +238,8 @@ fn full_replicas_fail_writes_with_no_space_and_can_be_drained() {
     }
 }
 
-#[test]
-fn corrupt_node_waits_for_space_to_rejoin() {
+/// Corrupts a stopped node of a cluster, has `restart` start it, and checks that it serves again.
+fn check_rejoin(restart: impl FnOnce(&Volume, &mut NodeProcess)) {
     let first = NodeProcess::start(&[]);
     let join = ["--join", &first.peer_address];
     let _second = NodeProcess::start(&join);
@@ -245,10 +249,25 @@ fn corrupt_node_waits_for_space_to_rejoin() {
     super::corruption::await_member_file(node);
     node.kill();
     std::fs::write(node.data_path().join("CURRENT"), "corrupt").unwrap();
-    volume.fill();
-    let log = node.launch_in_background();
-    log.expect("waiting to rebuild this node, because its disk is full");
-    volume.free();
-    log.expect("treering node 4 ");
+    restart(volume, node);
     assert_eq!(node.cli_ok(&["get", "oak"]).trim(), "leaf");
+}
+
+#[test]
+fn corrupt_node_waits_for_space_to_rejoin() {
+    check_rejoin(|volume, node| {
+        volume.fill();
+        let log = node.launch_in_background();
+        log.expect("waiting to rebuild this node, because its disk is full");
+        volume.free();
+        log.expect("treering node 4 ");
+    });
+}
+
+#[test]
+fn corrupt_node_deletes_its_ballast_to_rejoin() {
+    check_rejoin(|volume, node| {
+        volume.fill_around_ballast();
+        node.launch_in_background().expect("treering node 4 ");
+    });
 }
