@@ -75,10 +75,13 @@ pub(super) async fn keep(
     retention: Option<ChangeRetention>,
     stops_old_values: bool,
 ) -> Result<()> {
+    if stops_old_values && retention.is_none() {
+        return Err(Exit::Usage.with_message("--no-old-values cannot be used with \"off\""));
+    }
     let ChangeRetention { keep_ms, bytes_max, old_values } = retention.unwrap_or_default();
     let request = KeepChangesRequest {
         name,
-        keep_ms,
+        keep_ms: retention.is_some().then_some(keep_ms),
         bytes_max: (bytes_max > 0).then_some(bytes_max),
         old_values: (old_values || stops_old_values).then_some(old_values),
     };

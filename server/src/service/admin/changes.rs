@@ -108,7 +108,7 @@ impl ChangeAdmin for AdminService {
         let KeepChangesRequest { name, keep_ms, bytes_max, old_values } = request.into_inner();
         let (id, settings) = self.find_keyspace(&name)?;
         require_raft(&settings)?;
-        if keep_ms > 0 {
+        if let Some(keep_ms) = keep_ms {
             let command =
                 FeatureCommand::AmendChanges { id, keep_ms, bytes_max, has_old_values: old_values };
             if !self.commit(self.meta.change_feature(command)).await? {

@@ -5,6 +5,8 @@ use crate::node::{NodeProcess, wait_until};
 use crate::raft::cli::run;
 use crate::raft::{KEYSPACE, start_node};
 use serde_json::{Value, json};
+use treering_client::proto::KeepChangesRequest;
+use treering_client::proto::change_admin_client::ChangeAdminClient;
 
 fn json_lines(node: &NodeProcess, line: &str) -> Vec<Value> {
     node.cli_ok(&words(line)).lines().map(|it| serde_json::from_str(it).unwrap()).collect()
@@ -57,7 +59,17 @@ fn stream_starts_with_the_next_write_and_survives_a_restart() {
             scope.spawn(move || node.cli_ok(&["keyspace", "keep-changes", "ledger", "30m", flag]));
         }
     });
-    node.cli_err(&words("keyspace keep-changes ledger off --no-old-values"));
+    tokio::runtime::Runtime::new().unwrap().block_on(async {
+        let address = format!("http://{}", node.client_address);
+        let mut admin = ChangeAdminClient::connect(address).await.unwrap();
+        for (keep_ms, old_values, cause) in [(Some(0), None, "than 0"), (None, Some(false), "off")]
+        {
+            let request =
+                KeepChangesRequest { name: KEYSPACE.into(), keep_ms, bytes_max: None, old_values };
+            let status = admin.keep_changes(request).await.unwrap_err();
+            assert!(status.message().contains(cause), "{status}");
+        }
+    });
     assert_eq!(settings(&node), json!([1_800_000, true, 3 << 20]));
     node.cli_ok(&words("keyspace keep-changes ledger off"));
     assert_eq!(stream(&node), Value::Null);
@@ -81,6 +93,7 @@ fn invalid_settings_change_nothing() {
         ("keep-changes default 1h", "requires the raft engine"),
         ("keep-changes default 0s", "above 0"),
         ("keep-changes default off --old-values", "cannot be used"),
+        ("keep-changes default off --no-old-values", "cannot be used"),
         ("keep-changes default 1h --old-values --no-old-values", "cannot be used"),
         ("keep-changes missing 1h", "does not exist"),
     ] {
