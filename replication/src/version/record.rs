@@ -95,7 +95,8 @@ impl Sibling {
 pub struct CausalContext {
     /// The version vector of the writes that the client has seen.
     pub context: VersionVector,
-    /// The operations whose values the client received.
+    /// The operations whose values the client received. A writer's own operation comes last, and is
+    /// repeated if it was retried and `context` lacks its dot.
     pub operations: Vec<OperationId>,
 }
 
@@ -231,6 +232,8 @@ impl Record {
             };
             if !self.siblings.iter().any(covers_survivor) {
                 causal_context.context.add(written.dot);
+            } else if written.is_again {
+                causal_context.operations.push(operation);
             }
         }
         causal_context
@@ -357,10 +360,12 @@ impl Record {
     ///
     /// A writer's context may name the writer's own value only by its last operation ID. That ID is
     /// kept like a retried one, until a watermark covers `dot` and so proves the handback complete.
+    /// If that write was retried, this record may know only another attempt of it.
     fn possibly_held(&self, causal_context: &CausalContext, dot: Dot) -> Option<OperationId> {
         let operation = *causal_context.operations.last()?;
         let kept_count = self.superseded.iter().filter(|entry| entry.is_retried).count();
-        let is_held = dot.is_sloppy() && self.find_operation(operation).is_none();
+        let was_retried = causal_context.operations.ends_with(&[operation; 2]);
+        let is_held = dot.is_sloppy() && (was_retried || self.find_operation(operation).is_none());
         // The other half of the limit stays available to retries.
         (is_held && kept_count < RETRIED_COUNT_MAX / 2).then_some(operation)
     }

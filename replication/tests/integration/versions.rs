@@ -270,6 +270,29 @@ fn retried_operation_is_retained_until_its_dots_are_stable() {
 }
 
 #[test]
+fn sloppy_write_replaces_a_retry_from_the_other_side_of_a_partition() {
+    let put = |record: &mut Record, (node, counter): (u64, u64), operation, is_again, seen| {
+        // Bit 32 of the node marks a sloppy write.
+        let sibling = new_sibling(dot(node | 1 << 32, 1, counter), counter, operation, Some(b"x"));
+        record.put(Put { sibling: Sibling { is_again, ..sibling }, seen }, Conflict::Siblings);
+    };
+    let (mut first_side, mut other_side) = (Record::default(), Record::default());
+    put(&mut first_side, (1, 1), 77, false, None);
+    // This sibling keeps the dot of the retry out of its writer's context.
+    put(&mut other_side, (2, 1), 70, false, None);
+    put(&mut other_side, (2, 2), 77, true, Some(CausalContext::EMPTY));
+    let seen = other_side.causal_context_for_writer(OperationId(77), || None);
+    put(&mut first_side, (1, 2), 78, false, Some(seen));
+    (3..20).for_each(|counter| put(&mut first_side, (1, counter), 100 + counter, false, None));
+    for (mut record, other) in
+        [(first_side.clone(), &other_side), (other_side.clone(), &first_side)]
+    {
+        merge(&mut record, other);
+        assert_eq!(Vec::from_iter(record.siblings().iter().map(|it| it.operation.0)), [119, 70]);
+    }
+}
+
+#[test]
 fn random_retries_converge_and_keep_a_value() {
     // Two retried writes can each replace the other's first attempt. The merge must not remove
     // both.
