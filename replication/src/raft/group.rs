@@ -83,8 +83,13 @@ impl Group {
         !matches!(self.role, Role::Unloaded | Role::Loading(_) | Role::LoadFailed)
     }
 
-    pub(super) fn is_unusable(&self) -> bool {
+    /// Returns whether the replica has corruption that no snapshot can repair.
+    pub(super) fn is_unloadable(&self) -> bool {
         matches!(self.role, Role::Unusable)
+    }
+
+    pub(super) fn is_unusable(&self) -> bool {
+        self.is_unloadable()
             || self.writer.error().is_some()
             || self.replica().is_some_and(Replica::is_corrupt)
     }

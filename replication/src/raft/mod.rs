@@ -434,6 +434,7 @@ impl Engine for Raft {
             ("raft leaderless", replicas(|it| !it.knows_leader())),
             ("raft copying", replicas(|it| it.state().lacks_data)),
             ("raft unusable", self.count(Group::is_unusable)),
+            ("raft unloadable", self.count(Group::is_unloadable)),
             ("raft intents", of_leaders(|it| it.of_kind(layout::Slot::INTENTS).count() as u64)),
             ("raft change bytes", of_leaders(|it| it.stream.byte_count())),
         ]

@@ -8,14 +8,16 @@ use crate::base::error::{Error, Result};
 use crate::base::wire::v1::{StatusRequest, StatusResponse};
 use crate::node::membership::dispensable;
 use crate::node::membership::member_file::Member;
-use crate::node::monitoring::health::{corrupt_keyspaces, describe_corruption, holds_tablets};
+use crate::node::monitoring::health::{
+    RAFT_UNLOADABLE, corrupt_keyspaces, describe_corruption, holds_tablets,
+};
 use crate::service::AdminService;
 use std::path::Path;
 use std::time::Duration;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 use treering_cli::status::diagnosis::fold_gauge;
-use treering_cli::status::health::RAFT_COPYING;
+use treering_cli::status::health::{DISK_FULL, RAFT_COPYING};
 use treering_lsm::Db;
 use treering_replication::cluster::RAFT;
 use treering_replication::quorum::metrics::TABLETS_REBUILDING;
@@ -38,17 +40,15 @@ pub(super) async fn wait_until_beyond_repair(admin: &AdminService, data: &Path) 
         let corrupt =
             spawn_blocking(move || corrupt_keyspaces(&db, false)).await.unwrap_or_default();
         admin.meta.observations().corrupt_range_count = corrupt.iter().map(|it| it.1).sum();
-        let is_repairable = corrupt.iter().all(|(name, _)| holds_tablets(name));
+        let is_in_tablets = corrupt.iter().all(|(name, _)| holds_tablets(name));
         let mut obstacle = None;
         if let Some(description) = describe_corruption(&corrupt)
             && let Ok(status) = admin.cluster_status(&StatusRequest::default()).await
-            && !(is_repairable && is_repairing(&status, node))
+            && let Some(count_min) = check_count(&status, node, is_in_tablets)
         {
             obstacle = dispensable::obstacle(&status, node);
             // A peer that misses one status call must not restart the wait.
             count = if obstacle.is_none() { count + 1 } else { count.saturating_sub(1) };
-            let is_moving = is_repairable && has_raft_moves(&status, node);
-            let count_min = if is_moving { MOVING_CHECK_COUNT } else { CHECK_COUNT };
             if obstacle.is_none() && count >= count_min {
                 let (data, cause) = (data.to_owned(), description.clone());
                 let Ok(recorded) = spawn_blocking(move || record_rejoin(&data, &cause)).await
@@ -71,10 +71,20 @@ pub(super) async fn wait_until_beyond_repair(admin: &AdminService, data: &Path) 
     }
 }
 
-/// Returns whether `node` is copying a tablet that it may have dropped as corrupt.
-fn is_repairing(status: &StatusResponse, node: u64) -> bool {
-    let Some(node) = status.nodes.iter().find(|it| it.id == node) else { return false };
-    [RAFT_COPYING, TABLETS_REBUILDING].iter().any(|name| fold_gauge(node, name, u64::max) > 0)
+/// Returns the number of checks after which `node` rejoins, or `None` while it copies a tablet that
+/// it may have dropped as corrupt. `is_in_tablets` is whether all corruption is in tablets.
+fn check_count(status: &StatusResponse, node: u64, is_in_tablets: bool) -> Option<u32> {
+    let own = status.nodes.iter().find(|it| it.id == node);
+    let has = |name| own.is_some_and(|it| fold_gauge(it, name, u64::max) > 0);
+    if !is_in_tablets || has(RAFT_UNLOADABLE) {
+        return Some(CHECK_COUNT);
+    }
+    // A copy waits for space, and the corruption may stop the compactions that would free some.
+    let has_space = own.is_some_and(|it| it.trouble != DISK_FULL);
+    if has_space && (has(RAFT_COPYING) || has(TABLETS_REBUILDING)) {
+        return None;
+    }
+    Some(if has_raft_moves(status, node) { MOVING_CHECK_COUNT } else { CHECK_COUNT })
 }
 
 fn has_raft_moves(status: &StatusResponse, node: u64) -> bool {
@@ -105,6 +115,28 @@ pub(super) fn request_rejoin(data: &Path, corruption: String, otherwise: Error) 
         Err(error) => {
             tracing::error!("{corruption}, and the node cannot rejoin: {error}");
             otherwise
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::base::wire::v1::{Gauge, NodeStatus};
+
+    #[test]
+    fn only_copies_that_can_remove_the_corruption_postpone_a_rejoin() {
+        let count = |names: &[&str], trouble: &str, is_in_tablets| {
+            let gauge = |it: &&str| Gauge { name: it.to_string(), value: 1, ..<_>::default() };
+            let (gauges, trouble) = (names.iter().map(gauge).collect(), trouble.to_owned());
+            let nodes = vec![NodeStatus { id: 1, gauges, trouble, ..<_>::default() }];
+            check_count(&StatusResponse { nodes, ..<_>::default() }, 1, is_in_tablets)
+        };
+        for copying in [RAFT_COPYING, TABLETS_REBUILDING] {
+            assert_eq!(count(&[copying], "", true), None);
+            assert_eq!(count(&[copying], "", false), Some(CHECK_COUNT));
+            assert_eq!(count(&[copying], DISK_FULL, true), Some(CHECK_COUNT));
+            assert_eq!(count(&[copying, RAFT_UNLOADABLE], "", true), Some(CHECK_COUNT));
         }
     }
 }

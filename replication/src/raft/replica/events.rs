@@ -2,6 +2,7 @@
 
 use super::catch_up::CatchUp;
 use super::election::Election;
+use super::repair_backoff::RepairBackoff;
 use super::retention::Retention;
 use super::snapshot::{Backfill, Download};
 use super::watch::{self, Retained, Watchers, decode_entries};
@@ -54,6 +55,7 @@ pub(crate) struct Replica {
     deferred_reads: Vec<Call>,
     /// A read of the data has found corruption.
     pub(super) is_corrupt: bool,
+    pub(super) repair_backoff: RepairBackoff,
     /// The group has lost its majority, and the log must not change until the recovery.
     pub(super) is_frozen: bool,
     pub(super) next_report_us: u64,
@@ -124,6 +126,7 @@ impl Replica {
             catch_up: CatchUp::default(),
             deferred_reads: Vec::new(),
             is_corrupt,
+            repair_backoff: RepairBackoff::default(),
             is_frozen: false,
             next_report_us: 0,
         };
@@ -569,6 +572,9 @@ impl Replica {
     ) -> bool {
         self.watchers.tick(io);
         self.catch_up.check_followers();
+        if !self.is_corrupt {
+            self.repair_backoff.on_intact(io.now_us());
+        }
         if is_idle_check && !self.unsaved.is_empty() {
             self.save_applied(io, writer);
         }

@@ -6,6 +6,7 @@ mod election;
 mod events;
 mod machine;
 mod ready;
+mod repair_backoff;
 mod restart;
 mod retention;
 mod snapshot;

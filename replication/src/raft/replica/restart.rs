@@ -60,8 +60,9 @@ impl Replica {
         if !writer.is_idle() {
             return;
         }
-        let source = self.remote_leader(io);
         let is_repair = !self.state.lacks_data && min_position == self.applied.position;
+        let is_due = !is_repair || self.repair_backoff.allows_repair(io.now_us());
+        let source = self.remote_leader(io).filter(|_| is_due);
         let download = self.download.get_or_insert_with(|| Download::new(io));
         if download.write_records(io, writer) {
             return;
@@ -86,7 +87,9 @@ impl Replica {
         (self.state.config, self.state.consistent_index) = (config, consistent_index);
         (self.applied, self.state.truncated_version) = (applied, applied.version);
         (self.retention, self.generation_since_us) = (Retention::default(), io.now_us());
-        self.is_corrupt = false;
+        if std::mem::take(&mut self.is_corrupt) {
+            self.repair_backoff.on_repaired(io.now_us());
+        }
         self.backfill = io.cx.cluster.has_extended_raft().then(|| Box::new(Backfill::new(applied)));
         // The store discards a corrupt block only once range deletes cover it. The same atomic
         // write restores the votes and the entries after the snapshot.

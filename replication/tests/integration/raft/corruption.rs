@@ -8,7 +8,7 @@ use treering_replication::base::ids::NodeId;
 use treering_replication::cluster::RAFT;
 use treering_replication::node::Input;
 use treering_replication::node::builtin_engine;
-use treering_replication::request::Request;
+use treering_replication::request::{Level, Request, Version};
 use treering_replication::storage::{
     Change, ColumnFamily, Span, Store, StoreError, StoreRequest, StoreResponse,
 };
@@ -75,6 +75,44 @@ fn block_across_held_and_absent_tablets_is_deleted_with_one_snapshot_each() {
         assert_eq!([it.gauge("raft unusable"), it.gauge("raft snapshots")], [0, 0]);
         assert_eq!(it.records(1), records);
     }
+}
+
+#[test]
+fn replica_backs_off_while_its_repairs_do_not_help() {
+    let mut it = Fixture::new(3);
+    let node = it.replicas()[2];
+    it.put(node, &oak(), "leaf").unwrap();
+    for _ in 0..2 {
+        let earlier_count = it.gauge("raft snapshots");
+        it.mini.failing.insert(NodeId(node), |request| {
+            let reads_records = matches!(request, StoreRequest::Read(ColumnFamily::Records(_), ..));
+            reads_records.then_some(StoreError::Corruption)
+        });
+        for _ in 0..100 {
+            it.read(node, &oak(), (Level::ONE, Version(0))).unwrap();
+            it.mini.advance_time(SECOND_US);
+        }
+        let count = it.gauge("raft snapshots") - earlier_count;
+        assert!((7..=10).contains(&count), "{count} snapshots");
+        assert_eq!(it.gauge("raft unloadable"), 0);
+        it.mini.failing.clear();
+        it.mini.advance_time(35 * SECOND_US);
+        assert_eq!(it.gauge("raft unusable"), 0);
+        it.mini.advance_time(60 * SECOND_US);
+    }
+}
+
+#[test]
+fn replica_with_corrupt_votes_is_reported_as_unloadable() {
+    let mut it = Fixture::new(3);
+    it.mini.stop(NodeId(1), false, 0);
+    it.mini.failing.insert(NodeId(1), |request| {
+        let reads_state = matches!(request, StoreRequest::Read(ColumnFamily::EngineState(_), ..));
+        reads_state.then_some(StoreError::Corruption)
+    });
+    it.mini.start(NodeId(1));
+    it.mini.advance_time(SECOND_US);
+    assert_eq!(it.gauge("raft unloadable"), 1);
 }
 
 #[test]

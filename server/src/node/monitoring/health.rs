@@ -9,6 +9,7 @@ use treering_lsm::{Db, Degradation, HealthReport, HealthState};
 // The gauges of the `raft` engine that indicate a fault.
 pub(crate) const RAFT_LEADERLESS: &str = "raft leaderless";
 pub(crate) const RAFT_UNUSABLE: &str = "raft unusable";
+pub(crate) const RAFT_UNLOADABLE: &str = "raft unloadable";
 /// The gauge that counts the leaderships that another replica could take over.
 pub(crate) const RAFT_MOVABLE_LEADERS: &str = "raft movable leaders";
 

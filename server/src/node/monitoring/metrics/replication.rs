@@ -1,6 +1,8 @@
 //! The Prometheus names of the values that the replication engines report.
 
-use crate::node::monitoring::health::{RAFT_LEADERLESS, RAFT_MOVABLE_LEADERS, RAFT_UNUSABLE};
+use crate::node::monitoring::health::{
+    RAFT_LEADERLESS, RAFT_MOVABLE_LEADERS, RAFT_UNLOADABLE, RAFT_UNUSABLE,
+};
 use prometheus_client::metrics::MetricType;
 use treering_cli::status::health::{RAFT_CHANGE_BYTES, RAFT_COPYING, RAFT_LEADERS};
 use treering_replication::quorum::metrics as quorum;
@@ -150,7 +152,7 @@ static QUORUM_METRICS: [ReplicationMetric; 21] = [
     },
 ];
 
-static RAFT_METRICS: [ReplicationMetric; 18] = [
+static RAFT_METRICS: [ReplicationMetric; 19] = [
     ReplicationMetric {
         label: RAFT_LEADERS,
         name: "replication_raft_leaders",
@@ -179,6 +181,12 @@ static RAFT_METRICS: [ReplicationMetric; 18] = [
         label: RAFT_COPYING,
         name: "replication_raft_copying",
         help: "Raft replicas on this node that lack data until they receive a snapshot",
+        kind: MetricType::Gauge,
+    },
+    ReplicationMetric {
+        label: RAFT_UNLOADABLE,
+        name: "replication_raft_unloadable",
+        help: "Unusable Raft replicas whose votes or log are corrupt, so that the node must rejoin",
         kind: MetricType::Gauge,
     },
     ReplicationMetric {
