@@ -33,6 +33,6 @@ mod testing;
 mod value;
 
 pub use base::host::{Host, Keyspace, Meter, Right};
-pub use gateway::{AccessKey, BODY_BYTES_MAX, Call, Gateway, Keys, Refusal, Reply};
+pub use gateway::{AccessKey, BODY_BYTES_MAX, Call, ErrorClass, Gateway, Keys, Refusal, Reply};
 pub use program::interpret;
 pub use store::activity::TableReport;

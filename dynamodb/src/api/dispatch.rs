@@ -1,7 +1,7 @@
 //! The list of operations, and the loop that repeats one after a schema change.
 
 use super::{items, statements, streams, tables};
-use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::error::{Cause, Error, ErrorKind, Result};
 use crate::base::host::Right;
 use crate::base::input::{Json, Object, excerpt};
 use crate::session::{Caller, Session};
@@ -117,12 +117,8 @@ pub(crate) async fn execute(
 }
 
 fn may_depend_on_schema(error: &Error) -> bool {
-    match error.kind {
-        ErrorKind::Validation | ErrorKind::ResourceNotFound => true,
-        // The message lists the code of each reason.
-        ErrorKind::TransactionCanceled => error.message.contains("ValidationError"),
-        _ => false,
-    }
+    matches!(error.kind, ErrorKind::Validation | ErrorKind::ResourceNotFound)
+        || error.cause == Some(Cause::InvalidPart)
 }
 
 #[cfg(test)]

@@ -34,9 +34,19 @@ pub(crate) enum ErrorKind {
     StaleSchema,
 }
 
+/// A distinction within an [`ErrorKind`] that clients do not see. Receipts store it too.
+#[derive(Clone, Copy, Debug, Deserialize, Eq, PartialEq, Serialize)]
+pub(crate) enum Cause {
+    /// The items together exceed a limit, so a request with fewer may succeed.
+    TooLarge,
+    /// A part of a canceled transaction has failed validation.
+    InvalidPart,
+}
+
 #[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
 pub(crate) struct Error {
     pub(crate) kind: ErrorKind,
+    pub(crate) cause: Option<Cause>,
     pub(crate) message: String,
     /// A further member of the response, such as `"Item":{}`, or nothing.
     pub(crate) member: Vec<u8>,
@@ -45,7 +55,7 @@ pub(crate) struct Error {
 impl Error {
     #[cold]
     pub(crate) fn new(kind: ErrorKind, message: impl Into<String>) -> Error {
-        Error { kind, message: message.into(), member: Vec::new() }
+        Error { kind, cause: None, message: message.into(), member: Vec::new() }
     }
 
     pub(crate) fn validation(message: impl Into<String>) -> Error {
@@ -55,6 +65,11 @@ impl Error {
     /// Like [`Error::validation`], with DynamoDB's most common prefix.
     pub(crate) fn invalid_parameter(detail: impl std::fmt::Display) -> Error {
         Error::validation(format!("One or more parameter values were invalid: {detail}"))
+    }
+
+    /// Like [`Error::validation`], with [`Cause::TooLarge`].
+    pub(crate) fn too_large(message: impl Into<String>) -> Error {
+        Error { cause: Some(Cause::TooLarge), ..Error::validation(message) }
     }
 
     pub(crate) fn not_found() -> Error {

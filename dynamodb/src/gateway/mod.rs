@@ -1,7 +1,7 @@
 //! DynamoDB's HTTP protocol, without sockets.
 //!
 //! A server passes the head of a request to [`Gateway::begin`]. Only if that accepts it does the
-//! server reserve memory, read the body, and call [`Gateway::execute`].
+//! server read the body and call [`Gateway::execute`].
 
 mod call;
 mod reply;
@@ -10,7 +10,7 @@ mod signature;
 mod tests;
 
 pub use call::{AccessKey, Call, Keys};
-pub use reply::{BODY_BYTES_MAX, Refusal, Reply};
+pub use reply::{BODY_BYTES_MAX, ErrorClass, Refusal, Reply};
 
 use crate::base::error::Result;
 use crate::base::host::{Host, Meter};

@@ -23,6 +23,21 @@ pub enum Refusal {
     ForeignHost,
 }
 
+/// The class of a failed request, for metrics.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub enum ErrorClass {
+    /// The request cannot succeed as it is.
+    Invalid,
+    /// Authentication or authorization has failed.
+    NotAllowed,
+    /// The request was throttled.
+    Overloaded,
+    /// The request had no effect, and may succeed later.
+    Unavailable,
+    /// A write may have been applied.
+    UnknownOutcome,
+}
+
 /// The outcome of a request.
 #[derive(Debug)]
 pub struct Reply {
@@ -41,7 +56,7 @@ impl Reply {
         Reply { body, content_type: HeaderValue::from_static("text/plain"), error: None }
     }
 
-    pub(super) fn failure(Error { kind, message, member }: Error) -> Reply {
+    pub(super) fn failure(Error { kind, message, member, .. }: Error) -> Reply {
         // Some SDKs read the message only under the spelling in their service model.
         let key = match kind {
             ErrorKind::AccessDenied
@@ -60,6 +75,33 @@ impl Reply {
     /// Returns the type of the error, such as `ValidationException`.
     pub fn error(&self) -> Option<&'static str> {
         self.error.map(|kind| type_of(kind).1)
+    }
+
+    /// Returns the class of the error. A condition that does not hold is a result, and has none.
+    pub fn error_class(&self) -> Option<ErrorClass> {
+        use ErrorKind::*;
+        Some(match self.error? {
+            ConditionalCheckFailed | DuplicateItem | TransactionCanceled => return None,
+            Internal => ErrorClass::UnknownOutcome,
+            Unavailable | StaleSchema => ErrorClass::Unavailable,
+            Throttling => ErrorClass::Overloaded,
+            AccessDenied
+            | MissingAuthenticationToken
+            | IncompleteSignature
+            | InvalidSignature
+            | UnrecognizedClient => ErrorClass::NotAllowed,
+            Validation
+            | Serialization
+            | UnknownOperation
+            | ResourceNotFound
+            | ResourceInUse
+            | TableNotFound
+            | LimitExceeded
+            | IdempotentParameterMismatch
+            | ExpiredIterator
+            | TrimmedDataAccess
+            | RequestTooLarge => ErrorClass::Invalid,
+        })
     }
 
     pub(super) fn into_response(self, random: u64) -> Response<Vec<u8>> {

@@ -146,3 +146,14 @@ fn errors_have_the_format_of_dynamodb() {
     let response = Reply::success(b"123456789".into()).into_response(1);
     assert_eq!(response.headers()["x-amz-crc32"], 0xcbf4_3926_u32.to_string());
 }
+
+#[test]
+fn failed_authentication_is_not_allowed_and_a_failed_condition_is_a_result() {
+    let class = |kind| Reply::failure(Error::new(kind, "")).error_class();
+    for kind in
+        [MissingAuthenticationToken, IncompleteSignature, InvalidSignature, UnrecognizedClient]
+    {
+        assert_eq!(class(kind), Some(super::ErrorClass::NotAllowed), "{kind:?}");
+    }
+    assert_eq!([ConditionalCheckFailed, DuplicateItem].map(class), [None, None]);
+}

@@ -72,7 +72,7 @@ fn abort_error(verdict: &Verdict) -> Error {
         }
         Verdict::Aborted(_) => (ErrorKind::Unavailable, "A tablet did not respond in time"),
         Verdict::ResultTooLarge => {
-            (ErrorKind::Validation, "The items of the transaction are too large")
+            return Error::too_large("The items of the transaction are too large");
         }
         _ => (ErrorKind::Internal, "The leader has refused the write; was it built with this API?"),
     };
@@ -109,7 +109,14 @@ impl Records {
         keys: Vec<Key>,
         consistency: Consistency,
     ) -> Result<impl Iterator<Item = Option<VersionedValue>> + use<>> {
-        let page = self.read(ReadTarget::Keys(keys.into()), consistency).await?;
+        let is_served = || self.host.keyspaces().iter().any(|it| it.1 == self.keyspace);
+        let page = match self.read(ReadTarget::Keys(keys.into()), consistency).await {
+            // The engine refuses such keys only if they are too large or their keyspace is gone.
+            Err(error) if error.kind == ErrorKind::Validation && is_served() => {
+                return Err(Error::too_large(error.message));
+            }
+            page => page?,
+        };
         Ok(page.entries.into_iter().map(|mut entry| {
             let it = entry.values.pop()?;
             let version = Version::from_timestamp(it.time);

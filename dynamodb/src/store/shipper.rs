@@ -5,7 +5,7 @@
 
 use super::catalog::{Catalog, Table};
 use super::records::{Consistency, Ended, Records};
-use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::error::{Cause, Error, ErrorKind, Result};
 use crate::model::layout::{PENDING, with_kind};
 use crate::program::Program;
 use crate::program::ship::{SHIPMENT_BYTES_MAX, Shipment};
@@ -146,7 +146,7 @@ impl Shipper {
         }
         let mut values = match self.records.get_all(keys, Consistency::Strong).await {
             // The items have grown beyond the limit of a read.
-            Err(error) if error.kind == ErrorKind::Validation && batch.len() > 1 => {
+            Err(error) if error.cause == Some(Cause::TooLarge) && batch.len() > 1 => {
                 batch.iter_mut().for_each(|it| it.0.bytes = SHIPMENT_BYTES_MAX);
                 items.extend(batch);
                 return Ok(Vec::new());

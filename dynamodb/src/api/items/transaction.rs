@@ -7,7 +7,7 @@ use super::write::written;
 use crate::api::constraints::Constraints;
 use crate::api::output::Output;
 use crate::base::codec::encode;
-use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::error::{Cause, Error, ErrorKind, Result};
 use crate::base::input::Object;
 use crate::session::{Action, ClientToken, ItemKey, Session, Write, items};
 use crate::value::StoredItem;
@@ -85,7 +85,9 @@ fn cancellation(reasons: &[Option<Error>]) -> Error {
         "Transaction cancelled, please refer cancellation reasons for specific reasons [{}]",
         codes.join(", ")
     );
-    Error { kind: ErrorKind::TransactionCanceled, message, member: output.into_members() }
+    let is_invalid = reasons.iter().flatten().any(|it| it.kind == ErrorKind::Validation);
+    let cause = is_invalid.then_some(Cause::InvalidPart);
+    Error { kind: ErrorKind::TransactionCanceled, cause, message, member: output.into_members() }
 }
 
 /// Returns the parts if they are valid, and of distinct items.
