@@ -1,6 +1,6 @@
 //! Applies one action to many items of a bucket.
 
-use crate::base::error::{ErrorKind, Result};
+use crate::base::error::{Cause, Result};
 use crate::program::action::{Action, WriteOptions};
 use crate::store::Store;
 use crate::store::catalog::Table;
@@ -25,8 +25,7 @@ pub(super) async fn apply(
     while let Some(part) = parts.pop() {
         let writes = part.iter().map(write).collect();
         match execute((records, catalog), records.host.random(), writes, None).await {
-            // The items are too large for one transaction.
-            Err(error) if error.kind == ErrorKind::Validation && part.len() > 1 => {
+            Err(error) if error.cause == Some(Cause::TooLarge) && part.len() > 1 => {
                 parts.extend(part.chunks(1))
             }
             executed => outdated.append(&mut executed?.outdated),
