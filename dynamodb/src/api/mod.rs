@@ -2,7 +2,6 @@
 //! and returns the body of the response.
 
 mod arn;
-mod constraints;
 mod dispatch;
 mod items;
 mod output;
@@ -12,4 +11,5 @@ mod statements;
 mod streams;
 mod tables;
 
+use crate::base::constraints;
 pub(crate) use dispatch::{Operation, execute};

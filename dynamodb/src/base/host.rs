@@ -57,6 +57,9 @@ pub enum Right {
 
 /// The memory of one request.
 pub trait Meter: Sync {
-    /// Reserves `bytes` more for the response. Returns false if the node has no room.
+    /// Reserves `bytes` more. Returns false if the node has no room.
     fn charge(&self, bytes: usize) -> bool;
+
+    /// Reserves `bytes` more even if the node has no room, for a response that must be sent.
+    fn force_charge(&self, bytes: usize);
 }

@@ -1,6 +1,7 @@
 //! The types that all other modules use.
 
 pub(crate) mod codec;
+pub(crate) mod constraints;
 pub(crate) mod error;
 pub(crate) mod host;
 pub(crate) mod input;

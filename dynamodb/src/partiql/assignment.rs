@@ -2,11 +2,9 @@
 
 use super::lexer::Token;
 use super::literal;
-use super::syntax::{
-    Node, NodeKind, arguments, path_argument, unknown_function, unsupported_operator,
-};
+use super::syntax::{Node, NodeKind, path_argument, unknown_function, unsupported_operator};
 use crate::base::error::Result;
-use crate::expression::{Change, Path, Term};
+use crate::expression::{Change, Path, Term, exact_operands};
 use crate::value::Value;
 
 pub(super) fn compile(target: &Path, node: Node<'_>) -> Result<Change> {
@@ -51,11 +49,11 @@ fn term(node: Node<'_>) -> Result<Box<Term>> {
             }
         }
         NodeKind::Call(nodes) if node.token.is("list_append") => {
-            let [first, second] = arguments("list_append", nodes)?;
+            let [first, second] = exact_operands("list_append", nodes)?;
             Term::ListAppend(term(first)?, term(second)?)
         }
         NodeKind::Call(nodes) if node.token.is("if_not_exists") => {
-            let [path, default] = arguments("if_not_exists", nodes)?;
+            let [path, default] = exact_operands("if_not_exists", nodes)?;
             Term::IfNotExists(path_argument("if_not_exists", path)?, term(default)?)
         }
         NodeKind::Call(_) => return Err(unknown_function(node.token)),

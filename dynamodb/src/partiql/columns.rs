@@ -1,7 +1,7 @@
 //! The list of paths in a SELECT clause.
 
 use crate::base::error::{Error, Result};
-use crate::expression::{Path, Projection, Step};
+use crate::expression::{Footprint, Path, Projection, Selector, Step};
 use crate::value::Item;
 use std::collections::BTreeMap;
 
@@ -24,13 +24,20 @@ impl Columns {
         Projection::new(paths)?;
         Ok(Columns(columns))
     }
+}
 
-    /// Returns the top-level attributes that the columns read.
-    pub(crate) fn attributes(&self) -> Vec<&str> {
+impl Footprint for Columns {
+    fn heap_bytes(&self) -> usize {
+        self.0.iter().map(|it| size_of::<(String, Path)>() + it.0.len() + it.1.heap_bytes()).sum()
+    }
+}
+
+impl Selector for Columns {
+    fn attributes(&self) -> Vec<&str> {
         self.0.values().map(|it| it.name.as_str()).collect()
     }
 
-    pub(crate) fn apply(&self, item: &Item) -> Item {
+    fn apply(&self, item: &Item) -> Item {
         let columns = self.0.iter();
         columns.filter_map(|(name, path)| Some((name.clone(), path.get(item)?.clone()))).collect()
     }

@@ -2,24 +2,21 @@
 
 use super::lexer::Token;
 use super::literal;
-use super::syntax::{
-    Node, NodeKind, arguments, path_argument, unknown_function, unsupported_operator,
-};
+use super::syntax::{Node, NodeKind, path_argument, unknown_function, unsupported_operator};
 use crate::base::error::{Error, Result};
-use crate::expression::{Comparator, Condition, Operand};
+use crate::expression::{
+    Comparator, Condition, OPERATOR_COUNT_MAX, Operand, exact_operands, too_many_operators,
+    wrong_operand_type,
+};
 use crate::value::Value;
 
-const OPERATOR_COUNT_MAX: usize = 300;
 const CONDITION_FUNCTIONS: [&str; 5] =
     ["attribute_exists", "attribute_not_exists", "attribute_type", "begins_with", "contains"];
 
 pub(super) fn compile(node: Node<'_>) -> Result<Condition> {
     if operator_count(&node) > OPERATOR_COUNT_MAX {
         // DynamoDB stops counting at the limit.
-        return Err(Error::validation(format!(
-            "The expression contains too many operators; operator count: {}",
-            OPERATOR_COUNT_MAX + 1
-        )));
+        return Err(too_many_operators(OPERATOR_COUNT_MAX + 1));
     }
     let condition = condition(node)?;
     condition.check().map(|()| condition)
@@ -78,11 +75,7 @@ fn comparison(comparator: Comparator, sides: [Node<'_>; 2]) -> Result<Condition>
     match comparator {
         Comparator::Eq => Ok(equal),
         Comparator::Ne => Ok(equal.negated()),
-        _ => Err(Error::validation(format!(
-            "Incorrect operand type for operator or function; operator or function: {}, operand \
-             type: BOOL",
-            comparator.symbol()
-        ))),
+        _ => Err(wrong_operand_type(comparator.symbol(), "BOOL")),
     }
 }
 
@@ -136,7 +129,7 @@ fn function(token: Token<'_>, nodes: Vec<Node<'_>>) -> Result<Condition> {
     let name = token.text.to_ascii_lowercase();
     let build = match name.as_str() {
         "attribute_exists" | "attribute_not_exists" => {
-            let [path] = arguments(&name, nodes)?;
+            let [path] = exact_operands(&name, nodes)?;
             let exists = Condition::Exists(path_argument(&name, path)?);
             return Ok(if name == "attribute_exists" { exists } else { exists.negated() });
         }
@@ -145,7 +138,7 @@ fn function(token: Token<'_>, nodes: Vec<Node<'_>>) -> Result<Condition> {
         "contains" => Condition::Contains,
         _ => return Err(unknown_function(token)),
     };
-    let [first, second] = arguments(&name, nodes)?.map(operand);
+    let [first, second] = exact_operands(&name, nodes)?.map(operand);
     Ok(build(first?, second?))
 }
 
@@ -153,7 +146,7 @@ fn operand(node: Node<'_>) -> Result<Operand> {
     match node.kind {
         NodeKind::Path(path) => Ok(Operand::Path(path)),
         NodeKind::Call(nodes) if node.token.is("size") => {
-            let [measured] = arguments("size", nodes)?;
+            let [measured] = exact_operands("size", nodes)?;
             operand(measured)?.into_size()
         }
         NodeKind::Call(_) if is_condition_function(&node) => {

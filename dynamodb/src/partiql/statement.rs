@@ -5,7 +5,7 @@ use super::lexer::{TokenKind, malformed};
 use super::syntax::{Parser, unexpected_token};
 use super::{assignment, literal, predicate};
 use crate::base::error::{Error, Result};
-use crate::expression::{Change, Condition, Path, Step, Update};
+use crate::expression::{Change, Condition, Footprint, Path, Step, Update};
 use crate::value::{Item, Value};
 
 #[derive(Debug)]
@@ -86,6 +86,22 @@ impl Statement {
 
     pub(crate) fn is_read(&self) -> bool {
         matches!(self.command, Command::Select(_))
+    }
+}
+
+impl Footprint for Statement {
+    fn heap_bytes(&self) -> usize {
+        match &self.command {
+            Command::Select(select) => select.condition.heap_bytes() + select.columns.heap_bytes(),
+            Command::Write(Mutation { verb, condition, .. }) => {
+                let verb_bytes = match verb {
+                    Verb::Insert(item) => item.heap_bytes(),
+                    Verb::Update(update) => update.heap_bytes(),
+                    Verb::Delete | Verb::Exists => 0,
+                };
+                verb_bytes + condition.heap_bytes()
+            }
+        }
     }
 }
 

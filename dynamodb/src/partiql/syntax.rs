@@ -2,7 +2,7 @@
 
 use super::lexer::{Token, TokenKind, Tokens, malformed};
 use crate::base::error::{Error, Result};
-use crate::expression::{Comparator, Path, Step};
+use crate::expression::{Comparator, Path, Step, path_required};
 use crate::value::{DEPTH_MAX, Value};
 
 /// Bounds the recursion of the parser, and of everything that walks its trees.
@@ -283,26 +283,10 @@ pub(super) fn component(name: String) -> Result<String> {
     }
 }
 
-/// Returns the arguments of `function`, which requires `N`.
-pub(super) fn arguments<'a, const N: usize>(
-    function: &str,
-    nodes: Vec<Node<'a>>,
-) -> Result<[Node<'a>; N]> {
-    let count = nodes.len();
-    nodes.try_into().map_err(|_| {
-        Error::validation(format!(
-            "Incorrect number of operands for operator or function; operator or function: \
-             {function}, number of operands: {count}"
-        ))
-    })
-}
-
 pub(super) fn path_argument(function: &str, node: Node<'_>) -> Result<Path> {
     match node.kind {
         NodeKind::Path(path) => Ok(path),
-        _ => Err(Error::validation(format!(
-            "Operator or function requires a document path; operator or function: {function}"
-        ))),
+        _ => Err(path_required(function)),
     }
 }
 

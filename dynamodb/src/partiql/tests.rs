@@ -1,6 +1,7 @@
 use super::*;
 use crate::base::error::{ErrorKind, Result};
 use crate::base::input::Json;
+use crate::expression::Work;
 use crate::model::key::{KeyAttribute, KeyRange, KeySchema, KeyType};
 use crate::value::{Item, Value};
 use std::ops::Bound::{Excluded, Included, Unbounded};
@@ -50,7 +51,14 @@ fn operators_and_functions_compile_to_conditions() {
         ("attribute_type(ns, 'NS') AND size(m.l) = 5", "attribute_type(n, 'S') OR size(ss) > 1"),
         ("attribute_exists(n) = m.l[0]", "attribute_not_exists(n) <> FALSE"),
     ] {
-        let evaluate = |it| select(it, Vec::new()).unwrap().condition.unwrap().holds(&item());
+        let evaluate = |it| {
+            select(it, Vec::new())
+                .unwrap()
+                .condition
+                .unwrap()
+                .holds(&item(), &mut Work::default())
+                .unwrap()
+        };
         assert_eq!([holds, fails].map(evaluate), [true, false], "{holds}");
     }
 }

@@ -1,7 +1,7 @@
 //! What a write does to one item, and what it returns.
 
 use crate::base::error::{Error, Result};
-use crate::expression::{Condition, Update};
+use crate::expression::{Condition, Update, update_too_large};
 use crate::model::entries::{Image, due_seconds};
 use crate::model::key::KeyFault;
 use crate::model::schema::{PartId, Schema};
@@ -51,8 +51,18 @@ pub(crate) enum Outcome {
     Written(Written),
     /// Holds the current item, if there is one and it was requested.
     ConditionFailed(Option<StoredItem>),
-    /// The update cannot be applied, or the new item is invalid.
+    /// The condition is too costly, the update cannot be applied, or the new item is invalid.
     Invalid(Error),
+}
+
+impl Outcome {
+    pub(crate) fn returned_item(&self) -> Option<&StoredItem> {
+        match self {
+            Outcome::Written(written) => written.attributes.as_ref(),
+            Outcome::ConditionFailed(item) => item.as_ref(),
+            Outcome::Invalid(_) => None,
+        }
+    }
 }
 
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
@@ -89,8 +99,7 @@ impl Action {
             }
             Action::Update { key, update } => {
                 let item = update.apply(old.unwrap_or(key))?;
-                let message = "Item size to update has exceeded the maximum allowed size";
-                let stored = StoredItem::checked(&item).map_err(|_| Error::validation(message))?;
+                let stored = StoredItem::checked(&item).map_err(|_| update_too_large())?;
                 Image { stored, item }
             }
             Action::Delete => return Ok(Applied::Deleted),

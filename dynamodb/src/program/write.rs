@@ -5,6 +5,7 @@ use super::derived::Derived;
 use super::frame::{Access, Failure, Frame};
 use crate::base::codec::encode;
 use crate::base::error::{Error, ErrorKind, Result};
+use crate::expression::Work;
 use crate::model::entries::Image;
 use crate::model::layout::{self, PENDING, Slot};
 use crate::model::schema::Schema;
@@ -58,8 +59,9 @@ impl Writes {
 
     pub(super) fn run(self, frame: &mut Frame<'_>) -> Result<Option<Vec<Outcome>>, Failure> {
         let (mut outcomes, mut bytes) = (Vec::with_capacity(self.items.len()), 0);
+        let mut work = Work::default();
         for write in &self.items {
-            let (outcome, item_bytes) = write.run(frame)?;
+            let (outcome, item_bytes) = write.run(frame, &mut work)?;
             outcomes.push(outcome);
             bytes += item_bytes;
             if bytes > ITEMS_BYTES_MAX {
@@ -82,7 +84,7 @@ impl Writes {
             }
         }
         if bytes > ITEMS_BYTES_MAX {
-            return Err(Error::validation("Transaction request cannot be larger than 4 MB").into());
+            return Err(Error::too_large("Transaction request cannot be larger than 4 MB").into());
         }
         if !outcomes.iter().all(|it| matches!(it, Outcome::Written(_))) {
             frame.discard();
@@ -123,7 +125,7 @@ impl ItemWrite {
     }
 
     /// Also returns the size of the old or the new item, whichever is larger.
-    fn run(&self, frame: &mut Frame<'_>) -> Result<(Outcome, usize), Failure> {
+    fn run(&self, frame: &mut Frame<'_>, work: &mut Work) -> Result<(Outcome, usize), Failure> {
         let item = frame.take()?;
         frame.take_fence(self.epoch)?;
         if self.is_blind() {
@@ -137,8 +139,8 @@ impl ItemWrite {
         let shard = frame.take_if(self.writes() && self.schema.stream.is_some())?;
         let old = item.1.map(|it| StoredItem::from_stored(it.value.clone())).transpose()?;
         let old_bytes = old.as_ref().map_or(0, StoredItem::size);
-        let outcome =
-            self.evaluate(frame, (item.0, old), Derived { schema: &self.schema, pending, shard })?;
+        let derived = Derived { schema: &self.schema, pending, shard };
+        let outcome = self.evaluate(frame, (item.0, old), derived, work)?;
         let bytes = if let Outcome::Written(it) = &outcome { it.item_bytes } else { old_bytes };
         Ok((outcome, bytes))
     }
@@ -148,13 +150,18 @@ impl ItemWrite {
         frame: &mut Frame<'a>,
         (key, old): (&Key, Option<StoredItem>),
         derived: Derived<'a, '_>,
+        work: &mut Work,
     ) -> Result<Outcome> {
         let ItemWrite { schema, action, options, .. } = self;
         let (old, empty) = (old.map(Image::decode).transpose()?, Item::default());
         let old_item = old.as_ref().map(|it| &it.item);
-        if options.condition.as_ref().is_some_and(|it| !it.holds(old_item.unwrap_or(&empty))) {
-            let returned = old.filter(|_| options.returns_on_failure);
-            return Ok(Outcome::ConditionFailed(returned.map(|it| it.stored)));
+        match options.condition.as_ref().map(|it| it.holds(old_item.unwrap_or(&empty), work)) {
+            None | Some(Ok(true)) => {}
+            Some(Ok(false)) => {
+                let returned = old.filter(|_| options.returns_on_failure);
+                return Ok(Outcome::ConditionFailed(returned.map(|it| it.stored)));
+            }
+            Some(Err(error)) => return Ok(Outcome::Invalid(error)),
         }
         let applied = match action.apply(schema, old_item, frame.now_ms) {
             Ok(applied) => applied,

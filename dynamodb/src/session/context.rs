@@ -2,6 +2,7 @@
 
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::host::{Meter, Right};
+use crate::expression::MemoryBudget;
 use crate::program::check_fence;
 use crate::store::catalog::Table;
 use crate::store::{Store, Stores};
@@ -68,6 +69,10 @@ impl<'a> Session<'a> {
     pub(crate) fn charge(&self, bytes: usize) -> Result<()> {
         let full = || Error::new(ErrorKind::Throttling, "The node has no memory for the response");
         self.caller.meter.charge(bytes).then_some(()).ok_or_else(full)
+    }
+
+    pub(crate) fn new_budget(&self) -> MemoryBudget<'a> {
+        MemoryBudget::new(self.caller.meter)
     }
 
     pub(super) fn seed(&self, ordinal: usize) -> u64 {

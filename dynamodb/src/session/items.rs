@@ -85,6 +85,10 @@ async fn execute(
     }
     let Executed { outcomes, outdated } =
         writes::execute((records, catalog), session.seed(ordinal), writes, token).await?;
+    // Throttling would report a committed write as one without effect.
+    for item in outcomes.iter().flatten().filter_map(Outcome::returned_item) {
+        session.caller.meter.force_charge(item.bytes().len());
+    }
     if !outdated.is_empty() {
         writes::await_indexes(shipper, outdated).await;
     }

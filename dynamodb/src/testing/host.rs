@@ -20,6 +20,8 @@ impl Meter for Unlimited {
     fn charge(&self, _: usize) -> bool {
         true
     }
+
+    fn force_charge(&self, _: usize) {}
 }
 
 /// Returns an administrator of the default keyspace, with unlimited memory.

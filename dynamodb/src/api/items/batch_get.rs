@@ -8,7 +8,7 @@ use crate::api::constraints::Constraints;
 use crate::api::output::Output;
 use crate::base::error::{Error, Result};
 use crate::base::input::{Json, Object};
-use crate::expression::{CopyBudget, Expressions, Projection, Usage};
+use crate::expression::{Expressions, Projection, Usage};
 use crate::session::{ItemKey, Session, items};
 use crate::value::{Item, StoredItem};
 use futures_util::future::join_all;
@@ -38,7 +38,7 @@ struct Group<'a> {
     found: Vec<StoredItem>,
 }
 
-fn parse<'a>(input: &Object<'a>) -> Result<(Vec<Group<'a>>, Capacity)> {
+fn parse<'a>(session: &Session<'_>, input: &Object<'a>) -> Result<(Vec<Group<'a>>, Capacity)> {
     let (mut constraints, mut groups) = (Constraints::default(), Vec::new());
     let mut capacity = Capacity::parse(input, &mut constraints)?;
     let mut key_count = 0;
@@ -76,10 +76,9 @@ fn parse<'a>(input: &Object<'a>) -> Result<(Vec<Group<'a>>, Capacity)> {
              {ProjectionExpression}",
         ));
     }
-    let mut budget = CopyBudget::default();
+    let mut budget = session.new_budget();
     for group in &mut groups {
-        group.projection =
-            Expressions::parse_part(&group.input, Usage::Get, &mut budget)?.projection;
+        group.projection = Expressions::parse(&group.input, Usage::Get, &mut budget)?.projection;
     }
     Ok((groups, capacity))
 }
@@ -102,7 +101,7 @@ async fn read(session: &Session<'_>, reads: &[(ItemKey, bool)]) -> Vec<Result<Op
 }
 
 pub(crate) async fn batch_get_item(session: &Session<'_>, input: &Object<'_>) -> Result<Vec<u8>> {
-    let (mut groups, mut capacity) = parse(input)?;
+    let (mut groups, mut capacity) = parse(session, input)?;
     let mut reads = Vec::new();
     for group in &groups {
         // An invalid value takes precedence over a missing table.

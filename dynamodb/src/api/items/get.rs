@@ -6,7 +6,7 @@ use crate::api::constraints::{Constraints, table_name};
 use crate::api::output::Output;
 use crate::base::error::Result;
 use crate::base::input::{Json, Object};
-use crate::expression::{CopyBudget, Expressions, Projection, Usage};
+use crate::expression::{Expressions, MemoryBudget, Projection, Selector, Usage};
 use crate::session::{Session, items};
 use crate::value::{Item, StoredItem};
 use std::collections::BTreeSet;
@@ -18,12 +18,12 @@ pub(super) struct GetRequest {
 }
 
 impl GetRequest {
-    pub(super) fn parse(input: &Object<'_>, budget: &mut CopyBudget) -> Result<GetRequest> {
+    pub(super) fn parse(input: &Object<'_>, budget: &mut MemoryBudget<'_>) -> Result<GetRequest> {
         Usage::Get.check_combination(input)?;
         let key = Item::parse(input.get("Key").unwrap_or(Json("{}")))?;
         Ok(GetRequest {
             key,
-            projection: Expressions::parse_part(input, Usage::Get, budget)?.projection,
+            projection: Expressions::parse(input, Usage::Get, budget)?.projection,
         })
     }
 }
@@ -34,7 +34,7 @@ pub(crate) async fn get_item(session: &Session<'_>, input: &Object<'_>) -> Resul
     let mut capacity = Capacity::parse(input, &mut constraints)?;
     constraints.required("key", input.get("Key"));
     constraints.finish()?;
-    let GetRequest { key, projection } = GetRequest::parse(input, &mut CopyBudget::default())?;
+    let GetRequest { key, projection } = GetRequest::parse(input, &mut session.new_budget())?;
 
     let table = session.table(&name).await?;
     let key = keys::of_key(&table, &key)?;
@@ -56,12 +56,12 @@ pub(in crate::api) fn json_bytes<'a>(items: impl IntoIterator<Item = &'a StoredI
 }
 
 /// Writes each item as a value. Only projected attributes are parsed.
-pub(super) fn write_items(
+pub(in crate::api) fn write_items(
     output: &mut Output,
     items: &[StoredItem],
-    projection: Option<&Projection>,
+    projection: Option<&impl Selector>,
 ) -> Result<()> {
-    let names = BTreeSet::from_iter(projection.map(Projection::attributes).unwrap_or_default());
+    let names = BTreeSet::from_iter(projection.map(Selector::attributes).unwrap_or_default());
     for item in items {
         match projection {
             Some(it) => output.item(&it.apply(&item.decode_only(|name| names.contains(name))?)),

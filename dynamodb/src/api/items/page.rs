@@ -3,7 +3,7 @@
 use super::capacity::{Capacity, READ_UNIT_BYTES};
 use crate::base::error::{Error, Result};
 use crate::base::input::excerpt;
-use crate::expression::Condition;
+use crate::expression::{Condition, Work};
 use crate::model::schema::{Index, Schema};
 use crate::session::reader::{Reader, Source};
 use crate::session::{ItemKey, Session, Table, items};
@@ -16,6 +16,8 @@ use std::sync::Arc;
 const PAGE_BYTES_MAX: usize = 1 << 20;
 /// The JSON of an item can be 45 times its size, so it has a limit of its own.
 const PAGE_JSON_BYTES_MAX: usize = 4 << 20;
+/// A page also ends with the item at which its filter reaches this much [`Work`].
+const PAGE_STEP_COUNT_MAX: usize = 1 << 23;
 /// How many items are fetched at once for the entries of a local index.
 const FETCH_COUNT_MAX: usize = 16;
 
@@ -58,6 +60,7 @@ pub(in crate::api) struct Page {
     pub(in crate::api) last_key: Option<Item>,
     bytes: usize,
     json_bytes: usize,
+    step_count: usize,
 }
 
 impl Plan<'_> {
@@ -105,19 +108,24 @@ impl Plan<'_> {
             page.bytes += entry.size();
             page.json_bytes += item.as_ref().unwrap_or(&entry).json().len();
             page.scanned_count += 1;
+            let mut passes = true;
+            if let Some(filter) = self.filter
+                && let Some(item) = if self.fetches_items { item.as_ref() } else { Some(&entry) }
+            {
+                let work = &mut Work::default();
+                passes = filter.holds(&item.decode_only(|name| filtered.contains(name))?, work)?;
+                page.step_count += work.step_count;
+            }
             if page.scanned_count >= self.limit
                 || page.bytes >= PAGE_BYTES_MAX
                 || page.json_bytes >= PAGE_JSON_BYTES_MAX
+                || page.step_count >= PAGE_STEP_COUNT_MAX
             {
                 page.last_key = Some(self.key_of(&entry)?);
             }
-            let item = if self.fetches_items { item } else { Some(entry) };
-            if let (Some(filter), Some(item)) = (self.filter, &item)
-                && !filter.holds(&item.decode_only(|name| filtered.contains(name))?)
-            {
-                continue;
+            if passes {
+                page.items.extend(if self.fetches_items { item } else { Some(entry) });
             }
-            page.items.extend(item);
         }
         capacity.add_read(self.table, self.index, entry_bytes, self.is_consistent);
         Ok(())

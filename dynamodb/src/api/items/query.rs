@@ -82,7 +82,7 @@ pub(crate) async fn query(session: &Session<'_>, input: &Object<'_>) -> Result<V
     if input.integer("Limit")?.is_some_and(|it| it < 1) {
         constraints.fail_unquoted("Limit", "Member must have value greater than or equal to 1");
     }
-    let (selection, mut capacity) = Selection::parse(input, Usage::Query, constraints)?;
+    let (selection, mut capacity) = Selection::parse(session, input, Usage::Query, constraints)?;
 
     let table = session.table(&name).await?;
     let plan = selection.plan(&table)?;

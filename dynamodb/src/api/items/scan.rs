@@ -38,7 +38,7 @@ pub(crate) async fn scan(session: &Session<'_>, input: &Object<'_>) -> Result<Ve
     constraints.range("totalSegments", total, 1..=SEGMENT_COUNT_MAX);
     constraints.range("segment", segment, 0..=SEGMENT_COUNT_MAX - 1);
     constraints.range("limit", input.integer("Limit")?, 1..=i64::MAX);
-    let (selection, mut capacity) = Selection::parse(input, Usage::Scan, constraints)?;
+    let (selection, mut capacity) = Selection::parse(session, input, Usage::Scan, constraints)?;
     let segment = resolve_segment(segment, total)?;
 
     let table = session.table(&name).await?;

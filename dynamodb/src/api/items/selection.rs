@@ -8,9 +8,9 @@ use crate::api::constraints::Constraints;
 use crate::api::output::Output;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::input::{Object, excerpt};
-use crate::expression::{Condition, Expressions, Projection, Usage};
+use crate::expression::{Condition, Expressions, Projection, Selector, Usage};
 use crate::model::schema::{Index, IndexProjection, Schema};
-use crate::session::Table;
+use crate::session::{Session, Table};
 use crate::value::Item;
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -87,6 +87,7 @@ pub(in crate::api) fn unprojected(
 impl<'a> Selection<'a> {
     /// The caller has checked `Limit` and its own parameters into `constraints`.
     pub(super) fn parse(
+        session: &Session<'_>,
         input: &Object<'a>,
         usage: Usage,
         mut constraints: Constraints,
@@ -109,7 +110,8 @@ impl<'a> Selection<'a> {
                 .iter()
                 .any(|it| input.get(it).is_some())
         };
-        let (expressions, start_key) = match (Expressions::parse(input, usage), start_key) {
+        let expressions = Expressions::parse(input, usage, &mut session.new_budget());
+        let (expressions, start_key) = match (expressions, start_key) {
             (_, Err(error)) if !is_legacy() => return Err(error),
             (expressions, start_key) => (expressions?, start_key?),
         };

@@ -11,7 +11,7 @@ use crate::api::constraints::Constraints;
 use crate::api::output::Output;
 use crate::base::error::{Error, Result};
 use crate::base::input::{Json, Object};
-use crate::expression::{CopyBudget, Projection};
+use crate::expression::{MemoryBudget, Projection, Selector};
 use crate::session::Session;
 use crate::value::StoredItem;
 use std::borrow::Cow;
@@ -49,7 +49,7 @@ fn parse_get<'a>(
     part: Json<'a>,
     number: usize,
     capacity: &mut Capacity,
-    budget: &mut CopyBudget,
+    budget: &mut MemoryBudget<'_>,
 ) -> Result<(Cow<'a, str>, GetRequest)> {
     let (path, mut constraints) =
         (format!("transactItems.{number}.member.get"), Constraints::default());
@@ -64,7 +64,7 @@ fn parse_write<'a>(
     part: Json<'a>,
     number: usize,
     capacity: &mut Capacity,
-    budget: &mut CopyBudget,
+    budget: &mut MemoryBudget<'_>,
 ) -> Result<(Cow<'a, str>, WriteRequest)> {
     let part = part.object()?;
     let mut present =
@@ -98,7 +98,7 @@ pub(crate) async fn transact_get_items(
     let mut constraints = Constraints::default();
     let mut capacity = Capacity::parse(input, &mut constraints)?;
     let (mut parts, mut projections) = (Vec::new(), Vec::new());
-    let mut budget = CopyBudget::default();
+    let mut budget = session.new_budget();
     for (part, number) in parse_parts(input, constraints)?.into_iter().zip(1..) {
         let (name, GetRequest { key, projection }) =
             parse_get(part, number, &mut capacity, &mut budget)?;
@@ -150,7 +150,7 @@ pub(crate) async fn transact_write_items(
     let mut collections = Collections::parse(input, &mut constraints)?;
     let token = parse_token(input, &mut constraints)?;
     let mut transaction = WriteTransaction::default();
-    let mut budget = CopyBudget::default();
+    let mut budget = session.new_budget();
     for (part, number) in parse_parts(input, constraints)?.into_iter().zip(1..) {
         let (name, request) = parse_write(part, number, &mut capacity, &mut budget)?;
         let table = session.table(&name).await?;

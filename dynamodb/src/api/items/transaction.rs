@@ -150,6 +150,7 @@ impl WriteTransaction {
             for bytes in [&encode(&write.key.stored), &action, &condition] {
                 self.hasher.update(bytes);
             }
+            self.hasher.update(&[write.options.returns_on_failure.into()]);
             self.payload_bytes += put_bytes(write).unwrap_or(action.len());
             self.payload_bytes += write.options.condition.as_ref().map_or(0, |_| condition.len());
         }

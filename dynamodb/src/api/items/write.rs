@@ -8,7 +8,7 @@ use crate::api::constraints::{Constraints, table_name};
 use crate::api::output::Output;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::input::{Json, Object};
-use crate::expression::{CopyBudget, Expressions, Update, Usage};
+use crate::expression::{Expressions, MemoryBudget, Update, Usage};
 use crate::model::schema::Schema;
 use crate::session::{
     Action, Outcome, ReturnValues, Session, Table, Write, WriteOptions, Written, items,
@@ -70,12 +70,12 @@ impl WriteRequest {
     pub(super) fn parse(
         input: &Object<'_>,
         kind: WriteKind,
-        budget: &mut CopyBudget,
+        budget: &mut MemoryBudget<'_>,
     ) -> Result<WriteRequest> {
         let usage = if kind == WriteKind::Update { Usage::Update } else { Usage::Write };
         usage.check_combination(input)?;
         let mut request = WriteRequest::parse_plain(input, kind)?;
-        let Expressions { condition, update, .. } = Expressions::parse_part(input, usage, budget)?;
+        let Expressions { condition, update, .. } = Expressions::parse(input, usage, budget)?;
         request.update = update.unwrap_or_default();
         request.options.condition = condition;
         request.options.returns_on_failure =
@@ -144,6 +144,7 @@ pub(in crate::api) fn written(outcome: Outcome) -> Result<Written> {
 }
 
 fn parse_single(
+    session: &Session<'_>,
     input: &Object<'_>,
     kind: WriteKind,
 ) -> Result<(WriteRequest, Capacity, Collections)> {
@@ -155,7 +156,7 @@ fn parse_single(
         constraints.one_of("returnValues", input.string("ReturnValues")?.as_deref(), &names);
     let collections = Collections::parse(input, &mut constraints)?;
     constraints.finish()?;
-    let mut request = WriteRequest::parse(input, kind, &mut CopyBudget::default())?;
+    let mut request = WriteRequest::parse(input, kind, &mut session.new_budget())?;
     request.options.returns = match returns.unwrap_or("NONE") {
         "NONE" => ReturnValues::None,
         "ALL_OLD" => ReturnValues::AllOld,
@@ -175,7 +176,7 @@ async fn write_single(
     kind: WriteKind,
 ) -> Result<Vec<u8>> {
     let name = table_name(input)?;
-    let (request, mut capacity, mut collections) = parse_single(input, kind)?;
+    let (request, mut capacity, mut collections) = parse_single(session, input, kind)?;
     let table = session.table(&name).await?;
     let write = request.bind(&table, &capacity, &mut collections)?;
     let written = written(items::write(session, 0, write).await?)?;

@@ -90,8 +90,9 @@ async fn prepare(
     capacity: &Capacity,
 ) -> Result<Vec<Entry<Part>>> {
     let (mut entries, mut is_read) = (Vec::new(), None);
+    let mut budget = session.new_budget();
     for request in requests {
-        entries.push(match request.statement_outside_transaction() {
+        entries.push(match request.statement_outside_transaction(&mut budget) {
             Ok(it) if *is_read.get_or_insert(it.is_read()) != it.is_read() => {
                 let message =
                     "Read and write requests together in the same batch is not supported.";

@@ -3,6 +3,7 @@
 use crate::api::constraints::Constraints;
 use crate::base::error::{Error, Result};
 use crate::base::input::{Json, Object};
+use crate::expression::MemoryBudget;
 use crate::partiql::{Command, Mutation, STATEMENT_LENGTH_MAX, Statement, Verb};
 use crate::value::Value;
 use std::borrow::Cow;
@@ -82,15 +83,20 @@ impl<'a> Request<'a> {
     }
 
     /// Parses the statement, and checks the name of its table.
-    pub(super) fn statement(&self) -> Result<Statement> {
-        let Statement { table, command } = Statement::parse(&self.text, self.parameters()?)?;
+    pub(super) fn statement(&self, budget: &mut MemoryBudget<'_>) -> Result<Statement> {
+        let statement = Statement::parse(&self.text, self.parameters()?)?;
+        budget.charge(&statement)?;
+        let Statement { table, command } = statement;
         let mut constraints = Constraints::default();
         let table = constraints.table_name("tableName", Some(table.into())).into_owned();
         constraints.finish().map(|()| Statement { table, command })
     }
 
-    pub(super) fn statement_outside_transaction(&self) -> Result<Statement> {
-        let statement = self.statement()?;
+    pub(super) fn statement_outside_transaction(
+        &self,
+        budget: &mut MemoryBudget<'_>,
+    ) -> Result<Statement> {
+        let statement = self.statement(budget)?;
         if let Command::Write(Mutation { verb: Verb::Exists, .. }) = statement.command {
             let message = "EXISTS can only be used in ExecuteTransaction write requests.";
             return Err(Error::validation(message));

@@ -2,19 +2,19 @@
 
 use super::next_token::{self, Position};
 use crate::api::items::capacity::Capacity;
+use crate::api::items::get::write_items;
 use crate::api::items::keys;
 use crate::api::items::page::{Page, Plan};
 use crate::api::items::selection::unprojected;
 use crate::api::output::Output;
 use crate::base::error::{Error, Result};
-use crate::expression::Condition;
+use crate::expression::{Condition, Selector, Work};
 use crate::model::key::KeyAttribute;
 use crate::model::schema::{Index, Schema};
 use crate::partiql::{Access, Columns, ReadPlan, Select, check_key_type};
 use crate::session::reader::{Reader, Source};
 use crate::session::{ItemKey, Session, Table, items};
 use crate::value::{StoredItem, Value};
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 /// Checks a key value, with the messages for a statement outside a transaction.
@@ -97,7 +97,8 @@ impl<'a> Read<'a> {
                 let item = items::get(session, &key, plan.is_consistent).await?;
                 capacity.add_get(plan.table, item.as_ref(), plan.is_consistent);
                 match (plan.filter, &item) {
-                    (Some(filter), Some(item)) if !filter.holds(&item.decode()?) => {}
+                    (Some(filter), Some(item))
+                        if !filter.holds(&item.decode()?, &mut Work::default())? => {}
                     _ => page.items.extend(item),
                 }
             }
@@ -136,27 +137,11 @@ pub(super) fn item_key(table: &Arc<Table>, plan: ReadPlan<'_>, operation: &str) 
     }
 }
 
-/// Writes each item as a value. Only the attributes of `columns` are parsed.
-pub(super) fn write_rows(
-    output: &mut Output,
-    items: &[StoredItem],
-    columns: Option<&Columns>,
-) -> Result<()> {
-    let names = BTreeSet::from_iter(columns.map(Columns::attributes).unwrap_or_default());
-    for item in items {
-        match columns {
-            Some(it) => output.item(&it.apply(&item.decode_only(|name| names.contains(name))?)),
-            None => output.raw(item.json()),
-        }
-    }
-    Ok(())
-}
-
 /// Writes the member `Item`, if there is one.
 pub(super) fn write_item(
     output: &mut Output,
     item: Option<StoredItem>,
     columns: Option<&Columns>,
 ) -> Result<()> {
-    item.map_or(Ok(()), |item| write_rows(output.name("Item"), &[item], columns))
+    item.map_or(Ok(()), |item| write_items(output.name("Item"), &[item], columns))
 }

@@ -3,10 +3,10 @@
 use super::mutation::{self, KeyedMutation};
 use super::next_token::{Position, TOKEN_LENGTH_MAX};
 use super::request::Request;
-use super::select::{Read, write_rows};
+use super::select::Read;
 use crate::api::constraints::Constraints;
 use crate::api::items::capacity::Capacity;
-use crate::api::items::get::json_bytes;
+use crate::api::items::get::{json_bytes, write_items};
 use crate::api::output::Output;
 use crate::base::error::{Error, Result};
 use crate::base::input::Object;
@@ -24,7 +24,7 @@ pub(crate) async fn execute_statement(
     let request = Request::parse(input, "", &mut constraints)?;
     let mut capacity = Capacity::parse(input, &mut constraints)?;
     constraints.finish()?;
-    let statement = request.statement_outside_transaction()?;
+    let statement = request.statement_outside_transaction(&mut session.new_budget())?;
 
     let table = session.table(&statement.table).await?;
     let mut output = Output::new();
@@ -55,6 +55,6 @@ pub(crate) async fn execute_statement(
     if columns.is_none() {
         output.reserve(json_bytes(&items));
     }
-    output.name("Items").list(|output| write_rows(output, &items, columns.as_ref()))?;
+    output.name("Items").list(|output| write_items(output, &items, columns.as_ref()))?;
     Ok(output.finish())
 }

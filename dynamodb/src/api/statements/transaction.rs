@@ -49,6 +49,9 @@ fn bind_write(
 }
 
 fn in_statement(position: usize, error: Error) -> Error {
+    if error.is_transient() {
+        return error;
+    }
     let message = format!("Validation failed in TransactStatements[{position}]: {}", error.message);
     Error { message, ..error }
 }
@@ -66,9 +69,10 @@ pub(crate) async fn execute_transaction(
 
     let (mut reads, mut columns) = (Vec::new(), Vec::new());
     let (mut writes, mut are_inserts) = (WriteTransaction::default(), Vec::new());
+    let mut budget = session.new_budget();
     for (position, request) in requests.iter().enumerate() {
         let locate = |error| in_statement(position, error);
-        let statement = request.statement().map_err(locate)?;
+        let statement = request.statement(&mut budget).map_err(locate)?;
         let table = match session.table(&statement.table).await {
             Err(error) if error.kind == ErrorKind::ResourceNotFound => None,
             table => Some(table?),

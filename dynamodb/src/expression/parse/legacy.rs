@@ -1,7 +1,8 @@
 //! Compiles the parameters that preceded expressions.
 
+use crate::base::constraints::Constraints;
 use crate::base::error::{Error, Result};
-use crate::base::input::{Json, Object, excerpt};
+use crate::base::input::{Object, excerpt};
 use crate::expression::tree::checks::{ORDERED_TYPES, PREFIX_TYPES};
 use crate::expression::tree::condition::{Comparator, Condition, Operand};
 use crate::expression::tree::path::Path;
@@ -10,39 +11,32 @@ use crate::expression::tree::term::{Term, update_too_large};
 use crate::expression::tree::update::{Change, Update};
 use crate::value::{Value, check_name};
 use std::collections::{HashMap, HashSet};
+use std::fmt::{self, Display};
 
 /// The JSON of one parameter. It has room for the largest item.
 const PARAMETER_BYTES_MAX: usize = 4 << 20;
 
-const OPERATORS: &str =
-    "IN, NULL, BETWEEN, LT, NOT_CONTAINS, EQ, GT, NOT_NULL, NE, LE, BEGINS_WITH, GE, CONTAINS";
+const OPERATORS: &[&str] = &[
+    "IN",
+    "NULL",
+    "BETWEEN",
+    "LT",
+    "NOT_CONTAINS",
+    "EQ",
+    "GT",
+    "NOT_NULL",
+    "NE",
+    "LE",
+    "BEGINS_WITH",
+    "GE",
+    "CONTAINS",
+];
 
 /// A member of a parameter that maps attribute names to objects.
 struct Entry<'a> {
     parameter: &'a str,
     name: &'a str,
     fields: Object<'a>,
-}
-
-/// Describes a violated constraint of the member at `location`.
-fn violation(value: Option<&str>, location: &str, constraint: &str) -> Error {
-    let value = value.map_or("null".into(), |it| format!("'{}'", excerpt(&it)));
-    Error::validation(format!(
-        "1 validation error detected: Value {value} at '{location}' failed to satisfy constraint: \
-         Member must {constraint}"
-    ))
-}
-
-/// Reads a string that must be in the comma-separated `choices`.
-fn choice(
-    json: Option<Json<'_>>,
-    choices: &'static str,
-    location: &dyn Fn() -> String,
-) -> Result<Option<&'static str>> {
-    let Some(text) = json.map(Json::string).transpose()? else { return Ok(None) };
-    choices.split(", ").find(|it| *it == text).map(Some).ok_or_else(|| {
-        violation(Some(&text), &location(), &format!("satisfy enum value set: [{choices}]"))
-    })
 }
 
 fn compile_entries<T>(
@@ -65,19 +59,21 @@ fn compile_entries<T>(
     Ok(compiled)
 }
 
-impl Entry<'_> {
-    fn location(&self, field: &str) -> String {
-        let camel_case = |name: &str| name[..1].to_ascii_lowercase() + &name[1..];
-        format!(
-            "{}.{}.member.{}",
-            camel_case(self.parameter),
-            excerpt(&self.name),
-            camel_case(field)
-        )
-    }
+/// The path of a field of an entry, for messages.
+struct Location<'a>(&'a Entry<'a>, &'a str);
 
-    fn choice(&self, field: &str, choices: &'static str) -> Result<Option<&'static str>> {
-        choice(self.fields.get(field), choices, &|| self.location(field))
+impl Display for Location<'_> {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Location(Entry { parameter, name, .. }, field) = self;
+        let camel_case = |name: &str| name[..1].to_ascii_lowercase() + &name[1..];
+        write!(formatter, "{}.{name}.member.{}", camel_case(parameter), camel_case(field))
+    }
+}
+
+impl Entry<'_> {
+    fn choice(&self, field: &str, choices: &[&'static str]) -> Result<Option<&'static str>> {
+        let text = self.fields.string(field)?;
+        Constraints::check(|it| it.one_of(Location(self, field), text.as_deref(), choices))
     }
 
     fn value_list(&self) -> Result<Option<Vec<Value>>> {
@@ -145,9 +141,9 @@ fn comparison(name: &str, operator: &str, values: Vec<Value>) -> Result<Conditio
 
 fn filter_entry(entry: &Entry<'_>) -> Result<Condition> {
     let values = entry.value_list()?.unwrap_or_default();
-    let missing = || violation(None, &entry.location("ComparisonOperator"), "not be null");
-    let operator = entry.choice("ComparisonOperator", OPERATORS)?.ok_or_else(missing)?;
-    comparison(entry.name, operator, values)
+    let operator = entry.choice("ComparisonOperator", OPERATORS)?;
+    Constraints::check(|it| it.required(Location(entry, "ComparisonOperator"), operator))?;
+    comparison(entry.name, operator.expect("it is required"), values)
 }
 
 fn expected_entry(entry: &Entry<'_>) -> Result<Condition> {
@@ -176,7 +172,7 @@ fn expected_entry(entry: &Entry<'_>) -> Result<Condition> {
 }
 
 fn update_entry(entry: &Entry<'_>) -> Result<(Path, Change)> {
-    let action = entry.choice("Action", "ADD, DELETE, PUT")?.unwrap_or("PUT");
+    let action = entry.choice("Action", &["ADD", "DELETE", "PUT"])?.unwrap_or("PUT");
     let parse = |json| Value::parse_bounded(json)?.ok_or_else(update_too_large);
     let change = match (action, entry.fields.get("Value").map(parse).transpose()?) {
         ("PUT", Some(value)) => Change::Set(Term::Value(value)),
@@ -205,8 +201,9 @@ pub(super) fn conditions(input: &Object<'_>, parameter: &str) -> Result<Vec<Cond
 
 /// Joins the [`conditions`] of `parameter` by the `ConditionalOperator`.
 pub(super) fn condition(input: &Object<'_>, parameter: &str) -> Result<Option<Condition>> {
-    let location = || "conditionalOperator".into();
-    let operator = choice(input.get("ConditionalOperator"), "OR, AND", &location)?;
+    let text = input.string("ConditionalOperator")?;
+    let operator =
+        Constraints::check(|it| it.one_of("conditionalOperator", text.as_deref(), &["OR", "AND"]))?;
     let parts = conditions(input, parameter)?;
     match (operator, parts.len()) {
         (Some(_), 0) => {
@@ -229,10 +226,7 @@ pub(super) fn update(input: &Object<'_>) -> Result<Option<Update>> {
 /// Compiles `AttributesToGet`.
 pub(super) fn projection(input: &Object<'_>) -> Result<Option<Projection>> {
     let Some(names) = input.list("AttributesToGet")? else { return Ok(None) };
-    if names.is_empty() {
-        let constraint = "have length greater than or equal to 1";
-        return Err(violation(Some("[]"), "attributesToGet", constraint));
-    }
+    Constraints::check(|it| it.length("attributesToGet", "[]", names.len(), 1..=usize::MAX))?;
     let (mut paths, mut seen) = (Vec::with_capacity(names.len()), HashSet::new());
     for name in names {
         let name = name.string()?;

@@ -3,9 +3,10 @@
 //! An expression passes through `lexer`, `syntax`, `vocabulary` and `resolve`. Each stage finishes
 //! before the next starts, which gives errors the precedence that they have in DynamoDB.
 
+pub(super) mod budget;
 mod legacy;
 mod lexer;
-pub(super) mod placeholders;
+mod placeholders;
 pub(super) mod request;
 mod reserved;
 mod resolve;

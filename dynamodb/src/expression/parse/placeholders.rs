@@ -14,13 +14,6 @@ const KEY_BYTES_MAX: usize = 255;
 const TOTAL_BYTES_MAX: usize = 2 << 20;
 const COPIED_BYTES_MAX: usize = 4 << 20;
 
-/// Bounds the memory of repeated placeholders in one request. Each use after the first costs the
-/// length of the placeholder's JSON.
-#[derive(Debug, Default)]
-pub(crate) struct CopyBudget {
-    copied_bytes: usize,
-}
-
 struct Entry<'a> {
     key: Cow<'a, str>,
     json: Json<'a>,
@@ -33,7 +26,8 @@ pub(super) struct Placeholders<'a> {
     /// The names, which start with `#`, and the values, which start with `:`, sorted by key.
     entries: Vec<Entry<'a>>,
     total_bytes: usize,
-    budget: &'a mut CopyBudget,
+    /// The JSON of the repeated placeholders of the whole request.
+    copied_bytes: &'a mut usize,
 }
 
 /// Returns the members of `parameter`, whose keys must start with `sigil`.
@@ -68,8 +62,8 @@ fn invalid_value(parameter: &str, key: &str, error: Error) -> Error {
 }
 
 impl<'a> Placeholders<'a> {
-    pub(super) fn new(budget: &'a mut CopyBudget) -> Placeholders<'a> {
-        Placeholders { entries: Vec::new(), total_bytes: 0, budget }
+    pub(super) fn new(copied_bytes: &'a mut usize) -> Placeholders<'a> {
+        Placeholders { entries: Vec::new(), total_bytes: 0, copied_bytes }
     }
 
     pub(super) fn read_names(&mut self, input: &Object<'a>) -> Result<()> {
@@ -124,9 +118,9 @@ impl<'a> Placeholders<'a> {
         };
         let entry = &mut self.entries[at];
         if std::mem::replace(&mut entry.is_used, true) {
-            self.budget.copied_bytes += entry.json.0.len();
+            *self.copied_bytes += entry.json.0.len();
         }
-        if self.budget.copied_bytes > COPIED_BYTES_MAX {
+        if *self.copied_bytes > COPIED_BYTES_MAX {
             return Err(Error::validation(format!(
                 "Repeated placeholders expand to more than 4 MB; use {key} less often"
             )));

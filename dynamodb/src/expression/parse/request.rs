@@ -1,6 +1,7 @@
 //! Parses all expressions and legacy parameters of a request together.
 
-use super::placeholders::{CopyBudget, NAMES, Placeholders, VALUES};
+use super::budget::MemoryBudget;
+use super::placeholders::{NAMES, Placeholders, VALUES};
 use super::{legacy, resolve};
 use crate::base::error::{Error, Result};
 use crate::base::input::Object;
@@ -98,21 +99,19 @@ impl Usage {
 
 impl Expressions {
     /// Parses the parameters, and makes all checks that need neither the schema nor an item.
-    pub(crate) fn parse(input: &Object<'_>, usage: Usage) -> Result<Expressions> {
-        Expressions::parse_part(input, usage, &mut CopyBudget::default())
-    }
-
-    /// Like [`Expressions::parse`] for a part of a batch or transaction. The parts share `budget`.
-    pub(crate) fn parse_part(
+    pub(crate) fn parse(
         input: &Object<'_>,
         usage: Usage,
-        budget: &mut CopyBudget,
+        budget: &mut MemoryBudget<'_>,
     ) -> Result<Expressions> {
         usage.check_combination(input)?;
         let mut parsed = match usage.has_expression(input) {
             true => parse_expressions(input, usage, budget)?,
             false => parse_legacy(input, usage)?,
         };
+        budget.charge(&parsed.condition)?;
+        budget.charge(&parsed.update)?;
+        budget.charge(&parsed.projection)?;
         if usage == Usage::Query && parsed.key_conditions.is_empty() {
             parsed.key_conditions = parse_legacy_keys(input)?;
         }
@@ -128,9 +127,9 @@ fn value_too_large() -> Error {
 fn parse_expressions(
     input: &Object<'_>,
     usage: Usage,
-    budget: &mut CopyBudget,
+    budget: &mut MemoryBudget<'_>,
 ) -> Result<Expressions> {
-    let placeholders = &mut Placeholders::new(budget);
+    let placeholders = &mut Placeholders::new(&mut budget.copied_bytes);
     placeholders.read_names(input)?;
     match usage {
         Usage::Get => {}

@@ -6,6 +6,7 @@ use super::syntax::{self, Node, Operator, RawChange, RawPath};
 use super::vocabulary;
 use crate::base::error::{Error, Result};
 use crate::base::input::excerpt;
+use crate::expression::tree::checks::{exact_operands, path_required};
 use crate::expression::tree::condition::{Condition, Operand};
 use crate::expression::tree::path::{Path, Step};
 use crate::expression::tree::projection::Projection;
@@ -73,23 +74,6 @@ fn index(digits: &str) -> Result<u32> {
     })
 }
 
-fn exactly<T, const COUNT: usize>(operator: Operator<'_>, operands: Vec<T>) -> Result<[T; COUNT]> {
-    operands.try_into().map_err(|operands: Vec<T>| {
-        Error::validation(format!(
-            "Incorrect number of operands for operator or function; operator or function: {}, \
-             number of operands: {}",
-            operator.name(),
-            operands.len()
-        ))
-    })
-}
-
-fn path_required(function: &str) -> Error {
-    Error::validation(format!(
-        "Operator or function requires a document path; operator or function: {function}"
-    ))
-}
-
 fn logic(node: &Node<'_>, placeholders: &mut Placeholders<'_>) -> Result<Condition> {
     let Node::Apply(operator, nodes) = node else { unreachable!("an operand is not a predicate") };
     let join = match operator {
@@ -112,7 +96,8 @@ fn operands(nodes: &[Node<'_>], placeholders: &mut Placeholders<'_>) -> Result<V
             Node::Path(raw) => path(raw, placeholders).map(Operand::Path),
             Node::Value(key) => placeholders.value(key).map(Operand::Value),
             Node::Apply(size, arguments) => {
-                exactly(*size, operands(arguments, placeholders)?).and_then(|[it]| it.into_size())
+                exact_operands(size.name(), operands(arguments, placeholders)?)
+                    .and_then(|[it]| it.into_size())
             }
         }?);
     }
@@ -123,18 +108,18 @@ fn predicate(operator: Operator<'_>, mut operands: Vec<Operand>) -> Result<Condi
     let condition = match operator {
         Operator::In => Condition::In(operands.remove(0), operands),
         Operator::Between => {
-            let [subject, low, high] = exactly(operator, operands)?;
+            let [subject, low, high] = exact_operands(operator.name(), operands)?;
             Condition::Between(subject, low, high)
         }
         Operator::Call(name @ ("attribute_exists" | "attribute_not_exists")) => {
-            match exactly(operator, operands)? {
+            match exact_operands(operator.name(), operands)? {
                 [Operand::Path(path)] if name == "attribute_exists" => Condition::Exists(path),
                 [Operand::Path(path)] => Condition::Exists(path).negated(),
                 _ => return Err(path_required(name)),
             }
         }
         _ => {
-            let [left, right] = exactly(operator, operands)?;
+            let [left, right] = exact_operands(operator.name(), operands)?;
             match operator {
                 Operator::Compare(comparator) => Condition::Compare(left, comparator, right),
                 Operator::Call("attribute_type") => Condition::HasType(left, right),
@@ -163,7 +148,7 @@ fn term(node: &Node<'_>, placeholders: &mut Placeholders<'_>) -> Result<Result<T
 }
 
 fn call(operator: Operator<'_>, arguments: Vec<Result<Term>>) -> Result<Term> {
-    let [left, right] = exactly(operator, arguments)?;
+    let [left, right] = exact_operands(operator.name(), arguments)?;
     match (operator, left?, Box::new(right?)) {
         (Operator::Plus, left, right) => Ok(Term::Plus(left.into(), right)),
         (Operator::Minus, left, right) => Ok(Term::Minus(left.into(), right)),

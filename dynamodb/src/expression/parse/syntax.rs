@@ -17,11 +17,12 @@
 
 use super::lexer::{Kind, Lexer, Token};
 use crate::base::error::{Error, Result};
-use crate::expression::tree::checks::{TREE_DEPTH_MAX, too_deep};
+use crate::expression::tree::checks::{
+    OPERATOR_COUNT_MAX, TREE_DEPTH_MAX, too_deep, too_many_operators,
+};
 use crate::expression::tree::condition::Comparator;
 
 const EXPRESSION_BYTES_MAX: usize = 4096;
-const OPERATOR_COUNT_MAX: usize = 300;
 
 pub(super) struct RawPath<'a> {
     pub(super) name: Token<'a>,
@@ -139,9 +140,7 @@ impl<'a> Parser<'a> {
         }
         match self.operator_count {
             ..=OPERATOR_COUNT_MAX => Ok(()),
-            count => Err(Error::validation(format!(
-                "The expression contains too many operators; operator count: {count}"
-            ))),
+            count => Err(too_many_operators(count)),
         }
     }
 

@@ -1,5 +1,5 @@
 use super::setup::*;
-use crate::expression::{KeyCondition, KeyTest};
+use crate::expression::{KeyCondition, KeyTest, Selector, Work};
 use crate::value::Value;
 use std::ops::Bound::{Excluded, Included, Unbounded};
 
@@ -29,7 +29,11 @@ fn conditions_follow_types_and_precedence() {
         ("not n = x and n = x", false),
         ("NOT not ((n) > (size((l))))", true),
     ] {
-        assert_eq!(condition(text).unwrap().holds(&item), expected, "{text}");
+        assert_eq!(
+            condition(text).unwrap().holds(&item, &mut Work::default()),
+            Ok(expected),
+            "{text}"
+        );
     }
 }
 

@@ -1,7 +1,8 @@
 use super::setup::*;
 use crate::base::codec;
 use crate::base::input::Json;
-use crate::expression::{Condition, CopyBudget, Expressions, Usage};
+use crate::expression::{Condition, Expressions, MemoryBudget, Usage, Work};
+use crate::testing::caller;
 use crate::value::Item;
 use serde_json::json;
 
@@ -30,7 +31,7 @@ fn the_deepest_expressions_fit_half_of_a_default_stack() {
         let (value, empty) = (nest(r#"{"a":"#, "1", "}", 31), Item::default());
         let core = format!("not(not(a=`{value}`))");
         let deepest = condition(&nest("not(a<b or ", &core, ")", 99)).unwrap();
-        assert!(deepest.check().is_ok() && deepest.holds(&empty));
+        assert!(deepest.check().is_ok() && deepest.holds(&empty, &mut Work::default()).unwrap());
         assert_eq!(codec::decode(&codec::encode(&deepest)), Ok(deepest.clone()));
         assert_fails((0..4).fold(deepest, |it, _| Condition::Or(vec![it])).check(), "too deeply");
 
@@ -71,11 +72,8 @@ fn placeholders_are_bounded_before_and_after_substitution() {
         json!({"ConditionExpression": text, "ExpressionAttributeValues": values}).to_string()
     };
     assert_fails(request(Usage::Write, &input(6)), "Combined size");
-    let (part, mut budget) = (input(1), CopyBudget::default());
+    let (part, mut budget) = (input(1), MemoryBudget::new(caller(0).meter));
     let part = Json(&part).object().unwrap();
-    Expressions::parse_part(&part, Usage::Write, &mut budget).unwrap();
-    assert_fails(
-        Expressions::parse_part(&part, Usage::Write, &mut budget),
-        "Repeated placeholders",
-    );
+    Expressions::parse(&part, Usage::Write, &mut budget).unwrap();
+    assert_fails(Expressions::parse(&part, Usage::Write, &mut budget), "Repeated placeholders");
 }

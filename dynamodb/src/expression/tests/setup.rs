@@ -2,7 +2,10 @@
 
 use crate::base::error::Result;
 use crate::base::input::Json;
-use crate::expression::{Condition, Expressions, KeyCondition, Projection, Update, Usage};
+use crate::expression::{
+    Condition, Expressions, KeyCondition, MemoryBudget, Projection, Update, Usage,
+};
+use crate::testing::caller;
 use crate::value::Item;
 use serde_json::{Value as Plain, json};
 
@@ -28,7 +31,11 @@ pub(super) fn item(plain: &str) -> Item {
 }
 
 pub(super) fn request(usage: Usage, json: &str) -> Result<Expressions> {
-    Expressions::parse(&Json(json).object().unwrap(), usage)
+    Expressions::parse(
+        &Json(json).object().unwrap(),
+        usage,
+        &mut MemoryBudget::new(caller(0).meter),
+    )
 }
 
 /// Parses an expression whose values are plain JSON between backticks.

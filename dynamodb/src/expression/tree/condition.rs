@@ -4,9 +4,8 @@ use super::checks::{ORDERED_TYPES, PREFIX_TYPES, check_tree_depth, wrong_operand
 use super::path::{Path, attribute_names};
 use crate::base::error::{Error, Result};
 use crate::base::input::excerpt;
-use crate::value::{Item, Value};
+use crate::value::Value;
 use serde::{Deserialize, Serialize};
-use std::borrow::Cow;
 use std::cmp::Ordering;
 
 const IN_OPERAND_COUNT_MAX: usize = 100;
@@ -66,26 +65,10 @@ impl Comparator {
             Comparator::Ge => ">=",
         }
     }
-
-    /// Only `<>` holds if an operand is missing, or the types differ.
-    fn holds(self, left: &Operand, right: &Operand, item: &Item) -> bool {
-        let (Some(left), Some(right)) = (left.get(item), right.get(item)) else {
-            return self == Comparator::Ne;
-        };
-        let accepts = match self {
-            Comparator::Eq => return left == right,
-            Comparator::Ne => return left != right,
-            Comparator::Lt => Ordering::is_lt,
-            Comparator::Le => Ordering::is_le,
-            Comparator::Gt => Ordering::is_gt,
-            Comparator::Ge => Ordering::is_ge,
-        };
-        left.compare(&right).is_some_and(accepts)
-    }
 }
 
 /// The function `size`. It measures strings in UTF-16 code units.
-fn length(value: &Value) -> Option<Value> {
+pub(super) fn length(value: &Value) -> Option<Value> {
     let length = match value {
         Value::S(text) if text.is_ascii() => text.len(),
         Value::S(text) => text.chars().count() + text.bytes().filter(|it| *it >= 0xf0).count(),
@@ -100,30 +83,6 @@ fn length(value: &Value) -> Option<Value> {
     Some(Value::N((length as u64).into()))
 }
 
-fn has_type(subject: &Value, name: &Value) -> bool {
-    matches!(name, Value::S(name) if name == subject.type_name())
-}
-
-fn begins_with(subject: &Value, prefix: &Value) -> bool {
-    match (subject, prefix) {
-        (Value::S(text), Value::S(prefix)) => text.starts_with(prefix),
-        (Value::B(bytes), Value::B(prefix)) => bytes.starts_with(prefix),
-        _ => false,
-    }
-}
-
-fn contains(subject: &Value, part: &Value) -> bool {
-    match (subject, part) {
-        (Value::S(text), Value::S(part)) => text.contains(part),
-        (Value::B(bytes), Value::B(part)) => memchr::memmem::find(bytes, part).is_some(),
-        (Value::Ss(set), Value::S(member)) => set.binary_search(member).is_ok(),
-        (Value::Ns(set), Value::N(member)) => set.binary_search(member).is_ok(),
-        (Value::Bs(set), Value::B(member)) => set.binary_search(member).is_ok(),
-        (Value::L(list), _) => list.contains(part),
-        _ => false,
-    }
-}
-
 impl Operand {
     /// Returns the operand `size(self)`. Fails if the type has no size.
     pub(crate) fn into_size(self) -> Result<Operand> {
@@ -133,14 +92,6 @@ impl Operand {
                 .map(Operand::Value)
                 .ok_or_else(|| wrong_operand_type("size", value.type_name())),
             Operand::Size(_) => Err(wrong_operand_type("size", "N")),
-        }
-    }
-
-    fn get<'a>(&'a self, item: &'a Item) -> Option<Cow<'a, Value>> {
-        match self {
-            Operand::Path(path) => path.get(item).map(Cow::Borrowed),
-            Operand::Value(value) => Some(Cow::Borrowed(value)),
-            Operand::Size(path) => length(path.get(item)?).map(Cow::Owned),
         }
     }
 
@@ -166,31 +117,6 @@ impl Condition {
 
     pub(crate) fn negated(self) -> Condition {
         if let Condition::Not(inner) = self { *inner } else { Condition::Not(Box::new(self)) }
-    }
-
-    /// Evaluates the condition. Pass an empty item for an absent one.
-    pub(crate) fn holds(&self, item: &Item) -> bool {
-        let call = |function: fn(&Value, &Value) -> bool, left: &Operand, right: &Operand| {
-            left.get(item).zip(right.get(item)).is_some_and(|it| function(&it.0, &it.1))
-        };
-        match self {
-            Condition::Compare(left, comparator, right) => comparator.holds(left, right, item),
-            Condition::Between(subject, low, high) => {
-                Comparator::Ge.holds(subject, low, item)
-                    && Comparator::Le.holds(subject, high, item)
-            }
-            Condition::In(subject, choices) => {
-                let subject = subject.get(item);
-                subject.is_some() && choices.iter().any(|it| it.get(item) == subject)
-            }
-            Condition::Exists(path) => path.get(item).is_some(),
-            Condition::HasType(subject, name) => call(has_type, subject, name),
-            Condition::BeginsWith(subject, prefix) => call(begins_with, subject, prefix),
-            Condition::Contains(subject, part) => call(contains, subject, part),
-            Condition::Not(inner) => !inner.holds(item),
-            Condition::And(parts) => parts.iter().all(|it| it.holds(item)),
-            Condition::Or(parts) => parts.iter().any(|it| it.holds(item)),
-        }
     }
 
     /// Returns the paths that the condition reads, in order and with repetitions.

@@ -4,6 +4,8 @@
 pub(super) mod checks;
 pub(super) mod condition;
 mod edit;
+pub(super) mod evaluate;
+pub(super) mod footprint;
 pub(super) mod key_condition;
 pub(super) mod path;
 pub(super) mod projection;

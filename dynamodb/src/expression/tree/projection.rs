@@ -3,10 +3,20 @@
 use super::path::{Path, attribute_names, check_disjoint, sorted_positions};
 use crate::base::error::Result;
 use crate::value::{Item, Value};
+use std::cmp::Ordering;
+
+/// Builds the result of a read from parts of an item.
+pub(crate) trait Selector {
+    /// Returns the top-level attributes that it reads.
+    fn attributes(&self) -> Vec<&str>;
+
+    /// Copies the selected parts that exist.
+    fn apply(&self, item: &Item) -> Item;
+}
 
 /// Disjoint paths, sorted.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) struct Projection(Vec<Path>);
+pub(crate) struct Projection(pub(super) Vec<Path>);
 
 impl Projection {
     /// Fails if a path is invalid, or two paths overlap or conflict.
@@ -22,36 +32,46 @@ impl Projection {
     pub(crate) fn paths(&self) -> Vec<&Path> {
         self.0.iter().collect()
     }
+}
 
-    /// Returns the top-level attribute of each path.
-    pub(crate) fn attributes(&self) -> Vec<&str> {
+impl Selector for Projection {
+    fn attributes(&self) -> Vec<&str> {
         attribute_names(self.paths())
     }
 
-    /// Copies the selected parts that exist. List elements keep their order, but not their indexes.
-    pub(crate) fn apply(&self, item: &Item) -> Item {
+    /// List elements keep their order, but not their indexes.
+    fn apply(&self, item: &Item) -> Item {
         select_entries(item, &self.0, 0)
     }
 }
 
+/// Returns the paths for which `step` returns `wanted`. With a search for each part of an item, a
+/// page does not cost the product of its items and the paths.
+fn group<'a, T: Ord>(paths: &'a [Path], wanted: T, step: impl Fn(&'a Path) -> T) -> &'a [Path] {
+    let end =
+        |tie| paths.binary_search_by(|it| step(it).cmp(&wanted).then(tie)).unwrap_or_else(|at| at);
+    &paths[end(Ordering::Greater)..end(Ordering::Less)]
+}
+
 fn select_entries(map: &Item, paths: &[Path], level: usize) -> Item {
-    let groups = paths.chunk_by(|left, right| left.key_at(level) == right.key_at(level));
-    let entries = groups.filter_map(|group| {
-        let key = group[0].key_at(level)?;
-        select(map.get(key)?, group, level).map(|it| (key.to_owned(), it))
+    let entries = map.iter().filter_map(|(key, value)| {
+        let group = group(paths, Some(key), |it| it.key_at(level));
+        select(value, group, level).map(|it| (key.to_owned(), it))
     });
     entries.collect()
 }
 
 fn select_elements(list: &[Value], paths: &[Path], level: usize) -> Vec<Value> {
-    let groups = paths.chunk_by(|left, right| left.index_at(level) == right.index_at(level));
-    groups.filter_map(|group| select(list.get(group[0].index_at(level)?)?, group, level)).collect()
+    let elements = list.iter().enumerate().filter_map(|(index, value)| {
+        select(value, group(paths, Some(index), |it| it.index_at(level)), level)
+    });
+    elements.collect()
 }
 
 /// Selects from `value`, which all `paths` reach at `level`.
 fn select(value: &Value, paths: &[Path], level: usize) -> Option<Value> {
     match value {
-        _ if paths[0].steps.len() == level => Some(value.clone()),
+        _ if paths.first()?.steps.len() == level => Some(value.clone()),
         Value::M(map) => {
             Some(select_entries(map, paths, level + 1)).filter(|it| !it.is_empty()).map(Value::M)
         }

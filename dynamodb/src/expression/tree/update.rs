@@ -2,7 +2,7 @@
 
 use super::edit::{Edit, edit_item};
 use super::path::{Path, check_disjoint, sorted_positions};
-use super::projection::Projection;
+use super::projection::{Projection, Selector};
 use super::term::{Term, wrong_stored_type};
 use crate::base::error::{Error, Result};
 use crate::value::{ITEM_BYTES_MAX, Item, Value};

@@ -95,7 +95,9 @@ async fn client_token_applies_a_transaction_once() {
         let output = things.ok("TransactWriteItems", transaction(add(0, "n"))).await;
         assert_eq!(output["ConsumedCapacity"][0][label], 2.0);
     }
-    for other in [add(0, "m"), add(1, "n")] {
+    let mut returning = add(0, "n");
+    returning["Update"]["ReturnValuesOnConditionCheckFailure"] = "ALL_OLD".into();
+    for other in [add(0, "m"), add(1, "n"), returning] {
         let error = things.call("TransactWriteItems", transaction(other)).await.unwrap_err();
         assert_eq!(error.kind, ErrorKind::IdempotentParameterMismatch);
     }

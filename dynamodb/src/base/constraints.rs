@@ -1,8 +1,8 @@
 //! The first stage of validation: the constraints of DynamoDB's service model, whose violations
 //! are reported together. Nothing is allocated for a valid request.
 
-use crate::base::error::{Error, Result};
-use crate::base::input::{Object, excerpt};
+use super::error::{Error, Result};
+use super::input::{Object, excerpt};
 use std::borrow::Cow;
 use std::fmt::Display;
 use std::ops::RangeInclusive;
@@ -14,11 +14,18 @@ const ARN_BYTES_MAX: usize = 1024;
 /// Collects violations. A `path` is DynamoDB's name for a parameter, such as `limit` or
 /// `keySchema.1.member.keyType`. Only [`Constraints::required`] rejects an absent value.
 #[derive(Default)]
-pub(super) struct Constraints {
+pub(crate) struct Constraints {
     violations: Vec<String>,
 }
 
 impl Constraints {
+    /// Returns the result of `check`, unless it has found violations.
+    pub(crate) fn check<T>(check: impl FnOnce(&mut Constraints) -> T) -> Result<T> {
+        let mut constraints = Constraints::default();
+        let result = check(&mut constraints);
+        constraints.finish().map(|()| result)
+    }
+
     #[cold]
     fn push(&mut self, path: &dyn Display, value: &str, constraint: &dyn Display) {
         if self.violations.len() < VIOLATION_COUNT_MAX {
@@ -30,7 +37,7 @@ impl Constraints {
     }
 
     /// Records a violation of `constraint`, such as "Member must ...".
-    pub(super) fn fail(
+    pub(crate) fn fail(
         &mut self,
         path: impl Display,
         value: impl Display,
@@ -40,12 +47,12 @@ impl Constraints {
     }
 
     /// Like [`Constraints::fail`], for the messages in which DynamoDB omits the value.
-    pub(super) fn fail_unquoted(&mut self, path: impl Display, constraint: impl Display) {
+    pub(crate) fn fail_unquoted(&mut self, path: impl Display, constraint: impl Display) {
         self.push(&path, "", &constraint);
     }
 
     /// Records a violation if `value` is absent, and returns it.
-    pub(super) fn required<T>(&mut self, path: impl Display, value: Option<T>) -> Option<T> {
+    pub(crate) fn required<T>(&mut self, path: impl Display, value: Option<T>) -> Option<T> {
         if value.is_none() {
             self.push(&path, "null ", &"Member must not be null");
         }
@@ -69,7 +76,7 @@ impl Constraints {
     }
 
     /// Checks the `length` of a list or map, which a message quotes as `shown`.
-    pub(super) fn length(
+    pub(crate) fn length(
         &mut self,
         path: impl Display,
         shown: impl Display,
@@ -81,7 +88,7 @@ impl Constraints {
     }
 
     /// Checks the number of characters of a string.
-    pub(super) fn text(
+    pub(crate) fn text(
         &mut self,
         path: impl Display,
         text: Option<&str>,
@@ -92,7 +99,7 @@ impl Constraints {
         }
     }
 
-    pub(super) fn range(
+    pub(crate) fn range(
         &mut self,
         path: impl Display,
         value: Option<i64>,
@@ -105,7 +112,7 @@ impl Constraints {
     }
 
     /// Checks an enumeration, and returns the element of `names` that equals `value`.
-    pub(super) fn one_of(
+    pub(crate) fn one_of(
         &mut self,
         path: impl Display,
         value: Option<&str>,
@@ -124,7 +131,7 @@ impl Constraints {
     }
 
     /// Checks the name of an index or a table.
-    pub(super) fn name(&mut self, path: impl Display, name: Option<&str>) {
+    pub(crate) fn name(&mut self, path: impl Display, name: Option<&str>) {
         let Some(name) = name else { return };
         let is_allowed = |it: u8| it.is_ascii_alphanumeric() || matches!(it, b'_' | b'.' | b'-');
         if name.is_empty() || !name.bytes().all(is_allowed) {
@@ -138,7 +145,7 @@ impl Constraints {
     }
 
     /// Checks the required name or ARN of a table, and returns the name.
-    pub(super) fn table_name<'a>(
+    pub(crate) fn table_name<'a>(
         &mut self,
         path: impl Display,
         value: Option<Cow<'a, str>>,
@@ -153,7 +160,7 @@ impl Constraints {
     }
 
     /// Fails if any constraint was violated.
-    pub(super) fn finish(self) -> Result<()> {
+    pub(crate) fn finish(self) -> Result<()> {
         let count = self.violations.len();
         if count == 0 {
             return Ok(());
@@ -165,14 +172,14 @@ impl Constraints {
 }
 
 /// Returns the table that `TableName` names. DynamoDB checks it before all other parameters.
-pub(super) fn table_name<'a>(input: &Object<'a>) -> Result<Cow<'a, str>> {
+pub(crate) fn table_name<'a>(input: &Object<'a>) -> Result<Cow<'a, str>> {
     let mut constraints = Constraints::default();
     let name = constraints.table_name("tableName", input.string("TableName")?);
     constraints.finish().map(|()| name)
 }
 
 /// Returns what follows `table/` in `arn:PARTITION:dynamodb:REGION:ACCOUNT:table/`.
-pub(super) fn table_of_arn(arn: &str) -> Option<&str> {
+pub(crate) fn table_of_arn(arn: &str) -> Option<&str> {
     let mut fields = arn.strip_prefix("arn:")?.splitn(5, ':');
     if arn.len() > ARN_BYTES_MAX || fields.nth(1)? != "dynamodb" {
         return None;
