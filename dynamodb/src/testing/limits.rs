@@ -1,11 +1,14 @@
-//! Large items, and indexes with a tablet that rejects writes.
+//! Large items, costly requests, and nodes that lack space or memory.
 
 use super::requests::{index, number, table};
-use super::{Fixture, MemoryHost};
-use crate::base::host::{Host, Keyspace};
+use super::{Fixture, MemoryHost, caller};
+use crate::base::error::ErrorKind;
+use crate::base::host::{Host, Keyspace, Meter};
+use crate::session::Caller;
 use futures_util::future::{BoxFuture, join_all};
 use serde_json::{Value, json};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 use treering_replication::base::ids::KeyspaceId;
 use treering_replication::base::token::Token;
@@ -13,10 +16,10 @@ use treering_replication::request::{
     AbortCause, Request, RequestError, Response, TransactionResult, Verdict, Version,
 };
 
-/// A host on which transactions across tablets cannot write the first quarter of the ring.
-struct PartlyFull(MemoryHost);
+/// A host that executes only the requests for which its function returns no response.
+struct Rejecting(MemoryHost, fn(&Request) -> Option<Response>);
 
-impl Host for PartlyFull {
+impl Host for Rejecting {
     fn keyspace(&self, name: &str) -> Option<Keyspace> {
         self.0.keyspace(name)
     }
@@ -34,16 +37,10 @@ impl Host for PartlyFull {
     }
 
     fn submit(&self, keyspace: KeyspaceId, request: Request) -> BoxFuture<'_, Response> {
-        if let Request::Distributed(it) = &request
-            && it.keys().any(|it| it.1.token().0 >> 62 == 0)
-        {
-            let (verdict, version) = (Verdict::Aborted(AbortCause::NoSpace), Version(0));
-            return Box::pin(std::future::ready(Response::Transaction(TransactionResult {
-                verdict,
-                version,
-            })));
+        match self.1(&request) {
+            Some(response) => Box::pin(std::future::ready(response)),
+            None => self.0.submit(keyspace, request),
         }
-        self.0.submit(keyspace, request)
     }
 
     fn maintains(&self, _: KeyspaceId, _: Token) -> bool {
@@ -72,7 +69,13 @@ async fn count(it: &Fixture, index: Option<&str>) -> usize {
 
 #[tokio::test(start_paused = true)]
 async fn full_tablet_delays_only_its_own_index_entries() {
-    let it = Fixture::on(Arc::new(PartlyFull(MemoryHost::new())));
+    // Transactions across tablets cannot write the first quarter of the ring.
+    let it = Fixture::on(Arc::new(Rejecting(MemoryHost::new(), |request| {
+        let Request::Distributed(transaction) = request else { return None };
+        let (verdict, version) = (Verdict::Aborted(AbortCause::NoSpace), Version(0));
+        let is_full = transaction.keys().any(|it| it.1.token().0 >> 62 == 0);
+        is_full.then_some(Response::Transaction(TransactionResult { verdict, version }))
+    })));
     it.call("CreateTable", table("trees", "N", 16)).await.unwrap();
     join_all((0..100).map(|id| put(&it, id, 1))).await;
     tokio::time::sleep(Duration::from_secs(10)).await;
@@ -125,4 +128,121 @@ async fn costly_conditions_are_refused() {
     let error =
         it.call("Scan", json!({"TableName": "trees", "ScanFilter": filter})).await.unwrap_err();
     assert!(error.message.contains("4 MiB"), "{error:?}");
+}
+
+fn key(id: u64) -> Value {
+    json!({"h": number(1), "r": number(id)})
+}
+
+#[tokio::test(start_paused = true)]
+async fn work_limit_ends_a_page_and_cancels_a_transaction() {
+    let it = Fixture::new();
+    it.call("CreateTable", table("trees", "N", 1)).await.unwrap();
+    join_all((0..2).map(|id| put(&it, id, 409_000))).await;
+    let input = |parameter: &str| {
+        json!({
+            "TableName": "trees",
+            parameter: format!("NOT ({})", ["contains(#t, :v)"; 150].join(" OR ")),
+            "ExpressionAttributeNames": {"#t": "text"},
+            "ExpressionAttributeValues": {":v": {"S": "y"}},
+        })
+    };
+    assert_eq!(it.call("Scan", input("FilterExpression")).await.unwrap()["Count"], 1);
+    assert_eq!(it.read_all("Scan", input("FilterExpression")).await.unwrap().len(), 2);
+
+    let deletes = [0, 1].map(|id| {
+        let mut delete = input("ConditionExpression");
+        delete["Key"] = key(id);
+        json!({"Delete": delete})
+    });
+    let error = it.call("TransactWriteItems", json!({"TransactItems": deletes})).await.unwrap_err();
+    assert!(error.message.ends_with("[None, ValidationError]"), "{error:?}");
+    it.call("DeleteItem", deletes[1]["Delete"].clone()).await.unwrap();
+    assert_eq!(count(&it, None).await, 1);
+}
+
+/// The meter of a node without free memory.
+#[derive(Default)]
+struct Exhausted {
+    forced_bytes: AtomicUsize,
+}
+
+impl Meter for Exhausted {
+    fn charge(&self, bytes: usize) -> bool {
+        bytes == 0
+    }
+
+    fn force_charge(&self, bytes: usize) {
+        self.forced_bytes.fetch_add(bytes, Relaxed);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn large_parameters_need_memory() {
+    let (it, meter) = (Fixture::new(), &Exhausted::default());
+    it.call("CreateTable", table("trees", "N", 1)).await.unwrap();
+    it.call("CreateTable", table("empty", "N", 1)).await.unwrap();
+    for (length, expected) in [(1, None), (200, Some(ErrorKind::Throttling))] {
+        let list = json!({"L": vec![number(1); length]});
+        let test = json!({"x": {"ComparisonOperator": "NE", "AttributeValueList": [list]}});
+        let delete = json!({"TableName": "trees", "Key": key(0), "Expected": test});
+        let changes = json!({"x": {"Value": list}});
+        let update = json!({"TableName": "trees", "Key": key(0), "AttributeUpdates": changes});
+        let text = "UPDATE trees SET x = ? WHERE h = 1 AND r = 0";
+        let statement = json!({"Statement": text, "Parameters": [list]});
+        for (operation, input) in [
+            ("Scan", json!({"TableName": "empty", "ScanFilter": test})),
+            ("DeleteItem", delete),
+            ("UpdateItem", update),
+            ("BatchExecuteStatement", json!({"Statements": [statement]})),
+            ("ExecuteTransaction", json!({"TransactStatements": [statement]})),
+            ("ExecuteStatement", statement),
+        ] {
+            let caller = Caller { meter, ..caller(it.stores.host.random()) };
+            let result = it.call_as(caller, operation, input).await;
+            assert_eq!(result.err().map(|it| it.kind), expected, "{operation}");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn item_that_a_write_returns_is_counted_but_never_throttled() {
+    let (it, meter) = (Fixture::new(), &Exhausted::default());
+    it.call("CreateTable", table("trees", "N", 1)).await.unwrap();
+    put(&it, 0, 10_000).await;
+    for (id, condition, expected) in
+        [(1, "h < r", Some(ErrorKind::ConditionalCheckFailed)), (2, "h > r", None)]
+    {
+        let input = json!({
+            "TableName": "trees",
+            "Key": key(0),
+            "ConditionExpression": condition,
+            "ReturnValues": "ALL_OLD",
+            "ReturnValuesOnConditionCheckFailure": "ALL_OLD",
+        });
+        let result = it.call_as(Caller { meter, ..caller(id) }, "DeleteItem", input).await;
+        assert_eq!(result.err().map(|it| it.kind), expected);
+        assert!(meter.forced_bytes.swap(0, Relaxed) > 10_000);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn throttled_write_fails_a_whole_batch_of_statements() {
+    static IS_OVERLOADED: AtomicBool = AtomicBool::new(false);
+    let it = Fixture::on(Arc::new(Rejecting(MemoryHost::new(), |request| {
+        let rejects = !matches!(request, Request::Read(_)) && IS_OVERLOADED.swap(false, Relaxed);
+        rejects.then_some(Response::Error(RequestError::Overloaded { retry_after_ms: 1 }))
+    })));
+    it.call("CreateTable", table("trees", "N", 1)).await.unwrap();
+    let insert = |id| format!("INSERT INTO trees VALUE {{'h': 1, 'r': {id}}}");
+    let statements = [0, 1].map(|id| json!({"Statement": insert(id)}));
+    let send = || it.call_as(caller(1), "BatchExecuteStatement", json!({"Statements": statements}));
+    IS_OVERLOADED.store(true, Relaxed);
+    assert_eq!(send().await.unwrap_err().kind, ErrorKind::Throttling);
+    assert_eq!(count(&it, None).await, 1);
+
+    // The retry does not report the committed insert as a duplicate.
+    let inserted = json!({"TableName": "trees"});
+    assert_eq!(send().await.unwrap()["Responses"], json!([inserted, inserted]));
+    assert_eq!(count(&it, None).await, 2);
 }

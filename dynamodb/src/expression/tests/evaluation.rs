@@ -113,3 +113,16 @@ fn key_conditions_become_bounds() {
         assert_eq!(parsed[1], KeyCondition { name: "r".into(), test });
     }
 }
+
+#[test]
+fn collections_equal_only_themselves() {
+    let values = r#"[] [1] [2] [1,1] [[1]] {} {"x":1} {"x":2} {"y":1} {"x":1,"y":1} {"SS":["1"]}
+        {"SS":["2"]} {"SS":["1","2"]} {"NS":["1"]} {"NS":["2"]} {"BS":["AAAA"]} {"BS":["AAAB"]}"#;
+    let equality = condition("a = b").unwrap();
+    for left in values.split_whitespace() {
+        for right in values.split_whitespace() {
+            let item = item(&format!(r#"{{"a": {left}, "b": {right}}}"#));
+            assert_eq!(equality.holds(&item, &mut Work::default()), Ok(left == right), "{item:?}");
+        }
+    }
+}

@@ -77,3 +77,27 @@ fn placeholders_are_bounded_before_and_after_substitution() {
     Expressions::parse(&part, Usage::Write, &mut budget).unwrap();
     assert_fails(Expressions::parse(&part, Usage::Write, &mut budget), "Repeated placeholders");
 }
+
+#[test]
+fn work_grows_with_the_parts_that_are_compared() {
+    let names = Vec::from_iter((0..1000).map(|it| format!("{it:04}")));
+    let map = serde_json::Value::from_iter(names.iter().map(|it| (it, 0)));
+    let text = json!("x".repeat(32_000));
+    for (value, costly) in [
+        (json!(names), &["a = b", "a <> b", "a in (c, b)", "contains(a, c)"][..]),
+        (text, &["a = b", "a < b", "begins_with(a, b)", "contains(a, c)", "size(a) = c"]),
+        (json!([map]), &["a = b", "contains(a, b[0])"]),
+        (json!({"SS": names}), &["a = b"]),
+        (json!({"NS": names}), &["a = b"]),
+        (json!({"BS": names}), &["a = b"]),
+    ] {
+        let item = item(&json!({"a": value, "b": value, "c": "y"}).to_string());
+        let step_count = |text| {
+            let mut work = Work::default();
+            condition(text).unwrap().holds(&item, &mut work).unwrap();
+            work.step_count
+        };
+        costly.iter().for_each(|text| assert!(step_count(text) > 1000, "{text}"));
+        assert!(step_count("a = c") < 10);
+    }
+}
