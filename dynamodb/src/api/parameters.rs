@@ -8,7 +8,7 @@ use std::borrow::Cow;
 use std::ops::RangeInclusive;
 
 /// No valid list is longer. Below this length, DynamoDB's own limits give better messages.
-const LIST_LENGTH_MAX: usize = 128;
+const LIST_LENGTH_MAX: usize = 192;
 
 /// One object of a request. A value that violates a constraint may be replaced by any other,
 /// because [`Parameters::read`] then fails.

@@ -25,7 +25,8 @@ pub(super) fn write_time(output: &mut Output, name: &str, time_ms: Option<u64>) 
 
 pub(super) fn write_key_schema(output: &mut Output, key: &KeySchema) {
     output.name("KeySchema").list(|output| {
-        for ((attribute, _), role) in key.attributes().zip(["HASH", "RANGE"]) {
+        for (position, (attribute, _)) in key.attributes().enumerate() {
+            let role = if position < key.hash().len() { "HASH" } else { "RANGE" };
             output.object(|output| {
                 output.name("AttributeName").value(&attribute.name);
                 output.name("KeyType").value(role);

@@ -3,7 +3,11 @@
 use crate::value::{Item, Value};
 use serde::{Deserialize, Serialize};
 use std::ops::Bound;
+use std::slice;
 
+/// The most attributes in the hash key of a global index, and in its range key.
+pub(crate) const KEY_ATTRIBUTE_COUNT_MAX: usize = 4;
+/// The size limits apply to each attribute.
 pub(crate) const HASH_KEY_BYTES_MAX: usize = 2048;
 pub(crate) const RANGE_KEY_BYTES_MAX: usize = 1024;
 
@@ -20,10 +24,14 @@ pub(crate) struct KeyAttribute {
     pub(crate) kind: KeyType,
 }
 
+/// A hash key and an optional range key. Every write encodes and decodes the keys of its table, so
+/// the common forms avoid lists.
 #[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
-pub(crate) struct KeySchema {
-    pub(crate) hash: KeyAttribute,
-    pub(crate) range: Option<KeyAttribute>,
+pub(crate) enum KeySchema {
+    Simple(KeyAttribute),
+    Composite(KeyAttribute, KeyAttribute),
+    /// Only for a global index.
+    MultiAttribute(Vec<KeyAttribute>, Vec<KeyAttribute>),
 }
 
 /// Why a value cannot be part of a key.
@@ -34,7 +42,7 @@ pub(crate) enum KeyFault {
     TooLarge,
 }
 
-/// The part of a query's key condition that concerns the range key.
+/// The values that a query selects for one attribute of the range key.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum KeyRange {
     Between(Bound<Value>, Bound<Value>),
@@ -70,10 +78,35 @@ impl KeyType {
 }
 
 impl KeySchema {
-    /// Returns the hash key and then the range key, each with its size limit.
+    pub(crate) fn new(hash: &[KeyAttribute], range: &[KeyAttribute]) -> KeySchema {
+        match (hash, range) {
+            ([hash], []) => KeySchema::Simple(hash.clone()),
+            ([hash], [range]) => KeySchema::Composite(hash.clone(), range.clone()),
+            _ => KeySchema::MultiAttribute(hash.to_vec(), range.to_vec()),
+        }
+    }
+
+    /// Returns the attributes of the hash key, of which there is at least 1.
+    pub(crate) fn hash(&self) -> &[KeyAttribute] {
+        match self {
+            KeySchema::Simple(hash) | KeySchema::Composite(hash, _) => slice::from_ref(hash),
+            KeySchema::MultiAttribute(hash, _) => hash,
+        }
+    }
+
+    /// Returns the attributes of the range key, the most significant first.
+    pub(crate) fn range(&self) -> &[KeyAttribute] {
+        match self {
+            KeySchema::Simple(_) => &[],
+            KeySchema::Composite(_, range) => slice::from_ref(range),
+            KeySchema::MultiAttribute(_, range) => range,
+        }
+    }
+
+    /// Returns the hash attributes and then the range attributes, each with its size limit.
     pub(crate) fn attributes(&self) -> impl Iterator<Item = (&KeyAttribute, usize)> {
-        let range = self.range.iter().map(|it| (it, RANGE_KEY_BYTES_MAX));
-        [(&self.hash, HASH_KEY_BYTES_MAX)].into_iter().chain(range)
+        let range = self.range().iter().map(|it| (it, RANGE_KEY_BYTES_MAX));
+        self.hash().iter().map(|it| (it, HASH_KEY_BYTES_MAX)).chain(range)
     }
 
     pub(crate) fn contains(&self, name: &str) -> bool {

@@ -14,7 +14,8 @@
 //! 's' table u64, stream u32, sequence number u64                `StreamRecord`
 //! 't' client token                                              hash of the request
 //!
-//! KEY = XXH3 of PART >> 32, PART of the hash key, [PART of the range key]
+//! KEY = XXH3 of HASH >> 32, HASH, PART of each range attribute
+//! HASH = PART of each hash attribute
 //! PART = the ordered bytes, with 00 as 00 FF, and then 00 01
 //!
 //! sort keys in the partition "catalog"
@@ -115,25 +116,29 @@ fn put_part(sort: &mut Vec<u8>, value: &Value) {
     }
 }
 
-/// Appends the start of a `KEY`, and returns its hash.
-fn put_hash_key(sort: &mut Vec<u8>, value: &Value) -> u32 {
-    let start = sort.len();
+/// Appends the start of a `KEY`, and returns its hash. `values` must cover the hash key.
+fn put_values<'a>(
+    sort: &mut Vec<u8>,
+    key: &KeySchema,
+    values: impl Iterator<Item = &'a Value>,
+) -> u32 {
+    let (start, mut hash) = (sort.len(), 0);
     sort.extend([0; 4]);
-    put_part(sort, value);
-    sort.extend(TERMINATOR);
-    let hash = (xxh3_64(&sort[start + 4..]) >> 32) as u32;
+    for (position, value) in values.enumerate() {
+        put_part(sort, value);
+        sort.extend(TERMINATOR);
+        if position + 1 == key.hash().len() {
+            hash = (xxh3_64(&sort[start + 4..]) >> 32) as u32;
+        }
+    }
     sort[start..start + 4].copy_from_slice(&hash.to_be_bytes());
     hash
 }
 
 /// Appends a `KEY` and returns its hash, unless `item` has no valid key.
 fn put_key(sort: &mut Vec<u8>, key: &KeySchema, item: &Item) -> Option<u32> {
-    let hash = put_hash_key(sort, item.get(&key.hash.name).filter(|_| key.fits(item))?);
-    if let Some(range) = &key.range {
-        put_part(sort, item.get(&range.name)?);
-        sort.extend(TERMINATOR);
-    }
-    Some(hash)
+    let values = key.attributes().filter_map(|it| item.get(&it.0.name));
+    key.fits(item).then(|| put_values(sort, key, values))
 }
 
 /// Returns the hash in the key of an item or an index entry.
@@ -203,9 +208,16 @@ impl Buckets {
         self.shard_key(stream, Slot::of(item).0 / (BUCKET_COUNT_MAX / stream.shard_count))
     }
 
-    pub(crate) fn query_span(self, part: PartId, hash_key: &Value, range: &KeyRange) -> Span {
+    /// Returns the keys that start with the values `leading`, and continue with one in `range`.
+    pub(crate) fn query_span(
+        self,
+        part: PartId,
+        key: &KeySchema,
+        leading: &[Value],
+        range: &KeyRange,
+    ) -> Span {
         let mut prefix = self.prefix(DATA, Some(part));
-        let slot = self.slot_of(put_hash_key(&mut prefix, hash_key));
+        let slot = self.slot_of(put_values(&mut prefix, key, leading.iter()));
         let with = |value, suffix: &[u8]| {
             let mut sort = prefix.clone();
             put_part(&mut sort, value);

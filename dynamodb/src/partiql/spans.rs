@@ -3,7 +3,7 @@
 use super::keys::{attribute_of, comparison_of};
 use crate::base::error::{Error, Result};
 use crate::expression::{Comparator, Condition, Operand};
-use crate::model::key::{HASH_KEY_BYTES_MAX, KeyAttribute, KeySchema, RANGE_KEY_BYTES_MAX};
+use crate::model::key::{KeyAttribute, KeyRange, KeySchema, RANGE_KEY_BYTES_MAX};
 use crate::value::Value;
 use std::cmp::Ordering;
 use std::ops::Bound::{self, Excluded, Included, Unbounded};
@@ -13,40 +13,83 @@ const SPAN_COUNT_MAX: usize = 50;
 /// Checks the type and size of a value for one of [`KeySchema::attributes`].
 pub(super) type CheckValue = fn((&KeyAttribute, usize), &Value) -> Result<()>;
 
-/// The keys that have one hash key, or any, and a range key between two bounds.
+/// The values of one attribute between two bounds.
 #[derive(Clone, Debug, PartialEq)]
-pub(super) struct Span {
-    pub(super) hash: Option<Value>,
-    pub(super) low: Bound<Value>,
-    pub(super) high: Bound<Value>,
+pub(super) struct Interval {
+    low: Bound<Value>,
+    high: Bound<Value>,
 }
 
-impl Span {
-    const ALL: Span = Span { hash: None, low: Unbounded, high: Unbounded };
+impl Interval {
+    const ALL: Interval = Interval { low: Unbounded, high: Unbounded };
 
-    pub(super) fn intersection(&self, other: &Span) -> Option<Span> {
-        if self.hash.is_some() && other.hash.is_some() && self.hash != other.hash {
-            return None;
+    /// Returns the only value, if both bounds name it.
+    pub(super) fn point(&self) -> Option<&Value> {
+        match &self.low {
+            Included(value) if self.low == self.high => Some(value),
+            _ => None,
         }
-        let low = if compare_low(&self.low, &other.low).is_ge() { &self.low } else { &other.low };
-        let is_tighter = tightness(&self.high, &other.high, |a, b| compare(b, a)).is_ge();
-        let high = if is_tighter { &self.high } else { &other.high };
-        let has_keys = match (low, high) {
+    }
+
+    pub(super) fn compare_start(&self, other: &Interval) -> Ordering {
+        tightness(&self.low, &other.low, compare)
+    }
+
+    fn overlaps(&self, other: &Interval) -> bool {
+        [(&self.low, &other.high), (&other.low, &self.high)].into_iter().all(|it| match it {
             (Included(a), Included(b)) => compare(a, b).is_le(),
             (Included(a) | Excluded(a), Included(b) | Excluded(b)) => compare(a, b).is_lt(),
             _ => true,
-        };
-        let hash = self.hash.as_ref().or(other.hash.as_ref());
-        has_keys.then(|| Span { hash: hash.cloned(), low: low.clone(), high: high.clone() })
+        })
+    }
+
+    /// Takes the tighter bound of each side if `wanted` is `Greater`, and else the looser one.
+    fn combine(&self, other: &Interval, wanted: Ordering) -> Interval {
+        let pick = |order| if order == wanted { self } else { other };
+        Interval {
+            low: pick(self.compare_start(other)).low.clone(),
+            high: pick(tightness(&self.high, &other.high, |a, b| compare(b, a))).high.clone(),
+        }
     }
 }
 
-pub(super) fn compare(left: &Value, right: &Value) -> Ordering {
-    left.compare(right).expect("the values of a key attribute have one ordered type")
+/// A set of keys, with an interval for each of [`KeySchema::attributes`].
+#[derive(Clone, Debug, PartialEq)]
+pub(super) struct Span(pub(super) Vec<Interval>);
+
+impl Span {
+    /// Applies [`Interval::combine`] to each attribute, if the spans overlap.
+    fn combine(&self, other: &Span, wanted: Ordering) -> Option<Span> {
+        let pairs = || self.0.iter().zip(&other.0);
+        let overlaps = pairs().all(|(a, b)| a.overlaps(b));
+        overlaps.then(|| Span(pairs().map(|(a, b)| a.combine(b, wanted)).collect()))
+    }
+
+    fn intersection(&self, other: &Span) -> Option<Span> {
+        self.combine(other, Ordering::Greater)
+    }
+
+    /// Returns the union of two contiguous spans, if they overlap. It is contiguous too.
+    pub(super) fn union(&self, other: &Span) -> Option<Span> {
+        self.combine(other, Ordering::Less)
+    }
+
+    /// Makes the span contiguous in key order, and returns whether that has added keys.
+    pub(super) fn widen(&mut self) -> bool {
+        let later = self.0.iter_mut().skip_while(|it| it.point().is_some()).skip(1);
+        later.fold(false, |grew, it| grew | (std::mem::replace(it, Interval::ALL) != Interval::ALL))
+    }
+
+    /// Returns the leading values of a contiguous span, and the range of the next attribute.
+    pub(super) fn into_range(self) -> (Vec<Value>, KeyRange) {
+        let leading = Vec::from_iter(self.0.iter().map_while(Interval::point).cloned());
+        let Interval { low, high } = self.0.into_iter().nth(leading.len()).unwrap_or(Interval::ALL);
+        (leading, KeyRange::Between(low, high))
+    }
 }
 
-pub(super) fn compare_low(left: &Bound<Value>, right: &Bound<Value>) -> Ordering {
-    tightness(left, right, compare)
+fn compare(left: &Value, right: &Value) -> Ordering {
+    left.compare(right).expect("the values of a key attribute have one ordered type")
 }
 
 /// Orders two bounds of the same side. The greater one excludes more.
@@ -91,12 +134,12 @@ fn choices<'a>(condition: &'a Condition, name: &str) -> Option<Vec<&'a Value>> {
     }
 }
 
-/// Returns whether every span of `condition` has a hash key.
-pub(super) fn names_hash_keys(condition: &Condition, key: &KeySchema) -> bool {
+/// Returns whether every span of `condition` has a single value for the attribute `name`.
+pub(super) fn names_values(condition: &Condition, name: &str) -> bool {
     match condition {
-        Condition::And(parts) => parts.iter().any(|it| names_hash_keys(it, key)),
-        Condition::Or(parts) => parts.iter().all(|it| names_hash_keys(it, key)),
-        _ => choices(condition, &key.hash.name).is_some(),
+        Condition::And(parts) => parts.iter().any(|it| names_values(it, name)),
+        Condition::Or(parts) => parts.iter().all(|it| names_values(it, name)),
+        _ => choices(condition, name).is_some(),
     }
 }
 
@@ -120,7 +163,7 @@ impl SpanFinder<'_> {
     /// Returns the spans of `condition`, which may overlap.
     pub(super) fn find(&mut self, condition: &Condition) -> Result<Vec<Span>> {
         match condition {
-            Condition::And(parts) => parts.iter().try_fold(vec![Span::ALL], |left, part| {
+            Condition::And(parts) => parts.iter().try_fold(vec![self.all()], |left, part| {
                 let right = self.find(part)?;
                 bounded(
                     &mut left.iter().flat_map(|a| right.iter().filter_map(|b| a.intersection(b))),
@@ -128,38 +171,56 @@ impl SpanFinder<'_> {
             }),
             Condition::Or(parts) => parts.iter().try_fold(Vec::new(), |mut spans, part| {
                 spans.extend(self.find(part)?);
-                match spans.contains(&Span::ALL) {
-                    true => Ok(vec![Span::ALL]),
+                match spans.contains(&self.all()) {
+                    true => Ok(vec![self.all()]),
                     false => bounded(&mut spans.into_iter()),
                 }
             }),
             _ => {
                 let spans = self.of_test(condition)?;
                 self.needs_filter |= spans.is_empty();
-                if spans.is_empty() { Ok(vec![Span::ALL]) } else { bounded(&mut spans.into_iter()) }
+                if spans.is_empty() {
+                    Ok(vec![self.all()])
+                } else {
+                    bounded(&mut spans.into_iter())
+                }
             }
         }
     }
 
     /// Returns the exact spans of a test of a key attribute, and none for any other test.
     fn of_test(&self, test: &Condition) -> Result<Vec<Span>> {
-        if let Some(values) = choices(test, &self.key.hash.name) {
-            let span = |value| {
-                (self.check)((&self.key.hash, HASH_KEY_BYTES_MAX), value)?;
-                Ok(Span { hash: Some(value.clone()), ..Span::ALL })
-            };
-            return values.into_iter().map(span).collect();
+        let mut spans = Vec::new();
+        for (position, attribute) in self.key.attributes().enumerate() {
+            for interval in self.intervals(test, attribute)? {
+                let mut span = self.all();
+                span.0[position] = interval;
+                spans.push(span);
+            }
         }
-        let Some(range) = &self.key.range else { return Ok(Vec::new()) };
-        let checked =
-            |it: &Value| (self.check)((range, RANGE_KEY_BYTES_MAX), it).map(|()| it.clone());
-        if let Some(values) = choices(test, &range.name) {
-            let point =
-                |it: Value| Span { hash: None, low: Included(it.clone()), high: Included(it) };
+        Ok(spans)
+    }
+
+    fn all(&self) -> Span {
+        Span(vec![Interval::ALL; self.key.attributes().count()])
+    }
+
+    /// Returns the values that `test` allows for a key attribute, if a query can select them.
+    fn intervals(
+        &self,
+        test: &Condition,
+        (attribute, bytes_max): (&KeyAttribute, usize),
+    ) -> Result<Vec<Interval>> {
+        let checked = |it: &Value| (self.check)((attribute, bytes_max), it).map(|()| it.clone());
+        if let Some(values) = choices(test, &attribute.name) {
+            let point = |it: Value| Interval { low: Included(it.clone()), high: Included(it) };
             return values.into_iter().map(|it| checked(it).map(point)).collect();
         }
-        let is_range = |tested| attribute_of(tested) == Some(&range.name);
-        let (low, high) = match (test, comparison_of(test).filter(|it| it.0 == range.name)) {
+        if self.key.hash().contains(attribute) {
+            return Ok(Vec::new());
+        }
+        let is_range = |tested| attribute_of(tested) == Some(&attribute.name);
+        let (low, high) = match (test, comparison_of(test).filter(|it| it.0 == attribute.name)) {
             (_, Some((_, Comparator::Lt, value))) => (Unbounded, Excluded(checked(value)?)),
             (_, Some((_, Comparator::Le, value))) => (Unbounded, Included(checked(value)?)),
             (_, Some((_, Comparator::Gt, value))) => (Excluded(checked(value)?), Unbounded),
@@ -174,6 +235,6 @@ impl SpanFinder<'_> {
             }
             _ => return Ok(Vec::new()),
         };
-        Ok(vec![Span { hash: None, low, high }])
+        Ok(vec![Interval { low, high }])
     }
 }

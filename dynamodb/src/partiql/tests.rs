@@ -25,8 +25,7 @@ fn select(clause: &str, parameters: Vec<Value>) -> Result<Select> {
 
 fn plan(select: &Select, range_type: KeyType) -> Result<ReadPlan<'_>> {
     let attribute = |name: &str, kind| KeyAttribute { name: name.into(), kind };
-    let key =
-        KeySchema { hash: attribute("p", KeyType::N), range: Some(attribute("r", range_type)) };
+    let key = KeySchema::Composite(attribute("p", KeyType::N), attribute("r", range_type));
     ReadPlan::new(select, &key, |(attribute, _), value| check_key_type(attribute, value))
 }
 

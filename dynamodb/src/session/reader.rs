@@ -3,7 +3,7 @@
 use super::context::Session;
 use super::items::consistency;
 use crate::base::error::{Error, Result};
-use crate::model::key::{HASH_KEY_BYTES_MAX, KeyRange, RANGE_KEY_BYTES_MAX};
+use crate::model::key::KeyRange;
 use crate::model::layout::{HASH_COUNT, Slot, hash_in};
 use crate::model::schema::{Index, PartId};
 use crate::store::catalog::Table;
@@ -11,7 +11,6 @@ use crate::store::cursor::Cursor;
 use crate::value::{Item, StoredItem, Value};
 use bytes::Bytes;
 use futures_util::future::try_join;
-use std::ops::Bound;
 use std::sync::atomic::Ordering;
 use treering_replication::storage::{Key, Span};
 
@@ -51,26 +50,6 @@ impl Source<'_> {
             .map(Some)
             .ok_or_else(|| Error::validation(message))
     }
-
-    fn check_condition(&self, hash_key: &Value, range: &KeyRange) -> Result<()> {
-        let key = self.index.map_or(&self.table.schema.key, |it| &it.key);
-        let fits = |value| {
-            key.range.as_ref().is_some_and(|it| it.kind.check(value, RANGE_KEY_BYTES_MAX).is_ok())
-        };
-        let is_valid = match range {
-            KeyRange::Prefix(value) => fits(value),
-            KeyRange::Between(low, high) => [low, high].into_iter().all(|bound| match bound {
-                Bound::Included(value) | Bound::Excluded(value) => fits(value),
-                Bound::Unbounded => true,
-            }),
-        };
-        match is_valid && key.hash.kind.check(hash_key, HASH_KEY_BYTES_MAX).is_ok() {
-            true => Ok(()),
-            false => {
-                Err(Error::invalid_parameter("Condition parameter type does not match schema type"))
-            }
-        }
-    }
 }
 
 /// Yields items, or the projected items of an index.
@@ -101,20 +80,22 @@ impl<'a> Reader<'a> {
         Ok(Reader { session, source, cursor, unchecked, fetched: Vec::new().into_iter() })
     }
 
+    /// Reads the keys that start with the values `leading`, and continue with one in `range`. The
+    /// values must be valid for their attributes, and `leading` must cover the hash key.
     pub(crate) fn query(
         session: &'a Session<'a>,
         source: Source<'a>,
-        (hash_key, range): (&Value, &KeyRange),
+        (leading, range): (&[Value], &KeyRange),
         is_forward: bool,
     ) -> Result<Reader<'a>> {
-        source.check_condition(hash_key, range)?;
+        let key = source.index.map_or(&source.table.schema.key, |it| &it.key);
         let (buckets, part) = (source.table.schema.buckets, source.part()?);
-        let mut span = buckets.query_span(part, hash_key, range);
+        let mut span = buckets.query_span(part, key, leading, range);
         match source.start_key()? {
             Some(start) if !span.contains(start.stored()) => {
-                let has_hash_key =
-                    buckets.query_span(part, hash_key, &KeyRange::ALL).contains(start.stored());
-                return Err(Error::validation(match has_hash_key {
+                let all =
+                    buckets.query_span(part, key, &leading[..key.hash().len()], &KeyRange::ALL);
+                return Err(Error::validation(match all.contains(start.stored()) {
                     true => "The provided starting key does not match the range key predicate",
                     false => {
                         "The provided starting key is outside query boundaries based on \

@@ -1,7 +1,7 @@
 //! Compares one record of each kind with `format.txt`. A difference is a change of the stored
 //! format, which needs a migration.
 
-use super::requests::{number, table};
+use super::requests::{multi_attribute_index, number, table};
 use super::{Fixture, MemoryHost};
 use crate::base::codec::encode;
 use crate::model::layout::catalog;
@@ -18,6 +18,8 @@ async fn stored_format_is_unchanged() {
     let (it, mut trees) = (Fixture::on(host.clone()), table("trees", "N", 2));
     trees["AttributeDefinitions"][0]["AttributeType"] = "S".into();
     trees["StreamSpecification"] = json!({"StreamEnabled": true, "StreamViewType": "NEW_IMAGE"});
+    let wide = multi_attribute_index("wide", &["b", "h"], &["r", "a"]);
+    trees["GlobalSecondaryIndexes"].as_array_mut().unwrap().push(wide);
     let ttl = json!({"AttributeName": "a", "Enabled": true});
     let item = json!({"h": {"S": "o\0k"}, "r": {"N": "-1.50"}, "a": number(7), "b": number(0)});
     let puts = json!([{"Put": {"TableName": "trees", "Item": item}}]);

@@ -7,6 +7,7 @@
 //! | `fixture` | calls operations while maintenance runs |
 //! | `requests` | builds common parameters |
 //! | `ranges` | compares queries and scans with a model |
+//! | `multi_attribute` | global indexes with multi-attribute keys |
 //! | `format`, `limits` | the stored format, and the largest items |
 //! | `simulation` | several gateways under faults |
 
@@ -17,6 +18,8 @@ mod format;
 mod host;
 #[cfg(test)]
 mod limits;
+#[cfg(test)]
+mod multi_attribute;
 #[cfg(test)]
 mod ranges;
 #[cfg(test)]

@@ -15,7 +15,7 @@ const SOURCES: [(Option<&str>, &str, &str); 3] =
 type Holds = fn(&[u8], &[u8], &[u8]) -> bool;
 
 /// The last one does not apply to numbers.
-const CONDITIONS: [(&str, Holds); 8] = [
+pub(super) const CONDITIONS: [(&str, Holds); 8] = [
     ("", |_, _, _| true),
     ("AND # = :x", |key, x, _| key == x),
     ("AND # < :y", |key, _, y| key < y),
@@ -27,7 +27,7 @@ const CONDITIONS: [(&str, Holds); 8] = [
 ];
 
 /// Draws a value, with bytes that sort as it must. Values are often prefixes of each other.
-fn draw_value(kind: &str, random: &mut Random) -> (Vec<u8>, Value) {
+pub(super) fn draw_value(kind: &str, random: &mut Random) -> (Vec<u8>, Value) {
     let length = 1 + random.below(3);
     match kind {
         "B" => {

@@ -36,6 +36,14 @@ pub(crate) fn index(name: &str, key: &[&str]) -> Value {
     json!({"IndexName": name, "KeySchema": key_schema(key), "Projection": projection})
 }
 
+pub(crate) fn multi_attribute_index(name: &str, hash: &[&str], range: &[&str]) -> Value {
+    let roles = hash.iter().map(|it| (it, "HASH")).chain(range.iter().map(|it| (it, "RANGE")));
+    let mut index = index(name, &[]);
+    index["KeySchema"] =
+        roles.map(|(name, role)| json!({"AttributeName": name, "KeyType": role})).collect();
+    index
+}
+
 /// Defines a table with the key (h, r), the index `local` on (h, a), and the index `global` on
 /// (b, a). All these attributes have the type `kind`.
 pub(crate) fn table(name: &str, kind: &str, bucket_count: u32) -> Value {

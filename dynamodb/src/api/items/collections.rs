@@ -27,7 +27,7 @@ impl Collections {
         if !self.is_requested || table.schema.indexes.iter().all(|it| it.is_global) {
             return;
         }
-        let key = item.filtered(|name| name == table.schema.key.hash.name);
+        let key = item.filtered(|name| name == table.schema.key.hash()[0].name);
         match self.tables.iter_mut().find(|it| it.0 == table.name) {
             Some((_, keys)) if keys.contains(&key) => {}
             Some((_, keys)) => keys.push(key),

@@ -7,13 +7,10 @@ use crate::api::constraints::{Constraints, table_name};
 use crate::base::error::{Error, Result};
 use crate::base::input::Object;
 use crate::expression::{KeyCondition, KeyTest, Usage};
-use crate::model::key::{
-    HASH_KEY_BYTES_MAX, KeyAttribute, KeyRange, KeySchema, RANGE_KEY_BYTES_MAX,
-};
+use crate::model::key::{KeyAttribute, KeyRange, KeySchema};
 use crate::session::Session;
 use crate::session::reader::Reader;
 use crate::value::Value;
-use std::ops::Bound::Included;
 
 /// Returns the condition on a key attribute.
 fn find_test<'a>(
@@ -35,24 +32,36 @@ fn find_test<'a>(
     Ok(test)
 }
 
-/// Returns the hash key and the range that `conditions` select.
-fn resolve<'a>(conditions: &'a [KeyCondition], key: &KeySchema) -> Result<(&'a Value, KeyRange)> {
+/// Rejects a condition on a range attribute that follows one without a condition.
+fn check_no_gap(conditions: &[KeyCondition], key: &KeySchema) -> Result<()> {
+    let is_tested = |name: &&String| conditions.iter().any(|it| it.name == **name);
+    let mut names = key.range().iter().map(|it| &it.name).skip_while(is_tested);
+    let Some((skipped, later)) = names.next().zip(names.find(is_tested)) else { return Ok(()) };
+    Err(Error::validation(format!(
+        "RANGE key attributes {skipped} must have equality conditions specified in the query \
+         because a condition is present on key attribute {later}"
+    )))
+}
+
+/// Returns the values of the leading attributes of `key`, and the range of the next one.
+fn resolve(conditions: &[KeyCondition], key: &KeySchema) -> Result<(Vec<Value>, KeyRange)> {
     let unsupported = || Error::validation("Query key condition not supported");
     if conditions.len() > key.attributes().count() {
         return Err(unsupported());
     }
-    let KeyTest::Equal(hash_key) = find_test(conditions, &key.hash, HASH_KEY_BYTES_MAX)? else {
-        return Err(unsupported());
-    };
-    let Some(attribute) = key.range.as_ref().filter(|_| conditions.len() > 1) else {
-        return Ok((hash_key, KeyRange::ALL));
-    };
-    let range = match find_test(conditions, attribute, RANGE_KEY_BYTES_MAX)?.clone() {
-        KeyTest::Equal(value) => KeyRange::Between(Included(value.clone()), Included(value)),
-        KeyTest::Range(low, high) => KeyRange::Between(low, high),
-        KeyTest::Prefix(prefix) => KeyRange::Prefix(prefix),
-    };
-    Ok((hash_key, range))
+    check_no_gap(conditions, key)?;
+    let (mut leading, mut range) = (Vec::new(), KeyRange::ALL);
+    for (attribute, bytes_max) in key.attributes().take(conditions.len().max(key.hash().len())) {
+        let needs_equality =
+            leading.len() < key.hash().len() || leading.len() + 1 < conditions.len();
+        match find_test(conditions, attribute, bytes_max)?.clone() {
+            KeyTest::Equal(value) => leading.push(value),
+            _ if needs_equality => return Err(unsupported()),
+            KeyTest::Range(low, high) => range = KeyRange::Between(low, high),
+            KeyTest::Prefix(prefix) => range = KeyRange::Prefix(prefix),
+        }
+    }
+    Ok((leading, range))
 }
 
 fn check_filter(input: &Object<'_>, plan: &Plan<'_>, key: &KeySchema) -> Result<()> {
@@ -87,10 +96,10 @@ pub(crate) async fn query(session: &Session<'_>, input: &Object<'_>) -> Result<V
     let table = session.table(&name).await?;
     let plan = selection.plan(&table)?;
     let key = plan.index.map_or(&table.schema.key, |it| &it.key);
-    let (hash_key, range) = resolve(&selection.expressions.key_conditions, key)?;
+    let (leading, range) = resolve(&selection.expressions.key_conditions, key)?;
     let source = plan.source(selection.start_key.as_ref());
-    let reader = Reader::query(session, source, (hash_key, &range), is_forward)?;
-    let has_one_page = plan.index.is_none() && key.range.is_none();
+    let reader = Reader::query(session, source, (&leading, &range), is_forward)?;
+    let has_one_page = plan.index.is_none() && key.range().is_empty();
     if has_one_page && selection.start_key.is_some() {
         return Err(Error::validation(
             "The provided exclusive start key is invalid: ExclusiveStartKey is not allowed in a \

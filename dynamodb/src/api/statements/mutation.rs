@@ -52,7 +52,7 @@ impl KeyedMutation {
             _ => keys::of_key(table, &key)?,
         };
         let returns_on_failure = request.returns_on_failure && condition.is_some();
-        let exists = Condition::Exists(Path::attribute(&table.schema.key.hash.name));
+        let exists = Condition::Exists(Path::attribute(&table.schema.key.hash()[0].name));
         let condition = match verb {
             Verb::Insert(_) => Some(exists.negated()),
             // Deleting an absent item succeeds, whatever the condition.

@@ -9,7 +9,7 @@ use crate::value::{Item, Number, Value};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use xxhash_rust::xxh3::xxh3_64;
 
-/// A key has at most 6 KiB of values and 4 names. With its strings unescaped, it fits.
+/// A key has at most 15 KiB of unescaped values, which leaves over 8 KiB for its 10 names.
 pub(super) const TOKEN_LENGTH_MAX: usize = 32768;
 
 pub(super) struct Position {

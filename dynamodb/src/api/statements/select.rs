@@ -107,10 +107,10 @@ impl<'a> Read<'a> {
                 if range >= ranges.len() && session.has_stale_tables().await? {
                     return Err(Error::stale_schema());
                 }
-                while let Some((hash_key, keys)) = ranges.get(range) {
+                while let Some((leading, keys)) = ranges.get(range) {
                     let limit = plan.limit - page.scanned_count;
                     let source = Source { limit, ..plan.source(start_after.take()) };
-                    let reader = Reader::query(session, source, (hash_key, keys), *is_forward)?;
+                    let reader = Reader::query(session, source, (leading, keys), *is_forward)?;
                     plan.fill(session, reader, &mut page, capacity).await?;
                     if page.last_key.is_some() {
                         break;

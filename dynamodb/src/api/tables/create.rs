@@ -48,7 +48,7 @@ impl Request {
                 "Invalid KeySchema: Some index key attribute have no definition",
             ));
         }
-        let key = self.attributes.resolve(&self.key)?;
+        let key = self.attributes.resolve(&self.key, 1)?;
         self.attributes.check_distinct()?;
         let indexes = self.indexes(&key)?;
         for NewIndex { name, capacity, .. } in self.global_indexes.iter().flatten() {
@@ -69,7 +69,7 @@ impl Request {
                     "List of {scope}SecondaryIndexes is empty"
                 )));
             }
-            if scope == "Local" && key.range.is_none() {
+            if scope == "Local" && key.range().is_empty() {
                 return Err(Error::invalid_parameter(
                     "Table KeySchema does not have a range key, which is required when specifying \
                      a LocalSecondaryIndex",

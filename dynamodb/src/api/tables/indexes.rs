@@ -4,7 +4,7 @@ use super::capacity::CapacityChange;
 use super::keys::{ATTRIBUTE_NAME_LENGTH, Attributes, KeyElement, duplicate, read_key};
 use crate::api::parameters::Parameters;
 use crate::base::error::{Error, Result};
-use crate::model::key::KeySchema;
+use crate::model::key::{KEY_ATTRIBUTE_COUNT_MAX, KeySchema};
 use crate::model::schema::{Index, IndexProjection, PartId, Schema};
 
 pub(super) const GLOBAL_COUNT_MAX: usize = 20;
@@ -12,8 +12,6 @@ const LOCAL_COUNT_MAX: usize = 5;
 /// The limits on `NonKeyAttributes` in one index, and in all indexes of a table.
 const PROJECTED_COUNT_MAX: usize = 20;
 const PROJECTED_TOTAL_MAX: usize = 100;
-/// DynamoDB allows a global index 4 hash and 4 range attributes.
-const GLOBAL_KEY_LENGTH_MAX: usize = 8;
 
 /// An index as a request defines it.
 pub(super) struct NewIndex {
@@ -30,10 +28,15 @@ pub(super) fn read_index_name(parameters: &mut Parameters<'_>) -> Result<String>
     Ok(parameters.name("IndexName")?.unwrap_or_default())
 }
 
+/// Returns the most attributes in the hash key of an index, and in its range key.
+fn attribute_count_max(is_global: bool) -> usize {
+    if is_global { KEY_ATTRIBUTE_COUNT_MAX } else { 1 }
+}
+
 impl NewIndex {
     pub(super) fn read(parameters: &mut Parameters<'_>, is_global: bool) -> Result<NewIndex> {
         let name = read_index_name(parameters)?;
-        let key = read_key(parameters, if is_global { GLOBAL_KEY_LENGTH_MAX } else { 2 })?;
+        let key = read_key(parameters, 2 * attribute_count_max(is_global))?;
         parameters.require(&["Projection"]);
         let projection = parameters.object("Projection", |it| {
             let kind = it.one_of("ProjectionType", &["ALL", "INCLUDE", "KEYS_ONLY"])?;
@@ -51,23 +54,17 @@ impl NewIndex {
     /// Returns the index for a table with `table_key`. It gets its id from [`add_index`].
     pub(super) fn resolve(&self, attributes: &Attributes, table_key: &KeySchema) -> Result<Index> {
         let (name, is_global) = (self.name.clone(), self.is_global);
-        let hash_count = self.key.iter().filter(|it| it.role == "HASH").count();
-        if is_global && (hash_count > 1 || self.key.len() > 2) {
-            return Err(Error::validation(format!(
-                "Treering does not support multi-attribute keys: the KeySchema of index {name} \
-                 must have one HASH element and at most one RANGE element"
-            )));
-        }
-        let key = attributes.resolve(&self.key)?;
-        if !is_global && key.range.is_none() {
+        let key = attributes.resolve(&self.key, attribute_count_max(is_global))?;
+        if !is_global && key.range().is_empty() {
             let detail = format!("Index KeySchema does not have a range key for index: {name}");
             return Err(Error::invalid_parameter(detail));
         }
-        if !is_global && key.hash != table_key.hash {
+        if !is_global && key.hash() != table_key.hash() {
             return Err(Error::invalid_parameter(format!(
                 "Index KeySchema does not have the same leading hash key as table KeySchema for \
                  index: {name}. index hash key: {}, table hash key: {}",
-                key.hash.name, table_key.hash.name
+                key.hash()[0].name,
+                table_key.hash()[0].name
             )));
         }
         let projection = self.projection().map_err(Error::invalid_parameter)?;

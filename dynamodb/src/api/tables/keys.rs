@@ -13,7 +13,7 @@ pub(super) const ATTRIBUTE_NAME_LENGTH: RangeInclusive<usize> = 1..=255;
 pub(super) struct KeyElement {
     name: String,
     /// `HASH` or `RANGE`.
-    pub(super) role: &'static str,
+    role: &'static str,
 }
 
 /// Reads a `KeySchema` of 1 to `count_max` elements.
@@ -95,8 +95,8 @@ impl Attributes {
         )))
     }
 
-    /// Returns the key that has these 1 or 2 elements.
-    pub(super) fn resolve(&self, elements: &[KeyElement]) -> Result<KeySchema> {
+    /// Returns the key that has these elements, with at most `count_max` in each role.
+    pub(super) fn resolve(&self, elements: &[KeyElement], count_max: usize) -> Result<KeySchema> {
         let typed = |element: &KeyElement| {
             self.get(&element.name).cloned().ok_or_else(|| {
                 Error::invalid_parameter(format!(
@@ -107,21 +107,26 @@ impl Attributes {
                 ))
             })
         };
-        let key = KeySchema {
-            hash: typed(&elements[0])?,
-            range: elements.get(1).map(typed).transpose()?,
-        };
-        Err(Error::validation(match elements {
-            [first, second] if first.name == second.name => {
-                "Both the Hash Key and the Range Key element in the KeySchema have the same name"
+        let attributes = elements.iter().map(typed).collect::<Result<Vec<_>>>()?;
+        let (hash, range) =
+            attributes.split_at(elements.iter().take_while(|it| it.role == "HASH").count());
+        Err(Error::validation(if hash.len().max(range.len()) > count_max && count_max > 1 {
+            "Invalid KeySchema: A key can have at most 4 HASH and 4 RANGE attributes"
+        } else if duplicate(elements, |it| &it.name).is_some() {
+            match elements.len() {
+                2 => {
+                    "Both the Hash Key and the Range Key element in the KeySchema have the same name"
+                }
+                _ => "Invalid KeySchema: Two KeySchemaElements have the same name",
             }
-            [first, ..] if first.role != "HASH" => {
-                "Invalid KeySchema: The first KeySchemaElement is not a HASH key type"
-            }
-            [_, second] if second.role != "RANGE" => {
-                "Invalid KeySchema: The second KeySchemaElement is not a RANGE key type"
-            }
-            _ => return Ok(key),
+        } else if hash.is_empty() {
+            "Invalid KeySchema: The first KeySchemaElement is not a HASH key type"
+        } else if hash.len() > count_max {
+            "Invalid KeySchema: The second KeySchemaElement is not a RANGE key type"
+        } else if elements[hash.len()..].iter().any(|it| it.role == "HASH") {
+            "Invalid KeySchema: All HASH key types must precede the RANGE key types"
+        } else {
+            return Ok(KeySchema::new(hash, range));
         }))
     }
 }

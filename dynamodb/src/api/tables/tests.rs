@@ -64,7 +64,7 @@ async fn invalid_definitions_create_nothing() {
         ("KeySchema", json!([null]), "null at 'keySchema.1.member.keyType'"),
         ("KeySchema", json!([{"AttributeName": "h", "KeyType": "RANGE"}]), "not a HASH"),
         ("AttributeDefinitions", attributes(&[&long], "S"), "equal to 255"),
-        ("AttributeDefinitions", attributes(&["h"; 200], "S"), "equal to 128"),
+        ("AttributeDefinitions", attributes(&["h"; 200], "S"), "equal to 192"),
         ("AttributeDefinitions", attributes(&["h", "r", "r"], "S"), "Duplicate"),
         ("AttributeDefinitions", attributes(&["h", "r"], "S"), "not defined"),
         (global, Value::Null, "not used"),

@@ -153,7 +153,7 @@ fn parse_expressions(
     placeholders.check_all_used()?;
     if let Some(keys) = keys {
         parsed.key_conditions = KeyCondition::all_of(&keys)?;
-        check_key_count(parsed.key_conditions.len())?;
+        check_key_count(input, parsed.key_conditions.len())?;
     }
     Ok(parsed)
 }
@@ -187,15 +187,20 @@ fn parse_legacy_keys(input: &Object<'_>) -> Result<Vec<KeyCondition>> {
         )));
     }
     let parts = legacy::conditions(input, LEGACY_KEYS)?;
-    check_key_count(parts.len())?;
+    check_key_count(input, parts.len())?;
     KeyCondition::all_of(&Condition::And(parts)).map_err(|_| {
         Error::validation("Attempted conditional constraint is not an indexable operation")
     })
 }
 
-fn check_key_count(count: usize) -> Result<()> {
+fn check_key_count(input: &Object<'_>, count: usize) -> Result<()> {
     match count {
         1 | 2 => Ok(()),
+        // A global index can have up to 8 key attributes.
+        3..=8 if input.get("IndexName").is_some() => Ok(()),
+        9.. if input.get("IndexName").is_some() => {
+            Err(Error::validation("Conditions can be of length 1 to 8 only"))
+        }
         _ => Err(Error::validation("Conditions can be of length 1 or 2 only")),
     }
 }
