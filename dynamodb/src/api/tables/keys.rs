@@ -115,7 +115,8 @@ impl Attributes {
         } else if duplicate(elements, |it| &it.name).is_some() {
             match elements.len() {
                 2 => {
-                    "Both the Hash Key and the Range Key element in the KeySchema have the same name"
+                    "Both the Hash Key and the Range Key element in the KeySchema have the same \
+                     name"
                 }
                 _ => "Invalid KeySchema: Two KeySchemaElements have the same name",
             }
