@@ -1,6 +1,6 @@
 //! The ARNs of tables and streams. Their region and account do not take part in finding either.
 
-use super::constraints::{Constraints, table_of_arn};
+use crate::base::constraints::{Constraints, table_of_arn};
 use crate::base::error::{Error, Result};
 use chrono::{DateTime, NaiveDateTime};
 

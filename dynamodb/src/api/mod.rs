@@ -11,5 +11,4 @@ mod statements;
 mod streams;
 mod tables;
 
-use crate::base::constraints;
 pub(crate) use dispatch::{Operation, execute};

@@ -1,7 +1,7 @@
 //! Reads the nested parameters of table and stream operations, and checks their constraints. It
 //! allocates for each parameter, so item operations use [`Constraints`] directly.
 
-use super::constraints::Constraints;
+use crate::base::constraints::Constraints;
 use crate::base::error::{Error, Result};
 use crate::base::input::{Json, Object};
 use std::borrow::Cow;

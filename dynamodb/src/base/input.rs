@@ -20,8 +20,9 @@ pub(crate) struct Json<'a>(pub(crate) &'a str);
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Object<'a>(pub(crate) Vec<(Cow<'a, str>, Json<'a>)>);
 
+/// A JSON string, which is borrowed unless it has escapes.
 #[derive(Deserialize)]
-struct Text<'a>(#[serde(borrow)] Cow<'a, str>);
+pub(crate) struct Text<'a>(#[serde(borrow)] pub(crate) Cow<'a, str>);
 
 /// Collects an object, or a list with empty names.
 struct Elements;

@@ -4,13 +4,11 @@ use super::attribute::{DOCUMENT_BYTES, Item, Value};
 use super::limits::{DEPTH_MAX, ITEM_BYTES_MAX, check_name, too_deep, too_large};
 use super::number::Number;
 use crate::base::error::{Error, ErrorKind, Result};
-use crate::base::input::{Json, excerpt};
+use crate::base::input::{Json, Text, excerpt};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use serde::Deserialize;
 use serde::de::{self, DeserializeSeed, Deserializer, IgnoredAny, MapAccess, SeqAccess, Visitor};
 use serde_json::value::RawValue;
-use std::borrow::Cow;
 use std::fmt;
 
 impl Item {
@@ -47,9 +45,6 @@ pub(super) fn read_stored(json: &[u8], keeps: &dyn Fn(&str) -> bool) -> Option<I
 fn into_item(value: Value) -> Option<Item> {
     if let Value::M(item) = value { Some(item) } else { None }
 }
-
-#[derive(Deserialize)]
-struct Text<'a>(#[serde(borrow)] Cow<'a, str>);
 
 #[derive(Clone, Copy)]
 enum Scalar {

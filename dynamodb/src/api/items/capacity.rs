@@ -1,7 +1,7 @@
 //! `ConsumedCapacity`: what DynamoDB would charge for a request. Nothing is throttled by it.
 
-use crate::api::constraints::{Constraints, table_of_arn};
 use crate::api::output::Output;
+use crate::base::constraints::{Constraints, table_of_arn};
 use crate::base::error::Result;
 use crate::base::input::Object;
 use crate::model::schema::{Index, PartId};

@@ -1,8 +1,8 @@
 //! `ItemCollectionMetrics`. Clients use them to stay below DynamoDB's limit of 10 GB for one hash
 //! key. There is no such limit here, so every collection reports the smallest size range.
 
-use crate::api::constraints::Constraints;
 use crate::api::output::Output;
+use crate::base::constraints::Constraints;
 use crate::base::error::Result;
 use crate::base::input::Object;
 use crate::session::Table;

@@ -2,8 +2,8 @@
 
 use super::capacity::Capacity;
 use super::keys;
-use crate::api::constraints::{Constraints, table_name};
 use crate::api::output::Output;
+use crate::base::constraints::{Constraints, table_name};
 use crate::base::error::Result;
 use crate::base::input::{Json, Object};
 use crate::expression::{Expressions, MemoryBudget, Projection, Selector, Usage};

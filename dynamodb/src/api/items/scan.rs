@@ -3,7 +3,7 @@
 use super::keys;
 use super::page::Page;
 use super::selection::Selection;
-use crate::api::constraints::{Constraints, table_name};
+use crate::base::constraints::{Constraints, table_name};
 use crate::base::error::{Error, Result};
 use crate::base::input::Object;
 use crate::expression::Usage;

@@ -4,9 +4,9 @@
 use super::capacity::Capacity;
 use super::keys::has_duplicates;
 use super::write::written;
-use crate::api::constraints::Constraints;
 use crate::api::output::Output;
 use crate::base::codec::encode;
+use crate::base::constraints::Constraints;
 use crate::base::error::{Cause, Error, ErrorKind, Result};
 use crate::base::input::Object;
 use crate::session::{Action, ClientToken, ItemKey, Session, Write, items};

@@ -4,11 +4,11 @@
 use super::mutation::{self, KeyedMutation};
 use super::request::Request;
 use super::select::{check_key_value, item_key, write_item};
-use crate::api::constraints::Constraints;
 use crate::api::items::capacity::Capacity;
 use crate::api::items::keys;
 use crate::api::items::transaction::{reason_code, write_reason};
 use crate::api::output::Output;
+use crate::base::constraints::Constraints;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::input::Object;
 use crate::partiql::{Columns, Command, ReadPlan, Statement};

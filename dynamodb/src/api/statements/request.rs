@@ -1,6 +1,6 @@
 //! The members of a request that belong to one statement.
 
-use crate::api::constraints::Constraints;
+use crate::base::constraints::Constraints;
 use crate::base::error::{Error, Result};
 use crate::base::input::{Json, Object};
 use crate::expression::MemoryBudget;

@@ -4,11 +4,11 @@
 use super::mutation::{KeyedMutation, is_insert, statement_error};
 use super::request::Request;
 use super::select::{item_key, write_item};
-use crate::api::constraints::Constraints;
 use crate::api::items::capacity::Capacity;
 use crate::api::items::keys;
 use crate::api::items::transaction::{self, PART_COUNT_MAX, WriteTransaction, parse_token};
 use crate::api::output::Output;
+use crate::base::constraints::Constraints;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::input::Object;
 use crate::partiql::{Command, Mutation, ReadPlan, Select, Verb};

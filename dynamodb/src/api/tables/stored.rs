@@ -1,7 +1,7 @@
 //! Finds and edits the definition of an existing table.
 
 use super::settings::Settings;
-use crate::api::constraints;
+use crate::base::constraints;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::input::Object;
 use crate::model::schema::Definition;
