@@ -52,6 +52,20 @@ struct Comparison {
     outcome: Transactions,
 }
 
+/// Consecutive writes of one version.
+struct Run {
+    keys: Vec<Bytes>,
+    version: Version,
+}
+
+impl Run {
+    fn extend(run: Option<Run>, key: Bytes, version: Version) -> Run {
+        let mut keys = run.filter(|it| it.version == version).map_or_else(Vec::new, |it| it.keys);
+        keys.push(key);
+        Run { keys, version }
+    }
+}
+
 impl Transactions {
     /// Reads the logs of the tablets that have taken part in transactions across tablets.
     ///
@@ -121,20 +135,16 @@ impl Comparison {
         let mut intents = BTreeMap::<Slot, Intent>::new();
         replica.for_each_batch(|batch| {
             // The writes of a part directly precede the deletion of its intent.
-            let (mut last_write, mut part) = (None, Vec::<(Bytes, Version)>::new());
+            let mut last = None;
             for effect in batch.effects() {
-                if let Some((key, version)) = last_write.clone() {
-                    if part.last().is_some_and(|it| it.1 != version) {
-                        part.clear();
+                match (effect, last.take()) {
+                    (Effect::Put { key, record }, run) => {
+                        last = decode_record(record).map(|it| Run::extend(run, key, it.version));
                     }
-                    part.push((key, version));
-                }
-                match (effect, last_write.take()) {
-                    (Effect::Put { key, record }, _) => {
-                        last_write = decode_record(record).map(|it| (key, it.version));
+                    (Effect::Delete { key, version }, run) => {
+                        last = Some(Run::extend(run, key, version))
                     }
-                    (Effect::Delete { key, version }, _) => last_write = Some((key, version)),
-                    (Effect::Unindex { .. }, write) => last_write = write,
+                    (Effect::Unindex { .. }, run) => last = run,
                     (Effect::Set { slot, item }, _) if slot >= Slot::DECISIONS => {
                         let decision: Decision = replica.decode(&item)?;
                         self.repair(&decision);
@@ -147,19 +157,17 @@ impl Comparison {
                     (Effect::Set { slot, item }, _) if slot >= Slot::INTENTS => {
                         intents.insert(slot, replica.decode(&item)?);
                     }
-                    (Effect::Clear { slot }, write) if slot < Slot::DECISIONS => {
+                    (Effect::Clear { slot }, run) if slot < Slot::DECISIONS => {
                         let intent = intents.remove(&slot).filter(|it| it.version > log_start);
-                        match (intent, write) {
+                        match (intent, run) {
                             // Only its own transaction can write a key that an intent has locked.
                             // A program's other writes are not locked.
-                            (Some(it), Some((_, version)))
-                                if part
-                                    .iter()
-                                    .any(|(key, _)| it.keys.iter().any(|it| it.key == key)) =>
+                            (Some(it), Some(Run { keys, version }))
+                                if it.keys.iter().any(|it| keys.contains(&it.key)) =>
                             {
                                 self.count([it.attempt.home, address], it.version, version);
                             }
-                            (None, Some((_, version))) if log_start > Version(0) => {
+                            (None, Some(Run { version, .. })) if log_start > Version(0) => {
                                 hidden_until = hidden_until.max(version);
                             }
                             _ => {}

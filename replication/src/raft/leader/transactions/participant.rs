@@ -163,10 +163,11 @@ impl Participant {
         scheduler.locks.cancel(attempt);
         // Even without an intent, only a committed entry proves that this leader is current.
         let mut task = Resolve::new(attempt, commit.is_some().then_some(from));
-        if let Some(Holder { keys, slot, version, .. }) = self.holders.remove(&attempt) {
+        if let Some(Holder { mut keys, slot, version, .. }) = self.holders.remove(&attempt) {
             scheduler.locks.release(attempt, &keys);
             self.slots.release(slot);
-            // A program also writes dependent keys in the partitions that it has locked.
+            // A program also writes dependent keys in the partitions that it has locked for writing.
+            keys.retain(|it| it.writes);
             let is_locked =
                 |key| keys.binary_search_by_key(&token_of(key), |it| token_of(&it.key)).is_ok();
             let is_own = commit.as_ref().is_some_and(|commit| {
