@@ -22,7 +22,7 @@ use crate::net::dial::{Dialer, Route};
 use bytes::Bytes;
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
 use openraft::{BasicNode, Config, Raft, ServerState, SnapshotPolicy};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -56,6 +56,7 @@ pub struct Meta {
     /// The epoch under which client requests are served; `None` if the node has no such service.
     pub(super) served_epoch: watch::Sender<Option<Epoch>>,
     state: watch::Receiver<Arc<MetaState>>,
+    settled_voters: watch::Receiver<BTreeSet<u64>>,
     pub(super) addresses: Arc<Addresses>,
     /// When the last append from a leader arrived, plus the pause that it announced, as a value of
     /// `now_ms`. 0 means never.
@@ -113,6 +114,7 @@ impl Meta {
         let (store, applied) = StateStore::load(db.clone(), keyspace.clone(), disk_retry.clone())?;
         let state_machine = StateMachine::new(store, applied);
         let (state, autoscale) = (state_machine.watch(), state_machine.watch_autoscale());
+        let settled_voters = state_machine.watch_voters();
         let addresses = Arc::new(Addresses::new(state.clone()));
         let marks = Marks::load(db.clone(), keyspace.clone(), clock)?;
         let log = Log::new(db.clone(), keyspace, disk_retry.clone(), state_machine.watch_stored());
@@ -167,6 +169,7 @@ impl Meta {
             peers,
             served_epoch: watch::Sender::default(),
             state,
+            settled_voters,
             addresses,
             leader_contact_ms: Arc::default(),
             clock,
@@ -270,6 +273,12 @@ impl Meta {
         let metrics = metrics.borrow();
         let voters = metrics.membership_config.membership().voter_ids().map(NodeId).collect();
         (metrics.current_leader.filter(|_| has_leader).map(NodeId), voters)
+    }
+
+    /// Returns whether `node` votes as of the last membership change that is complete. Until then,
+    /// a promotion adds no fault tolerance.
+    pub(crate) fn is_settled_voter(&self, node: NodeId) -> bool {
+        self.settled_voters.borrow().contains(&node.0)
     }
 
     /// Returns whether the nodes for which `counts` holds are a majority of the voters.

@@ -11,6 +11,7 @@ use openraft::{
     SnapshotMeta, StorageError, StorageIOError,
 };
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
 use std::io::Cursor;
 use std::sync::Arc;
 use tokio::sync::watch;
@@ -26,6 +27,7 @@ pub(super) struct StateMachine {
     published: watch::Sender<Arc<MetaState>>,
     autoscale: watch::Sender<Arc<Record>>,
     stored: watch::Sender<Option<LogId<u64>>>,
+    voters: watch::Sender<BTreeSet<u64>>,
 }
 
 /// Encodes a snapshot: the JSON of the state, with one more key that older versions ignore.
@@ -120,12 +122,18 @@ fn apply_entries(
     (AppliedState { last, membership, state, autoscale }, outcomes)
 }
 
+/// Returns the old voters of a joint configuration, which still needs their majority.
+fn settled_voters(membership: &Membership) -> BTreeSet<u64> {
+    membership.membership().get_joint_config().first().cloned().unwrap_or_default()
+}
+
 impl StateMachine {
     pub(super) fn new(store: StateStore, applied: AppliedState) -> StateMachine {
         let published = watch::Sender::new(Arc::clone(&applied.state));
         let stored = watch::Sender::new(applied.last);
         let autoscale = watch::Sender::new(Arc::clone(&applied.autoscale));
-        StateMachine { store, applied, published, autoscale, stored }
+        let voters = watch::Sender::new(settled_voters(&applied.membership));
+        StateMachine { store, applied, published, autoscale, stored, voters }
     }
 
     /// Returns a receiver of the last entry that the state in the database includes.
@@ -141,9 +149,14 @@ impl StateMachine {
         self.autoscale.subscribe()
     }
 
+    pub(super) fn watch_voters(&self) -> watch::Receiver<BTreeSet<u64>> {
+        self.voters.subscribe()
+    }
+
     async fn replace(&mut self, applied: AppliedState) -> Result<(), RaftStorageError> {
         let saved = self.store.save(&self.applied, &applied).await;
         saved.map_err(|error| StorageIOError::write_state_machine(AnyError::new(&error)))?;
+        self.voters.send_replace(settled_voters(&applied.membership));
         if !Arc::ptr_eq(&self.applied.state, &applied.state) {
             self.published.send_replace(Arc::clone(&applied.state));
         }
@@ -249,6 +262,15 @@ mod tests {
             state.apply(&Change::Join { ticket, address, weight, datacenter, rack, replaces });
         }
         AppliedState { state: Arc::new(state), ..AppliedState::default() }
+    }
+
+    #[test]
+    fn promoted_voters_are_settled_only_after_the_joint_configuration() {
+        let settled =
+            |sets| settled_voters(&Membership::new(None, openraft::Membership::new(sets, ())));
+        let (old, new) = (BTreeSet::from([1]), BTreeSet::from([1, 2, 3]));
+        assert_eq!(settled(vec![old.clone(), new.clone()]), old);
+        assert_eq!(settled(vec![new.clone()]), new);
     }
 
     #[test]

@@ -97,7 +97,6 @@ fn drained_node_is_not_removed_while_it_holds_records() {
     nodes[0].cli_ok(&["keyspace", "drop", "default"]);
     let seed = nodes[0].peer_address.clone();
     nodes.extend((1..3).map(|_| NodeProcess::start(&["--join", &seed])));
-    // Voters are listed before their promotion is committed, so another change has to follow it.
     wait_until("all nodes vote", || json(&nodes[0], &["status"])["voters"][2].is_u64());
     nodes[2].cli_ok(&[
         "keyspace",

@@ -105,7 +105,6 @@ impl AdminService {
     /// Returns the part of a node's status that comes from the cluster metadata.
     pub(crate) fn status_from_metadata(&self, state: &MetaState, id: NodeId) -> NodeStatus {
         let address = state.addresses.get(&id).cloned().unwrap_or_default();
-        let (_, voters) = self.meta.leader_and_voters();
         let node_info = state.cluster.node(id);
         NodeStatus {
             id: id.0,
@@ -114,7 +113,7 @@ impl AdminService {
             datacenter: node_info.map(|node| node.datacenter.clone()).unwrap_or_default(),
             rack: node_info.map(|node| node.rack.clone()).unwrap_or_default(),
             weight: node_info.map_or(0, |node| node.weight),
-            is_voter: voters.contains(&id),
+            is_voter: self.meta.is_settled_voter(id),
             ..NodeStatus::default()
         }
     }
