@@ -13,15 +13,13 @@ use treering_client::proto::{Condition, Step, TransactRequest, TransactResponse,
 use treering_client::unstable::Failover;
 use treering_client::wire::kv_client;
 
+pub(crate) use treering_client::wire::is_dynamodb_name as is_served;
+
 /// These keys are part of the stored format of `treering-dynamodb`.
+/// `tests/dynamodb/test_backup.py` fails if they differ from those of the nodes.
 const CATALOG: &[u8] = b"catalog";
 const EPOCH: &[u8] = b"e";
 const MARKER: &[u8] = b"r";
-
-/// Returns whether the DynamoDB API serves a raft keyspace of this name.
-pub(crate) fn is_served(keyspace: &str) -> bool {
-    keyspace == "dynamodb" || keyspace.starts_with("dynamodb-")
-}
 
 /// Returns whether this is the entry that a keyspace gets with its first table.
 pub(crate) fn is_epoch(key: &[u8], sort: &[u8]) -> bool {

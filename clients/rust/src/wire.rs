@@ -49,6 +49,12 @@ pub const ROW_OVERHEAD_BYTES: usize = 768;
 /// The protobuf tag of `PipeRequest::id`.
 pub const REQUEST_ID_TAG: u8 = 0x08;
 
+/// Returns whether a raft keyspace of this name holds DynamoDB tables. Applying the metadata log
+/// depends on the result, so it must be the same in all versions.
+pub fn is_dynamodb_name(name: &str) -> bool {
+    name == "dynamodb" || name.starts_with("dynamodb-")
+}
+
 /// Returns the prefix for a message of `length` bytes.
 #[inline]
 pub fn prefix(length: usize) -> [u8; PREFIX_BYTES] {

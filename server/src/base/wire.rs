@@ -2,7 +2,7 @@
 
 pub(crate) use treering_client::wire::{CHANGES_GAP_REASON, OLDEST_VERSION_KEY, WATCH_GAP_REASON};
 pub(crate) use treering_client::wire::{
-    CONNECTION_WINDOW_BYTES, FRAME_BYTES_MAX, ROW_OVERHEAD_BYTES,
+    CONNECTION_WINDOW_BYTES, FRAME_BYTES_MAX, ROW_OVERHEAD_BYTES, is_dynamodb_name,
 };
 pub use treering_client::wire::{MESSAGE_BYTES_MAX, SmallCodec};
 pub(crate) use treering_client::wire::{Operation, Outcome, PipeRequest, PipeResponse};

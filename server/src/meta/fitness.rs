@@ -38,4 +38,29 @@ impl Fitness {
     pub(super) fn is_unreachable(&self, node: NodeId) -> bool {
         self.unreachable.lock().contains(&node)
     }
+
+    pub(super) fn first_live(&self, nodes: &[NodeId]) -> Option<NodeId> {
+        let mut live = nodes.iter().copied().filter(|node| !self.is_unreachable(*node));
+        live.clone().find(|node| !self.impaired.lock().contains(node)).or_else(|| live.next())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn impaired_node_is_chosen_only_if_no_healthy_one_is_reachable() {
+        let choose = |impaired: &[u64], unreachable: &[u64]| {
+            let fitness = Fitness::default();
+            fitness.impaired.lock().extend(impaired.iter().copied().map(NodeId));
+            fitness.unreachable.lock().extend(unreachable.iter().copied().map(NodeId));
+            fitness.first_live(&[3, 1, 2].map(NodeId)).map(|node| node.0)
+        };
+        assert_eq!(choose(&[], &[]), Some(3));
+        assert_eq!(choose(&[3], &[]), Some(1));
+        assert_eq!(choose(&[3], &[1]), Some(2));
+        assert_eq!(choose(&[1, 2], &[3]), Some(1));
+        assert_eq!(choose(&[], &[1, 2, 3]), None);
+    }
 }

@@ -56,8 +56,6 @@ pub use state::{
 pub(crate) use codec::{decode, encode};
 pub(crate) use observations::{Latencies, Outage};
 pub(crate) use peers::PROTOCOL;
-#[cfg(feature = "dynamodb")]
-pub(crate) use state::is_dynamodb_name;
 pub(crate) use state_store::KEYSPACE;
 pub(crate) use stored::StoredMeta;
 

@@ -61,9 +61,7 @@ impl Meta {
 
     /// Returns the first of `nodes` that is reachable, and preferably not impaired.
     pub(crate) fn first_live(&self, nodes: &[NodeId]) -> Option<NodeId> {
-        let fitness = &self.peers.fitness;
-        let mut live = nodes.iter().copied().filter(|node| !fitness.is_unreachable(*node));
-        live.clone().find(|node| !fitness.impaired.lock().contains(node)).or_else(|| live.next())
+        self.peers.fitness.first_live(nodes)
     }
 
     /// Sets the nodes that have asked the others to avoid them, which may include this one.

@@ -4,6 +4,7 @@
 //! of the disk and wire formats.
 
 use super::error::MetaError;
+use crate::base::wire::is_dynamodb_name;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use treering_replication::autoscale::Update;
@@ -301,11 +302,6 @@ impl MetaState {
         }
         Ok(())
     }
-}
-
-/// Returns whether a raft keyspace of this name holds DynamoDB tables.
-pub(crate) fn is_dynamodb_name(name: &str) -> bool {
-    name == "dynamodb" || name.starts_with("dynamodb-")
 }
 
 /// Returns the default settings for a keyspace with the given name and replication factor.

@@ -2,8 +2,9 @@
 
 use crate::admission::{ADMISSION_WAIT_MAX, Cost};
 use crate::base::semaphore::Permit;
+use crate::base::wire::is_dynamodb_name;
 use crate::driver::{DeferredProcessing, Driver, RETRY_AFTER_MS};
-use crate::meta::{Meta, MetaError, MetaState, default_settings, is_dynamodb_name};
+use crate::meta::{Meta, MetaError, MetaState, default_settings};
 use crate::node::keyspace_names::KeyspaceNames;
 use crate::service::AdminService;
 use futures_util::future::BoxFuture;
@@ -56,6 +57,17 @@ impl NodeHost {
         RequestError::Unavailable { reachable, members: voters.len() as u8 }
     }
 
+    /// Waits briefly for the cluster state of the metadata leader. Returns `None` if that fails.
+    async fn catch_up(&self) -> Option<()> {
+        let leader = self.meta.leader_and_voters().0?;
+        if leader == self.node {
+            return Some(());
+        }
+        let epoch = self.meta.epoch_of(&self.meta.greet(leader).await?).await?;
+        self.meta.await_served(epoch).await;
+        (self.meta.state().cluster.epoch() >= epoch).then_some(())
+    }
+
     /// Creates a keyspace, and waits until all live nodes serve it. The command also extends Raft.
     async fn create(&self, name: &str) -> Result<(), RequestError> {
         let _guard = self.creation.lock().await;
@@ -70,9 +82,9 @@ impl NodeHost {
             Ok(_) => Ok(()),
             Err(MetaError::NoLeader) => Err(self.unavailable()),
             Err(MetaError::Refused(reason)) => {
-                // Another node may have been first. The leader's refusal arrives as text.
-                let race = treering_replication::Error::KeyspaceExists { name: name.to_owned() };
-                match reason.contains(&race.to_string()) {
+                // Another node may have been first.
+                self.catch_up().await.ok_or_else(|| self.unavailable())?;
+                match self.exists(name) {
                     true => Ok(()),
                     false => Err(RequestError::invalid(format!(
                         "cannot create the keyspace {name}: {reason}"
