@@ -117,6 +117,23 @@ impl Admission {
         self.waiting_memory.try_acquire(unread_bytes.min(self.plan.stream_window_bytes))
     }
 
+    /// Grows `permit` to `bytes`, the size of the buffer of an incomplete HTTP body. Returns `None`
+    /// instead of waiting, because bodies that already hold memory could wait for each other.
+    pub(crate) fn reserve_for_upload(
+        &self,
+        bytes: usize,
+        permit: Option<Permit>,
+    ) -> Option<Permit> {
+        let pool = &self.waiting_memory;
+        // Uploads leave room for paused streams, and large uploads leave room for smaller ones.
+        let limit = pool.limit() / 8 * if bytes <= MEDIUM_BYTES_MAX { 7 } else { 6 };
+        let mut grown = pool.try_acquire(bytes - permit.as_ref().map_or(0, Permit::bytes))?;
+        if let Some(permit) = permit {
+            grown.merge(permit);
+        }
+        (pool.used() <= limit).then_some(grown)
+    }
+
     /// Estimates the memory used by the headers of a call.
     pub(crate) fn header_bytes(headers: &HeaderMap) -> usize {
         const ENTRY_BYTES: usize = 128;

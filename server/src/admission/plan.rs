@@ -34,7 +34,8 @@ pub(crate) struct MemoryPlan {
     pub(crate) frame_bytes: usize,
     /// Memory for the state of open calls.
     pub(crate) call_bytes: usize,
-    /// Memory for the receive windows of streams that are waiting for admission.
+    /// Memory for the receive windows of streams that are waiting for admission, and for
+    /// incomplete DynamoDB requests.
     pub(crate) waiting_bytes: usize,
     /// Size of each of the 4 pools for received messages (medium and large, for clients and for
     /// peers).

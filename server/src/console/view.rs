@@ -10,8 +10,8 @@ use crate::base::text::{escape, escape_message};
 use crate::base::wire::peer::{NodeReport, StorageReport, table_summary::Table};
 use crate::base::wire::v1::autoscale_settings::Mode;
 use crate::base::wire::v1::{AutoscaleStatus, KeyspaceStatus, NodeStatus, StatusResponse};
+use crate::node::monitoring::tables::top_tables;
 use serde_json::{Value, json};
-use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,8 +25,6 @@ use treering_replication::quorum::metrics::{
 
 /// The maximum number of hot keys, and of hot tablets, in a snapshot.
 const HOT_SPOT_COUNT_MAX: usize = 10;
-/// The maximum number of DynamoDB tables in a snapshot.
-const TABLE_COUNT_MAX: usize = 100;
 
 /// What a node has reported beyond its status.
 pub(super) struct Details {
@@ -185,11 +183,7 @@ fn dynamodb(details: &BTreeMap<u64, Details>) -> Value {
             .and_modify(add)
             .or_insert_with(|| table.clone());
     }
-    let mut tables = Vec::from_iter(by_name.into_values());
-    tables.sort_by_key(|it| {
-        Reverse((it.index_lag_ms.unwrap_or(0), it.backfills, it.reads.saturating_add(it.writes)))
-    });
-    let tables = tables.iter().take(TABLE_COUNT_MAX).map(|table| {
+    let tables = top_tables(by_name.into_values()).into_iter().map(|table| {
         json!({
             "keyspace": escape_message(&table.keyspace),
             "name": escape_message(&table.name),

@@ -31,6 +31,10 @@ fn request(operation: &str, body: &str) -> String {
     head(operation, body.len()) + body
 }
 
+fn padded_request(body_bytes: usize) -> String {
+    request("ListTables", &(" ".repeat(body_bytes - 2) + "{}"))
+}
+
 struct Client(BufReader<TcpStream>);
 
 impl Client {
@@ -38,9 +42,13 @@ impl Client {
         Client(BufReader::new(TcpStream::connect(address).unwrap()))
     }
 
+    fn write(&mut self, text: &str) {
+        self.0.get_mut().write_all(text.as_bytes()).unwrap();
+    }
+
     /// Sends `text`, and returns the head and the body of the next response.
     fn send(&mut self, text: &str) -> String {
-        self.0.get_mut().write_all(text.as_bytes()).unwrap();
+        self.write(text);
         let mut response = String::new();
         while self.0.read_line(&mut response).unwrap() > 2 {}
         let length = response.lines().find_map(|it| it.strip_prefix("content-length: "));
@@ -55,7 +63,7 @@ impl Client {
         assert!(response.contains(expected), "{text:.300}\n{response}");
     }
 
-    /// Sends a head, and waits until the node has reserved memory for the body.
+    /// Sends a head, and waits until the node starts to read the body.
     fn begin(address: &str, operation: &str, body_bytes: usize) -> Client {
         let mut client = Client::new(address);
         let head = head(operation, body_bytes).replace("Accept: */*", "Expect: 100-continue");
@@ -99,19 +107,48 @@ fn heads_and_bodies_are_limited() {
 }
 
 #[test]
-fn full_request_memory_throttles_only_large_requests() {
+fn stalled_uploads_hold_only_the_bytes_that_have_arrived() {
     let (node, address) = start(&[]);
-    let large = request("ListTables", &(" ".repeat(4 << 20) + "{}"));
+    let _uploads =
+        Vec::from_iter([BODY_BYTES_MAX, 512 << 10].repeat(16).into_iter().map(|bytes| {
+            let mut upload = Client::begin(&address, "ListTables", bytes);
+            upload.write(&" ".repeat(4 << 10));
+            upload
+        }));
+    for bytes in [512 << 10, BODY_BYTES_MAX] {
+        Client::new(&address).expect(&padded_request(bytes), "200 OK");
+    }
+    assert_eq!(metric(&node, "admission_rejections_total"), 0);
+}
+
+#[test]
+fn large_uploads_throttle_only_large_requests() {
+    let (node, address) = start(&[]);
+    let large = padded_request(BODY_BYTES_MAX);
     let mut client = Client::new(&address);
-    // On a slow machine, the upload can time out first.
+    // On a slow machine, the upload can time out first, or be throttled itself.
     wait_until("a request is throttled", || {
-        let _upload = Client::begin(&address, "ListTables", BODY_BYTES_MAX);
-        client.expect(&request("ListTables", &(" ".repeat(1 << 16) + "{}")), "200 OK");
+        let mut upload = Client::new(&address);
+        upload.write(&large[..large.len() - 1]);
+        client.expect(&padded_request(512 << 10), "200 OK");
         client.send(&large).contains("#ThrottlingException")
     });
-    assert_eq!(metric(&node, "admission_rejections_total"), 1);
-    assert_eq!(metric(&node, r#"call_errors_total{reason="overloaded"}"#), 1);
-    client.expect(&large, "200 OK");
+    assert!(metric(&node, "admission_rejections_total") > 0);
+    assert!(metric(&node, r#"call_errors_total{reason="overloaded"}"#) > 0);
+    wait_until("the memory is released", || client.send(&large).contains("200 OK"));
+}
+
+#[test]
+fn refused_heads_count_as_errors_and_duplicate_items_do_not() {
+    let (node, address) = start(&[]);
+    let mut client = Client::new(&address);
+    client.expect(&request("CreateTable", TABLE), "200 OK");
+    let insert = request("ExecuteStatement", r#"{"Statement":"INSERT INTO oaks VALUE {'k':'a'}"}"#);
+    client.expect(&insert, "200 OK");
+    client.expect(&insert, "#DuplicateItem");
+    assert_eq!(metric(&node, "call_errors_total"), 0);
+    client.expect(&insert.replace("localhost", "container.test"), "#AccessDenied");
+    assert_eq!(metric(&node, r#"call_errors_total{reason="not_allowed"}"#), 1);
 }
 
 #[test]

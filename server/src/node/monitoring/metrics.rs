@@ -166,6 +166,15 @@ impl Metrics {
         self.dynamodb.observe(call.name(), reply, self.clock.elapsed().saturating_sub(started_at));
     }
 
+    /// Counts the error, if any, of a DynamoDB request that has ended with its headers.
+    #[cfg(feature = "dynamodb")]
+    pub(crate) fn count_dynamodb_refusal(&self, reply: &treering_dynamodb::Reply) {
+        if let Some(reason) = dynamodb::reason_of(reply) {
+            self.errors.count(reason);
+        }
+        self.dynamodb.count_error("none", reply);
+    }
+
     /// Counts the reason of a request's error, if it has one.
     pub(crate) fn count_error(&self, error: Option<&Error>) {
         if let Some(error) = error {

@@ -65,6 +65,7 @@ impl Endpoint {
         memory: &ResponseMemory,
     ) -> io::Result<Response<Full<Bytes>>> {
         let (head, mut body) = request.into_parts();
+        let declared_bytes = body.size_hint().lower();
         let reserved = Mutex::new(memory.reserve(0));
         let meter = ResponseMeter { memory, reserved, has_refused: AtomicBool::new(false) };
         let reply = match self.begin(&head) {
@@ -75,14 +76,15 @@ impl Endpoint {
                 reply
             }
             Err(reply) => {
-                self.metrics.dynamodb.count_error("none", &reply);
+                self.metrics.count_dynamodb_refusal(&reply);
                 reply
             }
         };
         if meter.has_refused.into_inner() {
             self.admission.count_rejected_request("unsent responses");
         }
-        if !body.is_end_stream() && !head.headers.contains_key(header::EXPECT) {
+        let has_started = body.size_hint().lower() < declared_bytes;
+        if !body.is_end_stream() && (has_started || !head.headers.contains_key(header::EXPECT)) {
             // Most clients read the error only after they have sent the whole body.
             let discarding = async move { while let Some(Ok(_)) = body.frame().await {} };
             tokio::spawn(timeout(PROGRESS_TIMEOUT, discarding));
@@ -126,7 +128,8 @@ impl Endpoint {
         })
     }
 
-    /// Reserves memory for a body, and reads it.
+    /// Reads a body, and then reserves the memory to execute it. Until then, only its buffer is
+    /// charged, which is less than twice the bytes that have arrived.
     async fn receive(
         &self,
         body: &mut Incoming,
@@ -134,45 +137,44 @@ impl Endpoint {
         let (mut bytes, mut permit, mut frame) = (Vec::new(), None, Bytes::new());
         let (mut deadline, mut goal_bytes) = (Instant::now() + PROGRESS_TIMEOUT, PROGRESS_BYTES);
         loop {
-            let unread_bytes = usize::try_from(body.size_hint().lower()).unwrap_or(usize::MAX);
-            let total_bytes = unread_bytes.saturating_add(bytes.len() + frame.len());
-            if total_bytes > BODY_BYTES_MAX {
+            let (length, unread) = (bytes.len() + frame.len(), body.size_hint());
+            if unread.lower().saturating_add(length as u64) > BODY_BYTES_MAX as u64 {
                 return Ok(Err(Refusal::TooLarge));
             }
-            // Only a chunked body grows more than once.
-            if total_bytes > bytes.capacity() {
-                let capacity = (2 * bytes.capacity()).clamp(total_bytes, BODY_BYTES_MAX);
+            if body.is_end_stream() {
+                break;
+            }
+            if length > bytes.capacity() {
+                let length_max = unread.exact().map_or(BODY_BYTES_MAX, |it| length + it as usize);
+                let capacity = (2 * bytes.capacity()).clamp(length, length_max);
                 if capacity > SMALL_BYTES_MAX {
-                    permit = self.reserve(capacity, permit).await;
+                    permit = self.admission.reserve_for_upload(capacity, permit);
                     if permit.is_none() {
-                        return Ok(Err(self.overloaded("request memory")));
+                        return Ok(Err(self.overloaded("incomplete requests")));
                     }
                 }
                 bytes.reserve_exact(capacity - bytes.len());
             }
             bytes.extend_from_slice(&std::mem::take(&mut frame));
-            if bytes.len() >= goal_bytes {
-                deadline = Instant::now() + PROGRESS_TIMEOUT;
-                goal_bytes = bytes.len() + PROGRESS_BYTES;
+            if length >= goal_bytes {
+                (deadline, goal_bytes) =
+                    (Instant::now() + PROGRESS_TIMEOUT, length + PROGRESS_BYTES);
             }
-            if !body.is_end_stream()
-                && let Some(next) = timeout_at(deadline, body.frame()).await?
-            {
-                frame = next.map_err(io::Error::other)?.into_data().unwrap_or_default();
-            } else {
-                return Ok(Ok((bytes, permit)));
+            let Some(next) = timeout_at(deadline, body.frame()).await? else { break };
+            frame = next.map_err(io::Error::other)?.into_data().unwrap_or_default();
+        }
+        let capacity = bytes.capacity().max(bytes.len() + frame.len());
+        if capacity > SMALL_BYTES_MAX {
+            let pool = self.admission.client_messages.for_size(capacity);
+            // The permit of the upload covers the buffer during the wait.
+            match timeout(ADMISSION_WAIT_MAX, pool.acquire(BODY_COPY_COUNT * capacity)).await {
+                Ok(granted) => permit = Some(granted),
+                Err(_) => return Ok(Err(self.overloaded("request memory"))),
             }
         }
-    }
-
-    /// Replaces the permit `old`. A body that already takes memory does not wait for more.
-    async fn reserve(&self, body_bytes: usize, old: Option<Permit>) -> Option<Permit> {
-        let pool = self.admission.client_messages.for_size(body_bytes);
-        let bytes = BODY_COPY_COUNT * body_bytes;
-        match old.map(drop) {
-            Some(()) => pool.try_acquire(bytes),
-            None => timeout(ADMISSION_WAIT_MAX, pool.acquire(bytes)).await.ok(),
-        }
+        bytes.reserve_exact(frame.len());
+        bytes.extend_from_slice(&frame);
+        Ok(Ok((bytes, permit)))
     }
 
     fn overloaded(&self, limit: &'static str) -> Refusal {
@@ -196,6 +198,10 @@ impl Meter for ResponseMeter<'_> {
         };
         self.reserved.lock().merge(reservation);
         true
+    }
+
+    fn force_charge(&self, bytes: usize) {
+        self.reserved.lock().merge(self.memory.reserve(bytes));
     }
 }
 

@@ -3,6 +3,7 @@
 use super::label::label_value;
 use crate::base::wire::peer::{TableSummary, table_summary::Table};
 use crate::base::wire::v1::ErrorReason;
+use crate::node::monitoring::tables::top_tables;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
 use prometheus_client::metrics::MetricType;
@@ -11,14 +12,10 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::{Registry, Unit};
-use std::cmp::Reverse;
 use std::fmt;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
-use treering_dynamodb::{Gateway, Reply};
-
-/// The number of tables that have their own series.
-const TABLE_COUNT_MAX: usize = 100;
+use treering_dynamodb::{ErrorClass, Gateway, Reply};
 
 type Label = (&'static str, &'static str);
 
@@ -58,22 +55,21 @@ impl DynamoDbMetrics {
     }
 
     /// Counts the error of `reply`, if it has one.
-    pub(crate) fn count_error(&self, operation: &'static str, reply: &Reply) {
+    pub(super) fn count_error(&self, operation: &'static str, reply: &Reply) {
         if let Some(error) = reply.error() {
             self.errors.get_or_create(&[("operation", operation), ("error", error)]).inc();
         }
     }
 }
 
-/// Returns the nearest gRPC error. As there, a condition that does not hold is a result.
+/// Returns the nearest gRPC error.
 pub(super) fn reason_of(reply: &Reply) -> Option<ErrorReason> {
-    Some(match reply.error()? {
-        "ConditionalCheckFailedException" | "TransactionCanceledException" => return None,
-        "InternalServerError" => ErrorReason::UnknownOutcome,
-        "ServiceUnavailableException" => ErrorReason::Unavailable,
-        "ThrottlingException" => ErrorReason::Overloaded,
-        "AccessDeniedException" | "InvalidSignatureException" => ErrorReason::NotAllowed,
-        _ => ErrorReason::Invalid,
+    Some(match reply.error_class()? {
+        ErrorClass::Invalid => ErrorReason::Invalid,
+        ErrorClass::NotAllowed => ErrorReason::NotAllowed,
+        ErrorClass::Overloaded => ErrorReason::Overloaded,
+        ErrorClass::Unavailable => ErrorReason::Unavailable,
+        ErrorClass::UnknownOutcome => ErrorReason::UnknownOutcome,
     })
 }
 
@@ -82,17 +78,12 @@ pub(super) fn reason_of(reply: &Reply) -> Option<ErrorReason> {
 struct Tables(Arc<OnceLock<Weak<Gateway>>>);
 
 impl Tables {
-    /// Lists the tables that lag the most, and then the busiest.
     fn summary(&self) -> TableSummary {
         let gateway = self.0.get().and_then(Weak::upgrade);
-        let mut reports = gateway.map(|it| it.tables()).unwrap_or_default();
-        reports.sort_by_key(|it| {
-            let lag_ms = it.index_lag_ms.unwrap_or(0);
-            Reverse((lag_ms, it.backfill_count, it.read_count + it.write_count))
-        });
+        let reports = gateway.map(|it| it.tables()).unwrap_or_default();
         let count = reports.len() as u64;
         let backfills = reports.iter().map(|it| it.backfill_count as u64).sum();
-        let tables = reports.into_iter().take(TABLE_COUNT_MAX).map(|it| Table {
+        let tables = reports.into_iter().map(|it| Table {
             keyspace: it.keyspace,
             name: it.name,
             indexes: it.index_count as u64,
@@ -102,7 +93,7 @@ impl Tables {
             writes: it.write_count,
             index_lag_ms: it.index_lag_ms,
         });
-        TableSummary { count, backfills, tables: tables.collect() }
+        TableSummary { count, backfills, tables: top_tables(tables) }
     }
 }
 

@@ -18,8 +18,8 @@ impl ErrorCounters {
             family.get_or_create(&[("reason", name)]).clone()
         });
         let counters = ErrorCounters(counters.collect());
-        let help = "Requests in treering_call_seconds that failed, by error reason; a read of \
-            several keys counts once if any key failed";
+        let help = "Requests in treering_call_seconds that failed, and DynamoDB requests with \
+            refused headers, by error reason; a read of several keys counts once if any key failed";
         registry.register("call_errors", help, family);
         counters
     }
