@@ -27,8 +27,10 @@ def test_readme_example_runs_as_printed(node: Node) -> None:
     readme = (ROOT / "README.md").read_text()
     [code] = re.findall(r"```python\n(import boto3\n.*?)```", readme, re.DOTALL)
     code, count = re.subn(r"http://127\.0\.0\.1:8000", node.url, code)
-    assert count == 1
-    assert run(sys.executable, "-c", code) == code.rsplit("# ")[-1]
+    assert (count, len(code.splitlines())) == (1, 5)
+    variables: dict[str, Any] = dict.fromkeys(re.findall(r"`(AWS_\w+)`", readme), "local")
+    run(sys.executable, "-c", code, **variables)
+    assert scan(connect(node.url).Table("trees")) == [{"id": "oak", "age": 600}]
 
 
 def test_recreated_table_is_empty(db: Any) -> None:

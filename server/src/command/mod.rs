@@ -44,11 +44,13 @@ enum Command {
     /// dashes. SIGTERM and SIGINT shut the node down, giving in-flight requests up to 10 seconds.
     /// TLS certificates and the token file are reloaded every 10 seconds and on SIGHUP.
     Serve(Serve),
-    /// Run a temporary cluster on this machine, to try Treering
+    /// Run a temporary cluster on this machine, to try Treering and its DynamoDB API
     ///
     /// Starts the nodes as child processes, and prints their addresses, process IDs and console
     /// URLs. Ctrl-C, SIGTERM or SIGHUP stops them and removes their data, which is in a new
     /// directory under TMPDIR. After SIGKILL, the nodes end too, but that directory remains.
+    ///
+    /// The nodes serve the DynamoDB API on the first free ports from 8000, with any credentials.
     Demo(demo::DemoCommand),
     /// Print the effective settings of `serve` as a TOML configuration file
     Config(Serve),
