@@ -8,7 +8,11 @@ use serde::de::DeserializeOwned;
 const FORMAT: u8 = 1;
 
 pub(crate) fn encode(value: &impl Serialize) -> Bytes {
-    let mut bytes = Vec::with_capacity(128);
+    encode_with_capacity(value, 128)
+}
+
+pub(crate) fn encode_with_capacity(value: &impl Serialize, capacity: usize) -> Bytes {
+    let mut bytes = Vec::with_capacity(capacity);
     bytes.push(FORMAT);
     postcard::to_io(value, bytes).expect("encoding into memory cannot fail").into()
 }

@@ -9,6 +9,7 @@ use crate::api::Operation;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::host::Right;
 use http::Method;
+use http::header::{CONTENT_ENCODING, CONTENT_TYPE, HeaderName, ORIGIN};
 use http::request::Parts;
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -18,6 +19,8 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 const DEFAULT_KEYSPACE: &str = "dynamodb";
 const DEFAULT_REGION: &str = "us-east-1";
 const REGION_BYTES_MAX: usize = 64;
+static TARGET: HeaderName = HeaderName::from_static("x-amz-target");
+static INVOCATION_ID: HeaderName = HeaderName::from_static("amz-sdk-invocation-id");
 
 /// The access keys of a node.
 pub trait Keys: Sync {
@@ -51,12 +54,12 @@ pub struct Call<'a> {
 
 impl<'a> Call<'a> {
     pub(crate) fn parse(head: &'a Parts, keys: Option<&dyn Keys>, now_ms: u64) -> Result<Call<'a>> {
-        if keys.is_none() && head.headers.contains_key(http::header::ORIGIN) {
+        if keys.is_none() && head.headers.contains_key(ORIGIN) {
             let message = "Web pages cannot use this node, because it has no access keys";
             return Err(Error::new(ErrorKind::AccessDenied, message));
         }
         let (operation, keyspace) = (operation_of(head)?, keyspace_of(head.uri.path())?);
-        if header(head, "content-encoding").is_some_and(is_compressed) {
+        if header(head, CONTENT_ENCODING).is_some_and(is_compressed) {
             let message = "Compressed requests are not supported; send no Content-Encoding";
             return Err(Error::new(ErrorKind::Serialization, message));
         }
@@ -104,7 +107,7 @@ impl<'a> Call<'a> {
 
     /// Returns an id that all of an SDK's attempts of one write share.
     pub(super) fn retry_id(&self, body: &[u8]) -> Option<u64> {
-        let invocation = header(self.head, "amz-sdk-invocation-id");
+        let invocation = header(self.head, &INVOCATION_ID);
         let invocation = invocation.filter(|it| self.may_write() && !it.is_empty())?;
         let parts = [invocation, self.authorization.key_id(), self.name()].map(str::as_bytes);
         Some(parts.into_iter().chain([body]).fold(0, |seed, part| xxh3_64_with_seed(part, seed)))
@@ -128,10 +131,10 @@ fn unknown(message: impl Into<String>) -> Error {
 }
 
 fn operation_of(head: &Parts) -> Result<Option<Operation>> {
-    let media_type = header(head, "content-type").and_then(|it| it.split(';').next());
+    let media_type = header(head, CONTENT_TYPE).and_then(|it| it.split(';').next());
     let is_type = |name| media_type.is_some_and(|it| it.trim().eq_ignore_ascii_case(name));
     let is_json = is_type("application/x-amz-json-1.0") || is_type("application/json");
-    match header(head, "x-amz-target").filter(|_| head.method == Method::POST && is_json) {
+    match header(head, &TARGET).filter(|_| head.method == Method::POST && is_json) {
         Some("DynamoDB_20120810.DescribeEndpoints") => Ok(None),
         Some(target) => Operation::parse(target).map(Some),
         None => Err(unknown(

@@ -2,6 +2,7 @@
 
 use crate::base::error::{Error, ErrorKind, Result};
 use chrono::{DateTime, NaiveDate, NaiveDateTime};
+use http::header::{AUTHORIZATION, AsHeaderName};
 use http::request::Parts;
 use ring::{digest, hmac};
 
@@ -11,8 +12,9 @@ const TIME_FORMAT: &str = "%Y%m%dT%H%M%SZ";
 const WINDOW_S: i64 = 15 * 60;
 
 /// Returns the first header `name`, if it is ASCII.
-pub(super) fn header<'a>(head: &'a Parts, name: &str) -> Option<&'a str> {
-    head.headers.get(name)?.to_str().ok()
+pub(super) fn header(head: &Parts, name: impl AsHeaderName) -> Option<&str> {
+    let bytes = head.headers.get(name)?.as_bytes();
+    str::from_utf8(bytes).ok().filter(|it| it.is_ascii())
 }
 
 /// The unchecked parameters of the `Authorization` header. Missing ones are empty.
@@ -35,16 +37,19 @@ pub(super) struct Signature<'a> {
 
 impl<'a> Authorization<'a> {
     pub(super) fn of(head: &'a Parts) -> Authorization<'a> {
-        let text = header(head, "authorization").unwrap_or_default();
-        let mut words = text.split(',').flat_map(|it| it.split(' '));
+        let text = header(head, AUTHORIZATION).unwrap_or_default();
+        let ends = memchr::memchr2_iter(b',', b' ', text.as_bytes()).chain([text.len()]);
+        let mut start = 0;
+        let mut words = ends.map(|end| &text[std::mem::replace(&mut start, end + 1)..end]);
         let algorithm = words.next().unwrap_or_default();
         let mut parsed = Authorization { algorithm, ..Authorization::default() };
-        for (name, value) in words.filter_map(|it| it.split_once('=')) {
-            match name {
-                "Credential" => parsed.credential = value,
-                "SignedHeaders" => parsed.signed_headers = value,
-                "Signature" => parsed.signature = value,
-                _ => {}
+        for word in words {
+            if let Some(value) = word.strip_prefix("Credential=") {
+                parsed.credential = value;
+            } else if let Some(value) = word.strip_prefix("SignedHeaders=") {
+                parsed.signed_headers = value;
+            } else if let Some(value) = word.strip_prefix("Signature=") {
+                parsed.signature = value;
             }
         }
         parsed

@@ -11,7 +11,7 @@ pub(crate) mod write;
 
 pub(crate) use frame::{Failure, check_fence};
 
-use crate::base::codec::{decode, encode};
+use crate::base::codec::{decode, encode_with_capacity};
 use crate::base::error::{Error, ErrorKind};
 use frame::Frame;
 use serde::{Deserialize, Serialize};
@@ -36,7 +36,9 @@ impl Program {
             Program::Ship(shipments) => ship::declare(shipments, &mut steps),
             Program::Catalog(change) => change.declare(&mut steps),
         };
-        steps.push(Step::Run { key: steps[0].key().clone(), program: encode(self), adds_data });
+        let put_bytes = if let Program::Write(writes) = self { writes.put_bytes() } else { 0 };
+        let program = encode_with_capacity(self, 256 + put_bytes);
+        steps.push(Step::Run { key: steps[0].key().clone(), program, adds_data });
         steps
     }
 }

@@ -45,6 +45,12 @@ pub(crate) struct Writes {
 }
 
 impl Writes {
+    /// Returns the size of the items that it puts.
+    pub(super) fn put_bytes(&self) -> usize {
+        let actions = self.items.iter().map(|it| &it.action);
+        actions.map(|it| if let Action::Put(item) = it { item.bytes().len() } else { 0 }).sum()
+    }
+
     /// Adds the inputs, and returns whether the program adds data.
     pub(super) fn declare(&self, steps: &mut Vec<Step>) -> bool {
         self.items.iter().for_each(|write| write.declare(steps));

@@ -80,19 +80,25 @@ impl Value {
     }
 }
 
+/// Like `cmp`. Most names differ in their first byte, which saves a call of `memcmp`.
+#[inline]
+fn order(left: &str, right: &str) -> Ordering {
+    left.as_bytes().first().cmp(&right.as_bytes().first()).then_with(|| left.cmp(right))
+}
+
 impl Item {
     /// Sorts the attributes, and keeps the last of those that share a name.
     pub(super) fn new(mut attributes: Vec<(String, Value)>) -> Item {
-        if !attributes.is_sorted_by(|left, right| left.0 < right.0) {
+        if !attributes.is_sorted_by(|left, right| order(&left.0, &right.0).is_lt()) {
             attributes.reverse();
-            attributes.sort_by(|left, right| left.0.cmp(&right.0));
+            attributes.sort_by(|left, right| order(&left.0, &right.0));
             attributes.dedup_by(|left, right| left.0 == right.0);
         }
         Item(attributes)
     }
 
     fn search(&self, name: &str) -> Result<usize, usize> {
-        self.0.binary_search_by(|it| it.0.as_str().cmp(name))
+        self.0.binary_search_by(|it| order(&it.0, name))
     }
 
     pub(crate) fn get(&self, name: &str) -> Option<&Value> {

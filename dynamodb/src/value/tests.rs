@@ -188,3 +188,13 @@ fn written_items_are_limited_in_size_and_in_json() {
     assert!(!fits(Value::S(String::new()), ITEM_BYTES_MAX - 3));
     assert!(!fits(Value::N(number("1e125")), 32_000));
 }
+
+#[test]
+fn special_characters_are_escaped_at_every_position() {
+    for (position, special) in (0..70).flat_map(|it| ['"', '\\', '\x1f'].map(|c| (it, c))) {
+        let (mut text, mut json) = ("a".repeat(69), Vec::new());
+        text.insert(position, special);
+        Value::S(text.clone()).write_json(&mut json);
+        assert_eq!(json, serde_json::json!({"S": text}).to_string().as_bytes());
+    }
+}

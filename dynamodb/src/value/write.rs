@@ -6,11 +6,18 @@ use crate::base::input::excerpt;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 
+fn needs_escapes(text: &[u8]) -> bool {
+    // Without an early exit, the compiler vectorizes a chunk.
+    let is_special = |byte: u8| u8::from((byte < b' ') | (byte == b'"') | (byte == b'\\'));
+    let has_special = |chunk: &[u8; 32]| chunk.iter().fold(0, |any, it| any | is_special(*it)) != 0;
+    let ((chunks, rest), mut last) = (text.as_chunks(), [b' '; 32]);
+    last[..rest.len()].copy_from_slice(rest);
+    has_special(&last) || chunks.iter().any(has_special)
+}
+
 /// Appends `text` as a JSON string.
 fn write_string(out: &mut Vec<u8>, text: &str) {
-    // Without an early exit, the compiler vectorizes this loop.
-    let is_special = |byte: u8| u8::from((byte < b' ') | (byte == b'"') | (byte == b'\\'));
-    if text.bytes().fold(0, |found, it| found | is_special(it)) != 0 {
+    if needs_escapes(text.as_bytes()) {
         return serde_json::to_writer(out, text).expect("writing into memory cannot fail");
     }
     out.reserve(text.len() + 2);

@@ -35,6 +35,8 @@ mod cluster_time;
 mod combining_lock;
 mod corruption;
 mod direct;
+#[cfg(feature = "dynamodb")]
+mod dispatcher;
 mod inspect;
 mod job;
 mod load;

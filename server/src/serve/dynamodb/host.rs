@@ -3,16 +3,14 @@
 use crate::admission::{ADMISSION_WAIT_MAX, Cost};
 use crate::base::semaphore::Permit;
 use crate::base::wire::is_dynamodb_name;
-use crate::driver::{DeferredProcessing, Driver, RETRY_AFTER_MS};
+use crate::driver::{Driver, RETRY_AFTER_MS};
 use crate::meta::{Meta, MetaError, MetaState, default_settings};
 use crate::node::keyspace_names::KeyspaceNames;
 use crate::service::AdminService;
 use futures_util::future::BoxFuture;
-use std::future::poll_fn;
 use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;
-use std::task::Poll;
-use tokio::sync::{Mutex, oneshot};
+use tokio::sync::Mutex;
 use treering_dynamodb::{Host, Keyspace};
 use treering_replication::base::ids::{KeyspaceId, NodeId};
 use treering_replication::base::token::{Tablets, Token};
@@ -130,21 +128,12 @@ impl NodeHost {
             admission.count_rejected_request("requests in flight");
             return Response::Error(RequestError::Overloaded { retry_after_ms: RETRY_AFTER_MS });
         };
-        let (sender, response) = oneshot::channel();
-        let mut deferred = DeferredProcessing::new(&self.driver);
-        deferred.has_queued = self.driver.enqueue(keyspace, request, move |response| {
-            match &response {
-                Response::Transaction(result) => {
-                    admission.window.complete_transaction(cost, permit, Some(result_bytes(result)));
-                }
-                _ => admission.window.complete(cost, permit, &response),
+        let response = self.driver.dispatch(keyspace, request, move |response| match response {
+            Response::Transaction(result) => {
+                admission.window.complete_transaction(cost, permit, Some(result_bytes(result)));
             }
-            // Sending fails only if the result is no longer needed.
-            let _ = sender.send(response);
+            _ => admission.window.complete(cost, permit, response),
         });
-        // The other parts of a batch, and the other ready connections, then join the same burst.
-        yield_once().await;
-        drop(deferred);
         // The node may shut down before it responds.
         response.await.unwrap_or(Response::Error(match operation {
             Some(operation) => RequestError::Unknown { operation, acknowledged: 0 },
@@ -231,17 +220,4 @@ fn result_bytes(result: &TransactionResult) -> usize {
         }
         _ => 0,
     }
-}
-
-/// Lets the ready futures of this thread run. tokio's `yield_now` would also poll for I/O.
-async fn yield_once() {
-    let mut has_yielded = false;
-    poll_fn(|context| {
-        if std::mem::replace(&mut has_yielded, true) {
-            return Poll::Ready(());
-        }
-        context.waker().wake_by_ref();
-        Poll::Pending
-    })
-    .await;
 }
