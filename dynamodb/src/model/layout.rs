@@ -26,7 +26,9 @@
 //! 't' table name                                                `Definition`
 //! ```
 
-use super::key::{KeyRange, KeySchema};
+use super::key::{
+    HASH_KEY_BYTES_MAX, KEY_ATTRIBUTE_COUNT_MAX, KeyRange, KeySchema, RANGE_KEY_BYTES_MAX,
+};
 use super::schema::{
     BUCKET_COUNT_DEFAULT, BUCKET_COUNT_MAX, Buckets, Index, PartId, Schema, Stream,
 };
@@ -34,7 +36,7 @@ use crate::value::{Item, Value};
 use std::ops::{Bound, Range};
 use std::sync::LazyLock;
 use treering_replication::base::token::Token;
-use treering_replication::storage::{Key, Span};
+use treering_replication::storage::{KEY_BYTES_MAX, Key, Span};
 use xxhash_rust::xxh3::xxh3_64;
 
 pub(crate) const DATA: u8 = b'd';
@@ -62,6 +64,9 @@ static PARTITIONS: LazyLock<Vec<String>> = LazyLock::new(|| {
 });
 
 fn new_key(partition: &[u8], sort: &[u8]) -> Key {
+    // An index entry also has the key of its item, and escaping can double each part.
+    const PAIR_BYTES_MAX: usize = 2 * (HASH_KEY_BYTES_MAX + RANGE_KEY_BYTES_MAX);
+    const { assert!((KEY_ATTRIBUTE_COUNT_MAX + 1) * PAIR_BYTES_MAX + 128 <= KEY_BYTES_MAX) };
     Key::new(partition, sort).expect("validation limits the size of every part of a key")
 }
 

@@ -86,6 +86,7 @@ fn make_disjoint(spans: &mut Vec<Span>) -> Result<bool> {
     let is_widened = spans.iter_mut().fold(false, |grew, it| grew | it.widen());
     sort(spans, (0..attribute_count).map(|it| (it, true)));
     spans.dedup_by(|next, kept| kept.union(next).map(|union| *kept = union).is_some());
+    // Widening can cause overlaps that the statement does not have.
     if spans.len() < count && !is_widened {
         let message = "Overlapping conditions with range keys are not supported in where clause";
         return Err(Error::validation(message));

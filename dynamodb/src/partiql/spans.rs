@@ -69,7 +69,7 @@ impl Span {
         self.combine(other, Ordering::Greater)
     }
 
-    /// Returns the union of two contiguous spans, if they overlap. It is contiguous too.
+    /// Returns the union of two spans if they overlap. Each must be a single range of keys.
     pub(super) fn union(&self, other: &Span) -> Option<Span> {
         self.combine(other, Ordering::Less)
     }

@@ -94,8 +94,8 @@ impl Action {
         let is_due = |seconds| due_seconds(now_ms).contains(&seconds);
         let new = match self {
             Action::Put(stored) => Image::decode(stored.clone())?,
-            Action::Update { update, .. } if old.is_none() && !update.creates_item() => {
-                return Ok(Applied::Unchanged);
+            Action::Update { key, update } if old.is_none() && !update.creates_item() => {
+                return update.apply(key).map(|_| Applied::Unchanged);
             }
             Action::Update { key, update } => {
                 let item = update.apply(old.unwrap_or(key))?;

@@ -8,6 +8,7 @@
 //! | calls | while the call is open | `OVERLOADED` |
 //! | watches | while the watch is open | `OVERLOADED` |
 //! | polls | while the shared watch or the change stream is open | `OVERLOADED` |
+//! | uploads | while a DynamoDB body arrives or waits | `ThrottlingException` |
 //! | messages | from the length prefix to the result | the stream waits |
 //! | in-flight [`Window`] | while the replication layer works on it | the stream waits |
 //! | [`ResponseMemory`] | until the response is sent | a read gets `OVERLOADED` |

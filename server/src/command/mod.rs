@@ -8,12 +8,13 @@ mod demo;
 mod log;
 mod node_backups;
 mod recover;
+mod resources;
 
 use crate::base::error::Error;
 use crate::base::text::escape_message;
 use crate::node::identity::Identity;
 use crate::serve;
-use crate::settings::{PartialScaling, PartialSettings, Scaling, Settings, available_memory_bytes};
+use crate::settings::{PartialScaling, PartialSettings, Scaling, Settings};
 use clap::{Args, CommandFactory, Parser, Subcommand};
 use std::net::SocketAddr;
 use std::os::unix::process::CommandExt;
@@ -194,7 +195,7 @@ fn run(serve: Serve, may_restart: bool) -> Result<()> {
     // Without it, the local provisioner reports an error when it is first used.
     scaling.program = std::env::current_exe().ok();
     log::init(&settings)?;
-    check_resource_limits(&settings);
+    resources::configure(&settings);
     let program = scaling.program.clone().filter(|_| may_restart);
     block_on(async {
         let mut stop = std::pin::pin!(shutdown_signal());
@@ -240,22 +241,6 @@ fn print_banner(settings: &Settings, dynamodb: Option<SocketAddr>, identity: Ide
     }
     if let Err(error) = output::print(banner.join("\n") + "\n") {
         tracing::warn!("{}", error.message);
-    }
-}
-
-/// Raises the soft limit on open files, from which the storage engine sizes its table cache, and
-/// warns if the memory budget exceeds the available memory.
-fn check_resource_limits(settings: &Settings) {
-    if let Err(error) = rlimit::increase_nofile_limit(u64::MAX) {
-        tracing::warn!(%error, "cannot raise the limit on open files");
-    }
-    if let Some(available) = available_memory_bytes().filter(|bytes| *bytes < settings.memory) {
-        tracing::warn!(
-            "the memory setting of {} MiB exceeds the {} MiB available to this process: lower it, \
-             or the kernel may kill the node",
-            settings.memory >> 20,
-            available >> 20
-        );
     }
 }
 

@@ -276,9 +276,13 @@ impl Meta {
     }
 
     /// Returns whether `node` votes as of the last membership change that is complete. Until then,
-    /// a promotion adds no fault tolerance.
-    pub(crate) fn is_settled_voter(&self, node: NodeId) -> bool {
-        self.settled_voters.borrow().contains(&node.0)
+    /// a promotion adds no fault tolerance. Without a leader, a change cannot complete, so every
+    /// node that an election may need counts.
+    pub(crate) fn is_reported_as_voter(&self, node: NodeId) -> bool {
+        match self.leader_and_voters() {
+            (Some(_), _) => self.settled_voters.borrow().contains(&node.0),
+            (None, voters) => voters.contains(&node),
+        }
     }
 
     /// Returns whether the nodes for which `counts` holds are a majority of the voters.

@@ -244,3 +244,14 @@ fn streams_end_at_their_deadline() {
         assert_eq!(responses.message().await.unwrap_err().code(), Code::DeadlineExceeded);
     });
 }
+
+#[test]
+fn only_a_small_memory_budget_disables_huge_pages() {
+    let has_huge_pages = |process: u32| {
+        let status = std::fs::read_to_string(format!("/proc/{process}/status")).unwrap();
+        status.contains("THP_enabled:\t1")
+    };
+    let [small, large] = ["256MiB", "512MiB"].map(|it| NodeProcess::start(&["--memory", it]));
+    assert!(!has_huge_pages(small.process_id()));
+    assert_eq!(has_huge_pages(large.process_id()), has_huge_pages(std::process::id()));
+}

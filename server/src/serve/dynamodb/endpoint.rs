@@ -65,13 +65,14 @@ impl Endpoint {
         memory: &ResponseMemory,
     ) -> io::Result<Response<Full<Bytes>>> {
         let (head, mut body) = request.into_parts();
-        let declared_bytes = body.size_hint().lower();
+        // With this header, the client sends the body only once it is polled.
+        let mut is_sending = !head.headers.contains_key(header::EXPECT);
         let reserved = Mutex::new(memory.reserve(0));
         let meter = ResponseMeter { memory, reserved, has_refused: AtomicBool::new(false) };
         let reply = match self.begin(&head) {
             Ok(call) => {
                 let started_at = self.metrics.begin();
-                let reply = self.execute(&head, &call, &mut body, &meter).await?;
+                let reply = self.execute(&head, &call, &mut body, &mut is_sending, &meter).await?;
                 self.metrics.end_dynamodb(&call, &reply, started_at);
                 reply
             }
@@ -83,8 +84,7 @@ impl Endpoint {
         if meter.has_refused.into_inner() {
             self.admission.count_rejected_request("unsent responses");
         }
-        let has_started = body.size_hint().lower() < declared_bytes;
-        if !body.is_end_stream() && (has_started || !head.headers.contains_key(header::EXPECT)) {
+        if is_sending && !body.is_end_stream() {
             // Most clients read the error only after they have sent the whole body.
             let discarding = async move { while let Some(Ok(_)) = body.frame().await {} };
             tokio::spawn(timeout(PROGRESS_TIMEOUT, discarding));
@@ -115,13 +115,14 @@ impl Endpoint {
         head: &Parts,
         call: &Call<'_>,
         body: &mut Incoming,
+        is_sending: &mut bool,
         meter: &dyn Meter,
     ) -> io::Result<Reply> {
         let call_bytes = CALL_BYTES + Admission::header_bytes(&head.headers);
         let Some(_slot) = self.admission.calls.try_acquire(call_bytes) else {
             return Ok(self.overloaded("open calls").into());
         };
-        Ok(match self.receive(body).await? {
+        Ok(match self.receive(body, is_sending).await? {
             // The future is large, and would be copied with that of every request.
             Ok((bytes, _permit)) => Box::pin(self.gateway.execute(call, &bytes, meter)).await,
             Err(refusal) => refusal.into(),
@@ -133,6 +134,7 @@ impl Endpoint {
     async fn receive(
         &self,
         body: &mut Incoming,
+        is_sending: &mut bool,
     ) -> io::Result<Result<(Vec<u8>, Option<Permit>), Refusal>> {
         let (mut bytes, mut permit, mut frame) = (Vec::new(), None, Bytes::new());
         let (mut deadline, mut goal_bytes) = (Instant::now() + PROGRESS_TIMEOUT, PROGRESS_BYTES);
@@ -160,13 +162,14 @@ impl Endpoint {
                 (deadline, goal_bytes) =
                     (Instant::now() + PROGRESS_TIMEOUT, length + PROGRESS_BYTES);
             }
+            *is_sending = true;
             let Some(next) = timeout_at(deadline, body.frame()).await? else { break };
             frame = next.map_err(io::Error::other)?.into_data().unwrap_or_default();
         }
         let capacity = bytes.capacity().max(bytes.len() + frame.len());
         if capacity > SMALL_BYTES_MAX {
             let pool = self.admission.client_messages.for_size(capacity);
-            // The permit of the upload covers the buffer during the wait.
+            // During the wait, the upload's permit covers the buffer, and the connection the frame.
             match timeout(ADMISSION_WAIT_MAX, pool.acquire(BODY_COPY_COUNT * capacity)).await {
                 Ok(granted) => permit = Some(granted),
                 Err(_) => return Ok(Err(self.overloaded("request memory"))),

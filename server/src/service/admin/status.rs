@@ -113,7 +113,7 @@ impl AdminService {
             datacenter: node_info.map(|node| node.datacenter.clone()).unwrap_or_default(),
             rack: node_info.map(|node| node.rack.clone()).unwrap_or_default(),
             weight: node_info.map_or(0, |node| node.weight),
-            is_voter: self.meta.is_settled_voter(id),
+            is_voter: self.meta.is_reported_as_voter(id),
             ..NodeStatus::default()
         }
     }

@@ -71,6 +71,7 @@ async fn invalid_requests_change_nothing() {
         ("PutItem", put(json!({"p": {"S": ""}})), "empty string value. Key: p"),
         ("PutItem", put(json!({"p": {"S": "x".repeat(2049)}})), "Size of hashkey"),
         ("PutItem", put(json!({"g": {"S": ""}})), "IndexName: global, IndexKey: g"),
+        ("UpdateItem", json!({"Key": key(1), "UpdateExpression": "REMOVE m.x"}), "document path"),
         ("UpdateItem", update("ADD r :v", json!({"N": "1"})), "Cannot update attribute r"),
         ("UpdateItem", update("SET g = :v", json!({"S": ""})), "update expression attempted"),
         ("UpdateItem", update("SET g = l + :v", json!({"N": "1"})), "to unsupported type"),
