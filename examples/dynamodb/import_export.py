@@ -69,7 +69,8 @@ def find_files(path: Path) -> Iterator[tuple[Path, int | None]]:
             case {"dataFileS3Key": str(key), "itemCount": int(count)}:
                 file = manifests[0].parent / "data" / Path(key).name
                 if not file.is_file():
-                    raise Failure(f"{location}: {file} is missing; download all of a full export")
+                    remedy = "download all of a full export, and leave its files compressed"
+                    raise Failure(f"{location}: {file} is missing; {remedy}")
                 yield file, count
             case _:
                 raise Failure(f"{location}: expected dataFileS3Key and itemCount")
