@@ -166,7 +166,7 @@ impl Participant {
         if let Some(Holder { mut keys, slot, version, .. }) = self.holders.remove(&attempt) {
             scheduler.locks.release(attempt, &keys);
             self.slots.release(slot);
-            // A program also writes dependent keys in the partitions that it has locked for writing.
+            // A program also writes dependent keys in the partitions of its write locks.
             keys.retain(|it| it.writes);
             let is_locked =
                 |key| keys.binary_search_by_key(&token_of(key), |it| token_of(&it.key)).is_ok();
