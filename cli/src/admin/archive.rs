@@ -50,7 +50,14 @@ enum Verb {
         storage: StorageFlags,
     },
     /// Upload the last changes and stop the archive. Its files remain, and are no longer pruned
-    Stop,
+    ///
+    /// If the last changes of a raft keyspace cannot be uploaded within 10 s, the command fails and
+    /// the archive keeps running. Quorum keyspaces get no last backup.
+    Stop {
+        /// Stop even without the last changes, which can then never be restored
+        #[arg(long)]
+        force: bool,
+    },
 }
 
 #[derive(Args, Debug)]
@@ -85,7 +92,7 @@ impl ArchiveCommand {
                 show_stored(&target, &location, &storage).await
             }
             Some(Verb::Status { .. }) | None => show(&target).await,
-            Some(Verb::Stop) => stop(&target).await,
+            Some(Verb::Stop { force }) => stop(&target, force).await,
         }
     }
 }
@@ -141,11 +148,12 @@ async fn show(target: &Target) -> Result<()> {
     }
 }
 
-async fn stop(target: &Target) -> Result<()> {
+async fn stop(target: &Target, force: bool) -> Result<()> {
     let send = async |channel, request| {
         ArchiveClient::new(channel).stop_archive(request).await.map_err(explain_unimplemented)
     };
-    let response = target.call(Effect::Change, StopArchiveRequest {}, send).await?.into_inner();
+    let response =
+        target.call(Effect::Change, StopArchiveRequest { force }, send).await?.into_inner();
     let status = response.status.unwrap_or_default();
     if !response.is_flushed {
         output::print_stderr("warning: the last changes were not uploaded, and cannot be restored");
@@ -170,13 +178,15 @@ async fn show_stored(target: &Target, location: &str, storage: &StorageFlags) ->
         keyspaces: archive.keyspaces().into_iter().map(to_proto).collect(),
         now_ms: wall_ms(),
         keep_ms: archive.keep_ms().unwrap_or(0),
+        committed_ms: archive.committed_ms().unwrap_or(0),
         ..ArchiveStatus::default()
     };
     if target.json {
-        return output::print_json(&render::stored_json(&status));
+        return output::print_json(&render::stored_json(&status, archive.is_encrypted()));
     }
-    output::print_line(&format!("archive {location}"))?;
-    output::print(render::details(&status))
+    output::print(
+        render::stored_heading(&status, archive.is_encrypted()) + &render::details(&status),
+    )
 }
 
 fn to_proto(report: KeyspaceReport) -> ArchivedKeyspace {

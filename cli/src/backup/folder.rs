@@ -16,7 +16,6 @@ use treering_archive::storage::{Bucket, Location, ObjectWriter, Store};
 
 /// The extension of a file in a directory until it is complete and synced.
 pub(super) const TEMPORARY: &str = "tmp";
-const BAD_FILE_REMEDY: &str = "copy the file again, or use another backup";
 
 #[derive(Clone)]
 pub(crate) enum Folder {
@@ -43,7 +42,12 @@ pub(super) fn is_url(argument: &Path) -> bool {
 
 /// Returns the error for a file that fails verification.
 pub(super) fn corrupt(file: &str, detail: impl Display) -> CommandError {
-    Exit::Failed.with_message(format!("{file} is corrupt ({detail}); {BAD_FILE_REMEDY}"))
+    bad_file(file, &format!("corrupt ({detail})"))
+}
+
+fn bad_file(file: &str, state: &str) -> CommandError {
+    let message = format!("{file} is {state}; copy the file again, or use another backup");
+    CommandError { is_bad_file: true, ..Exit::Failed.with_message(message) }
 }
 
 /// Returns a function for `map_err` that describes an error of a reader or a writer.
@@ -103,12 +107,12 @@ impl Folder {
                 }
             }
         }
-        Err(Exit::Failed.with_message(format!("{file} is missing; {BAD_FILE_REMEDY}")))
+        Err(bad_file(&file, "missing"))
     }
 
     /// Returns true if a read has failed because of its file, and not because of the server.
     pub(crate) fn is_bad_file(&self, error: &CommandError) -> bool {
-        matches!(self, Folder::Directory(_)) || error.message.ends_with(BAD_FILE_REMEDY)
+        matches!(self, Folder::Directory(_)) || error.is_bad_file
     }
 
     /// Starts to create or replace a file.

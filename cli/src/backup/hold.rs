@@ -65,7 +65,7 @@ async fn send(connection: &Connection<'_>, request: ChangesRequest) -> Result<Ch
         }
     });
     call.await.map_err(|error| {
-        let CommandError { exit, message } = Destination::ANY.explain(&keyspace, error);
+        let CommandError { exit, message, .. } = Destination::ANY.explain(&keyspace, error);
         exit.with_message(format!(
             "cannot hold the changes for a snapshot, which --no-snapshot omits: {message}"
         ))

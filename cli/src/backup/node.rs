@@ -21,7 +21,7 @@ use treering_client::proto::{BackupRequest, BackupResponse};
 
 /// Receives a backup, and prints the result.
 pub(crate) async fn run(target: &Target, directory: &Path) -> Result<()> {
-    target.require_one_node("backup").map_err(|CommandError { exit, message }| {
+    target.require_one_node("backup").map_err(|CommandError { exit, message, .. }| {
         exit.with_message(format!("{message}, or pass --cluster to back up the whole cluster"))
     })?;
     let mut writer = BackupWriter::create(directory, !target.json)?;

@@ -44,6 +44,8 @@ pub struct CommandError {
     pub exit: Exit,
     /// What failed, and what to do about it.
     pub message: String,
+    /// The cause is a missing or corrupt file of a cluster backup.
+    pub(crate) is_bad_file: bool,
 }
 
 /// The result of a command.
@@ -52,7 +54,7 @@ pub type Result<T> = std::result::Result<T, CommandError>;
 impl Exit {
     /// Returns an error with this exit code.
     pub fn with_message(self, message: impl Into<String>) -> CommandError {
-        CommandError { exit: self, message: message.into() }
+        CommandError { exit: self, message: message.into(), is_bad_file: false }
     }
 }
 

@@ -40,7 +40,7 @@ impl Destination<'_> {
 
     /// Explains why an operation on `keyspace` has failed.
     pub(crate) fn explain(self, keyspace: &str, error: CallError) -> CommandError {
-        if let Some(CommandError { exit, message }) = explain_transfer(error) {
+        if let Some(CommandError { exit, message, .. }) = explain_transfer(error) {
             return exit.with_message(format!("keyspace {keyspace:?}: {message}"));
         }
         let nodes = match self {

@@ -66,7 +66,7 @@ pub(crate) fn explain_transfer(error: CallError) -> Option<CommandError> {
             .or_else(|| failures.iter().rfind(|it| it.kind != FailureKind::Unsupported))?,
         _ => return Some(Exit::Failed.with_message(error.to_string())),
     };
-    let CommandError { exit, message } = classify_transfer_status(&failure.status);
+    let CommandError { exit, message, .. } = classify_transfer_status(&failure.status);
     Some(exit.with_message(format!("{}: {message}", failure.address)))
 }
 

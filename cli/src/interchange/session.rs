@@ -113,10 +113,12 @@ impl Session {
     pub(super) fn explain(&self, error: CallError) -> CommandError {
         let is_late = matches!(error, CallError::Exhausted(_));
         match explain_transfer(error) {
-            Some(CommandError { exit, message: cause }) if is_late => exit.with_message(format!(
-                "no progress in {} s (--retry-for); see `treering status`. Last error: {cause}",
-                self.retry_for_s
-            )),
+            Some(CommandError { exit, message: cause, .. }) if is_late => {
+                exit.with_message(format!(
+                    "no progress in {} s (--retry-for); see `treering status`. Last error: {cause}",
+                    self.retry_for_s
+                ))
+            }
             Some(error) => error,
             None => Exit::Failed.with_message(
                 "the nodes run an older version, which can neither resume a scan nor store an \

@@ -230,7 +230,7 @@ impl Session<'_> {
         Ok(())
     }
 
-    fn add_remedy(&self, CommandError { exit, message }: CommandError) -> CommandError {
+    fn add_remedy(&self, CommandError { exit, message, .. }: CommandError) -> CommandError {
         let remedy = match self.file.path() {
             Some(_) => "run the same command again to resume it",
             None if self.arguments.merge => "run it again with --merge",

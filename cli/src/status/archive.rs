@@ -7,6 +7,9 @@ use serde_json::{Value, json};
 use treering_archive::base::time::format_time;
 use treering_client::proto::{ArchiveStatus, ArchivedKeyspace};
 
+/// A running archive is updated about every 15 s, even without writes.
+const UPDATE_AGE_MS_MAX: u64 = 60_000;
+
 fn age(status: &ArchiveStatus, time_ms: u64) -> String {
     format_duration(status.now_ms.saturating_sub(time_ms) / 1000)
 }
@@ -47,6 +50,21 @@ pub(crate) fn heading(status: &ArchiveStatus) -> String {
     let omitted = Vec::from_iter(status.omitted_keyspaces.iter().map(|it| escape(it).to_string()));
     if !omitted.is_empty() {
         text += &format!("not archived (neither raft nor quorum): {}\n", omitted.join(", "));
+    }
+    text
+}
+
+/// Like [`heading`] for an archive that was read directly. Its files do not record a stop.
+pub(crate) fn stored_heading(status: &ArchiveStatus, is_encrypted: bool) -> String {
+    let encryption = if is_encrypted { "encrypted" } else { "not encrypted" };
+    let title = format!("archive {}: {encryption}", escape(&status.target));
+    if status.committed_ms == 0 {
+        return format!("{title}, no update is recorded\n");
+    }
+    let (keep, age) = (format_exact(status.keep_ms / 1000), age(status, status.committed_ms));
+    let mut text = format!("{title}, keeps {keep}, updated {age} ago\n");
+    if status.now_ms.saturating_sub(status.committed_ms) > UPDATE_AGE_MS_MAX {
+        text += "NO LONGER WRITTEN: it was stopped, or its cluster is down or cannot write to it\n";
     }
     text
 }
@@ -112,25 +130,30 @@ fn keyspace_json(keyspace: &ArchivedKeyspace) -> Value {
     })
 }
 
-/// Renders the output of `treering archive status --json`.
+/// Renders the output of `treering archive status --json`. A cluster does not report encryption.
 pub(crate) fn json(status: &ArchiveStatus) -> Value {
-    document(status, Some(status))
+    document(status, Some(status), None)
 }
 
 /// Like [`json()`] for an archive that was read directly. Values from the cluster are null.
-pub(crate) fn stored_json(status: &ArchiveStatus) -> Value {
-    document(status, None)
+pub(crate) fn stored_json(status: &ArchiveStatus, is_encrypted: bool) -> Value {
+    document(status, None, Some(is_encrypted))
 }
 
-fn document(status: &ArchiveStatus, from_cluster: Option<&ArchiveStatus>) -> Value {
+fn document(
+    status: &ArchiveStatus,
+    from_cluster: Option<&ArchiveStatus>,
+    is_encrypted: Option<bool>,
+) -> Value {
     json!({
         "is_running": from_cluster.map(|it| it.is_running),
         "target": status.target,
+        "is_encrypted": is_encrypted,
         "keep_ms": status.keep_ms,
         "interval_ms": from_cluster.map(|it| it.interval_ms),
         "bandwidth_bytes": from_cluster.map(|it| it.bandwidth_bytes),
         "backlog_bytes": from_cluster.map(|it| it.backlog_bytes),
-        "committed_ms": from_cluster.map(|it| it.committed_ms),
+        "committed_ms": status.committed_ms,
         "problems": status.problems,
         "omitted_keyspaces": status.omitted_keyspaces,
         "keyspaces": status.keyspaces.iter().map(keyspace_json).collect::<Value>(),
@@ -189,6 +212,25 @@ PROBLEM: the bucket is full
     }
 
     #[test]
+    fn stored_heading_shows_the_encryption_and_the_end_of_updates() {
+        let status = ArchiveStatus {
+            target: "/a".to_owned(),
+            keep_ms: 5000,
+            now_ms: 100_000,
+            ..<_>::default()
+        };
+        assert_eq!(
+            stored_heading(&status, false),
+            "archive /a: not encrypted, no update is recorded\n"
+        );
+        let at =
+            |committed_ms| stored_heading(&ArchiveStatus { committed_ms, ..status.clone() }, true);
+        assert_eq!(at(93_000), "archive /a: encrypted, keeps 5s, updated 7 s ago\n");
+        let warnings = [39_999, 40_000, 200_000].map(|it| at(it).contains("NO LONGER WRITTEN"));
+        assert_eq!(warnings, [true, false, false]);
+    }
+
+    #[test]
     fn user_text_cannot_add_lines_or_control_the_terminal() {
         let text = "a\n\x1b[2J";
         let status = ArchiveStatus {
@@ -198,8 +240,8 @@ PROBLEM: the bucket is full
             keyspaces: vec![keyspace(text, &[(0, u64::MAX)])],
             ..ArchiveStatus::default()
         };
-        let output = heading(&status) + &details(&status);
-        assert_eq!(output.matches(r"a\n\x1b[2J").count(), 4, "{output}");
+        let output = heading(&status) + &stored_heading(&status, true) + &details(&status);
+        assert_eq!(output.matches(r"a\n\x1b[2J").count(), 5, "{output}");
     }
 
     #[test]

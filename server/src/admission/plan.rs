@@ -54,6 +54,8 @@ pub(crate) struct MemoryPlan {
     pub(crate) spare_block_bytes: usize,
     /// Memory for the archive's uploads, which is allocated only while they run.
     pub(crate) archive_bytes: usize,
+    /// Memory for sorting and reading ahead in all restores of DynamoDB tables together.
+    pub(crate) table_restore_bytes: usize,
 }
 
 impl MemoryPlan {
@@ -79,6 +81,7 @@ impl MemoryPlan {
             response_bytes: (scale_bytes / 8).max(2 * LARGEST_PUT_BYTES),
             spare_block_bytes: (scale_bytes / 32).min(64 * MIB),
             archive_bytes: scale_bytes / 16,
+            table_restore_bytes: (scale_bytes / 16).min(36 * MIB),
         }
     }
 }

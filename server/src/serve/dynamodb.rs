@@ -84,10 +84,10 @@ impl DynamoDb {
         certificates: &Option<Arc<Certificates>>,
         runtimes: &[Handle],
     ) {
-        let archive = self
-            .archive
-            .take()
-            .map(|(host, runtime)| NodeArchive::new(host, runtime, settings.data.clone()));
+        let memory_bytes = admin.driver.admission().plan.table_restore_bytes;
+        let archive = self.archive.take().map(|(host, runtime)| {
+            NodeArchive::new(host, runtime, settings.data.clone(), memory_bytes)
+        });
         let gateway = Arc::new(Gateway::new(Arc::new(NodeHost::new(admin, names, archive))));
         metrics.dynamodb.report_tables_of(&gateway);
         if let Some(threads) = self.threads.take() {

@@ -8,10 +8,9 @@ use crate::base::exit::{Exit, Result};
 use crate::base::system::run_blocking;
 use futures_util::{StreamExt, TryStreamExt};
 use std::collections::BTreeMap;
+use treering_archive::MARKER;
 use treering_archive::storage::{Bucket, Store};
 
-/// The file that marks an archive.
-const ARCHIVE: &str = "ARCHIVE";
 /// More than any backup has, even with a file for each keyspace and node.
 const LISTED_COUNT_MAX: usize = 1 << 19;
 
@@ -48,7 +47,7 @@ impl Partial for PartialPrefix<'_> {
         let (files, folder) = (self.sizes().await?, self.folder());
         let contents = if files.contains_key(MANIFEST) {
             "a complete backup"
-        } else if files.contains_key(ARCHIVE) {
+        } else if files.contains_key(MARKER) {
             "an archive"
         } else if files.contains_key(PLAN) {
             return run_blocking(move || Manifest::read(&folder, PLAN).map(Some)).await;

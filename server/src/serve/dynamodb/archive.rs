@@ -18,7 +18,6 @@ use treering_replication::storage::{Key, Span};
 /// The reads of a node at one time. Further ones wait.
 const LOOKUP_COUNT_MAX: usize = 1;
 const COPY_COUNT_MAX: usize = 2;
-const READ_MEMORY_BYTES: usize = 12 << 20;
 /// Sorting leaves this share of the disk free, which exceeds the reserve of the engine.
 const SPARE_PERCENT: u64 = 10;
 /// Fewer changes are sorted in memory.
@@ -34,6 +33,8 @@ pub(super) struct NodeArchive {
     /// Runs all requests to the target.
     runtime: Handle,
     sort_directory: PathBuf,
+    /// The memory of each read.
+    read_bytes: usize,
     lookups: Arc<Semaphore>,
     copies: Arc<Semaphore>,
 }
@@ -43,10 +44,12 @@ impl NodeArchive {
         host: Arc<dyn Host>,
         runtime: Handle,
         sort_directory: PathBuf,
+        memory_bytes: usize,
     ) -> NodeArchive {
         let [lookups, copies] =
             [LOOKUP_COUNT_MAX, COPY_COUNT_MAX].map(|count| Arc::new(Semaphore::new(count)));
-        NodeArchive { host, runtime, sort_directory, lookups, copies }
+        let read_bytes = memory_bytes / (LOOKUP_COUNT_MAX + COPY_COUNT_MAX);
+        NodeArchive { host, runtime, sort_directory, read_bytes, lookups, copies }
     }
 }
 
@@ -77,8 +80,7 @@ impl Archive for NodeArchive {
     fn read(&self, keyspace: &str, at_ms: u64, spans: Vec<Span>, purpose: ReadPurpose) -> Batches {
         let mut options = ReadOptions::default();
         options.spans = spans.into_iter().map(|it| ArchiveSpan::new(it.start, it.end)).collect();
-        (options.directory, options.memory_bytes) =
-            (self.sort_directory.clone(), READ_MEMORY_BYTES);
+        (options.directory, options.memory_bytes) = (self.sort_directory.clone(), self.read_bytes);
         let (sender, receiver) = mpsc::channel(1);
         let (watched, directory) = (sender.clone(), self.sort_directory.clone());
         options.check = Box::new(move |bytes| check_read(&watched, &directory, bytes));

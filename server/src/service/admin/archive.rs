@@ -108,7 +108,9 @@ impl Archive for ArchiveService {
         self.admin.authorize(&request, Right::Admin)?;
         self.catch_up().await?;
         let is_flushed = !self.host.record().is_running
-            || control::stop(&*self.host).await.map_err(error_status)?;
+            || control::stop(&*self.host, request.into_inner().force)
+                .await
+                .map_err(error_status)?;
         let status = Some(self.admin.archive_status());
         Ok(Response::new(StopArchiveResponse { status, is_flushed }))
     }

@@ -58,6 +58,7 @@ fn target_belongs_to_one_cluster_and_one_key() {
     assert_eq!(json(other, "archive status")["is_running"], false);
     let [window] = wait_for_windows(owner, "ledger");
 
+    assert_contains(other.cli_ok(&target.open("archive status")), ": encrypted, keeps 20m");
     let wrong = Target::bucket(&s3).encrypted(&KEY.replace('6', "7"));
     for line in ["restore -k ledger --as copy", "restore --verify", "archive status"] {
         assert_contains(other.cli_err(&wrong.open(line)), "encrypted with a different key");
@@ -66,7 +67,7 @@ fn target_belongs_to_one_cluster_and_one_key() {
     assert_eq!(target.entries_at(other, "ledger", window.last_ms), scan(owner, "ledger"));
     let _joined = wrong.join(owner);
     wait_until("the new node counts as live", || {
-        ok(owner, "archive stop");
+        ok(owner, "archive stop --force");
         !owner.cli(start).status.success()
     });
     assert_contains(owner.cli_err(start), "encrypted with a different key");

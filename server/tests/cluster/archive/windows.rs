@@ -46,7 +46,7 @@ fn restart_continues_the_window_and_stop_leaves_a_hole() {
     // The retention of another target does not carry over.
     let other = Target::directory();
     node.cli_ok(&other.start("--keep 1m"));
-    ok(&node, "archive stop");
+    ok(&node, "archive stop --force");
     node.cli_ok(&target.start("--interval 1s"));
     assert_eq!(json(&node, "archive status")["keep_ms"], 1_200_000);
     let [before, after] = wait_for_windows(&node, "ledger");
@@ -59,7 +59,39 @@ fn restart_continues_the_window_and_stop_leaves_a_hole() {
     assert_eq!(target.entries_at(&node, "ledger", after.first_ms), scan(&node, "ledger"));
 
     node.kill();
-    assert_eq!(report(&read_status(&target), "ledger").windows[0], before);
+    let stored = read_status(&target);
+    assert_eq!(report(&stored, "ledger").windows[0], before);
+    assert_eq!(stored["is_encrypted"], false);
+    assert!((before.last_ms..=now_ms()).contains(&stored["committed_ms"].as_u64().unwrap()));
+}
+
+#[test]
+fn stop_drops_pending_changes_only_with_force() {
+    let Some(s3) = S3Server::start() else { return };
+    let target = Target::bucket(&s3);
+    let [node] = target.start_cluster();
+    ok(&node, CREATE_LEDGER);
+    node.cli_ok(&target.start(SCHEDULE));
+    wait_for_windows::<1>(&node, "ledger");
+
+    s3.hang();
+    ok(&node, "put -k ledger pending write");
+    let written_ms = now_ms();
+    ok(&node, "keyspace create new --engine raft --tablets 1");
+    let (error, status) = (node.cli_err(&words("archive stop")), json(&node, "archive status"));
+    let time = format_time(report(&status, "ledger").protected_ms);
+    for part in [format!("\"ledger\" after {time}").as_str(), "all of \"new\"", "--force"] {
+        assert!(error.contains(part), "{error}");
+    }
+    assert_eq!(status["is_running"], true);
+    s3.resume();
+    wait_for_windows::<1>(&node, "ledger");
+    assert_eq!(target.entries_at(&node, "ledger", written_ms), scan(&node, "ledger"));
+
+    s3.hang();
+    let stopped = json(&node, "archive stop --force");
+    assert_eq!(stopped["is_running"], false);
+    assert_eq!(stopped["is_flushed"], false);
 }
 
 #[test]
