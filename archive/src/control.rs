@@ -2,7 +2,7 @@
 
 use crate::base::error::{ErrorKind, Result};
 use crate::base::random_id;
-use crate::base::time::AHEAD_MS_MAX;
+use crate::base::time::{AHEAD_MS_MAX, format_time};
 use crate::cluster::access::{open, update_record};
 use crate::cluster::{Host, Record, Report, Settings};
 use crate::format::catalog::Marker;
@@ -17,6 +17,8 @@ const FLUSH_TIMEOUT: Duration = Duration::from_secs(10);
 const FLUSH_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Sweeps spare the files of a test of the target for this many commits. A failed one leaves some.
 const CHECK_COMMIT_COUNT: u64 = 16;
+/// The most keyspaces that an error names.
+const NAME_COUNT_MAX: usize = 8;
 
 /// Starts the archive once every live node has tested the target. If it is running, only changes
 /// its settings, which also works during an outage.
@@ -100,22 +102,27 @@ async fn claim(host: &dyn Host, repository: &Repository) -> Result<u64> {
 /// Waits for up to 10 s until the present can be restored, in one raft keyspace or in all. Returns
 /// false if it cannot. Returns true at once if the archive is not running.
 pub async fn flush(host: &dyn Host, keyspace: Option<u32>) -> bool {
+    try_flush(host, keyspace).await.is_empty()
+}
+
+/// Returns the name and the protected time of each raft keyspace that has not reached `now_ms`.
+fn unflushed(host: &dyn Host, keyspace: Option<u32>, now_ms: u64) -> Vec<(String, u64)> {
+    let (record, present) = (host.record(), now_ms..=host.now_ms() + AHEAD_MS_MAX);
+    let behind = host.keyspaces().into_iter().filter_map(|(id, definition)| {
+        if !record.is_running || !definition.is_raft() || keyspace.is_some_and(|it| it != id) {
+            return None;
+        }
+        let report = record.report.keyspaces.iter().find(|it| it.id == id);
+        let protected_ms = report.map_or(0, |it| it.protected_ms);
+        (!present.contains(&protected_ms)).then_some((definition.name, protected_ms))
+    });
+    behind.collect()
+}
+
+/// Like [`flush`], but returns the keyspaces that remain [`unflushed`].
+async fn try_flush(host: &dyn Host, keyspace: Option<u32>) -> Vec<(String, u64)> {
     let now_ms = host.now_ms() + 1;
-    let is_done = || {
-        let record = host.record();
-        let present = now_ms..=host.now_ms() + AHEAD_MS_MAX;
-        let is_flushed = |id| {
-            record
-                .report
-                .keyspaces
-                .iter()
-                .any(|it| it.id == id && present.contains(&it.protected_ms))
-        };
-        !record.is_running
-            || host.keyspaces().into_iter().all(|(id, definition)| {
-                !definition.is_raft() || keyspace.is_some_and(|it| it != id) || is_flushed(id)
-            })
-    };
+    let is_done = || unflushed(host, keyspace, now_ms).is_empty();
     let flushing = async {
         let request = |record: &mut Record| {
             record.flush_ms = record.flush_ms.max(now_ms);
@@ -127,17 +134,38 @@ pub async fn flush(host: &dyn Host, keyspace: Option<u32>) -> bool {
             tokio::time::sleep(FLUSH_POLL_INTERVAL).await;
         }
     };
-    is_done() || tokio::time::timeout(FLUSH_TIMEOUT, flushing).await.is_ok()
+    match is_done() || tokio::time::timeout(FLUSH_TIMEOUT, flushing).await.is_ok() {
+        true => Vec::new(),
+        false => unflushed(host, keyspace, now_ms),
+    }
 }
 
 /// Stops the archive, and leaves its files. Returns the result of a last [`flush`].
-pub async fn stop(host: &dyn Host) -> Result<bool> {
-    let is_flushed = flush(host, None).await;
+///
+/// If that fails, the archive keeps running and the error is `Invalid`, unless `is_forced`.
+pub async fn stop(host: &dyn Host, is_forced: bool) -> Result<bool> {
+    let behind = try_flush(host, None).await;
+    if !behind.is_empty() && !is_forced {
+        let describe = |(name, protected_ms): &(String, u64)| match protected_ms {
+            0 => format!("all of {name:?}"),
+            _ => format!("{name:?} after {}", format_time(*protected_ms)),
+        };
+        let mut losses = Vec::from_iter(behind.iter().take(NAME_COUNT_MAX).map(describe));
+        if behind.len() > NAME_COUNT_MAX {
+            losses.push(format!("and {} more", behind.len() - NAME_COUNT_MAX));
+        }
+        return Err(ErrorKind::Invalid.with_message(format!(
+            "the archive still runs, because its last changes were not uploaded within {} s. It \
+             would lack {}; see `treering archive status` and retry, or pass --force",
+            FLUSH_TIMEOUT.as_secs(),
+            losses.join(", ")
+        )));
+    }
     update_record(host, |record| {
         (record.is_running, record.session_id, record.report.backlog_bytes) = (false, 0, 0);
         record.report.keyspaces.iter_mut().for_each(|it| it.pending_percent = None);
         Ok(())
     })
     .await?;
-    Ok(is_flushed)
+    Ok(behind.is_empty())
 }

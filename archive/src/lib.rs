@@ -32,5 +32,6 @@ pub use base::error::{Error, ErrorKind, Result};
 pub use coordinator::coordinate;
 pub use format::definition::{Definition, Retention};
 pub use format::envelope::Key;
+pub use format::file::MARKER;
 pub use format::windows::{KeyspaceReport, Window};
 pub use worker::Worker;

@@ -1,15 +1,12 @@
 //! Takes the bases of a keyspace. Each builds on the slices of the one before it.
 
 use super::context::Context;
-use super::dispatcher::Dispatcher;
-use super::draft::Draft;
 use super::errors::Source;
-use super::holds::Holds;
+use super::scope::Scope;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::span::Span;
 use crate::base::time::version_of;
 use crate::format::catalog::{Base, Chain};
-use crate::format::definition::Definition;
 use crate::format::file::Node;
 use crate::format::slice::Slice;
 use crate::repository::tree;
@@ -24,14 +21,7 @@ const PAGE_SLICE_COUNT: usize = 1024;
 /// A chain without a log ends if it is further ahead of the time.
 const SETBACK_MS_MAX: u64 = 60_000;
 
-pub(super) struct Bases<'a> {
-    pub(super) context: &'a Context<'a>,
-    pub(super) holds: &'a Holds,
-    pub(super) draft: &'a Draft,
-    pub(super) dispatcher: &'a Dispatcher<'a>,
-    pub(super) keyspace: u32,
-    pub(super) definition: &'a Definition,
-}
+pub(super) struct Bases<'a>(pub(super) Scope<'a>);
 
 /// Reads the reusable slices of the previous base, tablet by tablet.
 struct Previous {
@@ -55,36 +45,39 @@ impl Previous {
 impl Bases<'_> {
     /// Returns the error that ends the chain.
     pub(super) async fn run(&self) -> Error {
+        let Scope { context, draft, keyspace, definition, .. } = self.0;
         loop {
             // Otherwise all further backups would get times in the future.
-            let limit = version_of(self.context.host.now_ms() + SETBACK_MS_MAX);
-            if !self.definition.is_raft() && self.draft.chain(self.keyspace, |it| it.end > limit) {
+            let limit = version_of(context.host.now_ms() + SETBACK_MS_MAX);
+            if !definition.is_raft() && draft.chain(keyspace, |it| it.end > limit) {
                 return ErrorKind::Gap.with_message("the cluster time has gone back");
             }
-            let result = match self.draft.chain(self.keyspace, |chain| self.due_base(chain)) {
+            let result = match draft.chain(keyspace, |chain| self.due_base(chain)) {
                 Some(base) => self.complete(base).await,
                 None => Ok(()),
             };
             match result {
-                Ok(()) => self.context.errors.clear(Source::Base(self.keyspace)),
+                Ok(()) => context.errors.clear(Source::Base(keyspace)),
                 Err(error) if error.is_bad_file() => return error,
                 Err(error) => self.report(error),
             }
-            self.context.pause().await;
+            context.pause().await;
         }
     }
 
     fn report(&self, error: Error) {
-        let error = error.in_context(format!("the base of keyspace {:?}", self.definition.name));
-        self.context.errors.set(Source::Base(self.keyspace), &error);
+        let Scope { context, keyspace, definition, .. } = self.0;
+        let error = error.in_context(format!("the base of keyspace {:?}", definition.name));
+        context.errors.set(Source::Base(keyspace), &error);
     }
 
     /// Begins a base if one is due, and returns the one in progress.
     fn due_base(&self, chain: &mut Chain) -> Option<Base> {
-        let (settings, now) = (&self.context.settings, version_of(self.context.host.now_ms()));
+        let Scope { context, definition, .. } = self.0;
+        let (settings, now) = (&context.settings, version_of(context.host.now_ms()));
         let is_old =
             |it: &Base| now.abs_diff(it.start) >= version_of(settings.backup_interval_ms());
-        let (is_due, start) = match self.definition.is_raft() {
+        let (is_due, start) = match definition.is_raft() {
             true => (chain.has_long_log(settings.keep_ms), chain.end),
             false => (chain.bases.last().is_none_or(is_old), now),
         };
@@ -96,7 +89,7 @@ impl Bases<'_> {
     }
 
     async fn complete(&self, mut base: Base) -> Result<()> {
-        let Bases { context, draft, keyspace, .. } = *self;
+        let Scope { context, holds, draft, keyspace, definition, .. } = self.0;
         let sequence = draft.begin_upload();
         if let Some(first) = base.pages.last().map_or(Some(0), |page| page.last.checked_add(1)) {
             self.copy_from(first, *sequence, &mut base).await?;
@@ -104,7 +97,7 @@ impl Bases<'_> {
         let repository = context.checked_repository().await?;
         base.pages = vec![tree::join(&repository, *sequence, &base.pages).await?];
         draft.chain(keyspace, |chain| {
-            if !self.definition.is_raft() {
+            if !definition.is_raft() {
                 base.end =
                     base.end.max(chain.end + 1000).max(version_of(context.host.now_ms() + 1));
                 chain.end = base.end;
@@ -114,18 +107,18 @@ impl Bases<'_> {
         });
         draft.changed.notify_one();
         // The base is restorable only once the log has passed its end.
-        self.holds.hurry(keyspace);
+        holds.hurry(keyspace);
         Ok(())
     }
 
     /// Adds the tablets from the token `first` on.
     async fn copy_from(&self, mut first: u64, sequence: u64, base: &mut Base) -> Result<()> {
-        let Bases { context, draft, keyspace, .. } = *self;
+        let Scope { context, draft, keyspace, definition, .. } = self.0;
         let pages = draft.chain(keyspace, |chain| chain.bases.last().map(|it| it.pages.clone()));
         let repository = context.checked_repository().await?;
         let pages = tree::search(&repository, pages.unwrap_or_default(), (first, u64::MAX)).await?;
         let previous = Previous { pages: pages.into(), slices: VecDeque::new() };
-        let count = self.definition.tablets;
+        let count = definition.tablets;
         let tablets = tablet_of(first, count as usize) as u32..count;
         let copies =
             stream::try_unfold((previous, tablets), async |(mut previous, mut tablets)| {
@@ -190,8 +183,8 @@ impl Bases<'_> {
     }
 
     async fn copy_slice(&self, sequence: u64, previous: Slice) -> Result<Copied> {
-        let Bases { context, dispatcher, keyspace, .. } = *self;
-        let (token, has_digests) = (previous.span.first_token(), !self.definition.is_raft());
+        let Scope { context, dispatcher, keyspace, definition, .. } = self.0;
+        let (token, has_digests) = (previous.span.first_token(), !definition.is_raft());
         let task = Task::Slice {
             destination: context.destination(sequence),
             keyspace,
@@ -212,12 +205,13 @@ impl Bases<'_> {
 
     /// Repeats a step until it succeeds or finds a bad file, so that no upload in flight is lost.
     async fn retry<T>(&self, mut step: impl AsyncFnMut() -> Result<T>) -> Result<T> {
+        let Scope { context, .. } = self.0;
         loop {
             match step().await {
                 Err(error) if !error.is_bad_file() => self.report(error),
                 result => return result,
             }
-            self.context.pause().await;
+            context.pause().await;
         }
     }
 }

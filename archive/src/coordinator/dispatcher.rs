@@ -19,6 +19,8 @@ const PATIENCE_MIN: Duration = Duration::from_secs(20);
 /// The rounds for which a node is avoided after its first stall, and after many.
 const PENALTY_MIN: u32 = 4;
 const PENALTY_MAX: u32 = 64;
+/// A node with an older error is checked only once per round, since each check may leave a file.
+const RECENT_AGE_MAX: Duration = Duration::from_secs(600);
 
 struct Peer {
     log_lanes: Semaphore,
@@ -120,7 +122,12 @@ impl<'a> Dispatcher<'a> {
     pub(super) async fn watch(&self, sequence: impl Fn() -> u64) -> Infallible {
         let (context, round) = (self.context, self.context.settings.round());
         loop {
-            tokio::time::sleep(round).await;
+            let has_lasted = |node, age| context.errors.has_lasted(Source::Node(node), age);
+            let has_error = |it| has_lasted(it, Duration::ZERO) && !has_lasted(it, RECENT_AGE_MAX);
+            match context.host.live_nodes().into_iter().any(has_error) {
+                true => context.pause().await,
+                false => tokio::time::sleep(round).await,
+            }
             let task = Task::Check(context.destination(sequence()));
             let checks = context.host.live_nodes().into_iter().map(async |node| {
                 let peer = self.peer(node);

@@ -107,9 +107,11 @@ impl Draft {
         let (mut catalog, sequence) = (self.catalog.borrow_mut(), self.committed().sequence);
         let elapsed_ms = self.clock_advanced.replace(Instant::now()).elapsed().as_millis() as u64;
         catalog.clock_ms = now_ms.min(catalog.clock_ms + CLOCK_SPEED_MAX * elapsed_ms);
+        catalog.committed_ms = now_ms;
         catalog.expire();
         let uploads = self.uploads.borrow();
-        let floor = uploads.iter().filter_map(Weak::upgrade).fold(sequence, |min, it| min.min(*it));
-        Catalog { sequence: sequence + 1, stamp, floor, ..catalog.clone() }
+        let uploads = uploads.iter().filter_map(Weak::upgrade).map(|it| *it);
+        let uploads = uploads.filter(|it| *it < sequence).collect();
+        Catalog { sequence: sequence + 1, stamp, floor: sequence, uploads, ..catalog.clone() }
     }
 }

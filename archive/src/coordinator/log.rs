@@ -1,14 +1,11 @@
 //! Extends the log of a raft keyspace to each survey.
 
-use super::context::Context;
-use super::dispatcher::Dispatcher;
-use super::draft::Draft;
 use super::errors::Source;
-use super::holds::{Holds, Survey};
+use super::holds::Survey;
+use super::scope::Scope;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::span::Span;
 use crate::format::catalog::Chain;
-use crate::format::definition::Definition;
 use crate::repository::tree;
 use crate::worker::task::{LogRange, Logged, Task};
 use futures_util::future::join_all;
@@ -21,14 +18,7 @@ const RANGE_COUNT_MAX: usize = 1024;
 /// A node gives up its other tablets after this many failed reads, each of which may be slow.
 const FAILURE_COUNT_MAX: usize = 3;
 
-pub(super) struct Log<'a> {
-    pub(super) context: &'a Context<'a>,
-    pub(super) holds: &'a Holds,
-    pub(super) draft: &'a Draft,
-    pub(super) dispatcher: &'a Dispatcher<'a>,
-    pub(super) keyspace: u32,
-    pub(super) definition: &'a Definition,
-}
+pub(super) struct Log<'a>(pub(super) Scope<'a>);
 
 async fn next_survey(surveys: &mut Receiver<Rc<Survey>>) -> Rc<Survey> {
     match surveys.changed().await {
@@ -41,9 +31,10 @@ async fn next_survey(surveys: &mut Receiver<Rc<Survey>>) -> Rc<Survey> {
 impl Log<'_> {
     /// Starts a chain at the present, unless one is open.
     pub(super) async fn open_chain(&self) {
-        let mut surveys = self.holds.subscribe(self.keyspace);
-        while self.draft.keyspace(self.keyspace, |it| it.open.is_none()) {
-            let survey = match self.definition.is_raft() {
+        let Scope { holds, draft, keyspace, definition, .. } = self.0;
+        let mut surveys = holds.subscribe(keyspace);
+        while draft.keyspace(keyspace, |it| it.open.is_none()) {
+            let survey = match definition.is_raft() {
                 true => next_survey(&mut surveys).await,
                 false => Rc::default(),
             };
@@ -53,20 +44,20 @@ impl Log<'_> {
                 end: survey.closed,
                 ..Chain::default()
             });
-            self.draft.keyspace(self.keyspace, |it| it.open = chain);
+            draft.keyspace(keyspace, |it| it.open = chain);
         }
     }
 
     /// Returns the error that ends the chain.
     pub(super) async fn run(&self) -> Error {
-        let Log { context, holds, keyspace, .. } = *self;
+        let Scope { context, holds, keyspace, definition, .. } = self.0;
         let mut surveys = holds.subscribe(keyspace);
         loop {
             match self.advance(&*next_survey(&mut surveys).await).await {
                 Ok(()) => context.errors.clear(Source::Log(keyspace)),
                 Err(error) if error.kind == ErrorKind::Gap || error.is_bad_file() => return error,
                 Err(error) => {
-                    let error = error.in_context(format!("keyspace {:?}", self.definition.name));
+                    let error = error.in_context(format!("keyspace {:?}", definition.name));
                     context.errors.set(Source::Log(keyspace), &error);
                     context.pause().await;
                     surveys.mark_changed();
@@ -76,13 +67,13 @@ impl Log<'_> {
     }
 
     async fn advance(&self, survey: &Survey) -> Result<()> {
-        let Log { context, draft, keyspace, .. } = *self;
+        let Scope { context, draft, dispatcher, keyspace, definition, .. } = self.0;
         let (sequence, mut shares) = (draft.begin_upload(), BTreeMap::<u64, Vec<_>>::new());
         let (positions, end) = draft.chain(keyspace, |it| (it.positions.clone(), it.end));
         for (tablet, (after, latest)) in positions.into_iter().zip(&survey.latest).enumerate() {
             if let Some(until) = latest.filter(|until| after < *until) {
-                let span = Span::tablet(tablet as u32, self.definition.tablets);
-                let node = self.dispatcher.choose(keyspace, span.first_token())?;
+                let span = Span::tablet(tablet as u32, definition.tablets);
+                let node = dispatcher.choose(keyspace, span.first_token())?;
                 shares.entry(node).or_default().push((tablet, LogRange { span, after, until }));
             }
         }
@@ -107,13 +98,13 @@ impl Log<'_> {
         node: u64,
         mut share: Vec<(usize, LogRange)>,
     ) -> Result<()> {
-        let (keyspace, mut result, mut failure_count) = (self.keyspace, Ok(()), 0);
+        let Scope { context, draft, dispatcher, keyspace, .. } = self.0;
+        let (mut result, mut failure_count) = (Ok(()), 0);
         while !share.is_empty() && failure_count < FAILURE_COUNT_MAX {
             let ranges = share.iter().take(RANGE_COUNT_MAX).map(|it| it.1.clone()).collect();
-            let task =
-                Task::Log { destination: self.context.destination(sequence), keyspace, ranges };
-            let logged: Logged = self.dispatcher.send(node, &task).await?;
-            self.draft.chain(keyspace, |chain| {
+            let task = Task::Log { destination: context.destination(sequence), keyspace, ranges };
+            let logged: Logged = dispatcher.send(node, &task).await?;
+            draft.chain(keyspace, |chain| {
                 chain.log.extend(logged.node);
                 chain.new_files += u64::from(logged.node.is_some());
                 chain.new_bytes += logged.node.map_or(0, |node| node.file.bytes);
@@ -125,8 +116,7 @@ impl Log<'_> {
                 match error {
                     Some(error) if error.kind == ErrorKind::Gap => return Err(error),
                     Some(error) => {
-                        failure_count +=
-                            usize::from(self.dispatcher.blame(node, keyspace, &range.span));
+                        failure_count += usize::from(dispatcher.blame(node, keyspace, &range.span));
                         (range.until, result) = (0, Err(error));
                     }
                     None => {}
@@ -139,7 +129,7 @@ impl Log<'_> {
 
     /// Removes the files that precede the oldest base, and moves others into indexes.
     async fn tidy(&self, sequence: u64) -> Result<()> {
-        let Log { context, draft, keyspace, .. } = *self;
+        let Scope { context, draft, keyspace, .. } = self.0;
         let start = |chain: &Chain| chain.bases.first().map_or(0, |base| base.start);
         let (mut log, limit) = draft.chain(keyspace, |chain| (chain.log.clone(), start(chain)));
         if tree::is_tidy(&log, limit) {

@@ -15,6 +15,7 @@ mod errors;
 mod handover;
 mod holds;
 mod log;
+mod scope;
 mod session;
 mod sweep;
 

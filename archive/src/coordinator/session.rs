@@ -7,6 +7,7 @@ use super::draft::Draft;
 use super::errors::Source;
 use super::holds::Holds;
 use super::log::Log;
+use super::scope::Scope;
 use super::sweep;
 use crate::base::error::{ErrorKind, Result};
 use crate::base::random_id;
@@ -81,7 +82,8 @@ async fn take_over(context: &Context<'_>, id: u64) -> Result<Catalog> {
             ),
         };
         return Err(ErrorKind::Invalid.with_message(format!(
-            "{cause}; run `treering archive stop`, and then `start` in the cluster that owns it"
+            "{cause}; run `treering archive stop --force`, and then `start` in the cluster that \
+             owns it"
         )));
     }
     let others = record.stamps.iter().copied().filter(|stamp| *stamp != catalog.stamp);
@@ -106,8 +108,8 @@ impl Session<'_> {
     async fn archive(&self, keyspace: u32, definition: Definition) {
         let Session { context, holds, ref draft, ref dispatcher, .. } = *self;
         let definition = &definition;
-        let log = Log { context, holds, draft, dispatcher, keyspace, definition };
-        let bases = Bases { context, holds, draft, dispatcher, keyspace, definition };
+        let scope = Scope { context, holds, draft, dispatcher, keyspace, definition };
+        let (log, bases) = (Log(scope), Bases(scope));
         loop {
             log.open_chain().await;
             let damage = async {
@@ -135,6 +137,12 @@ impl Session<'_> {
             let now_ms = context.host.now_ms();
             let catalog = self.draft.next(stamp, now_ms);
             self.commit(&catalog).await?;
+            if context.errors.has_lasted(Source::Catalog, round) {
+                // The outage explains these errors. One with another cause occurs again.
+                context
+                    .errors
+                    .retain(|it| !matches!(it, Source::Log(_) | Source::Base(_) | Source::Node(_)));
+            }
             context.errors.clear(Source::Catalog);
             stamp = random_id();
             let publishing = context.update(Some(self.id), |record| {

@@ -1,6 +1,6 @@
 //! Deletes the files that no catalog needs, and notices those that are missing.
 //!
-//! Any committed catalog is a safe basis, however old: see [`Catalog::floor`].
+//! Any committed catalog is a safe basis, however old: see [`Catalog::may_add`].
 
 use super::context::Context;
 use super::draft::Draft;
@@ -8,6 +8,7 @@ use super::errors::Source;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::format::catalog::Catalog;
 use crate::format::file::{FILES, File};
+use crate::repository::Repository;
 use crate::repository::inventory::Inventory;
 use futures_util::TryStreamExt;
 use std::collections::{BTreeMap, BTreeSet};
@@ -40,14 +41,20 @@ impl Damage {
 pub(super) async fn run(context: &Context<'_>, draft: &Draft) -> Infallible {
     let interval_ms = (context.settings.keep_ms / SWEEPS_PER_RETENTION).min(INTERVAL_MS_MAX);
     let (loaded, mut tried_ms) = (draft.committed().sequence, draft.with(|it| it.swept_ms));
-    let mut failure_count = 0;
+    let (round, mut failure_count, mut blocked) = (context.settings.round(), 0, None);
     loop {
-        sleep(context.settings.round() * (1 << failure_count.min(DOUBLING_COUNT_MAX))).await;
+        sleep(round * (1 << failure_count.min(DOUBLING_COUNT_MAX))).await;
         let (now_ms, catalog) = (context.host.now_ms(), draft.committed());
+        // The target may be full, and a sweep needs no room. One per catalog frees all that it can.
+        if context.errors.has_lasted(Source::Catalog, round) && blocked != Some(catalog.sequence) {
+            (blocked, tried_ms) = (Some(catalog.sequence), 0);
+        }
         if now_ms.abs_diff(tried_ms) < interval_ms {
             continue;
         }
-        let result = sweep(context, &catalog).await;
+        // The commits report an outage. A backoff here would outlast it.
+        let Ok(repository) = context.checked_repository().await else { continue };
+        let result = sweep(context, &repository, &catalog).await;
         failure_count = if result.is_ok() { 0 } else { failure_count + 1 };
         match result {
             Ok(Damage { first: None, .. }) => {
@@ -69,14 +76,18 @@ pub(super) async fn run(context: &Context<'_>, draft: &Draft) -> Infallible {
     }
 }
 
-async fn sweep(context: &Context<'_>, catalog: &Catalog) -> Result<Damage> {
-    let (repository, mut damage) = (context.checked_repository().await?, Damage::default());
+async fn sweep(
+    context: &Context<'_>,
+    repository: &Repository,
+    catalog: &Catalog,
+) -> Result<Damage> {
+    let mut damage = Damage::default();
     // For each needed file: its size, whether it was listed, and its keyspace if its chain is open.
     let mut needed = BTreeMap::new();
     for (id, keyspace) in &catalog.keyspaces {
         let closed = keyspace.closed.iter().map(|chain| (chain, None));
         for (chain, open) in closed.chain(keyspace.open.iter().map(|chain| (chain, Some(*id)))) {
-            let Inventory { files, errors } = Inventory::of(&repository, chain).await?;
+            let Inventory { files, errors } = Inventory::of(repository, chain).await?;
             needed.extend(
                 files.into_iter().map(|it| ((it.sequence, it.id), (it.bytes, false, open))),
             );
@@ -84,13 +95,13 @@ async fn sweep(context: &Context<'_>, catalog: &Catalog) -> Result<Damage> {
         }
     }
     // The children of an unreadable index are unknown, and the operator may have a copy of it.
-    let floor = if damage.count == 0 { catalog.floor } else { 0 };
+    let can_delete = |file: File| damage.count == 0 && !catalog.may_add(file.sequence);
     let (mut listing, mut obsolete) = (repository.store.list(FILES), Vec::new());
     while let Some((name, bytes)) = listing.try_next().await? {
         let Some(file) = File::parse(&name, bytes) else { continue };
         match needed.get_mut(&(file.sequence, file.id)) {
             Some((expected, is_listed, _)) => *is_listed = *expected == bytes,
-            None => obsolete.extend((file.sequence < floor).then(|| file.name())),
+            None => obsolete.extend(can_delete(file).then(|| file.name())),
         }
         if obsolete.len() == BATCH_COUNT {
             repository.store.delete(std::mem::take(&mut obsolete)).await?;

@@ -4,7 +4,7 @@ use super::definition::Definition;
 use super::file::Tree;
 use crate::base::time::version_of;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// A point stays restorable for this fraction of the retention after it has left the window, so
 /// that a restore in progress can finish.
@@ -34,6 +34,12 @@ pub(crate) struct Catalog {
     pub(crate) run_id: u64,
     /// No later catalog refers to a file with a smaller sequence number, unless this one does.
     pub(crate) floor: u64,
+    /// The exceptions to `floor`: the sequence numbers of earlier uploads that are in progress.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub(crate) uploads: BTreeSet<u64>,
+    /// The cluster time of the first attempt to commit it.
+    #[serde(default)]
+    pub(crate) committed_ms: u64,
     /// The time for retention. It follows a jump of the clocks only gradually.
     pub(crate) clock_ms: u64,
     pub(crate) keep_ms: u64,
@@ -131,6 +137,11 @@ impl Keyspace {
 }
 
 impl Catalog {
+    /// Returns whether a later catalog may add files with this sequence number.
+    pub(crate) fn may_add(&self, sequence: u64) -> bool {
+        sequence >= self.floor || self.uploads.contains(&sequence)
+    }
+
     /// Returns the start of the retained time.
     pub(crate) fn horizon_ms(&self) -> u64 {
         self.clock_ms.saturating_sub(self.keep_ms)

@@ -2,7 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
-pub(crate) const MARKER: &str = "ARCHIVE";
+/// The name of the file that marks a target as an archive.
+pub const MARKER: &str = "ARCHIVE";
 pub(crate) const CATALOGS: &str = "catalogs";
 pub(crate) const FILES: &str = "files";
 

@@ -103,7 +103,7 @@ impl Repository {
             Err(error) if error.kind != ErrorKind::Missing => Err(error),
             _ => Err(ErrorKind::Invalid.with_message(format!(
                 "{} does not hold this cluster's archive; all nodes must share the target. If it \
-                 was emptied, run `treering archive stop` and `start`",
+                 was emptied, run `treering archive stop --force` and `start`",
                 self.store.describe("")
             ))),
         }

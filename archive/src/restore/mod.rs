@@ -53,6 +53,16 @@ impl Archive {
         (self.catalog.sequence > 0).then_some(self.catalog.keep_ms)
     }
 
+    /// Returns when the current catalog was written, unless the archive has none yet.
+    pub fn committed_ms(&self) -> Option<u64> {
+        Some(self.catalog.committed_ms).filter(|it| *it > 0)
+    }
+
+    /// Returns whether the files are encrypted. Only then does [`Archive::open`] accept a key.
+    pub fn is_encrypted(&self) -> bool {
+        self.repository.key.is_some()
+    }
+
     /// Extends the windows to the times that have expired but are not pruned yet, so that a restore
     /// that has begun can finish.
     #[must_use]

@@ -46,7 +46,10 @@ impl Bucket {
         config: &Config,
         environment: Environment<'_>,
     ) -> Result<Bucket> {
-        Ok(Bucket(Arc::new(Client::new(bucket, prefix, config, environment)?)))
+        match Client::new(bucket, prefix, config, environment) {
+            Ok(client) => Ok(Bucket(Arc::new(client))),
+            Err(error) => Err(error.kind.with_message(format!("{error}; {}", config.origin()))),
+        }
     }
 
     /// Creates or replaces an object atomically.

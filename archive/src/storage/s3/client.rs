@@ -32,6 +32,7 @@ pub(super) struct Client {
     pub(super) prefix: String,
     url: String,
     endpoint: String,
+    origin: String,
 }
 
 impl Client {
@@ -60,7 +61,7 @@ impl Client {
             ErrorKind::Invalid.with_message(format!("cannot set up TLS for S3; {remedy}"))
         })?;
         let url = format!("s3://{}", name::join(bucket, prefix));
-        Ok(Client { s3, prefix: prefix.into(), url, endpoint })
+        Ok(Client { s3, prefix: prefix.into(), url, endpoint, origin: config.origin() })
     }
 
     pub(super) fn describe(&self, name: &str) -> String {
@@ -74,7 +75,11 @@ impl Client {
     }
 
     pub(super) fn error(&self, action: &str, name: &str, failure: Failure) -> Error {
-        let (kind, cause) = failure.explain(&self.endpoint);
+        let (kind, mut cause) = failure.explain(&self.endpoint);
+        // No setting helps with a server that is busy or full.
+        if kind == ErrorKind::Invalid || !matches!(failure, Failure::Rejected { .. }) {
+            cause = format!("{cause}; {}", self.origin);
+        }
         kind.with_message(format!("cannot {action} {}: {cause}", self.describe(name)))
     }
 

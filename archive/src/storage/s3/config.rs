@@ -39,6 +39,9 @@ pub(in crate::storage) struct Config {
     ca_file: Option<PathBuf>,
     virtual_hosted: bool,
     instance_credentials: bool,
+    /// The file of these settings, unless they are from the environment.
+    #[serde(skip)]
+    path: Option<PathBuf>,
 }
 
 fn invalid(message: impl Display) -> Error {
@@ -74,6 +77,7 @@ impl Config {
             error.in_context(format!("cannot read the S3 settings in {}", path.display()))
         })?;
         config.ca_file = config.ca_file.map(|it| path.parent().unwrap_or(path).join(it));
+        config.path = Some(path.into());
         Ok(config)
     }
 
@@ -108,6 +112,16 @@ impl Config {
             session_token: variable("AWS_SESSION_TOKEN"),
             ..Config::default()
         }
+    }
+
+    /// Returns the clause of an error message that names the source of the settings.
+    pub(super) fn origin(&self) -> String {
+        let source = match &self.path {
+            Some(path) => path.display().to_string(),
+            None => "the AWS_* environment variables".into(),
+        };
+        let default = if self.endpoint.is_none() { ", with the default endpoint" } else { "" };
+        format!("the S3 settings are from {source}{default}")
     }
 
     fn region(&self) -> Result<&str> {

@@ -65,7 +65,7 @@ impl Failure {
                     None if self.is_transient() || *status >= 500 => {
                         (Unavailable, format!("{endpoint} has failed"))
                     }
-                    None => (Invalid, format!("{endpoint} has rejected the request")),
+                    None => (Invalid, format!("{endpoint} has rejected the request; {CHECK_API}")),
                 };
                 let code = if code.is_empty() { format!("HTTP {status}") } else { code.clone() };
                 return (kind, format!("{cause} ({code})"));
@@ -73,21 +73,29 @@ impl Failure {
             Failure::Connection(cause) if cause.contains("certificate") => {
                 return (Invalid, format!("{endpoint} is not trusted ({cause}); check ca_file"));
             }
-            Failure::Connection(cause) => format!("{endpoint} is unreachable: {cause}"),
-            Failure::Timeout => format!("{endpoint} is unreachable: the request timed out"),
-            Failure::Malformed => format!("{endpoint} has sent an invalid S3 response"),
+            Failure::Connection(cause) => {
+                format!("{endpoint} is unreachable: {cause}; {CHECK_SERVER}")
+            }
+            Failure::Timeout => {
+                format!("{endpoint} is unreachable: the request timed out; {CHECK_SERVER}")
+            }
+            Failure::Malformed => {
+                format!("{endpoint} has sent an invalid S3 response; {CHECK_API}")
+            }
             Failure::Credentials => "the instance provides no credentials; check its role".into(),
         };
         (Unavailable, cause)
     }
 }
 
+const CHECK_SERVER: &str = "check the endpoint, the network and the server";
+const CHECK_API: &str = "check that the endpoint has the scheme and the port of the S3 API";
 const WRONG_REGION: &str = "the region is wrong; set that of the bucket";
 
 fn explain_code(status: u16, code: &str) -> Option<(ErrorKind, &'static str)> {
     let is_full = status == 507 || code.contains("Quota") || code.contains("StorageFull");
     Some(match (status, code) {
-        _ if is_full => (Unavailable, "the bucket is full or over its quota"),
+        _ if is_full => (Unavailable, "the bucket is full or over its quota; give it more room"),
         (_, "NoSuchBucket") => (Invalid, "the bucket does not exist; check its name, or create it"),
         (_, "NoSuchUpload") => (Unavailable, "the server has ended the multipart upload"),
         (_, "InvalidAccessKeyId") => (Invalid, "access denied; check the access key ID"),
@@ -101,7 +109,7 @@ fn explain_code(status: u16, code: &str) -> Option<(ErrorKind, &'static str)> {
         | (_, "AuthorizationHeaderMalformed" | "InvalidRegion")
         | (_, "IllegalLocationConstraintException") => (Invalid, WRONG_REGION),
         (401 | 403, _) | (_, "AccessDenied") => {
-            (Invalid, "access denied; check the permissions on the bucket")
+            (Invalid, "access denied; check the credentials and their permissions on the bucket")
         }
         (429, _) | (_, "SlowDown") => (Unavailable, "the server is throttling requests"),
         (501, _) => (Invalid, "the server lacks a feature, such as conditional puts"),

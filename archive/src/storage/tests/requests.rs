@@ -64,7 +64,10 @@ async fn refused_connection_is_unreachable() {
     let socket = TcpSocket::new_v4().unwrap();
     socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
     let bucket = open(socket.local_addr().unwrap(), "bucket", "", KEYS);
-    assert_fails(list(&bucket, "").await, Unavailable, "is unreachable: Connection refused");
+    let result = list(&bucket, "").await;
+    for part in ["is unreachable: Connection refused", "check the endpoint", "settings are from"] {
+        assert_fails(result.clone(), Unavailable, part);
+    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -1,6 +1,6 @@
 //! Locations, and the settings for S3.
 
-use super::servers::{KEYS, Mock, response};
+use super::servers::{KEYS, Mock, rejection, response};
 use super::support::assert_fails;
 use crate::base::error::ErrorKind::Invalid;
 use crate::storage::s3::Config;
@@ -73,6 +73,20 @@ fn bad_settings_are_explained_and_not_quoted() {
         std::fs::write(&path, format!("{KEYS}\n{line}")).unwrap();
         assert_fails(location.open(Some(&path)), Invalid, cause);
     }
+}
+
+#[tokio::test]
+async fn errors_name_the_source_of_the_settings() {
+    let (mock, file) = (Mock::start().await, tempfile::NamedTempFile::new().unwrap());
+    std::fs::write(&file, format!("{KEYS}\nendpoint = 'http://{}'", mock.address)).unwrap();
+    let store = "s3://bucket".parse::<Location>().unwrap().open(Some(file.path())).unwrap();
+    mock.script([rejection(403, "SignatureDoesNotMatch"), rejection(403, "QuotaExceeded")]);
+    let origin = format!("the S3 settings are from {}", file.path().display());
+    assert_fails(store.get("file", 0).await, Invalid, &origin);
+    assert!(!store.get("file", 0).await.unwrap_err().message.contains(&origin));
+
+    let result = Bucket::open("b", "", &Config::from_environment(&|_| None), &|_| None);
+    assert_fails(result, Invalid, "AWS_* environment variables, with the default endpoint");
 }
 
 #[test]

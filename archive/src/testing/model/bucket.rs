@@ -21,6 +21,7 @@ pub(crate) struct State {
     pub(crate) invariants: Invariants,
     pub(crate) is_down: bool,
     pub(crate) is_full: bool,
+    pub(crate) quota_bytes: Option<usize>,
     pub(crate) denies_deletes: bool,
     pub(crate) ignores_conditions: bool,
     /// The failed puts, and without contents the deletes, that will still take effect.
@@ -28,6 +29,10 @@ pub(crate) struct State {
 }
 
 impl State {
+    pub(crate) fn used_bytes(&self) -> usize {
+        self.contents.files.values().map(Bytes::len).sum()
+    }
+
     fn apply(&mut self, name: &str, contents: Option<Bytes>) -> bool {
         match (contents, self.contents.files.get(name)) {
             (Some(new), Some(old)) if !self.ignores_conditions => return new == old,
@@ -101,7 +106,11 @@ impl Store for Bucket {
     async fn create(&self, name: &str, contents: Bytes) -> Result<bool> {
         self.request(|state| {
             count("put in a full bucket", state.is_full.into());
-            fail_if(state.is_full, "the bucket is full")?;
+            let is_exceeded = |quota| state.used_bytes() + contents.len() > quota;
+            fail_if(
+                state.is_full || state.quota_bytes.is_some_and(is_exceeded),
+                "the bucket is full",
+            )?;
             state.mutate(name, Some(contents))
         })
         .await

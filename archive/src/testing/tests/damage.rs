@@ -102,7 +102,7 @@ fn previous_catalog_replaces_a_corrupt_one() {
         assert!(cluster.snapshot().verify().await[0].contains(&name));
         cluster.check_point("raft", None).await;
         cluster.until_problem(&name).await;
-        assert!(!control::stop(&cluster.node).await.unwrap());
+        assert!(!control::stop(&cluster.node, true).await.unwrap());
         cluster.start(settings(LONG_MS)).await;
         cluster.check_windows().await;
     });

@@ -21,7 +21,7 @@ fn wrong_missing_and_unexpected_keys_are_named() {
     ] {
         run(0, async {
             let cluster = Cluster::archived(Bucket::with_key(written), settings(LONG_MS)).await;
-            control::stop(&cluster.node).await.unwrap();
+            control::stop(&cluster.node, true).await.unwrap();
             cluster.bucket.lock().contents.key = read;
             assert_fails(cluster.snapshot().open().await, Invalid, text);
             assert_fails(control::start(&cluster.node, settings(LONG_MS)).await, Invalid, text);
@@ -34,6 +34,7 @@ fn only_an_archive_without_a_key_has_plaintext() {
     for (key, is_plain) in [(None, true), (Some(KEY), false)] {
         run(0, async {
             let mut cluster = Cluster::archived(Bucket::with_key(key), settings(LONG_MS)).await;
+            assert_eq!(cluster.snapshot().open().await.unwrap().is_encrypted(), !is_plain);
             for (id, entry) in [(RAFT, put(1, 256)), (QUORUM, put(1, 256))] {
                 cluster.write(id, [entry.clone()]);
                 cluster.catch_up().await;

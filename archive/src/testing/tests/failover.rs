@@ -103,3 +103,34 @@ fn other_nodes_replace_one_that_has_lost_the_target() {
         cluster.check_windows().await;
     });
 }
+
+#[test]
+fn first_commit_after_an_outage_clears_its_errors() {
+    for seed in 0..4 {
+        run(seed, async {
+            let mut cluster = Cluster::archived(Bucket::default(), settings(4000)).await;
+            cluster.bucket.lock().is_down = true;
+            cluster.write(RAFT, (0..20).map(|it| put(it, 16)));
+            cluster.until_problem("nothing was archived").await;
+            let committed_ms = |it: &Cluster| it.node.record().report.committed_ms;
+            let before_ms = committed_ms(&cluster);
+            cluster.bucket.lock().is_down = false;
+            cluster.until("commit", |it| committed_ms(it) > before_ms).await;
+            assert_eq!(cluster.node.record().report.errors, [""; 0]);
+        });
+    }
+}
+
+#[test]
+fn node_with_an_error_is_checked_several_times_per_round() {
+    run(0, async {
+        let (mut cluster, other) = (with_one_tablet().await, Bucket::default());
+        other.lock().is_down = true;
+        cluster.state().buckets.insert(3, other);
+        cluster.elect_node(1);
+        cluster.until_problem("node 3: the bucket is down").await;
+        take_count("request in an outage");
+        cluster.pass(4000).await;
+        assert!((6..=10).contains(&take_count("request in an outage")));
+    });
+}

@@ -7,6 +7,7 @@ mod failover;
 mod golden;
 mod ownership;
 mod progress;
+mod pruning;
 mod read_check;
 mod selection;
 mod simulation;

@@ -105,8 +105,27 @@ fn flush_and_stop_do_not_wait_for_the_next_round() {
         assert!(control::flush(&cluster.node, Some(RAFT)).await);
         assert_eq!(cluster.snapshot().restore("raft", None).await.unwrap().len(), 1);
         cluster.write(RAFT, [put(2, 16)]);
-        assert!(control::stop(&cluster.node).await.unwrap());
+        assert!(control::stop(&cluster.node, false).await.unwrap());
         assert_eq!(cluster.snapshot().restore("raft", None).await.unwrap().len(), 2);
+    });
+}
+
+#[test]
+fn stop_that_would_lose_changes_requires_force() {
+    run(0, async {
+        let mut cluster = Cluster::archived(Bucket::default(), settings(LONG_MS)).await;
+        cluster.bucket.lock().is_full = true;
+        cluster.until_problem("the bucket is full").await;
+        (0..9).for_each(|it| _ = cluster.create(&format!("new{it}"), "raft", 1));
+        let result = control::stop(&cluster.node, false).await;
+        for part in [r#"lack "raft" after 20"#, r#"all of "new6", and 2 more;"#] {
+            assert_fails(result.clone(), ErrorKind::Invalid, part);
+        }
+        assert!(cluster.node.record().is_running);
+        assert_eq!(control::stop(&cluster.node, true).await, Ok(false));
+        let (record, archive) = (cluster.node.record(), cluster.snapshot().open().await.unwrap());
+        assert!(!record.is_running);
+        assert_eq!(archive.committed_ms(), Some(record.report.committed_ms));
     });
 }
 

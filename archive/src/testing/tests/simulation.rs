@@ -77,7 +77,7 @@ impl Simulation {
         if self.allows_holes && self.operator.is_empty() && fires("stop and start", 300) {
             let (node, settings) = (cluster.node.clone(), self.settings.clone());
             self.operator.spawn_local(async move {
-                while control::stop(&node).await.is_err() {}
+                while control::stop(&node, true).await.is_err() {}
                 tokio::time::sleep(settings.round() * below(2) as u32).await;
                 while control::start(&node, settings.clone()).await.is_err() {}
             });
@@ -128,7 +128,7 @@ impl Simulation {
             assert!(report.base_count <= 12, "{report:?}");
         }
         let hold_id = cluster.node.record().hold_id.unwrap();
-        assert!(control::stop(&cluster.node).await.unwrap());
+        assert!(control::stop(&cluster.node, false).await.unwrap());
         cluster.until("release", |it| it.node.record().hold_id.is_none()).await;
         for id in cluster.node.keyspaces().into_keys() {
             assert!(!cluster.state().keyspaces[id as usize].raft.has_hold(hold_id));
