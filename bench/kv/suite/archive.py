@@ -55,7 +55,7 @@ class Bench:
         if is_archived:
             if not self.protected_ms():
                 print("  the base took the whole run")
-            self.system.cli("archive", "stop")
+            self.system.cli("archive", "stop", "--force")
         return float(json.loads(output)["completed"]) / seconds
 
     def archive(self, records: int) -> str:

@@ -146,6 +146,8 @@ bugs! {
         "a transaction's changes take the position of its version, which consumers have passed";
     StreamNotInSnapshot = "raft-stream-not-in-snapshot":
         "a snapshot lacks the retained changes";
+    StreamLogTruncated = "raft-stream-log-truncated":
+        "a replica truncates the log entries that held changes link to";
     HistoryLossIgnored = "raft-history-loss-ignored":
         "a leader does not record a recovery, so consumers continue after lost writes";
 }

@@ -18,7 +18,7 @@
 //! ```
 //!
 //! The effects from 4 on require [`has_extended_raft`](crate::cluster::Cluster::has_extended_raft).
-//! The change stream stores a batch with only the effects 0, 1, 6 and 7.
+//! The change stream needs only the effects 0, 1, 6 and 7 of a batch.
 
 use super::layout::{Slot, decode_record, put_record_head};
 use crate::base::arena::BytesArena;

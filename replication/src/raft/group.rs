@@ -375,8 +375,7 @@ impl Group {
             (purpose, Role::Replica(replica)) => {
                 replica.on_read(io, &mut self.writer, purpose, response);
             }
-            (Purpose::Changes(call, _), _) => io.decline(call.caller),
-            _ => {}
+            (purpose, _) => purpose.abandon(io),
         }
     }
 

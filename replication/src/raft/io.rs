@@ -126,10 +126,25 @@ pub(super) enum Purpose {
     Entries(Member, u64),
     /// The entries of a page for this node.
     Page(NodeId, Box<SnapshotPage>),
+    /// A page of the group's data, which may have links, for another purpose and of this size.
+    Data(Box<Purpose>, usize),
+    /// The log entries for the links of such a page, and whether those end its scan.
+    Links(Box<Purpose>, Vec<layout::Link>, bool),
     /// An input of the evaluation with this id.
     Input(u64, Input),
     /// The start of the expiry index, which the leader of this term requested.
     Expiries(u64),
+}
+
+impl Purpose {
+    /// Drops a scan without its result. Its requester tries again.
+    pub(super) fn abandon(self, io: &mut Io<'_, '_>) {
+        match self {
+            Purpose::Changes(call, _) => io.decline(call.caller),
+            Purpose::Data(purpose, _) | Purpose::Links(purpose, ..) => purpose.abandon(io),
+            _ => {}
+        }
+    }
 }
 
 #[derive(Debug, Default)]

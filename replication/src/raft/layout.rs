@@ -10,7 +10,7 @@
 //! tablet u32 | 3 | generation u64 | operation u64 -> postcard(TransactionResult), a *receipt*
 //! tablet u32 | 4 | expiry u64 | key               -> empty, the expiry index
 //! tablet u32 | 5 | slot u64                       -> an item of the resident data
-//! tablet u32 | 6 | version u64                    -> the changes of the batch with that version
+//! tablet u32 | 6 | version u64                    -> the batch with that version, or a link to it
 //! ```
 //!
 //! The records and the kinds from 3 on are the group's *data*, which a snapshot copies.
@@ -213,8 +213,12 @@ pub(super) fn slot_key(tablet: TabletId, slot: Slot) -> [u8; PREFIX_BYTES + 8] {
 
 /// Returns the slot of a key, if it belongs to the resident data.
 pub(super) fn split_slot_key(key: &[u8]) -> Option<Slot> {
-    let number = key.get(PREFIX_BYTES - 1..)?.strip_prefix(&[RESIDENT])?;
-    Some(Slot(u64::from_be_bytes(number.try_into().ok()?)))
+    number_of(key, RESIDENT).map(Slot)
+}
+
+fn number_of(key: &[u8], kind: u8) -> Option<u64> {
+    let number = key.get(PREFIX_BYTES - 1..)?.strip_prefix(&[kind])?;
+    Some(u64::from_be_bytes(number.try_into().ok()?))
 }
 
 pub(super) fn resident_span(tablet: TabletId) -> Span {
@@ -223,6 +227,22 @@ pub(super) fn resident_span(tablet: TabletId) -> Span {
 
 pub(super) fn changes_key(tablet: TabletId, version: Version) -> [u8; PREFIX_BYTES + 8] {
     short_key(tablet, CHANGES, &[version.0])
+}
+
+/// Stands for the changes of a batch that is in the replica's log. It is stored as the index, in 8
+/// little-endian bytes, which is shorter than any batch.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Link {
+    pub(super) version: Version,
+    pub(super) index: u64,
+}
+
+impl Link {
+    /// Decodes an entry of the engine's state, if it is a link.
+    pub(super) fn decode((key, value): &(Bytes, Bytes)) -> Option<Link> {
+        let index = u64::from_le_bytes(value[..].try_into().ok()?);
+        Some(Link { version: Version(number_of(key, CHANGES)?), index })
+    }
 }
 
 /// Returns the span of the changes of the batches after `after`, up to and including `last`.

@@ -14,8 +14,9 @@ const SEGMENT_DIVISOR: u64 = 16;
 const GRACE_DIVISOR: u64 = 8;
 const SEGMENT_COUNT_MAX: usize = 64;
 const HOLD_COUNT_MAX: usize = 16;
-/// The size that is divided into segments while only holds retain changes.
+/// The size and the time that are divided into segments while only holds retain changes.
 const HOLD_ONLY_BYTES: u64 = 16 << 20;
+const HOLD_ONLY_MS: u64 = 3_600_000;
 
 #[derive(Clone, Copy, Debug, Deserialize, PartialEq, Serialize)]
 struct Segment {
@@ -46,11 +47,22 @@ pub(super) struct Stream {
     /// All changes after this position are stored. `None` while the stream is off.
     pub(super) since: Option<Version>,
     segments: Vec<Segment>,
+    /// The changes up to this position precede `retention`, which does not apply to them.
+    held_until: Version,
 }
 
 impl Stream {
     pub(super) fn has_old_values(&self) -> bool {
         self.retention.is_some_and(|it| it.has_old_values)
+    }
+
+    pub(super) fn has_only_holds(&self) -> bool {
+        self.retention.is_none() && self.since.is_some()
+    }
+
+    /// Returns the position after which a replica must keep its log, because it may have links.
+    pub(super) fn log_needed_after(&self) -> Option<Version> {
+        self.since.filter(|since| self.retention.is_none() || *since < self.held_until)
     }
 
     pub(super) fn byte_count(&self) -> u64 {
@@ -62,9 +74,13 @@ impl Stream {
         self.retention.map_or(HOLD_ONLY_BYTES, |it| it.bytes_max) / SEGMENT_DIVISOR
     }
 
-    /// Adopts the settings of `epoch`, unless those of a later one are in effect.
+    /// Adopts the settings of `epoch`, unless those of a later one are in effect. All changes must
+    /// have been appended.
     pub(super) fn configure(&mut self, retention: Option<ChangeRetention>, epoch: Epoch) {
         if retention != self.retention && epoch > self.epoch {
+            if let Some(last) = self.segments.last().filter(|_| self.retention.is_none()) {
+                self.held_until = last.end;
+            }
             (self.retention, self.epoch) = (retention, epoch);
         }
     }
@@ -104,14 +120,15 @@ impl Stream {
 
     /// Records that the changes since the last call end at `latest` and `end_ms`, and take `bytes`.
     pub(super) fn append(&mut self, latest: Version, bytes: u64, end_ms: u64) {
-        if self.segments.last().map(|it| it.end).or(self.since).is_none_or(|end| end >= latest) {
+        let end = self.segments.last().map(|it| it.end).or(self.since);
+        if end.is_none_or(|end| end >= latest && bytes == 0) {
             return;
         }
-        let span_ms = self.retention.map_or(u64::MAX, |it| it.keep_ms) / SEGMENT_DIVISOR;
+        let span_ms = self.retention.map_or(HOLD_ONLY_MS, |it| it.keep_ms) / SEGMENT_DIVISOR;
         let bytes_max = self.segment_bytes();
         let is_open =
             |it: &Segment| it.bytes < bytes_max && end_ms.saturating_sub(it.start_ms) < span_ms;
-        let open = self.segments.pop_if(|last| is_open(last));
+        let open = self.segments.pop_if(|last| is_open(last) && last.end > self.held_until);
         let (start_ms, earlier_bytes) = open.map_or((end_ms, 0), |it| (it.start_ms, it.bytes));
         let bytes = bytes.saturating_add(earlier_bytes);
         self.segments.push(Segment { end: latest, start_ms, end_ms, bytes });
@@ -124,7 +141,8 @@ impl Stream {
     /// hold does not delete them. The others grow evenly, so that a hold that advances frees them.
     fn merge_old_segments(&mut self) {
         let is_joinable = |pair: &[Segment]| {
-            self.holds.iter().all(|hold| !(pair[0].end..pair[1].end).contains(&hold.since))
+            let mut bounds = self.holds.iter().map(|hold| hold.since).chain([self.held_until]);
+            bounds.all(|bound| !(pair[0].end..pair[1].end).contains(&bound))
         };
         let pairs = self.segments[..SEGMENT_COUNT_MAX / 2].windows(2).enumerate();
         let smallest =
@@ -142,7 +160,9 @@ impl Stream {
         let excess = self.segments.iter().take_while(|segment| {
             let is_too_large = total > bytes_max && total > segment.bytes;
             total = total.saturating_sub(segment.bytes);
-            is_too_large || now_ms.saturating_sub(segment.end_ms) >= keep_ms
+            is_too_large
+                || segment.end <= self.held_until
+                || now_ms.saturating_sub(segment.end_ms) >= keep_ms
         });
         &self.segments[..excess.count()]
     }
@@ -211,6 +231,21 @@ mod tests {
             assert!((850..=1000).contains(&(stream.held_bytes(1, 0) / bytes)), "{start}");
             assert!((1000..=1150).contains(&(stream.byte_count() / bytes)), "{start}");
         }
+    }
+
+    #[test]
+    fn retention_that_starts_during_a_hold_does_not_keep_the_log() {
+        let mut stream = Stream::default();
+        stream.hold(ChangeHold::new(1, 10), Version(1), 0);
+        stream.trim(Version(1), 0);
+        stream.append(Version(2), 100, 0);
+        stream.configure(Some(ChangeRetention::new(60_000)), Epoch(1));
+        stream.append(Version(3), 100, 0);
+        assert_eq!(stream.trim(Version(3), 0), None);
+        assert_eq!(stream.log_needed_after(), Some(Version(1)));
+        assert_eq!(stream.oldest(0), Some(Version(2)));
+        assert_eq!(stream.trim(Version(3), 10), Some(Version(2)));
+        assert_eq!((stream.log_needed_after(), stream.byte_count()), (None, 100));
     }
 
     #[test]

@@ -1,6 +1,6 @@
 //! `bulk::ChangeStream` on a `TestCluster`.
 
-use crate::common::key;
+use crate::common::{key, set_weight};
 use crate::raft::fixture::{Fixture, SECOND_US, increment_step, oak, steps};
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
@@ -15,6 +15,7 @@ use treering_replication::protocol::RequestId;
 use treering_replication::request::{
     ChangeHold, DistributedTransaction, KeyChange, Request, RequestError, Response, Version,
 };
+use treering_replication::storage::ColumnFamily;
 use xxhash_rust::xxh3::xxh3_64;
 
 const SCOPE: u64 = 7;
@@ -245,6 +246,38 @@ fn hold_keeps_changes_up_to_a_chosen_version_until_it_is_released() {
     );
     assert_eq!(Call::new(&it, 2, hold(0)).unwrap().run(&mut it), Ok(Vec::new()));
     assert_eq!(read(&mut it, after(&end)), Err(StreamError::Gap(GapCause::TurnedOff)));
+}
+
+#[test]
+fn held_changes_are_stored_once_and_outlast_the_log_and_moves() {
+    let mut it = Fixture::extended(2, 1, 1);
+    let hold = |ttl_ms| {
+        options(|it| (it.start, it.hold) = (StreamStart::Now, Some(ChangeHold::new(1, ttl_ms))))
+    };
+    let copy_count = |it: &Fixture| {
+        let state = it.stored(it.replicas()[0], ColumnFamily::EngineState(it.keyspace));
+        state.iter().filter(|(_, value)| value.len() > 100_000).count()
+    };
+    let (cursor, mut versions) = (read(&mut it, hold(3_600_000)).unwrap().1, Vec::new());
+    for round in 0..3 {
+        if round > 0 {
+            let old = it.replicas()[0];
+            set_weight(&mut it.mini, 3 - old, 1);
+            set_weight(&mut it.mini, old, 0);
+            it.settle();
+            assert_eq!(it.records(old), []);
+        }
+        let earlier_count = copy_count(&it);
+        versions.extend((0..8).map(|_| it.put(1, &oak(), &"x".repeat(100_000)).unwrap()));
+        it.restart(it.replicas()[0]);
+        it.mini.advance_time(400 * SECOND_US);
+        assert_eq!(copy_count(&it), earlier_count + 8);
+        let (changes, _) = read(&mut it, after(&cursor)).unwrap();
+        assert_eq!(Vec::from_iter(changes.iter().map(|it| it.change.version)), versions);
+    }
+    Call::new(&it, 1, hold(0)).unwrap().run(&mut it).unwrap();
+    it.mini.advance_time(10 * SECOND_US);
+    assert_eq!(copy_count(&it), 0);
 }
 
 #[test]

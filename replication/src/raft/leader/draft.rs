@@ -26,6 +26,8 @@ pub(super) struct Tail {
     pub(super) generation: u64,
     pub(super) keeps_changes: bool,
     pub(super) keeps_old_values: bool,
+    /// The stream needs the log, so whole entries count as its changes.
+    pub(super) keeps_log: bool,
     /// The size of the changes that the state of the stream does not count yet.
     pub(super) change_bytes: u64,
 }
@@ -90,7 +92,7 @@ impl Draft<'_> {
             }
         }
         builder.write(&key, value.as_ref(), version);
-        if self.tail.keeps_changes {
+        if self.tail.keeps_changes && !self.tail.keeps_log {
             self.tail.change_bytes += (builder.byte_count() - start) as u64;
         }
         let expires_ms = value.as_ref().and_then(|value| value.expires);

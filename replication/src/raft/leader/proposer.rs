@@ -439,6 +439,9 @@ impl Proposer {
             proposal.byte_count += io.shared.builder.byte_count();
             self.unapplied_bytes += proposal.byte_count;
             let data = io.shared.builder.finish(self.tail.version, io.cx.arena);
+            if self.tail.keeps_log {
+                self.tail.change_bytes += data.len() as u64;
+            }
             proposal.index = consensus.propose(false, data);
             self.proposals.push_back(proposal);
         }

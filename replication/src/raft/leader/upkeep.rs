@@ -29,6 +29,9 @@ pub(super) struct Upkeep {
     /// The next run is due in another epoch, or at this size of new changes.
     epoch: Epoch,
     due_bytes: u64,
+    /// The size of its own entries that the stream keeps in the log. Only the next hold counts it,
+    /// because counting takes a further entry.
+    own_bytes: u64,
     /// No majority of the group had disk space when the next run was scheduled.
     lacks_room: bool,
     /// The requests for bounds that wait for the next run, and then for the entry with an index.
@@ -45,6 +48,7 @@ impl Upkeep {
             started_us,
             epoch: Epoch(0),
             due_bytes: 0,
+            own_bytes: 0,
             lacks_room: false,
             requests: Vec::new(),
             logged: VecDeque::new(),
@@ -95,6 +99,7 @@ impl Upkeep {
         }
         if tail.version != version || io.shared.builder.byte_count() > empty_bytes {
             let data = io.shared.builder.finish(tail.version, io.cx.arena);
+            self.own_bytes = if tail.keeps_log { self.own_bytes + data.len() as u64 } else { 0 };
             self.index = consensus.propose(false, data);
         }
         self.logged.extend(accepted.into_iter().map(|call| (self.index, call)));
@@ -122,6 +127,7 @@ impl Upkeep {
         tail: &mut Tail,
     ) -> Result<(), RequestError> {
         if let Some(hold) = request.hold {
+            tail.change_bytes += std::mem::take(&mut self.own_bytes);
             if hold.ttl_ms > 0 && io.shared.disk.is_full() {
                 return Err(RequestError::NoSpace);
             }
@@ -149,8 +155,8 @@ impl Upkeep {
         let (keyspace, now_ms) = (io.cx.keyspace(), io.wall_us() / 1000);
         let count = u64::from(keyspace.settings().tablets.count());
         let share = |it: ChangeRetention| ChangeRetention { bytes_max: it.bytes_max / count, ..it };
-        self.stream.configure(keyspace.change_retention().map(share), io.cx.cluster.epoch());
         self.count_changes(io, tail);
+        self.stream.configure(keyspace.change_retention().map(share), io.cx.cluster.epoch());
         let is_full = io.shared.disk.is_full() || std::mem::take(&mut self.lacks_room);
         let free_bytes = if is_full { 0 } else { io.cx.shared.free_bytes() };
         self.stream.limit_holds(free_bytes / (count / HOLD_SHARE_COUNT).max(1), now_ms);
@@ -158,6 +164,7 @@ impl Upkeep {
             io.shared.builder.push(Effect::Trim { position });
         }
         tail.keeps_changes = self.stream.since.is_some();
+        tail.keeps_log = self.stream.log_needed_after().is_some();
         tail.keeps_old_values = self.stream.has_old_values();
     }
 

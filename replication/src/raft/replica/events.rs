@@ -2,6 +2,7 @@
 
 use super::catch_up::CatchUp;
 use super::election::Election;
+use super::links;
 use super::repair_backoff::RepairBackoff;
 use super::retention::Retention;
 use super::snapshot::{Backfill, Download};
@@ -440,6 +441,9 @@ impl Replica {
             StoreResponse::Page { entries, is_last } => Ok((entries, is_last)),
             _ => Err(StoreError::Failed),
         });
+        let Some((purpose, page)) = links::follow(io, &self.resident.stream, purpose, page) else {
+            return;
+        };
         let log_entries = |page: Result<(Vec<_>, bool), StoreError>| {
             decode_entries(&page?.0).filter(|it| !it.is_empty()).ok_or(StoreError::Corruption)
         };
@@ -474,8 +478,11 @@ impl Replica {
         }
         self.is_corrupt |= data_error == Some(StoreError::Corruption);
         if log_error == Some(StoreError::Corruption) {
-            // Applied entries are dispensable. Followers then get a snapshot, and watches a gap.
-            self.truncate_log(io, writer, self.visible.position, self.visible.version);
+            match self.resident.stream.log_needed_after() {
+                Some(_) => self.is_corrupt = true,
+                // Only links need applied entries. Followers get a snapshot, and watches a gap.
+                None => self.truncate_log(io, writer, self.visible.position, self.visible.version),
+            }
         }
     }
 

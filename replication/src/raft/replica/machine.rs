@@ -14,13 +14,14 @@ use crate::storage::Change;
 use bytes::Bytes;
 
 /// Queues the changes of `batch`, and advances the version and the generation of `applied`.
+/// `link` is the index of its entry, if the stream may [link](super::links) to that.
 #[inline]
 pub(super) fn apply(
     io: &mut Io<'_, '_>,
     writer: &mut Writer,
     watchers: &mut Watchers,
     (applied, resident): (&mut Applied, &mut Resident),
-    batch: &Batch<'_>,
+    (batch, link): (&Batch<'_>, Option<u64>),
 ) {
     let (tablet, records, state) = (io.tablet, io.records(), io.state());
     if batch.generation > applied.generation {
@@ -67,7 +68,11 @@ pub(super) fn apply(
             }
             Effect::Retain => {
                 let key = io.key(&changes_key(tablet, batch.version));
-                Change::Put(state, key, io.cx.bytes(|bytes| batch.put_changes(bytes)))
+                let value = match link.filter(|_| resident.stream.has_only_holds()) {
+                    Some(index) => io.cx.arena.copy(&index.to_le_bytes()),
+                    None => io.cx.bytes(|bytes| batch.put_changes(bytes)),
+                };
+                Change::Put(state, key, value)
             }
             Effect::Trim { position } => {
                 Change::DeleteSpan(state, changes_span(tablet, Version(0), position))

@@ -4,6 +4,7 @@ mod backfill;
 mod catch_up;
 mod election;
 mod events;
+mod links;
 mod machine;
 mod ready;
 mod repair_backoff;

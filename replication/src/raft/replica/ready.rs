@@ -3,6 +3,7 @@
 
 use super::events::{Replica, save_entry};
 use super::machine;
+use crate::base::planted::{Bug, planted};
 use crate::raft::batch::Batch;
 use crate::raft::config::Config;
 use crate::raft::consensus::{Entry, Position, Ready};
@@ -115,7 +116,9 @@ impl Replica {
             let batch = Batch::decode(&entry.data)?;
             let has_proof = batch.proof(self.applied.generation).is_some();
             let state = (&mut self.applied, &mut self.resident);
-            machine::apply(io, writer, &mut self.watchers, state, &batch);
+            // In a fuzzy snapshot, the state of the stream may belong to a later entry.
+            let link = Some(entry.position.index).filter(|it| *it > self.state.consistent_index);
+            machine::apply(io, writer, &mut self.watchers, state, (&batch, link));
             return Some(has_proof);
         }
         Some(false)
@@ -130,7 +133,9 @@ impl Replica {
         if self.visible.position.index > self.consensus.base().index {
             self.retention.mark(&limits, now_us, &self.visible);
         }
-        let due = self.retention.take_due(&limits, now_us, &self.consensus);
+        let needed =
+            self.resident.stream.log_needed_after().filter(|_| !planted(Bug::StreamLogTruncated));
+        let due = self.retention.take_due(&limits, now_us, &self.consensus, needed);
         if let Some(mark) = due {
             self.truncate_log(io, writer, mark.position, mark.version);
         }

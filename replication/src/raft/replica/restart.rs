@@ -14,6 +14,7 @@ use crate::raft::layout;
 use crate::raft::message::SnapshotPage;
 use crate::raft::resident::Resident;
 use crate::raft::writer::Writer;
+use crate::request::Version;
 use crate::storage::Change;
 
 const REPORT_INTERVAL_US: u64 = 500_000;
@@ -113,6 +114,8 @@ impl Replica {
         if self.resident.is_corrupt {
             self.resident = Resident::default();
             writer.push(Change::DeleteSpan(io.state(), layout::resident_span(io.tablet)));
+            let changes = layout::changes_span(io.tablet, Version(0), Version(u64::MAX));
+            writer.push(Change::DeleteSpan(io.state(), changes));
         }
         let term = self.consensus.term() + SKIPPED_TERM_COUNT;
         self.consensus.restart(&self.state.config, term, self.applied.position, false);

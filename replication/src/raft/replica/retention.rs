@@ -84,12 +84,14 @@ impl Retention {
         limits: &RaftLimits,
         now_us: u64,
         consensus: &Consensus,
+        needed_after: Option<Version>,
     ) -> Option<Mark> {
         let is_due = |mark: &&Mark| {
             let later_bytes = self.total_bytes - mark.total_bytes;
             let is_old = later_bytes >= limits.retained_log_bytes
                 || now_us - mark.at_us >= limits.retained_log_us;
             is_old
+                && needed_after.is_none_or(|version| mark.version <= version)
                 && (mark.position.index <= self.min_matched(consensus, now_us)
                     || later_bytes >= limits.retained_log_bytes.saturating_mul(LAG_FACTOR))
         };

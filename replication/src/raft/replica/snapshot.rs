@@ -50,8 +50,13 @@ pub(super) fn read_page(
         let end_index = applied.position.index.max(state.consistent_index);
         let page =
             Box::new(SnapshotPage { id, applied, config, end_index, entries, is_last: false });
+        let purpose = Purpose::Page(to, page);
         io.store(
-            Purpose::Page(to, page),
+            if family == io.state() {
+                Purpose::Data(Box::new(purpose), bytes_max)
+            } else {
+                purpose
+            },
             StoreRequest::Scan(family, span, PageLimits::bytes(bytes_max)),
         );
     }

@@ -118,7 +118,12 @@ impl Watchers {
         let bytes = PageLimits::bytes(1 << io.shared.limits.page_bytes.max(1).ilog2());
         let limits = PageLimits { count_max: PageLimits::SHORT_COUNT_MAX, ..bytes };
         let scan = StoreRequest::Scan(io.state(), span, limits);
-        io.store(Purpose::Changes(watcher.call, (after, latest)), scan);
+        let (is_stream, purpose) =
+            (stream.is_some(), Purpose::Changes(watcher.call, (after, latest)));
+        io.store(
+            if is_stream { Purpose::Data(Box::new(purpose), bytes.bytes_max) } else { purpose },
+            scan,
+        );
     }
 
     /// Records that an entry that is being applied changes `key`.

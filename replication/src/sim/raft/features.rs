@@ -36,7 +36,7 @@ impl StreamPlan {
         let ends_holds =
             sim.plan.faults.iter().any(|it| matches!(it, Fault::FullDisk | Fault::ClockJump));
         let (retention, gap_rule) = match sim.random.below(8) {
-            0 => (None, if ends_holds { GapRule::Always } else { GapRule::Never }),
+            0 | 3 => (None, if ends_holds { GapRule::Always } else { GapRule::Never }),
             1 => (Some(ChangeRetention { keep_ms, ..ample }), GapRule::AfterMs(keep_ms)),
             2 => (Some(ChangeRetention { bytes_max, ..ample }), GapRule::AfterBytes(tablet_bytes)),
             _ => (Some(ample), GapRule::Never),
