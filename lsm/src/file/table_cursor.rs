@@ -220,9 +220,17 @@ impl TableCursor {
             }
         }
         self.read_ahead_buffer.record_move(false);
+        self.count_lookup();
         self.block = self.table.cached_block(handle).map(|block| (handle, block));
         // Blocks that may be large are left to `finish_seek`, so that a merge reads one at a time.
         (self.block.is_none() && !self.has_large_blocks).then_some(handle)
+    }
+
+    #[inline]
+    fn count_lookup(&self) {
+        if !self.options.fill_cache {
+            self.table.cache().count_bulk_lookup();
+        }
     }
 
     /// Supplies the block that `lookup_block` did not find in the cache.
@@ -351,9 +359,11 @@ impl TableCursor {
             }
             ReadAhead::Off => {
                 drop(previous);
+                self.count_lookup();
                 self.table.block(handle, self.options.fill_cache)?
             }
             ReadAhead::Auto => {
+                self.count_lookup();
                 self.load_with_read_ahead(handle, previous.map(|(handle, _)| handle))?
             }
             ReadAhead::Full { chunk_bytes } => {

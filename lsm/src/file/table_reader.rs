@@ -314,6 +314,10 @@ impl TableReader {
         self.cache.get(self.table_id, handle.offset)
     }
 
+    pub(super) fn cache(&self) -> &BlockCache {
+        &self.cache
+    }
+
     /// Prefetches the block's slot of the block cache into the CPU cache.
     #[inline]
     pub fn prefetch_cache_slot(&self, handle: BlockHandle) {

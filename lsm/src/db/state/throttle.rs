@@ -44,7 +44,7 @@ impl DbInner {
     pub(crate) fn reads_active(&self) -> bool {
         let (cache, now) = (&self.jobs.cache, self.environment.clock.now());
         self.jobs.blob_read_activity.update(cache.blob_lookups(), now);
-        self.jobs.read_activity.update(cache.hits() + cache.misses(), now)
+        self.jobs.read_activity.update(cache.weighted_lookups(), now)
     }
 
     /// Recomputes the write delay from the compaction backlog, and updates the memtables' memory

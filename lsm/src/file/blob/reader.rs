@@ -108,6 +108,10 @@ impl BlobReader {
         self.cache.get_blob(self.number, pointer.frame.offset)
     }
 
+    pub(crate) fn count_bulk_lookup(&self) {
+        self.cache.count_bulk_lookup();
+    }
+
     pub(crate) fn fill_cache_if(&self, fill_cache: bool, pointer: BlobPointer, block: &Arc<Block>) {
         if fill_cache && is_large(pointer) {
             self.cache.insert(self.number, pointer.frame.offset, Arc::clone(block));

@@ -43,6 +43,25 @@ const READ_AHEADS: [ReadAhead; 4] = [
 ];
 
 #[test]
+fn bulk_scan_hardly_counts_as_read_activity() {
+    let (_, table) = tables().swap_remove(0);
+    for read_ahead in [ReadAhead::Auto, ReadAhead::Off] {
+        let [bulk, other] = [false, true].map(|fill_cache| {
+            let before = table.cache().weighted_lookups();
+            let mut cursor =
+                TableCursor::new(table.clone(), TableCursorOptions { fill_cache, read_ahead });
+            cursor.begin_seek(SeekTarget::First).unwrap();
+            cursor.finish_seek(SeekTarget::First).unwrap();
+            while cursor.valid() {
+                cursor.next().unwrap();
+            }
+            table.cache().weighted_lookups() - before
+        });
+        assert!(4 * bulk < other, "{bulk} {other}");
+    }
+}
+
+#[test]
 fn forward_and_reverse_scans_match_the_model() {
     for (model, table) in tables() {
         let expected = entries(&model);

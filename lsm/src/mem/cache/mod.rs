@@ -56,12 +56,17 @@ const SWEEPS_PER_BLOCK_MAX: usize = 4;
 /// cache.
 const WAITS_MAX: usize = 4;
 
+/// This many lookups of a bulk scan count as one other. It reads the same data however many tables
+/// there are, so it gains little from compactions.
+const BULK_LOOKUP_DIVISOR: u64 = 32;
+
 #[derive(Debug, Default)]
 #[repr(align(64))]
 struct CounterStripe {
     hits: AtomicU64,
     misses: AtomicU64,
     blob_lookups: AtomicU64,
+    bulk_lookups: AtomicU64,
 }
 
 /// A cache of uncompressed blocks, shared by all tables of a database.
@@ -322,6 +327,17 @@ impl BlockCache {
     /// Returns the number of block lookups that missed.
     pub fn misses(&self) -> u64 {
         self.stripes.iter().map(|stripe| stripe.misses.load(Ordering::Relaxed)).sum()
+    }
+
+    /// Records that a lookup belongs to a *bulk scan*, which does not fill the cache.
+    pub(crate) fn count_bulk_lookup(&self) {
+        self.stripe().bulk_lookups.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// Returns the number of lookups, with only a fraction of those of bulk scans.
+    pub(crate) fn weighted_lookups(&self) -> u64 {
+        let bulk: u64 = self.stripes.iter().map(|it| it.bulk_lookups.load(Ordering::Relaxed)).sum();
+        (self.hits() + self.misses()).saturating_sub(bulk) + bulk / BULK_LOOKUP_DIVISOR
     }
 
     /// Returns how many of the hits and misses were for values in blob files.

@@ -15,6 +15,9 @@ use crate::request::{
 use crate::storage::{PageLimits, StoreError, StoreRequest};
 use bytes::Bytes;
 
+/// The most [links](super::links) in a page.
+const LINK_COUNT_MAX: u32 = 2 * PageLimits::SHORT_COUNT_MAX;
+
 /// The changes that a replica has applied and retained.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Retained<'a> {
@@ -116,7 +119,10 @@ impl Watchers {
         };
         // The released store interface can combine a count limit only with a power of 2.
         let bytes = PageLimits::bytes(1 << io.shared.limits.page_bytes.max(1).ilog2());
-        let limits = PageLimits { count_max: PageLimits::SHORT_COUNT_MAX, ..bytes };
+        // Other consumers keep polling the same blocks, so the store should cache those.
+        let is_backup = stream.is_some() && resident.stream.has_only_holds();
+        let count_max = if is_backup { LINK_COUNT_MAX } else { PageLimits::SHORT_COUNT_MAX };
+        let limits = PageLimits { count_max, ..bytes };
         let scan = StoreRequest::Scan(io.state(), span, limits);
         let (is_stream, purpose) =
             (stream.is_some(), Purpose::Changes(watcher.call, (after, latest)));
