@@ -108,6 +108,9 @@ pub trait Host: Send + Sync + 'static {
     /// Returns the size of one copy of the changes for which the disks have ample room.
     fn backlog_bytes_max(&self) -> u64;
 
+    /// Returns the bytes per second that scans may read, if clients keep the cluster busy.
+    fn scan_rate_max(&self) -> Option<u64>;
+
     /// Opens a target with the current credentials and key of this node.
     fn open(&self, target: &str) -> Result<(Arc<dyn Store>, Option<Key>)>;
 

@@ -34,13 +34,15 @@ impl Default for Settings {
             target: String::new(),
             keep_ms: 7 * 24 * HOUR_MS,
             interval_ms: None,
-            bandwidth_bytes: 32 << 20,
+            bandwidth_bytes: Settings::DEFAULT_BANDWIDTH_BYTES,
             backlog_bytes: None,
         }
     }
 }
 
 impl Settings {
+    pub(crate) const DEFAULT_BANDWIDTH_BYTES: u64 = 32 << 20;
+
     /// Returns the time between the backups of a quorum keyspace. The default is 1 hour, or as many
     /// hours as a long retention requires.
     pub fn backup_interval_ms(&self) -> u64 {

@@ -4,7 +4,7 @@ use super::task::Destination;
 use super::throttle::Throttle;
 use crate::base::error::{ErrorKind, Result};
 use crate::base::span::Span;
-use crate::cluster::{Host, ScanPage};
+use crate::cluster::{Host, ScanPage, Settings};
 use crate::format::file::{CATALOGS, File};
 use crate::repository::Repository;
 use futures_util::TryStreamExt;
@@ -39,11 +39,20 @@ impl Job<'_> {
         self.limits.file_bytes.min(self.destination.bandwidth_bytes as usize).max(1)
     }
 
+    /// Returns the rate of scans while they yield to clients, which a raised bandwidth prevents.
+    pub(super) fn reduced_scan_rate(&self) -> Option<u64> {
+        let bandwidth = self.destination.bandwidth_bytes;
+        self.host
+            .scan_rate_max()
+            .filter(|rate| (*rate..=Settings::DEFAULT_BANDWIDTH_BYTES).contains(&bandwidth))
+    }
+
     pub(super) async fn scan(&self, keyspace: u32, span: &Span) -> Result<ScanPage> {
         let page = self.host.scan(keyspace, span).await?;
         let costs = page.entries.iter().map(|entry| entry.encoded_len() + ENTRY_COST_BYTES);
         let cost = READ_COST_BYTES + costs.sum::<usize>();
-        self.limits.scans.admit(cost as u64, self.destination.bandwidth_bytes).await;
+        let rate = self.reduced_scan_rate().unwrap_or(self.destination.bandwidth_bytes);
+        self.limits.scans.admit(cost as u64, rate).await;
         Ok(page)
     }
 

@@ -22,6 +22,8 @@ const DEFAULT_LEAF_SHIFT: u32 = 63;
 const ENTRY_WEIGHT: usize = 32;
 /// Reading this many unchanged entries is cheaper than a further read.
 const SKIPPED_COUNT_MIN: usize = 16;
+/// A scan that yields to clients gets more time, because later bases would keep its small slices.
+const SLOW_READ_TIME_MAX: Duration = Duration::from_secs(30);
 /// A slice that takes longer to compare is divided, so that its task does not time out.
 const COMPARE_TIME_MAX: Duration = Duration::from_secs(120);
 
@@ -81,7 +83,10 @@ impl NextLayer {
     /// Reads the runs. If they exceed a limit, returns the first key that it has not read.
     async fn read(&mut self, job: &Job<'_>, keyspace: u32, slice: &Slice) -> Result<Option<Bytes>> {
         let (shift, started, mut is_full) = (slice.leaf_shift, Instant::now(), false);
-        let time_max = if slice.layers.is_empty() { READ_TIME_MAX } else { COMPARE_TIME_MAX };
+        let time_max = match slice.layers.is_empty() {
+            true => job.reduced_scan_rate().map_or(READ_TIME_MAX, |_| SLOW_READ_TIME_MAX),
+            false => COMPARE_TIME_MAX,
+        };
         for run in self.runs.clone() {
             let tokens = Span::tokens(run.start() << shift, !(!run.end() << shift));
             let mut rest = tokens.intersect(&slice.span);

@@ -64,6 +64,7 @@ class Bench:
         target = self.start_archive()
         self.system.wait_until(lambda: self.protected_ms() > 0)
         self.put(records, "--loaded", "--operations", str(records // 4), "--seconds", "3600")
+        wait_until_idle([self.system], timeout_s=20)
         self.system.cli("archive", "stop")
         return target
 
@@ -100,7 +101,7 @@ def main() -> None:
     parser.add_argument("--engine", choices=ENGINES, help="(default: both)")
     parser.add_argument("--records", type=int, default=200_000)
     parser.add_argument("--value-bytes", type=int, default=1000)
-    parser.add_argument("--seconds", type=int, default=35, help="logs are uploaded every 15")
+    parser.add_argument("--seconds", type=int, default=65, help="logs are uploaded every 15")
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--server", type=Path, help="the binary to measure, instead of building it")
     parser.add_argument("--kv-bench", type=Path, help="the load generator, instead of building it")

@@ -27,6 +27,7 @@ pub(crate) struct Metadata {
 
 #[derive(Clone, Default)]
 pub(crate) struct State {
+    pub(crate) scan_rate_max: Option<u64>,
     pub(super) cluster_id: u64,
     /// The cluster time at which the simulated clock started.
     pub(crate) epoch_ms: u64,
@@ -133,6 +134,10 @@ impl Host for Node {
     fn replicas(&self, keyspace: u32, token: u64) -> Replicas {
         let replicas = self.state.lock().replicas(keyspace, token, token);
         Replicas { live: replicas.into_iter().map(|it| it.1).collect(), count: 3 }
+    }
+
+    fn scan_rate_max(&self) -> Option<u64> {
+        self.state.lock().scan_rate_max
     }
 
     fn backlog_bytes_max(&self) -> u64 {

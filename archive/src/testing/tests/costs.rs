@@ -74,6 +74,23 @@ fn uploads_use_the_bandwidth_and_no_more() {
 }
 
 #[test]
+fn base_yields_to_clients() {
+    let busy = Some(64 << 10);
+    for (rate, bandwidth_bytes, is_slow) in
+        [(None, 32 << 20, false), (busy, 32 << 20, true), (busy, 33 << 20, false)]
+    {
+        run(0, async {
+            let mut cluster = Cluster::with_memory(Bucket::default(), 1 << 20);
+            cluster.write(cluster.create("raft", "raft", 1), (0..64).map(|it| put(it, 16 << 10)));
+            cluster.state().scan_rate_max = rate;
+            let started_ms = cluster.node.now_ms();
+            cluster.start(Settings { bandwidth_bytes, ..settings(LONG_MS) }).await;
+            assert_eq!(cluster.node.now_ms() - started_ms > 15_000, is_slow);
+        });
+    }
+}
+
+#[test]
 fn busy_log_gets_a_limited_number_of_bases() {
     let chain =
         Chain { bases: vec![Base::default()], end: 9000, new_bytes: u64::MAX, ..Chain::default() };

@@ -7,6 +7,7 @@ use super::targets::Targets;
 use crate::driver::Driver;
 use crate::meta::{Meta, MetaError};
 use crate::node::engines::is_archived;
+use crate::node::resources::cpu::available_cores;
 use crate::service::{AdminService, keyspace_status};
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -18,21 +19,29 @@ use treering_archive::cluster::{
 };
 use treering_archive::storage::Store;
 use treering_archive::{Definition, ErrorKind, Key, Result};
+use treering_replication::balance::MoveLimit;
 use treering_replication::base::ids::{Epoch, KeyspaceId, NodeId};
 use treering_replication::base::token::Token;
 use treering_replication::cluster::Settings;
+use treering_replication::membership::NodeLoad;
 use treering_replication::request::{BoundsRequest, ChangeHold, Level, Version};
 use treering_replication::storage;
 
 /// The backlog may take this fraction of the free space. All of it can be in one tablet, and thus
 /// on the fullest node.
 const FREE_SPACE_DIVISOR: u64 = 4;
+/// Scans slow down while a node serves this many requests per second. Slow ones alone do not.
+const BUSY_PER_S: u32 = 1000;
+/// They then get this fraction of the rate of moves, because they recur, run on all nodes at once,
+/// and are compressed and signed.
+const MOVE_RATE_DIVISOR: u64 = 4;
 
 pub(super) struct NodeHost {
     driver: Arc<Driver>,
     meta: Meta,
     calls: Arc<Calls>,
     targets: Targets,
+    cores: f64,
     /// The last result of [`Host::keyspaces`], which visits every tablet.
     keyspaces: Mutex<Option<(Epoch, BTreeMap<u32, Definition>)>>,
 }
@@ -44,7 +53,14 @@ fn stored_span(span: &Span) -> storage::Span {
 impl NodeHost {
     pub(super) fn new(admin: &AdminService, calls: Arc<Calls>, targets: Targets) -> NodeHost {
         let (driver, meta) = (Arc::clone(&admin.driver), admin.meta.clone());
-        NodeHost { driver, meta, calls, targets, keyspaces: Mutex::default() }
+        NodeHost {
+            driver,
+            meta,
+            calls,
+            targets,
+            cores: available_cores(),
+            keyspaces: Mutex::default(),
+        }
     }
 
     fn reader(&self, keyspace: u32) -> Reader<'_> {
@@ -55,6 +71,14 @@ impl NodeHost {
         let state = self.meta.state();
         let found = state.cluster.keyspace(KeyspaceId(keyspace));
         Ok(found.map_err(|error| ErrorKind::Unavailable.with_message(error))?.settings().clone())
+    }
+
+    /// Returns the last report of each live node that holds data.
+    fn loads(&self) -> Vec<Option<NodeLoad>> {
+        let state = self.meta.state();
+        let nodes =
+            self.meta.live(state.cluster.nodes().filter(|it| it.weight > 0).map(|it| it.id));
+        self.driver.inspect(|node| nodes.iter().map(|id| node.load(*id)).collect())
     }
 
     fn live(&self, nodes: impl Iterator<Item = NodeId>) -> Vec<u64> {
@@ -114,16 +138,20 @@ impl Host for NodeHost {
     }
 
     fn backlog_bytes_max(&self) -> u64 {
-        let state = self.meta.state();
-        let nodes =
-            self.meta.live(state.cluster.nodes().filter(|it| it.weight > 0).map(|it| it.id));
-        let free_bytes = self.driver.inspect(|node| {
-            let loads = nodes.iter().filter_map(|id| node.load(*id));
-            let known = loads.filter(|load| load.disk_capacity_bytes > 0);
-            known.map(|load| load.disk_capacity_bytes.saturating_sub(load.disk_used_bytes)).min()
-        });
+        let known = self.loads().into_iter().flatten().filter(|load| load.disk_capacity_bytes > 0);
+        let free_bytes =
+            known.map(|load| load.disk_capacity_bytes.saturating_sub(load.disk_used_bytes)).min();
         // Until the first report, only the limit of each tablet applies.
         free_bytes.unwrap_or(u64::MAX) / FREE_SPACE_DIVISOR
+    }
+
+    fn scan_rate_max(&self) -> Option<u64> {
+        let loads = self.loads();
+        let is_busy = loads.iter().flatten().any(|load| load.requests_per_s >= BUSY_PER_S);
+        match MoveLimit::automatic(&loads, self.cores) {
+            MoveLimit::Work(rate) if is_busy => Some(rate / MOVE_RATE_DIVISOR),
+            _ => None,
+        }
     }
 
     fn open(&self, target: &str) -> Result<(Arc<dyn Store>, Option<Key>)> {
