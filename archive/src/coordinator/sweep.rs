@@ -42,7 +42,7 @@ pub(super) async fn run(context: &Context<'_>, draft: &Draft) -> Infallible {
     let interval_ms = (context.settings.keep_ms / SWEEPS_PER_RETENTION).min(INTERVAL_MS_MAX);
     let (loaded, mut tried_ms) = (draft.committed().sequence, draft.with(|it| it.swept_ms));
     let (round, mut failure_count, mut blocked) = (context.settings.round(), 0, None);
-    let mut outdated = None;
+    let mut may_be_outdated = false;
     loop {
         sleep(round * (1 << failure_count.min(DOUBLING_COUNT_MAX))).await;
         let (now_ms, catalog) = (context.host.now_ms(), draft.committed());
@@ -50,7 +50,8 @@ pub(super) async fn run(context: &Context<'_>, draft: &Draft) -> Infallible {
         if context.errors.has_lasted(Source::Catalog, round) && blocked != Some(catalog.sequence) {
             (blocked, tried_ms) = (Some(catalog.sequence), 0);
         }
-        if now_ms.abs_diff(tried_ms) < interval_ms || outdated == Some(catalog.sequence) {
+        may_be_outdated &= catalog.sequence == loaded;
+        if now_ms.abs_diff(tried_ms) < interval_ms || may_be_outdated {
             continue;
         }
         // The commits report an outage. A backoff here would outlast it.
@@ -64,7 +65,7 @@ pub(super) async fn run(context: &Context<'_>, draft: &Draft) -> Infallible {
                 tried_ms = now_ms;
             }
             // The previous leader may have written a later catalog, and deleted the files.
-            Ok(_) if catalog.sequence == loaded => outdated = Some(loaded),
+            Ok(_) if catalog.sequence == loaded => may_be_outdated = true,
             Ok(Damage { first: Some(first), count, open_chains }) => {
                 let message =
                     format!("{first}; `treering restore --verify` lists all {count} bad files");

@@ -33,6 +33,7 @@ pub(crate) struct Catalog {
     /// Identifies the period from a start of the archive to its stop.
     pub(crate) run_id: u64,
     /// No later catalog refers to a file with a smaller sequence number, unless this one does.
+    /// Unlike `sequence`, it stays the same when this catalog stands in for an unreadable one.
     pub(crate) floor: u64,
     /// The exceptions to `floor`: the sequence numbers of earlier uploads that are in progress.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]

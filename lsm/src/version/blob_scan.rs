@@ -76,10 +76,9 @@ impl BlobScan {
     pub(super) fn whole_value(&mut self, key: &[u8], encoded: &[u8]) -> Result<PinnedSlice> {
         let (file, pointer, _) = self.files.locate(key, encoded)?;
         let reader = file.reader()?;
-        if !self.fill_cache {
-            reader.count_bulk_lookup();
-        }
-        if let Some(block) = reader.cached(pointer) {
+        let cached =
+            if self.fill_cache { reader.cached(pointer) } else { reader.cached_in_bulk(pointer) };
+        if let Some(block) = cached {
             return Ok(pin_value(block));
         }
         self.miss_count = self.miss_count.saturating_add(1);

@@ -51,7 +51,7 @@ pub(super) struct Group {
 }
 
 fn read_page(io: &mut Io<'_, '_>, purpose: Purpose, span: Span) {
-    let limits = PageLimits::bytes(io.shared.limits.page_bytes as usize);
+    let limits = PageLimits::bulk(io.shared.limits.page_bytes as usize);
     io.store(purpose, StoreRequest::Scan(io.state(), span, limits));
 }
 

@@ -238,6 +238,11 @@ pub(super) struct Link {
 }
 
 impl Link {
+    /// Returns the stored value of a link to the entry at `index`.
+    pub(super) fn encode(index: u64) -> [u8; 8] {
+        index.to_le_bytes()
+    }
+
     /// Decodes an entry of the engine's state, if it is a link.
     pub(super) fn decode((key, value): &(Bytes, Bytes)) -> Option<Link> {
         let index = u64::from_le_bytes(value[..].try_into().ok()?);

@@ -205,12 +205,13 @@ pub(crate) mod packed_limits {
             is_reverse: number & IS_REVERSE != 0,
             reads_heads: number & READS_HEADS != 0,
             counts_values: number & COUNTS_VALUES != 0,
+            is_bulk: false,
         })
     }
 
     /// Like [`pack`], but a lone byte limit stays a plain number if it cannot be taken for options.
     pub(crate) fn encode(limits: PageLimits) -> usize {
-        match limits == decode(limits.bytes_max) {
+        match decode(limits.bytes_max) == (PageLimits { is_bulk: false, ..limits }) {
             true => limits.bytes_max,
             false => pack(limits) as usize,
         }
@@ -245,8 +246,14 @@ mod tests {
         for flags in 0..8 {
             let [is_reverse, reads_heads, counts_values] = [1, 2, 4].map(|bit| flags & bit != 0);
             for (bytes_max, count_max) in [(1, 1), (4 << 20, PageLimits::NO_COUNT)] {
-                let limits =
-                    PageLimits { bytes_max, count_max, is_reverse, reads_heads, counts_values };
+                let limits = PageLimits {
+                    bytes_max,
+                    count_max,
+                    is_reverse,
+                    reads_heads,
+                    counts_values,
+                    is_bulk: false,
+                };
                 assert_eq!(unpack(pack(limits) as usize), Some(limits));
                 assert_eq!(decode(encode(limits)), limits);
             }
@@ -254,6 +261,7 @@ mod tests {
         for bytes in [0, 1000, 1 << 31, 3 << 30, u32::MAX as usize, usize::MAX] {
             assert_eq!(decode(bytes), PageLimits::bytes(bytes));
             assert_eq!(encode(PageLimits::bytes(bytes)), bytes);
+            assert_eq!(encode(PageLimits::bulk(bytes)), bytes);
         }
         // This byte limit starts with the tag.
         assert_eq!(decode(encode(PageLimits::bytes(0xafff_ffff))), PageLimits::bytes(1 << 31));

@@ -20,6 +20,8 @@ pub struct PageLimits {
     pub reads_heads: bool,
     /// The entries are records, and tombstones do not count towards `count_max`.
     pub counts_values: bool,
+    /// The page is read once, so a store should not cache it. Encoded limits lack this hint.
+    pub(crate) is_bulk: bool,
 }
 
 impl PageLimits {
@@ -40,7 +42,13 @@ impl PageLimits {
             is_reverse: false,
             reads_heads: false,
             counts_values: false,
+            is_bulk: false,
         }
+    }
+
+    /// Like [`bytes`](Self::bytes), for a page that is read once.
+    pub(crate) const fn bulk(bytes_max: usize) -> PageLimits {
+        PageLimits { is_bulk: true, ..PageLimits::bytes(bytes_max) }
     }
 
     /// Returns true if the page has so few entries that it costs about as much as a point read.

@@ -123,6 +123,11 @@ impl Driver {
         self.load.rates.lock()
     }
 
+    /// Returns the load sampler's limit on archive scans, if any, in bytes of work per second.
+    pub(crate) fn archive_rate_max(&self) -> MutexGuard<'_, Option<u64>> {
+        self.load.archive_rate_max.lock()
+    }
+
     /// Makes this node ask the metadata leader not to balance by load for `duration`.
     pub(crate) fn pause_balancing(&self, duration: Duration) {
         *self.load.balancing_paused_until.lock() = self.clock.elapsed() + duration;

@@ -21,6 +21,7 @@ pub(super) struct LoadMeter {
     pub(super) rates: Mutex<Rates>,
     /// The end of the pause in balancing that an operator has requested through this node.
     pub(super) balancing_paused_until: Mutex<Duration>,
+    pub(super) archive_rate_max: Mutex<Option<u64>>,
 }
 
 impl LoadMeter {
@@ -30,6 +31,7 @@ impl LoadMeter {
             rejection_count: AtomicU64::new(0),
             rates: Mutex::default(),
             balancing_paused_until: Mutex::default(),
+            archive_rate_max: Mutex::default(),
         }
     }
 

@@ -108,8 +108,10 @@ impl BlobReader {
         self.cache.get_blob(self.number, pointer.frame.offset)
     }
 
-    pub(crate) fn count_bulk_lookup(&self) {
+    /// Like [`cached`](Self::cached), but does not make flushes add their values to the cache.
+    pub(crate) fn cached_in_bulk(&self, pointer: BlobPointer) -> Option<Arc<Block>> {
         self.cache.count_bulk_lookup();
+        self.cache.get(self.number, pointer.frame.offset)
     }
 
     pub(crate) fn fill_cache_if(&self, fill_cache: bool, pointer: BlobPointer, block: &Arc<Block>) {

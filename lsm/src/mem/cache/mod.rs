@@ -340,7 +340,7 @@ impl BlockCache {
         (self.hits() + self.misses()).saturating_sub(bulk) + bulk / BULK_LOOKUP_DIVISOR
     }
 
-    /// Returns how many of the hits and misses were for values in blob files.
+    /// Returns how many of the hits and misses were for values in blob files, outside bulk scans.
     pub(crate) fn blob_lookups(&self) -> u64 {
         self.stripes.iter().map(|stripe| stripe.blob_lookups.load(Ordering::Relaxed)).sum()
     }

@@ -45,7 +45,7 @@ impl CatchUp {
             let scan = StoreRequest::Scan(
                 io.state(),
                 span,
-                PageLimits::bytes(io.shared.limits.page_bytes as usize),
+                PageLimits::bulk(io.shared.limits.page_bytes as usize),
             );
             io.store(Purpose::Entries(to, consensus.term()), scan);
         }

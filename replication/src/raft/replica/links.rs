@@ -9,11 +9,17 @@ use crate::raft::batch::Batch;
 use crate::raft::io::{Io, Purpose};
 use crate::raft::layout::{Link, changes_key, log_span};
 use crate::raft::stream::Stream;
-use crate::storage::{PageLimits, StoreError, StoreRequest};
+use crate::storage::{PageLimits, Span, StoreError, StoreRequest};
 use bytes::Bytes;
 
 /// The entries of a scan, and whether they end it.
 type Page = (Vec<(Bytes, Bytes)>, bool);
+
+/// Starts a scan of the group's data, whose result must pass through [`follow`].
+pub(super) fn scan(io: &mut Io<'_, '_>, purpose: Purpose, span: Span, limits: PageLimits) {
+    let purpose = Purpose::Data(Box::new(purpose), limits.bytes_max);
+    io.store(purpose, StoreRequest::Scan(io.state(), span, limits));
+}
 
 /// Returns the result of a scan without links, or `None` if that takes a further read.
 pub(super) fn follow(
@@ -46,7 +52,7 @@ pub(super) fn follow(
         return None;
     }
     let span = log_span(io.tablet, first.index, last.index.max(first.index).saturating_add(1));
-    let limits = PageLimits::bytes(bytes_max);
+    let limits = PageLimits::bulk(bytes_max);
     let is_last = is_last && links.len() == entries.len();
     io.store(Purpose::Links(purpose, links, is_last), StoreRequest::Scan(io.state(), span, limits));
     None

@@ -4,8 +4,8 @@ use super::watch::Watchers;
 use crate::raft::batch::{Batch, Effect};
 use crate::raft::io::Io;
 use crate::raft::layout::{
-    Applied, Slot, changes_key, changes_span, expiry_key, expiry_of, receipt_key, receipts_before,
-    slot_key,
+    Applied, Link, Slot, changes_key, changes_span, expiry_key, expiry_of, receipt_key,
+    receipts_before, slot_key,
 };
 use crate::raft::resident::Resident;
 use crate::raft::writer::Writer;
@@ -69,7 +69,7 @@ pub(super) fn apply(
             Effect::Retain => {
                 let key = io.key(&changes_key(tablet, batch.version));
                 let value = match link.filter(|_| resident.stream.has_only_holds()) {
-                    Some(index) => io.cx.arena.copy(&index.to_le_bytes()),
+                    Some(index) => io.cx.arena.copy(&Link::encode(index)),
                     None => io.cx.bytes(|bytes| batch.put_changes(bytes)),
                 };
                 Change::Put(state, key, value)

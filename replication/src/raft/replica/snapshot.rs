@@ -5,6 +5,7 @@
 //! A replica keeps its votes and its log during a copy, but acknowledges no entries. It deletes its
 //! old data only when the first page has arrived.
 
+use super::links;
 use crate::base::bulk_buffer::BulkBuffer;
 use crate::base::ids::NodeId;
 use crate::base::planted::{Bug, planted};
@@ -50,15 +51,11 @@ pub(super) fn read_page(
         let end_index = applied.position.index.max(state.consistent_index);
         let page =
             Box::new(SnapshotPage { id, applied, config, end_index, entries, is_last: false });
-        let purpose = Purpose::Page(to, page);
-        io.store(
-            if family == io.state() {
-                Purpose::Data(Box::new(purpose), bytes_max)
-            } else {
-                purpose
-            },
-            StoreRequest::Scan(family, span, PageLimits::bytes(bytes_max)),
-        );
+        let (purpose, limits) = (Purpose::Page(to, page), PageLimits::bulk(bytes_max));
+        match request.cursor.is_in_records {
+            true => io.store(purpose, StoreRequest::Scan(family, span, limits)),
+            false => links::scan(io, purpose, span, limits),
+        }
     }
 }
 

@@ -1,6 +1,7 @@
 //! Serves watches from the applied log, and change streams from the retained changes. A request
 //! that is up to date waits here until one of its keys changes.
 
+use super::links;
 use super::retention::Retention;
 use crate::base::planted::{Bug, planted};
 use crate::raft::batch::Batch;
@@ -15,8 +16,8 @@ use crate::request::{
 use crate::storage::{PageLimits, StoreError, StoreRequest};
 use bytes::Bytes;
 
-/// The most [links](super::links) in a page.
-const LINK_COUNT_MAX: u32 = 2 * PageLimits::SHORT_COUNT_MAX;
+/// The most [links] in a page.
+const LINK_COUNT_MAX: u32 = 512;
 
 /// The changes that a replica has applied and retained.
 #[derive(Clone, Copy, Debug)]
@@ -120,16 +121,15 @@ impl Watchers {
         // The released store interface can combine a count limit only with a power of 2.
         let bytes = PageLimits::bytes(1 << io.shared.limits.page_bytes.max(1).ilog2());
         // Other consumers keep polling the same blocks, so the store should cache those.
-        let is_backup = stream.is_some() && resident.stream.has_only_holds();
-        let count_max = if is_backup { LINK_COUNT_MAX } else { PageLimits::SHORT_COUNT_MAX };
-        let limits = PageLimits { count_max, ..bytes };
-        let scan = StoreRequest::Scan(io.state(), span, limits);
+        let is_bulk = stream.is_some() && resident.stream.has_only_holds();
+        let count_max = if is_bulk { LINK_COUNT_MAX } else { PageLimits::SHORT_COUNT_MAX };
+        let limits = PageLimits { count_max, is_bulk, ..bytes };
         let (is_stream, purpose) =
             (stream.is_some(), Purpose::Changes(watcher.call, (after, latest)));
-        io.store(
-            if is_stream { Purpose::Data(Box::new(purpose), bytes.bytes_max) } else { purpose },
-            scan,
-        );
+        match is_stream {
+            true => links::scan(io, purpose, span, limits),
+            false => io.store(purpose, StoreRequest::Scan(io.state(), span, limits)),
+        }
     }
 
     /// Records that an entry that is being applied changes `key`.

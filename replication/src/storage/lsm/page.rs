@@ -13,8 +13,6 @@ const NO_READ_AHEAD_COUNT_MAX: u32 = 16;
 /// A blocking read prefetches the rest of its page once it meets a value of this size. Smaller
 /// values share disk pages, so they gain less than the second pass over their keys costs.
 const PREFETCH_VALUE_BYTES_MIN: usize = 4 << 10;
-/// A page of this size belongs to a bulk read.
-const BULK_BYTES_MIN: usize = 256 << 10;
 /// The number of lookups that cost clearly more than a seek.
 const SEEK_KEY_COUNT_MIN: usize = 32;
 /// The entries of a page share buffers, which double in size up to this.
@@ -74,12 +72,8 @@ fn read_within(
     let shares_buffers = is_records || is_digests;
     let options = ReadOptions {
         snapshot,
-        // Many partitions, or a long part of a log, are read once, and would evict the working set.
-        fill_cache: match family {
-            ColumnFamily::Records(_) => span.first_token() == span.last_token(),
-            ColumnFamily::EngineState(_) => limits.is_short() || limits.bytes_max < BULK_BYTES_MIN,
-            _ => true,
-        },
+        // A scan of many partitions would evict the working set.
+        fill_cache: !limits.is_bulk && (!is_records || span.first_token() == span.last_token()),
         lower_bound: Some(span.start.to_vec()),
         upper_bound: span.end.as_deref().map(<[u8]>::to_vec),
         read_ahead: budget_bytes > CACHED_BYTES_MAX || limits.count_max > NO_READ_AHEAD_COUNT_MAX,

@@ -1,5 +1,5 @@
-//! Measures this node's load once a second, passes it to gossip, and adapts the limit on tablet
-//! moves to the load of the cluster.
+//! Measures this node's load once a second, passes it to gossip, and adapts the limits on tablet
+//! moves and archive scans to the load of the cluster.
 
 use crate::base::clock::Clock;
 use crate::driver::Driver;
@@ -17,6 +17,11 @@ use treering_replication::node::Node;
 const INTERVAL: Duration = Duration::from_secs(1);
 /// The number of intervals over which CPU use and rejections are averaged.
 const INTERVAL_COUNT: usize = 5;
+/// Archive scans slow down while a node serves this many requests per second.
+const BUSY_PER_S: u32 = 1000;
+/// They then get this fraction of the rate of moves, because they recur, run on all nodes at once,
+/// and are compressed and signed.
+const ARCHIVE_RATE_DIVISOR: u64 = 4;
 
 /// The cumulative counters of the process at one time.
 #[derive(Clone, Copy, Debug)]
@@ -50,7 +55,7 @@ impl LoadSampler {
             sample_count: 0,
         };
         sampler.readings.push_back(sampler.read(driver));
-        driver.update(|node| sampler.limit_moves(node));
+        driver.update(|node| sampler.set_limits(driver, node));
         sampler
     }
 
@@ -112,21 +117,25 @@ impl LoadSampler {
         }
         driver.update(|node| {
             node.report_load(load);
-            self.limit_moves(node);
+            self.set_limits(driver, node);
         });
     }
 
-    fn limit_moves(&self, node: &mut Node) {
-        let limit = match self.move_bandwidth {
-            MoveBandwidth::Fixed(bytes_per_s) => MoveLimit::Bytes(bytes_per_s),
-            MoveBandwidth::Auto => {
-                // A new node has no load yet, but the nodes that it copies from do.
-                let down: BTreeSet<_> = node.down().collect();
-                let others = node.cluster().nodes().map(|it| it.id);
-                let live = others.filter(|id| !down.contains(id)).chain([node.id()]);
-                MoveLimit::automatic(&live.map(|id| node.load(id)).collect::<Vec<_>>(), self.cores)
-            }
+    fn set_limits(&self, driver: &Driver, node: &mut Node) {
+        // A new node has no load yet, but the nodes that it copies from do.
+        let down: BTreeSet<_> = node.down().collect();
+        let others = node.cluster().nodes().map(|it| it.id);
+        let live = others.filter(|id| !down.contains(id)).chain([node.id()]);
+        let loads: Vec<_> = live.map(|id| node.load(id)).collect();
+        let automatic = MoveLimit::automatic(&loads, self.cores);
+        let is_busy = loads.iter().flatten().any(|load| load.requests_per_s >= BUSY_PER_S);
+        *driver.archive_rate_max() = match automatic {
+            MoveLimit::Work(rate) if is_busy => Some(rate / ARCHIVE_RATE_DIVISOR),
+            _ => None,
         };
-        node.limit_moves(limit);
+        node.limit_moves(match self.move_bandwidth {
+            MoveBandwidth::Fixed(bytes_per_s) => MoveLimit::Bytes(bytes_per_s),
+            MoveBandwidth::Auto => automatic,
+        });
     }
 }

@@ -7,7 +7,6 @@ use super::targets::Targets;
 use crate::driver::Driver;
 use crate::meta::{Meta, MetaError};
 use crate::node::engines::is_archived;
-use crate::node::resources::cpu::available_cores;
 use crate::service::{AdminService, keyspace_status};
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -19,7 +18,6 @@ use treering_archive::cluster::{
 };
 use treering_archive::storage::Store;
 use treering_archive::{Definition, ErrorKind, Key, Result};
-use treering_replication::balance::MoveLimit;
 use treering_replication::base::ids::{Epoch, KeyspaceId, NodeId};
 use treering_replication::base::token::Token;
 use treering_replication::cluster::Settings;
@@ -30,18 +28,12 @@ use treering_replication::storage;
 /// The backlog may take this fraction of the free space. All of it can be in one tablet, and thus
 /// on the fullest node.
 const FREE_SPACE_DIVISOR: u64 = 4;
-/// Scans slow down while a node serves this many requests per second. Slow ones alone do not.
-const BUSY_PER_S: u32 = 1000;
-/// They then get this fraction of the rate of moves, because they recur, run on all nodes at once,
-/// and are compressed and signed.
-const MOVE_RATE_DIVISOR: u64 = 4;
 
 pub(super) struct NodeHost {
     driver: Arc<Driver>,
     meta: Meta,
     calls: Arc<Calls>,
     targets: Targets,
-    cores: f64,
     /// The last result of [`Host::keyspaces`], which visits every tablet.
     keyspaces: Mutex<Option<(Epoch, BTreeMap<u32, Definition>)>>,
 }
@@ -53,14 +45,7 @@ fn stored_span(span: &Span) -> storage::Span {
 impl NodeHost {
     pub(super) fn new(admin: &AdminService, calls: Arc<Calls>, targets: Targets) -> NodeHost {
         let (driver, meta) = (Arc::clone(&admin.driver), admin.meta.clone());
-        NodeHost {
-            driver,
-            meta,
-            calls,
-            targets,
-            cores: available_cores(),
-            keyspaces: Mutex::default(),
-        }
+        NodeHost { driver, meta, calls, targets, keyspaces: Mutex::default() }
     }
 
     fn reader(&self, keyspace: u32) -> Reader<'_> {
@@ -146,12 +131,7 @@ impl Host for NodeHost {
     }
 
     fn scan_rate_max(&self) -> Option<u64> {
-        let loads = self.loads();
-        let is_busy = loads.iter().flatten().any(|load| load.requests_per_s >= BUSY_PER_S);
-        match MoveLimit::automatic(&loads, self.cores) {
-            MoveLimit::Work(rate) if is_busy => Some(rate / MOVE_RATE_DIVISOR),
-            _ => None,
-        }
+        *self.driver.archive_rate_max()
     }
 
     fn open(&self, target: &str) -> Result<(Arc<dyn Store>, Option<Key>)> {
