@@ -17,7 +17,7 @@
 //! The stored applied position may be behind the data; see [`opening`](super::opening).
 
 use super::config::Config;
-use super::consensus::{Position, StoredLog};
+use super::consensus::{Entry, Position, StoredLog};
 use crate::base::coding::{put_postcard, put_varint, take_u64, take_varint};
 use crate::base::ids::{Epoch, TabletId};
 use crate::base::planted::{Bug, planted};
@@ -179,6 +179,14 @@ pub(super) fn expiry_key(tablet: TabletId, expires_ms: u64, record_key: &[u8]) -
 pub(super) fn split_key(key: &Bytes) -> Option<(u64, Bytes)> {
     let number = u64::from_be_bytes(*key.get(PREFIX_BYTES..)?.first_chunk()?);
     Some((number, key.slice(PREFIX_BYTES + 8..)))
+}
+
+/// Decodes the result of a scan of the log. Returns `None` if an entry is malformed or missing.
+pub(super) fn decode_entries(stored: &[(Bytes, Bytes)]) -> Option<Vec<Entry>> {
+    let entries = stored.iter().map(|(key, entry)| Entry::decode(split_key(key)?.0, entry));
+    let entries: Vec<Entry> = entries.collect::<Option<_>>()?;
+    let follows = |pair: &[Entry]| pair[0].position.index + 1 == pair[1].position.index;
+    entries.windows(2).all(follows).then_some(entries)
 }
 
 /// Returns the span of all state keys of a tablet. That of the last tablet has no end, because the

@@ -4,13 +4,12 @@
 //! and each page moves the start of the log. It is optional: without it, older watches get a gap.
 
 use super::events::{Replica, save_entry};
-use super::watch::decode_entries;
 use crate::base::ids::NodeId;
 use crate::cluster::Phase;
 use crate::raft::batch::Batch;
 use crate::raft::consensus::Position;
 use crate::raft::io::{Io, Purpose};
-use crate::raft::layout::{log_span, split_key};
+use crate::raft::layout::{decode_entries, log_span, split_key};
 use crate::raft::message::{LogPage, Message};
 use crate::raft::writer::Writer;
 use crate::storage::{PageLimits, StoreRequest};

@@ -4,10 +4,9 @@
 //! replica therefore stores the index of each batch instead of a second copy, and keeps that part
 //! of its log. Links are local to a replica: consumers and snapshots receive the batches.
 
-use super::watch::decode_entries;
 use crate::raft::batch::Batch;
 use crate::raft::io::{Io, Purpose};
-use crate::raft::layout::{Link, changes_key, log_span};
+use crate::raft::layout::{Link, changes_key, decode_entries, log_span};
 use crate::raft::stream::Stream;
 use crate::storage::{PageLimits, Span, StoreError, StoreRequest};
 use bytes::Bytes;

@@ -14,4 +14,3 @@ mod snapshot;
 mod watch;
 
 pub(super) use events::Replica;
-pub(super) use watch::decode_entries;

@@ -5,9 +5,9 @@ use super::links;
 use super::retention::Retention;
 use crate::base::planted::{Bug, planted};
 use crate::raft::batch::Batch;
-use crate::raft::consensus::{Consensus, Entry, Position};
+use crate::raft::consensus::{Consensus, Position};
 use crate::raft::io::{Call, Io, Purpose};
-use crate::raft::layout::{Applied, changes_span, log_span, split_key};
+use crate::raft::layout::{Applied, changes_span, decode_entries, log_span};
 use crate::raft::reads;
 use crate::raft::resident::Resident;
 use crate::request::{
@@ -168,14 +168,6 @@ impl Watchers {
     pub(super) fn abandon(&mut self, io: &mut Io<'_, '_>) {
         self.waiting.drain(..).for_each(|watcher| io.decline(watcher.call.caller));
     }
-}
-
-/// Decodes the result of a scan of the log. Returns `None` if an entry is malformed or missing.
-pub(crate) fn decode_entries(stored: &[(Bytes, Bytes)]) -> Option<Vec<Entry>> {
-    let entries = stored.iter().map(|(key, entry)| Entry::decode(split_key(key)?.0, entry));
-    let entries: Vec<Entry> = entries.collect::<Option<_>>()?;
-    let follows = |pair: &[Entry]| pair[0].position.index + 1 == pair[1].position.index;
-    entries.windows(2).all(follows).then_some(entries)
 }
 
 /// Responds with the changes in a page of the store, or fails the call and returns the error.
