@@ -5,6 +5,7 @@ mod demo;
 
 use super::node::{NodeProcess, node_program, wait_until};
 use super::recover::{KEYSPACE, Nodes, keys, missing_keys, put_keys, status};
+use super::signal::signal;
 use super::three_nodes::block_on;
 use demo::processes::{kill_in, running_in};
 use serde_json::{Value, json};
@@ -262,16 +263,12 @@ fn deposed_leader_does_not_resume_its_step() {
         (3..20).any(|attempt| has_problem(status, &format!("(attempt {attempt};")))
     });
     let deposed = nodes.remove(&status["leader"].as_u64().unwrap()).unwrap();
-    let signal = |name: &str| {
-        let id = deposed.process_id().to_string();
-        assert!(std::process::Command::new("kill").args([name, &id]).status().unwrap().success());
-    };
-    signal("-STOP");
+    signal(&deposed, "-STOP");
     let other = nodes.values().next().unwrap();
     wait_until("the autoscaler is off", || other.cli(&["autoscale", "off"]).status.success());
     wait_for(other, |status| has_event(status, "done", "released spare"));
     let calls = script.read("calls");
-    signal("-CONT");
+    signal(&deposed, "-CONT");
     wait_for(&deposed, |status| has_event(status, "done", "released spare"));
     assert_eq!(script.read("calls"), calls);
 }

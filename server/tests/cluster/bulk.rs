@@ -1,10 +1,11 @@
 //! Scans with cursors and options, range deletes and batches, through the client, gRPC and the CLI.
 
 use super::node::{NodeProcess, wait_until};
+use super::signal::signal;
 use super::three_nodes::{block_on, start_three_nodes};
 use bytes::Bytes;
 use std::io::Write;
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 use std::time::Duration;
 use tonic::Code;
 use treering_server::base::wire::v1::batch_write_response::outcome::Outcome;
@@ -72,8 +73,7 @@ fn local_keyspace_is_that_of_the_first_reachable_contact_point() {
         assert!(read.unwrap().value().is_some());
 
         // Neither a hedged read nor a retried write may succeed on the second contact point.
-        let process = nodes[2].process_id().to_string();
-        assert!(Command::new("kill").args(["-STOP", &process]).status().unwrap().success());
+        signal(&nodes[2], "-STOP");
         let (read, written) = tokio::join!(reader.get("k1"), cache.put("oak", "600"));
         assert!(matches!(read, Err(Error::Unreachable(_))), "{read:?}");
         assert!(matches!(written, Err(Error::Unreachable(_))), "{written:?}");

@@ -1,11 +1,11 @@
 //! The web console over plain HTTP: its guards and its data. `tests/console` has the browser tests.
 
 use super::node::{NodeProcess, wait_until};
+use super::signal::signal;
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{Read, Write};
 use std::net::TcpStream;
-use std::process::Command;
 use std::time::Instant;
 use treering_server::net::tokens::hash;
 
@@ -159,11 +159,6 @@ fn data_needs_a_token_that_can_read_all_keyspaces() {
     std::fs::write(&file, restricted).unwrap();
     signal(&node, "-HUP");
     wait_until("the token is revoked", || get(&node, SNAPSHOT, &viewer).status == 401);
-}
-
-pub(crate) fn signal(node: &NodeProcess, name: &str) {
-    let status = Command::new("kill").args([name, &node.process_id().to_string()]).status();
-    assert!(status.unwrap().success());
 }
 
 #[test]

@@ -1,9 +1,10 @@
 //! The DynamoDB port: its guards, its limits, its shutdown and its metrics.
 
-use super::console::{signal, snapshot};
+use super::console::snapshot;
 use super::http::{get, metric};
 use super::node::{NodeProcess, free_port, run, wait_until};
 use super::security::CertificateAuthority;
+use super::signal::signal;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
 use std::process::Command;

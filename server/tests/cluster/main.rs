@@ -51,6 +51,7 @@ mod scale_out;
 mod security;
 mod shards;
 mod shutdown;
+mod signal;
 mod single_node;
 mod sloppy;
 mod stale_copy;

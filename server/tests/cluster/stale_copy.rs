@@ -2,14 +2,9 @@
 
 use super::node::{NodeProcess, wait_until};
 use super::recover::{Nodes, keys, missing_keys, put_keys, start_cluster, status};
-use std::process::Command;
+use super::signal::signal;
 use std::time::Duration;
 use treering_server::base::wire::v1::Level;
-
-fn signal(node: &NodeProcess, name: &str) {
-    let process = node.process_id().to_string();
-    assert!(Command::new("kill").args([name, &process]).status().unwrap().success());
-}
 
 /// Returns a stopped node, with other ports, that holds a snapshot of a running node's disk.
 fn snapshot(node: &NodeProcess) -> NodeProcess {
