@@ -2,6 +2,7 @@
 
 use super::http;
 use super::node::{free_port, wait_until};
+use crate::signal::signal_process;
 use std::net::TcpStream;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
@@ -107,7 +108,7 @@ impl S3Server {
 
     fn signal(&self, name: &str) {
         let id = self.process.as_ref().unwrap().id().to_string();
-        assert!(Command::new("kill").args([name, &id]).status().unwrap().success());
+        signal_process(&id, name);
     }
 }
 

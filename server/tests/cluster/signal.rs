@@ -1,14 +1,17 @@
-//! Sends signals to nodes.
+//! Sends signals to nodes and other processes.
 
 use super::node::{NodeProcess, wait_until};
 use std::fs;
 use std::process::Command;
 
+pub(crate) fn signal(node: &NodeProcess, name: &str) {
+    signal_process(&node.process_id().to_string(), name);
+}
+
 /// For `-STOP`, also waits for the effect. On a loaded machine, threads can still serve a request
 /// after `kill` has returned.
-pub(crate) fn signal(node: &NodeProcess, name: &str) {
-    let id = node.process_id().to_string();
-    assert!(Command::new("kill").args([name, &id]).status().unwrap().success());
+pub(crate) fn signal_process(id: &str, name: &str) {
+    assert!(Command::new("kill").args([name, id]).status().unwrap().success());
     if name == "-STOP" {
         wait_until("all threads have stopped", || {
             let tasks = fs::read_dir(format!("/proc/{id}/task")).unwrap().flatten();

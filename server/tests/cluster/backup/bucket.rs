@@ -3,8 +3,9 @@
 use super::{Killed, assert_contains, connect, create, files, json, path_in, populate, scan};
 use crate::node::{NodeProcess, run, wait_until};
 use crate::s3::S3Server;
+use crate::signal::signal_process;
 use crate::three_nodes::block_on;
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use treering_archive::storage::{Bucket, Location, Store};
@@ -112,8 +113,7 @@ fn second_backup_is_refused_until_the_first_stalls_and_then_resumes_it() {
     assert_contains(nodes[0].cli_err(&backup(&s3, &url)), "another backup is writing");
     assert_contains(other.cli_err(&restore(&s3, &url)), "is an incomplete backup");
     let id = stalled.0.id().to_string();
-    let signal =
-        |it: &str| assert!(Command::new("kill").args([it, &id]).status().unwrap().success());
+    let signal = |it: &str| signal_process(&id, it);
     let stderr = |it: &mut Killed| std::io::read_to_string(it.0.stderr.take().unwrap()).unwrap();
     signal("-STOP");
     // Two frames are a well-formed file.

@@ -5,6 +5,7 @@ use super::{
     read_manifest, restored_total, start_empty, start_load, transfer_all,
 };
 use crate::node::{NodeProcess, wait_until};
+use crate::signal::signal_process;
 use std::fs;
 use std::io::read_to_string;
 use std::os::unix::fs::OpenOptionsExt;
@@ -62,14 +63,9 @@ impl PausedBackup {
 
     fn finish_with(mut self, exit_code: i32) -> String {
         let id = self.process.id().to_string();
-        let signal =
-            |it: &str| assert!(Command::new("kill").args([it, &id]).status().unwrap().success());
+        let signal = |it: &str| signal_process(&id, it);
         // After a stop the kernel restarts the blocked `open`, which then creates a regular file.
-        wait_until("all threads have stopped", || {
-            signal("-STOP");
-            list(&format!("/proc/{id}/task"))
-                .all(|it| fs::read_to_string(it.join("stat")).is_ok_and(|it| it.contains(") T ")))
-        });
+        signal("-STOP");
         fs::remove_file(&self.fifo).unwrap();
         signal("-CONT");
         let stderr = read_to_string(self.process.stderr.take().unwrap()).unwrap();
