@@ -121,6 +121,7 @@ impl ChangeHold {
 #[non_exhaustive]
 pub struct BoundsRequest {
     pub(crate) token: u64,
+    pub(crate) last_token: u64,
     /// The version to *close*: no change up to it will have a position after
     /// [`StreamBounds::latest`]. The changes up to one closed version, in all tablets, consist of
     /// whole transactions. Later writes get larger versions, so it must not be far in the future.
@@ -134,7 +135,13 @@ pub struct BoundsRequest {
 impl BoundsRequest {
     /// Creates a request for the tablet that contains `token`, with a timeout of 5 s.
     pub fn new(token: Token) -> BoundsRequest {
-        BoundsRequest { token: token.0, close: Version(0), hold: None, timeout_ms: 5000 }
+        BoundsRequest::of_range(token.0..=token.0)
+    }
+
+    /// Like [`BoundsRequest::new`], but the request fails unless one tablet contains all `tokens`.
+    pub fn of_range(tokens: std::ops::RangeInclusive<u64>) -> BoundsRequest {
+        let (token, last_token) = tokens.into_inner();
+        BoundsRequest { token, last_token, close: Version(0), hold: None, timeout_ms: 5000 }
     }
 }
 

@@ -247,6 +247,9 @@ pub enum RequestError {
         /// The number of replicas that are known to have the write.
         acknowledged: u8,
     },
+    /// The request covers several tablets, because its tablet has split. It had no effect.
+    #[error("the tablet has split; divide the request by the current tablets, and retry")]
+    Split,
 }
 
 impl RequestError {

@@ -28,9 +28,14 @@ mod raft;
 #[cfg(feature = "lsm")]
 mod record_heads;
 mod released;
+mod reshard;
 mod restarts;
 mod shards;
 mod simulation;
+mod split_consumers;
+mod split_policy;
+mod split_quorum;
+mod split_state;
 mod stores;
 mod tablet_moves;
 mod versions;

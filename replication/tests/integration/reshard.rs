@@ -1,0 +1,1 @@
+//! Spreading split tablets over the shards of a node.

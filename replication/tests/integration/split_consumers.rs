@@ -1,0 +1,1 @@
+//! Scans and change streams across tablet splits.
