@@ -1,0 +1,1 @@
+//! Tablet splits: admin.
