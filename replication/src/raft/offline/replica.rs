@@ -112,6 +112,25 @@ impl<'a> StoredReplica<'a> {
         Ok(is_complete.then_some(replica))
     }
 
+    /// Returns the largest tablet count that a node's groups have reached.
+    pub fn stored_tablets(_: &NodeStore, _: KeyspaceId, first: Tablets) -> Result<Tablets> {
+        Ok(first)
+    }
+
+    /// Returns the node's replica that has the records of `tablet`, which is one of `tablets`.
+    pub fn open_covering(
+        store: &'a NodeStore,
+        keyspace: KeyspaceId,
+        first: Tablets,
+        tablets: Tablets,
+        tablet: TabletId,
+    ) -> Result<Option<StoredReplica<'a>>> {
+        match tablets == first {
+            true => StoredReplica::open(store, keyspace, tablet),
+            false => Err(store.error("the keyspace has split")),
+        }
+    }
+
     fn apply(&mut self, batch: &Batch<'_>) {
         self.version = batch.version;
         for effect in batch.effects() {

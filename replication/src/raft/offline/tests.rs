@@ -122,7 +122,8 @@ fn restore(logs: [(&[Step], usize); 2], time_us: u64) -> Option<[u64; 2]> {
     }
     let node = NodeStore::new(db, "node".to_owned());
     let open = |id| StoredReplica::open(&node, id, TABLET).unwrap().unwrap();
-    let found = Transactions::compare(&cluster, |id, _| Ok(Some((open(id), time_us)))).unwrap();
+    let found = Transactions::compare(&cluster, |_| tablets, |id, _| Ok(Some((open(id), time_us))))
+        .unwrap();
     assert_eq!(found.may_be_divided(ids[0]), found.may_be_divided(ids[1]), "{logs:?}");
     let read = |id| {
         let (mut replica, mut version) = (open(id), 0);

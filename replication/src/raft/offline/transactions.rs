@@ -8,6 +8,7 @@
 
 use super::replica::{Result, StoredReplica, Writes};
 use crate::base::ids::{KeyspaceId, TabletId};
+use crate::base::token::Tablets;
 use crate::cluster::Cluster;
 use crate::raft::batch::Effect;
 use crate::raft::commit::{Address, AttemptId, Commit, Decision, Intent};
@@ -73,11 +74,12 @@ impl Transactions {
     /// which it has every committed entry: 0 if unknown, and `u64::MAX` if it lacks none.
     pub fn compare<'a>(
         cluster: &Cluster,
+        tablets: impl Fn(KeyspaceId) -> Tablets,
         open: impl Fn(KeyspaceId, TabletId) -> Result<Option<(StoredReplica<'a>, u64)>>,
     ) -> Result<Transactions> {
         let (mut comparison, mut involved) = (Comparison::default(), Vec::new());
-        for (keyspace, state) in cluster.keyspaces().filter(|it| it.1.settings().uses_consensus()) {
-            for tablet in state.settings().tablets.all() {
+        for (keyspace, _) in cluster.keyspaces().filter(|it| it.1.settings().uses_consensus()) {
+            for tablet in tablets(keyspace).all() {
                 let Some((replica, time_us)) = open(keyspace, tablet)? else { continue };
                 involved.extend(replica.has_transacted.then_some(replica.address));
                 comparison.tablets.insert(replica.address, Tablet::of(&replica, time_us)?);
