@@ -21,7 +21,9 @@ pub(crate) fn write_each(settings: &Settings, threads: &Threads) -> Result<Repor
     threads.run_one(async |target| {
         let keyspace = target.keyspace()?;
         let mut node = KvClient::new(connect_channel(&settings.nodes[0]).await?);
-        let route = node.route(RouteRequest { keyspace: settings.keyspace.clone() }).await?;
+        let route = node
+            .route(RouteRequest { keyspace: settings.keyspace.clone(), knows_splits: true })
+            .await?;
         let keys = key_per_tablet(route.into_inner().tablets.len());
         let (count, mut writes) = (keys.len() as u64, JoinSet::new());
         for key in keys {

@@ -156,7 +156,8 @@ impl Inner {
                         continue;
                     }
                 };
-                let request = self.request(RouteRequest { keyspace: keyspace.to_owned() })?;
+                let request = self
+                    .request(RouteRequest { keyspace: keyspace.to_owned(), knows_splits: true })?;
                 lookups.spawn(async move { (client.route(request).await, node) });
                 wait = ROUTE_LOOKUP_TIMEOUT.min(self.options.timeout / 2);
             }

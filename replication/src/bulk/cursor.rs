@@ -6,7 +6,7 @@
 //!
 //! `scan` is a hash of the scope, the span and the direction. The position is the stored key at
 //! which the rest of the span starts, or ends in a reverse scan. It is empty if nothing remains. A
-//! cursor names no node, replica set or epoch, so it stays valid when tablets move.
+//! cursor names no node, replica set or epoch, so it stays valid when tablets move or split.
 
 use crate::request::RequestError;
 use crate::storage::{KEY_BYTES_MAX, Span};

@@ -177,6 +177,21 @@ impl Scan {
         self.depth = 1;
     }
 
+    /// Continues with more `tablets`, after a read has failed with [`RequestError::Split`]. It
+    /// ignores a lower count, and always [rewinds](Scan::rewind). Cursors stay valid.
+    pub fn set_tablets(&mut self, tablets: Tablets) {
+        if tablets.count() > self.tablets.count() {
+            self.tablets = tablets;
+            self.slice_width = self.slice_width.min(tablet_width(tablets));
+        }
+        self.rewind();
+    }
+
+    /// Returns the largest division of the keyspace that the scan knows.
+    pub(super) fn tablets(&self) -> Tablets {
+        self.tablets
+    }
+
     /// Consumes the response to [`Scan::awaited`], and returns the page for the client.
     ///
     /// # Panics

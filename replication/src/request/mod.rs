@@ -164,6 +164,9 @@ impl Request {
                 let detail = format!("the hold lasts {} ms; the limit is {HOLD_MS_MAX}", it.ttl_ms);
                 Err(RequestError::invalid(detail))
             }
+            Request::Bounds(it) if it.token > it.last_token => {
+                Err(RequestError::invalid("the token range of the request is empty"))
+            }
             Request::Changes(_) | Request::Feed(_) | Request::Bounds(_) => Ok(()),
         }
     }

@@ -7,11 +7,13 @@
 //!
 //! Numbers without a type are varints, and the signed difference is in zigzag encoding. `scan` is a
 //! length and the cursor of a scan, after a byte that is 1 until the scan has ended. A range ends
-//! where the next one starts, so adjacent tablets at the same position share one.
+//! where the next one starts, so adjacent tablets at the same position share one. A cursor
+//! therefore stays valid when tablets split.
 
 use super::progress::{Progress, Range};
 use super::types::{GapCause, StreamError, StreamOptions};
 use crate::base::coding::{put_bytes, put_varint, take_bytes, take_u8, take_u64, take_varint};
+use crate::base::token::TABLET_COUNT_MAX;
 use crate::bulk::cursor::{checksum, malformed, verified_body};
 use crate::request::{RequestError, Version};
 use crate::storage::Span;
@@ -74,25 +76,35 @@ impl Cursors {
     }
 }
 
-/// The checksum is no secret, so this must accept only ranges that start at those of `progress`.
+/// The checksum is no secret, so this must accept only a division of the range of `progress`.
 fn decode(progress: &mut Progress, body: &mut &[u8]) -> Option<()> {
     progress.floor = Version(take_varint(body)?);
     progress.newest = Version(take_varint(body)?);
     let cut = Version(take_varint(body)?);
     let (is_scanning, scan) = (take_u8(body)? == 1, take_bytes(body)?);
     progress.scan = is_scanning.then(|| Bytes::copy_from_slice(scan));
-    let (mut complete, mut read) = (progress.floor.0, None);
-    for range in &mut progress.ranges {
-        let mut rest = *body;
-        if take_varint(&mut rest).map(u64::reverse_bits) == Some(range.first_token) {
-            let step = take_varint(&mut rest)?;
-            complete = complete.wrapping_add((step >> 1) ^ (step & 1).wrapping_neg());
-            read = Some(complete.checked_add(take_varint(&mut rest)?)?);
-            *body = rest;
+    let (whole, mut complete) = (progress.ranges.pop()?, progress.floor);
+    while !body.is_empty() || progress.ranges.is_empty() {
+        let first_token = take_varint(body)?.reverse_bits();
+        match progress.ranges.last_mut() {
+            None if first_token == whole.first_token => {}
+            Some(previous) if can_divide(previous, first_token) => {
+                previous.last_token = first_token - 1;
+            }
+            _ => return None,
         }
-        (range.complete, range.read) = (Version(complete), Version(read?));
+        let step = take_varint(body)?;
+        complete.0 = complete.0.wrapping_add((step >> 1) ^ (step & 1).wrapping_neg());
+        let read = Version(complete.0.checked_add(take_varint(body)?)?);
+        progress.ranges.push(Range { first_token, complete, read, ..whole });
     }
     // A cut that has held nothing back yet can be replaced by a later one.
     progress.cut = progress.ranges.iter().any(|it| it.complete < it.read).then_some(cut);
-    body.is_empty().then_some(())
+    Some(())
+}
+
+/// Returns whether a tablet can start at `token`, within `range`. The cursor may come from a node
+/// that knows of more splits than this one.
+fn can_divide(range: &Range, token: u64) -> bool {
+    range.first_token < token && token <= range.last_token && token << TABLET_COUNT_MAX.ilog2() == 0
 }

@@ -20,7 +20,7 @@ pub use types::{
 };
 
 use super::{Scan, ScanOptions, Selection};
-use crate::base::token::Token;
+use crate::base::token::{Tablets, Token};
 use crate::cluster::Settings;
 use crate::request::{
     BoundsRequest, CHANGES_WAIT_MS_MAX, ChangesRequest, FeedPage, FeedRequest, Level, Read,
@@ -105,13 +105,14 @@ impl ChangeStream {
         let selection = Selection { segment: options.segment, ..Selection::default() };
         let span = selection.span(settings.tablets)?;
         let cursors = Cursors::new(scope, &settings.name, &span, &options);
-        let mut progress = Progress::new(settings.tablets, &span);
+        let mut progress = Progress::new(&span);
         let cursor = std::mem::take(&mut options.cursor);
         if cursor.is_empty() {
             progress.scan = (options.start == StreamStart::Scan).then(Default::default);
         } else {
             cursors.resume(&mut progress, &cursor)?;
         }
+        progress.divide(settings.tablets);
         let scan_cursor = progress.scan.clone().unwrap_or_default();
         let scan_options = ScanOptions { cursor: scan_cursor, ..ScanOptions::default() };
         let stream = ChangeStream {
@@ -156,6 +157,19 @@ impl ChangeStream {
         self.is_recheck_due = true;
     }
 
+    /// Continues with more `tablets`, after a request has failed with [`RequestError::Split`]. It
+    /// ignores a lower count. It always abandons the outstanding requests, so the driver must
+    /// discard their responses.
+    pub fn set_tablets(&mut self, tablets: Tablets) {
+        self.scan.set_tablets(tablets);
+        self.progress.divide(tablets);
+        self.due.clear();
+        self.idle.clear();
+        self.outstanding_count = 0;
+        self.enter(self.phase);
+        self.advance();
+    }
+
     /// Returns the next request to execute, if any. At most `depth_max` of the outstanding ones
     /// read a page.
     pub fn next_request(&mut self, depth_max: usize) -> Option<(StreamRequestId, Request)> {
@@ -169,7 +183,9 @@ impl ChangeStream {
         }
         let id = StreamRequestId { range: self.due.pop_front()?, is_probe: false };
         self.outstanding_count += 1;
-        let bounds = BoundsRequest::new(Token(self.progress.ranges[id.range].first_token));
+        // Only a request for the whole tablet can release its hold.
+        let (tablets, token) = (self.scan.tablets(), self.progress.ranges[id.range].first_token);
+        let bounds = BoundsRequest::of_range(tablets.tokens(tablets.of(Token(token))));
         let request = match self.phase {
             _ if reads_changes => self.feed_request(id),
             Phase::Scan => {
@@ -224,9 +240,7 @@ impl ChangeStream {
         match self.phase {
             Phase::Opened if self.progress.scan.is_some() => self.phase = Phase::Scan,
             Phase::Opened => self.start_cut(),
-            Phase::Consistent if self.options.follows => {
-                (self.phase, self.idle) = (Phase::Follow, (0..self.tablet_count()).collect());
-            }
+            Phase::Consistent if self.options.follows => self.enter(Phase::Follow),
             Phase::Consistent => self.phase = Phase::Done,
             _ => {}
         }
@@ -318,19 +332,17 @@ impl ChangeStream {
                     self.progress.floor = self.latest;
                     self.close(Phase::CloseStart, self.latest);
                 }
-                Phase::Open if self.is_resumed => {
-                    self.enter(Phase::Verify, |it| it.complete < it.surveyed)
-                }
+                Phase::Open if self.is_resumed => self.enter(Phase::Verify),
                 Phase::Open | Phase::CloseStart | Phase::Verify => self.phase = Phase::Opened,
-                Phase::Scan if self.is_recheck_due => self.enter(Phase::Recheck, |_| true),
+                Phase::Scan if self.is_recheck_due => self.enter(Phase::Recheck),
                 Phase::Recheck => (self.phase, self.is_recheck_due) = (Phase::Scan, false),
                 Phase::Scan if !self.scan.is_done() => self.due.push_back(0),
                 Phase::Scan => {
                     self.progress.scan = None;
-                    self.enter(Phase::Survey, |_| true);
+                    self.enter(Phase::Survey);
                 }
                 Phase::Survey => self.start_cut(),
-                Phase::Close => self.enter(Phase::Read, |it| it.read < it.end),
+                Phase::Close => self.enter(Phase::Read),
                 Phase::Read => {
                     self.progress.finish_cut();
                     match self.progress.floor < self.target() {
@@ -350,11 +362,22 @@ impl ChangeStream {
     }
 
     fn close(&mut self, phase: Phase, version: Version) {
-        let is_open = self.closed.replace(version) != Some(version);
-        self.enter(phase, |_| is_open);
+        match self.closed.replace(version) == Some(version) {
+            true => self.phase = phase,
+            false => self.enter(phase),
+        }
     }
 
-    fn enter(&mut self, phase: Phase, is_due: impl Fn(&Range) -> bool) {
+    fn enter(&mut self, phase: Phase) {
+        let is_due = |range: &Range| match phase {
+            Phase::Open | Phase::CloseStart | Phase::Recheck | Phase::Survey | Phase::Close => true,
+            Phase::Verify => range.complete < range.surveyed,
+            Phase::Read => range.read < range.end,
+            Phase::Opened | Phase::Scan | Phase::Consistent | Phase::Follow | Phase::Done => false,
+        };
+        if phase == Phase::Follow {
+            self.idle = (0..self.tablet_count()).collect();
+        }
         let ranges = self.progress.ranges.iter().enumerate();
         self.due.extend(ranges.filter(|(_, range)| is_due(range)).map(|(index, _)| index));
         self.phase = phase;

@@ -10,14 +10,14 @@
 
 use super::types::StreamChange;
 use crate::base::ids::TabletId;
-use crate::base::token::Tablets;
+use crate::base::token::{Tablets, Token};
 use crate::bulk::ScanPage;
 use crate::request::{FeedChange, FeedPage, KeyChange, ReadEntry, Value, Version};
 use crate::storage::Span;
 use bytes::Bytes;
 
-/// The selected tokens of one tablet. Each position is one that the tablet has returned, because it
-/// may take any other for part of a lost history.
+/// The selected tokens of one tablet. Each position is one that the tablet or an ancestor has
+/// returned, because it may take any other for part of a lost history.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Range {
     pub(super) first_token: u64,
@@ -44,14 +44,23 @@ pub(super) struct Progress {
 }
 
 impl Progress {
-    pub(super) fn new(tablets: Tablets, span: &Span) -> Progress {
-        let (first, last) = (span.first_token(), span.last_token());
-        let ranges = (tablets.of(first).0..=tablets.of(last).0).map(|tablet| {
-            let (start, end) = tablets.tokens(TabletId(tablet)).into_inner();
-            let (first_token, last_token) = (start.max(first.0), end.min(last.0));
-            Range { first_token, last_token, ..Range::default() }
+    /// Returns one range for all of `span`.
+    pub(super) fn new(span: &Span) -> Progress {
+        let (first_token, last_token) = (span.first_token().0, span.last_token().0);
+        let range = Range { first_token, last_token, ..Range::default() };
+        Progress { ranges: vec![range], ..Progress::default() }
+    }
+
+    /// Divides the ranges at the boundaries of `tablets`. Each part has the positions of the whole.
+    pub(super) fn divide(&mut self, tablets: Tablets) {
+        let parts = self.ranges.iter().flat_map(|range| {
+            let (first, last) = (range.first_token, range.last_token);
+            (tablets.of(Token(first)).0..=tablets.of(Token(last)).0).map(move |tablet| {
+                let (start, end) = tablets.tokens(TabletId(tablet)).into_inner();
+                Range { first_token: start.max(first), last_token: end.min(last), ..*range }
+            })
         });
-        Progress { ranges: ranges.collect(), ..Progress::default() }
+        self.ranges = parts.collect();
     }
 
     /// Returns the earliest version that can still become a consistent point.
