@@ -49,8 +49,8 @@
 //! - **R and W** are the consistency [`Level`](request::Level). It is chosen per request, not per
 //!   store, because a shopping cart and a password need different guarantees.
 //! - **Ring positions and virtual nodes** are [`Token`](base::token::Token)s and *tablets*
-//!   ([`Tablets`](base::token::Tablets)). A keyspace has a fixed number of equal tablets (strategy
-//!   3 in section 6.2 of the paper), and a joining node takes over whole tablets.
+//!   ([`Tablets`](base::token::Tablets)). A keyspace has equal tablets (strategy 3 in section 6.2
+//!   of the paper), which split as it grows. A joining node takes over whole tablets.
 //! - **The preference list** is the [`ReplicaSet`](cluster::ReplicaSet) of a tablet. It has exactly
 //!   N nodes and all nodes agree on it, because quorums overlap only within a known set.
 //! - **The coordinator** of a write is the replica that assigns its dot. As in the paper, a node

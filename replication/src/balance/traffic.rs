@@ -30,7 +30,6 @@ pub(super) struct Counts {
 #[derive(Debug)]
 pub struct KeyspaceTraffic<'a> {
     id: KeyspaceId,
-    tablets: Tablets,
     counts: &'a mut [Counts],
     sample: &'a mut KeySample,
 }
@@ -43,12 +42,13 @@ impl Traffic {
         std::mem::replace(self, Traffic { counts: Vec::new(), sample })
     }
 
-    /// Returns the recorder for a keyspace. Every call for `id` must pass the same `tablets`.
+    /// Returns the recorder for a keyspace. The first call of an interval sets its `tablets`, so
+    /// the two halves of a tablet that splits are counted together until the next one.
     #[inline]
     pub fn keyspace(&mut self, id: KeyspaceId, tablets: Tablets) -> KeyspaceTraffic<'_> {
         let found = self.counts.binary_search_by_key(&id, |(id, _)| *id);
         let index = found.unwrap_or_else(|index| self.add_keyspace(index, id, tablets));
-        KeyspaceTraffic { id, tablets, counts: &mut self.counts[index].1, sample: &mut self.sample }
+        KeyspaceTraffic { id, counts: &mut self.counts[index].1, sample: &mut self.sample }
     }
 
     #[cold]
@@ -78,7 +78,9 @@ impl KeyspaceTraffic<'_> {
 
     #[inline]
     fn counts_of(&mut self, key: &[u8]) -> &mut Counts {
-        &mut self.counts[self.tablets.of(token_of(key)).0 as usize]
+        // As `Tablets::of`, for the count of this interval.
+        let index = ((token_of(key).0 >> 32) * self.counts.len() as u64) >> 32;
+        &mut self.counts[index as usize]
     }
 }
 

@@ -19,6 +19,11 @@ impl From<u64> for NodeId {
 #[derive(Clone, Copy, Debug, Deserialize, Eq, Hash, Ord, PartialEq, PartialOrd, Serialize)]
 pub struct TabletId(pub u32);
 
+/// Identifies a token range of a keyspace across splits, which renumber the tablets. It equals the
+/// [`TabletId`] until the first split, and is below 2^17.
+#[derive(Clone, Copy, Debug, Deserialize, Eq, Hash, Ord, PartialEq, PartialOrd, Serialize)]
+pub(crate) struct RangeId(pub(crate) u32);
+
 /// Identifies a keyspace. Ids are never reused.
 #[derive(Clone, Copy, Debug, Deserialize, Eq, Hash, Ord, PartialEq, PartialOrd, Serialize)]
 pub struct KeyspaceId(pub u32);
@@ -38,6 +43,12 @@ impl fmt::Display for NodeId {
 impl fmt::Display for TabletId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "t{}", self.0)
+    }
+}
+
+impl fmt::Display for RangeId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "r{}", self.0)
     }
 }
 

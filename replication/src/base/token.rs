@@ -2,15 +2,15 @@
 //!
 //! A key's token is the XXH3 hash (64 bits, seed 0) of its partition key. The ring, 0 to 2^64 - 1,
 //! is divided into equal ranges called *tablets*. Their number is a power of two, so the top bits
-//! of a token give its tablet without a lookup, and a tablet's token range never changes.
+//! of a token give its tablet without a lookup. A *split* halves every tablet of a keyspace.
 //!
-//! This is "strategy 3" of Dynamo (DeCandia et al., SOSP 2007, section 6.2): a fixed number of
-//! partitions that is independent of the number of nodes.
+//! This is "strategy 3" of Dynamo (DeCandia et al., SOSP 2007, section 6.2): equal partitions,
+//! whose boundaries do not depend on the nodes.
 
 use crate::base::error::{Error, Result};
-use crate::base::ids::TabletId;
+use crate::base::ids::{RangeId, TabletId};
 use serde::{Deserialize, Serialize};
-use std::ops::RangeInclusive;
+use std::ops::{Range, RangeInclusive};
 use xxhash_rust::xxh3::xxh3_64;
 
 /// Maximum number of tablets in a keyspace.
@@ -35,7 +35,7 @@ impl Token {
 }
 
 /// A division of the token ring into equal tablets.
-#[derive(Clone, Copy, Debug, Deserialize, Eq, PartialEq, Serialize)]
+#[derive(Clone, Copy, Debug, Deserialize, Eq, Ord, PartialEq, PartialOrd, Serialize)]
 #[serde(try_from = "u32", into = "u32")]
 pub struct Tablets {
     count: u32,
@@ -89,6 +89,63 @@ impl Tablets {
             }
         }
     }
+
+    /// Returns twice as many tablets, or `None` at [`TABLET_COUNT_MAX`].
+    pub fn doubled(self) -> Option<Tablets> {
+        (self.count < TABLET_COUNT_MAX).then_some(Tablets { count: 2 * self.count })
+    }
+
+    /// Returns the tablets before `times` doublings.
+    #[inline]
+    pub(crate) fn halved(self, times: usize) -> Tablets {
+        debug_assert!(self.count >> times > 0);
+        Tablets { count: self.count >> times }
+    }
+
+    /// Returns the tablets of `other` that overlap `tablet`: its descendants, itself or its
+    /// ancestor.
+    ///
+    /// # Panics
+    /// If the tablet does not exist.
+    pub fn overlapping(self, tablet: TabletId, other: Tablets) -> Range<u32> {
+        let (first, last) = self.tokens(tablet).into_inner();
+        other.of(Token(first)).0..other.of(Token(last)).0 + 1
+    }
+}
+
+/// Numbers the tablets of a keyspace at all counts, like a binary heap with one root for each of
+/// its `first` tablets. It also names the ranges of future splits.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub(crate) struct Ranges {
+    pub(crate) first: Tablets,
+}
+
+impl Ranges {
+    /// Returns the id of one of `tablets`, which must be at least the first count.
+    #[inline]
+    pub(crate) fn id(self, tablets: Tablets, tablet: TabletId) -> RangeId {
+        RangeId(tablets.count - self.first.count + tablet.0)
+    }
+
+    /// The inverse of [`Ranges::id`]. Returns `None` beyond the largest count.
+    #[inline]
+    pub(crate) fn locate(self, id: RangeId) -> Option<(Tablets, TabletId)> {
+        let position = id.0.checked_add(self.first.count)?;
+        let count = 1 << position.ilog2();
+        (count <= TABLET_COUNT_MAX).then_some((Tablets { count }, TabletId(position - count)))
+    }
+
+    /// Returns the range of which `id` is a half, or `None` for one of the first tablets.
+    pub(crate) fn parent(self, id: RangeId) -> Option<RangeId> {
+        Some(RangeId(id.0.checked_sub(self.first.count)? / 2))
+    }
+
+    /// Returns the halves of a range in ring order, or `None` at the largest count.
+    pub(crate) fn children(self, id: RangeId) -> Option<[RangeId; 2]> {
+        let (tablets, tablet) = self.locate(id)?;
+        let doubled = tablets.doubled()?;
+        Some([0, 1].map(|half| self.id(doubled, TabletId(2 * tablet.0 + half))))
+    }
 }
 
 impl TryFrom<u32> for Tablets {
@@ -122,6 +179,29 @@ mod tests {
                 next = tokens.end().checked_add(1);
             }
             assert_eq!(next, None, "tablets must cover the whole ring");
+        }
+    }
+
+    #[test]
+    fn range_ids_number_each_tablet_of_each_count_once() {
+        for first in [1, 8, TABLET_COUNT_MAX].map(|count| Tablets::new(count).unwrap()) {
+            let (ranges, mut id) = (Ranges { first }, RangeId(0));
+            for tablets in std::iter::successors(Some(first), |it| it.doubled()) {
+                for tablet in tablets.all() {
+                    assert_eq!(ranges.id(tablets, tablet), id);
+                    assert_eq!(ranges.locate(id), Some((tablets, tablet)));
+                    assert_eq!(ranges.parent(id).is_none(), tablets == first);
+                    assert_eq!(ranges.children(id).is_none(), tablets.count == TABLET_COUNT_MAX);
+                    for child in ranges.children(id).into_iter().flatten() {
+                        let (finer, half) = ranges.locate(child).unwrap();
+                        assert_eq!(ranges.parent(child), Some(id));
+                        assert_eq!(finer.overlapping(half, tablets), tablet.0..tablet.0 + 1);
+                        assert!(tablets.overlapping(tablet, finer).contains(&half.0));
+                    }
+                    id.0 += 1;
+                }
+            }
+            assert_eq!((ranges.locate(id), ranges.locate(RangeId(u32::MAX))), (None, None));
         }
     }
 

@@ -5,7 +5,7 @@
 //! them.
 
 use super::keyspace::{Keyspace, Settings};
-use super::{Cluster, Phase};
+use super::{Cluster, GROUP, Phase};
 use crate::base::error::{Error, Result};
 use crate::base::ids::{Epoch, KeyspaceId, NodeId, TabletId};
 use crate::placement::{NodeSpec, ReplicationFactor, WEIGHT_MAX};
@@ -141,12 +141,14 @@ impl Cluster {
         if self.is_redundant(command) {
             return Ok(Outcome::Done);
         }
+        let is_inert = matches!(command, Command::Copied { keyspace, tablet, node: GROUP, .. }
+            if self.keyspaces.get(keyspace).is_some_and(|it| it.is_inert_report(*tablet)));
         let (outcome, needs_new_epoch) = self.apply_change(command)?;
         // Every command advances all keyspaces as far as possible, so only those whose inputs this
         // command changed can advance further.
         let has_advanced = self.advance_keyspaces(|id, can_settle| match command {
             Command::Copied { keyspace, .. } | Command::SetFactor { keyspace, .. } => {
-                *keyspace == id
+                *keyspace == id && !is_inert
             }
             Command::Adopted { .. } => can_settle(),
             Command::CreateKeyspace(_) => outcome == Outcome::Keyspace(id),
@@ -160,8 +162,8 @@ impl Cluster {
         Ok(outcome)
     }
 
-    /// Advances the migrations of the keyspaces that `is_affected` selects. Its second argument
-    /// returns whether a tablet of the keyspace can settle.
+    /// Advances the migrations and splits of the keyspaces that `is_affected` selects. Its second
+    /// argument returns whether a tablet of the keyspace can settle.
     ///
     /// Returns whether a tablet changed. The caller must then increment the epoch.
     pub(super) fn advance_keyspaces(
@@ -180,7 +182,9 @@ impl Cluster {
             if is_affected(*id, &|| keyspace.can_settle(adopted, datacenter)) {
                 let keyspace = Keyspace::make_mut(keyspace);
                 // One step may enable the next. The intermediate states are never visible.
-                while keyspace.advance(adopted, datacenter, epoch) {
+                while keyspace.advance(adopted, datacenter, epoch)
+                    || keyspace.advance_split(|| nodes.values().cloned().collect(), epoch)
+                {
                     has_advanced = true;
                 }
             }

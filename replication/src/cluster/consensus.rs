@@ -6,6 +6,7 @@
 //! | state of the tablet | reporter | meaning | result |
 //! | --- | --- | --- | --- |
 //! | never moved | the group | its founders have stored their configuration | it may move |
+//! | split | the group of each half | it has taken over from its parent | it may move or split |
 //! | copying | a new replica | it is a learner that has caught up | switched, after the last one |
 //! | switched | the group | its voters are the new replicas | settled |
 //! | lost its majority | a survivor | it has the most recent data | it is the only replica |
@@ -45,10 +46,34 @@ impl Tablet {
 }
 
 impl Keyspace {
-    /// Returns whether the tablet cannot move until its group has reported that it exists.
-    pub(crate) fn awaits_founding(&self, id: TabletId) -> bool {
+    /// Returns whether the tablet cannot move or split until its group has reported that it exists.
+    pub(crate) fn awaits_group(&self, id: TabletId) -> bool {
         let tablet = self.tablet(id);
-        tablet.since == FOUNDING_EPOCH && !same_nodes(&tablet.old, self.goal.replicas(id))
+        match tablet.since {
+            // Both would overwrite the epoch by which the founders recognize a new group.
+            FOUNDING_EPOCH => {
+                self.splits.target.is_some() || !same_nodes(&tablet.old, self.goal.replicas(id))
+            }
+            _ => self.awaits_split(id),
+        }
+    }
+
+    pub(crate) fn awaits_founding(&self, id: TabletId) -> bool {
+        self.awaits_group(id)
+    }
+
+    pub(super) fn awaits_any_group(&self) -> bool {
+        self.settings.tablets.all().any(|id| self.awaits_group(id))
+    }
+
+    /// Returns whether the group's report lets no tablet advance: it stays on its replicas, and
+    /// other groups have yet to report. A split has one such report for nearly every tablet.
+    pub(super) fn is_inert_report(&self, id: TabletId) -> bool {
+        let count = self.settings.tablets.count();
+        self.has_tablet(id)
+            && self.awaits_group(id)
+            && self.tablet(id).old == self.goal.replicas(id)
+            && (id.0 + 1..count).chain(0..id.0).any(|other| self.awaits_group(TabletId(other)))
     }
 }
 
@@ -69,7 +94,7 @@ impl Cluster {
             _ if tablet.has_lost_majority(remains) => remains(reporter).then(|| vec![reporter]),
             _ if reporter != GROUP => None,
             Phase::Switched => Some(tablet.new.clone()),
-            Phase::Settled => keyspace.awaits_founding(id).then(|| tablet.old.clone()),
+            Phase::Settled => keyspace.awaits_group(id).then(|| tablet.old.clone()),
         }
     }
 

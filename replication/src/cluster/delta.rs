@@ -93,7 +93,7 @@ impl Cluster {
             self.patch_keyspace(id, change)
                 .ok_or_else(|| malformed(format!("invalid tablets of {id}")))?;
         }
-        self.set_extension(extension);
+        self.set_extension(extension).map_err(malformed)?;
         Ok(self)
     }
 

@@ -3,6 +3,7 @@
 //! Versions up to 0.2.0 cannot act on it, so they reject an encoding that has one. A state whose
 //! extension is empty is encoded as in those versions.
 
+use super::split::Splits;
 use super::{ChangeRetention, Cluster, Keyspace};
 use crate::base::ids::{KeyspaceId, NodeId};
 use serde::{Deserialize, Serialize};
@@ -14,30 +15,43 @@ pub(super) struct Extension {
     maintenance: BTreeSet<NodeId>,
     has_extended_raft: bool,
     retentions: BTreeMap<KeyspaceId, ChangeRetention>,
+    splits: BTreeMap<KeyspaceId, Splits>,
 }
 
 impl Cluster {
     pub(super) fn extension(&self) -> Option<Extension> {
         let excluding = self.keyspaces().filter(|(_, keyspace)| !keyspace.excluded.is_empty());
+        let split = self.keyspaces().filter(|(_, it)| it.splits != Splits::default());
         let extension = Extension {
             excluded: excluding.map(|(id, keyspace)| (id, keyspace.excluded.clone())).collect(),
             maintenance: self.maintenance.clone(),
             has_extended_raft: self.has_extended_raft,
             retentions: self.keyspaces().filter_map(|(id, it)| Some((id, it.retention?))).collect(),
+            splits: split.map(|(id, it)| (id, it.splits.clone())).collect(),
         };
         (extension != Extension::default()).then_some(extension)
     }
 
-    pub(super) fn set_extension(&mut self, mut extension: Extension) {
+    /// Sets a decoded extension, or returns why it is invalid.
+    pub(super) fn set_extension(&mut self, mut extension: Extension) -> Result<(), String> {
         self.maintenance = extension.maintenance;
         self.has_extended_raft = extension.has_extended_raft;
         for (id, keyspace) in &mut self.keyspaces {
             let excluded = extension.excluded.remove(id).unwrap_or_default();
             let retention = extension.retentions.remove(id);
-            if keyspace.excluded != excluded || keyspace.retention != retention {
+            let splits = extension.splits.remove(id).unwrap_or_default();
+            if !splits.is_valid(keyspace.settings.tablets, self.epoch) {
+                return Err(format!("invalid splits of keyspace {id}"));
+            }
+            if keyspace.excluded != excluded
+                || keyspace.retention != retention
+                || keyspace.splits != splits
+            {
                 let keyspace = Keyspace::make_mut(keyspace);
                 (keyspace.excluded, keyspace.retention) = (excluded, retention);
+                keyspace.splits = splits;
             }
         }
+        Ok(())
     }
 }

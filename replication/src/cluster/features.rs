@@ -1,8 +1,9 @@
-//! The features of Raft keyspaces that version 0.2.0 lacks, and their settings.
+//! The features of keyspaces that version 0.2.0 lacks, and their settings.
 
 use super::{Cluster, Command, Keyspace, Outcome, Settings};
 use crate::base::error::{Error, Result};
 use crate::base::ids::KeyspaceId;
+use crate::base::token::Tablets;
 use serde::{Deserialize, Serialize};
 
 /// Which changes the change stream of a keyspace retains. This is a stored format.
@@ -49,6 +50,27 @@ pub enum FeatureCommand {
         /// See [`ChangeRetention::has_old_values`].
         has_old_values: Option<bool>,
     },
+    /// Like `CreateKeyspace`, but the tablets split only by `SetTablets`.
+    CreateFixedKeyspace(Settings, Option<ChangeRetention>),
+    /// Splits the tablets of a keyspace, as soon as none of them moves.
+    SetTablets {
+        /// The keyspace.
+        id: KeyspaceId,
+        /// The count to reach. The current count cancels the doublings that have not begun, and a
+        /// lower one is an error.
+        count: Tablets,
+        /// Turns automatic splits off or on. `None` keeps the setting.
+        is_fixed: Option<bool>,
+    },
+    /// An automatic split. It is ignored if the keyspace is fixed or is already splitting.
+    Split {
+        /// The keyspace.
+        id: KeyspaceId,
+        /// The count for which the split was decided. It is ignored at any other count.
+        from: Tablets,
+        /// The count to reach.
+        to: Tablets,
+    },
 }
 
 impl Keyspace {
@@ -77,7 +99,7 @@ impl Keyspace {
 
 impl Cluster {
     /// Returns whether Raft groups may use the log entries and messages that version 0.2.0 lacks.
-    /// Transactions across partitions and change streams require them.
+    /// Transactions across partitions, change streams and all tablet splits require them.
     pub fn has_extended_raft(&self) -> bool {
         self.has_extended_raft
     }
@@ -91,9 +113,24 @@ impl Cluster {
         let mut outcome = Outcome::Done;
         match command {
             FeatureCommand::ExtendRaft => {}
-            FeatureCommand::CreateKeyspace(settings, retention) => {
+            FeatureCommand::CreateKeyspace(settings, retention)
+            | FeatureCommand::CreateFixedKeyspace(settings, retention) => {
                 outcome = next.apply(&Command::CreateKeyspace(settings.clone()))?;
-                next.keyspace_mut(KeyspaceId(next.last_keyspace))?.keep_changes(*retention)?;
+                let keyspace = next.keyspace_mut(KeyspaceId(next.last_keyspace))?;
+                keyspace.splits.is_fixed =
+                    matches!(command, FeatureCommand::CreateFixedKeyspace(..));
+                keyspace.keep_changes(*retention)?;
+            }
+            &FeatureCommand::SetTablets { id, count, is_fixed } => {
+                let splits = &mut next.keyspace_mut(id)?.splits;
+                splits.is_fixed = is_fixed.unwrap_or(splits.is_fixed);
+                next.start_split(id, count)?;
+            }
+            &FeatureCommand::Split { id, from, to } => {
+                let it = self.keyspace(id)?;
+                if it.settings.tablets == from && it.splits_automatically() && !it.is_splitting() {
+                    next.start_split(id, to)?;
+                }
             }
             FeatureCommand::KeepChanges(id, retention) => {
                 next.keyspace_mut(*id)?.keep_changes(*retention)?;
@@ -113,5 +150,24 @@ impl Cluster {
             *self = next;
         }
         Ok(outcome)
+    }
+
+    fn start_split(&mut self, id: KeyspaceId, target: Tablets) -> Result<()> {
+        self.keyspace_mut(id)?.set_target(target)?;
+        self.advance_keyspaces(|other, _| other == id);
+        Ok(())
+    }
+
+    /// Gives a state that was rebuilt from the serde form of `from` the results of its feature
+    /// commands. Doublings that have not begun are cancelled.
+    #[doc(hidden)]
+    pub fn copy_features(&mut self, from: &Cluster) {
+        self.has_extended_raft = from.has_extended_raft;
+        for (id, source) in from.keyspaces() {
+            if let Ok(keyspace) = self.keyspace_mut(id) {
+                keyspace.retention = source.retention;
+                keyspace.splits = source.splits.without_target();
+            }
+        }
     }
 }

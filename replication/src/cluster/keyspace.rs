@@ -7,6 +7,7 @@
 use super::consensus::FOUNDING_EPOCH;
 use super::exclusion::{take_allowed, without};
 use super::features::ChangeRetention;
+use super::split::Splits;
 use super::tablet::{Phase, Tablet};
 use crate::base::error::{Error, Result};
 use crate::base::ids::{Epoch, NodeId, TabletId};
@@ -28,7 +29,7 @@ const RETRY_MS_MIN: u32 = 1000;
 /// sooner, and each copy delays tombstone garbage collection.
 const CONCURRENT_COPIES_MAX: usize = 4;
 
-/// The settings of a keyspace. Only the replication factor can change after creation.
+/// The settings of a keyspace. Only the replication factor and the tablet count can change.
 #[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
 pub struct Settings {
     /// The keyspace name, 1 to [`NAME_BYTES_MAX`] bytes.
@@ -37,7 +38,7 @@ pub struct Settings {
     pub engine: String,
     /// The number of replicas of each tablet (N).
     pub factor: ReplicationFactor,
-    /// The number of tablets. 256 suits clusters of up to 50 nodes.
+    /// The current number of tablets, which grows when they split.
     pub tablets: Tablets,
     /// How concurrent writes are resolved.
     pub conflict: Conflict,
@@ -66,6 +67,9 @@ pub struct Keyspace {
     /// It is stored like `excluded`.
     #[serde(skip)]
     pub(super) retention: Option<ChangeRetention>,
+    /// It is stored like `excluded`.
+    #[serde(skip)]
+    pub(super) splits: Splits,
     #[serde(skip)]
     progress: ProgressCache,
 }
@@ -75,6 +79,7 @@ struct Progress {
     /// Tablets that are not settled.
     moving: Vec<TabletId>,
     moves_left: usize,
+    splits_left: usize,
 }
 
 /// Holds the [`Progress`] once it is computed. It is not part of the keyspace's value: clones start
@@ -139,6 +144,7 @@ impl Keyspace {
             old_factor: None,
             excluded,
             retention: None,
+            splits: Splits::default(),
             progress,
         })
     }
@@ -195,6 +201,11 @@ impl Keyspace {
         self.progress().moves_left
     }
 
+    /// Returns the number of tablets whose Raft groups have not completed the latest split.
+    pub fn splits_left(&self) -> usize {
+        self.progress().splits_left
+    }
+
     /// Returns the tablets that are copying or have switched.
     pub(crate) fn moving(&self) -> impl Iterator<Item = &Tablet> {
         self.progress().moving.iter().map(|id| self.tablet(*id))
@@ -204,11 +215,16 @@ impl Keyspace {
         self.progress.0.get_or_init(|| {
             let moving = self.tablets().filter(|(_, tablet)| tablet.phase != Phase::Settled);
             let moving = moving.map(|(id, _)| id).collect();
-            Progress { moving, moves_left: self.count_moves_left() }
+            let splits_left = self.settings.tablets.all().filter(|id| self.awaits_split(*id));
+            Progress {
+                moving,
+                moves_left: self.count_moves_left(),
+                splits_left: splits_left.count(),
+            }
         })
     }
 
-    fn count_moves_left(&self) -> usize {
+    pub(super) fn count_moves_left(&self) -> usize {
         let is_at_goal =
             |tablet: &Tablet, goal| tablet.phase == Phase::Settled && same_nodes(&tablet.old, goal);
         self.tablets
@@ -248,6 +264,7 @@ impl Keyspace {
 
     /// Recomputes the target placement for `nodes` and the current replication factor.
     pub(super) fn update_goal(&mut self, nodes: &[NodeSpec]) -> Result<()> {
+        self.splits.has_coarse_goal = false;
         let nodes = &self.apply_exclusions(nodes);
         let (factor, tablets) = (&self.settings.factor, self.settings.tablets);
         // Start from the actual replicas, not the previous goal, which may not have been reached.
@@ -284,6 +301,7 @@ impl Keyspace {
                 old_factor.filter(|factor| factor.replica_count() as usize == max_count);
             self.settings.factor = old_factor.unwrap_or(ReplicationFactor::Total(max_count as u16));
         }
+        self.splits.has_coarse_goal = false;
         let nodes = self.apply_exclusions(nodes);
         self.replace_removed_nodes(&nodes)
     }
@@ -368,6 +386,7 @@ impl Keyspace {
         }
         let (mut is_changed, uses_consensus) = (false, self.settings.uses_consensus());
         for (id, awaits_excluded) in self.move_order(&datacenter) {
+            let awaits_group = self.awaits_group(id);
             let (tablet, goal) = (&mut self.tablets[id.0 as usize], self.goal.replicas(id));
             let is_lost = awaits_excluded
                 || uses_consensus && tablet.has_lost_majority(|node| datacenter(node).is_some());
@@ -401,7 +420,7 @@ impl Keyspace {
                     tablet.old = goal.to_vec();
                     is_changed = true;
                 }
-                Phase::Settled if is_lost || tablet.since == FOUNDING_EPOCH => {}
+                Phase::Settled if is_lost || awaits_group => {}
                 Phase::Settled => {
                     let (old, new, copied) = (tablet.old.clone(), goal.to_vec(), Vec::new());
                     let moving =

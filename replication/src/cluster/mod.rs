@@ -1,5 +1,5 @@
 //! The cluster state that all nodes agree on: the nodes, the keyspaces, the replicas of each
-//! tablet (a fixed range of the token ring), and the migrations in progress.
+//! tablet (a range of the token ring), and the migrations in progress.
 //!
 //! A [`Cluster`] is a plain value, and applying a [`Command`] to it is deterministic. Nodes
 //! therefore only need to agree on a log of commands, the *metadata log*. This module does not
@@ -35,7 +35,7 @@
 //! condition of each phase. The `exclusion` module moves tablets away from nodes that are down.
 //!
 //! The tablets of a [`RAFT`] keyspace pass through the same phases, but their Raft groups decide
-//! when each ends; see the `consensus` module.
+//! when each ends; see the `consensus` module. The `split` module doubles the tablet count.
 
 mod command;
 mod consensus;
@@ -45,6 +45,7 @@ mod exclusion;
 mod extension;
 mod features;
 mod keyspace;
+mod split;
 mod swap;
 mod tablet;
 #[cfg(test)]
@@ -169,15 +170,19 @@ impl Cluster {
     }
 
     /// Returns whether this state can be a later one than `earlier`: it has a higher epoch, and no
-    /// keyspace has changed a setting that is fixed at its creation.
+    /// keyspace has lost a split or changed a setting that is fixed at its creation.
     pub(crate) fn can_follow(&self, earlier: &Cluster) -> bool {
         let keeps_settings = |(id, keyspace): (&KeyspaceId, &Arc<Keyspace>)| {
             earlier.keyspaces.get(id).is_none_or(|old| {
-                let factor = keyspace.settings.factor.clone();
-                keyspace.settings == Settings { factor, ..old.settings.clone() }
+                let (factor, tablets) =
+                    (keyspace.settings.factor.clone(), keyspace.settings.tablets);
+                keyspace.settings == Settings { factor, tablets, ..old.settings.clone() }
+                    && keyspace.first_tablets() == old.first_tablets()
             })
         };
-        self.epoch() > earlier.epoch() && self.keyspaces.iter().all(keeps_settings)
+        self.epoch() > earlier.epoch()
+            && self.keyspaces.iter().all(keeps_settings)
+            && self.keeps_splits_of(earlier)
     }
 
     /// Encodes the state with a checksum, for storage and for peers that are behind.
@@ -192,7 +197,7 @@ impl Cluster {
     pub fn decode(bytes: &[u8]) -> Result<Cluster> {
         let (mut cluster, extension): (Cluster, _) =
             encoding::decode(&[], bytes).map_err(|cause| Error::malformed("cluster", cause))?;
-        cluster.set_extension(extension);
+        cluster.set_extension(extension).map_err(|cause| Error::malformed("cluster", cause))?;
         match cluster.keyspaces.iter().find(|(_, keyspace)| !keyspace.is_valid()) {
             Some((id, _)) => {
                 Err(Error::malformed("cluster", format!("invalid tablets in keyspace {id}")))

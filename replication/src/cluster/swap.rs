@@ -26,14 +26,14 @@ impl Cluster {
     /// # Errors
     /// After an error the state is unchanged. The swaps may have been planned for an older state,
     /// so [`Error::InvalidSetting`] is returned if any of these holds:
-    /// - Tablets are moving.
+    /// - Tablets are moving or splitting.
     /// - A keyspace, tablet or node does not exist, or a tablet is listed twice.
     /// - A node does not hold the tablet that it gives, or already holds the one that it takes.
     /// - A node is draining, or the two are in different datacenters.
     /// - The replicas of a tablet would be spread less evenly over the racks.
     pub fn apply_swaps(&mut self, swaps: &[ReplicaSwap]) -> Result<()> {
         let invalid = |detail: String| Err(Error::invalid_setting("replica swap", detail));
-        if self.is_moving() {
+        if self.is_moving() || self.is_splitting() {
             return invalid("tablets are moving; retry when rebalancing has finished".to_owned());
         }
         let mut moves: BTreeMap<KeyspaceId, BTreeMap<TabletId, (NodeId, NodeId)>> = BTreeMap::new();

@@ -1,4 +1,4 @@
-//! The replica set and migration state of one tablet (a fixed range of the token ring).
+//! The replica set and migration state of one tablet (a range of the token ring).
 
 use crate::base::ids::{Epoch, NodeId};
 use crate::base::planted::{Bug, planted};

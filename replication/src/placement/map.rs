@@ -75,6 +75,12 @@ impl Placement {
         Ok(Placement { tablets, replica_count, replicas })
     }
 
+    /// Returns the placement in which both halves of each tablet have its list.
+    pub(crate) fn doubled(&self) -> Option<Placement> {
+        let replicas = self.lists().flat_map(|(_, list)| [list, list]).flatten().copied().collect();
+        Some(Placement { tablets: self.tablets.doubled()?, replicas, ..*self })
+    }
+
     /// Returns the division of the token ring into tablets.
     pub fn tablets(&self) -> Tablets {
         self.tablets
