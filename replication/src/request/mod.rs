@@ -14,6 +14,7 @@ pub mod program;
 mod read;
 mod response;
 mod transaction;
+mod width;
 mod write;
 
 pub use changes::{CHANGES_WAIT_MS_MAX, ChangePage, ChangesRequest, KeyChange, LogHint};
