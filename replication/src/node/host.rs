@@ -2,6 +2,7 @@
 
 use super::io::Io;
 use super::requests;
+use super::routes::Routes;
 use crate::balance::Traffic;
 use crate::base::arena::BytesArena;
 use crate::base::budget::Budgets;
@@ -37,11 +38,18 @@ pub(super) struct NodeState<'a> {
     pub(super) allows_sloppy_quorums: bool,
 }
 
+#[derive(Debug)]
+pub(super) struct HostedEngine {
+    pub(super) engine: Box<dyn Engine + Send>,
+    /// The number of splits since the keyspace's tablets were assigned to shards.
+    shard_shift: u32,
+}
+
 pub(super) struct EngineHost {
     factory: EngineFactory,
     pub(super) io: Io,
     pub(super) position: ShardPosition,
-    pub(super) engines: BTreeMap<KeyspaceId, Box<dyn Engine + Send>>,
+    pub(super) engines: BTreeMap<KeyspaceId, HostedEngine>,
     pub(super) identity: Identity,
     pub(super) counter_history: CounterHistory,
     pub(super) budgets: Budgets,
@@ -136,7 +144,7 @@ impl EngineHost {
         node: NodeState<'a>,
         id: KeyspaceId,
     ) -> Option<(&'a mut dyn Engine, EngineContext<'a>)> {
-        let engine = self.engines.get_mut(&id)?;
+        let HostedEngine { engine, shard_shift } = self.engines.get_mut(&id)?;
         let keyspace =
             node.cluster.keyspace(id).expect("an engine is removed together with its keyspace");
         let cx = EngineContext {
@@ -152,6 +160,7 @@ impl EngineHost {
             synced_epoch: node.synced_epoch,
             allows_sloppy_quorums: node.allows_sloppy_quorums,
             shard: self.position,
+            shard_shift: *shard_shift,
             shared: &self.shared,
             timers: &mut self.io.timers,
             budgets: &self.budgets,
@@ -176,11 +185,14 @@ impl EngineHost {
     pub(super) fn announce(
         &mut self,
         node: NodeState<'_>,
+        routes: &Routes,
         previous: &Cluster,
         new_engines: NewEngines,
     ) {
+        let shift_of = |id| routes.keyspaces.get(&id).map_or(0, |route| route.shard_shift);
+        self.engines.iter_mut().for_each(|(id, it)| it.shard_shift = shift_of(*id));
         for (id, engine) in new_engines {
-            self.engines.insert(id, engine);
+            self.engines.insert(id, HostedEngine { engine, shard_shift: shift_of(id) });
             self.with_engine(node, id, |engine, cx| engine.start(cx));
         }
         let has_same_nodes = previous.nodes == node.cluster.nodes;
@@ -205,12 +217,12 @@ impl EngineHost {
     }
 
     pub(super) fn direct_reads(&self) -> BTreeMap<KeyspaceId, Arc<dyn DirectReads>> {
-        let reads = self.engines.iter().map(|(id, engine)| Some((*id, engine.direct_reads()?)));
+        let reads = self.engines.iter().map(|(id, it)| Some((*id, it.engine.direct_reads()?)));
         reads.flatten().collect()
     }
 
     pub(super) fn gauges(&self) -> Gauges {
-        let engines = self.engines.iter();
+        let engines = self.engines.iter().map(|(id, it)| (id, &it.engine));
         engines.map(|(id, engine)| (*id, [engine.gauges(), engine.counters()].concat())).collect()
     }
 }

@@ -1,7 +1,7 @@
 //! Checks a client request against the limits, and against the capabilities of its engine.
 
 use crate::base::ids::KeyspaceId;
-use crate::cluster::{Cluster, Settings};
+use crate::cluster::{Cluster, Keyspace};
 use crate::protocol::{Capabilities, Engine, EngineContext, RequestId};
 use crate::request::{Level, QuorumMode, ReadTarget, Request, RequestError, Write};
 
@@ -13,7 +13,7 @@ pub(super) fn submit(
     id: RequestId,
     mut request: Request,
 ) {
-    match admit(cx.keyspace().settings(), Some(engine.capabilities()), &mut request) {
+    match admit(cx.keyspace(), Some(engine.capabilities()), &mut request) {
         Ok(()) => engine.request(cx, id, request),
         Err(error) => cx.respond_error(id, error),
     }
@@ -26,7 +26,7 @@ pub(super) fn missing_engine_error(
     mut request: Request,
 ) -> RequestError {
     match cluster.keyspace(keyspace) {
-        Ok(state) => admit(state.settings(), None, &mut request).expect_err("there is no engine"),
+        Ok(state) => admit(state, None, &mut request).expect_err("there is no engine"),
         Err(_) => RequestError::invalid(format!("keyspace {keyspace} is not known on this node")),
     }
 }
@@ -35,11 +35,14 @@ pub(super) fn missing_engine_error(
 /// `None` if the shard has none.
 #[inline]
 fn admit(
-    settings: &Settings,
+    keyspace: &Keyspace,
     capabilities: Option<Capabilities>,
     request: &mut Request,
 ) -> Result<(), RequestError> {
-    request.check(settings.tablets)?;
+    let settings = keyspace.settings();
+    if request.check(settings.tablets).is_err() {
+        return Err(rejection(keyspace, request));
+    }
     if let Request::Write(write) | Request::Group(write) = request
         && write.deferred_at.is_some()
     {
@@ -69,6 +72,12 @@ fn admit(
     let timeout_ms = request.timeout_ms_mut();
     *timeout_ms = settings.retry_ms.min(*timeout_ms);
     Ok(())
+}
+
+/// Returns the error for a request that is not valid with the current tablets.
+#[cold]
+fn rejection(keyspace: &Keyspace, request: &Request) -> RequestError {
+    request.check(keyspace.first_tablets()).err().unwrap_or(RequestError::Split)
 }
 
 /// Returns a feature that a read, a write or a group needs, and that the engine lacks.

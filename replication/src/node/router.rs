@@ -133,7 +133,7 @@ impl Node {
     /// Returns whether the node and the engines of all its keyspaces have loaded their state.
     pub fn is_ready(&self) -> bool {
         self.host.has_started()
-            && self.host.engines.values().all(|engine| engine.has_started())
+            && self.host.engines.values().all(|it| it.engine.has_started())
             && self.shards.are_ready(self.cluster.epoch())
     }
 
@@ -197,7 +197,7 @@ impl Node {
         self.host
             .engines
             .values()
-            .flat_map(|engine| engine.counters())
+            .flat_map(|it| it.engine.counters())
             .map(|(name, _)| name)
             .collect()
     }
@@ -205,6 +205,11 @@ impl Node {
     /// Returns the routes for the current epoch. Without tablet shards, they all lead to shard 0.
     pub fn routes(&self) -> &Arc<Routes> {
         &self.shards.routes
+    }
+
+    /// Returns a number that grows whenever [`Node::routes`] or [`Node::direct_reads`] changes.
+    pub fn routes_version(&self) -> u64 {
+        self.shards.routes_version
     }
 
     /// Returns the newest epoch that every shard has adopted. [`Node::direct_reads`] covers the
@@ -378,7 +383,8 @@ impl Node {
         if !self.host.has_started() {
             return self.startup.hold(cluster);
         }
-        if cluster.epoch() < self.cluster.epoch() {
+        // Metadata that was recovered from an old copy can lack a split, which the data still has.
+        if cluster.epoch() < self.cluster.epoch() || !cluster.keeps_splits_of(&self.cluster) {
             return;
         }
         let is_new_epoch = cluster.epoch() > self.cluster.epoch();
@@ -397,7 +403,7 @@ impl Node {
         let previous = self.state_transfer.on_new_epoch(&self.cluster);
         let (host, node, shards) = self.engines();
         let new_engines = shards.update_routes(node.cluster, host);
-        host.announce(node, &previous, new_engines);
+        host.announce(node, &shards.routes, &previous, new_engines);
         for (from, message) in self.state_transfer.take_deferred() {
             self.receive(from, message);
         }

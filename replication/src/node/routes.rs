@@ -1,11 +1,12 @@
 //! Chooses the shard for each request and message.
 
 use crate::base::coding::take_varint;
-use crate::base::ids::{Epoch, KeyspaceId, TabletId};
+use crate::base::ids::{Epoch, KeyspaceId, RangeId, TabletId};
 use crate::base::planted::{Bug, planted};
-use crate::base::token::Tablets;
+use crate::base::token::{Ranges, Tablets};
+use crate::cluster::{Keyspace, RAFT};
 use crate::protocol::{
-    MessageClassifier, MessageSubject, SharedState, shard_of_id, shard_of_tablet,
+    MessageClassifier, MessageSubject, SharedState, shard_of_id, shard_of_range, shard_of_tablet,
 };
 use crate::request::Request;
 use bytes::{Buf, Bytes};
@@ -22,16 +23,48 @@ pub struct Routes {
     /// The number of shards besides the control shard.
     pub(super) shard_count: usize,
     /// The keyspaces that are divided between those shards.
-    pub(super) keyspaces: BTreeMap<KeyspaceId, (Tablets, MessageClassifier)>,
+    pub(super) keyspaces: BTreeMap<KeyspaceId, KeyspaceRoute>,
     pub(super) shared: Arc<SharedState>,
+}
+
+/// How one keyspace is divided between the tablet shards.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct KeyspaceRoute {
+    /// The tablets that were assigned to shards. Their descendants stay with them.
+    pub(super) shard_tablets: Tablets,
+    /// The number of splits since then.
+    pub(super) shard_shift: u32,
+    ranges: Ranges,
+    pub(super) classify: MessageClassifier,
+}
+
+impl KeyspaceRoute {
+    /// Assigns the current tablets to shards.
+    pub(super) fn new(keyspace: &Keyspace, classify: MessageClassifier) -> KeyspaceRoute {
+        let (shard_tablets, ranges) = (keyspace.settings().tablets, keyspace.ranges());
+        KeyspaceRoute { shard_tablets, shard_shift: 0, ranges, classify }
+    }
+
+    pub(super) fn tablet_count(&self) -> u32 {
+        self.shard_tablets.count() << self.shard_shift
+    }
+
+    /// Follows the splits of the keyspace.
+    pub(super) fn update(&mut self, keyspace: &Keyspace) {
+        let settings = keyspace.settings();
+        if settings.engine == RAFT {
+            self.shard_tablets = settings.tablets;
+        }
+        self.shard_shift = (settings.tablets.count() / self.shard_tablets.count()).ilog2();
+    }
 }
 
 impl Routes {
     /// Returns the shard that serves a client request.
     pub fn shard_for(&self, keyspace: KeyspaceId, request: &Request) -> usize {
-        let Some((tablets, _)) = self.keyspaces.get(&keyspace) else { return 0 };
+        let Some(route) = self.keyspaces.get(&keyspace) else { return 0 };
         let token = request.token().filter(|_| !planted(Bug::RequestOnWrongShard));
-        let tablet = token.map_or(TabletId(0), |token| tablets.of(token));
+        let tablet = token.map_or(TabletId(0), |token| route.shard_tablets.of(token));
         shard_of_tablet(keyspace, tablet, self.shard_count)
     }
 
@@ -52,11 +85,14 @@ impl Routes {
     /// Like [`Routes::shard_of_message`], for a message without its envelope.
     #[inline]
     pub(super) fn shard_of_body(&self, keyspace: KeyspaceId, body: &Bytes) -> usize {
-        let Some((tablets, classify)) = self.keyspaces.get(&keyspace) else { return 0 };
+        let Some(route) = self.keyspaces.get(&keyspace) else { return 0 };
         let of_tablet = |tablet| shard_of_tablet(keyspace, tablet, self.shard_count);
-        let shard = match classify(body) {
-            MessageSubject::Token(token) => of_tablet(tablets.of(token)),
-            MessageSubject::Tablet(tablet) => of_tablet(tablet),
+        let shard = match (route.classify)(body) {
+            MessageSubject::Token(token) => of_tablet(route.shard_tablets.of(token)),
+            MessageSubject::Tablet(tablet) => of_tablet(TabletId(tablet.0 >> route.shard_shift)),
+            MessageSubject::Range(range) => {
+                shard_of_range(keyspace, route.ranges, RangeId(range), self.shard_count)
+            }
             MessageSubject::Response(id) => match shard_of_id(id) {
                 0 => self.shared.shard_of_sequential_id(id),
                 shard => shard,

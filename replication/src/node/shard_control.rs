@@ -3,7 +3,7 @@
 
 use super::board::{Board, View};
 use super::host::{EngineHost, NewEngines, NodeState};
-use super::routes::Routes;
+use super::routes::{KeyspaceRoute, Routes};
 use crate::base::ids::{Epoch, KeyspaceId, NodeId};
 use crate::base::token::Tablets;
 use crate::cluster::Cluster;
@@ -17,6 +17,8 @@ use std::sync::{Arc, OnceLock};
 #[derive(Debug, Default)]
 pub(super) struct ShardControl {
     pub(super) routes: Arc<Routes>,
+    /// Grows whenever the routes or the direct reads of any shard may have changed.
+    pub(super) routes_version: u64,
     /// Set if the node has tablet shards.
     board: Option<Arc<Board>>,
     status_version: u64,
@@ -64,15 +66,17 @@ impl ShardControl {
     pub(super) fn update_routes(&mut self, cluster: &Cluster, host: &EngineHost) -> NewEngines {
         let (routes, mut engines) = (Arc::make_mut(&mut self.routes), Vec::new());
         routes.epoch = cluster.epoch();
+        self.routes_version += 1;
         routes.keyspaces.retain(|id, _| cluster.keyspace(*id).is_ok());
         for (id, keyspace) in cluster.keyspaces() {
-            if !host.engines.contains_key(&id)
-                && !routes.keyspaces.contains_key(&id)
+            if let Some(route) = routes.keyspaces.get_mut(&id) {
+                route.update(keyspace);
+            } else if !host.engines.contains_key(&id)
                 && let Some(engine) = host.create_engine(keyspace)
             {
                 match engine.message_classifier().filter(|_| routes.shard_count > 0) {
                     Some(classify) => {
-                        routes.keyspaces.insert(id, (keyspace.settings().tablets, classify));
+                        routes.keyspaces.insert(id, KeyspaceRoute::new(keyspace, classify));
                     }
                     None => engines.push((id, engine)),
                 }
@@ -89,6 +93,7 @@ impl ShardControl {
         if !board.has_newer_status(&mut self.status_version) {
             return false;
         }
+        self.routes_version += 1;
         let (mut adopted_epoch, mut ended) = (cluster.epoch(), 0);
         for status in board.statuses() {
             adopted_epoch = adopted_epoch.min(status.adopted_epoch);
@@ -141,7 +146,7 @@ impl ShardControl {
     pub(super) fn direct_reads(&self) -> BTreeMap<KeyspaceId, Arc<dyn DirectReads>> {
         let statuses = self.board.iter().flat_map(|board| board.statuses());
         let parts: Vec<_> = statuses.map(|status| status.direct_reads.clone()).collect();
-        let combine = |(&keyspace, &(tablets, _))| {
+        let combine = |(&keyspace, &KeyspaceRoute { shard_tablets: tablets, .. })| {
             let shards = parts.iter().map(|part| part.get(&keyspace).cloned()).collect();
             let reads = ShardedReads { keyspace, tablets, shards, owners: OnceLock::new() };
             (keyspace, Arc::new(reads) as Arc<dyn DirectReads>)

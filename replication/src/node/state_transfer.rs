@@ -19,11 +19,11 @@ use xxhash_rust::xxh3::xxh3_64;
 const DELTA_BYTES_MAX: usize = 1 << 20;
 const DELTA_COUNT_MAX: usize = 1024;
 
-/// Maximum number of deferred messages from newer epochs. Further messages are dropped, and their
-/// senders retransmit them.
-const DEFERRED_COUNT_MAX: usize = 1024;
-/// Maximum total size of the deferred messages, not counting the last one.
+/// Maximum total size of the deferred messages from newer epochs, not counting the last one.
+/// Further messages are dropped, and their senders retransmit them.
 const DEFERRED_BYTES_MAX: usize = 16 << 20;
+/// The memory of a deferred message in addition to its bytes.
+const DEFERRED_OVERHEAD_BYTES: usize = 512;
 
 /// The deltas between the states that this node has adopted recently.
 #[derive(Debug, Default)]
@@ -68,6 +68,7 @@ pub(super) struct StateTransfer {
     lagging_peers: LaggingPeers,
     /// Messages from newer epochs, held until this node learns their epoch.
     deferred_messages: VecDeque<(NodeId, Bytes)>,
+    deferred_bytes: usize,
 }
 
 impl StateTransfer {
@@ -80,14 +81,15 @@ impl StateTransfer {
 
     /// Holds a message from a newer epoch, and asks its sender for that epoch.
     pub(super) fn defer(&mut self, io: &mut Io, from: NodeId, message: Bytes) {
-        let bytes: usize = self.deferred_messages.iter().map(|(_, message)| message.len()).sum();
-        if self.deferred_messages.len() < DEFERRED_COUNT_MAX && bytes < DEFERRED_BYTES_MAX {
+        if self.deferred_bytes < DEFERRED_BYTES_MAX {
+            self.deferred_bytes += message.len() + DEFERRED_OVERHEAD_BYTES;
             self.deferred_messages.push_back((from, message));
         }
         Control::Behind.send(io, from, self.epoch_start.epoch());
     }
 
     pub(super) fn take_deferred(&mut self) -> VecDeque<(NodeId, Bytes)> {
+        self.deferred_bytes = 0;
         std::mem::take(&mut self.deferred_messages)
     }
 

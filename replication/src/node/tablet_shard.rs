@@ -186,20 +186,21 @@ impl TabletShard {
     fn adopt_epoch(&mut self, old: &View) {
         let (host, view) = (&mut self.host, &*self.view);
         host.stop_dropped(state_of(self.node, old), &view.cluster);
-        let is_new_here = |(id, keyspace): &(KeyspaceId, &Keyspace)| {
-            old.cluster.keyspace(*id).is_err()
-                && view.routes.keyspaces.contains_key(id)
-                && keyspace.settings().tablets.all().any(|it| host.position.owns(*id, it))
+        let is_new_here = |(id, _): &(KeyspaceId, &Keyspace)| {
+            let route = view.routes.keyspaces.get(id).filter(|_| !host.engines.contains_key(id));
+            route.is_some_and(|it| it.shard_tablets.all().any(|it| host.position.owns(*id, it)))
         };
         let create =
             |(id, keyspace): (KeyspaceId, &Keyspace)| Some((id, host.create_engine(keyspace)?));
         let engines: Vec<_> =
             view.cluster.keyspaces().filter(is_new_here).filter_map(create).collect();
         self.starting.extend(engines.iter().map(|(id, _)| *id));
-        let has_same_keyspaces =
-            engines.is_empty() && old.routes.keyspaces.len() == view.routes.keyspaces.len();
-        host.announce(state_of(self.node, view), &old.cluster, engines);
-        if !has_same_keyspaces {
+        let has_same_tablets = engines.is_empty()
+            && old.routes.keyspaces.keys().eq(view.routes.keyspaces.keys())
+            && (old.routes.keyspaces.values().zip(view.routes.keyspaces.values()))
+                .all(|(old, new)| old.tablet_count() == new.tablet_count());
+        host.announce(state_of(self.node, view), &view.routes, &old.cluster, engines);
+        if !has_same_tablets {
             self.board.status(host.position.index).direct_reads = host.direct_reads();
         }
         // Store requests run in order, so the response proves that all earlier ones have run.
@@ -222,9 +223,8 @@ impl TabletShard {
             self.wakes_control = true;
         }
         if self.ready_epoch < self.view.cluster.epoch() {
-            let has_started = |id: &mut KeyspaceId| {
-                host.engines.get(id).is_none_or(|engine| engine.has_started())
-            };
+            let has_started =
+                |id: &mut KeyspaceId| host.engines.get(id).is_none_or(|it| it.engine.has_started());
             while self.starting.pop_if(has_started).is_some() {}
             if self.starting.is_empty() {
                 self.ready_epoch = self.view.cluster.epoch();

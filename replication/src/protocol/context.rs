@@ -3,12 +3,14 @@
 //! An engine does no I/O. It reads the time and the cluster state from an [`EngineContext`], and
 //! queues [`Output`]s there. The *driver* (the server or the simulator) performs them.
 
-use super::{Output, Outputs, RequestId, ShardPosition, SharedState, Ticket, shard_of_tablet};
+use super::{
+    Output, Outputs, RequestId, ShardPosition, SharedState, Ticket, shard_of_range, shard_of_tablet,
+};
 use crate::balance::{KeyspaceTraffic, Traffic};
 use crate::base::arena::BytesArena;
 use crate::base::budget::Budgets;
 use crate::base::coding::put_varint;
-use crate::base::ids::{Epoch, KeyspaceId, NodeId, TabletId};
+use crate::base::ids::{Epoch, KeyspaceId, NodeId, RangeId, TabletId};
 use crate::base::time::Timestamp;
 use crate::cluster::{Cluster, Command, Keyspace, ReplicaSet};
 use crate::membership::{CounterHistory, Peers, SKEW_MAX_MS};
@@ -158,6 +160,8 @@ pub struct EngineContext<'a> {
     /// All nodes understand sloppy quorums.
     pub(crate) allows_sloppy_quorums: bool,
     pub(crate) shard: ShardPosition,
+    /// The number of splits since the keyspace's tablets were assigned to shards.
+    pub(crate) shard_shift: u32,
     pub(crate) shared: &'a SharedState,
     pub(crate) timers: &'a mut Timers,
     pub(crate) budgets: &'a Budgets,
@@ -178,15 +182,36 @@ impl<'a> EngineContext<'a> {
     /// unless it has a [`message_classifier`](super::Engine::message_classifier).
     #[inline]
     pub fn owns(&self, tablet: TabletId) -> bool {
-        self.shard.owns(self.id, tablet)
+        self.shard.owns(self.id, TabletId(tablet.0 >> self.shard_shift))
+    }
+
+    /// Returns the shard whose engine [owns](Self::owns) `tablet`.
+    pub(crate) fn shard_of(&self, tablet: TabletId) -> usize {
+        match self.shard.index {
+            0 => 0,
+            _ => shard_of_tablet(self.id, TabletId(tablet.0 >> self.shard_shift), self.shard.count),
+        }
+    }
+
+    /// Returns whether the messages for `range` arrive at this engine.
+    pub(crate) fn owns_range(&self, range: RangeId) -> bool {
+        self.shard.index == self.shard_of_range((self.id, self.keyspace), range)
+    }
+
+    fn shard_of_range(&self, (id, keyspace): (KeyspaceId, &Keyspace), range: RangeId) -> usize {
+        match self.shard.index {
+            0 => 0,
+            _ => shard_of_range(id, keyspace.ranges(), range, self.shard.count),
+        }
     }
 
     /// Returns the number of engines that divide the keyspace on this node. Each should take that
     /// fraction of any per-node limit.
     pub fn engine_count(&self) -> usize {
+        let tablet_count = self.keyspace.settings().tablets.count() >> self.shard_shift;
         match self.shard.index {
             0 => 1,
-            _ => self.shard.count.min(self.keyspace.settings().tablets.count() as usize),
+            _ => self.shard.count.min(tablet_count as usize),
         }
     }
 
@@ -196,17 +221,35 @@ impl<'a> EngineContext<'a> {
         self.shard.first_id(self.identity.process())
     }
 
-    /// Delivers `message` to the shard that owns `tablet`, as if `from` had sent it in `epoch`.
-    pub(crate) fn pass_on(
+    /// Delivers `message` to the shard that owns `tablet`, as if a node had sent it in an epoch.
+    pub(crate) fn pass_on(&mut self, tablet: TabletId, sender: (NodeId, Epoch), message: &[u8]) {
+        self.pass_on_to_shard(self.shard_of(tablet), sender, message);
+    }
+
+    /// Like [`Self::pass_on`], to the shard of a range.
+    pub(crate) fn pass_on_to_range(
         &mut self,
-        tablet: TabletId,
+        range: RangeId,
+        sender: (NodeId, Epoch),
+        message: &[u8],
+    ) {
+        let shard = self.shard_of_range((self.id, self.keyspace), range);
+        self.pass_on_to_shard(shard, sender, message);
+    }
+
+    /// Like [`Self::pass_on`]. Drops a message for a shard that only an earlier process had.
+    pub(crate) fn pass_on_to_shard(
+        &mut self,
+        shard: usize,
         (from, epoch): (NodeId, Epoch),
         message: &[u8],
     ) {
+        if shard > self.shard.count {
+            return;
+        }
         let mut bytes = Vec::with_capacity(message.len() + 16);
         put_envelope(&mut bytes, epoch, self.id);
         bytes.extend_from_slice(message);
-        let shard = shard_of_tablet(self.id, tablet, self.shard.count);
         self.outputs.push_other(Output::Redirect { shard, from, message: bytes.into() });
     }
 
@@ -218,6 +261,17 @@ impl<'a> EngineContext<'a> {
         (keyspace, tablet): (KeyspaceId, TabletId),
         write: impl FnOnce(&mut Vec<u8>),
     ) {
+        self.send_to_range(to, (keyspace, RangeId(tablet.0)), write);
+    }
+
+    /// Sends the message that `write` appends to the engine that owns a range of any keyspace. It
+    /// may be on this node.
+    pub(crate) fn send_to_range(
+        &mut self,
+        to: NodeId,
+        (keyspace, range): (KeyspaceId, RangeId),
+        write: impl FnOnce(&mut Vec<u8>),
+    ) {
         let message = self.arena.alloc(|bytes| {
             put_envelope(bytes, self.cluster.epoch(), keyspace);
             write(bytes);
@@ -225,10 +279,8 @@ impl<'a> EngineContext<'a> {
         if to != self.node {
             return self.queue(to, message);
         }
-        let shard = match self.shard.index {
-            0 => 0,
-            _ => shard_of_tablet(keyspace, tablet, self.shard.count),
-        };
+        let state = self.cluster.keyspace(keyspace);
+        let shard = state.map_or(0, |state| self.shard_of_range((keyspace, state), range));
         self.outputs.push_other(Output::Redirect { shard, from: to, message });
     }
 

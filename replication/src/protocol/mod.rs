@@ -41,7 +41,7 @@ pub use outputs::{Output, Outputs, RequestId, Ticket};
 pub use sharding::{MessageClassifier, MessageSubject, SHARD_COUNT_MAX};
 
 pub(crate) use context::put_envelope;
-pub(crate) use sharding::{ShardPosition, shard_of_id, shard_of_tablet};
+pub(crate) use sharding::{ShardPosition, shard_of_id, shard_of_range, shard_of_tablet};
 pub(crate) use shared::SharedState;
 pub(crate) use syncs::{SharedSyncs, WriteNumber};
 

@@ -4,9 +4,12 @@
 //! *control shard*, runs the node itself and the engines that cannot be divided. Each other shard
 //! runs its own instance of an engine, which sees only the events of that shard's tablets. Nothing
 //! that is stored or sent depends on the number of shards.
+//!
+//! When a Raft keyspace splits, its new tablets get their own shards. The tablets of a quorum
+//! keyspace stay on the shard of their ancestor, so that the requests in flight can continue.
 
-use crate::base::ids::{KeyspaceId, TabletId};
-use crate::base::token::Token;
+use crate::base::ids::{KeyspaceId, RangeId, TabletId};
+use crate::base::token::{Ranges, Token};
 use bytes::Bytes;
 
 /// The maximum number of shards besides the control shard.
@@ -23,6 +26,10 @@ pub enum MessageSubject {
     Token(Token),
     /// A request for this tablet.
     Tablet(TabletId),
+    /// A request for the range with this stable id, which may have split since. Only the `raft`
+    /// engine uses it.
+    #[doc(hidden)]
+    Range(u32),
     /// The response to a request whose id counts up from
     /// [`EngineContext::first_id`](super::EngineContext::first_id).
     Response(u64),
@@ -73,6 +80,17 @@ pub(crate) fn shard_of_tablet(keyspace: KeyspaceId, tablet: TabletId, count: usi
     let mixed = (run ^ run >> 29).wrapping_mul(0x9e37_79b9_7f4a_7c15);
     let start = (mixed ^ mixed >> 32).wrapping_mul(0xbf58_476d_1ce4_e5b9) >> 40;
     1 + ((tablet.0 % count + start as u32) % count) as usize
+}
+
+/// Returns the shard of a range: that of the tablet which it was, is or will be.
+#[inline]
+pub(crate) fn shard_of_range(
+    keyspace: KeyspaceId,
+    ranges: Ranges,
+    range: RangeId,
+    count: usize,
+) -> usize {
+    shard_of_tablet(keyspace, ranges.locate(range).map_or(TabletId(0), |it| it.1), count)
 }
 
 #[cfg(test)]
