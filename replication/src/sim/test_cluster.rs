@@ -9,7 +9,7 @@
 use super::{MemoryStores, NodeStores};
 use crate::base::ids::{KeyspaceId, NodeId};
 use crate::base::token::Tablets;
-use crate::cluster::{Cluster, Command, Outcome, RETRY_MS, Settings};
+use crate::cluster::{Cluster, Command, FeatureCommand, Outcome, RETRY_MS, Settings};
 use crate::node::{Input, Node};
 use crate::placement::ReplicationFactor;
 use crate::protocol::{Engine, EngineFactory, Now, Output, RequestId};
@@ -241,11 +241,23 @@ impl<S: StoreInterface + ?Sized> ScriptedCluster<S> {
         outcome.unwrap_or_else(|error| panic!("{command:?}: {error}"))
     }
 
-    /// Applies a command for the features of Raft keyspaces, and sends the state to every node.
-    pub fn feature(&mut self, command: &crate::cluster::FeatureCommand) -> Outcome {
+    /// Applies a feature command, and sends the state to every node.
+    pub fn feature(&mut self, command: &FeatureCommand) -> Outcome {
         let outcome = self.cluster.apply_feature(command);
         self.broadcast_state();
         outcome.unwrap_or_else(|error| panic!("{command:?}: {error}"))
+    }
+
+    /// Sets the tablet count that a keyspace splits to, and sends the state to every node. The
+    /// split may have to wait for moves and for time to advance.
+    pub fn split(&mut self, id: KeyspaceId, count: u32) {
+        let count = Tablets::new(count).expect("the tablet count must be a power of two");
+        self.feature(&FeatureCommand::SetTablets { id, count, is_fixed: None });
+    }
+
+    /// Returns the current tablets of a keyspace.
+    pub fn tablets(&self, id: KeyspaceId) -> Tablets {
+        self.cluster.keyspace(id).expect("the keyspace must exist").settings().tablets
     }
 
     fn propose(&mut self, command: &Command) {
