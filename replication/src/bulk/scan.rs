@@ -188,7 +188,7 @@ impl Scan {
     }
 
     /// Returns the largest division of the keyspace that the scan knows.
-    pub(super) fn tablets(&self) -> Tablets {
+    pub(crate) fn tablets(&self) -> Tablets {
         self.tablets
     }
 

@@ -259,6 +259,14 @@ impl Simulation<'_> {
         keyspace.expect("the keyspace is never dropped").settings().tablets
     }
 
+    /// Returns the tablets of a client that may have missed the splits so far.
+    fn late_tablets(&mut self) -> Tablets {
+        let current = self.bulk_tablets();
+        let first =
+            self.cluster.keyspace(self.siblings_keyspace).map_or(current, |it| it.first_tablets());
+        if first != current && self.random.per_mille(300) { first } else { current }
+    }
+
     fn bulk_workload(&self) -> WorkloadKind {
         // The lower seeds stay unchanged, because the quick search for planted bugs relies on them.
         let is_blind = self.plan.seed >= 1000 && self.plan.seed % 16 == 4;
@@ -313,7 +321,8 @@ impl Simulation<'_> {
         }
         progress.node = self.random_node();
         progress.options.limit = self.random.per_mille(400).then(|| 1 + self.random.below(6));
-        let scan = Scan::new(0, self.bulk_tablets(), &progress.selection, progress.options.clone());
+        let tablets = self.late_tablets();
+        let scan = Scan::new(0, tablets, &progress.selection, progress.options.clone());
         let scan = scan.map_err(|error| format!("{progress:?} was rejected: {error}"))?;
         if scan.is_done() {
             self.record_page(progress.begin_us, &mut progress.coverage, &scan.empty_page(), true)?;
@@ -340,6 +349,14 @@ impl Simulation<'_> {
             let page = match self.take_response(reads[&awaited]) {
                 None => return Ok(Some(Task::Scan(Box::new((progress, scan, reads))))),
                 Some(Response::Read(page)) => scan.consume(page),
+                Some(Response::Error(RequestError::Split)) => {
+                    if scan.tablets() == self.bulk_tablets() {
+                        return Err(format!("a read within one tablet was too wide: {progress:?}"));
+                    }
+                    self.count("scans split");
+                    scan.set_tablets(self.bulk_tablets());
+                    continue;
+                }
                 Some(_) if progress.failure_count >= FAILURE_COUNT_MAX => return Ok(None),
                 Some(_) => {
                     progress.failure_count += 1;
@@ -513,7 +530,7 @@ impl Simulation<'_> {
     fn start_batch(&mut self, client: usize, node: NodeId, mut keys: Vec<u64>) -> Task {
         let (first, mut writes) = (OperationId(self.last_write + 1), Vec::new());
         self.last_write += keys.len() as u64;
-        let tablets = self.bulk_tablets();
+        let tablets = self.late_tablets();
         let tablet_of = |key: u64| tablets.of(coverage::key(key).token());
         keys.sort_by_key(|key| tablet_of(*key));
         for (position, key) in keys.into_iter().enumerate() {

@@ -9,7 +9,7 @@ use treering_replication::bulk::{
     ChangeStream, GapCause, Segment, StreamChange, StreamError, StreamOptions, StreamPage,
     StreamRequestId, StreamStart,
 };
-use treering_replication::cluster::{ChangeRetention, Command, FeatureCommand};
+use treering_replication::cluster::{ChangeRetention, Command, FeatureCommand, Settings};
 use treering_replication::membership::NodeLoad;
 use treering_replication::protocol::RequestId;
 use treering_replication::request::{
@@ -33,18 +33,23 @@ fn start_cluster(factor: u16) -> Fixture {
     it
 }
 
-fn options(set: impl FnOnce(&mut StreamOptions)) -> StreamOptions {
+pub(crate) fn options(set: impl FnOnce(&mut StreamOptions)) -> StreamOptions {
     let mut options = StreamOptions::default();
     set(&mut options);
     options
 }
 
-fn after(cursor: &Bytes) -> StreamOptions {
+pub(crate) fn after(cursor: &Bytes) -> StreamOptions {
     options(|it| it.cursor = cursor.clone())
 }
 
+/// Appends the checksum to the body of a cursor.
+fn seal(body: &[u8]) -> Bytes {
+    [body, &(xxh3_64(body) as u32).to_le_bytes()].concat().into()
+}
+
 /// Writes 20 keys, which lie in all tablets. Returns the last version.
-fn fill(it: &mut Fixture, prefix: &str) -> Version {
+pub(crate) fn fill(it: &mut Fixture, prefix: &str) -> Version {
     let put = |number| {
         it.mini.advance_time(1000);
         it.put(1, &key(&format!("{prefix}{number}"), ""), "x").unwrap()
@@ -53,8 +58,8 @@ fn fill(it: &mut Fixture, prefix: &str) -> Version {
 }
 
 /// Drives a stream through one node.
-struct Call {
-    stream: ChangeStream,
+pub(crate) struct Call {
+    pub(crate) stream: ChangeStream,
     node: u64,
     outstanding: Vec<(StreamRequestId, RequestId)>,
     request_count: usize,
@@ -64,8 +69,23 @@ struct Call {
 }
 
 impl Call {
-    fn new(it: &Fixture, node: u64, options: StreamOptions) -> Result<Call, StreamError> {
-        let settings = it.mini.cluster.keyspace(it.keyspace).unwrap().settings();
+    pub(crate) fn new(
+        it: &Fixture,
+        node: u64,
+        options: StreamOptions,
+    ) -> Result<Call, StreamError> {
+        Call::with_settings(
+            it.mini.cluster.keyspace(it.keyspace).unwrap().settings(),
+            node,
+            options,
+        )
+    }
+
+    pub(crate) fn with_settings(
+        settings: &Settings,
+        node: u64,
+        options: StreamOptions,
+    ) -> Result<Call, StreamError> {
         let stream = ChangeStream::new(SCOPE, settings, options)?;
         let (outstanding, closed) = Default::default();
         Ok(Call { stream, node, outstanding, request_count: 0, closed, saw_overtaken: false })
@@ -84,6 +104,11 @@ impl Call {
         let ready =
             indexes.find_map(|at| Some((at, it.mini.take_response(self.outstanding[at].1)?)));
         let Some((index, response)) = ready else { return Ok(false) };
+        if response == Response::Error(RequestError::Split) {
+            self.outstanding.clear();
+            self.stream.set_tablets(it.mini.tablets(it.keyspace));
+            return Ok(true);
+        }
         if let Response::Feed(page) = &response {
             self.saw_overtaken |= page.changes.iter().any(|it| it.position > it.change.version);
         }
@@ -91,7 +116,7 @@ impl Call {
     }
 
     /// Returns the pages until the stream ends, or those of 20 s.
-    fn run(&mut self, it: &mut Fixture) -> Result<Vec<StreamPage>, StreamError> {
+    pub(crate) fn run(&mut self, it: &mut Fixture) -> Result<Vec<StreamPage>, StreamError> {
         let (mut pages, end_us) = (Vec::new(), it.mini.now_us + 20 * SECOND_US);
         while !self.stream.is_done() && it.mini.now_us < end_us {
             if self.stream.has_page() {
@@ -373,7 +398,6 @@ fn foreign_and_corrupt_cursors_are_rejected() {
     assert_invalid(read(&mut it, halved), "another change stream");
     let replaced = ChangeStream::new(SCOPE + 1, &settings, after(&cursor));
     assert_eq!(replaced.unwrap_err(), StreamError::Gap(GapCause::Replaced));
-    let seal = |body: &[u8]| Bytes::from([body, &(xxh3_64(body) as u32).to_le_bytes()].concat());
     let body = &cursor[..cursor.len() - 4];
     assert_eq!(cursor, seal(body));
     for index in 0..body.len() {
@@ -381,6 +405,31 @@ fn foreign_and_corrupt_cursors_are_rejected() {
         flipped[index] ^= 1;
         for bad in [Bytes::from(flipped), seal(&body[..index]), seal(&[body, &[0; 3]].concat())] {
             assert_invalid(read(&mut it, after(&bad)), "malformed");
+        }
+    }
+}
+
+#[test]
+fn cursor_divides_its_segment_only_where_tablets_can_start() {
+    let mut it = start_cluster(3);
+    let mut resumed = options(|it| it.segment = Some(Segment { index: 0, count: 4 }));
+    let (_, cursor) = read(&mut it, resumed.clone()).unwrap();
+    // Each start is the varint of a token with its bits reversed.
+    let [eighth, sixteenth, quarter] = [&[4u8][..], &[8], &[2]];
+    let [finest, too_fine] = [&[0x80u8, 0x80, 2][..], &[0x80, 0x80, 4]];
+    for (starts, is_valid) in [
+        ([sixteenth, eighth], true),
+        ([finest, eighth], true),
+        ([eighth, sixteenth], false),
+        ([eighth, eighth], false),
+        ([eighth, quarter], false),
+        ([too_fine, eighth], false),
+    ] {
+        let body = [&cursor[..cursor.len() - 4], starts[0], &[0; 2], starts[1], &[0; 2]].concat();
+        resumed.cursor = seal(&body);
+        match read(&mut it, resumed.clone()) {
+            result if is_valid => assert_eq!(result.unwrap().0, []),
+            result => assert_invalid(result, "malformed"),
         }
     }
 }
