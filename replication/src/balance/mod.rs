@@ -6,6 +6,7 @@
 //! | [`Traffic`], [`Rates`] | measure the requests that a node serves as a replica |
 //! | [`Schedule`] | decides from the gossiped node loads when the tablets are worth examining |
 //! | [`plan`] | chooses the replica swaps that even out requests and data |
+//! | [`SplitPolicy`] | decides when a keyspace needs more tablets |
 //! | [`MoveLimit`] | limits the rate at which a node copies tablets |
 //!
 //! `docs/operating/balancing.md` describes the behaviour and its thresholds.
@@ -13,6 +14,7 @@
 mod plan;
 mod rates;
 mod schedule;
+mod split;
 mod spread;
 mod throttle;
 mod traffic;
@@ -20,6 +22,7 @@ mod traffic;
 pub use plan::{Correction, NodeReport, Plan, TabletReport, plan};
 pub use rates::{HotKey, Rates, TabletRate};
 pub use schedule::{Schedule, looks_unbalanced};
+pub use split::{Split, SplitLoad, SplitPolicy, initial_count};
 pub use spread::Resource;
 pub use throttle::MoveLimit;
 pub use traffic::{KEY_PREFIX_BYTES, KeyspaceTraffic, Traffic};

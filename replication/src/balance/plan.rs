@@ -77,12 +77,15 @@ pub struct Plan {
 }
 
 /// Plans the swaps for one unbalanced resource. Returns `None` if the cluster is balanced, if
-/// tablets are moving, or if a node has no report.
+/// tablets are moving or splitting, or if a node has no report.
 ///
 /// # Cost
 /// Each swap sorts the tablets of two nodes. Do not call this on a thread that serves requests.
 pub fn plan(cluster: &Cluster, reports: &BTreeMap<NodeId, NodeReport>) -> Option<Plan> {
-    if cluster.is_moving() || cluster.nodes().any(|node| !reports.contains_key(&node.id)) {
+    if cluster.is_moving()
+        || cluster.is_splitting()
+        || cluster.nodes().any(|node| !reports.contains_key(&node.id))
+    {
         return None;
     }
     let model = Model::new(cluster, reports);

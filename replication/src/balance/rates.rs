@@ -5,6 +5,7 @@ use crate::base::ids::{KeyspaceId, NodeId, TabletId};
 use crate::base::token::Token;
 use crate::cluster::Cluster;
 use std::collections::{BTreeMap, VecDeque};
+use std::ops::RangeInclusive;
 
 /// The number of intervals over which the node's rate and its hot keys are averaged.
 const INTERVAL_COUNT: usize = 5;
@@ -24,7 +25,7 @@ const HOT_SAMPLE_COUNT: u32 = 8;
 /// The number of counters that preselect the hot keys.
 const BUCKET_COUNT: usize = 1024;
 /// The maximum number of hot tablets, and of hot keys, that a node names.
-const HOT_COUNT_MAX: usize = 8;
+pub(super) const HOT_COUNT_MAX: usize = 8;
 
 /// The recent traffic of one tablet on one node.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
@@ -65,6 +66,12 @@ struct Interval {
 pub struct Rates {
     intervals: VecDeque<Interval>,
     tablets: BTreeMap<(KeyspaceId, TabletId), TabletRate>,
+    /// The count by which the tablets of each keyspace are numbered.
+    tablet_counts: BTreeMap<KeyspaceId, u32>,
+}
+
+fn all_of(id: KeyspaceId) -> RangeInclusive<(KeyspaceId, TabletId)> {
+    (id, TabletId(0))..=(id, TabletId(u32::MAX))
 }
 
 impl Rates {
@@ -77,14 +84,19 @@ impl Rates {
             rate.bytes_per_s *= decay;
             rate.requests_per_s > IDLE_PER_S
         });
+        self.tablet_counts.retain(|id, _| self.tablets.range(all_of(*id)).next().is_some());
         let gain = (1.0 - decay) / seconds;
         let mut interval = Interval { seconds, request_count: 0, samples: Vec::new() };
         for Traffic { counts, sample } in parts {
             for (keyspace, counts) in counts {
+                let tablet_count = counts.len() as u32;
+                self.follow_split(keyspace, tablet_count);
                 for (tablet, counts) in (0..).zip(counts).filter(|(_, it)| it.requests > 0) {
-                    let rate = self.tablets.entry((keyspace, TabletId(tablet))).or_default();
-                    rate.requests_per_s += gain * counts.requests as f64;
-                    rate.bytes_per_s += gain * counts.bytes as f64;
+                    let rate = TabletRate {
+                        requests_per_s: gain * counts.requests as f64,
+                        bytes_per_s: gain * counts.bytes as f64,
+                    };
+                    self.spread(keyspace, TabletId(tablet), tablet_count, rate);
                     interval.request_count += counts.requests;
                 }
             }
@@ -95,6 +107,34 @@ impl Rates {
             self.intervals.pop_front();
         }
         self.intervals.push_back(interval);
+    }
+
+    /// Renumbers the rates of a keyspace if it has split into `count` tablets.
+    fn follow_split(&mut self, id: KeyspaceId, count: u32) {
+        let old_count = self.tablet_count(id);
+        if count > old_count {
+            self.tablet_counts.insert(id, count);
+            let old =
+                Vec::from_iter(self.tablets.range(all_of(id)).map(|(key, rate)| (key.1, *rate)));
+            self.tablets.retain(|key, _| key.0 != id);
+            old.into_iter().for_each(|(tablet, rate)| self.spread(id, tablet, old_count, rate));
+        }
+    }
+
+    /// Adds the rate of one of `count` tablets to the current tablets in its range, in equal parts.
+    fn spread(&mut self, id: KeyspaceId, tablet: TabletId, count: u32, added: TabletRate) {
+        let part_count = self.tablet_count(id) / count;
+        for part in tablet.0 * part_count..(tablet.0 + 1) * part_count {
+            let rate = self.tablets.entry((id, TabletId(part))).or_default();
+            rate.requests_per_s += added.requests_per_s / f64::from(part_count);
+            rate.bytes_per_s += added.bytes_per_s / f64::from(part_count);
+        }
+    }
+
+    /// Returns the count by which [`Rates::tablet`] numbers the tablets of a keyspace: that of its
+    /// latest requests, or 0 if it is idle.
+    pub fn tablet_count(&self, keyspace: KeyspaceId) -> u32 {
+        self.tablet_counts.get(&keyspace).copied().unwrap_or(0)
     }
 
     fn per_s(&self, count: u64) -> f64 {
@@ -117,9 +157,9 @@ impl Rates {
         let total: f64 = self.tablets.values().map(|rate| rate.requests_per_s).sum();
         let mut hot = Vec::new();
         for (id, keyspace) in cluster.keyspaces() {
-            let rates = self.tablets.range((id, TabletId(0))..=(id, TabletId(u32::MAX)));
+            let rates = self.tablets.range(all_of(id));
             let sum: f64 = rates.clone().map(|(_, rate)| rate.requests_per_s).sum();
-            if sum < HOT_PER_S {
+            if sum < HOT_PER_S || self.tablet_count(id) != keyspace.settings().tablets.count() {
                 continue;
             }
             let held = keyspace.tablets().filter(|(_, tablet)| tablet.members().contains(node));

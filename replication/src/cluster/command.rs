@@ -120,6 +120,24 @@ impl Cluster {
         Ok(outcome)
     }
 
+    /// Changes the weights of several nodes, at the cost of one [`Command::ChangeNode`]. Versions
+    /// up to 0.2.0 cannot derive the resulting placement.
+    ///
+    /// # Errors
+    /// As for [`Cluster::apply`]. After an error the state is unchanged.
+    pub fn set_weights(&mut self, weights: &[(NodeId, u32)]) -> Result<()> {
+        let Some((last, _)) = weights.last() else { return Ok(()) };
+        let mut next = self.clone();
+        for &(node, weight) in weights {
+            let spec = next.nodes.get_mut(&node).ok_or(Error::NoSuchNode { node })?;
+            spec.weight = weight;
+            check_weight(spec)?;
+        }
+        next.apply_in_place(&Command::ChangeNode(next.nodes[last].clone()))?;
+        *self = next;
+        Ok(())
+    }
+
     /// Returns whether `command` is a progress report that this state already reflects or has made
     /// obsolete, so that proposing it is pointless.
     pub fn is_redundant(&self, command: &Command) -> bool {

@@ -40,7 +40,7 @@ impl Cluster {
             let excluded = extension.excluded.remove(id).unwrap_or_default();
             let retention = extension.retentions.remove(id);
             let splits = extension.splits.remove(id).unwrap_or_default();
-            if !splits.is_valid(keyspace.settings.tablets, self.epoch) {
+            if !splits.is_valid(&keyspace.settings, self.epoch) {
                 return Err(format!("invalid splits of keyspace {id}"));
             }
             if keyspace.excluded != excluded

@@ -14,10 +14,14 @@ use super::{Cluster, Keyspace, RAFT, Settings, Tablet};
 use crate::base::error::{Error, Result};
 use crate::base::ids::{Epoch, TabletId};
 use crate::base::planted::{Bug, planted};
-use crate::base::token::{Ranges, Tablets};
+use crate::base::token::{Ranges, TABLET_COUNT_MAX, Tablets};
 use crate::placement::NodeSpec;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
+
+/// A tablet of the quorum engine has this many Merkle leaves, and no split may divide a leaf that a
+/// replica still stores.
+const QUORUM_GROWTH_MAX: u32 = 4096;
 
 /// The past and pending splits of a keyspace. This is a stored format.
 #[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
@@ -34,9 +38,11 @@ pub(super) struct Splits {
 }
 
 impl Splits {
-    /// Returns whether decoded splits suit a keyspace with `tablets` in a state of `epoch`.
-    pub(super) fn is_valid(&self, tablets: Tablets, epoch: Epoch) -> bool {
-        self.epochs.len() <= tablets.count().ilog2() as usize
+    /// Returns whether decoded splits suit a keyspace with `settings` in a state of `epoch`.
+    pub(super) fn is_valid(&self, settings: &Settings, epoch: Epoch) -> bool {
+        let (tablets, depth) = (settings.tablets, self.epochs.len());
+        depth <= tablets.count().ilog2() as usize
+            && self.target.unwrap_or(tablets) <= settings.tablets_max(tablets.halved(depth))
             && self.epochs.is_sorted()
             && self.epochs.iter().all(|it| (Epoch(1)..=epoch).contains(it))
             && self.target.is_none_or(|target| target > tablets)
@@ -51,6 +57,15 @@ impl Settings {
     /// Returns whether the engine supports splits. `local` and custom engines do not.
     pub fn can_split(&self) -> bool {
         matches!(&self.engine[..], "quorum" | "sloppy-quorum" | RAFT)
+    }
+
+    fn tablets_max(&self, first: Tablets) -> Tablets {
+        let count = match self.can_split() {
+            true if self.uses_consensus() => TABLET_COUNT_MAX,
+            true => TABLET_COUNT_MAX.min(first.count() * QUORUM_GROWTH_MAX),
+            false => first.count(),
+        };
+        Tablets::new(count).expect("it is a power of two within the limit")
     }
 }
 
@@ -69,6 +84,11 @@ impl Keyspace {
     /// Returns the tablets that the keyspace has once all pending splits are done.
     pub fn target_tablets(&self) -> Tablets {
         self.splits.target.unwrap_or(self.settings.tablets)
+    }
+
+    /// Returns the largest count to which the engine can split this keyspace.
+    pub(crate) fn tablets_max(&self) -> Tablets {
+        self.settings.tablets_max(self.first_tablets())
     }
 
     /// Returns whether the keyspace splits without a command from an operator.
@@ -106,6 +126,12 @@ impl Keyspace {
             format!("merging tablets is not supported: keyspace {name:?} has {}", tablets.count())
         } else if !self.settings.can_split() {
             format!("keyspace {name:?} uses the engine {engine:?}, which cannot split tablets")
+        } else if target > self.tablets_max() {
+            format!(
+                "keyspace {name:?} can have at most {} tablets, {QUORUM_GROWTH_MAX} times its \
+                 first count; restore a backup into a new keyspace to split it further",
+                self.tablets_max().count()
+            )
         } else {
             self.splits.target = (target > *tablets).then_some(target);
             return Ok(());
@@ -160,5 +186,77 @@ impl Cluster {
             let old = earlier.keyspaces.get(id);
             old.is_none_or(|old| keyspace.splits.epochs.starts_with(&old.splits.epochs))
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::base::ids::KeyspaceId;
+    use crate::cluster::{Command, FeatureCommand, RETRY_MS};
+    use crate::placement::ReplicationFactor;
+    use crate::version::Conflict;
+
+    const ID: KeyspaceId = KeyspaceId(1);
+
+    fn tablets(count: u32) -> Tablets {
+        Tablets::new(count).unwrap()
+    }
+
+    /// Returns a state of epoch 3, whose keyspace was created with `first` tablets and has `count`.
+    fn cluster_of(first: u32, count: u32) -> Cluster {
+        let (mut cluster, name) = (Cluster::default(), || "quorum".to_owned());
+        cluster.apply(&Command::AddNode { weight: 1, datacenter: name(), rack: name() }).unwrap();
+        let settings = Settings {
+            name: name(),
+            engine: name(),
+            factor: ReplicationFactor::Total(1),
+            tablets: tablets(first),
+            conflict: Conflict::Siblings,
+            retry_ms: RETRY_MS,
+        };
+        cluster.apply(&Command::CreateKeyspace(settings)).unwrap();
+        assert_eq!(cluster.extension(), None, "earlier releases must be able to read it");
+        cluster
+            .apply_feature(&FeatureCommand::SetTablets {
+                id: ID,
+                count: tablets(count),
+                is_fixed: None,
+            })
+            .unwrap();
+        cluster
+    }
+
+    #[test]
+    fn later_state_changes_the_count_only_by_splits() {
+        let follows = |first, count| {
+            Cluster { epoch: Epoch(9), ..cluster_of(first, count) }.can_follow(&cluster_of(2, 4))
+        };
+        assert!(follows(2, 4) && follows(2, 16));
+        assert!(!follows(2, 2) && !follows(4, 4) && !follows(4, 8));
+    }
+
+    #[test]
+    fn splits_have_a_stable_encoding_which_is_validated() {
+        let splits = |epochs: &[u64], target: Option<u32>| Splits {
+            epochs: epochs.iter().copied().map(Epoch).collect(),
+            target: target.map(tablets),
+            is_fixed: true,
+            has_coarse_goal: false,
+        };
+        assert_eq!(
+            postcard::to_allocvec(&splits(&[2, 3], Some(8))).unwrap(),
+            [2, 2, 3, 1, 8, 1, 0]
+        );
+        let decodes = |epochs: &[u64], target| {
+            let mut cluster = cluster_of(4, 4);
+            cluster.keyspace_mut(ID).unwrap().splits = splits(epochs, target);
+            Cluster::decode(&cluster.encode()).is_ok()
+        };
+        assert!(decodes(&[2, 3], Some(8)));
+        assert!(!decodes(&[], Some(4)) && !decodes(&[2, 3], Some(8192)));
+        for epochs in [&[3, 2][..], &[4], &[0], &[3; 3], &[3; 40]] {
+            assert!(!decodes(epochs, None), "{epochs:?}");
+        }
     }
 }

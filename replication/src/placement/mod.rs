@@ -1,7 +1,7 @@
 //! Replica placement: which nodes hold each tablet, and what moves when the nodes change.
 //!
 //! [`place`] computes a [`Placement`], the ordered list of replicas (*preference list*) of each
-//! tablet (a fixed range of the token ring). Its inputs are the nodes with their weights,
+//! tablet (a range of the token ring). Its inputs are the nodes with their weights,
 //! datacenters and racks, the replication factor, and the current replicas. It is deterministic and
 //! independent of the order of the nodes, so every node derives the same placement from the
 //! metadata log.
@@ -26,7 +26,7 @@
 //!    yields a typed error and no placement.
 //!
 //! Placement treats all tablets as equal in size and load, which hashing the keys approximates.
-//! The `balance` module corrects for the differences. Tablets are never split.
+//! The `balance` module corrects for the differences.
 //!
 //! # Why minimum-cost flow
 //!

@@ -58,6 +58,8 @@ pub(crate) struct Model {
     pub(crate) boot_s: u64,
     pub(crate) move_s: u64,
     moves_end_s: u64,
+    /// Whether tablets move or split, whatever `move_s` is.
+    pub(crate) has_other_moves: bool,
     last_node: u64,
     pub(crate) is_provisioner_broken: bool,
     pub(crate) is_release_broken: bool,
@@ -86,6 +88,7 @@ impl Model {
             boot_s: 90,
             move_s: 300,
             moves_end_s: 0,
+            has_other_moves: false,
             last_node: node_count as u64,
             is_provisioner_broken: false,
             is_release_broken: false,
@@ -112,7 +115,7 @@ impl Model {
     pub(crate) fn tick(&mut self, seconds: u64, demand: f64) {
         self.now_s += seconds;
         self.join_started_nodes();
-        self.view.is_moving = self.now_s < self.moves_end_s;
+        self.view.is_moving = self.now_s < self.moves_end_s || self.has_other_moves;
         if !self.view.is_moving {
             self.view.nodes.iter_mut().for_each(|it| it.holds_data = it.node.weight > 0);
         }
