@@ -174,6 +174,10 @@ impl From<new::StoreRequest> for StoreRequest {
                 hashes,
                 changes: released_changes(changes.into()),
             },
+            new::StoreRequest::SumRecords { keyspace, span, bytes_max, .. } => {
+                let limits = packed_limits::encode(PageLimits::bytes(bytes_max));
+                Self::Scan(ColumnFamily::Records(keyspace), span, limits)
+            }
             new::StoreRequest::BulkLoad(load) => {
                 Self::Write { changes: released_changes(load.changes()), is_synced: true }
             }

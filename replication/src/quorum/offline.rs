@@ -5,10 +5,12 @@
 //! has seen, so it is never applied to another. A key that is missing from a database was purged if
 //! that database's watermark covers the write, and had not arrived yet otherwise.
 
+use super::leaves::Levels;
 use super::replica::HeldEntry;
 use super::system_keys;
-use crate::base::ids::{KeyspaceId, NodeId, TabletId};
+use crate::base::ids::{KeyspaceId, NodeId, RangeId, TabletId};
 use crate::base::time::Timestamp;
+use crate::base::token::{Tablets, Token};
 use crate::cluster::{Cluster, Settings};
 use crate::request::codec;
 use crate::storage::{Key, Span};
@@ -48,7 +50,30 @@ pub struct RecordSource<'a> {
     records: Box<dyn Iterator<Item = Result<(Key, HeldEntry)>> + 'a>,
     /// The records were held by a substitute. Otherwise only `HeldEntry::record` is set.
     is_held: bool,
-    watermarks: BTreeMap<TabletId, Watermark>,
+    watermarks: RangeMap<Watermark>,
+}
+
+/// Values of tablets of any count. A token has the value of the narrowest one that contains it.
+#[derive(Default)]
+struct RangeMap<T> {
+    /// `None` if the node has not stored the keyspace's settings. No token has a value then.
+    levels: Option<Levels>,
+    values: BTreeMap<RangeId, T>,
+}
+
+impl<T> RangeMap<T> {
+    /// Returns the highest count that has a value.
+    fn finest(&self) -> Option<Tablets> {
+        let ranges = self.levels?.ranges;
+        self.values.keys().rev().find_map(|range| Some(ranges.locate(*range)?.0))
+    }
+
+    fn get(&self, token: Token) -> Option<&T> {
+        let (ranges, finest) = (self.levels?.ranges, self.finest()?);
+        let narrowest = ranges.id(finest, finest.of(token));
+        std::iter::successors(Some(narrowest), |range| ranges.parent(*range))
+            .find_map(|range| self.values.get(&range))
+    }
 }
 
 impl NodeStore {
@@ -67,10 +92,20 @@ impl NodeStore {
         })
     }
 
-    /// Returns the tablets whose records are incomplete, because they were being rebuilt.
+    /// Returns the tablets whose records are incomplete, because they were being rebuilt. They have
+    /// the numbers of this node's own [cluster state](Self::cluster).
     pub fn rebuilding_tablets(&self, keyspace: KeyspaceId) -> Result<BTreeSet<TabletId>> {
-        let markers = self.scan(SYSTEM, &system_keys::rebuild_markers(keyspace))?;
-        markers.map(|entry| self.tablet_of(&entry?.0)).collect()
+        // A value marks the end of an inherited rebuild.
+        let span = system_keys::rebuild_markers(keyspace);
+        let markers = self.range_map(keyspace, &span, |value| Ok(value.is_empty()))?;
+        let Some((levels, finest)) = markers.levels.zip(markers.finest()) else {
+            return Ok(BTreeSet::new());
+        };
+        // The node may have split before it stored the cluster state.
+        let finest = finest.max(levels.tablets);
+        let tokens = finest.all().map(|tablet| Token(*finest.tokens(tablet).start()));
+        let rebuilding = tokens.filter(|token| markers.get(*token) == Some(&true));
+        Ok(rebuilding.map(|token| levels.tablets.of(token)).collect())
     }
 
     /// Returns a keyspace's keys in order, with input for [`Record::decode_stored`] or, for the
@@ -98,21 +133,14 @@ impl NodeStore {
     }
 
     fn replica_records(&self, keyspace: KeyspaceId) -> Result<RecordSource<'_>> {
-        let watermarks = self.scan(SYSTEM, &system_keys::watermarks(keyspace))?.map(|entry| {
-            let (key, value) = entry?;
-            let watermark = Watermark::decode(&value).map_err(|error| self.error(error))?;
-            Ok((self.tablet_of(&key)?, watermark))
-        });
+        let decode = |value: &[u8]| Watermark::decode(value).map_err(|error| self.error(error));
+        let watermarks = self.range_map(keyspace, &system_keys::watermarks(keyspace), decode)?;
         let records = self.entries(keyspace)?.map(|entry| {
             let (key, value) = entry?;
             let record = Record::decode_stored(&value).map_err(|error| self.error(error))?;
             Ok((key, HeldEntry { replaces_before: Timestamp(0), record }))
         });
-        Ok(RecordSource {
-            records: Box::new(records),
-            is_held: false,
-            watermarks: watermarks.collect::<Result<_>>()?,
-        })
+        Ok(RecordSource { records: Box::new(records), is_held: false, watermarks })
     }
 
     fn held_records(&self, keyspace: KeyspaceId) -> Result<RecordSource<'_>> {
@@ -123,7 +151,11 @@ impl NodeStore {
             let entry = HeldEntry::decode(&value).ok_or_else(|| self.error("malformed record"))?;
             Ok((key.map_err(|error| self.error(error))?, entry))
         });
-        Ok(RecordSource { records: Box::new(records), is_held: true, watermarks: BTreeMap::new() })
+        Ok(RecordSource {
+            records: Box::new(records),
+            is_held: true,
+            watermarks: RangeMap::default(),
+        })
     }
 
     /// Converts each entry of a deferred write to the record that its delivery would create. The
@@ -155,7 +187,11 @@ impl NodeStore {
             record.put(Put { sibling, seen: entry.seen }, Conflict::Siblings);
             Ok((key, HeldEntry { replaces_before: Timestamp(0), record }))
         });
-        Ok(RecordSource { records: Box::new(records), is_held: false, watermarks: BTreeMap::new() })
+        Ok(RecordSource {
+            records: Box::new(records),
+            is_held: false,
+            watermarks: RangeMap::default(),
+        })
     }
 
     /// Scans a keyspace of the database. One that was never created is empty.
@@ -180,8 +216,23 @@ impl NodeStore {
         }))
     }
 
-    fn tablet_of(&self, key: &[u8]) -> Result<TabletId> {
-        system_keys::tablet_of(key).ok_or_else(|| self.error("malformed system key"))
+    /// Reads the system keys in `span`, each of which names a range of `keyspace`.
+    fn range_map<T>(
+        &self,
+        keyspace: KeyspaceId,
+        span: &Span,
+        decode: impl Fn(&[u8]) -> Result<T>,
+    ) -> Result<RangeMap<T>> {
+        let mut values = BTreeMap::new();
+        for entry in self.scan(SYSTEM, span)? {
+            let (key, value) = entry?;
+            let range = system_keys::range_of(&key);
+            values
+                .insert(range.ok_or_else(|| self.error("malformed system key"))?, decode(&value)?);
+        }
+        let cluster = (!values.is_empty()).then(|| self.cluster()).transpose()?;
+        let levels = cluster.and_then(|it| it.keyspace(keyspace).ok().map(Levels::of));
+        Ok(RangeMap { levels, values })
     }
 
     pub(crate) fn error(&self, detail: impl Display) -> ReadError {
@@ -200,7 +251,6 @@ pub fn merge<E: From<ReadError>>(
     let mut heads = heads.collect::<Result<Vec<_>>>()?;
     let no_watermark = Watermark::NONE;
     while let Some(key) = heads.iter().flatten().map(|(key, _)| key).min().cloned() {
-        let tablet = settings.tablets.of(key.token());
         // `merged` reflects the sources so far, and so has seen what any of them has seen.
         let (mut merged, mut seen) = (Record::default(), Watermark::NONE);
         let mut handed_back = Vec::new();
@@ -217,7 +267,7 @@ pub fn merge<E: From<ReadError>>(
                 }
                 *head = source.records.next().transpose()?;
             }
-            let watermark = source.watermarks.get(&tablet).unwrap_or(&no_watermark);
+            let watermark = source.watermarks.get(key.token()).unwrap_or(&no_watermark);
             merged.merge(&held, settings.conflict, &seen, watermark);
             seen.merge(watermark);
         }

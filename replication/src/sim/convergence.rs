@@ -1,13 +1,14 @@
 //! Checks that the cluster converges after the faults stop: the replicas of each tablet (token
-//! range) are equal, the tombstone index and the hints are empty, and the Merkle leaf
-//! digests match the records.
+//! range) are equal, the tombstone index and the hints are empty, and the Merkle leaves of split
+//! tablets are refined.
 
 use super::clients::key;
 use super::history::{Operation, Outcome, WorkloadKind};
 use super::run::Simulation;
-use crate::base::ids::{KeyspaceId, NodeId};
+use crate::base::ids::NodeId;
 use crate::cluster::Phase;
-use crate::storage::{ColumnFamily, PageLimits, Span, StoreRequest, StoreResponse};
+use crate::quorum::leaves::Levels;
+use crate::storage::{ColumnFamily, Leaf, PageLimits, Span, StoreRequest, StoreResponse};
 use bytes::Bytes;
 use std::collections::BTreeSet;
 
@@ -60,6 +61,16 @@ impl Simulation<'_> {
                         return Some(format!("{node} still holds {tablet} of {id}"));
                     }
                 }
+            }
+        }
+        for (id, keyspace) in self.cluster.keyspaces() {
+            let (family, span) =
+                (ColumnFamily::LeafDigests(id), Levels::of(keyspace).coarser_span(Leaf(0)));
+            let is_coarse = |node: &&NodeId| !self.scan_store(**node, family, &span).is_empty();
+            if keyspace.is_splitting() {
+                return Some(format!("{id} is still splitting"));
+            } else if let Some(node) = self.machines.keys().find(is_coarse) {
+                return Some(format!("{node} has not refined the Merkle leaves of {id}"));
             }
         }
         if let Some(node) = self.machines.keys().find(|node| self.holds_records(**node)) {
@@ -139,43 +150,6 @@ impl Simulation<'_> {
             }
         }
         Ok(())
-    }
-
-    /// Returns an error message if a node's Merkle leaf digests do not match its records. Such a
-    /// mismatch could hide differences from anti-entropy permanently.
-    pub(super) fn find_digest_mismatch(&self, keyspaces: &[KeyspaceId]) -> Option<String> {
-        use crate::storage::{Leaf, token_of};
-        use crate::version::Record;
-        use std::collections::BTreeMap;
-        let full_span = Span { start: Bytes::new(), end: None };
-        for (node, id) in
-            self.machines.keys().flat_map(|node| keyspaces.iter().map(move |id| (*node, *id)))
-        {
-            let tablets = self.cluster.keyspace(id).ok()?.settings().tablets;
-            let mut expected_digests: BTreeMap<Bytes, u64> = BTreeMap::new();
-            for (key, record) in self.scan_store(node, ColumnFamily::Records(id), &full_span) {
-                let Ok(record) = Record::decode_stored(&record) else {
-                    return Some(format!("{node} has a record that cannot be decoded"));
-                };
-                let digest =
-                    expected_digests.entry(Leaf::of(tablets, token_of(&key)).stored()).or_default();
-                *digest = digest.wrapping_add(record.version_hash(&key));
-            }
-            expected_digests.retain(|_, digest| *digest != 0);
-            let stored_digests =
-                self.scan_store(node, ColumnFamily::LeafDigests(id), &full_span).into_iter();
-            let stored_digests = stored_digests.filter_map(|(key, value)| {
-                let digest = u64::from_le_bytes(value[..].try_into().ok()?);
-                (digest != 0).then_some((key, digest))
-            });
-            let stored_digests: BTreeMap<Bytes, u64> = stored_digests.collect();
-            if stored_digests != expected_digests {
-                return Some(format!(
-                    "the Merkle leaf digests of {node} in {id} do not match its records"
-                ));
-            }
-        }
-        None
     }
 }
 

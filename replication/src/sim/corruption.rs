@@ -15,6 +15,10 @@ pub(super) struct CorruptRecords {
 }
 
 impl CorruptRecords {
+    pub(super) fn is_empty(&self) -> bool {
+        self.records.is_empty()
+    }
+
     /// Marks a random record in `column_families` as corrupt. If a stored `key` is given, only its
     /// records are candidates. Returns the record's key, or `None` if there is no candidate.
     pub(super) fn corrupt_random_record(
@@ -65,15 +69,18 @@ impl CorruptRecords {
 
     /// Returns true if `request` would read a corrupt record.
     pub(super) fn reads_corrupt_record(&self, request: &StoreRequest) -> bool {
+        let is_corrupt = |scanned: ColumnFamily, span: &Span| {
+            self.records.iter().any(|(family, key)| *family == scanned && span.contains(key))
+        };
         match request {
             StoreRequest::Read(column_family, keys, _)
             | StoreRequest::WriteIf { family: column_family, keys, .. } => {
                 keys.iter().any(|key| self.records.contains(&(*column_family, key.clone())))
             }
-            StoreRequest::Scan(column_family, span, _) => self
-                .records
-                .iter()
-                .any(|(family, key)| family == column_family && span.contains(key)),
+            StoreRequest::Scan(column_family, span, _) => is_corrupt(*column_family, span),
+            StoreRequest::SumRecords { keyspace, span, .. } => {
+                is_corrupt(ColumnFamily::Records(*keyspace), span)
+            }
             StoreRequest::Write { .. } | StoreRequest::BulkLoad(_) => false,
         }
     }

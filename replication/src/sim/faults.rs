@@ -2,11 +2,12 @@
 
 use super::network::NetworkConditions;
 use super::run::{DATACENTERS, SimEvent, Simulation};
-use crate::base::ids::NodeId;
+use super::splits::Trigger;
+use crate::base::ids::{NodeId, RangeId};
 use crate::cluster::{Command, ReplicaSwap};
 use crate::placement::NodeSpec;
 use crate::storage::{ColumnFamily, Key, Span};
-use bytes::Bytes;
+use std::iter::successors;
 
 /// A kind of fault that the simulator can inject.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
@@ -224,6 +225,7 @@ impl Simulation<'_> {
         };
         if was_injected {
             *self.fault_counts.entry(fault.name()).or_default() += 1;
+            self.trigger_split(Trigger::Fault);
         }
     }
 
@@ -286,11 +288,32 @@ impl Simulation<'_> {
     }
 
     /// Returns true if the node is rebuilding a tablet after corruption.
-    fn is_recovering(&self, node: NodeId) -> bool {
-        // The keys of the markers for incomplete tablets start with 'r'.
-        let marker_span =
-            Span { start: Bytes::from_static(b"r"), end: Some(Bytes::from_static(b"s")) };
-        !self.scan_store(node, ColumnFamily::System, &marker_span).is_empty()
+    pub(super) fn is_recovering(&self, node: NodeId) -> bool {
+        // A marker with a value ends an inherited rebuild.
+        self.has_tablet_entry(node, b'r', <[u8]>::is_empty)
+    }
+
+    /// Returns true if a tablet on `node` has or inherits a matching system entry of `kind`.
+    pub(super) fn has_tablet_entry(
+        &self,
+        node: NodeId,
+        kind: u8,
+        matches: fn(&[u8]) -> bool,
+    ) -> bool {
+        let entries = self.scan_store(node, ColumnFamily::System, &Span::prefix(&[kind]));
+        !entries.is_empty()
+            && self.cluster.keyspaces().any(|(id, keyspace)| {
+                let (ranges, tablets) = (keyspace.ranges(), keyspace.settings().tablets);
+                let entry_of = |range: RangeId| {
+                    let key = [&[kind][..], &id.0.to_be_bytes(), &range.0.to_be_bytes()].concat();
+                    entries.iter().find(|entry| entry.0 == key)
+                };
+                tablets.all().any(|tablet| {
+                    let mut path =
+                        successors(Some(ranges.id(tablets, tablet)), |it| ranges.parent(*it));
+                    path.find_map(entry_of).is_some_and(|(_, value)| matches(value))
+                })
+            })
     }
 
     /// Destroys `node` and adds a replacement. Does nothing during rebalancing, because nothing is

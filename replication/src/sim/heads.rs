@@ -3,6 +3,7 @@
 //! The workloads write values of 8 bytes. A third of the seeds therefore lower the size from which
 //! a record is large, and the others use the server's.
 
+use super::SimRandom;
 use crate::node::builtin_engine;
 use crate::protocol::Engine;
 use crate::quorum::{Quorum, SLOPPY_QUORUM};
@@ -36,7 +37,8 @@ pub(super) fn create_engine(seed: u64, number: u64, name: &str) -> Option<Box<dy
 }
 
 /// Removes up to 11 bytes from the large records that a conditional write or a read of heads
-/// returns. Depending on `token`, that leaves a whole record, its whole head, or less.
+/// returns. Depending on `token`, that leaves a whole record, its whole head, or less. Also ends
+/// the pages of a refinement early, as large records would.
 pub(super) fn cut_short(seed: u64, token: u64, request: &StoreRequest, reply: &mut StoreResult) {
     let cut = |record: &mut Bytes| {
         if is_scaled(seed) && record.len() >= SCALED_LARGE_RECORD_BYTES as usize {
@@ -54,6 +56,11 @@ pub(super) fn cut_short(seed: u64, token: u64, request: &StoreRequest, reply: &m
             if limits.reads_heads =>
         {
             entries.iter_mut().for_each(|(_, record)| cut(record));
+        }
+        (StoreRequest::SumRecords { .. }, Ok(StoreResponse::Page { entries, is_last })) => {
+            let count = 1 + SimRandom::new(token).below(20) as usize;
+            *is_last &= entries.len() <= count;
+            entries.truncate(count);
         }
         _ => {}
     }

@@ -165,6 +165,11 @@ impl Store for MemoryStore {
                 }
                 StoreResponse::Written
             }
+            StoreRequest::SumRecords { keyspace, span, bytes_max, .. } => {
+                let map = contents.maps.get(&ColumnFamily::Records(*keyspace));
+                let entries = map.into_iter().flat_map(|map| map.range(range(span)));
+                read_page(entries, PageLimits::bytes(*bytes_max))
+            }
             StoreRequest::BulkLoad(load) => {
                 contents.write(&load.changes());
                 contents.unsynced.clear();

@@ -9,7 +9,7 @@
 //!
 //! 1. **Fault phase.** Clients read and write while messages are lost, duplicated and delayed, and
 //!    links fail in one or both directions. Nodes crash, lose power, pause, join and leave, and
-//!    their clocks jump by up to 1 hour.
+//!    their clocks jump by up to 1 hour. In most runs, the tablets split meanwhile.
 //! 2. **Convergence phase.** The faults stop, and the cluster must converge: no tablet is moving,
 //!    all replicas are equal, all tombstones are purged, and no acknowledged write is lost.
 //!
@@ -30,6 +30,7 @@ mod clients;
 mod convergence;
 mod corruption;
 mod coverage;
+mod digests;
 mod faults;
 mod heads;
 mod healing;
@@ -43,6 +44,7 @@ mod quorum_run;
 mod raft;
 mod run;
 mod sloppy;
+mod splits;
 mod targeted_faults;
 mod test_cluster;
 

@@ -1,7 +1,10 @@
 //! The running process of a simulated node: its shards, and the routing of events between them.
 
 use crate::base::ids::{Epoch, NodeId};
-use crate::node::{Gauges, Input, Node, Shard, combine_gauges};
+use crate::cluster::Keyspace;
+use crate::node::{Gauges, Input, Node, Routes, Shard, combine_gauges};
+use std::collections::VecDeque;
+use std::sync::Arc;
 use xxhash_rust::xxh3::xxh3_64;
 
 /// A node that is divided into shards, like that of a server.
@@ -12,6 +15,9 @@ pub(super) struct Process {
     pub(super) inboxes: Vec<Vec<Input>>,
     /// During faults, a tablet shard collects inputs for this long, like a busy thread.
     pub(super) burst_us: u64,
+    /// The node's routes at the latest events, newest first.
+    routes: VecDeque<Arc<Routes>>,
+    routes_lag_count: usize,
 }
 
 impl Process {
@@ -24,9 +30,18 @@ impl Process {
             // Any 2 records make a load.
             node.limit_bulk_loads(12_000);
         }
+        if (hash >> 48) % 8 > 0 {
+            node.enable_resharding();
+        }
         let shards = node.into_shards([0, 1, 2, 2, 2, 3][hash as usize % 6]);
         let inboxes = shards.iter().map(|_| Vec::new()).collect();
-        Process { shards, inboxes, burst_us: [0, 0, 300, 3000][(hash >> 32) as usize % 4] }
+        Process {
+            shards,
+            inboxes,
+            burst_us: [0, 0, 300, 3000][(hash >> 32) as usize % 4],
+            routes: VecDeque::new(),
+            routes_lag_count: [0, 1, 4][(hash >> 40) as usize % 3],
+        }
     }
 
     pub(super) fn node(&self) -> &Node {
@@ -37,9 +52,14 @@ impl Process {
         self.node().cluster().epoch()
     }
 
-    /// Returns the shard for an event from outside the node.
-    pub(super) fn shard_of(&self, event: &Input) -> usize {
-        let routes = self.node().routes();
+    /// Returns the shard for an event from outside the node. After a split, the routes may lag by a
+    /// few events, like those of a server's other threads.
+    pub(super) fn shard_of(&mut self, event: &Input, may_lag: bool) -> usize {
+        let has_split = |(_, it): (_, &Keyspace)| it.first_tablets() != it.settings().tablets;
+        let lags = may_lag && self.node().cluster().keyspaces().any(has_split);
+        self.routes.push_front(Arc::clone(self.node().routes()));
+        self.routes.truncate(1 + if lags { self.routes_lag_count } else { 0 });
+        let routes = &self.routes[self.routes.len() - 1];
         match event {
             Input::Request { keyspace, request, .. } => routes.shard_for(*keyspace, request),
             Input::Message { message, .. } => routes.shard_of_message(message),

@@ -65,14 +65,12 @@ fn run_and_check(simulation: &mut Simulation<'_>) -> Result<Report, String> {
     simulation.abandon_requests();
     simulation.check_bulk_clients()?;
     simulation.read_all()?;
-    if let Some(mismatch) =
-        simulation.find_digest_mismatch(&[simulation.siblings_keyspace, simulation.lww_keyspace])
-    {
-        return Err(mismatch);
-    }
+    simulation.violation.take().map_or_else(|| simulation.check_all_digests(), Err)?;
     simulation.check_history(healed_us + convergence_us)?;
     check::bags(&simulation.history, &simulation.final_bag_values)?;
-    Ok(simulation.report(convergence_us))
+    let mut report = simulation.report(convergence_us);
+    report.gauges.extend(simulation.split_counts());
+    Ok(report)
 }
 
 impl Simulation<'_> {
@@ -83,6 +81,7 @@ impl Simulation<'_> {
             self.schedule(1_000_000 + 1000 * client as u64, SimEvent::StartOperation(client));
         }
         self.start_bulk_clients();
+        self.plan_splits();
         self.schedule(1_500_000, SimEvent::InjectFault);
         self.schedule(self.plan.chaos_us, SimEvent::Heal);
         Ok(())

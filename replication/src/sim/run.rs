@@ -9,6 +9,7 @@ use super::history::{Operation, WorkloadKind, WriteId};
 use super::network::Network;
 use super::process::Process;
 use super::raft::{self, RaftEvent};
+use super::splits::{SplitEvent, Splits};
 use super::targeted_faults::{CompletedOperation, WITNESS_COUNT};
 use super::{NodeStores, Plan, Report, SimRandom, heads};
 use crate::balance::MoveLimit;
@@ -69,6 +70,7 @@ pub(super) enum SimEvent {
     /// The fault phase ends.
     Heal,
     Raft(RaftEvent),
+    Split(SplitEvent),
 }
 
 /// A simulated host. `node` and `store` are `None` while its process is down.
@@ -106,6 +108,7 @@ pub(super) struct Simulation<'a> {
     pub(super) raft_events: VecDeque<RaftEvent>,
     /// Set in a run with automatic rebuilds.
     pub(super) healer: Option<Healer>,
+    pub(super) splits: Splits,
     /// The network is not restored before this time.
     pub(super) outage_end_us: u64,
     stores: &'a mut dyn NodeStores,
@@ -180,6 +183,7 @@ impl<'a> Simulation<'a> {
             protocol,
             raft_events: VecDeque::new(),
             healer: None,
+            splits: Splits::default(),
             outage_end_us: 0,
             stores,
             random: SimRandom::new(plan.seed ^ 0x5eed),
@@ -306,6 +310,7 @@ impl<'a> Simulation<'a> {
             }
             SimEvent::Announce(node, cluster) => self.step(node, Input::Cluster(*cluster)),
             SimEvent::Heal => self.heal(),
+            SimEvent::Split(event) => self.on_split_event(event),
             SimEvent::Raft(event) => self.raft_events.push_back(event),
         }
     }
@@ -332,7 +337,7 @@ impl<'a> Simulation<'a> {
             return self.schedule(delay_us, deferred_event);
         }
         let Some(process) = &mut machine.node else { return };
-        let index = shard.unwrap_or_else(|| process.shard_of(&event));
+        let index = shard.unwrap_or_else(|| process.shard_of(&event, self.is_fault_phase));
         let waits = self.is_fault_phase && index > 0 && !matches!(event, Input::Time);
         let (process_number, burst_us) = (machine.process_number, process.burst_us);
         process.inboxes[index].push(event);
@@ -390,6 +395,10 @@ impl<'a> Simulation<'a> {
 
     fn perform(&mut self, (id, process_number, shard): (NodeId, u64, usize), output: Output) {
         self.update_trace(id, &output);
+        if let Output::Store { request, .. } = &output {
+            self.trigger_split_by(request);
+            self.check_replaced_digests(id, request);
+        }
         match output {
             Output::Send { to, message } => {
                 self.message_count += 1;
@@ -523,6 +532,7 @@ impl<'a> Simulation<'a> {
         }
         if self.cluster.epoch() != epoch {
             self.log_command(entry);
+            self.observe_splits();
             self.replay_to_joining_replicas();
             if let Some(previous) = previous {
                 self.partition_after_switch(&previous);

@@ -65,8 +65,8 @@ impl Simulation<'_> {
         if !self.is_fault_phase {
             return;
         }
-        let mut replicas =
-            keyspace.tablet(TabletId(self.random.below(2) as u32)).members().read.to_vec();
+        let tablet = self.random.below(keyspace.settings().tablets.count().into());
+        let mut replicas = keyspace.tablet(TabletId(tablet as u32)).members().read.to_vec();
         let mut survivor = None;
         for _ in 0..self.random.below(2) + u64::from(self.random.per_mille(100)) {
             survivor = Some(replicas.remove(self.random.below(replicas.len() as u64) as usize));
@@ -125,10 +125,8 @@ impl Simulation<'_> {
     /// Returns true if the running node holds records as a substitute.
     pub(super) fn holds_records(&self, node: NodeId) -> bool {
         // The keys of held records and of their summaries start with 'x' and 'u'.
-        [b"x", b"u"].into_iter().any(|prefix| {
-            let span = Span::prefix(prefix);
-            !self.scan_store(node, ColumnFamily::System, &span).is_empty()
-        })
+        !self.scan_store(node, ColumnFamily::System, &Span::prefix(b"x")).is_empty()
+            || self.has_tablet_entry(node, b'u', |summary| !summary.is_empty())
     }
 
     /// Returns true if a write may have only 1 copy left, because a node has lost its data and a

@@ -19,7 +19,9 @@
 use super::faults::Fault;
 use super::history::{Operation, WorkloadKind};
 use super::run::{DATACENTERS, SimEvent, Simulation};
+use super::splits::Trigger;
 use crate::base::ids::NodeId;
+use crate::base::token::Token;
 use crate::cluster::{Cluster, Phase};
 use crate::quorum::level::is_reached;
 use crate::storage::{ColumnFamily, StoreRequest, StoreResponse};
@@ -135,6 +137,7 @@ impl Simulation<'_> {
         }
         if completed.injects_fault && self.inject_targeted_fault(completed) {
             *self.fault_counts.entry("ambush").or_default() += 1;
+            self.trigger_split(Trigger::Fault);
         }
         let (workload, number) = (completed.operation.discipline, completed.operation.key);
         for witness in self.plan.clients..self.plan.clients + WITNESS_COUNT {
@@ -252,10 +255,11 @@ impl Simulation<'_> {
         let Ok(keyspace) = previous.keyspace(self.siblings_keyspace) else { return };
         let copying = keyspace.tablets().filter(|(_, current)| current.phase() == Phase::Copying);
         let switched = copying.filter(|(tablet, state)| {
+            let token = Token(*keyspace.settings().tablets.tokens(*tablet).start());
             let read_replicas = self
                 .cluster
                 .keyspace(self.siblings_keyspace)
-                .map(|current| current.tablet(*tablet).members().read);
+                .map(|current| current.tablet(current.tablet_of(token)).members().read);
             read_replicas.is_ok_and(|read_replicas| read_replicas == state.members().write[1])
         });
         let Some((tablet, state)) = switched.last() else { return };

@@ -18,6 +18,7 @@ use crate::base::ids::TabletId;
 use crate::base::token::{Tablets, Token};
 use bytes::{Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
+use std::ops::Range;
 
 /// Maximum combined size of the partition key and the sort key.
 pub const KEY_BYTES_MAX: usize = 32 << 10;
@@ -229,6 +230,8 @@ impl Span {
 }
 
 /// A Merkle tree leaf. Leaves are numbered in ring order across all tablets of a keyspace.
+///
+/// After a split, a digest is stored under a [higher number](crate::quorum::leaves).
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
 pub struct Leaf(pub u32);
 
@@ -242,6 +245,11 @@ impl Leaf {
     /// Returns the first leaf of `tablet`.
     pub fn first(tablet: TabletId) -> Leaf {
         Leaf(tablet.0 * LEAVES_PER_TABLET)
+    }
+
+    /// Returns the numbers of the leaves of `tablet`.
+    pub(crate) fn all_of(tablet: TabletId) -> Range<u32> {
+        Leaf::first(tablet).0..Leaf::first(tablet).0 + LEAVES_PER_TABLET
     }
 
     /// Returns the tablet that contains this leaf.
@@ -279,21 +287,25 @@ impl Leaf {
         Span::tokens(first, first | ((1 << shift) - 1))
     }
 
+    /// Returns the span of the records in `leaves`, which must not be empty.
+    pub(crate) fn span_of(tablets: Tablets, leaves: &Range<u32>) -> Span {
+        Span { end: Leaf(leaves.end - 1).span(tablets).end, ..Leaf(leaves.start).span(tablets) }
+    }
+
     /// Returns the number of tokens in a leaf, a power of 2.
     pub(crate) fn width(tablets: Tablets) -> u64 {
         1 << Leaf::shift(tablets)
     }
 
-    /// Returns the span of the leaf digests that cover exactly the records in `span`, if it
-    /// consists of whole leaves of one tablet.
-    pub(crate) fn digests_of(tablets: Tablets, span: &Span) -> Option<Span> {
+    /// Returns the numbers of the leaves in `span`, if it consists of whole leaves of one tablet.
+    pub(crate) fn all_in(tablets: Tablets, span: &Span) -> Option<Range<u32>> {
         let [first, last] = [span.first_token(), span.last_token()].map(|it| Leaf::of(tablets, it));
         let is_exact = span.start.len() == size_of::<Token>()
             && first <= last
             && first.tablet() == last.tablet()
             && span.start == first.span(tablets).start
             && span.end == last.span(tablets).end;
-        is_exact.then(|| Span { start: first.stored(), end: Some(Leaf(last.0 + 1).stored()) })
+        is_exact.then(|| first.0..last.0 + 1)
     }
 
     fn shift(tablets: Tablets) -> u32 {

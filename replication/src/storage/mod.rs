@@ -24,6 +24,7 @@ mod key;
 #[cfg(feature = "lsm")]
 mod lsm;
 mod page_limits;
+mod record_sums;
 mod roots;
 
 #[cfg(feature = "lsm")]
@@ -32,11 +33,14 @@ pub use lsm::{LsmStore, Progress, open_without_blobs, record_options};
 pub use bulk_load::BulkLoad;
 pub use changes::Changes;
 pub use page_limits::PageLimits;
+pub(crate) use record_sums::RecordSums;
 pub use roots::roots;
+pub(crate) use roots::visit_digests;
 
 pub use key::{KEY_BYTES_MAX, Key, LEAVES_PER_TABLET, Leaf, Span, token_of};
 
 use crate::base::ids::KeyspaceId;
+use crate::base::token::Tablets;
 use bytes::Bytes;
 use smallvec::SmallVec;
 use std::sync::Arc;
@@ -175,6 +179,21 @@ pub enum StoreRequest {
     /// [`BulkLoad::changes`]. It may take effect at any time before its response, so the caller
     /// must prevent concurrent changes to the keys. A later range delete of them makes it void.
     BulkLoad(Arc<BulkLoad>),
+    /// Adds up the [version hashes](crate::version::Record::version_hash) of the records in each
+    /// [`Leaf`], from one snapshot. Returns a page of whole leaves, which maps the first token of
+    /// each nonempty leaf to its digest.
+    ///
+    /// A store may instead return the records, as for a [`StoreRequest::Scan`] of `bytes_max`.
+    SumRecords {
+        /// The keyspace of the records.
+        keyspace: KeyspaceId,
+        /// The keys of some whole leaves.
+        span: Span,
+        /// The tablets that determine the width of a leaf.
+        tablets: Tablets,
+        /// The page ends with the leaf in which this many bytes have been read.
+        bytes_max: usize,
+    },
 }
 
 impl StoreRequest {
@@ -231,7 +250,7 @@ pub enum StoreResponse {
     /// The values for a [`StoreRequest::Read`] in request order, or for a [`StoreRequest::WriteIf`]
     /// that changed nothing.
     Values(Values),
-    /// The result of a [`StoreRequest::Scan`].
+    /// The result of a [`StoreRequest::Scan`] or [`StoreRequest::SumRecords`].
     Page {
         /// The keys and values, in key order.
         entries: Vec<(Bytes, Bytes)>,

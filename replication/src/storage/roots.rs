@@ -13,27 +13,36 @@ const PAGE_BYTES: usize = 1 << 20;
 /// Replicas with the same versions of the same keys have equal roots. Different replicas collide
 /// with probability 2^-64. This reads a few bytes per leaf and no records.
 ///
+/// For a keyspace that may have split, use [`leaves::roots`](crate::quorum::leaves::roots).
+///
 /// # Errors
 /// A [`StoreError`] if a scan fails or a leaf digest is corrupt.
 pub fn roots(store: &impl Store, id: KeyspaceId, tablets: Tablets) -> Result<Vec<u64>, StoreError> {
     let mut roots = vec![0u64; tablets.count() as usize];
-    let mut remaining_span = Some(Span { start: bytes::Bytes::new(), end: None });
+    visit_digests(store, id, Span::prefix(&[]), |leaf, digest| {
+        let root = roots.get_mut(leaf.tablet().0 as usize)?;
+        *root = root.wrapping_add(digest);
+        Some(())
+    })?;
+    Ok(roots)
+}
+
+/// Calls `visit` with each stored leaf in `span` and its digest. `None` marks the leaf as corrupt.
+pub(crate) fn visit_digests(
+    store: &(impl Store + ?Sized),
+    id: KeyspaceId,
+    span: Span,
+    mut visit: impl FnMut(Leaf, u64) -> Option<()>,
+) -> Result<(), StoreError> {
+    let (family, mut remaining_span) = (ColumnFamily::LeafDigests(id), Some(span));
     while let Some(span) = remaining_span.take() {
-        let request = StoreRequest::Scan(
-            ColumnFamily::LeafDigests(id),
-            span.clone(),
-            PageLimits::bytes(PAGE_BYTES),
-        );
+        let request = StoreRequest::Scan(family, span.clone(), PageLimits::bytes(PAGE_BYTES));
         let StoreResponse::Page { entries, is_last } = store.execute(&request)? else { break };
         remaining_span = entries.last().filter(|_| !is_last).map(|(last, _)| span.after(last));
         for (leaf, digest) in entries {
-            let digest = Leaf::decode_digest(&digest);
-            let (Some(leaf), Some(digest)) = (Leaf::from_stored(&leaf), digest) else {
-                return Err(StoreError::Corruption);
-            };
-            let root = roots.get_mut(leaf.tablet().0 as usize).ok_or(StoreError::Corruption)?;
-            *root = root.wrapping_add(digest);
+            let decoded = Leaf::from_stored(&leaf).zip(Leaf::decode_digest(&digest));
+            decoded.and_then(|(leaf, digest)| visit(leaf, digest)).ok_or(StoreError::Corruption)?;
         }
     }
-    Ok(roots)
+    Ok(())
 }

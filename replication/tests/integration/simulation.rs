@@ -5,7 +5,9 @@
 //! requires `--cfg planted`. The bug affects the whole process, so select only `simulation::`.
 
 use std::collections::BTreeMap;
-use treering_replication::quorum::metrics::{DIGEST_MISMATCHES, HEAD_FALLBACKS, HEAD_UPDATES};
+use treering_replication::quorum::metrics::{
+    DIGEST_MISMATCHES, HEAD_FALLBACKS, HEAD_UPDATES, TABLETS_REFINED,
+};
 use treering_replication::sim::{
     Fault, MemoryStores, NetworkConditions, NodeStores, Plan, Report, WorkloadKind, simulate,
     simulate_raft, simulate_raft_recovery, simulate_rebuilds, simulate_sloppy,
@@ -44,7 +46,8 @@ fn all_operations_succeed_without_faults() {
 fn guarantees_hold_under_random_faults() {
     let counts = run_seeds(0..60, Plan::from_seed, simulate);
     assert!(std::env::var_os("TREERING_SEEDS").is_some() || counts["replica swap"] > 0);
-    for counter in [HEAD_UPDATES, HEAD_FALLBACKS] {
+    assert!(std::env::var_os("TREERING_SEEDS").is_some() || counts["clusters that split"] > 40);
+    for counter in [HEAD_UPDATES, HEAD_FALLBACKS, TABLETS_REFINED] {
         assert!(std::env::var_os("TREERING_SEEDS").is_some() || counts[counter] > 100, "{counter}");
     }
 }

@@ -255,7 +255,7 @@ mod instrumented {
     fn expected_suite(name: &str) -> Option<u8> {
         Some(match name {
             "substitute-not-synced" | "release-keeps-incarnation" => SLOPPY_CLUSTERS_SUITE,
-            "released-undelivered" => SLOPPY_CLUSTERS_SUITE,
+            "released-undelivered" | "split-held-not-inherited" => SLOPPY_CLUSTERS_SUITE,
             "rebuild-skips-copy" => REBUILD_SUITE,
             _ if name.starts_with("raft-") => RAFT_CLUSTERS_SUITE,
             _ if replication_bugs::BUGS.iter().any(|(bug, _)| *bug == name) => CLUSTERS_SUITE,

@@ -2,9 +2,10 @@
 //!
 //! Each case runs a cluster of 3 to 8 nodes in one thread. Every node has a database on a simulated
 //! disk. While clients read and write, the seed drives network faults, clock skew, crashes with
-//! torn writes, data corruption and membership changes. The faults then stop, and the cluster must
-//! converge. Suite 18 adds sloppy quorums, and suite 19 runs the Raft engine. Suite 21 adds
-//! automatic rebuilds to all of them. The last three use in-memory stores for most seeds.
+//! torn writes, data corruption and membership changes. In most cases the tablets split too. The
+//! faults then stop, and the cluster must converge. Suite 18 adds sloppy quorums, and suite 19 runs
+//! the Raft engine. Suite 21 adds automatic rebuilds to all of them. The last three use in-memory
+//! stores for most seeds.
 //! `treering_replication::sim` documents the checks.
 
 use crate::runner::{CaseStatus, Counters, Suite, TestFailure};
@@ -29,7 +30,7 @@ pub(super) const SUITE: Suite = Suite {
     unit: "clusters",
     ci_cases: 100,
     nightly_units: 20_000,
-    required_counters: &[],
+    required_counters: SPLIT_COUNTERS,
     parallel: true,
     run: |seed, counters| {
         run_case(
@@ -48,7 +49,7 @@ pub(super) const SLOPPY_SUITE: Suite = Suite {
     unit: "clusters",
     ci_cases: 40,
     nightly_units: 10_000,
-    required_counters: &[],
+    required_counters: &["clusters that split", "split with held records"],
     parallel: true,
     run: |seed, counters| {
         // These runs are long, and in-memory stores are several times faster.
@@ -95,7 +96,12 @@ pub(super) const REBUILD_SUITE: Suite = Suite {
     unit: "clusters",
     ci_cases: 28,
     nightly_units: 10_000,
-    required_counters: &["rebuild started", "rebuild finished", "node readmitted"],
+    required_counters: &[
+        "rebuild started",
+        "rebuild finished",
+        "node readmitted",
+        "clusters that split",
+    ],
     parallel: true,
     run: |seed, counters| {
         let run_plan = |plan: &Plan| match seed % 19 {
@@ -107,6 +113,14 @@ pub(super) const REBUILD_SUITE: Suite = Suite {
 };
 
 #[rustfmt::skip]
+const SPLIT_COUNTERS: &[&str] = &[
+    "clusters that split", "tablets refined", "split requested during a move", "split with a move",
+    "split with a cut link", "split with a slow link", "split with a node down",
+    "split with a paused node", "split with a wrong clock", "split with a full disk",
+    "split with a slow disk", "split with a corrupt record", "restart after a split", "reshardings",
+];
+
+#[rustfmt::skip]
 const RAFT_COUNTERS: &[&str] = &[
     "raft elections", "raft snapshots", "raft truncations", "raft retries deduplicated",
     "raft membership changes", "raft keys expired",
@@ -116,6 +130,8 @@ const RAFT_COUNTERS: &[&str] = &[
     "unavailable participants", "raft lock waits", "inquiries", "wounds", "range conditions",
     "touches", "puts keeping a ttl", "streamed changes", "streamed scan entries",
     "streamed old values", "stream consistent points", "stream gaps", "stream replicas compared",
+    // Splits.
+    "clusters that split", "split requested during a move", "raft splits",
     // Faults.
     "partition", "one way", "slow link", "echo", "kill", "power loss", "pause", "clock jump",
     "join", "leave", "replace", "reweigh", "damage", "full disk", "slow disk", "factor change",
@@ -154,6 +170,7 @@ fn run_case(
             && !name.starts_with("oldest")
             && !["raft leaders", "raft replicas", "raft intents", "raft change bytes"]
                 .contains(name)
+            && !["raft unsplit", "raft layers"].contains(name)
     };
     for (name, count) in report.gauges.iter().filter(|(name, _)| is_counter(name)) {
         counters.record(name, *count);

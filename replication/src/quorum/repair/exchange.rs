@@ -3,21 +3,23 @@
 //! The initiator compares the root digest, then 64 groups of 64 leaves, then the leaves of the
 //! groups that differ. For those leaves it sends keys and version hashes, so that only the records
 //! that one side lacks are transferred. This follows Merkle (1987) and Dynamo (2007, section 4.7),
-//! except that inner nodes are sums, so a write updates the tree with one addition.
+//! except that inner nodes are sums, so a write updates the tree with one addition. After a split,
+//! the leaves have the width of the coarser of the two trees.
 //!
 //! Guarantee: after a successful exchange, each side holds everything that the other held when it
 //! began. So the peer's [`Watermark`] from that time, which covers the writes that all replicas
 //! have received, is also valid here. For a tablet copy, a peer with a full disk may still lack
 //! records.
 
-use super::merkle::{COMPARE_BYTES, scan_digests};
-use super::tree::Tree;
+use super::merkle::COMPARE_BYTES;
+use super::tree::{Tree, scan_digests};
 use crate::base::id_table::IdTable;
 use crate::base::ids::{Epoch, TabletId};
 use crate::base::planted::{Bug, planted};
 use crate::protocol::EngineContext;
 use crate::quorum::exchange_request::{ExchangeOwner, ExchangeRequest};
 use crate::quorum::io::{Io, StoreCalls};
+use crate::quorum::leaves::{LeafState, Levels};
 use crate::quorum::message::{Message, Records, StoreStatus};
 use crate::quorum::peer_requests::{CompletedRequest, Difference, PeerResponse, Requester};
 use crate::quorum::records::{self, DecodedRecords, next_page_start};
@@ -30,7 +32,10 @@ use crate::version::{Record, Watermark};
 use bytes::Bytes;
 use std::collections::BTreeMap;
 
-const LEAVES_PER_GROUP: u16 = 64;
+const ROOT_WIDTH: u16 = LEAVES_PER_TABLET as u16;
+
+/// The number of groups in the root, and of leaves in a group.
+const FANOUT: u16 = 64;
 /// How many leaves an exchange compares concurrently.
 const ACTIVE_LEAF_COUNT_MAX: usize = 16;
 
@@ -50,7 +55,7 @@ pub(crate) struct FinishedExchange {
 #[derive(Debug)]
 pub(crate) struct ExchangeCall {
     id: u64,
-    /// The part of a leaf whose records are read, or `None` for the tablet's digests.
+    /// The part of a leaf whose records are read, or `None` for a level of the tablet's digests.
     span: Option<Span>,
 }
 
@@ -59,8 +64,11 @@ pub(crate) struct ExchangeCall {
 #[derive(Debug)]
 enum ExpectedResponse {
     RootDigest,
-    GroupDigests,
-    LeafDigests(Vec<u16>),
+    /// The digests of runs of `width` leaves.
+    Digests {
+        first_leaves: Vec<u16>,
+        width: u16,
+    },
     /// The records that differ, in a leaf that ends at `leaf_end`.
     Difference {
         remaining_span: Option<Span>,
@@ -91,8 +99,10 @@ struct Exchange {
     tree: Tree,
     /// The peer's watermark when the exchange began.
     peer_watermark: Watermark,
-    /// Differing leaves that wait to be compared.
-    queued_leaves: Vec<Leaf>,
+    /// The length of the shortest runs of leaves whose digests are exact in both trees.
+    leaf_width: u16,
+    /// The first leaves of the differing runs that wait to be compared.
+    queued_leaves: Vec<u16>,
     active_leaf_count: usize,
     has_compared_records: bool,
     has_failed: bool,
@@ -120,11 +130,19 @@ pub(crate) struct Exchanges {
     merges: IdTable<PendingMerge>,
     /// The active leaves that wait for the move throttle, each with the id of its exchange.
     throttled_spans: Vec<(u64, Span)>,
+    /// The replica's state at the latest response. An older one only causes needless reads.
+    leaves: LeafState,
     pub(crate) started_count: u64,
     pub(crate) entry_count: u64,
 }
 
 impl Exchanges {
+    /// Discards all exchanges without notifying their owners.
+    pub(crate) fn reset(&mut self) {
+        let Exchanges { started_count, entry_count, .. } = *self;
+        *self = Exchanges { started_count, entry_count, ..Exchanges::default() };
+    }
+
     /// Starts the exchange that another part returned as its outcome, if any.
     pub(crate) fn start(
         &mut self,
@@ -136,11 +154,13 @@ impl Exchanges {
         if request.is_throttled() {
             cx.shared.moves().charge_exchange(cx.now.steady_us);
         }
-        let (id, call) = (io.next_id(), scan_digests(cx, request.tablet));
+        let (id, levels) = (io.next_id(), Levels::of(cx.keyspace()));
+        let (tree, spans) = Tree::plan(levels, &self.leaves, request.tablet);
         let exchange = Exchange {
             replica_set_epoch: cx.members(request.tablet).since,
             request,
-            tree: Tree::default(),
+            tree,
+            leaf_width: 1,
             peer_watermark: Watermark::NONE,
             queued_leaves: Vec::new(),
             active_leaf_count: 0,
@@ -149,7 +169,10 @@ impl Exchanges {
         };
         self.running.insert(id, exchange);
         self.started_count += 1;
-        self.calls.issue(cx, io, ExchangeCall { id, span: None }, call);
+        for span in spans {
+            let call = scan_digests(cx, span);
+            self.calls.issue(cx, io, ExchangeCall { id, span: None }, call);
+        }
     }
 
     /// Returns the tablet whose data a store call reads.
@@ -170,12 +193,12 @@ impl Exchanges {
             return self.fail(id, span.is_some());
         };
         let Some(Span { start, end: leaf_end }) = span else {
-            let Some(tree) = Tree::decode(exchange.request.tablet, &entries) else {
-                return self.fail(id, false);
+            let (levels, expected) = (Levels::of(cx.keyspace()), ExpectedResponse::RootDigest);
+            return match exchange.tree.add_level(levels, exchange.request.tablet, &entries) {
+                Some(true) => self.request_digests(cx, io, id, expected, vec![0], ROOT_WIDTH),
+                Some(false) => None,
+                None => self.fail(id, false),
             };
-            exchange.tree = tree;
-            let width = LEAVES_PER_TABLET as u16;
-            return self.request_digests(cx, io, id, ExpectedResponse::RootDigest, vec![0], width);
         };
         let version = |(key, record): &(Bytes, Bytes)| {
             Some((key.clone(), version_hash(key, &Record::decode_stored(record).ok()?)))
@@ -235,54 +258,32 @@ impl Exchanges {
         replica: &mut Replica,
         completed: CompletedRequest,
     ) -> Option<FinishedExchange> {
+        self.leaves = replica.tablets.leaves;
         let (id, expected) = self.requests.remove(&completed.id)?;
         let exchange = self.running.get_mut(&id)?;
-        let groups = (0..LEAVES_PER_TABLET as u16).step_by(LEAVES_PER_GROUP.into());
         match (expected, completed.response) {
             (ExpectedResponse::RootDigest, Some(PeerResponse::Digests(remote, watermark))) => {
+                let (root, depth) = match remote[..] {
+                    [root] => (root, 0),
+                    [root, depth] if depth <= u64::from(ROOT_WIDTH.ilog2()) => (root, depth as u32),
+                    _ => return self.fail(id, false),
+                };
                 exchange.peer_watermark = watermark;
-                let root = exchange.tree.digest(0, LEAVES_PER_TABLET as u16);
-                if remote == [root] || exchange.has_failed {
+                exchange.leaf_width = 1 << depth.max(exchange.tree.depth);
+                if root == exchange.tree.digest(0, ROOT_WIDTH) || exchange.has_failed {
                     return self.finish(id);
                 }
-                self.request_digests(
-                    cx,
-                    io,
-                    id,
-                    ExpectedResponse::GroupDigests,
-                    groups.collect(),
-                    LEAVES_PER_GROUP,
-                )
+                self.descend(cx, io, id, vec![0], ROOT_WIDTH)
             }
-            (ExpectedResponse::GroupDigests, Some(PeerResponse::Digests(remote, _)))
-                if remote.len() == groups.len() =>
-            {
-                let differing = groups.zip(remote).filter(|(first_leaf, remote)| {
-                    exchange.tree.digest(*first_leaf, LEAVES_PER_GROUP) != *remote
-                });
-                let leaves: Vec<u16> = differing
-                    .flat_map(|(first_leaf, _)| first_leaf..first_leaf + LEAVES_PER_GROUP)
-                    .collect();
-                self.request_digests(
-                    cx,
-                    io,
-                    id,
-                    ExpectedResponse::LeafDigests(leaves.clone()),
-                    leaves,
-                    1,
-                )
-            }
-            (ExpectedResponse::LeafDigests(leaves), Some(PeerResponse::Digests(remote, _)))
-                if remote.len() == leaves.len() =>
-            {
-                let pairs = leaves.into_iter().zip(remote);
+            (
+                ExpectedResponse::Digests { first_leaves, width },
+                Some(PeerResponse::Digests(remote, _)),
+            ) if remote.len() == first_leaves.len() => {
+                let pairs = first_leaves.into_iter().zip(remote);
                 let differing =
-                    pairs.filter(|(leaf, remote)| exchange.tree.digest(*leaf, 1) != *remote);
-                let first_leaf = Leaf::first(exchange.request.tablet).0;
-                exchange.queued_leaves =
-                    differing.map(|(leaf, _)| Leaf(first_leaf + u32::from(leaf))).collect();
-                exchange.has_compared_records = !exchange.queued_leaves.is_empty();
-                self.start_leaves(cx, io, id)
+                    pairs.filter(|(first, it)| exchange.tree.digest(*first, width) != *it);
+                let differing = differing.map(|(first, _)| first).collect();
+                self.descend(cx, io, id, differing, width)
             }
             (
                 ExpectedResponse::Difference { remaining_span, leaf_end },
@@ -315,6 +316,29 @@ impl Exchanges {
                 self.fail(id, is_leaf)
             }
         }
+    }
+
+    /// Continues with the runs of `width` leaves that differ: compares the digests of their parts,
+    /// or else their records.
+    fn descend(
+        &mut self,
+        cx: &mut EngineContext<'_>,
+        io: &mut Io,
+        id: u64,
+        differing: Vec<u16>,
+        width: u16,
+    ) -> Option<FinishedExchange> {
+        let exchange = self.running.get_mut(&id)?;
+        if width == exchange.leaf_width {
+            exchange.has_compared_records = !differing.is_empty();
+            exchange.queued_leaves = differing;
+            return self.start_leaves(cx, io, id);
+        }
+        let part_width = exchange.leaf_width.max(width / FANOUT);
+        let parts = |first: u16| (first..first + width).step_by(part_width.into());
+        let parts: Vec<u16> = differing.into_iter().flat_map(parts).collect();
+        let expected = ExpectedResponse::Digests { first_leaves: parts.clone(), width: part_width };
+        self.request_digests(cx, io, id, expected, parts, part_width)
     }
 
     /// Merges the peer's records. The same job reads the records that the peer lacks.
@@ -412,7 +436,8 @@ impl Exchanges {
             && let Some(leaf) = exchange.queued_leaves.pop()
         {
             exchange.active_leaf_count += 1;
-            spans.push(leaf.span(tablets));
+            let first = Leaf::first(exchange.request.tablet).0 + u32::from(leaf);
+            spans.push(Leaf::span_of(tablets, &(first..first + u32::from(exchange.leaf_width))));
         }
         if exchange.active_leaf_count == 0 {
             return self.finish(id);

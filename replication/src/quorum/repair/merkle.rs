@@ -7,12 +7,14 @@
 //! rises only `retry_ms` after all replicas have the writes below it. That delay exists for
 //! clients, though, and correctness must not depend on it.
 
-use super::tree::Tree;
+use super::tree::{Tree, scan_digests};
+use crate::base::id_table::IdTable;
 use crate::base::ids::{Epoch, NodeId, TabletId};
 use crate::protocol::EngineContext;
 use crate::quorum::io::{Io, StoreCalls};
+use crate::quorum::leaves::Levels;
 use crate::quorum::message::{Message, Records};
-use crate::quorum::records::{digest_span, next_page_start};
+use crate::quorum::records::next_page_start;
 use crate::quorum::replica::{TabletStates, version_hash};
 use crate::storage::{
     ColumnFamily, LEAVES_PER_TABLET, PageLimits, Span, StoreRequest, StoreResponse, StoreResult,
@@ -35,6 +37,14 @@ pub(crate) struct DigestRequest {
     pub(crate) width: u16,
 }
 
+impl DigestRequest {
+    /// Returns true for the first request of an exchange. The root in its response is followed by
+    /// the depth of the tree, unless that is 0.
+    fn is_root(&self) -> bool {
+        self.first_leaves == [0] && u32::from(self.width) == LEAVES_PER_TABLET
+    }
+}
+
 /// A `Compare` message and its sender.
 #[derive(Debug)]
 pub(crate) struct CompareRequest {
@@ -50,7 +60,8 @@ pub(crate) struct CompareRequest {
 pub(crate) enum MerkleCall {
     /// Makes a migration durable before its new replica gets a response.
     Sync(DigestRequest),
-    Digests(DigestRequest, Watermark),
+    /// Reads one level for the read with this id.
+    Digests(u64, TabletId),
     Compare(CompareRequest, TabletId, Watermark),
 }
 
@@ -58,6 +69,8 @@ pub(crate) enum MerkleCall {
 #[derive(Debug, Default)]
 pub(crate) struct MerkleServer {
     pub(super) calls: StoreCalls<MerkleCall>,
+    /// The requests whose trees are being read.
+    reads: IdTable<(DigestRequest, Tree, Watermark)>,
 }
 
 impl MerkleServer {
@@ -98,14 +111,33 @@ impl MerkleServer {
         tablets: &TabletStates,
         request: DigestRequest,
     ) {
-        let call = match (&request.first_leaves[..], u32::from(request.width)) {
-            ([0], LEAVES_PER_TABLET) => {
-                StoreRequest::sum_digests(cx.id, digest_span(request.tablet))
+        let (tree, spans) = Tree::plan(Levels::of(cx.keyspace()), &tablets.leaves, request.tablet);
+        let (id, watermark) = (io.next_id(), tablets.watermark(request.tablet));
+        for span in spans {
+            let call = match request.is_root() {
+                true => StoreRequest::sum_digests(cx.id, span),
+                false => scan_digests(cx, span),
+            };
+            self.calls.issue(cx, io, MerkleCall::Digests(id, request.tablet), call);
+        }
+        self.reads.insert(id, (request, tree, watermark));
+    }
+
+    /// Adds a level to the tree of the read `id`, and responds after the last one. After a failure,
+    /// the requester retransmits or times out.
+    fn on_level(&mut self, cx: &mut EngineContext<'_>, id: u64, reply: StoreResult) {
+        let Some((request, mut tree, watermark)) = self.reads.remove(&id) else { return };
+        let Ok(StoreResponse::Page { entries, .. }) = reply else { return };
+        match tree.add_level(Levels::of(cx.keyspace()), request.tablet, &entries) {
+            Some(true) => {
+                let digests = request.first_leaves.iter().map(|it| tree.digest(*it, request.width));
+                let depth = (request.is_root() && tree.depth > 0).then_some(u64::from(tree.depth));
+                let (id, digests) = (request.id, digests.chain(depth).collect());
+                cx.send(request.from, &Message::Digests { id, digests, watermark }.encode());
             }
-            _ => scan_digests(cx, request.tablet),
-        };
-        let watermark = tablets.watermark(request.tablet);
-        self.calls.issue(cx, io, MerkleCall::Digests(request, watermark), call);
+            Some(false) => self.reads.insert(id, (request, tree, watermark)),
+            None => {}
+        }
     }
 
     pub(crate) fn on_compare(
@@ -132,8 +164,7 @@ impl MerkleServer {
     pub(super) fn tablet_of_call(&self, token: u64) -> Option<TabletId> {
         match self.calls.get(token)? {
             MerkleCall::Sync(_) => None,
-            MerkleCall::Digests(request, _) => Some(request.tablet),
-            MerkleCall::Compare(_, tablet, _) => Some(*tablet),
+            MerkleCall::Digests(_, tablet) | MerkleCall::Compare(_, tablet, _) => Some(*tablet),
         }
     }
 
@@ -155,13 +186,7 @@ impl MerkleServer {
             {
                 self.read_digests(cx, io, tablets, request);
             }
-            (MerkleCall::Digests(request, watermark), Ok(StoreResponse::Page { entries, .. })) => {
-                let DigestRequest { from, id, tablet, first_leaves, width, .. } = request;
-                // As after a failed read, the requester times out.
-                let Some(tree) = Tree::decode(tablet, &entries) else { return };
-                let digests = first_leaves.into_iter().map(|it| tree.digest(it, width)).collect();
-                cx.send(from, &Message::Digests { id, digests, watermark }.encode());
-            }
+            (MerkleCall::Digests(id, _), reply) => self.on_level(cx, id, reply),
             (
                 MerkleCall::Compare(request, _, watermark),
                 Ok(StoreResponse::Page { entries, is_last }),
@@ -199,13 +224,4 @@ fn compare(
     let missing_keys =
         keys.filter(|key| is_covered(key) && !local_keys.contains(*key)).cloned().collect();
     Message::Compared { id: request.id, records, missing_keys, until, watermark }
-}
-
-/// Returns the store call that reads all leaf digests of a tablet from the digest table.
-pub(super) fn scan_digests(cx: &EngineContext<'_>, tablet: TabletId) -> StoreRequest {
-    StoreRequest::Scan(
-        ColumnFamily::LeafDigests(cx.id),
-        digest_span(tablet),
-        PageLimits::bytes(1 << 20),
-    )
 }

@@ -101,6 +101,11 @@ pub(crate) struct Rounds {
 }
 
 impl Rounds {
+    /// Discards the current round and the results of earlier ones.
+    pub(crate) fn reset(&mut self) {
+        *self = Rounds { completed_count: self.completed_count, ..Rounds::default() };
+    }
+
     /// Discards what rounds have established for a tablet, because this replica has lost data.
     pub(super) fn invalidate(&mut self, tablet: TabletId) {
         self.pending_watermarks.remove(&tablet);

@@ -5,7 +5,8 @@
 //! power failure. If a record is still waiting for its sync, the response waits too.
 //!
 //! The digest of a span is the sum of its records' version hashes, as is that of a Merkle leaf. For
-//! a span of whole leaves, the replica therefore adds up their digests and reads no records.
+//! a span of whole leaves, the replica therefore adds up their digests and reads no records, unless
+//! it has yet to refine them after a split.
 
 use super::local::Replica;
 use super::local_read::{LocalPage, LocalRead, digest_of};
@@ -13,6 +14,7 @@ use crate::base::ids::{Epoch, NodeId, TabletId};
 use crate::base::planted::{Bug, planted};
 use crate::protocol::EngineContext;
 use crate::quorum::io::{Io, StoreCalls};
+use crate::quorum::leaves::Levels;
 use crate::quorum::message::{Message, RecordPage};
 use crate::request::ReadTarget;
 use crate::storage::{Key, Leaf, StoreRequest, StoreResponse, StoreResult};
@@ -61,9 +63,11 @@ impl FetchServer {
         if cx.members(tablet).read.contains(&cx.node) && is_complete && cx.is_current(tablet, epoch)
         {
             if let (true, ReadTarget::Span { span, .. }) = (request.is_digest, &target)
-                && let Some(leaves) = Leaf::digests_of(cx.keyspace().settings().tablets, span)
+                && let levels = Levels::of(cx.keyspace())
+                && replica.tablets.leaves.is_refined(levels)
+                && let Some(leaves) = Leaf::all_in(levels.tablets, span)
             {
-                let call = StoreRequest::sum_digests(cx.id, leaves);
+                let call = StoreRequest::sum_digests(cx.id, levels.span(0, &leaves));
                 return self.calls.issue(cx, io, FetchCall::ReadLeaves { request, tablet }, call);
             }
             let read = match request.is_digest && replica.heads.min_bytes.is_some() {

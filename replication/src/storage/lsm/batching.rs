@@ -59,7 +59,10 @@ impl BatchKind {
             StoreRequest::Write { changes, is_synced } => {
                 (changes.is_empty() || !is_synced && fits(changes)).then_some(BatchKind::Write)
             }
-            StoreRequest::Read(..) | StoreRequest::Scan(..) | StoreRequest::BulkLoad(_) => None,
+            StoreRequest::Read(..)
+            | StoreRequest::Scan(..)
+            | StoreRequest::BulkLoad(_)
+            | StoreRequest::SumRecords { .. } => None,
         }
     }
 }

@@ -12,7 +12,7 @@ pub use options::{open_without_blobs, record_options};
 
 use super::{
     Change, ColumnFamily, PageLimits, ReadLimit, Span, Store, StoreError, StoreRequest,
-    StoreResponse, StoreResult, Values, bounded_read, matches_hashes,
+    StoreResponse, StoreResult, Values, bounded_read, matches_hashes, record_sums,
 };
 use crate::base::ids::{KeyspaceId, TabletId};
 use crate::base::token::Tablets;
@@ -233,6 +233,11 @@ impl LsmStore {
             StoreRequest::BulkLoad(load) => {
                 Ok(Progress::BulkLoading(Box::new(self.loads.start(load))))
             }
+            StoreRequest::SumRecords { keyspace, span, tablets, bytes_max } => {
+                Ok(Progress::Scanning(Box::new(
+                    self.start_sums(*keyspace, span, *tablets, *bytes_max),
+                )))
+            }
             _ if is_sync(request) => Ok(Progress::Unsynced),
             StoreRequest::Write { changes, is_synced } => match self.write(changes, false) {
                 Ok(_) if *is_synced => Ok(Progress::Unsynced),
@@ -329,6 +334,23 @@ impl LsmStore {
         let (span, snapshot) = (span.clone(), Some(self.db().snapshot()));
         let scan = move || page::read(&keyspace, column_family, &span, limits, snapshot);
         Ok(Progress::Scanning(Box::new(|| scan().map_err(store_error))))
+    }
+
+    /// Returns the function that executes a [`StoreRequest::SumRecords`] as of this moment.
+    fn start_sums(
+        &self,
+        id: KeyspaceId,
+        span: &Span,
+        tablets: Tablets,
+        bytes_max: usize,
+    ) -> impl FnOnce() -> StoreResult + use<> {
+        let keyspace =
+            self.families.keyspace_to_read(ColumnFamily::Records(id)).map_err(store_error);
+        let (span, snapshot) = (span.clone(), self.db().snapshot());
+        move || {
+            let Some(keyspace) = keyspace? else { return Ok(EMPTY_PAGE) };
+            record_sums::read(&keyspace, snapshot, &span, tablets, bytes_max).map_err(store_error)
+        }
     }
 
     fn read(
@@ -434,6 +456,9 @@ impl Store for LsmStore {
                 self.scan(*column_family, span, *limits)
             }
             StoreRequest::BulkLoad(load) => return self.loads.start(load)(),
+            StoreRequest::SumRecords { keyspace, span, tablets, bytes_max } => {
+                return self.start_sums(*keyspace, span, *tablets, *bytes_max)();
+            }
             StoreRequest::Write { changes, is_synced } => self
                 .write_first_incarnation(changes)
                 .unwrap_or_else(|| self.write(changes, *is_synced)),

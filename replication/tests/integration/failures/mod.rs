@@ -4,7 +4,7 @@
 
 mod contexts;
 mod half_alive;
-mod helpers;
+pub(crate) mod helpers;
 mod hints;
 mod lifecycle;
 mod retries;

@@ -1,1 +1,0 @@
-//! Tablet splits in the quorum engine.
