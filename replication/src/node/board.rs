@@ -11,6 +11,7 @@
 //!    dot, assigns only higher counters. Retry deduplication depends on this. Steps that overlap
 //!    can assign the same dot, but only in different tablets, whose dots are never compared.
 
+use super::reshard::{Attempt, Progress};
 use super::routes::Routes;
 use crate::base::ids::{Epoch, KeyspaceId, NodeId};
 use crate::cluster::Cluster;
@@ -34,6 +35,7 @@ pub(super) struct View {
     pub(super) saved_epoch: Epoch,
     pub(super) synced_epoch: Epoch,
     pub(super) allows_sloppy_quorums: bool,
+    pub(super) resharding: Option<Attempt>,
 }
 
 /// The state that a tablet shard reports to the control shard.
@@ -48,6 +50,7 @@ pub(super) struct ShardStatus {
     /// The peers that are due for a probe.
     pub(super) contacted: BTreeSet<NodeId>,
     pub(super) direct_reads: BTreeMap<KeyspaceId, Arc<dyn DirectReads>>,
+    pub(super) resharding: Progress,
 }
 
 /// Keeps a value that changes often off the cache line of those that every step reads.

@@ -176,9 +176,19 @@ impl EngineHost {
     pub(super) fn stop_dropped(&mut self, node: NodeState<'_>, next: &Cluster) {
         let ids = self.engines.keys().copied().filter(|id| next.keyspace(*id).is_err());
         for id in ids.collect::<Vec<KeyspaceId>>() {
-            self.with_engine(node, id, |engine, cx| engine.dropped(cx));
-            self.engines.remove(&id);
+            self.stop(node, id);
         }
+    }
+
+    /// Stops and removes the engine of keyspace `id`, if there is one.
+    pub(super) fn stop(&mut self, node: NodeState<'_>, id: KeyspaceId) {
+        self.with_engine(node, id, |engine, cx| engine.dropped(cx));
+        self.engines.remove(&id);
+    }
+
+    /// Returns false while the engine of keyspace `id` loads its state.
+    pub(super) fn has_loaded(&self, id: KeyspaceId) -> bool {
+        self.engines.get(&id).is_none_or(|it| it.engine.has_started())
     }
 
     /// Starts `new_engines`, and notifies all engines that the cluster state was `previous`.

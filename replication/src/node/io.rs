@@ -10,6 +10,7 @@ pub(super) const HEARTBEAT_TOKEN: u64 = 3;
 pub(super) const SAVE_TOKEN: u64 = 4;
 /// For store requests whose result is ignored.
 pub(super) const DETACHED_TOKEN: u64 = 5;
+pub(super) const RESHARD_TOKEN: u64 = 6;
 pub(super) const GOSSIP_TOKEN_BASE: u64 = 1 << 32;
 
 #[derive(Debug, Default)]

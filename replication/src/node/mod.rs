@@ -35,6 +35,7 @@
 //! | `liveness` | heartbeats, gossip, load reports and the features of peers |
 //! | `state_transfer` | updates the peers that are behind, and defers messages from newer epochs |
 //! | `shard_control` | the routes, and the exchange of state with the tablet shards |
+//! | `reshard` | reassigns the tablets of a keyspace to the shards after splits |
 
 mod board;
 mod builtin;
@@ -49,6 +50,7 @@ mod lagging_peers;
 mod liveness;
 mod persistence;
 mod requests;
+mod reshard;
 mod router;
 mod routes;
 mod shard;

@@ -6,7 +6,7 @@ use super::control::Control;
 use super::host::{AdapterState, EngineHost, NodeState};
 use super::incarnations::Incarnations;
 use super::input::Input;
-use super::io::{HEARTBEAT_TOKEN, INCARNATION_TOKEN, Io, LOAD_TOKEN, SAVE_TOKEN};
+use super::io::{HEARTBEAT_TOKEN, INCARNATION_TOKEN, Io, LOAD_TOKEN, RESHARD_TOKEN, SAVE_TOKEN};
 use super::liveness::Liveness;
 use super::persistence::{Adoption, Persistence};
 use super::routes::{Routes, split_envelope};
@@ -174,8 +174,8 @@ impl Node {
         self.liveness.loads.get(node).map(|report| report.load)
     }
 
-    /// Returns the read fast path of each keyspace that has one. The result changes only when the
-    /// cluster state or [`Node::adopted_epoch`] does.
+    /// Returns the read fast path of each keyspace that has one. Without resharding, the result
+    /// changes only when the cluster state or [`Node::adopted_epoch`] does.
     pub fn direct_reads(&self) -> BTreeMap<KeyspaceId, Arc<dyn DirectReads>> {
         self.host.direct_reads().into_iter().chain(self.shards.direct_reads()).collect()
     }
@@ -212,6 +212,17 @@ impl Node {
         self.shards.routes_version
     }
 
+    /// Lets the node spread a quorum keyspace over more shards after it has split. The driver must
+    /// then follow [`Node::routes_version`], because the routes can change within an epoch.
+    pub fn enable_resharding(&mut self) {
+        self.shards.resharding.get_or_insert_default();
+    }
+
+    /// Returns how often this node has reassigned the tablets of a keyspace to its shards.
+    pub fn reshard_count(&self) -> u64 {
+        self.shards.resharding.as_ref().map_or(0, |schedule| schedule.commit_count)
+    }
+
     /// Returns the newest epoch that every shard has adopted. [`Node::direct_reads`] covers the
     /// keyspaces of that epoch.
     pub fn adopted_epoch(&self) -> Epoch {
@@ -243,7 +254,7 @@ impl Node {
     pub(super) fn divide(&mut self, shard_count: usize, board: Arc<Board>) {
         assert!(!self.startup.is_loaded(), "a node must be divided before its first input");
         let shared = Arc::clone(&self.host.shared);
-        self.shards = ShardControl::new(Routes { shard_count, shared, ..Routes::default() }, board);
+        self.shards.divide(Routes { shard_count, shared, ..Routes::default() }, board);
     }
 
     /// Returns the engines of the control shard, the state that they can read, and the exchange
@@ -454,6 +465,8 @@ impl Node {
             LOAD_TOKEN => Startup::start_loading(io),
             INCARNATION_TOKEN => self.incarnations.write(io),
             HEARTBEAT_TOKEN => self.tick(),
+            // The end of every step advances the resharding.
+            RESHARD_TOKEN => {}
             SAVE_TOKEN => self.persist(Persistence::save_if_needed),
             _ => self.liveness.on_gossip_timer(io, &self.cluster, token),
         }

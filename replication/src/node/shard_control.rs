@@ -3,6 +3,7 @@
 
 use super::board::{Board, View};
 use super::host::{EngineHost, NewEngines, NodeState};
+use super::reshard::Schedule;
 use super::routes::{KeyspaceRoute, Routes};
 use crate::base::ids::{Epoch, KeyspaceId, NodeId};
 use crate::base::token::Tablets;
@@ -19,6 +20,8 @@ pub(super) struct ShardControl {
     pub(super) routes: Arc<Routes>,
     /// Grows whenever the routes or the direct reads of any shard may have changed.
     pub(super) routes_version: u64,
+    /// Set if the driver has enabled resharding.
+    pub(super) resharding: Option<Schedule>,
     /// Set if the node has tablet shards.
     board: Option<Arc<Board>>,
     status_version: u64,
@@ -36,8 +39,8 @@ pub(super) struct ShardControl {
 }
 
 impl ShardControl {
-    pub(super) fn new(routes: Routes, board: Arc<Board>) -> ShardControl {
-        ShardControl { routes: Arc::new(routes), board: Some(board), ..ShardControl::default() }
+    pub(super) fn divide(&mut self, routes: Routes, board: Arc<Board>) {
+        (self.routes, self.board) = (Arc::new(routes), Some(board));
     }
 
     /// Returns the newest epoch that every shard has adopted, if the control shard has `cluster`.
@@ -111,6 +114,13 @@ impl ShardControl {
     pub(super) fn end_step(&mut self, host: &mut EngineHost, node: NodeState<'_>) {
         let Some(board) = &self.board else { return };
         board.store_counter(&host.identity, self.loaded_counter);
+        let progress = board.statuses().map(|status| status.resharding.clone());
+        if let Some(schedule) = &mut self.resharding
+            && schedule.advance(&mut host.io, node, &mut self.routes, progress)
+        {
+            self.routes_version += 1;
+            (self.is_view_due, self.wakes_shards) = (true, true);
+        }
         if std::mem::take(&mut self.is_view_due) {
             let cluster = self.cluster.get_or_insert_with(|| Arc::new(node.cluster.clone()));
             board.publish_view(View {
@@ -122,6 +132,7 @@ impl ShardControl {
                 saved_epoch: node.saved_epoch,
                 synced_epoch: node.synced_epoch,
                 allows_sloppy_quorums: node.allows_sloppy_quorums,
+                resharding: self.resharding.as_ref().and_then(|it| it.attempt.clone()),
             });
         }
         if std::mem::take(&mut self.wakes_shards) {

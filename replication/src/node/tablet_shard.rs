@@ -4,6 +4,7 @@ use super::board::{Board, View};
 use super::host::{EngineHost, NodeState};
 use super::input::Input;
 use super::requests;
+use super::reshard::{BARRIER_TOKEN_BASE, Pause, Progress};
 use super::routes::parse_envelope;
 use crate::base::ids::{Epoch, KeyspaceId, NodeId};
 use crate::cluster::Keyspace;
@@ -30,6 +31,8 @@ pub(super) struct TabletShard {
     contacted_count: usize,
     /// The control shard must take a step, to see this shard's status.
     wakes_control: bool,
+    /// Set while a keyspace is being resharded.
+    pause: Option<Pause>,
 }
 
 fn state_of(id: NodeId, view: &View) -> NodeState<'_> {
@@ -92,6 +95,7 @@ impl TabletShard {
             ready_epoch: Epoch(0),
             contacted_count: 0,
             wakes_control: false,
+            pause: None,
         }
     }
 
@@ -110,11 +114,20 @@ impl TabletShard {
         let mut inputs = inputs.into_iter();
         let mut next = inputs.next();
         while let Some(input) = next {
-            next = self.handle_run(input, &mut inputs);
+            next = match self.pause {
+                None => self.handle_run(input, &mut inputs),
+                Some(_) => {
+                    self.handle_paused(input);
+                    inputs.next()
+                }
+            };
             let (host, node) = (&mut self.host, state_of(self.node, &self.view));
             while let Some(Ticket { keyspace: Some(id), token }) = host.io.take_due_timer() {
                 host.with_engine(node, id, |engine, cx| engine.wake(cx, token));
             }
+        }
+        if self.pause.is_some() {
+            self.advance_pause();
         }
         self.board.store_counter(&self.host.identity, counter);
         self.report_status();
@@ -142,10 +155,42 @@ impl TabletShard {
         None
     }
 
+    #[cold]
+    fn handle_paused(&mut self, input: Input) {
+        let (host, routes) = (&mut self.host, &self.view.routes);
+        if let Some(input) = self.pause.as_mut().and_then(|pause| pause.screen(host, routes, input))
+        {
+            self.handle_alone(input);
+        }
+    }
+
+    #[cold]
+    fn advance_pause(&mut self) {
+        let Some(pause) = &mut self.pause else { return };
+        let progress = pause.advance(&mut self.host, state_of(self.node, &self.view));
+        if let Some(parked) = pause.finish() {
+            self.pause = None;
+            parked.into_iter().for_each(|input| self.handle_alone(input));
+        }
+        self.report_resharding(progress);
+    }
+
+    fn report_resharding(&mut self, progress: Option<Progress>) {
+        if let Some(progress) = progress {
+            self.board.status(self.host.position.index).resharding = progress;
+            self.wakes_control = true;
+        }
+    }
+
     fn handle_alone(&mut self, input: Input) {
         let (host, node) = (&mut self.host, state_of(self.node, &self.view));
         match input {
             Input::Request { id, keyspace, request } => host.request(node, id, keyspace, request),
+            Input::Stored { ticket: Ticket { keyspace: None, token }, .. }
+                if token >= BARRIER_TOKEN_BASE =>
+            {
+                self.report_resharding(self.pause.as_ref().and_then(|it| it.on_barrier(token)));
+            }
             Input::Stored { ticket: Ticket { keyspace: None, token }, .. } => {
                 let mut status = self.board.status(host.position.index);
                 status.adopted_epoch = status.adopted_epoch.max(Epoch(token));
@@ -178,20 +223,31 @@ impl TabletShard {
         host.contacted.clear();
         self.contacted_count = 0;
         let old = std::mem::replace(&mut self.view, view);
-        if old.cluster.epoch() != self.view.cluster.epoch() {
-            self.adopt_epoch(&old);
+        let attempt = self.view.resharding.as_ref();
+        if self.pause.is_none() {
+            self.pause = attempt.and_then(Pause::new);
+        }
+        let follow = |pause: &mut Pause| pause.follow(host, state_of(self.node, &old), attempt);
+        if self.pause.as_mut().is_some_and(follow)
+            || old.cluster.epoch() != self.view.cluster.epoch()
+        {
+            self.update_engines(&old);
         }
     }
 
-    fn adopt_epoch(&mut self, old: &View) {
+    /// Stops, creates and notifies engines for a new epoch or new routes.
+    fn update_engines(&mut self, old: &View) {
         let (host, view) = (&mut self.host, &*self.view);
         host.stop_dropped(state_of(self.node, old), &view.cluster);
         let is_new_here = |(id, _): &(KeyspaceId, &Keyspace)| {
             let route = view.routes.keyspaces.get(id).filter(|_| !host.engines.contains_key(id));
             route.is_some_and(|it| it.shard_tablets.all().any(|it| host.position.owns(*id, it)))
         };
-        let create =
-            |(id, keyspace): (KeyspaceId, &Keyspace)| Some((id, host.create_engine(keyspace)?));
+        let create = |(id, keyspace): (KeyspaceId, &Keyspace)| {
+            let mut engine = host.create_engine(keyspace)?;
+            self.pause.iter().for_each(|it| it.prepare(host.position.index, id, &mut *engine));
+            Some((id, engine))
+        };
         let engines: Vec<_> =
             view.cluster.keyspaces().filter(is_new_here).filter_map(create).collect();
         self.starting.extend(engines.iter().map(|(id, _)| *id));
@@ -223,9 +279,7 @@ impl TabletShard {
             self.wakes_control = true;
         }
         if self.ready_epoch < self.view.cluster.epoch() {
-            let has_started =
-                |id: &mut KeyspaceId| host.engines.get(id).is_none_or(|it| it.engine.has_started());
-            while self.starting.pop_if(has_started).is_some() {}
+            while self.starting.pop_if(|id| host.has_loaded(*id)).is_some() {}
             if self.starting.is_empty() {
                 self.ready_epoch = self.view.cluster.epoch();
                 self.board.status(index).ready_epoch = self.ready_epoch;

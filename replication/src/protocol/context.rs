@@ -125,6 +125,15 @@ impl Timers {
         self.heap.peek().map(|Reverse((deadline_us, ..))| *deadline_us)
     }
 
+    /// Removes the timers of a keyspace's engine, and returns them with their deadlines.
+    pub(crate) fn take_all_of(&mut self, keyspace: KeyspaceId) -> Vec<(u64, Ticket)> {
+        let is_taken = |id: &Ticket| id.keyspace == Some(keyspace);
+        let timers = self.heap.iter().map(|Reverse((deadline_us, _, id))| (*deadline_us, *id));
+        let taken = timers.filter(|(_, id)| is_taken(id)).collect();
+        self.heap.retain(|Reverse((.., id))| !is_taken(id));
+        taken
+    }
+
     /// Removes and returns the earliest timer if it has expired.
     pub fn take_due(&mut self, now_us: u64) -> Option<Ticket> {
         self.next_us().filter(|deadline_us| *deadline_us <= now_us)?;

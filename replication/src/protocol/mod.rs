@@ -108,6 +108,9 @@ pub trait DirectReads: std::fmt::Debug + Send + Sync {
 /// Creates a replication engine by name. Returns `None` for an unknown name.
 pub(crate) type EngineFactory = Arc<dyn Fn(&str) -> Option<Box<dyn Engine + Send>> + Send + Sync>;
 
+/// The state that an engine passes to its successors on all shards.
+pub(crate) type Handover = Arc<dyn std::any::Any + Send + Sync>;
+
 /// A replication engine: the protocol that replicates one keyspace, as it runs on one node.
 pub trait Engine: std::fmt::Debug {
     /// Returns the optional features that the engine supports.
@@ -168,6 +171,17 @@ pub trait Engine: std::fmt::Debug {
     /// Called when the keyspace is dropped, before its data is deleted. The engine must respond to
     /// all pending requests now.
     fn dropped(&mut self, cx: &mut EngineContext<'_>);
+
+    /// Stops the engine for resharding, or returns `None` if it still has work in flight. After a
+    /// success, the next call is `dropped`, or `cluster_changed` if the engine has to continue.
+    #[doc(hidden)]
+    fn suspend(&mut self, _cx: &mut EngineContext<'_>) -> Option<Handover> {
+        None
+    }
+
+    /// Receives the result of `suspend` from each of the replaced engines, before `start`.
+    #[doc(hidden)]
+    fn take_over(&mut self, _handover: &Handover, _is_same_shard: bool) {}
 
     /// Returns the fast path for reads, or `None` if the engine has none or has not started.
     fn direct_reads(&self) -> Option<Arc<dyn DirectReads>> {

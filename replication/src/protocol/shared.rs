@@ -2,14 +2,16 @@
 //! atomic operations on them.
 
 use crate::balance::MoveThrottle;
-use crate::base::ids::KeyspaceId;
-use std::collections::BTreeMap;
+use crate::base::ids::{KeyspaceId, NodeId};
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU8, AtomicU64, Ordering::Relaxed};
 use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 
 /// The number of recent sequential ids whose shard is remembered. The response to an older one may
 /// reach the wrong shard, which drops it like any late response.
 const SEQUENTIAL_ID_COUNT: usize = 1 << 16;
+
+type PassedHints = BTreeMap<(KeyspaceId, usize), BTreeSet<NodeId>>;
 
 #[derive(Debug)]
 pub(crate) struct SharedState {
@@ -24,6 +26,8 @@ pub(crate) struct SharedState {
     sequential_id_shards: OnceLock<Box<[AtomicU8]>>,
     /// When a corrupt tablet of each keyspace was last waiting for other replicas.
     rebuilds_waited_us: Mutex<BTreeMap<KeyspaceId, u64>>,
+    /// The nodes for which a shard has been given hints by another, by keyspace and shard.
+    passed_hints: Mutex<PassedHints>,
 }
 
 impl Default for SharedState {
@@ -36,6 +40,7 @@ impl Default for SharedState {
             sequential_id_count: AtomicU64::new(0),
             sequential_id_shards: OnceLock::new(),
             rebuilds_waited_us: Mutex::default(),
+            passed_hints: Mutex::default(),
         }
     }
 }
@@ -70,6 +75,10 @@ impl SharedState {
 
     pub(crate) fn rebuilds_waited_us(&self) -> MutexGuard<'_, BTreeMap<KeyspaceId, u64>> {
         self.rebuilds_waited_us.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn passed_hints(&self) -> MutexGuard<'_, PassedHints> {
+        self.passed_hints.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Locks the throttle of tablet moves.

@@ -27,7 +27,12 @@ impl Io {
     /// ranges do not overlap because incarnation numbers are seconds apart unless the process was
     /// short-lived. The restart tests check this; the simulator would need many hundreds of runs.
     pub(crate) fn start(&mut self, cx: &EngineContext<'_>) {
-        self.last_id = cx.first_id();
+        self.continue_after(cx.first_id());
+    }
+
+    /// Makes all further ids follow `id`.
+    pub(crate) fn continue_after(&mut self, id: u64) {
+        self.last_id = self.last_id.max(id);
     }
 
     pub(crate) fn next_id(&mut self) -> u64 {

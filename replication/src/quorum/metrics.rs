@@ -40,6 +40,8 @@ pub const TABLETS_REBUILDING: &str = "tablets rebuilding";
 pub const TABLETS_COPIED: &str = "tablets copied";
 /// Counter: rebuilds of a local tablet that were started because it was corrupt.
 pub const TABLETS_REBUILT: &str = "tablets begun anew after damage";
+/// Counter: tablets whose Merkle leaves were recomputed after a split.
+pub const TABLETS_REFINED: &str = "tablets refined";
 /// Counter: held records that were deleted after the replicas had acknowledged them.
 pub const RECORDS_HANDED_BACK: &str = "records handed back";
 /// Counter: writes that this node refused to hold, because its space for them was full.

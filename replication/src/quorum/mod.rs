@@ -27,6 +27,7 @@
 mod coordinator;
 mod exchange_request;
 mod io;
+pub mod leaves;
 pub(crate) mod level;
 mod limits;
 mod message;
@@ -38,6 +39,7 @@ mod records;
 mod repair;
 mod replica;
 mod router;
+mod split;
 mod startup;
 mod subject;
 mod substitute;

@@ -5,6 +5,7 @@
 use super::message::{RecordPage, Records, StoreStatus};
 use super::timing::RESEND_US;
 use crate::base::ids::{NodeId, TabletId};
+use crate::base::planted::{Bug, planted};
 use crate::protocol::EngineContext;
 use crate::version::{Dot, Watermark};
 use bytes::Bytes;
@@ -122,6 +123,14 @@ impl PeerRequests {
         let requester = self.pending.get(&id).filter(|request| request.peer == from)?.requester;
         self.pending.remove(&id);
         Some(CompletedRequest { id, peer: from, requester, response: Some(response) })
+    }
+
+    /// Forgets the requests that concern a tablet. A retransmission would carry the new epoch, in
+    /// which its tablet number means another range.
+    pub(crate) fn on_split(&mut self) {
+        if !planted(Bug::RequestResentAfterSplit) {
+            self.pending.retain(|_, request| matches!(request.requester, Requester::DiskProbe));
+        }
     }
 
     /// Retransmits the requests that are due, and returns those that have timed out.

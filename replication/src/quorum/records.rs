@@ -3,7 +3,7 @@
 use super::message::Records;
 use crate::base::ids::TabletId;
 use crate::protocol::EngineContext;
-use crate::storage::{LEAVES_PER_TABLET, Leaf, Span, token_of};
+use crate::storage::{Span, token_of};
 use crate::version::Record;
 use bytes::Bytes;
 
@@ -65,8 +65,11 @@ pub(crate) fn tablet_span(cx: &EngineContext<'_>, tablet: TabletId) -> Span {
     Span::tablet(cx.keyspace().settings().tablets, tablet)
 }
 
-/// Returns the span of a tablet's Merkle leaf digests.
-pub(crate) fn digest_span(tablet: TabletId) -> Span {
-    let first_leaf = Leaf::first(tablet);
-    Span { start: first_leaf.stored(), end: Some(Leaf(first_leaf.0 + LEAVES_PER_TABLET).stored()) }
+/// Returns whether stored keys are in more than one tablet.
+pub(crate) fn spans_tablets<'a>(
+    cx: &EngineContext<'_>,
+    keys: impl Iterator<Item = &'a Bytes>,
+) -> bool {
+    let mut tablets = keys.map(|key| tablet_of(cx, key));
+    tablets.next().is_some_and(|first| tablets.any(|tablet| tablet != first))
 }

@@ -9,7 +9,8 @@ use super::wire::{
     REPLICATE_IF, REPLICATED, SYNCED, take_header,
 };
 use crate::base::coding::{take_bytes, take_u8, take_u64, take_varint};
-use crate::protocol::MessageSubject;
+use crate::base::ids::TabletId;
+use crate::protocol::{EngineContext, MessageSubject};
 use crate::request::ReadTarget;
 use crate::storage::{Key, token_of};
 use bytes::Bytes;
@@ -18,6 +19,16 @@ use bytes::Bytes;
 pub(super) fn classify(message: &Bytes) -> MessageSubject {
     let decoded = || Message::decode(message).map(|message| subject_of(&message));
     peek(message).or_else(decoded).unwrap_or(MessageSubject::Any)
+}
+
+/// Returns the tablet of an input that outdated routes have sent to the wrong shard.
+pub(super) fn foreign_tablet(cx: &EngineContext<'_>, subject: MessageSubject) -> Option<TabletId> {
+    let tablet = match subject {
+        MessageSubject::Token(token) => cx.keyspace().tablet_of(token),
+        MessageSubject::Tablet(tablet) => tablet,
+        _ => return None,
+    };
+    (!cx.owns(tablet)).then_some(tablet)
 }
 
 fn peek(mut rest: &[u8]) -> Option<MessageSubject> {
@@ -45,7 +56,7 @@ fn take_first_key(rest: &mut &[u8]) -> Option<MessageSubject> {
     Some(MessageSubject::Token(token_of(take_bytes(rest)?)))
 }
 
-fn subject_of(message: &Message) -> MessageSubject {
+pub(super) fn subject_of(message: &Message) -> MessageSubject {
     let of_key = |key: Option<&Key>| {
         key.map_or(MessageSubject::Any, |key| MessageSubject::Token(key.token()))
     };

@@ -1,13 +1,13 @@
 //! The keys that the quorum engine stores in the node's system table.
 //!
 //! ```text
-//! watermark:      'f' | keyspace u32 | tablet u32                        -> the watermark
-//! rebuild marker: 'r' | keyspace u32 | tablet u32                        -> empty
-//! key hint:       'h' | keyspace u32 | node u64 | tablet u32 | 'k' | key -> empty
-//! tablet hint:    'h' | keyspace u32 | node u64 | tablet u32 | 't'       -> empty
+//! watermark:      'f' | keyspace u32 | range u32                         -> the watermark
+//! rebuild marker: 'r' | keyspace u32 | range u32                         -> empty
+//! key hint:       'h' | keyspace u32 | node u64 | range u32 | 'k' | key  -> empty
+//! tablet hint:    'h' | keyspace u32 | node u64 | range u32 | 't'        -> empty
 //! deferred write: 'w' | keyspace u32 | operation u64                     -> the client's write
 //! held record:    'x' | keyspace u32 | key                               -> see `HeldEntry`
-//! held tablet:    'u' | keyspace u32 | tablet u32                        -> see `HeldTablet`
+//! held tablet:    'u' | keyspace u32 | range u32                         -> see `HeldTablet`
 //! ```
 //!
 //! A tablet is a token range, and its watermark covers the writes that all its replicas have
@@ -15,8 +15,14 @@
 //! replaces key hints once their size limit is reached. A deferred write is one that no replica has
 //! yet. A held record is one that this node stores as a substitute. Numbers are big-endian so that
 //! related keys are adjacent.
+//!
+//! A split rewrites no key. A tablet without an entry of its own has that of its nearest ancestor.
+//! To override one, a finished rebuild stores the byte 0, and a tablet without held records stores
+//! an empty value.
 
-use crate::base::ids::{KeyspaceId, NodeId, TabletId};
+use super::split::{has_split, range_of_tablet};
+use crate::base::ids::{KeyspaceId, NodeId, RangeId, TabletId};
+use crate::protocol::EngineContext;
 use crate::storage::{Change, ColumnFamily, Span};
 use crate::version::{OperationId, Watermark};
 use bytes::Bytes;
@@ -45,31 +51,43 @@ pub(crate) enum HintTarget {
     Tablet,
 }
 
+fn tablet_key(cx: &EngineContext<'_>, kind: u8, tablet: TabletId) -> Bytes {
+    let range = range_of_tablet(cx, tablet);
+    [&[kind], &cx.id.0.to_be_bytes()[..], &range.0.to_be_bytes()].concat().into()
+}
+
+/// Returns the changes that remove an entry. After a split they store `cleared` instead, so that no
+/// ancestor's entry applies.
+fn clear(cx: &EngineContext<'_>, key: Bytes, cleared: &'static [u8]) -> Vec<Change> {
+    match has_split(cx) {
+        true => vec![Change::Put(ColumnFamily::System, key, cleared.into()), Change::AllowReserve],
+        false => vec![Change::Delete(ColumnFamily::System, key)],
+    }
+}
+
 pub(crate) fn put_watermark(
-    keyspace: KeyspaceId,
+    cx: &EngineContext<'_>,
     tablet: TabletId,
     watermark: &Watermark,
 ) -> Change {
-    let mut key = vec![WATERMARK];
-    key.extend_from_slice(&keyspace.0.to_be_bytes());
-    key.extend_from_slice(&tablet.0.to_be_bytes());
-    Change::Put(ColumnFamily::System, Bytes::from(key), Bytes::from(watermark.encode()))
+    Change::Put(ColumnFamily::System, tablet_key(cx, WATERMARK, tablet), watermark.encode().into())
 }
 
 pub(crate) fn watermarks(keyspace: KeyspaceId) -> Span {
     Span::prefix(&[&[WATERMARK], &keyspace.0.to_be_bytes()[..]].concat())
 }
 
-/// Parses the tablet from the key of a watermark, a rebuild marker or a held tablet.
-pub(crate) fn tablet_of(key: &[u8]) -> Option<TabletId> {
-    Some(TabletId(u32::from_be_bytes(key.get(5..)?.try_into().ok()?)))
+/// Parses the range from the key of a watermark, a rebuild marker or a held tablet.
+pub(crate) fn range_of(key: &[u8]) -> Option<RangeId> {
+    Some(RangeId(u32::from_be_bytes(key.get(5..)?.try_into().ok()?)))
 }
 
-pub(crate) fn rebuild_marker(keyspace: KeyspaceId, tablet: TabletId) -> Bytes {
-    let mut key = vec![REBUILD];
-    key.extend_from_slice(&keyspace.0.to_be_bytes());
-    key.extend_from_slice(&tablet.0.to_be_bytes());
-    Bytes::from(key)
+pub(crate) fn put_rebuild_marker(cx: &EngineContext<'_>, tablet: TabletId) -> Change {
+    Change::Put(ColumnFamily::System, tablet_key(cx, REBUILD, tablet), Bytes::new())
+}
+
+pub(crate) fn clear_rebuild_marker(cx: &EngineContext<'_>, tablet: TabletId) -> Vec<Change> {
+    clear(cx, tablet_key(cx, REBUILD, tablet), &[0])
 }
 
 pub(crate) fn rebuild_markers(keyspace: KeyspaceId) -> Span {
@@ -84,8 +102,8 @@ pub(crate) fn hints_for(keyspace: KeyspaceId, node: NodeId) -> Span {
     Span::prefix(&hint_prefix(keyspace, Some(node)))
 }
 
-/// Returns the span of the hints for `node` in the tablets from `first` on.
-pub(crate) fn hints_from(keyspace: KeyspaceId, node: NodeId, first: TabletId) -> Span {
+/// Returns the span of the hints for `node` in the ranges from `first` on.
+pub(crate) fn hints_from(keyspace: KeyspaceId, node: NodeId, first: RangeId) -> Span {
     let all = hints_for(keyspace, node);
     Span { start: [&all.start[..], &first.0.to_be_bytes()].concat().into(), ..all }
 }
@@ -93,11 +111,11 @@ pub(crate) fn hints_from(keyspace: KeyspaceId, node: NodeId, first: TabletId) ->
 pub(crate) fn hint(
     keyspace: KeyspaceId,
     node: NodeId,
-    tablet: TabletId,
+    range: RangeId,
     target: &HintTarget,
 ) -> Bytes {
     let mut bytes = hint_prefix(keyspace, Some(node));
-    bytes.extend_from_slice(&tablet.0.to_be_bytes());
+    bytes.extend_from_slice(&range.0.to_be_bytes());
     match target {
         HintTarget::Key(key) => {
             bytes.push(KEY);
@@ -109,12 +127,12 @@ pub(crate) fn hint(
 }
 
 /// Parses the key of a hint.
-pub(crate) fn parse_hint(bytes: &Bytes) -> Option<(NodeId, TabletId, HintTarget)> {
+pub(crate) fn parse_hint(bytes: &Bytes) -> Option<(NodeId, RangeId, HintTarget)> {
     let node = NodeId(u64::from_be_bytes(bytes.get(5..13)?.try_into().ok()?));
-    let tablet = TabletId(u32::from_be_bytes(bytes.get(13..17)?.try_into().ok()?));
+    let range = RangeId(u32::from_be_bytes(bytes.get(13..17)?.try_into().ok()?));
     match *bytes.get(17)? {
-        KEY => Some((node, tablet, HintTarget::Key(bytes.slice(18..)))),
-        TABLET => Some((node, tablet, HintTarget::Tablet)),
+        KEY => Some((node, range, HintTarget::Key(bytes.slice(18..)))),
+        TABLET => Some((node, range, HintTarget::Tablet)),
         _ => None,
     }
 }
@@ -158,8 +176,12 @@ pub(crate) fn held_records(keyspace: KeyspaceId, span: &Span) -> Span {
     Span { start: held_record(keyspace, &span.start), end }
 }
 
-pub(crate) fn held_tablet(keyspace: KeyspaceId, tablet: TabletId) -> Bytes {
-    Bytes::from([&held_tablets(keyspace).start[..], &tablet.0.to_be_bytes()].concat())
+pub(crate) fn held_tablet(cx: &EngineContext<'_>, tablet: TabletId) -> Bytes {
+    tablet_key(cx, HELD_TABLET, tablet)
+}
+
+pub(crate) fn clear_held_tablet(cx: &EngineContext<'_>, tablet: TabletId) -> Vec<Change> {
+    clear(cx, held_tablet(cx, tablet), &[])
 }
 
 pub(crate) fn held_tablets(keyspace: KeyspaceId) -> Span {

@@ -84,6 +84,11 @@ impl DeferredWrites {
         })
     }
 
+    /// Returns true if a stored write has been submitted, and must count as a retry from now on.
+    pub(super) fn has_attempts(&self) -> bool {
+        !self.attempts.is_empty()
+    }
+
     pub(super) fn tick(&mut self, cx: &mut EngineContext<'_>, io: &mut Io) {
         let now_us = cx.now.steady_us;
         if !self.is_known_empty && self.next_scan_us <= now_us {

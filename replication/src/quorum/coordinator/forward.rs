@@ -342,13 +342,23 @@ pub(crate) struct ForwardedWrite {
 }
 
 /// Filters duplicate and stale messages out of the writes that peers forward to this node.
-#[derive(Debug, Default)]
-pub(super) struct ForwardFilter {
+#[derive(Clone, Debug, Default)]
+pub(crate) struct ForwardFilter {
     /// By sender and its shard.
     windows: BTreeMap<(NodeId, usize), ReplayWindow>,
 }
 
 impl ForwardFilter {
+    /// Also drops the duplicates of the messages that `other` has received.
+    pub(crate) fn merge(&mut self, other: &ForwardFilter) {
+        for (sender, window) in &other.windows {
+            self.windows
+                .entry(*sender)
+                .and_modify(|it| it.merge(window))
+                .or_insert_with(|| window.clone());
+        }
+    }
+
     /// Returns the write to coordinate, an error for the sender, or `None` to drop the message.
     pub(super) fn screen(
         &mut self,

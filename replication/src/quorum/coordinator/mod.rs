@@ -24,7 +24,7 @@ mod sloppy_write;
 mod substitutes;
 mod write;
 
-pub(super) use forward::ForwardedWrite;
+pub(super) use forward::{ForwardFilter, ForwardedWrite};
 pub(super) use origin::Origin;
 pub(super) use pending_write::Ack;
 pub(super) use write::MissedWrite;
@@ -41,7 +41,7 @@ use crate::storage::StoreResult;
 use crate::version::{Actor, Dot, OperationId, Watermark};
 use admission::Admission;
 use deferred::DeferredCall;
-use forward::{ForwardFilter, ForwardRequest, Forwards};
+use forward::{ForwardRequest, Forwards};
 use full_disks::FullDisks;
 use origin::Responder;
 use pending_read::ReadOwner;
@@ -66,7 +66,7 @@ pub(super) struct Coordinator {
     skipping: Skipping,
     writes: Writes,
     forwards: Forwards,
-    forward_filter: ForwardFilter,
+    pub(super) forward_filter: ForwardFilter,
     responder: Responder,
 }
 
@@ -463,6 +463,20 @@ impl Coordinator {
             let outcome = self.reads.on_timer(cx, io, replica, id);
             self.on_read_outcome(cx, io, replica, outcome);
         }
+    }
+
+    /// Assigns the requests their new tablets. Returns the writes that need hints.
+    pub(super) fn on_split(&mut self, cx: &mut EngineContext<'_>, io: &mut Io) -> Vec<MissedWrite> {
+        self.reads.on_split(cx);
+        self.writes.on_split(cx, io, &mut self.responder)
+    }
+
+    pub(super) fn end_stragglers(&mut self, cx: &EngineContext<'_>) -> Vec<MissedWrite> {
+        self.writes.end_stragglers(cx)
+    }
+
+    pub(super) fn is_idle(&self) -> bool {
+        self.request_count() == 0 && !self.responder.deferred.has_attempts()
     }
 
     pub(super) fn on_cluster_changed(

@@ -132,6 +132,12 @@ impl PendingWrite {
         !self.prepared.records.is_empty()
     }
 
+    /// Returns the stored keys, possibly twice. A straggler has only its records left.
+    pub(super) fn keys(&self) -> impl Iterator<Item = &Bytes> {
+        let entries = self.write.entries.iter().map(|entry| entry.key.stored());
+        entries.chain(self.prepared.records.iter().map(|(key, _)| key))
+    }
+
     /// Returns the role in which this node coordinates the write.
     pub(super) fn actor(&self) -> Actor {
         match &self.sloppy {

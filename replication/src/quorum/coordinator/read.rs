@@ -25,6 +25,7 @@ use super::skipping::{PartitionScan, ScannedWindow};
 use crate::base::id_table::IdTable;
 use crate::base::ids::{NodeId, TabletId};
 use crate::base::planted::{Bug, planted};
+use crate::base::token::Tablets;
 use crate::protocol::{EngineContext, RequestId};
 use crate::quorum::io::{Io, StoreCalls};
 use crate::quorum::level;
@@ -463,6 +464,18 @@ impl Reads {
         self.repair(cx, io, replica, id, stale)
     }
 
+    /// Assigns each read its new tablet, and fails those that span several.
+    pub(super) fn on_split(&mut self, cx: &mut EngineContext<'_>) {
+        for id in self.pending.matching_ids(|_| true) {
+            let Some(pending) = self.pending.get_mut(&id) else { continue };
+            match single_tablet(cx, &pending.read.target) {
+                Ok(tablet) => pending.tablet = tablet,
+                // There is no outcome, because the read for a write stays within one partition.
+                Err(error) => drop(self.fail(cx, id, error)),
+            }
+        }
+    }
+
     /// Restarts the reads whose replica set has changed.
     pub(super) fn on_cluster_changed(
         &mut self,
@@ -493,9 +506,7 @@ impl Reads {
 
 /// Returns the tablet of a read, or an error if it is invalid or its replicas cannot serve it.
 fn check(cx: &EngineContext<'_>, read: &Read, is_sloppy: bool) -> Result<TabletId, RequestError> {
-    let tablet = single_tablet(cx, &read.target).ok_or_else(|| {
-        RequestError::invalid("a read must target keys or a span within one tablet")
-    })?;
+    let tablet = single_tablet(cx, &read.target)?;
     let replicas = cx.members(tablet).read;
     level::check(read.level, replicas)?;
     let is_upgraded = |node| cx.peers.serves_digests(node) != Some(false);
@@ -535,19 +546,31 @@ fn report_error(
     }
 }
 
-/// Returns the tablet that contains all of `target`, if there is one.
-fn single_tablet(cx: &EngineContext<'_>, target: &ReadTarget) -> Option<TabletId> {
-    let tablet = |token| cx.keyspace().tablet_of(token);
-    match target {
+/// Returns the tablet that contains all of `target`.
+fn single_tablet(cx: &EngineContext<'_>, target: &ReadTarget) -> Result<TabletId, RequestError> {
+    let keyspace = cx.keyspace();
+    match tablet_within(keyspace.settings().tablets, target) {
+        Some(tablet) => Ok(tablet),
+        None if tablet_within(keyspace.first_tablets(), target).is_some() => {
+            Err(RequestError::Split)
+        }
+        None => Err(RequestError::invalid("a read must target keys or a span within one tablet")),
+    }
+}
+
+#[inline]
+fn tablet_within(tablets: Tablets, target: &ReadTarget) -> Option<TabletId> {
+    let (first, is_within) = match target {
         ReadTarget::Keys(keys) => {
-            let first = tablet(keys.first()?.token());
-            keys.iter().all(|key| tablet(key.token()) == first).then_some(first)
+            let first = tablets.of(keys.first()?.token());
+            (first, keys.iter().all(|key| tablets.of(key.token()) == first))
         }
         ReadTarget::Span { span, .. } => {
-            let first = tablet(span.first_token());
-            (tablet(span.last_token()) == first).then_some(first)
+            let first = tablets.of(span.first_token());
+            (first, tablets.of(span.last_token()) == first)
         }
-    }
+    };
+    (is_within || planted(Bug::WideReadServed)).then_some(first)
 }
 
 fn cluster_time_ms(cx: &EngineContext<'_>) -> Option<u64> {

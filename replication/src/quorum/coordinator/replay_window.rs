@@ -18,10 +18,25 @@ pub(super) struct ReplayWindow {
     bitmap: Vec<u64>,
 }
 
+/// Returns the word and the mask of a message number in the bitmap.
+fn bit(number: u64) -> (usize, u64) {
+    ((number % WINDOW / 64) as usize, 1 << (number % 64))
+}
+
 impl ReplayWindow {
     /// Creates an empty window.
     pub(super) fn new() -> ReplayWindow {
         ReplayWindow { incarnation: 0, highest_number: 0, bitmap: vec![0; WINDOW as usize / 64] }
+    }
+
+    /// Records the numbers that `other` has received from the same sender.
+    pub(super) fn merge(&mut self, other: &ReplayWindow) {
+        for number in other.highest_number.saturating_sub(WINDOW - 1)..=other.highest_number {
+            let (word, mask) = bit(number);
+            if other.bitmap[word] & mask != 0 {
+                self.accept(other.incarnation, number);
+            }
+        }
     }
 
     /// Records a message number. Returns false if it was, or may have been, received before.
@@ -32,7 +47,6 @@ impl ReplayWindow {
         if incarnation < self.incarnation || number.saturating_add(WINDOW) <= self.highest_number {
             return false;
         }
-        let bit = |number: u64| ((number % WINDOW / 64) as usize, 1u64 << (number % 64));
         if number > self.highest_number {
             // The addition cannot overflow, because `highest_number` is less than `number`.
             let first = (self.highest_number + 1).max(number.saturating_sub(WINDOW - 1));

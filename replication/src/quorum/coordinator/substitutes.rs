@@ -75,6 +75,9 @@ impl Substitutes {
         let is_candidate = |node: &&NodeSpec| node.weight > 0 && !replicas.contains(node.id);
         let candidates: Vec<&NodeSpec> =
             cx.cluster.nodes().filter(is_candidate).filter(|node| is_usable(node.id)).collect();
+        // After a split, reads must still find the substitutes of earlier writes.
+        let keyspace = cx.keyspace();
+        let root = keyspace.settings().tablets.overlapping(tablet, keyspace.first_tablets()).start;
         let old_count = self.pairs.len();
         // Every replica gets its turn in its own datacenter before any takes a node from another.
         for stays_in_datacenter in [true, is_per_datacenter(level)] {
@@ -94,7 +97,7 @@ impl Substitutes {
                     let shares_rack = |other: &&NodeSpec| {
                         (&other.datacenter, &other.rack) == (&node.datacenter, &node.rack)
                     };
-                    let words = [cx.id.0.into(), tablet.0.into(), node.id.0].map(u64::to_le_bytes);
+                    let words = [cx.id.0.into(), root.into(), node.id.0].map(u64::to_le_bytes);
                     (taken.iter().any(shares_rack), xxh3_64(words.as_flattened()))
                 };
                 let best = candidates.iter().filter(is_eligible).min_by_key(cost);

@@ -22,7 +22,7 @@ use crate::protocol::{EngineContext, RequestId};
 use crate::quorum::io::Io;
 use crate::quorum::limits::OVERLOADED;
 use crate::quorum::message::{Records, StoreStatus};
-use crate::quorum::records::{self, DecodedRecords};
+use crate::quorum::records::{self, DecodedRecords, spans_tablets, tablet_of};
 use crate::quorum::replica::{HeldJob, Job, JobOwner, PreparedWrite, Replica};
 use crate::request::{RequestError, Response};
 use crate::version::{Actor, Dot, Watermark};
@@ -325,6 +325,58 @@ impl Writes {
         } else {
             None
         }
+    }
+
+    /// Assigns each write its new tablet. A group that spans several ends, because they may have
+    /// different replicas. Returns its records that need hints.
+    pub(super) fn on_split(
+        &mut self,
+        cx: &mut EngineContext<'_>,
+        io: &mut Io,
+        responder: &mut Responder,
+    ) -> Vec<MissedWrite> {
+        for pending in self.pending.values_mut() {
+            let tablet = tablet_of(cx, pending.keys().next().expect("a write has a key"));
+            pending.tablet = tablet;
+        }
+        let is_wide =
+            |it: &PendingWrite| spans_tablets(cx, it.keys()) && !planted(Bug::WideGroupContinues);
+        let mut missed = Vec::new();
+        for id in self.pending.matching_ids(is_wide) {
+            let Some(pending) = self.pending.remove(&id) else { continue };
+            let error = match pending.has_dots() {
+                true => {
+                    RequestError::Unknown { operation: pending.write.operation, acknowledged: 0 }
+                }
+                false => RequestError::Split,
+            };
+            if let Some(origin) = pending.origin {
+                responder.fail(cx, io, origin, error);
+            }
+            for records in pending
+                .prepared
+                .records
+                .chunk_by(|one, next| tablet_of(cx, &one.0) == tablet_of(cx, &next.0))
+            {
+                let tablet = tablet_of(cx, &records[0].0);
+                let nodes = cx
+                    .members(tablet)
+                    .all()
+                    .filter(|it| *it != cx.node && !pending.is_acked_by(*it));
+                missed.push(MissedWrite {
+                    nodes: nodes.collect(),
+                    tablet,
+                    records: records.into(),
+                });
+            }
+        }
+        missed
+    }
+
+    /// Ends the writes that only wait for slow replicas, and returns those that need hints.
+    pub(super) fn end_stragglers(&mut self, cx: &EngineContext<'_>) -> Vec<MissedWrite> {
+        let ids = self.pending.matching_ids(|it| it.origin.is_none() && it.is_acked_by(cx.node));
+        ids.into_iter().filter_map(|id| Some(*self.finish(cx, id)?)).collect()
     }
 
     pub(super) fn on_cluster_changed(

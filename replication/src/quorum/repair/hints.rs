@@ -5,15 +5,18 @@
 //! (token range) is recorded, and a Merkle tree exchange repairs it. Hints never fail a client's
 //! write. If one is lost, for example in a crash, the next repair round makes up for it.
 //!
-//! All shards keep their hints in one key range, and each delivers those of its own tablets.
+//! All shards keep their hints in one key range, and each delivers those of its own tablets. A hint
+//! from before a split belongs to the shard of the first tablet in its range.
 
 use crate::base::id_table::IdTable;
-use crate::base::ids::{NodeId, TabletId};
+use crate::base::ids::{NodeId, RangeId, TabletId};
 use crate::protocol::EngineContext;
 use crate::quorum::exchange_request::{ExchangeOwner, ExchangeRequest};
 use crate::quorum::io::{Io, StoreCalls};
 use crate::quorum::message::{Message, Records};
 use crate::quorum::peer_requests::{CompletedRequest, Requester};
+use crate::quorum::records::tablet_of;
+use crate::quorum::split::{has_split, range_of_tablet, tablets_of_range};
 use crate::quorum::system_keys::{self, HintTarget};
 use crate::storage::{Change, ColumnFamily, PageLimits, StoreRequest, StoreResponse, StoreResult};
 use crate::version::to_wire;
@@ -38,6 +41,16 @@ pub(crate) enum HintCall {
     Scan(NodeId),
     /// Reads the records under `keys`. `hints` holds the matching system keys.
     Records { node: NodeId, hints: Vec<Bytes>, keys: Vec<Bytes> },
+    /// Replaces a tablet hint from before a split by those of the tablets in its range.
+    Divide(NodeId, RangeId),
+}
+
+impl HintCall {
+    fn node(&self) -> NodeId {
+        let (HintCall::Scan(node) | HintCall::Records { node, .. } | HintCall::Divide(node, _)) =
+            self;
+        *node
+    }
 }
 
 /// The hints for one node.
@@ -45,8 +58,8 @@ pub(crate) enum HintCall {
 struct Backlog {
     /// The bytes stored since this process started, minus those delivered.
     bytes: usize,
-    /// This shard has no hints for tablets below this number.
-    first_tablet: u32,
+    /// This shard has no hints for ranges below this id.
+    first_range: u32,
     is_delivering: bool,
     next_attempt_us: u64,
     /// Hints that were stored during the current delivery. It must not delete them.
@@ -57,19 +70,20 @@ struct Backlog {
 
 impl Backlog {
     fn scan(&self, cx: &EngineContext<'_>, node: NodeId) -> StoreRequest {
-        let span = system_keys::hints_from(cx.id, node, TabletId(self.first_tablet));
+        let span = system_keys::hints_from(cx.id, node, RangeId(self.first_range));
         StoreRequest::Scan(ColumnFamily::System, span, PageLimits::bytes(PAGE_BYTES))
     }
 
     /// Removes the hints of other shards from a page, and makes the next scan skip the leading
     /// ones.
     fn skip_other_shards(&mut self, cx: &EngineContext<'_>, entries: &mut Records) {
-        let tablet_of = |hint: &Bytes| system_keys::parse_hint(hint).map(|(_, tablet, _)| tablet);
-        let after_page = entries.last().and_then(|(hint, _)| Some(tablet_of(hint)?.0 + 1));
-        entries.retain(|(hint, _)| tablet_of(hint).is_none_or(|tablet| cx.owns(tablet)));
-        let next = entries.first().map_or(after_page, |(hint, _)| Some(tablet_of(hint)?.0));
-        let renewed = self.renewed.first().and_then(tablet_of).map_or(u32::MAX, |tablet| tablet.0);
-        self.first_tablet = next.unwrap_or(self.first_tablet).min(renewed);
+        let range_of = |hint: &Bytes| system_keys::parse_hint(hint).map(|(_, range, _)| range);
+        let after_page = entries.last().and_then(|(hint, _)| Some(range_of(hint)?.0 + 1));
+        let first_tablet = |hint: &Bytes| tablets_of_range(cx, range_of(hint)?).next();
+        entries.retain(|(hint, _)| first_tablet(hint).is_none_or(|tablet| cx.owns(tablet)));
+        let next = entries.first().map_or(after_page, |(hint, _)| Some(range_of(hint)?.0));
+        let renewed = self.renewed.first().and_then(range_of).map_or(u32::MAX, |range| range.0);
+        self.first_range = next.unwrap_or(self.first_range).min(renewed);
     }
 }
 
@@ -94,16 +108,17 @@ impl Hints {
         tablet: TabletId,
         records: &Records,
     ) {
+        let range = range_of_tablet(cx, tablet);
         for &node in nodes {
             let backlog = self.backlogs.entry(node).or_default();
-            backlog.first_tablet = backlog.first_tablet.min(tablet.0);
+            backlog.first_range = backlog.first_range.min(range.0);
             let mut changes = Vec::new();
             for (key, _) in records {
                 let target = match backlog.bytes < HINT_BYTES_MAX / cx.engine_count() {
                     true => HintTarget::Key(key.clone()),
                     false => HintTarget::Tablet,
                 };
-                let hint = system_keys::hint(cx.id, node, tablet, &target);
+                let hint = system_keys::hint(cx.id, node, range, &target);
                 backlog.bytes += hint.len();
                 if backlog.is_delivering {
                     backlog.renewed.insert(hint.clone());
@@ -120,8 +135,34 @@ impl Hints {
         self.backlogs.entry(node).or_default();
     }
 
+    /// Ends the deliveries that wait for a peer, whose requests and exchanges a split abandons.
+    pub(super) fn on_split(&mut self) {
+        self.in_flight = IdTable::default();
+        for node in Vec::from_iter(self.backlogs.keys().copied()) {
+            if self.calls.iter().all(|call| call.node() != node) {
+                self.end_delivery(node);
+            }
+        }
+    }
+
+    /// Makes the next scans find the hints that [`HintCall::Divide`] has stored for this shard.
+    fn accept_passed(&mut self, cx: &EngineContext<'_>) {
+        if let Some(nodes) = cx.shared.passed_hints().get_mut(&(cx.id, cx.shard.index)) {
+            nodes.retain(|node| {
+                let backlog = self.backlogs.entry(*node).or_default();
+                if !backlog.is_delivering {
+                    backlog.first_range = 0;
+                }
+                backlog.is_delivering
+            });
+        }
+    }
+
     /// Starts the deliveries that are due.
     pub(crate) fn tick(&mut self, cx: &mut EngineContext<'_>, io: &mut Io) {
+        if has_split(cx) {
+            self.accept_passed(cx);
+        }
         for (&node, backlog) in &mut self.backlogs {
             // The hints of a removed node are scanned too, in order to delete them.
             let can_drain = || cx.is_reachable(node) || cx.cluster.node(node).is_none();
@@ -148,7 +189,14 @@ impl Hints {
             (HintCall::Records { node, hints, keys }, Ok(StoreResponse::Values(values))) => {
                 self.send(cx, io, node, hints, keys, values.into_vec())
             }
-            (HintCall::Scan(node) | HintCall::Records { node, .. }, _) => self.back_off(cx, node),
+            (HintCall::Divide(node, range), Ok(_)) => {
+                let mut passed = cx.shared.passed_hints();
+                for tablet in tablets_of_range(cx, range) {
+                    passed.entry((cx.id, cx.shard_of(tablet))).or_default().insert(node);
+                }
+                self.end_delivery(node);
+            }
+            (call, _) => self.back_off(cx, call.node()),
         }
         None
     }
@@ -179,17 +227,18 @@ impl Hints {
         };
         let (mut hints, mut keys, mut obsolete) = (Vec::new(), Vec::new(), Vec::new());
         for (hint, _) in entries {
-            match system_keys::parse_hint(&hint).filter(|(_, tablet, _)| is_shared(*tablet)) {
-                Some((_, _, HintTarget::Key(key))) => {
+            match system_keys::parse_hint(&hint) {
+                Some((_, _, HintTarget::Key(key))) if is_shared(tablet_of(cx, &key)) => {
                     keys.push(key);
                     hints.push(hint);
                 }
                 // A tablet hint is handled first, and on its own.
-                Some((_, tablet, HintTarget::Tablet)) => {
-                    let owner = ExchangeOwner::Hint(hint);
-                    return Some(ExchangeRequest { tablet, peer: node, owner });
+                Some((_, range, HintTarget::Tablet))
+                    if tablets_of_range(cx, range).any(is_shared) =>
+                {
+                    return self.on_tablet_hint(cx, io, node, range, hint);
                 }
-                None => obsolete.push(hint),
+                _ => obsolete.push(hint),
             }
         }
         if !obsolete.is_empty() {
@@ -208,6 +257,38 @@ impl Hints {
         hints.truncate(key_count);
         let call = StoreRequest::read(ColumnFamily::Records(cx.id), keys.clone().into());
         self.calls.issue(cx, io, HintCall::Records { node, hints, keys }, call);
+        None
+    }
+
+    /// Returns the exchange for a tablet hint, or divides the hint if its range has split.
+    fn on_tablet_hint(
+        &mut self,
+        cx: &mut EngineContext<'_>,
+        io: &mut Io,
+        node: NodeId,
+        range: RangeId,
+        hint: Bytes,
+    ) -> Option<ExchangeRequest> {
+        let mut tablets = tablets_of_range(cx, range);
+        if tablets.len() == 1 {
+            return Some(ExchangeRequest {
+                tablet: tablets.next()?,
+                peer: node,
+                owner: ExchangeOwner::Hint(hint),
+            });
+        }
+        let mut changes = vec![Change::Delete(ColumnFamily::System, hint)];
+        for tablet in tablets {
+            let key =
+                system_keys::hint(cx.id, node, range_of_tablet(cx, tablet), &HintTarget::Tablet);
+            changes.push(Change::Put(ColumnFamily::System, key, Bytes::new()));
+        }
+        self.calls.issue(
+            cx,
+            io,
+            HintCall::Divide(node, range),
+            StoreRequest::write(changes, false),
+        );
         None
     }
 

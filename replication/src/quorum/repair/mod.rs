@@ -8,6 +8,7 @@
 //! | `hints` | delivers the writes that a replica missed |
 //! | `exchange`, `merkle` | the initiating and the responding side of a Merkle tree comparison |
 //! | `tree` | the Merkle tree of a tablet |
+//! | `refine` | recomputes the leaves of a tablet after a split |
 //! | `round` | runs exchanges among all replicas of a tablet and establishes a watermark |
 //! | `sloppy_dots` | decides when a watermark may cover sloppy writes |
 //! | `catch_up` | checks that this replica has the writes below a peer's watermark |
@@ -24,6 +25,7 @@ mod hints;
 mod merkle;
 mod purge;
 pub(super) mod rebuild;
+mod refine;
 mod round;
 mod scrub;
 mod sloppy_dots;
@@ -41,6 +43,7 @@ use crate::quorum::message::{Message, StoreStatus};
 use crate::quorum::peer_requests::{CompletedRequest, PeerResponse, Requester, RoundReport};
 use crate::quorum::records::DecodedRecords;
 use crate::quorum::replica::{JobOwner, Replica, TabletStates};
+use crate::quorum::split::Split;
 use crate::storage::StoreResult;
 use crate::version::Dot;
 use catch_up::CatchUps;
@@ -49,6 +52,7 @@ use hints::Hints;
 use merkle::MerkleServer;
 use purge::{FinishedPurge, Purges};
 use rebuild::Rebuilds;
+use refine::Refiner;
 use round::Rounds;
 use scrub::Scrubber;
 
@@ -75,6 +79,7 @@ pub(super) struct Repair {
     pub(super) purges: Purges,
     pub(super) scrubber: Scrubber,
     pub(super) rebuilds: Rebuilds,
+    pub(super) refiner: Refiner,
     catch_ups: CatchUps,
 }
 
@@ -86,6 +91,18 @@ impl Repair {
             + self.purges.calls.len()
             + self.scrubber.calls.len()
             + self.rebuilds.calls.len()
+            + self.refiner.calls.len()
+    }
+
+    /// Abandons the work on the old tablets. Its responses are ignored, as their ids are unknown.
+    pub(super) fn on_split(&mut self, split: Split) {
+        self.hints.on_split();
+        self.rebuilds.on_split(split);
+        self.exchanges.reset();
+        self.rounds.reset();
+        self.purges.reset();
+        self.refiner.reset();
+        (self.merkle, self.scrubber, self.catch_ups) = Default::default();
     }
 
     /// Returns the tablet whose data a store call reads.
@@ -94,6 +111,7 @@ impl Repair {
             .or_else(|| self.merkle.tablet_of_call(token))
             .or_else(|| self.purges.calls.get(token).copied())
             .or_else(|| self.scrubber.calls.get(token).copied())
+            .or_else(|| self.refiner.tablet_of_call(token))
     }
 
     /// Handles a store reply. Ignores tokens that repair did not issue.
@@ -121,6 +139,8 @@ impl Repair {
             self.exchanges.start(cx, io, request);
         } else if let Some(call) = self.merkle.calls.take(token) {
             self.merkle.on_store_reply(cx, io, &replica.tablets, call, reply);
+        } else if let Some(call) = self.refiner.calls.take(token) {
+            self.refiner.on_store_reply(cx, io, &mut replica.tablets.leaves, call, reply);
         } else if self.scrubber.calls.take(token).is_some() {
             self.scrubber.on_store_reply(reply);
         }

@@ -79,6 +79,11 @@ pub(crate) struct Purges {
 }
 
 impl Purges {
+    /// Abandons all walks.
+    pub(super) fn reset(&mut self) {
+        *self = Purges { purged_count: self.purged_count, ..Purges::default() };
+    }
+
     /// Raises the tablet's watermark, and starts a walk or extends the running one.
     pub(crate) fn request(
         &mut self,
@@ -93,7 +98,7 @@ impl Purges {
         watermark.merge(&request.watermark);
         let is_raised = *watermark != old_watermark;
         if is_raised {
-            let change = system_keys::put_watermark(cx.id, tablet, watermark);
+            let change = system_keys::put_watermark(cx, tablet, watermark);
             io.write_detached(cx, vec![change, crate::storage::Change::AllowReserve]);
         }
         let is_running = self.walks.contains_key(&tablet);

@@ -23,11 +23,12 @@ use crate::base::ids::TabletId;
 use crate::base::planted::{Bug, planted};
 use crate::protocol::EngineContext;
 use crate::quorum::io::{Io, StoreCalls};
-use crate::quorum::records::{digest_span, tablet_span};
+use crate::quorum::leaves::Levels;
+use crate::quorum::records::tablet_span;
 use crate::quorum::replica::{RebuildStage, Replica, TabletStates};
+use crate::quorum::split::Split;
 use crate::quorum::system_keys;
-use crate::storage::{Change, ColumnFamily, Span, StoreRequest};
-use bytes::Bytes;
+use crate::storage::{ColumnFamily, Span, StoreRequest};
 use std::collections::BTreeSet;
 
 /// Pause after the store failed to drop a tablet.
@@ -79,6 +80,12 @@ impl Rebuilds {
         true
     }
 
+    pub(super) fn on_split(&mut self, split: Split) {
+        self.calls = StoreCalls::default();
+        self.source_checks.on_split(split);
+        split.inherit_set(&mut self.dropped);
+    }
+
     pub(crate) fn tick(&mut self, cx: &mut EngineContext<'_>, io: &mut Io) {
         self.source_checks.tick(cx, io);
         if self.source_checks.is_empty() && self.dropped.is_empty() {
@@ -104,12 +111,10 @@ impl Rebuilds {
     ) -> Vec<TabletId> {
         let starts_before =
             |one: &Span, other: &Span| other.end.as_ref().is_none_or(|end| one.start < end);
-        let overlaps = |tablet: &TabletId| {
-            let own = match family {
-                ColumnFamily::LeafDigests(_) => digest_span(*tablet),
-                _ => tablet_span(cx, *tablet),
-            };
-            starts_before(&own, span) && starts_before(span, &own)
+        let meets = |own: Span| starts_before(&own, span) && starts_before(span, &own);
+        let overlaps = |tablet: &TabletId| match family {
+            ColumnFamily::LeafDigests(_) => Levels::of(cx.keyspace()).spans(*tablet).any(meets),
+            _ => meets(tablet_span(cx, *tablet)),
         };
         let tablets: Vec<TabletId> =
             cx.keyspace().settings().tablets.all().filter(overlaps).collect();
@@ -135,8 +140,7 @@ impl Rebuilds {
                 cx.identity.end();
             }
             let mut changes = replica.tablets.drop_tablet(cx, tablet);
-            let marker = system_keys::rebuild_marker(cx.id, tablet);
-            changes.push(Change::Put(ColumnFamily::System, marker, Bytes::new()));
+            changes.push(system_keys::put_rebuild_marker(cx, tablet));
             self.calls.issue(cx, io, tablet, StoreRequest::write(changes, true));
         }
         idle
@@ -174,6 +178,5 @@ pub(crate) fn finish(
 ) {
     tablets.end_rebuild(cx, tablet);
     // If a power failure loses this write, the tablet is copied once more.
-    let marker = system_keys::rebuild_marker(cx.id, tablet);
-    io.write_detached(cx, vec![Change::Delete(ColumnFamily::System, marker)]);
+    io.write_detached(cx, system_keys::clear_rebuild_marker(cx, tablet));
 }

@@ -11,6 +11,7 @@ use crate::quorum::io::Io;
 use crate::quorum::message::Message;
 use crate::quorum::peer_requests::{CompletedRequest, PeerResponse, Requester};
 use crate::quorum::records::tablet_span;
+use crate::quorum::split::Split;
 use crate::quorum::transfer::rebuild_source_count;
 use crate::request::ReadTarget;
 use crate::storage::{PageLimits, Span};
@@ -75,6 +76,12 @@ impl Check {
 impl SourceChecks {
     pub(super) fn is_empty(&self) -> bool {
         self.waiting.is_empty()
+    }
+
+    /// Starts again for the children of each tablet, any of which may be the corrupt one.
+    pub(super) fn on_split(&mut self, split: Split) {
+        let children = self.waiting.keys().flat_map(|parent| split.children(*parent));
+        self.waiting = children.map(|child| (child, Check::default())).collect();
     }
 
     /// Starts checking the sources of a corrupt tablet, unless that is under way.

@@ -339,7 +339,7 @@ impl Update {
                 new_summary.is_tombstone,
             ));
             if matches!(job, Job::Purge { .. }) && !is_kept {
-                changes.push(system_keys::put_watermark(cx.id, tablet, watermark));
+                changes.push(system_keys::put_watermark(cx, tablet, watermark));
             }
         }
         let has_no_value = |(new, (_, record)): (&RecordSummary, &(Bytes, Record))| {

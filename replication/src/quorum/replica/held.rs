@@ -20,6 +20,7 @@ use crate::protocol::EngineContext;
 use crate::quorum::io::Io;
 use crate::quorum::message::{HoldTerms, Records, StoreStatus, Transitions};
 use crate::quorum::records::{self, tablet_of};
+use crate::quorum::split::{Split, has_split};
 use crate::quorum::system_keys;
 use crate::request::RequestError;
 use crate::storage::{
@@ -90,6 +91,8 @@ pub(crate) struct HeldRecords {
     locks: LockTable,
     /// No release ends the incarnation before this time.
     next_renewal_us: u64,
+    /// Totals may be inherited, so a tablet can have records although its count is 0.
+    has_estimates: bool,
     pub(crate) released_count: u64,
     pub(crate) refused_count: u64,
 }
@@ -110,7 +113,7 @@ impl HeldRecords {
     }
 
     pub(crate) fn record_count(&self) -> u64 {
-        self.tablets.values().map(|tablet| tablet.record_count).sum()
+        self.tablets.values().map(|it| it.record_count.max(self.has_estimates.into())).sum()
     }
 
     pub(crate) fn bytes(&self) -> u64 {
@@ -136,10 +139,24 @@ impl HeldRecords {
         is_full.then_some(StoreStatus::NoSpace)
     }
 
-    /// Registers the records that an earlier process stored.
+    /// Registers the records that an earlier process stored, or that a tablet inherits.
     pub(crate) fn restore(&mut self, cx: &EngineContext<'_>, id: TabletId, tablet: HeldTablet) {
+        self.has_estimates = has_split(cx);
         let bytes = tablet.bytes;
         cx.shared.resize_held(self.tablets.insert(id, tablet).map_or(0, |old| old.bytes), bytes);
+    }
+
+    /// Gives the children of each tablet equal shares of its summary.
+    pub(super) fn on_split(&mut self, cx: &EngineContext<'_>, split: Split) {
+        self.removals = IdTable::default();
+        self.jobs.values_mut().for_each(|running| running.tablet = tablet_of(cx, &running.keys[0]));
+        for (parent, summary) in std::mem::take(&mut self.tablets) {
+            cx.shared.resize_held(summary.bytes, 0);
+            let share = summary.share(split.children(parent).len());
+            for child in split.children(parent).filter(|_| !planted(Bug::HeldNotInherited)) {
+                self.restore(cx, child, share.clone());
+            }
+        }
     }
 
     /// Removes the summary of a tablet that a scan found empty at `version`, unless a record may
@@ -152,8 +169,7 @@ impl HeldRecords {
         version: u64,
     ) {
         if self.is_unchanged(tablet, version) {
-            let (token, key) = (io.next_id(), system_keys::held_tablet(cx.id, tablet));
-            let changes = vec![Change::Delete(ColumnFamily::System, key)];
+            let (token, changes) = (io.next_id(), system_keys::clear_held_tablet(cx, tablet));
             self.removals.insert(token, (tablet, version));
             cx.request_store(token, StoreRequest::write(changes, false));
         }
@@ -265,7 +281,7 @@ impl HeldRecords {
                 ));
             }
         }
-        let key = system_keys::held_tablet(cx.id, running.tablet);
+        let key = system_keys::held_tablet(cx, running.tablet);
         changes.push(Change::Put(ColumnFamily::System, key, summary.encode()));
         cx.request_store(id, StoreRequest::write(changes, false));
         Ok((prepared, None))

@@ -40,7 +40,7 @@ impl HeldEntry {
 }
 
 /// The summary of the held records of one tablet. It exists from the first write until a scan finds
-/// no records. The totals can be off after a failed write.
+/// no records. The totals can be off after a failed write, and are estimates after a split.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct HeldTablet {
     pub(super) record_count: u64,
@@ -57,6 +57,12 @@ impl HeldTablet {
         let mut words = std::iter::from_fn(|| take_u64(&mut bytes));
         let (record_count, bytes) = (words.next().unwrap_or(0), words.next().unwrap_or(0));
         HeldTablet { record_count, bytes, owed: words.map(NodeId).collect(), version: 0 }
+    }
+
+    /// Returns the summary for each of `count` tablets that inherit this one.
+    pub(crate) fn share(&self, count: usize) -> HeldTablet {
+        let [record_count, bytes] = [self.record_count, self.bytes].map(|it| it / count as u64);
+        HeldTablet { record_count, bytes, ..self.clone() }
     }
 
     pub(super) fn encode(&self) -> Bytes {

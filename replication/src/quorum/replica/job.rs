@@ -5,9 +5,11 @@
 
 use super::held_format::HeldEntry;
 use crate::base::ids::{Epoch, NodeId, TabletId};
+use crate::base::planted::{Bug, planted};
 use crate::base::time::Timestamp;
+use crate::protocol::EngineContext;
 use crate::quorum::message::{Message, Records, StoreStatus, Transitions};
-use crate::quorum::records::DecodedRecords;
+use crate::quorum::records::{DecodedRecords, spans_tablets, tablet_of};
 use crate::request::{Contexts, RequestError, Write};
 use crate::storage::Keys;
 use crate::version::{Actor, Dot, Watermark};
@@ -112,6 +114,24 @@ impl Job {
         keys
     }
 
+    /// Adapts a running job and its `owner` to the new tablets.
+    pub(super) fn on_split(&mut self, cx: &EngineContext<'_>, owner: &mut JobOwner) {
+        match owner {
+            JobOwner::Peer(sender) => {
+                sender.tablet = self.keys().next().map(|it| tablet_of(cx, it))
+            }
+            JobOwner::Purge(_) => *owner = JobOwner::Abandoned,
+            _ => {}
+        }
+        // The coordinator rejects such a group, so it must not get dots any more.
+        if spans_tablets(cx, self.keys())
+            && !planted(Bug::WideGroupContinues)
+            && let Job::Coordinate { deadline_us, .. } = self
+        {
+            *deadline_us = 0;
+        }
+    }
+
     pub(super) fn is_synced(&self) -> bool {
         match self {
             Job::Coordinate { write, .. } => write.is_synced,
@@ -152,6 +172,8 @@ pub(crate) enum JobOwner {
     LocalHandBack(u64),
     /// The deletion of a page that a handback has delivered.
     Release(u64),
+    /// An activity that a split has ended. The result is ignored.
+    Abandoned,
 }
 
 /// A peer that waits for a `Replicated` response.

@@ -38,6 +38,7 @@ use crate::quorum::io::Io;
 use crate::quorum::limits::OVERLOADED;
 use crate::quorum::message::{Records, Run, RunProposal, RunQuery, StoreStatus};
 use crate::quorum::records::{self, tablet_of, tablet_span};
+use crate::quorum::split::Split;
 use crate::request::RequestError;
 use crate::storage::{
     BulkLoad, Change, ColumnFamily, ReadLimit, StoreError, StoreRequest, token_of,
@@ -58,6 +59,7 @@ struct RunningJob {
     update: Update,
     /// The job's current read may return only the start of each record.
     reads_heads: bool,
+    is_load: bool,
     is_synced: bool,
     /// The job's keys are counted as unsynced.
     is_counted_as_unsynced: bool,
@@ -97,6 +99,20 @@ impl Replica {
         self.tablets.open_direct_reads(cx, self.unsynced.shared.clone());
     }
 
+    /// Renumbers the tablets. Running jobs continue.
+    pub(crate) fn on_split(&mut self, cx: &EngineContext<'_>, split: Split) {
+        self.tablets.on_split(split);
+        self.tablets.open_direct_reads(cx, self.unsynced.shared.clone());
+        self.held.on_split(cx, split);
+        self.jobs.values_mut().for_each(|running| running.job.on_split(cx, &mut running.owner));
+    }
+
+    /// Returns the id and a key of each running job that has issued a [`BulkLoad`].
+    pub(crate) fn bulk_loads(&self) -> impl Iterator<Item = (u64, &Bytes)> {
+        let loads = self.jobs.iter().filter(|(_, running)| running.is_load);
+        loads.filter_map(|(id, running)| Some((*id, running.job.keys().next()?)))
+    }
+
     pub(crate) fn has_job(&self, id: u64) -> bool {
         self.jobs.contains_key(&id)
     }
@@ -125,7 +141,7 @@ impl Replica {
     }
 
     /// Returns true if any stored record may be waiting for its sync.
-    pub(super) fn has_any_unsynced(&self) -> bool {
+    pub(crate) fn has_any_unsynced(&self) -> bool {
         !self.unsynced.is_empty()
     }
 
@@ -211,6 +227,7 @@ impl Replica {
             missing_lock_count,
             update: Update::default(),
             reads_heads: false,
+            is_load: false,
             is_counted_as_unsynced: false,
             is_applied: false,
             write_number: WriteNumber::default(),
@@ -369,6 +386,7 @@ impl Replica {
             _ if is_unchanged => StoreRequest::write(changes, true),
             _ => write_request(cx, running.owner, &keys, values, changes),
         };
+        running.is_load = matches!(call, StoreRequest::BulkLoad(_));
         running.write(
             cx,
             id,

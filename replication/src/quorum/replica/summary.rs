@@ -2,7 +2,8 @@
 //! tombstone index.
 
 use crate::protocol::EngineContext;
-use crate::storage::{Change, ColumnFamily, Leaf, token_of};
+use crate::quorum::leaves::Levels;
+use crate::storage::{Change, ColumnFamily, token_of};
 use crate::version::Record;
 use bytes::Bytes;
 
@@ -59,7 +60,7 @@ pub(crate) fn version_hash(key: &[u8], record: &Record) -> u64 {
 
 /// Returns the change that adds `delta` to the digest of the key's leaf.
 pub(super) fn digest_change(cx: &EngineContext<'_>, key: &Bytes, delta: u64) -> Change {
-    let leaf = Leaf::of(cx.keyspace().settings().tablets, token_of(key));
+    let leaf = Levels::of(cx.keyspace()).leaf_of(token_of(key));
     Change::Add(cx.id, leaf, delta as i64)
 }
 

@@ -8,12 +8,15 @@ use super::direct::{Access, DirectReadState};
 use super::unsynced::SharedCounts;
 use crate::base::id_table::IdTable;
 use crate::base::ids::{Epoch, TabletId};
+use crate::base::planted::{Bug, planted};
 use crate::protocol::{DirectReads, EngineContext};
-use crate::quorum::records::{digest_span, tablet_span};
+use crate::quorum::leaves::LeafState;
+use crate::quorum::records::tablet_span;
+use crate::quorum::split::Split;
 use crate::quorum::system_keys;
 use crate::storage::{Change, ColumnFamily};
 use crate::version::{Dot, Watermark};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 /// The progress of rebuilding a corrupt tablet.
@@ -35,6 +38,7 @@ pub(crate) struct TabletStates {
     /// The latest dots of former replicas that keep tombstones from being purged.
     pub(super) foreign_dots: BTreeMap<TabletId, Watermark>,
     rebuilds: BTreeMap<TabletId, RebuildStage>,
+    pub(crate) leaves: LeafState,
     /// Set when the engine starts.
     direct: Option<Arc<DirectReadState>>,
     /// The engine has loaded its persistent state.
@@ -64,13 +68,35 @@ impl TabletStates {
     pub(crate) fn drop_tablet(&mut self, cx: &EngineContext<'_>, tablet: TabletId) -> Vec<Change> {
         self.watermarks.discard(&tablet.0.into());
         let span = tablet_span(cx, tablet);
-        vec![
+        let mut changes = vec![
             Change::DeleteSpan(ColumnFamily::Records(cx.id), span.clone()),
             Change::DeleteSpan(ColumnFamily::EngineState(cx.id), span),
-            Change::DeleteSpan(ColumnFamily::LeafDigests(cx.id), digest_span(tablet)),
-            system_keys::put_watermark(cx.id, tablet, &Watermark::NONE),
+            system_keys::put_watermark(cx, tablet, &Watermark::NONE),
             Change::AllowReserve,
-        ]
+        ];
+        changes.extend(self.leaves.drop_tablet(cx, tablet));
+        changes
+    }
+
+    /// Gives the children of each tablet its state.
+    pub(super) fn on_split(&mut self, split: Split) {
+        let watermarks = std::mem::take(&mut self.watermarks);
+        for (parent, watermark) in
+            watermarks.iter().filter(|_| !planted(Bug::WatermarkNotInherited))
+        {
+            for child in split.children(TabletId(*parent as u32)) {
+                self.watermarks.insert(child.0.into(), watermark.clone());
+            }
+        }
+        split.inherit(&mut self.foreign_dots);
+        // The result of a parent's deletion is ignored, so each child repeats it.
+        for stage in self.rebuilds.values_mut().filter(|it| **it == RebuildStage::Dropping) {
+            *stage = RebuildStage::Closing;
+        }
+        if planted(Bug::RebuildNotInherited) {
+            self.rebuilds.clear();
+        }
+        split.inherit(&mut self.rebuilds);
     }
 
     /// Returns true if the local records of the tablet are corrupt or incomplete.
@@ -115,7 +141,7 @@ impl TabletStates {
     }
 
     /// Resumes the rebuilds that a restart interrupted. Only valid before [`Self::set_loaded`].
-    pub(crate) fn restore_rebuilds(&mut self, tablets: Vec<TabletId>) {
+    pub(crate) fn restore_rebuilds(&mut self, tablets: BTreeSet<TabletId>) {
         self.rebuilds = tablets.into_iter().map(|tablet| (tablet, RebuildStage::Copying)).collect();
     }
 
@@ -147,7 +173,9 @@ impl TabletStates {
         self.can_serve_repair(cx, tablet, epoch) && cx.members(tablet).read.contains(&cx.node)
     }
 
+    /// Creates the state for the current tablets. Readers that have an earlier one are denied.
     pub(super) fn open_direct_reads(&mut self, cx: &EngineContext<'_>, unsynced: SharedCounts) {
+        self.close_direct_reads();
         let tablets = cx.keyspace().settings().tablets;
         self.direct = Some(Arc::new(DirectReadState::new(tablets, unsynced)));
     }
@@ -179,7 +207,7 @@ impl TabletStates {
         });
     }
 
-    /// Denies all direct reads, because the keyspace is being dropped.
+    /// Denies all direct reads until the next [`Self::refresh_direct_reads`].
     pub(crate) fn close_direct_reads(&self) {
         if let Some(direct) = &self.direct {
             direct.update(|_| Access::Denied);

@@ -223,7 +223,7 @@ impl TombstoneRuns {
                 }
             }
             StoreRequest::BulkLoad(load) => load.records.iter().for_each(|it| self.exclude(&it.0)),
-            StoreRequest::Read(..) | StoreRequest::Scan(..) => {}
+            StoreRequest::Read(..) | StoreRequest::Scan(..) | StoreRequest::SumRecords { .. } => {}
         }
     }
 

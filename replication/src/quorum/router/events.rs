@@ -2,8 +2,10 @@
 
 use crate::base::ids::{Epoch, NodeId, TabletId};
 use crate::base::planted::{Bug, planted};
+use crate::base::token::Tablets;
 use crate::protocol::{
-    Capabilities, DirectReads, Engine, EngineContext, MessageClassifier, RequestId,
+    Capabilities, DirectReads, Engine, EngineContext, Handover, MessageClassifier, MessageSubject,
+    RequestId,
 };
 use crate::quorum::coordinator::{Coordinator, MissedWrite, Origin};
 use crate::quorum::io::{Io, StoreCalls};
@@ -16,12 +18,13 @@ use crate::quorum::repair::{Repair, RepairOutcome, rebuild};
 use crate::quorum::replica::fetch::FetchServer;
 use crate::quorum::replica::incoming;
 use crate::quorum::replica::{FinishedJob, JobOwner, JobResult, Progress, Replica};
-use crate::quorum::startup::{LoadedState, Section, Startup};
+use crate::quorum::startup::{Section, Startup};
+use crate::quorum::subject::{classify, foreign_tablet, subject_of};
 use crate::quorum::substitute::Handbacks;
 use crate::quorum::substitute::requests::{self, HeldFetch};
 use crate::quorum::timing::{COPY_TOKEN, TICK_TOKEN, TICK_US};
 use crate::quorum::transfer::{Copies, Handoffs};
-use crate::request::Request;
+use crate::request::{Request, RequestError};
 use crate::storage::{
     ColumnFamily, LARGE_RECORD_BYTES, Span, StoreError, StoreResponse, StoreResult,
 };
@@ -33,15 +36,21 @@ use std::sync::Arc;
 #[derive(Debug, Default)]
 pub struct Quorum {
     pub(super) io: Io,
-    startup: Startup,
+    pub(super) startup: Startup,
     pub(super) replica: Replica,
     pub(super) fetch_server: FetchServer,
     pub(super) coordinator: Coordinator,
     pub(super) repair: Repair,
     copies: Copies,
     pub(super) handoffs: Handoffs,
-    handbacks: Handbacks,
+    pub(super) handbacks: Handbacks,
     pub(super) held_fetches: StoreCalls<HeldFetch>,
+    /// The tablets to which the numbers in all parts refer. Set when the engine starts.
+    pub(super) tablets: Option<Tablets>,
+    /// The engine has replaced others, so an input may have taken their routes.
+    pub(super) is_resharded: bool,
+    /// The counters of the engine that it has replaced on this shard.
+    pub(super) earlier_counters: Vec<(&'static str, u64)>,
 }
 
 impl Quorum {
@@ -83,7 +92,7 @@ impl Quorum {
     }
 
     /// Returns the number of store calls and replica jobs in flight.
-    fn backlog_count(&self) -> usize {
+    pub(super) fn backlog_count(&self) -> usize {
         self.replica.job_count()
             + self.io.detached_writes.len()
             + self.fetch_server.calls.len()
@@ -176,6 +185,7 @@ impl Quorum {
                 unreachable!("only writes are rejected, but {owner:?} got {error:?}")
             }
             (owner, JobResult::Executed { status, records }) => match owner {
+                JobOwner::Abandoned => {}
                 JobOwner::Peer(sender) => {
                     incoming::acknowledge(cx, replica, (job.id, sender), status, &records)
                 }
@@ -262,27 +272,19 @@ impl Quorum {
         section: Section,
         reply: StoreResult,
     ) {
-        match self.startup.on_store_reply(cx, &mut self.io, section, reply) {
-            Some(LoadedState::Watermarks(watermarks)) => {
-                for (tablet, watermark) in watermarks {
-                    *self.replica.tablets.watermark_mut(tablet) = watermark;
-                }
-            }
-            Some(LoadedState::HintedNode(node)) => self.repair.hints.restore(node),
-            Some(LoadedState::Rebuilds(tablets)) => {
-                self.replica.tablets.restore_rebuilds(tablets);
-                self.plan_transfers(cx);
-            }
-            Some(LoadedState::HeldTablets(tablets)) => {
-                for (id, tablet) in tablets {
-                    self.replica.held.restore(cx, id, tablet);
-                }
-            }
-            None => {}
+        let Some(loaded) = self.startup.on_store_reply(cx, &mut self.io, section, reply) else {
+            return;
+        };
+        for (tablet, watermark) in loaded.watermarks {
+            *self.replica.tablets.watermark_mut(tablet) = watermark;
         }
-        if self.startup.is_done() {
-            self.replica.tablets.set_loaded(cx);
+        loaded.hinted_nodes.into_iter().for_each(|node| self.repair.hints.restore(node));
+        for (id, tablet) in loaded.held_tablets {
+            self.replica.held.restore(cx, id, tablet);
         }
+        self.replica.tablets.restore_rebuilds(loaded.rebuilds);
+        self.plan_transfers(cx);
+        self.replica.tablets.set_loaded(cx);
     }
 
     /// Starts a rebuild if the store call `token` found a tablet's data to be corrupt.
@@ -326,6 +328,7 @@ impl Quorum {
         replica.runs.tick(cx.now.steady_us);
         repair.hints.tick(cx, io);
         repair.scrubber.tick(cx, io);
+        repair.refiner.tick(cx, io, replica);
         repair.rebuilds.tick(cx, io);
         if let Some(tablet) = rebuild::find_obsolete(cx, &replica.tablets) {
             self.finish_rebuild(cx, tablet);
@@ -373,10 +376,11 @@ impl Engine for Quorum {
     }
 
     fn message_classifier(&self) -> Option<MessageClassifier> {
-        Some(crate::quorum::subject::classify)
+        Some(classify)
     }
 
     fn start(&mut self, cx: &mut EngineContext<'_>) {
+        self.tablets = Some(cx.keyspace().settings().tablets);
         self.io.start(cx);
         self.replica.start(cx);
         self.startup.start(cx, &mut self.io);
@@ -385,6 +389,10 @@ impl Engine for Quorum {
     }
 
     fn request(&mut self, cx: &mut EngineContext<'_>, id: RequestId, request: Request) {
+        let is_foreign = |token| foreign_tablet(cx, MessageSubject::Token(token)).is_some();
+        if self.is_resharded && request.token().is_some_and(is_foreign) {
+            return cx.respond_error(id, RequestError::Overloaded { retry_after_ms: 1 });
+        }
         let Quorum { io, startup, replica, coordinator, .. } = self;
         if !startup.is_done() || coordinator.request_count() >= REQUEST_COUNT_MAX {
             return cx.respond_error(id, OVERLOADED);
@@ -408,9 +416,14 @@ impl Engine for Quorum {
         }
     }
 
-    fn receive(&mut self, cx: &mut EngineContext<'_>, from: NodeId, epoch: Epoch, message: Bytes) {
+    fn receive(&mut self, cx: &mut EngineContext<'_>, from: NodeId, epoch: Epoch, bytes: Bytes) {
         // Undecodable messages are corrupt or from a newer version. The sender will time out.
-        let Some(message) = Message::decode(&message) else { return };
+        let Some(message) = Message::decode(&bytes) else { return };
+        if self.is_resharded
+            && let Some(tablet) = foreign_tablet(cx, subject_of(&message))
+        {
+            return cx.pass_on(tablet, (from, epoch), &bytes);
+        }
         let should_shed =
             message.is_request() && self.backlog_count() >= backlog_count_max(cx.engine_count());
         if self.startup.is_done() && !should_shed {
@@ -475,6 +488,7 @@ impl Engine for Quorum {
     }
 
     fn cluster_changed(&mut self, cx: &mut EngineContext<'_>) {
+        self.follow_splits(cx);
         self.replica.tablets.refresh_direct_reads(cx);
         self.coordinator.on_cluster_changed(cx, &mut self.io, &mut self.replica);
         for aborted in self.repair.abort_outdated_exchanges(cx) {
@@ -505,6 +519,14 @@ impl Engine for Quorum {
         cx.shared.resize_held(self.replica.held.bytes(), 0);
     }
 
+    fn suspend(&mut self, cx: &mut EngineContext<'_>) -> Option<Handover> {
+        self.hand_over(cx)
+    }
+
+    fn take_over(&mut self, handover: &Handover, is_same_shard: bool) {
+        self.succeed(handover, is_same_shard);
+    }
+
     fn gauges(&self) -> Vec<(&'static str, u64)> {
         vec![
             (metrics::REQUESTS_IN_FLIGHT, self.coordinator.request_count() as u64),
@@ -518,7 +540,7 @@ impl Engine for Quorum {
 
     fn counters(&self) -> Vec<(&'static str, u64)> {
         let repair = &self.repair;
-        vec![
+        let mut counters = vec![
             (metrics::READ_REPAIRS, self.coordinator.read_repair_count()),
             (metrics::DIGEST_MISMATCHES, self.coordinator.digest_mismatch_count()),
             (metrics::RUNS_SKIPPED, self.coordinator.skipped_run_count()),
@@ -534,6 +556,12 @@ impl Engine for Quorum {
             (metrics::HOLDS_REFUSED, self.replica.held.refused_count),
             (metrics::HEAD_UPDATES, self.replica.heads.hit_count),
             (metrics::HEAD_FALLBACKS, self.replica.heads.miss_count),
-        ]
+            (metrics::TABLETS_REFINED, repair.refiner.refined_count),
+        ];
+        counters
+            .iter_mut()
+            .zip(&self.earlier_counters)
+            .for_each(|(own, earlier)| own.1 += earlier.1);
+        counters
     }
 }

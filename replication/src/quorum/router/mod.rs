@@ -2,5 +2,6 @@
 
 mod events;
 mod messages;
+mod ownership;
 
 pub use events::Quorum;

@@ -14,6 +14,7 @@ use crate::quorum::io::{Io, StoreCalls};
 use crate::quorum::message::Message;
 use crate::quorum::records::tablet_span;
 use crate::quorum::replica::Replica;
+use crate::quorum::split::Split;
 use crate::storage::{ColumnFamily, PageLimits, StoreRequest, StoreResponse, StoreResult};
 use std::collections::BTreeSet;
 
@@ -57,12 +58,29 @@ impl Handoffs {
             if self.dropped_tablets.contains(&id) {
                 // The tablet may come back without some writes of this incarnation. A later dot of
                 // the same incarnation would wrongly claim to have seen them.
-                self.dropped_tablets.clear();
-                if !planted(Bug::IncarnationNotRenewed) {
-                    cx.identity.end();
-                }
+                self.forget_dropped(cx);
             }
         }
+    }
+
+    /// Ends the incarnation if it has dropped tablets, so that they need not be remembered.
+    pub(crate) fn forget_dropped(&mut self, cx: &mut EngineContext<'_>) {
+        if !std::mem::take(&mut self.dropped_tablets).is_empty()
+            && !planted(Bug::IncarnationNotRenewed)
+        {
+            cx.identity.end();
+        }
+    }
+
+    /// Abandons the running handoff, and gives the children of each tablet its state.
+    pub(crate) fn on_split(&mut self, split: Split) {
+        let Handoffs { mut empty_tablets, mut dropped_tablets, .. } = std::mem::take(self);
+        if planted(Bug::DroppedTabletsForgotten) {
+            dropped_tablets.clear();
+        }
+        split.inherit_set(&mut empty_tablets);
+        split.inherit_set(&mut dropped_tablets);
+        *self = Handoffs { empty_tablets, dropped_tablets, ..Handoffs::default() };
     }
 
     pub(crate) fn tick(&mut self, cx: &mut EngineContext<'_>, io: &mut Io, replica: &Replica) {
