@@ -56,7 +56,7 @@ fn is_overloaded(response: Option<Response>) -> bool {
 }
 
 impl Pair {
-    fn start(factor: u8) -> Pair {
+    fn start(factor: u16) -> Pair {
         let mut cluster = Cluster::default();
         for weight in [100, if factor == 2 { 100 } else { 0 }] {
             let (datacenter, rack) = ("east".to_owned(), "a".to_owned());
@@ -118,8 +118,9 @@ impl Pair {
             Output::Store { ticket, request } => {
                 let result = self.stores[node].execute(&request);
                 let event = (node, shard, Input::Stored { ticket, result });
+                let is_sync = matches!(request, StoreRequest::Write { is_synced: true, .. });
                 match &mut self.hung_syncs {
-                    Some(hung) if shard > 0 && request == StoreRequest::sync() => hung.push(event),
+                    Some(hung) if shard > 0 && is_sync => hung.push(event),
                     _ => self.events.push_back(event),
                 }
             }
@@ -263,8 +264,9 @@ fn hung_sync_postpones_resharding_and_loses_no_parked_write() {
     let mut pair = Pair::start(1);
     pair.split();
     pair.hung_syncs = Some(Vec::new());
-    let write = Write::new(vec![Entry::put(&key(0), "value")], Level::ONE);
-    assert_eq!(pair.request(0, Write { timeout_ms: 10_000, ..write }.into()), None);
+    let mut write = Write::new(vec![Entry::put(&key(0), "value")], Level::ONE);
+    write.timeout_ms = 10_000;
+    assert_eq!(pair.request(0, write.into()), None);
     let hung = pair.hung_syncs.take().unwrap();
     pair.run_until(|it| is_overloaded(it.request(0, get(1))));
     assert_eq!(pair.request(1, put(2)), None);
