@@ -17,6 +17,13 @@ fn token_in(key: &[u8]) -> u64 {
     u64::from_be_bytes(std::array::from_fn(|index| key.get(index).copied().unwrap_or(0)))
 }
 
+/// Takes a value for each tablet, and returns one for each of at least `count` tablets. Both halves
+/// of a split get the value of the whole.
+pub(crate) fn widen<T: Copy>(values: &[T], count: usize) -> Vec<T> {
+    let count = count.max(values.len());
+    (0..count).filter_map(|index| values.get(index * values.len() / count).copied()).collect()
+}
+
 impl Span {
     /// Creates a span from its bounds.
     pub fn new(start: Bytes, end: Option<Bytes>) -> Span {
@@ -38,7 +45,8 @@ impl Span {
         token_in(&self.start)
     }
 
-    pub(crate) fn last_token(&self) -> u64 {
+    /// Returns the largest token of a key in the span.
+    pub fn last_token(&self) -> u64 {
         let last = |end: &Bytes| token_in(end).saturating_sub((end.len() <= 8).into());
         self.end.as_ref().map_or(u64::MAX, last)
     }

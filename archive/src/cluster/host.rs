@@ -67,7 +67,8 @@ pub struct ScanPage {
     pub version: u64,
 }
 
-/// The Merkle leaves of one replica.
+/// The Merkle leaves of one replica. They become narrower at some time after a split. The digest of
+/// a wide leaf is the wrapping sum of those of its parts.
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
 #[non_exhaustive]
 pub struct Digests {
@@ -78,6 +79,8 @@ pub struct Digests {
 }
 
 /// A node. Its reads pass admission control, and retry brief failures for a few seconds.
+///
+/// A request for a tablet that has split fails. Its positions and holds stay valid in both halves.
 #[async_trait]
 pub trait Host: Send + Sync + 'static {
     /// Returns the ID and the name of the cluster.
@@ -118,8 +121,8 @@ pub trait Host: Send + Sync + 'static {
     /// the future cancels it.
     async fn call(&self, node: u64, task: Bytes) -> Result<Bytes>;
 
-    /// Applies `hold` to the raft tablet with `token`, and closes the version `close` in it.
-    async fn bounds(&self, keyspace: u32, token: u64, close: u64, hold: Hold) -> Result<Bounds>;
+    /// Applies `hold` to the raft tablet `span`, and closes the version `close` in it.
+    async fn bounds(&self, keyspace: u32, span: &Span, close: u64, hold: Hold) -> Result<Bounds>;
 
     /// Returns the next changes of a tablet without waiting for new ones, or fails with `Gap`.
     async fn changes(&self, keyspace: u32, span: &Span, after: u64) -> Result<ChangePage>;

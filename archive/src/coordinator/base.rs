@@ -14,7 +14,6 @@ use crate::worker::task::{Copied, LANE_COUNT, Task};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use std::collections::VecDeque;
 use tokio::time::Instant;
-use treering_client::unstable::tablet_of;
 
 /// A page ends with the tablet in which it reaches this many slices, or the age of a round.
 const PAGE_SLICE_COUNT: usize = 1024;
@@ -119,10 +118,12 @@ impl Bases<'_> {
         let pages = tree::search(&repository, pages.unwrap_or_default(), (first, u64::MAX)).await?;
         let previous = Previous { pages: pages.into(), slices: VecDeque::new() };
         let count = definition.tablets;
-        let tablets = tablet_of(first, count as usize) as u32..count;
+        // The earlier pages can end within a tablet, if this node has not learned of a split yet.
+        let rest = Span::tokens(first, u64::MAX);
+        let tablets = (0..count).filter_map(|it| Span::tablet(it, count).intersect(&rest));
         let copies =
             stream::try_unfold((previous, tablets), async |(mut previous, mut tablets)| {
-                let Some(span) = tablets.next().map(|it| Span::tablet(it, count)) else {
+                let Some(span) = tablets.next() else {
                     return Ok(None);
                 };
                 let reusable = self.retry(async || previous.take(context, &span).await).await?;

@@ -103,8 +103,8 @@ impl<'a> Context<'a> {
         }
     }
 
-    /// Runs `work` for each keyspace, from its creation until it is dropped. `observe` receives all
-    /// keyspaces before any work starts or continues.
+    /// Runs `work` for each keyspace, from its creation until it is dropped, and restarts it after
+    /// a split. `observe` receives all keyspaces before any work starts or continues.
     pub(super) async fn for_each_keyspace<F: Future<Output = ()>>(
         &self,
         observe: impl Fn(&BTreeMap<u32, Definition>),
@@ -114,11 +114,12 @@ impl<'a> Context<'a> {
             (FuturesUnordered::new(), BTreeMap::<_, AbortHandle>::new());
         loop {
             let keyspaces = self.host.keyspaces();
-            handles.iter().filter(|it| !keyspaces.contains_key(it.0)).for_each(|it| it.1.abort());
+            let is_current = |(id, count)| keyspaces.get(&id).is_some_and(|it| it.tablets == count);
+            handles.iter().filter(|it| !is_current(*it.0)).for_each(|it| it.1.abort());
             handles.retain(|_, handle| !handle.is_aborted());
             observe(&keyspaces);
             for (id, definition) in keyspaces {
-                handles.entry(id).or_insert_with(|| {
+                handles.entry((id, definition.tablets)).or_insert_with(|| {
                     let (future, handle) = abortable(work(id, definition));
                     running.push(future);
                     handle

@@ -5,7 +5,7 @@
 use super::context::{Context, POLL_INTERVAL};
 use super::errors::Source;
 use crate::base::error::{ErrorKind, Result};
-use crate::base::span::Span;
+use crate::base::span::{Span, widen};
 use crate::base::time::{AHEAD_MS_MAX, version_of};
 use crate::cluster::{Bounds, Hold, Host};
 use crate::format::catalog::Catalog;
@@ -38,6 +38,15 @@ struct Held {
     committed: Vec<u64>,
     bytes: u64,
     is_round_due: bool,
+}
+
+impl Held {
+    /// Returns whether the last survey has found changes that are not committed.
+    fn is_behind(&self) -> bool {
+        let latest = widen(&self.surveys.borrow().latest, self.committed.len());
+        let committed = widen(&self.committed, latest.len());
+        latest.into_iter().enumerate().any(|(tablet, it)| committed.get(tablet).copied() < it)
+    }
 }
 
 pub(super) struct Holds {
@@ -132,13 +141,7 @@ impl Holds {
             context.settings.backlog_bytes.unwrap_or_else(|| context.host.backlog_bytes_max());
         let count = self.keyspaces.borrow().values().filter(|held| held.bytes > 0).count() as u64;
         self.backlog_bytes() > limit
-            && self.with(keyspace, |held| {
-                let is_behind = |(tablet, latest): (usize, &Option<u64>)| {
-                    held.committed.get(tablet).copied() < *latest
-                };
-                held.bytes > limit / count
-                    && held.surveys.borrow().latest.iter().enumerate().any(is_behind)
-            })
+            && self.with(keyspace, |held| held.bytes > limit / count && held.is_behind())
     }
 
     async fn survey(
@@ -149,12 +152,13 @@ impl Holds {
         now_ms: u64,
     ) -> Result<()> {
         let (host, closed) = (context.host, version_of(now_ms));
-        let released = self.released(context, keyspace, name);
-        let requests = stream::iter(0..*tablets).map(async |tablet| {
+        let released = widen(&self.released(context, keyspace, name), *tablets as usize);
+        let count = (released.len() as u32).max(*tablets);
+        let requests = stream::iter(0..count).map(async |tablet| {
             let _permit = self.requests.acquire().await;
             let released = released.get(tablet as usize).copied().unwrap_or(0);
             let hold = Hold { id: self.id, ttl_ms: HOLD_MS, released };
-            host.bounds(keyspace, Span::tablet(tablet, *tablets).first_token(), closed, hold).await
+            host.bounds(keyspace, &Span::tablet(tablet, count), closed, hold).await
         });
         let results: Vec<Result<Bounds>> = requests.buffered(DEPTH).collect().await;
         let latest = Vec::from_iter(results.iter().map(|it| Some(it.as_ref().ok()?.latest)));
@@ -178,11 +182,11 @@ impl Holds {
 /// Ends a hold in every tablet, and returns whether all have responded.
 pub(super) async fn release(host: &dyn Host, id: u64) -> bool {
     let keyspaces = host.keyspaces().into_iter().filter(|(_, definition)| definition.is_raft());
-    let tokens = keyspaces.flat_map(|(keyspace, Definition { tablets, .. })| {
-        (0..tablets).map(move |tablet| (keyspace, Span::tablet(tablet, tablets).first_token()))
+    let spans = keyspaces.flat_map(|(keyspace, Definition { tablets, .. })| {
+        (0..tablets).map(move |tablet| (keyspace, Span::tablet(tablet, tablets)))
     });
     let hold = Hold { id, ttl_ms: 0, released: 0 };
-    let requests =
-        stream::iter(tokens).map(|(keyspace, token)| host.bounds(keyspace, token, 0, hold));
+    let requests = stream::iter(spans)
+        .map(async |(keyspace, span)| host.bounds(keyspace, &span, 0, hold).await);
     requests.buffer_unordered(DEPTH).fold(true, async |all, result| all && result.is_ok()).await
 }

@@ -4,7 +4,7 @@ use super::errors::Source;
 use super::holds::Survey;
 use super::scope::Scope;
 use crate::base::error::{Error, ErrorKind, Result};
-use crate::base::span::Span;
+use crate::base::span::{Span, widen};
 use crate::format::catalog::Chain;
 use crate::repository::tree;
 use crate::worker::task::{LogRange, Logged, Task};
@@ -69,10 +69,16 @@ impl Log<'_> {
     async fn advance(&self, survey: &Survey) -> Result<()> {
         let Scope { context, draft, dispatcher, keyspace, definition, .. } = self.0;
         let (sequence, mut shares) = (draft.begin_upload(), BTreeMap::<u64, Vec<_>>::new());
-        let (positions, end) = draft.chain(keyspace, |it| (it.positions.clone(), it.end));
-        for (tablet, (after, latest)) in positions.into_iter().zip(&survey.latest).enumerate() {
+        // The chain, the survey and the definition each follow a split at their own time.
+        let latest = widen(&survey.latest, definition.tablets as usize);
+        let (positions, end) = draft.chain(keyspace, |chain| {
+            chain.positions = widen(&chain.positions, latest.len());
+            (chain.positions.clone(), chain.end)
+        });
+        let (count, latest) = (positions.len() as u32, widen(&latest, positions.len()));
+        for (tablet, (after, latest)) in positions.into_iter().zip(latest).enumerate() {
             if let Some(until) = latest.filter(|until| after < *until) {
-                let span = Span::tablet(tablet as u32, definition.tablets);
+                let span = Span::tablet(tablet as u32, count);
                 let node = dispatcher.choose(keyspace, span.first_token())?;
                 shares.entry(node).or_default().push((tablet, LogRange { span, after, until }));
             }

@@ -72,7 +72,7 @@ pub(crate) struct Chain {
     pub(crate) log: Tree,
     /// The log has every change up to this version. Without a log, the end of the period.
     pub(crate) end: u64,
-    /// For each tablet, the position after which the log continues.
+    /// For each tablet, the position after which the log continues. Its length may precede a split.
     pub(crate) positions: Vec<u64>,
     /// The growth of the log since the last base began.
     pub(crate) new_files: u64,

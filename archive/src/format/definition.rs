@@ -17,6 +17,9 @@ pub struct Definition {
     pub replicas: u32,
     pub datacenters: BTreeMap<String, u32>,
     pub tablets: u32,
+    /// The operator has turned automatic splits off.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_fixed_tablets: bool,
     pub last_writer_wins: bool,
     pub sloppy: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -49,6 +52,8 @@ impl Retention {
 impl Definition {
     /// Returns the settings in a status.
     pub fn of(status: &KeyspaceStatus) -> Definition {
+        // Nodes up to version 0.2.0 report no first count.
+        let can_split = status.first_tablets > 0 && matches!(&*status.engine, "quorum" | "raft");
         Definition {
             id: status.id,
             name: status.name.clone(),
@@ -56,6 +61,7 @@ impl Definition {
             replicas: status.replicas,
             datacenters: status.datacenters.clone().into_iter().collect(),
             tablets: status.tablets.len() as u32,
+            has_fixed_tablets: can_split && !status.splits_automatically,
             last_writer_wins: status.last_writer_wins,
             sloppy: status.sloppy,
             change_retention: status
@@ -76,8 +82,8 @@ impl Definition {
 
     /// Returns false if `other` is known to be another keyspace of the same name.
     pub fn can_be(&self, other: &Definition) -> bool {
-        self.id.zip(other.id).is_none_or(|(one, other)| one == other)
-            && (&self.engine, self.tablets, self.last_writer_wins)
-                == (&other.engine, other.tablets, other.last_writer_wins)
+        // A cluster that reports no IDs cannot split tablets.
+        self.id.zip(other.id).map_or(self.tablets == other.tablets, |(one, other)| one == other)
+            && (&self.engine, self.last_writer_wins) == (&other.engine, other.last_writer_wins)
     }
 }

@@ -7,6 +7,7 @@ use super::task::Task;
 use crate::base::span::Span;
 use crate::cluster::{Digests, Host};
 use futures_util::future::join_all;
+use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
@@ -14,7 +15,18 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 #[derive(Default)]
 pub(super) struct Agreement(Vec<Digests>);
 
+/// Sums the leaves into wider ones. Returns `None` if they are too wide already.
+fn fold(digests: &Digests, leaf_shift: u32) -> Option<Digests> {
+    let (extra_shift, mut leaves) = (leaf_shift.checked_sub(digests.leaf_shift)?, BTreeMap::new());
+    for (leaf, digest) in &digests.leaves {
+        let sum: &mut u64 = leaves.entry(leaf.checked_shr(extra_shift)?).or_default();
+        *sum = sum.wrapping_add(*digest);
+    }
+    Some(Digests { leaf_shift, leaves })
+}
+
 impl Agreement {
+    /// Returns leaves of the widest kind that any replica has.
     pub(super) async fn read(host: &dyn Host, keyspace: u32, span: &Span) -> Agreement {
         let (first, last) = (span.first_token(), span.last_token());
         let (replicas, task) =
@@ -22,7 +34,16 @@ impl Agreement {
         let replies = join_all(replicas.live.iter().map(|node| task.send(host, *node))).await;
         // Without digests, all entries are read.
         let digests: Vec<Digests> = replies.into_iter().flatten().collect();
-        Agreement(if 2 * digests.len() > replicas.count { digests } else { Vec::new() })
+        match digests.iter().map(|it| it.leaf_shift).max() {
+            Some(shift) if 2 * digests.len() > replicas.count => Agreement(digests).folded(shift),
+            _ => Agreement::default(),
+        }
+    }
+
+    /// Returns the digests of leaves with another width. Those of narrower ones are unknown.
+    pub(super) fn folded(&self, leaf_shift: u32) -> Agreement {
+        let folded: Option<_> = self.0.iter().map(|it| fold(it, leaf_shift)).collect();
+        Agreement(folded.unwrap_or_default())
     }
 
     /// Keeps the digests on which both agree.

@@ -164,10 +164,14 @@ pub(super) async fn upload(
     if has_digests {
         digests = Agreement::read(job.host, keyspace, &slice.span).await;
     }
-    let has_same_leaves = slice.leaf_shift < u64::BITS
-        && digests.leaf_shift().is_none_or(|shift| shift == slice.leaf_shift);
+    // A slice keeps its leaves across splits. One that has none is written anew to get them.
+    let keeps_leaves = match slice.leaf_shift {
+        DEFAULT_LEAF_SHIFT => digests.leaf_shift().is_none(),
+        shift => shift < u64::BITS,
+    };
     let mut next = None;
-    if has_same_leaves && !slice.layers.is_empty() {
+    if keeps_leaves && !slice.layers.is_empty() {
+        let digests = digests.folded(slice.leaf_shift);
         if slice.digest.is_some() && slice.digest == digests.hash(leaves_of(&slice)) {
             return Ok(Copied { slice, version: 0, uploaded_bytes: 0 });
         }
@@ -184,10 +188,12 @@ pub(super) async fn upload(
             next
         }
     };
+    digests = digests.folded(slice.leaf_shift);
     // The scan may have seen a later write. Once that is deleted and purged, the leaf has its
     // earlier digest again, which therefore must not be stored.
     if digests.leaf_shift().is_some() && (next.added_count > 0 || !slice.layers.is_empty()) {
-        digests = digests.and(Agreement::read(job.host, keyspace, &slice.span).await);
+        let later = Agreement::read(job.host, keyspace, &slice.span).await;
+        digests = digests.and(later.folded(slice.leaf_shift));
     }
     let (difference, version) = (next.difference(&slice, &digests), next.version);
     let layer = next.upload(job, difference).await?;

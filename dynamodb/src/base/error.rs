@@ -45,6 +45,8 @@ pub(crate) enum Cause {
     TooLarge,
     /// A part of a canceled transaction has failed validation.
     InvalidPart,
+    /// The keys of a read are no longer in one tablet.
+    Split,
 }
 
 #[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
@@ -109,6 +111,10 @@ impl From<RequestError> for Error {
             RequestError::Invalid { .. } => ErrorKind::Validation,
             RequestError::Unavailable { .. } | RequestError::TimedOut { .. } => {
                 ErrorKind::Unavailable
+            }
+            RequestError::Split => {
+                let error = Error::new(ErrorKind::Unavailable, error.to_string());
+                return Error { cause: Some(Cause::Split), ..error };
             }
             RequestError::Unknown { .. } => {
                 let message =

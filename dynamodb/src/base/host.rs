@@ -11,7 +11,7 @@ use treering_replication::request::{Request, RequestError, Response};
 pub struct Keyspace {
     /// Its id, which changes if it is dropped and restored.
     pub id: KeyspaceId,
-    /// Its division into tablets.
+    /// Its current division into tablets. The count only grows.
     pub tablets: Tablets,
 }
 

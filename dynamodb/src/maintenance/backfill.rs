@@ -27,7 +27,7 @@ const CONCURRENCY: usize = 4;
 pub(super) async fn run(store: &Store, work: Arc<Work>) -> Result<Round> {
     let (mut round, mut result) = (Round::default(), Ok(()));
     for name in &work.backfilling {
-        if store.records.host.maintains(store.records.keyspace.id, catalog::epoch().token()) {
+        if store.records.host.maintains(store.records.keyspace, catalog::epoch().token()) {
             result = advance(store, name).await.map(|it| round.has_backlog |= it).and(result);
         }
     }

@@ -20,7 +20,7 @@ use treering_replication::storage::Span;
 const BATCH_COUNT_MAX: usize = 16;
 
 pub(super) async fn run(store: &Store, work: Arc<Work>) -> Result<Round> {
-    let (host, keyspace) = (&store.records.host, store.records.keyspace.id);
+    let (host, keyspace) = (&store.records.host, store.records.keyspace);
     let (mut round, mut result) = (Round::default(), Ok(()));
     for (name, buckets, ttl) in &work.expiring {
         let due = due_seconds(host.now_ms());

@@ -18,7 +18,7 @@ const LIMITS: (usize, usize) = (256, 256 << 10);
 
 pub(super) async fn run(Store { records, .. }: &Store, work: Arc<Work>) -> Result<Round> {
     let [start, end] = [0, records.host.now_ms()].map(|due_ms| catalog::garbage(due_ms, &[]));
-    if work.epoch == 0 || !records.host.maintains(records.keyspace.id, start.token()) {
+    if work.epoch == 0 || !records.host.maintains(records.keyspace, start.token()) {
         return Ok(Round::default());
     }
     let due = Span { start: start.into(), end: Some(end.into()) };

@@ -2,7 +2,7 @@
 
 use super::pacing::Round;
 use crate::base::error::Result;
-use crate::model::schema::{Buckets, PartId};
+use crate::model::schema::{Buckets, PartId, Stream};
 use crate::store::Store;
 use crate::store::catalog::decode_definition;
 use parking_lot::Mutex;
@@ -17,6 +17,7 @@ pub(super) struct Work {
     /// The tables that have or had global indexes, by id.
     pub(super) indexed: BTreeMap<u64, (String, Buckets)>,
     pub(super) expiring: Vec<(String, Buckets, PartId)>,
+    pub(super) streaming: Vec<(String, Buckets, Stream)>,
     pub(super) backfilling: Vec<String>,
     pub(super) restoring: Vec<String>,
 }
@@ -47,6 +48,7 @@ impl Listing {
                 }
                 work.expiring
                     .extend(schema.ttl.iter().map(|it| (table.name.clone(), buckets, it.id)));
+                work.streaming.extend(schema.stream.map(|it| (table.name.clone(), buckets, it)));
                 work.restoring.extend(table.is_copying().then(|| table.name.clone()));
                 work.backfilling.extend((!table.backfills.is_empty()).then_some(table.name));
             }

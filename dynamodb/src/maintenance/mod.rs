@@ -7,6 +7,7 @@
 //! | `sweep` | ships the writes that global indexes lack | a replica of each slot |
 //! | `expiry` | deletes items whose TTL has passed | a replica of each slot |
 //! | `backfill` | builds new indexes | a replica of the catalog |
+//! | `shards` | splits the shards of streams after their tablets | a replica of the catalog |
 //! | `restore` | copies tables from the archive | a replica of the catalog |
 //! | `garbage` | deletes the records of deleted tables and indexes | a replica of the catalog |
 
@@ -17,6 +18,7 @@ mod listing;
 mod pacing;
 mod restore;
 mod rewrite;
+mod shards;
 mod sweep;
 
 use crate::store::{Store, Stores};
@@ -36,7 +38,7 @@ pub(crate) async fn run(stores: &Stores) -> Infallible {
     loop {
         let mut previous = std::mem::take(&mut running);
         for store in stores.all() {
-            let id = store.records.keyspace.id;
+            let id = store.records.keyspace;
             let is_running = previous
                 .get(&id)
                 .is_some_and(|it| Arc::ptr_eq(&it.0, &store) && !it.1.is_finished());
@@ -60,6 +62,7 @@ async fn maintain(store: Arc<Store>) {
         every("update global indexes", 2000).repeat(|| sweep::run(store, listing.work())),
         every("delete expired items", 1000).repeat(|| expiry::run(store, listing.work())),
         every("build indexes", 250).repeat(|| backfill::run(store, listing.work())),
+        every("split stream shards", 250).repeat(|| shards::run(store, listing.work())),
         every("purge deleted tables", 2000).repeat(|| garbage::run(store, listing.work())),
         // One large table does not delay the others.
         restore(),

@@ -56,7 +56,7 @@ impl Restores {
 }
 
 fn is_responsible(Store { records, .. }: &Store) -> bool {
-    records.host.maintains(records.keyspace.id, catalog::epoch().token())
+    records.host.maintains(records.keyspace, catalog::epoch().token())
 }
 
 /// Runs until the restore has ended, or has passed to another node.

@@ -31,7 +31,7 @@ pub(super) async fn run(store: &Store, work: Arc<Work>) -> Result<Round> {
     let distinct =
         BTreeMap::from_iter(work.indexed.values().map(|(_, it)| ((it.count, it.slot(0)), *it)));
     let mut slots = BTreeSet::from_iter(distinct.into_values().flat_map(|it| it.slots()));
-    slots.retain(|slot| store.records.host.maintains(store.records.keyspace.id, slot.token()));
+    slots.retain(|slot| store.records.host.maintains(store.records.keyspace, slot.token()));
     let round = Round { search_count: slots.len() as u32, has_backlog: false };
     let sweep = &Sweep { store, work: &work, unshipped: Mutex::default() };
     let result = for_each(Vec::from_iter(slots), |slot| sweep.slot(slot)).await.map(|()| round);

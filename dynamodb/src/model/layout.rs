@@ -10,13 +10,14 @@
 //! 'd' table u64, TTL u32, seconds u64, KEY                      key attributes
 //! 'f' the last byte of table ids                                fence: an epoch
 //! 'p' table u64, 0 u32, KEY                                     `Pending`
-//! 's' table u64, stream u32                                     last sequence number of a shard
-//! 's' table u64, stream u32, sequence number u64                `StreamRecord`
+//! 's' table u64, stream u32, GENERATION                         last sequence number of a shard
+//! 's' table u64, stream u32, GENERATION, sequence number u64    `StreamRecord`
 //! 't' client token                                              hash of the request
 //!
 //! KEY = XXH3 of HASH >> 32, HASH, PART of each range attribute
 //! HASH = PART of each hash attribute
 //! PART = the ordered bytes, with 00 as 00 FF, and then 00 01
+//! GENERATION = nothing for the first shards, or FF and the number of ancestors u8
 //!
 //! sort keys in the partition "catalog"
 //! 'e'                                                           epoch
@@ -32,6 +33,7 @@ use super::key::{
 use super::schema::{
     BUCKET_COUNT_DEFAULT, BUCKET_COUNT_MAX, Buckets, Index, PartId, Schema, Stream,
 };
+use super::shards::Shard;
 use crate::value::{Item, Value};
 use std::ops::{Bound, Range};
 use std::sync::LazyLock;
@@ -166,6 +168,11 @@ pub(crate) fn record_key(shard: &Key, sequence: u64) -> Key {
     Slot::of(shard).key(&[sort_key(shard), &sequence.to_be_bytes()].concat())
 }
 
+/// Returns the records of a shard from the sequence number `first`, without later generations.
+pub(crate) fn record_span(shard: &Key, first: u64) -> Span {
+    Span { start: record_key(shard, first).into(), end: Some(record_key(shard, 1 << 63).into()) }
+}
+
 pub(crate) fn token_key(token: &str) -> Key {
     Slot::of_token(Token::of(token.as_bytes())).key(&[b"t", token.as_bytes()].concat())
 }
@@ -204,13 +211,16 @@ impl Buckets {
     }
 
     /// Returns the key of a shard. It is in the first of the shard's adjacent buckets.
-    pub(crate) fn shard_key(self, stream: Stream, shard: u32) -> Key {
-        let slot = self.slot(shard * (self.count / stream.shard_count));
-        slot.key(&self.prefix(STREAM, Some(stream.id)))
+    pub(crate) fn shard_key(self, stream: Stream, shard: Shard) -> Key {
+        let mut sort = self.prefix(STREAM, Some(stream.id));
+        if shard.generation() > 0 {
+            sort.extend([0xff, shard.generation() as u8]);
+        }
+        self.slot(shard.index * (self.count / shard.count)).key(&sort)
     }
 
     pub(crate) fn shard_key_of(self, stream: Stream, item: &Key) -> Key {
-        self.shard_key(stream, Slot::of(item).0 / (BUCKET_COUNT_MAX / stream.shard_count))
+        self.shard_key(stream, stream.open_shard(Slot::of(item).0, BUCKET_COUNT_MAX))
     }
 
     /// Returns the keys that start with the values `leading`, and continue with one in `range`.

@@ -5,3 +5,4 @@ pub(crate) mod key;
 pub(crate) mod layout;
 pub(crate) mod records;
 pub(crate) mod schema;
+pub(crate) mod shards;

@@ -57,6 +57,7 @@ pub(crate) struct Stream {
     pub(crate) id: PartId,
     /// With the table's name, this identifies the stream to clients.
     pub(crate) created_ms: u64,
+    /// Includes the [closed shards](super::shards).
     pub(crate) shard_count: u32,
     pub(crate) has_old_images: bool,
     pub(crate) has_new_images: bool,

@@ -7,7 +7,7 @@ use super::frame::{Access, Failure, Frame};
 use crate::base::codec::{decode, encode};
 use crate::model::layout::{DATA, PENDING, STREAM, catalog};
 use crate::model::records::Garbage;
-use crate::model::schema::{Buckets, STREAM_RETENTION_MS, Schema, StreamDefinition};
+use crate::model::schema::{Buckets, STREAM_RETENTION_MS, Schema, Stream, StreamDefinition};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use treering_replication::request::{Step, Version};
@@ -85,7 +85,9 @@ impl Change {
             let Some(&Schema { buckets, ref key, stream: Some(stream), .. }) = schema else {
                 continue;
             };
-            if other.and_then(|it| it.stream) == Some(stream) {
+            // A stream that gets new shards is stored again, but not disabled.
+            let is_kept = |it: Stream| if is_enabled { it == stream } else { it.id == stream.id };
+            if other.and_then(|it| it.stream).is_some_and(is_kept) {
                 continue;
             }
             let (table_name, key) = (self.name.clone(), key.clone());

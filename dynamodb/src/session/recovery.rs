@@ -44,7 +44,7 @@ async fn live(session: &Session<'_>, name: &str) -> Result<Option<Live>> {
             Some(RestoreState::Complete { since_ms }) => committed(*since_ms),
             Some(_) => u64::MAX,
         };
-        Live { definition, keyspace: store.records.keyspace.id, active_ms }
+        Live { definition, keyspace: store.records.keyspace, active_ms }
     }))
 }
 
@@ -117,7 +117,7 @@ async fn select_time(
         && ahead_ms <= SKEW_MS_MAX
     {
         tokio::time::sleep(Duration::from_millis(ahead_ms)).await;
-        archive.flush(store.records.keyspace.id).await;
+        archive.flush(store.records.keyspace).await;
     }
     let windows = archive.windows(name);
     let Some((latest, _)) = windows.last() else {

@@ -1,14 +1,14 @@
-//! Reads streams. Table names must be valid, and shards less than the stream's count.
+//! Reads streams. Table names must be valid.
 
 use super::context::Session;
 use crate::base::codec::decode;
 use crate::base::error::Result;
-use crate::model::layout::{catalog, record_key};
+use crate::model::layout::{catalog, record_span};
 use crate::model::records::StreamRecord;
 use crate::model::schema::StreamDefinition;
+use crate::model::shards::Shard;
 use crate::store::cursor::Cursor;
 use crate::store::records::Consistency;
-use treering_replication::storage::Span;
 
 const PAGE_BYTES_MAX: usize = 1 << 20;
 
@@ -40,11 +40,11 @@ pub(crate) async fn list(
 }
 
 /// Returns the sequence number of a shard's last record, even if that has expired, or 0. Read it
-/// after finding the stream disabled to know where the shard ends.
+/// after finding the shard closed to know where it ends.
 pub(crate) async fn last_sequence(
     session: &Session<'_>,
     stream: &StreamDefinition,
-    shard: u32,
+    shard: Shard,
 ) -> Result<u64> {
     let key = stream.buckets.shard_key(stream.stream, shard);
     let [record] = session.store()?.records.get([key], Consistency::Strong).await?;
@@ -55,12 +55,12 @@ pub(crate) async fn last_sequence(
 /// those that have expired, up to any [`last_sequence`] that was read before.
 pub(crate) async fn read(
     session: &Session<'_>,
-    (stream, shard): (&StreamDefinition, u32),
+    (stream, shard): (&StreamDefinition, Shard),
     first: u64,
     count: usize,
 ) -> Result<Vec<StreamRecord>> {
     let key = stream.buckets.shard_key(stream.stream, shard);
-    let span = Span { start: record_key(&key, first).into(), ..Span::prefix(key.stored()) };
+    let span = record_span(&key, first);
     let limits = (count, PAGE_BYTES_MAX / 4);
     let mut cursor = Cursor::new(&session.store()?.records, [span], limits, Consistency::Strong);
     let (mut records, mut bytes) = (Vec::new(), 0);

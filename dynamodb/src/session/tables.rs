@@ -60,10 +60,10 @@ pub(crate) fn enable_stream(
     schema: &mut Schema,
     [has_old_images, has_new_images]: [bool; 2],
 ) -> Result<()> {
-    // With a shard in each tablet, an item and its record take a single log entry.
-    let shard_count = session.store()?.records.keyspace.tablets.count().min(schema.buckets.count);
+    let tablets = session.store()?.records.tablets();
     let (id, created_ms) = (schema.next_id(), session.now_ms());
-    schema.stream = Some(Stream { id, created_ms, shard_count, has_old_images, has_new_images });
+    let stream = Stream { id, created_ms, shard_count: 0, has_old_images, has_new_images };
+    schema.stream = Some(stream.covering(schema.buckets, tablets));
     Ok(())
 }
 

@@ -63,9 +63,9 @@ pub(crate) struct Catalog {
 pub(crate) fn decode_definition(json: &[u8]) -> Result<Definition> {
     let definition = serde_json::from_slice(json).ok().filter(|it: &Definition| {
         let count = it.schema.buckets.count;
-        let divides = |part: u32, whole| part.is_power_of_two() && part <= whole;
-        divides(count, BUCKET_COUNT_MAX)
-            && it.schema.stream.is_none_or(|it| divides(it.shard_count, count))
+        count.is_power_of_two()
+            && count <= BUCKET_COUNT_MAX
+            && it.schema.stream.is_none_or(|it| (1..2 * count).contains(&it.shard_count))
     });
     definition.ok_or_else(Error::malformed_record)
 }

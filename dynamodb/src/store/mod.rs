@@ -47,10 +47,11 @@ impl Stores {
 
     pub(crate) fn open(&self, name: &str, keyspace: Keyspace) -> Arc<Store> {
         if let Some(store) = self.by_id.read().get(&keyspace.id) {
+            store.records.observe_tablets(keyspace.tablets);
             return Arc::clone(store);
         }
         Arc::clone(self.by_id.write().entry(keyspace.id).or_insert_with(|| {
-            let records = Records { host: Arc::clone(&self.host), keyspace };
+            let records = Records::new(Arc::clone(&self.host), keyspace);
             let catalog = Arc::new(Catalog::new(records.clone()));
             let shipper = Arc::new(Shipper::new(records.clone(), Arc::clone(&catalog)));
             Arc::new(Store { name: name.to_owned(), records, catalog, shipper })

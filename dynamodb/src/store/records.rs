@@ -7,6 +7,9 @@ use crate::program::Failure;
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
+use treering_replication::base::ids::KeyspaceId;
+use treering_replication::base::token::Tablets;
 use treering_replication::request::{
     AbortCause, DistributedTransaction, Level, Page, Read, ReadTarget, Request, RequestError,
     Response, Step, Transaction, Verdict, Version, VersionedValue,
@@ -46,7 +49,8 @@ impl<T> Ended<T> {
 #[derive(Clone)]
 pub(crate) struct Records {
     pub(crate) host: Arc<dyn Host>,
-    pub(crate) keyspace: Keyspace,
+    pub(crate) keyspace: KeyspaceId,
+    tablet_count: Arc<AtomicU32>,
 }
 
 /// Returns the limits of a forward page. It is short, so that the node reads it like a point.
@@ -80,11 +84,28 @@ fn abort_error(verdict: &Verdict) -> Error {
 }
 
 impl Records {
+    pub(super) fn new(host: Arc<dyn Host>, Keyspace { id, tablets }: Keyspace) -> Records {
+        Records { host, keyspace: id, tablet_count: Arc::new(tablets.count().into()) }
+    }
+
+    /// Returns the tablets as this node last saw them. They may have split since.
+    pub(crate) fn tablets(&self) -> Tablets {
+        Tablets::new(self.tablet_count.load(Ordering::Relaxed))
+            .expect("only valid counts are stored")
+    }
+
+    pub(super) fn observe_tablets(&self, tablets: Tablets) {
+        // Every request calls this, so it must not write to shared memory.
+        if tablets > self.tablets() {
+            self.tablet_count.fetch_max(tablets.count(), Ordering::Relaxed);
+        }
+    }
+
     async fn read(&self, target: ReadTarget, consistency: Consistency) -> Result<Page> {
         let submit = |target, level, timeout_ms| {
             let mut read = Read::new(target, level);
             read.timeout_ms = timeout_ms;
-            self.host.submit(self.keyspace.id, read.into())
+            self.host.submit(self.keyspace, read.into())
         };
         if consistency == Consistency::Eventual {
             match submit(target.clone(), Level::Linearizable, LEADER_TIMEOUT_MS).await {
@@ -155,9 +176,9 @@ impl Records {
         (transaction.operation, transaction.timeout_ms) = (operation, TIMEOUT_MS);
         let request: Request = match transaction.is_in_one_partition() {
             true => transaction.into(),
-            false => DistributedTransaction::within(self.keyspace.id, transaction).into(),
+            false => DistributedTransaction::within(self.keyspace, transaction).into(),
         };
-        match self.host.submit(self.keyspace.id, request).await {
+        match self.host.submit(self.keyspace, request).await {
             Response::Transaction(result) => Ok(match result.verdict {
                 Verdict::Committed(values) => Ended::Committed(values),
                 verdict => Ended::Aborted(abort_error(&verdict)),

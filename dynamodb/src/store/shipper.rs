@@ -9,7 +9,7 @@ use crate::base::error::{Cause, Error, ErrorKind, Result};
 use crate::model::layout::{PENDING, with_kind};
 use crate::program::Program;
 use crate::program::ship::{SHIPMENT_BYTES_MAX, Shipment};
-use futures_util::future::join_all;
+use futures_util::future::{join_all, try_join_all};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -17,6 +17,8 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 use treering_replication::base::ids::TabletId;
+use treering_replication::base::token::Tablets;
+use treering_replication::request::VersionedValue;
 use treering_replication::storage::Key;
 use treering_replication::version::OperationId;
 
@@ -40,6 +42,9 @@ pub(crate) struct Outdated {
 /// An item, and the number of its transactions so far.
 type Attempt = (Outdated, usize);
 
+/// A tablet, with the count to which its index refers.
+type QueueId = (Tablets, TabletId);
+
 #[derive(Default)]
 struct Queue {
     items: BTreeMap<Key, Outdated>,
@@ -53,7 +58,7 @@ struct Queue {
 pub(crate) struct Shipper {
     records: Records,
     catalog: Arc<Catalog>,
-    queues: Mutex<BTreeMap<TabletId, Queue>>,
+    queues: Mutex<BTreeMap<QueueId, Queue>>,
 }
 
 impl Shipper {
@@ -63,7 +68,8 @@ impl Shipper {
 
     /// Ships an item in the background. Returns the end of that, unless it is unlikely to be soon.
     pub(super) fn enqueue(self: &Arc<Self>, item: Outdated) -> Option<oneshot::Receiver<()>> {
-        let tablet = self.records.keyspace.tablets.of(item.key.token());
+        let tablets = self.records.tablets();
+        let tablet = (tablets, tablets.of(item.key.token()));
         let mut queues = self.queues.lock();
         let queue = queues.entry(tablet).or_default();
         // If the queue is full, the writer still waits, so that the sweep can catch up.
@@ -81,7 +87,7 @@ impl Shipper {
         })
     }
 
-    async fn drain(self: Arc<Self>, tablet: TabletId) {
+    async fn drain(self: Arc<Self>, tablet: QueueId) {
         let mut has_failed = false;
         while let Some(Queue { items, waiters, .. }) = self.take_batch(tablet, has_failed) {
             has_failed = self.ship(items.into_values().collect()).await.is_err();
@@ -90,7 +96,7 @@ impl Shipper {
     }
 
     /// Records the result of the last batch, and starts the next one.
-    fn take_batch(&self, tablet: TabletId, has_failed: bool) -> Option<Queue> {
+    fn take_batch(&self, tablet: QueueId, has_failed: bool) -> Option<Queue> {
         let mut queues = self.queues.lock();
         let queue = queues.get_mut(&tablet)?;
         let busy_since = (!queue.items.is_empty()).then(Instant::now);
@@ -133,25 +139,37 @@ impl Shipper {
         result
     }
 
+    /// Reads each item at one moment with its `Pending` record, and returns both in turn.
+    async fn read(&self, batch: &[Attempt]) -> Result<Vec<Option<VersionedValue>>> {
+        let keys = |(item, _): &Attempt| [item.key.clone(), with_kind(&item.key, PENDING)];
+        let all = batch.iter().flat_map(keys).collect();
+        match self.records.get_all(all, Consistency::Strong).await {
+            Err(error) if error.cause == Some(Cause::Split) => {}
+            values => return Ok(values?.collect()),
+        }
+        let reads =
+            Vec::from_iter(batch.iter().map(|it| self.records.get(keys(it), Consistency::Strong)));
+        Ok(try_join_all(reads).await?.into_flattened())
+    }
+
     /// Reads the first items, and returns the shipments for one transaction.
     async fn prepare(&self, items: &mut VecDeque<Attempt>) -> Result<Vec<(Attempt, Shipment)>> {
-        let (mut batch, mut keys, mut bytes) = (Vec::new(), Vec::new(), 0);
+        let (mut batch, mut bytes) = (Vec::new(), 0);
         while batch.len() < BATCH_COUNT_MAX
             && bytes < SHIPMENT_BYTES_MAX
             && let Some((item, count)) = items.pop_front()
         {
             bytes += item.bytes * item.table.schema.indexes.len().max(1);
-            keys.extend([item.key.clone(), with_kind(&item.key, PENDING)]);
             batch.push((item, count));
         }
-        let mut values = match self.records.get_all(keys, Consistency::Strong).await {
+        let mut values = match self.read(&batch).await {
             // The items have grown beyond the limit of a read.
             Err(error) if error.cause == Some(Cause::TooLarge) && batch.len() > 1 => {
                 batch.iter_mut().for_each(|it| it.0.bytes = SHIPMENT_BYTES_MAX);
                 items.extend(batch);
                 return Ok(Vec::new());
             }
-            values => values?,
+            values => values?.into_iter(),
         };
         let (mut shipments, mut bytes) = (Vec::new(), 0);
         for (mut item, count) in batch {

@@ -52,6 +52,20 @@ impl MemoryHost {
         MemoryHost { keyspaces: Mutex::default(), started_at: None, random_count: 0.into() }
     }
 
+    /// Creates a host that has the default keyspace.
+    #[cfg(test)]
+    pub(super) fn with_tablets(count: u32) -> MemoryHost {
+        let storage = Storage::new(Tablets::new(count).unwrap());
+        MemoryHost { keyspaces: vec![("dynamodb".to_owned(), storage)].into(), ..MemoryHost::new() }
+    }
+
+    /// Splits the tablets of the default keyspace, unless it has `count` already.
+    #[cfg(test)]
+    pub(super) fn split_to(&self, count: u32) {
+        let tablets = &mut self.storage(KeyspaceId(0)).tablets;
+        *tablets = Tablets::new(count).unwrap().max(*tablets);
+    }
+
     pub(super) fn storage(&self, id: KeyspaceId) -> MappedMutexGuard<'_, Storage> {
         MutexGuard::map(self.keyspaces.lock(), |all| &mut all[id.0 as usize].1)
     }

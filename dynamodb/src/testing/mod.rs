@@ -10,6 +10,7 @@
 //! | `multi_attribute` | global indexes with multi-attribute keys |
 //! | `format`, `limits` | the stored format, and the largest items |
 //! | `restore` | point-in-time recovery |
+//! | `splits` | streams and indexes while tablets split |
 //! | `simulation` | several gateways under faults |
 
 #[cfg(test)]
@@ -29,6 +30,8 @@ pub(crate) mod requests;
 mod restore;
 #[cfg(test)]
 mod simulation;
+#[cfg(test)]
+mod splits;
 mod storage;
 
 #[cfg(test)]

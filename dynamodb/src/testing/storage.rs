@@ -11,8 +11,8 @@ use treering_replication::base::token::Tablets;
 use treering_replication::cluster::RETRY_MS;
 use treering_replication::request::program::{Effects, Invocation};
 use treering_replication::request::{
-    Level, Page, RESULT_BYTES_MAX, Read, ReadEntry, ReadTarget, Request, Response, Step,
-    TRANSACTION_BYTES_MAX, Transaction, TransactionResult, VALUE_BYTES_MAX, Value, Verdict,
+    Level, Page, RESULT_BYTES_MAX, Read, ReadEntry, ReadTarget, Request, RequestError, Response,
+    Step, TRANSACTION_BYTES_MAX, Transaction, TransactionResult, VALUE_BYTES_MAX, Value, Verdict,
     Version, VersionedValue,
 };
 use treering_replication::storage::{Key, PageLimits, Span};
@@ -28,11 +28,15 @@ pub(super) struct Replica(BTreeMap<Bytes, VersionedValue>);
 #[derive(Clone)]
 pub(super) struct Storage {
     pub(super) tablets: Tablets,
+    first_tablets: Tablets,
+    /// The numbers of transactions across tablets, and of reads that a split has rejected.
+    pub(super) distributed_count: usize,
+    pub(super) rejected_count: usize,
     pub(super) leader: Replica,
     /// If present, it serves the reads at [`Level::ONE`].
     pub(super) stale_follower: Option<Replica>,
     version: Version,
-    /// Each result, with its expiry time.
+    /// Each result, with its expiry time. Both halves of a tablet inherit them.
     receipts: BTreeMap<(TabletId, OperationId), (TransactionResult, u64)>,
     /// The writable inputs of the last program that wrote each key.
     locks: BTreeMap<Key, Arc<BTreeSet<Key>>>,
@@ -76,7 +80,17 @@ impl Replica {
 impl Storage {
     pub(super) fn new(tablets: Tablets) -> Storage {
         let (leader, version, receipts, locks) = Default::default();
-        Storage { tablets, leader, stale_follower: None, version, receipts, locks }
+        Storage {
+            tablets,
+            first_tablets: tablets,
+            distributed_count: 0,
+            rejected_count: 0,
+            leader,
+            stale_follower: None,
+            version,
+            receipts,
+            locks,
+        }
     }
 
     /// Executes a request. A transaction ends with the verdict `forced`, unless it has a receipt.
@@ -87,13 +101,22 @@ impl Storage {
         now_ms: u64,
     ) -> Response {
         request.check(self.tablets).expect("a node would reject the request");
-        let tablet = self.tablets.of(request.token().expect("the request has no keys"));
+        let tablet = self.first_tablets.of(request.token().expect("the request has no keys"));
         let transaction = match request {
-            Request::Read(read) => return Response::Read(self.read(tablet, read, now_ms)),
+            Request::Read(read) => {
+                let page = self.read(tablet, read, now_ms);
+                if self.are_apart(page.entries.iter().map(|it| &it.key)) {
+                    self.rejected_count += 1;
+                    return Response::Error(RequestError::Split);
+                }
+                return Response::Read(page);
+            }
             Request::Transaction(transaction) => transaction,
             Request::Distributed(it) => &it.transaction,
             _ => panic!("the model lacks {request:?}"),
         };
+        self.distributed_count +=
+            usize::from(self.are_apart(transaction.steps.iter().map(Step::key)));
         let id = (tablet, transaction.operation);
         if let Some((result, _)) = self.receipts.get(&id).filter(|it| now_ms < it.1) {
             return Response::Transaction(result.clone());
@@ -106,12 +129,16 @@ impl Storage {
         Response::Transaction(result)
     }
 
+    fn are_apart<'a>(&self, keys: impl Iterator<Item = &'a Key>) -> bool {
+        BTreeSet::from_iter(keys.map(|key| self.tablets.of(key.token()))).len() > 1
+    }
+
     fn read(&self, tablet: TabletId, read: &Read, now_ms: u64) -> Page {
         let follower = self.stale_follower.as_ref().filter(|_| read.level == Level::ONE);
         let replica = follower.unwrap_or(&self.leader);
         match (&read.target, read.target.page_limits()) {
             (ReadTarget::Keys(keys), _) => {
-                let own = keys.iter().filter(|key| self.tablets.of(key.token()) == tablet);
+                let own = keys.iter().filter(|key| self.first_tablets.of(key.token()) == tablet);
                 let count = BTreeSet::from_iter(own).len();
                 assert_eq!(count, keys.len(), "a read needs distinct keys of one tablet");
                 Page::new(
@@ -119,7 +146,9 @@ impl Storage {
                 )
             }
             (ReadTarget::Span { span, .. }, Some(limits)) => {
-                assert!(self.tablets.of(span.last_token()) <= tablet, "a scan leaves its tablet");
+                let [first, last] =
+                    [span.first_token(), span.last_token()].map(|it| self.tablets.of(it));
+                assert!(last <= first, "a scan leaves its tablet");
                 replica.scan(span, limits, now_ms)
             }
             _ => panic!("the model lacks {read:?}"),

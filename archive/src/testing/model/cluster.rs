@@ -100,6 +100,12 @@ impl Cluster {
         id
     }
 
+    pub(crate) fn split(&self, id: u32) {
+        let State { keyspaces, metadata, .. } = &mut *self.state();
+        keyspaces[id as usize].split();
+        metadata.keyspaces.insert(id, keyspaces[id as usize].definition.clone());
+    }
+
     pub(crate) fn drop_keyspace(&self, id: u32) -> Definition {
         self.state().metadata.keyspaces.remove(&id).unwrap()
     }

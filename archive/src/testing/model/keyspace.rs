@@ -9,6 +9,7 @@ use crate::base::span::Span;
 use crate::restore::Point;
 use std::ops::Bound;
 use treering_client::proto::Value;
+use treering_client::unstable::tablet_of;
 
 /// The most records that one read returns.
 pub(super) const PAGE_COUNT: usize = 6;
@@ -37,13 +38,38 @@ pub(super) fn bounds(span: &Span) -> (Bound<Vec<u8>>, Bound<Vec<u8>>) {
 #[derive(Clone)]
 pub(crate) struct Keyspace {
     pub(super) definition: Definition,
+    first_tablets: u32,
     pub(crate) raft: Raft,
     pub(crate) quorum: Quorum,
 }
 
 impl Keyspace {
     pub(super) fn new(definition: Definition) -> Keyspace {
-        Keyspace { raft: Raft::new(definition.tablets), quorum: Quorum::default(), definition }
+        let (first_tablets, quorum) = (definition.tablets, Quorum::default());
+        Keyspace { definition, first_tablets, raft: Raft::new(first_tablets), quorum }
+    }
+
+    /// Doubles the tablets. Raft groups and Merkle leaves follow later.
+    pub(super) fn split(&mut self) {
+        self.definition.tablets *= 2;
+        self.quorum.extra_leaf_bits += 1;
+        self.quorum.pending_leaf_bits.iter_mut().for_each(|bits| *bits += 1);
+    }
+
+    /// Applies the splits so far to the Raft groups, and to the leaves of one replica.
+    pub(crate) fn follow_splits(&mut self, replica: usize) {
+        self.raft.split(self.definition.tablets);
+        self.quorum.pending_leaf_bits[replica] = 0;
+    }
+
+    /// Returns whether a span is no longer in one tablet. Panics if it never was.
+    pub(super) fn has_split(&self, span: &Span) -> bool {
+        let crosses = |count: u32| {
+            tablet_of(span.first_token(), count as usize)
+                != tablet_of(span.last_token(), count as usize)
+        };
+        assert!(!crosses(self.first_tablets), "a read crosses tablets");
+        crosses(self.definition.tablets)
     }
 
     pub(super) fn write(&mut self, entries: Vec<Entry>, now_ms: u64) {
@@ -55,7 +81,9 @@ impl Keyspace {
 
     /// Panics unless `restored` is a correct result for `point`.
     pub(super) fn check(&self, point: &Point, restored: Vec<Entry>) {
-        assert_eq!(point.definition, self.definition);
+        let tablets = point.definition.tablets;
+        assert!((self.first_tablets..=self.definition.tablets).contains(&tablets));
+        assert_eq!(point.definition, Definition { tablets, ..self.definition.clone() });
         if self.definition.is_raft() {
             return assert_eq!(restored, self.raft.at(point.at_ms), "at {}", point.at_ms);
         }

@@ -6,7 +6,7 @@ use super::keyspace::Keyspace;
 use crate::base::span::Span;
 use crate::cluster::{Bounds, ChangePage, Digests, Hold, Host, Record, Replicas, ScanPage};
 use crate::storage::Store;
-use crate::{Definition, Key, Result, Worker};
+use crate::{Definition, ErrorKind, Key, Result, Worker};
 use async_trait::async_trait;
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -55,11 +55,10 @@ impl State {
         self.stale.get(&node).unwrap_or(&self.metadata)
     }
 
-    /// Returns the index and the node of each live replica of the one tablet with these tokens.
-    fn replicas(&self, keyspace: u32, first: u64, last: u64) -> Vec<(usize, u64)> {
+    /// Returns the index and the node of each live replica of the tablet with `token`.
+    fn replicas(&self, keyspace: u32, token: u64) -> Vec<(usize, u64)> {
         let count = self.keyspaces[keyspace as usize].definition.tablets as usize;
-        let tablet = tablet_of(first, count);
-        assert_eq!(tablet, tablet_of(last, count), "a read crosses tablets");
+        let tablet = tablet_of(token, count);
         let live_count = if self.without_majority == Some((keyspace, tablet)) { 1 } else { 3 };
         let nodes = (tablet as u64..).take(live_count).map(|it| it % NODE_COUNT);
         nodes.enumerate().filter(|it| Some(it.1) != self.dead).collect()
@@ -76,9 +75,17 @@ pub(crate) struct Node {
 }
 
 impl Node {
-    async fn request<T>(&self, id: u32, serve: impl FnOnce(&mut Keyspace, u64) -> T) -> Result<T> {
+    async fn request<T>(
+        &self,
+        id: u32,
+        span: &Span,
+        serve: impl FnOnce(&mut Keyspace, u64) -> T,
+    ) -> Result<T> {
         travel().await;
         fail_if(!self.state.lock().metadata.keyspaces.contains_key(&id), "no such keyspace")?;
+        let has_split = self.state.lock().keyspaces[id as usize].has_split(span);
+        count("request for a tablet that has split", has_split.into());
+        fail_if(has_split, "the tablet has split")?;
         let now_ms = self.now_ms();
         let response = serve(&mut self.state.lock().keyspaces[id as usize], now_ms);
         travel().await;
@@ -132,7 +139,7 @@ impl Host for Node {
     }
 
     fn replicas(&self, keyspace: u32, token: u64) -> Replicas {
-        let replicas = self.state.lock().replicas(keyspace, token, token);
+        let replicas = self.state.lock().replicas(keyspace, token);
         Replicas { live: replicas.into_iter().map(|it| it.1).collect(), count: 3 }
     }
 
@@ -165,25 +172,26 @@ impl Host for Node {
         fail_if(fires("lost reply", 60), "connection reset").map(|()| reply)
     }
 
-    async fn bounds(&self, keyspace: u32, token: u64, close: u64, hold: Hold) -> Result<Bounds> {
+    async fn bounds(&self, keyspace: u32, span: &Span, close: u64, hold: Hold) -> Result<Bounds> {
         fail_if(fires("tablet without a leader", 100), "no leader")?;
-        self.request(keyspace, |it, now_ms| it.raft.tablet(token).bounds(close, hold, now_ms)).await
+        self.request(keyspace, span, |it, now_ms| it.raft.bounds(span, close, hold, now_ms)).await
     }
 
     async fn changes(&self, keyspace: u32, span: &Span, after: u64) -> Result<ChangePage> {
         let delay = Duration::from_millis(self.state.lock().log_delays_ms[self.id as usize]);
         tokio::time::sleep(delay).await;
-        self.request(keyspace, |it, _| it.raft.tablet(span.first_token()).changes(after)).await?
+        let token = span.first_token();
+        self.request(keyspace, span, |it, _| it.raft.tablet(token).changes(span, after)).await?
     }
 
     async fn scan(&self, keyspace: u32, span: &Span) -> Result<ScanPage> {
         fail_if(self.state.lock().fails_scans, "overloaded")?;
         let delay = Duration::from_millis(self.state.lock().scan_delay_ms);
         tokio::time::sleep(delay).await;
-        let mut live = self.state.lock().replicas(keyspace, span.first_token(), span.last_token());
+        let mut live = self.state.lock().replicas(keyspace, span.first_token());
         fail_if(live.len() < 2, "no majority")?;
         live.rotate_left(below(3) as usize);
-        self.request(keyspace, |it, now_ms| match it.definition.is_raft() {
+        self.request(keyspace, span, |it, now_ms| match it.definition.is_raft() {
             true => it.raft.tablet(span.first_token()).scan(span),
             false => it.quorum.scan(span, [live[0].0, live[1].0], now_ms),
         })
@@ -191,9 +199,11 @@ impl Host for Node {
     }
 
     async fn digests(&self, keyspace: u32, first: u64, last: u64) -> Result<Digests> {
-        let replicas = self.state.lock().replicas(keyspace, first, last);
-        let (index, _) = replicas.into_iter().find(|it| it.1 == self.id).unwrap();
+        let replicas = self.state.lock().replicas(keyspace, first);
+        let own = replicas.into_iter().find(|it| it.1 == self.id);
+        let (index, _) = own.ok_or(ErrorKind::Unavailable.with_message("the tablet has moved"))?;
         fail_if(fires("replica without digests", 12), "still loading")?;
-        self.request(keyspace, |it, _| it.quorum.digests(index, first, last)).await
+        let span = &Span::tokens(first, last);
+        self.request(keyspace, span, |it, _| it.quorum.digests(index, first, last)).await
     }
 }

@@ -30,6 +30,8 @@ pub(crate) struct Quorum {
     registers: BTreeMap<Vec<u8>, Register>,
     /// The keyspace has 16 leaves, doubled this many times.
     pub(crate) extra_leaf_bits: u32,
+    /// The number of those doublings that each replica has yet to apply.
+    pub(crate) pending_leaf_bits: [u32; 3],
     /// A write that arrives just before the next scan.
     pub(crate) racing: Option<Entry>,
 }
@@ -77,12 +79,14 @@ impl Quorum {
     }
 
     pub(super) fn digests(&self, replica: usize, first: u64, last: u64) -> Digests {
-        let (leaf_shift, mut leaves) = (60 - self.extra_leaf_bits, BTreeMap::new());
+        let leaf_shift = 60 - self.extra_leaf_bits + self.pending_leaf_bits[replica];
+        let mut leaves = BTreeMap::new();
         let mask = (1 << leaf_shift) - 1;
         for (key, it) in self.registers.range(bounds(&Span::tokens(first & !mask, last | mask))) {
             if let Some(index) = it.replicas[replica] {
                 let leaf = u64::from_be_bytes(*key.first_chunk().unwrap()) >> leaf_shift;
-                *leaves.entry(leaf).or_default() ^= it.writes[index].digest;
+                let sum: &mut u64 = leaves.entry(leaf).or_default();
+                *sum = sum.wrapping_add(it.writes[index].digest);
             }
         }
         Digests { leaf_shift, leaves }

@@ -27,6 +27,10 @@ pub(super) struct Tablet {
     holds: BTreeMap<u64, (u64, u64)>,
 }
 
+fn is_in(span: &Span, entry: &Entry) -> bool {
+    (span.first_token()..=span.last_token()).contains(&token_of(&entry.key))
+}
+
 impl Tablet {
     fn apply(&mut self, version: u64, entry: Entry) {
         self.clock = version.max(self.clock + 1);
@@ -48,7 +52,15 @@ impl Tablet {
         self.changes = self.changes.split_off(&(self.discarded + 1));
     }
 
-    pub(super) fn bounds(&mut self, close: u64, hold: Hold, now_ms: u64) -> Bounds {
+    /// Returns the part with the keys in `span`.
+    fn part(&self, span: &Span) -> Tablet {
+        let mut part = self.clone();
+        part.entries.retain(|_, entry| is_in(span, entry));
+        part.changes.retain(|_, (_, entry)| is_in(span, entry));
+        part
+    }
+
+    fn bounds(&mut self, close: u64, hold: Hold, now_ms: u64) -> Bounds {
         self.trim(now_ms);
         self.clock = self.clock.max(close);
         self.resolve(|intent| intent.0 <= close);
@@ -60,15 +72,19 @@ impl Tablet {
         Bounds { latest: self.latest, held_bytes }
     }
 
-    pub(super) fn changes(&self, after: u64) -> Result<ChangePage> {
+    pub(super) fn changes(&self, span: &Span, after: u64) -> Result<ChangePage> {
         count("gap", (after < self.discarded).into());
         if after < self.discarded {
             return Err(ErrorKind::Gap.with_message("the changes were discarded"));
         }
         let limit = if fires("lagging raft replica", 50) { 0 } else { PAGE_COUNT };
         let page = self.changes.range(after + 1..).take(limit);
-        let position = page.clone().last().map_or(after, |it| *it.0);
-        Ok(ChangePage { changes: page.map(|it| it.1.clone()).collect(), position })
+        let position = match page.clone().count() < limit {
+            true => self.latest,
+            false => page.clone().last().map_or(after, |it| *it.0),
+        };
+        let changes = page.map(|it| it.1.clone()).filter(|it| is_in(span, &it.1)).collect();
+        Ok(ChangePage { changes, position })
     }
 
     pub(super) fn scan(&mut self, span: &Span) -> ScanPage {
@@ -96,6 +112,25 @@ impl Raft {
     pub(super) fn tablet(&mut self, token: u64) -> &mut Tablet {
         let index = tablet_of(token, self.tablets.len());
         &mut self.tablets[index]
+    }
+
+    /// Divides the groups, each of which has served several of the `count` tablets so far.
+    pub(super) fn split(&mut self, count: u32) {
+        if self.tablets.len() < count as usize {
+            self.tablets.iter_mut().for_each(|tablet| tablet.resolve(|_| true));
+            let spans = (0..count).map(|index| Span::tablet(index, count));
+            self.tablets = spans.map(|it| self.tablet(it.first_token()).part(&it)).collect();
+        }
+    }
+
+    /// A request for a part of a group releases nothing, and gets its share of the held size.
+    pub(super) fn bounds(&mut self, span: &Span, close: u64, hold: Hold, now_ms: u64) -> Bounds {
+        let tablet_count = 1 << (span.last_token() - span.first_token()).leading_zeros();
+        let part_count = tablet_count / self.tablets.len() as u64;
+        count("hold on a part of a group", (part_count > 1).into());
+        let hold = if part_count > 1 { Hold { released: 0, ..hold } } else { hold };
+        let bounds = self.tablet(span.first_token()).bounds(close, hold, now_ms);
+        Bounds { held_bytes: bounds.held_bytes / part_count, ..bounds }
     }
 
     pub(crate) fn has_hold(&self, id: u64) -> bool {

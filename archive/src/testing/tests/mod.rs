@@ -11,6 +11,7 @@ mod pruning;
 mod read_check;
 mod selection;
 mod simulation;
+mod splits;
 
 use crate::{ErrorKind, Result};
 

@@ -73,6 +73,13 @@ impl Simulation {
             let old = cluster.drop_keyspace(id);
             cluster.create(&old.name, &old.engine, 1 << below(3));
         }
+        for (id, definition) in cluster.node.keyspaces() {
+            if definition.tablets < 8 && fires("split", 200) {
+                cluster.split(id);
+            } else if below(20) == 0 {
+                cluster.state().keyspaces[id as usize].follow_splits(below(3) as usize);
+            }
+        }
         self.operator.try_join_next().transpose().unwrap();
         if self.allows_holes && self.operator.is_empty() && fires("stop and start", 300) {
             let (node, settings) = (cluster.node.clone(), self.settings.clone());
@@ -107,6 +114,7 @@ impl Simulation {
         let Simulation { mut cluster, settings, operator, .. } = self;
         cluster.bucket.lock().is_down = false;
         cluster.bucket.lock().is_full = false;
+        cluster.state().keyspaces.iter_mut().for_each(|it| it.follow_splits(0));
         operator.join_all().await;
         cluster.pass(DELAY_MS_MAX).await;
         cluster.catch_up().await;

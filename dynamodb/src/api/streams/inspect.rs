@@ -8,8 +8,9 @@ use crate::api::shapes::{view_type, write_key_schema, write_time};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::input::Object;
 use crate::model::schema::{Stream, StreamDefinition};
+use crate::model::shards::Shard;
 use crate::session::{Session, streams};
-use std::ops::{Range, RangeInclusive};
+use std::ops::RangeInclusive;
 
 pub(super) const STREAM_ARN_LENGTH: RangeInclusive<usize> = 37..=1024;
 const PAGE_LENGTH_MAX: i64 = 100;
@@ -73,19 +74,23 @@ impl DescribeRequest {
         })
     }
 
-    fn shards(&self, stream: Stream) -> Result<Range<u32>> {
-        let count = stream.shard_count;
-        if let Some(parent) = &self.parent {
-            return parse_shard_id(stream, parent).map(|_| count..count);
-        }
-        let first = (0..count).find(|it| shard_id(stream, *it) > self.after).unwrap_or(count);
-        Ok(first..count.min(first + self.limit as u32))
+    /// Returns the shards of the page, and the first one after it.
+    fn shards(&self, stream: Stream) -> Result<Vec<Shard>> {
+        let numbers = match &self.parent {
+            Some(parent) => stream.children(parse_shard_id(stream, parent)?),
+            None => 0..stream.shard_count,
+        };
+        let shards = numbers.filter_map(|number| stream.shard(number));
+        Ok(shards.filter(|it| shard_id(stream, *it) > self.after).take(self.limit + 1).collect())
     }
 }
 
 /// Writes a shard, which has a `last` sequence if it is closed.
-fn write_shard(output: &mut Output, stream: Stream, shard: u32, last: Option<u64>) {
+fn write_shard(output: &mut Output, stream: Stream, shard: Shard, last: Option<u64>) {
     output.name("ShardId").value(shard_id(stream, shard));
+    if let Some(parent) = shard.parent() {
+        output.name("ParentShardId").value(shard_id(stream, parent));
+    }
     output.name("SequenceNumberRange").object(|output| {
         output.name("StartingSequenceNumber").value(sequence_number(shard, 0));
         if let Some(last) = last {
@@ -99,8 +104,8 @@ pub(crate) async fn describe_stream(session: &Session<'_>, input: &Object<'_>) -
     let definition = find(session, &request.stream_arn).await?;
     let StreamDefinition { stream, is_enabled, .. } = definition;
     let (page, mut shards) = (request.shards(stream)?, Vec::new());
-    for shard in page.clone() {
-        let last = match is_enabled {
+    for &shard in page.iter().take(request.limit) {
+        let last = match definition.is_open(shard) {
             true => None,
             false => Some(streams::last_sequence(session, &definition, shard).await?),
         };
@@ -118,8 +123,8 @@ pub(crate) async fn describe_stream(session: &Session<'_>, input: &Object<'_>) -
                 output.object(|it| write_shard(it, stream, shard, last));
             }
         });
-        if page.end < stream.shard_count {
-            output.name("LastEvaluatedShardId").value(shard_id(stream, page.end - 1));
+        if page.len() > request.limit {
+            output.name("LastEvaluatedShardId").value(shard_id(stream, page[request.limit - 1]));
         }
     });
     Ok(output.finish())

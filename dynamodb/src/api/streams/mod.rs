@@ -1,4 +1,4 @@
-//! The operations of DynamoDB Streams. Shards never split, and close with their stream.
+//! The operations of DynamoDB Streams. A shard closes when its tablet splits or its stream ends.
 
 mod inspect;
 mod position;

@@ -4,6 +4,7 @@
 use crate::api::arn;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::model::schema::{BUCKET_COUNT_MAX, Stream};
+use crate::model::shards::Shard;
 use std::fmt;
 use std::ops::RangeInclusive;
 
@@ -14,15 +15,17 @@ const ITERATOR_LIFETIME_MS: u64 = 15 * 60 * 1000;
 const SEQUENCE_BASE: u128 = 10_u128.pow(20);
 /// The last 4 digits are the shard, so that a sequence number is unique in its stream.
 const SEQUENCE_STEP: u128 = 10_000;
-const _: () = assert!(BUCKET_COUNT_MAX as u128 <= SEQUENCE_STEP);
+const _: () = assert!(2 * BUCKET_COUNT_MAX as u128 <= SEQUENCE_STEP);
+/// The numbers of a shard exceed those of its parent, so those of an item always ascend.
+const GENERATION_STEP: u128 = 10_u128.pow(19);
 
-pub(super) fn shard_id(stream: Stream, shard: u32) -> String {
-    format!("shardId-{:020}-{shard:08}", stream.created_ms)
+pub(super) fn shard_id(stream: Stream, shard: Shard) -> String {
+    format!("shardId-{:020}-{:08}", stream.created_ms, shard.number())
 }
 
-pub(super) fn parse_shard_id(stream: Stream, id: &str) -> Result<u32> {
-    match id.rsplit_once('-').and_then(|it| it.1.parse().ok()) {
-        Some(shard) if shard < stream.shard_count && shard_id(stream, shard) == id => Ok(shard),
+pub(super) fn parse_shard_id(stream: Stream, id: &str) -> Result<Shard> {
+    match id.rsplit_once('-').and_then(|it| stream.shard(it.1.parse().ok()?)) {
+        Some(shard) if shard_id(stream, shard) == id => Ok(shard),
         _ => Err(Error::new(
             ErrorKind::ResourceNotFound,
             "Requested resource not found: Shard does not exist",
@@ -30,13 +33,17 @@ pub(super) fn parse_shard_id(stream: Stream, id: &str) -> Result<u32> {
     }
 }
 
-pub(super) fn sequence_number(shard: u32, sequence: u64) -> String {
-    (SEQUENCE_BASE + u128::from(sequence) * SEQUENCE_STEP + u128::from(shard)).to_string()
+fn starting_number(shard: Shard) -> u128 {
+    SEQUENCE_BASE + u128::from(shard.generation()) * GENERATION_STEP + u128::from(shard.number())
 }
 
-pub(super) fn parse_sequence_number(shard: u32, text: &str) -> Option<u64> {
-    let offset = text.parse::<u128>().ok()?.checked_sub(SEQUENCE_BASE)?;
-    (offset / SEQUENCE_STEP).try_into().ok().filter(|_| offset % SEQUENCE_STEP == u128::from(shard))
+pub(super) fn sequence_number(shard: Shard, sequence: u64) -> String {
+    (starting_number(shard) + u128::from(sequence) * SEQUENCE_STEP).to_string()
+}
+
+pub(super) fn parse_sequence_number(shard: Shard, text: &str) -> Option<u64> {
+    let offset = text.parse::<u128>().ok()?.checked_sub(starting_number(shard))?;
+    (offset / SEQUENCE_STEP).try_into().ok().filter(|_| offset.is_multiple_of(SEQUENCE_STEP))
 }
 
 pub(super) fn trimmed() -> Error {

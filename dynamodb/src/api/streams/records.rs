@@ -9,6 +9,7 @@ use crate::base::error::Result;
 use crate::base::input::Object;
 use crate::model::records::{Event, StreamRecord};
 use crate::model::schema::StreamDefinition;
+use crate::model::shards::Shard;
 use crate::session::{Session, streams};
 use xxhash_rust::xxh3::xxh3_128;
 
@@ -38,7 +39,7 @@ pub(crate) async fn get_records(session: &Session<'_>, input: &Object<'_>) -> Re
             output.object(|it| write_record(it, session.caller.region, &definition, shard, record));
         }
     });
-    if definition.is_enabled || next <= last {
+    if definition.is_open(shard) || next <= last {
         let iterator = ShardIterator { next, issued_ms: session.now_ms(), ..iterator };
         output.name("NextShardIterator").value(iterator.to_string());
     }
@@ -61,11 +62,11 @@ fn write_record(
     output: &mut Output,
     region: &str,
     definition: &StreamDefinition,
-    shard: u32,
+    shard: Shard,
     record: &StreamRecord,
 ) {
     let StreamDefinition { buckets, stream, .. } = *definition;
-    let identity = [buckets.table_id, stream.created_ms, shard.into(), record.sequence];
+    let identity = [buckets.table_id, stream.created_ms, shard.number().into(), record.sequence];
     let event_id = xxh3_128(identity.map(u64::to_le_bytes).as_flattened());
     output.name("eventID").value(format!("{event_id:032x}"));
     output.name("eventName").value(match record.event {

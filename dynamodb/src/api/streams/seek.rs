@@ -9,6 +9,7 @@ use crate::api::parameters::Parameters;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::input::Object;
 use crate::model::schema::StreamDefinition;
+use crate::model::shards::Shard;
 use crate::session::{Session, streams};
 
 const ITERATOR_TYPES: [&str; 5] =
@@ -69,7 +70,7 @@ impl Request {
 async fn seek(
     session: &Session<'_>,
     stream: &StreamDefinition,
-    shard: u32,
+    shard: Shard,
     start: Start<'_>,
 ) -> Result<u64> {
     let last = streams::last_sequence(session, stream, shard).await?;

@@ -1,4 +1,3 @@
-use super::position::sequence_number;
 use crate::base::error::{ErrorKind, Result};
 use crate::testing::requests::{list, table};
 use crate::testing::{Fixture, MemoryHost};
@@ -44,7 +43,7 @@ impl Shard {
     async fn seek(&self, kind: &str, at: u64) -> Result<Value> {
         let mut input = self.address.clone();
         input["ShardIteratorType"] = json!(kind);
-        input["SequenceNumber"] = json!(kind.ends_with("NUMBER").then(|| sequence_number(0, at)));
+        input["SequenceNumber"] = json!(kind.ends_with("NUMBER").then(|| format!("1{at:016}0000")));
         input["Timestamp"] = json!((kind == "AT_TIMESTAMP").then_some(at as f64 / 1000.0));
         Ok(self.fixture.call("GetShardIterator", input).await?["ShardIterator"].take())
     }

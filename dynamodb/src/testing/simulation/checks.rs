@@ -146,6 +146,10 @@ async fn read_stream(gateways: &Gateways, arn: &str) -> Vec<Value> {
                 break;
             }
             records.append(page["Records"].as_array_mut().unwrap());
+            if page["NextShardIterator"].is_null() {
+                gateways.network.count("closed shard");
+                break;
+            }
             position = json!({"ShardIterator": page["NextShardIterator"]});
         }
     }

@@ -21,7 +21,8 @@ use std::ops::Range;
 const EVENTS: &str = "delay, rejection, lost request, lost response, lost HTTP response, \
     delivery after the timeout, abort, stale follower, empty page, crash, PutItem, UpdateItem, \
     DeleteItem, BatchWriteItem, TransactWriteItems, failed condition, expiry, index added, \
-    index removed, TTL added, TTL removed, stream added, stream removed, table deleted";
+    index removed, TTL added, TTL removed, stream added, stream removed, table deleted, \
+    closed shard";
 
 fn check_seed(seed: u64) -> Counts {
     simulate(seed, None).unwrap_or_else(|(check, text)| panic!("seed {seed}: {check:?}: {text}"))

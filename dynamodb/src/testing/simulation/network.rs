@@ -56,7 +56,8 @@ fn is_shipment(request: &Request) -> bool {
 impl Network {
     pub(super) fn new(seed: u64, defect: Option<Defect>) -> Network {
         let (conditions, random) = (Conditions::Healthy.into(), Random::scrambled(seed).into());
-        Network { host: MemoryHost::new(), conditions, counts: Mutex::default(), random, defect }
+        let host = MemoryHost::with_tablets([1, 2, 16][seed as usize % 3]);
+        Network { host, conditions, counts: Mutex::default(), random, defect }
     }
 
     pub(super) fn below(&self, bound: u64) -> u64 {

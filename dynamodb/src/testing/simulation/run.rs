@@ -9,7 +9,7 @@ use crate::base::host::Host;
 use crate::model::layout::{DATA, PENDING, catalog, sort_key};
 use crate::model::schema::STREAM_RETENTION_MS;
 use crate::testing::requests::{list, number};
-use futures_util::future::{join_all, join3};
+use futures_util::future::{join_all, join4};
 use parking_lot::Mutex;
 use serde_json::json;
 use std::sync::Arc;
@@ -79,7 +79,12 @@ impl Run {
                 self.gateways.crash_one();
             }
         };
-        join3(join_all(writers), join_all(administrators), crashes).await;
+        let splits = async {
+            while continues(5000).await {
+                self.network.host.split_to(2 << self.network.below(5));
+            }
+        };
+        join4(join_all(writers), join_all(administrators), crashes, splits).await;
     }
 
     async fn check_rising_lag(&self) -> Checked {
