@@ -120,7 +120,8 @@ pub async fn serve_with(
     .map_err(|message| match corruption::explain_failure(&db) {
         Some(cause) => corruption::request_rejoin(&settings.data, cause, Error::Refused(message)),
         None => Error::Refused(message),
-    })?;
+    })?
+    .with_threads(settings.threads);
     meta.observations().has_rejoined = has_rejoined;
     // The first `Hello` then tells the peers that every earlier copy of the directory is stale.
     meta.save_marks().await;
@@ -338,7 +339,7 @@ async fn bootstrap_or_register(
         let name = settings.cluster.clone();
         meta.propose(Change::Found { id: identity.cluster, name }).await.map_err(to_error)?;
         let join = identity::joining(identity.cluster, settings, address);
-        meta.propose(join).await.map_err(to_error)?;
+        meta.join_first(join).await.map_err(to_error)?;
         return Ok(());
     }
     let mut states = meta.watch();

@@ -141,6 +141,12 @@ fn plan_text(plan: &RecoveryPlan) -> String {
     ]);
     if !ids(plan, Fate::Down).is_empty() {
         lines.push("Tablets may be unavailable until the nodes that are down return.".to_owned());
+        if !plan.keeps_metadata {
+            lines.push(
+                "If one of them has split tablets after that epoch, it must be replaced."
+                    .to_owned(),
+            );
+        }
     }
     lines.join("\n") + "\n"
 }

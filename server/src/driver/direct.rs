@@ -6,8 +6,8 @@
 
 use super::runner::Driver;
 use crate::base::planted::{Bug, planted};
-use treering_replication::base::ids::KeyspaceId;
-use treering_replication::base::token::Token;
+use treering_replication::base::ids::{KeyspaceId, TabletId};
+use treering_replication::base::token::Tablets;
 use treering_replication::request::Level;
 use treering_replication::storage::{ColumnFamily, Key};
 use treering_replication::version::RecordView;
@@ -30,16 +30,19 @@ pub struct Get<'a> {
 }
 
 impl Driver {
-    /// Returns the result of `read` if, throughout the call, this node serves the reads of the
-    /// quorum tablet with `token` from a complete replica.
+    /// Returns the result of `read` if, throughout the call, this node serves the reads of a
+    /// quorum tablet from a complete replica, and the keyspace is divided into `tablets`.
     pub(crate) fn read_complete_tablet<T>(
         &self,
         keyspace: KeyspaceId,
-        token: Token,
+        tablets: Tablets,
+        tablet: TabletId,
         read: impl FnOnce() -> T,
     ) -> Option<T> {
-        let key = token.0.to_be_bytes();
-        let state = || self.routes.load().direct_reads.get(&keyspace)?.0.begin(&key, Level::ONE);
+        // A split closes the handle, and the states of the next one are not comparable.
+        let (reads, count) = self.routes.load().direct_reads.get(&keyspace)?.clone();
+        let key = tablets.tokens(tablet).start().to_be_bytes();
+        let state = || reads.begin(&key, Level::ONE).filter(|_| count == tablets);
         let (before, result) = (state()?, read());
         (state()? == before).then_some(result)
     }

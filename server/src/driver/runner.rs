@@ -20,9 +20,9 @@ use std::collections::{BTreeMap, VecDeque};
 use std::ops::DerefMut;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, mpsc};
-use treering_replication::base::ids::{Epoch, KeyspaceId};
+use treering_replication::base::ids::KeyspaceId;
 use treering_replication::base::token::Tablets;
-use treering_replication::cluster::Command;
+use treering_replication::cluster::{Cluster, Command};
 use treering_replication::node::{Input, Node, Routes};
 use treering_replication::protocol::{DirectReads, Now, Output};
 use treering_replication::storage::{LsmStore, Progress, StoreResponse};
@@ -47,8 +47,9 @@ type KeyspaceReads = (Arc<dyn DirectReads>, Tablets);
 /// version of the cluster metadata) changes.
 #[derive(Default)]
 pub(super) struct PublishedRoutes {
-    /// The node's epoch, and the epoch that all of its shards had adopted.
-    pub(super) epochs: (Epoch, Epoch),
+    /// See [`Node::routes_version`].
+    version: u64,
+    pub(super) cluster: Arc<Cluster>,
     pub(super) shards: Arc<Routes>,
     pub(super) direct_reads: BTreeMap<KeyspaceId, KeyspaceReads>,
 }
@@ -118,17 +119,22 @@ impl Driver {
 
     /// Makes the changes of the control shard visible to request threads.
     fn publish(&self, node: &Node) {
-        let epochs = (node.cluster().epoch(), node.adopted_epoch());
-        if epochs != self.routes.load().epochs {
+        let version = node.routes_version();
+        if version != self.routes.load().version {
             let with_tablets = |(id, reads)| {
                 Some((id, (reads, node.cluster().keyspace(id).ok()?.settings().tablets)))
             };
             let direct_reads = node.direct_reads().into_iter().filter_map(with_tablets).collect();
-            let shards = Arc::clone(node.routes());
-            self.routes.store(Arc::new(PublishedRoutes { epochs, shards, direct_reads }));
+            let (cluster, shards) = (Arc::new(node.cluster().clone()), Arc::clone(node.routes()));
+            self.routes.store(Arc::new(PublishedRoutes { version, cluster, shards, direct_reads }));
         }
         let peers = node.peers();
         self.cluster_time.store(peers.cluster_time(), peers.time_uncertainty_ms());
+    }
+
+    /// Returns the state of the node's current epoch, without taking a lock.
+    pub(crate) fn cluster(&self) -> Arc<Cluster> {
+        Arc::clone(&self.routes.load().cluster)
     }
 
     pub(crate) fn admission(&self) -> &Arc<Admission> {
@@ -235,9 +241,6 @@ impl Driver {
         if received_bytes > 0 {
             self.received_bytes.fetch_sub(received_bytes, Ordering::Relaxed);
         }
-        if let Some(node) = state.shard.node() {
-            self.publish(node);
-        }
         self.shards[state.index].alarm.set(state.shard.next_us());
         std::mem::forget(guard);
     }
@@ -264,6 +267,10 @@ impl Driver {
                     _ => None,
                 }),
             );
+        }
+        // A client that receives a response must find the state that has caused it.
+        if let Some(node) = state.shard.node() {
+            self.publish(node);
         }
         if !state.holds_outputs {
             self.send_outputs(&mut [state]);

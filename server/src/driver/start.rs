@@ -64,6 +64,7 @@ impl Driver {
         let scan_queue = blocking_pool::start("treering-scan", &Handle::current())?;
         let bulk_load_queue = blocking_pool::start("treering-bulk", &Handle::current())?;
         let (proposal_queue, proposal_receiver) = tokio::sync::mpsc::channel(PROPOSAL_COUNT_MAX);
+        node.enable_resharding();
         let shards = node.into_shards(runtimes.len());
         let runtimes = [Handle::current()].into_iter().chain(runtimes.iter().cloned());
         let mut wakeups = Vec::new();

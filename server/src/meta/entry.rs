@@ -8,6 +8,7 @@ use std::sync::Arc;
 use treering_archive::cluster::Record;
 use treering_replication::autoscale::{ConfigChange, Update};
 use treering_replication::base::ids::NodeId;
+use treering_replication::base::token::Tablets;
 use treering_replication::cluster::{Command, FeatureCommand, HealingCommand, ReplicaSwap};
 
 openraft::declare_raft_types!(
@@ -41,12 +42,15 @@ pub(super) enum Payload {
     Recover(BTreeSet<NodeId>),
     /// Changes the exclusions or a maintenance mode. Requires protocol 5 on every live node.
     Heal(HealingCommand),
-    /// Enables or configures the features of raft keyspaces that 0.2.0 lacks. Requires protocol 6
-    /// on every node.
+    /// Enables or configures the features of keyspaces that 0.2.0 lacks. Requires protocol 6 on
+    /// every node.
     Feature(FeatureCommand),
     /// A new record of the archive, which applies only if it has the next revision. Requires
     /// extended Raft, and thus protocol 6 on every node.
     Archive(Arc<Record>),
+    /// The founder's join, which gives the default keyspace `tablets`. A node that joins with an
+    /// earlier version receives a snapshot instead.
+    FirstJoin { join: Change, tablets: Tablets },
     /// One change, encoded as in protocol 0.
     #[serde(untagged)]
     Change(Change),

@@ -6,12 +6,18 @@
 use super::error::MetaError;
 use super::peers::EXTENDED_RAFT_PROTOCOL;
 use super::state::{Change, MetaState};
-use treering_replication::cluster::{Cluster, FeatureCommand};
+use treering_replication::cluster::{Cluster, Keyspace};
+
+const UNSUPPORTED: &str = "tablet splits, the archive, DynamoDB tables and change streams require \
+    every node to run a version later than 0.2.0, and some are down or older; start or upgrade \
+    them";
 
 pub(super) fn unsupported() -> MetaError {
-    let reason = "the archive, DynamoDB tables and change streams require every node to run a \
-        version later than 0.2.0, and some are down or older; start or upgrade them";
-    MetaError::Refused(reason.to_owned())
+    MetaError::Refused(UNSUPPORTED.to_owned())
+}
+
+pub(super) fn is_unsupported(error: &MetaError) -> bool {
+    matches!(error, MetaError::Refused(reason) if reason == UNSUPPORTED)
 }
 
 /// Refuses the join of a node of version `protocol` if it could not read `state`.
@@ -23,20 +29,28 @@ pub(super) fn check_join(
     let is_readable = protocol >= EXTENDED_RAFT_PROTOCOL || !state.cluster.has_extended_raft();
     match change {
         Change::Join { ticket, .. } if !is_readable && !state.tickets.contains_key(ticket) => {
-            let reason = "the cluster uses features of the raft engine that require a version \
-                later than 0.2.0, and the joining node is older; upgrade that node";
+            let reason = "the cluster uses tablet splits, fixed tablet counts or features of the \
+                raft engine that require a version later than 0.2.0, and the joining node is \
+                older; upgrade that node";
             Err(MetaError::Refused(reason.to_owned()))
         }
         _ => Ok(()),
     }
 }
 
-/// Returns the commands that establish the features of `cluster` and their settings.
-pub(super) fn commands_of(cluster: &Cluster) -> impl Iterator<Item = FeatureCommand> {
-    let retaining = cluster.keyspaces().filter(|(_, it)| it.change_retention().is_some());
-    let retentions =
-        retaining.map(|(id, it)| FeatureCommand::KeepChanges(id, it.change_retention()));
-    cluster.has_extended_raft().then_some(FeatureCommand::ExtendRaft).into_iter().chain(retentions)
+/// Returns whether two states have the same keyspaces, with the same features and tablet counts.
+pub(super) fn have_same_keyspaces(one: &Cluster, other: &Cluster) -> bool {
+    let features = |(id, it): (_, &Keyspace)| {
+        (
+            id,
+            it.change_retention(),
+            it.first_tablets(),
+            it.settings().tablets,
+            it.splits_automatically(),
+        )
+    };
+    one.has_extended_raft() == other.has_extended_raft()
+        && one.keyspaces().map(features).eq(other.keyspaces().map(features))
 }
 
 #[cfg(test)]
@@ -48,7 +62,8 @@ mod tests {
     use crate::meta::recovered_state::recovered;
     use crate::meta::{Outcome, decode, default_settings, encode};
     use treering_replication::base::ids::NodeId;
-    use treering_replication::cluster::{ChangeRetention, Command, RAFT, Settings};
+    use treering_replication::base::token::Tablets;
+    use treering_replication::cluster::{ChangeRetention, Command, FeatureCommand, RAFT, Settings};
     use treering_replication::placement::ReplicationFactor::Total;
 
     #[test]
@@ -88,14 +103,20 @@ mod tests {
         let mut state = state_with(RAFT, 3);
         let id = state.cluster.find_keyspace("locks").unwrap();
         let keep_changes = FeatureCommand::KeepChanges(id, Some(ChangeRetention::new(5000)));
-        let mut applied = Vec::new();
-        for command in [None, Some(FeatureCommand::ExtendRaft), Some(keep_changes)] {
-            applied
-                .extend(command.inspect(|it| assert_eq!(state.apply_feature(it), Outcome::Done)));
+        state.apply(&Change::Command(Command::CreateKeyspace(default_settings("wide", 3))));
+        let (id, count) =
+            (state.cluster.find_keyspace("wide").unwrap(), Tablets::new(512).unwrap());
+        let split = FeatureCommand::SetTablets { id, count, is_fixed: Some(true) };
+        for command in [None, Some(FeatureCommand::ExtendRaft), Some(keep_changes), Some(split)] {
+            if let Some(command) = command {
+                let before = state.cluster.clone();
+                assert_eq!(state.apply_feature(&command), Outcome::Done);
+                assert!(!have_same_keyspaces(&before, &state.cluster));
+            }
             let recover = |it| recovered(state.clone(), &[2, 3].map(NodeId).into(), it).unwrap();
             let snapshot = decode(&encode(&state)).unwrap();
             for copy in [snapshot, recover(None), recover(Some(Generation(1001)))] {
-                assert_eq!(commands_of(&copy.cluster).collect::<Vec<_>>(), applied);
+                assert!(have_same_keyspaces(&copy.cluster, &state.cluster));
             }
         }
     }

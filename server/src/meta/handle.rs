@@ -65,6 +65,8 @@ pub struct Meta {
     leader_contact_ms: Arc<AtomicU64>,
     pub(super) clock: Clock,
     pub(super) dialer: Dialer,
+    /// The number of threads that run tablets on this node.
+    pub(super) thread_count: usize,
     /// Held while a recovery is planned or performed.
     pub(super) recovery_lock: Arc<Mutex<()>>,
     /// Held while the old addresses of moved nodes are probed.
@@ -178,11 +180,17 @@ impl Meta {
             leader_contact_ms: Arc::default(),
             clock,
             dialer,
+            thread_count: 1,
             recovery_lock: Arc::default(),
             probe_lock: Arc::default(),
             observations: Arc::default(),
             _shutdown: Arc::new(shutdown),
         })
+    }
+
+    /// Makes new keyspaces start with enough tablets for `thread_count` threads.
+    pub(crate) fn with_threads(self, thread_count: usize) -> Meta {
+        Meta { thread_count, ..self }
     }
 
     /// Returns the cluster id.

@@ -85,7 +85,11 @@ impl Leader {
                 let reason = "only the leader can create this kind of entry";
                 return Err(MetaError::Refused(reason.to_owned()));
             }
-            Payload::Change(change) => change,
+            Payload::FirstJoin { ref join, .. } if self.state.borrow().addresses.is_empty() => {
+                limits::check(&self.state.borrow(), join).map_err(MetaError::Refused)?;
+                return self.write(payload).await;
+            }
+            Payload::Change(change) | Payload::FirstJoin { join: change, .. } => change,
         };
         let removed_node = match change {
             Change::Command(Command::RemoveNode { node, .. }) => Some(node),
@@ -139,9 +143,7 @@ impl Leader {
     async fn commit_feature(&self, command: FeatureCommand) -> CommitResult {
         let _guard = self.change_lock.lock().await;
         let (_, state) = self.latest_state().await?;
-        if let FeatureCommand::CreateKeyspace(settings, _) = &command {
-            limits::check_new_keyspace(&state.cluster, settings).map_err(MetaError::Refused)?;
-        }
+        limits::check_feature(&state.cluster, &command).map_err(MetaError::Refused)?;
         match state.cluster.has_extended_raft() || self.await_support(EXTENDED_RAFT_PROTOCOL).await
         {
             true => self.write(Payload::Feature(command)).await,
@@ -361,7 +363,7 @@ impl Leader {
         self.write(Payload::Autoscale { term, update: Box::new(update) }).await
     }
 
-    fn all_support(&self, protocol: u32) -> bool {
+    pub(super) fn all_support(&self, protocol: u32) -> bool {
         self.all_support_except(protocol, |_| false)
     }
 

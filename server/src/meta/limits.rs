@@ -5,8 +5,9 @@
 //! limit stays valid and accepts every change that does not add to the excess.
 
 use super::state::{Address, Change, MetaState};
-use treering_replication::cluster::{Cluster, Command, Settings};
-use treering_replication::placement::NODE_COUNT_MAX;
+use treering_replication::base::token::Tablets;
+use treering_replication::cluster::{Cluster, Command, FeatureCommand, Keyspace, Settings};
+use treering_replication::placement::{NODE_COUNT_MAX, PAIR_COUNT_MAX};
 
 /// Keyspaces that exist at the same time.
 const KEYSPACE_COUNT_MAX: u64 = 256;
@@ -18,6 +19,8 @@ const TABLET_COUNT_MAX: u64 = 1 << 17;
 const REPLICA_COUNT_MAX: u64 = 1 << 19;
 /// Tablets of one keyspace times nodes. Computing a placement takes about 40 bytes per pair.
 const TABLET_NODE_PAIR_COUNT_MAX: u64 = 1 << 21;
+/// The largest automatic tablet count, which can still be placed on the largest cluster.
+const AUTOMATIC_COUNT_MAX: u64 = PAIR_COUNT_MAX / NODE_COUNT_MAX as u64;
 /// Maximum length of the name of a keyspace, replication engine, datacenter, rack or cluster.
 const NAME_BYTES_MAX: usize = 128;
 /// The longest DNS name, a colon and a port.
@@ -70,13 +73,26 @@ pub(super) fn check(state: &MetaState, change: &Change) -> Result<(), String> {
             let settings = keyspace.settings();
             let added_count =
                 factor.replica_count().saturating_sub(settings.factor.replica_count());
-            check_replicas(cluster, settings, added_count)
+            check_replicas(cluster, keyspace.target_tablets().count(), added_count)
         }
         Change::Command(_) => Ok(()),
     }
 }
 
-pub(super) fn check_new_keyspace(cluster: &Cluster, settings: &Settings) -> Result<(), String> {
+/// Like [`check`], for a command that 0.2.0 lacks.
+pub(super) fn check_feature(cluster: &Cluster, command: &FeatureCommand) -> Result<(), String> {
+    match command {
+        FeatureCommand::CreateKeyspace(settings, _)
+        | FeatureCommand::CreateFixedKeyspace(settings, _) => check_new_keyspace(cluster, settings),
+        FeatureCommand::SetTablets { id, count: to, .. } | FeatureCommand::Split { id, to, .. } => {
+            // Applying the command reports an unknown keyspace.
+            cluster.keyspace(*id).map_or(Ok(()), |keyspace| check_split(cluster, keyspace, *to))
+        }
+        _ => Ok(()),
+    }
+}
+
+fn check_new_keyspace(cluster: &Cluster, settings: &Settings) -> Result<(), String> {
     if cluster.find_keyspace(&settings.name).is_ok() {
         // Applying the command reports the duplicate, and callers rely on that error.
         return Ok(());
@@ -91,59 +107,101 @@ pub(super) fn check_new_keyspace(cluster: &Cluster, settings: &Settings) -> Resu
         CREATED_KEYSPACE_COUNT_MAX,
         "reuse an existing keyspace",
     )?;
-    let tablet_count = u64::from(settings.tablets.count());
-    let remedy = "use fewer tablets or drop a keyspace";
-    check_count("tablets", cluster.tablet_count() as u64 + tablet_count, TABLET_COUNT_MAX, remedy)?;
-    check_replicas(cluster, settings, settings.factor.replica_count())?;
-    check_pairs(settings, cluster.nodes().count() as u64)
+    check_added_tablets(cluster, settings, settings.tablets.count())?;
+    check_pairs(
+        settings,
+        settings.tablets,
+        cluster.nodes().count() as u64,
+        TABLET_NODE_PAIR_COUNT_MAX,
+    )
 }
 
-/// Checks that each tablet of a keyspace can have `added_count` more replicas.
-fn check_replicas(cluster: &Cluster, settings: &Settings, added_count: u32) -> Result<(), String> {
+fn check_split(cluster: &Cluster, keyspace: &Keyspace, to: Tablets) -> Result<(), String> {
+    let (settings, from) = (keyspace.settings(), keyspace.target_tablets());
+    if to <= from {
+        return Ok(());
+    }
+    check_added_tablets(cluster, settings, to.count() - from.count())?;
+    check_pairs(settings, to, cluster.nodes().count() as u64, TABLET_NODE_PAIR_COUNT_MAX)
+}
+
+/// Returns the largest count that Treering chooses for a keyspace in a cluster of this size.
+pub(super) fn placeable_max(cluster: &Cluster) -> Tablets {
+    let node_count = cluster.nodes().count().max(1) as u64;
+    round_down(TABLET_NODE_PAIR_COUNT_MAX / node_count)
+}
+
+/// Returns the largest count that an automatic split may give a keyspace. It leaves half of the
+/// cluster's tablets and replicas to new keyspaces and higher replication factors.
+pub(crate) fn automatic_max(cluster: &Cluster, keyspace: &Keyspace) -> Tablets {
+    let (tablet_count, replica_count) = totals(cluster);
+    let factor = u64::from(keyspace.settings().factor.replica_count().max(1));
+    let added_max = (TABLET_COUNT_MAX / 2)
+        .saturating_sub(tablet_count)
+        .min((REPLICA_COUNT_MAX / 2).saturating_sub(replica_count) / factor);
+    round_down(u64::from(keyspace.target_tablets().count()) + added_max).min(placeable_max(cluster))
+}
+
+fn round_down(count: u64) -> Tablets {
+    Tablets::new(1 << count.clamp(1, AUTOMATIC_COUNT_MAX).ilog2()).expect("it is a power of two")
+}
+
+/// Returns the number of all tablets and of all replicas, once the pending splits are done.
+fn totals(cluster: &Cluster) -> (u64, u64) {
+    cluster.keyspaces().fold((0, 0), |(tablets, replicas), (_, keyspace)| {
+        let count = u64::from(keyspace.target_tablets().count());
+        (tablets + count, replicas + count * u64::from(keyspace.settings().factor.replica_count()))
+    })
+}
+
+fn check_added_tablets(cluster: &Cluster, settings: &Settings, count: u32) -> Result<(), String> {
+    let remedy = "use fewer tablets or drop a keyspace";
+    check_count("tablets", totals(cluster).0 + u64::from(count), TABLET_COUNT_MAX, remedy)?;
+    check_replicas(cluster, count, settings.factor.replica_count())
+}
+
+/// Checks that each of `tablet_count` tablets can have `added_count` more replicas.
+fn check_replicas(cluster: &Cluster, tablet_count: u32, added_count: u32) -> Result<(), String> {
     // Applying the command rejects an impossible factor with a more precise error.
     if added_count == 0
         || added_count > u32::from(treering_replication::placement::REPLICA_COUNT_MAX)
     {
         return Ok(());
     }
-    let replicas =
-        |settings: &Settings, factor: u32| u64::from(settings.tablets.count()) * u64::from(factor);
-    let existing = cluster.keyspaces().map(|(_, keyspace)| keyspace.settings());
-    let existing: u64 = existing
-        .map(|keyspace_settings| {
-            replicas(keyspace_settings, keyspace_settings.factor.replica_count())
-        })
-        .sum();
+    let count = totals(cluster).1 + u64::from(tablet_count) * u64::from(added_count);
     let remedy = "use a lower replication factor or drop a keyspace";
-    check_count(
-        "tablet replicas",
-        existing + replicas(settings, added_count),
-        REPLICA_COUNT_MAX,
-        remedy,
-    )
+    check_count("tablet replicas", count, REPLICA_COUNT_MAX, remedy)
 }
 
 fn check_new_node(cluster: &Cluster) -> Result<(), String> {
     let count = cluster.nodes().count() as u64 + 1;
     check_count("nodes", count, NODE_COUNT_MAX as u64, "remove a node first")?;
-    // A keyspace that an earlier release allowed to exceed the limit must not stop the cluster from
-    // growing.
-    let all_settings = cluster.keyspaces().map(|(_, keyspace)| keyspace.settings());
-    all_settings
-        .filter(|keyspace_settings| check_pairs(keyspace_settings, count - 1).is_ok())
-        .try_for_each(|keyspace_settings| check_pairs(keyspace_settings, count))
+    // Neither a split, nor a keyspace that an earlier release allowed to exceed the limit, may stop
+    // the cluster from growing.
+    cluster.keyspaces().try_for_each(|(_, keyspace)| {
+        let tablets = keyspace.target_tablets();
+        let has_split = tablets > keyspace.first_tablets();
+        let limit = if has_split { PAIR_COUNT_MAX } else { TABLET_NODE_PAIR_COUNT_MAX };
+        let check = |count| check_pairs(keyspace.settings(), tablets, count, limit);
+        if check(count - 1).is_ok() { check(count) } else { Ok(()) }
+    })
 }
 
-fn check_pairs(settings: &Settings, node_count: u64) -> Result<(), String> {
-    let tablet_count = u64::from(settings.tablets.count());
-    if tablet_count * node_count <= TABLET_NODE_PAIR_COUNT_MAX {
+fn check_pairs(
+    settings: &Settings,
+    tablets: Tablets,
+    node_count: u64,
+    limit: u64,
+) -> Result<(), String> {
+    let tablet_count = u64::from(tablets.count());
+    if tablet_count * node_count <= limit {
         return Ok(());
     }
     Err(format!(
         "keyspace {:?} with {tablet_count} tablets is limited to {} nodes, and the cluster would \
          have {node_count}; use a keyspace with fewer tablets",
         settings.name,
-        TABLET_NODE_PAIR_COUNT_MAX / tablet_count
+        limit / tablet_count
     ))
 }
 
@@ -192,7 +250,6 @@ mod tests {
     use super::*;
     use crate::meta::{Outcome, default_settings};
     use treering_replication::base::ids::{KeyspaceId, NodeId};
-    use treering_replication::base::token::Tablets;
     use treering_replication::placement::{NodeSpec, ReplicationFactor};
 
     fn add_node(rack: &str, weight: u32) -> Change {
@@ -234,6 +291,34 @@ mod tests {
         };
         assert_eq!(set_factor(8), Ok(()));
         assert!(set_factor(9).unwrap_err().contains("tablet replicas"));
+    }
+
+    #[test]
+    fn splits_are_limited_by_their_targets_but_let_the_cluster_grow() {
+        let nodes = (0..32).map(|number| add_node("r", if number == 0 { 100 } else { 0 }));
+        // The groups never report, so the targets stay pending.
+        let keyspaces = ["a", "b", "c"].map(|name| {
+            let settings = Settings { engine: "raft".to_owned(), ..default_settings(name, 1) };
+            Change::Command(Command::CreateKeyspace(settings))
+        });
+        let mut state = state_of(nodes.chain(keyspaces));
+        let split = |id, count| FeatureCommand::SetTablets {
+            id: KeyspaceId(id),
+            count: Tablets::new(count).unwrap(),
+            is_fixed: None,
+        };
+        let max = |it: &Cluster| automatic_max(it, it.keyspace(KeyspaceId(3)).unwrap()).count();
+        assert_eq!(max(&state.cluster), 16384);
+        assert_eq!(check_feature(&state.cluster, &split(1, 65536)), Ok(()));
+        assert_eq!(state.apply_feature(&split(1, 65536)), Outcome::Done);
+        assert_eq!(max(&state.cluster), 256);
+        assert!(check_feature(&state.cluster, &split(2, 65536)).unwrap_err().contains("131328"));
+        assert_eq!(check(&state, &add_node("r", 0)), Ok(()));
+
+        assert_eq!(state.apply_feature(&split(1, 256)), Outcome::Done);
+        (32..129).for_each(|_| drop(state.apply(&add_node("r", 0))));
+        assert_eq!(max(&state.cluster), 8192);
+        assert!(check_feature(&state.cluster, &split(2, 16384)).unwrap_err().contains("128 nodes"));
     }
 
     #[test]

@@ -11,7 +11,7 @@
 //! `peers::PROTOCOL` lists. 0 is the first release.
 //!
 //! `handle` defines [`Meta`]. `epochs`, `gossip`, `proposals`, `autoscale`, `archive`, `pre_vote`,
-//! `resignation` and `recovery` add operations to it, and `handle` calls none of them.
+//! `resignation`, `splits` and `recovery` add operations to it, and `handle` calls none of them.
 
 mod addresses;
 mod archive;
@@ -41,6 +41,7 @@ mod recovered_state;
 mod recovery;
 mod reports;
 mod resignation;
+mod splits;
 mod state;
 mod state_machine;
 mod state_store;
@@ -55,6 +56,7 @@ pub use state::{
 };
 
 pub(crate) use codec::{decode, encode};
+pub(crate) use limits::automatic_max;
 pub(crate) use observations::{Latencies, Outage};
 pub(crate) use peers::PROTOCOL;
 pub(crate) use state_store::KEYSPACE;

@@ -32,7 +32,7 @@ use treering_replication::base::ids::NodeId;
 /// - 3: adds replica swaps, autoscaling and slower heartbeats to learners.
 /// - 4: adds the `raft` engine.
 /// - 5: adds the request to campaign, exclusions, maintenance and relayed calls.
-/// - 6: adds transactions across partitions, change streams and the archive.
+/// - 6: adds transactions across partitions, change streams, the archive and tablet splits.
 pub(crate) const PROTOCOL: u32 = 6;
 /// The first version that can apply a `FeatureCommand`.
 pub(super) const EXTENDED_RAFT_PROTOCOL: u32 = 6;

@@ -60,7 +60,11 @@ impl Meta {
 
     /// Like [`Meta::change`] of a keyspace. Returns whether this node serves the result already.
     pub(crate) async fn change_feature(&self, command: FeatureCommand) -> Result<bool, MetaError> {
-        let (_, index) = self.propose_with_retry(Payload::Feature(command)).await?;
+        self.change_keyspace(Payload::Feature(command)).await
+    }
+
+    pub(super) async fn change_keyspace(&self, payload: Payload) -> Result<bool, MetaError> {
+        let (_, index) = self.propose_with_retry(payload).await?;
         self.await_effect(index, true).await;
         let is_applied = self.has_applied(index);
         let epoch = self.state().cluster.epoch();

@@ -1,8 +1,8 @@
 //! Derives the recovered cluster state, and the losses that it implies, from the last known state.
 
 use super::generation::Generation;
+use super::raft_keyspaces;
 use super::state::MetaState;
-use super::{features, raft_keyspaces};
 use crate::base::wire::peer::PlannedKeyspace;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -136,9 +136,7 @@ pub(super) fn recovered(
     }
     let old_cluster = std::mem::replace(&mut state.cluster, transcode(&stored)?);
     // `StoredCluster` has only the fields of 0.2.0.
-    for command in features::commands_of(&old_cluster) {
-        state.cluster.apply_feature(&command).map_err(|error| error.to_string())?;
-    }
+    state.cluster.copy_features(&old_cluster);
     for (id, keyspace) in &stored.keyspaces {
         // This recomputes the placement even if the factor stays the same.
         let factor = feasible_factor(&keyspace.settings().factor, &nodes);

@@ -159,16 +159,21 @@ impl MetaState {
         self.cluster.node(node).is_none() && node.0 <= highest_id.max(self.last_node)
     }
 
-    /// Returns true if a tablet is not at its target replicas. Unlike [`Cluster::is_moving`], this
-    /// includes raft tablets that cannot move until their group is founded or recovered.
+    /// Returns true if a tablet is splitting, or is not at its target replicas. Unlike
+    /// [`Cluster::is_moving`], this includes raft tablets that wait for their group.
     pub(crate) fn is_rebalancing(&self) -> bool {
-        self.cluster.keyspaces().any(|(_, keyspace)| keyspace.moves_left() > 0)
+        self.cluster.keyspaces().any(|(_, it)| it.moves_left() > 0 || it.is_splitting())
     }
 
     /// Applies `change` atomically. A rejected change leaves the state unmodified.
     pub fn apply(&mut self, change: &Change) -> Outcome {
+        self.apply_with(change, released_tablets())
+    }
+
+    /// Like [`MetaState::apply`]. If the change creates the default keyspace, that has `tablets`.
+    pub(super) fn apply_with(&mut self, change: &Change, tablets: Tablets) -> Outcome {
         let mut next = self.clone();
-        match next.try_apply(change) {
+        match next.try_apply(change, tablets) {
             Ok(outcome) => {
                 *self = next;
                 outcome
@@ -186,20 +191,24 @@ impl MetaState {
     /// Applies the weights of an autoscaler update atomically. No tablet moves in between, so it
     /// copies as little as one change would.
     pub(super) fn apply_weights(&mut self, update: &Update) -> Result<(), String> {
+        if self.cluster.has_extended_raft() && self.data_node_count() > DEFAULT_FACTOR {
+            // No replication factor grows any more, and a placement per node could take seconds.
+            return self.cluster.set_weights(&update.weights).map_err(|error| error.to_string());
+        }
         let mut next = self.clone();
         for (id, weight) in &update.weights {
             let node = next.cluster.node(*id).cloned();
             let node = node.ok_or_else(|| format!("node {} is no longer in the cluster", id.0))?;
             next.apply_command(&Command::ChangeNode(NodeSpec { weight: *weight, ..node }))?;
             if update.completes_joins {
-                next.grow_automatic_keyspaces()?;
+                next.grow_automatic_keyspaces(released_tablets())?;
             }
         }
         *self = next;
         Ok(())
     }
 
-    fn try_apply(&mut self, change: &Change) -> Result<Outcome, String> {
+    fn try_apply(&mut self, change: &Change, tablets: Tablets) -> Result<Outcome, String> {
         match change {
             Change::Found { id, name } => {
                 if self.id == 0 {
@@ -231,7 +240,7 @@ impl MetaState {
                     self.apply_command(&Command::RemoveNode { node: *dead_node, is_dead: true })?;
                 }
                 if self.data_node_count() > old_data_node_count {
-                    self.grow_automatic_keyspaces()?;
+                    self.grow_automatic_keyspaces(tablets)?;
                 }
                 Ok(Outcome::Node(node))
             }
@@ -281,11 +290,11 @@ impl MetaState {
     /// Creates the default keyspace when the first node joins. While that keyspace, or one for
     /// DynamoDB tables, has a replica on every data node, each additional data node raises its
     /// replication factor by 1, up to 3.
-    fn grow_automatic_keyspaces(&mut self) -> Result<(), String> {
+    fn grow_automatic_keyspaces(&mut self, tablets: Tablets) -> Result<(), String> {
         let (cluster, count) = (&self.cluster, self.data_node_count());
         let is_first = cluster.nodes().count() == 1 && count == 1;
         if is_first && cluster.find_keyspace(DEFAULT_KEYSPACE).is_err() {
-            let settings = default_settings(DEFAULT_KEYSPACE, 1);
+            let settings = Settings { tablets, ..default_settings(DEFAULT_KEYSPACE, 1) };
             return self.apply_command(&Command::CreateKeyspace(settings)).map(drop);
         }
         let growing = cluster.keyspaces().filter(|(_, keyspace)| {
@@ -305,13 +314,18 @@ impl MetaState {
     }
 }
 
+/// Returns the default count of versions up to 0.2.0, and of the engines that cannot split.
+pub(super) fn released_tablets() -> Tablets {
+    Tablets::new(256).expect("256 is a power of two")
+}
+
 /// Returns the default settings for a keyspace with the given name and replication factor.
 pub fn default_settings(name: &str, replicas: u16) -> Settings {
     Settings {
         name: name.to_owned(),
         engine: "quorum".to_owned(),
         factor: ReplicationFactor::Total(replicas),
-        tablets: Tablets::new(256).expect("256 is a power of two"),
+        tablets: released_tablets(),
         conflict: Conflict::Siblings,
         retry_ms: RETRY_MS,
     }

@@ -87,6 +87,9 @@ fn apply_entries(
         outcomes.push(match entry.payload {
             EntryPayload::Blank => Outcome::Done,
             EntryPayload::Normal(Payload::Change(change)) => state.apply(&change),
+            EntryPayload::Normal(Payload::FirstJoin { join, tablets }) => {
+                state.apply_with(&join, tablets)
+            }
             EntryPayload::Normal(Payload::Reports(reports)) => {
                 for report in reports.iter().filter(|command| command.is_report()) {
                     state.cluster.apply(report).expect("reports cannot fail");

@@ -158,9 +158,7 @@ impl StateStore {
             batch.put(&self.keyspace, CHECKPOINT_KEY, &record)?;
             batch.delete_range(&self.keyspace, delta_key(0)..delta_key(u64::MAX))?;
         }
-        let has_same_keyspaces =
-            cluster.keyspaces().map(|(id, _)| id).eq(old_cluster.keyspaces().map(|(id, _)| id))
-                && features::commands_of(cluster).eq(features::commands_of(old_cluster));
+        let has_same_keyspaces = features::have_same_keyspaces(cluster, old_cluster);
         let options =
             if has_same_keyspaces { WriteOptions::default() } else { WriteOptions::sync() };
         self.disk_retry.write(|| self.db.write(&batch, &options)).await?;

@@ -7,7 +7,7 @@
 //! | `membership` | Finds peers that have moved or need a relay; rebuilds a stale or corrupt node. |
 //! | `healer` | Rebuilds the replicas of dead nodes. |
 //! | `backup` | Creates and streams checkpoints. |
-//! | `balancing` | Swaps replicas to balance load, and frees the space that they leave. |
+//! | `balancing` | Splits tablets, swaps replicas to balance load, and frees their space. |
 //! | `monitoring` | Provides metrics, event logs and health. |
 //! | `slowness` | Compares the disk and the network with those of the peers. |
 //! | `watchdog` | Gives up leaderships while the node is stalled, slow, isolated or stopping. |

@@ -84,6 +84,10 @@ impl StateSync {
             if was_member && !is_member {
                 run_state.send_replace(RunState::Evicted(Eviction::Removed));
             }
+            // The replication layer ignores such a state, because its data has other tablets.
+            if state.cluster.epoch() > cluster.epoch() && !state.cluster.keeps_splits_of(&cluster) {
+                run_state.send_replace(RunState::Evicted(Eviction::LostSplit));
+            }
             interval = match is_ready && cluster.epoch() >= state.cluster.epoch() {
                 true => IDLE_INTERVAL,
                 false if has_changed => BUSY_INTERVAL,

@@ -14,9 +14,10 @@ use std::time::Duration;
 use treering_cli::base::duration::parse_seconds;
 
 /// The keys of [`PartialScaling`] in a configuration file.
-const KEYS: [&str; 9] = [
+const KEYS: [&str; 10] = [
     "founders",
     "balance",
+    "tablet-size",
     "rebuild-after",
     "move-bandwidth",
     "cpu-limit",
@@ -42,6 +43,10 @@ pub struct PartialScaling {
     /// value on the metadata leader applies [default: true]
     #[arg(long, env = "TREERING_BALANCE", num_args = 0..=1, default_missing_value = "true")]
     pub balance: Option<bool>,
+    /// Split the tablets of a keyspace once most of them are larger than this. The value on the
+    /// metadata leader applies [default: 5GiB]
+    #[arg(long, env = "TREERING_TABLET_SIZE", value_name = "SIZE")]
+    pub tablet_size: Option<String>,
     /// Rebuild the replicas of a node on the others once it has been down for this long, such as
     /// 90s, 2h or never. The value on the metadata leader applies [default: 15m]
     #[arg(long, env = "TREERING_REBUILD_AFTER", value_name = "DURATION")]
@@ -82,6 +87,9 @@ pub struct Scaling {
     pub founders: Vec<String>,
     /// Whether this node balances tablets by load while it is the metadata leader.
     pub balance: bool,
+    /// The size in bytes above which tablets split.
+    #[serde(serialize_with = "with_unit")]
+    pub tablet_size: u64,
     /// How long a node must be down before its replicas are rebuilt, or `None` for never.
     #[serde(serialize_with = "serialize_delay")]
     pub rebuild_after: Option<Duration>,
@@ -149,6 +157,12 @@ fn parse_rebuild_delay(text: &str) -> Result<Option<Duration>> {
     Err(Error::setting("rebuild-after", detail))
 }
 
+fn parse_tablet_size(text: &str) -> Result<u64> {
+    parse_bytes(text).filter(|bytes| *bytes >= 1 << 20).ok_or_else(|| {
+        Error::setting("tablet-size", format!("invalid size {text:?}; use at least 1MiB"))
+    })
+}
+
 impl Scaling {
     /// Checks the settings that depend on those of the node.
     pub(crate) fn check(&self, settings: &super::Settings) -> Result<()> {
@@ -197,6 +211,7 @@ impl PartialScaling {
         PartialScaling {
             founders: self.founders.or(other.founders),
             balance: self.balance.or(other.balance),
+            tablet_size: self.tablet_size.or(other.tablet_size),
             rebuild_after: self.rebuild_after.or(other.rebuild_after),
             move_bandwidth: self.move_bandwidth.or(other.move_bandwidth),
             cpu_limit: self.cpu_limit.or(other.cpu_limit),
@@ -246,6 +261,7 @@ impl PartialScaling {
         Ok(Scaling {
             founders,
             balance: self.balance.unwrap_or(true),
+            tablet_size: parse_tablet_size(self.tablet_size.as_deref().unwrap_or("5GiB"))?,
             rebuild_after: parse_rebuild_delay(self.rebuild_after.as_deref().unwrap_or("15m"))?,
             move_bandwidth,
             cpu_limit: self.cpu_limit,
@@ -275,6 +291,7 @@ mod tests {
         for (text, cause) in [
             ("balance = true\ncpu_limit = 1", "line 2: unknown field `cpu_limit`"),
             ("cpu_limit = 1", "`cpu-limit`"),
+            ("tablet-size = '5'", "at least 1MiB"),
             ("cpu-limit = nan", "out of range"),
             ("move-bandwidth = '64'", "at least 64KiB"),
             ("rebuild-after = '15'", "30s, 15m, 2h or 1d, or use never"),

@@ -4,29 +4,23 @@
 //! fetch the load of every tablet, plan replica swaps and commit them.
 
 use super::load_sampler::LoadSampler;
-use super::space_reclaimer;
+use super::splitter::Splitter;
+use super::{reports, space_reclaimer, tablet_sizes};
 use crate::base::clock::Clock;
-use crate::base::wire::v1::{StatusRequest, StatusResponse};
 use crate::driver::Driver;
 use crate::meta::Meta;
-use crate::net::status::fetch_status;
 use crate::settings::{Scaling, Settings};
-use futures_util::{StreamExt, TryStreamExt, stream};
+use futures_util::{StreamExt, TryStreamExt};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
-use treering_replication::balance::{self, NodeReport, Plan, Schedule, TabletReport};
-use treering_replication::base::ids::{NodeId, TabletId};
+use treering_replication::balance::{self, Plan, Schedule};
+use treering_replication::base::ids::NodeId;
 use treering_replication::cluster::Cluster;
 use treering_replication::membership::NodeLoad;
 use treering_replication::node::Node;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// The timeout for one node's tablet loads, and the number of nodes that are asked at once.
-const FETCH_TIMEOUT: Duration = Duration::from_secs(10);
-const FETCH_COUNT_MAX: usize = 16;
-/// The tablet rates of a node are too low until it has run for this long.
-const WARM_UP_S: u64 = 10;
 /// The maximum number of nodes that a log message lists.
 const LOGGED_NODE_COUNT_MAX: usize = 8;
 
@@ -35,6 +29,16 @@ pub(crate) fn spawn(meta: &Meta, driver: &Arc<Driver>, settings: &Settings, scal
     let clock = driver.admission().clock;
     tokio::spawn(LoadSampler::new(driver, settings, scaling).run(Arc::downgrade(driver)));
     tokio::spawn(space_reclaimer::run(meta.clone(), Arc::downgrade(driver), clock));
+    tokio::spawn(tablet_sizes::run(meta.clone(), Arc::downgrade(driver), clock));
+    let splitter = Splitter {
+        meta: meta.clone(),
+        driver: Arc::downgrade(driver),
+        clock,
+        tablet_bytes: scaling.tablet_size,
+        threads: settings.threads,
+        may_balance: scaling.balance,
+    };
+    tokio::spawn(splitter.run());
     if scaling.balance {
         let balancer = Balancer { meta: meta.clone(), clock };
         tokio::spawn(balancer.run(Arc::downgrade(driver)));
@@ -70,20 +74,12 @@ impl Balancer {
     async fn balance(&self, schedule: &mut Schedule) -> Result<(), String> {
         let state = self.meta.state();
         let nodes: Vec<NodeId> = state.cluster.nodes().map(|node| node.id).collect();
-        let fetches = stream::iter(nodes).map(|node| {
-            let cluster = &state.cluster;
-            async move {
-                let response =
-                    tokio::time::timeout(FETCH_TIMEOUT, self.fetch(node)).await.ok().flatten();
-                let response = response.filter(|response| response.node == node.0);
-                match to_report(cluster, response) {
-                    Ok(report) => Ok((node, report)),
-                    Err(cause) => Err(format!("node {} {cause}", node.0)),
-                }
-            }
-        });
-        let reports: BTreeMap<_, _> =
-            fetches.buffer_unordered(FETCH_COUNT_MAX).try_collect().await?;
+        let reports =
+            reports::fetch(&self.meta, &state.cluster, nodes).map(|it| match it.obstacle {
+                None => Ok((it.node, it.load.report)),
+                Some(cause) => Err(format!("node {} {cause}", it.node.0)),
+            });
+        let reports: BTreeMap<_, _> = reports.try_collect().await?;
         let epoch = state.cluster.epoch();
         let planning = tokio::task::spawn_blocking(move || balance::plan(&state.cluster, &reports));
         let plan = planning.await.map_err(|error| error.to_string())?;
@@ -109,12 +105,6 @@ impl Balancer {
         tracing::info!(unit, nodes, swap_count, moved_bytes, "swapping replicas to balance load");
         Ok(())
     }
-
-    async fn fetch(&self, node: NodeId) -> Option<StatusResponse> {
-        let request =
-            StatusRequest { is_local: true, with_tablet_loads: true, ..Default::default() };
-        fetch_status(self.meta.dial(node)?, request).await.ok()
-    }
 }
 
 /// Returns the gossiped loads, or `None` while a node is down.
@@ -129,37 +119,6 @@ fn needs_balancing(cluster: &Cluster, loads: &BTreeMap<NodeId, NodeLoad>) -> boo
         usize::from(keyspace.goal().replica_count()) < cluster.nodes().count()
     });
     has_choice && balance::looks_unbalanced(cluster, loads)
-}
-
-/// Converts a node's status to the planner's input, or returns why the node is not ready.
-fn to_report(
-    cluster: &Cluster,
-    response: Option<StatusResponse>,
-) -> Result<NodeReport, &'static str> {
-    let response = response.ok_or("did not respond")?;
-    let status = response.nodes.into_iter().next().ok_or("did not respond")?;
-    if status.balancing_paused_s > 0 {
-        return Err("has received stop-rebalancing within the last hour");
-    } else if !status.trouble.is_empty() {
-        return Err("has a storage fault");
-    } else if status.uptime_s < WARM_UP_S {
-        return Err("has just started");
-    } else if response.epoch != cluster.epoch().0 {
-        return Err("has different cluster metadata");
-    }
-    let load = status.load.ok_or("runs an older version")?;
-    // The data of the `local` engine never moves.
-    let movable = cluster.keyspaces().filter(|(_, it)| it.settings().engine != "local");
-    let ids: BTreeMap<&str, _> = movable.map(|(id, it)| (&it.settings().name[..], id)).collect();
-    let tablets = load.tablets.iter().filter_map(|it| {
-        let report = TabletReport { requests_per_s: it.requests_per_s, disk_bytes: it.disk_bytes };
-        Some(((*ids.get(&it.keyspace[..])?, TabletId(it.tablet)), report))
-    });
-    Ok(NodeReport {
-        tablets: tablets.collect(),
-        disk_used_bytes: load.disk_used_bytes,
-        disk_capacity_bytes: load.disk_capacity_bytes,
-    })
 }
 
 /// Describes the unbalanced nodes, for example as "node 1: 2000 -> 1040 (share 1000)".

@@ -4,10 +4,16 @@
 //! | --- | --- |
 //! | `load_sampler` | Measures the node's load. |
 //! | `balancer` | Swaps replicas between busy and quiet nodes. |
+//! | `splitter` | Splits the tablets of keyspaces that have too few. |
+//! | `reports` | Fetches the loads of the tablets for both. |
+//! | `tablet_sizes` | Measures the sizes of the node's replicas. |
 //! | `rebalance_progress` | Estimates the remaining time of rebalancing. |
 //! | `space_reclaimer` | Frees the disk space of tablets that have moved away. |
 
 pub(crate) mod balancer;
 mod load_sampler;
 pub mod rebalance_progress;
+mod reports;
 mod space_reclaimer;
+mod splitter;
+mod tablet_sizes;

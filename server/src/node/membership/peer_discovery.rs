@@ -55,6 +55,12 @@ pub(crate) enum Eviction {
          on a separate cluster"
     )]
     Duplicate(String),
+    #[error(
+        "this node has split tablets, but `treering recover` has restarted the cluster from \
+         metadata without that split; replace the node by starting one with an empty data \
+         directory and --replace, and load this directory with `treering restore --merge`"
+    )]
+    LostSplit,
 }
 
 impl From<Eviction> for Error {

@@ -1,0 +1,86 @@
+//! Fetches the load of every tablet from the nodes, for the balancer and the splitter.
+
+use crate::base::wire::v1::{NodeLoad, StatusRequest, StatusResponse};
+use crate::meta::Meta;
+use crate::net::status::fetch_status;
+use futures_util::{Stream, StreamExt, stream};
+use std::collections::BTreeMap;
+use std::time::Duration;
+use treering_replication::balance::{NodeReport, SplitLoad, TabletReport};
+use treering_replication::base::ids::{NodeId, TabletId};
+use treering_replication::base::token::Token;
+use treering_replication::cluster::Cluster;
+
+/// The timeout for one node's tablet loads, and the number of nodes that are asked at once.
+const FETCH_TIMEOUT: Duration = Duration::from_secs(10);
+const FETCH_COUNT_MAX: usize = 16;
+/// The tablet rates of a node are too low until it has run for this long.
+const WARM_UP_S: u64 = 10;
+
+/// The load of one node.
+pub(super) struct Report {
+    pub(super) node: NodeId,
+    /// Empty if the node did not respond.
+    pub(super) load: SplitLoad,
+    /// Why the node rules out balancing by load, if it does.
+    pub(super) obstacle: Option<&'static str>,
+}
+
+/// Returns the reports of `nodes` in any order.
+pub(super) fn fetch(
+    meta: &Meta,
+    cluster: &Cluster,
+    nodes: Vec<NodeId>,
+) -> impl Stream<Item = Report> {
+    let reports = stream::iter(nodes).map(move |node| async move {
+        let response = fetch_one(meta, node).await.unwrap_or_default();
+        let load = response.nodes.first().and_then(|status| status.load.as_ref());
+        let load = load.map(|load| convert(cluster, load)).unwrap_or_default();
+        Report { node, load, obstacle: obstacle(cluster, &response) }
+    });
+    reports.buffer_unordered(FETCH_COUNT_MAX)
+}
+
+async fn fetch_one(meta: &Meta, node: NodeId) -> Option<StatusResponse> {
+    let request = StatusRequest { is_local: true, with_tablet_loads: true, ..Default::default() };
+    let response = tokio::time::timeout(FETCH_TIMEOUT, fetch_status(meta.dial(node)?, request));
+    response.await.ok()?.ok().filter(|response| response.node == node.0)
+}
+
+fn obstacle(cluster: &Cluster, response: &StatusResponse) -> Option<&'static str> {
+    Some(match response.nodes.first() {
+        None => "did not respond",
+        Some(it) if it.balancing_paused_s > 0 => {
+            "has received stop-rebalancing within the last hour"
+        }
+        Some(it) if !it.trouble.is_empty() => "has a storage fault",
+        Some(it) if it.uptime_s < WARM_UP_S => "has just started",
+        Some(_) if response.epoch != cluster.epoch().0 => "has different cluster metadata",
+        Some(it) if it.load.is_none() => "runs an older version",
+        Some(_) => return None,
+    })
+}
+
+fn convert(cluster: &Cluster, load: &NodeLoad) -> SplitLoad {
+    let keyspaces = cluster.keyspaces().map(|(id, keyspace)| (id, keyspace.settings()));
+    let keyspaces: BTreeMap<&str, _> = keyspaces.map(|it| (&it.1.name[..], it)).collect();
+    let tablets = load.tablets.iter().filter_map(|it| {
+        let (id, settings) = keyspaces.get(&it.keyspace[..])?;
+        let report = TabletReport { requests_per_s: it.requests_per_s, disk_bytes: it.disk_bytes };
+        // The data of the `local` engine never moves. Version 0.2.0 reports no count.
+        (settings.engine != "local" && [0, settings.tablets.count()].contains(&it.tablet_count))
+            .then_some(((*id, TabletId(it.tablet)), report))
+    });
+    let hot_keys = load.hot_keys.iter().filter_map(|it| {
+        Some((keyspaces.get(&it.keyspace[..])?.0, Token(it.token), it.requests_per_s))
+    });
+    let mut converted = SplitLoad::default();
+    converted.report = NodeReport {
+        tablets: tablets.collect(),
+        disk_used_bytes: load.disk_used_bytes,
+        disk_capacity_bytes: load.disk_capacity_bytes,
+    };
+    converted.requests_per_s = load.requests_per_s.into();
+    converted.hot_keys = hot_keys.collect();
+    converted
+}
