@@ -84,16 +84,24 @@ def scan(table: Any, **parameters: Any) -> list[Item]:
     return sorted(items, key=lambda item: item["id"])
 
 
+def connect_streams(table: Any) -> Any:
+    return boto3.client("dynamodbstreams", endpoint_url=table.meta.client.meta.endpoint_url)
+
+
+def shards(table: Any) -> list[Item]:
+    output = connect_streams(table).describe_stream(StreamArn=table.latest_stream_arn)
+    return list(output["StreamDescription"]["Shards"])
+
+
 def stream_records(table: Any) -> Iterator[Item]:
-    streams = boto3.client("dynamodbstreams", endpoint_url=table.meta.client.meta.endpoint_url)
-    arn = table.latest_stream_arn
-    for shard in streams.describe_stream(StreamArn=arn)["StreamDescription"]["Shards"]:
+    streams, arn = connect_streams(table), table.latest_stream_arn
+    for shard in shards(table):
         iterator = streams.get_shard_iterator(
             StreamArn=arn, ShardId=shard["ShardId"], ShardIteratorType="TRIM_HORIZON"
         )["ShardIterator"]
-        while (page := streams.get_records(ShardIterator=iterator))["Records"]:
+        while iterator and (page := streams.get_records(ShardIterator=iterator))["Records"]:
             yield from page["Records"]
-            iterator = page["NextShardIterator"]
+            iterator = page.get("NextShardIterator")
 
 
 def replay_stream(table: Any) -> list[Item]:

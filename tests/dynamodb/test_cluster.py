@@ -1,4 +1,4 @@
-"""Three nodes, with lost responses and a crash."""
+"""Three nodes, with lost responses, a crash and a split."""
 
 import random
 from collections import Counter
@@ -21,6 +21,7 @@ from tables import (
     index,
     replay_stream,
     scan,
+    shards,
     wait_until,
 )
 
@@ -80,7 +81,7 @@ class Writer:
             self.round_count += 1
 
 
-def test_table_index_and_stream_agree_after_a_crash(nodes: list[Node]) -> None:
+def test_table_index_and_stream_agree_after_a_crash_and_a_split(nodes: list[Node]) -> None:
     victim, survivor = nodes[:2]
     table = create_table(connect(survivor.url), "bank", StreamSpecification=STREAM)
     with table.batch_writer() as batch:
@@ -117,7 +118,10 @@ def test_table_index_and_stream_agree_after_a_crash(nodes: list[Node]) -> None:
             )
             victim.kill()
             wait_for_writes()
+            survivor.cli("keyspace", "set-tablets", "dynamodb", "32")
+            wait_for_writes()
             victim.start()
+            wait_until(lambda: len(shards(table)) == 16 + 32)
             wait_for_writes()
         finally:
             stop.set()

@@ -1,7 +1,7 @@
 //! Scans tablets at a strict `QUORUM` into data files.
 //!
 //! A file is the unit of parallelism and of resumption, and holds one page of a scan in memory
-//! while it is written.
+//! while it is written. The tablets are those of the plan, which may have split since.
 
 use super::data_file::DataWriter;
 use super::folder::Folder;
@@ -15,8 +15,8 @@ use prost::Message;
 use std::cell::Cell;
 use std::collections::BTreeSet;
 use treering_client::proto::scan_response::Entry;
-use treering_client::proto::{ScanRequest, StatusResponse};
-use treering_client::unstable::{Pages, tablet_of, token_of};
+use treering_client::proto::{ScanRequest, Segment, StatusResponse};
+use treering_client::unstable::Pages;
 
 /// The number of files that are written in parallel.
 const PARALLEL_FILE_COUNT: usize = 8;
@@ -124,7 +124,10 @@ impl<'a> Copier<'a> {
         let (folder, name) = (self.folder.clone(), file.name());
         let mut writer = run_blocking(move || DataWriter::create(&folder, &name)).await?;
         for tablet in file.tablets.clone() {
-            let replicas = status.and_then(|keyspace| keyspace.tablets.get(tablet as usize));
+            let current = status.map_or(&[][..], |keyspace| &keyspace.tablets);
+            let first_part =
+                (tablet as usize * current.len()).checked_div(definition.tablets as usize);
+            let replicas = first_part.and_then(|index| current.get(index));
             let replicas = Destination::Prefer(replicas.map_or(&[], |it| &it.members));
             let destination = file.node.map_or(replicas, Destination::Only);
             writer =
@@ -144,7 +147,8 @@ impl<'a> Copier<'a> {
         is_cancelled: &dyn Fn() -> bool,
     ) -> Result<DataWriter> {
         let (keyspace, options) = (definition.name.clone(), strict_quorum());
-        let scan = ScanRequest { keyspace, tablet: Some(tablet), options, ..Default::default() };
+        let segment = Some(Segment { index: tablet, count: definition.tablets });
+        let scan = ScanRequest { keyspace, segment, options, ..Default::default() };
         let mut pages = Pages::new(self.connection.failover(&definition.name, destination), scan);
         let explain = |error| destination.explain(&definition.name, error);
         let mut next_page = async || {
@@ -152,15 +156,7 @@ impl<'a> Copier<'a> {
             if is_cancelled() {
                 return Err(Exit::Failed.with_message("the scan was cancelled"));
             }
-            let (entries, count) = (page.entries, definition.tablets as usize);
-            if entries.iter().any(|it| tablet_of(token_of(&it.key), count) != tablet as usize) {
-                return Err(Exit::Failed.with_message(format!(
-                    "a scan of tablet {tablet} of keyspace {:?} returned a key of another tablet, \
-                     so the keyspace was recreated during the backup",
-                    definition.name
-                )));
-            }
-            Ok(Some(entries))
+            Ok(Some(page.entries))
         };
         loop {
             let entries = match next_page().await {

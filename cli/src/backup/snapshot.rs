@@ -177,9 +177,11 @@ impl RaftBackup<'_, '_> {
             let mut is_unchanged = true;
             for keyspace in self.plan.raft_keyspaces() {
                 let versions = versions::read(self.copier.connection, &keyspace.definition).await?;
+                let part_count = versions.len() / keyspace.definition.tablets.max(1) as usize;
                 let mut versions = versions.into_iter();
                 for file in &keyspace.files {
-                    let current = Vec::from_iter(versions.by_ref().take(file.tablets.len()));
+                    let current =
+                        Vec::from_iter(versions.by_ref().take(file.tablets.len() * part_count));
                     if scanned.insert(file.number, current.clone()) != Some(current) {
                         self.copier.discard(std::slice::from_ref(file)).await?;
                         is_unchanged = false;

@@ -3,8 +3,11 @@
 use super::manifest::Definition;
 use crate::base::exit::Result;
 use crate::connection::cluster::{Connection, Destination, strict_quorum};
+use crate::connection::routes::route_request;
 use futures_util::stream::{self, StreamExt, TryStreamExt};
 use std::collections::BTreeMap;
+use tonic::transport::Channel;
+use tonic::{Request, Status};
 use treering_client::proto::GetRequest;
 use treering_client::unstable::{tablet_of, token_of};
 use treering_client::wire::kv_client;
@@ -22,16 +25,38 @@ fn probe_keys(tablet_count: usize) -> impl Iterator<Item = String> {
     keys.into_values()
 }
 
-/// Returns the versions, from one linearizable read of each tablet.
+/// Returns a request with the headers of `call`.
+fn like<M>(call: &Request<()>, message: M) -> Request<M> {
+    Request::from_parts(call.metadata().clone(), Default::default(), message)
+}
+
+/// Reads through one node, which reaches the halves of a tablet only once its routes have them.
+async fn read_through(
+    node: Channel,
+    call: Request<()>,
+    Definition { name, tablets, .. }: &Definition,
+) -> std::result::Result<Vec<u64>, Status> {
+    let mut count = *tablets as usize;
+    loop {
+        let reads = stream::iter(probe_keys(count)).map(async |key| {
+            let (keyspace, options) = (name.clone(), strict_quorum());
+            let get = GetRequest { keyspace, key: key.into(), options, ..GetRequest::default() };
+            let response = kv_client(node.clone()).get(like(&call, get)).await;
+            response.map(|response| response.get_ref().tablet_version)
+        });
+        let versions = reads.buffered(PARALLEL_READ_COUNT).try_collect().await?;
+        let routes = kv_client(node.clone()).route(like(&call, route_request(name))).await?;
+        match routes.get_ref().tablets.len() {
+            current if current > count => count = current,
+            _ => return Ok(versions),
+        }
+    }
+}
+
+/// Returns the versions, from one linearizable read of each tablet. After a split there are several
+/// for each tablet of `definition`.
 pub(super) async fn read(connection: &Connection<'_>, definition: &Definition) -> Result<Vec<u64>> {
-    let name = &definition.name;
-    let reads = stream::iter(probe_keys(definition.tablets as usize)).map(async |key| {
-        let (keyspace, options) = (name.clone(), strict_quorum());
-        let get = GetRequest { keyspace, key: key.into(), options, ..GetRequest::default() };
-        let mut failover = connection.failover(name, Destination::ANY);
-        let response = failover.call(get, async |channel, it| kv_client(channel).get(it).await);
-        response.await.map(|response| response.get_ref().tablet_version)
-    });
-    let versions = reads.buffered(PARALLEL_READ_COUNT).try_collect().await;
-    versions.map_err(|error| Destination::ANY.explain(name, error))
+    let mut failover = connection.failover(&definition.name, Destination::ANY);
+    let versions = failover.call((), async |node, call| read_through(node, call, definition).await);
+    versions.await.map_err(|error| Destination::ANY.explain(&definition.name, error))
 }

@@ -2,6 +2,7 @@
 
 use super::Target;
 use super::errors::explain_transfer;
+use super::routes::route_request;
 use super::target::admin_client;
 use crate::base::exit::{CommandError, Exit, Result};
 use crate::base::output;
@@ -11,9 +12,7 @@ use std::time::Duration;
 use tokio::time::timeout;
 use tonic::transport::Channel;
 use treering_client::Client;
-use treering_client::proto::{
-    Level, NodeStatus, ReadOptions, RouteRequest, StatusRequest, StatusResponse,
-};
+use treering_client::proto::{Level, NodeStatus, ReadOptions, StatusRequest, StatusResponse};
 use treering_client::unstable::{self, CallError, Failover};
 use treering_client::wire::kv_client;
 
@@ -101,16 +100,16 @@ impl<'a> Connection<'a> {
         let epochs = join_all(voters.clone().map(async |node| {
             let channel = self.target.dialer().dial(&node.address).ok()?;
             // Unlike `Status`, this call checks that the address belongs to this cluster.
-            let request = RouteRequest { keyspace: keyspace.to_owned() };
-            let request = unstable::request(&self.client, request).ok()?;
+            let request = unstable::request(&self.client, route_request(keyspace)).ok()?;
             let route = timeout(VOTER_TIMEOUT, kv_client(channel.clone()).route(request)).await;
             Some((route.ok()?.ok()?.get_ref().epoch, channel))
         }));
         let epochs: Vec<(u64, Channel)> = epochs.await.into_iter().flatten().collect();
+        let request = StatusRequest { knows_splits: true, ..StatusRequest::default() };
         let mut is_current = epochs.len() * 2 > voters.count();
         if let Some((epoch, channel)) = epochs.into_iter().max_by_key(|(epoch, _)| *epoch)
             && epoch > self.status.epoch
-            && let Ok(request) = unstable::request(&self.client, StatusRequest::default())
+            && let Ok(request) = unstable::request(&self.client, request)
         {
             match timeout(RESPONSE_TIMEOUT, admin_client(channel).status(request)).await {
                 Ok(Ok(status)) => self.status = status.into_inner(),

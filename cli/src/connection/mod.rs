@@ -8,6 +8,7 @@ pub(crate) mod bulk_loads;
 pub(crate) mod cluster;
 pub(crate) mod dynamodb;
 pub(crate) mod errors;
+pub(crate) mod routes;
 pub(crate) mod target;
 pub(crate) mod writes;
 

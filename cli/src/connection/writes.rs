@@ -3,6 +3,7 @@
 
 use super::bulk_loads::{LoadSize, weight};
 use super::errors::{Effect, classify_status};
+use super::routes::Routes;
 use crate::base::limits::ENTRY_COUNT_MAX;
 use prost::Message;
 use std::cell::{Cell, RefCell, RefMut};
@@ -157,6 +158,7 @@ impl Writes {
         failover: &mut Failover,
         keyspace: &str,
         size: &LoadSize,
+        routes: &Routes,
     ) -> Result<(), CallError> {
         let mut start = 0;
         while !self.is_stopped.get() && !size.is_refused() {
@@ -164,7 +166,8 @@ impl Writes {
             if count < 2 {
                 break;
             }
-            let (range, mut client) = (start..start + count, kv_client(failover.next().await?));
+            let (range, node) = (start..start + count, failover.next().await?);
+            let mut client = kv_client(node.clone());
             let (request, sent_at) = (self.begin_load(keyspace, range.clone()), Instant::now());
             let result = failover.receive(client.bulk_load(failover.request(request)?)).await;
             let status = match result {
@@ -191,6 +194,7 @@ impl Writes {
                 if reason == Some(ErrorReason::Invalid) {
                     size.observe_refusal(is_unknown_call);
                 }
+                routes.refresh(failover, node, keyspace).await;
                 failover.succeed();
                 break;
             }

@@ -10,6 +10,7 @@ use crate::base::exit::{CommandError, Exit, Result};
 use crate::base::output;
 use crate::base::system::until_interrupted;
 use crate::connection::bulk_loads::has_loads;
+use crate::connection::routes::TabletCount;
 use indicatif::ProgressBar;
 use serde_json::json;
 use std::collections::VecDeque;
@@ -71,14 +72,15 @@ impl Import {
             }
             None => Box::new(std::io::stdin()),
         };
-        let (mut writer, mut order, mut tablet_count) = (None, Order::Input, 0);
+        let (mut writer, mut order) = (None, Order::Input);
         if !self.dry_run {
             let session = Session::open(&self.session).await?;
-            (order, tablet_count) = (self.order(path, &session), session.routes.tablets.len());
+            order = self.order(path, &session);
             writer = Some(Writer::connect(session).await?);
         }
         let progress = progress_counter(!self.session.is_json());
         let source = Source { stream, format, options: self.input.clone() };
+        let tablet_count = writer.as_ref().map_or(TabletCount::new(1), Writer::tablet_count);
         let parsed = reader::spawn(source, order, tablet_count, progress.clone());
         let mut state = State { next_line: self.input.from_line, ..State::default() };
         let copying = Self::copy(parsed, order, writer, &progress, &mut state);

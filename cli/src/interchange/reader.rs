@@ -6,13 +6,13 @@ use super::presort::{RUN_BYTES, Sorted, Sorter};
 use crate::base::output;
 use crate::base::system::wall_ms;
 use crate::connection::bulk_loads::{Batcher, weight};
+use crate::connection::routes::TabletCount;
 use indicatif::ProgressBar;
 use std::fs::File;
 use std::io::{self, Read};
 use std::sync::Arc;
 use tokio::runtime::Handle;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
-use treering_client::unstable::tablet_of;
 
 /// The maximum number of entries in a batch, and of those that are read ahead of it. A batch has
 /// several entries for each tablet, which share the cost of replication.
@@ -91,13 +91,13 @@ impl From<io::Error> for ReadError {
 pub(super) fn spawn(
     source: Source,
     order: Order,
-    tablet_count: usize,
+    tablet_count: TabletCount,
     progress: ProgressBar,
 ) -> mpsc::Receiver<Parsed> {
     let (sender, receiver) =
         mpsc::channel(if order == Order::Input { BATCH_ENTRY_COUNT_MAX } else { 1 });
     let memory = Arc::new(Semaphore::new(BUFFERED_BYTES_MAX));
-    let reader = Reader { sender, memory, runtime: Handle::current(), progress };
+    let reader = Reader { sender, memory, runtime: Handle::current(), progress, tablet_count };
     std::thread::spawn(move || {
         let Source { stream, format, options } = source;
         let (tallies, result) = match Entries::open(stream, format, options, &output::print_stderr)
@@ -105,7 +105,7 @@ pub(super) fn spawn(
             Ok(mut entries) => {
                 let result = match order {
                     Order::Input => reader.send_in_order(&mut entries),
-                    _ => reader.send_sorted(&mut entries, tablet_count, order == Order::Sorted),
+                    _ => reader.send_sorted(&mut entries, order == Order::Sorted),
                 };
                 (entries.tallies(), result)
             }
@@ -137,6 +137,7 @@ struct Reader {
     memory: Arc<Semaphore>,
     runtime: Handle,
     progress: ProgressBar,
+    tablet_count: TabletCount,
 }
 
 fn next_entry(entries: &mut Entries<'_>) -> Result<Option<Entry>, ReadError> {
@@ -175,12 +176,7 @@ impl Reader {
 
     /// Sends the entries one sorted segment after the other. If they must be one segment
     /// (`is_whole`), it sends none if the input has an error.
-    fn send_sorted(
-        &self,
-        entries: &mut Entries<'_>,
-        tablet_count: usize,
-        is_whole: bool,
-    ) -> Result<(), ReadError> {
+    fn send_sorted(&self, entries: &mut Entries<'_>, is_whole: bool) -> Result<(), ReadError> {
         let mut row_count = 0;
         loop {
             let (file, file_bytes_max) =
@@ -203,26 +199,21 @@ impl Reader {
                 }
             };
             self.progress.set_message("");
-            self.send_segment(sorter.finish()?, segment, tablet_count)?;
+            self.send_segment(sorter.finish()?, segment)?;
             if let Some(end) = end {
                 return end;
             }
         }
     }
 
-    fn send_segment(
-        &self,
-        mut sorted: Sorted,
-        segment: Segment,
-        tablet_count: usize,
-    ) -> Result<(), ReadError> {
+    fn send_segment(&self, mut sorted: Sorted, segment: Segment) -> Result<(), ReadError> {
         let send = |entries: Vec<Entry>, is_end| {
             let permit = self.reserve(entries.iter().map(Entry::bytes).sum());
             self.send(Parsed::Sorted(entries, permit, Segment { is_end, ..segment }))
         };
         let mut batcher = Batcher::new();
         while let Some((token, entry)) = sorted.next()? {
-            let (tablet, weight) = (tablet_of(token, tablet_count), weight(entry.bytes()));
+            let (tablet, weight) = (self.tablet_count.tablet_of(token), weight(entry.bytes()));
             batcher.push(entry, tablet, weight).map_or(Ok(()), |batch| send(batch, false))?;
         }
         let batch = batcher.finish();

@@ -4,12 +4,13 @@ use crate::base::exit::{CommandError, Exit, Result};
 use crate::base::output;
 use crate::connection::dynamodb::{Catalog, is_served};
 use crate::connection::errors::{classify_status, explain_transfer};
+use crate::connection::routes::route_request;
 use crate::connection::{Effect, Target};
 use crate::options::level::Consistency;
 use clap::Args;
 use std::time::Duration;
 use treering_client::Client;
-use treering_client::proto::{Level, RouteRequest, RouteResponse};
+use treering_client::proto::{Level, RouteResponse};
 use treering_client::unstable::{CallError, Failover, Failure, FailureKind};
 use treering_client::wire::kv_client;
 
@@ -71,7 +72,7 @@ impl Session {
             Session { client, keyspace, level, routes, addresses, retry_for_s: retry_for };
         // Version 0.1.0 does not report the engine, so the routes must come from a checked node.
         let mut failover = session.failover(None);
-        let request = RouteRequest { keyspace: session.keyspace.clone() };
+        let request = route_request(&session.keyspace);
         let send = async |channel, request| kv_client(channel).route(request).await;
         let routes = failover.call(request, send).await;
         session.routes = routes.map_err(|error| session.explain(error))?.into_inner();

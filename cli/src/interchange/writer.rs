@@ -10,6 +10,7 @@ use crate::base::system::operation_id;
 use crate::connection::bulk_loads::LoadSize;
 use crate::connection::dynamodb::{Tables, is_epoch};
 use crate::connection::errors::classify_write_error;
+use crate::connection::routes::{Routes, TabletCount};
 use crate::connection::writes::{Writes, call_length};
 use bytes::Bytes;
 use futures_util::future::{FutureExt, LocalBoxFuture, join_all};
@@ -44,6 +45,7 @@ pub(super) struct Writer {
     rounds: FuturesUnordered<LocalBoxFuture<'static, Round>>,
     progress: SharedProgress,
     load_size: Rc<LoadSize>,
+    routes: Rc<Routes>,
     last_operation: u64,
     /// The largest timestamp of the acknowledged writes.
     last_time: u64,
@@ -63,6 +65,7 @@ impl Writer {
         let nodes = routes.addresses.iter().filter(|_| !routes.is_local);
         let replicas = join_all(nodes.take(REPLICA_COUNT_MAX).map(connect)).await;
         Ok(Writer {
+            routes: Rc::new(Routes::new(routes.clone())),
             session,
             hides_tables,
             replicas: replicas.into_iter().flatten().collect(),
@@ -72,6 +75,10 @@ impl Writer {
             last_operation: operation_id()?,
             last_time: 0,
         })
+    }
+
+    pub(super) fn tablet_count(&self) -> TabletCount {
+        self.routes.tablet_count()
     }
 
     /// Hides the keyspace's DynamoDB tables if `batch`, which is not sent yet, would reveal any.
@@ -150,10 +157,10 @@ impl Writer {
                 let mut failover =
                     self.session.failover(replica.as_deref()).sharing(&self.progress);
                 let (keyspace, replica) = (keyspace.clone(), replica.clone().filter(|_| may_group));
-                let load_size = Rc::clone(&self.load_size);
+                let (load_size, routes) = (Rc::clone(&self.load_size), Rc::clone(&self.routes));
                 calls.push(async move {
                     if is_load {
-                        writes.load(&mut failover, &keyspace, &load_size).await?;
+                        writes.load(&mut failover, &keyspace, &load_size, &routes).await?;
                     }
                     writes.send(&mut failover, &keyspace, replica.as_deref()).await
                 });
@@ -166,7 +173,7 @@ impl Writer {
     /// Groups the pending entries, as pairs of tablet and index, by a usable replica, or under
     /// `None` if they have none. The tablets are spread evenly over their replicas.
     fn assign_replicas(&self, batch: &Batch) -> BTreeMap<Option<u64>, Vec<(usize, usize)>> {
-        let Session { client, routes, .. } = &self.session;
+        let (client, routes) = (&self.session.client, self.routes.latest());
         let usable = self.replicas.iter().filter(|(_, address)| !is_avoided(client, address));
         let usable: Vec<u64> = usable.map(|(node, _)| *node).collect();
         let choose = |tablet: usize| {

@@ -5,9 +5,10 @@ use super::source::{Counts, Source};
 use crate::base::exit::Result;
 use crate::base::system::wall_ms;
 use crate::connection::bulk_loads::{Batcher, weight};
+use crate::connection::routes::TabletCount;
 use treering_archive::base::entry::position;
 use treering_client::proto::scan_response::Entry;
-use treering_client::unstable::{tablet_of, token_of};
+use treering_client::unstable::token_of;
 
 /// The limits of a batch with several entries, unless it is for loads.
 const BATCH_BYTES_MAX: u64 = 128 << 10;
@@ -47,7 +48,7 @@ pub(super) fn read(
     keyspace: &str,
     parts: &[(Option<u64>, Option<u64>)],
     mut start: Checkpoint,
-    tablet_count: Option<usize>,
+    tablet_count: Option<&TabletCount>,
     mut send: impl FnMut(Batch) -> Result<()>,
 ) -> Result<()> {
     for (part, &(from, to)) in parts.iter().enumerate().skip(start.part) {
@@ -66,7 +67,7 @@ pub(super) fn read(
                 (batch_count, batch_bytes) = (1, bytes);
                 send(Batch::new(to, part, batcher.finish()))?;
             }
-            let tablet = tablet_of(token_of(&entry.key), tablet_count.unwrap_or(1));
+            let tablet = tablet_count.map_or(0, |it| it.tablet_of(token_of(&entry.key)));
             let counted = (entry, std::mem::take(&mut counts));
             let full = batcher.push(counted, tablet, weight(bytes as usize));
             full.map_or(Ok(()), |full| send(Batch::new(to, part, full)))
@@ -119,12 +120,20 @@ mod tests {
         let (mut written, mut checkpoints) = (Vec::new(), vec![start.clone()]);
         let mut frontier = Frontier::new(start.clone());
         let parts = [1, 2].map(|node| (Some(node), Some(node)));
-        read(&Sample, "", &parts, start, tablet_count, |Batch { node, entries, end, .. }| {
-            written.extend(entries.into_iter().map(|entry| (node, entry.sort)));
-            let number = checkpoints.len() as u64 - 1;
-            checkpoints.extend(frontier.acknowledge(number, end).cloned());
-            Ok(())
-        })?;
+        let count = tablet_count.map(TabletCount::new);
+        read(
+            &Sample,
+            "",
+            &parts,
+            start,
+            count.as_ref(),
+            |Batch { node, entries, end, .. }| {
+                written.extend(entries.into_iter().map(|entry| (node, entry.sort)));
+                let number = checkpoints.len() as u64 - 1;
+                checkpoints.extend(frontier.acknowledge(number, end).cloned());
+                Ok(())
+            },
+        )?;
         Ok((written, checkpoints))
     }
 

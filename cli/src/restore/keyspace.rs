@@ -134,10 +134,11 @@ fn check_existing(
     let settings = |it: &Definition| {
         let factor =
             keeps_factor.then(|| format!("replication factor {}", format_factor(&factor_of(it))));
+        let tablets = stored.has_fixed_tablets.then(|| format!("{} tablets", it.tablets));
         let quorums = if it.sloppy { "sloppy quorums" } else { "strict quorums" };
         [
             factor.unwrap_or_default(),
-            format!("{} tablets", it.tablets),
+            tablets.unwrap_or_default(),
             quorums.to_owned(),
             format_retention(it.change_retention),
         ]
@@ -230,6 +231,7 @@ impl Plan {
                         datacenters,
                         engine: stored.engine.clone(),
                         tablets: stored.tablets,
+                        may_split: !stored.has_fixed_tablets,
                         last_writer_wins: stored.last_writer_wins,
                         sloppy: stored.sloppy,
                     },

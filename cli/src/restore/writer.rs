@@ -19,6 +19,7 @@ use crate::base::system::{operation_id, run_detached};
 use crate::connection::bulk_loads::{LoadSize, has_loads};
 use crate::connection::cluster::{Connection, Destination, OPERATION_TIMEOUT_MS};
 use crate::connection::errors::classify_write_error;
+use crate::connection::routes::{Routes, route_request};
 use crate::connection::writes::{Write, Writes};
 use bytes::Bytes;
 use futures_util::stream::{self, FuturesUnordered, StreamExt, TryStreamExt};
@@ -30,7 +31,7 @@ use tonic::transport::Channel;
 use tonic::{Request, Status};
 use treering_client::proto::scan_response::Entry;
 use treering_client::proto::{
-    ErrorReason, Level, Mutation, RouteRequest, RouteResponse, Value, WriteOptions, WriteRequest,
+    ErrorReason, Level, Mutation, RouteResponse, Value, WriteOptions, WriteRequest,
 };
 use treering_client::unstable::{Failover, tablet_of, token_of};
 use treering_client::wire::kv_client;
@@ -58,11 +59,10 @@ pub(super) async fn restore(
     mut record: impl FnMut(&Checkpoint),
 ) -> Result<()> {
     let (keyspace, destination) = (&plan.name, Destination::ANY);
-    let any_node = Writer { connection, keyspace, destination, load_size: None };
-    let routes = any_node.route().await?;
-    let load_size = has_loads(&routes).then(LoadSize::default);
-    let RouteResponse { tablets, is_raft, .. } = routes;
-    let tablet_count = load_size.is_some().then_some(tablets.len());
+    let any_node = Writer { connection, keyspace, destination, loads: None };
+    let (routes, load_size) = (Routes::new(any_node.route().await?), LoadSize::default());
+    let loads = has_loads(&routes.latest()).then_some((&load_size, &routes));
+    let tablet_count = loads.map(|_| routes.tablet_count());
     let (sender, mut receiver) = mpsc::channel::<Batch>(1);
     let (mut frontier, mut batch_count) = (Frontier::new(start.clone()), 0);
     let (source, name, parts) = (Arc::clone(source), plan.source_name.clone(), plan.parts.clone());
@@ -71,29 +71,29 @@ pub(super) async fn restore(
         // The channel closes only if a write has failed, and that error is reported instead.
         let send =
             |batch| sender.blocking_send(batch).map_err(|_| Exit::Failed.with_message("aborted"));
-        batches::read(&*source, &name, &parts, start, tablet_count, send)
+        batches::read(&*source, &name, &parts, start, tablet_count.as_ref(), send)
     });
-    let writer_of = |node: Option<u64>, tablet: usize| {
-        let preferred = Destination::Prefer(tablets.get(tablet).map_or(&[], |it| &it.members));
-        let destination = node.map_or(preferred, Destination::Only);
-        Writer { destination, load_size: load_size.as_ref(), ..any_node }
-    };
-    let tablet = |entry: &Entry| tablet_of(token_of(&entry.key), tablets.len());
     let write = async |number: u64, batch: Batch| -> Result<(u64, Checkpoint, u64, Duration)> {
         let Batch { node, mut entries, weight, mut end } = batch;
         let (started, bytes) = (Instant::now(), end.counts.bytes);
-        let writer = writer_of(node, entries.first().map_or(0, tablet));
+        let RouteResponse { tablets, is_raft, .. } = &*routes.latest();
+        let tablet = |entry: &Entry| tablet_of(token_of(&entry.key), tablets.len());
+        let writer_of = |tablet: usize| {
+            let preferred = Destination::Prefer(tablets.get(tablet).map_or(&[], |it| &it.members));
+            Writer { destination: node.map_or(preferred, Destination::Only), loads, ..any_node }
+        };
+        let writer = writer_of(entries.first().map_or(0, tablet));
         if is_merge {
             end.counts.keep(writer.skip_existing(&mut entries).await?);
         }
         // A merge keeps a concurrent write as a sibling, except with the `local` engine.
         let context = (is_merge && node.is_none()).then(Bytes::new);
-        if is_merge && is_raft {
+        if is_merge && *is_raft {
             writer.put_if_absent(&entries).await?;
-        } else if load_size.is_some() {
+        } else if loads.is_some() {
             let loads = entries.chunk_by_mut(|one, next| tablet(one) == tablet(next));
             let loads = stream::iter(loads).map(async |entries| {
-                writer_of(node, tablet(&entries[0])).write(entries, context.clone()).await
+                writer_of(tablet(&entries[0])).write(entries, context.clone()).await
             });
             loads.buffer_unordered(LOAD_COUNT_MAX).try_collect::<()>().await?;
         } else {
@@ -147,7 +147,7 @@ struct Writer<'a> {
     keyspace: &'a str,
     destination: Destination<'a>,
     /// `None` if the keyspace has no loads.
-    load_size: Option<&'a LoadSize>,
+    loads: Option<(&'a LoadSize, &'a Routes)>,
 }
 
 impl Writer<'_> {
@@ -165,7 +165,7 @@ impl Writer<'_> {
     }
 
     async fn route(&self) -> Result<RouteResponse> {
-        let request = RouteRequest { keyspace: self.keyspace.to_owned() };
+        let request = route_request(self.keyspace);
         let send = async |channel, request| kv_client(channel).route(request).await;
         Ok(self.call(request, send).await?.into_inner())
     }
@@ -189,7 +189,7 @@ impl Writer<'_> {
         while !entries.is_empty() {
             let options = write_options(latest_time)?;
             let partitions =
-                entries.chunk_by_mut(|one, next| self.load_size.is_none() && one.key == next.key);
+                entries.chunk_by_mut(|one, next| self.loads.is_none() && one.key == next.key);
             let requests = partitions.zip(options.operation..).map(|(partition, operation)| {
                 let key = partition[0].key.clone();
                 let mutations = partition.iter_mut().filter_map(|entry| {
@@ -216,8 +216,8 @@ impl Writer<'_> {
     async fn complete(&self, writes: &Writes, replaces: bool) -> Result<()> {
         let mut failover = self.failover();
         let explain = |error| self.destination.explain(self.keyspace, error);
-        if let Some(size) = self.load_size {
-            writes.load(&mut failover, self.keyspace, size).await.map_err(explain)?;
+        if let Some((size, routes)) = self.loads {
+            writes.load(&mut failover, self.keyspace, size, routes).await.map_err(explain)?;
         }
         while writes.pending_count() > 0 {
             writes.send(&mut failover, self.keyspace, None).await.map_err(explain)?;

@@ -7,7 +7,7 @@ use crate::base::wire::v1::scan_response::Entry;
 use crate::meta::StoredMeta;
 use crate::node::backup::checkpoint;
 use crate::node::identity::{self, Identity};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -15,6 +15,7 @@ use treering_cli::base::exit::{CommandError, Exit, Result};
 use treering_cli::restore::{Contents, Definition, Retention, Source, Visitor};
 use treering_lsm::{Db, Options};
 use treering_replication::base::ids::{KeyspaceId, NodeId, TabletId};
+use treering_replication::base::token::Tablets;
 use treering_replication::cluster::{Cluster, Keyspace};
 use treering_replication::placement::ReplicationFactor;
 use treering_replication::quorum::offline::{self, NodeStore, ReadError};
@@ -38,6 +39,8 @@ struct NodeBackups {
     backups: Vec<NodeBackup>,
     /// The newest cluster state in any backup.
     cluster: Cluster,
+    /// For each of its keyspaces, the largest count in any backup.
+    tablets: BTreeMap<KeyspaceId, Tablets>,
     transactions: Transactions,
 }
 
@@ -81,6 +84,23 @@ impl NodeBackup {
     }
 }
 
+/// Returns the number of tablets to restore. Raft groups can be ahead of their node's stored state.
+fn largest_count(backups: &[NodeBackup], id: KeyspaceId, keyspace: &Keyspace) -> Result<Tablets> {
+    let mut tablets = keyspace.settings().tablets;
+    for NodeBackup { store, .. } in backups.iter().filter(|_| keyspace.settings().uses_consensus())
+    {
+        let stored = StoredReplica::stored_tablets(store, id, keyspace.first_tablets());
+        tablets = tablets.max(stored.map_err(unreadable)?);
+    }
+    Ok(tablets)
+}
+
+/// Returns the replicas of one of `tablets`, which are at least as many as the keyspace has.
+fn replicas_of(keyspace: &Keyspace, tablets: Tablets, tablet: TabletId) -> &[NodeId] {
+    let ancestor = tablets.overlapping(tablet, keyspace.settings().tablets).start;
+    keyspace.tablet(TabletId(ancestor)).members().read
+}
+
 impl NodeBackups {
     fn open(paths: &[PathBuf]) -> Result<NodeBackups> {
         // If this fails, the error that matters is that of a file that cannot be opened.
@@ -100,12 +120,19 @@ impl NodeBackups {
         backups.iter_mut().for_each(|it| it.is_latest = nodes.insert(it.identity.node));
         let newest = backups.iter().map(|it| &it.cluster).max_by_key(|cluster| cluster.epoch());
         let cluster = newest.cloned().unwrap_or_default();
-        let mut set = NodeBackups { backups, cluster, transactions: Transactions::default() };
+        let count = |(id, keyspace)| Ok((id, largest_count(&backups, id, keyspace)?));
+        let tablets = cluster.keyspaces().map(count).collect::<Result<_>>()?;
+        let mut set =
+            NodeBackups { backups, cluster, tablets, transactions: Transactions::default() };
         if set.cluster.has_extended_raft() {
             set.date_backups()?;
         }
         // A log can have transactions before its node has stored the state that allows them.
-        let compared = Transactions::compare(&set.cluster, |id, it| set.raft_replica(id, it));
+        let compared = Transactions::compare(
+            &set.cluster,
+            |id| set.tablets[&id],
+            |id, it| set.raft_replica(id, it),
+        );
         set.transactions = compared.map_err(unreadable)?;
         Ok(set)
     }
@@ -149,25 +176,32 @@ impl NodeBackups {
         keyspace: &Keyspace,
         mut contents: Contents,
     ) -> Result<Contents> {
+        let (first, tablets) = (keyspace.first_tablets(), self.tablets[&id]);
         // The nodes that had a complete replica of each tablet when they were backed up.
-        let mut holders = vec![Vec::new(); contents.definition.tablets as usize];
+        let mut holders = vec![Vec::new(); tablets.count() as usize];
         for NodeBackup { store, cluster, identity: Identity { node, .. }, .. } in &self.backups {
             let Ok(as_stored) = cluster.keyspace(id) else { continue };
             let rebuilding = store.rebuilding_tablets(id).map_err(unreadable)?;
-            for ((index, tablet), holders) in as_stored.tablets().zip(&mut holders) {
+            let has_all = |index: u32| {
+                let tablet = as_stored.tablet(TabletId(index));
                 let is_replica =
                     tablet.members().read.contains(node) || tablet.sources().contains(node);
+                is_replica && !rebuilding.contains(&TabletId(index))
+            };
+            for (index, holders) in tablets.all().zip(&mut holders) {
                 let is_complete = match contents.definition.is_raft() {
-                    true => StoredReplica::open(store, id, index).map_err(unreadable)?.is_some(),
-                    false => is_replica && !rebuilding.contains(&index),
+                    true => StoredReplica::open_covering(store, id, first, tablets, index)
+                        .map_err(unreadable)?
+                        .is_some(),
+                    false => tablets.overlapping(index, as_stored.settings().tablets).all(has_all),
                 };
                 if is_complete {
                     holders.push(*node);
                 }
             }
         }
-        for ((index, tablet), holders) in keyspace.tablets().zip(holders) {
-            let replicas = tablet.members().read;
+        for (index, holders) in tablets.all().zip(holders) {
+            let replicas = replicas_of(keyspace, tablets, index);
             // Half of the replicas include one of every majority.
             let count = replicas.iter().filter(|node| holders.contains(node)).count();
             if holders.is_empty() {
@@ -187,10 +221,12 @@ impl NodeBackups {
         tablet: TabletId,
     ) -> std::result::Result<Option<(StoredReplica<'_>, u64)>, ReadError> {
         let Ok(keyspace) = self.cluster.keyspace(id) else { return Ok(None) };
-        let voters = keyspace.tablet(tablet).members().read;
+        let (first, tablets) = (keyspace.first_tablets(), self.tablets[&id]);
+        let voters = replicas_of(keyspace, tablets, tablet);
         let (mut best, mut times_us) = (None, vec![0; voters.len()]);
         for backup in &self.backups {
-            let Some(replica) = StoredReplica::open(&backup.store, id, tablet)? else { continue };
+            let replica = StoredReplica::open_covering(&backup.store, id, first, tablets, tablet)?;
+            let Some(replica) = replica else { continue };
             best = StoredReplica::most_recent(best.into_iter().chain([replica]));
             if let Some(index) = voters.iter().position(|node| *node == backup.identity.node) {
                 times_us[index] = backup.complete_until_us.max(times_us[index]);
@@ -202,13 +238,14 @@ impl NodeBackups {
     }
 }
 
-fn definition(keyspace: &Keyspace) -> Definition {
+fn definition(keyspace: &Keyspace, tablets: Tablets) -> Definition {
     let (settings, retention) = (keyspace.settings(), keyspace.change_retention());
     let mut definition = Definition::default();
     definition.name = settings.name.clone();
     definition.sloppy = settings.engine == treering_replication::quorum::SLOPPY_QUORUM;
     definition.engine = if definition.sloppy { "quorum" } else { &settings.engine }.to_owned();
-    definition.tablets = settings.tablets.count();
+    definition.tablets = tablets.count();
+    definition.has_fixed_tablets = settings.can_split() && !keyspace.splits_automatically();
     definition.last_writer_wins = settings.conflict == Conflict::LastWriterWins;
     definition.change_retention =
         retention.map(|it| Retention::new(it.keep_ms, it.bytes_max, it.has_old_values));
@@ -237,7 +274,7 @@ impl Source for NodeBackups {
 
     fn keyspaces(&self) -> Result<Vec<Contents>> {
         let describe = |(id, keyspace): (KeyspaceId, &Keyspace)| {
-            let mut contents = Contents::new(definition(keyspace));
+            let mut contents = Contents::new(definition(keyspace, self.tablets[&id]));
             contents.may_divide_transaction = self.transactions.may_be_divided(id);
             match contents.definition.is_local() {
                 true => self.describe_local(id, contents),
@@ -263,14 +300,15 @@ impl Source for NodeBackups {
         }
         let settings = self.cluster.keyspace(id).map_err(unreadable)?.settings();
         if settings.uses_consensus() {
-            return settings.tablets.all().try_for_each(|tablet| {
+            let tablets = self.tablets[&id];
+            return tablets.all().try_for_each(|tablet| {
                 // A missing tablet has been reported as a loss.
                 let Some((mut replica, _)) = self.raft_replica(id, tablet).map_err(unreadable)?
                 else {
                     return Ok(());
                 };
                 self.transactions.complete(&mut replica);
-                let read = replica.read(settings.tablets, |key, stored| {
+                let read = replica.read(tablets, |key, stored| {
                     let (value, expires_ms) = (stored.value, stored.expires.unwrap_or(0));
                     visit(entry(&key, vec![Value { value, expires_ms, ..Value::default() }]))
                         .map_err(Aborted)

@@ -49,7 +49,9 @@ impl Reader<'_> {
         let give_up_at = clock.elapsed() + RETRY_TIME;
         loop {
             let response = self.driver.execute_admitted(self.keyspace, request.clone()).await;
-            let may_pass = matches!(&response, Response::Error(it) if *it != RequestError::NoSpace);
+            let lasts =
+                |it: &RequestError| matches!(it, RequestError::NoSpace | RequestError::Split);
+            let may_pass = matches!(&response, Response::Error(it) if !lasts(it));
             if !may_pass || clock.elapsed() >= give_up_at {
                 return response;
             }
@@ -77,7 +79,8 @@ impl Reader<'_> {
         let mut feed = self.feed(&span, after, 0).await?;
         if feed.position <= after {
             // A replica cannot judge a position that it has not passed, but the leader can.
-            let bounds = self.bounds(BoundsRequest::new(span.first_token())).await?;
+            let tokens = span.first_token().0..=span.last_token().0;
+            let bounds = self.bounds(BoundsRequest::of_range(tokens)).await?;
             if bounds.oldest.is_none() || bounds.latest < after {
                 return Err(gap());
             }

@@ -3,7 +3,7 @@
 use super::archive::NodeArchive;
 use crate::base::wire::is_dynamodb_name;
 use crate::driver::Driver;
-use crate::meta::{Meta, MetaError, MetaState, default_settings};
+use crate::meta::{Meta, MetaError, default_settings};
 use crate::node::keyspace_names::KeyspaceNames;
 use crate::service::AdminService;
 use futures_util::future::BoxFuture;
@@ -17,7 +17,6 @@ use treering_replication::cluster::{FeatureCommand, RAFT, Settings};
 use treering_replication::request::{Request, RequestError, Response};
 
 const TABLET_COUNT_MIN: u32 = 16;
-const TABLETS_PER_NODE: u32 = 4;
 
 pub(super) struct NodeHost {
     node: NodeId,
@@ -76,7 +75,7 @@ impl NodeHost {
         if self.meta.is_isolated() {
             return Err(self.unavailable());
         }
-        let command = FeatureCommand::CreateKeyspace(new_settings(name, &self.meta.state())?, None);
+        let command = FeatureCommand::CreateKeyspace(new_settings(name, &self.meta), None);
         match self.meta.change_feature(command).await {
             Ok(_) => Ok(()),
             Err(MetaError::NoLeader) => Err(self.unavailable()),
@@ -158,10 +157,10 @@ impl Host for NodeHost {
     }
 }
 
-fn new_settings(name: &str, state: &MetaState) -> Result<Settings, RequestError> {
-    let node_count = state.cluster.nodes().filter(|node| node.weight > 0).count() as u32;
-    let count = (TABLETS_PER_NODE * node_count).next_power_of_two().max(TABLET_COUNT_MIN);
-    let tablets = Tablets::new(count).map_err(|it| RequestError::invalid(it.to_string()))?;
+fn new_settings(name: &str, meta: &Meta) -> Settings {
+    let node_count = meta.state().cluster.nodes().filter(|node| node.weight > 0).count();
     let defaults = default_settings(name, node_count.clamp(1, 3) as u16);
-    Ok(Settings { engine: RAFT.to_owned(), tablets, ..defaults })
+    let settings = Settings { engine: RAFT.to_owned(), ..defaults };
+    let minimum = Tablets::new(TABLET_COUNT_MIN).expect("the count is a power of 2");
+    Settings { tablets: meta.initial_tablets(&settings).max(minimum), ..settings }
 }

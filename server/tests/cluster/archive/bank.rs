@@ -141,7 +141,7 @@ fn check_restore(target: &Target, node: &NodeProcess, history: &[Transfer], at_m
 }
 
 #[test]
-fn restores_to_random_times_match_the_history_despite_kills_a_join_and_an_outage() {
+fn restores_to_random_times_match_the_history_despite_kills_splits_a_join_and_an_outage() {
     let Some(mut s3) = S3Server::start() else { return };
     let (target, history) = (Target::bucket(&s3).encrypted(KEY), History::default());
     let mut nodes = Vec::from(target.start_cluster::<3>());
@@ -155,13 +155,15 @@ fn restores_to_random_times_match_the_history_despite_kills_a_join_and_an_outage
     let first_windows = wait_for_progress(&nodes[0], &history);
     wait_for_uploads(&nodes);
 
-    for distance_from_leader in [1, 0] {
+    for (distance_from_leader, tablets) in [(1, 8), (0, 16)] {
         let victim = (find_leader(&nodes[0]) + distance_from_leader) % 3;
+        ok(&nodes[victim], &format!("keyspace set-tablets transfers {tablets}"));
         nodes[victim].kill();
         wait_for_progress(&nodes[(victim + 1) % 3], &history);
         nodes[victim].launch();
         wait_for_progress(&nodes[victim], &history);
     }
+    ok(&nodes[0], "keyspace set-tablets accounts 16");
     // The tablets move during the outage, with the changes that wait for their upload.
     nodes.push(target.join(&nodes[0]));
     interrupt_bucket(&mut s3, &nodes, &history);

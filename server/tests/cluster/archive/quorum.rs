@@ -3,6 +3,7 @@
 use super::*;
 use crate::backup::populate;
 use crate::http::metric;
+use crate::split_backups::split;
 use bytes::Bytes;
 
 /// Changes a few of the entries of [`populate`] and [`put_random`], in every way.
@@ -59,5 +60,27 @@ fn backups_upload_only_the_changes_while_a_replica_is_down_or_stale() {
     for (round, ([window], expected)) in points.into_iter().enumerate() {
         assert_eq!(expected[&("siblings".into(), "a".into())].len(), 5 + round);
         assert!(target.entries_at(&node, "carts", window.last_ms) == expected, "round {round}");
+    }
+}
+
+#[test]
+fn window_spans_a_split_that_uploads_little() {
+    let target = Target::directory();
+    let [node] = target.start_cluster();
+    ok(&node, "keyspace create carts --tablets 1");
+    put_random(&node, "carts", 0..6000, 1024);
+    // The bandwidth also limits the size of a slice.
+    node.cli_ok(&target.start(&format!("{SCHEDULE} --bandwidth 1MiB")));
+    let point = || (wait_for_windows(&node, "carts"), scan(&node, "carts"));
+    let (mut points, full_bytes) = (vec![point()], metric(&node, UPLOADED));
+    split(&node, "carts", 2);
+    for round in 1..=2 {
+        change(&node, round);
+        points.push(point());
+    }
+    let bytes = metric(&node, UPLOADED) - full_bytes;
+    assert!(bytes < full_bytes / 3, "{bytes} of {full_bytes} bytes");
+    for ([window], expected) in points {
+        assert!(target.entries_at(&node, "carts", window.last_ms) == expected, "{window}");
     }
 }

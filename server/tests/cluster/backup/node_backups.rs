@@ -1,6 +1,7 @@
 //! Tests restores from sets of node backups.
 
 use super::*;
+use crate::split_backups::split;
 use std::process::Command;
 use treering_lsm::Db;
 use treering_lsm::file::manifest::RECORD_HEADER_BYTES;
@@ -135,7 +136,7 @@ fn keys_that_were_purged_between_backups_stay_deleted() {
 
 /// The fixture `cluster` has a node that missed writes, tablets on the move and deferred writes.
 #[test]
-fn directories_of_the_first_release_are_restored() {
+fn directories_of_the_first_release_are_restored_and_split() {
     for fixture in ["backup", "cluster"] {
         let (node, directory) = (NodeProcess::start(&[]), tempfile::tempdir().unwrap());
         let root = env!("CARGO_MANIFEST_DIR");
@@ -152,6 +153,10 @@ fn directories_of_the_first_release_are_restored() {
             let restored = json(&node, &["ring", "-k", name]);
             for setting in ["engine", "last_writer_wins"] {
                 assert_eq!(restored[setting], settings[setting], "{setting} of {name}");
+            }
+            if restored["engine"] != "local" {
+                assert_eq!(restored["splits_automatically"], true, "{name}");
+                split(&node, name, 2 * restored["tablets"].as_array().unwrap().len());
             }
             let mut restored = scan(&node, name);
             for entry in

@@ -1,6 +1,6 @@
 //! Backups and exports load into a new cluster.
 
-use crate::contents::{verify_gets, verify_keyspaces};
+use crate::contents::{split_keyspaces, verify_gets, verify_keyspaces};
 use crate::fixture::{Expected, files_of, unpack};
 use crate::process::{ServerProcess, output};
 use std::path::Path;
@@ -16,14 +16,21 @@ fn expected_of(directory: &Path) -> Expected {
     expected
 }
 
-/// Restores `source` into a single new node, and checks its keyspaces and entries.
+/// Restores `source` into a single new node, and checks its keyspaces and entries before and after
+/// a split.
 async fn verify_restore(source: &Path, mut expected: Expected) {
     let data = tempfile::tempdir().unwrap();
     let node = ServerProcess::start(data.path());
+    // Otherwise it would keep its own number of tablets.
+    output(&mut node.command("keyspace drop default"));
     output(node.command("restore").arg(source));
     for settings in expected.keyspaces.values_mut() {
         settings.insert("replicas".to_owned(), 1.into());
     }
+    verify_gets(&node, &expected.entries, Level::Quorum).await;
+    verify_keyspaces(&node, &expected).await;
+
+    split_keyspaces(&node, &mut expected);
     verify_gets(&node, &expected.entries, Level::Quorum).await;
     verify_keyspaces(&node, &expected).await;
 }
@@ -54,6 +61,8 @@ async fn verify_exports(format: &str) {
     expected.keyspaces.retain(|name, _| name == "default" || name == "raft");
     expected.entries.retain(|it| expected.keyspaces.contains_key(&it.keyspace));
     let node = ServerProcess::start(&directory.path().join("data"));
+    // The new `default` has its own number of tablets.
+    expected.keyspaces.get_mut("default").unwrap().remove("tablets");
     output(&mut node.command("keyspace create raft --engine raft --tablets 8"));
     for name in expected.keyspaces.keys() {
         let file = directory.path().join(format!("{name}.{format}"));

@@ -6,6 +6,7 @@ use super::{
 };
 use crate::node::{NodeProcess, wait_until};
 use crate::signal::signal_process;
+use crate::split_backups::split;
 use std::fs;
 use std::io::read_to_string;
 use std::os::unix::fs::OpenOptionsExt;
@@ -45,8 +46,14 @@ impl PausedBackup {
         back_up(node, path, &["--no-snapshot"]);
         let partial = format!("{path}.partial");
         fs::rename(path, &partial).unwrap();
+        PausedBackup::resume(node, path, number, list(&partial).count() - 1)
+    }
+
+    /// Like [`PausedBackup::start`], for an incomplete backup of `count` files.
+    fn resume(node: &NodeProcess, path: &str, number: u32, count: usize) -> PausedBackup {
+        let partial = format!("{path}.partial");
         let files = || list(&partial).filter(|it| it.extension().is_some_and(|it| it == "zst"));
-        let count = files().count();
+
         files().for_each(|file| fs::remove_file(file).unwrap());
         let backup = PausedBackup::spawn(node, path, format!("{partial}/{number:06}.tmp"));
         wait_until("the other files are scanned", || {
@@ -79,6 +86,36 @@ impl Drop for PausedBackup {
         self.process.kill().unwrap();
         self.process.wait().unwrap();
     }
+}
+
+#[test]
+fn backup_resumes_after_a_split() {
+    let (node, target, directory) = (start_empty(), start_empty(), TempDir::new().unwrap());
+    open_bank(&node);
+    let (path, load) = (interrupt_backup(&node, &directory), start_load(&node));
+    BANK.iter().for_each(|name| split(&node, name, 32));
+    drop(load);
+    transfer_all(&node, BANK);
+    assert!(back_up(&node, &path, &[])["resumed_files"].as_u64().unwrap() >= 8);
+    assert_eq!(restored_total(&target, &[&path]), 0);
+    assert_eq!(balances(&target, &BANK), balances(&node, &BANK));
+}
+
+#[test]
+fn backup_without_a_hold_notices_writes_in_every_part_of_a_tablet() {
+    let (node, target, directory) = (start_empty(), start_empty(), TempDir::new().unwrap());
+    open_bank(&node);
+    assert!((1..=16).all(|id| open_changes(&node, Some(Hold { id, ttl_ms: 3_600_000 }))));
+    // The plan keeps 8 tablets. The next run discards its files, and scans them after the split.
+    let path = interrupt_backup(&node, &directory);
+    split(&node, BANK[0], 32);
+    let backup = PausedBackup::resume(&node, &path, 16, 16);
+    for number in 0..6 {
+        node.cli_ok(&["put", &format!("b{number}"), "7", "-k", BANK[0]]);
+    }
+    backup.finish();
+    target.cli_ok(&["restore", &path]);
+    assert_eq!(balances(&target, &BANK), balances(&node, &BANK));
 }
 
 #[test]
