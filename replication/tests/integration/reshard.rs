@@ -44,7 +44,9 @@ fn key(number: u64) -> Key {
 }
 
 fn put(number: u64) -> Request {
-    Write::new(vec![Entry::put(&key(number), "value")], Level::ONE).into()
+    let mut write = Write::new(vec![Entry::put(&key(number), "value")], Level::ONE);
+    (write.is_synced, write.timeout_ms) = (true, 10_000);
+    write.into()
 }
 
 fn get(number: u64) -> Request {
@@ -264,9 +266,7 @@ fn hung_sync_postpones_resharding_and_loses_no_parked_write() {
     let mut pair = Pair::start(1);
     pair.split();
     pair.hung_syncs = Some(Vec::new());
-    let mut write = Write::new(vec![Entry::put(&key(0), "value")], Level::ONE);
-    write.timeout_ms = 10_000;
-    assert_eq!(pair.request(0, write.into()), None);
+    assert_eq!(pair.request(0, put(0)), None);
     let hung = pair.hung_syncs.take().unwrap();
     pair.run_until(|it| is_overloaded(it.request(0, get(1))));
     assert_eq!(pair.request(1, put(2)), None);
@@ -285,13 +285,13 @@ fn hints_from_before_a_split_are_delivered_after_resharding() {
     pair.run_until(|it| it.counter(HINTS_STORED) == 32);
     // A node stores a tablet hint only after 64 MiB of key hints.
     let (keyspace, node) = (pair.keyspace.0.to_be_bytes(), NODES[1].0.to_be_bytes());
-    let hint = [&b"h"[..], &keyspace, &node, &[0; 4], b"t"].concat();
-    let changes = vec![Change::Put(ColumnFamily::System, hint.into(), Bytes::new())];
+    let hint = |range: u32| [&b"h"[..], &keyspace, &node, &range.to_be_bytes(), b"t"].concat();
+    let changes = vec![Change::Put(ColumnFamily::System, hint(0).into(), Bytes::new())];
     pair.stores[0].execute(&StoreRequest::write(changes, true)).unwrap();
     pair.split();
     pair.await_resharding();
     pair.is_link_cut = false;
-    pair.run_until(|it| it.count(0, ColumnFamily::System, b"h") == 32 + 8);
+    pair.run_until(|it| (7..15).any(|child| it.count(0, ColumnFamily::System, &hint(child)) == 1));
     pair.run_until(|it| it.count(0, ColumnFamily::System, b"h") == 0);
     assert_eq!([HINTS_STORED, HINTS_DELIVERED].map(|name| pair.counter(name)), [32, 32]);
     assert_eq!(pair.count(1, ColumnFamily::Records(pair.keyspace), b""), 32);
