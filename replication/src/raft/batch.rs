@@ -15,6 +15,7 @@
 //!          7 | record, or empty        the old value of the following write
 //!          8                           the change stream retains the writes of this batch
 //!          9 | position u64            a deletion of the retained changes up to a position
+//!         10 | epoch u64               the group ends, because its tablet has split in that epoch
 //! ```
 //!
 //! The effects from 4 on require [`has_extended_raft`](crate::cluster::Cluster::has_extended_raft).
@@ -25,6 +26,7 @@ use crate::base::arena::BytesArena;
 use crate::base::coding::{
     put_bytes, put_postcard, put_varint, take_bytes, take_u8, take_u64, take_varint,
 };
+use crate::base::ids::Epoch;
 use crate::request::{FeedChange, KeyChange, TransactionResult, Version, VersionedValue};
 use crate::storage::Key;
 use crate::version::OperationId;
@@ -40,6 +42,7 @@ const PLACE: u8 = 6;
 const OLD: u8 = 7;
 const RETAIN: u8 = 8;
 const TRIM: u8 = 9;
+const END: u8 = 10;
 
 /// A builder does not reuse a larger buffer.
 const KEPT_BYTES_MAX: usize = 2 << 10;
@@ -57,6 +60,7 @@ pub(super) enum Effect<B = Bytes> {
     Old { record: B },
     Retain,
     Trim { position: Version },
+    End { epoch: Epoch },
 }
 
 impl<B> Effect<B> {
@@ -80,6 +84,7 @@ impl<B> Effect<B> {
             OLD => Effect::Old { record: take(rest)? },
             RETAIN => Effect::Retain,
             TRIM => Effect::Trim { position: Version(take_u64(rest)?) },
+            END => Effect::End { epoch: Epoch(take_u64(rest)?) },
             _ => return None,
         })
     }
@@ -127,6 +132,39 @@ impl<'a> Batch<'a> {
             }
             start = rest;
         }
+    }
+
+    /// Like [`Batch::put_changes`], for the writes of the stored keys for which `is_wanted` holds.
+    /// Returns whether there are any.
+    pub(super) fn put_some_changes(
+        &self,
+        bytes: &mut Vec<u8>,
+        is_wanted: impl Fn(&[u8]) -> bool,
+    ) -> bool {
+        bytes.extend_from_slice(&self.data[..self.data.len() - self.effects.len()]);
+        let (mut start, mut rest) = (self.effects, self.effects);
+        let (mut old, mut has_writes) = (&[][..], false);
+        while let Some(effect) = Effect::take(&mut rest, |bytes| bytes) {
+            let encoded = &start[..start.len() - rest.len()];
+            match effect {
+                Effect::Old { .. } => old = encoded,
+                Effect::Place { .. } => bytes.extend_from_slice(encoded),
+                Effect::Put { key, .. } | Effect::Delete { key, .. } if is_wanted(key) => {
+                    bytes.extend_from_slice(std::mem::take(&mut old));
+                    bytes.extend_from_slice(encoded);
+                    has_writes = true;
+                }
+                _ => old = &[],
+            }
+            start = rest;
+        }
+        has_writes
+    }
+
+    /// Returns the epoch of the split, if this is the last batch of its group.
+    #[inline]
+    pub(super) fn end(&self) -> Option<Epoch> {
+        if let Effect::End { epoch } = self.last_effect? { Some(epoch) } else { None }
     }
 
     /// Visits the writes of the stored keys for which `is_wanted` holds. Returns `None` if one is
@@ -272,6 +310,7 @@ impl BatchBuilder {
             Effect::Old { record } => put(OLD, None, &[record], &[]),
             Effect::Retain => put(RETAIN, None, &[], &[]),
             Effect::Trim { position } => put(TRIM, None, &[], &[position.0]),
+            Effect::End { epoch } => put(END, None, &[], &[epoch.0]),
         }
     }
 
@@ -337,8 +376,9 @@ mod tests {
         builder.old_value(None);
         builder.push(Effect::Retain);
         builder.push(Effect::Trim { position: Version(2) });
+        builder.push(Effect::End { epoch: Epoch(3) });
         let bytes = builder.finish(Version(7), &mut BytesArena::default());
-        let expected: [&[u8]; 9] = [
+        let expected: [&[u8]; 10] = [
             b"\x07\0\0\0\0\0\0\0\x03",
             b"\0\x01a\x0a\x07\0\0\0\0\0\0\0\x09v",
             b"\x01\x01b\x07\0\0\0\0\0\0\0",
@@ -348,9 +388,10 @@ mod tests {
             b"\x06\x05\0\0\0\0\0\0\0\x06\0\0\0\0\0\0\0",
             b"\x07\x0a\x07\0\0\0\0\0\0\0\x09v\x07\0",
             b"\x08\x09\x02\0\0\0\0\0\0\0",
+            b"\x0a\x03\0\0\0\0\0\0\0",
         ];
         assert_eq!(bytes, expected.concat());
-        assert_eq!(Batch::decode(&bytes).unwrap().effects().count(), 11);
+        assert_eq!(Batch::decode(&bytes).unwrap().effects().count(), 12);
         assert!(Batch::decode(&bytes.slice(..bytes.len() - 1)).is_none());
     }
 }

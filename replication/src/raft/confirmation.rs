@@ -6,13 +6,13 @@
 
 use super::config::Member;
 use crate::base::coding::{put_varint, take_varint};
-use crate::base::ids::{Epoch, NodeId, TabletId};
+use crate::base::ids::{Epoch, NodeId, RangeId};
 use bytes::Bytes;
 
-/// The statement that `member` is a replica of `tablet` in `term`.
+/// The statement that `member` is a replica of `range` in `term`.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(super) struct Claim {
-    pub(super) tablet: TabletId,
+    pub(super) range: RangeId,
     pub(super) term: u64,
     pub(super) member: Member,
 }
@@ -27,9 +27,9 @@ pub(super) struct Claims {
 impl Claims {
     pub(super) fn encode(&self, bytes: &mut Vec<u8>) {
         put_varint(bytes, self.round);
-        for Claim { tablet, term, member } in &self.claims {
+        for Claim { range, term, member } in &self.claims {
             // The recipient or the sender is the member's node.
-            for number in [tablet.0.into(), *term, member.created()] {
+            for number in [range.0.into(), *term, member.created()] {
                 put_varint(bytes, number);
             }
         }
@@ -40,10 +40,9 @@ impl Claims {
         let rest = &mut &bytes[..];
         let (round, mut claims) = (take_varint(rest)?, Vec::with_capacity(rest.len() / 3));
         while !rest.is_empty() {
-            let (tablet, term) =
-                (TabletId(take_varint(rest)?.try_into().ok()?), take_varint(rest)?);
+            let (range, term) = (RangeId(take_varint(rest)?.try_into().ok()?), take_varint(rest)?);
             let member = Member::new(node, Epoch(take_varint(rest)?));
-            claims.push(Claim { tablet, term, member });
+            claims.push(Claim { range, term, member });
         }
         Some(Claims { round, claims })
     }

@@ -1,19 +1,22 @@
-//! This node's part in the group of one tablet: loads its replica, and creates, recovers or deletes
-//! it as the cluster state requires.
+//! This node's part in the group of one tablet: loads its replica, and creates, recovers, splits
+//! or deletes it as the cluster state requires.
 
+use super::ancestor::{Ancestor, Succession, read_children};
 use super::commit::CommitMessage;
 use super::config::{Config, Member};
 use super::confirmation::Claim;
 use super::consensus::RaftMessage;
 use super::io::{Call, Io, Purpose};
-use super::layout::{self, Applied, ReplicaState, StoredGroup, decode_entries};
-use super::message::Message;
+use super::layout::{self, Applied, Inherited, ReplicaState, StoredGroup, decode_entries};
+use super::leader::{answer_for_ended, answer_for_newborn};
+use super::lineage::Stage;
+use super::message::{Birth, Message};
 use super::opening::Opening;
 use super::reads;
 use super::recovery::Survey;
 use super::replica::Replica;
 use super::writer::Writer;
-use crate::base::ids::{Epoch, NodeId};
+use crate::base::ids::{Epoch, NodeId, TabletId};
 use crate::cluster::{FOUNDING_EPOCH, Phase};
 use crate::storage::{
     Change, ColumnFamily, PageLimits, Span, StoreError, StoreRequest, StoreResponse, StoreResult,
@@ -35,10 +38,16 @@ enum Role {
     /// until the tablet moves away.
     Unloadable,
     Replica(Box<Replica>),
+    /// The parent has not split on this node, and is responsible for the records.
+    Unborn,
+    /// The group has split on this node, and its children are responsible for the records.
+    Ended(Box<Ancestor>),
 }
 
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct Group {
+    /// See [`Io::tablet`].
+    pub(super) tablet: TabletId,
     role: Role,
     /// It outlives the replica, so that a successor's writes follow the deletion.
     writer: Writer,
@@ -48,6 +57,12 @@ pub(super) struct Group {
     shared_repairs: Vec<((ColumnFamily, Span), u64)>,
     /// The group is in the engine's list for the next tick.
     pub(super) is_active: bool,
+    /// Its first load has finished.
+    pub(super) was_loaded: bool,
+    /// The parent's report of its split, until the group has loaded its state.
+    birth: Option<Birth>,
+    /// That report has preceded the last load.
+    is_born: bool,
 }
 
 fn read_page(io: &mut Io<'_, '_>, purpose: Purpose, span: Span) {
@@ -56,7 +71,7 @@ fn read_page(io: &mut Io<'_, '_>, purpose: Purpose, span: Span) {
 }
 
 fn read_log(io: &mut Io<'_, '_>, opening: &Opening) {
-    read_page(io, Purpose::Load, layout::log_span(io.tablet, opening.next_index(), u64::MAX));
+    read_page(io, Purpose::Load, layout::log_span(io.range, opening.next_index(), u64::MAX));
 }
 
 /// Handles a page of the resident data, or its corruption, and continues loading.
@@ -64,7 +79,7 @@ fn load_resident(io: &mut Io<'_, '_>, opening: &mut Opening, response: StoreResu
     if let Ok(StoreResponse::Page { entries, is_last }) = response {
         opening.resident.load(&entries);
         if let Some((key, _)) = entries.last().filter(|_| !is_last) {
-            let rest = layout::resident_span(io.tablet).after(key);
+            let rest = layout::resident_span(io.range).after(key);
             return read_page(io, Purpose::LoadResident, rest);
         }
     } else {
@@ -74,7 +89,52 @@ fn load_resident(io: &mut Io<'_, '_>, opening: &mut Opening, response: StoreResu
     read_log(io, opening);
 }
 
+/// Returns the role of a group whose key is corrupt, given the group keys of its children.
+fn role_of_parent(io: &Io<'_, '_>, children: StoreResult) -> Role {
+    let has_ended = match children {
+        Ok(StoreResponse::Values(children)) => children.iter().any(Option::is_some),
+        // If it has not ended, its children become unloadable in its place.
+        Err(StoreError::Corruption) => io.stage() != Stage::Current,
+        _ => return Role::LoadFailed,
+    };
+    if !has_ended {
+        return Role::Unloadable;
+    }
+    let mut ancestor = Box::<Ancestor>::default();
+    ancestor.mark_corrupt();
+    ancestor.repeat_birth();
+    Role::Ended(ancestor)
+}
+
+/// Returns the spans of the group's future descendants, and for the last group also all that follow
+/// them. They have no keys, but the bounds of a corrupt block can include them.
+fn vacant_spans(io: &Io<'_, '_>) -> Vec<Span> {
+    let (ranges, mut spans) = (io.cx.keyspace().ranges(), Vec::new());
+    let (mut first, mut last) = (io.range, io.range);
+    while let Some(([low, _], [_, high])) = ranges.children(first).zip(ranges.children(last)) {
+        (first, last) = (low, high);
+        spans.push(layout::groups_span(first, last));
+    }
+    let rest = layout::group_span(last).end.filter(|_| *io.tokens().end() == u64::MAX);
+    spans.extend(rest.map(|start| Span { start, end: None }));
+    spans
+}
+
 impl Group {
+    pub(super) fn new() -> Group {
+        Group {
+            tablet: TabletId(0),
+            role: Role::Unloaded,
+            writer: Writer::default(),
+            survey: None,
+            shared_repairs: Vec::new(),
+            is_active: false,
+            was_loaded: false,
+            birth: None,
+            is_born: false,
+        }
+    }
+
     pub(super) fn replica(&self) -> Option<&Replica> {
         if let Role::Replica(replica) = &self.role { Some(replica) } else { None }
     }
@@ -94,30 +154,71 @@ impl Group {
             || self.replica().is_some_and(Replica::is_corrupt)
     }
 
-    /// Starts covering all keys of the tablet with range deletes, which lets the store discard a
-    /// corrupt range. `shared` is that range if it includes other tablets.
-    pub(super) fn on_corruption(&mut self, io: &Io<'_, '_>, shared: Option<(ColumnFamily, Span)>) {
+    /// Returns whether the parent may still have the group's keys on this node.
+    #[inline]
+    pub(super) fn may_be_unborn(&self) -> bool {
+        !self.is_loaded() || matches!(self.role, Role::Unborn)
+    }
+
+    /// Returns whether the cluster state has a split that this node has yet to make.
+    pub(super) fn awaits_split(&self) -> bool {
+        matches!(self.role, Role::Unborn)
+    }
+
+    /// Returns whether the group keeps or uses state from before a split.
+    pub(super) fn has_layers(&self) -> bool {
+        matches!(&self.role, Role::Ended(ancestor) if ancestor.has_layers())
+            || self.replica().is_some_and(|replica| !replica.layers().is_empty())
+    }
+
+    /// Starts covering the group's part of a corrupt range with range deletes, which lets the store
+    /// discard it. Returns whether it has a part.
+    pub(super) fn on_corruption(
+        &mut self,
+        io: &Io<'_, '_>,
+        family: ColumnFamily,
+        span: &Span,
+    ) -> bool {
         self.shared_repairs.retain(|(_, since_us)| io.now_us() < since_us + REPAIR_INTERVAL_US);
-        if self.shared_repairs.iter().any(|(range, _)| Some(range) == shared.as_ref()) {
-            return;
+        if self.shared_repairs.iter().any(|(range, _)| (range.0, &range.1) == (family, span)) {
+            return false;
         }
+        let overlaps = |it: &Span| it.contains(&span.start) || span.contains(&it.start);
+        let is_state = !matches!(family, ColumnFamily::Records(_));
+        let own = if is_state { io.state_span() } else { io.record_span() };
+        let mut layers = self.replica().into_iter().flat_map(Replica::layers);
+        let is_hit = overlaps(&own)
+            || is_state && layers.any(|layer| overlaps(&layout::group_span(layer.range)));
+        let is_owner = matches!(self.role, Role::Replica(_) | Role::Absent(_));
+        let mut vacant = if is_state && is_owner { vacant_spans(io) } else { Vec::new() };
+        vacant.retain(overlaps);
+        let is_writable = self.writer.error().is_none();
+        let mut is_covered = is_writable || vacant.is_empty();
         match &mut self.role {
+            _ if !is_hit && vacant.is_empty() => return false,
+            _ if !is_hit => {}
             Role::Replica(replica) => {
                 replica.mark_corrupt();
                 // The range deletes of a copy in progress may be older than the corrupt data.
-                if replica.state().lacks_data {
-                    return;
-                }
+                is_covered &= !replica.state().lacks_data;
             }
-            &mut Role::Absent(retired) if self.writer.error().is_none() => self.erase(io, retired),
-            _ => return,
+            &mut Role::Absent(retired) if is_writable => self.erase(io, retired),
+            Role::Ended(ancestor) if is_state => ancestor.mark_corrupt(),
+            _ => return false,
         }
-        self.shared_repairs.extend(shared.map(|range| (range, io.now_us())));
+        for span in vacant.into_iter().filter(|_| is_writable) {
+            self.writer.push(Change::DeleteSpan(io.state(), span));
+        }
+        let is_shared = !own.contains(&span.start) || own.end.is_some_and(|it| span.contains(&it));
+        if is_shared && is_covered {
+            self.shared_repairs.push(((family, span.clone()), io.now_us()));
+        }
+        true
     }
 
     pub(super) fn load(&mut self, io: &mut Io<'_, '_>) {
-        self.role = Role::Loading(None);
-        let keys = [layout::group_key(io.tablet), io.key(&layout::applied_key(io.tablet))];
+        (self.role, self.is_born) = (Role::Loading(None), self.birth.is_some());
+        let keys = [layout::group_key(io.range), io.key(&layout::applied_key(io.range))];
         io.store(Purpose::Load, StoreRequest::read(io.state(), keys.into_iter().collect()));
     }
 
@@ -126,15 +227,26 @@ impl Group {
         let opening = match (std::mem::take(&mut self.role), response) {
             (Role::Loading(None), StoreResponse::Values(values)) => {
                 let [stored, applied] = &values[..] else { return None };
-                let Some(stored) = stored else { return Some(Role::Absent(None)) };
-                let (state, log) = match layout::decode_state(stored)? {
+                let Some(stored) = stored else {
+                    return match io.parent() {
+                        Some(_) => (!self.is_born).then_some(Role::Unborn),
+                        None => Some(Role::Absent(None)),
+                    };
+                };
+                let (state, log, inherited) = match layout::decode_state(stored)? {
                     StoredGroup::Retired(epoch) => return Some(Role::Absent(Some(epoch))),
-                    StoredGroup::Replica(state, log) => (state, log),
+                    StoredGroup::Replica(state, log) => (state, log, Inherited::default()),
+                    StoredGroup::Child(state, log, inherited) => (state, log, inherited),
+                    StoredGroup::Ended(it) => {
+                        return Some(Role::Ended(Box::new(Ancestor::open(it))));
+                    }
+                    StoredGroup::Vacant => return Some(Role::Absent(None)),
+                    StoredGroup::Unloadable => return Some(Role::Unloadable),
                 };
                 let applied = applied.as_ref().map(|it| layout::decode_state(it));
                 let applied = applied.unwrap_or(Some(Applied::default()))?;
-                read_page(io, Purpose::LoadResident, layout::resident_span(io.tablet));
-                let opening = Opening { state, log, applied, ..Opening::default() };
+                read_page(io, Purpose::LoadResident, layout::resident_span(io.range));
+                let opening = Opening { state, log, inherited, applied, ..Opening::default() };
                 return Some(Role::Loading(Some(Box::new(opening))));
             }
             (Role::Loading(Some(mut opening)), StoreResponse::Page { entries, is_last }) => {
@@ -143,7 +255,7 @@ impl Group {
                 entries.first().is_none_or(|it| it.position.index == expected).then_some(())?;
                 opening.entries.extend(entries);
                 if is_last {
-                    let keys = opening.receipt_keys(io.tablet);
+                    let keys = opening.receipt_keys(io.range);
                     if keys.is_empty() {
                         return self.open(io, *opening);
                     }
@@ -166,12 +278,79 @@ impl Group {
         Some(Role::Replica(Box::new(Replica::open(io, &mut self.writer, opening)?)))
     }
 
-    /// Creates, recovers or deletes the replica according to the cluster state. That state may be
-    /// older than the replica after a restart, and then has no effect.
+    /// Continues loading a group whose key is corrupt. Only one that has started and not ended on
+    /// this node may be `Unloadable`, because that role deletes the records in the end.
+    fn on_corrupt_key(&self, io: &mut Io<'_, '_>) -> Role {
+        if let Some(parent) = io.parent().filter(|_| !self.is_born) {
+            io.send_locally(parent, &Message::BirthQuery);
+            return Role::Unborn;
+        }
+        read_children(io, Purpose::LoadChildren);
+        Role::Loading(None)
+    }
+
+    /// Acts on the parent's report of its split, unless a load is in progress.
+    fn follow_birth(&mut self, io: &mut Io<'_, '_>) {
+        let Some(birth) = self.birth.filter(|_| self.is_loaded()) else { return };
+        match &mut self.role {
+            Role::Unborn => return self.load(io),
+            Role::Replica(replica) => replica.on_born(io, birth),
+            _ => {}
+        }
+        self.birth = None;
+    }
+
+    /// Replaces the group with its children.
+    #[cold]
+    fn split(&mut self, io: &mut Io<'_, '_>) {
+        let leader = self.replica().filter(|replica| replica.is_leader());
+        let followers = leader.map(|leader| leader.state().config.clone()).unwrap_or_default();
+        let succession = match std::mem::take(&mut self.role) {
+            Role::Replica(replica) => replica.split(io, &mut self.writer),
+            Role::Absent(retired) => Succession::without_replica(
+                retired.map_or(StoredGroup::Vacant, StoredGroup::Retired),
+            ),
+            _ => Succession::without_replica(StoredGroup::Unloadable),
+        };
+        self.writer.drop_held();
+        let ancestor = Ancestor::create(io, &mut self.writer, succession);
+        ancestor.broadcast_end(io, &followers);
+        (self.role, self.survey) = (Role::Ended(Box::new(ancestor)), None);
+    }
+
+    fn split_if_stuck(&mut self, io: &mut Io<'_, '_>) {
+        if self.replica().is_some_and(|replica| replica.cannot_end(io)) {
+            self.split(io);
+        }
+    }
+
+    /// Brings the group in line with the cluster state.
     pub(super) fn follow_placement(&mut self, io: &mut Io<'_, '_>) {
-        if !self.is_loaded() {
+        if self.may_be_unborn() || matches!(self.role, Role::Ended(_)) {
             return;
         }
+        let stage = io.stage();
+        // The halves of any other group may have different replicas, and are recovered separately.
+        let is_live = stage == Stage::Current || stage == Stage::Pending && !io.has_lost_majority();
+        if is_live {
+            self.follow_replicas(io);
+        }
+        if stage == Stage::Current {
+            return;
+        }
+        self.survey = None;
+        if let Role::Replica(replica) = &mut self.role {
+            replica.set_frozen(!is_live);
+            replica.expect_end(io);
+            self.split_if_stuck(io);
+        } else if !is_live {
+            self.split(io);
+        }
+    }
+
+    /// Creates, recovers or deletes the replica according to the cluster state. That state may be
+    /// older than the replica after a restart, and then has no effect.
+    fn follow_replicas(&mut self, io: &mut Io<'_, '_>) {
         let (node, tablet) = (io.cx.node, io.placement());
         let ([old, new], since) = (tablet.members().write, tablet.members().since);
         let is_voter =
@@ -224,13 +403,14 @@ impl Group {
         self.erase(io, Some(since));
     }
 
-    /// Deletes all keys of the tablet, apart from the marker of a retired replica.
+    /// Deletes all keys of the tablet, apart from the marker of a retired replica or of a child.
     fn erase(&mut self, io: &Io<'_, '_>, retired: Option<Epoch>) {
         self.writer.push(Change::DeleteSpan(io.records(), io.record_span()));
         self.writer.push(Change::DeleteSpan(io.state(), io.state_span()));
-        if let Some(since) = retired {
-            let marker = layout::encode_state(&StoredGroup::Retired(since));
-            self.writer.push(Change::Put(io.state(), layout::group_key(io.tablet), marker));
+        let vacant = io.parent().map(|_| StoredGroup::Vacant);
+        if let Some(marker) = retired.map(StoredGroup::Retired).or(vacant) {
+            let marker = layout::encode_state(&marker);
+            self.writer.push(Change::Put(io.state(), layout::group_key(io.range), marker));
         }
     }
 
@@ -242,33 +422,52 @@ impl Group {
     }
 
     #[inline]
-    pub(super) fn receive_raft(&mut self, io: &Io<'_, '_>, from: NodeId, message: RaftMessage) {
+    pub(super) fn receive_raft(&mut self, io: &mut Io<'_, '_>, from: NodeId, message: RaftMessage) {
         if let Role::Replica(replica) = &mut self.role
             && message.sender().node() == from
         {
             replica.receive_raft(io, &self.writer, message);
+        } else if let Role::Ended(ancestor) = &self.role {
+            ancestor.send_end(io, from);
         }
     }
 
     pub(super) fn receive_commit(&mut self, io: &mut Io<'_, '_>, message: CommitMessage) {
-        if let Role::Replica(replica) = &mut self.role {
-            replica.receive_commit(io, &self.writer, message);
+        match &mut self.role {
+            Role::Replica(replica) => replica.receive_commit(io, &self.writer, message),
+            Role::Ended(ancestor) if ancestor.end().is_some() => answer_for_ended(io, message),
+            _ => answer_for_newborn(io, &message),
         }
     }
 
     /// Handles a message that does not carry a client request or its reply.
     pub(super) fn receive(&mut self, io: &mut Io<'_, '_>, from: NodeId, message: Message) {
-        if let Message::Survivor { since, recency } = message {
-            return self.survey.iter_mut().for_each(|survey| survey.record(from, since, recency));
-        }
-        let Role::Replica(replica) = &mut self.role else { return };
-        match message {
-            Message::Probe => replica.on_probe(),
-            Message::PageRequest(request) => replica.on_page_request(io, from, request),
-            Message::Page(page) => replica.on_page(io, &mut self.writer, page),
-            Message::Commit(message) => replica.receive_commit(io, &self.writer, *message),
-            Message::LogRequest { end } => replica.on_log_request(io, from, end),
-            Message::LogPage(page) => replica.on_log_page(page),
+        match (message, &mut self.role) {
+            (Message::Survivor { since, recency }, _) => {
+                self.survey.iter_mut().for_each(|survey| survey.record(from, since, recency));
+            }
+            (Message::Commit(message), _) => self.receive_commit(io, *message),
+            (Message::Born(birth), _) if from == io.cx.node => {
+                self.birth = Some(birth);
+                self.follow_birth(io);
+            }
+            (message, Role::Replica(replica)) => match message {
+                Message::Probe => replica.on_probe(),
+                Message::PageRequest(request) => replica.on_page_request(io, from, request),
+                Message::Page(page) => replica.on_page(io, &mut self.writer, page),
+                Message::LogRequest { end } => replica.on_log_request(io, from, end),
+                Message::LogPage(page) => replica.on_log_page(page),
+                Message::SplitQuery => replica.on_split_query(io, from),
+                Message::SplitReady => replica.on_split_ready(from),
+                Message::Tail(tail) if self.writer.error().is_none() => {
+                    replica.on_tail(io, from, tail)
+                }
+                _ => {}
+            },
+            (Message::TailRequest { first }, Role::Ended(it)) => {
+                it.on_tail_request(io, from, first)
+            }
+            (Message::BirthQuery, Role::Ended(ancestor)) => ancestor.repeat_birth(),
             _ => {}
         }
     }
@@ -313,7 +512,6 @@ impl Group {
                 opening.on_corrupt_receipts();
                 let opening = std::mem::take(&mut **opening);
                 self.role = self.open(io, opening).unwrap_or(Role::Unloadable);
-                self.follow_placement(io);
             }
             (Purpose::LoadResident, Role::Loading(Some(opening)))
                 if matches!(response, Ok(_) | Err(StoreError::Corruption)) =>
@@ -325,7 +523,7 @@ impl Group {
             (Purpose::Load, Role::Loading(Some(opening)))
                 if response == Err(StoreError::Corruption) =>
             {
-                let key = io.key(&layout::log_key(io.tablet, opening.next_index()));
+                let key = io.key(&layout::log_key(io.range, opening.next_index()));
                 let keys = std::iter::once(key).collect();
                 io.store(Purpose::LoadEntry, StoreRequest::read(io.state(), keys));
             }
@@ -333,20 +531,28 @@ impl Group {
                 let Ok(StoreResponse::Values(values)) = response else {
                     unreachable!("a read returns values")
                 };
-                let key = io.key(&layout::log_key(io.tablet, opening.next_index()));
+                let key = io.key(&layout::log_key(io.range, opening.next_index()));
                 let entries = Vec::from_iter(values[0].clone().map(|entry| (key, entry)));
                 let page = StoreResponse::Page { is_last: entries.is_empty(), entries };
-                self.on_load_read(io, Purpose::Load, Ok(page));
+                return self.on_load_read(io, Purpose::Load, Ok(page));
             }
-            _ => {
-                self.role = match response {
-                    Ok(response) => self.on_loaded(io, response).unwrap_or(Role::Unloadable),
-                    Err(StoreError::Corruption) => Role::Unloadable,
-                    Err(_) => Role::LoadFailed,
+            (Purpose::LoadChildren, _) => self.role = role_of_parent(io, response),
+            (_, role) => {
+                let is_key = matches!(role, Role::Loading(None));
+                let role = match response {
+                    Ok(response) => self.on_loaded(io, response),
+                    Err(StoreError::Corruption) => None,
+                    Err(_) => Some(Role::LoadFailed),
                 };
-                self.follow_placement(io);
+                self.role = match role {
+                    Some(role) => role,
+                    None if is_key => self.on_corrupt_key(io),
+                    None => Role::Unloadable,
+                };
             }
         }
+        self.follow_placement(io);
+        self.follow_birth(io);
     }
 
     /// Handles the result of any other read.
@@ -375,6 +581,7 @@ impl Group {
             (purpose, Role::Replica(replica)) => {
                 replica.on_read(io, &mut self.writer, purpose, response);
             }
+            (purpose, Role::Ended(it)) => it.on_read(io, &mut self.writer, purpose, response),
             (purpose, _) => purpose.abandon(io),
         }
     }
@@ -385,6 +592,7 @@ impl Group {
             // The replica may have applied a configuration that a recovery must override.
             self.follow_placement(io);
         }
+        self.split_if_stuck(io);
         self.writer.tick(io);
         let recency = self.replica().map(Replica::recency).unwrap_or_default();
         self.survey.iter_mut().for_each(|survey| survey.tick(io, recency));
@@ -394,6 +602,14 @@ impl Group {
                 false
             }
             Role::Replica(replica) => replica.tick(io, &mut self.writer, is_idle_check),
+            Role::Unborn if is_idle_check => {
+                io.parent().into_iter().for_each(|it| io.send_locally(it, &Message::BirthQuery));
+                false
+            }
+            Role::Ended(ancestor) if is_idle_check => {
+                ancestor.check_children(io, &self.writer);
+                false
+            }
             _ => false,
         };
         is_busy || self.survey.is_some() || !self.writer.is_idle()
@@ -408,10 +624,15 @@ impl Group {
     /// Inside the loop, the compiler would compute the addresses of all parts on every call.
     #[inline(never)]
     fn step(&mut self, io: &mut Io<'_, '_>) -> bool {
-        if let Role::Replica(replica) = &mut self.role
-            && replica.step(io, &mut self.writer)
-        {
-            return true;
+        if let Role::Replica(replica) = &mut self.role {
+            if replica.step(io, &mut self.writer) {
+                if replica.has_ended() {
+                    self.split(io);
+                }
+                return true;
+            }
+        } else if let Role::Ended(ancestor) = &mut self.role {
+            ancestor.step(io, &self.writer);
         }
         self.writer.start(io);
         false

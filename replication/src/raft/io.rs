@@ -7,25 +7,28 @@ use super::confirmation::OpenRound;
 use super::consensus::{Position, RaftMessage};
 use super::full_disk::Disk;
 use super::layout;
+use super::lineage::{self, Stage};
 use super::message::{self, Message, Reply, SnapshotPage};
 use crate::base::budget::Charge;
 use crate::base::id_table::IdTable;
-use crate::base::ids::{Epoch, NodeId, TabletId};
+use crate::base::ids::{Epoch, NodeId, RangeId, TabletId};
 use crate::base::planted::{Bug, planted};
+use crate::base::token::Tablets;
 use crate::cluster::{Command, Tablet};
 use crate::membership::ClusterTime;
-use crate::protocol::{EngineContext, SharedSyncs, WriteNumber};
+use crate::protocol::{EngineContext, SharedSyncs, WriteNumber, shard_of_id};
 use crate::request::program::Interpreter;
 use crate::request::{Level, Request, Response, Version};
-use crate::storage::{ColumnFamily, Span, StoreRequest};
+use crate::storage::{ColumnFamily, PageLimits, Span, StoreRequest};
 use bytes::Bytes;
 use std::collections::{BTreeSet, VecDeque};
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 /// The timer that sends the claims of the open round.
 pub(super) const ROUND_TOKEN: u64 = 2;
-/// The timer token of tablet 0. Lower tokens belong to the engine.
-pub(super) const TABLET_TOKEN_BASE: u64 = 3;
+/// The timer token of group 0. Lower tokens belong to the engine.
+pub(super) const GROUP_TOKEN_BASE: u64 = 3;
 /// The memory of a request in addition to its keys and values.
 const CALL_OVERHEAD_BYTES: usize = 512;
 
@@ -114,6 +117,8 @@ pub(super) enum Purpose {
     LoadReceipts,
     /// Its next log entry, if the scan of the log has met a corrupt block.
     LoadEntry,
+    /// The group keys of its children, if its own is corrupt.
+    LoadChildren,
     /// Checks whether a full disk has room again. It belongs to no tablet.
     DiskProbe,
     /// A client's read, of the data at this version.
@@ -124,8 +129,8 @@ pub(super) enum Purpose {
     LogPage(NodeId, Position),
     /// The log entries for a lagging follower, which the leader of this term requested.
     Entries(Member, u64),
-    /// The entries of a page for this node.
-    Page(NodeId, Box<SnapshotPage>),
+    /// The entries of a page for this node, and whether they may have changes of other tablets.
+    Page(NodeId, Box<SnapshotPage>, bool),
     /// A page of the group's data, which may have links, for another purpose and of this size.
     Data(Box<Purpose>, usize),
     /// The log entries for the links of such a page, and whether those end its scan.
@@ -134,6 +139,15 @@ pub(super) enum Purpose {
     Input(u64, Input),
     /// The start of the expiry index, which the leader of this term requested.
     Expiries(u64),
+    /// One part of a scan through layers, for another purpose. If a part follows: the rest of the
+    /// span, its limits, and the start of the stream when the scan began.
+    Layered(Box<Purpose>, Option<Box<(Span, PageLimits, Option<Version>)>>),
+    /// The page of a layer that the replica copies, with the id of the read.
+    LayerCopy(u64),
+    /// The log entries of an ended group, for this node.
+    Tail(NodeId),
+    /// The group keys of an ended group's children.
+    Children,
 }
 
 impl Purpose {
@@ -141,7 +155,9 @@ impl Purpose {
     pub(super) fn abandon(self, io: &mut Io<'_, '_>) {
         match self {
             Purpose::Changes(call, _) => io.decline(call.caller),
-            Purpose::Data(purpose, _) | Purpose::Links(purpose, ..) => purpose.abandon(io),
+            Purpose::Data(purpose, _)
+            | Purpose::Links(purpose, ..)
+            | Purpose::Layered(purpose, _) => purpose.abandon(io),
             _ => {}
         }
     }
@@ -159,6 +175,10 @@ pub(super) struct Counters {
     pub(super) transactions: u64,
     pub(super) aborted: u64,
     pub(super) lock_waits: u64,
+    pub(super) withdrawn: u64,
+    pub(super) splits: u64,
+    pub(super) forced_splits: u64,
+    pub(super) tails: u64,
 }
 
 #[derive(Debug, Default)]
@@ -166,19 +186,23 @@ pub(super) struct Shared {
     pub(super) limits: RaftLimits,
     pub(super) interpreter: Option<Interpreter>,
     pub(super) last_id: u64,
-    /// The reads and disk probes in flight. The token of a group's only write is its tablet.
-    pub(super) store_requests: IdTable<(TabletId, Purpose)>,
+    /// The reads and disk probes in flight. The token of a group's only write is its range.
+    pub(super) store_requests: IdTable<(RangeId, Purpose)>,
     /// The groups that wait for a sync, each with the number of its own last write.
-    pub(super) syncs: SharedSyncs<(TabletId, u64)>,
+    pub(super) syncs: SharedSyncs<(RangeId, u64)>,
     pub(super) round: OpenRound,
     /// One group at a time uses its buffers.
     pub(super) builder: BatchBuilder,
     /// Replies to the requests of this node's own clients.
     pub(super) replies: VecDeque<(u64, Reply)>,
     /// Messages between the groups of this engine.
-    pub(super) commit_messages: VecDeque<(TabletId, CommitMessage)>,
-    /// The tablets that have a request for a page of a snapshot in flight, or are about to.
-    pub(super) copying: BTreeSet<TabletId>,
+    pub(super) commit_messages: VecDeque<(RangeId, CommitMessage)>,
+    /// The groups that have a request for a page of a snapshot in flight, or are about to.
+    pub(super) copying: BTreeSet<RangeId>,
+    /// The groups that have ended, although the cluster state does not show that yet.
+    pub(super) ended: BTreeSet<Address>,
+    /// The number of groups that have started to end in this tick.
+    pub(super) ending_count: u32,
     pub(super) counters: Counters,
     pub(super) disk: Disk,
 }
@@ -200,6 +224,8 @@ pub(super) fn is_suspect(cx: &EngineContext<'_>, node: NodeId) -> bool {
 pub(super) struct Io<'a, 'b> {
     pub(super) cx: &'a mut EngineContext<'b>,
     pub(super) shared: &'a mut Shared,
+    pub(super) range: RangeId,
+    /// The first tablet within the range. A group that has not split has no other.
     pub(super) tablet: TabletId,
 }
 
@@ -219,7 +245,38 @@ impl<'b> Io<'_, 'b> {
     }
 
     pub(super) fn address(&self) -> Address {
-        Address { keyspace: self.cx.id, tablet: self.tablet }
+        Address { keyspace: self.cx.id, range: self.range }
+    }
+
+    /// Returns the tablet count at which the group was created, and its index at that count.
+    pub(super) fn origin(&self) -> (Tablets, TabletId) {
+        self.cx.keyspace().ranges().locate(self.range).expect("a group has a valid id")
+    }
+
+    pub(super) fn tokens(&self) -> RangeInclusive<u64> {
+        let (tablets, tablet) = self.origin();
+        tablets.tokens(tablet)
+    }
+
+    pub(super) fn stage(&self) -> Stage {
+        lineage::stage(self.cx.keyspace(), self.range)
+    }
+
+    pub(super) fn parent(&self) -> Option<RangeId> {
+        self.cx.keyspace().ranges().parent(self.range)
+    }
+
+    pub(super) fn children(&self) -> impl Iterator<Item = RangeId> + use<> {
+        self.cx.keyspace().ranges().children(self.range).into_iter().flatten()
+    }
+
+    /// Returns the epoch in which the group's tablet has split, if it has.
+    pub(super) fn split_epoch(&self) -> Option<Epoch> {
+        self.cx.keyspace().split_epoch(self.origin().0.doubled()?)
+    }
+
+    pub(super) fn has_saved_split(&self) -> bool {
+        self.split_epoch().is_some_and(|epoch| epoch <= self.cx.saved_epoch)
     }
 
     /// Returns the tablet's replicas according to the cluster state.
@@ -249,11 +306,12 @@ impl<'b> Io<'_, 'b> {
     }
 
     pub(super) fn record_span(&self) -> Span {
-        Span::tablet(self.cx.keyspace().settings().tablets, self.tablet)
+        let (tablets, tablet) = self.origin();
+        Span::tablet(tablets, tablet)
     }
 
     pub(super) fn state_span(&self) -> Span {
-        layout::tablet_span(self.cx.keyspace().settings().tablets, self.tablet)
+        layout::group_span(self.range)
     }
 
     /// Returns a copy of a key for a store request.
@@ -265,14 +323,14 @@ impl<'b> Io<'_, 'b> {
     /// Issues the group's write.
     #[inline(always)]
     pub(super) fn write(&mut self, request: StoreRequest) -> WriteNumber {
-        self.cx.request_store(self.tablet.0.into(), request);
+        self.cx.request_store(self.range.0.into(), request);
         self.shared.syncs.count_write()
     }
 
     /// Waits for a sync after the write `number`, which the group knows as `write`.
     pub(super) fn sync(&mut self, number: WriteNumber, write: u64) {
         let token = self.shared.next_id();
-        self.shared.syncs.join(number, (self.tablet, write), || {
+        self.shared.syncs.join(number, (self.range, write), || {
             let is_synced = !planted(Bug::RaftAckBeforeSync);
             self.cx.request_store(token, StoreRequest::write(Vec::new(), is_synced));
             token
@@ -282,13 +340,13 @@ impl<'b> Io<'_, 'b> {
     #[inline]
     pub(super) fn store(&mut self, purpose: Purpose, request: StoreRequest) {
         let token = self.shared.next_id();
-        self.shared.store_requests.insert(token, (self.tablet, purpose));
+        self.shared.store_requests.insert(token, (self.range, purpose));
         self.cx.request_store(token, request);
     }
 
     /// Makes the engine advance this group after `after_us`.
     pub(super) fn wake_after(&mut self, after_us: u64) {
-        self.cx.wake_after(after_us, TABLET_TOKEN_BASE + u64::from(self.tablet.0));
+        self.cx.wake_after(after_us, GROUP_TOKEN_BASE + u64::from(self.range.0));
     }
 
     fn recipient(&self, node: NodeId) -> Option<NodeId> {
@@ -296,20 +354,37 @@ impl<'b> Io<'_, 'b> {
     }
 
     pub(super) fn send(&mut self, to: NodeId, message: &Message) {
-        let (to, tablet) = (self.recipient(to), self.tablet);
-        self.cx.send_all(to, |bytes| message::encode(bytes, tablet, message));
+        let (to, range) = (self.recipient(to), self.range);
+        self.cx.send_all(to, |bytes| message::encode(bytes, range, message));
+    }
+
+    /// Sends a message to another group of this node. It can be lost.
+    pub(super) fn send_locally(&mut self, to: RangeId, message: &Message) {
+        let (node, keyspace) = (self.cx.node, self.cx.id);
+        self.cx.send_to_range(node, (keyspace, to), |bytes| message::encode(bytes, to, message));
+    }
+
+    #[inline(never)]
+    fn send_reply(&mut self, Caller { node, id }: Caller, reply: Reply) {
+        let message = Message::Reply { id, reply };
+        if node != self.cx.node {
+            return self.send(node, &message);
+        }
+        let mut bytes = Vec::new();
+        message::encode(&mut bytes, self.range, &message);
+        self.cx.pass_on_to_shard(shard_of_id(id), (node, self.cx.cluster.epoch()), &bytes);
     }
 
     pub(super) fn send_raft(&mut self, message: &RaftMessage) {
-        let (to, tablet) = (self.recipient(message.recipient().node()), self.tablet);
-        self.cx.send_all(to, |bytes| message::encode_raft(bytes, tablet, message));
+        let (to, range) = (self.recipient(message.recipient().node()), self.range);
+        self.cx.send_all(to, |bytes| message::encode_raft(bytes, range, message));
     }
 
     #[inline(always)]
     pub(super) fn reply(&mut self, Caller { node, id }: Caller, reply: Reply) {
-        match node == self.cx.node {
+        match node == self.cx.node && shard_of_id(id) == self.cx.shard.index {
             true => self.shared.replies.push_back((id, reply)),
-            false => self.send(node, &Message::Reply { id, reply }),
+            false => self.send_reply(Caller { node, id }, reply),
         }
     }
 
@@ -330,6 +405,9 @@ impl<'b> Io<'_, 'b> {
 
     /// Reports the end of the tablet's phase that began in `since`; see `cluster::consensus`.
     pub(super) fn report(&mut self, node: NodeId, since: Epoch) {
-        self.cx.propose(Command::Copied { keyspace: self.cx.id, tablet: self.tablet, node, since });
+        if self.stage() == Stage::Current {
+            let (keyspace, tablet) = (self.cx.id, self.tablet);
+            self.cx.propose(Command::Copied { keyspace, tablet, node, since });
+        }
     }
 }

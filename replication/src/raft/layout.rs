@@ -4,13 +4,13 @@
 //! column family of the engine's state holds these keys, whose numbers are big-endian:
 //!
 //! ```text
-//! tablet u32 | 0                                  -> format u8 = 1 | postcard(StoredGroup)
-//! tablet u32 | 1                                  -> format u8 = 1 | postcard(Applied)
-//! tablet u32 | 2 | index u64                      -> a log entry
-//! tablet u32 | 3 | generation u64 | operation u64 -> postcard(TransactionResult), a *receipt*
-//! tablet u32 | 4 | expiry u64 | key               -> empty, the expiry index
-//! tablet u32 | 5 | slot u64                       -> an item of the resident data
-//! tablet u32 | 6 | version u64                    -> the batch with that version, or a link to it
+//! range u32 | 0                                  -> format u8 = 1 | postcard(StoredGroup)
+//! range u32 | 1                                  -> format u8 = 1 | postcard(Applied)
+//! range u32 | 2 | index u64                      -> a log entry
+//! range u32 | 3 | generation u64 | operation u64 -> postcard(TransactionResult), a *receipt*
+//! range u32 | 4 | expiry u64 | key               -> empty, the expiry index
+//! range u32 | 5 | slot u64                       -> an item of the resident data
+//! range u32 | 6 | version u64                    -> the batch with that version, or a link to it
 //! ```
 //!
 //! The records and the kinds from 3 on are the group's *data*, which a snapshot copies.
@@ -19,17 +19,20 @@
 use super::config::Config;
 use super::consensus::{Entry, Position, StoredLog};
 use crate::base::coding::{put_postcard, put_varint, take_u64, take_varint};
-use crate::base::ids::{Epoch, TabletId};
+use crate::base::ids::{Epoch, RangeId};
 use crate::base::planted::{Bug, planted};
-use crate::base::token::Tablets;
+use crate::base::token::TABLET_COUNT_MAX;
 use crate::request::{Version, VersionedValue};
 use crate::storage::Span;
 use crate::version::OperationId;
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use std::ops::Range;
 
 const FORMAT: u8 = 1;
+/// No group has this id or a larger one.
+pub(super) const RANGE_END: RangeId = RangeId(2 * TABLET_COUNT_MAX);
 
 const GROUP: u8 = 0;
 const APPLIED: u8 = 1;
@@ -38,7 +41,7 @@ const RECEIPT: u8 = 3;
 const EXPIRY: u8 = 4;
 const RESIDENT: u8 = 5;
 const CHANGES: u8 = 6;
-/// The length of a key's tablet and kind.
+/// The length of a key's range and kind.
 const PREFIX_BYTES: usize = 5;
 
 /// Identifies an item of the [`resident`](super::resident) data. The high 32 bits are its kind.
@@ -63,6 +66,87 @@ pub(super) enum StoredGroup {
     /// The node deleted its replica because of the tablet state of this epoch. The marker keeps it
     /// from recreating that replica, without its votes, from an older cluster state.
     Retired(Epoch),
+    // The following exist only after a split.
+    /// A replica that uses the state of its ancestors.
+    Child(ReplicaState, StoredLog, Inherited),
+    /// The group has split, and its children exist on this node. The marker is never deleted.
+    Ended(Ended),
+    /// The parent has split, and the node has never had a replica.
+    Vacant,
+    /// The parent has split while its votes or its log were corrupt.
+    Unloadable,
+}
+
+/// How much of a tablet a survivor has: whether its data is complete, whether it is intact, and the
+/// end of its log.
+pub(super) type Recency = (bool, bool, Position);
+
+/// The parts of an ended group's state that are still in use; see [`layers`](super::layers).
+#[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
+pub(super) struct Layer {
+    pub(super) range: RangeId,
+    /// The indexes of the entries, the generations of the receipts and the versions of the changes.
+    pub(super) log: Range<u64>,
+    pub(super) generations: Range<u64>,
+    pub(super) changes: Range<u64>,
+    /// The key from which the expiry index has yet to be copied.
+    pub(super) expiries_from: Option<Bytes>,
+}
+
+impl Layer {
+    fn span_of(&self, kind: u8, numbers: &Range<u64>) -> Option<Span> {
+        let at = |number| key(self.range, kind, &[number], &[]);
+        (!numbers.is_empty()).then(|| span(at(numbers.start), at(numbers.end)))
+    }
+
+    pub(super) fn log_span(&self) -> Option<Span> {
+        self.span_of(LOG, &self.log)
+    }
+
+    pub(super) fn receipt_span(&self) -> Option<Span> {
+        self.span_of(RECEIPT, &self.generations)
+    }
+
+    pub(super) fn expiry_span(&self) -> Option<Span> {
+        Some(Span { start: self.expiries_from.clone()?, ..expiry_span(self.range) })
+    }
+
+    pub(super) fn changes_span(&self) -> Option<Span> {
+        self.span_of(CHANGES, &self.changes)
+    }
+
+    /// Returns the spans of all parts, in ascending order.
+    pub(super) fn spans(&self) -> impl Iterator<Item = Span> + use<> {
+        let spans = [self.log_span(), self.receipt_span(), self.expiry_span(), self.changes_span()];
+        spans.into_iter().flatten()
+    }
+}
+
+/// The state that a replica has from its ancestors on this node.
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+pub(super) struct Inherited {
+    /// The oldest comes first.
+    pub(super) layers: Vec<Layer>,
+    /// Set if the records are those of an ancestor that did not reach its end.
+    pub(super) stale: Option<Recency>,
+    /// The version at the split.
+    pub(super) version: Version,
+}
+
+impl Inherited {
+    pub(super) fn is_empty(&self) -> bool {
+        self.layers.is_empty() && self.stale.is_none()
+    }
+}
+
+/// The state of a group that has split.
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+pub(super) struct Ended {
+    /// Its last entry, if this node knows that one was committed.
+    pub(super) end: Option<Position>,
+    pub(super) term: u64,
+    /// The layers that its descendants use, which may include its own.
+    pub(super) layers: Vec<Layer>,
 }
 
 /// The state of a replica that changes rarely.
@@ -131,8 +215,8 @@ pub fn decode_record(record: Bytes) -> Option<VersionedValue> {
     Some(VersionedValue { value, version, expires: (expires > 0).then_some(expires) })
 }
 
-fn key(tablet: TabletId, kind: u8, numbers: &[u64], suffix: &[u8]) -> Bytes {
-    let start: [u8; PREFIX_BYTES + 16] = short_key(tablet, kind, numbers);
+fn key(range: RangeId, kind: u8, numbers: &[u64], suffix: &[u8]) -> Bytes {
+    let start: [u8; PREFIX_BYTES + 16] = short_key(range, kind, numbers);
     [&start[..PREFIX_BYTES + size_of_val(numbers)], suffix].concat().into()
 }
 
@@ -140,39 +224,39 @@ fn span(start: Bytes, end: Bytes) -> Span {
     Span { start, end: Some(end) }
 }
 
-pub(super) fn group_key(tablet: TabletId) -> Bytes {
-    key(tablet, GROUP, &[], &[])
+pub(super) fn group_key(range: RangeId) -> Bytes {
+    key(range, GROUP, &[], &[])
 }
 
 /// Returns a key without a suffix, in an array, because every write needs some.
 #[inline]
-fn short_key<const BYTES: usize>(tablet: TabletId, kind: u8, numbers: &[u64]) -> [u8; BYTES] {
+fn short_key<const BYTES: usize>(range: RangeId, kind: u8, numbers: &[u64]) -> [u8; BYTES] {
     let mut key = [kind; BYTES];
-    key[..4].copy_from_slice(&tablet.0.to_be_bytes());
+    key[..4].copy_from_slice(&range.0.to_be_bytes());
     for (target, number) in key[PREFIX_BYTES..].chunks_exact_mut(8).zip(numbers) {
         target.copy_from_slice(&number.to_be_bytes());
     }
     key
 }
 
-pub(super) fn applied_key(tablet: TabletId) -> [u8; PREFIX_BYTES] {
-    short_key(tablet, APPLIED, &[])
+pub(super) fn applied_key(range: RangeId) -> [u8; PREFIX_BYTES] {
+    short_key(range, APPLIED, &[])
 }
 
-pub(super) fn log_key(tablet: TabletId, index: u64) -> [u8; PREFIX_BYTES + 8] {
-    short_key(tablet, LOG, &[index])
+pub(super) fn log_key(range: RangeId, index: u64) -> [u8; PREFIX_BYTES + 8] {
+    short_key(range, LOG, &[index])
 }
 
 pub(super) fn receipt_key(
-    tablet: TabletId,
+    range: RangeId,
     generation: u64,
     operation: OperationId,
 ) -> [u8; PREFIX_BYTES + 16] {
-    short_key(tablet, RECEIPT, &[generation, operation.0])
+    short_key(range, RECEIPT, &[generation, operation.0])
 }
 
-pub(super) fn expiry_key(tablet: TabletId, expires_ms: u64, record_key: &[u8]) -> Bytes {
-    key(tablet, EXPIRY, &[expires_ms], record_key)
+pub(super) fn expiry_key(range: RangeId, expires_ms: u64, record_key: &[u8]) -> Bytes {
+    key(range, EXPIRY, &[expires_ms], record_key)
 }
 
 /// Splits a key of the log or the expiry index into its number and the bytes that follow.
@@ -189,34 +273,46 @@ pub(super) fn decode_entries(stored: &[(Bytes, Bytes)]) -> Option<Vec<Entry>> {
     entries.windows(2).all(follows).then_some(entries)
 }
 
-/// Returns the span of all state keys of a tablet. That of the last tablet has no end, because the
-/// bounds of a corrupt block can lie beyond its keys.
-pub(super) fn tablet_span(tablets: Tablets, tablet: TabletId) -> Span {
-    let Span { start, end } = Span::prefix(&tablet.0.to_be_bytes());
-    Span { start, end: end.filter(|_| tablet.0 + 1 < tablets.count()) }
+/// Returns the span of all state keys of the groups from `first` to `last`.
+pub(super) fn groups_span(first: RangeId, last: RangeId) -> Span {
+    let prefix = |id: u32| Bytes::copy_from_slice(&id.to_be_bytes());
+    span(prefix(first.0), prefix(last.0 + 1))
 }
 
-/// Returns the part of [`tablet_span`] before the data: votes, applied position and log.
-pub(super) fn consensus_span(tablet: TabletId) -> Span {
-    span(Bytes::copy_from_slice(&tablet.0.to_be_bytes()), data_span(tablet).start)
+pub(super) fn group_span(range: RangeId) -> Span {
+    groups_span(range, range)
+}
+
+/// Returns the key of the group `range` that corresponds to a key of another group.
+pub(super) fn rekey(range: RangeId, key: &[u8]) -> Bytes {
+    [&range.0.to_be_bytes()[..], &key[size_of::<RangeId>()..]].concat().into()
+}
+
+pub(super) fn is_changes_key(key: &[u8]) -> bool {
+    number_of(key, CHANGES).is_some()
+}
+
+/// Returns the part of [`group_span`] before the data: votes, applied position and log.
+pub(super) fn consensus_span(range: RangeId) -> Span {
+    span(Bytes::copy_from_slice(&range.0.to_be_bytes()), data_span(range).start)
 }
 
 /// Returns the span of the log entries from `first` up to but excluding `end`.
-pub(super) fn log_span(tablet: TabletId, first: u64, end: u64) -> Span {
-    span(key(tablet, LOG, &[first], &[]), key(tablet, LOG, &[end], &[]))
+pub(super) fn log_span(range: RangeId, first: u64, end: u64) -> Span {
+    span(key(range, LOG, &[first], &[]), key(range, LOG, &[end], &[]))
 }
 
 /// Returns the span of the receipts of all generations before `end`.
-pub(super) fn receipts_before(tablet: TabletId, end: u64) -> Span {
-    span(key(tablet, RECEIPT, &[], &[]), key(tablet, RECEIPT, &[end], &[]))
+pub(super) fn receipts_before(range: RangeId, end: u64) -> Span {
+    span(key(range, RECEIPT, &[], &[]), key(range, RECEIPT, &[end], &[]))
 }
 
-pub(super) fn expiry_span(tablet: TabletId) -> Span {
-    Span::prefix(&key(tablet, EXPIRY, &[], &[]))
+pub(super) fn expiry_span(range: RangeId) -> Span {
+    Span::prefix(&key(range, EXPIRY, &[], &[]))
 }
 
-pub(super) fn slot_key(tablet: TabletId, slot: Slot) -> [u8; PREFIX_BYTES + 8] {
-    short_key(tablet, RESIDENT, &[slot.0])
+pub(super) fn slot_key(range: RangeId, slot: Slot) -> [u8; PREFIX_BYTES + 8] {
+    short_key(range, RESIDENT, &[slot.0])
 }
 
 /// Returns the slot of a key, if it belongs to the resident data.
@@ -229,12 +325,12 @@ fn number_of(key: &[u8], kind: u8) -> Option<u64> {
     Some(u64::from_be_bytes(number.try_into().ok()?))
 }
 
-pub(super) fn resident_span(tablet: TabletId) -> Span {
-    Span::prefix(&key(tablet, RESIDENT, &[], &[]))
+pub(super) fn resident_span(range: RangeId) -> Span {
+    Span::prefix(&key(range, RESIDENT, &[], &[]))
 }
 
-pub(super) fn changes_key(tablet: TabletId, version: Version) -> [u8; PREFIX_BYTES + 8] {
-    short_key(tablet, CHANGES, &[version.0])
+pub(super) fn changes_key(range: RangeId, version: Version) -> [u8; PREFIX_BYTES + 8] {
+    short_key(range, CHANGES, &[version.0])
 }
 
 /// Stands for the changes of a batch that is in the replica's log. It is stored as the index, in 8
@@ -259,12 +355,33 @@ impl Link {
 }
 
 /// Returns the span of the changes of the batches after `after`, up to and including `last`.
-pub(super) fn changes_span(tablet: TabletId, after: Version, last: Version) -> Span {
-    span(key(tablet, CHANGES, &[after.0], &[0]), key(tablet, CHANGES, &[last.0], &[1]))
+pub(super) fn changes_span(range: RangeId, after: Version, last: Version) -> Span {
+    span(key(range, CHANGES, &[after.0], &[0]), key(range, CHANGES, &[last.0], &[1]))
 }
 
 /// Returns the span of the group's data, apart from its records.
-pub(super) fn data_span(tablet: TabletId) -> Span {
+pub(super) fn data_span(range: RangeId) -> Span {
     let end = if planted(Bug::StreamNotInSnapshot) { CHANGES } else { CHANGES + 1 };
-    span(key(tablet, RECEIPT, &[], &[]), key(tablet, end, &[], &[]))
+    span(key(range, RECEIPT, &[], &[]), key(range, end, &[], &[]))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn stored_encoding_of_split_groups_is_stable() {
+        let (log, generations, changes, expiries_from) = (2..3, 4..5, 6..7, Some("k".into()));
+        let layers = vec![Layer { range: RangeId(1), log, generations, changes, expiries_from }];
+        let layer_bytes = b"\x01\x01\x02\x03\x04\x05\x06\x07\x01\x01k";
+        let end = Position { term: 8, index: 9 };
+        let ended = StoredGroup::Ended(Ended { end: Some(end), term: 10, layers: layers.clone() });
+        assert_eq!(encode_state(&ended), [&b"\x01\x03\x01\x08\x09\x0a"[..], layer_bytes].concat());
+        let inherited = Inherited { layers, stale: Some((true, false, end)), version: Version(11) };
+        let child = StoredGroup::Child(ReplicaState::default(), StoredLog::default(), inherited);
+        let expected = [&b"\x01\x02"[..], &[0; 14], layer_bytes, b"\x01\x01\0\x08\x09\x0b"];
+        assert_eq!(encode_state(&child), expected.concat());
+        assert_eq!(encode_state(&StoredGroup::Vacant), b"\x01\x04"[..]);
+        assert_eq!(encode_state(&StoredGroup::Unloadable), b"\x01\x05"[..]);
+    }
 }

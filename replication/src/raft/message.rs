@@ -1,20 +1,20 @@
-//! The messages between the engines of a keyspace. Each names a tablet, which selects its shard.
+//! The messages between the engines of a keyspace. Each names a group, which selects its shard.
 //!
 //! ```text
-//! tablet varint | 0 | a Raft message
-//! tablet varint | 1 | postcard(Message)
-//! tablet varint | 2 | round varint | claim...     claims to check; the tablet is that of the first
-//! tablet varint | 3 | round varint | claim...     the claims that hold
-//!   claim: tablet varint | term varint | epoch of the member's id varint
+//! range varint | 0 | a Raft message
+//! range varint | 1 | postcard(Message)
+//! range varint | 2 | round varint | claim...     claims to check; the range is that of the first
+//! range varint | 3 | round varint | claim...     the claims that hold
+//!   claim: range varint | term varint | epoch of the member's id varint
 //! ```
 
 use super::commit::CommitMessage;
 use super::config::Config;
 use super::confirmation::Claims;
 use super::consensus::{Position, RaftMessage};
-use super::layout::Applied;
+use super::layout::{Applied, Recency};
 use crate::base::coding::{put_postcard, put_varint, take_u8, take_varint};
-use crate::base::ids::{Epoch, NodeId, TabletId};
+use crate::base::ids::{Epoch, NodeId, RangeId};
 use crate::protocol::MessageSubject;
 use crate::request::codec::{RaftRequestFormat, RaftResponseFormat};
 use crate::request::{Request, Response, Version};
@@ -26,6 +26,8 @@ const RAFT: u8 = 0;
 const OTHER: u8 = 1;
 pub(super) const CLAIMS: u8 = 2;
 pub(super) const HELD_CLAIMS: u8 = 3;
+/// The tag of [`Message::Reply`].
+const REPLY: u8 = 1;
 
 /// A replica's response to a client request.
 #[derive(Clone, Debug, Deserialize, Serialize)]
@@ -84,9 +86,22 @@ pub(super) struct LogPage {
     pub(super) version: Option<Version>,
 }
 
-/// How much of a tablet a survivor has: whether its data is complete, whether it is intact, and the
-/// end of its log.
-pub(super) type Recency = (bool, bool, Position);
+/// The response of a group that has split on the sender.
+#[derive(Debug, Deserialize, Serialize)]
+pub(super) struct Tail {
+    pub(super) term: u64,
+    /// The last entry, if the sender knows that one was committed.
+    pub(super) end: Option<Position>,
+    /// Committed entries, or `None` if the sender lacks the requested ones.
+    pub(super) entries: Option<Vec<(Bytes, Bytes)>>,
+}
+
+/// Reports to a child that its state is in the store.
+#[derive(Clone, Copy, Debug, Default, Deserialize, Serialize)]
+pub(super) struct Birth {
+    /// The parent's term and last entry, if it has ended as the leader in this process.
+    pub(super) leader: Option<(u64, Position)>,
+}
 
 #[derive(Debug, Deserialize, Serialize)]
 pub(super) enum Message {
@@ -118,6 +133,18 @@ pub(super) enum Message {
         end: Position,
     },
     LogPage(LogPage),
+    /// Asks a follower whether it has complete data and has stored the split of its tablet.
+    SplitQuery,
+    SplitReady,
+    /// Asks a group that has split for its entries from this index on.
+    TailRequest {
+        first: u64,
+    },
+    Tail(Tail),
+    // The following pass only between the groups of one node.
+    /// Asks the parent to repeat `Born`, if it has split.
+    BirthQuery,
+    Born(Birth),
 }
 
 #[derive(Debug)]
@@ -131,19 +158,19 @@ pub(super) enum Incoming {
 }
 
 pub(super) fn encode_claims(bytes: &mut Vec<u8>, kind: u8, claims: &Claims) {
-    put_varint(bytes, claims.claims.first().map_or(0, |claim| claim.tablet.0.into()));
+    put_varint(bytes, claims.claims.first().map_or(0, |claim| claim.range.0.into()));
     bytes.push(kind);
     claims.encode(bytes);
 }
 
-pub(super) fn encode_raft(bytes: &mut Vec<u8>, tablet: TabletId, message: &RaftMessage) {
-    put_varint(bytes, tablet.0.into());
+pub(super) fn encode_raft(bytes: &mut Vec<u8>, range: RangeId, message: &RaftMessage) {
+    put_varint(bytes, range.0.into());
     bytes.push(RAFT);
     message.encode(bytes);
 }
 
-pub(super) fn encode(bytes: &mut Vec<u8>, tablet: TabletId, message: &Message) {
-    put_varint(bytes, tablet.0.into());
+pub(super) fn encode(bytes: &mut Vec<u8>, range: RangeId, message: &Message) {
+    put_varint(bytes, range.0.into());
     bytes.push(OTHER);
     put_postcard(bytes, message);
 }
@@ -153,26 +180,32 @@ fn take_request<'a, D: Deserializer<'a>>(from: D) -> Result<Arc<Request>, D::Err
 }
 
 #[inline(always)]
-fn take_tablet(bytes: &mut &[u8]) -> Option<TabletId> {
-    Some(TabletId(take_varint(bytes)?.try_into().ok()?))
+fn take_range(bytes: &mut &[u8]) -> Option<RangeId> {
+    Some(RangeId(take_varint(bytes)?.try_into().ok()?))
 }
 
 /// Returns `None` if the message is malformed.
 #[inline(always)]
-pub(super) fn decode(bytes: &Bytes) -> Option<(TabletId, Incoming)> {
+pub(super) fn decode(bytes: &Bytes) -> Option<(RangeId, Incoming)> {
     let mut rest = &bytes[..];
-    let tablet = take_tablet(&mut rest)?;
+    let range = take_range(&mut rest)?;
     match take_u8(&mut rest)? {
-        RAFT => Some((tablet, Incoming::Raft(RaftMessage::decode(bytes, rest)?))),
-        CLAIMS => Some((tablet, Incoming::Claims(bytes.slice_ref(rest)))),
-        HELD_CLAIMS => Some((tablet, Incoming::HeldClaims(bytes.slice_ref(rest)))),
-        OTHER => Some((tablet, Incoming::Other(postcard::from_bytes(rest).ok()?))),
+        RAFT => Some((range, Incoming::Raft(RaftMessage::decode(bytes, rest)?))),
+        CLAIMS => Some((range, Incoming::Claims(bytes.slice_ref(rest)))),
+        HELD_CLAIMS => Some((range, Incoming::HeldClaims(bytes.slice_ref(rest)))),
+        OTHER => Some((range, Incoming::Other(postcard::from_bytes(rest).ok()?))),
         _ => None,
     }
 }
 
 pub(super) fn subject(bytes: &Bytes) -> MessageSubject {
-    take_tablet(&mut &bytes[..]).map_or(MessageSubject::Any, MessageSubject::Tablet)
+    let mut rest = &bytes[..];
+    let Some(range) = take_range(&mut rest) else { return MessageSubject::Any };
+    // After a split, a request may wait on another shard than that of the group which serves it.
+    match rest.strip_prefix(&[OTHER, REPLY]).and_then(|mut id| take_varint(&mut id)) {
+        Some(id) => MessageSubject::Response(id),
+        None => MessageSubject::Range(range.0),
+    }
 }
 
 #[cfg(feature = "sim")]
@@ -181,8 +214,8 @@ impl crate::base::coding::Reencode {
     pub fn raft_message(bytes: &Bytes) -> Option<Vec<u8>> {
         let mut encoded = Vec::new();
         match decode(bytes)? {
-            (tablet, Incoming::Raft(message)) => encode_raft(&mut encoded, tablet, &message),
-            (tablet, Incoming::Other(message)) => encode(&mut encoded, tablet, &message),
+            (range, Incoming::Raft(message)) => encode_raft(&mut encoded, range, &message),
+            (range, Incoming::Other(message)) => encode(&mut encoded, range, &message),
             (_, Incoming::Claims(claims)) => {
                 encode_claims(&mut encoded, CLAIMS, &Claims::decode(&claims, NodeId(1))?)
             }
@@ -191,5 +224,34 @@ impl crate::base::coding::Reencode {
             }
         }
         Some(encoded)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn encoded(message: Message) -> Bytes {
+        let mut bytes = Vec::new();
+        encode(&mut bytes, RangeId(7), &message);
+        bytes.into()
+    }
+
+    #[test]
+    fn reply_goes_to_the_shard_of_its_request() {
+        let reply = Reply::Retry { leader: None, was_proposed: false, is_disk_full: false };
+        let reply = encoded(Message::Reply { id: u64::MAX, reply });
+        assert_eq!(subject(&reply), MessageSubject::Response(u64::MAX));
+        assert_eq!(subject(&encoded(Message::Probe)), MessageSubject::Range(7));
+    }
+
+    #[test]
+    fn encoding_of_split_messages_is_stable() {
+        assert_eq!(encoded(Message::SplitQuery), b"\x07\x01\x09"[..]);
+        assert_eq!(encoded(Message::SplitReady), b"\x07\x01\x0a"[..]);
+        assert_eq!(encoded(Message::TailRequest { first: 2 }), b"\x07\x01\x0b\x02"[..]);
+        let (end, entry) = (Some(Position { term: 2, index: 4 }), ("k".into(), "v".into()));
+        let tail = encoded(Message::Tail(Tail { term: 3, end, entries: Some(vec![entry]) }));
+        assert_eq!(tail, b"\x07\x01\x0c\x03\x01\x02\x04\x01\x01\x01k\x01v"[..]);
     }
 }

@@ -13,6 +13,7 @@
 //! | `opening` | determines how far a stored replica has applied its log |
 //! | `replica` | elections, applying the log, truncation, snapshots and watches |
 //! | `leader` | evaluates writes, confirms reads, changes members and expires keys |
+//! | `lineage`, `ancestor`, `layers` | the groups of a split tablet, and the state they share |
 //! | `confirmation` | confirms the leaders of many groups with one message to each peer |
 //! | `commit` | the protocol of transactions across tablets |
 //! | `resident`, `stream`, `history` | the replicated state that replicas also keep in memory |
@@ -20,6 +21,7 @@
 //! | `consensus` | the Raft protocol, from raft-rs |
 //! | `layout`, `batch`, `message` | the stored formats and the wire format |
 
+mod ancestor;
 mod batch;
 mod commit;
 mod config;
@@ -33,8 +35,10 @@ mod history;
 pub(crate) mod inspect;
 mod interpret;
 mod io;
+mod layers;
 mod layout;
 mod leader;
+mod lineage;
 mod message;
 #[cfg(feature = "lsm")]
 pub mod offline;
@@ -51,7 +55,7 @@ mod writer;
 pub use io::RaftLimits;
 pub use layout::decode_record;
 
-use crate::base::ids::{Epoch, NodeId, TabletId};
+use crate::base::ids::{Epoch, NodeId, RangeId, TabletId};
 use crate::protocol::{Capabilities, Engine, EngineContext, MessageClassifier, RequestId};
 use crate::request::Request;
 use crate::request::program::Interpreter;
@@ -59,7 +63,8 @@ use crate::storage::{ColumnFamily, Span, StoreError, StoreRequest, StoreResult};
 use bytes::Bytes;
 use confirmation::Claims;
 use group::Group;
-use io::{Call, Caller, Io, Purpose, ROUND_TOKEN, Shared, TABLET_TOKEN_BASE, is_suspect};
+use io::{Call, Caller, GROUP_TOKEN_BASE, Io, Purpose, ROUND_TOKEN, Shared, is_suspect};
+use lineage::Stage;
 use message::{Incoming, Message};
 use requests::{LocalAttempt, Requests};
 use xxhash_rust::xxh3::xxh3_64;
@@ -78,16 +83,18 @@ const LOAD_COUNT_MAX: usize = 64;
 /// The `raft` engine for one keyspace on one shard of a node.
 #[derive(Debug, Default)]
 pub struct Raft {
-    /// By tablet. Only the tablets in `owned` have a group.
+    /// By range, including those that have split. Only the ranges in `owned` have a group.
     groups: Vec<Option<Box<Group>>>,
-    owned: Vec<TabletId>,
+    owned: Vec<RangeId>,
     /// The groups for the next tick.
-    active: Vec<TabletId>,
+    active: Vec<RangeId>,
     /// The part of the idle groups that is visited next, and when.
     idle_part: usize,
     next_idle_us: u64,
     /// How many groups of `owned` have started loading, and how many have finished.
     load_counts: (usize, usize),
+    /// The number of groups with which the engine has started.
+    start_count: usize,
     /// The nodes that were suspect at the last tick, and whether each was also unreachable.
     suspects: Vec<(NodeId, bool)>,
     /// The nodes that were impaired at the last tick. This node also counts if its disk was full.
@@ -116,21 +123,21 @@ impl Raft {
         self
     }
 
-    /// Runs `step` on the group of `tablet`, if this shard has one. The group gets the next tick if
+    /// Runs `step` on the group of `range`, if this shard has one. The group gets the next tick if
     /// `step` returns true.
     #[inline]
     fn with_group(
         &mut self,
         cx: &mut EngineContext<'_>,
-        tablet: TabletId,
+        range: RangeId,
         step: impl FnOnce(&mut Group, &mut Io<'_, '_>) -> bool,
     ) {
-        let Some(Some(group)) = self.groups.get_mut(tablet.0 as usize) else { return };
-        let io = &mut Io { cx, shared: &mut self.shared, tablet };
+        let Some(Some(group)) = self.groups.get_mut(range.0 as usize) else { return };
+        let io = &mut Io { cx, shared: &mut self.shared, range, tablet: group.tablet };
         let is_active = step(group, io);
         group.advance(io);
         if is_active && !std::mem::replace(&mut group.is_active, true) {
-            self.active.push(tablet);
+            self.active.push(range);
         }
     }
 
@@ -139,17 +146,52 @@ impl Raft {
     fn notify(
         &mut self,
         cx: &mut EngineContext<'_>,
-        tablet: TabletId,
+        range: RangeId,
         event: impl FnOnce(&mut Group, &mut Io<'_, '_>),
     ) {
-        self.with_group(cx, tablet, |group, io| {
+        self.with_group(cx, range, |group, io| {
             event(group, io);
             true
         });
     }
 
-    fn try_locally(&mut self, cx: &mut EngineContext<'_>, (tablet, call, is_first): LocalAttempt) {
-        self.notify(cx, tablet, |group, io| group.submit(io, call, is_first));
+    /// Passes a call to the group that has its keys on this node: that of `range`, or an ancestor.
+    fn try_locally(
+        &mut self,
+        cx: &mut EngineContext<'_>,
+        (mut range, call, is_first): LocalAttempt,
+    ) {
+        while let Some(Some(group)) = self.groups.get(range.0 as usize) {
+            match group.may_be_unborn().then(|| cx.keyspace().ranges().parent(range)).flatten() {
+                Some(parent) => range = parent,
+                None => {
+                    return self.notify(cx, range, |group, io| group.submit(io, call, is_first));
+                }
+            }
+        }
+        self.requests.relay(cx, range, call);
+    }
+
+    /// Adds the groups up to the current tablet count. Returns false if that has not changed.
+    fn add_groups(&mut self, cx: &EngineContext<'_>) -> bool {
+        let keyspace = cx.keyspace();
+        let last = lineage::range_of(keyspace, TabletId(keyspace.settings().tablets.count() - 1));
+        let added = self.groups.len() as u32..=last.0;
+        if added.is_empty() {
+            return false;
+        }
+        for range in added.map(RangeId) {
+            self.groups.push(cx.owns_range(range).then(|| Box::new(Group::new())));
+            self.owned.extend(cx.owns_range(range).then_some(range));
+        }
+        for (range, group) in (0..).map(RangeId).zip(&mut self.groups) {
+            if let Some((group, tablet)) =
+                group.as_mut().zip(lineage::first_tablet(keyspace, range))
+            {
+                group.tablet = tablet;
+            }
+        }
+        true
     }
 
     /// Returns the claims that hold to `from`, and passes those of other shards on.
@@ -159,17 +201,17 @@ impl Raft {
         (from, epoch): (NodeId, Epoch),
         mut claims: Claims,
     ) {
-        let group = |tablet: TabletId| self.groups.get(tablet.0 as usize).map(Option::as_deref);
-        let others = claims.claims.extract_if(.., |it| matches!(group(it.tablet), Some(None)));
+        let group = |range: RangeId| self.groups.get(range.0 as usize).map(Option::as_deref);
+        let others = claims.claims.extract_if(.., |it| matches!(group(it.range), Some(None)));
         let others = Claims { round: claims.round, claims: others.collect() };
         if let Some(first) = others.claims.first() {
             let mut bytes = Vec::new();
             message::encode_claims(&mut bytes, message::CLAIMS, &others);
-            cx.pass_on(first.tablet, (from, epoch), &bytes);
+            cx.pass_on_to_range(first.range, (from, epoch), &bytes);
         }
         claims
             .claims
-            .retain(|it| group(it.tablet).flatten().is_some_and(|group| group.confirms(*it)));
+            .retain(|it| group(it.range).flatten().is_some_and(|group| group.confirms(*it)));
         let to = (!claims.claims.is_empty()).then_some(from);
         cx.send_all(to, |bytes| message::encode_claims(bytes, message::HELD_CLAIMS, &claims));
     }
@@ -178,7 +220,7 @@ impl Raft {
     fn on_read(
         &mut self,
         cx: &mut EngineContext<'_>,
-        (tablet, purpose): (TabletId, Purpose),
+        (range, purpose): (RangeId, Purpose),
         response: StoreResult,
     ) {
         if matches!(purpose, Purpose::DiskProbe) {
@@ -187,14 +229,18 @@ impl Raft {
         }
         if !matches!(
             purpose,
-            Purpose::Load | Purpose::LoadEntry | Purpose::LoadReceipts | Purpose::LoadResident
+            Purpose::Load
+                | Purpose::LoadEntry
+                | Purpose::LoadReceipts
+                | Purpose::LoadResident
+                | Purpose::LoadChildren
         ) {
-            return self.notify(cx, tablet, |group, io| group.stored(io, purpose, response));
+            return self.notify(cx, range, |group, io| group.stored(io, purpose, response));
         }
         let mut is_loaded = false;
-        self.notify(cx, tablet, |group, io| {
+        self.notify(cx, range, |group, io| {
             group.on_load_read(io, purpose, response);
-            is_loaded = group.is_loaded();
+            is_loaded = group.is_loaded() && !std::mem::replace(&mut group.was_loaded, true);
         });
         if is_loaded {
             self.load_counts.1 += 1;
@@ -214,8 +260,8 @@ impl Raft {
     }
 
     fn deliver_replies(&mut self, cx: &mut EngineContext<'_>) {
-        while let Some((tablet, message)) = self.shared.commit_messages.pop_front() {
-            self.notify(cx, tablet, |group, io| group.receive_commit(io, message));
+        while let Some((range, message)) = self.shared.commit_messages.pop_front() {
+            self.notify(cx, range, |group, io| group.receive_commit(io, message));
         }
         while let Some((id, reply)) = self.shared.replies.pop_front() {
             self.requests.on_reply(cx, cx.node, id, reply);
@@ -224,17 +270,19 @@ impl Raft {
 
     fn load_more(&mut self, cx: &mut EngineContext<'_>) {
         while self.load_counts.0 - self.load_counts.1 < LOAD_COUNT_MAX
-            && let Some(&tablet) = self.owned.get(self.load_counts.0)
+            && let Some(&range) = self.owned.get(self.load_counts.0)
         {
             self.load_counts.0 += 1;
-            self.notify(cx, tablet, Group::load);
+            self.notify(cx, range, Group::load);
         }
     }
 
     fn tick(&mut self, cx: &mut EngineContext<'_>) {
         cx.wake_after(until_next_us(cx, TICK_US), TICK_TOKEN);
+        self.shared.ending_count = 0;
         if self.shared.disk.start_probe(cx.now.steady_us) {
-            let io = &mut Io { cx, shared: &mut self.shared, tablet: TabletId(0) };
+            let io =
+                &mut Io { cx, shared: &mut self.shared, range: RangeId(0), tablet: TabletId(0) };
             io.store(Purpose::DiskProbe, StoreRequest::probe_disk());
         }
         let suspects = cx.cluster.nodes().filter(|node| is_suspect(cx, node.id));
@@ -255,12 +303,12 @@ impl Raft {
         };
         let checked = self.owned.iter().skip(first).step_by(stride).map(|it| (*it, false));
         let mut due: Vec<_> = checked.chain(self.active.drain(..).map(|it| (it, true))).collect();
-        due.sort_unstable_by_key(|&(tablet, is_active)| {
-            2 * u64::from(tablet.0) + u64::from(is_active)
+        due.sort_unstable_by_key(|&(range, is_active)| {
+            2 * u64::from(range.0) + u64::from(is_active)
         });
-        due.dedup_by_key(|(tablet, _)| *tablet);
-        for (tablet, is_only_active) in due {
-            self.with_group(cx, tablet, |group, io| {
+        due.dedup_by_key(|(range, _)| *range);
+        for (range, is_only_active) in due {
+            self.with_group(cx, range, |group, io| {
                 group.is_active = false;
                 group.tick(io, !is_only_active)
             });
@@ -299,17 +347,16 @@ impl Engine for Raft {
     }
 
     fn start(&mut self, cx: &mut EngineContext<'_>) {
-        let tablets = cx.keyspace().settings().tablets;
         // The tokens below these belong to the writes of the groups.
-        self.shared.last_id = cx.first_id().max(tablets.count().into());
-        self.groups = tablets.all().map(|tablet| cx.owns(tablet).then(Box::default)).collect();
-        self.owned = tablets.all().filter(|tablet| cx.owns(*tablet)).collect();
+        self.shared.last_id = cx.first_id().max(layout::RANGE_END.0.into());
+        self.add_groups(cx);
+        self.start_count = self.owned.len();
         self.load_more(cx);
         cx.wake_after(TICK_US, TICK_TOKEN);
     }
 
     fn has_started(&self) -> bool {
-        self.load_counts.1 == self.owned.len()
+        self.load_counts.1 >= self.start_count
     }
 
     fn request(&mut self, cx: &mut EngineContext<'_>, id: RequestId, request: Request) {
@@ -324,10 +371,10 @@ impl Engine for Raft {
         if cx.cluster.node(from).is_none() {
             return;
         }
-        let Some((tablet, message)) = message::decode(&message) else { return };
+        let Some((range, message)) = message::decode(&message) else { return };
         match message {
             Incoming::Raft(message) => {
-                self.notify(cx, tablet, |group, io| group.receive_raft(io, from, message))
+                self.notify(cx, range, |group, io| group.receive_raft(io, from, message))
             }
             Incoming::Claims(claims) => {
                 if let Some(claims) = Claims::decode(&claims, cx.node) {
@@ -337,7 +384,7 @@ impl Engine for Raft {
             Incoming::HeldClaims(claims) => {
                 let Some(Claims { round, claims }) = Claims::decode(&claims, from) else { return };
                 for claim in claims {
-                    self.notify(cx, claim.tablet, |group, _| group.on_claim_held(round, claim));
+                    self.notify(cx, claim.range, |group, _| group.on_claim_held(round, claim));
                 }
             }
             Incoming::Other(Message::Reply { id, reply }) => {
@@ -345,18 +392,20 @@ impl Engine for Raft {
             }
             Incoming::Other(Message::Forward { id, timeout_ms, request }) => {
                 let caller = Caller { node: from, id };
-                let is_valid = translate::check(cx, &request) == Ok(tablet);
+                let is_valid = translate::check(cx, &request)
+                    .is_ok_and(|tablet| lineage::covers(cx.keyspace(), range, tablet));
                 let charge = is_valid.then(|| requests::charge_replica(cx, &request)).flatten();
                 let deadline_us = requests::deadline_us(cx, &request, timeout_ms);
-                self.notify(cx, tablet, |group, io| match charge {
+                match charge {
                     Some(_charge) => {
-                        group.submit(io, Call { caller, request, deadline_us, _charge }, false)
+                        let call = Call { caller, request, deadline_us, _charge };
+                        self.try_locally(cx, (range, call, false));
                     }
-                    None => io.decline(caller),
-                });
+                    None => self.notify(cx, range, |_, io| io.decline(caller)),
+                }
             }
             Incoming::Other(message) => {
-                self.notify(cx, tablet, |group, io| group.receive(io, from, message))
+                self.notify(cx, range, |group, io| group.receive(io, from, message))
             }
         }
         self.finish_step(cx);
@@ -364,13 +413,13 @@ impl Engine for Raft {
 
     fn stored(&mut self, cx: &mut EngineContext<'_>, token: u64, response: StoreResult) {
         let error = response.as_ref().err().copied();
-        if token < self.groups.len() as u64 {
-            self.notify(cx, TabletId(token as u32), |group, io| group.on_written(io, error));
+        if token < layout::RANGE_END.0.into() {
+            self.notify(cx, RangeId(token as u32), |group, io| group.on_written(io, error));
         } else if let Some(read) = self.shared.store_requests.remove(&token) {
             self.on_read(cx, read, response);
         } else if let Some(waiters) = self.shared.syncs.complete(token) {
-            for &(tablet, write) in &waiters {
-                self.notify(cx, tablet, |group, io| group.on_synced(io, write, error));
+            for &(range, write) in &waiters {
+                self.notify(cx, range, |group, io| group.on_synced(io, write, error));
             }
         }
         self.finish_step(cx);
@@ -392,35 +441,36 @@ impl Engine for Raft {
                     .into_iter()
                     .for_each(|attempt| self.try_locally(cx, attempt));
             }
-            _ => self.notify(cx, TabletId((token - TABLET_TOKEN_BASE) as u32), |_, _| {}),
+            _ => self.notify(cx, RangeId((token - GROUP_TOKEN_BASE) as u32), |_, _| {}),
         }
         self.finish_step(cx);
     }
 
     fn cluster_changed(&mut self, cx: &mut EngineContext<'_>) {
         self.requests.on_cluster_changed();
+        if self.add_groups(cx) {
+            self.requests.on_split(cx);
+            self.load_more(cx);
+        }
         for index in 0..self.owned.len() {
             self.notify(cx, self.owned[index], Group::follow_placement);
         }
+        self.other_keyspace_changed(cx);
         self.finish_step(cx);
     }
 
-    fn other_keyspace_changed(&mut self, _: &mut EngineContext<'_>) {}
+    fn other_keyspace_changed(&mut self, cx: &mut EngineContext<'_>) {
+        self.shared.ended.retain(|it| {
+            let keyspace = cx.cluster.keyspace(it.keyspace);
+            keyspace.is_ok_and(|keyspace| lineage::stage(keyspace, it.range) != Stage::Superseded)
+        });
+    }
 
     fn corruption_found(&mut self, cx: &mut EngineContext<'_>, family: ColumnFamily, span: &Span) {
-        let tablets = cx.keyspace().settings().tablets;
         for index in 0..self.owned.len() {
-            let tablet = self.owned[index];
-            let own = match family {
-                ColumnFamily::Records(_) => Span::tablet(tablets, tablet),
-                _ => layout::tablet_span(tablets, tablet),
-            };
-            if own.contains(&span.start) || span.contains(&own.start) {
-                let is_shared =
-                    span.start < own.start || own.end.is_some_and(|end| span.contains(&end));
-                let shared = is_shared.then(|| (family, span.clone()));
-                self.notify(cx, tablet, |group, io| group.on_corruption(io, shared));
-            }
+            self.with_group(cx, self.owned[index], |group, io| {
+                group.on_corruption(io, family, span)
+            });
         }
         self.finish_step(cx);
     }
@@ -445,6 +495,8 @@ impl Engine for Raft {
             ("raft copying", replicas(|it| it.state().lacks_data)),
             ("raft unusable", self.count(Group::is_unusable)),
             ("raft unloadable", self.count(Group::is_unloadable)),
+            ("raft unsplit", self.count(Group::awaits_split)),
+            ("raft layers", self.count(Group::has_layers)),
             ("raft intents", of_leaders(|it| it.of_kind(layout::Slot::INTENTS).count() as u64)),
             ("raft change bytes", of_leaders(|it| it.stream.byte_count())),
         ]
@@ -463,6 +515,10 @@ impl Engine for Raft {
             ("raft distributed transactions", counters.transactions),
             ("raft transactions aborted", counters.aborted),
             ("raft lock waits", counters.lock_waits),
+            ("raft transactions withdrawn", counters.withdrawn),
+            ("raft splits", counters.splits),
+            ("raft forced splits", counters.forced_splits),
+            ("raft tails", counters.tails),
         ]
     }
 }

@@ -9,9 +9,9 @@
 
 use super::batch::Batch;
 use super::consensus::{Entry, StoredLog};
-use super::layout::{Applied, ReplicaState, receipt_key};
+use super::layout::{Applied, Inherited, ReplicaState, receipt_key};
 use super::resident::Resident;
-use crate::base::ids::TabletId;
+use crate::base::ids::RangeId;
 use crate::base::planted::{Bug, planted};
 use crate::storage::Keys;
 use bytes::Bytes;
@@ -44,6 +44,7 @@ impl UnsavedEntries {
 pub(super) struct Opening {
     pub(super) state: ReplicaState,
     pub(super) log: StoredLog,
+    pub(super) inherited: Inherited,
     pub(super) applied: Applied,
     pub(super) resident: Resident,
     /// The entries after `applied`.
@@ -68,7 +69,7 @@ impl Opening {
     }
 
     /// Returns a proof for each of the first entries that may have been applied.
-    fn find_proofs(&self, tablet: TabletId) -> Vec<Proof> {
+    fn find_proofs(&self, range: RangeId) -> Vec<Proof> {
         let Applied { position, generation, .. } = self.applied;
         let is_consistent = !self.state.lacks_data && position.index >= self.state.consistent_index;
         if !is_consistent || planted(Bug::RaftAppliedNotRecovered) {
@@ -79,7 +80,7 @@ impl Opening {
             (!entry.is_config && unsaved.add(entry)).then_some(())?;
             let batch = Batch::decode(&entry.data)?;
             let (operation, result) = batch.proof(generation)?;
-            let key = Bytes::copy_from_slice(&receipt_key(tablet, generation, operation));
+            let key = Bytes::copy_from_slice(&receipt_key(range, generation, operation));
             let mut applied =
                 Applied { position: entry.position, version: batch.version, ..self.applied };
             applied.note_receipt();
@@ -89,8 +90,8 @@ impl Opening {
     }
 
     /// Returns the keys whose values [`Opening::on_receipts`] needs.
-    pub(super) fn receipt_keys(&mut self, tablet: TabletId) -> Keys {
-        self.proofs = self.find_proofs(tablet);
+    pub(super) fn receipt_keys(&mut self, range: RangeId) -> Keys {
+        self.proofs = self.find_proofs(range);
         self.proofs.iter().map(|proof| proof.key.clone()).collect()
     }
 

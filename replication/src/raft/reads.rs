@@ -81,7 +81,9 @@ pub(super) fn finish(
     response: StoreResponse,
 ) -> Result<Response, StoreError> {
     // Only a leader that has confirmed its leadership reads without having reached the token.
+    // After a split, the token can be from the other half, and the read is linearizable anyway.
     if let Some(token) = timeline_version(request).filter(|token| *token > version)
+        && io.parent().is_none()
         && !planted(Bug::RaftSessionTokenIgnored)
     {
         return Ok(Response::Error(RequestError::invalid(format!(

@@ -5,7 +5,8 @@
 //! a wrong choice could lose more writes but never divide the group.
 
 use super::io::Io;
-use super::message::{Message, Recency};
+use super::layout::Recency;
+use super::message::Message;
 use crate::base::ids::{Epoch, NodeId};
 use std::collections::BTreeMap;
 

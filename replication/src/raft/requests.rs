@@ -5,11 +5,12 @@
 //! safe. A write that may have reached a log fails only with an unknown outcome.
 
 use super::io::{Call, Caller, Shared, is_suspect, request_bytes, timeline_version};
+use super::lineage::range_of;
 use super::message::{self, Message, Reply};
 use super::translate;
 use crate::base::budget::Charge;
 use crate::base::id_table::IdTable;
-use crate::base::ids::{NodeId, TabletId};
+use crate::base::ids::{NodeId, RangeId, TabletId};
 use crate::protocol::{EngineContext, RequestId};
 use crate::request::{Request, RequestError, Response, TRANSACTION_BYTES_MAX, Verdict};
 use crate::version::OperationId;
@@ -27,8 +28,19 @@ const PAUSE_TICKS_MAX: u32 = 5;
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 enum Attempt {
     Local,
-    Forwarded { to: NodeId, resend_us: u64, is_redirected: bool, was_impaired: bool },
-    Paused { until_us: u64 },
+    /// Like `Local`, on another shard. The message or its reply can be lost.
+    Relayed {
+        resend_us: u64,
+    },
+    Forwarded {
+        to: NodeId,
+        resend_us: u64,
+        is_redirected: bool,
+        was_impaired: bool,
+    },
+    Paused {
+        until_us: u64,
+    },
 }
 
 #[derive(Debug)]
@@ -58,7 +70,7 @@ pub(super) struct Requests {
 }
 
 /// An attempt for the local replica of a tablet, and whether it is the request's first.
-pub(super) type LocalAttempt = (TabletId, Call, bool);
+pub(super) type LocalAttempt = (RangeId, Call, bool);
 
 /// Returns how long a request may wait at a replica by design.
 fn wait_us(request: &Request) -> u64 {
@@ -111,13 +123,17 @@ impl Pending {
         self.attempt = Attempt::Local;
         let (caller, request) = (Caller { node: cx.node, id }, Arc::clone(&self.request));
         let call = Call { caller, request, deadline_us: self.deadline_us, _charge };
-        Some((self.tablet, call, self.attempt_count == 1))
+        Some((range_of(cx.keyspace(), self.tablet), call, self.attempt_count == 1))
+    }
+
+    fn resend_us(&self, cx: &EngineContext<'_>) -> u64 {
+        let delay_us = (RESEND_US << self.timeout_count.min(3)) + cx.budgets.write_delay_us();
+        cx.now.steady_us + delay_us + wait_us(&self.request)
     }
 
     fn forward(&mut self, cx: &mut EngineContext<'_>, id: u64, to: NodeId, is_redirected: bool) {
         let now_us = cx.now.steady_us;
-        let resend_us = (RESEND_US << self.timeout_count.min(3)) + cx.budgets.write_delay_us();
-        let resend_us = now_us + resend_us + wait_us(&self.request);
+        let (resend_us, range) = (self.resend_us(cx), range_of(cx.keyspace(), self.tablet));
         let was_impaired = cx.is_impaired(to);
         self.attempt = Attempt::Forwarded { to, resend_us, is_redirected, was_impaired };
         // The network may deliver the request again after any reply.
@@ -130,7 +146,7 @@ impl Pending {
             _ => Arc::clone(&self.request),
         };
         let forward = Message::Forward { id, timeout_ms, request };
-        cx.send_all([to], |bytes| message::encode(bytes, self.tablet, &forward));
+        cx.send_all([to], |bytes| message::encode(bytes, range, &forward));
     }
 }
 
@@ -255,7 +271,7 @@ impl Requests {
         let leader = leader.filter(|it| ![cx.node, from].contains(it) && !is_suspect(cx, *it));
         let (attempt, tablet) = (pending.attempt, pending.tablet);
         match attempt {
-            Attempt::Local if from == cx.node => {}
+            Attempt::Local | Attempt::Relayed { .. } if from == cx.node => {}
             Attempt::Forwarded { to, is_redirected, .. } if to == from => {
                 pending.is_disk_full |= is_disk_full;
                 self.leaders.remove(&tablet);
@@ -315,6 +331,10 @@ impl Requests {
                 Attempt::Paused { until_us } if now_us >= until_us => {
                     attempts.extend(pending.try_locally(cx, *id));
                 }
+                Attempt::Relayed { resend_us } if now_us >= resend_us => {
+                    pending.timeout_count += 1;
+                    attempts.extend(pending.try_locally(cx, *id));
+                }
                 // Another leader is about to take over, so the backoff starts again.
                 Attempt::Forwarded { to, was_impaired: false, .. } if cx.is_impaired(to) => {
                     pending.timeout_count = 0;
@@ -341,6 +361,33 @@ impl Requests {
         for id in self.pending.matching_ids(|_| true) {
             let client = self.pending.remove(&id).map(|pending| pending.client);
             client.into_iter().for_each(|it| cx.respond_error(it, RequestError::dropped()));
+        }
+    }
+
+    /// Passes a call of any node to a group on another shard.
+    pub(super) fn relay(&mut self, cx: &mut EngineContext<'_>, range: RangeId, call: Call) {
+        let Call { caller: Caller { node, id }, request, deadline_us, .. } = call;
+        if let Some(pending) =
+            self.pending.get_mut(&id).filter(|it| node == cx.node && it.attempt == Attempt::Local)
+        {
+            pending.attempt = Attempt::Relayed { resend_us: pending.resend_us(cx) };
+            pending.is_in_doubt = true;
+        }
+        let timeout_ms = (deadline_us.saturating_sub(cx.now.steady_us) / 1000) as u32;
+        let mut bytes = Vec::new();
+        message::encode(&mut bytes, range, &Message::Forward { id, timeout_ms, request });
+        cx.pass_on_to_range(range, (node, cx.cluster.epoch()), &bytes);
+    }
+
+    /// Renumbers the tablets of all requests, and fails those that now cover several.
+    pub(super) fn on_split(&mut self, cx: &mut EngineContext<'_>) {
+        self.leaders.clear();
+        for id in self.pending.matching_ids(|_| true) {
+            let Some(pending) = self.pending.get_mut(&id) else { continue };
+            match translate::check(cx, &pending.request) {
+                Ok(tablet) => pending.tablet = tablet,
+                Err(error) => self.finish(cx, id, Response::Error(error)),
+            }
         }
     }
 

@@ -13,6 +13,12 @@ use crate::request::Version;
 use bytes::Bytes;
 use std::collections::BTreeMap;
 
+fn encode(value: &impl serde::Serialize) -> Bytes {
+    let mut item = Vec::new();
+    put_postcard(&mut item, value);
+    item.into()
+}
+
 /// Assigns the slots of one kind. It reuses them, so that they leave few tombstones in the store.
 #[derive(Debug)]
 pub(super) struct FreeSlots {
@@ -75,10 +81,18 @@ impl Resident {
     pub(super) fn note_transaction(&mut self, version: Version) -> Option<Bytes> {
         (version > self.transacted_until).then(|| {
             self.transacted_until = Version(version.0 | ((1 << 20) - 1));
-            let mut item = Vec::new();
-            put_postcard(&mut item, &self.transacted_until);
-            item.into()
+            encode(&self.transacted_until)
         })
+    }
+
+    /// Returns the items with which the children of a group start, if it ends at `version`. The
+    /// last entry has set the history and the stream.
+    pub(super) fn bequeath(&self, version: Version) -> Vec<(Slot, Bytes)> {
+        let mut items =
+            vec![(Slot::HISTORY, encode(&self.history)), (Slot::STREAM, encode(&self.stream))];
+        let until = if self.is_corrupt { version } else { self.transacted_until };
+        items.extend((until > Version(0)).then(|| (Slot::TRANSACTED_UNTIL, encode(&until))));
+        items
     }
 
     /// Adds the items among these entries of the group's state.

@@ -101,6 +101,22 @@ impl Stream {
         true
     }
 
+    /// Like [`Stream::hold`], on behalf of only some keys. The others may still need the hold, so
+    /// it neither advances nor ends earlier.
+    pub(super) fn hold_part(&mut self, hold: ChangeHold, latest: Version, now_ms: u64) -> bool {
+        let Some(known) = self.holds.iter_mut().find(|it| it.id == hold.id) else {
+            return self.hold(hold, latest, now_ms);
+        };
+        known.until_ms = known.until_ms.max(now_ms + u64::from(hold.ttl_ms));
+        true
+    }
+
+    /// Halves the sizes and their limit, so that each half of a split tablet retains the same.
+    pub(super) fn halve(&mut self) {
+        self.retention.iter_mut().for_each(|retention| retention.bytes_max /= 2);
+        self.segments.iter_mut().for_each(|segment| segment.bytes /= 2);
+    }
+
     /// Returns the size of the expired segments that start within a hold.
     pub(super) fn held_bytes(&self, id: u64, now_ms: u64) -> u64 {
         let Some(hold) = self.holds.iter().find(|it| it.id == id) else { return 0 };

@@ -1,12 +1,12 @@
 //! Validates client requests, and expresses a write as a transaction.
 
 use crate::base::ids::{NodeId, TabletId};
+use crate::base::token::Token;
 use crate::protocol::EngineContext;
 use crate::request::{
     CHANGES_WAIT_MS_MAX, DistributedTransaction, Entry, Level, ReadTarget, Request, RequestError,
     Step, Transaction, Version, Write, WriteReceipt,
 };
-use crate::storage::Span;
 use smallvec::SmallVec;
 
 pub(super) fn to_transaction(write: Write) -> Transaction {
@@ -112,25 +112,30 @@ pub(super) fn check(cx: &EngineContext<'_>, request: &Request) -> Result<TabletI
     }
     let token = request.token().ok_or_else(|| RequestError::invalid("the read has no keys"))?;
     let tablet = keyspace.tablet_of(token);
-    let is_within = |span: &Span| keyspace.tablet_of(span.last_token()) <= tablet;
-    let (is_in_tablet, level) = match request {
-        Request::Read(read) => match &read.target {
-            ReadTarget::Keys(keys) => {
-                (keys.iter().all(|key| keyspace.tablet_of(key.token()) == tablet), read.level)
+    let (mut first, mut last) = (token, token);
+    let mut cover = |it: Token| (first, last) = (first.min(it), last.max(it));
+    let level = match request {
+        Request::Read(read) => {
+            match &read.target {
+                ReadTarget::Keys(keys) => keys.iter().for_each(|key| cover(key.token())),
+                ReadTarget::Span { span, .. } => cover(span.last_token().max(token)),
             }
-            ReadTarget::Span { span, .. } => (is_within(span), read.level),
-        },
-        Request::Transaction(transaction) => (true, transaction.level),
-        Request::Distributed(it) => {
-            check_keyspaces(cx, it).map(|()| (true, it.transaction.level))?
+            read.level
         }
-        Request::Bounds(_) => (true, Level::Linearizable),
-        Request::Feed(request) => (is_within(&request.poll.span), Level::ONE),
-        Request::Changes(request) => (is_within(&request.span), Level::ONE),
+        Request::Transaction(transaction) => transaction.level,
+        Request::Distributed(it) => check_keyspaces(cx, it).map(|()| it.transaction.level)?,
+        Request::Bounds(request) => {
+            cover(Token(request.last_token));
+            Level::Linearizable
+        }
+        Request::Feed(_) | Request::Changes(_) => {
+            request.poll().into_iter().for_each(|poll| cover(poll.span.last_token().max(token)));
+            Level::ONE
+        }
         Request::Write(_) | Request::Group(_) => unreachable!("a write becomes a transaction"),
     };
-    if !is_in_tablet {
-        return Err(RequestError::invalid("all keys of a request must be in one tablet"));
+    if first != last && keyspace.tablet_of(first) != keyspace.tablet_of(last) {
+        return Err(keyspace.too_wide(first, last));
     }
     let (replica_count, has_writes) = (cx.members(tablet).read.len(), request.has_writes());
     let exceeds_majority = match level {

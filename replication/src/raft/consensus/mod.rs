@@ -11,6 +11,7 @@ pub(super) use log::{Entry, Position, StoredLog};
 pub(super) use wire::{Class, RaftMessage};
 
 use super::config::{Config, Member};
+use crate::base::planted::{Bug, planted};
 use bytes::Bytes;
 use log::Log;
 use raft_rs::eraftpb::{
@@ -58,6 +59,8 @@ pub(super) struct Consensus {
     /// The commit index at the last [`Ready`], and the last entry that one has asked to apply.
     ready_commit: u64,
     delivered_index: u64,
+    /// The term in which this replica has proposed the last entry of its group, or 0.
+    sealed_term: u64,
 }
 
 impl std::fmt::Debug for Consensus {
@@ -105,7 +108,7 @@ impl Consensus {
         };
         let logger = slog::Logger::root(slog::Discard, slog::o!());
         let (ready_commit, node) = (log.stored.commit, RawNode::new(&settings, log, &logger).ok()?);
-        Some(Consensus { node, ready_commit, delivered_index: applied })
+        Some(Consensus { node, ready_commit, delivered_index: applied, sealed_term: 0 })
     }
 
     /// Restarts as a follower with `config`, at least in `term`, that has applied up to `applied`.
@@ -254,6 +257,61 @@ impl Consensus {
         }
     }
 
+    /// Becomes a follower in `term`, if that is a later one.
+    pub(super) fn raise_term(&mut self, term: u64) {
+        if term > self.term() && term < 1 << 63 {
+            self.node.raft.become_follower(term, 0);
+        }
+    }
+
+    /// Appends and commits consecutive entries that another replica has applied. Returns false
+    /// unless they continue the committed log.
+    pub(super) fn append_committed(&mut self, mut entries: Vec<Entry>) -> bool {
+        let index = self.committed();
+        entries.retain(|entry| entry.position.index > index);
+        let Ok(term) = self.node.raft.raft_log.term(index) else { return false };
+        let terms = entries.iter().map(|entry| entry.position.term);
+        if entries.first().is_none_or(|first| first.position.index != index + 1)
+            || ![term.max(1)].into_iter().chain(terms).chain([self.term()]).is_sorted()
+        {
+            return false;
+        }
+        self.step_down();
+        let entries = Vec::from_iter(entries.into_iter().map(Entry::into_raft));
+        self.node.raft.raft_log.maybe_append(index, term, u64::MAX, &entries).is_some()
+    }
+
+    /// Returns the state of a child: the term and the vote, and the log up to `end` or else none.
+    pub(super) fn stored_until(&self, end: Option<Position>) -> StoredLog {
+        let mut stored = StoredLog::default();
+        if let Some(end) = end {
+            stored = StoredLog { commit: end.index, ..self.stored().clone() };
+            stored.term_starts.retain(|start| start.index <= end.index);
+        }
+        (stored.term, stored.vote) = match planted(Bug::SplitVoteForgotten) && !self.is_leader() {
+            true => (self.term().saturating_sub(1), 0),
+            false => (self.term(), self.node.raft.vote),
+        };
+        stored
+    }
+
+    /// Becomes the leader of a child in the `term` in which this process has led the parent up to
+    /// `end`. The voters have inherited their votes, so the term can have no other leader. Returns
+    /// false if the child has advanced since.
+    pub(super) fn continue_leading(&mut self, term: u64, end: Position) -> bool {
+        let is_unchanged =
+            (self.term(), self.node.raft.vote, self.last()) == (term, self.id().0, end);
+        if is_unchanged {
+            let raft = &mut self.node.raft;
+            // Only a candidate can become the leader, and becoming one increments the term.
+            raft.term -= 1;
+            raft.become_candidate();
+            raft.become_leader();
+            raft.bcast_append();
+        }
+        is_unchanged
+    }
+
     /// Starts a pre-vote. The caller must be a voter, and its log must be durable.
     pub(super) fn campaign(&mut self) {
         if self.node.raft.raft_log.persisted == self.last().index {
@@ -301,6 +359,18 @@ impl Consensus {
 
     pub(super) fn is_transferring(&self) -> bool {
         self.node.raft.lead_transferee.is_some()
+    }
+
+    /// Returns false during a transfer, whose target must get the whole log, and after
+    /// [`Consensus::seal`].
+    #[inline]
+    pub(super) fn accepts_proposals(&self) -> bool {
+        !self.is_transferring() && self.sealed_term != self.term()
+    }
+
+    /// Records that this leader has proposed the last entry of its group.
+    pub(super) fn seal(&mut self) {
+        self.sealed_term = self.term();
     }
 
     pub(super) fn abort_transfer(&mut self) {

@@ -6,6 +6,7 @@
 //! The leader withholds further votes meanwhile, so that the read does not starve.
 
 use super::outcome::Outcome;
+use super::upkeep::part_count;
 use super::view::ReplicaView;
 use crate::raft::commit::Vote;
 use crate::raft::io::{Call, Io};
@@ -113,6 +114,7 @@ impl BlockedReads {
             (None, Request::Bounds(bounds)) => {
                 let (stream, now_ms) = (&resident.stream, io.wall_us() / 1000);
                 let held_bytes = bounds.hold.map_or(0, |hold| stream.held_bytes(hold.id, now_ms));
+                let held_bytes = held_bytes / part_count(io, bounds);
                 let oldest = stream.oldest(now_ms);
                 let oldest = oldest.map(|oldest| oldest.max(resident.history.start));
                 io.respond(

@@ -45,8 +45,9 @@ pub(super) struct Evaluation {
     pub(super) head_keys: Keys,
     /// A bit for each call that may be a retry.
     pub(super) possible_retries: u128,
-    /// For each of those, its receipt in the current and in the previous generation.
+    /// For each of those, the values of `receipt_stride` keys that may hold its receipt.
     pub(super) receipts: storage::Values,
+    pub(super) receipt_stride: usize,
     pub(super) awaited_count: u8,
 }
 

@@ -2,6 +2,7 @@
 
 mod blocked_reads;
 mod draft;
+mod ending;
 mod evaluation;
 mod outcome;
 mod proposer;
@@ -15,6 +16,7 @@ mod view;
 mod work;
 
 pub(super) use steward::FollowerStatus;
+pub(super) use transactions::{answer_for_ended, answer_for_newborn};
 pub(super) use view::ReplicaView;
 
 use super::commit::CommitMessage;
@@ -22,6 +24,7 @@ use super::config::{Config, Member};
 use super::consensus::Consensus;
 use super::io::{Call, Input, Io, Purpose};
 use super::layout::{expiry_span, split_key};
+use super::lineage::Stage;
 use super::reads;
 use crate::base::ids::NodeId;
 use crate::base::planted::{Bug, planted};
@@ -30,6 +33,7 @@ use crate::storage::{PageLimits, StoreError, StoreRequest, Values};
 use blocked_reads::BlockedReads;
 use bytes::Bytes;
 use draft::earliest;
+use ending::Ending;
 use proposer::Proposer;
 use read_barrier::ReadBarrier;
 use steward::Steward;
@@ -52,6 +56,8 @@ const GENERATION_FACTOR: u64 = 3;
 struct Serving {
     transactions: Transactions,
     upkeep: Upkeep,
+    /// Set once the tablet has split.
+    ending: Option<Box<Ending>>,
 }
 
 #[derive(Debug)]
@@ -81,7 +87,6 @@ impl Leadership {
         consensus: &Consensus,
         started_us: Option<u64>,
     ) -> Leadership {
-        io.shared.counters.elections += 1;
         let start_index = consensus.last().index;
         Leadership {
             term: consensus.term(),
@@ -139,9 +144,8 @@ impl Leadership {
         message: CommitMessage,
         lacks_room: bool,
     ) {
-        if let Some(serving) = &mut self.serving {
-            serving.transactions.receive(io, &mut self.proposer, message, lacks_room);
-        }
+        let Some(serving) = &mut self.serving else { return answer_for_newborn(io, &message) };
+        serving.transactions.receive(io, &mut self.proposer, message, lacks_room);
     }
 
     /// Starts serving once the entries of earlier leaders are applied.
@@ -150,18 +154,19 @@ impl Leadership {
         if planted(Bug::RaftLeaderServesEarly) {
             let is_local = |it: &mut Call| matches!(*it.request, Request::Transaction(_));
             self.early.extract_if(.., is_local).for_each(|it| self.proposer.submit(Work::Call(it)));
-            self.proposer.start(replica.applied, io.wall_us() / 1000);
+            self.proposer.start(replica.applied, &replica.inherited.layers, io.wall_us() / 1000);
             self.proposer.advance(io, consensus);
         }
         if !self.is_ready(replica) || replica.visible != replica.applied || !io.knows_time() {
             return;
         }
-        self.proposer.start(replica.applied, io.wall_us() / 1000);
+        self.proposer.start(replica.applied, &replica.inherited.layers, io.wall_us() / 1000);
         self.blocked = BlockedReads::after(replica.applied.version);
         let leader = (self.term, replica.config.epoch);
         let transactions = Transactions::new(io, &mut self.proposer, replica.resident, leader);
         let upkeep = Upkeep::new(replica.resident, self.started_us);
-        self.serving = transactions.map(|transactions| Box::new(Serving { transactions, upkeep }));
+        self.serving = transactions
+            .map(|transactions| Box::new(Serving { transactions, upkeep, ending: None }));
         for call in std::mem::take(&mut self.early) {
             match self.serving {
                 Some(_) => self.submit(io, replica, call),
@@ -185,7 +190,8 @@ impl Leadership {
         }
         let Some(serving) = &mut self.serving else { return };
         let index = replica.visible.position.index;
-        let may_propose = !is_writing && !consensus.is_transferring();
+        let may_propose = !is_writing && consensus.accepts_proposals();
+        let is_ending = serving.ending.is_some();
         if let expires_ms @ Some(_) = self.proposer.on_applied(io, index) {
             self.next_expiry_ms = earliest(self.next_expiry_ms, expires_ms);
         }
@@ -206,8 +212,26 @@ impl Leadership {
             }
             self.reads.advance(io, consensus, replica.config);
         }
-        if may_propose {
+        if may_propose && !(is_ending && self.try_end(io, consensus, replica.config)) {
             self.proposer.advance(io, consensus);
+        }
+    }
+
+    /// Proposes the last entry of the group if that is due, and returns whether it was.
+    #[cold]
+    fn try_end(&mut self, io: &mut Io<'_, '_>, consensus: &mut Consensus, config: &Config) -> bool {
+        let Some(Serving { transactions, upkeep, ending: Some(ending) }) =
+            self.serving.as_deref_mut()
+        else {
+            return false;
+        };
+        let epoch = ending.advance(io, (consensus, config), (transactions, &mut self.proposer));
+        epoch.inspect(|epoch| self.proposer.end(io, consensus, upkeep, *epoch)).is_some()
+    }
+
+    pub(super) fn on_split_ready(&mut self, from: NodeId) {
+        if let Some(ending) = self.serving.as_mut().and_then(|serving| serving.ending.as_mut()) {
+            ending.on_ready(from);
         }
     }
 
@@ -283,7 +307,7 @@ impl Leadership {
         self.steward.has_successor
     }
 
-    fn note_expiry(&mut self, expires_ms: Option<u64>) {
+    pub(super) fn note_expiry(&mut self, expires_ms: Option<u64>) {
         self.next_expiry_ms = earliest(self.next_expiry_ms, expires_ms);
     }
 
@@ -317,7 +341,7 @@ impl Leadership {
         {
             self.is_reading_expiries = true;
             let limits = PageLimits { count_max: EXPIRY_COUNT_MAX, ..PageLimits::bytes(256 << 10) };
-            let scan = StoreRequest::Scan(io.state(), expiry_span(io.tablet), limits);
+            let scan = StoreRequest::Scan(io.state(), expiry_span(io.range), limits);
             io.store(Purpose::Expiries(self.term), scan);
         }
     }
@@ -355,6 +379,11 @@ impl Leadership {
         if let Some(serving) = &mut self.serving {
             if !serving.transactions.is_idle() {
                 serving.transactions.tick(io, &mut self.proposer);
+            }
+            if let Some(epoch) = io.split_epoch().filter(|_| io.stage() == Stage::Pending) {
+                let Serving { transactions, ending, .. } = &mut **serving;
+                let ending = ending.get_or_insert_with(|| Box::new(Ending::new(epoch, now_us)));
+                ending.tick(io, (consensus, replica.config), (transactions, &mut self.proposer));
             }
             if is_idle_check {
                 serving.upkeep.schedule(self.steward.lacks_room(

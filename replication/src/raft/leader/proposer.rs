@@ -12,13 +12,14 @@ use super::receipt_filter::{ReceiptFilter, hash_of};
 use super::upkeep::Upkeep;
 use super::work::{Work, transaction};
 use crate::base::id_table::IdTable;
+use crate::base::ids::{Epoch, RangeId};
 use crate::base::planted::{Bug, planted};
 use crate::raft::batch::{BatchBuilder, Effect};
 use crate::raft::consensus::Consensus;
 use crate::raft::evaluate::{Inputs, Writes, evaluate, value_bytes};
 use crate::raft::interpret::{collect, interpret};
 use crate::raft::io::{Call, Input, Io};
-use crate::raft::layout::{Applied, Slot, receipt_key};
+use crate::raft::layout::{Applied, Layer, Slot, receipt_key};
 use crate::raft::message::Reply;
 use crate::raft::reads;
 use crate::request::{
@@ -59,6 +60,8 @@ pub(super) struct Proposer {
     /// [`hash_of`] the operation, which is unique.
     results: IdTable<(TransactionResult, SmallVec<[Call; 1]>)>,
     filter: ReceiptFilter,
+    /// The ancestors and the generations that may have further receipts.
+    inherited: Vec<(RangeId, u64)>,
     tail: Tail,
     /// The slots that the next entry clears.
     cleared: Vec<Slot>,
@@ -142,6 +145,26 @@ impl Proposer {
         self.proposals.iter().any(|proposal| !proposal.outcomes.is_empty())
     }
 
+    /// Returns whether a step of a transaction across tablets is queued or not complete.
+    pub(super) fn has_tasks(&self) -> bool {
+        self.queue.iter().any(|work| matches!(work, Work::Task(_)))
+            || self.has_unapplied_tasks()
+            || !self.outcomes.is_empty()
+    }
+
+    /// Proposes the last entry of the group, whose tablet has split in `epoch`.
+    pub(super) fn end(
+        &mut self,
+        io: &mut Io<'_, '_>,
+        consensus: &mut Consensus,
+        upkeep: &mut Upkeep,
+        epoch: Epoch,
+    ) {
+        let cleared = std::mem::take(&mut self.cleared);
+        upkeep.run(io, consensus, (&mut self.tail, cleared), Some(epoch));
+        consensus.seal();
+    }
+
     /// Runs `upkeep` if it is due. It can change which inputs a batch needs, so none may wait.
     #[inline]
     pub(super) fn keep_up(
@@ -151,12 +174,15 @@ impl Proposer {
         upkeep: &mut Upkeep,
     ) {
         if upkeep.is_due(io, &self.tail) && self.evaluation.is_none() {
-            upkeep.run(io, consensus, (&mut self.tail, std::mem::take(&mut self.cleared)));
+            upkeep.run(io, consensus, (&mut self.tail, std::mem::take(&mut self.cleared)), None);
         }
     }
 
     /// Continues from `applied`, which must include all entries of earlier leaders.
-    pub(super) fn start(&mut self, applied: &Applied, now_ms: u64) {
+    pub(super) fn start(&mut self, applied: &Applied, layers: &[Layer], now_ms: u64) {
+        let generations =
+            layers.iter().flat_map(|it| it.generations.clone().map(|at| (it.range, at)));
+        self.inherited = generations.collect();
         self.tail.raised_ms = now_ms;
         self.tail.version = self.tail.version.max(applied.version);
         self.tail.generation = self.tail.generation.max(applied.generation);
@@ -258,7 +284,12 @@ impl Proposer {
         let (id, is_retry) = (io.shared.next_id(), self.retry_us().is_some());
         let expiries = if is_retry { Vec::new() } else { std::mem::take(&mut self.expiries) };
         let mut expiring: Vec<Bytes> = expiries.iter().map(|(_, key)| key.clone()).collect();
-        let mut batch = Box::new(Evaluation { id, expiries, ..Evaluation::default() });
+        let generations = [self.tail.generation, self.tail.generation.saturating_sub(1)];
+        self.inherited.retain(|(_, generation)| generations.contains(generation));
+        let own = generations.map(|generation| (io.range, generation));
+        let receipt_stride = own.len() + self.inherited.len();
+        let mut batch =
+            Box::new(Evaluation { id, expiries, receipt_stride, ..Evaluation::default() });
         let (mut queue, mut receipt_keys) = (std::mem::take(&mut self.queue), Vec::new());
         while batch.call_count < CALL_COUNT_MAX
             && batch.stored_keys.len() + expiring.len() < READ_COUNT_MAX
@@ -284,8 +315,8 @@ impl Proposer {
             });
             if let Some(operation) = operation.filter(|it| self.may_have_receipt(*it)) {
                 batch.possible_retries |= 1 << batch.call_count;
-                for generation in [self.tail.generation, self.tail.generation.saturating_sub(1)] {
-                    receipt_keys.push(io.key(&receipt_key(io.tablet, generation, operation)));
+                for &(range, generation) in own.iter().chain(&self.inherited) {
+                    receipt_keys.push(io.key(&receipt_key(range, generation, operation)));
                 }
             }
             batch.call_count += 1;
@@ -340,8 +371,7 @@ impl Proposer {
         };
         match stored {
             Err(error) => self.fail(io, batch.call_count, error),
-            // The next leader must have the whole log.
-            Ok(()) if consensus.is_transferring() => self.expire(batch.expiries),
+            Ok(()) if !consensus.accepts_proposals() => self.expire(batch.expiries),
             Ok(()) => self.propose(io, consensus, batch.call_count, Some(&mut batch)),
         }
         stored
@@ -372,7 +402,8 @@ impl Proposer {
         batch: Option<&mut Evaluation>,
     ) {
         let (mut no_values, wall_us, is_blind) = (Inputs::new(), io.wall_us(), batch.is_none());
-        let (values, expiries, possible_retries, receipts) = match batch {
+        let receipt_stride = batch.as_ref().map_or(1, |batch| batch.receipt_stride);
+        let (values, expiries, possible_retries, mut receipts) = match batch {
             Some(it) => (&mut it.values, &it.expiries[..], it.possible_retries, &it.receipts[..]),
             None => (&mut no_values, &[][..], 0, &[][..]),
         };
@@ -384,7 +415,7 @@ impl Proposer {
                 &mut Draft { tail: &mut self.tail, values, proposal: &mut proposal, wall_us };
             self.needs_whole_records |= !purge(io, draft, expiries);
         }
-        let mut receipts = receipts.chunks_exact(2);
+
         for index in 0..call_count {
             let is_optional = |usage| usage != Use::Read && !self.tail.keeps_old_values;
             let has_inputs = is_blind
@@ -392,8 +423,11 @@ impl Proposer {
             // The keys of the first call are read first, so no later batch would have more of them.
             let fits =
                 io.shared.builder.byte_count() < BATCH_BYTES_MAX && (has_inputs || index == 0);
-            let own =
-                if possible_retries >> index & 1 == 1 { receipts.next() } else { Some(&[][..]) };
+            let own = if possible_retries >> index & 1 == 1 {
+                receipts.split_off(..receipt_stride)
+            } else {
+                Some(&[][..])
+            };
             let Some(own) = own.filter(|_| fits) else { break };
             let Some(work) = self.queue.pop_front() else { break };
             let operation = work.operation().map(|operation| (operation, hash_of(operation)));
@@ -455,7 +489,7 @@ impl Proposer {
         applied: &Applied,
     ) {
         let Tail { generation, version, .. } = &mut self.tail;
-        if *generation <= applied.generation && !consensus.is_transferring() {
+        if *generation <= applied.generation && consensus.accepts_proposals() {
             *generation = applied.generation + 1;
             self.filter.advance(*generation);
             consensus.propose(false, BatchBuilder::new(*generation).finish(*version, io.cx.arena));

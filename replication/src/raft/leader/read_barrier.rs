@@ -95,7 +95,7 @@ impl ReadBarrier {
                 io.cx.wake_after(0, ROUND_TOKEN);
             }
             for member in others().filter(|member| io.cx.peers.accepts_batches(member.node())) {
-                io.shared.round.add(Claim { tablet: io.tablet, term, member });
+                io.shared.round.add(Claim { range: io.range, term, member });
             }
         }
         self.confirming = Some(Round {

@@ -158,7 +158,10 @@ impl Steward {
         };
         let Some(target) = target else { return self.has_successor };
         let is_urgent = !is_fit && now_us >= self.transfer_started_us + URGENT_TRANSFER_US;
-        if target != id && (is_urgent || now_us >= self.next_transfer_us) {
+        if target != id
+            && consensus.accepts_proposals()
+            && (is_urgent || now_us >= self.next_transfer_us)
+        {
             (self.transfer_started_us, self.next_transfer_us) = (now_us, now_us + NEXT_TRANSFER_US);
             consensus.transfer_leadership(target);
         }
@@ -183,14 +186,14 @@ impl Steward {
             let is_safe = next.is_voter(id)
                 && (next.voters == config.voters
                     || next.has_majority(|it| self.is_active(io, consensus, it)));
-            if is_safe && !consensus.has_pending_config() && !consensus.is_transferring() {
+            if is_safe && !consensus.has_pending_config() && consensus.accepts_proposals() {
                 io.shared.counters.config_changes += 1;
                 self.config_index = consensus.propose(true, encode_state(&next));
                 self.responses.retain(|member, _| next.contains(*member));
             }
             return true;
         }
-        if !is_switched && !io.cx.keyspace().awaits_founding(io.tablet) {
+        if !is_switched && !io.cx.keyspace().awaits_group(io.tablet) {
             return false;
         }
         // The old replicas will delete their logs. The new ones must know by then that they no

@@ -39,6 +39,16 @@ pub(super) struct Upkeep {
     logged: VecDeque<(u64, Call)>,
 }
 
+/// Returns how many ranges like that of `request` it takes to cover the group. A request for a
+/// single token refers to the whole group.
+pub(super) fn part_count(io: &Io<'_, '_>, request: &BoundsRequest) -> u64 {
+    let (first, last) = io.tokens().into_inner();
+    match request.last_token.saturating_sub(request.token) {
+        0 | u64::MAX => 1,
+        distance => (last - first) / (distance + 1) + 1,
+    }
+}
+
 impl Upkeep {
     pub(super) fn new(resident: &Resident, started_us: Option<u64>) -> Upkeep {
         Upkeep {
@@ -69,13 +79,15 @@ impl Upkeep {
         tail.change_bytes >= self.due_bytes || self.epoch != io.cx.cluster.epoch()
     }
 
-    /// Proposes an entry if the state has changed, or if there are slots to clear.
+    /// Proposes an entry if the state has changed, or if there are slots to clear. With the epoch of
+    /// a split, the entry is the `end` of the group.
     #[cold]
     pub(super) fn run(
         &mut self,
         io: &mut Io<'_, '_>,
         consensus: &mut Consensus,
         (tail, cleared): (&mut Tail, Vec<Slot>),
+        end: Option<Epoch>,
     ) {
         let (version, before) = (tail.version, self.stream.clone());
         io.shared.builder.start(tail.generation);
@@ -94,7 +106,13 @@ impl Upkeep {
             }
         }
         self.update_stream(io, tail);
-        if self.stream != before {
+        if let Some(epoch) = end {
+            self.stream.halve();
+            // The children of a follower with corrupt resident data thus start intact.
+            io.shared.builder.set(Slot::HISTORY, &self.history);
+            io.shared.builder.set(Slot::STREAM, &self.stream);
+            io.shared.builder.push(Effect::End { epoch });
+        } else if self.stream != before {
             io.shared.builder.set(Slot::STREAM, &self.stream);
         }
         if tail.version != version || io.shared.builder.byte_count() > empty_bytes {
@@ -131,7 +149,9 @@ impl Upkeep {
             if hold.ttl_ms > 0 && io.shared.disk.is_full() {
                 return Err(RequestError::NoSpace);
             }
-            if !self.stream.hold(hold, tail.version, io.wall_us() / 1000) {
+            let update =
+                if part_count(io, request) == 1 { Stream::hold } else { Stream::hold_part };
+            if !update(&mut self.stream, hold, tail.version, io.wall_us() / 1000) {
                 return Err(RequestError::invalid(
                     "too many backups or consumers hold the changes of this keyspace; wait until \
                      one of them has finished or its hold has expired",
@@ -153,7 +173,7 @@ impl Upkeep {
 
     fn update_stream(&mut self, io: &mut Io<'_, '_>, tail: &mut Tail) {
         let (keyspace, now_ms) = (io.cx.keyspace(), io.wall_us() / 1000);
-        let count = u64::from(keyspace.settings().tablets.count());
+        let count = u64::from(io.origin().0.count());
         let share = |it: ChangeRetention| ChangeRetention { bytes_max: it.bytes_max / count, ..it };
         self.count_changes(io, tail);
         self.stream.configure(keyspace.change_retention().map(share), io.cx.cluster.epoch());

@@ -1,7 +1,7 @@
 //! The state of a replica that its leadership reads.
 
 use crate::raft::config::Config;
-use crate::raft::layout::Applied;
+use crate::raft::layout::{Applied, Inherited};
 use crate::raft::resident::Resident;
 
 #[derive(Clone, Copy, Debug)]
@@ -13,6 +13,7 @@ pub(in crate::raft) struct ReplicaView<'a> {
     pub(in crate::raft) visible: &'a Applied,
     /// It corresponds to `applied`.
     pub(in crate::raft) resident: &'a Resident,
+    pub(in crate::raft) inherited: &'a Inherited,
     /// When the replica applied the start of the current generation of receipts, or later.
     pub(in crate::raft) generation_since_us: u64,
     /// The replica's data is complete and not known to be corrupt.

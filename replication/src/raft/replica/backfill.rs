@@ -9,10 +9,11 @@ use crate::cluster::Phase;
 use crate::raft::batch::Batch;
 use crate::raft::consensus::Position;
 use crate::raft::io::{Io, Purpose};
+use crate::raft::layers::Stack;
 use crate::raft::layout::{decode_entries, log_span, split_key};
 use crate::raft::message::{LogPage, Message};
 use crate::raft::writer::Writer;
-use crate::storage::{PageLimits, StoreRequest};
+use crate::storage::PageLimits;
 use bytes::Bytes;
 
 const RESEND_US: u64 = 1_000_000;
@@ -27,10 +28,14 @@ impl Replica {
             self.send_log_page(io, (from, end), Vec::new());
         } else if end.index <= self.visible.position.index && self.consensus.contains(end) {
             let bytes = PageLimits::bulk(1 << io.shared.limits.page_bytes.max(1).ilog2());
-            let span = log_span(io.tablet, first, end.index + 1);
-            let scan =
-                StoreRequest::Scan(io.state(), span, PageLimits { is_reverse: true, ..bytes });
-            io.store(Purpose::LogPage(from, end), scan);
+            let span = log_span(io.range, first, end.index + 1);
+            let limits = PageLimits { is_reverse: true, ..bytes };
+            Stack::new(&self.inherited, &self.resident).scan(
+                io,
+                Purpose::LogPage(from, end),
+                span,
+                limits,
+            );
         }
     }
 

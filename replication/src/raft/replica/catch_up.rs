@@ -6,10 +6,11 @@ use crate::cluster::Phase;
 use crate::raft::config::Member;
 use crate::raft::consensus::{Consensus, Entry};
 use crate::raft::io::{Io, Purpose};
+use crate::raft::layers::Stack;
 use crate::raft::layout::{Applied, ReplicaState, log_span};
 use crate::raft::leader::Leadership;
 use crate::raft::message::PageRequest;
-use crate::storage::{PageLimits, StoreError, StoreRequest};
+use crate::storage::{PageLimits, StoreError};
 use std::collections::BTreeMap;
 
 /// The delay before a failed read of the log is repeated.
@@ -33,7 +34,12 @@ impl CatchUp {
 
     /// Starts reading entries that a follower needs and that are no longer in memory.
     #[inline]
-    pub(super) fn fetch_entries(&mut self, io: &mut Io<'_, '_>, consensus: &Consensus) {
+    pub(super) fn fetch_entries(
+        &mut self,
+        io: &mut Io<'_, '_>,
+        consensus: &Consensus,
+        stack: Stack<'_>,
+    ) {
         if self.is_checked || !consensus.is_leader() || io.now_us() < self.next_fetch_us {
             return;
         }
@@ -41,13 +47,9 @@ impl CatchUp {
         self.is_checked = missing.is_none();
         if let Some((to, indexes)) = missing {
             self.next_fetch_us = u64::MAX;
-            let span = log_span(io.tablet, indexes.start, indexes.end);
-            let scan = StoreRequest::Scan(
-                io.state(),
-                span,
-                PageLimits::bulk(io.shared.limits.page_bytes as usize),
-            );
-            io.store(Purpose::Entries(to, consensus.term()), scan);
+            let span = log_span(io.range, indexes.start, indexes.end);
+            let limits = PageLimits::bulk(io.shared.limits.page_bytes as usize);
+            stack.scan(io, Purpose::Entries(to, consensus.term()), span, limits);
         }
     }
 
@@ -71,6 +73,11 @@ impl CatchUp {
         !self.page_requests.is_empty()
     }
 
+    /// Returns whether a requested page belongs to the data after the records.
+    pub(super) fn needs_state(&self) -> bool {
+        self.page_requests.values().any(|request| !request.cursor.is_in_records)
+    }
+
     pub(super) fn on_page_request(&mut self, from: NodeId, request: PageRequest) {
         self.page_requests.insert(from, request);
     }
@@ -82,7 +89,7 @@ impl CatchUp {
         &mut self,
         io: &mut Io<'_, '_>,
         consensus: &Consensus,
-        (state, applied): (&ReplicaState, Applied),
+        (state, applied, stack): (&ReplicaState, Applied, Stack<'_>),
         intact_leader: Option<&Leadership>,
     ) {
         while let Some((to, request)) = self.page_requests.pop_first() {
@@ -95,7 +102,7 @@ impl CatchUp {
                 && applied.position.index >= request.min_position.index
                 && (!request.is_repair || intact_leader.is_some_and(can_spare))
             {
-                snapshot::read_page(io, to, &request, applied, state);
+                snapshot::read_page(io, to, &request, (state, applied, stack));
             }
         }
     }

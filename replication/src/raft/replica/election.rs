@@ -39,6 +39,8 @@ pub(super) struct Election {
     impaired_us: Option<u64>,
     campaign_us: Option<u64>,
     retry_us: u64,
+    /// No campaign starts before this time.
+    quiet_until_us: u64,
     /// The latest term that the timers account for.
     term: u64,
 }
@@ -56,6 +58,11 @@ impl Election {
             *self = Election::new(term);
         }
         (self.heard_us, self.doubted_us, self.has_lost_leader) = (now_us, None, false);
+    }
+
+    /// Gives the leader of the group's parent time to continue in this group.
+    pub(super) fn expect_leader(&mut self, now_us: u64) {
+        (self.quiet_until_us, self.campaign_us) = (now_us + RECENT_US, None);
     }
 
     /// Starts probing the leader, unless it was heard recently.
@@ -115,7 +122,7 @@ impl Election {
             return false;
         }
         let jitter =
-            xxh3_64([now_us, id.0, io.tablet.0.into()].map(u64::to_le_bytes).as_flattened());
+            xxh3_64([now_us, id.0, io.range.0.into()].map(u64::to_le_bytes).as_flattened());
         if std::mem::replace(&mut self.term, consensus.term()) < self.term {
             // An election has begun, and its votes must be synced.
             self.campaign_us = Some(now_us + ELECTION_US + jitter % ELECTION_US);
@@ -126,7 +133,9 @@ impl Election {
             let rivals = rivals.filter(|it| Some(**it) != lost && !io.cx.is_impaired(**it));
             let rank = rivals.filter(|it| !is_suspect(io.cx, **it)).count();
             let gives_way = !is_fit && !config.has_voters(&[id.node()]);
-            now_us + rank as u64 * RANK_DELAY_US + u64::from(gives_way) * UNFIT_DELAY_US
+            now_us.max(self.quiet_until_us)
+                + rank as u64 * RANK_DELAY_US
+                + u64::from(gives_way) * UNFIT_DELAY_US
         });
         if now_us >= campaign_us && is_durable {
             self.retry_us = (2 * self.retry_us).clamp(RETRY_US_MIN, RETRY_US_MAX);

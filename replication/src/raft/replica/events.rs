@@ -2,10 +2,12 @@
 
 use super::catch_up::CatchUp;
 use super::election::Election;
+use super::layer_copy::LayerCopy;
 use super::links;
 use super::repair_backoff::RepairBackoff;
 use super::retention::Retention;
-use super::snapshot::{Backfill, Download};
+use super::snapshot::{Backfill, Download, keep_own_changes};
+use super::tail::TailFetch;
 use super::watch::{self, Retained, Watchers};
 use crate::base::ids::{Epoch, NodeId};
 use crate::base::planted::{Bug, planted};
@@ -16,9 +18,12 @@ use crate::raft::confirmation::Claim;
 use crate::raft::consensus::{Class, Consensus, Entry, Position, RaftMessage};
 use crate::raft::full_disk::adds_data;
 use crate::raft::io::{Call, Input, Io, Purpose, timeline_version};
-use crate::raft::layout::{self, Applied, ReplicaState, StoredGroup, decode_entries};
-use crate::raft::leader::{FollowerStatus, Leadership, ReplicaView};
-use crate::raft::message::{Message, PageRequest, Recency, Reply};
+use crate::raft::layers::Stack;
+use crate::raft::layout::{
+    self, Applied, Inherited, Recency, ReplicaState, StoredGroup, decode_entries,
+};
+use crate::raft::leader::{FollowerStatus, Leadership, ReplicaView, answer_for_newborn};
+use crate::raft::message::{Message, PageRequest, Reply};
 use crate::raft::opening::{Opening, UnsavedEntries};
 use crate::raft::reads;
 use crate::raft::resident::Resident;
@@ -35,8 +40,9 @@ pub(crate) struct Replica {
     pub(super) visible: Applied,
     /// It corresponds to `applied`.
     pub(super) resident: Resident,
-    /// When it was opened or founded. `None` if it has joined an existing group.
-    started_us: Option<u64>,
+    /// When it was opened or founded. `None` if it has joined an existing group, or continues
+    /// its parent.
+    pub(super) started_us: Option<u64>,
     pub(super) unsaved: UnsavedEntries,
     pub(super) generation_since_us: u64,
     /// The term in the last stored state, and the number of the write that stored it.
@@ -51,7 +57,7 @@ pub(crate) struct Replica {
     pub(super) has_records: bool,
     /// The leader's log starts here, and this replica's log did not reach it.
     pub(super) missed_start: Option<Position>,
-    catch_up: CatchUp,
+    pub(super) catch_up: CatchUp,
     /// Reads that wait for the outcome of the write in flight, which determines their version.
     deferred_reads: Vec<Call>,
     /// A read of the data has found corruption.
@@ -60,6 +66,14 @@ pub(crate) struct Replica {
     /// The group has lost its majority, and the log must not change until the recovery.
     pub(super) is_frozen: bool,
     pub(super) next_report_us: u64,
+    pub(super) inherited: Inherited,
+    pub(super) layer_copy: LayerCopy,
+    /// The layers may have parts to release or to copy.
+    pub(super) are_layers_due: bool,
+    /// Set once the tablet has split in the cluster state.
+    pub(super) tail: Option<Box<TailFetch>>,
+    /// Set once the last entry of the group is applied.
+    pub(super) split_epoch: Option<Epoch>,
 }
 
 /// Splits the borrow of a replica for a call to its leadership.
@@ -70,6 +84,7 @@ macro_rules! view {
             applied: &$replica.applied,
             visible: &$replica.visible,
             resident: &$replica.resident,
+            inherited: &$replica.inherited,
             generation_since_us: $replica.generation_since_us,
             is_intact: !$replica.is_corrupt && !$replica.state.lacks_data,
         }
@@ -81,6 +96,7 @@ macro_rules! history {
     ($replica:ident) => {
         Retained {
             resident: &$replica.resident,
+            stack: Stack::new(&$replica.inherited, &$replica.resident),
             consensus: &$replica.consensus,
             retention: &$replica.retention,
             truncated_version: $replica.state.truncated_version,
@@ -91,7 +107,7 @@ macro_rules! history {
 }
 
 pub(super) fn save_entry(io: &mut Io<'_, '_>, writer: &mut Writer, entry: &Entry) {
-    let key = layout::log_key(io.tablet, entry.position.index);
+    let key = layout::log_key(io.range, entry.position.index);
     let mut value = io.cx.bytes(|bytes| {
         bytes.extend_from_slice(&key);
         entry.encode(bytes);
@@ -130,6 +146,11 @@ impl Replica {
             repair_backoff: RepairBackoff::default(),
             is_frozen: false,
             next_report_us: 0,
+            are_layers_due: !opening.inherited.is_empty(),
+            inherited: opening.inherited,
+            layer_copy: LayerCopy::default(),
+            tail: None,
+            split_epoch: None,
         };
         if is_corrupt {
             // Replaying entries over newer data makes the receipts of later ones meaningless.
@@ -181,7 +202,8 @@ impl Replica {
     }
 
     pub(crate) fn recency(&self) -> Recency {
-        (!self.state.lacks_data, !self.is_corrupt, self.consensus.last())
+        let own = (!self.state.lacks_data, !self.is_corrupt, self.consensus.last());
+        self.inherited.stale.unwrap_or(own)
     }
 
     pub(crate) fn mark_corrupt(&mut self) {
@@ -212,14 +234,18 @@ impl Replica {
     }
 
     pub(super) fn save_state(&self, io: &Io<'_, '_>, writer: &mut Writer) {
-        let stored = StoredGroup::Replica(self.state.clone(), self.consensus.stored().clone());
-        let (key, value) = (layout::group_key(io.tablet), layout::encode_state(&stored));
+        let (state, log) = (self.state.clone(), self.consensus.stored().clone());
+        let stored = match self.inherited.is_empty() {
+            true => StoredGroup::Replica(state, log),
+            false => StoredGroup::Child(state, log, self.inherited.clone()),
+        };
+        let (key, value) = (layout::group_key(io.range), layout::encode_state(&stored));
         writer.push(Change::Put(io.state(), key, value));
     }
 
     pub(super) fn save_applied(&mut self, io: &mut Io<'_, '_>, writer: &mut Writer) {
         self.unsaved = UnsavedEntries::default();
-        let key = io.key(&layout::applied_key(io.tablet));
+        let key = io.key(&layout::applied_key(io.range));
         let value = io.cx.bytes(|bytes| layout::put_state(bytes, &self.applied));
         writer.push(Change::Put(io.state(), key, value));
     }
@@ -316,6 +342,8 @@ impl Replica {
         if let Some(leader) = self.remote_leader(io).filter(|_| !message.is_relayed) {
             let relayed = CommitMessage { is_relayed: true, ..message };
             io.send(leader, &Message::Commit(Box::new(relayed)));
+        } else {
+            answer_for_newborn(io, &message);
         }
     }
 
@@ -393,6 +421,7 @@ impl Replica {
         self.consensus.learn_commit(request.min_position);
         self.retention.on_follower_heard(io.now_us(), from);
         self.catch_up.on_page_request(from, request);
+        self.are_layers_due |= !self.inherited.is_empty();
     }
 
     /// Records that a write has succeeded or failed. Entries are applied only while the writer is
@@ -441,7 +470,8 @@ impl Replica {
             StoreResponse::Page { entries, is_last } => Ok((entries, is_last)),
             _ => Err(StoreError::Failed),
         });
-        let Some((purpose, page)) = links::follow(io, &self.resident.stream, purpose, page) else {
+        let stack = Stack::new(&self.inherited, &self.resident);
+        let Some((purpose, page)) = links::follow(io, stack, purpose, page) else {
             return;
         };
         let log_entries = |page: Result<(Vec<_>, bool), StoreError>| {
@@ -455,9 +485,16 @@ impl Replica {
                     leadership.on_expiries(io, page.ok().map(|page| page.0));
                 }
             }
-            Purpose::Page(to, mut reply) => match page {
+            Purpose::LayerCopy(id) => {
+                data_error = page.as_ref().err().copied();
+                self.on_layer_page(io, writer, (id, page.ok()));
+            }
+            Purpose::Page(to, mut reply, is_shared) => match page {
                 Ok(page) => {
                     (reply.entries, reply.is_last) = page;
+                    if is_shared {
+                        keep_own_changes(io, &mut reply.entries);
+                    }
                     io.send(to, &Message::Page(*reply));
                 }
                 Err(error) => data_error = Some(error),
@@ -506,9 +543,13 @@ impl Replica {
             }
         }
         if !writer.is_busy() {
-            if self.catch_up.has_page_requests() {
+            if self.are_layers_due {
+                self.tend_layers(io, writer);
+            }
+            if self.catch_up.has_page_requests() && !self.awaits_layer_copy() {
+                let data = (&self.state, self.applied, Stack::new(&self.inherited, &self.resident));
                 let leader = self.leadership.as_ref().filter(|_| !self.is_corrupt);
-                self.catch_up.serve_pages(io, &self.consensus, (&self.state, self.applied), leader);
+                self.catch_up.serve_pages(io, &self.consensus, data, leader);
             }
             if self.backfill.is_some() {
                 self.advance_backfill(io, writer);
@@ -517,8 +558,16 @@ impl Replica {
                 self.handle_ready(io, writer);
                 return true;
             }
+            if let Some(tail) = &mut self.tail
+                && self.leadership.is_none()
+                && (self.state.lacks_data
+                    || self.applied.position.index == self.consensus.committed())
+            {
+                tail.advance(io, self.consensus.committed(), &self.state);
+            }
         }
-        self.catch_up.fetch_entries(io, &self.consensus);
+        let stack = Stack::new(&self.inherited, &self.resident);
+        self.catch_up.fetch_entries(io, &self.consensus, stack);
         if self.download.is_some() || self.missed_start.is_some() || self.snapshot_start().is_some()
         {
             self.advance_download(io, writer);
@@ -550,6 +599,7 @@ impl Replica {
             ended.abandon(io);
         }
         if term.is_some() && self.leadership.is_none() {
+            io.shared.counters.elections += 1;
             self.election = Election::new(self.consensus.term());
             self.leadership = Some(Leadership::new(io, &self.consensus, self.started_us));
         }
@@ -577,7 +627,8 @@ impl Replica {
         writer: &mut Writer,
         is_idle_check: bool,
     ) -> bool {
-        self.watchers.tick(io);
+        self.watchers.release(io, io.now_us());
+        self.are_layers_due |= is_idle_check && !self.inherited.is_empty();
         self.catch_up.check_followers();
         if !self.is_corrupt {
             self.repair_backoff.on_intact(io.now_us());
@@ -607,6 +658,7 @@ impl Replica {
             || is_busy
             || !self.watchers.is_empty()
             || self.backfill.is_some()
+            || self.tail.is_some()
             || self.snapshot_start().is_some()
     }
 

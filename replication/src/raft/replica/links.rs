@@ -6,28 +6,31 @@
 
 use crate::raft::batch::Batch;
 use crate::raft::io::{Io, Purpose};
+use crate::raft::layers::{Page, Stack};
 use crate::raft::layout::{Link, changes_key, decode_entries, log_span};
-use crate::raft::stream::Stream;
-use crate::storage::{PageLimits, Span, StoreError, StoreRequest};
+use crate::storage::{PageLimits, Span, StoreError};
 use bytes::Bytes;
 
-/// The entries of a scan, and whether they end it.
-type Page = (Vec<(Bytes, Bytes)>, bool);
-
 /// Starts a scan of the group's data, whose result must pass through [`follow`].
-pub(super) fn scan(io: &mut Io<'_, '_>, purpose: Purpose, span: Span, limits: PageLimits) {
+pub(super) fn scan(
+    io: &mut Io<'_, '_>,
+    stack: Stack<'_>,
+    purpose: Purpose,
+    span: Span,
+    limits: PageLimits,
+) {
     let purpose = Purpose::Data(Box::new(purpose), limits.bytes_max);
-    io.store(purpose, StoreRequest::Scan(io.state(), span, limits));
+    stack.scan(io, purpose, span, limits);
 }
 
 /// Returns the result of a scan without links, or `None` if that takes a further read.
 pub(super) fn follow(
     io: &mut Io<'_, '_>,
-    stream: &Stream,
+    stack: Stack<'_>,
     purpose: Purpose,
     page: Result<Page, StoreError>,
 ) -> Option<(Purpose, Result<Page, StoreError>)> {
-    let (purpose, bytes_max, (mut entries, is_last)) = match (purpose, page) {
+    let (purpose, bytes_max, (mut entries, is_last)) = match stack.follow(io, purpose, page)? {
         (Purpose::Data(purpose, bytes_max), Ok(page)) => (purpose, bytes_max, page),
         (Purpose::Links(purpose, links, is_last), Ok((log, _))) => {
             let page = batches(io, &links, is_last, &log).ok_or(StoreError::Corruption);
@@ -45,15 +48,15 @@ pub(super) fn follow(
         entries.truncate(count);
         return Some((*purpose, Ok((entries, is_last))));
     };
-    if stream.log_needed_after().is_none_or(|after| first.version <= after) {
+    if stack.stream.log_needed_after().is_none_or(|after| first.version <= after) {
         // The link was deleted during the scan.
         purpose.abandon(io);
         return None;
     }
-    let span = log_span(io.tablet, first.index, last.index.max(first.index).saturating_add(1));
+    let span = log_span(io.range, first.index, last.index.max(first.index).saturating_add(1));
     let limits = PageLimits::bulk(bytes_max);
     let is_last = is_last && links.len() == entries.len();
-    io.store(Purpose::Links(purpose, links, is_last), StoreRequest::Scan(io.state(), span, limits));
+    stack.scan(io, Purpose::Links(purpose, links, is_last), span, limits);
     None
 }
 
@@ -69,7 +72,7 @@ fn batches(
         let offset = index.checked_sub(log.first()?.position.index)?;
         let Some(entry) = log.get(offset as usize) else { return Some((page, false)) };
         Batch::decode(&entry.data).filter(|batch| batch.version == *version)?;
-        page.push((io.key(&changes_key(io.tablet, *version)), entry.data.clone()));
+        page.push((io.key(&changes_key(io.range, *version)), entry.data.clone()));
     }
     Some((page, is_last))
 }

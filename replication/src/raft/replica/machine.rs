@@ -23,9 +23,9 @@ pub(super) fn apply(
     (applied, resident): (&mut Applied, &mut Resident),
     (batch, link): (&Batch<'_>, Option<u64>),
 ) {
-    let (tablet, records, state) = (io.tablet, io.records(), io.state());
+    let (range, records, state) = (io.range, io.records(), io.state());
     if batch.generation > applied.generation {
-        writer.push(Change::DeleteSpan(state, receipts_before(tablet, batch.generation - 1)));
+        writer.push(Change::DeleteSpan(state, receipts_before(range, batch.generation - 1)));
     }
     (applied.version, applied.generation) = (batch.version, batch.generation);
     for effect in batch.effects() {
@@ -34,7 +34,7 @@ pub(super) fn apply(
                 io.cx.traffic().record(&key, record.len());
                 watchers.note_change(&key);
                 if let Some(expires_ms) = expiry_of(&record) {
-                    let index_key = expiry_key(tablet, expires_ms, &key);
+                    let index_key = expiry_key(range, expires_ms, &key);
                     writer.push(Change::Put(state, index_key, Bytes::new()));
                 }
                 Change::Put(records, key, record)
@@ -46,11 +46,11 @@ pub(super) fn apply(
             }
             Effect::Receipt { operation, result } => {
                 applied.note_receipt();
-                let key = io.key(&receipt_key(tablet, batch.generation, operation));
+                let key = io.key(&receipt_key(range, batch.generation, operation));
                 Change::Put(state, key, result)
             }
             Effect::Unindex { key, expires_ms } => {
-                Change::Delete(state, expiry_key(tablet, expires_ms, &key))
+                Change::Delete(state, expiry_key(range, expires_ms, &key))
             }
             Effect::Set { slot, item } => {
                 resident.set(slot, &item);
@@ -58,16 +58,16 @@ pub(super) fn apply(
                     watchers.note_break();
                 }
                 note_transaction(io, writer, resident, (slot, batch.version));
-                Change::Put(state, io.key(&slot_key(tablet, slot)), item)
+                Change::Put(state, io.key(&slot_key(range, slot)), item)
             }
             Effect::Clear { slot } => {
                 resident.clear(slot);
                 resident.cleared_version = batch.version;
                 note_transaction(io, writer, resident, (slot, batch.version));
-                Change::Delete(state, io.key(&slot_key(tablet, slot)))
+                Change::Delete(state, io.key(&slot_key(range, slot)))
             }
             Effect::Retain => {
-                let key = io.key(&changes_key(tablet, batch.version));
+                let key = io.key(&changes_key(range, batch.version));
                 let value = match link.filter(|_| resident.stream.has_only_holds()) {
                     Some(index) => io.cx.arena.copy(&Link::encode(index)),
                     None => io.cx.bytes(|bytes| batch.put_changes(bytes)),
@@ -75,9 +75,9 @@ pub(super) fn apply(
                 Change::Put(state, key, value)
             }
             Effect::Trim { position } => {
-                Change::DeleteSpan(state, changes_span(tablet, Version(0), position))
+                Change::DeleteSpan(state, changes_span(range, Version(0), position))
             }
-            Effect::Place { .. } | Effect::Old { .. } => continue,
+            Effect::Place { .. } | Effect::Old { .. } | Effect::End { .. } => continue,
         };
         writer.push(change);
     }
@@ -93,7 +93,7 @@ fn note_transaction(
     if slot >= Slot::INTENTS
         && let Some(item) = resident.note_transaction(version)
     {
-        let key = io.key(&slot_key(io.tablet, Slot::TRANSACTED_UNTIL));
+        let key = io.key(&slot_key(io.range, Slot::TRANSACTED_UNTIL));
         writer.push(Change::Put(io.state(), key, item));
     }
 }

@@ -4,6 +4,7 @@ mod backfill;
 mod catch_up;
 mod election;
 mod events;
+mod layer_copy;
 mod links;
 mod machine;
 mod ready;
@@ -11,6 +12,8 @@ mod repair_backoff;
 mod restart;
 mod retention;
 mod snapshot;
+mod split;
+mod tail;
 mod watch;
 
 pub(super) use events::Replica;

@@ -25,7 +25,7 @@ impl Replica {
             self.consensus.take_ready();
         appended.clone().for_each(|index| save_entry(io, writer, self.consensus.entry(index)));
         if !discarded.is_empty() {
-            let span = layout::log_span(io.tablet, discarded.start, discarded.end);
+            let span = layout::log_span(io.range, discarded.start, discarded.end);
             writer.push(Change::DeleteSpan(io.state(), span));
         }
         if is_state_changed {
@@ -79,6 +79,9 @@ impl Replica {
             is_provable &= has_proof && self.unsaved.add(&entry);
             self.applied.position = entry.position;
             self.retention.count_entry(entry.data.len());
+            if self.has_ended() {
+                return;
+            }
         }
         if self.applied.generation != generation {
             self.generation_since_us = io.now_us();
@@ -98,7 +101,7 @@ impl Replica {
 
     /// Returns whether the entry has a [`Batch::proof`], or `None` if it is malformed.
     #[inline(always)]
-    fn apply_entry(
+    pub(super) fn apply_entry(
         &mut self,
         io: &mut Io<'_, '_>,
         writer: &mut Writer,
@@ -115,6 +118,10 @@ impl Replica {
         } else if !entry.data.is_empty() {
             let batch = Batch::decode(&entry.data)?;
             let has_proof = batch.proof(self.applied.generation).is_some();
+            if let Some(epoch) = batch.end() {
+                // The smallest ranges cannot split.
+                self.split_epoch = Some(io.children().next().and(Some(epoch))?);
+            }
             let state = (&mut self.applied, &mut self.resident);
             // In a fuzzy snapshot, the state of the stream may belong to a later entry.
             let link = Some(entry.position.index).filter(|it| *it > self.state.consistent_index);
@@ -153,7 +160,7 @@ impl Replica {
             io.shared.counters.truncations += 1;
             self.consensus.truncate(base);
             self.state.truncated_version = version;
-            let span = layout::log_span(io.tablet, first, base.index + 1);
+            let span = layout::log_span(io.range, first, base.index + 1);
             writer.push(Change::DeleteSpan(io.state(), span));
             self.save_state(io, writer);
             self.save_applied(io, writer);

@@ -25,11 +25,15 @@ impl Replica {
         let target = (&mut *writer, &mut self.resident);
         let is_accepted = !self.is_frozen
             && self.leadership.is_none()
+            && self.tail.as_ref().is_none_or(|tail| tail.end.is_none())
             && self
                 .download
                 .as_mut()
                 .is_some_and(|it| it.on_page(io, target, page, min_position, self.has_records));
         self.has_records |= is_accepted;
+        if is_accepted && !self.inherited.is_empty() {
+            self.drop_layers(io, writer);
+        }
         if is_accepted && !self.state.lacks_data {
             self.state.lacks_data = true;
             self.save_state(io, writer);
@@ -76,7 +80,7 @@ impl Replica {
 
     pub(super) fn end_download(&mut self, io: &mut Io<'_, '_>) {
         if self.download.take().is_some() {
-            io.shared.copying.remove(&io.tablet);
+            io.shared.copying.remove(&io.range);
         }
     }
 
@@ -94,7 +98,7 @@ impl Replica {
         self.backfill = io.cx.cluster.has_extended_raft().then(|| Box::new(Backfill::new(applied)));
         // The store discards a corrupt block only once range deletes cover it. The same atomic
         // write restores the votes and the entries after the snapshot.
-        writer.push(Change::DeleteSpan(io.state(), layout::consensus_span(io.tablet)));
+        writer.push(Change::DeleteSpan(io.state(), layout::consensus_span(io.range)));
         self.consensus.entries().for_each(|entry| save_entry(io, writer, entry));
         self.save_applied(io, writer);
         self.finish_restart(io, writer);
@@ -103,6 +107,7 @@ impl Replica {
     /// Makes this replica the only voter, with the data and the log that it has.
     pub(crate) fn recover(&mut self, io: &mut Io<'_, '_>, writer: &mut Writer, epoch: Epoch) {
         io.shared.counters.recoveries += 1;
+        self.inherited.stale = None;
         self.state.config = Config::of_voters(epoch, [self.consensus.id()]);
         // The rest of a snapshot's entries is lost, but the sole voter commits its whole log.
         if !self.is_consistent() {
@@ -113,8 +118,8 @@ impl Replica {
         }
         if self.resident.is_corrupt {
             self.resident = Resident::default();
-            writer.push(Change::DeleteSpan(io.state(), layout::resident_span(io.tablet)));
-            let changes = layout::changes_span(io.tablet, Version(0), Version(u64::MAX));
+            writer.push(Change::DeleteSpan(io.state(), layout::resident_span(io.range)));
+            let changes = layout::changes_span(io.range, Version(0), Version(u64::MAX));
             writer.push(Change::DeleteSpan(io.state(), changes));
         }
         let term = self.consensus.term() + SKIPPED_TERM_COUNT;

@@ -10,10 +10,12 @@ use crate::base::bulk_buffer::BulkBuffer;
 use crate::base::ids::NodeId;
 use crate::base::planted::{Bug, planted};
 use crate::cluster::Phase;
+use crate::raft::batch::Batch;
 use crate::raft::config::Config;
 use crate::raft::consensus::Position;
 use crate::raft::io::{Io, Purpose};
-use crate::raft::layout::{Applied, ReplicaState, data_span};
+use crate::raft::layers::Stack;
+use crate::raft::layout::{Applied, ReplicaState, data_span, is_changes_key};
 use crate::raft::message::{LogPage, Message, PageRequest, SnapshotCursor, SnapshotPage};
 use crate::raft::resident::Resident;
 use crate::raft::writer::Writer;
@@ -31,7 +33,7 @@ const BUFFER_WAIT_US: u64 = 20_000;
 fn remainder(io: &Io<'_, '_>, cursor: &SnapshotCursor) -> (ColumnFamily, Span) {
     let (family, span) = match cursor.is_in_records {
         true => (io.records(), io.record_span()),
-        false => (io.state(), data_span(io.tablet)),
+        false => (io.state(), data_span(io.range)),
     };
     (family, Span { start: span.start.max(cursor.start.clone()), end: span.end })
 }
@@ -41,8 +43,7 @@ pub(super) fn read_page(
     io: &mut Io<'_, '_>,
     to: NodeId,
     request: &PageRequest,
-    applied: Applied,
-    state: &ReplicaState,
+    (state, applied, stack): (&ReplicaState, Applied, Stack<'_>),
 ) {
     let (family, span) = remainder(io, &request.cursor);
     if span.contains(&span.start) {
@@ -51,12 +52,28 @@ pub(super) fn read_page(
         let end_index = applied.position.index.max(state.consistent_index);
         let page =
             Box::new(SnapshotPage { id, applied, config, end_index, entries, is_last: false });
-        let (purpose, limits) = (Purpose::Page(to, page), PageLimits::bulk(bytes_max));
+        let is_shared = !request.cursor.is_in_records && io.parent().is_some();
+        let (purpose, limits) = (Purpose::Page(to, page, is_shared), PageLimits::bulk(bytes_max));
         match request.cursor.is_in_records {
             true => io.store(purpose, StoreRequest::Scan(family, span, limits)),
-            false => links::scan(io, purpose, span, limits),
+            false => links::scan(io, stack, purpose, span, limits),
         }
     }
+}
+
+/// Removes the changes of other tablets, from before a split, from a page of the group's state. The
+/// last key stays, because the next page continues after it.
+pub(super) fn keep_own_changes(io: &Io<'_, '_>, entries: &mut Vec<(Bytes, Bytes)>) {
+    let (records, last) = (io.record_span(), entries.last().map(|(key, _)| key.clone()));
+    entries.retain_mut(|(key, value)| {
+        let Some(batch) = is_changes_key(key).then_some(&*value).and_then(Batch::decode) else {
+            return true;
+        };
+        let mut own = Vec::new();
+        let has_writes = batch.put_some_changes(&mut own, |key| records.contains(key));
+        *value = own.into();
+        has_writes || Some(&*key) == last.as_ref()
+    });
 }
 
 /// A copy in progress.
@@ -148,11 +165,11 @@ impl Download {
         };
         // Only a copy with a turn holds a buffer, so waiting for one cannot deadlock.
         let has_turn =
-            io.shared.copying.len() < COPY_COUNT_MAX || io.shared.copying.contains(&io.tablet);
+            io.shared.copying.len() < COPY_COUNT_MAX || io.shared.copying.contains(&io.range);
         if self.in_flight.is_some() || now_us < self.paused_until_us || !has_turn {
             return;
         }
-        io.shared.copying.insert(io.tablet);
+        io.shared.copying.insert(io.range);
         // Only moves are throttled. A voter must catch up faster than its group writes.
         let is_throttled =
             io.placement().phase() == Phase::Copying && !io.cx.is_urgent_move(io.tablet);
@@ -183,14 +200,14 @@ impl Download {
 
     /// Leaves the turn and the memory to another tablet.
     fn end_turn(&mut self, io: &mut Io<'_, '_>, writer: &mut Writer) {
-        io.shared.copying.remove(&io.tablet);
+        io.shared.copying.remove(&io.range);
         writer.add_records(io, self.buffer.take_all());
     }
 
     /// Like [`Download::end_turn`], for a replica that cannot write. The collected records will be
     /// fetched again.
     pub(super) fn suspend(&mut self, io: &mut Io<'_, '_>) {
-        io.shared.copying.remove(&io.tablet);
+        io.shared.copying.remove(&io.range);
         if let Some((start, _)) = self.buffer.take_all().into_iter().next() {
             self.cursor = Some(SnapshotCursor { is_in_records: true, start });
         }
@@ -222,10 +239,13 @@ impl Download {
         if self.start.is_none() {
             // The store cannot load records while a range delete is in its memtables.
             if has_records {
-                writer.push(Change::DeleteSpan(io.records(), io.record_span()));
+                let parent = io.parent().filter(|_| planted(Bug::SplitSnapshotErasesSibling));
+                let parent = parent.and_then(|parent| io.cx.keyspace().ranges().locate(parent));
+                let (tablets, tablet) = parent.unwrap_or(io.origin());
+                writer.push(Change::DeleteSpan(io.records(), Span::tablet(tablets, tablet)));
             }
             // The installation deletes the rest of the state span, without leaving a gap.
-            let data = Span { start: data_span(io.tablet).start, ..io.state_span() };
+            let data = Span { start: data_span(io.range).start, ..io.state_span() };
             writer.push(Change::DeleteSpan(io.state(), data));
             *resident = Resident::default();
             self.start = Some((applied, config));

@@ -7,13 +7,14 @@ use crate::base::planted::{Bug, planted};
 use crate::raft::batch::Batch;
 use crate::raft::consensus::{Consensus, Position};
 use crate::raft::io::{Call, Io, Purpose};
+use crate::raft::layers::Stack;
 use crate::raft::layout::{Applied, changes_span, decode_entries, log_span};
 use crate::raft::reads;
 use crate::raft::resident::Resident;
 use crate::request::{
     ChangesRequest, FeedChange, FeedPage, FeedRequest, LogHint, Request, Response, Version,
 };
-use crate::storage::{PageLimits, StoreError, StoreRequest};
+use crate::storage::{PageLimits, StoreError};
 use bytes::Bytes;
 
 /// The most [links] in a page.
@@ -25,6 +26,7 @@ pub(super) struct Retained<'a> {
     pub(super) consensus: &'a Consensus,
     pub(super) retention: &'a Retention,
     pub(super) resident: &'a Resident,
+    pub(super) stack: Stack<'a>,
     pub(super) truncated_version: Version,
     pub(super) visible: &'a Applied,
     /// Later entries are being applied, and have already passed [`Watchers::note_change`].
@@ -115,8 +117,8 @@ impl Watchers {
         let known = history.retention.index_before(after).max(consensus.base().index);
         let known = if is_hint_valid { known.max(index) } else { known };
         let span = match stream {
-            Some(_) => changes_span(io.tablet, after, latest),
-            None => log_span(io.tablet, known + 1, visible.position.index + 1),
+            Some(_) => changes_span(io.range, after, latest),
+            None => log_span(io.range, known + 1, visible.position.index + 1),
         };
         // The released store interface can combine a count limit only with a power of 2.
         let bytes = PageLimits::bytes(1 << io.shared.limits.page_bytes.max(1).ilog2());
@@ -127,8 +129,8 @@ impl Watchers {
         let (is_stream, purpose) =
             (stream.is_some(), Purpose::Changes(watcher.call, (after, latest)));
         match is_stream {
-            true => links::scan(io, purpose, span, limits),
-            false => io.store(purpose, StoreRequest::Scan(io.state(), span, limits)),
+            true => links::scan(io, history.stack, purpose, span, limits),
+            false => history.stack.scan(io, purpose, span, limits),
         }
     }
 
@@ -154,11 +156,10 @@ impl Watchers {
         touched.into_iter().for_each(|watcher| self.serve(io, history, watcher));
     }
 
-    /// Responds to the watchers that have waited long enough.
-    pub(super) fn tick(&mut self, io: &mut Io<'_, '_>) {
-        let now_us = io.now_us();
+    /// Responds to the watchers whose wait ends by `until_us`.
+    pub(super) fn release(&mut self, io: &mut Io<'_, '_>, until_us: u64) {
         for Watcher { call, after, hint, .. } in
-            self.waiting.extract_if(.., |it| it.end_us <= now_us)
+            self.waiting.extract_if(.., |it| it.end_us <= until_us)
         {
             respond(io, call, empty_page(after, hint));
         }

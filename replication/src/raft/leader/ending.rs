@@ -1,0 +1,110 @@
+//! Decides when the leader of a tablet that has split proposes the last entry of its group.
+
+use super::proposer::Proposer;
+use super::transactions::Transactions;
+use crate::base::ids::{Epoch, NodeId};
+use crate::base::planted::{Bug, planted};
+use crate::raft::config::{Config, Member};
+use crate::raft::consensus::Consensus;
+use crate::raft::io::Io;
+use crate::raft::message::Message;
+use std::collections::BTreeSet;
+
+/// The number of groups of one engine that start to end in one tick.
+const START_COUNT_MAX: u32 = 8;
+/// How long a leader waits for a minority that is alive but not ready. It may then need snapshots.
+const STRAGGLER_US_MAX: u64 = 3_000_000;
+/// How long the first drain may block new transactions across tablets. Each further one takes twice
+/// as long, up to the maximum.
+const DRAIN_US_MIN: u64 = 50_000;
+const DRAIN_US_MAX: u64 = 4_000_000;
+/// The pause after a drain that has timed out is this many times as long as the drain.
+const PAUSE_FACTOR: u64 = 10;
+
+#[derive(Debug)]
+pub(super) struct Ending {
+    /// The epoch of the split.
+    epoch: Epoch,
+    started_us: u64,
+    /// The voters that have stored that epoch, and have complete data.
+    ready: BTreeSet<NodeId>,
+    drain_us: u64,
+    is_draining: bool,
+    /// The end of the current drain or pause.
+    until_us: u64,
+}
+
+/// Returns whether the group has exactly the replicas with which its children start.
+fn is_settled(io: &Io<'_, '_>, consensus: &Consensus, config: &Config) -> bool {
+    config.has_voters(io.placement().members().read)
+        && config.learners.is_empty()
+        && !consensus.has_pending_config()
+}
+
+impl Ending {
+    pub(super) fn new(epoch: Epoch, now_us: u64) -> Ending {
+        Ending {
+            epoch,
+            started_us: now_us,
+            ready: BTreeSet::new(),
+            drain_us: DRAIN_US_MIN,
+            is_draining: false,
+            until_us: 0,
+        }
+    }
+
+    pub(super) fn on_ready(&mut self, node: NodeId) {
+        self.ready.insert(node);
+    }
+
+    /// Asks the voters whether they are ready, and starts a drain once they are.
+    pub(super) fn tick(
+        &mut self,
+        io: &mut Io<'_, '_>,
+        (consensus, config): (&Consensus, &Config),
+        (transactions, proposer): (&mut Transactions, &mut Proposer),
+    ) {
+        self.ready.extend(io.has_saved_split().then_some(io.cx.node));
+        let (now_us, is_ready) = (io.now_us(), |it: Member| self.ready.contains(&it.node()));
+        let mut has_straggler = false;
+        for voter in config.all_voters().filter(|voter| !is_ready(*voter)) {
+            has_straggler |= !io.is_suspect(voter);
+            io.send(voter.node(), &Message::SplitQuery);
+        }
+        if !self.is_draining
+            && now_us >= self.until_us
+            && config.has_majority(is_ready)
+            && (!has_straggler || now_us >= self.started_us + STRAGGLER_US_MAX)
+            && is_settled(io, consensus, config)
+            && consensus.accepts_proposals()
+            && io.shared.ending_count < START_COUNT_MAX
+        {
+            io.shared.ending_count += 1;
+            (self.is_draining, self.until_us) = (true, now_us + self.drain_us);
+            transactions.set_draining(io, proposer, true);
+            io.wake_after(self.drain_us);
+        }
+    }
+
+    /// Returns the epoch of the split if the caller must propose the end now.
+    pub(super) fn advance(
+        &mut self,
+        io: &mut Io<'_, '_>,
+        (consensus, config): (&Consensus, &Config),
+        (transactions, proposer): (&mut Transactions, &mut Proposer),
+    ) -> Option<Epoch> {
+        self.is_draining.then_some(())?;
+        // A queued resolution no longer holds its locks.
+        let is_drained =
+            transactions.is_idle() && !proposer.has_tasks() || planted(Bug::SplitEndsBeforeResolve);
+        if is_drained && is_settled(io, consensus, config) {
+            return Some(self.epoch);
+        }
+        if io.now_us() >= self.until_us {
+            (self.is_draining, self.until_us) = (false, io.now_us() + PAUSE_FACTOR * self.drain_us);
+            self.drain_us = (2 * self.drain_us).min(DRAIN_US_MAX);
+            transactions.set_draining(io, proposer, false);
+        }
+        None
+    }
+}
