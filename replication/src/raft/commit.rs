@@ -13,7 +13,7 @@
 //! follow (presumed abort: Mohan, Lindsay and Obermarck, TODS 1986). Every message may be lost,
 //! delayed or duplicated. The encodings of [`Intent`] and [`Decision`] are stored formats.
 
-use crate::base::ids::{Epoch, KeyspaceId, NodeId, TabletId};
+use crate::base::ids::{Epoch, KeyspaceId, NodeId, RangeId};
 use crate::request::{Verdict, Version, VersionedValue};
 use crate::version::OperationId;
 use bytes::Bytes;
@@ -23,7 +23,7 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Copy, Debug, Deserialize, Eq, Ord, PartialEq, PartialOrd, Serialize)]
 pub(super) struct Address {
     pub(super) keyspace: KeyspaceId,
-    pub(super) tablet: TabletId,
+    pub(super) range: RangeId,
 }
 
 /// Identifies one attempt to lock the keys of a transaction.
@@ -101,6 +101,11 @@ pub(super) enum Body {
     /// attempt, which then aborts unless it is being decided.
     Inquire {
         wounds: bool,
+    },
+    /// Refuses a `Prepare` because the group is splitting. The attempt ends without a verdict.
+    Retry {
+        /// The group's halves have replaced it.
+        has_ended: bool,
     },
 }
 

@@ -1,10 +1,12 @@
-//! Lets the simulator aim its faults at the commit protocol, and find what that leaves behind.
+//! Lets the simulator aim its faults at commits and splits, and find what those leave behind.
 
+use super::batch::Batch;
 use super::commit::{Body, Vote};
-use super::layout::{Slot, resident_span, slot_key};
+use super::consensus::Entry;
+use super::layout::{self, Slot, StoredGroup, resident_span, slot_key};
 use super::message::{self, Incoming, Message};
 use crate::base::coding::take_varint;
-use crate::base::ids::TabletId;
+use crate::base::ids::RangeId;
 use crate::storage::Span;
 use crate::version::OperationId;
 use bytes::Bytes;
@@ -40,7 +42,35 @@ pub(crate) fn commit_step(message: &Bytes) -> Option<(OperationId, CommitStep)> 
 }
 
 /// Returns the span of a tablet's intents and decisions in the engine's state.
-pub(crate) fn transactions_span(tablet: TabletId) -> Span {
-    let start = Bytes::copy_from_slice(&slot_key(tablet, Slot::INTENTS));
-    Span { start, ..resident_span(tablet) }
+pub(crate) fn transactions_span(range: RangeId) -> Span {
+    let start = Bytes::copy_from_slice(&slot_key(range, Slot::INTENTS));
+    Span { start, ..resident_span(range) }
+}
+
+/// Returns the key of a group's votes in the engine's state, or of the marker that replaces them.
+pub(crate) fn group_key(range: RangeId) -> Bytes {
+    layout::group_key(range)
+}
+
+/// Returns whether the value of a [`group_key`] marks the group as split.
+pub(crate) fn has_ended(stored: &[u8]) -> bool {
+    matches!(layout::decode_state(stored), Some(StoredGroup::Ended(_)))
+}
+
+/// The writes by which a replica splits.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub(crate) enum SplitStep {
+    EndLogged,
+    Ended,
+}
+
+/// Decodes a put into the engine's state, if it may be a step of a split.
+pub(crate) fn split_step(key: &Bytes, value: &Bytes) -> Option<(RangeId, SplitStep)> {
+    let range = RangeId(u32::from_be_bytes(*key.first_chunk()?));
+    let Some((index, _)) = layout::split_key(key) else {
+        return (*key == group_key(range) && has_ended(value)).then_some((range, SplitStep::Ended));
+    };
+    (key[..] == layout::log_key(range, index)).then_some(())?;
+    let entry = Entry::decode(index, value).filter(|entry| !entry.is_config)?;
+    Batch::decode(&entry.data)?.end().map(|_| (range, SplitStep::EndLogged))
 }

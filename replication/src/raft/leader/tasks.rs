@@ -171,12 +171,15 @@ impl Decide {
         };
         let prepared = votes.iter().map(|(.., vote)| vote.0.0.saturating_add(1));
         let version = draft.version_from(prepared.fold(draft.wall_us, u64::max));
-        // Tablets and stored keys both sort by token, so this is in order.
         let remote = votes.iter().flat_map(|(address, keys, (_, values))| {
             keys.iter().map(|it| (address.keyspace, &it.key)).zip(values)
         });
         let effects;
-        let (remote, mut writes) = (remote.collect::<Vec<_>>(), Writes::new());
+        let (mut remote, mut writes) = (remote.collect::<Vec<_>>(), Writes::new());
+        // During a split, the addresses are not in the order of their tokens.
+        if !planted(Bug::SplitVotesUnsorted) {
+            remote.sort_unstable_by_key(|(name, _)| *name);
+        }
         let DistributedTransaction { transaction, keyspaces } = distributed(&self.request);
         let (values, now) = (&*draft.values, (version, draft.wall_us / 1000));
         let read = |name: (_, &Bytes)| match remote.binary_search_by(|it| it.0.cmp(&name)) {

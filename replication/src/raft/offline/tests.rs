@@ -2,7 +2,7 @@
 
 use super::replica::{Result, state_name};
 use super::{StoredReplica, Transactions};
-use crate::base::ids::{Epoch, KeyspaceId, TabletId};
+use crate::base::ids::{Epoch, KeyspaceId, RangeId, TabletId};
 use crate::base::token::Tablets;
 use crate::cluster::{Cluster, Command, RAFT, Settings};
 use crate::placement::ReplicationFactor;
@@ -19,8 +19,9 @@ use bytes::Bytes;
 use treering_lsm::{Db, KeyspaceOptions, Options};
 
 const TABLET: TabletId = TabletId(0);
-const HOME: Address = Address { keyspace: KeyspaceId(1), tablet: TABLET };
-const PARTICIPANT: Address = Address { keyspace: KeyspaceId(2), tablet: TABLET };
+const RANGE: RangeId = RangeId(0);
+const HOME: Address = Address { keyspace: KeyspaceId(1), range: RANGE };
+const PARTICIPANT: Address = Address { keyspace: KeyspaceId(2), range: RANGE };
 /// Times until which a replica is complete.
 const UNKNOWN: u64 = 0;
 const LONG_AFTER: u64 = 60_000_000;
@@ -82,7 +83,7 @@ fn store(db: &Db, id: KeyspaceId, (steps, truncated_count): (&[Step], usize)) {
         if index as usize > truncated_count {
             let mut bytes = Vec::new();
             Entry { position, is_config: false, data }.encode(&mut bytes);
-            state.put(&layout::log_key(TABLET, index), &bytes).unwrap();
+            state.put(&layout::log_key(RANGE, index), &bytes).unwrap();
             continue;
         }
         (applied.position, applied.version) = (position, version);
@@ -91,10 +92,10 @@ fn store(db: &Db, id: KeyspaceId, (steps, truncated_count): (&[Step], usize)) {
                 Effect::Put { key, record } => records.put(&key, &record),
                 Effect::Set { slot, item } => {
                     let until = Resident::default().note_transaction(version).unwrap();
-                    state.put(&layout::slot_key(TABLET, Slot::TRANSACTED_UNTIL), &until).unwrap();
-                    state.put(&layout::slot_key(TABLET, slot), &item)
+                    state.put(&layout::slot_key(RANGE, Slot::TRANSACTED_UNTIL), &until).unwrap();
+                    state.put(&layout::slot_key(RANGE, slot), &item)
                 }
-                Effect::Clear { slot } => state.delete(&layout::slot_key(TABLET, slot)),
+                Effect::Clear { slot } => state.delete(&layout::slot_key(RANGE, slot)),
                 _ => continue,
             };
             written.unwrap();
@@ -102,8 +103,8 @@ fn store(db: &Db, id: KeyspaceId, (steps, truncated_count): (&[Step], usize)) {
     }
     let replica = ReplicaState { truncated_version: applied.version, ..Default::default() };
     let group = StoredGroup::Replica(replica, Default::default());
-    state.put(&layout::group_key(TABLET), &layout::encode_state(&group)).unwrap();
-    state.put(&layout::applied_key(TABLET), &layout::encode_state(&applied)).unwrap();
+    state.put(&layout::group_key(RANGE), &layout::encode_state(&group)).unwrap();
+    state.put(&layout::applied_key(RANGE), &layout::encode_state(&applied)).unwrap();
 }
 
 /// Returns the version of the key in both tablets, or `None` if the restore would be refused.

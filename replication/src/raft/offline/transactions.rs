@@ -70,6 +70,7 @@ impl Run {
 impl Transactions {
     /// Reads the logs of the tablets that have taken part in transactions across tablets.
     ///
+    /// `tablets` returns the largest count that a keyspace has in `cluster` or in any database.
     /// `open` returns the replica of a tablet, if there is one, and a time in microseconds before
     /// which it has every committed entry: 0 if unknown, and `u64::MAX` if it lacks none.
     pub fn compare<'a>(
@@ -77,15 +78,28 @@ impl Transactions {
         tablets: impl Fn(KeyspaceId) -> Tablets,
         open: impl Fn(KeyspaceId, TabletId) -> Result<Option<(StoredReplica<'a>, u64)>>,
     ) -> Result<Transactions> {
-        let (mut comparison, mut involved) = (Comparison::default(), Vec::new());
-        for (keyspace, _) in cluster.keyspaces().filter(|it| it.1.settings().uses_consensus()) {
-            for tablet in tablets(keyspace).all() {
+        let (mut comparison, mut involved) = (Comparison::default(), BTreeMap::new());
+        for (keyspace, state) in cluster.keyspaces().filter(|it| it.1.settings().uses_consensus()) {
+            let (ranges, tablets) = (state.ranges(), tablets(keyspace).max(state.first_tablets()));
+            let mut relatives = BTreeMap::new();
+            for tablet in tablets.all() {
                 let Some((replica, time_us)) = open(keyspace, tablet)? else { continue };
-                involved.extend(replica.has_transacted.then_some(replica.address));
-                comparison.tablets.insert(replica.address, Tablet::of(&replica, time_us)?);
+                involved.extend(replica.has_transacted.then_some((replica.address, tablet)));
+                let found = Tablet::of(&replica, time_us)?;
+                let complete_until = found.complete_until;
+                let known = comparison.tablets.entry(replica.address).or_insert(found);
+                known.complete_until = known.complete_until.min(complete_until);
+                let leaf = Some(ranges.id(tablets, tablet));
+                for range in std::iter::successors(leaf, |it| ranges.parent(*it)) {
+                    *relatives.entry(range).or_insert(true) &= range < replica.address.range;
+                }
+            }
+            for (range, has_ended) in relatives {
+                let entry = comparison.tablets.entry(Address { keyspace, range });
+                entry.or_insert_with(|| Tablet::without_replica(has_ended));
             }
         }
-        for Address { keyspace, tablet } in involved {
+        for (Address { keyspace, .. }, tablet) in involved {
             if let Some((replica, _)) = open(keyspace, tablet)? {
                 comparison.read(&replica)?;
             }
@@ -107,6 +121,19 @@ impl Transactions {
 impl Tablet {
     const FINAL: Version = Version(u64::MAX - MARGIN_US);
 
+    /// Describes another group than the replica of its keys. One that has ended has applied all its
+    /// parts, which no log shows. One that the replica has yet to split into has applied none.
+    fn without_replica(has_ended: bool) -> Tablet {
+        let version = if has_ended { Tablet::FINAL } else { Version(0) };
+        Tablet {
+            log_start: version,
+            version,
+            complete_until: Tablet::FINAL,
+            hidden_until: Version(0),
+            intents: BTreeMap::new(),
+        }
+    }
+
     fn of(replica: &StoredReplica<'_>, time_us: u64) -> Result<Tablet> {
         let mut intents = BTreeMap::new();
         for (_, item) in replica.resident.range(Slot::INTENTS..Slot::DECISIONS) {
@@ -126,7 +153,7 @@ impl Tablet {
 impl Comparison {
     /// Counts the parts that a replica has decided or applied.
     fn read(&mut self, replica: &StoredReplica<'_>) -> Result<()> {
-        let StoredReplica { address, log_start, .. } = *replica;
+        let (address, (first, log_start)) = (replica.address, replica.own_log_start()?);
         for (_, item) in replica.resident.range(Slot::DECISIONS..) {
             self.repair(&replica.decode(item)?);
         }
@@ -135,7 +162,7 @@ impl Comparison {
             None => Version(0),
         };
         let mut intents = BTreeMap::<Slot, Intent>::new();
-        replica.for_each_batch(|batch| {
+        replica.for_each_batch(first, |batch| {
             // The writes of a part directly precede the deletion of its intent.
             let mut last = None;
             for effect in batch.effects() {
@@ -188,7 +215,7 @@ impl Comparison {
     fn count(&mut self, pair @ [home, to]: [Address; 2], prepared: Version, version: Version) {
         let is_logged = |at, version| self.tablets.get(at).is_some_and(|it| it.log_start < version);
         if is_logged(&home, version) && is_logged(&to, prepared) {
-            let part = [home.tablet.0.into(), to.tablet.0.into(), prepared.0, version.0];
+            let part = [home.range.0.into(), to.range.0.into(), prepared.0, version.0];
             *self.digests.entry(pair.map(|it| it.keyspace)).or_default() ^=
                 xxh3_128(part.map(u64::to_le_bytes).as_flattened());
         }

@@ -6,10 +6,13 @@
 use super::checks::Losses;
 use super::event::RaftEvent;
 use super::history::{Call, Outcome, Partition};
-use super::keys::{KEYSPACES, PARTITIONS, is_marker, keyspace_of, partition_of, span, tablet_of};
+use super::keys::{
+    EXPIRING, KEYSPACES, PARTITIONS, is_marker, key, keyspace, keyspace_of, partition_of, span,
+    tablet_of,
+};
 use super::plain;
 use super::workload::{TIMEOUT_MS, Workload, get};
-use crate::base::ids::{KeyspaceId, NodeId, TabletId};
+use crate::base::ids::NodeId;
 use crate::node::Input;
 use crate::protocol::RequestId;
 use crate::request::{
@@ -45,8 +48,8 @@ enum Role {
 struct Client {
     role: Role,
     pending: Option<Pending>,
-    /// The session token of each tablet.
-    tokens: BTreeMap<(KeyspaceId, TabletId), Version>,
+    /// The session token for each partition, which is that of its tablet.
+    tokens: BTreeMap<Partition, Version>,
 }
 
 #[derive(Debug)]
@@ -188,7 +191,7 @@ impl Clients {
         self.begin(sim, client, (partition, request), nodes);
     }
 
-    /// Starts random operations that compete for locks, and schedules the next ones.
+    /// Starts random operations that compete for locks.
     pub(super) fn rush(&mut self, sim: &mut Simulation<'_>) {
         for number in 0..RUSH_COUNT {
             self.last_id += 1;
@@ -199,8 +202,6 @@ impl Clients {
             let client = self.add(Role::Witness);
             self.begin(sim, client, operation, Vec::new());
         }
-        let pause_us = sim.random.below(4_000_000);
-        sim.schedule(pause_us, SimEvent::Raft(RaftEvent::Rush));
     }
 
     /// Has witnesses read and write the keys of the transaction `id`.
@@ -245,7 +246,7 @@ impl Clients {
         (partition, mut request): (Partition, Request),
         nodes: Vec<NodeId>,
     ) {
-        let token = self.clients[client].tokens.get(&tablet_of(&sim.cluster, partition));
+        let token = self.clients[client].tokens.get(&partition);
         match &mut request {
             Request::Read(read) => read.session = Some(*token.unwrap_or(&Version(0))),
             Request::Transaction(it) => it.min_version = *token.unwrap_or(&Version(0)),
@@ -340,6 +341,9 @@ impl Clients {
             Response::Error(RequestError::Invalid { detail }) if !is_expected(&detail) => {
                 return fail(format!("a valid request was refused: {detail}"));
             }
+            Response::Error(RequestError::Split) => {
+                return fail("a split has failed a request that it does not divide".to_owned());
+            }
             Response::Error(error) => {
                 let name = format!("{error:?}");
                 let name = name.split([' ', '{']).next().unwrap_or_default().to_owned();
@@ -392,8 +396,17 @@ impl Clients {
             call.end_us = sim.now_us;
         }
         let mut count = |name, count| *self.counts.entry(name).or_default() += count;
-        for partition in call.partitions() {
-            let token = client.tokens.entry(tablet_of(&sim.cluster, partition)).or_default();
+        let tablet_of = |partition| {
+            let key = key(partition, "");
+            let keyspace = keyspace(&sim.cluster, keyspace_of(&key));
+            // Every other client never learns of splits, like those of version 0.2.0.
+            let tablets = [keyspace.settings().tablets, keyspace.first_tablets()][index % 2];
+            (keyspace_of(&key), tablets.of(key.token()))
+        };
+        let used: Vec<_> = call.partitions().into_iter().map(tablet_of).collect();
+        let partitions = PARTITIONS.into_iter().chain([EXPIRING]);
+        for partition in partitions.filter(|it| used.contains(&tablet_of(*it))) {
+            let token = client.tokens.entry(partition).or_default();
             *token = call.reported_version().unwrap_or_default().max(*token);
         }
         match (call.response(), &mut client.role) {

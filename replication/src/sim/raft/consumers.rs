@@ -8,9 +8,11 @@ use super::features::Features;
 use super::feed::{Feed, GapRule, ReceivedPage};
 use super::keys::{KEYSPACES, keyspace};
 use crate::base::ids::NodeId;
+use crate::base::token::Tablets;
 use crate::bulk::{
     ChangeStream, Segment, StreamError, StreamOptions, StreamRequestId, StreamStart,
 };
+use crate::cluster::Settings;
 use crate::node::Input;
 use crate::protocol::RequestId;
 use crate::request::{ChangeHold, HOLD_MS_MAX, RequestError, Response};
@@ -21,6 +23,8 @@ use std::collections::BTreeMap;
 #[derive(Debug)]
 struct OpenCall {
     stream: ChangeStream,
+    /// The count that the stream knows.
+    tablets: Tablets,
     node: NodeId,
     begin_us: u64,
     requests: BTreeMap<RequestId, StreamRequestId>,
@@ -39,6 +43,8 @@ pub(super) struct Consumers {
     owners: BTreeMap<RequestId, usize>,
     /// The feeds that have ended with a gap.
     ended: Vec<Feed>,
+    /// How often a call has continued with more tablets.
+    split_count: usize,
 }
 
 impl Consumers {
@@ -57,7 +63,7 @@ impl Consumers {
             sim.schedule(delay_us, SimEvent::Raft(RaftEvent::Consume(consumers.len())));
             consumers.push(Consumer { feed: Feed::new(keyspace, options, 0), call: None });
         }
-        Consumers { consumers, owners: BTreeMap::new(), ended: Vec::new() }
+        Consumers { consumers, owners: BTreeMap::new(), ended: Vec::new(), split_count: 0 }
     }
 
     /// Returns the feed that each consumer is reading.
@@ -111,11 +117,15 @@ impl Consumers {
                 && !sim.plan.faults.contains(&Fault::Damage);
         }
         feed.options.follows = sim.is_fault_phase && sim.random.per_mille(600);
-        let settings = keyspace(&sim.cluster, feed.keyspace).settings();
-        let stream = ChangeStream::new(1, settings, feed.options.clone());
+        let keyspace = keyspace(&sim.cluster, feed.keyspace);
+        let is_late = sim.random.per_mille(300);
+        let tablets = if is_late { keyspace.first_tablets() } else { keyspace.settings().tablets };
+        let settings = Settings { tablets, ..keyspace.settings().clone() };
+        let stream = ChangeStream::new(1, &settings, feed.options.clone());
         let stream = stream.map_err(|error| format!("{feed} rejects its cursor: {error}"))?;
         let mut open = OpenCall {
             stream,
+            tablets,
             node: sim.random_node(),
             begin_us: sim.now_us,
             requests: BTreeMap::new(),
@@ -140,10 +150,21 @@ impl Consumers {
         };
         sim.log_event(|| format!("{feed} gets {response:?} for {request:?} from {}", open.node));
         let plan = features.streams[&feed.keyspace];
+        let keyspace = keyspace(&sim.cluster, feed.keyspace);
+        let tablets = keyspace.settings().tablets;
         match open.stream.consume(request, response) {
             Ok(()) => {}
+            Err(StreamError::Request(RequestError::Split)) => {
+                if std::mem::replace(&mut open.tablets, tablets) == tablets {
+                    return Err(format!("{feed}: a request for one tablet was refused as split"));
+                }
+                open.stream.set_tablets(tablets);
+                open.requests.clear();
+                self.split_count += 1;
+            }
             Err(StreamError::Gap(_)) => {
-                feed.gap = Some((sim.now_us, plan.gap_rule));
+                let growth = tablets.count() / keyspace.first_tablets().count();
+                feed.gap = Some((sim.now_us, plan.gap_rule.after_growth(growth)));
                 let options = StreamOptions { cursor: Default::default(), ..feed.options.clone() };
                 self.ended.push(std::mem::replace(feed, Feed::new(feed.keyspace, options, 0)));
                 return Ok(());
@@ -185,7 +206,7 @@ impl Consumers {
     }
 
     /// Returns how often the consumers met the cases that a run is meant to reach.
-    pub(super) fn counts(&self) -> [(&'static str, u64); 6] {
+    pub(super) fn counts(&self) -> [(&'static str, u64); 7] {
         let feeds = self.feeds();
         let changes = || feeds.iter().flat_map(|feed| feed.changes());
         let pages = feeds.iter().flat_map(|feed| &feed.pages);
@@ -195,6 +216,7 @@ impl Consumers {
             ("streamed old values", changes().filter(|it| it.old.is_some()).count()),
             ("stream consistent points", pages.filter_map(|it| it.consistent_since_us).count()),
             ("stream gaps", self.ended.len()),
+            ("streams divided", self.split_count),
             ("stream replicas compared", self.current().filter(|it| it.is_replica()).count()),
         ];
         counts.map(|(name, count)| (name, count as u64))

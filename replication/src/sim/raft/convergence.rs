@@ -1,9 +1,9 @@
 //! The state that the Raft keyspaces must reach after the faults stop.
 
 use super::keys::{KEYSPACES, keyspace};
-use crate::base::ids::{KeyspaceId, NodeId};
+use crate::base::ids::{KeyspaceId, NodeId, RangeId, TabletId};
 use crate::raft::decode_record;
-use crate::raft::inspect::transactions_span;
+use crate::raft::inspect::{has_ended, transactions_span};
 use crate::request::VersionedValue;
 use crate::sim::Fault;
 use crate::sim::run::Simulation;
@@ -19,6 +19,9 @@ pub(super) fn check(sim: &Simulation<'_>) -> Result<Records, String> {
     if let Some(it) = keyspaces.iter().find(|it| it.moves_left() > 0 || !it.excluded().is_empty()) {
         return Err(format!("tablets still have to move: {it:?}"));
     }
+    if let Some(it) = keyspaces.iter().find(|it| it.is_splitting()) {
+        return Err(format!("tablets still have to split: {it:?}"));
+    }
     for (node, machine) in &sim.machines {
         let process = machine.node.as_ref().filter(|it| it.epoch() == sim.cluster.epoch());
         let process = process.ok_or_else(|| format!("{node} is not at the current epoch"))?;
@@ -32,6 +35,7 @@ pub(super) fn check(sim: &Simulation<'_>) -> Result<Records, String> {
             ("raft copying", 0),
             ("raft unusable", 0),
             ("raft intents", 0),
+            ("raft unsplit", 0),
         ] {
             let value = process.gauge(name);
             if value != expected as u64 {
@@ -41,13 +45,40 @@ pub(super) fn check(sim: &Simulation<'_>) -> Result<Records, String> {
     }
     let mut records = Records::new();
     KEYSPACES.into_iter().try_for_each(|id| check_stores(sim, id, &mut records))?;
+    KEYSPACES.into_iter().try_for_each(|id| check_ancestors(sim, id))?;
     Ok(records)
+}
+
+fn state_span(range: RangeId) -> Span {
+    Span::prefix(&range.0.to_be_bytes())
+}
+
+/// Checks that each group of an earlier count has ended on every node, and that only its marker
+/// remains on the nodes that have none of its descendants.
+fn check_ancestors(sim: &Simulation<'_>, id: KeyspaceId) -> Result<(), String> {
+    let keyspace = keyspace(&sim.cluster, id);
+    let (ranges, current) = (keyspace.ranges(), keyspace.settings().tablets);
+    for range in (0..ranges.id(current, TabletId(0)).0).map(RangeId) {
+        let (tablets, tablet) = ranges.locate(range).expect("an ancestor has a valid id");
+        for &node in sim.machines.keys() {
+            let stored = sim.scan_store(node, ColumnFamily::EngineState(id), &state_span(range));
+            if !stored.first().is_some_and(|(_, marker)| has_ended(marker)) {
+                return Err(format!("{range:?} of {id} has not ended on {node}"));
+            }
+            let is_held = |index| keyspace.tablet(TabletId(index)).members().contains(node);
+            if stored.len() > 1 && !tablets.overlapping(tablet, current).any(is_held) {
+                return Err(format!("{node} still has the state of {range:?} of {id}"));
+            }
+        }
+    }
+    Ok(())
 }
 
 fn check_stores(sim: &Simulation<'_>, id: KeyspaceId, agreed: &mut Records) -> Result<(), String> {
     let keyspace = keyspace(&sim.cluster, id);
     for (tablet, state) in keyspace.tablets() {
         let span = Span::tablet(keyspace.settings().tablets, tablet);
+        let range = keyspace.ranges().id(keyspace.settings().tablets, tablet);
         let records = |node: NodeId| sim.scan_store(node, ColumnFamily::Records(id), &span);
         let replicas = state.members().read;
         let first = records(replicas[0]);
@@ -61,7 +92,7 @@ fn check_stores(sim: &Simulation<'_>, id: KeyspaceId, agreed: &mut Records) -> R
                 ));
             }
             if !sim
-                .scan_store(*node, ColumnFamily::EngineState(id), &transactions_span(tablet))
+                .scan_store(*node, ColumnFamily::EngineState(id), &transactions_span(range))
                 .is_empty()
             {
                 return Err(format!(
@@ -69,9 +100,9 @@ fn check_stores(sim: &Simulation<'_>, id: KeyspaceId, agreed: &mut Records) -> R
                 ));
             }
             // A former replica keeps one key, which marks it as retired.
-            let state_span = Span::prefix(&tablet.0.to_be_bytes());
             if !replicas.contains(node)
-                && sim.scan_store(*node, ColumnFamily::EngineState(id), &state_span).len() > 1
+                && sim.scan_store(*node, ColumnFamily::EngineState(id), &state_span(range)).len()
+                    > 1
             {
                 return Err(format!("{node} still has the log of {tablet}"));
             }

@@ -1,8 +1,9 @@
 //! The events of the clients and faults of a Raft run.
 
 use super::history::Partition;
-use crate::base::ids::{KeyspaceId, NodeId};
+use crate::base::ids::{KeyspaceId, NodeId, RangeId};
 use crate::protocol::RequestId;
+use crate::raft::inspect::{SplitStep, split_step};
 use crate::request::Response;
 use crate::storage::{Change, ColumnFamily, StoreRequest};
 use bytes::Bytes;
@@ -21,11 +22,19 @@ pub(in crate::sim) enum RaftEvent {
     InjectFault,
     /// The nodes fail permanently, and are replaced.
     Destroy(Vec<NodeId>),
-    /// Many witnesses start operations at once.
+    /// Many witnesses start operations at once, and again after a pause.
     Rush,
+    RushOnce,
     /// The consumer with this index starts its next call.
     Consume(usize),
     SwitchStream(KeyspaceId),
+    /// The keyspace is about to double its tablets this many times.
+    PlanSplit(KeyspaceId, u32),
+    Split(KeyspaceId, u32),
+    /// A node has written a step of the split of a group.
+    Splitting(NodeId, KeyspaceId, (RangeId, SplitStep)),
+    /// A random fault of the plan hits the node.
+    Hit(NodeId),
     /// Witnesses use the keys of the transaction with this id.
     Contend(u64),
     /// A witness has a partition coordinate a transaction, through one of the nodes.
@@ -48,8 +57,14 @@ impl RaftEvent {
     /// Returns the event that a store request of `node` triggers, if any.
     pub(in crate::sim) fn of_store_request(node: NodeId, request: &StoreRequest) -> Option<Self> {
         let StoreRequest::Write { changes, .. } = request else { return None };
-        let deletes_records =
-            |it: &Change| matches!(it, Change::DeleteSpan(ColumnFamily::Records(_), _));
-        changes.iter().any(deletes_records).then_some(RaftEvent::RecordsDeleted(node))
+        changes.iter().find_map(|change| match change {
+            Change::DeleteSpan(ColumnFamily::Records(_), _) => {
+                Some(RaftEvent::RecordsDeleted(node))
+            }
+            Change::Put(ColumnFamily::EngineState(id), key, value) => {
+                Some(RaftEvent::Splitting(node, *id, split_step(key, value)?))
+            }
+            _ => None,
+        })
     }
 }

@@ -13,16 +13,18 @@
 use super::commit_faults::CommitFaults;
 use super::event::RaftEvent;
 use super::history::{Call, Partition};
-use super::keys::{EXPIRING, KEYSPACES, PARTITIONS, keyspace, tablet_of};
-use crate::base::ids::{Epoch, KeyspaceId, NodeId};
+use super::keys::{EXPIRING, KEYSPACES, PARTITIONS, is_splitting, keyspace, tablet_of};
+use crate::base::ids::{Epoch, KeyspaceId, NodeId, RangeId};
 use crate::cluster::{Command, HealingCommand, Phase, Tablet};
 use crate::node::Input;
 use crate::placement::ReplicationFactor;
+use crate::raft::inspect::group_key;
 use crate::sim::Fault;
 use crate::sim::run::{DATACENTERS, SimEvent, Simulation};
 use crate::storage::{ColumnFamily, Keys, Span, StoreRequest};
 use bytes::Bytes;
 use std::collections::VecDeque;
+use std::sync::LazyLock;
 
 /// The number of delivered messages that are kept for replay.
 const RECENT_MESSAGE_COUNT: usize = 200;
@@ -30,6 +32,10 @@ const RECENT_MESSAGE_COUNT: usize = 200;
 const ELECTION_US: u64 = 2_200_000;
 /// The least time between targeted faults, in which the cluster makes progress.
 const TARGETED_PAUSE_US: u64 = 1_500_000;
+
+/// The names under which the faults are also counted while a keyspace splits.
+static DURING_SPLIT: LazyLock<[String; Fault::ALL.len()]> =
+    LazyLock::new(|| Fault::ALL.map(|fault| format!("{} during a split", fault.name())));
 
 #[derive(Debug)]
 pub(super) struct Faults {
@@ -41,7 +47,7 @@ pub(super) struct Faults {
     next_targeted_us: u64,
     /// A node has a corrupt log or other corrupt state, which may make a replica unusable.
     has_corrupt_state: bool,
-    removes_majorities: bool,
+    pub(super) removes_majorities: bool,
 }
 
 pub(super) fn count(sim: &mut Simulation<'_>, name: &'static str) {
@@ -75,12 +81,27 @@ impl Faults {
     pub(super) fn inject_random(&mut self, sim: &mut Simulation<'_>) {
         let pause_us = 100_000 + sim.random.below(1_400_000);
         sim.schedule(pause_us, SimEvent::Raft(RaftEvent::InjectFault));
-        let Some(&fault) = sim.random.pick(&sim.plan.faults) else { return };
         let node = sim.random_node();
+        self.inject_any(sim, node);
+    }
+
+    /// Injects a random fault from the plan. A fault that affects one node affects `node`.
+    pub(super) fn inject_any(&mut self, sim: &mut Simulation<'_>, node: NodeId) {
+        let fault = sim.random.pick(&sim.plan.faults).filter(|_| sim.machines.contains_key(&node));
+        let Some(&fault) = fault else { return };
+        let fired = |sim: &Simulation<'_>| sim.fault_counts.get(fault.name()).copied();
+        let (earlier, is_splitting) = (fired(sim), is_splitting(&sim.cluster));
+        self.inject(sim, fault, node);
+        if is_splitting && fired(sim) > earlier {
+            count(sim, &DURING_SPLIT[fault as usize]);
+        }
+    }
+
+    fn inject(&mut self, sim: &mut Simulation<'_>, fault: Fault, node: NodeId) {
         sim.log_event(|| format!("fault: {} may hit {node}", fault.name()));
         let (name, was_injected) = match fault {
             Fault::Replace if self.removes_majorities && sim.random.per_mille(300) => {
-                return Faults::leave_stale_survivor(sim);
+                return Faults::leave_stale_survivor(sim, 1_200_000);
             }
             Fault::Replace => {
                 (fault.name(), sim.corrupted_node.is_none() && self.replace(sim, node))
@@ -134,11 +155,11 @@ impl Faults {
     }
 
     /// Lets a replica fall behind, and then destroys the others, so that a recovery loses writes.
-    fn leave_stale_survivor(sim: &mut Simulation<'_>) {
+    pub(super) fn leave_stale_survivor(sim: &mut Simulation<'_>, lag_us_max: u64) {
         let (id, tablet) = tablet_of(&sim.cluster, PARTITIONS[0]);
         let mut doomed = keyspace(&sim.cluster, id).tablet(tablet).members().read.to_vec();
         Faults::isolate(sim, doomed.pop().as_slice());
-        let delay_us = 300_000 + sim.random.below(1_200_000);
+        let delay_us = 300_000 + sim.random.below(lag_us_max);
         sim.schedule(delay_us, SimEvent::Raft(RaftEvent::Destroy(doomed)));
         sim.schedule(delay_us, SimEvent::RestoreNetwork);
     }
@@ -199,7 +220,11 @@ impl Faults {
         };
         // The first key of a tablet's state holds its votes, which are read only by a restart.
         let hits_votes = family != ColumnFamily::Records(id) && sim.random.per_mille(400);
-        let votes_key = hits_votes.then(|| Bytes::from_static(&[0; 5]));
+        let keyspace = keyspace(&sim.cluster, id);
+        let group_count =
+            2 * keyspace.settings().tablets.count() - keyspace.first_tablets().count();
+        let votes_key =
+            hits_votes.then(|| group_key(RangeId(sim.random.below(group_count.into()) as u32)));
         let (seed, delay_us) = (sim.random.next_u64(), sim.random.below(4_000_000));
         let key = sim.machines.get_mut(&node).and_then(|machine| {
             let store = machine.store.as_deref()?;
@@ -289,19 +314,30 @@ impl Faults {
         if call.response().is_none()
             || call.is_session_read()
             || call.partition == EXPIRING
-            || sim.now_us < self.next_targeted_us
             || !sim.random.per_mille(sim.plan.ambushes)
         {
             return;
         }
-        let (id, tablet) = tablet_of(&sim.cluster, call.partition);
+        self.hit_group(sim, call.partition, call.committed_version().is_some());
+    }
+
+    /// Crashes replicas of a partition that `has_written`, or else deposes its leader. Returns
+    /// false if the plan lacks such faults, or if the last one is too recent.
+    pub(super) fn hit_group(
+        &mut self,
+        sim: &mut Simulation<'_>,
+        partition: Partition,
+        has_written: bool,
+    ) -> bool {
+        let (id, tablet) = tablet_of(&sim.cluster, partition);
         let replicas: Vec<NodeId> =
             keyspace(&sim.cluster, id).tablet(tablet).members().all().collect();
         let has = |fault| sim.plan.faults.contains(&fault);
         let (has_power_loss, has_kill) = (has(Fault::PowerLoss), has(Fault::Kill));
         let has_partition = has(Fault::Partition) || has(Fault::Pause);
-        match call.committed_version() {
-            Some(_) if has_power_loss => {
+        match has_written {
+            _ if sim.now_us < self.next_targeted_us => return false,
+            true if has_power_loss => {
                 // The replicas that restart first elect a leader without the others.
                 for node in replicas {
                     sim.crash(node, true);
@@ -311,18 +347,19 @@ impl Faults {
                 }
                 count(sim, "power loss of all replicas");
             }
-            Some(_) if has_kill => {
+            true if has_kill => {
                 sim.crash(replicas[0], false);
                 let delay_us = sim.random.below(3_000_000);
                 sim.schedule(delay_us, SimEvent::Start(replicas[0]));
                 count(sim, "leader killed");
             }
-            None if has_partition && replicas.len() > 2 => {
-                self.depose(sim, replicas[0], call.partition);
+            false if has_partition && replicas.len() > 2 => {
+                self.depose(sim, replicas[0], partition);
             }
-            _ => return,
+            _ => return false,
         }
         self.next_targeted_us = sim.now_us + ELECTION_US + TARGETED_PAUSE_US;
+        true
     }
 
     /// Pauses and isolates `leader` until its successor has accepted a write. When it resumes, it

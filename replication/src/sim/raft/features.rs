@@ -3,6 +3,7 @@
 use super::event::RaftEvent;
 use super::feed::GapRule;
 use super::keys::{KEYSPACES, keyspace};
+use super::splits;
 use crate::base::ids::KeyspaceId;
 use crate::base::token::Tablets;
 use crate::cluster::{ChangeRetention, Command, FeatureCommand, RAFT, Settings};
@@ -21,6 +22,7 @@ pub(super) struct StreamPlan {
     /// `None` if only the holds of consumers retain them.
     pub(super) retention: Option<ChangeRetention>,
     pub(super) starts_with_keyspace: bool,
+    /// It refers to the first tablets of the keyspace.
     pub(super) gap_rule: GapRule,
     is_switched: bool,
 }
@@ -86,6 +88,9 @@ impl Features {
                 sim.schedule(delay_us, SimEvent::Raft(RaftEvent::SwitchStream(id)));
             }
             streams.insert(id, stream);
+        }
+        if kind > 0 {
+            splits::schedule(sim);
         }
         Ok(Features { streams })
     }

@@ -20,6 +20,16 @@ pub(super) enum GapRule {
     AfterBytes(u64),
 }
 
+impl GapRule {
+    /// Returns the rule for `factor` times as many tablets, which share the retained size.
+    pub(super) fn after_growth(self, factor: u32) -> GapRule {
+        match self {
+            GapRule::AfterBytes(bytes) => GapRule::AfterBytes(bytes / u64::from(factor)),
+            rule => rule,
+        }
+    }
+}
+
 #[derive(Debug)]
 pub(super) struct ReceivedPage {
     pub(super) changes: Vec<StreamChange>,

@@ -72,6 +72,11 @@ pub(super) fn keyspace(cluster: &Cluster, id: KeyspaceId) -> &Keyspace {
     cluster.keyspace(id).expect("the keyspaces are never dropped")
 }
 
+/// Returns whether the groups of a keyspace are splitting, and not only waiting for moves.
+pub(super) fn is_splitting(cluster: &Cluster) -> bool {
+    cluster.keyspaces().any(|(_, keyspace)| keyspace.splits_left() > 0)
+}
+
 pub(super) fn tablet_of(cluster: &Cluster, partition: Partition) -> (KeyspaceId, TabletId) {
     let key = key(partition, "");
     let id = keyspace_of(&key);

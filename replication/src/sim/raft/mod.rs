@@ -2,9 +2,9 @@
 //!
 //! The nodes, network and faults are those of the other runs. [`workload`] generates registers,
 //! counters, transfers and other transactions within and across partitions, scans, session reads
-//! and expiring keys. 2 clients watch, and 3 [`consumers`] read the change streams. After the
-//! faults stop, the cluster must [converge](convergence) and accept writes, and the history must
-//! pass the [`checks`].
+//! and expiring keys. 2 clients watch, and 3 [`consumers`] read the change streams. Most runs
+//! have [`splits`]. After the faults stop, the cluster must [converge](convergence) and accept
+//! writes, and the history must pass the [`checks`].
 
 mod checks;
 mod clients;
@@ -18,6 +18,7 @@ mod feed;
 mod history;
 mod keys;
 mod plain;
+mod splits;
 mod workload;
 
 pub(super) use event::RaftEvent;
@@ -37,6 +38,7 @@ use faults::Faults;
 use features::Features;
 use history::{Call, Partition};
 use keys::{EXPIRING, KEYSPACES, PARTITIONS, span};
+use splits::Splits;
 use workload::{Workload, at_level_one, get_register, put_register, scan};
 
 /// How often convergence is checked.
@@ -90,7 +92,7 @@ pub(super) fn run_simulation(
     let (clients, consumers) =
         (Clients::start(&mut sim, loses_majorities), Consumers::start(&mut sim));
     let faults = Faults::start(&mut sim, loses_majorities);
-    let mut run = RaftRun { sim, features, clients, consumers, faults };
+    let mut run = RaftRun { sim, features, clients, consumers, faults, splits: Splits::default() };
     run.run_and_check().map_err(|failure| run.sim.append_log(failure))
 }
 
@@ -114,6 +116,7 @@ struct RaftRun<'a> {
     clients: Clients,
     consumers: Consumers,
     faults: Faults,
+    splits: Splits,
 }
 
 impl RaftRun<'_> {
@@ -147,6 +150,7 @@ impl RaftRun<'_> {
         report.done = history.iter().filter_map(Call::response).count() as u64;
         report.gauges.extend(&self.clients.counts);
         report.gauges.extend(self.consumers.counts());
+        report.gauges.extend(self.splits.counts(&self.sim));
         report
             .gauges
             .extend([("inquiries", commits.inquiry_count), ("wounds", commits.wound_count)]);
@@ -222,6 +226,7 @@ impl RaftRun<'_> {
     /// Processes the next event of the simulator, and all that it makes due here.
     fn step(&mut self) -> Result<(), String> {
         let epoch = self.sim.cluster.epoch();
+        splits::intercept(&mut self.sim);
         self.faults.observe(&mut self.sim);
         self.sim.process_next_event();
         while let Some(event) = self.sim.raft_events.pop_front() {
@@ -233,6 +238,7 @@ impl RaftRun<'_> {
             }
         }
         if self.sim.cluster.epoch() != epoch {
+            self.splits.on_cluster_changed(&self.sim);
             self.clients.losses.observe(&self.sim.cluster, self.sim.now_us);
         }
         Ok(())
@@ -240,7 +246,7 @@ impl RaftRun<'_> {
 
     /// Returns whether the event ended an operation.
     fn handle(&mut self, event: RaftEvent) -> Result<bool, String> {
-        let RaftRun { sim, features, clients, consumers, faults } = self;
+        let RaftRun { sim, features, clients, consumers, faults, splits } = self;
         match event {
             RaftEvent::Response(id, response) if consumers.owns(id) => {
                 consumers.on_response(sim, (features, &clients.losses), id, response)?;
@@ -258,7 +264,18 @@ impl RaftRun<'_> {
             RaftEvent::TransactThrough(home, nodes) => {
                 clients.probe(sim, home, nodes, |it, id| it.write_everywhere(home, id));
             }
-            RaftEvent::Rush => clients.rush(sim),
+            RaftEvent::Rush => {
+                clients.rush(sim);
+                let pause_us = sim.random.below(4_000_000);
+                sim.schedule(pause_us, SimEvent::Raft(RaftEvent::Rush));
+            }
+            RaftEvent::RushOnce => clients.rush(sim),
+            RaftEvent::PlanSplit(id, times) => splits::plan(sim, faults, id, times),
+            RaftEvent::Split(id, times) => splits::split(sim, id, times)?,
+            RaftEvent::Splitting(node, id, step) => {
+                splits.after_step(sim, faults, (node, id), step)
+            }
+            RaftEvent::Hit(node) => faults.inject_any(sim, node),
             RaftEvent::Destroy(nodes) => faults.destroy(sim, nodes),
             RaftEvent::InjectFault => faults.inject_random(sim),
             RaftEvent::RecordsDeleted(node) => Faults::scan_during_snapshot(sim, node),

@@ -40,7 +40,7 @@ fn report(it: &mut Fixture, node: u64, family: ColumnFamily) -> Span {
 }
 
 /// Reports all keys of `family` for 30 s, and asserts that range deletes then cover them.
-fn assert_deleted(it: &mut Fixture, node: u64, family: ColumnFamily) {
+pub(super) fn assert_deleted(it: &mut Fixture, node: u64, family: ColumnFamily) {
     let (process, store) = it.mini.nodes.remove(&NodeId(node)).unwrap();
     let deletes = Deletes::default();
     it.mini.nodes.insert(NodeId(node), (process, Box::new(Recorder(store, deletes.clone()))));

@@ -12,13 +12,13 @@ use treering_replication::request::{
 use treering_replication::storage::{ColumnFamily, Key, StoreError, StoreRequest};
 use treering_replication::version::OperationId;
 
-fn replicas_of(it: &Fixture, key: &Key) -> Vec<NodeId> {
+pub(super) fn replicas_of(it: &Fixture, key: &Key) -> Vec<NodeId> {
     let keyspace = it.mini.cluster.keyspace(it.keyspace).unwrap();
     keyspace.tablet(keyspace.tablet_of(key.token())).members().read.to_vec()
 }
 
 /// Returns a key whose tablet has `leader`.
-fn key_led_by(it: &Fixture, leader: u64) -> Key {
+pub(super) fn key_led_by(it: &Fixture, leader: u64) -> Key {
     let mut keys = (0..1000).map(|number| key(&format!("account {number}"), ""));
     keys.find(|key| replicas_of(it, key)[0].0 == leader).unwrap()
 }
@@ -28,7 +28,7 @@ fn across(it: &Fixture, operation: u64, mut transaction: Transaction) -> Request
     DistributedTransaction::within(it.keyspace, transaction).into()
 }
 
-fn increments(it: &Fixture, operation: u64, keys: &[Key]) -> Request {
+pub(super) fn increments(it: &Fixture, operation: u64, keys: &[Key]) -> Request {
     across(it, operation, steps(Vec::from_iter(keys.iter().map(|key| increment_step(key, 1)))))
 }
 
@@ -39,14 +39,14 @@ fn verdict(response: Response) -> Verdict {
 }
 
 #[track_caller]
-fn assert_committed(response: Response) {
+pub(super) fn assert_committed(response: Response) {
     let verdict = verdict(response);
     assert!(matches!(verdict, Verdict::Committed(_)), "{verdict:?}");
 }
 
 /// Submits a request to node 1, and delivers only its first `count` messages. Returns whether it
 /// has completed. The other messages remain in `held`.
-fn run_partly(it: &mut Fixture, request: Request, count: usize) -> bool {
+pub(super) fn run_partly(it: &mut Fixture, request: Request, count: usize) -> bool {
     let nodes = it.others(&[]);
     it.mini.partition(&nodes, &nodes);
     let id = it.mini.submit(1, it.keyspace, request);

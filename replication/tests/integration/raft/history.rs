@@ -8,7 +8,7 @@ use treering_replication::request::{ChangesRequest, Level, Response, Version};
 use treering_replication::storage::{Change, ColumnFamily, Span, StoreRequest};
 
 /// Returns the versions of all changes after `after`, or `None` for a gap.
-fn watch(it: &mut Fixture, node: u64, after: Version) -> Option<Vec<Version>> {
+pub(super) fn watch(it: &mut Fixture, node: u64, after: Version) -> Option<Vec<Version>> {
     let mut request = ChangesRequest::new(Span::partition(b"tree"), Some(after));
     let mut versions = Vec::new();
     loop {

@@ -17,3 +17,4 @@ mod recovery;
 mod restarts;
 mod rollback;
 mod slow_reads;
+mod splits;

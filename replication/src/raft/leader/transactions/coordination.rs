@@ -10,6 +10,7 @@ use crate::raft::full_disk::adds_data;
 use crate::raft::io::{Call, Io, request_bytes};
 use crate::raft::layout::Slot;
 use crate::raft::leader::tasks::{Decide, Task, distributed};
+use crate::raft::lineage::Stage;
 use crate::request::{AbortCause, Request, Response, TransactionResult, Verdict};
 use crate::storage::bounded_read::READ_BYTES_MAX;
 use crate::storage::token_of;
@@ -69,10 +70,7 @@ impl Coordination {
         let request = Arc::clone(&call.request);
         let transaction = distributed(&request);
         let locate = |(&keyspace, access): (_, Access)| {
-            let state = io.cx.cluster.keyspace(keyspace);
-            // The first tick aborts the transaction if the keyspace has been dropped.
-            let tablet = state.map_or(io.tablet, |it| it.tablet_of(token_of(&access.key)));
-            (Address { keyspace, tablet }, access)
+            (routing::locate(io, keyspace, token_of(&access.key)), access)
         };
         let keys = transaction.keyspaces.iter().zip(accesses(&transaction.transaction));
         let mut keys: Vec<_> = keys.map(locate).collect();
@@ -123,6 +121,13 @@ impl Coordination {
 
     pub(super) fn is_preparing(&self) -> bool {
         matches!(self.phase, Phase::Preparing { .. })
+    }
+
+    /// Returns whether it waits for the vote of a group whose halves have replaced it.
+    pub(super) fn awaits_superseded(&self, io: &Io<'_, '_>) -> bool {
+        let is_superseded =
+            |part: &Part| matches!(routing::stage(io, part.peer.address), Some(Stage::Superseded));
+        self.is_preparing() && self.parts.iter().any(|it| it.vote.is_none() && is_superseded(it))
     }
 
     pub(super) fn is_resolved(&self) -> bool {

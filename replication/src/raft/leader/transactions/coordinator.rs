@@ -9,6 +9,7 @@ use crate::raft::commit::{AttemptId, Body, Decision, Peer, Vote};
 use crate::raft::io::{Call, Io};
 use crate::raft::layout::Slot;
 use crate::raft::leader::outcome::Decided;
+use crate::raft::lineage::Stage;
 use crate::raft::reads;
 use crate::raft::resident::{FreeSlots, Resident};
 use crate::request::Verdict;
@@ -92,7 +93,7 @@ impl Coordinator {
             || self.epoch > attempt.epoch
             || planted(Bug::TxnDeposedLeaderAborts);
         let Some(open) = self.find(attempt) else {
-            if is_authority && !matches!(body, Body::Resolved) {
+            if is_authority && !matches!(body, Body::Resolved | Body::Retry { .. }) {
                 routing::send(io, from, attempt, Body::Resolve(None));
             }
             return;
@@ -106,10 +107,49 @@ impl Coordinator {
             (Body::Inquire { wounds: true }, true) => open.wound(io, scheduler),
             (Body::Inquire { .. }, false) => open.on_inquiry(io, from),
             (Body::Resolved, false) => open.on_resolved(from),
+            (Body::Retry { has_ended }, true) => {
+                let stage = routing::stage(io, from.address).filter(|_| has_ended);
+                if matches!(stage, Some(Stage::Pending)) {
+                    io.shared.ended.insert(from.address);
+                }
+                let knows_halves = matches!(stage, Some(Stage::Pending | Stage::Superseded));
+                return self.withdraw(io, scheduler, attempt.operation, knows_halves);
+            }
             _ => {}
         }
         if open.is_resolved() {
             self.finish(io, scheduler, attempt.operation);
+        }
+    }
+
+    fn matching(&self, matches: impl Fn(&Coordination) -> bool) -> Vec<OperationId> {
+        self.open.iter().filter(|(_, open)| matches(open)).map(|(id, _)| *id).collect()
+    }
+
+    /// Ends an attempt that is preparing, without a verdict. The transaction `restarts` with its
+    /// keys located again, or else its callers retry it after a pause.
+    fn withdraw(
+        &mut self,
+        io: &mut Io<'_, '_>,
+        scheduler: &mut Scheduler<'_>,
+        id: OperationId,
+        restarts: bool,
+    ) {
+        let Some(open) = self.open.remove(&id) else { return };
+        io.shared.counters.withdrawn += 1;
+        scheduler.locks.cancel(open.attempt);
+        self.slots.release(open.slot);
+        open.release(io);
+        match restarts {
+            true => open.calls.into_iter().for_each(|call| self.submit(io, scheduler, (id, call))),
+            false => open.respond(io, None),
+        }
+    }
+
+    /// Returns all transactions that are still preparing to their callers.
+    pub(super) fn withdraw_all(&mut self, io: &mut Io<'_, '_>, scheduler: &mut Scheduler<'_>) {
+        for operation in self.matching(Coordination::is_preparing) {
+            self.withdraw(io, scheduler, operation, false);
         }
     }
 
@@ -144,9 +184,11 @@ impl Coordinator {
     }
 
     pub(super) fn tick(&mut self, io: &mut Io<'_, '_>, scheduler: &mut Scheduler<'_>) {
+        for operation in self.matching(|open| open.awaits_superseded(io)) {
+            self.withdraw(io, scheduler, operation, true);
+        }
         self.open.values_mut().for_each(|open| open.tick(io, scheduler));
-        let resolved = self.open.iter().filter(|(_, open)| open.is_resolved());
-        for operation in resolved.map(|(operation, _)| *operation).collect::<Vec<_>>() {
+        for operation in self.matching(Coordination::is_resolved) {
             self.finish(io, scheduler, operation);
         }
     }

@@ -95,11 +95,11 @@ impl<T> Locks<T> {
         self.waiting.remove(&id).inspect(|(keys, _)| self.release(id, keys))
     }
 
-    pub(super) fn cancel_if(&mut self, matches: impl Fn(&T) -> bool) {
+    /// Removes and returns the waiting requests for which `matches` holds.
+    pub(super) fn cancel_if(&mut self, matches: impl Fn(&T) -> bool) -> Vec<(AttemptId, T)> {
         let matching = self.waiting.iter().filter(|(_, request)| matches(&request.1));
-        for id in matching.map(|(id, _)| *id).collect::<Vec<_>>() {
-            self.cancel(id);
-        }
+        let ids: Vec<AttemptId> = matching.map(|(id, _)| *id).collect();
+        ids.into_iter().filter_map(|id| Some((id, self.cancel(id)?.1))).collect()
     }
 
     /// Removes and returns a request that is no longer blocked. It holds no lock yet.

@@ -3,6 +3,10 @@
 //! Every write passes the lock table before it enters the proposer's queue, which keeps its order.
 //! Only a participant holds locks. A write within this tablet, and a coordinator's own keys, merely
 //! wait until they are free.
+//!
+//! A group *drains* before it splits, because it must end without an intent or a decision. It
+//! withdraws the attempts that are not decided yet: 2 groups that prepare in each other would
+//! deadlock if they only waited.
 
 mod coordination;
 mod coordinator;
@@ -28,9 +32,28 @@ use participant::Participant;
 use scheduler::{Scheduler, Waiter, merge_accesses};
 
 fn are_valid(io: &Io<'_, '_>, keys: &[Access]) -> bool {
-    let is_own = |key: Key| io.cx.keyspace().tablet_of(key.token()) == io.tablet;
+    let is_own = |key: Key| io.tokens().contains(&key.token().0);
     keys.is_sorted_by(|one, next| one.key < next.key)
         && keys.iter().all(|it| Key::from_stored(it.key.clone()).is_ok_and(is_own))
+}
+
+/// Responds for a group whose end is committed, which proves that it has no open transaction.
+pub(in crate::raft) fn answer_for_ended(io: &mut Io<'_, '_>, message: CommitMessage) {
+    let body = match message.body {
+        Body::Prepare { .. } => Body::Retry { has_ended: true },
+        Body::Resolve(Some(_)) => Body::Resolved,
+        Body::Vote(_) | Body::Inquire { .. } => Body::Resolve(None),
+        Body::Resolve(None) | Body::Resolved | Body::Retry { .. } => return,
+    };
+    routing::send(io, message.from, message.attempt, body);
+}
+
+/// Refuses a `Prepare` for a half of a split that does not serve yet. Its coordinator would
+/// otherwise hold other locks until it repeats the message.
+pub(in crate::raft) fn answer_for_newborn(io: &mut Io<'_, '_>, message: &CommitMessage) {
+    if matches!(message.body, Body::Prepare { .. }) && io.cx.keyspace().awaits_split(io.tablet) {
+        routing::send(io, message.from, message.attempt, Body::Retry { has_ended: false });
+    }
 }
 
 #[derive(Debug)]
@@ -38,6 +61,7 @@ pub(super) struct Transactions {
     locks: Locks<Waiter>,
     coordinator: Coordinator,
     participant: Participant,
+    is_draining: bool,
 }
 
 impl Transactions {
@@ -56,6 +80,7 @@ impl Transactions {
             locks,
             coordinator: Coordinator::new(io, resident, leader)?,
             participant,
+            is_draining: false,
         })
     }
 
@@ -74,7 +99,7 @@ impl Transactions {
         proposer: &mut Proposer,
         event: impl FnOnce(&mut Io<'_, '_>, &mut Scheduler<'_>, &mut Coordinator, &mut Participant),
     ) {
-        let Transactions { locks, coordinator, participant } = self;
+        let Transactions { locks, coordinator, participant, .. } = self;
         let scheduler = &mut Scheduler { locks, proposer, wounded: Vec::new() };
         event(io, scheduler, coordinator, participant);
         while let Some((attempt, (keys, waiter))) = scheduler.locks.next_granted() {
@@ -91,6 +116,23 @@ impl Transactions {
         scheduler.wounded.iter().for_each(|attempt| participant.wound(io, *attempt));
     }
 
+    /// Starts or stops refusing transactions across tablets. Those that are open then end soon,
+    /// unless another of their groups is unavailable.
+    pub(super) fn set_draining(
+        &mut self,
+        io: &mut Io<'_, '_>,
+        proposer: &mut Proposer,
+        is_draining: bool,
+    ) {
+        self.is_draining = is_draining;
+        if is_draining {
+            self.step(io, proposer, |io, scheduler, coordinator, participant| {
+                coordinator.withdraw_all(io, scheduler);
+                participant.drain(io, scheduler);
+            });
+        }
+    }
+
     /// Accepts a transaction of either kind.
     #[inline(always)]
     pub(super) fn submit(&mut self, io: &mut Io<'_, '_>, proposer: &mut Proposer, call: Call) {
@@ -103,7 +145,9 @@ impl Transactions {
 
     #[inline(never)]
     fn submit_with_locks(&mut self, io: &mut Io<'_, '_>, proposer: &mut Proposer, call: Call) {
+        let is_draining = self.is_draining;
         self.step(io, proposer, |io, scheduler, coordinator, _| match &*call.request {
+            Request::Distributed(_) if is_draining => io.decline(call.caller),
             Request::Distributed(it) => {
                 coordinator.submit(io, scheduler, (it.transaction.operation, call));
             }
@@ -129,10 +173,14 @@ impl Transactions {
         CommitMessage { from, attempt, body, .. }: CommitMessage,
         lacks_room: bool,
     ) {
+        let is_draining = self.is_draining;
         self.step(io, proposer, |io, scheduler, coordinator, participant| match body {
             _ if from.address == io.address() => {}
             body if attempt.home == io.address() => {
                 coordinator.receive(io, scheduler, (from, attempt), body);
+            }
+            Body::Prepare { .. } if is_draining => {
+                routing::send(io, from, attempt, Body::Retry { has_ended: false });
             }
             Body::Prepare { adds_data: true, .. } if lacks_room => {
                 let vote = Vote::Refused(Verdict::Aborted(AbortCause::NoSpace));

@@ -189,6 +189,17 @@ impl Participant {
         }
     }
 
+    /// Refuses every waiting `Prepare`, and wounds every holder.
+    pub(super) fn drain(&self, io: &mut Io<'_, '_>, scheduler: &mut Scheduler<'_>) {
+        let waiting = scheduler.locks.cancel_if(|it| matches!(it, Waiter::Prepare { .. }));
+        for (attempt, waiter) in waiting {
+            if let Waiter::Prepare { from, .. } = waiter {
+                send(io, from, attempt, Body::Retry { has_ended: false });
+            }
+        }
+        scheduler.wounded.extend(self.holders.keys());
+    }
+
     pub(super) fn tick(&mut self, io: &mut Io<'_, '_>, scheduler: &mut Scheduler<'_>) {
         let (now_us, mut orphans) = (io.now_us(), Vec::new());
         for (attempt, holder) in self.holders.iter_mut().filter(|it| it.1.next_inquiry_us <= now_us)

@@ -1,20 +1,57 @@
 //! Sends the messages of the commit protocol to the leaders of other groups, in any keyspace.
 
-use crate::base::ids::NodeId;
+use crate::base::ids::{KeyspaceId, NodeId, TabletId};
+use crate::base::planted::{Bug, planted};
+use crate::base::token::Token;
+use crate::cluster::Keyspace;
 use crate::raft::commit::{Address, AttemptId, Body, CommitMessage, Peer};
 use crate::raft::io::{Io, is_suspect};
+use crate::raft::lineage::{self, Stage};
 use crate::raft::message::{self, Message};
 use crate::request::AbortCause;
 
-fn replicas<'a>(io: &Io<'_, 'a>, address: Address) -> Option<&'a [NodeId]> {
-    let keyspace = io.cx.cluster.keyspace(address.keyspace).ok()?;
-    let exists = keyspace.settings().uses_consensus() && keyspace.has_tablet(address.tablet);
-    exists.then(|| keyspace.tablet(address.tablet).members().read)
+fn keyspace<'a>(io: &Io<'_, 'a>, id: KeyspaceId) -> Option<&'a Keyspace> {
+    io.cx.cluster.keyspace(id).ok().filter(|it| it.settings().uses_consensus())
 }
 
-/// Returns whether a group no longer exists. This node may also be too far behind to know it.
+/// Returns the replicas of the first tablet that overlaps a group, which may be of another count.
+fn replicas<'a>(io: &Io<'_, 'a>, address: Address) -> Option<&'a [NodeId]> {
+    let keyspace = keyspace(io, address.keyspace)?;
+    let (tablets, tablet) = keyspace.ranges().locate(address.range)?;
+    let current = tablets.overlapping(tablet, keyspace.settings().tablets);
+    Some(keyspace.tablet(TabletId(current.start)).members().read)
+}
+
+/// Returns how far a group has split, or `None` if this node does not know its keyspace.
+pub(super) fn stage(io: &Io<'_, '_>, address: Address) -> Option<Stage> {
+    Some(lineage::stage(keyspace(io, address.keyspace)?, address.range))
+}
+
+/// Returns the group that serves `token`, as far as this leader knows. The groups that it returns
+/// at one moment do not overlap.
+pub(super) fn locate(io: &Io<'_, '_>, id: KeyspaceId, token: Token) -> Address {
+    let at = |range| Address { keyspace: id, range };
+    let is_own = id == io.cx.id && io.tokens().contains(&token.0);
+    // The first tick aborts the transaction if the keyspace has been dropped.
+    let Some(keyspace) = keyspace(io, id).filter(|_| !is_own) else { return at(io.range) };
+    let (ranges, range) =
+        (keyspace.ranges(), lineage::range_of(keyspace, keyspace.tablet_of(token)));
+    let parent = ranges.parent(range).filter(|&parent| {
+        matches!(lineage::stage(keyspace, parent), Stage::Pending)
+            && !io.shared.ended.contains(&at(parent))
+            && (id, Some(parent)) != (io.cx.id, ranges.parent(io.range))
+    });
+    at(parent.unwrap_or(range))
+}
+
+/// Returns whether a group no longer exists, and thus has no intent and no decision. This node may
+/// also be too far behind to know it.
 pub(super) fn is_dropped(io: &Io<'_, '_>, address: Address) -> bool {
-    address.keyspace.0 <= io.cx.cluster.created_keyspace_count() && replicas(io, address).is_none()
+    match stage(io, address) {
+        None => address.keyspace.0 <= io.cx.cluster.created_keyspace_count(),
+        Some(Stage::Future) => planted(Bug::SplitUnknownIsDropped),
+        Some(stage) => matches!(stage, Stage::Superseded),
+    }
 }
 
 /// Returns why it is pointless to wait for a group, if it is.
@@ -47,10 +84,10 @@ pub(super) fn send_in_turn(
     };
     let from = Peer { address: io.address(), node: Some(io.cx.node) };
     let message = CommitMessage { from, attempt, is_relayed: false, body };
-    let Address { keyspace, tablet } = to.address;
-    if node == io.cx.node && keyspace == io.cx.id && io.cx.owns(tablet) {
-        return io.shared.commit_messages.push_back((tablet, message));
+    let Address { keyspace, range } = to.address;
+    if node == io.cx.node && keyspace == io.cx.id && io.cx.owns_range(range) {
+        return io.shared.commit_messages.push_back((range, message));
     }
     let message = Message::Commit(Box::new(message));
-    io.cx.send_to_tablet(node, (keyspace, tablet), |it| message::encode(it, tablet, &message));
+    io.cx.send_to_range(node, (keyspace, range), |it| message::encode(it, range, &message));
 }

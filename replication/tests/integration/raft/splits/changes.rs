@@ -1,0 +1,109 @@
+//! Watches, change streams and holds across splits.
+
+use super::setup::{drain, split, spread};
+use crate::raft::fixture::{Fixture, SECOND_US, oak};
+use crate::raft::history::watch;
+use std::ops::RangeInclusive;
+use treering_replication::request::{
+    BoundsRequest, ChangeHold, ChangesRequest, FeedRequest, HOLD_MS_MAX, Response, StreamBounds,
+    Version,
+};
+use treering_replication::storage::Span;
+
+type Tokens = RangeInclusive<u64>;
+
+const WHOLE: Tokens = 0..=u64::MAX;
+const LEFT: Tokens = 0..=u64::MAX / 2;
+const RIGHT: Tokens = u64::MAX / 2 + 1..=u64::MAX;
+
+fn bounds(it: &mut Fixture, tokens: Tokens, hold: Option<ChangeHold>) -> StreamBounds {
+    let mut request = BoundsRequest::of_range(tokens);
+    request.hold = hold;
+    match it.execute(1, request.into()) {
+        Response::Bounds(bounds) => bounds,
+        other => panic!("{other:?}"),
+    }
+}
+
+/// Returns the versions of the stream's changes after `after`, or `None` for a gap.
+fn stream(it: &mut Fixture, tokens: Tokens, after: Version) -> Option<Vec<Version>> {
+    let span = Span::tokens(*tokens.start(), *tokens.end());
+    let mut request = FeedRequest::of_stream(ChangesRequest::new(span, Some(after)));
+    let mut versions = Vec::new();
+    loop {
+        match it.execute(1, request.clone().into()) {
+            Response::Gap { .. } => return None,
+            Response::Feed(page) if request.poll.after == Some(page.position) => {
+                return Some(versions);
+            }
+            Response::Feed(page) => {
+                versions.extend(page.changes.iter().map(|it| it.change.version));
+                request.continue_after(&page);
+            }
+            other => panic!("{other:?}"),
+        }
+    }
+}
+
+/// Writes to both halves in turn, and returns the versions of each.
+fn fill(it: &mut Fixture, count: usize, value_bytes: usize) -> [Vec<Version>; 2] {
+    let (keys, mut versions) = (spread::<2>(), [Vec::new(), Vec::new()]);
+    for half in (0..2 * count).map(|number| number % 2) {
+        versions[half].push(it.put(1, &keys[half], &"x".repeat(value_bytes)).unwrap());
+    }
+    versions
+}
+
+#[test]
+fn every_node_serves_a_watch_from_the_logs_of_3_generations() {
+    let (mut it, mut versions) = (Fixture::extended(6, 3, 1), Vec::new());
+    let (founders, value) = (it.replicas(), "x".repeat(100_000));
+    for count in [2, 4] {
+        versions.extend((0..4).map(|_| it.put(1, &oak(), &value).unwrap()));
+        split(&mut it, count);
+    }
+    versions.push(it.put(1, &oak(), "last").unwrap());
+    for drained in [&[][..], &founders] {
+        drain(&mut it, drained);
+        for node in 1..=6 {
+            assert_eq!(watch(&mut it, node, versions[0]).unwrap(), versions[1..]);
+        }
+    }
+}
+
+#[test]
+fn waiting_watch_ends_with_its_group_and_keeps_its_position() {
+    let mut it = Fixture::extended(3, 3, 1);
+    let after = it.put(1, &oak(), "old").unwrap();
+    let mut request = ChangesRequest::new(Span::partition(b"tree"), Some(after));
+    request.wait_ms = 5000;
+    let ids = [1, 2, 3].map(|node| it.mini.submit(node, it.keyspace, request.clone()));
+    split(&mut it, 2);
+    let version = it.put(1, &oak(), "new").unwrap();
+    for id in ids {
+        let Some(Response::Changes(page)) = it.mini.take_response(id) else { panic!("no page") };
+        assert_eq!(watch(&mut it, 1, page.version).unwrap(), [version]);
+    }
+}
+
+#[test]
+fn slow_consumer_of_one_half_misses_nothing() {
+    let (mut it, hold) = (Fixture::extended(6, 3, 1), ChangeHold::new(1, HOLD_MS_MAX));
+    let (start, founders) = (bounds(&mut it, WHOLE, Some(hold)).latest, it.replicas());
+    let [_, right] = fill(&mut it, 20, 100_000);
+    let mut advanced = hold;
+    advanced.released = right[19];
+    // The consumer knows of the split before the group does.
+    let whole_bytes = bounds(&mut it, WHOLE, Some(hold)).held_bytes;
+    let half_bytes = bounds(&mut it, LEFT, Some(advanced)).held_bytes;
+    assert!(half_bytes > 0 && half_bytes.abs_diff(whole_bytes / 2) < 1000);
+    bounds(&mut it, LEFT, Some(ChangeHold::new(1, 0)));
+    split(&mut it, 2);
+    bounds(&mut it, LEFT, Some(ChangeHold::new(1, 0)));
+    it.mini.advance_time(700 * SECOND_US);
+    assert_eq!(stream(&mut it, LEFT, start), None);
+    for drained in [&[][..], &founders] {
+        drain(&mut it, drained);
+        assert_eq!(stream(&mut it, RIGHT, start).unwrap(), right);
+    }
+}

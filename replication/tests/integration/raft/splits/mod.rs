@@ -1,0 +1,9 @@
+//! Groups that split.
+
+mod changes;
+#[cfg(feature = "lsm")]
+mod offline;
+mod replicas;
+mod requests;
+mod setup;
+mod transactions;

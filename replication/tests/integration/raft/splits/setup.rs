@@ -1,0 +1,74 @@
+//! Starts splits, and delivers their messages one by one.
+
+use crate::common::{key, set_weight};
+use crate::raft::fixture::{Fixture, SECOND_US};
+use treering_replication::base::token::Tablets;
+use treering_replication::cluster::Keyspace;
+use treering_replication::storage::Key;
+
+/// Returns a key in each of `COUNT` tablets.
+pub(super) fn spread<const COUNT: usize>() -> [Key; COUNT] {
+    let tablets = Tablets::new(COUNT as u32).unwrap();
+    std::array::from_fn(|index| {
+        let mut keys = (0..10_000).map(|number| key(&format!("tree {number}"), ""));
+        keys.find(|key| tablets.of(key.token()).0 as usize == index).unwrap()
+    })
+}
+
+pub(super) fn keyspace(it: &Fixture) -> &Keyspace {
+    it.mini.cluster.keyspace(it.keyspace).unwrap()
+}
+
+/// Waits until the keyspace has split into `count` tablets, but not for the moves that follow.
+#[track_caller]
+pub(super) fn split(it: &mut Fixture, count: u32) {
+    it.mini.split(it.keyspace, count);
+    it.wait_until(|it| !keyspace(it).is_splitting());
+}
+
+/// Moves all replicas off `nodes`.
+#[track_caller]
+pub(super) fn drain(it: &mut Fixture, nodes: &[u64]) {
+    nodes.iter().for_each(|node| set_weight(&mut it.mini, *node, 0));
+    it.settle();
+    assert!(nodes.iter().all(|node| it.records(*node).is_empty()));
+}
+
+#[track_caller]
+pub(super) fn put_all(it: &mut Fixture, node: u64, keys: &[Key], value: &str) {
+    for key in keys {
+        it.put(node, key, value).unwrap();
+    }
+}
+
+#[track_caller]
+pub(super) fn assert_all(it: &mut Fixture, node: u64, keys: &[Key], value: &str) {
+    for key in keys {
+        assert_eq!(it.get(node, key).as_deref(), Some(value), "{key:?}");
+    }
+}
+
+/// Checks that the nodes of a cluster of 3 have split, and have the same `count` records.
+#[track_caller]
+pub(super) fn assert_converges(it: &mut Fixture, count: usize) {
+    it.wait_until(|it| !keyspace(it).is_splitting() && it.gauge("raft unsplit") == 0);
+    it.mini.advance_time(10 * SECOND_US);
+    assert_eq!(it.records(1).len(), count);
+    assert!([2, 3].iter().all(|node| it.records(*node) == it.records(1)));
+    assert_eq!(it.gauge("raft leaders"), u64::from(keyspace(it).settings().tablets.count()));
+}
+
+/// Makes all messages wait for [`deliver_next`].
+pub(super) fn hold_messages(it: &mut Fixture) {
+    let nodes = it.others(&[]);
+    it.mini.partition(&nodes, &nodes);
+}
+
+/// Delivers the oldest message. Time advances only if there is none.
+pub(super) fn deliver_next(it: &mut Fixture) {
+    while it.mini.held.is_empty() {
+        it.mini.advance_time(1000);
+    }
+    let (from, to, message) = it.mini.held.remove(0);
+    it.mini.deliver(from, to, message);
+}
