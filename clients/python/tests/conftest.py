@@ -37,7 +37,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Node]]:
             stack.callback(nodes[-1].kill)
             nodes[-1].start()
             if not join:
-                # Its 256 tablets would take a while to move to the other nodes.
+                # It is created again below, with a known tablet count.
                 nodes[0].cli("keyspace", "drop", "default")
         for name, flags in KEYSPACES.items():
             nodes[0].cli("keyspace", "create", name, *flags.split())

@@ -5,6 +5,7 @@ use super::pages::{PagedRequest, Pages, Remainder};
 use super::{Error, Keyspace, Mutation, Receipt, SortRange};
 use crate::proto::kv_client::KvClient;
 use crate::proto::{DeleteRangeRequest, DeleteRangeResponse};
+use crate::route::token_of;
 use bytes::Bytes;
 use std::sync::atomic::Ordering;
 use tokio::task::JoinSet;
@@ -96,7 +97,7 @@ impl Keyspace {
             deleted_count += page.deleted;
             latest.fetch_max(page.time, Ordering::Relaxed);
             if let Some(session) = &self.session {
-                session.observe(routes.tablet_of(&key), page.version);
+                session.observe(token_of(&key), routes.tablet_count(), page.version);
             }
         }
         Ok(deleted_count)

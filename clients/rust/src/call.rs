@@ -12,6 +12,7 @@ use crate::health::check_if_due;
 use crate::inner::{ATTEMPT_TIMEOUT, Inner};
 use crate::nodes::NodeHealth;
 use crate::proto::WriteOptions;
+use crate::route::{tablet_of, token_of};
 use crate::wire::{MESSAGE_BYTES_MAX, Operation, Outcome};
 use crate::{Error, Keyspace, Level};
 use std::pin::pin;
@@ -111,13 +112,14 @@ impl Inner {
             options.operation = self.new_operation_id();
             options.after = routes.latest_timestamp.load(Ordering::Relaxed);
         }
-        let (session, tablet) = (handle.session.as_ref(), routes.tablet_of(operation.key()));
+        let (session, hash) = (handle.session.as_ref(), token_of(operation.key()));
+        let tablet = tablet_of(hash, routes.tablet_count());
         // A read across partitions takes locks, like a write.
         let is_plain_read =
             is_read && !matches!(operation, Operation::Transact(it) if it.key.is_empty());
         let needs_leader = routes.is_raft && !(is_plain_read && handle.level == Level::One);
         if let (Some(session), false) = (session, needs_leader) {
-            set_min_version(operation, session.token(tablet));
+            set_min_version(operation, session.token(hash, routes.tablet_count()));
         }
         let nodes = routes.nodes_for(tablet, needs_leader, start, |it| check_if_due(self, it, now));
         let Some(first_node) = nodes.first() else {
@@ -148,7 +150,7 @@ impl Inner {
         let finish = |outcome: Outcome| {
             routes.observe_timestamp(timestamp(&outcome));
             if let Some(session) = session {
-                session.observe(tablet, tablet_version(&outcome));
+                session.observe(hash, routes.tablet_count(), tablet_version(&outcome));
             }
             outcome
         };

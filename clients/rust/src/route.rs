@@ -55,6 +55,10 @@ impl Routes {
         }
     }
 
+    pub(super) fn tablet_count(&self) -> usize {
+        self.replicas.len()
+    }
+
     /// Returns the index of the tablet that holds a partition key.
     pub(super) fn tablet_of(&self, key: &[u8]) -> usize {
         tablet_of(token_of(key), self.replicas.len())

@@ -5,6 +5,7 @@ use super::pages::{PagedRequest, Pages, Remainder};
 use super::{Error, ErrorReason, Keyspace, ScannedEntry, unexpected_response};
 use crate::proto::kv_client::KvClient;
 use crate::proto::{ScanRequest, ScanResponse, Segment};
+use crate::route::token_of;
 use crate::wire::{Operation, Outcome};
 use bytes::Bytes;
 use tonic::transport::Channel;
@@ -175,7 +176,7 @@ impl ScanPages {
         if let Some(routes) = self.keyspace.client.0.cached_routes(&self.keyspace.name) {
             routes.observe_timestamp(page.time);
             if let (Some(session), false) = (&self.keyspace.session, key.is_empty()) {
-                session.observe(routes.tablet_of(&key), page.tablet_version);
+                session.observe(token_of(&key), routes.tablet_count(), page.tablet_version);
             }
         }
         Ok(Some(page))

@@ -4,6 +4,7 @@ use super::{Error, ErrorReason, Keyspace, Value, unexpected_response};
 use crate::conflicts::ConflictBackoff;
 use crate::proto::step::{Action, Delete, Get, Increment, Put, Touch};
 use crate::proto::{Condition, Step, TransactRequest, TransactResponse, Verdict, condition};
+use crate::route::token_of;
 use crate::wire::{Operation, Outcome};
 use bytes::Bytes;
 use std::borrow::Cow;
@@ -287,7 +288,9 @@ impl Keyspace {
         if let Operation::Transact(request) = &operation {
             for (name, session, routes) in sessions {
                 let tokens = session_tokens(request, &response).filter(|it| it.0 == name);
-                tokens.for_each(|(_, key, token)| session.observe(routes.tablet_of(key), token));
+                tokens.for_each(|(_, key, token)| {
+                    session.observe(token_of(key), routes.tablet_count(), token)
+                });
             }
         }
         let index = response.failed_index as usize;

@@ -28,7 +28,8 @@ pub(crate) const TARGET: Target = Target {
 const FIXES_CURSOR: u8 = 1;
 /// The length of a cursor's format, selection hash and scope.
 const HEADER_BYTES: usize = 17;
-const REQUEST_COUNT_MAX: usize = 200;
+/// The limit for each token range. A cursor can have more of them than the keyspace has tablets.
+const REQUEST_COUNT_MAX: usize = 25;
 
 fn cluster(mode: u8) -> TestCluster {
     nodes::cluster_with_tablets(RAFT, 1 << (mode >> 1 & 3))
@@ -40,20 +41,28 @@ fn open(cluster: &TestCluster, cursor: &[u8]) -> Option<ChangeStream> {
     ChangeStream::new(1, cluster.cluster.keyspace(KEYSPACE).ok()?.settings(), options).ok()
 }
 
-/// Runs the stream after `cursor` until it ends, and returns its cursors.
-fn read(cluster: &mut TestCluster, cursor: &[u8]) -> Option<Vec<Bytes>> {
-    let (mut stream, mut cursors) = (open(cluster, cursor)?, Vec::new());
-    for _ in 0..REQUEST_COUNT_MAX {
+/// Runs the stream after `cursor` until it ends, and passes its cursors to `visit`.
+fn read(cluster: &mut TestCluster, cursor: &[u8], mut visit: impl FnMut(Bytes)) -> Option<()> {
+    let mut stream = open(cluster, cursor)?;
+    for _ in 0..REQUEST_COUNT_MAX * stream.tablet_count().max(8) {
         let has_failed = stream.next_request(1).is_some_and(|(id, request)| {
             stream.consume(id, cluster.execute(1, KEYSPACE, request)).is_err()
         });
         if has_failed || stream.is_done() {
-            assert!(cursors.iter().all(|cursor: &Bytes| open(cluster, cursor).is_some()));
-            return Some(cursors);
+            return Some(());
         }
-        cursors.extend(stream.take_page().map(|page| page.cursor));
+        if let Some(page) = stream.take_page() {
+            assert!(open(cluster, &page.cursor).is_some());
+            visit(page.cursor);
+        }
     }
     panic!("the stream does not end: {stream:?}");
+}
+
+fn valid_cursors(cluster: &mut TestCluster) -> Vec<Bytes> {
+    let mut cursors = Vec::new();
+    read(cluster, &[], |cursor| cursors.push(cursor)).expect("a stream needs no cursor");
+    cursors
 }
 
 pub(crate) fn accepts(data: &[u8]) -> bool {
@@ -64,16 +73,16 @@ pub(crate) fn accepts(data: &[u8]) -> bool {
         && body.len() >= HEADER_BYTES
         && mode & FIXES_CURSOR != 0
     {
-        let valid = read(&mut cluster, &[]).expect("a stream needs no cursor");
+        let valid = valid_cursors(&mut cluster);
         body[..HEADER_BYTES].copy_from_slice(&valid[0][..HEADER_BYTES]);
         *checksum = (xxh3_64(body) as u32).to_le_bytes();
     }
-    memory::in_proportion(data.len(), || read(&mut cluster, &cursor).is_some())
+    memory::in_proportion(data.len(), || read(&mut cluster, &cursor, drop).is_some())
 }
 
 fn seeds() -> Vec<Vec<u8>> {
     let of_mode = |mode| {
-        let mut cursors = read(&mut cluster(mode), &[]).expect("a stream needs no cursor");
+        let mut cursors = valid_cursors(&mut cluster(mode));
         cursors.dedup();
         cursors.into_iter().map(move |cursor| [&[mode], &cursor[..]].concat())
     };

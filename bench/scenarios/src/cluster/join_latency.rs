@@ -60,7 +60,9 @@ async fn join(arguments: &Arguments, seed: Option<&ServerProcess>) -> Result<Ser
     let node =
         ServerProcess::start(&arguments.program, "512MiB", seed, &arguments.node_flags).await?;
     let mut admin = AdminClient::connect(format!("http://{}", node.client_address)).await?;
-    admin.status(StatusRequest { at_rest: true, is_local: true, ..Default::default() }).await?;
+    let request =
+        StatusRequest { at_rest: true, is_local: true, knows_splits: true, ..Default::default() };
+    admin.status(request).await?;
     Ok(node)
 }
 

@@ -46,9 +46,21 @@ pub(super) fn read(input: Input<'_>, fixes_checksums: bool) -> Result<usize, Rea
         Ok::<_, ReadError>(())
     };
     let cluster = store.cluster()?;
-    Transactions::compare(&cluster, |id, tablet| {
-        Ok(StoredReplica::open(&store, id, tablet)?.map(|replica| (replica, 0)))
-    })?;
+    let mut counts = BTreeMap::new();
+    for (id, keyspace) in cluster.keyspaces().filter(|it| it.1.settings().uses_consensus()) {
+        let first = keyspace.first_tablets();
+        let stored = StoredReplica::stored_tablets(&store, id, first)?;
+        counts.insert(id, (first, stored.max(keyspace.settings().tablets)));
+    }
+    let open = |id, tablet| {
+        let (first, tablets) = counts[&id];
+        StoredReplica::open_covering(&store, id, first, tablets, tablet)
+    };
+    Transactions::compare(
+        &cluster,
+        |id| counts[&id].1,
+        |id, tablet| Ok(open(id, tablet)?.map(|replica| (replica, 0))),
+    )?;
     for (id, keyspace) in cluster.keyspaces() {
         let settings = keyspace.settings();
         store.rebuilding_tablets(id)?;
@@ -56,9 +68,10 @@ pub(super) fn read(input: Input<'_>, fixes_checksums: bool) -> Result<usize, Rea
             merge(store.sources(id, true)?, settings, |_, _| visit())?;
             continue;
         }
-        for tablet in settings.tablets.all() {
-            if let Some(replica) = StoredReplica::open(&store, id, tablet)? {
-                replica.read(settings.tablets, |_, _| visit())?;
+        let (_, tablets) = counts[&id];
+        for tablet in tablets.all() {
+            if let Some(replica) = open(id, tablet)? {
+                replica.read(tablets, |_, _| visit())?;
             }
         }
     }

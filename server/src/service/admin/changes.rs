@@ -14,7 +14,7 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use tonic::{Code, Request, Response, Status};
 use treering_replication::base::ids::{KeyspaceId, TabletId};
-use treering_replication::base::token::{Tablets, Token};
+use treering_replication::base::token::Tablets;
 use treering_replication::cluster::{ChangeRetention, FeatureCommand, Settings};
 use treering_replication::request::{self, BoundsRequest};
 
@@ -24,7 +24,7 @@ const CONFIRMATION_COUNT_MAX: usize = 128;
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
-fn require_raft(settings: &Settings) -> Result<(), Status> {
+pub(super) fn require_raft(settings: &Settings) -> Result<(), Status> {
     match settings.uses_consensus() {
         true => Ok(()),
         false => Err(invalid_argument(format!(
@@ -55,31 +55,43 @@ fn unconfirmed(subject: &str) -> Status {
     to_status(new_error(Code::Unavailable, ErrorReason::Unavailable, message))
 }
 
-/// Returns whether the tablet of `token` retains changes. Before it responds, its leader logs the
+/// Returns whether the tablet of `request` retains changes. Before it responds, its leader logs the
 /// settings of this node's epoch or of a later one.
-async fn is_retaining(driver: &Driver, keyspace: KeyspaceId, token: Token) -> bool {
+async fn is_retaining(driver: &Driver, keyspace: KeyspaceId, request: BoundsRequest) -> bool {
     let (sender, response) = oneshot::channel();
     // Sending fails only if the call has ended.
-    if driver.enqueue(keyspace, BoundsRequest::new(token).into(), |it| drop(sender.send(it))) {
+    if driver.enqueue(keyspace, request.into(), |it| drop(sender.send(it))) {
         driver.process_inbox();
     }
     matches!(response.await, Ok(request::Response::Bounds(it)) if it.oldest.is_some())
 }
 
-/// Waits until every tablet of a keyspace retains changes.
-async fn confirm(driver: &Driver, keyspace: KeyspaceId, tablets: Tablets) -> Result<(), Status> {
-    let confirmations = stream::iter(0..tablets.count()).map(|tablet| async move {
-        let retrying = async {
-            while !is_retaining(driver, keyspace, Token(*tablets.tokens(TabletId(tablet)).start()))
-                .await
-            {
-                tokio::time::sleep(RETRY_DELAY).await;
-            }
-        };
-        let confirmed = tokio::time::timeout(CONFIRMATION_TIMEOUT, retrying).await;
-        confirmed.map_err(|_| unconfirmed(&format!("tablet {tablet}")))
-    });
-    confirmations.buffer_unordered(CONFIRMATION_COUNT_MAX).try_collect().await
+/// Waits until every tablet of a keyspace retains changes. It starts again after a split.
+async fn confirm(
+    driver: &Driver,
+    keyspace: KeyspaceId,
+    mut tablets: Tablets,
+) -> Result<(), Status> {
+    loop {
+        let current =
+            move || driver.cluster().keyspace(keyspace).map_or(tablets, |it| it.settings().tablets);
+        let confirmations = stream::iter(0..tablets.count()).map(move |tablet| async move {
+            let request = BoundsRequest::of_range(tablets.tokens(TabletId(tablet)));
+            let retrying = async {
+                while current() <= tablets && !is_retaining(driver, keyspace, request.clone()).await
+                {
+                    tokio::time::sleep(RETRY_DELAY).await;
+                }
+            };
+            let confirmed = tokio::time::timeout(CONFIRMATION_TIMEOUT, retrying).await;
+            confirmed.map_err(|_| unconfirmed(&format!("tablet {tablet}")))
+        });
+        confirmations.buffer_unordered(CONFIRMATION_COUNT_MAX).try_collect::<()>().await?;
+        if current() <= tablets {
+            return Ok(());
+        }
+        tablets = current();
+    }
 }
 
 #[tonic::async_trait]
@@ -93,11 +105,7 @@ impl ChangeAdmin for AdminService {
         let Some((keyspace, retention)) = request.keyspace.zip(request.retention) else {
             return Err(invalid_argument("the request must set both keyspace and retention"));
         };
-        let settings = self.new_settings(keyspace)?;
-        require_raft(&settings)?;
-        let command = FeatureCommand::CreateKeyspace(settings, Some(parse_retention(retention)?));
-        self.commit(self.meta.change_feature(command)).await?;
-        Ok(Response::new(CreateKeyspaceResponse {}))
+        self.create(keyspace, Some(parse_retention(retention)?)).await.map(Response::new)
     }
 
     async fn keep_changes(

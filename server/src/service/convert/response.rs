@@ -81,6 +81,7 @@ pub(crate) fn from_request_error(cause: &RequestError) -> Error {
             (Code::DeadlineExceeded, ErrorReason::UnknownOutcome, 1000)
         }
         RequestError::Unavailable { .. } => (Code::Unavailable, ErrorReason::Unavailable, 200),
+        RequestError::Split => (Code::Unavailable, ErrorReason::Unavailable, 10),
         RequestError::Overloaded { retry_after_ms } => {
             (Code::ResourceExhausted, ErrorReason::Overloaded, (*retry_after_ms).max(1))
         }
@@ -97,6 +98,11 @@ pub(crate) fn from_request_error(cause: &RequestError) -> Error {
         _ => (Code::Unknown, ErrorReason::Unspecified, 0),
     };
     Error { retry_after_ms, ..new_error(code, reason, cause.to_string()) }
+}
+
+/// Returns whether `error` was converted from [`RequestError::Split`].
+pub(crate) fn is_split(error: &Error) -> bool {
+    *error == from_request_error(&RequestError::Split)
 }
 
 /// The kind of a request to a raft keyspace, which determines the remedy for its failure.

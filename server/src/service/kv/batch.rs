@@ -35,6 +35,20 @@ type WriteResult = Result<WriteResponse, Error>;
 enum Submitted {
     Queued(oneshot::Receiver<WriteResult>),
     Done(WriteResult),
+    /// A retry, and the unknown outcome of the first attempt, which a failed retry cannot change.
+    Retried(oneshot::Receiver<WriteResult>, Error),
+}
+
+impl Submitted {
+    async fn result(self) -> WriteResult {
+        match self {
+            Submitted::Done(result) => result,
+            Submitted::Queued(receiver) => receiver.await.unwrap_or_else(|_| Err(shutdown_error())),
+            Submitted::Retried(receiver, unknown) => {
+                receiver.await.ok().and_then(Result::ok).ok_or(unknown)
+            }
+        }
+    }
 }
 
 impl KvService {
@@ -67,12 +81,7 @@ impl KvService {
         }
         let mut outcomes = Vec::with_capacity(writes.len());
         for result in submitter.submit_all(writes, request.group).await {
-            let result = match result {
-                Submitted::Done(result) => result,
-                Submitted::Queued(receiver) => {
-                    receiver.await.unwrap_or_else(|_| Err(shutdown_error()))
-                }
-            };
+            let result = result.result().await;
             self.metrics.end_with(Method::Write, started_at, result.as_ref().err());
             let outcome = result.map_or_else(outcome::Outcome::Error, outcome::Outcome::Written);
             outcomes.push(Outcome { outcome: Some(outcome) });
@@ -152,10 +161,21 @@ impl Submitter<'_> {
             };
             let (states, count) = (&mut states[start..], group.len());
             if let Some(results) = results {
-                states
-                    .iter_mut()
-                    .zip(results)
-                    .for_each(|(it, result)| *it = Submitted::Done(result));
+                let is_interrupted = results[0].as_ref().is_err_and(|error| {
+                    write_group::is_interrupted(
+                        &group,
+                        error,
+                        self.service.current_tablets(self.keyspace),
+                    )
+                });
+                for (index, (write, result)) in group.into_iter().zip(results).enumerate() {
+                    states[index] = match result {
+                        Err(unknown) if is_interrupted => {
+                            self.retry(write, count - index, unknown).await
+                        }
+                        result => Submitted::Done(result),
+                    };
+                }
                 continue;
             }
             // The cause may concern only one write, and single writes can be forwarded.
@@ -193,6 +213,21 @@ impl Submitter<'_> {
     async fn submit(&mut self, write: WriteRequest, remaining_count: usize) -> Submitted {
         let queued = self.try_submit(write, remaining_count).await;
         queued.map_or_else(|error| Submitted::Done(Err(error)), Submitted::Queued)
+    }
+
+    /// Like [`Submitter::submit`], for a write whose first attempt has an `unknown` outcome.
+    async fn retry(
+        &mut self,
+        mut write: WriteRequest,
+        remaining_count: usize,
+        unknown: Error,
+    ) -> Submitted {
+        // `Timing::adjust` adds the time since the call began.
+        write.options.get_or_insert_default().age_ms = 1;
+        match self.try_submit(write, remaining_count).await {
+            Ok(receiver) => Submitted::Retried(receiver, unknown),
+            Err(_) => Submitted::Done(Err(unknown)),
+        }
     }
 
     async fn try_submit(
@@ -248,6 +283,19 @@ impl Submitter<'_> {
 mod tests {
     use super::*;
     use futures_util::FutureExt;
+
+    #[test]
+    fn rejected_retry_keeps_the_unknown_outcome() {
+        let written = Ok(WriteResponse::default());
+        for (retry, expected) in
+            [(Err(draining_error()), Err(shutdown_error())), (written.clone(), written)]
+        {
+            let (sender, receiver) = oneshot::channel();
+            sender.send(retry).unwrap();
+            let result = Submitted::Retried(receiver, shutdown_error()).result();
+            assert_eq!(result.now_or_never(), Some(expected));
+        }
+    }
 
     #[test]
     fn only_an_invalid_group_is_split_before_it_is_queued() {

@@ -8,12 +8,14 @@ use crate::base::wire::v1::{Error, ErrorReason};
 use crate::node::keyspace_names::ResolvedKeyspace;
 use crate::node::monitoring::metrics::MethodLabel;
 use crate::service::convert::request::invalid_argument;
-use crate::service::convert::response::{Access, from_raft_error, new_error, reject_overloaded};
+use crate::service::convert::response::{
+    Access, from_raft_error, is_split, new_error, reject_overloaded,
+};
 use futures_util::{StreamExt, stream};
 use std::sync::Arc;
 use std::time::Duration;
 use tonic::Code;
-use treering_replication::base::token::Token;
+use treering_replication::base::token::Tablets;
 use treering_replication::bulk::StreamChange;
 use treering_replication::request::{
     BoundsRequest, Request, RequestError, Response, StreamBounds, Version,
@@ -37,13 +39,18 @@ pub(super) struct ChangeReader {
 }
 
 impl ChangeReader {
+    pub(super) fn tablets(&self) -> Tablets {
+        self.service.current_tablets(self.keyspace)
+    }
+
     /// Returns whether the keyspace has a change stream, or `None` if it was dropped.
     pub(super) fn keeps_changes(&self) -> Option<bool> {
         let state = self.service.names.state();
         Some(state.cluster.keyspace(self.keyspace.id).ok()?.change_retention().is_some())
     }
 
-    /// Returns the response to `request`, and the memory of its changes.
+    /// Returns the response to `request`, and the memory of its changes. The response is
+    /// [`RequestError::Split`] only once this node has more tablets than the reader.
     pub(super) async fn execute(
         &self,
         mut request: Request,
@@ -61,6 +68,9 @@ impl ChangeReader {
                     Error { retry_after_ms: METADATA_RETRY_MS, ..error }
                 }
                 (Ok(result), _) => return Ok(result),
+                (Err(error), _) if is_split(&error) && self.tablets() > self.keyspace.tablets => {
+                    return Ok((Response::Error(RequestError::Split), self.memory.reserve(0)));
+                }
                 (Err(error), _) => error,
             };
             retries.pause(error).await?;
@@ -131,16 +141,21 @@ impl ChangeReader {
         Err(error)
     }
 
-    async fn has_reached(&self, version: Version) -> Result<bool, Error> {
-        let tablets = self.keyspace.tablets;
-        let mut results = stream::iter(tablets.all())
-            .map(|it| self.execute(BoundsRequest::new(Token(*tablets.tokens(it).start())).into()))
-            .buffer_unordered(SURVEY_DEPTH);
-        while let Some(result) = results.next().await {
-            if matches!(result?.0, Response::Bounds(it) if it.latest >= version) {
-                return Ok(true);
+    async fn has_reached(mut self, version: Version) -> Result<bool, Error> {
+        'survey: loop {
+            let tablets = self.tablets();
+            self.keyspace.tablets = tablets;
+            let mut results = stream::iter(tablets.all())
+                .map(|it| self.execute(BoundsRequest::of_range(tablets.tokens(it)).into()))
+                .buffer_unordered(SURVEY_DEPTH);
+            while let Some(result) = results.next().await {
+                match result?.0 {
+                    Response::Bounds(it) if it.latest >= version => return Ok(true),
+                    Response::Error(RequestError::Split) => continue 'survey,
+                    _ => {}
+                }
             }
+            return Ok(false);
         }
-        Ok(false)
     }
 }

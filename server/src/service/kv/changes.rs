@@ -9,6 +9,7 @@ use super::state::KvService;
 use super::streaming::AbortConditions;
 use super::transaction::to_proto_value;
 use crate::admission::Reservation;
+use crate::base::semaphore::Permit;
 use crate::base::wire::CHANGES_GAP_REASON;
 use crate::base::wire::v1::changes_request::Start;
 use crate::base::wire::v1::changes_response::Change;
@@ -28,7 +29,9 @@ use treering_replication::bulk::{
     ChangeStream, GapCause, Segment, StreamChange, StreamError, StreamOptions, StreamPage,
     StreamStart,
 };
-use treering_replication::request::{ChangeHold, KeyChange, Version, VersionedValue};
+use treering_replication::request::{
+    ChangeHold, KeyChange, RequestError, Response, Version, VersionedValue,
+};
 
 /// The number of pages that a call reads at once, while memory is plentiful.
 const READ_DEPTH: usize = 4;
@@ -49,6 +52,7 @@ const METADATA_INTERVAL: Duration = Duration::from_millis(50);
 pub(super) struct ChangeSender {
     reader: Arc<ChangeReader>,
     stream: ChangeStream,
+    follows: bool,
 }
 
 impl KvService {
@@ -60,26 +64,17 @@ impl KvService {
         let headers = request.metadata().clone();
         let (mut request, call) = self.authorize(request, Right::Read, |it| &it.keyspace)?;
         let name = std::mem::take(&mut request.keyspace);
-        let keyspace = self.resolve_keyspace(&name).await.map_err(to_status)?;
+        let mut keyspace = self.resolve_keyspace(&name).await.map_err(to_status)?;
         let options = to_options(request).map_err(to_status)?;
         let needs_stream = options.cursor.is_empty() && options.hold.is_none();
-        let task_count_max = if options.follows { usize::MAX } else { TASK_COUNT };
-        let state = self.names.state();
-        let Ok(settings) = state.cluster.keyspace(keyspace.id).map(|it| it.settings()) else {
+        let (follows, cluster) = (options.follows, self.driver.cluster());
+        let Ok(settings) = cluster.keyspace(keyspace.id).map(|it| it.settings()) else {
             return Err(to_stream_status(StreamError::Gap(GapCause::Replaced)));
         };
         let stream = ChangeStream::new(self.cursor_scope(keyspace.id), settings, options);
         let stream = stream.map_err(to_stream_status)?;
-        let (count, admission) = (stream.tablet_count(), self.admission());
-        let bytes = count * TABLET_BYTES + count.min(task_count_max) * TASK_BYTES;
-        if bytes > admission.polls.limit() {
-            return Err(to_status(invalid_argument(format!(
-                "this node has too little memory to follow {count} tablets; follow segments \
-                 through several nodes, or raise --memory"
-            ))));
-        }
-        let slot = admission.polls.try_acquire(bytes).map(Arc::new);
-        let slot = slot.ok_or_else(|| to_status(reject_overloaded(admission, "change streams")))?;
+        let slot = self.reserve_stream(&stream, follows).map_err(to_status)?;
+        keyspace.tablets = settings.tablets;
         let memory = Arc::clone(&call.response_memory);
         let reader = Arc::new(ChangeReader { service: self.clone(), keyspace, memory, slot });
         // The tablets alone would accept the call during any other client's hold.
@@ -88,7 +83,22 @@ impl KvService {
         }
         let abort_conditions = AbortConditions::new(self, headers, (Right::Read, name), &call);
         abort_conditions.run(reader.check_version(stream.requested_version())).await?;
-        Ok((ChangeSender { reader, stream }, abort_conditions))
+        Ok((ChangeSender { reader, stream, follows }, abort_conditions))
+    }
+
+    /// Reserves the memory of a stream's state and its probes.
+    fn reserve_stream(&self, stream: &ChangeStream, follows: bool) -> Result<Arc<Permit>, Error> {
+        let (count, admission) = (stream.tablet_count(), self.admission());
+        let task_count = if follows { count } else { count.min(TASK_COUNT) };
+        let bytes = count * TABLET_BYTES + task_count * TASK_BYTES;
+        if bytes > admission.polls.limit() {
+            return Err(invalid_argument(format!(
+                "this node has too little memory to follow {count} tablets; follow segments \
+                 through several nodes, or raise --memory"
+            )));
+        }
+        let slot = admission.polls.try_acquire(bytes).map(Arc::new);
+        slot.ok_or_else(|| reject_overloaded(admission, "change streams"))
     }
 }
 
@@ -111,6 +121,15 @@ impl ChangeSender {
             result = sending => outbox.finish(result.unwrap_or_else(Err)),
             () = outbox.closed() => {}
         }
+    }
+
+    /// Continues with the current tablets. This abandons the outstanding requests.
+    fn follow_split(&mut self) -> Result<(), Error> {
+        let reader = Arc::make_mut(&mut self.reader);
+        reader.keyspace.tablets = reader.tablets();
+        self.stream.set_tablets(reader.keyspace.tablets);
+        reader.slot = reader.service.reserve_stream(&self.stream, self.follows)?;
+        Ok(())
     }
 
     async fn send_all(&mut self, outbox: &Outbox) -> Result<(), Status> {
@@ -143,6 +162,11 @@ impl ChangeSender {
             } else if let Ok(Some(joined)) = tokio::time::timeout(wait, tasks.join_next()).await {
                 let (id, result) = joined.map_err(|it| Status::unavailable(it.to_string()))?;
                 let (response, reservation) = result.map_err(to_status)?;
+                if matches!(response, Response::Error(RequestError::Split)) {
+                    tasks = JoinSet::new();
+                    self.follow_split().map_err(to_status)?;
+                    continue;
+                }
                 self.stream.consume(id, response).map_err(to_stream_status)?;
                 if self.stream.has_page() {
                     unsent.merge(reservation);

@@ -20,6 +20,7 @@ mod pipe_operation;
 mod pipe_parser;
 mod polling;
 mod routes;
+mod routing_table;
 mod scan;
 mod scan_page;
 mod state;

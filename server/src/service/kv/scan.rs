@@ -124,8 +124,8 @@ impl Scanner {
                 Err(error) => error,
             };
             // The pages that were read ahead may hold the memory that this one needs.
-            self.scan.rewind();
             self.reads.clear();
+            self.scan.set_tablets(self.service.current_tablets(self.keyspace));
             if let Err(error) = retries.pause(error).await {
                 break Err(error);
             }

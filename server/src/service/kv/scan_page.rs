@@ -7,6 +7,7 @@ use crate::service::convert::request::invalid_argument;
 use crate::service::convert::response::{from_request_error, to_scan_entry};
 use bytes::Bytes;
 use treering_replication::base::ids::KeyspaceId;
+use treering_replication::base::token::Tablets;
 use treering_replication::bulk::{Scan, ScanOptions, ScanPage, Segment, Selection};
 use treering_replication::request::{Page, ReadEntry, Version};
 use treering_replication::storage::hash_of;
@@ -33,8 +34,32 @@ impl KvService {
         (options.is_reverse, options.is_keys_only) = (request.reverse, request.keys_only);
         options.limit = (request.limit > 0).then_some(request.limit);
         options.cursor = request.cursor;
-        let scan = Scan::new(self.cursor_scope(keyspace.id), keyspace.tablets, &selection, options);
-        scan.map_err(|error| from_request_error(&error))
+        let tablets = match selection.tablet {
+            Some(index) => self.numbered_tablets(keyspace, index)?,
+            None => keyspace.tablets,
+        };
+        let scan = Scan::new(self.cursor_scope(keyspace.id), tablets, &selection, options);
+        let mut scan = scan.map_err(|error| from_request_error(&error))?;
+        if selection.partition.is_empty() {
+            scan.set_tablets(self.current_tablets(keyspace));
+        }
+        Ok(scan)
+    }
+
+    /// Returns the tablets to which the `index` of a request refers. They never change, because a
+    /// client with an old routing table would otherwise scan only a part of the keyspace.
+    fn numbered_tablets(&self, keyspace: ResolvedKeyspace, index: u32) -> Result<Tablets, Error> {
+        let cluster = self.driver.cluster();
+        let Ok(keyspace) = cluster.keyspace(keyspace.id) else { return Ok(keyspace.tablets) };
+        let first = keyspace.first_tablets();
+        if index >= first.count() && first != keyspace.settings().tablets {
+            return Err(invalid_argument(format!(
+                "tablet {index} is not among the {} tablets with which the keyspace was created; \
+                 to scan a tablet after a split, pass it as a segment",
+                first.count()
+            )));
+        }
+        Ok(first)
     }
 
     /// Identifies the data that a cursor refers to. With the `local` engine, each node has its own.

@@ -7,14 +7,14 @@ use crate::base::wire::v1::{Error, ErrorReason};
 use crate::meta::keyspace_name;
 use crate::net::tokens::Right;
 use crate::node::keyspace_names::ResolvedKeyspace;
-use crate::service::convert::response::{denial_error, to_status};
+use crate::service::convert::response::{denial_error, is_split, to_status};
 use std::time::Duration;
 use tokio::sync::oneshot;
 use tonic::Status;
 use tonic::metadata::MetadataMap;
 use treering_replication::request::{Request, Response};
 
-/// How many times a page is retried after an overload rejection, before the call fails.
+/// How many times a page is retried after an overload or a split, before the call fails.
 const RETRY_COUNT_MAX: u32 = 50;
 
 /// The conditions that end a call early: a revoked permission or an expired deadline.
@@ -93,9 +93,10 @@ impl KvService {
 pub(super) struct Retries(u32);
 
 impl Retries {
-    /// Waits out an overload rejection. Returns `error` if it is another, or has come too often.
+    /// Waits out an overload or a split. Returns `error` if it is another, or has come too often.
     pub(super) async fn pause(&mut self, error: Error) -> Result<(), Error> {
-        if error.reason() != ErrorReason::Overloaded || self.0 >= RETRY_COUNT_MAX {
+        let is_temporary = error.reason() == ErrorReason::Overloaded || is_split(&error);
+        if !is_temporary || self.0 >= RETRY_COUNT_MAX {
             return Err(error);
         }
         self.0 += 1;

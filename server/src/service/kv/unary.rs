@@ -12,7 +12,6 @@ use crate::base::wire::v1::{
     PutRequest, ReadOptions, RouteRequest, RouteResponse, ScanRequest, ScanResponse, WriteRequest,
     WriteResponse,
     multi_get_response::{Outcome, outcome},
-    route_response,
 };
 use crate::base::wire::{MESSAGE_BYTES_MAX, Operation};
 use crate::driver::DeferredProcessing;
@@ -28,7 +27,6 @@ use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Request, Response, Status};
-use treering_replication::base::ids::NodeId;
 use treering_replication::request::Response as NodeResponse;
 use treering_replication::version::RecordView;
 
@@ -262,23 +260,7 @@ impl Kv for KvService {
         request: Request<RouteRequest>,
     ) -> Result<Response<RouteResponse>, Status> {
         let (request, _) = self.authorize(request, Right::Read, |message| &message.keyspace)?;
-        let ResolvedKeyspace { id, is_raft, .. } =
-            self.resolve_keyspace(&request.keyspace).await.map_err(to_status)?;
-        let state = self.names.state();
-        let addresses = state.addresses.iter();
-        let addresses = addresses.map(|(node, address)| (node.0, address.client.clone())).collect();
-        let tablets = state.cluster.keyspace(id).map(|keyspace| {
-            let members = |nodes: &[NodeId]| nodes.iter().map(|node| node.0).collect();
-            let tablets = keyspace.tablets().map(|(_, tablet)| tablet.members().read);
-            tablets.map(|read| route_response::Tablet { members: members(read) }).collect()
-        });
-        let (epoch, tablets) = (state.cluster.epoch().0, tablets.unwrap_or_default());
-        let is_local = state.cluster.keyspace(id).is_ok_and(|it| it.settings().engine == "local");
-        let nodes = state.cluster.nodes();
-        let datacenters = nodes.map(|node| (node.id.0, node.datacenter.clone())).collect();
-        let cluster = self.cluster;
-        let routes =
-            RouteResponse { epoch, addresses, tablets, cluster, is_local, is_raft, datacenters };
-        Ok(Response::new(routes))
+        let keyspace = self.resolve_keyspace(&request.keyspace).await.map_err(to_status)?;
+        Ok(Response::new(self.routing_table(keyspace, request.knows_splits)))
     }
 }

@@ -1,6 +1,6 @@
 //! Combines adjacent writes of a batch into a [`Request::Group`], and divides its response.
 
-use crate::base::wire::v1::{Error, Level, WriteOptions, WriteRequest, WriteResponse};
+use crate::base::wire::v1::{Error, ErrorReason, Level, WriteOptions, WriteRequest, WriteResponse};
 use crate::node::keyspace_names::ResolvedKeyspace;
 use crate::service::convert::response::into_write_response;
 use prost::Message;
@@ -30,6 +30,14 @@ pub(super) fn length(writes: &[WriteRequest], tablets: Tablets) -> usize {
             && tablets.of(Token::of(&write.key)) == tablet
     };
     writes.iter().take(WRITE_COUNT_MAX).enumerate().take_while(belongs).count()
+}
+
+/// Returns whether a split into `tablets` has ended a group with `error`, and its writes have the
+/// operation ids that a retry requires.
+pub(super) fn is_interrupted(group: &[WriteRequest], error: &Error, tablets: Tablets) -> bool {
+    error.reason() == ErrorReason::UnknownOutcome
+        && group[0].options.is_some_and(|it| it.operation != 0)
+        && length(group, tablets) < group.len()
 }
 
 /// Combines the converted writes of a group. Returns `None` if any of them is invalid.
@@ -83,6 +91,30 @@ pub(super) fn divide(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn unknown_outcome_is_retried_only_after_a_split_and_with_operation_ids() {
+        use ErrorReason::{TimedOut, UnknownOutcome};
+        for (first, count, reason, expected) in [
+            (7, 2, UnknownOutcome, true),
+            (7, 1, UnknownOutcome, false),
+            (0, 2, UnknownOutcome, false),
+            (7, 2, TimedOut, false),
+        ] {
+            let write = |index: usize| {
+                let operation = batch_operation(OperationId(first), index).0;
+                WriteRequest {
+                    key: index.to_string().into(),
+                    mutations: vec![Default::default()],
+                    options: Some(WriteOptions { operation, strict: true, ..Default::default() }),
+                    ..Default::default()
+                }
+            };
+            let group = Vec::from_iter((0..20).map(write));
+            let error = Error { reason: reason.into(), ..Error::default() };
+            assert_eq!(is_interrupted(&group, &error, Tablets::new(count).unwrap()), expected);
+        }
+    }
 
     #[test]
     fn linearizable_writes_form_no_group() {

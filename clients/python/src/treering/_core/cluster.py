@@ -125,7 +125,7 @@ class _Lookup(Request[KeyspaceState]):
         return None if self._is_refresh else self._cluster.keyspaces.get(self._name)
 
     def prepare(self, timeout: float) -> pb.RouteRequest:
-        return pb.RouteRequest(keyspace=self._name)
+        return pb.RouteRequest(keyspace=self._name, knows_splits=True)
 
     def accept(self, attempt: Attempt, response: pb.RouteResponse) -> KeyspaceState:
         return self._cluster.install(self._name, response)

@@ -9,6 +9,11 @@ from .._proto import kv_pb2 as pb
 from .nodes import Health, Node, Plan
 
 
+def tablet_of(key: bytes, tablet_count: int) -> int:
+    """Returns a key's tablet. The tablets divide the range of XXH3 tokens equally."""
+    return xxhash.xxh3_64_intdigest(key) * tablet_count >> 64
+
+
 class Routes:
     """The routing table of one keyspace.
 
@@ -28,7 +33,7 @@ class Routes:
         # Version 0.1.0, which reports no datacenters, ignores `WriteRequest.expires_ms`.
         self.accepts_expiry_times = bool(response.datacenters)
         self._tablets = response.tablets
-        self._tablet_count = len(response.tablets)
+        self.tablet_count = len(response.tablets)
         self._nodes = nodes
         self._contact_points = contact_points
         self._datacenter = datacenter
@@ -41,8 +46,8 @@ class Routes:
         self._replicas: dict[int, tuple[list[Node], list[Node]]] = {}
 
     def tablet_of(self, key: bytes) -> int:
-        """Returns a key's tablet. The tablets divide the range of XXH3 tokens equally."""
-        return xxhash.xxh3_64_intdigest(key) * self._tablet_count >> 64
+        """Returns a key's tablet."""
+        return tablet_of(key, self.tablet_count)
 
     def replicas(self, tablet: int) -> list[Node]:
         """Returns the replicas of a tablet."""
@@ -91,7 +96,7 @@ class Routes:
         """Returns all replicas with the leader first, and the local ones by rank."""
         found = self._replicas.get(tablet)
         if found is None:
-            members = self._tablets[tablet].members if self._tablet_count else ()
+            members = self._tablets[tablet].members if self.tablet_count else ()
             replicas = [self._nodes[id_] for id_ in members if id_ in self._nodes]
             local = sorted(self._local_set.intersection(replicas), key=lambda node: node.rank)
             found = self._replicas[tablet] = replicas, local

@@ -11,6 +11,7 @@ from .._proto import kv_pb2 as pb
 from .cluster import Cluster, KeyspaceState
 from .nodes import Plan
 from .retry import Deadline, History
+from .routes import tablet_of
 
 _LEVELS = {level: pb.Level.Value(f"LEVEL_{level.name}") for level in Level}
 
@@ -19,17 +20,32 @@ class Session:
     """The largest version that a session has seen of each tablet. It is thread-safe."""
 
     def __init__(self) -> None:
-        self._tokens: dict[tuple[str, int], int] = {}
+        # For each keyspace, the largest tablet count so far, and the tokens of those tablets. A
+        # response in flight or a lagging node can have an earlier count.
+        self._keyspaces: dict[str, tuple[int, dict[int, int]]] = {}
         self._lock = threading.Lock()
 
-    def token(self, keyspace: str, tablet: int) -> int:
-        """Returns the version that a read must have reached."""
-        return self._tokens.get((keyspace, tablet), 0)
-
-    def observe(self, keyspace: str, tablet: int, version: int) -> None:
-        """Raises the token of a tablet."""
+    def token(self, keyspace: str, tablet_count: int, key: bytes) -> int:
+        """Returns the version that a read of a partition must have reached."""
         with self._lock:
-            self._tokens[keyspace, tablet] = max(self.token(keyspace, tablet), version)
+            count, tokens = self._tokens(keyspace, tablet_count)
+            return tokens.get(tablet_of(key, count), 0)
+
+    def observe(self, keyspace: str, tablet_count: int, key: bytes, version: int) -> None:
+        """Raises the token of a partition's tablet."""
+        with self._lock:
+            count, tokens = self._tokens(keyspace, tablet_count)
+            tablet = tablet_of(key, count)
+            tokens[tablet] = max(tokens.get(tablet, 0), version)
+
+    def _tokens(self, keyspace: str, tablet_count: int) -> tuple[int, dict[int, int]]:
+        """Returns a keyspace's entry. After a split, it copies each token to the new tablets."""
+        count, tokens = self._keyspaces.setdefault(keyspace, (1, {}))
+        if tablet_count > count:
+            factor = tablet_count // count
+            copies = {old * factor + it: tokens[old] for old in tokens for it in range(factor)}
+            self._keyspaces[keyspace] = tablet_count, copies
+        return self._keyspaces[keyspace]
 
 
 @dataclass(frozen=True, slots=True)
@@ -112,7 +128,7 @@ class Scope:
         session = self.settings.session
         if session is None or not key or self.settings.level is not Level.ONE:
             return 0
-        return session.token(self.settings.keyspace, self.routes.tablet_of(key))
+        return session.token(self.settings.keyspace, self.routes.tablet_count, key)
 
     def observe(self, key: bytes, response: Any) -> None:
         """Orders later operations after a response for the partition `key`."""
@@ -124,5 +140,5 @@ class Scope:
     def observe_version(self, key: bytes, version: int) -> None:
         """Extends the session, if there is one."""
         if self.settings.session is not None and key and version:
-            tablet = self.routes.tablet_of(key)
-            self.settings.session.observe(self.settings.keyspace, tablet, version)
+            count = self.routes.tablet_count
+            self.settings.session.observe(self.settings.keyspace, count, key, version)

@@ -97,8 +97,8 @@ async def _observe_leaders(
     scopes: dict[str, Scope], parts: Iterable[pb.Condition | pb.Step]
 ) -> None:
     """Fetches session tokens, which a transaction that wrote nothing does not return."""
-    by_tablet = {(it.keyspace, scopes[it.keyspace].routes.tablet_of(it.key)): it for it in parts}
-    for part in by_tablet.values():
+    # Partitions that share a tablet in the routing table may have been separated by a split.
+    for part in {(it.keyspace, it.key): it for it in parts}.values():
         # The response has the version of the tablet, whichever the verdict.
         probe = pb.TransactRequest(key=part.key, conditions=[{"sort": part.sort, "exists": True}])
         await unary.Call(scopes[part.keyspace], "Transact", probe, is_write=False).run()

@@ -700,10 +700,12 @@ class Error(_message.Message):
     def __init__(self, code: _Optional[int] = ..., reason: _Optional[_Union[ErrorReason, str]] = ..., message: _Optional[str] = ..., retry_after_ms: _Optional[int] = ...) -> None: ...
 
 class RouteRequest(_message.Message):
-    __slots__ = ("keyspace",)
+    __slots__ = ("keyspace", "knows_splits")
     KEYSPACE_FIELD_NUMBER: _ClassVar[int]
+    KNOWS_SPLITS_FIELD_NUMBER: _ClassVar[int]
     keyspace: str
-    def __init__(self, keyspace: _Optional[str] = ...) -> None: ...
+    knows_splits: bool
+    def __init__(self, keyspace: _Optional[str] = ..., knows_splits: _Optional[bool] = ...) -> None: ...
 
 class RouteResponse(_message.Message):
     __slots__ = ("epoch", "addresses", "tablets", "cluster", "is_local", "is_raft", "datacenters")
