@@ -31,6 +31,11 @@ def test_console_follows_the_loss_and_return_of_a_peer_and_of_its_own_node(
     replicas = [f"Node {number}" for number in tablet["members"]]
     expect(page.locator("#location .node-name")).to_have_text(replicas)
 
+    count = 2 * len(status["keyspaces"][0]["tablets"])
+    first.cli("keyspace", "set-tablets", "default", str(count), "--fixed")
+    expect(page.locator("#keyspaces")).to_contain_text(f"{count}, fixed")
+    expect(page.get_by_label(f"Token ring of default: {count} tablets")).to_be_visible()
+
     third.kill()
     expect(health.get_by_role("alert")).to_have_text("Node 3 is down")
     expect(page).to_have_title(re.compile("^Node 3 is down"))

@@ -7,7 +7,8 @@ use crate::status::size::parse_size;
 use tonic::{Code, Status};
 use treering_client::proto::change_admin_client::ChangeAdminClient;
 use treering_client::proto::{
-    ChangeRetention, CreateKeyspaceRequest, CreateKeyspaceWithChangesRequest, KeepChangesRequest,
+    ChangeRetention, CreateKeyspaceRequest, CreateKeyspaceResponse,
+    CreateKeyspaceWithChangesRequest, KeepChangesRequest,
 };
 
 /// The settings of a change stream other than its duration.
@@ -59,14 +60,14 @@ pub(super) async fn create_keyspace(
     target: &Target,
     keyspace: CreateKeyspaceRequest,
     retention: ChangeRetention,
-) -> Result<()> {
+) -> Result<CreateKeyspaceResponse> {
     let request =
         CreateKeyspaceWithChangesRequest { keyspace: Some(keyspace), retention: Some(retention) };
     let send = async |channel, request| {
         let created = ChangeAdminClient::new(channel).create_keyspace_with_changes(request).await;
         created.map_err(explain_unimplemented)
     };
-    target.call(Effect::Change, request, send).await.map(drop)
+    Ok(target.call(Effect::Change, request, send).await?.into_inner())
 }
 
 /// Applies a result of [`RetentionOptions::with_duration`]. Its unset settings stay as they are.

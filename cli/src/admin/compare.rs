@@ -43,6 +43,15 @@ pub(crate) struct Comparison {
     skipped: Vec<(String, String)>,
 }
 
+/// Returns true if a node has reported its roots from the other side of a split. They count as
+/// missing.
+pub(super) fn straddles_split(status: &StatusResponse) -> bool {
+    status.nodes.iter().flat_map(|node| &node.roots).any(|roots| {
+        let keyspace = status.keyspaces.iter().find(|it| it.name == roots.keyspace);
+        keyspace.is_some_and(|it| it.tablets.len() != roots.by_tablet.len())
+    })
+}
+
 impl Comparison {
     /// Compares the roots in `status`.
     pub(crate) fn of(status: &StatusResponse) -> Comparison {
@@ -87,7 +96,7 @@ impl KeyspaceComparison {
         let root = |node: u64, tablet: usize| {
             let node = status.nodes.iter().find(|it| it.id == node)?;
             let roots = node.roots.iter().find(|roots| roots.keyspace == keyspace.name)?;
-            roots.by_tablet.get(tablet).copied()
+            (roots.by_tablet.len() == keyspace.tablets.len()).then(|| roots.by_tablet[tablet])
         };
         let differences = keyspace.tablets.iter().enumerate().filter_map(|(tablet, it)| {
             let mut groups: Vec<(Option<u64>, Vec<u64>)> = Vec::new();
@@ -153,6 +162,20 @@ impl fmt::Display for Comparison {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use treering_client::proto::{NodeStatus, Roots, TabletStatus};
+
+    #[test]
+    fn roots_from_after_a_split_are_not_compared() {
+        for (by_tablet, is_split) in [(vec![7], false), (vec![7, 8], true)] {
+            let roots = vec![Roots { keyspace: String::new(), by_tablet }];
+            let nodes = vec![NodeStatus { roots, ..<_>::default() }];
+            let tablets = vec![TabletStatus { members: vec![0], ..<_>::default() }];
+            let keyspace = KeyspaceStatus { engine: "quorum".into(), tablets, ..<_>::default() };
+            let status = StatusResponse { nodes, keyspaces: vec![keyspace], ..<_>::default() };
+            assert_eq!(straddles_split(&status), is_split);
+            assert_eq!(Comparison::of(&status).is_equal(), !is_split);
+        }
+    }
 
     #[test]
     fn unreachable_replica_is_not_shown_as_differing() {

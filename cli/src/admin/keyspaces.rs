@@ -2,7 +2,7 @@
 
 use crate::base::output::json_line;
 use crate::base::text::{align_columns, escape};
-use crate::status::retention;
+use crate::status::{retention, tablets};
 use serde_json::json;
 use treering_client::proto::{KeyspaceStatus, StatusResponse};
 
@@ -29,11 +29,16 @@ fn row(status: &StatusResponse, keyspace: &KeyspaceStatus) -> [String; 6] {
         true => "last-writer-wins",
         false => "siblings",
     };
+    let splits = match tablets::split_target(keyspace) {
+        Some(target) => format!(" (splitting to {target})"),
+        None if tablets::is_fixed(keyspace) => " (fixed)".to_owned(),
+        None => String::new(),
+    };
     [
         escape(&keyspace.name).to_string(),
         if factors.is_empty() { keyspace.replicas.to_string() } else { factors.join(",") },
         format!("{}{}", escape(&keyspace.engine), if keyspace.sloppy { " (sloppy)" } else { "" }),
-        keyspace.tablets.len().to_string(),
+        format!("{}{splits}", keyspace.tablets.len()),
         conflicts.to_owned(),
         retention::describe(status, keyspace).unwrap_or_else(|| "off".to_owned()),
     ]
@@ -42,7 +47,7 @@ fn row(status: &StatusResponse, keyspace: &KeyspaceStatus) -> [String; 6] {
 /// Returns one JSON document per keyspace and line.
 pub(crate) fn json_lines(status: &StatusResponse) -> String {
     let line = |keyspace: &KeyspaceStatus| {
-        json_line(&json!({
+        let object = json!({
             "name": keyspace.name,
             "engine": keyspace.engine,
             "replicas": keyspace.replicas,
@@ -52,7 +57,8 @@ pub(crate) fn json_lines(status: &StatusResponse) -> String {
             "changes": retention::json(status, keyspace),
             "tablet_count": keyspace.tablets.len(),
             "moves_left": keyspace.moves_left,
-        }))
+        });
+        json_line(&tablets::extend_json(object, keyspace))
     };
     status.keyspaces.iter().map(line).collect()
 }

@@ -11,6 +11,7 @@ mod changes;
 mod compare;
 mod keyspaces;
 mod nodes;
+mod tablets;
 
 use crate::backup;
 use crate::base::exit::{Exit, Result};
@@ -32,6 +33,12 @@ use treering_client::proto::{
 
 /// The polling interval of `compare --wait` and `node can-stop --wait`.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// How often `compare` fetches the roots again if a split has made them incomparable.
+const SPLIT_RETRY_COUNT: usize = 3;
+
+const NOT_FIXED_WARNING: &str = "warning: the number of tablets is not fixed, because some nodes \
+    are down or run version 0.2.0 or earlier; start or upgrade them, and run `treering keyspace \
+    set-tablets --fixed`";
 
 /// The administration commands.
 #[derive(Debug, Subcommand)]
@@ -48,7 +55,7 @@ pub(crate) enum ClusterCommand {
     Status {
         #[command(flatten)]
         target: Target,
-        /// Wait until rebalancing has finished
+        /// Wait until rebalancing and splits have finished
         #[arg(long)]
         wait: bool,
         /// Show the last 50 events that the node has logged, instead of the nodes and keyspaces
@@ -129,10 +136,10 @@ pub(crate) enum KeyspaceCommand {
         /// (no replication). It cannot be changed later
         #[arg(long, default_value = "quorum")]
         engine: String,
-        /// Number of tablets, the units of replication and rebalancing: a power of two up to 65536.
-        /// It cannot be changed later
-        #[arg(long, default_value_t = 256)]
-        tablets: u32,
+        /// Fixed number of tablets, the units of replication and rebalancing: a power of two up to
+        /// 65536 [default: as many as the cluster needs, with automatic splits]
+        #[arg(long)]
+        tablets: Option<u32>,
         /// Resolve concurrent writes by timestamp and discard the older values, instead of keeping
         /// them as siblings. Not for the raft engine
         #[arg(long)]
@@ -189,12 +196,30 @@ pub(crate) enum KeyspaceCommand {
         /// Number of replicas, in total (3) or per datacenter (dc1=3,dc2=2)
         factor: String,
     },
+    /// Split the tablets of a keyspace, or turn its automatic splits on or off
+    ///
+    /// The tablets split in the background, after any moves of the keyspace. `treering status`
+    /// shows the progress. The current number cancels pending splits, and a lower one is refused:
+    /// tablets cannot merge. Without a flag, the keyspace stays automatic or fixed.
+    SetTablets(tablets::SetTablets),
 }
 
 /// Fetches the cluster status. With `at_rest`, the node first waits for rebalancing to finish. With
 /// `with_roots`, the status includes the Merkle root of every tablet replica.
 async fn fetch_status(target: &Target, at_rest: bool, with_roots: bool) -> Result<StatusResponse> {
     target.status(StatusRequest { at_rest, with_roots, ..StatusRequest::default() }).await
+}
+
+/// Fetches the status with the Merkle roots, if possible from the same side of every split.
+async fn fetch_roots(target: &Target, at_rest: bool) -> Result<StatusResponse> {
+    for _ in 0..SPLIT_RETRY_COUNT {
+        let status = fetch_status(target, at_rest, true).await?;
+        if !compare::straddles_split(&status) {
+            return Ok(status);
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+    fetch_status(target, at_rest, true).await
 }
 
 /// Calls a method of the admin service that must not be sent twice, and returns its response.
@@ -219,7 +244,7 @@ impl ClusterCommand {
                 }
             }
             ClusterCommand::Compare { target, wait } => loop {
-                let comparison = Comparison::of(&fetch_status(&target, wait, true).await?);
+                let comparison = Comparison::of(&fetch_roots(&target, wait).await?);
                 if !wait || comparison.is_equal() {
                     match target.json {
                         true => output::print_json(&comparison.json())?,
@@ -289,6 +314,7 @@ impl KeyspaceCommand {
             } => {
                 let (replicas, datacenters) =
                     text.as_deref().map(parse_factor).transpose()?.unwrap_or_default();
+                let tablets = tablets.unwrap_or(0);
                 let request = CreateKeyspaceRequest {
                     name,
                     replicas,
@@ -297,14 +323,17 @@ impl KeyspaceCommand {
                     tablets,
                     last_writer_wins,
                     sloppy,
+                    may_split: false,
                 };
-                if let Some(retention) =
-                    retention.with_duration(keep_changes.unwrap_or(0), false)?
-                {
-                    return changes::create_keyspace(&target, request, retention).await;
+                let created = match retention.with_duration(keep_changes.unwrap_or(0), false)? {
+                    Some(it) => changes::create_keyspace(&target, request, it).await?,
+                    None => call!(target, create_keyspace, request),
+                };
+                if tablets > 0 && created.splits_automatically {
+                    output::print_stderr(NOT_FIXED_WARNING);
                 }
-                call!(target, create_keyspace, request);
             }
+            KeyspaceCommand::SetTablets(command) => command.run().await?,
             KeyspaceCommand::KeepChanges {
                 target,
                 name,

@@ -139,13 +139,14 @@ impl Target {
 
     /// Fetches the status of the cluster.
     pub(crate) async fn status(&self, request: StatusRequest) -> Result<StatusResponse> {
+        let request = StatusRequest { knows_splits: true, ..request };
         let send = async |channel, request| admin_client(channel).status(request).await;
         Ok(self.call(Effect::Read, request, send).await?.into_inner())
     }
 
     /// Fetches the routing table of a keyspace.
     pub(crate) async fn route(&self, keyspace: &str) -> Result<RouteResponse> {
-        let request = RouteRequest { keyspace: keyspace.to_owned() };
+        let request = RouteRequest { keyspace: keyspace.to_owned(), knows_splits: true };
         let send = async |channel, request| kv_client(channel).route(request).await;
         Ok(self.call(Effect::Read, request, send).await?.into_inner())
     }

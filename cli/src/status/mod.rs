@@ -8,3 +8,4 @@ pub mod hot_spots;
 pub(crate) mod render;
 pub(crate) mod retention;
 pub mod size;
+pub mod tablets;

@@ -22,7 +22,7 @@ use crate::status::health::{
     RAFT_LEADERS, describe_certificate, describe_skew, is_skewed,
 };
 use crate::status::size::format_bytes;
-use crate::status::{archive, retention};
+use crate::status::{archive, retention, tablets};
 use serde_json::{Value, json};
 use std::fmt::Write;
 use treering_client::proto::{KeyspaceStatus, NodeLoad, NodeStatus, StatusResponse};
@@ -223,9 +223,11 @@ fn keyspace_line(
         };
     let changes = retention::describe(status, keyspace)
         .map_or(String::new(), |it| format!(", keeps changes for {it}"));
+    let notes = tablets::notes(status, keyspace);
+    let notes: String = notes.iter().map(|note| format!("        {note}\n")).collect();
     format!(
         "  keyspace \"{}\": replication factor {factor}, engine {}{}{}, {}{lacking}, \
-         {rebalancing}{changes}\n",
+         {rebalancing}{changes}\n{notes}",
         escape(&keyspace.name),
         escape(&keyspace.engine),
         if keyspace.sloppy { ", sloppy" } else { "" },
@@ -284,7 +286,7 @@ pub(crate) fn keyspace_json(status: &StatusResponse, keyspace: &KeyspaceStatus) 
             "is_switched": tablet.is_switched,
         })
     });
-    json!({
+    let object = json!({
         "name": keyspace.name,
         "engine": keyspace.engine,
         "replicas": keyspace.replicas,
@@ -297,7 +299,8 @@ pub(crate) fn keyspace_json(status: &StatusResponse, keyspace: &KeyspaceStatus) 
         "unavailable_tablets": availability.unavailable(keyspace),
         "moves_left": keyspace.moves_left,
         "moves_left_s": keyspace.moves_left_s,
-    })
+    });
+    tablets::extend_json(object, keyspace)
 }
 
 fn node_json(node: &NodeStatus) -> Value {

@@ -21,6 +21,7 @@ use treering_cli::status::availability::Availability;
 use treering_cli::status::diagnosis::{self, Problem, fold_gauge};
 use treering_cli::status::health::RAFT_LEADERS;
 use treering_cli::status::hot_spots::{self, is_truncated};
+use treering_cli::status::tablets::{is_fixed, split_target};
 use treering_replication::quorum::metrics::{
     HELD_RECORDS, HINTS_DELIVERED, HINTS_STORED, OLDEST_UNVERIFIED_MS,
 };
@@ -162,6 +163,10 @@ fn keyspace(
         "is_sloppy": keyspace.sloppy,
         "is_last_writer_wins": keyspace.last_writer_wins,
         "tablets": keyspace.tablets.len(),
+        "has_fixed_tablets": is_fixed(keyspace),
+        "split_target": split_target(keyspace),
+        "tablet_bytes_mean": keyspace.tablet_bytes_mean,
+        "tablet_bytes_max": keyspace.tablet_bytes_max,
         "unavailable_tablets": availability.unavailable(keyspace),
         "under_replicated_tablets": availability.under_replicated(keyspace),
         "moves_left": keyspace.moves_left,

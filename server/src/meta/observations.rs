@@ -2,7 +2,7 @@
 //!
 //! Background tasks record it, and the status, the metrics and `Hello` report it.
 
-use crate::base::wire::v1::ClusterEvent;
+use crate::base::wire::v1::{ClusterEvent, TabletSizes};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 use treering_replication::base::ids::NodeId;
@@ -45,6 +45,7 @@ pub(crate) struct Observations {
     pub(crate) certificate_expiry_s: Option<u64>,
     /// Whether this node has started, but does not serve clients yet.
     pub(crate) is_starting: bool,
+    pub(crate) tablet_sizes: Vec<TabletSizes>,
     /// Oldest first.
     pub(crate) events: VecDeque<ClusterEvent>,
     /// The number of all events so far, by severity.

@@ -13,5 +13,5 @@ pub(crate) async fn fetch_status(
 ) -> Result<StatusResponse, Status> {
     // The tablets of a large cluster exceed the default limit of gRPC.
     let mut client = AdminClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
-    Ok(client.status(request).await?.into_inner())
+    Ok(client.status(StatusRequest { knows_splits: true, ..request }).await?.into_inner())
 }

@@ -10,6 +10,7 @@ use crate::base::wire::v1::admin_server::AdminServer;
 use crate::base::wire::v1::archive_server::ArchiveServer;
 use crate::base::wire::v1::autoscale_server::AutoscaleServer;
 use crate::base::wire::v1::change_admin_server::ChangeAdminServer;
+use crate::base::wire::v1::tablet_admin_server::TabletAdminServer;
 use crate::base::wire::{DESCRIPTORS, MESSAGE_BYTES_MAX};
 use crate::console::Console;
 use crate::net::tokens::{Right, Tokens};
@@ -70,6 +71,9 @@ pub(super) fn services(
         Routes::new(AdminServer::new(admin.clone()).max_decoding_message_size(control_limit))
             .add_service(
                 ChangeAdminServer::new(admin.clone()).max_decoding_message_size(control_limit),
+            )
+            .add_service(
+                TabletAdminServer::new(admin.clone()).max_decoding_message_size(control_limit),
             )
             .add_service(
                 RecoveryServer::new(recovery.clone()).max_decoding_message_size(control_limit),

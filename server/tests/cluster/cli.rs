@@ -215,7 +215,7 @@ fn keyspace_list_shows_every_keyspace() {
     let table = node.cli_ok(&["keyspace", "list"]);
     let rows: Vec<Vec<&str>> = table.lines().map(|row| row.split_whitespace().collect()).collect();
     assert_eq!(rows.len(), 3, "{table}");
-    assert_eq!(rows[1], ["birch", "1", "quorum", "4", "last-writer-wins"]);
+    assert_eq!(rows[1], ["birch", "1", "quorum", "4", "(fixed)", "last-writer-wins"]);
     let name = |line| serde_json::from_str::<Value>(line).unwrap()["name"].clone();
     let lines = node.cli_ok(&["keyspace", "list", "--json"]);
     assert_eq!(lines.lines().map(name).collect::<Vec<_>>(), ["birch", "default"]);

@@ -98,8 +98,7 @@ impl Log {
     }
 }
 
-/// Starts a node without the default keyspace, whose 256 tablets (partitions) would make
-/// rebalancing slow.
+/// Starts a node without the default keyspace, whose moves would appear in the log.
 fn start_first_node() -> (NodeProcess, Log) {
     let mut node = NodeProcess::new(&[]);
     let log = Log::start(&mut node);

@@ -1,1 +1,128 @@
-//! Tablet splits: admin.
+//! Tablet splits as an operator requests and observes them.
+
+use super::http::metric;
+use super::node::{NodeProcess, wait_until};
+use super::three_nodes::{block_on, start_three_nodes};
+use serde_json::Value;
+use treering_client::proto::StatusRequest;
+use treering_client::proto::admin_client::AdminClient;
+
+fn ok(node: &NodeProcess, line: &str) -> String {
+    node.cli_ok(&Vec::from_iter(line.split(' ')))
+}
+
+/// Returns the line of `keyspace list --json` for `name`.
+fn keyspace(node: &NodeProcess, name: &str) -> Value {
+    let lines = ok(node, "keyspace list --json");
+    let mut keyspaces = lines.lines().map(|line| serde_json::from_str::<Value>(line).unwrap());
+    keyspaces.find(|it| it["name"] == name).unwrap()
+}
+
+fn await_output(node: &NodeProcess, line: &str, expected: &str) {
+    wait_until(expected, || ok(node, line).contains(expected));
+}
+
+#[test]
+fn split_appears_in_the_status_the_events_and_the_metrics() {
+    let mut node = NodeProcess::start(&[]);
+    for engine in ["quorum", "raft"] {
+        ok(&node, &format!("keyspace create {engine} --engine {engine} --tablets 2"));
+        ok(&node, &format!("put -k {engine} oak 600"));
+        ok(&node, &format!("keyspace set-tablets {engine} 8"));
+        node.wait_for_rebalancing();
+        let found = keyspace(&node, engine);
+        let counts = ["tablet_count", "target_tablets", "splits_left"].map(|it| &found[it]);
+        assert_eq!(counts, [8, 8, 0]);
+        assert_eq!(found["splits_automatically"], false);
+        assert_eq!(metric(&node, &format!("keyspace_tablets{{keyspace=\"{engine}\"}}")), 8);
+        for event in ["will split from 2 to 8 tablets", "has 8 tablets after"] {
+            await_output(&node, "status --events", &format!("keyspace \"{engine}\" {event}"));
+        }
+    }
+    // The restart flushes the only key, so 1 of the 8 tablets has all the data.
+    assert!(node.stop());
+    node.launch();
+    await_output(&node, "status", "on average, and the largest");
+    let found = keyspace(&node, "quorum");
+    let [mean, max] = ["tablet_bytes_mean", "tablet_bytes_max"].map(|it| found[it].as_u64());
+    assert!(mean > Some(0) && mean == max.map(|max| max / 8), "{found}");
+}
+
+#[test]
+fn merges_and_other_invalid_counts_are_refused() {
+    let node = NodeProcess::start(&[]);
+    ok(&node, "keyspace create oaks --tablets 4");
+    ok(&node, "keyspace create cache --engine local --tablets 4");
+    for (arguments, cause) in [
+        ("oaks 2 --automatic", "merging tablets is not supported"),
+        ("oaks 0", "power of two"),
+        ("oaks 12", "power of two"),
+        ("oaks 131072", "power of two"),
+        ("oaks 8 --fixed --automatic", "cannot be used with"),
+        ("cache 8", "cannot split"),
+        ("elms 8", "does not exist"),
+    ] {
+        let line = format!("keyspace set-tablets {arguments}");
+        let error = node.cli_err(&Vec::from_iter(line.split(' ')));
+        assert!(error.contains(cause), "{arguments}: {error}");
+    }
+    let found = keyspace(&node, "oaks");
+    assert!(found["target_tablets"] == 4 && found["splits_automatically"] == false, "{found}");
+}
+
+#[test]
+fn only_automatic_keyspaces_split_for_a_new_node() {
+    let first = NodeProcess::start(&[]);
+    ok(&first, "keyspace create fixed --tablets 1");
+    ok(&first, "keyspace create automatic");
+    assert_eq!(keyspace(&first, "automatic")["tablet_count"], 8);
+    let _second = NodeProcess::start(&["--join", &first.peer_address]);
+    wait_until("the keyspace splits", || keyspace(&first, "automatic")["tablet_count"] == 16);
+    assert_eq!(ok(&first, "status --wait").matches("too few tablets").count(), 1);
+    assert_eq!(keyspace(&first, "fixed")["tablet_count"], 1);
+
+    ok(&first, "keyspace set-tablets fixed 1 --automatic");
+    wait_until("the keyspace splits", || keyspace(&first, "fixed")["tablet_count"] == 16);
+    assert!(!ok(&first, "status --wait").contains("too few tablets"));
+    assert!(ok(&first, "compare --wait").contains("fixed: the replicas of all 16 tablets"));
+}
+
+#[test]
+fn split_waits_for_a_move_and_can_be_cancelled() {
+    let [first, _second, mut third] = start_three_nodes();
+    ok(&first, "keyspace create oaks --factor 1 --tablets 4");
+    await_output(&first, "status", "voters: 1, 2, 3");
+    third.kill();
+    ok(&first, "keyspace set-replication-factor oaks 3");
+    ok(&first, "keyspace set-tablets oaks 64");
+    assert!(ok(&first, "status").contains("splits to 64 tablets after its moves"));
+    assert!(ok(&first, "keyspace list").contains("4 (splitting to 64)"));
+    assert_eq!(metric(&first, "keyspace_target_tablets{keyspace=\"oaks\"}"), 64);
+    ok(&first, "keyspace set-tablets oaks 4");
+    assert!(ok(&first, "keyspace list").contains("4 (fixed)"));
+
+    ok(&first, "keyspace set-tablets oaks 8");
+    third.launch();
+    assert!(ok(&first, "compare --wait").contains("oaks: the replicas of all 8 tablets"));
+}
+
+#[test]
+fn caller_that_knows_no_splits_sees_the_same_tablets_and_roots_as_before() {
+    let node = NodeProcess::start(&[]);
+    (0..8).for_each(|number| drop(ok(&node, &format!("put key{number} value"))));
+    let observe = |knows_splits| {
+        let request = StatusRequest { with_roots: true, knows_splits, ..<_>::default() };
+        let mut status = block_on(async {
+            let admin = AdminClient::connect(format!("http://{}", node.client_address)).await;
+            admin.unwrap().status(request).await.unwrap().into_inner()
+        });
+        (status.keyspaces.remove(0).tablets, status.nodes.remove(0).roots.remove(0).by_tablet)
+    };
+    let before = observe(false);
+    assert!(before.1.iter().any(|root| *root != 0));
+    ok(&node, "keyspace set-tablets default 64");
+    node.wait_for_rebalancing();
+    assert_eq!(observe(false), before);
+    let (tablets, roots) = observe(true);
+    assert_eq!([tablets.len(), roots.len()], [64, 64]);
+}

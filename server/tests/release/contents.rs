@@ -1,7 +1,7 @@
 //! Compares the contents of a running cluster with those that a fixture expects.
 
 use crate::fixture::{Entry, Expected};
-use crate::process::{ServerProcess, output};
+use crate::process::{ServerProcess, output, wait_until};
 use serde_json::Value;
 use std::collections::BTreeMap;
 use treering_server::base::wire::v1::kv_client::KvClient;
@@ -87,4 +87,29 @@ pub(crate) fn resolve_siblings(node: &ServerProcess, expected: &Expected) {
         let values: Vec<_> = items(&found["values"]).map(|it| &it["value"]).collect();
         assert_eq!(values, ["resolved"], "{key}");
     }
+}
+
+/// Splits each tablet of the replicated keyspaces into 4, and updates `expected`.
+pub(crate) fn split_keyspaces(node: &ServerProcess, expected: &mut Expected) {
+    for keyspace in items(&node.status()["keyspaces"]).filter(|it| it["engine"] != "local") {
+        let name = keyspace["name"].as_str().unwrap();
+        let count = 4 * keyspace["target_tablets"].as_u64().unwrap();
+        wait_until("all nodes have reported that they support splits", || {
+            let mut split = node.command(&format!("keyspace set-tablets {name} {count} --fixed"));
+            split.output().unwrap().status.success()
+        });
+        expected.set_tablets(name, count);
+    }
+    await_tablets(node, expected);
+}
+
+/// Waits until each keyspace has the expected tablets, and none of them splits or moves.
+pub(crate) fn await_tablets(node: &ServerProcess, expected: &Expected) {
+    wait_until("the tablets have split", || {
+        items(&node.status()["keyspaces"]).all(|it| {
+            let settings = &expected.keyspaces[it["name"].as_str().unwrap()];
+            let has_count = settings["tablets"] == items(&it["tablets"]).count();
+            has_count && it["splits_left"] == 0 && it["moves_left"] == 0
+        })
+    });
 }

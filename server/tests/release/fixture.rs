@@ -51,6 +51,10 @@ impl Expected {
     pub(crate) fn read(directory: &Path) -> Expected {
         serde_json::from_slice(&std::fs::read(directory.join("expected.json")).unwrap()).unwrap()
     }
+
+    pub(crate) fn set_tablets(&mut self, keyspace: &str, count: u64) {
+        self.keyspaces.get_mut(keyspace).unwrap().insert("tablets".to_owned(), count.into());
+    }
 }
 
 /// Unpacks `fixtures/<name>.tar.xz` into a new directory.

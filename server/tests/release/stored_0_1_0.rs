@@ -1,6 +1,8 @@
 //! Data directories and backups that 0.1.0 wrote open with all their contents.
 
-use crate::contents::{items, resolve_siblings, verify_gets, verify_keyspaces};
+use crate::contents::{
+    await_tablets, items, resolve_siblings, split_keyspaces, verify_gets, verify_keyspaces,
+};
 use crate::fixture::{Entry, Expected, Fixture};
 use crate::json::Keys;
 use crate::lists::assert_kept;
@@ -51,6 +53,18 @@ async fn killed_single_node_opens_with_every_entry() {
 }
 
 #[tokio::test]
+async fn single_node_and_its_backup_split_with_every_entry() {
+    for name in ["single", "backup"] {
+        let mut fixture = Fixture::unpack(name);
+        let node = ServerProcess::start(&fixture.data(0));
+        split_keyspaces(&node, &mut fixture.expected);
+        verify_keyspaces(&node, &fixture.expected).await;
+        drop(node);
+        verify_single_node(&ServerProcess::start(&fixture.data(0)), &fixture.expected).await;
+    }
+}
+
+#[tokio::test]
 async fn backup_restores_on_another_address() {
     let fixture = Fixture::unpack("backup");
     assert_has_tombstones(&fixture);
@@ -59,7 +73,7 @@ async fn backup_restores_on_another_address() {
 }
 
 #[tokio::test]
-async fn cluster_delivers_hints_and_completes_moves() {
+async fn cluster_delivers_hints_completes_moves_and_splits() {
     let mut fixture = Fixture::unpack("cluster");
     assert_has_tombstones(&fixture);
     let system = [0, 1].map(|index| fixture.stored_keys(index, "system"));
@@ -99,7 +113,11 @@ async fn cluster_delivers_hints_and_completes_moves() {
             })
         });
     }
-    let expected = &fixture.expected;
+    let expected = &mut fixture.expected;
+    // These keyspaces have too few tablets for 3 nodes.
+    expected.set_tablets("shrinking", 16);
+    expected.set_tablets("unreplicated", 32);
+    nodes.iter().for_each(|node| await_tablets(node, expected));
     for Entry { key, .. } in expected.entries.iter().filter(|it| it.key.starts_with("any-")) {
         wait_until("deferred writes are delivered", || {
             let mut get = nodes[0].command(&format!("get -k unreplicated {key}"));
@@ -114,6 +132,11 @@ async fn cluster_delivers_hints_and_completes_moves() {
     for node in &nodes {
         verify_gets(node, &expected.entries, Level::One).await;
     }
+    verify_gets(&nodes[2], &expected.entries, Level::All).await;
+    verify_keyspaces(&nodes[2], expected).await;
+
+    split_keyspaces(&nodes[2], expected);
+    output(&mut nodes[2].command("compare --wait"));
     verify_gets(&nodes[2], &expected.entries, Level::All).await;
     verify_keyspaces(&nodes[2], expected).await;
     resolve_siblings(&nodes[2], expected);

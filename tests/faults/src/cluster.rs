@@ -16,11 +16,12 @@ use treering_client::proto::kv_client::KvClient;
 use treering_client::proto::scan_response::Entry;
 use treering_client::proto::{
     ChangeNodeRequest, ChangeRetention, CreateKeyspaceRequest, CreateKeyspaceWithChangesRequest,
-    DropKeyspaceRequest, Level, NodeStatus, ReadOptions, RemoveNodeRequest, ScanRequest,
+    DropKeyspaceRequest, Level, NodeStatus, ReadOptions, RemoveNodeRequest, ScanRequest, Segment,
     StatusRequest, StatusResponse,
 };
 
 pub(crate) const REPLICATION_FACTOR: usize = 3;
+/// The number of tablets of the workloads until the first split, which follows the trials.
 pub(crate) const TABLET_COUNT: u32 = 8;
 pub(crate) const REBUILD_GAUGE: &str = "tablets begun anew after damage";
 pub(crate) const UNUSABLE_GAUGE: &str = "raft unusable";
@@ -87,6 +88,8 @@ fn merkle_roots<'a>(
 pub(crate) struct Cluster {
     pub(crate) machines: Vec<Machine>,
     pub(crate) engines: Vec<Engine>,
+    /// The number of tablets of the workloads after the last completed split.
+    pub(crate) tablet_count: u32,
     dispatcher: Arc<Dispatcher>,
     runtime: Handle,
     /// What happened to the cluster, for the report of a failure.
@@ -108,6 +111,7 @@ impl Cluster {
         Ok(Cluster {
             machines,
             engines,
+            tablet_count: TABLET_COUNT,
             dispatcher,
             runtime: Handle::current(),
             timeline: Vec::new(),
@@ -119,14 +123,16 @@ impl Cluster {
     pub(crate) fn start(&mut self, node_count: usize) -> Result<()> {
         self.machines[0].install(Admission::Found)?;
         self.await_serving()?;
-        // Moving the many tablets of the default keyspace would take most of the run's CPU time.
+        // No workload uses the default keyspace.
         self.drop_keyspace("default")?;
         for machine in &mut self.machines[1..node_count] {
             machine.install(Admission::Join)?;
         }
         self.await_serving()?;
         for engine in self.engines.clone() {
-            engine.keyspaces().iter().try_for_each(|name| self.create_keyspace(name, engine))?;
+            for name in engine.keyspaces() {
+                self.create_keyspace(name, engine, TABLET_COUNT)?;
+            }
         }
         self.await_redundancy()
     }
@@ -152,13 +158,18 @@ impl Cluster {
         self.await_redundancy()
     }
 
-    /// Creates a keyspace with [`TABLET_COUNT`] tablets. The one named `raft` keeps its changes.
-    pub(crate) fn create_keyspace(&mut self, name: &str, engine: Engine) -> Result<()> {
+    /// Creates a keyspace. The one named `raft` keeps its changes.
+    pub(crate) fn create_keyspace(
+        &mut self,
+        name: &str,
+        engine: Engine,
+        tablets: u32,
+    ) -> Result<()> {
         let request = CreateKeyspaceRequest {
             name: name.to_owned(),
             engine: engine.name().to_owned(),
             replicas: REPLICATION_FACTOR as u32,
-            tablets: TABLET_COUNT,
+            tablets,
             ..CreateKeyspaceRequest::default()
         };
         self.wait(&format!("keyspace {name} to be created"), |cluster| {
@@ -214,6 +225,12 @@ impl Cluster {
     /// Returns the keyspaces of the workloads.
     pub(crate) fn keyspaces(&self) -> Vec<&'static str> {
         self.engines.iter().flat_map(|it| it.keyspaces()).copied().collect()
+    }
+
+    /// Returns the token ranges of the workloads' tablets. They stay valid during a split.
+    pub(crate) fn tablets(&self) -> impl Iterator<Item = Segment> + use<> {
+        let count = self.tablet_count;
+        (0..count).map(move |index| Segment { index, count })
     }
 
     /// Returns the machines whose nodes have joined the cluster.
@@ -298,16 +315,19 @@ impl Cluster {
     /// Returns all entries of a keyspace, from a scan of each tablet at `ALL`.
     pub(crate) fn read_keyspace(&mut self, keyspace: &str) -> Result<Vec<Entry>> {
         let mut entries = Vec::new();
-        for tablet in 0..TABLET_COUNT {
-            self.wait(&format!("a scan of {keyspace} tablet {tablet} at ALL"), |cluster| {
-                let members = cluster.members();
-                let result = cluster.scan(cluster.contact(), keyspace, tablet, Level::All);
-                result.map(|found| entries.extend(found)).map_err(|reason| {
-                    let count = |it| Some(gauge(&cluster.local_status(it)?.0, REBUILD_GAUGE));
-                    let count: u64 = members.into_iter().filter_map(count).sum();
-                    format!("{reason}; the nodes have started {count} rebuilds")
-                })
-            })?;
+        for tablet in self.tablets() {
+            self.wait(
+                &format!("a scan of {keyspace} tablet {} at ALL", tablet.index),
+                |cluster| {
+                    let members = cluster.members();
+                    let result = cluster.scan(cluster.contact(), keyspace, tablet, Level::All);
+                    result.map(|found| entries.extend(found)).map_err(|reason| {
+                        let count = |it| Some(gauge(&cluster.local_status(it)?.0, REBUILD_GAUGE));
+                        let count: u64 = members.into_iter().filter_map(count).sum();
+                        format!("{reason}; the nodes have started {count} rebuilds")
+                    })
+                },
+            )?;
         }
         Ok(entries)
     }
@@ -315,12 +335,16 @@ impl Cluster {
     /// Waits until the cluster is at rest, and has made all replicas equal without read repair.
     pub(crate) fn await_convergence(&mut self) -> Result<()> {
         self.wait("the replicas to converge", |cluster| {
-            let status = cluster.status_at_rest()?;
+            cluster.status_at_rest()?;
+            let request = StatusRequest { with_roots: true, ..StatusRequest::default() };
+            let status = cluster.fetch_status(cluster.contact(), request)?;
             for keyspace in &status.keyspaces {
                 for (index, tablet) in keyspace.tablets.iter().enumerate() {
                     let (name, members) = (&keyspace.name, &tablet.members);
+                    let range =
+                        Segment { index: index as u32, count: keyspace.tablets.len() as u32 };
                     let is_equal = match Engine::Raft.keyspaces().contains(&name.as_str()) {
-                        true => are_equal_replicas(&cluster.raft_replicas(name, members, index)?),
+                        true => are_equal_replicas(&cluster.raft_replicas(name, members, range)?),
                         false => are_equal_replicas(&merkle_roots(&status, name, members, index)),
                     };
                     require(
@@ -338,11 +362,11 @@ impl Cluster {
         &self,
         keyspace: &str,
         nodes: &[u64],
-        tablet: usize,
+        tablet: Segment,
     ) -> std::result::Result<Vec<Vec<Entry>>, String> {
         let is_replica = |it: &usize| self.machines[*it].node.is_some_and(|id| nodes.contains(&id));
         let machines = (0..MACHINE_COUNT).filter(is_replica);
-        machines.map(|it| self.scan(it, keyspace, tablet as u32, Level::One)).collect()
+        machines.map(|it| self.scan(it, keyspace, tablet, Level::One)).collect()
     }
 
     /// Returns the status if all nodes are healthy, and no data or vote is about to move.
@@ -358,6 +382,10 @@ impl Cluster {
         let voter_count_min = if members.len() < 5 { 3 } else { 5 };
         require(voter_count >= voter_count_min, format!("there are {voter_count} voters"))?;
         require(status.keyspaces.iter().all(|it| it.moves_left == 0), "tablets are moving")?;
+        for it in &status.keyspaces {
+            let is_split = it.splits_left == 0 && it.target_tablets as usize <= it.tablets.len();
+            require(is_split, format!("{} is splitting", it.name))?;
+        }
         for node @ NodeStatus { id, trouble, .. } in &status.nodes {
             require(!node.is_down, format!("node {id} is down"))?;
             require(trouble.is_empty(), format!("node {id} reports: {trouble}"))?;
@@ -371,15 +399,22 @@ impl Cluster {
 
     /// Returns the status of the cluster, according to the node on `machine`.
     pub(crate) fn status(&self, machine: usize) -> std::result::Result<StatusResponse, String> {
-        let request = StatusRequest { with_roots: true, ..StatusRequest::default() };
+        self.fetch_status(machine, StatusRequest::default())
+    }
+
+    fn fetch_status(
+        &self,
+        machine: usize,
+        request: StatusRequest,
+    ) -> std::result::Result<StatusResponse, String> {
+        let request = StatusRequest { knows_splits: true, ..request };
         self.admin(machine, async |mut admin| Ok(admin.status(request).await?.into_inner()))
     }
 
     /// Returns the status of the node on `machine` alone, and the ID of the leader that it knows.
     pub(crate) fn local_status(&self, machine: usize) -> Option<(NodeStatus, u64)> {
         let request = StatusRequest { is_local: true, ..StatusRequest::default() };
-        let response = self.admin(machine, async |mut admin| admin.status(request).await);
-        let mut status = response.ok()?.into_inner();
+        let mut status = self.fetch_status(machine, request).ok()?;
         Some((status.nodes.pop()?, status.leader))
     }
 
@@ -388,12 +423,12 @@ impl Cluster {
         &self,
         machine: usize,
         keyspace: &str,
-        tablet: u32,
+        tablet: Segment,
         level: Level,
     ) -> std::result::Result<Vec<Entry>, String> {
         let request = ScanRequest {
             keyspace: keyspace.to_owned(),
-            tablet: Some(tablet),
+            segment: Some(tablet),
             options: Some(ReadOptions { level: level.into(), ..ReadOptions::default() }),
             ..ScanRequest::default()
         };

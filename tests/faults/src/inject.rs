@@ -3,11 +3,13 @@
 mod changes;
 mod corruption;
 mod full_disks;
+mod growth;
 mod impairments;
 mod lower_factor;
 mod machines;
 mod network;
 mod rebuild;
+mod splits;
 
 use crate::cluster::Cluster;
 use crate::network::Network;
@@ -27,6 +29,8 @@ pub(crate) struct Injector<'a> {
     pub(crate) tally: &'a mut Tally,
     /// The change in progress, and the machine that it affects.
     pub(crate) change: Option<(Change, usize)>,
+    /// The number of tablets after the split in progress.
+    pub(crate) split: Option<u32>,
 }
 
 impl Injector<'_> {
@@ -36,6 +40,7 @@ impl Injector<'_> {
             Trial::Impairment(impairment) => impairments::run(self, impairment),
             Trial::AllDisksFull => full_disks::run(self),
             Trial::LowerFactor => lower_factor::run(self),
+            Trial::Growth => growth::run(self),
         }
     }
 
@@ -45,6 +50,8 @@ impl Injector<'_> {
     pub(crate) fn run_round(&mut self, round: Round) -> Result<()> {
         if round.change.is_some() {
             self.finish_change()?;
+        } else if round.split.is_some() {
+            splits::finish(self)?;
         }
         if let Some(fault) = round.network {
             network::disturb(self, fault)?;
@@ -53,6 +60,10 @@ impl Injector<'_> {
             self.change = Some(changes::begin(self, change)?);
         }
         self.idle(0, 400)?;
+        if round.split.is_some() {
+            splits::begin(self);
+            self.idle(0, 200)?;
+        }
         let victims = round.machine.map(|fault| machines::disrupt(self, fault)).transpose()?;
         if round.machine.is_some() || round.network.is_some() {
             // The failure detector takes 1.8 s, so some faults end before it reacts.
@@ -69,11 +80,13 @@ impl Injector<'_> {
         self.cluster.await_serving()?;
         self.cluster.machines.iter().try_for_each(|machine| machine.set_clock_skew(0))?;
         self.cluster.note("all nodes serve");
+        splits::request(self);
         self.idle(200, 500)
     }
 
-    /// Completes the change in progress, if any, and waits for full redundancy.
+    /// Completes the change and the split in progress, if any, and waits for full redundancy.
     pub(crate) fn finish_change(&mut self) -> Result<()> {
+        splits::finish(self)?;
         self.change.take().map_or(Ok(()), |(change, index)| changes::finish(self, change, index))
     }
 

@@ -78,7 +78,8 @@ impl Run<'_> {
         let dispatcher = &self.load.dispatcher;
         let deadline = dispatcher.now() + Duration::from_secs(self.arguments.secs);
         let (cluster, tally) = (&mut self.cluster, &mut self.tally);
-        let mut injector = Injector { cluster, network, random: victims, tally, change: None };
+        let mut injector =
+            Injector { cluster, network, random: victims, tally, change: None, split: None };
         let mut pacer =
             Pacer { arguments: self.arguments, load: &self.load, deadline, random: &mut random };
         let has_rounds = !self.arguments.kinds().is_disjoint(&round_kinds());

@@ -1,8 +1,8 @@
 //! Draws the faults of a run from its seed.
 //!
 //! A run begins with *trials*, which inject one fault at a time into a cluster of three nodes. It
-//! continues with *rounds*. A round has one machine fault, which may overlap with a network fault
-//! and with a change that moves data.
+//! continues with *rounds*. A round has one machine fault, which may overlap with a network fault,
+//! a change that moves data, and a split.
 
 use std::collections::BTreeSet;
 use std::fmt::Debug;
@@ -29,13 +29,14 @@ pub(crate) enum Trial {
     Impairment(Impairment),
     AllDisksFull,
     LowerFactor,
+    Growth,
 }
 
 impl Trial {
     pub(crate) fn name(self) -> String {
         match self {
             Trial::Impairment(impairment) => name(impairment),
-            Trial::AllDisksFull | Trial::LowerFactor => name(self),
+            Trial::AllDisksFull | Trial::LowerFactor | Trial::Growth => name(self),
         }
     }
 }
@@ -72,10 +73,15 @@ pub(crate) enum Change {
     Rebuild,
 }
 
+/// A doubling of the tablets of all workloads.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub(crate) struct Split;
+
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(crate) struct Round {
     pub(crate) network: Option<NetworkFault>,
     pub(crate) change: Option<Change>,
+    pub(crate) split: Option<Split>,
     pub(crate) machine: Option<MachineFault>,
 }
 
@@ -83,7 +89,7 @@ impl Round {
     /// Returns the names of the round's faults.
     pub(crate) fn names(self) -> impl Iterator<Item = String> {
         let (network, change) = (self.network.map(name), self.change.map(name));
-        [network, change, self.machine.map(name)].into_iter().flatten()
+        [network, change, self.split.map(name), self.machine.map(name)].into_iter().flatten()
     }
 
     /// Returns the round without the faults that `kinds` lacks.
@@ -91,6 +97,7 @@ impl Round {
         Round {
             network: self.network.filter(|it| kinds.contains(&name(it))),
             change: self.change.filter(|it| kinds.contains(&name(it))),
+            split: self.split.filter(|it| kinds.contains(&name(it))),
             machine: self.machine.filter(|it| kinds.contains(&name(it))),
         }
     }
@@ -138,7 +145,9 @@ pub(crate) fn shuffled<T>(items: impl Into<Vec<T>>, random: &mut Random) -> Vec<
 pub(crate) fn draw_trials(random: &mut Random) -> Vec<Trial> {
     use Impairment::*;
     let brief = [Deaf, Mute, CutLink, FrozenDisk, OneFullDisk, Crash, Hang, Sigterm];
-    let mut trials = shuffled(brief.map(Trial::Impairment), random);
+    // The growth measures latencies, which the recovery from another trial would distort.
+    let mut trials = vec![Trial::Growth];
+    trials.extend(shuffled(brief.map(Trial::Impairment), random));
     // A slow node is avoided for 10 s after its fault. Only an impairment has to wait for that.
     let slow = shuffled([SlowDisk, SlowNetwork].map(Trial::Impairment), random);
     let others = shuffled([Trial::AllDisksFull, Trial::LowerFactor], random);
@@ -146,7 +155,7 @@ pub(crate) fn draw_trials(random: &mut Random) -> Vec<Trial> {
     trials
 }
 
-/// Returns rounds that contain every kind of their faults once.
+/// Returns rounds that contain 3 splits, and every other kind of their faults once.
 pub(crate) fn draw_rounds(random: &mut Random) -> Vec<Round> {
     use {Change::*, MachineFault::*, NetworkFault::*};
     let machine = [Kill, Pause, FullDisk, PowerCut, TotalPowerCut, DatacenterLoss, LeaderLoss];
@@ -155,7 +164,12 @@ pub(crate) fn draw_rounds(random: &mut Random) -> Vec<Round> {
         let changes = spread(&[Join, Drain, Replacement, Corruption], machine.len(), random);
         let rounds = shuffled(machine, random).into_iter().zip(&network).zip(changes);
         let mut rounds: Vec<Round> = rounds
-            .map(|((machine, &network), change)| Round { network, change, machine: Some(machine) })
+            .map(|((machine, &network), change)| Round {
+                network,
+                change,
+                split: None,
+                machine: Some(machine),
+            })
             .collect();
         // With one voter destroyed and another down, 3 voters might not elect a new leader.
         let loses_leader = |round: &Round| round.machine == Some(LeaderLoss);
@@ -164,9 +178,14 @@ pub(crate) fn draw_rounds(random: &mut Random) -> Vec<Round> {
         }
         let free = rounds.iter_mut().find(|it| it.change.is_none() && !loses_leader(it));
         free.expect("3 rounds have no change").change = Some(FileCorruption);
+        // A split waits for the moves of a change, so only 1 of the 3 shares its round with one.
+        let shared = *random.pick(&[Join, Drain, Replacement, Corruption]);
+        for round in rounds.iter_mut().filter(|it| it.change.is_none_or(|it| it == shared)) {
+            round.split = Some(Split);
+        }
         // Other faults would postpone the rebuild, so they overlap only with the node's return.
         let free = rounds.iter().position(|it| it.change.is_none());
-        let rebuild = Round { network: None, change: Some(Rebuild), machine: None };
+        let rebuild = Round { network: None, change: Some(Rebuild), split: None, machine: None };
         rounds.insert(free.expect("2 rounds have no change"), rebuild);
         return rounds;
     }

@@ -180,16 +180,27 @@ function storageColumns(nodes) {
 }
 
 /** @param {Keyspace} keyspace */
-function keyspaceState({ unavailable_tablets, under_replicated_tablets, moves_left }) {
+function keyspaceState(keyspace) {
+  const { unavailable_tablets, under_replicated_tablets, moves_left, split_target } = keyspace;
   if (unavailable_tablets > 0) {
     return badge(`${plural(unavailable_tablets, "tablet")} without a majority`, "critical");
   }
   if (under_replicated_tablets > 0) {
     return badge(`${plural(under_replicated_tablets, "tablet")} under-replicated`, "warning");
   }
-  return moves_left > 0
-    ? badge(`${count(moves_left)} to move`, "info")
-    : badge("Available", "good");
+  if (moves_left > 0) return badge(`${count(moves_left)} to move`, "info");
+  return split_target === null ? badge("Available", "good") : badge("Splitting", "info");
+}
+
+/** @param {Keyspace} keyspace */
+function tabletCount({ tablets, split_target, has_fixed_tablets }) {
+  const target = split_target !== null && split_target > tablets && ` → ${count(split_target)}`;
+  return [count(tablets), target, has_fixed_tablets && ", fixed"];
+}
+
+/** @param {Keyspace} keyspace */
+function tabletSizes({ tablet_bytes_mean: mean, tablet_bytes_max: max }) {
+  return max > 0 ? `${bytes(mean)} / ${bytes(max)}` : bytes(null);
 }
 
 /** @type {Column<Keyspace>[]} */
@@ -205,7 +216,8 @@ const KEYSPACE_COLUMNS = [
     ],
   },
   { title: "Replication factor", cell: (it) => userText(it.factor) },
-  { title: "Tablets", kind: "number", cell: (it) => count(it.tablets) },
+  { title: "Tablets", kind: "number", cell: tabletCount },
+  { title: "Tablet size", hint: "Mean / largest", kind: "number", cell: tabletSizes },
   {
     title: "On disk",
     hint: "All live replicas, without the data in memtables",

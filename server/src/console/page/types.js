@@ -78,6 +78,10 @@
  * @property {boolean} is_sloppy
  * @property {boolean} is_last_writer_wins
  * @property {number} tablets
+ * @property {boolean} has_fixed_tablets
+ * @property {number | null} split_target The number of tablets after the pending splits.
+ * @property {number} tablet_bytes_mean
+ * @property {number} tablet_bytes_max
  * @property {number} unavailable_tablets
  * @property {number} under_replicated_tablets
  * @property {number} moves_left

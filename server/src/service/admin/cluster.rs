@@ -1,6 +1,7 @@
 //! The `Admin` gRPC service: cluster status, keyspace and node management, checkpoints and backups.
 
 use super::authorize::authorize_cluster_call;
+use super::first_tablets::hide_splits;
 use super::until_revoked::UntilRevoked;
 use crate::base::clock::Clock;
 use crate::base::wire::v1::admin_server::Admin;
@@ -12,13 +13,12 @@ use crate::base::wire::v1::{
     StopMovesResponse,
 };
 use crate::driver::Driver;
-use crate::meta::{Change, Meta, MetaError, default_settings};
+use crate::meta::{Change, Meta, MetaError};
 use crate::net::dial::Dialer;
 use crate::net::tokens::{Right, Tokens};
 use crate::node::backup::checkpoint;
 use crate::node::backup::streamer::BackupStreamer;
 use crate::node::balancing::rebalance_progress::RebalanceProgress;
-use crate::node::engines;
 use crate::service::convert::response::{denial_error, new_error, to_status};
 use std::collections::{BTreeSet, HashMap};
 use std::path::PathBuf;
@@ -34,8 +34,7 @@ use treering_replication::base::ids::{KeyspaceId, NodeId};
 use treering_replication::base::token::Tablets;
 use treering_replication::cluster::{Command, HealingCommand, Settings};
 use treering_replication::placement::ReplicationFactor;
-use treering_replication::quorum::{SLOPPY_QUORUM, metrics::HELD_RECORDS};
-use treering_replication::version::Conflict;
+use treering_replication::quorum::metrics::HELD_RECORDS;
 
 /// How long `StopMoves` suspends balancing by load, which would otherwise start new moves.
 const BALANCING_PAUSE: Duration = Duration::from_secs(3600);
@@ -91,7 +90,11 @@ fn store_failed(cause: impl ToString) -> Status {
     to_status(new_error(Code::FailedPrecondition, ErrorReason::StoreFailed, cause.to_string()))
 }
 
-fn parse_factor(
+pub(super) fn parse_tablets(count: u32) -> Result<Tablets, Status> {
+    Tablets::new(count).map_err(|error| invalid_argument(error.to_string()))
+}
+
+pub(super) fn parse_factor(
     replicas: u32,
     datacenters: HashMap<String, u32>,
 ) -> Result<Option<ReplicationFactor>, Status> {
@@ -236,49 +239,6 @@ impl AdminService {
         self.commit(lowering).await
     }
 
-    /// Checks a request to create a keyspace, and fills in the defaults.
-    pub(super) fn new_settings(&self, request: CreateKeyspaceRequest) -> Result<Settings, Status> {
-        let node_count = self.meta.state().cluster.nodes().filter(|node| node.weight > 0).count();
-        let mut settings = default_settings(&request.name, (node_count as u16).clamp(1, 3));
-        if let Some(factor) = parse_factor(request.replicas, request.datacenters)? {
-            settings.factor = factor;
-        }
-        if !request.engine.is_empty() {
-            if engines::create(&request.engine).is_none() {
-                let (engine, names) = (request.engine, engines::names().join(", "));
-                let message = format!("unknown replication engine {engine:?}; use one of {names}");
-                return Err(invalid_argument(message));
-            }
-            settings.engine = request.engine;
-        }
-        if request.sloppy || settings.engine == SLOPPY_QUORUM {
-            if !["quorum", SLOPPY_QUORUM].contains(&&*settings.engine) {
-                return Err(invalid_argument("sloppy quorums require the quorum engine"));
-            }
-            if !self.driver.inspect(|node| node.allows_sloppy_quorums()) {
-                return Err(invalid_argument(
-                    "sloppy quorums are unavailable until every node has run a version later than \
-                     0.1.0",
-                ));
-            }
-            settings.engine = SLOPPY_QUORUM.to_owned();
-        }
-        if request.tablets > 0 {
-            settings.tablets = Tablets::new(request.tablets)
-                .map_err(|error| invalid_argument(error.to_string()))?;
-        }
-        if request.last_writer_wins {
-            if settings.uses_consensus() {
-                return Err(invalid_argument(
-                    "last-writer-wins does not apply to the raft engine, which orders all writes \
-                     and has no conflicts",
-                ));
-            }
-            settings.conflict = Conflict::LastWriterWins;
-        }
-        Ok(settings)
-    }
-
     pub(super) fn find_keyspace(&self, name: &str) -> Result<(KeyspaceId, Settings), Status> {
         let cluster = &self.meta.state().cluster;
         let with_settings = |id| Ok((id, cluster.keyspace(id)?.settings().clone()));
@@ -296,12 +256,16 @@ impl Admin for AdminService {
     ) -> Result<Response<StatusResponse>, Status> {
         // The status names hot keys, so the token must be able to read every keyspace.
         self.authorize(&request, Right::Read)?;
-        tokio::select! {
+        let mut status = tokio::select! {
             // The revocation takes precedence if both are ready.
             biased;
-            denial = self.revoked(&request, Right::Read) => Err(denial),
-            response = self.cluster_status(request.get_ref()) => response.map(Response::new),
+            denial = self.revoked(&request, Right::Read) => return Err(denial),
+            response = self.cluster_status(request.get_ref()) => response?,
+        };
+        if !request.get_ref().knows_splits {
+            hide_splits(&mut status, &self.meta.state().cluster);
         }
+        Ok(Response::new(status))
     }
 
     async fn create_keyspace(
@@ -309,9 +273,7 @@ impl Admin for AdminService {
         request: Request<CreateKeyspaceRequest>,
     ) -> Result<Response<CreateKeyspaceResponse>, Status> {
         self.authorize(&request, Right::Admin)?;
-        let settings = self.new_settings(request.into_inner())?;
-        self.change(Command::CreateKeyspace(settings)).await?;
-        Ok(Response::new(CreateKeyspaceResponse {}))
+        self.create(request.into_inner(), None).await.map(Response::new)
     }
 
     async fn drop_keyspace(

@@ -6,8 +6,11 @@ mod authorize;
 mod autoscale;
 mod changes;
 mod cluster;
+mod creation;
+mod first_tablets;
 mod load;
 mod status;
+mod tablets;
 mod until_revoked;
 
 pub(crate) use archive::ArchiveService;

@@ -4,6 +4,7 @@
 //! move is its migration to other nodes.
 
 use super::cluster::AdminService;
+use super::load::{local_load, reconcile};
 use crate::base::poll::poll_until;
 use crate::base::wire::v1::{
     ChangeRetention, Gauge, KeyspaceStatus, NodeStatus, Rebuild, Roots, StatusRequest,
@@ -22,8 +23,7 @@ use tonic::Status;
 use treering_replication::base::ids::{KeyspaceId, NodeId};
 use treering_replication::cluster::{Keyspace, Phase};
 use treering_replication::placement::ReplicationFactor;
-use treering_replication::quorum::SLOPPY_QUORUM;
-use treering_replication::storage::roots;
+use treering_replication::quorum::{SLOPPY_QUORUM, leaves};
 use treering_replication::version::Conflict;
 
 /// The timeout for a peer's status. It covers a new TLS connection at 500 ms round trips.
@@ -90,6 +90,7 @@ impl AdminService {
                 value,
             })
         });
+        let tablet_sizes = self.meta.observations().tablet_sizes.clone();
         NodeStatus {
             bytes: disk_used_bytes(&stats),
             memtable_bytes: stats.memtable_bytes,
@@ -97,7 +98,7 @@ impl AdminService {
             corrupt_ranges: Some(corrupt.iter().map(|(_, count)| count).sum()),
             gauges: gauges.collect(),
             balancing_paused_s: self.driver.balancing_pause().as_secs(),
-            load: super::load::local_load(&self.driver, &state.cluster, with_tablet_loads),
+            load: local_load(&self.driver, &state.cluster, with_tablet_loads, tablet_sizes),
             ..basics
         }
     }
@@ -131,7 +132,7 @@ impl AdminService {
             let (state, store) = (self.meta.state(), Arc::clone(self.driver.store()));
             let reading = tokio::task::spawn_blocking(move || {
                 let read_roots = |(id, keyspace): (KeyspaceId, &Keyspace)| {
-                    let by_tablet = roots(&*store, id, keyspace.settings().tablets).ok()?;
+                    let by_tablet = leaves::roots(&*store, id, keyspace).ok()??;
                     Some(Roots { keyspace: keyspace.settings().name.clone(), by_tablet })
                 };
                 let keyspaces = state.cluster.keyspaces();
@@ -143,8 +144,8 @@ impl AdminService {
         status
     }
 
-    /// Builds the response to `Status`. If the request sets `at_rest`, first waits for rebalancing
-    /// to finish.
+    /// Builds the response to `Status`, always with the current tablets. If the request sets
+    /// `at_rest`, first waits for rebalancing and splits to finish.
     pub(crate) async fn cluster_status(
         &self,
         request: &StatusRequest,
@@ -232,6 +233,7 @@ impl AdminService {
                 keyspace_status(id, keyspace, self.moves.time_left(self.clock.elapsed(), id))
             })
             .collect();
+        reconcile(&mut response);
         response
     }
 
@@ -298,5 +300,10 @@ pub(crate) fn keyspace_status(
         }),
         moves_left: keyspace.moves_left() as u32,
         moves_left_s: time_left.map(|duration| duration.as_secs_f64().ceil() as u64),
+        first_tablets: keyspace.first_tablets().count(),
+        target_tablets: keyspace.target_tablets().count(),
+        splits_left: keyspace.splits_left() as u32,
+        splits_automatically: keyspace.splits_automatically(),
+        ..KeyspaceStatus::default()
     }
 }

@@ -16,7 +16,7 @@ async fn start_cluster() -> Vec<NodeProcess> {
     nodes.extend([(); 2].map(|()| NodeProcess::start(&["--join", &seed])));
     nodes[2].cli_ok(&["keyspace", "create", KEYSPACE, "--engine", "raft", "--tablets", "1"]);
     nodes[2].wait_for_rebalancing();
-    let request = RouteRequest { keyspace: KEYSPACE.into() };
+    let request = RouteRequest { keyspace: KEYSPACE.into(), knows_splits: true };
     let route = grpc::connect(&nodes[2]).await.route(request).await.unwrap().into_inner();
     let members = &route.tablets[0].members;
     assert_eq!(members.len(), 3);

@@ -78,7 +78,8 @@ async fn final_status(mut stream: Streaming<WatchResponse>) -> Status {
 async fn retries_apply_once_and_invalid_requests_name_the_cause() {
     let node = start_node(&[]);
     let mut client = connect(&node).await;
-    let route = client.route(RouteRequest { keyspace: KEYSPACE.into() }).await.unwrap();
+    let route =
+        client.route(RouteRequest { keyspace: KEYSPACE.into(), knows_splits: true }).await.unwrap();
     assert!(route.into_inner().is_raft);
 
     let first = client.transact(increment(41, 0)).await.unwrap().into_inner();

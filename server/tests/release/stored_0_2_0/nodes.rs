@@ -1,6 +1,8 @@
 //! Nodes start on data directories with Raft keyspaces, blob files and held records.
 
-use crate::contents::{items, resolve_siblings, verify_gets, verify_keyspaces};
+use crate::contents::{
+    await_tablets, items, resolve_siblings, split_keyspaces, verify_gets, verify_keyspaces,
+};
 use crate::fixture::{Expected, Fixture, files_of};
 use crate::json::Keys;
 use crate::lists::assert_kept;
@@ -114,13 +116,28 @@ async fn node_backup_starts_on_another_address() {
     verify_and_write(&node, &fixture.expected).await;
 }
 
+#[tokio::test]
+async fn single_node_and_its_backup_split_with_every_entry_and_receipt() {
+    for name in ["0.2.0/single", "0.2.0/backup"] {
+        let mut fixture = Fixture::unpack(name);
+        let operations = inspect(&fixture, SINGLE_IDS);
+        let node = ServerProcess::start(&fixture.data(0));
+        split_keyspaces(&node, &mut fixture.expected);
+        verify_keyspaces(&node, &fixture.expected).await;
+        drop(node);
+        let node = ServerProcess::start(&fixture.data(0));
+        retry_increments(&node, &operations).await;
+        verify_and_write(&node, &fixture.expected).await;
+    }
+}
+
 fn gauge_sum(status: &Value, name: &str) -> u64 {
     let gauges = items(&status["nodes"]).flat_map(|node| items(&node["gauges"]));
     gauges.filter(|it| it["name"] == name).map(|it| it["value"].as_u64().unwrap()).sum()
 }
 
 #[tokio::test]
-async fn cluster_hands_back_held_records_and_completes_raft_moves() {
+async fn cluster_hands_back_held_records_completes_raft_moves_and_splits() {
     let mut fixture = Fixture::unpack("0.2.0/cluster");
     let operations = inspect(&fixture, CLUSTER_IDS);
     let held_count = fixture.expected.entries.iter().filter(|it| it.is_held).count();
@@ -157,5 +174,10 @@ async fn cluster_hands_back_held_records_and_completes_raft_moves() {
                 && gauge_sum(&status, "raft copying") == 0
         });
     }
+    // This keyspace has too few tablets for 3 nodes.
+    fixture.expected.set_tablets("sloppy", 32);
+    await_tablets(&third, &fixture.expected);
+    verify_keyspaces(&third, &fixture.expected).await;
+    split_keyspaces(&third, &mut fixture.expected);
     verify_and_write(&third, &fixture.expected).await;
 }

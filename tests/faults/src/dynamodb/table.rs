@@ -103,7 +103,8 @@ async fn read_stream(machine: usize, arn: &Value) -> Result<Vec<Value>, String> 
         let id = &shard["ShardId"];
         let body = json!({"StreamArn": arn, "ShardId": id, "ShardIteratorType": "TRIM_HORIZON"});
         let mut position = call(machine, "GetShardIterator", &body).await?;
-        loop {
+        // A split closes the shards. Their children are listed after them.
+        while !position["ShardIterator"].is_null() {
             let page = call(machine, "GetRecords", &position).await?;
             let found @ [_, ..] = list(&page["Records"]) else { break };
             records.extend(found.iter().map(|it| it["dynamodb"].clone()));

@@ -2,7 +2,7 @@
 
 use super::{EFFECT_TIMEOUT, Injector};
 use crate::clients::VALUE_MARKER;
-use crate::cluster::{Cluster, REBUILD_GAUGE, TABLET_COUNT, UNUSABLE_GAUGE, gauge, require};
+use crate::cluster::{Cluster, REBUILD_GAUGE, UNUSABLE_GAUGE, gauge, require};
 use crate::machine::LogTail;
 use crate::schedule::Change;
 use crate::system::Result;
@@ -89,10 +89,8 @@ pub(super) fn await_healing(cluster: &mut Cluster, machine: usize) -> Result<()>
 
 /// Scans every tablet at `ONE`, which reads the local replica if there is one. Returns the errors.
 fn scan_replicas(cluster: &Cluster, machine: usize) -> Vec<String> {
-    let tablets = cluster
-        .keyspaces()
-        .into_iter()
-        .flat_map(|name| (0..TABLET_COUNT).map(move |it| (name, it)));
+    let keyspaces = cluster.keyspaces().into_iter();
+    let tablets = keyspaces.flat_map(|name| cluster.tablets().map(move |it| (name, it)));
     tablets.filter_map(|(name, it)| cluster.scan(machine, name, it, Level::One).err()).collect()
 }
 

@@ -1,7 +1,7 @@
 //! Fills the disks of all nodes with data, and checks that deletes and a drop make room again.
 
 use super::{Injector, machines};
-use crate::cluster::{Cluster, Engine, Progress, require};
+use crate::cluster::{Cluster, Engine, Progress, TABLET_COUNT, require};
 use crate::keys::PlainKey;
 use crate::schedule::Trial;
 use crate::system::Result;
@@ -28,7 +28,7 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(10);
 pub(super) fn run(injector: &mut Injector<'_>) -> Result<()> {
     let (members, _) = injector.draw_members();
     let cluster = &mut *injector.cluster;
-    cluster.create_keyspace(BULK_KEYSPACE, Engine::Quorum)?;
+    cluster.create_keyspace(BULK_KEYSPACE, Engine::Quorum, TABLET_COUNT)?;
     let keys: Vec<_> =
         cluster.engines.iter().flat_map(|it| PlainKey::covering(it.name(), "doomed")).collect();
     cluster.wait("the keys to be written", |cluster| put_all(cluster, members[0], &keys))?;

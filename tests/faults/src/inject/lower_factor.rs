@@ -1,7 +1,7 @@
 //! Lowers the replication factor while a node is down, and checks that all keys stay readable.
 
 use super::Injector;
-use crate::cluster::{Cluster, Progress, require};
+use crate::cluster::{Cluster, Progress, TABLET_COUNT, require};
 use crate::keys::PlainKey;
 use crate::schedule::Trial;
 use crate::system::Result;
@@ -17,7 +17,7 @@ pub(super) fn run(injector: &mut Injector<'_>) -> Result<()> {
     let (mut factors, mut keys) = (Vec::new(), Vec::new());
     for engine in injector.cluster.engines.clone() {
         let name = format!("lowered-{}", engine.name());
-        injector.cluster.create_keyspace(&name, engine)?;
+        injector.cluster.create_keyspace(&name, engine, TABLET_COUNT)?;
         keys.extend(PlainKey::covering(&name, "key"));
         factors.push((name, 1 + injector.random.below(2) as u32));
     }

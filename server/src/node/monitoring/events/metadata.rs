@@ -3,10 +3,10 @@
 use super::event::{Event, format_ids};
 use crate::base::text::escape;
 use crate::meta::MetaState;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
-use treering_replication::base::ids::NodeId;
+use treering_replication::base::ids::{KeyspaceId, NodeId};
 use treering_replication::cluster::Cluster;
 use treering_replication::placement::{NodeSpec, ReplicationFactor};
 
@@ -14,6 +14,7 @@ use treering_replication::placement::{NodeSpec, ReplicationFactor};
 pub(super) struct MetadataLog {
     last: Arc<MetaState>,
     rebalancing_since: Option<Duration>,
+    splitting_since: BTreeMap<KeyspaceId, Duration>,
     /// Nodes with weight 0 that still hold replicas.
     draining: BTreeSet<NodeId>,
 }
@@ -33,7 +34,10 @@ impl MetadataLog {
         )];
         let draining = cluster.nodes().filter(|node| node.weight == 0).map(|node| node.id);
         let draining = draining.filter(|node| holds_replicas(cluster, *node)).collect();
-        let mut log = MetadataLog { last: state, rebalancing_since: None, draining };
+        let splitting = cluster.keyspaces().filter(|(_, keyspace)| keyspace.is_splitting());
+        let splitting_since = splitting.map(|(id, _)| (id, now)).collect();
+        let mut log =
+            MetadataLog { last: state, rebalancing_since: None, splitting_since, draining };
         log.rebalancing_changes(now, &mut lines);
         (log, lines.into_iter().map(Event::Info).collect())
     }
@@ -43,6 +47,7 @@ impl MetadataLog {
         membership_changes(&old, &self.last, &mut lines);
         self.node_changes(&old, &mut lines);
         keyspace_changes(&old.cluster, &self.last.cluster, &mut lines);
+        self.split_changes(&old.cluster, now, &mut lines);
         healing_changes(&old.cluster, &self.last.cluster, &mut lines);
         self.rebalancing_changes(now, &mut lines);
         lines.into_iter().map(Event::Info).collect()
@@ -65,6 +70,34 @@ impl MetadataLog {
             }
             if old.addresses.get(&node.id) != self.last.addresses.get(&node.id) {
                 lines.push(format!("node {id} is now at {}", format_address(&self.last, node.id)));
+            }
+        }
+    }
+
+    /// Reports the start and end of splits, and whether they are automatic.
+    fn split_changes(&mut self, old: &Cluster, now: Duration, lines: &mut Vec<String>) {
+        let cluster = &self.last.cluster;
+        self.splitting_since.retain(|id, _| cluster.keyspace(*id).is_ok());
+        for (id, keyspace) in cluster.keyspaces() {
+            let name = escape(&keyspace.settings().name);
+            let mut report = |text: &str| lines.push(format!("keyspace \"{name}\" {text}"));
+            let (old, first) = (old.keyspace(id).ok(), keyspace.first_tablets());
+            match (old.map(|it| it.splits_automatically()), keyspace.splits_automatically()) {
+                (Some(false), true) => report("splits automatically"),
+                (Some(true), false) => report("no longer splits automatically"),
+                _ => {}
+            }
+            let from = old.map_or(first, |it| it.settings().tablets).count();
+            let to = keyspace.target_tablets().count();
+            if to > from && old.is_none_or(|it| it.target_tablets().count() != to) {
+                self.splitting_since.entry(id).or_insert(now);
+                report(&format!("will split from {from} to {to} tablets"));
+            }
+            if !keyspace.is_splitting()
+                && let Some(since) = self.splitting_since.remove(&id)
+            {
+                let seconds = now.saturating_sub(since).as_secs_f64();
+                report(&format!("has {to} tablets after {seconds:.1} s"));
             }
         }
     }
@@ -135,7 +168,7 @@ fn keyspace_changes(old: &Cluster, new: &Cluster, lines: &mut Vec<String>) {
             Err(_) => lines.push(format!(
                 "keyspace \"{name}\" was created (replication factor: {}, tablets: {})",
                 format_factor(&settings.factor),
-                keyspace.tablets().count()
+                keyspace.first_tablets().count()
             )),
             Ok(old_keyspace) if old_keyspace.settings().factor != settings.factor => {
                 lines.push(format!(

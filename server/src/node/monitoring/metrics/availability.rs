@@ -12,7 +12,7 @@ use treering_replication::base::ids::NodeId;
 use treering_replication::cluster::{Keyspace, RAFT, Tablet};
 
 /// Encodes a gauge with one sample for each value of `label`.
-fn encode_family(
+pub(super) fn encode_family(
     encoder: &mut DescriptorEncoder<'_>,
     [name, help, label]: [&str; 3],
     samples: impl IntoIterator<Item = (String, u64)>,

@@ -23,7 +23,7 @@ pub(super) fn replication_metrics() -> impl Iterator<Item = &'static Replication
 }
 
 /// Dashboards and alerts depend on the names, so they must not change.
-static QUORUM_METRICS: [ReplicationMetric; 21] = [
+static QUORUM_METRICS: [ReplicationMetric; 22] = [
     ReplicationMetric {
         label: quorum::REQUESTS_IN_FLIGHT,
         name: "replication_requests_in_work",
@@ -145,6 +145,12 @@ static QUORUM_METRICS: [ReplicationMetric; 21] = [
         kind: MetricType::Counter,
     },
     ReplicationMetric {
+        label: quorum::TABLETS_REFINED,
+        name: "replication_tablets_refined",
+        help: "Local tablet replicas whose Merkle tree was recomputed after a split",
+        kind: MetricType::Counter,
+    },
+    ReplicationMetric {
         label: quorum::RUNS_SKIPPED,
         name: "replication_tombstone_runs_skipped",
         help: "Runs of tombstones that scans skipped without reading them",
@@ -152,7 +158,7 @@ static QUORUM_METRICS: [ReplicationMetric; 21] = [
     },
 ];
 
-static RAFT_METRICS: [ReplicationMetric; 19] = [
+static RAFT_METRICS: [ReplicationMetric; 25] = [
     ReplicationMetric {
         label: RAFT_LEADERS,
         name: "replication_raft_leaders",
@@ -266,6 +272,42 @@ static RAFT_METRICS: [ReplicationMetric; 19] = [
         name: "replication_raft_lock_waits",
         help: "Times that a request on this node has waited for a transaction's locks",
         kind: MetricType::Counter,
+    },
+    ReplicationMetric {
+        label: "raft transactions withdrawn",
+        name: "replication_raft_transactions_withdrawn",
+        help: "Attempts of transactions across partitions that were restarted because of a split",
+        kind: MetricType::Counter,
+    },
+    ReplicationMetric {
+        label: "raft splits",
+        name: "replication_raft_splits",
+        help: "Raft replicas on this node that have split with their complete data",
+        kind: MetricType::Counter,
+    },
+    ReplicationMetric {
+        label: "raft forced splits",
+        name: "replication_raft_forced_splits",
+        help: "Raft replicas on this node that missed a split, and whose halves need snapshots",
+        kind: MetricType::Counter,
+    },
+    ReplicationMetric {
+        label: "raft tails",
+        name: "replication_raft_tails",
+        help: "Times that this node has fetched log entries of a group that has already split",
+        kind: MetricType::Counter,
+    },
+    ReplicationMetric {
+        label: "raft unsplit",
+        name: "replication_raft_unsplit",
+        help: "Raft groups on this node that wait for a split, counting both old and new ones",
+        kind: MetricType::Gauge,
+    },
+    ReplicationMetric {
+        label: "raft layers",
+        name: "replication_raft_layers",
+        help: "Raft groups on this node that keep or use state from before a split",
+        kind: MetricType::Gauge,
     },
 ];
 

@@ -1,5 +1,6 @@
-//! The metrics of a node's identity, and of the cluster's size and rebalancing.
+//! The metrics of a node's identity, and of the cluster's size, rebalancing and splits.
 
+use super::availability::encode_family;
 use super::label::label_value;
 use crate::meta::MetaState;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
@@ -7,6 +8,7 @@ use prometheus_client::metrics::MetricType::Gauge;
 use prometheus_client::metrics::gauge::ConstGauge;
 use std::fmt;
 use treering_replication::base::ids::NodeId;
+use treering_replication::cluster::Keyspace;
 
 pub(super) fn encode(
     encoder: &mut DescriptorEncoder<'_>,
@@ -25,6 +27,14 @@ pub(super) fn encode(
         ConstGauge::new(count as i64)
             .encode(encoder.encode_descriptor(name, help, None, Gauge)?)?;
     }
+    let by_keyspace = |count: fn(&Keyspace) -> u32| {
+        let keyspaces = state.cluster.keyspaces();
+        keyspaces.map(move |(_, it)| (label_value(&it.settings().name), u64::from(count(it))))
+    };
+    let names = ["keyspace_tablets", "Tablets of the keyspace", "keyspace"];
+    encode_family(encoder, names, by_keyspace(|it| it.settings().tablets.count()))?;
+    let names = ["keyspace_target_tablets", "Tablets after the pending splits", "keyspace"];
+    encode_family(encoder, names, by_keyspace(|it| it.target_tablets().count()))?;
     // A node that is still joining has no location.
     let Some(node) = state.cluster.node(id) else { return Ok(()) };
     // Prometheus setups commonly attach their own `node` and `cluster` labels.

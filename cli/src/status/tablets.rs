@@ -1,0 +1,55 @@
+//! Describes the sizes and the splits of a keyspace's tablets.
+
+use super::size::format_bytes;
+use serde_json::{Value, json};
+use treering_client::proto::{KeyspaceStatus, StatusResponse};
+
+/// Returns true if the number of tablets changes only on request.
+pub fn is_fixed(keyspace: &KeyspaceStatus) -> bool {
+    // Versions up to 0.2.0 report no first count, and other engines never split.
+    let can_split = keyspace.first_tablets > 0 && ["quorum", "raft"].contains(&&*keyspace.engine);
+    can_split && !keyspace.splits_automatically
+}
+
+/// Returns the number of tablets after the split that is pending or in progress, if there is one.
+pub fn split_target(keyspace: &KeyspaceStatus) -> Option<u32> {
+    let is_pending = keyspace.target_tablets as usize > keyspace.tablets.len();
+    (is_pending || keyspace.splits_left > 0).then_some(keyspace.target_tablets)
+}
+
+/// Returns the lines that `treering status` prints under a keyspace.
+pub(crate) fn notes(status: &StatusResponse, keyspace: &KeyspaceStatus) -> Vec<String> {
+    let sizes = (keyspace.tablet_bytes_max > 0).then(|| {
+        let [mean, max] = [keyspace.tablet_bytes_mean, keyspace.tablet_bytes_max].map(format_bytes);
+        format!("tablets hold {mean} on average, and the largest {max}")
+    });
+    let split = split_target(keyspace).map(|target| match keyspace.splits_left {
+        0 if keyspace.moves_left > 0 => format!("splits to {target} tablets after its moves"),
+        0 => format!("splitting to {target} tablets"),
+        count => format!("splitting to {target} tablets ({count} not confirmed yet)"),
+    });
+    let is_too_few = is_fixed(keyspace) && split.is_none() && leaves_nodes_empty(status, keyspace);
+    let advice = "has too few tablets to use all nodes; see `treering keyspace set-tablets`";
+    [sizes, split, is_too_few.then(|| advice.to_owned())].into_iter().flatten().collect()
+}
+
+fn leaves_nodes_empty(status: &StatusResponse, keyspace: &KeyspaceStatus) -> bool {
+    let nodes = || status.nodes.iter().filter(|node| node.weight > 0);
+    let is_too_few = |factor: u32, node_count| {
+        (1..node_count).contains(&(keyspace.tablets.len() * factor as usize))
+    };
+    is_too_few(keyspace.replicas, nodes().count())
+        || keyspace.datacenters.iter().any(|(name, factor)| {
+            is_too_few(*factor, nodes().filter(|node| node.datacenter == *name).count())
+        })
+}
+
+/// Adds the sizes and the splits to the JSON object of `keyspace`.
+pub(crate) fn extend_json(mut object: Value, keyspace: &KeyspaceStatus) -> Value {
+    object["target_tablets"] = json!(keyspace.target_tablets.max(keyspace.tablets.len() as u32));
+    object["splits_left"] = json!(keyspace.splits_left);
+    object["splits_automatically"] = json!(keyspace.splits_automatically);
+    object["tablet_bytes_mean"] = json!(keyspace.tablet_bytes_mean);
+    object["tablet_bytes_max"] = json!(keyspace.tablet_bytes_max);
+    object
+}

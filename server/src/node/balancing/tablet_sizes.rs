@@ -1,0 +1,47 @@
+//! Measures the sizes of this node's tablet replicas for its status.
+//!
+//! That can read the indexes of many tables, so a status call does not wait for it.
+
+use crate::base::clock::Clock;
+use crate::base::wire::v1::TabletSizes;
+use crate::driver::Driver;
+use crate::meta::Meta;
+use std::sync::Weak;
+use std::time::Duration;
+use treering_replication::cluster::Cluster;
+
+const INTERVAL_MIN: Duration = Duration::from_secs(10);
+/// The interval is at least this multiple of the time that a measurement takes.
+const IDLE_FACTOR: u32 = 200;
+
+/// Measures periodically until the driver is dropped.
+pub(super) async fn run(meta: Meta, driver: Weak<Driver>, clock: Clock) {
+    while let Some(driver) = driver.upgrade() {
+        let (state, start) = (meta.state(), clock.elapsed());
+        let measuring = tokio::task::spawn_blocking(move || measure(&driver, &state.cluster));
+        // The task is cancelled only at shutdown.
+        let Ok(sizes) = measuring.await else { return };
+        meta.observations().tablet_sizes = sizes;
+        let interval = (clock.elapsed() - start) * IDLE_FACTOR;
+        // The upper bound applies after a stall of the disk.
+        tokio::time::sleep(interval.clamp(INTERVAL_MIN, 30 * INTERVAL_MIN)).await;
+    }
+}
+
+fn measure(driver: &Driver, cluster: &Cluster) -> Vec<TabletSizes> {
+    let node = driver.inspect(|node| node.id());
+    let keyspaces = cluster.keyspaces().map(|(id, keyspace)| {
+        let tablets = keyspace.settings().tablets;
+        let mut sizes =
+            TabletSizes { keyspace_id: id.0, tablet_count: tablets.count(), ..<_>::default() };
+        let complete = keyspace.tablets().filter(|(_, it)| it.members().read.contains(&node));
+        // An unreadable table is reported as a storage fault.
+        for bytes in complete.flat_map(|it| driver.store().tablet_bytes(id, tablets, it.0)) {
+            sizes.replica_count += 1;
+            sizes.total_bytes += bytes;
+            sizes.largest_bytes = sizes.largest_bytes.max(bytes);
+        }
+        sizes
+    });
+    keyspaces.filter(|sizes| sizes.replica_count > 0).collect()
+}
