@@ -58,10 +58,6 @@ impl Keyspace {
         }
     }
 
-    pub(crate) fn awaits_founding(&self, id: TabletId) -> bool {
-        self.awaits_group(id)
-    }
-
     pub(super) fn awaits_any_group(&self) -> bool {
         self.settings.tablets.all().any(|id| self.awaits_group(id))
     }
