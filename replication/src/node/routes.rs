@@ -16,7 +16,8 @@ use std::sync::Arc;
 /// The assignment of tablets to shards in one epoch. It is immutable, so any thread can use it.
 ///
 /// Outdated routes are safe. Whatever they do not cover goes to the control shard, which passes a
-/// message on and rejects a request with a retry delay.
+/// message on and rejects a request with a retry delay. After a split, the engine of a shard that
+/// no longer has the tablet does the same, or relays the request.
 #[derive(Clone, Debug, Default)]
 pub struct Routes {
     pub(super) epoch: Epoch,

@@ -262,17 +262,6 @@ impl<'a> EngineContext<'a> {
         self.outputs.push_other(Output::Redirect { shard, from, message: bytes.into() });
     }
 
-    /// Sends the message that `write` appends to the engine that owns a tablet of any keyspace. It
-    /// may be on this node.
-    pub(crate) fn send_to_tablet(
-        &mut self,
-        to: NodeId,
-        (keyspace, tablet): (KeyspaceId, TabletId),
-        write: impl FnOnce(&mut Vec<u8>),
-    ) {
-        self.send_to_range(to, (keyspace, RangeId(tablet.0)), write);
-    }
-
     /// Sends the message that `write` appends to the engine that owns a range of any keyspace. It
     /// may be on this node.
     pub(crate) fn send_to_range(
