@@ -38,7 +38,8 @@ impl Fixture {
     }
 
     async fn connect(&self) -> Keyspace {
-        let options = Options { timeout: Duration::from_secs(50), ..Options::default() };
+        let mut options = Options::default();
+        options.timeout = Duration::from_secs(50);
         Client::connect_with([&self.node.client_address], options).await.unwrap().keyspace(KEYSPACE)
     }
 
