@@ -79,8 +79,8 @@ impl Upkeep {
         tail.change_bytes >= self.due_bytes || self.epoch != io.cx.cluster.epoch()
     }
 
-    /// Proposes an entry if the state has changed, or if there are slots to clear. With the epoch of
-    /// a split, the entry is the `end` of the group.
+    /// Proposes an entry if the state has changed, or if there are slots to clear. With the epoch
+    /// of a split, the entry is the `end` of the group.
     #[cold]
     pub(super) fn run(
         &mut self,
