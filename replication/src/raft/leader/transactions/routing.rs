@@ -1,7 +1,6 @@
 //! Sends the messages of the commit protocol to the leaders of other groups, in any keyspace.
 
 use crate::base::ids::{KeyspaceId, NodeId, TabletId};
-use crate::base::planted::{Bug, planted};
 use crate::base::token::Token;
 use crate::cluster::Keyspace;
 use crate::raft::commit::{Address, AttemptId, Body, CommitMessage, Peer};
@@ -49,7 +48,6 @@ pub(super) fn locate(io: &Io<'_, '_>, id: KeyspaceId, token: Token) -> Address {
 pub(super) fn is_dropped(io: &Io<'_, '_>, address: Address) -> bool {
     match stage(io, address) {
         None => address.keyspace.0 <= io.cx.cluster.created_keyspace_count(),
-        Some(Stage::Future) => planted(Bug::SplitUnknownIsDropped),
         Some(stage) => matches!(stage, Stage::Superseded),
     }
 }

@@ -1,16 +1,17 @@
 //! Replicas that crash during a split, miss it, or are repaired or recovered after it.
 
 use super::setup::{
-    assert_all, assert_converges, deliver_next, drain, hold_messages, keyspace, put_all, split,
-    spread,
+    assert_all, assert_converges, deliver_next, drain, hold_messages, keyspace, put_all,
+    restart_with, split, spread,
 };
 use crate::common::set_weight;
 use crate::raft::corruption::assert_deleted;
 use crate::raft::distributed::replicas_of;
 use crate::raft::fixture::{Fixture, SECOND_US, put_step, steps};
 use treering_replication::base::ids::NodeId;
+use treering_replication::cluster::Command;
 use treering_replication::node::Input;
-use treering_replication::storage::{Change, ColumnFamily, Key, Span, StoreRequest};
+use treering_replication::storage::{ColumnFamily, Key, Span};
 
 /// Reports a record as corrupt, and waits for the snapshot of its tablet.
 fn repair(it: &mut Fixture, node: u64, key: &Key) {
@@ -101,18 +102,11 @@ fn child_snapshot_keeps_its_sibling() {
 #[test]
 fn node_that_restarts_with_an_old_count_keeps_its_children() {
     let (mut it, keys) = (Fixture::extended(3, 3, 2), spread::<8>());
-    let system = it.stored(3, ColumnFamily::System).into_iter();
-    let mut rewind = vec![Change::DeleteSpan(ColumnFamily::System, Span::prefix(&[]))];
-    rewind.extend(system.map(|(key, value)| Change::Put(ColumnFamily::System, key, value)));
+    let system = it.stored(3, ColumnFamily::System);
     split(&mut it, 8);
     put_all(&mut it, 1, &keys, "leaf");
     it.settle();
-    it.isolate(&[3]);
-    it.mini.nodes[&NodeId(3)].1.execute(&StoreRequest::write(rewind, true)).unwrap();
-    it.restart(3);
-    it.mini.advance_time(20 * SECOND_US);
-    let known = it.mini.nodes[&NodeId(3)].0.cluster().keyspace(it.keyspace).unwrap();
-    assert_eq!(known.settings().tablets.count(), 2);
+    restart_with(&mut it, 3, system);
     it.heal();
     assert_converges(&mut it, 8);
     assert_eq!(it.gauge("raft snapshots"), 0);
@@ -162,7 +156,7 @@ fn survivor_that_missed_the_split_recovers_both_halves() {
 
 #[test]
 fn recovery_of_one_half_leaves_the_other_intact() {
-    let (mut it, keys) = (Fixture::extended(6, 3, 1), spread::<8>());
+    let (mut it, keys) = (Fixture::extended(4, 3, 1), spread::<8>());
     let [stale, one, _] = it.replicas()[..] else { unreachable!() };
     put_all(&mut it, one, &keys, "committed");
     it.mini.partition(&[stale], &it.others(&[stale]));
@@ -182,6 +176,9 @@ fn recovery_of_one_half_leaves_the_other_intact() {
     let is_spared = |key| !doomed.iter().all(|node| peers(key).contains(node));
     let spared = Vec::from_iter(keys.iter().filter(|key| is_spared(*key)).cloned());
     assert!(spared.iter().any(|key| replicas_of(&it, key).contains(&NodeId(stale))));
+    let (datacenter, rack) = ("east".to_owned(), "a".to_owned());
+    it.mini.command(&Command::AddNode { weight: 100, datacenter, rack });
+    it.mini.start(NodeId(5));
     it.remove_dead(&doomed);
     it.mini.cut.clear();
     it.mini.start(NodeId(stale));

@@ -2,9 +2,11 @@
 
 use crate::common::{key, set_weight};
 use crate::raft::fixture::{Fixture, SECOND_US};
+use bytes::Bytes;
+use treering_replication::base::ids::NodeId;
 use treering_replication::base::token::Tablets;
 use treering_replication::cluster::Keyspace;
-use treering_replication::storage::Key;
+use treering_replication::storage::{Change, ColumnFamily, Key, Span, StoreRequest};
 
 /// Returns a key in each of `COUNT` tablets.
 pub(super) fn spread<const COUNT: usize>() -> [Key; COUNT] {
@@ -56,6 +58,19 @@ pub(super) fn assert_converges(it: &mut Fixture, count: usize) {
     assert_eq!(it.records(1).len(), count);
     assert!([2, 3].iter().all(|node| it.records(*node) == it.records(1)));
     assert_eq!(it.gauge("raft leaders"), u64::from(keyspace(it).settings().tablets.count()));
+}
+
+/// Cuts a node off, and restarts it with an earlier copy of its `system` column family, as if it
+/// had not saved the later cluster states.
+pub(super) fn restart_with(it: &mut Fixture, node: u64, system: Vec<(Bytes, Bytes)>) {
+    let family = ColumnFamily::System;
+    let mut changes = vec![Change::DeleteSpan(family, Span::prefix(&[]))];
+    changes.extend(system.into_iter().map(|(key, value)| Change::Put(family, key, value)));
+    it.isolate(&[node]);
+    it.mini.nodes[&NodeId(node)].1.execute(&StoreRequest::write(changes, true)).unwrap();
+    it.restart(node);
+    it.mini.advance_time(20 * SECOND_US);
+    assert!(it.mini.nodes[&NodeId(node)].0.cluster().epoch() < it.mini.cluster.epoch());
 }
 
 /// Makes all messages wait for [`deliver_next`].

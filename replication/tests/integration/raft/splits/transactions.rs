@@ -1,9 +1,15 @@
 //! Transactions across tablets that are open during a split.
 
-use super::setup::{assert_all, deliver_next, hold_messages, keyspace, put_all, split, spread};
+use super::setup::{
+    assert_all, deliver_next, hold_messages, keyspace, put_all, restart_with, split, spread,
+};
+use crate::common::TestCluster;
 use crate::raft::distributed::{assert_committed, increments, key_led_by, replicas_of, run_partly};
-use crate::raft::fixture::{Fixture, SECOND_US};
+use crate::raft::fixture::{Fixture, SECOND_US, increment_step, steps};
 use treering_replication::base::ids::NodeId;
+use treering_replication::cluster::{RAFT, Settings};
+use treering_replication::request::DistributedTransaction;
+use treering_replication::storage::ColumnFamily;
 
 #[test]
 fn split_after_any_message_of_opposed_transactions_aborts_none() {
@@ -11,6 +17,9 @@ fn split_after_any_message_of_opposed_transactions_aborts_none() {
         let (mut it, mut keys) = (Fixture::extended(3, 3, 1), spread::<4>());
         split(&mut it, 2);
         it.settle();
+        // The leaders ask their followers at the first tick, and start to drain at the second.
+        it.mini.split(it.keyspace, 4);
+        it.mini.advance_time(100_000);
         hold_messages(&mut it);
         let ids = [1, 2].map(|operation| {
             keys.reverse();
@@ -18,8 +27,6 @@ fn split_after_any_message_of_opposed_transactions_aborts_none() {
         });
         (0..count).for_each(|_| deliver_next(&mut it));
         let is_complete = it.mini.held.is_empty();
-        it.mini.split(it.keyspace, 4);
-        // The groups start to drain at their next tick.
         it.mini.advance_time(100_000);
         (0..500).for_each(|_| deliver_next(&mut it));
         it.heal();
@@ -75,4 +82,27 @@ fn transactions_find_the_halves_while_the_metadata_log_is_down() {
     }
     assert_eq!((keyspace(&it).splits_left(), it.gauge("raft unsplit")), (8, 0));
     assert_all(&mut it, 1, &keys, "40");
+}
+
+#[test]
+fn participant_keeps_its_intent_if_it_does_not_know_the_coordinator_yet() {
+    let mut it = Fixture::extended(2, 1, 2);
+    let settings = Settings { name: "other".to_owned(), ..TestCluster::settings(RAFT, 1, 2) };
+    let keyspaces = vec![it.keyspace, it.mini.create_with(settings)];
+    it.settle();
+    let system = it.stored(2, ColumnFamily::System);
+    split(&mut it, 4);
+    it.settle();
+    let home = key_led_by(&it, 1);
+    it.keyspace = keyspaces[1];
+    let remote = key_led_by(&it, 2);
+
+    hold_messages(&mut it);
+    let both = steps([&home, &remote].map(|key| increment_step(key, 1)));
+    it.mini.submit(1, keyspaces[0], DistributedTransaction::new(both, keyspaces));
+    (0..2).for_each(|_| deliver_next(&mut it));
+    restart_with(&mut it, 2, system);
+    assert_eq!(it.gauge_on(2, "raft intents"), 1);
+    it.heal();
+    assert_all(&mut it, 2, &[remote], "1");
 }
