@@ -3,6 +3,7 @@
 //! tablets are refined.
 
 use super::clients::key;
+use super::faults::Fault;
 use super::history::{Operation, Outcome, WorkloadKind};
 use super::run::Simulation;
 use crate::base::ids::NodeId;
@@ -75,6 +76,12 @@ impl Simulation<'_> {
         }
         if let Some(node) = self.machines.keys().find(|node| self.holds_records(**node)) {
             return Some(format!("{node} still holds records as a substitute"));
+        }
+        // A full disk can keep the marker of a finished rebuild.
+        if !self.plan.faults.contains(&Fault::FullDisk)
+            && let Some(node) = self.machines.keys().find(|node| self.is_recovering(**node))
+        {
+            return Some(format!("{node} has not finished a rebuild"));
         }
         // The keys of hints start with 'h'.
         let hint_span =

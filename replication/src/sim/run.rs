@@ -468,6 +468,15 @@ impl<'a> Simulation<'a> {
                     StoreRequest::Write { is_synced: true, .. } => {
                         (machine.corrupt_records.execute(store, &call), 1000)
                     }
+                    // Refining a real tablet takes long enough to meet moves and further faults.
+                    StoreRequest::SumRecords { .. }
+                        if self.is_fault_phase && (self.plan.seed / 2 + id.0) % 5 < 3 =>
+                    {
+                        (
+                            machine.corrupt_records.execute(store, &call),
+                            1000 << (self.plan.seed % 7 + 7),
+                        )
+                    }
                     _ if syncs_later => (machine.corrupt_records.execute(store, &call), 3000),
                     _ => (machine.corrupt_records.execute(store, &call), 20),
                 };

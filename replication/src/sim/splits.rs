@@ -18,6 +18,7 @@ pub(super) enum Trigger {
     Fault,
     Move,
     Drop,
+    Rebuild,
     Purge,
     Hold,
     BulkLoad,
@@ -29,12 +30,19 @@ impl Trigger {
         match request {
             StoreRequest::BulkLoad(_) => Some(Trigger::BulkLoad),
             StoreRequest::SumRecords { .. } => Some(Trigger::Refinement),
-            StoreRequest::Write { changes, .. } => changes.iter().find_map(|change| match change {
-                Change::DeleteSpan(ColumnFamily::Records(_), _) => Some(Trigger::Drop),
-                Change::Delete(ColumnFamily::Records(_), _) => Some(Trigger::Purge),
-                Change::Put(ColumnFamily::System, key, _) if key[0] == b'x' => Some(Trigger::Hold),
-                _ => None,
-            }),
+            StoreRequest::Write { changes, is_synced } => {
+                changes.iter().find_map(|change| match change {
+                    Change::DeleteSpan(ColumnFamily::Records(_), _) if *is_synced => {
+                        Some(Trigger::Rebuild)
+                    }
+                    Change::DeleteSpan(ColumnFamily::Records(_), _) => Some(Trigger::Drop),
+                    Change::Delete(ColumnFamily::Records(_), _) => Some(Trigger::Purge),
+                    Change::Put(ColumnFamily::System, key, _) if key[0] == b'x' => {
+                        Some(Trigger::Hold)
+                    }
+                    _ => None,
+                })
+            }
             _ => None,
         }
     }
@@ -69,6 +77,9 @@ impl Simulation<'_> {
         let counts = self.cluster.keyspaces().map(|(id, it)| (id, it.settings().tablets));
         self.splits.counts = counts.collect();
         let mut triggers = vec![Fault, Fault, Move, Drop, Drop, Purge, BulkLoad, Refinement];
+        if self.plan.faults.contains(&super::Fault::Damage) {
+            triggers.extend([Rebuild; 4]);
+        }
         if self.is_sloppy() {
             triggers.extend([Hold; 4]);
         }
@@ -110,7 +121,13 @@ impl Simulation<'_> {
     pub(super) fn on_split_event(&mut self, event: SplitEvent) {
         match event {
             _ if !self.is_fault_phase => {}
-            SplitEvent::Arm(number, trigger) => drop(self.splits.armed.insert(number, trigger)),
+            SplitEvent::Arm(number, trigger) => {
+                self.splits.armed.insert(number, trigger);
+                if trigger == Trigger::Rebuild {
+                    let node = self.random_node();
+                    self.inject_fault(Fault::Damage, self.corrupted_node.unwrap_or(node));
+                }
+            }
             SplitEvent::Request(number) => {
                 self.splits.armed.remove(&number);
                 if let Some(times) = self.splits.planned.remove(&number) {

@@ -95,6 +95,7 @@ fn raft_is_strictly_serializable_under_random_faults() {
     // `hunt raft-clusters` runs the seeds from 1.
     let counts = run_seeds(1_000_000..1_000_010, Plan::raft_from_seed, simulate_raft);
     assert!(counts["writes across keyspaces"] > 0 && counts["stream replicas compared"] > 0);
+    assert!(std::env::var_os("TREERING_SEEDS").is_some() || counts["clusters that split"] > 5);
 }
 
 #[test]

@@ -68,7 +68,7 @@ mod instrumented {
     const SCRIPTED_BUG: &str = "held-records-ignored";
 
     /// The bugs that `--quick` skips. They need a separate build, or take many cases to trigger.
-    const SLOW_BUGS: [&str; 10] = [
+    const SLOW_BUGS: [&str; 11] = [
         "batch-published-early",
         "drained-before-written",
         "incarnation-not-renewed",
@@ -79,6 +79,7 @@ mod instrumented {
         "read-during-rebuild",
         "release-keeps-incarnation",
         "request-on-wrong-shard",
+        "split-rebuild-not-inherited",
     ];
 
     pub(crate) fn run(arguments: &PlantedArguments) -> Result<ExitCode, String> {

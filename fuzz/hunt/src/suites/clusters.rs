@@ -118,6 +118,7 @@ const SPLIT_COUNTERS: &[&str] = &[
     "split with a cut link", "split with a slow link", "split with a node down",
     "split with a paused node", "split with a wrong clock", "split with a full disk",
     "split with a slow disk", "split with a corrupt record", "restart after a split", "reshardings",
+    "split with a rebuild",
 ];
 
 #[rustfmt::skip]
@@ -131,7 +132,15 @@ const RAFT_COUNTERS: &[&str] = &[
     "touches", "puts keeping a ttl", "streamed changes", "streamed scan entries",
     "streamed old values", "stream consistent points", "stream gaps", "stream replicas compared",
     // Splits.
-    "clusters that split", "split requested during a move", "raft splits",
+    "clusters that split", "clusters that moved during a split", "split requested during a move",
+    "raft splits", "raft forced splits", "raft tails", "raft transactions withdrawn",
+    "streams divided", "node away during a split", "group hit at its end",
+    "message between shards lost", "partition during a split", "one way during a split",
+    "slow link during a split", "echo during a split", "kill during a split",
+    "power loss during a split", "pause during a split", "clock jump during a split",
+    "join during a split", "leave during a split", "replace during a split",
+    "reweigh during a split", "damage during a split", "full disk during a split",
+    "slow disk during a split",
     // Faults.
     "partition", "one way", "slow link", "echo", "kill", "power loss", "pause", "clock jump",
     "join", "leave", "replace", "reweigh", "damage", "full disk", "slow disk", "factor change",

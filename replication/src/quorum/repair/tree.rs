@@ -4,7 +4,6 @@
 //! After a split, the tree is the sum of several [levels](crate::quorum::leaves).
 
 use crate::base::ids::TabletId;
-use crate::base::planted::{Bug, planted};
 use crate::protocol::EngineContext;
 use crate::quorum::leaves::{LeafState, Levels};
 use crate::storage::{ColumnFamily, Leaf, PageLimits, Span, StoreRequest};
@@ -24,7 +23,7 @@ impl Tree {
     /// Returns an empty tree, and the spans of the levels to add to it. They must be read in one
     /// step of the engine, so that no refinement comes between them.
     pub(super) fn plan(levels: Levels, state: &LeafState, tablet: TabletId) -> (Tree, Vec<Span>) {
-        let is_refined = state.is_refined(levels) || planted(Bug::AncestorLeavesIgnored);
+        let is_refined = state.is_refined(levels);
         let missing_level_count = if is_refined { 1 } else { levels.depth() as usize + 1 };
         let spans = levels.spans(tablet).take(missing_level_count).collect();
         (Tree { missing_level_count, ..Tree::default() }, spans)

@@ -27,10 +27,6 @@ pub(super) struct Fixture {
 impl Fixture {
     /// The nodes from 4 on have no weight.
     pub(super) fn new(node_count: u64) -> Fixture {
-        #[cfg(planted)]
-        if let Ok(name) = std::env::var("TREERING_PLANTED") {
-            assert!(treering_replication::base::planted::wake(Some(&name)), "{name:?}");
-        }
         let mut mini = TestCluster::new(builtin_engine, node_count);
         (4..=node_count).for_each(|node| set_weight(&mut mini, node, 0));
         let settings = Settings { retry_ms: 2000, ..TestCluster::settings("quorum", 3, 1) };
