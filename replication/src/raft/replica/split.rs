@@ -59,15 +59,14 @@ impl Replica {
         self.apply_rest(io, writer);
         let (last, version, term) =
             (self.applied.position, self.applied.version, self.consensus.term());
-        let has_end = self.has_ended() && last.index <= self.consensus.committed();
+        let epoch = self.split_epoch.filter(|_| last.index <= self.consensus.committed());
+        let has_end = epoch.is_some();
         let end = has_end.then_some(last).or(self.tail.as_ref().and_then(|tail| tail.end));
-        let is_complete =
-            has_end || planted(Bug::SplitForcedChildComplete) && !self.state.lacks_data;
         let (mut state, mut applied) = (self.state.clone(), self.applied);
         let mut inherited = Inherited { layers: self.bequeathed_layers(io), stale: None, version };
-        if is_complete {
+        if let Some(epoch) = epoch {
             io.shared.counters.splits += 1;
-            state.config.epoch = self.split_epoch.or(io.split_epoch()).unwrap_or_default();
+            state.config.epoch = epoch;
         } else {
             io.shared.counters.forced_splits += 1;
             // Without a configuration it cannot campaign, and overwrite indexes before the end.
@@ -83,12 +82,12 @@ impl Replica {
             inherited.stale = self.inherited.stale.or(Some(recency));
             inherited.layers.iter_mut().for_each(|it| (it.log, it.changes) = (0..0, 0..0));
         }
-        let log = self.consensus.stored_until(is_complete.then_some(last));
+        let log = self.consensus.stored_until(has_end.then_some(last));
         let succession = Succession {
             ended: Ended { end, term, layers: inherited.layers.clone() },
             child: StoredGroup::Child(state, log, inherited),
             applied: Some(applied),
-            resident: if is_complete { self.resident.bequeath(version) } else { Vec::new() },
+            resident: if has_end { self.resident.bequeath(version) } else { Vec::new() },
             birth: Birth {
                 leader: (has_end && self.consensus.is_leader()).then_some((term, last)),
             },
