@@ -5,7 +5,6 @@
 use super::message::{RecordPage, Records, StoreStatus};
 use super::timing::RESEND_US;
 use crate::base::ids::{NodeId, TabletId};
-use crate::base::planted::{Bug, planted};
 use crate::protocol::EngineContext;
 use crate::version::{Dot, Watermark};
 use bytes::Bytes;
@@ -128,9 +127,7 @@ impl PeerRequests {
     /// Forgets the requests that concern a tablet. A retransmission would carry the new epoch, in
     /// which its tablet number means another range.
     pub(crate) fn on_split(&mut self) {
-        if !planted(Bug::RequestResentAfterSplit) {
-            self.pending.retain(|_, request| matches!(request.requester, Requester::DiskProbe));
-        }
+        self.pending.retain(|_, request| matches!(request.requester, Requester::DiskProbe));
     }
 
     /// Retransmits the requests that are due, and returns those that have timed out.

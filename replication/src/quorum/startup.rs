@@ -68,8 +68,8 @@ impl LoadedState {
         let is_inherited = tablet_count > 1;
         match section {
             Section::Watermarks => {
-                let is_ignored = is_inherited && planted(Bug::WatermarkNotInherited)
-                    || planted(Bug::ParentWatermarkWins) && self.watermarks.contains_key(&tablet);
+                let is_ignored =
+                    planted(Bug::ParentWatermarkWins) && self.watermarks.contains_key(&tablet);
                 if !is_ignored {
                     // An entry that cannot be decoded still overrides its ancestors.
                     self.watermarks.insert(tablet, Watermark::decode(value).unwrap_or_default());
@@ -165,7 +165,7 @@ impl Startup {
             _ => (last_key.map(|key| span.after(key)), !self.load_ranges(cx, section, &entries)),
         };
         match remaining_span.filter(|_| !is_last) {
-            _ if awaits_split && !planted(Bug::StartsBelowStoredCount) => {}
+            _ if awaits_split => {}
             Some(remaining_span) => self.scan(cx, io, section, remaining_span),
             None => self.remaining_count -= 1,
         }

@@ -339,8 +339,7 @@ impl Writes {
             let tablet = tablet_of(cx, pending.keys().next().expect("a write has a key"));
             pending.tablet = tablet;
         }
-        let is_wide =
-            |it: &PendingWrite| spans_tablets(cx, it.keys()) && !planted(Bug::WideGroupContinues);
+        let is_wide = |it: &PendingWrite| spans_tablets(cx, it.keys());
         let mut missed = Vec::new();
         for id in self.pending.matching_ids(is_wide) {
             let Some(pending) = self.pending.remove(&id) else { continue };

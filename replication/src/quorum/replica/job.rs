@@ -5,7 +5,6 @@
 
 use super::held_format::HeldEntry;
 use crate::base::ids::{Epoch, NodeId, TabletId};
-use crate::base::planted::{Bug, planted};
 use crate::base::time::Timestamp;
 use crate::protocol::EngineContext;
 use crate::quorum::message::{Message, Records, StoreStatus, Transitions};
@@ -125,7 +124,6 @@ impl Job {
         }
         // The coordinator rejects such a group, so it must not get dots any more.
         if spans_tablets(cx, self.keys())
-            && !planted(Bug::WideGroupContinues)
             && let Job::Coordinate { deadline_us, .. } = self
         {
             *deadline_us = 0;

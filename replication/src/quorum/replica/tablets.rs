@@ -81,9 +81,7 @@ impl TabletStates {
     /// Gives the children of each tablet its state.
     pub(super) fn on_split(&mut self, split: Split) {
         let watermarks = std::mem::take(&mut self.watermarks);
-        for (parent, watermark) in
-            watermarks.iter().filter(|_| !planted(Bug::WatermarkNotInherited))
-        {
+        for (parent, watermark) in watermarks.iter() {
             for child in split.children(TabletId(*parent as u32)) {
                 self.watermarks.insert(child.0.into(), watermark.clone());
             }

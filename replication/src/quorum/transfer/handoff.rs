@@ -75,9 +75,6 @@ impl Handoffs {
     /// Abandons the running handoff, and gives the children of each tablet its state.
     pub(crate) fn on_split(&mut self, split: Split) {
         let Handoffs { mut empty_tablets, mut dropped_tablets, .. } = std::mem::take(self);
-        if planted(Bug::DroppedTabletsForgotten) {
-            dropped_tablets.clear();
-        }
         split.inherit_set(&mut empty_tablets);
         split.inherit_set(&mut dropped_tablets);
         *self = Handoffs { empty_tablets, dropped_tablets, ..Handoffs::default() };
