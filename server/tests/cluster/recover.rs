@@ -45,8 +45,12 @@ pub(crate) fn start_cluster(node_count: u64, tablet_count: u32) -> Nodes {
 
 /// Writes each key at level ALL, with the key as its value.
 pub(crate) fn put_keys(node: &NodeProcess, keys: &[String]) {
+    put_keys_at(node, keys, Level::All);
+}
+
+pub(crate) fn put_keys_at(node: &NodeProcess, keys: &[String], level: Level) {
     for_keys(node, keys, async |client, key| {
-        let options = Some(WriteOptions { level: Level::All.into(), ..WriteOptions::default() });
+        let options = Some(WriteOptions { level: level.into(), ..WriteOptions::default() });
         let (keyspace, key, value) = (KEYSPACE.to_owned(), key.clone().into(), key.into());
         let request = PutRequest { keyspace, key, value, options, ..PutRequest::default() };
         client.put(request).await.map(|_| true)

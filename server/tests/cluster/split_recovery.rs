@@ -2,7 +2,7 @@
 
 use super::node::{NodeProcess, wait_until};
 use super::recover::{
-    KEYSPACE, Nodes, keys, lose, missing_keys, put_keys, recover, start_cluster, status,
+    KEYSPACE, Nodes, keys, lose, missing_keys, put_keys_at, recover, start_cluster, status,
 };
 use serde_json::Value;
 use treering_replication::base::token::Token;
@@ -11,6 +11,12 @@ use treering_server::base::wire::v1::Level;
 fn tablet_counts(status: &Value) -> Vec<usize> {
     let keyspaces = status["keyspaces"].as_array().unwrap();
     keyspaces.iter().map(|it| it["tablets"].as_array().unwrap().len()).collect()
+}
+
+/// Writes the keys, and waits until the replicas of `node` have them.
+fn put_keys(node: &NodeProcess, keys: &[String]) {
+    put_keys_at(node, keys, Level::Quorum);
+    wait_until("the node has every key", || missing_keys(node, keys, Level::One).is_empty());
 }
 
 fn split(nodes: &Nodes, count: usize) {
@@ -40,7 +46,7 @@ fn fourth_node_splits_the_keyspaces_that_have_no_fixed_count() {
 #[test]
 fn tablets_split_when_they_exceed_the_tablet_size() {
     let mut node = NodeProcess::start(&["--tablet-size", "1MiB"]);
-    node.cli_ok(&["keyspace", "create", KEYSPACE, "--replicas", "1", "--tablets", "1"]);
+    node.cli_ok(&["keyspace", "create", KEYSPACE, "--replication-factor", "1", "--tablets", "1"]);
     node.cli_ok(&["keyspace", "set-tablets", KEYSPACE, "1", "--automatic"]);
     // Hashes compress poorly.
     let hash = |number: u32| format!("{:016x}", Token::of(&number.to_le_bytes()).0);

@@ -136,6 +136,12 @@ fn running_nodes_keep_their_keys_while_they_grow_to_15() {
 
 #[test]
 #[ignore = "runs 300 nodes in one thread"]
-fn running_nodes_keep_their_keys_while_they_grow_to_300() {
-    ["quorum", RAFT].into_iter().for_each(|engine| grow_with_data(engine, 300));
+fn running_quorum_nodes_keep_their_keys_while_they_grow_to_300() {
+    grow_with_data("quorum", 300);
+}
+
+#[test]
+#[ignore = "runs 300 nodes in one thread"]
+fn running_raft_nodes_keep_their_keys_while_they_grow_to_300() {
+    grow_with_data(RAFT, 300);
 }
