@@ -24,9 +24,10 @@ def commands(keyspace: str | None) -> list[tuple[str, str]]:
 
 
 def check_refused(cluster: Cluster, cli: Path, keyspace: str | None) -> None:
-    """Requires each running node to refuse each feature, and to name the version."""
+    """Requires each running node to refuse each feature and splits, and to name the version."""
+    splits = [(f"keyspace set-tablets {it} 512", "") for it in ("default", keyspace) if it]
     for node in (it for it in cluster.nodes if it.process):
-        for line, text in commands(keyspace):
+        for line, text in [*commands(keyspace), *splits]:
             result = cluster.run(node, *line.split(), program=cli, text=text)
             if not result.returncode or "later than 0.2.0" not in result.stderr:
                 raise CheckError(f"node {node.id} did not refuse `{line}`: {result.stderr}")

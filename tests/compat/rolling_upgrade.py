@@ -9,6 +9,7 @@ From a release that has the `raft` engine, the load includes Raft keyspaces from
 new CLI imports rows while nodes lack its calls.
 
 The new features of Raft keyspaces must be refused until the last node is upgraded, and then work.
+So must splits: every keyspace then splits twice under the load of the released clients.
 """
 
 import argparse
@@ -20,7 +21,9 @@ import tempfile
 import time
 from pathlib import Path
 
+import late_join
 import raft_features
+import splits
 from cluster import CheckError, Cluster, Node, wait_until
 from history import RELEASES, REPOSITORY, build_server, export_release
 from workload import Client, Workload
@@ -114,6 +117,17 @@ def upgrade(cluster: Cluster, load: Workload, old: Path, new: Path) -> None:
     report("the new features of raft keyspaces work, and a released node cannot join")
 
 
+def split(cluster: Cluster, load: Workload, release: str, new: Path) -> None:
+    with splits.ReleasedClients(cluster, release, load) as clients:
+        for _ in range(2):
+            clients.advance()
+            splits.double(cluster, new)
+            load.advance()
+        report("every keyspace has split twice")
+        reconfigure(cluster, load, new)
+        clients.advance()
+
+
 def verify(cluster: Cluster, load: Workload) -> None:
     """Reads every key from each replica alone, which repairs nothing, and then at ALL."""
     first = cluster.nodes[0]
@@ -148,6 +162,7 @@ def run(cluster: Cluster, release: str, old: Path, new: Path) -> None:
     load = Workload(client, raft_keyspace)
     try:
         upgrade(cluster, load, old, new)
+        split(cluster, load, release, new)
     finally:
         load.stop()
     report(
@@ -162,6 +177,9 @@ def run(cluster: Cluster, release: str, old: Path, new: Path) -> None:
     cluster.settle()
     verify(cluster, load)
     report(f"all {len(load.expected)} keys are correct on every replica")
+    if raft_keyspace:
+        splits.check_backup(cluster, load, ["default", raft_keyspace])
+        report("the released CLI's backup of the split keyspaces is complete")
     check_the_checker(load)
     report("the checker found 3 of 3 injected faults")
 
@@ -174,6 +192,7 @@ def check(release: str, old: Path, new: Path, keep: bool) -> bool:
     new = Path(shutil.copy(new, root / "treering-new"))
     cluster = Cluster(root, old)
     try:
+        late_join.check(root / "late-join", old, new)
         run(cluster, release, old, new)
     except (CheckError, subprocess.TimeoutExpired) as error:
         print(f"FAILED: {error}\nData and logs are in {root}", file=sys.stderr)
