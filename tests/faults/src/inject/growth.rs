@@ -22,8 +22,8 @@ use treering_random::Random;
 
 const FIRST_COUNT: u32 = 4;
 const LAST_COUNT: u32 = 256;
-const LOADED_COUNT: u64 = 8192;
-const LOADED_VALUE_BYTES: u64 = 4096;
+const LOADED_COUNT: u64 = 4096;
+const LOADED_VALUE_BYTES: u64 = 8192;
 /// The number of puts in flight during the load.
 const LOADER_COUNT: u64 = 16;
 /// A new key is written this often, whether or not the earlier ones have finished.
@@ -136,19 +136,23 @@ async fn write(keyspace: Keyspace, number: u64) -> std::result::Result<Duration,
 }
 
 impl Subject {
-    fn load(cluster: &Cluster, name: &str) -> Result<Subject> {
+    fn load(cluster: &mut Cluster, name: &str) -> Result<Subject> {
         let addresses = cluster.members().into_iter();
         let addresses = addresses.map(|it| format!("{}:{CLIENT_PORT}", address(it)));
-        Handle::current().block_on(async {
-            let keyspace = Client::connect(addresses).await?.keyspace(name);
-            for first in (0..LOADED_COUNT).step_by(LOADER_COUNT as usize) {
-                let writes = (first..first + LOADER_COUNT).map(|it| write(keyspace.clone(), it));
-                for result in JoinSet::from_iter(writes).join_all().await {
-                    result?;
-                }
-            }
-            Ok(Subject { keyspace, key_count: LOADED_COUNT })
-        })
+        let keyspace = Handle::current().block_on(Client::connect(addresses))?.keyspace(name);
+        let put = |(key, value)| {
+            let keyspace = keyspace.clone();
+            async move { keyspace.put(key, value).await }
+        };
+        for first in (0..LOADED_COUNT).step_by(LOADER_COUNT as usize) {
+            // The nodes have little memory, so they may throttle this.
+            cluster.wait("a keyspace to be loaded", |_| {
+                let puts: JoinSet<_> = (first..first + LOADER_COUNT).map(entry).map(put).collect();
+                let results = Handle::current().block_on(puts.join_all());
+                results.into_iter().try_for_each(|it| it.map(drop).map_err(|it| it.to_string()))
+            })?;
+        }
+        Ok(Subject { keyspace, key_count: LOADED_COUNT })
     }
 
     /// Sends requests while `action` runs, and fails if one of them does.
