@@ -39,8 +39,8 @@ pub(super) struct Election {
     impaired_us: Option<u64>,
     campaign_us: Option<u64>,
     retry_us: u64,
-    /// No campaign starts before this time.
-    quiet_until_us: u64,
+    /// Until this time, a new child waits for its parent's leader and does not campaign.
+    quiet_until_us: Option<u64>,
     /// The latest term that the timers account for.
     term: u64,
 }
@@ -62,7 +62,11 @@ impl Election {
 
     /// Gives the leader of the group's parent time to continue in this group.
     pub(super) fn expect_leader(&mut self, now_us: u64) {
-        (self.quiet_until_us, self.campaign_us) = (now_us + RECENT_US, None);
+        (self.quiet_until_us, self.campaign_us) = (Some(now_us + RECENT_US), None);
+    }
+
+    pub(super) fn expects_leader(&self) -> bool {
+        self.quiet_until_us.is_some()
     }
 
     /// Starts probing the leader, unless it was heard recently.
@@ -97,6 +101,7 @@ impl Election {
         (is_fit, is_durable): (bool, bool),
     ) -> bool {
         let (now_us, id) = (io.now_us(), consensus.id());
+        self.quiet_until_us.take_if(|until_us| now_us >= *until_us);
         if now_us >= self.heard_us + SILENCE_US_MAX {
             self.doubt_leader(now_us);
         }
@@ -119,7 +124,7 @@ impl Election {
         }
         if !config.is_voter(id) || !config.has_majority(|it| !io.is_suspect(it)) {
             self.campaign_us = None;
-            return false;
+            return self.expects_leader();
         }
         let jitter =
             xxh3_64([now_us, id.0, io.range.0.into()].map(u64::to_le_bytes).as_flattened());
@@ -133,7 +138,7 @@ impl Election {
             let rivals = rivals.filter(|it| Some(**it) != lost && !io.cx.is_impaired(**it));
             let rank = rivals.filter(|it| !is_suspect(io.cx, **it)).count();
             let gives_way = !is_fit && !config.has_voters(&[id.node()]);
-            now_us.max(self.quiet_until_us)
+            self.quiet_until_us.unwrap_or(now_us)
                 + rank as u64 * RANK_DELAY_US
                 + u64::from(gives_way) * UNFIT_DELAY_US
         });

@@ -192,9 +192,11 @@ impl Replica {
         self.leadership.as_ref().is_some_and(Leadership::has_successor)
     }
 
-    /// Returns whether this replica is the leader, or follows one that seems alive.
+    /// Returns whether this replica is the leader, follows one that seems alive, or has just
+    /// split.
     pub(crate) fn knows_leader(&self) -> bool {
         self.consensus.leader().is_some() && !self.election.has_lost_leader()
+            || self.election.expects_leader() && !self.is_frozen
     }
 
     pub(crate) fn is_corrupt(&self) -> bool {
