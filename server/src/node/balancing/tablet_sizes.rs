@@ -24,7 +24,7 @@ pub(super) async fn run(meta: Meta, driver: Weak<Driver>, clock: Clock) {
         meta.observations().tablet_sizes = sizes;
         let interval = (clock.elapsed() - start) * IDLE_FACTOR;
         // The upper bound applies after a stall of the disk.
-        tokio::time::sleep(interval.clamp(INTERVAL_MIN, 30 * INTERVAL_MIN)).await;
+        tokio::time::sleep(interval.clamp(INTERVAL_MIN, 6 * INTERVAL_MIN)).await;
     }
 }
 
