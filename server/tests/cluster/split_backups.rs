@@ -7,7 +7,6 @@ use serde_json::{Value, json};
 use std::io::Write;
 use std::process::Stdio;
 use tempfile::TempDir;
-use treering_random::Random;
 
 /// Each is also the name of a keyspace.
 const ENGINES: [&str; 2] = ["quorum", "raft"];
@@ -123,25 +122,24 @@ fn restore_keeps_the_count_and_whether_it_is_fixed() {
 }
 
 #[test]
-#[ignore = "long"]
-fn import_returns_to_loads_after_a_split() {
-    // Each half exceeds the 32 MiB that can be in flight with the first routes.
-    const ROW_COUNT: usize = 3000;
-    let (nodes, mut random) = (start_cluster::<2>(), Random::new(1));
+fn import_follows_a_tablet_that_has_split_and_moved() {
+    // More than the 3 batches that can be in flight with the first routes.
+    const ROW_COUNT: usize = 16_000;
+    let nodes = start_cluster::<2>();
     nodes[0].cli_ok(&["keyspace", "create", "default", "--tablets", "1", "--factor", "1"]);
     let mut command = nodes[0].program();
-    command.args(["import", "--presort", "--format", "csv", "--node", &nodes[0].client_address]);
+    command.args(["import", "--format", "csv", "--node", &nodes[0].client_address]);
     let mut import = Killed(command.stdin(Stdio::piped()).spawn().unwrap());
-    let value = String::from_iter((0..32_000).map(|_| char::from(b'0' + random.below(64) as u8)));
-    // The import fetches its routes before it reads the pipe, and writes only at the end of that.
     let mut input = import.0.stdin.take().unwrap();
-    writeln!(input, "key,value").unwrap();
-    (0..ROW_COUNT).for_each(|key| writeln!(input, "{key},{value}").unwrap());
+    input.write_all(b"key,value\nfirst,1\nsecond,2\n").unwrap();
+    wait_until("the import writes", || nodes[0].cli(&["get", "first"]).status.success());
     split(&nodes[0], "default", 2);
-    let loaded = || nodes.each_ref().map(|node| metric(node, "engine_bulk_loaded_bytes_total"));
-    assert_eq!(loaded(), [0, 0]);
+    let counts = || nodes.each_ref().map(|it| metric(it, r#"call_seconds_count{method="write","#));
+    assert!(counts().contains(&0));
+    let rows = String::from_iter((2..ROW_COUNT).map(|key| format!("{key},value\n")));
+    input.write_all(rows.as_bytes()).unwrap();
     drop(input);
     assert!(import.0.wait().unwrap().success());
-    assert!(loaded().iter().all(|bytes| *bytes > 0), "{:?}", loaded());
+    assert!(!counts().contains(&0), "{:?}", counts());
     assert_eq!(scan(&nodes[1], "default").len(), ROW_COUNT);
 }
