@@ -260,6 +260,7 @@ impl Simulation<'_> {
             return self.on_bulk_response(request, response);
         };
         let Some(mut pending) = self.clients[client].take_if(|it| it.request == request) else {
+            self.immediate_response = Some(response);
             return;
         };
         self.log_response(&pending.operation, pending.node, &response);

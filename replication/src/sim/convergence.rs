@@ -9,11 +9,14 @@ use super::run::Simulation;
 use crate::base::ids::NodeId;
 use crate::cluster::Phase;
 use crate::quorum::leaves::Levels;
+use crate::request::{RequestError, Response};
 use crate::storage::{ColumnFamily, Leaf, PageLimits, Span, StoreRequest, StoreResponse};
 use bytes::Bytes;
 use std::collections::BTreeSet;
 
 type Entries = Vec<(Bytes, Bytes)>;
+
+const REJECTION_MAX_US: u64 = 100_000;
 
 impl Simulation<'_> {
     /// Returns why the cluster has not converged yet, or `None` if it has.
@@ -115,6 +118,22 @@ impl Simulation<'_> {
         }
     }
 
+    /// Starts a read of client 0. A node that is resharding may reject it for a short time.
+    fn start_final_read(&mut self, operation: Operation) -> Result<(), String> {
+        loop {
+            self.immediate_response = None;
+            self.read(0, operation.clone(), false);
+            match self.immediate_response.take() {
+                None => return Ok(()),
+                Some(Response::Error(RequestError::Overloaded { .. }))
+                    if self.now_us < operation.begin_us + REJECTION_MAX_US => {}
+                Some(other) => return Err(format!("after convergence, a read got {other:?}")),
+            }
+            self.clients[0] = None;
+            self.process_next_event();
+        }
+    }
+
     /// Reads every key at its consistency level, once per node but through random nodes. Checks
     /// that the reads agree and return no expired value.
     pub(super) fn read_all(&mut self) -> Result<(), String> {
@@ -125,8 +144,7 @@ impl Simulation<'_> {
             let level = self.read_level(workload);
             let mut results = BTreeSet::new();
             for _ in &nodes {
-                let operation = Operation::begin(workload, number, level, self.now_us);
-                self.read(0, operation, false);
+                self.start_final_read(Operation::begin(workload, number, level, self.now_us))?;
                 while self.clients[0].is_some() {
                     self.process_next_event();
                 }

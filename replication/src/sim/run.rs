@@ -18,6 +18,7 @@ use crate::base::time::Timestamp;
 use crate::cluster::{Cluster, Command};
 use crate::node::{Input, Node};
 use crate::protocol::{Now, Output, RequestId, Ticket};
+use crate::request::Response;
 use crate::storage::{
     Change, ReadLimit, Store, StoreError, StoreRequest, StoreResponse, matches_hashes,
 };
@@ -129,6 +130,8 @@ pub(super) struct Simulation<'a> {
     pub(super) latest_timestamps: BTreeMap<(usize, KeyspaceId), Timestamp>,
     /// The client that sent each request in flight.
     pub(super) requests: BTreeMap<RequestId, usize>,
+    /// The latest response that a node gave in the same step as it received the request.
+    pub(super) immediate_response: Option<Response>,
     pub(super) last_request: u64,
     pub(super) last_write: WriteId,
     pub(super) history: Vec<Operation>,
@@ -203,6 +206,7 @@ impl<'a> Simulation<'a> {
             bulk: BulkClients::default(),
             latest_timestamps: BTreeMap::new(),
             requests: BTreeMap::new(),
+            immediate_response: None,
             last_request: 0,
             last_write: 0,
             history: Vec::new(),
