@@ -115,7 +115,13 @@ impl<'a> Context<'a> {
         loop {
             let keyspaces = self.host.keyspaces();
             let is_current = |(id, count)| keyspaces.get(&id).is_some_and(|it| it.tablets == count);
-            handles.iter().filter(|it| !is_current(*it.0)).for_each(|it| it.1.abort());
+            for (&(id, _), handle) in handles.iter().filter(|it| !is_current(*it.0)) {
+                handle.abort();
+                // A split fails the requests in flight. An error with another cause occurs again.
+                for source in [Source::Hold(id), Source::Log(id), Source::Base(id)] {
+                    self.errors.clear(source);
+                }
+            }
             handles.retain(|_, handle| !handle.is_aborted());
             observe(&keyspaces);
             for (id, definition) in keyspaces {
