@@ -152,24 +152,12 @@ bugs! {
         "a leader does not record a recovery, so consumers continue after lost writes";
     SplitDuringMove = "split-during-move":
         "a moving tablet splits, and its halves settle on the new replicas";
-    WatermarkNotInherited = "split-watermark-not-inherited":
-        "the halves of a split tablet lack its purge watermark";
     ParentWatermarkWins = "split-parent-watermark-wins":
         "a tablet's stored watermark does not override its parent's";
     RebuildNotInherited = "split-rebuild-not-inherited":
         "the halves of a tablet that is being rebuilt count as complete";
     HeldNotInherited = "split-held-not-inherited":
         "a substitute forgets the held records of a split tablet";
-    RequestResentAfterSplit = "split-request-resent":
-        "a request is resent with its tablet number from before a split";
-    WideGroupContinues = "split-wide-group-continues":
-        "a write group that spans both halves of a split tablet continues";
-    DroppedTabletsForgotten = "split-dropped-tablets-forgotten":
-        "a split forgets which tablets this incarnation has dropped";
-    StartsBelowStoredCount = "split-starts-below-stored-count":
-        "an engine starts with fewer tablets than its stored state has";
-    AncestorLeavesIgnored = "split-ancestor-leaves-ignored":
-        "a Merkle tree lacks the digests from before a split";
     RefineOverwritesLeaves = "split-refine-overwrites-leaves":
         "recomputed Merkle leaves replace the digests of concurrent writes";
     WideReadServed = "split-wide-read-served":
@@ -184,12 +172,8 @@ bugs! {
         "the halves of a split group do not inherit its term and vote";
     SplitEndsBeforeResolve = "raft-split-ends-before-resolve":
         "a group ends while it has unresolved transactions";
-    SplitUnknownIsDropped = "raft-split-unknown-is-dropped":
-        "a transaction aborts if this node does not know its coordinator's tablet yet";
     SplitVotesUnsorted = "raft-split-votes-unsorted":
         "a coordinator assumes that its participants' ids sort by token";
-    SplitForcedChildComplete = "raft-split-forced-child-complete":
-        "the halves of a replica that missed the end of its log count as complete";
     SplitLayerFreedByOneChild = "raft-split-layer-freed-by-one-child":
         "a parent's state is deleted while one half still needs it";
     SplitExpiriesNotInherited = "raft-split-expiries-not-inherited":
