@@ -1,26 +1,24 @@
-//! This node's part in the group of one tablet: loads its replica, and creates, recovers, splits
-//! or deletes it as the cluster state requires.
+//! This node's part in the group of one tablet: creates, recovers, splits or deletes its replica as
+//! the cluster state requires.
 
-use super::ancestor::{Ancestor, Succession, read_children};
+use super::ancestor::{Ancestor, Succession};
 use super::commit::CommitMessage;
 use super::config::{Config, Member};
 use super::confirmation::Claim;
 use super::consensus::RaftMessage;
 use super::io::{Call, Io, Purpose};
-use super::layout::{self, Applied, Inherited, ReplicaState, StoredGroup, decode_entries};
+use super::layout::{self, ReplicaState, StoredGroup};
 use super::leader::{answer_for_ended, answer_for_newborn};
 use super::lineage::Stage;
+use super::loading::{Loaded, Loading};
 use super::message::{Birth, Message};
-use super::opening::Opening;
 use super::reads;
 use super::recovery::Survey;
 use super::replica::Replica;
 use super::writer::Writer;
 use crate::base::ids::{Epoch, NodeId, TabletId};
 use crate::cluster::{FOUNDING_EPOCH, Phase};
-use crate::storage::{
-    Change, ColumnFamily, PageLimits, Span, StoreError, StoreRequest, StoreResponse, StoreResult,
-};
+use crate::storage::{Change, ColumnFamily, Span, StoreError, StoreResponse, StoreResult};
 
 /// After this time, a corrupt range that is still reported may be a new one with the same bounds.
 const REPAIR_INTERVAL_US: u64 = 3_600_000_000;
@@ -29,7 +27,7 @@ const REPAIR_INTERVAL_US: u64 = 3_600_000_000;
 enum Role {
     #[default]
     Unloaded,
-    Loading(Option<Box<Opening>>),
+    Loading(Loading),
     /// A read has failed, and the next tick repeats it.
     LoadFailed,
     /// The node has no replica. If it had one, it deleted it in this epoch.
@@ -63,47 +61,6 @@ pub(super) struct Group {
     birth: Option<Birth>,
     /// That report has preceded the last load.
     is_born: bool,
-}
-
-fn read_page(io: &mut Io<'_, '_>, purpose: Purpose, span: Span) {
-    let limits = PageLimits::bulk(io.shared.limits.page_bytes as usize);
-    io.store(purpose, StoreRequest::Scan(io.state(), span, limits));
-}
-
-fn read_log(io: &mut Io<'_, '_>, opening: &Opening) {
-    read_page(io, Purpose::Load, layout::log_span(io.range, opening.next_index(), u64::MAX));
-}
-
-/// Handles a page of the resident data, or its corruption, and continues loading.
-fn load_resident(io: &mut Io<'_, '_>, opening: &mut Opening, response: StoreResult) {
-    if let Ok(StoreResponse::Page { entries, is_last }) = response {
-        opening.resident.load(&entries);
-        if let Some((key, _)) = entries.last().filter(|_| !is_last) {
-            let rest = layout::resident_span(io.range).after(key);
-            return read_page(io, Purpose::LoadResident, rest);
-        }
-    } else {
-        (opening.is_corrupt, opening.resident.is_corrupt) =
-            (true, io.cx.cluster.has_extended_raft());
-    }
-    read_log(io, opening);
-}
-
-/// Returns the role of a group whose key is corrupt, given the group keys of its children.
-fn role_of_parent(io: &Io<'_, '_>, children: StoreResult) -> Role {
-    let has_ended = match children {
-        Ok(StoreResponse::Values(children)) => children.iter().any(Option::is_some),
-        // If it has not ended, its children become unloadable in its place.
-        Err(StoreError::Corruption) => io.stage() != Stage::Current,
-        _ => return Role::LoadFailed,
-    };
-    if !has_ended {
-        return Role::Unloadable;
-    }
-    let mut ancestor = Box::<Ancestor>::default();
-    ancestor.mark_corrupt();
-    ancestor.repeat_birth();
-    Role::Ended(ancestor)
 }
 
 /// Returns the spans of the group's future descendants, and for the last group also all that follow
@@ -157,11 +114,11 @@ impl Group {
     /// Returns whether the parent may still have the group's keys on this node.
     #[inline]
     pub(super) fn may_be_unborn(&self) -> bool {
-        !self.is_loaded() || matches!(self.role, Role::Unborn)
+        !self.is_loaded() || self.is_unborn()
     }
 
     /// Returns whether the cluster state has a split that this node has yet to make.
-    pub(super) fn awaits_split(&self) -> bool {
+    pub(super) fn is_unborn(&self) -> bool {
         matches!(self.role, Role::Unborn)
     }
 
@@ -217,76 +174,27 @@ impl Group {
     }
 
     pub(super) fn load(&mut self, io: &mut Io<'_, '_>) {
-        (self.role, self.is_born) = (Role::Loading(None), self.birth.is_some());
-        let keys = [layout::group_key(io.range), io.key(&layout::applied_key(io.range))];
-        io.store(Purpose::Load, StoreRequest::read(io.state(), keys.into_iter().collect()));
+        (self.role, self.is_born) = (Role::Loading(Loading::start(io)), self.birth.is_some());
     }
 
-    /// Continues loading. Returns `None` if the stored state is corrupt.
-    fn on_loaded(&mut self, io: &mut Io<'_, '_>, response: StoreResponse) -> Option<Role> {
-        let opening = match (std::mem::take(&mut self.role), response) {
-            (Role::Loading(None), StoreResponse::Values(values)) => {
-                let [stored, applied] = &values[..] else { return None };
-                let Some(stored) = stored else {
-                    return match io.parent() {
-                        Some(_) => (!self.is_born).then_some(Role::Unborn),
-                        None => Some(Role::Absent(None)),
-                    };
-                };
-                let (state, log, inherited) = match layout::decode_state(stored)? {
-                    StoredGroup::Retired(epoch) => return Some(Role::Absent(Some(epoch))),
-                    StoredGroup::Replica(state, log) => (state, log, Inherited::default()),
-                    StoredGroup::Child(state, log, inherited) => (state, log, inherited),
-                    StoredGroup::Ended(it) => {
-                        return Some(Role::Ended(Box::new(Ancestor::open(it))));
-                    }
-                    StoredGroup::Vacant => return Some(Role::Absent(None)),
-                    StoredGroup::Unloadable => return Some(Role::Unloadable),
-                };
-                let applied = applied.as_ref().map(|it| layout::decode_state(it));
-                let applied = applied.unwrap_or(Some(Applied::default()))?;
-                read_page(io, Purpose::LoadResident, layout::resident_span(io.range));
-                let opening = Opening { state, log, inherited, applied, ..Opening::default() };
-                return Some(Role::Loading(Some(Box::new(opening))));
-            }
-            (Role::Loading(Some(mut opening)), StoreResponse::Page { entries, is_last }) => {
-                let entries = decode_entries(&entries)?;
-                let expected = opening.next_index();
-                entries.first().is_none_or(|it| it.position.index == expected).then_some(())?;
-                opening.entries.extend(entries);
-                if is_last {
-                    let keys = opening.receipt_keys(io.range);
-                    if keys.is_empty() {
-                        return self.open(io, *opening);
-                    }
-                    io.store(Purpose::LoadReceipts, StoreRequest::read(io.state(), keys));
-                    return Some(Role::Loading(Some(opening)));
-                }
-                opening
-            }
-            (Role::Loading(Some(mut opening)), StoreResponse::Values(receipts)) => {
-                opening.on_receipts(&receipts);
-                return self.open(io, *opening);
-            }
-            _ => return None,
+    /// Handles the result of a read that loads the group.
+    #[cold]
+    pub(super) fn on_load_read(&mut self, io: &mut Io<'_, '_>, response: StoreResult) {
+        let Role::Loading(loading) = std::mem::take(&mut self.role) else {
+            unreachable!("only this read ends a load")
         };
-        read_log(io, &opening);
-        Some(Role::Loading(Some(opening)))
-    }
-
-    fn open(&mut self, io: &Io<'_, '_>, opening: Opening) -> Option<Role> {
-        Some(Role::Replica(Box::new(Replica::open(io, &mut self.writer, opening)?)))
-    }
-
-    /// Continues loading a group whose key is corrupt. Only one that has started and not ended on
-    /// this node may be `Unloadable`, because that role deletes the records in the end.
-    fn on_corrupt_key(&self, io: &mut Io<'_, '_>) -> Role {
-        if let Some(parent) = io.parent().filter(|_| !self.is_born) {
-            io.send_locally(parent, &Message::BirthQuery);
-            return Role::Unborn;
-        }
-        read_children(io, Purpose::LoadChildren);
-        Role::Loading(None)
+        self.role = match loading.on_read(io, response, self.is_born) {
+            Loaded::Pending(loading) => Role::Loading(loading),
+            Loaded::Failed => Role::LoadFailed,
+            Loaded::Unborn => Role::Unborn,
+            Loaded::Absent(retired) => Role::Absent(retired),
+            Loaded::Unloadable => Role::Unloadable,
+            Loaded::Replica(opening) => Replica::open(io, &mut self.writer, *opening)
+                .map_or(Role::Unloadable, |replica| Role::Replica(Box::new(replica))),
+            Loaded::Ended(ancestor) => Role::Ended(ancestor),
+        };
+        self.follow_placement(io);
+        self.follow_birth(io);
     }
 
     /// Acts on the parent's report of its split, unless a load is in progress.
@@ -497,65 +405,7 @@ impl Group {
         self.writer.on_synced(io, write, error);
     }
 
-    /// Handles the result of a read that loads the group.
-    #[cold]
-    pub(super) fn on_load_read(
-        &mut self,
-        io: &mut Io<'_, '_>,
-        purpose: Purpose,
-        response: Result<StoreResponse, StoreError>,
-    ) {
-        match (purpose, &mut self.role) {
-            (Purpose::LoadReceipts, Role::Loading(Some(opening)))
-                if response == Err(StoreError::Corruption) =>
-            {
-                opening.on_corrupt_receipts();
-                let opening = std::mem::take(&mut **opening);
-                self.role = self.open(io, opening).unwrap_or(Role::Unloadable);
-            }
-            (Purpose::LoadResident, Role::Loading(Some(opening)))
-                if matches!(response, Ok(_) | Err(StoreError::Corruption)) =>
-            {
-                load_resident(io, opening, response);
-            }
-            // A scan reads a block of every table, even one with only applied or deleted entries.
-            // A lookup skips those tables, and the log has no gaps.
-            (Purpose::Load, Role::Loading(Some(opening)))
-                if response == Err(StoreError::Corruption) =>
-            {
-                let key = io.key(&layout::log_key(io.range, opening.next_index()));
-                let keys = std::iter::once(key).collect();
-                io.store(Purpose::LoadEntry, StoreRequest::read(io.state(), keys));
-            }
-            (Purpose::LoadEntry, Role::Loading(Some(opening))) if response.is_ok() => {
-                let Ok(StoreResponse::Values(values)) = response else {
-                    unreachable!("a read returns values")
-                };
-                let key = io.key(&layout::log_key(io.range, opening.next_index()));
-                let entries = Vec::from_iter(values[0].clone().map(|entry| (key, entry)));
-                let page = StoreResponse::Page { is_last: entries.is_empty(), entries };
-                return self.on_load_read(io, Purpose::Load, Ok(page));
-            }
-            (Purpose::LoadChildren, _) => self.role = role_of_parent(io, response),
-            (_, role) => {
-                let is_key = matches!(role, Role::Loading(None));
-                let role = match response {
-                    Ok(response) => self.on_loaded(io, response),
-                    Err(StoreError::Corruption) => None,
-                    Err(_) => Some(Role::LoadFailed),
-                };
-                self.role = match role {
-                    Some(role) => role,
-                    None if is_key => self.on_corrupt_key(io),
-                    None => Role::Unloadable,
-                };
-            }
-        }
-        self.follow_placement(io);
-        self.follow_birth(io);
-    }
-
-    /// Handles the result of any other read.
+    /// Handles the result of a read that does not load the group.
     #[inline]
     pub(super) fn stored(
         &mut self,
@@ -603,7 +453,7 @@ impl Group {
             }
             Role::Replica(replica) => replica.tick(io, &mut self.writer, is_idle_check),
             Role::Unborn if is_idle_check => {
-                io.parent().into_iter().for_each(|it| io.send_locally(it, &Message::BirthQuery));
+                io.query_birth();
                 false
             }
             Role::Ended(ancestor) if is_idle_check => {

@@ -44,6 +44,14 @@ pub struct RaftLimits {
     pub page_bytes: u32,
 }
 
+impl RaftLimits {
+    /// Returns `page_bytes`, rounded down to a power of 2. The released store interface can combine
+    /// only such a size with a count limit or a reverse scan.
+    pub(super) fn rounded_page_bytes(&self) -> usize {
+        1 << self.page_bytes.max(1).ilog2()
+    }
+}
+
 impl Default for RaftLimits {
     fn default() -> RaftLimits {
         RaftLimits {
@@ -111,14 +119,8 @@ pub(super) enum Input {
 /// The continuation of a store request.
 #[derive(Debug)]
 pub(super) enum Purpose {
-    /// The state or the log of a replica that is being opened, its resident data and its receipts.
+    /// A step of [loading](super::loading) the group.
     Load,
-    LoadResident,
-    LoadReceipts,
-    /// Its next log entry, if the scan of the log has met a corrupt block.
-    LoadEntry,
-    /// The group keys of its children, if its own is corrupt.
-    LoadChildren,
     /// Checks whether a full disk has room again. It belongs to no tablet.
     DiskProbe,
     /// A client's read, of the data at this version.
@@ -362,6 +364,13 @@ impl<'b> Io<'_, 'b> {
     pub(super) fn send_locally(&mut self, to: RangeId, message: &Message) {
         let (node, keyspace) = (self.cx.node, self.cx.id);
         self.cx.send_to_range(node, (keyspace, to), |bytes| message::encode(bytes, to, message));
+    }
+
+    /// Asks the parent on this node to repeat the report of its split, if it has split.
+    pub(super) fn query_birth(&mut self) {
+        if let Some(parent) = self.parent() {
+            self.send_locally(parent, &Message::BirthQuery);
+        }
     }
 
     #[inline(never)]

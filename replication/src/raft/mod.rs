@@ -9,8 +9,8 @@
 //! | part | job |
 //! | --- | --- |
 //! | `requests` | routes and retries the requests of this node's clients |
-//! | `group` | loads, creates, recovers and deletes this node's replica of one tablet |
-//! | `opening` | determines how far a stored replica has applied its log |
+//! | `group` | creates, recovers, splits and deletes this node's replica of one tablet |
+//! | `loading`, `opening` | read a stored replica, and determine how far it has applied its log |
 //! | `replica` | elections, applying the log, truncation, snapshots and watches |
 //! | `leader` | evaluates writes, confirms reads, changes members and expires keys |
 //! | `lineage`, `ancestor`, `layers` | the groups of a split tablet, and the state they share |
@@ -39,6 +39,7 @@ mod layers;
 mod layout;
 mod leader;
 mod lineage;
+mod loading;
 mod message;
 #[cfg(feature = "lsm")]
 pub mod offline;
@@ -227,19 +228,12 @@ impl Raft {
             let is_full = response == Err(StoreError::NoSpace);
             return self.shared.disk.on_probe(cx.now.steady_us, is_full);
         }
-        if !matches!(
-            purpose,
-            Purpose::Load
-                | Purpose::LoadEntry
-                | Purpose::LoadReceipts
-                | Purpose::LoadResident
-                | Purpose::LoadChildren
-        ) {
+        if !matches!(purpose, Purpose::Load) {
             return self.notify(cx, range, |group, io| group.stored(io, purpose, response));
         }
         let mut is_loaded = false;
         self.notify(cx, range, |group, io| {
-            group.on_load_read(io, purpose, response);
+            group.on_load_read(io, response);
             is_loaded = group.is_loaded() && !std::mem::replace(&mut group.was_loaded, true);
         });
         if is_loaded {
@@ -495,7 +489,7 @@ impl Engine for Raft {
             ("raft copying", replicas(|it| it.state().lacks_data)),
             ("raft unusable", self.count(Group::is_unusable)),
             ("raft unloadable", self.count(Group::is_unloadable)),
-            ("raft unsplit", self.count(Group::awaits_split)),
+            ("raft unsplit", self.count(Group::is_unborn)),
             ("raft layers", self.count(Group::has_layers)),
             ("raft intents", of_leaders(|it| it.of_kind(layout::Slot::INTENTS).count() as u64)),
             ("raft change bytes", of_leaders(|it| it.stream.byte_count())),

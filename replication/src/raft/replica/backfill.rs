@@ -27,7 +27,7 @@ impl Replica {
         if end.index < first {
             self.send_log_page(io, (from, end), Vec::new());
         } else if end.index <= self.visible.position.index && self.consensus.contains(end) {
-            let bytes = PageLimits::bulk(1 << io.shared.limits.page_bytes.max(1).ilog2());
+            let bytes = PageLimits::bulk(io.shared.limits.rounded_page_bytes());
             let span = log_span(io.range, first, end.index + 1);
             let limits = PageLimits { is_reverse: true, ..bytes };
             Stack::new(&self.inherited, &self.resident).scan(

@@ -55,8 +55,7 @@ impl LayerCopy {
         {
             let id = io.shared.next_id();
             self.reading = Some((id, source, part));
-            // The released store interface can combine a count limit only with a power of 2.
-            let mut limits = PageLimits::bulk(1 << io.shared.limits.page_bytes.max(1).ilog2());
+            let mut limits = PageLimits::bulk(io.shared.limits.rounded_page_bytes());
             if !needs_all {
                 limits.count_max = PageLimits::SHORT_COUNT_MAX;
             }

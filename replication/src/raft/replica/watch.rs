@@ -120,8 +120,7 @@ impl Watchers {
             Some(_) => changes_span(io.range, after, latest),
             None => log_span(io.range, known + 1, visible.position.index + 1),
         };
-        // The released store interface can combine a count limit only with a power of 2.
-        let bytes = PageLimits::bytes(1 << io.shared.limits.page_bytes.max(1).ilog2());
+        let bytes = PageLimits::bytes(io.shared.limits.rounded_page_bytes());
         // Other consumers keep polling the same blocks, so the store should cache those.
         let is_bulk = stream.is_some() && resident.stream.has_only_holds();
         let count_max = if is_bulk { LINK_COUNT_MAX } else { PageLimits::SHORT_COUNT_MAX };

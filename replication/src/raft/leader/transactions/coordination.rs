@@ -272,7 +272,7 @@ impl Coordination {
         }
         if io.now_us() >= self.resend_us {
             for part in &mut self.parts {
-                part.commit.take_if(|_| routing::is_dropped(io, part.peer.address));
+                part.commit.take_if(|_| routing::is_gone(io, part.peer.address));
             }
             self.send_pending(io);
         }

@@ -204,7 +204,7 @@ impl Participant {
         let (now_us, mut orphans) = (io.now_us(), Vec::new());
         for (attempt, holder) in self.holders.iter_mut().filter(|it| it.1.next_inquiry_us <= now_us)
         {
-            match routing::is_dropped(io, attempt.home) || planted(Bug::TxnLocksExpire) {
+            match routing::is_gone(io, attempt.home) || planted(Bug::TxnLocksExpire) {
                 true => orphans.push((holder.coordinator, *attempt)),
                 false => holder.inquire(io, *attempt),
             }

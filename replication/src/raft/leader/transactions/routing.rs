@@ -43,9 +43,9 @@ pub(super) fn locate(io: &Io<'_, '_>, id: KeyspaceId, token: Token) -> Address {
     at(parent.unwrap_or(range))
 }
 
-/// Returns whether a group no longer exists, and thus has no intent and no decision. This node may
-/// also be too far behind to know it.
-pub(super) fn is_dropped(io: &Io<'_, '_>, address: Address) -> bool {
+/// Returns whether a group was dropped or has split, and thus has no intent and no decision. This
+/// node may also be too far behind to know it.
+pub(super) fn is_gone(io: &Io<'_, '_>, address: Address) -> bool {
     match stage(io, address) {
         None => address.keyspace.0 <= io.cx.cluster.created_keyspace_count(),
         Some(stage) => matches!(stage, Stage::Superseded),
