@@ -165,7 +165,7 @@ bugs! {
     SplitSnapshotErasesSibling = "raft-split-snapshot-erases-sibling":
         "a snapshot also erases the records of the sibling tablet";
     SplitReceiptsNotInherited = "raft-split-receipts-not-inherited":
-        "the halves lack their parent's receipts, so they apply a retry again";
+        "the halves lack their parent's receipts, so a retry is applied again in both";
     SplitSnapshotOmitsLayers = "raft-split-snapshot-omits-layers":
         "a snapshot lacks the receipts and changes from before a split";
     SplitVoteForgotten = "raft-split-vote-forgotten":

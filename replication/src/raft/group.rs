@@ -61,6 +61,8 @@ pub(super) struct Group {
     birth: Option<Birth>,
     /// That report has preceded the last load.
     is_born: bool,
+    /// The group has acted on that report. A repetition would postpone its elections.
+    has_followed_birth: bool,
 }
 
 /// Returns the spans of the group's future descendants, and for the last group also all that follow
@@ -89,6 +91,7 @@ impl Group {
             was_loaded: false,
             birth: None,
             is_born: false,
+            has_followed_birth: false,
         }
     }
 
@@ -205,7 +208,7 @@ impl Group {
             Role::Replica(replica) => replica.on_born(io, birth),
             _ => {}
         }
-        self.birth = None;
+        (self.birth, self.has_followed_birth) = (None, true);
     }
 
     /// Replaces the group with its children.
@@ -325,6 +328,11 @@ impl Group {
     pub(super) fn submit(&mut self, io: &mut Io<'_, '_>, call: Call, prefers_leader: bool) {
         match &mut self.role {
             Role::Replica(replica) => replica.submit(io, &self.writer, call, prefers_leader),
+            Role::Ended(ancestor) => {
+                // An unborn child has passed it on, perhaps because the report was lost.
+                ancestor.repeat_birth();
+                io.decline(call.caller);
+            }
             _ => io.decline(call.caller),
         }
     }
@@ -337,6 +345,8 @@ impl Group {
             replica.receive_raft(io, &self.writer, message);
         } else if let Role::Ended(ancestor) = &self.role {
             ancestor.send_end(io, from);
+        } else if self.is_unborn() {
+            io.query_birth();
         }
     }
 
@@ -355,7 +365,7 @@ impl Group {
                 self.survey.iter_mut().for_each(|survey| survey.record(from, since, recency));
             }
             (Message::Commit(message), _) => self.receive_commit(io, *message),
-            (Message::Born(birth), _) if from == io.cx.node => {
+            (Message::Born(birth), _) if from == io.cx.node && !self.has_followed_birth => {
                 self.birth = Some(birth);
                 self.follow_birth(io);
             }
@@ -375,7 +385,7 @@ impl Group {
             (Message::TailRequest { first }, Role::Ended(it)) => {
                 it.on_tail_request(io, from, first)
             }
-            (Message::BirthQuery, Role::Ended(ancestor)) => ancestor.repeat_birth(),
+            (Message::BirthQuery, Role::Ended(it)) if from == io.cx.node => it.repeat_birth(),
             _ => {}
         }
     }

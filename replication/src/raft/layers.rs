@@ -39,15 +39,22 @@ pub(super) fn narrow(
     unused.count() > 0 || is_changed
 }
 
-/// Adds the parts of `other` to `layers`. Two replicas differ only in where a part starts.
+/// Adds the parts of `other` to `layers`. A forced split empties parts that a sibling still has.
 pub(super) fn merge(layers: &mut Vec<Layer>, other: Layer) {
     let layer = match layers.binary_search_by_key(&other.range, |layer| layer.range) {
         Ok(index) => &mut layers[index],
         Err(index) => return layers.insert(index, other),
     };
-    layer.log.start = layer.log.start.min(other.log.start);
-    layer.generations.start = layer.generations.start.min(other.generations.start);
-    layer.changes.start = layer.changes.start.min(other.changes.start);
+    let widen = |part: &mut Range<u64>, other: Range<u64>| {
+        if part.is_empty() {
+            *part = other;
+        } else if !other.is_empty() {
+            *part = part.start.min(other.start)..part.end.max(other.end);
+        }
+    };
+    widen(&mut layer.log, other.log);
+    widen(&mut layer.generations, other.generations);
+    widen(&mut layer.changes, other.changes);
     layer.expiries_from = layer.expiries_from.take().into_iter().chain(other.expiries_from).min();
 }
 
@@ -135,5 +142,40 @@ impl<'a> Stack<'a> {
             false => purpose.abandon(io),
         }
         None
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn layer(range: u32, part: Range<u64>) -> Layer {
+        let (log, generations, changes) = (part.clone(), part.clone(), part);
+        Layer { range: RangeId(range), log, generations, changes, expiries_from: None }
+    }
+
+    #[test]
+    fn merged_layer_has_what_either_child_uses() {
+        for (one, other, both) in [(3..9, 5..9, 3..9), (0..0, 5..9, 5..9), (9..9, 5..9, 5..9)] {
+            for [first, second] in [[&one, &other], [&other, &one]] {
+                let mut layers = vec![layer(1, first.clone())];
+                merge(&mut layers, layer(1, second.clone()));
+                merge(&mut layers, layer(0, 1..2));
+                assert_eq!(layers, [layer(0, 1..2), layer(1, both.clone())]);
+            }
+        }
+    }
+
+    #[test]
+    fn scan_of_the_log_visits_the_layers_in_order() {
+        let (layers, own) = ([layer(0, 1..4), layer(1, 4..7)], RangeId(3));
+        let log = |range, first, end| layout::log_span(RangeId(range), first, end);
+        let forward = |first| locate(&layers, own, log(3, first, 9), false);
+        assert_eq!(forward(2), (RangeId(0), log(0, 2, 4), Some(log(3, 4, 9))));
+        assert_eq!(forward(4), (RangeId(1), log(1, 4, 7), Some(log(3, 7, 9))));
+        assert_eq!(forward(7), (own, log(3, 7, 9), None));
+        let reverse = |end| locate(&layers, own, log(3, 2, end), true);
+        assert_eq!(reverse(9), (own, log(3, 7, 9), None));
+        assert_eq!(reverse(6), (RangeId(1), log(1, 4, 6), None));
     }
 }

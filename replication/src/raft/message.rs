@@ -101,6 +101,10 @@ pub(super) struct Tail {
 pub(super) struct Birth {
     /// The parent's term and last entry, if it has ended as the leader in this process.
     pub(super) leader: Option<(u64, Position)>,
+    /// Whether the parent has ended in this process, which makes `started_us` valid.
+    pub(super) is_recent: bool,
+    /// When the parent's replica was opened or founded.
+    pub(super) started_us: Option<u64>,
 }
 
 #[derive(Debug, Deserialize, Serialize)]

@@ -102,7 +102,7 @@ impl Stream {
     }
 
     /// Like [`Stream::hold`], on behalf of only some keys. The others may still need the hold, so
-    /// it neither advances nor ends earlier.
+    /// it neither advances nor gets shorter.
     pub(super) fn hold_part(&mut self, hold: ChangeHold, latest: Version, now_ms: u64) -> bool {
         let Some(known) = self.holds.iter_mut().find(|it| it.id == hold.id) else {
             return self.hold(hold, latest, now_ms);

@@ -100,6 +100,11 @@ impl Upkeep {
         let mut accepted = Vec::new();
         for call in std::mem::take(&mut self.requests) {
             let Request::Bounds(request) = &*call.request else { continue };
+            if request.hold.is_some_and(|it| it.ttl_ms == 0) && part_count(io, request) > 1 {
+                // The other half may still need the hold, so its end must wait for the split.
+                io.decline(call.caller);
+                continue;
+            }
             match self.accept(io, request, tail) {
                 Ok(()) => accepted.push(call),
                 Err(error) => io.respond(call, Response::Error(error)),

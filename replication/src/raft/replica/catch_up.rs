@@ -15,6 +15,8 @@ use std::collections::BTreeMap;
 
 /// The delay before a failed read of the log is repeated.
 const FETCH_RETRY_US: u64 = 500_000;
+/// A read through layers that the replica releases meanwhile is abandoned, and has no result.
+const FETCH_TIMEOUT_US: u64 = 10_000_000;
 
 #[derive(Debug, Default)]
 pub(super) struct CatchUp {
@@ -46,7 +48,7 @@ impl CatchUp {
         let missing = consensus.missing_entries();
         self.is_checked = missing.is_none();
         if let Some((to, indexes)) = missing {
-            self.next_fetch_us = u64::MAX;
+            self.next_fetch_us = io.now_us() + FETCH_TIMEOUT_US;
             let span = log_span(io.range, indexes.start, indexes.end);
             let limits = PageLimits::bulk(io.shared.limits.page_bytes as usize);
             stack.scan(io, Purpose::Entries(to, consensus.term()), span, limits);

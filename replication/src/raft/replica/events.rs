@@ -40,8 +40,8 @@ pub(crate) struct Replica {
     pub(super) visible: Applied,
     /// It corresponds to `applied`.
     pub(super) resident: Resident,
-    /// When it was opened or founded. `None` if it has joined an existing group, or continues
-    /// its parent.
+    /// When it, or the parent that it continues, was opened or founded. `None` if it has joined an
+    /// existing group.
     pub(super) started_us: Option<u64>,
     pub(super) unsaved: UnsavedEntries,
     pub(super) generation_since_us: u64,

@@ -90,6 +90,8 @@ impl Replica {
             resident: if has_end { self.resident.bequeath(version) } else { Vec::new() },
             birth: Birth {
                 leader: (has_end && self.consensus.is_leader()).then_some((term, last)),
+                is_recent: true,
+                started_us: self.started_us.filter(|_| has_end),
             },
             is_forced: !has_end,
         };
@@ -143,10 +145,12 @@ impl Replica {
 
     /// Continues where the parent has ended in this process, without an election.
     pub(crate) fn on_born(&mut self, io: &mut Io<'_, '_>, birth: Birth) {
-        self.started_us = None;
+        if birth.is_recent {
+            self.started_us = birth.started_us;
+        }
         let leader = birth.leader.filter(|_| !self.is_frozen && self.leadership.is_none());
         if leader.is_some_and(|(term, end)| self.consensus.continue_leading(term, end)) {
-            self.leadership = Some(Leadership::new(io, &self.consensus, None));
+            self.leadership = Some(Leadership::new(io, &self.consensus, self.started_us));
         } else if self.consensus.leader().is_none() {
             self.election.expect_leader(io.now_us());
             // The leader's first append may have arrived before this replica existed.

@@ -20,7 +20,7 @@ use treering_archive::storage::Store;
 use treering_archive::{Definition, ErrorKind, Key, Result};
 use treering_replication::base::ids::{Epoch, KeyspaceId, NodeId};
 use treering_replication::base::token::Token;
-use treering_replication::cluster::{Keyspace, Settings};
+use treering_replication::cluster::Settings;
 use treering_replication::membership::NodeLoad;
 use treering_replication::request::{BoundsRequest, ChangeHold, Level, Version};
 use treering_replication::storage;
@@ -144,19 +144,12 @@ impl Host for NodeHost {
     }
 
     async fn bounds(&self, keyspace: u32, span: &Span, close: u64, hold: Hold) -> Result<Bounds> {
-        let is_splitting = |it: &Keyspace| it.splits_left() > 0;
-        // A group that still serves two tablets ignores the end of a hold in one of them.
-        let may_ignore = hold.ttl_ms == 0
-            && self.meta.state().cluster.keyspace(KeyspaceId(keyspace)).is_ok_and(is_splitting);
         let mut request = BoundsRequest::of_range(span.first_token()..=span.last_token());
         request.close = Version(close);
         request.hold.insert(ChangeHold::new(hold.id, hold.ttl_ms)).released =
             Version(hold.released);
         let (stream, mut bounds) =
             (self.reader(keyspace).bounds(request).await?, Bounds::default());
-        if may_ignore {
-            return Err(ErrorKind::Unavailable.with_message("the tablets are splitting"));
-        }
         (bounds.latest, bounds.held_bytes) = (stream.latest.0, stream.held_bytes);
         Ok(bounds)
     }

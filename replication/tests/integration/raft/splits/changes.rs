@@ -1,9 +1,10 @@
 //! Watches, change streams and holds across splits.
 
-use super::setup::{drain, split, spread};
+use super::setup::{deliver_next, drain, hold_messages, split, spread};
 use crate::raft::fixture::{Fixture, SECOND_US, oak};
 use crate::raft::history::watch;
 use std::ops::RangeInclusive;
+use treering_replication::base::ids::NodeId;
 use treering_replication::request::{
     BoundsRequest, ChangeHold, ChangesRequest, FeedRequest, HOLD_MS_MAX, Response, StreamBounds,
     Version,
@@ -97,13 +98,52 @@ fn slow_consumer_of_one_half_misses_nothing() {
     let whole_bytes = bounds(&mut it, WHOLE, Some(hold)).held_bytes;
     let half_bytes = bounds(&mut it, LEFT, Some(advanced)).held_bytes;
     assert!(half_bytes > 0 && half_bytes.abs_diff(whole_bytes / 2) < 1000);
-    bounds(&mut it, LEFT, Some(ChangeHold::new(1, 0)));
+    // The end of the hold in one half waits for the split.
+    let mut release = BoundsRequest::of_range(LEFT);
+    release.hold = Some(ChangeHold::new(1, 0));
+    let id = it.mini.submit(1, it.keyspace, release);
+    it.mini.advance_time(100_000);
+    assert_eq!(it.mini.take_response(id), None);
     split(&mut it, 2);
-    bounds(&mut it, LEFT, Some(ChangeHold::new(1, 0)));
+    assert!(matches!(it.mini.wait(id), Response::Bounds(_)));
     it.mini.advance_time(700 * SECOND_US);
     assert_eq!(stream(&mut it, LEFT, start), None);
     for drained in [&[][..], &founders] {
         drain(&mut it, drained);
         assert_eq!(stream(&mut it, RIGHT, start).unwrap(), right);
+    }
+}
+
+#[test]
+fn forced_split_of_one_half_leaves_the_inherited_log_to_the_other() {
+    for hot_half in 0..2 {
+        let (mut it, keys) = (Fixture::extended(3, 3, 1), spread::<2>());
+        let (hot, quiet) = (&keys[hot_half], &keys[1 - hot_half]);
+        let start = it.put(1, quiet, "seed").unwrap();
+        let versions = ["bud", "leaf"].map(|value| it.put(1, quiet, value).unwrap());
+        split(&mut it, 2);
+        it.settle();
+        it.mini.stop(NodeId(3), false, 0);
+        // The hot half truncates its log, so node 3 cannot reach its end.
+        for _ in 0..40 {
+            it.put(1, hot, &"x".repeat(500_000)).unwrap();
+        }
+        split(&mut it, 4);
+        it.mini.advance_time(10 * SECOND_US);
+        hold_messages(&mut it);
+        it.mini.start(NodeId(3));
+        it.mini.broadcast_state();
+        while it.gauge_on(3, "raft forced splits") == 0 {
+            deliver_next(&mut it);
+        }
+        // Its blank children get no snapshot before the ancestors have checked their layers.
+        it.mini.cut.clear();
+        it.isolate(&[3]);
+        it.mini.advance_time(10 * SECOND_US);
+        it.heal();
+        assert_eq!(["raft splits", "raft forced splits"].map(|name| it.gauge_on(3, name)), [1, 1]);
+        let request = ChangesRequest::new(Span::prefix(quiet.stored()), Some(start));
+        let Response::Changes(page) = it.execute(3, request.into()) else { panic!("no page") };
+        assert_eq!(Vec::from_iter(page.changes.iter().map(|change| change.version)), versions);
     }
 }
