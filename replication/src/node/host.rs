@@ -177,6 +177,7 @@ impl EngineHost {
         let ids = self.engines.keys().copied().filter(|id| next.keyspace(*id).is_err());
         for id in ids.collect::<Vec<KeyspaceId>>() {
             self.stop(node, id);
+            self.shared.passed_hints().retain(|(keyspace, _), _| *keyspace != id);
         }
     }
 

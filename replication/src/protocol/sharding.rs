@@ -6,7 +6,8 @@
 //! that is stored or sent depends on the number of shards.
 //!
 //! When a Raft keyspace splits, its new tablets get their own shards. The tablets of a quorum
-//! keyspace stay on the shard of their ancestor, so that the requests in flight can continue.
+//! keyspace stay on the shard of their ancestor, so that the requests in flight can continue, until
+//! the node reassigns them (`node::reshard`).
 
 use crate::base::ids::{KeyspaceId, RangeId, TabletId};
 use crate::base::token::{Ranges, Token};

@@ -90,7 +90,7 @@ fn check_keyspaces(
             Ok(it) => return Err(RequestError::no_versions(&it.name, &it.engine)),
             // The coordinator reports a dropped keyspace, unless it finds a receipt.
             Err(_) if id.0 <= cx.cluster.created_keyspace_count() => {}
-            Err(_) => return Err(RequestError::Overloaded { retry_after_ms: 10 }),
+            Err(_) => return Err(RequestError::PAUSED),
         }
     }
     Ok(())

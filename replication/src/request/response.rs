@@ -253,6 +253,16 @@ pub enum RequestError {
 }
 
 impl RequestError {
+    /// The error of a node that is changing its routes or its tablets, and has capacity.
+    pub(crate) const PAUSED: RequestError = RequestError::Overloaded { retry_after_ms: 10 };
+
+    /// Returns whether the node lacks capacity. One that pauses briefly, such as after a split,
+    /// also responds with [`RequestError::Overloaded`], but with a delay of at most 10 ms.
+    #[doc(hidden)]
+    pub fn is_from_load(&self) -> bool {
+        matches!(self, RequestError::Overloaded { retry_after_ms: 11.. })
+    }
+
     /// Returns the error for requests that are in flight when their keyspace is dropped.
     pub fn dropped() -> RequestError {
         RequestError::invalid("the keyspace was dropped")

@@ -1,5 +1,5 @@
-//! The stored encoding of keys. It makes each tablet (a fixed range of the token ring), and each
-//! leaf of a tablet's Merkle tree, a contiguous key range.
+//! The stored encoding of keys. It makes each tablet (a range of the token ring), and each leaf of
+//! a tablet's Merkle tree, a contiguous key range.
 //!
 //! ```text
 //! | token u64, big-endian | partition key length varint | partition key | sort key   |

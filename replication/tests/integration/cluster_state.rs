@@ -1,5 +1,5 @@
 //! Tests of the cluster state machine. They apply scripted and random commands, and check the
-//! invariants after each one. A tablet is a fixed range of the token ring. While it moves to new
+//! invariants after each one. A tablet is a range of the token ring. While it moves to new
 //! replicas, its phase goes from `Settled` to `Copying` to `Switched` and back to `Settled`.
 
 use std::collections::{BTreeMap, BTreeSet};

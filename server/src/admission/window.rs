@@ -131,7 +131,7 @@ impl Window {
             Response::Read(page) => next_estimate(old_estimate, page_bytes(page)),
             Response::Feed(page) => next_estimate(old_estimate, feed_bytes(page)),
             // The results in flight did not fit the replication layer's budget.
-            Response::Error(RequestError::Overloaded { .. }) => {
+            Response::Error(error) if error.is_from_load() => {
                 (2 * old_estimate + 1).min(VALUE_BYTES_MAX)
             }
             _ => old_estimate,
@@ -223,5 +223,18 @@ mod tests {
         assert_eq!(limit_mib_after(1000 << 20, written()), 64);
         let rejected = Response::Error(RequestError::Overloaded { retry_after_ms: 1 });
         assert_eq!(limit_mib_after(1000 << 20, rejected), 2);
+    }
+
+    #[test]
+    fn only_rejections_from_load_raise_the_size_of_reads() {
+        let window = Window::new(64 << 20, Clock::start());
+        let bytes_after = |retry_after_ms| {
+            let rejected = Response::Error(RequestError::Overloaded { retry_after_ms });
+            window.observe(Cost::Scan, &rejected);
+            window.bytes_of(Cost::Scan)
+        };
+        let first = window.bytes_of(Cost::Scan);
+        assert_eq!([1, 10].map(bytes_after), [first; 2]);
+        assert!(bytes_after(50) > first);
     }
 }

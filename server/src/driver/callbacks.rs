@@ -75,8 +75,7 @@ impl Callbacks {
         // Consecutive responses for one sink are delivered together.
         let (mut run, mut run_sink) = (SmallVec::<[_; 64]>::new(), None::<Arc<dyn ResponseSink>>);
         for (id, response) in responses.iter_mut() {
-            let is_overloaded =
-                matches!(response, Response::Error(RequestError::Overloaded { .. }));
+            let is_overloaded = matches!(response, Response::Error(it) if it.is_from_load());
             overloaded_count += usize::from(is_overloaded);
             match self.by_id.remove(&id.0) {
                 Some(Callback::Single(callback) | Callback::Poll(callback)) => {
@@ -142,7 +141,7 @@ mod tests {
             |retry_after_ms| Response::Error(RequestError::Overloaded { retry_after_ms });
         let mut responses: Vec<_> = ids.into_iter().zip((10..).map(overloaded)).collect();
 
-        assert_eq!(callbacks.deliver(&mut responses), 6);
+        assert_eq!(callbacks.deliver(&mut responses), 5, "a delay of 10 ms is a pause");
         let expected = [
             ("single", vec![(0, 11)]),
             ("a", vec![(2, 10), (0, 12)]),

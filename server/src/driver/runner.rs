@@ -43,12 +43,13 @@ const WORKER_ONLY_US: u64 = 1_000_000;
 /// The direct read handle of a keyspace, and its division into tablets.
 type KeyspaceReads = (Arc<dyn DirectReads>, Tablets);
 
-/// The state that request threads need from the control shard. It is replaced when the epoch (the
-/// version of the cluster metadata) changes.
+/// The state that request threads need from the control shard. It is replaced when the cluster
+/// state changes, and after resharding.
 #[derive(Default)]
 pub(super) struct PublishedRoutes {
     /// See [`Node::routes_version`].
     version: u64,
+    reshard_count: u64,
     pub(super) cluster: Arc<Cluster>,
     pub(super) shards: Arc<Routes>,
     pub(super) direct_reads: BTreeMap<KeyspaceId, KeyspaceReads>,
@@ -126,7 +127,11 @@ impl Driver {
             };
             let direct_reads = node.direct_reads().into_iter().filter_map(with_tablets).collect();
             let (cluster, shards) = (Arc::new(node.cluster().clone()), Arc::clone(node.routes()));
-            self.routes.store(Arc::new(PublishedRoutes { version, cluster, shards, direct_reads }));
+            let reshard_count = node.reshard_count();
+            let routes = PublishedRoutes { version, reshard_count, cluster, shards, direct_reads };
+            if self.routes.swap(Arc::new(routes)).reshard_count < reshard_count {
+                tracing::info!("spread the split tablets of a keyspace over the threads");
+            }
         }
         let peers = node.peers();
         self.cluster_time.store(peers.cluster_time(), peers.time_uncertainty_ms());

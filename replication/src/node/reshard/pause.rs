@@ -98,7 +98,7 @@ impl Pause {
             (_, Stage::Over) => return Some(input),
             (Input::Request { id, keyspace, .. }, _) if *keyspace == self.keyspace => {
                 // Its response must come from this shard, which may lose the tablet.
-                host.reject(*id, RequestError::Overloaded { retry_after_ms: 10 });
+                host.reject(*id, RequestError::PAUSED);
             }
             (Input::Message { message, .. }, stage) => {
                 let (_, keyspace, body) = split_envelope(message.clone())?;

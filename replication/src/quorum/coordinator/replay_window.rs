@@ -31,11 +31,27 @@ impl ReplayWindow {
 
     /// Records the numbers that `other` has received from the same sender.
     pub(super) fn merge(&mut self, other: &ReplayWindow) {
-        for number in other.highest_number.saturating_sub(WINDOW - 1)..=other.highest_number {
-            let (word, mask) = bit(number);
-            if other.bitmap[word] & mask != 0 {
-                self.accept(other.incarnation, number);
-            }
+        let mut other = other.clone();
+        if (other.incarnation, other.highest_number) > (self.incarnation, self.highest_number) {
+            std::mem::swap(self, &mut other);
+        }
+        if other.incarnation == self.incarnation {
+            other.advance_to(self.highest_number);
+            self.bitmap.iter_mut().zip(other.bitmap).for_each(|(own, other)| *own |= other);
+        }
+    }
+
+    /// Moves the window so that it includes `number`, and clears the bits of the new numbers.
+    #[inline]
+    fn advance_to(&mut self, number: u64) {
+        let (mut last, mut left_count) =
+            (number, number.saturating_sub(self.highest_number).min(WINDOW));
+        self.highest_number = self.highest_number.max(number);
+        while left_count > 0 {
+            let bit_count = last % 64 + 1;
+            let count = bit_count.min(left_count);
+            self.bitmap[bit(last).0] &= !(u64::MAX >> (64 - count) << (bit_count - count));
+            (last, left_count) = (last - count, left_count - count);
         }
     }
 
@@ -47,15 +63,7 @@ impl ReplayWindow {
         if incarnation < self.incarnation || number.saturating_add(WINDOW) <= self.highest_number {
             return false;
         }
-        if number > self.highest_number {
-            // The addition cannot overflow, because `highest_number` is less than `number`.
-            let first = (self.highest_number + 1).max(number.saturating_sub(WINDOW - 1));
-            for skipped in first..=number {
-                let (word, mask) = bit(skipped);
-                self.bitmap[word] &= !mask;
-            }
-            self.highest_number = number;
-        }
+        self.advance_to(number);
         let (word, mask) = bit(number);
         let was_received = self.bitmap[word] & mask != 0;
         self.bitmap[word] |= mask;
@@ -84,5 +92,29 @@ mod tests {
         assert!(window.accept(2, 1), "from the next incarnation");
         assert!(!window.accept(2, 1));
         assert!(window.accept(2, u64::MAX) && !window.accept(2, u64::MAX) && !window.accept(2, 2));
+    }
+
+    #[test]
+    fn merged_window_accepts_exactly_the_numbers_that_neither_has_received() {
+        let window = |incarnation, step, end| {
+            let mut window = ReplayWindow::new();
+            (1..end).filter(|it| it % step == 0).for_each(|it| _ = window.accept(incarnation, it));
+            window
+        };
+        for end in [100, 5000, 8999, 9000] {
+            let (one, other) = (window(1, 3, 9000), window(1, 5, end));
+            for (mut merged, added) in [(one.clone(), &other), (other.clone(), &one)] {
+                merged.merge(added);
+                merged.merge(&window(0, 1, 20_000));
+                for number in 8997 - WINDOW + 1..9100 {
+                    let is_known =
+                        number % 3 == 0 && number < 9000 || number % 5 == 0 && number < end;
+                    assert_eq!(merged.accept(1, number), !is_known, "{number} with {end}");
+                }
+            }
+        }
+        let mut merged = window(1, 1, 9000);
+        merged.merge(&window(2, 2, 10));
+        assert!(merged.accept(2, 3) && !merged.accept(2, 4) && !merged.accept(1, 9000));
     }
 }

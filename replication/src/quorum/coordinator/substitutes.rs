@@ -5,7 +5,9 @@
 //!
 //! 1. The datacenter of the replica. The per-datacenter levels accept no other.
 //! 2. A rack that no other node of the request is in.
-//! 3. A hash of the tablet and the node (rendezvous hashing), which spreads the load.
+//! 3. A hash of the tablet and the node (rendezvous hashing), which spreads the load. So that a
+//!    split changes no substitute, the tablet's ancestor at the first count stands for it. In a
+//!    cluster that has outgrown those ancestors, the hash includes the replica too.
 //!
 //! Nodes that see the same failures choose the same substitutes, so reads find earlier writes.
 
@@ -14,6 +16,9 @@ use crate::placement::NodeSpec;
 use crate::protocol::EngineContext;
 use crate::request::Level;
 use xxhash_rust::xxh3::xxh3_64;
+
+/// A cluster of up to this many nodes never counts as having outgrown its first tablets.
+const SMALL_NODE_COUNT: usize = 16;
 
 /// The substitutes of one request.
 #[derive(Clone, Debug, Default)]
@@ -75,9 +80,10 @@ impl Substitutes {
         let is_candidate = |node: &&NodeSpec| node.weight > 0 && !replicas.contains(node.id);
         let candidates: Vec<&NodeSpec> =
             cx.cluster.nodes().filter(is_candidate).filter(|node| is_usable(node.id)).collect();
-        // After a split, reads must still find the substitutes of earlier writes.
-        let keyspace = cx.keyspace();
-        let root = keyspace.settings().tablets.overlapping(tablet, keyspace.first_tablets()).start;
+        let (tablets, first) = (cx.keyspace().settings().tablets, cx.keyspace().first_tablets());
+        let root = u64::from(tablets.overlapping(tablet, first).start);
+        let is_outgrown = tablets > first
+            && cx.cluster.nodes().count() > SMALL_NODE_COUNT.max(first.count() as usize);
         let old_count = self.pairs.len();
         // Every replica gets its turn in its own datacenter before any takes a node from another.
         for stays_in_datacenter in [true, is_per_datacenter(level)] {
@@ -93,11 +99,12 @@ impl Substitutes {
                         && (!stays_in_datacenter
                             || cx.datacenter(replica) == Some(&node.datacenter))
                 };
+                let seed = if is_outgrown { root | replica.0 << 32 } else { root };
                 let cost = |node: &&&NodeSpec| {
                     let shares_rack = |other: &&NodeSpec| {
                         (&other.datacenter, &other.rack) == (&node.datacenter, &node.rack)
                     };
-                    let words = [cx.id.0.into(), root.into(), node.id.0].map(u64::to_le_bytes);
+                    let words = [cx.id.0.into(), seed, node.id.0].map(u64::to_le_bytes);
                     (taken.iter().any(shares_rack), xxh3_64(words.as_flattened()))
                 };
                 let best = candidates.iter().filter(is_eligible).min_by_key(cost);

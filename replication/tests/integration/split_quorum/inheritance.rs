@@ -1,11 +1,12 @@
 //! The state that the halves of a tablet inherit, in memory and after a restart.
 
 use super::fixture::{Fixture, SECOND_US, keys};
-use crate::common::set_weight;
+use crate::common::{TestCluster, set_weight};
 use crate::failures::helpers::{all_values, get, put, receipt, replica_ids, scan_store};
 use crate::failures::rollback::{restore, snapshot};
 use bytes::Bytes;
 use treering_replication::base::ids::NodeId;
+use treering_replication::node::builtin_engine;
 use treering_replication::quorum::metrics::{HELD_RECORDS, TABLETS_REBUILDING};
 use treering_replication::request::{Level, QuorumMode, RequestError, Response};
 use treering_replication::storage::{Change, ColumnFamily, Span, StoreError, StoreRequest};
@@ -117,6 +118,25 @@ fn held_records_of_both_halves_are_read_and_handed_back() {
         (4..=8).for_each(|node| it.restart(node));
         assert_eq!(it.gauge(HELD_RECORDS), 0, "the parent's summary must not apply again");
     }
+}
+
+#[test]
+fn substitutes_spread_once_the_cluster_has_outgrown_the_first_tablets() {
+    let mut mini = TestCluster::new(builtin_engine, 24);
+    let id = mini.create("quorum", 3, 1);
+    let mut it = Fixture { mini, id };
+    it.split(64);
+    it.wait("the moves", |it| it.keyspace().moves_left() == 0);
+    it.stop(&Vec::from_iter(17..=24));
+    for key in keys("oak", 200) {
+        let request = put(&key, "leaf", Level::Quorum).with_mode(QuorumMode::Sloppy);
+        receipt(it.mini.execute(1, id, request));
+    }
+    it.mini.advance_time(SECOND_US);
+    let gauges = it.mini.nodes.values().flat_map(|(node, _)| node.gauges()).flat_map(|it| it.1);
+    let largest = gauges.filter(|it| it.0 == HELD_RECORDS).map(|it| it.1).max().unwrap();
+    let total = it.gauge(HELD_RECORDS);
+    assert!(total > 100 && largest < total * 2 / 5, "{largest} of {total}");
 }
 
 #[test]
