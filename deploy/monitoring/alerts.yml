@@ -112,6 +112,15 @@ groups:
             No tablet move has finished in {{ $labels.job }} for 2 hours. Look for down or full
             nodes in `treering status`, or run `treering node stop-rebalancing`.
 
+      - alert: TreeringSplitStuck
+        expr: max by (job, keyspace) (treering_replication_raft_unsplit) > 0
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: >-
+            Raft tablets of {{ $labels.keyspace }} in {{ $labels.job }} have been splitting for
+            1 hour. Look for down or full nodes in `treering status`.
+
   - name: treering-requests
     rules:
       # Errors that the client caused, such as invalid requests, do not count.

@@ -212,6 +212,23 @@ tests:
           - labels: '{alertname="TreeringRebalancingStuck", job="treering"}'
             value: 1
 
+  - name: TreeringSplitStuck
+    interval: 1m
+    input_series:
+      - series: treering_replication_raft_unsplit{job="treering", instance="bad", keyspace="a"}
+        values: 0 2+0x65
+      - series: treering_replication_raft_unsplit{job="treering", instance="bad", keyspace="b"}
+        values: 0 2+0x30 0+0x35
+      - series: up{job="treering", instance="good"}
+        values: 1+0x62
+    promql_expr_test:
+      - {expr: *firing, eval_time: 59m, exp_samples: []}
+      - expr: *firing
+        eval_time: 62m
+        exp_samples:
+          - labels: '{alertname="TreeringSplitStuck", job="treering", keyspace="a"}'
+            value: 1
+
   - name: TreeringRequestsFailing
     interval: 1m
     input_series:

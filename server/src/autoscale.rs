@@ -153,7 +153,9 @@ impl Autoscaler {
                 .map(|keyspace| keyspace.settings())
                 .find(|settings| settings.engine == "local")
                 .map(|settings| settings.name.clone()),
-            is_moving: state.is_rebalancing(),
+            // A Raft group may be unable to split until a node has returned.
+            is_moving: keyspaces()
+                .any(|it| it.moves_left() > 0 || it.is_splitting() && down.is_empty()),
         }
     }
 

@@ -10,17 +10,17 @@ use crate::base::token::{TABLET_COUNT_MAX, Tablets, Token};
 use crate::cluster::{Cluster, FeatureCommand, Keyspace};
 use crate::membership::NodeLoad;
 use crate::placement::ReplicationFactor;
+use crate::protocol::SHARD_COUNT_MAX;
 use std::collections::BTreeMap;
 
-/// With this many replicas, rounding changes a node's share by at most 12.5%, which the balancer
-/// tolerates.
-const REPLICAS_PER_NODE: u64 = 8;
-/// A hot tablet causes no split once each node has this many replicas.
-const HOT_REPLICAS_PER_NODE: u64 = 32;
+/// Each node needs a replica for each of its threads, within these bounds. With the lower one,
+/// rounding changes a node's share by at most 12.5%, which the balancer tolerates.
+const REPLICAS_PER_NODE_MIN: u64 = 8;
+const REPLICAS_PER_NODE_MAX: u64 = 32;
+/// A hot tablet causes no split once each node has this many times the replicas that it needs.
+const HOT_REPLICA_FACTOR: u64 = 4;
 /// A node with a lower weight than the mean divided by this gets fewer replicas than the above.
 const WEIGHT_RATIO_MAX: u64 = 4;
-/// A node runs its tablets on at most this many threads.
-const THREAD_COUNT_MAX: usize = 64;
 /// The number of consecutive samples in which the tablets must be too large.
 const LARGE_SAMPLE_COUNT: usize = 3;
 /// A hot tablet receives at least this many requests per second and replica, for this long.
@@ -57,6 +57,7 @@ pub struct Split {
 #[derive(Debug)]
 pub struct SplitPolicy {
     tablet_bytes: u64,
+    replicas_per_node: u64,
     /// A hot tablet receives more than this share of the requests of its nodes.
     hot_share: f64,
     /// By keyspace and tablet count.
@@ -76,11 +77,15 @@ struct Streaks {
 
 /// Returns the tablets of a new keyspace: enough for the nodes, and for the `threads` of each.
 pub fn initial_count(cluster: &Cluster, factor: &ReplicationFactor, threads: usize) -> Tablets {
-    let threads = threads.min(THREAD_COUNT_MAX) as u64;
-    // Otherwise some threads would have twice the tablets of the others.
+    let (replicas, threads) = (replicas_per_node(threads), threads.min(SHARD_COUNT_MAX) as u64);
+    // Otherwise some threads of a node that has every tablet would get twice as many as the others.
     let for_threads = if threads.is_power_of_two() { threads } else { 2 * threads };
-    let for_nodes = pools(cluster, factor).into_iter().map(|it| it.count_for(REPLICAS_PER_NODE));
+    let for_nodes = pools(cluster, factor).into_iter().map(|it| it.count_for(replicas));
     round_up(for_nodes.fold(for_threads, u64::max))
+}
+
+fn replicas_per_node(threads: usize) -> u64 {
+    (threads as u64).clamp(REPLICAS_PER_NODE_MIN, REPLICAS_PER_NODE_MAX)
 }
 
 fn round_up(count: u64) -> Tablets {
@@ -128,6 +133,7 @@ impl SplitPolicy {
     pub fn new(tablet_bytes: u64, threads: usize) -> SplitPolicy {
         SplitPolicy {
             tablet_bytes: tablet_bytes.max(1),
+            replicas_per_node: replicas_per_node(threads),
             // Twice a thread's share, and far above that of a key too rare to be listed as hot.
             hot_share: 2.0 / threads.clamp(8, 16) as f64,
             streaks: BTreeMap::new(),
@@ -202,16 +208,17 @@ impl SplitPolicy {
         let settings = keyspace.settings();
         let (count, pools) =
             (u64::from(settings.tablets.count()), pools(cluster, &settings.factor));
-        let for_nodes = pools.iter().filter(|pool| pool.has_choice());
+        let (for_nodes, replicas) =
+            (pools.iter().filter(|pool| pool.has_choice()), self.replicas_per_node);
         let mut wanted = Vec::from_iter(
-            for_nodes.map(|it| (it.count_for(REPLICAS_PER_NODE), "the nodes have too few each")),
+            for_nodes.map(|it| (it.count_for(replicas), "the nodes have too few each")),
         );
         if let Some(streaks) = self.streaks.get(&(id, settings.tablets)) {
             let bytes = streaks.median_bytes.into_iter().fold(u64::MAX, u64::min);
             let for_size = count.saturating_mul(bytes.div_ceil(self.tablet_bytes));
             wanted.push((for_size, "most of them exceed the tablet size"));
             if streaks.hot_since_us.values().any(|since_us| self.sampled_us >= since_us + HOT_US)
-                && pools.iter().any(|pool| count < pool.count_for(HOT_REPLICAS_PER_NODE))
+                && pools.iter().any(|pool| count < pool.count_for(HOT_REPLICA_FACTOR * replicas))
             {
                 wanted.push((2 * count, "one of them stays hot from many keys"));
             }

@@ -76,11 +76,6 @@ impl Keyspace {
         self.settings.tablets.halved(self.splits.epochs.len())
     }
 
-    /// Returns the tablets in an earlier epoch, or the current ones for a later epoch.
-    pub fn tablets_at(&self, epoch: Epoch) -> Tablets {
-        self.settings.tablets.halved(self.splits.epochs.iter().filter(|it| **it > epoch).count())
-    }
-
     /// Returns the tablets that the keyspace has once all pending splits are done.
     pub fn target_tablets(&self) -> Tablets {
         self.splits.target.unwrap_or(self.settings.tablets)

@@ -80,9 +80,16 @@ impl Leader {
 
 #[test]
 fn initial_count_suits_the_nodes_and_their_threads() {
-    for (node_count, threads, expected) in
-        [(3, 2, 8), (4, 2, 16), (300, 2, 1024), (3, 16, 16), (3, 12, 32), (3, 1000, 64)]
-    {
+    for (node_count, threads, expected) in [
+        (3, 2, 8),
+        (4, 2, 16),
+        (300, 2, 1024),
+        (3, 16, 16),
+        (3, 12, 32),
+        (3, 1000, 64),
+        (12, 32, 128),
+        (12, 1000, 128),
+    ] {
         let cluster = cluster_of("quorum", node_count, 1);
         assert_eq!(
             initial_count(&cluster, &ReplicationFactor::Total(3), threads).count(),
@@ -117,6 +124,13 @@ fn joins_split_once_a_node_would_have_too_few_replicas() {
         leader.cluster.apply(&add_node(weight)).unwrap();
         assert_eq!([leader.run(1, &[]), leader.run(3, &[])], [expected; 2]);
     }
+}
+
+#[test]
+fn nodes_with_many_threads_need_a_replica_for_each() {
+    let policy = SplitPolicy::new(TABLET_BYTES, 32);
+    assert_eq!(Leader { policy, ..Leader::new("quorum", 12, 32) }.run(3, &[]), 128);
+    assert_eq!(Leader::new("quorum", 12, 32).run(3, &[]), 32);
 }
 
 #[test]

@@ -192,7 +192,6 @@ fn check_step(before: &Cluster, after: &Cluster) -> bool {
     let (old, new) = (keyspace(before), keyspace(after));
     let (old_tablets, new_tablets) = (old.settings().tablets, new.settings().tablets);
     assert!(after.keeps_splits_of(before) && old.first_tablets() == new.first_tablets());
-    assert_eq!(new.tablets_at(before.epoch()), old_tablets);
     if old_tablets == new_tablets {
         return false;
     }

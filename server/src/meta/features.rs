@@ -8,6 +8,7 @@ use super::peers::EXTENDED_RAFT_PROTOCOL;
 use super::state::{Change, MetaState};
 use treering_replication::cluster::{Cluster, Keyspace};
 
+/// Other nodes recognize the refusal by this text, so it is part of the peer protocol.
 const UNSUPPORTED: &str = "tablet splits, the archive, DynamoDB tables and change streams require \
     every node to run a version later than 0.2.0, and some are down or older; start or upgrade \
     them";

@@ -176,12 +176,13 @@ fn check_replicas(cluster: &Cluster, tablet_count: u32, added_count: u32) -> Res
 fn check_new_node(cluster: &Cluster) -> Result<(), String> {
     let count = cluster.nodes().count() as u64 + 1;
     check_count("nodes", count, NODE_COUNT_MAX as u64, "remove a node first")?;
-    // Neither a split, nor a keyspace that an earlier release allowed to exceed the limit, may stop
-    // the cluster from growing.
+    // Neither a split, nor a count that Treering may have chosen, nor a keyspace that an earlier
+    // release allowed to exceed the limit, may stop the cluster from growing.
     cluster.keyspaces().try_for_each(|(_, keyspace)| {
         let tablets = keyspace.target_tablets();
-        let has_split = tablets > keyspace.first_tablets();
-        let limit = if has_split { PAIR_COUNT_MAX } else { TABLET_NODE_PAIR_COUNT_MAX };
+        let is_exempt = tablets > keyspace.first_tablets()
+            || keyspace.splits_automatically() && u64::from(tablets.count()) <= AUTOMATIC_COUNT_MAX;
+        let limit = if is_exempt { PAIR_COUNT_MAX } else { TABLET_NODE_PAIR_COUNT_MAX };
         let check = |count| check_pairs(keyspace.settings(), tablets, count, limit);
         if check(count - 1).is_ok() { check(count) } else { Ok(()) }
     })
@@ -319,6 +320,16 @@ mod tests {
         (32..129).for_each(|_| drop(state.apply(&add_node("r", 0))));
         assert_eq!(max(&state.cluster), 8192);
         assert!(check_feature(&state.cluster, &split(2, 16384)).unwrap_err().contains("128 nodes"));
+    }
+
+    #[test]
+    fn first_count_of_an_automatic_keyspace_lets_the_cluster_grow() {
+        let nodes = (0..128).map(|number| add_node("r", if number == 0 { 100 } else { 0 }));
+        let mut state = state_of(nodes.chain([create("wide", 16384)]));
+        assert_eq!(check(&state, &add_node("r", 0)), Ok(()));
+        let (id, count) = (KeyspaceId(1), Tablets::new(16384).unwrap());
+        state.apply_feature(&FeatureCommand::SetTablets { id, count, is_fixed: Some(true) });
+        assert!(check(&state, &add_node("r", 0)).unwrap_err().contains("limited to 128 nodes"));
     }
 
     #[test]

@@ -85,7 +85,12 @@ impl Meta {
 
     /// Commits replica swaps. Fails while any node runs a version that cannot apply them.
     pub(crate) async fn swap_replicas(&self, swaps: Vec<ReplicaSwap>) -> Result<(), MetaError> {
-        let (_, index) = self.propose_with_retry(Payload::Swaps(swaps)).await?;
+        self.commit_and_apply(Payload::Swaps(swaps)).await
+    }
+
+    /// Commits `payload` through the leader, and waits until this node has applied it.
+    pub(super) async fn commit_and_apply(&self, payload: Payload) -> Result<(), MetaError> {
+        let (_, index) = self.propose_with_retry(payload).await?;
         self.await_applied(index).await;
         Ok(())
     }

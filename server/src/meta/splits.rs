@@ -63,8 +63,6 @@ impl Meta {
 
     /// Commits an automatic split, and waits until this node has applied it.
     pub(crate) async fn split(&self, command: FeatureCommand) -> Result<(), MetaError> {
-        let (_, index) = self.propose_with_retry(Payload::Feature(command)).await?;
-        self.await_applied(index).await;
-        Ok(())
+        self.commit_and_apply(Payload::Feature(command)).await
     }
 }

@@ -14,9 +14,10 @@ use std::time::Duration;
 use treering_cli::base::duration::parse_seconds;
 
 /// The keys of [`PartialScaling`] in a configuration file.
-const KEYS: [&str; 10] = [
+const KEYS: [&str; 11] = [
     "founders",
     "balance",
+    "auto-split",
     "tablet-size",
     "rebuild-after",
     "move-bandwidth",
@@ -43,6 +44,10 @@ pub struct PartialScaling {
     /// value on the metadata leader applies [default: true]
     #[arg(long, env = "TREERING_BALANCE", num_args = 0..=1, default_missing_value = "true")]
     pub balance: Option<bool>,
+    /// Split tablets as the data, the load or the cluster grows. The value on the metadata leader
+    /// applies [default: true]
+    #[arg(long, env = "TREERING_AUTO_SPLIT", num_args = 0..=1, default_missing_value = "true")]
+    pub auto_split: Option<bool>,
     /// Split the tablets of a keyspace once most of them are larger than this. The value on the
     /// metadata leader applies [default: 5GiB]
     #[arg(long, env = "TREERING_TABLET_SIZE", value_name = "SIZE")]
@@ -87,6 +92,8 @@ pub struct Scaling {
     pub founders: Vec<String>,
     /// Whether this node balances tablets by load while it is the metadata leader.
     pub balance: bool,
+    /// Whether this node starts splits while it is the metadata leader.
+    pub auto_split: bool,
     /// The size in bytes above which tablets split.
     #[serde(serialize_with = "with_unit")]
     pub tablet_size: u64,
@@ -211,6 +218,7 @@ impl PartialScaling {
         PartialScaling {
             founders: self.founders.or(other.founders),
             balance: self.balance.or(other.balance),
+            auto_split: self.auto_split.or(other.auto_split),
             tablet_size: self.tablet_size.or(other.tablet_size),
             rebuild_after: self.rebuild_after.or(other.rebuild_after),
             move_bandwidth: self.move_bandwidth.or(other.move_bandwidth),
@@ -261,6 +269,7 @@ impl PartialScaling {
         Ok(Scaling {
             founders,
             balance: self.balance.unwrap_or(true),
+            auto_split: self.auto_split.unwrap_or(true),
             tablet_size: parse_tablet_size(self.tablet_size.as_deref().unwrap_or("5GiB"))?,
             rebuild_after: parse_rebuild_delay(self.rebuild_after.as_deref().unwrap_or("15m"))?,
             move_bandwidth,

@@ -88,6 +88,51 @@ fn only_automatic_keyspaces_split_for_a_new_node() {
 }
 
 #[test]
+fn setting_postpones_automatic_splits_until_keyspaces_are_fixed() {
+    let mut first = NodeProcess::start(&["--auto-split=false"]);
+    ok(&first, "keyspace create kept");
+    let _second = NodeProcess::start(&["--auto-split=false", "--join", &first.peer_address]);
+    first.wait_for_rebalancing();
+    ok(&first, "keyspace set-tablets kept 8 --fixed");
+    assert_eq!(keyspace(&first, "default")["target_tablets"], 8);
+    assert!(first.stop());
+    first.set_flags(&[]);
+    first.launch();
+    wait_until("the keyspace splits", || keyspace(&first, "default")["tablet_count"] == 16);
+    assert_eq!(keyspace(&first, "kept")["target_tablets"], 8);
+}
+
+#[test]
+fn raft_keyspace_splits_automatically_only_with_its_majorities() {
+    let [first, _second, mut third] = start_three_nodes();
+    for engine in ["raft", "quorum"] {
+        ok(&first, &format!("keyspace create {engine} --engine {engine} --factor 1 --tablets 4"));
+    }
+    await_output(&first, "status", "voters: 1, 2, 3");
+    first.wait_for_rebalancing();
+    third.kill();
+    await_output(&first, "status", "DOWN");
+    // The policy considers the keyspaces in the order of their creation.
+    for name in ["raft", "quorum"] {
+        ok(&first, &format!("keyspace set-tablets {name} 4 --automatic"));
+    }
+    wait_until("the keyspace splits", || keyspace(&first, "quorum")["tablet_count"] == 32);
+    assert_eq!(keyspace(&first, "raft")["target_tablets"], 4);
+    third.launch();
+    wait_until("the keyspace splits", || keyspace(&first, "raft")["tablet_count"] == 32);
+}
+
+#[test]
+fn node_spreads_split_tablets_over_its_threads() {
+    let node = NodeProcess::start(&[]);
+    ok(&node, "keyspace create oaks --tablets 1");
+    ok(&node, "put -k oaks oak 600");
+    ok(&node, "keyspace set-tablets oaks 8");
+    await_output(&node, "status --events", "over the threads");
+    assert_eq!(ok(&node, "get -k oaks oak").trim(), "600");
+}
+
+#[test]
 fn split_waits_for_a_move_and_can_be_cancelled() {
     let [first, _second, mut third] = start_three_nodes();
     ok(&first, "keyspace create oaks --factor 1 --tablets 4");

@@ -38,7 +38,9 @@ pub(crate) fn spawn(meta: &Meta, driver: &Arc<Driver>, settings: &Settings, scal
         threads: settings.threads,
         may_balance: scaling.balance,
     };
-    tokio::spawn(splitter.run());
+    if scaling.auto_split {
+        tokio::spawn(splitter.run());
+    }
     if scaling.balance {
         let balancer = Balancer { meta: meta.clone(), clock };
         tokio::spawn(balancer.run(Arc::downgrade(driver)));

@@ -9,6 +9,8 @@ use std::collections::BTreeSet;
 use std::sync::Weak;
 use std::time::Duration;
 use treering_replication::balance::{Split, SplitPolicy};
+use treering_replication::base::ids::NodeId;
+use treering_replication::cluster::Keyspace;
 use treering_replication::node::Node;
 
 /// Leaders and the versions of nodes change without a change of the state.
@@ -16,7 +18,21 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The pause between two samples, which is longer in a large cluster.
 const SAMPLE_INTERVAL_MIN: Duration = Duration::from_secs(10);
 const SAMPLE_INTERVAL_PER_NODE: Duration = Duration::from_millis(100);
+/// It is also at least this multiple of the time that a sample takes, up to a minute.
+const SAMPLE_IDLE_FACTOR: u32 = 50;
 const RETRY_DELAY: Duration = Duration::from_secs(10);
+/// The least time between two warnings about a split that cannot start.
+const WARNING_INTERVAL: Duration = Duration::from_secs(3600);
+
+/// Returns whether each Raft group has the majority that it needs to split. Otherwise the split
+/// would hold up the balancer until the nodes return.
+fn can_finish(keyspace: &Keyspace, down: &BTreeSet<NodeId>) -> bool {
+    !keyspace.settings().uses_consensus()
+        || keyspace.tablets().all(|(_, tablet)| {
+            let replicas = tablet.members().read;
+            2 * replicas.iter().filter(|node| !down.contains(node)).count() > replicas.len()
+        })
+}
 
 pub(super) struct Splitter {
     pub(super) meta: Meta,
@@ -32,21 +48,27 @@ impl Splitter {
     /// Runs until the metadata log stops.
     pub(super) async fn run(self) {
         let mut states = self.meta.watch();
-        let (mut current, mut sampled_at) = (None, self.clock.elapsed());
+        let (mut current, mut warning_due) = (None, Duration::ZERO);
+        let mut sample_due = self.clock.elapsed() + SAMPLE_INTERVAL_MIN;
         while !matches!(tokio::time::timeout(CHECK_INTERVAL, states.changed()).await, Ok(Err(_))) {
-            let term = self.meta.leading_term().filter(|_| self.meta.can_split());
+            let term = self.meta.leading_term();
             current.take_if(|(policy_term, _)| Some(*policy_term) != term);
             let Some(term) = term else { continue };
             let (_, policy) = current
                 .get_or_insert_with(|| (term, SplitPolicy::new(self.tablet_bytes, self.threads)));
-            let interval = SAMPLE_INTERVAL_PER_NODE * self.meta.state().addresses.len() as u32;
-            if self.clock.elapsed() >= sampled_at + interval.max(SAMPLE_INTERVAL_MIN) {
+            let start = self.clock.elapsed();
+            if start >= sample_due {
                 self.sample(policy).await;
-                sampled_at = self.clock.elapsed();
+                sample_due = self.clock.elapsed() + self.sample_pause(self.clock.elapsed() - start);
             }
-            let (state, now_us) = (self.meta.state(), self.clock.now().steady_us);
-            let split = policy.next(now_us, &state.cluster, |it| automatic_max(&state.cluster, it));
-            let Some(Split { command, reason, .. }) = split else { continue };
+            let Some(Split { command, reason, .. }) = self.decide(policy) else { continue };
+            if !self.meta.can_split() {
+                if start >= warning_due {
+                    warning_due = start + WARNING_INTERVAL;
+                    tracing::warn!("{reason}; it splits once all nodes are up and upgraded");
+                }
+                continue;
+            }
             match self.meta.split(command).await {
                 Ok(()) => tracing::info!("{reason}"),
                 Err(error) => {
@@ -55,6 +77,25 @@ impl Splitter {
                 }
             }
         }
+    }
+
+    fn sample_pause(&self, duration: Duration) -> Duration {
+        let for_nodes = SAMPLE_INTERVAL_PER_NODE * self.meta.state().addresses.len() as u32;
+        let for_cost = duration * SAMPLE_IDLE_FACTOR;
+        for_cost.clamp(SAMPLE_INTERVAL_MIN, 6 * SAMPLE_INTERVAL_MIN).max(for_nodes)
+    }
+
+    fn decide(&self, policy: &mut SplitPolicy) -> Option<Split> {
+        let (state, now_us) = (self.meta.state(), self.clock.now().steady_us);
+        // The policy calls this only for a keyspace that needs more tablets.
+        let max = |keyspace: &Keyspace| {
+            let down = self.driver.upgrade().map(|it| it.inspect(|node| node.down().collect()));
+            match down.is_some_and(|down| can_finish(keyspace, &down)) {
+                true => automatic_max(&state.cluster, keyspace),
+                false => keyspace.settings().tablets,
+            }
+        };
+        policy.next(now_us, &state.cluster, max)
     }
 
     async fn sample(&self, policy: &mut SplitPolicy) {

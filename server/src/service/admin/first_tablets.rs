@@ -3,7 +3,7 @@
 //! They pass its tablet indexes to scans, which number the tablets as at the creation of the
 //! keyspace. Each of those tablets is shown as its least healthy part, so that no fault is hidden.
 
-use super::load::renumber;
+use super::load_summary::renumber;
 use crate::base::wire::v1::{KeyspaceStatus, NodeStatus, StatusResponse};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};

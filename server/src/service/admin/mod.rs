@@ -9,6 +9,7 @@ mod cluster;
 mod creation;
 mod first_tablets;
 mod load;
+mod load_summary;
 mod status;
 mod tablets;
 mod until_revoked;

@@ -4,7 +4,8 @@
 //! move is its migration to other nodes.
 
 use super::cluster::AdminService;
-use super::load::{local_load, reconcile};
+use super::load::local_load;
+use super::load_summary::reconcile;
 use crate::base::poll::poll_until;
 use crate::base::wire::v1::{
     ChangeRetention, Gauge, KeyspaceStatus, NodeStatus, Rebuild, Roots, StatusRequest,
