@@ -24,6 +24,13 @@ pub(crate) fn widen<T: Copy>(values: &[T], count: usize) -> Vec<T> {
     (0..count).filter_map(|index| values.get(index * values.len() / count).copied()).collect()
 }
 
+/// Like [`widen`], but returns exactly `count` values, or none. A tablet gets the lowest value of
+/// its parts, which exist if the recovery of the cluster has lost a split.
+pub(crate) fn fit_lowest(values: &[u64], count: usize) -> Vec<u64> {
+    let values = widen(values, count);
+    values.chunks((values.len() / count).max(1)).flat_map(|it| it.iter().min()).copied().collect()
+}
+
 impl Span {
     /// Creates a span from its bounds.
     pub fn new(start: Bytes, end: Option<Bytes>) -> Span {
@@ -60,5 +67,17 @@ impl Span {
         let end = self.end.iter().chain(&other.end).min().cloned();
         let common = Span { start: Ord::max(&self.start, &other.start).clone(), end };
         common.ends_after(&common.start).then_some(common)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn positions_fit_a_higher_or_a_lower_count() {
+        assert_eq!(fit_lowest(&[3, 5], 4), [3, 3, 5, 5]);
+        assert_eq!(fit_lowest(&[3, 2, 5, 7], 2), [2, 5]);
+        assert_eq!(fit_lowest(&[], 2), [0; 0]);
     }
 }

@@ -5,7 +5,7 @@
 use super::context::{Context, POLL_INTERVAL};
 use super::errors::Source;
 use crate::base::error::{ErrorKind, Result};
-use crate::base::span::{Span, widen};
+use crate::base::span::{Span, fit_lowest, widen};
 use crate::base::time::{AHEAD_MS_MAX, version_of};
 use crate::cluster::{Bounds, Hold, Host};
 use crate::format::catalog::Catalog;
@@ -152,8 +152,8 @@ impl Holds {
         now_ms: u64,
     ) -> Result<()> {
         let (host, closed) = (context.host, version_of(now_ms));
-        let released = widen(&self.released(context, keyspace, name), *tablets as usize);
-        let count = (released.len() as u32).max(*tablets);
+        let (released, count) = (self.released(context, keyspace, name), *tablets);
+        let released = fit_lowest(&released, count as usize);
         let requests = stream::iter(0..count).map(async |tablet| {
             let _permit = self.requests.acquire().await;
             let released = released.get(tablet as usize).copied().unwrap_or(0);

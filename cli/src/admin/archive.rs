@@ -4,13 +4,13 @@ use crate::base::duration::parse_seconds;
 use crate::base::exit::{Exit, Result};
 use crate::base::output;
 use crate::base::system::wall_ms;
+use crate::connection::errors::requires_upgrade;
 use crate::connection::{Effect, Target};
 use crate::options::storage::{StorageFlags, parse_location};
 use crate::status::archive as render;
 use crate::status::size::parse_size;
 use clap::{Args, Subcommand};
 use std::time::Duration;
-use tonic::{Code, Status};
 use treering_archive::KeyspaceReport;
 use treering_archive::restore::Archive;
 use treering_client::proto::archive_client::ArchiveClient;
@@ -97,12 +97,6 @@ impl ArchiveCommand {
     }
 }
 
-fn explain_unimplemented(status: Status) -> Status {
-    let message = "archives require every node to run a version later than 0.2.0; upgrade the \
-        nodes, and check that --node is a client port";
-    if status.code() == Code::Unimplemented { Status::unimplemented(message) } else { status }
-}
-
 impl Start {
     async fn run(self, target: &Target) -> Result<()> {
         if !self.node_settings.is_empty() {
@@ -120,7 +114,10 @@ impl Start {
             backlog_bytes: self.backlog,
         };
         let send = async |channel, request| {
-            ArchiveClient::new(channel).start_archive(request).await.map_err(explain_unimplemented)
+            ArchiveClient::new(channel)
+                .start_archive(request)
+                .await
+                .map_err(requires_upgrade("archives"))
         };
         let call = tokio::time::timeout(START_TIMEOUT, target.call(Effect::Change, request, send));
         let status = call.await.map_err(|_| {
@@ -139,7 +136,7 @@ impl Start {
 
 async fn show(target: &Target) -> Result<()> {
     let send = async |channel, request| {
-        ArchiveClient::new(channel).get_archive(request).await.map_err(explain_unimplemented)
+        ArchiveClient::new(channel).get_archive(request).await.map_err(requires_upgrade("archives"))
     };
     let status = target.call(Effect::Read, GetArchiveRequest {}, send).await?.into_inner();
     match target.json {
@@ -150,7 +147,10 @@ async fn show(target: &Target) -> Result<()> {
 
 async fn stop(target: &Target, force: bool) -> Result<()> {
     let send = async |channel, request| {
-        ArchiveClient::new(channel).stop_archive(request).await.map_err(explain_unimplemented)
+        ArchiveClient::new(channel)
+            .stop_archive(request)
+            .await
+            .map_err(requires_upgrade("archives"))
     };
     let response =
         target.call(Effect::Change, StopArchiveRequest { force }, send).await?.into_inner();

@@ -2,9 +2,9 @@
 
 use crate::base::duration::parse_seconds;
 use crate::base::exit::{Exit, Result};
+use crate::connection::errors::requires_upgrade;
 use crate::connection::{Effect, Target};
 use crate::status::size::parse_size;
-use tonic::{Code, Status};
 use treering_client::proto::change_admin_client::ChangeAdminClient;
 use treering_client::proto::{
     ChangeRetention, CreateKeyspaceRequest, CreateKeyspaceResponse,
@@ -50,12 +50,6 @@ impl RetentionOptions {
     }
 }
 
-fn explain_unimplemented(status: Status) -> Status {
-    let message = "change streams require every node to run a version later than 0.2.0; upgrade \
-        the nodes, and check that --node is a client port";
-    if status.code() == Code::Unimplemented { Status::unimplemented(message) } else { status }
-}
-
 pub(super) async fn create_keyspace(
     target: &Target,
     keyspace: CreateKeyspaceRequest,
@@ -65,7 +59,7 @@ pub(super) async fn create_keyspace(
         CreateKeyspaceWithChangesRequest { keyspace: Some(keyspace), retention: Some(retention) };
     let send = async |channel, request| {
         let created = ChangeAdminClient::new(channel).create_keyspace_with_changes(request).await;
-        created.map_err(explain_unimplemented)
+        created.map_err(requires_upgrade("change streams"))
     };
     Ok(target.call(Effect::Change, request, send).await?.into_inner())
 }
@@ -85,7 +79,10 @@ pub(super) async fn keep(
         old_values: (old_values || stops_old_values).then_some(old_values),
     };
     let send = async |channel, request| {
-        ChangeAdminClient::new(channel).keep_changes(request).await.map_err(explain_unimplemented)
+        ChangeAdminClient::new(channel)
+            .keep_changes(request)
+            .await
+            .map_err(requires_upgrade("change streams"))
     };
     target.call(Effect::Change, request, send).await.map(drop)
 }

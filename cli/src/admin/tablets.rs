@@ -1,8 +1,8 @@
 //! `keyspace set-tablets`.
 
 use crate::base::exit::Result;
+use crate::connection::errors::requires_upgrade;
 use crate::connection::{Effect, Target};
-use tonic::{Code, Status};
 use treering_client::proto::SetTabletsRequest;
 use treering_client::proto::tablet_admin_client::TabletAdminClient;
 
@@ -31,14 +31,8 @@ impl SetTablets {
             TabletAdminClient::new(channel)
                 .set_tablets(request)
                 .await
-                .map_err(explain_unimplemented)
+                .map_err(requires_upgrade("splits"))
         };
         target.call(Effect::Change, request, send).await.map(drop)
     }
-}
-
-fn explain_unimplemented(status: Status) -> Status {
-    let message = "splits require every node to run a version later than 0.2.0; upgrade the \
-        nodes, and check that --node is a client port";
-    if status.code() == Code::Unimplemented { Status::unimplemented(message) } else { status }
 }

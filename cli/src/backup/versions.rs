@@ -13,16 +13,18 @@ use treering_client::unstable::{tablet_of, token_of};
 use treering_client::wire::kv_client;
 
 const PARALLEL_READ_COUNT: usize = 32;
+/// The number of reads in one attempt, which has one timeout.
+const ATTEMPT_READ_COUNT: usize = 128;
 
 /// Returns a partition key of each tablet, in order.
-fn probe_keys(tablet_count: usize) -> impl Iterator<Item = String> {
+fn probe_keys(tablet_count: usize) -> Vec<String> {
     let (mut keys, mut number) = (BTreeMap::new(), 0u64);
     while keys.len() < tablet_count {
         let key = format!("treering-backup-{number}");
         keys.insert(tablet_of(token_of(key.as_bytes()), tablet_count), key);
         number += 1;
     }
-    keys.into_values()
+    keys.into_values().collect()
 }
 
 /// Returns a request with the headers of `call`.
@@ -30,33 +32,38 @@ fn like<M>(call: &Request<()>, message: M) -> Request<M> {
     Request::from_parts(call.metadata().clone(), Default::default(), message)
 }
 
-/// Reads through one node, which reaches the halves of a tablet only once its routes have them.
+/// Returns the versions of the tablets of `keys`, and then the node's tablet count. A node reaches
+/// the halves of a tablet only once its routes have them.
 async fn read_through(
     node: Channel,
     call: Request<()>,
-    Definition { name, tablets, .. }: &Definition,
-) -> std::result::Result<Vec<u64>, Status> {
-    let mut count = *tablets as usize;
-    loop {
-        let reads = stream::iter(probe_keys(count)).map(async |key| {
-            let (keyspace, options) = (name.clone(), strict_quorum());
-            let get = GetRequest { keyspace, key: key.into(), options, ..GetRequest::default() };
-            let response = kv_client(node.clone()).get(like(&call, get)).await;
-            response.map(|response| response.get_ref().tablet_version)
-        });
-        let versions = reads.buffered(PARALLEL_READ_COUNT).try_collect().await?;
-        let routes = kv_client(node.clone()).route(like(&call, route_request(name))).await?;
-        match routes.get_ref().tablets.len() {
-            current if current > count => count = current,
-            _ => return Ok(versions),
-        }
-    }
+    name: &str,
+    keys: &[String],
+) -> std::result::Result<(Vec<u64>, usize), Status> {
+    let reads = stream::iter(keys.iter().cloned()).map(async |key| {
+        let (keyspace, options) = (name.to_owned(), strict_quorum());
+        let get = GetRequest { keyspace, key: key.into(), options, ..GetRequest::default() };
+        let response = kv_client(node.clone()).get(like(&call, get)).await;
+        response.map(|response| response.get_ref().tablet_version)
+    });
+    let versions = reads.buffered(PARALLEL_READ_COUNT).try_collect().await?;
+    let routes = kv_client(node.clone()).route(like(&call, route_request(name))).await?;
+    Ok((versions, routes.get_ref().tablets.len()))
 }
 
 /// Returns the versions, from one linearizable read of each tablet. After a split there are several
 /// for each tablet of `definition`.
 pub(super) async fn read(connection: &Connection<'_>, definition: &Definition) -> Result<Vec<u64>> {
-    let mut failover = connection.failover(&definition.name, Destination::ANY);
-    let versions = failover.call((), async |node, call| read_through(node, call, definition).await);
-    versions.await.map_err(|error| Destination::ANY.explain(&definition.name, error))
+    let name = &definition.name;
+    let (mut keys, mut versions) = (probe_keys(definition.tablets as usize), Vec::new());
+    while let Some(next) = keys[versions.len()..].chunks(ATTEMPT_READ_COUNT).next() {
+        let mut failover = connection.failover(name, Destination::ANY);
+        let read = failover.call((), async |node, call| read_through(node, call, name, next).await);
+        let (found, count) = read.await.map_err(|error| Destination::ANY.explain(name, error))?;
+        versions.extend(found);
+        if count > keys.len() {
+            (keys, versions) = (probe_keys(count), Vec::new());
+        }
+    }
+    Ok(versions)
 }

@@ -1,6 +1,7 @@
 //! The flags that select a cluster, and the calls to the nodes that they name.
 
 use super::errors::{Effect, classify_status, explain};
+use super::routes::route_request;
 use crate::base::exit::{CommandError, Exit, Result};
 use clap::Args;
 use std::path::PathBuf;
@@ -9,7 +10,7 @@ use tonic::transport::Channel;
 use tonic::{Request, Status};
 use tonic_types::StatusExt;
 use treering_client::proto::admin_client::AdminClient;
-use treering_client::proto::{RouteRequest, RouteResponse, StatusRequest, StatusResponse};
+use treering_client::proto::{RouteResponse, StatusRequest, StatusResponse};
 use treering_client::unstable::{self, Failover};
 use treering_client::wire::{MESSAGE_BYTES_MAX, kv_client};
 use treering_client::{Client, Dialer, Options};
@@ -146,7 +147,7 @@ impl Target {
 
     /// Fetches the routing table of a keyspace.
     pub(crate) async fn route(&self, keyspace: &str) -> Result<RouteResponse> {
-        let request = RouteRequest { keyspace: keyspace.to_owned(), knows_splits: true };
+        let request = route_request(keyspace);
         let send = async |channel, request| kv_client(channel).route(request).await;
         Ok(self.call(Effect::Read, request, send).await?.into_inner())
     }

@@ -53,5 +53,8 @@ def test_session_reads_its_writes_with_new_and_old_routes(
     assert has_sibling_token == bool(routes_ttl_s)
 
     reader.transact(Transaction(KEYS[0]).get("").get("", key=KEYS[3]))
-    assert {it.key for it in proxy.requests["Transact"]} == {b"", KEYS[0], KEYS[3]}
+    [probe] = proxy.requests["MultiGet"]
+    assert {it.key for it in probe.keys} == {KEYS[0], KEYS[3]}
+    reader.get(KEYS[0])
+    assert proxy.requests["Get"][-1].options.min_version >= versions[0]
     cluster[0].cli("keyspace", "drop", name)

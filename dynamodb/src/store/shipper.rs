@@ -111,10 +111,10 @@ impl Shipper {
     pub(crate) async fn ship(&self, items: Vec<Outdated>) -> Result<()> {
         let (mut items, mut result) =
             (VecDeque::from_iter(items.into_iter().map(|it| (it, 0))), Ok(()));
-        let mut is_split = false;
+        let mut is_singly = false;
         while !items.is_empty() {
             let batch = self.prepare(&mut items).await?;
-            let parts = Vec::from_iter(batch.chunks(if is_split { 1 } else { BATCH_COUNT_MAX }));
+            let parts = Vec::from_iter(batch.chunks(if is_singly { 1 } else { BATCH_COUNT_MAX }));
             let sends = Vec::from_iter(parts.iter().map(|part| self.send(part)));
             let ends = join_all(sends).await;
             for (part, ended) in parts.into_iter().zip(ends) {
@@ -122,7 +122,7 @@ impl Shipper {
                     Ended::Committed(unfinished) => items.extend(unfinished),
                     // A tablet that is full or unavailable must not hold up the other items.
                     Ended::Aborted(_) if part.len() > 1 => {
-                        is_split = true;
+                        is_singly = true;
                         items.extend(part.iter().map(|it| it.0.clone()));
                     }
                     Ended::Aborted(error) => result = Err(error),

@@ -10,6 +10,7 @@ use crate::base::input::Object;
 use crate::model::schema::{Stream, StreamDefinition};
 use crate::model::shards::Shard;
 use crate::session::{Session, streams};
+use futures_util::future::try_join_all;
 use std::ops::RangeInclusive;
 
 pub(super) const STREAM_ARN_LENGTH: RangeInclusive<usize> = 37..=1024;
@@ -103,14 +104,15 @@ pub(crate) async fn describe_stream(session: &Session<'_>, input: &Object<'_>) -
     let request = Parameters::read(input, DescribeRequest::read)?;
     let definition = find(session, &request.stream_arn).await?;
     let StreamDefinition { stream, is_enabled, .. } = definition;
-    let (page, mut shards) = (request.shards(stream)?, Vec::new());
-    for &shard in page.iter().take(request.limit) {
-        let last = match definition.is_open(shard) {
-            true => None,
-            false => Some(streams::last_sequence(session, &definition, shard).await?),
-        };
-        shards.push((shard, last));
-    }
+    let page = request.shards(stream)?;
+    let ends =
+        page.iter().take(request.limit).map(async |&shard| match definition.is_open(shard) {
+            true => Ok((shard, None)),
+            false => streams::last_sequence(session, &definition, shard)
+                .await
+                .map(|it| (shard, Some(it))),
+        });
+    let shards = try_join_all(ends).await?;
     let mut output = Output::new();
     output.name("StreamDescription").object(|output| {
         write_names(output, session.caller.region, &definition);

@@ -281,3 +281,16 @@ pub(crate) fn into_write_response(
         substitutes: receipt.substitute_count.into(),
     })
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn split_is_recognized_after_every_conversion() {
+        let accesses = [Access::Read, Access::Write, Access::Watch, Access::Changes];
+        assert!(accesses.iter().all(|it| is_split(&from_raft_error(&RequestError::Split, *it))));
+        let unavailable = RequestError::Unavailable { reachable: 0, members: 3 };
+        assert!(!is_split(&from_request_error(&unavailable)));
+    }
+}

@@ -53,6 +53,8 @@ pub(super) struct ChangeSender {
     reader: Arc<ChangeReader>,
     stream: ChangeStream,
     follows: bool,
+    /// The slots from before its splits. That of the reader covers only the rest.
+    earlier_slots: Vec<Arc<Permit>>,
 }
 
 impl KvService {
@@ -73,7 +75,7 @@ impl KvService {
         };
         let stream = ChangeStream::new(self.cursor_scope(keyspace.id), settings, options);
         let stream = stream.map_err(to_stream_status)?;
-        let slot = self.reserve_stream(&stream, follows).map_err(to_status)?;
+        let slot = self.reserve_stream(&stream, follows, 0).map_err(to_status)?;
         keyspace.tablets = settings.tablets;
         let memory = Arc::clone(&call.response_memory);
         let reader = Arc::new(ChangeReader { service: self.clone(), keyspace, memory, slot });
@@ -83,11 +85,16 @@ impl KvService {
         }
         let abort_conditions = AbortConditions::new(self, headers, (Right::Read, name), &call);
         abort_conditions.run(reader.check_version(stream.requested_version())).await?;
-        Ok((ChangeSender { reader, stream, follows }, abort_conditions))
+        Ok((ChangeSender { reader, stream, follows, earlier_slots: Vec::new() }, abort_conditions))
     }
 
-    /// Reserves the memory of a stream's state and its probes.
-    fn reserve_stream(&self, stream: &ChangeStream, follows: bool) -> Result<Arc<Permit>, Error> {
+    /// Reserves the memory of a stream's state and its probes, of which it has `held_bytes`.
+    fn reserve_stream(
+        &self,
+        stream: &ChangeStream,
+        follows: bool,
+        held_bytes: usize,
+    ) -> Result<Arc<Permit>, Error> {
         let (count, admission) = (stream.tablet_count(), self.admission());
         let task_count = if follows { count } else { count.min(TASK_COUNT) };
         let bytes = count * TABLET_BYTES + task_count * TASK_BYTES;
@@ -97,7 +104,7 @@ impl KvService {
                  through several nodes, or raise --memory"
             )));
         }
-        let slot = admission.polls.try_acquire(bytes).map(Arc::new);
+        let slot = admission.polls.try_acquire(bytes - held_bytes).map(Arc::new);
         slot.ok_or_else(|| reject_overloaded(admission, "change streams"))
     }
 }
@@ -128,7 +135,9 @@ impl ChangeSender {
         let reader = Arc::make_mut(&mut self.reader);
         reader.keyspace.tablets = reader.tablets();
         self.stream.set_tablets(reader.keyspace.tablets);
-        reader.slot = reader.service.reserve_stream(&self.stream, self.follows)?;
+        self.earlier_slots.push(Arc::clone(&reader.slot));
+        let held_bytes = self.earlier_slots.iter().map(|slot| slot.bytes()).sum();
+        reader.slot = reader.service.reserve_stream(&self.stream, self.follows, held_bytes)?;
         Ok(())
     }
 

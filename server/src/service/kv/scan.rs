@@ -125,6 +125,7 @@ impl Scanner {
             };
             // The pages that were read ahead may hold the memory that this one needs.
             self.reads.clear();
+            // This also rewinds the scan to the page that has failed.
             self.scan.set_tablets(self.service.current_tablets(self.keyspace));
             if let Err(error) = retries.pause(error).await {
                 break Err(error);

@@ -8,7 +8,7 @@ from .._errors import InvalidRequestError, UnsupportedError
 from .._proto import kv_pb2 as pb
 from .._results import Committed, to_committed
 from .._writes import Transaction, to_transact_request
-from . import unary
+from . import batch, unary
 from .retry import ConflictBackoff, Deadline, new_operation_id
 from .scope import Scope, Settings
 
@@ -18,6 +18,8 @@ _ERRORS_OF_OLD_NODES = (
     "must set exists, version or value",
     "the partition key has 0 bytes",
 )
+# A sort key that is unlikely to have a value, which the response would carry.
+_PROBE_SORT = b"\xffprobe"
 
 
 async def run(
@@ -98,7 +100,8 @@ async def _observe_leaders(
 ) -> None:
     """Fetches session tokens, which a transaction that wrote nothing does not return."""
     # Partitions that share a tablet in the routing table may have been separated by a split.
-    for part in {(it.keyspace, it.key): it for it in parts}.values():
-        # The response has the version of the tablet, whichever the verdict.
-        probe = pb.TransactRequest(key=part.key, conditions=[{"sort": part.sort, "exists": True}])
-        await unary.Call(scopes[part.keyspace], "Transact", probe, is_write=False).run()
+    partitions = dict.fromkeys((it.keyspace, it.key) for it in parts)
+    for name, scope in scopes.items():
+        # The response has the version of the tablet, whether or not the entry exists.
+        keys = [key for keyspace, key in partitions if keyspace == name]
+        await batch.read(scope.settings, [pb.KeyRef(key=it, sort=_PROBE_SORT) for it in keys])
