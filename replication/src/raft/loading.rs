@@ -47,7 +47,7 @@ fn read_log(io: &mut Io<'_, '_>, opening: Box<Opening>) -> Loaded {
     Loaded::Pending(Loading::Log(opening))
 }
 
-fn next_log_key(io: &Io<'_, '_>, opening: &Opening) -> Bytes {
+fn next_log_key(io: &mut Io<'_, '_>, opening: &Opening) -> Bytes {
     io.key(&layout::log_key(io.range, opening.next_index()))
 }
 

@@ -30,7 +30,7 @@ impl Process {
             // Any 2 records make a load.
             node.limit_bulk_loads(12_000);
         }
-        if (hash >> 48) % 8 > 0 {
+        if !(hash >> 48).is_multiple_of(8) {
             node.enable_resharding();
         }
         let shards = node.into_shards([0, 1, 2, 2, 2, 3][hash as usize % 6]);

@@ -14,9 +14,7 @@ use parking_lot::Mutex;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
-use treering_replication::request::{
-    FeedChange, FeedPage, Page, RequestError, Response, VALUE_BYTES_MAX,
-};
+use treering_replication::request::{FeedChange, FeedPage, Page, Response, VALUE_BYTES_MAX};
 
 /// The fixed cost of an operation.
 const OPERATION_BYTES: usize = 1 << 10;
@@ -203,7 +201,7 @@ pub(crate) fn feed_bytes(page: &FeedPage) -> usize {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use treering_replication::request::WriteReceipt;
+    use treering_replication::request::{RequestError, WriteReceipt};
 
     #[test]
     fn window_follows_throughput_and_ignores_rejections() {

@@ -49,7 +49,6 @@ type KeyspaceReads = (Arc<dyn DirectReads>, Tablets);
 pub(super) struct PublishedRoutes {
     /// See [`Node::routes_version`].
     version: u64,
-    reshard_count: u64,
     pub(super) cluster: Arc<Cluster>,
     pub(super) shards: Arc<Routes>,
     pub(super) direct_reads: BTreeMap<KeyspaceId, KeyspaceReads>,
@@ -127,11 +126,7 @@ impl Driver {
             };
             let direct_reads = node.direct_reads().into_iter().filter_map(with_tablets).collect();
             let (cluster, shards) = (Arc::new(node.cluster().clone()), Arc::clone(node.routes()));
-            let reshard_count = node.reshard_count();
-            let routes = PublishedRoutes { version, reshard_count, cluster, shards, direct_reads };
-            if self.routes.swap(Arc::new(routes)).reshard_count < reshard_count {
-                tracing::info!("spread the split tablets of a keyspace over the threads");
-            }
+            self.routes.store(Arc::new(PublishedRoutes { version, cluster, shards, direct_reads }));
         }
         let peers = node.peers();
         self.cluster_time.store(peers.cluster_time(), peers.time_uncertainty_ms());

@@ -128,7 +128,7 @@ fn node_spreads_split_tablets_over_its_threads() {
     ok(&node, "keyspace create oaks --tablets 1");
     ok(&node, "put -k oaks oak 600");
     ok(&node, "keyspace set-tablets oaks 8");
-    await_output(&node, "status --events", "over the threads");
+    await_output(&node, "status --events", "over its threads");
     assert_eq!(ok(&node, "get -k oaks oak").trim(), "600");
 }
 

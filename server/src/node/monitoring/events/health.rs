@@ -30,13 +30,15 @@ pub(super) struct Health {
     relays: BTreeMap<NodeId, NodeId>,
     /// Describes the expiry of the certificate, if it is near or past.
     certificate: Option<String>,
+    reshard_count: u64,
 }
 
 impl Health {
     pub(super) fn observe(meta: &Meta, driver: &Driver) -> Health {
         let storage = StorageFault::of(&driver.store().db().health());
-        let (nodes, down) = driver.inspect(|node| {
-            (node.cluster().nodes().map(|node| node.id).collect(), node.down().collect())
+        let (nodes, down, reshard_count) = driver.inspect(|node| {
+            let nodes = node.cluster().nodes().map(|node| node.id).collect();
+            (nodes, node.down().collect(), node.reshard_count())
         });
         let (leader, voters) = meta.leader_and_voters();
         let (voters, clock_skews_ms) = (voters.into_iter().collect(), driver.clock_skews_ms());
@@ -57,6 +59,7 @@ impl Health {
             has_rejoined,
             relays,
             certificate,
+            reshard_count,
         }
     }
 }
@@ -95,6 +98,10 @@ impl HealthLog {
                 }
                 (_, None) => Event::Info("the storage engine has recovered".to_owned()),
             });
+        }
+        if new.reshard_count > old.reshard_count {
+            let line = "this node has spread the split tablets of a keyspace over its threads";
+            events.push(Event::Info(line.to_owned()));
         }
         own_changes(&old, new, &mut events);
         events.extend(self.leader_change(old.leader, uptime));
