@@ -4,7 +4,7 @@
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use treering_replication::base::coding::{put_varint, take_varint};
-use treering_replication::base::ids::{KeyspaceId, NodeId};
+use treering_replication::base::ids::{KeyspaceId, NodeId, TabletId};
 use treering_replication::cluster::{ChangeRetention, Command, FeatureCommand, RAFT, Settings};
 use treering_replication::membership::HEARTBEAT_US;
 use treering_replication::node::builtin_engine;
@@ -26,6 +26,8 @@ const OTHER: KeyspaceId = KeyspaceId(2);
 /// The keyspace in the envelope of a control message.
 pub(crate) const CONTROL: KeyspaceId = KeyspaceId(0);
 const NODE_COUNT: u64 = 4;
+/// The bit of a route that makes the tablet split before the message arrives.
+const DURING_SPLIT: u8 = 1 << 6;
 
 pub(crate) fn key(sort: &str) -> Key {
     Key::new(b"tree", sort.as_bytes()).expect("the key is short")
@@ -137,13 +139,17 @@ fn release(cluster: &mut TestCluster) {
 }
 
 /// Delivers a message to a node of a busy cluster, and lets the cluster continue. The low 2 bits of
-/// `route` select the sender, the next 2 the receiver, and the next 2 the sender's epoch.
+/// `route` select the sender, the next 2 the receiver, and the next 2 the sender's epoch. It may also
+/// have [`DURING_SPLIT`].
 pub(crate) fn deliver(engine: &str, route: u8, keyspace: KeyspaceId, body: &[u8]) {
     let [from, to] = [route, route >> 2].map(|bits| NodeId(1 + u64::from(bits) % NODE_COUNT));
     if from == to {
         return;
     }
     let (mut cluster, mut message) = (busy_cluster(engine), Vec::new());
+    if route & DURING_SPLIT != 0 {
+        cluster.split(KEYSPACE, 2);
+    }
     let lead = [0, 1, 2, -1][usize::from(route >> 4 & 3)];
     put_varint(&mut message, cluster.cluster.epoch().0.saturating_add_signed(lead));
     put_varint(&mut message, keyspace.0.into());
@@ -185,17 +191,36 @@ pub(crate) fn history(engine: &str, mut observe: impl FnMut(&TestCluster)) -> Te
     cluster
 }
 
-/// Returns one message of each kind that a [`history`] sends for `keyspace`, as its route and body.
+/// Returns a cluster whose tablet has split while a replica was down.
+fn split_history(engine: &str) -> TestCluster {
+    let mut cluster = cluster(engine);
+    let keyspace = cluster.cluster.keyspace(KEYSPACE).expect("the keyspace exists");
+    let absent = keyspace.tablet(TabletId(0)).members().read[2];
+    cluster.stop(absent, false, 0);
+    submit_requests(&mut cluster, engine, 0);
+    cluster.split(KEYSPACE, 2);
+    cluster.advance_time(5_000_000);
+    cluster.start(absent);
+    cluster.advance_time(10_000_000);
+    cluster
+}
+
+/// Returns one message of each kind that a [`history`] or a split sends for `keyspace`, as its
+/// route and body.
 pub(crate) fn messages<Kind: Ord>(
     engine: &str,
     keyspace: KeyspaceId,
     kind_of: impl Fn(&[u8]) -> Kind,
 ) -> Vec<Vec<u8>> {
     let mut messages = BTreeMap::new();
-    for (from, to, message) in history(engine, |_| {}).sent.into_iter().flatten() {
+    let histories = [(0, history(engine, |_| {})), (DURING_SPLIT, split_history(engine))];
+    let sent = histories.into_iter().flat_map(|(flag, cluster)| {
+        cluster.sent.into_iter().flatten().map(move |sent| (flag, sent))
+    });
+    for (flag, (from, to, message)) in sent {
         let mut body = &message[..];
         if take_varint(&mut body).and(take_varint(&mut body)) == Some(keyspace.0.into()) {
-            let route = ((from.0 - 1) | (to.0 - 1) << 2) as u8;
+            let route = ((from.0 - 1) | (to.0 - 1) << 2) as u8 | flag;
             messages.entry(kind_of(body)).or_insert_with(|| [&[route], body].concat());
         }
     }

@@ -27,8 +27,8 @@ pub(crate) const TARGET: Target = Target {
 
 const MESSAGE: u8 = 0;
 const LOG_ENTRY: u8 = 1;
-/// The messages of the commit protocol, and the request and the page of a copy of the log.
-const EXTENDED_VARIANTS: [u8; 3] = [6, 7, 8];
+/// The messages of the commit protocol, of a copy of the log, and of a split and its tail.
+const EXTENDED_VARIANTS: [u8; 7] = [6, 7, 8, 9, 10, 11, 12];
 
 pub(crate) fn accepts(data: &[u8]) -> bool {
     let mut input = Input::new(data);
