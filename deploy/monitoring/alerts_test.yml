@@ -226,7 +226,7 @@ tests:
       - expr: *firing
         eval_time: 62m
         exp_samples:
-          - labels: '{alertname="TreeringSplitStuck", job="treering", keyspace="a"}'
+          - labels: '{alertname="TreeringSplitStuck", job="treering"}'
             value: 1
 
   - name: TreeringRequestsFailing

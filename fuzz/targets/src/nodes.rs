@@ -139,8 +139,8 @@ fn release(cluster: &mut TestCluster) {
 }
 
 /// Delivers a message to a node of a busy cluster, and lets the cluster continue. The low 2 bits of
-/// `route` select the sender, the next 2 the receiver, and the next 2 the sender's epoch. It may also
-/// have [`DURING_SPLIT`].
+/// `route` select the sender, the next 2 the receiver, and the next 2 the sender's epoch. It may
+/// also have [`DURING_SPLIT`].
 pub(crate) fn deliver(engine: &str, route: u8, keyspace: KeyspaceId, body: &[u8]) {
     let [from, to] = [route, route >> 2].map(|bits| NodeId(1 + u64::from(bits) % NODE_COUNT));
     if from == to {

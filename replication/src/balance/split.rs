@@ -10,7 +10,6 @@ use crate::base::token::{TABLET_COUNT_MAX, Tablets, Token};
 use crate::cluster::{Cluster, FeatureCommand, Keyspace};
 use crate::membership::NodeLoad;
 use crate::placement::ReplicationFactor;
-use crate::protocol::SHARD_COUNT_MAX;
 use std::collections::BTreeMap;
 
 /// Each node needs a replica for each of its threads, within these bounds. With the lower one,
@@ -21,6 +20,8 @@ const REPLICAS_PER_NODE_MAX: u64 = 32;
 const HOT_REPLICA_FACTOR: u64 = 4;
 /// A node with a lower weight than the mean divided by this gets fewer replicas than the above.
 const WEIGHT_RATIO_MAX: u64 = 4;
+/// A node runs its tablets on at most this many threads.
+const THREAD_COUNT_MAX: usize = 64;
 /// The number of consecutive samples in which the tablets must be too large.
 const LARGE_SAMPLE_COUNT: usize = 3;
 /// A hot tablet receives at least this many requests per second and replica, for this long.
@@ -77,7 +78,7 @@ struct Streaks {
 
 /// Returns the tablets of a new keyspace: enough for the nodes, and for the `threads` of each.
 pub fn initial_count(cluster: &Cluster, factor: &ReplicationFactor, threads: usize) -> Tablets {
-    let (replicas, threads) = (replicas_per_node(threads), threads.min(SHARD_COUNT_MAX) as u64);
+    let (replicas, threads) = (replicas_per_node(threads), threads.min(THREAD_COUNT_MAX) as u64);
     // Otherwise some threads of a node that has every tablet would get twice as many as the others.
     let for_threads = if threads.is_power_of_two() { threads } else { 2 * threads };
     let for_nodes = pools(cluster, factor).into_iter().map(|it| it.count_for(replicas));

@@ -32,6 +32,8 @@ struct Pair {
     now_us: u64,
     events: VecDeque<Event>,
     is_link_cut: bool,
+    /// Whether the messages between the shards of a node are lost, as if their inboxes were full.
+    drops_redirects: bool,
     /// While set, collects the responses to the syncs of the tablet shards.
     hung_syncs: Option<Vec<Event>>,
     /// The messages that the tablet shards have sent.
@@ -59,13 +61,17 @@ fn is_overloaded(response: Option<Response>) -> bool {
 
 impl Pair {
     fn start(factor: u16) -> Pair {
+        Pair::with_engine("quorum", factor)
+    }
+
+    fn with_engine(engine: &str, factor: u16) -> Pair {
         let mut cluster = Cluster::default();
         for weight in [100, if factor == 2 { 100 } else { 0 }] {
             let (datacenter, rack) = ("east".to_owned(), "a".to_owned());
             cluster.apply(&Command::AddNode { weight, datacenter, rack }).unwrap();
         }
         let created =
-            cluster.apply(&Command::CreateKeyspace(TestCluster::settings("quorum", factor, 1)));
+            cluster.apply(&Command::CreateKeyspace(TestCluster::settings(engine, factor, 1)));
         let Ok(Outcome::Keyspace(keyspace)) = created else { panic!("{created:?}") };
         let mut pair = Pair {
             shards: NODES.map(|id| {
@@ -79,6 +85,7 @@ impl Pair {
             now_us: 1_000_000,
             events: VecDeque::new(),
             is_link_cut: false,
+            drops_redirects: false,
             hung_syncs: None,
             sent: Vec::new(),
             responses: Vec::new(),
@@ -133,11 +140,16 @@ impl Pair {
                 self.events.extend((!self.is_link_cut).then_some(event));
             }
             Output::Respond { response, .. } => self.responses.push(response),
+            Output::Redirect { .. } if self.drops_redirects => {}
+            Output::Propose(report) => {
+                self.cluster.apply(&report).unwrap();
+                self.events.extend([0, 1].map(|it| (it, 0, Input::Cluster(self.cluster.clone()))));
+            }
             Output::Redirect { shard, from, message } => {
                 self.events.push_back((node, shard, Input::Message { from, message }))
             }
             Output::Wake(shard) => self.events.push_back((node, shard, Input::Time)),
-            other => panic!("no tablet moves, but a node made {other:?}"),
+            other => panic!("unexpected output {other:?}"),
         }
     }
 
@@ -295,4 +307,20 @@ fn hints_from_before_a_split_are_delivered_after_resharding() {
     pair.run_until(|it| it.count(0, ColumnFamily::System, b"h") == 0);
     assert_eq!([HINTS_STORED, HINTS_DELIVERED].map(|name| pair.counter(name)), [32, 32]);
     assert_eq!(pair.count(1, ColumnFamily::Records(pair.keyspace), b""), 32);
+}
+
+#[test]
+fn request_repeats_the_lost_report_of_a_raft_split() {
+    let mut pair = Pair::with_engine("raft", 1);
+    pair.drops_redirects = true;
+    pair.split();
+    pair.run_until(|it| it.counter("raft splits") == 1);
+    assert!(pair.counter("raft unsplit") > 0);
+    pair.drops_redirects = false;
+    let start_us = pair.now_us;
+    let mut responses = Vec::from_iter((0..8).flat_map(|number| pair.request(0, put(number))));
+    pair.run_until(|it| responses.len() + it.responses.len() == 8);
+    responses.append(&mut pair.responses);
+    assert!(responses.iter().all(|it| matches!(it, Response::Written(_))), "{responses:?}");
+    assert!(pair.now_us - start_us <= 200_000, "{} us", pair.now_us - start_us);
 }

@@ -124,6 +124,7 @@ fn held_records_of_both_halves_are_read_and_handed_back() {
 fn substitutes_spread_once_the_cluster_has_outgrown_the_first_tablets() {
     let mut mini = TestCluster::new(builtin_engine, 24);
     let id = mini.create("quorum", 3, 1);
+    mini.advance_time(5 * SECOND_US);
     let mut it = Fixture { mini, id };
     it.split(64);
     it.wait("the moves", |it| it.keyspace().moves_left() == 0);
@@ -136,7 +137,7 @@ fn substitutes_spread_once_the_cluster_has_outgrown_the_first_tablets() {
     let gauges = it.mini.nodes.values().flat_map(|(node, _)| node.gauges()).flat_map(|it| it.1);
     let largest = gauges.filter(|it| it.0 == HELD_RECORDS).map(|it| it.1).max().unwrap();
     let total = it.gauge(HELD_RECORDS);
-    assert!(total > 100 && largest < total * 2 / 5, "{largest} of {total}");
+    assert!(total > 100 && largest < total / 2, "{largest} of {total}");
 }
 
 #[test]

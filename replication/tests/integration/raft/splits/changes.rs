@@ -1,14 +1,18 @@
 //! Watches, change streams and holds across splits.
 
-use super::setup::{deliver_next, drain, hold_messages, split, spread};
+use super::setup::{deliver_next, drain, split, spread};
 use crate::raft::fixture::{Fixture, SECOND_US, oak};
 use crate::raft::history::watch;
 use std::ops::RangeInclusive;
 use treering_replication::base::ids::NodeId;
+use treering_replication::cluster::RAFT;
+use treering_replication::protocol::Engine;
+use treering_replication::raft::{Raft, RaftLimits};
 use treering_replication::request::{
     BoundsRequest, ChangeHold, ChangesRequest, FeedRequest, HOLD_MS_MAX, Response, StreamBounds,
     Version,
 };
+use treering_replication::sim::TestCluster;
 use treering_replication::storage::Span;
 
 type Tokens = RangeInclusive<u64>;
@@ -116,8 +120,13 @@ fn slow_consumer_of_one_half_misses_nothing() {
 
 #[test]
 fn forced_split_of_one_half_leaves_the_inherited_log_to_the_other() {
+    let with_short_logs = |_: &str| -> Option<Box<dyn Engine + Send>> {
+        let limits = RaftLimits { retained_log_bytes: 10_000, ..RaftLimits::default() };
+        Some(Box::new(Raft::with_limits(limits)))
+    };
     for hot_half in 0..2 {
-        let (mut it, keys) = (Fixture::extended(3, 3, 1), spread::<2>());
+        let mut it = Fixture::with(TestCluster::new(with_short_logs, 3), RAFT, 3, 1);
+        let keys = spread::<2>();
         let (hot, quiet) = (&keys[hot_half], &keys[1 - hot_half]);
         let start = it.put(1, quiet, "seed").unwrap();
         let versions = ["bud", "leaf"].map(|value| it.put(1, quiet, value).unwrap());
@@ -125,21 +134,21 @@ fn forced_split_of_one_half_leaves_the_inherited_log_to_the_other() {
         it.settle();
         it.mini.stop(NodeId(3), false, 0);
         // The hot half truncates its log, so node 3 cannot reach its end.
-        for _ in 0..40 {
-            it.put(1, hot, &"x".repeat(500_000)).unwrap();
+        for _ in 0..200 {
+            it.put(1, hot, &"x".repeat(10_000)).unwrap();
         }
         split(&mut it, 4);
         it.mini.advance_time(10 * SECOND_US);
-        hold_messages(&mut it);
+        it.mini.partition(&[3], &[1, 2]);
         it.mini.start(NodeId(3));
         it.mini.broadcast_state();
+        let deadline_us = it.mini.now_us + 60 * SECOND_US;
         while it.gauge_on(3, "raft forced splits") == 0 {
+            assert!(it.mini.now_us < deadline_us, "no split was forced");
             deliver_next(&mut it);
         }
         // Its blank children get no snapshot before the ancestors have checked their layers.
-        it.mini.cut.clear();
-        it.isolate(&[3]);
-        it.mini.advance_time(10 * SECOND_US);
+        it.mini.advance_time(15 * SECOND_US);
         it.heal();
         assert_eq!(["raft splits", "raft forced splits"].map(|name| it.gauge_on(3, name)), [1, 1]);
         let request = ChangesRequest::new(Span::prefix(quiet.stored()), Some(start));
