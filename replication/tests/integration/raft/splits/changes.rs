@@ -149,8 +149,10 @@ fn forced_split_of_one_half_leaves_the_inherited_log_to_the_other() {
         }
         // Its blank children get no snapshot before the ancestors have checked their layers.
         it.mini.advance_time(15 * SECOND_US);
-        it.heal();
         assert_eq!(["raft splits", "raft forced splits"].map(|name| it.gauge_on(3, name)), [1, 1]);
+        it.heal();
+        (1..=2).for_each(|node| it.set_impaired(node, true));
+        it.wait_until(|it| it.gauge_on(3, "raft leaders") == 4);
         let request = ChangesRequest::new(Span::prefix(quiet.stored()), Some(start));
         let Response::Changes(page) = it.execute(3, request.into()) else { panic!("no page") };
         assert_eq!(Vec::from_iter(page.changes.iter().map(|change| change.version)), versions);
