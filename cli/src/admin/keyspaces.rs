@@ -30,6 +30,7 @@ fn row(status: &StatusResponse, keyspace: &KeyspaceStatus) -> [String; 6] {
         false => "siblings",
     };
     let splits = match tablets::split_target(keyspace) {
+        Some(target) if target as usize == keyspace.tablets.len() => " (splitting)".to_owned(),
         Some(target) => format!(" (splitting to {target})"),
         None if tablets::is_fixed(keyspace) => " (fixed)".to_owned(),
         None => String::new(),

@@ -118,7 +118,11 @@ impl Keyspace {
     pub(super) fn set_target(&mut self, target: Tablets) -> Result<()> {
         let Settings { name, engine, tablets, .. } = &self.settings;
         let detail = if target < *tablets {
-            format!("merging tablets is not supported: keyspace {name:?} has {}", tablets.count())
+            format!(
+                "merging tablets is not supported: keyspace {name:?} has {}; to get fewer, import \
+                 or restore its data into a new keyspace",
+                tablets.count()
+            )
         } else if !self.settings.can_split() {
             format!("keyspace {name:?} uses the engine {engine:?}, which cannot split tablets")
         } else if target > self.tablets_max() {

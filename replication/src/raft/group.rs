@@ -385,6 +385,7 @@ impl Group {
             (Message::TailRequest { first }, Role::Ended(it)) => {
                 it.on_tail_request(io, from, first)
             }
+            (Message::Probe, Role::Unborn) => io.query_birth(),
             (Message::BirthQuery, Role::Ended(it)) if from == io.cx.node => it.repeat_birth(),
             _ => {}
         }

@@ -182,7 +182,7 @@ pub enum RequestError {
     /// The node is overloaded or temporarily unable to serve the request.
     #[error("the node is overloaded; retry in {retry_after_ms} ms")]
     Overloaded {
-        /// How long to wait before retrying.
+        /// How long to wait before retrying. Only above 10 ms does the autoscaler count it as load.
         retry_after_ms: u32,
     },
     /// Too few replicas responded before the timeout. Nothing was written.

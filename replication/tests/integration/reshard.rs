@@ -32,8 +32,10 @@ struct Pair {
     now_us: u64,
     events: VecDeque<Event>,
     is_link_cut: bool,
-    /// Whether the messages between the shards of a node are lost, as if their inboxes were full.
-    drops_redirects: bool,
+    /// The node whose shards lose each other's messages, as if their inboxes were full.
+    congested: Option<usize>,
+    /// While set, collects the messages between the nodes.
+    delayed: Option<Vec<Event>>,
     /// While set, collects the responses to the syncs of the tablet shards.
     hung_syncs: Option<Vec<Event>>,
     /// The messages that the tablet shards have sent.
@@ -85,7 +87,8 @@ impl Pair {
             now_us: 1_000_000,
             events: VecDeque::new(),
             is_link_cut: false,
-            drops_redirects: false,
+            congested: None,
+            delayed: None,
             hung_syncs: None,
             sent: Vec::new(),
             responses: Vec::new(),
@@ -137,10 +140,13 @@ impl Pair {
                 self.sent.extend((shard > 0).then(|| message.clone()));
                 let shard = self.control(1 - node).routes().shard_of_message(&message);
                 let event = (1 - node, shard, Input::Message { from: NODES[node], message });
-                self.events.extend((!self.is_link_cut).then_some(event));
+                match &mut self.delayed {
+                    Some(delayed) => delayed.push(event),
+                    None => self.events.extend((!self.is_link_cut).then_some(event)),
+                }
             }
             Output::Respond { response, .. } => self.responses.push(response),
-            Output::Redirect { .. } if self.drops_redirects => {}
+            Output::Redirect { .. } if self.congested == Some(node) => {}
             Output::Propose(report) => {
                 self.cluster.apply(&report).unwrap();
                 self.events.extend([0, 1].map(|it| (it, 0, Input::Cluster(self.cluster.clone()))));
@@ -208,7 +214,11 @@ impl Pair {
     }
 
     fn counter(&self, name: &str) -> u64 {
-        let gauges = combine_gauges(self.shards[0].iter().map(Shard::gauges));
+        self.counter_on(0, name)
+    }
+
+    fn counter_on(&self, node: usize, name: &str) -> u64 {
+        let gauges = combine_gauges(self.shards[node].iter().map(Shard::gauges));
         gauges[0].1.iter().find(|gauge| gauge.0 == name).unwrap().1
     }
 }
@@ -312,15 +322,36 @@ fn hints_from_before_a_split_are_delivered_after_resharding() {
 #[test]
 fn request_repeats_the_lost_report_of_a_raft_split() {
     let mut pair = Pair::with_engine("raft", 1);
-    pair.drops_redirects = true;
+    pair.congested = Some(0);
     pair.split();
     pair.run_until(|it| it.counter("raft splits") == 1);
     assert!(pair.counter("raft unsplit") > 0);
-    pair.drops_redirects = false;
+    pair.congested = None;
     let start_us = pair.now_us;
     let mut responses = Vec::from_iter((0..8).flat_map(|number| pair.request(0, put(number))));
     pair.run_until(|it| responses.len() + it.responses.len() == 8);
     responses.append(&mut pair.responses);
     assert!(responses.iter().all(|it| matches!(it, Response::Written(_))), "{responses:?}");
     assert!(pair.now_us - start_us <= 200_000, "{} us", pair.now_us - start_us);
+}
+
+#[test]
+fn peer_repeats_the_lost_report_of_a_raft_split() {
+    for node in 0..2 {
+        let mut pair = Pair::with_engine("raft", 2);
+        (pair.congested, pair.delayed) = (Some(node), Some(Vec::new()));
+        pair.split();
+        let relay = |it: &mut Pair| {
+            it.events.extend(it.delayed.replace(Vec::new()).unwrap());
+            it.settle();
+        };
+        pair.run_until(|it| {
+            relay(it);
+            it.counter_on(node, "raft splits") == 1
+        });
+        (pair.congested, pair.delayed, pair.events) = (None, None, pair.delayed.unwrap().into());
+        let start_us = pair.now_us;
+        pair.run_until(|it| it.counter_on(node, "raft splits") > 1);
+        assert!(pair.now_us - start_us <= 500_000, "{node}: {} us", pair.now_us - start_us);
+    }
 }

@@ -48,8 +48,8 @@ pub struct PartialScaling {
     /// applies [default: true]
     #[arg(long, env = "TREERING_AUTO_SPLIT", num_args = 0..=1, default_missing_value = "true")]
     pub auto_split: Option<bool>,
-    /// Split the tablets of a keyspace once most of them are larger than this. The value on the
-    /// metadata leader applies [default: 5GiB]
+    /// Split the tablets of a keyspace once most of them are larger than this, at least 1MiB. The
+    /// value on the metadata leader applies [default: 5GiB]
     #[arg(long, env = "TREERING_TABLET_SIZE", value_name = "SIZE")]
     pub tablet_size: Option<String>,
     /// Rebuild the replicas of a node on the others once it has been down for this long, such as

@@ -91,27 +91,28 @@ fn only_automatic_keyspaces_split_for_a_new_node() {
 fn setting_postpones_automatic_splits_until_keyspaces_are_fixed() {
     let mut first = NodeProcess::start(&["--auto-split=false"]);
     ok(&first, "keyspace create kept");
+    ok(&first, "keyspace create other");
     let _second = NodeProcess::start(&["--auto-split=false", "--join", &first.peer_address]);
     first.wait_for_rebalancing();
     ok(&first, "keyspace set-tablets kept 8 --fixed");
-    assert_eq!(keyspace(&first, "default")["target_tablets"], 8);
+    assert_eq!(keyspace(&first, "other")["target_tablets"], 8);
     assert!(first.stop());
     first.set_flags(&[]);
     first.launch();
-    wait_until("the keyspace splits", || keyspace(&first, "default")["tablet_count"] == 16);
+    await_output(&first, "status --events", "\"other\" needs 16 tablets instead of 8");
     assert_eq!(keyspace(&first, "kept")["target_tablets"], 8);
 }
 
 #[test]
 fn raft_keyspace_splits_automatically_only_with_its_majorities() {
-    let [first, _second, mut third] = start_three_nodes();
+    let [first, second, mut third] = start_three_nodes();
     for engine in ["raft", "quorum"] {
         ok(&first, &format!("keyspace create {engine} --engine {engine} --factor 1 --tablets 4"));
     }
     await_output(&first, "status", "voters: 1, 2, 3");
     first.wait_for_rebalancing();
     third.kill();
-    await_output(&first, "status", "DOWN");
+    [&first, &second].into_iter().for_each(|it| await_output(it, "status --events", "is down"));
     // The policy considers the keyspaces in the order of their creation.
     for name in ["raft", "quorum"] {
         ok(&first, &format!("keyspace set-tablets {name} 4 --automatic"));

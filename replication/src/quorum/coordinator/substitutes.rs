@@ -7,7 +7,8 @@
 //! 2. A rack that no other node of the request is in.
 //! 3. A hash of the tablet and the node (rendezvous hashing), which spreads the load. So that a
 //!    split changes no substitute, the tablet's ancestor at the first count stands for it. In a
-//!    cluster that has outgrown those ancestors, the hash includes the replica too.
+//!    cluster that has outgrown those ancestors, the hash includes the replica too. That
+//!    change hides the writes that are held at the time from reads, until their handback.
 //!
 //! Nodes that see the same failures choose the same substitutes, so reads find earlier writes.
 

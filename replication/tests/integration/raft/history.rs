@@ -26,9 +26,19 @@ pub(super) fn watch(it: &mut Fixture, node: u64, after: Version) -> Option<Vec<V
     }
 }
 
+/// Returns a write that restores the current data of the keyspace on `node`.
+pub(super) fn copy_of(it: &Fixture, node: u64) -> StoreRequest {
+    let mut copy = Vec::new();
+    for family in [ColumnFamily::Records(it.keyspace), ColumnFamily::EngineState(it.keyspace)] {
+        copy.push(Change::DeleteSpan(family, Span::prefix(&[])));
+        copy.extend(it.stored(node, family).into_iter().map(|it| Change::Put(family, it.0, it.1)));
+    }
+    StoreRequest::write(copy, true)
+}
+
 /// Checks that `lost` is a gap, before and after a new write, and that a new watch works.
 #[track_caller]
-fn assert_lost(it: &mut Fixture, node: u64, lost: Version) {
+pub(super) fn assert_lost(it: &mut Fixture, node: u64, lost: Version) {
     assert_eq!(watch(it, node, lost), None);
     let (_, current) = it.read(node, &oak(), (Level::Linearizable, Version(0))).unwrap();
     let next = it.put(node, &oak(), "next").unwrap();
@@ -77,14 +87,10 @@ fn version_that_a_recovery_has_lost_is_a_gap() {
 fn version_after_the_copy_from_which_a_node_starts_is_a_gap() {
     let mut it = Fixture::extended(1, 1, 1);
     it.put(1, &oak(), "kept").unwrap();
-    let mut copy = Vec::new();
-    for family in [ColumnFamily::Records(it.keyspace), ColumnFamily::EngineState(it.keyspace)] {
-        copy.push(Change::DeleteSpan(family, Span::prefix(&[])));
-        copy.extend(it.stored(1, family).into_iter().map(|it| Change::Put(family, it.0, it.1)));
-    }
+    let copy = copy_of(&it, 1);
     let lost = it.put(1, &oak(), "lost").unwrap();
     it.mini.advance_time(SECOND_US);
-    it.mini.nodes[&NodeId(1)].1.execute(&StoreRequest::write(copy, true)).unwrap();
+    it.mini.nodes[&NodeId(1)].1.execute(&copy).unwrap();
     it.restart(1);
     assert_eq!(it.get(1, &oak()).unwrap(), "kept");
     assert_lost(&mut it, 1, lost);

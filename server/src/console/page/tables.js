@@ -195,7 +195,8 @@ function keyspaceState(keyspace) {
 /** @param {Keyspace} keyspace */
 function tabletCount({ tablets, split_target, has_fixed_tablets }) {
   const target = split_target !== null && split_target > tablets && ` → ${count(split_target)}`;
-  return [count(tablets), target, has_fixed_tablets && ", fixed"];
+  const progress = split_target === tablets && ", splitting";
+  return [count(tablets), target, has_fixed_tablets && ", fixed", progress];
 }
 
 /** @param {Keyspace} keyspace */

@@ -4,6 +4,7 @@ use super::reports::{self, Report};
 use crate::base::clock::Clock;
 use crate::driver::Driver;
 use crate::meta::{Meta, automatic_max};
+use crate::node::monitoring::events::{Event, publish};
 use futures_util::StreamExt;
 use std::collections::BTreeSet;
 use std::sync::Weak;
@@ -65,12 +66,13 @@ impl Splitter {
             if !self.meta.can_split() {
                 if start >= warning_due {
                     warning_due = start + WARNING_INTERVAL;
-                    tracing::warn!("{reason}; it splits once all nodes are up and upgraded");
+                    let line = format!("{reason}; it splits once all nodes are up and upgraded");
+                    publish(&self.meta, self.clock, vec![Event::Warn(line)]);
                 }
                 continue;
             }
             match self.meta.split(command).await {
-                Ok(()) => tracing::info!("{reason}"),
+                Ok(()) => publish(&self.meta, self.clock, vec![Event::Info(reason)]),
                 Err(error) => {
                     tracing::info!(%error, reason, "a split is postponed");
                     tokio::time::sleep(RETRY_DELAY).await;

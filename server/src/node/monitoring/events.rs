@@ -13,7 +13,7 @@ use crate::base::clock::Clock;
 use crate::driver::Driver;
 use crate::meta::Meta;
 use archive::ArchiveLog;
-use event::Event;
+pub(crate) use event::Event;
 use health::{Health, HealthLog};
 use metadata::MetadataLog;
 use std::sync::Arc;
@@ -64,7 +64,7 @@ async fn log_health_events(meta: &Meta, driver: Arc<Driver>, clock: Clock) {
 }
 
 /// Logs `events`, and keeps them for the status.
-fn publish(meta: &Meta, clock: Clock, events: Vec<Event>) {
+pub(crate) fn publish(meta: &Meta, clock: Clock, events: Vec<Event>) {
     for event in events {
         let (severity, text) = match event {
             Event::Info(line) => {

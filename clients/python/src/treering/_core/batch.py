@@ -14,7 +14,7 @@ from .._proto import kv_pb2 as pb
 from .attempt import Attempt, Request
 from .failure import Failure, Kind, from_message
 from .nodes import Node
-from .retry import History, new_operation_id, to_node_timeout_ms
+from .retry import Deadline, History, new_operation_id, to_node_timeout_ms
 from .scope import Scope, Settings
 
 _CHUNK_ENTRIES_MAX = 512
@@ -137,12 +137,15 @@ async def _send(scope: Scope, items: list[_Item], is_write: bool) -> TreeringErr
     return None
 
 
-async def read(settings: Settings, keys: Sequence[pb.KeyRef]) -> list[pb.GetResponse]:
-    """Returns the response for each key, or raises the first error."""
+async def read(
+    settings: Settings, keys: Sequence[pb.KeyRef], deadline: Deadline | None = None
+) -> list[pb.GetResponse]:
+    """Returns the response for each key, or raises the first error. All chunks share `deadline`."""
     items = [_Item(key, is_write=False) for key in keys]
-    scope = await settings.enter()
+    scope = await settings.enter(deadline)
     await scope.wait_for_watches(it.key for it in keys)
     for chunk in _split(scope, items, is_write=False):
+        scope.deadline = deadline or scope.deadline
         await _send(scope, chunk, is_write=False)
         for item in chunk:
             if isinstance(item.result, TreeringError):

@@ -103,5 +103,5 @@ async def _observe_leaders(
     partitions = dict.fromkeys((it.keyspace, it.key) for it in parts)
     for name, scope in scopes.items():
         # The response has the version of the tablet, whether or not the entry exists.
-        keys = [key for keyspace, key in partitions if keyspace == name]
-        await batch.read(scope.settings, [pb.KeyRef(key=it, sort=_PROBE_SORT) for it in keys])
+        keys = [pb.KeyRef(key=key, sort=_PROBE_SORT) for it, key in partitions if it == name]
+        await batch.read(scope.settings, keys, scope.deadline)

@@ -1,8 +1,8 @@
 //! Watches, change streams and holds across splits.
 
-use super::setup::{deliver_next, drain, split, spread};
+use super::setup::{deliver_next, drain, hold_messages, split, spread};
 use crate::raft::fixture::{Fixture, SECOND_US, oak};
-use crate::raft::history::watch;
+use crate::raft::history::{assert_lost, copy_of, watch};
 use std::ops::RangeInclusive;
 use treering_replication::base::ids::NodeId;
 use treering_replication::cluster::RAFT;
@@ -156,5 +156,40 @@ fn forced_split_of_one_half_leaves_the_inherited_log_to_the_other() {
         let request = ChangesRequest::new(Span::prefix(quiet.stored()), Some(start));
         let Response::Changes(page) = it.execute(3, request.into()) else { panic!("no page") };
         assert_eq!(Vec::from_iter(page.changes.iter().map(|change| change.version)), versions);
+    }
+}
+
+#[test]
+fn version_after_a_copy_from_during_a_split_is_a_gap() {
+    for write_count in 0.. {
+        let mut it = Fixture::extended(3, 3, 1);
+        it.put(1, &oak(), "kept").unwrap();
+        // Without the reports, the cluster state suits the copies too.
+        it.mini.proposed = Some(Vec::new());
+        hold_messages(&mut it);
+        it.mini.split(it.keyspace, 2);
+        let copy_all = |it: &Fixture| [1, 2, 3].map(|node| copy_of(it, node));
+        let mut copies = copy_all(&it);
+        for _ in 0..write_count {
+            while copies == copy_all(&it) {
+                assert!(it.mini.now_us < 60 * SECOND_US, "the split is stuck");
+                deliver_next(&mut it);
+            }
+            copies = copy_all(&it);
+        }
+        let is_complete = it.gauge("raft splits") == 3;
+        it.heal();
+        let lost = it.put(1, &oak(), "lost").unwrap();
+        it.mini.advance_time(SECOND_US);
+        for (node, copy) in (1..).map(NodeId).zip(&copies) {
+            it.mini.nodes[&node].1.execute(copy).unwrap();
+            it.mini.stop(node, false, 0);
+        }
+        (1..=3).for_each(|node| it.mini.start(NodeId(node)));
+        it.mini.advance_time(10 * SECOND_US);
+        assert_lost(&mut it, 1, lost);
+        if is_complete {
+            break;
+        }
     }
 }

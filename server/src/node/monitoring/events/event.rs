@@ -4,7 +4,7 @@ use treering_replication::base::ids::NodeId;
 
 /// A line of the log. User text in it is already escaped.
 #[derive(Debug, Eq, PartialEq)]
-pub(super) enum Event {
+pub(crate) enum Event {
     Info(String),
     Warn(String),
     Error(String),
