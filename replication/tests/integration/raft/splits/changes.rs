@@ -164,10 +164,13 @@ fn version_after_a_copy_from_during_a_split_is_a_gap() {
     for write_count in 0.. {
         let mut it = Fixture::extended(3, 3, 1);
         it.put(1, &oak(), "kept").unwrap();
-        // Without the reports, the cluster state suits the copies too.
-        it.mini.proposed = Some(Vec::new());
         hold_messages(&mut it);
         it.mini.split(it.keyspace, 2);
+        while it.mini.tablets(it.keyspace).count() == 1 {
+            deliver_next(&mut it);
+        }
+        // Without the reports of the halves, the cluster state suits the copies too.
+        it.mini.proposed = Some(Vec::new());
         let copy_all = |it: &Fixture| [1, 2, 3].map(|node| copy_of(it, node));
         let mut copies = copy_all(&it);
         for _ in 0..write_count {
