@@ -33,10 +33,7 @@ pub(super) fn apply(
             Effect::Put { key, record } => {
                 io.cx.traffic().record(&key, record.len());
                 watchers.note_change(&key);
-                if let Some(expires_ms) = expiry_of(&record) {
-                    let index_key = expiry_key(range, expires_ms, &key);
-                    writer.push(Change::Put(state, index_key, Bytes::new()));
-                }
+                index_expiry(io, writer, &key, &record);
                 Change::Put(records, key, record)
             }
             Effect::Delete { key, .. } => {
@@ -80,6 +77,14 @@ pub(super) fn apply(
             Effect::Place { .. } | Effect::Old { .. } | Effect::End { .. } => continue,
         };
         writer.push(change);
+    }
+}
+
+/// Queues the entry of the expiry index for a record, if that has a TTL.
+#[inline]
+pub(super) fn index_expiry(io: &Io<'_, '_>, writer: &mut Writer, key: &[u8], record: &[u8]) {
+    if let Some(expires_ms) = expiry_of(record) {
+        writer.push(Change::Put(io.state(), expiry_key(io.range, expires_ms, key), Bytes::new()));
     }
 }
 

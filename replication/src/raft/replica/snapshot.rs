@@ -6,6 +6,7 @@
 //! old data only when the first page has arrived.
 
 use super::links;
+use super::machine::index_expiry;
 use crate::base::bulk_buffer::BulkBuffer;
 use crate::base::ids::NodeId;
 use crate::base::planted::{Bug, planted};
@@ -266,6 +267,8 @@ impl Download {
             }
         }
         if is_in_records {
+            // The index follows the records, but a recovery may keep an incomplete copy.
+            entries.iter().for_each(|(key, record)| index_expiry(io, writer, key, record));
             self.buffer.extend(entries);
         } else {
             resident.load(&entries);

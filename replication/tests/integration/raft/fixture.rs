@@ -77,6 +77,21 @@ impl Fixture {
         self.mini.advance_time(10 * SECOND_US);
     }
 
+    /// Makes all messages wait for [`Fixture::deliver_next`].
+    pub(crate) fn hold_messages(&mut self) {
+        let nodes = self.others(&[]);
+        self.mini.partition(&nodes, &nodes);
+    }
+
+    /// Delivers the oldest message. Time advances only if there is none.
+    pub(crate) fn deliver_next(&mut self) {
+        while self.mini.held.is_empty() {
+            self.mini.advance_time(1000);
+        }
+        let (from, to, message) = self.mini.held.remove(0);
+        self.mini.deliver(from, to, message);
+    }
+
     pub(crate) fn restart(&mut self, node: u64) {
         self.mini.stop(NodeId(node), false, 0);
         self.mini.start(NodeId(node));

@@ -1,10 +1,12 @@
 //! Groups whose voters have been removed from the cluster.
 
-use super::fixture::{Fixture, SECOND_US, oak};
+use super::fixture::{Fixture, SECOND_US, oak, steps};
 use crate::common::{TestCluster, key, set_weight};
 use treering_replication::base::ids::{NodeId, TabletId};
 use treering_replication::cluster::{Phase, RAFT, Tablet};
-use treering_replication::node::builtin_engine;
+use treering_replication::node::{Input, builtin_engine};
+use treering_replication::request::Step;
+use treering_replication::storage::{ColumnFamily, Span};
 
 fn tablet(it: &Fixture) -> &Tablet {
     it.mini.cluster.keyspace(it.keyspace).unwrap().tablet(TabletId(0))
@@ -92,4 +94,35 @@ fn majority_can_be_lost_in_each_phase_of_a_move() {
         it.mini.resume_metadata_log();
         assert_recovers(&mut it, Some("leaf"));
     }
+}
+
+#[test]
+fn records_of_an_incomplete_snapshot_expire_after_a_recovery() {
+    let mut incomplete_count = 0;
+    for message_count in 0.. {
+        let mut it = Fixture::new(5);
+        let [leader, other, survivor] = it.replicas()[..] else { unreachable!() };
+        let expires = Some(it.mini.wall_ms(NodeId(leader)) + 10_000);
+        let put = Step::Put { key: oak(), value: "leaf".into(), expires };
+        it.transact(leader, steps([put])).unwrap();
+        it.mini.advance_time(SECOND_US);
+        it.hold_messages();
+        let (family, span) = (ColumnFamily::Records(it.keyspace), Span::prefix(oak().stored()));
+        let responses = it.step(survivor, Input::Corruption { family, span });
+        it.deliver(survivor, responses);
+        (0..message_count).for_each(|_| it.deliver_next());
+        if it.gauge("raft snapshots") == 1 {
+            break;
+        }
+        if it.gauge("raft copying") == 0 {
+            continue;
+        }
+        incomplete_count += 1;
+        it.remove_dead(&[leader, other]);
+        it.heal();
+        it.wait_until(|it| it.gauge("raft keys expired") == 1);
+        it.settle();
+        assert!(it.others(&[]).iter().all(|node| it.records(*node).is_empty()));
+    }
+    assert!(incomplete_count > 0);
 }

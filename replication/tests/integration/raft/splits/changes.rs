@@ -1,6 +1,6 @@
 //! Watches, change streams and holds across splits.
 
-use super::setup::{deliver_next, drain, hold_messages, split, spread};
+use super::setup::{drain, split, spread};
 use crate::raft::fixture::{Fixture, SECOND_US, oak};
 use crate::raft::history::{assert_lost, copy_of, watch};
 use std::ops::RangeInclusive;
@@ -145,7 +145,7 @@ fn forced_split_of_one_half_leaves_the_inherited_log_to_the_other() {
         let deadline_us = it.mini.now_us + 60 * SECOND_US;
         while it.gauge_on(3, "raft forced splits") == 0 {
             assert!(it.mini.now_us < deadline_us, "no split was forced");
-            deliver_next(&mut it);
+            it.deliver_next();
         }
         // Its blank children get no snapshot before the ancestors have checked their layers.
         it.mini.advance_time(15 * SECOND_US);
@@ -164,10 +164,10 @@ fn version_after_a_copy_from_during_a_split_is_a_gap() {
     for write_count in 0.. {
         let mut it = Fixture::extended(3, 3, 1);
         it.put(1, &oak(), "kept").unwrap();
-        hold_messages(&mut it);
+        it.hold_messages();
         it.mini.split(it.keyspace, 2);
         while it.mini.tablets(it.keyspace).count() == 1 {
-            deliver_next(&mut it);
+            it.deliver_next();
         }
         // Without the reports of the halves, the cluster state suits the copies too.
         it.mini.proposed = Some(Vec::new());
@@ -176,7 +176,7 @@ fn version_after_a_copy_from_during_a_split_is_a_gap() {
         for _ in 0..write_count {
             while copies == copy_all(&it) {
                 assert!(it.mini.now_us < 60 * SECOND_US, "the split is stuck");
-                deliver_next(&mut it);
+                it.deliver_next();
             }
             copies = copy_all(&it);
         }

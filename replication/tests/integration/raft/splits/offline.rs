@@ -1,6 +1,6 @@
 //! Reads the databases of nodes that have split different numbers of times.
 
-use super::setup::{deliver_next, drain, hold_messages, keyspace, put_all, split, spread};
+use super::setup::{drain, keyspace, put_all, split, spread};
 use crate::raft::distributed::{assert_committed, increments, key_led_by};
 use crate::raft::fixture::{Fixture, SECOND_US};
 use bytes::Bytes;
@@ -81,10 +81,10 @@ fn transaction_of_halves_is_completed_or_refused_with_any_older_backup() {
     split(&mut it, 4);
     it.settle();
     let keys = [1, 2].map(|leader| key_led_by(&it, leader));
-    hold_messages(&mut it);
+    it.hold_messages();
     let id = it.mini.submit(1, it.keyspace, increments(&it, 7, &keys));
     while it.mini.take_response(id).is_none() {
-        deliver_next(&mut it);
+        it.deliver_next();
         backups.push([1, 2].map(|node| back_up(&it, node)));
     }
     let count = |home: usize, other: usize| {

@@ -1,8 +1,7 @@
 //! Replicas that crash during a split, miss it, or are repaired or recovered after it.
 
 use super::setup::{
-    assert_all, assert_converges, deliver_next, drain, hold_messages, keyspace, put_all,
-    restart_with, split, spread,
+    assert_all, assert_converges, drain, keyspace, put_all, restart_with, split, spread,
 };
 use crate::common::set_weight;
 use crate::raft::corruption::assert_deleted;
@@ -28,9 +27,9 @@ fn power_loss_after_any_message_of_a_split_loses_nothing() {
             let (mut it, keys) = (Fixture::extended(3, 3, 1), spread::<2>());
             let victims = it.replicas()[victims.clone()].to_vec();
             put_all(&mut it, 1, &keys, "leaf");
-            hold_messages(&mut it);
+            it.hold_messages();
             it.mini.split(it.keyspace, 2);
-            (0..count).for_each(|_| deliver_next(&mut it));
+            (0..count).for_each(|_| it.deliver_next());
             let is_complete = !keyspace(&it).is_splitting();
             victims.iter().for_each(|node| it.mini.stop(NodeId(*node), true, count + node));
             it.mini.cut.clear();

@@ -1,4 +1,4 @@
-//! Starts splits, and delivers their messages one by one.
+//! Starts splits, and checks their results.
 
 use crate::common::{key, set_weight};
 use crate::raft::fixture::{Fixture, SECOND_US};
@@ -71,19 +71,4 @@ pub(super) fn restart_with(it: &mut Fixture, node: u64, system: Vec<(Bytes, Byte
     it.restart(node);
     it.mini.advance_time(20 * SECOND_US);
     assert!(it.mini.nodes[&NodeId(node)].0.cluster().epoch() < it.mini.cluster.epoch());
-}
-
-/// Makes all messages wait for [`deliver_next`].
-pub(super) fn hold_messages(it: &mut Fixture) {
-    let nodes = it.others(&[]);
-    it.mini.partition(&nodes, &nodes);
-}
-
-/// Delivers the oldest message. Time advances only if there is none.
-pub(super) fn deliver_next(it: &mut Fixture) {
-    while it.mini.held.is_empty() {
-        it.mini.advance_time(1000);
-    }
-    let (from, to, message) = it.mini.held.remove(0);
-    it.mini.deliver(from, to, message);
 }

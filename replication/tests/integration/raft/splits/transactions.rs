@@ -1,8 +1,6 @@
 //! Transactions across tablets that are open during a split.
 
-use super::setup::{
-    assert_all, deliver_next, hold_messages, keyspace, put_all, restart_with, split, spread,
-};
+use super::setup::{assert_all, keyspace, put_all, restart_with, split, spread};
 use crate::common::TestCluster;
 use crate::raft::distributed::{assert_committed, increments, key_led_by, replicas_of, run_partly};
 use crate::raft::fixture::{Fixture, SECOND_US, increment_step, steps};
@@ -20,15 +18,15 @@ fn split_after_any_message_of_opposed_transactions_aborts_none() {
         // The leaders ask their followers at the first tick, and start to drain at the second.
         it.mini.split(it.keyspace, 4);
         it.mini.advance_time(100_000);
-        hold_messages(&mut it);
+        it.hold_messages();
         let ids = [1, 2].map(|operation| {
             keys.reverse();
             it.mini.submit(operation, it.keyspace, increments(&it, operation, &keys))
         });
-        (0..count).for_each(|_| deliver_next(&mut it));
+        (0..count).for_each(|_| it.deliver_next());
         let is_complete = it.mini.held.is_empty();
         it.mini.advance_time(100_000);
-        (0..500).for_each(|_| deliver_next(&mut it));
+        (0..500).for_each(|_| it.deliver_next());
         it.heal();
         ids.into_iter().for_each(|id| assert_committed(it.mini.wait(id)));
         assert_all(&mut it, 3, &keys, "2");
@@ -97,10 +95,10 @@ fn participant_keeps_its_intent_if_it_does_not_know_the_coordinator_yet() {
     it.keyspace = keyspaces[1];
     let remote = key_led_by(&it, 2);
 
-    hold_messages(&mut it);
+    it.hold_messages();
     let both = steps([&home, &remote].map(|key| increment_step(key, 1)));
     it.mini.submit(1, keyspaces[0], DistributedTransaction::new(both, keyspaces));
-    (0..2).for_each(|_| deliver_next(&mut it));
+    (0..2).for_each(|_| it.deliver_next());
     restart_with(&mut it, 2, system);
     assert_eq!(it.gauge_on(2, "raft intents"), 1);
     it.heal();
