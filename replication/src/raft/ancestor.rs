@@ -22,7 +22,7 @@ pub(super) struct Succession {
     pub(super) child: StoredGroup,
     pub(super) applied: Option<Applied>,
     pub(super) resident: Vec<(Slot, Bytes)>,
-    pub(super) birth: Birth,
+    pub(super) birth: Option<Birth>,
     /// The group may have keys that only an orderly end would have deleted.
     pub(super) is_forced: bool,
 }
@@ -36,7 +36,7 @@ impl Succession {
             child,
             applied: None,
             resident: Vec::new(),
-            birth: Birth::default(),
+            birth: None,
         }
     }
 }
@@ -44,7 +44,7 @@ impl Succession {
 #[derive(Debug, Default)]
 pub(super) struct Ancestor {
     ended: Ended,
-    birth: Birth,
+    birth: Option<Birth>,
     /// The children get `birth` once their state is in the store.
     is_birth_due: bool,
     /// Some of its keys are corrupt. It deletes all that are unused, and rewrites its marker.

@@ -42,6 +42,19 @@ enum Role {
     Ended(Box<Ancestor>),
 }
 
+/// The parent's report of its split.
+#[derive(Clone, Copy, Debug)]
+enum BirthReport {
+    Missing,
+    /// The group acts on it once it has loaded its state.
+    Received {
+        birth: Option<Birth>,
+        precedes_load: bool,
+    },
+    /// The group has acted on it. A repetition would postpone its elections.
+    Followed,
+}
+
 #[derive(Debug)]
 pub(super) struct Group {
     /// See [`Io::tablet`].
@@ -57,12 +70,7 @@ pub(super) struct Group {
     pub(super) is_active: bool,
     /// Its first load has finished.
     pub(super) was_loaded: bool,
-    /// The parent's report of its split, until the group has loaded its state.
-    birth: Option<Birth>,
-    /// That report has preceded the last load.
-    is_born: bool,
-    /// The group has acted on that report. A repetition would postpone its elections.
-    has_followed_birth: bool,
+    birth_report: BirthReport,
 }
 
 /// Returns the spans of the group's future descendants, and for the last group also all that follow
@@ -89,9 +97,7 @@ impl Group {
             shared_repairs: Vec::new(),
             is_active: false,
             was_loaded: false,
-            birth: None,
-            is_born: false,
-            has_followed_birth: false,
+            birth_report: BirthReport::Missing,
         }
     }
 
@@ -177,7 +183,10 @@ impl Group {
     }
 
     pub(super) fn load(&mut self, io: &mut Io<'_, '_>) {
-        (self.role, self.is_born) = (Role::Loading(Loading::start(io)), self.birth.is_some());
+        self.role = Role::Loading(Loading::start(io));
+        if let BirthReport::Received { precedes_load, .. } = &mut self.birth_report {
+            *precedes_load = true;
+        }
     }
 
     /// Handles the result of a read that loads the group.
@@ -186,7 +195,9 @@ impl Group {
         let Role::Loading(loading) = std::mem::take(&mut self.role) else {
             unreachable!("only this read ends a load")
         };
-        self.role = match loading.on_read(io, response, self.is_born) {
+        let is_born =
+            matches!(self.birth_report, BirthReport::Received { precedes_load: true, .. });
+        self.role = match loading.on_read(io, response, is_born) {
             Loaded::Pending(loading) => Role::Loading(loading),
             Loaded::Failed => Role::LoadFailed,
             Loaded::Unborn => Role::Unborn,
@@ -202,13 +213,14 @@ impl Group {
 
     /// Acts on the parent's report of its split, unless a load is in progress.
     fn follow_birth(&mut self, io: &mut Io<'_, '_>) {
-        let Some(birth) = self.birth.filter(|_| self.is_loaded()) else { return };
+        let BirthReport::Received { birth, .. } = self.birth_report else { return };
         match &mut self.role {
+            Role::Unloaded | Role::Loading(_) | Role::LoadFailed => return,
             Role::Unborn => return self.load(io),
             Role::Replica(replica) => replica.on_born(io, birth),
             _ => {}
         }
-        (self.birth, self.has_followed_birth) = (None, true);
+        self.birth_report = BirthReport::Followed;
     }
 
     /// Replaces the group with its children.
@@ -365,8 +377,10 @@ impl Group {
                 self.survey.iter_mut().for_each(|survey| survey.record(from, since, recency));
             }
             (Message::Commit(message), _) => self.receive_commit(io, *message),
-            (Message::Born(birth), _) if from == io.cx.node && !self.has_followed_birth => {
-                self.birth = Some(birth);
+            (Message::Born(birth), _)
+                if from == io.cx.node && matches!(self.birth_report, BirthReport::Missing) =>
+            {
+                self.birth_report = BirthReport::Received { birth, precedes_load: false };
                 self.follow_birth(io);
             }
             (message, Role::Replica(replica)) => match message {

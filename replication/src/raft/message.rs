@@ -96,13 +96,11 @@ pub(super) struct Tail {
     pub(super) entries: Option<Vec<(Bytes, Bytes)>>,
 }
 
-/// Reports to a child that its state is in the store.
-#[derive(Clone, Copy, Debug, Default, Deserialize, Serialize)]
+/// The state in memory that a child takes over from a parent that has ended in this process.
+#[derive(Clone, Copy, Debug, Deserialize, Serialize)]
 pub(super) struct Birth {
-    /// The parent's term and last entry, if it has ended as the leader in this process.
+    /// The parent's term and last entry, if it has ended as the leader.
     pub(super) leader: Option<(u64, Position)>,
-    /// Whether the parent has ended in this process, which makes `started_us` valid.
-    pub(super) is_recent: bool,
     /// When the parent's replica was opened or founded.
     pub(super) started_us: Option<u64>,
 }
@@ -148,7 +146,8 @@ pub(super) enum Message {
     // The following pass only between the groups of one node.
     /// Asks the parent to repeat `Born`, if it has split.
     BirthQuery,
-    Born(Birth),
+    /// Reports to a child that its state is in the store.
+    Born(Option<Birth>),
 }
 
 #[derive(Debug)]

@@ -8,7 +8,7 @@ use std::rc::Rc;
 use treering_replication::base::ids::{KeyspaceId, NodeId};
 use treering_replication::bulk::{Scan, ScanOptions, Selection};
 use treering_replication::node::builtin_engine;
-use treering_replication::quorum::metrics::{RUNS_SKIPPED, TOMBSTONES_PURGED};
+use treering_replication::quorum::metrics::RUNS_SKIPPED;
 use treering_replication::request::{Entry, Level, Response};
 use treering_replication::sim::{MemoryStores, NodeStores, Plan, SimRandom, simulate};
 use treering_replication::storage::{
@@ -208,6 +208,7 @@ impl Queue {
 #[cfg(feature = "lsm")]
 fn check_cost(engine: &str, node_count: u64, is_reverse: bool, delete_count: u32) {
     use treering_lsm::{Db, KeyspaceOptions, Options};
+    use treering_replication::quorum::metrics::TOMBSTONES_PURGED;
     use treering_replication::storage::LsmStore;
 
     println!("{engine}, reverse: {is_reverse}");

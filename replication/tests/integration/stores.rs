@@ -4,8 +4,10 @@
 use bytes::Bytes;
 use treering_replication::base::ids::{KeyspaceId, NodeId};
 use treering_replication::sim::{MemoryStores, NodeStores};
+#[cfg(feature = "lsm")]
+use treering_replication::storage::Store;
 use treering_replication::storage::{
-    Change, ColumnFamily, Leaf, Store, StoreRequest, StoreResponse, hash_of,
+    Change, ColumnFamily, Leaf, StoreRequest, StoreResponse, hash_of,
 };
 
 const KEYSPACE: KeyspaceId = KeyspaceId(7);

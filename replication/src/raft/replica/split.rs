@@ -88,11 +88,10 @@ impl Replica {
             child: StoredGroup::Child(state, log, inherited),
             applied: Some(applied),
             resident: if has_end { self.resident.bequeath(version) } else { Vec::new() },
-            birth: Birth {
+            birth: Some(Birth {
                 leader: (has_end && self.consensus.is_leader()).then_some((term, last)),
-                is_recent: true,
                 started_us: self.started_us.filter(|_| has_end),
-            },
+            }),
             is_forced: !has_end,
         };
         // A watcher that moved to a child would wait again, beyond its deadline.
@@ -144,11 +143,10 @@ impl Replica {
     }
 
     /// Continues where the parent has ended in this process, without an election.
-    pub(crate) fn on_born(&mut self, io: &mut Io<'_, '_>, birth: Birth) {
-        if birth.is_recent {
-            self.started_us = birth.started_us;
-        }
-        let leader = birth.leader.filter(|_| !self.is_frozen && self.leadership.is_none());
+    pub(crate) fn on_born(&mut self, io: &mut Io<'_, '_>, birth: Option<Birth>) {
+        self.started_us = birth.map_or(self.started_us, |it| it.started_us);
+        let may_lead = !self.is_frozen && self.leadership.is_none();
+        let leader = birth.and_then(|it| it.leader).filter(|_| may_lead);
         if leader.is_some_and(|(term, end)| self.consensus.continue_leading(term, end)) {
             self.leadership = Some(Leadership::new(io, &self.consensus, self.started_us));
         } else if self.consensus.leader().is_none() {
