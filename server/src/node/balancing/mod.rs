@@ -7,11 +7,13 @@
 //! | `splitter` | Splits the tablets of keyspaces that have too few. |
 //! | `reports` | Fetches the loads of the tablets for both. |
 //! | `tablet_sizes` | Measures the sizes of the node's replicas. |
+//! | `pacing` | Spaces the samples and the size measurements by their cost. |
 //! | `rebalance_progress` | Estimates the remaining time of rebalancing. |
 //! | `space_reclaimer` | Frees the disk space of tablets that have moved away. |
 
 pub(crate) mod balancer;
 mod load_sampler;
+mod pacing;
 pub mod rebalance_progress;
 mod reports;
 mod space_reclaimer;

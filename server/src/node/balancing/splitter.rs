@@ -1,10 +1,12 @@
 //! Runs the [`SplitPolicy`] while this node is the metadata leader.
 
+use super::pacing::{PAUSE_MIN, pause_after};
 use super::reports::{self, Report};
 use crate::base::clock::Clock;
 use crate::driver::Driver;
 use crate::meta::{Meta, automatic_max};
 use crate::node::monitoring::events::{Event, publish};
+use crate::node::monitoring::outage::count_unavailable;
 use futures_util::StreamExt;
 use std::collections::BTreeSet;
 use std::sync::Weak;
@@ -16,10 +18,8 @@ use treering_replication::node::Node;
 
 /// Leaders and the versions of nodes change without a change of the state.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// The pause between two samples, which is longer in a large cluster.
-const SAMPLE_INTERVAL_MIN: Duration = Duration::from_secs(10);
-const SAMPLE_INTERVAL_PER_NODE: Duration = Duration::from_millis(100);
-/// It is also at least this multiple of the time that a sample takes, up to a minute.
+/// The least pause between two samples, for each node of the cluster.
+const SAMPLE_PAUSE_PER_NODE: Duration = Duration::from_millis(100);
 const SAMPLE_IDLE_FACTOR: u32 = 50;
 const RETRY_DELAY: Duration = Duration::from_secs(10);
 /// The least time between two warnings about a split that cannot start.
@@ -28,11 +28,7 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(3600);
 /// Returns whether each Raft group has the majority that it needs to split. Otherwise the split
 /// would hold up the balancer until the nodes return.
 fn can_finish(keyspace: &Keyspace, down: &BTreeSet<NodeId>) -> bool {
-    !keyspace.settings().uses_consensus()
-        || keyspace.tablets().all(|(_, tablet)| {
-            let replicas = tablet.members().read;
-            2 * replicas.iter().filter(|node| !down.contains(node)).count() > replicas.len()
-        })
+    !keyspace.settings().uses_consensus() || count_unavailable(keyspace, down) == 0
 }
 
 pub(super) struct Splitter {
@@ -50,7 +46,7 @@ impl Splitter {
     pub(super) async fn run(self) {
         let mut states = self.meta.watch();
         let (mut current, mut warning_due) = (None, Duration::ZERO);
-        let mut sample_due = self.clock.elapsed() + SAMPLE_INTERVAL_MIN;
+        let mut sample_due = self.clock.elapsed() + PAUSE_MIN;
         while !matches!(tokio::time::timeout(CHECK_INTERVAL, states.changed()).await, Ok(Err(_))) {
             let term = self.meta.leading_term();
             current.take_if(|(policy_term, _)| Some(*policy_term) != term);
@@ -82,20 +78,16 @@ impl Splitter {
     }
 
     fn sample_pause(&self, duration: Duration) -> Duration {
-        let for_nodes = SAMPLE_INTERVAL_PER_NODE * self.meta.state().addresses.len() as u32;
-        let for_cost = duration * SAMPLE_IDLE_FACTOR;
-        for_cost.clamp(SAMPLE_INTERVAL_MIN, 6 * SAMPLE_INTERVAL_MIN).max(for_nodes)
+        let for_nodes = SAMPLE_PAUSE_PER_NODE * self.meta.state().addresses.len() as u32;
+        pause_after(duration, SAMPLE_IDLE_FACTOR).max(for_nodes)
     }
 
     fn decide(&self, policy: &mut SplitPolicy) -> Option<Split> {
         let (state, now_us) = (self.meta.state(), self.clock.now().steady_us);
-        // The policy calls this only for a keyspace that needs more tablets.
-        let max = |keyspace: &Keyspace| {
-            let down = self.driver.upgrade().map(|it| it.inspect(|node| node.down().collect()));
-            match down.is_some_and(|down| can_finish(keyspace, &down)) {
-                true => automatic_max(&state.cluster, keyspace),
-                false => keyspace.settings().tablets,
-            }
+        let down = self.driver.upgrade()?.inspect(|node| node.down().collect());
+        let max = |keyspace: &Keyspace| match can_finish(keyspace, &down) {
+            true => automatic_max(&state.cluster, keyspace),
+            false => keyspace.settings().tablets,
         };
         policy.next(now_us, &state.cluster, max)
     }

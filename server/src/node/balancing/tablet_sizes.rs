@@ -2,16 +2,14 @@
 //!
 //! That can read the indexes of many tables, so a status call does not wait for it.
 
+use super::pacing::pause_after;
 use crate::base::clock::Clock;
 use crate::base::wire::v1::TabletSizes;
 use crate::driver::Driver;
 use crate::meta::Meta;
 use std::sync::Weak;
-use std::time::Duration;
 use treering_replication::cluster::Cluster;
 
-const INTERVAL_MIN: Duration = Duration::from_secs(10);
-/// The interval is at least this multiple of the time that a measurement takes.
 const IDLE_FACTOR: u32 = 200;
 
 /// Measures periodically until the driver is dropped.
@@ -22,9 +20,7 @@ pub(super) async fn run(meta: Meta, driver: Weak<Driver>, clock: Clock) {
         // The task is cancelled only at shutdown.
         let Ok(sizes) = measuring.await else { return };
         meta.observations().tablet_sizes = sizes;
-        let interval = (clock.elapsed() - start) * IDLE_FACTOR;
-        // The upper bound applies after a stall of the disk.
-        tokio::time::sleep(interval.clamp(INTERVAL_MIN, 6 * INTERVAL_MIN)).await;
+        tokio::time::sleep(pause_after(clock.elapsed() - start, IDLE_FACTOR)).await;
     }
 }
 

@@ -2,6 +2,7 @@
 
 use super::label::label_value;
 use crate::meta::Meta;
+use crate::node::monitoring::outage::{count_unavailable, count_under_replicated};
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
 use prometheus_client::metrics::MetricType;
 use prometheus_client::metrics::counter::ConstCounter;
@@ -9,7 +10,7 @@ use prometheus_client::metrics::gauge::ConstGauge;
 use std::collections::BTreeSet;
 use std::fmt;
 use treering_replication::base::ids::NodeId;
-use treering_replication::cluster::{Keyspace, RAFT, Tablet};
+use treering_replication::cluster::Keyspace;
 
 /// Encodes a gauge with one sample for each value of `label`.
 pub(super) fn encode_family(
@@ -21,30 +22,6 @@ pub(super) fn encode_family(
     samples.into_iter().try_for_each(|(value, sample)| {
         ConstGauge::new(sample as i64).encode(family.encode_family(&[(label, value)])?)
     })
-}
-
-/// Counts the tablets for whose numbers of live replicas and of all replicas `counts` holds. The
-/// old replicas of a switched tablet count only `with_old`.
-fn count_tablets(
-    keyspace: &Keyspace,
-    down: &BTreeSet<NodeId>,
-    with_old: bool,
-    counts: fn(usize, usize) -> bool,
-) -> u64 {
-    let holds =
-        |set: &[NodeId]| counts(set.iter().filter(|it| !down.contains(it)).count(), set.len());
-    let is_counted = |it: &&Tablet| holds(it.members().read) || with_old && holds(it.sources());
-    keyspace.tablets().map(|(_, tablet)| tablet).filter(is_counted).count() as u64
-}
-
-fn count_under_replicated(keyspace: &Keyspace, down: &BTreeSet<NodeId>) -> u64 {
-    count_tablets(keyspace, down, false, |live_count, count| live_count < count)
-}
-
-fn count_unavailable(keyspace: &Keyspace, down: &BTreeSet<NodeId>) -> u64 {
-    // A Raft group needs a majority of its old replicas until its move ends.
-    let is_raft = keyspace.settings().engine == RAFT;
-    count_tablets(keyspace, down, is_raft, |live_count, count| 2 * live_count <= count)
 }
 
 pub(super) fn encode(
