@@ -91,7 +91,7 @@ impl Replica {
         }
         let index = self.applied.position.index;
         self.consensus.on_applied(index);
-        let matched = self.retention.min_matched(&self.consensus, io.now_us());
+        let matched = self.retention.min_matched(&self.consensus, io.now_us(), true);
         let needed = matched.max(index.saturating_sub(CACHED_COUNT_MAX));
         self.consensus.evict(needed.min(index));
         if self.retention.is_trim_due(&io.shared.limits) {

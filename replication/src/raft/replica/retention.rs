@@ -12,9 +12,10 @@ use std::collections::{BTreeMap, VecDeque};
 
 /// The stored size of an entry in addition to its data.
 const ENTRY_OVERHEAD_BYTES: u64 = 32;
-/// For a live follower that is behind, a leader keeps up to this many times the usual size.
+/// For a follower that is behind, a leader keeps up to this many times the usual size.
 const LAG_FACTOR: u64 = 128;
-/// A follower is live for this long after a response or a request for a page of a snapshot.
+/// A follower is live for this long after a response or a request for a page of a snapshot. Only
+/// a live one holds entries beyond the usual time.
 const LIVE_US: u64 = 5_000_000;
 
 #[derive(Clone, Copy, Debug)]
@@ -40,15 +41,16 @@ impl Retention {
         }
     }
 
-    /// Returns the index up to which all live followers of a leader have its log.
-    pub(super) fn min_matched(&self, consensus: &Consensus, now_us: u64) -> u64 {
+    /// Returns the index up to which the followers of a leader have its log: all of them, or only
+    /// the live ones.
+    pub(super) fn min_matched(&self, consensus: &Consensus, now_us: u64, only_live: bool) -> u64 {
         if !consensus.is_leader() {
             return u64::MAX;
         }
         let is_live =
             |node| self.followers_heard_us.get(&node).is_some_and(|it| now_us < it + LIVE_US);
-        let live = consensus.followers().filter(|it| is_live(it.member.node()));
-        live.map(|follower| follower.matched).min().unwrap_or(u64::MAX)
+        let followers = consensus.followers().filter(|it| !only_live || is_live(it.member.node()));
+        followers.map(|follower| follower.matched).min().unwrap_or(u64::MAX)
     }
 
     pub(super) fn count_entry(&mut self, data_bytes: usize) {
@@ -88,11 +90,10 @@ impl Retention {
     ) -> Option<Mark> {
         let is_due = |mark: &&Mark| {
             let later_bytes = self.total_bytes - mark.total_bytes;
-            let is_old = later_bytes >= limits.retained_log_bytes
-                || now_us - mark.at_us >= limits.retained_log_us;
-            is_old
+            let is_old = now_us - mark.at_us >= limits.retained_log_us;
+            (is_old || later_bytes >= limits.retained_log_bytes)
                 && needed_after.is_none_or(|version| mark.version <= version)
-                && (mark.position.index <= self.min_matched(consensus, now_us)
+                && (mark.position.index <= self.min_matched(consensus, now_us, is_old)
                     || later_bytes >= limits.retained_log_bytes.saturating_mul(LAG_FACTOR))
         };
         self.marks.front().filter(is_due)?;

@@ -189,3 +189,31 @@ fn session_token_that_the_tablet_never_reached_is_rejected() {
         assert!(error.to_string().contains("is ahead of the tablet"), "{error}");
     }
 }
+
+#[test]
+fn follower_of_a_busy_tablet_needs_a_snapshot_only_after_a_long_outage_or_a_huge_log() {
+    let with_small_log = |_: &str| -> Option<Box<dyn Engine + Send>> {
+        let limits = RaftLimits {
+            retained_log_bytes: 1000,
+            retained_log_us: 30 * SECOND_US,
+            page_bytes: 2000,
+        };
+        Some(Box::new(Raft::with_limits(limits)))
+    };
+    for (put_count, down_s, snapshot_count) in [(50, 20, 0), (50, 50, 1), (150, 20, 1)] {
+        let mut it = Fixture::with(TestCluster::new(with_small_log, 3), RAFT, 3, 1);
+        let [leader, _, follower] = it.replicas()[..] else { unreachable!() };
+        it.mini.stop(NodeId(follower), false, 0);
+        for _ in 0..put_count {
+            it.put(leader, &oak(), &"x".repeat(1000)).unwrap();
+        }
+        it.mini.advance_time(down_s * SECOND_US);
+        it.mini.start(NodeId(follower));
+        it.wait_until(|it| it.records(follower) == it.records(leader));
+        it.mini.advance_time(SECOND_US);
+        assert_eq!(it.gauge("raft snapshots"), snapshot_count, "{put_count} puts, {down_s} s");
+        let state = it.stored(leader, ColumnFamily::EngineState(it.keyspace));
+        let entry_count = state.iter().filter(|(_, value)| value.len() > 1000).count();
+        assert!(entry_count < 5, "the leader still has {entry_count} entries");
+    }
+}
