@@ -105,11 +105,12 @@ groups:
         expr: >-
           min by (job) (min_over_time(treering_cluster_pending_moves[1h])) > 0
           and max by (job) (changes(treering_cluster_pending_moves[1h])) == 0
+          unless max by (job) (changes(treering_engine_bulk_loaded_bytes_total[1h])) > 0
         for: 1h
         labels: {severity: warning}
         annotations:
           summary: >-
-            No tablet move has finished in {{ $labels.job }} for 2 hours. Look for down or full
+            No tablet move has advanced in {{ $labels.job }} for 2 hours. Look for down or full
             nodes in `treering status`, or run `treering node stop-rebalancing`.
 
       - alert: TreeringSplitStuck

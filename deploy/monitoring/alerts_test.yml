@@ -202,6 +202,12 @@ tests:
         values: 0 5+0x40 4+0x40 3+0x45
       - series: treering_cluster_pending_moves{job="treering-3", instance="idle"}
         values: 0+0x125
+      - series: treering_cluster_pending_moves{job="treering-4", instance="large"}
+        values: 0 5+0x125
+      - series: treering_engine_bulk_loaded_bytes_total{job="treering-4", instance="large"}
+        values: 0+100000000x125
+      - series: treering_engine_bulk_loaded_bytes_total{job="treering", instance="bad"}
+        values: 7+0x125
       - series: up{job="treering", instance="good"}
         values: 1+0x122
     promql_expr_test:
