@@ -62,5 +62,7 @@ def check_join_refused(cluster: Cluster, old: Path) -> None:
         if "upgrade that node" not in cluster.nodes[-1].log.read_text():
             raise
         cluster.nodes.pop().kill()
+        # The next node gets the id that this one was refused.
+        cluster.last_id -= 1
     else:
         raise CheckError("a released node joined after the new features were enabled")
