@@ -18,7 +18,7 @@ pub(crate) struct RetentionOptions {
     #[arg(long, requires = "keep_changes")]
     old_values: bool,
     /// Size limit for one copy of the changes, such as 500MiB. Each tablet gets an equal share, and
-    /// deletes its oldest changes early to stay within it [default: 16GiB]
+    /// deletes its oldest changes early to stay within it [default: the current limit, or 16GiB]
     #[arg(long, value_name = "SIZE", value_parser = parse_size, requires = "keep_changes")]
     changes_size: Option<u64>,
 }
