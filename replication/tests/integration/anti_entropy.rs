@@ -1,5 +1,5 @@
-//! The network cost of anti-entropy. Traffic must be proportional to the differences between
-//! replicas, not to the amount of data.
+//! The cost of anti-entropy. Traffic must be proportional to the differences between replicas, not
+//! to the amount of data.
 //!
 //! `TREERING_KEYS` sets the number of keys. The default is 100000.
 //!
@@ -13,6 +13,7 @@ use treering_replication::base::ids::{KeyspaceId, NodeId};
 use treering_replication::base::time::Timestamp;
 use treering_replication::base::token::Tablets;
 use treering_replication::node::builtin_engine;
+use treering_replication::request::{Entry, Level, Response, Write};
 use treering_replication::sim::NodeStores;
 use treering_replication::storage::{
     Change, ColumnFamily, Key, Leaf, PageLimits, Span, StoreRequest, StoreResponse,
@@ -179,5 +180,37 @@ fn repair_traffic_is_proportional_to_the_differences() {
         assert!(replicas.are_equal(records), "the digests match but the records differ");
         let newest = &replicas.scan(NodeId(1), records)[numbered_key(2 * key_stride).stored()];
         assert_eq!(*newest, record(2 * key_stride, 3).encode(), "the newest version must win");
+    }
+}
+
+#[test]
+fn rounds_of_few_tablets_slow_down_with_their_writes_and_tombstones() {
+    // The tablets, the puts of one key or of as many keys with a TTL, and the rounds in 60 s.
+    for (tablet_count, put_count, has_ttl, expected) in [
+        (2, 10, false, 500..610),
+        (2, 4000, false, 35..45),
+        (2, 4000, true, 35..45),
+        (64, 50_000, false, 140..160),
+    ] {
+        let mut mini = TestCluster::new(builtin_engine, 1);
+        let (node, keyspace) = (NodeId(1), mini.create("quorum", 1, tablet_count));
+        for number in 0..put_count {
+            let key = numbered_key(if has_ttl { number } else { 0 });
+            let expires = has_ttl.then(|| mini.wall_ms(node) + 3_600_000);
+            let put = Write::new(vec![Entry { expires, ..Entry::put(&key, "leaf") }], Level::ONE);
+            assert!(matches!(mini.execute(node, keyspace, put), Response::Written(_)));
+        }
+        if has_ttl {
+            // A new process has counted no writes.
+            mini.stop(node, false, 0);
+            mini.start(node);
+        }
+        mini.advance_time(5_000_000);
+        let mut replicas =
+            Replicas { mini, keyspace, tablets: Tablets::new(tablet_count).unwrap() };
+        let before = replicas.gauge("rounds completed");
+        replicas.mini.advance_time(60_000_000);
+        let round_count = replicas.gauge("rounds completed") - before;
+        assert!(expected.contains(&round_count), "{round_count} rounds after {put_count} puts");
     }
 }

@@ -10,6 +10,7 @@
 //! | `tree` | the Merkle tree of a tablet |
 //! | `refine` | recomputes the leaves of a tablet after a split |
 //! | `round` | runs exchanges among all replicas of a tablet and establishes a watermark |
+//! | `pace` | spaces the rounds by their cost |
 //! | `sloppy_dots` | decides when a watermark may cover sloppy writes |
 //! | `catch_up` | checks that this replica has the writes below a peer's watermark |
 //! | `purge` | removes the tombstones below a watermark |
@@ -23,6 +24,7 @@ mod catch_up;
 mod exchange;
 mod hints;
 mod merkle;
+mod pace;
 mod purge;
 pub(super) mod rebuild;
 mod refine;
@@ -229,7 +231,7 @@ impl Repair {
         match owner {
             ExchangeOwner::Round(id) => {
                 if !finished.has_compared_records {
-                    self.rounds.on_digests_equal(finished.leaf_count);
+                    self.rounds.pace.on_digests_equal(finished.leaf_count);
                 }
                 let request = self.rounds.on_exchanged(cx, io, replica, id, is_equal);
                 self.exchanges.start(cx, io, request);

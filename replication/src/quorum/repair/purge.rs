@@ -62,6 +62,7 @@ pub(crate) struct FinishedPurge {
 struct Walk {
     /// The unread part of the index, or `None` at its end.
     remaining_span: Option<Span>,
+    entry_count: u64,
     has_tombstones: bool,
     expired_before_ms: u64,
     is_handoff_complete: bool,
@@ -76,6 +77,8 @@ pub(crate) struct Purges {
     walks: BTreeMap<TabletId, Walk>,
     pub(super) calls: StoreCalls<TabletId>,
     pub(crate) purged_count: u64,
+    /// The number of index entries that the last finished walk has read.
+    pub(super) last_entry_count: u64,
 }
 
 impl Purges {
@@ -144,7 +147,8 @@ impl Purges {
     }
 
     fn finish(&mut self, tablet: TabletId, has_failed: bool) -> Option<FinishedPurge> {
-        let Walk { waiters, has_tombstones, .. } = self.walks.remove(&tablet)?;
+        let Walk { waiters, has_tombstones, entry_count, .. } = self.walks.remove(&tablet)?;
+        self.last_entry_count = entry_count;
         Some(FinishedPurge { tablet, waiters, has_tombstones, has_failed })
     }
 
@@ -161,6 +165,7 @@ impl Purges {
             return self.finish(tablet, true);
         };
         let walk = self.walks.get_mut(&tablet)?;
+        walk.entry_count += entries.len() as u64;
         let last_entry = entries.last().filter(|_| !is_last);
         walk.remaining_span =
             last_entry.and_then(|(key, _)| Some(walk.remaining_span.as_ref()?.after(key)));

@@ -21,6 +21,7 @@
 //! are still made equal, but the watermark does not advance. A shard leads one round at a time.
 //! When nothing differs, a round costs 3 short messages and a read of 4096 digests per replica.
 
+use super::pace::{Pace, Workload};
 use super::purge::{FinishedPurge, PurgeRequest, Purges};
 use super::sloppy_dots::SloppyDots;
 use crate::base::ids::{Epoch, NodeId, TabletId};
@@ -32,12 +33,8 @@ use crate::quorum::io::Io;
 use crate::quorum::message::{Message, Records};
 use crate::quorum::peer_requests::{Requester, RoundReport};
 use crate::quorum::replica::{JobOwner, Replica};
-use crate::storage::LEAVES_PER_TABLET;
 use crate::version::{Dot, Watermark};
 use std::collections::BTreeMap;
-
-/// Pause between two rounds of a keyspace that this node leads.
-const PAUSE_US: u64 = 100_000;
 
 #[derive(Debug)]
 struct Round {
@@ -84,11 +81,7 @@ struct TabletHistory {
 #[derive(Debug, Default)]
 pub(crate) struct Rounds {
     current: Option<Round>,
-    next_round_us: u64,
-    /// The pause after the current round.
-    pause_us: u64,
-    /// The leaf digests that the current round has read without finding a difference.
-    equal_leaf_count: u64,
+    pub(super) pace: Pace,
     history: BTreeMap<TabletId, TabletHistory>,
     /// When each tablet was last equal on all replicas, or when this node became its leader.
     verified_us: BTreeMap<TabletId, u64>,
@@ -110,12 +103,6 @@ impl Rounds {
     pub(super) fn invalidate(&mut self, tablet: TabletId) {
         self.pending_watermarks.remove(&tablet);
         self.current.take_if(|round| round.tablet == tablet);
-    }
-
-    /// Records that an exchange has read `leaf_count` digests and found no difference. Each full
-    /// tree adds one more pause after the round, which limits the CPU use of an idle cluster.
-    pub(super) fn on_digests_equal(&mut self, leaf_count: usize) {
-        self.equal_leaf_count += leaf_count as u64;
     }
 
     /// Returns the longest time since any tablet was verified to be equal on all replicas.
@@ -142,7 +129,7 @@ impl Rounds {
             self.current.take_if(|round| cx.members(round.tablet).since != round.replica_set_epoch);
             return None;
         }
-        if self.next_round_us > now_us {
+        if !self.pace.is_due(now_us) {
             return None;
         }
         let led_tablets = cx.keyspace().tablets().filter(|(id, tablet)| {
@@ -158,12 +145,14 @@ impl Rounds {
             let verified_us = |id| self.verified_us.get(id).copied().unwrap_or(now_us);
             self.verified_us = owned.map(|id| (*id, verified_us(id))).collect();
         }
-        // Each shard takes the share of the node's rate that it has of the tablets.
-        let share = self.verified_us.len() as u64;
-        self.pause_us = (PAUSE_US * led_tablets.len() as u64).checked_div(share).unwrap_or(0);
-        if share == 0 {
-            self.next_round_us = now_us + PAUSE_US;
-        }
+        let workload = Workload {
+            tablets: cx.keyspace().settings().tablets,
+            led_count: led_tablets.len() as u64,
+            owned_count: self.verified_us.len() as u64,
+            write_count: replica.syncs.write_count(),
+            tombstone_count: purges.last_entry_count,
+        };
+        self.pace.on_due(now_us, workload);
         // Both maps are sorted, so one pass replaces a lookup for each tablet.
         let mut history = self.history.iter().peekable();
         let ended_us = |id: &&TabletId| {
@@ -376,9 +365,7 @@ impl Rounds {
         let Round { tablet, replica_set_epoch, mut watermark, is_handoff_complete, .. } = round;
         watermark.merge(&round.confirmed_sloppy_dots.unwrap_or_default());
         let now_us = cx.now.steady_us;
-        let leaf_count = std::mem::take(&mut self.equal_leaf_count);
-        let extra_us = self.pause_us * leaf_count / u64::from(LEAVES_PER_TABLET);
-        self.next_round_us = now_us + self.pause_us + extra_us;
+        self.pace.on_finished(now_us);
         // A failed tablet also moves to the back of the queue.
         self.history.entry(tablet).or_default().ended_us = now_us;
         if !has_succeeded || !round.has_all_replicas {
