@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 const TIMEOUT_US: u64 = 3_000_000;
 
 /// The activity that receives the response. Numbers are the ids of those activities.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(crate) enum Requester {
     Exchange,
     Hints,
@@ -122,6 +122,12 @@ impl PeerRequests {
         let requester = self.pending.get(&id).filter(|request| request.peer == from)?.requester;
         self.pending.remove(&id);
         Some(CompletedRequest { id, peer: from, requester, response: Some(response) })
+    }
+
+    /// Makes the timeouts of a requester's requests start at `start_us`.
+    pub(crate) fn postpone(&mut self, requester: Requester, start_us: u64) {
+        let requests = self.pending.values_mut().filter(|it| it.requester == requester);
+        requests.for_each(|request| request.deadline_us = start_us + TIMEOUT_US);
     }
 
     /// Forgets the requests that concern a tablet. A retransmission would carry the new epoch, in

@@ -9,10 +9,11 @@
 use crate::common::{TestCluster, key};
 use bytes::Bytes;
 use std::collections::BTreeMap;
-use treering_replication::base::ids::{KeyspaceId, NodeId};
+use treering_replication::base::ids::{KeyspaceId, NodeId, TabletId};
 use treering_replication::base::time::Timestamp;
 use treering_replication::base::token::Tablets;
-use treering_replication::node::builtin_engine;
+use treering_replication::node::{Input, builtin_engine};
+use treering_replication::protocol::{Now, Output};
 use treering_replication::request::{Entry, Level, Response, Write};
 use treering_replication::sim::NodeStores;
 use treering_replication::storage::{
@@ -117,6 +118,95 @@ impl Replicas {
             .filter(|gauge| gauge.0 == name)
             .map(|gauge| gauge.1)
             .sum()
+    }
+
+    fn empty() -> Replicas {
+        let mut mini = TestCluster::new(builtin_engine, 2);
+        let keyspace = mini.create("quorum", 2, 1);
+        mini.advance_time(3_000_000);
+        Replicas { mini, keyspace, tablets: Tablets::new(1).unwrap() }
+    }
+
+    /// Returns the leader of the first tablet's rounds, and its peer.
+    fn roles(&self) -> [NodeId; 2] {
+        let tablet = self.mini.cluster.keyspace(self.keyspace).unwrap().tablet(TabletId(0));
+        tablet.members().read.try_into().unwrap()
+    }
+
+    /// Advances time. The result of each store request arrives after the delay that `delay_us`
+    /// returns for it.
+    fn run(&mut self, span_us: u64, mut delay_us: impl FnMut(&Self, NodeId, &StoreRequest) -> u64) {
+        let mut inputs = Vec::new();
+        for _ in 0..span_us / 10_000 {
+            self.mini.now_us += 10_000;
+            let steady_us = self.mini.now_us;
+            inputs.extend(self.mini.nodes.keys().map(|id| (steady_us, *id, Input::Time)));
+            while let Some(index) = inputs.iter().position(|it| it.0 <= steady_us) {
+                let (_, id, input) = inputs.remove(index);
+                let now = Now { steady_us, wall_us: self.mini.wall_ms(id) * 1000 };
+                let node = &mut self.mini.nodes.get_mut(&id).unwrap().0;
+                for output in Vec::from_iter(node.process(now, [input]).drain()) {
+                    inputs.push(match output {
+                        Output::Store { ticket, request } => {
+                            let due_us = steady_us + delay_us(self, id, &request);
+                            let result = self.mini.nodes[&id].1.execute(&request);
+                            (due_us, id, Input::Stored { ticket, result })
+                        }
+                        Output::Send { to, message } => {
+                            (0, to, Input::Message { from: id, message })
+                        }
+                        other => panic!("unexpected output {other:?}"),
+                    });
+                }
+            }
+        }
+    }
+}
+
+#[test]
+fn round_waits_for_a_peer_that_reads_its_tombstones_up_to_3_times_as_long_as_the_leader() {
+    for (leader_s, peer_s, completes) in [(5, 14, true), (0, 600, false)] {
+        let mut replicas = Replicas::empty();
+        let ([leader, _], before) = (replicas.roles(), replicas.gauge("rounds completed"));
+        let mut walk_count = 0;
+        replicas.run(16_000_000, |_, node, request| match request {
+            StoreRequest::Scan(ColumnFamily::EngineState(_), ..) if node == leader => {
+                walk_count += 1;
+                leader_s * 1_000_000
+            }
+            StoreRequest::Scan(ColumnFamily::EngineState(_), ..) => peer_s * 1_000_000,
+            _ => 0,
+        });
+        assert_eq!(replicas.gauge("rounds completed") > before, completes);
+        assert_eq!(walk_count <= 2, completes, "{walk_count} rounds have started");
+    }
+}
+
+#[test]
+fn write_in_flight_makes_no_exchange_read_records() {
+    for does_arrive in [true, false] {
+        let mut replicas = Replicas::empty();
+        let [leader, peer] = replicas.roles();
+        let write = StoreRequest::write(replicas.changes(0, 0, 1).into(), true);
+        replicas.mini.nodes[&peer].1.execute(&write).unwrap();
+        let (mut is_in_flight, mut has_compared) = (does_arrive, false);
+        replicas.run(1_000_000, |replicas, node, request| {
+            match request {
+                StoreRequest::Scan(ColumnFamily::LeafDigests(_), ..)
+                    if node == peer && std::mem::take(&mut is_in_flight) =>
+                {
+                    replicas.mini.nodes[&leader].1.execute(&write).unwrap();
+                }
+                StoreRequest::Scan(ColumnFamily::Records(_), span, _) => {
+                    // The scrubber reads the whole tablet.
+                    has_compared |= span.end.is_some();
+                }
+                _ => {}
+            }
+            0
+        });
+        assert!(replicas.are_equal(ColumnFamily::Records(replicas.keyspace)));
+        assert_eq!(has_compared, !does_arrive);
     }
 }
 

@@ -6,6 +6,9 @@
 //! except that inner nodes are sums, so a write updates the tree with one addition. After a split,
 //! the leaves have the width of the coarser of the two trees.
 //!
+//! A write in flight makes its leaf differ for a moment, and a leaf can have megabytes of records.
+//! Both sides therefore read the digests of the differing leaves again before they read records.
+//!
 //! Guarantee: after a successful exchange, each side holds everything that the other held when it
 //! began. So the peer's [`Watermark`] from that time, which covers the writes that all replicas
 //! have received, is also valid here. For a tablet copy, a peer with a full disk may still lack
@@ -95,8 +98,9 @@ struct PendingMerge {
 struct Exchange {
     request: ExchangeRequest,
     replica_set_epoch: Epoch,
-    /// The local tree when the exchange began.
+    /// The local tree when the exchange began, or when it found the leaves that differ.
     tree: Tree,
+    is_tree_reread: bool,
     /// The peer's watermark when the exchange began.
     peer_watermark: Watermark,
     /// The length of the shortest runs of leaves whose digests are exact in both trees.
@@ -154,12 +158,13 @@ impl Exchanges {
         if request.is_throttled() {
             cx.shared.moves().charge_exchange(cx.now.steady_us);
         }
-        let (id, levels) = (io.next_id(), Levels::of(cx.keyspace()));
-        let (tree, spans) = Tree::plan(levels, &self.leaves, request.tablet);
+        let id = io.next_id();
+        let tree = self.read_tree(cx, io, id, request.tablet);
         let exchange = Exchange {
             replica_set_epoch: cx.members(request.tablet).since,
             request,
             tree,
+            is_tree_reread: false,
             leaf_width: 1,
             peer_watermark: Watermark::NONE,
             queued_leaves: Vec::new(),
@@ -169,10 +174,22 @@ impl Exchanges {
         };
         self.running.insert(id, exchange);
         self.started_count += 1;
+    }
+
+    /// Starts reading the digests for the exchange `id`, and returns the empty tree for them.
+    fn read_tree(
+        &mut self,
+        cx: &mut EngineContext<'_>,
+        io: &mut Io,
+        id: u64,
+        tablet: TabletId,
+    ) -> Tree {
+        let (tree, spans) = Tree::plan(Levels::of(cx.keyspace()), &self.leaves, tablet);
         for span in spans {
             let call = scan_digests(cx, span);
             self.calls.issue(cx, io, ExchangeCall { id, span: None }, call);
         }
+        tree
     }
 
     /// Returns the tablet whose data a store call reads.
@@ -195,6 +212,13 @@ impl Exchanges {
         let Some(Span { start, end: leaf_end }) = span else {
             let (levels, expected) = (Levels::of(cx.keyspace()), ExpectedResponse::RootDigest);
             return match exchange.tree.add_level(levels, exchange.request.tablet, &entries) {
+                Some(true) if exchange.is_tree_reread => {
+                    let leaves = std::mem::take(&mut exchange.queued_leaves);
+                    let width = exchange.leaf_width;
+                    let expected =
+                        ExpectedResponse::Digests { first_leaves: leaves.clone(), width };
+                    self.request_digests(cx, io, id, expected, leaves, width)
+                }
                 Some(true) => self.request_digests(cx, io, id, expected, vec![0], ROOT_WIDTH),
                 Some(false) => None,
                 None => self.fail(id, false),
@@ -330,8 +354,15 @@ impl Exchanges {
     ) -> Option<FinishedExchange> {
         let exchange = self.running.get_mut(&id)?;
         if width == exchange.leaf_width {
-            exchange.has_compared_records = !differing.is_empty();
             exchange.queued_leaves = differing;
+            let has_differences = !exchange.queued_leaves.is_empty();
+            if has_differences && !std::mem::replace(&mut exchange.is_tree_reread, true) {
+                let tablet = exchange.request.tablet;
+                let tree = self.read_tree(cx, io, id, tablet);
+                self.running.get_mut(&id)?.tree = tree;
+                return None;
+            }
+            exchange.has_compared_records = has_differences;
             return self.start_leaves(cx, io, id);
         }
         let part_width = exchange.leaf_width.max(width / FANOUT);

@@ -51,7 +51,7 @@ impl Pace {
         // Each shard takes the share of the node's rate that it has of the tablets.
         self.pause_us = PAUSE_US * led_count / owned_count;
         let tablet_count = u64::from(workload.tablets.count());
-        let entry_count = write_count / tablet_count + tombstone_count;
+        let entry_count = write_count * led_count / owned_count / tablet_count + tombstone_count;
         self.pause_count =
             (entry_count / ENTRIES_PER_PAUSE).min(PAUSES_PER_PASS / tablet_count).max(1);
     }

@@ -87,6 +87,11 @@ impl Purges {
         *self = Purges { purged_count: self.purged_count, ..Purges::default() };
     }
 
+    /// Returns whether a [waiter](PurgeRequest::waiter) waits for the walk of `tablet`.
+    pub(super) fn is_awaited(&self, tablet: TabletId, (node, id): (NodeId, u64)) -> bool {
+        self.walks.get(&tablet).is_some_and(|walk| walk.waiters.get(&node) == Some(&id))
+    }
+
     /// Raises the tablet's watermark, and starts a walk or extends the running one.
     pub(crate) fn request(
         &mut self,

@@ -42,6 +42,7 @@ struct Round {
     id: u64,
     tablet: TabletId,
     replica_set_epoch: Epoch,
+    started_us: u64,
     /// The peers of the remaining exchanges, last one first.
     peers: Vec<NodeId>,
     /// The responses that the current phase still waits for.
@@ -125,7 +126,12 @@ impl Rounds {
         let now_us = cx.now.steady_us;
         self.last_tick_us = now_us;
         self.announce_due(cx, io, replica, purges);
-        if self.current.is_some() {
+        if let Some(round) = &self.current {
+            if purges.is_awaited(round.tablet, (cx.node, round.id)) {
+                // The peers walk an index of the same size, and may take 3 times as long.
+                let start_us = now_us + 2 * (now_us - round.started_us);
+                io.peer_requests.postpone(Requester::RoundBegin(round.id), start_us);
+            }
             self.current.take_if(|round| cx.members(round.tablet).since != round.replica_set_epoch);
             return None;
         }
@@ -189,6 +195,7 @@ impl Rounds {
             id,
             tablet,
             replica_set_epoch: replicas.since,
+            started_us: cx.now.steady_us,
             peers,
             pending_count: others.len() + 1,
             has_tombstones: false,
