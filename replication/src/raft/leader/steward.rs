@@ -11,8 +11,10 @@ use std::collections::BTreeMap;
 
 /// A follower counts as responsive for this long after its last response.
 const RESPONSIVE_US: u64 = 1_000_000;
-/// A follower counts as caught up if it lacks at most this many entries.
+/// A follower counts as caught up if it lacks at most this many entries, or only those of the last
+/// 1 to 2 intervals. A distant follower of a busy group always lacks more.
 const LAG_COUNT_MAX: u64 = 64;
+const LAG_INTERVAL_US: u64 = 100_000;
 /// Writes wait during a transfer, so one that takes longer is aborted.
 const TRANSFER_US_MAX: u64 = 500_000;
 /// The delay before a leader's first transfer, and before each further one.
@@ -43,11 +45,9 @@ pub(crate) struct Steward {
     next_report_us: u64,
     /// An index at or after the entry with the current configuration.
     config_index: u64,
-}
-
-/// Returns the index that a follower must have reached to count as caught up.
-fn caught_up_index(consensus: &Consensus) -> u64 {
-    consensus.committed().saturating_sub(LAG_COUNT_MAX)
+    /// The commit indexes at the starts of the last 2 intervals, and when the current one ends.
+    recent_commits: [u64; 2],
+    interval_end_us: u64,
 }
 
 /// Returns whether `member` is a follower that has acknowledged the log up to `index`.
@@ -65,7 +65,22 @@ impl Steward {
             next_transfer_us: now_us + FIRST_TRANSFER_US,
             next_report_us: 0,
             config_index: start_index,
+            recent_commits: [start_index; 2],
+            interval_end_us: 0,
         }
+    }
+
+    /// Samples the commit index. Call it on every tick.
+    pub(super) fn note_commit(&mut self, now_us: u64, consensus: &Consensus) {
+        if now_us >= self.interval_end_us {
+            self.recent_commits = [self.recent_commits[1], consensus.committed()];
+            self.interval_end_us = now_us + LAG_INTERVAL_US;
+        }
+    }
+
+    /// Returns the index that a follower must have reached to count as caught up.
+    fn caught_up_index(&self, consensus: &Consensus) -> u64 {
+        consensus.committed().saturating_sub(LAG_COUNT_MAX).min(self.recent_commits[0])
     }
 
     pub(super) fn on_response(&mut self, from: Member, status: FollowerStatus) {
@@ -94,7 +109,7 @@ impl Steward {
         member: Member,
     ) -> bool {
         let is_active = |it| self.is_active(io, consensus, it);
-        let index = caught_up_index(consensus);
+        let index = self.caught_up_index(consensus);
         let is_behind =
             || consensus.followers().any(|it| it.member == member && it.matched < index);
         self.had_full_follower
@@ -118,7 +133,11 @@ impl Steward {
     fn is_active(&self, io: &Io<'_, '_>, consensus: &Consensus, member: Member) -> bool {
         member == consensus.id()
             || self.responses.get(&member).is_some_and(|it| io.now_us() < it.at_us + RESPONSIVE_US)
-                && has_matched(consensus, member, caught_up_index(consensus).max(self.config_index))
+                && has_matched(
+                    consensus,
+                    member,
+                    self.caught_up_index(consensus).max(self.config_index),
+                )
     }
 
     /// Starts or aborts a transfer of the leadership. Returns whether one is in progress.

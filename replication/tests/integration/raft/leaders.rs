@@ -245,3 +245,29 @@ fn move_ends_if_the_metadata_repeats_a_switch_that_the_group_has_made() {
     assert!(!it.replicas().contains(&replicas[2]));
     it.put(replicas[0], &oak(), "after").unwrap();
 }
+
+#[test]
+fn distant_follower_of_a_busy_group_can_take_over() {
+    let mut it = Fixture::new(3);
+    let [leader, near, distant] = it.replicas()[..] else { unreachable!() };
+    it.set_impaired(near, true);
+    it.mini.advance_time(5 * SECOND_US);
+    it.mini.cut.insert((NodeId(leader), NodeId(distant)));
+    for step in 0.. {
+        assert!(step < 100, "the impaired leader has kept the leadership");
+        if step == 4 {
+            it.set_impaired(leader, true);
+        }
+        // The distant follower always lacks the last 70 entries.
+        let earlier = std::mem::take(&mut it.mini.held);
+        for _ in 0..70 {
+            let put = steps([put_step(&oak(), "leaf")]);
+            it.mini.submit(leader, it.keyspace, put);
+        }
+        earlier.into_iter().for_each(|(from, to, message)| it.mini.deliver(from, to, message));
+        it.mini.advance_time(40_000);
+        if it.gauge_on(distant, "raft leaders") == 1 {
+            break;
+        }
+    }
+}
