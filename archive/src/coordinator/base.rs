@@ -15,28 +15,31 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use std::collections::VecDeque;
 use tokio::time::Instant;
 
-/// A page ends with the tablet in which it reaches this many slices, or the age of a round.
+/// A base is copied in at least this many parts, each within a tablet. It resumes after the last
+/// complete one.
+const PART_COUNT_MIN: u32 = 64;
+/// A page ends with the part in which it reaches this many slices, or the age of a round.
 const PAGE_SLICE_COUNT: usize = 1024;
 /// A chain without a log ends if it is further ahead of the time.
 const SETBACK_MS_MAX: u64 = 60_000;
 
 pub(super) struct Bases<'a>(pub(super) Scope<'a>);
 
-/// Reads the reusable slices of the previous base, tablet by tablet.
+/// Reads the reusable slices of the previous base, part by part.
 struct Previous {
     pages: VecDeque<Node>,
     slices: VecDeque<Slice>,
 }
 
 impl Previous {
-    async fn take(&mut self, context: &Context<'_>, tablet: &Span) -> Result<Vec<Slice>> {
-        while let Some(page) = self.pages.front().filter(|it| it.first <= tablet.last_token()) {
+    async fn take(&mut self, context: &Context<'_>, part: &Span) -> Result<Vec<Slice>> {
+        while let Some(page) = self.pages.front().filter(|it| it.first <= part.last_token()) {
             let repository = context.checked_repository().await?;
             self.slices.extend(repository.read_json::<Vec<Slice>>(&page.file.name()).await?);
             self.pages.pop_front();
         }
-        let count = self.slices.partition_point(|slice| tablet.ends_after(&slice.span.start));
-        let is_inside = |slice: &Slice| tablet.intersect(&slice.span).as_ref() == Some(&slice.span);
+        let count = self.slices.partition_point(|slice| part.ends_after(&slice.span.start));
+        let is_inside = |slice: &Slice| part.intersect(&slice.span).as_ref() == Some(&slice.span);
         Ok(self.slices.drain(..count).filter(|it| it.is_reusable() && is_inside(it)).collect())
     }
 }
@@ -110,32 +113,31 @@ impl Bases<'_> {
         Ok(())
     }
 
-    /// Adds the tablets from the token `first` on.
+    /// Adds the parts from the token `first` on.
     async fn copy_from(&self, mut first: u64, sequence: u64, base: &mut Base) -> Result<()> {
         let Scope { context, draft, keyspace, definition, .. } = self.0;
         let pages = draft.chain(keyspace, |chain| chain.bases.last().map(|it| it.pages.clone()));
         let repository = context.checked_repository().await?;
         let pages = tree::search(&repository, pages.unwrap_or_default(), (first, u64::MAX)).await?;
         let previous = Previous { pages: pages.into(), slices: VecDeque::new() };
-        let count = definition.tablets;
-        // The earlier pages can end within a tablet, if this node has not learned of a split yet.
+        let count = definition.tablets.max(PART_COUNT_MIN);
+        // The earlier pages can end within a part, if this node has not learned of a split yet.
         let rest = Span::tokens(first, u64::MAX);
-        let tablets = (0..count).filter_map(|it| Span::tablet(it, count).intersect(&rest));
-        let copies =
-            stream::try_unfold((previous, tablets), async |(mut previous, mut tablets)| {
-                let Some(span) = tablets.next() else {
-                    return Ok(None);
-                };
-                let reusable = self.retry(async || previous.take(context, &span).await).await?;
-                Ok(Some((self.copy_tablet(sequence, span, reusable), (previous, tablets))))
-            });
+        let parts = (0..count).filter_map(|it| Span::tablet(it, count).intersect(&rest));
+        let copies = stream::try_unfold((previous, parts), async |(mut previous, mut parts)| {
+            let Some(span) = parts.next() else {
+                return Ok(None);
+            };
+            let reusable = self.retry(async || previous.take(context, &span).await).await?;
+            Ok(Some((self.copy_part(sequence, span, reusable), (previous, parts))))
+        });
         let depth = 2 * LANE_COUNT * context.host.live_nodes().len().max(1);
         let mut copies = copies.try_buffered(depth).boxed_local();
         let (mut slices, mut page_started) = (Vec::new(), Instant::now());
-        while let Some(tablet) = copies.try_next().await? {
+        while let Some(part) = copies.try_next().await? {
             context.errors.clear(Source::Base(keyspace));
             let mut last = first;
-            for Copied { slice, version, uploaded_bytes } in tablet {
+            for Copied { slice, version, uploaded_bytes } in part {
                 (base.end, last) = (base.end.max(version), slice.span.last_token());
                 base.bytes += slice.files().map(|file| file.bytes).sum::<u64>();
                 base.uploaded_bytes += uploaded_bytes;
@@ -161,7 +163,7 @@ impl Bases<'_> {
     }
 
     /// Updates the `reusable` slices, and fills the ranges between them with new ones.
-    async fn copy_tablet(
+    async fn copy_part(
         &self,
         sequence: u64,
         mut rest: Span,
