@@ -69,11 +69,17 @@ impl BulkBuffer {
     /// the copy may have to wait. Throttled copies are slow to return it, so they leave some.
     pub(crate) fn reserve(&mut self, limits: &BulkLimits, is_throttled: bool) -> bool {
         self.is_throttled = is_throttled;
-        if !self.is_empty() && self.charge.is_none() {
+        self.is_empty() || self.acquire(limits, is_throttled)
+    }
+
+    /// Like [`BulkBuffer::reserve`], but also the first page needs memory.
+    pub(crate) fn acquire(&mut self, limits: &BulkLimits, is_throttled: bool) -> bool {
+        self.is_throttled = is_throttled;
+        if self.charge.is_none() {
             self.charge = limits.try_charge();
             self.charge.take_if(|_| is_throttled && limits.try_charge().is_none());
         }
-        self.is_empty() || self.charge.is_some()
+        self.charge.is_some()
     }
 
     pub(crate) fn extend(&mut self, page: impl IntoIterator<Item = (Bytes, Bytes)>) {

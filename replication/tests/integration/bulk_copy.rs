@@ -7,6 +7,8 @@ use std::sync::atomic::{AtomicIsize, Ordering};
 use treering_replication::balance::MoveLimit;
 use treering_replication::base::ids::{KeyspaceId, NodeId};
 use treering_replication::node::builtin_engine;
+use treering_replication::protocol::Engine;
+use treering_replication::raft::{Raft, RaftLimits};
 use treering_replication::request::{Entry, Level, Response};
 use treering_replication::storage::{
     Change, ColumnFamily, PageLimits, Span, StoreError, StoreRequest, StoreResponse,
@@ -103,6 +105,45 @@ fn only_4_copies_of_a_node_collect_pages_and_only_3_under_a_limit() {
         mini.advance_time(5_000_000);
         assert_eq!(page_sizes(&mini).len(), 6 + copy_count * (PAGES_PER_LOAD - 1), "{limit:?}");
         assert!(mini.cluster.is_moving(), "a copy finished before its pages were stored");
+    }
+}
+
+/// The leader would not keep its log for a copy that waits after its first page.
+#[test]
+fn throttled_raft_copy_starts_only_once_it_has_a_buffer() {
+    let (mut mini, ..) = loaded("raft", 6, 500, 3900);
+    mini.stuck.insert(TARGET, is_load);
+    start_move(&mut mini, MoveLimit::Bytes(1 << 30));
+    mini.advance_time(5_000_000);
+    assert_eq!(page_sizes(&mini).len(), 3 * PAGES_PER_LOAD);
+}
+
+#[test]
+fn raft_copy_that_is_too_slow_for_the_log_exceeds_only_the_automatic_limit() {
+    let with_short_log = |_: &str| -> Option<Box<dyn Engine + Send>> {
+        let limits = RaftLimits { retained_log_bytes: 1000, ..RaftLimits::default() };
+        Some(Box::new(Raft::with_limits(limits)))
+    };
+    // A throttled copy takes about 20 s, and the log lasts for 6 s.
+    for (limit, has_moved) in [(MoveLimit::Work(20_000), true), (MoveLimit::Bytes(20_000), false)] {
+        let mut mini = TestCluster::new(with_short_log, 2);
+        set_weight(&mut mini, TARGET.0, 0);
+        let keyspace = mini.create("raft", 1, 1);
+        let put = |mini: &mut TestCluster, number: usize, bytes: usize| {
+            let entry = Entry::put(&key("tree", &number.to_string()), vec![7; bytes]);
+            let response = mini.execute(SOURCE, keyspace, write(vec![entry], Level::ONE, true));
+            assert!(matches!(response, Response::Written(_)), "{response:?}");
+        };
+        (0..100).for_each(|number| put(&mut mini, number, 4000));
+        start_move(&mut mini, limit);
+        for step in 0..300 {
+            assert!(step != 150 || mini.cluster.is_moving(), "the first copy was not throttled");
+            put(&mut mini, 0, 2000);
+            mini.advance_time(100_000);
+        }
+        assert_eq!(!mini.cluster.is_moving(), has_moved, "{limit:?}");
+        mini.advance_time(50_000_000);
+        assert!(!mini.cluster.is_moving());
     }
 }
 

@@ -68,7 +68,8 @@ impl Replica {
         let is_repair = !self.state.lacks_data && min_position == self.applied.position;
         let is_due = !is_repair || self.repair_backoff.allows_repair(io.now_us());
         let source = self.remote_leader(io).filter(|_| is_due);
-        let download = self.download.get_or_insert_with(|| Download::new(io));
+        let download =
+            self.download.get_or_insert_with(|| Download::new(io, !self.state.lacks_data));
         if download.write_records(io, writer) {
             return;
         }

@@ -94,6 +94,9 @@ pub(super) struct Download {
     paused_until_us: u64,
     /// The records that have arrived, and are not being written yet.
     buffer: BulkBuffer,
+    /// The replica had complete data, and has fallen behind the leader's log. If a throttled copy
+    /// has caused that, another one would too.
+    is_urgent: bool,
 }
 
 /// The progress of the [copy of the log](super::backfill) that follows a snapshot.
@@ -124,7 +127,7 @@ pub(super) struct Snapshot {
 }
 
 impl Download {
-    pub(super) fn new(io: &mut Io<'_, '_>) -> Download {
+    pub(super) fn new(io: &mut Io<'_, '_>, is_urgent: bool) -> Download {
         Download {
             start: None,
             end_index: 0,
@@ -134,7 +137,16 @@ impl Download {
             last_page_us: 0,
             paused_until_us: 0,
             buffer: BulkBuffer::default(),
+            is_urgent,
         }
+    }
+
+    /// Returns whether the copy counts against the limit on moves. A voter must catch up faster
+    /// than its group writes.
+    fn is_throttled(&self, io: &Io<'_, '_>) -> bool {
+        io.placement().phase() == Phase::Copying
+            && !io.cx.is_urgent_move(io.tablet)
+            && !(self.is_urgent && io.cx.shared.moves().is_automatic())
     }
 
     /// Returns the snapshot once all pages have arrived.
@@ -155,7 +167,9 @@ impl Download {
         is_repair: bool,
     ) {
         let now_us = io.now_us();
-        self.buffer.release();
+        if self.in_flight.is_none() {
+            self.buffer.release();
+        }
         let timeout_us = PAGE_TIMEOUT_US + 2 * self.last_page_us;
         if self.in_flight.take_if(|(sent_us, _)| now_us >= *sent_us + timeout_us).is_some() {
             self.end_turn(io, writer);
@@ -171,11 +185,14 @@ impl Download {
             return;
         }
         io.shared.copying.insert(io.range);
-        // Only moves are throttled. A voter must catch up faster than its group writes.
-        let is_throttled =
-            io.placement().phase() == Phase::Copying && !io.cx.is_urgent_move(io.tablet);
+        let (is_throttled, limits) = (self.is_throttled(io), &io.cx.budgets.bulk_loads);
         let is_limited = is_throttled && io.cx.shared.moves().is_limited();
-        if !self.buffer.reserve(&io.cx.budgets.bulk_loads, is_limited) {
+        // The first page fixes the position of the copy, so it must not precede a long wait.
+        let has_buffer = match is_limited && self.start.is_none() {
+            true => self.buffer.acquire(limits, is_limited),
+            false => self.buffer.reserve(limits, is_limited),
+        };
+        if !has_buffer {
             self.paused_until_us = now_us + BUFFER_WAIT_US;
             return io.wake_after(BUFFER_WAIT_US);
         }
