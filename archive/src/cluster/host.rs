@@ -105,6 +105,12 @@ pub trait Host: Send + Sync + 'static {
     /// Returns the nodes that seem alive.
     fn live_nodes(&self) -> Vec<u64>;
 
+    /// Returns the least number of parts in which a base is copied, which is a power of 2. Each is
+    /// within a tablet, and an interrupted base resumes after the last complete one.
+    fn part_count_min(&self) -> u32 {
+        64
+    }
+
     /// Returns the replicas of the tablet with `token`.
     fn replicas(&self, keyspace: u32, token: u64) -> Replicas;
 

@@ -14,10 +14,8 @@ use crate::worker::task::{Copied, LANE_COUNT, Task};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use std::collections::VecDeque;
 use tokio::time::Instant;
+use treering_client::unstable::tablet_of;
 
-/// A base is copied in at least this many parts, each within a tablet. It resumes after the last
-/// complete one.
-const PART_COUNT_MIN: u32 = 64;
 /// A page ends with the part in which it reaches this many slices, or the age of a round.
 const PAGE_SLICE_COUNT: usize = 1024;
 /// A chain without a log ends if it is further ahead of the time.
@@ -120,7 +118,7 @@ impl Bases<'_> {
         let repository = context.checked_repository().await?;
         let pages = tree::search(&repository, pages.unwrap_or_default(), (first, u64::MAX)).await?;
         let previous = Previous { pages: pages.into(), slices: VecDeque::new() };
-        let count = definition.tablets.max(PART_COUNT_MIN);
+        let count = definition.tablets.max(context.host.part_count_min());
         // The earlier pages can end within a part, if this node has not learned of a split yet.
         let rest = Span::tokens(first, u64::MAX);
         let parts = (0..count).filter_map(|it| Span::tablet(it, count).intersect(&rest));
@@ -194,8 +192,12 @@ impl Bases<'_> {
             has_digests,
             previous,
         };
+        // The parts in flight may all belong to one tablet, so its replicas share them.
+        let part_count = context.host.part_count_min();
+        let parts_per_tablet = part_count.div_ceil(definition.tablets.max(1));
+        let turn = tablet_of(token, part_count as usize) % parts_per_tablet as usize;
         let attempt = async || {
-            let result = dispatcher.send(dispatcher.choose(keyspace, token)?, &task).await;
+            let result = dispatcher.send(dispatcher.choose(keyspace, token, turn)?, &task).await;
             // A worker replaces bad files itself, so none of its errors ends the chain.
             result.map_err(|error| ErrorKind::Unavailable.with_message(error))
         };

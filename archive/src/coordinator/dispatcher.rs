@@ -53,11 +53,13 @@ impl<'a> Dispatcher<'a> {
         }))
     }
 
-    /// Returns the first replica that works, or any node that does, or else each node in turn.
-    pub(super) fn choose(&self, keyspace: u32, token: u64) -> Result<u64> {
+    /// Returns a replica that works, or any node that does, or else each node in turn. Consecutive
+    /// values of `turn` select different replicas, and 0 selects the first.
+    pub(super) fn choose(&self, keyspace: u32, token: u64, turn: usize) -> Result<u64> {
         let (host, failed) = (self.context.host, |node: &u64| self.peer(*node).failed.get());
-        let replica =
-            host.replicas(keyspace, token).live.into_iter().find(|it| failed(it).is_none());
+        let mut replicas = host.replicas(keyspace, token).live;
+        replicas.retain(|it| failed(it).is_none());
+        let replica = turn.checked_rem(replicas.len()).map(|index| replicas[index]);
         let node = replica.or_else(|| host.live_nodes().into_iter().min_by_key(failed));
         node.ok_or_else(|| ErrorKind::Unavailable.with_message("no node is reachable"))
     }

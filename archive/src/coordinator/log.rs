@@ -79,7 +79,7 @@ impl Log<'_> {
         for (tablet, (after, latest)) in positions.into_iter().zip(latest).enumerate() {
             if let Some(until) = latest.filter(|until| after < *until) {
                 let span = Span::tablet(tablet as u32, count);
-                let node = dispatcher.choose(keyspace, span.first_token())?;
+                let node = dispatcher.choose(keyspace, span.first_token(), 0)?;
                 shares.entry(node).or_default().push((tablet, LogRange { span, after, until }));
             }
         }

@@ -84,7 +84,7 @@ pub(crate) struct Chain {
 pub(crate) struct Base {
     pub(crate) start: u64,
     pub(crate) end: u64,
-    /// Each file lists the slices of consecutive tablets.
+    /// Each file lists the slices of a range of tokens.
     pub(crate) pages: Tree,
     /// The size of its files, and of those that no earlier base has.
     pub(crate) bytes: u64,

@@ -1,4 +1,4 @@
-//! The parts of a base, and when to rewrite them.
+//! The slices of a base, and when to rewrite them.
 
 use super::file::File;
 use crate::base::span::Span;

@@ -145,7 +145,7 @@ async fn compare(
 ) -> Result<Option<NextLayer>> {
     let old = match job.repository.read_summary(&slice.layers).await {
         Err(error) if error.is_bad_file() => {
-            tracing::warn!(error = error.message, "uploading a part of the archive again");
+            tracing::warn!(error = error.message, "uploading a slice of the archive again");
             return Ok(None);
         }
         old => old?,

@@ -44,6 +44,8 @@ pub(crate) struct State {
     /// A keyspace and its tablet.
     pub(crate) without_majority: Option<(u32, usize)>,
     pub(crate) abdication_count: u32,
+    /// By default, the few tablets of the model are not divided.
+    pub(crate) part_count_min: Option<u32>,
     /// The nodes that are configured for another bucket.
     pub(crate) buckets: BTreeMap<u64, Bucket>,
     /// The running tasks, and their nodes.
@@ -136,6 +138,10 @@ impl Host for Node {
     fn live_nodes(&self) -> Vec<u64> {
         let dead = self.state.lock().dead;
         (0..NODE_COUNT).filter(|node| Some(*node) != dead).collect()
+    }
+
+    fn part_count_min(&self) -> u32 {
+        self.state.lock().part_count_min.unwrap_or(1)
     }
 
     fn replicas(&self, keyspace: u32, token: u64) -> Replicas {

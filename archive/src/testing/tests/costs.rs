@@ -2,6 +2,7 @@
 
 use super::LONG_MS;
 use crate::cluster::{Host, Settings};
+use crate::control;
 use crate::format::catalog::{BASE_COUNT_MAX, Base, Chain};
 use crate::format::slice::{LAYER_COUNT_MAX, Slice};
 use crate::testing::model::bucket::Bucket;
@@ -108,5 +109,25 @@ fn failed_sweeps_back_off() {
         assert_eq!(take_count("sweep"), 4);
         cluster.bucket.lock().denies_deletes = false;
         cluster.catch_up().await;
+    });
+}
+
+#[test]
+fn base_of_one_tablet_uses_all_replicas_and_resumes_after_a_change_of_leader() {
+    run(0, async {
+        let mut cluster = Cluster::with_memory(Bucket::default(), 4 << 20);
+        let id = cluster.create("quorum", "quorum", 1);
+        cluster.state().part_count_min = Some(64);
+        cluster.write(id, (1000..3000).map(|it| put(it, 8192)));
+        let settings = Settings { bandwidth_bytes: 256 << 10, ..settings(LONG_MS) };
+        control::start(&cluster.node, settings).await.unwrap();
+        let uploaded =
+            |it: &Cluster| Vec::from_iter(it.workers.iter().map(|it| it.uploaded_bytes()));
+        cluster.until("uploads", |it| uploaded(it).iter().sum::<u64>() > 1600 * 8192).await;
+        assert_eq!(uploaded(&cluster).iter().filter(|bytes| **bytes > 300 * 8192).count(), 3);
+        cluster.elect();
+        cluster.until("the base", |it| !it.report(id).windows.is_empty()).await;
+        let count = take_count("scanned entries");
+        assert!(count < 3200, "{count} entries were read for 2000");
     });
 }
