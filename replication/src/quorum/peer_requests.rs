@@ -87,6 +87,8 @@ struct PendingRequest {
     requester: Requester,
     resend_us: u64,
     deadline_us: u64,
+    /// A later deadline, which applies while the peer is reachable.
+    extended_deadline_us: u64,
 }
 
 /// The background requests in flight, by id.
@@ -108,8 +110,16 @@ impl PeerRequests {
         cx.send(peer, &message);
         let resend_us = next_resend_us(cx, &message);
         let deadline_us = cx.now.steady_us + TIMEOUT_US;
-        self.pending
-            .insert(id, PendingRequest { peer, message, requester, resend_us, deadline_us });
+        let extended_deadline_us = deadline_us;
+        let request = PendingRequest {
+            peer,
+            message,
+            requester,
+            resend_us,
+            deadline_us,
+            extended_deadline_us,
+        };
+        self.pending.insert(id, request);
     }
 
     /// Matches a response to its request. Returns `None` for a late or duplicate response.
@@ -124,10 +134,10 @@ impl PeerRequests {
         Some(CompletedRequest { id, peer: from, requester, response: Some(response) })
     }
 
-    /// Makes the timeouts of a requester's requests start at `start_us`.
+    /// Makes the timeouts of a requester's requests start at `start_us`, for reachable peers.
     pub(crate) fn postpone(&mut self, requester: Requester, start_us: u64) {
         let requests = self.pending.values_mut().filter(|it| it.requester == requester);
-        requests.for_each(|request| request.deadline_us = start_us + TIMEOUT_US);
+        requests.for_each(|request| request.extended_deadline_us = start_us + TIMEOUT_US);
     }
 
     /// Forgets the requests that concern a tablet. A retransmission would carry the new epoch, in
@@ -142,7 +152,9 @@ impl PeerRequests {
         let mut timed_out = Vec::new();
         self.pending.retain(|&id, request| {
             let (peer, requester) = (request.peer, request.requester);
-            if request.deadline_us <= now_us {
+            if request.deadline_us <= now_us
+                && (request.extended_deadline_us <= now_us || !cx.is_reachable(peer))
+            {
                 timed_out.push(CompletedRequest { id, peer, requester, response: None });
                 return false;
             }

@@ -356,7 +356,11 @@ impl Exchanges {
         if width == exchange.leaf_width {
             exchange.queued_leaves = differing;
             let has_differences = !exchange.queued_leaves.is_empty();
-            if has_differences && !std::mem::replace(&mut exchange.is_tree_reread, true) {
+            // The peer would take a second request for the root for a new exchange.
+            if has_differences
+                && width < ROOT_WIDTH
+                && !std::mem::replace(&mut exchange.is_tree_reread, true)
+            {
                 let tablet = exchange.request.tablet;
                 let tree = self.read_tree(cx, io, id, tablet);
                 self.running.get_mut(&id)?.tree = tree;

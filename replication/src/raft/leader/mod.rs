@@ -403,7 +403,7 @@ impl Leadership {
         {
             self.proposer.advance_generation(io, consensus, applied);
         }
-        self.steward.note_commit(now_us, consensus);
+        self.steward.note_commit(consensus.committed());
         let is_moving = self.change_members(io, consensus, replica);
         let is_intact = replica.is_intact && self.proposer.retry_us().is_none();
         let is_misplaced = self.steward.place_leader(io, consensus, replica.config, is_intact);

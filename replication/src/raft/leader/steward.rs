@@ -12,9 +12,8 @@ use std::collections::BTreeMap;
 /// A follower counts as responsive for this long after its last response.
 const RESPONSIVE_US: u64 = 1_000_000;
 /// A follower counts as caught up if it lacks at most this many entries, or only those of the last
-/// 1 to 2 intervals. A distant follower of a busy group always lacks more.
+/// 2 ticks. A distant follower of a busy group always lacks more.
 const LAG_COUNT_MAX: u64 = 64;
-const LAG_INTERVAL_US: u64 = 100_000;
 /// Writes wait during a transfer, so one that takes longer is aborted.
 const TRANSFER_US_MAX: u64 = 500_000;
 /// The delay before a leader's first transfer, and before each further one.
@@ -45,9 +44,8 @@ pub(crate) struct Steward {
     next_report_us: u64,
     /// An index at or after the entry with the current configuration.
     config_index: u64,
-    /// The commit indexes at the starts of the last 2 intervals, and when the current one ends.
-    recent_commits: [u64; 2],
-    interval_end_us: u64,
+    /// The commit indexes at the last 3 ticks, oldest first.
+    recent_commits: [u64; 3],
 }
 
 /// Returns whether `member` is a follower that has acknowledged the log up to `index`.
@@ -65,17 +63,13 @@ impl Steward {
             next_transfer_us: now_us + FIRST_TRANSFER_US,
             next_report_us: 0,
             config_index: start_index,
-            recent_commits: [start_index; 2],
-            interval_end_us: 0,
+            recent_commits: [start_index; 3],
         }
     }
 
     /// Samples the commit index. Call it on every tick.
-    pub(super) fn note_commit(&mut self, now_us: u64, consensus: &Consensus) {
-        if now_us >= self.interval_end_us {
-            self.recent_commits = [self.recent_commits[1], consensus.committed()];
-            self.interval_end_us = now_us + LAG_INTERVAL_US;
-        }
+    pub(super) fn note_commit(&mut self, index: u64) {
+        self.recent_commits = [self.recent_commits[1], self.recent_commits[2], index];
     }
 
     /// Returns the index that a follower must have reached to count as caught up.

@@ -178,7 +178,7 @@ impl Download {
         let (Some(source), Some(cursor)) = (source, &self.cursor) else {
             return self.end_turn(io, writer);
         };
-        // Only a copy with a turn holds a buffer, so waiting for one cannot deadlock.
+        // A copy holds a buffer only with a turn or a request, so waiting cannot deadlock.
         let has_turn =
             io.shared.copying.len() < COPY_COUNT_MAX || io.shared.copying.contains(&io.range);
         if self.in_flight.is_some() || now_us < self.paused_until_us || !has_turn {
@@ -187,11 +187,14 @@ impl Download {
         io.shared.copying.insert(io.range);
         let (is_throttled, limits) = (self.is_throttled(io), &io.cx.budgets.bulk_loads);
         let is_limited = is_throttled && io.cx.shared.moves().is_limited();
-        // The first page fixes the position of the copy, so it must not precede a long wait.
+        // The first page fixes the position of the copy, so no long wait may follow it.
         let has_buffer = match is_limited && self.start.is_none() {
             true => self.buffer.acquire(limits, is_limited),
             false => self.buffer.reserve(limits, is_limited),
         };
+        if !has_buffer && is_limited && self.start.is_some() {
+            return writer.add_records(io, self.buffer.take_all());
+        }
         if !has_buffer {
             self.paused_until_us = now_us + BUFFER_WAIT_US;
             return io.wake_after(BUFFER_WAIT_US);
