@@ -71,7 +71,7 @@ fn verify_names_every_bad_file_and_restore_writes_nothing() {
 
     let mut damaged = files(format!("{}/files", target.url));
     damaged.retain(|path| path.metadata().unwrap().len() > VALUE_BYTES as u64);
-    assert_eq!(damaged.len(), 6);
+    assert!(damaged.len() >= 6, "too few files for all kinds of damage");
     let other = std::fs::read(&damaged[0]).unwrap();
     std::fs::remove_file(&damaged[0]).unwrap();
     for (index, path) in damaged[1..].iter().enumerate() {
