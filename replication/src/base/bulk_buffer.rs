@@ -65,15 +65,9 @@ impl BulkBuffer {
         self.records.is_empty()
     }
 
-    /// Returns whether the copy may fetch another page. All but the first need memory, for which
-    /// the copy may have to wait. Throttled copies are slow to return it, so they leave some.
+    /// Returns whether the buffer has the memory for a load, without which it may hold only 1 page.
+    /// Throttled copies are slow to return the memory, so they leave some.
     pub(crate) fn reserve(&mut self, limits: &BulkLimits, is_throttled: bool) -> bool {
-        self.is_throttled = is_throttled;
-        self.is_empty() || self.acquire(limits, is_throttled)
-    }
-
-    /// Like [`BulkBuffer::reserve`], but also the first page needs memory.
-    pub(crate) fn acquire(&mut self, limits: &BulkLimits, is_throttled: bool) -> bool {
         self.is_throttled = is_throttled;
         if self.charge.is_none() {
             self.charge = limits.try_charge();
@@ -150,7 +144,6 @@ mod tests {
     fn throttled_copies_leave_a_buffer_for_the_others() {
         let limits = BulkLimits::new(40_000);
         let mut buffers = [(); 5].map(|()| BulkBuffer::default());
-        assert!(buffers.iter_mut().all(|it| it.reserve(&limits, true)), "first pages are free");
         buffers.iter_mut().for_each(|it| it.extend(page([1000])));
         let reserve = |buffers: &mut [BulkBuffer], is_throttled| {
             buffers.iter_mut().map(|it| it.reserve(&limits, is_throttled)).filter(|it| *it).count()

@@ -214,8 +214,10 @@ impl Group {
     /// Acts on the parent's report of its split, unless a load is in progress.
     fn follow_birth(&mut self, io: &mut Io<'_, '_>) {
         let BirthReport::Received { birth, .. } = self.birth_report else { return };
+        if !self.is_loaded() {
+            return;
+        }
         match &mut self.role {
-            Role::Unloaded | Role::Loading(_) | Role::LoadFailed => return,
             Role::Unborn => return self.load(io),
             Role::Replica(replica) => replica.on_born(io, birth),
             _ => {}

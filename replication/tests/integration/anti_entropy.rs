@@ -6,14 +6,14 @@
 //! The tests drive a `TestCluster`. `stop(node, loses_power, seed)` crashes a node. `nodes` holds
 //! (node, store) pairs. The field `seen` is the causal context.
 
-use crate::common::{TestCluster, key};
+use crate::common::{TestCluster, key, process};
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use treering_replication::base::ids::{KeyspaceId, NodeId, TabletId};
 use treering_replication::base::time::Timestamp;
 use treering_replication::base::token::Tablets;
 use treering_replication::node::{Input, builtin_engine};
-use treering_replication::protocol::{Now, Output};
+use treering_replication::protocol::Output;
 use treering_replication::request::{Entry, Level, Response, Write};
 use treering_replication::sim::NodeStores;
 use treering_replication::storage::{
@@ -120,15 +120,15 @@ impl Replicas {
             .sum()
     }
 
-    fn empty() -> Replicas {
-        let mut mini = TestCluster::new(builtin_engine, 2);
-        let keyspace = mini.create("quorum", 2, 1);
+    fn empty(node_count: u16) -> Replicas {
+        let mut mini = TestCluster::new(builtin_engine, node_count.into());
+        let keyspace = mini.create("quorum", node_count, 1);
         mini.advance_time(3_000_000);
         Replicas { mini, keyspace, tablets: Tablets::new(1).unwrap() }
     }
 
-    /// Returns the leader of the first tablet's rounds, and its peer.
-    fn roles(&self) -> [NodeId; 2] {
+    /// Returns the leader of the first tablet's rounds, and its peers.
+    fn roles<const N: usize>(&self) -> [NodeId; N] {
         let tablet = self.mini.cluster.keyspace(self.keyspace).unwrap().tablet(TabletId(0));
         tablet.members().read.try_into().unwrap()
     }
@@ -143,15 +143,14 @@ impl Replicas {
             inputs.extend(self.mini.nodes.keys().map(|id| (steady_us, *id, Input::Time)));
             while let Some(index) = inputs.iter().position(|it| it.0 <= steady_us) {
                 let (_, id, input) = inputs.remove(index);
-                let now = Now { steady_us, wall_us: self.mini.wall_ms(id) * 1000 };
-                let node = &mut self.mini.nodes.get_mut(&id).unwrap().0;
-                for output in Vec::from_iter(node.process(now, [input]).drain()) {
+                for output in process(&mut self.mini, id, input) {
                     inputs.push(match output {
                         Output::Store { ticket, request } => {
                             let due_us = steady_us + delay_us(self, id, &request);
                             let result = self.mini.nodes[&id].1.execute(&request);
                             (due_us, id, Input::Stored { ticket, result })
                         }
+                        Output::Send { to, .. } if !self.mini.nodes.contains_key(&to) => continue,
                         Output::Send { to, message } => {
                             (0, to, Input::Message { from: id, message })
                         }
@@ -166,7 +165,7 @@ impl Replicas {
 #[test]
 fn round_waits_for_a_peer_that_reads_its_tombstones_up_to_3_times_as_long_as_the_leader() {
     for (leader_s, peer_s, completes) in [(5, 14, true), (0, 600, false)] {
-        let mut replicas = Replicas::empty();
+        let mut replicas = Replicas::empty(2);
         let ([leader, _], before) = (replicas.roles(), replicas.gauge("rounds completed"));
         let mut walk_count = 0;
         replicas.run(16_000_000, |_, node, request| match request {
@@ -183,9 +182,28 @@ fn round_waits_for_a_peer_that_reads_its_tombstones_up_to_3_times_as_long_as_the
 }
 
 #[test]
+fn round_does_not_wait_for_the_tombstones_of_a_peer_that_is_down() {
+    let mut replicas = Replicas::empty(3);
+    let [leader, peer, down] = replicas.roles();
+    let write = StoreRequest::write(replicas.changes(0, 0, 1).into(), true);
+    replicas.mini.nodes[&peer].1.execute(&write).unwrap();
+    replicas.mini.stop(down, false, 0);
+    let mut walk_count = 0;
+    replicas.run(12_000_000, |_, node, request| match request {
+        StoreRequest::Scan(ColumnFamily::EngineState(_), ..) if node == leader => {
+            walk_count += 1;
+            5_000_000
+        }
+        _ => 0,
+    });
+    assert_eq!(walk_count, 1);
+    assert!(replicas.are_equal(ColumnFamily::Records(replicas.keyspace)));
+}
+
+#[test]
 fn write_in_flight_makes_no_exchange_read_records() {
     for does_arrive in [true, false] {
-        let mut replicas = Replicas::empty();
+        let mut replicas = Replicas::empty(2);
         let [leader, peer] = replicas.roles();
         let write = StoreRequest::write(replicas.changes(0, 0, 1).into(), true);
         replicas.mini.nodes[&peer].1.execute(&write).unwrap();

@@ -1,14 +1,13 @@
 //! The pages in which a new replica copies a tablet: their size, the loads that store them, and
 //! what happens when one fails. In each test, all tablets move from node 1 to node 2.
 
-use crate::common::{TestCluster, entry, key, set_weight, write};
+use crate::common::{TestCluster, entry, key, raft_with, set_weight, write};
 use bytes::Bytes;
 use std::sync::atomic::{AtomicIsize, Ordering};
 use treering_replication::balance::MoveLimit;
 use treering_replication::base::ids::{KeyspaceId, NodeId};
 use treering_replication::node::builtin_engine;
-use treering_replication::protocol::Engine;
-use treering_replication::raft::{Raft, RaftLimits};
+use treering_replication::raft::RaftLimits;
 use treering_replication::request::{Entry, Level, Response};
 use treering_replication::storage::{
     Change, ColumnFamily, PageLimits, Span, StoreError, StoreRequest, StoreResponse,
@@ -119,11 +118,23 @@ fn throttled_raft_copy_starts_only_once_it_has_a_buffer() {
 }
 
 #[test]
+fn started_raft_copy_stores_single_pages_under_a_limit_if_no_buffer_is_free() {
+    let (mut mini, keyspace, records) = loaded("raft", 5, 500, 3900);
+    mini.stuck.insert(TARGET, is_load);
+    start_move(&mut mini, MoveLimit::None);
+    mini.advance_time(1_000_000);
+    assert_eq!(page_sizes(&mini).len(), 4 * PAGES_PER_LOAD + 1);
+    // The loads that hang stay lost, so their copies keep their buffers.
+    mini.stuck.clear();
+    mini.nodes.get_mut(&TARGET).unwrap().0.limit_moves(MoveLimit::Bytes(1 << 30));
+    mini.advance_time(1_000_000);
+    assert!(stored(&mini, TARGET, keyspace) == records, "the records differ");
+}
+
+#[test]
 fn raft_copy_that_is_too_slow_for_the_log_exceeds_only_the_automatic_limit() {
-    let with_short_log = |_: &str| -> Option<Box<dyn Engine + Send>> {
-        let limits = RaftLimits { retained_log_bytes: 1000, ..RaftLimits::default() };
-        Some(Box::new(Raft::with_limits(limits)))
-    };
+    let with_short_log =
+        |_: &str| raft_with(RaftLimits { retained_log_bytes: 1000, ..RaftLimits::default() });
     // A throttled copy takes about 20 s, and the log lasts for 6 s.
     for (limit, has_moved) in [(MoveLimit::Work(20_000), true), (MoveLimit::Bytes(20_000), false)] {
         let mut mini = TestCluster::new(with_short_log, 2);

@@ -29,7 +29,7 @@ impl Simulation {
         let settings =
             Settings { backlog_bytes: allows_holes.then_some(800), ..settings(3000 << below(3)) };
         let cluster = Cluster::archived(Bucket::with_key(key), settings.clone()).await;
-        cluster.state().part_count_min = (seed % 4 == 2).then_some(4);
+        cluster.state().part_count_min = Some([1, 1, 4, 1, 64][seed as usize % 5]);
         Simulation { cluster, settings, allows_holes, operator: JoinSet::new() }
     }
 

@@ -31,7 +31,7 @@ impl Pages {
 
     /// Returns false if the copy must wait for memory before its next step.
     pub(super) fn reserve(&mut self, limits: &BulkLimits, is_throttled: bool) -> bool {
-        self.buffer.reserve(limits, is_throttled)
+        self.buffer.is_empty() || self.buffer.reserve(limits, is_throttled)
     }
 
     /// Returns the span and the size limit of the next page, or `None` if all have arrived.

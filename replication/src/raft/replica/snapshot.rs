@@ -188,14 +188,11 @@ impl Download {
         let (is_throttled, limits) = (self.is_throttled(io), &io.cx.budgets.bulk_loads);
         let is_limited = is_throttled && io.cx.shared.moves().is_limited();
         // The first page fixes the position of the copy, so no long wait may follow it.
-        let has_buffer = match is_limited && self.start.is_none() {
-            true => self.buffer.acquire(limits, is_limited),
-            false => self.buffer.reserve(limits, is_limited),
-        };
-        if !has_buffer && is_limited && self.start.is_some() {
-            return writer.add_records(io, self.buffer.take_all());
-        }
-        if !has_buffer {
+        let needs_buffer = !self.buffer.is_empty() || is_limited && self.start.is_none();
+        if needs_buffer && !self.buffer.reserve(limits, is_limited) {
+            if is_limited && self.start.is_some() {
+                return writer.add_records(io, self.buffer.take_all());
+            }
             self.paused_until_us = now_us + BUFFER_WAIT_US;
             return io.wake_after(BUFFER_WAIT_US);
         }

@@ -4,7 +4,10 @@ pub(crate) use treering_replication::sim::TestCluster;
 
 use treering_replication::base::ids::NodeId;
 use treering_replication::cluster::Command;
+use treering_replication::node::Input;
 use treering_replication::placement::NodeSpec;
+use treering_replication::protocol::{Engine, Now, Output};
+use treering_replication::raft::{Raft, RaftLimits};
 use treering_replication::request::{
     Entry, Level, Page, Read, ReadTarget, Request, RequestError, Response, Write,
 };
@@ -28,6 +31,17 @@ pub(crate) fn write(entries: Vec<Entry>, level: Level, is_synced: bool) -> Reque
 
 pub(crate) fn read(target: ReadTarget, level: Level) -> Request {
     Read::new(target, level).into()
+}
+
+/// Returns the result of an engine factory for [`TestCluster::new`].
+pub(crate) fn raft_with(limits: RaftLimits) -> Option<Box<dyn Engine + Send>> {
+    Some(Box::new(Raft::with_limits(limits)))
+}
+
+/// Passes `input` to a node, and returns its outputs without performing them.
+pub(crate) fn process(mini: &mut TestCluster, node: NodeId, input: Input) -> Vec<Output> {
+    let now = Now { steady_us: mini.now_us, wall_us: mini.wall_ms(node) * 1000 };
+    mini.nodes.get_mut(&node).unwrap().0.process(now, [input]).drain().collect()
 }
 
 /// Sets the weight of a node. Tablets start to move to or from it as time advances.

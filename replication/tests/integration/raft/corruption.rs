@@ -6,7 +6,6 @@ use std::cell::RefCell;
 use std::rc::Rc;
 use treering_replication::base::ids::NodeId;
 use treering_replication::cluster::RAFT;
-use treering_replication::node::Input;
 use treering_replication::node::builtin_engine;
 use treering_replication::request::{Level, Request, Version};
 use treering_replication::storage::{
@@ -34,8 +33,7 @@ impl Store for Recorder {
 fn report(it: &mut Fixture, node: u64, family: ColumnFamily) -> Span {
     let prefix_bytes = if matches!(family, ColumnFamily::Records(_)) { 8 } else { 4 };
     let span = Span { start: vec![0; prefix_bytes].into(), end: None };
-    let responses = it.step(node, Input::Corruption { family, span: span.clone() });
-    it.deliver(node, responses);
+    it.report_corruption(node, family, span.clone());
     span
 }
 

@@ -1,10 +1,12 @@
 //! Steps one node by hand, to report corruption or to delay the response of its store.
 
 use super::fixture::Fixture;
+use crate::common::process;
 use treering_replication::base::ids::NodeId;
 use treering_replication::node::Input;
-use treering_replication::protocol::{Now, Output, RequestId};
+use treering_replication::protocol::{Output, RequestId};
 use treering_replication::request::Request;
+use treering_replication::storage::{ColumnFamily, Span};
 
 /// The id of the request of [`Fixture::submit_with_slow_store`].
 pub(crate) const SLOW_REQUEST: RequestId = RequestId(u64::MAX);
@@ -13,11 +15,8 @@ impl Fixture {
     /// Passes `input` to a node and performs its outputs. Returns the store's results, undelivered.
     pub(crate) fn step(&mut self, node: u64, input: Input) -> Vec<Input> {
         let (id, mut responses) = (NodeId(node), Vec::new());
-        let now = Now { steady_us: self.mini.now_us, wall_us: self.mini.wall_ms(id) * 1000 };
-        let outputs =
-            Vec::from_iter(self.mini.nodes.get_mut(&id).unwrap().0.process(now, [input]).drain());
         let mut messages = Vec::new();
-        for output in outputs {
+        for output in process(&mut self.mini, id, input) {
             match output {
                 Output::Store { ticket, request } => {
                     let result = self.mini.nodes[&id].1.execute(&request);
@@ -40,6 +39,10 @@ impl Fixture {
             next.len() + self.deliver(node, next)
         };
         events.into_iter().map(deliver).sum()
+    }
+
+    pub(crate) fn report_corruption(&mut self, node: u64, family: ColumnFamily, span: Span) {
+        self.deliver(node, vec![Input::Corruption { family, span }]);
     }
 
     /// Submits a request, and returns the responses to its first store requests.

@@ -1,23 +1,17 @@
 //! Verdicts, retries, expiry, watches, snapshots and dropped keyspaces.
 
 use super::fixture::{Fixture, SECOND_US, increment_step, oak, put_step, steps};
-use crate::common::{TestCluster, key};
+use crate::common::{TestCluster, key, raft_with};
 use bytes::Bytes;
 use treering_replication::base::ids::NodeId;
 use treering_replication::cluster::{Command, RAFT, RETRY_MS};
-use treering_replication::protocol::Engine;
-use treering_replication::raft::{Raft, RaftLimits};
+use treering_replication::raft::RaftLimits;
 use treering_replication::request::{
     ChangePage, ChangesRequest, Condition, Expectation, Level, Request, RequestError, Response,
     Step, Transaction, VALUE_BYTES_MAX, Verdict, Version, VersionedValue,
 };
 use treering_replication::storage::{ColumnFamily, Span};
 use treering_replication::version::OperationId;
-
-fn with_short_log(_: &str) -> Option<Box<dyn Engine + Send>> {
-    let limits = RaftLimits { retained_log_bytes: 200, retained_log_us: 1000, page_bytes: 200 };
-    Some(Box::new(Raft::with_limits(limits)))
-}
 
 fn watch(after: Option<Version>) -> Request {
     Request::Changes(ChangesRequest::new(Span::partition(b"tree"), after))
@@ -136,7 +130,9 @@ fn watch_waits_for_the_next_change_in_its_range() {
 
 #[test]
 fn truncated_log_gives_a_replica_a_snapshot_and_a_watch_a_gap() {
-    let mut it = Fixture::with(TestCluster::new(with_short_log, 3), RAFT, 3, 1);
+    const LIMITS: RaftLimits =
+        RaftLimits { retained_log_bytes: 200, retained_log_us: 1000, page_bytes: 200 };
+    let mut it = Fixture::with(TestCluster::new(|_| raft_with(LIMITS), 3), RAFT, 3, 1);
     let [leader, _, lagging] = it.replicas()[..] else { unreachable!() };
     let first = it.put(leader, &oak(), "leaf").unwrap();
     it.mini.stop(NodeId(lagging), false, 0);
@@ -192,16 +188,10 @@ fn session_token_that_the_tablet_never_reached_is_rejected() {
 
 #[test]
 fn follower_of_a_busy_tablet_needs_a_snapshot_only_after_a_long_outage_or_a_huge_log() {
-    let with_small_log = |_: &str| -> Option<Box<dyn Engine + Send>> {
-        let limits = RaftLimits {
-            retained_log_bytes: 1000,
-            retained_log_us: 30 * SECOND_US,
-            page_bytes: 2000,
-        };
-        Some(Box::new(Raft::with_limits(limits)))
-    };
+    const LIMITS: RaftLimits =
+        RaftLimits { retained_log_bytes: 1000, retained_log_us: 30 * SECOND_US, page_bytes: 2000 };
     for (put_count, down_s, snapshot_count) in [(50, 20, 0), (50, 50, 1), (150, 20, 1)] {
-        let mut it = Fixture::with(TestCluster::new(with_small_log, 3), RAFT, 3, 1);
+        let mut it = Fixture::with(TestCluster::new(|_| raft_with(LIMITS), 3), RAFT, 3, 1);
         let [leader, _, follower] = it.replicas()[..] else { unreachable!() };
         it.mini.stop(NodeId(follower), false, 0);
         for _ in 0..put_count {

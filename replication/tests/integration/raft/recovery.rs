@@ -4,7 +4,7 @@ use super::fixture::{Fixture, SECOND_US, oak, steps};
 use crate::common::{TestCluster, key, set_weight};
 use treering_replication::base::ids::{NodeId, TabletId};
 use treering_replication::cluster::{Phase, RAFT, Tablet};
-use treering_replication::node::{Input, builtin_engine};
+use treering_replication::node::builtin_engine;
 use treering_replication::request::Step;
 use treering_replication::storage::{ColumnFamily, Span};
 
@@ -107,9 +107,11 @@ fn records_of_an_incomplete_snapshot_expire_after_a_recovery() {
         it.transact(leader, steps([put])).unwrap();
         it.mini.advance_time(SECOND_US);
         it.hold_messages();
-        let (family, span) = (ColumnFamily::Records(it.keyspace), Span::prefix(oak().stored()));
-        let responses = it.step(survivor, Input::Corruption { family, span });
-        it.deliver(survivor, responses);
+        it.report_corruption(
+            survivor,
+            ColumnFamily::Records(it.keyspace),
+            Span::prefix(oak().stored()),
+        );
         (0..message_count).for_each(|_| it.deliver_next());
         if it.gauge("raft snapshots") == 1 {
             break;

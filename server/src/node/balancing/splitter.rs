@@ -8,6 +8,7 @@ use crate::meta::{Meta, automatic_max};
 use crate::node::monitoring::events::{Event, publish};
 use crate::node::monitoring::outage::count_unavailable;
 use futures_util::StreamExt;
+use std::cell::LazyCell;
 use std::collections::BTreeSet;
 use std::sync::Weak;
 use std::time::Duration;
@@ -84,7 +85,8 @@ impl Splitter {
 
     fn decide(&self, policy: &mut SplitPolicy) -> Option<Split> {
         let (state, now_us) = (self.meta.state(), self.clock.now().steady_us);
-        let down = self.driver.upgrade()?.inspect(|node| node.down().collect());
+        let driver = self.driver.upgrade()?;
+        let down = LazyCell::new(|| driver.inspect(|node| node.down().collect()));
         let max = |keyspace: &Keyspace| match can_finish(keyspace, &down) {
             true => automatic_max(&state.cluster, keyspace),
             false => keyspace.settings().tablets,

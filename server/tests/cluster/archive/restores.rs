@@ -3,6 +3,7 @@
 use super::*;
 use crate::backup::{Killed, assert_contains};
 use crate::node::run;
+use treering_replication::base::token::Token;
 
 /// Returns the number of entries in the stored progress of a restore.
 fn saved_count(node: &NodeProcess) -> u64 {
@@ -71,7 +72,10 @@ fn verify_names_every_bad_file_and_restore_writes_nothing() {
 
     let mut damaged = files(format!("{}/files", target.url));
     damaged.retain(|path| path.metadata().unwrap().len() > VALUE_BYTES as u64);
-    assert!(damaged.len() >= 6, "too few files for all kinds of damage");
+    // A base has a file for each of its 64 parts that holds a value, and the second pass adds 1.
+    let part = |number: u64| Token::of(number.to_string().as_bytes()).0 >> 58;
+    let parts = std::collections::BTreeSet::from_iter((0..16).map(part));
+    assert_eq!(damaged.len(), names.len() * (parts.len() + 1));
     let other = std::fs::read(&damaged[0]).unwrap();
     std::fs::remove_file(&damaged[0]).unwrap();
     for (index, path) in damaged[1..].iter().enumerate() {

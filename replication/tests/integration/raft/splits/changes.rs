@@ -1,13 +1,13 @@
 //! Watches, change streams and holds across splits.
 
 use super::setup::{drain, split, spread};
+use crate::common::raft_with;
 use crate::raft::fixture::{Fixture, SECOND_US, oak};
 use crate::raft::history::{assert_lost, copy_of, watch};
 use std::ops::RangeInclusive;
 use treering_replication::base::ids::NodeId;
 use treering_replication::cluster::RAFT;
-use treering_replication::protocol::Engine;
-use treering_replication::raft::{Raft, RaftLimits};
+use treering_replication::raft::RaftLimits;
 use treering_replication::request::{
     BoundsRequest, ChangeHold, ChangesRequest, FeedRequest, HOLD_MS_MAX, Response, StreamBounds,
     Version,
@@ -120,10 +120,8 @@ fn slow_consumer_of_one_half_misses_nothing() {
 
 #[test]
 fn forced_split_of_one_half_leaves_the_inherited_log_to_the_other() {
-    let with_short_logs = |_: &str| -> Option<Box<dyn Engine + Send>> {
-        let limits = RaftLimits { retained_log_bytes: 10_000, ..RaftLimits::default() };
-        Some(Box::new(Raft::with_limits(limits)))
-    };
+    let with_short_logs =
+        |_: &str| raft_with(RaftLimits { retained_log_bytes: 10_000, ..RaftLimits::default() });
     for hot_half in 0..2 {
         let mut it = Fixture::with(TestCluster::new(with_short_logs, 3), RAFT, 3, 1);
         let keys = spread::<2>();

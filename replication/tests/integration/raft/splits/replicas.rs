@@ -9,14 +9,11 @@ use crate::raft::distributed::replicas_of;
 use crate::raft::fixture::{Fixture, SECOND_US, put_step, steps};
 use treering_replication::base::ids::NodeId;
 use treering_replication::cluster::Command;
-use treering_replication::node::Input;
 use treering_replication::storage::{ColumnFamily, Key, Span};
 
 /// Reports a record as corrupt, and waits for the snapshot of its tablet.
 fn repair(it: &mut Fixture, node: u64, key: &Key) {
-    let (family, span) = (ColumnFamily::Records(it.keyspace), Span::prefix(key.stored()));
-    let responses = it.step(node, Input::Corruption { family, span });
-    it.deliver(node, responses);
+    it.report_corruption(node, ColumnFamily::Records(it.keyspace), Span::prefix(key.stored()));
     it.wait_until(|it| it.gauge("raft snapshots") == 1);
 }
 
