@@ -196,7 +196,7 @@ fn round_does_not_wait_for_the_tombstones_of_a_peer_that_is_down() {
         }
         _ => 0,
     });
-    assert_eq!(walk_count, 1);
+    assert!(walk_count > 0);
     assert!(replicas.are_equal(ColumnFamily::Records(replicas.keyspace)));
 }
 

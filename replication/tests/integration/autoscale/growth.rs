@@ -111,8 +111,16 @@ fn grow_with_data(engine: &str, node_count: u32) {
         for id in mini.nodes.len() + 1..=mini.cluster.nodes().count() {
             mini.start(NodeId(id as u64));
         }
+        // Proposals commit in batches, because each new state costs time on all nodes.
+        mini.proposed = Some(Vec::new());
+        for _ in 0..5 {
+            mini.broadcast_state();
+            mini.advance_time(100_000);
+            for command in mini.proposed.replace(Vec::new()).unwrap() {
+                mini.command(&command);
+            }
+        }
         mini.broadcast_state();
-        mini.advance_time(500_000);
         for _ in 0..10 {
             let key = Key::new(&keys.len().to_le_bytes(), b"").unwrap();
             let write = Write::new(vec![Entry::put(&key, "leaf")], Level::Quorum);
