@@ -91,8 +91,8 @@ measurement first waits a limited time for compactions to end. Unless the data i
 memory, its files are read into the page cache, and reads at `ALL` warm the caches for YCSB.
 
 **Tablets.** Each build keeps its defaults. The releases have 256 tablets per keyspace. The current
-build [chooses the number](../operating/tablets.md#when-tablets-split): on 2 cores, 8 for up to 3
-nodes, 16 once a fourth has joined, and 16 for the DynamoDB API.
+build chooses the number: on 2 cores, 8 for up to 3 nodes, 16 once a fourth has joined, and 16 for
+the DynamoDB API.
 
 **Load.** `kv_bench` runs a closed loop with random values and Zipfian keys, and uses the current
 Rust client for all builds. A short trial picks the fastest number of threads and connections for
