@@ -1,10 +1,10 @@
 //! The acknowledgements of the quorum writes that complete with one sync.
 
-use crate::common::{TestCluster, entry, key, write};
+use crate::common::{TestCluster, entry, key, process, write};
 use bytes::Bytes;
 use treering_replication::base::ids::NodeId;
 use treering_replication::node::{Input, builtin_engine};
-use treering_replication::protocol::{Now, Output, RequestId};
+use treering_replication::protocol::{Output, RequestId};
 use treering_replication::request::{Level, Response};
 use treering_replication::storage::{StoreError, StoreRequest};
 
@@ -30,17 +30,16 @@ fn start_writes(coordinators: &[u64]) -> (TestCluster, Vec<RequestId>, Vec<Input
 
 /// Runs `REPLICA` in bursts until it is idle, and returns the messages that it has sent.
 fn receive(mini: &mut TestCluster, mut burst: Vec<Input>, can_sync: bool) -> Vec<(NodeId, Bytes)> {
-    let now = Now { steady_us: mini.now_us, wall_us: mini.wall_ms(REPLICA) * 1000 };
-    let ((node, store), mut sent) = (mini.nodes.get_mut(&REPLICA).unwrap(), Vec::new());
+    let mut sent = Vec::new();
     while !burst.is_empty() {
-        for output in node.process(now, std::mem::take(&mut burst)).drain() {
+        for output in process(mini, REPLICA, std::mem::take(&mut burst)) {
             match output {
                 Output::Store { ticket, request } => {
                     let result = match request {
                         StoreRequest::Write { is_synced: true, .. } if !can_sync => {
                             Err(StoreError::Failed)
                         }
-                        request => store.execute(&request),
+                        request => mini.nodes[&REPLICA].1.execute(&request),
                     };
                     burst.push(Input::Stored { ticket, result });
                 }

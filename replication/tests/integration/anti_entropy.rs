@@ -143,7 +143,7 @@ impl Replicas {
             inputs.extend(self.mini.nodes.keys().map(|id| (steady_us, *id, Input::Time)));
             while let Some(index) = inputs.iter().position(|it| it.0 <= steady_us) {
                 let (_, id, input) = inputs.remove(index);
-                for output in process(&mut self.mini, id, input) {
+                for output in process(&mut self.mini, id, [input]) {
                     inputs.push(match output {
                         Output::Store { ticket, request } => {
                             let due_us = steady_us + delay_us(self, id, &request);

@@ -38,10 +38,14 @@ pub(crate) fn raft_with(limits: RaftLimits) -> Option<Box<dyn Engine + Send>> {
     Some(Box::new(Raft::with_limits(limits)))
 }
 
-/// Passes `input` to a node, and returns its outputs without performing them.
-pub(crate) fn process(mini: &mut TestCluster, node: NodeId, input: Input) -> Vec<Output> {
+/// Passes `inputs` to a node as one burst, and returns its outputs without performing them.
+pub(crate) fn process(
+    mini: &mut TestCluster,
+    node: NodeId,
+    inputs: impl IntoIterator<Item = Input>,
+) -> Vec<Output> {
     let now = Now { steady_us: mini.now_us, wall_us: mini.wall_ms(node) * 1000 };
-    mini.nodes.get_mut(&node).unwrap().0.process(now, [input]).drain().collect()
+    mini.nodes.get_mut(&node).unwrap().0.process(now, inputs).drain().collect()
 }
 
 /// Sets the weight of a node. Tablets start to move to or from it as time advances.

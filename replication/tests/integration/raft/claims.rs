@@ -1,11 +1,11 @@
 //! The confirmation of linearizable reads for many groups at once.
 
 use super::fixture::{Fixture, SECOND_US, oak};
-use crate::common::{TestCluster, key, page, values};
+use crate::common::{TestCluster, key, page, process, values};
 use treering_replication::base::ids::NodeId;
 use treering_replication::cluster::RAFT;
 use treering_replication::node::{Input, builtin_engine};
-use treering_replication::protocol::{Now, Output, RequestId};
+use treering_replication::protocol::{Output, RequestId};
 use treering_replication::request::{Level, Read, Request};
 use treering_replication::storage::Key;
 
@@ -19,12 +19,11 @@ fn reads_of_many_groups_share_one_message_per_peer() {
     [2, 3].into_iter().for_each(|node| it.set_impaired(node, true));
     it.wait_until(|it| it.gauge_on(1, "raft leaders") == 16);
     it.mini.advance_time(SECOND_US);
-    let (leader, keyspace, mut outputs) = (NodeId(1), it.keyspace, Vec::new());
+    let (leader, keyspace) = (NodeId(1), it.keyspace);
     let ids = || (1000..1064).map(RequestId);
     let requests =
         ids().map(|id| Input::Request { id, keyspace, request: read(key(&id.0.to_string(), "")) });
-    let now = Now { steady_us: it.mini.now_us, wall_us: it.mini.wall_ms(leader) * 1000 };
-    outputs.extend(it.mini.nodes.get_mut(&leader).unwrap().0.process(now, requests).drain());
+    let mut outputs = process(&mut it.mini, leader, requests);
     assert_eq!(outputs.len(), 2, "{outputs:?}");
 
     // One follower completes the majority, without any time passing.

@@ -16,7 +16,7 @@ impl Fixture {
     pub(crate) fn step(&mut self, node: u64, input: Input) -> Vec<Input> {
         let (id, mut responses) = (NodeId(node), Vec::new());
         let mut messages = Vec::new();
-        for output in process(&mut self.mini, id, input) {
+        for output in process(&mut self.mini, id, [input]) {
             match output {
                 Output::Store { ticket, request } => {
                     let result = self.mini.nodes[&id].1.execute(&request);
