@@ -112,7 +112,7 @@ fn grow_with_data(engine: &str, node_count: u32) {
             mini.start(NodeId(id as u64));
         }
         // Proposals commit in batches, because each new state costs time on all nodes.
-        mini.proposed = Some(Vec::new());
+        mini.proposed.get_or_insert_default();
         for _ in 0..5 {
             mini.broadcast_state();
             mini.advance_time(100_000);
