@@ -36,10 +36,6 @@ impl<T> SharedSyncs<T> {
         self.last_write
     }
 
-    pub(crate) fn write_count(&self) -> u64 {
-        self.last_write.0
-    }
-
     /// Makes `waiter` wait for a sync that covers `write`. If none is in flight, calls `issue`,
     /// which must request one and return its token.
     #[inline]

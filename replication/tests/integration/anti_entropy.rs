@@ -293,19 +293,22 @@ fn repair_traffic_is_proportional_to_the_differences() {
 
 #[test]
 fn rounds_of_few_tablets_slow_down_with_their_writes_and_tombstones() {
-    // The tablets, the puts of one key or of as many keys with a TTL, and the rounds in 60 s.
-    for (tablet_count, put_count, has_ttl, expected) in [
-        (2, 10, false, 500..610),
-        (2, 4000, false, 35..45),
-        (2, 4000, true, 35..45),
-        (64, 50_000, false, 140..160),
+    // Puts with a TTL go to distinct partitions. `expected` is the number of rounds in 60 s.
+    for (tablet_count, put_count, entry_count, has_ttl, expected) in [
+        (2, 10, 1, false, 500..610),
+        (2, 4000, 1, false, 35..45),
+        (2, 40, 100, false, 35..45),
+        (2, 4000, 1, true, 35..45),
+        (64, 50_000, 1, false, 140..160),
     ] {
         let mut mini = TestCluster::new(builtin_engine, 1);
         let (node, keyspace) = (NodeId(1), mini.create("quorum", 1, tablet_count));
         for number in 0..put_count {
-            let key = numbered_key(if has_ttl { number } else { 0 });
+            let partition = format!("key {:08}", if has_ttl { number } else { 0 });
             let expires = has_ttl.then(|| mini.wall_ms(node) + 3_600_000);
-            let put = Write::new(vec![Entry { expires, ..Entry::put(&key, "leaf") }], Level::ONE);
+            let keys = (0..entry_count).map(|sort| key(&partition, &format!("{sort:03}")));
+            let entries = keys.map(|key| Entry { expires, ..Entry::put(&key, "leaf") });
+            let put = Write::new(entries.collect::<Vec<_>>(), Level::ONE);
             assert!(matches!(mini.execute(node, keyspace, put), Response::Written(_)));
         }
         if has_ttl {

@@ -20,8 +20,8 @@ pub(super) struct Workload {
     /// The tablets whose rounds this node leads, and those of them that this shard has.
     pub(super) led_count: u64,
     pub(super) owned_count: u64,
-    /// The writes of this shard since it started. The engine does not know which are flushed.
-    pub(super) write_count: u64,
+    /// The records that this shard has written. The engine does not know which are flushed.
+    pub(super) record_count: u64,
     /// The size of the last tombstone index that this shard has read.
     pub(super) tombstone_count: u64,
 }
@@ -43,7 +43,7 @@ impl Pace {
 
     /// Prepares the pause after the round that starts now. A shard without tablets only waits.
     pub(super) fn on_due(&mut self, now_us: u64, workload: Workload) {
-        let Workload { led_count, owned_count, write_count, tombstone_count, .. } = workload;
+        let Workload { led_count, owned_count, record_count, tombstone_count, .. } = workload;
         if owned_count == 0 {
             self.next_round_us = now_us + PAUSE_US;
             return;
@@ -51,7 +51,7 @@ impl Pace {
         // Each shard takes the share of the node's rate that it has of the tablets.
         self.pause_us = PAUSE_US * led_count / owned_count;
         let tablet_count = u64::from(workload.tablets.count());
-        let entry_count = write_count * led_count / owned_count / tablet_count + tombstone_count;
+        let entry_count = record_count * led_count / owned_count / tablet_count + tombstone_count;
         self.pause_count =
             (entry_count / ENTRIES_PER_PAUSE).min(PAUSES_PER_PASS / tablet_count).max(1);
     }

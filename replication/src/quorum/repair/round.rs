@@ -155,7 +155,7 @@ impl Rounds {
             tablets: cx.keyspace().settings().tablets,
             led_count: led_tablets.len() as u64,
             owned_count: self.verified_us.len() as u64,
-            write_count: replica.syncs.write_count(),
+            record_count: replica.written_record_count,
             tombstone_count: purges.last_entry_count,
         };
         self.pace.on_due(now_us, workload);
