@@ -129,7 +129,8 @@ def measure(row: Row, server: Path, kv_bench: Path, directory: Path, is_plain: b
     def warms_up() -> bool:
         # Valgrind now translates all code again. The nodes stall, and clients may time out.
         with contextlib.suppress(BenchmarkError):
-            operate(min(row.operation_count // 10, 10_000), "--loaded")
+            # A larger import would occupy the last level, and send the counted one through the WAL.
+            operate(min(row.operation_count // 10, KEY_COUNT), "--loaded")
             return True
         return False
 
