@@ -7,7 +7,7 @@
 use crate::base::ids::KeyspaceId;
 use crate::cluster::Cluster;
 use crate::request::{Request, Response, Transaction, Verdict};
-use crate::sim::raft::history::{Call, Outcome, Partition};
+use crate::sim::raft::history::{Call, KeyState, Outcome, Partition, unique_value};
 use crate::sim::raft::keys::{EXPIRING, PARTITIONS, distributed, partition_of, tablet_of};
 use crate::storage::Key;
 use std::collections::BTreeMap;
@@ -61,6 +61,15 @@ impl Losses {
         }
         let unknown = Call { outcome: Outcome::Unknown, end_us: u64::MAX, ..call.clone() };
         spared.into_iter().map(|partition| restrict(&unknown, &[partition])).collect()
+    }
+
+    /// Returns the values of other operations that `call` has read in the partitions without a
+    /// loss. They prove those writes, even if [`project`](Self::project) drops the response.
+    pub(super) fn spared_reads(&self, call: &Call) -> Vec<KeyState> {
+        let (mut states, own) = (call.observations(), unique_value(call.id));
+        states
+            .retain(|(key, it)| self.spares(key) && it.as_ref().is_some_and(|it| it.value != own));
+        states
     }
 }
 

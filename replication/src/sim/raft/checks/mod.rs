@@ -36,8 +36,9 @@ pub(super) fn check(history: &[Call], feeds: &[&Feed], rules: &Rules) -> Result<
     history.iter().try_for_each(|call| check_totals(call, rules).map_err(|it| call.failure(it)))?;
     let calls: Vec<Call> = history.iter().flat_map(|call| rules.losses.project(call)).collect();
     let mut model = Model::new(&calls, &rules.initial);
-    let streamed = feeds.iter().flat_map(|feed| feed.observations()).collect();
-    serializability::check(&mut model, streamed, rules.clock)?;
+    let streamed = feeds.iter().flat_map(|feed| feed.observations());
+    let read = history.iter().flat_map(|call| rules.losses.spared_reads(call));
+    serializability::check(&mut model, streamed.chain(read).collect(), rules.clock)?;
     watches::check(&model, rules.clock)?;
     feeds.iter().try_for_each(|feed| {
         let result =

@@ -44,15 +44,15 @@ impl Fact<'_> {
     }
 }
 
-/// Checks the calls of `model`, and adds their writes to it. `streamed` has the states that change
-/// streams have returned.
+/// Checks the calls of `model`, and adds their writes to it. `witnessed` has further states that
+/// clients have seen, such as those in change streams.
 pub(super) fn check(
     model: &mut Model<'_>,
-    streamed: Vec<KeyState>,
+    witnessed: Vec<KeyState>,
     clock: Clock,
 ) -> Result<(), String> {
     let (calls, mut accesses) = (model.calls, Vec::new());
-    let writes = find_writes(calls, streamed)?;
+    let writes = find_writes(calls, witnessed)?;
     for &(version, index, transaction) in &writes {
         accesses.extend(transaction.keys().map(|key| (index, key, model.states(key).len() - 1)));
         replay(model, (version, index, transaction), clock)?;
@@ -86,9 +86,9 @@ pub(super) fn check(
 /// A write that took effect, with its index in the history.
 type Write<'a> = (Version, usize, &'a Transaction);
 
-fn find_writes(calls: &[Call], streamed: Vec<KeyState>) -> Result<Vec<Write<'_>>, String> {
+fn find_writes(calls: &[Call], witnessed: Vec<KeyState>) -> Result<Vec<Write<'_>>, String> {
     let mut observed = BTreeMap::new();
-    for (key, value) in calls.iter().flat_map(Call::observations).chain(streamed) {
+    for (key, value) in calls.iter().flat_map(Call::observations).chain(witnessed) {
         let Some(VersionedValue { value, version, .. }) = value else { continue };
         // A watch reports a position, which may be later.
         let earliest = observed.entry((key, value)).or_insert(version);

@@ -3,8 +3,8 @@
 use super::{Clock, Losses, Rules};
 use crate::bulk::{StreamChange, StreamOptions, StreamStart};
 use crate::request::{
-    AbortCause, ChangePage, ChangesRequest, KeyChange, Level, LogHint, Request, Response, Step,
-    Transaction, TransactionResult, Verdict, Version, VersionedValue,
+    AbortCause, ChangePage, ChangesRequest, Condition, Expectation, KeyChange, Level, LogHint,
+    Request, Response, Step, Transaction, TransactionResult, Verdict, Version, VersionedValue,
 };
 use crate::sim::raft::feed::{Feed, GapRule, ReceivedPage};
 use crate::sim::raft::history::{Call, Outcome, unique_value};
@@ -275,6 +275,28 @@ fn recovery_excuses_only_its_own_partitions_and_the_transactions_that_they_coord
     let unknown = || unfinished(write(), Outcome::Unknown);
     assert!(passes(2, write()) && passes(0, unknown()));
     assert!(!passes(0, write()) && !passes(3, unknown()));
+}
+
+#[test]
+fn acknowledgement_of_a_lost_coordinator_does_not_prove_its_writes() {
+    let mut rules = rules();
+    rules.losses.partitions.insert(PARTITIONS[0], 12);
+    super::check(&[put_all(10, &[0, 1]), get_all(30, &[(1, 0)])], &[], &rules).unwrap();
+}
+
+#[test]
+fn response_that_a_recovery_excuses_still_proves_the_writes_that_it_has_read() {
+    let mut rules = rules();
+    rules.losses.partitions.insert(PARTITIONS[1], 18);
+    let steps = vec![put_step(register_of(1), 20), Step::Get(register())];
+    let witness = across(call(20, steps, vec![None, value(10, 10)]));
+    let mut swap = put(30);
+    let Request::Transaction(transaction) = &mut swap.request else { unreachable!() };
+    let expectation = Expectation::Version(Version(10));
+    transaction.conditions.push(Condition { key: register(), expectation });
+    let history = [unfinished(put(10), Outcome::Unknown), swap, witness];
+    super::check(&history, &[], &rules).unwrap();
+    super::check(&history[..2], &[], &rules).unwrap_err();
 }
 
 /// Returns a stream from the first write with these puts, and a consistent point.
