@@ -65,8 +65,8 @@ impl BulkBuffer {
         self.records.is_empty()
     }
 
-    /// Returns whether the buffer has the memory for a load, without which it may hold only 1 page.
-    /// Throttled copies are slow to return the memory, so they leave some.
+    /// Reserves the memory for a load, and returns whether the buffer has it. Without it, a buffer
+    /// may hold only 1 page. Throttled copies are slow to return the memory, so they leave some.
     pub(crate) fn reserve(&mut self, limits: &BulkLimits, is_throttled: bool) -> bool {
         self.is_throttled = is_throttled;
         if self.charge.is_none() {
