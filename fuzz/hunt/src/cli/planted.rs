@@ -64,8 +64,8 @@ mod instrumented {
     /// crash could not be attributed to the planted bug.
     const NO_BUG: &str = "none";
 
-    /// No suite catches this bug. A scripted test in `failures::sloppy` checks it instead.
-    const SCRIPTED_BUG: &str = "held-records-ignored";
+    /// The suites rarely or never catch these bugs. The replication tests `planted_bug_*` do.
+    const SCRIPTED_BUGS: [&str; 2] = ["held-records-ignored", "split-parent-watermark-wins"];
 
     /// The bugs that `--quick` skips. They need a separate build, or take many cases to trigger.
     const SLOW_BUGS: [&str; 11] = [
@@ -91,7 +91,7 @@ mod instrumented {
                 && !(arguments.quick && SLOW_BUGS.contains(&bug.0))
         };
         let all = lsm_bugs::BUGS.iter().chain(replication_bugs::BUGS);
-        let all = all.filter(|(name, _)| *name != SCRIPTED_BUG);
+        let all = all.filter(|(name, _)| !SCRIPTED_BUGS.contains(name));
         let bugs: Vec<&(&str, &str)> = all.clone().filter(is_selected).collect();
         if bugs.is_empty() {
             let names: Vec<&str> = all.map(|(name, _)| *name).collect();

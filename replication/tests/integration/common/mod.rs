@@ -74,3 +74,17 @@ pub(crate) fn invalid_message(response: Response) -> String {
         response => panic!("expected an invalid-request error, got {response:?}"),
     }
 }
+
+/// Checks that `scenario` panics with the text `failure` if the planted `bug` is enabled. A bug
+/// affects its whole process, so the calling test, which `filter` selects, runs again in a child.
+#[cfg(planted)]
+pub(crate) fn assert_catches((bug, filter): (&str, &str), scenario: fn(), failure: &str) {
+    const VARIABLE: &str = "TREERING_PLANTED";
+    if std::env::var_os(VARIABLE).is_some_and(|name| name == bug) {
+        assert!(treering_replication::base::planted::wake(Some(bug)));
+        return scenario();
+    }
+    let mut child = std::process::Command::new(std::env::current_exe().unwrap());
+    let output = child.args([filter, "--nocapture"]).env(VARIABLE, bug).output().unwrap();
+    assert!(String::from_utf8_lossy(&output.stderr).contains(failure), "{output:?}");
+}

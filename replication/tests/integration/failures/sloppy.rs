@@ -212,17 +212,11 @@ fn held_write_is_not_taken_for_purged_after_its_coordinator_is_removed() {
 #[cfg(planted)]
 #[test]
 fn planted_bug_loses_the_held_write_of_a_removed_coordinator() {
-    const VARIABLE: &str = "TREERING_PLANTED";
-    if let Ok(bug) = std::env::var(VARIABLE) {
-        assert!(treering_replication::base::planted::wake(Some(&bug)));
-        return held_write_is_not_taken_for_purged_after_its_coordinator_is_removed();
-    }
-    // A planted bug affects all tests of its process.
-    let mut child = std::process::Command::new(std::env::current_exe().unwrap());
-    child.args(["planted_bug_loses_the_held_write", "--nocapture"]);
-    let output = child.env(VARIABLE, "held-records-ignored").output().unwrap();
-    let errors = String::from_utf8_lossy(&output.stderr);
-    assert!(errors.contains("left: []") && errors.contains(r#"right: ["leaf"]"#), "{output:?}");
+    crate::common::assert_catches(
+        ("held-records-ignored", "planted_bug_loses_the_held_write"),
+        held_write_is_not_taken_for_purged_after_its_coordinator_is_removed,
+        "left: []\n right: [\"leaf\"]",
+    );
 }
 
 #[test]

@@ -42,6 +42,17 @@ fn child_that_leaves_and_returns_keeps_its_records() {
     assert_eq!([1, 2, 3].map(|node| it.records(node).len()), [kept.len(); 3]);
 }
 
+/// Random simulations rarely reach the sequence of the previous test.
+#[cfg(planted)]
+#[test]
+fn planted_bug_loses_the_records_of_a_returning_child() {
+    crate::common::assert_catches(
+        ("split-parent-watermark-wins", "planted_bug_loses_the_records_of_a_returning_child"),
+        child_that_leaves_and_returns_keeps_its_records,
+        "right: [20, 20, 20]",
+    );
+}
+
 #[test]
 fn returning_child_ends_the_incarnation() {
     let (mut it, keys) = (Fixture::new(4), keys("oak", 20));
