@@ -233,15 +233,21 @@ fn check_cost(engine: &str, node_count: u64, is_reverse: bool, delete_count: u32
         queue.warm_up();
         queue.assert_cheap(3000);
     }
+    // A purge takes a few repair rounds, which are 26 s apart after many writes.
+    let purge = |queue: &mut Queue, wait: fn(&mut Queue)| {
+        let (count, start_us) = (node_count * u64::from(queue.end), queue.mini.now_us);
+        while queue.counter(TOMBSTONES_PURGED) < count {
+            assert!(queue.mini.now_us < start_us + 80 * SECOND_US);
+            wait(queue);
+        }
+    };
     if engine == "quorum" {
         assert_eq!(queue.counter(TOMBSTONES_PURGED), 0);
-        queue.assert_cheap(SECOND_US / 12);
-        assert!(queue.counter(TOMBSTONES_PURGED) >= node_count * u64::from(delete_count));
+        purge(&mut queue, |it| it.assert_cheap(SECOND_US / 12));
         queue.assert_cheap(3000);
         // No scan meets these tombstones before they are purged.
         queue.churn(delete_count);
-        queue.mini.advance_time(8 * SECOND_US);
-        assert!(queue.counter(TOMBSTONES_PURGED) >= 2 * node_count * u64::from(delete_count));
+        purge(&mut queue, |it| it.mini.advance_time(8 * SECOND_US));
         queue.warm_up();
         queue.assert_cheap(3000);
     }
