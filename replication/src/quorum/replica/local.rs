@@ -89,7 +89,7 @@ pub(crate) struct Replica {
     unsynced: UnsyncedKeys,
     /// The ids of the jobs that only wait for a sync.
     pub(crate) syncs: SharedSyncs<u64>,
-    /// The keys of all jobs so far, including those that a job left unchanged.
+    /// The keys of all jobs so far, except for purges, which visit the same keys in each round.
     pub(crate) written_record_count: u64,
     /// Assigned dots whose jobs have not finished, in ascending order.
     pending_dots: VecDeque<Dot>,
@@ -219,7 +219,9 @@ impl Replica {
         }
         let id = io.next_id();
         let locks = locks_of(job.keys());
-        self.written_record_count += locks.len() as u64;
+        if !matches!(job, Job::Purge { .. }) {
+            self.written_record_count += locks.len() as u64;
+        }
         let missing_lock_count = self.locks.acquire(id, &locks);
         let is_synced = job.is_synced();
         let running = self.jobs.insert_with(id, || RunningJob {
