@@ -234,12 +234,14 @@ fn check_cost(engine: &str, node_count: u64, is_reverse: bool, delete_count: u32
         queue.assert_cheap(3000);
     }
     // A purge takes a few repair rounds, which are 26 s apart after many writes.
-    let purge = |queue: &mut Queue, wait: fn(&mut Queue)| {
-        let (count, start_us) = (node_count * u64::from(queue.end), queue.mini.now_us);
-        while queue.counter(TOMBSTONES_PURGED) < count {
-            assert!(queue.mini.now_us < start_us + 80 * SECOND_US);
-            wait(queue);
-        }
+    let wait_count_max = if delete_count < 10_000 { 1 } else { 10 };
+    let purge = |queue: &mut Queue, wait_8_s: fn(&mut Queue)| {
+        let count = node_count * u64::from(queue.end);
+        let is_purged = (0..wait_count_max).any(|_| {
+            wait_8_s(queue);
+            queue.counter(TOMBSTONES_PURGED) >= count
+        });
+        assert!(is_purged);
     };
     if engine == "quorum" {
         assert_eq!(queue.counter(TOMBSTONES_PURGED), 0);
