@@ -241,7 +241,7 @@ fn check_cost(engine: &str, node_count: u64, is_reverse: bool, delete_count: u32
             wait_8_s(queue);
             queue.counter(TOMBSTONES_PURGED) >= count
         });
-        assert!(is_purged);
+        assert!(is_purged, "{} of {count} tombstones are purged", queue.counter(TOMBSTONES_PURGED));
     };
     if engine == "quorum" {
         assert_eq!(queue.counter(TOMBSTONES_PURGED), 0);

@@ -20,7 +20,7 @@ pub(super) struct Workload {
     /// The tablets whose rounds this node leads, and those of them that this shard has.
     pub(super) led_count: u64,
     pub(super) owned_count: u64,
-    /// The keys of all write jobs of this shard. The engine does not know which are flushed.
+    /// The keys of this shard's jobs, except purges. The engine does not know which are flushed.
     pub(super) record_count: u64,
     /// The size of the last tombstone index that this shard has read.
     pub(super) tombstone_count: u64,
