@@ -112,7 +112,8 @@ The suite evicts its files from the page cache every 100 ms. Valkey and etcd ski
 **Bulk data.** Each round loads a new cluster with `treering import`, or release 0.1.0 with 256
 concurrent puts. `scan_pages` then streams the keyspace. It is backed up, dropped and restored. A
 fourth node joins with no bandwidth limit and no other load, and takes 75% of the records. All
-replicas must then be equal.
+replicas must then be equal. These rows do not fill the page cache first. The current build's import
+bypasses it, so its scan and its join read from the disk.
 
 **Raft.** For compare-and-set, each client owns 16 keys and requires the version of its last write;
 etcd gets a `Txn` on `mod_revision`. All clients increment one counter, which must end up exact.
