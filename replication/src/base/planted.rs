@@ -78,6 +78,8 @@ bugs! {
         "a substitute deletes its records after a handback that the replicas did not acknowledge";
     ReleaseKeepsIncarnation = "release-keeps-incarnation":
         "a substitute that handed back its own writes keeps assigning dots of that incarnation";
+    SloppyDuplicateKept = "sloppy-duplicate-kept":
+        "a merge keeps another attempt of a sloppy write that the record lists as replaced";
     DigestMismatchIgnored = "digest-mismatch-ignored":
         "a read counts a replica whose digest differs from the records that it has";
     CursorAfterReadAhead = "cursor-after-read-ahead":

@@ -49,5 +49,7 @@ mod transfer;
 mod wire;
 
 pub use level::SLOPPY_QUORUM;
+#[cfg(feature = "sim")]
+pub(crate) use replica::HeldEntry;
 pub use router::Quorum;
 pub(crate) use system_keys::all as saved_spans;

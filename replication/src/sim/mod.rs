@@ -31,6 +31,7 @@ mod convergence;
 mod corruption;
 mod coverage;
 mod digests;
+mod duplicates;
 mod faults;
 mod heads;
 mod healing;

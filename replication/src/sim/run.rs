@@ -3,6 +3,7 @@
 use super::bulk::BulkClients;
 use super::clients::PendingRequest;
 use super::corruption::CorruptRecords;
+use super::duplicates::Duplicates;
 use super::faults::Fault;
 use super::healing::Healer;
 use super::history::{Operation, WorkloadKind, WriteId};
@@ -135,6 +136,8 @@ pub(super) struct Simulation<'a> {
     pub(super) last_request: u64,
     pub(super) last_write: WriteId,
     pub(super) history: Vec<Operation>,
+    /// Empty unless the run uses sloppy quorums.
+    pub(super) duplicates: Duplicates,
     /// The values of each [`WorkloadKind::Bag`] key after convergence.
     pub(super) final_bag_values: BTreeMap<u64, BTreeSet<WriteId>>,
     pub(super) error_counts: BTreeMap<String, u64>,
@@ -210,6 +213,7 @@ impl<'a> Simulation<'a> {
             last_request: 0,
             last_write: 0,
             history: Vec::new(),
+            duplicates: Duplicates::default(),
             final_bag_values: BTreeMap::new(),
             error_counts: BTreeMap::new(),
             fault_counts: BTreeMap::new(),
@@ -484,6 +488,9 @@ impl<'a> Simulation<'a> {
                     _ if syncs_later => (machine.corrupt_records.execute(store, &call), 3000),
                     _ => (machine.corrupt_records.execute(store, &call), 20),
                 };
+                if self.is_sloppy() && matches!(reply, Ok(StoreResponse::Written)) {
+                    self.duplicates.observe_request(&call);
+                }
                 heads::cut_short(self.plan.seed, ticket.token, &call, &mut reply);
                 let delay_us = self.random.below(if is_slow { 400_000 } else { latency_max_us });
                 let wrap =
@@ -639,6 +646,7 @@ impl<'a> Simulation<'a> {
         }
         if self.is_sloppy() {
             gauges.insert("responses with substitutes", self.substituted_count);
+            gauges.insert("retries past the limit", self.duplicates.count());
         }
         let succeeded = self
             .history

@@ -2,13 +2,14 @@
 //!
 //! In such a run, most operations use a second set of keys, which share tablets with the strict
 //! ones. Most requests for those keys are sloppy. Their reads may be stale, so only the reads after
-//! convergence are checked for lost and revived values.
+//! convergence are checked for lost and revived values. [`duplicates`](super::duplicates) defines
+//! the one exception.
 
 use super::Plan;
 use super::SimRandom;
 use super::check;
 use super::faults::Fault;
-use super::history::{Operation, WorkloadKind};
+use super::history::{Operation, Outcome, WorkloadKind};
 use super::run::{SimEvent, Simulation};
 use crate::base::ids::{NodeId, TabletId};
 use crate::request::QuorumMode;
@@ -16,6 +17,9 @@ use crate::storage::{ColumnFamily, Span};
 
 /// Keys from this number on are used with sloppy quorums.
 const FIRST_SLOPPY_KEY: u64 = 100;
+
+/// The prefix of the system keys of held records.
+pub(super) const HELD_RECORD_PREFIX: &[u8] = b"x";
 
 /// The name of an outage in [`Report::fired`](super::Report::fired).
 const OUTAGE: &str = "replica outage";
@@ -124,8 +128,8 @@ impl Simulation<'_> {
 
     /// Returns true if the running node holds records as a substitute.
     pub(super) fn holds_records(&self, node: NodeId) -> bool {
-        // The keys of held records and of their summaries start with 'x' and 'u'.
-        !self.scan_store(node, ColumnFamily::System, &Span::prefix(b"x")).is_empty()
+        // The keys of their summaries start with 'u'.
+        !self.scan_store(node, ColumnFamily::System, &Span::prefix(HELD_RECORD_PREFIX)).is_empty()
             || self.has_tablet_entry(node, b'u', |summary| !summary.is_empty())
     }
 
@@ -150,7 +154,7 @@ impl Simulation<'_> {
             let operations: Vec<&Operation> = operations.iter().copied().filter(is_final).collect();
             match workload {
                 WorkloadKind::Values | WorkloadKind::Local | WorkloadKind::Each => {
-                    check::values(&operations)
+                    self.check_sloppy_values(&operations)
                 }
                 // Timestamps order these writes.
                 WorkloadKind::Over if has_correct_clocks => check::overwrites(&operations),
@@ -158,6 +162,18 @@ impl Simulation<'_> {
                 _ => Ok(()),
             }
         })
+    }
+
+    /// Removes the values that may return from each read, and applies [`check::values`]. That check
+    /// still requires a write that has replaced each of them.
+    fn check_sloppy_values(&self, operations: &[&Operation]) -> Result<(), String> {
+        let mut operations: Vec<Operation> = operations.iter().copied().cloned().collect();
+        for operation in &mut operations {
+            if let Outcome::Read(values) = &mut operation.outcome {
+                values.retain(|value| !self.duplicates.may_return(*value));
+            }
+        }
+        check::values(&Vec::from_iter(&operations))
     }
 }
 

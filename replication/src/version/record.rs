@@ -154,17 +154,17 @@ pub(super) type Siblings = SmallVec<[Sibling; 1]>;
 
 /// An operation whose value was replaced, kept to deduplicate retries.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub(super) struct Superseded {
+pub(crate) struct Superseded {
     /// The timestamp of the write.
-    pub(super) time: Timestamp,
-    pub(super) operation: OperationId,
+    pub(crate) time: Timestamp,
+    pub(crate) operation: OperationId,
     /// The operation that replaced it, or [`OperationId::NONE`] if that is unknown.
     pub(super) superseded_by: OperationId,
     /// The dot of the write, or of the write that replaced it.
     pub(super) dot: Dot,
     /// Whether the write was retried. If so, the entry is kept to recognize a duplicate with
     /// another dot.
-    pub(super) is_retried: bool,
+    pub(crate) is_retried: bool,
 }
 
 impl Superseded {
@@ -280,6 +280,12 @@ impl Record {
             return Some(true);
         }
         self.superseded.iter().any(|entry| entry.operation.is(operation)).then_some(false)
+    }
+
+    /// Returns the superseded operations, oldest first.
+    #[cfg(feature = "sim")]
+    pub(crate) fn superseded(&self) -> &[Superseded] {
+        &self.superseded
     }
 
     /// Returns whether an unknown operation may have been applied to this record and evicted since.
@@ -530,8 +536,10 @@ impl Record {
     /// to an unknown operation.
     fn drop_superseded(&mut self, mut candidates: Siblings) -> Option<Sibling> {
         let superseded = &self.superseded;
-        let is_superseded =
-            |entry: &Sibling| superseded.iter().any(|by| by.operation.is(entry.operation));
+        let is_superseded = |entry: &Sibling| {
+            superseded.iter().any(|by| by.operation.is(entry.operation))
+                && !(planted(Bug::SloppyDuplicateKept) && entry.dot.is_sloppy())
+        };
         if self.siblings.iter().any(is_superseded) {
             let all = std::mem::take(&mut self.siblings);
             let (removed, kept): (Siblings, Siblings) = all.into_iter().partition(is_superseded);

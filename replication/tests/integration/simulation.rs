@@ -53,7 +53,7 @@ fn guarantees_hold_under_random_faults() {
 }
 
 #[test]
-fn sloppy_quorums_lose_and_revive_nothing() {
+fn sloppy_quorums_keep_their_guarantees() {
     let counts = run_seeds(0..10, Plan::sloppy_from_seed, simulate_sloppy);
     assert!(counts["responses with substitutes"] > 0 && counts["records handed back"] > 0);
 }

@@ -257,6 +257,7 @@ mod instrumented {
         Some(match name {
             "substitute-not-synced" | "release-keeps-incarnation" => SLOPPY_CLUSTERS_SUITE,
             "released-undelivered" | "split-held-not-inherited" => SLOPPY_CLUSTERS_SUITE,
+            "sloppy-duplicate-kept" => SLOPPY_CLUSTERS_SUITE,
             "rebuild-skips-copy" => REBUILD_SUITE,
             _ if name.starts_with("raft-") => RAFT_CLUSTERS_SUITE,
             _ if replication_bugs::BUGS.iter().any(|(bug, _)| *bug == name) => CLUSTERS_SUITE,

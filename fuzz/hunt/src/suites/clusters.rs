@@ -45,7 +45,8 @@ pub(super) const SLOPPY_SUITE: Suite = Suite {
     number: 18,
     name: "sloppy-clusters",
     guarantee: "With sloppy quorums and outages of all replicas, the same faults never lose an \
-        acknowledged write or resurrect deleted data, and strict quorums keep their guarantees",
+        acknowledged write, and strict quorums keep their guarantees. Only a retry past the limit \
+        on deduplication can resurrect deleted data",
     unit: "clusters",
     ci_cases: 40,
     nightly_units: 10_000,
