@@ -45,7 +45,7 @@ from ._locks import AsyncLock, Lock
 from ._results import Change, Committed, Entry, KeyspaceChange, Page, Receipt, Value
 from ._writes import Delete, Put, Transaction
 
-__version__ = "0.3.0"
+__version__ = "0.4.0"
 
 __all__ = [
     "AsyncChangeStream",
