@@ -55,6 +55,7 @@ CALLS: list[tuple[Callable[[Any], object], type[Exception], str]] = [
     (lambda it: it.touch("k", 0), InvalidRequestError, "ttl must be a positive"),
     (lambda it: it.changes(start="end"), InvalidRequestError, "start must be"),
     (lambda it: it.changes(cursor=b""), InvalidRequestError, "cursor must not be empty"),
+    (lambda it: it.changes(until=-1), InvalidRequestError, "until must be"),
     (lambda it: it.changes(), InvalidRequestError, "raft"),
     (lambda it: it.keyspace("shop").changes(cursor=b"junk"), InvalidRequestError, "cursor"),
     (lambda it: it.lock("k", ttl=366 * 86400), InvalidRequestError, "ttl must be from"),

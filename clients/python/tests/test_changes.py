@@ -60,3 +60,42 @@ def test_poll_returns_on_catching_up(shop: Client, key: bytes) -> None:
         assert stream.poll() == [] and stream.has_caught_up
         shop.put(key, "1")
         assert [it.value for it in stream.poll()] == [b"1"]
+
+
+def test_segments_end_at_one_version(shop: Client, key: bytes) -> None:
+    keys = sorted(key + b"%d" % number for number in range(20))
+    segments = [(0, 2), (1, 2)]
+    version = max(it.version for it in shop.put_many(dict.fromkeys(keys, "1")))
+    opened = [shop.changes(prefix=key, segment=it) for it in segments]
+    until = max(it.latest_version for it in opened)
+    assert until >= version
+    for stream in opened:
+        stream.close()
+
+    ended = [shop.changes(prefix=key, segment=it, until=until) for it in segments]
+    assert sorted(it.key for stream in ended for it in stream) == keys
+    shop.put_many(dict.fromkeys(keys, "2"))
+    for segment, stream in zip(segments, ended, strict=True):
+        assert not list(
+            shop.changes(prefix=key, segment=segment, cursor=stream.cursor, until=until)
+        )
+    with pytest.raises(treering.InvalidRequestError, match="scan"):
+        list(shop.changes(start="scan", until=until))
+
+
+def test_stream_that_follows_resumes_after_until(proxied: Client, proxy: Proxy, key: bytes) -> None:
+    def break_after_the_later_change(forward: Forward, context: Any) -> Iterator[bytes]:
+        for response in forward():
+            yield response
+            if b"later" in (it.sort for it in pb.ChangesResponse.FromString(response).changes):
+                context.abort(grpc.StatusCode.UNAVAILABLE, "the stream broke")
+
+    shop = proxied.keyspace("shop")
+    until = shop.put(key, "", sort="first").version
+    shop.put(key, "", sort="later")
+    proxy.faults["Changes"] += [break_after_the_later_change]
+    with shop.changes(prefix=key, until=until, follow=True) as stream:
+        assert [next(stream).sort, next(stream).sort] == [b"first", b"later"]
+        shop.put(key, "", sort="last")
+        assert next(stream).sort == b"last"
+    assert len(proxy.requests["Changes"]) >= 2

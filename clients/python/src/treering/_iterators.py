@@ -92,7 +92,14 @@ class ChangeStreamBase:
     def has_caught_up(self) -> bool:
         """True once every write that was acknowledged before the start has been returned.
 
+        With `until`, it is true once the changes up to that version have been returned.
+
         When `poll` or the end of the stream makes it true, the changes so far are whole
         transactions, so they form a consistent state.
         """
         return self._reader.has_caught_up
+
+    @property
+    def latest_version(self) -> int | None:
+        """The largest version of the stream's tablets at its start, or None before the start."""
+        return self._reader.latest_version

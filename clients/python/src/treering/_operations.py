@@ -580,6 +580,7 @@ def changes(
     start: Literal["oldest", "now", "scan"] = "oldest",
     cursor: bytes | None = None,
     follow: bool = False,
+    until: int | None = None,
     timeout: Duration | None = None,
 ) -> ChangeReader:
     """Returns an iterator over the change stream of a raft keyspace that keeps its changes.
@@ -593,6 +594,8 @@ def changes(
             the current entries that the later changes follow.
         cursor: Continues from the `cursor` of a stream with the same prefix and segment.
         follow: Waits for further changes. By default, the iterator ends once it has caught up.
+        until: Catches up to this version instead of the latest one. The largest `latest_version` of
+            several streams brings them all to one consistent state. It cannot be used in a scan.
         timeout: How long to look for a node that serves the stream.
 
     Raises:
@@ -605,6 +608,7 @@ def changes(
         start=_STARTS[start],
         cursor=to_opaque(cursor, "cursor"),
         follow=bool(follow),
+        until_version=None if until is None else to_integer(until, "until"),
     )
     # The protocol takes it for no cursor, which could skip changes without a gap.
     if cursor is not None and not message.cursor:

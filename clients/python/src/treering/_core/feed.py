@@ -158,11 +158,17 @@ class ChangeReader(Feed[KeyspaceChange]):
         self._is_consistent = False
         self.cursor: bytes | None = message.cursor or None
         self.has_caught_up = False
+        self.latest_version: int | None = None
 
     def _accept(self, response: pb.ChangesResponse) -> None:
         self._changes += map(to_keyspace_change, response.changes)
         self._message.cursor, self._is_consistent = response.cursor, response.is_consistent
         self._has_news = response.is_consistent and not self.has_caught_up
+        if self.latest_version is None:
+            self.latest_version = response.latest_version
+        if response.is_consistent:
+            # A node rejects a call that resumes after this version.
+            self._message.ClearField("until_version")
         if response.is_consistent and not self._message.follow:
             self._is_at_end = True
             self._stream.disconnect()
