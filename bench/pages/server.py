@@ -1,62 +1,27 @@
-"""Renders the results as Markdown."""
+"""The tables and charts of docs/benchmarks/server.md, from the results of bench/kv/suite."""
 
 import statistics
-import textwrap
-from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
 
-from plan import (
-    CALLS,
-    CALLS_UNSHARED,
-    CHANGES,
-    CURRENT,
-    DATA_SETS,
-    DYNALITE,
-    DYNOXIDE,
-    DYNOXIDE_FILE,
-    FAILOVER,
-    IDLE,
-    IDLE_KEYSPACE_COUNT,
-    ITEM_REQUESTS,
-    MEASUREMENTS,
-    MIB,
-    MOTO,
-    PUTS,
-    RELEASES,
-    ROWS,
-    TENFOLD,
-    DataSet,
-    Measurement,
-    Setup,
-    Step,
-    program_of,
-)
-from results import Entry, Origin, Quantity, Results
+import plan
+from charts import Chart
+from markup import either, figure, number, paragraph, processor, ratio, size, span, table
+from plan import CURRENT, RELEASES, DataSet, Measurement, Setup
+from results import Entry, Quantity, Results
 
 NAMES = {
     CURRENT: "Treering",
-    **{release: release for release in RELEASES},
-    CHANGES: "Treering with `--keep-changes`",
-    "valkey": "Valkey",
-    "kvrocks": "Kvrocks",
-    "etcd": "etcd",
-    DYNOXIDE: "dynoxide",
-    DYNOXIDE_FILE: "dynoxide on disk",
-    DYNALITE: "dynalite",
-    MOTO: "moto",
-    CALLS: "gRPC",
-    CALLS_UNSHARED: "gRPC with a connection per client",
-    TENFOLD: "a table 10 times as large",
-}
-SECTIONS = {
-    Setup.SINGLE: "One node",
-    Setup.DURABLE: "Quorum writes",
-    Setup.YCSB: "Quorum reads",
-    Setup.BULK: "Bulk data",
-    Setup.RAFT: "Raft",
-    Setup.STREAM: "Change stream",
-    Setup.DYNAMODB: "DynamoDB API",
-    Setup.PROTOCOLS: "DynamoDB API and gRPC",
-    Setup.TABLE_SIZES: "DynamoDB table size",
+    plan.VALKEY: "Valkey",
+    plan.KVROCKS: "Kvrocks",
+    plan.ETCD: "etcd",
+    plan.DYNOXIDE: "dynoxide",
+    plan.DYNOXIDE_FILE: "dynoxide on disk",
+    plan.DYNALITE: "dynalite",
+    plan.MOTO: "moto",
+    plan.CHANGES: "With `--keep-changes`",
+    plan.CALLS: "gRPC",
+    plan.CALLS_UNSHARED: "gRPC, unshared",
+    plan.TENFOLD: "Tenfold table",
 }
 COLUMNS: dict[Quantity, str] = {
     "rate": "Per second",
@@ -64,244 +29,191 @@ COLUMNS: dict[Quantity, str] = {
     "cpu_us": "CPU (µs)",
     "disk_bytes": "Disk (bytes)",
 }
-
-INTRODUCTION = """\
-# Server benchmarks
-
-`bench/kv/suite/run.py` generates this page from `bench/kv/results.json`; do not edit it. Figures
-are medians of interleaved rounds. **Bold** marks a figure that is better than Treering's. A ratio
-is Treering's rate relative to another system's within each round, with its range. CPU time and disk
-reads are those of all servers, per operation or record."""
-
-METHOD = """\
-## Method
-
-```sh
-micromamba create -p peers -c conda-forge valkey-server kvrocks etcd
-bench/kv/suite/run.py --peers peers/bin
-```
-
-At full size this needs about 40 GB of disk. `--help` lists the options. The row `dynamodb` also
-needs links in `peers/bin` to `dynoxide` (the crate `dynoxide-rs`), `dynalite` (npm) and
-`moto_server` (PyPI).
-
-**Rounds.** All servers and the load generator share one machine, and a cluster has 3 nodes. The
-order of the systems rotates. Each system is loaded once, and is idle while another is measured. A
-measurement first waits a limited time for compactions to end. Unless the data is larger than
-memory, its files are read into the page cache, and reads at `ALL` warm the caches for YCSB.
-
-**Tablets.** Each build keeps its defaults. The releases have 256 tablets per keyspace. The current
-build chooses the number: on 2 cores, 8 for up to 3 nodes, 16 once a fourth has joined, and 16 for
-the DynamoDB API.
-
-**Load.** `kv_bench` runs a closed loop with random values and Zipfian keys, and uses the current
-Rust client for all builds. A short trial picks the fastest number of threads and connections for
-each system. A failed operation or a missing record fails the whole measurement.
-
-**Durability.** Every timed write is synced before it is acknowledged, by a majority in a cluster.
-Valkey runs with `appendfsync always`, and Kvrocks with `rocksdb.write_options.sync yes`, blob files
-and one worker thread per client. Treering uses `QUORUM` unless a row names another level. Most
-DynamoDB emulators do not sync; a table below lists them.
-
-**Memory** is each node's `--memory`. Kvrocks gets half of it as block cache, and a quarter, up to
-64 MiB, for each memtable. The data set `large` has at least 4 times that size, and uniform keys.
-The suite evicts its files from the page cache every 100 ms. Valkey and etcd skip it.
-
-**Scans** read a second copy of the records, in partitions of 1,000.
-
-**Bulk data.** Each round loads a new cluster with `treering import`, or release 0.1.0 with 256
-concurrent puts. `scan_pages` then streams the keyspace. It is backed up, dropped and restored. A
-fourth node joins with no bandwidth limit and no other load, and takes 75% of the records. All
-replicas must then be equal. These rows do not fill the page cache first. The current build's import
-bypasses it, so its scan and its join read from the disk.
-
-**Raft.** For compare-and-set, each client owns 16 keys and requires the version of its last write;
-etcd gets a `Txn` on `mod_revision`. All clients increment one counter, which must end up exact.
-Failover kills the node that leads the most tablets, and includes the start and the retries of a new
-client.
-
-**Transfers** move 1 unit between 2 accounts of one client, which are in different tablets. Each is
-one request with 1 condition and 2 writes of a few bytes. Treering tests `at_least` and increments.
-etcd tests `mod_revision` and puts balances that the client has cached, so it needs no read first.
-
-**Change stream.** A second cluster has `--keep-changes 24h`, without old values or a consumer.
-
-**DynamoDB API.** One server has one table without indexes or a stream. It holds both copies of each
-record, as items with 10 attributes, including numbers, a list and a map. Reads set
-`ConsistentRead`. Each client has an HTTP/1.1 connection, which only moto closes after each request.
-Requests have an SDK's headers and a new `amz-sdk-invocation-id`; no server verifies signatures. The
-client checks the key, item count and length of every read, and parses 1 in 128 in full. Treering
-flushes its memtables after the load, and both table sizes fit in its cache. moto gets only 2
-clients, which saturate it; with 64, its queries time out.
-
-| Server | Storage | An acknowledged PutItem survives |
-| --- | --- | --- |
-| Treering | Raft log, synced before the response | Power loss |
-| dynoxide | SQLite in memory | No restart |
-| dynoxide on disk | `--db-path`: SQLite's WAL, synced for each write | Power loss |
-| dynalite | Memory; with `--path` it would use LevelDB, without syncs | No restart |
-| moto | Memory | No restart |
-
-**gRPC** is the baseline for the DynamoDB API's CPU time: unary `Get` and `Put` calls, and a `Scan`
-call for each Query, on a Raft keyspace with the same number of tablets. By default a thread's
-clients share 4 HTTP/2 connections, so one system call can carry many requests."""
-
-# The entry that holds each measurement on each data set.
-Lines = dict[tuple[Measurement, DataSet], Entry]
+# The setups whose measurements have no rate.
+SENTENCES: dict[Setup, tuple[Quantity, str]] = {
+    Setup.FAILOVER: (
+        "seconds",
+        "After `kill -9` of a node, all Raft tablets accept writes in {} s",
+    ),
+    Setup.IDLE: (
+        "core_percent",
+        f"With {plan.IDLE_KEYSPACE_COUNT} Raft keyspaces, the busiest idle node uses {{}}% of a "
+        "core",
+    ),
+}
 
 
-def render(results: Results) -> str:
-    sections = [INTRODUCTION, origins(results)]
-    recorded = {title: it for setup, title in SECTIONS.items() if (it := lines_of(results, setup))}
-    for title, lines in recorded.items():
-        sections += [f"## {title}", comparison(lines)]
-    if figures := raft_figures(results):
-        sections += ["## Raft failover and idle cost", *figures]
-    return "\n\n".join([*sections, METHOD, data_sets(recorded)]) + "\n"
+@dataclass(frozen=True)
+class Line:
+    """One measurement on one data set."""
+
+    measurement: Measurement
+    data_set: DataSet
+    entry: Entry
+
+    @property
+    def data(self) -> str:
+        suffix = " beyond memory" if self.data_set.exceeds_memory else ""
+        return size(self.data_set.value_bytes) + suffix
+
+    @property
+    def title(self) -> str:
+        return f"{self.measurement.title}, {self.data}"
+
+    @property
+    def peers(self) -> list[str]:
+        return [it for it in NAMES if it != CURRENT and self.entry.samples((self.measurement, it))]
+
+    def values(self, system: str, quantity: Quantity = "rate") -> list[float]:
+        return self.entry.values((self.measurement, system), quantity)
+
+    def median(self, system: str, quantity: Quantity = "rate") -> float | None:
+        values = self.values(system, quantity)
+        return statistics.median(values) if values else None
+
+    def speedups(self, other: str) -> list[float]:
+        return self.entry.speedups((self.measurement, CURRENT), (self.measurement, other))
+
+    def speedup(self, other: str) -> list[str]:
+        """Returns the cells with the median and the range of the ratios of the rounds."""
+        values = self.speedups(other)
+        return [ratio(statistics.median(values)) if values else "-", span(values)]
+
+    def failures(self, system: str) -> str:
+        samples = self.entry.samples((self.measurement, system))
+        count = sum(bool(it.error) for it in samples)
+        return f" (**failed in {count} of {len(samples)} rounds**)" if count else ""
 
 
-def lines_of(results: Results, setup: Setup) -> Lines:
-    """Returns the lines of a section. If several rows share a measurement, the newest is used."""
-    lines = {}
-    for measurement in MEASUREMENTS:
-        rows = [it for it in ROWS if it.setup is setup and measurement in it.measurements]
-        for data_set in sorted(DATA_SETS, key=lambda it: it.value_bytes):
-            if entries := [entry for row in rows if (entry := results.get(row, data_set))]:
-                lines[measurement, data_set] = max(entries, key=lambda it: it.origin.date)
-    return lines
+def lines_of(results: Results, setup: Setup) -> list[list[Line]]:
+    """Returns the lines of each machine. If several rows share a line, the newest is used."""
+    machines: dict[str, dict[tuple[Measurement, DataSet], Line]] = {}
+    for measurement in plan.MEASUREMENTS:
+        rows = [it for it in plan.ROWS if it.setup is setup and measurement in it.measurements]
+        for data_set in sorted(plan.DATA_SETS, key=lambda it: it.value_bytes):
+            entries = [entry for row in rows if (entry := results.get(row, data_set))]
+            for entry in sorted(entries, key=lambda it: it.origin.date):
+                lines = machines.setdefault(entry.origin.machine, {})
+                lines[measurement, data_set] = Line(measurement, data_set, entry)
+    return [list(it.values()) for it in machines.values()]
 
 
-def origins(results: Results) -> str:
-    """Describes each machine. All but the most used one list their lines."""
-    by_machine: dict[str, list[tuple[str, Origin]]] = {}
-    for setup in Setup:
-        for (measurement, data_set), entry in lines_of(results, setup).items():
-            # Only these appear in several sections.
-            section = f"{SECTIONS[setup]}, " if measurement in (PUTS, *ITEM_REQUESTS) else ""
-            name = f"{measurement.title} ({section}`{data_set.name}`)"
-            by_machine.setdefault(entry.origin.machine, []).append((name, entry.origin))
-    if not by_machine:
-        return "No results have been recorded."
-    paragraphs: list[str] = []
-    for lines in sorted(by_machine.values(), key=len, reverse=True):
-        scope = (
-            f"Only these rows come from that machine: {'; '.join(name for name, _ in lines)}."
-            if paragraphs
-            else "The results file has the commit of each row."
-        )
-        paragraphs.append(f"{describe([origin for _, origin in lines])} {scope}")
-    return "\n\n".join(textwrap.fill(it, 100) for it in paragraphs)
+def all_lines(results: Results, *setups: Setup) -> list[Line]:
+    return [line for it in setups for lines in lines_of(results, it) for line in lines]
 
 
-def describe(origins: list[Origin]) -> str:
-    """Describes the measurements of one machine."""
-    dates = sorted({it.date for it in origins})
-    period = f"on {dates[0]}" if len(dates) == 1 else f"from {dates[0]} to {dates[-1]}"
-    compared = dict.fromkeys(
-        f"{'Treering' if name in RELEASES else NAMES[name]} {it.versions[name]}"
+def blocks(results: Results) -> dict[str, str]:
+    sections = {it.name.lower(): section(results, it) for it in Setup}
+    return sections | {"versions": versions(results)}
+
+
+def section(results: Results, setup: Setup) -> str:
+    parts = []
+    for lines in lines_of(results, setup):
+        if setup in SENTENCES:
+            parts += [paragraph(sentence(it, *SENTENCES[setup])) for it in lines]
+        else:
+            parts += [paragraph(caption(lines, setup)), comparison(lines)]
+    return "\n\n".join(parts) or "No results have been recorded."
+
+
+def origin(lines: list[Line]) -> str:
+    entries = [it.entry for it in lines]
+    return (
+        f"{processor(it.origin.machine for it in entries)}, commit "
+        f"{either(it.origin.commit for it in entries)}, "
+        f"{either(len(it.rounds) for it in entries)} rounds"
+    )
+
+
+def caption(lines: list[Line], setup: Setup) -> str:
+    settings = [it.entry.parameters for it in lines]
+    timing = f" of {either(f'{it.seconds:g}' for it in settings)} s"
+    timing += f" with {either(it.clients for it in settings)} clients"
+    records = dict.fromkeys(
+        f"{it.records:,} of {line.data}"
+        + (f" ({it.memory_bytes // plan.MIB} MiB)" if it.memory_bytes != plan.GIB else "")
+        for line, it in zip(lines, settings, strict=True)
+    )
+    return f"{origin(lines)}{'' if setup is Setup.BULK else timing}. Records: {', '.join(records)}."
+
+
+def comparison(lines: list[Line]) -> str:
+    """Renders a row for each line and system. Columns without any figure are omitted."""
+
+    def is_measured(quantity: Quantity) -> bool:
+        # A few bytes per operation are not reads of the records.
+        least = 10 if quantity == "disk_bytes" else 0
+        medians = (it.median(system, quantity) for it in lines for system in NAMES)
+        return any(it and it > least for it in medians)
+
+    quantities = [it for it in COLUMNS if is_measured(it)]
+    has_peers = any(it.peers for it in lines)
+    rows = []
+    for line in lines:
+        for system in [CURRENT, *line.peers]:
+            title, failures = line.title if system == CURRENT else "", line.failures(system)
+            figures = [
+                figure(line.median(system, it), line.median(CURRENT, it), it == "rate")
+                for it in quantities
+            ]
+            if has_peers:
+                speedup = line.speedup(system) if system != CURRENT else ["", ""]
+                rows.append([title, NAMES[system] + failures, *figures, *speedup])
+            else:
+                rows.append([title + failures, *figures, span(line.values(system))])
+    header = [COLUMNS[it] for it in quantities]
+    header = ["System", *header, "Ratio", "Range"] if has_peers else [*header, "Range of rates"]
+    return table(["Workload", *header], rows)
+
+
+def sentence(line: Line, quantity: Quantity, template: str) -> str:
+    median = line.median(CURRENT, quantity)
+    text = template.format("-" if median is None else number(median))
+    spread = span(line.values(CURRENT, quantity))
+    return f"{text} ({spread}; {origin([line])}){line.failures(CURRENT)}."
+
+
+def versions(results: Results) -> str:
+    origins = [it.origin for it in results.entries.values()]
+    peers = dict.fromkeys(
+        f"{NAMES[name]} {it.versions[name]}"
         for name in NAMES
         for it in origins
-        if name != CURRENT and name == program_of(name) and name in it.versions
+        if name != CURRENT and name == plan.program_of(name) and name in it.versions
     )
-    return f"Measured {period}: {origins[0].machine}. Compared: {', '.join(compared) or 'none'}."
+    return paragraph(f"The peers are {', '.join(peers) or 'absent'}.")
 
 
-def comparison(lines: Lines) -> str:
-    """Renders a section. Systems and columns without any figure are omitted."""
-
-    def is_measured(system: str, quantity: Quantity) -> bool:
-        return any(any(entry.values((it, system), quantity)) for (it, _), entry in lines.items())
-
-    others = [it for it in NAMES if it != CURRENT and is_measured(it, "rate")]
-    systems = [CURRENT, *others]
-    quantities = [it for it in COLUMNS if any(is_measured(system, it) for system in systems)]
+def releases(results: Results) -> str:
+    """Compares the rates with those of the releases. The manual does not show this."""
     rows = [
-        [it.title + failures(entry, [(it, system) for system in NAMES]), f"`{data_set.name}`"]
-        + [medians(entry, it, systems, quantity) for quantity in quantities]
-        + [spread(entry.speedups((it, CURRENT), (it, other))) for other in others]
-        for (it, data_set), entry in lines.items()
+        [setup.value, line.title, origin([line]), it + line.failures(it), *line.speedup(it)]
+        for setup in Setup
+        for line in all_lines(results, setup)
+        for it in RELEASES
+        if line.entry.samples((line.measurement, it))
     ]
-    header = ["Workload", "Data", *(COLUMNS[it] for it in quantities)]
-    header += [f"Ratio to {NAMES[it]}" for it in others]
-    return f"Cells list {' / '.join(NAMES[it] for it in systems)}.\n\n{table(header, rows)}"
+    return table(["Setup", "Workload", "Measured on", "Release", "Ratio", "Range"], rows)
 
 
-def medians(entry: Entry, measurement: Measurement, systems: list[str], quantity: Quantity) -> str:
-    """Lists the median of each system, starting with Treering's. Better ones are bold."""
-    samples = [entry.values((measurement, it), quantity) for it in systems]
-    values = [statistics.median(it) if it else None for it in samples]
-    if not any(values):
-        return "0" if 0 in values else "-"
-    ours, sign = values[0], -1 if quantity == "rate" else 1
+def charts(results: Results) -> dict[str, Chart]:
+    def chart(title: str, prefixes: dict[Setup, str]) -> Chart:
+        lines = {
+            prefix + line.title.replace(" beyond", "\nbeyond"): line
+            for setup, prefix in prefixes.items()
+            for line in all_lines(results, setup)
+            if line.peers
+        }
+        machine = processor(it.entry.origin.machine for it in lines.values())
+        panels = {
+            name: {NAMES[it]: rate for it in NAMES if (rate := line.median(it))}
+            for name, line in lines.items()
+        }
+        return Chart(f"{title}: operations per second ({machine})", panels)
 
-    def show(value: float | None) -> str:
-        if value is None:
-            return "-"
-        wins = ours is not None and sign * value < sign * ours and number(value) != number(ours)
-        return f"**{number(value)}**" if wins else number(value)
-
-    return " / ".join(map(show, values))
-
-
-def raft_figures(results: Results) -> list[str]:
-    """Describes the measurements that have no rate."""
-    paragraphs = []
-    for entry in lines_of(results, Setup.FAILOVER).values():
-        step = (FAILOVER, CURRENT)
-        paragraphs.append(
-            f"Seconds from `kill -9` of a node until every Raft tablet accepts writes, in "
-            f"{len(entry.rounds)} rounds: {spread(entry.values(step, 'seconds'))}"
-            f"{failures(entry, [step])}."
-        )
-    for entry in lines_of(results, Setup.IDLE).values():
-        step = (IDLE, CURRENT)
-        paragraphs.append(
-            f"CPU of the busiest idle node with {IDLE_KEYSPACE_COUNT} Raft keyspaces, in % of a "
-            f"core, in {len(entry.rounds)} rounds: {spread(entry.values(step, 'core_percent'))}"
-            f"{failures(entry, [step])}."
-        )
-    return [textwrap.fill(it, 100) for it in paragraphs]
-
-
-def failures(entry: Entry, steps: list[Step]) -> str:
-    notes = []
-    for step in steps:
-        samples = entry.samples(step)
-        if count := sum(bool(it.error) for it in samples):
-            notes.append(f" (**{NAMES[step[1]]} failed in {count} of {len(samples)} rounds**)")
-    return "".join(notes)
-
-
-def data_sets(recorded: dict[str, Lines]) -> str:
-    """Lists the distinct settings of each section."""
-    rows = dict.fromkeys(
-        (title, f"`{data_set.name}`", *settings(entry, title != SECTIONS[Setup.BULK]))
-        for title, lines in recorded.items()
-        for (_, data_set), entry in lines.items()
-    )
-    header = ["Section", "Data", "Records", "Value (bytes)", "Memory (MiB)", "Rounds"]
-    return table(header, map(list, rows))
-
-
-def settings(entry: Entry, is_timed: bool) -> list[str]:
-    it = entry.parameters
-    timing = f" of {it.seconds:g} s, {it.clients} clients" if is_timed else ""
-    sizes = [f"{size:,}" for size in (it.records, it.value_bytes, it.memory_bytes // MIB)]
-    return [*sizes, f"{len(entry.rounds)}{timing}"]
-
-
-def number(value: float) -> str:
-    """Formats a number with 3 significant digits."""
-    rounded = float(f"{value:.3g}")
-    return f"{rounded:,.0f}" if rounded >= 100 else f"{rounded:g}"
-
-
-def spread(values: Sequence[float]) -> str:
-    if not values:
-        return "-"
-    low, middle, high = map(number, (min(values), statistics.median(values), max(values)))
-    return middle if low == high else f"{middle} ({low} to {high})"
-
-
-def table(header: list[str], lines: Iterable[list[str]]) -> str:
-    return "\n".join(f"| {' | '.join(it)} |" for it in [header, ["---"] * len(header), *lines])
+    return {
+        "one-node": chart("One node", {Setup.SINGLE: ""}),
+        "three-nodes": chart("Three nodes", {Setup.DURABLE: "Quorum\n", Setup.RAFT: "Raft\n"}),
+        "dynamodb": chart("The DynamoDB API", {Setup.DYNAMODB: ""}),
+    }

@@ -64,16 +64,6 @@ impl Phase {
     }
 }
 
-/// Returns the values of a row that [`Phase::row`] named, or `None` for any other row.
-pub(crate) fn values_of(row: &str) -> Option<ValueKind> {
-    let mut parts = row.split('_');
-    match (parts.next()?, parts.next()?.parse().ok()?) {
-        ("large", bytes) => Some(ValueKind::Synthetic(bytes)),
-        ("json", bytes) => Some(ValueKind::Json(bytes)),
-        _ => None,
-    }
-}
-
 /// The rate of [`Phase::FixedRate`].
 #[derive(Clone, Copy, Debug, Deserialize, Eq, PartialEq, Serialize)]
 pub(crate) enum OfferedLoad {
@@ -200,9 +190,7 @@ mod tests {
 
     #[test]
     fn row_names_identify_the_values() {
-        for values in [ValueKind::Synthetic(4000), JSON_VALUES] {
-            assert!(Phase::ALL.iter().all(|phase| values_of(&phase.row(values)) == Some(values)));
-        }
-        assert_eq!(values_of("cold_readrandom"), None);
+        assert_eq!(Phase::Overwrite.row(ValueKind::Synthetic(4000)), "large_4000_overwrite");
+        assert_eq!(Phase::FixedRate.row(JSON_VALUES), "json_1000_fixed_rate");
     }
 }

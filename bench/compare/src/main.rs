@@ -1,7 +1,7 @@
 //! Benchmarks Treering, RocksDB and fjall on the same machine and the same data.
 //!
 //! `schedule` runs interleaved rounds of the workloads, `child` isolates each measurement in its
-//! own process, and `report` stores and presents the results. See docs/benchmarks/overview.md for
+//! own process, and `report` stores and prints the results. See docs/benchmarks/engine.md for
 //! usage.
 
 mod allocator;
@@ -80,20 +80,11 @@ struct Flags {
     /// and engines that this run leaves out
     #[arg(long, default_value = "bench/results.json")]
     json: PathBuf,
-    /// Markdown report to write
-    #[arg(long, default_value = "docs/benchmarks/engine.md")]
-    out: PathBuf,
-    /// Directory for the charts
-    #[arg(long, default_value = "bench/charts")]
-    charts: PathBuf,
     /// Run only the rounds that the results file lacks
     #[arg(long)]
     resume: bool,
-    /// Regenerate the report and charts from the results file without running anything
-    #[arg(long)]
-    render: bool,
-    /// Only print the results: do not read or write the results file, the report or the charts
-    #[arg(long, conflicts_with_all = ["resume", "render"])]
+    /// Only print the results: do not read or write the results file
+    #[arg(long, conflicts_with = "resume")]
     no_save: bool,
     /// Keep the shared data sets for the next run
     #[arg(long)]
@@ -161,20 +152,15 @@ fn check(flags: &Flags) -> Result<(), String> {
 fn compare(flags: &Flags) -> Result<(), String> {
     let selection = workload::select(&flags.workloads)?;
     check(flags)?;
-    let mut results = match flags.resume || flags.render || (!flags.no_save && flags.json.exists())
-    {
+    let mut results = match flags.resume || (!flags.no_save && flags.json.exists()) {
         true => Results::load(&flags.json)?,
         false => Results::default(),
     };
-    if !flags.render {
-        std::fs::create_dir_all(&flags.dir).map_err(|e| format!("{}: {e}", flags.dir.display()))?;
-        results.start_run(Run::current(&flags.dir, flags.rounds, flags.secs));
-        schedule::run(flags, &selection, &mut results)?;
-    }
+    std::fs::create_dir_all(&flags.dir).map_err(|e| format!("{}: {e}", flags.dir.display()))?;
+    results.start_run(Run::current(&flags.dir, flags.rounds, flags.secs));
+    schedule::run(flags, &selection, &mut results)?;
     if !flags.no_save {
-        report::markdown::write(&results, &flags.out, &flags.charts)?;
-        report::chart::write(&results, &flags.charts)?;
-        println!("wrote {} and {}", flags.out.display(), flags.charts.display());
+        println!("wrote {}; bench/pages/render.py updates the manual", flags.json.display());
     }
     Ok(())
 }

@@ -67,7 +67,7 @@ impl Config {
     }
 
     /// Returns Treering's memory limit: the block cache plus an allowance for memtables, the WAL
-    /// buffer, background jobs and filters.
+    /// buffer, background jobs and filters. `bench/pages/engine.py` repeats these limits.
     pub(crate) fn memory_limit(self) -> u64 {
         let allowance_mib = match self {
             Config::Defaults => 96,

@@ -1,8 +1,9 @@
 #!/usr/bin/env python3
 """Compares the server with its releases and with other databases, on real processes.
 
-Saves the results and regenerates docs/benchmarks/server.md, which describes the method, after every
-measurement. Exits with 1 if a measurement failed. Requires Linux; use an idle machine.
+Saves the results after every measurement. bench/pages/render.py shows them in
+docs/benchmarks/server.md, which describes the method, or compares them with the releases. Exits
+with 1 if a measurement failed. Requires Linux; use an idle machine.
 """
 
 import argparse
@@ -15,7 +16,6 @@ import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
-import page
 from measure import Schedule, Session
 from plan import (
     CURRENT,
@@ -33,11 +33,10 @@ from plan import (
     size_of,
 )
 from programs import KV_BENCH, REPOSITORY, Program, describe_commit, describe_machine, find_programs
-from results import Entry, Origin, Results, Sample, write_atomically
+from results import Entry, Origin, Results, Sample
 from systems import stop_servers_on_signals
 
 RESULTS = REPOSITORY / "bench" / "kv" / "results.json"
-PAGE = REPOSITORY / "docs" / "benchmarks" / "server.md"
 SCRATCH = REPOSITORY / "target" / "kv-suite"
 
 # The rows that share a setup and a data set, each with its entry in the results.
@@ -78,7 +77,6 @@ def parse_arguments() -> argparse.Namespace:
     add("--minutes", type=positive(float), help="stop after this time; --resume continues")
     add("--resume", action="store_true", help="take only the missing and failed measurements")
     add("--quick", action="store_true", help=f"smoke test; writes to {relative(SCRATCH)}")
-    add("--render", action="store_true", help="only regenerate the page from the results")
     for flag, description in (
         ("--current", "treering binary of the working tree (default: build it)"),
         *((f"--release-{it}", f"treering binary of {it} (default: build it)") for it in RELEASES),
@@ -86,7 +84,6 @@ def parse_arguments() -> argparse.Namespace:
         ("--peers", "directory with the servers of other systems (default: search PATH)"),
         ("--dir", f"directory on the disk to test (default: {relative(SCRATCH)})"),
         ("--json", f"results file (default: {relative(RESULTS)})"),
-        ("--out", f"page (default: {relative(PAGE)})"),
     ):
         add(flag, type=Path, metavar="PATH", help=description)
     arguments = parser.parse_args()
@@ -95,7 +92,6 @@ def parse_arguments() -> argparse.Namespace:
     arguments.seconds = arguments.seconds or (0.3 if is_quick else 3.0)
     arguments.dir = (arguments.dir or SCRATCH).resolve()
     arguments.json = arguments.json or (SCRATCH / "quick.json" if is_quick else RESULTS)
-    arguments.out = arguments.out or (SCRATCH / "quick.md" if is_quick else PAGE)
     return arguments
 
 
@@ -194,7 +190,6 @@ def measure(arguments: argparse.Namespace, results: Results) -> int:
                             entry.put(index, step, sample)
                             results.put(row, data_set, entry)
                     results.save()
-                    write_atomically(arguments.out, page.render(results))
                     failure_count += bool(sample.error)
                     elapsed_s = time.monotonic() - start
                     label = f"round {index + 1}, {step[0].name}, {step[1]}"
@@ -209,16 +204,15 @@ def main() -> None:
     arguments = parse_arguments()
     stop_servers_on_signals()
     try:
-        for directory in (arguments.dir, arguments.json.parent, arguments.out.parent):
+        for directory in (arguments.dir, arguments.json.parent):
             directory.mkdir(parents=True, exist_ok=True)
         results = Results(arguments.json)
-        failure_count = 0 if arguments.render else measure(arguments, results)
-        write_atomically(arguments.out, page.render(results))
+        failure_count = measure(arguments, results)
     except (BenchmarkError, OSError) as error:
         sys.exit(f"error: {error}")
     except KeyboardInterrupt:
         sys.exit("interrupted; add --resume to continue")
-    print(f"wrote {arguments.out}")
+    print(f"wrote {arguments.json}; bench/pages/render.py updates the manual")
     if failure_count:
         sys.exit(f"error: {failure_count} measurements failed; add --resume to repeat them")
 

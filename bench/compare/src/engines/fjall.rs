@@ -15,19 +15,6 @@ use fjall::{
 use std::path::Path;
 use std::time::Duration;
 
-pub(crate) const SETTINGS: &[(&str, &str)] = &[
-    ("Block cache", "built-in"),
-    ("Memtables", "64 MiB"),
-    ("Background work", "2 worker threads"),
-    ("Compression", "LZ4"),
-    ("Filters", "Bloom"),
-    ("Blocks", "4 KiB, checksums verified"),
-    ("`cold_*`", "not run: no direct I/O"),
-    ("Unsynced writes", "journal written to the OS on every write"),
-    ("Synced writes", "`persist(SyncData)` after every write"),
-    ("Allocator", "mimalloc"),
-];
-
 /// Upper bound on the time that `flush_and_wait` polls for compactions.
 const COMPACTION_WAIT_MAX: Duration = Duration::from_secs(120);
 

@@ -1,4 +1,6 @@
 //! The `Engine` trait, which gives the workloads one interface to all storage engines.
+//!
+//! docs/benchmarks/engine.md lists their settings.
 
 mod executor;
 mod fjall;
@@ -90,27 +92,6 @@ pub(crate) fn open(name: &str, path: &Path, config: Config) -> BenchResult<Box<d
         "rocksdb" | "blobdb" => Ok(Box::new(rocksdb::Rocks::open(path, config, name == "blobdb")?)),
         "fjall" | "fjall_kv" => Ok(Box::new(fjall::Fjall::open(path, config, name == "fjall_kv")?)),
         other => Err(format!("unknown engine {other:?}; choose from {}", ALL_NAMES.join(", "))),
-    }
-}
-
-/// Returns the name of an engine of `ALL_NAMES` as the report spells it.
-pub(crate) fn title(name: &str) -> &str {
-    match name {
-        "treering" => "Treering",
-        "rocksdb" => "RocksDB",
-        "blobdb" => "BlobDB",
-        "fjall_kv" => "fjall KV",
-        _ => name,
-    }
-}
-
-/// Returns the engine's settings for the report, as (name, description) pairs. All engines list the
-/// same names in the same order.
-pub(crate) fn settings(name: &str) -> Vec<(&'static str, &'static str)> {
-    match name {
-        "treering" => treering::SETTINGS.to_vec(),
-        "rocksdb" => rocksdb::SETTINGS.to_vec(),
-        _ => fjall::SETTINGS.to_vec(),
     }
 }
 

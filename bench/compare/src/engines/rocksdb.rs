@@ -14,19 +14,6 @@ use rocksdb::{
 };
 use std::path::Path;
 
-pub(crate) const SETTINGS: &[(&str, &str)] = &[
-    ("Block cache", "LRU"),
-    ("Memtables", "64 MiB each, at most 2"),
-    ("Background work", "`max_background_jobs = 2`"),
-    ("Compression", "LZ4, with dynamic level sizes"),
-    ("Filters", "full Bloom"),
-    ("Blocks", "4 KiB, checksums verified"),
-    ("`cold_*`", "direct I/O for reads, flushes and compactions; `async_io`"),
-    ("Unsynced writes", "WAL enabled"),
-    ("Synced writes", "`sync = true`"),
-    ("Allocator", "glibc"),
-];
-
 /// An open RocksDB database.
 pub(crate) struct Rocks {
     db: DB,

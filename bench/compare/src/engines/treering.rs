@@ -9,19 +9,6 @@ use crate::workload::{BlobThreshold, Config};
 use std::path::Path;
 use treering_lsm as lsm;
 
-pub(crate) const SETTINGS: &[(&str, &str)] = &[
-    ("Block cache", "the unused part of `memory_limit`"),
-    ("Memtables", "16 MiB each, at most 3"),
-    ("Background work", "2 jobs and the WAL writer thread"),
-    ("Compression", "LZ4"),
-    ("Filters", "blocked Bloom"),
-    ("Blocks", "4 KiB, checksums verified"),
-    ("`cold_*`", "direct I/O for reads, flushes and compactions"),
-    ("Unsynced writes", "`Buffered`"),
-    ("Synced writes", "`Sync`"),
-    ("Allocator", "glibc"),
-];
-
 /// Treering keeps up to 3 memtables, which together are smaller than one memtable of a peer.
 const MEMTABLE_BYTES: u64 = 16 << 20;
 /// In the large-value suite, the 3 memtables together are as large as RocksDB's 2.

@@ -3,9 +3,8 @@
 use super::{Results, Summary, abbreviate, decimal};
 use crate::data::ValueKind;
 use crate::engines;
-use crate::large::{self, Phase};
+use crate::large::Phase;
 use crate::measure::Measurement;
-use std::collections::BTreeSet;
 
 /// One figure that the reports show for each kind of value.
 #[derive(Clone, Copy)]
@@ -60,11 +59,6 @@ impl Figure {
         });
         leads.filter(|(_, lead)| lead.is_finite()).min_by(|a, b| a.1.total_cmp(&b.1))
     }
-}
-
-/// Returns the kinds of values that have results.
-pub(crate) fn recorded_values(results: &Results) -> BTreeSet<ValueKind> {
-    results.measurements.keys().filter_map(|row| large::values_of(row)).collect()
 }
 
 #[cfg(test)]

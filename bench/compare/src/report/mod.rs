@@ -1,16 +1,13 @@
-//! The recorded benchmark results, and the statistics that the reports derive from them.
+//! The recorded benchmark results, and the statistics that a run prints. `bench/pages` shows
+//! them in the manual.
 
-pub(crate) mod chart;
 mod large;
-pub(crate) mod markdown;
 pub(crate) mod terminal;
 
-use crate::engines;
 use crate::machine::{self, Machine};
 use crate::measure::Measurement;
-use crate::workload::{self, Workload};
 use serde::{Deserialize, Serialize};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::path::Path;
 
 /// The circumstances of one invocation of this program.
@@ -36,7 +33,7 @@ impl Run {
                 _ => argument,
             });
         let command = format!(
-            "cargo run --release --manifest-path bench/compare/Cargo.toml -- {}",
+            "cargo run --profile dist --manifest-path bench/compare/Cargo.toml -- {}",
             arguments.collect::<Vec<_>>().join(" ")
         );
         Run {
@@ -92,40 +89,10 @@ impl Results {
         self.latest = run;
     }
 
-    /// Returns the runs that took measurements of the workloads that `is_included` accepts, oldest
-    /// first.
-    pub(crate) fn runs_of(&self, is_included: impl Fn(&str) -> bool) -> Vec<&Run> {
-        let rows = self.measurements.iter().filter(|(workload, _)| is_included(workload));
-        let measurements = rows.flat_map(|(_, by_engine)| by_engine.values().flatten());
-        let indexes: BTreeSet<usize> = measurements.map(|measurement| measurement.run).collect();
-        indexes.into_iter().filter_map(|index| self.runs.get(index)).collect()
-    }
-
-    /// Returns the commits at which `workload` was measured. If the engines were measured
-    /// at different commits, each commit is followed by its engines.
-    pub(crate) fn commits(&self, workload: &str) -> String {
-        let mut engines_by_commit: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
-        for (engine, rounds) in self.measurements.get(workload).into_iter().flatten() {
-            for run in rounds.iter().filter_map(|measurement| self.runs.get(measurement.run)) {
-                engines_by_commit.entry(&run.commit).or_default().insert(engines::title(engine));
-            }
-        }
-        let is_mixed = engines_by_commit.len() > 1;
-        let labels = engines_by_commit.into_iter().map(|(commit, engines)| match is_mixed {
-            true => format!("{commit} ({})", Vec::from_iter(engines).join(", ")),
-            false => commit.to_owned(),
-        });
-        labels.collect::<Vec<_>>().join(", ")
-    }
-
     /// Returns the offered load of the fixed-rate `workload`, if it has results.
     pub(crate) fn offered_per_sec(&self, workload: &str) -> Option<u64> {
         let first = self.measurements.get(workload)?.values().flatten().next()?;
         Some(first.offered_per_sec)
-    }
-
-    pub(crate) fn contains(&self, workload: &str) -> bool {
-        self.measurements.contains_key(workload)
     }
 
     /// Removes the measurements and the failure of `engine` in `workload`.
@@ -192,27 +159,12 @@ fn remove_entry<T>(rows: &mut BTreeMap<String, BTreeMap<String, T>>, workload: &
     }
 }
 
-/// Returns the bytes written to storage per byte of keys and values.
-pub(crate) fn write_amplification(measurement: &Measurement) -> f64 {
-    measurement.written_bytes as f64 / measurement.user_bytes.max(1) as f64
-}
-
-/// Returns the bytes on disk per uncompressed byte of live keys and values.
-pub(crate) fn space_amplification(measurement: &Measurement) -> f64 {
-    measurement.disk_bytes as f64 / measurement.live_bytes.max(1) as f64
-}
-
 /// The median and range of a metric over the rounds.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) struct Summary {
     pub(crate) median: f64,
     pub(crate) min: f64,
     pub(crate) max: f64,
-}
-
-/// Returns the workloads that have results, in execution order.
-pub(crate) fn recorded_workloads(results: &Results) -> Vec<Workload> {
-    workload::all().into_iter().filter(|workload| results.contains(workload.name)).collect()
 }
 
 /// Formats `value` with 3 significant digits and a K or M suffix.
@@ -233,7 +185,7 @@ pub(crate) fn decimal(value: f64) -> String {
 }
 
 /// Writes `text` to `path`, creating parent directories as needed.
-pub(crate) fn write(path: &Path, text: &str) -> Result<(), String> {
+fn write(path: &Path, text: &str) -> Result<(), String> {
     let describe = |error: std::io::Error| format!("{}: {error}", path.display());
     if let Some(parent) = path.parent() {
         std::fs::create_dir_all(parent).map_err(describe)?;
@@ -242,11 +194,11 @@ pub(crate) fn write(path: &Path, text: &str) -> Result<(), String> {
 }
 
 #[cfg(test)]
-pub(crate) mod tests {
+mod tests {
     use super::*;
     use crate::measure::Latency;
 
-    pub(crate) fn sample_results() -> Results {
+    fn sample_results() -> Results {
         let mut results = Results::default();
         results.start_run(Run { commit: "abc".to_owned(), rounds: 3, ..Run::default() });
         let run = |ops: u64, p999: u64| Measurement {
@@ -288,8 +240,11 @@ pub(crate) mod tests {
         results.add("fillrandom", "treering", Measurement::default());
         let results: Results =
             serde_json::from_str(&serde_json::to_string(&results).unwrap()).unwrap();
-        assert_eq!(results.commits("overwrite_long"), "abc");
-        assert_eq!(results.commits("fillrandom"), "abc (RocksDB), def (Treering)");
+        let commit =
+            |workload, engine| &results.runs[results.rounds(workload, engine)[0].run].commit;
+        assert_eq!(commit("overwrite_long", "treering"), "abc");
+        assert_eq!(commit("fillrandom", "rocksdb"), "abc");
+        assert_eq!(commit("fillrandom", "treering"), "def");
         assert_eq!(results.rounds("fillrandom", "rocksdb").len(), 3);
     }
 
