@@ -203,7 +203,7 @@ def cost_losses(results: Results) -> Iterable[str]:
 
 def baselines(results: Results) -> Iterable[str]:
     if workloads := [it for it in results.rounds if it.startswith("device_")]:
-        metrics = [RATE, *LATENCIES]
+        metrics = [RATE, LATENCIES[0], *LATENCIES[3:]]
         rows = (
             [f"`{name}`", *(number(results.medians(name, it)["device"]) for it in metrics)]
             for name in workloads

@@ -1,7 +1,7 @@
 //! References to the repository's documents resolve.
 
 use std::path::Path;
-use treering_workspace_tests::{read, repository, repository_files};
+use treering_workspace_tests::{files, read, repository, repository_files};
 
 /// Returns true if the page has a heading with this GitHub-style anchor.
 fn has_anchor(page: &Path, anchor: &str) -> bool {
@@ -30,6 +30,19 @@ fn markdown_links_resolve() {
     }
     assert!(link_count > 30, "only {link_count} links found");
     assert!(broken.is_empty(), "broken links:\n{}", broken.join("\n"));
+}
+
+/// mdBook omits a page that its table of contents lacks.
+#[test]
+fn contents_list_every_page_of_the_manual() {
+    let docs = repository().join("docs");
+    let summary = repository().join("docs/SUMMARY.md");
+    let contents = read(&summary);
+    let mut missing = files(&docs, &["md"]);
+    missing.retain(|page| {
+        !contents.contains(&format!("]({})", page.strip_prefix(&docs).unwrap().display()))
+    });
+    assert_eq!(missing, [summary]);
 }
 
 #[test]
