@@ -5,26 +5,24 @@ They cannot decode the founder's log entry, and the tablets split only once they
 
 from pathlib import Path
 
-from cluster import Cluster, wait_until
+from cluster import Cluster
 from splits import expect, tablet_counts
+
+from launcher import wait_until
 
 
 def check(root: Path, old: Path, new: Path) -> None:
-    root.mkdir()
-    cluster = Cluster(root, old)
-    try:
-        founder = cluster.add(new)
+    with Cluster(root, old) as cluster:
+        founder = cluster.add(program=new)
         cluster.output(founder, "put", "oak", "acorn")
-        released = cluster.add(old)
-        cluster.add(new)
-        cluster.add(new)
+        released = cluster.add(program=old)
+        cluster.add(program=new)
+        cluster.add(program=new)
         cluster.settle()
         expect("the value", cluster.output(released, "get", "oak").strip(), "acorn")
         expect("the tablets of a mixed cluster", tablet_counts(cluster, new), {"default": 8})
         released.stop()
-        released.binary = new
+        released.program = new
         released.start()
-        wait_until("the tablets split", lambda: tablet_counts(cluster, new) == {"default": 16})
+        wait_until(lambda: tablet_counts(cluster, new) == {"default": 16}, "the tablets split")
         expect("the value", cluster.output(released, "get", "oak").strip(), "acorn")
-    finally:
-        cluster.kill()

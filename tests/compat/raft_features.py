@@ -3,7 +3,9 @@
 import json
 from pathlib import Path
 
-from cluster import CheckError, Cluster, wait_until
+from cluster import CheckError, Cluster
+
+from launcher import wait_until
 
 KEYS = [f"transacted{number}" for number in range(20)]
 TRANSFER = json.dumps({"then": [{"key": key, "increment": ""} for key in KEYS]})
@@ -28,7 +30,7 @@ def check_refused(cluster: Cluster, cli: Path, keyspace: str | None) -> None:
     splits = [(f"keyspace set-tablets {it} 512", "") for it in ("default", keyspace) if it]
     for node in (it for it in cluster.nodes if it.process):
         for line, text in [*commands(keyspace), *splits]:
-            result = cluster.run(node, *line.split(), program=cli, text=text)
+            result = cluster.run(node, *line.split(), program=cli, stdin=text)
             if not result.returncode or "later than 0.2.0" not in result.stderr:
                 raise CheckError(f"node {node.id} did not refuse `{line}`: {result.stderr}")
 
@@ -40,14 +42,14 @@ def await_enabled(cluster: Cluster, cli: Path) -> None:
         statuses = (cluster.output(it, "status", "--json", program=cli) for it in cluster.nodes)
         return all(json.loads(status)["has_extended_raft"] for status in statuses)
 
-    wait_until("the new features are enabled", is_enabled)
+    wait_until(is_enabled, "the new features are enabled")
 
 
 def check_available(cluster: Cluster, cli: Path, keyspace: str | None) -> None:
     """Uses each feature, and finds a transaction in the change streams."""
     node = cluster.nodes[0]
     for line, text in [*commands(keyspace), ("transaction -k streamed", TRANSFER)]:
-        cluster.output(node, *line.split(), program=cli, text=text)
+        cluster.output(node, *line.split(), program=cli, stdin=text)
     for name in filter(None, ["streamed", keyspace]):
         lines = cluster.output(node, "changes", "-k", name, "--json", program=cli).splitlines()
         found = [(it["key"], it["value"]) for it in map(json.loads, lines) if it["key"] in KEYS]
@@ -57,12 +59,9 @@ def check_available(cluster: Cluster, cli: Path, keyspace: str | None) -> None:
 
 def check_join_refused(cluster: Cluster, old: Path) -> None:
     try:
-        cluster.add(old)
-    except CheckError:
-        if "upgrade that node" not in cluster.nodes[-1].log.read_text():
+        cluster.add(program=old)
+    except ChildProcessError as error:
+        if "upgrade that node" not in str(error):
             raise
-        cluster.nodes.pop().kill()
-        # The next node gets the id that this one was refused.
-        cluster.last_id -= 1
     else:
         raise CheckError("a released node joined after the new features were enabled")

@@ -15,7 +15,6 @@ So must splits: every keyspace then splits twice under the load of the released 
 import argparse
 import json
 import shutil
-import subprocess
 import sys
 import tempfile
 import time
@@ -24,9 +23,11 @@ from pathlib import Path
 import late_join
 import raft_features
 import splits
-from cluster import CheckError, Cluster, Node, wait_until
+from cluster import CheckError, Cluster
 from history import RELEASES, REPOSITORY, build_server, export_release
 from workload import Client, Workload
+
+from launcher import Node, wait_until
 
 START = time.monotonic()
 RELEASES_WITHOUT_RAFT = {"0.1.0"}
@@ -42,11 +43,11 @@ def restart(cluster: Cluster, load: Workload, node: Node, binary: Path) -> None:
     node.stop()
     load.advance()
     other = next(it for it in cluster.nodes if it is not node)
-    wait_until("another node leads", lambda: cluster.status(other)["leader"] not in (0, node.id))
-    if node.binary != binary and all(it is node or it.binary == binary for it in cluster.nodes):
+    wait_until(lambda: cluster.status(other)["leader"] not in (0, node.id), "another node leads")
+    if node.program != binary and all(it is node or it.program == binary for it in cluster.nodes):
         # The last released node counts even while it is down.
         raft_features.check_refused(cluster, binary, load.raft_keyspace)
-    node.binary = binary
+    node.program = binary
     node.start()
     cluster.settle()
     load.advance()
@@ -61,13 +62,13 @@ def reconfigure(cluster: Cluster, load: Workload, joiner_binary: Path) -> None:
         cluster.settle()
         load.keyspaces.append(name)
     load.advance()
-    joiner = cluster.add(joiner_binary)
+    joiner = cluster.add(program=joiner_binary)
     moved = cluster.replica_count(joiner)
     if not moved:
         raise CheckError(f"no tablet moved to node {joiner.id}")
     load.advance()
     cluster.change(cluster.nodes[1], "node", "drain", str(joiner.id))
-    wait_until(f"node {joiner.id} is drained", lambda: not cluster.replica_count(joiner))
+    wait_until(lambda: not cluster.replica_count(joiner), f"node {joiner.id} is drained")
     cluster.remove(joiner)
     cluster.settle()
     load.advance()
@@ -80,7 +81,7 @@ def import_rows(cluster: Cluster, cli: Path) -> None:
     cluster.change(node, "keyspace", "create", "imported", "--tablets", "4")
     cluster.settle()
     text, flags = "\n".join(["key,value", *rows]), ("-k", "imported", "--format", "csv")
-    cluster.output(node, "import", "-", *flags, "--presort", program=cli, text=text)
+    cluster.output(node, "import", "-", *flags, "--presort", program=cli, stdin=text)
     exported = cluster.output(node, "export", "-k", "imported", program=cli)
     entries = map(json.loads, exported.splitlines())
     if sorted(f"{it['key']},{it['value']}" for it in entries) != sorted(rows):
@@ -99,12 +100,12 @@ def upgrade(cluster: Cluster, load: Workload, old: Path, new: Path) -> None:
         restart(cluster, load, node, new)
         for _ in range(20):
             current = cluster.leader()
-            if current.binary == leader_binary:
+            if current.program == leader_binary:
                 break
-            restart(cluster, load, current, current.binary)
+            restart(cluster, load, current, current.program)
         else:
             raise CheckError(f"no node that runs {leader_binary} became the leader")
-        report(f"  the leader is node {current.id} ({'old' if current.binary == old else 'new'})")
+        report(f"  the leader is node {current.id} ({'old' if current.program == old else 'new'})")
         if node is not last:
             raft_features.check_refused(cluster, new, load.raft_keyspace)
         elif load.raft_keyspace:
@@ -131,7 +132,7 @@ def split(cluster: Cluster, load: Workload, release: str, new: Path) -> None:
 def verify(cluster: Cluster, load: Workload) -> None:
     """Reads every key from each replica alone, which repairs nothing, and then at ALL."""
     first = cluster.nodes[0]
-    wait_until("all replicas are equal", lambda: not cluster.run(first, "compare").returncode)
+    wait_until(lambda: not cluster.run(first, "compare").returncode, "all replicas are equal")
     for level, node in (("ONE", 0), ("ONE", 1), ("ONE", 2), ("ALL", None)):
         if mismatches := list(load.verify(level, node).values()):
             raise CheckError(f"{len(mismatches)} keys are wrong:\n" + "\n".join(mismatches[:10]))
@@ -151,14 +152,14 @@ def check_the_checker(load: Workload) -> None:
 def run(cluster: Cluster, release: str, old: Path, new: Path) -> None:
     report(f"starting three nodes of {release}")
     for _ in range(3):
-        cluster.add(old)
+        cluster.add(program=old)
     cluster.settle()
     raft_keyspace = None if release in RELEASES_WITHOUT_RAFT else "raft"
     if raft_keyspace:
         flags = ["--tablets", "16", "--engine", "raft"]
         cluster.change(cluster.nodes[0], "keyspace", "create", raft_keyspace, *flags)
         cluster.settle()
-    client = Client([node.client for node in cluster.nodes])
+    client = Client([node.address for node in cluster.nodes])
     load = Workload(client, raft_keyspace)
     try:
         upgrade(cluster, load, old, new)
@@ -171,7 +172,8 @@ def run(cluster: Cluster, release: str, old: Path, new: Path) -> None:
         f"0 requests failed, retries {dict(client.retries)}, slowest {client.slowest_s:.1f} s"
     )
     report("killing and restarting all nodes")
-    cluster.kill()
+    for node in cluster.nodes:
+        node.kill()
     for node in cluster.nodes:
         node.start()
     cluster.settle()
@@ -194,11 +196,11 @@ def check(release: str, old: Path, new: Path, keep: bool) -> bool:
     try:
         late_join.check(root / "late-join", old, new)
         run(cluster, release, old, new)
-    except (CheckError, subprocess.TimeoutExpired) as error:
+    except (CheckError, ChildProcessError, TimeoutError) as error:
         print(f"FAILED: {error}\nData and logs are in {root}", file=sys.stderr)
         return False
     finally:
-        cluster.kill()
+        cluster.close()
     if keep:
         report(f"data and logs are in {root}")
     else:

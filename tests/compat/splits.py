@@ -11,9 +11,11 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from cluster import CheckError, Cluster, wait_until
+from cluster import CheckError, Cluster
 from history import export_release
 from workload import RETRY_S, Workload
+
+from launcher import wait_until
 
 # The released clients refresh their routes after this long.
 ROUTES_TTL_S = 10
@@ -58,7 +60,7 @@ def use_python_client(cluster: Cluster, release: str, keyspace: str) -> Iterator
     """Keeps a session and a watch of the released Python client open."""
     sys.path.insert(0, str(export_release(release) / "clients" / "python" / "src"))
     connect = importlib.import_module("treering").Client
-    with connect(cluster.nodes[0].client, keyspace=keyspace, timeout=RETRY_S) as client:
+    with connect(cluster.nodes[0].address, keyspace=keyspace, timeout=RETRY_S) as client:
         session, start = client.session(), client.get(KEYS[0]).tablet_version
         with client.watch(KEYS[0], after=start) as watch:
             for number in itertools.count(1):
@@ -102,7 +104,7 @@ class ReleasedClients(contextlib.AbstractContextManager["ReleasedClients"]):
                     worker.result()
             return min(self.checked_at) > refreshed_at
 
-        wait_until("the released clients have used new routes", has_advanced)
+        wait_until(has_advanced, "the released clients have used new routes")
 
     def __exit__(self, *_: object) -> None:
         self.stopping.set()
@@ -112,7 +114,7 @@ class ReleasedClients(contextlib.AbstractContextManager["ReleasedClients"]):
 
 def check_backup(cluster: Cluster, load: Workload, keyspaces: list[str]) -> None:
     """Requires the released CLI's cluster backup to restore every key of the stopped `load`."""
-    node, backup = cluster.nodes[0], str(cluster.root / "backup")
+    node, backup = cluster.nodes[0], str(cluster.directory / "backup")
     cluster.output(node, "backup", "--cluster", backup)
     for name in keyspaces:
         cluster.output(node, "restore", backup, "-k", name, "--as", f"{name}_copy")

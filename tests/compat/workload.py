@@ -14,7 +14,9 @@ from grpc_reflection.v1alpha.proto_reflection_descriptor_database import (
     ProtoReflectionDescriptorDatabase,
 )
 
-from cluster import CheckError, wait_until
+from cluster import CheckError
+
+from launcher import wait_until
 
 # Servers deduplicate retries of a write for 60 s.
 RETRY_S = 50
@@ -176,7 +178,7 @@ class Workload:
                 written = self.write_counts - before
             return written.total() >= write_count and len(written) == len(self.keyspaces)
 
-        wait_until(f"{write_count} more writes are acknowledged", has_advanced)
+        wait_until(has_advanced, f"{write_count} more writes are acknowledged")
 
     def stop(self) -> None:
         """Stops the threads, and raises the first failure among them."""

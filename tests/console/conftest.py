@@ -6,7 +6,8 @@ from pathlib import Path
 import pytest
 from playwright.sync_api import Browser, Page, expect
 
-from cluster import Cluster, chromium
+from chromium import chromium
+from launcher import Cluster
 
 # Only a failing test waits this long.
 TIMEOUT_MS = 120_000
@@ -37,6 +38,5 @@ def page(browser: Browser) -> Iterator[Page]:
 
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[Cluster]:
-    cluster = Cluster(tmp_path)
-    yield cluster
-    cluster.close()
+    with Cluster(tmp_path, "--memory", "64MiB") as cluster:
+        yield cluster

@@ -4,7 +4,7 @@ from pathlib import Path
 
 from playwright.sync_api import Page, expect
 
-from cluster import Cluster
+from launcher import Cluster
 
 MARKUP = '"><img src=x onerror=alert(1)>'
 
@@ -25,7 +25,7 @@ def test_archive_shows_holes_and_problems_as_text(
     node.cli(*create)
     node.cli("keyspace", "create", f"\u202e{MARKUP}", "--engine", "local")
     node.cli("put", "oak", "600", "--keyspace", MARKUP)
-    page.goto(node.url)
+    page.goto(node.console_url)
     archive, events = page.locator("#archive"), page.locator("#events")
     rows = archive.locator("tbody tr").filter(has_text=MARKUP)
     expect(archive).to_contain_text("treering archive start TARGET")

@@ -5,7 +5,7 @@ import re
 
 from playwright.sync_api import Page, expect
 
-from cluster import Cluster
+from launcher import Cluster
 
 
 def test_console_follows_the_loss_and_return_of_a_peer_and_of_its_own_node(
@@ -15,7 +15,7 @@ def test_console_follows_the_loss_and_return_of_a_peer_and_of_its_own_node(
     status = json.loads(first.cli("status", "--wait", "--json"))
     health, connection = page.locator("#health"), page.locator("#connection")
     page.goto(f"http://{second.address}/")
-    expect(page).to_have_url(second.url)
+    expect(page).to_have_url(second.console_url)
     expect(health).to_contain_text("The cluster is healthy")
     expect(page.locator("#topology h4")).to_have_text(["a", "b", "c"])
     expect(page.locator("#nodes .badge", has_text="Leader")).to_have_count(1)
@@ -60,7 +60,7 @@ def test_console_follows_the_loss_and_return_of_a_peer_and_of_its_own_node(
     expect(page.locator("#age")).not_to_have_text(page.locator("#age").inner_text())
     expect(health).not_to_contain_text("healthy")
     links = [link.get_attribute("href") for link in connection.get_by_role("link").all()]
-    assert links == [first.url, third.url]
+    assert links == [first.console_url, third.console_url]
     # The last data stays usable.
     page.get_by_label("Filter nodes").fill("dc1/c")
     expect(page.locator("#nodes tbody .node-name")).to_have_text(["Node 3"])

@@ -3,7 +3,7 @@
 from playwright.sync_api import Page, expect
 
 import synthetic
-from cluster import Cluster
+from launcher import Cluster
 
 
 def test_100_nodes_are_usable_by_keyboard_and_in_a_narrow_window(
@@ -11,7 +11,7 @@ def test_100_nodes_are_usable_by_keyboard_and_in_a_narrow_window(
 ) -> None:
     node = cluster.add()
     # On a loaded machine, the first snapshots can lack the node's report.
-    responses = (page.request.get(f"{node.url}api/snapshot") for _ in range(10_000))
+    responses = (page.request.get(f"{node.console_url}api/snapshot") for _ in range(10_000))
     real = next(it.json() for it in responses if it.ok and it.json()["nodes"][0]["report"])
     snapshot = synthetic.enlarge(real)
     # The synthetic data must not drift from what a node sends.
@@ -21,7 +21,7 @@ def test_100_nodes_are_usable_by_keyboard_and_in_a_narrow_window(
     assert snapshot["autoscaler"].keys() == real["autoscaler"].keys()
     page.route("**/api/snapshot", lambda route: route.fulfill(json=snapshot))
     page.route("**/ring", lambda route: route.fulfill(json=synthetic.ring()))
-    page.goto(node.url)
+    page.goto(node.console_url)
 
     rows = page.locator("#nodes tbody .node-name")
     expect(rows).to_have_count(100)

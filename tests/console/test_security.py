@@ -9,14 +9,16 @@ from pathlib import Path
 
 from playwright.sync_api import Page, expect
 
-from cluster import REBOUND_HOST, Cluster, run
+from chromium import REBOUND_HOST
+from launcher import PROGRAM, Cluster, attempt
 
 MARKUP = '"><img src=x onerror=alert(1)>'
 
 
 def new_token(*arguments: str) -> tuple[str, str]:
     """Returns the secret of a token, and its entry for the token file."""
-    result = run("token", *arguments)
+    result = attempt(PROGRAM, "token", *arguments)
+    result.check_returncode()
     return result.stderr.split()[-1], result.stdout
 
 
@@ -34,8 +36,8 @@ def test_sign_in_over_tls_lasts_until_the_token_is_revoked(
         *("--tokens", str(tokens), "--cluster", "secret-forest", "--tls-key", str(key)),
         *("--tls-certificate", str(certificate), "--tls-peer-ca", str(certificate)),
     )
-    assert node.url.startswith("https://")
-    page.goto(node.url)
+    assert node.console_url.startswith("https://")
+    page.goto(node.console_url)
     field, error = page.get_by_label("Access token"), page.locator("#sign-in-error")
     for secret, message in [("guess", "not valid"), (shop, "lacks the required permission")]:
         field.fill(secret)
@@ -50,8 +52,7 @@ def test_sign_in_over_tls_lasts_until_the_token_is_revoked(
     assert viewer not in page.url and page.context.cookies() == []
 
     tokens.write_text(shop_entry)
-    assert node.process
-    node.process.send_signal(signal.SIGHUP)
+    node.send_signal(signal.SIGHUP)
     expect(field).to_be_visible()
     assert "secret-forest" not in page.content()
     assert page.evaluate("sessionStorage.length") == 0
@@ -60,7 +61,7 @@ def test_sign_in_over_tls_lasts_until_the_token_is_revoked(
 def test_names_and_keys_stay_text(page: Page, cluster: Cluster, tmp_path: Path) -> None:
     node = cluster.add("--cluster", MARKUP, "--datacenter", MARKUP, "--rack", f"\u202e{MARKUP}")
     node.cli("keyspace", "create", MARKUP, "--tablets", "4")
-    page.goto(node.url)
+    page.goto(node.console_url)
     page.get_by_label("Keyspace", exact=False).and_(page.locator("select")).select_option(
         label=MARKUP
     )
@@ -90,24 +91,24 @@ def test_other_origins_cannot_read_or_frame_the_console(
     node = cluster.add("--cluster", "secret-forest")
     site = tmp_path / "site"
     site.mkdir()
-    (site / "index.html").write_text(f'<iframe src="{node.url}"></iframe>')
+    (site / "index.html").write_text(f'<iframe src="{node.console_url}"></iframe>')
     handler = partial(SimpleHTTPRequestHandler, directory=str(site))
-    attempt = """([url, options]) =>
+    fetch = """([url, options]) =>
         fetch(url, options).then(response => response.status, () => "blocked")"""
-    snapshot = f"{node.url}api/snapshot"
+    snapshot = f"{node.console_url}api/snapshot"
     with ThreadingHTTPServer(("127.0.0.1", 0), handler) as server:
         threading.Thread(target=server.serve_forever, daemon=True).start()
         page.goto(f"http://127.0.0.1:{server.server_port}/")
         server.shutdown()
     # This shows that the page can reach the node, so the guards cause the failures below.
-    assert page.evaluate(attempt, [f"http://{node.address}/healthz", {"mode": "no-cors"}]) == 0
+    assert page.evaluate(fetch, [f"http://{node.address}/healthz", {"mode": "no-cors"}]) == 0
     for options in [{}, {"mode": "no-cors"}, {"headers": {"Authorization": "Bearer x"}}]:
-        assert page.evaluate(attempt, [snapshot, options]) == "blocked"
+        assert page.evaluate(fetch, [snapshot, options]) == "blocked"
     assert page.frames[1].url.startswith("chrome-error:")
 
     # After DNS rebinding, a foreign page has the same origin as the node.
     page.goto(f"http://{REBOUND_HOST}:{node.port}/healthz")
-    assert page.evaluate(attempt, ["/healthz", {}]) == 200
-    assert page.evaluate(attempt, ["/console/api/snapshot", {}]) == 421
+    assert page.evaluate(fetch, ["/healthz", {}]) == 200
+    assert page.evaluate(fetch, ["/console/api/snapshot", {}]) == 421
     call = {"method": "POST", "headers": {"Content-Type": "application/grpc"}, "body": "\0" * 5}
-    assert page.evaluate(attempt, ["/treering.v1.Admin/Status", call]) == 403
+    assert page.evaluate(fetch, ["/treering.v1.Admin/Status", call]) == 403

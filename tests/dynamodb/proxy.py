@@ -9,7 +9,7 @@ from http.server import BaseHTTPRequestHandler
 from socketserver import BaseRequestHandler, ThreadingTCPServer
 from threading import Thread
 
-from nodes import TIMEOUT_S, Node
+from launcher import TIMEOUT_S, Node
 
 # Sends a request body to a node, and returns the status and the body of the response.
 Forward = Callable[[Node, bytes], tuple[int, bytes]]
@@ -33,9 +33,9 @@ def relay(node: Node, observe: Callable[[bytes], None]) -> Iterator[str]:
 
     class Handler(BaseRequestHandler):
         def handle(self) -> None:
-            host, port = node.addresses["clients"].split(":")
+            upstream = socket.create_connection((node.host, int(node.port)))
             # A client that exits may reset its connection.
-            with socket.create_connection((host, int(port))) as upstream, suppress(ConnectionError):
+            with upstream, suppress(ConnectionError):
                 peers = {self.request: upstream, upstream: self.request}
                 while data := (source := select.select(peers, [], [])[0][0]).recv(1 << 16):
                     observe(data)
@@ -52,7 +52,7 @@ def proxy(fault: Fault) -> Iterator[str]:
     class Handler(BaseHTTPRequestHandler):
         def forward(self, node: Node, body: bytes) -> tuple[int, bytes]:
             del self.headers["Content-Length"]
-            with closing(HTTPConnection(node.addresses["dynamodb"], timeout=TIMEOUT_S)) as upstream:
+            with closing(HTTPConnection(node.dynamodb_address, timeout=TIMEOUT_S)) as upstream:
                 upstream.request("POST", self.path, body, dict(self.headers))
                 response = upstream.getresponse()
                 return response.status, response.read()

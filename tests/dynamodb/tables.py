@@ -1,26 +1,31 @@
 """Creates and reads tables through boto3's resource interface."""
 
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
 import boto3
 import pytest
 from boto3.dynamodb.types import TypeDeserializer
+from botocore.config import Config
 from botocore.exceptions import ClientError
 
-from nodes import TIMEOUT_S
+from launcher import Node
 
 Item = dict[str, Any]
 STREAM = {"StreamEnabled": True, "StreamViewType": "NEW_AND_OLD_IMAGES"}
 
 
-def wait_until(condition: Callable[[], object]) -> None:
-    deadline = time.monotonic() + TIMEOUT_S
-    while not condition():
-        assert time.monotonic() < deadline, "the condition never held"
-        time.sleep(0.05)
+def connect(url: str, retry_count: int = 10, **credentials: str) -> Any:
+    """Returns a boto3 resource."""
+    config = Config(retries={"max_attempts": retry_count})
+    return boto3.resource("dynamodb", endpoint_url=url, config=config, **credentials)
+
+
+def drop_default_keyspace(node: Node) -> None:
+    """Saves the time that joins and backups spend on its tablets."""
+    node.cli("status", "--wait")
+    node.cli("keyspace", "drop", "default")
 
 
 @contextmanager

@@ -8,9 +8,10 @@ from typing import Any
 
 from boto3.dynamodb.conditions import Attr, Key
 
-from nodes import ROOT, Node, connect, run
+from launcher import REPOSITORY, Node, run, wait_until
 from tables import (
     STREAM,
+    connect,
     create_orders,
     create_table,
     fails_with,
@@ -19,12 +20,11 @@ from tables import (
     replay_stream,
     scan,
     stream_records,
-    wait_until,
 )
 
 
 def test_readme_example_runs_as_printed(node: Node) -> None:
-    readme = (ROOT / "README.md").read_text()
+    readme = (REPOSITORY / "README.md").read_text()
     [code] = re.findall(r"```python\n(import boto3\n.*?)```", readme, re.DOTALL)
     code, count = re.subn(r"http://127\.0\.0\.1:8000", node.url, code)
     assert (count, len(code.splitlines())) == (1, 5)

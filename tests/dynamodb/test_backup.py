@@ -8,15 +8,16 @@ from pathlib import Path
 import pytest
 from botocore.exceptions import ClientError
 
-from nodes import PROGRAM, Node, connect, run
+from launcher import PROGRAM, Node, run, wait_until
 from proxy import relay
-from tables import Item, create_orders, replay_stream, scan, wait_until
+from tables import Item, connect, create_orders, drop_default_keyspace, replay_stream, scan
 
 
 @pytest.fixture(scope="module")
 def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
-    with Node(tmp_path_factory.mktemp("source")) as node:
-        node.drop_default_keyspace()
+    with Node(tmp_path_factory.mktemp("source"), dynamodb=True) as node:
+        node.start()
+        drop_default_keyspace(node)
         create_orders(connect(node.url), "orders", 50)
         yield node
 
@@ -45,7 +46,8 @@ def test_backup_under_writes_restores_indexes_and_streams(node: Node, tmp_path: 
             item = {"customer": f"c{n % 10}", "id": n % 50, "price": n, "product": f"new{n}"}
             table.put_item(Item=item)
         backing_up.result()
-    with Node(tmp_path / "target") as target:
+    with Node(tmp_path / "target", dynamodb=True) as target:
+        target.start()
         target.cli("restore", backup)
         assert len(check_orders(target.url)) == 50
         connect(target.url).Table("orders").delete_item(Key={"customer": "c0", "id": 0})
@@ -95,7 +97,11 @@ def test_interrupted_restore_hides_its_tables(node: Node, tmp_path: Path, flag: 
 
 
 def test_interrupted_import_hides_its_tables(node: Node, tmp_path: Path) -> None:
-    export, broken, url = tmp_path / "all.jsonl", tmp_path / "broken.jsonl", f"{node.url}/imported"
+    export, broken, url = (
+        tmp_path / "all.jsonl",
+        tmp_path / "broken.jsonl",
+        f"{node.url}/imported",
+    )
     expected = check_orders(node.url)
     node.cli("export", export, "-k", "dynamodb")
     assert "--keyspace dynamodb-NAME" in node.cli("import", export, "-k", "dynamodb", fails=True)

@@ -4,25 +4,25 @@ import random
 from collections import Counter
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack
 from http.client import HTTPException
 from threading import Event
 
 import pytest
 
-from nodes import Node, connect
+from launcher import Cluster, Node, wait_until
 from proxy import Forward, lose_responses, proxy
 from tables import (
     STREAM,
     Item,
     attributes,
+    connect,
     create_table,
+    drop_default_keyspace,
     increment,
     index,
     replay_stream,
     scan,
     shards,
-    wait_until,
 )
 
 ACCOUNTS = [f"account{n}" for n in range(200)]
@@ -30,15 +30,13 @@ ACCOUNTS = [f"account{n}" for n in range(200)]
 
 @pytest.fixture(scope="module")
 def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Node]]:
-    with ExitStack() as stack:
-        nodes = [stack.enter_context(Node(tmp_path_factory.mktemp("cluster")))]
-        nodes[0].drop_default_keyspace()
-        join = ["--join", nodes[0].addresses["peers"]]
-        for _ in range(2):
-            nodes.append(stack.enter_context(Node(tmp_path_factory.mktemp("cluster"), *join)))
-        for node in nodes:
+    with Cluster(tmp_path_factory.mktemp("cluster"), dynamodb=True) as cluster:
+        drop_default_keyspace(cluster.add())
+        cluster.add()
+        cluster.add()
+        for node in cluster.nodes:
             node.cli("status", "--wait")
-        yield nodes
+        yield cluster.nodes
 
 
 def test_retry_at_another_node_counts_once(nodes: list[Node]) -> None:

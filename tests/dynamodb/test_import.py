@@ -9,7 +9,7 @@ from typing import Any
 import import_export
 import pytest
 
-from nodes import Node, run
+from launcher import Node, run
 from proxy import Forward, proxy
 from tables import create_table, scan
 

@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 
-from nodes import PROGRAM, TARGET, Node, connect, run
+from launcher import PROGRAM, TARGET, Node, run
 from proxy import lose_responses, proxy
-from tables import create_table, fails_with, scan
+from tables import connect, create_table, fails_with, scan
 
 # The ID and the secret of each access key, by its name.
 Keys = dict[str, tuple[str, str]]
@@ -27,8 +27,8 @@ def secured(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Node, Ke
     file.touch(0o600)
     file.write_text(text + 'keyspaces = ["dynamodb-shop"]\n')
     keys = {key["name"]: (key["id"], key["secret"]) for key in tomllib.loads(text)["access-key"]}
-    with Node(file.parent / "data", "--tokens", str(file)) as node:
-        yield node, keys
+    with Node(file.parent / "data", "--tokens", str(file), dynamodb=True) as node:
+        yield node.start(), keys
 
 
 def sign_in(url: str, key_id: str, secret: str) -> Any:

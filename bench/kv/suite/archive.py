@@ -7,17 +7,20 @@ settings come from the AWS_* variables. The files remain in a bucket.
 
 import argparse
 import json
+import os
+import re
 import statistics
 import sys
-import tempfile
 import time
 import uuid
 from dataclasses import dataclass
 from pathlib import Path
 
-from plan import CURRENT, GIB, BenchmarkError, Parameters
-from programs import KV_BENCH, find_programs, run
-from systems import RaftTreering, Treering, running, stop_servers_on_signals, wait_until_idle
+from plan import GIB, BenchmarkError, Parameters
+from programs import parse_programs, run
+from systems import RaftTreering, Treering, temporary, wait_until_idle
+
+from launcher import DUMMY_AWS_SETTINGS, ENVIRONMENT
 
 ENGINES = {"raft": (RaftTreering, "raft0"), "quorum": (Treering, "default")}
 
@@ -103,20 +106,17 @@ def main() -> None:
     parser.add_argument("--value-bytes", type=int, default=1000)
     parser.add_argument("--seconds", type=int, default=65, help="logs are uploaded every 15")
     parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--server", type=Path, help="the binary to measure, instead of building it")
-    parser.add_argument("--kv-bench", type=Path, help="the load generator, instead of building it")
-    options = parser.parse_args()
-    given = {CURRENT: options.server, KV_BENCH: options.kv_bench}
-    programs = find_programs(set(), given, None, "release")
+    options, server, kv_bench = parse_programs(parser)
+    if options.target:
+        for name in DUMMY_AWS_SETTINGS:
+            del ENVIRONMENT[name]
+        ENVIRONMENT.update(it for it in os.environ.items() if re.search("(?i)^AWS_|_proxy$", it[0]))
     parameters = Parameters(options.records, options.value_bytes, GIB, 64, options.seconds)
-    stop_servers_on_signals()
     for engine in [options.engine] if options.engine else ENGINES:
         kind, keyspace = ENGINES[engine]
-        with tempfile.TemporaryDirectory(prefix="treering-archive-") as directory:
-            system = kind(programs[CURRENT].path, Path(directory, "nodes"), parameters)
-            bench = Bench(system, keyspace, programs[KV_BENCH].path, options.target or directory)
-            with running(system, 3):
-                measure(bench, engine, range(options.rounds))
+        with temporary(kind, server, parameters, 3) as system:
+            bench = Bench(system, keyspace, kv_bench, options.target or str(system.directory))
+            measure(bench, engine, range(options.rounds))
 
 
 if __name__ == "__main__":

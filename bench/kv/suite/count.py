@@ -25,8 +25,8 @@ from pathlib import Path
 import callgrind
 from callgrind import Cost
 from dynamodb import CallsTreering, DynamoDbTreering, TenfoldTreering
-from plan import CURRENT, GIB, VALKEY, BenchmarkError, Parameters
-from programs import KV_BENCH, find_programs, run
+from plan import GIB, VALKEY, BenchmarkError, Parameters
+from programs import find_peer, parse_programs, run
 from slow_clock import SlowClock
 from systems import (
     ChangesTreering,
@@ -109,7 +109,7 @@ def run_import(row: Row, system: System, cli: Command, count: int) -> None:
         for _ in range(count):
             value = base64.b64encode(random.randbytes(row.value_bytes))[: row.value_bytes].decode()
             print(json.dumps({"key": random.randbytes(10).hex(), "value": value}), file=file)
-    run(*cli, "import", path, "--node", system.address(0))
+    run(*cli, "import", path, "--node", system.servers[0].address)
 
 
 def measure(row: Row, server: Path, kv_bench: Path, directory: Path, is_plain: bool) -> list[Path]:
@@ -128,14 +128,14 @@ def measure(row: Row, server: Path, kv_bench: Path, directory: Path, is_plain: b
 
     def warms_up() -> bool:
         # Valgrind now translates all code again. The nodes stall, and clients may time out.
-        with contextlib.suppress(BenchmarkError):
+        with contextlib.suppress(BenchmarkError, ChildProcessError):
             # A larger import would occupy the last level, and send the counted one through the WAL.
             operate(min(row.operation_count // 10, KEY_COUNT), "--loaded")
             return True
         return False
 
     with running(system, row.node_count):
-        pids = [process.pid for process in system.processes]
+        pids = system.pids()
         clock.slow_down(1 if is_plain else SLOWDOWN)
         is_small_put = row.workload == "puts" and row.value_bytes <= 1000
         operate(WARM_UP_COUNT if is_small_put and row.kind is Treering else KEY_COUNT)
@@ -180,29 +180,24 @@ def main() -> None:
     names = [row.name for row in ROWS]
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("rows", nargs="*", metavar="ROW", help=f"any of: {', '.join(names)}")
-    parser.add_argument("--server", type=Path, help="the binary to measure, instead of building it")
-    parser.add_argument("--kv-bench", type=Path, help="the load generator, instead of building it")
     parser.add_argument("--peers", type=Path, help="the directory of valkey-server")
     parser.add_argument(
         "--functions", type=int, default=0, metavar="N", help="also list the N costliest functions"
     )
     parser.add_argument("--keep", type=Path, metavar="DIR", help="copy the profiles to DIR")
     parser.add_argument("--plain", action="store_true", help="leave the distortions in")
-    options = parser.parse_args()
+    options, treering, kv_bench = parse_programs(parser)
     if unknown := [name for name in options.rows if name not in names]:
         parser.error(f"unknown row {unknown[0]!r}; the rows are {', '.join(names)}")
     if not (shutil.which("valgrind") and shutil.which("vgdb")):
         raise BenchmarkError("valgrind was not found; install it")
     defaults = [row.name for row in ROWS if row.kind is not Valkey or options.peers]
     rows = [row for row in ROWS if row.name in (options.rows or defaults)]
-    given = {CURRENT: options.server, KV_BENCH: options.kv_bench}
-    systems = {VALKEY for row in rows if row.kind is Valkey}
-    programs = find_programs(systems, given, options.peers, "release")
     stop_servers_on_signals()
     for row in rows:
-        server = programs[VALKEY if row.kind is Valkey else CURRENT].path
+        server = find_peer(VALKEY, options.peers) if row.kind is Valkey else treering
         with tempfile.TemporaryDirectory(prefix="treering-count-") as directory:
-            profiles = measure(row, server, programs[KV_BENCH].path, Path(directory), options.plain)
+            profiles = measure(row, server, kv_bench, Path(directory), options.plain)
             print_costs(row, profiles, options.functions)
             if options.keep:
                 shutil.copytree(directory, options.keep, dirs_exist_ok=True)

@@ -1,6 +1,5 @@
 """The servers of the DynamoDB rows: Treering, its baselines, and other implementations."""
 
-import socket
 from dataclasses import replace
 
 from plan import (
@@ -13,10 +12,7 @@ from plan import (
     MOTO,
     TENFOLD,
 )
-from systems import Client, RaftTreering, System, Treering, port_of, threads_title
-
-# The ports of a second node are free, because these rows have only one.
-PORT = port_of(1)
+from systems import Client, RaftTreering, System, Treering, threads_title
 
 
 class DynamoDbServer(System):
@@ -24,16 +20,11 @@ class DynamoDbServer(System):
 
     # Each request of the load has 10 items.
     load_client_count = 32
-
-    def wait_for_listener(self) -> None:
-        def listens() -> bool:
-            with socket.create_connection((self.host, PORT), timeout=5):
-                return True
-
-        self.wait_until(listens)
+    # Set by `start`.
+    api_address: str
 
     def clients(self) -> list[Client]:
-        flags = ("--target", "dynamodb", "--nodes", f"{self.host}:{PORT}", "--threads")
+        flags = ("--target", "dynamodb", "--nodes", self.api_address, "--threads")
         return [Client(threads_title(it), (*flags, str(it))) for it in self.thread_counts()]
 
 
@@ -41,9 +32,7 @@ class DynamoDbTreering(DynamoDbServer, Treering):
     flushes_load = True
 
     def start(self, node_count: int) -> None:
-        self.flags += ("--dynamodb-listen", f"{self.host}:{PORT}")
-        self.add_node()
-        self.wait_for_listener()
+        self.api_address = self.add_node(dynamodb=True).dynamodb_address
 
 
 class TenfoldTreering(DynamoDbTreering):
@@ -73,8 +62,10 @@ class Emulator(DynamoDbServer):
     arguments: tuple[str, ...] = ()
 
     def start(self, node_count: int) -> None:
-        self.spawn("--host", self.host, "--port", PORT, *self.arguments)
-        self.wait_for_listener()
+        server = self.add_server()
+        self.api_address = server.address
+        self.spawn(server, "--host", server.host, "--port", server.port, *self.arguments)
+        self.wait_for_listener(server)
 
 
 class FileDynoxide(Emulator):

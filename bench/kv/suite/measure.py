@@ -166,10 +166,9 @@ class Session:
 
         write_each_tablet(system.clients()[0])
         leader_counts = system.leader_counts()
-        victim = leader_counts.index(max(leader_counts))
+        victim = system.servers[leader_counts.index(max(leader_counts))]
         start = time.monotonic()
-        system.processes[victim].kill()
-        system.processes[victim].wait()
+        victim.kill()
         sample = write_each_tablet(system.client_without(victim))
         return replace(sample, seconds=round(time.monotonic() - start, 6))
 

@@ -1,5 +1,7 @@
 """Builds or finds the programs under test, and describes them and the machine."""
 
+import argparse
+import functools
 import hashlib
 import json
 import os
@@ -25,16 +27,20 @@ from plan import (
 )
 
 REPOSITORY = Path(__file__).resolve().parents[3]
-sys.path.append(str(REPOSITORY / "tests" / "compat"))
+sys.path += [str(REPOSITORY / it) for it in ("tests/compat", "support/python")]
 
 from history import export_release  # noqa: E402
+
+import launcher  # noqa: E402
 
 KV_BENCH = "kv_bench"
 PEER_PROGRAMS = {VALKEY: "valkey-server", KVROCKS: "kvrocks", ETCD: "etcd"}
 PEER_PROGRAMS |= {DYNOXIDE: "dynoxide", DYNALITE: "dynalite", MOTO: "moto_server"}
 CORE_COUNT = len(os.sched_getaffinity(0))
-# Settings in the caller's environment must not reach the servers.
-ENVIRONMENT = {k: v for k, v in os.environ.items() if not k.startswith(("TREERING_", "ETCD_"))}
+# The Cargo profile of published results. The releases have its settings under the name `release`.
+PROFILE = "dist"
+
+run = functools.partial(launcher.run, timeout_s=3600)
 
 
 @dataclass(frozen=True)
@@ -43,24 +49,18 @@ class Program:
     version: str
     checksum: str
 
-
-def run(*command: str | Path, timeout_s: float = 3600) -> str:
-    """Runs a command that must succeed, and returns its standard output."""
-    name = " ".join([Path(command[0]).name, *map(str, command[1:])])
-    try:
-        result = subprocess.run(
-            command, capture_output=True, errors="replace", env=ENVIRONMENT, timeout=timeout_s
-        )
-    except subprocess.TimeoutExpired:
-        raise BenchmarkError(f"`{name}` did not finish in {timeout_s} s") from None
-    if result.returncode:
-        message = result.stderr.strip()[-500:]
-        raise BenchmarkError(f"`{name}` exited with {result.returncode}: {message}")
-    return result.stdout
+    @property
+    def profile(self) -> str:
+        """The Cargo profile, as far as the program's directory shows it."""
+        profiles = {PROFILE: PROFILE, "release": "release", "debug": "dev"}
+        return profiles.get(self.path.parent.name, "unknown")
 
 
 def find_programs(
-    systems: set[str], given: dict[str, Path | None], peers: Path | None, profile: str
+    systems: set[str],
+    given: dict[str, Path | None],
+    peers: Path | None = None,
+    profile: str = PROFILE,
 ) -> dict[str, Program]:
     """Returns `kv_bench` and the servers of `systems`. Builds those that are not `given`."""
     paths = {name: find_peer(name, peers) for name in PEER_PROGRAMS if name in systems}
@@ -70,12 +70,23 @@ def find_programs(
         if path:
             paths[name] = path.resolve()
     for release in systems.intersection(RELEASES) - paths.keys():
-        paths[release] = build(export_release(release), "treering-server", "treering", profile)
+        its_profile = "release" if profile == PROFILE else profile
+        paths[release] = build(export_release(release), "treering-server", "treering", its_profile)
     if CURRENT not in paths:
         paths[CURRENT] = build(REPOSITORY, "treering-server", "treering", profile)
     if KV_BENCH not in paths:
         paths[KV_BENCH] = build(REPOSITORY, "treering-kv-bench", KV_BENCH, profile)
     return {name: describe(name, path) for name, path in paths.items()}
+
+
+def parse_programs(parser: argparse.ArgumentParser) -> tuple[argparse.Namespace, Path, Path]:
+    """Parses the command line, and returns its options, the server and `kv_bench`."""
+    parser.add_argument("--server", type=Path, help="the binary to measure, instead of building it")
+    parser.add_argument("--kv-bench", type=Path, help="the load generator, instead of building it")
+    options = parser.parse_args()
+    programs = find_programs(set(), {CURRENT: options.server, KV_BENCH: options.kv_bench})
+    print(f"Cargo profile of the server: {programs[CURRENT].profile}")
+    return options, programs[CURRENT].path, programs[KV_BENCH].path
 
 
 def find_peer(name: str, directory: Path | None) -> Path:
@@ -89,9 +100,9 @@ def find_peer(name: str, directory: Path | None) -> Path:
     return Path(path).absolute()
 
 
-def build(sources: Path, package: str, binary: str, profile: str) -> Path:
+def build(sources: Path, package: str, binary: str, profile: str, *flags: str) -> Path:
     command = ["cargo", "build", "--locked", "--profile", profile, "-p", package, "--bin", binary]
-    command += ["--target-dir", "target", "--message-format=json-render-diagnostics"]
+    command += [*flags, "--target-dir", "target", "--message-format=json-render-diagnostics"]
     result = subprocess.run(command, cwd=sources, stdout=subprocess.PIPE)
     if result.returncode:
         raise BenchmarkError(f"cannot build {binary} in {sources}")
@@ -103,7 +114,7 @@ def describe(name: str, path: Path) -> Program:
     with path.open("rb") as file:
         checksum = hashlib.file_digest(file, "sha256").hexdigest()[:12]
     if name in RELEASES:
-        # Both binaries report 0.1.0.
+        # The binary of 0.2.0 reports 0.1.0.
         return Program(path, name, checksum)
     version = re.search(r"\d+\.\d+\.\d+", version_text(name, path))
     return Program(path, version[0] if version else "of unknown version", checksum)

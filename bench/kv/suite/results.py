@@ -48,6 +48,8 @@ class Origin:
     machine: str
     versions: dict[str, str]
     checksums: dict[str, str]
+    # The Cargo profile of the working tree's server.
+    profile: str = "dist"
 
 
 @dataclass

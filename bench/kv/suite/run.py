@@ -32,7 +32,15 @@ from plan import (
     program_of,
     size_of,
 )
-from programs import KV_BENCH, REPOSITORY, Program, describe_commit, describe_machine, find_programs
+from programs import (
+    KV_BENCH,
+    PROFILE,
+    REPOSITORY,
+    Program,
+    describe_commit,
+    describe_machine,
+    find_programs,
+)
 from results import Entry, Origin, Results, Sample
 from systems import stop_servers_on_signals
 
@@ -122,7 +130,7 @@ def plan_groups(
         {program_of(it) for it in systems},
         given,
         arguments.peers,
-        "dev" if arguments.quick else "release",
+        "dev" if arguments.quick else PROFILE,
     )
     programs |= {it: programs[program_of(it)] for it in systems}
     date, commit = datetime.date.today().isoformat(), describe_commit()
@@ -136,7 +144,8 @@ def plan_groups(
         parameters = Parameters(
             records, data_set.value_bytes, memory_bytes, arguments.clients, arguments.seconds
         )
-        entry = Entry(parameters, Origin(date, commit, machine, versions, checksums))
+        origin = Origin(date, commit, machine, versions, checksums, programs[CURRENT].profile)
+        entry = Entry(parameters, origin)
         entry = results.resume(row, data_set, entry) if arguments.resume else entry
         groups.setdefault((row.setup, data_set), {})[row] = entry
     return [(*key, entries) for key, entries in groups.items()], programs

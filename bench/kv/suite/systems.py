@@ -2,25 +2,21 @@
 
 import contextlib
 import http.client
-import json
 import os
-import random
 import shutil
 import signal
 import socket
-import subprocess
+import tempfile
 import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
-from plan import BUILDS, CHANGES, ETCD, KVROCKS, MIB, VALKEY, BenchmarkError, Parameters
-from programs import CORE_COUNT, ENVIRONMENT, run
+from plan import BUILDS, CHANGES, ETCD, KVROCKS, MIB, VALKEY, Parameters
+from programs import CORE_COUNT
 
-START_TIMEOUT_S = 120
-# Below the ephemeral range, so that no outgoing connection takes one of the ports.
-FIRST_PORT = 23700
+from launcher import Node, Server, attempt, wait_until
 
 
 @dataclass(frozen=True)
@@ -32,7 +28,7 @@ class Client:
 
 
 class System:
-    """The server processes of one system, on a loopback address of their own."""
+    """The server processes of one system."""
 
     # The number of requests in flight during a load.
     load_client_count = 256
@@ -44,9 +40,8 @@ class System:
         self.directory = directory
         self.parameters = parameters
         self.records = self.record_factor * parameters.records
-        self.host = "127." + ".".join(str(random.randint(100, 250)) for _ in range(3))
-        self.processes: list[subprocess.Popen[bytes]] = []
-        # The command that runs each server, such as a profiler, and further arguments for it.
+        self.servers: list[Server] = []
+        # The command that runs each server, such as a profiler, and further flags for Treering.
         self.wrapper: tuple[str, ...] = ()
         self.flags: tuple[str, ...] = ()
 
@@ -61,51 +56,43 @@ class System:
     def finish_load(self) -> None:
         """Prepares the loaded records for the measurements."""
 
-    def address(self, node: int, is_peer: bool = False) -> str:
-        return f"{self.host}:{port_of(node) + is_peer}"
-
     def addresses(self) -> str:
-        return ",".join(self.address(node) for node in range(len(self.processes)))
+        return ",".join(it.address for it in self.servers)
 
     def thread_counts(self) -> list[int]:
         counts = (1, CORE_COUNT // 4, CORE_COUNT // 2, CORE_COUNT)
         return sorted({min(max(count, 1), self.parameters.clients) for count in counts})
 
-    def spawn(self, *arguments: object) -> None:
-        """Starts the process of the next node."""
-        node = len(self.processes)
-        for port in (port_of(node), port_of(node) + 1):
-            socket.create_server((self.host, port)).close()  # Fails if the port is in use.
-        command = [*self.wrapper, str(self.program), *map(str, arguments), *self.flags]
-        # The release has no such setting, and no limit.
-        environment = {**ENVIRONMENT, "TREERING_MOVE_BANDWIDTH": "0"}
-        with self.log(node).open("wb") as log:
-            self.processes.append(
-                subprocess.Popen(
-                    command, stdout=log, stderr=log, env=environment, cwd=self.directory
-                )
-            )
+    def add_server(self) -> Server:
+        self.servers.append(Server(self.directory / str(len(self.servers))))
+        return self.servers[-1]
 
-    def log(self, node: int) -> Path:
-        return self.directory / f"{node}.log"
+    def spawn(self, server: Server, *arguments: object) -> None:
+        server.spawn(*self.wrapper, self.program, *arguments)
 
     def check_running(self) -> None:
-        for node, process in enumerate(self.processes):
-            if process.poll() is not None:
-                log = self.log(node).read_text(errors="replace").strip()[-500:]
-                raise BenchmarkError(f"{self.program.name} exited with {process.returncode}: {log}")
+        for server in self.servers:
+            server.check_running()
 
     def wait_until(self, condition: Callable[[], bool]) -> None:
-        deadline = time.monotonic() + START_TIMEOUT_S
-        while True:
+        def holds() -> bool:
             self.check_running()
-            # A server that does not listen yet refuses the connection.
-            with contextlib.suppress(OSError, http.client.HTTPException):
-                if condition():
-                    return
-            if time.monotonic() > deadline:
-                raise BenchmarkError(f"{self.program.name} did not start in {START_TIMEOUT_S} s")
-            time.sleep(0.02)
+            try:
+                return condition()
+            except (ConnectionError, TimeoutError, http.client.HTTPException):
+                return False  # The server does not listen yet.
+
+        wait_until(holds, f"{self.program.name} is ready")
+
+    def wait_for_listener(self, server: Server) -> None:
+        def listens() -> bool:
+            with socket.create_connection((server.host, int(server.port)), timeout=5):
+                return True
+
+        self.wait_until(listens)
+
+    def pids(self) -> list[int]:
+        return [it.process.pid for it in self.servers if it.process and it.process.poll() is None]
 
     def cpu_s(self) -> float:
         """Returns the user and system time of all servers so far."""
@@ -120,14 +107,10 @@ class System:
         return sum(int(it.partition("read_bytes:")[2].split()[0]) for it in self.read_proc("io"))
 
     def read_proc(self, name: str) -> list[str]:
-        running = (it for it in self.processes if it.poll() is None)
-        return [Path(f"/proc/{it.pid}/{name}").read_text() for it in running]
+        return [Path(f"/proc/{pid}/{name}").read_text() for pid in self.pids()]
 
-    def kill(self) -> None:
-        for process in self.processes:
-            process.kill()
-        for process in self.processes:
-            process.wait()
+
+S = TypeVar("S", bound=System)
 
 
 def stop_servers_on_signals() -> None:
@@ -136,8 +119,10 @@ def stop_servers_on_signals() -> None:
         signal.signal(it, signal.default_int_handler)
 
 
-def port_of(node: int) -> int:
-    return FIRST_PORT + 2 * node
+def metrics_of(address: str) -> str:
+    with contextlib.closing(http.client.HTTPConnection(address, timeout=10)) as connection:
+        connection.request("GET", "/metrics")
+        return connection.getresponse().read().decode()
 
 
 def threads_title(count: int) -> str:
@@ -159,29 +144,32 @@ class Treering(System):
             self.cli("checkpoint", "loaded")
 
     def wait_for_voters(self) -> None:
-        voter_count = min(len(self.processes), 3)
+        voter_count = min(len(self.servers), 3)
         self.wait_until(lambda: sum(it["is_voter"] for it in self.status()["nodes"]) == voter_count)
 
-    def add_node(self) -> None:
-        node = len(self.processes)
-        join = ["--join", self.address(0, is_peer=True)] if node else []
-        memory = f"{self.parameters.memory_bytes // MIB}MiB"
-        self.spawn(
-            "serve", "--data", node, "--listen", self.address(node), "--memory", memory, *join
-        )
-        self.wait_until(lambda: b"treering node " in self.log(node).read_bytes())
+    def add_node(self, **options: Any) -> Node:
+        # 0.1.0 has no such setting, and no limit.
+        options |= {"settings": {"TREERING_MOVE_BANDWIDTH": "0"}, "wrapper": self.wrapper}
+        data = self.directory / str(len(self.servers))
+        flags = ["--memory", f"{self.parameters.memory_bytes // MIB}MiB", *self.flags]
+        flags += ["--join", self.servers[0].peer_address] if self.servers else []
+        self.newest = Node(data, *flags, program=self.program, **options)
+        self.servers.append(self.newest)
+        return self.newest.start()
 
     def cli(self, *arguments: str | Path, timeout_s: float = 3600) -> str:
-        """Runs a command through the newest node."""
-        node = self.address(len(self.processes) - 1)
-        return run(self.program, *arguments, "--node", node, timeout_s=timeout_s)
+        return self.newest.cli(*arguments, timeout_s=timeout_s)
 
     def status(self, *flags: str) -> Any:
-        return json.loads(self.cli("status", "--json", *flags))
+        return self.newest.status(*flags, timeout_s=3600)
+
+    def metric(self, name: str) -> int:
+        """Returns a counter of the first node."""
+        return int(metrics_of(self.servers[0].address).split(f"\n{name} ")[1].split()[0])
 
     def wait_for_moves(self) -> None:
         """Waits until the newest node has its share, and every tablet has all its replicas."""
-        node_count = len(self.processes)
+        node_count = len(self.servers)
 
         def is_done() -> bool:
             (keyspace,) = self.status("--wait")["keyspaces"]
@@ -195,8 +183,7 @@ class Treering(System):
         self.wait_until(is_done)
 
     def has_import(self) -> bool:
-        command = [str(self.program), "import", "--help"]
-        return subprocess.run(command, capture_output=True, env=ENVIRONMENT).returncode == 0
+        return attempt(self.program, "import", "--help").returncode == 0
 
     def clients(self) -> list[Client]:
         return [
@@ -242,8 +229,8 @@ class RaftTreering(Treering):
         flags = ("--keyspace", "raft0", *self.client_flags)
         return [Client(it.title, it.arguments + flags) for it in super().clients()]
 
-    def client_without(self, victim: int) -> Client:
-        nodes = (self.address(it) for it in range(len(self.processes)) if it != victim)
+    def client_without(self, victim: Server) -> Client:
+        nodes = (it.address for it in self.servers if it is not victim)
         return Client(threads_title(1), ("--nodes", ",".join(nodes), "--keyspace", "raft0"))
 
 
@@ -257,7 +244,8 @@ class RespServer(System):
     """A single server that uses the Redis protocol."""
 
     def responds(self) -> bool:
-        with socket.create_connection((self.host, port_of(0)), timeout=5) as connection:
+        [server] = self.servers
+        with socket.create_connection((server.host, int(server.port)), timeout=5) as connection:
             connection.sendall(b"*1\r\n$4\r\nPING\r\n")
             return connection.recv(16).startswith(b"+PONG")
 
@@ -279,8 +267,11 @@ class RespServer(System):
 
 class Valkey(RespServer):
     def start(self, node_count: int) -> None:
+        server = self.add_server()
         self.spawn(
-            *("--bind", self.host, "--port", port_of(0), "--io-threads", max(CORE_COUNT // 2, 1)),
+            server,
+            *("--bind", server.host, "--port", server.port),
+            *("--io-threads", max(CORE_COUNT // 2, 1)),
             *("--appendonly", "yes", "--appendfsync", "always", "--save", ""),
         )
         self.wait_until(self.responds)
@@ -288,10 +279,10 @@ class Valkey(RespServer):
 
 class Kvrocks(RespServer):
     def start(self, node_count: int) -> None:
-        memory_mib = self.parameters.memory_bytes // MIB
+        server, memory_mib = self.add_server(), self.parameters.memory_bytes // MIB
         settings = {
-            "bind": self.host,
-            "port": port_of(0),
+            "bind": server.host,
+            "port": server.port,
             "dir": self.directory,
             "log-dir": "stdout",
             # A worker blocks while it syncs, so only the writes of different workers share a sync.
@@ -303,17 +294,18 @@ class Kvrocks(RespServer):
         }
         configuration = self.directory / "kvrocks.conf"
         configuration.write_text("".join(f"{key} {value}\n" for key, value in settings.items()))
-        self.spawn("-c", configuration)
+        self.spawn(server, "-c", configuration)
         self.wait_until(self.responds)
 
 
 class Etcd(System):
     def start(self, node_count: int) -> None:
-        peers = [f"http://{self.address(node, is_peer=True)}" for node in range(node_count)]
+        peers = [f"http://{self.add_server().peer_address}" for _ in range(node_count)]
         cluster = ",".join(f"e{node}={url}" for node, url in enumerate(peers))
-        for node, peer in enumerate(peers):
-            client = f"http://{self.address(node)}"
+        for node, server in enumerate(self.servers):
+            client, peer = f"http://{server.address}", peers[node]
             self.spawn(
+                server,
                 *("--name", f"e{node}", "--data-dir", node, "--initial-cluster", cluster),
                 *("--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer),
                 *("--listen-client-urls", client, "--advertise-client-urls", client),
@@ -323,13 +315,7 @@ class Etcd(System):
 
     def nodes_with(self, gauge: str) -> list[str]:
         """Returns the addresses of the nodes on which `gauge` is 1."""
-
-        def has_gauge(address: str) -> bool:
-            with contextlib.closing(http.client.HTTPConnection(address, timeout=10)) as connection:
-                connection.request("GET", "/metrics")
-                return f"\n{gauge} 1\n".encode() in connection.getresponse().read()
-
-        return list(filter(has_gauge, self.addresses().split(",")))
+        return [it.address for it in self.servers if f"\n{gauge} 1\n" in metrics_of(it.address)]
 
     def clients(self) -> list[Client]:
         routes = [("all nodes", self.addresses())]
@@ -356,8 +342,19 @@ def running(system: System, node_count: int) -> Iterator[None]:
         system.start(node_count)
         yield
     finally:
-        system.kill()
+        for server in system.servers:
+            server.close()
         shutil.rmtree(system.directory)
+
+
+@contextlib.contextmanager
+def temporary(kind: type[S], program: Path, parameters: Parameters, node_count: int) -> Iterator[S]:
+    """Like `running`, in a temporary directory."""
+    stop_servers_on_signals()
+    with tempfile.TemporaryDirectory(prefix="treering-bench-") as directory:
+        system = kind(program, Path(directory, "nodes"), parameters)
+        with running(system, node_count):
+            yield system
 
 
 def wait_until_idle(systems: list[System], timeout_s: float, quiet_s: float = 0) -> None:

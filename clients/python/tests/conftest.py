@@ -1,14 +1,14 @@
 """The cluster that the tests share, and clients of both kinds."""
 
 import contextlib
-import os
 import uuid
 from collections.abc import Callable, Iterator
 from typing import Any
 
 import pytest
 from bridge import Bridge
-from nodes import PROGRAM, TIMEOUT, Node
+from launcher import Cluster, Node
+from nodes import TIMEOUT
 from proxy import Proxy
 
 from treering import AsyncClient, Client
@@ -28,21 +28,16 @@ KEYSPACES = {
 @pytest.fixture(scope="session")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Node]]:
     """Two nodes in the datacenter east, and one in west."""
-    assert os.access(PROGRAM, os.X_OK), f"{PROGRAM} is missing; run cargo build, or set TREERING"
-    with contextlib.ExitStack() as stack:
-        nodes: list[Node] = []
-        for datacenter in ["east", "east", "west"]:
-            join = ["--join", nodes[0].peer_address] if nodes else []
-            nodes.append(Node(tmp_path_factory.mktemp("node"), "--datacenter", datacenter, *join))
-            stack.callback(nodes[-1].kill)
-            nodes[-1].start()
-            if not join:
-                # It is created again below, with a known tablet count.
-                nodes[0].cli("keyspace", "drop", "default")
+    with Cluster(tmp_path_factory.mktemp("cluster"), "--memory", "512MiB") as cluster:
+        first = cluster.add("--datacenter", "east")
+        # It is created again below, with a known tablet count.
+        first.cli("keyspace", "drop", "default")
+        cluster.add("--datacenter", "east")
+        cluster.add("--datacenter", "west")
         for name, flags in KEYSPACES.items():
-            nodes[0].cli("keyspace", "create", name, *flags.split())
-        nodes[0].cli("status", "--wait")
-        yield nodes
+            first.cli("keyspace", "create", name, *flags.split())
+        first.cli("status", "--wait")
+        yield cluster.nodes
 
 
 @pytest.fixture(params=["blocking", "asyncio"])

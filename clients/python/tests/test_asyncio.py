@@ -5,7 +5,8 @@ import contextlib
 import inspect
 
 import pytest
-from nodes import TIMEOUT, Node
+from launcher import Node
+from nodes import TIMEOUT
 
 from treering import AsyncClient, Client, Put
 

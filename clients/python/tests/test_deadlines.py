@@ -9,7 +9,8 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
-from nodes import TIMEOUT, Node, wait_until
+from launcher import Node, wait_until
+from nodes import TIMEOUT
 from proxy import Forward, Proxy, break_after_first, hang, reject
 
 import treering

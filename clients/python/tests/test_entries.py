@@ -4,7 +4,7 @@ import time
 from datetime import timedelta
 
 import pytest
-from nodes import wait_until
+from launcher import wait_until
 
 import treering
 from treering import Client, Delete, Level, Put

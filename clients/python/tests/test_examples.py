@@ -5,7 +5,8 @@ import subprocess
 import sys
 
 import pytest
-from nodes import REPOSITORY, TIMEOUT, Node
+from launcher import REPOSITORY, Node
+from nodes import TIMEOUT
 
 
 def run(source: str, *arguments: str) -> list[str]:

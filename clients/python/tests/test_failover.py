@@ -8,7 +8,8 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from bridge import Bridge
-from nodes import TIMEOUT, Node, wait_until
+from launcher import Node, wait_until
+from nodes import TIMEOUT, call_count, frozen
 
 from treering import AsyncClient, Client, Put
 
@@ -44,7 +45,7 @@ def test_increments_apply_once_when_the_leader_is_killed(
         while not stop.is_set():
             results.append(client.increment(key))
 
-    before = [node.call_count("transact") for node in nodes]
+    before = [call_count(node, "transact") for node in nodes]
     with (
         both_clients(nodes[0].address, keyspace="ledger") as clients,
         ThreadPoolExecutor(16) as pool,
@@ -58,12 +59,12 @@ def test_increments_apply_once_when_the_leader_is_killed(
         try:
             wait_for_more(200)
             # The clients send the writes of the only tablet to its leader.
-            calls = [it.call_count("transact") - n for it, n in zip(nodes, before, strict=True)]
+            calls = [call_count(it, "transact") - n for it, n in zip(nodes, before, strict=True)]
             leader = nodes[calls.index(max(calls))]
             # The frozen followers receive increments that the leader can no longer acknowledge.
             with contextlib.ExitStack() as stack:
                 for follower in set(nodes) - {leader}:
-                    stack.enter_context(follower.frozen())
+                    stack.enter_context(frozen(follower))
                 time.sleep(0.1)
                 leader.kill()
             wait_for_more(200)

@@ -10,7 +10,8 @@ from typing import Any
 
 import grpc
 import pytest
-from nodes import TIMEOUT, wait_until
+from launcher import wait_until
+from nodes import TIMEOUT
 
 from treering import AsyncClient, Client
 from treering._core import executor, nodes

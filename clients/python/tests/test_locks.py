@@ -4,7 +4,8 @@ from concurrent.futures import ThreadPoolExecutor
 from unittest.mock import AsyncMock
 
 import pytest
-from nodes import TIMEOUT, wait_until
+from launcher import wait_until
+from nodes import TIMEOUT
 from proxy import Proxy, hang, lose_response, reject
 
 import treering

@@ -6,7 +6,8 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
-from nodes import Node, free_address, wait_until
+from launcher import Node, wait_until
+from nodes import DEAD_SERVER
 from proxy import (
     Forward,
     Proxy,
@@ -76,7 +77,7 @@ def test_local_keyspace_stays_on_its_first_reachable_contact_point(
 ) -> None:
     other = connect(cluster[1].address, keyspace="cache")
     other.put(key, "other")
-    cache = connect([free_address(), proxy.address, cluster[1].address], keyspace="cache")
+    cache = connect([DEAD_SERVER.address, proxy.address, cluster[1].address], keyspace="cache")
     for method in ["Put", "Get", "BatchWrite", "Scan", "DeleteRange"]:
         proxy.faults[method] += [reject("OVERLOADED", 1)] * 2
     cache.put(key, "1")
@@ -145,7 +146,7 @@ def test_failure_to_connect_is_not_an_unknown_outcome(
 
 
 def test_unreachable_cluster_is_a_connection_error(connect: Callable[..., Client]) -> None:
-    address = free_address()
+    address = DEAD_SERVER.address
     with pytest.raises(treering.UnavailableError) as caught:
         connect(address, timeout=0.3).put("oak", "600")
     assert isinstance(caught.value, (ConnectionError, TimeoutError))

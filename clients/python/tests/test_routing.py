@@ -1,12 +1,12 @@
 """The choice of a node for each request."""
 
-import contextlib
 from collections.abc import Callable
 from pathlib import Path
 
 import grpc
 import pytest
-from nodes import TIMEOUT, Node, free_address
+from launcher import Node
+from nodes import DEAD_SERVER, TIMEOUT, call_count
 
 import treering
 from treering import Client, Level
@@ -18,9 +18,9 @@ from treering._proto import kv_pb2 as pb
 
 
 def count_calls(cluster: list[Node], method: str, action: Callable[[], object]) -> list[int]:
-    before = [node.call_count(method) for node in cluster]
+    before = [call_count(node, method) for node in cluster]
     action()
-    return [node.call_count(method) - count for node, count in zip(cluster, before, strict=True)]
+    return [call_count(node, method) - count for node, count in zip(cluster, before, strict=True)]
 
 
 def test_requests_go_to_the_replica_that_the_server_chose(
@@ -84,7 +84,7 @@ def test_datacenter_mistakes_are_reported(
 def test_one_live_contact_point_is_enough(
     cluster: list[Node], connect: Callable[..., Client], key: bytes
 ) -> None:
-    dead, live = free_address(), cluster[1].address
+    dead, live = DEAD_SERVER.address, cluster[1].address
     connect([dead, live]).put(key, "600")
     assert connect(f"{dead}, {live}").get(key).text == "600"
 
@@ -92,13 +92,11 @@ def test_one_live_contact_point_is_enough(
 def test_client_refuses_another_cluster_at_a_known_address(
     tmp_path: Path, connect: Callable[..., Client]
 ) -> None:
-    node = Node(tmp_path / "first")
-    with contextlib.ExitStack() as stack:
-        stack.callback(node.kill)
+    with Node(tmp_path / "first") as node:
         client = connect(node.start().address)
         client.put("oak", "600")
         node.kill()
-        node.directory = tmp_path / "second"
+        node.data = tmp_path / "second"
         node.start()
         reason = None
         while reason is None:

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from nodes import Node
+from launcher import Node
 
 import treering
 from treering import Client
@@ -40,17 +40,14 @@ def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
     files = {"tls-certificate": "node.crt", "tls-key": "node.key", "tokens": "tokens.toml"}
     files |= {"tls-peer-ca": "ca.crt", "tls-client-ca": "ca.crt"}
     flags = [f"--{flag}={directory / name}" for flag, name in files.items()]
-    node = Node(directory, *flags, "--tls-peer-name=node.treering")
-    try:
+    with Node(directory / "data", *flags, "--tls-peer-name=node.treering") as node:
         yield node.start()
-    finally:
-        node.kill()
 
 
 @pytest.fixture
 def secure(node: Node, connect: Callable[..., Client]) -> Callable[..., Client]:
     files = {"ca": "ca.crt", "certificate": "client.crt", "key_file": "client.key"}
-    defaults = {option: node.directory / name for option, name in files.items()}
+    defaults = {option: node.data.with_name(name) for option, name in files.items()}
     return lambda **options: connect(node.address, **(defaults | options))
 
 
@@ -75,7 +72,11 @@ def test_connection_requires_trust_in_both_directions(
     node: Node, secure: Callable[..., Client]
 ) -> None:
     anonymous = {"certificate": None, "key_file": None}
-    for options in [{"ca": node.directory / "other-ca.crt"}, anonymous, {"ca": None, **anonymous}]:
+    for options in [
+        {"ca": node.data.with_name("other-ca.crt")},
+        anonymous,
+        {"ca": None, **anonymous},
+    ]:
         with pytest.raises(treering.UnavailableError):
             secure(token="writer", timeout=0.15, **options).put("untrusted", "")
     assert not secure(token="reader").get("untrusted")
@@ -84,8 +85,8 @@ def test_connection_requires_trust_in_both_directions(
 def test_unusable_files_are_reported_at_once(node: Node, secure: Callable[..., Client]) -> None:
     cases: list[tuple[dict[str, Any], type[Exception], str]] = [
         ({"ca": "missing.crt"}, FileNotFoundError, "missing.crt"),
-        ({"ca": node.directory / "tokens.toml"}, ValueError, "tokens.toml.*PEM"),
-        ({"key_file": node.directory / "node.key"}, ValueError, "certificate and key_file"),
+        ({"ca": node.data.with_name("tokens.toml")}, ValueError, "tokens.toml.*PEM"),
+        ({"key_file": node.data.with_name("node.key")}, ValueError, "certificate and key_file"),
         ({"key_file": None}, ValueError, "both"),
         ({"ca": None}, ValueError, "also pass ca"),
     ]

@@ -5,7 +5,7 @@ from collections.abc import Iterator
 from typing import Any
 
 import pytest
-from nodes import wait_until
+from launcher import wait_until
 from proxy import Fault, Forward, Proxy, hang
 
 import treering

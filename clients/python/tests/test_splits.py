@@ -1,7 +1,7 @@
 """Sessions in a keyspace whose tablets split."""
 
 import pytest
-from nodes import Node
+from launcher import Node
 from proxy import Proxy
 
 from treering import Client, Level, Transaction
