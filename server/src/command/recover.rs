@@ -43,7 +43,7 @@ pub(super) enum RecoverCommand {
 impl RecoverCommand {
     pub(super) async fn run(self) -> Result<()> {
         let RecoverCommand::Recover { target, dead, dry_run, yes } = self;
-        let request = RecoverRequest { dead: dead.clone(), confirmed_epoch: None };
+        let request = RecoverRequest { dead: dead.clone(), ..RecoverRequest::default() };
         let plan = call(&target, Effect::Read, request).await?;
         if plan.is_done {
             return match target.json {
@@ -63,8 +63,9 @@ impl RecoverCommand {
             confirm(&planned_dead)?;
         }
         let dead = if dead.is_empty() { planned_dead } else { dead };
-        let request = RecoverRequest { dead, confirmed_epoch: Some(plan.epoch) };
-        call(&target, Effect::Change, request).await?;
+        let request =
+            RecoverRequest { dead, confirmed_epoch: Some(plan.epoch), confirmed_plan: Some(plan) };
+        let plan = call(&target, Effect::Change, request).await?;
         match target.json {
             true => output::print_json(&plan_json(&plan, "recovered")),
             false => output::print(result_text(&plan)),

@@ -16,8 +16,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{Mutex, RwLock, watch};
 use treering_replication::autoscale::{ConfigChange, Phase, Record, Update};
-use treering_replication::base::ids::{Epoch, NodeId};
-use treering_replication::cluster::{Command, FeatureCommand};
+use treering_replication::base::ids::NodeId;
+use treering_replication::cluster::{Cluster, Command, FeatureCommand};
 
 /// Pause between two attempts to reach a leader.
 pub(super) const RETRY_DELAY: Duration = Duration::from_millis(50);
@@ -29,7 +29,7 @@ const VERSION_TIMEOUT: Duration = Duration::from_secs(4);
 const FALLBACK_WEIGHT: u32 = 100;
 
 pub(super) const PLAN_IS_OUTDATED: &str =
-    "the metadata has changed since the plan was made; run the command again";
+    "the cluster has changed, and with it the plan; run the command again to review the new plan";
 
 /// The outcome of a committed entry, and its index in the log.
 pub(super) type CommitResult = Result<(Outcome, u64), MetaError>;
@@ -188,12 +188,16 @@ impl Leader {
         false
     }
 
-    /// Commits a confirmed recovery, unless the cluster has changed since `epoch`. The cluster must
-    /// have a raft keyspace in that epoch, which proves that every node can apply the entry.
-    pub(super) async fn recover(&self, dead: BTreeSet<NodeId>, epoch: Epoch) -> CommitResult {
+    /// Commits a recovery if `is_confirmed` holds for the cluster that it applies to. That cluster
+    /// must have a raft keyspace, which proves that every node can apply the entry.
+    pub(super) async fn recover(
+        &self,
+        dead: &BTreeSet<NodeId>,
+        is_confirmed: impl FnOnce(&Cluster) -> bool,
+    ) -> CommitResult {
         let _guards = (self.tablet_lock.write().await, self.change_lock.lock().await);
-        match self.latest_state().await?.1.cluster.epoch() == epoch {
-            true => self.write(Payload::Recover(dead)).await,
+        match is_confirmed(&self.latest_state().await?.1.cluster) {
+            true => self.write(Payload::Recover(dead.clone())).await,
             false => Err(MetaError::Refused(PLAN_IS_OUTDATED.to_owned())),
         }
     }

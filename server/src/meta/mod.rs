@@ -17,6 +17,7 @@ mod addresses;
 mod archive;
 mod autoscale;
 mod codec;
+mod confirmation;
 mod entry;
 mod epochs;
 mod error;

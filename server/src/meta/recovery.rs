@@ -8,6 +8,7 @@
 //! If only raft keyspaces need a recovery, the metadata leader commits the same removal as an entry
 //! of its log instead.
 
+use super::confirmation::is_confirmed;
 use super::error::MetaError;
 use super::generation::Generation;
 use super::handle::{CHANGE_TIMEOUT, Meta};
@@ -143,17 +144,21 @@ impl Meta {
                 Err(error)
             };
         }
-        if survivors.0.values().any(|hello| hello.epoch > plan.epoch)
-            || request.confirmed_epoch.is_some_and(|epoch| epoch != plan.epoch)
-        {
+        plan.keyspaces = plan_keyspaces(&old.cluster, &dead);
+        let is_newest = survivors.0.values().all(|hello| hello.epoch <= plan.epoch);
+        if !is_newest || request.confirmed_epoch.is_some() && !is_confirmed(request, &plan) {
             return refuse(PLAN_IS_OUTDATED);
         }
-        plan.keyspaces = plan_keyspaces(&old.cluster, &dead);
         if request.confirmed_epoch.is_none() {
             return Ok(plan);
         }
         if plan.keeps_metadata {
-            let committing = self.leader.recover(dead, old.cluster.epoch());
+            let committing = self.leader.recover(&dead, |cluster| {
+                (plan.epoch, plan.keyspaces) = (cluster.epoch().0, plan_keyspaces(cluster, &dead));
+                dead.iter().all(|node| cluster.node(*node).is_some())
+                    && blocks_removal(cluster, &dead)
+                    && is_confirmed(request, &plan)
+            });
             let committed = tokio::time::timeout(CHANGE_TIMEOUT, committing).await;
             committed.unwrap_or(Err(MetaError::NoLeader))?;
         } else {

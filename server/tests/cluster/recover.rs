@@ -1,10 +1,17 @@
 //! Tests `treering recover`, which repairs a cluster that has lost a majority of its voters.
 
+use super::backup::assert_contains;
 use super::node::{NodeProcess, wait_until};
 use super::three_nodes::block_on;
 use futures_util::future::join_all;
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
+use std::fs::File;
+use std::io::{BufRead, BufReader, Write};
+use std::os::fd::FromRawFd;
+use std::process::Stdio;
+use std::ptr::{null, null_mut};
+use treering_launcher::Process;
 use treering_replication::base::token::{Tablets, Token};
 use treering_server::base::wire::v1::kv_client::KvClient;
 use treering_server::base::wire::v1::{GetRequest, Level, PutRequest, ReadOptions, WriteOptions};
@@ -183,6 +190,44 @@ fn lone_learner_recovers_and_the_old_voters_are_fenced() {
     added.cli_ok(&["keyspace", "set-replication-factor", KEYSPACE, "2"]);
     added.wait_for_rebalancing();
     assert_eq!(missing_keys(&added, &keys, Level::All), [""; 0]);
+}
+
+/// Runs `recover` at a terminal, and confirms its plan after `change` has changed the metadata.
+/// Returns the command's errors.
+fn confirm_after(node: &NodeProcess, change: &[&str]) -> String {
+    let [mut keyboard, mut terminal] = [0; 2];
+    // SAFETY: the optional arguments are null, and the 2 new descriptors get one owner each.
+    let [mut keyboard, terminal] = unsafe {
+        assert_eq!(libc::openpty(&mut keyboard, &mut terminal, null_mut(), null(), null()), 0);
+        [keyboard, terminal].map(|fd| File::from_raw_fd(fd))
+    };
+    let mut command = node.program();
+    command.args(["recover", "--dead", "3", "--node", &node.client_address]);
+    command.stdin(terminal).stdout(Stdio::null()).stderr(Stdio::piped());
+    let mut process = Process::spawn(command).unwrap();
+    let mut errors = BufReader::new(process.stderr.take().unwrap()).lines().map(Result::unwrap);
+    assert_contains(errors.next().unwrap(), "to continue");
+    let epoch = status(node)["epoch"].as_u64();
+    node.cli_ok(change);
+    assert!(status(node)["epoch"].as_u64() > epoch);
+    keyboard.write_all(b"recover\n").unwrap();
+    let errors: String = errors.collect();
+    assert_eq!(process.wait().unwrap().success(), errors.is_empty(), "{errors}");
+    errors
+}
+
+#[test]
+fn confirmed_plan_is_performed_unless_its_consequences_have_changed() {
+    let mut nodes = start_cluster(3, 2);
+    nodes[&1].cli_ok(&["keyspace", "create", "locks", "--engine", "raft", "--tablets", "1"]);
+    lose(&mut nodes, &[3]);
+    // Node 3 gets the only replica of some of these tablets.
+    let create = ["keyspace", "create", "single", "--factor", "1", "--tablets", "4"];
+    assert_contains(confirm_after(&nodes[&1], &create), "review the new plan");
+    assert_eq!(status(&nodes[&1])["nodes"][2]["id"], 3);
+    let unrelated = ["keyspace", "keep-changes", "locks", "1h"];
+    assert_eq!(confirm_after(&nodes[&1], &unrelated), "");
+    assert_eq!(status(&nodes[&1])["nodes"][2], Value::Null);
 }
 
 #[test]
