@@ -9,13 +9,13 @@ mod runbook;
 mod windows;
 
 use crate::backup::{Entries, connect, files, path_in, scan};
-use crate::node::{NodeProcess, wait_until};
+use crate::node::{NodeProcess, wait_for_value, wait_until};
 use crate::s3::S3Server;
 use crate::three_nodes::block_on;
 use serde_json::Value;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant, UNIX_EPOCH};
+use std::time::{Duration, UNIX_EPOCH};
 use tempfile::TempDir;
 use treering_archive::base::time::format_time;
 use treering_archive::{KeyspaceReport, Window};
@@ -25,7 +25,6 @@ use treering_random::Random;
 const KEY: &str = "6b1f0c9a4e7d2385b6a1c0ff3d5e89724a0b7c6d1e2f3a495867f0e1d2c3b4a5";
 const SCHEDULE: &str = "--keep 20m --interval 1s";
 const UPLOADED: &str = "archive_uploaded_bytes_total";
-const WAIT_MAX: Duration = Duration::from_secs(600);
 
 /// The place of an archive, and the flags with which nodes and commands open it.
 struct Target {
@@ -157,16 +156,8 @@ fn put_random(node: &NodeProcess, keyspace: &str, numbers: Range<u64>, value_byt
 
 /// Polls `archive status --json` until `condition` holds, and returns that status.
 #[track_caller]
-fn wait_for_status(node: &NodeProcess, mut condition: impl FnMut(&Value) -> bool) -> Value {
-    let started = Instant::now();
-    loop {
-        let status = json(node, "archive status");
-        if condition(&status) {
-            return status;
-        }
-        assert!(started.elapsed() < WAIT_MAX, "gave up waiting, with the status {status:#}");
-        std::thread::sleep(Duration::from_millis(100));
-    }
+fn wait_for_status(node: &NodeProcess, condition: impl FnMut(&Value) -> bool) -> Value {
+    wait_for_value(|| json(node, "archive status"), condition)
 }
 
 /// Returns the report of the latest keyspace with this name, or an empty one.

@@ -3,15 +3,13 @@
 #[path = "../../examples/autoscale/demo/mod.rs"]
 mod demo;
 
-use super::node::{NodeProcess, node_program, wait_until};
+use super::node::{NodeProcess, node_program, wait_for_value, wait_until};
 use super::recover::{KEYSPACE, Nodes, keys, missing_keys, put_keys, status};
-use super::signal::signal;
 use super::three_nodes::block_on;
 use demo::processes::{kill_in, running_in};
 use serde_json::{Value, json};
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
-use std::time::Duration;
 use tempfile::TempDir;
 use treering_server::base::wire::v1::Level;
 use treering_server::net::tokens::hash;
@@ -22,14 +20,7 @@ fn autoscale(node: &NodeProcess) -> Value {
 
 #[track_caller]
 fn wait_for(node: &NodeProcess, is_reached: impl Fn(&Value) -> bool) -> Value {
-    for _ in 0..3000 {
-        let status = autoscale(node);
-        if is_reached(&status) {
-            return status;
-        }
-        std::thread::sleep(Duration::from_millis(100));
-    }
-    panic!("gave up waiting: {:#}", autoscale(node));
+    wait_for_value(|| autoscale(node), is_reached)
 }
 
 fn has_event(status: &Value, kind: &str, text: &str) -> bool {
@@ -263,12 +254,12 @@ fn deposed_leader_does_not_resume_its_step() {
         (3..20).any(|attempt| has_problem(status, &format!("(attempt {attempt};")))
     });
     let deposed = nodes.remove(&status["leader"].as_u64().unwrap()).unwrap();
-    signal(&deposed, "-STOP");
+    deposed.signal(libc::SIGSTOP);
     let other = nodes.values().next().unwrap();
     wait_until("the autoscaler is off", || other.cli(&["autoscale", "off"]).status.success());
     wait_for(other, |status| has_event(status, "done", "released spare"));
     let calls = script.read("calls");
-    signal(&deposed, "-CONT");
+    deposed.signal(libc::SIGCONT);
     wait_for(&deposed, |status| has_event(status, "done", "released spare"));
     assert_eq!(script.read("calls"), calls);
 }

@@ -12,7 +12,6 @@ use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
 use treering_client::{Client, Keyspace, Level, Mutation, Options};
 
 /// The values and expiry times of each entry, by partition key and sort key.
@@ -119,20 +118,9 @@ pub(crate) async fn populate(keyspace: &Keyspace) {
     }
 }
 
-/// A process that is killed with SIGKILL on drop.
-pub(crate) struct Killed(pub(crate) Child);
-
-impl Drop for Killed {
-    fn drop(&mut self) {
-        self.0.kill().unwrap();
-        self.0.wait().unwrap();
-    }
-}
-
 /// Starts a backup that cannot complete, and kills it once `file` is finished.
 fn interrupt_backup(node: &NodeProcess, backup: &str, file: &str) {
-    let arguments = ["backup", "--cluster", backup, "--node", &node.client_address];
-    let _process = Killed(node.program().args(arguments).stdin(Stdio::null()).spawn().unwrap());
+    let _process = node.start_cli(&["backup", "--cluster", backup]);
     wait_until("the file is finished", || {
         node.cli_ok(&["keyspace", "list"]);
         Path::new(&format!("{backup}.partial/{file}")).exists()
@@ -220,18 +208,14 @@ fn interrupted_restore_explains_how_to_finish() {
     nodes[0].cli_ok(&["backup", "--cluster", &backup]);
     // Without a quorum, the restore retries its write for a minute.
     nodes[1..].iter_mut().for_each(NodeProcess::kill);
-    let mut command = nodes[0].program();
-    command.args(["restore", &backup, "--overwrite", "--node", &nodes[0].client_address]);
-    let restore = command.stderr(Stdio::piped()).spawn().unwrap();
+    let mut restore = nodes[0].start_cli(&["restore", &backup, "--overwrite"]);
     wait_until("the restore handles SIGINT", || {
         let status = std::fs::read_to_string(format!("/proc/{}/status", restore.id())).unwrap();
         let caught = status.lines().find_map(|line| line.strip_prefix("SigCgt:")).unwrap();
         u64::from_str_radix(caught.trim(), 16).unwrap() & 0b10 != 0
     });
-    assert!(
-        Command::new("kill").args(["-INT", &restore.id().to_string()]).status().unwrap().success()
-    );
-    let error = String::from_utf8(restore.wait_with_output().unwrap().stderr).unwrap();
+    restore.signal(libc::SIGINT).unwrap();
+    let error = std::io::read_to_string(restore.stderr.take().unwrap()).unwrap();
     let expected = "by a signal; the restore is incomplete, so run it again with --overwrite";
     assert!(error.contains(expected), "{error}");
 }

@@ -1,6 +1,7 @@
 //! Tests balancing by load, the report of hot spots, and the cost of moves on real processes.
 
 use super::node::{NodeProcess, run};
+use super::recover::status;
 use super::three_nodes::block_on;
 use futures_util::future::join_all;
 use futures_util::{StreamExt, stream};
@@ -31,10 +32,6 @@ fn start_cluster(
     let create = ["keyspace", "create", "data", "--factor", factor, "--tablets", &tablets];
     nodes[count - 1].cli_ok(&create);
     nodes
-}
-
-fn status(node: &NodeProcess) -> Value {
-    serde_json::from_str(&node.cli_ok(&["status", "--json"])).unwrap()
 }
 
 /// Polls `check` twice a second until it returns a value.

@@ -1,7 +1,6 @@
 //! Scans with cursors and options, range deletes and batches, through the client, gRPC and the CLI.
 
 use super::node::{NodeProcess, wait_until};
-use super::signal::signal;
 use super::three_nodes::{block_on, start_three_nodes};
 use bytes::Bytes;
 use std::io::Write;
@@ -73,7 +72,7 @@ fn local_keyspace_is_that_of_the_first_reachable_contact_point() {
         assert!(read.unwrap().value().is_some());
 
         // Neither a hedged read nor a retried write may succeed on the second contact point.
-        signal(&nodes[2], "-STOP");
+        nodes[2].signal(libc::SIGSTOP);
         let (read, written) = tokio::join!(reader.get("k1"), cache.put("oak", "600"));
         assert!(matches!(read, Err(Error::Unreachable(_))), "{read:?}");
         assert!(matches!(written, Err(Error::Unreachable(_))), "{written:?}");

@@ -1,6 +1,6 @@
 //! The command-line client: input, output, exit codes and failover.
 
-use super::node::{NodeProcess, PROGRAM, free_port, run};
+use super::node::{NodeProcess, PROGRAM, free_address, run};
 use serde_json::{Value, json};
 use std::ffi::OsStr;
 use std::fs::File;
@@ -20,10 +20,6 @@ fn command(node: &NodeProcess, arguments: &[&str]) -> Command {
 
 fn closed_pipe() -> Stdio {
     std::io::pipe().unwrap().1.into()
-}
-
-fn closed_address() -> String {
-    format!("127.0.0.1:{}", free_port())
 }
 
 #[track_caller]
@@ -72,8 +68,9 @@ fn closed_pipe_does_not_change_the_exit_code() {
 #[test]
 fn node_serves_with_closed_stdout_and_stderr() {
     let mut node = NodeProcess::new(&["--log", "info"]);
-    let process = node.command().stdout(closed_pipe()).stderr(closed_pipe()).spawn().unwrap();
-    node.process = Some(process);
+    let mut command = node.command();
+    command.stdout(closed_pipe()).stderr(closed_pipe());
+    node.spawn(command);
     super::node::wait_until("the node is ready", || {
         assert!(node.process.as_mut().unwrap().try_wait().unwrap().is_none(), "the node exited");
         node.cli(&["put", "oak", "600 years"]).status.success()
@@ -163,7 +160,7 @@ fn exit_codes_distinguish_the_failures() {
     assert_eq!(code(&["put", "oak", "1", "--ttl", "0"]), 2);
     assert_eq!(code(&["get", "oak", "-k", "missing"]), 4);
     for arguments in [&["get", "oak"][..], &["put", "oak", "1"], &["status"]] {
-        let output = run(&[arguments, &["--node", &closed_address()]].concat());
+        let output = run(&[arguments, &["--node", &free_address()]].concat());
         assert_eq!(output.status.code(), Some(3), "{arguments:?}");
     }
 
@@ -187,7 +184,7 @@ fn levels_are_accepted_in_any_case_and_as_numbers() {
 #[test]
 fn commands_fail_over_to_the_next_node() {
     let node = NodeProcess::start(&[]);
-    let dead_address = closed_address();
+    let dead_address = free_address();
     // This listener accepts connections and never responds, like a stopped process.
     let hung_listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let hung_address = hung_listener.local_addr().unwrap().to_string();
@@ -201,7 +198,7 @@ fn commands_fail_over_to_the_next_node() {
         node.cli_err(&["checkpoint", "monday", "--node", &dead_address]).contains("choose one")
     );
 
-    let other_dead_address = closed_address();
+    let other_dead_address = free_address();
     let output = run(&["status", "--node", &dead_address, "--node", &other_dead_address]);
     let error = String::from_utf8(output.stderr).unwrap();
     assert_eq!(output.status.code(), Some(3));

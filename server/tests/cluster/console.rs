@@ -1,7 +1,6 @@
 //! The web console over plain HTTP: its guards and its data. `tests/console` has the browser tests.
 
 use super::node::{NodeProcess, wait_until};
-use super::signal::signal;
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{Read, Write};
@@ -157,7 +156,7 @@ fn data_needs_a_token_that_can_read_all_keyspaces() {
         wait_until("the token is accepted", || status(&viewer) == 200);
     }
     std::fs::write(&file, restricted).unwrap();
-    signal(&node, "-HUP");
+    node.signal(libc::SIGHUP);
     wait_until("the token is revoked", || get(&node, SNAPSHOT, &viewer).status == 401);
 }
 
@@ -223,7 +222,7 @@ fn snapshot_covers_other_nodes_and_outlasts_a_frozen_one() {
     assert_eq!(index as u64, treering_replication::base::token::Token::of(b"oak").0 >> 61);
 
     // A stopped process accepts connections, but never responds.
-    signal(&others[1], "-STOP");
+    others[1].signal(libc::SIGSTOP);
     let mut problem = Value::Null;
     wait_until("the frozen node is down", || {
         problem = snapshot(&first)["problems"][0].clone();
@@ -235,6 +234,6 @@ fn snapshot_covers_other_nodes_and_outlasts_a_frozen_one() {
         let commands = problem["remedies"].as_array().unwrap().iter().map(|it| &it["command"]);
         commands.chain([&problem["title"]]).all(|part| text.contains(part.as_str().unwrap()))
     });
-    signal(&others[1], "-CONT");
+    others[1].signal(libc::SIGCONT);
     wait_until("the node is back", || snapshot(&first)["problems"] == json!([]));
 }

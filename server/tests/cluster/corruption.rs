@@ -1,7 +1,7 @@
 //! Corruption on one node heals without an operator, and never costs the last copy of a tablet.
 
 use super::healing::{Load, settled_replicas, start};
-use super::node::{NodeProcess, free_port, run, wait_until};
+use super::node::{NodeProcess, free_address, run, wait_until};
 use super::recover::status;
 use std::collections::BTreeSet;
 use std::os::unix::fs::FileExt;
@@ -78,7 +78,7 @@ fn node_with_an_unreadable_database_rejoins_once_all_other_replicas_are_up() {
     let log = nodes[0].launch_in_background();
     log.expect("waiting to rebuild this node, because the other nodes have no metadata");
     let data = nodes[0].data_path().to_str().unwrap();
-    let [listen, peer] = [(); 2].map(|()| format!("127.0.0.1:{}", free_port()));
+    let [listen, peer] = [(); 2].map(|()| free_address());
     let second = run(&["serve", "--data", data, "--listen", &listen, "--peer-listen", &peer]);
     assert!(
         String::from_utf8_lossy(&second.stderr).contains("another process is starting"),

@@ -3,19 +3,14 @@
 use super::node::{PROGRAM, run, wait_until};
 use std::io::{BufRead, BufReader, Lines};
 use std::net::TcpListener;
-use std::process::{Child, ChildStdout, Command, Stdio};
+use std::process::{ChildStdout, Stdio};
 use tempfile::TempDir;
+use treering_launcher::{Process, private_host};
 
 const PORT: &str = "26100";
 
-/// Returns a loopback address that no other test uses, because a demo needs consecutive ports.
-fn private_host(index: u8) -> String {
-    let [.., high, low] = std::process::id().to_be_bytes();
-    format!("127.{}.{high}.{}", 120 + index, low.clamp(1, 254))
-}
-
 struct Demo {
-    process: Child,
+    process: Process,
     output: Lines<BufReader<ChildStdout>>,
     banner: String,
     /// The demo's `TMPDIR`.
@@ -25,14 +20,14 @@ struct Demo {
 impl Demo {
     fn spawn(host: &str, node_count: &str) -> Demo {
         let temporary = tempfile::tempdir().unwrap();
-        let mut process = Command::new(PROGRAM)
+        let mut command = treering_launcher::command(PROGRAM);
+        command
             .args(["demo", "--host", host, "--port", PORT, "--nodes", node_count])
             .env("TMPDIR", temporary.path())
             // The nodes would fail if they inherited it.
             .env("TREERING_CONFIG", "/nonexistent")
-            .stdout(Stdio::piped())
-            .spawn()
-            .unwrap();
+            .stdout(Stdio::piped());
+        let mut process = Process::spawn(command).unwrap();
         let output = BufReader::new(process.stdout.take().unwrap()).lines();
         Demo { process, output, banner: String::new(), temporary }
     }
@@ -58,25 +53,14 @@ impl Demo {
         rows.map(|row| row.split_whitespace().nth(2).unwrap()).collect()
     }
 
-    fn signal(&mut self, name: &str) -> bool {
-        send_signal(name, &self.process.id().to_string());
+    fn signal(&mut self, number: libc::c_int) -> bool {
+        self.process.signal(number).unwrap();
         self.process.wait().unwrap().success()
     }
 
     fn has_files(&self) -> bool {
         self.temporary.path().read_dir().unwrap().next().is_some()
     }
-}
-
-impl Drop for Demo {
-    fn drop(&mut self) {
-        // The process has usually exited already.
-        let _ = self.process.kill().and_then(|()| self.process.wait());
-    }
-}
-
-fn send_signal(name: &str, process_id: &str) {
-    assert!(Command::new("kill").args(["-s", name, process_id]).status().unwrap().success());
 }
 
 /// Returns false for a zombie too, because init may be slow to reap an orphan.
@@ -93,7 +77,7 @@ fn cli(line: &str) -> (i32, String) {
 
 #[test]
 fn killed_node_returns_with_the_printed_command_and_ends_with_the_demo() {
-    let host = private_host(0);
+    let host = private_host().unwrap();
     // If this fails, another program occupies the port.
     let _dynamodb_port = TcpListener::bind(format!("{host}:8000"));
     let mut demo = Demo::start(&host, "1");
@@ -104,7 +88,8 @@ fn killed_node_returns_with_the_printed_command_and_ends_with_the_demo() {
     }
     let (node, flags) = (format!("--node {host}:{PORT}"), format!("--host {host} --port {PORT}"));
     assert_eq!(cli(&format!("put oak 600 {node}")).0, 0);
-    send_signal("KILL", demo.process_ids()[0]);
+    // SAFETY: the call takes only integers.
+    assert_eq!(unsafe { libc::kill(demo.process_ids()[0].parse().unwrap(), libc::SIGKILL) }, 0);
     let notice = demo.read_until("node 1 was killed by signal 9");
     assert_eq!(cli(&format!("demo kill 1 {flags}")), (0, "node 1 is already down\n".to_owned()));
     let (code, message) = cli(&format!("demo kill 2 {flags}"));
@@ -121,7 +106,7 @@ fn killed_node_returns_with_the_printed_command_and_ends_with_the_demo() {
     let notice = demo.read_until("as process");
     let process_id = notice.split_whitespace().last().unwrap();
     assert!(is_running(process_id));
-    assert!(!demo.signal("KILL"));
+    assert!(!demo.signal(libc::SIGKILL));
     wait_until("the node has ended", || !is_running(process_id));
     let (code, message) = cli(restart);
     assert!(code == 3 && message.contains("no demo is running"), "{message}");
@@ -129,8 +114,8 @@ fn killed_node_returns_with_the_printed_command_and_ends_with_the_demo() {
 
 #[test]
 fn signals_remove_the_processes_and_the_data() {
-    let host = private_host(1);
-    for signal in ["INT", "TERM", "HUP"] {
+    let host = private_host().unwrap();
+    for signal in [libc::SIGINT, libc::SIGTERM, libc::SIGHUP] {
         let mut demo = Demo::start(&host, "1");
         assert!(demo.has_files() && is_running(demo.process_ids()[0]));
         assert!(demo.signal(signal), "{signal}");
@@ -138,12 +123,12 @@ fn signals_remove_the_processes_and_the_data() {
     }
     let mut starting = Demo::spawn(&host, "3");
     starting.read_until("starting");
-    assert!(starting.signal("INT") && !starting.has_files());
+    assert!(starting.signal(libc::SIGINT) && !starting.has_files());
 }
 
 #[test]
 fn unusable_addresses_are_rejected() {
-    let host = private_host(2);
+    let host = private_host().unwrap();
     let _other_program = TcpListener::bind(format!("{host}:26121")).unwrap();
     for (flags, expected_code, expected) in [
         (format!("--port {PORT}"), 4, format!("cannot listen on {host}:26121")),

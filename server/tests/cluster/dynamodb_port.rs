@@ -2,9 +2,8 @@
 
 use super::console::snapshot;
 use super::http::{get, metric};
-use super::node::{NodeProcess, free_port, run, wait_until};
+use super::node::{NodeProcess, free_address, run, wait_until};
 use super::security::CertificateAuthority;
-use super::signal::signal;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
 use std::process::Command;
@@ -16,7 +15,7 @@ const TABLE: &str = r#"{"TableName":"oaks","BillingMode":"PAY_PER_REQUEST",
 const ITEM: &str = r#"{"TableName":"oaks","Item":{"k":{"S":"a"}}}"#;
 
 fn start(flags: &[&str]) -> (NodeProcess, String) {
-    let address = format!("127.0.0.1:{}", free_port());
+    let address = free_address();
     (NodeProcess::start(&[flags, &["--dynamodb-listen", &address]].concat()), address)
 }
 
@@ -170,7 +169,7 @@ fn shutdown_completes_the_requests_in_flight() {
     let mut idle = Client::new(&address);
     idle.expect(&request("CreateTable", TABLE), "200 OK");
     let mut busy = Client::begin(&address, "PutItem", ITEM.len());
-    signal(&node, "-TERM");
+    node.signal(libc::SIGTERM);
     assert_eq!(idle.send(""), "");
     busy.expect(ITEM, "200 OK");
     assert!(node.stop());
@@ -191,7 +190,6 @@ fn racing_nodes_create_one_keyspace_and_all_report_its_tables() {
         Client::new(address).expect(&request("PutItem", ITEM), "200 OK");
     }
     wait_until("the console sums the writes", || {
-        std::thread::sleep(std::time::Duration::from_millis(10));
         let tables = &snapshot(&without_port)["dynamodb"];
         tables["count"] == 2 && tables["tables"][0]["writes"] == 2
     });
@@ -274,7 +272,7 @@ fn access_keys_work_over_tls_and_are_reloaded() {
     ] {
         assert!(!call(secret, "/", operation, body).contains(expected), "{operation}");
         std::fs::write(&tokens, contents).unwrap();
-        signal(&node, "-HUP");
+        node.signal(libc::SIGHUP);
         wait_until(expected, || call(secret, "/", operation, body).contains(expected));
     }
 }

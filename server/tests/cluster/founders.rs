@@ -1,6 +1,6 @@
 //! Tests the first start of a node: founding a cluster together, and waiting for seeds.
 
-use super::node::{NodeProcess, Transcript, free_port, wait_until};
+use super::node::{NodeProcess, Transcript, wait_until};
 use std::process::Command;
 
 const WAITING: &str = "waiting for the cluster: ";
@@ -141,7 +141,7 @@ fn only_founder_finds_a_later_node_behind_a_name_with_several_addresses() {
         println!("skipped: requires `unshare` and permission to create mount namespaces");
         return;
     }
-    let port = free_port();
+    let port = treering_launcher::reserve_port().unwrap();
     let [mut founder, mut later] = [(); 2].map(|()| NodeProcess::new(&[]));
     founder.peer_address = format!("127.0.0.1:{port}");
     later.peer_address = format!("127.0.0.2:{port}");

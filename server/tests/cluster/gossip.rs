@@ -3,6 +3,7 @@
 
 use super::network::Network;
 use super::node::{NodeProcess, wait_until};
+use super::recover::status;
 use std::time::{Duration, Instant};
 
 /// Returns the IP packets and bytes per second that each node sends, on average.
@@ -21,10 +22,6 @@ fn idle_traffic(nodes: &[NodeProcess]) -> [u64; 2] {
     let (after, end) = read();
     let node_seconds = (end - start).as_secs_f64() * nodes.len() as f64;
     [0, 1].map(|index| ((after[index] - before[index]) as f64 / node_seconds) as u64)
-}
-
-fn status(node: &NodeProcess) -> serde_json::Value {
-    serde_json::from_str(&node.cli_ok(&["status", "--json"])).unwrap()
 }
 
 #[test]

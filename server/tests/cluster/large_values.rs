@@ -74,14 +74,6 @@ fn file_bytes(node: &NodeProcess, extension: &str) -> u64 {
     files(node.data_path(), extension).iter().filter_map(|it| Some(it.metadata().ok()?.len())).sum()
 }
 
-/// Waits for background work.
-fn poll(description: &str, mut condition: impl FnMut() -> bool) {
-    wait_until(description, || {
-        std::thread::sleep(Duration::from_millis(10));
-        condition()
-    });
-}
-
 /// Flips a bit in each copy of `value` in the blob files of `directory`, and returns one such file.
 fn corrupt(directory: &Path, value: &[u8]) -> PathBuf {
     let part = &value[5000..5032];
@@ -132,7 +124,7 @@ fn blob_files_are_reported_and_freed_after_a_keyspace_is_dropped() {
     write_round(&node, Level::All, 2);
     node.cli_ok(&["keyspace", "drop", "data"]);
     let start = Instant::now();
-    poll("the space is free", || {
+    wait_until("the space is free", || {
         file_bytes(&node, "blob") == 0 && file_bytes(&node, "sst") < DATA_BYTES / 100
     });
     println!("freed in {:.1?}", start.elapsed());
@@ -150,7 +142,7 @@ fn corrupt_blob_value_is_repaired_from_the_other_replicas() {
     log.expect_serving();
     assert_round(&nodes[2], Level::Quorum, 1);
     log.expect("removed a corrupt block");
-    poll("the tablet is rebuilt", || metric(&nodes[2], "replication_tablets_copied") > 0);
+    wait_until("the tablet is rebuilt", || metric(&nodes[2], "replication_tablets_copied") > 0);
 
     nodes[0].kill();
     nodes[1].kill();

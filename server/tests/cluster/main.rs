@@ -51,7 +51,6 @@ mod scale_out;
 mod security;
 mod shards;
 mod shutdown;
-mod signal;
 mod single_node;
 mod sloppy;
 mod split_admin;

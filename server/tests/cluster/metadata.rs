@@ -4,10 +4,9 @@
 
 mod delay;
 
+use super::http::metric;
 use super::node::{NodeProcess, wait_until};
 use delay::Proxy;
-use std::io::{Read, Write};
-use std::net::TcpStream;
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 use tokio::runtime::Runtime;
@@ -21,8 +20,6 @@ use treering_server::base::wire::v1::{
     StatusRequest, StatusResponse, StopMovesRequest,
 };
 
-/// How long to wait for a condition before the test fails.
-const TIMEOUT: Duration = Duration::from_secs(150);
 const ROUND_TRIP: Duration = Duration::from_millis(500);
 
 /// A connection to one node, without the retries and routing of the real client.
@@ -82,20 +79,11 @@ fn create_request(name: &str, tablets: u32) -> CreateKeyspaceRequest {
     CreateKeyspaceRequest { name: name.to_owned(), tablets, ..CreateKeyspaceRequest::default() }
 }
 
-fn eventually(description: &str, mut condition: impl FnMut() -> bool) {
-    let start = Instant::now();
-    wait_until(description, || {
-        assert!(start.elapsed() < TIMEOUT, "timed out waiting until {description}");
-        condition() || {
-            std::thread::sleep(Duration::from_millis(10));
-            false
-        }
-    });
-}
-
 /// Starts the process without waiting until it serves.
 fn spawn(node: &mut NodeProcess) {
-    node.process = Some(node.command().stdout(Stdio::null()).spawn().unwrap());
+    let mut command = node.command();
+    command.stdout(Stdio::null());
+    node.spawn(command);
 }
 
 /// Starts a cluster without keyspaces, so that no tablets move, and waits for its voters.
@@ -106,18 +94,8 @@ fn empty_cluster<const COUNT: usize>() -> [NodeProcess; COUNT] {
     let (seed, mut first) = (first.peer_address.clone(), Some(first));
     let nodes = [(); COUNT]
         .map(|()| first.take().unwrap_or_else(|| NodeProcess::start(&["--join", &seed])));
-    eventually("all nodes are voters", || client.voters().len() == COUNT);
+    wait_until("all nodes are voters", || client.voters().len() == COUNT);
     nodes
-}
-
-fn written_bytes(node: &NodeProcess) -> u64 {
-    let mut stream = TcpStream::connect(&node.client_address).unwrap();
-    stream.write_all(b"GET /metrics HTTP/1.1\r\nhost: node\r\nconnection: close\r\n\r\n").unwrap();
-    let mut page = String::new();
-    stream.read_to_string(&mut page).unwrap();
-    let mut lines = page.lines();
-    let bytes = lines.find_map(|line| line.strip_prefix("treering_engine_written_bytes_total "));
-    bytes.unwrap().parse().unwrap()
 }
 
 /// Stops the node and returns the indexes of the entries in its metadata log.
@@ -138,13 +116,13 @@ fn removing_a_voter_while_two_are_dead_keeps_a_leader() {
     third.wait_for_rebalancing();
     first.kill();
     second.kill();
-    eventually("a new leader is elected", || client.status(true).leader > 2);
+    wait_until("a new leader is elected", || client.status(true).leader > 2);
 
     third.cli_ok(&["node", "remove", "5"]);
     drop(fifth);
     let voters = client.voters();
     assert!(voters.len() == 3 && voters.ends_with(&[3, 4]), "{voters:?}");
-    eventually("a change commits", || third.cli(&["node", "weigh", "3", "50"]).status.success());
+    wait_until("a change commits", || third.cli(&["node", "weigh", "3", "50"]).status.success());
 }
 
 #[test]
@@ -210,7 +188,7 @@ fn distant_node_installs_the_largest_state() {
     let start = Instant::now();
     spawn(&mut far);
     let far_client = DirectClient::connect(&far);
-    eventually("the distant node serves", || far_client.contains(name, "key").is_ok());
+    wait_until("the distant node serves", || far_client.contains(name, "key").is_ok());
     println!("joined in {:.1?}", start.elapsed());
     assert!(log_indexes(&mut near)[0] > 0, "the log was complete, so no snapshot was sent");
 }
@@ -225,14 +203,14 @@ fn distant_nodes_replicate_the_log_and_elect_a_leader() {
     };
     let (mut first, _link) = start(&[]);
     let client = DirectClient::connect(&first);
-    eventually("the first node serves", || client.contains("", "key").is_ok());
+    wait_until("the first node serves", || client.contains("", "key").is_ok());
     client.drop_keyspace("default");
     for _ in 0..100 {
         client.runtime.block_on(client.admin().stop_moves(StopMovesRequest {})).unwrap();
     }
     let (seed, join_start) = (first.peer_address.replace("127.0.0.1", delay::HOST), Instant::now());
     let others = [(); 2].map(|()| start(&["--join", &seed]));
-    eventually("all nodes are voters", || client.voters().len() == 3);
+    wait_until("all nodes are voters", || client.voters().len() == 3);
     let second = DirectClient::connect(&others[0].0);
     // A change that commits after the joint configuration also commits that configuration.
     second.create_keyspace("before", 1).unwrap();
@@ -241,7 +219,7 @@ fn distant_nodes_replicate_the_log_and_elect_a_leader() {
 
     first.kill();
     let kill_time = Instant::now();
-    eventually("a new leader is elected", || second.status(true).leader > 1);
+    wait_until("a new leader is elected", || second.status(true).leader > 1);
     println!("new leader after {:.1?}", kill_time.elapsed());
     second.create_keyspace("after", 1).unwrap();
 }
@@ -256,13 +234,14 @@ fn rebalancing_cost_is_proportional_to_the_moves() {
     for number in 0..KEYSPACE_COUNT {
         client.create_keyspace(&format!("k{number}"), 32).unwrap();
     }
-    let initial_bytes = written_bytes(&first);
+    let initial_bytes = metric(&first, "engine_written_bytes_total");
     let _fourth = NodeProcess::start(&["--join", &first.peer_address]);
     let status = first.wait_for_rebalancing();
     assert_eq!(status["nodes"].as_array().unwrap().len(), 4);
 
     // The state takes about 8 KB in binary and 20 KB as JSON.
-    let bytes_per_move = (written_bytes(&first) - initial_bytes) / MOVE_COUNT;
+    let bytes_per_move =
+        (metric(&first, "engine_written_bytes_total") - initial_bytes) / MOVE_COUNT;
     let entry_count = *log_indexes(&mut first).last().unwrap();
     println!("{MOVE_COUNT} moves: {entry_count} log entries, {bytes_per_move} bytes per move");
     assert!(bytes_per_move < 3000, "{bytes_per_move} bytes per move");
@@ -283,7 +262,7 @@ fn restarted_node_never_serves_a_dropped_keyspace() {
         let start = Instant::now();
         spawn(&mut third);
         let restarted = DirectClient::connect(&third);
-        eventually("the node serves", || match restarted.contains("reused", "old") {
+        wait_until("the node serves", || match restarted.contains("reused", "old") {
             Ok(is_found) => {
                 assert!(!is_found, "the node returned dropped data");
                 true

@@ -1,28 +1,17 @@
 //! The test harness: runs nodes as processes, each with a temporary data directory.
 
 use super::network::Machine;
-use std::collections::BTreeSet;
-use std::io::{BufRead, BufReader, Read};
-use std::net::TcpListener;
 use std::path::Path;
-use std::process::{Child, Command, Output, Stdio};
-use std::sync::Mutex;
-use std::time::{Duration, Instant};
+use std::process::{Command, Output, Stdio};
 use tempfile::{NamedTempFile, TempDir};
+use treering_launcher::Process;
+pub(crate) use treering_launcher::{wait_for_value, wait_until};
 
-/// The number of polls after which [`wait_until`] fails. A poll typically takes 10 ms or more.
-const POLL_COUNT_MAX: u32 = 20_000;
 pub(crate) const PROGRAM: &str = env!("CARGO_BIN_EXE_treering");
 
-/// Returns a loopback port that is currently unused, and that no earlier call has returned.
-pub(crate) fn free_port() -> u16 {
-    static TAKEN: Mutex<BTreeSet<u16>> = Mutex::new(BTreeSet::new());
-    loop {
-        let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
-        if TAKEN.lock().unwrap().insert(port) {
-            return port;
-        }
-    }
+/// Returns a loopback address that is reserved for this test.
+pub(crate) fn free_address() -> String {
+    treering_launcher::free_address().unwrap()
 }
 
 /// A node's configuration and data directory, and its process if it is running. The process is
@@ -36,7 +25,7 @@ pub(crate) struct NodeProcess {
     pub(crate) environment: Vec<(String, String)>,
     /// The network namespace that the node runs in, if any.
     pub(crate) namespace: Option<String>,
-    pub(crate) process: Option<Child>,
+    pub(crate) process: Option<Process>,
     /// Receives the progress of restores into this node.
     pub(crate) state: TempDir,
 }
@@ -47,24 +36,17 @@ pub(crate) fn node_program() -> String {
     std::env::var("TEST_PROGRAM").unwrap_or_else(|_| PROGRAM.to_owned())
 }
 
-/// Returns a command that inherits no AWS settings and no proxy, and keeps its files in `state`.
+/// Returns a command that ignores the user's settings, and keeps its files in `state`.
 pub(crate) fn isolated(program: &str, state: &TempDir) -> Command {
-    let mut command = Command::new(program);
-    for (name, _) in std::env::vars_os() {
-        let upper = name.to_string_lossy().to_uppercase();
-        let prefixes = ["AWS_", "TREERING_S3_", "TREERING_ARCHIVE_"];
-        if prefixes.iter().any(|it| upper.starts_with(it)) || upper.ends_with("_PROXY") {
-            command.env_remove(name);
-        }
-    }
-    command.env("AWS_EC2_METADATA_DISABLED", "true").env("XDG_STATE_HOME", state.path());
+    let mut command = treering_launcher::command(program);
+    command.env("XDG_STATE_HOME", state.path());
     command
 }
 
 /// Runs `treering` with `arguments` until it exits.
 pub(crate) fn run(arguments: &[&str]) -> Output {
     let state = tempfile::tempdir().unwrap();
-    isolated(PROGRAM, &state).args(arguments).stdin(Stdio::null()).output().unwrap()
+    isolated(PROGRAM, &state).args(arguments).output().unwrap()
 }
 
 impl NodeProcess {
@@ -114,8 +96,7 @@ impl NodeProcess {
     /// Assigns new client and peer addresses, for the node's next start.
     pub(crate) fn assign_new_addresses(&mut self) {
         assert!(self.process.is_none());
-        let addresses = [free_port(), free_port()].map(|port| format!("127.0.0.1:{port}"));
-        [self.client_address, self.peer_address] = addresses;
+        [self.client_address, self.peer_address] = [free_address(), free_address()];
     }
 
     pub(crate) fn data_path(&self) -> &Path {
@@ -123,17 +104,12 @@ impl NodeProcess {
     }
 
     pub(crate) fn command(&self) -> Command {
-        let mut command = self.program();
-        command.arg("serve").arg("--data").arg(self.directory.path());
-        command.args(["--listen", &self.client_address, "--peer-listen", &self.peer_address]);
-        for default in [["--memory", "64MiB"], ["--threads", "2"], ["--log", "error,openraft=off"]]
-        {
-            if !self.flags.iter().any(|flag| flag == default[0]) {
-                command.args(default);
-            }
-        }
+        let addresses = [&self.client_address[..], &self.peer_address];
+        let mut command = treering_launcher::serve(self.program(), self.data_path(), addresses);
+        let defaults = [["--memory", "64MiB"], ["--threads", "2"], ["--log", "error,openraft=off"]];
+        let is_unset = |[name, _]: &[&str; 2]| !self.flags.iter().any(|flag| flag == name);
+        command.args(defaults.into_iter().filter(is_unset).flatten());
         command.args(&self.flags).envs(self.environment.iter().cloned());
-        command.stdin(Stdio::null());
         command
     }
 
@@ -150,21 +126,15 @@ impl NodeProcess {
     }
 
     /// Like [`NodeProcess::launch`], with a customised [`NodeProcess::command`].
-    pub(crate) fn launch_with(&mut self, command: Command) {
-        let first_line = self.spawn(command);
-        assert!(first_line.starts_with("treering node"), "the node did not start: {first_line:?}");
+    pub(crate) fn launch_with(&mut self, mut command: Command) {
+        command.stdout(Stdio::piped());
+        self.spawn(command).wait_until_serving().unwrap();
     }
 
-    /// Starts the process, and waits until it serves or exits. Returns its first line of output.
-    pub(crate) fn spawn(&mut self, mut command: Command) -> String {
-        let mut process = command.stdout(Stdio::piped()).spawn().unwrap();
-        let mut lines = BufReader::new(process.stdout.take().unwrap());
-        let mut first_line = String::new();
-        lines.read_line(&mut first_line).unwrap();
-        // Keep draining stdout, so that the process never blocks on a full pipe.
-        std::thread::spawn(move || lines.read_to_end(&mut Vec::new()));
-        self.process = Some(process);
-        first_line
+    /// Starts the process without waiting.
+    pub(crate) fn spawn(&mut self, command: Command) -> &mut Process {
+        assert!(self.process.is_none());
+        self.process.insert(Process::spawn(command).unwrap())
     }
 
     /// Starts the process without waiting, and returns its output, which includes warnings.
@@ -177,10 +147,10 @@ impl NodeProcess {
 
     /// Like [`NodeProcess::launch_in_background`], with a customised [`NodeProcess::command`].
     pub(crate) fn launch_in_background_with(&mut self, mut command: Command) -> Transcript {
-        assert!(self.process.is_none());
         let file = NamedTempFile::new().unwrap();
         let writer = || file.as_file().try_clone().unwrap();
-        self.process = Some(command.stdout(writer()).stderr(writer()).spawn().unwrap());
+        command.stdout(writer()).stderr(writer());
+        self.spawn(command);
         Transcript(file)
     }
 
@@ -193,9 +163,10 @@ impl NodeProcess {
 
     /// Waits until the process exits, asserts that it has failed, and returns its stderr.
     pub(crate) fn wait_for_failure(&mut self) -> String {
-        let output = self.process.take().unwrap().wait_with_output().unwrap();
-        assert!(!output.status.success(), "the node should have failed");
-        String::from_utf8(output.stderr).unwrap()
+        let mut process = self.process.take().unwrap();
+        let errors = std::io::read_to_string(process.stderr.take().unwrap()).unwrap();
+        assert!(!process.wait().unwrap().success(), "the node should have failed");
+        errors
     }
 
     pub(crate) fn process_id(&self) -> u32 {
@@ -204,18 +175,17 @@ impl NodeProcess {
 
     /// Kills the process with SIGKILL, if it is running.
     pub(crate) fn kill(&mut self) {
-        if let Some(mut process) = self.process.take() {
-            process.kill().unwrap();
-            process.wait().unwrap();
-        }
+        self.process = None;
     }
 
     /// Stops the process with SIGTERM. Returns true if it exited successfully.
     pub(crate) fn stop(&mut self) -> bool {
-        let mut process = self.process.take().unwrap();
-        let kill_status = Command::new("kill").arg(process.id().to_string()).status().unwrap();
-        assert!(kill_status.success());
-        process.wait().unwrap().success()
+        self.signal(libc::SIGTERM);
+        self.process.take().unwrap().wait().unwrap().success()
+    }
+
+    pub(crate) fn signal(&self, number: libc::c_int) {
+        signal(self.process.as_ref().unwrap(), number);
     }
 
     /// Replaces the data directory with an empty one, to simulate a lost disk.
@@ -241,8 +211,15 @@ impl NodeProcess {
     /// Runs a CLI command against this node, in the node's network namespace.
     pub(crate) fn cli(&self, arguments: &[&str]) -> Output {
         let mut command = self.program();
-        command.args(arguments).args(["--node", &self.client_address]).stdin(Stdio::null());
-        command.output().unwrap()
+        command.args(arguments).args(["--node", &self.client_address]).output().unwrap()
+    }
+
+    /// Starts a CLI command against this node, with pipes for its input and its errors.
+    pub(crate) fn start_cli(&self, arguments: &[&str]) -> Process {
+        let mut command = self.program();
+        command.args(arguments).args(["--node", &self.client_address]);
+        command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped());
+        Process::spawn(command).unwrap()
     }
 
     /// Runs a CLI command, asserts that it succeeds, and returns its stdout.
@@ -267,6 +244,17 @@ impl NodeProcess {
     }
 }
 
+/// For SIGSTOP, also waits for the effect. On a loaded machine, threads can still serve a request
+/// after the signal is sent.
+pub(crate) fn signal(process: &Process, number: libc::c_int) {
+    process.signal(number).unwrap();
+    if number == libc::SIGSTOP {
+        wait_until("all threads have stopped", || {
+            process.thread_states().chars().all(|it| it == 'T')
+        });
+    }
+}
+
 impl Drop for NodeProcess {
     fn drop(&mut self) {
         self.kill();
@@ -284,11 +272,7 @@ impl Transcript {
     /// Waits until the node has printed `expected`.
     #[track_caller]
     pub(crate) fn expect(&self, expected: &str) {
-        let has_printed = |_| {
-            std::thread::sleep(Duration::from_millis(10));
-            self.text().contains(expected)
-        };
-        assert!((0..POLL_COUNT_MAX).any(has_printed), "no {expected:?} in:\n{}", self.text());
+        wait_for_value(|| self.text(), |text| text.contains(expected));
     }
 
     /// Waits until the node serves.
@@ -296,17 +280,4 @@ impl Transcript {
     pub(crate) fn expect_serving(&self) {
         self.expect("treering node ");
     }
-}
-
-/// Polls `condition` until it returns true. Panics after [`POLL_COUNT_MAX`] polls.
-pub(crate) fn wait_until(description: &str, mut condition: impl FnMut() -> bool) {
-    for _ in 0..POLL_COUNT_MAX {
-        let start = Instant::now();
-        if condition() {
-            return;
-        }
-        // Most polls start a process, so without a pause they would occupy a core.
-        std::thread::sleep(Duration::from_millis(50).min(3 * start.elapsed()));
-    }
-    panic!("gave up waiting until {description}");
 }

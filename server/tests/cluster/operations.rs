@@ -1,13 +1,14 @@
 //! Tests what an operator observes: the event log, `status`, clock skew and revoked admin calls.
 
-use super::node::NodeProcess;
+use super::node::{NodeProcess, wait_for_value};
 use serde_json::Value;
+use std::fmt::Debug;
 use std::fs::File;
 use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tempfile::NamedTempFile;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Request};
@@ -20,26 +21,16 @@ use treering_server::net::tokens;
 
 const TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Polls `probe` until it returns `Ok`. Panics with its last error after [`TIMEOUT`].
+/// Polls `probe` until it returns `Ok`.
 #[track_caller]
-fn eventually<T>(mut probe: impl FnMut() -> Result<T, String>) -> T {
-    let deadline = Instant::now() + TIMEOUT;
-    loop {
-        match probe() {
-            Ok(value) => return value,
-            Err(last_error) => assert!(Instant::now() < deadline, "timed out: {last_error}"),
-        }
-        std::thread::sleep(Duration::from_millis(50));
-    }
+fn eventually<T: Debug>(probe: impl FnMut() -> Result<T, String>) -> T {
+    wait_for_value(probe, Result::is_ok).unwrap()
 }
 
 /// Polls `text` until it contains `expected`, and returns it.
 #[track_caller]
-fn wait_for_text(expected: &str, mut text: impl FnMut() -> String) -> String {
-    eventually(|| match text() {
-        text if text.contains(expected) => Ok(text),
-        text => Err(format!("no {expected:?} in:\n{text}")),
-    })
+fn wait_for_text(expected: &str, text: impl FnMut() -> String) -> String {
+    wait_for_value(text, |text| text.contains(expected))
 }
 
 #[track_caller]
@@ -214,13 +205,6 @@ fn full_disk_and_recovery_are_logged_and_shown() {
     wait_for_status(&node, "1 node, all up");
 }
 
-/// Returns the path of libfaketime, which Debian installs in a directory per architecture.
-pub(crate) fn libfaketime() -> Option<String> {
-    let directories = std::fs::read_dir("/usr/lib").ok()?.flatten().map(|entry| entry.path());
-    let mut paths = directories.map(|directory| directory.join("faketime/libfaketimeMT.so.1"));
-    paths.find(|path| path.exists()).map(|path| path.display().to_string())
-}
-
 fn now_ms() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_millis() as u64
 }
@@ -261,9 +245,9 @@ fn block_on<T>(future: impl Future<Output = T>) -> T {
 }
 
 /// Returns the environment of a process whose clock is `skew_s` ahead.
-pub(crate) fn shifted_clock(libfaketime: &str, skew_s: i32) -> Vec<(String, String)> {
+pub(crate) fn shifted_clock(libfaketime: &Path, skew_s: i32) -> Vec<(String, String)> {
     let environment = [
-        ("LD_PRELOAD", libfaketime.to_owned()),
+        ("LD_PRELOAD", libfaketime.display().to_string()),
         ("FAKETIME", format!("{skew_s:+}")),
         ("FAKETIME_DONT_FAKE_MONOTONIC", "1".to_owned()),
     ];
@@ -273,7 +257,7 @@ pub(crate) fn shifted_clock(libfaketime: &str, skew_s: i32) -> Vec<(String, Stri
 #[test]
 fn skewed_clock_is_reported_and_does_not_affect_ttls() {
     const TTL_MS: u64 = 600_000;
-    let Some(libfaketime) = libfaketime() else {
+    let Some(libfaketime) = treering_launcher::libfaketime() else {
         return println!("skipped: requires the package libfaketime");
     };
     let (first, mut log) = start_first_node();
@@ -341,8 +325,7 @@ impl TokenFile {
     /// Replaces the tokens and waits until `node` has loaded them.
     fn replace(&self, node: &NodeProcess, rights: &[(&str, &str)]) {
         self.write(&[rights, &[("marker", "read")]].concat());
-        let mut kill = Command::new("kill");
-        assert!(kill.args(["-HUP", &node.process_id().to_string()]).status().unwrap().success());
+        node.signal(libc::SIGHUP);
         wait_for_text("cluster", || {
             String::from_utf8(node.cli(&["status", "--token", "marker"]).stdout).unwrap()
         });

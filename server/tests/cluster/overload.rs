@@ -4,6 +4,7 @@
 //! goodput and latency.
 
 use super::node::NodeProcess;
+use super::three_nodes::block_on;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use std::collections::BTreeMap;
@@ -22,10 +23,6 @@ const MIB: usize = 1 << 20;
 const MEMORY_FLAGS: [&str; 4] = ["--memory", "256MiB", "--threads", "2"];
 /// 1.5 times the `--memory` setting.
 const PEAK_MIB_MAX: usize = 384;
-
-fn block_on<T>(future: impl Future<Output = T>) -> T {
-    tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(future)
-}
 
 fn start_cluster() -> Vec<NodeProcess> {
     let mut nodes = vec![NodeProcess::start(&MEMORY_FLAGS)];
@@ -51,9 +48,7 @@ async fn connect(node: &NodeProcess) -> KvClient<Channel> {
 }
 
 fn peak_rss_mib(node: &NodeProcess) -> usize {
-    let status = std::fs::read_to_string(format!("/proc/{}/status", node.process_id())).unwrap();
-    let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).unwrap();
-    line.trim().trim_end_matches(" kB").parse::<usize>().unwrap() >> 10
+    node.process.as_ref().unwrap().peak_rss_mib().unwrap()
 }
 
 #[track_caller]

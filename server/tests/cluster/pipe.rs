@@ -2,6 +2,7 @@
 //! concurrency.
 
 use super::node::NodeProcess;
+use super::three_nodes::block_on;
 use futures_util::future::join_all;
 use std::task::Poll;
 use tonic::transport::Endpoint;
@@ -15,10 +16,6 @@ use treering_server::base::wire::v1::{
 use treering_server::client::{Client, Error, Mutation, Options};
 
 const MESSAGE_BYTES_MAX: usize = 64 << 20;
-
-fn block_on<T>(future: impl Future<Output = T>) -> T {
-    tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(future)
-}
 
 #[test]
 fn unknown_keyspace_does_not_block_later_requests() {

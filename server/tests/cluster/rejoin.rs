@@ -1,12 +1,9 @@
 //! Tests nodes that restart after the cluster has removed them, or with new addresses.
 
 use super::node::{NodeProcess, run, wait_until};
+use super::recover::status;
 use super::three_nodes::start_three_nodes;
 use std::collections::BTreeSet;
-
-fn status(node: &NodeProcess) -> serde_json::Value {
-    serde_json::from_str(&node.cli_ok(&["status", "--json"])).unwrap()
-}
 
 /// Creates a keyspace, retrying until the cluster has a metadata leader.
 fn create_keyspace(node: &NodeProcess, name: &str) {

@@ -1,7 +1,6 @@
 //! Streams of the `Kv` service end when their token is revoked.
 
 use super::node::NodeProcess;
-use std::process::Command;
 use tonic::transport::Endpoint;
 use tonic::{Code, Request};
 use treering_server::base::wire::v1::kv_client::KvClient;
@@ -48,8 +47,7 @@ async fn scans_and_pipes_end_when_their_permission_is_revoked() {
 
     std::fs::write(&file, token_entry("kept", "default") + &token_entry("narrowed", "other"))
         .unwrap();
-    let process_id = node.process_id().to_string();
-    assert!(Command::new("kill").args(["-HUP", &process_id]).status().unwrap().success());
+    node.signal(libc::SIGHUP);
 
     assert_eq!(pipe.message().await.unwrap_err().code(), Code::Unauthenticated);
     for (mut scan, expected) in

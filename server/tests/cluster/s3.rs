@@ -1,26 +1,25 @@
 //! The test harness: runs MinIO on loopback, with one bucket.
 
 use super::http;
-use super::node::{free_port, wait_until};
-use crate::signal::signal_process;
+use super::node::{free_address, signal, wait_until};
 use std::net::TcpStream;
-use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use tempfile::TempDir;
+use treering_launcher::Process;
 
 pub(crate) const ACCESS_KEY_ID: &str = "dummy-access-key";
 pub(crate) const SECRET_ACCESS_KEY: &str = "dummy-secret-7Qx2Vh9LpZ4w";
 const BUCKET: &str = "backups";
 
-/// An S3 server. Its process is killed on drop, and when the thread that has launched it ends.
+/// An S3 server. Its process is killed on drop.
 pub(crate) struct S3Server {
     /// The file for `--s3-config`.
     pub(crate) config: String,
     pub(crate) address: String,
     program: PathBuf,
+    process: Option<Process>,
     directory: TempDir,
-    process: Option<Child>,
 }
 
 fn find_program() -> Option<PathBuf> {
@@ -38,7 +37,7 @@ impl S3Server {
             println!("skipped: requires minio; see CONTRIBUTING.md");
             return None;
         };
-        let (directory, address) = (TempDir::new().unwrap(), format!("127.0.0.1:{}", free_port()));
+        let (directory, address) = (TempDir::new().unwrap(), free_address());
         let config = format!("{}/s3.toml", directory.path().display());
         let text = format!(
             "endpoint = 'http://{address}'\nregion = 'us-east-1'\n\
@@ -72,17 +71,9 @@ impl S3Server {
             ("MINIO_ROOT_USER", ACCESS_KEY_ID),
             ("MINIO_ROOT_PASSWORD", SECRET_ACCESS_KEY),
         ]);
-        // SAFETY: the closure makes one system call, and neither allocates nor locks.
-        unsafe {
-            command.pre_exec(|| match libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL as u64) {
-                0 => Ok(()),
-                _ => Err(std::io::Error::last_os_error()),
-            });
-        }
-        let process = self.process.insert(command.spawn().unwrap());
+        let process = self.process.insert(Process::spawn(command).unwrap());
         wait_until("minio serves", || {
             assert_eq!(process.try_wait().unwrap(), None, "minio has exited");
-            std::thread::sleep(std::time::Duration::from_millis(20));
             TcpStream::connect(&self.address).is_ok()
                 && http::get(&self.address, "/minio/health/cluster").0 == 200
         });
@@ -90,30 +81,16 @@ impl S3Server {
 
     /// Kills the process with SIGKILL, if it is running.
     pub(crate) fn kill(&mut self) {
-        if let Some(mut process) = self.process.take() {
-            process.kill().unwrap();
-            process.wait().unwrap();
-        }
+        self.process = None;
     }
 
     /// Stops the process, so that connections succeed but get no response.
     pub(crate) fn hang(&self) {
-        self.signal("-STOP");
+        signal(self.process.as_ref().unwrap(), libc::SIGSTOP);
     }
 
     /// Undoes [`S3Server::hang`].
     pub(crate) fn resume(&self) {
-        self.signal("-CONT");
-    }
-
-    fn signal(&self, name: &str) {
-        let id = self.process.as_ref().unwrap().id().to_string();
-        signal_process(&id, name);
-    }
-}
-
-impl Drop for S3Server {
-    fn drop(&mut self) {
-        self.kill();
+        signal(self.process.as_ref().unwrap(), libc::SIGCONT);
     }
 }

@@ -5,7 +5,6 @@ use rcgen::{BasicConstraints, CertificateParams, ExtendedKeyUsagePurpose, IsCa, 
 use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use tempfile::TempDir;
 use treering_server::base::wire::v1::StatusRequest;
 use treering_server::base::wire::v1::admin_client::AdminClient;
@@ -125,7 +124,7 @@ fn expired_certificate_is_reported_by_the_log_and_the_status() {
     assert!(!diagnose().contains("certificate"));
     authority.end_year = 2020;
     authority.sign_node(directory.path(), "node");
-    Command::new("kill").args(["-HUP", &node.process_id().to_string()]).status().unwrap();
+    node.signal(libc::SIGHUP);
     wait_until("the status reports the expiry", || diagnose().contains("or its CA has expired"));
     transcript.expect("the TLS certificate or its CA has expired");
     assert!(node.cli_err(&["status", "--ca", &ca]).contains("expired"));
@@ -303,9 +302,7 @@ fn certificates_are_reloaded_on_sighup() {
     let new_authority = CertificateAuthority::new();
     new_authority.sign(directory_path, "node");
     let ca = new_authority.write(directory_path, "other.crt");
-    let kill_status =
-        Command::new("kill").args(["-HUP", &node.process_id().to_string()]).status().unwrap();
-    assert!(kill_status.success());
+    node.signal(libc::SIGHUP);
     let mut credentials: Vec<&str> = tls_flags.iter().map(String::as_str).collect();
     credentials[1] = &ca;
     credentials.extend(["--token", &secret, "--node", &node.client_address]);
@@ -330,7 +327,6 @@ async fn streams_end_when_the_client_ca_is_replaced() {
     let mut responses = client.pipe(request).await.unwrap().into_inner();
 
     CertificateAuthority::new().write(directory.path(), "ca.crt");
-    let process_id = node.process_id().to_string();
-    assert!(Command::new("kill").args(["-HUP", &process_id]).status().unwrap().success());
+    node.signal(libc::SIGHUP);
     assert_ne!(responses.message().await.unwrap_err().code(), tonic::Code::DeadlineExceeded);
 }

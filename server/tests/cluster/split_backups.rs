@@ -1,11 +1,10 @@
 //! Backups, restores and imports of keyspaces whose tablets split.
 
-use crate::backup::{Killed, assert_contains, path_in, scan};
+use crate::backup::{assert_contains, path_in, scan};
 use crate::http::metric;
 use crate::node::{NodeProcess, wait_until};
 use serde_json::{Value, json};
 use std::io::Write;
-use std::process::Stdio;
 use tempfile::TempDir;
 
 /// Each is also the name of a keyspace.
@@ -127,10 +126,8 @@ fn import_follows_a_tablet_that_has_split_and_moved() {
     const ROW_COUNT: usize = 16_000;
     let nodes = start_cluster::<2>();
     nodes[0].cli_ok(&["keyspace", "create", "default", "--tablets", "1", "--factor", "1"]);
-    let mut command = nodes[0].program();
-    command.args(["import", "--format", "csv", "--node", &nodes[0].client_address]);
-    let mut import = Killed(command.stdin(Stdio::piped()).spawn().unwrap());
-    let mut input = import.0.stdin.take().unwrap();
+    let mut import = nodes[0].start_cli(&["import", "--format", "csv"]);
+    let mut input = import.stdin.take().unwrap();
     input.write_all(b"key,value\nfirst,1\nsecond,2\n").unwrap();
     wait_until("the import writes", || nodes[0].cli(&["get", "first"]).status.success());
     split(&nodes[0], "default", 2);
@@ -139,7 +136,8 @@ fn import_follows_a_tablet_that_has_split_and_moved() {
     let rows = String::from_iter((2..ROW_COUNT).map(|key| format!("{key},value\n")));
     input.write_all(rows.as_bytes()).unwrap();
     drop(input);
-    assert!(import.0.wait().unwrap().success());
+    let errors = std::io::read_to_string(import.stderr.take().unwrap()).unwrap();
+    assert!(import.wait().unwrap().success(), "{errors}");
     assert!(!counts().contains(&0), "{:?}", counts());
     assert_eq!(scan(&nodes[1], "default").len(), ROW_COUNT);
 }

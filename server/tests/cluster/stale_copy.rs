@@ -2,16 +2,15 @@
 
 use super::node::{NodeProcess, wait_until};
 use super::recover::{Nodes, keys, missing_keys, put_keys, start_cluster, status};
-use super::signal::signal;
 use std::time::Duration;
 use treering_server::base::wire::v1::Level;
 
 /// Returns a stopped node, with other ports, that holds a snapshot of a running node's disk.
 fn snapshot(node: &NodeProcess) -> NodeProcess {
     let mut copy = NodeProcess::new(&[]);
-    signal(node, "-STOP");
+    node.signal(libc::SIGSTOP);
     copy.restore(node.data_path().to_str().unwrap());
-    signal(node, "-CONT");
+    node.signal(libc::SIGCONT);
     copy
 }
 
@@ -92,7 +91,7 @@ fn copies_that_meet_the_live_cluster_only_later_do_not_affect_it() {
     put_keys(&nodes[&1], &keys[20..]);
     await_marks();
     // While the originals are frozen, the copies form a cluster and change its metadata.
-    nodes.values().for_each(|node| signal(node, "-STOP"));
+    nodes.values().for_each(|node| node.signal(libc::SIGSTOP));
     join_each_other(&mut copies);
     copies.iter_mut().for_each(NodeProcess::launch);
     let create = ["keyspace", "create", "drill", "--tablets", "1"];
@@ -100,12 +99,13 @@ fn copies_that_meet_the_live_cluster_only_later_do_not_affect_it() {
         copies[0].cli(&create).status.success()
             || copies[0].cli_ok(&["keyspace", "list"]).contains("drill")
     });
-    nodes.values().for_each(|node| signal(node, "-CONT"));
+    nodes.values().for_each(|node| node.signal(libc::SIGCONT));
     copies[0].kill();
     copies[0].set_flags(&["--join", &nodes[&2].peer_address]);
     // It exits if it finds its original, and otherwise serves with the other copies.
-    let command = copies[0].command();
-    copies[0].spawn(command);
+    let mut command = copies[0].command();
+    command.stdout(std::process::Stdio::piped());
+    let _ = copies[0].spawn(command).wait_until_serving();
     await_marks();
     assert_serves_at_its_addresses(&nodes, &keys);
     assert!(!nodes[&2].cli_ok(&["keyspace", "list"]).contains("drill"));

@@ -2,11 +2,12 @@
 
 use crate::lists::recording_from;
 use serde_json::Value;
-use std::io::{BufRead, BufReader, Write};
-use std::net::TcpListener;
+use std::io::Write;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
+use std::process::{Command, Stdio};
+use std::time::Duration;
+use treering_launcher::Process;
+pub(crate) use treering_launcher::wait_until;
 
 /// Only a failing test waits this long.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(300);
@@ -32,14 +33,7 @@ pub(crate) fn is_built(name: &str) -> bool {
 
 /// Returns a command for the program `name` that ignores the caller's Treering settings.
 pub(crate) fn program(name: &str) -> Command {
-    let mut command = Command::new(path_of(name));
-    for (variable, _) in std::env::vars_os() {
-        if variable.to_string_lossy().starts_with("TREERING_") {
-            command.env_remove(variable);
-        }
-    }
-    command.stdin(Stdio::null());
-    command
+    treering_launcher::command(path_of(name))
 }
 
 /// Runs a command that must exit with `code`, and returns its standard output.
@@ -55,40 +49,29 @@ pub(crate) fn output(command: &mut Command) -> String {
     output_with_code(command, 0)
 }
 
-pub(crate) fn wait_until(description: &str, mut condition: impl FnMut() -> bool) {
-    let start = Instant::now();
-    while !condition() {
-        assert!(start.elapsed() < TIMEOUT, "timed out waiting until {description}");
-        std::thread::sleep(Duration::from_millis(50));
-    }
-}
-
 /// Returns two unused loopback addresses, for clients and for peers.
 pub(crate) fn free_addresses() -> [String; 2] {
-    let listeners = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
-    listeners.map(|listener| listener.local_addr().unwrap().to_string())
+    [(); 2].map(|()| treering_launcher::free_address().unwrap())
 }
 
 /// A server process, killed on drop.
 pub(crate) struct ServerProcess {
     pub(crate) address: String,
-    process: Child,
+    process: Process,
 }
 
 impl ServerProcess {
     /// Returns the command that serves `data` on a client address and a peer address.
     pub(crate) fn serve_command(data: &Path, [client, peer]: &[String; 2]) -> Command {
-        let mut command = program("treering");
-        command.arg("serve").arg("--data").arg(data);
-        command.args(["--listen", client, "--peer-listen", peer]);
+        let mut command = treering_launcher::serve(program("treering"), data, [client, peer]);
         command.args(["--memory", "64MiB", "--threads", "1", "--log", "error,openraft=off"]);
         command
     }
 
     /// Starts `command` without waiting for the node to serve.
     pub(crate) fn spawn(mut command: Command, address: &str) -> ServerProcess {
-        let process = command.stdout(Stdio::piped()).spawn().unwrap();
-        ServerProcess { address: address.to_owned(), process }
+        command.stdout(Stdio::piped());
+        ServerProcess { address: address.to_owned(), process: Process::spawn(command).unwrap() }
     }
 
     /// Starts a node on unused ports and waits until it serves.
@@ -102,9 +85,7 @@ impl ServerProcess {
     }
 
     pub(crate) fn wait_until_serving(&mut self) {
-        let mut line = String::new();
-        BufReader::new(self.process.stdout.as_mut().unwrap()).read_line(&mut line).unwrap();
-        assert!(line.starts_with("treering node"), "{} did not start: {line:?}", self.address);
+        self.process.wait_until_serving().expect(&self.address);
     }
 
     /// Returns a client command for this node. `arguments` are separated by spaces.
@@ -121,12 +102,5 @@ impl ServerProcess {
     pub(crate) async fn channel(&self) -> tonic::transport::Channel {
         let endpoint = tonic::transport::Endpoint::new(format!("http://{}", self.address));
         endpoint.unwrap().connect().await.unwrap()
-    }
-}
-
-impl Drop for ServerProcess {
-    fn drop(&mut self) {
-        self.process.kill().unwrap();
-        self.process.wait().unwrap();
     }
 }

@@ -2,11 +2,11 @@
 
 use crate::ext4_image::{Ext4Image, PowerCutMethod};
 use crate::network::{CLIENT_PORT, DYNAMODB_PORT, MACHINE_COUNT, PEER_PORT, address};
-use crate::system::{self, PATIENCE, RUN_DIRECTORY, Result, poll, run};
+use crate::system::{PATIENCE, RUN_DIRECTORY, Result, poll, run};
 use std::fs::{self, File};
 use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use treering_launcher::Process;
 
 const DISK_BYTES: u64 = 256 << 20;
 const BLOCK_BYTES: u64 = 4096;
@@ -39,7 +39,7 @@ pub(crate) struct Machine {
     program: Program,
     directory: PathBuf,
     disk: Option<Ext4Image>,
-    process: Option<Child>,
+    process: Option<Process>,
     start_count: usize,
     /// Set until the node has served for the first time.
     admission: Option<Admission>,
@@ -114,9 +114,9 @@ impl Machine {
     /// Starts the server, without waiting until it serves.
     pub(crate) fn start(&mut self) -> Result<()> {
         assert!(self.process.is_none());
-        let libfaketime = system::libfaketime().ok_or("libfaketime is not installed")?;
+        let libfaketime = treering_launcher::libfaketime().ok_or("libfaketime is not installed")?;
         // Unlike `ip netns exec`, `nsenter` does not copy the mounts, which would keep them alive.
-        let mut command = Command::new("nsenter");
+        let mut command = treering_launcher::command("nsenter");
         command.arg(format!("--net=/run/netns/machine{}", self.index)).args(["env", "-i"]);
         command.arg(format!("LD_PRELOAD={}", libfaketime.display()));
         command.arg(format!("FAKETIME_TIMESTAMP_FILE={}/clock", self.directory.display()));
@@ -129,9 +129,11 @@ impl Machine {
         // The number of shards differs between nodes, and changes with every restart.
         self.start_count += 1;
         let threads = (1 + (self.index + self.start_count) % 3).to_string();
-        command.arg(&self.program.path).args(["serve", "--insecure", "--threads", &threads]);
-        command.args(["--memory", MEMORY, "--data"]).arg(self.data_path());
-        command.args(["--listen", &format!("{}:{CLIENT_PORT}", address(self.index))]);
+        command.arg(&self.program.path);
+        let [client, peer] =
+            [CLIENT_PORT, PEER_PORT].map(|it| format!("{}:{it}", address(self.index)));
+        command = treering_launcher::serve(command, &self.data_path(), [&client, &peer]);
+        command.args(["--insecure", "--threads", &threads, "--memory", MEMORY]);
         command.args(["--datacenter", &format!("dc{}", self.datacenter)]);
         command.args(["--rack", &format!("rack{}", self.index)]);
         if self.admission != Some(Admission::Found) {
@@ -142,9 +144,9 @@ impl Machine {
         if let Some(Admission::Replace(node)) = self.admission {
             command.args(["--replace", &node.to_string()]);
         }
-        command.stdin(Stdio::null()).stdout(File::create(self.directory.join("stdout"))?);
+        command.stdout(File::create(self.directory.join("stdout"))?);
         command.stderr(File::options().create(true).append(true).open(log_path(self.index))?);
-        self.process = Some(command.spawn()?);
+        self.process = Some(Process::spawn(command)?);
         Ok(())
     }
 
@@ -206,21 +208,21 @@ impl Machine {
         self.is_stopping
     }
 
+    fn process(&self) -> Result<&Process> {
+        Ok(self.process.as_ref().ok_or("the server is not running")?)
+    }
+
     pub(crate) fn process_id(&self) -> Result<u32> {
-        Ok(self.process.as_ref().ok_or("the server is not running")?.id())
+        Ok(self.process()?.id())
     }
 
     pub(crate) fn signal(&self, signal: libc::c_int) -> Result<()> {
-        // SAFETY: the call takes only integers. The child has not been reaped, so its ID is valid.
-        match unsafe { libc::kill(self.process_id()? as libc::pid_t, signal) } {
-            0 => Ok(()),
-            _ => Err(std::io::Error::last_os_error().into()),
-        }
+        Ok(self.process()?.signal(signal)?)
     }
 
-    /// Returns true if the kernel reports the process as stopped by a signal.
+    /// Returns true if the kernel reports the main thread as stopped by a signal.
     pub(crate) fn is_paused(&self) -> Result<bool> {
-        Ok(fs::read_to_string(format!("/proc/{}/stat", self.process_id()?))?.contains(") T "))
+        Ok(self.process()?.thread_states().starts_with('T'))
     }
 
     /// Sets the offset of the wall clock. A running server sees it within 2 s.

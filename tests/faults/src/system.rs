@@ -1,7 +1,7 @@
 //! Runs system tools, isolates a run from the machine, and waits for conditions.
 
 use std::ffi::OsString;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::{Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
@@ -77,12 +77,6 @@ pub(crate) fn mount_private_directories() -> Result<()> {
     Ok(std::fs::create_dir(RUN_DIRECTORY)?)
 }
 
-/// Returns the path of libfaketime, which Debian installs in a directory per architecture.
-pub(crate) fn libfaketime() -> Option<PathBuf> {
-    let directories = std::fs::read_dir("/usr/lib").ok()?.flatten().map(|entry| entry.path());
-    directories.map(|it| it.join("faketime/libfaketimeMT.so.1")).find(|path| path.exists())
-}
-
 /// Describes each requirement that this machine does not meet.
 pub(crate) fn missing_requirements() -> Vec<String> {
     let search_path = std::env::var_os("PATH").unwrap_or_default();
@@ -90,7 +84,7 @@ pub(crate) fn missing_requirements() -> Vec<String> {
     let tools = TOOLS.into_iter().filter(|(tool, _)| !is_installed(*tool));
     let mut missing: Vec<String> =
         tools.map(|(tool, package)| format!("`{tool}`; install the package {package}")).collect();
-    if libfaketime().is_none() {
+    if treering_launcher::libfaketime().is_none() {
         missing.push("libfaketime; install the package libfaketime".to_owned());
     }
     let devices = ["/dev/loop-control", "/dev/net/tun"].into_iter();

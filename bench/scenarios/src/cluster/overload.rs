@@ -211,7 +211,7 @@ async fn run_phase(
         percentile_ms(50),
         percentile_ms(99),
         phase.end.elapsed().as_secs_f64(),
-        nodes.iter().filter_map(ServerProcess::peak_rss_mib).collect::<Vec<u64>>(),
+        nodes.iter().filter_map(|node| node.process.peak_rss_mib()).collect::<Vec<_>>(),
     );
     Ok(goodput)
 }

@@ -2,11 +2,10 @@
 
 use super::Result;
 use std::fs::{self, File};
-use std::net::TcpListener;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 use tempfile::TempDir;
+use treering_launcher::{Process, command, free_address};
 
 const CONFIG_NAME: &str = "treering.toml";
 
@@ -14,7 +13,7 @@ const CONFIG_NAME: &str = "treering.toml";
 pub(super) struct Processes {
     program: PathBuf,
     directory: TempDir,
-    children: Vec<Child>,
+    children: Vec<Process>,
     /// The client and peer addresses of the first 3 nodes.
     pub(super) addresses: Vec<[String; 2]>,
 }
@@ -45,11 +44,7 @@ pub(crate) fn kill_in(directory: &Path, is_chosen: impl Fn(&Path) -> bool) {
 impl Processes {
     pub(super) fn new(program: PathBuf) -> Result<Processes> {
         let directory = tempfile::Builder::new().prefix("treering-autoscale-").tempdir()?;
-        // The ports stay bound until all are chosen, so they differ.
-        let listeners = (0..6).map(|_| TcpListener::bind("127.0.0.1:0"));
-        let listeners = listeners.collect::<std::io::Result<Vec<_>>>()?;
-        let address = |index: usize| listeners[index].local_addr().map(|it| it.to_string());
-        let addresses = (0..3).map(|node| Ok([address(2 * node)?, address(2 * node + 1)?]));
+        let addresses = (0..3).map(|_| Ok([free_address()?, free_address()?]));
         let addresses = addresses.collect::<Result<_>>()?;
         Ok(Processes { program, directory, children: Vec::new(), addresses })
     }
@@ -76,10 +71,10 @@ impl Processes {
 
     pub(super) fn start(&mut self, config: &Path) -> Result<()> {
         let log = File::options().create(true).append(true).open(config.with_file_name("log"))?;
-        let mut command = Command::new(&self.program);
-        command.args(["serve", "--config"]).arg(config).env_clear();
-        command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
-        let child = command.spawn().map_err(|error| format!("{:?}: {error}", self.program))?;
+        let mut command = command(&self.program);
+        command.args(["serve", "--config"]).arg(config).stdout(log.try_clone()?).stderr(log);
+        let child =
+            Process::spawn(command).map_err(|error| format!("{:?}: {error}", self.program))?;
         self.children.push(child);
         Ok(())
     }
@@ -105,10 +100,7 @@ impl Processes {
     }
 
     fn stop_all(&mut self) {
-        for mut child in self.children.drain(..) {
-            // Both calls fail only for a child that is already gone.
-            let _ = child.kill().and_then(|()| child.wait());
-        }
+        self.children.clear();
         kill_in(self.directory.path(), |_| true);
     }
 }

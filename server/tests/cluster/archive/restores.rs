@@ -1,7 +1,7 @@
 //! Restores that are interrupted, or that find bad files.
 
 use super::*;
-use crate::backup::{Killed, assert_contains};
+use crate::backup::assert_contains;
 use crate::node::run;
 use treering_replication::base::token::Token;
 
@@ -28,12 +28,10 @@ fn killed_restore_resumes_from_the_same_point() {
     wait_for_windows::<1>(&node, "ledger");
     let expected = scan(&node, "ledger");
 
-    let (restore, mut command) =
-        (target.open("restore -k ledger --as copy --json"), node.program());
-    command.args(&restore).args(["--node", &node.client_address]);
-    let mut process = Killed(command.spawn().unwrap());
+    let restore = target.open("restore -k ledger --as copy --json");
+    let mut process = node.start_cli(&restore);
     while saved_count(&node) == 0 {
-        assert_eq!(process.0.try_wait().unwrap(), None, "the restore has ended before its kill");
+        assert_eq!(process.try_wait().unwrap(), None, "the restore has ended before its kill");
         std::thread::sleep(Duration::from_millis(1));
     }
     drop(process);

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::node::{isolated, node_program};
-use crate::operations::{libfaketime, shifted_clock};
+use crate::operations::shifted_clock;
 use crate::s3::{ACCESS_KEY_ID, SECRET_ACCESS_KEY};
 
 /// Returns the `sh` blocks from a heading to the next one.
@@ -17,7 +17,7 @@ fn blocks<const N: usize>(heading: &str) -> [String; N] {
 #[test]
 fn undoing_a_mistaken_delete() {
     let Some(s3) = S3Server::start() else { return };
-    let Some(libfaketime) = libfaketime() else {
+    let Some(libfaketime) = treering_launcher::libfaketime() else {
         assert!(std::env::var_os("CI").is_none(), "libfaketime is not installed");
         return println!("skipped: requires the package libfaketime");
     };

@@ -1,11 +1,10 @@
 //! Cluster backups in S3.
 
-use super::{Killed, assert_contains, connect, create, files, json, path_in, populate, scan};
-use crate::node::{NodeProcess, run, wait_until};
+use super::{assert_contains, connect, create, files, json, path_in, populate, scan};
+use crate::node::{NodeProcess, run, signal, wait_until};
 use crate::s3::S3Server;
-use crate::signal::signal_process;
 use crate::three_nodes::block_on;
-use std::process::Stdio;
+use std::process::Child;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use treering_archive::storage::{Bucket, Location, Store};
@@ -101,21 +100,16 @@ fn second_backup_is_refused_until_the_first_stalls_and_then_resumes_it() {
     // Without node 3, some tablets of `unreplicated` cannot be read.
     nodes[2].kill();
     let (url, tampered) = (s3.url("monday"), s3.url("tampered"));
-    let [mut stalled, mut running] = [&url, &tampered].map(|url| {
-        let mut command = nodes[0].program();
-        command.args(backup(&s3, url)).args(["--node", &nodes[0].client_address]);
-        Killed(command.stderr(Stdio::piped()).spawn().unwrap())
-    });
+    let [mut stalled, mut running] =
+        [&url, &tampered].map(|url| nodes[0].start_cli(&backup(&s3, url)));
     wait_until("the first files are finished", || {
         nodes[0].cli_ok(&["keyspace", "list"]);
         ["monday/000001.zst", "tampered/000001.zst"].iter().all(|it| s3.path(it).exists())
     });
     assert_contains(nodes[0].cli_err(&backup(&s3, &url)), "another backup is writing");
     assert_contains(other.cli_err(&restore(&s3, &url)), "is an incomplete backup");
-    let id = stalled.0.id().to_string();
-    let signal = |it: &str| signal_process(&id, it);
-    let stderr = |it: &mut Killed| std::io::read_to_string(it.0.stderr.take().unwrap()).unwrap();
-    signal("-STOP");
+    let stderr = |it: &mut Child| std::io::read_to_string(it.stderr.take().unwrap()).unwrap();
+    signal(&stalled, libc::SIGSTOP);
     // Two frames are a well-formed file.
     put(&s3, "tampered/000001.zst", &get(&s3, "tampered/000001.zst").repeat(2));
     nodes[2].launch();
@@ -130,7 +124,7 @@ fn second_backup_is_refused_until_the_first_stalls_and_then_resumes_it() {
         let puts = (0..64).map(|number| keyspace.put(format!("late {number}"), ""));
         futures_util::future::try_join_all(puts).await.unwrap();
     });
-    signal("-CONT");
+    signal(&stalled, libc::SIGCONT);
     assert_contains(stderr(&mut stalled), "another backup has taken over");
     other.cli_ok(&restore(&s3, &url));
     assert_eq!(keyspaces.map(|name| scan(&other, name)), expected);

@@ -3,7 +3,6 @@
 
 use super::{KEYSPACE, start_node};
 use crate::node::NodeProcess;
-use std::process::Command;
 use std::time::Duration;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Status, Streaming};
@@ -184,8 +183,7 @@ async fn permissions_apply_and_watches_end_on_revocation_deadline_and_shutdown()
     }
 
     std::fs::write(&file, entry("admin")).unwrap();
-    let process_id = node.process_id().to_string();
-    assert!(Command::new("kill").args(["-HUP", &process_id]).status().unwrap().success());
+    node.signal(libc::SIGHUP);
     assert_eq!(final_status(revoked).await.code(), Code::Unauthenticated);
     let stopped = tokio::task::spawn_blocking(move || node.stop());
     let status = final_status(kept).await;

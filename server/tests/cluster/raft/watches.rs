@@ -4,7 +4,6 @@ use super::{KEYSPACE, connect, grpc, start_node};
 use crate::node::NodeProcess;
 use futures_util::future::try_join_all;
 use std::collections::{BTreeMap, VecDeque};
-use std::process::Command;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::{Code, Request, Status, Streaming};
@@ -122,8 +121,7 @@ async fn each_watch_and_change_stream_needs_permission_for_its_keyspace() {
     let node = NodeProcess::start(&["--tokens", file.path().to_str().unwrap()]);
     let reload = |reader: &str| {
         std::fs::write(&file, entry("admin") + reader).unwrap();
-        let process_id = node.process_id().to_string();
-        assert!(Command::new("kill").args(["-HUP", &process_id]).status().unwrap().success());
+        node.signal(libc::SIGHUP);
     };
     let create = ["keyspace", "create", KEYSPACE, "--engine", "raft", "--tablets", "1"];
     node.cli_ok(&[&create[..], &["--keep-changes", "1h", "--token", "admin"]].concat());

@@ -69,7 +69,7 @@ impl Drop for Demo {
 
 #[test]
 fn getting_started_commands_print_what_the_page_shows() {
-    let shell = Shell::new(0);
+    let shell = Shell::new();
     let page = read(&repository().join("docs/getting-started.md"));
     let page = page.replace("127.0.0.1", &shell.host);
     std::fs::write(shell.path().join("visit.py"), blocks(&page, "python")[0]).unwrap();

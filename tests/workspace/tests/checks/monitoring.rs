@@ -106,7 +106,7 @@ fn promtool(arguments: &[&str]) {
 
 #[test]
 fn a_node_exports_everything_that_the_rules_and_the_dashboard_select() {
-    let shell = Shell::new(3);
+    let shell = Shell::new();
     shell.run("examples/cluster/start 1 && treering put oak 600");
     shell.run("treering keyspace create locks --engine raft --tablets 1");
     shell.run("treering archive start $FOREST/archive");

@@ -5,6 +5,7 @@ use std::net::{TcpListener, TcpStream};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
+pub(crate) use treering_launcher::command;
 
 /// Returns the path of a binary. `cargo test --workspace` builds them all.
 pub(crate) fn binary(name: &str) -> PathBuf {
@@ -14,22 +15,10 @@ pub(crate) fn binary(name: &str) -> PathBuf {
     path
 }
 
-/// Returns a command that ignores the user's `TREERING_*` settings.
-pub(crate) fn command(program: impl AsRef<std::ffi::OsStr>) -> Command {
-    let mut command = Command::new(program);
-    for (name, _) in std::env::vars_os() {
-        if name.to_string_lossy().starts_with("TREERING_") {
-            command.env_remove(name);
-        }
-    }
-    command
-}
-
 /// Returns a loopback address on which the default ports of 3 nodes are free, so that a test never
-/// talks to a node that the user is running. `index` separates the tests of one process.
-pub(crate) fn private_host(index: u8) -> String {
-    let [.., high, low] = std::process::id().to_be_bytes();
-    let host = format!("127.{}.{high}.{}", 100 + index, low.clamp(1, 254));
+/// talks to a node that the user is running.
+fn private_host() -> String {
+    let host = treering_launcher::private_host().unwrap();
     for port in [4200, 4201, 4210, 4211, 4220, 4221] {
         if let Err(error) = TcpListener::bind((host.as_str(), port)) {
             panic!("{host}:{port}: {error}; stop the node that listens on all addresses");
@@ -48,11 +37,11 @@ pub(crate) struct Shell {
 }
 
 impl Shell {
-    pub(crate) fn new(index: u8) -> Shell {
+    pub(crate) fn new() -> Shell {
         let directory = tempfile::tempdir().unwrap();
         let examples = treering_workspace_tests::repository().join("examples");
         std::os::unix::fs::symlink(examples, directory.path().join("examples")).unwrap();
-        let mut shell = Shell { directory, host: private_host(index), watchdog: None };
+        let mut shell = Shell { directory, host: private_host(), watchdog: None };
         let mut watchdog = shell.bash("read -r; examples/cluster/start stop", "0");
         shell.watchdog = Some(watchdog.stdin(Stdio::piped()).process_group(0).spawn().unwrap());
         shell

@@ -46,7 +46,7 @@ fn create_dynamodb_table(shell: &Shell) {
 
 #[test]
 fn metrics_page_lists_what_a_node_exports() {
-    let shell = Shell::new(1);
+    let shell = Shell::new();
     shell.run("TREERING_DYNAMODB_LISTEN=$FOREST_HOST:4220 examples/cluster/start 1");
     shell.run("treering put oak 600");
     // The second attempt fails, which gives the error counter a sample.
@@ -134,7 +134,7 @@ fn errors_page_lists_every_error() {
     names.retain(|name| !page.contains(&format!("`{name}`")));
     assert!(names.is_empty(), "missing from the page: {names:?}");
 
-    let help = Shell::new(2).run("treering --help");
+    let help = Shell::new().run("treering --help");
     let (_, exit_codes) = help.split_once("Exit codes").unwrap();
     let codes = exit_codes.lines().filter_map(|line| line.split_whitespace().next()?.parse().ok());
     let codes: Vec<u8> = codes.collect();

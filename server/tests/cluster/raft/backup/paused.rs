@@ -4,17 +4,17 @@ use super::{
     BANK, back_up, balances, create, interrupt_backup, new_path, open_bank, open_changes,
     read_manifest, restored_total, start_empty, start_load, transfer_all,
 };
-use crate::node::{NodeProcess, wait_until};
-use crate::signal::signal_process;
+use crate::node::{NodeProcess, signal, wait_until};
 use crate::split_backups::split;
 use std::fs;
 use std::io::read_to_string;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::PathBuf;
-use std::process::{Child, Command, Stdio};
+use std::process::Command;
 use std::time::Duration;
 use tempfile::TempDir;
 use treering_client::proto::changes_request::Hold;
+use treering_launcher::Process;
 
 fn list(directory: &str) -> impl Iterator<Item = PathBuf> {
     fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path())
@@ -26,7 +26,7 @@ fn hold_id(path: &str) -> u64 {
 
 /// A backup that is blocked on one file, whose name belongs to a FIFO.
 struct PausedBackup {
-    process: Child,
+    process: Process,
     fifo: String,
 }
 
@@ -34,10 +34,7 @@ impl PausedBackup {
     fn spawn(node: &NodeProcess, path: &str, fifo: String) -> PausedBackup {
         assert!(Command::new("mkfifo").arg(&fifo).status().unwrap().success());
 
-        let mut command = node.program();
-        command.args(["backup", "--cluster", path, "--node", &node.client_address]);
-        let process = command.stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
-        PausedBackup { process, fifo }
+        PausedBackup { process: node.start_cli(&["backup", "--cluster", path]), fifo }
     }
 
     /// Returns once all files but the one with `number` are scanned.
@@ -69,22 +66,13 @@ impl PausedBackup {
     }
 
     fn finish_with(mut self, exit_code: i32) -> String {
-        let id = self.process.id().to_string();
-        let signal = |it: &str| signal_process(&id, it);
         // After a stop the kernel restarts the blocked `open`, which then creates a regular file.
-        signal("-STOP");
+        signal(&self.process, libc::SIGSTOP);
         fs::remove_file(&self.fifo).unwrap();
-        signal("-CONT");
+        signal(&self.process, libc::SIGCONT);
         let stderr = read_to_string(self.process.stderr.take().unwrap()).unwrap();
         assert_eq!(self.process.wait().unwrap().code(), Some(exit_code), "{stderr}");
         stderr
-    }
-}
-
-impl Drop for PausedBackup {
-    fn drop(&mut self) {
-        self.process.kill().unwrap();
-        self.process.wait().unwrap();
     }
 }
 
