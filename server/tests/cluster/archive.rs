@@ -2,7 +2,7 @@
 
 mod access;
 mod bank;
-mod large;
+mod long;
 mod quorum;
 mod restores;
 mod runbook;

@@ -106,24 +106,6 @@ impl Drop for Machines {
 }
 
 #[test]
-#[ignore = "long"]
-fn cluster_grows_and_shrinks_with_the_leader_killed_in_each_step() {
-    let options =
-        demo::Options { program: node_program().into(), kill_leader: true, is_load_driven: false };
-    block_on(demo::run(options)).unwrap();
-}
-
-#[test]
-#[ignore = "takes minutes, and needs an idle machine"]
-fn demonstration_follows_the_load() {
-    for kill_leader in [true, false] {
-        let options =
-            demo::Options { program: node_program().into(), kill_leader, is_load_driven: true };
-        block_on(demo::run(options)).unwrap();
-    }
-}
-
-#[test]
 fn local_nodes_inherit_settings_and_outlive_the_leader() {
     let machines = Machines(tempfile::tempdir().unwrap());
     let mut node = NodeProcess::new(&["--cpu-limit", "500"]);
@@ -282,4 +264,29 @@ fn settings_and_history_survive_a_recovery_that_ends_the_step() {
     assert!(has_event(&status, "grow", "from 3 to 4"));
     assert!(has_event(&status, "cancelled", "a recovery ended the step"));
     assert!(!script.read("calls").contains("remove"));
+}
+
+mod long {
+    use super::*;
+
+    #[test]
+    #[ignore = "long"]
+    fn cluster_grows_and_shrinks_with_the_leader_killed_in_each_step() {
+        let options = demo::Options {
+            program: node_program().into(),
+            kill_leader: true,
+            is_load_driven: false,
+        };
+        block_on(demo::run(options)).unwrap();
+    }
+
+    #[test]
+    #[ignore = "takes minutes, and needs an idle machine"]
+    fn demonstration_follows_the_load() {
+        for kill_leader in [true, false] {
+            let options =
+                demo::Options { program: node_program().into(), kill_leader, is_load_driven: true };
+            block_on(demo::run(options)).unwrap();
+        }
+    }
 }

@@ -1,7 +1,7 @@
 //! Tests `treering backup --cluster` and `treering restore`.
 
 mod bucket;
-mod large;
+mod long;
 mod node_backups;
 
 use super::node::{NodeProcess, run, wait_until};

@@ -133,18 +133,6 @@ fn ratios_without_moves(node: &NodeProcess) -> Option<Vec<f64>> {
     Some(relative_to_mean(&sums))
 }
 
-#[test]
-#[ignore = "long"]
-fn twice_the_mean_ends_within_20_percent_and_stays() {
-    balance_skewed_load(4, "1");
-}
-
-#[test]
-#[ignore = "runs 8 nodes for about a minute"]
-fn twice_the_mean_is_balanced_with_three_replicas() {
-    balance_skewed_load(8, "3");
-}
-
 fn balance_skewed_load(node_count: usize, factor: &str) {
     let nodes = start_cluster(node_count, factor, NodeProcess::start);
     // At lower levels, the client's preference among the replicas would add a skew of its own.
@@ -171,27 +159,6 @@ fn balance_skewed_load(node_count: usize, factor: &str) {
     let offered = relative_to_mean(&offered.collect::<Vec<_>>());
     println!("relative to the mean: {before:.2?}, then {after:.2?}, by placement {offered:.2?}");
     assert!(is_balanced(&offered));
-}
-
-#[test]
-#[ignore = "takes about a minute"]
-fn balancer_waits_for_the_operator_and_for_down_nodes() {
-    let mut nodes = start_cluster(4, "1", NodeProcess::start);
-    nodes[2].cli_ok(&["node", "stop-rebalancing"]);
-    assert!(nodes[0].cli_ok(&["status"]).contains("suspends balancing by load for another 59 min"));
-    let mut keys = skewed_keys(&status(&nodes[0]));
-    let (keys_on_third, _) = keys_by_holder(&status(&nodes[0]), 3);
-    keys.retain(|key| !keys_on_third.contains(key));
-    let _readers = Readers::start(&nodes[0], keys, Level::Quorum);
-    poll("the load is skewed", || load_ratios(&status(&nodes[0])).filter(|it| it[0] > 1.9));
-    let epoch = status(&nodes[0])["epoch"].clone();
-    assert!(ratios_without_moves(&nodes[0]).is_some());
-    nodes[2].kill();
-    assert!(ratios_without_moves(&nodes[0]).is_some());
-    // The restart also ends the operator's pause.
-    nodes[2].launch();
-    poll("tablets move", || (status(&nodes[0])["epoch"] != epoch).then_some(()));
-    nodes[0].wait_for_rebalancing();
 }
 
 #[test]
@@ -298,52 +265,92 @@ impl Drop for Volume {
     }
 }
 
-#[test]
-#[ignore = "needs root to mount small file systems"]
-fn full_node_gives_away_data_without_any_requests() {
-    const DISK_BYTES: u64 = 160 << 20;
-    let mut volumes = Vec::new();
-    let mut nodes = start_cluster(3, "1", |flags| {
-        let mut node = NodeProcess::new(flags);
-        let mut mount = Command::new("mount");
-        mount.args(["-t", "tmpfs", "-o", &format!("size={DISK_BYTES}"), "none"]);
-        mount.arg(node.data_path());
-        assert!(mount.status().unwrap().success());
-        volumes.push(Volume(node.data_path().to_owned()));
-        node.launch();
-        node
-    });
-    // Dropped before the nodes, which delete their directories.
-    let _volumes = volumes;
-    let (held, _) = keys_by_holder(&status(&nodes[0]), 1);
-    let tablets = Tablets::new(TABLET_COUNT).unwrap();
-    let tablet_of = |key: &String| tablets.of(Token::of(key.as_bytes()));
-    let held: Vec<_> = held.iter().map(tablet_of).collect();
-    let keys = (0u64..).map(|it| (it.to_string(), it));
-    let keys = keys.filter(|(key, _)| held.contains(&tablet_of(key))).take(3600);
-    block_on(async {
-        let client = Client::connect([&nodes[0].client_address]).await.unwrap();
-        let keyspace = client.keyspace("data").unsynced();
-        let put = async |(key, seed): (String, u64)| {
-            // On a busy machine, a write can time out while it waits for a flush.
-            for _ in 0..10 {
-                if keyspace.put(key.clone(), value(seed)).await.is_ok() {
-                    return;
+mod long {
+    use super::*;
+
+    #[test]
+    #[ignore = "long"]
+    fn twice_the_mean_ends_within_20_percent_and_stays() {
+        balance_skewed_load(4, "1");
+    }
+
+    #[test]
+    #[ignore = "runs 8 nodes for about a minute"]
+    fn twice_the_mean_is_balanced_with_three_replicas() {
+        balance_skewed_load(8, "3");
+    }
+
+    #[test]
+    #[ignore = "takes about a minute"]
+    fn balancer_waits_for_the_operator_and_for_down_nodes() {
+        let mut nodes = start_cluster(4, "1", NodeProcess::start);
+        nodes[2].cli_ok(&["node", "stop-rebalancing"]);
+        assert!(
+            nodes[0].cli_ok(&["status"]).contains("suspends balancing by load for another 59 min")
+        );
+        let mut keys = skewed_keys(&status(&nodes[0]));
+        let (keys_on_third, _) = keys_by_holder(&status(&nodes[0]), 3);
+        keys.retain(|key| !keys_on_third.contains(key));
+        let _readers = Readers::start(&nodes[0], keys, Level::Quorum);
+        poll("the load is skewed", || load_ratios(&status(&nodes[0])).filter(|it| it[0] > 1.9));
+        let epoch = status(&nodes[0])["epoch"].clone();
+        assert!(ratios_without_moves(&nodes[0]).is_some());
+        nodes[2].kill();
+        assert!(ratios_without_moves(&nodes[0]).is_some());
+        // The restart also ends the operator's pause.
+        nodes[2].launch();
+        poll("tablets move", || (status(&nodes[0])["epoch"] != epoch).then_some(()));
+        nodes[0].wait_for_rebalancing();
+    }
+
+    #[test]
+    #[ignore = "needs root to mount small file systems"]
+    fn full_node_gives_away_data_without_any_requests() {
+        const DISK_BYTES: u64 = 160 << 20;
+        let mut volumes = Vec::new();
+        let mut nodes = start_cluster(3, "1", |flags| {
+            let mut node = NodeProcess::new(flags);
+            let mut mount = Command::new("mount");
+            mount.args(["-t", "tmpfs", "-o", &format!("size={DISK_BYTES}"), "none"]);
+            mount.arg(node.data_path());
+            assert!(mount.status().unwrap().success());
+            volumes.push(Volume(node.data_path().to_owned()));
+            node.launch();
+            node
+        });
+        // Dropped before the nodes, which delete their directories.
+        let _volumes = volumes;
+        let (held, _) = keys_by_holder(&status(&nodes[0]), 1);
+        let tablets = Tablets::new(TABLET_COUNT).unwrap();
+        let tablet_of = |key: &String| tablets.of(Token::of(key.as_bytes()));
+        let held: Vec<_> = held.iter().map(tablet_of).collect();
+        let keys = (0u64..).map(|it| (it.to_string(), it));
+        let keys = keys.filter(|(key, _)| held.contains(&tablet_of(key))).take(3600);
+        block_on(async {
+            let client = Client::connect([&nodes[0].client_address]).await.unwrap();
+            let keyspace = client.keyspace("data").unsynced();
+            let put = async |(key, seed): (String, u64)| {
+                // On a busy machine, a write can time out while it waits for a flush.
+                for _ in 0..10 {
+                    if keyspace.put(key.clone(), value(seed)).await.is_ok() {
+                        return;
+                    }
                 }
-            }
-            panic!("cannot write {key}");
-        };
-        stream::iter(keys).for_each_concurrent(32, &put).await;
-    });
-    // The restart flushes the memtables.
-    nodes[0].kill();
-    nodes[0].launch();
-    let before: Vec<u64> = nodes.iter().map(data_file_bytes).collect();
-    // The balancer tolerates a deviation from the mean of 5% of a small disk.
-    let bytes_max = before.iter().sum::<u64>() / 3 + DISK_BYTES / 20;
-    assert!(before[0] > bytes_max, "{before:?}");
-    let after = poll("the data of node 1 is within the tolerance", || {
-        Some(nodes.iter().map(data_file_bytes).collect::<Vec<u64>>()).filter(|it| it[0] < bytes_max)
-    });
-    println!("bytes in SST and blob files: {before:?}, then {after:?}");
+                panic!("cannot write {key}");
+            };
+            stream::iter(keys).for_each_concurrent(32, &put).await;
+        });
+        // The restart flushes the memtables.
+        nodes[0].kill();
+        nodes[0].launch();
+        let before: Vec<u64> = nodes.iter().map(data_file_bytes).collect();
+        // The balancer tolerates a deviation from the mean of 5% of a small disk.
+        let bytes_max = before.iter().sum::<u64>() / 3 + DISK_BYTES / 20;
+        assert!(before[0] > bytes_max, "{before:?}");
+        let after = poll("the data of node 1 is within the tolerance", || {
+            Some(nodes.iter().map(data_file_bytes).collect::<Vec<u64>>())
+                .filter(|it| it[0] < bytes_max)
+        });
+        println!("bytes in SST and blob files: {before:?}, then {after:?}");
+    }
 }

@@ -45,55 +45,6 @@ fn loaded_bytes(node: &NodeProcess) -> u64 {
 }
 
 #[test]
-#[ignore = "long"]
-fn import_restore_and_join_load_their_records() {
-    let (nodes, directory) = (start_three_nodes(), tempfile::tempdir().unwrap());
-    nodes[0].cli_ok(&["keyspace", "drop", "default"]);
-    nodes[0].cli_ok(&["keyspace", "create", "trees", "--tablets", "2"]);
-    let file = write_file(directory.path(), &rows());
-    nodes[0].cli_ok(&["import", &file, "-k", "trees", "--level", "all"]);
-    assert!(nodes.iter().all(|node| loaded_bytes(node) >= DATA_BYTES * 3 / 4));
-    let expected = export(&nodes[0], "trees");
-    assert_eq!(expected.lines().count(), ROW_COUNT + 2);
-    assert_eq!(nodes[0].cli_ok(&["get", "k1", "--sort", "0", "-k", "trees"]), "replaced\n");
-
-    let backup = directory.path().join("backup").display().to_string();
-    nodes[0].cli_ok(&["backup", "--cluster", &backup]);
-    let total = || nodes.iter().map(loaded_bytes).sum::<u64>();
-    let before = total();
-    nodes[0].cli_ok(&["restore", &backup, "-k", "trees", "--as", "copy"]);
-    assert!(total() - before >= DATA_BYTES * 3 / 2);
-    assert!(export(&nodes[0], "copy") == expected);
-
-    // A merge loads what is missing, and keeps the rest.
-    nodes[0].cli_ok(&["keyspace", "create", "merged", "--tablets", "2"]);
-    nodes[0].cli_ok(&["put", "k1", "--sort", "0", "newer", "-k", "merged"]);
-    let (before, merge) =
-        (total(), ["restore", &backup, "-k", "trees", "--as", "merged", "--merge"]);
-    assert!(nodes[0].cli_ok(&merge).contains(&format!("restored {ROW_COUNT} entries")));
-    assert!(total() - before >= DATA_BYTES * 3 / 2);
-    assert!(export(&nodes[0], "merged") == expected.replace("replaced", "newer"));
-    assert!(
-        nodes[0].cli_ok(&merge).contains(&format!(
-            "restored 0 entries, 0 B; existing entries kept: {}",
-            ROW_COUNT + 1
-        ))
-    );
-
-    nodes[0].cli_ok(&["keyspace", "create", "ledger", "--engine", "raft", "--tablets", "2"]);
-    let file = write_file(directory.path(), rows().split_once("pair").unwrap().0);
-    nodes[0].cli_ok(&["import", &file, "-k", "ledger"]);
-    let (ledger, seed) = (export(&nodes[0], "ledger"), nodes[0].peer_address.clone());
-    // With the weight of all others, the new node gets a replica of every tablet. With less
-    // memory, its loads would be small enough for compactions to merge them, and get in their way.
-    let fourth = NodeProcess::start(&["--join", &seed, "--weight", "1000", "--memory", "512MiB"]);
-    fourth.wait_for_rebalancing();
-    assert!(loaded_bytes(&fourth) >= DATA_BYTES * 4, "{} bytes", loaded_bytes(&fourth));
-    fourth.cli_ok(&["compare", "--wait"]);
-    assert!(export(&fourth, "ledger") == ledger);
-}
-
-#[test]
 fn sorted_import_writes_the_rows_before_an_error_even_without_a_temporary_file() {
     let (node, directory) = (NodeProcess::start(&[]), tempfile::tempdir().unwrap());
     // These fill the first segment, so that the overwrite is in the second.
@@ -182,4 +133,57 @@ fn invalid_loads_are_refused_by_name_and_write_nothing() {
         }
     });
     assert_eq!(export(&node, "default") + &export(&node, "ledger"), "");
+}
+
+mod long {
+    use super::*;
+
+    #[test]
+    #[ignore = "long"]
+    fn import_restore_and_join_load_their_records() {
+        let (nodes, directory) = (start_three_nodes(), tempfile::tempdir().unwrap());
+        nodes[0].cli_ok(&["keyspace", "drop", "default"]);
+        nodes[0].cli_ok(&["keyspace", "create", "trees", "--tablets", "2"]);
+        let file = write_file(directory.path(), &rows());
+        nodes[0].cli_ok(&["import", &file, "-k", "trees", "--level", "all"]);
+        assert!(nodes.iter().all(|node| loaded_bytes(node) >= DATA_BYTES * 3 / 4));
+        let expected = export(&nodes[0], "trees");
+        assert_eq!(expected.lines().count(), ROW_COUNT + 2);
+        assert_eq!(nodes[0].cli_ok(&["get", "k1", "--sort", "0", "-k", "trees"]), "replaced\n");
+
+        let backup = directory.path().join("backup").display().to_string();
+        nodes[0].cli_ok(&["backup", "--cluster", &backup]);
+        let total = || nodes.iter().map(loaded_bytes).sum::<u64>();
+        let before = total();
+        nodes[0].cli_ok(&["restore", &backup, "-k", "trees", "--as", "copy"]);
+        assert!(total() - before >= DATA_BYTES * 3 / 2);
+        assert!(export(&nodes[0], "copy") == expected);
+
+        // A merge loads what is missing, and keeps the rest.
+        nodes[0].cli_ok(&["keyspace", "create", "merged", "--tablets", "2"]);
+        nodes[0].cli_ok(&["put", "k1", "--sort", "0", "newer", "-k", "merged"]);
+        let (before, merge) =
+            (total(), ["restore", &backup, "-k", "trees", "--as", "merged", "--merge"]);
+        assert!(nodes[0].cli_ok(&merge).contains(&format!("restored {ROW_COUNT} entries")));
+        assert!(total() - before >= DATA_BYTES * 3 / 2);
+        assert!(export(&nodes[0], "merged") == expected.replace("replaced", "newer"));
+        assert!(nodes[0].cli_ok(&merge).contains(&format!(
+            "restored 0 entries, 0 B; existing entries kept: {}",
+            ROW_COUNT + 1
+        )));
+
+        nodes[0].cli_ok(&["keyspace", "create", "ledger", "--engine", "raft", "--tablets", "2"]);
+        let file = write_file(directory.path(), rows().split_once("pair").unwrap().0);
+        nodes[0].cli_ok(&["import", &file, "-k", "ledger"]);
+        let (ledger, seed) = (export(&nodes[0], "ledger"), nodes[0].peer_address.clone());
+        // With the weight of all others, the new node gets a replica of every tablet. With less
+        // memory, its loads would be small enough for compactions to merge them, and get in their
+        // way.
+        let fourth =
+            NodeProcess::start(&["--join", &seed, "--weight", "1000", "--memory", "512MiB"]);
+        fourth.wait_for_rebalancing();
+        assert!(loaded_bytes(&fourth) >= DATA_BYTES * 4, "{} bytes", loaded_bytes(&fourth));
+        fourth.cli_ok(&["compare", "--wait"]);
+        assert!(export(&fourth, "ledger") == ledger);
+    }
 }

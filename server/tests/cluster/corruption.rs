@@ -97,51 +97,6 @@ fn node_with_an_unreadable_database_rejoins_once_all_other_replicas_are_up() {
     load.verify();
 }
 
-#[test]
-#[ignore = "long"]
-fn running_node_with_corrupt_votes_rejoins_in_the_same_process() {
-    let mut nodes = start(3);
-    let load = Load::start(&nodes);
-    await_member_file(&nodes[2]);
-    assert!(nodes[2].stop());
-    let table = corrupt_column_family(&nodes[2], RAFT_STATE);
-    let log = nodes[2].launch_in_background();
-    log.expect("treering node 3 ");
-    log.expect("treering node 4 ");
-    await_healing(&nodes, 2, &table);
-    nodes[1].kill();
-    load.verify();
-    assert!(nodes[2].stop());
-}
-
-#[test]
-#[ignore = "long"]
-fn corrupt_applied_raft_log_heals() {
-    let mut nodes = start(3);
-    let load = Load::start(&nodes);
-    await_member_file(&nodes[2]);
-    let has_key = |key| nodes[0].cli(&["get", key, "--keyspace", "raft"]).status.success();
-    wait_until("the logs fill most of the column family", || has_key("tree1000"));
-    assert!(nodes[2].stop());
-    let table = compact_column_family(&nodes[2], RAFT_STATE);
-    overwrite(&table, table.metadata().unwrap().len() / 2);
-    // Only a compaction reads applied entries. Each restart adds a table, until one is due.
-    let mut log = nodes[2].launch_in_background();
-    for _ in 0..40 {
-        log.expect_serving();
-        std::thread::sleep(std::time::Duration::from_secs(2));
-        if log.text().contains("corrupt") {
-            break;
-        }
-        nodes[2].kill();
-        log = nodes[2].launch_in_background();
-    }
-    assert!(log.text().contains("corrupt"), "no compaction has found the corruption");
-    await_healing(&nodes, 2, &table);
-    nodes[1].kill();
-    load.verify();
-}
-
 /// Writes `count` values to the keyspace `followed`, and waits until `node` has applied them.
 fn put_followed(node: &NodeProcess, prefix: &str, count: usize) {
     let value = |number| format!("{prefix}{number:04}");
@@ -191,53 +146,6 @@ fn assert_old_raft_state_is_repaired(choose: fn(usize, usize) -> usize) {
 }
 
 #[test]
-#[ignore = "long"]
-fn corrupt_retained_changes_are_repaired_in_place() {
-    assert_old_raft_state_is_repaired(|_, first_change| first_change);
-}
-
-#[test]
-#[ignore = "long"]
-fn corrupt_end_of_an_applied_log_is_repaired_in_place() {
-    assert_old_raft_state_is_repaired(|last_entry, _| last_entry);
-}
-
-#[test]
-#[ignore = "long"]
-fn corrupt_identity_metadata_and_own_state_heal() {
-    let mut nodes = start(3);
-    let load = Load::start(&nodes);
-    for (round, name) in ["identity", "meta", "system"].into_iter().enumerate() {
-        await_member_file(&nodes[round]);
-        nodes[round].kill();
-        let table = corrupt_column_family(&nodes[round], name);
-        let log = nodes[round].launch_in_background();
-        log.expect(&format!("treering node {} ", round + 4));
-        await_healing(&nodes, round, &table);
-    }
-    load.verify();
-}
-
-#[test]
-#[ignore = "long"]
-fn two_corrupt_nodes_keep_their_data_and_report_why() {
-    let mut nodes = start(3);
-    let mut tables = Vec::new();
-    for node in &mut nodes[1..] {
-        await_member_file(node);
-        assert!(node.stop());
-        tables.push(corrupt_column_family(node, RAFT_STATE));
-    }
-    let logs = [1, 2].map(|index| nodes[index].launch_in_background());
-    logs.iter().for_each(|log| log.expect("has corrupt data too"));
-    wait_until("the status has the reason", || {
-        let text = nodes[0].cli_ok(&["status"]);
-        text.matches("the node keeps it, because node").count() == 2
-    });
-    assert!(tables.iter().all(|table| table.exists()));
-}
-
-#[test]
 fn single_node_with_an_unreadable_database_fails_and_keeps_its_files() {
     let mut node = NodeProcess::start(&[]);
     wait_until("the member file exists", || node.data_path().join(".member").exists());
@@ -246,4 +154,100 @@ fn single_node_with_an_unreadable_database_fails_and_keeps_its_files() {
     overwrite(&manifest, 100);
     let error = node.launch_expecting_failure();
     assert!(error.contains("corrupt data in") && manifest.exists(), "{error}");
+}
+
+mod long {
+    use super::*;
+
+    #[test]
+    #[ignore = "long"]
+    fn running_node_with_corrupt_votes_rejoins_in_the_same_process() {
+        let mut nodes = start(3);
+        let load = Load::start(&nodes);
+        await_member_file(&nodes[2]);
+        assert!(nodes[2].stop());
+        let table = corrupt_column_family(&nodes[2], RAFT_STATE);
+        let log = nodes[2].launch_in_background();
+        log.expect("treering node 3 ");
+        log.expect("treering node 4 ");
+        await_healing(&nodes, 2, &table);
+        nodes[1].kill();
+        load.verify();
+        assert!(nodes[2].stop());
+    }
+
+    #[test]
+    #[ignore = "long"]
+    fn corrupt_applied_raft_log_heals() {
+        let mut nodes = start(3);
+        let load = Load::start(&nodes);
+        await_member_file(&nodes[2]);
+        let has_key = |key| nodes[0].cli(&["get", key, "--keyspace", "raft"]).status.success();
+        wait_until("the logs fill most of the column family", || has_key("tree1000"));
+        assert!(nodes[2].stop());
+        let table = compact_column_family(&nodes[2], RAFT_STATE);
+        overwrite(&table, table.metadata().unwrap().len() / 2);
+        // Only a compaction reads applied entries. Each restart adds a table, until one is due.
+        let mut log = nodes[2].launch_in_background();
+        for _ in 0..40 {
+            log.expect_serving();
+            std::thread::sleep(std::time::Duration::from_secs(2));
+            if log.text().contains("corrupt") {
+                break;
+            }
+            nodes[2].kill();
+            log = nodes[2].launch_in_background();
+        }
+        assert!(log.text().contains("corrupt"), "no compaction has found the corruption");
+        await_healing(&nodes, 2, &table);
+        nodes[1].kill();
+        load.verify();
+    }
+
+    #[test]
+    #[ignore = "long"]
+    fn corrupt_retained_changes_are_repaired_in_place() {
+        assert_old_raft_state_is_repaired(|_, first_change| first_change);
+    }
+
+    #[test]
+    #[ignore = "long"]
+    fn corrupt_end_of_an_applied_log_is_repaired_in_place() {
+        assert_old_raft_state_is_repaired(|last_entry, _| last_entry);
+    }
+
+    #[test]
+    #[ignore = "long"]
+    fn corrupt_identity_metadata_and_own_state_heal() {
+        let mut nodes = start(3);
+        let load = Load::start(&nodes);
+        for (round, name) in ["identity", "meta", "system"].into_iter().enumerate() {
+            await_member_file(&nodes[round]);
+            nodes[round].kill();
+            let table = corrupt_column_family(&nodes[round], name);
+            let log = nodes[round].launch_in_background();
+            log.expect(&format!("treering node {} ", round + 4));
+            await_healing(&nodes, round, &table);
+        }
+        load.verify();
+    }
+
+    #[test]
+    #[ignore = "long"]
+    fn two_corrupt_nodes_keep_their_data_and_report_why() {
+        let mut nodes = start(3);
+        let mut tables = Vec::new();
+        for node in &mut nodes[1..] {
+            await_member_file(node);
+            assert!(node.stop());
+            tables.push(corrupt_column_family(node, RAFT_STATE));
+        }
+        let logs = [1, 2].map(|index| nodes[index].launch_in_background());
+        logs.iter().for_each(|log| log.expect("has corrupt data too"));
+        wait_until("the status has the reason", || {
+            let text = nodes[0].cli_ok(&["status"]);
+            text.matches("the node keeps it, because node").count() == 2
+        });
+        assert!(tables.iter().all(|table| table.exists()));
+    }
 }

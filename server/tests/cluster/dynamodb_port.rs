@@ -152,18 +152,6 @@ fn refused_heads_count_as_errors_and_duplicate_items_do_not() {
 }
 
 #[test]
-#[ignore = "long"]
-fn silent_clients_are_disconnected() {
-    let (_node, address) = start(&[]);
-    let mut idle = Client::new(&address);
-    idle.expect(&request("ListTables", "{}"), "200 OK");
-    for mut client in [Client::new(&address), Client::begin(&address, "ListTables", 1000)] {
-        assert_eq!(client.send("P"), "");
-    }
-    idle.expect(&request("ListTables", "{}"), "200 OK");
-}
-
-#[test]
 fn shutdown_completes_the_requests_in_flight() {
     let (mut node, address) = start(&[]);
     let mut idle = Client::new(&address);
@@ -199,21 +187,6 @@ fn racing_nodes_create_one_keyspace_and_all_report_its_tables() {
     first.cli_ok(&["keyspace", "create", "dynamodb-plain", "--tablets", "1"]);
     let create = request("CreateTable", TABLE).replace("POST /", "POST /plain");
     Client::new(&first_address).expect(&create, "its engine is not raft");
-}
-
-#[test]
-#[ignore = "long"]
-fn table_outlives_the_single_node_that_created_it() {
-    let (mut first, address) = start(&[]);
-    for (operation, body) in [("CreateTable", TABLE), ("PutItem", ITEM)] {
-        Client::new(&address).expect(&request(operation, body), "200 OK");
-    }
-    let others = [(); 2].map(|()| start(&["--join", &first.peer_address]));
-    first.wait_for_rebalancing();
-    first.kill();
-    let scan = request("Scan", r#"{"TableName":"oaks","ConsistentRead":true}"#);
-    let mut client = Client::new(&others[0].1);
-    wait_until("the item is read", || client.send(&scan).contains(r#""Count":1"#));
 }
 
 #[test]
@@ -274,5 +247,36 @@ fn access_keys_work_over_tls_and_are_reloaded() {
         std::fs::write(&tokens, contents).unwrap();
         node.signal(libc::SIGHUP);
         wait_until(expected, || call(secret, "/", operation, body).contains(expected));
+    }
+}
+
+mod long {
+    use super::*;
+
+    #[test]
+    #[ignore = "long"]
+    fn silent_clients_are_disconnected() {
+        let (_node, address) = start(&[]);
+        let mut idle = Client::new(&address);
+        idle.expect(&request("ListTables", "{}"), "200 OK");
+        for mut client in [Client::new(&address), Client::begin(&address, "ListTables", 1000)] {
+            assert_eq!(client.send("P"), "");
+        }
+        idle.expect(&request("ListTables", "{}"), "200 OK");
+    }
+
+    #[test]
+    #[ignore = "long"]
+    fn table_outlives_the_single_node_that_created_it() {
+        let (mut first, address) = start(&[]);
+        for (operation, body) in [("CreateTable", TABLE), ("PutItem", ITEM)] {
+            Client::new(&address).expect(&request(operation, body), "200 OK");
+        }
+        let others = [(); 2].map(|()| start(&["--join", &first.peer_address]));
+        first.wait_for_rebalancing();
+        first.kill();
+        let scan = request("Scan", r#"{"TableName":"oaks","ConsistentRead":true}"#);
+        let mut client = Client::new(&others[0].1);
+        wait_until("the item is read", || client.send(&scan).contains(r#""Count":1"#));
     }
 }

@@ -71,47 +71,6 @@ fn founders_with_different_lists_create_no_cluster() {
 }
 
 #[test]
-#[ignore = "long"]
-fn first_founder_that_lost_its_disk_waits_and_is_replaced_on_confirmation() {
-    let mut nodes = start_three_voters_with_a_key();
-    nodes.iter_mut().for_each(NodeProcess::kill);
-    nodes[0].wipe();
-
-    let transcript = nodes[0].launch_in_background();
-    transcript.expect(&format!("{WAITING}{}: Connection refused", nodes[1].peer_address));
-    launch_together(&mut nodes[1..]);
-    let confirmation = nodes[0].data_path().join(".replace-1");
-    transcript.expect(&format!("touch {}", confirmation.display()));
-    expect_members(&nodes[1..], &[1, 2, 3]);
-
-    std::fs::write(confirmation, "").unwrap();
-    transcript.expect("treering node 4 ");
-    expect_members(&nodes, &[2, 3, 4]);
-    nodes[0].wait_for_rebalancing();
-    assert_eq!(nodes[0].cli_ok(&["get", "oak", "--level", "all"]), "600 years\n");
-}
-
-#[test]
-#[ignore = "long"]
-fn founders_that_lost_a_majority_of_disks_join_after_a_recovery() {
-    let mut nodes = start_three_voters_with_a_key();
-    let status = nodes[2].wait_for_rebalancing();
-    let mut members = status["nodes"].as_array().unwrap().iter();
-    let second = members.find(|node| node["peer_address"] == nodes[1].peer_address).unwrap();
-    nodes[..2].iter_mut().for_each(NodeProcess::kill);
-    nodes[..2].iter_mut().for_each(NodeProcess::wipe);
-    let transcripts = [0, 1].map(|index| nodes[index].launch_in_background());
-    transcripts[0].expect("no metadata leader is reachable");
-    let dead = format!("1,{}", second["id"]);
-    wait_until("the cluster is recovered", || {
-        nodes[2].cli(&["recover", "--dead", &dead, "--yes"]).status.success()
-    });
-    transcripts.iter().for_each(Transcript::expect_serving);
-    nodes[0].wait_for_rebalancing();
-    assert_eq!(nodes[0].cli_ok(&["get", "oak"]), "600 years\n");
-}
-
-#[test]
 fn founder_that_has_asked_to_join_prevents_a_new_cluster() {
     let mut nodes = configure::<2>(2);
     // This join is rejected, but a node cannot know that after a crash.
@@ -182,4 +141,49 @@ fn joiner_exits_when_waiting_cannot_help() {
     second.wipe();
     let error = second.launch_expecting_failure();
     assert!(error.contains("--replace 2"), "{error}");
+}
+
+mod long {
+    use super::*;
+
+    #[test]
+    #[ignore = "long"]
+    fn first_founder_that_lost_its_disk_waits_and_is_replaced_on_confirmation() {
+        let mut nodes = start_three_voters_with_a_key();
+        nodes.iter_mut().for_each(NodeProcess::kill);
+        nodes[0].wipe();
+
+        let transcript = nodes[0].launch_in_background();
+        transcript.expect(&format!("{WAITING}{}: Connection refused", nodes[1].peer_address));
+        launch_together(&mut nodes[1..]);
+        let confirmation = nodes[0].data_path().join(".replace-1");
+        transcript.expect(&format!("touch {}", confirmation.display()));
+        expect_members(&nodes[1..], &[1, 2, 3]);
+
+        std::fs::write(confirmation, "").unwrap();
+        transcript.expect("treering node 4 ");
+        expect_members(&nodes, &[2, 3, 4]);
+        nodes[0].wait_for_rebalancing();
+        assert_eq!(nodes[0].cli_ok(&["get", "oak", "--level", "all"]), "600 years\n");
+    }
+
+    #[test]
+    #[ignore = "long"]
+    fn founders_that_lost_a_majority_of_disks_join_after_a_recovery() {
+        let mut nodes = start_three_voters_with_a_key();
+        let status = nodes[2].wait_for_rebalancing();
+        let mut members = status["nodes"].as_array().unwrap().iter();
+        let second = members.find(|node| node["peer_address"] == nodes[1].peer_address).unwrap();
+        nodes[..2].iter_mut().for_each(NodeProcess::kill);
+        nodes[..2].iter_mut().for_each(NodeProcess::wipe);
+        let transcripts = [0, 1].map(|index| nodes[index].launch_in_background());
+        transcripts[0].expect("no metadata leader is reachable");
+        let dead = format!("1,{}", second["id"]);
+        wait_until("the cluster is recovered", || {
+            nodes[2].cli(&["recover", "--dead", &dead, "--yes"]).status.success()
+        });
+        transcripts.iter().for_each(Transcript::expect_serving);
+        nodes[0].wait_for_rebalancing();
+        assert_eq!(nodes[0].cli_ok(&["get", "oak"]), "600 years\n");
+    }
 }

@@ -167,40 +167,6 @@ fn fill_cluster(engine: &str) -> Option<Vec<(Volume, NodeProcess)>> {
 }
 
 #[test]
-#[ignore = "long"]
-fn full_cluster_deletes_and_drops_on_the_reserve() {
-    for engine in ["quorum", "raft"] {
-        let Some(nodes) = fill_cluster(engine) else { return };
-        let node = &nodes[1].1;
-        for keyspace in ["quorum", "raft", "bulk"] {
-            node.cli_ok(&["delete", "oak", "-k", keyspace]);
-            assert_eq!(node.cli(&["get", "oak", "-k", keyspace]).status.code(), Some(1));
-        }
-        node.cli_ok(&["keyspace", "drop", "bulk"]);
-        for keyspace in ["quorum", "raft"] {
-            let put = |number| put_once(node, keyspace, &format!("big{number}")).is_ok();
-            wait_until("there is room again", || (0..30).all(put));
-        }
-    }
-}
-
-#[test]
-#[ignore = "long"]
-fn full_cluster_admits_a_node_and_drains_one() {
-    for engine in ["quorum", "raft"] {
-        let Some(nodes) = fill_cluster(engine) else { return };
-        // With more weight, the join would take replicas from the others, and the drain would have
-        // to return some to their full disks.
-        let fourth = NodeProcess::start(&["--join", &nodes[1].1.peer_address, "--weight", "1"]);
-        fourth.cli_ok(&["node", "drain", "1"]);
-        wait_until("node 1 is drained", || fourth.cli(&["node", "remove", "1"]).status.success());
-        for keyspace in ["quorum", "raft", "bulk"] {
-            assert_eq!(fourth.cli_ok(&["get", "oak", "-k", keyspace]).trim(), "600");
-        }
-    }
-}
-
-#[test]
 fn full_replicas_fail_writes_with_no_space_and_can_be_drained() {
     // The first node is one of the full ones, so the metadata group also loses its leader. In each
     // tuple, `.0` is the volume and `.1` is the node.
@@ -270,4 +236,44 @@ fn corrupt_node_deletes_its_ballast_to_rejoin() {
         volume.fill_around_ballast();
         node.launch_in_background().expect("treering node 4 ");
     });
+}
+
+mod long {
+    use super::*;
+
+    #[test]
+    #[ignore = "long"]
+    fn full_cluster_deletes_and_drops_on_the_reserve() {
+        for engine in ["quorum", "raft"] {
+            let Some(nodes) = fill_cluster(engine) else { return };
+            let node = &nodes[1].1;
+            for keyspace in ["quorum", "raft", "bulk"] {
+                node.cli_ok(&["delete", "oak", "-k", keyspace]);
+                assert_eq!(node.cli(&["get", "oak", "-k", keyspace]).status.code(), Some(1));
+            }
+            node.cli_ok(&["keyspace", "drop", "bulk"]);
+            for keyspace in ["quorum", "raft"] {
+                let put = |number| put_once(node, keyspace, &format!("big{number}")).is_ok();
+                wait_until("there is room again", || (0..30).all(put));
+            }
+        }
+    }
+
+    #[test]
+    #[ignore = "long"]
+    fn full_cluster_admits_a_node_and_drains_one() {
+        for engine in ["quorum", "raft"] {
+            let Some(nodes) = fill_cluster(engine) else { return };
+            // With more weight, the join would take replicas from the others, and the drain would
+            // have to return some to their full disks.
+            let fourth = NodeProcess::start(&["--join", &nodes[1].1.peer_address, "--weight", "1"]);
+            fourth.cli_ok(&["node", "drain", "1"]);
+            wait_until("node 1 is drained", || {
+                fourth.cli(&["node", "remove", "1"]).status.success()
+            });
+            for keyspace in ["quorum", "raft", "bulk"] {
+                assert_eq!(fourth.cli_ok(&["get", "oak", "-k", keyspace]).trim(), "600");
+            }
+        }
+    }
 }

@@ -93,35 +93,6 @@ impl Load {
 }
 
 #[test]
-#[ignore = "long"]
-fn five_loaded_nodes_rebuild_two_losses_and_readmit_a_node_that_returns() {
-    let mut nodes = start(5);
-    wait_until("all nodes vote", || voters(&status(&nodes[4])).len() == 5);
-    let load = Load::start(&nodes);
-    // Node 1 is the metadata leader.
-    for lost_id in [1, 2] {
-        nodes[lost_id as usize - 1].kill();
-        wait_until("every tablet has 3 live replicas, and only live nodes vote", || {
-            let is_live = |ids: &Vec<u64>| ids.len() == 3 && ids.iter().all(|id| *id > lost_id);
-            settled_replicas(&nodes[4]).is_some_and(|tablets| tablets.iter().all(is_live))
-                && is_live(&voters(&status(&nodes[4])))
-        });
-    }
-    let text = nodes[4].cli_ok(&["status"]);
-    assert!(text.contains("Every tablet has all of its replicas"), "{text}");
-    let events = nodes[4].cli_ok(&["status", "--events"]);
-    assert!(events.contains("node 1 stays down, so the other nodes rebuild"), "{events}");
-
-    nodes[1].launch();
-    wait_until("node 2 has its share again", || {
-        let share = |tablets: Vec<Vec<u64>>| tablets.iter().filter(|it| it.contains(&2)).count();
-        settled_replicas(&nodes[4]).map(share) == Some(24)
-    });
-    nodes[2].kill();
-    load.verify();
-}
-
-#[test]
 fn maintenance_suspends_the_rebuild_and_can_stop_protects_majorities() {
     let mut nodes = start(4);
     let placement = settled_replicas(&nodes[0]).unwrap();
@@ -169,5 +140,39 @@ fn lower_factor_keeps_the_live_replicas() {
     assert!(settled_replicas(&nodes[1]).unwrap().iter().all(|it| it.len() < 3 && !it.contains(&3)));
     for (name, key) in entries() {
         assert_eq!(nodes[1].cli_ok(&["get", &key, "-k", name]).trim(), key);
+    }
+}
+
+mod long {
+    use super::*;
+
+    #[test]
+    #[ignore = "long"]
+    fn five_loaded_nodes_rebuild_two_losses_and_readmit_a_node_that_returns() {
+        let mut nodes = start(5);
+        wait_until("all nodes vote", || voters(&status(&nodes[4])).len() == 5);
+        let load = Load::start(&nodes);
+        // Node 1 is the metadata leader.
+        for lost_id in [1, 2] {
+            nodes[lost_id as usize - 1].kill();
+            wait_until("every tablet has 3 live replicas, and only live nodes vote", || {
+                let is_live = |ids: &Vec<u64>| ids.len() == 3 && ids.iter().all(|id| *id > lost_id);
+                settled_replicas(&nodes[4]).is_some_and(|tablets| tablets.iter().all(is_live))
+                    && is_live(&voters(&status(&nodes[4])))
+            });
+        }
+        let text = nodes[4].cli_ok(&["status"]);
+        assert!(text.contains("Every tablet has all of its replicas"), "{text}");
+        let events = nodes[4].cli_ok(&["status", "--events"]);
+        assert!(events.contains("node 1 stays down, so the other nodes rebuild"), "{events}");
+
+        nodes[1].launch();
+        wait_until("node 2 has its share again", || {
+            let share =
+                |tablets: Vec<Vec<u64>>| tablets.iter().filter(|it| it.contains(&2)).count();
+            settled_replicas(&nodes[4]).map(share) == Some(24)
+        });
+        nodes[2].kill();
+        load.verify();
     }
 }

@@ -25,13 +25,16 @@ mod demo;
 mod dynamodb_port;
 mod founders;
 mod full_disk;
-mod gossip;
 mod half_alive;
 mod healing;
 mod http;
 mod interchange;
 mod kubernetes;
 mod large_values;
+mod long {
+    mod gossip;
+    mod scale_out;
+}
 mod manual;
 mod metadata;
 mod network;
@@ -47,7 +50,6 @@ mod reflection;
 mod rejoin;
 mod revocation;
 mod s3;
-mod scale_out;
 mod security;
 mod shards;
 mod shutdown;

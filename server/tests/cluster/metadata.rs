@@ -145,55 +145,6 @@ fn invalid_names_are_rejected_before_the_commit() {
 }
 
 #[test]
-#[ignore = "long"]
-fn distant_node_installs_the_largest_state() {
-    let mut near = NodeProcess::new(&["--advertise", delay::HOST, "--memory", "256MiB"]);
-    let _near_link = Proxy::start(&near.peer_address, ROUND_TRIP);
-    near.launch();
-    let client = DirectClient::connect(&near);
-    client.drop_keyspace("default");
-    // Enough entries to purge the start of the log, so that the new node needs a snapshot.
-    let no_op = |_| async { client.admin().stop_moves(StopMovesRequest {}).await.unwrap() };
-    for _ in 0..12 {
-        client.runtime.block_on(futures_util::future::join_all((0..100).map(no_op)));
-    }
-    // Of these concurrent requests, only those that fit within the tablet limit succeed.
-    let create = |name| {
-        let mut admin = client.admin();
-        async move { admin.create_keyspace(create_request(name, 65536)).await }
-    };
-    let names = ["a", "b", "c", "d"];
-    let results = client.runtime.block_on(futures_util::future::join_all(names.map(create)));
-    let errors: Vec<&Status> =
-        results.iter().filter_map(|response| response.as_ref().err()).collect();
-    assert_eq!(errors.len(), 2, "{errors:?}");
-    assert!(
-        errors.iter().all(|response| response.message().contains("the limit is 131072")),
-        "{errors:?}"
-    );
-    let name = names[results.iter().position(Result::is_ok).unwrap()];
-
-    let seed = near.peer_address.replace("127.0.0.1", delay::HOST);
-    let mut far = NodeProcess::new(&[
-        "--advertise",
-        delay::HOST,
-        "--memory",
-        "256MiB",
-        "--weight",
-        "0",
-        "--join",
-        &seed,
-    ]);
-    let _far_link = Proxy::start(&far.peer_address, ROUND_TRIP);
-    let start = Instant::now();
-    spawn(&mut far);
-    let far_client = DirectClient::connect(&far);
-    wait_until("the distant node serves", || far_client.contains(name, "key").is_ok());
-    println!("joined in {:.1?}", start.elapsed());
-    assert!(log_indexes(&mut near)[0] > 0, "the log was complete, so no snapshot was sent");
-}
-
-#[test]
 fn distant_nodes_replicate_the_log_and_elect_a_leader() {
     let start = |flags: &[&str]| {
         let mut node = NodeProcess::new(&[flags, &["--advertise", delay::HOST]].concat());
@@ -304,5 +255,58 @@ fn keyspace_changes_are_visible_on_every_node_when_they_return() {
         if round % 10 == 0 {
             assert_eq!(reader.put("reused", "key").unwrap_err().code(), Code::NotFound);
         }
+    }
+}
+
+mod long {
+    use super::*;
+
+    #[test]
+    #[ignore = "long"]
+    fn distant_node_installs_the_largest_state() {
+        let mut near = NodeProcess::new(&["--advertise", delay::HOST, "--memory", "256MiB"]);
+        let _near_link = Proxy::start(&near.peer_address, ROUND_TRIP);
+        near.launch();
+        let client = DirectClient::connect(&near);
+        client.drop_keyspace("default");
+        // Enough entries to purge the start of the log, so that the new node needs a snapshot.
+        let no_op = |_| async { client.admin().stop_moves(StopMovesRequest {}).await.unwrap() };
+        for _ in 0..12 {
+            client.runtime.block_on(futures_util::future::join_all((0..100).map(no_op)));
+        }
+        // Of these concurrent requests, only those that fit within the tablet limit succeed.
+        let create = |name| {
+            let mut admin = client.admin();
+            async move { admin.create_keyspace(create_request(name, 65536)).await }
+        };
+        let names = ["a", "b", "c", "d"];
+        let results = client.runtime.block_on(futures_util::future::join_all(names.map(create)));
+        let errors: Vec<&Status> =
+            results.iter().filter_map(|response| response.as_ref().err()).collect();
+        assert_eq!(errors.len(), 2, "{errors:?}");
+        assert!(
+            errors.iter().all(|response| response.message().contains("the limit is 131072")),
+            "{errors:?}"
+        );
+        let name = names[results.iter().position(Result::is_ok).unwrap()];
+
+        let seed = near.peer_address.replace("127.0.0.1", delay::HOST);
+        let mut far = NodeProcess::new(&[
+            "--advertise",
+            delay::HOST,
+            "--memory",
+            "256MiB",
+            "--weight",
+            "0",
+            "--join",
+            &seed,
+        ]);
+        let _far_link = Proxy::start(&far.peer_address, ROUND_TRIP);
+        let start = Instant::now();
+        spawn(&mut far);
+        let far_client = DirectClient::connect(&far);
+        wait_until("the distant node serves", || far_client.contains(name, "key").is_ok());
+        println!("joined in {:.1?}", start.elapsed());
+        assert!(log_indexes(&mut near)[0] > 0, "the log was complete, so no snapshot was sent");
     }
 }

@@ -230,32 +230,36 @@ fn confirmed_plan_is_performed_unless_its_consequences_have_changed() {
     assert_eq!(status(&nodes[&1])["nodes"][2], Value::Null);
 }
 
-#[test]
-#[ignore = "long"]
-fn ten_nodes_return_to_full_redundancy_after_losing_three_of_five_voters() {
-    let mut nodes = start_cluster(10, 256);
-    let keys = keys("oak", 3000);
-    put_keys(&nodes[&1], &keys);
-    let voters = voters(&nodes[&1]);
-    let dead = &voters[..3];
-    let old_voters = lose(&mut nodes, dead);
-    // One more node is down during the recovery, and returns at a new address.
-    let late_id = *nodes.keys().next_back().unwrap();
-    let mut late = lose(&mut nodes, &[late_id]).remove(0);
-    let first = nodes.values().next().unwrap();
-    let plan = recover(first, dead);
-    assert_eq!((&plan["dead"], &plan["down"]), (&json!(dead), &json!([late_id])));
-    late.assign_new_addresses();
-    late.launch();
-    nodes.insert(late_id, late);
-    for node in &old_voters {
-        assert!(node.launch_expecting_failure().contains("was removed"));
-    }
-    assert_recovered(&nodes, &plan, &keys, 3);
-    for node in nodes.values() {
-        wait_until("there are 5 live voters", || {
-            let voters: BTreeSet<u64> = self::voters(node).into_iter().collect();
-            voters.len() == 5 && voters.iter().all(|id| nodes.contains_key(id))
-        });
+mod long {
+    use super::*;
+
+    #[test]
+    #[ignore = "long"]
+    fn ten_nodes_return_to_full_redundancy_after_losing_three_of_five_voters() {
+        let mut nodes = start_cluster(10, 256);
+        let keys = keys("oak", 3000);
+        put_keys(&nodes[&1], &keys);
+        let voters = voters(&nodes[&1]);
+        let dead = &voters[..3];
+        let old_voters = lose(&mut nodes, dead);
+        // One more node is down during the recovery, and returns at a new address.
+        let late_id = *nodes.keys().next_back().unwrap();
+        let mut late = lose(&mut nodes, &[late_id]).remove(0);
+        let first = nodes.values().next().unwrap();
+        let plan = recover(first, dead);
+        assert_eq!((&plan["dead"], &plan["down"]), (&json!(dead), &json!([late_id])));
+        late.assign_new_addresses();
+        late.launch();
+        nodes.insert(late_id, late);
+        for node in &old_voters {
+            assert!(node.launch_expecting_failure().contains("was removed"));
+        }
+        assert_recovered(&nodes, &plan, &keys, 3);
+        for node in nodes.values() {
+            wait_until("there are 5 live voters", || {
+                let voters: BTreeSet<u64> = self::voters(node).into_iter().collect();
+                voters.len() == 5 && voters.iter().all(|id| nodes.contains_key(id))
+            });
+        }
     }
 }

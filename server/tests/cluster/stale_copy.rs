@@ -81,62 +81,66 @@ fn copies_of_live_nodes_are_refused_and_a_rolled_back_node_is_rebuilt() {
     assert_serves_at_its_addresses(&nodes, &keys);
 }
 
-#[test]
-#[ignore = "long"]
-fn copies_that_meet_the_live_cluster_only_later_do_not_affect_it() {
-    let nodes = start_cluster(3, 4);
-    let keys = keys("oak", 40);
-    put_keys(&nodes[&1], &keys[..20]);
-    let mut copies: Vec<NodeProcess> = nodes.values().map(snapshot).collect();
-    put_keys(&nodes[&1], &keys[20..]);
-    await_marks();
-    // While the originals are frozen, the copies form a cluster and change its metadata.
-    nodes.values().for_each(|node| node.signal(libc::SIGSTOP));
-    join_each_other(&mut copies);
-    copies.iter_mut().for_each(NodeProcess::launch);
-    let create = ["keyspace", "create", "drill", "--tablets", "1"];
-    wait_until("the copies have a leader", || {
-        copies[0].cli(&create).status.success()
-            || copies[0].cli_ok(&["keyspace", "list"]).contains("drill")
-    });
-    nodes.values().for_each(|node| node.signal(libc::SIGCONT));
-    copies[0].kill();
-    copies[0].set_flags(&["--join", &nodes[&2].peer_address]);
-    // It exits if it finds its original, and otherwise serves with the other copies.
-    let mut command = copies[0].command();
-    command.stdout(std::process::Stdio::piped());
-    let _ = copies[0].spawn(command).wait_until_serving();
-    await_marks();
-    assert_serves_at_its_addresses(&nodes, &keys);
-    assert!(!nodes[&2].cli_ok(&["keyspace", "list"]).contains("drill"));
-}
+mod long {
+    use super::*;
 
-#[test]
-#[ignore = "long"]
-fn copies_taken_at_different_times_lose_nothing() {
-    let nodes = start_cluster(3, 4);
-    let keys = keys("oak", 60);
-    let mut copies = Vec::new();
-    for (node, keys) in nodes.values().zip(keys.chunks(20)) {
-        put_keys(node, keys);
+    #[test]
+    #[ignore = "long"]
+    fn copies_that_meet_the_live_cluster_only_later_do_not_affect_it() {
+        let nodes = start_cluster(3, 4);
+        let keys = keys("oak", 40);
+        put_keys(&nodes[&1], &keys[..20]);
+        let mut copies: Vec<NodeProcess> = nodes.values().map(snapshot).collect();
+        put_keys(&nodes[&1], &keys[20..]);
         await_marks();
-        copies.push(snapshot(node));
+        // While the originals are frozen, the copies form a cluster and change its metadata.
+        nodes.values().for_each(|node| node.signal(libc::SIGSTOP));
+        join_each_other(&mut copies);
+        copies.iter_mut().for_each(NodeProcess::launch);
+        let create = ["keyspace", "create", "drill", "--tablets", "1"];
+        wait_until("the copies have a leader", || {
+            copies[0].cli(&create).status.success()
+                || copies[0].cli_ok(&["keyspace", "list"]).contains("drill")
+        });
+        nodes.values().for_each(|node| node.signal(libc::SIGCONT));
+        copies[0].kill();
+        copies[0].set_flags(&["--join", &nodes[&2].peer_address]);
+        // It exits if it finds its original, and otherwise serves with the other copies.
+        let mut command = copies[0].command();
+        command.stdout(std::process::Stdio::piped());
+        let _ = copies[0].spawn(command).wait_until_serving();
+        await_marks();
+        assert_serves_at_its_addresses(&nodes, &keys);
+        assert!(!nodes[&2].cli_ok(&["keyspace", "list"]).contains("drill"));
     }
-    drop(nodes);
-    join_each_other(&mut copies);
-    // The oldest starts first, so each one learns only later that it is stale.
-    copies[0].launch_capturing_errors();
-    for index in [0, 1] {
-        copies[index + 1].launch_capturing_errors();
-        let error = copies[index].wait_for_failure();
-        assert!(error.contains("older copy"), "{error}");
+
+    #[test]
+    #[ignore = "long"]
+    fn copies_taken_at_different_times_lose_nothing() {
+        let nodes = start_cluster(3, 4);
+        let keys = keys("oak", 60);
+        let mut copies = Vec::new();
+        for (node, keys) in nodes.values().zip(keys.chunks(20)) {
+            put_keys(node, keys);
+            await_marks();
+            copies.push(snapshot(node));
+        }
+        drop(nodes);
+        join_each_other(&mut copies);
+        // The oldest starts first, so each one learns only later that it is stale.
+        copies[0].launch_capturing_errors();
+        for index in [0, 1] {
+            copies[index + 1].launch_capturing_errors();
+            let error = copies[index].wait_for_failure();
+            assert!(error.contains("older copy"), "{error}");
+        }
+        let error = copies[0].launch_expecting_failure();
+        assert!(
+            error.contains("no metadata majority") && error.contains("treering restore"),
+            "{error}"
+        );
+        copies[2].cli_ok(&["recover", "--dead", "1,2", "--yes"]);
+        copies[2].wait_for_rebalancing();
+        assert_eq!(missing_keys(&copies[2], &keys, Level::All), [""; 0]);
     }
-    let error = copies[0].launch_expecting_failure();
-    assert!(
-        error.contains("no metadata majority") && error.contains("treering restore"),
-        "{error}"
-    );
-    copies[2].cli_ok(&["recover", "--dead", "1,2", "--yes"]);
-    copies[2].wait_for_rebalancing();
-    assert_eq!(missing_keys(&copies[2], &keys, Level::All), [""; 0]);
 }

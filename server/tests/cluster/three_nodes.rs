@@ -122,52 +122,6 @@ fn acknowledged_writes_survive_a_node_crash_and_a_lost_disk() {
 }
 
 #[test]
-#[ignore = "long"]
-fn last_write_of_a_client_wins_across_coordinators() {
-    // Regression test: a write must supersede the client's previous one, even if its coordinator
-    // receives it immediately afterwards and has not seen the previous one yet.
-    let nodes = start_three_nodes();
-    block_on(async {
-        let connect =
-            |node: &NodeProcess| KvClient::connect(format!("http://{}", node.client_address));
-        let clients: Vec<_> = join_all(nodes.iter().map(connect)).await;
-        let clients: Vec<_> = clients.into_iter().map(Result::unwrap).collect();
-        let write_sequence = async |number: usize| {
-            let (key, mut last_timestamp) = (Bytes::from(key(number)), 0);
-            // Use a different coordinator for each request, and pass it the last timestamp.
-            let mut nodes = clients.iter().cycle().skip(number % 3).cloned();
-            for text in [Some("one"), Some("two"), Some("three"), None] {
-                let options =
-                    WriteOptions { after: last_timestamp, unsynced: true, ..Default::default() };
-                let (key, options) = (key.clone(), Some(options));
-                let mut client = nodes.next().unwrap();
-                let write_result = match text {
-                    Some(text) => {
-                        let (key, value) = (key.clone(), text.into());
-                        client.put(PutRequest { key, value, options, ..Default::default() }).await
-                    }
-                    None => {
-                        let key = key.clone();
-                        client.delete(DeleteRequest { key, options, ..Default::default() }).await
-                    }
-                };
-                last_timestamp = write_result.unwrap().into_inner().time;
-                if matches!(text, Some("three") | None) {
-                    let get = GetRequest { key, ..Default::default() };
-                    let response = nodes.next().unwrap().get(get).await.unwrap().into_inner();
-                    let values = response.values.iter().map(|sibling| &sibling.value[..]);
-                    assert!(values.eq(text.map(str::as_bytes)), "{number}: {response:?}");
-                }
-            }
-        };
-        // Low concurrency minimizes the gap between consecutive writes to a key.
-        for number in (0..key_count()).step_by(3) {
-            join_all((number..number + 3).map(&write_sequence)).await;
-        }
-    });
-}
-
-#[test]
 fn cluster_node_refuses_to_start_from_a_checkpoint_or_backup() {
     let first = NodeProcess::start(&[]);
     let mut second = NodeProcess::start(&["--join", &first.peer_address]);
@@ -195,4 +149,61 @@ fn waiting_for_the_status_of_a_joining_node_includes_its_start() {
     let status =
         String::from_utf8(attempts.find(|it| it.status.success()).unwrap().stdout).unwrap();
     assert!(status.contains("2 nodes") && !status.contains("is starting"), "{status}");
+}
+
+mod long {
+    use super::*;
+
+    #[test]
+    #[ignore = "long"]
+    fn last_write_of_a_client_wins_across_coordinators() {
+        // Regression test: a write must supersede the client's previous one, even if its
+        // coordinator receives it immediately afterwards and has not seen the previous one yet.
+        let nodes = start_three_nodes();
+        block_on(async {
+            let connect =
+                |node: &NodeProcess| KvClient::connect(format!("http://{}", node.client_address));
+            let clients: Vec<_> = join_all(nodes.iter().map(connect)).await;
+            let clients: Vec<_> = clients.into_iter().map(Result::unwrap).collect();
+            let write_sequence = async |number: usize| {
+                let (key, mut last_timestamp) = (Bytes::from(key(number)), 0);
+                // Use a different coordinator for each request, and pass it the last timestamp.
+                let mut nodes = clients.iter().cycle().skip(number % 3).cloned();
+                for text in [Some("one"), Some("two"), Some("three"), None] {
+                    let options = WriteOptions {
+                        after: last_timestamp,
+                        unsynced: true,
+                        ..Default::default()
+                    };
+                    let (key, options) = (key.clone(), Some(options));
+                    let mut client = nodes.next().unwrap();
+                    let write_result = match text {
+                        Some(text) => {
+                            let (key, value) = (key.clone(), text.into());
+                            client
+                                .put(PutRequest { key, value, options, ..Default::default() })
+                                .await
+                        }
+                        None => {
+                            let key = key.clone();
+                            client
+                                .delete(DeleteRequest { key, options, ..Default::default() })
+                                .await
+                        }
+                    };
+                    last_timestamp = write_result.unwrap().into_inner().time;
+                    if matches!(text, Some("three") | None) {
+                        let get = GetRequest { key, ..Default::default() };
+                        let response = nodes.next().unwrap().get(get).await.unwrap().into_inner();
+                        let values = response.values.iter().map(|sibling| &sibling.value[..]);
+                        assert!(values.eq(text.map(str::as_bytes)), "{number}: {response:?}");
+                    }
+                }
+            };
+            // Low concurrency minimizes the gap between consecutive writes to a key.
+            for number in (0..key_count()).step_by(3) {
+                join_all((number..number + 3).map(&write_sequence)).await;
+            }
+        });
+    }
 }

@@ -74,29 +74,6 @@ fn target_belongs_to_one_cluster_and_one_key() {
 }
 
 #[test]
-#[ignore = "waits until a node rereads its credentials"]
-fn archive_continues_when_the_metadata_leader_loses_its_credentials() {
-    let Some(s3) = S3Server::start() else { return };
-    let (target, config) = (Target::bucket(&s3), std::fs::read_to_string(&s3.config).unwrap());
-    let own_config = path_in(&target.directory, "s3.toml");
-    std::fs::write(&own_config, &config).unwrap();
-    let leader = NodeProcess::start(&["--s3-config", &own_config]);
-    ok(&leader, "keyspace drop default");
-    let [node, _third] = [(); 2].map(|()| target.join(&leader));
-    ok(&node, "keyspace create ledger --engine raft --tablets 4");
-    node.cli_ok(&target.start(SCHEDULE));
-    wait_for_windows::<1>(&node, "ledger");
-    assert_eq!(json(&node, "status")["leader"], 1);
-
-    std::fs::write(&own_config, config.replace(SECRET_ACCESS_KEY, "revoked")).unwrap();
-    wait_for_status(&node, has_problems);
-    put_random(&node, "ledger", 0..64, 8);
-    let [window] = wait_for_windows(&node, "ledger");
-    assert_eq!(target.entries_at(&node, "ledger", window.last_ms), scan(&node, "ledger"));
-    wait_for_status(&node, |it| it["problems"].to_string().contains("node 1"));
-}
-
-#[test]
 fn secrets_are_in_no_log_status_or_data_directory() {
     // It is too random to be compressed.
     const VALUE: &str = "q8Zr1-Kd0xW_7uTm";
@@ -136,4 +113,31 @@ fn secrets_are_in_no_log_status_or_data_directory() {
         assert!(!has_file_with(node.data_path(), secret));
     }
     assert!(has_file_with(s3.path(""), "TRAR") && !has_file_with(s3.path(""), VALUE));
+}
+
+mod long {
+    use super::*;
+
+    #[test]
+    #[ignore = "waits until a node rereads its credentials"]
+    fn archive_continues_when_the_metadata_leader_loses_its_credentials() {
+        let Some(s3) = S3Server::start() else { return };
+        let (target, config) = (Target::bucket(&s3), std::fs::read_to_string(&s3.config).unwrap());
+        let own_config = path_in(&target.directory, "s3.toml");
+        std::fs::write(&own_config, &config).unwrap();
+        let leader = NodeProcess::start(&["--s3-config", &own_config]);
+        ok(&leader, "keyspace drop default");
+        let [node, _third] = [(); 2].map(|()| target.join(&leader));
+        ok(&node, "keyspace create ledger --engine raft --tablets 4");
+        node.cli_ok(&target.start(SCHEDULE));
+        wait_for_windows::<1>(&node, "ledger");
+        assert_eq!(json(&node, "status")["leader"], 1);
+
+        std::fs::write(&own_config, config.replace(SECRET_ACCESS_KEY, "revoked")).unwrap();
+        wait_for_status(&node, has_problems);
+        put_random(&node, "ledger", 0..64, 8);
+        let [window] = wait_for_windows(&node, "ledger");
+        assert_eq!(target.entries_at(&node, "ledger", window.last_ms), scan(&node, "ledger"));
+        wait_for_status(&node, |it| it["problems"].to_string().contains("node 1"));
+    }
 }

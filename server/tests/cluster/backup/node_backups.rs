@@ -116,24 +116,6 @@ fn backups_of_different_ages_lose_nothing_and_revive_nothing() {
     assert_contains(single.cli_err(&["restore", "--verify", parent]), "different clusters");
 }
 
-#[test]
-#[ignore = "long"]
-fn keys_that_were_purged_between_backups_stay_deleted() {
-    let (nodes, directory) = back_up_at_different_times(|node| {
-        wait_until("the node has purged the tombstones", || {
-            std::thread::sleep(std::time::Duration::from_millis(500));
-            let status = json(node, &["status"]);
-            let gauges = status["nodes"][2]["gauges"].as_array().unwrap();
-            let purged = gauges.iter().filter(|it| it["name"] == "keys forgotten");
-            purged.map(|it| it["value"].as_u64().unwrap()).sum::<u64>() >= 20
-        });
-    });
-    let target = start_three_nodes();
-    target[0].cli_ok(&["restore", directory.path().to_str().unwrap()]);
-    let restored = scan(&target[0], TREES);
-    assert_eq!((restored.len(), restored), (80, scan(&nodes[0], TREES)));
-}
-
 /// The fixture `cluster` has a node that missed writes, tablets on the move and deferred writes.
 #[test]
 fn directories_of_the_first_release_are_restored_and_split() {
@@ -171,5 +153,27 @@ fn directories_of_the_first_release_are_restored_and_split() {
             }
             assert_eq!(restored, Entries::new(), "unexpected entries in {name}");
         }
+    }
+}
+
+mod long {
+    use super::*;
+
+    #[test]
+    #[ignore = "long"]
+    fn keys_that_were_purged_between_backups_stay_deleted() {
+        let (nodes, directory) = back_up_at_different_times(|node| {
+            wait_until("the node has purged the tombstones", || {
+                std::thread::sleep(std::time::Duration::from_millis(500));
+                let status = json(node, &["status"]);
+                let gauges = status["nodes"][2]["gauges"].as_array().unwrap();
+                let purged = gauges.iter().filter(|it| it["name"] == "keys forgotten");
+                purged.map(|it| it["value"].as_u64().unwrap()).sum::<u64>() >= 20
+            });
+        });
+        let target = start_three_nodes();
+        target[0].cli_ok(&["restore", directory.path().to_str().unwrap()]);
+        let restored = scan(&target[0], TREES);
+        assert_eq!((restored.len(), restored), (80, scan(&nodes[0], TREES)));
     }
 }

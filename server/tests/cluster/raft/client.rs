@@ -102,16 +102,6 @@ async fn lock_excludes_renews_and_fences() {
 }
 
 #[tokio::test]
-#[ignore = "requires a machine that is not overloaded"]
-async fn gathered_increments_meet_the_default_timeout() {
-    let node = start_node(&[]);
-    connect(&node).await.keyspace(KEYSPACE).put("hits", "0").await.unwrap();
-    let ledger = Client::connect([&node.client_address]).await.unwrap().keyspace(KEYSPACE);
-    let counts = join_all((0..10_000).map(|_| ledger.increment("hits", 1))).await;
-    assert_eq!(counts.into_iter().map(Result::unwrap).max(), Some(10_000));
-}
-
-#[tokio::test]
 async fn thousands_of_watches_and_increments_share_one_client() {
     let node = start_node(&["--memory", "1GiB"]);
     let ledger = connect(&node).await.keyspace(KEYSPACE);
@@ -123,5 +113,19 @@ async fn thousands_of_watches_and_increments_share_one_client() {
     ledger.put("oak", "600").await.unwrap();
     for watch in watches {
         assert_eq!(describe(&receive(&mut watch.unwrap(), 1).await), ["=600"]);
+    }
+}
+
+mod long {
+    use super::*;
+
+    #[tokio::test]
+    #[ignore = "requires a machine that is not overloaded"]
+    async fn gathered_increments_meet_the_default_timeout() {
+        let node = start_node(&[]);
+        connect(&node).await.keyspace(KEYSPACE).put("hits", "0").await.unwrap();
+        let ledger = Client::connect([&node.client_address]).await.unwrap().keyspace(KEYSPACE);
+        let counts = join_all((0..10_000).map(|_| ledger.increment("hits", 1))).await;
+        assert_eq!(counts.into_iter().map(Result::unwrap).max(), Some(10_000));
     }
 }

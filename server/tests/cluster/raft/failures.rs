@@ -122,22 +122,26 @@ async fn a_majority_continues_and_a_minority_serves_only_level_one() {
     cli::check_errors_without_majority(&nodes[2]);
 }
 
-#[tokio::test]
-#[ignore = "waits for a metadata election"]
-async fn recovery_waits_for_the_next_metadata_leader() {
-    let mut nodes = start_cluster().await;
-    let run = |node: &NodeProcess, arguments: &[&str]| -> Value {
-        serde_json::from_str(&node.cli_ok(&[arguments, &["--json"]].concat())).unwrap()
-    };
-    let status = |node: &NodeProcess| run(node, &["status"]);
-    for node in &nodes {
-        wait_until("all voters are promoted", || status(node)["voters"] == json!([1, 2, 3]));
-    }
-    wait_until("the leader is killed", || {
-        let leader = nodes.iter().map(status).position(|it| it["leader"] == it["node"]);
-        leader.map(|index| nodes.remove(index)).is_some()
-    });
-    for node in &nodes {
-        assert_eq!(run(node, &["recover", "--dry-run"])["keeps_metadata"], true);
+mod long {
+    use super::*;
+
+    #[tokio::test]
+    #[ignore = "waits for a metadata election"]
+    async fn recovery_waits_for_the_next_metadata_leader() {
+        let mut nodes = start_cluster().await;
+        let run = |node: &NodeProcess, arguments: &[&str]| -> Value {
+            serde_json::from_str(&node.cli_ok(&[arguments, &["--json"]].concat())).unwrap()
+        };
+        let status = |node: &NodeProcess| run(node, &["status"]);
+        for node in &nodes {
+            wait_until("all voters are promoted", || status(node)["voters"] == json!([1, 2, 3]));
+        }
+        wait_until("the leader is killed", || {
+            let leader = nodes.iter().map(status).position(|it| it["leader"] == it["node"]);
+            leader.map(|index| nodes.remove(index)).is_some()
+        });
+        for node in &nodes {
+            assert_eq!(run(node, &["recover", "--dry-run"])["keeps_metadata"], true);
+        }
     }
 }

@@ -162,32 +162,36 @@ async fn version_that_a_restore_has_lost_is_a_gap() {
     assert!(final_status(&mut watches.responses).await.message().contains("ID 2 is in use"));
 }
 
-#[tokio::test]
-#[ignore = "moves tablets between 4 nodes; run by .ci/long"]
-async fn watches_and_cursors_resume_on_every_node_after_a_join() {
-    let mut nodes = vec![NodeProcess::start(&[])];
-    nodes[0].cli_ok(&["keyspace", "drop", "default"]);
-    let seed = nodes[0].peer_address.clone();
-    nodes.extend([(); 2].map(|()| NodeProcess::start(&["--join", &seed])));
-    let create = ["keyspace", "create", KEYSPACE, "--engine", "raft", "--tablets", "8"];
-    nodes[0].cli_ok(&[&create[..], &["--keep-changes", "1h"]].concat());
-    nodes[0].wait_for_rebalancing();
-    let ledger = connect(&nodes[0]).await.keyspace(KEYSPACE);
-    let fill = || try_join_all((0..40).map(|id| ledger.put(id.to_string(), "x")));
-    let seen = fill().await.unwrap();
-    let cursor = nodes[0].cli(&["changes", "-k", KEYSPACE, "--print-cursor"]).stderr;
-    let resume = ["changes", "-k", KEYSPACE, "--cursor", str::from_utf8(&cursor).unwrap()];
-    let missed = fill().await.unwrap();
-    nodes.push(NodeProcess::start(&["--join", &seed]));
-    nodes[3].wait_for_rebalancing();
-    for node in &nodes {
-        let mut watches = Watches::open(node).await;
-        (0..).zip(&seen).for_each(|(id, it)| watches.send(id, watch(id, Some(it.version))));
-        for _ in &missed {
-            let event = watches.next_news().await;
-            let (id, Kind::Changed(response)) = event else { panic!("{event:?}") };
-            assert_eq!(response.changes[0].version, missed[id as usize].version);
+mod long {
+    use super::*;
+
+    #[tokio::test]
+    #[ignore = "moves tablets between 4 nodes; run by .ci/long"]
+    async fn watches_and_cursors_resume_on_every_node_after_a_join() {
+        let mut nodes = vec![NodeProcess::start(&[])];
+        nodes[0].cli_ok(&["keyspace", "drop", "default"]);
+        let seed = nodes[0].peer_address.clone();
+        nodes.extend([(); 2].map(|()| NodeProcess::start(&["--join", &seed])));
+        let create = ["keyspace", "create", KEYSPACE, "--engine", "raft", "--tablets", "8"];
+        nodes[0].cli_ok(&[&create[..], &["--keep-changes", "1h"]].concat());
+        nodes[0].wait_for_rebalancing();
+        let ledger = connect(&nodes[0]).await.keyspace(KEYSPACE);
+        let fill = || try_join_all((0..40).map(|id| ledger.put(id.to_string(), "x")));
+        let seen = fill().await.unwrap();
+        let cursor = nodes[0].cli(&["changes", "-k", KEYSPACE, "--print-cursor"]).stderr;
+        let resume = ["changes", "-k", KEYSPACE, "--cursor", str::from_utf8(&cursor).unwrap()];
+        let missed = fill().await.unwrap();
+        nodes.push(NodeProcess::start(&["--join", &seed]));
+        nodes[3].wait_for_rebalancing();
+        for node in &nodes {
+            let mut watches = Watches::open(node).await;
+            (0..).zip(&seen).for_each(|(id, it)| watches.send(id, watch(id, Some(it.version))));
+            for _ in &missed {
+                let event = watches.next_news().await;
+                let (id, Kind::Changed(response)) = event else { panic!("{event:?}") };
+                assert_eq!(response.changes[0].version, missed[id as usize].version);
+            }
+            assert_eq!(node.cli_ok(&resume).lines().count(), 40);
         }
-        assert_eq!(node.cli_ok(&resume).lines().count(), 40);
     }
 }

@@ -135,30 +135,6 @@ fn backup_omits_a_dropped_keyspace() {
 }
 
 #[test]
-#[ignore = "outlasts the renewal of a hold, which takes a minute"]
-fn slow_backup_renews_its_hold_and_survives_the_loss_of_a_node() {
-    const SHORT_HOLD_MS: u32 = 100_000;
-    let (mut first, directory) = (start_empty(), TempDir::new().unwrap());
-    let others = [(); 2].map(|()| NodeProcess::start(&["--join", &first.peer_address]));
-    BANK.iter().for_each(|name| create(&first, name, &["--factor", "3"]));
-    wait_until("all voters are promoted", || first.wait_for_rebalancing()["voters"][2] == 3);
-    transfer_all(&first, BANK);
-    let (path, loads) = (new_path(&directory), [&first, &others[0]].map(start_load));
-    let backup = PausedBackup::start(&first, &path, 16);
-
-    // Without a renewal, the shortened hold expires during the pause.
-    let id = hold_id(&path);
-    assert!(open_changes(&first, Some(Hold { id, ttl_ms: SHORT_HOLD_MS })));
-    first.kill();
-    std::thread::sleep(Duration::from_millis(u64::from(SHORT_HOLD_MS) + 5000));
-    let late_load = start_load(&others[1]);
-    let warnings = backup.finish();
-    drop((loads, late_load));
-    assert!(!warnings.contains("scanned again"), "{warnings}");
-    assert_eq!(restored_total(&start_empty(), &[&path]), 0);
-}
-
-#[test]
 fn resumed_backup_renews_its_hold_before_it_verifies_files() {
     let (node, directory) = (start_empty(), TempDir::new().unwrap());
     open_bank(&node);
@@ -178,23 +154,51 @@ fn resumed_backup_renews_its_hold_before_it_verifies_files() {
     assert!(!hold(16, 3_600_000), "the hold was not renewed");
 }
 
-#[test]
-#[ignore = "outlasts the renewal of a hold, which takes a minute"]
-fn gap_in_a_renewal_stops_the_scan() {
-    let (node, directory) = (start_empty(), TempDir::new().unwrap());
-    open_bank(&node);
-    let path = new_path(&directory);
-    let backup = PausedBackup::start(&node, &path, 16);
-    assert!(open_changes(&node, Some(Hold { id: hold_id(&path), ttl_ms: 0 })));
-    transfer_all(&node, BANK);
-    // The second attempt fails to discard this file, which preserves those of the first.
-    let obstacle = format!("{path}.partial/000001.zst");
-    fs::remove_file(&obstacle).unwrap();
-    fs::create_dir(&obstacle).unwrap();
-    std::thread::sleep(Duration::from_secs(75));
-    assert!(backup.finish_with(4).contains("scanned again"));
-    assert!(!fs::exists(format!("{path}.partial/000016.zst")).unwrap());
-    fs::remove_dir(&obstacle).unwrap();
-    back_up(&node, &path, &[]);
-    assert_eq!(restored_total(&start_empty(), &[&path]), 0);
+mod long {
+    use super::*;
+
+    #[test]
+    #[ignore = "outlasts the renewal of a hold, which takes a minute"]
+    fn slow_backup_renews_its_hold_and_survives_the_loss_of_a_node() {
+        const SHORT_HOLD_MS: u32 = 100_000;
+        let (mut first, directory) = (start_empty(), TempDir::new().unwrap());
+        let others = [(); 2].map(|()| NodeProcess::start(&["--join", &first.peer_address]));
+        BANK.iter().for_each(|name| create(&first, name, &["--factor", "3"]));
+        wait_until("all voters are promoted", || first.wait_for_rebalancing()["voters"][2] == 3);
+        transfer_all(&first, BANK);
+        let (path, loads) = (new_path(&directory), [&first, &others[0]].map(start_load));
+        let backup = PausedBackup::start(&first, &path, 16);
+
+        // Without a renewal, the shortened hold expires during the pause.
+        let id = hold_id(&path);
+        assert!(open_changes(&first, Some(Hold { id, ttl_ms: SHORT_HOLD_MS })));
+        first.kill();
+        std::thread::sleep(Duration::from_millis(u64::from(SHORT_HOLD_MS) + 5000));
+        let late_load = start_load(&others[1]);
+        let warnings = backup.finish();
+        drop((loads, late_load));
+        assert!(!warnings.contains("scanned again"), "{warnings}");
+        assert_eq!(restored_total(&start_empty(), &[&path]), 0);
+    }
+
+    #[test]
+    #[ignore = "outlasts the renewal of a hold, which takes a minute"]
+    fn gap_in_a_renewal_stops_the_scan() {
+        let (node, directory) = (start_empty(), TempDir::new().unwrap());
+        open_bank(&node);
+        let path = new_path(&directory);
+        let backup = PausedBackup::start(&node, &path, 16);
+        assert!(open_changes(&node, Some(Hold { id: hold_id(&path), ttl_ms: 0 })));
+        transfer_all(&node, BANK);
+        // The second attempt fails to discard this file, which preserves those of the first.
+        let obstacle = format!("{path}.partial/000001.zst");
+        fs::remove_file(&obstacle).unwrap();
+        fs::create_dir(&obstacle).unwrap();
+        std::thread::sleep(Duration::from_secs(75));
+        assert!(backup.finish_with(4).contains("scanned again"));
+        assert!(!fs::exists(format!("{path}.partial/000016.zst")).unwrap());
+        fs::remove_dir(&obstacle).unwrap();
+        back_up(&node, &path, &[]);
+        assert_eq!(restored_total(&start_empty(), &[&path]), 0);
+    }
 }

@@ -1,7 +1,7 @@
 //! Tests adding a fourth node while clients read and write.
 
-use super::node::NodeProcess;
-use super::three_nodes::start_three_nodes;
+use crate::node::NodeProcess;
+use crate::three_nodes::start_three_nodes;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use treering_random::Random;

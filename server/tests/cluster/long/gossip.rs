@@ -1,9 +1,9 @@
 //! Tests the background traffic and the failure detection of a large cluster of real processes. The
 //! nodes share a network namespace, whose counters then show all of their traffic. Requires root.
 
-use super::network::Network;
-use super::node::{NodeProcess, wait_until};
-use super::recover::status;
+use crate::network::Network;
+use crate::node::{NodeProcess, wait_until};
+use crate::recover::status;
 use std::time::{Duration, Instant};
 
 /// Returns the IP packets and bytes per second that each node sends, on average.
