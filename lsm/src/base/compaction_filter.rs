@@ -53,7 +53,8 @@ pub enum FilterDecision {
 ///
 /// An entry may be filtered many times or never, because compactions run on no fixed schedule and
 /// flushes do not call the filter. Trivial moves are disabled in a keyspace that has a filter, so
-/// every table is filtered on its way to the next level.
+/// every table is filtered on its way to the next level. Within a level, only a manual compaction
+/// calls the filter.
 ///
 /// # Consistency
 ///

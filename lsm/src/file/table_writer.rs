@@ -331,6 +331,19 @@ impl TableWriter {
         self.output.offset() + (self.block.bytes() as u64 * self.compression_ratio) / 256
     }
 
+    /// Returns true if the file has reached about `bytes`. If the estimate has, this ends the open
+    /// block to confirm it, so it must not be called between two versions of a user key.
+    #[inline]
+    pub(crate) fn has_reached(&mut self, bytes: u64) -> Result<bool> {
+        if self.file_bytes() < bytes {
+            return Ok(false);
+        }
+        if !self.block.is_empty() {
+            self.finish_block()?;
+        }
+        Ok(self.output.offset() >= bytes / 2)
+    }
+
     /// Returns the number of entries added.
     #[inline]
     pub fn entry_count(&self) -> u64 {

@@ -19,7 +19,7 @@ use std::sync::Arc;
 /// rewrite of the tables serves many files.
 const YIELD_PERCENT_MIN: u64 = 10;
 
-/// A table that refers to more files than this is rewritten, and keeps only the largest half of
+/// A table with more small references than this is rewritten, and keeps only the largest half of
 /// that many references. This bounds the manifest, the number of files and the cost of scans.
 const REFERENCES_MAX: usize = 512;
 
@@ -29,6 +29,8 @@ pub(super) struct Collection<'a> {
     version: &'a Version,
     /// In ascending order.
     files: Vec<u64>,
+    /// The size at which new files end. Relocating that much cannot save a reference.
+    file_bytes: u64,
 }
 
 impl<'a> Collection<'a> {
@@ -39,6 +41,7 @@ impl<'a> Collection<'a> {
         effort: Effort,
         requested_number: u64,
         spare_bytes: u64,
+        file_bytes: u64,
     ) -> Collection<'a> {
         let all_files = version.blob_files();
         let effort_for = |usage: &BlobUsage| match effort {
@@ -52,7 +55,7 @@ impl<'a> Collection<'a> {
         let due: Vec<&BlobUsage> = all_files.files().iter().filter(is_due).collect();
         let garbage_bytes: u64 = due.iter().map(|usage| usage.garbage_bytes()).sum();
         let files = due.iter().map(|usage| usage.file.number().0).collect();
-        let mut collection = Collection { version, files };
+        let mut collection = Collection { version, files, file_bytes };
         let (table_count, table_bytes) = collection.rewritten_tables();
         let is_worthwhile = match due.iter().find_map(|usage| effort_for(usage).rewrite_percent()) {
             Some(percent) => garbage_bytes * 100 >= table_bytes * percent,
@@ -100,7 +103,9 @@ impl<'a> Collection<'a> {
 
     fn has_too_many_references(&self, table: &Table) -> bool {
         let references = &table.info().blob_references;
-        let movable = references.iter().filter(|reference| !self.is_stuck(table, reference.number));
+        let movable = references.iter().filter(|reference| {
+            reference.bytes < self.file_bytes / 2 && !self.is_stuck(table, reference.number)
+        });
         references.len() > REFERENCES_MAX && movable.count() > REFERENCES_MAX
     }
 

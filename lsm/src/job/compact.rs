@@ -106,7 +106,7 @@ fn merge_inputs(
     let mut splitter = OutputSplitter::new(plan);
     let mut cursor = MergeCursor::new(sources(plan, oldest_snapshot, context.direct)?);
     let hooks = Hooks {
-        split_before: |key: &[u8], output: &Output<'_>| splitter.should_split(key, output),
+        split_before: |key: &[u8], output: &mut Output<'_>| splitter.should_split(key, output),
         may_exist_below: |key: &[u8]| may_exist_below(plan, key),
         on_tick: || {
             plan.inputs.iter().for_each(|(_, table)| table.restore_page_cache_if_read());
@@ -238,24 +238,24 @@ impl<'a> OutputSplitter<'a> {
     }
 
     #[inline]
-    fn should_split(&mut self, key: &[u8], output: &Output<'_>) -> bool {
-        let written_bytes = output.table_bytes() + (output.blob_bytes() >> self.blob_weight_shift);
+    fn should_split(&mut self, key: &[u8], output: &mut Output<'_>) -> Result<bool> {
+        let blob_weight = output.blob_bytes() >> self.blob_weight_shift;
         while let Some(table) = self.grandparents.get(self.grandparent_index) {
             if &table.info().largest[..] >= key {
                 break;
             }
-            if written_bytes > 0 {
+            if output.has_table() {
                 self.overlap_bytes += table.info().file_bytes;
             }
             self.grandparent_index += 1;
         }
         let should_split = self.guards.crosses_guard(key)
-            || written_bytes >= self.table_bytes
+            || output.has_reached(self.table_bytes.saturating_sub(blob_weight))?
             || output.is_metadata_full()
-            || (written_bytes > 0 && self.overlap_bytes > self.overlap_bytes_max);
+            || self.overlap_bytes > self.overlap_bytes_max;
         if should_split {
             self.overlap_bytes = 0;
         }
-        should_split
+        Ok(should_split)
     }
 }

@@ -68,7 +68,7 @@ pub fn flush(
     let mut output = output.applied_sequence(retain.applied_up_to(tombstones_known_up_to));
     let mut cursor = memtable.cursor();
     let mut guards = version.guard_keys().tracker();
-    let split_before = |key: &[u8], _: &Output<'_>| guards.crosses_guard(key);
+    let split_before = |key: &[u8], _: &mut Output<'_>| Ok(guards.crosses_guard(key));
     let hooks = Hooks { split_before, may_exist_below: |_: &[u8]| true, on_tick: || () };
     let blobs = &mut BlobInput::new(context, version.blob_files(), &[]);
     let callbacks = UserCallbacks { operator, filter: &mut FilterRunner::default(), blobs };

@@ -18,6 +18,7 @@ pub mod operands;
 pub mod output;
 pub mod pick;
 pub mod pool;
+pub(crate) mod progress;
 pub mod read_activity;
 pub mod reclaim;
 pub mod retain;

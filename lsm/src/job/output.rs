@@ -137,10 +137,17 @@ impl<'a> Output<'a> {
         self.writer.as_ref().is_some_and(|(_, writer)| writer.metadata_bytes() >= bytes_max)
     }
 
-    /// Returns the current size in bytes of the table being written.
+    /// Returns true if the table being written has an entry.
     #[inline]
-    pub fn table_bytes(&self) -> u64 {
-        self.writer.as_ref().map_or(0, |(_, writer)| writer.file_bytes())
+    pub fn has_table(&self) -> bool {
+        self.writer.is_some()
+    }
+
+    /// Returns true if the table being written has reached about `bytes`. Must not be called
+    /// between two versions of the same user key.
+    #[inline]
+    pub fn has_reached(&mut self, bytes: u64) -> Result<bool> {
+        self.writer.as_mut().map_or(Ok(false), |(_, writer)| writer.has_reached(bytes))
     }
 
     /// Returns the size in bytes of the values that the table being written points to.

@@ -14,6 +14,7 @@
 //!    the range chosen above it. A newer version of a key therefore never moves below an older one.
 //! 2. A level needs compaction if its score is at least 1. The highest score is picked first.
 //! 3. The estimated output of a plan fits in the disk space that the context allows.
+//! 4. Every plan makes progress. A new kind of plan needs its measure in `job::progress`.
 
 mod fit;
 mod garbage;
@@ -66,6 +67,8 @@ const SCORE_URGENT_GARBAGE: f64 = 2.0;
 #[derive(Clone, Copy, Debug)]
 pub struct PickContext {
     /// Lower bound on the sequence numbers of all live snapshots.
+    pub oldest_reader: SequenceNumber,
+    /// The same for the snapshots that a merge preserves, which include overdue expiry cutoffs.
     pub oldest_snapshot: SequenceNumber,
     /// True if scans have skipped long runs of deleted entries, which makes it worthwhile to
     /// compact just to remove them.
@@ -184,7 +187,7 @@ impl<'a> Picker<'a> {
         let covered = self.version.covered_tables().iter();
         let inputs: Inputs = covered
             .filter(|covered| {
-                covered.covered_since <= self.context.oldest_snapshot && !covered.table.is_busy()
+                covered.covered_since <= self.context.oldest_reader && !covered.table.is_busy()
             })
             .map(|covered| (covered.level, Arc::clone(&covered.table)))
             .collect();
@@ -320,6 +323,7 @@ mod tests {
             .for_each(|table| assert!(table.try_reserve()));
         let options = KeyspaceOptions { level0_tables: 1, ..KeyspaceOptions::default() };
         let context = PickContext {
+            oldest_reader: 0,
             oldest_snapshot: 0,
             has_slow_scans: false,
             reclaim_sequence: 0,

@@ -62,7 +62,11 @@ pub fn rewrite(
     callbacks: UserCallbacks<'_, '_>,
     output: &mut Output<'_>,
     stats: &mut JobStats,
-    mut hooks: Hooks<impl FnMut(&[u8], &Output<'_>) -> bool, impl Fn(&[u8]) -> bool, impl Fn()>,
+    mut hooks: Hooks<
+        impl FnMut(&[u8], &mut Output<'_>) -> Result<bool>,
+        impl Fn(&[u8]) -> bool,
+        impl Fn(),
+    >,
 ) -> Result<()> {
     let mut last_key: Vec<u8> = Vec::new();
     let UserCallbacks { operator, filter, blobs } = callbacks;
@@ -95,7 +99,7 @@ pub fn rewrite(
                 let base = base.then_some(None);
                 finish_operands(retain, output, stats, &mut operands, filter, &last_key, base)?;
             }
-            if (hooks.split_before)(key, output) {
+            if (hooks.split_before)(key, output)? {
                 output.finish_table()?;
             }
             last_key.clear();

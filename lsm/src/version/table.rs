@@ -116,6 +116,7 @@ pub struct Table {
     open_lock: Mutex<()>,
     drop_behind: Arc<DropBehind>,
     busy: AtomicBool,
+    ends_at_split: AtomicBool,
     obsolete: AtomicBool,
     /// Opening the file has failed because it is corrupt.
     is_unreadable: AtomicBool,
@@ -143,6 +144,7 @@ impl Table {
             open_lock: Mutex::new(()),
             drop_behind: Arc::default(),
             busy: AtomicBool::new(false),
+            ends_at_split: AtomicBool::new(false),
             obsolete: AtomicBool::new(false),
             is_unreadable: AtomicBool::new(false),
             hidden_bytes: OnceLock::new(),
@@ -328,6 +330,16 @@ impl Table {
     /// Returns the size from the last call of [`Table::set_deleted_bytes`], or 0.
     pub(crate) fn deleted_bytes(&self) -> u64 {
         self.deleted_bytes.load(Ordering::Relaxed)
+    }
+
+    /// Records whether a rewrite within the level has split its output after this table.
+    pub(crate) fn set_ends_at_split(&self, is_split: bool) {
+        self.ends_at_split.store(is_split, Ordering::Relaxed);
+    }
+
+    /// Returns the value from the last call of [`Table::set_ends_at_split`], or false.
+    pub(crate) fn ends_at_split(&self) -> bool {
+        self.ends_at_split.load(Ordering::Relaxed)
     }
 
     /// Reserves the table for a compaction. Returns false if it is already reserved.

@@ -16,6 +16,7 @@ use crate::job::compact::{CompactionResult, compact};
 use crate::job::counters::JobStats;
 use crate::job::output::remove_files;
 use crate::job::pick::{CompactionAction, CompactionPlan};
+use crate::job::progress::record_splits;
 use crate::version::read_state::ReadState;
 use std::time::Duration;
 
@@ -84,7 +85,7 @@ impl DbInner {
             inputs = plan.inputs.len()
         );
         self.notify_compaction_begun(plan, reason);
-        let result = self.execute_plan(plan);
+        let result = self.execute_plan(plan, reason);
         plan.release();
         if result.is_err() {
             // The input tables count towards the compaction backlog again.
@@ -101,6 +102,7 @@ impl DbInner {
     fn merge_inputs(
         &self,
         plan: &CompactionPlan,
+        reason: CompactionReason,
     ) -> Result<(CompactionResult, Option<MutexGuard<'_, ()>>)> {
         let ignore_snapshots = planted(Bug::SnapshotsIgnored);
         let snapshots = || if ignore_snapshots { Vec::new() } else { self.snapshots.list() };
@@ -108,7 +110,9 @@ impl DbInner {
         // may be no other thread to delete them before this one ends.
         let delete_obsolete = || _ = self.delete_obsolete_tables();
         let run = |filter| compact(&self.jobs, plan, snapshots(), filter, &delete_obsolete);
-        let compacted = run(plan.version.compaction_filter().cloned())?;
+        // `job::progress` explains why other rewrites must not change values.
+        let may_filter = reason == CompactionReason::Manual || !plan.is_in_place();
+        let compacted = run(plan.version.compaction_filter().filter(|_| may_filter).cloned())?;
         let Some(first_filtered_sequence) = compacted.oldest_filtered else {
             return Ok((compacted, None));
         };
@@ -132,7 +136,7 @@ impl DbInner {
     }
 
     /// Merges, moves or drops the input tables, as the plan specifies, and installs the edit.
-    fn execute_plan(&self, plan: &CompactionPlan) -> Result<VersionEdit> {
+    fn execute_plan(&self, plan: &CompactionPlan, reason: CompactionReason) -> Result<VersionEdit> {
         let clock = &self.environment.clock;
         let (start, cpu_start) = (clock.now(), clock.thread_cpu());
         let input_infos = || plan.inputs.iter().map(|(_, table)| table.info());
@@ -149,7 +153,7 @@ impl DbInner {
                 (Vec::new(), JobStats { jobs: 1, keys_dropped, ..JobStats::default() })
             }
             CompactionAction::Merge => {
-                let (compacted, guard) = self.merge_inputs(plan)?;
+                let (compacted, guard) = self.merge_inputs(plan, reason)?;
                 snapshot_guard = guard;
                 (compacted.tables, compacted.stats)
             }
@@ -174,11 +178,15 @@ impl DbInner {
                 );
             });
         }
-        self.install(&edit, |read_state, keyspace_versions| ReadState {
+        let mut versions = self.versions.lock();
+        self.install_locked(&mut versions, &edit, |read_state, keyspace_versions| ReadState {
             versions: keyspace_versions,
             ..read_state.clone()
         })?;
-        drop(snapshot_guard);
+        if let Some(keyspace) = versions.live_keyspace(id) {
+            record_splits(plan, &keyspace.version);
+        }
+        drop((versions, snapshot_guard));
         self.job_counters.add(id, plan.output_level, &job_stats);
         Ok(edit)
     }

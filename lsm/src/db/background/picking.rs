@@ -1,7 +1,7 @@
 //! Gives the compaction picker the current conditions, and chooses among the keyspaces.
 
 use crate::base::error::Error;
-use crate::base::key::SequenceNumber;
+use crate::base::key::{SEQUENCE_MAX, SequenceNumber};
 use crate::base::sync::atomic::Ordering;
 use crate::db::state::{DbInner, Reservation, ScheduleState};
 use crate::job::pick::{self, CompactionPlan, PickContext, Picker};
@@ -16,6 +16,7 @@ pub(super) const IDLE_AFTER: Duration = Duration::from_secs(10);
 
 /// The conditions that are the same for all keyspaces.
 pub(super) struct Conditions {
+    oldest_reader: SequenceNumber,
     oldest_snapshot: SequenceNumber,
     reads_active: bool,
     writes_idle: bool,
@@ -35,6 +36,7 @@ impl Conditions {
         let KeyspaceState { has_slow_scans, reclaim_sequence, reclaim_file_number, .. } = *keyspace;
         let Conditions { oldest_snapshot, reads_active, writes_idle, room, .. } = *self;
         let context = PickContext {
+            oldest_reader: self.oldest_reader,
             oldest_snapshot,
             has_slow_scans,
             reclaim_sequence,
@@ -72,7 +74,8 @@ impl DbInner {
             (self.environment.clock.now() < state.idle_backoff.1).then_some(Effort::Routine)
         };
         Conditions {
-            oldest_snapshot: self.snapshots.oldest(),
+            oldest_reader: self.snapshots.oldest(),
+            oldest_snapshot: self.snapshots.list().first().copied().unwrap_or(SEQUENCE_MAX),
             reads_active: self.reads_active(),
             // These compactions need not free anything, so they run only if space is plentiful.
             writes_idle: is_idle && !space.is_tight(),

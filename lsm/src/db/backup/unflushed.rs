@@ -112,7 +112,7 @@ fn write_memtable(
     let retain = &mut Retain::new(Vec::new(), false).with_range_tombstones(all_tombstones);
     let mut output = Output::new(context, keyspace.id, 0, &keyspace.options);
     let mut guards = version.guard_keys().tracker();
-    let split_before = |key: &[u8], _: &Output<'_>| guards.crosses_guard(key);
+    let split_before = |key: &[u8], _: &mut Output<'_>| Ok(guards.crosses_guard(key));
     let hooks = Hooks { split_before, may_exist_below: |_: &[u8]| true, on_tick: || () };
     let callbacks = UserCallbacks {
         operator: operator_without_ttl(&keyspace.options, version),

@@ -134,7 +134,7 @@ impl DbInner {
         let mut output = output.direct(is_direct).applied_sequence(applied);
         let mut guard_tracker = keyspace.version.guard_keys().tracker();
         for (key, kind, value) in entries {
-            if guard_tracker.crosses_guard(key) || output.table_bytes() >= options.table_bytes {
+            if guard_tracker.crosses_guard(key) || output.has_reached(options.table_bytes)? {
                 output.finish_table()?;
                 self.jobs.check_open()?;
             }

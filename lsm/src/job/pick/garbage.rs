@@ -98,8 +98,8 @@ impl Picker<'_> {
 
     fn collect_blob_files(&self) -> Option<CompactionPlan> {
         let (effort, spare_bytes) = (self.context.effort, self.relocation_bytes_max());
-        let collection =
-            Collection::new(self.version, effort, self.context.reclaim_file_number, spare_bytes);
+        let (number, table_bytes) = (self.context.reclaim_file_number, self.options.table_bytes);
+        let collection = Collection::new(self.version, effort, number, spare_bytes, table_bytes);
         collection.rewrites().into_iter().find_map(|(level, table)| {
             self.rewrite(level, table, &collection.relocated_files(table))
         })

@@ -58,6 +58,11 @@ impl CompactionPlan {
         self.inputs.iter().for_each(|(_, table)| table.release());
     }
 
+    /// Returns true if the inputs stay in their level.
+    pub(crate) fn is_in_place(&self) -> bool {
+        self.inputs.iter().all(|(level, _)| *level == self.output_level)
+    }
+
     /// Returns true if no table below the output level overlaps the inputs.
     pub fn is_bottommost(&self) -> bool {
         let Some((smallest, largest)) = self.key_range() else { return true };

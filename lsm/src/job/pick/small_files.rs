@@ -61,8 +61,8 @@ impl Picker<'_> {
         })
     }
 
-    /// Returns true if adjacent tables are small, and merging them gives a single table.
-    pub(super) fn is_small_run(&self, level: usize, run: &[Arc<Table>]) -> bool {
+    /// Returns true if adjacent tables are small, and merging them should give a single table.
+    fn is_small_run(&self, level: usize, run: &[Arc<Table>]) -> bool {
         let weights = || run.iter().map(|table| weight(self.version, table));
         let has_room = self.version.level(level).tables().len() < LOADED_TABLE_COUNT_MAX;
         let is_small = |(table, bytes): (&Arc<Table>, u64)| {
@@ -73,12 +73,14 @@ impl Picker<'_> {
             return false;
         }
         let (smallest, largest) = (&run[0].info().smallest, &run[run.len() - 1].info().largest);
-        // A table that is being built keeps a hash per key, and 3 copies of its index.
+        // A table that is being built keeps a hash per key, and 3 copies of its index. Those have
+        // up to a whole key per block, which the tail omits if the keys share a prefix.
         let metadata_bytes = run.iter().map(|table| {
             let info = table.info();
-            info.entry_count
-                .saturating_mul(16)
-                .saturating_add(4 * (info.file_bytes - info.tail_offset))
+            let raw_bytes = info.raw_key_bytes + info.raw_value_bytes;
+            let block_count = info.entry_count.min(raw_bytes / u64::from(self.options.block_bytes));
+            let index_bytes = info.raw_key_bytes / info.entry_count.max(1) * block_count;
+            16 * info.entry_count + 4 * index_bytes.max(info.file_bytes - info.tail_offset)
         });
         let next_level = self.version.levels().get(level + 1);
         let has_similar_sizes =
@@ -88,7 +90,7 @@ impl Picker<'_> {
         let spans_boundary = overlapping.is_some_and(|mut tables| tables.nth(1).is_some());
         has_similar_sizes
             && !spans_boundary
-            && run.iter().all(|table| !table.is_busy())
+            && run.iter().all(|table| !table.is_busy() && !table.ends_at_split())
             && metadata_bytes.fold(0, u64::saturating_add) <= self.context.table_metadata_bytes_max
             && !self.version.guard_keys().splits(smallest, largest)
     }

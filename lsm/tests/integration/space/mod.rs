@@ -6,6 +6,7 @@ mod busy;
 mod deferred_recovery;
 mod full_disk;
 mod idle;
+mod progress;
 mod reserve;
 mod small_files;
 mod target_wait;
