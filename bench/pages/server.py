@@ -122,6 +122,7 @@ def origin(lines: list[Line]) -> str:
     return (
         f"{processor(it.origin.machine for it in entries)}, commit "
         f"{either(it.origin.commit for it in entries)}, "
+        f"`{either(it.origin.profile for it in entries)}`, "
         f"{either(len(it.rounds) for it in entries)} rounds"
     )
 
