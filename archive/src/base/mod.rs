@@ -1,7 +1,8 @@
-//! Errors, times, entries and their order. Cluster backups share them.
+//! Errors, times, entries and their order. The commands share them.
 
 pub mod entry;
 pub(crate) mod error;
+pub mod overlay;
 pub mod sorter;
 pub mod span;
 pub mod time;

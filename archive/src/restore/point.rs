@@ -4,7 +4,7 @@ use super::downloads::Downloads;
 use super::selection::Selected;
 use crate::base::entry::{Entry, position, take_message};
 use crate::base::error::Result;
-use crate::base::sorter::{Run, Sorter, overlay};
+use crate::base::overlay::{Changes, Run, overlay};
 use crate::base::span::Span;
 use crate::base::time::version_of;
 use crate::format::changes::take_change;
@@ -103,7 +103,7 @@ impl Point {
         let files = self.log.iter().copied().chain(slices.iter().flat_map(Slice::files)).collect();
         let (repository, third) = (self.repository.clone(), options.memory_bytes / 3);
         let mut downloads = Downloads::new(repository, runtime.clone(), third as u64, files);
-        let mut sorter = Sorter::new(&options.directory, 2 * third);
+        let mut sorter = Changes::new(&options.directory, 2 * third);
         let mut sorted_bytes = 0;
         for file in &self.log {
             (options.check)(sorted_bytes)?;
@@ -122,7 +122,7 @@ impl Point {
         let base = slices.into_iter().flat_map(move |slice| {
             read_slice(&mut downloads, &slice).unwrap_or_else(|it| Box::new([Err(it)].into_iter()))
         });
-        Ok(Box::new(overlay(Box::new(base), sorter.finish()).filter(move |result| match result {
+        Ok(Box::new(overlay(Box::new(base), sorter.finish()?).filter(move |result| match result {
             Ok((position, entry)) => !entry.values.is_empty() && options.contains(position),
             Err(_) => true,
         })))

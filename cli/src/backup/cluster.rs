@@ -97,7 +97,7 @@ async fn copy_rest(copier: &mut Copier<'_>, plan: &mut Manifest) -> Result<()> {
 }
 
 /// Divides the keyspaces into files.
-fn plan(connection: &Connection<'_>) -> Manifest {
+fn plan(connection: &Connection) -> Manifest {
     let StatusResponse { cluster, epoch, nodes, keyspaces, .. } = &connection.status;
     let mut plan = Manifest {
         cluster: cluster.clone(),

@@ -8,7 +8,8 @@ use super::folder::Folder;
 use super::manifest::{DataFile, Definition, Summaries, Summary};
 use crate::base::exit::{Exit, Result};
 use crate::base::system::run_blocking;
-use crate::connection::cluster::{Connection, Destination, strict_quorum};
+use crate::connection::cluster::Connection;
+use crate::connection::session::{Session, strict_quorum};
 use futures_util::stream::{self, StreamExt};
 use indicatif::{HumanBytes, ProgressBar};
 use prost::Message;
@@ -23,7 +24,7 @@ const PARALLEL_FILE_COUNT: usize = 8;
 
 /// Copies tablets from the cluster into files.
 pub(super) struct Copier<'a> {
-    pub(super) connection: &'a Connection<'a>,
+    pub(super) connection: &'a Connection,
     /// The newest status so far. It is at least as new as every keyspace of the plan.
     pub(super) status: StatusResponse,
     pub(super) folder: &'a Folder,
@@ -36,7 +37,7 @@ pub(super) struct Copier<'a> {
 
 impl<'a> Copier<'a> {
     pub(super) fn new(
-        connection: &'a Connection<'a>,
+        connection: &'a Connection,
         folder: &'a Folder,
         finished: Summaries,
         progress: ProgressBar,
@@ -128,10 +129,10 @@ impl<'a> Copier<'a> {
             let first_part =
                 (tablet as usize * current.len()).checked_div(definition.tablets as usize);
             let replicas = first_part.and_then(|index| current.get(index));
-            let replicas = Destination::Prefer(replicas.map_or(&[], |it| &it.members));
-            let destination = file.node.map_or(replicas, Destination::Only);
-            writer =
-                self.copy_tablet(definition, tablet, destination, writer, is_cancelled).await?;
+            let session = self.connection.session(&definition.name);
+            let session = session.at_node_or(file.node, replicas.map_or(&[], |it| &it.members));
+            let segment = Segment { index: tablet, count: definition.tablets };
+            writer = self.copy_tablet(session, segment, writer, is_cancelled).await?;
             self.progress.inc(1);
         }
         Ok((file.number, run_blocking(|| writer.finish()).await?))
@@ -140,17 +141,14 @@ impl<'a> Copier<'a> {
     /// Appends a tablet's entries.
     async fn copy_tablet(
         &self,
-        definition: &Definition,
-        tablet: u32,
-        destination: Destination<'_>,
+        session: Session<'_>,
+        tablet: Segment,
         mut writer: DataWriter,
         is_cancelled: &dyn Fn() -> bool,
     ) -> Result<DataWriter> {
-        let (keyspace, options) = (definition.name.clone(), strict_quorum());
-        let segment = Some(Segment { index: tablet, count: definition.tablets });
-        let scan = ScanRequest { keyspace, segment, options, ..Default::default() };
-        let mut pages = Pages::new(self.connection.failover(&definition.name, destination), scan);
-        let explain = |error| destination.explain(&definition.name, error);
+        let (keyspace, options) = (session.keyspace.to_owned(), strict_quorum());
+        let scan = ScanRequest { keyspace, segment: Some(tablet), options, ..Default::default() };
+        let (mut pages, explain) = (Pages::new(session.failover(), scan), |it| session.explain(it));
         let mut next_page = async || {
             let Some(page) = pages.next().await.map_err(explain)? else { return Ok(None) };
             if is_cancelled() {

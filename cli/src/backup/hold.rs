@@ -4,7 +4,7 @@ use super::manifest::Hold;
 use super::merge::Merger;
 use crate::base::exit::CommandError;
 use crate::base::system::run_blocking;
-use crate::connection::cluster::{Connection, Destination};
+use crate::connection::cluster::Connection;
 use futures_util::future::join_all;
 use std::cell::OnceCell;
 use std::convert::Infallible;
@@ -52,11 +52,11 @@ fn classify(keyspace: &str, status: &Status) -> Option<HoldError> {
 }
 
 /// Returns the first response to `request`, and cancels the rest. That of a release is empty.
-async fn send(connection: &Connection<'_>, request: ChangesRequest) -> Result<ChangesResponse> {
+async fn send(connection: &Connection, request: ChangesRequest) -> Result<ChangesResponse> {
     let keyspace = request.keyspace.clone();
     let is_release = request.hold.is_some_and(|hold| hold.ttl_ms == 0);
-    let mut failover = connection.failover(&keyspace, Destination::ANY);
-    let call = failover.call(request, async |channel, request| {
+    let session = connection.session(&keyspace);
+    let call = session.call(request, async |channel, request| {
         let first = async { kv_client(channel).changes(request).await?.get_mut().message().await };
         match first.await {
             Ok(None) if !is_release => Err(Status::unavailable("the node sent no response")),
@@ -65,10 +65,7 @@ async fn send(connection: &Connection<'_>, request: ChangesRequest) -> Result<Ch
         }
     });
     call.await.map_err(|error| {
-        let CommandError { exit, message, .. } = Destination::ANY.explain(&keyspace, error);
-        exit.with_message(format!(
-            "cannot hold the changes for a snapshot, which --no-snapshot omits: {message}"
-        ))
+        error.after("cannot hold the changes for a snapshot, which --no-snapshot omits")
     })?
 }
 
@@ -85,14 +82,14 @@ impl Hold {
     }
 
     /// Renews the hold on a keyspace, or starts it and notes the cursor.
-    pub(super) async fn acquire(&mut self, connection: &Connection<'_>, name: &str) -> Result<()> {
+    pub(super) async fn acquire(&mut self, connection: &Connection, name: &str) -> Result<()> {
         let first = send(connection, self.request(name, Some(HOLD_MS))).await?;
         self.cursors.entry(name.to_owned()).or_insert(first.cursor);
         Ok(())
     }
 
     /// Renews the hold once. If an error persists, [`Hold::acquire`] reports it.
-    pub(super) async fn renew(&self, connection: &Connection<'_>) {
+    pub(super) async fn renew(&self, connection: &Connection) {
         let requests = self.cursors.keys().map(|it| self.request(it, Some(HOLD_MS)));
         join_all(requests.map(|it| send(connection, it))).await;
     }
@@ -100,7 +97,7 @@ impl Hold {
     /// Renews the hold until the future is dropped. Stores the cause of the first gap in `gap`.
     pub(super) async fn keep_renewing(
         &self,
-        connection: &Connection<'_>,
+        connection: &Connection,
         gap: &OnceCell<String>,
     ) -> Infallible {
         let renewals = self.cursors.keys().map(async |keyspace| {
@@ -119,14 +116,14 @@ impl Hold {
     }
 
     /// Ends the hold on these keyspaces. A refused one may exist in some of the tablets.
-    pub(super) async fn release(&self, connection: &Connection<'_>, keyspaces: &[String]) {
+    pub(super) async fn release(&self, connection: &Connection, keyspaces: &[String]) {
         let releases = keyspaces.iter().map(|it| send(connection, self.request(it, Some(0))));
         // After an error, the hold expires.
         let _ = tokio::time::timeout(RELEASE_TIMEOUT, join_all(releases)).await;
     }
 
     /// Returns the largest version of any tablet.
-    pub(super) async fn latest_version(&self, connection: &Connection<'_>) -> Result<u64> {
+    pub(super) async fn latest_version(&self, connection: &Connection) -> Result<u64> {
         let mut version = 0;
         for name in self.cursors.keys() {
             version = version.max(send(connection, self.request(name, None)).await?.latest_version);
@@ -137,20 +134,21 @@ impl Hold {
     /// Adds the changes of a keyspace up to `version` to `merger`.
     pub(super) async fn read_changes(
         &self,
-        connection: &Connection<'_>,
+        connection: &Connection,
         name: &str,
         version: u64,
         mut merger: Merger,
     ) -> Result<Merger> {
         let request = ChangesRequest { until_version: Some(version), ..self.request(name, None) };
-        let mut pages = Pages::new(connection.failover(name, Destination::ANY), request);
+        let session = connection.session(name);
+        let mut pages = Pages::new(session.failover(), request);
         let explain = |error| {
             if let CallError::Failed(failure) = &error
                 && let Some(gap @ HoldError::Gap(_)) = classify(name, &failure.status)
             {
                 return gap;
             }
-            Destination::ANY.explain(name, error).into()
+            session.explain(error).into()
         };
         while let Some(page) = pages.next().await.map_err(explain)? {
             let changes = page.changes.into_iter().map(|Change { key, sort, value, .. }| Entry {

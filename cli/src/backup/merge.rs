@@ -8,7 +8,7 @@ use super::folder::Folder;
 use super::manifest::{DataFile, Summaries};
 use crate::base::exit::{CommandError, Exit, Result};
 use treering_archive::base::entry::{Entry, position};
-use treering_archive::base::sorter::Sorter;
+use treering_archive::base::overlay::Changes;
 use treering_client::unstable::{tablet_of, token_of};
 
 /// The memory for sorting the changes.
@@ -21,13 +21,13 @@ fn local_failure(error: treering_archive::Error) -> CommandError {
 /// Collects the latest change of each entry.
 pub(super) struct Merger {
     folder: Folder,
-    sorter: Sorter,
+    sorter: Changes,
 }
 
 impl Merger {
     /// `folder` holds the data files.
     pub(super) fn new(folder: &Folder, buffer_bytes_max: usize) -> Merger {
-        let sorter = Sorter::new(&folder.scratch_directory(), buffer_bytes_max);
+        let sorter = Changes::new(&folder.scratch_directory(), buffer_bytes_max);
         Merger { folder: folder.clone(), sorter }
     }
 
@@ -39,7 +39,8 @@ impl Merger {
     /// Rewrites those of a keyspace's `files` that have changes, and returns their new summaries.
     /// Fails if such a file does not match its summary.
     pub(super) fn apply(self, files: &[DataFile], tablet_count: u32) -> Result<Summaries> {
-        let (mut changes, mut summaries) = (self.sorter.finish(), Summaries::new());
+        let (mut changes, mut summaries) =
+            (self.sorter.finish().map_err(local_failure)?, Summaries::new());
         let mut read = || changes.next().transpose().map_err(local_failure);
         let mut next = read()?;
         for file in files {

@@ -32,7 +32,7 @@ pub(super) fn check_not_recreated(
 
 /// Returns the summaries of the files that need not be written again, by file number.
 pub(super) async fn finished_files(
-    connection: &Connection<'_>,
+    connection: &Connection,
     folder: &Folder,
     plan: &Manifest,
 ) -> Result<Summaries> {

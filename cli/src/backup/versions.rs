@@ -2,8 +2,9 @@
 
 use super::manifest::Definition;
 use crate::base::exit::Result;
-use crate::connection::cluster::{Connection, Destination, strict_quorum};
+use crate::connection::cluster::Connection;
 use crate::connection::routes::route_request;
+use crate::connection::session::strict_quorum;
 use futures_util::stream::{self, StreamExt, TryStreamExt};
 use std::collections::BTreeMap;
 use tonic::transport::Channel;
@@ -53,13 +54,12 @@ async fn read_through(
 
 /// Returns the versions, from one linearizable read of each tablet. After a split there are several
 /// for each tablet of `definition`.
-pub(super) async fn read(connection: &Connection<'_>, definition: &Definition) -> Result<Vec<u64>> {
-    let name = &definition.name;
+pub(super) async fn read(connection: &Connection, definition: &Definition) -> Result<Vec<u64>> {
+    let (name, session) = (&definition.name, connection.session(&definition.name));
     let (mut keys, mut versions) = (probe_keys(definition.tablets as usize), Vec::new());
     while let Some(next) = keys[versions.len()..].chunks(ATTEMPT_READ_COUNT).next() {
-        let mut failover = connection.failover(name, Destination::ANY);
-        let read = failover.call((), async |node, call| read_through(node, call, name, next).await);
-        let (found, count) = read.await.map_err(|error| Destination::ANY.explain(name, error))?;
+        let read = async |node, call| read_through(node, call, name, next).await;
+        let (found, count) = session.call((), read).await?;
         versions.extend(found);
         if count > keys.len() {
             (keys, versions) = (probe_keys(count), Vec::new());

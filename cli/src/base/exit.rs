@@ -1,5 +1,6 @@
 //! Failures of commands and their exit codes.
 
+use std::fmt::Display;
 use std::path::Path;
 use treering_archive::ErrorKind;
 
@@ -72,6 +73,11 @@ impl CommandError {
     /// Returns a function for `map_err` that describes an I/O error on `path`.
     pub(crate) fn file(path: &Path) -> impl Fn(std::io::Error) -> CommandError {
         move |error| Exit::Failed.with_message(format!("{}: {error}", path.display()))
+    }
+
+    /// Puts `context` before the message.
+    pub(crate) fn after(self, context: impl Display) -> CommandError {
+        self.exit.with_message(format!("{context}: {}", self.message))
     }
 
     /// Returns the error for an invalid argument.

@@ -12,7 +12,7 @@ use treering_client::proto::RouteResponse;
 use treering_client::wire::ROW_OVERHEAD_BYTES;
 
 /// The weights from which replicas write tables, and at which larger loads gain nothing.
-const WEIGHT_MIN: usize = 1 << 20;
+pub(super) const WEIGHT_MIN: usize = 1 << 20;
 const WEIGHT_MAX: usize = 8 << 20;
 /// Loads shrink, down to this weight, while they take longer than [`TARGET_LATENCY`].
 const SLOW_WEIGHT_MIN: usize = 256 << 10;
@@ -76,7 +76,7 @@ impl<T> Batcher<T> {
 
 /// The weight of a load, which adapts to the speed of the cluster so that loads do not time out.
 #[derive(Debug)]
-pub(crate) struct LoadSize {
+pub(super) struct LoadSize {
     weight: Cell<usize>,
     refused_at: Cell<Option<Instant>>,
     has_succeeded: Cell<bool>,
@@ -106,7 +106,7 @@ impl LoadSize {
         }
     }
 
-    pub(crate) fn is_refused(&self) -> bool {
+    pub(super) fn is_refused(&self) -> bool {
         self.refused_at.get().is_some_and(|time| time.elapsed() < REFUSAL_PAUSE)
     }
 

@@ -1,78 +1,92 @@
-//! The connection of a backup or restore to all nodes of a cluster.
+//! The connection of a transfer to all nodes of a cluster.
 
 use super::Target;
-use super::errors::explain_transfer;
 use super::routes::route_request;
+use super::session::Session;
 use super::target::admin_client;
-use crate::base::exit::{CommandError, Exit, Result};
+use crate::base::exit::{Exit, Result};
 use crate::base::output;
 use futures_util::future::join_all;
 use std::cell::Cell;
 use std::time::Duration;
 use tokio::time::timeout;
 use tonic::transport::Channel;
-use treering_client::Client;
-use treering_client::proto::{Level, NodeStatus, ReadOptions, StatusRequest, StatusResponse};
-use treering_client::unstable::{self, CallError, Failover};
+use treering_client::proto::{RouteResponse, StatusRequest, StatusResponse};
 use treering_client::wire::kv_client;
+use treering_client::{Client, unstable};
 
-/// The timeout of one write, or of one page of a scan, on the node.
-pub(crate) const OPERATION_TIMEOUT_MS: u32 = 15_000;
-/// How long to wait for a response, including the time in the node's queues.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long to wait for the voters to report their epochs.
+/// How long to wait for the voters to report their epochs, and for the status of one of them.
 const VOTER_TIMEOUT: Duration = Duration::from_secs(3);
-/// An operation is abandoned once it has failed for this long without progress.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(30);
+/// A backup or restore abandons an operation once it has failed for this long without progress.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The nodes that may receive a request.
-#[derive(Clone, Copy, Debug)]
-pub(crate) enum Destination<'a> {
-    /// Any node, preferably one of these.
-    Prefer(&'a [u64]),
-    /// Only this node, for a keyspace of the `local` engine.
-    Only(u64),
-}
-
-impl Destination<'_> {
-    pub(crate) const ANY: Destination<'static> = Destination::Prefer(&[]);
-
-    /// Explains why an operation on `keyspace` has failed.
-    pub(crate) fn explain(self, keyspace: &str, error: CallError) -> CommandError {
-        if let Some(CommandError { exit, message, .. }) = explain_transfer(error) {
-            return exit.with_message(format!("keyspace {keyspace:?}: {message}"));
-        }
-        let nodes = match self {
-            Destination::Only(id) => format!("node {id} runs"),
-            Destination::Prefer(_) => "all nodes run".to_owned(),
-        };
-        Exit::Failed.with_message(format!(
-            "{nodes} a version of Treering that supports neither cluster backups nor restores; \
-             upgrade first. `treering backup` without --cluster works with every version"
-        ))
-    }
-}
-
-pub(crate) struct Connection<'a> {
-    target: &'a Target,
-    client: Client,
-    /// The status when the connection was opened.
+pub(crate) struct Connection {
+    target: Target,
+    pub(super) client: Client,
+    /// The status when the connection was opened. It is empty in an export or import.
     pub(crate) status: StatusResponse,
     /// The cluster ID, or 0 if the cluster has no keyspace through which to learn it.
     pub(crate) cluster_id: u64,
+    /// The nodes, in the order in which a request without a preference tries them.
+    pub(super) nodes: Vec<Node>,
+    /// The `--retry-for` of an export or import. `None` in a backup or restore.
+    pub(super) retry_for_s: Option<u32>,
     /// Spreads the requests over the preferred nodes.
-    turn: Cell<usize>,
+    pub(super) turn: Cell<usize>,
 }
 
-/// Returns the options of a read from a majority of the replicas, without substitutes.
-pub(crate) fn strict_quorum() -> Option<ReadOptions> {
-    let (level, timeout_ms) = (Level::Quorum.into(), OPERATION_TIMEOUT_MS);
-    Some(ReadOptions { level, timeout_ms, strict: true, ..ReadOptions::default() })
+pub(super) struct Node {
+    /// `None` for an address in `--node` that no node advertises, such as that of a proxy.
+    pub(super) id: Option<u64>,
+    pub(super) address: String,
+    /// Whether it is tried after the others, even if a request prefers it.
+    pub(super) is_last: bool,
 }
 
-impl<'a> Connection<'a> {
-    /// Fetches the status. Fails if all nodes run 0.1.0.
-    pub(crate) async fn open(target: &'a Target) -> Result<Connection<'a>> {
+impl Connection {
+    fn new(target: &Target, cluster_id: u64, retry_for_s: Option<u32>) -> Result<Connection> {
+        let retry_for = retry_for_s.map_or(RETRY_TIMEOUT, |it| Duration::from_secs(it.into()));
+        let (target, client) = (target.clone(), target.client(cluster_id, retry_for)?);
+        let (status, nodes, turn) = Default::default();
+        Ok(Connection { target, client, status, cluster_id, nodes, retry_for_s, turn })
+    }
+
+    /// Connects an export or import, which starts at the nodes in `--node` and needs only the
+    /// routes of its keyspace. Fails if all nodes run 0.1.0.
+    pub(crate) async fn open_keyspace(
+        target: &Target,
+        keyspace: &str,
+        retry_for_s: u32,
+    ) -> Result<(Connection, RouteResponse)> {
+        let RouteResponse { cluster, addresses, .. } = target.route(keyspace).await?;
+        let mut connection = Connection::new(target, cluster, Some(retry_for_s))?;
+        for address in target.addresses().chain(addresses.values().map(String::as_str)) {
+            if !address.is_empty() && connection.nodes.iter().all(|it| it.address != address) {
+                let id = addresses.iter().find(|it| it.1 == address).map(|it| *it.0);
+                connection.nodes.push(Node { id, address: address.to_owned(), is_last: false });
+            }
+        }
+        // Version 0.1.0 does not report the engine, so the routes must come from a checked node.
+        let (routes, address) = connection.session(keyspace).routes().await?;
+        if routes.is_local {
+            connection.nodes.truncate(1);
+            let first = &connection.nodes[0].address;
+            if address != *first {
+                return Err(Exit::Unreachable.with_message(format!(
+                    "{first} is unavailable, and no other node can take over because the keyspace \
+                     uses the `local` engine"
+                )));
+            }
+            output::print_stderr(&format!(
+                "the keyspace uses the `local` engine, so this covers only the entries on {first}"
+            ));
+        }
+        Ok((connection, routes))
+    }
+
+    /// Connects a backup or restore, and fetches the status. Fails if all nodes run 0.1.0.
+    pub(crate) async fn open(target: &Target) -> Result<Connection> {
         let status = target.status(StatusRequest::default()).await?;
         if status.nodes.iter().all(|node| node.id != status.node) {
             let message = "the node has not joined its cluster yet; retry, or use another node";
@@ -83,14 +97,21 @@ impl<'a> Connection<'a> {
             Some(keyspace) => target.route(keyspace).await?.cluster,
             None => 0,
         };
-        let client = target.client(cluster_id, RETRY_TIMEOUT)?;
-        let mut connection = Connection { target, client, status, cluster_id, turn: Cell::new(0) };
+        let mut connection = Connection::new(target, cluster_id, None)?;
+        connection.set_status(status);
         if let Some(keyspace) = keyspace {
-            let checked = connection.failover(&keyspace, Destination::ANY).next().await;
-            checked.map_err(|error| Destination::ANY.explain(&keyspace, error))?;
+            let session = connection.session(&keyspace);
+            session.failover().next().await.map_err(|error| session.explain(error))?;
             connection.catch_up(&keyspace).await;
         }
         Ok(connection)
+    }
+
+    fn set_status(&mut self, status: StatusResponse) {
+        let nodes = status.nodes.iter().map(|it| (Some(it.id), &it.address[..], it.is_down));
+        let nodes = nodes.chain(self.target.addresses().map(|address| (None, address, true)));
+        let node = |(id, address, is_last)| Node { id, address: String::from(address), is_last };
+        (self.nodes, self.status) = (nodes.map(node).collect(), status);
     }
 
     /// Replaces the status with that of the most current voter, because the first node may lag.
@@ -111,8 +132,8 @@ impl<'a> Connection<'a> {
             && epoch > self.status.epoch
             && let Ok(request) = unstable::request(&self.client, request)
         {
-            match timeout(RESPONSE_TIMEOUT, admin_client(channel).status(request)).await {
-                Ok(Ok(status)) => self.status = status.into_inner(),
+            match timeout(STATUS_TIMEOUT, admin_client(channel).status(request)).await {
+                Ok(Ok(status)) => self.set_status(status.into_inner()),
                 _ => is_current = false,
             }
         }
@@ -135,23 +156,8 @@ impl<'a> Connection<'a> {
         Ok(status)
     }
 
-    /// Returns the attempts of an operation on `keyspace`.
-    pub(crate) fn failover(&self, keyspace: &str, destination: Destination<'_>) -> Failover {
-        let turn = self.turn.replace(self.turn.get() + 1);
-        let mut nodes: Vec<&NodeStatus> = self.status.nodes.iter().collect();
-        // The addresses in `--node` include any that no node advertises, such as that of a proxy.
-        let mut seeds: Vec<&str> = self.target.addresses().collect();
-        match destination {
-            Destination::Only(id) => {
-                nodes.retain(|node| node.id == id);
-                seeds.clear();
-            }
-            Destination::Prefer(ids) => nodes.sort_by_key(|node| {
-                let position = ids.iter().position(|id| *id == node.id);
-                (node.is_down, position.map_or(usize::MAX, |it| (it + turn) % ids.len()))
-            }),
-        }
-        let addresses = nodes.iter().map(|node| &node.address[..]).chain(seeds);
-        Failover::transfer(&self.client, keyspace, addresses, RESPONSE_TIMEOUT)
+    /// Returns a session whose requests go to any node.
+    pub(crate) fn session<'a>(&'a self, keyspace: &'a str) -> Session<'a> {
+        Session::new(self, keyspace)
     }
 }

@@ -4,30 +4,26 @@
 //! serve nor maintain the tables of a keyspace that has the *marker* entry. Its value names the
 //! source of the entries, so that only the same source can continue after an interruption.
 
-use super::cluster::{Destination, OPERATION_TIMEOUT_MS};
+use super::session::{OPERATION_TIMEOUT_MS, Session};
 use crate::base::exit::{Exit, Result};
 use bytes::Bytes;
 use treering_client::proto::condition::Expected;
 use treering_client::proto::step::{Action, Delete, Get, Put};
-use treering_client::proto::{Condition, Step, TransactRequest, TransactResponse, WriteOptions};
-use treering_client::unstable::Failover;
+use treering_client::proto::{
+    Condition, RouteResponse, Step, TransactRequest, TransactResponse, WriteOptions,
+};
+use treering_client::unstable::dynamodb_catalog::{EPOCH, PARTITION, RESTORE_MARKER as MARKER};
 use treering_client::wire::kv_client;
 
 pub(crate) use treering_client::wire::is_dynamodb_name as is_served;
 
-/// These keys are part of the stored format of `treering-dynamodb`.
-/// `tests/dynamodb/test_backup.py` fails if they differ from those of the nodes.
-const CATALOG: &[u8] = b"catalog";
-const EPOCH: &[u8] = b"e";
-const MARKER: &[u8] = b"r";
-
 /// Returns whether this is the entry that a keyspace gets with its first table.
 pub(crate) fn is_epoch(key: &[u8], sort: &[u8]) -> bool {
-    (key, sort) == (CATALOG, EPOCH)
+    (key, sort) == (PARTITION, EPOCH)
 }
 
 pub(crate) fn is_marker(key: &[u8], sort: &[u8]) -> bool {
-    (key, sort) == (CATALOG, MARKER)
+    (key, sort) == (PARTITION, MARKER)
 }
 
 #[derive(Debug, Eq, PartialEq)]
@@ -39,19 +35,20 @@ pub(crate) enum Tables {
 }
 
 /// The catalog of a raft keyspace for which [`is_served`] holds.
-pub(crate) struct Catalog {
-    keyspace: String,
-    failover: Failover,
+pub(crate) struct Catalog<'a> {
+    pub(crate) session: Session<'a>,
     /// The command's flag that selects another keyspace, for error messages.
-    flag: String,
+    pub(crate) flag: String,
 }
 
-impl Catalog {
-    pub(crate) fn new(keyspace: &str, failover: Failover, flag: String) -> Catalog {
-        Catalog { keyspace: keyspace.to_owned(), failover, flag }
+impl<'a> Catalog<'a> {
+    /// Returns the catalog for an export or import, if the keyspace can have one.
+    pub(crate) fn of(session: Session<'a>, routes: &RouteResponse) -> Option<Catalog<'a>> {
+        (routes.is_raft && is_served(session.keyspace))
+            .then(|| Catalog { session, flag: "--keyspace".to_owned() })
     }
 
-    pub(crate) async fn tables(&mut self) -> Result<Tables> {
+    pub(crate) async fn tables(&self) -> Result<Tables> {
         let steps = [MARKER, EPOCH].map(|sort| (sort, Action::Get(Get {})));
         let results = self.transact([], steps).await?.results;
         let mut values = results.into_iter().map(|result| result.value);
@@ -63,7 +60,7 @@ impl Catalog {
     }
 
     /// Fails if the keyspace has live tables, or with a `source`, the hidden tables of another.
-    pub(crate) async fn check(&mut self, source: Option<&Bytes>) -> Result<Tables> {
+    pub(crate) async fn check(&self, source: Option<&Bytes>) -> Result<Tables> {
         let contents = match self.tables().await? {
             Tables::Live => "DynamoDB tables",
             Tables::Hidden(other) if source.is_some_and(|source| *source != other) => {
@@ -75,12 +72,12 @@ impl Catalog {
             "keyspace {:?} holds {contents}, and adding entries would make their indexes and \
              streams disagree with their items. Drop the keyspace first, or pass {} \
              dynamodb-NAME, which the DynamoDB API serves at the URL path /NAME",
-            self.keyspace, self.flag
+            self.session.keyspace, self.flag
         )))
     }
 
     /// Puts the marker for `source`, unless it exists. Fails like [`Catalog::check`].
-    pub(crate) async fn hide(&mut self, source: &Bytes) -> Result<()> {
+    pub(crate) async fn hide(&self, source: &Bytes) -> Result<()> {
         let conditions = [MARKER, EPOCH].map(|sort| (sort, Expected::Exists(false)));
         let put = Action::Put(Put { value: source.clone(), ttl_ms: 0 });
         self.transact(conditions, [(MARKER, put)]).await?;
@@ -88,14 +85,14 @@ impl Catalog {
     }
 
     /// Deletes the marker if it is that of `source`.
-    pub(crate) async fn reveal(&mut self, source: &Bytes) -> Result<()> {
+    pub(crate) async fn reveal(&self, source: &Bytes) -> Result<()> {
         let condition = (MARKER, Expected::Value(source.clone()));
         self.transact([condition], [(MARKER, Action::Delete(Delete {}))]).await.map(drop)
     }
 
     /// Attempts are not deduplicated, so the conditions must make a repeated write harmless.
     async fn transact(
-        &mut self,
+        &self,
         conditions: impl IntoIterator<Item = (&'static [u8], Expected)>,
         steps: impl IntoIterator<Item = (&'static [u8], Action)>,
     ) -> Result<TransactResponse> {
@@ -110,15 +107,14 @@ impl Catalog {
             ..Step::default()
         });
         let request = TransactRequest {
-            keyspace: self.keyspace.clone(),
-            key: CATALOG.into(),
+            keyspace: self.session.keyspace.to_owned(),
+            key: PARTITION.into(),
             conditions: conditions.collect(),
             steps: steps.collect(),
             options: Some(WriteOptions { timeout_ms: OPERATION_TIMEOUT_MS, ..<_>::default() }),
             ..TransactRequest::default()
         };
         let send = async |channel, request| kv_client(channel).transact(request).await;
-        let response = self.failover.call(request, send).await;
-        Ok(response.map_err(|error| Destination::ANY.explain(&self.keyspace, error))?.into_inner())
+        Ok(self.session.call(request, send).await?.into_inner())
     }
 }

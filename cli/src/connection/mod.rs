@@ -9,7 +9,9 @@ pub(crate) mod cluster;
 pub(crate) mod dynamodb;
 pub(crate) mod errors;
 pub(crate) mod routes;
+pub(crate) mod session;
 pub(crate) mod target;
+pub(crate) mod writer;
 pub(crate) mod writes;
 
 pub use errors::Effect;

@@ -6,15 +6,17 @@
 use super::destination::PartialFile;
 use super::encode::Encoder;
 use super::escape::Escaping;
-use super::session::{Session, SessionOptions};
 use super::table::{TableOptions, TableWriter};
-use super::{Format, counted, describe_rate, extension, parse_delimiter, progress_counter};
+use super::{
+    Format, SessionOptions, counted, describe_rate, extension, parse_delimiter, progress_counter,
+};
 use crate::base::exit::{Exit, Result};
 use crate::base::limits::{SIBLING_COUNT_MAX, VALUE_BYTES_MAX};
 use crate::base::output;
 use crate::base::system::until_interrupted;
 use crate::base::text::escape_key;
-use crate::connection::dynamodb::Tables;
+use crate::connection::dynamodb::{Catalog, Tables};
+use crate::connection::session::Destination;
 use crate::options::level::Consistency;
 use crate::options::segment::parse_segment;
 use futures_util::stream::{self, TryStreamExt};
@@ -150,10 +152,11 @@ impl Export {
         shows_progress: bool,
         mut write: impl FnMut(&[u8]) -> Result<bool>,
     ) -> Result<Option<Totals>> {
-        let (segments, session) = (self.segments()?, Session::open(&self.session).await?);
+        let (segments, (connection, routes)) = (self.segments()?, self.session.connect().await?);
+        let session = connection.session(&self.session.keyspace);
+        let Consistency { level, replicas } = self.session.level;
         // An export at a lower level must work without the leader that this check needs.
-        if let Some(mut catalog) =
-            session.catalog().filter(|_| session.level.level == Level::Quorum)
+        if let Some(catalog) = Catalog::of(session, &routes).filter(|_| level == Level::Quorum)
             && catalog.tables().await? == Tables::Live
         {
             output::print_stderr(
@@ -161,13 +164,12 @@ impl Export {
                  may disagree with their indexes and streams; prefer `treering backup --cluster`",
             );
         }
-        let Consistency { level, replicas } = session.level;
         let options =
             ReadOptions { level: level.into(), replicas, strict: true, ..Default::default() };
         let mut pages = stream::select_all(segments.enumerate().map(|(number, segment)| {
-            let (keyspace, segment) = (session.keyspace.clone(), Some(segment));
+            let (keyspace, segment) = (session.keyspace.to_owned(), Some(segment));
             let scan = ScanRequest { keyspace, segment, options: Some(options), ..<_>::default() };
-            let pages = Pages::new(session.failover(Some(session.address(number))), scan);
+            let pages = Pages::new(session.at(Destination::Nth(number)).failover(), scan);
             Box::pin(stream::try_unfold(pages, async |mut pages| {
                 pages.next().await.map(|page| page.map(|page| (page.entries, pages)))
             }))
@@ -189,9 +191,8 @@ impl Export {
             }
             rows.clear();
             let page = pages.try_next().await.map_err(|error| {
-                let error = session.explain(error);
-                let (cause, rows) = (error.message, counted(totals.row_count, "row"));
-                error.exit.with_message(format!("the export stopped after {rows}: {cause}"))
+                let rows = counted(totals.row_count, "row");
+                session.explain(error).after(format!("the export stopped after {rows}"))
             })?;
             let Some(entries) = page else { break };
             for entry in entries.iter().filter(|entry| !entry.values.is_empty()) {

@@ -3,22 +3,25 @@
 use super::batch::Batch;
 use super::input::{Entry, InputError, InputOptions, Tallies};
 use super::reader::{self, Order, Parsed, ReadError, Source, receive_batch};
-use super::session::{Session, SessionOptions};
-use super::writer::Writer;
-use super::{Format, counted, describe_rate, progress_counter};
+use super::scheduler::Scheduler;
+use super::{Format, SessionOptions, counted, describe_rate, progress_counter};
 use crate::base::exit::{CommandError, Exit, Result};
 use crate::base::output;
 use crate::base::system::until_interrupted;
 use crate::connection::bulk_loads::has_loads;
+use crate::connection::dynamodb::Catalog;
 use crate::connection::routes::TabletCount;
+use crate::connection::writer::Writer;
 use indicatif::ProgressBar;
 use serde_json::json;
 use std::collections::VecDeque;
 use std::fs::File;
 use std::io::{IsTerminal, Read};
 use std::path::{Path, PathBuf};
+use std::rc::Rc;
 use std::time::Instant;
 use tokio::sync::mpsc;
+use treering_client::proto::{RouteResponse, WriteOptions};
 
 /// A smaller file has too few rows per tablet to gain from sorting.
 const SORTED_FILE_BYTES_MIN: u64 = 8 << 20;
@@ -56,7 +59,7 @@ struct State {
     /// any.
     unsettled: (u64, Option<u64>),
     /// The batches that are not written yet, or follow one that is not.
-    batches: VecDeque<Batch>,
+    batches: VecDeque<Rc<Batch>>,
 }
 
 impl Import {
@@ -72,18 +75,22 @@ impl Import {
             }
             None => Box::new(std::io::stdin()),
         };
-        let (mut writer, mut order) = (None, Order::Input);
-        if !self.dry_run {
-            let session = Session::open(&self.session).await?;
-            order = self.order(path, &session);
-            writer = Some(Writer::connect(session).await?);
+        let connected = if self.dry_run { None } else { Some(self.session.connect().await?) };
+        let (mut scheduler, mut order, mut tablet_count) =
+            (None, Order::Input, TabletCount::new(1));
+        if let Some((connection, routes)) = &connected {
+            let session = connection.session(&self.session.keyspace);
+            let (level, replicas) = (self.session.level.level.into(), self.session.level.replicas);
+            let options = WriteOptions { level, replicas, strict: true, ..WriteOptions::default() };
+            let writer = Writer::new(session, routes.clone(), options)?;
+            (order, tablet_count) = (self.order(path, routes), writer.routes.tablet_count());
+            scheduler = Some(Scheduler::new(writer, Catalog::of(session, routes)).await?);
         }
         let progress = progress_counter(!self.session.is_json());
         let source = Source { stream, format, options: self.input.clone() };
-        let tablet_count = writer.as_ref().map_or(TabletCount::new(1), Writer::tablet_count);
         let parsed = reader::spawn(source, order, tablet_count, progress.clone());
         let mut state = State { next_line: self.input.from_line, ..State::default() };
-        let copying = Self::copy(parsed, order, writer, &progress, &mut state);
+        let copying = Self::copy(parsed, order, scheduler, &progress, &mut state);
         let result = until_interrupted(copying).await;
         progress.finish_and_clear();
         let result = result.map_err(|error| self.explain(error, order, &mut state));
@@ -114,13 +121,13 @@ impl Import {
     }
 
     /// Chooses the order of the writes. A pipe may be slow, so its rows do not wait for later ones.
-    fn order(&self, path: Option<&Path>, session: &Session) -> Order {
+    fn order(&self, path: Option<&Path>, routes: &RouteResponse) -> Order {
         let metadata = path.and_then(|path| path.metadata().ok());
         let is_large = metadata.is_some_and(|it| it.is_file() && it.len() >= SORTED_FILE_BYTES_MIN);
         match self.presort {
             true => Order::Sorted,
             // Only the `quorum` engine has loads.
-            false if is_large && has_loads(&session.routes) => Order::SortedSegments,
+            false if is_large && has_loads(routes) => Order::SortedSegments,
             false => Order::Input,
         }
     }
@@ -129,13 +136,14 @@ impl Import {
     async fn copy(
         mut parsed: mpsc::Receiver<Parsed>,
         order: Order,
-        mut writer: Option<Writer>,
+        mut scheduler: Option<Scheduler<'_>>,
         progress: &ProgressBar,
         state: &mut State,
     ) -> Result<()> {
         let (mut messages, mut end) = (Vec::new(), None);
         let (tallies, error) = loop {
-            let is_done = |batch: &Batch| writer.is_none() || batch.is_done();
+            let is_done =
+                |it: &Rc<Batch>| scheduler.is_none() || matches!(it.result.get(), Some(Ok(())));
             while state.batches.front().is_some_and(is_done) {
                 state.pop_batch();
                 progress.set_position(state.row_count + state.unsettled.0);
@@ -143,33 +151,28 @@ impl Import {
             if let Some(end) = end.take_if(|_| state.batches.is_empty()) {
                 break end;
             }
-            if let Some(writer) = &mut writer {
-                writer.send_due(&mut state.batches)?;
+            if let Some(scheduler) = &mut scheduler {
+                scheduler.start_due(&state.batches)?;
             }
             let has_room = end.is_none() && state.batches.len() < order.batch_count_max();
-            let round = tokio::select! {
+            tokio::select! {
                 biased;
-                Some(round) = async { writer.as_mut()?.next_round().await } => Some(round),
-                () = receive_batch(&mut parsed, &mut messages), if has_room => None,
-            };
-            match (round, &mut writer) {
-                (Some(round), Some(writer)) => writer.finish(round, &mut state.batches),
-                _ if messages.is_empty() => {
-                    let message = "internal error: the thread that reads the input failed";
-                    return Err(Exit::Failed.with_message(message));
-                }
-                (_, writer) => {
-                    let index = state.batches.len();
-                    end = state.add_batch(messages.drain(..));
-                    if let (Some(writer), Some(batch)) = (writer, state.batches.get(index)) {
-                        writer.admit(batch).await?;
-                    }
-                }
+                Some(()) = async { scheduler.as_mut()?.next().await } => continue,
+                () = receive_batch(&mut parsed, &mut messages), if has_room => {}
+            }
+            if messages.is_empty() {
+                let message = "internal error: the thread that reads the input failed";
+                return Err(Exit::Failed.with_message(message));
+            }
+            let index = state.batches.len();
+            end = state.add_batch(messages.drain(..));
+            if let (Some(scheduler), Some(batch)) = (&mut scheduler, state.batches.get(index)) {
+                scheduler.admit(batch).await?;
             }
         };
         state.tallies = tallies;
-        if let (None, Some(writer)) = (&error, writer) {
-            writer.complete().await?;
+        if let (None, Some(scheduler)) = (&error, scheduler) {
+            scheduler.complete().await?;
         }
         let message = match error {
             None | Some(ReadError::Stopped) => return Ok(()),
@@ -192,10 +195,9 @@ impl Import {
         if self.dry_run {
             return error.exit.with_message(format!("{cause}. Nothing was written (--dry-run)"));
         }
-        let mut batches = std::mem::take(&mut state.batches);
-        batches.iter_mut().for_each(Batch::end_round);
-        let entries = batches.iter().flat_map(|batch| {
-            batch.entries().iter().enumerate().map(move |(index, entry)| (batch, index, entry))
+        let batches = std::mem::take(&mut state.batches);
+        let entries = batches.iter().map(Rc::as_ref).flat_map(|batch| {
+            batch.entries.iter().enumerate().map(move |(index, entry)| (batch, index, entry))
         });
         let mut entries = entries.peekable();
         let is_written = |(batch, index, _): &(&Batch, usize, _)| {
@@ -212,8 +214,11 @@ impl Import {
             state.row_count += state.unsettled.0;
         }
         let (line, rows) = (state.next_line, counted(state.row_count, "row"));
-        let exit =
-            if batches.iter().any(Batch::is_uncertain) { Exit::UnknownOutcome } else { error.exit };
+        let exit = if batches.iter().any(|it| it.is_uncertain()) {
+            Exit::UnknownOutcome
+        } else {
+            error.exit
+        };
         let last_touched = entries.rfind(|(batch, index, _)| batch.is_touched(*index));
         let last_touched = last_touched
             .map(|(batch, _, entry)| batch.segment.map_or(entry.last_line, |it| it.last_line));
@@ -270,7 +275,7 @@ impl State {
         }
         if !entries.is_empty() {
             let batch = Batch::new(entries, permits, segment, &self.batches);
-            self.batches.push_back(batch);
+            self.batches.push_back(Rc::new(batch));
         }
         end
     }
@@ -279,9 +284,9 @@ impl State {
     fn pop_batch(&mut self) {
         let Some(batch) = self.batches.pop_front() else { return };
         let Some(segment) = batch.segment else {
-            return batch.entries().iter().for_each(|entry| self.advance(entry));
+            return batch.entries.iter().for_each(|entry| self.advance(entry));
         };
-        let row_count: usize = batch.entries().iter().map(|entry| entry.values.len()).sum();
+        let row_count: usize = batch.entries.iter().map(|entry| entry.values.len()).sum();
         self.unsettled = (self.unsettled.0 + row_count as u64, Some(segment.last_line));
         if segment.is_end {
             self.row_count += std::mem::take(&mut self.unsettled).0;

@@ -12,16 +12,18 @@ pub(crate) mod fuzz;
 mod import;
 mod input;
 mod object;
-mod presort;
 mod reader;
-mod session;
+mod scheduler;
 mod table;
-mod writer;
 
 use crate::base::exit::{Exit, Result};
+use crate::connection::Target;
+use crate::connection::cluster::Connection;
+use crate::options::level::Consistency;
 use indicatif::{ProgressBar, ProgressStyle};
 use std::path::Path;
 use std::time::Instant;
+use treering_client::proto::{Level, RouteResponse};
 
 /// The commands that move entries between a keyspace and a file.
 #[derive(Debug, clap::Subcommand)]
@@ -48,6 +50,38 @@ impl InterchangeCommand {
             InterchangeCommand::Export(export) => export.run().await,
             InterchangeCommand::Import(import) => import.run().await,
         }
+    }
+}
+
+/// The options that `export` and `import` share.
+#[derive(clap::Args, Debug)]
+struct SessionOptions {
+    #[command(flatten)]
+    target: Target,
+    /// Keyspace name
+    #[arg(long, short, default_value = "default")]
+    keyspace: String,
+    /// Consistency level (case-insensitive): one, two, quorum, local-quorum, each-quorum, all, or a
+    /// number of replicas from 1 to 255. Only replicas count, never substitutes
+    #[arg(long, default_value = "quorum")]
+    level: Consistency,
+    /// How long to retry without progress while the cluster is unavailable or overloaded
+    #[arg(long, value_name = "SECONDS", default_value_t = 30)]
+    retry_for: u32,
+}
+
+impl SessionOptions {
+    fn is_json(&self) -> bool {
+        self.target.json
+    }
+
+    /// Returns the connection, and the routes of the keyspace.
+    async fn connect(&self) -> Result<(Connection, RouteResponse)> {
+        if matches!(self.level.level, Level::Any | Level::Linearizable) {
+            let message = "the levels any and linearizable do not preserve siblings; use quorum";
+            return Err(Exit::Usage.with_message(message));
+        }
+        Connection::open_keyspace(&self.target, &self.keyspace, self.retry_for).await
     }
 }
 

@@ -2,17 +2,17 @@
 
 use super::Format;
 use super::input::{Entries, Entry, InputError, InputOptions, Tallies};
-use super::presort::{RUN_BYTES, Sorted, Sorter};
 use crate::base::output;
 use crate::base::system::wall_ms;
 use crate::connection::bulk_loads::{Batcher, weight};
 use crate::connection::routes::TabletCount;
 use indicatif::ProgressBar;
-use std::fs::File;
 use std::io::{self, Read};
 use std::sync::Arc;
 use tokio::runtime::Handle;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+use treering_archive::base::sorter::{Keep, Sorted, Sorter};
+use treering_client::unstable::token_of;
 
 /// The maximum number of entries in a batch, and of those that are read ahead of it. A batch has
 /// several entries for each tablet, which share the cost of replication.
@@ -26,10 +26,13 @@ const SORTED_BATCH_COUNT_MAX: usize = 8;
 /// The maximum size of all entries that are in flight or read ahead. It exceeds the largest entry.
 const BUFFERED_BYTES_MAX: usize = 32 << 20;
 
+/// The memory for sorting.
+const SORT_BYTES: usize = 64 << 20;
 /// A segment ends at this size, which bounds the temporary file and the work that a failure loses.
 const SEGMENT_BYTES_MAX: u64 = 8 << 30;
 
-/// The order in which the entries are written.
+/// The order in which the entries are written. Nodes store records in token order, so they can
+/// write sorted ones straight to tables that do not overlap. The rows of a key keep their order.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(super) enum Order {
     Input,
@@ -144,12 +147,23 @@ fn next_entry(entries: &mut Entries<'_>) -> Result<Option<Entry>, ReadError> {
     entries.next(wall_ms()).map_err(ReadError::Input)
 }
 
-/// Returns a temporary file, if one can be created, and how large it may become.
-fn spare_file() -> (Option<File>, u64) {
-    let file = tempfile::tempfile().ok();
-    let space = file.as_ref().and_then(|file| rustix::fs::fstatvfs(file).ok());
+/// Returns how large a temporary file may become, which is 0 if none can be created.
+fn spare_bytes() -> u64 {
+    let space = tempfile::tempfile().ok().and_then(|file| rustix::fs::fstatvfs(file).ok());
     let free_bytes = space.map_or(0, |space| space.f_bavail.saturating_mul(space.f_frsize));
-    (file, SEGMENT_BYTES_MAX.min(free_bytes / 4))
+    SEGMENT_BYTES_MAX.min(free_bytes / 4)
+}
+
+fn push(sorter: &mut Sorter, entry: &Entry) -> io::Result<()> {
+    sorter.push(token_of(&entry.key), &[], |output| {
+        postcard::to_io(entry, output).map(drop).map_err(io::Error::other)
+    })
+}
+
+/// Returns the next entry, without its tallies, and its token.
+fn pop(sorted: &mut Sorted) -> io::Result<Option<(u64, Entry)>> {
+    let Some((token, _, bytes)) = sorted.pop()? else { return Ok(None) };
+    Ok(Some((token, postcard::from_bytes(bytes).map_err(io::Error::other)?)))
 }
 
 impl Reader {
@@ -179,14 +193,17 @@ impl Reader {
     fn send_sorted(&self, entries: &mut Entries<'_>, is_whole: bool) -> Result<(), ReadError> {
         let mut row_count = 0;
         loop {
-            let (file, file_bytes_max) =
-                if is_whole { (Some(tempfile::tempfile()?), u64::MAX) } else { spare_file() };
-            let (mut sorter, mut segment) = (Sorter::new(RUN_BYTES, file), Segment::default());
+            // An unusable directory is reported before the input is read.
+            let file_bytes_max =
+                if is_whole { tempfile::tempfile().map(|_| u64::MAX)? } else { spare_bytes() };
+            let mut sorter =
+                Sorter::new(&std::env::temp_dir(), SORT_BYTES, Keep::All { file_bytes_max });
+            let mut segment = Segment::default();
             self.progress.set_message(" read");
             let end = loop {
                 match next_entry(entries) {
                     Ok(Some(entry)) => {
-                        sorter.push(&entry)?;
+                        push(&mut sorter, &entry)?;
                         (segment.last_line, segment.tallies) = (entry.last_line, entry.tallies);
                         row_count += entry.values.len() as u64;
                         self.progress.set_position(row_count);
@@ -194,7 +211,7 @@ impl Reader {
                     Err(error) if is_whole => return Err(error),
                     end => break Some(end.map(drop)),
                 }
-                if sorter.is_full(file_bytes_max) {
+                if sorter.is_full() {
                     break None;
                 }
             };
@@ -212,11 +229,51 @@ impl Reader {
             self.send(Parsed::Sorted(entries, permit, Segment { is_end, ..segment }))
         };
         let mut batcher = Batcher::new();
-        while let Some((token, entry)) = sorted.next()? {
+        while let Some((token, entry)) = pop(&mut sorted)? {
             let (tablet, weight) = (self.tablet_count.tablet_of(token), weight(entry.bytes()));
             batcher.push(entry, tablet, weight).map_or(Ok(()), |batch| send(batch, false))?;
         }
         let batch = batcher.finish();
         if batch.is_empty() { Ok(()) } else { send(batch, true) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::input::Value;
+    use super::*;
+
+    fn entry(line: u64) -> Entry {
+        let length = if line.is_multiple_of(97) { 12 << 10 } else { line as usize % 50 };
+        let value = |expires_ms| Value { bytes: vec![7; length].into(), ttl_ms: line, expires_ms };
+        Entry {
+            key: format!("k{}", line % 31).into(),
+            sort: vec![0xff; line as usize % 3].into(),
+            values: (0..=line % 2).map(value).collect(),
+            is_continued: line == 1,
+            first_line: line,
+            last_line: line + line % 2,
+            tallies: Default::default(),
+        }
+    }
+
+    #[test]
+    fn sort_is_stable_for_any_number_of_runs() {
+        let keep = Keep::All { file_bytes_max: u64::MAX };
+        for (count, bytes) in [(0, 200), (1000, 2), (1000, 10_000), (1000, SORT_BYTES)] {
+            let mut entries: Vec<Entry> = (1..=count).map(entry).collect();
+            let mut sorter = Sorter::new(&std::env::temp_dir(), bytes, keep);
+            entries.iter().for_each(|entry| push(&mut sorter, entry).unwrap());
+            let mut sorted = sorter.finish().unwrap();
+            assert_eq!(sorted.run_count() > 10, count > 0 && bytes < SORT_BYTES);
+            entries.sort_by_key(|entry| token_of(&entry.key));
+            for entry in entries {
+                assert_eq!(
+                    format!("{:?}", pop(&mut sorted).unwrap().unwrap().1),
+                    format!("{entry:?}")
+                );
+            }
+            assert!(pop(&mut sorted).unwrap().is_none());
+        }
     }
 }

@@ -6,7 +6,7 @@ use crate::base::exit::{Exit, Result};
 use crate::base::limits::ENTRY_COUNT_MAX;
 use crate::base::output;
 use crate::connection::Effect;
-use crate::connection::writes::{Write, Writes};
+use crate::connection::writes::{Write, begin, record};
 use serde::Deserialize;
 use serde_json::json;
 use std::collections::HashMap;
@@ -42,19 +42,20 @@ struct Row {
 impl Batch {
     pub(super) async fn run(self) -> Result<()> {
         let options = self.common.write_options()?;
-        let (lines, requests): (Vec<_>, Vec<_>) =
-            self.parse(&read_input()?, options)?.into_iter().unzip();
-        let writes = Writes::new(requests);
-        let send = async |channel, request: Request<()>| {
-            let request = request.map(|()| writes.begin(&self.common.keyspace, false));
-            let result = kv_client(channel).batch_write(request).await;
-            writes.record(result.map(Response::into_inner).map_err(explain_unimplemented))
-        };
-        for attempt in (0..ATTEMPT_COUNT_MAX).take_while(|_| writes.pending_count() > 0) {
+        let mut writes = self.parse(&read_input()?, options)?;
+        for attempt in 0..ATTEMPT_COUNT_MAX {
+            if !writes.iter().any(Write::is_pending) {
+                break;
+            }
+            let send = async |channel, request: Request<()>| {
+                let request = request.map(|()| begin(&mut writes, &self.common.keyspace, false));
+                let result = kv_client(channel).batch_write(request).await;
+                record(&mut writes, result.map(Response::into_inner).map_err(explain_unimplemented))
+            };
             if attempt > 0 {
                 tokio::time::sleep(RETRY_DELAY).await;
             }
-            match self.common.target.call(Effect::Write, (), &send).await {
+            match self.common.target.call(Effect::Write, (), send).await {
                 Err(error) if attempt == 0 && error.exit != Exit::UnknownOutcome => {
                     return Err(error);
                 }
@@ -62,11 +63,11 @@ impl Batch {
                 _ => {}
             }
         }
-        self.report(&lines, &writes.list.borrow())
+        self.report(&writes)
     }
 
-    /// Returns each write with the number of its line.
-    fn parse(&self, input: &[u8], options: WriteOptions) -> Result<Vec<(usize, WriteRequest)>> {
+    /// Returns the writes. The index of each is the number of its line.
+    fn parse(&self, input: &[u8], options: WriteOptions) -> Result<Vec<Write>> {
         let too_large = |limit: String| {
             Exit::Failed.with_message(format!(
                 "the batch exceeds {limit}; split the input, or use `treering import` for puts"
@@ -96,7 +97,7 @@ impl Batch {
             }
             let operation = options.operation + writes.len() as u64;
             let options = Some(WriteOptions { operation, ..options });
-            writes.push((line, WriteRequest { options, ..request }));
+            writes.push(Write::new(line, WriteRequest { options, ..request }));
         }
         Ok(writes)
     }
@@ -137,8 +138,8 @@ impl Batch {
     }
 
     /// Prints the outcomes, and fails unless every write was acknowledged.
-    fn report(&self, lines: &[usize], writes: &[Write]) -> Result<()> {
-        for (line, write) in lines.iter().zip(writes) {
+    fn report(&self, writes: &[Write]) -> Result<()> {
+        for write @ Write { index: line, .. } in writes {
             let (outcome, version, error) = match &write.outcome {
                 Ok(receipt) => ("written", receipt.version, None),
                 Err(error) if write.is_uncertain() => ("unknown", 0, Some(&error.message)),

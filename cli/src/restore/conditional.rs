@@ -1,9 +1,11 @@
 //! Writes the entries of a raft keyspace that have no value. Whatever the verdict of such a write,
 //! its entry has a value afterwards.
 
-use crate::base::system::wall_ms;
+use crate::base::exit;
+use crate::base::system::{operation_id, wall_ms};
+use crate::connection::session::Session;
 use crate::connection::writes::temporary_status;
-use futures_util::stream;
+use futures_util::stream::{self, StreamExt, TryStreamExt};
 use tonic::transport::Channel;
 use tonic::{Request, Status};
 use treering_client::proto::pipe_request::ExtendedOperation;
@@ -16,19 +18,38 @@ use treering_client::proto::{
 use treering_client::unstable::{WriteAttempts, reason};
 use treering_client::wire::kv_client;
 
-pub(super) struct PutIfAbsent<'a> {
+/// The number of repeated writes that one batch has in flight.
+const RETRY_COUNT_MAX: usize = 16;
+
+/// Writes `entries` together, and then those that have failed one by one.
+pub(super) async fn put_if_absent(
+    session: Session<'_>,
+    entries: &[Entry],
+    options: WriteOptions,
+) -> exit::Result<()> {
+    let (keyspace, attempts) = (session.keyspace, WriteAttempts::default());
+    let put = |entry| {
+        let options = WriteOptions { operation: operation_id()?, ..options };
+        Ok(PutIfAbsent { keyspace, entry, options, attempts, is_done: false })
+    };
+    let mut puts = entries.iter().map(put).collect::<exit::Result<Vec<_>>>()?;
+    if puts.len() > 1 {
+        session.call((), async |to, call| send_all(&mut puts, to, call).await).await?;
+    }
+    let calls = stream::iter(puts.into_iter().filter(|put| !put.is_done))
+        .map(|mut put| session.call((), async move |to, call| put.send(to, call).await));
+    calls.buffer_unordered(RETRY_COUNT_MAX).try_collect().await
+}
+
+struct PutIfAbsent<'a> {
     keyspace: &'a str,
     entry: &'a Entry,
     options: WriteOptions,
     attempts: WriteAttempts,
-    pub(super) is_done: bool,
+    is_done: bool,
 }
 
-impl<'a> PutIfAbsent<'a> {
-    pub(super) fn new(keyspace: &'a str, entry: &'a Entry, options: WriteOptions) -> Self {
-        PutIfAbsent { keyspace, entry, options, attempts: WriteAttempts::default(), is_done: false }
-    }
-
+impl PutIfAbsent<'_> {
     fn begin_attempt(&mut self) -> TransactRequest {
         let Entry { key, sort, values, .. } = self.entry;
         let Value { value, expires_ms, .. } = &values[0];
@@ -47,7 +68,7 @@ impl<'a> PutIfAbsent<'a> {
     }
 
     /// Makes one attempt in a call of its own, whose status explains a failure.
-    pub(super) async fn send(&mut self, channel: Channel, call: Request<()>) -> Result<(), Status> {
+    async fn send(&mut self, channel: Channel, call: Request<()>) -> Result<(), Status> {
         let request = call.map(|()| self.begin_attempt());
         let Err(status) = kv_client(channel).transact(request).await else { return Ok(()) };
         if reason(&status) == Some(ErrorReason::Forgotten) {
@@ -62,7 +83,7 @@ impl<'a> PutIfAbsent<'a> {
 }
 
 /// Makes one attempt of each unfinished put on a `Pipe` stream, so that they share log entries.
-pub(super) async fn send_all(
+async fn send_all(
     puts: &mut [PutIfAbsent<'_>],
     channel: Channel,
     call: Request<()>,

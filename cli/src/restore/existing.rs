@@ -3,14 +3,15 @@
 //! The entries of a batch are adjacent in token order, so a few scans of keys cover them. Where the
 //! cluster has far more keys than the backup, point reads cost less.
 
+use super::source::Counts;
 use crate::base::exit::Result;
-use crate::connection::cluster::{Destination, strict_quorum};
+use crate::connection::session::{Session, strict_quorum};
 use bytes::Bytes;
 use foldhash::HashSet;
 use futures_util::stream::{self, StreamExt, TryStreamExt};
 use treering_client::proto::scan_response::Entry;
 use treering_client::proto::{GetRequest, ScanRequest, Segment};
-use treering_client::unstable::{Failover, Pages, token_of};
+use treering_client::unstable::{Pages, token_of};
 use treering_client::wire::kv_client;
 
 /// A scan gives up at this many keys for each entry that it covers, plus the minimum.
@@ -18,13 +19,6 @@ const KEYS_PER_ENTRY_MAX: usize = 8;
 const KEY_COUNT_MIN: usize = 64;
 /// The number of point reads of one batch that are in flight at once.
 const READ_COUNT_MAX: usize = 16;
-
-/// Reads a keyspace at a strict `QUORUM`.
-pub(super) struct Lookup<'a> {
-    pub(super) keyspace: &'a str,
-    pub(super) destination: Destination<'a>,
-    pub(super) failover: &'a dyn Fn() -> Failover,
-}
 
 /// Divides entries in token order into up to 3 groups, each with a scan that covers it.
 fn plan_scans(entries: &[Entry]) -> Vec<(&[Entry], ScanRequest)> {
@@ -44,49 +38,48 @@ fn plan_scans(entries: &[Entry]) -> Vec<(&[Entry], ScanRequest)> {
     entries.chunk_by(|a, b| index_of(a) == index_of(b)).map(|it| (it, scan(it))).collect()
 }
 
-impl Lookup<'_> {
-    /// Returns for each entry whether it has a value in the cluster.
-    pub(super) async fn have_values(&self, entries: &[Entry]) -> Result<Vec<bool>> {
-        let mut results = Vec::with_capacity(entries.len());
-        for (group, scan) in plan_scans(entries) {
-            match self.scan_keys(scan, KEY_COUNT_MIN + KEYS_PER_ENTRY_MAX * group.len()).await? {
-                Some(keys) => {
-                    let exists = |it: &Entry| keys.contains(&(it.key.clone(), it.sort.clone()));
-                    results.extend(group.iter().map(exists));
-                }
-                None => {
-                    let reads = stream::iter(group).map(|entry| self.has_value(entry));
-                    results.extend(reads.buffered(READ_COUNT_MAX).try_collect::<Vec<_>>().await?);
-                }
+/// Removes the entries that have a value at a strict `QUORUM`, and returns their counts.
+pub(super) async fn remove(session: Session<'_>, entries: &mut Vec<Entry>) -> Result<Counts> {
+    let mut have_values = Vec::with_capacity(entries.len());
+    for (group, scan) in plan_scans(entries) {
+        match scan_keys(session, scan, KEY_COUNT_MIN + KEYS_PER_ENTRY_MAX * group.len()).await? {
+            Some(keys) => {
+                let exists = |it: &Entry| keys.contains(&(it.key.clone(), it.sort.clone()));
+                have_values.extend(group.iter().map(exists));
+            }
+            None => {
+                let reads = stream::iter(group).map(|entry| has_value(session, entry));
+                have_values.extend(reads.buffered(READ_COUNT_MAX).try_collect::<Vec<_>>().await?);
             }
         }
-        Ok(results)
     }
+    let (mut have_values, mut skipped) = (have_values.into_iter(), Counts::default());
+    for mut entry in entries.extract_if(.., |_| have_values.next() == Some(true)) {
+        skipped.admit(&mut entry, 0);
+    }
+    Ok(skipped)
+}
 
-    /// Returns the keys and sort keys that a scan finds, or `None` if it reaches `limit`.
-    async fn scan_keys(
-        &self,
-        scan: ScanRequest,
-        limit: usize,
-    ) -> Result<Option<HashSet<(Bytes, Bytes)>>> {
-        let (keyspace, options) = (self.keyspace.to_owned(), strict_quorum());
-        let scan = ScanRequest { keyspace, options, keys_only: true, limit: limit as u64, ..scan };
-        let (mut pages, mut keys) = (Pages::new((self.failover)(), scan), HashSet::default());
-        let explain = |error| self.destination.explain(self.keyspace, error);
-        while let Some(page) = pages.next().await.map_err(explain)? {
-            keys.extend(page.entries.into_iter().map(|entry| (entry.key, entry.sort)));
-        }
-        Ok((keys.len() < limit).then_some(keys))
+/// Returns the keys and sort keys that a scan finds, or `None` if it reaches `limit`.
+async fn scan_keys(
+    session: Session<'_>,
+    scan: ScanRequest,
+    limit: usize,
+) -> Result<Option<HashSet<(Bytes, Bytes)>>> {
+    let (keyspace, options) = (session.keyspace.to_owned(), strict_quorum());
+    let scan = ScanRequest { keyspace, options, keys_only: true, limit: limit as u64, ..scan };
+    let (mut pages, mut keys) = (Pages::new(session.failover(), scan), HashSet::default());
+    while let Some(page) = pages.next().await.map_err(|error| session.explain(error))? {
+        keys.extend(page.entries.into_iter().map(|entry| (entry.key, entry.sort)));
     }
+    Ok((keys.len() < limit).then_some(keys))
+}
 
-    async fn has_value(&self, Entry { key, sort, .. }: &Entry) -> Result<bool> {
-        let (keyspace, options) = (self.keyspace.to_owned(), strict_quorum());
-        let get = GetRequest { keyspace, key: key.clone(), sort: sort.clone(), options };
-        let send = async |channel, request| kv_client(channel).get(request).await;
-        let response = (self.failover)().call(get, send).await;
-        let response = response.map_err(|error| self.destination.explain(self.keyspace, error))?;
-        Ok(!response.get_ref().values.is_empty())
-    }
+async fn has_value(session: Session<'_>, Entry { key, sort, .. }: &Entry) -> Result<bool> {
+    let (keyspace, options) = (session.keyspace.to_owned(), strict_quorum());
+    let get = GetRequest { keyspace, key: key.clone(), sort: sort.clone(), options };
+    let send = async |channel, request| kv_client(channel).get(request).await;
+    Ok(!session.call(get, send).await?.get_ref().values.is_empty())
 }
 
 #[cfg(test)]

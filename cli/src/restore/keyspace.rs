@@ -6,8 +6,9 @@ use super::source::Contents;
 use crate::base::duration::format_duration;
 use crate::base::exit::{Exit, Result};
 use crate::base::output;
-use crate::connection::cluster::{Connection, Destination, strict_quorum};
+use crate::connection::cluster::Connection;
 use crate::connection::dynamodb::{Catalog, is_served};
+use crate::connection::session::strict_quorum;
 use crate::connection::target::admin_client;
 use crate::connection::{Effect, Target};
 use bytes::Bytes;
@@ -249,15 +250,15 @@ impl Plan {
         })
     }
 
-    pub(super) fn catalog(&self, connection: &Connection<'_>) -> Catalog {
-        let failover = connection.failover(&self.name, Destination::ANY).awaiting_keyspace();
-        Catalog::new(&self.name, failover, format!("--keyspace {} --as", self.source_name))
+    pub(super) fn catalog<'a>(&'a self, connection: &'a Connection) -> Catalog<'a> {
+        let session = connection.session(&self.name).awaiting_keyspace();
+        Catalog { session, flag: format!("--keyspace {} --as", self.source_name) }
     }
 
     /// Fails if the keyspace has DynamoDB tables that a restore with this marker must not change.
     pub(super) async fn check_tables(
         &self,
-        connection: &Connection<'_>,
+        connection: &Connection,
         marker: Option<&Bytes>,
     ) -> Result<()> {
         if self.is_raft && is_served(&self.name) && !matches!(self.change, Change::Create(..)) {
@@ -267,13 +268,13 @@ impl Plan {
     }
 
     /// Returns false if the keyspace has an entry where the restore would write.
-    pub(super) async fn is_empty(&self, connection: &Connection<'_>) -> Result<bool> {
+    pub(super) async fn is_empty(&self, connection: &Connection) -> Result<bool> {
         let (keyspace, options) = (self.name.clone(), strict_quorum());
         let scan = ScanRequest { keyspace, limit: 1, options, ..ScanRequest::default() };
         for (_, node) in &self.parts {
-            let destination = node.map_or(Destination::ANY, Destination::Only);
-            let mut pages = Pages::new(connection.failover(&self.name, destination), scan.clone());
-            let (mut has_entry, explain) = (false, |error| destination.explain(&self.name, error));
+            let session = connection.session(&self.name).at_node_or(*node, &[]);
+            let mut pages = Pages::new(session.failover(), scan.clone());
+            let (mut has_entry, explain) = (false, |error| session.explain(error));
             while let Some(page) = pages.next().await.map_err(explain)? {
                 has_entry |= !page.entries.is_empty();
             }
@@ -284,7 +285,7 @@ impl Plan {
         Ok(true)
     }
 
-    pub(super) async fn require_empty(&self, connection: &Connection<'_>) -> Result<()> {
+    pub(super) async fn require_empty(&self, connection: &Connection) -> Result<()> {
         if matches!(self.change, Change::Create(..)) || self.is_empty(connection).await? {
             return Ok(());
         }
@@ -308,11 +309,7 @@ impl Plan {
             }
             Change::None => Ok(()),
         };
-        result.map_err(|error| {
-            error
-                .exit
-                .with_message(format!("cannot set up keyspace {:?}: {}", self.name, error.message))
-        })
+        result.map_err(|error| error.after(format!("cannot set up keyspace {:?}", self.name)))
     }
 }
 

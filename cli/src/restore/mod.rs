@@ -8,6 +8,7 @@ mod arguments;
 mod batches;
 mod cluster_backup;
 mod conditional;
+mod copy;
 mod dynamodb;
 mod existing;
 mod input;
@@ -19,7 +20,6 @@ mod session;
 mod source;
 mod time;
 mod verify;
-mod writer;
 
 pub use source::{Contents, OpenNodeBackups, Source, Visitor};
 pub use treering_archive::{Definition, Retention};

@@ -7,7 +7,7 @@ use super::progress::{Checkpoint, KeyspaceProgress, Progress};
 use super::progress_file::{ProgressFile, state_directory};
 use super::report::{self, Findings};
 use super::source::Contents;
-use super::{verify, writer};
+use super::{copy, verify};
 use crate::backup::cluster::progress_bar;
 use crate::base::exit::{CommandError, Exit, Result};
 use crate::base::output;
@@ -20,7 +20,7 @@ const SAVE_INTERVAL: Duration = Duration::from_millis(250);
 
 struct Session<'a> {
     arguments: &'a Restore,
-    connection: Connection<'a>,
+    connection: Connection,
     file: ProgressFile,
 }
 
@@ -225,7 +225,7 @@ impl Session<'_> {
                 }
             };
             let source = &selection.source;
-            writer::restore(connection, source, plan, arguments.merge, &bar, start, record).await?;
+            copy::keyspace(connection, source, plan, arguments.merge, &bar, start, record).await?;
         }
         Ok(())
     }

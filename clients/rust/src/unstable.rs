@@ -14,6 +14,17 @@ use crate::inner::Inner;
 use crate::{Client, Error, Options};
 use std::sync::Arc;
 
+/// The entries of a DynamoDB catalog that both the nodes and the commands use. These keys are part
+/// of the stored format.
+pub mod dynamodb_catalog {
+    /// The partition key of all entries.
+    pub const PARTITION: &[u8] = b"catalog";
+    /// The sort key of the entry that a keyspace gets with its first table.
+    pub const EPOCH: &[u8] = b"e";
+    /// The sort key of the entry that hides all tables during a restore or an import.
+    pub const RESTORE_MARKER: &[u8] = b"r";
+}
+
 /// Creates a client without contacting a node. Unless `cluster` is 0, nodes of a cluster with
 /// another ID reject its requests.
 pub fn new_client(seeds: Vec<String>, options: Options, cluster: u64) -> Client {

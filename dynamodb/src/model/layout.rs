@@ -296,13 +296,14 @@ impl Schema {
 /// The keys of the catalog.
 pub(crate) mod catalog {
     use super::{Key, Span, new_key};
+    use treering_client::unstable::dynamodb_catalog::{EPOCH, PARTITION, RESTORE_MARKER};
 
     fn key(parts: &[&[u8]]) -> Key {
-        new_key(b"catalog", &parts.concat())
+        new_key(PARTITION, &parts.concat())
     }
 
     pub(crate) fn epoch() -> Key {
-        key(&[b"e"])
+        key(&[EPOCH])
     }
 
     pub(crate) fn garbage(due_ms: u64, prefix: &[u8]) -> Key {
@@ -310,7 +311,7 @@ pub(crate) mod catalog {
     }
 
     pub(crate) fn restore_marker() -> Key {
-        key(&[b"r"])
+        key(&[RESTORE_MARKER])
     }
 
     pub(crate) fn stream(table: &str, created_ms: u64) -> Key {
