@@ -13,14 +13,25 @@ use crate::storage::{Change, StoreRequest};
 
 /// The id sequence and the request tables that all parts of the engine share.
 #[derive(Debug, Default)]
-pub(crate) struct Io {
+pub(crate) struct Shared {
     last_id: u64,
     /// Store writes whose result is ignored. They are tracked because they count as backlog.
     pub(super) detached_writes: StoreCalls<()>,
     pub(super) peer_requests: PeerRequests,
 }
 
-impl Io {
+/// The environment of a part during one step.
+pub(crate) struct Io<'a, 'b> {
+    pub(crate) cx: &'a mut EngineContext<'b>,
+    pub(super) shared: &'a mut Shared,
+}
+
+impl Shared {
+    #[inline]
+    pub(crate) fn io<'a, 'b>(&'a mut self, cx: &'a mut EngineContext<'b>) -> Io<'a, 'b> {
+        Io { cx, shared: self }
+    }
+
     /// Starts the id sequence of a new process.
     ///
     /// Ids must not repeat across restarts, or a late response could match a new request. The
@@ -34,30 +45,31 @@ impl Io {
     pub(crate) fn continue_after(&mut self, id: u64) {
         self.last_id = self.last_id.max(id);
     }
+}
 
+impl Io<'_, '_> {
     pub(crate) fn next_id(&mut self) -> u64 {
-        self.last_id += 1;
-        self.last_id
+        self.shared.last_id += 1;
+        self.shared.last_id
     }
 
     /// Writes to the store without syncing and ignores the result. Use it only for changes whose
     /// loss a later retry or repair round makes up for.
-    pub(crate) fn write_detached(&mut self, cx: &mut EngineContext<'_>, changes: Vec<Change>) {
+    pub(crate) fn write_detached(&mut self, changes: Vec<Change>) {
         let token = self.next_id();
-        self.detached_writes.pending.insert(token, ());
-        cx.request_store(token, StoreRequest::write(changes, false));
+        self.shared.detached_writes.pending.insert(token, ());
+        self.cx.request_store(token, StoreRequest::write(changes, false));
     }
 
     /// Sends a request with retransmission and returns its id. `build_message` receives that id.
     pub(crate) fn request(
         &mut self,
-        cx: &mut EngineContext<'_>,
         peer: NodeId,
         requester: Requester,
         build_message: impl FnOnce(u64) -> Message,
     ) -> u64 {
         let id = self.next_id();
-        self.peer_requests.send(cx, id, peer, requester, build_message(id).encode());
+        self.shared.peer_requests.send(self.cx, id, peer, requester, build_message(id).encode());
         id
     }
 }
@@ -77,16 +89,10 @@ impl<T> Default for StoreCalls<T> {
 impl<T> StoreCalls<T> {
     /// Issues `call` under a new token.
     #[inline]
-    pub(crate) fn issue(
-        &mut self,
-        cx: &mut EngineContext<'_>,
-        io: &mut Io,
-        continuation: T,
-        call: StoreRequest,
-    ) {
+    pub(crate) fn issue(&mut self, io: &mut Io<'_, '_>, continuation: T, call: StoreRequest) {
         let token = io.next_id();
         self.pending.insert(token, continuation);
-        cx.request_store(token, call);
+        io.cx.request_store(token, call);
     }
 
     pub(crate) fn get(&self, token: u64) -> Option<&T> {

@@ -99,7 +99,7 @@ pub(super) struct Startup {
 
 impl Startup {
     /// Starts loading, and discards any earlier progress.
-    pub(super) fn start(&mut self, cx: &mut EngineContext<'_>, io: &mut Io) {
+    pub(super) fn start(&mut self, io: &mut Io<'_, '_>) {
         let sections = [
             Section::Watermarks,
             Section::HintedNodes,
@@ -108,35 +108,34 @@ impl Startup {
             Section::FinerLeaves,
         ];
         *self = Startup { remaining_count: sections.len(), ..Startup::default() };
-        sections.into_iter().for_each(|section| self.scan(cx, io, section, section.span(cx)));
+        sections.into_iter().for_each(|section| self.scan(io, section, section.span(io.cx)));
     }
 
     pub(super) fn is_done(&self) -> bool {
         self.remaining_count == 0
     }
 
-    pub(super) fn retry_failed(&mut self, cx: &mut EngineContext<'_>, io: &mut Io) {
+    pub(super) fn retry_failed(&mut self, io: &mut Io<'_, '_>) {
         for section in std::mem::take(&mut self.failed) {
-            self.scan(cx, io, section, section.span(cx));
+            self.scan(io, section, section.span(io.cx));
         }
     }
 
-    fn scan(&mut self, cx: &mut EngineContext<'_>, io: &mut Io, section: Section, span: Span) {
+    fn scan(&mut self, io: &mut Io<'_, '_>, section: Section, span: Span) {
         // One leaf is enough, and one hint per node.
         let (family, bytes_max) = match section {
-            Section::FinerLeaves => (ColumnFamily::LeafDigests(cx.id), 0),
+            Section::FinerLeaves => (ColumnFamily::LeafDigests(io.cx.id), 0),
             Section::HintedNodes => (ColumnFamily::System, 0),
             _ => (ColumnFamily::System, PAGE_BYTES),
         };
         let call = StoreRequest::Scan(family, span, PageLimits::bytes(bytes_max));
-        self.calls.issue(cx, io, section, call);
+        self.calls.issue(io, section, call);
     }
 
     /// Parses a page and requests the next one. Returns the state once it is complete.
     pub(super) fn on_store_reply(
         &mut self,
-        cx: &mut EngineContext<'_>,
-        io: &mut Io,
+        io: &mut Io<'_, '_>,
         section: Section,
         reply: StoreResult,
     ) -> Option<LoadedState> {
@@ -153,20 +152,20 @@ impl Startup {
                 return None;
             }
         };
-        let (span, last_key) = (section.span(cx), entries.last().map(|(key, _)| key));
+        let (span, last_key) = (section.span(io.cx), entries.last().map(|(key, _)| key));
         let (remaining_span, awaits_split) = match section {
             Section::FinerLeaves => (None, last_key.is_some()),
             Section::HintedNodes => {
                 let node = last_key.and_then(system_keys::parse_hint).map(|(node, ..)| node);
                 self.loaded.hinted_nodes.extend(node);
-                let start = node.and_then(|node| system_keys::hints_for(cx.id, node).end);
+                let start = node.and_then(|node| system_keys::hints_for(io.cx.id, node).end);
                 (start.map(|start| Span { start, ..span }), false)
             }
-            _ => (last_key.map(|key| span.after(key)), !self.load_ranges(cx, section, &entries)),
+            _ => (last_key.map(|key| span.after(key)), !self.load_ranges(io.cx, section, &entries)),
         };
         match remaining_span.filter(|_| !is_last) {
             _ if awaits_split => {}
-            Some(remaining_span) => self.scan(cx, io, section, remaining_span),
+            Some(remaining_span) => self.scan(io, section, remaining_span),
             None => self.remaining_count -= 1,
         }
         self.is_done().then(|| std::mem::take(&mut self.loaded))

@@ -53,27 +53,21 @@ pub(super) struct DeferredWrites {
 
 impl DeferredWrites {
     /// Stores a write, and responds to the client when that is done.
-    pub(super) fn defer(
-        &mut self,
-        cx: &mut EngineContext<'_>,
-        io: &mut Io,
-        client: RequestId,
-        mut write: Write,
-    ) {
-        if let Some(error) = clock_error(cx) {
-            return cx.respond_error(client, error);
+    pub(super) fn defer(&mut self, io: &mut Io<'_, '_>, client: RequestId, mut write: Write) {
+        if let Some(error) = clock_error(io.cx) {
+            return io.cx.respond_error(client, error);
         }
         // Fix the timestamp (`deferred_at`) and the causal context (`seen`) now, so that the write
         // cannot overwrite later ones.
-        write.deferred_at = Some(cx.time_after(write.after));
+        write.deferred_at = Some(io.cx.time_after(write.after));
         for entry in &mut write.entries {
             entry.seen.get_or_insert(CausalContext::EMPTY);
         }
-        let key = system_keys::deferred_write(cx.id, write.operation);
+        let key = system_keys::deferred_write(io.cx.id, write.operation);
         let value = codec::encode_write(&write);
         let changes = vec![Change::Put(ColumnFamily::System, key, Bytes::from(value))];
         let call = StoreRequest::write(changes, write.is_synced);
-        self.calls.issue(cx, io, DeferredCall::Put(client, write.operation), call);
+        self.calls.issue(io, DeferredCall::Put(client, write.operation), call);
     }
 
     /// Returns the clients whose writes are being stored.
@@ -89,16 +83,18 @@ impl DeferredWrites {
         !self.attempts.is_empty()
     }
 
-    pub(super) fn tick(&mut self, cx: &mut EngineContext<'_>, io: &mut Io) {
-        let now_us = cx.now.steady_us;
+    pub(super) fn tick(&mut self, io: &mut Io<'_, '_>) {
+        let now_us = io.cx.now.steady_us;
         if !self.is_known_empty && self.next_scan_us <= now_us {
             self.next_scan_us = now_us + SCAN_INTERVAL_US;
             self.has_grown = false;
-            let span =
-                self.remaining_span.clone().unwrap_or_else(|| system_keys::deferred_writes(cx.id));
+            let span = self
+                .remaining_span
+                .clone()
+                .unwrap_or_else(|| system_keys::deferred_writes(io.cx.id));
             let call =
                 StoreRequest::Scan(ColumnFamily::System, span, PageLimits::bytes(PAGE_BYTES));
-            self.calls.issue(cx, io, DeferredCall::Scan, call);
+            self.calls.issue(io, DeferredCall::Scan, call);
         }
     }
 
@@ -160,16 +156,15 @@ impl DeferredWrites {
     /// Deletes the write if the attempt succeeded or no attempt ever can.
     pub(super) fn on_attempt_finished(
         &mut self,
-        cx: &mut EngineContext<'_>,
-        io: &mut Io,
+        io: &mut Io<'_, '_>,
         operation: OperationId,
         response: &Response,
     ) {
         if matches!(response, Response::Written(_) | Response::Error(RequestError::Invalid { .. }))
         {
             self.attempts.remove(&operation);
-            let key = system_keys::deferred_write(cx.id, operation);
-            io.write_detached(cx, vec![Change::Delete(ColumnFamily::System, key)]);
+            let key = system_keys::deferred_write(io.cx.id, operation);
+            io.write_detached(vec![Change::Delete(ColumnFamily::System, key)]);
         } else if let Some(attempts) = self.attempts.get_mut(&operation) {
             attempts.is_in_flight = false;
         }

@@ -73,25 +73,24 @@ impl Forwards {
 
     pub(super) fn start(
         &mut self,
-        cx: &mut EngineContext<'_>,
-        io: &mut Io,
+        io: &mut Io<'_, '_>,
         responder: &mut Responder,
         request: ForwardRequest,
     ) {
         let ForwardRequest { origin, write, is_sloppy, local_error } = request;
         if let Origin::Peer(..) = origin {
             // Writes are forwarded only once. The sender can try other replicas itself.
-            return responder.fail(cx, io, origin, OVERLOADED);
+            return responder.fail(io, origin, OVERLOADED);
         }
         if let Origin::Group(_) = origin {
             // The receiver would treat the group as one write with one operation id.
             let detail = "this node cannot coordinate the group; send its writes one by one";
-            return responder.fail(cx, io, origin, RequestError::invalid(detail));
+            return responder.fail(io, origin, RequestError::invalid(detail));
         }
-        let Some(charge) = cx.budgets.forwards.try_charge(estimate_memory_bytes(&write)) else {
-            return responder.reject_attempt(cx, io, origin, &write, OVERLOADED);
+        let Some(charge) = io.cx.budgets.forwards.try_charge(estimate_memory_bytes(&write)) else {
+            return responder.reject_attempt(io, origin, &write, OVERLOADED);
         };
-        let (id, now_us) = (io.next_id(), cx.now.steady_us);
+        let (id, now_us) = (io.next_id(), io.cx.now.steady_us);
         let forward = PendingForward {
             origin,
             is_sloppy,
@@ -105,49 +104,49 @@ impl Forwards {
             _charge: charge,
         };
         self.pending.insert(id, forward);
-        self.try_next(cx, io, responder, id, local_error);
+        self.try_next(io, responder, id, local_error);
     }
 
     /// Sends the write to the next replica. If none is left, fails it with `last_error`.
     fn try_next(
         &mut self,
-        cx: &mut EngineContext<'_>,
-        io: &mut Io,
+        io: &mut Io<'_, '_>,
         responder: &mut Responder,
         id: u64,
         last_error: Option<RequestError>,
     ) {
         let message_id = io.next_id();
         let Some(forward) = self.pending.get_mut(&id) else { return };
-        let tablet = cx.keyspace().tablet_of(forward.write.entries[0].key.token());
-        let replicas = cx.members(tablet).read;
+        let tablet = io.cx.keyspace().tablet_of(forward.write.entries[0].key.token());
+        let replicas = io.cx.members(tablet).read;
         // `LOCAL_QUORUM` refers to the coordinator's datacenter, which must be the client's.
         let is_local_quorum = forward.write.level == Level::LocalQuorum;
         let is_candidate = |node: &NodeId| {
-            *node != cx.node
+            *node != io.cx.node
                 && !forward.tried.contains(node)
-                && cx.is_reachable(*node)
-                && (!is_local_quorum || cx.is_in_same_datacenter(*node))
+                && io.cx.is_reachable(*node)
+                && (!is_local_quorum || io.cx.is_in_same_datacenter(*node))
         };
         let candidates = replicas.iter().copied().filter(is_candidate);
         let replica =
-            candidates.min_by_key(|it| (cx.is_impaired(*it), !cx.is_in_same_datacenter(*it)));
-        match replica.or_else(|| forward.next_substitute(cx, tablet, last_error.as_ref())) {
-            Some(node) if node == cx.node => {
-                let write = forward.next_attempt(cx, forward.may_be_applied);
+            candidates.min_by_key(|it| (io.cx.is_impaired(*it), !io.cx.is_in_same_datacenter(*it)));
+        match replica.or_else(|| forward.next_substitute(io.cx, tablet, last_error.as_ref())) {
+            Some(node) if node == io.cx.node => {
+                let write = forward.next_attempt(io.cx, forward.may_be_applied);
                 let origin = self.remove(id).map(|forward| forward.origin);
                 return self.local_writes.extend(origin.map(|origin| (origin, write)));
             }
             Some(node) => {
                 // Version 0.1.0 has one replay window for all shards of the sender.
-                let message_id = match cx.shard.index == 0 || cx.peers.answers_probes(node) {
+                let message_id = match io.cx.shard.index == 0 || io.cx.peers.answers_probes(node) {
                     true => message_id,
-                    false => {
-                        cx.shared.next_sequential_id(cx.identity.process() << 24, cx.shard.index)
-                    }
+                    false => io
+                        .cx
+                        .shared
+                        .next_sequential_id(io.cx.identity.process() << 24, io.cx.shard.index),
                 };
                 self.by_message.insert(message_id, id);
-                return forward.send(cx, node, message_id, replica.is_none());
+                return forward.send(io.cx, node, message_id, replica.is_none());
             }
             None => {}
         }
@@ -155,7 +154,7 @@ impl Forwards {
         if was_sent && last_error.is_none() {
             // A replica may still respond. If not, start over; the operation id makes that safe.
             forward.tried.clear();
-            forward.next_attempt_us = cx.now.steady_us + ATTEMPT_TIMEOUT_US;
+            forward.next_attempt_us = io.cx.now.steady_us + ATTEMPT_TIMEOUT_US;
             return;
         }
         let Some(PendingForward { origin, write, may_be_applied, .. }) = self.remove(id) else {
@@ -165,7 +164,7 @@ impl Forwards {
             && !was_sent
             && write.level == Level::Any
         {
-            return responder.deferred.defer(cx, io, client, write);
+            return responder.deferred.defer(io, client, write);
         }
         let error = if may_be_applied {
             let is_disk_full = matches!(last_error, Some(RequestError::NoSpace));
@@ -174,13 +173,12 @@ impl Forwards {
             let replica_count = replicas.len() as u8;
             last_error.unwrap_or(RequestError::Unavailable { reachable: 0, members: replica_count })
         };
-        responder.fail(cx, io, origin, error);
+        responder.fail(io, origin, error);
     }
 
     pub(super) fn on_response(
         &mut self,
-        cx: &mut EngineContext<'_>,
-        io: &mut Io,
+        io: &mut Io<'_, '_>,
         responder: &mut Responder,
         (from, message_id): (NodeId, u64),
         response: Response,
@@ -190,7 +188,7 @@ impl Forwards {
         let response = match response {
             // A later attempt may still learn the outcome.
             Response::Error(RequestError::Unknown { .. })
-                if forward.deadline_us > cx.now.steady_us =>
+                if forward.deadline_us > io.cx.now.steady_us =>
             {
                 forward.may_be_applied = true;
                 return;
@@ -211,7 +209,7 @@ impl Forwards {
                 | RequestError::NoSpace),
             ) => {
                 if forward.tried.last() == Some(&from) {
-                    self.try_next(cx, io, responder, id, Some(error));
+                    self.try_next(io, responder, id, Some(error));
                 }
                 return;
             }
@@ -222,18 +220,13 @@ impl Forwards {
             response => response,
         };
         if let Some(forward) = self.remove(id) {
-            responder.respond(cx, io, forward.origin, response);
+            responder.respond(io, forward.origin, response);
         }
     }
 
     /// Retries or fails the writes whose current attempt has timed out.
-    pub(super) fn tick(
-        &mut self,
-        cx: &mut EngineContext<'_>,
-        io: &mut Io,
-        responder: &mut Responder,
-    ) {
-        let now_us = cx.now.steady_us;
+    pub(super) fn tick(&mut self, io: &mut Io<'_, '_>, responder: &mut Responder) {
+        let now_us = io.cx.now.steady_us;
         let due = self
             .pending
             .iter()
@@ -242,9 +235,9 @@ impl Forwards {
             let Some(forward) = self.pending.get_mut(&id) else { continue };
             forward.may_be_applied = true;
             if forward.deadline_us > now_us {
-                self.try_next(cx, io, responder, id, None);
+                self.try_next(io, responder, id, None);
             } else if let Some(forward) = self.remove(id) {
-                responder.fail(cx, io, forward.origin, unknown_outcome(&forward.write));
+                responder.fail(io, forward.origin, unknown_outcome(&forward.write));
             }
         }
     }

@@ -66,24 +66,24 @@ impl FullDisks {
     }
 
     /// Sends the probes that are due.
-    pub(super) fn tick(&mut self, cx: &mut EngineContext<'_>, io: &mut Io, replica: &mut Replica) {
-        self.next_probe_us.retain(|node, _| cx.cluster.node(*node).is_some());
-        self.refusing_until_us.retain(|_, until_us| *until_us > cx.now.steady_us);
+    pub(super) fn tick(&mut self, io: &mut Io<'_, '_>, replica: &mut Replica) {
+        self.next_probe_us.retain(|node, _| io.cx.cluster.node(*node).is_some());
+        self.refusing_until_us.retain(|_, until_us| *until_us > io.cx.now.steady_us);
         let mut due = Vec::new();
         for (node, next_us) in &mut self.next_probe_us {
-            if next_us.take_if(|next_us| *next_us <= cx.now.steady_us).is_some() {
+            if next_us.take_if(|next_us| *next_us <= io.cx.now.steady_us).is_some() {
                 due.push(*node);
             }
         }
-        let is_local_due = std::mem::take(&mut self.is_local_suspect) || due.contains(&cx.node);
+        let is_local_due = std::mem::take(&mut self.is_local_suspect) || due.contains(&io.cx.node);
         if is_local_due && self.local_probe.is_none() {
             let id = io.next_id();
             self.local_probe = Some(id);
-            replica.sync(cx, io, JobOwner::DiskProbe(id));
+            replica.sync(io, JobOwner::DiskProbe(id));
         }
-        due.retain(|node| *node != cx.node);
+        due.retain(|node| *node != io.cx.node);
         for node in due {
-            io.request(cx, node, Requester::DiskProbe, Message::probe_disk);
+            io.request(node, Requester::DiskProbe, Message::probe_disk);
         }
     }
 

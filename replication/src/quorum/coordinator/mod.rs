@@ -89,8 +89,7 @@ impl Coordinator {
 
     pub(super) fn read(
         &mut self,
-        cx: &mut EngineContext<'_>,
-        io: &mut Io,
+        io: &mut Io<'_, '_>,
         replica: &mut Replica,
         client: RequestId,
         read: Read,
@@ -98,56 +97,48 @@ impl Coordinator {
     ) {
         if read.level == Level::Any {
             let detail = "level ANY is valid only for writes; read at level ONE or higher";
-            return cx.respond_error(client, RequestError::invalid(detail));
+            return io.cx.respond_error(client, RequestError::invalid(detail));
         }
         if let ReadTarget::Span { span, .. } = &read.target
             && replica.runs.touch(span.first_token())
-            && let Some(scan) = PartitionScan::new(cx, client, &read, is_sloppy)
+            && let Some(scan) = PartitionScan::new(io.cx, client, &read, is_sloppy)
         {
-            let scan = self.skipping.start(cx, io, replica, scan);
-            return self.read_window(cx, io, replica, scan);
+            let scan = self.skipping.start(io, replica, scan);
+            return self.read_window(io, replica, scan);
         }
         let outcome =
-            self.reads.start(cx, io, replica, (ReadOwner::Client(client), read), is_sloppy, None);
-        self.on_read_outcome(cx, io, replica, outcome);
+            self.reads.start(io, replica, (ReadOwner::Client(client), read), is_sloppy, None);
+        self.on_read_outcome(io, replica, outcome);
     }
 
     /// Reads the keys that a scan cannot skip.
     fn read_window(
         &mut self,
-        cx: &mut EngineContext<'_>,
-        io: &mut Io,
+        io: &mut Io<'_, '_>,
         replica: &mut Replica,
         scan: Option<Box<PartitionScan>>,
     ) {
         let Some(scan) = scan else { return };
-        let read = (ReadOwner::Client(scan.client), scan.window_read(cx));
-        let outcome = self.reads.start(cx, io, replica, read, scan.is_sloppy, Some(scan));
-        self.on_read_outcome(cx, io, replica, outcome);
+        let read = (ReadOwner::Client(scan.client), scan.window_read(io.cx));
+        let outcome = self.reads.start(io, replica, read, scan.is_sloppy, Some(scan));
+        self.on_read_outcome(io, replica, outcome);
     }
 
     #[inline(never)]
-    fn on_scanned(
-        &mut self,
-        cx: &mut EngineContext<'_>,
-        io: &mut Io,
-        replica: &mut Replica,
-        scanned: ScannedWindow,
-    ) {
-        let scan = self.skipping.on_scanned(cx, io, replica, scanned);
-        self.read_window(cx, io, replica, scan);
+    fn on_scanned(&mut self, io: &mut Io<'_, '_>, replica: &mut Replica, scanned: ScannedWindow) {
+        let scan = self.skipping.on_scanned(io, replica, scanned);
+        self.read_window(io, replica, scan);
     }
 
     pub(super) fn on_runs_found(
         &mut self,
-        cx: &mut EngineContext<'_>,
-        io: &mut Io,
+        io: &mut Io<'_, '_>,
         replica: &mut Replica,
         response: (NodeId, u64),
         runs: Vec<Run>,
     ) {
-        let scan = self.skipping.on_report(cx, response, runs);
-        self.read_window(cx, io, replica, scan);
+        let scan = self.skipping.on_report(io.cx, response, runs);
+        self.read_window(io, replica, scan);
     }
 
     /// Records that `peer` responds to queries for runs of tombstones.
@@ -158,64 +149,62 @@ impl Coordinator {
     /// Starts a write, which this node coordinates in the role `actor` if it can.
     pub(super) fn write(
         &mut self,
-        cx: &mut EngineContext<'_>,
-        io: &mut Io,
+        io: &mut Io<'_, '_>,
         replica: &mut Replica,
         origin: Origin,
         mut write: Write,
         actor: Actor,
     ) {
         if write.operation == OperationId::NONE {
-            write.operation = new_operation_id(cx, io);
+            write.operation = new_operation_id(io);
         }
         let full_disks = &mut self.writes.full_disks;
-        let admission = admission::admit(cx, replica, full_disks, origin, &write, actor);
+        let admission = admission::admit(io.cx, replica, full_disks, origin, &write, actor);
         let is_sloppy = actor != Actor::Strict;
         let (tablet, charge, sloppy) = match admission {
             Admission::Coordinate(tablet, charge, sloppy) => (tablet, charge, sloppy),
             Admission::Forward(local_error) => {
                 let request = ForwardRequest { origin, write, is_sloppy, local_error };
-                return self.forward(cx, io, replica, Some(request));
+                return self.forward(io, replica, Some(request));
             }
-            Admission::Fail(error) => return self.responder.fail(cx, io, origin, error),
+            Admission::Fail(error) => return self.responder.fail(io, origin, error),
             Admission::RejectAttempt(error) => {
-                return self.responder.reject_attempt(cx, io, origin, &write, error);
+                return self.responder.reject_attempt(io, origin, &write, error);
             }
         };
         let id = io.next_id();
-        let pre_read = plan_pre_read(id, &write, cx.members(tablet).read.len());
+        let pre_read = plan_pre_read(id, &write, io.cx.members(tablet).read.len());
         let write = Arc::new(write);
         self.writes
-            .insert_with(id, || PendingWrite::new(cx, origin, write, tablet, charge, sloppy));
+            .insert_with(id, || PendingWrite::new(io.cx, origin, write, tablet, charge, sloppy));
         if let Some(pre_read) = pre_read {
-            let outcome = self.reads.start(cx, io, replica, pre_read, is_sloppy, None);
-            return self.on_read_outcome(cx, io, replica, outcome);
+            let outcome = self.reads.start(io, replica, pre_read, is_sloppy, None);
+            return self.on_read_outcome(io, replica, outcome);
         }
-        let request = self.writes.assign_dots(cx, io, replica, &mut self.responder, id, Vec::new());
-        self.forward(cx, io, replica, request);
+        let request = self.writes.assign_dots(io, replica, &mut self.responder, id, Vec::new());
+        self.forward(io, replica, request);
     }
 
     /// Continues the write or the scan that was waiting for a read.
     #[inline]
     fn on_read_outcome(
         &mut self,
-        cx: &mut EngineContext<'_>,
-        io: &mut Io,
+        io: &mut Io<'_, '_>,
         replica: &mut Replica,
         outcome: Option<ReadOutcome>,
     ) {
         let (writes, responder) = (&mut self.writes, &mut self.responder);
         match outcome {
             Some(ReadOutcome::PreRead { write_id, records }) => {
-                let request = writes.assign_dots(cx, io, replica, responder, write_id, records);
-                self.forward(cx, io, replica, request);
+                let request = writes.assign_dots(io, replica, responder, write_id, records);
+                self.forward(io, replica, request);
             }
             Some(ReadOutcome::Lookup { write_id, records, holders }) => {
-                writes.finish_lookup(cx, io, responder, write_id, &records, &holders);
+                writes.finish_lookup(io, responder, write_id, &records, &holders);
             }
-            Some(ReadOutcome::Scanned(scanned)) => self.on_scanned(cx, io, replica, *scanned),
+            Some(ReadOutcome::Scanned(scanned)) => self.on_scanned(io, replica, *scanned),
             Some(ReadOutcome::Failed { write_id, error }) => {
-                writes.reject(cx, io, responder, write_id, error);
+                writes.reject(io, responder, write_id, error);
             }
             None => {}
         }
@@ -224,55 +213,47 @@ impl Coordinator {
     #[inline]
     fn forward(
         &mut self,
-        cx: &mut EngineContext<'_>,
-        io: &mut Io,
+        io: &mut Io<'_, '_>,
         replica: &mut Replica,
         request: Option<ForwardRequest>,
     ) {
         if let Some(request) = request {
-            self.forwards.start(cx, io, &mut self.responder, request);
-            self.coordinate_as_substitute(cx, io, replica);
+            self.forwards.start(io, &mut self.responder, request);
+            self.coordinate_as_substitute(io, replica);
         }
     }
 
     /// Starts the writes whose forwarding has ended at this node.
-    fn coordinate_as_substitute(
-        &mut self,
-        cx: &mut EngineContext<'_>,
-        io: &mut Io,
-        replica: &mut Replica,
-    ) {
+    fn coordinate_as_substitute(&mut self, io: &mut Io<'_, '_>, replica: &mut Replica) {
         for (origin, write) in std::mem::take(&mut self.forwards.local_writes) {
-            self.write(cx, io, replica, origin, write, Actor::Substitute);
+            self.write(io, replica, origin, write, Actor::Substitute);
         }
     }
 
     /// Coordinates a write that a peer forwarded.
     pub(super) fn on_forward(
         &mut self,
-        cx: &mut EngineContext<'_>,
-        io: &mut Io,
+        io: &mut Io<'_, '_>,
         replica: &mut Replica,
         forwarded: ForwardedWrite,
     ) {
         let (origin, actor) = (Origin::Peer(forwarded.from, forwarded.id), forwarded.actor);
-        match self.forward_filter.screen(cx, forwarded) {
-            Some(Ok(write)) => self.write(cx, io, replica, origin, write, actor),
-            Some(Err(error)) => self.responder.fail(cx, io, origin, error),
+        match self.forward_filter.screen(io.cx, forwarded) {
+            Some(Ok(write)) => self.write(io, replica, origin, write, actor),
+            Some(Err(error)) => self.responder.fail(io, origin, error),
             None => {}
         }
     }
 
     pub(super) fn on_forward_response(
         &mut self,
-        cx: &mut EngineContext<'_>,
-        io: &mut Io,
+        io: &mut Io<'_, '_>,
         replica: &mut Replica,
         message: (NodeId, u64),
         response: Response,
     ) {
-        self.forwards.on_response(cx, io, &mut self.responder, message, response);
-        self.coordinate_as_substitute(cx, io, replica);
+        self.forwards.on_response(io, &mut self.responder, message, response);
+        self.coordinate_as_substitute(io, replica);
     }
 
     pub(super) fn has_write(&self, id: u64) -> bool {
@@ -292,20 +273,18 @@ impl Coordinator {
     #[inline]
     pub(super) fn on_write_prepared(
         &mut self,
-        cx: &mut EngineContext<'_>,
-        io: &mut Io,
+        io: &mut Io<'_, '_>,
         replica: &mut Replica,
         id: u64,
     ) {
-        self.writes.on_prepared(cx, io, replica, &mut self.responder, id);
+        self.writes.on_prepared(io, replica, &mut self.responder, id);
     }
 
     /// Handles the result of the local replica's job for a write.
     #[inline]
     pub(super) fn on_write_job(
         &mut self,
-        cx: &mut EngineContext<'_>,
-        io: &mut Io,
+        io: &mut Io<'_, '_>,
         replica: &mut Replica,
         id: u64,
         result: JobResult,
@@ -321,19 +300,19 @@ impl Coordinator {
                 let error = RequestError::StoreFailed { detail };
                 if is_held {
                     // Forwarding would choose this node again.
-                    self.writes.reject(cx, io, &mut self.responder, id, error);
+                    self.writes.reject(io, &mut self.responder, id, error);
                     return None;
                 }
-                let request = self.writes.take_for_forwarding(cx, id, Some(error));
-                self.forward(cx, io, replica, request);
+                let request = self.writes.take_for_forwarding(io.cx, id, Some(error));
+                self.forward(io, replica, request);
                 None
             }
             JobResult::Executed { status, .. } => {
-                let ack = Ack::local(cx, status, is_held);
-                self.writes.on_ack(cx, io, replica, &mut self.responder, id, ack)
+                let ack = Ack::local(io.cx, status, is_held);
+                self.writes.on_ack(io, replica, &mut self.responder, id, ack)
             }
             JobResult::Rejected(error) => {
-                self.writes.reject(cx, io, &mut self.responder, id, error);
+                self.writes.reject(io, &mut self.responder, id, error);
                 None
             }
         }
@@ -343,8 +322,7 @@ impl Coordinator {
     #[inline]
     pub(super) fn on_write_ack(
         &mut self,
-        cx: &mut EngineContext<'_>,
-        io: &mut Io,
+        io: &mut Io<'_, '_>,
         replica: &mut Replica,
         id: u64,
         epoch: Epoch,
@@ -353,46 +331,43 @@ impl Coordinator {
         if !self.writes.accepts_epoch(id, epoch) {
             return None;
         }
-        self.writes.on_ack(cx, io, replica, &mut self.responder, id, ack)
+        self.writes.on_ack(io, replica, &mut self.responder, id, ack)
     }
 
     pub(super) fn on_read_response(
         &mut self,
-        cx: &mut EngineContext<'_>,
-        io: &mut Io,
+        io: &mut Io<'_, '_>,
         replica: &mut Replica,
         id: u64,
         node: NodeId,
         page: Option<RecordPage>,
     ) {
-        let outcome = self.reads.on_response(cx, io, replica, id, node, page);
-        self.on_read_outcome(cx, io, replica, outcome);
+        let outcome = self.reads.on_response(io, replica, id, node, page);
+        self.on_read_outcome(io, replica, outcome);
     }
 
     pub(super) fn on_read_digest(
         &mut self,
-        cx: &mut EngineContext<'_>,
-        io: &mut Io,
+        io: &mut Io<'_, '_>,
         replica: &mut Replica,
         id: u64,
         node: NodeId,
         digest: Option<u64>,
     ) {
-        let outcome = self.reads.on_digest(cx, io, replica, id, node, digest);
-        self.on_read_outcome(cx, io, replica, outcome);
+        let outcome = self.reads.on_digest(io, replica, id, node, digest);
+        self.on_read_outcome(io, replica, outcome);
     }
 
     pub(super) fn on_read_repaired(
         &mut self,
-        cx: &mut EngineContext<'_>,
-        io: &mut Io,
+        io: &mut Io<'_, '_>,
         replica: &mut Replica,
         id: u64,
         node: NodeId,
         status: StoreStatus,
     ) {
-        let outcome = self.reads.on_repaired(cx, id, node, status);
-        self.on_read_outcome(cx, io, replica, outcome);
+        let outcome = self.reads.on_repaired(io.cx, id, node, status);
+        self.on_read_outcome(io, replica, outcome);
     }
 
     /// Returns the tablet whose records a store call reads.
@@ -408,21 +383,19 @@ impl Coordinator {
 
     pub(super) fn on_store_reply(
         &mut self,
-        cx: &mut EngineContext<'_>,
-        io: &mut Io,
+        io: &mut Io<'_, '_>,
         replica: &mut Replica,
         call: CoordinatorCall,
         reply: StoreResult,
     ) {
         match call {
             CoordinatorCall::Read(call) => {
-                let outcome = self.reads.on_store_reply(cx, io, replica, call, reply);
-                self.on_read_outcome(cx, io, replica, outcome);
+                let outcome = self.reads.on_store_reply(io, replica, call, reply);
+                self.on_read_outcome(io, replica, outcome);
             }
             CoordinatorCall::Deferred(call) => {
-                for write in self.responder.deferred.on_store_reply(cx, call, reply) {
+                for write in self.responder.deferred.on_store_reply(io.cx, call, reply) {
                     self.write(
-                        cx,
                         io,
                         replica,
                         Origin::Deferred(write.operation),
@@ -437,38 +410,37 @@ impl Coordinator {
     /// Runs the timers of all requests. Calls `on_missed` for each write that needs hints.
     pub(super) fn tick(
         &mut self,
-        cx: &mut EngineContext<'_>,
-        io: &mut Io,
+        io: &mut Io<'_, '_>,
         replica: &mut Replica,
-        mut on_missed: impl FnMut(&mut EngineContext<'_>, &mut Io, Box<MissedWrite>),
+        mut on_missed: impl FnMut(&mut Io<'_, '_>, Box<MissedWrite>),
     ) {
-        let now_us = cx.now.steady_us;
-        self.writes.full_disks.tick(cx, io, replica);
+        let now_us = io.cx.now.steady_us;
+        self.writes.full_disks.tick(io, replica);
         for id in self.writes.due_ids(now_us) {
-            if let Some(missed) = self.writes.on_timer(cx, io, replica, &mut self.responder, id) {
-                on_missed(cx, io, missed);
+            if let Some(missed) = self.writes.on_timer(io, replica, &mut self.responder, id) {
+                on_missed(io, missed);
             }
         }
-        self.forwards.tick(cx, io, &mut self.responder);
-        self.coordinate_as_substitute(cx, io, replica);
-        self.responder.deferred.tick(cx, io);
-        for outcome in self.reads.finish_awaiting_time(cx) {
-            self.on_read_outcome(cx, io, replica, Some(outcome));
+        self.forwards.tick(io, &mut self.responder);
+        self.coordinate_as_substitute(io, replica);
+        self.responder.deferred.tick(io);
+        for outcome in self.reads.finish_awaiting_time(io.cx) {
+            self.on_read_outcome(io, replica, Some(outcome));
         }
         for id in self.skipping.due_ids(now_us) {
-            let scan = self.skipping.on_timer(cx, id);
-            self.read_window(cx, io, replica, scan);
+            let scan = self.skipping.on_timer(io.cx, id);
+            self.read_window(io, replica, scan);
         }
         for id in self.reads.due_ids(now_us) {
-            let outcome = self.reads.on_timer(cx, io, replica, id);
-            self.on_read_outcome(cx, io, replica, outcome);
+            let outcome = self.reads.on_timer(io, replica, id);
+            self.on_read_outcome(io, replica, outcome);
         }
     }
 
     /// Assigns the requests their new tablets. Returns the writes that need hints.
-    pub(super) fn on_split(&mut self, cx: &mut EngineContext<'_>, io: &mut Io) -> Vec<MissedWrite> {
-        self.reads.on_split(cx);
-        self.writes.on_split(cx, io, &mut self.responder)
+    pub(super) fn on_split(&mut self, io: &mut Io<'_, '_>) -> Vec<MissedWrite> {
+        self.reads.on_split(io.cx);
+        self.writes.on_split(io, &mut self.responder)
     }
 
     pub(super) fn end_stragglers(&mut self, cx: &EngineContext<'_>) -> Vec<MissedWrite> {
@@ -479,14 +451,9 @@ impl Coordinator {
         self.request_count() == 0 && !self.responder.deferred.has_attempts()
     }
 
-    pub(super) fn on_cluster_changed(
-        &mut self,
-        cx: &mut EngineContext<'_>,
-        io: &mut Io,
-        replica: &mut Replica,
-    ) {
-        self.writes.on_cluster_changed(cx, io, replica, &mut self.responder);
-        self.reads.on_cluster_changed(cx, io, replica);
+    pub(super) fn on_cluster_changed(&mut self, io: &mut Io<'_, '_>, replica: &mut Replica) {
+        self.writes.on_cluster_changed(io, replica, &mut self.responder);
+        self.reads.on_cluster_changed(io, replica);
     }
 
     /// Stops counting the local replica for a tablet that is being dropped for a rebuild.
@@ -498,12 +465,11 @@ impl Coordinator {
     /// Stores the tablet's pending writes again, now that it is empty and accepts writes.
     pub(super) fn on_tablet_dropped(
         &mut self,
-        cx: &mut EngineContext<'_>,
-        io: &mut Io,
+        io: &mut Io<'_, '_>,
         replica: &mut Replica,
         tablet: TabletId,
     ) {
-        self.writes.restore_local_acks(cx, io, replica, &mut self.responder, tablet);
+        self.writes.restore_local_acks(io, replica, &mut self.responder, tablet);
     }
 
     /// Fails all waiting clients, because the keyspace is being dropped.
@@ -551,8 +517,8 @@ impl Coordinator {
 }
 
 /// Creates an id for a write that has none, so that this node can retry it on another replica.
-fn new_operation_id(cx: &EngineContext<'_>, io: &mut Io) -> OperationId {
-    let words = [u64::from(cx.id.0), cx.node.0, io.next_id()];
+fn new_operation_id(io: &mut Io<'_, '_>) -> OperationId {
+    let words = [u64::from(io.cx.id.0), io.cx.node.0, io.next_id()];
     OperationId(xxh3_64(words.map(u64::to_le_bytes).as_flattened()).max(1))
 }
 

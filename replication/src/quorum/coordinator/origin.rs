@@ -37,38 +37,25 @@ pub(super) struct Responder {
 
 impl Responder {
     #[inline(always)]
-    pub(super) fn respond(
-        &mut self,
-        cx: &mut EngineContext<'_>,
-        io: &mut Io,
-        origin: Origin,
-        response: Response,
-    ) {
+    pub(super) fn respond(&mut self, io: &mut Io<'_, '_>, origin: Origin, response: Response) {
         match origin {
-            Origin::Client(client) | Origin::Group(client) => cx.send_response(client, response),
-            Origin::Peer(node, id) => respond_to_peer(cx, node, id, response),
+            Origin::Client(client) | Origin::Group(client) => io.cx.send_response(client, response),
+            Origin::Peer(node, id) => respond_to_peer(io.cx, node, id, response),
             Origin::Deferred(operation) => {
-                self.deferred.on_attempt_finished(cx, io, operation, &response)
+                self.deferred.on_attempt_finished(io, operation, &response)
             }
         }
     }
 
-    pub(super) fn fail(
-        &mut self,
-        cx: &mut EngineContext<'_>,
-        io: &mut Io,
-        origin: Origin,
-        error: RequestError,
-    ) {
-        self.respond(cx, io, origin, Response::Error(error));
+    pub(super) fn fail(&mut self, io: &mut Io<'_, '_>, origin: Origin, error: RequestError) {
+        self.respond(io, origin, Response::Error(error));
     }
 
     /// Rejects one attempt of a write. A client's retry gets an unknown outcome instead, because an
     /// earlier attempt may have succeeded.
     pub(super) fn reject_attempt(
         &mut self,
-        cx: &mut EngineContext<'_>,
-        io: &mut Io,
+        io: &mut Io<'_, '_>,
         origin: Origin,
         write: &Write,
         error: RequestError,
@@ -84,7 +71,7 @@ impl Responder {
             // A forwarding node needs the real error to decide whether to try another replica.
             _ => error,
         };
-        self.fail(cx, io, origin, error);
+        self.fail(io, origin, error);
     }
 
     /// Returns the error for an unknown outcome. The error names full disks as the cause if

@@ -90,49 +90,43 @@ impl Reads {
 
     pub(super) fn start(
         &mut self,
-        cx: &mut EngineContext<'_>,
-        io: &mut Io,
+        io: &mut Io<'_, '_>,
         replica: &Replica,
         (owner, read): (ReadOwner, Read),
         is_sloppy: bool,
         scan: Option<Box<PartitionScan>>,
     ) -> Option<ReadOutcome> {
-        let tablet = match check(cx, &read, is_sloppy) {
+        let tablet = match check(io.cx, &read, is_sloppy) {
             Ok(tablet) => tablet,
-            Err(error) => return report_error(cx, owner, error),
+            Err(error) => return report_error(io.cx, owner, error),
         };
         let (id, skips_local) = (io.next_id(), replica.tablets.is_rebuilding(tablet));
-        let pending =
-            self.pending.insert_with(id, || PendingRead::new(cx, owner, read, tablet, is_sloppy));
+        let pending = self
+            .pending
+            .insert_with(id, || PendingRead::new(io.cx, owner, read, tablet, is_sloppy));
         pending.scan = scan;
-        pending.choose_method(cx);
-        pending.schedule_hedge(cx);
-        if !pending.assign_substitutes(cx, skips_local) {
-            let can_respond = |node| cx.is_reachable(node) && !(skips_local && node == cx.node);
-            let error = unavailable_error(cx.members(tablet).read, can_respond);
-            return self.fail(cx, id, error);
+        pending.choose_method(io.cx);
+        pending.schedule_hedge(io.cx);
+        if !pending.assign_substitutes(io.cx, skips_local) {
+            let can_respond =
+                |node| io.cx.is_reachable(node) && !(skips_local && node == io.cx.node);
+            let error = unavailable_error(io.cx.members(tablet).read, can_respond);
+            return self.fail(io.cx, id, error);
         }
-        self.fetch(cx, io, replica, id, Fanout::Minimal);
+        self.fetch(io, replica, id, Fanout::Minimal);
         None
     }
 
     /// Requests records or digests from replicas.
-    fn fetch(
-        &mut self,
-        cx: &mut EngineContext<'_>,
-        io: &mut Io,
-        replica: &Replica,
-        id: u64,
-        fanout: Fanout,
-    ) {
+    fn fetch(&mut self, io: &mut Io<'_, '_>, replica: &Replica, id: u64, fanout: Fanout) {
         let Some(pending) = self.pending.get_mut(&id) else { return };
         let skips_local = replica.tablets.is_rebuilding(pending.tablet);
         if fanout != Fanout::Minimal {
-            pending.assign_substitutes(cx, skips_local);
+            pending.assign_substitutes(io.cx, skips_local);
         }
-        let targets = pending.select_targets(cx, &mut self.orders, fanout, skips_local);
-        if pending.uses_digests && !pending.can_use_digests(cx, fanout, &targets) {
-            return self.fetch_records(cx, io, replica, id, fanout);
+        let targets = pending.select_targets(io.cx, &mut self.orders, fanout, skips_local);
+        if pending.uses_digests && !pending.can_use_digests(io.cx, fanout, &targets) {
+            return self.fetch_records(io, replica, id, fanout);
         }
         for &node in &targets {
             let is_first = !pending.asked.contains(&node);
@@ -142,25 +136,25 @@ impl Reads {
             };
             if pending.uses_digests && !pending.asked.is_empty() {
                 if let Some(key) = pending.read.only_key() {
-                    cx.send_all([node], |bytes| put_fetch_digest(bytes, id, key));
+                    io.cx.send_all([node], |bytes| put_fetch_digest(bytes, id, key));
                 } else {
                     let Some(target) = pending.digest_target() else { return };
-                    send(cx, Message::FetchDigest { id, target });
+                    send(io.cx, Message::FetchDigest { id, target });
                 }
-            } else if node != cx.node {
-                let target = pending.target_for(cx, node);
+            } else if node != io.cx.node {
+                let target = pending.target_for(io.cx, node);
                 match is_substitute {
-                    true => send(cx, Message::FetchHeld { id, target }),
-                    false => send(cx, Message::Fetch { id, target }),
+                    true => send(io.cx, Message::FetchHeld { id, target }),
+                    false => send(io.cx, Message::Fetch { id, target }),
                 }
             } else if is_first && is_substitute {
-                let (keys, call) = read_held_call(cx, &pending.read.target);
+                let (keys, call) = read_held_call(io.cx, &pending.read.target);
                 let is_reverse = pending.read.target.is_reverse();
-                self.calls.issue(cx, io, ReadCall::ReadHeld { id, keys, is_reverse }, call);
+                self.calls.issue(io, ReadCall::ReadHeld { id, keys, is_reverse }, call);
             } else if is_first {
                 let read = LocalRead::new(pending.read.target.duplicate());
-                let call = read.call(cx);
-                self.calls.issue(cx, io, ReadCall::Read { id, read }, call);
+                let call = read.call(io.cx);
+                self.calls.issue(io, ReadCall::Read { id, read }, call);
             }
             if is_first {
                 pending.asked.push(node);
@@ -171,8 +165,7 @@ impl Reads {
     /// Makes a read that uses digests request the records instead.
     fn fetch_records(
         &mut self,
-        cx: &mut EngineContext<'_>,
-        io: &mut Io,
+        io: &mut Io<'_, '_>,
         replica: &Replica,
         mut id: u64,
         fanout: Fanout,
@@ -182,10 +175,10 @@ impl Reads {
             id = io.next_id();
         }
         if fanout == Fanout::Minimal {
-            pending.schedule_hedge(cx);
+            pending.schedule_hedge(io.cx);
         }
         self.pending.insert(id, pending);
-        self.fetch(cx, io, replica, id, fanout);
+        self.fetch(io, replica, id, fanout);
     }
 
     /// Returns the tablet whose records a store call reads.
@@ -198,27 +191,26 @@ impl Reads {
 
     pub(super) fn on_store_reply(
         &mut self,
-        cx: &mut EngineContext<'_>,
-        io: &mut Io,
+        io: &mut Io<'_, '_>,
         replica: &mut Replica,
         call: ReadCall,
         reply: StoreResult,
     ) -> Option<ReadOutcome> {
         let (id, page) = match call {
             ReadCall::Read { id, mut read } => {
-                read.count(cx, &reply);
+                read.count(io.cx, &reply);
                 let level = self.pending.get(&id)?.read.level;
                 match read.on_reply(reply) {
                     LocalPage::Repeat => {
-                        let call = read.call(cx);
-                        self.calls.issue(cx, io, ReadCall::Read { id, read }, call);
+                        let call = read.call(io.cx);
+                        self.calls.issue(io, ReadCall::Read { id, read }, call);
                         return None;
                     }
                     // Above level `ONE`, a value that was read must survive a power failure.
                     LocalPage::Done(Some(page))
                         if level != Level::ONE && replica.has_unsynced(&page.0) =>
                     {
-                        self.calls.issue(cx, io, ReadCall::Sync { id, page }, StoreRequest::sync());
+                        self.calls.issue(io, ReadCall::Sync { id, page }, StoreRequest::sync());
                         return None;
                     }
                     LocalPage::Done(page) => (id, page),
@@ -229,22 +221,21 @@ impl Reads {
             }
             ReadCall::Sync { id, page } => (id, reply.is_ok().then_some(page)),
         };
-        self.on_response(cx, io, replica, id, cx.node, page)
+        self.on_response(io, replica, id, io.cx.node, page)
     }
 
     /// Handles a replica's records. `None` means that it could not read them.
     pub(super) fn on_response(
         &mut self,
-        cx: &mut EngineContext<'_>,
-        io: &mut Io,
+        io: &mut Io<'_, '_>,
         replica: &mut Replica,
         id: u64,
         node: NodeId,
         page: Option<RecordPage>,
     ) -> Option<ReadOutcome> {
         let pending = self.pending.get_mut(&id)?;
-        let is_expected =
-            cx.members(pending.tablet).read.contains(&node) || pending.substitutes.contains(node);
+        let is_expected = io.cx.members(pending.tablet).read.contains(&node)
+            || pending.substitutes.contains(node);
         let is_expected =
             is_expected && (!pending.uses_digests || pending.asked.first() == Some(&node));
         if !is_expected || pending.has_responded(node) || pending.merged.is_some() {
@@ -252,24 +243,23 @@ impl Reads {
         }
         let Some(page) = page else {
             // Skip replicas that were asked, or two failing ones would be retried in a tight loop.
-            self.fetch(cx, io, replica, id, Fanout::Unasked);
+            self.fetch(io, replica, id, Fanout::Unasked);
             return None;
         };
         if !pending.add_response(node, page) {
-            return self.fail(cx, id, OVERLOADED);
+            return self.fail(io.cx, id, OVERLOADED);
         }
         if pending.uses_digests && matches!(pending.read.target, ReadTarget::Span { .. }) {
-            pending.schedule_hedge(cx);
-            self.fetch(cx, io, replica, id, Fanout::Minimal);
+            pending.schedule_hedge(io.cx);
+            self.fetch(io, replica, id, Fanout::Minimal);
         }
-        self.merge_if_enough(cx, io, replica, id)
+        self.merge_if_enough(io, replica, id)
     }
 
     /// Handles a replica's digest. `None` means that it has other records, or could not read them.
     pub(super) fn on_digest(
         &mut self,
-        cx: &mut EngineContext<'_>,
-        io: &mut Io,
+        io: &mut Io<'_, '_>,
         replica: &mut Replica,
         id: u64,
         node: NodeId,
@@ -283,60 +273,59 @@ impl Reads {
         let Some(digest) = digest else {
             self.mismatch_count += 1;
             let fanout = pending.fanout_after_mismatch(1);
-            self.fetch_records(cx, io, replica, id, fanout);
+            self.fetch_records(io, replica, id, fanout);
             return None;
         };
         pending.add_digest(node, digest);
-        self.merge_if_enough(cx, io, replica, id)
+        self.merge_if_enough(io, replica, id)
     }
 
     /// Merges the responses once there are enough, and repairs the replicas that are stale.
     fn merge_if_enough(
         &mut self,
-        cx: &mut EngineContext<'_>,
-        io: &mut Io,
+        io: &mut Io<'_, '_>,
         replica: &mut Replica,
         id: u64,
     ) -> Option<ReadOutcome> {
         let pending = self.pending.get_mut(&id)?;
-        if !pending.has_enough_responses(cx) {
+        if !pending.has_enough_responses(io.cx) {
             return None;
         }
-        let Some(mut stale) = pending.merge(cx) else {
+        let Some(mut stale) = pending.merge(io.cx) else {
             // The record passed its replica's checksums, so the coordinator cannot repair it.
             let detail = "a stored record is corrupt and cannot be decoded".to_owned();
-            return self.fail(cx, id, RequestError::StoreFailed { detail });
+            return self.fail(io.cx, id, RequestError::StoreFailed { detail });
         };
         if pending.uses_digests {
             if pending.digests_match() {
-                return self.finish(cx, id);
+                return self.finish(io.cx, id);
             }
             self.mismatch_count += 1;
             let fanout = pending.fanout_after_mismatch(0);
-            self.fetch_records(cx, io, replica, id, fanout);
+            self.fetch_records(io, replica, id, fanout);
             return None;
         }
-        pending.schedule_resend(cx, RESEND_US);
+        pending.schedule_resend(io.cx, RESEND_US);
         if pending.substitute_count() > 0 {
-            return self.finish(cx, id);
+            return self.finish(io.cx, id);
         }
         let records = &pending.merged.as_ref()?.records;
         let is_level_one = pending.read.level == Level::ONE;
         let needs_no_quorum =
             is_level_one || records.is_empty() || matches!(pending.owner, ReadOwner::PreRead(_));
-        if stale.is_empty() && (needs_no_quorum || pending.is_replicated(cx)) {
-            return self.finish(cx, id);
+        if stale.is_empty() && (needs_no_quorum || pending.is_replicated(io.cx)) {
+            return self.finish(io.cx, id);
         }
-        let replicas = cx.members(pending.tablet);
+        let replicas = io.cx.members(pending.tablet);
         if !is_level_one && replicas.write_sets().nth(1).is_some() {
             // Only a migration requires writing to replicas that were not read.
             let unread = replicas.all().filter(|node| !pending.has_responded(*node));
             stale.extend(unread.map(|node| (node, records.clone())));
         }
         self.repair_count += 1;
-        let outcome = self.repair(cx, io, replica, id, stale);
+        let outcome = self.repair(io, replica, id, stale);
         if planted(Bug::ReadRepairNotAwaited) {
-            return outcome.or_else(|| self.finish(cx, id));
+            return outcome.or_else(|| self.finish(io.cx, id));
         }
         outcome
     }
@@ -344,22 +333,21 @@ impl Reads {
     /// Writes records to stale replicas. They are synced, so that every later read finds them.
     fn repair(
         &mut self,
-        cx: &mut EngineContext<'_>,
-        io: &mut Io,
+        io: &mut Io<'_, '_>,
         replica: &mut Replica,
         id: u64,
         stale: Vec<(NodeId, DecodedRecords)>,
     ) -> Option<ReadOutcome> {
         let mut outcome = None;
         for (node, records) in stale {
-            if node != cx.node {
+            if node != io.cx.node {
                 let message = Message::replicate_synced(id, encode(&records));
-                cx.send_all([node], |bytes| message.encode_to(bytes));
+                io.cx.send_all([node], |bytes| message.encode_to(bytes));
                 continue;
             }
             let job = Job::merge(records, true);
-            if replica.submit(cx, io, JobOwner::ReadRepair(id), job).is_err() {
-                outcome = self.on_repaired(cx, id, node, StoreStatus::Failed);
+            if replica.submit(io, JobOwner::ReadRepair(id), job).is_err() {
+                outcome = self.on_repaired(io.cx, id, node, StoreStatus::Failed);
             }
         }
         outcome
@@ -440,28 +428,28 @@ impl Reads {
     /// Times out a read, or retransmits its fetches or repairs.
     pub(super) fn on_timer(
         &mut self,
-        cx: &mut EngineContext<'_>,
-        io: &mut Io,
+        io: &mut Io<'_, '_>,
         replica: &mut Replica,
         id: u64,
     ) -> Option<ReadOutcome> {
         let pending = self.pending.get_mut(&id)?;
-        if pending.deadline_us <= cx.now.steady_us {
+        if pending.deadline_us <= io.cx.now.steady_us {
             let error = RequestError::TimedOut { heard: pending.response_count() };
-            return self.fail(cx, id, error);
+            return self.fail(io.cx, id, error);
         }
-        pending.schedule_resend(cx, RESEND_US);
+        pending.schedule_resend(io.cx, RESEND_US);
         if pending.awaits_time {
             return None;
         }
         let Some(merged) = &pending.merged else {
-            self.fetch(cx, io, replica, id, Fanout::Unanswered);
-            return self.merge_if_enough(cx, io, replica, id);
+            self.fetch(io, replica, id, Fanout::Unanswered);
+            return self.merge_if_enough(io, replica, id);
         };
         // Any replica can complete the quorum, including one that was not read.
-        let stale = cx.members(pending.tablet).all().filter(|node| !pending.holders.contains(node));
+        let stale =
+            io.cx.members(pending.tablet).all().filter(|node| !pending.holders.contains(node));
         let stale = stale.map(|node| (node, merged.records.clone())).collect();
-        self.repair(cx, io, replica, id, stale)
+        self.repair(io, replica, id, stale)
     }
 
     /// Assigns each read its new tablet, and fails those that span several.
@@ -477,22 +465,16 @@ impl Reads {
     }
 
     /// Restarts the reads whose replica set has changed.
-    pub(super) fn on_cluster_changed(
-        &mut self,
-        cx: &mut EngineContext<'_>,
-        io: &mut Io,
-        replica: &Replica,
-    ) {
-        for old_id in self
-            .pending
-            .matching_ids(|pending| cx.members(pending.tablet).since != pending.replica_set_epoch)
-        {
+    pub(super) fn on_cluster_changed(&mut self, io: &mut Io<'_, '_>, replica: &Replica) {
+        for old_id in self.pending.matching_ids(|pending| {
+            io.cx.members(pending.tablet).since != pending.replica_set_epoch
+        }) {
             let Some(mut pending) = self.pending.remove(&old_id) else { continue };
-            pending.reset(cx);
+            pending.reset(io.cx);
             // A new id keeps late responses of the old replicas from counting.
             let id = io.next_id();
             self.pending.insert(id, pending);
-            self.fetch(cx, io, replica, id, Fanout::Minimal);
+            self.fetch(io, replica, id, Fanout::Minimal);
         }
     }
 

@@ -200,21 +200,20 @@ impl Skipping {
     /// Queries the replicas for their runs.
     pub(super) fn start(
         &mut self,
-        cx: &mut EngineContext<'_>,
-        io: &mut Io,
+        io: &mut Io<'_, '_>,
         replica: &mut Replica,
         scan: Box<PartitionScan>,
     ) -> Option<Box<PartitionScan>> {
-        let (id, query, mut reports) = (io.next_id(), scan.query(cx), Vec::new());
-        if scan.replicas(cx).contains(&cx.node) {
-            reports.push((cx.node, replica.find_runs(cx, cx.cluster.epoch(), &query)));
+        let (id, query, mut reports) = (io.next_id(), scan.query(io.cx), Vec::new());
+        if scan.replicas(io.cx).contains(&io.cx.node) {
+            reports.push((io.cx.node, replica.find_runs(io.cx, io.cx.cluster.epoch(), &query)));
         }
-        let deadline_us = cx.now.steady_us + scan.patience_us();
+        let deadline_us = io.cx.now.steady_us + scan.patience_us();
         let mut pending =
             PendingQuery { scan, query, resend_us: 0, deadline_us, is_late: false, reports };
-        pending.send(cx, id, HEDGE_DELAY_US);
+        pending.send(io.cx, id, HEDGE_DELAY_US);
         self.pending.insert(id, pending);
-        self.finish_if_done(cx, id)
+        self.finish_if_done(io.cx, id)
     }
 
     pub(super) fn on_report(
@@ -268,54 +267,52 @@ impl Skipping {
     /// reached the next run without finding an entry.
     pub(super) fn on_scanned(
         &mut self,
-        cx: &mut EngineContext<'_>,
-        io: &mut Io,
+        io: &mut Io<'_, '_>,
         replica: &mut Replica,
         ScannedWindow { mut scan, merged, mut page }: ScannedWindow,
     ) -> Option<Box<PartitionScan>> {
-        let query = scan.query(cx);
+        let query = scan.query(io.cx);
         // A read with substitutes has repaired nothing.
         if page.substitute_count == 0 {
             let proposals = scan.window.proposals(&query, &merged, self.thresholds);
             for proposal in proposals.into_iter().take(PROPOSAL_COUNT_MAX) {
-                self.propose(cx, io, replica, &scan, proposal);
+                self.propose(io, replica, &scan, proposal);
             }
         }
         if scan.window.precedes_run && page.next.is_none() {
             let (_, next) = sides(&scan.window.range, query.is_reverse);
-            let has_time = cx.now.steady_us < scan.start_us + scan.patience_us();
+            let has_time = io.cx.now.steady_us < scan.start_us + scan.patience_us();
             if page.entries.is_empty() && page.substitute_count == 0 && has_time {
                 let (_, far) = sides(&query.range, query.is_reverse);
                 scan.remaining = between(next, far, query.is_reverse);
-                return self.start(cx, io, replica, scan);
+                return self.start(io, replica, scan);
             }
             page.next = Some(next.clone());
         }
-        cx.send_response(scan.client, Response::Read(page));
+        io.cx.send_response(scan.client, Response::Read(page));
         None
     }
 
     fn propose(
         &self,
-        cx: &mut EngineContext<'_>,
-        io: &mut Io,
+        io: &mut Io<'_, '_>,
         replica: &mut Replica,
         scan: &PartitionScan,
         proposal: RunProposal,
     ) {
-        if !replica.runs.track(cx, token_of(&proposal.run.start)) {
+        if !replica.runs.track(io.cx, token_of(&proposal.run.start)) {
             return;
         }
-        for node in scan.replicas(cx) {
-            if node == cx.node {
-                replica.propose_run(cx, io, proposal.clone());
+        for node in scan.replicas(io.cx) {
+            if node == io.cx.node {
+                replica.propose_run(io, proposal.clone());
                 continue;
             }
-            cx.send(node, &Message::ProposeRun(proposal.clone()).encode());
-            if !self.has_support(cx, node) {
+            io.cx.send(node, &Message::ProposeRun(proposal.clone()).encode());
+            if !self.has_support(io.cx, node) {
                 // A response shows that the next scan can wait for this replica.
-                let message = Message::FindRuns { id: io.next_id(), query: scan.query(cx) };
-                cx.send(node, &message.encode());
+                let message = Message::FindRuns { id: io.next_id(), query: scan.query(io.cx) };
+                io.cx.send(node, &message.encode());
             }
         }
     }

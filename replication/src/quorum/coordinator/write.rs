@@ -76,8 +76,7 @@ impl Writes {
     #[inline(always)]
     pub(super) fn assign_dots(
         &mut self,
-        cx: &mut EngineContext<'_>,
-        io: &mut Io,
+        io: &mut Io<'_, '_>,
         replica: &mut Replica,
         responder: &mut Responder,
         id: u64,
@@ -85,22 +84,22 @@ impl Writes {
     ) -> Option<ForwardRequest> {
         let pending = self.pending.get(&id)?;
         let actor = pending.actor();
-        if !cx.members(pending.tablet).read.contains(&cx.node)
+        if !io.cx.members(pending.tablet).read.contains(&io.cx.node)
             && actor != Actor::Substitute
             && !planted(Bug::IncarnationNotRenewed)
         {
-            return self.take_for_forwarding(cx, id, None);
+            return self.take_for_forwarding(io.cx, id, None);
         }
         let deadline_us = match pending.write.age_ms {
             // After the pre-read, the first attempt may still be applied and then overwritten.
-            Some(_) => pending.deadline_us.min(cx.now.steady_us + PRE_READ_VALID_US),
+            Some(_) => pending.deadline_us.min(io.cx.now.steady_us + PRE_READ_VALID_US),
             None => pending.deadline_us,
         };
         let (write, arrived_us) = (Arc::clone(&pending.write), pending.arrived_us);
         let is_group = pending.is_group;
         let job = Job::Coordinate { write, is_group, actor, pre_read, arrived_us, deadline_us };
-        if !submit(cx, io, replica, id, pending, job) {
-            self.reject(cx, io, responder, id, OVERLOADED);
+        if !submit(io, replica, id, pending, job) {
+            self.reject(io, responder, id, OVERLOADED);
         }
         None
     }
@@ -124,22 +123,20 @@ impl Writes {
     /// Ends a write that no replica has received.
     pub(super) fn reject(
         &mut self,
-        cx: &mut EngineContext<'_>,
-        io: &mut Io,
+        io: &mut Io<'_, '_>,
         responder: &mut Responder,
         id: u64,
         error: RequestError,
     ) {
         if let Some(PendingWrite { origin: Some(origin), write, .. }) = self.pending.remove(&id) {
-            responder.reject_attempt(cx, io, origin, &write, error);
+            responder.reject_attempt(io, origin, &write, error);
         }
     }
 
     /// Ends a linearizable retry with the result of looking for its first attempt.
     pub(super) fn finish_lookup(
         &mut self,
-        cx: &mut EngineContext<'_>,
-        io: &mut Io,
+        io: &mut Io<'_, '_>,
         responder: &mut Responder,
         id: u64,
         records: &DecodedRecords,
@@ -147,28 +144,28 @@ impl Writes {
     ) {
         let Some(mut pending) = self.pending.remove(&id) else { return };
         let Some(origin) = pending.origin else { return };
-        let result = pending.find_earlier_attempt(cx, records, holders);
-        responder.respond(cx, io, origin, result.map_or_else(Response::Error, Response::Written));
+        let result = pending.find_earlier_attempt(io.cx, records, holders);
+        responder.respond(io, origin, result.map_or_else(Response::Error, Response::Written));
     }
 
     /// Sends a write that now has its dots to the other replicas.
     #[inline(always)]
     pub(super) fn on_prepared(
         &mut self,
-        cx: &mut EngineContext<'_>,
-        io: &mut Io,
+        io: &mut Io<'_, '_>,
         replica: &mut Replica,
         responder: &mut Responder,
         id: u64,
     ) {
         let Some(pending) = self.pending.get_mut(&id) else { return };
         pending.charge_records();
-        if pending.sloppy.is_none() && cx.members(pending.tablet).since == pending.replica_set_epoch
+        if pending.sloppy.is_none()
+            && io.cx.members(pending.tablet).since == pending.replica_set_epoch
         {
-            return pending.send(cx, id);
+            return pending.send(io.cx, id);
         }
-        self.check_replica_set(cx, io, replica, responder, id);
-        self.send(cx, id);
+        self.check_replica_set(io, replica, responder, id);
+        self.send(io.cx, id);
     }
 
     fn send(&mut self, cx: &mut EngineContext<'_>, id: u64) {
@@ -187,8 +184,7 @@ impl Writes {
     #[inline(always)]
     pub(super) fn on_ack(
         &mut self,
-        cx: &mut EngineContext<'_>,
-        io: &mut Io,
+        io: &mut Io<'_, '_>,
         replica: &mut Replica,
         responder: &mut Responder,
         id: u64,
@@ -197,45 +193,45 @@ impl Writes {
         let (is_disk_full, has_failed) =
             (ack.status == StoreStatus::NoSpace, !ack.status.is_stored());
         if is_disk_full && ack.is_held {
-            self.full_disks.insert_substitute(cx, ack.node);
+            self.full_disks.insert_substitute(io.cx, ack.node);
         } else if is_disk_full {
-            self.full_disks.insert(cx, ack.node);
+            self.full_disks.insert(io.cx, ack.node);
         }
         let pending = self.pending.get_mut(&id)?;
-        if is_disk_full && ack.node == cx.node {
-            self.full_disks.start_local_backoff(cx);
+        if is_disk_full && ack.node == io.cx.node {
+            self.full_disks.start_local_backoff(io.cx);
         }
         pending.record_ack(ack);
-        if has_failed && pending.assign_substitutes(cx, &self.full_disks) {
-            pending.send(cx, id);
+        if has_failed && pending.assign_substitutes(io.cx, &self.full_disks) {
+            pending.send(io.cx, id);
         }
-        self.advance(cx, io, replica, responder, id)
+        self.advance(io, replica, responder, id)
     }
 
     /// Responds once the level is reached or has become impossible, and ends the write when no
     /// replica is left to wait for.
     fn advance(
         &mut self,
-        cx: &mut EngineContext<'_>,
-        io: &mut Io,
+        io: &mut Io<'_, '_>,
         replica: &mut Replica,
         responder: &mut Responder,
         id: u64,
     ) -> Option<Box<MissedWrite>> {
         let pending = self.pending.get_mut(&id)?;
         if let Some(origin) = pending.origin {
-            let response = match pending.level_status(cx) {
+            let response = match pending.level_status(io.cx) {
                 LevelStatus::Undecided => return None,
                 LevelStatus::Reached if pending.cover_siblings() => {
-                    self.restart(cx, io, replica, responder, id);
+                    self.restart(io, replica, responder, id);
                     return None;
                 }
-                LevelStatus::Reached => Response::Written(pending.take_receipt(cx)),
+                LevelStatus::Reached => Response::Written(pending.take_receipt(io.cx)),
                 LevelStatus::Impossible => {
-                    let is_full = |node: &NodeId| match cx.members(pending.tablet).contains(*node) {
-                        true => self.full_disks.contains(*node),
-                        false => self.full_disks.refuses_to_hold(cx, *node),
-                    };
+                    let is_full =
+                        |node: &NodeId| match io.cx.members(pending.tablet).contains(*node) {
+                            true => self.full_disks.contains(*node),
+                            false => self.full_disks.refuses_to_hold(io.cx, *node),
+                        };
                     let is_disk_full = pending.failed_replicas.iter().any(is_full);
                     let (operation, ack_count) = (pending.write.operation, pending.ack_count());
                     Response::Error(responder.unknown_outcome(
@@ -247,9 +243,9 @@ impl Writes {
                 }
             };
             pending.origin = None;
-            responder.respond(cx, io, origin, response);
+            responder.respond(io, origin, response);
         }
-        if pending.try_finish(cx) { self.finish(cx, id) } else { None }
+        if pending.try_finish(io.cx) { self.finish(io.cx, id) } else { None }
     }
 
     /// Replicates a write whose records have changed. It gets a new id, so that acknowledgements of
@@ -257,21 +253,20 @@ impl Writes {
     #[cold]
     fn restart(
         &mut self,
-        cx: &mut EngineContext<'_>,
-        io: &mut Io,
+        io: &mut Io<'_, '_>,
         replica: &mut Replica,
         responder: &mut Responder,
         old_id: u64,
     ) {
         let Some(pending) = self.pending.remove(&old_id) else { return };
         let is_stored_here =
-            cx.members(pending.tablet).contains(cx.node) || pending.is_substitute(cx.node);
+            io.cx.members(pending.tablet).contains(io.cx.node) || pending.is_substitute(io.cx.node);
         let id = io.next_id();
         self.pending.insert(id, pending);
         if is_stored_here {
-            self.store_locally(cx, io, replica, responder, id);
+            self.store_locally(io, replica, responder, id);
         }
-        self.send(cx, id);
+        self.send(io.cx, id);
     }
 
     /// Removes a write and returns the replicas that need hints for it, if any.
@@ -302,26 +297,25 @@ impl Writes {
     /// Times out, ends or retransmits a write.
     pub(super) fn on_timer(
         &mut self,
-        cx: &mut EngineContext<'_>,
-        io: &mut Io,
+        io: &mut Io<'_, '_>,
         replica: &mut Replica,
         responder: &mut Responder,
         id: u64,
     ) -> Option<Box<MissedWrite>> {
-        let now_us = cx.now.steady_us;
+        let now_us = io.cx.now.steady_us;
         let pending = self.pending.get_mut(&id)?;
         if pending.deadline_us <= now_us
             && let Some(origin) = pending.origin.take()
         {
             let (operation, acknowledged) = (pending.write.operation, pending.ack_count());
-            responder.fail(cx, io, origin, RequestError::Unknown { operation, acknowledged });
+            responder.fail(io, origin, RequestError::Unknown { operation, acknowledged });
         }
         let is_overdue = pending.arrived_us + HINT_AFTER_US <= now_us;
         if is_overdue && pending.origin.is_none() && pending.has_dots() {
-            self.finish(cx, id)
+            self.finish(io.cx, id)
         } else if pending.resend_us <= now_us {
-            self.send(cx, id);
-            self.advance(cx, io, replica, responder, id)
+            self.send(io.cx, id);
+            self.advance(io, replica, responder, id)
         } else {
             None
         }
@@ -331,15 +325,14 @@ impl Writes {
     /// different replicas. Returns its records that need hints.
     pub(super) fn on_split(
         &mut self,
-        cx: &mut EngineContext<'_>,
-        io: &mut Io,
+        io: &mut Io<'_, '_>,
         responder: &mut Responder,
     ) -> Vec<MissedWrite> {
         for pending in self.pending.values_mut() {
-            let tablet = tablet_of(cx, pending.keys().next().expect("a write has a key"));
+            let tablet = tablet_of(io.cx, pending.keys().next().expect("a write has a key"));
             pending.tablet = tablet;
         }
-        let is_wide = |it: &PendingWrite| spans_tablets(cx, it.keys());
+        let is_wide = |it: &PendingWrite| spans_tablets(io.cx, it.keys());
         let mut missed = Vec::new();
         for id in self.pending.matching_ids(is_wide) {
             let Some(pending) = self.pending.remove(&id) else { continue };
@@ -350,18 +343,19 @@ impl Writes {
                 false => RequestError::Split,
             };
             if let Some(origin) = pending.origin {
-                responder.fail(cx, io, origin, error);
+                responder.fail(io, origin, error);
             }
             for records in pending
                 .prepared
                 .records
-                .chunk_by(|one, next| tablet_of(cx, &one.0) == tablet_of(cx, &next.0))
+                .chunk_by(|one, next| tablet_of(io.cx, &one.0) == tablet_of(io.cx, &next.0))
             {
-                let tablet = tablet_of(cx, &records[0].0);
-                let nodes = cx
+                let tablet = tablet_of(io.cx, &records[0].0);
+                let nodes = io
+                    .cx
                     .members(tablet)
                     .all()
-                    .filter(|it| *it != cx.node && !pending.is_acked_by(*it));
+                    .filter(|it| *it != io.cx.node && !pending.is_acked_by(*it));
                 missed.push(MissedWrite {
                     nodes: nodes.collect(),
                     tablet,
@@ -380,13 +374,12 @@ impl Writes {
 
     pub(super) fn on_cluster_changed(
         &mut self,
-        cx: &mut EngineContext<'_>,
-        io: &mut Io,
+        io: &mut Io<'_, '_>,
         replica: &mut Replica,
         responder: &mut Responder,
     ) {
         for id in self.pending.matching_ids(PendingWrite::has_dots) {
-            self.check_replica_set(cx, io, replica, responder, id);
+            self.check_replica_set(io, replica, responder, id);
         }
     }
 
@@ -395,14 +388,13 @@ impl Writes {
     #[cold]
     fn check_replica_set(
         &mut self,
-        cx: &mut EngineContext<'_>,
-        io: &mut Io,
+        io: &mut Io<'_, '_>,
         replica: &mut Replica,
         responder: &mut Responder,
         id: u64,
     ) {
         let Some(pending) = self.pending.get_mut(&id) else { return };
-        let replicas = cx.members(pending.tablet);
+        let replicas = io.cx.members(pending.tablet);
         if replicas.since == pending.replica_set_epoch {
             return;
         }
@@ -411,7 +403,7 @@ impl Writes {
             let error =
                 RequestError::Unknown { operation: pending.write.operation, acknowledged: 0 };
             if let Some(origin) = self.pending.remove(&id).and_then(|pending| pending.origin) {
-                responder.fail(cx, io, origin, error);
+                responder.fail(io, origin, error);
             }
             return;
         }
@@ -420,13 +412,13 @@ impl Writes {
         if let Some(sloppy) = &mut pending.sloppy {
             sloppy.substitutes = Substitutes::default();
         }
-        if replicas.contains(cx.node) {
-            self.store_locally(cx, io, replica, responder, id);
-            self.send(cx, id);
+        if replicas.contains(io.cx.node) {
+            self.store_locally(io, replica, responder, id);
+            self.send(io.cx, id);
         } else if pending.origin.is_some() {
             // The write already has dots, so this node keeps coordinating it. Another coordinator
             // could only assign new ones, and might not know whether the write was applied.
-            self.send(cx, id);
+            self.send(io.cx, id);
         } else {
             // An acknowledged write is handed off with the tablet.
             self.pending.remove(&id);
@@ -437,8 +429,7 @@ impl Writes {
     #[cold]
     fn store_locally(
         &mut self,
-        cx: &mut EngineContext<'_>,
-        io: &mut Io,
+        io: &mut Io<'_, '_>,
         replica: &mut Replica,
         responder: &mut Responder,
         id: u64,
@@ -447,9 +438,9 @@ impl Writes {
         let records =
             records::decode(&pending.prepared.records).expect("this node encoded the records");
         let job = Job::merge(records, pending.write.is_synced);
-        if !submit(cx, io, replica, id, pending, job) {
-            let ack = Ack::local(cx, StoreStatus::Failed, false);
-            let missed = self.on_ack(cx, io, replica, responder, id, ack);
+        if !submit(io, replica, id, pending, job) {
+            let ack = Ack::local(io.cx, StoreStatus::Failed, false);
+            let missed = self.on_ack(io, replica, responder, id, ack);
             debug_assert!(missed.is_none(), "a write cannot finish without its local replica");
         }
     }
@@ -463,17 +454,16 @@ impl Writes {
     /// Stores the tablet's pending writes locally again, after its records were dropped.
     pub(super) fn restore_local_acks(
         &mut self,
-        cx: &mut EngineContext<'_>,
-        io: &mut Io,
+        io: &mut Io<'_, '_>,
         replica: &mut Replica,
         responder: &mut Responder,
         tablet: TabletId,
     ) {
-        let node = cx.node;
+        let node = io.cx.node;
         for id in self.pending.matching_ids(|pending| {
             pending.tablet == tablet && pending.has_dots() && !pending.is_acked_by(node)
         }) {
-            self.store_locally(cx, io, replica, responder, id);
+            self.store_locally(io, replica, responder, id);
         }
     }
 
@@ -498,8 +488,7 @@ impl Writes {
 /// Returns false if the tablet is closed.
 #[inline(always)]
 fn submit(
-    cx: &mut EngineContext<'_>,
-    io: &mut Io,
+    io: &mut Io<'_, '_>,
     replica: &mut Replica,
     id: u64,
     pending: &PendingWrite,
@@ -507,10 +496,10 @@ fn submit(
 ) -> bool {
     let owner = JobOwner::Write(id);
     let Some(sloppy) = pending.sloppy.as_ref().filter(|sloppy| sloppy.is_on_substitute) else {
-        return replica.submit(cx, io, owner, job).is_ok();
+        return replica.submit(io, owner, job).is_ok();
     };
-    let own_pair = sloppy.substitutes.pairs().iter().find(|pair| pair.1 == cx.node);
+    let own_pair = sloppy.substitutes.pairs().iter().find(|pair| pair.1 == io.cx.node);
     let Some(&(absent, _)) = own_pair else { return false };
-    replica.held.submit(cx, io, owner, HeldJob::Store(job, sloppy.terms(absent)));
+    replica.held.submit(io, owner, HeldJob::Store(job, sloppy.terms(absent)));
     true
 }

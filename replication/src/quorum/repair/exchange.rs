@@ -148,20 +148,15 @@ impl Exchanges {
     }
 
     /// Starts the exchange that another part returned as its outcome, if any.
-    pub(crate) fn start(
-        &mut self,
-        cx: &mut EngineContext<'_>,
-        io: &mut Io,
-        request: Option<ExchangeRequest>,
-    ) {
+    pub(crate) fn start(&mut self, io: &mut Io<'_, '_>, request: Option<ExchangeRequest>) {
         let Some(request) = request else { return };
         if request.is_throttled() {
-            cx.shared.moves().charge_exchange(cx.now.steady_us);
+            io.cx.shared.moves().charge_exchange(io.cx.now.steady_us);
         }
         let id = io.next_id();
-        let tree = self.read_tree(cx, io, id, request.tablet);
+        let tree = self.read_tree(io, id, request.tablet);
         let exchange = Exchange {
-            replica_set_epoch: cx.members(request.tablet).since,
+            replica_set_epoch: io.cx.members(request.tablet).since,
             request,
             tree,
             is_tree_reread: false,
@@ -177,17 +172,11 @@ impl Exchanges {
     }
 
     /// Starts reading the digests for the exchange `id`, and returns the empty tree for them.
-    fn read_tree(
-        &mut self,
-        cx: &mut EngineContext<'_>,
-        io: &mut Io,
-        id: u64,
-        tablet: TabletId,
-    ) -> Tree {
-        let (tree, spans) = Tree::plan(Levels::of(cx.keyspace()), &self.leaves, tablet);
+    fn read_tree(&mut self, io: &mut Io<'_, '_>, id: u64, tablet: TabletId) -> Tree {
+        let (tree, spans) = Tree::plan(Levels::of(io.cx.keyspace()), &self.leaves, tablet);
         for span in spans {
-            let call = scan_digests(cx, span);
-            self.calls.issue(cx, io, ExchangeCall { id, span: None }, call);
+            let call = scan_digests(io.cx, span);
+            self.calls.issue(io, ExchangeCall { id, span: None }, call);
         }
         tree
     }
@@ -199,8 +188,7 @@ impl Exchanges {
 
     pub(super) fn on_store_reply(
         &mut self,
-        cx: &mut EngineContext<'_>,
-        io: &mut Io,
+        io: &mut Io<'_, '_>,
         call: ExchangeCall,
         reply: StoreResult,
     ) -> Option<FinishedExchange> {
@@ -210,16 +198,16 @@ impl Exchanges {
             return self.fail(id, span.is_some());
         };
         let Some(Span { start, end: leaf_end }) = span else {
-            let (levels, expected) = (Levels::of(cx.keyspace()), ExpectedResponse::RootDigest);
+            let (levels, expected) = (Levels::of(io.cx.keyspace()), ExpectedResponse::RootDigest);
             return match exchange.tree.add_level(levels, exchange.request.tablet, &entries) {
                 Some(true) if exchange.is_tree_reread => {
                     let leaves = std::mem::take(&mut exchange.queued_leaves);
                     let width = exchange.leaf_width;
                     let expected =
                         ExpectedResponse::Digests { first_leaves: leaves.clone(), width };
-                    self.request_digests(cx, io, id, expected, leaves, width)
+                    self.request_digests(io, id, expected, leaves, width)
                 }
-                Some(true) => self.request_digests(cx, io, id, expected, vec![0], ROOT_WIDTH),
+                Some(true) => self.request_digests(io, id, expected, vec![0], ROOT_WIDTH),
                 Some(false) => None,
                 None => self.fail(id, false),
             };
@@ -235,7 +223,6 @@ impl Exchanges {
         let span = Span { start, end: next_start.or(leaf_end.clone()) };
         let message = |id| Message::Compare { id, span, versions };
         self.send_request(
-            cx,
             io,
             id,
             ExpectedResponse::Difference { remaining_span, leaf_end },
@@ -246,28 +233,26 @@ impl Exchanges {
     /// Sends a request to the peer. Always returns `None`, because the exchange continues.
     fn send_request(
         &mut self,
-        cx: &mut EngineContext<'_>,
-        io: &mut Io,
+        io: &mut Io<'_, '_>,
         id: u64,
         expected: ExpectedResponse,
         message: impl FnOnce(u64) -> Message,
     ) -> Option<FinishedExchange> {
         let peer = self.running.get(&id)?.request.peer;
-        self.requests.insert(io.request(cx, peer, Requester::Exchange, message), (id, expected));
+        self.requests.insert(io.request(peer, Requester::Exchange, message), (id, expected));
         None
     }
 
     fn request_digests(
         &mut self,
-        cx: &mut EngineContext<'_>,
-        io: &mut Io,
+        io: &mut Io<'_, '_>,
         id: u64,
         expected: ExpectedResponse,
         first_leaves: Vec<u16>,
         width: u16,
     ) -> Option<FinishedExchange> {
         let tablet = self.running.get(&id)?.request.tablet;
-        self.send_request(cx, io, id, expected, |id| Message::Digest {
+        self.send_request(io, id, expected, |id| Message::Digest {
             id,
             tablet,
             first_leaves,
@@ -277,8 +262,7 @@ impl Exchanges {
 
     pub(super) fn on_response(
         &mut self,
-        cx: &mut EngineContext<'_>,
-        io: &mut Io,
+        io: &mut Io<'_, '_>,
         replica: &mut Replica,
         completed: CompletedRequest,
     ) -> Option<FinishedExchange> {
@@ -297,7 +281,7 @@ impl Exchanges {
                 if root == exchange.tree.digest(0, ROOT_WIDTH) || exchange.has_failed {
                     return self.finish(id);
                 }
-                self.descend(cx, io, id, vec![0], ROOT_WIDTH)
+                self.descend(io, id, vec![0], ROOT_WIDTH)
             }
             (
                 ExpectedResponse::Digests { first_leaves, width },
@@ -307,7 +291,7 @@ impl Exchanges {
                 let differing =
                     pairs.filter(|(first, it)| exchange.tree.digest(*first, width) != *it);
                 let differing = differing.map(|(first, _)| first).collect();
-                self.descend(cx, io, id, differing, width)
+                self.descend(io, id, differing, width)
             }
             (
                 ExpectedResponse::Difference { remaining_span, leaf_end },
@@ -319,18 +303,18 @@ impl Exchanges {
                     .take()
                     .map(|start| Span { start, end: leaf_end })
                     .or(remaining_span);
-                self.merge(cx, io, replica, id, difference, remaining_span)
+                self.merge(io, replica, id, difference, remaining_span)
             }
             (
                 ExpectedResponse::PushAck { remaining_span },
                 Some(PeerResponse::Status(StoreStatus::Stored { .. })),
-            ) => self.continue_leaf(cx, io, id, remaining_span),
+            ) => self.continue_leaf(io, id, remaining_span),
             // A copy only needs the peer's records, and may be what makes room there.
             (
                 ExpectedResponse::PushAck { remaining_span },
                 Some(PeerResponse::Status(StoreStatus::NoSpace)),
             ) if matches!(exchange.request.owner, ExchangeOwner::Copy(_)) => {
-                self.continue_leaf(cx, io, id, remaining_span)
+                self.continue_leaf(io, id, remaining_span)
             }
             (expected, _) => {
                 let is_leaf = matches!(
@@ -346,8 +330,7 @@ impl Exchanges {
     /// or else their records.
     fn descend(
         &mut self,
-        cx: &mut EngineContext<'_>,
-        io: &mut Io,
+        io: &mut Io<'_, '_>,
         id: u64,
         differing: Vec<u16>,
         width: u16,
@@ -362,25 +345,24 @@ impl Exchanges {
                 && !std::mem::replace(&mut exchange.is_tree_reread, true)
             {
                 let tablet = exchange.request.tablet;
-                let tree = self.read_tree(cx, io, id, tablet);
+                let tree = self.read_tree(io, id, tablet);
                 self.running.get_mut(&id)?.tree = tree;
                 return None;
             }
             exchange.has_compared_records = has_differences;
-            return self.start_leaves(cx, io, id);
+            return self.start_leaves(io, id);
         }
         let part_width = exchange.leaf_width.max(width / FANOUT);
         let parts = |first: u16| (first..first + width).step_by(part_width.into());
         let parts: Vec<u16> = differing.into_iter().flat_map(parts).collect();
         let expected = ExpectedResponse::Digests { first_leaves: parts.clone(), width: part_width };
-        self.request_digests(cx, io, id, expected, parts, part_width)
+        self.request_digests(io, id, expected, parts, part_width)
     }
 
     /// Merges the peer's records. The same job reads the records that the peer lacks.
     fn merge(
         &mut self,
-        cx: &mut EngineContext<'_>,
-        io: &mut Io,
+        io: &mut Io<'_, '_>,
         replica: &mut Replica,
         id: u64,
         difference: Difference,
@@ -388,9 +370,9 @@ impl Exchanges {
     ) -> Option<FinishedExchange> {
         let Difference { records: received, missing_keys, watermark, .. } = difference;
         if received.is_empty() && missing_keys.is_empty() {
-            return self.continue_leaf(cx, io, id, remaining_span);
+            return self.continue_leaf(io, id, remaining_span);
         }
-        self.charge(cx, id, &received);
+        self.charge(io.cx, id, &received);
         self.entry_count += (received.len() + missing_keys.len()) as u64;
         let Some(mut records) = records::decode(&received) else { return self.fail(id, true) };
         // Merging an empty record under the peer's watermark removes what the peer has purged.
@@ -399,7 +381,7 @@ impl Exchanges {
         let job = Job::from(Merge { records, watermark, is_synced: true, ..Merge::default() });
         // Taken before the job reads the records, for the reason given in the `merkle` module.
         let watermark = replica.tablets.watermark(self.running.get(&id)?.request.tablet);
-        let Ok(job_id) = replica.submit(cx, io, JobOwner::Exchange, job) else {
+        let Ok(job_id) = replica.submit(io, JobOwner::Exchange, job) else {
             return self.fail(id, true);
         };
         let received = received.into_iter().collect();
@@ -410,8 +392,7 @@ impl Exchanges {
     /// Pushes the merged records that differ from the peer's.
     pub(super) fn on_merged(
         &mut self,
-        cx: &mut EngineContext<'_>,
-        io: &mut Io,
+        io: &mut Io<'_, '_>,
         job_id: u64,
         status: StoreStatus,
         mut merged: DecodedRecords,
@@ -430,40 +411,34 @@ impl Exchanges {
             }
         });
         if merged.is_empty() || planted(Bug::AntiEntropyOneWay) {
-            return self.continue_leaf(cx, io, id, remaining_span);
+            return self.continue_leaf(io, id, remaining_span);
         }
         let (records, watermark) = (records::encode(&merged), Some(watermark));
-        self.charge(cx, id, &records);
+        self.charge(io.cx, id, &records);
         let message =
             |id| Message::Replicate { id, records, is_synced: true, watermark, is_blind: false };
-        self.send_request(cx, io, id, ExpectedResponse::PushAck { remaining_span }, message)
+        self.send_request(io, id, ExpectedResponse::PushAck { remaining_span }, message)
     }
 
     /// Compares the rest of a leaf, or moves on to the next leaf.
     fn continue_leaf(
         &mut self,
-        cx: &mut EngineContext<'_>,
-        io: &mut Io,
+        io: &mut Io<'_, '_>,
         id: u64,
         remaining_span: Option<Span>,
     ) -> Option<FinishedExchange> {
         let exchange = self.running.get_mut(&id)?;
         if let Some(remaining_span) = remaining_span.filter(|_| !exchange.has_failed) {
-            self.read_records(cx, io, id, remaining_span);
+            self.read_records(io, id, remaining_span);
             return None;
         }
         exchange.active_leaf_count -= 1;
-        self.start_leaves(cx, io, id)
+        self.start_leaves(io, id)
     }
 
     /// Starts comparing queued leaves, and ends the exchange if none is left.
-    fn start_leaves(
-        &mut self,
-        cx: &mut EngineContext<'_>,
-        io: &mut Io,
-        id: u64,
-    ) -> Option<FinishedExchange> {
-        let tablets = cx.keyspace().settings().tablets;
+    fn start_leaves(&mut self, io: &mut Io<'_, '_>, id: u64) -> Option<FinishedExchange> {
+        let tablets = io.cx.keyspace().settings().tablets;
         let exchange = self.running.get_mut(&id)?;
         let mut spans = Vec::new();
         while exchange.active_leaf_count < ACTIVE_LEAF_COUNT_MAX
@@ -477,28 +452,30 @@ impl Exchanges {
         if exchange.active_leaf_count == 0 {
             return self.finish(id);
         }
-        spans.into_iter().for_each(|span| self.read_records(cx, io, id, span));
+        spans.into_iter().for_each(|span| self.read_records(io, id, span));
         None
     }
 
     /// Reads the local records in a part of a leaf, once the move throttle allows it.
-    fn read_records(&mut self, cx: &mut EngineContext<'_>, io: &mut Io, id: u64, span: Span) {
+    fn read_records(&mut self, io: &mut Io<'_, '_>, id: u64, span: Span) {
         let Some(exchange) = self.running.get(&id) else { return };
-        if exchange.request.is_throttled() && !cx.shared.moves().allows_exchange(cx.now.steady_us) {
+        if exchange.request.is_throttled()
+            && !io.cx.shared.moves().allows_exchange(io.cx.now.steady_us)
+        {
             return self.throttled_spans.push((id, span));
         }
         let call = StoreRequest::Scan(
-            ColumnFamily::Records(cx.id),
+            ColumnFamily::Records(io.cx.id),
             span.clone(),
             PageLimits::bytes(COMPARE_BYTES),
         );
-        self.calls.issue(cx, io, ExchangeCall { id, span: Some(span) }, call);
+        self.calls.issue(io, ExchangeCall { id, span: Some(span) }, call);
     }
 
     /// Continues with the leaves that have waited for the move throttle.
-    pub(crate) fn resume_throttled(&mut self, cx: &mut EngineContext<'_>, io: &mut Io) {
+    pub(crate) fn resume_throttled(&mut self, io: &mut Io<'_, '_>) {
         for (id, span) in std::mem::take(&mut self.throttled_spans) {
-            self.read_records(cx, io, id, span);
+            self.read_records(io, id, span);
         }
     }
 

@@ -102,23 +102,22 @@ impl Hints {
     /// Records that each of `nodes` has missed the keys of `records`.
     pub(crate) fn store(
         &mut self,
-        cx: &mut EngineContext<'_>,
-        io: &mut Io,
+        io: &mut Io<'_, '_>,
         nodes: &[NodeId],
         tablet: TabletId,
         records: &Records,
     ) {
-        let range = range_of_tablet(cx, tablet);
+        let range = range_of_tablet(io.cx, tablet);
         for &node in nodes {
             let backlog = self.backlogs.entry(node).or_default();
             backlog.first_range = backlog.first_range.min(range.0);
             let mut changes = Vec::new();
             for (key, _) in records {
-                let target = match backlog.bytes < HINT_BYTES_MAX / cx.engine_count() {
+                let target = match backlog.bytes < HINT_BYTES_MAX / io.cx.engine_count() {
                     true => HintTarget::Key(key.clone()),
                     false => HintTarget::Tablet,
                 };
-                let hint = system_keys::hint(cx.id, node, range, &target);
+                let hint = system_keys::hint(io.cx.id, node, range, &target);
                 backlog.bytes += hint.len();
                 if backlog.is_delivering {
                     backlog.renewed.insert(hint.clone());
@@ -126,7 +125,7 @@ impl Hints {
                 changes.push(Change::Put(ColumnFamily::System, hint, Bytes::new()));
                 self.stored_count += 1;
             }
-            io.write_detached(cx, changes);
+            io.write_detached(changes);
         }
     }
 
@@ -159,17 +158,19 @@ impl Hints {
     }
 
     /// Starts the deliveries that are due.
-    pub(crate) fn tick(&mut self, cx: &mut EngineContext<'_>, io: &mut Io) {
-        if has_split(cx) {
-            self.accept_passed(cx);
+    pub(crate) fn tick(&mut self, io: &mut Io<'_, '_>) {
+        if has_split(io.cx) {
+            self.accept_passed(io.cx);
         }
         for (&node, backlog) in &mut self.backlogs {
             // The hints of a removed node are scanned too, in order to delete them.
-            let can_drain = || cx.is_reachable(node) || cx.cluster.node(node).is_none();
-            if !backlog.is_delivering && backlog.next_attempt_us <= cx.now.steady_us && can_drain()
+            let can_drain = || io.cx.is_reachable(node) || io.cx.cluster.node(node).is_none();
+            if !backlog.is_delivering
+                && backlog.next_attempt_us <= io.cx.now.steady_us
+                && can_drain()
             {
                 backlog.is_delivering = true;
-                self.calls.issue(cx, io, HintCall::Scan(node), backlog.scan(cx, node));
+                self.calls.issue(io, HintCall::Scan(node), backlog.scan(io.cx, node));
             }
         }
     }
@@ -177,72 +178,70 @@ impl Hints {
     /// Continues a delivery. Returns the exchange that a tablet hint requires.
     pub(super) fn on_store_reply(
         &mut self,
-        cx: &mut EngineContext<'_>,
-        io: &mut Io,
+        io: &mut Io<'_, '_>,
         call: HintCall,
         reply: StoreResult,
     ) -> Option<ExchangeRequest> {
         match (call, reply) {
             (HintCall::Scan(node), Ok(StoreResponse::Page { entries, .. })) => {
-                return self.on_page(cx, io, node, entries.into());
+                return self.on_page(io, node, entries.into());
             }
             (HintCall::Records { node, hints, keys }, Ok(StoreResponse::Values(values))) => {
-                self.send(cx, io, node, hints, keys, values.into_vec())
+                self.send(io, node, hints, keys, values.into_vec())
             }
             (HintCall::Divide(node, range), Ok(_)) => {
-                let mut passed = cx.shared.passed_hints();
-                for tablet in tablets_of_range(cx, range) {
-                    passed.entry((cx.id, cx.shard_of(tablet))).or_default().insert(node);
+                let mut passed = io.cx.shared.passed_hints();
+                for tablet in tablets_of_range(io.cx, range) {
+                    passed.entry((io.cx.id, io.cx.shard_of(tablet))).or_default().insert(node);
                 }
                 self.end_delivery(node);
             }
-            (call, _) => self.back_off(cx, call.node()),
+            (call, _) => self.back_off(io.cx, call.node()),
         }
         None
     }
 
     fn on_page(
         &mut self,
-        cx: &mut EngineContext<'_>,
-        io: &mut Io,
+        io: &mut Io<'_, '_>,
         node: NodeId,
         mut entries: Records,
     ) -> Option<ExchangeRequest> {
         let backlog = self.backlogs.get_mut(&node)?;
         let is_end = entries.is_empty();
-        backlog.skip_other_shards(cx, &mut entries);
+        backlog.skip_other_shards(io.cx, &mut entries);
         // Hints that were stored after the scan was issued are still pending.
         if entries.is_empty() && backlog.renewed.is_empty() {
             match is_end {
                 true => drop(self.backlogs.remove(&node)),
-                false => self.calls.issue(cx, io, HintCall::Scan(node), backlog.scan(cx, node)),
+                false => self.calls.issue(io, HintCall::Scan(node), backlog.scan(io.cx, node)),
             }
             return None;
         }
         // A hint is obsolete once either node has left the replica set. The migration carried over
         // the missed writes.
         let is_shared = |tablet| {
-            let replicas = cx.members(tablet);
-            replicas.contains(node) && replicas.contains(cx.node)
+            let replicas = io.cx.members(tablet);
+            replicas.contains(node) && replicas.contains(io.cx.node)
         };
         let (mut hints, mut keys, mut obsolete) = (Vec::new(), Vec::new(), Vec::new());
         for (hint, _) in entries {
             match system_keys::parse_hint(&hint) {
-                Some((_, _, HintTarget::Key(key))) if is_shared(tablet_of(cx, &key)) => {
+                Some((_, _, HintTarget::Key(key))) if is_shared(tablet_of(io.cx, &key)) => {
                     keys.push(key);
                     hints.push(hint);
                 }
                 // A tablet hint is handled first, and on its own.
                 Some((_, range, HintTarget::Tablet))
-                    if tablets_of_range(cx, range).any(is_shared) =>
+                    if tablets_of_range(io.cx, range).any(is_shared) =>
                 {
-                    return self.on_tablet_hint(cx, io, node, range, hint);
+                    return self.on_tablet_hint(io, node, range, hint);
                 }
                 _ => obsolete.push(hint),
             }
         }
         if !obsolete.is_empty() {
-            self.delete(cx, io, node, obsolete);
+            self.delete(io, node, obsolete);
         }
         if keys.is_empty() {
             self.end_delivery(node);
@@ -255,21 +254,20 @@ impl Hints {
             .unwrap_or(INITIAL_KEY_COUNT);
         keys.truncate(key_count);
         hints.truncate(key_count);
-        let call = StoreRequest::read(ColumnFamily::Records(cx.id), keys.clone().into());
-        self.calls.issue(cx, io, HintCall::Records { node, hints, keys }, call);
+        let call = StoreRequest::read(ColumnFamily::Records(io.cx.id), keys.clone().into());
+        self.calls.issue(io, HintCall::Records { node, hints, keys }, call);
         None
     }
 
     /// Returns the exchange for a tablet hint, or divides the hint if its range has split.
     fn on_tablet_hint(
         &mut self,
-        cx: &mut EngineContext<'_>,
-        io: &mut Io,
+        io: &mut Io<'_, '_>,
         node: NodeId,
         range: RangeId,
         hint: Bytes,
     ) -> Option<ExchangeRequest> {
-        let mut tablets = tablets_of_range(cx, range);
+        let mut tablets = tablets_of_range(io.cx, range);
         if tablets.len() == 1 {
             return Some(ExchangeRequest {
                 tablet: tablets.next()?,
@@ -279,24 +277,22 @@ impl Hints {
         }
         let mut changes = vec![Change::Delete(ColumnFamily::System, hint)];
         for tablet in tablets {
-            let key =
-                system_keys::hint(cx.id, node, range_of_tablet(cx, tablet), &HintTarget::Tablet);
+            let key = system_keys::hint(
+                io.cx.id,
+                node,
+                range_of_tablet(io.cx, tablet),
+                &HintTarget::Tablet,
+            );
             changes.push(Change::Put(ColumnFamily::System, key, Bytes::new()));
         }
-        self.calls.issue(
-            cx,
-            io,
-            HintCall::Divide(node, range),
-            StoreRequest::write(changes, false),
-        );
+        self.calls.issue(io, HintCall::Divide(node, range), StoreRequest::write(changes, false));
         None
     }
 
     /// Sends as many of the hinted records as fit into one message.
     fn send(
         &mut self,
-        cx: &mut EngineContext<'_>,
-        io: &mut Io,
+        io: &mut Io<'_, '_>,
         node: NodeId,
         mut hints: Vec<Bytes>,
         keys: Vec<Bytes>,
@@ -321,53 +317,41 @@ impl Hints {
         let records: Records =
             entries.filter_map(|(key, value)| Some((key, to_wire(value?)))).collect();
         let message = |id| Message::replicate_synced(id, records);
-        self.in_flight.insert(io.request(cx, node, Requester::Hints, message), hints);
+        self.in_flight.insert(io.request(node, Requester::Hints, message), hints);
     }
 
-    pub(super) fn on_response(
-        &mut self,
-        cx: &mut EngineContext<'_>,
-        io: &mut Io,
-        completed: &CompletedRequest,
-    ) {
+    pub(super) fn on_response(&mut self, io: &mut Io<'_, '_>, completed: &CompletedRequest) {
         let Some(hints) = self.in_flight.remove(&completed.id) else { return };
         if completed.is_acknowledged() {
             self.delivered_count += hints.len() as u64;
         }
-        self.finish(cx, io, completed.peer, hints, completed.is_acknowledged());
+        self.finish(io, completed.peer, hints, completed.is_acknowledged());
     }
 
     /// Ends the delivery of `hints`, and deletes them if it succeeded.
     pub(super) fn finish(
         &mut self,
-        cx: &mut EngineContext<'_>,
-        io: &mut Io,
+        io: &mut Io<'_, '_>,
         node: NodeId,
         hints: Vec<Bytes>,
         is_delivered: bool,
     ) {
         if is_delivered {
-            self.delete(cx, io, node, hints);
+            self.delete(io, node, hints);
             self.end_delivery(node);
         } else {
-            self.back_off(cx, node);
+            self.back_off(io.cx, node);
         }
     }
 
-    fn delete(
-        &mut self,
-        cx: &mut EngineContext<'_>,
-        io: &mut Io,
-        node: NodeId,
-        mut hints: Vec<Bytes>,
-    ) {
+    fn delete(&mut self, io: &mut Io<'_, '_>, node: NodeId, mut hints: Vec<Bytes>) {
         if let Some(backlog) = self.backlogs.get_mut(&node) {
             hints.retain(|hint| !backlog.renewed.contains(hint));
             backlog.bytes = backlog.bytes.saturating_sub(hints.iter().map(Bytes::len).sum());
         }
         let changes =
             hints.into_iter().map(|hint| Change::Delete(ColumnFamily::System, hint)).collect();
-        io.write_detached(cx, changes);
+        io.write_detached(changes);
     }
 
     fn end_delivery(&mut self, node: NodeId) {

@@ -78,18 +78,17 @@ impl MerkleServer {
     /// source that forgot the migration would accept later writes without sending them there.
     pub(crate) fn on_digest(
         &mut self,
-        cx: &mut EngineContext<'_>,
-        io: &mut Io,
+        io: &mut Io<'_, '_>,
         tablets: &TabletStates,
         request: DigestRequest,
     ) {
         if request.first_leaves.len() > LEAVES_PER_TABLET as usize
-            || !tablets.can_serve_repair(cx, request.tablet, request.epoch)
+            || !tablets.can_serve_repair(io.cx, request.tablet, request.epoch)
         {
             return;
         }
-        if !cx.is_copy_epoch_unsynced(request.tablet, request.from) {
-            return self.read_digests(cx, io, tablets, request);
+        if !io.cx.is_copy_epoch_unsynced(request.tablet, request.from) {
+            return self.read_digests(io, tablets, request);
         }
         // Retransmissions must not pile up syncs while the disk hangs.
         let is_same = |pending: &DigestRequest| {
@@ -100,25 +99,25 @@ impl MerkleServer {
             .iter()
             .any(|call| matches!(call, MerkleCall::Sync(pending) if is_same(pending)))
         {
-            self.calls.issue(cx, io, MerkleCall::Sync(request), StoreRequest::sync());
+            self.calls.issue(io, MerkleCall::Sync(request), StoreRequest::sync());
         }
     }
 
     fn read_digests(
         &mut self,
-        cx: &mut EngineContext<'_>,
-        io: &mut Io,
+        io: &mut Io<'_, '_>,
         tablets: &TabletStates,
         request: DigestRequest,
     ) {
-        let (tree, spans) = Tree::plan(Levels::of(cx.keyspace()), &tablets.leaves, request.tablet);
+        let (tree, spans) =
+            Tree::plan(Levels::of(io.cx.keyspace()), &tablets.leaves, request.tablet);
         let (id, watermark) = (io.next_id(), tablets.watermark(request.tablet));
         for span in spans {
             let call = match request.is_root() {
-                true => StoreRequest::sum_digests(cx.id, span),
-                false => scan_digests(cx, span),
+                true => StoreRequest::sum_digests(io.cx.id, span),
+                false => scan_digests(io.cx, span),
             };
-            self.calls.issue(cx, io, MerkleCall::Digests(id, request.tablet), call);
+            self.calls.issue(io, MerkleCall::Digests(id, request.tablet), call);
         }
         self.reads.insert(id, (request, tree, watermark));
     }
@@ -142,21 +141,20 @@ impl MerkleServer {
 
     pub(crate) fn on_compare(
         &mut self,
-        cx: &mut EngineContext<'_>,
-        io: &mut Io,
+        io: &mut Io<'_, '_>,
         tablets: &TabletStates,
         request: CompareRequest,
     ) {
-        let tablet = cx.keyspace().tablet_of(request.span.first_token());
-        if tablets.can_serve_repair(cx, tablet, request.epoch) {
+        let tablet = io.cx.keyspace().tablet_of(request.span.first_token());
+        if tablets.can_serve_repair(io.cx, tablet, request.epoch) {
             // Read at least as far as the requester did, if both sides hold the same records.
             let call = StoreRequest::Scan(
-                ColumnFamily::Records(cx.id),
+                ColumnFamily::Records(io.cx.id),
                 request.span.clone(),
                 PageLimits::bytes(2 * COMPARE_BYTES),
             );
             let continuation = MerkleCall::Compare(request, tablet, tablets.watermark(tablet));
-            self.calls.issue(cx, io, continuation, call);
+            self.calls.issue(io, continuation, call);
         }
     }
 
@@ -170,8 +168,7 @@ impl MerkleServer {
 
     pub(super) fn on_store_reply(
         &mut self,
-        cx: &mut EngineContext<'_>,
-        io: &mut Io,
+        io: &mut Io<'_, '_>,
         tablets: &TabletStates,
         call: MerkleCall,
         reply: StoreResult,
@@ -180,18 +177,18 @@ impl MerkleServer {
             // If the sync came too early, the request will be retransmitted. A failing disk is not
             // waited for, because its tablets must be able to migrate away.
             (MerkleCall::Sync(request), reply)
-                if tablets.can_serve_repair(cx, request.tablet, request.epoch)
+                if tablets.can_serve_repair(io.cx, request.tablet, request.epoch)
                     && !(reply.is_ok()
-                        && cx.is_copy_epoch_unsynced(request.tablet, request.from)) =>
+                        && io.cx.is_copy_epoch_unsynced(request.tablet, request.from)) =>
             {
-                self.read_digests(cx, io, tablets, request);
+                self.read_digests(io, tablets, request);
             }
-            (MerkleCall::Digests(id, _), reply) => self.on_level(cx, id, reply),
+            (MerkleCall::Digests(id, _), reply) => self.on_level(io.cx, id, reply),
             (
                 MerkleCall::Compare(request, _, watermark),
                 Ok(StoreResponse::Page { entries, is_last }),
             ) => {
-                cx.send(
+                io.cx.send(
                     request.from,
                     &compare(&request, entries.into(), is_last, watermark).encode(),
                 );

@@ -119,30 +119,29 @@ impl Repair {
     /// Handles a store reply. Ignores tokens that repair did not issue.
     pub(super) fn on_store_reply(
         &mut self,
-        cx: &mut EngineContext<'_>,
-        io: &mut Io,
+        io: &mut Io<'_, '_>,
         replica: &mut Replica,
         token: u64,
         reply: StoreResult,
     ) -> Option<RepairOutcome> {
         if let Some(call) = self.exchanges.calls.take(token) {
-            let finished = self.exchanges.on_store_reply(cx, io, call, reply)?;
-            return self.on_exchange_finished(cx, io, replica, finished);
+            let finished = self.exchanges.on_store_reply(io, call, reply)?;
+            return self.on_exchange_finished(io, replica, finished);
         } else if let Some(tablet) = self.purges.calls.take(token) {
             return self
                 .purges
-                .on_store_reply(cx, io, replica, tablet, reply)
+                .on_store_reply(io, replica, tablet, reply)
                 .map(RepairOutcome::Purged);
         } else if let Some(tablet) = self.rebuilds.calls.take(token) {
-            self.rebuilds.on_dropped(cx, &mut replica.tablets, tablet, reply.is_ok());
+            self.rebuilds.on_dropped(io.cx, &mut replica.tablets, tablet, reply.is_ok());
             return Some(RepairOutcome::TabletDropped { tablet, has_succeeded: reply.is_ok() });
         } else if let Some(call) = self.hints.calls.take(token) {
-            let request = self.hints.on_store_reply(cx, io, call, reply);
-            self.exchanges.start(cx, io, request);
+            let request = self.hints.on_store_reply(io, call, reply);
+            self.exchanges.start(io, request);
         } else if let Some(call) = self.merkle.calls.take(token) {
-            self.merkle.on_store_reply(cx, io, &replica.tablets, call, reply);
+            self.merkle.on_store_reply(io, &replica.tablets, call, reply);
         } else if let Some(call) = self.refiner.calls.take(token) {
-            self.refiner.on_store_reply(cx, io, &mut replica.tablets.leaves, call, reply);
+            self.refiner.on_store_reply(io, &mut replica.tablets.leaves, call, reply);
         } else if self.scrubber.calls.take(token).is_some() {
             self.scrubber.on_store_reply(reply);
         }
@@ -152,32 +151,31 @@ impl Repair {
     /// Handles the response to a peer request that repair sent.
     pub(super) fn on_response(
         &mut self,
-        cx: &mut EngineContext<'_>,
-        io: &mut Io,
+        io: &mut Io<'_, '_>,
         replica: &mut Replica,
         completed: CompletedRequest,
     ) -> Option<RepairOutcome> {
         let (peer, is_acknowledged) = (completed.peer, completed.is_acknowledged());
         match completed.requester {
             Requester::Exchange => {
-                let finished = self.exchanges.on_response(cx, io, replica, completed)?;
-                return self.on_exchange_finished(cx, io, replica, finished);
+                let finished = self.exchanges.on_response(io, replica, completed)?;
+                return self.on_exchange_finished(io, replica, finished);
             }
-            Requester::Hints => self.hints.on_response(cx, io, &completed),
+            Requester::Hints => self.hints.on_response(io, &completed),
             Requester::RoundBegin(id) => {
                 let report = match completed.response {
                     Some(PeerResponse::RoundBegun(report)) => Some(report),
                     _ => None,
                 };
-                let request = self.rounds.on_report(cx, io, replica, id, report);
-                self.exchanges.start(cx, io, request);
+                let request = self.rounds.on_report(io, replica, id, report);
+                self.exchanges.start(io, request);
             }
             Requester::RoundHandoffCheck(id) => {
                 let request =
-                    self.rounds.on_handoff_checked(cx, io, replica, id, peer, is_acknowledged);
-                self.exchanges.start(cx, io, request);
+                    self.rounds.on_handoff_checked(io, replica, id, peer, is_acknowledged);
+                self.exchanges.start(io, request);
             }
-            Requester::RoundSync(id) => self.rounds.on_synced(cx, id, is_acknowledged),
+            Requester::RoundSync(id) => self.rounds.on_synced(io.cx, id, is_acknowledged),
             Requester::HeldCheck(id) if is_acknowledged => {
                 self.rounds.sloppy_dots.on_confirmed(id, peer)
             }
@@ -190,8 +188,7 @@ impl Repair {
     /// Handles the result of a replica job that repair submitted.
     pub(super) fn on_job_finished(
         &mut self,
-        cx: &mut EngineContext<'_>,
-        io: &mut Io,
+        io: &mut Io<'_, '_>,
         replica: &mut Replica,
         (job_id, owner): (u64, JobOwner),
         status: StoreStatus,
@@ -199,14 +196,14 @@ impl Repair {
     ) -> Option<RepairOutcome> {
         match owner {
             JobOwner::Exchange => {
-                let finished = self.exchanges.on_merged(cx, io, job_id, status, records)?;
-                self.on_exchange_finished(cx, io, replica, finished)
+                let finished = self.exchanges.on_merged(io, job_id, status, records)?;
+                self.on_exchange_finished(io, replica, finished)
             }
             JobOwner::Purge(tablet) => {
-                self.purges.on_purged(cx, io, tablet, &records).map(RepairOutcome::Purged)
+                self.purges.on_purged(io, tablet, &records).map(RepairOutcome::Purged)
             }
             JobOwner::RoundSync(id) => {
-                self.rounds.on_synced(cx, id, status.is_stored());
+                self.rounds.on_synced(io.cx, id, status.is_stored());
                 None
             }
             other => unreachable!("{other:?} is not a repair job"),
@@ -216,29 +213,28 @@ impl Repair {
     /// Adopts the peer's watermark after a successful exchange, and notifies the exchange's owner.
     pub(super) fn on_exchange_finished(
         &mut self,
-        cx: &mut EngineContext<'_>,
-        io: &mut Io,
+        io: &mut Io<'_, '_>,
         replica: &mut Replica,
         finished: FinishedExchange,
     ) -> Option<RepairOutcome> {
         let ExchangeRequest { tablet, peer, owner } = finished.request;
         let is_equal = finished.watermark.is_some();
         if let Some(watermark) = finished.watermark
-            && cx.members(tablet).contains(cx.node)
+            && io.cx.members(tablet).contains(io.cx.node)
         {
-            self.purges.request(cx, io, replica, PurgeRequest::new(tablet, watermark));
+            self.purges.request(io, replica, PurgeRequest::new(tablet, watermark));
         }
         match owner {
             ExchangeOwner::Round(id) => {
                 if !finished.has_compared_records {
                     self.rounds.pace.on_digests_equal(finished.leaf_count);
                 }
-                let request = self.rounds.on_exchanged(cx, io, replica, id, is_equal);
-                self.exchanges.start(cx, io, request);
+                let request = self.rounds.on_exchanged(io, replica, id, is_equal);
+                self.exchanges.start(io, request);
                 None
             }
             ExchangeOwner::Hint(hint) => {
-                self.hints.finish(cx, io, peer, vec![hint], is_equal);
+                self.hints.finish(io, peer, vec![hint], is_equal);
                 None
             }
             ExchangeOwner::Copy(id) => {
@@ -256,8 +252,7 @@ impl Repair {
     /// leader's watermark, it keeps its own until an exchange has completed.
     pub(super) fn on_watermark(
         &mut self,
-        cx: &mut EngineContext<'_>,
-        io: &mut Io,
+        io: &mut Io<'_, '_>,
         replica: &mut Replica,
         leader: NodeId,
         mut request: PurgeRequest,
@@ -268,31 +263,30 @@ impl Repair {
         let is_proven = is_from_own_round && self.catch_ups.has_seen_rounds_of(tablet, leader);
         if !is_proven && !own.covers_all(&request.watermark) {
             request.watermark = own;
-            self.exchanges.start(cx, io, self.catch_ups.start(tablet, leader));
+            self.exchanges.start(io, self.catch_ups.start(tablet, leader));
         }
-        self.purges.request(cx, io, replica, request);
+        self.purges.request(io, replica, request);
     }
 
     /// Responds to the round leaders that wait for a purge. `first_unstored` is the first dot
     /// (write version) assigned by this node that peers may receive although it is not stored here.
     pub(super) fn report_purge(
         &mut self,
-        cx: &mut EngineContext<'_>,
-        io: &mut Io,
+        io: &mut Io<'_, '_>,
         replica: &mut Replica,
         purge: FinishedPurge,
         first_unstored: Option<Dot>,
     ) {
         let report =
-            (!purge.has_failed).then(|| round::report(cx, replica, &purge, first_unstored));
+            (!purge.has_failed).then(|| round::report(io.cx, replica, &purge, first_unstored));
         for (node, id) in purge.waiters {
             // After a failure, peers retransmit. The local round would wait forever, so it fails.
-            if node == cx.node {
-                let request = self.rounds.on_report(cx, io, replica, id, report.clone());
-                self.exchanges.start(cx, io, request);
+            if node == io.cx.node {
+                let request = self.rounds.on_report(io, replica, id, report.clone());
+                self.exchanges.start(io, request);
             } else if let Some(RoundReport { last_dots, wall_ms, has_tombstones }) = report.clone()
             {
-                cx.send(
+                io.cx.send(
                     node,
                     &Message::RoundBegun { id, last_dots, wall_ms, has_tombstones }.encode(),
                 );
@@ -300,14 +294,9 @@ impl Repair {
         }
     }
 
-    pub(super) fn tick_rounds(
-        &mut self,
-        cx: &mut EngineContext<'_>,
-        io: &mut Io,
-        replica: &mut Replica,
-    ) {
-        let request = self.rounds.tick(cx, io, replica, &mut self.purges);
-        self.exchanges.start(cx, io, request);
+    pub(super) fn tick_rounds(&mut self, io: &mut Io<'_, '_>, replica: &mut Replica) {
+        let request = self.rounds.tick(io, replica, &mut self.purges);
+        self.exchanges.start(io, request);
     }
 
     /// Ends the exchanges whose replica set has changed. The caller must pass each of them to

@@ -6,7 +6,6 @@
 //! the retransmission then joins it.
 
 use crate::base::ids::{NodeId, TabletId};
-use crate::protocol::EngineContext;
 use crate::quorum::io::{Io, StoreCalls};
 use crate::quorum::records::tablet_span;
 use crate::quorum::replica::{Job, JobOwner, Replica};
@@ -95,8 +94,7 @@ impl Purges {
     /// Raises the tablet's watermark, and starts a walk or extends the running one.
     pub(crate) fn request(
         &mut self,
-        cx: &mut EngineContext<'_>,
-        io: &mut Io,
+        io: &mut Io<'_, '_>,
         replica: &mut Replica,
         request: PurgeRequest,
     ) {
@@ -106,8 +104,8 @@ impl Purges {
         watermark.merge(&request.watermark);
         let is_raised = *watermark != old_watermark;
         if is_raised {
-            let change = system_keys::put_watermark(cx, tablet, watermark);
-            io.write_detached(cx, vec![change, crate::storage::Change::AllowReserve]);
+            let change = system_keys::put_watermark(io.cx, tablet, watermark);
+            io.write_detached(vec![change, crate::storage::Change::AllowReserve]);
         }
         let is_running = self.walks.contains_key(&tablet);
         let walk = self.walks.entry(tablet).or_default();
@@ -118,32 +116,26 @@ impl Purges {
         walk.is_handoff_complete |= is_handoff_complete;
         walk.expired_before_ms = walk.expired_before_ms.max(expired_before_ms);
         if !is_running {
-            walk.remaining_span = Some(tablet_span(cx, tablet));
+            walk.remaining_span = Some(tablet_span(io.cx, tablet));
             // With a span left to read, the walk cannot finish here.
-            self.advance(cx, io, tablet);
+            self.advance(io, tablet);
         }
     }
 
     /// Reads the next page of the index, or ends the walk.
-    fn advance(
-        &mut self,
-        cx: &mut EngineContext<'_>,
-        io: &mut Io,
-        tablet: TabletId,
-    ) -> Option<FinishedPurge> {
+    fn advance(&mut self, io: &mut Io<'_, '_>, tablet: TabletId) -> Option<FinishedPurge> {
         let walk = self.walks.get_mut(&tablet)?;
         if walk.remaining_span.is_none() && std::mem::take(&mut walk.must_repeat) {
-            (walk.remaining_span, walk.has_tombstones) = (Some(tablet_span(cx, tablet)), false);
+            (walk.remaining_span, walk.has_tombstones) = (Some(tablet_span(io.cx, tablet)), false);
         }
         let Some(remaining_span) = walk.remaining_span.clone() else {
             return self.finish(tablet, false);
         };
         self.calls.issue(
-            cx,
             io,
             tablet,
             StoreRequest::Scan(
-                ColumnFamily::EngineState(cx.id),
+                ColumnFamily::EngineState(io.cx.id),
                 remaining_span,
                 PageLimits::bytes(PAGE_BYTES),
             ),
@@ -160,8 +152,7 @@ impl Purges {
     /// Submits a page of the index to the replica.
     pub(super) fn on_store_reply(
         &mut self,
-        cx: &mut EngineContext<'_>,
-        io: &mut Io,
+        io: &mut Io<'_, '_>,
         replica: &mut Replica,
         tablet: TabletId,
         reply: StoreResult,
@@ -178,24 +169,23 @@ impl Purges {
             let keys = entries.into_iter().map(|(key, _)| key).collect();
             let Walk { expired_before_ms, is_handoff_complete, .. } = *walk;
             let job = Job::Purge { keys, expired_before_ms, is_handoff_complete };
-            if replica.submit(cx, io, JobOwner::Purge(tablet), job).is_ok() {
+            if replica.submit(io, JobOwner::Purge(tablet), job).is_ok() {
                 return None;
             }
         }
-        self.advance(cx, io, tablet)
+        self.advance(io, tablet)
     }
 
     /// Continues after the replica has processed a page. Purged records are empty.
     pub(super) fn on_purged(
         &mut self,
-        cx: &mut EngineContext<'_>,
-        io: &mut Io,
+        io: &mut Io<'_, '_>,
         tablet: TabletId,
         records: &[(Bytes, Record)],
     ) -> Option<FinishedPurge> {
         let purged_count = records.iter().filter(|(_, record)| record.is_empty()).count();
         self.purged_count += purged_count as u64;
         self.walks.get_mut(&tablet)?.has_tombstones |= purged_count < records.len();
-        self.advance(cx, io, tablet)
+        self.advance(io, tablet)
     }
 }

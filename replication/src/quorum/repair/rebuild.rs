@@ -55,13 +55,12 @@ impl Rebuilds {
     /// belongs to another shard.
     pub(crate) fn request(
         &mut self,
-        cx: &mut EngineContext<'_>,
-        io: &mut Io,
+        io: &mut Io<'_, '_>,
         tablets: &TabletStates,
         tablet: TabletId,
     ) {
-        if cx.owns(tablet) && !tablets.is_closed(tablet) && !self.dropped.contains(&tablet) {
-            self.source_checks.start(cx, io, tablet);
+        if io.cx.owns(tablet) && !tablets.is_closed(tablet) && !self.dropped.contains(&tablet) {
+            self.source_checks.start(io, tablet);
         }
     }
 
@@ -86,17 +85,17 @@ impl Rebuilds {
         split.inherit_set(&mut self.dropped);
     }
 
-    pub(crate) fn tick(&mut self, cx: &mut EngineContext<'_>, io: &mut Io) {
-        self.source_checks.tick(cx, io);
+    pub(crate) fn tick(&mut self, io: &mut Io<'_, '_>) {
+        self.source_checks.tick(io);
         if self.source_checks.is_empty() && self.dropped.is_empty() {
             return;
         }
-        let (now_us, mut waited_us) = (cx.now.steady_us, cx.shared.rebuilds_waited_us());
+        let (now_us, mut waited_us) = (io.cx.now.steady_us, io.cx.shared.rebuilds_waited_us());
         if !self.source_checks.is_empty() {
-            waited_us.insert(cx.id, now_us);
+            waited_us.insert(io.cx.id, now_us);
         }
         // A waiting tablet of any shard may share a block with the dropped ones.
-        let wait_end_us = waited_us.get(&cx.id).map_or(0, |waited_us| waited_us + DISCARD_US);
+        let wait_end_us = waited_us.get(&io.cx.id).map_or(0, |waited_us| waited_us + DISCARD_US);
         if self.discarded_us.max(wait_end_us) <= now_us {
             self.dropped.clear();
         }
@@ -125,23 +124,23 @@ impl Rebuilds {
     /// Starts dropping the closed tablets that have no running jobs, and returns them.
     pub(crate) fn drop_idle(
         &mut self,
-        cx: &mut EngineContext<'_>,
-        io: &mut Io,
+        io: &mut Io<'_, '_>,
         replica: &mut Replica,
     ) -> Vec<TabletId> {
-        if self.next_drop_us > cx.now.steady_us {
+        if self.next_drop_us > io.cx.now.steady_us {
             return Vec::new();
         }
         let closing = replica.tablets.in_stage(RebuildStage::Closing);
-        let idle: Vec<TabletId> = closing.filter(|tablet| !replica.is_busy(cx, *tablet)).collect();
+        let idle: Vec<TabletId> =
+            closing.filter(|tablet| !replica.is_busy(io.cx, *tablet)).collect();
         for &tablet in &idle {
-            replica.tablets.set_rebuild_stage(cx, tablet, RebuildStage::Dropping);
+            replica.tablets.set_rebuild_stage(io.cx, tablet, RebuildStage::Dropping);
             if !planted(Bug::IncarnationNotRenewed) {
-                cx.identity.end();
+                io.cx.identity.end();
             }
-            let mut changes = replica.tablets.drop_tablet(cx, tablet);
-            changes.push(system_keys::put_rebuild_marker(cx, tablet));
-            self.calls.issue(cx, io, tablet, StoreRequest::write(changes, true));
+            let mut changes = replica.tablets.drop_tablet(io.cx, tablet);
+            changes.push(system_keys::put_rebuild_marker(io.cx, tablet));
+            self.calls.issue(io, tablet, StoreRequest::write(changes, true));
         }
         idle
     }
@@ -170,13 +169,8 @@ pub(crate) fn find_obsolete(cx: &EngineContext<'_>, tablets: &TabletStates) -> O
 }
 
 /// Ends a rebuild whose copy is complete and synced, or obsolete.
-pub(crate) fn finish(
-    cx: &mut EngineContext<'_>,
-    io: &mut Io,
-    tablets: &mut TabletStates,
-    tablet: TabletId,
-) {
-    tablets.end_rebuild(cx, tablet);
+pub(crate) fn finish(io: &mut Io<'_, '_>, tablets: &mut TabletStates, tablet: TabletId) {
+    tablets.end_rebuild(io.cx, tablet);
     // If a power failure loses this write, the tablet is copied once more.
-    io.write_detached(cx, system_keys::clear_rebuild_marker(cx, tablet));
+    io.write_detached(system_keys::clear_rebuild_marker(io.cx, tablet));
 }

@@ -124,11 +124,11 @@ impl Refiner {
         self.calls.get(token).and(self.current.as_ref()).map(|current| current.tablet)
     }
 
-    pub(crate) fn tick(&mut self, cx: &mut EngineContext<'_>, io: &mut Io, replica: &Replica) {
-        let levels = Levels::of(cx.keyspace());
+    pub(crate) fn tick(&mut self, io: &mut Io<'_, '_>, replica: &Replica) {
+        let levels = Levels::of(io.cx.keyspace());
         if replica.tablets.leaves.is_refined(levels)
             || self.calls.len() > 0
-            || self.next_step_us > cx.now.steady_us
+            || self.next_step_us > io.cx.now.steady_us
         {
             return;
         }
@@ -137,54 +137,48 @@ impl Refiner {
         let first_job_id = *self.first_job_id.get_or_insert_with(|| io.next_id());
         let tablet = self.current.as_ref().map(|current| current.tablet);
         let mut loads = replica.bulk_loads();
-        if loads.any(|(id, key)| id < first_job_id || Some(tablet_of(cx, key)) == tablet) {
+        if loads.any(|(id, key)| id < first_job_id || Some(tablet_of(io.cx, key)) == tablet) {
             return;
         }
         let Some(Refinement { page, bytes_max, .. }) = &self.current else {
-            return self.search(cx, io);
+            return self.search(io);
         };
         let records = StoreRequest::SumRecords {
-            keyspace: cx.id,
+            keyspace: io.cx.id,
             span: Leaf::span_of(levels.tablets, page),
             tablets: levels.tablets,
             bytes_max: *bytes_max,
         };
-        let digests = scan_digests(cx, levels.span(0, page));
-        self.calls.issue(cx, io, RefineCall::Digests, digests);
-        self.calls.issue(cx, io, RefineCall::Records, records);
+        let digests = scan_digests(io.cx, levels.span(0, page));
+        self.calls.issue(io, RefineCall::Digests, digests);
+        self.calls.issue(io, RefineCall::Records, records);
     }
 
-    fn search(&mut self, cx: &mut EngineContext<'_>, io: &mut Io) {
-        let span = Levels::of(cx.keyspace()).coarser_span(Leaf(self.next_leaf));
-        let call = StoreRequest::Scan(ColumnFamily::LeafDigests(cx.id), span, PageLimits::bytes(0));
-        self.calls.issue(cx, io, RefineCall::Search, call);
+    fn search(&mut self, io: &mut Io<'_, '_>) {
+        let span = Levels::of(io.cx.keyspace()).coarser_span(Leaf(self.next_leaf));
+        let call =
+            StoreRequest::Scan(ColumnFamily::LeafDigests(io.cx.id), span, PageLimits::bytes(0));
+        self.calls.issue(io, RefineCall::Search, call);
     }
 
     pub(super) fn on_store_reply(
         &mut self,
-        cx: &mut EngineContext<'_>,
-        io: &mut Io,
+        io: &mut Io<'_, '_>,
         state: &mut LeafState,
         call: RefineCall,
         reply: StoreResult,
     ) {
         match call {
-            RefineCall::Search => return self.on_searched(cx, io, state, reply),
+            RefineCall::Search => return self.on_searched(io, state, reply),
             RefineCall::Commit if reply.is_ok() => self.refined_count += 1,
             RefineCall::Commit => self.has_failed = true,
-            RefineCall::Digests | RefineCall::Records => self.on_page(cx, io, state, call, reply),
+            RefineCall::Digests | RefineCall::Records => self.on_page(io, state, call, reply),
         }
-        self.next_step_us = cx.now.steady_us + PAUSE_US * cx.engine_count() as u64;
+        self.next_step_us = io.cx.now.steady_us + PAUSE_US * io.cx.engine_count() as u64;
     }
 
-    fn on_searched(
-        &mut self,
-        cx: &mut EngineContext<'_>,
-        io: &mut Io,
-        state: &mut LeafState,
-        reply: StoreResult,
-    ) {
-        let (levels, start) = (Levels::of(cx.keyspace()), Leaf(self.next_leaf));
+    fn on_searched(&mut self, io: &mut Io<'_, '_>, state: &mut LeafState, reply: StoreResult) {
+        let (levels, start) = (Levels::of(io.cx.keyspace()), Leaf(self.next_leaf));
         // Unreadable leaves count as found, because refinement replaces them without reading them.
         let found = match reply {
             Ok(StoreResponse::Page { entries, .. }) => {
@@ -193,13 +187,13 @@ impl Refiner {
             _ => Some(start),
         };
         let Some((depth @ 1.., leaf)) = found.and_then(|stored| levels.locate(stored)) else {
-            return self.end_pass(cx, state);
+            return self.end_pass(io.cx, state);
         };
         let (tablet, count) = (leaf.tablet(), levels.tablets.count());
-        let next = (tablet.0 + 1..count).find(|next| cx.owns(TabletId(*next))).unwrap_or(count);
+        let next = (tablet.0 + 1..count).find(|next| io.cx.owns(TabletId(*next))).unwrap_or(count);
         self.next_leaf = levels.stored(depth, next * LEAVES_PER_TABLET).0;
-        if !cx.owns(tablet) {
-            return self.search(cx, io);
+        if !io.cx.owns(tablet) {
+            return self.search(io);
         }
         state.refining = Some(tablet);
         self.current = Some(Refinement::new(tablet));
@@ -217,8 +211,7 @@ impl Refiner {
 
     fn on_page(
         &mut self,
-        cx: &mut EngineContext<'_>,
-        io: &mut Io,
+        io: &mut Io<'_, '_>,
         state: &LeafState,
         call: RefineCall,
         reply: StoreResult,
@@ -233,12 +226,12 @@ impl Refiner {
             }
         };
         if state.refining != Some(current.tablet)
-            || current.add_page(Levels::of(cx.keyspace()), digests, records).is_none()
+            || current.add_page(Levels::of(io.cx.keyspace()), digests, records).is_none()
         {
             (self.current, self.has_failed) = (None, true);
         } else if let Some(done) = self.current.take_if(|current| current.page.is_empty()) {
-            let commit = StoreRequest::write(done.changes(cx), false);
-            self.calls.issue(cx, io, RefineCall::Commit, commit);
+            let commit = StoreRequest::write(done.changes(io.cx), false);
+            self.calls.issue(io, RefineCall::Commit, commit);
         }
     }
 }

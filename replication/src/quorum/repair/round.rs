@@ -118,41 +118,41 @@ impl Rounds {
     /// Announces due watermarks, and starts a round for the tablet that has waited longest.
     pub(super) fn tick(
         &mut self,
-        cx: &mut EngineContext<'_>,
-        io: &mut Io,
+        io: &mut Io<'_, '_>,
         replica: &mut Replica,
         purges: &mut Purges,
     ) -> Option<ExchangeRequest> {
-        let now_us = cx.now.steady_us;
+        let now_us = io.cx.now.steady_us;
         self.last_tick_us = now_us;
-        self.announce_due(cx, io, replica, purges);
+        self.announce_due(io, replica, purges);
         if let Some(round) = &self.current {
-            if purges.is_awaited(round.tablet, (cx.node, round.id)) {
+            if purges.is_awaited(round.tablet, (io.cx.node, round.id)) {
                 // The peers walk an index of the same size, and may take 3 times as long.
                 let start_us = now_us + 2 * (now_us - round.started_us);
-                io.peer_requests.postpone(Requester::RoundBegin(round.id), start_us);
+                io.shared.peer_requests.postpone(Requester::RoundBegin(round.id), start_us);
             }
-            self.current.take_if(|round| cx.members(round.tablet).since != round.replica_set_epoch);
+            self.current
+                .take_if(|round| io.cx.members(round.tablet).since != round.replica_set_epoch);
             return None;
         }
         if !self.pace.is_due(now_us) {
             return None;
         }
-        let led_tablets = cx.keyspace().tablets().filter(|(id, tablet)| {
+        let led_tablets = io.cx.keyspace().tablets().filter(|(id, tablet)| {
             let replicas = tablet.members().read;
-            replicas.contains(&cx.node)
+            replicas.contains(&io.cx.node)
                 && tablet.phase() == Phase::Settled
                 && !replica.tablets.is_rebuilding(*id)
-                && replicas.iter().find(|node| cx.is_reachable(**node)) == Some(&cx.node)
+                && replicas.iter().find(|node| io.cx.is_reachable(**node)) == Some(&io.cx.node)
         });
         let led_tablets: Vec<TabletId> = led_tablets.map(|(id, _)| id).collect();
-        let owned = led_tablets.iter().filter(|id| cx.owns(**id));
+        let owned = led_tablets.iter().filter(|id| io.cx.owns(**id));
         if !owned.clone().eq(self.verified_us.keys()) {
             let verified_us = |id| self.verified_us.get(id).copied().unwrap_or(now_us);
             self.verified_us = owned.map(|id| (*id, verified_us(id))).collect();
         }
         let workload = Workload {
-            tablets: cx.keyspace().settings().tablets,
+            tablets: io.cx.keyspace().settings().tablets,
             led_count: led_tablets.len() as u64,
             owned_count: self.verified_us.len() as u64,
             record_count: replica.written_record_count,
@@ -166,22 +166,21 @@ impl Rounds {
             history.next_if(|(next, _)| next == id).map_or(0, |(_, history)| history.ended_us)
         };
         let tablet = *self.verified_us.keys().min_by_key(ended_us)?;
-        self.start(cx, io, replica, purges, tablet)
+        self.start(io, replica, purges, tablet)
     }
 
     fn start(
         &mut self,
-        cx: &mut EngineContext<'_>,
-        io: &mut Io,
+        io: &mut Io<'_, '_>,
         replica: &mut Replica,
         purges: &mut Purges,
         tablet: TabletId,
     ) -> Option<ExchangeRequest> {
-        let replicas = cx.members(tablet);
+        let replicas = io.cx.members(tablet);
         let others: Vec<NodeId> =
-            replicas.read.iter().copied().filter(|node| *node != cx.node).collect();
+            replicas.read.iter().copied().filter(|node| *node != io.cx.node).collect();
         let mut peers: Vec<NodeId> =
-            others.iter().copied().filter(|node| cx.is_reachable(*node)).collect();
+            others.iter().copied().filter(|node| io.cx.is_reachable(*node)).collect();
         // A watermark needs all replicas. An absent one would treat the writes that it missed as
         // deleted. Hints usually hide that, but they can be lost.
         let has_all_replicas = peers.len() == others.len();
@@ -195,34 +194,34 @@ impl Rounds {
             id,
             tablet,
             replica_set_epoch: replicas.since,
-            started_us: cx.now.steady_us,
+            started_us: io.cx.now.steady_us,
             peers,
             pending_count: others.len() + 1,
             has_tombstones: false,
             has_all_replicas,
             is_handoff_complete: true,
             watermark: Watermark::NONE,
-            confirmed_sloppy_dots: self.sloppy_dots.confirmed(cx, tablet, &watermark),
+            confirmed_sloppy_dots: self.sloppy_dots.confirmed(io.cx, tablet, &watermark),
             reported_sloppy_dots: Watermark::NONE,
-            purge_horizon_ms: purge_horizon_ms(cx),
+            purge_horizon_ms: purge_horizon_ms(io.cx),
         });
         if !has_all_replicas {
-            return self.next_exchange(cx, io, replica);
+            return self.next_exchange(io, replica);
         }
         // The leader purges and reports like any other replica.
         let expired_before_ms =
             self.history.get(&tablet).map_or(0, |history| history.expired_before_ms);
-        let waiter = Some((cx.node, id));
+        let waiter = Some((io.cx.node, id));
         let request = PurgeRequest {
             expired_before_ms,
             waiter,
             ..PurgeRequest::new(tablet, watermark.clone())
         };
-        purges.request(cx, io, replica, request);
+        purges.request(io, replica, request);
         for node in others {
             let watermark = watermark.clone();
             let message = |id| Message::BeginRound { id, tablet, watermark, expired_before_ms };
-            io.request(cx, node, Requester::RoundBegin(id), message);
+            io.request(node, Requester::RoundBegin(id), message);
         }
         None
     }
@@ -230,15 +229,14 @@ impl Rounds {
     /// Handles a replica's response to `BeginRound`. `None` fails the round.
     pub(super) fn on_report(
         &mut self,
-        cx: &mut EngineContext<'_>,
-        io: &mut Io,
+        io: &mut Io<'_, '_>,
         replica: &mut Replica,
         id: u64,
         report: Option<RoundReport>,
     ) -> Option<ExchangeRequest> {
         let round = self.current.as_mut().filter(|round| round.id == id)?;
         let Some(report) = report else {
-            self.finish(cx, false);
+            self.finish(io.cx, false);
             return None;
         };
         for dot in report.last_dots {
@@ -255,48 +253,46 @@ impl Rounds {
         }
         let sloppy_dots = std::mem::take(&mut round.reported_sloppy_dots);
         if !replica.tablets.watermark(round.tablet).covers_all(&sloppy_dots) {
-            self.sloppy_dots.propose(cx, round.tablet, sloppy_dots);
+            self.sloppy_dots.propose(io.cx, round.tablet, sloppy_dots);
         }
-        self.check_handoffs(cx, io, replica)
+        self.check_handoffs(io, replica)
     }
 
     /// Asks nodes outside the replica set whether they have handed off the tablet. A former replica
     /// may hold the only copy of its writes, so until then they do not count as seen by all.
     fn check_handoffs(
         &mut self,
-        cx: &mut EngineContext<'_>,
-        io: &mut Io,
+        io: &mut Io<'_, '_>,
         replica: &mut Replica,
     ) -> Option<ExchangeRequest> {
         let round = self.current.as_mut()?;
-        let (id, tablet, replicas) = (round.id, round.tablet, cx.members(round.tablet));
+        let (id, tablet, replicas) = (round.id, round.tablet, io.cx.members(round.tablet));
         let has_written = |node| round.watermark.dots().any(|dot| dot.incarnation.node == node);
         // Before a purge, any node may still hold the deleted values. Removed nodes are ignored.
         let asks_all = round.has_tombstones
             && !self.pending_watermarks.contains_key(&tablet)
             && self.handed_off.get(&tablet) != Some(&round.replica_set_epoch);
-        let nodes = cx.cluster.nodes().map(|node| node.id);
+        let nodes = io.cx.cluster.nodes().map(|node| node.id);
         let nodes =
             nodes.filter(|node| !replicas.contains(*node) && (asks_all || has_written(*node)));
         let (reachable, unreachable): (Vec<NodeId>, Vec<NodeId>) =
-            nodes.partition(|node| cx.is_reachable(*node));
+            nodes.partition(|node| io.cx.is_reachable(*node));
         round.is_handoff_complete = unreachable.is_empty();
         unreachable.into_iter().for_each(|node| round.watermark.remove_node(node));
         round.pending_count = reachable.len();
         if reachable.is_empty() {
-            return self.next_exchange(cx, io, replica);
+            return self.next_exchange(io, replica);
         }
         for node in reachable {
             let message = |id| Message::CheckHandoff { id, tablet };
-            io.request(cx, node, Requester::RoundHandoffCheck(id), message);
+            io.request(node, Requester::RoundHandoffCheck(id), message);
         }
         None
     }
 
     pub(super) fn on_handoff_checked(
         &mut self,
-        cx: &mut EngineContext<'_>,
-        io: &mut Io,
+        io: &mut Io<'_, '_>,
         replica: &mut Replica,
         id: u64,
         node: NodeId,
@@ -308,14 +304,13 @@ impl Rounds {
             round.watermark.remove_node(node);
         }
         round.pending_count -= 1;
-        if round.pending_count == 0 { self.next_exchange(cx, io, replica) } else { None }
+        if round.pending_count == 0 { self.next_exchange(io, replica) } else { None }
     }
 
     /// Returns the next exchange. After the last one, syncs the replicas or ends the round.
     fn next_exchange(
         &mut self,
-        cx: &mut EngineContext<'_>,
-        io: &mut Io,
+        io: &mut Io<'_, '_>,
         replica: &mut Replica,
     ) -> Option<ExchangeRequest> {
         let round = self.current.as_mut()?;
@@ -327,17 +322,17 @@ impl Rounds {
             || !round.has_tombstones
             || self.pending_watermarks.contains_key(&tablet)
         {
-            self.finish(cx, true);
+            self.finish(io.cx, true);
             return None;
         }
-        let replicas = cx.members(tablet);
+        let replicas = io.cx.members(tablet);
         round.pending_count = replicas.all().count();
         for node in replicas.all() {
-            if node == cx.node {
-                replica.sync(cx, io, JobOwner::RoundSync(id));
+            if node == io.cx.node {
+                replica.sync(io, JobOwner::RoundSync(id));
             } else {
                 let message = |id| Message::replicate_synced(id, Records::new());
-                io.request(cx, node, Requester::RoundSync(id), message);
+                io.request(node, Requester::RoundSync(id), message);
             }
         }
         None
@@ -345,17 +340,16 @@ impl Rounds {
 
     pub(super) fn on_exchanged(
         &mut self,
-        cx: &mut EngineContext<'_>,
-        io: &mut Io,
+        io: &mut Io<'_, '_>,
         replica: &mut Replica,
         id: u64,
         is_equal: bool,
     ) -> Option<ExchangeRequest> {
         self.current.as_ref().filter(|round| round.id == id)?;
         if is_equal {
-            return self.next_exchange(cx, io, replica);
+            return self.next_exchange(io, replica);
         }
-        self.finish(cx, false);
+        self.finish(io.cx, false);
         None
     }
 
@@ -400,19 +394,13 @@ impl Rounds {
     }
 
     /// Sends the watermarks whose delay has passed to all replicas.
-    fn announce_due(
-        &mut self,
-        cx: &mut EngineContext<'_>,
-        io: &mut Io,
-        replica: &mut Replica,
-        purges: &mut Purges,
-    ) {
+    fn announce_due(&mut self, io: &mut Io<'_, '_>, replica: &mut Replica, purges: &mut Purges) {
         let due = self
             .pending_watermarks
             .iter()
-            .filter(|(_, pending)| pending.due_us <= cx.now.steady_us);
+            .filter(|(_, pending)| pending.due_us <= io.cx.now.steady_us);
         for tablet in due.map(|(tablet, _)| *tablet).collect::<Vec<TabletId>>() {
-            let replicas = cx.members(tablet);
+            let replicas = io.cx.members(tablet);
             let pending = self
                 .pending_watermarks
                 .remove(&tablet)
@@ -429,11 +417,11 @@ impl Rounds {
             };
             let message = message.encode();
             for node in replicas.all() {
-                if node != cx.node {
-                    cx.send(node, &message);
+                if node != io.cx.node {
+                    io.cx.send(node, &message);
                 }
             }
-            purges.request(cx, io, replica, request);
+            purges.request(io, replica, request);
         }
     }
 }

@@ -5,7 +5,6 @@
 //! triggers a rebuild, like any other corrupt read.
 
 use crate::base::ids::TabletId;
-use crate::protocol::EngineContext;
 use crate::quorum::io::{Io, StoreCalls};
 use crate::quorum::records::tablet_span;
 use crate::storage::{ColumnFamily, PageLimits, Span, StoreRequest, StoreResponse, StoreResult};
@@ -27,17 +26,17 @@ pub(crate) struct Scrubber {
 }
 
 impl Scrubber {
-    pub(crate) fn tick(&mut self, cx: &mut EngineContext<'_>, io: &mut Io) {
-        if self.calls.len() > 0 || self.next_page_us > cx.now.steady_us {
+    pub(crate) fn tick(&mut self, io: &mut Io<'_, '_>) {
+        if self.calls.len() > 0 || self.next_page_us > io.cx.now.steady_us {
             return;
         }
-        self.next_page_us = cx.now.steady_us + self.pause_us.max(PAUSE_US);
+        self.next_page_us = io.cx.now.steady_us + self.pause_us.max(PAUSE_US);
         if self.remaining_span.is_none() {
-            let tablets = cx.keyspace().settings().tablets.all();
+            let tablets = io.cx.keyspace().settings().tablets.all();
             let mut local: Vec<_> =
-                tablets.filter(|id| cx.members(*id).contains(cx.node)).collect();
+                tablets.filter(|id| io.cx.members(*id).contains(io.cx.node)).collect();
             let local_count = local.len() as u64;
-            local.retain(|id| cx.owns(*id));
+            local.retain(|id| io.cx.owns(*id));
             let next = local.iter().find(|id| id.0 > self.tablet).or(local.first());
             let Some(next) = next else { return };
             // Each shard takes the share of the node's rate that it has of the tablets.
@@ -45,13 +44,12 @@ impl Scrubber {
         }
         let tablet = TabletId(self.tablet);
         let remaining_span =
-            self.remaining_span.get_or_insert_with(|| tablet_span(cx, tablet)).clone();
+            self.remaining_span.get_or_insert_with(|| tablet_span(io.cx, tablet)).clone();
         self.calls.issue(
-            cx,
             io,
             tablet,
             StoreRequest::Scan(
-                ColumnFamily::Records(cx.id),
+                ColumnFamily::Records(io.cx.id),
                 remaining_span,
                 PageLimits::bytes(PAGE_BYTES),
             ),

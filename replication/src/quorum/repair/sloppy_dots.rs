@@ -82,29 +82,29 @@ impl SloppyDots {
     /// Asks the nodes about the candidates that are due. `is_clear` answers for this node.
     pub(crate) fn tick(
         &mut self,
-        cx: &mut EngineContext<'_>,
-        io: &mut Io,
+        io: &mut Io<'_, '_>,
         is_clear: impl Fn(TabletId, &Watermark) -> bool,
     ) {
-        self.candidates.retain(|tablet, it| it.replica_set_epoch == cx.members(*tablet).since);
+        self.candidates.retain(|tablet, it| it.replica_set_epoch == io.cx.members(*tablet).since);
         for (&tablet, candidate) in &mut self.candidates {
-            if candidate.due_us > cx.now.steady_us {
+            if candidate.due_us > io.cx.now.steady_us {
                 continue;
             }
-            candidate.due_us = cx.now.steady_us + retry_window_us(cx) / 4;
-            let peers = cx.cluster.nodes().map(|node| node.id).filter(|node| *node != cx.node);
+            candidate.due_us = io.cx.now.steady_us + retry_window_us(io.cx) / 4;
+            let peers =
+                io.cx.cluster.nodes().map(|node| node.id).filter(|node| *node != io.cx.node);
             let peers: Vec<NodeId> = peers.collect();
-            if candidate.is_confirmed(cx)
-                || !peers.iter().all(|node| cx.is_reachable(*node))
+            if candidate.is_confirmed(io.cx)
+                || !peers.iter().all(|node| io.cx.is_reachable(*node))
                 || !is_clear(tablet, &candidate.watermark)
             {
                 continue;
             }
-            (candidate.attempt, candidate.confirmed) = (io.next_id(), BTreeSet::from([cx.node]));
+            (candidate.attempt, candidate.confirmed) = (io.next_id(), BTreeSet::from([io.cx.node]));
             for peer in peers {
                 let watermark = candidate.watermark.clone();
                 let message = |id| Message::CheckHeld { id, tablet, watermark };
-                io.request(cx, peer, Requester::HeldCheck(candidate.attempt), message);
+                io.request(peer, Requester::HeldCheck(candidate.attempt), message);
             }
         }
     }

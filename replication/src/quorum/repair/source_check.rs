@@ -50,23 +50,23 @@ fn probe_target(cx: &EngineContext<'_>, tablet: TabletId) -> ReadTarget {
 
 impl Check {
     /// Sends probes if they are due. Returns false if the tablet has no other replica.
-    fn probe(&mut self, cx: &mut EngineContext<'_>, io: &mut Io, tablet: TabletId) -> bool {
-        if !self.pending.is_empty() || self.next_probe_us > cx.now.steady_us {
+    fn probe(&mut self, io: &mut Io<'_, '_>, tablet: TabletId) -> bool {
+        if !self.pending.is_empty() || self.next_probe_us > io.cx.now.steady_us {
             return true;
         }
-        let (members, mut sources) = (cx.members(tablet), sources(cx, tablet));
+        let (members, mut sources) = (io.cx.members(tablet), sources(io.cx, tablet));
         // This node need not be a replica: a corrupt block can span the tablets of others.
         if sources.is_empty() {
             return false;
         }
         self.missing_count = rebuild_source_count(members.read.len()).min(sources.len());
-        self.next_probe_us = cx.now.steady_us + PROBE_INTERVAL_US;
-        sources.retain(|node| cx.is_reachable(*node));
+        self.next_probe_us = io.cx.now.steady_us + PROBE_INTERVAL_US;
+        sources.retain(|node| io.cx.is_reachable(*node));
         if sources.len() >= self.missing_count {
             for source in sources {
-                let target = probe_target(cx, tablet);
+                let target = probe_target(io.cx, tablet);
                 let probe = |id| Message::Fetch { id, target };
-                self.pending.push(io.request(cx, source, Requester::Source(tablet), probe));
+                self.pending.push(io.request(source, Requester::Source(tablet), probe));
             }
         }
         true
@@ -85,8 +85,8 @@ impl SourceChecks {
     }
 
     /// Starts checking the sources of a corrupt tablet, unless that is under way.
-    pub(super) fn start(&mut self, cx: &mut EngineContext<'_>, io: &mut Io, tablet: TabletId) {
-        if !self.waiting.entry(tablet).or_default().probe(cx, io, tablet) {
+    pub(super) fn start(&mut self, io: &mut Io<'_, '_>, tablet: TabletId) {
+        if !self.waiting.entry(tablet).or_default().probe(io, tablet) {
             self.waiting.remove(&tablet);
         }
     }
@@ -99,8 +99,8 @@ impl SourceChecks {
     }
 
     /// Sends the probes that are due, and abandons the tablets that have no other replica.
-    pub(super) fn tick(&mut self, cx: &mut EngineContext<'_>, io: &mut Io) {
-        self.waiting.retain(|tablet, check| check.probe(cx, io, *tablet));
+    pub(super) fn tick(&mut self, io: &mut Io<'_, '_>) {
+        self.waiting.retain(|tablet, check| check.probe(io, *tablet));
     }
 
     /// Handles the end of a probe. Returns true if the tablet now has enough sources.

@@ -47,8 +47,7 @@ impl FetchServer {
     /// Starts reading, unless this node has no complete copy or the request is outdated.
     pub(crate) fn on_request(
         &mut self,
-        cx: &mut EngineContext<'_>,
-        io: &mut Io,
+        io: &mut Io<'_, '_>,
         replica: &Replica,
         request: FetchRequest,
         epoch: Epoch,
@@ -58,24 +57,26 @@ impl FetchServer {
             ReadTarget::Keys(keys) => keys.first().map(Key::token),
             ReadTarget::Span { span, .. } => Some(span.first_token()),
         };
-        let Some(tablet) = token.map(|token| cx.keyspace().tablet_of(token)) else { return };
+        let Some(tablet) = token.map(|token| io.cx.keyspace().tablet_of(token)) else { return };
         let is_complete = !replica.tablets.is_rebuilding(tablet) || planted(Bug::ReadDuringRebuild);
-        if cx.members(tablet).read.contains(&cx.node) && is_complete && cx.is_current(tablet, epoch)
+        if io.cx.members(tablet).read.contains(&io.cx.node)
+            && is_complete
+            && io.cx.is_current(tablet, epoch)
         {
             if let (true, ReadTarget::Span { span, .. }) = (request.is_digest, &target)
-                && let levels = Levels::of(cx.keyspace())
+                && let levels = Levels::of(io.cx.keyspace())
                 && replica.tablets.leaves.is_refined(levels)
                 && let Some(leaves) = Leaf::all_in(levels.tablets, span)
             {
-                let call = StoreRequest::sum_digests(cx.id, levels.span(0, &leaves));
-                return self.calls.issue(cx, io, FetchCall::ReadLeaves { request, tablet }, call);
+                let call = StoreRequest::sum_digests(io.cx.id, levels.span(0, &leaves));
+                return self.calls.issue(io, FetchCall::ReadLeaves { request, tablet }, call);
             }
             let read = match request.is_digest && replica.heads.min_bytes.is_some() {
                 true => LocalRead::of_heads(target),
                 false => LocalRead::new(target),
             };
-            let call = read.call(cx);
-            self.calls.issue(cx, io, FetchCall::Read { request, read, tablet }, call);
+            let call = read.call(io.cx);
+            self.calls.issue(io, FetchCall::Read { request, read, tablet }, call);
         }
     }
 
@@ -89,8 +90,7 @@ impl FetchServer {
 
     pub(crate) fn on_store_reply(
         &mut self,
-        cx: &mut EngineContext<'_>,
-        io: &mut Io,
+        io: &mut Io<'_, '_>,
         replica: &Replica,
         call: FetchCall,
         reply: StoreResult,
@@ -98,42 +98,42 @@ impl FetchServer {
         let (request, mut read, tablet) = match call {
             FetchCall::Read { request, read, tablet } => (request, read, tablet),
             FetchCall::Sync { request, page } => {
-                return respond(cx, request, reply.is_ok().then_some(page));
+                return respond(io.cx, request, reply.is_ok().then_some(page));
             }
             FetchCall::ReadLeaves { request, .. } => {
                 return match sum_of_leaves(reply) {
                     // The keys of the span are unknown, so any unsynced record may be among them.
                     Some(digest) if replica.has_any_unsynced() => {
                         let call = FetchCall::SyncLeaves { request, digest };
-                        self.calls.issue(cx, io, call, StoreRequest::sync())
+                        self.calls.issue(io, call, StoreRequest::sync())
                     }
-                    digest => send_digest(cx, request, digest),
+                    digest => send_digest(io.cx, request, digest),
                 };
             }
             FetchCall::SyncLeaves { request, digest } => {
-                return send_digest(cx, request, reply.is_ok().then_some(digest));
+                return send_digest(io.cx, request, reply.is_ok().then_some(digest));
             }
         };
-        let is_copy = || cx.keyspace().tablet(tablet).copying().any(|node| node == request.peer);
+        let is_copy = || io.cx.keyspace().tablet(tablet).copying().any(|node| node == request.peer);
         if !read.is_scan() || !is_copy() {
-            read.count(cx, &reply);
+            read.count(io.cx, &reply);
         }
         if request.is_digest
             && let Some((key, stored)) = read.only_record(&reply)
             && !replica.is_unsynced(key)
             && let Some(digest) = hash_only_version(key, head_of(stored))
         {
-            return send_digest(cx, request, Some(digest));
+            return send_digest(io.cx, request, Some(digest));
         }
         match read.on_reply(reply) {
             LocalPage::Repeat => {
-                let call = read.call(cx);
-                self.calls.issue(cx, io, FetchCall::Read { request, read, tablet }, call);
+                let call = read.call(io.cx);
+                self.calls.issue(io, FetchCall::Read { request, read, tablet }, call);
             }
             LocalPage::Done(Some(page)) if replica.has_unsynced(&page.0) => {
-                self.calls.issue(cx, io, FetchCall::Sync { request, page }, StoreRequest::sync());
+                self.calls.issue(io, FetchCall::Sync { request, page }, StoreRequest::sync());
             }
-            LocalPage::Done(page) => respond(cx, request, page),
+            LocalPage::Done(page) => respond(io.cx, request, page),
         }
     }
 }

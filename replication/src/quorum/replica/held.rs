@@ -161,17 +161,11 @@ impl HeldRecords {
 
     /// Removes the summary of a tablet that a scan found empty at `version`, unless a record may
     /// have been added since. If the store fails, the summary stays and the next scan retries.
-    pub(crate) fn on_found_empty(
-        &mut self,
-        cx: &mut EngineContext<'_>,
-        io: &mut Io,
-        tablet: TabletId,
-        version: u64,
-    ) {
+    pub(crate) fn on_found_empty(&mut self, io: &mut Io<'_, '_>, tablet: TabletId, version: u64) {
         if self.is_unchanged(tablet, version) {
-            let (token, changes) = (io.next_id(), system_keys::clear_held_tablet(cx, tablet));
+            let (token, changes) = (io.next_id(), system_keys::clear_held_tablet(io.cx, tablet));
             self.removals.insert(token, (tablet, version));
-            cx.request_store(token, StoreRequest::write(changes, false));
+            io.cx.request_store(token, StoreRequest::write(changes, false));
         }
     }
 
@@ -180,24 +174,18 @@ impl HeldRecords {
     }
 
     /// Starts a job. Its keys must belong to one tablet, and there must be at least one.
-    pub(crate) fn submit(
-        &mut self,
-        cx: &mut EngineContext<'_>,
-        io: &mut Io,
-        owner: JobOwner,
-        job: HeldJob,
-    ) {
+    pub(crate) fn submit(&mut self, io: &mut Io<'_, '_>, owner: JobOwner, job: HeldJob) {
         let keys = match &job {
             HeldJob::Store(job, _) => job.sorted_keys(),
             HeldJob::Release(entries) => entries.iter().map(|(key, _)| key.clone()).collect(),
         };
-        let (id, tablet, locks) = (io.next_id(), tablet_of(cx, &keys[0]), locks_of(keys.iter()));
+        let (id, tablet, locks) = (io.next_id(), tablet_of(io.cx, &keys[0]), locks_of(keys.iter()));
         let missing_lock_count = self.locks.acquire(id, &locks);
         let (update, growth) = Default::default();
         let running =
             RunningJob { owner, job, tablet, keys, locks, missing_lock_count, update, growth };
         if missing_lock_count == 0 {
-            read(cx, id, &running.keys);
+            read(io.cx, id, &running.keys);
         }
         self.jobs.insert(id, running);
     }

@@ -31,8 +31,7 @@ pub(crate) struct IncomingRecords {
 /// The sender then repeats it, or stores hints.
 #[inline]
 pub(crate) fn accept(
-    cx: &mut EngineContext<'_>,
-    io: &mut Io,
+    io: &mut Io<'_, '_>,
     replica: &mut Replica,
     from: NodeId,
     epoch: Epoch,
@@ -40,10 +39,11 @@ pub(crate) fn accept(
 ) {
     let IncomingRecords { id, mut records, transitions, watermark, is_synced, is_blind } = incoming;
     let weights = records.iter().map(weight_of);
-    let Some(charge) = cx.budgets.received.try_charge(weights.sum()) else { return };
-    let mut tablets = records.iter().map(|(key, _)| tablet_of(cx, key));
-    let remainder = tablets.find(|tablet| !cx.owns(*tablet)).map(|tablet| {
-        let (own, others) = records.drain(..).partition(|(key, _)| cx.owns(tablet_of(cx, key)));
+    let Some(charge) = io.cx.budgets.received.try_charge(weights.sum()) else { return };
+    let mut tablets = records.iter().map(|(key, _)| tablet_of(io.cx, key));
+    let remainder = tablets.find(|tablet| !io.cx.owns(*tablet)).map(|tablet| {
+        let (own, others) =
+            records.drain(..).partition(|(key, _)| io.cx.owns(tablet_of(io.cx, key)));
         records = own;
         let watermark = watermark.clone();
         let message = Message::Replicate { id, records: others, is_synced, watermark, is_blind };
@@ -52,9 +52,9 @@ pub(crate) fn accept(
     // The shards share the WAL, so the sync of the last one covers all.
     let is_synced = is_synced && remainder.is_none();
     let is_acceptable = |(key, _): &(Bytes, Bytes)| {
-        let tablet = tablet_of(cx, key);
-        cx.members(tablet).contains(cx.node)
-            && cx.is_current(tablet, epoch)
+        let tablet = tablet_of(io.cx, key);
+        io.cx.members(tablet).contains(io.cx.node)
+            && io.cx.is_current(tablet, epoch)
             && !replica.tablets.is_closed(tablet)
     };
     if !records.iter().all(is_acceptable) {
@@ -62,10 +62,10 @@ pub(crate) fn accept(
     }
     // Only exchanges send a watermark, and they do not serve a client.
     if watermark.is_none() {
-        let mut traffic = cx.traffic();
+        let mut traffic = io.cx.traffic();
         records.iter().for_each(|(key, record)| traffic.record(key, record.len()));
     }
-    let tablet = records.first().map(|(key, _)| tablet_of(cx, key));
+    let tablet = records.first().map(|(key, _)| tablet_of(io.cx, key));
     let was_rebuilding = tablet.is_some_and(|tablet| replica.tablets.is_rebuilding(tablet));
     let sender = Sender { node: from, request_id: id, tablet, is_blind, was_rebuilding };
     let is_small = || !records.iter().any(|(_, record)| replica.heads.is_large(record));
@@ -90,7 +90,7 @@ pub(crate) fn accept(
             Merge { records: decoded, encoded: records, watermark, is_synced }.into()
         }
     };
-    let job_id = replica.enqueue(cx, io, JobOwner::Peer(sender), job, Some(charge));
+    let job_id = replica.enqueue(io, JobOwner::Peer(sender), job, Some(charge));
     if let Some(remainder) = remainder {
         replica.remainders.insert(job_id, remainder);
     }

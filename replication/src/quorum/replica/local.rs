@@ -162,17 +162,12 @@ impl Replica {
     }
 
     /// Starts to check a run of tombstones, unless the check could miss a write that is in flight.
-    pub(crate) fn propose_run(
-        &mut self,
-        cx: &mut EngineContext<'_>,
-        io: &mut Io,
-        proposal: RunProposal,
-    ) {
+    pub(crate) fn propose_run(&mut self, io: &mut Io<'_, '_>, proposal: RunProposal) {
         let is_writing = |running: &RunningJob| {
             !running.is_applied && running.job.keys().any(|key| proposal.run.contains(key))
         };
         if self.runs.can_check(&proposal) && !self.jobs.values().any(is_writing) {
-            self.runs.check(cx, io, proposal);
+            self.runs.check(io, proposal);
         }
     }
 
@@ -189,33 +184,31 @@ impl Replica {
     #[inline(always)]
     pub(crate) fn submit(
         &mut self,
-        cx: &mut EngineContext<'_>,
-        io: &mut Io,
+        io: &mut Io<'_, '_>,
         owner: JobOwner,
         job: Job,
     ) -> Result<u64, TabletClosed> {
-        if job.keys().next().is_some_and(|key| self.tablets.is_closed(tablet_of(cx, key))) {
+        if job.keys().next().is_some_and(|key| self.tablets.is_closed(tablet_of(io.cx, key))) {
             return Err(TabletClosed);
         }
-        Ok(self.enqueue(cx, io, owner, job, None))
+        Ok(self.enqueue(io, owner, job, None))
     }
 
     /// Starts a job that finishes when everything stored so far is synced to disk.
-    pub(crate) fn sync(&mut self, cx: &mut EngineContext<'_>, io: &mut Io, owner: JobOwner) {
-        self.enqueue(cx, io, owner, Job::merge(Vec::new(), true), None);
+    pub(crate) fn sync(&mut self, io: &mut Io<'_, '_>, owner: JobOwner) {
+        self.enqueue(io, owner, Job::merge(Vec::new(), true), None);
     }
 
     /// Starts a job whose tablet is known to be open. It holds `charge` until it ends.
     pub(super) fn enqueue(
         &mut self,
-        cx: &mut EngineContext<'_>,
-        io: &mut Io,
+        io: &mut Io<'_, '_>,
         owner: JobOwner,
         job: Job,
         charge: Option<Charge>,
     ) -> u64 {
         if let Job::Coordinate { write, .. } = &job {
-            cx.count_write(write);
+            io.cx.count_write(write);
         }
         let id = io.next_id();
         let locks = locks_of(job.keys());
@@ -240,27 +233,29 @@ impl Replica {
         });
         self.newest_job_id = id;
         if missing_lock_count == 0 {
-            running.start(cx, id, &self.heads, &mut self.unsynced, &mut self.syncs, &mut self.runs);
+            running.start(
+                io.cx,
+                id,
+                &self.heads,
+                &mut self.unsynced,
+                &mut self.syncs,
+                &mut self.runs,
+            );
         }
         id
     }
 
     /// Advances a job after the store has applied its changes.
-    pub(crate) fn on_written(
-        &mut self,
-        cx: &mut EngineContext<'_>,
-        io: &mut Io,
-        id: u64,
-    ) -> Option<FinishedJob> {
+    pub(crate) fn on_written(&mut self, io: &mut Io<'_, '_>, id: u64) -> Option<FinishedJob> {
         let running = self.jobs.get_mut(&id).filter(|it| it.is_synced && !it.is_applied);
-        let Some(running) = running else { return self.finish(cx, id, None) };
+        let Some(running) = running else { return self.finish(io.cx, id, None) };
         self.syncs.join(running.write_number, id, || {
             let token = io.next_id();
-            cx.request_store(token, StoreRequest::sync());
+            io.cx.request_store(token, StoreRequest::sync());
             token
         });
         running.is_applied = true;
-        self.unlock(cx, id);
+        self.unlock(io.cx, id);
         None
     }
 

@@ -172,14 +172,17 @@ impl TombstoneRuns {
     }
 
     /// Reads the range of a proposal. No write to it may be in flight.
-    pub(super) fn check(&mut self, cx: &mut EngineContext<'_>, io: &mut Io, proposal: RunProposal) {
+    pub(super) fn check(&mut self, io: &mut Io<'_, '_>, proposal: RunProposal) {
         let Run { start, end } = proposal.run.clone();
-        if self.track(cx, token_of(&start)) {
+        if self.track(io.cx, token_of(&start)) {
             // A replica with more records differs anyway, and need not read them all.
             let count_max = proposal.count.saturating_add(1);
             let limits = PageLimits { count_max, ..PageLimits::bytes(PAGE_BYTES_MAX as usize) };
             let (token, span) = (io.next_id(), Span { start, end: Some(end) });
-            cx.request_store(token, StoreRequest::Scan(ColumnFamily::Records(cx.id), span, limits));
+            io.cx.request_store(
+                token,
+                StoreRequest::Scan(ColumnFamily::Records(io.cx.id), span, limits),
+            );
             self.checks.push(Check { token, proposal, is_outdated: false });
         }
     }

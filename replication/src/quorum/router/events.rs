@@ -8,7 +8,7 @@ use crate::protocol::{
     RequestId,
 };
 use crate::quorum::coordinator::{Coordinator, MissedWrite, Origin};
-use crate::quorum::io::{Io, StoreCalls};
+use crate::quorum::io::{Shared, StoreCalls};
 use crate::quorum::level;
 use crate::quorum::limits::{OVERLOADED, REQUEST_COUNT_MAX, backlog_count_max};
 use crate::quorum::message::Message;
@@ -35,7 +35,7 @@ use std::sync::Arc;
 /// The quorum replication engine for one keyspace on one node.
 #[derive(Debug, Default)]
 pub struct Quorum {
-    pub(super) io: Io,
+    pub(super) shared: Shared,
     pub(super) startup: Startup,
     pub(super) replica: Replica,
     pub(super) fetch_server: FetchServer,
@@ -94,7 +94,7 @@ impl Quorum {
     /// Returns the number of store calls and replica jobs in flight.
     pub(super) fn backlog_count(&self) -> usize {
         self.replica.job_count()
-            + self.io.detached_writes.len()
+            + self.shared.detached_writes.len()
             + self.fetch_server.calls.len()
             + self.coordinator.store_call_count()
             + self.repair.store_call_count()
@@ -108,23 +108,24 @@ impl Quorum {
         cx: &mut EngineContext<'_>,
         completed: CompletedRequest,
     ) {
-        let Quorum { io, replica, coordinator, repair, copies, .. } = self;
+        let Quorum { shared, replica, coordinator, repair, copies, .. } = self;
+        let io = &mut shared.io(cx);
         match completed.requester {
             Requester::DiskProbe => {
-                coordinator.full_disks().on_probe(cx, completed.peer, completed.status())
+                coordinator.full_disks().on_probe(io.cx, completed.peer, completed.status())
             }
             Requester::Source(tablet) => {
-                if repair.on_source_probed(cx, &mut replica.tablets, tablet, &completed) {
+                if repair.on_source_probed(io.cx, &mut replica.tablets, tablet, &completed) {
                     copies.discard(tablet);
                 }
             }
             Requester::Copy(id) => {
-                let request = copies.on_page(cx, io, replica, id, completed.response);
-                repair.exchanges.start(cx, io, request);
+                let request = copies.on_page(io, replica, id, completed.response);
+                repair.exchanges.start(io, request);
             }
             Requester::Handback(id) => {
                 let is_stored = completed.is_acknowledged();
-                self.handbacks.on_response(cx, io, replica, (id, completed.peer), is_stored)
+                self.handbacks.on_response(io, replica, (id, completed.peer), is_stored)
             }
             Requester::Exchange
             | Requester::HeldCheck(_)
@@ -132,7 +133,7 @@ impl Quorum {
             | Requester::RoundBegin(_)
             | Requester::RoundHandoffCheck(_)
             | Requester::RoundSync(_) => {
-                let outcome = repair.on_response(cx, io, replica, completed);
+                let outcome = repair.on_response(io, replica, completed);
                 self.on_repair_outcome(cx, outcome);
             }
         }
@@ -140,24 +141,25 @@ impl Quorum {
 
     /// Advances a job of the replica after the store has replied to its call.
     fn on_job_reply(&mut self, cx: &mut EngineContext<'_>, id: u64, reply: &StoreResult) {
-        let Quorum { io, replica, coordinator, .. } = self;
+        let Quorum { shared, replica, coordinator, .. } = self;
+        let io = &mut shared.io(cx);
         let progress = match reply {
             Ok(StoreResponse::Values(values)) => {
                 match replica
-                    .overwrite(cx, id, values, |write_id| coordinator.prepared_of(write_id))
+                    .overwrite(io.cx, id, values, |write_id| coordinator.prepared_of(write_id))
                 {
                     Some(write_id) => {
-                        return coordinator.on_write_prepared(cx, io, replica, write_id);
+                        return coordinator.on_write_prepared(io, replica, write_id);
                     }
-                    None => replica.execute(cx, id, values),
+                    None => replica.execute(io.cx, id, values),
                 }
             }
             Ok(StoreResponse::Written) => {
-                let Some(finished) = replica.on_written(cx, io, id) else { return };
+                let Some(finished) = replica.on_written(io, id) else { return };
                 return self.on_job_finished(cx, finished);
             }
             Ok(StoreResponse::Page { .. }) => unreachable!("jobs do not scan"),
-            Err(error) => replica.on_store_error(cx, id, *error),
+            Err(error) => replica.on_store_error(io.cx, id, *error),
         };
         self.on_progress(cx, progress);
     }
@@ -167,7 +169,7 @@ impl Quorum {
             && let Some(target) = self.coordinator.prepared_of(id)
         {
             *target = prepared;
-            self.coordinator.on_write_prepared(cx, &mut self.io, &mut self.replica, id);
+            self.coordinator.on_write_prepared(&mut self.shared.io(cx), &mut self.replica, id);
         }
         if let Some(finished) = finished {
             self.on_job_finished(cx, finished);
@@ -175,10 +177,11 @@ impl Quorum {
     }
 
     fn on_job_finished(&mut self, cx: &mut EngineContext<'_>, job: FinishedJob) {
-        let Quorum { io, replica, coordinator, repair, copies, .. } = self;
+        let Quorum { shared, replica, coordinator, repair, copies, .. } = self;
+        let io = &mut shared.io(cx);
         match (job.owner, job.result) {
             (JobOwner::Write(id), result) => {
-                let missed = coordinator.on_write_job(cx, io, replica, id, result);
+                let missed = coordinator.on_write_job(io, replica, id, result);
                 self.store_hints(cx, missed);
             }
             (owner, JobResult::Rejected(error)) => {
@@ -187,28 +190,30 @@ impl Quorum {
             (owner, JobResult::Executed { status, records }) => match owner {
                 JobOwner::Abandoned => {}
                 JobOwner::Peer(sender) => {
-                    incoming::acknowledge(cx, replica, (job.id, sender), status, &records)
+                    incoming::acknowledge(io.cx, replica, (job.id, sender), status, &records)
                 }
                 JobOwner::ReadRepair(id) => {
-                    coordinator.on_read_repaired(cx, io, replica, id, cx.node, status)
+                    coordinator.on_read_repaired(io, replica, id, io.cx.node, status)
                 }
-                JobOwner::DiskProbe(id) => coordinator.full_disks().on_local_probe(cx, id, status),
+                JobOwner::DiskProbe(id) => {
+                    coordinator.full_disks().on_local_probe(io.cx, id, status)
+                }
                 JobOwner::Hold { peer, id, is_blind } => {
                     let records = if is_blind { &records[..] } else { &[] };
-                    requests::acknowledge_hold(cx, peer, id, status, records)
+                    requests::acknowledge_hold(io.cx, peer, id, status, records)
                 }
                 JobOwner::HandBack { peer, id } => {
-                    cx.send(peer, &Message::confirmation(id, status.is_stored()).encode())
+                    io.cx.send(peer, &Message::confirmation(id, status.is_stored()).encode())
                 }
                 JobOwner::LocalHandBack(id) => {
-                    self.handbacks.on_response(cx, io, replica, (id, cx.node), status.is_stored())
+                    self.handbacks.on_response(io, replica, (id, io.cx.node), status.is_stored())
                 }
                 JobOwner::Release(id) => {
-                    self.handbacks.on_page_done(cx, io, replica, id, status.is_stored())
+                    self.handbacks.on_page_done(io, replica, id, status.is_stored())
                 }
                 JobOwner::CopyPage(id) => {
-                    let request = copies.on_page_stored(cx, io, replica, id, status);
-                    repair.exchanges.start(cx, io, request);
+                    let request = copies.on_page_stored(io, replica, id, status);
+                    repair.exchanges.start(io, request);
                     // Other copies may be waiting for its buffer.
                     self.advance_copies(cx);
                 }
@@ -222,7 +227,7 @@ impl Quorum {
                 }
                 _ => {
                     let outcome =
-                        repair.on_job_finished(cx, io, replica, (job.id, owner), status, records);
+                        repair.on_job_finished(io, replica, (job.id, owner), status, records);
                     self.on_repair_outcome(cx, outcome);
                 }
             },
@@ -237,28 +242,29 @@ impl Quorum {
     ) {
         if let Some(missed) = missed {
             let MissedWrite { nodes, tablet, records } = *missed;
-            self.repair.hints.store(cx, &mut self.io, &nodes, tablet, &records);
+            self.repair.hints.store(&mut self.shared.io(cx), &nodes, tablet, &records);
         }
     }
 
     fn on_repair_outcome(&mut self, cx: &mut EngineContext<'_>, outcome: Option<RepairOutcome>) {
-        let Quorum { io, replica, coordinator, repair, copies, handoffs, .. } = self;
+        let Quorum { shared, replica, coordinator, repair, copies, handoffs, .. } = self;
+        let io = &mut shared.io(cx);
         match outcome {
             Some(RepairOutcome::CopyExchanged { id, source, is_equal }) => {
-                let request = copies.on_exchanged(cx, io, replica, id, source, is_equal);
-                repair.exchanges.start(cx, io, request);
+                let request = copies.on_exchanged(io, replica, id, source, is_equal);
+                repair.exchanges.start(io, request);
             }
             Some(RepairOutcome::HandoffExchanged { tablet, is_equal }) => {
-                let request = handoffs.on_exchanged(cx, io, replica, tablet, is_equal);
-                repair.exchanges.start(cx, io, request);
+                let request = handoffs.on_exchanged(io, replica, tablet, is_equal);
+                repair.exchanges.start(io, request);
             }
             Some(RepairOutcome::Purged(purge)) => {
-                let first_unstored = coordinator.first_unstored_dot(cx.node);
-                repair.report_purge(cx, io, replica, purge, first_unstored);
+                let first_unstored = coordinator.first_unstored_dot(io.cx.node);
+                repair.report_purge(io, replica, purge, first_unstored);
             }
             Some(RepairOutcome::TabletDropped { tablet, has_succeeded }) => {
                 if has_succeeded {
-                    coordinator.on_tablet_dropped(cx, io, replica, tablet);
+                    coordinator.on_tablet_dropped(io, replica, tablet);
                 }
                 self.plan_transfers(cx);
             }
@@ -272,7 +278,8 @@ impl Quorum {
         section: Section,
         reply: StoreResult,
     ) {
-        let Some(loaded) = self.startup.on_store_reply(cx, &mut self.io, section, reply) else {
+        let Some(loaded) = self.startup.on_store_reply(&mut self.shared.io(cx), section, reply)
+        else {
             return;
         };
         for (tablet, watermark) in loaded.watermarks {
@@ -295,57 +302,61 @@ impl Quorum {
             .or_else(|| self.repair.tablet_of_call(token))
             .or_else(|| self.handoffs.tablet_of_call(token));
         if let Some(tablet) = tablet {
-            self.repair.rebuilds.request(cx, &mut self.io, &self.replica.tablets, tablet);
+            self.repair.rebuilds.request(&mut self.shared.io(cx), &self.replica.tablets, tablet);
         }
     }
 
     fn finish_rebuild(&mut self, cx: &mut EngineContext<'_>, tablet: TabletId) {
-        rebuild::finish(cx, &mut self.io, &mut self.replica.tablets, tablet);
+        rebuild::finish(&mut self.shared.io(cx), &mut self.replica.tablets, tablet);
         self.plan_transfers(cx);
     }
 
     fn plan_transfers(&mut self, cx: &mut EngineContext<'_>) {
         self.handoffs.plan(cx);
-        self.copies.plan(cx, &mut self.io, &self.replica.tablets);
+        self.copies.plan(&mut self.shared.io(cx), &self.replica.tablets);
     }
 
     fn advance_copies(&mut self, cx: &mut EngineContext<'_>) {
-        let Quorum { io, replica, repair, copies, .. } = self;
-        for tablet in copies.due_tablets(cx.now.steady_us) {
-            let request = copies.advance(cx, io, replica, tablet);
-            repair.exchanges.start(cx, io, request);
+        let Quorum { shared, replica, repair, copies, .. } = self;
+        let io = &mut shared.io(cx);
+        for tablet in copies.due_tablets(io.cx.now.steady_us) {
+            let request = copies.advance(io, replica, tablet);
+            repair.exchanges.start(io, request);
         }
     }
 
     fn tick(&mut self, cx: &mut EngineContext<'_>) {
-        for timed_out in self.io.peer_requests.tick(cx) {
+        for timed_out in self.shared.peer_requests.tick(cx) {
             self.on_request_completed(cx, timed_out);
         }
-        let Quorum { io, replica, coordinator, repair, .. } = self;
-        coordinator.tick(cx, io, replica, |cx, io, missed| {
-            repair.hints.store(cx, io, &missed.nodes, missed.tablet, &missed.records);
+        let Quorum { shared, replica, coordinator, repair, .. } = self;
+        let io = &mut shared.io(cx);
+        coordinator.tick(io, replica, |io, missed| {
+            repair.hints.store(io, &missed.nodes, missed.tablet, &missed.records);
         });
-        replica.runs.tick(cx.now.steady_us);
-        repair.hints.tick(cx, io);
-        repair.scrubber.tick(cx, io);
-        repair.refiner.tick(cx, io, replica);
-        repair.rebuilds.tick(cx, io);
-        if let Some(tablet) = rebuild::find_obsolete(cx, &replica.tablets) {
+        replica.runs.tick(io.cx.now.steady_us);
+        repair.hints.tick(io);
+        repair.scrubber.tick(io);
+        repair.refiner.tick(io, replica);
+        repair.rebuilds.tick(io);
+        if let Some(tablet) = rebuild::find_obsolete(io.cx, &replica.tablets) {
             self.finish_rebuild(cx, tablet);
         }
-        let Quorum { io, replica, coordinator, repair, .. } = self;
-        for tablet in repair.rebuilds.drop_idle(cx, io, replica) {
-            coordinator.on_tablet_dropping(cx, tablet);
+        let Quorum { shared, replica, coordinator, repair, .. } = self;
+        let io = &mut shared.io(cx);
+        for tablet in repair.rebuilds.drop_idle(io, replica) {
+            coordinator.on_tablet_dropping(io.cx, tablet);
         }
-        repair.exchanges.resume_throttled(cx, io);
+        repair.exchanges.resume_throttled(io);
         self.advance_copies(cx);
-        let Quorum { io, replica, coordinator, repair, handoffs, .. } = self;
-        handoffs.tick(cx, io, replica);
-        self.handbacks.tick(cx, io, replica);
-        repair.rounds.sloppy_dots.tick(cx, io, |tablet, watermark| {
+        let Quorum { shared, replica, coordinator, repair, handoffs, .. } = self;
+        let io = &mut shared.io(cx);
+        handoffs.tick(io, replica);
+        self.handbacks.tick(io, replica);
+        repair.rounds.sloppy_dots.tick(io, |tablet, watermark| {
             has_no_sloppy_writes(replica, coordinator, tablet, watermark)
         });
-        repair.tick_rounds(cx, io, replica);
+        repair.tick_rounds(io, replica);
     }
 }
 
@@ -381,9 +392,9 @@ impl Engine for Quorum {
 
     fn start(&mut self, cx: &mut EngineContext<'_>) {
         self.tablets = Some(cx.keyspace().settings().tablets);
-        self.io.start(cx);
+        self.shared.start(cx);
         self.replica.start(cx);
-        self.startup.start(cx, &mut self.io);
+        self.startup.start(&mut self.shared.io(cx));
         cx.wake_after(TICK_US, TICK_TOKEN);
         self.plan_transfers(cx);
     }
@@ -393,26 +404,27 @@ impl Engine for Quorum {
         if self.is_resharded && request.token().is_some_and(is_foreign) {
             return cx.respond_error(id, RequestError::Overloaded { retry_after_ms: 1 });
         }
-        let Quorum { io, startup, replica, coordinator, .. } = self;
+        let Quorum { shared, startup, replica, coordinator, .. } = self;
+        let io = &mut shared.io(cx);
         if !startup.is_done() || coordinator.request_count() >= REQUEST_COUNT_MAX {
-            return cx.respond_error(id, OVERLOADED);
+            return io.cx.respond_error(id, OVERLOADED);
         }
         let result = match request {
-            Request::Read(read) => level::is_sloppy(cx, read.level, read.mode)
-                .map(|is_sloppy| coordinator.read(cx, io, replica, id, read, is_sloppy)),
+            Request::Read(read) => level::is_sloppy(io.cx, read.level, read.mode)
+                .map(|is_sloppy| coordinator.read(io, replica, id, read, is_sloppy)),
             Request::Write(write) => {
-                level::is_sloppy(cx, write.level, write.mode).map(|is_sloppy| {
+                level::is_sloppy(io.cx, write.level, write.mode).map(|is_sloppy| {
                     let actor = if is_sloppy { Actor::Sloppy } else { Actor::Strict };
-                    coordinator.write(cx, io, replica, Origin::Client(id), write, actor)
+                    coordinator.write(io, replica, Origin::Client(id), write, actor)
                 })
             }
             Request::Group(write) => {
-                return coordinator.write(cx, io, replica, Origin::Group(id), write, Actor::Strict);
+                return coordinator.write(io, replica, Origin::Group(id), write, Actor::Strict);
             }
             _ => unreachable!("the node rejects requests beyond the capabilities"),
         };
         if let Err(error) = result {
-            cx.respond_error(id, error);
+            io.cx.respond_error(id, error);
         }
     }
 
@@ -436,13 +448,14 @@ impl Engine for Quorum {
             self.on_corruption(cx, token);
         }
         // Each token belongs to one part. The parts on the read and write paths come first.
-        let Quorum { io, replica, coordinator, repair, .. } = self;
+        let Quorum { shared, replica, coordinator, repair, .. } = self;
+        let io = &mut shared.io(cx);
         if replica.has_job(token) {
             self.on_job_reply(cx, token, &reply);
         } else if let Some(call) = coordinator.take_call(token) {
-            coordinator.on_store_reply(cx, io, replica, call, reply);
+            coordinator.on_store_reply(io, replica, call, reply);
         } else if let Some(call) = self.fetch_server.calls.take(token) {
-            self.fetch_server.on_store_reply(cx, io, replica, call, reply);
+            self.fetch_server.on_store_reply(io, replica, call, reply);
         } else if let Some(ids) = replica.syncs.complete(token) {
             let error = reply.err();
             for id in ids {
@@ -451,21 +464,21 @@ impl Engine for Quorum {
                 }
             }
         } else if replica.held.has_job(token) {
-            let progress = replica.held.on_store_reply(cx, token, reply);
+            let progress = replica.held.on_store_reply(io.cx, token, reply);
             self.on_progress(cx, progress);
         } else if let Some(call) = self.handoffs.calls.take(token) {
-            let request = self.handoffs.on_store_reply(cx, io, replica, call, reply);
-            repair.exchanges.start(cx, io, request);
+            let request = self.handoffs.on_store_reply(io, replica, call, reply);
+            repair.exchanges.start(io, request);
         } else if let Some(fetch) = self.held_fetches.take(token) {
-            fetch.respond(cx, reply);
+            fetch.respond(io.cx, reply);
         } else if let Some(id) = self.handbacks.calls.take(token) {
-            self.handbacks.on_store_reply(cx, io, replica, id, reply);
+            self.handbacks.on_store_reply(io, replica, id, reply);
         } else if replica.runs.has_check(token) {
             replica.runs.on_store_reply(token, reply);
         } else if let Some(section) = self.startup.calls.take(token) {
             self.on_startup_reply(cx, section, reply);
-        } else if io.detached_writes.take(token).is_none() {
-            let outcome = repair.on_store_reply(cx, io, replica, token, reply);
+        } else if io.shared.detached_writes.take(token).is_none() {
+            let outcome = repair.on_store_reply(io, replica, token, reply);
             self.on_repair_outcome(cx, outcome);
         }
         self.replica.acks.flush(cx);
@@ -479,7 +492,7 @@ impl Engine for Quorum {
         if self.startup.is_done() {
             self.tick(cx);
         } else {
-            self.startup.retry_failed(cx, &mut self.io);
+            self.startup.retry_failed(&mut self.shared.io(cx));
         }
     }
 
@@ -490,10 +503,13 @@ impl Engine for Quorum {
     fn cluster_changed(&mut self, cx: &mut EngineContext<'_>) {
         self.follow_splits(cx);
         self.replica.tablets.refresh_direct_reads(cx);
-        self.coordinator.on_cluster_changed(cx, &mut self.io, &mut self.replica);
+        self.coordinator.on_cluster_changed(&mut self.shared.io(cx), &mut self.replica);
         for aborted in self.repair.abort_outdated_exchanges(cx) {
-            let outcome =
-                self.repair.on_exchange_finished(cx, &mut self.io, &mut self.replica, aborted);
+            let outcome = self.repair.on_exchange_finished(
+                &mut self.shared.io(cx),
+                &mut self.replica,
+                aborted,
+            );
             self.on_repair_outcome(cx, outcome);
         }
         self.plan_transfers(cx);
@@ -504,7 +520,11 @@ impl Engine for Quorum {
     fn corruption_found(&mut self, cx: &mut EngineContext<'_>, family: ColumnFamily, span: &Span) {
         if self.startup.is_done() {
             for tablet in rebuild::Rebuilds::plan_range(cx, family, span) {
-                self.repair.rebuilds.request(cx, &mut self.io, &self.replica.tablets, tablet);
+                self.repair.rebuilds.request(
+                    &mut self.shared.io(cx),
+                    &self.replica.tablets,
+                    tablet,
+                );
             }
         }
     }

@@ -23,7 +23,8 @@ impl Quorum {
         epoch: Epoch,
         message: Message,
     ) {
-        let Quorum { io, replica, coordinator, repair, .. } = self;
+        let Quorum { shared, replica, coordinator, repair, .. } = self;
+        let io = &mut shared.io(cx);
         // The role in which this node coordinates a forwarded write.
         let actor = match message {
             Message::ForwardSloppy { as_substitute: true, .. } => Actor::Substitute,
@@ -49,28 +50,28 @@ impl Quorum {
                     receiver_incarnation,
                     actor,
                 };
-                coordinator.on_forward(cx, io, replica, forwarded);
+                coordinator.on_forward(io, replica, forwarded);
             }
             Message::Forwarded { id, response } => {
-                coordinator.on_forward_response(cx, io, replica, (from, id), response)
+                coordinator.on_forward_response(io, replica, (from, id), response)
             }
             Message::ForwardedSloppy { id, mut response, substitute_count } => {
                 if let Response::Written(receipt) = &mut response {
                     receipt.substitute_count = substitute_count;
                 }
-                coordinator.on_forward_response(cx, io, replica, (from, id), response)
+                coordinator.on_forward_response(io, replica, (from, id), response)
             }
             Message::Replicate { id, records, is_synced, watermark, is_blind } => {
                 let transitions = None;
                 let request =
                     IncomingRecords { id, records, transitions, watermark, is_synced, is_blind };
-                incoming::accept(cx, io, replica, from, epoch, request);
+                incoming::accept(io, replica, from, epoch, request);
             }
             Message::ReplicateIf { id, records, transitions, is_synced, is_blind } => {
                 let (transitions, watermark) = (Some(transitions), None);
                 let request =
                     IncomingRecords { id, records, transitions, watermark, is_synced, is_blind };
-                incoming::accept(cx, io, replica, from, epoch, request);
+                incoming::accept(io, replica, from, epoch, request);
             }
             Message::Replicated { id, status, siblings } => {
                 self.on_ack(cx, id, epoch, Ack { node: from, status, siblings, is_held: false })
@@ -86,46 +87,46 @@ impl Quorum {
                     );
                 }
             }
-            Message::Fetch { target, .. } if repair.rebuilds.source_checks.ignores(cx, &target) => {
-            }
+            Message::Fetch { target, .. }
+                if repair.rebuilds.source_checks.ignores(io.cx, &target) => {}
             Message::Fetch { id, target } => {
                 let request = FetchRequest { peer: from, id, is_digest: false };
-                self.fetch_server.on_request(cx, io, replica, request, epoch, target)
+                self.fetch_server.on_request(io, replica, request, epoch, target)
             }
             Message::FetchDigest { id, target } => {
                 let request = FetchRequest { peer: from, id, is_digest: true };
-                self.fetch_server.on_request(cx, io, replica, request, epoch, target)
+                self.fetch_server.on_request(io, replica, request, epoch, target)
             }
             Message::FetchedDigest { id, digest } => {
-                coordinator.on_read_digest(cx, io, replica, id, from, digest)
+                coordinator.on_read_digest(io, replica, id, from, digest)
             }
             Message::Fetched { id, page } if coordinator.has_read(id) => {
-                coordinator.on_read_response(cx, io, replica, id, from, page)
+                coordinator.on_read_response(io, replica, id, from, page)
             }
             Message::Fetched { id, page } => {
                 self.on_response(cx, from, id, PeerResponse::Page(page))
             }
             Message::ProposeRun(proposal) => {
-                coordinator.record_run_support(cx, from);
-                replica.propose_run(cx, io, proposal);
+                coordinator.record_run_support(io.cx, from);
+                replica.propose_run(io, proposal);
             }
             Message::FindRuns { id, query } => {
-                let runs = replica.find_runs(cx, epoch, &query);
-                cx.send(from, &Message::FoundRuns { id, runs }.encode());
+                let runs = replica.find_runs(io.cx, epoch, &query);
+                io.cx.send(from, &Message::FoundRuns { id, runs }.encode());
             }
             Message::FoundRuns { id, runs } => {
-                coordinator.on_runs_found(cx, io, replica, (from, id), runs)
+                coordinator.on_runs_found(io, replica, (from, id), runs)
             }
             Message::Digest { id, tablet, first_leaves, width } => {
                 let request = DigestRequest { from, epoch, id, tablet, first_leaves, width };
-                repair.merkle.on_digest(cx, io, &replica.tablets, request);
+                repair.merkle.on_digest(io, &replica.tablets, request);
             }
             Message::Digests { id, digests, watermark } => {
                 self.on_response(cx, from, id, PeerResponse::Digests(digests, watermark))
             }
             Message::Compare { id, span, versions } => {
                 let request = CompareRequest { from, epoch, id, span, versions };
-                repair.merkle.on_compare(cx, io, &replica.tablets, request);
+                repair.merkle.on_compare(io, &replica.tablets, request);
             }
             Message::Compared { id, records, missing_keys, until, watermark } => {
                 let difference = Difference { records, missing_keys, until, watermark };
@@ -154,32 +155,32 @@ impl Quorum {
                 self.on_watermark(cx, (from, epoch), request);
             }
             Message::CheckHandoff { id, tablet } => {
-                self.handoffs.on_check(cx, from, epoch, id, tablet)
+                self.handoffs.on_check(io.cx, from, epoch, id, tablet)
             }
             Message::Hold { id, records, terms, is_synced, is_blind } => {
                 let request = HoldRequest { id, records, terms, is_synced, is_blind };
-                requests::on_hold(cx, io, replica, from, request);
+                requests::on_hold(io, replica, from, request);
             }
             Message::Held { id, status, siblings } => {
                 let ack = Ack { node: from, status, siblings: Some(siblings), is_held: true };
-                let missed = coordinator.on_write_ack(cx, io, replica, id, epoch, ack);
+                let missed = coordinator.on_write_ack(io, replica, id, epoch, ack);
                 self.store_hints(cx, missed);
             }
             Message::FetchHeld { id, target } => {
-                HeldFetch::start(cx, io, &mut self.held_fetches, (from, id), &target)
+                HeldFetch::start(io, &mut self.held_fetches, (from, id), &target)
             }
             Message::HandBack { id, tablet, entries } => {
                 let owner = JobOwner::HandBack { peer: from, id };
-                if !requests::accept_handback(cx, io, replica, owner, (tablet, epoch), &entries) {
-                    cx.send(from, &Message::confirmation(id, false).encode());
+                if !requests::accept_handback(io, replica, owner, (tablet, epoch), &entries) {
+                    io.cx.send(from, &Message::confirmation(id, false).encode());
                 }
             }
             Message::CheckHeld { id, tablet, watermark } => {
-                let is_clear = cx.keyspace().has_tablet(tablet)
-                    && cx.is_current(tablet, epoch)
-                    && self.handoffs.is_complete(cx, tablet)
+                let is_clear = io.cx.keyspace().has_tablet(tablet)
+                    && io.cx.is_current(tablet, epoch)
+                    && self.handoffs.is_complete(io.cx, tablet)
                     && has_no_sloppy_writes(replica, coordinator, tablet, &watermark);
-                cx.send(from, &Message::confirmation(id, is_clear).encode());
+                io.cx.send(from, &Message::confirmation(id, is_clear).encode());
             }
         }
     }
@@ -187,12 +188,13 @@ impl Quorum {
     /// Handles a replica's response to the request `id`, sent in `epoch`.
     #[inline(always)]
     fn on_ack(&mut self, cx: &mut EngineContext<'_>, id: u64, epoch: Epoch, ack: Ack) {
-        let Quorum { io, replica, coordinator, .. } = self;
+        let Quorum { shared, replica, coordinator, .. } = self;
+        let io = &mut shared.io(cx);
         if coordinator.has_write(id) {
-            let missed = coordinator.on_write_ack(cx, io, replica, id, epoch, ack);
+            let missed = coordinator.on_write_ack(io, replica, id, epoch, ack);
             self.store_hints(cx, missed);
         } else if coordinator.has_read(id) {
-            coordinator.on_read_repaired(cx, io, replica, id, ack.node, ack.status);
+            coordinator.on_read_repaired(io, replica, id, ack.node, ack.status);
         } else {
             self.on_response(cx, ack.node, id, PeerResponse::Status(ack.status));
         }
@@ -205,7 +207,7 @@ impl Quorum {
         request: PurgeRequest,
     ) {
         if self.replica.tablets.can_adopt_watermark(cx, request.tablet, epoch) {
-            self.repair.on_watermark(cx, &mut self.io, &mut self.replica, leader, request);
+            self.repair.on_watermark(&mut self.shared.io(cx), &mut self.replica, leader, request);
         }
     }
 
@@ -217,7 +219,7 @@ impl Quorum {
         id: u64,
         response: PeerResponse,
     ) {
-        if let Some(completed) = self.io.peer_requests.complete(from, id, response) {
+        if let Some(completed) = self.shared.peer_requests.complete(from, id, response) {
             self.on_request_completed(cx, completed);
         }
     }

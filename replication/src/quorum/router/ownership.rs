@@ -28,16 +28,16 @@ impl Quorum {
         let new = cx.keyspace().settings().tablets;
         let Some(old) = self.tablets.replace(new).filter(|old| *old != new) else { return };
         let split = Split { old, new };
-        self.io.peer_requests.on_split();
+        self.shared.peer_requests.on_split();
         self.replica.on_split(cx, split);
         self.repair.on_split(split);
         self.handoffs.on_split(split);
         (self.fetch_server, self.handbacks) = Default::default();
-        for missed in self.coordinator.on_split(cx, &mut self.io) {
+        for missed in self.coordinator.on_split(&mut self.shared.io(cx)) {
             self.store_hints(cx, Some(Box::new(missed)));
         }
         if !self.startup.is_done() {
-            self.startup.start(cx, &mut self.io);
+            self.startup.start(&mut self.shared.io(cx));
         }
     }
 
@@ -60,7 +60,7 @@ impl Quorum {
         cx.identity.incarnation()?;
         self.replica.tablets.close_direct_reads();
         Some(Arc::new(Legacy {
-            last_id: self.io.next_id(),
+            last_id: self.shared.io(cx).next_id(),
             counters: self.counters(),
             forward_filter: self.coordinator.forward_filter.clone(),
         }))
@@ -72,7 +72,7 @@ impl Quorum {
         self.is_resharded = true;
         self.coordinator.forward_filter.merge(&legacy.forward_filter);
         if is_same_shard {
-            self.io.continue_after(legacy.last_id);
+            self.shared.continue_after(legacy.last_id);
             self.earlier_counters.clone_from(&legacy.counters);
         }
     }

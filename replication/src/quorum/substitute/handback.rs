@@ -84,15 +84,15 @@ pub(crate) struct Handbacks {
 }
 
 impl Handbacks {
-    pub(crate) fn tick(&mut self, cx: &mut EngineContext<'_>, io: &mut Io, replica: &Replica) {
-        if self.next_poll_us <= cx.now.steady_us {
-            self.next_poll_us = cx.now.steady_us + POLL_US;
+    pub(crate) fn tick(&mut self, io: &mut Io<'_, '_>, replica: &Replica) {
+        if self.next_poll_us <= io.cx.now.steady_us {
+            self.next_poll_us = io.cx.now.steady_us + POLL_US;
             self.history.retain(|tablet, _| replica.held.tablets().contains_key(tablet));
-            self.start_passes(cx, io, replica);
+            self.start_passes(io, replica);
         }
     }
 
-    fn start_passes(&mut self, cx: &mut EngineContext<'_>, io: &mut Io, replica: &Replica) {
+    fn start_passes(&mut self, io: &mut Io<'_, '_>, replica: &Replica) {
         let (tablets, last_tablet) = (replica.held.tablets().iter(), self.last_tablet);
         let following = tablets.clone().filter(|(tablet, _)| Some(**tablet) > last_tablet);
         let preceding = tablets.filter(|(tablet, _)| Some(**tablet) <= last_tablet);
@@ -100,11 +100,11 @@ impl Handbacks {
             if self.passes.len() >= PASS_COUNT_MAX {
                 return;
             }
-            if let Some(pass) = self.plan_pass(cx, tablet, held) {
+            if let Some(pass) = self.plan_pass(io.cx, tablet, held) {
                 let id = io.next_id();
                 self.last_tablet = Some(tablet);
                 self.passes.insert(id, pass);
-                self.read_page(cx, io, id, tablet_span(cx, tablet));
+                self.read_page(io, id, tablet_span(io.cx, tablet));
             }
         }
     }
@@ -152,56 +152,54 @@ impl Handbacks {
         })
     }
 
-    fn read_page(&mut self, cx: &mut EngineContext<'_>, io: &mut Io, id: u64, span: Span) {
+    fn read_page(&mut self, io: &mut Io<'_, '_>, id: u64, span: Span) {
         let (_, call) = read_held_call(
-            cx,
+            io.cx,
             &ReadTarget::Span { span, limits: PageLimits::bytes(PAGE_BYTES as usize) },
         );
-        self.calls.issue(cx, io, id, call);
+        self.calls.issue(io, id, call);
     }
 
     /// Sends a page that was read for the pass `id` to the replicas.
     pub(crate) fn on_store_reply(
         &mut self,
-        cx: &mut EngineContext<'_>,
-        io: &mut Io,
+        io: &mut Io<'_, '_>,
         replica: &mut Replica,
         id: u64,
         reply: StoreResult,
     ) {
         let Some(pass) = self.passes.get_mut(&id) else { return };
         let Some((entries, next_key)) = held_entries_of(&[], false, reply) else {
-            return self.finish(cx, io, replica, id, false);
+            return self.finish(io, replica, id, false);
         };
         let tablet = pass.tablet;
         if entries.is_empty() {
             if !pass.has_sent {
-                replica.held.on_found_empty(cx, io, tablet, pass.version);
+                replica.held.on_found_empty(io, tablet, pass.version);
             }
-            return self.finish(cx, io, replica, id, true);
+            return self.finish(io, replica, id, true);
         }
         pass.targets.retain(|&node| {
-            if node == cx.node {
+            if node == io.cx.node {
                 // This node has become a replica since it stored the records.
-                let (owner, epoch) = (JobOwner::LocalHandBack(id), cx.cluster.epoch());
-                return accept_handback(cx, io, replica, owner, (tablet, epoch), &entries);
+                let (owner, epoch) = (JobOwner::LocalHandBack(id), io.cx.cluster.epoch());
+                return accept_handback(io, replica, owner, (tablet, epoch), &entries);
             }
             let message = |id| Message::HandBack { id, tablet, entries: entries.clone() };
-            io.request(cx, node, Requester::Handback(id), message);
+            io.request(node, Requester::Handback(id), message);
             true
         });
         (pass.page, pass.next_key, pass.has_sent) = (entries, next_key, true);
         pass.pending_count = pass.targets.len();
         if pass.targets.is_empty() {
-            self.finish(cx, io, replica, id, false);
+            self.finish(io, replica, id, false);
         }
     }
 
     /// Handles a replica's response to the current page of the pass `id`.
     pub(crate) fn on_response(
         &mut self,
-        cx: &mut EngineContext<'_>,
-        io: &mut Io,
+        io: &mut Io<'_, '_>,
         replica: &mut Replica,
         (id, node): (u64, NodeId),
         is_stored: bool,
@@ -214,23 +212,22 @@ impl Handbacks {
         if pass.pending_count > 0 {
             return;
         }
-        if pass.targets.is_empty() || cx.members(pass.tablet).since != pass.replica_set_epoch {
-            return self.finish(cx, io, replica, id, false);
+        if pass.targets.is_empty() || io.cx.members(pass.tablet).since != pass.replica_set_epoch {
+            return self.finish(io, replica, id, false);
         }
         let page = std::mem::take(&mut pass.page);
         let held = replica.held.tablets().get(&pass.tablet);
-        if held.is_some_and(|held| can_release(cx, pass.tablet, held, &pass.targets)) {
-            replica.held.submit(cx, io, JobOwner::Release(id), HeldJob::Release(page));
+        if held.is_some_and(|held| can_release(io.cx, pass.tablet, held, &pass.targets)) {
+            replica.held.submit(io, JobOwner::Release(id), HeldJob::Release(page));
         } else {
-            self.on_page_done(cx, io, replica, id, true);
+            self.on_page_done(io, replica, id, true);
         }
     }
 
     /// Continues the pass `id` after its current page.
     pub(crate) fn on_page_done(
         &mut self,
-        cx: &mut EngineContext<'_>,
-        io: &mut Io,
+        io: &mut Io<'_, '_>,
         replica: &Replica,
         id: u64,
         has_succeeded: bool,
@@ -238,23 +235,16 @@ impl Handbacks {
         let Some(pass) = self.passes.get_mut(&id) else { return };
         match pass.next_key.take().filter(|_| has_succeeded) {
             Some(start) => {
-                let span = Span { start, ..tablet_span(cx, pass.tablet) };
-                self.read_page(cx, io, id, span);
+                let span = Span { start, ..tablet_span(io.cx, pass.tablet) };
+                self.read_page(io, id, span);
             }
-            None => self.finish(cx, io, replica, id, has_succeeded),
+            None => self.finish(io, replica, id, has_succeeded),
         }
     }
 
-    fn finish(
-        &mut self,
-        cx: &mut EngineContext<'_>,
-        io: &mut Io,
-        replica: &Replica,
-        id: u64,
-        has_succeeded: bool,
-    ) {
+    fn finish(&mut self, io: &mut Io<'_, '_>, replica: &Replica, id: u64, has_succeeded: bool) {
         let Some(pass) = self.passes.remove(&id) else { return };
-        let (now_us, last) = (cx.now.steady_us, self.history.entry(pass.tablet).or_default());
+        let (now_us, last) = (io.cx.now.steady_us, self.history.entry(pass.tablet).or_default());
         let is_delivered = has_succeeded && pass.targets == last.reachable;
         last.delivered_version = is_delivered.then_some(pass.version);
         let retry_us = RETRY_US.max(RETRY_PAUSE_FACTOR * (now_us - pass.started_us));
@@ -263,7 +253,7 @@ impl Handbacks {
             let pause_us = REFRESH_PAUSE_FACTOR * (now_us - pass.started_us);
             self.next_refresh_us = now_us + pause_us.max(RETRY_US);
         }
-        self.start_passes(cx, io, replica);
+        self.start_passes(io, replica);
     }
 }
 

@@ -25,21 +25,20 @@ pub(crate) struct HoldRequest {
 
 /// Starts storing a coordinator's records as a substitute, or refuses. Drops a malformed request.
 pub(crate) fn on_hold(
-    cx: &mut EngineContext<'_>,
-    io: &mut Io,
+    io: &mut Io<'_, '_>,
     replica: &mut Replica,
     peer: NodeId,
     request: HoldRequest,
 ) {
     let HoldRequest { id, records, terms, is_synced, is_blind } = request;
     let Some((first_key, _)) = records.first() else { return };
-    let is_valid = are_in_tablet(cx, &records, tablet_of(cx, first_key));
+    let is_valid = are_in_tablet(io.cx, &records, tablet_of(io.cx, first_key));
     let Some(records) = records::decode(&records).filter(|_| is_valid) else { return };
-    if let Some(status) = replica.held.reason_to_refuse(cx) {
-        return acknowledge_hold(cx, peer, id, status, &[]);
+    if let Some(status) = replica.held.reason_to_refuse(io.cx) {
+        return acknowledge_hold(io.cx, peer, id, status, &[]);
     }
     let job = HeldJob::Store(Job::merge(records, is_synced), terms);
-    replica.held.submit(cx, io, JobOwner::Hold { peer, id, is_blind }, job);
+    replica.held.submit(io, JobOwner::Hold { peer, id, is_blind }, job);
 }
 
 /// Responds to a `Hold`. The response lists the siblings in `records`.
@@ -65,14 +64,13 @@ pub(crate) struct HeldFetch {
 
 impl HeldFetch {
     pub(crate) fn start(
-        cx: &mut EngineContext<'_>,
-        io: &mut Io,
+        io: &mut Io<'_, '_>,
         calls: &mut StoreCalls<HeldFetch>,
         (peer, id): (NodeId, u64),
         target: &ReadTarget,
     ) {
-        let (keys, call) = read_held_call(cx, target);
-        calls.issue(cx, io, HeldFetch { peer, id, keys, is_reverse: target.is_reverse() }, call);
+        let (keys, call) = read_held_call(io.cx, target);
+        calls.issue(io, HeldFetch { peer, id, keys, is_reverse: target.is_reverse() }, call);
     }
 
     pub(crate) fn respond(self, cx: &mut EngineContext<'_>, reply: StoreResult) {
@@ -86,21 +84,20 @@ impl HeldFetch {
 /// Only a complete replica accepts them. One that is still copying the tablet lacks its watermark,
 /// and would store values that were deleted and purged long ago.
 pub(crate) fn accept_handback(
-    cx: &mut EngineContext<'_>,
-    io: &mut Io,
+    io: &mut Io<'_, '_>,
     replica: &mut Replica,
     owner: JobOwner,
     (tablet, epoch): (TabletId, Epoch),
     entries: &Records,
 ) -> bool {
-    if !replica.tablets.can_adopt_watermark(cx, tablet, epoch)
-        || !are_in_tablet(cx, entries, tablet)
+    if !replica.tablets.can_adopt_watermark(io.cx, tablet, epoch)
+        || !are_in_tablet(io.cx, entries, tablet)
     {
         return false;
     }
     let decode = |(key, entry): &(Bytes, Bytes)| Some((key.clone(), HeldEntry::decode(entry)?));
     let Some(entries) = entries.iter().map(decode).collect() else { return false };
-    replica.submit(cx, io, owner, Job::HandBack { entries }).is_ok()
+    replica.submit(io, owner, Job::HandBack { entries }).is_ok()
 }
 
 fn are_in_tablet(cx: &EngineContext<'_>, records: &Records, tablet: TabletId) -> bool {

@@ -129,8 +129,7 @@ impl TabletCopy {
     /// Submits fetched records, if there are any. Returns false if that has failed.
     fn store(
         &mut self,
-        cx: &mut EngineContext<'_>,
-        io: &mut Io,
+        io: &mut Io<'_, '_>,
         replica: &mut Replica,
         tablet: TabletId,
         encoded: Records,
@@ -142,10 +141,10 @@ impl TabletCopy {
         // The replica stores the received bytes of each record that the merge leaves unchanged.
         self.is_busy = records::decode(&encoded).is_some_and(|records| {
             let job = Job::from(Merge { records, encoded, ..Merge::default() });
-            replica.submit(cx, io, JobOwner::CopyPage(self.id), job).is_ok()
+            replica.submit(io, JobOwner::CopyPage(self.id), job).is_ok()
         });
         if !self.is_busy {
-            self.restart(cx, tablet);
+            self.restart(io.cx, tablet);
         }
         self.is_busy
     }
@@ -187,18 +186,19 @@ pub(crate) struct Copies {
 
 impl Copies {
     /// Starts the copies that migrations and rebuilds require, and discards outdated ones.
-    pub(crate) fn plan(&mut self, cx: &EngineContext<'_>, io: &mut Io, tablets: &TabletStates) {
+    pub(crate) fn plan(&mut self, io: &mut Io<'_, '_>, tablets: &TabletStates) {
         let mut previous = std::mem::take(&mut self.running);
-        for (id, tablet) in cx.keyspace().tablets() {
+        for (id, tablet) in io.cx.keyspace().tablets() {
             let replicas = tablet.members();
-            let is_migration = tablet.copying().any(|node| node == cx.node);
+            let is_migration = tablet.copying().any(|node| node == io.cx.node);
             let is_rebuild = tablets.rebuild_stage(id) == Some(RebuildStage::Copying);
-            if replicas.contains(cx.node) && (is_migration || is_rebuild) && cx.owns(id) {
+            if replicas.contains(io.cx.node) && (is_migration || is_rebuild) && io.cx.owns(id) {
                 let running =
                     previous.remove(&id).filter(|copy| copy.replica_set_epoch == replicas.since);
                 let copy = running.unwrap_or_else(|| {
                     let sources = if is_migration { tablet.sources() } else { replicas.read };
-                    TabletCopy::new(cx, io.next_id(), id, sources, is_rebuild)
+                    let copy_id = io.next_id();
+                    TabletCopy::new(io.cx, copy_id, id, sources, is_rebuild)
                 });
                 self.running.insert(id, copy);
             }
@@ -220,28 +220,27 @@ impl Copies {
     /// Takes the next step: fetches a page, requests an exchange, or syncs.
     pub(crate) fn advance(
         &mut self,
-        cx: &mut EngineContext<'_>,
-        io: &mut Io,
+        io: &mut Io<'_, '_>,
         replica: &mut Replica,
         tablet: TabletId,
     ) -> Option<ExchangeRequest> {
         let copy = self.running.get_mut(&tablet).filter(|copy| !copy.is_busy)?;
-        let has_enough = copy.has_enough_sources(cx);
-        let source = copy.next_source(cx, has_enough);
-        let now_us = cx.now.steady_us;
-        let delay_us = cx.shared.moves().delay_us(now_us);
-        copy.is_throttled &= !cx.is_urgent_move(tablet);
+        let has_enough = copy.has_enough_sources(io.cx);
+        let source = copy.next_source(io.cx, has_enough);
+        let now_us = io.cx.now.steady_us;
+        let delay_us = io.cx.shared.moves().delay_us(now_us);
+        copy.is_throttled &= !io.cx.is_urgent_move(tablet);
         if copy.is_throttled && source.is_some() && delay_us > 0 {
             // The limit may change, so every tick checks again.
             copy.next_step_us = now_us;
             if delay_us < TICK_US && self.wake_us <= now_us {
                 self.wake_us = now_us + delay_us;
-                cx.wake_after(delay_us, COPY_TOKEN);
+                io.cx.wake_after(delay_us, COPY_TOKEN);
             }
             return None;
         }
-        let is_limited = copy.is_throttled && cx.shared.moves().is_limited();
-        if source.is_some() && !copy.pages.reserve(&cx.budgets.bulk_loads, is_limited) {
+        let is_limited = copy.is_throttled && io.cx.shared.moves().is_limited();
+        if source.is_some() && !copy.pages.reserve(&io.cx.budgets.bulk_loads, is_limited) {
             copy.next_step_us = now_us;
             return None;
         }
@@ -249,19 +248,19 @@ impl Copies {
         let Some(peer) = source else {
             // If too few sources are reachable, a later tick retries.
             let records = copy.pages.take_all();
-            if copy.store(cx, io, replica, tablet, records) && has_enough && !copy.is_busy {
+            if copy.store(io, replica, tablet, records) && has_enough && !copy.is_busy {
                 copy.is_busy = true;
-                replica.sync(cx, io, JobOwner::CopySync(copy.id));
+                replica.sync(io, JobOwner::CopySync(copy.id));
             }
             return None;
         };
         copy.is_busy = true;
-        let page = copy.pages.request(is_limited.then_some(&mut cx.shared.moves()), now_us);
+        let page = copy.pages.request(is_limited.then_some(&mut io.cx.shared.moves()), now_us);
         let Some((span, bytes_max)) = page else {
             return Some(ExchangeRequest { tablet, peer, owner: ExchangeOwner::Copy(copy.id) });
         };
         let target = ReadTarget::Span { span, limits: PageLimits::bytes(bytes_max as usize) };
-        io.request(cx, peer, Requester::Copy(copy.id), |id| Message::Fetch { id, target });
+        io.request(peer, Requester::Copy(copy.id), |id| Message::Fetch { id, target });
         None
     }
 
@@ -275,8 +274,7 @@ impl Copies {
     /// Collects a fetched page, and fetches the next one unless a load is due.
     pub(crate) fn on_page(
         &mut self,
-        cx: &mut EngineContext<'_>,
-        io: &mut Io,
+        io: &mut Io<'_, '_>,
         replica: &mut Replica,
         id: u64,
         response: Option<PeerResponse>,
@@ -284,24 +282,23 @@ impl Copies {
         let (tablet, copy) = self.end_step(id)?;
         let Some(PeerResponse::Page(Some(page))) = response else {
             let records = copy.pages.take_all();
-            copy.store(cx, io, replica, tablet, records);
+            copy.store(io, replica, tablet, records);
             return None;
         };
-        let now_us = cx.now.steady_us;
+        let now_us = io.cx.now.steady_us;
         if copy.is_throttled {
-            cx.shared.moves().charge(now_us, &page.0, copy.pages.requested_bytes());
+            io.cx.shared.moves().charge(now_us, &page.0, copy.pages.requested_bytes());
         }
-        let records = copy.pages.accept(&cx.budgets.bulk_loads, now_us, page);
-        if !copy.store(cx, io, replica, tablet, records) {
+        let records = copy.pages.accept(&io.cx.budgets.bulk_loads, now_us, page);
+        if !copy.store(io, replica, tablet, records) {
             return None;
         }
-        self.advance(cx, io, replica, tablet)
+        self.advance(io, replica, tablet)
     }
 
     pub(crate) fn on_page_stored(
         &mut self,
-        cx: &mut EngineContext<'_>,
-        io: &mut Io,
+        io: &mut Io<'_, '_>,
         replica: &mut Replica,
         id: u64,
         status: StoreStatus,
@@ -309,16 +306,15 @@ impl Copies {
         let (tablet, copy) = self.end_step(id)?;
         copy.pages.on_stored();
         if !status.is_stored() {
-            copy.restart(cx, tablet);
+            copy.restart(io.cx, tablet);
             return None;
         }
-        self.advance(cx, io, replica, tablet)
+        self.advance(io, replica, tablet)
     }
 
     pub(crate) fn on_exchanged(
         &mut self,
-        cx: &mut EngineContext<'_>,
-        io: &mut Io,
+        io: &mut Io<'_, '_>,
         replica: &mut Replica,
         id: u64,
         source: NodeId,
@@ -333,7 +329,7 @@ impl Copies {
         if copy.verified.len() == 1 {
             self.copied_count += 1;
         }
-        self.advance(cx, io, replica, tablet)
+        self.advance(io, replica, tablet)
     }
 
     /// Reports a finished copy to the cluster.

@@ -80,37 +80,40 @@ impl Handoffs {
         *self = Handoffs { empty_tablets, dropped_tablets, ..Handoffs::default() };
     }
 
-    pub(crate) fn tick(&mut self, cx: &mut EngineContext<'_>, io: &mut Io, replica: &Replica) {
-        let now_us = cx.now.steady_us;
+    pub(crate) fn tick(&mut self, io: &mut Io<'_, '_>, replica: &Replica) {
+        let now_us = io.cx.now.steady_us;
         if !self.is_busy
             && self.next_attempt_us <= now_us
-            && cx.shared.moves().allows_exchange(now_us)
+            && io.cx.shared.moves().allows_exchange(now_us)
         {
-            self.probe_next(cx, io, replica);
+            self.probe_next(io, replica);
         }
     }
 
     /// Checks whether the next tablet of another node still has records here.
-    fn probe_next(&mut self, cx: &mut EngineContext<'_>, io: &mut Io, replica: &Replica) {
+    fn probe_next(&mut self, io: &mut Io<'_, '_>, replica: &Replica) {
         let is_candidate = |(id, tablet): &(TabletId, &Tablet)| {
-            !tablet.members().contains(cx.node) && cx.owns(*id) && !self.empty_tablets.contains(id)
+            !tablet.members().contains(io.cx.node)
+                && io.cx.owns(*id)
+                && !self.empty_tablets.contains(id)
         };
-        let mut following = cx.keyspace().tablets().filter(|(id, _)| Some(*id) > self.last_tried);
+        let mut following =
+            io.cx.keyspace().tablets().filter(|(id, _)| Some(*id) > self.last_tried);
         let next =
-            following.find(is_candidate).or_else(|| cx.keyspace().tablets().find(is_candidate));
-        let Some((tablet, _)) = next else { return self.back_off(cx) };
+            following.find(is_candidate).or_else(|| io.cx.keyspace().tablets().find(is_candidate));
+        let Some((tablet, _)) = next else { return self.back_off(io.cx) };
         self.last_tried = Some(tablet);
-        if replica.is_busy(cx, tablet) {
+        if replica.is_busy(io.cx, tablet) {
             // A job that began while this node was a replica may still add records.
-            return self.back_off(cx);
+            return self.back_off(io.cx);
         }
         self.is_busy = true;
         let call = StoreRequest::Scan(
-            ColumnFamily::Records(cx.id),
-            tablet_span(cx, tablet),
+            ColumnFamily::Records(io.cx.id),
+            tablet_span(io.cx, tablet),
             PageLimits::bytes(0),
         );
-        self.calls.issue(cx, io, HandoffCall::Probe(tablet), call);
+        self.calls.issue(io, HandoffCall::Probe(tablet), call);
     }
 
     /// Returns the tablet whose records a store call reads.
@@ -124,15 +127,14 @@ impl Handoffs {
     /// Continues a handoff. Returns the exchange that is needed if the tablet has records here.
     pub(crate) fn on_store_reply(
         &mut self,
-        cx: &mut EngineContext<'_>,
-        io: &mut Io,
+        io: &mut Io<'_, '_>,
         replica: &Replica,
         call: HandoffCall,
         reply: StoreResult,
     ) -> Option<ExchangeRequest> {
         let (HandoffCall::Probe(tablet) | HandoffCall::Drop(tablet)) = call;
-        let replicas = cx.members(tablet);
-        let is_replica = replicas.contains(cx.node);
+        let replicas = io.cx.members(tablet);
+        let is_replica = replicas.contains(io.cx.node);
         match (call, reply) {
             (HandoffCall::Probe(_), _) if is_replica => self.is_busy = false,
             (HandoffCall::Probe(_), Ok(StoreResponse::Page { entries, .. }))
@@ -140,21 +142,21 @@ impl Handoffs {
             {
                 self.empty_tablets.insert(tablet);
                 // Most tablets are empty, so continue without waiting for the next tick.
-                self.probe_next(cx, io, replica);
+                self.probe_next(io, replica);
             }
             (HandoffCall::Probe(_), Ok(_)) => {
-                let mut reachable = replicas.all().filter(|node| cx.is_reachable(*node));
+                let mut reachable = replicas.all().filter(|node| io.cx.is_reachable(*node));
                 if let Some(peer) = reachable.next() {
                     self.second_peer = reachable.next();
                     return Some(ExchangeRequest { tablet, peer, owner: ExchangeOwner::Handoff });
                 }
-                self.back_off(cx);
+                self.back_off(io.cx);
             }
             (HandoffCall::Drop(_), Ok(_)) if !is_replica => {
                 self.is_busy = false;
                 self.empty_tablets.insert(tablet);
             }
-            _ => self.back_off(cx),
+            _ => self.back_off(io.cx),
         }
         None
     }
@@ -162,32 +164,31 @@ impl Handoffs {
     /// Returns the second exchange, or drops the tablet if the replicas now have all its records.
     pub(crate) fn on_exchanged(
         &mut self,
-        cx: &mut EngineContext<'_>,
-        io: &mut Io,
+        io: &mut Io<'_, '_>,
         replica: &mut Replica,
         tablet: TabletId,
         is_equal: bool,
     ) -> Option<ExchangeRequest> {
         // After a restart with an older epoch, this node would be a replica with an empty tablet.
-        let is_epoch_stored = cx.is_current(tablet, cx.saved_epoch);
+        let is_epoch_stored = io.cx.is_current(tablet, io.cx.saved_epoch);
         if !is_equal
             || !is_epoch_stored
-            || replica.is_busy(cx, tablet)
-            || cx.members(tablet).contains(cx.node)
+            || replica.is_busy(io.cx, tablet)
+            || io.cx.members(tablet).contains(io.cx.node)
         {
-            self.back_off(cx);
+            self.back_off(io.cx);
             return None;
         }
         if let Some(peer) = self.second_peer.take() {
-            if !cx.members(tablet).contains(peer) {
-                self.back_off(cx);
+            if !io.cx.members(tablet).contains(peer) {
+                self.back_off(io.cx);
                 return None;
             }
             return Some(ExchangeRequest { tablet, peer, owner: ExchangeOwner::Handoff });
         }
         self.dropped_tablets.insert(tablet);
-        let changes = replica.tablets.drop_tablet(cx, tablet);
-        self.calls.issue(cx, io, HandoffCall::Drop(tablet), StoreRequest::write(changes, false));
+        let changes = replica.tablets.drop_tablet(io.cx, tablet);
+        self.calls.issue(io, HandoffCall::Drop(tablet), StoreRequest::write(changes, false));
         None
     }
 
