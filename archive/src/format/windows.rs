@@ -4,6 +4,7 @@ use super::catalog::{Catalog, Chain, Keyspace};
 use crate::base::time::format_time;
 use serde::{Deserialize, Serialize};
 use std::fmt::{self, Display};
+use treering_client::proto::{ArchivedKeyspace, archived_keyspace};
 
 /// A range of restorable times, in milliseconds since the Unix epoch.
 #[derive(Clone, Copy, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
@@ -46,6 +47,25 @@ pub struct KeyspaceReport {
     pub base_uploaded_bytes: u64,
     /// The progress of the next base, if it has begun.
     pub pending_percent: Option<u32>,
+}
+
+impl From<&KeyspaceReport> for ArchivedKeyspace {
+    fn from(report: &KeyspaceReport) -> ArchivedKeyspace {
+        let window =
+            |&Window { first_ms, last_ms }| archived_keyspace::Window { first_ms, last_ms };
+        ArchivedKeyspace {
+            id: report.id,
+            name: report.name.clone(),
+            is_continuous: report.is_continuous,
+            is_dropped: report.is_dropped,
+            windows: report.windows.iter().map(window).collect(),
+            protected_ms: report.protected_ms,
+            base_count: report.base_count,
+            base_bytes: report.base_bytes,
+            base_uploaded_bytes: report.base_uploaded_bytes,
+            pending_percent: report.pending_percent,
+        }
+    }
 }
 
 impl Catalog {

@@ -4,19 +4,17 @@ use crate::base::duration::parse_seconds;
 use crate::base::exit::{Exit, Result};
 use crate::base::output;
 use crate::base::system::wall_ms;
-use crate::connection::errors::requires_upgrade;
-use crate::connection::{Effect, Target};
+use crate::connection::Target;
+use crate::connection::target::call;
 use crate::options::storage::{StorageFlags, parse_location};
 use crate::status::archive as render;
 use crate::status::size::parse_size;
 use clap::{Args, Subcommand};
 use std::time::Duration;
-use treering_archive::KeyspaceReport;
 use treering_archive::restore::Archive;
 use treering_client::proto::archive_client::ArchiveClient;
-use treering_client::proto::archived_keyspace::Window;
 use treering_client::proto::{
-    ArchiveStatus, ArchivedKeyspace, GetArchiveRequest, StartArchiveRequest, StopArchiveRequest,
+    ArchiveStatus, GetArchiveRequest, StartArchiveRequest, StopArchiveRequest,
 };
 
 /// Every node tests the target during a start, and retries brief failures.
@@ -113,57 +111,35 @@ impl Start {
             bandwidth_bytes: self.bandwidth,
             backlog_bytes: self.backlog,
         };
-        let send = async |channel, request| {
-            ArchiveClient::new(channel)
-                .start_archive(request)
-                .await
-                .map_err(requires_upgrade("archives"))
-        };
-        let call = tokio::time::timeout(START_TIMEOUT, target.call(Effect::Change, request, send));
-        let status = call.await.map_err(|_| {
+        let start =
+            async { call!(target, Change, ArchiveClient::new, start_archive(request), "archives") };
+        let status = tokio::time::timeout(START_TIMEOUT, start).await.map_err(|_| {
             Exit::UnknownOutcome.with_message(format!(
                 "the test of the target did not finish within {} s; check that every node can \
                  reach it, and see `treering archive status`",
                 START_TIMEOUT.as_secs()
             ))
         })??;
-        match target.json {
-            true => output::print_json(&render::json(status.get_ref())),
-            false => output::print(render::heading(status.get_ref())),
-        }
+        target.print(&render::json(&status), render::heading(&status))
     }
 }
 
 async fn show(target: &Target) -> Result<()> {
-    let send = async |channel, request| {
-        ArchiveClient::new(channel).get_archive(request).await.map_err(requires_upgrade("archives"))
-    };
-    let status = target.call(Effect::Read, GetArchiveRequest {}, send).await?.into_inner();
-    match target.json {
-        true => output::print_json(&render::json(&status)),
-        false => output::print(render::heading(&status) + &render::details(&status)),
-    }
+    let request = GetArchiveRequest {};
+    let status = call!(target, Read, ArchiveClient::new, get_archive(request), "archives")?;
+    target.print(&render::json(&status), render::heading(&status) + &render::details(&status))
 }
 
 async fn stop(target: &Target, force: bool) -> Result<()> {
-    let send = async |channel, request| {
-        ArchiveClient::new(channel)
-            .stop_archive(request)
-            .await
-            .map_err(requires_upgrade("archives"))
-    };
-    let response =
-        target.call(Effect::Change, StopArchiveRequest { force }, send).await?.into_inner();
+    let request = StopArchiveRequest { force };
+    let response = call!(target, Change, ArchiveClient::new, stop_archive(request), "archives")?;
     let status = response.status.unwrap_or_default();
     if !response.is_flushed {
         output::print_stderr("warning: the last changes were not uploaded, and cannot be restored");
     }
-    if !target.json {
-        return output::print(render::heading(&status) + &render::details(&status));
-    }
     let mut document = render::json(&status);
     document["is_flushed"] = response.is_flushed.into();
-    output::print_json(&document)
+    target.print(&document, render::heading(&status) + &render::details(&status))
 }
 
 async fn show_stored(target: &Target, location: &str, storage: &StorageFlags) -> Result<()> {
@@ -175,32 +151,12 @@ async fn show_stored(target: &Target, location: &str, storage: &StorageFlags) ->
     let status = ArchiveStatus {
         target: location.to_string(),
         problems: archive.warnings().iter().map(ToString::to_string).collect(),
-        keyspaces: archive.keyspaces().into_iter().map(to_proto).collect(),
+        keyspaces: archive.keyspaces().iter().map(Into::into).collect(),
         now_ms: wall_ms(),
         keep_ms: archive.keep_ms().unwrap_or(0),
         committed_ms: archive.committed_ms().unwrap_or(0),
         ..ArchiveStatus::default()
     };
-    if target.json {
-        return output::print_json(&render::stored_json(&status, archive.is_encrypted()));
-    }
-    output::print(
-        render::stored_heading(&status, archive.is_encrypted()) + &render::details(&status),
-    )
-}
-
-fn to_proto(report: KeyspaceReport) -> ArchivedKeyspace {
-    let windows = report.windows.iter();
-    ArchivedKeyspace {
-        id: report.id,
-        name: report.name,
-        is_continuous: report.is_continuous,
-        is_dropped: report.is_dropped,
-        windows: windows.map(|it| Window { first_ms: it.first_ms, last_ms: it.last_ms }).collect(),
-        protected_ms: report.protected_ms,
-        base_count: report.base_count,
-        base_bytes: report.base_bytes,
-        base_uploaded_bytes: report.base_uploaded_bytes,
-        pending_percent: report.pending_percent,
-    }
+    let text = render::stored_heading(&status, archive.is_encrypted()) + &render::details(&status);
+    target.print(&render::stored_json(&status, archive.is_encrypted()), text)
 }

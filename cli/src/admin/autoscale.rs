@@ -2,9 +2,9 @@
 
 use crate::base::duration::parse_seconds;
 use crate::base::exit::Result;
-use crate::base::output;
 use crate::base::text::escape_message;
-use crate::connection::{Effect, Target};
+use crate::connection::Target;
+use crate::connection::target::call;
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 use treering_client::proto::autoscale_client::AutoscaleClient;
@@ -66,11 +66,9 @@ impl AutoscaleCommand {
         let AutoscaleCommand { target, verb } = self;
         let (mode, flags) = match verb.unwrap_or(Verb::Status) {
             Verb::Status => {
-                let send = async |channel, request| {
-                    AutoscaleClient::new(channel).get_autoscale(request).await
-                };
-                let status = target.call(Effect::Read, GetAutoscaleRequest {}, send).await?;
-                return print(&target, status.get_ref(), status_lines);
+                let request = GetAutoscaleRequest {};
+                let status = call!(target, Read, AutoscaleClient::new, get_autoscale(request))?;
+                return print(&target, &status, &status_lines(&status));
             }
             Verb::On(flags) => (Mode::On, flags),
             Verb::DryRun(flags) => (Mode::DryRun, flags),
@@ -86,25 +84,14 @@ impl AutoscaleCommand {
             shrink_delay_s: flags.shrink_delay,
             join_timeout_s: flags.join_timeout,
         };
-        let send = async |channel, request| {
-            AutoscaleClient::new(channel).configure_autoscale(request).await
-        };
-        let status = target.call(Effect::Change, settings, send).await?;
-        print(&target, status.get_ref(), settings_lines)
+        let status = call!(target, Change, AutoscaleClient::new, configure_autoscale(settings))?;
+        print(&target, &status, &settings_lines(&status))
     }
 }
 
-fn print(
-    target: &Target,
-    status: &AutoscaleStatus,
-    lines: fn(&AutoscaleStatus) -> Vec<String>,
-) -> Result<()> {
-    match target.json {
-        true => output::print_json(&to_json(status)),
-        false => output::print(String::from_iter(
-            lines(status).iter().map(|it| escape_message(it) + "\n"),
-        )),
-    }
+fn print(target: &Target, status: &AutoscaleStatus, lines: &[String]) -> Result<()> {
+    let lines = lines.iter().map(|it| escape_message(it) + "\n");
+    target.print(&to_json(status), String::from_iter(lines))
 }
 
 fn mode_name(settings: &AutoscaleSettings) -> &'static str {

@@ -2,14 +2,16 @@
 
 use crate::base::duration::parse_seconds;
 use crate::base::exit::{Exit, Result};
-use crate::connection::errors::requires_upgrade;
-use crate::connection::{Effect, Target};
+use crate::connection::Target;
+use crate::connection::target::call;
 use crate::status::size::parse_size;
 use treering_client::proto::change_admin_client::ChangeAdminClient;
 use treering_client::proto::{
     ChangeRetention, CreateKeyspaceRequest, CreateKeyspaceResponse,
     CreateKeyspaceWithChangesRequest, KeepChangesRequest,
 };
+
+const FEATURE: &str = "change streams";
 
 /// The settings of a change stream other than its duration.
 #[derive(clap::Args, Debug)]
@@ -57,11 +59,7 @@ pub(super) async fn create_keyspace(
 ) -> Result<CreateKeyspaceResponse> {
     let request =
         CreateKeyspaceWithChangesRequest { keyspace: Some(keyspace), retention: Some(retention) };
-    let send = async |channel, request| {
-        let created = ChangeAdminClient::new(channel).create_keyspace_with_changes(request).await;
-        created.map_err(requires_upgrade("change streams"))
-    };
-    Ok(target.call(Effect::Change, request, send).await?.into_inner())
+    call!(target, Change, ChangeAdminClient::new, create_keyspace_with_changes(request), FEATURE)
 }
 
 /// Applies a result of [`RetentionOptions::with_duration`]. Its unset settings stay as they are.
@@ -78,11 +76,5 @@ pub(super) async fn keep(
         bytes_max: (bytes_max > 0).then_some(bytes_max),
         old_values: (old_values || stops_old_values).then_some(old_values),
     };
-    let send = async |channel, request| {
-        ChangeAdminClient::new(channel)
-            .keep_changes(request)
-            .await
-            .map_err(requires_upgrade("change streams"))
-    };
-    target.call(Effect::Change, request, send).await.map(drop)
+    call!(target, Change, ChangeAdminClient::new, keep_changes(request), FEATURE).map(drop)
 }

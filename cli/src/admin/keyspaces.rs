@@ -2,8 +2,9 @@
 
 use crate::base::output::json_line;
 use crate::base::text::{align_columns, escape};
+use crate::options::factor::format_factor;
+use crate::status::render::settings_json;
 use crate::status::{retention, tablets};
-use serde_json::json;
 use treering_client::proto::{KeyspaceStatus, StatusResponse};
 
 /// Returns a table with a heading and one line per keyspace. The last column appears only if a
@@ -19,11 +20,6 @@ pub(crate) fn table(status: &StatusResponse) -> String {
 }
 
 fn row(status: &StatusResponse, keyspace: &KeyspaceStatus) -> [String; 6] {
-    let datacenters = keyspace.datacenters.iter();
-    let mut factors: Vec<_> = datacenters
-        .map(|(name, replica_count)| format!("{}={replica_count}", escape(name)))
-        .collect();
-    factors.sort();
     let conflicts = match keyspace.last_writer_wins {
         _ if keyspace.engine == "raft" => "none",
         true => "last-writer-wins",
@@ -37,7 +33,7 @@ fn row(status: &StatusResponse, keyspace: &KeyspaceStatus) -> [String; 6] {
     };
     [
         escape(&keyspace.name).to_string(),
-        if factors.is_empty() { keyspace.replicas.to_string() } else { factors.join(",") },
+        format_factor(&(keyspace.replicas, keyspace.datacenters.clone())),
         format!("{}{}", escape(&keyspace.engine), if keyspace.sloppy { " (sloppy)" } else { "" }),
         format!("{}{splits}", keyspace.tablets.len()),
         conflicts.to_owned(),
@@ -48,18 +44,9 @@ fn row(status: &StatusResponse, keyspace: &KeyspaceStatus) -> [String; 6] {
 /// Returns one JSON document per keyspace and line.
 pub(crate) fn json_lines(status: &StatusResponse) -> String {
     let line = |keyspace: &KeyspaceStatus| {
-        let object = json!({
-            "name": keyspace.name,
-            "engine": keyspace.engine,
-            "replicas": keyspace.replicas,
-            "datacenters": keyspace.datacenters,
-            "last_writer_wins": keyspace.last_writer_wins,
-            "sloppy": keyspace.sloppy,
-            "changes": retention::json(status, keyspace),
-            "tablet_count": keyspace.tablets.len(),
-            "moves_left": keyspace.moves_left,
-        });
-        json_line(&tablets::extend_json(object, keyspace))
+        let mut object = settings_json(status, keyspace);
+        object["tablet_count"] = keyspace.tablets.len().into();
+        json_line(&object)
     };
     status.keyspaces.iter().map(line).collect()
 }

@@ -16,8 +16,8 @@ mod tablets;
 use crate::backup;
 use crate::base::exit::{Exit, Result};
 use crate::base::output;
-use crate::connection::target::admin_client;
-use crate::connection::{Effect, Target};
+use crate::connection::Target;
+use crate::connection::target::{admin_client, call};
 use crate::options::factor::parse_factor;
 use crate::status::render;
 use changes::{RetentionOptions, parse_keep_s};
@@ -222,15 +222,6 @@ async fn fetch_roots(target: &Target, at_rest: bool) -> Result<StatusResponse> {
     fetch_status(target, at_rest, true).await
 }
 
-/// Calls a method of the admin service that must not be sent twice, and returns its response.
-macro_rules! call {
-    ($target:expr, $method:ident, $message:expr) => {{
-        let send = async |channel, request| admin_client(channel).$method(request).await;
-        $target.call(Effect::Change, $message, send).await?.into_inner()
-    }};
-}
-use call;
-
 impl ClusterCommand {
     /// Runs the command and prints its result.
     pub(crate) async fn run(self) -> Result<()> {
@@ -246,10 +237,7 @@ impl ClusterCommand {
             ClusterCommand::Compare { target, wait } => loop {
                 let comparison = Comparison::of(&fetch_roots(&target, wait).await?);
                 if !wait || comparison.is_equal() {
-                    match target.json {
-                        true => output::print_json(&comparison.json())?,
-                        false => output::print(&comparison)?,
-                    }
+                    target.print(&comparison.json(), &comparison)?;
                     return match comparison.is_equal() {
                         true => Ok(()),
                         false => Err(Exit::Negative.with_message(
@@ -269,21 +257,19 @@ impl ClusterCommand {
                         "keyspace {keyspace:?} does not exist; the keyspaces are {names:?}"
                     ))
                 })?;
-                match target.json {
-                    true => output::print_json(&render::keyspace_json(&status, keyspace_status))?,
-                    false => output::print(render::ring(&status, keyspace_status))?,
-                }
+                target.print(
+                    &render::keyspace_json(&status, keyspace_status),
+                    render::ring(&status, keyspace_status),
+                )?;
             }
             ClusterCommand::Keyspace(command) => command.run().await?,
             ClusterCommand::Node(command) => command.run().await?,
             ClusterCommand::Backup(backup) => backup.run().await?,
             ClusterCommand::Checkpoint { target, name } => {
                 target.require_one_node("checkpoint")?;
-                let checkpoint = call!(target, checkpoint, CheckpointRequest { name });
-                match target.json {
-                    true => output::print_json(&json!({"path": checkpoint.path}))?,
-                    false => output::print_line(&checkpoint.path)?,
-                }
+                let checkpoint =
+                    call!(target, Change, admin_client, checkpoint(CheckpointRequest { name }))?;
+                target.print_line(&json!({"path": checkpoint.path}), &checkpoint.path)?;
             }
         }
         Ok(())
@@ -327,7 +313,7 @@ impl KeyspaceCommand {
                 };
                 let created = match retention.with_duration(keep_changes.unwrap_or(0), false)? {
                     Some(it) => changes::create_keyspace(&target, request, it).await?,
-                    None => call!(target, create_keyspace, request),
+                    None => call!(target, Change, admin_client, create_keyspace(request))?,
                 };
                 if tablets > 0 && created.splits_automatically {
                     output::print_stderr(NOT_FIXED_WARNING);
@@ -345,11 +331,16 @@ impl KeyspaceCommand {
                 changes::keep(&target, name, retention, no_old_values).await?;
             }
             KeyspaceCommand::Drop { target, name } => {
-                call!(target, drop_keyspace, DropKeyspaceRequest { name });
+                call!(target, Change, admin_client, drop_keyspace(DropKeyspaceRequest { name }))?;
             }
             KeyspaceCommand::SetReplicationFactor { target, name, factor: text } => {
                 let (replicas, datacenters) = parse_factor(&text)?;
-                call!(target, set_factor, SetFactorRequest { name, replicas, datacenters });
+                call!(
+                    target,
+                    Change,
+                    admin_client,
+                    set_factor(SetFactorRequest { name, replicas, datacenters })
+                )?;
             }
         }
         Ok(())

@@ -1,10 +1,10 @@
 //! The subcommands of `treering node`.
 
-use super::{POLL_INTERVAL, call, fetch_status};
+use super::{POLL_INTERVAL, fetch_status};
 use crate::base::exit::{Exit, Result};
 use crate::base::output;
-use crate::connection::target::admin_client;
-use crate::connection::{Effect, Target};
+use crate::connection::Target;
+use crate::connection::target::{admin_client, call};
 use crate::status::availability::stop_obstacles;
 use clap::{Subcommand, ValueEnum};
 use serde_json::json;
@@ -14,6 +14,15 @@ use treering_client::proto::{ChangeNodeRequest, RemoveNodeRequest, StopMovesRequ
 pub(crate) enum Switch {
     On,
     Off,
+}
+
+#[derive(clap::Args, Debug)]
+#[group(skip)]
+pub(crate) struct Node {
+    #[command(flatten)]
+    target: Target,
+    /// Node ID, as shown by `treering status`
+    id: u64,
 }
 
 #[derive(Debug, Subcommand)]
@@ -28,9 +37,7 @@ pub(crate) enum NodeCommand {
     )]
     SetWeight {
         #[command(flatten)]
-        target: Target,
-        /// Node ID, as shown by `treering status`
-        id: u64,
+        node: Node,
         /// Weight relative to the other nodes, from 0 to 1000000. Nodes start with 100 by default;
         /// 0 drains the node
         weight: u32,
@@ -45,9 +52,7 @@ pub(crate) enum NodeCommand {
     )]
     SetLocation {
         #[command(flatten)]
-        target: Target,
-        /// Node ID, as shown by `treering status`
-        id: u64,
+        node: Node,
         /// New datacenter [default: keep the current one]
         #[arg(long)]
         datacenter: Option<String>,
@@ -62,9 +67,7 @@ pub(crate) enum NodeCommand {
     /// one node at a time.
     CanStop {
         #[command(flatten)]
-        target: Target,
-        /// Node ID, as shown by `treering status`
-        id: u64,
+        node: Node,
         /// Wait until the node can stop
         #[arg(long)]
         wait: bool,
@@ -75,9 +78,7 @@ pub(crate) enum NodeCommand {
     /// A rebuild that has already started continues.
     Maintenance {
         #[command(flatten)]
-        target: Target,
-        /// Node ID, as shown by `treering status`
-        id: u64,
+        node: Node,
         /// Whether the node is in maintenance from now on
         mode: Switch,
     },
@@ -85,18 +86,11 @@ pub(crate) enum NodeCommand {
     ///
     /// Sets the node's weight to 0 and returns without waiting. Run `treering status --wait`, and
     /// then `treering node remove`.
-    Drain {
-        #[command(flatten)]
-        target: Target,
-        /// Node ID, as shown by `treering status`
-        id: u64,
-    },
+    Drain(Node),
     /// Remove a drained or permanently dead node from the cluster
     Remove {
         #[command(flatten)]
-        target: Target,
-        /// Node ID, as shown by `treering status`
-        id: u64,
+        node: Node,
         /// Remove a permanently dead node without draining it. Its replicas are rebuilt from the
         /// others, and writes that only this node stored are lost. Refused if a raft tablet would
         /// lose its majority
@@ -122,37 +116,45 @@ pub(crate) enum NodeCommand {
 impl NodeCommand {
     pub(super) async fn run(self) -> Result<()> {
         match self {
-            NodeCommand::SetWeight { target, id, weight } => {
+            NodeCommand::SetWeight { node: Node { target, id }, weight } => {
                 let request = ChangeNodeRequest { id, weight: Some(weight), ..Default::default() };
-                call!(target, change_node, request);
+                call!(target, Change, admin_client, change_node(request))?;
             }
-            NodeCommand::SetLocation { target, id, datacenter, rack } => {
+            NodeCommand::SetLocation { node: Node { target, id }, datacenter, rack } => {
                 let request =
                     ChangeNodeRequest { id, datacenter, rack, ..ChangeNodeRequest::default() };
-                call!(target, change_node, request);
+                call!(target, Change, admin_client, change_node(request))?;
             }
-            NodeCommand::CanStop { target, id, wait } => can_stop(&target, id, wait).await?,
-            NodeCommand::Maintenance { target, id, mode } => {
+            NodeCommand::CanStop { node: Node { target, id }, wait } => {
+                can_stop(&target, id, wait).await?
+            }
+            NodeCommand::Maintenance { node: Node { target, id }, mode } => {
                 let maintenance = Some(mode == Switch::On);
                 let request = ChangeNodeRequest { id, maintenance, ..Default::default() };
-                if call!(target, change_node, request).maintenance.is_none() {
+                if call!(target, Change, admin_client, change_node(request))?.maintenance.is_none()
+                {
                     return Err(Exit::Failed.with_message(
                         "the node runs a version without maintenance mode, which also rebuilds no \
                          replicas by itself; upgrade it",
                     ));
                 }
             }
-            NodeCommand::Drain { target, id } => {
+            NodeCommand::Drain(Node { target, id }) => {
                 let request = ChangeNodeRequest { id, weight: Some(0), ..Default::default() };
-                call!(target, change_node, request);
+                call!(target, Change, admin_client, change_node(request))?;
                 if !target.json {
                     output::print_line(&format!(
                         "draining node {id}; run `treering status` to see the progress"
                     ))?;
                 }
             }
-            NodeCommand::Remove { target, id, dead } => {
-                let removed = call!(target, remove_node, RemoveNodeRequest { id, is_dead: dead });
+            NodeCommand::Remove { node: Node { target, id }, dead } => {
+                let removed = call!(
+                    target,
+                    Change,
+                    admin_client,
+                    remove_node(RemoveNodeRequest { id, is_dead: dead })
+                )?;
                 if removed.was_unreachable && !dead {
                     output::print_stderr(&format!(
                         "removed node {id}, which did not respond; if it held records as a \
@@ -161,7 +163,7 @@ impl NodeCommand {
                 }
             }
             NodeCommand::StopRebalancing { target } => {
-                call!(target, stop_moves, StopMovesRequest {});
+                call!(target, Change, admin_client, stop_moves(StopMovesRequest {}))?;
             }
         }
         Ok(())

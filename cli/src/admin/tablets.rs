@@ -1,8 +1,8 @@
 //! `keyspace set-tablets`.
 
 use crate::base::exit::Result;
-use crate::connection::errors::requires_upgrade;
-use crate::connection::{Effect, Target};
+use crate::connection::Target;
+use crate::connection::target::call;
 use treering_client::proto::SetTabletsRequest;
 use treering_client::proto::tablet_admin_client::TabletAdminClient;
 
@@ -27,12 +27,6 @@ impl SetTablets {
         let SetTablets { target, name, count, automatic, fixed } = self;
         let request =
             SetTabletsRequest { name, count, is_fixed: (automatic || fixed).then_some(fixed) };
-        let send = async |channel, request| {
-            TabletAdminClient::new(channel)
-                .set_tablets(request)
-                .await
-                .map_err(requires_upgrade("splits"))
-        };
-        target.call(Effect::Change, request, send).await.map(drop)
+        call!(target, Change, TabletAdminClient::new, set_tablets(request), "splits").map(drop)
     }
 }

@@ -12,6 +12,7 @@ use super::{dropped, resume};
 use crate::base::exit::{CommandError, Result};
 use crate::base::output;
 use crate::base::system::wall_ms;
+use crate::base::text::counted;
 use crate::connection::Target;
 use crate::connection::cluster::Connection;
 use indicatif::{HumanBytes, ProgressBar, ProgressFinish, ProgressStyle};
@@ -144,6 +145,9 @@ fn report(target: &Target, folder: &Folder, manifest: &Manifest, resumed: usize)
     }
     let note =
         if resumed > 0 { format!(", {resumed} files from earlier runs") } else { String::new() };
-    let noun = if entries == 1 { "entry" } else { "entries" };
-    output::print_line(&format!("{path}: {entries} {noun}, {}{note}", HumanBytes(bytes)))
+    output::print_line(&format!(
+        "{path}: {}, {}{note}",
+        counted(entries, "entry"),
+        HumanBytes(bytes)
+    ))
 }

@@ -18,10 +18,10 @@ mod snapshot;
 mod versions;
 
 use crate::base::exit::{CommandError, Exit, Result};
+use crate::base::system::sync_directory;
 use crate::connection::Target;
 use clap::Args;
 use folder::Folder;
-use std::fs::File;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
@@ -70,10 +70,6 @@ impl Backup {
         }
         node::run(&self.target, &self.destination).await
     }
-}
-
-fn sync_directory(path: &Path) -> Result<()> {
-    File::open(path).and_then(|directory| directory.sync_all()).map_err(CommandError::file(path))
 }
 
 fn already_exists(path: &Path, advice: &str) -> CommandError {

@@ -6,10 +6,9 @@
 
 use super::{CURRENT, already_exists, resolve_destination, sync_directory};
 use crate::base::exit::{CommandError, Exit, Result};
-use crate::base::output;
 use crate::base::system::run_blocking;
 use crate::connection::errors::classify_status;
-use crate::connection::target::admin_client;
+use crate::connection::target::{admin_client, call};
 use crate::connection::{Effect, Target};
 use indicatif::{HumanBytes, ProgressBar, ProgressStyle};
 use serde_json::json;
@@ -25,18 +24,17 @@ pub(crate) async fn run(target: &Target, directory: &Path) -> Result<()> {
         exit.with_message(format!("{message}, or pass --cluster to back up the whole cluster"))
     })?;
     let mut writer = BackupWriter::create(directory, !target.json)?;
-    let send = async |channel, request| admin_client(channel).backup(request).await;
-    let mut chunks = target.call(Effect::Change, BackupRequest {}, send).await?.into_inner();
+    let mut chunks = call!(target, Change, admin_client, backup(BackupRequest {}))?;
     while let Some(chunk) =
         chunks.message().await.map_err(|it| classify_status(&it, Effect::Read))?
     {
         writer = run_blocking(move || writer.write_chunk(&chunk).map(|()| writer)).await?;
     }
     let (bytes, path) = (writer.finish()?, directory.display().to_string());
-    match target.json {
-        true => output::print_json(&json!({"path": path, "bytes": bytes})),
-        false => output::print_line(&format!("{path}: {}", HumanBytes(bytes))),
-    }
+    target.print_line(
+        &json!({"path": path, "bytes": bytes}),
+        &format!("{path}: {}", HumanBytes(bytes)),
+    )
 }
 
 /// Writes an incoming backup to disk. Dropping it before `finish` removes the partial files.

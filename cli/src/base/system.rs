@@ -1,6 +1,8 @@
-//! The wall clock, random numbers, blocking work and signals.
+//! The wall clock, random numbers, file system syncs, blocking work and signals.
 
-use super::exit::{Exit, Result};
+use super::exit::{CommandError, Exit, Result};
+use std::fs::File;
+use std::path::Path;
 use std::time::{SystemTime, UNIX_EPOCH};
 use tokio::runtime::Handle;
 use tokio::signal::unix::{SignalKind, signal};
@@ -17,6 +19,10 @@ pub(crate) fn operation_id() -> Result<u64> {
     getrandom::u64().map(|value| (value >> 1) + 1).map_err(|error| {
         Exit::Failed.with_message(format!("cannot generate a random number: {error}"))
     })
+}
+
+pub(crate) fn sync_directory(path: &Path) -> Result<()> {
+    File::open(path).and_then(|directory| directory.sync_all()).map_err(CommandError::file(path))
 }
 
 /// Runs file I/O or compression on another thread, so that this one keeps answering pings.

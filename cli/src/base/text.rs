@@ -24,6 +24,15 @@ pub(crate) fn escape_key(key: &[u8], sort: &[u8]) -> String {
     format!("{key}{separator}{}", escape(sort)).replace(" =", r" \x3d")
 }
 
+/// Returns a count with its noun, such as "1 row" or "2 entries".
+pub(crate) fn counted(count: u64, noun: &str) -> String {
+    match noun {
+        _ if count == 1 => format!("1 {noun}"),
+        "entry" => format!("{count} entries"),
+        _ => format!("{count} {noun}s"),
+    }
+}
+
 /// Returns true for characters that control a terminal, break a line or reorder text.
 pub fn is_unprintable(character: char) -> bool {
     character.is_control() || matches!(character, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')

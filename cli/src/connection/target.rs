@@ -3,7 +3,9 @@
 use super::errors::{Effect, classify_status, explain};
 use super::routes::route_request;
 use crate::base::exit::{CommandError, Exit, Result};
+use crate::base::output;
 use clap::Args;
+use std::fmt::Display;
 use std::path::PathBuf;
 use std::time::Duration;
 use tonic::transport::Channel;
@@ -65,6 +67,19 @@ pub struct Target {
     pub json: bool,
 }
 
+/// Calls a unary method with [`Target::call`], and returns its response. The last argument names
+/// the features that nodes of earlier versions lack, if they lack the method.
+macro_rules! call {
+    ($target:expr, $effect:ident, $client:path, $method:ident($message:expr) $(, $new:expr)?) => {{
+        let send = async |channel, request| {
+            let response = $client(channel).$method(request).await.map(tonic::Response::into_inner);
+            response$(.map_err($crate::connection::errors::requires_upgrade($new)))?
+        };
+        $target.call($crate::connection::Effect::$effect, $message, send).await
+    }};
+}
+pub(crate) use call;
+
 impl Target {
     /// Returns the addresses given with `--node`.
     pub(crate) fn addresses(&self) -> impl Iterator<Item = &str> {
@@ -86,6 +101,16 @@ impl Target {
                 "`{command}` operates on one node, but {count} were given; choose one with --node"
             ))),
         }
+    }
+
+    /// Prints the result of a command: `document` with `--json`, and otherwise the escaped `text`.
+    pub(crate) fn print(&self, document: &serde_json::Value, text: impl Display) -> Result<()> {
+        if self.json { output::print_json(document) } else { output::print(text) }
+    }
+
+    /// Like [`Target::print`], for a text of one line that is not escaped yet.
+    pub(crate) fn print_line(&self, document: &serde_json::Value, line: &str) -> Result<()> {
+        if self.json { output::print_json(document) } else { output::print_line(line) }
     }
 
     /// Returns the TLS configuration.
@@ -141,15 +166,12 @@ impl Target {
     /// Fetches the status of the cluster.
     pub(crate) async fn status(&self, request: StatusRequest) -> Result<StatusResponse> {
         let request = StatusRequest { knows_splits: true, ..request };
-        let send = async |channel, request| admin_client(channel).status(request).await;
-        Ok(self.call(Effect::Read, request, send).await?.into_inner())
+        call!(self, Read, admin_client, status(request))
     }
 
     /// Fetches the routing table of a keyspace.
     pub(crate) async fn route(&self, keyspace: &str) -> Result<RouteResponse> {
-        let request = route_request(keyspace);
-        let send = async |channel, request| kv_client(channel).route(request).await;
-        Ok(self.call(Effect::Read, request, send).await?.into_inner())
+        call!(self, Read, kv_client, route(route_request(keyspace)))
     }
 }
 

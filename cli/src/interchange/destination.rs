@@ -1,6 +1,7 @@
 //! The file of an export, which gets its final name only when it is complete and synced.
 
 use crate::base::exit::{CommandError, Result};
+use crate::base::system::sync_directory;
 use std::fs::File;
 use std::io::{ErrorKind, Write};
 use std::os::unix::fs::OpenOptionsExt;
@@ -53,10 +54,7 @@ impl PartialFile {
         self.file.sync_all().map_err(CommandError::file(&self.partial_path))?;
         std::fs::rename(&self.partial_path, &self.path).map_err(CommandError::file(&self.path))?;
         self.is_renamed = true;
-        let Some(directory) = self.path.parent() else { return Ok(()) };
-        File::open(directory)
-            .and_then(|file| file.sync_all())
-            .map_err(CommandError::file(directory))
+        self.path.parent().map_or(Ok(()), sync_directory)
     }
 }
 

@@ -7,14 +7,12 @@ use super::destination::PartialFile;
 use super::encode::Encoder;
 use super::escape::Escaping;
 use super::table::{TableOptions, TableWriter};
-use super::{
-    Format, SessionOptions, counted, describe_rate, extension, parse_delimiter, progress_counter,
-};
+use super::{Format, SessionOptions, describe_rate, extension, parse_delimiter, progress_counter};
 use crate::base::exit::{Exit, Result};
 use crate::base::limits::{SIBLING_COUNT_MAX, VALUE_BYTES_MAX};
 use crate::base::output;
 use crate::base::system::until_interrupted;
-use crate::base::text::escape_key;
+use crate::base::text::{counted, escape_key};
 use crate::connection::dynamodb::{Catalog, Tables};
 use crate::connection::session::Destination;
 use crate::options::level::Consistency;

@@ -135,11 +135,6 @@ fn parse_delimiter(text: &str) -> std::result::Result<u8, &'static str> {
     }
 }
 
-/// Returns a count with its noun, such as "1 row" or "2 rows".
-fn counted(count: u64, noun: &str) -> String {
-    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
-}
-
 /// Returns the elapsed time and the throughput, for a summary.
 fn describe_rate(row_count: u64, start: Instant) -> String {
     let seconds = start.elapsed().as_secs_f64();

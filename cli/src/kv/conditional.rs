@@ -1,7 +1,7 @@
 //! The transactions on one entry: a conditional `put` or `delete`, and `treering increment`.
 
 use super::transact::commit;
-use super::{KvOptions, parse_ttl_ms};
+use super::{EntryOptions, KvOptions, parse_ttl_ms};
 use crate::base::exit::Result;
 use crate::base::output;
 use bytes::Bytes;
@@ -55,15 +55,10 @@ pub(super) async fn write_if(
 #[derive(clap::Args, Debug)]
 pub(crate) struct Increment {
     #[command(flatten)]
-    common: KvOptions,
-    /// Partition key
-    key: OsString,
+    entry: EntryOptions,
     /// Number to add, which may be negative
     #[arg(value_name = "N", default_value_t = 1, allow_negative_numbers = true)]
     delta: i64,
-    /// Sort key, which identifies an entry within the partition
-    #[arg(long, default_value = "")]
-    sort: OsString,
     /// Time to live in seconds if the counter is new; an existing one keeps its expiry time
     /// [default: no expiry]
     #[arg(long, value_name = "SECONDS")]
@@ -72,13 +67,11 @@ pub(crate) struct Increment {
 
 impl Increment {
     pub(super) async fn run(self) -> Result<()> {
-        let common = &self.common;
-        let (key, sort) =
-            (common.decode_key("key", self.key)?, common.decode_key("sort", self.sort)?);
+        let (common, key, sort) = self.entry.decode()?;
         let increment = step::Increment { delta: self.delta, ttl_ms: parse_ttl_ms(self.ttl)? };
         let steps =
             vec![Step { sort, action: Some(Action::Increment(increment)), ..Step::default() }];
-        let response = commit(common, key, Vec::new(), steps, 0).await?;
+        let response = commit(&common, key, Vec::new(), steps, 0).await?;
         match response.results.first().and_then(|result| result.value.as_ref()) {
             Some(counter) if !common.target.json => {
                 output::print(common.encoding.values().display(&counter.value) + "\n")

@@ -4,6 +4,7 @@ use super::range::RangeOptions;
 use super::{KvOptions, UNSUPPORTED};
 use crate::base::exit::{Exit, Result};
 use crate::base::output;
+use crate::base::text::counted;
 use crate::connection::errors::explain_or_upgrade;
 use serde_json::json;
 use std::ffi::OsString;
@@ -45,8 +46,7 @@ impl DeleteRange {
         let mut totals = Totals::default();
         let result = self.delete(request, &mut totals).await;
         let Totals { deleted_count, substitute_count } = totals;
-        let entries =
-            format!("{deleted_count} entr{}", if deleted_count == 1 { "y" } else { "ies" });
+        let entries = counted(deleted_count, "entry");
         result.map_err(|error| match error.exit {
             Exit::Failed | Exit::Denied | Exit::Usage if deleted_count == 0 => error,
             exit => exit.with_message(format!(

@@ -17,7 +17,8 @@ use crate::base::exit::{CommandError, Exit, Result};
 use crate::base::limits::VALUE_BYTES_MAX;
 use crate::base::output;
 use crate::base::system::operation_id;
-use crate::connection::{Effect, Target};
+use crate::connection::Target;
+use crate::connection::target::call;
 use crate::options::encoding::{HexOptions, from_hex};
 use crate::options::level::Consistency;
 use bytes::Bytes;
@@ -67,6 +68,17 @@ pub(crate) struct KvOptions {
     encoding: HexOptions,
 }
 
+#[derive(Args, Debug)]
+pub(crate) struct EntryOptions {
+    #[command(flatten)]
+    common: KvOptions,
+    /// Partition key
+    key: OsString,
+    /// Sort key, which identifies an entry within the partition
+    #[arg(long, default_value = "")]
+    sort: OsString,
+}
+
 /// The key-value commands.
 #[derive(Debug, Subcommand)]
 pub(crate) enum KvCommand {
@@ -78,12 +90,7 @@ pub(crate) enum KvCommand {
     /// the key has no value, except with --json.
     Get {
         #[command(flatten)]
-        common: KvOptions,
-        /// Partition key
-        key: OsString,
-        /// Sort key, which identifies an entry within the partition
-        #[arg(long, default_value = "")]
-        sort: OsString,
+        entry: EntryOptions,
         /// Print exactly the bytes of the value, without escapes or a newline
         #[arg(long, conflicts_with = "json")]
         raw: bool,
@@ -125,12 +132,7 @@ pub(crate) enum KvCommand {
     /// `delete-range`. The conditions work as for `put`.
     Delete {
         #[command(flatten)]
-        common: KvOptions,
-        /// Partition key
-        key: OsString,
-        /// Sort key, which identifies an entry within the partition
-        #[arg(long, default_value = "")]
-        sort: OsString,
+        entry: EntryOptions,
         /// Causal context printed by `get --json`. Deletes only the values that were read, and
         /// keeps concurrent writes [default: delete the current values]
         #[arg(long, value_name = "HEX", value_parser = from_hex, conflicts_with = "condition")]
@@ -185,12 +187,11 @@ impl KvCommand {
     /// Runs the command and prints its result.
     pub(crate) async fn run(self) -> Result<()> {
         match self {
-            KvCommand::Get { common, key, sort, raw, min_version } => {
-                get(&common, (key, sort), raw, min_version.unwrap_or(0)).await
+            KvCommand::Get { entry, raw, min_version } => {
+                get(entry, raw, min_version.unwrap_or(0)).await
             }
             KvCommand::Put { common, key, value, sort, ttl, keep_ttl, context, condition } => {
-                let (key, sort) =
-                    (common.decode_key("key", key)?, common.decode_key("sort", sort)?);
+                let (common, key, sort) = EntryOptions { common, key, sort }.decode()?;
                 let (ttl_ms, value) = (parse_ttl_ms(ttl)?, common.decode_value(value)?);
                 let expected = condition.decode(&common)?;
                 if expected.is_some() || keep_ttl {
@@ -208,14 +209,10 @@ impl KvCommand {
                     ttl_ms,
                     options: Some(common.write_options()?),
                 };
-                let send = async |channel, request| kv_client(channel).put(request).await;
-                common.print_write_result(
-                    common.target.call(Effect::Write, put, send).await?.into_inner(),
-                )
+                common.print_write_result(call!(common.target, Write, kv_client, put(put))?)
             }
-            KvCommand::Delete { common, key, sort, context, condition } => {
-                let (key, sort) =
-                    (common.decode_key("key", key)?, common.decode_key("sort", sort)?);
+            KvCommand::Delete { entry, context, condition } => {
+                let (common, key, sort) = entry.decode()?;
                 if let expected @ Some(_) = condition.decode(&common)? {
                     let action = Action::Delete(step::Delete {});
                     return conditional::write_if(&common, (key, sort), expected, action).await;
@@ -227,10 +224,7 @@ impl KvCommand {
                     context,
                     options: Some(common.write_options()?),
                 };
-                let send = async |channel, request| kv_client(channel).delete(request).await;
-                common.print_write_result(
-                    common.target.call(Effect::Write, delete, send).await?.into_inner(),
-                )
+                common.print_write_result(call!(common.target, Write, kv_client, delete(delete))?)
             }
             KvCommand::Scan(scan) => scan.run().await,
             KvCommand::DeleteRange(delete) => delete.run().await,
@@ -265,6 +259,15 @@ fn ttl_to_ms(seconds: f64) -> std::result::Result<u64, &'static str> {
 /// Explains the status with which version 0.1.0 rejects a call that it lacks.
 fn explain_unimplemented(status: Status) -> Status {
     if status.code() == Code::Unimplemented { Status::unimplemented(UNSUPPORTED) } else { status }
+}
+
+impl EntryOptions {
+    /// Returns the other options, the key and the sort key.
+    fn decode(self) -> Result<(KvOptions, Bytes, Bytes)> {
+        let key = self.common.decode_key("key", self.key)?;
+        let sort = self.common.decode_key("sort", self.sort)?;
+        Ok((self.common, key, sort))
+    }
 }
 
 impl KvOptions {
@@ -366,22 +369,16 @@ impl KvOptions {
     }
 }
 
-async fn get(
-    common: &KvOptions,
-    (key, sort): (OsString, OsString),
-    is_raw: bool,
-    min_version: u64,
-) -> Result<()> {
+async fn get(entry: EntryOptions, is_raw: bool, min_version: u64) -> Result<()> {
+    let (common, key, sort) = entry.decode()?;
     let (keys, values) = (common.encoding.keys(), common.encoding.values());
-    let (key, sort) = (common.decode_key("key", key)?, common.decode_key("sort", sort)?);
     let get = GetRequest {
         keyspace: common.keyspace.clone(),
         key: key.clone(),
         sort: sort.clone(),
         options: Some(common.read_options(min_version)),
     };
-    let send = async |channel, request| kv_client(channel).get(request).await;
-    let response = common.target.call(Effect::Read, get, send).await?.into_inner();
+    let response = call!(common.target, Read, kv_client, get(get))?;
     if common.target.json {
         let siblings = response.values.iter().map(|sibling| common.value_fields(sibling));
         return output::print_json(&serde_json::Value::from_iter([

@@ -1,11 +1,22 @@
 //! The `--replication-factor` option.
 
 use crate::base::exit::{CommandError, Result};
+use crate::base::text::escape;
 use std::collections::HashMap;
 
-/// Parses a replication factor, such as `3` or `dc1=3,dc2=2`, into the `replicas` and `datacenters`
-/// fields of a request.
-pub(crate) fn parse_factor(text: &str) -> Result<(u32, HashMap<String, u32>)> {
+/// The `replicas` and `datacenters` of a request: a total, or 0 and a count for each datacenter.
+pub(crate) type Factor = (u32, HashMap<String, u32>);
+
+/// Formats a factor as [`parse_factor`] accepts it, with escaped names.
+pub(crate) fn format_factor((replicas, datacenters): &Factor) -> String {
+    let parts = datacenters.iter().map(|(name, count)| format!("{}={count}", escape(name)));
+    let mut parts = Vec::from_iter(parts);
+    parts.sort();
+    if parts.is_empty() { replicas.to_string() } else { parts.join(",") }
+}
+
+/// Parses a replication factor, such as `3` or `dc1=3,dc2=2`.
+pub(crate) fn parse_factor(text: &str) -> Result<Factor> {
     if let Ok(replicas) = text.parse() {
         return Ok((replicas, HashMap::new()));
     }

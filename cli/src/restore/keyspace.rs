@@ -9,8 +9,9 @@ use crate::base::output;
 use crate::connection::cluster::Connection;
 use crate::connection::dynamodb::{Catalog, is_served};
 use crate::connection::session::strict_quorum;
-use crate::connection::target::admin_client;
+use crate::connection::target::{admin_client, call};
 use crate::connection::{Effect, Target};
+use crate::options::factor::{Factor, format_factor};
 use bytes::Bytes;
 use indicatif::HumanBytes;
 use std::collections::HashMap;
@@ -22,9 +23,6 @@ use treering_client::proto::{
     StatusResponse,
 };
 use treering_client::unstable::Pages;
-
-/// A replication factor: a total, or 0 and a count for each datacenter.
-pub(super) type Factor = (u32, HashMap<String, u32>);
 
 /// The metadata change that prepares a keyspace.
 #[derive(Debug)]
@@ -47,14 +45,6 @@ pub(super) struct Plan {
 
 fn factor_of(definition: &Definition) -> Factor {
     (definition.replicas, definition.datacenters.clone().into_iter().collect())
-}
-
-/// Formats a factor as the value of `--replication-factor`.
-fn format_factor((replicas, datacenters): &Factor) -> String {
-    let mut parts: Vec<_> =
-        datacenters.iter().map(|(name, count)| format!("{name}={count}")).collect();
-    parts.sort();
-    if parts.is_empty() { replicas.to_string() } else { parts.join(",") }
 }
 
 fn format_retention(retention: Option<Retention>) -> String {
@@ -178,8 +168,7 @@ async fn create(
             return Ok(());
         }
     }
-    let send = async |channel, request| admin_client(channel).create_keyspace(request).await;
-    target.call(Effect::Change, keyspace.clone(), send).await?;
+    call!(target, Change, admin_client, create_keyspace(keyspace.clone()))?;
     if retention.is_some() {
         let warning = format!(
             "keyspace {:?} does not get its {}, which requires every node to run a version later \
@@ -303,9 +292,8 @@ impl Plan {
             Change::Create(request, retention) => {
                 create(target, request, *retention, findings).await
             }
-            Change::SetFactor(set_factor) => {
-                let send = async |channel, it| admin_client(channel).set_factor(it).await;
-                target.call(Effect::Change, set_factor.clone(), send).await.map(drop)
+            Change::SetFactor(request) => {
+                call!(target, Change, admin_client, set_factor(request.clone())).map(drop)
             }
             Change::None => Ok(()),
         };

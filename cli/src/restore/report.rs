@@ -4,6 +4,7 @@ use super::arguments::Restore;
 use super::source::{Contents, Counts};
 use crate::base::exit::{Exit, Result};
 use crate::base::output;
+use crate::base::text::counted;
 use indicatif::HumanBytes;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -50,8 +51,7 @@ fn keyspace_json(name: &str, contents: &Contents, counts: &Counts) -> Value {
 }
 
 fn describe(contents: &Contents, counts: &Counts) -> String {
-    let noun = if counts.entries == 1 { "entry" } else { "entries" };
-    let mut text = format!("{} {noun}, {}", counts.entries, HumanBytes(counts.bytes));
+    let mut text = format!("{}, {}", counted(counts.entries, "entry"), HumanBytes(counts.bytes));
     text.extend(contents.moment.map(|moment| format!(", {moment}")));
     let notes = [
         ("existing entries kept", counts.kept),

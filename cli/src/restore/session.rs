@@ -2,7 +2,7 @@
 
 use super::arguments::Restore;
 use super::input::{Input, Selection};
-use super::keyspace::{Factor, Plan};
+use super::keyspace::Plan;
 use super::progress::{Checkpoint, KeyspaceProgress, Progress};
 use super::progress_file::{ProgressFile, state_directory};
 use super::report::{self, Findings};
@@ -13,6 +13,7 @@ use crate::base::exit::{CommandError, Exit, Result};
 use crate::base::output;
 use crate::base::system::{until_interrupted, wall_ms};
 use crate::connection::cluster::Connection;
+use crate::options::factor::Factor;
 use bytes::Bytes;
 use std::time::{Duration, Instant};
 

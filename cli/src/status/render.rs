@@ -12,7 +12,8 @@ mod load;
 mod problems;
 
 use crate::base::duration::format_duration;
-use crate::base::text::{escape, escape_message};
+use crate::base::text::{counted, escape, escape_message};
+use crate::options::factor::format_factor;
 use crate::status::availability::Availability;
 use crate::status::diagnosis::{
     describe_absence, describe_links, fold_gauge, is_degraded, node_state,
@@ -35,11 +36,6 @@ const PROBLEM_EVENT_COUNT: usize = 5;
 /// Returns the number of tablets of `keyspace` that have a replica on `node`.
 fn count_replicas(keyspace: &KeyspaceStatus, node: u64) -> usize {
     keyspace.tablets.iter().filter(|tablet| tablet.members.contains(&node)).count()
-}
-
-/// Returns "1 node" or "3 nodes".
-fn pluralize(count: usize, noun: &str) -> String {
-    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
 }
 
 fn voters(status: &StatusResponse) -> impl Iterator<Item = u64> {
@@ -92,7 +88,7 @@ fn heading(status: &StatusResponse) -> String {
     format!(
         "cluster \"{}\": {}, {health}; epoch {}\nmetadata leader: {leader}; voters: {}\n",
         escape(&status.cluster),
-        pluralize(status.nodes.len(), "node"),
+        counted(status.nodes.len() as u64, "node"),
         status.epoch,
         voters.join(", ")
     )
@@ -175,12 +171,14 @@ fn node_notes(status: &StatusResponse, node: &NodeStatus) -> Vec<String> {
             let remainder = format_duration(node.balancing_paused_s);
             format!("suspends balancing by load for another {remainder}, after stop-rebalancing")
         }),
-        (leader_count > 0)
-            .then(|| format!("leads {}", pluralize(leader_count as usize, "raft tablet"))),
+        node.is_auto_split_off.then(|| {
+            "starts no splits while it is the metadata leader (--auto-split=false)".to_owned()
+        }),
+        (leader_count > 0).then(|| format!("leads {}", counted(leader_count, "raft tablet"))),
         (copying_count > 0)
-            .then(|| format!("receives {}", pluralize(copying_count as usize, "raft snapshot"))),
+            .then(|| format!("receives {}", counted(copying_count, "raft snapshot"))),
         (held_count > 0).then(|| {
-            let records = pluralize(held_count as usize, "record");
+            let records = counted(held_count, "record");
             format!("holds {records} ({}) as a substitute", format_bytes(held_bytes))
         }),
         (stored > 0).then(|| {
@@ -195,14 +193,7 @@ fn keyspace_line(
     keyspace: &KeyspaceStatus,
     availability: &Availability,
 ) -> String {
-    let datacenters = keyspace.datacenters.iter();
-    let mut datacenters: Vec<String> =
-        datacenters.map(|(name, count)| format!("{}={count}", escape(name))).collect();
-    datacenters.sort();
-    let factor = match datacenters.is_empty() {
-        true => keyspace.replicas.to_string(),
-        false => datacenters.join(","),
-    };
+    let factor = format_factor(&(keyspace.replicas, keyspace.datacenters.clone()));
     // A tablet without a majority does not move.
     let time_left = keyspace.moves_left_s.filter(|_| availability.unavailable(keyspace) == 0);
     let rebalancing = match (keyspace.moves_left, time_left.map(format_duration)) {
@@ -232,7 +223,7 @@ fn keyspace_line(
         escape(&keyspace.engine),
         if keyspace.sloppy { ", sloppy" } else { "" },
         if keyspace.last_writer_wins { ", last writer wins" } else { "" },
-        pluralize(keyspace.tablets.len(), "tablet")
+        counted(keyspace.tablets.len() as u64, "tablet")
     )
 }
 
@@ -245,7 +236,7 @@ pub(crate) fn ring(status: &StatusResponse, keyspace: &KeyspaceStatus) -> String
         text,
         "keyspace \"{}\": {}, {tablets_per_column} per column\n",
         escape(&keyspace.name),
-        pluralize(keyspace.tablets.len(), "tablet")
+        counted(keyspace.tablets.len() as u64, "tablet")
     );
     for node in &status.nodes {
         let row: String = keyspace
@@ -286,7 +277,17 @@ pub(crate) fn keyspace_json(status: &StatusResponse, keyspace: &KeyspaceStatus) 
             "is_switched": tablet.is_switched,
         })
     });
-    let object = json!({
+    let mut object = settings_json(status, keyspace);
+    object["tablets"] = tablets.collect();
+    object["under_replicated_tablets"] = availability.under_replicated(keyspace).into();
+    object["unavailable_tablets"] = availability.unavailable(keyspace).into();
+    object["moves_left_s"] = keyspace.moves_left_s.into();
+    object
+}
+
+/// Returns the JSON members of a keyspace that `keyspace list` prints too.
+pub(crate) fn settings_json(status: &StatusResponse, keyspace: &KeyspaceStatus) -> Value {
+    json!({
         "name": keyspace.name,
         "engine": keyspace.engine,
         "replicas": keyspace.replicas,
@@ -294,13 +295,13 @@ pub(crate) fn keyspace_json(status: &StatusResponse, keyspace: &KeyspaceStatus) 
         "last_writer_wins": keyspace.last_writer_wins,
         "sloppy": keyspace.sloppy,
         "changes": retention::json(status, keyspace),
-        "tablets": tablets.collect::<Value>(),
-        "under_replicated_tablets": availability.under_replicated(keyspace),
-        "unavailable_tablets": availability.unavailable(keyspace),
         "moves_left": keyspace.moves_left,
-        "moves_left_s": keyspace.moves_left_s,
-    });
-    tablets::extend_json(object, keyspace)
+        "target_tablets": keyspace.target_tablets.max(keyspace.tablets.len() as u32),
+        "splits_left": keyspace.splits_left,
+        "splits_automatically": keyspace.splits_automatically,
+        "tablet_bytes_mean": keyspace.tablet_bytes_mean,
+        "tablet_bytes_max": keyspace.tablet_bytes_max,
+    })
 }
 
 fn node_json(node: &NodeStatus) -> Value {
@@ -322,6 +323,7 @@ fn node_json(node: &NodeStatus) -> Value {
         "trouble": node.trouble,
         "clock_skew_ms": node.clock_skew_ms,
         "balancing_paused_s": node.balancing_paused_s,
+        "is_auto_split_off": node.is_auto_split_off,
         "down_s": node.down_s,
         "is_starting": node.is_starting,
         "is_in_maintenance": node.is_in_maintenance,

@@ -1,7 +1,6 @@
 //! Describes the sizes and the splits of a keyspace's tablets.
 
 use super::size::format_bytes;
-use serde_json::{Value, json};
 use treering_client::proto::{KeyspaceStatus, StatusResponse};
 
 /// Returns true if the number of tablets changes only on request.
@@ -42,14 +41,4 @@ fn leaves_nodes_empty(status: &StatusResponse, keyspace: &KeyspaceStatus) -> boo
         || keyspace.datacenters.iter().any(|(name, factor)| {
             is_too_few(*factor, nodes().filter(|node| node.datacenter == *name).count())
         })
-}
-
-/// Adds the sizes and the splits to the JSON object of `keyspace`.
-pub(crate) fn extend_json(mut object: Value, keyspace: &KeyspaceStatus) -> Value {
-    object["target_tablets"] = json!(keyspace.target_tablets.max(keyspace.tablets.len() as u32));
-    object["splits_left"] = json!(keyspace.splits_left);
-    object["splits_automatically"] = json!(keyspace.splits_automatically);
-    object["tablet_bytes_mean"] = json!(keyspace.tablet_bytes_mean);
-    object["tablet_bytes_max"] = json!(keyspace.tablet_bytes_max);
-    object
 }

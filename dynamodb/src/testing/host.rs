@@ -1,4 +1,4 @@
-//! A node whose keyspaces are in memory. It never fails, and its clock follows Tokio's.
+//! A node whose keyspaces are in memory. Its clock follows Tokio's.
 
 use super::storage::Storage;
 use crate::base::host::{Host, Keyspace, Meter, Right};
@@ -36,6 +36,8 @@ pub(crate) struct MemoryHost {
     /// `None` if the clock is stopped.
     started_at: Option<Instant>,
     random_count: AtomicU64,
+    /// Only the requests for which this returns no response are executed.
+    reject: fn(&Request) -> Option<Response>,
 }
 
 impl MemoryHost {
@@ -49,7 +51,13 @@ impl MemoryHost {
 
     /// Creates a host whose clock never advances.
     pub(crate) fn stopped() -> MemoryHost {
-        MemoryHost { keyspaces: Mutex::default(), started_at: None, random_count: 0.into() }
+        let (keyspaces, random_count) = Default::default();
+        MemoryHost { keyspaces, started_at: None, random_count, reject: |_| None }
+    }
+
+    #[cfg(test)]
+    pub(super) fn rejecting(reject: fn(&Request) -> Option<Response>) -> MemoryHost {
+        MemoryHost { reject, ..MemoryHost::new() }
     }
 
     /// Creates a host that has the default keyspace.
@@ -76,8 +84,8 @@ impl Clone for MemoryHost {
     fn clone(&self) -> MemoryHost {
         MemoryHost {
             keyspaces: self.keyspaces.lock().clone().into(),
-            started_at: self.started_at,
             random_count: self.random_count.load(Ordering::Relaxed).into(),
+            ..*self
         }
     }
 }
@@ -107,6 +115,9 @@ impl Host for MemoryHost {
     }
 
     fn submit(&self, keyspace: KeyspaceId, request: Request) -> BoxFuture<'_, Response> {
+        if let Some(response) = (self.reject)(&request) {
+            return Box::pin(std::future::ready(response));
+        }
         Box::pin(async move {
             // Concurrent operations interleave, as on a real node.
             tokio::task::yield_now().await;

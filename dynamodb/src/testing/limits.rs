@@ -3,58 +3,16 @@
 use super::requests::{index, number, table};
 use super::{Fixture, MemoryHost, caller};
 use crate::base::error::ErrorKind;
-use crate::base::host::{Host, Keyspace, Meter};
+use crate::base::host::Meter;
 use crate::session::Caller;
-use futures_util::future::{BoxFuture, join_all};
+use futures_util::future::join_all;
 use serde_json::{Value, json};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
-use treering_replication::base::ids::KeyspaceId;
-use treering_replication::base::token::Token;
 use treering_replication::request::{
     AbortCause, Request, RequestError, Response, TransactionResult, Verdict, Version,
 };
-
-/// A host that executes only the requests for which its function returns no response.
-struct Rejecting(MemoryHost, fn(&Request) -> Option<Response>);
-
-impl Host for Rejecting {
-    fn keyspace(&self, name: &str) -> Option<Keyspace> {
-        self.0.keyspace(name)
-    }
-
-    fn open_keyspace<'a>(
-        &'a self,
-        name: &'a str,
-        creates: bool,
-    ) -> BoxFuture<'a, Result<Option<Keyspace>, RequestError>> {
-        self.0.open_keyspace(name, creates)
-    }
-
-    fn keyspaces(&self) -> Vec<(String, Keyspace)> {
-        self.0.keyspaces()
-    }
-
-    fn submit(&self, keyspace: KeyspaceId, request: Request) -> BoxFuture<'_, Response> {
-        match self.1(&request) {
-            Some(response) => Box::pin(std::future::ready(response)),
-            None => self.0.submit(keyspace, request),
-        }
-    }
-
-    fn maintains(&self, _: KeyspaceId, _: Token) -> bool {
-        true
-    }
-
-    fn now_ms(&self) -> u64 {
-        self.0.now_ms()
-    }
-
-    fn random(&self) -> u64 {
-        self.0.random()
-    }
-}
 
 async fn put(it: &Fixture, id: u64, bytes: usize) {
     let (id, text) = (number(id), json!({"S": "x".repeat(bytes)}));
@@ -70,7 +28,7 @@ async fn count(it: &Fixture, index: Option<&str>) -> usize {
 #[tokio::test(start_paused = true)]
 async fn full_tablet_delays_only_its_own_index_entries() {
     // Transactions across tablets cannot write the first quarter of the ring.
-    let it = Fixture::on(Arc::new(Rejecting(MemoryHost::new(), |request| {
+    let it = Fixture::on(Arc::new(MemoryHost::rejecting(|request| {
         let Request::Distributed(transaction) = request else { return None };
         let (verdict, version) = (Verdict::Aborted(AbortCause::NoSpace), Version(0));
         let is_full = transaction.keys().any(|it| it.1.token().0 >> 62 == 0);
@@ -229,7 +187,7 @@ async fn item_that_a_write_returns_is_counted_but_never_throttled() {
 #[tokio::test(start_paused = true)]
 async fn throttled_write_fails_a_whole_batch_of_statements() {
     static IS_OVERLOADED: AtomicBool = AtomicBool::new(false);
-    let it = Fixture::on(Arc::new(Rejecting(MemoryHost::new(), |request| {
+    let it = Fixture::on(Arc::new(MemoryHost::rejecting(|request| {
         let rejects = !matches!(request, Request::Read(_)) && IS_OVERLOADED.swap(false, Relaxed);
         rejects.then_some(Response::Error(RequestError::Overloaded { retry_after_ms: 1 }))
     })));

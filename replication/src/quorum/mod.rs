@@ -43,7 +43,7 @@ mod split;
 mod startup;
 mod subject;
 mod substitute;
-mod system_keys;
+pub(crate) mod system_keys;
 mod timing;
 mod transfer;
 mod wire;

@@ -29,9 +29,9 @@ use bytes::Bytes;
 
 const WATERMARK: u8 = b'f';
 const REBUILD: u8 = b'r';
-const HINT: u8 = b'h';
+pub(crate) const HINT: u8 = b'h';
 const DEFERRED_WRITE: u8 = b'w';
-const HELD_RECORD: u8 = b'x';
+pub(crate) const HELD_RECORD: u8 = b'x';
 const HELD_TABLET: u8 = b'u';
 const KEY: u8 = b'k';
 const TABLET: u8 = b't';

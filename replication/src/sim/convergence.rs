@@ -9,6 +9,7 @@ use super::run::Simulation;
 use crate::base::ids::NodeId;
 use crate::cluster::Phase;
 use crate::quorum::leaves::Levels;
+use crate::quorum::system_keys;
 use crate::request::{RequestError, Response};
 use crate::storage::{ColumnFamily, Leaf, PageLimits, Span, StoreRequest, StoreResponse};
 use bytes::Bytes;
@@ -87,8 +88,7 @@ impl Simulation<'_> {
             return Some(format!("{node} has not finished a rebuild"));
         }
         // The keys of hints start with 'h'.
-        let hint_span =
-            Span { start: Bytes::from_static(b"h"), end: Some(Bytes::from_static(b"i")) };
+        let hint_span = Span::prefix(&[system_keys::HINT]);
         let node_with_hints = self
             .machines
             .keys()

@@ -12,6 +12,7 @@ use super::faults::Fault;
 use super::history::{Operation, Outcome, WorkloadKind};
 use super::run::{SimEvent, Simulation};
 use crate::base::ids::{NodeId, TabletId};
+use crate::quorum::system_keys;
 use crate::request::QuorumMode;
 use crate::storage::{ColumnFamily, Span};
 
@@ -19,7 +20,7 @@ use crate::storage::{ColumnFamily, Span};
 const FIRST_SLOPPY_KEY: u64 = 100;
 
 /// The prefix of the system keys of held records.
-pub(super) const HELD_RECORD_PREFIX: &[u8] = b"x";
+pub(super) const HELD_RECORD_PREFIX: &[u8] = &[system_keys::HELD_RECORD];
 
 /// The name of an outage in [`Report::fired`](super::Report::fired).
 const OUTAGE: &str = "replica outage";

@@ -45,6 +45,8 @@ pub(crate) struct Observations {
     pub(crate) certificate_expiry_s: Option<u64>,
     /// Whether this node has started, but does not serve clients yet.
     pub(crate) is_starting: bool,
+    /// Whether this node runs with `--auto-split=false`.
+    pub(crate) is_auto_split_off: bool,
     pub(crate) tablet_sizes: Vec<TabletSizes>,
     /// Oldest first.
     pub(crate) events: VecDeque<ClusterEvent>,

@@ -7,7 +7,7 @@ use super::lines::{Lines, to_text};
 use super::row::{Field, Fields, Row, unknown_field};
 use super::table::Table;
 use super::{InputError, InputOptions, Notify, Result, Spaces, Tallies, excerpt};
-use crate::interchange::counted;
+use crate::base::text::counted;
 use crate::interchange::escape::{ESCAPED_COLUMN, is_rounded_number};
 
 /// The labels of a spreadsheet's row of sums. They are also valid keys, so they are only reported.

@@ -1,6 +1,6 @@
 //! Counts of the rows that an import skipped or should draw attention to.
 
-use crate::interchange::counted;
+use crate::base::text::counted;
 
 const SIBLING: &str = "with a sibling; a last-writer-wins keyspace keeps only the last one, and a \
     raft keyspace rejects it";

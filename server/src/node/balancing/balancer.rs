@@ -38,6 +38,7 @@ pub(crate) fn spawn(meta: &Meta, driver: &Arc<Driver>, settings: &Settings, scal
         threads: settings.threads,
         may_balance: scaling.balance,
     };
+    meta.observations().is_auto_split_off = !scaling.auto_split;
     if scaling.auto_split {
         tokio::spawn(splitter.run());
     }

@@ -6,14 +6,13 @@ use crate::base::clock::Clock;
 use crate::driver::Driver;
 use crate::meta::{Meta, automatic_max};
 use crate::node::monitoring::events::{Event, publish};
-use crate::node::monitoring::outage::count_unavailable;
+use crate::node::monitoring::outage::can_finish_split;
 use futures_util::StreamExt;
 use std::cell::LazyCell;
 use std::collections::BTreeSet;
 use std::sync::Weak;
 use std::time::Duration;
 use treering_replication::balance::{Split, SplitPolicy};
-use treering_replication::base::ids::NodeId;
 use treering_replication::cluster::Keyspace;
 use treering_replication::node::Node;
 
@@ -25,12 +24,6 @@ const SAMPLE_IDLE_FACTOR: u32 = 50;
 const RETRY_DELAY: Duration = Duration::from_secs(10);
 /// The least time between two warnings about a split that cannot start.
 const WARNING_INTERVAL: Duration = Duration::from_secs(3600);
-
-/// Returns whether each Raft group has the majority that it needs to split. Otherwise the split
-/// would hold up the balancer until the nodes return.
-fn can_finish(keyspace: &Keyspace, down: &BTreeSet<NodeId>) -> bool {
-    !keyspace.settings().uses_consensus() || count_unavailable(keyspace, down) == 0
-}
 
 pub(super) struct Splitter {
     pub(super) meta: Meta,
@@ -87,7 +80,7 @@ impl Splitter {
         let (state, now_us) = (self.meta.state(), self.clock.now().steady_us);
         let driver = self.driver.upgrade()?;
         let down = LazyCell::new(|| driver.inspect(|node| node.down().collect()));
-        let max = |keyspace: &Keyspace| match can_finish(keyspace, &down) {
+        let max = |keyspace: &Keyspace| match can_finish_split(keyspace, &down) {
             true => automatic_max(&state.cluster, keyspace),
             false => keyspace.settings().tablets,
         };

@@ -29,3 +29,9 @@ pub(crate) fn count_unavailable(keyspace: &Keyspace, down: &BTreeSet<NodeId>) ->
     let is_raft = keyspace.settings().uses_consensus();
     count_tablets(keyspace, down, is_raft, |live_count, count| 2 * live_count <= count)
 }
+
+/// Returns whether each Raft group has the majority that it needs to split. Otherwise the split
+/// would hold up the balancer until the nodes return.
+pub(crate) fn can_finish_split(keyspace: &Keyspace, down: &BTreeSet<NodeId>) -> bool {
+    !keyspace.settings().uses_consensus() || count_unavailable(keyspace, down) == 0
+}

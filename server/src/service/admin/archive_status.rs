@@ -1,10 +1,8 @@
 //! Builds the status of the archive from this node's metadata.
 
 use super::cluster::AdminService;
-use crate::base::wire::v1::archived_keyspace::Window;
-use crate::base::wire::v1::{ArchiveStatus, ArchivedKeyspace};
+use crate::base::wire::v1::ArchiveStatus;
 use crate::node::engines::is_archived;
-use treering_archive::KeyspaceReport;
 
 impl AdminService {
     /// Returns the status, whose target is empty if the archive was never started.
@@ -22,28 +20,12 @@ impl AdminService {
             backlog_bytes: report.backlog_bytes,
             committed_ms: report.committed_ms,
             problems: record.problems(now_ms),
-            keyspaces: report.keyspaces.iter().map(to_keyspace).collect(),
+            keyspaces: report.keyspaces.iter().map(Into::into).collect(),
             omitted_keyspaces: all
                 .filter(|it| !is_archived(it))
                 .map(|it| it.name.clone())
                 .collect(),
             now_ms,
         }
-    }
-}
-
-fn to_keyspace(report: &KeyspaceReport) -> ArchivedKeyspace {
-    let windows = report.windows.iter();
-    ArchivedKeyspace {
-        id: report.id,
-        name: report.name.clone(),
-        is_continuous: report.is_continuous,
-        is_dropped: report.is_dropped,
-        windows: windows.map(|it| Window { first_ms: it.first_ms, last_ms: it.last_ms }).collect(),
-        protected_ms: report.protected_ms,
-        base_count: report.base_count,
-        base_bytes: report.base_bytes,
-        base_uploaded_bytes: report.base_uploaded_bytes,
-        pending_percent: report.pending_percent,
     }
 }

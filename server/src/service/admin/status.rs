@@ -42,6 +42,7 @@ impl AdminService {
         let relayed = self.meta.relays().keys().copied().collect();
         let slowness = self.meta.observations().slowness.clone();
         let is_starting = self.meta.observations().is_starting;
+        let is_auto_split_off = self.meta.observations().is_auto_split_off;
         let basics = NodeStatus {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             uptime_s: self.clock.elapsed().as_secs(),
@@ -49,6 +50,7 @@ impl AdminService {
             relayed: ids(relayed),
             certificate_left_s: self.meta.certificate_left_s(),
             is_starting,
+            is_auto_split_off,
             ..self.status_from_metadata(&state, self.node)
         };
         if self.meta.is_stalled() {

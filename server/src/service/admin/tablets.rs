@@ -4,6 +4,7 @@ use super::cluster::{AdminService, parse_tablets};
 use crate::base::wire::v1::tablet_admin_server::TabletAdmin;
 use crate::base::wire::v1::{SetTabletsRequest, SetTabletsResponse};
 use crate::net::tokens::Right;
+use crate::node::monitoring::outage::can_finish_split;
 use tonic::{Request, Response, Status};
 use treering_replication::cluster::FeatureCommand;
 
@@ -15,8 +16,17 @@ impl TabletAdmin for AdminService {
     ) -> Result<Response<SetTabletsResponse>, Status> {
         self.authorize(&request, Right::Admin)?;
         let SetTabletsRequest { name, count, is_fixed } = request.into_inner();
-        let (id, _) = self.find_keyspace(&name)?;
-        let command = FeatureCommand::SetTablets { id, count: parse_tablets(count)?, is_fixed };
+        let ((id, _), count) = (self.find_keyspace(&name)?, parse_tablets(count)?);
+        if let Ok(keyspace) = self.meta.state().cluster.keyspace(id)
+            && count > keyspace.target_tablets()
+            && !can_finish_split(keyspace, &self.driver.down_nodes())
+        {
+            return Err(Status::unavailable(format!(
+                "keyspace {name:?} cannot split while some of its tablets lack a majority; start \
+                 the nodes that are down (see `treering status`)"
+            )));
+        }
+        let command = FeatureCommand::SetTablets { id, count, is_fixed };
         self.commit(self.meta.change_feature(command)).await?;
         Ok(Response::new(SetTabletsResponse {}))
     }

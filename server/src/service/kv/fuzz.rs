@@ -3,33 +3,11 @@
 use super::pipe::parse_request_id;
 use super::pipe_parser::parses_like_prost;
 use crate::base::wire::PipeRequest;
+use crate::service::stream::chunks;
 use crate::service::stream::framing::{self, BURST_COUNT_MAX, MessageReader, ReadItem};
 use bytes::Bytes;
-use http_body::Frame;
 use prost::Message;
-use std::pin::Pin;
-use std::task::{Context, Poll};
 use tonic::Status;
-
-/// A body that yields chunks, and is pending at each empty one.
-struct Chunks(std::vec::IntoIter<Bytes>);
-
-impl http_body::Body for Chunks {
-    type Data = Bytes;
-    type Error = Status;
-
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        let chunk = self.0.next();
-        if chunk.as_ref().is_some_and(Bytes::is_empty) {
-            context.waker().wake_by_ref();
-            return Poll::Pending;
-        }
-        Poll::Ready(chunk.map(|chunk| Ok(Frame::data(chunk))))
-    }
-}
 
 /// Reads a stream that arrives in `chunks`, where an empty chunk is a pause. Returns its messages,
 /// and whether it ended without an error.
@@ -42,8 +20,7 @@ pub fn read_stream(
     small_bytes_max: usize,
     admitted_bytes_max: usize,
 ) -> (Vec<Vec<u8>>, bool) {
-    let mut reader =
-        MessageReader::new(Chunks(chunks.into_iter()), small_bytes_max).sharing_frames();
+    let mut reader = MessageReader::new(chunks::body(chunks), small_bytes_max).sharing_frames();
     let mut messages = Vec::new();
     let read = async {
         loop {

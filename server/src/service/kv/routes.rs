@@ -67,10 +67,17 @@ impl KvService {
             }};
         }
         macro_rules! streaming {
-            ($method:ident) => {{
+            ($open:ident, $run:ident) => {{
                 let service = Arc::clone(&service);
                 post(move |request: http::Request<Body>| async move {
-                    service.$method(request).await.unwrap_or_else(Status::into_http)
+                    let calling = async {
+                        let (request, outbox, response) =
+                            service.receive_for_stream(request).await?;
+                        let (sender, abort_conditions) = service.$open(request).await?;
+                        tokio::spawn(sender.$run(abort_conditions, outbox));
+                        Ok(response)
+                    };
+                    calling.await.unwrap_or_else(Status::into_http)
                 })
             }};
         }
@@ -85,10 +92,10 @@ impl KvService {
             .route(&path("MultiGet"), unary!(multi_get, operation::check_multi_get))
             .route(&path("Transact"), unary!(transact, operation::check_transaction))
             .route(&path("Route"), unary!(route, unchecked))
-            .route(&path("Scan"), streaming!(serve_scan))
-            .route(&path("DeleteRange"), streaming!(serve_delete_range))
-            .route(&path("Watch"), streaming!(serve_watch))
-            .route(&path("Changes"), streaming!(serve_changes))
+            .route(&path("Scan"), streaming!(open_scan, send_to_outbox))
+            .route(&path("DeleteRange"), streaming!(open_delete_range, run))
+            .route(&path("Watch"), streaming!(open_watch, run))
+            .route(&path("Changes"), streaming!(open_changes, run))
             .route(&path("Watches"), self.clone().watches_route())
             .route(PIPE_PATH, self.pipe_route())
     }
@@ -197,46 +204,6 @@ impl KvService {
         let (outbox, response) =
             Outbox::open(Arc::clone(&state.response_memory), scan::UNSENT_BYTES_MAX, slot);
         Ok((request, outbox, response))
-    }
-
-    async fn serve_scan(
-        &self,
-        request: http::Request<Body>,
-    ) -> Result<http::Response<Body>, Status> {
-        let (request, outbox, response) = self.receive_for_stream(request).await?;
-        let (scanner, abort_conditions) = self.open_scan(request).await?;
-        tokio::spawn(scanner.send_to_outbox(abort_conditions, outbox));
-        Ok(response)
-    }
-
-    async fn serve_delete_range(
-        &self,
-        request: http::Request<Body>,
-    ) -> Result<http::Response<Body>, Status> {
-        let (request, outbox, response) = self.receive_for_stream(request).await?;
-        let (deleter, abort_conditions) = self.open_delete_range(request).await?;
-        tokio::spawn(deleter.run(abort_conditions, outbox));
-        Ok(response)
-    }
-
-    async fn serve_changes(
-        &self,
-        request: http::Request<Body>,
-    ) -> Result<http::Response<Body>, Status> {
-        let (request, outbox, response) = self.receive_for_stream(request).await?;
-        let (sender, abort_conditions) = self.open_changes(request).await?;
-        tokio::spawn(sender.run(abort_conditions, outbox));
-        Ok(response)
-    }
-
-    async fn serve_watch(
-        &self,
-        request: http::Request<Body>,
-    ) -> Result<http::Response<Body>, Status> {
-        let (request, outbox, response) = self.receive_for_stream(request).await?;
-        let (watcher, abort_conditions) = self.open_watch(request).await?;
-        tokio::spawn(watcher.run(abort_conditions, outbox));
-        Ok(response)
     }
 }
 

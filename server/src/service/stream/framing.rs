@@ -264,31 +264,8 @@ pub(crate) fn header_u64(headers: &tonic::metadata::MetadataMap, name: &str) -> 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use http_body::Frame;
+    use crate::service::stream::chunks;
     use tonic::Code;
-
-    /// A body that yields its bytes in chunks of a fixed size, and is pending between chunks. The
-    /// fields are the remaining bytes, the chunk size, and whether the last poll was ready.
-    struct ChunkedBody(Bytes, usize, bool);
-
-    impl http_body::Body for ChunkedBody {
-        type Data = Bytes;
-        type Error = Status;
-
-        fn poll_frame(
-            self: Pin<&mut Self>,
-            context: &mut Context<'_>,
-        ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-            let ChunkedBody(bytes, size, is_ready) = self.get_mut();
-            *is_ready = !*is_ready;
-            if !*is_ready {
-                context.waker().wake_by_ref();
-                return Poll::Pending;
-            }
-            let chunk = bytes.split_to(bytes.len().min(*size));
-            Poll::Ready((!chunk.is_empty()).then(|| Ok(Frame::data(chunk))))
-        }
-    }
 
     #[tokio::test]
     async fn all_messages_arrive_for_any_chunking_and_trailing_error() {
@@ -310,7 +287,9 @@ mod tests {
         for ((end, expected), &(size, shares_frames)) in
             endings.into_iter().flat_map(|it| chunkings.iter().flatten().map(move |how| (it, how)))
         {
-            let body = ChunkedBody([&encoded, end].concat().into(), size, false);
+            let bytes = [&encoded, end].concat();
+            let paused = bytes.chunks(size).flat_map(|it| [it, &[]]).map(Bytes::copy_from_slice);
+            let body = chunks::body(paused.collect());
             let mut reader = MessageReader { shares_frames, ..MessageReader::new(body, 1000) };
             let mut received = Vec::new();
             let code = loop {
