@@ -36,6 +36,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How often `compare` fetches the roots again if a split has made them incomparable.
 const SPLIT_RETRY_COUNT: usize = 3;
 
+const SINGLE_REPLICA_WARNING: &str =
+    "warning: each entry will have only 1 replica, so losing a node loses its entries";
 const NOT_FIXED_WARNING: &str = "warning: the number of tablets is not fixed, because some nodes \
     are down or run version 0.2.0 or earlier; start or upgrade them, and run `treering keyspace \
     set-tablets --fixed`";
@@ -335,12 +337,13 @@ impl KeyspaceCommand {
             }
             KeyspaceCommand::SetReplicationFactor { target, name, factor: text } => {
                 let (replicas, datacenters) = parse_factor(&text)?;
-                call!(
-                    target,
-                    Change,
-                    admin_client,
-                    set_factor(SetFactorRequest { name, replicas, datacenters })
-                )?;
+                let is_single =
+                    datacenters.values().fold(replicas, |a, b| a.saturating_add(*b)) == 1;
+                let request = SetFactorRequest { name, replicas, datacenters };
+                call!(target, Change, admin_client, set_factor(request))?;
+                if is_single {
+                    output::print_stderr(SINGLE_REPLICA_WARNING);
+                }
             }
         }
         Ok(())

@@ -149,12 +149,8 @@ impl NodeCommand {
                 }
             }
             NodeCommand::Remove { node: Node { target, id }, dead } => {
-                let removed = call!(
-                    target,
-                    Change,
-                    admin_client,
-                    remove_node(RemoveNodeRequest { id, is_dead: dead })
-                )?;
+                let request = RemoveNodeRequest { id, is_dead: dead };
+                let removed = call!(target, Change, admin_client, remove_node(request))?;
                 if removed.was_unreachable && !dead {
                     output::print_stderr(&format!(
                         "removed node {id}, which did not respond; if it held records as a \

@@ -145,9 +145,6 @@ fn report(target: &Target, folder: &Folder, manifest: &Manifest, resumed: usize)
     }
     let note =
         if resumed > 0 { format!(", {resumed} files from earlier runs") } else { String::new() };
-    output::print_line(&format!(
-        "{path}: {}, {}{note}",
-        counted(entries, "entry"),
-        HumanBytes(bytes)
-    ))
+    let (entries, size) = (counted(entries, "entry"), HumanBytes(bytes));
+    output::print_line(&format!("{path}: {entries}, {size} compressed{note}"))
 }

@@ -6,7 +6,8 @@
 
 use super::availability::Availability;
 use super::health::{
-    DISK_FULL, HELD_RECORDS, STORAGE_FAILED, describe_certificate, describe_skew, is_skewed,
+    DISK_FULL, HELD_RECORDS, LEADERLESS, STORAGE_FAILED, describe_certificate, describe_skew,
+    is_skewed,
 };
 use crate::base::duration::format_duration;
 use serde::Serialize;
@@ -339,8 +340,13 @@ fn faults(status: &StatusResponse) -> Option<Problem> {
         let purpose = format!("Restart node {id}. With systemd, run on its host");
         problem.remedies.push(remedy(purpose, RESTART_COMMAND));
     }
-    let purpose = "Read the log of a degraded node. With systemd, run on its host";
-    problem.remedies.push(remedy(purpose, LOG_COMMAND));
+    // Replicas that lack a leader during an outage need only the remedies of that.
+    let is_explained =
+        |it: &NodeStatus| it.trouble.is_empty() || it.trouble.starts_with(LEADERLESS);
+    if down_nodes(status).is_empty() || !status.nodes.iter().all(is_explained) {
+        let purpose = "Read the log of a degraded node. With systemd, run on its host";
+        problem.remedies.push(remedy(purpose, LOG_COMMAND));
+    }
     Some(problem)
 }
 

@@ -15,6 +15,8 @@ pub const RAFT_CHANGE_BYTES: &str = "raft change bytes";
 /// The fault of a node whose disk is full.
 pub const DISK_FULL: &str =
     "disk full: writes are rejected until space is freed; free some or drain the node";
+/// The start of the fault of a node whose raft replicas have no leader.
+pub const LEADERLESS: &str = "raft replicas without a leader: ";
 /// The start of the fault of a node whose storage engine has failed.
 pub const STORAGE_FAILED: &str = "the storage engine rejects writes until the node is restarted: ";
 

@@ -152,6 +152,15 @@ fn large_outage_is_one_problem() {
 }
 
 #[test]
+fn log_of_a_leaderless_survivor_is_suggested_only_without_an_outage() {
+    for (down, expected) in [(&[2, 3][..], &[][..]), (&[], &[LOG_COMMAND])] {
+        let mut status = with_down(cluster(3), down);
+        status.nodes[0].trouble = format!("{LEADERLESS}8");
+        assert_eq!(commands(&faults(&status).unwrap()), expected);
+    }
+}
+
+#[test]
 fn commands_omit_addresses_that_a_shell_would_interpret() {
     let mut status = with_down(cluster(3), &[3]);
     status.nodes.iter_mut().for_each(|node| node.peer_address = "a;$(b):1".to_owned());

@@ -3,7 +3,7 @@
 use crate::meta;
 use crate::node::identity;
 use std::collections::BTreeSet;
-use treering_cli::status::health::{DISK_FULL, STORAGE_FAILED};
+use treering_cli::status::health::{DISK_FULL, LEADERLESS, STORAGE_FAILED};
 use treering_lsm::{Db, Degradation, HealthReport, HealthState};
 
 // The gauges of the `raft` engine that indicate a fault.
@@ -46,8 +46,8 @@ pub(crate) fn describe_raft_fault(total: impl Fn(&str) -> u64) -> Option<String>
     match (total(RAFT_UNUSABLE), total(RAFT_LEADERLESS)) {
         (0, 0) => None,
         (0, count) => Some(format!(
-            "raft replicas without a leader: {count}; unless an election is in progress, a \
-             majority of their voters is down or unreachable"
+            "{LEADERLESS}{count}; unless an election is in progress, a majority of their voters is \
+             down or unreachable"
         )),
         (count, _) => Some(format!(
             "unusable raft replicas: {count}; check the disk, and see the log of the node"
