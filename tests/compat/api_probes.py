@@ -8,7 +8,8 @@ from typing import Any
 # Rustdoc reports where an item is defined, which can be a private module of another crate.
 PUBLIC_PATHS = [
     (r"^(alloc|core)::", "std::"),
-    (r"^std::(collections|io|net|ops|os::fd|future|panic|iter)::.*::(\w+)$", r"std::\1::\2"),
+    (r"^std::(collections|io|net|ops|os::fd|future|panic|iter|task)::.*::(\w+)$", r"std::\1::\2"),
+    (r"^std::sync::poison::\w+::", "std::sync::"),
     (r"^(bytes|parking_lot|openraft|futures_core|http|clap_builder)::.*::(\w+)$", r"\1::\2"),
     (r"^serde_core::.*::", "serde::"),
     (r"^prost::(message|error)::", "prost::"),

@@ -8,18 +8,30 @@ from typing import Any
 
 sys.path.append(str(Path(__file__).resolve().parents[2] / "support/python"))
 
+from history import is_since
+
 import launcher
 from launcher import Node, wait_until
+
+# Servers deduplicate retries of a write for 60 s.
+RETRY_S = 50
 
 
 class CheckError(Exception):
     """The cluster did not behave as required."""
 
 
+def expect(subject: str, found: object, expected: object) -> None:
+    if found != expected:
+        raise CheckError(f"{subject}: expected {expected!r}, found {found!r}")
+
+
 class Cluster(launcher.Cluster):
-    def __init__(self, directory: Path, cli: Path) -> None:
-        super().__init__(directory)
-        self.cli = cli
+    def __init__(self, directory: Path, release: str, cli: Path) -> None:
+        self.release, self.cli = release, cli
+        # Whether the release has splits, change streams, the archive and the DynamoDB API.
+        self.is_extended = is_since("0.3.0", release)
+        super().__init__(directory, dynamodb=self.is_extended)
 
     def remove(self, node: Node) -> None:
         """Removes a drained node."""

@@ -9,8 +9,13 @@ import tempfile
 from pathlib import Path
 
 # The commit of each release, oldest first.
-RELEASES = {"0.1.0": "2e535d2", "0.2.0": "210786d5"}
+RELEASES = {"0.1.0": "2e535d2", "0.2.0": "210786d5", "0.3.0": "22ee50a2"}
 REPOSITORY = Path(__file__).resolve().parents[2]
+
+
+def is_since(first: str, release: str) -> bool:
+    """Returns whether `release` is `first` or a later one."""
+    return list(RELEASES).index(release) >= list(RELEASES).index(first)
 
 
 def export_release(release: str) -> Path:

@@ -1,9 +1,9 @@
-"""Checks that the raft features which 0.2.0 lacks start only once every node is upgraded."""
+"""Checks that the raft features of 0.3.0 work exactly while no node is older."""
 
 import json
 from pathlib import Path
 
-from cluster import CheckError, Cluster
+from cluster import CheckError, Cluster, expect
 
 from launcher import wait_until
 
@@ -46,15 +46,19 @@ def await_enabled(cluster: Cluster, cli: Path) -> None:
 
 
 def check_available(cluster: Cluster, cli: Path, keyspace: str | None) -> None:
-    """Uses each feature, and finds a transaction in the change streams."""
-    node = cluster.nodes[0]
-    for line, text in [*commands(keyspace), ("transaction -k streamed", TRANSFER)]:
-        cluster.output(node, *line.split(), program=cli, stdin=text)
-    for name in filter(None, ["streamed", keyspace]):
-        lines = cluster.output(node, "changes", "-k", name, "--json", program=cli).splitlines()
-        found = [(it["key"], it["value"]) for it in map(json.loads, lines) if it["key"] in KEYS]
-        if sorted(found) != sorted((key, "1") for key in KEYS):
-            raise CheckError(f"the change stream of {name} has {found}")
+    """Uses each feature through each node, and finds the transactions in the change streams."""
+    first, names = cluster.nodes[0], list(filter(None, ["streamed", keyspace]))
+    for line, text in commands(keyspace):
+        cluster.output(first, *line.split(), program=cli, stdin=text)
+    for name in names:
+        count = int(cluster.run(first, "get", "-k", name, KEYS[0]).stdout or 0)
+        for number, node in enumerate(cluster.nodes, count + 1):
+            cluster.output(node, "transaction", "-k", name, program=cli, stdin=TRANSFER)
+            lines = cluster.output(node, "changes", "-k", name, "--json", program=cli).splitlines()
+            found = [(it["key"], it["value"]) for it in map(json.loads, lines) if it["key"] in KEYS]
+            expected = [(key, str(it + 1)) for key in KEYS for it in range(number)]
+            expect(f"the change stream of {name}", sorted(found), sorted(expected))
+    cluster.change(first, "keyspace", "drop", "streamed")
 
 
 def check_join_refused(cluster: Cluster, old: Path) -> None:

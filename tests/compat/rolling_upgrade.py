@@ -4,17 +4,13 @@
 After each node's upgrade, keyspaces are created and a fourth node joins, drains and leaves. This
 happens once under a released leader and once under an upgraded leader while versions are mixed.
 The check fails if a request fails after retries or if an acknowledged write is lost.
-
-From a release that has the `raft` engine, the load includes Raft keyspaces from the start, and the
-new CLI imports rows while nodes lack its calls.
-
-The new features of Raft keyspaces must be refused until the last node is upgraded, and then work.
-So must splits: every keyspace then splits twice under the load of the released clients.
+README.md lists what else is checked for each release.
 """
 
 import argparse
 import json
 import shutil
+import subprocess
 import sys
 import tempfile
 import time
@@ -24,13 +20,13 @@ import late_join
 import raft_features
 import splits
 from cluster import CheckError, Cluster
-from history import RELEASES, REPOSITORY, build_server, export_release
+from history import RELEASES, REPOSITORY, build_server, export_release, is_since
+from orders import Orders
 from workload import Client, Workload
 
 from launcher import Node, wait_until
 
 START = time.monotonic()
-RELEASES_WITHOUT_RAFT = {"0.1.0"}
 IMPORTED_ROW_COUNT = 6000
 
 
@@ -44,7 +40,8 @@ def restart(cluster: Cluster, load: Workload, node: Node, binary: Path) -> None:
     load.advance()
     other = next(it for it in cluster.nodes if it is not node)
     wait_until(lambda: cluster.status(other)["leader"] not in (0, node.id), "another node leads")
-    if node.program != binary and all(it is node or it.program == binary for it in cluster.nodes):
+    is_last = all((it is node) == (it.program != binary) for it in cluster.nodes)
+    if is_last and not cluster.is_extended:
         # The last released node counts even while it is down.
         raft_features.check_refused(cluster, binary, load.raft_keyspace)
     node.program = binary
@@ -106,26 +103,34 @@ def upgrade(cluster: Cluster, load: Workload, old: Path, new: Path) -> None:
         else:
             raise CheckError(f"no node that runs {leader_binary} became the leader")
         report(f"  the leader is node {current.id} ({'old' if current.program == old else 'new'})")
-        if node is not last:
+        if cluster.is_extended:
+            for cli in (old, new):
+                raft_features.check_available(cluster, cli, load.raft_keyspace)
+            if node is leader:
+                splits.double(cluster, old)
+                report("  every keyspace has split while versions are mixed")
+        elif node is not last:
             raft_features.check_refused(cluster, new, load.raft_keyspace)
         elif load.raft_keyspace:
             raft_features.await_enabled(cluster, new)
         reconfigure(cluster, load, joiner)
         if load.raft_keyspace:
             import_rows(cluster, new)
-    raft_features.check_available(cluster, new, load.raft_keyspace)
-    raft_features.check_join_refused(cluster, old)
-    report("the new features of raft keyspaces work, and a released node cannot join")
+    if not cluster.is_extended:
+        raft_features.check_available(cluster, new, load.raft_keyspace)
+        raft_features.check_join_refused(cluster, old)
+        report("the new features of raft keyspaces work, and a released node cannot join")
 
 
-def split(cluster: Cluster, load: Workload, release: str, new: Path) -> None:
-    with splits.ReleasedClients(cluster, release, load) as clients:
-        for _ in range(2):
+def split(cluster: Cluster, load: Workload, new: Path) -> None:
+    with splits.ReleasedClients(cluster, load) as clients:
+        # From a release with splits, the first one has happened during the upgrade.
+        for _ in range(1 if cluster.is_extended else 2):
             clients.advance()
             splits.double(cluster, new)
             load.advance()
-        report("every keyspace has split twice")
-        reconfigure(cluster, load, new)
+        report("every keyspace has split under the released clients")
+        reconfigure(cluster, load, cluster.cli if cluster.is_extended else new)
         clients.advance()
 
 
@@ -149,21 +154,25 @@ def check_the_checker(load: Workload) -> None:
         raise CheckError(f"the checker reported {found} after 3 injected faults")
 
 
-def run(cluster: Cluster, release: str, old: Path, new: Path) -> None:
-    report(f"starting three nodes of {release}")
+def run(cluster: Cluster, old: Path, new: Path) -> None:
+    report(f"starting three nodes of {cluster.release}")
     for _ in range(3):
         cluster.add(program=old)
     cluster.settle()
-    raft_keyspace = None if release in RELEASES_WITHOUT_RAFT else "raft"
+    raft_keyspace = "raft" if is_since("0.2.0", cluster.release) else None
     if raft_keyspace:
         flags = ["--tablets", "16", "--engine", "raft"]
         cluster.change(cluster.nodes[0], "keyspace", "create", raft_keyspace, *flags)
         cluster.settle()
     client = Client([node.address for node in cluster.nodes])
-    load = Workload(client, raft_keyspace)
+    first = cluster.nodes[0]
+    archive, backup = (cluster.directory / it for it in ("archive", "backup"))
+    if cluster.is_extended:
+        cluster.change(first, "archive", "start", str(archive))
+    load = Workload(client, raft_keyspace, Orders(cluster.nodes) if cluster.is_extended else None)
     try:
         upgrade(cluster, load, old, new)
-        split(cluster, load, release, new)
+        split(cluster, load, new)
     finally:
         load.stop()
     report(
@@ -180,8 +189,15 @@ def run(cluster: Cluster, release: str, old: Path, new: Path) -> None:
     verify(cluster, load)
     report(f"all {len(load.expected)} keys are correct on every replica")
     if raft_keyspace:
-        splits.check_backup(cluster, load, ["default", raft_keyspace])
+        cluster.output(first, "backup", "--cluster", str(backup))
+        splits.check_restore(cluster, load, backup, ["default", raft_keyspace])
         report("the released CLI's backup of the split keyspaces is complete")
+    if load.orders:
+        load.orders.check()
+        report(f"the DynamoDB table, its indexes and {load.orders.write_count} records are correct")
+        cluster.change(first, "archive", "stop")
+        splits.check_restore(cluster, load, archive, ["raft"])
+        report("the released CLI restores the archive that both versions have written")
     check_the_checker(load)
     report("the checker found 3 of 3 injected faults")
 
@@ -192,10 +208,10 @@ def check(release: str, old: Path, new: Path, keep: bool) -> bool:
     # Copies, so that a concurrent build cannot replace a binary during the run.
     old = Path(shutil.copy(old, root / "treering-old"))
     new = Path(shutil.copy(new, root / "treering-new"))
-    cluster = Cluster(root, old)
+    cluster = Cluster(root, release, old)
     try:
-        late_join.check(root / "late-join", old, new)
-        run(cluster, release, old, new)
+        late_join.check(root / "late-join", release, old, new)
+        run(cluster, old, new)
     except (CheckError, ChildProcessError, TimeoutError) as error:
         print(f"FAILED: {error}\nData and logs are in {root}", file=sys.stderr)
         return False
@@ -217,13 +233,14 @@ def main() -> int:
     parser.add_argument("--keep", action="store_true", help="keep data and logs after a success")
     arguments = parser.parse_args()
     if arguments.old and not arguments.release:
-        parser.error("--old requires --release, because both released binaries report 0.1.0")
+        parser.error("--old requires --release, because the binary of 0.2.0 reports 0.1.0")
     new = arguments.new or build_server(REPOSITORY)
-    for release in [arguments.release] if arguments.release else RELEASES:
+    if release := arguments.release:
         old = arguments.old or build_server(export_release(release))
-        if not check(release, old, new, arguments.keep):
-            return 1
-    return 0
+        return 0 if check(release, old, new, arguments.keep) else 1
+    # A process can import the Python client of only one release.
+    command = [sys.executable, __file__, f"--new={new}", *["--keep"] * arguments.keep]
+    return any(subprocess.call([*command, f"--release={it}"]) for it in RELEASES)
 
 
 if __name__ == "__main__":

@@ -7,6 +7,7 @@ line.
 
 import argparse
 import json
+import re
 import subprocess
 import sys
 import tempfile
@@ -17,9 +18,13 @@ from history import RELEASES, REPOSITORY, document, export_release
 
 # Each crate follows those whose items it re-exports.
 CRATES = ["treering_lsm", "treering_replication", "treering_client", "treering_server"]
+UNSTABLE_CRATES = re.compile(r"\btreering_(archive|cli|dynamodb)::")
 UNSTABLE_MODULES = {
     f"treering_lsm::{it}" for it in ("base", "db", "file", "format", "io", "job", "mem", "version")
 }
+UNSTABLE_MODULES |= {"treering_client::unstable", "treering_server::client::unstable"}
+# It exists only with the feature `fuzz`, which is not part of the API.
+UNSTABLE_MODULES |= {"treering_server::service::fuzz"}
 CHECK = ["check", "--workspace", "--lib"]
 # These are the libraries that the tests use, so they are usually built already.
 TEST_BUILD = ["test", "--workspace", "--no-run"]
@@ -73,7 +78,8 @@ def record(release: str, documents: Path, flags: list[str]) -> None:
         for path, owner, item in sorted(crate.exports(UNSTABLE_MODULES), key=lambda it: it[0]):
             probes.update(dict.fromkeys(owner.probes(path, item)))
     lines = [f"// @generated from commit {RELEASES[release]} by `rust_api.py`. Do not edit."]
-    lines += ["#![allow(warnings)]"] + [f"const _: () = {{ {it} }};" for it in probes]
+    lines += ["#![allow(warnings)]"]
+    lines += [f"const _: () = {{ {it} }};" for it in probes if not UNSTABLE_CRATES.search(it)]
     # A probe that the release itself rejects shows a limit of the generator. It stays visible.
     while True:
         probes_of(release).write_text("\n".join(lines) + "\n")

@@ -11,20 +11,15 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from cluster import CheckError, Cluster
+from cluster import RETRY_S, CheckError, Cluster, expect
 from history import export_release
-from workload import RETRY_S, Workload
+from workload import Workload
 
 from launcher import wait_until
 
 # The released clients refresh their routes after this long.
 ROUTES_TTL_S = 10
 KEYS = [f"released{number}" for number in range(16)]
-
-
-def expect(subject: str, found: object, expected: object) -> None:
-    if found != expected:
-        raise CheckError(f"{subject}: expected {expected!r}, found {found!r}")
 
 
 def tablet_counts(cluster: Cluster, cli: Path) -> dict[str, int]:
@@ -34,12 +29,13 @@ def tablet_counts(cluster: Cluster, cli: Path) -> dict[str, int]:
 
 
 def double(cluster: Cluster, cli: Path) -> None:
-    """Splits every tablet. The released CLI must keep seeing the earlier ones."""
+    """Splits every tablet. A CLI without splits must keep seeing the earlier ones."""
     released = tablet_counts(cluster, cluster.cli)
     targets = {name: 2 * count for name, count in tablet_counts(cluster, cli).items()}
     for name, count in targets.items():
         cluster.output(cluster.nodes[0], "keyspace", "set-tablets", name, str(count), program=cli)
     expect("the tablet counts", tablet_counts(cluster, cli), targets)
+    released = targets if cluster.is_extended else released
     expect("the counts of the released CLI", tablet_counts(cluster, cluster.cli), released)
 
 
@@ -56,9 +52,9 @@ def use_cli(cluster: Cluster, keyspace: str) -> Iterator[None]:
         yield
 
 
-def use_python_client(cluster: Cluster, release: str, keyspace: str) -> Iterator[None]:
+def use_python_client(cluster: Cluster, keyspace: str) -> Iterator[None]:
     """Keeps a session and a watch of the released Python client open."""
-    sys.path.insert(0, str(export_release(release) / "clients" / "python" / "src"))
+    sys.path.insert(0, str(export_release(cluster.release) / "clients" / "python" / "src"))
     connect = importlib.import_module("treering").Client
     with connect(cluster.nodes[0].address, keyspace=keyspace, timeout=RETRY_S) as client:
         session, start = client.session(), client.get(KEYS[0]).tablet_version
@@ -78,10 +74,10 @@ def use_python_client(cluster: Cluster, release: str, keyspace: str) -> Iterator
 class ReleasedClients(contextlib.AbstractContextManager["ReleasedClients"]):
     """Runs each client of a release on a thread. A client yields after each round of checks."""
 
-    def __init__(self, cluster: Cluster, release: str, load: Workload) -> None:
+    def __init__(self, cluster: Cluster, load: Workload) -> None:
         clients = [use_cli(cluster, load.keyspaces[-1])]
         if load.raft_keyspace:
-            clients.append(use_python_client(cluster, release, load.raft_keyspace))
+            clients.append(use_python_client(cluster, load.raft_keyspace))
         self.stopping = threading.Event()
         # When the last complete round of each client began.
         self.checked_at = [0.0] * len(clients)
@@ -112,14 +108,13 @@ class ReleasedClients(contextlib.AbstractContextManager["ReleasedClients"]):
             worker.result()
 
 
-def check_backup(cluster: Cluster, load: Workload, keyspaces: list[str]) -> None:
-    """Requires the released CLI's cluster backup to restore every key of the stopped `load`."""
-    node, backup = cluster.nodes[0], str(cluster.directory / "backup")
-    cluster.output(node, "backup", "--cluster", backup)
+def check_restore(cluster: Cluster, load: Workload, source: Path, keyspaces: list[str]) -> None:
+    """Requires the released CLI to restore every key of the stopped `load` from `source`."""
+    node = cluster.nodes[0]
     for name in keyspaces:
-        cluster.output(node, "restore", backup, "-k", name, "--as", f"{name}_copy")
+        cluster.output(node, "restore", str(source), "-k", name, "--as", f"{name}_copy")
         for (keyspace, key), value in load.expected.items():
             values = [] if value is None else [value]
             if keyspace == name and load.client.read((f"{name}_copy", key)) != values:
-                raise CheckError(f"the backup of {name} has the wrong state of {key!r}")
+                raise CheckError(f"{source.name} has the wrong state of {key!r} in {name}")
         cluster.change(node, "keyspace", "drop", f"{name}_copy")

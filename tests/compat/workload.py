@@ -14,12 +14,11 @@ from grpc_reflection.v1alpha.proto_reflection_descriptor_database import (
     ProtoReflectionDescriptorDatabase,
 )
 
-from cluster import CheckError
+from cluster import RETRY_S, CheckError
+from orders import Orders
 
 from launcher import wait_until
 
-# Servers deduplicate retries of a write for 60 s.
-RETRY_S = 50
 ATTEMPT_S = 6
 RETRYABLE = {
     grpc.StatusCode.CANCELLED,
@@ -110,10 +109,12 @@ class Workload:
 
     Each key has one writer, so its state is always known. A writer reads a key before it changes
     the key, and `verify` reads the final state. So every acknowledged write is checked.
+    A further thread changes `orders` through the DynamoDB API.
     """
 
-    def __init__(self, client: Client, raft_keyspace: str | None) -> None:
+    def __init__(self, client: Client, raft_keyspace: str | None, orders: Orders | None) -> None:
         self.client = client
+        self.orders = orders
         self.raft_keyspace = raft_keyspace
         self.keyspaces = ["default", raft_keyspace] if raft_keyspace else ["default"]
         self.expected: dict[Key, bytes | None] = {}
@@ -122,8 +123,9 @@ class Workload:
         self.increment_count = 0
         self.lock = threading.Lock()
         self.stopping = threading.Event()
-        self.pool = ThreadPoolExecutor(WORKER_COUNT)
+        self.pool = ThreadPoolExecutor(WORKER_COUNT + 1)
         self.workers = [self.pool.submit(self.work, it) for it in range(WORKER_COUNT)]
+        self.workers.append(self.pool.submit(self.write_orders))
 
     def work(self, worker: int) -> None:
         keys: list[Key] = []
@@ -145,6 +147,12 @@ class Workload:
                 self.delete_count += value is None
             if self.raft_keyspace and random.random() < 0.5:
                 self.increment((self.raft_keyspace, f"{worker}-{random.randrange(8)}-n".encode()))
+
+    def write_orders(self) -> None:
+        while self.orders and not self.stopping.wait(5 * PAUSE_S):
+            self.orders.write()
+            with self.lock:
+                self.write_counts["dynamodb"] += 1
 
     def increment(self, key: Key) -> None:
         """Increments a counter, whose result reveals a lost or a repeated increment."""
@@ -176,7 +184,8 @@ class Workload:
                     worker.result()
             with self.lock:
                 written = self.write_counts - before
-            return written.total() >= write_count and len(written) == len(self.keyspaces)
+            keyspace_count = len(self.keyspaces) + bool(self.orders)
+            return written.total() >= write_count and len(written) == keyspace_count
 
         wait_until(has_advanced, f"{write_count} more writes are acknowledged")
 

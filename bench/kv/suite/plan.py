@@ -7,7 +7,7 @@ MIB = 1 << 20
 GIB = 1 << 30
 
 CURRENT, VALKEY, KVROCKS, ETCD = "current", "valkey", "kvrocks", "etcd"
-RELEASES = ("0.2.0", "0.1.0")
+RELEASES = ("0.3.0", "0.2.0", "0.1.0")
 BUILDS = (CURRENT, *RELEASES)
 # The current build, with a keyspace that keeps its changes.
 CHANGES = "changes"

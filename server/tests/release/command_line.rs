@@ -20,7 +20,11 @@ fn sample(flag: &str, placeholder: &str) -> &'static str {
     match placeholder.trim_matches(['<', '>', '[', ']', '.']) {
         "IP:PORT" | "HOST:PORT" => "127.46.83.9:1",
         "IP" => "127.46.83.9",
-        "INSECURE" | "LOG_JSON" | "BALANCE" => "true",
+        "INSECURE" | "LOG_JSON" | "BALANCE" | "AUTO_SPLIT" => "true",
+        "DURATION" => "2h",
+        "TIME" => "2026-05-01T14:30:00Z",
+        "START" => "now",
+        "MODE" => "on",
         "SIZE" => "1GiB",
         "FILTER" => "info",
         "SECONDS" if flag != "--retry-for" => "1.5",

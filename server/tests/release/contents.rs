@@ -1,9 +1,12 @@
-//! Compares the contents of a running cluster with those that a fixture expects.
+//! Compares the contents of a running cluster or a database with those that a fixture expects.
 
 use crate::fixture::{Entry, Expected};
 use crate::process::{ServerProcess, output, wait_until};
+use bytes::Bytes;
 use serde_json::Value;
 use std::collections::BTreeMap;
+use std::path::Path;
+use treering_lsm::Db;
 use treering_server::base::wire::v1::kv_client::KvClient;
 use treering_server::base::wire::v1::{self, GetRequest, Level, ReadOptions, ScanRequest};
 
@@ -13,6 +16,27 @@ fn hex(values: &[v1::Value]) -> Vec<String> {
 
 pub(crate) fn items(array: &Value) -> impl Iterator<Item = &Value> {
     array.as_array().unwrap().iter()
+}
+
+/// Returns whether `found` equals `expected`, except that its objects may have further members.
+pub(crate) fn includes(found: &Value, expected: &Value) -> bool {
+    match (found, expected) {
+        (_, Value::Object(members)) => members.iter().all(|(key, it)| includes(&found[key], it)),
+        (Value::Array(found), Value::Array(all)) => {
+            found.len() == all.len() && found.iter().zip(all).all(|(a, b)| includes(a, b))
+        }
+        _ => found == expected,
+    }
+}
+
+/// Returns the keyspaces of `status`, without that of the DynamoDB API.
+fn keyspaces_of(status: &Value) -> impl Iterator<Item = &Value> {
+    items(&status["keyspaces"]).filter(|it| it["name"] != "dynamodb")
+}
+
+pub(crate) fn gauge_sum(status: &Value, name: &str) -> u64 {
+    let gauges = items(&status["nodes"]).flat_map(|node| items(&node["gauges"]));
+    gauges.filter(|it| it["name"] == name).map(|it| it["value"].as_u64().unwrap()).sum()
 }
 
 fn read_options(level: Level) -> Option<ReadOptions> {
@@ -49,13 +73,13 @@ pub(crate) async fn verify_gets(
 pub(crate) async fn verify_keyspaces(node: &ServerProcess, expected: &Expected) {
     let status = node.status();
     assert_eq!(status["cluster"], "fixture");
-    assert_eq!(items(&status["keyspaces"]).count(), expected.keyspaces.len());
+    assert_eq!(keyspaces_of(&status).count(), expected.keyspaces.len());
     let mut client = KvClient::new(node.channel().await);
     for (name, settings) in &expected.keyspaces {
         let mut found = items(&status["keyspaces"]).find(|it| it["name"] == *name).unwrap().clone();
         found["tablets"] = items(&found["tablets"]).count().into();
         for (setting, value) in settings {
-            assert_eq!(found[setting], *value, "{setting} of {name}");
+            assert!(includes(&found[setting], value), "{setting} is not {value}: {found}");
         }
 
         // A replica of a Raft keyspace may lag behind its leader.
@@ -91,7 +115,7 @@ pub(crate) fn resolve_siblings(node: &ServerProcess, expected: &Expected) {
 
 /// Splits each tablet of the replicated keyspaces into 4, and updates `expected`.
 pub(crate) fn split_keyspaces(node: &ServerProcess, expected: &mut Expected) {
-    for keyspace in items(&node.status()["keyspaces"]).filter(|it| it["engine"] != "local") {
+    for keyspace in keyspaces_of(&node.status()).filter(|it| it["engine"] != "local") {
         let name = keyspace["name"].as_str().unwrap();
         let count = 4 * keyspace["target_tablets"].as_u64().unwrap();
         wait_until("all nodes have reported that they support splits", || {
@@ -106,10 +130,33 @@ pub(crate) fn split_keyspaces(node: &ServerProcess, expected: &mut Expected) {
 /// Waits until each keyspace has the expected tablets, and none of them splits or moves.
 pub(crate) fn await_tablets(node: &ServerProcess, expected: &Expected) {
     wait_until("the tablets have split", || {
-        items(&node.status()["keyspaces"]).all(|it| {
+        keyspaces_of(&node.status()).all(|it| {
             let settings = &expected.keyspaces[it["name"].as_str().unwrap()];
             let has_count = settings["tablets"] == items(&it["tablets"]).count();
             has_count && it["splits_left"] == 0 && it["moves_left"] == 0
         })
     });
+}
+
+/// Checks that `db` has exactly `keyspaces`, and the entries in the file `expected`.
+pub(crate) fn verify_database(db: &Db, keyspaces: &[&str], expected: &Path) {
+    db.verify().unwrap();
+    let mut names = db.keyspace_names();
+    names.sort();
+    assert_eq!(names, keyspaces);
+    let mut found = Vec::new();
+    for name in keyspaces {
+        let keyspace = db.keyspace(name).unwrap();
+        for entry in keyspace.range(.., &treering_lsm::ReadOptions::default()).unwrap() {
+            let (key, value) = entry.unwrap();
+            assert_eq!(keyspace.get(&key).unwrap().as_deref(), Some(&value[..]));
+            let (key, value) = (String::from_utf8_lossy(&key), Bytes::copy_from_slice(&value));
+            found.push(format!("{name} {key} {value:x}"));
+        }
+    }
+    let expected = std::fs::read_to_string(expected).unwrap();
+    for (found, expected) in found.iter().zip(expected.lines()) {
+        assert_eq!(found, expected);
+    }
+    assert_eq!(found.len(), expected.lines().count());
 }

@@ -20,6 +20,9 @@ pub(crate) struct Expected {
     /// Settings by keyspace name, under the keys of `status --json`.
     pub(crate) keyspaces: BTreeMap<String, BTreeMap<String, serde_json::Value>>,
     pub(crate) entries: Vec<Entry>,
+    /// The members that only some fixtures have. `make_0_3_0.py` defines them.
+    #[serde(flatten)]
+    pub(crate) more: serde_json::Value,
 }
 
 #[derive(Deserialize)]
@@ -111,8 +114,12 @@ impl Fixture {
         Fixture { expected, directory, reservations, _lock: lock.unwrap() }
     }
 
+    pub(crate) fn path(&self) -> &Path {
+        self.directory.path()
+    }
+
     pub(crate) fn data(&self, index: usize) -> PathBuf {
-        self.directory.path().join(&self.expected.nodes[index].data)
+        self.path().join(&self.expected.nodes[index].data)
     }
 
     /// Starts nodes together on their recorded addresses, and waits until they serve.

@@ -1,4 +1,4 @@
-//! A node of either release can join through a node of the working tree.
+//! A node of every release can join through a node of the working tree.
 //!
 //! The unit tests of `check_version` cover the other direction, and the rolling upgrade runs both
 //! with the released binaries.
@@ -8,17 +8,21 @@ use tonic::client::Grpc;
 use tonic::transport::Endpoint;
 use tonic_prost::ProstCodec;
 
-/// The field of the released message on which a joining node decides.
+/// The fields of the released message on which other nodes decide.
 #[derive(prost::Message)]
 struct HelloResponse {
     #[prost(string, tag = "4")]
     version: String,
+    #[prost(uint32, tag = "8")]
+    protocol: u32,
 }
 
-/// The rule of both released binaries, which know themselves as 0.1.0: the major versions are
-/// equal, and the minor versions differ by at most 1.
+/// The peer protocol of 0.3.0. Its nodes refuse their newest features while a peer reports less.
+const RELEASED_PROTOCOL: u32 = 6;
+
+/// The binaries of 0.1.0 and 0.2.0 accept 0.0 to 0.2, and that of 0.3.0 accepts 0.1 to 0.3.
 fn is_accepted_by_the_releases(version: &str) -> bool {
-    matches!(version.split('.').collect::<Vec<_>>()[..], ["0", "0" | "1" | "2", ..])
+    matches!(version.split('.').collect::<Vec<_>>()[..], ["0", "1" | "2", ..])
 }
 
 #[tokio::test]
@@ -37,6 +41,7 @@ async fn released_nodes_accept_the_version_in_hello() {
     let codec = ProstCodec::<(), HelloResponse>::default();
     let hello = peer.unary(tonic::Request::new(()), path, codec).await.unwrap().into_inner();
     assert!(is_accepted_by_the_releases(&hello.version), "Hello reports {}", hello.version);
+    assert!(hello.protocol >= RELEASED_PROTOCOL, "Hello reports protocol {}", hello.protocol);
     // Operators still see the product version.
     assert_eq!(node.status()["nodes"][0]["version"], env!("CARGO_PKG_VERSION"));
 }

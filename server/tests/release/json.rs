@@ -30,9 +30,11 @@ impl Keys {
     }
 
     fn walk(&mut self, path: String, value: &Value) {
+        let estimates = [".moves_left_s", ".pending_percent", ".starts_in_s"];
+        let is_estimate = estimates.iter().any(|it| path.ends_with(it));
         let kind = match value {
             // Whether an estimate exists depends on timing.
-            Value::Null | Value::Number(_) if path.ends_with(".moves_left_s") => "number or null",
+            Value::Null | Value::Number(_) if is_estimate => "number or null",
             // So does whether the autoscaler has evaluated its policy.
             Value::Null | Value::String(_) if path.ends_with(".explanation") => "string or null",
             Value::Null => "null",
@@ -170,6 +172,38 @@ fn bulk_and_autoscale_commands_keep_their_json_keys() {
         session.run(arguments, "");
     }
     assert_kept("treering-json-bulk", &session.keys.lines);
+}
+
+#[test]
+fn streams_and_transactions_across_partitions_keep_their_json_keys_and_exit_codes() {
+    let mut session = Session::start();
+    for arguments in [
+        "keyspace create raft --engine raft --tablets 1 --keep-changes 1h",
+        "keyspace keep-changes raft 2h --old-values",
+        "keyspace set-tablets raft 2",
+        "put -k raft oak 600 --ttl 86400",
+    ] {
+        output(&mut session.node.command(arguments));
+    }
+    let steps = r#""then":[{"key":"a","increment":""},{"key":"oak","touch":"","ttl":86400}]"#;
+    let transaction = format!(r#"{{"if":[{{"key":"a","at_most":0}}],{steps}}}"#);
+    for (arguments, stdin) in [
+        ("put -k raft oak 601 --keep-ttl", ""),
+        ("transaction -k raft", &transaction),
+        ("watch -k raft oak --after 0 --limit 3", ""),
+        ("delete -k raft oak", ""),
+        ("changes -k raft", ""),
+        ("changes -k raft --from scan", ""),
+        ("changes -k raft --hex", ""),
+        ("keyspace list", ""),
+        ("import --key-column id", r#"{"id":"elm"}"#),
+        ("export trees.csv --table", ""),
+    ] {
+        session.run(arguments, stdin);
+    }
+    session.run_as("failed transaction", "transaction -k raft", &transaction, 8);
+    session.run_as("can-stop", "node can-stop 1", "", 1);
+    assert_kept("treering-json-streams", &session.keys.lines);
 }
 
 #[tokio::test]

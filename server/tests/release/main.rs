@@ -11,6 +11,7 @@
 mod command_line;
 mod contents;
 mod db_bench;
+mod dynamodb;
 mod fixture;
 mod handshake;
 mod json;
@@ -21,3 +22,4 @@ mod proto;
 mod settings;
 mod stored_0_1_0;
 mod stored_0_2_0;
+mod stored_0_3_0;

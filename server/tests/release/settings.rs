@@ -34,6 +34,12 @@ balance = false
 move-bandwidth = "48MiB"
 cpu-limit = 0.5
 provisioner = "none"
+auto-split = false
+tablet-size = "64MiB"
+rebuild-after = "2h"
+dynamodb-listen = "127.46.83.9:15"
+s3-config = "s3.toml"
+archive-key = "archive.key"
 "#;
 
 /// A token file in the released format. The secret is "password".
@@ -43,6 +49,24 @@ name = "shop"
 sha256 = "5e884898da28047151d0e56f8dc6292773603d0d6aabbdd62a11ef721d1542d8"
 rights = "write"
 keyspaces = ["default"]
+
+[[access-key]]
+name = "tables"
+id = "TREE0123456789ABCDEF"
+secret = "0123456789abcdef0123456789abcdef"
+rights = "read"
+"#;
+
+/// Every released key of an S3 configuration. Nothing listens at the endpoint.
+const S3_CONFIG: &str = r#"
+endpoint = "https://127.46.83.9:17"
+region = "north"
+access_key_id = "dummy"
+secret_access_key = "dummy"
+session_token = "dummy"
+ca_file = "ca.crt"
+virtual_hosted = false
+instance_credentials = false
 "#;
 
 /// Returns a directory with `CONFIG` and the files that it names.
@@ -57,6 +81,8 @@ fn configured_directory() -> TempDir {
     write("node.crt", &node.signed_by(&key, &Issuer::new(authority, authority_key)).unwrap().pem());
     write("node.key", &key.serialize_pem());
     write("tokens.toml", TOKENS);
+    write("s3.toml", S3_CONFIG);
+    write("archive.key", &"0f".repeat(32));
     write("treering.toml", CONFIG);
     directory
 }
@@ -105,6 +131,7 @@ fn client_variables_and_the_token_file_still_grant_access() {
     let mut serve = ServerProcess::serve_command(&directory.path().join("data"), &addresses);
     serve.args(["--tls-certificate=node.crt", "--tls-key=node.key", "--tls-peer-ca=ca.crt"]);
     serve.args(["--tls-client-ca=ca.crt", "--tls-peer-name=node.treering", "--tokens=tokens.toml"]);
+    serve.args(["--s3-config=s3.toml", "--archive-key=archive.key"]);
     serve.current_dir(&directory);
     let mut node = ServerProcess::spawn(serve, &addresses[0]);
     node.wait_until_serving();

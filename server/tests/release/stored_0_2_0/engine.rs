@@ -1,35 +1,16 @@
 //! A storage engine database with blob files, and a `BackupEngine` directory.
 
+use crate::contents::verify_database;
 use crate::fixture::{files_of, unpack};
-use bytes::Bytes;
 use std::path::Path;
 use std::time::Duration;
-use treering_lsm::{BackupEngine, Compression, Db, Options, ReadOptions};
+use treering_lsm::{BackupEngine, Compression, Db, Options};
 
 const KEYSPACES: [&str; 5] = ["appended", "default", "expiring", "uncompressed", "zstd"];
 
 /// Checks that `db` has exactly the keyspaces of the fixture, and the entries in `expected`.
 fn verify(db: &Db, expected: &Path) {
-    db.verify().unwrap();
-    let mut names = db.keyspace_names();
-    names.sort();
-    assert_eq!(names, KEYSPACES);
-    let mut found = Vec::new();
-    for name in KEYSPACES {
-        let keyspace = db.keyspace(name).unwrap();
-        for entry in keyspace.range(.., &ReadOptions::default()).unwrap() {
-            let (key, value) = entry.unwrap();
-            assert_eq!(keyspace.get(&key).unwrap().as_deref(), Some(&value[..]));
-            let (key, value) = (String::from_utf8_lossy(&key), Bytes::copy_from_slice(&value));
-            found.push(format!("{name} {key} {value:x}"));
-        }
-    }
-    let expected = std::fs::read_to_string(expected).unwrap();
-    for (found, expected) in found.iter().zip(expected.lines()) {
-        assert_eq!(found, expected);
-    }
-    assert_eq!(found.len(), expected.lines().count());
-
+    verify_database(db, &KEYSPACES, expected);
     let options = |name| db.keyspace(name).unwrap().options().unwrap();
     assert_eq!(options("appended").merge_operator.as_deref(), Some("append"));
     assert_eq!(options("expiring").ttl, Some(Duration::from_secs(100 * 365 * 86400)));

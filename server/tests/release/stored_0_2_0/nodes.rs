@@ -1,7 +1,8 @@
 //! Nodes start on data directories with Raft keyspaces, blob files and held records.
 
 use crate::contents::{
-    await_tablets, items, resolve_siblings, split_keyspaces, verify_gets, verify_keyspaces,
+    await_tablets, gauge_sum, items, resolve_siblings, split_keyspaces, verify_gets,
+    verify_keyspaces,
 };
 use crate::fixture::{Expected, Fixture, files_of};
 use crate::json::Keys;
@@ -129,11 +130,6 @@ async fn single_node_and_its_backup_split_with_every_entry_and_receipt() {
         retry_increments(&node, &operations).await;
         verify_and_write(&node, &fixture.expected).await;
     }
-}
-
-fn gauge_sum(status: &Value, name: &str) -> u64 {
-    let gauges = items(&status["nodes"]).flat_map(|node| items(&node["gauges"]));
-    gauges.filter(|it| it["name"] == name).map(|it| it["value"].as_u64().unwrap()).sum()
 }
 
 #[tokio::test]
