@@ -92,6 +92,7 @@ async fn count(limit: f64, request: impl AsyncFn(String)) -> f64 {
 /// Checks the allocations of all nodes per put and per get, for each engine.
 fn check(node_count: usize, limits: [(&str, [f64; 2]); 2]) {
     if std::env::var_os(CHILD_VARIABLE).is_none() {
+        let _turn = crate::overlap::take_busy_turn();
         let mut child = Command::new(std::env::current_exe().unwrap());
         child.args(["--exact", std::thread::current().name().unwrap(), "--nocapture"]);
         let output = child.env(CHILD_VARIABLE, "1").output().unwrap();

@@ -9,6 +9,7 @@ mod runbook;
 mod windows;
 
 use crate::backup::{Entries, connect, files, path_in, scan};
+use crate::formation::wait_for_voters;
 use crate::node::{NodeProcess, wait_for_value, wait_until};
 use crate::s3::S3Server;
 use crate::three_nodes::block_on;
@@ -72,9 +73,7 @@ impl Target {
         while nodes.len() < N {
             nodes.push(self.join(&nodes[0]));
         }
-        for node in nodes.iter().filter(|_| N == 3) {
-            wait_until("all nodes vote", || crate::recover::voters(node).len() == N);
-        }
+        wait_for_voters(&Vec::from_iter(&nodes));
         nodes.try_into().ok().unwrap()
     }
 

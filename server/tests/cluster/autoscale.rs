@@ -3,6 +3,7 @@
 #[path = "../../examples/autoscale/demo/mod.rs"]
 mod demo;
 
+use super::formation::start_nodes;
 use super::node::{NodeProcess, node_program, wait_for_value, wait_until};
 use super::recover::{KEYSPACE, Nodes, keys, missing_keys, put_keys, status};
 use super::three_nodes::block_on;
@@ -66,21 +67,10 @@ impl Script {
 }
 
 /// Starts a cluster with 3 voters, whose only keyspace has 16 tablets.
-fn start_cluster(node_count: u64, script: &Script) -> Nodes {
-    let setting = script.setting();
-    let first = NodeProcess::start(&["--provisioner", &setting]);
-    first.cli_ok(&["keyspace", "drop", "default"]);
-    let flags = ["--provisioner", &setting, "--join", &first.peer_address];
-    let mut nodes = Nodes::from_iter((2..=node_count).map(|id| (id, NodeProcess::start(&flags))));
-    first.cli_ok(&["keyspace", "create", KEYSPACE, "--tablets", "16"]);
-    nodes.insert(1, first);
-    for node in nodes.values() {
-        wait_until("the voters are promoted", || {
-            let nodes = status(node)["nodes"].take();
-            nodes.as_array().unwrap().iter().filter(|it| it["is_voter"] == true).count() == 3
-        });
-    }
-    nodes
+fn start_cluster(node_count: usize, script: &Script) -> Nodes {
+    let nodes = start_nodes(node_count, &["--provisioner", &script.setting()]);
+    nodes[0].cli_ok(&["keyspace", "create", KEYSPACE, "--tablets", "16"]);
+    (1..).zip(nodes).collect()
 }
 
 /// Creates a raft keyspace with one key, and with enough tablets for each of 4 nodes to hold some.

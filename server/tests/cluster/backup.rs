@@ -4,6 +4,7 @@ mod bucket;
 mod long;
 mod node_backups;
 
+use super::formation::start_array;
 use super::node::{NodeProcess, run, wait_until};
 use super::three_nodes::block_on;
 use bytes::Bytes;
@@ -44,12 +45,10 @@ fn create(node: &NodeProcess, name: &str, flags: &[&str]) {
 }
 
 /// Starts 3 nodes whose `default` keyspace has few tablets, and needs no rebalancing.
-fn start_three_nodes() -> [NodeProcess; 3] {
-    let first = NodeProcess::start(&[]);
-    first.cli_ok(&["keyspace", "drop", "default"]);
-    let [second, third] = [(); 2].map(|()| NodeProcess::start(&["--join", &first.peer_address]));
-    create(&third, "default", &["--replication-factor", "3"]);
-    [first, second, third]
+pub(crate) fn start_three_nodes() -> [NodeProcess; 3] {
+    let nodes = start_array();
+    create(&nodes[2], "default", &["--replication-factor", "3"]);
+    nodes
 }
 
 pub(crate) fn path_in(directory: &tempfile::TempDir, name: &str) -> String {

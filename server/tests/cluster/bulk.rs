@@ -1,7 +1,8 @@
 //! Scans with cursors and options, range deletes and batches, through the client, gRPC and the CLI.
 
+use super::backup::start_three_nodes;
 use super::node::{NodeProcess, wait_until};
-use super::three_nodes::{block_on, start_three_nodes};
+use super::three_nodes::block_on;
 use bytes::Bytes;
 use std::io::Write;
 use std::process::Stdio;

@@ -86,7 +86,7 @@ fn default_memory_respects_the_cgroup_limit() {
 fn soft_limit_on_open_files_is_raised() {
     let mut node = NodeProcess::new(&[]);
     node.launch_with(command_after_shell_setup("ulimit -Sn 128 && ulimit -Hn 1000", &node));
-    let limits = std::fs::read_to_string(format!("/proc/{}/limits", node.process_id())).unwrap();
+    let limits = std::fs::read_to_string(format!("/proc/{}/limits", node.process().id())).unwrap();
     let line = limits.lines().find_map(|line| line.strip_prefix("Max open files")).unwrap();
     assert_eq!(line.split_whitespace().collect::<Vec<_>>(), ["1000", "1000", "files"]);
 }

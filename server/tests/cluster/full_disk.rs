@@ -1,5 +1,6 @@
 //! Nodes whose disks are full, on small tmpfs mounts. Skipped where mounting is not allowed.
 
+use super::formation::wait_for_voters;
 use super::node::{NodeProcess, wait_until};
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -147,6 +148,7 @@ fn fill_cluster(engine: &str) -> Option<Vec<(Volume, NodeProcess)>> {
     for _ in 0..2 {
         nodes.push(start_on_volume(&["--join", &seed])?);
     }
+    wait_for_voters(&Vec::from_iter(nodes.iter().map(|it| &it.1)));
     let node = &nodes[0].1;
     for (name, engine) in [("quorum", "quorum"), ("raft", "raft"), ("bulk", engine)] {
         node.cli_ok(&["keyspace", "create", name, "--engine", engine, "--tablets", "4"]);
@@ -175,6 +177,7 @@ fn full_replicas_fail_writes_with_no_space_and_can_be_drained() {
     let Some(mut second) = start_on_volume(&["--join", &seed]) else { return };
     let third = NodeProcess::start(&["--join", &seed]);
     third.wait_for_rebalancing();
+    wait_for_voters(&[&first.1, &second.1, &third]);
     let keys: Vec<String> = (0..10).map(|number| format!("tree{number}")).collect();
     keys.iter().for_each(|key| drop(third.cli_ok(&["put", key, "600", "--level", "all"])));
 
@@ -208,9 +211,10 @@ fn full_replicas_fail_writes_with_no_space_and_can_be_drained() {
 fn check_rejoin(restart: impl FnOnce(&Volume, &mut NodeProcess)) {
     let first = NodeProcess::start(&[]);
     let join = ["--join", &first.peer_address];
-    let _second = NodeProcess::start(&join);
+    let second = NodeProcess::start(&join);
     let Some((volume, node)) = &mut start_on_volume(&join) else { return };
     first.wait_for_rebalancing();
+    wait_for_voters(&[&first, &second, node]);
     first.cli_ok(&["put", "oak", "leaf"]);
     super::corruption::await_member_file(node);
     node.kill();

@@ -1,5 +1,7 @@
 //! Automatic rebuilds of dead nodes, and the commands for planned work.
 
+use super::clock;
+use super::formation::start_nodes;
 use super::http;
 use super::node::{NodeProcess, wait_until};
 use super::recover::status;
@@ -15,12 +17,7 @@ const ENGINES: [&str; 2] = ["quorum", "raft"];
 
 /// Starts `count` nodes that rebuild after 5 s, with a keyspace of each engine.
 pub(crate) fn start(count: usize) -> Vec<NodeProcess> {
-    let flags = ["--rebuild-after", "5s"];
-    let mut nodes = vec![NodeProcess::start(&flags)];
-    nodes[0].cli_ok(&["keyspace", "drop", "default"]);
-    let seed = nodes[0].peer_address.clone();
-    nodes
-        .extend((1..count).map(|_| NodeProcess::start(&[&flags[..], &["--join", &seed]].concat())));
+    let nodes = start_nodes(count, &["--rebuild-after", "5s"]);
     for engine in ENGINES {
         nodes[0].cli_ok(&["keyspace", "create", engine, "--engine", engine, "--tablets", "16"]);
     }
@@ -94,6 +91,7 @@ impl Load {
 
 #[test]
 fn maintenance_suspends_the_rebuild_and_can_stop_protects_majorities() {
+    clock::enable();
     let mut nodes = start(4);
     let placement = settled_replicas(&nodes[0]).unwrap();
     nodes[1].cli_ok(&["node", "maintenance", "4", "on"]);
@@ -105,7 +103,7 @@ fn maintenance_suspends_the_rebuild_and_can_stop_protects_majorities() {
     assert!(error.contains("of \"raft\" would lack a majority") && error.contains("4 is down"));
     assert!(nodes[0].cli_err(&["node", "can-stop", "9"]).contains("not in the cluster"));
 
-    wait_until("the delay has passed", || {
+    clock::skip_until(&nodes, "the delay has passed", || {
         status(&nodes[0])["nodes"][3]["down_s"].as_u64() > Some(6)
     });
     let text = nodes[0].cli_ok(&["status"]);
@@ -150,7 +148,6 @@ mod long {
     #[ignore = "long"]
     fn five_loaded_nodes_rebuild_two_losses_and_readmit_a_node_that_returns() {
         let mut nodes = start(5);
-        wait_until("all nodes vote", || voters(&status(&nodes[4])).len() == 5);
         let load = Load::start(&nodes);
         // Node 1 is the metadata leader.
         for lost_id in [1, 2] {

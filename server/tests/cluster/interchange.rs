@@ -1,7 +1,8 @@
 //! `treering export` and `treering import`.
 
+use super::backup::start_three_nodes;
 use super::node::{NodeProcess, wait_until};
-use super::three_nodes::{block_on, start_three_nodes};
+use super::three_nodes::block_on;
 use bytes::Bytes;
 use serde_json::Value;
 use std::io::{BufRead, BufReader, Write};

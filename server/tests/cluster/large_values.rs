@@ -1,5 +1,6 @@
 //! Values of 10 KB, which are stored in blob files: overwrites, space, corruption and backups.
 
+use super::formation::start_nodes;
 use super::http::metric;
 use super::node::{NodeProcess, wait_until};
 use super::three_nodes::block_on;
@@ -22,10 +23,7 @@ fn value(round: u64, number: u64) -> Vec<u8> {
 
 /// Starts nodes that each have a replica of the keyspace `data`.
 fn start(count: usize) -> Vec<NodeProcess> {
-    let mut nodes = vec![NodeProcess::start(&[])];
-    nodes[0].cli_ok(&["keyspace", "drop", "default"]);
-    let seed = nodes[0].peer_address.clone();
-    nodes.extend((1..count).map(|_| NodeProcess::start(&["--join", &seed])));
+    let nodes = start_nodes(count, &[]);
     let factor = count.to_string();
     let create = ["keyspace", "create", "data", "--tablets", "4", "--replication-factor", &factor];
     nodes[count - 1].cli_ok(&create);

@@ -1,5 +1,8 @@
 //! End-to-end tests that run real `treering` processes, and use them as an operator or a client
-//! would. The `node`, `network` and `s3` modules are the test harness.
+//! would. The harness is in `clock`, `formation`, `network`, `node`, `overlap` and `s3`.
+//!
+//! The tests that run by default cover every feature once. `.ci/run` adds those that are ignored
+//! with the reason `ci`, and `.ci/long` runs those in modules named `long` and `kubernetes`.
 
 #![allow(
     clippy::unwrap_used,
@@ -16,6 +19,7 @@ mod balancing;
 mod bulk;
 mod bulk_loads;
 mod cli;
+mod clock;
 mod configuration;
 mod console;
 mod corruption;
@@ -23,6 +27,7 @@ mod custom_engine;
 mod demo;
 #[cfg(feature = "dynamodb")]
 mod dynamodb_port;
+mod formation;
 mod founders;
 mod full_disk;
 mod half_alive;
@@ -41,6 +46,7 @@ mod network;
 mod network_partition;
 mod node;
 mod operations;
+mod overlap;
 mod overload;
 mod pipe;
 mod raft;

@@ -4,6 +4,7 @@
 
 mod delay;
 
+use super::formation::start_array;
 use super::http::metric;
 use super::node::{NodeProcess, wait_until};
 use delay::Proxy;
@@ -86,18 +87,6 @@ fn spawn(node: &mut NodeProcess) {
     node.spawn(command);
 }
 
-/// Starts a cluster without keyspaces, so that no tablets move, and waits for its voters.
-fn empty_cluster<const COUNT: usize>() -> [NodeProcess; COUNT] {
-    let first = NodeProcess::start(&[]);
-    let client = DirectClient::connect(&first);
-    client.drop_keyspace("default");
-    let (seed, mut first) = (first.peer_address.clone(), Some(first));
-    let nodes = [(); COUNT]
-        .map(|()| first.take().unwrap_or_else(|| NodeProcess::start(&["--join", &seed])));
-    wait_until("all nodes are voters", || client.voters().len() == COUNT);
-    nodes
-}
-
 /// Stops the node and returns the indexes of the entries in its metadata log.
 fn log_indexes(node: &mut NodeProcess) -> Vec<u64> {
     assert!(node.stop());
@@ -109,7 +98,7 @@ fn log_indexes(node: &mut NodeProcess) -> Vec<u64> {
 
 #[test]
 fn removing_a_voter_while_two_are_dead_keeps_a_leader() {
-    let [mut first, mut second, third, _fourth, fifth] = empty_cluster();
+    let [mut first, mut second, third, _fourth, fifth] = start_array();
     let client = DirectClient::connect(&third);
     client.create_keyspace("small", 4).unwrap();
     third.cli_ok(&["node", "drain", "5"]);
@@ -180,7 +169,7 @@ fn rebalancing_cost_is_proportional_to_the_moves() {
     const KEYSPACE_COUNT: u64 = 20;
     // The fourth node takes 25% of the replicas.
     const MOVE_COUNT: u64 = KEYSPACE_COUNT * 32 * 3 / 4;
-    let [mut first, _second, _third] = empty_cluster();
+    let [mut first, _second, _third] = start_array();
     let client = DirectClient::connect(&first);
     for number in 0..KEYSPACE_COUNT {
         client.create_keyspace(&format!("k{number}"), 32).unwrap();
@@ -201,7 +190,7 @@ fn rebalancing_cost_is_proportional_to_the_moves() {
 
 #[test]
 fn restarted_node_never_serves_a_dropped_keyspace() {
-    let [mut first, mut second, mut third] = empty_cluster();
+    let [mut first, mut second, mut third] = start_array();
     let client = DirectClient::connect(&first);
     for _ in 0..3 {
         client.create_keyspace("reused", 1).unwrap();
@@ -239,7 +228,7 @@ fn restarted_node_never_serves_a_dropped_keyspace() {
 
 #[test]
 fn keyspace_changes_are_visible_on_every_node_when_they_return() {
-    let nodes: [NodeProcess; 3] = empty_cluster();
+    let nodes: [NodeProcess; 3] = start_array();
     let clients = nodes.each_ref().map(DirectClient::connect);
     for round in 0..30 {
         let (creator, reader) = (&clients[round % 3], &clients[(round + 1 + round / 3) % 3]);

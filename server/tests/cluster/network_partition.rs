@@ -1,5 +1,6 @@
 //! Tests a network partition. Each node runs in its own network namespace, which requires root.
 
+use super::formation::wait_for_voters;
 use super::network::Network;
 use super::node::{NodeProcess, wait_until};
 
@@ -23,6 +24,7 @@ fn writes_on_both_sides_of_a_partition_are_kept() {
     let [second, third] =
         [1, 2].map(|index| NodeProcess::start_on(network.machine(index), &["--join", &seed]));
     third.wait_for_rebalancing();
+    wait_for_voters(&[&first, &second, &third]);
     first.cli_ok(&["put", "ash", "here"]);
     first.cli_ok(&["put", "elm", "here", "--level", "all"]);
 

@@ -40,6 +40,7 @@ pub(crate) fn node_program() -> String {
 pub(crate) fn isolated(program: &str, state: &TempDir) -> Command {
     let mut command = treering_launcher::command(program);
     command.env("XDG_STATE_HOME", state.path());
+    super::clock::share_with(&mut command);
     command
 }
 
@@ -169,8 +170,8 @@ impl NodeProcess {
         errors
     }
 
-    pub(crate) fn process_id(&self) -> u32 {
-        self.process.as_ref().unwrap().id()
+    pub(crate) fn process(&self) -> &Process {
+        self.process.as_ref().unwrap()
     }
 
     /// Kills the process with SIGKILL, if it is running.
@@ -185,7 +186,7 @@ impl NodeProcess {
     }
 
     pub(crate) fn signal(&self, number: libc::c_int) {
-        signal(self.process.as_ref().unwrap(), number);
+        signal(self.process(), number);
     }
 
     /// Replaces the data directory with an empty one, to simulate a lost disk.

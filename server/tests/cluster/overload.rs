@@ -3,6 +3,7 @@
 //! The tests count outcomes and read the peak RSS of the nodes. `bench/scenarios` measures
 //! goodput and latency.
 
+use super::clock;
 use super::node::NodeProcess;
 use super::three_nodes::block_on;
 use bytes::Bytes;
@@ -48,7 +49,7 @@ async fn connect(node: &NodeProcess) -> KvClient<Channel> {
 }
 
 fn peak_rss_mib(node: &NodeProcess) -> usize {
-    node.process.as_ref().unwrap().peak_rss_mib().unwrap()
+    node.process().peak_rss_mib().unwrap()
 }
 
 #[track_caller]
@@ -91,6 +92,7 @@ fn count_by_code<T>(results: Vec<Result<T, Status>>) -> BTreeMap<String, usize> 
 
 #[test]
 fn unthrottled_streams_are_slowed_down_and_their_writes_succeed() {
+    let _turn = crate::overlap::take_busy_turn();
     let nodes = start_cluster();
     let value = incompressible(64 << 10);
     let (stream_count, put_count) = (24, 150);
@@ -121,6 +123,7 @@ fn unthrottled_streams_are_slowed_down_and_their_writes_succeed() {
 
 #[test]
 fn many_connections_writing_and_reading_the_largest_values_stay_within_memory() {
+    let _turn = crate::overlap::take_busy_turn();
     let nodes = [NodeProcess::start(&MEMORY_FLAGS)];
     let value = incompressible(16 * MIB);
     block_on(async {
@@ -200,6 +203,7 @@ fn requests_that_expand_when_decoded_are_rejected_before_they_cost_memory() {
 
 #[test]
 fn clients_that_do_not_read_responses_neither_exhaust_memory_nor_block_others() {
+    clock::enable();
     let nodes = [NodeProcess::start(&MEMORY_FLAGS)];
     block_on(async {
         let mut client = connect(&nodes[0]).await;
@@ -219,8 +223,8 @@ fn clients_that_do_not_read_responses_neither_exhaust_memory_nor_block_others() 
         while let Err(status) = client.get(get("large")).await {
             assert_eq!(status.code(), Code::ResourceExhausted, "{status}");
             rejection_count += 1;
-            assert!(rejection_count < 1200, "the stalled clients still hold the memory");
-            tokio::time::sleep(Duration::from_millis(100)).await;
+            assert!(rejection_count < 240, "the stalled clients still hold the memory");
+            clock::skip(&[nodes[0].process()], Duration::from_millis(500));
         }
         assert!(rejection_count > 0, "the stalled clients never filled the response memory");
     });
@@ -247,6 +251,6 @@ fn only_a_small_memory_budget_disables_huge_pages() {
         status.contains("THP_enabled:\t1")
     };
     let [small, large] = ["256MiB", "512MiB"].map(|it| NodeProcess::start(&["--memory", it]));
-    assert!(!has_huge_pages(small.process_id()));
-    assert_eq!(has_huge_pages(large.process_id()), has_huge_pages(std::process::id()));
+    assert!(!has_huge_pages(small.process().id()));
+    assert_eq!(has_huge_pages(large.process().id()), has_huge_pages(std::process::id()));
 }

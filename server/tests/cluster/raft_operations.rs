@@ -1,5 +1,6 @@
 //! Operations on raft keyspaces: changes of nodes and factors, recovery, backup and restore.
 
+use super::formation::start_nodes;
 use super::http;
 use super::node::{NodeProcess, wait_until};
 use super::recover::{Nodes, lose, recover, status};
@@ -15,12 +16,8 @@ const EXPIRY: &str = "2099-01-01T12:30:00.000Z";
 type Rows = BTreeMap<String, Value>;
 
 /// Starts a cluster whose only keyspace is [`KEYSPACE`].
-fn start_cluster(node_count: u64, factor: &str) -> Nodes {
-    let first = NodeProcess::start(&[]);
-    first.cli_ok(&["keyspace", "drop", "default"]);
-    let seed = first.peer_address.clone();
-    let mut nodes = Nodes::from([(1, first)]);
-    nodes.extend((2..=node_count).map(|id| (id, NodeProcess::start(&["--join", &seed]))));
+fn start_cluster(node_count: usize, factor: &str) -> Nodes {
+    let nodes = Nodes::from_iter((1..).zip(start_nodes(node_count, &[])));
     let create = ["keyspace", "create", KEYSPACE, "--engine", "raft", "--factor", factor];
     nodes[&1].cli_ok(&[&create[..], &["--tablets", &TABLET_COUNT.to_string()]].concat());
     nodes
@@ -108,7 +105,6 @@ fn data_survives_a_join_a_drain_a_replacement_and_changes_of_the_factor() {
 #[test]
 fn only_a_recovery_removes_half_of_the_voters() {
     let (mut nodes, mut rows) = (start_cluster(3, "2"), Rows::new());
-    wait_until("all voters are promoted", || status(&nodes[&1])["voters"] == json!([1, 2, 3]));
     add_rows(&nodes[&1], &mut rows, "oak");
     let error = nodes[&1].cli_err(&["recover", "--dead", "3", "--yes"]);
     assert!(error.contains("node 3 is not dead"), "{error}");

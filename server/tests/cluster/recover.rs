@@ -1,6 +1,7 @@
 //! Tests `treering recover`, which repairs a cluster that has lost a majority of its voters.
 
 use super::backup::assert_contains;
+use super::formation::start_nodes;
 use super::node::{NodeProcess, wait_until};
 use super::three_nodes::block_on;
 use futures_util::future::join_all;
@@ -36,18 +37,10 @@ pub(crate) fn voters(node: &NodeProcess) -> Vec<u64> {
 }
 
 /// Starts a cluster whose only keyspace is [`KEYSPACE`], with 3 replicas, and waits for its voters.
-pub(crate) fn start_cluster(node_count: u64, tablet_count: u32) -> Nodes {
-    let first = NodeProcess::start(&[]);
-    first.cli_ok(&["keyspace", "drop", "default"]);
-    let seed = first.peer_address.clone();
-    let mut nodes = Nodes::from([(1, first)]);
-    nodes.extend((2..=node_count).map(|id| (id, NodeProcess::start(&["--join", &seed]))));
-    nodes[&1].cli_ok(&["keyspace", "create", KEYSPACE, "--tablets", &tablet_count.to_string()]);
-    let voter_count = if node_count < 5 { 3 } else { 5 };
-    for node in nodes.values() {
-        wait_until("all voters are promoted", || voters(node).len() == voter_count);
-    }
-    nodes
+pub(crate) fn start_cluster(node_count: usize, tablet_count: u32) -> Nodes {
+    let nodes = start_nodes(node_count, &[]);
+    nodes[0].cli_ok(&["keyspace", "create", KEYSPACE, "--tablets", &tablet_count.to_string()]);
+    (1..).zip(nodes).collect()
 }
 
 /// Writes each key at level ALL, with the key as its value.

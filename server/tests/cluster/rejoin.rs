@@ -35,10 +35,6 @@ fn node_removed_while_down_refuses_to_restart() {
 #[test]
 fn cluster_recovers_through_one_seed_after_all_addresses_change() {
     let mut nodes = start_three_nodes();
-    wait_until("all nodes are voters", || {
-        let status = status(&nodes[0]);
-        status["nodes"].as_array().unwrap().iter().all(|node| node["is_voter"] == true)
-    });
     nodes[1].cli_ok(&["put", "oak", "600 years"]);
     for node in &mut nodes {
         node.kill();

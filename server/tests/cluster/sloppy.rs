@@ -1,5 +1,6 @@
 //! Sloppy quorums on five real nodes, as in the runbook in `docs/operating/failures.md`.
 
+use super::formation::start_nodes;
 use super::node::{NodeProcess, wait_until};
 use serde_json::Value;
 
@@ -20,11 +21,7 @@ fn held_count(node: &NodeProcess) -> u64 {
 
 #[test]
 fn five_nodes_stay_writable_without_the_replicas_of_a_key() {
-    let mut nodes = vec![NodeProcess::start(&[])];
-    // A smaller default keyspace moves faster.
-    nodes[0].cli_ok(&["keyspace", "drop", "default"]);
-    let seed = nodes[0].peer_address.clone();
-    nodes.extend((1..5).map(|_| NodeProcess::start(&["--join", &seed])));
+    let mut nodes = start_nodes(5, &[]);
     nodes[4].cli_ok(&["keyspace", "create", "trees", "--tablets", "1"]);
     nodes[4].cli_ok(&["keyspace", "create", "carts", "--tablets", "8", "--sloppy"]);
     let status = nodes[4].wait_for_rebalancing();
@@ -93,11 +90,7 @@ fn five_nodes_stay_writable_without_the_replicas_of_a_key() {
 
 #[test]
 fn drained_node_is_not_removed_while_it_holds_records() {
-    let mut nodes = vec![NodeProcess::start(&[])];
-    nodes[0].cli_ok(&["keyspace", "drop", "default"]);
-    let seed = nodes[0].peer_address.clone();
-    nodes.extend((1..3).map(|_| NodeProcess::start(&["--join", &seed])));
-    wait_until("all nodes vote", || json(&nodes[0], &["status"])["voters"][2].is_u64());
+    let mut nodes = start_nodes(3, &[]);
     nodes[2].cli_ok(&[
         "keyspace",
         "create",

@@ -1,8 +1,9 @@
 //! Tablet splits as an operator requests and observes them.
 
+use super::formation::start_array;
 use super::http::metric;
 use super::node::{NodeProcess, wait_until};
-use super::three_nodes::{block_on, start_three_nodes};
+use super::three_nodes::block_on;
 use serde_json::Value;
 use treering_client::proto::StatusRequest;
 use treering_client::proto::admin_client::AdminClient;
@@ -105,11 +106,10 @@ fn setting_postpones_automatic_splits_until_keyspaces_are_fixed() {
 
 #[test]
 fn raft_keyspace_splits_automatically_only_with_its_majorities() {
-    let [first, second, mut third] = start_three_nodes();
+    let [first, second, mut third] = start_array();
     for engine in ["raft", "quorum"] {
         ok(&first, &format!("keyspace create {engine} --engine {engine} --factor 1 --tablets 4"));
     }
-    await_output(&first, "status", "voters: 1, 2, 3");
     first.wait_for_rebalancing();
     third.kill();
     [&first, &second].into_iter().for_each(|it| await_output(it, "status --events", "is down"));
@@ -135,9 +135,8 @@ fn node_spreads_split_tablets_over_its_threads() {
 
 #[test]
 fn split_waits_for_a_move_and_can_be_cancelled() {
-    let [first, _second, mut third] = start_three_nodes();
+    let [first, _second, mut third] = start_array();
     ok(&first, "keyspace create oaks --factor 1 --tablets 4");
-    await_output(&first, "status", "voters: 1, 2, 3");
     third.kill();
     ok(&first, "keyspace set-replication-factor oaks 3");
     ok(&first, "keyspace set-tablets oaks 64");

@@ -1,6 +1,7 @@
 //! Backups, restores and imports of keyspaces whose tablets split.
 
 use crate::backup::{assert_contains, path_in, scan};
+use crate::formation::start_array;
 use crate::http::metric;
 use crate::node::{NodeProcess, wait_until};
 use serde_json::{Value, json};
@@ -27,16 +28,6 @@ fn tablets(node: &NodeProcess, keyspace: &str) -> (usize, bool) {
     (ring["tablets"].as_array().unwrap().len(), ring["splits_automatically"].as_bool().unwrap())
 }
 
-/// Starts a cluster without keyspaces.
-fn start_cluster<const N: usize>() -> [NodeProcess; N] {
-    let mut nodes = vec![NodeProcess::start(&[])];
-    nodes[0].cli_ok(&["keyspace", "drop", "default"]);
-    while nodes.len() < N {
-        nodes.push(NodeProcess::start(&["--join", &nodes[0].peer_address]));
-    }
-    nodes.try_into().ok().unwrap()
-}
-
 /// Overwrites 20 keys of the previous round, adds 20, and deletes one.
 fn write_round(node: &NodeProcess, keyspace: &str, round: usize) {
     let directory = TempDir::new().unwrap();
@@ -49,8 +40,7 @@ fn write_round(node: &NodeProcess, keyspace: &str, round: usize) {
 
 #[test]
 fn node_backups_of_three_generations_restore() {
-    let (nodes, [target], directory) =
-        (start_cluster::<3>(), start_cluster(), TempDir::new().unwrap());
+    let (nodes, [target], directory) = (start_array::<3>(), start_array(), TempDir::new().unwrap());
     for name in ENGINES {
         nodes[0].cli_ok(&["keyspace", "create", name, "--engine", name, "--tablets", "2"]);
     }
@@ -74,8 +64,7 @@ fn node_backups_of_three_generations_restore() {
 
 #[test]
 fn backup_from_before_a_split_supplies_both_halves() {
-    let (nodes, [target], directory) =
-        (start_cluster::<2>(), start_cluster(), TempDir::new().unwrap());
+    let (nodes, [target], directory) = (start_array::<2>(), start_array(), TempDir::new().unwrap());
     for name in ENGINES {
         let flags = ["--engine", name, "--tablets", "2", "--factor", "1"];
         nodes[0].cli_ok(&[&["keyspace", "create", name], &flags[..]].concat());
@@ -95,7 +84,7 @@ fn backup_from_before_a_split_supplies_both_halves() {
 
 #[test]
 fn restore_keeps_the_count_and_whether_it_is_fixed() {
-    let ([node], directory) = (start_cluster(), TempDir::new().unwrap());
+    let ([node], directory) = (start_array(), TempDir::new().unwrap());
     node.cli_ok(&["keyspace", "create", "growing"]);
     node.cli_ok(&["keyspace", "create", "fixed", "--tablets", "2"]);
     let keyspaces = [("growing", 32, true), ("fixed", 4, false)];
@@ -107,7 +96,7 @@ fn restore_keeps_the_count_and_whether_it_is_fixed() {
     node.cli_ok(&["backup", "--cluster", &of_cluster]);
     node.cli_ok(&["backup", &of_node]);
     for path in [of_cluster, of_node] {
-        let [target] = start_cluster();
+        let [target] = start_array();
         target.cli_ok(&["restore", &path]);
         for (name, count, is_automatic) in keyspaces {
             assert_eq!(tablets(&target, name), (count, is_automatic));
@@ -124,7 +113,7 @@ fn restore_keeps_the_count_and_whether_it_is_fixed() {
 fn import_follows_a_tablet_that_has_split_and_moved() {
     // More than the 3 batches that can be in flight with the first routes.
     const ROW_COUNT: usize = 16_000;
-    let nodes = start_cluster::<2>();
+    let nodes = start_array::<2>();
     nodes[0].cli_ok(&["keyspace", "create", "default", "--tablets", "1", "--factor", "1"]);
     let mut import = nodes[0].start_cli(&["import", "--format", "csv"]);
     let mut input = import.stdin.take().unwrap();

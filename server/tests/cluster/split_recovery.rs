@@ -1,5 +1,6 @@
 //! Tests that tablets split by themselves, and that `treering recover` keeps their splits.
 
+use super::clock;
 use super::node::{NodeProcess, wait_until};
 use super::recover::{
     KEYSPACE, Nodes, keys, lose, missing_keys, put_keys_at, recover, start_cluster, status,
@@ -45,6 +46,7 @@ fn fourth_node_splits_the_keyspaces_that_have_no_fixed_count() {
 
 #[test]
 fn tablets_split_when_they_exceed_the_tablet_size() {
+    clock::enable();
     let mut node = NodeProcess::start(&["--tablet-size", "1MiB"]);
     node.cli_ok(&["keyspace", "create", KEYSPACE, "--replication-factor", "1", "--tablets", "1"]);
     node.cli_ok(&["keyspace", "set-tablets", KEYSPACE, "1", "--automatic"]);
@@ -56,7 +58,8 @@ fn tablets_split_when_they_exceed_the_tablet_size() {
     // Only flushed data counts.
     assert!(node.stop());
     node.launch();
-    wait_until("the tablets have split", || tablet_counts(&status(&node))[1] > 1);
+    let has_split = || tablet_counts(&status(&node))[1] > 1;
+    clock::skip_until(std::slice::from_ref(&node), "the tablets have split", has_split);
     assert!(matches!(tablet_counts(&status(&node))[..], [8, 2..=8]));
     assert_eq!(missing_keys(&node, &keys, Level::One), [""; 0]);
 }

@@ -1,5 +1,6 @@
 //! Tests a three-node cluster: node failure and replacement, write ordering and restores.
 
+use super::formation::wait_for_voters;
 use super::node::NodeProcess;
 use bytes::Bytes;
 use futures_util::future::join_all;
@@ -15,6 +16,7 @@ pub(crate) fn start_three_nodes() -> [NodeProcess; 3] {
     let [second, third] = [(); 2].map(|()| NodeProcess::start(&["--join", &seed]));
     let nodes = [first, second, third];
     assert_fully_replicated(&nodes[2]);
+    wait_for_voters(&nodes.each_ref());
     nodes
 }
 
@@ -67,6 +69,7 @@ async fn read_all(addresses: [String; 3], count: usize) {
 
 #[test]
 fn acknowledged_writes_survive_a_node_crash_and_a_lost_disk() {
+    let _turn = crate::overlap::take_busy_turn();
     let mut nodes = start_three_nodes();
     let addresses = nodes.each_ref().map(|node| node.client_address.clone());
     let count = key_count();

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 /// Returns the IP packets and bytes per second that each node sends, on average.
 fn idle_traffic(nodes: &[NodeProcess]) -> [u64; 2] {
     let read = || {
-        let path = format!("/proc/{}/net/dev", nodes[0].process_id());
+        let path = format!("/proc/{}/net/dev", nodes[0].process().id());
         let table = std::fs::read_to_string(path).unwrap();
         let loopback = table.lines().find_map(|line| line.trim().strip_prefix("lo:")).unwrap();
         let mut counters = loopback.split_whitespace().map(|it| it.parse::<u64>().unwrap());

@@ -1,6 +1,7 @@
 //! Change streams through the CLI, gRPC and the client.
 
 use super::{KEYSPACE, connect, grpc, start_node};
+use crate::formation::start_nodes;
 use crate::node::NodeProcess;
 use futures_util::future::try_join_all;
 use serde_json::{Value, json};
@@ -127,10 +128,7 @@ async fn invalid_requests_name_their_cause() {
 
 #[tokio::test]
 async fn followers_continue_on_another_node_and_a_drop_is_a_gap() {
-    let mut nodes = vec![NodeProcess::start(&[])];
-    nodes[0].cli_ok(&["keyspace", "drop", "default"]);
-    let seed = nodes[0].peer_address.clone();
-    nodes.extend([(); 2].map(|()| NodeProcess::start(&["--join", &seed])));
+    let mut nodes = start_nodes(3, &[]);
     nodes[0].cli_ok(&CREATE);
     nodes[0].wait_for_rebalancing();
     let ledger = connect(&nodes[0]).await.keyspace(KEYSPACE);

@@ -1,19 +1,17 @@
 //! A raft keyspace on three nodes, of which first one and then two are down.
 
 use super::{KEYSPACE, cli, connect, describe, grpc, receive};
+use crate::formation::start_nodes;
 use crate::node::{NodeProcess, wait_until};
 use futures_util::future::join_all;
-use serde_json::{Value, json};
+use serde_json::Value;
 use std::time::Instant;
 use treering_server::base::wire::v1::{self, GetRequest, ReadOptions, RouteRequest};
 use treering_server::client::{Keyspace, Level, Transaction, Watch};
 
 /// Starts 3 nodes with a raft keyspace of one tablet. Returns them in the order of its members.
 async fn start_cluster() -> Vec<NodeProcess> {
-    let mut nodes = vec![NodeProcess::start(&[])];
-    nodes[0].cli_ok(&["keyspace", "drop", "default"]);
-    let seed = nodes[0].peer_address.clone();
-    nodes.extend([(); 2].map(|()| NodeProcess::start(&["--join", &seed])));
+    let mut nodes = start_nodes(3, &[]);
     nodes[2].cli_ok(&["keyspace", "create", KEYSPACE, "--engine", "raft", "--tablets", "1"]);
     nodes[2].wait_for_rebalancing();
     let request = RouteRequest { keyspace: KEYSPACE.into(), knows_splits: true };
@@ -133,9 +131,6 @@ mod long {
             serde_json::from_str(&node.cli_ok(&[arguments, &["--json"]].concat())).unwrap()
         };
         let status = |node: &NodeProcess| run(node, &["status"]);
-        for node in &nodes {
-            wait_until("all voters are promoted", || status(node)["voters"] == json!([1, 2, 3]));
-        }
         wait_until("the leader is killed", || {
             let leader = nodes.iter().map(status).position(|it| it["leader"] == it["node"]);
             leader.map(|index| nodes.remove(index)).is_some()

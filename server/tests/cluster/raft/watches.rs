@@ -1,6 +1,7 @@
 //! The `Watches` call, and watches across changes of a keyspace's history and placement.
 
 use super::{KEYSPACE, connect, grpc, start_node};
+use crate::formation::start_nodes;
 use crate::node::NodeProcess;
 use futures_util::future::try_join_all;
 use std::collections::{BTreeMap, VecDeque};
@@ -168,10 +169,8 @@ mod long {
     #[tokio::test]
     #[ignore = "moves tablets between 4 nodes; run by .ci/long"]
     async fn watches_and_cursors_resume_on_every_node_after_a_join() {
-        let mut nodes = vec![NodeProcess::start(&[])];
-        nodes[0].cli_ok(&["keyspace", "drop", "default"]);
+        let mut nodes = start_nodes(3, &[]);
         let seed = nodes[0].peer_address.clone();
-        nodes.extend([(); 2].map(|()| NodeProcess::start(&["--join", &seed])));
         let create = ["keyspace", "create", KEYSPACE, "--engine", "raft", "--tablets", "8"];
         nodes[0].cli_ok(&[&create[..], &["--keep-changes", "1h"]].concat());
         nodes[0].wait_for_rebalancing();

@@ -4,6 +4,7 @@ use super::{
     BANK, back_up, balances, create, interrupt_backup, new_path, open_bank, open_changes,
     read_manifest, restored_total, start_empty, start_load, transfer_all,
 };
+use crate::clock;
 use crate::node::{NodeProcess, signal, wait_until};
 use crate::split_backups::split;
 use std::fs;
@@ -161,6 +162,7 @@ mod long {
     #[ignore = "outlasts the renewal of a hold, which takes a minute"]
     fn slow_backup_renews_its_hold_and_survives_the_loss_of_a_node() {
         const SHORT_HOLD_MS: u32 = 100_000;
+        clock::enable();
         let (mut first, directory) = (start_empty(), TempDir::new().unwrap());
         let others = [(); 2].map(|()| NodeProcess::start(&["--join", &first.peer_address]));
         BANK.iter().for_each(|name| create(&first, name, &["--factor", "3"]));
@@ -173,10 +175,14 @@ mod long {
         let id = hold_id(&path);
         assert!(open_changes(&first, Some(Hold { id, ttl_ms: SHORT_HOLD_MS })));
         first.kill();
-        std::thread::sleep(Duration::from_millis(u64::from(SHORT_HOLD_MS) + 5000));
+        // The load continues through the failover, and then leaves the nodes idle for the pause.
+        transfer_all(&others[0], BANK);
+        drop(loads);
+        let processes = [others[0].process(), others[1].process(), &backup.process];
+        clock::skip(&processes, Duration::from_millis(u64::from(SHORT_HOLD_MS) + 5000));
         let late_load = start_load(&others[1]);
         let warnings = backup.finish();
-        drop((loads, late_load));
+        drop(late_load);
         assert!(!warnings.contains("scanned again"), "{warnings}");
         assert_eq!(restored_total(&start_empty(), &[&path]), 0);
     }
@@ -184,6 +190,7 @@ mod long {
     #[test]
     #[ignore = "outlasts the renewal of a hold, which takes a minute"]
     fn gap_in_a_renewal_stops_the_scan() {
+        clock::enable();
         let (node, directory) = (start_empty(), TempDir::new().unwrap());
         open_bank(&node);
         let path = new_path(&directory);
@@ -194,7 +201,7 @@ mod long {
         let obstacle = format!("{path}.partial/000001.zst");
         fs::remove_file(&obstacle).unwrap();
         fs::create_dir(&obstacle).unwrap();
-        std::thread::sleep(Duration::from_secs(75));
+        clock::skip(&[node.process(), &backup.process], Duration::from_secs(75));
         assert!(backup.finish_with(4).contains("scanned again"));
         assert!(!fs::exists(format!("{path}.partial/000016.zst")).unwrap());
         fs::remove_dir(&obstacle).unwrap();

@@ -1,0 +1,28 @@
+//! The test harness: overlaps the tests that wait with those that compute.
+
+use parking_lot::{Mutex, MutexGuard};
+
+const TESTS_PER_CORE: usize = 4;
+const TEST_COUNT_MAX: usize = 32;
+
+/// Raises the default of `--test-threads` for this program only, before `main` reads it.
+#[used]
+#[unsafe(link_section = ".init_array")]
+static SET_DEFAULT_THREADS: extern "C" fn() = {
+    extern "C" fn set() {
+        if std::env::var_os("RUST_TEST_THREADS").is_none() {
+            let cores = std::thread::available_parallelism().map_or(1, usize::from);
+            let count = TEST_COUNT_MAX.min(TESTS_PER_CORE * cores);
+            // SAFETY: the program has only one thread before `main`.
+            unsafe { std::env::set_var("RUST_TEST_THREADS", count.to_string()) };
+        }
+    }
+    set
+};
+
+/// Waits until no other test that keeps the cores busy is running. Several of them together would
+/// starve the nodes of the remaining tests.
+pub(crate) fn take_busy_turn() -> MutexGuard<'static, ()> {
+    static TURN: Mutex<()> = Mutex::new(());
+    TURN.lock()
+}
