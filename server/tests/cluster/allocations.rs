@@ -20,7 +20,6 @@ const CLIENT_COUNT: u64 = 64;
 const KEY_COUNT: u64 = 10 * CLIENT_COUNT;
 /// After these bursts, each record has its full list of superseded operations.
 const WARM_UP_COUNT: u64 = 100;
-const BURST_COUNT_MIN: u64 = 300;
 const BURST_COUNT_MAX: u64 = 5000;
 
 static ALLOCATION_COUNT: AtomicU64 = AtomicU64::new(0);
@@ -82,7 +81,7 @@ async fn count(limit: f64, request: impl AsyncFn(String)) -> f64 {
         if burst >= WARM_UP_COUNT {
             count_min = count_min.min(count as f64 / CLIENT_COUNT as f64);
         }
-        if burst >= BURST_COUNT_MIN && count_min <= limit {
+        if count_min <= limit {
             break;
         }
     }
@@ -92,7 +91,8 @@ async fn count(limit: f64, request: impl AsyncFn(String)) -> f64 {
 /// Checks the allocations of all nodes per put and per get, for each engine.
 fn check(node_count: usize, limits: [(&str, [f64; 2]); 2]) {
     if std::env::var_os(CHILD_VARIABLE).is_none() {
-        let _turn = crate::overlap::take_busy_turn();
+        // The longer a burst takes, the more background work it includes.
+        let _alone = crate::overlap::run_alone();
         let mut child = Command::new(std::env::current_exe().unwrap());
         child.args(["--exact", std::thread::current().name().unwrap(), "--nocapture"]);
         let output = child.env(CHILD_VARIABLE, "1").output().unwrap();

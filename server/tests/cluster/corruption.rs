@@ -100,7 +100,7 @@ fn node_with_an_unreadable_database_rejoins_once_all_other_replicas_are_up() {
 /// Writes `count` values to the keyspace `followed`, and waits until `node` has applied them.
 fn put_followed(node: &NodeProcess, prefix: &str, count: usize) {
     let value = |number| format!("{prefix}{number:04}");
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    let runtime = super::three_nodes::background_runtime();
     let client = runtime.block_on(Client::connect([node.client_address.clone()])).unwrap();
     for number in 0..count {
         let put = || async { client.keyspace("followed").put("oak", value(number)).await };

@@ -52,8 +52,7 @@ fn value_of(key: &str) -> String {
 
 impl Load {
     pub(crate) fn start(nodes: &[NodeProcess]) -> Load {
-        let mut builder = tokio::runtime::Builder::new_multi_thread();
-        let runtime = builder.worker_threads(1).enable_all().build().unwrap();
+        let runtime = super::three_nodes::background_runtime();
         let addresses = nodes.iter().map(|node| node.client_address.clone());
         let client = runtime.block_on(Client::connect(addresses)).unwrap();
         let should_stop = Arc::new(AtomicBool::new(false));

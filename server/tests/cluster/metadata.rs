@@ -31,7 +31,7 @@ struct DirectClient {
 
 impl DirectClient {
     fn connect(node: &NodeProcess) -> DirectClient {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+        let runtime = super::three_nodes::background_runtime();
         let endpoint = Endpoint::from_shared(format!("http://{}", node.client_address)).unwrap();
         let channel = runtime.block_on(async { endpoint.connect_lazy() });
         DirectClient { channel, runtime }

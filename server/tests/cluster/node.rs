@@ -53,6 +53,7 @@ pub(crate) fn run(arguments: &[&str]) -> Output {
 impl NodeProcess {
     /// Configures a node without starting it.
     pub(crate) fn new(flags: &[&str]) -> NodeProcess {
+        super::overlap::share_machine();
         let mut node = NodeProcess {
             directory: tempfile::tempdir().unwrap(),
             client_address: String::new(),

@@ -1,8 +1,9 @@
 //! The test harness: overlaps the tests that wait with those that compute.
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::{Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
-const TESTS_PER_CORE: usize = 4;
+/// More would not help, because even an idle unoptimized node takes about 4% of a core.
+const TESTS_PER_CORE: usize = 3;
 const TEST_COUNT_MAX: usize = 32;
 
 /// Raises the default of `--test-threads` for this program only, before `main` reads it.
@@ -25,4 +26,19 @@ static SET_DEFAULT_THREADS: extern "C" fn() = {
 pub(crate) fn take_busy_turn() -> MutexGuard<'static, ()> {
     static TURN: Mutex<()> = Mutex::new(());
     TURN.lock()
+}
+
+static MACHINE: RwLock<()> = RwLock::new(());
+
+/// Counts the calling test as running until it ends. It first waits for a test that runs alone.
+pub(crate) fn share_machine() {
+    thread_local! {
+        static SHARE: RwLockReadGuard<'static, ()> = MACHINE.read();
+    }
+    SHARE.with(|_| ());
+}
+
+/// Waits until no other test has nodes. The calling test must have its own in another process.
+pub(crate) fn run_alone() -> RwLockWriteGuard<'static, ()> {
+    MACHINE.write()
 }

@@ -16,7 +16,7 @@ use treering_server::base::wire::v1::kv_client::KvClient;
 use treering_server::base::wire::v1::pipe_request::Operation;
 use treering_server::base::wire::v1::pipe_response::Outcome;
 use treering_server::base::wire::v1::{
-    ErrorReason, GetRequest, KeyRef, MultiGetRequest, Mutation, PipeRequest, PutRequest,
+    ErrorReason, GetRequest, KeyRef, MultiGetRequest, Mutation, PipeRequest, PutRequest, ReadOptions,
     ScanRequest, WriteOptions, WriteRequest,
 };
 
@@ -72,7 +72,8 @@ fn put(key: impl ToString, value: &Bytes) -> PutRequest {
 }
 
 fn get(key: impl ToString) -> GetRequest {
-    GetRequest { key: key.to_string().into(), ..GetRequest::default() }
+    let options = Some(ReadOptions { timeout_ms: 30_000, ..ReadOptions::default() });
+    GetRequest { key: key.to_string().into(), options, ..GetRequest::default() }
 }
 
 fn pipe_request(id: u64, operation: Operation) -> PipeRequest {

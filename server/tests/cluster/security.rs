@@ -113,7 +113,7 @@ fn expired_certificate_is_reported_by_the_log_and_the_status() {
     transcript.expect_serving();
 
     // A connection that is older than the certificate can still fetch the status.
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    let runtime = super::three_nodes::background_runtime();
     let dialer = Dialer { authorities: Some(ca.clone().into()), identity: None };
     let endpoint = dialer.endpoint(&node.client_address).unwrap();
     let mut admin = AdminClient::new(runtime.block_on(endpoint.connect()).unwrap());

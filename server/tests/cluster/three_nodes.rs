@@ -35,6 +35,12 @@ pub(crate) fn block_on<T>(future: impl Future<Output = T>) -> T {
     tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(future)
 }
 
+/// Returns a runtime for connections that outlive a `block_on`. Its worker answers the node's pings
+/// while the test blocks; the node would otherwise close them.
+pub(crate) fn background_runtime() -> tokio::runtime::Runtime {
+    tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap()
+}
+
 /// Returns the number of keys to write. Set `TREERING_KEYS` for a longer run.
 fn key_count() -> usize {
     let text = std::env::var("TREERING_KEYS");
