@@ -4,6 +4,7 @@ use super::three_nodes::{block_on, start_three_nodes};
 use treering_server::client::{Client, Error, ErrorReason};
 
 #[test]
+#[ignore = "ci"]
 fn new_cluster_at_a_reused_address_rejects_traffic_for_the_old_one() {
     let mut nodes = start_three_nodes();
     let addresses = nodes.each_ref().map(|node| node.client_address.clone());

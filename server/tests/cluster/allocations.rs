@@ -94,7 +94,8 @@ fn check(node_count: usize, limits: [(&str, [f64; 2]); 2]) {
         // The longer a burst takes, the more background work it includes.
         let _alone = crate::overlap::run_alone();
         let mut child = Command::new(std::env::current_exe().unwrap());
-        child.args(["--exact", std::thread::current().name().unwrap(), "--nocapture"]);
+        child.args(["--exact", std::thread::current().name().unwrap()]);
+        child.args(["--include-ignored", "--nocapture"]);
         let output = child.env(CHILD_VARIABLE, "1").output().unwrap();
         let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
         println!("{text}");
@@ -122,11 +123,13 @@ fn check(node_count: usize, limits: [(&str, [f64; 2]); 2]) {
 }
 
 #[test]
+#[ignore = "ci"]
 fn requests_to_one_node_allocate_little() {
     check(1, [("quorum", [5.5, 1.0]), ("raft", [6.0, 4.3])]);
 }
 
 #[test]
+#[ignore = "ci"]
 fn replicated_requests_allocate_little() {
     check(3, [("quorum", [9.0, 5.5]), ("raft", [16.0, 6.5])]);
 }

@@ -173,6 +173,7 @@ fn invalid_and_unauthorized_changes_are_rejected() {
 }
 
 #[test]
+#[ignore = "ci"]
 fn failing_and_hanging_provisioners_are_reported_and_retried() {
     let script = Script::new(&[]);
     let node = NodeProcess::start(&["--provisioner", &script.setting()]);
@@ -192,6 +193,7 @@ fn failing_and_hanging_provisioners_are_reported_and_retried() {
 }
 
 #[test]
+#[ignore = "ci"]
 fn leader_drains_and_removes_itself() {
     let script = Script::new(&[]);
     let mut nodes = start_cluster(4, &script);
@@ -216,6 +218,7 @@ fn leader_drains_and_removes_itself() {
 }
 
 #[test]
+#[ignore = "ci"]
 fn deposed_leader_does_not_resume_its_step() {
     let script = Script::new(&[]);
     let mut nodes = start_cluster(3, &script);
@@ -237,6 +240,7 @@ fn deposed_leader_does_not_resume_its_step() {
 }
 
 #[test]
+#[ignore = "ci"]
 fn settings_and_history_survive_a_recovery_that_ends_the_step() {
     let script = Script::new(&[]);
     let mut nodes = start_cluster(3, &script);

@@ -128,6 +128,7 @@ fn interrupt_backup(node: &NodeProcess, backup: &str, file: &str) {
 }
 
 #[test]
+#[ignore = "ci"]
 fn interrupted_backup_resumes_and_restores_into_other_cluster_sizes() {
     const LWW: &str = "../lww";
     let (mut nodes, single) = (start_three_nodes(), NodeProcess::start(&[]));
@@ -200,6 +201,7 @@ fn interrupted_backup_resumes_and_restores_into_other_cluster_sizes() {
 }
 
 #[test]
+#[ignore = "ci"]
 fn interrupted_restore_explains_how_to_finish() {
     let (mut nodes, directory) = (start_three_nodes(), tempfile::tempdir().unwrap());
     let backup = directory.path().join("backup").display().to_string();

@@ -210,6 +210,7 @@ fn data_file_bytes(node: &NodeProcess) -> u64 {
 }
 
 #[test]
+#[ignore = "ci"]
 fn move_observes_the_bandwidth_and_frees_the_space_of_the_source() {
     const DATA_BYTES: u64 = 2400 * 10_000;
     // The data fits in a memtable, so the writes never wait for a flush.

@@ -39,6 +39,7 @@ fn sort_keys(entries: &[ScannedEntry]) -> Vec<u32> {
 }
 
 #[test]
+#[ignore = "ci"]
 fn local_keyspace_is_that_of_the_first_reachable_contact_point() {
     // Enough concurrent writes to make a node count as busy.
     const COUNT: usize = 500;
@@ -87,6 +88,7 @@ fn local_keyspace_is_that_of_the_first_reachable_contact_point() {
 }
 
 #[test]
+#[ignore = "ci"]
 fn scans_continue_through_another_node_after_theirs_is_killed() {
     // The whole is far larger than the buffers of a stream.
     const COUNT: usize = 600;

@@ -45,6 +45,7 @@ fn loaded_bytes(node: &NodeProcess) -> u64 {
 }
 
 #[test]
+#[ignore = "ci"]
 fn sorted_import_writes_the_rows_before_an_error_even_without_a_temporary_file() {
     let (node, directory) = (NodeProcess::start(&[]), tempfile::tempdir().unwrap());
     // These fill the first segment, so that the overwrite is in the second.
@@ -65,6 +66,7 @@ fn sorted_import_writes_the_rows_before_an_error_even_without_a_temporary_file()
 }
 
 #[test]
+#[ignore = "ci"]
 fn failed_write_of_a_sorted_import_resumes_at_the_start_of_its_segment() {
     let (node, directory) = (NodeProcess::start(&[]), tempfile::tempdir().unwrap());
     let siblings = "key,value,sibling\nfull,0,\n".to_owned() + &"full,1,yes\n".repeat(99);

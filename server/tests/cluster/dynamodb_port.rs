@@ -122,6 +122,7 @@ fn stalled_uploads_hold_only_the_bytes_that_have_arrived() {
 }
 
 #[test]
+#[ignore = "ci"]
 fn large_uploads_throttle_only_large_requests() {
     let (node, address) = start(&[]);
     let large = padded_request(BODY_BYTES_MAX);
@@ -164,6 +165,7 @@ fn shutdown_completes_the_requests_in_flight() {
 }
 
 #[test]
+#[ignore = "ci"]
 fn racing_nodes_create_one_keyspace_and_all_report_its_tables() {
     let (first, first_address) = start(&[]);
     let (_second, second_address) = start(&["--join", &first.peer_address]);
@@ -190,6 +192,7 @@ fn racing_nodes_create_one_keyspace_and_all_report_its_tables() {
 }
 
 #[test]
+#[ignore = "ci"]
 fn metrics_list_only_the_most_active_tables() {
     let (node, address) = start(&[]);
     let mut client = Client::new(&address);

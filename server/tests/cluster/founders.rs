@@ -50,6 +50,7 @@ fn nodes_that_start_together_form_one_cluster() {
 }
 
 #[test]
+#[ignore = "ci"]
 fn founders_wait_for_each_other_across_crashes() {
     let mut nodes = configure::<3>(3);
     let missing = format!("{WAITING}{}: Connection refused", nodes[2].peer_address);

@@ -169,6 +169,7 @@ fn fill_cluster(engine: &str) -> Option<Vec<(Volume, NodeProcess)>> {
 }
 
 #[test]
+#[ignore = "ci"]
 fn full_replicas_fail_writes_with_no_space_and_can_be_drained() {
     // The first node is one of the full ones, so the metadata group also loses its leader. In each
     // tuple, `.0` is the volume and `.1` is the node.
@@ -224,6 +225,7 @@ fn check_rejoin(restart: impl FnOnce(&Volume, &mut NodeProcess)) {
 }
 
 #[test]
+#[ignore = "ci"]
 fn corrupt_node_waits_for_space_to_rejoin() {
     check_rejoin(|volume, node| {
         volume.fill();
@@ -235,6 +237,7 @@ fn corrupt_node_waits_for_space_to_rejoin() {
 }
 
 #[test]
+#[ignore = "ci"]
 fn corrupt_node_deletes_its_ballast_to_rejoin() {
     check_rejoin(|volume, node| {
         volume.fill_around_ballast();

@@ -134,6 +134,7 @@ fn start_on_network() -> Option<(Network, NodeProcess, Vec<NodeProcess>)> {
 }
 
 #[test]
+#[ignore = "ci"]
 fn deaf_leader_is_replaced_and_forwards_changes() {
     let Some((network, first, others)) = start_on_network() else { return };
     network.drop_peer_packets(0, "input");
@@ -146,6 +147,7 @@ fn deaf_leader_is_replaced_and_forwards_changes() {
 }
 
 #[test]
+#[ignore = "ci"]
 fn mute_node_is_not_ready_but_the_last_survivor_is() {
     let Some((network, first, mut others)) = start_on_network() else { return };
     let put = ["put", "lock0", "refused", "--keyspace", "locks"];
@@ -170,6 +172,7 @@ fn mute_node_is_not_ready_but_the_last_survivor_is() {
 }
 
 #[test]
+#[ignore = "ci"]
 fn nodes_with_a_cut_link_work_through_the_third_until_it_is_repaired() {
     let Some((network, first, others)) = start_on_network() else { return };
     let relayed = || [0, 1, 2].map(|it| status(&others[1])["nodes"][it]["relayed"].to_string());
@@ -194,6 +197,7 @@ fn nodes_with_a_cut_link_work_through_the_third_until_it_is_repaired() {
 }
 
 #[test]
+#[ignore = "ci"]
 fn node_with_a_slow_disk_gives_up_its_tablets() {
     let mut first = NodeProcess::new(&LOG);
     let Some(volume) = Volume::mount(first.data_path()) else { return };
@@ -219,6 +223,7 @@ fn node_with_a_slow_disk_gives_up_its_tablets() {
 }
 
 #[test]
+#[ignore = "ci"]
 fn leader_with_a_frozen_disk_logs_it_and_is_replaced_until_it_recovers() {
     let mut first = NodeProcess::new(&LOG);
     let Some(volume) = Volume::mount(first.data_path()) else { return };
@@ -238,6 +243,7 @@ fn leader_with_a_frozen_disk_logs_it_and_is_replaced_until_it_recovers() {
 }
 
 #[test]
+#[ignore = "ci"]
 fn stopping_leader_hands_over_before_it_exits() {
     for count in [3, 5] {
         let mut first = NodeProcess::start(&[]);

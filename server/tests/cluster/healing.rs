@@ -124,6 +124,7 @@ fn maintenance_suspends_the_rebuild_and_can_stop_protects_majorities() {
 }
 
 #[test]
+#[ignore = "ci"]
 fn lower_factor_keeps_the_live_replicas() {
     let mut nodes = start_three_nodes();
     nodes[0].cli_ok(&["keyspace", "create", "locks", "--engine", "raft", "--tablets", "8"]);

@@ -142,6 +142,7 @@ fn failed_import_reports_what_was_written_and_can_continue() {
 }
 
 #[test]
+#[ignore = "ci"]
 fn presorted_import_keeps_the_last_row_and_reports_its_failures() {
     let node = NodeProcess::start(&[]);
     create_keyspace(&node, "trees");
@@ -175,6 +176,7 @@ fn presorted_import_keeps_the_last_row_and_reports_its_failures() {
 }
 
 #[test]
+#[ignore = "ci"]
 fn import_and_export_outlast_the_node_that_they_use() {
     const ROW_COUNT: usize = 3000;
     let mut nodes = start_three_nodes();

@@ -88,6 +88,7 @@ fn corrupt(directory: &Path, value: &[u8]) -> PathBuf {
 }
 
 #[test]
+#[ignore = "ci"]
 fn overwrites_read_no_old_value_while_a_node_is_down() {
     let mut nodes = start(3);
     write_round(&nodes[0], Level::All, 1);
@@ -130,6 +131,7 @@ fn blob_files_are_reported_and_freed_after_a_keyspace_is_dropped() {
 }
 
 #[test]
+#[ignore = "ci"]
 fn corrupt_blob_value_is_repaired_from_the_other_replicas() {
     let mut nodes = start(3);
     write_round(&nodes[0], Level::All, 1);
@@ -148,6 +150,7 @@ fn corrupt_blob_value_is_repaired_from_the_other_replicas() {
 }
 
 #[test]
+#[ignore = "ci"]
 fn node_backup_with_blob_files_is_verified_and_restored() {
     let (source, mut target) = (start(1).remove(0), NodeProcess::start(&[]));
     write_round(&source, Level::All, 1);

@@ -97,6 +97,7 @@ fn log_indexes(node: &mut NodeProcess) -> Vec<u64> {
 }
 
 #[test]
+#[ignore = "ci"]
 fn removing_a_voter_while_two_are_dead_keeps_a_leader() {
     let [mut first, mut second, third, _fourth, fifth] = start_array();
     let client = DirectClient::connect(&third);
@@ -134,6 +135,7 @@ fn invalid_names_are_rejected_before_the_commit() {
 }
 
 #[test]
+#[ignore = "ci"]
 fn distant_nodes_replicate_the_log_and_elect_a_leader() {
     let start = |flags: &[&str]| {
         let mut node = NodeProcess::new(&[flags, &["--advertise", delay::HOST]].concat());
@@ -165,6 +167,7 @@ fn distant_nodes_replicate_the_log_and_elect_a_leader() {
 }
 
 #[test]
+#[ignore = "ci"]
 fn rebalancing_cost_is_proportional_to_the_moves() {
     const KEYSPACE_COUNT: u64 = 20;
     // The fourth node takes 25% of the replicas.
@@ -189,6 +192,7 @@ fn rebalancing_cost_is_proportional_to_the_moves() {
 }
 
 #[test]
+#[ignore = "ci"]
 fn restarted_node_never_serves_a_dropped_keyspace() {
     let [mut first, mut second, mut third] = start_array();
     let client = DirectClient::connect(&first);
@@ -227,6 +231,7 @@ fn restarted_node_never_serves_a_dropped_keyspace() {
 }
 
 #[test]
+#[ignore = "ci"]
 fn keyspace_changes_are_visible_on_every_node_when_they_return() {
     let nodes: [NodeProcess; 3] = start_array();
     let clients = nodes.each_ref().map(DirectClient::connect);

@@ -17,6 +17,7 @@ fn values(node: &NodeProcess, key: &str) -> (Vec<String>, String) {
 }
 
 #[test]
+#[ignore = "ci"]
 fn writes_on_both_sides_of_a_partition_are_kept() {
     let Some(network) = Network::new(3) else { return };
     let first = NodeProcess::start_on(network.machine(0), &[]);

@@ -134,6 +134,7 @@ fn log_has_one_line_for_each_change_of_the_cluster() {
 }
 
 #[test]
+#[ignore = "ci"]
 fn change_and_loss_of_the_leader_are_logged_and_shown() {
     let (mut first, _) = start_first_node();
     let mut second = NodeProcess::new(&["--join", &first.peer_address]);
@@ -255,6 +256,7 @@ pub(crate) fn shifted_clock(libfaketime: &Path, skew_s: i32) -> Vec<(String, Str
 }
 
 #[test]
+#[ignore = "ci"]
 fn skewed_clock_is_reported_and_does_not_affect_ttls() {
     const TTL_MS: u64 = 600_000;
     let Some(libfaketime) = treering_launcher::libfaketime() else {

@@ -16,8 +16,8 @@ use treering_server::base::wire::v1::kv_client::KvClient;
 use treering_server::base::wire::v1::pipe_request::Operation;
 use treering_server::base::wire::v1::pipe_response::Outcome;
 use treering_server::base::wire::v1::{
-    ErrorReason, GetRequest, KeyRef, MultiGetRequest, Mutation, PipeRequest, PutRequest, ReadOptions,
-    ScanRequest, WriteOptions, WriteRequest,
+    ErrorReason, GetRequest, KeyRef, MultiGetRequest, Mutation, PipeRequest, PutRequest,
+    ReadOptions, ScanRequest, WriteOptions, WriteRequest,
 };
 
 const MIB: usize = 1 << 20;
@@ -92,6 +92,7 @@ fn count_by_code<T>(results: Vec<Result<T, Status>>) -> BTreeMap<String, usize> 
 }
 
 #[test]
+#[ignore = "ci"]
 fn unthrottled_streams_are_slowed_down_and_their_writes_succeed() {
     let _turn = crate::overlap::take_busy_turn();
     let nodes = start_cluster();
@@ -123,6 +124,7 @@ fn unthrottled_streams_are_slowed_down_and_their_writes_succeed() {
 }
 
 #[test]
+#[ignore = "ci"]
 fn many_connections_writing_and_reading_the_largest_values_stay_within_memory() {
     let _turn = crate::overlap::take_busy_turn();
     let nodes = [NodeProcess::start(&MEMORY_FLAGS)];
@@ -156,6 +158,7 @@ fn many_connections_writing_and_reading_the_largest_values_stay_within_memory() 
 }
 
 #[test]
+#[ignore = "ci"]
 fn requests_that_expand_when_decoded_are_rejected_before_they_cost_memory() {
     let node = NodeProcess::start(&MEMORY_FLAGS);
     let initial_peak_mib = peak_rss_mib(&node);

@@ -67,6 +67,7 @@ fn client_rejects_an_oversized_request_locally() {
 }
 
 #[test]
+#[ignore = "ci"]
 fn multi_get_fails_only_the_keys_beyond_the_response_limit() {
     let node = NodeProcess::start(&[]);
     block_on(async {

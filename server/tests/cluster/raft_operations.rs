@@ -103,6 +103,7 @@ fn data_survives_a_join_a_drain_a_replacement_and_changes_of_the_factor() {
 }
 
 #[test]
+#[ignore = "ci"]
 fn only_a_recovery_removes_half_of_the_voters() {
     let (mut nodes, mut rows) = (start_cluster(3, "2"), Rows::new());
     add_rows(&nodes[&1], &mut rows, "oak");
@@ -143,6 +144,7 @@ fn only_a_recovery_removes_half_of_the_voters() {
 }
 
 #[test]
+#[ignore = "ci"]
 fn backups_of_the_cluster_and_of_its_nodes_are_restored() {
     let (mut nodes, mut rows) = (start_cluster(3, "3"), Rows::new());
     let directory = tempfile::tempdir().unwrap();

@@ -17,6 +17,7 @@ fn create_keyspace(node: &NodeProcess, name: &str) {
 }
 
 #[test]
+#[ignore = "ci"]
 fn node_removed_while_down_refuses_to_restart() {
     let mut nodes = start_three_nodes();
     let error = nodes[0].cli_err(&["node", "remove", "3", "--dead"]);
@@ -33,6 +34,7 @@ fn node_removed_while_down_refuses_to_restart() {
 }
 
 #[test]
+#[ignore = "ci"]
 fn cluster_recovers_through_one_seed_after_all_addresses_change() {
     let mut nodes = start_three_nodes();
     nodes[1].cli_ok(&["put", "oak", "600 years"]);

@@ -20,6 +20,7 @@ fn held_count(node: &NodeProcess) -> u64 {
 }
 
 #[test]
+#[ignore = "ci"]
 fn five_nodes_stay_writable_without_the_replicas_of_a_key() {
     let mut nodes = start_nodes(5, &[]);
     nodes[4].cli_ok(&["keyspace", "create", "trees", "--tablets", "1"]);

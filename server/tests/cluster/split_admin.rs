@@ -89,6 +89,7 @@ fn only_automatic_keyspaces_split_for_a_new_node() {
 }
 
 #[test]
+#[ignore = "ci"]
 fn setting_postpones_automatic_splits_until_keyspaces_are_fixed() {
     let mut first = NodeProcess::start(&["--auto-split=false"]);
     ok(&first, "keyspace create kept");
@@ -105,6 +106,7 @@ fn setting_postpones_automatic_splits_until_keyspaces_are_fixed() {
 }
 
 #[test]
+#[ignore = "ci"]
 fn raft_keyspace_splits_automatically_only_with_its_majorities() {
     let [first, second, mut third] = start_array();
     for engine in ["raft", "quorum"] {
@@ -134,6 +136,7 @@ fn node_spreads_split_tablets_over_its_threads() {
 }
 
 #[test]
+#[ignore = "ci"]
 fn split_waits_for_a_move_and_can_be_cancelled() {
     let [first, _second, mut third] = start_array();
     ok(&first, "keyspace create oaks --factor 1 --tablets 4");

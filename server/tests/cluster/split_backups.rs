@@ -39,6 +39,7 @@ fn write_round(node: &NodeProcess, keyspace: &str, round: usize) {
 }
 
 #[test]
+#[ignore = "ci"]
 fn node_backups_of_three_generations_restore() {
     let (nodes, [target], directory) = (start_array::<3>(), start_array(), TempDir::new().unwrap());
     for name in ENGINES {
@@ -63,6 +64,7 @@ fn node_backups_of_three_generations_restore() {
 }
 
 #[test]
+#[ignore = "ci"]
 fn backup_from_before_a_split_supplies_both_halves() {
     let (nodes, [target], directory) = (start_array::<2>(), start_array(), TempDir::new().unwrap());
     for name in ENGINES {
@@ -83,6 +85,7 @@ fn backup_from_before_a_split_supplies_both_halves() {
 }
 
 #[test]
+#[ignore = "ci"]
 fn restore_keeps_the_count_and_whether_it_is_fixed() {
     let ([node], directory) = (start_array(), TempDir::new().unwrap());
     node.cli_ok(&["keyspace", "create", "growing"]);
@@ -110,6 +113,7 @@ fn restore_keeps_the_count_and_whether_it_is_fixed() {
 }
 
 #[test]
+#[ignore = "ci"]
 fn import_follows_a_tablet_that_has_split_and_moved() {
     // More than the 3 batches that can be in flight with the first routes.
     const ROW_COUNT: usize = 16_000;

@@ -28,6 +28,7 @@ fn split(nodes: &Nodes, count: usize) {
 }
 
 #[test]
+#[ignore = "ci"]
 fn fourth_node_splits_the_keyspaces_that_have_no_fixed_count() {
     let first = NodeProcess::start(&[]);
     let join = || NodeProcess::start(&["--join", &first.peer_address]);
@@ -45,6 +46,7 @@ fn fourth_node_splits_the_keyspaces_that_have_no_fixed_count() {
 }
 
 #[test]
+#[ignore = "ci"]
 fn tablets_split_when_they_exceed_the_tablet_size() {
     clock::enable();
     let mut node = NodeProcess::start(&["--tablet-size", "1MiB"]);
@@ -65,6 +67,7 @@ fn tablets_split_when_they_exceed_the_tablet_size() {
 }
 
 #[test]
+#[ignore = "ci"]
 fn split_keyspace_keeps_its_keys_in_both_kinds_of_recovery_and_splits_again() {
     for (engine, dead) in [("quorum", &[2, 3][..]), ("raft", &[2, 3]), ("raft", &[3])] {
         let mut nodes = start_cluster(3, 2);
@@ -87,6 +90,7 @@ fn split_keyspace_keeps_its_keys_in_both_kinds_of_recovery_and_splits_again() {
 }
 
 #[test]
+#[ignore = "ci"]
 fn node_with_a_split_that_a_recovery_has_lost_exits_and_can_be_restored() {
     let mut nodes = start_cluster(5, 2);
     nodes[&1].cli_ok(&["keyspace", "factor", KEYSPACE, "5"]);

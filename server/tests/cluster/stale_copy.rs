@@ -42,6 +42,7 @@ fn join_each_other(copies: &mut [NodeProcess]) {
 }
 
 #[test]
+#[ignore = "ci"]
 fn copies_of_live_nodes_are_refused_and_a_rolled_back_node_is_rebuilt() {
     let mut nodes = start_cluster(3, 4);
     let keys = keys("oak", 40);

@@ -150,6 +150,7 @@ fn cluster_node_refuses_to_start_from_a_checkpoint_or_backup() {
 }
 
 #[test]
+#[ignore = "ci"]
 fn waiting_for_the_status_of_a_joining_node_includes_its_start() {
     let first = NodeProcess::start(&[]);
     let mut second = NodeProcess::new(&["--join", &first.peer_address]);

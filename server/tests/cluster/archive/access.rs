@@ -35,6 +35,7 @@ fn only_an_admin_of_all_keyspaces_starts_and_stops_the_archive() {
 }
 
 #[test]
+#[ignore = "ci"]
 fn target_belongs_to_one_cluster_and_one_key() {
     let Some(s3) = S3Server::start() else { return };
     let target = Target::bucket(&s3).encrypted(KEY);
@@ -74,6 +75,7 @@ fn target_belongs_to_one_cluster_and_one_key() {
 }
 
 #[test]
+#[ignore = "ci"]
 fn secrets_are_in_no_log_status_or_data_directory() {
     // It is too random to be compressed.
     const VALUE: &str = "q8Zr1-Kd0xW_7uTm";

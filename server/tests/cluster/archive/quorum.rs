@@ -27,6 +27,7 @@ fn change(node: &NodeProcess, round: u64) {
 }
 
 #[test]
+#[ignore = "ci"]
 fn backups_upload_only_the_changes_while_a_replica_is_down_or_stale() {
     let target = Target::directory();
     let mut nodes = target.start_cluster::<3>();
@@ -64,6 +65,7 @@ fn backups_upload_only_the_changes_while_a_replica_is_down_or_stale() {
 }
 
 #[test]
+#[ignore = "ci"]
 fn window_spans_a_split_that_uploads_little() {
     let target = Target::directory();
     let [node] = target.start_cluster();

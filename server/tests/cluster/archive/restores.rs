@@ -16,6 +16,7 @@ fn saved_count(node: &NodeProcess) -> u64 {
 }
 
 #[test]
+#[ignore = "ci"]
 fn killed_restore_resumes_from_the_same_point() {
     const COUNT: u64 = 30_000;
     let target = Target::directory();

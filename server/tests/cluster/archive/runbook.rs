@@ -15,6 +15,7 @@ fn blocks<const N: usize>(heading: &str) -> [String; N] {
 }
 
 #[test]
+#[ignore = "ci"]
 fn undoing_a_mistaken_delete() {
     let Some(s3) = S3Server::start() else { return };
     let Some(libfaketime) = treering_launcher::libfaketime() else {

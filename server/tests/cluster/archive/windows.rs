@@ -66,6 +66,7 @@ fn restart_continues_the_window_and_stop_leaves_a_hole() {
 }
 
 #[test]
+#[ignore = "ci"]
 fn stop_drops_pending_changes_only_with_force() {
     let Some(s3) = S3Server::start() else { return };
     let target = Target::bucket(&s3);
@@ -95,6 +96,7 @@ fn stop_drops_pending_changes_only_with_force() {
 }
 
 #[test]
+#[ignore = "ci"]
 fn dropped_keyspace_is_restored_up_to_its_last_write() {
     let target = Target::directory();
     let [node] = target.start_cluster();
@@ -119,6 +121,7 @@ fn dropped_keyspace_is_restored_up_to_its_last_write() {
 }
 
 #[test]
+#[ignore = "ci"]
 fn excess_backlog_of_a_hung_bucket_leaves_a_hole_until_a_new_base() {
     let Some(s3) = S3Server::start() else { return };
     let target = Target::bucket(&s3);
@@ -144,6 +147,7 @@ fn excess_backlog_of_a_hung_bucket_leaves_a_hole_until_a_new_base() {
 }
 
 #[test]
+#[ignore = "ci"]
 fn pruning_frees_the_target_and_keeps_both_ends_of_each_window() {
     let target = Target::directory();
     let [node] = target.start_cluster();

@@ -42,6 +42,7 @@ fn names(s3: &S3Server, prefix: &str) -> Vec<String> {
 }
 
 #[test]
+#[ignore = "ci"]
 fn backup_under_raft_writes_is_a_snapshot_with_the_files_of_a_directory() {
     let Some(s3) = S3Server::start() else { return };
     let (node, target, url) = (start_empty(), start_empty(), s3.url("monday"));
@@ -87,6 +88,7 @@ fn backup_under_raft_writes_is_a_snapshot_with_the_files_of_a_directory() {
 }
 
 #[test]
+#[ignore = "ci"]
 fn second_backup_is_refused_until_the_first_stalls_and_then_resumes_it() {
     let Some(s3) = S3Server::start() else { return };
     let (mut nodes, other) = (super::start_three_nodes(), start_empty());
@@ -131,6 +133,7 @@ fn second_backup_is_refused_until_the_first_stalls_and_then_resumes_it() {
 }
 
 #[test]
+#[ignore = "ci"]
 fn used_prefixes_node_backups_and_keys_are_refused() {
     let Some(s3) = S3Server::start() else { return };
     let (node, url) = (start_empty(), s3.url("new"));
@@ -154,6 +157,7 @@ fn used_prefixes_node_backups_and_keys_are_refused() {
 }
 
 #[test]
+#[ignore = "ci"]
 fn verification_names_every_bad_file() {
     let Some(s3) = S3Server::start() else { return };
     let (node, directory) = (start_empty(), tempfile::tempdir().unwrap());

@@ -145,6 +145,7 @@ fn interrupt_backup(node: &NodeProcess, directory: &TempDir) -> String {
 }
 
 #[test]
+#[ignore = "ci"]
 fn cluster_backups_under_load_keep_the_total() {
     let _turn = crate::overlap::take_busy_turn();
     let (node, target, directory) = (start_empty(), start_empty(), TempDir::new().unwrap());

@@ -127,6 +127,7 @@ async fn invalid_requests_name_their_cause() {
 }
 
 #[tokio::test]
+#[ignore = "ci"]
 async fn followers_continue_on_another_node_and_a_drop_is_a_gap() {
     let mut nodes = start_nodes(3, &[]);
     nodes[0].cli_ok(&CREATE);

@@ -102,6 +102,7 @@ async fn lock_excludes_renews_and_fences() {
 }
 
 #[tokio::test]
+#[ignore = "ci"]
 async fn thousands_of_watches_and_increments_share_one_client() {
     let node = start_node(&["--memory", "1GiB"]);
     let ledger = connect(&node).await.keyspace(KEYSPACE);

@@ -132,6 +132,7 @@ async fn retries_apply_once_and_invalid_requests_name_the_cause() {
 }
 
 #[tokio::test]
+#[ignore = "ci"]
 async fn watches_are_limited_and_release_their_place() {
     const WATCH_COUNT_MAX: usize = 1024;
     let node = start_node(&[]);

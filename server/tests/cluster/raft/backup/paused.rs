@@ -78,6 +78,7 @@ impl PausedBackup {
 }
 
 #[test]
+#[ignore = "ci"]
 fn backup_resumes_after_a_split() {
     let (node, target, directory) = (start_empty(), start_empty(), TempDir::new().unwrap());
     open_bank(&node);
@@ -91,6 +92,7 @@ fn backup_resumes_after_a_split() {
 }
 
 #[test]
+#[ignore = "ci"]
 fn backup_without_a_hold_notices_writes_in_every_part_of_a_tablet() {
     let (node, target, directory) = (start_empty(), start_empty(), TempDir::new().unwrap());
     open_bank(&node);
@@ -108,6 +110,7 @@ fn backup_without_a_hold_notices_writes_in_every_part_of_a_tablet() {
 }
 
 #[test]
+#[ignore = "ci"]
 fn backup_omits_a_dropped_keyspace() {
     let (node, target, directory) = (start_empty(), start_empty(), TempDir::new().unwrap());
     open_bank(&node);
