@@ -98,6 +98,11 @@ impl Leader {
         };
         let _guard = self.change_lock.lock().await;
         let (term, state) = self.latest_state().await?;
+        if removed_node.is_some_and(|node| state.was_removed(node)) {
+            // This is a retry. A leader that commits its own removal may exit before it responds.
+            let applied = self.raft.metrics().borrow().last_applied;
+            return Ok((Outcome::Done, applied.map_or(0, |it| it.index)));
+        }
         limits::check(&state, &change).map_err(MetaError::Refused)?;
         raft_keyspaces::check(&state, &change, protocol >= RAFT_PROTOCOL)
             .map_err(MetaError::Refused)?;

@@ -116,6 +116,14 @@ fn removing_a_voter_while_two_are_dead_keeps_a_leader() {
 }
 
 #[test]
+fn removal_of_the_leader_succeeds_once() {
+    let [_leader, second, _third] = start_array();
+    second.cli_ok(&["node", "drain", "1"]);
+    second.cli_ok(&["node", "remove", "1"]);
+    assert!(second.cli_err(&["node", "remove", "1"]).contains("is not in the cluster"));
+}
+
+#[test]
 fn invalid_names_are_rejected_before_the_commit() {
     let mut misnamed = NodeProcess::new(&["--cluster", "a\nb"]);
     assert!(misnamed.launch_expecting_failure().contains("control character"));

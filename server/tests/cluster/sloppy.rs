@@ -19,6 +19,14 @@ fn held_count(node: &NodeProcess) -> u64 {
     held.map(|gauge| gauge["value"].as_u64().unwrap()).sum()
 }
 
+/// Removes a node as soon as that is allowed. An attempt that times out may still take effect.
+fn remove(node: &NodeProcess, arguments: &[&str]) {
+    wait_until("the node is removed", || {
+        let output = node.cli(&[&["node", "remove"], arguments].concat());
+        output.status.success() || output.stderr.ends_with(b"removed earlier\n")
+    });
+}
+
 #[test]
 #[ignore = "ci"]
 fn five_nodes_stay_writable_without_the_replicas_of_a_key() {
@@ -81,9 +89,7 @@ fn five_nodes_stay_writable_without_the_replicas_of_a_key() {
         String::from_utf8(output.stdout).unwrap().lines().count() == KEY_COUNT + 1
     });
     let dead_id = (replicas[0] + 1).to_string();
-    wait_until("the dead node is removed", || {
-        returned.cli(&["node", "remove", &dead_id, "--dead"]).status.success()
-    });
+    remove(returned, &[&dead_id, "--dead"]);
     wait_until("everything is handed back", || held_count(returned) == 0);
     assert_eq!(returned.cli_ok(&["scan", "-k", "carts", "--strict"]).lines().count(), 8);
     assert_eq!(returned.cli_ok(&["get", "oak", "-k", "trees", "--level", "all"]), "acorn\n");
@@ -117,8 +123,6 @@ fn drained_node_is_not_removed_while_it_holds_records() {
     let error = nodes[survivor].cli_err(&["node", "remove", &holder]);
     assert!(error.contains("as a substitute"), "{error}");
     nodes[replica].launch();
-    wait_until("it is removed", || {
-        nodes[replica].cli(&["node", "remove", &holder]).status.success()
-    });
+    remove(&nodes[replica], &[&holder]);
     assert_eq!(nodes[replica].cli_ok(&["get", "oak", "-k", "trees", "--strict"]), "leaf\n");
 }

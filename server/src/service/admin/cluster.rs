@@ -344,6 +344,14 @@ impl Admin for AdminService {
     ) -> Result<Response<RemoveNodeResponse>, Status> {
         self.authorize(&request, Right::Admin)?;
         let RemoveNodeRequest { id, is_dead } = request.into_inner();
+        if self.meta.state().was_removed(NodeId(id)) {
+            let message = format!("node {id} is not in the cluster; it was removed earlier");
+            return Err(to_status(new_error(
+                Code::FailedPrecondition,
+                ErrorReason::Invalid,
+                message,
+            )));
+        }
         let was_unreachable = is_dead || !self.check_handed_back(NodeId(id)).await?;
         let removed = self.change(Command::RemoveNode { node: NodeId(id), is_dead }).await;
         removed.map_err(|status| suggest_drain(status, id))?;
