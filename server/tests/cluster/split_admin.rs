@@ -92,6 +92,7 @@ fn only_automatic_keyspaces_split_for_a_new_node() {
 #[ignore = "ci"]
 fn setting_postpones_automatic_splits_until_keyspaces_are_fixed() {
     let mut first = NodeProcess::start(&["--auto-split=false"]);
+    assert!(ok(&first, "status").contains("metadata leader (--auto-split=false)"));
     ok(&first, "keyspace create kept");
     ok(&first, "keyspace create other");
     let _second = NodeProcess::start(&["--auto-split=false", "--join", &first.peer_address]);
@@ -103,6 +104,9 @@ fn setting_postpones_automatic_splits_until_keyspaces_are_fixed() {
     first.launch();
     await_output(&first, "status --events", "\"other\" needs 16 tablets instead of 8");
     assert_eq!(keyspace(&first, "kept")["target_tablets"], 8);
+    // The second node still has the flag.
+    await_output(&first, "status", "--auto-split=false");
+    assert_eq!(ok(&first, "status").matches("--auto-split=false").count(), 1);
 }
 
 #[test]
@@ -115,6 +119,8 @@ fn raft_keyspace_splits_automatically_only_with_its_majorities() {
     first.wait_for_rebalancing();
     third.kill();
     [&first, &second].into_iter().for_each(|it| await_output(it, "status --events", "is down"));
+    let error = first.cli_err(&["keyspace", "set-tablets", "raft", "8"]);
+    assert!(error.contains("some of its tablets lack a majority"), "{error}");
     // The policy considers the keyspaces in the order of their creation.
     for name in ["raft", "quorum"] {
         ok(&first, &format!("keyspace set-tablets {name} 4 --automatic"));
