@@ -36,6 +36,7 @@ pub mod fuzz {
 
 use base::exit::Result;
 use clap::Subcommand;
+use futures_util::future::LocalBoxFuture;
 use restore::OpenNodeBackups;
 
 /// The commands that act on a running cluster.
@@ -67,14 +68,15 @@ pub enum ClientCommand {
 
 impl ClientCommand {
     /// Runs the command and prints its result. Only a restore calls `open_node_backups`.
-    pub async fn run(self, open_node_backups: OpenNodeBackups) -> Result<()> {
+    pub fn run(self, open_node_backups: OpenNodeBackups) -> LocalBoxFuture<'static, Result<()>> {
+        // Boxed, so that the futures are compiled with the optimization level of this crate.
         match self {
-            ClientCommand::Kv(command) => command.run().await,
-            ClientCommand::Cluster(command) => command.run().await,
-            ClientCommand::Autoscale(command) => command.run().await,
-            ClientCommand::Archive(command) => command.run().await,
-            ClientCommand::Restore(command) => command.run(open_node_backups).await,
-            ClientCommand::Interchange(command) => command.run().await,
+            ClientCommand::Kv(command) => Box::pin(command.run()),
+            ClientCommand::Cluster(command) => Box::pin(command.run()),
+            ClientCommand::Autoscale(command) => Box::pin(command.run()),
+            ClientCommand::Archive(command) => Box::pin(command.run()),
+            ClientCommand::Restore(command) => Box::pin(command.run(open_node_backups)),
+            ClientCommand::Interchange(command) => Box::pin(command.run()),
         }
     }
 }

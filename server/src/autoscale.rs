@@ -9,12 +9,8 @@
 
 pub(crate) mod provisioner;
 
-use crate::base::clock::Clock;
 use crate::base::text::escape_message;
-use crate::base::wire::v1::StatusRequest;
-use crate::driver::Driver;
 use crate::meta::{Change, Meta, MetaError};
-use crate::net::status::fetch_status;
 use provisioner::Provisioner;
 use std::collections::BTreeSet;
 use std::convert::Infallible;
@@ -22,6 +18,10 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{sleep, sleep_until, timeout};
+use treering_dataplane::base::clock::Clock;
+use treering_dataplane::base::wire::v1::StatusRequest;
+use treering_dataplane::driver::Driver;
+use treering_dataplane::net::status::fetch_status;
 use treering_replication::autoscale::{
     Action, Controller, Inventory, Mode, NodeView, Record, Time, Update, View,
 };

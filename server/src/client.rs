@@ -4,8 +4,8 @@
 //! [`Client`] and [`Options`] are thin adapters, because the released [`Options`] holds a
 //! [`Dialer`] whose methods return this crate's error type.
 
-pub use crate::net::dial::Dialer;
 pub use treering_client::*;
+pub use treering_dataplane::net::dial::Dialer;
 
 use std::time::Duration;
 

@@ -26,7 +26,6 @@ mod ring;
 mod traffic;
 mod view;
 
-use crate::base::wire::peer::telemetry_server::TelemetryServer;
 use crate::node::monitoring::metrics::Metrics;
 use crate::service::{AdminService, AutoscaleService};
 use crate::settings::Settings;
@@ -36,9 +35,7 @@ use guard::Guard;
 use reporter::Reporter;
 use std::convert::Infallible;
 use std::sync::Arc;
-
-#[cfg(feature = "dynamodb")]
-pub(crate) use guard::is_own_host;
+use treering_dataplane::base::wire::peer::telemetry_server::TelemetryServer;
 
 /// Returns the URL of the console of the node with these settings.
 pub(crate) fn url(settings: &Settings) -> String {

@@ -9,7 +9,6 @@
 
 #![cfg_attr(not(feature = "dynamodb"), allow(dead_code, reason = "its hooks stay unconditional"))]
 
-mod admission;
 mod autoscale;
 pub mod base;
 pub mod client;
@@ -18,11 +17,7 @@ pub mod command;
 mod compat;
 mod console;
 #[doc(hidden)]
-pub mod driver;
-#[doc(hidden)]
 pub mod meta;
-#[doc(hidden)]
-pub mod net;
 #[doc(hidden)]
 pub mod node;
 pub mod serve;
@@ -31,6 +26,8 @@ pub mod service;
 pub mod settings;
 
 pub use command::run_command_line;
+#[doc(hidden)]
+pub use compat::moved::{driver, net};
 #[doc(hidden)]
 pub use compat::register_engine;
 pub use node::engines::register_replication_engine;

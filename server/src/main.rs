@@ -1,14 +1,7 @@
 //! The `treering` binary: server, client and administration tool. See `treering_server::command`.
 
-mod allocator;
-
-use allocator::Allocator;
-
-#[global_allocator]
-static ALLOCATOR: Allocator = Allocator;
-
 fn main() -> std::process::ExitCode {
-    Allocator::configure();
+    treering_allocator::configure();
     #[cfg(planted)]
     if let Some(code) = treering_server::base::planted::enable_from_environment() {
         return code;

@@ -12,23 +12,13 @@ mod rejoin_files;
 mod routes;
 mod startup;
 mod state_sync;
-mod threads;
 
-use crate::admission::{Admission, MemoryPlan};
 use crate::autoscale::{Activity, Autoscaler, provisioner};
-use crate::base::clock::Clock;
-use crate::base::error::{Error, Result};
-use crate::base::spare_blocks::SpareBlocks;
 use crate::console::Console;
-use crate::driver::Driver;
-use crate::meta::{Address, Change, Meta, MetaState};
-use crate::net::accept;
-use crate::net::links::Links;
-use crate::net::tokens::Tokens;
+use crate::meta::{Address, Change, Meta, MetaState, metadata_source};
 use crate::node::backup::streamer::BackupStreamer;
 use crate::node::balancing::rebalance_progress::RebalanceProgress;
 use crate::node::identity::{self, Identity};
-use crate::node::keyspace_names::KeyspaceNames;
 use crate::node::membership::detours::Detours;
 use crate::node::membership::peer_discovery::{Eviction, PeerDiscovery};
 use crate::node::monitoring::metrics::Metrics;
@@ -37,15 +27,24 @@ use crate::node::{healer, slowness};
 use crate::service::{AdminService, AutoscaleService, KvService, PeerService};
 use crate::settings::{Scaling, Settings};
 use archive::{Archiver, Targets};
-use credentials::PortCertificates;
 use state_sync::StateSync;
 use std::convert::Infallible;
 use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
-use threads::Threads;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
+use treering_dataplane::admission::{Admission, MemoryPlan};
+use treering_dataplane::base::clock::Clock;
+use treering_dataplane::base::error::{Error, Result};
+use treering_dataplane::base::spare_blocks::SpareBlocks;
+use treering_dataplane::base::task;
+use treering_dataplane::driver::Driver;
+use treering_dataplane::keyspace_names::KeyspaceNames;
+use treering_dataplane::net::accept;
+use treering_dataplane::net::links::Links;
+use treering_dataplane::net::tokens::Tokens;
+use treering_dataplane::threads::Threads;
 use treering_replication::base::ids::NodeId;
 use treering_replication::node::Node;
 use treering_replication::storage::{LsmStore, record_options};
@@ -151,7 +150,7 @@ pub async fn serve_with(
     let (driver, proposals) = Driver::start_with(node, store, links.clone(), admission, &runtimes)
         .map_err(cannot_spawn)?;
     let watchdog = Watchdog::start(meta.clone(), &driver).map_err(cannot_spawn)?;
-    let names = Arc::new(KeyspaceNames::new_closed(meta.watch()));
+    let names = Arc::new(KeyspaceNames::new(metadata_source(meta.watch())));
     let (run_state, mut run_state_receiver) = watch::channel(RunState::Serving);
     let eviction_sender = run_state.clone();
     let state_sync = StateSync {
@@ -161,35 +160,35 @@ pub async fn serve_with(
         links,
         names: Arc::clone(&names),
     };
-    tokio::spawn(state_sync.clone().run(run_state));
+    task::spawn(state_sync.clone().run(run_state));
     let rebalance_progress = Arc::new(RebalanceProgress::default());
-    tokio::spawn(track_rebalancing(meta.watch(), Arc::clone(&rebalance_progress), clock));
-    tokio::spawn(meta.clone().propose_all(proposals));
-    tokio::spawn(meta.clone().maintain_voters());
+    task::spawn(track_rebalancing(meta.watch(), Arc::clone(&rebalance_progress), clock));
+    task::spawn(meta.clone().propose_all(proposals));
+    task::spawn(meta.clone().maintain_voters());
     let detours = Detours { node: identity.node, meta: meta.clone(), dialer: dialer.clone() };
-    tokio::spawn(detours.run(Arc::downgrade(&driver)));
-    tokio::spawn(slowness::run(
+    task::spawn(detours.run(Arc::downgrade(&driver)));
+    task::spawn(slowness::run(
         identity.node,
         meta.clone(),
         Arc::downgrade(&driver),
         watchdog.clone(),
         clock,
     ));
-    tokio::spawn(healer::run(meta.clone(), Arc::downgrade(&driver), clock, scaling.rebuild_after));
+    task::spawn(healer::run(meta.clone(), Arc::downgrade(&driver), clock, scaling.rebuild_after));
     crate::node::balancing::balancer::spawn(&meta, &driver, &settings, &scaling);
-    tokio::spawn(crate::node::monitoring::events::log_events(
+    task::spawn(crate::node::monitoring::events::log_events(
         meta.clone(),
         Arc::clone(&driver),
         clock,
     ));
 
     let metrics = Arc::new(Metrics::new(Arc::clone(&driver), meta.clone(), clock));
-    let kv = KvService::new(
+    let kv = KvService::with_parts(
         Arc::clone(&driver),
         Arc::clone(&names),
         clock,
         tokens.clone(),
-        Arc::clone(&metrics),
+        Arc::clone(&metrics.calls),
         identity.cluster,
     );
     let (activity, activity_receiver) = watch::channel(Activity::default());
@@ -239,12 +238,12 @@ pub async fn serve_with(
 
     let (shutdown_sender, shutdown) = watch::channel(false);
     threads.serve(&services, &certificates, driver.admission(), &shutdown)?;
-    tokio::spawn(accept::accept(client_listener, threads.client_senders.clone()));
-    tokio::spawn(accept::accept(peer_listener, threads.peer_senders.clone()));
+    task::spawn(accept::accept(client_listener, threads.client_senders.clone()));
+    task::spawn(accept::accept(peer_listener, threads.peer_senders.clone()));
     let startup = async {
         let newest_epoch = discovery.poll_peers().await?;
         let background_discovery = discovery.clone();
-        tokio::spawn(async move {
+        task::spawn(async move {
             let eviction = background_discovery.run_until_evicted().await;
             let _ = eviction_sender.send(RunState::Evicted(eviction));
         });
@@ -360,7 +359,7 @@ async fn bootstrap_or_register(
     if state.addresses.get(&identity.node) != Some(address) {
         let (meta, node, address) = (meta.clone(), identity.node, address.clone());
         // Retry in the background, because the other nodes may still be starting.
-        tokio::spawn(async move {
+        task::spawn(async move {
             while let Err(error) =
                 meta.propose(Change::Readdress { node, address: address.clone() }).await
             {

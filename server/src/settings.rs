@@ -8,13 +8,13 @@ mod log_filter;
 mod memory;
 mod scaling;
 
-use crate::base::error::{Error, Result};
-use crate::net::dial::Dialer;
 use clap::Args;
 use serde::{Deserialize, Serialize};
 use std::net::{Ipv6Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use tonic::codegen::http::uri::Authority;
+use treering_dataplane::base::error::{Error, Result};
+use treering_dataplane::net::dial::Dialer;
 use treering_lsm::base::options::MEMORY_LIMIT_MIN;
 use treering_replication::placement::WEIGHT_MAX;
 
@@ -178,7 +178,10 @@ pub struct Tls {
 impl PartialSettings {
     /// Reads settings from a TOML file.
     pub fn read(path: &Path) -> Result<PartialSettings> {
-        crate::base::toml_file::parse(path, &crate::net::dial::read(path)?)
+        treering_dataplane::base::toml_file::parse(
+            path,
+            &treering_dataplane::net::dial::read(path)?,
+        )
     }
 
     /// Merges two sets of settings. Values in `self` take precedence over those in `other`.

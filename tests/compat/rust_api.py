@@ -45,8 +45,8 @@ def compiler_flags(sources: Path, command: list[str]) -> list[str]:
         and not it["profile"]["test"]
     ]
     # A library can be listed twice, and the last one wins. The copy that serves the build scripts
-    # is unoptimized, and has object code even after `cargo check`.
-    artifacts.sort(key=lambda it: (it["profile"]["opt_level"] != "0", len(it["filenames"]) == 1))
+    # has object code even after `cargo check`, and no debug assertions in the working tree.
+    artifacts.sort(key=lambda it: (it["profile"]["debug_assertions"], len(it["filenames"]) == 1))
     libraries = {it["target"]["name"]: Path(it["filenames"][-1]) for it in artifacts}
     flags = [f"-Ldependency={libraries['tokio'].parent}"]
     return flags + [f"--extern={name}={path}" for name, path in libraries.items()]

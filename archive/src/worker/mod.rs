@@ -13,6 +13,7 @@ use crate::cluster::Host;
 use crate::cluster::access::OpenTarget;
 use crate::repository::to_json;
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use job::{Job, Limits};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -49,7 +50,12 @@ impl Worker {
 
     /// Executes the task of a [`Host::call`], and returns the reply. It compresses and encrypts on
     /// the calling thread.
-    pub async fn execute(&self, task: &[u8]) -> Bytes {
+    pub fn execute<'a>(&'a self, task: &'a [u8]) -> BoxFuture<'a, Bytes> {
+        // Boxed, so that the future is compiled with the optimization level of this crate.
+        Box::pin(self.execute_encoded(task))
+    }
+
+    async fn execute_encoded(&self, task: &[u8]) -> Bytes {
         self.run(task).await.unwrap_or_else(|error| to_json(&Result::<()>::Err(error))).into()
     }
 

@@ -19,10 +19,10 @@ LAYERS = {
     "raft-rs": r"(?<![:\w])raft(_proto)?::",
     "raft": r"treering_replication::raft::",
     "node": r"treering_replication::(node|membership|balance)::",
-    "driver": r"treering_server::driver::",
-    "peer links": r"treering_server::(net::links|net::link_queue|service::peer)::",
-    "DynamoDB API": r"treering_dynamodb::|treering_server::serve::dynamodb::",
-    "service": r"treering_server::(service|admission)::",
+    "driver": r"treering_(server|dataplane)::driver::",
+    "peer links": r"treering_(server|dataplane)::(net::link(s|_queue)|service::(peer|link))::",
+    "DynamoDB API": r"treering_dynamodb::|treering_(server::serve|dataplane)::dynamodb::",
+    "service": r"treering_(server|dataplane)::(service|admission)::",
     "HTTP and runtime": r"\b(h2|hyper|tonic|mio|tokio::(runtime|net|io|time))::",
 }
 ALLOCATOR_PATTERN = re.compile(r"_?mi_|_int_|(malloc|calloc|realloc|free|posix_memalign)$")

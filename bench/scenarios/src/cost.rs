@@ -1,7 +1,8 @@
 //! Measures the cost of replication on top of the store.
 //!
 //! ```text
-//! cargo run --release -p treering-scenarios --all-features --bin cost -- [steps | sums] [ROUNDS]
+//! cargo run --profile dist -p treering-scenarios --all-features --bin cost -- \
+//!     [steps | sums] [ROUNDS]
 //! ```
 //!
 //! - `steps` measures the time in [`Node::step`] per quorum write, summed over all replicas. A

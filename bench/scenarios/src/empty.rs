@@ -1,7 +1,7 @@
 //! A gRPC server whose `Get` returns a constant, as a baseline for the cost of gRPC itself.
 //!
 //! ```text
-//! cargo run --release -p treering-scenarios --all-features --bin empty -- [IP:PORT]
+//! cargo run --profile dist -p treering-scenarios --all-features --bin empty -- [IP:PORT]
 //! ```
 //!
 //! Run `kv_bench --target calls --workload c --loaded` against it and against a real node, and

@@ -2,7 +2,7 @@
 //! range export, and an ingest of the exported files. Raw disk write throughput is the baseline.
 //!
 //! ```text
-//! cargo run --release -p treering-scenarios --all-features --bin moving -- \
+//! cargo run --profile dist -p treering-scenarios --all-features --bin moving -- \
 //!     [DIRECTORY] [MEBIBYTES] [VALUE_BYTES] [ROUNDS]
 //! ```
 //! The run needs about 4 times `MEBIBYTES` of disk space. It also checks the results: the

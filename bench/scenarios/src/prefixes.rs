@@ -2,7 +2,7 @@
 //! database with overlapping tables.
 //!
 //! ```text
-//! cargo run --release -p treering-scenarios --all-features --bin prefixes -- \
+//! cargo run --profile dist -p treering-scenarios --all-features --bin prefixes -- \
 //!     [DIRECTORY] [USERS] [ITEMS] [ROUNDS]
 //! ```
 //! A key consists of a hashed user id (8 bytes) and an item id (8 bytes). Only even-numbered users

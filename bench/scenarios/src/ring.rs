@@ -4,7 +4,7 @@
 //! The unit of placement is the tablet, a fixed range of the token ring.
 //!
 //! ```text
-//! cargo run --release -p treering-scenarios --all-features --bin ring
+//! cargo run --profile dist -p treering-scenarios --all-features --bin ring
 //! ```
 
 use std::collections::BTreeMap;

@@ -1,7 +1,7 @@
 //! Measures how quorum writes scale with threads, without the network.
 //!
 //! ```text
-//! cargo run --release -p treering-scenarios --all-features --bin shards -- \
+//! cargo run --profile dist -p treering-scenarios --all-features --bin shards -- \
 //!     DIRECTORY [THREADS] [ROUNDS] [PUTS]
 //! ```
 //!

@@ -18,8 +18,10 @@ use crate::session::Caller;
 use crate::store::Stores;
 use crate::store::activity::TableReport;
 use crate::{api, maintenance};
+use futures_util::future::BoxFuture;
 use http::request::Parts;
 use http::{Method, Response};
+use std::convert::Infallible;
 use std::sync::Arc;
 
 /// The DynamoDB API of one node.
@@ -34,8 +36,9 @@ impl Gateway {
     }
 
     /// Does this node's share of the background work, and never returns. Every node must run it.
-    pub async fn maintain(&self) {
-        maintenance::run(&self.stores).await;
+    pub fn maintain(&self) -> BoxFuture<'_, Infallible> {
+        // Boxed, so that the future is compiled with the optimization level of this crate.
+        Box::pin(maintenance::run(&self.stores))
     }
 
     /// Returns the tables of all keyspaces, without I/O.

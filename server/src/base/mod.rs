@@ -1,17 +1,13 @@
 //! The lowest layer of the server: protobuf types, the clock, errors and small utilities.
 
-pub mod clock;
-pub(crate) mod deferred_wake;
 pub(crate) mod directory;
-pub mod error;
-#[doc(hidden)]
-pub mod planted;
-pub(crate) mod poll;
-pub(crate) mod semaphore;
-#[doc(hidden)]
-pub mod spare_blocks;
-pub(crate) mod stall;
-pub(crate) mod task;
 pub mod text;
-pub(crate) mod toml_file;
-pub mod wire;
+
+pub use treering_dataplane::base::{clock, error};
+#[doc(hidden)]
+pub use treering_dataplane::base::{planted, spare_blocks};
+
+/// The generated protobuf types, and the limits of the gRPC transport.
+pub mod wire {
+    pub use treering_dataplane::base::wire::{DESCRIPTORS, MESSAGE_BYTES_MAX, SmallCodec, v1};
+}

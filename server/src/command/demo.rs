@@ -6,9 +6,6 @@
 mod control;
 mod node;
 
-use crate::base::wire::v1::StatusRequest;
-use crate::base::wire::v1::admin_client::AdminClient;
-use crate::net::dial::Dialer;
 use clap::{Args, value_parser};
 use control::{Action, Connection, Listener};
 use futures_util::future::select_all;
@@ -22,6 +19,9 @@ use std::time::Duration;
 use tokio::signal::unix::{SignalKind, signal};
 use treering_cli::base::exit::{Exit, Result};
 use treering_cli::base::output;
+use treering_dataplane::base::wire::v1::StatusRequest;
+use treering_dataplane::base::wire::v1::admin_client::AdminClient;
+use treering_dataplane::net::dial::Dialer;
 
 const DEFAULT_HOST: &str = "127.0.0.1";
 const DEFAULT_PORT: u16 = 4200;
@@ -295,7 +295,8 @@ async fn next_exit(nodes: &mut [DemoNode]) -> (u16, String) {
 /// up, the cluster then survives the loss of any node.
 async fn wait_until_formed(address: SocketAddr, node_count: usize) -> Result<()> {
     let voter_count = [5, 3].into_iter().find(|count| *count <= node_count).unwrap_or(1);
-    let mut admin = AdminClient::new(Dialer::default().dial(&address.to_string())?);
+    let channel = Dialer::default().dial(&address.to_string()).map_err(super::command_error)?;
+    let mut admin = AdminClient::new(channel);
     loop {
         let request = StatusRequest { at_rest: true, ..StatusRequest::default() };
         // A failure that lasts means that the node has exited, which the caller detects.

@@ -1,6 +1,5 @@
 //! The server's log: filtering, formatting and the escaping of user text.
 
-use crate::base::error::{Error, Result};
 use crate::base::text::{escape_json, escape_message};
 use crate::settings::Settings;
 use std::fmt::Debug;
@@ -12,6 +11,7 @@ use tracing_subscriber::filter::{FilterExt, LevelFilter, ParseError, Targets, fi
 use tracing_subscriber::fmt::format::{Writer, debug_fn};
 use tracing_subscriber::layer::{Layer, SubscriberExt};
 use tracing_subscriber::util::SubscriberInitExt;
+use treering_dataplane::base::error::{Error, Result};
 
 /// These crates can log the responses of a target, which may quote credentials. They are off unless
 /// the filter names them.

@@ -10,7 +10,6 @@ mod node_backups;
 mod recover;
 mod resources;
 
-use crate::base::error::Error;
 use crate::base::text::escape_message;
 use crate::node::identity::Identity;
 use crate::serve;
@@ -24,6 +23,7 @@ use treering_cli::ClientCommand;
 use treering_cli::base::exit::{self, CommandError, Exit, Result};
 use treering_cli::base::output;
 use treering_cli::manual::ManualCommand;
+use treering_dataplane::base::error::Error;
 
 /// Server, client and administration tool for the Treering distributed key-value database
 ///
@@ -97,7 +97,7 @@ struct Serve {
 }
 
 impl Serve {
-    fn settings(self) -> Result<(Settings, Scaling)> {
+    fn settings(self) -> std::result::Result<(Settings, Scaling), Error> {
         let file = self.config.map(|path| PartialScaling::read_all(&path)).transpose()?;
         let (settings, scaling) = file.unwrap_or_default();
         let settings = self.overrides.or(settings).complete()?;
@@ -151,22 +151,22 @@ impl Program {
     }
 }
 
-impl From<Error> for CommandError {
-    fn from(error: Error) -> CommandError {
-        let exit = if matches!(error, Error::Setting { .. }) { Exit::Usage } else { Exit::Failed };
-        exit.with_message(error.to_string())
-    }
+fn command_error(error: Error) -> CommandError {
+    let exit = if matches!(error, Error::Setting { .. }) { Exit::Usage } else { Exit::Failed };
+    exit.with_message(error.to_string())
 }
 
 fn print_config(serve: Serve) -> Result<()> {
     // TOML cannot hold every value, such as a path that is not UTF-8.
-    let (settings, scaling) = serve.settings()?;
+    let (settings, scaling) = serve.settings().map_err(command_error)?;
     let text = toml::to_string(&settings).and_then(|text| Ok(text + &toml::to_string(&scaling)?));
-    output::print(text.map_err(|error| Error::setting("config", error.to_string()))?)
+    output::print(text.map_err(|error| command_error(Error::setting("config", error.to_string())))?)
 }
 
 fn generate_token(name: &str, rights: &str, is_access_key: bool) -> Result<()> {
-    let random = || crate::node::identity::random_id().map(|part| format!("{part:016x}"));
+    let random = || {
+        crate::node::identity::random_id().map(|part| format!("{part:016x}")).map_err(command_error)
+    };
     let secret = random()? + &random()?;
     let (kind, credentials) = if is_access_key {
         let id = format!("TREE{}", random()?.to_uppercase());
@@ -174,7 +174,7 @@ fn generate_token(name: &str, rights: &str, is_access_key: bool) -> Result<()> {
         ("access-key", format!("id = \"{id}\"\nsecret = \"{secret}\""))
     } else {
         output::print_stderr(&format!("token secret (shown only once): {secret}"));
-        ("token", format!("sha256 = \"{}\"", crate::net::tokens::hash(&secret)))
+        ("token", format!("sha256 = \"{}\"", treering_dataplane::net::tokens::hash(&secret)))
     };
     // An escaped JSON string is also a TOML string, on one line and without control characters.
     let name = output::json_line(&name.into());
@@ -185,16 +185,17 @@ fn generate_token(name: &str, rights: &str, is_access_key: bool) -> Result<()> {
 /// Runs a future to completion on the current thread.
 fn block_on<T>(future: impl Future<Output = Result<T>>) -> Result<T> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let runtime = runtime
-        .map_err(|error| Error::Refused(format!("cannot start the async runtime: {error}")))?;
+    let runtime = runtime.map_err(|error| {
+        Exit::Failed.with_message(format!("cannot start the async runtime: {error}"))
+    })?;
     runtime.block_on(future)
 }
 
 fn run(serve: Serve, may_restart: bool) -> Result<()> {
-    let (settings, mut scaling) = serve.settings()?;
+    let (settings, mut scaling) = serve.settings().map_err(command_error)?;
     // Without it, the local provisioner reports an error when it is first used.
     scaling.program = std::env::current_exe().ok();
-    log::init(&settings)?;
+    log::init(&settings).map_err(command_error)?;
     resources::configure(&settings);
     let program = scaling.program.clone().filter(|_| may_restart);
     block_on(async {
@@ -203,14 +204,14 @@ fn run(serve: Serve, may_restart: bool) -> Result<()> {
         let started = |settings: &Settings, identity| print_banner(settings, dynamodb, identity);
         let result = serve::serve_with(settings, scaling, &mut stop, started).await;
         let (Err(Error::Corrupt(cause)), Some(program)) = (&result, program) else {
-            return Ok(result?);
+            return result.map_err(command_error);
         };
         // A signal may have arrived during the shutdown. The next start then rejoins.
         if tokio::time::timeout(std::time::Duration::from_millis(1), stop).await.is_ok() {
             return Ok(());
         }
         tracing::error!("{cause}; restarting to rejoin the cluster");
-        Err(Error::file(&program)(restart(&program)).into())
+        Err(command_error(Error::file(&program)(restart(&program))))
     })
 }
 

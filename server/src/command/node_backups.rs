@@ -1,9 +1,6 @@
 //! A set of node backups as the source of a restore. The databases are opened read-only, and
 //! [`offline::merge`] combines their records. A tablet of a raft keyspace comes from one of them.
 
-use crate::base::clock::Clock;
-use crate::base::wire::v1::Value;
-use crate::base::wire::v1::scan_response::Entry;
 use crate::meta::StoredMeta;
 use crate::node::backup::checkpoint;
 use crate::node::identity::{self, Identity};
@@ -13,6 +10,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use treering_cli::base::exit::{CommandError, Exit, Result};
 use treering_cli::restore::{Contents, Definition, Retention, Source, Visitor};
+use treering_dataplane::base::clock::Clock;
+use treering_dataplane::base::wire::v1::Value;
+use treering_dataplane::base::wire::v1::scan_response::Entry;
 use treering_lsm::{Db, Options};
 use treering_replication::base::ids::{KeyspaceId, NodeId, TabletId};
 use treering_replication::base::token::Tablets;

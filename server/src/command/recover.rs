@@ -1,14 +1,14 @@
 //! `treering recover`: shows the recovery plan, asks for confirmation and has the plan performed.
 
 use crate::base::text::escape;
-use crate::base::wire::peer::planned_node::Fate;
-use crate::base::wire::peer::recovery_client::RecoveryClient;
-use crate::base::wire::peer::{PlannedKeyspace, RecoverRequest, RecoveryPlan};
 use serde_json::{Value, json};
 use std::io::{BufRead, IsTerminal, Read};
 use treering_cli::base::exit::{Exit, Result};
 use treering_cli::base::output;
 use treering_cli::connection::{Effect, Target};
+use treering_dataplane::base::wire::peer::planned_node::Fate;
+use treering_dataplane::base::wire::peer::recovery_client::RecoveryClient;
+use treering_dataplane::base::wire::peer::{PlannedKeyspace, RecoverRequest, RecoveryPlan};
 
 /// The word that confirms a plan at a terminal.
 const CONFIRMATION: &str = "recover";

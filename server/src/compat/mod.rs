@@ -4,11 +4,13 @@
 
 #![allow(missing_docs, reason = "the replacements have the documentation")]
 
-pub(crate) mod driver;
+pub mod keyspace_names;
+mod metrics;
+pub(crate) mod moved;
 mod renamed;
 
-use crate::base::error::Result;
 use crate::node::engines::register_replication_engine;
+use treering_dataplane::base::error::Result;
 use treering_replication::engine::Engine;
 
 /// Like [`register_replication_engine`], for an engine with the released interface.

@@ -1,6 +1,5 @@
 //! The former names of renamed methods.
 
-use crate::base::wire::peer::{ProposeRequest, ProposeResponse, RaftRequest};
 use crate::meta::{Address, Meta};
 use crate::node::backup::streamer::{BackupChunks, BackupStreamer};
 use crate::node::balancing::rebalance_progress::RebalanceProgress;
@@ -8,6 +7,7 @@ use crate::node::membership::peer_discovery::{PeerDiscovery, Removed};
 use bytes::Bytes;
 use std::io;
 use std::time::Duration;
+use treering_dataplane::base::wire::peer::{ProposeRequest, ProposeResponse, RaftRequest};
 use treering_lsm::Db;
 use treering_replication::base::ids::KeyspaceId;
 

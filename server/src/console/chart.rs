@@ -4,10 +4,10 @@
 //! that one drawing serves the light and the dark theme.
 
 use super::traffic::{History, SLOT_MS, latency_quantile_s};
-use crate::base::wire::peer::TrafficSample;
 use plotters::prelude::*;
 use serde_json::{Value, json};
 use std::ops::Range;
+use treering_dataplane::base::wire::peer::TrafficSample;
 
 /// The number of slots between the left and the right edge of a chart: 5 minutes.
 const SPAN_SLOTS: u64 = 150;

@@ -7,11 +7,6 @@
 use super::reporter::Reporter;
 use super::traffic::{History, SLOT_MS, latency_quantile_s};
 use super::view::{self, Details, Observation};
-use crate::base::wire::peer::telemetry_client::TelemetryClient;
-use crate::base::wire::peer::{NodeReport, ReportRequest, TrafficSample};
-use crate::base::wire::v1::StatusRequest;
-use crate::net::dial::Route;
-use crate::net::status::fetch_status;
 use crate::service::STATUS_TIMEOUT;
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,6 +18,11 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep_until, timeout, timeout_at};
 use tonic::Code;
 use tonic::transport::Channel;
+use treering_dataplane::base::wire::peer::telemetry_client::TelemetryClient;
+use treering_dataplane::base::wire::peer::{NodeReport, ReportRequest, TrafficSample};
+use treering_dataplane::base::wire::v1::StatusRequest;
+use treering_dataplane::net::dial::Route;
+use treering_dataplane::net::status::fetch_status;
 use treering_replication::base::ids::NodeId;
 
 /// The shortest time between two rounds.

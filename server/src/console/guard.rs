@@ -8,17 +8,17 @@
 //! | A page uses the operator's credentials | The token is sent by script, never in a cookie |
 //! | A name or a key contains markup | The policy allows no inline script and no HTML sinks |
 
-use crate::admission::Admission;
-use crate::net::tokens::{Denial, Right, Tokens};
 use crate::settings::Settings;
 use axum::extract::{Request, State};
 use axum::http::uri::Authority;
 use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
-use std::net::IpAddr;
 use std::sync::Arc;
 use tonic::metadata::MetadataMap;
+use treering_dataplane::admission::Admission;
+use treering_dataplane::net::own_host::is_own_host;
+use treering_dataplane::net::tokens::{Denial, Right, Tokens};
 use treering_replication::storage::KEY_BYTES_MAX;
 
 /// The headers of every response.
@@ -120,12 +120,6 @@ fn header_text<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
 fn authority(request: &Request) -> Option<Authority> {
     let from_header = || header_text(request.headers(), "host")?.parse().ok();
     request.uri().authority().cloned().or_else(from_header)
-}
-
-/// Returns true for the hosts that a foreign DNS server cannot point at this node.
-pub(crate) fn is_own_host(host: &str, advertised: &str) -> bool {
-    let is_address = host.trim_start_matches('[').trim_end_matches(']').parse::<IpAddr>().is_ok();
-    is_address || host.eq_ignore_ascii_case("localhost") || host.eq_ignore_ascii_case(advertised)
 }
 
 fn is_cross_origin(request: &Request) -> bool {

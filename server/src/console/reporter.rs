@@ -1,9 +1,6 @@
 //! Describes this node to the collectors of the open consoles.
 
 use super::traffic::{History, SLOT_MS, Totals};
-use crate::base::wire::peer::storage_report::Level;
-use crate::base::wire::peer::telemetry_server::Telemetry;
-use crate::base::wire::peer::{NodeReport, ReportRequest, StorageReport};
 use crate::node::monitoring::metrics::Metrics;
 use crate::service::{AdminService, AutoscaleService};
 use std::convert::Infallible;
@@ -11,6 +8,9 @@ use std::sync::Arc;
 use std::time::Duration;
 use tonic::{Request, Response, Status};
 use treering_cli::status::health::RAFT_LEADERS;
+use treering_dataplane::base::wire::peer::storage_report::Level;
+use treering_dataplane::base::wire::peer::telemetry_server::Telemetry;
+use treering_dataplane::base::wire::peer::{NodeReport, ReportRequest, StorageReport};
 use treering_lsm::Stats;
 use treering_replication::quorum::metrics::{
     HELD_RECORDS, HINTS_DELIVERED, HINTS_STORED, OLDEST_UNVERIFIED_MS,
@@ -77,7 +77,7 @@ impl Reporter {
             let refreshing = tokio::task::spawn_blocking(move || {
                 *cache = (new_report(&admin, &autoscale), admin.clock.elapsed() + REPORT_LIFETIME);
                 #[cfg(feature = "dynamodb")]
-                cache.0.dynamodb.replace(metrics.dynamodb.tables());
+                cache.0.dynamodb.replace(metrics.tables.summary());
                 cache
             });
             cache = refreshing.await.ok()?;

@@ -4,13 +4,13 @@
 //! slot. A console that opens after an incident can therefore show it. Because all nodes use the
 //! same slots, their samples can be summed whenever they arrive.
 
-use crate::base::wire::peer::TrafficSample;
 use crate::node::monitoring::metrics::Metrics;
 use prometheus_client::encoding::text::encode;
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
 use std::collections::BTreeMap;
 use std::time::Duration;
+use treering_dataplane::base::wire::peer::TrafficSample;
 
 /// The length of a slot. It is part of the peer protocol.
 pub(super) const SLOT_MS: u64 = 2000;
@@ -39,9 +39,9 @@ pub(super) struct Totals {
 impl Totals {
     /// Reads the counters at the monotonic time `time`.
     pub(super) fn read(metrics: &Metrics, rejected: u64, time: Duration) -> Totals {
-        let reads = metrics.direct_read_count();
+        let reads = metrics.calls.direct_read_count();
         let mut totals = Totals { time, reads, rejected, ..Totals::default() };
-        for (method, [succeeded, failed]) in metrics.latencies() {
+        for (method, [succeeded, failed]) in metrics.calls.latencies() {
             totals.failed += totals.add_latencies(failed);
             let count = totals.add_latencies(succeeded);
             match method {

@@ -7,11 +7,6 @@
 use super::chart;
 use super::traffic::History;
 use crate::base::text::{escape, escape_message};
-use crate::base::wire::peer::{NodeReport, StorageReport, table_summary::Table};
-use crate::base::wire::v1::autoscale_settings::Mode;
-use crate::base::wire::v1::{
-    ArchiveStatus, AutoscaleStatus, KeyspaceStatus, NodeStatus, StatusResponse,
-};
 use crate::node::monitoring::tables::top_tables;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
@@ -22,6 +17,11 @@ use treering_cli::status::diagnosis::{self, Problem, fold_gauge};
 use treering_cli::status::health::RAFT_LEADERS;
 use treering_cli::status::hot_spots::{self, is_truncated};
 use treering_cli::status::tablets::{is_fixed, split_target};
+use treering_dataplane::base::wire::peer::{NodeReport, StorageReport, table_summary::Table};
+use treering_dataplane::base::wire::v1::autoscale_settings::Mode;
+use treering_dataplane::base::wire::v1::{
+    ArchiveStatus, AutoscaleStatus, KeyspaceStatus, NodeStatus, StatusResponse,
+};
 use treering_replication::quorum::metrics::{
     HELD_RECORDS, HINTS_DELIVERED, HINTS_STORED, OLDEST_UNVERIFIED_MS,
 };
@@ -301,7 +301,7 @@ fn autoscaler_json(status: &AutoscaleStatus) -> Value {
 mod tests {
     use super::*;
     use crate::base::text::is_unprintable;
-    use crate::base::wire::v1::{ArchivedKeyspace, HotKey, NodeLoad, TabletStatus};
+    use treering_dataplane::base::wire::v1::{ArchivedKeyspace, HotKey, NodeLoad, TabletStatus};
 
     /// Returns an observation of 100 nodes, in which every name and message is `text`.
     fn observe(text: &str, tablet_count: u64) -> Observation {

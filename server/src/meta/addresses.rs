@@ -9,12 +9,12 @@
 //! The book also records the *relay* of a node that this one cannot reach directly.
 
 use super::state::{Address, MetaState};
-use crate::base::wire::peer::Place;
-use crate::net::dial::Route;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use tokio::sync::watch;
+use treering_dataplane::base::wire::peer::Place;
+use treering_dataplane::net::dial::Route;
 use treering_replication::base::ids::NodeId;
 
 /// The addresses of all nodes, merged from the metadata log and from gossip.
@@ -70,15 +70,13 @@ impl Addresses {
     }
 }
 
-// `Place` is the protobuf message for a node's ID and address.
-impl Place {
-    pub(super) fn new(node: NodeId, address: Address) -> Place {
-        let Address { peer, client, moves } = address;
-        Place { node: node.0, peer, client, moves }
-    }
+/// Returns the protobuf message for a node's ID and address.
+pub(super) fn to_place((node, address): (NodeId, Address)) -> Place {
+    let Address { peer, client, moves } = address;
+    Place { node: node.0, peer, client, moves }
+}
 
-    pub(super) fn into_parts(self) -> (NodeId, Address) {
-        let Place { node, peer, client, moves } = self;
-        (NodeId(node), Address { peer, client, moves })
-    }
+pub(super) fn from_place(place: Place) -> (NodeId, Address) {
+    let Place { node, peer, client, moves } = place;
+    (NodeId(node), Address { peer, client, moves })
 }

@@ -36,10 +36,10 @@ impl Meta {
 #[cfg(test)]
 pub(super) mod tests {
     use super::*;
-    use crate::base::clock::Clock;
     use crate::meta::raft_keyspaces::tests::join;
     use crate::meta::{Address, Change};
-    use crate::net::dial::Dialer;
+    use treering_dataplane::base::clock::Clock;
+    use treering_dataplane::net::dial::Dialer;
     use treering_lsm::{Db, Options};
     use treering_replication::base::ids::NodeId;
 

@@ -3,9 +3,9 @@
 //! The cluster keeps changing while the operator reads the plan: nodes report progress, and tablets
 //! split. Only a change of the consequences needs a new confirmation.
 
-use crate::base::wire::peer::planned_node::Fate;
-use crate::base::wire::peer::{PlannedKeyspace, RecoverRequest, RecoveryPlan};
 use std::collections::BTreeSet;
+use treering_dataplane::base::wire::peer::planned_node::Fate;
+use treering_dataplane::base::wire::peer::{PlannedKeyspace, RecoverRequest, RecoveryPlan};
 
 /// Returns whether `plan` removes the same nodes and loses the same data as the confirmed plan. An
 /// older command confirms only an epoch.
@@ -50,7 +50,7 @@ fn unsplit(mut keyspace: PlannedKeyspace) -> PlannedKeyspace {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::base::wire::peer::PlannedNode;
+    use treering_dataplane::base::wire::peer::PlannedNode;
 
     #[test]
     fn only_other_consequences_need_a_new_confirmation() {

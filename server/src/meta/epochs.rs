@@ -7,14 +7,14 @@
 use super::fitness::Fitness;
 use super::handle::Meta;
 use super::peers::Peers;
-use crate::base::poll::poll_until;
-use crate::base::wire::peer::{HelloRequest, HelloResponse};
-use crate::base::wire::v1::StatusRequest;
-use crate::net::status::fetch_status;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
+use treering_dataplane::base::poll::poll_until;
+use treering_dataplane::base::wire::peer::{HelloRequest, HelloResponse};
+use treering_dataplane::base::wire::v1::StatusRequest;
+use treering_dataplane::net::status::fetch_status;
 use treering_replication::base::ids::{Epoch, NodeId};
 
 /// How long a node delays its response to a `Hello` that waits for an epoch.

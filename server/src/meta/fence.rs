@@ -12,10 +12,10 @@ use super::addresses::Addresses;
 use super::generation::Generation;
 use super::marks::Marks;
 use super::state::MetaState;
-use crate::base::wire::peer::Stamp;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use tokio::sync::watch;
+use treering_dataplane::base::wire::peer::Stamp;
 use treering_replication::base::ids::NodeId;
 
 /// Stamps this node's messages, and checks the stamps of its peers.

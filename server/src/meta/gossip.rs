@@ -1,16 +1,18 @@
 //! The metadata group's part of the `Hello` exchange: addresses, log positions, removals and
 //! progress marks.
 
+use super::addresses::{from_place, to_place};
 use super::handle::Meta;
 use super::observations::Latencies;
 use super::peers::PROTOCOL;
 use super::state::Address;
-use crate::base::wire::peer::{HelloRequest, HelloResponse, Place, Stamp};
-use crate::net::hello::hello;
 use futures_util::future::join_all;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::timeout;
+use treering_dataplane::base::task;
+use treering_dataplane::base::wire::peer::{HelloRequest, HelloResponse, Place, Stamp};
+use treering_dataplane::net::hello::hello;
 use treering_replication::base::ids::NodeId;
 
 /// Timeout of a `Hello` on an open connection.
@@ -58,7 +60,7 @@ impl Meta {
         if request.cluster == self.cluster {
             // A separate task, so that the probes finish even if the caller stops waiting.
             let merging =
-                tokio::spawn(self.clone().merge_gossip(caller, request.stamp, request.places));
+                task::spawn(self.clone().merge_gossip(caller, request.stamp, request.places));
             response.duplicate_address = merging.await.ok().flatten().unwrap_or_default();
             response.seen_mark = self.fence().marks.of(caller);
             response.was_removed = self.state().was_removed(caller);
@@ -90,7 +92,7 @@ impl Meta {
 
     /// Returns [`Meta::addresses`] in the form that is gossiped to other nodes.
     fn gossip_addresses(&self) -> Vec<Place> {
-        self.addresses.all().into_iter().map(|(node, address)| Place::new(node, address)).collect()
+        self.addresses.all().into_iter().map(to_place).collect()
     }
 
     /// Merges the addresses that `sender`, a node of this cluster, has gossiped. A node that still
@@ -106,7 +108,7 @@ impl Meta {
         if sender == self.node || self.fence().marks.is_stale(stamp) {
             return None;
         }
-        let mut places: Vec<_> = places.into_iter().map(Place::into_parts).collect();
+        let mut places: Vec<_> = places.into_iter().map(from_place).collect();
         if self.fence().is_outdated(stamp) {
             // A survivor that missed a recovery must be reachable in order to catch up.
             let is_member = self.state().addresses.contains_key(&sender);

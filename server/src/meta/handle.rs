@@ -16,9 +16,6 @@ use super::state::{Address, MetaState};
 use super::state_machine::StateMachine;
 use super::state_store::{KEYSPACE, StateStore};
 use super::voters;
-use crate::base::clock::Clock;
-use crate::base::wire::peer::{RaftRequest, raft_request};
-use crate::net::dial::{Dialer, Route};
 use bytes::Bytes;
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
 use openraft::{BasicNode, Config, Raft, ServerState, SnapshotPolicy};
@@ -30,6 +27,9 @@ use std::time::Duration;
 use tokio::sync::{Mutex, RwLock, oneshot, watch};
 use tonic::transport::Channel;
 use treering_archive::cluster::Record;
+use treering_dataplane::base::clock::Clock;
+use treering_dataplane::base::wire::peer::{RaftRequest, raft_request};
+use treering_dataplane::net::dial::{Dialer, Route};
 use treering_lsm::Db;
 use treering_replication::base::ids::{Epoch, NodeId};
 use treering_replication::storage::open_without_blobs;
@@ -75,6 +75,27 @@ pub struct Meta {
     /// The Raft thread exits when the last clone of this sender is dropped.
     _shutdown: Arc<oneshot::Sender<Infallible>>,
 }
+
+treering_dataplane::thread_safe!(Meta {
+    node,
+    cluster,
+    raft,
+    leader,
+    peers,
+    served_epoch,
+    state,
+    archive,
+    settled_voters,
+    addresses,
+    leader_contact_ms,
+    clock,
+    dialer,
+    thread_count,
+    recovery_lock,
+    probe_lock,
+    observations,
+    _shutdown
+});
 
 impl Meta {
     /// Starts Raft on a dedicated thread, from the log and the state stored in `db`.

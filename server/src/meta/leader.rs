@@ -9,12 +9,12 @@ use super::peers::{
 use super::state::{Change, MetaState, Outcome};
 use super::voters::Voters;
 use super::{features, healing, limits, raft_keyspaces};
-use crate::base::poll::poll_until;
 use openraft::{Raft, ServerState};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{Mutex, RwLock, watch};
+use treering_dataplane::base::poll::poll_until;
 use treering_replication::autoscale::{ConfigChange, Phase, Record, Update};
 use treering_replication::base::ids::NodeId;
 use treering_replication::cluster::{Cluster, Command, FeatureCommand};
@@ -58,6 +58,17 @@ pub(super) struct Leader {
     /// tablet between the check and the commit. It is taken before `change_lock`.
     pub(super) tablet_lock: RwLock<()>,
 }
+
+treering_dataplane::thread_safe!(Leader {
+    node,
+    raft,
+    log,
+    peers,
+    state,
+    autoscale,
+    change_lock,
+    tablet_lock
+});
 
 impl Leader {
     /// Commits and applies a proposal. `protocol` is that of its proposer. Waits indefinitely if

@@ -10,7 +10,6 @@
 
 use super::codec::{decode, encode};
 use super::entry::LogTypes;
-use crate::base::stall::CallTracker;
 use openraft::storage::{LogFlushed, RaftLogStorage};
 use openraft::{
     AnyError, Entry, LogId, LogState, OptionalSend, RaftLogReader, StorageError, StorageIOError,
@@ -22,6 +21,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::sync::watch;
+use treering_dataplane::base::stall::CallTracker;
 use treering_lsm::{Db, Error, Keyspace, ReadOptions, WriteBatch, WriteOptions};
 
 const VOTE_KEY: &[u8] = b"vote";

@@ -11,12 +11,12 @@
 //! "marks/" | node u64 -> the newest `Mark` of a peer
 //! ```
 
-use crate::base::clock::Clock;
-use crate::base::stall::CallTracker;
-use crate::base::wire::peer::{Mark, Stamp};
 use parking_lot::Mutex;
 use prost::Message;
 use std::collections::{BTreeMap, BTreeSet};
+use treering_dataplane::base::clock::Clock;
+use treering_dataplane::base::stall::CallTracker;
+use treering_dataplane::base::wire::peer::{Mark, Stamp};
 use treering_lsm::{Db, Error, Keyspace, ReadOptions, WriteBatch, WriteOptions};
 use treering_replication::base::ids::NodeId;
 

@@ -52,14 +52,14 @@ mod voters;
 pub use entry::TypeConfig;
 pub use error::MetaError;
 pub use handle::Meta;
-pub use state::{
-    Address, Change, DEFAULT_KEYSPACE, MetaState, Outcome, default_settings, keyspace_name,
-};
+pub use state::{Address, Change, MetaState, Outcome, default_settings};
+pub use treering_dataplane::keyspace_names::{DEFAULT_KEYSPACE, keyspace_name};
 
 pub(crate) use codec::{decode, encode};
 pub(crate) use limits::automatic_max;
 pub(crate) use observations::{Latencies, Outage};
 pub(crate) use peers::PROTOCOL;
+pub(crate) use state::metadata_source;
 pub(crate) use state_store::KEYSPACE;
 pub(crate) use stored::StoredMeta;
 

@@ -11,7 +11,6 @@
 use super::codec::{decode, encode};
 use super::entry::{LogTypes, Payload};
 use super::peers::{PROTOCOL, Peers};
-use crate::base::wire::peer::{RaftRequest, raft_request::Request};
 use bytes::Bytes;
 use openraft::error::{InstallSnapshotError, RPCError, RaftError, RemoteError, Unreachable};
 use openraft::network::{RPCOption, RaftNetwork, RaftNetworkFactory};
@@ -26,6 +25,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::JoinHandle;
 use tonic::{Code, Status};
+use treering_dataplane::base::task;
+use treering_dataplane::base::wire::peer::{RaftRequest, raft_request::Request};
 use treering_replication::base::ids::NodeId;
 
 /// Deadline of one call. HTTP/2 keep-alive detects a dead connection much earlier.
@@ -191,7 +192,7 @@ impl AppendRange {
 impl RaftClient {
     fn start_append(&mut self, request: AppendEntriesRequest<LogTypes>) {
         let range = AppendRange::of(&request);
-        self.in_flight = Some((range, tokio::spawn(self.sender.clone().append(request))));
+        self.in_flight = Some((range, task::spawn(self.sender.clone().append(request))));
     }
 
     /// Waits for the append in flight. If the wait is cancelled, the append stays in flight.
@@ -278,8 +279,7 @@ impl RaftNetwork<LogTypes> for RaftClient {
     ) -> Result<VoteResponse<u64>, RaftRpcError<RaftError<u64>>> {
         let (sender, request) = (self.sender.clone(), Request::Vote(Bytes::from(encode(&request))));
         // If this election times out during the handshake, the next one finds the connection open.
-        let response =
-            tokio::spawn(async move { sender.send(request, Duration::ZERO).await }).await;
+        let response = task::spawn(async move { sender.send(request, Duration::ZERO).await }).await;
         self.sender.parse_response(response.map_err(|error| Unreachable::new(&error))?)
     }
 }

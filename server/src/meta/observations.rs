@@ -2,9 +2,9 @@
 //!
 //! Background tasks record it, and the status, the metrics and `Hello` report it.
 
-use crate::base::wire::v1::{ClusterEvent, TabletSizes};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
+use treering_dataplane::base::wire::v1::{ClusterEvent, TabletSizes};
 use treering_replication::base::ids::NodeId;
 
 const EVENT_COUNT_MAX: usize = 50;

@@ -7,12 +7,6 @@
 use super::addresses::Addresses;
 use super::fence::Fence;
 use super::fitness::Fitness;
-use crate::base::clock::Clock;
-use crate::base::poll::poll_until;
-use crate::base::wire::MESSAGE_BYTES_MAX;
-use crate::base::wire::peer::peer_client::PeerClient;
-use crate::base::wire::peer::{HelloRequest, HelloResponse};
-use crate::net::dial::{Dialer, Route};
 use parking_lot::Mutex;
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -22,6 +16,12 @@ use tokio::runtime::Handle;
 use tokio::time::timeout;
 use tonic::Status;
 use tonic::transport::Channel;
+use treering_dataplane::base::clock::Clock;
+use treering_dataplane::base::poll::poll_until;
+use treering_dataplane::base::wire::MESSAGE_BYTES_MAX;
+use treering_dataplane::base::wire::peer::peer_client::PeerClient;
+use treering_dataplane::base::wire::peer::{HelloRequest, HelloResponse};
+use treering_dataplane::net::dial::{Dialer, Route};
 use treering_replication::base::ids::NodeId;
 
 /// The version of the peer protocol that this build reports.
@@ -85,6 +85,19 @@ pub(super) struct Peers {
     has_rejected_batch: AtomicBool,
     learners: Mutex<BTreeSet<NodeId>>,
 }
+
+treering_dataplane::thread_safe!(Peers {
+    cluster,
+    clock,
+    fence,
+    fitness,
+    dialer,
+    addresses,
+    runtime,
+    peers,
+    has_rejected_batch,
+    learners
+});
 
 impl Peers {
     pub(super) fn new(

@@ -5,11 +5,11 @@
 //! least 1 s before it campaigns, and asks the other voters in that time.
 
 use super::handle::Meta;
-use crate::base::wire::peer::HelloRequest;
 use futures_util::future::join_all;
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
+use treering_dataplane::base::wire::peer::HelloRequest;
 use treering_replication::base::ids::NodeId;
 
 /// A voter that responds later counts as one that would vote.

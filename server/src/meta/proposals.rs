@@ -8,12 +8,12 @@ use super::leader::{CommitResult, RETRY_DELAY};
 use super::peers::{EXTENDED_RAFT_PROTOCOL, HEALING_PROTOCOL, PROTOCOL, RAFT_PROTOCOL};
 use super::state::{Change, Outcome};
 use super::{features, healing, limits, raft_keyspaces, reports};
-use crate::base::poll::poll_until;
-use crate::base::wire::peer::{HelloRequest, ProposeRequest, ProposeResponse};
-use crate::net::hello::hello;
 use bytes::Bytes;
 use std::sync::Arc;
 use tokio::sync::mpsc;
+use treering_dataplane::base::poll::poll_until;
+use treering_dataplane::base::wire::peer::{HelloRequest, ProposeRequest, ProposeResponse};
+use treering_dataplane::net::hello::hello;
 use treering_replication::base::ids::NodeId;
 use treering_replication::cluster::{Command, FeatureCommand, HealingCommand, ReplicaSwap};
 

@@ -3,9 +3,9 @@
 use super::generation::Generation;
 use super::raft_keyspaces;
 use super::state::MetaState;
-use crate::base::wire::peer::PlannedKeyspace;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
+use treering_dataplane::base::wire::peer::PlannedKeyspace;
 use treering_replication::base::ids::{Epoch, KeyspaceId, NodeId};
 use treering_replication::cluster::{Cluster, Command, Keyspace, Phase};
 use treering_replication::placement::{NodeSpec, ReplicationFactor};

@@ -17,17 +17,17 @@ use super::peers::RECOVERY_PROTOCOL;
 use super::recovered_state::{blocks_removal, plan_keyspaces, recovered};
 use super::state::MetaState;
 use super::state_machine::encode_snapshot;
-use crate::base::wire::peer::planned_node::Fate;
-use crate::base::wire::peer::{
-    HelloRequest, HelloResponse, PlannedNode, RecoverRequest, RecoveryPlan,
-};
-use crate::net::hello::hello;
 use futures_util::future::join_all;
 use openraft::{
     BasicNode, CommittedLeaderId, LogId, Membership, Snapshot, SnapshotMeta, StoredMembership, Vote,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Cursor;
+use treering_dataplane::base::wire::peer::planned_node::Fate;
+use treering_dataplane::base::wire::peer::{
+    HelloRequest, HelloResponse, PlannedNode, RecoverRequest, RecoveryPlan,
+};
+use treering_dataplane::net::hello::hello;
 use treering_replication::base::ids::NodeId;
 use treering_replication::cluster::Cluster;
 

@@ -10,10 +10,10 @@
 use super::handle::Meta;
 use super::network::request_campaign;
 use super::peers::CAMPAIGN_PROTOCOL;
-use crate::base::stall::CallTracker;
 use futures_util::future::join_all;
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering::Relaxed;
+use treering_dataplane::base::stall::CallTracker;
 use treering_replication::base::ids::NodeId;
 
 impl Meta {

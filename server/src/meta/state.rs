@@ -4,22 +4,18 @@
 //! of the disk and wire formats.
 
 use super::error::MetaError;
-use crate::base::wire::is_dynamodb_name;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
+use std::sync::Arc;
+use tokio::sync::watch;
+use treering_dataplane::base::wire::is_dynamodb_name;
+use treering_dataplane::keyspace_names::{DEFAULT_KEYSPACE, Metadata, MetadataSource};
 use treering_replication::autoscale::Update;
 use treering_replication::base::ids::{KeyspaceId, NodeId};
 use treering_replication::base::token::Tablets;
 use treering_replication::cluster::{self, Cluster, Command, FeatureCommand, RETRY_MS, Settings};
 use treering_replication::placement::{NodeSpec, ReplicationFactor};
 use treering_replication::version::Conflict;
-
-/// The name of the keyspace that is created together with the cluster.
-pub const DEFAULT_KEYSPACE: &str = "default";
-/// Resolves the keyspace name in a client request. An empty name means [`DEFAULT_KEYSPACE`].
-pub fn keyspace_name(name: &str) -> &str {
-    if name.is_empty() { DEFAULT_KEYSPACE } else { name }
-}
 
 /// The replication factor that the default keyspace grows to as nodes join.
 const DEFAULT_FACTOR: u16 = 3;
@@ -143,6 +139,25 @@ mod cluster_bytes {
     ) -> Result<Cluster, D::Error> {
         Cluster::decode(&Vec::<u8>::deserialize(deserializer)?).map_err(serde::de::Error::custom)
     }
+}
+
+impl Metadata for MetaState {
+    fn is_founded(&self) -> bool {
+        self.id != 0
+    }
+
+    fn cluster(&self) -> &Cluster {
+        &self.cluster
+    }
+
+    fn client_addresses(&self) -> Vec<(u64, String)> {
+        self.addresses.iter().map(|(id, it)| (id.0, it.client.clone())).collect()
+    }
+}
+
+/// Gives the data plane access to the latest of `states`.
+pub(crate) fn metadata_source(states: watch::Receiver<Arc<MetaState>>) -> MetadataSource {
+    Box::new(move || Arc::<MetaState>::clone(&states.borrow()))
 }
 
 impl MetaState {

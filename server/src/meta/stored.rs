@@ -5,8 +5,8 @@ use super::log::DiskFullRetry;
 use super::marks::Marks;
 use super::state::MetaState;
 use super::state_store::{KEYSPACE, StateStore};
-use crate::base::clock::Clock;
 use std::sync::Arc;
+use treering_dataplane::base::clock::Clock;
 use treering_lsm::Db;
 use treering_replication::storage::open_without_blobs;
 

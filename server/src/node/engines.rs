@@ -1,10 +1,10 @@
 //! The replication engines of this process: the built-in ones, and those that the program has
 //! registered.
 
-use crate::base::error::{Error, Result};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use treering_dataplane::base::error::{Error, Result};
 use treering_replication::cluster::{RAFT, Settings};
 use treering_replication::node::builtin_engine;
 use treering_replication::protocol::Engine;

@@ -22,14 +22,14 @@ pub use join::joining;
 
 pub(crate) use applicant::Applicant;
 
-use crate::base::error::{Error, Result};
-use crate::base::wire::peer::HelloRequest;
 use crate::meta::{Address, decode, encode};
-use crate::net::dial::Dialer;
-use crate::net::hello::hello;
 use crate::settings::Settings;
 use applicant::Admission;
 use serde::{Deserialize, Serialize};
+use treering_dataplane::base::error::{Error, Result};
+use treering_dataplane::base::wire::peer::HelloRequest;
+use treering_dataplane::net::dial::Dialer;
+use treering_dataplane::net::hello::hello;
 use treering_lsm::{Db, Keyspace, ReadOptions, WriteOptions};
 use treering_replication::base::ids::NodeId;
 use treering_replication::storage::open_without_blobs;

@@ -1,5 +1,5 @@
 //! The supporting components of a server node. [`crate::serve`] creates and connects them. The
-//! replication state machine is not here: [`crate::driver`] runs it.
+//! replication state machine is not here: [`treering_dataplane::driver`] runs it.
 //!
 //! | module | purpose |
 //! | --- | --- |
@@ -13,14 +13,12 @@
 //! | `watchdog` | Gives up leaderships while the node is stalled, slow, isolated or stopping. |
 //! | `resources` | Measures CPU and disk space. |
 //! | `engines` | Creates the built-in and the registered replication engines. |
-//! | [`keyspace_names`] | Resolves the keyspace names in client requests to IDs. |
 
 pub(crate) mod backup;
 pub(crate) mod balancing;
 pub(crate) mod engines;
 pub(crate) mod healer;
 pub mod identity;
-pub mod keyspace_names;
 pub(crate) mod membership;
 pub(crate) mod monitoring;
 pub(crate) mod resources;
@@ -32,7 +30,8 @@ pub(crate) mod watchdog;
 pub use self::{
     backup::{checkpoint, streamer as backup_streamer, streamer as mover},
     balancing::{rebalance_progress, rebalance_progress as moves},
-    keyspace_names as names,
     membership::{peer_discovery, peer_discovery as neighbours},
     monitoring::{events, metrics},
 };
+#[doc(hidden)]
+pub use crate::compat::{keyspace_names, keyspace_names as names};

@@ -9,17 +9,17 @@
 //! carries the round-trip time of the previous one.
 
 use super::watchdog::Watchdog;
-use crate::base::clock::Clock;
-use crate::base::wire::peer::HelloRequest;
-use crate::driver::Driver;
 use crate::meta::{Latencies, Meta};
-use crate::net::hello::hello_on;
 use futures_util::future::join_all;
 use std::collections::BTreeMap;
 use std::sync::Weak;
 use std::time::Duration;
 use tokio::time::MissedTickBehavior;
 use tonic::transport::Channel;
+use treering_dataplane::base::clock::Clock;
+use treering_dataplane::base::wire::peer::HelloRequest;
+use treering_dataplane::driver::Driver;
+use treering_dataplane::net::hello::hello_on;
 use treering_replication::base::ids::NodeId;
 use treering_replication::placement::NodeSpec;
 

@@ -5,15 +5,16 @@
 //! thread that takes no lock.
 
 use super::monitoring::health::RAFT_MOVABLE_LEADERS;
-use crate::base::poll::poll_until;
-use crate::base::stall::{CallTracker, StallDetector};
-use crate::driver::Driver;
 use crate::meta::Meta;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering::Relaxed};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
+use treering_dataplane::base::poll::poll_until;
+use treering_dataplane::base::stall::{CallTracker, StallDetector};
+use treering_dataplane::base::task;
+use treering_dataplane::driver::Driver;
 use treering_replication::membership::HEARTBEAT_US;
 
 const INTERVAL: Duration = Duration::from_millis(100);
@@ -56,9 +57,9 @@ impl Watchdog {
         };
         let (thread, for_disk) = (std::thread::Builder::new(), watchdog.clone());
         thread.name("treering-watchdog".to_owned()).spawn(move || for_disk.watch_disk())?;
-        tokio::spawn(watchdog.clone().watch_links());
-        tokio::spawn(watchdog.clone().abdicate_while_unfit());
-        tokio::spawn(watchdog.clone().repeat_pre_votes());
+        task::spawn(watchdog.clone().watch_links());
+        task::spawn(watchdog.clone().abdicate_while_unfit());
+        task::spawn(watchdog.clone().repeat_pre_votes());
         Ok(watchdog)
     }
 

@@ -1,7 +1,5 @@
 //! Admission control for the calls outside the `Kv` service: administration, health and reflection.
 
-use crate::admission::Admission;
-use crate::base::semaphore::Permit;
 use axum::body::Body;
 use axum::extract::Request;
 use axum::middleware::Next;
@@ -12,6 +10,8 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use tonic::Status;
+use treering_dataplane::admission::Admission;
+use treering_dataplane::base::semaphore::Permit;
 
 /// The maximum request size of these services. Their requests hold little more than names.
 pub(super) const REQUEST_BYTES_MAX: usize = 32 << 10;

@@ -4,8 +4,6 @@
 //! The engines repair tablets. Nothing repairs the node's own state, its copy of the metadata, the
 //! records that it holds as a substitute or its Raft votes.
 
-use crate::base::error::{Error, Result};
-use crate::base::wire::v1::{StatusRequest, StatusResponse};
 use crate::node::membership::dispensable;
 use crate::node::membership::member_file::Member;
 use crate::node::monitoring::health::{
@@ -18,6 +16,8 @@ use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 use treering_cli::status::diagnosis::fold_gauge;
 use treering_cli::status::health::{DISK_FULL, RAFT_COPYING};
+use treering_dataplane::base::error::{Error, Result};
+use treering_dataplane::base::wire::v1::{StatusRequest, StatusResponse};
 use treering_lsm::Db;
 use treering_replication::cluster::RAFT;
 use treering_replication::quorum::metrics::TABLETS_REBUILDING;
@@ -122,7 +122,7 @@ pub(super) fn request_rejoin(data: &Path, corruption: String, otherwise: Error) 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::base::wire::v1::{Gauge, NodeStatus};
+    use treering_dataplane::base::wire::v1::{Gauge, NodeStatus};
 
     #[test]
     fn only_copies_that_can_remove_the_corruption_postpone_a_rejoin() {

@@ -1,22 +1,20 @@
 //! Loads and reloads the TLS certificates and the tokens, and logs failed handshakes.
 
-use crate::base::error::Result;
 use crate::base::text::escape_message;
 use crate::meta::Meta;
-use crate::net::tls::{Callers, Certificates};
-use crate::net::tokens::Tokens;
 use crate::settings::Settings;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::signal::unix::Signal;
+use treering_dataplane::base::error::Result;
+use treering_dataplane::net::tls::PortCertificates;
+use treering_dataplane::net::tls::{Callers, Certificates};
+use treering_dataplane::net::tokens::Tokens;
 
 /// The interval between reloads of the TLS certificates and the token file.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(10);
 /// Failed handshakes are checked at this interval, and logged at most once per reload interval.
 const FAILURE_INTERVAL: Duration = Duration::from_secs(1);
-
-/// The TLS certificates of the client port and of the peer port, in that order.
-pub(super) type PortCertificates = [Option<Arc<Certificates>>; 2];
 
 pub(super) fn load_certificates(settings: &Settings) -> Result<PortCertificates> {
     let Some(tls) = &settings.tls else { return Ok([None, None]) };

@@ -4,24 +4,15 @@
 //! | --- | --- |
 //! | `host` | Gives the gateway access to the keyspaces, through the in-flight window. |
 //! | `archive` | Gives it access to their past states. |
-//! | `endpoint` | Admits one request, reads its body and passes it to the gateway. |
-//! | `connection` | Serves HTTP/1, and closes idle connections. |
 
 mod archive;
-mod connection;
-mod endpoint;
 mod host;
 
 use super::startup::reject_clients;
-use crate::base::error::{Error, Result};
-use crate::net::accept::{self, SocketSender};
-use crate::net::tls::Certificates;
-use crate::node::keyspace_names::KeyspaceNames;
 use crate::node::monitoring::metrics::Metrics;
 use crate::service::AdminService;
 use crate::settings::{Scaling, Settings};
 use archive::NodeArchive;
-use endpoint::Endpoint;
 use host::NodeHost;
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,6 +21,11 @@ use tokio::runtime::Handle;
 use tokio::sync::{oneshot, watch};
 use tokio::task::JoinSet;
 use treering_archive::cluster::Host as ArchiveHost;
+use treering_dataplane::base::error::{Error, Result};
+use treering_dataplane::dynamodb::{Endpoint, spawn_server};
+use treering_dataplane::keyspace_names::KeyspaceNames;
+use treering_dataplane::net::accept::{self, SocketSender};
+use treering_dataplane::net::tls::Certificates;
 use treering_dynamodb::Gateway;
 
 /// How long in-flight requests may take to finish during shutdown.
@@ -89,20 +85,28 @@ impl DynamoDb {
             NodeArchive::new(host, runtime, settings.data.clone(), memory_bytes)
         });
         let gateway = Arc::new(Gateway::new(Arc::new(NodeHost::new(admin, names, archive))));
-        metrics.dynamodb.report_tables_of(&gateway);
+        metrics.tables.report_those_of(&gateway);
         if let Some(threads) = self.threads.take() {
-            let endpoint = Arc::new(Endpoint::new(&gateway, settings, admin, metrics));
+            let checks_host =
+                admin.tokens.is_none() && settings.tls.is_none() && !settings.insecure;
+            let endpoint = Arc::new(Endpoint {
+                admission: Arc::clone(admin.driver.admission()),
+                gateway: Arc::clone(&gateway),
+                tokens: admin.tokens.clone(),
+                metrics: Arc::clone(&metrics.calls),
+                checked_host: checks_host.then(|| settings.advertise.clone()),
+            });
             let senders = runtimes.iter().map(|runtime| {
                 let _context = runtime.enter();
                 let is_stopping = self.is_stopping.subscribe();
-                connection::spawn_server(Arc::clone(&endpoint), certificates.clone(), is_stopping)
+                spawn_server(Arc::clone(&endpoint), certificates.clone(), is_stopping)
             });
             // The listener's task waits for them until `stop`.
             let _ = threads.send(senders.collect());
         }
         // An index build must not delay the metadata group, which runs on the current thread.
         let runtime = runtimes.last().expect("a node has a serving thread");
-        self.tasks.spawn_on(async move { gateway.maintain().await }, runtime);
+        self.tasks.spawn_on(async move { match gateway.maintain().await {} }, runtime);
     }
 
     /// Closes the port, and waits for the requests in flight. A request has several steps, so the

@@ -7,9 +7,6 @@
 //! The status of the name [`PREFERRED`] is stricter. It is only advice for clients, which use the
 //! other nodes while they have a choice.
 
-use crate::base::poll::poll_until;
-use crate::base::wire::v1::kv_server::KvServer;
-use crate::driver::Driver;
 use crate::meta::Meta;
 use crate::node::watchdog::Watchdog;
 use crate::service::KvService;
@@ -19,6 +16,9 @@ use std::time::Duration;
 use tonic::server::NamedService;
 use tonic_health::ServingStatus;
 use tonic_health::server::HealthReporter;
+use treering_dataplane::base::poll::poll_until;
+use treering_dataplane::base::wire::v1::kv_server::KvServer;
+use treering_dataplane::driver::Driver;
 
 const READY_INTERVAL: Duration = Duration::from_millis(500);
 const PREFERRED_INTERVAL: Duration = Duration::from_millis(100);

@@ -2,28 +2,16 @@
 
 use super::archive::Archiver;
 use super::control;
-use crate::base::error::{Error, Result};
-use crate::base::wire::peer::archive_worker_server::ArchiveWorkerServer;
-use crate::base::wire::peer::peer_server::PeerServer;
-use crate::base::wire::peer::recovery_server::RecoveryServer;
-use crate::base::wire::v1::admin_server::AdminServer;
-use crate::base::wire::v1::archive_server::ArchiveServer;
-use crate::base::wire::v1::autoscale_server::AutoscaleServer;
-use crate::base::wire::v1::change_admin_server::ChangeAdminServer;
-use crate::base::wire::v1::tablet_admin_server::TabletAdminServer;
-use crate::base::wire::{DESCRIPTORS, MESSAGE_BYTES_MAX};
 use crate::console::Console;
-use crate::net::tokens::{Right, Tokens};
 use crate::node::monitoring::metrics::Metrics;
 use crate::service::{
-    AdminService, ArchiveService, AutoscaleService, KvService, PeerService, RecoveryService, Relay,
+    AdminService, ArchiveService, AutoscaleService, PeerService, RecoveryService,
 };
+use axum::Extension;
 use axum::extract::Request;
-use axum::http::{HeaderMap, Method, StatusCode, Version, header};
+use axum::http::{StatusCode, header};
 use axum::middleware::from_fn;
-use axum::response::{IntoResponse, Response};
 use axum::routing::{MethodRouter, get};
-use axum::{Extension, Router};
 use std::sync::Arc;
 use tonic::metadata::MetadataMap;
 use tonic::service::Routes;
@@ -31,6 +19,18 @@ use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_server::Health;
 use tonic_health::server::{HealthReporter, HealthService};
+use treering_dataplane::base::error::{Error, Result};
+use treering_dataplane::base::wire::peer::archive_worker_server::ArchiveWorkerServer;
+use treering_dataplane::base::wire::peer::peer_server::PeerServer;
+use treering_dataplane::base::wire::peer::recovery_server::RecoveryServer;
+use treering_dataplane::base::wire::v1::admin_server::AdminServer;
+use treering_dataplane::base::wire::v1::archive_server::ArchiveServer;
+use treering_dataplane::base::wire::v1::autoscale_server::AutoscaleServer;
+use treering_dataplane::base::wire::v1::change_admin_server::ChangeAdminServer;
+use treering_dataplane::base::wire::v1::tablet_admin_server::TabletAdminServer;
+use treering_dataplane::base::wire::{DESCRIPTORS, MESSAGE_BYTES_MAX};
+use treering_dataplane::net::tokens::{Right, Tokens};
+use treering_dataplane::service::{KvService, grpc_only, link_route, with_relay};
 
 /// The Prometheus text exposition format.
 const METRICS_CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
@@ -101,8 +101,10 @@ pub(super) fn services(
         .route("/metrics", metrics_page(metrics, tokens))
         .route("/healthz", get(|| async { "ok\n" }))
         .route("/readyz", readiness(health.clone()));
-    let link = peer.clone().link_route();
-    let relay = Relay::new(admin.meta.clone(), admin.dialer.clone());
+    let link = link_route(Arc::clone(&admin.driver), Arc::new(peer.clone()));
+    let (meta, dialer) = (admin.meta.clone(), admin.dialer.clone());
+    let member_address =
+        move |node| meta.peer_address(node).filter(|_| meta.state().addresses.contains_key(&node));
     let peer_routes = Routes::new(
         PeerServer::new(peer)
             .max_decoding_message_size(2 * limit)
@@ -124,47 +126,9 @@ pub(super) fn services(
         ..autoscale
     }))
     .add_service(AdminServer::new(AdminService { tokens: None, is_for_nodes: true, ..admin }));
-    let relay = from_fn(move |request, next| relay.clone().handle(request, next));
-    let peer_routes = grpc_only(peer_routes.into_axum_router().merge(link).route_layer(relay));
+    let peer_routes = peer_routes.into_axum_router().merge(link);
+    let peer_routes = grpc_only(with_relay(peer_routes, dialer, Arc::new(member_address)));
     Ok((health, [client_routes, peer_routes].map(|router| Routes::from(router).prepare())))
-}
-
-/// Restricts the routes added so far to gRPC requests, and handles unknown paths.
-///
-/// A browser sends a cross-origin POST with a form or text content type without a preflight, so
-/// any web page could otherwise call a node on localhost. After DNS rebinding, a page can send any
-/// content type, but its POST has an `Origin` header, and uses HTTP/1.1 unless there is TLS.
-fn grpc_only(router: Router) -> Router {
-    router.route_layer(axum::middleware::map_request(require_grpc)).fallback(unknown_path)
-}
-
-async fn require_grpc(request: Request) -> std::result::Result<Request, Response> {
-    if !is_grpc(request.headers()) {
-        let message = "this path requires content-type application/grpc\n";
-        return Err((StatusCode::UNSUPPORTED_MEDIA_TYPE, message).into_response());
-    }
-    if request.method() != Method::POST {
-        return Err((StatusCode::METHOD_NOT_ALLOWED, [(header::ALLOW, "POST")]).into_response());
-    }
-    if request.version() < Version::HTTP_2 && request.headers().contains_key(header::ORIGIN) {
-        return Err((StatusCode::FORBIDDEN, "web pages cannot call the gRPC API\n").into_response());
-    }
-    Ok(request)
-}
-
-/// Returns true if the content type is gRPC with protobuf messages.
-fn is_grpc(headers: &HeaderMap) -> bool {
-    let value = headers.get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok());
-    let media_type = value.and_then(|value| value.split(';').next()).unwrap_or_default().trim();
-    let accepted = ["application/grpc", "application/grpc+proto"];
-    accepted.iter().any(|accepted_type| media_type.eq_ignore_ascii_case(accepted_type))
-}
-
-async fn unknown_path(request: Request) -> Response {
-    match is_grpc(request.headers()) {
-        true => tonic::Status::unimplemented("").into_http(),
-        false => (StatusCode::NOT_FOUND, "not found\n").into_response(),
-    }
 }
 
 /// Responds with 200 while the gRPC health status of the node is SERVING, and 503 otherwise.

@@ -1,13 +1,8 @@
 //! Opens the data directory and establishes which node it belongs to.
 
 use super::corruption;
-use crate::admission::MemoryPlan;
-use crate::base::clock::Clock;
 use crate::base::directory::create_private;
-use crate::base::error::{Error, Result};
 use crate::meta::{Address, StoredMeta};
-use crate::net::dial::Dialer;
-use crate::net::tls::Certificates;
 use crate::node::backup::checkpoint;
 use crate::node::identity::{self, Applicant, Identity};
 use crate::node::membership::copy_check::CopyCheck;
@@ -22,6 +17,11 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::TcpListener;
 use tokio::time::timeout;
+use treering_dataplane::admission::MemoryPlan;
+use treering_dataplane::base::clock::Clock;
+use treering_dataplane::base::error::{Error, Result};
+use treering_dataplane::net::dial::Dialer;
+use treering_dataplane::net::tls::Certificates;
 use treering_lsm::{Db, Options};
 use treering_replication::version::Record;
 

@@ -2,16 +2,16 @@
 //! the keyspace name cache. The epoch is the version of that metadata.
 
 use super::RunState;
-use crate::base::poll::poll_until;
-use crate::driver::Driver;
 use crate::meta::Meta;
-use crate::net::links::Links;
-use crate::node::keyspace_names::KeyspaceNames;
 use crate::node::membership::peer_discovery::{Eviction, PeerDiscovery};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::timeout;
+use treering_dataplane::base::poll::poll_until;
+use treering_dataplane::driver::Driver;
+use treering_dataplane::keyspace_names::KeyspaceNames;
+use treering_dataplane::net::links::Links;
 use treering_replication::base::ids::{Epoch, NodeId};
 use treering_replication::node::Input;
 

@@ -2,8 +2,8 @@
 //!
 //! `tracing` reads any unknown word as a module name, so a misspelt level would disable the log.
 
-use crate::base::error::{Error, Result};
 use tracing_subscriber::filter::{LevelFilter, Targets};
+use treering_dataplane::base::error::{Error, Result};
 
 const DEFAULT_FILTER: &str = "info,openraft=error";
 

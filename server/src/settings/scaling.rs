@@ -5,13 +5,13 @@
 //! are separate types, because programs construct that one field by field.
 
 use super::{PartialSettings, check_peer_addresses, parse_bytes, with_unit};
-use crate::base::error::{Error, Result};
 use clap::Args;
 use serde::{Deserialize, Serialize};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use treering_cli::base::duration::parse_seconds;
+use treering_dataplane::base::error::{Error, Result};
 
 /// The keys of [`PartialScaling`] in a configuration file.
 const KEYS: [&str; 11] = [
@@ -210,7 +210,11 @@ impl Default for Scaling {
 impl PartialScaling {
     /// Reads all settings from a TOML file.
     pub fn read_all(path: &Path) -> Result<(PartialSettings, PartialScaling)> {
-        crate::base::toml_file::parse_split(path, &crate::net::dial::read(path)?, &KEYS)
+        treering_dataplane::base::toml_file::parse_split(
+            path,
+            &treering_dataplane::net::dial::read(path)?,
+            &KEYS,
+        )
     }
 
     /// Merges two sets of settings. Values in `self` take precedence over those in `other`.
@@ -288,7 +292,11 @@ mod tests {
     use super::*;
 
     fn error_of(text: &str) -> String {
-        let parsed = crate::base::toml_file::parse_split(Path::new("f"), text.as_bytes(), &KEYS);
+        let parsed = treering_dataplane::base::toml_file::parse_split(
+            Path::new("f"),
+            text.as_bytes(),
+            &KEYS,
+        );
         let checked = parsed.and_then(|(settings, scaling): (PartialSettings, PartialScaling)| {
             scaling.complete()?.check(&settings.complete()?)
         });

@@ -1,9 +1,9 @@
 //! Benchmarks that start a cluster of server processes on this machine.
 //!
 //! ```text
-//! cargo build --release
-//! cargo run --release -p treering-scenarios --all-features --bin cluster -- \
-//!     overload target/release/treering
+//! cargo build --profile dist
+//! cargo run --profile dist -p treering-scenarios --all-features --bin cluster -- \
+//!     overload target/dist/treering
 //! ```
 
 mod join_latency;

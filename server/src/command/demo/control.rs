@@ -14,6 +14,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::mpsc;
 use treering_cli::base::exit::{Exit, Result};
+use treering_dataplane::base::task;
 
 const MESSAGE_BYTES_MAX: u64 = 16 << 10;
 /// The time that a client has to send its request.
@@ -63,7 +64,7 @@ impl Listener {
             ))
         })?;
         let (sender, receiver) = mpsc::channel(1);
-        tokio::spawn(async move {
+        task::spawn(async move {
             loop {
                 let Ok((mut stream, _)) = socket.accept().await else {
                     tokio::time::sleep(ACCEPT_RETRY_DELAY).await;

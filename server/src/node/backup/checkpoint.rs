@@ -8,12 +8,12 @@
 //! Copies made by other tools, and checkpoints taken while the cluster had a single node, have no
 //! marker. `copy_check` detects those with the help of the peers.
 
-use crate::base::clock::Clock;
 use crate::base::directory::create_private;
-use crate::base::error::{Error, Result};
 use std::fs::File;
 use std::io::{Read, Write};
 use std::path::Path;
+use treering_dataplane::base::clock::Clock;
+use treering_dataplane::base::error::{Error, Result};
 use treering_lsm::Db;
 
 // Former names, kept so that existing programs still compile.

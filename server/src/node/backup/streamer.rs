@@ -11,14 +11,14 @@
 //!    reason. After a crash, it is removed at the next start.
 
 use super::checkpoint;
-use crate::base::error::{Error, Result};
-use crate::base::wire::v1::BackupResponse;
 use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{Semaphore, mpsc};
+use treering_dataplane::base::error::{Error, Result};
+use treering_dataplane::base::wire::v1::BackupResponse;
 use treering_lsm::Db;
 use treering_lsm::base::checksum;
 use treering_lsm::file::name::CURRENT;

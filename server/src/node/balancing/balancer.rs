@@ -6,14 +6,15 @@
 use super::load_sampler::LoadSampler;
 use super::splitter::Splitter;
 use super::{reports, space_reclaimer, tablet_sizes};
-use crate::base::clock::Clock;
-use crate::driver::Driver;
 use crate::meta::Meta;
 use crate::settings::{Scaling, Settings};
 use futures_util::{StreamExt, TryStreamExt};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
+use treering_dataplane::base::clock::Clock;
+use treering_dataplane::base::task;
+use treering_dataplane::driver::Driver;
 use treering_replication::balance::{self, Plan, Schedule};
 use treering_replication::base::ids::NodeId;
 use treering_replication::cluster::Cluster;
@@ -27,9 +28,9 @@ const LOGGED_NODE_COUNT_MAX: usize = 8;
 /// Spawns the background tasks. They hold no strong reference to `driver` between samples.
 pub(crate) fn spawn(meta: &Meta, driver: &Arc<Driver>, settings: &Settings, scaling: &Scaling) {
     let clock = driver.admission().clock;
-    tokio::spawn(LoadSampler::new(driver, settings, scaling).run(Arc::downgrade(driver)));
-    tokio::spawn(space_reclaimer::run(meta.clone(), Arc::downgrade(driver), clock));
-    tokio::spawn(tablet_sizes::run(meta.clone(), Arc::downgrade(driver), clock));
+    task::spawn(LoadSampler::new(driver, settings, scaling).run(Arc::downgrade(driver)));
+    task::spawn(space_reclaimer::run(meta.clone(), Arc::downgrade(driver), clock));
+    task::spawn(tablet_sizes::run(meta.clone(), Arc::downgrade(driver), clock));
     let splitter = Splitter {
         meta: meta.clone(),
         driver: Arc::downgrade(driver),
@@ -40,11 +41,11 @@ pub(crate) fn spawn(meta: &Meta, driver: &Arc<Driver>, settings: &Settings, scal
     };
     meta.observations().is_auto_split_off = !scaling.auto_split;
     if scaling.auto_split {
-        tokio::spawn(splitter.run());
+        task::spawn(splitter.run());
     }
     if scaling.balance {
         let balancer = Balancer { meta: meta.clone(), clock };
-        tokio::spawn(balancer.run(Arc::downgrade(driver)));
+        task::spawn(balancer.run(Arc::downgrade(driver)));
     }
 }
 

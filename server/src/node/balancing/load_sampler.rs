@@ -1,8 +1,6 @@
 //! Measures this node's load once a second, passes it to gossip, and adapts the limits on tablet
 //! moves and archive scans to the load of the cluster.
 
-use crate::base::clock::Clock;
-use crate::driver::Driver;
 use crate::node::resources::cpu;
 use crate::node::resources::disk_usage::disk_used_bytes;
 use crate::settings::{MoveBandwidth, Scaling, Settings};
@@ -10,6 +8,8 @@ use std::collections::{BTreeSet, VecDeque};
 use std::path::PathBuf;
 use std::sync::Weak;
 use std::time::Duration;
+use treering_dataplane::base::clock::Clock;
+use treering_dataplane::driver::Driver;
 use treering_replication::balance::MoveLimit;
 use treering_replication::membership::NodeLoad;
 use treering_replication::node::Node;

@@ -2,8 +2,6 @@
 
 use super::pacing::{PAUSE_MIN, pause_after};
 use super::reports::{self, Report};
-use crate::base::clock::Clock;
-use crate::driver::Driver;
 use crate::meta::{Meta, automatic_max};
 use crate::node::monitoring::events::{Event, publish};
 use crate::node::monitoring::outage::can_finish_split;
@@ -12,6 +10,8 @@ use std::cell::LazyCell;
 use std::collections::BTreeSet;
 use std::sync::Weak;
 use std::time::Duration;
+use treering_dataplane::base::clock::Clock;
+use treering_dataplane::driver::Driver;
 use treering_replication::balance::{Split, SplitPolicy};
 use treering_replication::cluster::Keyspace;
 use treering_replication::node::Node;

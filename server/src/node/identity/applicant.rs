@@ -4,18 +4,18 @@ use super::ids::{Identity, random_id};
 use super::join::{Join, JoinError, check_version};
 use super::survey::{Reply, Seed, survey};
 use super::{founding, responder};
-use crate::base::clock::Clock;
-use crate::base::error::{Error, Result};
 use crate::base::text::escape_message;
-use crate::base::wire::peer::Newcomer;
 use crate::meta::Address;
-use crate::net::dial::Dialer;
-use crate::net::tls::Certificates;
 use crate::settings::Settings;
 use std::convert::Infallible;
 use std::time::Duration;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
+use treering_dataplane::base::clock::Clock;
+use treering_dataplane::base::error::{Error, Result};
+use treering_dataplane::base::wire::peer::Newcomer;
+use treering_dataplane::net::dial::Dialer;
+use treering_dataplane::net::tls::Certificates;
 
 /// The delay between attempts doubles from the first value to the second.
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(50);

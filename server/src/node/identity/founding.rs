@@ -10,8 +10,8 @@
 //! identity starts over, and one that crashes later resumes the bootstrap.
 
 use super::survey::{Reply, Seed};
-use crate::base::wire::peer::Newcomer;
 use std::collections::{BTreeMap, BTreeSet};
+use treering_dataplane::base::wire::peer::Newcomer;
 
 /// Returns the reasons why the node `own` must not bootstrap a cluster. `seeds` holds the replies
 /// of its founders, in order, followed by those of its `--join` addresses.

@@ -1,7 +1,7 @@
 //! The IDs of a node and its cluster.
 
-use crate::base::error::{Error, Result};
 use serde::{Deserialize, Serialize};
+use treering_dataplane::base::error::{Error, Result};
 use treering_replication::base::ids::NodeId;
 
 /// The persistent identity of a node.

@@ -1,13 +1,7 @@
 //! The request with which a new node joins a cluster through one of its members.
 
 use super::ids::Identity;
-use crate::base::error::{Error, Result};
-use crate::base::wire::peer::peer_client::PeerClient;
-use crate::base::wire::peer::{HelloResponse, ProposeRequest};
-use crate::base::wire::v1::{StatusRequest, StatusResponse};
 use crate::meta::{Address, Change, Outcome, PROTOCOL, decode, encode};
-use crate::net::hello::describe_failure;
-use crate::net::status::fetch_status;
 use crate::settings::Settings;
 use bytes::Bytes;
 use std::ops::RangeInclusive;
@@ -15,6 +9,12 @@ use std::time::Duration;
 use tokio::time::timeout;
 use tonic::Status;
 use tonic::transport::Channel;
+use treering_dataplane::base::error::{Error, Result};
+use treering_dataplane::base::wire::peer::peer_client::PeerClient;
+use treering_dataplane::base::wire::peer::{HelloResponse, ProposeRequest};
+use treering_dataplane::base::wire::v1::{StatusRequest, StatusResponse};
+use treering_dataplane::net::hello::describe_failure;
+use treering_dataplane::net::status::fetch_status;
 use treering_replication::base::ids::NodeId;
 
 /// It exceeds the time for which a member tries to commit a change.

@@ -3,8 +3,6 @@
 //! Every call fails with `UNAVAILABLE`, so members of any version treat the node as unreachable.
 //! The status carries a [`Newcomer`], from which other new nodes learn that this one has no data.
 
-use crate::base::wire::peer::Newcomer;
-use crate::net::tls::Certificates;
 use hyper::server::conn::http2;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo};
@@ -18,6 +16,8 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tonic::Status;
 use tonic::metadata::MetadataValue;
+use treering_dataplane::base::wire::peer::Newcomer;
+use treering_dataplane::net::tls::Certificates;
 
 const METADATA_KEY: &str = "treering-newcomer-bin";
 /// Further connections wait in the listen backlog.

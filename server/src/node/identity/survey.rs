@@ -1,15 +1,15 @@
 //! Asks the seeds of a new node whether they belong to a cluster.
 
 use super::responder::newcomer_of;
-use crate::base::wire::peer::{HelloRequest, HelloResponse, Newcomer};
-use crate::net::dial::Dialer;
-use crate::net::hello::{describe_failure, hello_on};
 use futures_util::future::join_all;
 use futures_util::stream::{self, StreamExt};
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::time::Duration;
 use tonic::Code;
+use treering_dataplane::base::wire::peer::{HelloRequest, HelloResponse, Newcomer};
+use treering_dataplane::net::dial::Dialer;
+use treering_dataplane::net::hello::{describe_failure, hello_on};
 
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
 /// The maximum number of requests in flight to the addresses of one name.

@@ -8,18 +8,18 @@ use super::dispensable;
 use super::member_file::Member;
 use super::peer_discovery::Eviction;
 use super::rebuild::Rebuild;
-use crate::base::error::{Error, Result};
-use crate::base::wire::peer::{HelloRequest, HelloResponse};
-use crate::base::wire::v1::{StatusRequest, StatusResponse, TabletStatus};
 use crate::meta::StoredMeta;
-use crate::net::dial::Dialer;
-use crate::net::hello::hello;
-use crate::net::status::fetch_status;
 use crate::settings::Settings;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
+use treering_dataplane::base::error::{Error, Result};
+use treering_dataplane::base::wire::peer::{HelloRequest, HelloResponse};
+use treering_dataplane::base::wire::v1::{StatusRequest, StatusResponse, TabletStatus};
+use treering_dataplane::net::dial::Dialer;
+use treering_dataplane::net::hello::hello;
+use treering_dataplane::net::status::fetch_status;
 use treering_replication::cluster::RAFT;
 
 /// Once a peer has accepted this node, the check waits this long for each further response.

@@ -8,16 +8,16 @@
 //! A node that has a leader still greets a few peers every second, because that leader may be an
 //! old voter that a recovery has removed. The greetings also spread its progress mark.
 
-use crate::base::error::Error;
-use crate::base::wire::peer::HelloResponse;
 use crate::meta::Meta;
-use crate::net::dial::Dialer;
-use crate::net::hello::hello;
 use futures_util::future::join_all;
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::task::JoinSet;
+use treering_dataplane::base::error::Error;
+use treering_dataplane::base::wire::peer::HelloResponse;
+use treering_dataplane::net::dial::Dialer;
+use treering_dataplane::net::hello::hello;
 use treering_replication::base::ids::{Epoch, NodeId};
 
 // Former names, kept so that existing programs still compile.

@@ -14,7 +14,6 @@
 use super::member_file::Member;
 use super::set_aside::{CORRUPT_PREFIX, SetAside};
 use crate::base::directory::{create_private, replace_file};
-use crate::base::error::{Error, Result};
 use crate::meta::{decode, encode};
 use crate::node::backup::checkpoint;
 use crate::settings::Settings;
@@ -23,6 +22,7 @@ use std::fs::{DirEntry, File};
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use treering_dataplane::base::error::{Error, Result};
 use treering_lsm::file::name::{BALLAST, is_ignored};
 
 const INTENT_FILE: &str = ".rebuild";
@@ -91,7 +91,7 @@ impl Rebuild {
             return Ok(None);
         }
         let path = settings.data.join(INTENT_FILE);
-        let rebuild: Rebuild = decode(&crate::net::dial::read(&path)?)
+        let rebuild: Rebuild = decode(&treering_dataplane::net::dial::read(&path)?)
             .ok_or_else(|| Error::file(&path)(io::ErrorKind::InvalidData.into()))?;
         let (aside, partial) = rebuild.aside_paths(&settings.data);
         if partial.exists() {

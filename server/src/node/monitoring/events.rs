@@ -9,8 +9,6 @@ mod event;
 mod health;
 mod metadata;
 
-use crate::base::clock::Clock;
-use crate::driver::Driver;
 use crate::meta::Meta;
 use archive::ArchiveLog;
 pub(crate) use event::Event;
@@ -18,6 +16,8 @@ use health::{Health, HealthLog};
 use metadata::MetadataLog;
 use std::sync::Arc;
 use std::time::Duration;
+use treering_dataplane::base::clock::Clock;
+use treering_dataplane::driver::Driver;
 use treering_replication::base::ids::NodeId;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);

@@ -9,64 +9,30 @@ mod archive;
 mod availability;
 #[cfg(feature = "dynamodb")]
 mod dynamodb;
-mod errors;
 mod label;
 mod replication;
 mod resources;
 mod topology;
 
-use crate::base::clock::Clock;
-use crate::base::wire::v1::Error;
-use crate::driver::Driver;
 use crate::meta::Meta;
-use errors::ErrorCounters;
 use label::label_value;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric, text::encode};
 use prometheus_client::metrics::MetricType;
-use prometheus_client::metrics::counter::{ConstCounter, Counter};
-use prometheus_client::metrics::family::Family;
+use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
-use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
-use prometheus_client::registry::{Registry, Unit};
+use prometheus_client::registry::Registry;
 use replication::{ReplicationMetric, replication_metrics};
 use std::fmt;
 use std::sync::{Arc, OnceLock, Weak};
-use std::time::Duration;
 use treering_archive::Worker;
+use treering_dataplane::base::clock::Clock;
+use treering_dataplane::driver::Driver;
+use treering_dataplane::metrics::CallMetrics;
 use treering_replication::membership::NodeLoad;
 use treering_replication::quorum::metrics::OLDEST_UNVERIFIED_MS;
 
-/// The `method` label of the request latency histogram.
-#[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub enum Method {
-    /// A read of one key.
-    Get,
-    /// A put, a delete or a batch.
-    Write,
-    /// A read of several keys.
-    MultiGet,
-    /// One page of a scan.
-    Scan,
-}
-
-/// An index into [`METHODS`]. It also covers the methods that the released [`Method`] lacks.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct MethodLabel(usize);
-
-impl MethodLabel {
-    pub(crate) const TRANSACT: MethodLabel = MethodLabel(4);
-    /// One request of a change stream to a tablet.
-    pub(crate) const CHANGES: MethodLabel = MethodLabel(5);
-}
-
-impl From<Method> for MethodLabel {
-    fn from(method: Method) -> MethodLabel {
-        MethodLabel(method as usize)
-    }
-}
-
-const METHODS: [&str; 6] = ["get", "write", "multi_get", "scan", "transact", "changes"];
+pub use treering_dataplane::metrics::Method;
 
 /// A released name that breaks the Prometheus naming rules. Its successor ends in `_seconds`.
 const DEPRECATED_METRIC: &str = "treering_replication_oldest_tablet_not_verified_ms";
@@ -74,142 +40,31 @@ const DEPRECATED_METRIC: &str = "treering_replication_oldest_tablet_not_verified
 /// The metrics of a node.
 pub struct Metrics {
     registry: Registry,
-    /// The latency histograms of successful and failed requests, indexed by [`MethodLabel`].
-    latencies: Vec<[Histogram; 2]>,
-    errors: ErrorCounters,
-    pipe_direct_reads: Counter,
+    pub(crate) calls: Arc<CallMetrics>,
     archive_worker: Arc<OnceLock<Weak<Worker>>>,
     #[cfg(feature = "dynamodb")]
-    pub(crate) dynamodb: dynamodb::DynamoDbMetrics,
-    clock: Clock,
+    pub(crate) tables: dynamodb::Tables,
 }
 
 impl Metrics {
     /// Creates and registers all metrics.
     pub fn new(driver: Arc<Driver>, meta: Meta, clock: Clock) -> Metrics {
         let mut registry = Registry::with_prefix("treering");
-        // Bucket bounds double from 16 us to about 8 s.
-        let family: Family<[(&str, &str); 2], Histogram> =
-            Family::new_with_constructor(|| Histogram::new(exponential_buckets(16e-6, 2.0, 20)));
-        let histogram =
-            |name, outcome| family.get_or_create(&[("method", name), ("outcome", outcome)]).clone();
-        let latencies =
-            METHODS.map(|name| ["ok", "error"].map(|outcome| histogram(name, outcome))).to_vec();
-        registry.register_with_unit(
-            "call",
-            "Latency of client requests in seconds, by method and outcome; scans are timed per \
-             page",
-            Unit::Seconds,
-            family,
-        );
-        let errors = ErrorCounters::register(&mut registry);
-        let pipe_direct_reads = Counter::default();
-        let help = "Reads on Pipe streams that were served directly from memory; these are not \
-            included in treering_call_seconds";
-        registry.register("pipe_direct_reads", help, pipe_direct_reads.clone());
+        let calls = Arc::new(CallMetrics::register(&mut registry, clock));
         let collector = ScrapeCollector { driver, meta, clock, archive_worker: Arc::default() };
         let archive_worker = Arc::clone(&collector.archive_worker);
         registry.register_collector(Box::new(collector));
         Metrics {
             #[cfg(feature = "dynamodb")]
-            dynamodb: dynamodb::DynamoDbMetrics::register(&mut registry),
+            tables: dynamodb::Tables::register(&mut registry),
             registry,
-            latencies,
-            errors,
-            pipe_direct_reads,
+            calls,
             archive_worker,
-            clock,
         }
     }
 
     pub(crate) fn report_uploads_of(&self, worker: &Arc<Worker>) {
         self.archive_worker.get_or_init(|| Arc::downgrade(worker));
-    }
-
-    /// Returns the start time of a request, to be passed to [`Metrics::end`].
-    pub fn begin(&self) -> Duration {
-        self.clock.elapsed()
-    }
-
-    /// Records the latency and outcome of a request that started at `started_at`.
-    pub fn end(&self, method: Method, started_at: Duration, is_ok: bool) {
-        self.observe(method.into(), started_at, is_ok);
-    }
-
-    /// Like [`Metrics::end`], for any method. It also counts the reason of a failure.
-    pub(crate) fn end_with(
-        &self,
-        method: impl Into<MethodLabel>,
-        started_at: Duration,
-        error: Option<&Error>,
-    ) {
-        self.observe(method.into(), started_at, error.is_none());
-        self.count_error(error);
-    }
-
-    /// Like [`Metrics::end`], for `count` requests that have succeeded together.
-    pub(crate) fn end_all(&self, method: Method, started_at: Duration, count: usize) {
-        let seconds = self.clock.elapsed().saturating_sub(started_at).as_secs_f64();
-        let [histogram, _] = &self.latencies[MethodLabel::from(method).0];
-        (0..count).for_each(|_| histogram.observe(seconds));
-    }
-
-    /// Like [`Metrics::end_with`], for a DynamoDB request. It also counts as the nearest gRPC call,
-    /// so that the same alerts and charts cover both.
-    #[cfg(feature = "dynamodb")]
-    pub(crate) fn end_dynamodb(
-        &self,
-        call: &treering_dynamodb::Call<'_>,
-        reply: &treering_dynamodb::Reply,
-        started_at: Duration,
-    ) {
-        let method = match call.name() {
-            "Query" | "Scan" => Method::Scan.into(),
-            "BatchGetItem" | "TransactGetItems" => Method::MultiGet.into(),
-            "GetRecords" => MethodLabel::CHANGES,
-            "TransactWriteItems" | "ExecuteTransaction" => MethodLabel::TRANSACT,
-            _ if call.may_write() => Method::Write.into(),
-            _ => Method::Get.into(),
-        };
-        let reason = dynamodb::reason_of(reply).inspect(|reason| self.errors.count(*reason));
-        self.observe(method, started_at, reason.is_none());
-        self.dynamodb.observe(call.name(), reply, self.clock.elapsed().saturating_sub(started_at));
-    }
-
-    /// Counts the error, if any, of a DynamoDB request that has ended with its headers.
-    #[cfg(feature = "dynamodb")]
-    pub(crate) fn count_dynamodb_refusal(&self, reply: &treering_dynamodb::Reply) {
-        if let Some(reason) = dynamodb::reason_of(reply) {
-            self.errors.count(reason);
-        }
-        self.dynamodb.count_error("none", reply);
-    }
-
-    /// Counts the reason of a request's error, if it has one.
-    pub(crate) fn count_error(&self, error: Option<&Error>) {
-        if let Some(error) = error {
-            self.errors.count(error.reason());
-        }
-    }
-
-    fn observe(&self, method: MethodLabel, started_at: Duration, is_ok: bool) {
-        let latency = self.clock.elapsed().saturating_sub(started_at);
-        self.latencies[method.0][usize::from(!is_ok)].observe(latency.as_secs_f64());
-    }
-
-    /// Counts reads on a `Pipe` stream that were served directly from memory.
-    pub fn count_direct_reads(&self, count: usize) {
-        self.pipe_direct_reads.inc_by(count as u64);
-    }
-
-    /// Returns the number of reads that [`Metrics::count_direct_reads`] has counted.
-    pub(crate) fn direct_read_count(&self) -> u64 {
-        self.pipe_direct_reads.get()
-    }
-
-    /// Returns each method's latency histograms of successful and of failed requests.
-    pub(crate) fn latencies(&self) -> impl Iterator<Item = (&'static str, &[Histogram; 2])> {
-        METHODS.into_iter().zip(&self.latencies)
     }
 
     /// Returns all metrics in the Prometheus text format.

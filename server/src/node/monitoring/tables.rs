@@ -1,7 +1,7 @@
 //! Selects the DynamoDB tables that the metrics and the console list by name.
 
-use crate::base::wire::peer::table_summary::Table;
 use std::cmp::Reverse;
+use treering_dataplane::base::wire::peer::table_summary::Table;
 
 const TABLE_COUNT_MAX: usize = 100;
 

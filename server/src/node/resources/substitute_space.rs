@@ -1,7 +1,7 @@
 //! The disk space that a node offers as a substitute in sloppy quorums.
 
-use crate::base::error::{Error, Result};
 use std::path::Path;
+use treering_dataplane::base::error::{Error, Result};
 
 /// The share of the file system, in percent. The rest stays available for the node's own replicas.
 const SHARE_PERCENT: u64 = 10;

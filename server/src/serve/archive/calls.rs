@@ -1,12 +1,5 @@
 //! Passes tasks to the worker of this node or of another.
 
-use crate::base::poll::poll_until;
-use crate::base::task::run_on;
-use crate::base::wire::MESSAGE_BYTES_MAX;
-use crate::base::wire::peer::archive_worker_client::ArchiveWorkerClient;
-use crate::base::wire::peer::archive_worker_server::ArchiveWorker;
-use crate::base::wire::peer::{ArchiveReply, ArchiveTask};
-use crate::net::dial::Route;
 use crate::service::AdminService;
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -17,6 +10,13 @@ use tokio::runtime::Handle;
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 use treering_archive::Worker;
+use treering_dataplane::base::poll::poll_until;
+use treering_dataplane::base::task::run_on;
+use treering_dataplane::base::wire::MESSAGE_BYTES_MAX;
+use treering_dataplane::base::wire::peer::archive_worker_client::ArchiveWorkerClient;
+use treering_dataplane::base::wire::peer::archive_worker_server::ArchiveWorker;
+use treering_dataplane::base::wire::peer::{ArchiveReply, ArchiveTask};
+use treering_dataplane::net::dial::Route;
 use treering_replication::base::ids::NodeId;
 
 /// A node seems alive shortly before it is ready, so a task waits for this long.

@@ -3,10 +3,10 @@
 //! A record and the change of its digest become visible in one batch, also in a bulk load, and
 //! before the write is acknowledged.
 
-use crate::driver::Driver;
 use std::ops::RangeInclusive;
 use treering_archive::cluster::Digests;
 use treering_archive::{ErrorKind, Result};
+use treering_dataplane::driver::Driver;
 use treering_replication::base::ids::KeyspaceId;
 use treering_replication::base::token::Token;
 use treering_replication::cluster::Cluster;

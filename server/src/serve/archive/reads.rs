@@ -1,11 +1,11 @@
 //! Reads the entries and the changes of a keyspace, through the in-flight window.
 
-use crate::driver::Driver;
-use crate::service::to_scan_entry;
 use std::sync::Arc;
 use std::time::Duration;
 use treering_archive::cluster::{ChangePage, ScanPage};
 use treering_archive::{Error, ErrorKind, Result};
+use treering_dataplane::driver::Driver;
+use treering_dataplane::service::convert::response::to_scan_entry;
 use treering_replication::base::ids::KeyspaceId;
 use treering_replication::request::{
     BoundsRequest, ChangesRequest, FeedPage, FeedRequest, KeyChange, Level, QuorumMode, Read,

@@ -1,12 +1,12 @@
 //! Opens a target with this node's credentials and key.
 
-use crate::base::error::Error;
 use crate::settings::{Scaling, Settings};
 use parking_lot::Mutex;
 use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;
 use treering_archive::storage::{Location, Store};
 use treering_archive::{ErrorKind, Key, Result};
+use treering_dataplane::base::error::Error;
 
 /// The settings with which this node opens targets.
 pub(in crate::serve) struct Targets {

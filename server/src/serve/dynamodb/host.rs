@@ -1,15 +1,15 @@
 //! This node, as the DynamoDB gateway uses it.
 
 use super::archive::NodeArchive;
-use crate::base::wire::is_dynamodb_name;
-use crate::driver::Driver;
 use crate::meta::{Meta, MetaError, default_settings};
-use crate::node::keyspace_names::KeyspaceNames;
 use crate::service::AdminService;
 use futures_util::future::BoxFuture;
 use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;
 use tokio::sync::Mutex;
+use treering_dataplane::base::wire::is_dynamodb_name;
+use treering_dataplane::driver::Driver;
+use treering_dataplane::keyspace_names::KeyspaceNames;
 use treering_dynamodb::{Archive, Host, Keyspace};
 use treering_replication::base::ids::{KeyspaceId, NodeId};
 use treering_replication::base::token::{Tablets, Token};
@@ -133,7 +133,7 @@ impl Host for NodeHost {
     }
 
     fn submit(&self, keyspace: KeyspaceId, request: Request) -> BoxFuture<'_, Response> {
-        Box::pin(self.driver.execute_admitted(keyspace, request))
+        self.driver.execute_admitted(keyspace, request)
     }
 
     fn maintains(&self, keyspace: KeyspaceId, token: Token) -> bool {

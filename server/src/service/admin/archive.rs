@@ -1,14 +1,6 @@
 //! The `Archive` gRPC service, which `treering archive` calls.
 
 use super::cluster::{AdminService, invalid_argument};
-use crate::base::task::run_on;
-use crate::base::wire::v1::archive_server::Archive;
-use crate::base::wire::v1::{
-    ArchiveStatus, ErrorReason, GetArchiveRequest, StartArchiveRequest, StopArchiveRequest,
-    StopArchiveResponse,
-};
-use crate::net::tokens::Right;
-use crate::service::convert::response::{new_error, to_status};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::runtime::Handle;
@@ -16,6 +8,14 @@ use tonic::{Code, Request, Response, Status};
 use treering_archive::cluster::{Host, Settings};
 use treering_archive::storage::Location;
 use treering_archive::{Error, ErrorKind, control, restore};
+use treering_dataplane::base::task::run_on;
+use treering_dataplane::base::wire::v1::archive_server::Archive;
+use treering_dataplane::base::wire::v1::{
+    ArchiveStatus, ErrorReason, GetArchiveRequest, StartArchiveRequest, StopArchiveRequest,
+    StopArchiveResponse,
+};
+use treering_dataplane::net::tokens::Right;
+use treering_dataplane::service::convert::response::{new_error, to_status};
 
 /// The command line waits for 30 s, and could not name the cause.
 const START_TIMEOUT: Duration = Duration::from_secs(25);

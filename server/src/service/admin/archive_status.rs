@@ -1,8 +1,8 @@
 //! Builds the status of the archive from this node's metadata.
 
 use super::cluster::AdminService;
-use crate::base::wire::v1::ArchiveStatus;
 use crate::node::engines::is_archived;
+use treering_dataplane::base::wire::v1::ArchiveStatus;
 
 impl AdminService {
     /// Returns the status, whose target is empty if the archive was never started.

@@ -1,8 +1,8 @@
 //! The permission check of the services that run on both the client port and the peer port.
 
-use crate::net::tokens::{Right, Tokens};
-use crate::service::convert::response::{denial_error, to_status};
 use tonic::{Request, Status};
+use treering_dataplane::net::tokens::{Right, Tokens};
+use treering_dataplane::service::convert::response::{denial_error, to_status};
 
 /// Checks that the caller has the cluster-wide permission `right`. The peer port allows only reads.
 /// If `tokens` is `None`, token authentication is disabled.

@@ -2,19 +2,19 @@
 
 use super::authorize::authorize_cluster_call;
 use crate::autoscale::Activity;
-use crate::base::wire::v1::autoscale_client::AutoscaleClient;
-use crate::base::wire::v1::autoscale_server::Autoscale;
-use crate::base::wire::v1::autoscale_settings::Mode as WireMode;
-use crate::base::wire::v1::{
-    AutoscaleSettings, AutoscaleStatus, ErrorReason, GetAutoscaleRequest, autoscale_status,
-};
 use crate::meta::{Meta, MetaError};
-use crate::net::tokens::{Right, Tokens};
-use crate::service::convert::response::{new_error, to_status};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 use tonic::{Code, Request, Response, Status};
+use treering_dataplane::base::wire::v1::autoscale_client::AutoscaleClient;
+use treering_dataplane::base::wire::v1::autoscale_server::Autoscale;
+use treering_dataplane::base::wire::v1::autoscale_settings::Mode as WireMode;
+use treering_dataplane::base::wire::v1::{
+    AutoscaleSettings, AutoscaleStatus, ErrorReason, GetAutoscaleRequest, autoscale_status,
+};
+use treering_dataplane::net::tokens::{Right, Tokens};
+use treering_dataplane::service::convert::response::{new_error, to_status};
 use treering_replication::autoscale::{Config, ConfigChange, Mode, Phase, Step};
 use treering_replication::base::ids::NodeId;
 

@@ -1,18 +1,18 @@
 //! The `ChangeAdmin` gRPC service, which turns change streams on and off.
 
 use super::cluster::{AdminService, invalid_argument};
-use crate::base::wire::v1::change_admin_server::ChangeAdmin;
-use crate::base::wire::v1::{
-    self, CreateKeyspaceResponse, CreateKeyspaceWithChangesRequest, ErrorReason,
-    KeepChangesRequest, KeepChangesResponse,
-};
-use crate::driver::Driver;
-use crate::net::tokens::Right;
-use crate::service::convert::response::{new_error, to_status};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use std::time::Duration;
 use tokio::sync::oneshot;
 use tonic::{Code, Request, Response, Status};
+use treering_dataplane::base::wire::v1::change_admin_server::ChangeAdmin;
+use treering_dataplane::base::wire::v1::{
+    self, CreateKeyspaceResponse, CreateKeyspaceWithChangesRequest, ErrorReason,
+    KeepChangesRequest, KeepChangesResponse,
+};
+use treering_dataplane::driver::Driver;
+use treering_dataplane::net::tokens::Right;
+use treering_dataplane::service::convert::response::{new_error, to_status};
 use treering_replication::base::ids::{KeyspaceId, TabletId};
 use treering_replication::base::token::Tablets;
 use treering_replication::cluster::{ChangeRetention, FeatureCommand, Settings};

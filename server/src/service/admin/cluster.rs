@@ -3,23 +3,10 @@
 use super::authorize::authorize_cluster_call;
 use super::first_tablets::hide_splits;
 use super::until_revoked::UntilRevoked;
-use crate::base::clock::Clock;
-use crate::base::wire::v1::admin_server::Admin;
-use crate::base::wire::v1::{
-    BackupRequest, BackupResponse, ChangeNodeRequest, ChangeNodeResponse, CheckpointRequest,
-    CheckpointResponse, CreateKeyspaceRequest, CreateKeyspaceResponse, DropKeyspaceRequest,
-    DropKeyspaceResponse, Error, ErrorReason, RemoveNodeRequest, RemoveNodeResponse,
-    SetFactorRequest, SetFactorResponse, StatusRequest, StatusResponse, StopMovesRequest,
-    StopMovesResponse,
-};
-use crate::driver::Driver;
 use crate::meta::{Change, Meta, MetaError};
-use crate::net::dial::Dialer;
-use crate::net::tokens::{Right, Tokens};
 use crate::node::backup::checkpoint;
 use crate::node::backup::streamer::BackupStreamer;
 use crate::node::balancing::rebalance_progress::RebalanceProgress;
-use crate::service::convert::response::{denial_error, new_error, to_status};
 use std::collections::{BTreeSet, HashMap};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -30,6 +17,19 @@ use tonic::codegen::BoxStream;
 use tonic::{Code, Request, Response, Status};
 use treering_archive::cluster::Host;
 use treering_archive::control::flush;
+use treering_dataplane::base::clock::Clock;
+use treering_dataplane::base::wire::v1::admin_server::Admin;
+use treering_dataplane::base::wire::v1::{
+    BackupRequest, BackupResponse, ChangeNodeRequest, ChangeNodeResponse, CheckpointRequest,
+    CheckpointResponse, CreateKeyspaceRequest, CreateKeyspaceResponse, DropKeyspaceRequest,
+    DropKeyspaceResponse, Error, ErrorReason, RemoveNodeRequest, RemoveNodeResponse,
+    SetFactorRequest, SetFactorResponse, StatusRequest, StatusResponse, StopMovesRequest,
+    StopMovesResponse,
+};
+use treering_dataplane::driver::Driver;
+use treering_dataplane::net::dial::Dialer;
+use treering_dataplane::net::tokens::{Right, Tokens};
+use treering_dataplane::service::convert::response::{denial_error, new_error, to_status};
 use treering_replication::base::ids::{KeyspaceId, NodeId};
 use treering_replication::base::token::Tablets;
 use treering_replication::cluster::{Command, HealingCommand, Settings};

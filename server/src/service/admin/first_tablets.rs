@@ -4,9 +4,9 @@
 //! keyspace. Each of those tablets is shown as its least healthy part, so that no fault is hidden.
 
 use super::load_summary::renumber;
-use crate::base::wire::v1::{KeyspaceStatus, NodeStatus, StatusResponse};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
+use treering_dataplane::base::wire::v1::{KeyspaceStatus, NodeStatus, StatusResponse};
 use treering_replication::cluster::Cluster;
 
 /// Rewrites `status` as if no keyspace of `cluster` had split.
@@ -78,7 +78,7 @@ fn keep_worst_parts(keyspace: &mut KeyspaceStatus, nodes: &mut [NodeStatus], par
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::base::wire::v1::{HotKey, NodeLoad, Roots, TabletLoad, TabletStatus};
+    use treering_dataplane::base::wire::v1::{HotKey, NodeLoad, Roots, TabletLoad, TabletStatus};
 
     const MEMBERS: [[u64; 2]; 4] = [[1, 2], [2, 3], [1, 3], [3, 1]];
 

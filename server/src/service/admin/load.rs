@@ -1,7 +1,7 @@
 //! The load figures in a node's status.
 
-use crate::base::wire::v1::{HotKey, NodeLoad, TabletLoad, TabletSizes};
-use crate::driver::Driver;
+use treering_dataplane::base::wire::v1::{HotKey, NodeLoad, TabletLoad, TabletSizes};
+use treering_dataplane::driver::Driver;
 use treering_replication::base::ids::{KeyspaceId, TabletId};
 use treering_replication::cluster::Cluster;
 

@@ -1,7 +1,7 @@
 //! Combines the loads that the nodes report, whose tablet counts may differ after a split.
 
-use crate::base::wire::v1::{NodeLoad, StatusResponse, TabletLoad, TabletSizes};
 use std::collections::BTreeMap;
+use treering_dataplane::base::wire::v1::{NodeLoad, StatusResponse, TabletLoad, TabletSizes};
 
 /// Makes the loads of `keyspace` refer to `count` tablets. It sums those of narrower tablets, and
 /// drops those of wider ones, which come from a node that has not seen a split yet.

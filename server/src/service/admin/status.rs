@@ -6,13 +6,7 @@
 use super::cluster::AdminService;
 use super::load::local_load;
 use super::load_summary::reconcile;
-use crate::base::poll::poll_until;
-use crate::base::wire::v1::{
-    ChangeRetention, Gauge, KeyspaceStatus, NodeStatus, Rebuild, Roots, StatusRequest,
-    StatusResponse, TabletStatus,
-};
 use crate::meta::MetaState;
-use crate::net::status::fetch_status;
 use crate::node::monitoring::health::{
     StorageFault, corrupt_keyspaces, describe_corruption, describe_raft_fault,
 };
@@ -21,6 +15,13 @@ use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 use tonic::Status;
+use treering_dataplane::base::poll::poll_until;
+use treering_dataplane::base::task;
+use treering_dataplane::base::wire::v1::{
+    ChangeRetention, Gauge, KeyspaceStatus, NodeStatus, Rebuild, Roots, StatusRequest,
+    StatusResponse, TabletStatus,
+};
+use treering_dataplane::net::status::fetch_status;
 use treering_replication::base::ids::{KeyspaceId, NodeId};
 use treering_replication::cluster::{Keyspace, Phase};
 use treering_replication::placement::ReplicationFactor;
@@ -170,7 +171,7 @@ impl AdminService {
         let peers = state.addresses.keys().copied().filter(|id| *id != self.node);
         let requests = peers.map(|id| {
             let service = self.clone();
-            (id, tokio::spawn(async move { service.fetch_status(id, request).await }))
+            (id, task::spawn(async move { service.fetch_status(id, request).await }))
         });
         let requests: Vec<_> = requests.collect();
         let mut reported = vec![(self.node, Some(self.local_status_with_roots(request).await))];

@@ -1,11 +1,11 @@
 //! The `TabletAdmin` gRPC service, which splits tablets.
 
 use super::cluster::{AdminService, parse_tablets};
-use crate::base::wire::v1::tablet_admin_server::TabletAdmin;
-use crate::base::wire::v1::{SetTabletsRequest, SetTabletsResponse};
-use crate::net::tokens::Right;
 use crate::node::monitoring::outage::can_finish_split;
 use tonic::{Request, Response, Status};
+use treering_dataplane::base::wire::v1::tablet_admin_server::TabletAdmin;
+use treering_dataplane::base::wire::v1::{SetTabletsRequest, SetTabletsResponse};
+use treering_dataplane::net::tokens::Right;
 use treering_replication::cluster::FeatureCommand;
 
 #[tonic::async_trait]

@@ -1,16 +1,17 @@
 //! The `Peer` gRPC service, which other nodes call for Raft RPCs, forwarded proposals and `Hello`.
 
-use crate::base::wire::peer::peer_server::Peer;
-use crate::base::wire::peer::{
-    HelloRequest, HelloResponse, ProposeRequest, ProposeResponse, RaftRequest, RaftResponse,
-};
-use crate::driver::Driver;
 use crate::meta::{Meta, PROTOCOL};
-use crate::net::links::{CLUSTER_HEADER, NODE_HEADER, TARGET_HEADER};
-use crate::service::stream::framing::header_u64;
 use std::sync::Arc;
 use tonic::metadata::MetadataMap;
 use tonic::{Request, Response, Status};
+use treering_dataplane::base::wire::peer::peer_server::Peer;
+use treering_dataplane::base::wire::peer::{
+    HelloRequest, HelloResponse, ProposeRequest, ProposeResponse, RaftRequest, RaftResponse, Stamp,
+};
+use treering_dataplane::driver::Driver;
+use treering_dataplane::net::links::{CLUSTER_HEADER, NODE_HEADER, TARGET_HEADER};
+use treering_dataplane::service::LinkGuard;
+use treering_dataplane::service::stream::framing::header_u64;
 use treering_replication::base::ids::{Epoch, NodeId};
 
 /// The `version` in a `Hello` response, from which a new node decides whether it may join.
@@ -55,9 +56,10 @@ impl PeerService {
             ..response
         }
     }
+}
 
-    /// Checks that a link is meant for this node, and returns the node that opened it.
-    pub(super) fn link_sender(&self, headers: &MetadataMap) -> Result<NodeId, Status> {
+impl LinkGuard for PeerService {
+    fn sender(&self, headers: &MetadataMap) -> Result<NodeId, Status> {
         if header_u64(headers, TARGET_HEADER) != Some(self.node.0) {
             return Err(Status::permission_denied(
                 "the link is addressed to a different node, which may have used this address \
@@ -68,6 +70,10 @@ impl PeerService {
             return Err(Status::permission_denied("this node belongs to a different cluster"));
         }
         header_u64(headers, NODE_HEADER).map(NodeId).ok_or_else(undecodable_error)
+    }
+
+    fn admits(&self, stamp: Option<&Stamp>) -> bool {
+        self.meta.fence().admit(stamp)
     }
 }
 

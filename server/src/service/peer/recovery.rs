@@ -1,18 +1,19 @@
 //! The `Recovery` gRPC service, which `treering recover` calls.
 
 use super::calls::PeerService;
-use crate::base::wire::peer::recovery_client::RecoveryClient;
-use crate::base::wire::peer::recovery_server::Recovery;
-use crate::base::wire::peer::{HelloRequest, RecoverRequest, RecoveryPlan};
-use crate::base::wire::v1::ErrorReason;
 use crate::meta::MetaError;
-use crate::net::dial::Dialer;
-use crate::net::tokens::{Right, Tokens};
-use crate::service::convert::response::{denial_error, new_error, to_status};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 use tonic::{Code, Request, Response, Status};
+use treering_dataplane::base::task;
+use treering_dataplane::base::wire::peer::recovery_client::RecoveryClient;
+use treering_dataplane::base::wire::peer::recovery_server::Recovery;
+use treering_dataplane::base::wire::peer::{HelloRequest, RecoverRequest, RecoveryPlan};
+use treering_dataplane::base::wire::v1::ErrorReason;
+use treering_dataplane::net::dial::Dialer;
+use treering_dataplane::net::tokens::{Right, Tokens};
+use treering_dataplane::service::convert::response::{denial_error, new_error, to_status};
 
 /// How long a recovery of raft tablets waits for a metadata leader. It covers several split votes.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(20);
@@ -84,7 +85,7 @@ impl Recovery for RecoveryService {
             allowed.map_err(|denial| to_status(denial_error(&denial)))?;
         }
         // A separate task, so that a caller that disconnects does not interrupt the recovery.
-        let task = tokio::spawn(self.clone().run(request.into_inner()));
+        let task = task::spawn(self.clone().run(request.into_inner()));
         task.await.map_err(|error| Status::internal(error.to_string()))?.map(Response::new)
     }
 }

@@ -4,10 +4,14 @@ use treering_workspace_tests::imports::{Imports, ItemPath};
 use treering_workspace_tests::{files, read, repository};
 
 /// The top-level modules of each crate, from the bottom layer to the top.
-const LAYERS: [(&str, &str); 5] = [
+const LAYERS: [(&str, &str); 6] = [
     (
         "archive",
         "base storage format repository cluster worker coordinator control restore testing fuzz",
+    ),
+    (
+        "dataplane",
+        "base admission net driver keyspace_names metrics service dynamodb threads compat",
     ),
     (
         "dynamodb",
@@ -20,20 +24,17 @@ const LAYERS: [(&str, &str); 5] = [
         "base version placement cluster storage membership balance autoscale healing request \
          protocol bulk quorum raft local node sim compat",
     ),
-    (
-        "server",
-        "base admission net client settings driver meta node autoscale service console serve \
-         command compat allocator",
-    ),
+    ("server", "base client settings meta node autoscale service console serve command compat"),
 ];
 
 /// The layers whose own modules must not depend on each other in a cycle, at any depth.
-const ACYCLIC: [(&str, &[&str]); 5] = [
+const ACYCLIC: [(&str, &[&str]); 6] = [
     ("archive", &["storage", "format", "repository", "worker", "coordinator"]),
+    ("dataplane", &["driver", "service"]),
     ("dynamodb", &["model", "program", "store", "maintenance", "session", "api", "gateway"]),
     ("lsm", &["db"]),
     ("replication", &["quorum", "raft"]),
-    ("server", &["driver", "meta", "node", "service"]),
+    ("server", &["meta", "node", "service"]),
 ];
 
 fn imports_of(package: &str) -> Imports {
@@ -83,14 +84,14 @@ fn large_layers_have_no_import_cycles() {
 
 #[test]
 fn only_compat_uses_the_released_replication_interface() {
-    let source = repository().join("server/src");
+    let sources = ["dataplane/src", "server/src"].map(|it| repository().join(it));
     let uses_released = |file: &std::path::Path| {
         let text = read(file);
         ["engine", "store"].iter().any(|it| text.contains(&format!("treering_replication::{it}::")))
     };
-    let files = files(&source, &["rs"]).into_iter().filter(|file| uses_released(file));
+    let files = sources.iter().flat_map(|it| files(it, &["rs"])).filter(|file| uses_released(file));
     let (adapters, others): (Vec<_>, Vec<_>) =
-        files.partition(|file| file.starts_with(source.join("compat")));
+        files.partition(|file| sources.iter().any(|it| file.starts_with(it.join("compat"))));
     assert!(!adapters.is_empty(), "the search finds nothing");
     assert!(others.is_empty(), "{others:#?}");
 }

@@ -1,6 +1,5 @@
 //! A minimal client of the Kubernetes API, which authenticates as the pod's service account.
 
-use crate::net::{dial, tls};
 use bytes::Bytes;
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::header::{ACCEPT, AUTHORIZATION, CONTENT_TYPE, HOST, HeaderValue, USER_AGENT};
@@ -11,6 +10,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 use tokio::net::TcpStream;
 use tokio_rustls::rustls::pki_types::ServerName;
+use treering_dataplane::net::{dial, tls};
 
 /// The variable that overrides [`ACCOUNT_DIRECTORY`].
 pub(super) const DIRECTORY_VARIABLE: &str = "TREERING_SERVICE_ACCOUNT_DIRECTORY";

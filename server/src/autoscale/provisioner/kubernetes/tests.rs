@@ -2,7 +2,6 @@
 
 use super::api::{DIRECTORY_VARIABLE, RESPONSE_BYTES_MAX};
 use super::*;
-use crate::net::tls::Certificates;
 use bytes::Bytes;
 use http_body_util::{BodyExt, Full};
 use hyper::body::Incoming;
@@ -11,6 +10,7 @@ use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
 use serde_json::Value;
 use std::sync::Arc;
+use treering_dataplane::net::tls::Certificates;
 
 const SET_PATH: &str = "/apis/apps/v1/namespaces/shop/statefulsets/db";
 const CLAIM_PATH: &str = "/api/v1/namespaces/shop/persistentvolumeclaims/";

@@ -10,6 +10,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::process::Stdio;
 use tokio::process::Command;
+use treering_dataplane::base::task;
 
 /// An open `/proc/PID` directory. It refers to one process, even after the ID is reused.
 pub(super) struct Process(File);
@@ -27,7 +28,7 @@ pub(super) fn start(program: &Path, config: &Path) -> io::Result<()> {
     }
     let mut child = command.spawn()?;
     // Reap the child, so that it does not remain as a zombie.
-    tokio::spawn(async move { child.wait().await });
+    task::spawn(async move { child.wait().await });
     Ok(())
 }
 

@@ -2,13 +2,13 @@
 
 use super::event::{Event, format_ids};
 use crate::base::text::escape;
-use crate::driver::Driver;
 use crate::meta::Meta;
 use crate::node::monitoring::health::StorageFault;
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem::discriminant;
 use std::time::Duration;
 use treering_cli::status::health::{describe_certificate, describe_skew, is_skewed};
+use treering_dataplane::driver::Driver;
 use treering_replication::base::ids::NodeId;
 use treering_replication::membership::SKEW_MAX_MS;
 

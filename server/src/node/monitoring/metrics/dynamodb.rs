@@ -1,84 +1,34 @@
-//! The metrics of DynamoDB requests and tables.
+//! The metrics of DynamoDB tables.
 
 use super::label::label_value;
-use crate::base::wire::peer::{TableSummary, table_summary::Table};
-use crate::base::wire::v1::ErrorReason;
 use crate::node::monitoring::tables::top_tables;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
 use prometheus_client::metrics::MetricType;
-use prometheus_client::metrics::counter::{ConstCounter, Counter};
-use prometheus_client::metrics::family::Family;
+use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
-use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
-use prometheus_client::registry::{Registry, Unit};
+use prometheus_client::registry::Registry;
 use std::fmt;
 use std::sync::{Arc, OnceLock, Weak};
-use std::time::Duration;
-use treering_dynamodb::{ErrorClass, Gateway, Reply};
-
-type Label = (&'static str, &'static str);
-
-/// The series of an operation appear with its first request.
-pub(crate) struct DynamoDbMetrics {
-    latencies: Family<[Label; 1], Histogram>,
-    errors: Family<[Label; 2], Counter>,
-    tables: Tables,
-}
-
-impl DynamoDbMetrics {
-    pub(super) fn register(registry: &mut Registry) -> DynamoDbMetrics {
-        // Bucket bounds double from 64 us to about 8 s.
-        let latencies: Family<_, Histogram> =
-            Family::new_with_constructor(|| Histogram::new(exponential_buckets(64e-6, 2.0, 18)));
-        let (errors, tables) = (Family::default(), Tables::default());
-        let help = "Latency of DynamoDB requests in seconds, including failed ones";
-        registry.register_with_unit("dynamodb_request", help, Unit::Seconds, latencies.clone());
-        let help = "DynamoDB requests that failed, by error type; the operation is none if the \
-            headers were refused";
-        registry.register("dynamodb_errors", help, errors.clone());
-        registry.register_collector(Box::new(tables.clone()));
-        DynamoDbMetrics { latencies, errors, tables }
-    }
-
-    pub(crate) fn report_tables_of(&self, gateway: &Arc<Gateway>) {
-        self.tables.0.get_or_init(|| Arc::downgrade(gateway));
-    }
-
-    pub(crate) fn tables(&self) -> TableSummary {
-        self.tables.summary()
-    }
-
-    pub(super) fn observe(&self, operation: &'static str, reply: &Reply, latency: Duration) {
-        self.latencies.get_or_create(&[("operation", operation)]).observe(latency.as_secs_f64());
-        self.count_error(operation, reply);
-    }
-
-    /// Counts the error of `reply`, if it has one.
-    pub(super) fn count_error(&self, operation: &'static str, reply: &Reply) {
-        if let Some(error) = reply.error() {
-            self.errors.get_or_create(&[("operation", operation), ("error", error)]).inc();
-        }
-    }
-}
-
-/// Returns the nearest gRPC error.
-pub(super) fn reason_of(reply: &Reply) -> Option<ErrorReason> {
-    Some(match reply.error_class()? {
-        ErrorClass::Invalid => ErrorReason::Invalid,
-        ErrorClass::NotAllowed => ErrorReason::NotAllowed,
-        ErrorClass::Overloaded => ErrorReason::Overloaded,
-        ErrorClass::Unavailable => ErrorReason::Unavailable,
-        ErrorClass::UnknownOutcome => ErrorReason::UnknownOutcome,
-    })
-}
+use treering_dataplane::base::wire::peer::{TableSummary, table_summary::Table};
+use treering_dynamodb::Gateway;
 
 /// The source of the table reports. It is empty until the node is ready.
 #[derive(Clone, Debug, Default)]
-struct Tables(Arc<OnceLock<Weak<Gateway>>>);
+pub(crate) struct Tables(Arc<OnceLock<Weak<Gateway>>>);
 
 impl Tables {
-    fn summary(&self) -> TableSummary {
+    pub(super) fn register(registry: &mut Registry) -> Tables {
+        let tables = Tables::default();
+        registry.register_collector(Box::new(tables.clone()));
+        tables
+    }
+
+    pub(crate) fn report_those_of(&self, gateway: &Arc<Gateway>) {
+        self.0.get_or_init(|| Arc::downgrade(gateway));
+    }
+
+    pub(crate) fn summary(&self) -> TableSummary {
         let gateway = self.0.get().and_then(Weak::upgrade);
         let reports = gateway.map(|it| it.tables()).unwrap_or_default();
         let count = reports.len() as u64;

@@ -1,0 +1,24 @@
+//! Spawns tasks.
+//!
+//! Tokio compiles about 40 functions 4 times for each type of future that it spawns. These
+//! functions box the future, so that all tasks with the same result type share that code.
+
+use futures_util::future::BoxFuture;
+use tokio::runtime::Handle;
+use tokio::task::{JoinError, JoinHandle, JoinSet};
+
+/// Like [`tokio::spawn`].
+pub fn spawn<T: Send + 'static>(work: impl Future<Output = T> + Send + 'static) -> JoinHandle<T> {
+    tokio::spawn::<BoxFuture<'static, T>>(Box::pin(work))
+}
+
+/// Runs `work` on `runtime`, and cancels it if the returned future is dropped. Fails if it panics
+/// or the runtime shuts down.
+pub async fn run_on<T: Send + 'static>(
+    runtime: &Handle,
+    work: impl Future<Output = T> + Send + 'static,
+) -> Result<T, JoinError> {
+    let mut tasks = JoinSet::new();
+    tasks.spawn_on::<BoxFuture<'static, T>>(Box::pin(work), runtime);
+    tasks.join_next().await.expect("the set has a task")
+}

@@ -1,0 +1,29 @@
+//! The generated protobuf types, and the limits of the gRPC transport.
+
+pub use treering_client::wire::{CHANGES_GAP_REASON, OLDEST_VERSION_KEY, WATCH_GAP_REASON};
+pub use treering_client::wire::{
+    CONNECTION_WINDOW_BYTES, FRAME_BYTES_MAX, ROW_OVERHEAD_BYTES, is_dynamodb_name,
+};
+pub use treering_client::wire::{MESSAGE_BYTES_MAX, SmallCodec};
+pub use treering_client::wire::{Operation, Outcome, PipeRequest, PipeResponse};
+pub use treering_client::wire::{PREFIX_BYTES, REQUEST_ID_TAG, parse_prefix, prefix};
+
+/// The public API: the client crate's messages and stubs, and the server stubs.
+#[allow(missing_docs, unreachable_pub, clippy::all, reason = "generated from the .proto files")]
+pub mod v1 {
+    pub use treering_client::proto::*;
+
+    tonic::include_proto!("treering.v1");
+}
+
+/// The API between nodes.
+#[allow(missing_docs, unreachable_pub, clippy::all, reason = "generated from the .proto files")]
+pub mod peer {
+    tonic::include_proto!("treering.peer.v1");
+}
+
+/// The encoded descriptors of the `.proto` files, for gRPC reflection.
+pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));
+
+/// The maximum number of concurrent calls on one connection. Clients queue further calls.
+pub(crate) const CALL_COUNT_MAX: u32 = 1024;

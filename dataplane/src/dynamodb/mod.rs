@@ -1,0 +1,12 @@
+//! The DynamoDB port.
+//!
+//! | module | purpose |
+//! | --- | --- |
+//! | `endpoint` | Admits one request, reads its body and passes it to the gateway. |
+//! | `connection` | Serves HTTP/1, and closes idle connections. |
+
+mod connection;
+mod endpoint;
+
+pub use connection::spawn_server;
+pub use endpoint::Endpoint;
