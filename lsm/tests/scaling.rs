@@ -463,6 +463,7 @@ fn conflict_check_of_a_range_does_not_depend_on_its_size() {
 }
 
 #[test]
+#[ignore = "ci"]
 fn creating_a_keyspace_does_not_flush() {
     let disk = SimDisk::new(1);
     let db = common::open(&disk, &options()).unwrap();
@@ -483,6 +484,7 @@ fn creating_a_keyspace_does_not_flush() {
 }
 
 #[test]
+#[ignore = "ci"]
 fn creating_a_keyspace_does_not_copy_the_others() {
     assert_bounded("bytes allocated per create", 200, 16 << 10, |size| {
         let db = open();
@@ -502,6 +504,7 @@ fn create_and_drop(db: &Db) -> Keyspace {
 }
 
 #[test]
+#[ignore = "ci"]
 fn dropped_keyspaces_do_not_slow_down_later_ones() {
     assert_flat("bytes allocated per create and drop", 200, |size| {
         let db = open();
@@ -511,6 +514,7 @@ fn dropped_keyspaces_do_not_slow_down_later_ones() {
 }
 
 #[test]
+#[ignore = "ci"]
 fn dropped_keyspaces_take_no_space_in_the_manifest() {
     assert_flat("manifest bytes after reopening", 200, |size| {
         let disk = SimDisk::new(1);
@@ -526,6 +530,7 @@ fn dropped_keyspaces_take_no_space_in_the_manifest() {
 }
 
 #[test]
+#[ignore = "ci"]
 fn keyspace_ids_outlast_the_keyspace_limit_and_are_never_reused() {
     // Start from the manifest that a million dropped keyspaces leave behind.
     let disk = SimDisk::new(1);

@@ -229,12 +229,6 @@ async fn reads_match_the_model() {
 }
 
 #[tokio::test(start_paused = true)]
-#[ignore = "long"]
-async fn reads_match_the_model_on_many_seeds() {
-    check(6..100).await;
-}
-
-#[tokio::test(start_paused = true)]
 async fn invalid_key_schemas_are_rejected() {
     let fixture = Fixture::new();
     let index = |hash, range| multi_attribute_index("wide", hash, range);
@@ -330,4 +324,14 @@ async fn largest_keys_reach_the_last_index() {
     let clause = NAMES.map(|it| format!("{it} = ?")).join(" AND ");
     assert_eq!(select_all(&fixture, &clause, &NAMES.map(|it| &item[it])).await.len(), 3);
     assert_eq!(fixture.read_all("Scan", on_index(json!({"Limit": 1}))).await.unwrap().len(), 3);
+}
+
+mod long {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    #[ignore = "long"]
+    async fn reads_match_the_model_on_many_seeds() {
+        check(6..100).await;
+    }
 }

@@ -158,8 +158,12 @@ async fn queries_and_scans_match_the_model() {
     check(0..4).await;
 }
 
-#[tokio::test(start_paused = true)]
-#[ignore = "long"]
-async fn queries_and_scans_match_the_model_on_many_seeds() {
-    check(4..100).await;
+mod long {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    #[ignore = "long"]
+    async fn queries_and_scans_match_the_model_on_many_seeds() {
+        check(4..100).await;
+    }
 }

@@ -23,12 +23,6 @@ fn run_with_ci_budget(name: &str) {
 }
 
 #[test]
-#[ignore = "long"]
-fn suite_01_crash_exhaustive() {
-    run_with_ci_budget("crash-exhaustive");
-}
-
-#[test]
 fn suite_02_crash_random() {
     run_with_ci_budget("crash-random");
 }
@@ -41,24 +35,6 @@ fn suite_03_power_cut() {
 #[test]
 fn suite_04_kill() {
     run_with_ci_budget("kill");
-}
-
-#[test]
-#[ignore = "long"]
-fn suite_05_io_error() {
-    run_with_ci_budget("io-error");
-}
-
-#[test]
-#[ignore = "long"]
-fn suite_06_fsync_failure() {
-    run_with_ci_budget("fsync-failure");
-}
-
-#[test]
-#[ignore = "long"]
-fn suite_14_clusters() {
-    run_with_ci_budget("clusters");
 }
 
 #[test]
@@ -82,26 +58,8 @@ fn suite_17_soak() {
 }
 
 #[test]
-#[ignore = "long"]
-fn suite_07_bit_flip() {
-    run_with_ci_budget("bit-flip");
-}
-
-#[test]
-#[ignore = "long"]
-fn suite_08_misplaced_data() {
-    run_with_ci_budget("misplaced-data");
-}
-
-#[test]
 fn suite_09_model() {
     run_with_ci_budget("model");
-}
-
-#[test]
-#[ignore = "long"]
-fn suite_10_metamorphic() {
-    run_with_ci_budget("metamorphic");
 }
 
 #[test]
@@ -132,14 +90,61 @@ fn canary_fails() {
     assert_eq!(run_result.verdict, Verdict::Failed);
 }
 
-#[test]
-#[ignore = "long"]
-fn regression_seeds_pass() {
-    set_program(env!("CARGO_BIN_EXE_hunt"));
-    for regression in regression_seeds().expect("the seeds directory is readable") {
-        let suite = find(&regression.suite.to_string()).expect("the seed's suite exists");
-        let budget = Budget { seed: regression.seed, cases: Some(1), jobs: 1, ..Budget::default() };
-        let run_result = run(suite, &budget, &());
-        assert!(run_result.failures.is_empty(), "{:#?}", run_result.failures);
+mod long {
+    use super::*;
+
+    #[test]
+    #[ignore = "long"]
+    fn suite_01_crash_exhaustive() {
+        run_with_ci_budget("crash-exhaustive");
+    }
+
+    #[test]
+    #[ignore = "long"]
+    fn suite_05_io_error() {
+        run_with_ci_budget("io-error");
+    }
+
+    #[test]
+    #[ignore = "long"]
+    fn suite_06_fsync_failure() {
+        run_with_ci_budget("fsync-failure");
+    }
+
+    #[test]
+    #[ignore = "long"]
+    fn suite_14_clusters() {
+        run_with_ci_budget("clusters");
+    }
+
+    #[test]
+    #[ignore = "long"]
+    fn suite_07_bit_flip() {
+        run_with_ci_budget("bit-flip");
+    }
+
+    #[test]
+    #[ignore = "long"]
+    fn suite_08_misplaced_data() {
+        run_with_ci_budget("misplaced-data");
+    }
+
+    #[test]
+    #[ignore = "long"]
+    fn suite_10_metamorphic() {
+        run_with_ci_budget("metamorphic");
+    }
+
+    #[test]
+    #[ignore = "long"]
+    fn regression_seeds_pass() {
+        set_program(env!("CARGO_BIN_EXE_hunt"));
+        for regression in regression_seeds().expect("the seeds directory is readable") {
+            let suite = find(&regression.suite.to_string()).expect("the seed's suite exists");
+            let budget =
+                Budget { seed: regression.seed, cases: Some(1), jobs: 1, ..Budget::default() };
+            let run_result = run(suite, &budget, &());
+            assert!(run_result.failures.is_empty(), "{:#?}", run_result.failures);
+        }
     }
 }

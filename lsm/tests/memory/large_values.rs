@@ -5,7 +5,7 @@
 //!
 //! ```text
 //! LIMIT_MIB=128 VALUE_KIB=16384 \
-//!     cargo test -p treering-lsm --test memory large_values -- --nocapture
+//!     cargo test -p treering-lsm --test memory large_values -- --include-ignored --nocapture
 //! ```
 
 use crate::resident;
@@ -201,6 +201,7 @@ fn scans_over_many_level0_tables_stay_within_limit() {
 }
 
 #[test]
+#[ignore = "ci"]
 fn short_scans_during_writes_stay_within_limit() {
     assert_within_limit(2, || {
         let mut store = Fixture::open(value_bytes(), 100, KeyspaceOptions::default());
@@ -348,6 +349,7 @@ fn close_completes_pending_large_gets() {
 /// Covers cursors that release their blocks, streamed blocks that hold several versions of a key,
 /// and direct reads of such blocks.
 #[test]
+#[ignore = "ci"]
 fn cursors_and_gets_match_model_with_mixed_value_sizes() {
     for (direct_io, uses_blob_files) in [(false, false), (true, false), (false, true), (true, true)]
     {

@@ -71,6 +71,7 @@ fn check_get(db: &Db, number: u64) {
 }
 
 #[test]
+#[ignore = "ci"]
 fn filters_larger_than_the_limit_are_paged_in_small_reads() {
     const KEY_COUNT: u64 = 1_500_000;
     const GET_COUNT: usize = 4000;
@@ -187,11 +188,13 @@ fn assert_keys_stay_within_limit(limit_bytes: usize, key_count: u64, key: impl F
 }
 
 #[test]
+#[ignore = "ci"]
 fn tiny_entries_stay_within_limit() {
     assert_keys_stay_within_limit(16 * MIB, 4_000_000, |number| number.to_be_bytes().to_vec());
 }
 
 #[test]
+#[ignore = "ci"]
 fn longest_keys_with_a_common_prefix_stay_within_limit() {
     let prefix = vec![b'k'; KEY_BYTES_MAX - 8];
     assert_keys_stay_within_limit(32 * MIB, 4000, |number| {
@@ -200,6 +203,7 @@ fn longest_keys_with_a_common_prefix_stay_within_limit() {
 }
 
 #[test]
+#[ignore = "ci"]
 fn longest_keys_that_differ_in_pairs_stay_within_limit() {
     let mut random = Random::new(1);
     let noise: Vec<u8> = (0..KEY_BYTES_MAX - 9).map(|_| random.next_u64() as u8).collect();

@@ -22,8 +22,10 @@ pub(crate) fn in_child_process(variant: &str, body: impl FnOnce()) {
     }
     let name = std::thread::current().name().unwrap().to_owned();
     let mut child = Command::new(std::env::current_exe().unwrap());
-    let output =
-        child.args([&name, "--exact", "--nocapture"]).env(CHILD_VARIABLE, variant).output();
+    let output = child
+        .args([&name, "--exact", "--include-ignored", "--nocapture"])
+        .env(CHILD_VARIABLE, variant)
+        .output();
     let output = output.unwrap();
     eprint!("{}", String::from_utf8_lossy(&output.stderr));
     let has_finished = String::from_utf8_lossy(&output.stdout).contains(FINISHED);

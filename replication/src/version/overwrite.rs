@@ -418,6 +418,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "ci"]
     fn result_equals_that_of_a_decoded_record_in_random_histories() {
         let mut overwritten_count = 0;
         for seed in 0..500 {

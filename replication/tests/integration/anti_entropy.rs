@@ -229,6 +229,7 @@ fn write_in_flight_makes_no_exchange_read_records() {
 }
 
 #[test]
+#[ignore = "ci"]
 fn comparing_equal_replicas_sends_few_bytes() {
     let mut replicas = Replicas::identical(3, 16);
     let rounds = |replicas: &Replicas| replicas.gauge("rounds completed");
@@ -247,6 +248,7 @@ fn comparing_equal_replicas_sends_few_bytes() {
 }
 
 #[test]
+#[ignore = "ci"]
 fn repair_traffic_is_proportional_to_the_differences() {
     for (node_count, tablet_count) in [(2, 1), (3, 16)] {
         let mut replicas = Replicas::identical(node_count, tablet_count);

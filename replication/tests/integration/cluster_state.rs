@@ -273,6 +273,7 @@ fn random_command(checked: &CheckedCluster, random: &mut SimRandom) -> Command {
 }
 
 #[test]
+#[ignore = "ci"]
 fn random_commands_preserve_invariants() {
     let (mut errors, mut transitions) = (BTreeSet::new(), BTreeSet::new());
     for seed in 0..150 {

@@ -265,17 +265,6 @@ fn scan_cost_does_not_grow_with_deletes() {
     }
 }
 
-#[cfg(feature = "lsm")]
-#[test]
-#[ignore = "takes minutes"]
-fn scan_cost_does_not_grow_with_100_000_deletes() {
-    for engine in ["quorum", "raft"] {
-        for (node_count, is_reverse) in [(3, false), (1, true)] {
-            check_cost(engine, node_count, is_reverse, 100_000);
-        }
-    }
-}
-
 #[test]
 fn scans_stay_cheap_through_any_node_and_while_a_replica_is_down() {
     for (node_count, is_reverse) in [(3, true), (4, false)] {
@@ -484,4 +473,19 @@ fn skipping_keeps_the_guarantees_under_random_faults() {
     let gauges = reports.flat_map(|report| report.gauges);
     let count: u64 = gauges.filter(|it| it.0 == RUNS_SKIPPED).map(|it| it.1).sum();
     assert!(count > 20, "{count}");
+}
+
+mod long {
+    use super::*;
+
+    #[cfg(feature = "lsm")]
+    #[test]
+    #[ignore = "takes minutes"]
+    fn scan_cost_does_not_grow_with_100_000_deletes() {
+        for engine in ["quorum", "raft"] {
+            for (node_count, is_reverse) in [(3, false), (1, true)] {
+                check_cost(engine, node_count, is_reverse, 100_000);
+            }
+        }
+    }
 }

@@ -43,6 +43,7 @@ fn all_operations_succeed_without_faults() {
 }
 
 #[test]
+#[ignore = "ci"]
 fn guarantees_hold_under_random_faults() {
     let counts = run_seeds(0..60, Plan::from_seed, simulate);
     assert!(std::env::var_os("TREERING_SEEDS").is_some() || counts["replica swap"] > 0);
@@ -59,6 +60,7 @@ fn sloppy_quorums_keep_their_guarantees() {
 }
 
 #[test]
+#[ignore = "ci"]
 fn automatic_rebuilds_lose_and_revive_nothing() {
     // `hunt rebuilding-clusters` runs the seeds from 1.
     let counts = run_seeds(1_000_000..1_000_014, Plan::rebuilds_from_seed, simulate_rebuilds);
@@ -66,6 +68,7 @@ fn automatic_rebuilds_lose_and_revive_nothing() {
 }
 
 #[test]
+#[ignore = "ci"]
 fn scans_range_deletes_and_batches_keep_their_guarantees() {
     // The bulk clients run in every fourth seed.
     let counts = run_seeds(15..30, |number| Plan::from_seed(4 * number + 2), simulate);
@@ -99,6 +102,7 @@ fn raft_is_strictly_serializable_under_random_faults() {
 }
 
 #[test]
+#[ignore = "ci"]
 fn raft_converges_after_losing_majorities() {
     let plan_of = |seed| {
         let mut plan = Plan::raft_from_seed(seed);
@@ -111,6 +115,7 @@ fn raft_converges_after_losing_majorities() {
 }
 
 #[test]
+#[ignore = "ci"]
 fn raft_simulation_is_deterministic() {
     let run =
         |seed| simulate_raft(&Plan::raft_from_seed(seed), &mut MemoryStores::default()).unwrap();

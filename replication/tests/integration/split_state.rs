@@ -235,6 +235,7 @@ fn apply_random(cluster: &mut Cluster, random: &mut SimRandom) -> treering_repli
 }
 
 #[test]
+#[ignore = "ci"]
 fn random_commands_keep_the_invariants_and_every_split_finishes() {
     for engine in ["quorum", RAFT] {
         let mut split_count = 0;

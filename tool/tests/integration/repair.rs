@@ -47,6 +47,7 @@ fn repair(fixture: &Fixture) -> String {
 }
 
 #[test]
+#[ignore = "ci"]
 fn data_survives_loss_of_current_and_manifest() {
     // The data in intact tables and in the WAL must survive the loss of the metadata files.
     for seed in seeds(2) {
@@ -75,6 +76,7 @@ fn data_survives_loss_of_current_and_manifest() {
 }
 
 #[test]
+#[ignore = "ci"]
 fn range_tombstones_and_merge_operands_survive_loss_of_current() {
     // Both are recovered with the manifest. Without a manifest, the plan warns that range
     // tombstones are lost.
@@ -114,6 +116,7 @@ fn range_tombstones_and_merge_operands_survive_loss_of_current() {
 }
 
 #[test]
+#[ignore = "ci"]
 fn ingested_table_is_kept_with_a_manifest_and_set_aside_without() {
     // Repair keeps an ingested table that a manifest describes. Without a manifest, it sets the
     // file aside unchanged and prints how to restore it.
@@ -480,6 +483,7 @@ fn corrupt_table_is_moved_to_lost_directory() {
 }
 
 #[test]
+#[ignore = "ci"]
 fn tables_of_a_dropped_keyspace_are_excluded() {
     // If the new manifest listed a table of a dropped keyspace, the database would fail to open.
     let fixture = Fixture::with_data(15);
@@ -500,6 +504,7 @@ fn tables_of_a_dropped_keyspace_are_excluded() {
 }
 
 #[test]
+#[ignore = "ci"]
 fn a_large_keyspace_id_does_not_create_the_ids_below_it() {
     let fixture = Fixture::with_data(15);
     let count = fixture.open().keyspace_names().len();

@@ -54,22 +54,26 @@ fn golden_archives_restore() {
     }
 }
 
-#[test]
-#[ignore = "writes the archives of a new format"]
-fn write_missing_golden_archives() {
-    for (name, key) in ARCHIVES.into_iter().filter(|it| !path(it.0).exists()) {
-        run(0, async {
-            let mut cluster = Cluster::with_memory(Bucket::with_key(key), 1 << 20);
-            let ids = ENGINES.map(|engine| cluster.create(engine, engine, 1));
-            ids.iter().for_each(|id| cluster.write(*id, (0..8).map(entry)));
-            cluster.start(settings(LONG_MS)).await;
-            for step in 0..STEP_COUNT {
-                cluster.until("next step", |it| it.node.now_ms() > time_ms(step)).await;
-                ids.iter().for_each(|id| cluster.write(*id, [deletion(step), entry(step + 8)]));
-            }
-            cluster.catch_up().await;
-            let packed = postcard::to_stdvec(&cluster.snapshot().files).unwrap();
-            std::fs::write(path(name), packed).unwrap();
-        });
+mod long {
+    use super::*;
+
+    #[test]
+    #[ignore = "writes the archives of a new format"]
+    fn write_missing_golden_archives() {
+        for (name, key) in ARCHIVES.into_iter().filter(|it| !path(it.0).exists()) {
+            run(0, async {
+                let mut cluster = Cluster::with_memory(Bucket::with_key(key), 1 << 20);
+                let ids = ENGINES.map(|engine| cluster.create(engine, engine, 1));
+                ids.iter().for_each(|id| cluster.write(*id, (0..8).map(entry)));
+                cluster.start(settings(LONG_MS)).await;
+                for step in 0..STEP_COUNT {
+                    cluster.until("next step", |it| it.node.now_ms() > time_ms(step)).await;
+                    ids.iter().for_each(|id| cluster.write(*id, [deletion(step), entry(step + 8)]));
+                }
+                cluster.catch_up().await;
+                let packed = postcard::to_stdvec(&cluster.snapshot().files).unwrap();
+                std::fs::write(path(name), packed).unwrap();
+            });
+        }
     }
 }

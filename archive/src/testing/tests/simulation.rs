@@ -157,19 +157,11 @@ fn simulate(seed: u64) {
 }
 
 #[test]
+#[ignore = "ci"]
 fn every_listed_point_is_restorable_under_faults() {
     (0..6).for_each(simulate);
     let counts = COUNTS.take();
     assert!(counts.values().all(|count| *count > 0), "{counts:#?}");
-}
-
-#[test]
-#[ignore = "takes several minutes"]
-fn many_seeds() {
-    let seeds = std::env::var("TREERING_SEEDS").unwrap_or("6..300".to_owned());
-    let (first, end) = seeds.split_once("..").expect("TREERING_SEEDS must be FIRST..END");
-    (first.parse().unwrap()..end.parse().unwrap()).for_each(simulate);
-    println!("{:#?}", COUNTS.take());
 }
 
 #[test]
@@ -180,4 +172,17 @@ fn seed_determines_the_run() {
         (simulation.cluster.snapshot().files, random_id())
     };
     assert!(run(1, outcome()) == run(1, outcome()));
+}
+
+mod long {
+    use super::*;
+
+    #[test]
+    #[ignore = "takes several minutes"]
+    fn many_seeds() {
+        let seeds = std::env::var("TREERING_SEEDS").unwrap_or("6..300".to_owned());
+        let (first, end) = seeds.split_once("..").expect("TREERING_SEEDS must be FIRST..END");
+        (first.parse().unwrap()..end.parse().unwrap()).for_each(simulate);
+        println!("{:#?}", COUNTS.take());
+    }
 }

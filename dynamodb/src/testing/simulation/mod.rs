@@ -54,32 +54,36 @@ fn tables_stay_consistent_under_faults() {
 }
 
 #[test]
-#[ignore = "long"]
-fn tables_stay_consistent_on_many_seeds() {
-    let seeds = std::env::var("TREERING_SEEDS").unwrap_or_else(|_| "4..100".to_owned());
-    let (start, end) = seeds.split_once("..").expect("TREERING_SEEDS must be like 7..8");
-    check_seeds(start.parse().unwrap()..end.parse().unwrap());
-}
-
-#[test]
-#[ignore = "long"]
-fn runs_replay_from_their_seeds() {
-    (0..4).for_each(|seed| assert_eq!(check_seed(seed), check_seed(seed)));
-}
-
-#[test]
 fn hidden_fences_and_forgotten_receipts_are_caught() {
     assert_caught(Defect::HiddenFences, Check::Index);
     assert_caught(Defect::ForgottenReceipts, Check::Counter);
 }
 
-#[test]
-#[ignore = "long"]
-fn every_check_catches_a_defect() {
-    assert_caught(Defect::HiddenShards, Check::Stream);
-    assert_caught(Defect::BlindSweep, Check::Index);
-    assert_caught(Defect::BlindSweep, Check::Lag);
-    assert_caught(Defect::StaleScans, Check::Index);
-    assert_caught(Defect::StaleScans, Check::Expiry);
-    assert_caught(Defect::IgnoredDeletes, Check::Garbage);
+mod long {
+    use super::*;
+
+    #[test]
+    #[ignore = "long"]
+    fn tables_stay_consistent_on_many_seeds() {
+        let seeds = std::env::var("TREERING_SEEDS").unwrap_or_else(|_| "4..100".to_owned());
+        let (start, end) = seeds.split_once("..").expect("TREERING_SEEDS must be like 7..8");
+        check_seeds(start.parse().unwrap()..end.parse().unwrap());
+    }
+
+    #[test]
+    #[ignore = "long"]
+    fn runs_replay_from_their_seeds() {
+        (0..4).for_each(|seed| assert_eq!(check_seed(seed), check_seed(seed)));
+    }
+
+    #[test]
+    #[ignore = "long"]
+    fn every_check_catches_a_defect() {
+        assert_caught(Defect::HiddenShards, Check::Stream);
+        assert_caught(Defect::BlindSweep, Check::Index);
+        assert_caught(Defect::BlindSweep, Check::Lag);
+        assert_caught(Defect::StaleScans, Check::Index);
+        assert_caught(Defect::StaleScans, Check::Expiry);
+        assert_caught(Defect::IgnoredDeletes, Check::Garbage);
+    }
 }

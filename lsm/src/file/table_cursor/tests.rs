@@ -89,6 +89,7 @@ fn forward_and_reverse_scans_match_the_model() {
 }
 
 #[test]
+#[ignore = "ci"]
 fn seeks_match_the_model() {
     for (seed, (model, table)) in tables().into_iter().enumerate() {
         let expected = entries(&model);

@@ -216,6 +216,7 @@ fn read_table(table: &Arc<TableReader>, model: &Model, key_step: usize) -> Resul
 }
 
 #[test]
+#[ignore = "ci"]
 fn bit_flips_are_detected_or_harmless() {
     let mut detected = 0;
     for (seed, (compression, filter)) in CONFIGURATIONS.into_iter().enumerate() {
@@ -333,6 +334,7 @@ fn block_from_another_offset_or_file_is_rejected() {
 }
 
 #[test]
+#[ignore = "ci"]
 fn key_versions_stay_in_one_block_and_huge_entries_round_trip() {
     let mut model = Model::new();
     let mut put = |key: &[u8], sequence: u64, value: Vec<u8>| {

@@ -183,6 +183,7 @@ fn after_recovery(oracle: &Oracle, next_sequence: u64, recovered: &Recovered) ->
 }
 
 #[test]
+#[ignore = "ci"]
 fn random_workloads_survive_power_loss_and_kills() {
     // A synced record survives power loss, an appended record survives kill -9, and the survivors
     // are a prefix of the appends.
@@ -252,6 +253,7 @@ fn random_workloads_survive_power_loss_and_kills() {
 }
 
 #[test]
+#[ignore = "ci"]
 fn full_disk_neither_poisons_nor_loses_records() {
     // `NoSpace` never poisons the WAL, never loses an acknowledged record, and leaves no trace of a
     // rejected one.
@@ -306,6 +308,7 @@ fn writing_resumes_when_space_returns() {
 }
 
 #[test]
+#[ignore = "ci"]
 fn io_errors_never_lose_acknowledged_records() {
     // Injects errors at calls throughout a run. Every acknowledged record must still be recovered.
     let faults = [
@@ -408,6 +411,7 @@ fn file_position(lsn: Lsn) -> (PathBuf, u64) {
 }
 
 #[test]
+#[ignore = "ci"]
 fn bit_flip_is_corruption_below_durable_lsn_and_torn_tail_above() {
     let (disk, oracle, durable, end) = disk_without_ring_buffer(11);
     let mut random = Random::new(12);

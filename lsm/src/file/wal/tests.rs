@@ -90,6 +90,7 @@ fn concurrent_appends_are_all_recovered() {
 }
 
 #[test]
+#[ignore = "ci"]
 fn record_spanning_many_segments_is_recovered() {
     let disk: Arc<dyn Disk> = Arc::new(SimDisk::new(1));
     let directory = Path::new("db");

@@ -5,6 +5,7 @@ use crate::fixture::{Fixture, key, options, value};
 use treering_lsm::ReadOptions;
 
 #[test]
+#[ignore = "ci"]
 fn overwrites_keep_space_and_write_amplification_bounded() {
     let (fixture, mut random) = (Fixture::new(&options()), Random::new(3));
     let (key_count, live_bytes) = (8000, 8000 * 4000);

@@ -210,6 +210,7 @@ fn source_with_older_backup() -> (Source, SimDisk, Map) {
 }
 
 #[test]
+#[ignore = "ci"]
 fn interrupted_backup_is_complete_or_absent_and_can_be_repeated() {
     let (source, disk, old_state) = source_with_older_backup();
     let new_state = contents(&source.db);

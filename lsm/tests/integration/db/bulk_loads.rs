@@ -131,6 +131,7 @@ fn scans_find_keys_that_were_loaded_into_a_run_of_tombstones() {
 }
 
 #[test]
+#[ignore = "ci"]
 fn loads_agree_with_a_model() {
     let (mut loaded_count, mut replacing_count) = (0, 0);
     for seed in 0..30 {

@@ -116,6 +116,7 @@ fn create_db(seed: u64, options: &Options) -> (SimDisk, Db) {
 }
 
 #[test]
+#[ignore = "ci"]
 fn replaying_the_feed_reproduces_the_database() {
     for seed in 0..16 {
         let (disk, mut db) = create_db(seed, &options_retaining(RETAIN_ALL));
@@ -175,6 +176,7 @@ fn replaying_the_feed_reproduces_the_database() {
 }
 
 #[test]
+#[ignore = "ci"]
 fn feed_matches_the_database_after_a_power_cut() {
     // After recovery, the feed must return every surviving commit and no lost commit.
     for seed in 0..30 {

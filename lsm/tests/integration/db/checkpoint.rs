@@ -96,6 +96,7 @@ fn check_complete_or_absent(
 }
 
 #[test]
+#[ignore = "ci"]
 fn interrupted_checkpoint_is_complete_or_fails_to_open() {
     // Inject a power cut, and then an error, at every I/O call of a checkpoint. An interrupted
     // checkpoint must either be complete or fail to open, and the source must be unaffected.

@@ -55,6 +55,7 @@ fn run_on_real_files(inner: &Arc<dyn Disk>, directory: &Path, index: u64, fault:
 }
 
 #[test]
+#[ignore = "ci"]
 fn io_fault_on_real_files_loses_no_acknowledged_write() {
     let mut disks: Vec<Arc<dyn Disk>> = vec![Arc::new(PosixDisk::new())];
     match UringDisk::probe() {

@@ -158,6 +158,7 @@ fn ingest_behaves_like_an_ordinary_commit() {
 }
 
 #[test]
+#[ignore = "ci"]
 fn power_cut_during_ingest_leaves_a_prefix_of_commits() {
     // An acknowledged ingest is durable, and an interrupted one leaves no partial data (guarantees
     // 2 and 4 of `db::bulk::ingest`). If an ingest survives a power cut, so do the buffered writes
@@ -521,6 +522,7 @@ fn ingest_copies_when_hard_link_fails() {
 }
 
 #[test]
+#[ignore = "ci"]
 fn snapshots_see_a_prefix_of_concurrent_writes_and_ingests() {
     // Readers see a prefix of the commit order (guarantee 1 of `db::bulk::ingest`). The writer and
     // the ingester each store the other's last completed commit in their values, so a reader can

@@ -18,6 +18,7 @@ fn patterned_bytes(length: usize, seed: u8) -> Vec<u8> {
 /// Writes the largest key and value, alone and in a batch, with synced and buffered durability.
 /// Reads them back immediately, after a reopen and after a compaction.
 #[test]
+#[ignore = "ci"]
 fn largest_key_and_value_round_trip() {
     let directory = tempfile::tempdir().unwrap();
     let db = Db::open(directory.path(), options()).unwrap();

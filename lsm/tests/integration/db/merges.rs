@@ -151,6 +151,7 @@ fn create_keyspaces(db: &Db) {
 }
 
 #[test]
+#[ignore = "ci"]
 fn merges_match_model() {
     let mut keys_dropped = 0;
     for seed in 0..16u64 {
@@ -262,6 +263,7 @@ fn merges_match_model() {
 }
 
 #[test]
+#[ignore = "ci"]
 fn operands_survive_crashes_per_durability_mode() {
     for seed in 0..30 {
         let (disk, mut random) = (SimDisk::new(seed), Random::new(seed));

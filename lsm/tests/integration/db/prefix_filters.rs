@@ -110,6 +110,7 @@ fn export_via(db: &Db, other: &Keyspace, model: &Map, number: u64) -> Vec<PathBu
 }
 
 #[test]
+#[ignore = "ci"]
 fn scans_with_prefix_filters_match_model() {
     // A scan must return every key, for any combination of key length, table prefix length and
     // bounds.

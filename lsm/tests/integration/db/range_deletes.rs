@@ -217,6 +217,7 @@ fn range_deletes_match_model() {
 }
 
 #[test]
+#[ignore = "ci"]
 fn range_deletes_survive_crashes_per_durability_mode() {
     let mut lossy_recoveries = 0;
     for seed in 0..40 {
@@ -373,6 +374,7 @@ fn puts_after_a_range_delete_survive_compaction_and_reopen() {
 }
 
 #[test]
+#[ignore = "ci"]
 fn many_range_deletes_trigger_flushes_and_are_eventually_discarded() {
     let disk = SimDisk::new(1);
     let db = filled_db(&disk, 3000);

@@ -55,6 +55,7 @@ impl Primary {
 }
 
 #[test]
+#[ignore = "ci"]
 fn catch_up_returns_a_prefix_wherever_the_primary_interrupts_it() {
     let mut interruptions = 0;
     for seed in 0..12 {
@@ -217,7 +218,12 @@ fn secondary_follows_a_primary_in_another_process() {
     }
     let directory = tempfile::tempdir().unwrap();
     let mut child = Command::new(std::env::current_exe().unwrap())
-        .args(["--exact", std::thread::current().name().unwrap(), "--nocapture"])
+        .args([
+            "--exact",
+            std::thread::current().name().unwrap(),
+            "--include-ignored",
+            "--nocapture",
+        ])
         .env(DIRECTORY_VARIABLE, directory.path())
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())

@@ -23,6 +23,7 @@ fn number(value: &[u8]) -> u64 {
 /// Readers check that acknowledged writes stay visible, batches are atomic and snapshots are
 /// stable.
 #[test]
+#[ignore = "ci"]
 fn acknowledged_writes_stay_visible_to_all_readers() {
     let disk = SimDisk::new(1);
     let mut options = tiny_options();

@@ -126,6 +126,7 @@ fn scan_does_not_cause_a_transaction_conflict() {
 }
 
 #[test]
+#[ignore = "ci"]
 fn concurrent_scans_do_not_hide_writes() {
     let mut environment = Environment::manual(Arc::new(SimDisk::new(1)));
     environment.background = Background::Threads;

@@ -56,6 +56,7 @@ fn advance(db: &Db, clock: &ManualClock, time: Duration) {
 }
 
 #[test]
+#[ignore = "ci"]
 fn entries_expire_soon_after_their_ttl() {
     let mut expired = 0;
     for seed in 0..12 {

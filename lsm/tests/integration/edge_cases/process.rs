@@ -19,7 +19,8 @@ pub(crate) fn run_isolated(launcher: &[&str], body: impl FnOnce()) {
     let test = std::thread::current().name().unwrap().to_owned();
     let mut command = Command::new("env");
     command.args(launcher).arg(std::env::current_exe().unwrap()).env(VARIABLE, "1");
-    let output = command.args(["--exact", &test, "--nocapture"]).output().unwrap();
+    let output =
+        command.args(["--exact", &test, "--include-ignored", "--nocapture"]).output().unwrap();
     let text = String::from_utf8_lossy(&output.stdout) + String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success() && text.contains("1 passed"), "{}\n{text}", output.status);
     println!("{text}");

@@ -363,6 +363,7 @@ fn independent_reader_decodes_golden_v1() {
 /// The independent reader ignores no byte: it rejects a bit flip in any byte of a table, a blob
 /// file, the manifest or a change file.
 #[test]
+#[ignore = "ci"]
 fn independent_reader_checks_every_byte() {
     for version in versions() {
         let files = golden_files(&version);
@@ -488,6 +489,7 @@ fn ingest(db: &Db, disk: &SimDisk, random: &mut Random, model: &mut Contents) {
 
 /// Decodes random databases, both after a process kill at a random point and after a clean close.
 #[test]
+#[ignore = "ci"]
 fn independent_reader_decodes_random_databases() {
     let mut table_coverage = TableCoverage::default();
     let mut fragments = [0; 8];

@@ -71,6 +71,7 @@ fn version_1_keyspaces_get_the_default_threshold_and_move_values_to_blob_files()
 }
 
 #[test]
+#[ignore = "ci"]
 fn an_older_version_survives_a_crash_at_any_point_of_its_first_open() {
     for version in VERSION_1.into_iter().chain(["v2"]) {
         let original = disk_with(&golden_files(version));

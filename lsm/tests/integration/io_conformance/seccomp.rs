@@ -13,7 +13,7 @@ const CHILD_TASK_VARIABLE: &str = "TREERING_IO_TEST_CHILD";
 fn run_in_child(task: &str, directory: &Path) -> String {
     let (_binary, test) = concat!(module_path!(), "::child_process").split_once("::").unwrap();
     let output = std::process::Command::new(std::env::current_exe().unwrap())
-        .args(["--exact", test, "--nocapture", "--test-threads=1"])
+        .args(["--exact", test, "--include-ignored", "--nocapture", "--test-threads=1"])
         .env(CHILD_TASK_VARIABLE, task)
         .env("TREERING_IO_TEST_DIRECTORY", directory)
         .env_remove("TREERING_IO")

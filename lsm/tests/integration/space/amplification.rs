@@ -76,45 +76,50 @@ fn assert_peak_within(bound: f64, live_bytes: u64, loads: &[Load]) {
 }
 
 #[test]
+#[ignore = "ci"]
 fn overwrites_of_200_mib_peak_within_3_times_the_live_data() {
     assert_peak_within(3.0, 200 * MIB, &[puts(10_000), puts(600)]);
 }
 
-#[test]
-#[ignore = "takes a minute; .ci/long runs it"]
-fn many_writers_peak_within_3_times_the_live_data() {
-    let loads = [
-        Load { writer_count: 64, ..puts(1_000_000) },
-        Load { writer_count: 64, ..puts(10_000) },
-        Load { writer_count: 64, ..puts(600) },
-        Load { writer_count: 64, has_deletes: true, ..puts(10_000) },
-    ];
-    assert_peak_within(3.0, 200 * MIB, &loads);
-}
+mod long {
+    use super::*;
 
-#[test]
-#[ignore = "takes a minute; .ci/long runs it"]
-fn batches_peak_within_3_times_the_live_data() {
-    let loads = [
-        Load { batch_len: 1000, writer_count: 4, ..puts(600) },
-        Load { batch_len: 15_000, ..puts(600) },
-        Load { batch_len: 1000, writer_count: 8, ..puts(10_000) },
-        Load { batch_len: 200, writer_count: 64, ..puts(10_000) },
-        // Such batches are larger than a memtable.
-        Load { batch_len: 7000, writer_count: 2, ..puts(10_000) },
-    ];
-    assert_peak_within(3.0, 200 * MIB, &loads);
-}
+    #[test]
+    #[ignore = "takes a minute; .ci/long runs it"]
+    fn many_writers_peak_within_3_times_the_live_data() {
+        let loads = [
+            Load { writer_count: 64, ..puts(1_000_000) },
+            Load { writer_count: 64, ..puts(10_000) },
+            Load { writer_count: 64, ..puts(600) },
+            Load { writer_count: 64, has_deletes: true, ..puts(10_000) },
+        ];
+        assert_peak_within(3.0, 200 * MIB, &loads);
+    }
 
-#[test]
-#[ignore = "writes 15 GB; .ci/long runs it"]
-fn overwrites_of_500_mib_peak_within_3_times_the_live_data() {
-    assert_peak_within(3.0, 500 * MIB, &[puts(10_000), puts(100)]);
-}
+    #[test]
+    #[ignore = "takes a minute; .ci/long runs it"]
+    fn batches_peak_within_3_times_the_live_data() {
+        let loads = [
+            Load { batch_len: 1000, writer_count: 4, ..puts(600) },
+            Load { batch_len: 15_000, ..puts(600) },
+            Load { batch_len: 1000, writer_count: 8, ..puts(10_000) },
+            Load { batch_len: 200, writer_count: 64, ..puts(10_000) },
+            // Such batches are larger than a memtable.
+            Load { batch_len: 7000, writer_count: 2, ..puts(10_000) },
+        ];
+        assert_peak_within(3.0, 200 * MIB, &loads);
+    }
 
-#[test]
-#[ignore = "writes 45 GB; .ci/long runs it"]
-fn overwrites_of_1_gib_peak_within_2_5_times_the_live_data() {
-    let many_writers = Load { writer_count: 64, ..puts(10_000) };
-    assert_peak_within(2.5, 1024 * MIB, &[puts(10_000), puts(600), many_writers]);
+    #[test]
+    #[ignore = "writes 15 GB; .ci/long runs it"]
+    fn overwrites_of_500_mib_peak_within_3_times_the_live_data() {
+        assert_peak_within(3.0, 500 * MIB, &[puts(10_000), puts(100)]);
+    }
+
+    #[test]
+    #[ignore = "writes 45 GB; .ci/long runs it"]
+    fn overwrites_of_1_gib_peak_within_2_5_times_the_live_data() {
+        let many_writers = Load { writer_count: 64, ..puts(10_000) };
+        assert_peak_within(2.5, 1024 * MIB, &[puts(10_000), puts(600), many_writers]);
+    }
 }

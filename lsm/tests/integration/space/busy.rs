@@ -60,6 +60,7 @@ fn filled(value_bytes: usize, ttl: Option<Duration>) -> (Fixture, Keyspace, u64)
 }
 
 #[test]
+#[ignore = "ci"]
 fn garbage_of_every_kind_is_collected_under_every_load() {
     type Cause = fn(&Fixture, &Keyspace, u64);
     fn half(count: u64) -> impl Iterator<Item = [u8; 8]> {

@@ -77,6 +77,7 @@ fn background_threads_complete_a_deferred_recovery() {
 }
 
 #[test]
+#[ignore = "ci"]
 fn fault_at_any_point_of_a_deferred_recovery_loses_nothing() {
     let read_options = ReadOptions::default();
     let set_up = || {

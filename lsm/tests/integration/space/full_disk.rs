@@ -120,6 +120,7 @@ fn the_first_write_after_a_delete_waits_for_its_space() {
 }
 
 #[test]
+#[ignore = "ci"]
 fn a_volume_that_is_70_percent_live_can_be_overwritten() {
     for (value_bytes, limit) in VALUE_SIZES.into_iter().zip([Limit::Disk, Limit::Quota]) {
         // With threads, the writer competes with the compactions for the space.

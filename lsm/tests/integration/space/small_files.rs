@@ -8,6 +8,7 @@ fn file_count(fixture: &Fixture) -> usize {
 }
 
 #[test]
+#[ignore = "ci"]
 fn flushes_of_ascending_keys_leave_few_files() {
     for value_bytes in [2000, 200] {
         let mut options = Options::default();

@@ -120,23 +120,28 @@ fn check_writes_above_the_target(mut options: Options, blocked: Blocked) {
 }
 
 #[test]
+#[ignore = "ci"]
 fn writes_wait_and_continue_while_compactions_are_blocked() {
     check_writes_above_the_target(Options::default(), Blocked::Automatic);
 }
 
-#[test]
-#[ignore = "writes 700 MiB; .ci/long runs it"]
-fn writes_wait_and_continue_while_a_manual_compaction_is_blocked() {
-    check_writes_above_the_target(Options::default(), Blocked::Manual);
-    check_writes_above_the_target(Options::default(), Blocked::ManualAfterFailure);
-}
+mod long {
+    use super::*;
 
-#[test]
-#[ignore = "writes 700 MiB; .ci/long runs it"]
-fn writes_wait_and_continue_on_shared_threads() {
-    let mut options = Options::default();
-    options.shared_resources = Some(SharedResources::new(1024 * MIB, 1, Some(3)).unwrap());
-    check_writes_above_the_target(options.clone(), Blocked::Automatic);
-    // No shared thread works for the database, so the writer also deletes obsolete files.
-    check_writes_above_the_target(options, Blocked::Manual);
+    #[test]
+    #[ignore = "writes 700 MiB; .ci/long runs it"]
+    fn writes_wait_and_continue_while_a_manual_compaction_is_blocked() {
+        check_writes_above_the_target(Options::default(), Blocked::Manual);
+        check_writes_above_the_target(Options::default(), Blocked::ManualAfterFailure);
+    }
+
+    #[test]
+    #[ignore = "writes 700 MiB; .ci/long runs it"]
+    fn writes_wait_and_continue_on_shared_threads() {
+        let mut options = Options::default();
+        options.shared_resources = Some(SharedResources::new(1024 * MIB, 1, Some(3)).unwrap());
+        check_writes_above_the_target(options.clone(), Blocked::Automatic);
+        // No shared thread works for the database, so the writer also deletes obsolete files.
+        check_writes_above_the_target(options, Blocked::Manual);
+    }
 }

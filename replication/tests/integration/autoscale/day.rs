@@ -98,6 +98,7 @@ fn report(label: &str, peak_count: usize, days: &[Day]) {
 }
 
 #[test]
+#[ignore = "ci"]
 fn cluster_follows_a_day_of_load_without_flapping() {
     for peak_count in [10, 100, 500] {
         let days = (0..SEED_COUNT).map(|seed| simulate(peak_count, seed, config(3, 1000)));
@@ -113,6 +114,7 @@ fn cluster_follows_a_day_of_load_without_flapping() {
 }
 
 #[test]
+#[ignore = "ci"]
 fn same_day_flaps_without_the_delays() {
     let mut config = config(3, 1000);
     (config.grow_delay_s, config.shrink_delay_s) = (0, 0);

@@ -86,6 +86,7 @@ fn check_balance(cluster: &Cluster) {
 }
 
 #[test]
+#[ignore = "ci"]
 fn three_nodes_grow_to_300_that_are_within_a_fifth_of_the_mean() {
     for engine in ["quorum", RAFT] {
         let (mut random, mut in_flight) = (SimRandom::new(1), Vec::new());
@@ -142,14 +143,18 @@ fn running_nodes_keep_their_keys_while_they_grow_to_15() {
     ["quorum", RAFT].into_iter().for_each(|engine| grow_with_data(engine, 15));
 }
 
-#[test]
-#[ignore = "runs 300 nodes in one thread"]
-fn running_quorum_nodes_keep_their_keys_while_they_grow_to_300() {
-    grow_with_data("quorum", 300);
-}
+mod long {
+    use super::*;
 
-#[test]
-#[ignore = "runs 300 nodes in one thread"]
-fn running_raft_nodes_keep_their_keys_while_they_grow_to_300() {
-    grow_with_data(RAFT, 300);
+    #[test]
+    #[ignore = "runs 300 nodes in one thread"]
+    fn running_quorum_nodes_keep_their_keys_while_they_grow_to_300() {
+        grow_with_data("quorum", 300);
+    }
+
+    #[test]
+    #[ignore = "runs 300 nodes in one thread"]
+    fn running_raft_nodes_keep_their_keys_while_they_grow_to_300() {
+        grow_with_data(RAFT, 300);
+    }
 }

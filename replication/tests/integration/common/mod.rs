@@ -85,6 +85,10 @@ pub(crate) fn assert_catches((bug, filter): (&str, &str), scenario: fn(), failur
         return scenario();
     }
     let mut child = std::process::Command::new(std::env::current_exe().unwrap());
-    let output = child.args([filter, "--nocapture"]).env(VARIABLE, bug).output().unwrap();
+    let output = child
+        .args([filter, "--include-ignored", "--nocapture"])
+        .env(VARIABLE, bug)
+        .output()
+        .unwrap();
     assert!(String::from_utf8_lossy(&output.stderr).contains(failure), "{output:?}");
 }

@@ -85,18 +85,6 @@ fn check_sizes(node_counts: &[u64], kill_count: u64, loss_s: u64) {
 }
 
 #[test]
-#[ignore = "long"]
-fn idle_traffic_and_detection_time_hold_at_100_nodes() {
-    check_sizes(&[10, 100], 2, 20);
-}
-
-#[test]
-#[ignore = "takes 15 to 45 minutes"]
-fn idle_traffic_and_detection_time_hold_at_500_nodes() {
-    check_sizes(&[10, 100, 500], 20, 120);
-}
-
-#[test]
 fn one_node_with_a_broken_network_cannot_declare_others_down() {
     let mut network = Network::start(12, 1);
     let deaf = NodeId(4);
@@ -144,6 +132,7 @@ fn link_that_fails_in_one_direction_is_reported_at_its_sender() {
 }
 
 #[test]
+#[ignore = "ci"]
 fn small_side_of_a_partition_finds_all_unreachable_nodes_within_3_seconds() {
     let mut network = Network::start(100, 7);
     let ids = network.ids();
@@ -174,6 +163,7 @@ fn both_sides_of_a_partition_recover() {
 }
 
 #[test]
+#[ignore = "ci"]
 fn load_and_clock_changes_reach_every_node_before_the_idle_probes_do() {
     // An idle node needs 5 s to exchange heartbeats with 100 others.
     let mut network = Network::start(100, 4);
@@ -237,4 +227,20 @@ fn metadata_changes_travel_as_deltas() {
     change(&mut network, "fifth", 1);
     network.cut.clear();
     assert!(spread(&mut network) >= state_bytes);
+}
+
+mod long {
+    use super::*;
+
+    #[test]
+    #[ignore = "long"]
+    fn idle_traffic_and_detection_time_hold_at_100_nodes() {
+        check_sizes(&[10, 100], 2, 20);
+    }
+
+    #[test]
+    #[ignore = "takes 15 to 45 minutes"]
+    fn idle_traffic_and_detection_time_hold_at_500_nodes() {
+        check_sizes(&[10, 100, 500], 20, 120);
+    }
 }

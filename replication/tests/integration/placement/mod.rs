@@ -17,49 +17,6 @@ use treering_replication::placement::{
     NodeSpec, Placement, ReplicationFactor, Request, Shares, place,
 };
 
-#[test]
-#[ignore = "long"]
-fn random_changes_copy_the_minimum_number_of_replicas() {
-    // Checks zone spreading, shares, order and minimal copying after every kind of cluster change.
-    let seed = 1;
-    println!("seed {seed}");
-    let mut random = Random::new(seed);
-    let (mut changes, mut rejected, mut copied, mut lower_bound) = (0, 0, 0u64, 0u64);
-    for number in 0..700 {
-        let mut cluster = Cluster::generate(&mut random);
-        let mut placement = cluster.place(None).unwrap();
-        check_placement(&cluster, &placement);
-        for step in 0..2 {
-            let previous = cluster.clone();
-            let event = (number + step * 3) % 7;
-            cluster.change(event, &mut random);
-            let next = match cluster.place(Some(&placement)) {
-                Ok(next) => next,
-                Err(Error::TooFewNodes { .. } | Error::InvalidSetting { .. }) => {
-                    cluster = previous;
-                    rejected += 1;
-                    continue;
-                }
-                Err(error) => panic!("{error}"),
-            };
-            check_placement(&cluster, &next);
-            let copy_count = copies(&placement, &next);
-            let has_cheaper_placement = could_copy_fewer(&cluster, &placement, &next);
-            assert!(
-                !has_cheaper_placement,
-                "cluster {number}, event {event}: {copy_count} copies; {cluster:?}"
-            );
-            lower_bound += u64::from(copies_lower_bound(&cluster, &placement));
-            copied += u64::from(copy_count);
-            changes += 1;
-            placement = next;
-        }
-    }
-    println!("{changes} changes, {rejected} rejected; {copied} copies, lower bound {lower_bound}");
-    assert!(changes > 1200 && rejected > 3);
-    assert!(copied * 100 <= lower_bound * 110);
-}
-
 /// Returns a lower bound on the copies that ignores zones: the replicas that nodes lack of their
 /// shares, or the replicas on removed and drained nodes, whichever is larger.
 fn copies_lower_bound(cluster: &Cluster, previous: &Placement) -> u32 {
@@ -172,6 +129,7 @@ fn minimum_copies(cluster: &Cluster, previous: &Placement) -> u32 {
 }
 
 #[test]
+#[ignore = "ci"]
 fn shares_deviate_from_weights_only_as_zones_require() {
     // Each node's ideal share is as close to proportional to its weight as the zones allow, and
     // exactly proportional if no zone constrains it.
@@ -198,6 +156,7 @@ fn shares_deviate_from_weights_only_as_zones_require() {
 }
 
 #[test]
+#[ignore = "ci"]
 fn placement_is_independent_of_node_order() {
     let mut random = Random::new(4);
     for _ in 0..100 {
@@ -273,4 +232,53 @@ east        a         n1      100         32        64       64.0*   +0.0%  â–ˆâ
 * not proportional to weight, because of zone spreading or the limit of one replica per tablet
 "
     );
+}
+
+mod long {
+    use super::*;
+
+    #[test]
+    #[ignore = "long"]
+    fn random_changes_copy_the_minimum_number_of_replicas() {
+        // Checks zone spreading, shares, order and minimal copying after every kind of cluster change.
+        let seed = 1;
+        println!("seed {seed}");
+        let mut random = Random::new(seed);
+        let (mut changes, mut rejected, mut copied, mut lower_bound) = (0, 0, 0u64, 0u64);
+        for number in 0..700 {
+            let mut cluster = Cluster::generate(&mut random);
+            let mut placement = cluster.place(None).unwrap();
+            check_placement(&cluster, &placement);
+            for step in 0..2 {
+                let previous = cluster.clone();
+                let event = (number + step * 3) % 7;
+                cluster.change(event, &mut random);
+                let next = match cluster.place(Some(&placement)) {
+                    Ok(next) => next,
+                    Err(Error::TooFewNodes { .. } | Error::InvalidSetting { .. }) => {
+                        cluster = previous;
+                        rejected += 1;
+                        continue;
+                    }
+                    Err(error) => panic!("{error}"),
+                };
+                check_placement(&cluster, &next);
+                let copy_count = copies(&placement, &next);
+                let has_cheaper_placement = could_copy_fewer(&cluster, &placement, &next);
+                assert!(
+                    !has_cheaper_placement,
+                    "cluster {number}, event {event}: {copy_count} copies; {cluster:?}"
+                );
+                lower_bound += u64::from(copies_lower_bound(&cluster, &placement));
+                copied += u64::from(copy_count);
+                changes += 1;
+                placement = next;
+            }
+        }
+        println!(
+            "{changes} changes, {rejected} rejected; {copied} copies, lower bound {lower_bound}"
+        );
+        assert!(changes > 1200 && rejected > 3);
+        assert!(copied * 100 <= lower_bound * 110);
+    }
 }

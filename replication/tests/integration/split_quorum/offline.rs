@@ -22,6 +22,7 @@ fn live_keys(it: &Fixture, backups: &[&NodeStore]) -> Vec<Key> {
 }
 
 #[test]
+#[ignore = "ci"]
 fn backups_of_different_counts_lose_and_revive_nothing() {
     let (mut it, keys) = (Fixture::new(4), keys("oak", 40));
     it.write(&keys, Some("leaf"));

@@ -18,6 +18,7 @@ fn repair(it: &mut Fixture, node: u64, key: &Key) {
 }
 
 #[test]
+#[ignore = "ci"]
 fn power_loss_after_any_message_of_a_split_loses_nothing() {
     for victims in [0..1, 1..2, 0..3] {
         for count in 0.. {
