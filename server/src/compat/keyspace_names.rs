@@ -14,6 +14,9 @@ pub struct KeyspaceNames {
     state: watch::Receiver<Arc<MetaState>>,
 }
 
+// As released. Each update of the cache is a single assignment.
+impl std::panic::UnwindSafe for KeyspaceNames {}
+
 impl KeyspaceNames {
     pub fn new(state: watch::Receiver<Arc<MetaState>>) -> KeyspaceNames {
         let cache = Arc::new(Cache::new(metadata_source(state.clone())));
