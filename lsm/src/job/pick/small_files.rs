@@ -77,10 +77,11 @@ impl Picker<'_> {
         // up to a whole key per block, which the tail omits if the keys share a prefix.
         let metadata_bytes = run.iter().map(|table| {
             let info = table.info();
-            let raw_bytes = info.raw_key_bytes + info.raw_value_bytes;
+            let raw_bytes = info.raw_key_bytes.saturating_add(info.raw_value_bytes);
             let block_count = info.entry_count.min(raw_bytes / u64::from(self.options.block_bytes));
             let index_bytes = info.raw_key_bytes / info.entry_count.max(1) * block_count;
-            16 * info.entry_count + 4 * index_bytes.max(info.file_bytes - info.tail_offset)
+            let index_bytes = index_bytes.max(info.file_bytes - info.tail_offset);
+            info.entry_count.saturating_mul(16).saturating_add(index_bytes.saturating_mul(4))
         });
         let next_level = self.version.levels().get(level + 1);
         let has_similar_sizes =
