@@ -63,9 +63,11 @@ impl RecoverCommand {
             confirm(&planned_dead)?;
         }
         let dead = if dead.is_empty() { planned_dead } else { dead };
-        let request =
-            RecoverRequest { dead, confirmed_epoch: Some(plan.epoch), confirmed_plan: Some(plan) };
-        let plan = call(&target, Effect::Change, request).await?;
+        let (confirmed_epoch, confirmed_plan) = (Some(plan.epoch), Some(plan.clone()));
+        let request = RecoverRequest { dead, confirmed_epoch, confirmed_plan };
+        let performed = call(&target, Effect::Change, request).await?;
+        // The response is empty if another run has finished the recovery in the meantime.
+        let plan = if performed.is_done { plan } else { performed };
         match target.json {
             true => output::print_json(&plan_json(&plan, "recovered")),
             false => output::print(result_text(&plan)),
