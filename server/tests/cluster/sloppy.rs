@@ -23,7 +23,7 @@ fn held_count(node: &NodeProcess) -> u64 {
 fn remove(node: &NodeProcess, arguments: &[&str]) {
     wait_until("the node is removed", || {
         let output = node.cli(&[&["node", "remove"], arguments].concat());
-        output.status.success() || output.stderr.ends_with(b"removed earlier\n")
+        output.status.success() || output.stderr.ends_with(b"removed earlier, or never joined\n")
     });
 }
 

@@ -345,7 +345,8 @@ impl Admin for AdminService {
         self.authorize(&request, Right::Admin)?;
         let RemoveNodeRequest { id, is_dead } = request.into_inner();
         if self.meta.state().was_removed(NodeId(id)) {
-            let message = format!("node {id} is not in the cluster; it was removed earlier");
+            let message =
+                format!("node {id} is not in the cluster; it was removed earlier, or never joined");
             return Err(to_status(new_error(
                 Code::FailedPrecondition,
                 ErrorReason::Invalid,
