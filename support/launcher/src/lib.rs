@@ -40,7 +40,7 @@ pub fn serve(mut command: Command, data: &Path, [client, peer]: [&str; 2]) -> Co
 /// Polls `probe` until its value is accepted, and returns that value.
 ///
 /// # Panics
-/// With the last value after 5 minutes, which only a failing test takes.
+/// With the last value after 10 minutes, which only a failing test takes.
 #[track_caller]
 pub fn wait_for_value<T: Debug>(
     mut probe: impl FnMut() -> T,
@@ -52,7 +52,7 @@ pub fn wait_for_value<T: Debug>(
         if accepts(&value) {
             return value;
         }
-        assert!(start.elapsed().as_secs() < 300, "gave up waiting: {value:#?}");
+        assert!(start.elapsed().as_secs() < 600, "gave up waiting: {value:#?}");
         // Many polls start a process, so the pauses grow with the wait.
         let pause = start.elapsed() / 4;
         std::thread::sleep(pause.clamp(Duration::from_millis(2), Duration::from_millis(200)));

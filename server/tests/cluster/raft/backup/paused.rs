@@ -165,7 +165,6 @@ mod long {
     #[ignore = "outlasts the renewal of a hold, which takes a minute"]
     fn slow_backup_renews_its_hold_and_survives_the_loss_of_a_node() {
         const SHORT_HOLD_MS: u32 = 100_000;
-        clock::enable();
         let (mut first, directory) = (start_empty(), TempDir::new().unwrap());
         let others = [(); 2].map(|()| NodeProcess::start(&["--join", &first.peer_address]));
         BANK.iter().for_each(|name| create(&first, name, &["--factor", "3"]));
@@ -178,14 +177,11 @@ mod long {
         let id = hold_id(&path);
         assert!(open_changes(&first, Some(Hold { id, ttl_ms: SHORT_HOLD_MS })));
         first.kill();
-        // The load continues through the failover, and then leaves the nodes idle for the pause.
-        transfer_all(&others[0], BANK);
-        drop(loads);
-        let processes = [others[0].process(), others[1].process(), &backup.process];
-        clock::skip(&processes, Duration::from_millis(u64::from(SHORT_HOLD_MS) + 5000));
+        // The load must continue, so this test cannot skip the time.
+        std::thread::sleep(Duration::from_millis(u64::from(SHORT_HOLD_MS) + 5000));
         let late_load = start_load(&others[1]);
         let warnings = backup.finish();
-        drop(late_load);
+        drop((loads, late_load));
         assert!(!warnings.contains("scanned again"), "{warnings}");
         assert_eq!(restored_total(&start_empty(), &[&path]), 0);
     }
