@@ -18,7 +18,8 @@ use crate::base::exit::{CommandError, Result};
 use crate::base::system::operation_id;
 use bytes::Bytes;
 use call::{Call, weight_of};
-use futures_util::future::join_all;
+use futures_util::future::{join_all, ready};
+use futures_util::stream::{self, StreamExt};
 use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -27,6 +28,8 @@ use treering_client::unstable::{SharedProgress, check_node, is_avoided, tablet_o
 
 /// With fewer small writes to a tablet, a call for several tablets costs less than a load.
 const LOAD_COUNT_MIN: usize = 32;
+/// The number of calls that one batch of a restore has in flight.
+const RESTORE_CALL_COUNT_MAX: usize = 16;
 /// The number of replicas that an import connects to. With more, each call would hold only a few
 /// writes.
 const REPLICA_COUNT_MAX: usize = 32;
@@ -94,8 +97,14 @@ impl<'a> Writer<'a> {
             if calls.is_empty() || job.is_stopped.get() {
                 return Vec::new();
             }
-            let failures = join_all(calls.into_iter().map(Call::run)).await;
-            let failures = Vec::from_iter(failures.into_iter().flatten());
+            let calls = calls.into_iter().map(Call::run);
+            let failures = if self.import.is_some() {
+                Vec::from_iter(join_all(calls).await.into_iter().flatten())
+            } else {
+                // A restore ends with its first failure, so it does not wait for the other calls.
+                let results = stream::iter(calls).buffer_unordered(RESTORE_CALL_COUNT_MAX);
+                results.filter(|it| ready(!it.is_empty())).next().await.unwrap_or_default()
+            };
             if !failures.is_empty() {
                 return failures;
             }
