@@ -18,3 +18,5 @@ macro_rules! thread_safe {
         unsafe impl Sync for $name {}
     };
 }
+
+pub use thread_safe;

@@ -12,6 +12,7 @@ use crate::base::clock::Clock;
 use crate::base::deferred_wake;
 use crate::base::semaphore::Permit;
 use crate::base::stall::CallTracker;
+use crate::base::thread_safe::thread_safe;
 use crate::net::links::Transport;
 use arc_swap::ArcSwap;
 use parking_lot::Mutex;
@@ -83,7 +84,7 @@ pub struct Driver {
     pub(super) is_draining: AtomicBool,
 }
 
-crate::thread_safe!(Driver {
+thread_safe!(Driver {
     shards,
     routes,
     load,

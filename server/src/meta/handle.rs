@@ -28,6 +28,7 @@ use tokio::sync::{Mutex, RwLock, oneshot, watch};
 use tonic::transport::Channel;
 use treering_archive::cluster::Record;
 use treering_dataplane::base::clock::Clock;
+use treering_dataplane::base::thread_safe::thread_safe;
 use treering_dataplane::base::wire::peer::{RaftRequest, raft_request};
 use treering_dataplane::net::dial::{Dialer, Route};
 use treering_lsm::Db;
@@ -76,7 +77,7 @@ pub struct Meta {
     _shutdown: Arc<oneshot::Sender<Infallible>>,
 }
 
-treering_dataplane::thread_safe!(Meta {
+thread_safe!(Meta {
     node,
     cluster,
     raft,

@@ -15,6 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{Mutex, RwLock, watch};
 use treering_dataplane::base::poll::poll_until;
+use treering_dataplane::base::thread_safe::thread_safe;
 use treering_replication::autoscale::{ConfigChange, Phase, Record, Update};
 use treering_replication::base::ids::NodeId;
 use treering_replication::cluster::{Cluster, Command, FeatureCommand};
@@ -59,16 +60,7 @@ pub(super) struct Leader {
     pub(super) tablet_lock: RwLock<()>,
 }
 
-treering_dataplane::thread_safe!(Leader {
-    node,
-    raft,
-    log,
-    peers,
-    state,
-    autoscale,
-    change_lock,
-    tablet_lock
-});
+thread_safe!(Leader { node, raft, log, peers, state, autoscale, change_lock, tablet_lock });
 
 impl Leader {
     /// Commits and applies a proposal. `protocol` is that of its proposer. Waits indefinitely if

@@ -18,6 +18,7 @@ use tonic::Status;
 use tonic::transport::Channel;
 use treering_dataplane::base::clock::Clock;
 use treering_dataplane::base::poll::poll_until;
+use treering_dataplane::base::thread_safe::thread_safe;
 use treering_dataplane::base::wire::MESSAGE_BYTES_MAX;
 use treering_dataplane::base::wire::peer::peer_client::PeerClient;
 use treering_dataplane::base::wire::peer::{HelloRequest, HelloResponse};
@@ -86,7 +87,7 @@ pub(super) struct Peers {
     learners: Mutex<BTreeSet<NodeId>>,
 }
 
-treering_dataplane::thread_safe!(Peers {
+thread_safe!(Peers {
     cluster,
     clock,
     fence,

@@ -240,7 +240,7 @@ mod long {
     #[test]
     #[ignore = "long"]
     fn random_changes_copy_the_minimum_number_of_replicas() {
-        // Checks zone spreading, shares, order and minimal copying after every kind of cluster change.
+        // Checks zone spreading, shares, order and minimal copying after every kind of change.
         let seed = 1;
         println!("seed {seed}");
         let mut random = Random::new(seed);
