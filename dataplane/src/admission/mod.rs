@@ -11,7 +11,7 @@
 //! | uploads | while a DynamoDB body arrives or waits | `ThrottlingException` |
 //! | messages | from the length prefix to the result | the stream waits |
 //! | in-flight [`Window`] | while the replication layer works on it | the stream waits |
-//! | [`ResponseMemory`] | until the response is sent | a read gets `OVERLOADED` |
+//! | `ResponseMemory` | until the response is sent | a read gets `OVERLOADED` |
 //!
 //! A waiting stream is not read, so HTTP/2 flow control pushes back on its client. The client can
 //! still fill the stream's receive window, so waiting takes memory too. When that memory is
