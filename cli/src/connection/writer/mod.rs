@@ -58,7 +58,7 @@ pub(crate) struct Writer<'a> {
 }
 
 /// An import differs from a restore in two ways. Its rows may arrive in any order, so it sends to
-/// few nodes. It reports the outcome of each row, so it neither joins writes nor starts them anew.
+/// few nodes. It reports the outcome of each row, so it neither joins nor restarts writes.
 struct Import<'a> {
     /// The IDs and addresses of the nodes that are used directly. The writes of the other replicas
     /// go to a node in `--node`, which forwards them.
