@@ -18,6 +18,14 @@ pub enum SeekTarget<'a> {
     Before(&'a [u8]),
 }
 
+impl SeekTarget<'_> {
+    /// Returns true if a scan from this target moves toward greater keys.
+    #[inline]
+    pub fn is_forward(self) -> bool {
+        matches!(self, SeekTarget::First | SeekTarget::At(..))
+    }
+}
+
 /// A cursor over entries sorted by user key ascending, then by tag descending.
 ///
 /// `key`, `tag`, `value` and `pin_value` require a valid cursor. The returned slices are borrowed
@@ -33,15 +41,25 @@ pub trait EntryCursor {
     fn value(&self) -> &[u8];
     /// Returns the value as a slice that outlives the cursor, without copying if the source allows.
     fn pin_value(&self) -> PinnedSlice;
+    /// Moves to `target`.
+    fn seek_to(&mut self, target: SeekTarget<'_>) -> Result<()>;
     /// Moves to the first entry.
-    fn seek_to_first(&mut self) -> Result<()>;
+    fn seek_to_first(&mut self) -> Result<()> {
+        self.seek_to(SeekTarget::First)
+    }
     /// Moves to the last entry.
-    fn seek_to_last(&mut self) -> Result<()>;
+    fn seek_to_last(&mut self) -> Result<()> {
+        self.seek_to(SeekTarget::Last)
+    }
     /// Moves to the first entry at or after (`key`, `tag`): an entry for `key` whose tag is at most
     /// `tag`, or else the first entry with a greater key.
-    fn seek(&mut self, key: &[u8], tag: Tag) -> Result<()>;
+    fn seek(&mut self, key: &[u8], tag: Tag) -> Result<()> {
+        self.seek_to(SeekTarget::At(key, tag))
+    }
     /// Moves to the last entry whose user key is less than `key`.
-    fn seek_before(&mut self, key: &[u8]) -> Result<()>;
+    fn seek_before(&mut self, key: &[u8]) -> Result<()> {
+        self.seek_to(SeekTarget::Before(key))
+    }
     /// Moves to the next entry. Requires a valid cursor.
     fn next(&mut self) -> Result<()>;
     /// Moves to the previous entry. Requires a valid cursor.
@@ -69,15 +87,6 @@ pub trait EntryCursor {
     ) -> Result<()> {
         let _unused = (key, tombstone_sequence);
         self.prev()
-    }
-    /// Moves to `target`.
-    fn seek_to(&mut self, target: SeekTarget<'_>) -> Result<()> {
-        match target {
-            SeekTarget::First => self.seek_to_first(),
-            SeekTarget::Last => self.seek_to_last(),
-            SeekTarget::At(key, tag) => self.seek(key, tag),
-            SeekTarget::Before(key) => self.seek_before(key),
-        }
     }
     /// Moves to the first key at or after `key`, or past the last entry if `key` is `None`.
     fn skip_to(&mut self, key: Option<&[u8]>) -> Result<()> {

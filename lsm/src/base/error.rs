@@ -4,6 +4,7 @@
 //! and actual values), and its message suggests a remedy. Operating errors and corrupt data are
 //! returned as errors. Only programmer errors panic.
 
+use crate::base::limits::FORMAT_VERSION;
 use std::fmt;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -246,6 +247,11 @@ impl Error {
         Error::Corruption { path: path.to_owned(), offset, detail: detail.into() }
     }
 
+    /// Creates an [`Error::NewerFormat`] for a file of format version `found`.
+    pub(crate) fn newer_format(path: &Path, found: u32) -> Error {
+        Error::NewerFormat { path: path.to_owned(), found, supported: FORMAT_VERSION }
+    }
+
     /// Creates an [`Error::InvalidOption`].
     pub fn invalid_option(option: &'static str, detail: impl Into<String>) -> Error {
         Error::InvalidOption { option, detail: detail.into() }
@@ -306,4 +312,17 @@ fn changes_gone_message(wanted: u64, oldest: u64) -> String {
         "change feed position {wanted} is no longer available (the oldest available position is \
          {oldest}); {advice}, or raise change_log_bytes to retain more changes"
     )
+}
+
+/// Adds the operation and the path to the error of an I/O call.
+pub trait IoContext<T> {
+    /// Converts the error with [`Error::io`].
+    fn context(self, operation: &'static str, path: &Path) -> Result<T>;
+}
+
+impl<T> IoContext<T> for io::Result<T> {
+    #[inline]
+    fn context(self, operation: &'static str, path: &Path) -> Result<T> {
+        self.map_err(|error| Error::io(operation, path, error))
+    }
 }

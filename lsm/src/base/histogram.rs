@@ -57,8 +57,8 @@ struct Stripe {
     counts: Box<[AtomicU64]>,
 }
 
-impl Stripe {
-    fn new() -> Stripe {
+impl Default for Stripe {
+    fn default() -> Stripe {
         Stripe {
             min_nanos: AtomicU64::new(u64::MAX),
             max_nanos: AtomicU64::new(0),
@@ -68,14 +68,9 @@ impl Stripe {
 }
 
 /// A lock-free histogram of durations.
+#[derive(Default)]
 pub struct Histogram {
     stripes: [Stripe; STRIPE_COUNT],
-}
-
-impl Default for Histogram {
-    fn default() -> Histogram {
-        Histogram { stripes: std::array::from_fn(|_| Stripe::new()) }
-    }
 }
 
 impl Histogram {

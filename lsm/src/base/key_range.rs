@@ -116,6 +116,15 @@ pub(crate) fn range_delete_bounds(range: &impl KeyRange) -> Result<Option<(Vec<u
     }
 }
 
+/// Returns the smallest key greater than every key that starts with `prefix`, or `None` if there is
+/// no such key.
+pub fn prefix_end(prefix: &[u8]) -> Option<Vec<u8>> {
+    let last_index = prefix.iter().rposition(|&byte| byte != 0xff)?;
+    let mut end = prefix[..=last_index].to_vec();
+    end[last_index] += 1;
+    Some(end)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -147,5 +156,13 @@ mod tests {
         assert_eq!(to_bounds(.."b"), (None, b));
         assert_eq!(to_bounds(..=b"b"), (None, after_b.clone()));
         assert_eq!(to_bounds((Bound::Excluded("b"), Bound::Unbounded)), (after_b, None));
+    }
+
+    #[test]
+    fn prefix_end_handles_trailing_0xff_bytes() {
+        assert_eq!(prefix_end(b"ab"), Some(b"ac".to_vec()));
+        assert_eq!(prefix_end(b"a\xff\xff"), Some(b"b".to_vec()));
+        assert_eq!(prefix_end(b"\xff"), None);
+        assert_eq!(prefix_end(b""), None);
     }
 }

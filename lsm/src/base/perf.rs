@@ -105,17 +105,10 @@ struct Measurement {
     outer: Option<(PerfContext, Arc<dyn Clock>)>,
 }
 
-impl Measurement {
-    fn end(&mut self) -> Option<PerfContext> {
-        IS_MEASURED.set(self.outer.is_some());
-        let finished = MEASUREMENT.replace(self.outer.take());
-        finished.map(|(context, _)| context)
-    }
-}
-
 impl Drop for Measurement {
     fn drop(&mut self) {
-        self.end();
+        IS_MEASURED.set(self.outer.is_some());
+        MEASUREMENT.set(self.outer.take());
     }
 }
 
@@ -124,9 +117,7 @@ impl Drop for Measurement {
 pub(crate) fn measure<T>(clock: Arc<dyn Clock>, work: impl FnOnce() -> T) -> (T, PerfContext) {
     let outer = MEASUREMENT.replace(Some((PerfContext::default(), clock)));
     IS_MEASURED.set(true);
-    let mut measurement = Measurement { outer };
+    let _measurement = Measurement { outer };
     let result = work();
-    let context = measurement.end().unwrap_or_default();
-    std::mem::forget(measurement);
-    (result, context)
+    (result, MEASUREMENT.take().map(|(context, _)| context).unwrap_or_default())
 }

@@ -13,13 +13,14 @@ impl<T: Send + Sync> Owner for T {}
 ///
 /// Holding a slice pins the whole block (about 4 KiB by default) or the whole memtable (up to the
 /// write buffer size). To keep a value for a long time, copy it with `to_vec`.
+#[derive(Clone)]
 pub struct PinnedSlice {
-    owner: Option<Arc<dyn Owner>>,
+    _owner: Option<Arc<dyn Owner>>,
     pointer: *const u8,
     length: usize,
 }
 
-// SAFETY: the bytes are immutable for the lifetime of `owner`, which is `Send + Sync`.
+// SAFETY: the bytes are immutable for the lifetime of `_owner`, which is `Send + Sync`.
 unsafe impl Send for PinnedSlice {}
 // SAFETY: as for `Send`. The type allows only shared reads.
 unsafe impl Sync for PinnedSlice {}
@@ -27,7 +28,7 @@ unsafe impl Sync for PinnedSlice {}
 impl PinnedSlice {
     /// Returns an empty slice.
     pub fn empty() -> PinnedSlice {
-        PinnedSlice { owner: None, pointer: std::ptr::NonNull::dangling().as_ptr(), length: 0 }
+        PinnedSlice { _owner: None, pointer: std::ptr::NonNull::dangling().as_ptr(), length: 0 }
     }
 
     /// Creates a slice of `bytes` that keeps `owner` alive.
@@ -36,7 +37,7 @@ impl PinnedSlice {
     /// `bytes` must not be moved, freed or modified until the last clone of `owner` is dropped.
     #[inline]
     pub unsafe fn new(owner: Arc<dyn Owner>, bytes: &[u8]) -> PinnedSlice {
-        PinnedSlice { owner: Some(owner), pointer: bytes.as_ptr(), length: bytes.len() }
+        PinnedSlice { _owner: Some(owner), pointer: bytes.as_ptr(), length: bytes.len() }
     }
 }
 
@@ -44,13 +45,7 @@ impl From<Vec<u8>> for PinnedSlice {
     fn from(bytes: Vec<u8>) -> PinnedSlice {
         let owner: Arc<Vec<u8>> = Arc::new(bytes);
         let (pointer, length) = (owner.as_ptr(), owner.len());
-        PinnedSlice { owner: Some(owner), pointer, length }
-    }
-}
-
-impl Clone for PinnedSlice {
-    fn clone(&self) -> Self {
-        PinnedSlice { owner: self.owner.clone(), pointer: self.pointer, length: self.length }
+        PinnedSlice { _owner: Some(owner), pointer, length }
     }
 }
 

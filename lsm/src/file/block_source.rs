@@ -3,16 +3,16 @@
 
 use crate::base::error::Result;
 use crate::file::page_cache_probe::probe;
+use crate::file::table_reader::BlockHandle;
 use crate::file::table_reader::buffer_pool::recycle_buffer;
-use crate::file::table_reader::{BlockHandle, TableReader};
-use crate::format::block::{Block, frame};
+use crate::format::block::Block;
 use crate::io::{Completion, Request};
 use std::fmt::Debug;
 use std::sync::Arc;
 
 /// A file from which a suspended get needs a block.
 pub(crate) trait BlockSource: Debug + Send + Sync {
-    /// Builds an I/O queue request that reads the block.
+    /// Builds an I/O queue request that reads the block, aligned if the file uses direct I/O.
     fn read_request(&self, handle: BlockHandle, token: u64) -> Request;
 
     /// Verifies and decodes the block that the request has read.
@@ -52,36 +52,5 @@ pub(crate) trait BlockSource: Debug + Send + Sync {
         }
         recycle_buffer(completion.buffer);
         Ok(None)
-    }
-}
-
-impl BlockSource for TableReader {
-    fn read_request(&self, handle: BlockHandle, token: u64) -> Request {
-        TableReader::read_request(self, handle, token)
-    }
-
-    fn complete_read(
-        &self,
-        handle: BlockHandle,
-        completion: Completion,
-        fill_cache: bool,
-    ) -> Result<Arc<Block>> {
-        TableReader::complete_read(self, handle, completion, fill_cache)
-    }
-
-    fn block(&self, handle: BlockHandle, fill_cache: bool) -> Result<Arc<Block>> {
-        TableReader::block(self, handle, fill_cache)
-    }
-
-    fn is_large(&self, bytes: usize) -> bool {
-        self.properties().is_large_block(bytes)
-    }
-
-    fn declared_bytes(&self, handle: BlockHandle, completion: &Completion) -> usize {
-        let start = (u64::from(handle.offset) % self.read_unit()) as usize;
-        let end = start + handle.bytes as usize;
-        let is_fully_read = completion.result.as_ref().is_ok_and(|&read_bytes| read_bytes >= end);
-        let stored = completion.buffer.get(start..end).filter(|_| is_fully_read);
-        stored.map_or(0, frame::declared_bytes).min(self.properties().largest_block as usize)
     }
 }

@@ -7,17 +7,17 @@
 //! 2. The reader verifies every byte that it returns. It reports corruption as
 //!    [`Error::Corruption`] with the file and offset.
 
-use crate::base::error::{Error, Result};
+use crate::base::error::{Error, IoContext, Result};
 use crate::base::key::SequenceNumber;
-use crate::base::limits::FORMAT_VERSION;
 use crate::file::name;
 use crate::file::table_writer::output::Output;
 use crate::format::change::{
     ChangeFileError, FRAME_HEADER_BYTES, FrameHeader, FrameKind, HEADER_BYTES, check_frame,
     decode_frame_header, decode_header, encode_frame_header, encode_header,
 };
-use crate::io::{Disk, File, OpenMode, read_full};
-use std::path::{Path, PathBuf};
+use crate::io::{Disk, File, OpenMode, read_at};
+use std::ops::Range;
+use std::path::Path;
 use std::sync::Arc;
 
 /// Minimum read size, so that one read covers many small frames.
@@ -44,8 +44,8 @@ pub fn write<'a>(
     // An earlier attempt may have left the temporary file behind.
     let _may_not_exist = disk.remove(&temp_path);
     let result = write_to(disk, &temp_path, first_sequence, frames).and_then(|bytes| {
-        disk.rename(&temp_path, &path).map_err(|e| Error::io("rename", &temp_path, e))?;
-        disk.sync_directory(directory).map_err(|e| Error::io("sync", directory, e))?;
+        disk.rename(&temp_path, &path).context("rename", &temp_path)?;
+        disk.sync_directory(directory).context("sync", directory)?;
         Ok(bytes)
     });
     result.inspect_err(|_| {
@@ -78,7 +78,6 @@ fn write_to<'a>(
 #[derive(Debug)]
 pub struct ChangeReader {
     file: Arc<dyn File>,
-    path: PathBuf,
     first_sequence: SequenceNumber,
     last_sequence: SequenceNumber,
     size: u64,
@@ -102,31 +101,17 @@ impl ChangeReader {
         first_sequence: SequenceNumber,
     ) -> Result<ChangeReader> {
         let path = name::changes(directory, first_sequence);
-        let io_error = |operation| {
-            let path = path.clone();
-            move |error| Error::io(operation, &path, error)
-        };
-        let file = disk.open(&path, OpenMode::READ).map_err(io_error("open"))?;
-        let size = file.size().map_err(io_error("stat"))?;
-        let mut reader = ChangeReader {
-            file,
-            path: path.clone(),
-            first_sequence,
-            last_sequence: 0,
-            size,
-            offset: HEADER_BYTES as u64,
-            saw_lost_frame: false,
-            chunk: Vec::new(),
-            chunk_offset: 0,
-        };
+        let file = disk.open(&path, OpenMode::READ).context("open", &path)?;
+        let size = file.size().context("stat", &path)?;
+        let corrupt = |offset, detail: &str| Err(Error::corruption(&path, offset, detail));
         let Some(end_frame_offset) = size.checked_sub(FRAME_HEADER_BYTES as u64) else {
-            return Err(reader.corruption(
+            return corrupt(
                 0,
-                format!("change file of {size} bytes is too short for its end frame"),
-            ));
+                &format!("change file of {size} bytes is too short for its end frame"),
+            );
         };
         let mut header = [0; HEADER_BYTES];
-        let bytes_read = read_full(&*reader.file, 0, &mut header).map_err(io_error("read"))?;
+        let bytes_read = read_at(&*file, 0, &mut header)?;
         match decode_header(&header) {
             Ok(decoded) if decoded == first_sequence && bytes_read == HEADER_BYTES => {}
             Ok(decoded) => {
@@ -134,28 +119,30 @@ impl ChangeReader {
                     "change file header has first sequence number {decoded}, but the file name has \
                      {first_sequence}"
                 );
-                return Err(reader.corruption(0, detail));
+                return corrupt(0, &detail);
             }
-            Err(ChangeFileError::NewerFormat(decoded)) => {
-                return Err(Error::NewerFormat { path, found: decoded, supported: FORMAT_VERSION });
+            Err(ChangeFileError::NewerFormat(found)) => {
+                return Err(Error::newer_format(&path, found));
             }
-            Err(ChangeFileError::Corrupt(detail)) => return Err(reader.corruption(0, detail)),
+            Err(ChangeFileError::Corrupt(detail)) => return corrupt(0, &detail),
         }
         let mut end_frame = [0; FRAME_HEADER_BYTES];
-        read_full(&*reader.file, end_frame_offset, &mut end_frame).map_err(io_error("read"))?;
-        match decode_frame_header(&end_frame) {
-            Ok(decoded)
-                if decoded.kind == FrameKind::End
-                    && check_frame(first_sequence, end_frame_offset, &end_frame, &[]) =>
-            {
-                reader.last_sequence = decoded.sequence;
-            }
-            _ => {
-                return Err(reader
-                    .corruption(end_frame_offset, "end frame is missing or corrupt".to_owned()));
-            }
-        }
-        Ok(reader)
+        read_at(&*file, end_frame_offset, &mut end_frame)?;
+        let is_intact = check_frame(first_sequence, end_frame_offset, &end_frame, &[]);
+        let last_sequence = match decode_frame_header(&end_frame) {
+            Ok(end) if end.kind == FrameKind::End && is_intact => end.sequence,
+            _ => return corrupt(end_frame_offset, "end frame is missing or corrupt"),
+        };
+        Ok(ChangeReader {
+            file,
+            first_sequence,
+            last_sequence,
+            size,
+            offset: HEADER_BYTES as u64,
+            saw_lost_frame: false,
+            chunk: Vec::new(),
+            chunk_offset: 0,
+        })
     }
 
     /// Returns the last sequence number in the file.
@@ -181,15 +168,15 @@ impl ChangeReader {
     /// [`Error::Io`], [`Error::Corruption`].
     pub fn next_frame(&mut self) -> Result<Option<Frame<'_>>> {
         let offset = self.offset;
-        let header_bytes = self.read_array::<FRAME_HEADER_BYTES>(offset)?;
+        let header = self.load(offset, FRAME_HEADER_BYTES)?;
+        let mut header_bytes = [0; FRAME_HEADER_BYTES];
+        header_bytes.copy_from_slice(&self.chunk[header]);
         let frame_header =
             decode_frame_header(&header_bytes).map_err(|detail| self.corruption(offset, detail))?;
         let payload_offset = offset + FRAME_HEADER_BYTES as u64;
-        self.load(payload_offset, frame_header.length as usize)?;
-        let start = (payload_offset - self.chunk_offset) as usize;
-        let payload = start..start + frame_header.length as usize;
+        let payload = self.load(payload_offset, frame_header.length as usize)?;
         if !check_frame(self.first_sequence, offset, &header_bytes, &self.chunk[payload.clone()]) {
-            return Err(self.corruption(offset, "frame checksum mismatch".to_owned()));
+            return Err(self.corruption(offset, "frame checksum mismatch"));
         }
         if frame_header.kind == FrameKind::End {
             return Ok(None);
@@ -199,40 +186,28 @@ impl ChangeReader {
         Ok(Some((frame_header, &self.chunk[payload])))
     }
 
-    fn read_array<const N: usize>(&mut self, offset: u64) -> Result<[u8; N]> {
-        self.load(offset, N)?;
-        let start = (offset - self.chunk_offset) as usize;
-        let mut out = [0; N];
-        out.copy_from_slice(&self.chunk[start..start + N]);
-        Ok(out)
-    }
-
-    /// Ensures that `chunk` holds the `length` bytes at `offset`.
-    fn load(&mut self, offset: u64, length: usize) -> Result<()> {
+    /// Ensures that `chunk` holds the `length` bytes at `offset`, and returns their position in it.
+    fn load(&mut self, offset: u64, length: usize) -> Result<Range<usize>> {
         let end = offset + length as u64;
         if end > self.size {
-            return Err(
-                self.corruption(offset, "change file is truncated within a frame".to_owned())
-            );
+            return Err(self.corruption(offset, "change file is truncated within a frame"));
         }
         if offset >= self.chunk_offset && end <= self.chunk_offset + self.chunk.len() as u64 {
-            return Ok(());
+            let start = (offset - self.chunk_offset) as usize;
+            return Ok(start..start + length);
         }
         let read_length = length.max(CHUNK_BYTES).min((self.size - offset) as usize);
         self.chunk.resize(read_length, 0);
         self.chunk_offset = offset;
-        let bytes_read = read_full(&*self.file, offset, &mut self.chunk)
-            .map_err(|error| Error::io("read", &self.path, error))?;
+        let bytes_read = read_at(&*self.file, offset, &mut self.chunk)?;
         self.chunk.truncate(bytes_read);
         if bytes_read < length {
-            return Err(
-                self.corruption(offset, "change file is truncated within a frame".to_owned())
-            );
+            return Err(self.corruption(offset, "change file is truncated within a frame"));
         }
-        Ok(())
+        Ok(0..length)
     }
 
-    fn corruption(&self, offset: u64, detail: String) -> Error {
-        Error::corruption(&self.path, offset, detail)
+    fn corruption(&self, offset: u64, detail: impl Into<String>) -> Error {
+        Error::corruption(self.file.path(), offset, detail)
     }
 }

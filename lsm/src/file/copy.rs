@@ -1,8 +1,10 @@
 //! Reads and copies whole files in chunks.
 
-use crate::base::error::{Error, Result};
+#[cfg(doc)]
+use crate::base::error::Error;
+use crate::base::error::{IoContext, Result};
 use crate::file::table_writer::output::Output;
-use crate::io::{AlignedBuffer, Disk, File, OpenMode, read_full};
+use crate::io::{AlignedBuffer, Disk, File, OpenMode, read_at};
 use std::path::Path;
 use std::sync::Arc;
 
@@ -35,7 +37,7 @@ pub(crate) fn copy_between(
     (target_disk, to): (&Arc<dyn Disk>, &Path),
     mut inspect: impl FnMut(&[u8]) -> Result<()>,
 ) -> Result<()> {
-    let source = open_source(source_disk, from)?;
+    let source = source_disk.open(from, OpenMode::READ_DIRECT).context("open", from)?;
     let mut target = Output::create(target_disk, to, true)?;
     for_each_chunk(&*source, |chunk| inspect(chunk).and_then(|()| target.append(chunk)))?;
     target.finish()
@@ -50,19 +52,14 @@ pub(crate) fn read_chunks(
     path: &Path,
     visit: impl FnMut(&[u8]) -> Result<()>,
 ) -> Result<()> {
-    for_each_chunk(&*open_source(disk, path)?, visit)
-}
-
-fn open_source(disk: &Arc<dyn Disk>, path: &Path) -> Result<Arc<dyn File>> {
-    disk.open(path, OpenMode::READ_DIRECT).map_err(|error| Error::io("open", path, error))
+    for_each_chunk(&*disk.open(path, OpenMode::READ_DIRECT).context("open", path)?, visit)
 }
 
 fn for_each_chunk(file: &dyn File, mut visit: impl FnMut(&[u8]) -> Result<()>) -> Result<()> {
     let mut buffer = AlignedBuffer::zeroed(CHUNK_BYTES);
     let mut offset = 0;
     loop {
-        let bytes_read = read_full(file, offset, &mut buffer)
-            .map_err(|error| Error::io("read", file.path(), error))?;
+        let bytes_read = read_at(file, offset, &mut buffer)?;
         visit(&buffer[..bytes_read])?;
         offset += bytes_read as u64;
         if bytes_read < CHUNK_BYTES {

@@ -11,7 +11,7 @@
 //!    copy without `CURRENT` therefore has the marker, or no files at all.
 //! 3. A copy replaces only an unfinished copy that has the marker, and whose writer has ended.
 
-use crate::base::error::{Error, Result};
+use crate::base::error::{Error, IoContext, Result};
 use crate::base::key::FileNumber;
 use crate::file::manifest::ManifestWriter;
 use crate::file::name::{self, COPY_MARKER, FileKind};
@@ -97,8 +97,7 @@ impl DatabaseCopy<'_> {
         let names = self.list()?;
         let was_marked = has_marker(&names);
         self.check_replaceable(&names, was_marked)?;
-        let created = self.disk.create_directory(self.directory);
-        created.map_err(|error| Error::io("create", self.directory, error))?;
+        self.disk.create_directory(self.directory).context("create", self.directory)?;
         let lock = self.lock(COPY_MARKER)?;
         // Another copy or a new database may have come between the check and the lock.
         let result = self.list().and_then(|names| self.check_replaceable(&names, was_marked));
@@ -152,12 +151,11 @@ impl DatabaseCopy<'_> {
 
     fn remove(&self, entry: &str) -> Result<()> {
         let path = self.directory.join(entry);
-        self.disk.remove(&path).map_err(|error| Error::io("remove", &path, error))
+        self.disk.remove(&path).context("remove", &path)
     }
 
     fn sync(&self) -> Result<()> {
-        let result = self.disk.sync_directory(self.directory);
-        result.map_err(|error| Error::io("sync", self.directory, error))
+        self.disk.sync_directory(self.directory).context("sync", self.directory)
     }
 
     fn unusable(&self, problem: &str) -> Error {

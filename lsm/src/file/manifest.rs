@@ -31,7 +31,7 @@ pub mod walk;
 
 use crate::base::checksum::{context_seed, extend};
 use crate::base::coding::{take_u32, take_u64};
-use crate::base::error::{Error, Result};
+use crate::base::error::{Error, IoContext, Result};
 use crate::base::key::FileNumber;
 use crate::base::limits::FORMAT_VERSION;
 use crate::base::planted::{Bug, planted};
@@ -83,8 +83,8 @@ impl ManifestWriter {
     ) -> Result<ManifestWriter> {
         let path = name::manifest(directory, number);
         let mode = OpenMode { exclusive: false, ..OpenMode::CREATE };
-        let file = disk.open(&path, mode).map_err(|e| Error::io("create", &path, e))?;
-        file.set_size(0).map_err(|e| Error::io("truncate", &path, e))?;
+        let file = disk.open(&path, mode).context("create", &path)?;
+        file.set_size(0).context("truncate", &path)?;
         let mut writer = ManifestWriter {
             file,
             number,
@@ -93,10 +93,9 @@ impl ManifestWriter {
             poison_error: None,
         };
         let header = encode_header(number, FORMAT_VERSION);
-        io::write_full(&*writer.file, 0, &header, false)
-            .map_err(|e| Error::io("write", &path, e))?;
+        io::write_full(&*writer.file, 0, &header, false).context("write", &path)?;
         writer.append(snapshot)?;
-        disk.sync_directory(directory).map_err(|e| Error::io("sync", directory, e))?;
+        disk.sync_directory(directory).context("sync", directory)?;
         writer.make_current(disk, directory)?;
         Ok(writer)
     }
@@ -106,11 +105,8 @@ impl ManifestWriter {
     /// # Errors
     /// [`Error::Io`] or [`Error::NoSpace`]; see [`ManifestWriter::create`].
     pub fn make_current(&self, disk: &Arc<dyn Disk>, directory: &Path) -> Result<()> {
-        set_current(
-            disk,
-            directory,
-            Current { number: self.number, durable_length: self.durable_length },
-        )
+        let ManifestWriter { number, durable_length, .. } = *self;
+        set_current(disk, directory, Current { number, durable_length })
     }
 
     /// Appends an edit and syncs it.
@@ -128,7 +124,7 @@ impl ManifestWriter {
         let record =
             encode_record(self.number, self.offset, TYPE_EDIT, self.durable_length, &payload);
         let write_result = io::write_full(&*self.file, self.offset, &record, false);
-        if let Err(error) = write_result.map_err(|e| Error::io("write", &path, e)) {
+        if let Err(error) = write_result.context("write", &path) {
             // A full disk is retryable: the next append overwrites the partial record at `offset`.
             if !matches!(error, Error::NoSpace { .. }) {
                 self.poison_error = Some(error.clone());
@@ -162,11 +158,7 @@ impl ManifestWriter {
     pub fn record_durable_length(&mut self, disk: &Arc<dyn Disk>, directory: &Path) -> Result<()> {
         match self.make_current(disk, directory) {
             Err(Error::NoSpace { .. }) => Ok(()),
-            Err(error) => {
-                self.poison_error = Some(error.clone());
-                Err(error)
-            }
-            Ok(()) => Ok(()),
+            result => result.inspect_err(|error| self.poison_error = Some(error.clone())),
         }
     }
 
@@ -295,24 +287,15 @@ fn read_records(
     base: usize,
     bytes: &[u8],
 ) -> Result<(Vec<VersionEdit>, Option<ManifestPosition>, u64)> {
-    let decode = |offset: usize| decode_record_at(number, offset, &bytes[offset - base..]);
+    let decode = |offset: usize| decode_record(number, offset, &bytes[offset - base..]);
     let (mut edits, mut last, mut offset) = (Vec::new(), None, base);
-    while let Some(Record { kind, payload, .. }) = decode(offset) {
-        let end = offset + RECORD_HEADER_BYTES + payload.len();
-        match kind {
-            TYPE_EDIT => {
-                let edit = VersionEdit::decode(payload)
-                    .map_err(|detail| Error::corruption(path, offset as u64, detail))?;
-                edits.push(edit);
-                let checksum = std::array::from_fn(|index| bytes[offset - base + index]);
-                let (offset, end) = (offset as u64, end as u64);
-                last = Some(ManifestPosition { number, offset, end, checksum });
-            }
-            TYPE_MARK => {}
-            other => {
-                let detail = format!("unknown manifest record type {other}, expected 1 or 2");
-                return Err(Error::corruption(path, offset as u64, detail));
-            }
+    while let Some(record) = decode(offset) {
+        let end = offset + RECORD_HEADER_BYTES + record.payload.len();
+        if let Some(edit) = record.edit(path, offset)? {
+            edits.push(edit);
+            let checksum = std::array::from_fn(|index| bytes[offset - base + index]);
+            let (offset, end) = (offset as u64, end as u64);
+            last = Some(ManifestPosition { number, offset, end, checksum });
         }
         offset = end;
     }
@@ -332,12 +315,20 @@ struct Record<'a> {
     payload: &'a [u8],
 }
 
-fn decode_record(number: FileNumber, offset: usize, bytes: &[u8]) -> Option<Record<'_>> {
-    decode_record_at(number, offset, bytes.get(offset..)?)
+impl Record<'_> {
+    /// Decodes the edit of the record at `offset` in `path`. A mark has none.
+    fn edit(&self, path: &Path, offset: usize) -> Result<Option<VersionEdit>> {
+        let edit = match self.kind {
+            TYPE_EDIT => VersionEdit::decode(self.payload).map(Some),
+            TYPE_MARK => Ok(None),
+            other => Err(format!("unknown manifest record type {other}, expected 1 or 2")),
+        };
+        edit.map_err(|detail| Error::corruption(path, offset as u64, detail))
+    }
 }
 
 /// Decodes the record at the start of `input`, which was read from `offset`.
-fn decode_record_at(number: FileNumber, offset: usize, mut input: &[u8]) -> Option<Record<'_>> {
+fn decode_record(number: FileNumber, offset: usize, mut input: &[u8]) -> Option<Record<'_>> {
     let crc = take_u32(&mut input)?;
     let length = u32::from_le_bytes(*input.first_chunk::<4>()?) as usize;
     let checksummed = input.get(..RECORD_HEADER_BYTES - 4 + length)?;
@@ -379,11 +370,8 @@ fn encode_header(number: FileNumber, version: u32) -> [u8; HEADER_BYTES] {
 
 fn check_header(path: &Path, number: FileNumber, bytes: &[u8]) -> Result<()> {
     let Some(header) = bytes.first_chunk::<HEADER_BYTES>() else {
-        return Err(Error::corruption(
-            path,
-            0,
-            format!("manifest of {} bytes is too short for its header", bytes.len()),
-        ));
+        let detail = format!("manifest of {} bytes is too short for its header", bytes.len());
+        return Err(Error::corruption(path, 0, detail));
     };
     // Trust the version only under a valid checksum, so that a flipped bit is not reported as a
     // newer format.
@@ -391,18 +379,11 @@ fn check_header(path: &Path, number: FileNumber, bytes: &[u8]) -> Result<()> {
     let (has_magic, version) = (header[..8] == MAGIC.to_le_bytes(), &mut &header[8..12]);
     let version = take_u32(version).unwrap_or(0);
     if has_magic && header[24..28] == crc && version > FORMAT_VERSION {
-        return Err(Error::NewerFormat {
-            path: path.to_owned(),
-            found: version,
-            supported: FORMAT_VERSION,
-        });
+        return Err(Error::newer_format(path, version));
     }
     if version == 0 || *header != encode_header(number, version) {
-        return Err(Error::corruption(
-            path,
-            0,
-            "manifest header is corrupt or belongs to another file",
-        ));
+        let detail = "manifest header is corrupt or belongs to another file";
+        return Err(Error::corruption(path, 0, detail));
     }
     Ok(())
 }
@@ -447,15 +428,14 @@ fn set_current(disk: &Arc<dyn Disk>, directory: &Path, current: Current) -> Resu
     let path = directory.join(name::CURRENT);
     let temp_path = name::temp_current(directory);
     let mode = OpenMode { exclusive: false, ..OpenMode::CREATE };
-    let file = disk.open(&temp_path, mode).map_err(|e| Error::io("create", &temp_path, e))?;
+    let file = disk.open(&temp_path, mode).context("create", &temp_path)?;
     let text = encode_current(current);
-    file.set_size(0).map_err(|e| Error::io("truncate", &temp_path, e))?;
-    io::write_full(&*file, 0, text.as_bytes(), false)
-        .map_err(|e| Error::io("write", &temp_path, e))?;
+    file.set_size(0).context("truncate", &temp_path)?;
+    io::write_full(&*file, 0, text.as_bytes(), false).context("write", &temp_path)?;
     if !planted(Bug::CurrentNotSynced) {
-        file.sync_data().map_err(|e| Error::io("sync", &temp_path, e))?;
+        file.sync_data().context("sync", &temp_path)?;
     }
-    disk.rename(&temp_path, &path).map_err(|e| Error::io("rename", &temp_path, e))?;
+    disk.rename(&temp_path, &path).context("rename", &temp_path)?;
     if planted(Bug::CurrentDirectorySyncSkipped) {
         return Ok(());
     }

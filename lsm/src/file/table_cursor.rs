@@ -564,22 +564,6 @@ impl EntryCursor for TableCursor {
         unsafe { PinnedSlice::new(Arc::clone(block) as Arc<_>, self.position.value(block)) }
     }
 
-    fn seek_to_first(&mut self) -> Result<()> {
-        self.seek_to(SeekTarget::First)
-    }
-
-    fn seek_to_last(&mut self) -> Result<()> {
-        self.seek_to(SeekTarget::Last)
-    }
-
-    fn seek(&mut self, key: &[u8], tag: Tag) -> Result<()> {
-        self.seek_to(SeekTarget::At(key, tag))
-    }
-
-    fn seek_before(&mut self, key: &[u8]) -> Result<()> {
-        self.seek_to(SeekTarget::Before(key))
-    }
-
     fn seek_to(&mut self, target: SeekTarget<'_>) -> Result<()> {
         self.begin_seek(target)?;
         self.finish_seek(target)

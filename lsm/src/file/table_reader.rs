@@ -25,13 +25,14 @@ pub use crate::format::index::BlockHandle;
 pub use verify::TableCheck;
 
 use crate::base::cache_only::charge_expansion;
-use crate::base::error::{Error, Result};
+use crate::base::error::{Error, IoContext, Result};
 use crate::base::hash::prefix_hash;
 use crate::base::key::{SequenceNumber, Tag};
 use crate::base::options::Compression;
 use crate::base::perf::{self, PerfContext};
 use crate::base::slice::PinnedSlice;
 use crate::base::sync::Mutex;
+use crate::file::block_source::BlockSource;
 use crate::file::bounds::Bounds;
 use crate::file::drop_behind::DropBehind;
 use crate::file::table_cursor::{TableCursor, TableCursorOptions};
@@ -41,7 +42,7 @@ use crate::format::footer::{FOOTER_BYTES, Footer, TABLE_BYTES_MAX};
 use crate::format::index::Index;
 use crate::format::properties::Properties;
 use crate::format::table_info::TableInfo;
-use crate::io::{Advice, Completion, Disk, File, OpenMode, Operation, Request, read_full};
+use crate::io::{Advice, Completion, Disk, File, OpenMode, Operation, Request, read_at};
 use crate::mem::budget::{Charge, MemoryBudget, MemoryCategory};
 use crate::mem::cache::BlockCache;
 use buffer_pool::{recycle_buffer, take_buffer, with_scratch};
@@ -119,9 +120,7 @@ impl TableReader {
         cache: Arc<BlockCache>,
         budget: &Arc<MemoryBudget>,
     ) -> Result<Arc<TableReader>> {
-        let mode = OpenMode { direct, ..OpenMode::READ };
-        let file = disk.open(path, mode).map_err(|error| Error::io("open", path, error))?;
-        let size = file.size().map_err(|error| Error::io("stat", path, error))?;
+        let (file, size) = open_with_size(disk, path, OpenMode { direct, ..OpenMode::READ })?;
         let tail_fits =
             info.tail_offset.checked_add(FOOTER_BYTES as u64).is_some_and(|end| end <= size);
         if size != info.file_bytes || size > TABLE_BYTES_MAX || !tail_fits {
@@ -145,15 +144,8 @@ impl TableReader {
             );
             return Err(Error::corruption(path, size - FOOTER_BYTES as u64, detail));
         }
-        let corrupt_at =
-            |offset: u64| move |detail: String| Error::corruption(path, offset, detail);
-
         let loaded = LoadedMetadata::parse(&tail, &footer, path)?;
-        let range = tail.metadata_block(&footer, &footer.properties, path)?;
-        let mut properties =
-            Properties::decode(&tail.bytes[range]).map_err(corrupt_at(footer.properties.start))?;
-        properties.compression.check_built_in(&path.display().to_string())?;
-        properties.info.file_bytes = size;
+        let mut properties = tail.properties(&footer, path)?;
         if let Some(ingested) = info.ingested {
             properties.info = properties.info.ingested_as(info.table_id, ingested.sequence);
         }
@@ -200,13 +192,10 @@ impl TableReader {
     /// # Errors
     /// [`Error::Io`].
     pub fn is_table(disk: &Arc<dyn Disk>, path: &Path) -> Result<bool> {
-        let file =
-            disk.open(path, OpenMode::READ).map_err(|error| Error::io("open", path, error))?;
-        let size = file.size().map_err(|error| Error::io("stat", path, error))?;
+        let (file, size) = open_with_size(disk, path, OpenMode::READ)?;
         let Some(footer_offset) = size.checked_sub(FOOTER_BYTES as u64) else { return Ok(false) };
         let mut footer = [0; FOOTER_BYTES];
-        read_full(&*file, footer_offset, &mut footer)
-            .map_err(|error| Error::io("read", path, error))?;
+        read_at(&*file, footer_offset, &mut footer)?;
         Ok(Footer::has_magic(&footer))
     }
 
@@ -216,23 +205,14 @@ impl TableReader {
     /// # Errors
     /// Same as [`open`](Self::open).
     pub fn info_from_file(disk: &Arc<dyn Disk>, path: &Path) -> Result<TableInfo> {
-        let file =
-            disk.open(path, OpenMode::READ).map_err(|error| Error::io("open", path, error))?;
-        let size = file.size().map_err(|error| Error::io("stat", path, error))?;
+        let (file, size) = open_with_size(disk, path, OpenMode::READ)?;
         let Some(footer_offset) = size.checked_sub(FOOTER_BYTES as u64) else {
-            return Err(Error::corruption(
-                path,
-                0,
-                format!("file of {size} bytes is too short for a table footer"),
-            ));
+            let detail = format!("file of {size} bytes is too short for a table footer");
+            return Err(Error::corruption(path, 0, detail));
         };
         let footer = Tail::read(&*file, footer_offset, size)?.footer(path)?;
         let tail = Tail::read(&*file, footer.properties.start, size)?;
-        let range = tail.metadata_block(&footer, &footer.properties, path)?;
-        let properties = Properties::decode(&tail.bytes[range])
-            .map_err(|detail| Error::corruption(path, footer.properties.start, detail))?;
-        properties.compression.check_built_in(&path.display().to_string())?;
-        let info = TableInfo { file_bytes: size, ..properties.info };
+        let info = tail.properties(&footer, path)?.info;
         if info.table_id != footer.table_id || info.tail_offset != footer.tail_offset {
             let detail = "properties and footer belong to different tables";
             return Err(Error::corruption(path, footer.properties.start, detail));
@@ -291,7 +271,11 @@ impl TableReader {
     ) -> Result<Option<(Tag, PinnedSlice)>> {
         let Some(handle) = self.locate(key)? else { return Ok(None) };
         let block = self.block(handle, fill_cache)?;
-        Ok(find_and_pin(block, key, hash, sequence))
+        let Some((tag, value)) = block.find(key, hash, sequence) else { return Ok(None) };
+        let value: *const [u8] = value;
+        // SAFETY: the value is in the block's buffer, which is neither moved nor modified while the
+        // `Arc` is alive. The `Arc` moves into the slice, and the pointer has no other use.
+        Ok(Some((tag, unsafe { PinnedSlice::new(block, &*value) })))
     }
 
     /// Returns the handle of the only block that can contain `key`, or `None` if `key` is greater
@@ -329,43 +313,6 @@ impl TableReader {
     #[inline]
     pub fn prefetch_cached(&self, handle: BlockHandle) {
         self.cache.prefetch_value(self.table_id, handle.offset);
-    }
-
-    /// Builds an I/O queue request that reads a block. The request is aligned if the file uses
-    /// direct I/O.
-    pub fn read_request(&self, handle: BlockHandle, token: u64) -> Request {
-        let (offset, length) = self.aligned_range(handle);
-        Request {
-            token,
-            file: Arc::clone(&self.file),
-            operation: Operation::Read,
-            offset,
-            buffer: take_buffer(length),
-        }
-    }
-
-    /// Verifies and decodes the block that a [`read_request`](Self::read_request) has read.
-    ///
-    /// # Errors
-    /// [`Error::Io`] or [`Error::Corruption`].
-    pub fn complete_read(
-        &self,
-        handle: BlockHandle,
-        completion: Completion,
-        fill_cache: bool,
-    ) -> Result<Arc<Block>> {
-        let Completion { result, buffer, .. } = completion;
-        let bytes_read = result.map_err(|error| self.io_error("read", error))?;
-        let block_start = self.offset_in_read(handle);
-        let stored = buffer[..bytes_read.min(buffer.len())]
-            .get(block_start..block_start + handle.bytes as usize)
-            .ok_or_else(|| self.truncation_error(handle))?;
-        let block = Arc::new(self.decode_block(handle, stored, Vec::new())?);
-        recycle_buffer(buffer);
-        if fill_cache {
-            self.insert_into_cache(handle, &block);
-        }
-        Ok(block)
     }
 
     /// Returns the newest version of `key` in `block` whose sequence number is at most `sequence`.
@@ -462,13 +409,11 @@ impl TableReader {
         // Uncompressed table: parse the block in the buffer that it is read into.
         let mut bytes = self.cache.take_buffer(handle.bytes as usize);
         bytes.resize(handle.bytes as usize, 0);
-        let bytes_read = read_full(&*self.file, u64::from(handle.offset), &mut bytes)
-            .map_err(|error| self.io_error("read", error))?;
+        let bytes_read = read_at(&*self.file, u64::from(handle.offset), &mut bytes)?;
         if bytes_read < bytes.len() {
             return Err(self.truncation_error(handle));
         }
-        let (kind, payload) = frame::open(self.checksum_context, u64::from(handle.offset), &bytes)
-            .map_err(|detail| self.corruption(handle, detail))?;
+        let (kind, payload) = self.open_frame(handle, &bytes)?;
         if kind != Compression::None {
             return self.decode_block(handle, &bytes, Vec::new());
         }
@@ -524,8 +469,7 @@ impl TableReader {
         with_scratch(length, |buffer| {
             let block_start = self.offset_in_read(handle);
             let end = block_start + handle.bytes as usize;
-            let bytes_read = read_full(&*self.file, offset, buffer)
-                .map_err(|error| self.io_error("read", error))?;
+            let bytes_read = read_at(&*self.file, offset, buffer)?;
             let stored = buffer[..bytes_read].get(block_start..end);
             consume(stored.ok_or_else(|| self.truncation_error(handle))?)
         })
@@ -561,21 +505,18 @@ impl TableReader {
     /// Evicts all of this table's blocks and index partitions from the cache. Called before the
     /// file is deleted.
     pub fn evict_blocks(&self) {
-        self.with_cached_top_index(|top_index| self.evict_indexed_blocks(top_index));
-        self.evict_paged_metadata();
-    }
-
-    fn evict_indexed_blocks(&self, top_index: &Index) {
-        for i in 0..top_index.count() {
-            let handle = top_index.handle(i);
-            if self.is_partitioned()
-                && let Some(partition) = self.cache.peek_partition(self.table_id, handle.offset)
-            {
-                let handles = (0..partition.count()).map(|block| partition.handle(block));
-                handles.for_each(|block| self.cache.remove(self.table_id, block.offset));
+        self.with_cached_top_index(|top_index| {
+            for handle in (0..top_index.count()).map(|i| top_index.handle(i)) {
+                if self.is_partitioned()
+                    && let Some(partition) = self.cache.peek_partition(self.table_id, handle.offset)
+                {
+                    let handles = (0..partition.count()).map(|block| partition.handle(block));
+                    handles.for_each(|block| self.cache.remove(self.table_id, block.offset));
+                }
+                self.cache.remove(self.table_id, handle.offset);
             }
-            self.cache.remove(self.table_id, handle.offset);
-        }
+        });
+        self.evict_paged_metadata();
     }
 
     /// Returns the file offset at which the data blocks end.
@@ -630,26 +571,68 @@ impl TableReader {
 
     #[cold]
     pub(crate) fn truncation_error(&self, handle: BlockHandle) -> Error {
-        self.corruption(
-            handle,
-            format!("the file is truncated within a block of {} bytes", handle.bytes),
-        )
+        let detail = format!("the file is truncated within a block of {} bytes", handle.bytes);
+        self.corruption(handle, detail)
     }
 }
 
-#[inline]
-fn find_and_pin(
-    block: Arc<Block>,
-    key: &[u8],
-    hash: u64,
-    sequence: u64,
-) -> Option<(Tag, PinnedSlice)> {
-    let (tag, value) = block.find(key, hash, sequence)?;
-    let value: *const [u8] = value;
-    // SAFETY: the value is in the block's buffer, which is neither moved nor modified while the
-    // `Arc` is alive. The `Arc` moves into the slice, and the pointer has no other use.
-    let slice = unsafe { PinnedSlice::new(block, &*value) };
-    Some((tag, slice))
+impl BlockSource for TableReader {
+    fn read_request(&self, handle: BlockHandle, token: u64) -> Request {
+        let (offset, length) = self.aligned_range(handle);
+        Request {
+            token,
+            file: Arc::clone(&self.file),
+            operation: Operation::Read,
+            offset,
+            buffer: take_buffer(length),
+        }
+    }
+
+    fn complete_read(
+        &self,
+        handle: BlockHandle,
+        completion: Completion,
+        fill_cache: bool,
+    ) -> Result<Arc<Block>> {
+        let Completion { result, buffer, .. } = completion;
+        let bytes_read = result.map_err(|error| self.io_error("read", error))?;
+        let block_start = self.offset_in_read(handle);
+        let stored = buffer[..bytes_read.min(buffer.len())]
+            .get(block_start..block_start + handle.bytes as usize)
+            .ok_or_else(|| self.truncation_error(handle))?;
+        let block = Arc::new(self.decode_block(handle, stored, Vec::new())?);
+        recycle_buffer(buffer);
+        if fill_cache {
+            self.insert_into_cache(handle, &block);
+        }
+        Ok(block)
+    }
+
+    fn block(&self, handle: BlockHandle, fill_cache: bool) -> Result<Arc<Block>> {
+        TableReader::block(self, handle, fill_cache)
+    }
+
+    fn is_large(&self, bytes: usize) -> bool {
+        self.properties().is_large_block(bytes)
+    }
+
+    fn declared_bytes(&self, handle: BlockHandle, completion: &Completion) -> usize {
+        let start = self.offset_in_read(handle);
+        let end = start + handle.bytes as usize;
+        let is_fully_read = completion.result.as_ref().is_ok_and(|&read_bytes| read_bytes >= end);
+        let stored = completion.buffer.get(start..end).filter(|_| is_fully_read);
+        stored.map_or(0, frame::declared_bytes).min(self.properties().largest_block as usize)
+    }
+}
+
+fn open_with_size(
+    disk: &Arc<dyn Disk>,
+    path: &Path,
+    mode: OpenMode,
+) -> Result<(Arc<dyn File>, u64)> {
+    let file = disk.open(path, mode).context("open", path)?;
+    let size = file.size().context("stat", path)?;
+    Ok((file, size))
 }
 
 #[cfg(test)]

@@ -24,7 +24,7 @@ use crate::base::error::{Error, Result};
 use crate::base::hash::{key_hash, prefix_hash};
 use crate::base::key::{KeyspaceId, Kind, SequenceNumber, Tag, common_prefix_len};
 use crate::base::limits::FORMAT_VERSION;
-use crate::base::options::{Compression, FilterPolicy};
+use crate::base::options::{Compression, FilterPolicy, KeyspaceOptions};
 use crate::base::planted::{Bug, planted};
 use crate::format::blob::BlobPointer;
 use crate::format::block::{Block, BlockBuilder, frame};
@@ -73,6 +73,26 @@ pub struct TableSpec {
     /// Every range tombstone up to this sequence number has already been applied to the added
     /// entries.
     pub applied: SequenceNumber,
+}
+
+impl TableSpec {
+    /// Describes a table of `level` that follows `options`, uses buffered I/O and has no range
+    /// tombstones applied.
+    pub fn new(table_id: u64, keyspace: KeyspaceId, level: u8, options: &KeyspaceOptions) -> Self {
+        let KeyspaceOptions { block_bytes, filter, prefix_bytes, .. } = *options;
+        let compression = options.compression[usize::from(level)];
+        TableSpec {
+            table_id,
+            block_bytes,
+            compression,
+            filter,
+            prefix_bytes,
+            keyspace,
+            level,
+            direct: false,
+            applied: 0,
+        }
+    }
 }
 
 /// Builds one table file from entries added in sorted order.
@@ -342,12 +362,6 @@ impl TableWriter {
             self.finish_block()?;
         }
         Ok(self.output.offset() >= bytes / 2)
-    }
-
-    /// Returns the number of entries added.
-    #[inline]
-    pub fn entry_count(&self) -> u64 {
-        self.info.entry_count
     }
 
     /// Returns the memory held by the write buffers, filter hashes, index and open block, for the

@@ -349,11 +349,6 @@ impl<'a> BatchReader<'a> {
         BatchReader { rest: bytes, length: bytes.len(), remaining: count }
     }
 
-    /// Returns the number of operations not yet read.
-    pub fn remaining(&self) -> u32 {
-        self.remaining
-    }
-
     #[inline(always)]
     fn decode(&mut self) -> std::result::Result<Operation<'a>, &'static str> {
         let input = &mut self.rest;

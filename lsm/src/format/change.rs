@@ -104,20 +104,17 @@ pub fn encode_header(first: SequenceNumber) -> [u8; HEADER_BYTES] {
 /// # Errors
 /// [`ChangeFileError`] if the header is corrupt or has a newer format version.
 pub fn decode_header(bytes: &[u8; HEADER_BYTES]) -> Result<SequenceNumber, ChangeFileError> {
-    let word = |offset: usize| {
-        u32::from_le_bytes([bytes[offset], bytes[offset + 1], bytes[offset + 2], bytes[offset + 3]])
-    };
+    let word = |offset: usize| u32::from_le_bytes(std::array::from_fn(|i| bytes[offset + i]));
     let first = u64::from(word(16)) | u64::from(word(20)) << 32;
+    let corrupt = |detail: &str| Err(ChangeFileError::Corrupt(detail.to_owned()));
     if bytes[..8] != MAGIC || word(24) != context_checksum(first, 0, &bytes[..24]) {
-        return Err(ChangeFileError::Corrupt(
-            "change file header has an invalid magic number or checksum".to_owned(),
-        ));
+        return corrupt("change file header has an invalid magic number or checksum");
     }
     match word(8) {
         version if version > FORMAT_VERSION => Err(ChangeFileError::NewerFormat(version)),
-        _ if bytes[12..16] != [0; 4] || bytes[28..] != [0; 4] => Err(ChangeFileError::Corrupt(
-            "reserved bytes of the change file header are not zero".to_owned(),
-        )),
+        _ if bytes[12..16] != [0; 4] || bytes[28..] != [0; 4] => {
+            corrupt("reserved bytes of the change file header are not zero")
+        }
         _ => Ok(first),
     }
 }
@@ -144,9 +141,7 @@ pub fn encode_frame_header(
 /// # Errors
 /// Returns a description of the problem if the kind is unknown or a field is out of range.
 pub fn decode_frame_header(bytes: &[u8; FRAME_HEADER_BYTES]) -> Result<FrameHeader, String> {
-    let word = |offset: usize| {
-        u32::from_le_bytes([bytes[offset], bytes[offset + 1], bytes[offset + 2], bytes[offset + 3]])
-    };
+    let word = |offset: usize| u32::from_le_bytes(std::array::from_fn(|i| bytes[offset + i]));
     let kind = match bytes[8] {
         1 => FrameKind::Batch,
         2 => FrameKind::Ingest,

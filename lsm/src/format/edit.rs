@@ -30,9 +30,10 @@ use crate::base::coding::{
 use crate::base::guard_keys::GuardKeys;
 use crate::base::key::{FileNumber, KeyspaceId, SEQUENCE_MAX, SequenceNumber};
 use crate::base::limits::{KEYSPACE_NAME_BYTES_MAX, LEVEL_COUNT, NUMBER_MAX};
-use crate::base::options::{Compression, FilterPolicy, KeyspaceOptions};
+use crate::base::options::{FilterPolicy, KeyspaceOptions};
 use crate::base::range_tombstones::RangeTombstone;
 use crate::format::batch::BOUND_BYTES_MAX;
+use crate::format::compression;
 use crate::format::log::LSN_MAX;
 use crate::format::table_info::TableInfo;
 use std::time::Duration;
@@ -55,9 +56,10 @@ pub struct KeyspaceRecord {
 /// The WAL position from which records have not been flushed to tables.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub struct WalPosition {
-    /// The WAL epoch.
+    /// Identifies one open of the database. It is durably incremented before a WAL is created with
+    /// it, and never reused.
     pub epoch: u64,
-    /// LSN of the first live byte.
+    /// LSN of the first live byte. Readers and writers round it up to a multiple of 32 KiB.
     pub lsn: u64,
 }
 
@@ -328,12 +330,7 @@ fn encode_options(options: &KeyspaceOptions, expires_from: SequenceNumber, out: 
 fn decode_options(input: &mut &[u8]) -> Option<(KeyspaceOptions, SequenceNumber)> {
     let mut options = KeyspaceOptions { block_bytes: take_varint32(input)?, ..Default::default() };
     for (slot, &byte) in options.compression.iter_mut().zip(take_bytes(input, LEVEL_COUNT)?) {
-        *slot = match byte {
-            0 => Compression::None,
-            1 => Compression::Lz4,
-            2 => Compression::Zstd,
-            _ => return None,
-        };
+        *slot = compression::from_u8(byte)?;
     }
     let filter = take_bytes(input, 2)?;
     options.filter = match filter[0] {

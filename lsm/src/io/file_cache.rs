@@ -21,8 +21,9 @@
 //! No lock here is held across I/O. The locks can therefore be plain `parking_lot` ones, rather
 //! than the `base::sync` types that loom and shuttle instrument.
 
-use super::{Advice, Disk, File, Lock, OpenMode, Queue, SharedMap, descriptor_limit};
+use super::{Advice, Disk, File, OpenMode, Queue, descriptor_limit};
 use crate::base::process::Process;
+use crate::io::forward_path_calls;
 use parking_lot::{Mutex, RwLock};
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -456,46 +457,6 @@ impl Disk for CachingDisk {
         self.inner.name()
     }
 
-    fn resolve(&self, path: &Path) -> io::Result<PathBuf> {
-        self.inner.resolve(path)
-    }
-
-    fn create_directory(&self, path: &Path) -> io::Result<()> {
-        self.inner.create_directory(path)
-    }
-
-    fn list(&self, path: &Path) -> io::Result<Vec<String>> {
-        self.inner.list(path)
-    }
-
-    fn remove(&self, path: &Path) -> io::Result<()> {
-        self.inner.remove(path)
-    }
-
-    fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        self.inner.rename(from, to)
-    }
-
-    fn hard_link(&self, from: &Path, to: &Path) -> io::Result<()> {
-        self.inner.hard_link(from, to)
-    }
-
-    fn sync_directory(&self, path: &Path) -> io::Result<()> {
-        self.inner.sync_directory(path)
-    }
-
-    fn lock(&self, path: &Path) -> io::Result<Box<dyn Lock>> {
-        self.inner.lock(path)
-    }
-
-    fn lock_shared(&self, path: &Path) -> io::Result<Box<dyn Lock>> {
-        self.inner.lock_shared(path)
-    }
-
-    fn map_shared(&self, path: &Path, length: usize) -> io::Result<Box<dyn SharedMap>> {
-        self.inner.map_shared(path, length)
-    }
-
     fn queue(&self, depth: usize) -> Box<dyn Queue> {
         self.inner.queue(depth)
     }
@@ -504,11 +465,5 @@ impl Disk for CachingDisk {
         self.inner.ring(depth)
     }
 
-    fn link_count(&self, path: &Path) -> io::Result<u64> {
-        self.inner.link_count(path)
-    }
-
-    fn free_bytes(&self, path: &Path) -> io::Result<u64> {
-        self.inner.free_bytes(path)
-    }
+    forward_path_calls!(inner);
 }

@@ -38,6 +38,7 @@ pub mod uring;
 mod choose;
 
 use crate::base::cache_only::{is_cache_only, try_charge_read};
+use crate::base::error::{Error, IoContext, Result};
 use crate::base::limits::IO_ALIGN;
 use crate::base::planted::{Bug, planted};
 use std::any::Any;
@@ -133,6 +134,65 @@ pub trait Disk: Send + Sync + Debug {
         Ok(1)
     }
 }
+
+/// Implements the methods of [`Disk`] that take a path, except `open`, by calling those of the
+/// field `$inner`.
+macro_rules! forward_path_calls {
+    ($inner:ident) => {
+        fn resolve(&self, path: &Path) -> io::Result<std::path::PathBuf> {
+            self.$inner.resolve(path)
+        }
+
+        fn create_directory(&self, path: &Path) -> io::Result<()> {
+            self.$inner.create_directory(path)
+        }
+
+        fn list(&self, path: &Path) -> io::Result<Vec<String>> {
+            self.$inner.list(path)
+        }
+
+        fn remove(&self, path: &Path) -> io::Result<()> {
+            self.$inner.remove(path)
+        }
+
+        fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
+            self.$inner.rename(from, to)
+        }
+
+        fn hard_link(&self, from: &Path, to: &Path) -> io::Result<()> {
+            self.$inner.hard_link(from, to)
+        }
+
+        fn sync_directory(&self, path: &Path) -> io::Result<()> {
+            self.$inner.sync_directory(path)
+        }
+
+        fn lock(&self, path: &Path) -> io::Result<Box<dyn $crate::io::Lock>> {
+            self.$inner.lock(path)
+        }
+
+        fn lock_shared(&self, path: &Path) -> io::Result<Box<dyn $crate::io::Lock>> {
+            self.$inner.lock_shared(path)
+        }
+
+        fn map_shared(
+            &self,
+            path: &Path,
+            length: usize,
+        ) -> io::Result<Box<dyn $crate::io::SharedMap>> {
+            self.$inner.map_shared(path, length)
+        }
+
+        fn link_count(&self, path: &Path) -> io::Result<u64> {
+            self.$inner.link_count(path)
+        }
+
+        fn free_bytes(&self, path: &Path) -> io::Result<u64> {
+            self.$inner.free_bytes(path)
+        }
+    };
+}
+use forward_path_calls;
 
 /// A page cache hint for [`File::advise`], named as in `posix_fadvise`.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -306,7 +366,6 @@ pub trait Queue: Debug + Send {
 }
 
 /// The state of a transfer after a possibly short read or write.
-#[derive(Debug)]
 pub(crate) enum Progress {
     /// The transfer must resume after this many bytes.
     More(usize),
@@ -342,11 +401,12 @@ pub(crate) fn progress(
     if total >= length {
         return Ok(Progress::Done(total));
     }
-    match operation {
-        Operation::Read if count == 0 => return Ok(Progress::Done(total)),
-        Operation::Read => {}
-        Operation::Write if count == 0 => return Ok(Progress::Stalled),
-        Operation::Write => {}
+    if count == 0 {
+        return Ok(if operation == Operation::Read {
+            Progress::Done(total)
+        } else {
+            Progress::Stalled
+        });
     }
     let transfer_unit = transfer_unit(file, operation);
     if total.is_multiple_of(transfer_unit) {
@@ -415,6 +475,12 @@ pub fn read_full(file: &dyn File, offset: u64, buffer: &mut [u8]) -> io::Result<
     })
 }
 
+/// Like [`read_full`], but the error names the file.
+#[inline]
+pub(crate) fn read_at(file: &dyn File, offset: u64, buffer: &mut [u8]) -> Result<usize> {
+    read_full(file, offset, buffer).map_err(|error| Error::io("read", file.path(), error))
+}
+
 /// Writes all of `bytes`.
 pub fn write_full(file: &dyn File, offset: u64, bytes: &[u8], durable: bool) -> io::Result<()> {
     transfer_all(file, Operation::Write, offset, bytes.len(), |transferred| {
@@ -479,8 +545,12 @@ pub fn read_whole(disk: &dyn Disk, path: &Path, limit: u64) -> io::Result<Vec<u8
 }
 
 /// Resolves `path` if it is relative, so that a later `chdir` has no effect on it.
-pub(crate) fn absolute(disk: &dyn Disk, path: &Path) -> io::Result<PathBuf> {
-    if path.is_absolute() { Ok(path.to_owned()) } else { disk.resolve(path) }
+pub(crate) fn absolute(disk: &dyn Disk, path: &Path) -> Result<PathBuf> {
+    if path.is_absolute() {
+        Ok(path.to_owned())
+    } else {
+        disk.resolve(path).context("resolve", path)
+    }
 }
 
 /// Returns the parent directory of `path`, for use with `sync_directory`.

@@ -24,7 +24,6 @@ const YIELD_PERCENT_MIN: u64 = 10;
 const REFERENCES_MAX: usize = 512;
 
 /// The blob files of a version that are due for collection.
-#[derive(Debug)]
 pub(super) struct Collection<'a> {
     version: &'a Version,
     /// In ascending order.

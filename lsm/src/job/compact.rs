@@ -64,17 +64,6 @@ pub fn compact(
     filter: Option<Arc<dyn CompactionFilter>>,
     on_tick: &dyn Fn(),
 ) -> Result<CompactionResult> {
-    merge_inputs(context, plan, snapshots, filter, on_tick)
-        .inspect_err(|error| plan.inputs.iter().for_each(|(_, table)| table.record_error(error)))
-}
-
-fn merge_inputs(
-    context: &JobContext,
-    plan: &CompactionPlan,
-    snapshots: Vec<SequenceNumber>,
-    filter: Option<Arc<dyn CompactionFilter>>,
-    on_tick: &dyn Fn(),
-) -> Result<CompactionResult> {
     let oldest_snapshot = snapshots.iter().copied().min().unwrap_or(SequenceNumber::MAX);
     let mut stats = JobStats { jobs: 1, ..JobStats::default() };
     for (level, table) in &plan.inputs {

@@ -76,9 +76,6 @@ pub fn flush(
     let tables = output.finish()?;
     stats.record_output(&tables);
     memtable_tombstones.prune(&snapshots, |_, _| true);
-    Ok(FlushResult {
-        tables,
-        range_tombstones: memtable_tombstones.iter_tombstones().collect(),
-        stats,
-    })
+    let range_tombstones = memtable_tombstones.iter_tombstones().collect();
+    Ok(FlushResult { tables, range_tombstones, stats })
 }

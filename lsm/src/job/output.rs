@@ -1,7 +1,7 @@
 //! Writes the output tables and blob files of a flush or compaction, and deletes them if the job
 //! fails. Also defines the context shared by all jobs.
 
-use crate::base::error::{Error, Result};
+use crate::base::error::{Error, IoContext, Result};
 use crate::base::key::{FileNumber, KeyspaceId, Kind, SequenceNumber, Tag};
 use crate::base::options::{Compression, KeyspaceOptions};
 use crate::base::planted::{Bug, planted};
@@ -68,7 +68,7 @@ pub struct Output<'a> {
     keyspace: KeyspaceId,
     level: usize,
     options: &'a KeyspaceOptions,
-    writer: Option<(PathBuf, TableWriter)>,
+    writer: Option<TableWriter>,
     blobs: BlobOutput<'a>,
     /// The encoding of the last blob pointer.
     pointer_buffer: Vec<u8>,
@@ -134,7 +134,7 @@ impl<'a> Output<'a> {
     #[inline]
     pub fn is_metadata_full(&self) -> bool {
         let bytes_max = self.context.table_metadata_bytes_max;
-        self.writer.as_ref().is_some_and(|(_, writer)| writer.metadata_bytes() >= bytes_max)
+        self.writer.as_ref().is_some_and(|writer| writer.metadata_bytes() >= bytes_max)
     }
 
     /// Returns true if the table being written has an entry.
@@ -147,7 +147,7 @@ impl<'a> Output<'a> {
     /// between two versions of the same user key.
     #[inline]
     pub fn has_reached(&mut self, bytes: u64) -> Result<bool> {
-        self.writer.as_mut().map_or(Ok(false), |(_, writer)| writer.has_reached(bytes))
+        self.writer.as_mut().map_or(Ok(false), |writer| writer.has_reached(bytes))
     }
 
     /// Returns the size in bytes of the values that the table being written points to.
@@ -258,7 +258,7 @@ impl<'a> Output<'a> {
     }
 
     fn add_to_table(&mut self, key: &[u8], tag: Tag, value: &[u8]) -> Result<()> {
-        if let Some((_, writer)) = &mut self.writer {
+        if let Some(writer) = &mut self.writer {
             return writer.add(key, tag, value);
         }
         self.start_table()?.add(key, tag, value)
@@ -268,30 +268,21 @@ impl<'a> Output<'a> {
     fn start_table(&mut self) -> Result<&mut TableWriter> {
         let number = self.context.new_file_number();
         let path = name::table(&self.context.directory, number);
-        let spec = TableSpec {
-            table_id: number.0,
-            block_bytes: self.options.block_bytes,
-            compression: self.options.compression[self.level],
-            filter: self.options.filter,
-            prefix_bytes: self.options.prefix_bytes,
-            keyspace: self.keyspace,
-            level: self.level as u8,
-            direct: self.blobs.is_direct,
-            applied: self.applied_sequence,
-        };
+        let mut spec = TableSpec::new(number.0, self.keyspace, self.level as u8, self.options);
+        (spec.direct, spec.applied) = (self.blobs.is_direct, self.applied_sequence);
         self.created_paths.push(path.clone());
         let mut writer = TableWriter::create(&self.context.disk, &path, spec)?;
         writer.charge_to(self.context.cache.budget());
         if self.warm_cache {
             writer.cache_blocks_in(Arc::clone(&self.context.cache));
         }
-        Ok(&mut self.writer.insert((path, writer)).1)
+        Ok(self.writer.insert(writer))
     }
 
     /// Finishes the current table, so that the next entry starts a new one. Must not be called
     /// between two versions of the same user key.
     pub fn finish_table(&mut self) -> Result<()> {
-        if let Some((_, mut writer)) = self.writer.take() {
+        if let Some(mut writer) = self.writer.take() {
             writer.set_blob_references(self.blobs.finish_table()?);
             writer.set_snapshot_bytes(std::mem::take(&mut self.snapshot_bytes));
             self.tables.push(writer.finish()?);
@@ -308,10 +299,7 @@ impl<'a> Output<'a> {
         // `planted` is always false except in mutation-testing builds.
         if !self.tables.is_empty() && !planted(Bug::TableDirectorySyncSkipped) {
             let directory = &self.context.directory;
-            self.context
-                .disk
-                .sync_directory(directory)
-                .map_err(|e| Error::io("sync", directory, e))?;
+            self.context.disk.sync_directory(directory).context("sync", directory)?;
         }
         self.finished = true;
         Ok(std::mem::take(&mut self.tables))

@@ -257,22 +257,13 @@ mod tests {
         let mut range_tombstones = RangeTombstones::default();
         range_tombstones.add(b"b", b"d", 6);
         range_tombstones.add(b"x", b"", 9);
-        assert_eq!(
-            Retain::new(vec![], false)
-                .with_range_tombstones(range_tombstones.clone())
-                .applied_up_to(0),
-            9
-        );
-        assert_eq!(
-            Retain::new(vec![], false)
-                .with_range_tombstones(range_tombstones.clone())
-                .applied_up_to(12),
-            12
-        );
-        assert_eq!(
-            Retain::new(vec![8], false).with_range_tombstones(range_tombstones).applied_up_to(12),
-            8
-        );
+        for (snapshots, known_up_to, applied) in
+            [(vec![], 0, 9), (vec![], 12, 12), (vec![8], 12, 8)]
+        {
+            let retain =
+                Retain::new(snapshots, false).with_range_tombstones(range_tombstones.clone());
+            assert_eq!(retain.applied_up_to(known_up_to), applied);
+        }
     }
 
     #[test]

@@ -258,7 +258,6 @@ impl Drop for Arena {
 }
 
 /// The exclusive right to allocate from an arena and to modify the structures in it.
-#[derive(Debug)]
 pub(super) struct WriterGuard<'a> {
     arena: &'a Arena,
 }

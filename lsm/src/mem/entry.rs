@@ -79,26 +79,12 @@ impl<'a> Entry<'a> {
         Some(((pointer.addr().get() - guard.base().addr().get()) / UNIT_BYTES) as EntryOffset)
     }
 
-    /// Prefetches the first 3 cache lines of an entry, which cover all of it if the value is 100
-    /// bytes.
+    /// Prefetches the first `LINES` cache lines of an entry. 2 cover the tag and a short key, and 3
+    /// cover all of it if the value is 100 bytes.
     #[inline]
-    pub(super) fn prefetch(base: NonNull<u8>, offset: EntryOffset) {
+    pub(super) fn prefetch<const LINES: usize>(base: NonNull<u8>, offset: EntryOffset) {
         let pointer = base.as_ptr().wrapping_add(offset as usize * UNIT_BYTES);
-        (0..3).for_each(|line| prefetch(pointer.wrapping_add(64 * line)));
-    }
-
-    /// Prefetches the tag of an entry, and its key if that is short.
-    #[inline]
-    pub(super) fn prefetch_key(base: NonNull<u8>, offset: EntryOffset) {
-        let pointer = base.as_ptr().wrapping_add(offset as usize * UNIT_BYTES);
-        (0..2).for_each(|line| prefetch(pointer.wrapping_add(64 * line)));
-    }
-
-    /// Prefetches the first 4 cache lines of an entry, for a caller that will read a small value.
-    #[inline]
-    pub(super) fn prefetch_with_value(base: NonNull<u8>, offset: EntryOffset) {
-        let pointer = base.as_ptr().wrapping_add(offset as usize * UNIT_BYTES);
-        (0..4).for_each(|line| prefetch(pointer.wrapping_add(64 * line)));
+        (0..LINES).for_each(|line| prefetch(pointer.wrapping_add(64 * line)));
     }
 
     /// Returns the sequence number and kind.

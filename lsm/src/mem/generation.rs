@@ -361,7 +361,7 @@ impl Generation {
     pub fn prefetch_entry(&self, keyspace: KeyspaceId, hash: u64) {
         if let Some(offset) = self.index_id(keyspace).and_then(|id| self.shared.index.get(id, hash))
         {
-            Entry::prefetch_with_value(self.arena.base(), offset);
+            Entry::prefetch::<4>(self.arena.base(), offset);
         }
     }
 

@@ -52,7 +52,6 @@ impl Reclaim for LargeBlockLease {
 
 /// A semaphore that counts bytes. A request that exceeds the capacity is admitted only when no
 /// other permit is held.
-#[derive(Debug)]
 pub(crate) struct ByteSemaphore {
     capacity: u64,
     used: Mutex<u64>,
@@ -80,7 +79,6 @@ impl ByteSemaphore {
 }
 
 /// Bytes acquired from a [`ByteSemaphore`]. Dropping the permit releases them.
-#[derive(Debug)]
 pub(crate) struct BytePermit<'a> {
     semaphore: &'a ByteSemaphore,
     bytes: u64,

@@ -55,7 +55,7 @@ pub(super) fn sort<'a>(
     // commit lock, so the cache misses on those entries are overlapped first.
     let mut has_runs = false;
     for pair in pairs.windows(2).filter(|pair| pair_head(pair[0]) == pair_head(pair[1])) {
-        pair.iter().for_each(|pair| Entry::prefetch_key(base, pair_entry(*pair)));
+        pair.iter().for_each(|pair| Entry::prefetch::<2>(base, pair_entry(*pair)));
         has_runs = true;
     }
     let (entry, mut may_collide) = (|pair| entry(pair_entry(pair)), false);

@@ -44,7 +44,7 @@ impl<'a, 'k> Lookup<'a, 'k> {
         self.matches =
             leaf.matching_slots(self.count, leaf.head(self.target.key, self.target.head));
         if let Some(latest_slot) = self.matches.checked_ilog2() {
-            Entry::prefetch(self.list.base(), leaf.entries(self.count)[latest_slot as usize]);
+            Entry::prefetch::<3>(self.list.base(), leaf.entries(self.count)[latest_slot as usize]);
         }
     }
 

@@ -11,7 +11,7 @@
 
 use std::sync::Arc;
 
-use crate::base::cursor::EntryCursor;
+use crate::base::cursor::{EntryCursor, SeekTarget};
 use crate::base::error::Result;
 use crate::base::key::{SequenceNumber, Tag};
 use crate::base::prefetch::prefetch;
@@ -149,7 +149,7 @@ impl MemtableCursor {
     fn prefetch_from(&self, index: usize) {
         let base = self.memtable.skiplist().base();
         for &pair in self.pairs[..self.count].iter().skip(index).take(PREFETCH_DISTANCE) {
-            Entry::prefetch(base, pair_entry(pair));
+            Entry::prefetch::<3>(base, pair_entry(pair));
         }
     }
 
@@ -168,6 +168,22 @@ impl MemtableCursor {
             }
             list.entry(pair_entry(pair)).compare(key, tag).is_lt()
         }))
+    }
+
+    /// Moves to entry `index` of the loaded leaf, or to the next leaf if that is its end.
+    #[inline]
+    fn position_at(&mut self, index: usize) {
+        self.index = index;
+        if index == self.count { self.load_next_leaf() } else { self.prefetch_from(index) }
+    }
+
+    /// Moves to the entry before `index`, which may be in the previous leaf.
+    #[inline]
+    fn position_before(&mut self, index: usize) {
+        match index {
+            0 => self.load_previous_leaf(),
+            _ => self.index = index - 1,
+        }
     }
 }
 
@@ -204,53 +220,31 @@ impl EntryCursor for MemtableCursor {
         unsafe { PinnedSlice::new(owner, self.entry().value()) }
     }
 
-    fn seek_to_first(&mut self) -> Result<()> {
+    fn seek_to(&mut self, target: SeekTarget<'_>) -> Result<()> {
         self.invalidate();
-        let memtable = Arc::clone(&self.memtable);
-        if let Some(root) = memtable.skiplist().root() {
-            self.load_leaf(root, memtable.skiplist().first(root));
-            self.index = 0;
-            self.prefetch_from(0);
-            if self.count == 0 {
-                self.load_next_leaf();
+        match target {
+            SeekTarget::First | SeekTarget::Last => {
+                let memtable = Arc::clone(&self.memtable);
+                let list = memtable.skiplist();
+                let Some(root) = list.root() else { return Ok(()) };
+                if target.is_forward() {
+                    self.load_leaf(root, list.first(root));
+                    self.position_at(0);
+                } else {
+                    self.load_leaf(root, list.last(root));
+                    self.position_before(self.count);
+                }
             }
-        }
-        Ok(())
-    }
-
-    fn seek_to_last(&mut self) -> Result<()> {
-        self.invalidate();
-        let memtable = Arc::clone(&self.memtable);
-        if let Some(root) = memtable.skiplist().root() {
-            self.load_leaf(root, memtable.skiplist().last(root));
-            if self.count == 0 {
-                self.load_previous_leaf();
-            } else {
-                self.index = self.count - 1;
+            SeekTarget::At(key, tag) => {
+                if let Some(index) = self.locate(key, tag) {
+                    self.position_at(index);
+                }
             }
-        }
-        Ok(())
-    }
-
-    fn seek(&mut self, key: &[u8], tag: Tag) -> Result<()> {
-        self.invalidate();
-        if let Some(index) = self.locate(key, tag) {
-            self.index = index;
-            if index == self.count {
-                self.load_next_leaf();
-            } else {
-                self.prefetch_from(index);
+            SeekTarget::Before(key) => {
+                if let Some(index) = self.locate(key, Tag::MAX) {
+                    self.position_before(index);
+                }
             }
-        }
-        Ok(())
-    }
-
-    fn seek_before(&mut self, key: &[u8]) -> Result<()> {
-        self.invalidate();
-        match self.locate(key, Tag::MAX) {
-            None => {}
-            Some(0) => self.load_previous_leaf(),
-            Some(index) => self.index = index - 1,
         }
         Ok(())
     }
@@ -262,7 +256,7 @@ impl EntryCursor for MemtableCursor {
         if self.index == self.count {
             self.load_next_leaf();
         } else if let Some(&pair) = self.pairs[..self.count].get(self.index + PREFETCH_DISTANCE) {
-            Entry::prefetch(self.memtable.skiplist().base(), pair_entry(pair));
+            Entry::prefetch::<3>(self.memtable.skiplist().base(), pair_entry(pair));
         }
         Ok(())
     }

@@ -86,7 +86,7 @@ impl LevelCursor {
                 if begins_below { index } else { index.wrapping_sub(1) }
             }
         };
-        self.open(index).map(drop)
+        self.open(index)
     }
 
     /// Returns the cursor of the currently open table.
@@ -101,70 +101,49 @@ impl LevelCursor {
         if let Some(cursor) = &mut self.current {
             cursor.finish_seek(target)?;
         }
-        match target {
-            SeekTarget::First | SeekTarget::At(..) => self.skip_forward(),
-            SeekTarget::Last | SeekTarget::Before(_) => self.skip_backward(),
-        }
+        self.skip_exhausted(target.is_forward())
     }
 
-    /// Makes table `index` the current table. Returns false if `index` is out of range.
-    fn open(&mut self, index: usize) -> Result<bool> {
+    /// Makes table `index` the current table. There is none if `index` is out of range.
+    fn open(&mut self, index: usize) -> Result<()> {
         if self.current.is_some() && self.index == index {
-            return Ok(true);
+            return Ok(());
         }
         self.current = None;
-        let Some(table) = self.tables.list().get(index) else { return Ok(false) };
+        let Some(table) = self.tables.list().get(index) else { return Ok(()) };
         let mut cursor = table.cursor(self.options)?;
         if let Some(bounds) = &self.bounds {
             cursor.set_bounds(Arc::clone(bounds));
         }
         self.current = Some(cursor);
         self.index = index;
-        Ok(true)
-    }
-
-    /// While the current table is exhausted, moves to the first entry of the next table.
-    fn skip_forward(&mut self) -> Result<()> {
-        while self.current.as_ref().is_some_and(|cursor| !cursor.valid()) {
-            let next = self.index + 1;
-            let is_beyond =
-                |bounds: &Bounds, table: &Table| bounds.ends_before(&table.info().smallest);
-            if self.is_out_of_bounds(next, is_beyond) {
-                self.current = None;
-            } else if self.open(next)?
-                && let Some(cursor) = &mut self.current
-            {
-                cursor.seek_to_first()?;
-            }
-        }
         Ok(())
     }
 
-    /// While the current table is exhausted, moves to the last entry of the previous table.
-    fn skip_backward(&mut self) -> Result<()> {
+    /// Opens table `index` and seeks in it. The cursor becomes invalid if there is no such table.
+    fn seek_in(&mut self, index: usize, target: SeekTarget<'_>) -> Result<()> {
+        self.open(index)?;
+        self.current.as_mut().map_or(Ok(()), |cursor| cursor.seek_to(target))
+    }
+
+    /// While the current table is exhausted, moves to the nearest entry of the next or previous
+    /// table. A table outside the bounds ends the scan without being opened.
+    fn skip_exhausted(&mut self, is_forward: bool) -> Result<()> {
+        let (step, target) =
+            if is_forward { (1, SeekTarget::First) } else { (-1, SeekTarget::Last) };
         while self.current.as_ref().is_some_and(|cursor| !cursor.valid()) {
-            let previous = self.index.wrapping_sub(1);
-            let is_before =
-                |bounds: &Bounds, table: &Table| bounds.begins_after(&table.info().largest);
-            if self.is_out_of_bounds(previous, is_before) {
+            let index = self.index.wrapping_add_signed(step);
+            let is_outside = |(bounds, table): (&Bounds, &Arc<Table>)| match is_forward {
+                true => bounds.ends_before(&table.info().smallest),
+                false => bounds.begins_after(&table.info().largest),
+            };
+            if self.bounds.as_deref().zip(self.tables.list().get(index)).is_some_and(is_outside) {
                 self.current = None;
-            } else if self.open(previous)?
-                && let Some(cursor) = &mut self.current
-            {
-                cursor.seek_to_last()?;
+            } else {
+                self.seek_in(index, target)?;
             }
         }
         Ok(())
-    }
-
-    /// Returns true if table `index` exists and `is_outside` places it outside the scan bounds.
-    fn is_out_of_bounds(
-        &self,
-        index: usize,
-        is_outside: impl FnOnce(&Bounds, &Table) -> bool,
-    ) -> bool {
-        let table = self.tables.list().get(index);
-        self.bounds.as_ref().zip(table).is_some_and(|(bounds, table)| is_outside(bounds, table))
     }
 
     #[inline]
@@ -198,22 +177,6 @@ impl EntryCursor for LevelCursor {
         self.cursor().pin_value()
     }
 
-    fn seek_to_first(&mut self) -> Result<()> {
-        self.seek_to(SeekTarget::First)
-    }
-
-    fn seek_to_last(&mut self) -> Result<()> {
-        self.seek_to(SeekTarget::Last)
-    }
-
-    fn seek(&mut self, key: &[u8], tag: Tag) -> Result<()> {
-        self.seek_to(SeekTarget::At(key, tag))
-    }
-
-    fn seek_before(&mut self, key: &[u8]) -> Result<()> {
-        self.seek_to(SeekTarget::Before(key))
-    }
-
     fn seek_to(&mut self, target: SeekTarget<'_>) -> Result<()> {
         self.open_table_for(target)?;
         if let Some(cursor) = &mut self.current {
@@ -241,15 +204,9 @@ impl EntryCursor for LevelCursor {
             .count();
         let index = self.index + skipped;
         let begins_at_key = tables.get(index).is_some_and(|table| is_older_than_tombstone(table));
-        if self.open(index)?
-            && let Some(cursor) = &mut self.current
-        {
-            match key {
-                Some(key) if begins_at_key => cursor.seek(key, Tag::MAX)?,
-                _ => cursor.seek_to_first()?,
-            }
-        }
-        self.skip_forward()
+        let key = key.filter(|_| begins_at_key);
+        self.seek_in(index, key.map_or(SeekTarget::First, |key| SeekTarget::At(key, Tag::MAX)))?;
+        self.skip_exhausted(true)
     }
 
     fn prev_skipping_covered(
@@ -270,12 +227,9 @@ impl EntryCursor for LevelCursor {
             .count();
         let index = self.index.wrapping_sub(skipped);
         let ends_before_key = tables.get(index).is_some_and(|table| is_older_than_tombstone(table));
-        if self.open(index)?
-            && let Some(cursor) = &mut self.current
-        {
-            if ends_before_key { cursor.seek_before(key)? } else { cursor.seek_to_last()? }
-        }
-        self.skip_backward()
+        let target = if ends_before_key { SeekTarget::Before(key) } else { SeekTarget::Last };
+        self.seek_in(index, target)?;
+        self.skip_exhausted(false)
     }
 
     #[inline]
@@ -301,7 +255,7 @@ impl EntryCursor for LevelCursor {
         if let Some(cursor) = &mut self.current {
             cursor.next()?;
             if !cursor.valid() {
-                return self.skip_forward();
+                return self.skip_exhausted(true);
             }
         }
         Ok(())
@@ -312,7 +266,7 @@ impl EntryCursor for LevelCursor {
         if let Some(cursor) = &mut self.current {
             cursor.prev()?;
             if !cursor.valid() {
-                return self.skip_backward();
+                return self.skip_exhausted(false);
             }
         }
         Ok(())

@@ -348,20 +348,9 @@ impl<C: EntryCursor> EntryCursor for MergeCursor<C> {
         self.current().pin_value()
     }
 
-    fn seek_to_first(&mut self) -> Result<()> {
-        self.seek_sources(Direction::Forward, SeekTarget::First)
-    }
-
-    fn seek_to_last(&mut self) -> Result<()> {
-        self.seek_sources(Direction::Backward, SeekTarget::Last)
-    }
-
-    fn seek(&mut self, key: &[u8], tag: Tag) -> Result<()> {
-        self.seek_sources(Direction::Forward, SeekTarget::At(key, tag))
-    }
-
-    fn seek_before(&mut self, key: &[u8]) -> Result<()> {
-        self.seek_sources(Direction::Backward, SeekTarget::Before(key))
+    fn seek_to(&mut self, target: SeekTarget<'_>) -> Result<()> {
+        let direction = if target.is_forward() { Direction::Forward } else { Direction::Backward };
+        self.seek_sources(direction, target)
     }
 
     #[inline(always)]

@@ -37,6 +37,11 @@ pub struct ReadState {
 pub type Versions = KeyspaceMap<Arc<Version>>;
 
 impl ReadState {
+    /// Returns a state with the same memtables and the given `versions`.
+    pub(crate) fn with_versions(&self, versions: Versions) -> ReadState {
+        ReadState { active: Arc::clone(&self.active), frozen: self.frozen.clone(), versions }
+    }
+
     /// Returns all generations, newest first.
     #[inline]
     pub fn generations(&self) -> impl Iterator<Item = &Arc<Generation>> {

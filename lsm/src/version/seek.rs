@@ -24,6 +24,7 @@
 use crate::base::cache_only::is_cache_only;
 use crate::base::cursor::{EntryCursor, SeekTarget};
 use crate::base::error::{Error, Result};
+use crate::file::block_source::BlockSource;
 use crate::file::table_cursor::TableCursor;
 use crate::format::index::BlockHandle;
 use crate::version::merge::IdleBlockBudget;
@@ -55,11 +56,7 @@ pub(super) fn seek_all(sources: &mut [Source], target: SeekTarget<'_>) -> Result
             }
         }
     }
-    for source in sources.iter_mut() {
-        if let Some(table) = table_cursor_of(source) {
-            table.prefetch_cached();
-        }
-    }
+    sources.iter_mut().filter_map(table_cursor_of).for_each(|table| table.prefetch_cached());
     let mut missing: Vec<MissingBlock> = Vec::new();
     for (source_index, source) in sources.iter_mut().enumerate() {
         if let Some(handle) = table_cursor_of(source).and_then(TableCursor::lookup_block) {
@@ -73,11 +70,7 @@ pub(super) fn seek_all(sources: &mut [Source], target: SeekTarget<'_>) -> Result
             read_single(&mut sources[source_index], handle)?;
         }
     }
-    for source in sources.iter_mut() {
-        if let Some(table) = table_cursor_of(source) {
-            table.prefetch_block();
-        }
-    }
+    sources.iter_mut().filter_map(table_cursor_of).for_each(|table| table.prefetch_block());
     let (mut budget, source_count) = (IdleBlockBudget::default(), sources.len());
     for (source_index, source) in sources.iter_mut().enumerate() {
         if table_cursor_of(source).is_some_and(|table| table.finish_seek_released(target)) {

@@ -162,11 +162,8 @@ impl VersionSet {
             set.install(edit, versions);
         }
         if set.keyspaces.is_empty() {
-            return Err(Error::corruption(
-                &set.manifest_path,
-                0,
-                "the manifest has no default keyspace",
-            ));
+            let detail = "the manifest has no default keyspace";
+            return Err(Error::corruption(&set.manifest_path, 0, detail));
         }
         set.next_file_number = set.next_file_number.max(contents.number.0 + 1);
         set.is_recovering = false;
@@ -372,8 +369,11 @@ impl VersionSet {
 
     /// Returns a copy that has no manifest open for writing.
     pub(crate) fn detached_copy(&self) -> VersionSet {
+        let (context, timeline) = (Arc::clone(&self.context), Arc::clone(&self.timeline));
+        // A snapshot of the copy already omits the discarded range tombstones.
+        let mut empty = VersionSet::empty(context, timeline, self.manifest_path.clone());
+        empty.range_tombstone_charge.set(self.range_tombstone_charge.bytes());
         VersionSet {
-            context: Arc::clone(&self.context),
             operators: self.operators.clone(),
             filters: self.filters.clone(),
             keyspaces: self.keyspaces.clone(),
@@ -385,18 +385,8 @@ impl VersionSet {
             wal_start: self.wal_start,
             durable_lsn: self.durable_lsn,
             change_log_sequence: self.change_log_sequence,
-            timeline: Arc::clone(&self.timeline),
-            // A snapshot of the copy already omits the discarded range tombstones.
-            discarded_tombstones: Vec::new(),
             ingest_generation: self.ingest_generation,
-            range_tombstone_charge: self
-                .context
-                .budget
-                .charge(MemoryCategory::TableMetadata, self.range_tombstone_charge.bytes()),
-            is_recovering: false,
-            writer: None,
-            snapshot_bytes: 0,
-            manifest_path: self.manifest_path.clone(),
+            ..empty
         }
     }
 

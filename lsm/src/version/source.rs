@@ -56,20 +56,8 @@ impl EntryCursor for Source {
         each!(self, cursor => cursor.pin_value())
     }
 
-    fn seek_to_first(&mut self) -> Result<()> {
-        each!(self, cursor => cursor.seek_to_first())
-    }
-
-    fn seek_to_last(&mut self) -> Result<()> {
-        each!(self, cursor => cursor.seek_to_last())
-    }
-
-    fn seek(&mut self, key: &[u8], tag: Tag) -> Result<()> {
-        each!(self, cursor => cursor.seek(key, tag))
-    }
-
-    fn seek_before(&mut self, key: &[u8]) -> Result<()> {
-        each!(self, cursor => cursor.seek_before(key))
+    fn seek_to(&mut self, target: SeekTarget<'_>) -> Result<()> {
+        each!(self, cursor => cursor.seek_to(target))
     }
 
     #[inline(always)]

@@ -281,11 +281,6 @@ impl Version {
         self.levels.iter().map(Level::bytes).sum()
     }
 
-    /// Returns the deepest level that is not empty.
-    pub fn deepest_level(&self) -> Option<usize> {
-        (0..LEVEL_COUNT).rev().find(|&level| !self.levels[level].is_empty())
-    }
-
     /// Returns a copy of this version without the `removed` tables and with the `added` ones.
     ///
     /// # Errors

@@ -108,7 +108,6 @@ impl CutoffTimer {
 }
 
 /// Keeps the cutoffs from advancing until it is dropped.
-#[derive(Debug)]
 pub(crate) struct CutoffHold<'a>(&'a Timeline);
 
 impl Drop for CutoffHold<'_> {

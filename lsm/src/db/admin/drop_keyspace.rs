@@ -46,11 +46,8 @@ impl DbInner {
                 last_sequence,
                 ..VersionEdit::default()
             };
-            let build_read_state = |read_state: &ReadState, keyspace_versions| ReadState {
-                versions: keyspace_versions,
-                ..read_state.clone()
-            };
-            let install_result = self.install_locked(&mut versions, &edit, build_read_state);
+            let install_result =
+                self.install_locked(&mut versions, &edit, ReadState::with_versions);
             // Check before returning an error: the edit may have been applied even though a later
             // step failed.
             if versions.live_keyspace(id).is_none() && !planted(Bug::DroppedKeyspaceWritable) {

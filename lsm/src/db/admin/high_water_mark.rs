@@ -4,7 +4,7 @@
 //! block. The new file is made durable before older ones are removed. If several files exist, the
 //! largest value is current.
 
-use crate::base::error::{Error, Result};
+use crate::base::error::{Error, IoContext, Result};
 use crate::base::limits::NUMBER_MAX;
 use crate::db::state::DbInner;
 use crate::file::name::{self, FileKind};
@@ -37,24 +37,18 @@ impl DbInner {
             // Fall back to a hard link to the empty lock file, which needs no new inode.
             let link_fallback =
                 |error| disk.hard_link(&directory.join(name::LOCK), &path).or(Err(error));
-            created
-                .map(drop)
-                .or_else(link_fallback)
-                .map_err(|error| Error::io("create", &path, error))?;
+            created.map(drop).or_else(link_fallback).context("create", &path)?;
         }
         // Sync even if a large enough mark exists: the call that created it may not have synced it.
-        disk.sync_directory(directory).map_err(|error| Error::io("sync", directory, error))?;
+        disk.sync_directory(directory).context("sync", directory)?;
         let older_marks = marks.into_iter().filter(|mark| *mark < value);
-        remove_files(
-            &**disk,
-            &older_marks.map(|mark| name::mark(directory, mark)).collect::<Vec<_>>(),
-        );
+        let paths: Vec<_> = older_marks.map(|mark| name::mark(directory, mark)).collect();
+        remove_files(&**disk, &paths);
         Ok(())
     }
 
     fn list_high_water_marks(&self) -> Result<Vec<u64>> {
-        let names = self.environment.disk.list(&self.directory);
-        let names = names.map_err(|error| Error::io("list", &self.directory, error))?;
+        let names = self.environment.disk.list(&self.directory).context("list", &self.directory)?;
         let parse_mark = |entry: &String| match name::parse(entry) {
             Some(FileKind::Mark(value)) => Some(value),
             _ => None,

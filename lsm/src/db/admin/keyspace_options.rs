@@ -89,11 +89,7 @@ impl DbInner {
         if adds_ttl {
             self.install_with_sequence(expires_from, commit, versions, edit)?;
         } else {
-            let build_read_state = |read_state: &ReadState, keyspace_versions| ReadState {
-                versions: keyspace_versions,
-                ..read_state.clone()
-            };
-            self.install_locked(&mut versions, &edit, build_read_state)?;
+            self.install_locked(&mut versions, &edit, ReadState::with_versions)?;
             drop(versions);
             drop(commit);
         }
@@ -110,7 +106,7 @@ impl DbInner {
         }
         let edit =
             VersionEdit { guard_keys: vec![(keyspace, guard_keys)], ..VersionEdit::default() };
-        self.install(&edit, |read_state, versions| ReadState { versions, ..read_state.clone() })?;
+        self.install(&edit, ReadState::with_versions)?;
         let is_dropped = self.current.state().version(keyspace).is_none();
         if is_dropped { Err(self.keyspace_dropped_error(keyspace)) } else { Ok(()) }
     }

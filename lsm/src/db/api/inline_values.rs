@@ -63,10 +63,8 @@ impl InlineValues<'_> {
     /// See [`Keyspace::get_async`].
     pub fn get_async(&self, key: &[u8], options: &ReadOptions) -> GetFuture {
         let Keyspace { handle, id } = self.keyspace;
-        match self.keyspace.snapshot_sequence(options) {
-            Ok(sequence) => handle.inner.get_async(*id, key, sequence, options, Inline),
-            Err(error) => GetFuture::ready(Err(error)),
-        }
+        let start = |sequence| handle.inner.get_async(*id, key, sequence, options, Inline);
+        self.keyspace.snapshot_sequence(options).and_then(start).unwrap_or_else(GetFuture::failed)
     }
 
     /// See [`Keyspace::multi_get_async`].

@@ -1,7 +1,7 @@
 //! [`Keyspace`] and its methods for writes, options, bulk data movement and compaction. The read
 //! methods are in the `keyspace_reads` and `range` modules.
 
-use crate::base::error::Result;
+use crate::base::error::{Error, Result};
 use crate::base::guard_keys::GuardKeys;
 use crate::base::key::{KeyspaceId, Kind};
 use crate::base::key_range::{KeyRange, half_open_bounds, range_delete_bounds};
@@ -45,6 +45,13 @@ impl Keyspace {
 
     pub(super) fn durability(&self, options: &WriteOptions) -> Durability {
         options.durability.unwrap_or(self.handle.inner.options.durability)
+    }
+
+    /// Fails unless the keyspace belongs to `owner`, the database of a batch or transaction.
+    pub(crate) fn check_owner(&self, owner: &DbHandle, kind: &'static str) -> Result<()> {
+        owner.inner.check_process()?;
+        let is_same_db = Arc::ptr_eq(&self.handle.inner, &owner.inner);
+        if is_same_db { Ok(()) } else { Err(wrong_database_error(kind)) }
     }
 
     /// Sets `key` to `value`, using the database's default durability mode. See
@@ -383,11 +390,8 @@ impl Keyspace {
     ) -> Result<Vec<SstFile>> {
         let db = &self.handle.inner;
         let directory = db.absolute_path(directory.as_ref())?;
-        db.export(
-            self.id,
-            &directory,
-            &options.clone().with_narrowed_bounds(half_open_bounds(&range)),
-        )
+        let options = options.clone().with_narrowed_bounds(half_open_bounds(&range));
+        db.export(self.id, &directory, &options)
     }
 
     /// Atomically adds SST files to the keyspace, as if all their entries had been written in one
@@ -479,4 +483,13 @@ impl fmt::Debug for Keyspace {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Keyspace({})", self.id.0)
     }
+}
+
+#[cold]
+pub(super) fn wrong_database_error(kind: &'static str) -> Error {
+    let detail = format!(
+        "the keyspace belongs to another database or to an earlier open of this one; create a new \
+         {kind} with keyspace handles from this database"
+    );
+    Error::invalid_option(kind, detail)
 }

@@ -119,10 +119,8 @@ impl Keyspace {
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     pub fn get_async(&self, key: &[u8], options: &ReadOptions) -> GetFuture {
-        match self.snapshot_sequence(options) {
-            Ok(sequence) => self.handle.inner.get_async(self.id, key, sequence, options, Whole),
-            Err(error) => GetFuture::ready(Err(error)),
-        }
+        let start = |sequence| self.handle.inner.get_async(self.id, key, sequence, options, Whole);
+        self.snapshot_sequence(options).and_then(start).unwrap_or_else(GetFuture::failed)
     }
 
     /// Looks up `key` in the memtables and the block cache only. Returns [`Cached::Unknown`] if the

@@ -27,4 +27,3 @@ pub use write_batch::WriteBatch;
 pub use write_future::WriteFuture;
 
 pub(crate) use range::prefix_range;
-pub(crate) use write_batch::wrong_database_error;

@@ -1,7 +1,7 @@
 //! Range and prefix scans of a keyspace, as double-ended iterators.
 
 use crate::base::error::Result;
-use crate::base::key_range::{KeyRange, half_open_bounds};
+use crate::base::key_range::{KeyRange, half_open_bounds, prefix_end};
 use crate::base::slice::PinnedSlice;
 use crate::db::api::keyspace::Keyspace;
 use crate::db::read::{Cursor, ReadOptions};
@@ -47,7 +47,6 @@ impl Range {
         self.front_started = true;
         let reached_back = |back: &Cursor| !back.valid() || back.key() <= self.front.key();
         if !has_entry || self.back.as_ref().is_some_and(reached_back) {
-            self.is_finished = true;
             return Ok(None);
         }
         Ok(Some((self.front.key().to_vec(), self.front.pin_value())))
@@ -68,7 +67,6 @@ impl Range {
         let reached_front = self.front_started
             && (!self.front.valid() || (has_entry && back.key() <= self.front.key()));
         if !has_entry || reached_front {
-            self.is_finished = true;
             return Ok(None);
         }
         Ok(Some((back.key().to_vec(), back.pin_value())))
@@ -175,36 +173,12 @@ impl Keyspace {
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     pub fn prefix(&self, prefix: &[u8], options: &ReadOptions) -> Result<Range> {
-        Range::new(
-            self,
-            options.clone().with_narrowed_bounds((Some(prefix.to_vec()), prefix_end(prefix))),
-        )
+        let bounds = (Some(prefix.to_vec()), prefix_end(prefix));
+        Range::new(self, options.clone().with_narrowed_bounds(bounds))
     }
 }
 
 /// Returns the range of the keys that start with `prefix`.
 pub(crate) fn prefix_range(prefix: &[u8]) -> (Bound<Vec<u8>>, Bound<Vec<u8>>) {
     (Bound::Included(prefix.to_vec()), prefix_end(prefix).map_or(Bound::Unbounded, Bound::Excluded))
-}
-
-/// Returns the smallest key greater than every key that starts with `prefix`, or `None` if there is
-/// no such key.
-fn prefix_end(prefix: &[u8]) -> Option<Vec<u8>> {
-    let last_index = prefix.iter().rposition(|&byte| byte != 0xff)?;
-    let mut end = prefix[..=last_index].to_vec();
-    end[last_index] += 1;
-    Some(end)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn prefix_end_handles_trailing_0xff_bytes() {
-        assert_eq!(prefix_end(b"ab"), Some(b"ac".to_vec()));
-        assert_eq!(prefix_end(b"a\xff\xff"), Some(b"b".to_vec()));
-        assert_eq!(prefix_end(b"\xff"), None);
-        assert_eq!(prefix_end(b""), None);
-    }
 }

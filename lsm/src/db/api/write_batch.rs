@@ -1,9 +1,11 @@
 //! [`WriteBatch`], a list of writes that are committed atomically.
 
-use crate::base::error::{Error, Result};
+#[cfg(doc)]
+use crate::base::error::Error;
+use crate::base::error::Result;
 use crate::base::key::KeyspaceId;
 use crate::base::key_range::{KeyRange, range_delete_bounds};
-use crate::db::api::keyspace::Keyspace;
+use crate::db::api::keyspace::{Keyspace, wrong_database_error};
 use crate::db::state::DbInner;
 use crate::db::write::WriteClass;
 use crate::format::batch::BatchBuilder;
@@ -160,13 +162,4 @@ impl WriteBatch {
             _ => Ok(()),
         }
     }
-}
-
-#[cold]
-pub(crate) fn wrong_database_error(kind: &'static str) -> Error {
-    let detail = format!(
-        "the keyspace belongs to another database or to an earlier open of this one; create a new \
-         {kind} with keyspace handles from this database"
-    );
-    Error::invalid_option(kind, detail)
 }

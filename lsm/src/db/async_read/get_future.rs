@@ -1,7 +1,7 @@
 //! The futures of asynchronous gets, and the promise through which the reactor thread completes
 //! them.
 
-use crate::base::error::Result;
+use crate::base::error::{Error, Result};
 use crate::base::slice::PinnedSlice;
 use crate::db::async_read::allowance::Reservation;
 use crate::db::async_read::large_reads::{DeferredGet, LargeReadHandle};
@@ -64,6 +64,10 @@ impl GetFuture {
     /// Creates a future that is immediately ready.
     pub(crate) fn ready(result: GetResult) -> GetFuture {
         GetFuture { state: State::Ready(result) }
+    }
+
+    pub(crate) fn failed(error: Error) -> GetFuture {
+        GetFuture::ready(Err(error))
     }
 
     /// Creates a pending future and the promise that completes it.

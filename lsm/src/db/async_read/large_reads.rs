@@ -244,7 +244,6 @@ fn discard_unclaimed(state: &mut MutexGuard<'_, State>) {
 }
 
 /// A future's handle to its request. Dropping it cancels the request and frees its result.
-#[derive(Debug)]
 pub(crate) struct LargeReadHandle {
     large_reads: Arc<LargeReads>,
     id: u64,

@@ -119,9 +119,9 @@ impl Admission {
         let is_same_as_last = self.last_read_state.0.as_ptr() == Arc::as_ptr(&read_state);
         let tables_only_state =
             self.last_read_state.1.upgrade().filter(|_| is_same_as_last).unwrap_or_else(|| {
-                let (active, keyspace_versions) =
+                let (active, versions) =
                     (Arc::clone(&self.empty_generation), read_state.versions.clone());
-                Arc::new(ReadState { active, frozen: Vec::new(), versions: keyspace_versions })
+                Arc::new(ReadState { active, frozen: Vec::new(), versions })
             });
         self.last_read_state = (Arc::downgrade(&read_state), Arc::downgrade(&tables_only_state));
         let (read_state, large_reads) = (tables_only_state, Arc::clone(&self.large_reads));
@@ -169,17 +169,12 @@ impl Shared {
 }
 
 /// The handle through which gets are submitted to the reactor thread.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Reactor {
     shared: Arc<Shared>,
 }
 
 impl Reactor {
-    /// Creates a reactor without starting its thread.
-    pub(crate) fn new() -> Reactor {
-        Reactor { shared: Arc::default() }
-    }
-
     /// Submits a get, starting the threads on first use. If the reactor is closed, the get fails
     /// with `Closed`.
     pub(crate) fn submit(

@@ -109,7 +109,10 @@ impl DbInner {
         // A flush or a reader may release the inputs of an earlier compaction only now, and there
         // may be no other thread to delete them before this one ends.
         let delete_obsolete = || _ = self.delete_obsolete_tables();
-        let run = |filter| compact(&self.jobs, plan, snapshots(), filter, &delete_obsolete);
+        let record = |error: &Error| plan.inputs.iter().for_each(|(_, it)| it.record_error(error));
+        let run = |filter| {
+            compact(&self.jobs, plan, snapshots(), filter, &delete_obsolete).inspect_err(record)
+        };
         // `job::progress` explains why other rewrites must not change values.
         let may_filter = reason == CompactionReason::Manual || !plan.is_in_place();
         let compacted = run(plan.version.compaction_filter().filter(|_| may_filter).cloned())?;
@@ -172,17 +175,12 @@ impl DbInner {
         };
         if planted(Bug::InputsRemovedEarly) && plan.action == CompactionAction::Merge {
             plan.inputs.iter().for_each(|(_, table)| {
-                remove_files(
-                    &*self.environment.disk,
-                    &[name::table(&self.directory, table.number())],
-                );
+                let path = name::table(&self.directory, table.number());
+                remove_files(&*self.environment.disk, &[path]);
             });
         }
         let mut versions = self.versions.lock();
-        self.install_locked(&mut versions, &edit, |read_state, keyspace_versions| ReadState {
-            versions: keyspace_versions,
-            ..read_state.clone()
-        })?;
+        self.install_locked(&mut versions, &edit, ReadState::with_versions)?;
         if let Some(keyspace) = versions.live_keyspace(id) {
             record_splits(plan, &keyspace.version);
         }

@@ -98,17 +98,13 @@ impl DbInner {
     /// consumes that number, so that all readers see the tombstone and no commit is assigned the
     /// same number.
     fn install_expiry(&self, edit: VersionEdit) -> Result<()> {
-        let build_read_state = |read_state: &ReadState, keyspace_versions| ReadState {
-            versions: keyspace_versions,
-            ..read_state.clone()
-        };
         let tombstone_sequence = edit.range_deletes.iter().map(|(_, range)| range.sequence).max();
         let commit = self.commit.lock();
         let Some(sequence) = tombstone_sequence
             .filter(|&tombstone_sequence| tombstone_sequence > commit.last_sequence)
         else {
             drop(commit);
-            return self.install(&edit, build_read_state);
+            return self.install(&edit, ReadState::with_versions);
         };
         // The tombstone only reaches this sequence number if all earlier entries are in tables.
         self.install_with_sequence(sequence, commit, self.versions.lock(), edit)

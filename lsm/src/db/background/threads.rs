@@ -123,29 +123,19 @@ impl DbInner {
             let step_result = step(&self);
             let mut state = self.schedule.state.lock();
             match step_result {
-                Ok(true) => {
-                    retry_delay = RETRY_DELAY;
-                    drop(state);
-                    self.try_resume();
-                }
+                Ok(true) => retry_delay = RETRY_DELAY,
                 Ok(false) => {
                     retry_delay = RETRY_DELAY;
-                    if self.health.is_disk_full() {
-                        if state.wake_count == observed_wake_count && !state.closing {
-                            self.schedule
-                                .work_available
-                                .wait_for(&mut state, DISK_FULL_CHECK_INTERVAL);
-                        }
-                        drop(state);
-                        self.try_resume();
-                        continue;
-                    }
-                    if state.wake_count == observed_wake_count
-                        && !state.closing
-                        && !self.health.is_disk_full()
-                    {
-                        let interval = idle_interval(&state, expiry_interval);
+                    let is_disk_full = self.health.is_disk_full();
+                    if state.wake_count == observed_wake_count && !state.closing {
+                        let interval = match is_disk_full {
+                            true => DISK_FULL_CHECK_INTERVAL,
+                            false => idle_interval(&state, expiry_interval),
+                        };
                         self.schedule.work_available.wait_for(&mut state, interval);
+                    }
+                    if !is_disk_full {
+                        continue;
                     }
                 }
                 Err(_) => {
@@ -155,10 +145,10 @@ impl DbInner {
                         self.schedule.work_available.wait_for(&mut state, retry_delay);
                     }
                     retry_delay = (retry_delay * 2).min(RETRY_DELAY_MAX);
-                    drop(state);
-                    self.try_resume();
                 }
             }
+            drop(state);
+            self.try_resume();
         }
     }
 

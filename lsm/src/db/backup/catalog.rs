@@ -31,7 +31,6 @@ pub(super) struct BackupFile {
 }
 
 /// The decoded contents of a catalog.
-#[derive(Debug)]
 pub(super) struct Catalog {
     pub(super) sequence: SequenceNumber,
     pub(super) created_ms: u64,

@@ -9,10 +9,10 @@ use crate::db::backup::store::{SourceFile, Store};
 use crate::db::backup::unflushed;
 use crate::db::state::{DbInner, Environment};
 use crate::file::database_copy::DatabaseCopy;
-use crate::io::Lock;
+use crate::io::{Lock, absolute};
 use std::collections::BTreeMap;
 use std::fmt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 
@@ -71,8 +71,8 @@ impl BackupEngine {
     /// # Errors
     /// Same as [`BackupEngine::open`].
     pub fn open_in(environment: &Environment, directory: impl AsRef<Path>) -> Result<BackupEngine> {
-        let mut store = Store { disk: Arc::clone(&environment.disk), directory: PathBuf::new() };
-        store.directory = absolute_path(&store, directory.as_ref())?;
+        let disk = Arc::clone(&environment.disk);
+        let store = Store { directory: absolute(&*disk, directory.as_ref())?, disk };
         store.ids()?;
         let (known_files, found_bad_copy) = Default::default();
         Ok(BackupEngine { store, source: Weak::new(), known_files, found_bad_copy })
@@ -236,7 +236,8 @@ impl BackupEngine {
     /// On error, the files created so far are removed. After a crash, restore again into the same
     /// directory. Until then, [`Db::open`] and `treering-tool repair` reject it.
     pub fn restore(&self, id: u64, directory: impl AsRef<Path>) -> Result<()> {
-        let (disk, directory) = (&self.store.disk, absolute_path(&self.store, directory.as_ref())?);
+        let disk = &self.store.disk;
+        let directory = absolute(&**disk, directory.as_ref())?;
         let (catalog, _lock) = self.read_backup(id)?;
         DatabaseCopy { disk, directory: &directory, purpose: "restore" }.create(|| {
             for file in &catalog.files {
@@ -306,10 +307,6 @@ impl BackupEngine {
         let detail = format!("{} has no backup {id}; {hint}", self.store.directory.display());
         Err(Error::invalid_option("id", detail))
     }
-}
-
-fn absolute_path(store: &Store, path: &Path) -> Result<PathBuf> {
-    crate::io::absolute(&*store.disk, path).map_err(|error| Error::io("resolve", path, error))
 }
 
 impl fmt::Debug for BackupEngine {

@@ -1,6 +1,6 @@
 //! The files of a backup directory: their names, and the order in which they become durable.
 
-use crate::base::error::{Error, Result};
+use crate::base::error::{Error, IoContext, Result};
 use crate::db::backup::catalog::{BackupFile, Catalog, corrupt_catalog};
 use crate::file::copy::{copy_between, read_chunks};
 use crate::file::name;
@@ -59,7 +59,6 @@ impl SourceFile<'_> {
 }
 
 /// A backup directory. Methods that modify it require the exclusive lock.
-#[derive(Debug)]
 pub(super) struct Store {
     pub(super) disk: Arc<dyn Disk>,
     pub(super) directory: PathBuf,
@@ -110,8 +109,7 @@ impl Store {
     pub(super) fn lock(&self) -> Result<Box<dyn Lock>> {
         // Check first, because locking creates the marker.
         self.names()?;
-        let created = self.disk.create_directory(&self.directory);
-        created.map_err(|error| Error::io("create", &self.directory, error))?;
+        self.disk.create_directory(&self.directory).context("create", &self.directory)?;
         let lock = self.check_lock(self.disk.lock(&self.directory.join(MARKER)))?;
         // The marker must be durable before any other name. This also makes the deletions of an
         // interrupted earlier call durable.
@@ -132,8 +130,7 @@ impl Store {
     }
 
     fn sync(&self) -> Result<()> {
-        let result = self.disk.sync_directory(&self.directory);
-        result.map_err(|error| Error::io("sync", &self.directory, error))
+        self.disk.sync_directory(&self.directory).context("sync", &self.directory)
     }
 
     fn catalog_path(&self, id: u64) -> PathBuf {
@@ -161,11 +158,9 @@ impl Store {
     pub(super) fn add_catalog(&self, id: u64, catalog: &Catalog) -> Result<()> {
         self.sync()?;
         let path = self.prepare_temporary()?;
-        let file = self.disk.open(&path, OpenMode::CREATE);
-        let file = file.map_err(|error| Error::io("create", &path, error))?;
-        io::write_full(&*file, 0, &catalog.encode(id), false)
-            .map_err(|error| Error::io("write", &path, error))?;
-        file.sync_data().map_err(|error| Error::io("sync", &path, error))?;
+        let file = self.disk.open(&path, OpenMode::CREATE).context("create", &path)?;
+        io::write_full(&*file, 0, &catalog.encode(id), false).context("write", &path)?;
+        file.sync_data().context("sync", &path)?;
         self.rename(&path, &self.catalog_path(id))?;
         self.sync()
     }
@@ -204,14 +199,14 @@ impl Store {
     /// Returns the path of the staging directory, which exists and is empty.
     pub(super) fn prepare_staging(&self) -> Result<PathBuf> {
         let path = self.directory.join(STAGING);
-        self.disk.create_directory(&path).map_err(|error| Error::io("create", &path, error))?;
+        self.disk.create_directory(&path).context("create", &path)?;
         self.clear_staging()?;
         Ok(path)
     }
 
     fn clear_staging(&self) -> Result<()> {
         let path = self.directory.join(STAGING);
-        let names = self.disk.list(&path).map_err(|error| Error::io("list", &path, error))?;
+        let names = self.disk.list(&path).context("list", &path)?;
         let mut names = names.iter().filter(|entry| name::parse(entry).is_some());
         names.try_for_each(|entry| self.remove(&path.join(entry)))
     }
@@ -302,11 +297,11 @@ impl Store {
     }
 
     fn rename(&self, from: &Path, to: &Path) -> Result<()> {
-        self.disk.rename(from, to).map_err(|error| Error::io("rename", to, error))
+        self.disk.rename(from, to).context("rename", to)
     }
 
     fn remove(&self, path: &Path) -> Result<()> {
-        self.disk.remove(path).map_err(|error| Error::io("remove", path, error))
+        self.disk.remove(path).context("remove", path)
     }
 }
 

@@ -8,7 +8,7 @@
 //! 2. The database is not changed. Nothing is written to its disk or its block cache, so the
 //!    numbers of the new files may be ones that the database uses later.
 
-use crate::base::cursor::EntryCursor;
+use crate::base::cursor::{EntryCursor, SeekTarget};
 use crate::base::error::Result;
 use crate::base::key::{SequenceNumber, Tag};
 use crate::base::range_tombstones::RangeTombstones;
@@ -167,20 +167,9 @@ impl<C: EntryCursor> EntryCursor for CursorUpTo<C> {
         self.inner.pin_value()
     }
 
-    fn seek_to_first(&mut self) -> Result<()> {
-        self.move_by(C::seek_to_first, C::next)
-    }
-
-    fn seek_to_last(&mut self) -> Result<()> {
-        self.move_by(C::seek_to_last, C::prev)
-    }
-
-    fn seek(&mut self, key: &[u8], tag: Tag) -> Result<()> {
-        self.move_by(|inner| inner.seek(key, tag), C::next)
-    }
-
-    fn seek_before(&mut self, key: &[u8]) -> Result<()> {
-        self.move_by(|inner| inner.seek_before(key), C::prev)
+    fn seek_to(&mut self, target: SeekTarget<'_>) -> Result<()> {
+        let step = if target.is_forward() { C::next } else { C::prev };
+        self.move_by(|inner| inner.seek_to(target), step)
     }
 
     fn next(&mut self) -> Result<()> {

@@ -7,7 +7,7 @@
 //!    an error, its files are removed.
 //! 3. The export does not change the database or fill its block cache.
 
-use crate::base::error::{Error, Result};
+use crate::base::error::{Error, IoContext, Result};
 use crate::base::guard_keys::GuardKeys;
 use crate::base::key::KeyspaceId;
 use crate::base::options::KeyspaceOptions;
@@ -40,7 +40,7 @@ impl DbInner {
             state.unwrap_or_default()
         };
         let disk = &self.environment.disk;
-        disk.create_directory(directory).map_err(|error| Error::io("create", directory, error))?;
+        disk.create_directory(directory).context("create", directory)?;
         let mut writer = ExportWriter {
             db: self,
             directory,

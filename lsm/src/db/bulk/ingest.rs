@@ -24,7 +24,7 @@
 //! Writers are blocked while the commit lock is held. That normally covers one WAL sync and one
 //! manifest sync. It also covers a flush if concurrent writes overlap the files' key ranges.
 
-use crate::base::error::{Error, Result};
+use crate::base::error::{Error, IoContext, Result};
 use crate::base::key::{KeyspaceId, SequenceNumber};
 use crate::db::observability::span;
 use crate::db::state::DbInner;
@@ -189,8 +189,7 @@ impl DbInner {
         for (path, target) in copies {
             copy(disk, path, &target, || self.jobs.check_open()).inspect_err(record)?;
         }
-        let sync_result = disk.sync_directory(directory);
-        sync_result.map_err(|error| Error::io("sync", directory, error)).inspect_err(record)?;
+        disk.sync_directory(directory).context("sync", directory).inspect_err(record)?;
         Ok((tables, reservation))
     }
 
@@ -208,8 +207,8 @@ impl DbInner {
             };
         }
         // The file's creator may not have synced it.
-        let file = disk.open(to, OpenMode::READ).map_err(|error| Error::io("open", to, error))?;
-        file.sync_data().map_err(|error| Error::io("sync", to, error))?;
+        let file = disk.open(to, OpenMode::READ).context("open", to)?;
+        file.sync_data().context("sync", to)?;
         Ok(true)
     }
 }

@@ -226,10 +226,7 @@ impl DbInner {
         });
         commit.active.exclude_from_empty_ranges(keyspace, entries.keys());
         versions.record_ingest(commit.active.number() + 1);
-        let result = self.install_locked(&mut versions, edit, |state, versions| ReadState {
-            versions,
-            ..state.clone()
-        });
+        let result = self.install_locked(&mut versions, edit, ReadState::with_versions);
         self.current.record_bulk_load(sequence);
         result.map(|()| true)
     }

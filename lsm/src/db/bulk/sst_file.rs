@@ -12,16 +12,17 @@
 //! 2. Keys are unique and ascending, and keys and values are within the size limits. A call that
 //!    would violate this fails and changes nothing.
 
-use crate::base::error::{Error, Result};
+use crate::base::error::{Error, IoContext, Result};
 use crate::base::hash::key_hash;
 use crate::base::key::{KeyspaceId, Kind, Tag};
-use crate::base::limits::{KEY_BYTES_MAX, LEVEL_COUNT, NUMBER_MAX, VALUE_BYTES_MAX};
+use crate::base::limits::{LEVEL_COUNT, NUMBER_MAX};
 use crate::base::options::{IoBackend, KeyspaceOptions};
 use crate::base::process::ProcessLocal;
 use crate::db::state::Environment;
 use crate::file::table_writer::{TableSpec, TableWriter};
+use crate::format::batch::OperationHeader;
 use crate::format::footer::TABLE_BYTES_MAX;
-use crate::io::{Disk, absolute};
+use crate::io::{Disk, absolute, parent};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -104,19 +105,10 @@ impl SstFileWriter {
         options: &KeyspaceOptions,
     ) -> Result<SstFileWriter> {
         options.validate()?;
-        let path = &absolute(&**disk, path).map_err(|error| Error::io("resolve", path, error))?;
-        let level = LEVEL_COUNT - 1;
-        let spec = TableSpec {
-            table_id: key_hash(path.as_os_str().as_bytes()) & NUMBER_MAX,
-            block_bytes: options.block_bytes,
-            compression: options.compression[level],
-            filter: options.filter,
-            prefix_bytes: options.prefix_bytes,
-            keyspace: KeyspaceId(0),
-            level: level as u8,
-            direct: true,
-            applied: 0,
-        };
+        let path = &absolute(&**disk, path)?;
+        let table_id = key_hash(path.as_os_str().as_bytes()) & NUMBER_MAX;
+        let mut spec = TableSpec::new(table_id, KeyspaceId(0), LEVEL_COUNT as u8 - 1, options);
+        spec.direct = true;
         let writer = ProcessLocal::new(Some(TableWriter::create(disk, path, spec)?));
         let (disk, path) = (ProcessLocal::new(Arc::clone(disk)), path.to_owned());
         Ok(SstFileWriter { disk, path, writer, last_key: Vec::new() })
@@ -147,12 +139,8 @@ impl SstFileWriter {
 
     fn add(&mut self, key: &[u8], kind: Kind, value: &[u8]) -> Result<()> {
         self.writer.process().check()?;
-        if key.is_empty() || key.len() > KEY_BYTES_MAX {
-            return Err(Error::KeyTooLarge { length: key.len(), max: KEY_BYTES_MAX });
-        }
-        if value.len() > VALUE_BYTES_MAX {
-            return Err(Error::ValueTooLarge { length: value.len(), max: VALUE_BYTES_MAX });
-        }
+        // The size limits are those of a write.
+        OperationHeader::put(KeyspaceId(0), key, value)?;
         if key <= &self.last_key[..] {
             let detail = format!(
                 "key b\"{}\" does not come after b\"{}\"; add keys in ascending order, without \
@@ -191,27 +179,19 @@ impl SstFileWriter {
     pub fn finish(mut self) -> Result<SstFile> {
         self.writer.process().check()?;
         let writer = self.writer.take().ok_or(Error::Closed)?;
-        let finish_result = writer.finish().and_then(|info| {
-            let directory = self.path.parent().unwrap_or(Path::new("."));
-            // The parent of a bare file name is the empty path, which system calls reject.
-            let directory =
-                if directory.as_os_str().is_empty() { Path::new(".") } else { directory };
-            let sync_result = self.disk.sync_directory(directory);
-            sync_result.map(|()| info).map_err(|error| Error::io("sync", directory, error))
-        });
-        match finish_result {
-            Ok(info) => Ok(SstFile {
-                path: self.path.clone(),
-                smallest: info.smallest,
-                largest: info.largest,
-                entries: info.entry_count,
-                bytes: info.file_bytes,
-            }),
-            Err(error) => {
-                let _best_effort = self.disk.remove(&self.path);
-                Err(error)
-            }
-        }
+        let directory = parent(&self.path);
+        let sync =
+            |info| self.disk.sync_directory(&directory).context("sync", &directory).map(|()| info);
+        let info = writer.finish().and_then(sync).inspect_err(|_| {
+            let _best_effort = self.disk.remove(&self.path);
+        })?;
+        Ok(SstFile {
+            path: self.path.clone(),
+            smallest: info.smallest,
+            largest: info.largest,
+            entries: info.entry_count,
+            bytes: info.file_bytes,
+        })
     }
 }
 

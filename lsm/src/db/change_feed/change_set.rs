@@ -2,7 +2,7 @@
 
 use crate::base::error::{Error, Result};
 use crate::base::key::{KeyspaceId, Kind};
-use crate::format::batch::BatchReader;
+use crate::format::batch::{BatchReader, Operation};
 use crate::format::change::{FrameHeader, FrameKind, take_ingested};
 
 /// One operation of a commit, as reported by a [`ChangeFeed`](crate::ChangeFeed).
@@ -96,19 +96,15 @@ impl ChangeSet {
             }
             let next_change = match &mut batch {
                 Some(batch) => batch.next().map(|item| match item {
-                    Ok(operation) => {
-                        let (keyspace, key, value) =
-                            (operation.keyspace, operation.key, operation.value);
-                        Ok(match operation.kind {
-                            Kind::Put => Change::Put { keyspace, key, value },
-                            Kind::Delete => Change::Delete { keyspace, key },
-                            Kind::Merge => Change::Merge { keyspace, key, operand: value },
-                            Kind::DeleteRange => {
-                                let end = (!value.is_empty()).then_some(value);
-                                Change::DeleteRange { keyspace, start: key, end }
-                            }
-                        })
-                    }
+                    Ok(Operation { kind, keyspace, key, value }) => Ok(match kind {
+                        Kind::Put => Change::Put { keyspace, key, value },
+                        Kind::Delete => Change::Delete { keyspace, key },
+                        Kind::Merge => Change::Merge { keyspace, key, operand: value },
+                        Kind::DeleteRange => {
+                            let end = (!value.is_empty()).then_some(value);
+                            Change::DeleteRange { keyspace, start: key, end }
+                        }
+                    }),
                     Err(error) => Err(corruption_error(error.detail.to_string())),
                 }),
                 None if ingest_records.is_empty() => None,

@@ -47,11 +47,9 @@ impl ChangeFeed {
         let mut feed =
             ChangeFeed { handle, change_log, next: after.saturating_add(1), reader: None };
         let visible_sequence = feed.handle.inner.current.visible_sequence();
+        let gone = |oldest| Error::ChangesGone { wanted: after.saturating_add(1), oldest };
         if after > visible_sequence {
-            return Err(Error::ChangesGone {
-                wanted: after.saturating_add(1),
-                oldest: visible_sequence + 1,
-            });
+            return Err(gone(visible_sequence + 1));
         }
         // `lookup` returns (commit, gap marker, next available sequence number).
         let oldest_valid = match feed.lookup(after)? {
@@ -69,10 +67,7 @@ impl ChangeFeed {
             _ => None,
         };
         if let Some(oldest_available) = oldest_valid {
-            return Err(Error::ChangesGone {
-                wanted: after.saturating_add(1),
-                oldest: oldest_available,
-            });
+            return Err(gone(oldest_available));
         }
         feed.reader = None;
         // Report an unavailable position now rather than from the first `next`. Reset the reader
@@ -159,16 +154,13 @@ impl ChangeFeed {
 
     /// Looks up `target` in the open change file, then in the buffers and the other files.
     fn lookup(&mut self, target: SequenceNumber) -> Result<LookupResult> {
-        let (mut gap, mut oldest_available) = (None, None);
+        let (mut gap, mut oldest_available) = (None, None::<SequenceNumber>);
         let mut scan_file = |reader: &mut ChangeReader| -> Result<Option<ChangeSet>> {
             match scan(reader, target)? {
                 ScanResult::Commit(change_set) => return Ok(Some(change_set)),
                 ScanResult::Gap(header) => gap = Some(header),
                 ScanResult::SkipsTo(first_sequence) => {
-                    oldest_available =
-                        Some(oldest_available.map_or(first_sequence, |oldest_so_far: u64| {
-                            oldest_so_far.min(first_sequence)
-                        }))
+                    oldest_available = oldest_available.into_iter().chain([first_sequence]).min()
                 }
                 ScanResult::NotFound => {}
             }

@@ -6,6 +6,7 @@ use crate::db::observability::LogSegmentStarted;
 use crate::db::state::{CommitState, DbInner, FrozenGeneration};
 use crate::mem::generation::Generation;
 use crate::mem::memtable::Memtable;
+use crate::version::read_state::ReadState;
 use std::sync::Arc;
 
 impl DbInner {
@@ -26,11 +27,7 @@ impl DbInner {
         self.current.update(|read_state| {
             let mut frozen = read_state.frozen.clone();
             frozen.insert(0, Arc::clone(&old_generation));
-            crate::version::read_state::ReadState {
-                active: next_generation,
-                frozen,
-                versions: read_state.versions.clone(),
-            }
+            ReadState { active: next_generation, frozen, versions: read_state.versions.clone() }
         });
         self.events.raise(|| LogSegmentStarted { lsn }.into());
         self.schedule.add_frozen(
@@ -50,9 +47,9 @@ impl DbInner {
     ) -> Result<()> {
         debug_assert!(commit.active.is_empty());
         let next_generation = self.new_generation(commit, cost)?;
-        self.change_log
-            .iter()
-            .for_each(|change_log| change_log.reassign_active_buffer(next_generation.number()));
+        if let Some(change_log) = &self.change_log {
+            change_log.reassign_active_buffer(next_generation.number());
+        }
         commit.active_base_sequence = commit.last_sequence;
         self.set_active(commit, next_generation);
         Ok(())
@@ -61,10 +58,7 @@ impl DbInner {
     /// Makes `generation` the active one, for both writers and readers.
     pub(crate) fn set_active(&self, commit: &mut CommitState, generation: Arc<Generation>) {
         commit.active = Arc::clone(&generation);
-        self.current.update(|read_state| crate::version::read_state::ReadState {
-            active: generation,
-            ..read_state.clone()
-        });
+        self.current.update(|read_state| ReadState { active: generation, ..read_state.clone() });
     }
 
     /// Creates the successor of the active generation, with room for `cost` bytes.

@@ -135,19 +135,13 @@ impl DbInner {
         let change_file = change_file.transpose().inspect_err(mark_void);
         let change_file = change_file.inspect_err(|error| self.record_job_error(error))?;
         edit.valid_changes_sequence = change_file.map(|(_, info)| info.last_sequence);
-        let build_read_state = |read_state: &ReadState, keyspace_versions| ReadState {
-            versions: keyspace_versions,
-            ..read_state.clone()
-        };
-        let install_result = self.install_locked(&mut versions, &edit, build_read_state);
+        let install_result = self.install_locked(&mut versions, &edit, ReadState::with_versions);
         if let (Err(Error::NoSpace { .. }), Some((first_sequence, _))) =
             (&install_result, change_file)
         {
             // The manifest was not updated, so the change file is not live.
-            remove_files(
-                &*self.environment.disk,
-                &[name::changes(&self.directory, first_sequence)],
-            );
+            let path = name::changes(&self.directory, first_sequence);
+            remove_files(&*self.environment.disk, &[path]);
         }
         install_result.inspect_err(mark_void)?;
         self.change_log

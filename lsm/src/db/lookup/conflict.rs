@@ -109,12 +109,8 @@ impl ConflictChecker {
             if is_below || upper.is_some_and(|upper| &info.smallest[..] >= upper) {
                 continue;
             }
-            let modified_key = first_modified_key(
-                &mut table.reader()?.cursor(options),
-                lower,
-                upper,
-                snapshot_sequence,
-            )?;
+            let cursor = &mut table.reader()?.cursor(options);
+            let modified_key = first_modified_key(cursor, lower, upper, snapshot_sequence)?;
             if modified_key.is_some() {
                 return Ok(modified_key);
             }

@@ -42,7 +42,6 @@ pub(crate) struct MergeContext {
 }
 
 /// The result of a search that has found its last version.
-#[derive(Debug)]
 pub(crate) enum Resolution<'a> {
     /// The value of the key, or `None` if the key does not exist.
     Done(Option<PinnedSlice>),

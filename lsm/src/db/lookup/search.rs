@@ -54,7 +54,6 @@ pub(crate) fn search_memtables(
 }
 
 /// The outcome of searching the memtables and the cached blocks.
-#[derive(Debug)]
 pub(crate) enum SearchOutcome {
     /// The search is complete. Holds the value, or `None` if the key does not exist.
     Done(Option<PinnedSlice>),
@@ -225,7 +224,6 @@ impl KeySearch {
 }
 
 /// Iterates over the tables of a `Version` that may contain a key, newest first.
-#[derive(Debug)]
 pub(crate) struct CandidateTables<'a> {
     pub(crate) version: &'a Arc<Version>,
     key: &'a [u8],

@@ -32,12 +32,7 @@ impl Drop for DbHandle {
         if self.inner.is_forked() {
             // In a forked child, closing the lock file's descriptor leaves the parent's lock in
             // place. It also keeps the child from holding the lock after the parent has exited.
-            drop(
-                self.inner
-                    .directory_lock
-                    .try_lock()
-                    .and_then(|mut directory_lock| directory_lock.take()),
-            );
+            drop(self.inner.directory_lock.try_lock().and_then(|mut lock| lock.take()));
             // Leak the state, because its destructors would wait for threads that the child lacks.
             return std::mem::forget(Arc::clone(&self.inner));
         }

@@ -1,11 +1,12 @@
 //! Operations on the database directory: checking its contents, locking it and destroying it.
 
-use crate::base::error::{Error, Result};
+use crate::base::error::{Error, IoContext, Result};
 use crate::base::options::{IoBackend, Options};
 use crate::db::state::Environment;
 use crate::file::database_copy::check_finished;
 use crate::file::name::{self, FileKind};
 use crate::io::{Disk, Lock};
+use std::io::ErrorKind;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -16,16 +17,6 @@ pub(crate) enum AccessMode {
     ReadWrite,
     /// Read only. No file is modified.
     ReadOnly,
-}
-
-/// The contents of a directory.
-enum DirectoryContents {
-    Database,
-    /// The directory is missing or empty, or holds only files from an interrupted database
-    /// creation.
-    Empty,
-    /// The path holds something else, which must not be modified. The string is the error detail.
-    Foreign(String),
 }
 
 /// Returns true if the database exists, and false if it should be created.
@@ -39,71 +30,61 @@ pub(super) fn database_exists(
     options: &Options,
     mode: AccessMode,
 ) -> Result<bool> {
-    let path = || directory.to_owned();
-    match inspect(disk, directory)? {
-        DirectoryContents::Database if options.error_if_exists && mode == AccessMode::ReadWrite => {
-            Err(Error::DatabaseExists { path: path() })
+    let detail = match has_database(disk, directory)? {
+        true if options.error_if_exists && mode == AccessMode::ReadWrite => {
+            return Err(Error::DatabaseExists { path: directory.to_owned() });
         }
-        DirectoryContents::Database => Ok(true),
-        DirectoryContents::Empty if mode == AccessMode::ReadOnly => {
-            let detail =
-                "no database exists there, and a read-only open does not create one".to_owned();
-            Err(Error::NotADatabase { path: path(), detail })
+        false if mode == AccessMode::ReadOnly => {
+            "no database exists there, and a read-only open does not create one"
         }
-        DirectoryContents::Empty if !options.create_if_missing => {
-            let detail =
-                "no database exists there; check the path, or set create_if_missing to create one"
-                    .to_owned();
-            Err(Error::NotADatabase { path: path(), detail })
+        false if !options.create_if_missing => {
+            "no database exists there; check the path, or set create_if_missing to create one"
         }
-        DirectoryContents::Empty => Ok(false),
-        DirectoryContents::Foreign(detail) => Err(Error::NotADatabase { path: path(), detail }),
-    }
+        exists => return Ok(exists),
+    };
+    not_a_database(directory, detail)
 }
 
-fn inspect(disk: &Arc<dyn Disk>, directory: &Path) -> Result<DirectoryContents> {
+fn not_a_database<T>(directory: &Path, detail: &str) -> Result<T> {
+    Err(Error::NotADatabase { path: directory.to_owned(), detail: detail.to_owned() })
+}
+
+/// Returns true if `directory` holds a database, and false if one may be created there: it is
+/// missing, empty, or left over from an interrupted creation. Anything else is an error.
+fn has_database(disk: &Arc<dyn Disk>, directory: &Path) -> Result<bool> {
     let names = match disk.list(directory) {
-        Ok(names) => names,
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
-            return Ok(DirectoryContents::Empty);
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(false),
+        Err(error) if error.kind() == ErrorKind::NotADirectory => {
+            return not_a_database(directory, "the path is a file; specify a directory");
         }
-        Err(error) if error.kind() == std::io::ErrorKind::NotADirectory => {
-            return Ok(DirectoryContents::Foreign(
-                "the path is a file; specify a directory".to_owned(),
-            ));
-        }
-        Err(error) => return Err(Error::io("list", directory, error)),
+        names => names.context("list", directory)?,
     };
     if names.iter().any(|name| name == name::CURRENT) {
-        return Ok(DirectoryContents::Database);
+        return Ok(true);
     }
     check_finished(directory, &names)?;
     for name in names.iter().filter(|name| !name::is_ignored(name)) {
-        match name::parse(name) {
+        let detail = match name::parse(name) {
             // These are the only files that database creation writes before CURRENT.
-            Some(FileKind::Lock | FileKind::Manifest(_) | FileKind::Temporary) => {}
-            Some(FileKind::Changes(1)) => {}
-            Some(FileKind::InfoLog) => {}
-            Some(_) => {
-                return Ok(DirectoryContents::Foreign(format!(
-                    "{name} exists but CURRENT is missing; run `treering-tool repair` to rebuild \
-                     CURRENT"
-                )));
-            }
-            None => {
-                return Ok(DirectoryContents::Foreign(format!(
-                    "it contains {name:?}, which is not a Treering file; choose an empty directory"
-                )));
-            }
-        }
+            Some(FileKind::Lock | FileKind::Manifest(_) | FileKind::Temporary) => continue,
+            Some(FileKind::Changes(1) | FileKind::InfoLog) => continue,
+            Some(_) => format!(
+                "{name} exists but CURRENT is missing; run `treering-tool repair` to rebuild \
+                 CURRENT"
+            ),
+            None => format!(
+                "it contains {name:?}, which is not a Treering file; choose an empty directory"
+            ),
+        };
+        return not_a_database(directory, &detail);
     }
-    Ok(DirectoryContents::Empty)
+    Ok(false)
 }
 
 pub(super) fn lock(disk: &Arc<dyn Disk>, directory: &Path) -> Result<Box<dyn Lock>> {
     let path = directory.join(name::LOCK);
     disk.lock(&path).map_err(|error| match error.kind() {
-        std::io::ErrorKind::WouldBlock => Error::Locked { path: directory.to_owned() },
+        ErrorKind::WouldBlock => Error::Locked { path: directory.to_owned() },
         _ => Error::io("lock", &path, error),
     })
 }
@@ -114,8 +95,8 @@ pub(super) fn lock_shared(disk: &Arc<dyn Disk>, directory: &Path) -> Result<Opti
     let path = directory.join(name::LOCK);
     match disk.lock_shared(&path) {
         Ok(lock) => Ok(Some(lock)),
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
-        Err(error) if error.kind() == std::io::ErrorKind::WouldBlock => {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+        Err(error) if error.kind() == ErrorKind::WouldBlock => {
             Err(Error::Locked { path: directory.to_owned() })
         }
         Err(error) => Err(Error::io("lock", &path, error)),
@@ -127,40 +108,30 @@ pub(super) fn lock_shared(disk: &Arc<dyn Disk>, directory: &Path) -> Result<Opti
 pub(crate) fn destroy(directory: &Path) -> Result<()> {
     let environment = Environment::system(IoBackend::Posix)?;
     let disk = environment.disk;
-    let directory =
-        &disk.resolve(directory).map_err(|error| Error::io("resolve", directory, error))?;
-    let require_database = || match inspect(&disk, directory)? {
-        DirectoryContents::Database => Ok(()),
-        DirectoryContents::Empty => {
-            let detail = "no database exists there; check the path".to_owned();
-            Err(Error::NotADatabase { path: directory.to_owned(), detail })
-        }
-        DirectoryContents::Foreign(detail) => {
-            Err(Error::NotADatabase { path: directory.to_owned(), detail })
-        }
+    let directory = &disk.resolve(directory).context("resolve", directory)?;
+    let require_database = || match has_database(&disk, directory)? {
+        true => Ok(()),
+        false => not_a_database(directory, "no database exists there; check the path"),
     };
     // Check before locking, because locking creates a file. Then check again under the lock, when
     // no other process can change the directory.
     require_database()?;
     let lock = lock(&disk, directory)?;
     require_database()?;
-    let mut names = disk.list(directory).map_err(|error| Error::io("list", directory, error))?;
+    let mut names = disk.list(directory).context("list", directory)?;
     names.retain(|name| !name::is_ignored(name));
     if let Some(foreign_name) = names.iter().find(|name| name::parse(name).is_none()) {
         let detail = format!(
             "it also contains {foreign_name:?}, which is not a Treering file; nothing was removed"
         );
-        return Err(Error::NotADatabase { path: directory.to_owned(), detail });
+        return not_a_database(directory, &detail);
     }
     // Remove CURRENT and then the lock file last. A crash partway through leaves a database that
     // reports missing tables when it is opened.
-    let removal_order =
-        |name: &&String| (name.as_str() == name::LOCK, name.as_str() == name::CURRENT);
-    let mut names: Vec<&String> = names.iter().collect();
-    names.sort_by_key(removal_order);
+    names.sort_by_key(|name| (name == name::LOCK, name == name::CURRENT));
     for file in names {
         let path = directory.join(file);
-        disk.remove(&path).map_err(|error| Error::io("remove", &path, error))?;
+        disk.remove(&path).context("remove", &path)?;
     }
     drop(lock);
     Ok(())

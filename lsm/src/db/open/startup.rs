@@ -21,7 +21,7 @@
 //!    with `NoSpace` at that stage.
 
 use crate::base::compaction_filter::CompactionFilters;
-use crate::base::error::{Error, Result};
+use crate::base::error::{Error, IoContext, Result};
 use crate::base::key::{KeyspaceId, SEQUENCE_MAX};
 use crate::base::merge::MergeOperators;
 use crate::base::options::{MEMTABLE_COUNT_MAX, Options, WRITE_BUFFER_BYTES_MIN};
@@ -106,8 +106,7 @@ fn start(
     let is_manual = environment.background == Background::Manual;
     let events = EventQueue::new(environment.listener.take(), is_manual);
     let disk = Arc::clone(&environment.disk);
-    let directory =
-        &disk.resolve(directory).map_err(|error| Error::io("resolve", directory, error))?;
+    let directory = &disk.resolve(directory).context("resolve", directory)?;
     let exists = || database_exists(&disk, directory, &options, mode);
     let lock = if is_secondary {
         (1..LISTINGS_MAX).fold(exists(), |result, _| result.or_else(|_| exists()))?;
@@ -115,8 +114,7 @@ fn start(
     } else {
         if !exists()? {
             operators.find(options.default_keyspace.merge_operator.as_deref())?;
-            let created = disk.create_directory(directory);
-            created.map_err(|error| Error::io("create", directory, error))?;
+            disk.create_directory(directory).context("create", directory)?;
         }
         let lock = match mode {
             AccessMode::ReadWrite => Some(lock(&disk, directory)?),
@@ -213,9 +211,7 @@ fn start(
 
     // Simplify the range tombstones that WAL replay added.
     versions.prune_range_tombstones(&[]);
-    let histograms_enabled = options.histograms;
-    let histograms =
-        histograms_enabled.then(|| Arc::new(Histograms::new(Arc::clone(&environment.clock))));
+    let histograms = options.histograms.then(|| Arc::new(Histograms::new(Arc::clone(clock))));
     histograms
         .iter()
         .for_each(|histograms| wal.time_syncs(histograms.get(TimedOperation::WalSync)));
@@ -286,7 +282,7 @@ fn start(
         events,
         histograms,
         thread_pool: Pool::default(),
-        reactor: Reactor::new(),
+        reactor: Reactor::default(),
         directory_lock: Mutex::new(lock),
         close_result: OnceLock::new(),
     });

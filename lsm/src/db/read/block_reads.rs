@@ -12,7 +12,6 @@ const QUEUE_DEPTH: usize = 64;
 
 /// The outstanding block reads of one `multi_get`, and the searches that wait for each. A search is
 /// identified by its index.
-#[derive(Debug)]
 pub(super) struct BlockReads {
     queue: Box<dyn Queue>,
     /// The number of requests queued since the last submit.
@@ -34,7 +33,6 @@ pub(super) struct Waiters {
 }
 
 /// A completed read and the searches that were waiting for it.
-#[derive(Debug)]
 pub(super) struct CompletedRead {
     /// `None` for a large block, which the caller must read itself.
     pub(super) completion: Option<Completion>,

@@ -12,6 +12,7 @@ use crate::db::read::tombstone_runs::TombstoneRun;
 use crate::db::state::DbInner;
 use crate::file::bounds::Bounds;
 use crate::file::table_cursor::{ReadAhead, TableCursorOptions};
+use crate::format::table_info::TableInfo;
 use crate::mem::memtable::ReadPoint;
 use crate::version::blob_scan::{BlobScan, ValueMode};
 use crate::version::level_cursor::LevelCursor;
@@ -130,14 +131,9 @@ fn sources(
         }
     }
     let Some(version) = read_state.version(keyspace) else { return Ok(sources) };
-    let is_below_lower_bound =
-        |key: &[u8]| options.lower_bound.as_deref().is_some_and(|bound| key < bound);
-    let is_above_upper_bound =
-        |key: &[u8]| options.upper_bound.as_deref().is_some_and(|bound| key >= bound);
     for table in version.level(0).tables() {
-        if !is_below_lower_bound(&table.info().largest)
-            && !is_above_upper_bound(&table.info().smallest)
-        {
+        let TableInfo { smallest, largest, .. } = table.info();
+        if !bounds.as_ref().is_some_and(|it| it.begins_after(largest) || it.ends_before(smallest)) {
             let mut cursor = table.reader()?.cursor(table_options);
             bounds.iter().for_each(|bounds| cursor.set_bounds(Arc::clone(bounds)));
             if !cursor.is_filtered_out() {

@@ -104,11 +104,11 @@ impl DbInner {
         };
         let covering_tombstone_sequence =
             read_state.covering_tombstone_sequence(keyspace, key, sequence);
-        for (generation_index, generation) in read_state.generations().enumerate() {
+        for (index, generation) in read_state.generations().enumerate() {
             let newest =
                 generation.memtable(keyspace).and_then(|memtable| memtable.get(key, sequence));
             if newest.is_some_and(|(tag, _)| tag.sequence() >= covering_tombstone_sequence) {
-                return Ok(Some(if generation_index == 0 {
+                return Ok(Some(if index == 0 {
                     KeyLocation::Memtable
                 } else {
                     KeyLocation::Frozen

@@ -27,12 +27,43 @@ impl DbInner {
         snapshot: Option<SequenceNumber>,
         options: &ReadOptions,
         mode: ValueMode,
-    ) -> GetFuture {
+    ) -> Result<GetFuture> {
         if !self.has_async_threads() {
-            return GetFuture::ready(self.get(keyspace, key, snapshot, options.fill_cache, mode));
+            return Ok(GetFuture::ready(self.get(
+                keyspace,
+                key,
+                snapshot,
+                options.fill_cache,
+                mode,
+            )));
         }
-        self.start_async_get(keyspace, key, snapshot, options, mode)
-            .unwrap_or_else(|error| GetFuture::ready(Err(error)))
+        let (read_state, mut search) = self.begin_search(keyspace, key, snapshot, mode)?;
+        let mut outcome = search.advance(&read_state, key)?;
+        let (reader, handle) = loop {
+            let (reader, handle) = match outcome {
+                SearchOutcome::Done(value) => return Ok(GetFuture::ready(Ok(value))),
+                SearchOutcome::NeedsBlock(reader, handle) => (reader, handle),
+            };
+            match reader.read_from_page_cache(handle, UNCOUNTED_BYTES_MAX, options.fill_cache)? {
+                Some(block) => outcome = search.resume(&block, &read_state, key)?,
+                None => break (reader, handle),
+            }
+        };
+        let (future, promise) = GetFuture::pending();
+        let get = PendingGet {
+            key: key.into(),
+            fill_cache: options.fill_cache,
+            read_state: Arc::clone(&read_state),
+            search,
+            reader,
+            handle,
+            promise,
+            reservation: None,
+            _snapshot: options.snapshot.clone(),
+        };
+        let memory_limit = self.options.own_memory_limit();
+        self.reactor.submit(&self.environment.disk, &self.thread_pool, memory_limit, get);
+        Ok(future)
     }
 
     /// See [`Keyspace::get_cached`](crate::Keyspace::get_cached).
@@ -64,46 +95,5 @@ impl DbInner {
             return Err(self.keyspace_dropped_error(keyspace));
         }
         Ok((read_state, KeySearch::new(keyspace, key_hash(key), sequence, mode)))
-    }
-
-    fn start_async_get(
-        &self,
-        keyspace: KeyspaceId,
-        key: &[u8],
-        snapshot: Option<SequenceNumber>,
-        options: &ReadOptions,
-        mode: ValueMode,
-    ) -> Result<GetFuture> {
-        let (read_state, mut search) = self.begin_search(keyspace, key, snapshot, mode)?;
-        let mut outcome = search.advance(&read_state, key)?;
-        let (reader, handle) = loop {
-            let (reader, handle) = match outcome {
-                SearchOutcome::Done(value) => return Ok(GetFuture::ready(Ok(value))),
-                SearchOutcome::NeedsBlock(reader, handle) => (reader, handle),
-            };
-            match reader.read_from_page_cache(handle, UNCOUNTED_BYTES_MAX, options.fill_cache)? {
-                Some(block) => outcome = search.resume(&block, &read_state, key)?,
-                None => break (reader, handle),
-            }
-        };
-        let (future, promise) = GetFuture::pending();
-        let get = PendingGet {
-            key: key.into(),
-            fill_cache: options.fill_cache,
-            read_state: Arc::clone(&read_state),
-            search,
-            reader,
-            handle,
-            promise,
-            reservation: None,
-            _snapshot: options.snapshot.clone(),
-        };
-        self.reactor.submit(
-            &self.environment.disk,
-            &self.thread_pool,
-            self.options.own_memory_limit(),
-            get,
-        );
-        Ok(future)
     }
 }

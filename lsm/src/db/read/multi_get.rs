@@ -334,7 +334,6 @@ fn advance_in_cache(searches: &mut [Search<'_>]) {
 }
 
 /// The state of the search for one key of a `multi_get`.
-#[derive(Debug)]
 struct Search<'a> {
     /// The index of the key in the batch.
     index: usize,
@@ -351,7 +350,6 @@ struct Search<'a> {
 }
 
 /// The next step of a search.
-#[derive(Debug)]
 enum Step<'a> {
     /// Select the next table whose key range contains the key.
     NextTable,

@@ -7,7 +7,7 @@
 //! during an ordinary recovery.
 
 use crate::base::clock::Clock;
-use crate::base::error::{Error, Result};
+use crate::base::error::{Error, IoContext, Result};
 use crate::base::options::Options;
 use crate::db::observability::TimedOperation;
 use crate::db::recovery::recover::{
@@ -53,13 +53,13 @@ pub(crate) fn start(
 /// failure then cannot lose anything that a reader has seen.
 fn sync_existing_files(disk: &dyn Disk, directory: &Path) -> Result<()> {
     let check_sync = |path: &Path, result: std::io::Result<()>| {
-        match result.map_err(|error| Error::io("sync", path, error)) {
+        match result.context("sync", path) {
             // Some file systems need space to sync. Only unsynced writes are at risk then.
             Err(Error::NoSpace { .. }) => Ok(()),
             result => result,
         }
     };
-    let names = disk.list(directory).map_err(|error| Error::io("list", directory, error))?;
+    let names = disk.list(directory).context("list", directory)?;
     for entry in names {
         if let Some(FileKind::Wal(_) | FileKind::Ring | FileKind::Manifest(_)) = name::parse(&entry)
         {
@@ -101,11 +101,8 @@ impl DbInner {
             let state =
                 recover(&self.jobs, &self.arenas, &self.options, &mut versions, false, clock)?;
             if let Some(change_log) = &self.change_log {
-                change_log.set_files(intact_change_files(
-                    &self.jobs.disk,
-                    &self.directory,
-                    &versions,
-                )?);
+                let files = intact_change_files(&self.jobs.disk, &self.directory, &versions)?;
+                change_log.set_files(files);
             }
             Ok(state)
         });

@@ -1,7 +1,7 @@
 //! Compares the files in the database directory with the manifest during open. Detects missing
 //! tables, and removes orphaned files, which the manifest does not reference.
 
-use crate::base::error::{Error, Result};
+use crate::base::error::{Error, IoContext, Result};
 use crate::base::key::{FileNumber, SequenceNumber};
 use crate::base::limits::{NUMBER_MAX, NUMBER_SHARE_MAX};
 use crate::file::manifest;
@@ -18,7 +18,7 @@ pub(super) fn list_change_files(
     disk: &Arc<dyn Disk>,
     directory: &Path,
 ) -> Result<Vec<SequenceNumber>> {
-    let names = disk.list(directory).map_err(|error| Error::io("list", directory, error))?;
+    let names = disk.list(directory).context("list", directory)?;
     let first_sequence = |name: &String| match name::parse(name) {
         Some(FileKind::Changes(first_sequence)) => Some(first_sequence),
         _ => None,
@@ -35,19 +35,14 @@ pub(super) fn remove_change_files_after(
     directory: &Path,
     live_through: SequenceNumber,
 ) -> Result<()> {
-    let obsolete = list_change_files(disk, directory)?
-        .into_iter()
-        .filter(|first_sequence| *first_sequence > live_through);
-    let paths: Vec<PathBuf> =
-        obsolete.map(|first_sequence| name::changes(directory, first_sequence)).collect();
-    remove_files(&**disk, &paths);
-    Ok(())
+    let is_obsolete = |kind| matches!(kind, FileKind::Changes(first) if first > live_through);
+    remove_matching(disk, directory, &is_obsolete).map(drop)
 }
 
 /// Returns the highest file number in the directory. New files are numbered above it,
 /// so they never overwrite an orphan from a crash.
 pub(crate) fn highest_file_number(disk: &Arc<dyn Disk>, directory: &Path) -> Result<u64> {
-    let names = disk.list(directory).map_err(|error| Error::io("list", directory, error))?;
+    let names = disk.list(directory).context("list", directory)?;
     let mut highest = 0;
     for name in names {
         let (number, is_wal_segment) = match name::parse(&name) {
@@ -80,7 +75,7 @@ pub(crate) fn check_tables(
     directory: &Path,
     versions: &VersionSet,
 ) -> Result<()> {
-    let names = disk.list(directory).map_err(|error| Error::io("list", directory, error))?;
+    let names = disk.list(directory).context("list", directory)?;
     let existing: HashSet<DataFile> =
         names.iter().filter_map(|name| DataFile::parse(name)).collect();
     let live = live_files(versions);
@@ -115,18 +110,13 @@ pub(super) fn remove_orphaned_files(
     manifest: FileNumber,
 ) -> Result<()> {
     let live = live_files(versions);
-    let names = disk.list(directory).map_err(|error| Error::io("list", directory, error))?;
-    let is_orphan = |name: &&String| match name::parse(name) {
-        Some(FileKind::Table(number)) => !live.contains(&DataFile::Table(number)),
-        Some(FileKind::Blob(number)) => !live.contains(&DataFile::Blob(number)),
-        Some(FileKind::Manifest(number)) => number != manifest,
-        Some(FileKind::Temporary) => true,
-        _ => false,
+    let is_orphan = |kind| match kind {
+        FileKind::Table(number) => !live.contains(&DataFile::Table(number)),
+        FileKind::Blob(number) => !live.contains(&DataFile::Blob(number)),
+        FileKind::Manifest(number) => number != manifest,
+        kind => kind == FileKind::Temporary,
     };
-    let paths: Vec<PathBuf> =
-        names.iter().filter(is_orphan).map(|name| directory.join(name)).collect();
-    remove_files(&**disk, &paths);
-    Ok(())
+    remove_matching(disk, directory, &is_orphan).map(drop)
 }
 
 /// Removes the outputs of flushes and compactions that a crash interrupted. Returns true if there
@@ -143,15 +133,21 @@ pub(super) fn remove_unfinished_tables(disk: &Arc<dyn Disk>, directory: &Path) -
             info.blob_references.iter().map(|reference| reference.number).chain([info.table_id])
         })
         .collect();
-    let names = disk.list(directory).map_err(|error| Error::io("list", directory, error))?;
-    let is_unfinished = |name: &&String| match name::parse(name) {
-        Some(FileKind::Table(number) | FileKind::Blob(number)) => {
-            !referenced_files.contains(&number.0)
-        }
+    remove_matching(disk, directory, &|kind| match kind {
+        FileKind::Table(number) | FileKind::Blob(number) => !referenced_files.contains(&number.0),
         _ => false,
-    };
-    let paths: Vec<_> =
-        names.iter().filter(is_unfinished).map(|entry| directory.join(entry)).collect();
+    })
+}
+
+/// Removes the files of `directory` that `is_removed` selects. Returns true if there were any.
+pub(super) fn remove_matching(
+    disk: &Arc<dyn Disk>,
+    directory: &Path,
+    is_removed: &dyn Fn(FileKind) -> bool,
+) -> Result<bool> {
+    let mut names = disk.list(directory).context("list", directory)?;
+    names.retain(|name| name::parse(name).is_some_and(is_removed));
+    let paths: Vec<PathBuf> = names.iter().map(|name| directory.join(name)).collect();
     remove_files(&**disk, &paths);
     Ok(!paths.is_empty())
 }

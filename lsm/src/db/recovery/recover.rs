@@ -12,13 +12,13 @@ use crate::base::planted::{Bug, planted};
 use crate::base::sync::atomic::Ordering;
 use crate::db::observability::span;
 use crate::db::recovery::orphaned_files::{
-    list_change_files, remove_change_files_after, remove_orphaned_files, remove_unfinished_tables,
+    list_change_files, remove_change_files_after, remove_matching, remove_orphaned_files,
+    remove_unfinished_tables,
 };
 use crate::db::recovery::replay::{Replay, SEQUENCE_SKIP, logged_through};
 use crate::db::state::{ChangeBuffer, ChangeFileInfo, scan_change_files};
 use crate::file::name::{self, FileKind};
 use crate::file::wal::{self, Recovered, Wal, WalOptions, WalStart};
-use crate::format::edit::WalPosition;
 use crate::format::log::LSN_MAX;
 use crate::io::Disk;
 use crate::io::empty::EmptyDisk;
@@ -28,7 +28,7 @@ use crate::mem::arena::ArenaPool;
 use crate::mem::generation::Generation;
 use crate::version::set::VersionSet;
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 
 /// The result of recovery: the state that the open database starts with.
@@ -101,16 +101,9 @@ pub(crate) fn recover(
         remove_change_files_after(disk, directory, 0)?;
     }
     let wal_options = wal_options(jobs, options, versions, clock);
-    let ring_bytes = wal_options.ring_bytes;
+    let (ring_bytes, epoch) = (wal_options.ring_bytes, wal_start.epoch);
     let wal = Wal::create(disk, directory, wal_options, wal_start, &wal_slots)?;
-    Ok(RecoveredState {
-        wal,
-        ring_bytes,
-        epoch: wal_start.epoch,
-        last_sequence,
-        replayed_records,
-        frozen: Vec::new(),
-    })
+    Ok(RecoveredState { wal, ring_bytes, epoch, last_sequence, replayed_records, frozen: vec![] })
 }
 
 /// Returns the options of a new WAL, whose ring buffer is smaller on a small disk. The old WAL must
@@ -159,9 +152,8 @@ pub(crate) fn replay_into_memory(
 ) -> Result<RecoveredState> {
     let mut replay = Replay::new(jobs, arenas, options.write_buffer_bytes() as usize, versions);
     replay.in_memory_bytes_max = Some(options.own_memory_limit());
-    let WalPosition { epoch, lsn } = versions.wal_start();
     let apply = &mut |sequence, count, batch: &[u8]| replay.apply(sequence, count, batch);
-    let start = WalStart { epoch, lsn };
+    let start = versions.wal_start();
     let recovered =
         wal::recover(&jobs.disk, &jobs.directory, start, versions.durable_lsn(), apply)?;
     add_time_marks(versions, &recovered);
@@ -169,7 +161,7 @@ pub(crate) fn replay_into_memory(
     let frozen = replay.in_memory_generations()?;
     let last_sequence = last_replayed.max(versions.last_sequence());
     versions.timeline().add_mark_now(last_sequence);
-    RecoveredState::in_memory(epoch, last_sequence, replayed_records, frozen, clock)
+    RecoveredState::in_memory(start.epoch, last_sequence, replayed_records, frozen, clock)
 }
 
 /// Passes the times of the replayed commits to the timeline.
@@ -220,9 +212,8 @@ fn replay_into_tables(
     let recovered = if is_new {
         Recovered::default()
     } else {
-        let start = WalStart { epoch: old_start.epoch, lsn: old_start.lsn };
         let apply = &mut |sequence, count, batch: &[u8]| replay.apply(sequence, count, batch);
-        wal::recover(disk, directory, start, versions.durable_lsn(), apply)?
+        wal::recover(disk, directory, old_start, versions.durable_lsn(), apply)?
     };
     if recovered.max_lsn > LSN_MAX / NUMBER_SHARE_MAX {
         let detail =
@@ -238,9 +229,8 @@ fn replay_into_tables(
     let last_sequence = edit.last_sequence.unwrap_or(0).max(versions.last_sequence());
     let start = WalStart { epoch: old_start.epoch + 1, lsn: recovered.max_lsn.max(old_start.lsn) };
     let reuse_epoch = planted(Bug::WalEpochReused) && !is_new;
-    let wal_start =
-        if reuse_epoch { WalStart { epoch: old_start.epoch, lsn: old_start.lsn } } else { start };
-    edit.wal_start = Some(WalPosition { epoch: wal_start.epoch, lsn: wal_start.lsn });
+    let wal_start = if reuse_epoch { old_start } else { start };
+    edit.wal_start = Some(wal_start);
     edit.last_sequence = Some(last_sequence);
     if options.change_log_bytes == 0 && versions.change_log_sequence() > 0 {
         // The change log ends here. Advance the manifest's change log position, so that no leftover
@@ -251,13 +241,8 @@ fn replay_into_tables(
     let manifest_number = jobs.new_file_number();
     edit.next_file_number = Some(jobs.next_file_number.load(Ordering::Relaxed));
     versions.rewrite(manifest_number, &edit)?;
-    Ok(ReplayResult {
-        manifest_number,
-        wal_start,
-        last_sequence,
-        wal_slots: recovered.slots,
-        replayed_records,
-    })
+    let wal_slots = recovered.slots;
+    Ok(ReplayResult { manifest_number, wal_start, last_sequence, wal_slots, replayed_records })
 }
 
 /// Removes the files that a recovery attempt created before the disk filled up, to free their
@@ -271,17 +256,13 @@ fn clean_up_failed_attempt(
 ) {
     // `NoSpace` guarantees that the old manifest is still current. See `ManifestWriter::create`.
     let Error::NoSpace { .. } = error else { return };
-    let is_new_file = |name: &&String| match name::parse(name) {
-        Some(FileKind::Table(number) | FileKind::Blob(number) | FileKind::Manifest(number)) => {
+    let is_new_file = |kind| match kind {
+        FileKind::Table(number) | FileKind::Blob(number) | FileKind::Manifest(number) => {
             number.0 > highest_file_number
         }
-        Some(FileKind::Changes(first_sequence)) => first_sequence > live_through,
-        Some(FileKind::Temporary) => true,
-        _ => false,
+        FileKind::Changes(first_sequence) => first_sequence > live_through,
+        kind => kind == FileKind::Temporary,
     };
     // If listing fails, the files remain until the next open.
-    let names = disk.list(directory).unwrap_or_default();
-    let paths: Vec<PathBuf> =
-        names.iter().filter(is_new_file).map(|name| directory.join(name)).collect();
-    remove_files(&**disk, &paths);
+    let _best_effort = remove_matching(disk, directory, &is_new_file);
 }

@@ -147,12 +147,8 @@ impl<'a> Replay<'a> {
     /// table nor the WAL.
     fn remove_suspect_change_files(&mut self, first_sequence: SequenceNumber) -> Result<()> {
         let (disk, directory) = (&self.jobs.disk, &self.jobs.directory);
-        let files = scan_change_files(
-            disk,
-            directory,
-            &list_change_files(disk, directory)?,
-            self.live_through,
-        )?;
+        let first_sequences = list_change_files(disk, directory)?;
+        let files = scan_change_files(disk, directory, &first_sequences, self.live_through)?;
         let suspect_files =
             files.live.iter().filter(|(_, info)| info.last_sequence >= first_sequence);
         let paths: Vec<PathBuf> = suspect_files

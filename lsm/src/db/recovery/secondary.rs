@@ -33,7 +33,6 @@ use crate::db::state::DbInner;
 use crate::file::manifest::{self, ManifestContents, ManifestPosition};
 use crate::file::name;
 use crate::file::wal::{TailEnd, WalStart};
-use crate::format::edit::WalPosition;
 use crate::io::File;
 use crate::io::file_cache::CachingDisk;
 use crate::mem::arena::ArenaPool;
@@ -126,7 +125,7 @@ impl Secondary {
                 Error::Corruption { path, offset, .. } => format!("{} {offset}", path.display()),
                 error => error.to_string(),
             };
-            let failure = Some((cause, self.wal_start()));
+            let failure = Some((cause, self.versions.wal_start()));
             if failure == last_failure {
                 return Err(error);
             }
@@ -142,18 +141,18 @@ impl Secondary {
     /// Returns false if the primary released a part of the WAL before it was read.
     fn attempt(&mut self) -> Result<bool> {
         self.follow_manifest()?;
-        let (start, durable_lsn) = (self.wal_start(), self.versions.durable_lsn());
+        let (start, durable_lsn) = (self.versions.wal_start(), self.versions.durable_lsn());
         let end = self.with_wal(|it| it.wal.read(&*it.disk, &it.context.directory))?;
         let has_changed = self.follow_manifest()?;
-        if !self.is_complete(start, end, durable_lsn, self.wal_start())? {
+        if !self.is_complete(start, end, durable_lsn, self.versions.wal_start())? {
             return Ok(false);
         }
         self.open_files()?;
         if has_changed {
-            let (start, durable_lsn) = (self.wal_start(), self.versions.durable_lsn());
+            let (start, durable_lsn) = (self.versions.wal_start(), self.versions.durable_lsn());
             let end = self.with_wal(|it| it.wal.read(&*it.disk, &it.context.directory))?;
             let later_start = self.read_manifest()?.edits.iter().rev().find_map(|it| it.wal_start);
-            if !self.is_complete(start, end, durable_lsn, later_start.map_or(start, wal_start))? {
+            if !self.is_complete(start, end, durable_lsn, later_start.unwrap_or(start))? {
                 return Ok(false);
             }
         }
@@ -163,13 +162,9 @@ impl Secondary {
         Ok(true)
     }
 
-    fn wal_start(&self) -> WalStart {
-        wal_start(self.versions.wal_start())
-    }
-
     /// Runs an operation on the WAL mirror, and restarts the mirror if it fails.
     fn with_wal<T>(&mut self, operation: impl FnOnce(&mut Secondary) -> Result<T>) -> Result<T> {
-        operation(self).inspect_err(|_| self.wal.restart(self.wal_start()))
+        operation(self).inspect_err(|_| self.wal.restart(self.versions.wal_start()))
     }
 
     /// Returns true if a read of the WAL that stopped at `end` has reached the real end. `start`
@@ -216,7 +211,7 @@ impl Secondary {
         (self.position, self.has_new_edits) = (None, true);
         self.versions.follow(&contents)?;
         self.position = Some(contents.position);
-        self.wal.discard_before(self.wal_start());
+        self.wal.discard_before(self.versions.wal_start());
         Ok(true)
     }
 
@@ -249,10 +244,6 @@ impl Secondary {
         (self.opened_versions, self.opened_files) = (opened_versions, opened_files);
         first_error.map_or(Ok(()), Err)
     }
-}
-
-fn wal_start(WalPosition { epoch, lsn }: WalPosition) -> WalStart {
-    WalStart { epoch, lsn }
 }
 
 impl DbInner {

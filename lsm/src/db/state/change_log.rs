@@ -137,7 +137,6 @@ pub(crate) struct ChangeLog {
 }
 
 /// The result of looking up a sequence number in the change log.
-#[derive(Debug)]
 pub(crate) enum ChangeLookup {
     /// The change was in a buffer. Holds its header and payload.
     Change(FrameHeader, Vec<u8>),

@@ -128,8 +128,7 @@ impl DbInner {
     /// Resolves a path given by the caller, so that a `chdir` during the call has no effect.
     pub(crate) fn absolute_path(&self, path: &Path) -> Result<PathBuf> {
         self.check_process()?;
-        let resolved = crate::io::absolute(&*self.environment.disk, path);
-        resolved.map_err(|error| Error::io("resolve", path, error))
+        crate::io::absolute(&*self.environment.disk, path)
     }
 
     /// Returns true in a forked child of the process that opened the database.

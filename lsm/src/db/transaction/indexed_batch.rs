@@ -3,10 +3,12 @@
 //!
 //! It uses the same overlay as a transaction, but has no snapshot and no conflict detection.
 
-use crate::base::error::{Error, Result};
+#[cfg(doc)]
+use crate::base::error::Error;
+use crate::base::error::Result;
 use crate::base::key_range::KeyRange;
 use crate::base::slice::PinnedSlice;
-use crate::db::api::{Db, Keyspace, WriteFuture, wrong_database_error};
+use crate::db::api::{Db, Keyspace, WriteFuture};
 use crate::db::observability::TimedOperation;
 use crate::db::open::DbHandle;
 use crate::db::read::ReadOptions;
@@ -65,7 +67,7 @@ impl IndexedBatch {
     /// [`Error::InvalidOption`] if `keyspace` belongs to another database. Otherwise the same as
     /// [`Keyspace::get_with`].
     pub fn get(&self, keyspace: &Keyspace, key: &[u8]) -> Result<Option<PinnedSlice>> {
-        self.check_owner(keyspace)?;
+        keyspace.check_owner(&self.handle, "batch")?;
         let is_shadowed = self.overlay.shadows(keyspace.id(), key);
         let db_value = if is_shadowed { None } else { keyspace.get(key)? };
         self.overlay.value(keyspace, key, db_value)
@@ -82,7 +84,7 @@ impl IndexedBatch {
     /// A range scan, plus a lookup in the batch for each entry. Entries that a range delete in the
     /// batch covers are skipped one at a time.
     pub fn range(&self, keyspace: &Keyspace, range: impl KeyRange) -> Result<OverlayRange<'_>> {
-        self.check_owner(keyspace)?;
+        keyspace.check_owner(&self.handle, "batch")?;
         self.overlay.range(keyspace, &range, ReadOptions::default())
     }
 
@@ -94,7 +96,7 @@ impl IndexedBatch {
     ///
     /// On error, the batch is unchanged.
     pub fn put(&mut self, keyspace: &Keyspace, key: &[u8], value: &[u8]) -> Result<()> {
-        self.check_owner(keyspace)?;
+        keyspace.check_owner(&self.handle, "batch")?;
         self.overlay.put(keyspace, key, value)
     }
 
@@ -103,7 +105,7 @@ impl IndexedBatch {
     /// # Errors
     /// Same as [`put`](IndexedBatch::put).
     pub fn delete(&mut self, keyspace: &Keyspace, key: &[u8]) -> Result<()> {
-        self.check_owner(keyspace)?;
+        keyspace.check_owner(&self.handle, "batch")?;
         self.overlay.delete(keyspace, key)
     }
 
@@ -113,7 +115,7 @@ impl IndexedBatch {
     /// [`Error::InvalidOption`] if the keyspace has no merge operator. Otherwise the same as
     /// [`put`](IndexedBatch::put).
     pub fn merge(&mut self, keyspace: &Keyspace, key: &[u8], operand: &[u8]) -> Result<()> {
-        self.check_owner(keyspace)?;
+        keyspace.check_owner(&self.handle, "batch")?;
         self.overlay.merge(keyspace, key, operand)
     }
 
@@ -123,7 +125,7 @@ impl IndexedBatch {
     /// [`Error::InvalidOption`] if the start of the range is greater than its end. Otherwise the
     /// same as [`put`](IndexedBatch::put).
     pub fn delete_range(&mut self, keyspace: &Keyspace, range: impl KeyRange) -> Result<()> {
-        self.check_owner(keyspace)?;
+        keyspace.check_owner(&self.handle, "batch")?;
         self.overlay.delete_range(keyspace, &range)
     }
 
@@ -169,12 +171,6 @@ impl IndexedBatch {
             }
             Err(error) => WriteFuture::ready(Err(error)),
         }
-    }
-
-    fn check_owner(&self, keyspace: &Keyspace) -> Result<()> {
-        self.handle.inner.check_process()?;
-        let is_same_db = Arc::ptr_eq(&keyspace.handle.inner, &self.handle.inner);
-        if is_same_db { Ok::<(), Error>(()) } else { Err(wrong_database_error("batch")) }
     }
 }
 

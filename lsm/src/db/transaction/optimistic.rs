@@ -25,7 +25,7 @@ use crate::base::error::Result;
 use crate::base::key::KeyspaceId;
 use crate::base::key_range::{KeyRange, half_open_bounds};
 use crate::base::slice::PinnedSlice;
-use crate::db::api::{Db, Keyspace, WriteFuture, wrong_database_error};
+use crate::db::api::{Db, Keyspace, WriteFuture};
 use crate::db::open::DbHandle;
 use crate::db::read::ReadOptions;
 use crate::db::snapshot::Snapshot;
@@ -133,7 +133,7 @@ impl Transaction {
     /// [`Error::InvalidOption`] if `keyspace` belongs to another database. Otherwise the same as
     /// [`Keyspace::get_with`].
     pub fn get(&mut self, keyspace: &Keyspace, key: &[u8]) -> Result<Option<PinnedSlice>> {
-        self.check_owner(keyspace)?;
+        keyspace.check_owner(&self.handle, "transaction")?;
         if self.writes.shadows(keyspace.id(), key) {
             return self.writes.value(keyspace, key, None);
         }
@@ -155,7 +155,7 @@ impl Transaction {
         keyspace: &Keyspace,
         key: &[u8],
     ) -> Result<Option<PinnedSlice>> {
-        self.check_owner(keyspace)?;
+        keyspace.check_owner(&self.handle, "transaction")?;
         if self.writes.shadows(keyspace.id(), key) {
             return self.writes.value(keyspace, key, None);
         }
@@ -174,7 +174,7 @@ impl Transaction {
     /// [`Error::InvalidOption`] if `keyspace` belongs to another database. Otherwise the same as
     /// [`Keyspace::range`].
     pub fn range(&mut self, keyspace: &Keyspace, range: impl KeyRange) -> Result<OverlayRange<'_>> {
-        self.check_owner(keyspace)?;
+        keyspace.check_owner(&self.handle, "transaction")?;
         let (mut options, bounds) = (self.read_options(), half_open_bounds(&range));
         let mut empty_prefix =
             (!self.is_empty()).then(|| self.empty_prefixes.entry(keyspace.id()).or_default());
@@ -195,7 +195,7 @@ impl Transaction {
     ///
     /// On error, the transaction is unchanged.
     pub fn put(&mut self, keyspace: &Keyspace, key: &[u8], value: &[u8]) -> Result<()> {
-        self.check_owner(keyspace)?;
+        keyspace.check_owner(&self.handle, "transaction")?;
         self.exclude_from_empty_prefix(keyspace, key);
         self.writes.put(keyspace, key, value)
     }
@@ -205,7 +205,7 @@ impl Transaction {
     /// # Errors
     /// Same as [`put`](Transaction::put).
     pub fn delete(&mut self, keyspace: &Keyspace, key: &[u8]) -> Result<()> {
-        self.check_owner(keyspace)?;
+        keyspace.check_owner(&self.handle, "transaction")?;
         self.writes.delete(keyspace, key)
     }
 
@@ -218,7 +218,7 @@ impl Transaction {
     /// [`Error::InvalidOption`] if the keyspace has no merge operator. Otherwise the same as
     /// [`put`](Transaction::put).
     pub fn merge(&mut self, keyspace: &Keyspace, key: &[u8], operand: &[u8]) -> Result<()> {
-        self.check_owner(keyspace)?;
+        keyspace.check_owner(&self.handle, "transaction")?;
         self.exclude_from_empty_prefix(keyspace, key);
         self.writes.merge(keyspace, key, operand)
     }
@@ -233,7 +233,7 @@ impl Transaction {
     /// [`Error::InvalidOption`] if the start of the range is greater than its end. Otherwise the
     /// same as [`put`](Transaction::put).
     pub fn delete_range(&mut self, keyspace: &Keyspace, range: impl KeyRange) -> Result<()> {
-        self.check_owner(keyspace)?;
+        keyspace.check_owner(&self.handle, "transaction")?;
         self.writes.delete_range(keyspace, &range)
     }
 
@@ -320,22 +320,11 @@ impl Transaction {
     fn read_options(&self) -> ReadOptions {
         ReadOptions { snapshot: Some(self.snapshot.clone()), ..ReadOptions::default() }
     }
-
-    fn check_owner(&self, keyspace: &Keyspace) -> Result<()> {
-        self.handle.inner.check_process()?;
-        let is_same_db = Arc::ptr_eq(&keyspace.handle.inner, &self.handle.inner);
-        if is_same_db { Ok(()) } else { Err(wrong_database_error("transaction")) }
-    }
 }
 
 impl fmt::Debug for Transaction {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(
-            f,
-            "Transaction({:?} at {}, {} keys)",
-            self.isolation,
-            self.snapshot.sequence(),
-            self.len()
-        )
+        let (isolation, sequence) = (self.isolation, self.snapshot.sequence());
+        write!(f, "Transaction({isolation:?} at {sequence}, {} keys)", self.len())
     }
 }

@@ -14,7 +14,7 @@ use crate::base::planted::{Bug, planted};
 use crate::base::range_tombstones::RangeTombstone;
 use crate::base::sync::MutexGuard;
 use crate::base::sync::atomic::Ordering;
-use crate::db::state::{CommitState, DbInner, FrozenGeneration, RECHECK_INTERVAL};
+use crate::db::state::{CommitState, DbInner, RECHECK_INTERVAL};
 use crate::file::name;
 use crate::format::change::{FrameKind, put_ingested};
 use crate::format::edit::VersionEdit;
@@ -50,12 +50,9 @@ impl ExternalTables {
         let tables = self.tables.iter();
         let tables = tables.map(|(id, info)| (*id, &info.smallest, Bound::Included(&info.largest)));
         let ranges = self.range_tombstones.iter().map(|(id, range)| {
-            let is_unbounded = range.end.is_empty();
-            (
-                *id,
-                &range.start,
-                if is_unbounded { Bound::Unbounded } else { Bound::Excluded(&range.end) },
-            )
+            let end =
+                if range.end.is_empty() { Bound::Unbounded } else { Bound::Excluded(&range.end) };
+            (*id, &range.start, end)
         });
         if planted(Bug::IngestSkipsFlush) {
             return Ok(false);
@@ -219,11 +216,8 @@ impl DbInner {
             }
             let mut state = self.schedule.state.lock();
             let mut frozen = state.frozen.iter();
-            let overlaps_memtables = |frozen_generation: &FrozenGeneration| {
-                Ok(flushes_all || external.overlaps(&frozen_generation.generation)?)
-            };
-            if !frozen.try_fold(false, |has_overlap, frozen_generation| {
-                Ok::<_, Error>(has_overlap || overlaps_memtables(frozen_generation)?)
+            if !frozen.try_fold(false, |found, it| {
+                Ok::<_, Error>(found || flushes_all || external.overlaps(&it.generation)?)
             })? {
                 drop(state);
                 return Ok(commit);

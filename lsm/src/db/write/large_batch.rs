@@ -26,7 +26,7 @@ use crate::db::state::DbInner;
 use crate::db::write::admission::WriteClass;
 use crate::db::write::external_tables::ExternalTables;
 use crate::file::name;
-use crate::format::batch::{BatchBuilder, BatchReader, Operation};
+use crate::format::batch::{BatchBuilder, Operation};
 use crate::format::table_info::TableInfo;
 use crate::job::output::{Output, remove_files};
 use crate::job::space;
@@ -59,8 +59,7 @@ pub(crate) fn is_large_batch(
 }
 
 fn read_operations(operations: &BatchBuilder) -> impl Iterator<Item = Operation<'_>> {
-    let items = BatchReader::new(operations.bytes(), operations.len());
-    items.map(|item| item.expect("batch was validated when it was built"))
+    operations.reader().map(|item| item.expect("batch was validated when it was built"))
 }
 
 impl DbInner {

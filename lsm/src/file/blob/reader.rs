@@ -12,7 +12,7 @@
 
 use super::corrupt_values::CorruptValues;
 use crate::base::cache_only::{charge_expansion, check_may_read, scan_cached};
-use crate::base::error::{Error, Result};
+use crate::base::error::{Error, IoContext, Result};
 use crate::base::options::Compression;
 use crate::base::perf::{self, PerfContext};
 use crate::base::slice::PinnedSlice;
@@ -29,8 +29,7 @@ use crate::format::footer::TABLE_BYTES_MAX;
 use crate::format::index::BlockHandle;
 use crate::format::properties::is_large_block;
 use crate::io::{
-    Advice, AlignedBuffer, Completion, Disk, File, OpenMode, Operation, Request, prefetch,
-    read_full,
+    Advice, AlignedBuffer, Completion, Disk, File, OpenMode, Operation, Request, prefetch, read_at,
 };
 use crate::mem::budget::MemoryCategory;
 use crate::mem::cache::BlockCache;
@@ -66,7 +65,7 @@ impl BlobReader {
         cache: Arc<BlockCache>,
     ) -> Result<BlobReader> {
         let mode = OpenMode { direct, ..OpenMode::READ };
-        let file = disk.open(path, mode).map_err(|error| Error::io("open", path, error))?;
+        let file = disk.open(path, mode).context("open", path)?;
         // The kernel takes a read next to a cached value for a scan, and fetches many times its
         // size.
         file.advise(0, TABLE_BYTES_MAX, Advice::Random);
@@ -144,8 +143,7 @@ impl BlobReader {
     fn load_in_place(&self, key: &[u8], pointer: BlobPointer) -> Result<Block> {
         let lease = self.lease(pointer)?;
         let mut stored = vec![0; pointer.frame.bytes as usize];
-        let bytes_read = read_full(&*self.file, pointer.frame.offset.into(), &mut stored)
-            .map_err(|error| Error::io("read", self.file.path(), error))?;
+        let bytes_read = read_at(&*self.file, pointer.frame.offset.into(), &mut stored)?;
         match self.open_frame(key, pointer, &stored[..bytes_read])? {
             StoredValue::Alone(Compression::None, value)
                 if value.len() == pointer.value_bytes as usize => {}
@@ -183,8 +181,7 @@ impl BlobReader {
 
     /// Fills `buffer` from `offset`, and shortens it if the file ends first.
     pub(super) fn read_into(&self, offset: u64, buffer: &mut AlignedBuffer) -> Result<()> {
-        let bytes_read = read_full(&*self.file, offset, buffer)
-            .map_err(|error| Error::io("read", self.file.path(), error))?;
+        let bytes_read = read_at(&*self.file, offset, buffer)?;
         buffer.set_length(bytes_read);
         Ok(())
     }

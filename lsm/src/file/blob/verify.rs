@@ -1,10 +1,10 @@
 //! Full verification of a blob file.
 
-use crate::base::error::{Error, Result};
+use crate::base::error::{Error, IoContext, Result};
 use crate::base::limits::{FORMAT_VERSION, IO_ALIGN};
 use crate::format::blob::dictionary::StoredValue;
 use crate::format::blob::{self, FRAME_BYTES_MAX, HEADER_BYTES, LENGTH_BYTES};
-use crate::io::{AlignedBuffer, Disk, File, OpenMode, read_full};
+use crate::io::{AlignedBuffer, Disk, File, OpenMode, read_at};
 use std::io::ErrorKind;
 use std::path::Path;
 use std::sync::Arc;
@@ -32,15 +32,15 @@ pub fn verify(disk: &Arc<dyn Disk>, path: &Path, number: u64) -> Result<BlobChec
         ErrorKind::NotFound => disk.open(path, OpenMode::READ_DIRECT),
         _ => Err(error),
     });
-    let file = file.map_err(|error| Error::io("open", path, error))?;
-    let bytes = file.size().map_err(|error| Error::io("stat", path, error))?;
+    let file = file.context("open", path)?;
+    let bytes = file.size().context("stat", path)?;
     let buffer = AlignedBuffer::with_capacity(0);
     let mut input = Input { file: &*file, file_bytes: bytes, offset: 0, buffer, start: 0 };
     let header = input.take(HEADER_BYTES)?.first_chunk();
     match header.and_then(|header| blob::header_version(number, header)) {
         None => return Err(Error::corruption(path, 0, "invalid blob file header")),
         Some(found) if found > FORMAT_VERSION => {
-            return Err(Error::NewerFormat { path: path.into(), found, supported: FORMAT_VERSION });
+            return Err(Error::newer_format(path, found));
         }
         Some(_) => {}
     }
@@ -76,9 +76,7 @@ impl Input<'_> {
                 self.buffer = AlignedBuffer::with_capacity(buffer_bytes);
             }
             self.buffer.set_length(buffer_bytes);
-            let bytes_read =
-                read_full(self.file, self.offset - lead_bytes as u64, &mut self.buffer)
-                    .map_err(|error| Error::io("read", path, error))?;
+            let bytes_read = read_at(self.file, self.offset - lead_bytes as u64, &mut self.buffer)?;
             self.buffer.set_length(bytes_read);
             self.start = lead_bytes.min(bytes_read);
         }

@@ -8,8 +8,8 @@
 //! offset.
 
 use super::{
-    Current, HEADER_BYTES, MANIFEST_BYTES_MAX, RECORD_HEADER_BYTES, Record, TYPE_EDIT, TYPE_MARK,
-    check_header, current, decode_record, read_file,
+    Current, HEADER_BYTES, MANIFEST_BYTES_MAX, RECORD_HEADER_BYTES, Record, check_header, current,
+    decode_record, read_file,
 };
 use crate::base::error::{Error, Result};
 use crate::base::key::FileNumber;
@@ -62,24 +62,19 @@ pub fn walk(
     let mut records = Vec::new();
     let mut offset = HEADER_BYTES;
     let mut corruption = None;
-    while let Some(Record { kind, durable, payload }) = decode_record(number, offset, &bytes) {
-        let edit = match kind {
-            TYPE_EDIT => VersionEdit::decode(payload).map(Some),
-            TYPE_MARK => Ok(None),
-            other => Err(format!("unknown manifest record type {other}, expected 1 or 2")),
-        };
-        match edit {
+    let decode = |offset: usize| decode_record(number, offset, &bytes[offset..]);
+    while let Some(record @ Record { durable, payload, .. }) = decode(offset) {
+        match record.edit(&path, offset) {
             Ok(edit) => records.push(WalkedRecord { offset: offset as u64, durable, edit }),
-            Err(detail) => {
-                corruption = Some(Error::corruption(&path, offset as u64, detail));
+            Err(error) => {
+                corruption = Some(error);
                 break;
             }
         }
         offset += RECORD_HEADER_BYTES + payload.len();
     }
     let end = offset as u64;
-    let later_records =
-        (offset + 1..bytes.len()).filter_map(|candidate| decode_record(number, candidate, &bytes));
+    let later_records = (offset + 1..bytes.len()).filter_map(decode);
     let durable_end = later_records.map(|record| record.durable).max().unwrap_or(0).max(durable);
     if corruption.is_none() && durable_end > end {
         let detail = format!(

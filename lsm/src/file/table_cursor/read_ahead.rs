@@ -3,7 +3,7 @@
 use crate::base::error::Result;
 use crate::file::table_reader::TableReader;
 use crate::format::index::BlockHandle;
-use crate::io::{AlignedBuffer, read_full};
+use crate::io::{AlignedBuffer, read_at};
 use std::ops::Range;
 
 /// Number of consecutive moves to an adjacent block after which read-ahead starts.
@@ -99,8 +99,7 @@ impl ReadAheadBuffer {
             _ => AlignedBuffer::zeroed_on_heap(length),
         };
         buffer.set_length(length);
-        let bytes_read = read_full(&**table.file(), start, &mut buffer)
-            .map_err(|error| table.io_error("read", error))?;
+        let bytes_read = read_at(&**table.file(), start, &mut buffer)?;
         buffer.set_length(bytes_read);
         self.buffer = Some(buffer);
         self.start = start;

@@ -93,6 +93,10 @@ fn forward_and_reverse_scans_match_the_model() {
 fn seeks_match_the_model() {
     for (seed, (model, table)) in tables().into_iter().enumerate() {
         let expected = entries(&model);
+        let check = |cursor: &TableCursor, position: Option<usize>| {
+            let entry = position.map(|position| &expected[position]);
+            assert_eq!(current_entry(cursor).as_ref(), entry, "seed {seed}");
+        };
         let mut random = Random::new(seed as u64);
         for read_ahead in READ_AHEADS {
             let mut cursor = table.cursor(TableCursorOptions { fill_cache: true, read_ahead });
@@ -121,11 +125,7 @@ fn seeks_match_the_model() {
                 };
                 // Follow the seek with random steps in both directions.
                 for _ in 0..random.below(30) {
-                    assert_eq!(
-                        current_entry(&cursor).as_ref(),
-                        position.map(|position| &expected[position]),
-                        "seed {seed}"
-                    );
+                    check(&cursor, position);
                     let Some(index) = position else { break };
                     if random.below(3) > 0 {
                         cursor.next().expect("intact");
@@ -135,11 +135,7 @@ fn seeks_match_the_model() {
                         position = index.checked_sub(1);
                     }
                 }
-                assert_eq!(
-                    current_entry(&cursor).as_ref(),
-                    position.map(|position| &expected[position]),
-                    "seed {seed}"
-                );
+                check(&cursor, position);
             }
         }
     }

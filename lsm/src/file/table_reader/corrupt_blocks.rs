@@ -31,7 +31,8 @@ impl TableReader {
         let info = &self.properties.info;
         let range = |offset| {
             let whole_table = || (info.smallest.clone(), info.largest.clone());
-            (offset, self.data_block_range(offset).unwrap_or_else(whole_table))
+            let block_range = self.with_top_index(|top| self.find_data_block(top, offset));
+            (offset, block_range.ok().flatten().unwrap_or_else(whole_table))
         };
         offsets.into_iter().map(range).collect()
     }
@@ -52,10 +53,6 @@ impl TableReader {
     }
 
     /// Returns bounds on the keys of the data block at `offset`, from the separators around it.
-    fn data_block_range(&self, offset: u64) -> Option<KeyBounds> {
-        self.with_top_index(|top| self.find_data_block(top, offset)).ok()?
-    }
-
     fn find_data_block(&self, top: &Index, offset: u64) -> Option<KeyBounds> {
         let info = &self.properties.info;
         let find = |index: &Index, mut lower: Vec<u8>| {

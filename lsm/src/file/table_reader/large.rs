@@ -10,7 +10,7 @@ use crate::base::error::Result;
 use crate::base::options::Compression;
 use crate::format::block::{Block, frame};
 use crate::format::compression::{declared_bytes, decompress};
-use crate::io::{AlignedBuffer, read_full};
+use crate::io::{AlignedBuffer, read_at};
 use crate::mem::budget::{Charge, MemoryCategory};
 use crate::mem::large::{LargeBlockLease, free};
 
@@ -43,9 +43,7 @@ impl TableReader {
     }
 
     fn read_stored_block(&self, handle: BlockHandle) -> Result<Vec<u8>> {
-        let read = |offset, buffer: &mut [u8]| {
-            read_full(&**self.file(), offset, buffer).map_err(|error| self.io_error("read", error))
-        };
+        let read = |offset, buffer: &mut [u8]| read_at(&*self.file, offset, buffer);
         let length = handle.bytes as usize;
         let mut stored;
         if self.read_unit() == 1 {
@@ -72,7 +70,8 @@ impl TableReader {
         if stored.len() < length { Err(self.truncation_error(handle)) } else { Ok(stored) }
     }
 
-    fn open_frame<'a>(
+    #[inline]
+    pub(super) fn open_frame<'a>(
         &self,
         handle: BlockHandle,
         stored: &'a [u8],

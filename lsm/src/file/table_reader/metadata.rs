@@ -16,7 +16,6 @@
 use super::tail::Tail;
 use super::{BlockHandle, TableReader};
 use crate::base::error::{Error, Result};
-use crate::format::block::frame;
 use crate::format::filter::{Filter, FilterPages};
 use crate::format::footer::Footer;
 use crate::format::index::{Index, IndexSlices};
@@ -225,8 +224,7 @@ impl TableReader {
     /// Reads a stored partition, bypassing the block cache.
     pub(super) fn read_partition(&self, handle: BlockHandle) -> Result<Index> {
         self.with_stored_block(handle, |stored| {
-            let (_, payload) = frame::open(self.checksum_context, u64::from(handle.offset), stored)
-                .map_err(|detail| self.corruption(handle, detail))?;
+            let (_, payload) = self.open_frame(handle, stored)?;
             let bytes = Arc::new(AlignedBuffer::copy_of(payload));
             Index::parse(bytes, 0..payload.len(), 0..self.data_end)
                 .map_err(|detail| self.corruption(handle, detail))

@@ -1,11 +1,11 @@
 //! Reads the tail of a table (filter, index, properties and footer) into one buffer.
 
 use crate::base::error::{Error, Result};
-use crate::base::limits::FORMAT_VERSION;
 use crate::base::options::Compression;
 use crate::format::block::frame;
 use crate::format::footer::{FOOTER_BYTES, Footer, FooterError};
-use crate::io::{AlignedBuffer, File, read_full};
+use crate::format::properties::Properties;
+use crate::io::{AlignedBuffer, File, read_at};
 use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
@@ -24,14 +24,11 @@ impl Tail {
         let buffer_offset = start / align * align;
         let length = (file_bytes - buffer_offset) as usize;
         let mut bytes = AlignedBuffer::zeroed(length.next_multiple_of(align as usize));
-        let bytes_read = read_full(file, buffer_offset, &mut bytes)
-            .map_err(|error| Error::io("read", file.path(), error))?;
+        let bytes_read = read_at(file, buffer_offset, &mut bytes)?;
         if bytes_read < length {
-            let detail = format!(
-                "the file ends at offset {}, expected {file_bytes}",
-                buffer_offset + bytes_read as u64
-            );
-            return Err(Error::corruption(file.path(), buffer_offset + bytes_read as u64, detail));
+            let end = buffer_offset + bytes_read as u64;
+            let detail = format!("the file ends at offset {end}, expected {file_bytes}");
+            return Err(Error::corruption(file.path(), end, detail));
         }
         bytes.set_length(length);
         Ok(Tail { bytes: Arc::new(bytes), buffer_offset, file_bytes })
@@ -42,11 +39,7 @@ impl Tail {
         let bytes = &self.bytes[(offset - self.buffer_offset) as usize..];
         Footer::decode(bytes, offset).map_err(|error| match error {
             FooterError::Corrupt(detail) => Error::corruption(path, offset, detail),
-            FooterError::NewerFormat(version) => Error::NewerFormat {
-                path: path.to_owned(),
-                found: version,
-                supported: FORMAT_VERSION,
-            },
+            FooterError::NewerFormat(version) => Error::newer_format(path, version),
         })
     }
 
@@ -72,5 +65,15 @@ impl Tail {
                 Err(corrupt(format!("a metadata block is unexpectedly compressed with {kind:?}")))
             }
         }
+    }
+
+    /// Decodes the properties block, and checks that this build supports the table's compression.
+    pub(super) fn properties(&self, footer: &Footer, path: &Path) -> Result<Properties> {
+        let range = self.metadata_block(footer, &footer.properties, path)?;
+        let mut properties = Properties::decode(&self.bytes[range])
+            .map_err(|detail| Error::corruption(path, footer.properties.start, detail))?;
+        properties.compression.check_built_in(&path.display().to_string())?;
+        properties.info.file_bytes = self.file_bytes;
+        Ok(properties)
     }
 }

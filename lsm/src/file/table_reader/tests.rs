@@ -38,10 +38,16 @@ pub(crate) fn spec(compression: Compression, filter: FilterPolicy) -> TableSpec 
     }
 }
 
+/// Returns a simulated disk that has the table's directory, also as a `dyn Disk`.
+fn new_disk(seed: u64) -> (SimDisk, Arc<dyn Disk>) {
+    let sim = SimDisk::new(seed);
+    sim.create_directory(Path::new("db")).expect("fresh disk");
+    (sim.clone(), Arc::new(sim))
+}
+
 impl Fixture {
     pub(crate) fn new(model: &Model, spec: TableSpec, flat_index_max: usize) -> Fixture {
-        let disk: Arc<dyn Disk> = Arc::new(SimDisk::new(1));
-        disk.create_directory(Path::new("db")).expect("fresh disk");
+        let (_, disk) = new_disk(1);
         let mut writer = TableWriter::create(&disk, path(), spec).expect("created");
         writer.set_flat_index_max(flat_index_max);
         for ((key, tag), value) in model {
@@ -70,8 +76,7 @@ impl Fixture {
 
     /// Returns a fixture with the same `info` whose file contains `bytes`.
     fn with_bytes(&self, bytes: &[u8]) -> Fixture {
-        let disk: Arc<dyn Disk> = Arc::new(SimDisk::new(1));
-        disk.create_directory(Path::new("db")).expect("fresh disk");
+        let (_, disk) = new_disk(1);
         let file = disk.open(path(), OpenMode::CREATE).expect("created");
         write_full(&*file, 0, bytes, false).expect("written");
         Fixture::from_disk(disk, self.info.clone())
@@ -116,10 +121,11 @@ fn model_get(model: &Model, key: &[u8], sequence: u64) -> Option<(Tag, Vec<u8>)>
 pub(crate) const STRONGEST_COMPRESSION: Compression =
     if cfg!(feature = "zstd") { Compression::Zstd } else { Compression::Lz4 };
 
+const BLOCKED: FilterPolicy = FilterPolicy::Blocked { bits: 10 };
 const CONFIGURATIONS: [(Compression, FilterPolicy); 4] = [
     (Compression::None, FilterPolicy::None),
-    (Compression::None, FilterPolicy::Blocked { bits: 10 }),
-    (Compression::Lz4, FilterPolicy::Blocked { bits: 10 }),
+    (Compression::None, BLOCKED),
+    (Compression::Lz4, BLOCKED),
     (STRONGEST_COMPRESSION, FilterPolicy::Standard { bits: 10 }),
 ];
 
@@ -249,8 +255,7 @@ fn bit_flips_are_detected_or_harmless() {
 #[test]
 fn paged_filter_gives_the_answers_of_the_pinned_one() {
     let model = random_model(&mut Random::new(4), 20_000);
-    let blocked = FilterPolicy::Blocked { bits: 10 };
-    let fixture = Fixture::new(&model, spec(Compression::None, blocked), usize::MAX);
+    let fixture = Fixture::new(&model, spec(Compression::None, BLOCKED), usize::MAX);
     let (pinned, paged) = (fixture.open(false).expect("opens"), fixture.open_paged(true));
     let paged = paged.expect("opens");
     assert!(paged.metadata_bytes() < 1600 && pinned.metadata_bytes() > 30_000);
@@ -264,8 +269,7 @@ fn paged_filter_gives_the_answers_of_the_pinned_one() {
 #[test]
 fn bit_flips_in_paged_metadata_never_cause_wrong_results() {
     let model = random_model(&mut Random::new(5), 100);
-    let blocked = FilterPolicy::Blocked { bits: 10 };
-    let intact = Fixture::new(&model, spec(Compression::None, blocked), usize::MAX);
+    let intact = Fixture::new(&model, spec(Compression::None, BLOCKED), usize::MAX);
     let bytes = intact.bytes();
     let tail = Tail::read(&**intact.open(false).expect("opens").file(), 0, bytes.len() as u64);
     let footer = tail.and_then(|tail| tail.footer(path())).expect("intact");
@@ -285,8 +289,7 @@ fn bit_flips_in_paged_metadata_never_cause_wrong_results() {
 #[test]
 fn table_truncated_at_any_offset_is_rejected() {
     let model = random_model(&mut Random::new(9), 20);
-    let blocked = FilterPolicy::Blocked { bits: 10 };
-    let fixture = Fixture::new(&model, spec(Compression::Lz4, blocked), usize::MAX);
+    let fixture = Fixture::new(&model, spec(Compression::Lz4, BLOCKED), usize::MAX);
     let intact_bytes = fixture.bytes();
     for length in 0..intact_bytes.len() {
         let truncated = fixture.with_bytes(&intact_bytes[..length]);
@@ -347,8 +350,7 @@ fn key_versions_stay_in_one_block_and_huge_entries_round_trip() {
     put(b"large", 6, (0..5_000_000u32).map(|i| (i / 3) as u8).collect());
     put(b"small", 7, b"v".to_vec());
     for compression in [Compression::None, Compression::Lz4, STRONGEST_COMPRESSION] {
-        let blocked = FilterPolicy::Blocked { bits: 10 };
-        let fixture = Fixture::new(&model, spec(compression, blocked), usize::MAX);
+        let fixture = Fixture::new(&model, spec(compression, BLOCKED), usize::MAX);
         for direct in [false, true] {
             let table = fixture.open(direct).expect("opens");
             table.verify().expect("the table is intact and no key spans two blocks");
@@ -374,15 +376,12 @@ fn key_versions_stay_in_one_block_and_huge_entries_round_trip() {
 
 #[test]
 fn empty_table_and_failed_write_are_errors() {
-    let disk: Arc<dyn Disk> = Arc::new(SimDisk::new(1));
-    disk.create_directory(Path::new("db")).expect("fresh disk");
+    let (_, disk) = new_disk(1);
     let spec = spec(Compression::Lz4, FilterPolicy::None);
     let writer = TableWriter::create(&disk, path(), spec.clone()).expect("created");
     assert!(matches!(writer.finish(), Err(Error::InvalidOption { .. })));
 
-    let sim = SimDisk::new(2);
-    let disk: Arc<dyn Disk> = Arc::new(sim.clone());
-    disk.create_directory(Path::new("db")).expect("fresh disk");
+    let (sim, disk) = new_disk(2);
     let mut writer = TableWriter::create(&disk, path(), spec).expect("created");
     sim.fail_matching(|call, _| call == Call::Write, libc::EIO, false);
     let mut result = Ok(());
@@ -402,8 +401,7 @@ fn empty_table_and_failed_write_are_errors() {
 fn out_of_order_entries_are_reported_as_corruption() {
     // A compaction whose input has two blocks in the wrong order must fail without crashing the
     // process.
-    let disk: Arc<dyn Disk> = Arc::new(SimDisk::new(1));
-    disk.create_directory(Path::new("db")).expect("fresh disk");
+    let (_, disk) = new_disk(1);
     let spec = spec(Compression::Lz4, FilterPolicy::None);
     let mut writer = TableWriter::create(&disk, path(), spec).expect("created");
     writer.add(b"k", Tag::new(5, Kind::Put), b"").expect("added");
@@ -417,11 +415,9 @@ fn out_of_order_entries_are_reported_as_corruption() {
 #[test]
 fn finished_table_survives_power_loss() {
     let model = random_model(&mut Random::new(11), 2000);
-    let sim = SimDisk::new(3);
-    let disk: Arc<dyn Disk> = Arc::new(sim.clone());
-    disk.create_directory(Path::new("db")).expect("fresh disk");
+    let (sim, disk) = new_disk(3);
     disk.sync_directory(Path::new(".")).expect("synced");
-    let spec = spec(Compression::Lz4, FilterPolicy::Blocked { bits: 10 });
+    let spec = spec(Compression::Lz4, BLOCKED);
     let mut writer = TableWriter::create(&disk, path(), spec).expect("created");
     for ((key, tag), value) in &model {
         writer.add(key, tag.0, value).expect("added");

@@ -6,7 +6,7 @@
 //! Buffers are reused: at most [`DEPTH`] are in flight, plus the one being filled. After the first
 //! error, every later write returns that error.
 
-use crate::base::error::{Error, Result};
+use crate::base::error::{Error, IoContext, Result};
 use crate::base::limits::IO_ALIGN;
 use crate::base::planted::{Bug, planted};
 use crate::io::{AlignedBuffer, Completion, Disk, File, OpenMode, Operation, Queue, Request};
@@ -40,9 +40,8 @@ impl Output {
         path: &Path,
         direct: bool,
     ) -> Result<Output> {
-        let file = disk
-            .open(path, OpenMode { direct, ..OpenMode::CREATE })
-            .map_err(|error| Error::io("create", path, error))?;
+        let file =
+            disk.open(path, OpenMode { direct, ..OpenMode::CREATE }).context("create", path)?;
         Ok(Output {
             disk: Arc::clone(disk),
             file,
@@ -159,11 +158,11 @@ impl Output {
         }
         while self.wait()?.is_some() {}
         let path = self.file.path();
-        self.file.set_size(size).map_err(|error| Error::io("truncate", path, error))?;
+        self.file.set_size(size).context("truncate", path)?;
         let is_blob_file = || path.extension().is_some_and(|extension| extension == "blob");
         if planted(Bug::TableSyncSkipped) || planted(Bug::BlobSyncSkipped) && is_blob_file() {
             return Ok(());
         }
-        self.file.sync_data().map_err(|error| Error::io("sync", path, error))
+        self.file.sync_data().context("sync", path)
     }
 }

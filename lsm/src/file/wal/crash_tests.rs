@@ -457,18 +457,15 @@ fn bit_flip_is_corruption_below_durable_lsn_and_torn_tail_above() {
 #[test]
 fn lost_header_or_segment_below_durable_lsn_is_an_error() {
     let (disk, oracle, durable, _) = disk_without_ring_buffer(21);
+    let recover_from = |image: &SimDisk| {
+        recover(&as_dyn_disk(image), directory(), oracle.start, durable, &mut |_, _, _| Ok(()))
+    };
     for slot in 1..=1 + durable / SEGMENT_BYTES {
         let path = name::wal(directory(), slot);
         for bit in (0..72 * 8).step_by(5) {
             let image = disk.after_kill();
             image.flip_bit(&path, bit).unwrap();
-            let recovered = recover(
-                &as_dyn_disk(&image),
-                directory(),
-                oracle.start,
-                durable,
-                &mut |_, _, _| Ok(()),
-            );
+            let recovered = recover_from(&image);
             assert!(
                 matches!(recovered, Err(Error::Corruption { .. } | Error::NewerFormat { .. })),
                 "slot {slot} bit {bit}: {recovered:?}"
@@ -476,13 +473,7 @@ fn lost_header_or_segment_below_durable_lsn_is_an_error() {
         }
         let image = disk.after_kill();
         image.remove(&path).unwrap();
-        let recovered = recover(
-            &as_dyn_disk(&image),
-            directory(),
-            oracle.start,
-            durable,
-            &mut |_, _, _| Ok(()),
-        );
+        let recovered = recover_from(&image);
         assert!(matches!(recovered, Err(Error::Corruption { .. })), "slot {slot}: {recovered:?}");
     }
 }

@@ -132,24 +132,13 @@ impl WalOptions {
 
     /// Returns the options with a ring buffer of at most about `bytes`.
     pub fn with_ring_bytes_max(self, bytes: u64) -> WalOptions {
-        WalOptions {
-            ring_bytes: self
-                .ring_bytes
-                .min(frame_ceil(bytes.clamp(RING_BYTES_MIN, RING_BYTES_MAX))),
-            ..self
-        }
+        let bytes_max = frame_ceil(bytes.clamp(RING_BYTES_MIN, RING_BYTES_MAX));
+        WalOptions { ring_bytes: self.ring_bytes.min(bytes_max), ..self }
     }
 }
 
 /// The position at which the live part of the WAL starts. Stored in the manifest.
-#[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub struct WalStart {
-    /// Identifies one open of the database. It is durably incremented before a WAL is created with
-    /// it, and never reused.
-    pub epoch: u64,
-    /// LSN of the first live byte. Readers and writers round it up to a multiple of 32 KiB.
-    pub lsn: Lsn,
-}
+pub type WalStart = crate::format::edit::WalPosition;
 
 /// Statistics of a WAL since it was created.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]

@@ -30,12 +30,12 @@ use super::log::{
     Record, RingHeader, SegmentHeader, WAL_HEADER_BYTES, decode_durable_lsn, decode_fragment,
     find_durable_lsn, frame_ceil, frame_remaining,
 };
-use crate::base::error::{Error, Result};
-use crate::base::limits::{FORMAT_VERSION, IO_ALIGN};
+use crate::base::error::{Error, IoContext, Result};
+use crate::base::limits::IO_ALIGN;
 use crate::base::planted::{Bug, planted};
 use crate::file::name::{self, FileKind};
 use crate::format::edit::TimeMark;
-use crate::io::{AlignedBuffer, Disk, File, OpenMode, read_full};
+use crate::io::{AlignedBuffer, Disk, File, OpenMode, read_at};
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -243,7 +243,7 @@ impl FragmentReader {
         epoch: u64,
         mode: OpenMode,
     ) -> Result<FragmentReader> {
-        let names = disk.list(directory).map_err(|error| Error::io("list", directory, error))?;
+        let names = disk.list(directory).context("list", directory)?;
         let mut reader = FragmentReader {
             epoch,
             directory: directory.to_owned(),
@@ -275,11 +275,9 @@ impl FragmentReader {
     fn open_segment(&mut self, disk: &dyn Disk, slot: u64, mode: OpenMode) -> Result<()> {
         self.slots.push(slot);
         let path = name::wal(&self.directory, slot);
-        let file = disk.open(&path, mode);
-        let file = file.map_err(|error| Error::io("open", &path, error))?;
+        let file = disk.open(&path, mode).context("open", &path)?;
         let mut block = AlignedBuffer::zeroed(WAL_HEADER_BYTES);
-        let bytes_read = read_full(&*file, 0, &mut block);
-        let bytes_read = bytes_read.map_err(|error| Error::io("read", &path, error))?;
+        let bytes_read = read_at(&*file, 0, &mut block)?;
         match SegmentHeader::decode(slot, &block[..bytes_read]) {
             Ok(header) if header.epoch > self.epoch => {
                 return Err(self.future_epoch_error(&path, header.epoch));
@@ -288,7 +286,7 @@ impl FragmentReader {
                 self.segments.push(Segment { header, file });
             }
             Err(HeaderError::NewerFormat(version)) => {
-                return Err(newer_format_error(path, version));
+                return Err(Error::newer_format(&path, version));
             }
             Err(HeaderError::Invalid) if !is_zero(&block) => self.unreadable_path = Some(path),
             Ok(_) | Err(HeaderError::Invalid) => {}
@@ -302,11 +300,11 @@ impl FragmentReader {
         // Read through the page cache, which holds the mapped writes of a killed process.
         let file = disk.open(&path, OpenMode::READ).map_err(read_error)?;
         let mut block = vec![0; WAL_HEADER_BYTES];
-        let bytes_read = read_full(&*file, 0, &mut block).map_err(read_error)?;
+        let bytes_read = read_at(&*file, 0, &mut block)?;
         let header = match RingHeader::decode(&block[..bytes_read]) {
             Ok(header) => header,
             Err(HeaderError::NewerFormat(version)) => {
-                return Err(newer_format_error(path, version));
+                return Err(Error::newer_format(&path, version));
             }
             Err(HeaderError::Invalid) => return Ok(()),
         };
@@ -319,8 +317,7 @@ impl FragmentReader {
         }
         if header.epoch == self.epoch && header.capacity <= size.min(RING_BYTES_MAX) {
             self.ring = vec![0; header.capacity as usize];
-            let bytes_read = read_full(&*file, WAL_HEADER_BYTES as u64, &mut self.ring);
-            bytes_read.map_err(read_error)?;
+            read_at(&*file, WAL_HEADER_BYTES as u64, &mut self.ring)?;
             self.durable_lsn = decode_durable_lsn(self.epoch, &block).unwrap_or(0);
         }
         Ok(())
@@ -437,8 +434,7 @@ impl FragmentReader {
         let Segment { header, file } = &self.segments[index];
         self.window.set_length(WINDOW_BYTES.min((header.base + header.capacity - frame) as usize));
         let offset = WAL_HEADER_BYTES as u64 + (frame - header.base);
-        let bytes_read = read_full(&**file, offset, &mut self.window);
-        let bytes_read = bytes_read.map_err(|error| Error::io("read", file.path(), error))?;
+        let bytes_read = read_at(&**file, offset, &mut self.window)?;
         self.window.set_length(bytes_read);
         self.window_start = Some((index, frame));
         Ok(())
@@ -507,8 +503,4 @@ impl FragmentReader {
 fn is_zero(bytes: &[u8]) -> bool {
     // Branch-free within each 64-byte chunk, so that the compiler vectorizes it.
     bytes.chunks(64).all(|line| line.iter().fold(0, |any, byte| any | byte) == 0)
-}
-
-fn newer_format_error(path: PathBuf, version: u32) -> Error {
-    Error::NewerFormat { path, found: version, supported: FORMAT_VERSION }
 }

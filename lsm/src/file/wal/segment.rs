@@ -8,7 +8,7 @@
 //! the WAL.
 
 use super::log::{Lsn, SegmentHeader, WAL_HEADER_BYTES};
-use crate::base::error::{Error, Result};
+use crate::base::error::{Error, IoContext, Result};
 use crate::base::limits::IO_ALIGN;
 use crate::base::sync::Mutex;
 use crate::file::name;
@@ -131,7 +131,7 @@ impl SegmentFile {
         let path = name::wal(directory, number);
         let mode = OpenMode { write: true, direct, ..OpenMode::READ };
         let opened = disk.open(&path, mode).and_then(|file| Ok((file.size()?, file)));
-        let (size, file) = opened.map_err(|error| Error::io("open", &path, error))?;
+        let (size, file) = opened.context("open", &path)?;
         // Power loss can leave a partial last block, which does not count as written.
         Ok(SegmentFile { number, file, size: size - size % IO_ALIGN as u64, direct })
     }

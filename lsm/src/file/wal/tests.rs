@@ -11,6 +11,13 @@ use std::collections::BTreeMap;
 
 const START: WalStart = WalStart { epoch: 1, lsn: 0 };
 
+/// Returns a simulated disk, also as a `dyn Disk`, and an empty directory on it.
+fn simulated() -> (SimDisk, Arc<dyn Disk>, &'static Path) {
+    let (sim, directory) = (SimDisk::new(1), Path::new("db"));
+    sim.create_directory(directory).unwrap();
+    (sim.clone(), Arc::new(sim), directory)
+}
+
 fn options(segment_bytes: u64) -> WalOptions {
     let clock = Arc::new(SystemClock::new());
     WalOptions { segment_bytes, ..WalOptions::for_write_buffer(1 << 20, clock) }
@@ -92,9 +99,7 @@ fn concurrent_appends_are_all_recovered() {
 #[test]
 #[ignore = "ci"]
 fn record_spanning_many_segments_is_recovered() {
-    let disk: Arc<dyn Disk> = Arc::new(SimDisk::new(1));
-    let directory = Path::new("db");
-    disk.create_directory(directory).unwrap();
+    let (_, disk, directory) = simulated();
     let wal = Wal::create(&disk, directory, options(256 << 10), START, &[]).unwrap();
     let value: Vec<u8> = (0..64u32 << 20).map(|n| (n ^ n >> 11) as u8).collect();
     wal.append(1, 1, &[b"before"]).unwrap();
@@ -109,10 +114,7 @@ fn record_spanning_many_segments_is_recovered() {
 
 #[test]
 fn few_released_segments_are_kept_and_only_after_a_sync() {
-    let sim = SimDisk::new(1);
-    let disk: Arc<dyn Disk> = Arc::new(sim);
-    let directory = Path::new("db");
-    disk.create_directory(directory).unwrap();
+    let (_, disk, directory) = simulated();
     let file_count = || {
         let names = disk.list(directory).unwrap();
         names.iter().filter(|text| text.ends_with(".wal")).count()
@@ -154,9 +156,7 @@ fn few_released_segments_are_kept_and_only_after_a_sync() {
 
 #[test]
 fn newer_format_version_is_rejected() {
-    let disk: Arc<dyn Disk> = Arc::new(SimDisk::new(1));
-    let directory = Path::new("db");
-    disk.create_directory(directory).unwrap();
+    let (_, disk, directory) = simulated();
     let header = SegmentHeader { epoch: 9, slot: 1, ordinal: 0, base: 0, capacity: 256 << 10 };
     let mut block = header.encode();
     block[8..12].copy_from_slice(&99u32.to_le_bytes());
@@ -171,9 +171,7 @@ fn newer_format_version_is_rejected() {
 
 #[test]
 fn space_is_preallocated_only_while_syncs_are_small() {
-    let disk: Arc<dyn Disk> = Arc::new(SimDisk::new(1));
-    let directory = Path::new("db");
-    disk.create_directory(directory).unwrap();
+    let (_, disk, directory) = simulated();
     let wal = Wal::create(&disk, directory, options(64 << 20), START, &[]).unwrap();
     let mut sequences = 1..;
     for (bytes, is_preallocated) in [(100, true), (200_000, false), (100, true)] {
@@ -190,9 +188,7 @@ fn space_is_preallocated_only_while_syncs_are_small() {
 
 #[test]
 fn space_is_preallocated_after_the_first_sync() {
-    let disk: Arc<dyn Disk> = Arc::new(SimDisk::new(1));
-    let directory = Path::new("db");
-    disk.create_directory(directory).unwrap();
+    let (_, disk, directory) = simulated();
     let size = |slot| {
         let file = disk.open(&name::wal(directory, slot), OpenMode::READ);
         file.and_then(|file| file.size()).unwrap_or(0)
@@ -225,9 +221,7 @@ fn space_is_preallocated_after_the_first_sync() {
 #[test]
 fn released_segment_is_kept_only_within_the_limit_on_spares() {
     for (bytes_max, is_kept) in [(200_000, true), (50_000, false)] {
-        let disk: Arc<dyn Disk> = Arc::new(SimDisk::new(1));
-        let directory = Path::new("db");
-        disk.create_directory(directory).unwrap();
+        let (_, disk, directory) = simulated();
         let wal = Wal::create(&disk, directory, options(256 << 10), START, &[]).unwrap();
         wal.limit_spares(bytes_max);
         wal.append(1, 1, &[&[7; 100_000]]).unwrap();
@@ -243,10 +237,7 @@ fn released_segment_is_kept_only_within_the_limit_on_spares() {
 #[test]
 fn unsynced_wal_uses_buffered_io_and_detects_writeback_errors() {
     for is_synced in [false, true] {
-        let sim = SimDisk::new(1);
-        let disk: Arc<dyn Disk> = Arc::new(sim.clone());
-        let directory = Path::new("db");
-        disk.create_directory(directory).unwrap();
+        let (sim, disk, directory) = simulated();
         let wal = Wal::create(&disk, directory, options(256 << 10), START, &[]).unwrap();
         let end = wal.append(1, 1, &[&[7; 100_000]]).unwrap();
         if is_synced {
@@ -267,26 +258,22 @@ fn unsynced_wal_uses_buffered_io_and_detects_writeback_errors() {
 
 #[test]
 fn invalid_options_are_rejected() {
-    let disk: Arc<dyn Disk> = Arc::new(SimDisk::new(1));
-    disk.create_directory(Path::new("db")).unwrap();
+    let (_, disk, directory) = simulated();
     let valid_options = WalOptions::for_write_buffer(16 << 10, Arc::new(ManualClock::default()));
     for (ring_bytes, segment_bytes) in
         [(64 << 10, 1 << 20), (130 << 10, 1 << 20), (128 << 10, 0), (128 << 10, 40_000)]
     {
         let options = WalOptions { ring_bytes, segment_bytes, ..valid_options.clone() };
-        let created = Wal::create(&disk, Path::new("db"), options, START, &[]);
+        let created = Wal::create(&disk, directory, options, START, &[]);
         assert!(matches!(created, Err(Error::InvalidOption { .. })));
     }
-    Wal::create(&disk, Path::new("db"), valid_options, START, &[]).unwrap();
+    Wal::create(&disk, directory, valid_options, START, &[]).unwrap();
 }
 
 #[test]
 fn abandoned_wal_does_no_more_io() {
     // A sync that is still pending at close must not write to files that the next open owns.
-    let disk = SimDisk::new(1);
-    let shared: Arc<dyn Disk> = Arc::new(disk.clone());
-    let directory = Path::new("/db");
-    shared.create_directory(directory).unwrap();
+    let (disk, shared, directory) = simulated();
     let wal = Wal::create(&shared, directory, options(256 << 10), START, &[]).unwrap();
     let end = wal.append(1, 1, &[b"late"]).unwrap();
     wal.abandon();

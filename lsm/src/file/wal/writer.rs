@@ -4,7 +4,7 @@
 use super::log::{FRAME_BYTES, Lsn};
 use super::segment::{Segment, SegmentFile, SegmentSpan};
 use super::{Wal, WalOptions};
-use crate::base::error::{Error, Result};
+use crate::base::error::{Error, IoContext, Result};
 use crate::base::limits::IO_ALIGN;
 use crate::base::planted::{Bug, planted};
 use crate::base::sync::MutexGuard;
@@ -52,7 +52,7 @@ impl Writer {
         options: &WalOptions,
         reusable: &[u64],
     ) -> Result<Writer> {
-        let names = disk.list(directory).map_err(|error| Error::io("list", directory, error))?;
+        let names = disk.list(directory).context("list", directory)?;
         let slots = names.iter().filter_map(|text| match name::parse(text) {
             Some(FileKind::Wal(slot)) => Some(slot),
             _ => None,
@@ -110,7 +110,7 @@ impl Wal {
             self.drain_chunk(target)?;
         }
         self.check_usable()?;
-        self.reclaim(0);
+        self.release(0);
         self.needs_preallocation.store(false, Ordering::Relaxed);
         if self.sync_requested.load(Ordering::Relaxed) && self.may_preallocate(&self.writer.lock())
         {
@@ -124,8 +124,31 @@ impl Wal {
 
     /// Frees the segments that are entirely below `before`. Call it, from any thread, once the
     /// manifest has durably recorded that the WAL starts at `before`.
+    ///
+    /// Undrained segments are left for a later call. Freed files are recycled: a sync then does not
+    /// grow the file, and a buffered write reuses its cached pages instead of allocating new ones.
     pub fn release(&self, before: Lsn) {
-        self.reclaim(before);
+        let mut surplus = Vec::new();
+        {
+            let mut writer = self.writer.lock();
+            let writer = &mut *writer;
+            writer.release_before = writer.release_before.max(before);
+            let drained = self.drained.0.load(Ordering::Relaxed);
+            let oldest_ordinal = self.layout.release(writer.release_before.min(drained));
+            while writer.segments.front().is_some_and(|segment| segment.ordinal < oldest_ordinal) {
+                writer
+                    .spares
+                    .extend(writer.segments.pop_front().map(|segment| segment.segment_file));
+            }
+            let bytes_max = self.spare_bytes_max.load(Ordering::Relaxed);
+            surplus.extend(writer.spares.extract_if(.., |spare| spare.size > bytes_max));
+            let spare_count = if self.is_space_tight() { 0 } else { self.options.spare_slots };
+            while writer.spares.len() > spare_count {
+                surplus.extend(writer.spares.pop());
+            }
+            self.publish_file_bytes(writer);
+        }
+        unlink(&*self.disk, surplus.iter().map(|segment_file| segment_file.file.path().to_owned()));
     }
 
     /// Returns true if a released segment remains only because its last bytes are not drained.
@@ -336,34 +359,6 @@ impl Wal {
         }
         SegmentFile::reuse(&*self.disk, &self.directory, segment_file.number, direct)
             .unwrap_or(segment_file)
-    }
-
-    /// Frees the drained segments below the largest `before` passed so far.
-    ///
-    /// Their files are recycled. A sync then does not grow the file, and a buffered write reuses
-    /// the file's pages in the page cache instead of allocating new ones.
-    fn reclaim(&self, before: Lsn) {
-        let mut surplus = Vec::new();
-        {
-            let mut writer = self.writer.lock();
-            let writer = &mut *writer;
-            writer.release_before = writer.release_before.max(before);
-            let drained = self.drained.0.load(Ordering::Relaxed);
-            let oldest_ordinal = self.layout.release(writer.release_before.min(drained));
-            while writer.segments.front().is_some_and(|segment| segment.ordinal < oldest_ordinal) {
-                writer
-                    .spares
-                    .extend(writer.segments.pop_front().map(|segment| segment.segment_file));
-            }
-            let bytes_max = self.spare_bytes_max.load(Ordering::Relaxed);
-            surplus.extend(writer.spares.extract_if(.., |spare| spare.size > bytes_max));
-            let spare_count = if self.is_space_tight() { 0 } else { self.options.spare_slots };
-            while writer.spares.len() > spare_count {
-                surplus.extend(writer.spares.pop());
-            }
-            self.publish_file_bytes(writer);
-        }
-        unlink(&*self.disk, surplus.iter().map(|segment_file| segment_file.file.path().to_owned()));
     }
 
     /// Frees preallocated space at close: deletes the spares, and truncates each segment after its

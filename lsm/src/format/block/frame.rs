@@ -101,12 +101,9 @@ fn unknown_type(kind: [u8; 4]) -> String {
 /// Verifies the checksum of a frame. Returns the rest of its trailer, and what precedes that.
 #[inline(always)]
 fn open_any(table_id: u64, offset: u64, stored: &[u8]) -> Result<([u8; 4], &[u8]), String> {
-    let Some((checksummed, crc)) = stored.split_last_chunk::<4>() else {
-        return Err(format!("block of {} bytes is too short for its trailer", stored.len()));
-    };
-    let Some((payload, kind)) = checksummed.split_last_chunk::<4>() else {
-        return Err(format!("block of {} bytes is too short for its trailer", stored.len()));
-    };
+    let too_short = || format!("block of {} bytes is too short for its trailer", stored.len());
+    let (checksummed, crc) = stored.split_last_chunk::<4>().ok_or_else(too_short)?;
+    let (payload, kind) = checksummed.split_last_chunk::<4>().ok_or_else(too_short)?;
     let stored_crc = u32::from_le_bytes(*crc);
     let computed_crc = extend(context_seed(table_id, offset), checksummed);
     if stored_crc != computed_crc && !planted(Bug::BlockChecksumSkipped) {

@@ -121,24 +121,18 @@ impl File for FaultFile {
     }
 
     fn check_writeback(&self) -> io::Result<()> {
-        match self.shared.next_fault(CallTarget::new(Call::CheckWriteback, self.path())) {
-            Some(Fault::Error(code)) => Err(io::Error::from_raw_os_error(code)),
-            _ => self.inner.check_writeback(),
-        }
+        self.shared.check(Call::CheckWriteback, self.path())?;
+        self.inner.check_writeback()
     }
 
     fn size(&self) -> io::Result<u64> {
-        match self.shared.next_fault(CallTarget::new(Call::Size, self.path())) {
-            Some(Fault::Error(code)) => Err(io::Error::from_raw_os_error(code)),
-            _ => self.inner.size(),
-        }
+        self.shared.check(Call::Size, self.path())?;
+        self.inner.size()
     }
 
     fn set_size(&self, size: u64) -> io::Result<()> {
-        match self.shared.next_fault(CallTarget::new(Call::SetSize, self.path())) {
-            Some(Fault::Error(code)) => Err(io::Error::from_raw_os_error(code)),
-            _ => self.inner.set_size(size),
-        }
+        self.shared.check(Call::SetSize, self.path())?;
+        self.inner.set_size(size)
     }
 
     fn direct(&self) -> bool {

@@ -96,6 +96,14 @@ impl Shared {
         }
     }
 
+    /// Returns the injected error of a call that transfers no data, or else its other fault.
+    fn check(&self, call: Call, path: &Path) -> io::Result<Option<Fault>> {
+        match self.next_fault(CallTarget::new(call, path)) {
+            Some(Fault::Error(code)) => Err(io::Error::from_raw_os_error(code)),
+            fault => Ok(fault),
+        }
+    }
+
     fn random_below(&self, bound: u64) -> u64 {
         self.state.lock().random.below(bound)
     }
@@ -169,18 +177,9 @@ impl FaultDisk {
         self.shared.state.lock().syncs_after_failure
     }
 
-    /// Runs `operation`, a call that transfers no data. An injected error is returned before the
-    /// call takes effect.
-    fn run_metadata_call<T>(
-        &self,
-        call: Call,
-        path: &Path,
-        operation: impl FnOnce(&dyn Disk) -> io::Result<T>,
-    ) -> io::Result<T> {
-        match self.shared.next_fault(CallTarget::new(call, path)) {
-            Some(Fault::Error(code)) => Err(io::Error::from_raw_os_error(code)),
-            _ => operation(&*self.inner),
-        }
+    /// Returns the inner disk for `call`, or the error that is injected instead.
+    fn admit(&self, call: Call, path: &Path) -> io::Result<&dyn Disk> {
+        self.shared.check(call, path).map(|_| &*self.inner)
     }
 }
 
@@ -200,48 +199,47 @@ impl Disk for FaultDisk {
     }
 
     fn create_directory(&self, path: &Path) -> io::Result<()> {
-        self.run_metadata_call(Call::CreateDirectory, path, |disk| disk.create_directory(path))
+        self.admit(Call::CreateDirectory, path)?.create_directory(path)
     }
 
     fn list(&self, path: &Path) -> io::Result<Vec<String>> {
-        self.run_metadata_call(Call::List, path, |disk| disk.list(path))
+        self.admit(Call::List, path)?.list(path)
     }
 
     fn open(&self, path: &Path, mode: OpenMode) -> io::Result<Arc<dyn File>> {
-        let file = self.run_metadata_call(Call::Open, path, |disk| disk.open(path, mode))?;
+        let file = self.admit(Call::Open, path)?.open(path, mode)?;
         Ok(Arc::new(FaultFile::new(file, self.shared.clone())))
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {
-        self.run_metadata_call(Call::Remove, path, |disk| disk.remove(path))
+        self.admit(Call::Remove, path)?.remove(path)
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        self.run_metadata_call(Call::Rename, from, |disk| disk.rename(from, to))
+        self.admit(Call::Rename, from)?.rename(from, to)
     }
 
     fn hard_link(&self, from: &Path, to: &Path) -> io::Result<()> {
-        self.run_metadata_call(Call::Link, from, |disk| disk.hard_link(from, to))
+        self.admit(Call::Link, from)?.hard_link(from, to)
     }
 
     fn sync_directory(&self, path: &Path) -> io::Result<()> {
-        match self.shared.next_fault(CallTarget::new(Call::SyncDirectory, path)) {
-            Some(Fault::Error(code)) => Err(io::Error::from_raw_os_error(code)),
+        match self.shared.check(Call::SyncDirectory, path)? {
             Some(Fault::SyncIgnored) => Ok(()),
             _ => self.inner.sync_directory(path),
         }
     }
 
     fn lock(&self, path: &Path) -> io::Result<Box<dyn Lock>> {
-        self.run_metadata_call(Call::Lock, path, |disk| disk.lock(path))
+        self.admit(Call::Lock, path)?.lock(path)
     }
 
     fn lock_shared(&self, path: &Path) -> io::Result<Box<dyn Lock>> {
-        self.run_metadata_call(Call::Lock, path, |disk| disk.lock_shared(path))
+        self.admit(Call::Lock, path)?.lock_shared(path)
     }
 
     fn map_shared(&self, path: &Path, length: usize) -> io::Result<Box<dyn SharedMap>> {
-        self.run_metadata_call(Call::Map, path, |disk| disk.map_shared(path, length))
+        self.admit(Call::Map, path)?.map_shared(path, length)
     }
 
     fn queue(&self, depth: usize) -> Box<dyn Queue> {
@@ -258,6 +256,6 @@ impl Disk for FaultDisk {
     }
 
     fn free_bytes(&self, path: &Path) -> io::Result<u64> {
-        self.run_metadata_call(Call::FreeBytes, path, |disk| disk.free_bytes(path))
+        self.admit(Call::FreeBytes, path)?.free_bytes(path)
     }
 }

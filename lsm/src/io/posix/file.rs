@@ -1,5 +1,7 @@
 //! The [`File`] implementation for real files, used by both the `posix` and `uring` backends.
 
+#![allow(clippy::disallowed_types, reason = "only the I/O backend may use std::fs")]
+
 use super::retry;
 use crate::base::limits::IO_ALIGN;
 use crate::io::{Advice, File, OpenMode};
@@ -10,10 +12,6 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 
 /// Opens a file for reading and writing, creating it if needed.
-#[allow(
-    clippy::disallowed_types,
-    reason = "the I/O backend is the only layer that may use std::fs"
-)]
 pub(super) fn open_for_update(path: &Path) -> io::Result<std::fs::File> {
     retry(|| {
         std::fs::OpenOptions::new().read(true).write(true).create(true).truncate(false).open(path)
@@ -51,10 +49,6 @@ pub(super) struct PosixFile {
 }
 
 impl PosixFile {
-    #[allow(
-        clippy::disallowed_types,
-        reason = "the I/O backend is the only layer that may use std::fs"
-    )]
     pub(super) fn open(path: &Path, mode: OpenMode) -> io::Result<PosixFile> {
         let open = |direct: bool, exclusive: bool| {
             let mut options = std::fs::OpenOptions::new();

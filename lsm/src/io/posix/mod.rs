@@ -43,7 +43,7 @@ fn retry<T>(mut operation: impl FnMut() -> io::Result<T>) -> io::Result<T> {
 }
 
 /// A [`Disk`] that accesses real files through blocking system calls.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct PosixDisk {
     pool: Arc<Pool>,
 }
@@ -51,13 +51,7 @@ pub struct PosixDisk {
 impl PosixDisk {
     /// Creates the disk. Its worker threads start lazily, when a queue first needs them.
     pub fn new() -> PosixDisk {
-        PosixDisk { pool: Arc::new(Pool::new()) }
-    }
-}
-
-impl Default for PosixDisk {
-    fn default() -> PosixDisk {
-        PosixDisk::new()
+        PosixDisk::default()
     }
 }
 

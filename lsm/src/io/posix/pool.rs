@@ -13,7 +13,7 @@ use std::thread::JoinHandle;
 /// The maximum number of worker threads per disk.
 const THREAD_COUNT_MAX: usize = 16;
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct Shared {
     state: Mutex<PoolState>,
     work_available: Condvar,
@@ -29,17 +29,12 @@ struct PoolState {
 }
 
 /// The worker threads of one disk. They are joined on drop.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Pool {
     shared: Arc<Shared>,
 }
 
 impl Pool {
-    pub(super) fn new() -> Pool {
-        let state = Mutex::new(PoolState::default());
-        Pool { shared: Arc::new(Shared { state, work_available: Condvar::new() }) }
-    }
-
     /// Assigns `count` workers to a queue, starting new threads if needed.
     pub(super) fn request_workers(&self, queue: &Arc<SharedQueue>, count: usize) {
         let mut state = self.shared.state.lock();

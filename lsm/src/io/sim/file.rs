@@ -17,25 +17,15 @@ use std::sync::Arc;
 const SECTOR_BYTES: usize = 512;
 
 pub(super) struct SimFile {
-    state: Arc<DeviceMutex<State>>,
-    id: FileId,
-    path: PathBuf,
+    pub(super) state: Arc<DeviceMutex<State>>,
+    pub(super) id: FileId,
+    pub(super) path: PathBuf,
     /// The path without `.` components, for the trace and the fault rules.
-    normalized_path: PathBuf,
-    mode: OpenMode,
+    pub(super) normalized_path: PathBuf,
+    pub(super) mode: OpenMode,
 }
 
 impl SimFile {
-    pub(super) fn new(
-        state: Arc<DeviceMutex<State>>,
-        id: FileId,
-        path: PathBuf,
-        normalized_path: PathBuf,
-        mode: OpenMode,
-    ) -> SimFile {
-        SimFile { state, id, path, normalized_path, mode }
-    }
-
     fn call_info(&self, call: Call) -> CallInfo<'_> {
         CallInfo::new(CallTarget::new(call, &self.normalized_path))
     }
@@ -60,6 +50,15 @@ impl SimFile {
 
     fn check_writable(&self) -> io::Result<()> {
         if self.mode.write { Ok(()) } else { Err(errno(libc::EBADF)) }
+    }
+
+    /// Begins a call that reports writeback errors. An error abandons the file's pending changes.
+    fn begin_writeback(&self, state: &mut State, call: Call) -> io::Result<CallOutcome> {
+        let outcome = state.begin_call(&self.call_info(call))?;
+        if let CallOutcome::Fail(_) = outcome {
+            state.inode(self.id).abandon_pending();
+        }
+        outcome.check()
     }
 
     /// Applies the partial effect of a failed write: a random number of leading sectors. A write
@@ -115,12 +114,7 @@ impl File for SimFile {
         self.check_alignment(Operation::Read, offset, buffer)?;
         let mut state = self.state.lock();
         let outcome = state.begin_call(&self.transfer_info(Call::Read, offset, buffer, 0))?;
-        let length = match outcome {
-            CallOutcome::PowerCut => return Err(errno(libc::EIO)),
-            CallOutcome::Fail(code) => return Err(errno(code)),
-            CallOutcome::Short(length) => length,
-            CallOutcome::Proceed | CallOutcome::Flip | CallOutcome::IgnoreSync => buffer.len(),
-        };
+        let length = outcome.check()?.length(buffer.len());
         let count = state.inode(self.id).read(offset, &mut buffer[..length]);
         if matches!(outcome, CallOutcome::Flip) && count > 0 {
             flip_bit(buffer, state.random.below(count as u64 * 8));
@@ -135,16 +129,11 @@ impl File for SimFile {
         let mut state = self.state.lock();
         let outcome =
             state.begin_call(&self.transfer_info(call, offset, bytes, crc32c::crc32c(bytes)))?;
-        let length = match outcome {
-            CallOutcome::PowerCut | CallOutcome::Fail(libc::EIO) => {
-                let is_power_cut = matches!(outcome, CallOutcome::PowerCut);
-                self.write_partially(&mut state, offset, bytes, is_power_cut);
-                return Err(errno(libc::EIO));
-            }
-            CallOutcome::Fail(code) => return Err(errno(code)),
-            CallOutcome::Short(length) => length,
-            CallOutcome::Proceed | CallOutcome::Flip | CallOutcome::IgnoreSync => bytes.len(),
-        };
+        if let CallOutcome::PowerCut | CallOutcome::Fail(libc::EIO) = outcome {
+            let is_power_cut = matches!(outcome, CallOutcome::PowerCut);
+            self.write_partially(&mut state, offset, bytes, is_power_cut);
+        }
+        let length = outcome.check()?.length(bytes.len());
         let length = self.reserve_for_write(&mut state, offset, length)?;
         let durable = durable && !matches!(outcome, CallOutcome::IgnoreSync);
         let sync_state = if durable { SyncState::Durable } else { SyncState::Pending };
@@ -161,40 +150,21 @@ impl File for SimFile {
 
     fn sync_data(&self) -> io::Result<()> {
         let mut state = self.state.lock();
-        match state.begin_call(&self.call_info(Call::Sync))? {
-            CallOutcome::PowerCut => Err(errno(libc::EIO)),
-            CallOutcome::Fail(code) => {
-                state.inode(self.id).abandon_pending();
-                Err(errno(code))
-            }
-            CallOutcome::IgnoreSync => Ok(()),
-            _ => {
-                let sequence = state.allocate_sequence();
-                state.inode(self.id).sync(sequence);
-                Ok(())
-            }
+        if !matches!(self.begin_writeback(&mut state, Call::Sync)?, CallOutcome::IgnoreSync) {
+            let sequence = state.allocate_sequence();
+            state.inode(self.id).sync(sequence);
         }
+        Ok(())
     }
 
     fn check_writeback(&self) -> io::Result<()> {
-        let mut state = self.state.lock();
-        match state.begin_call(&self.call_info(Call::CheckWriteback))? {
-            CallOutcome::PowerCut => Err(errno(libc::EIO)),
-            CallOutcome::Fail(code) => {
-                state.inode(self.id).abandon_pending();
-                Err(errno(code))
-            }
-            _ => Ok(()),
-        }
+        self.begin_writeback(&mut self.state.lock(), Call::CheckWriteback).map(drop)
     }
 
     fn size(&self) -> io::Result<u64> {
         let mut state = self.state.lock();
-        match state.begin_call(&self.call_info(Call::Size))? {
-            CallOutcome::PowerCut => Err(errno(libc::EIO)),
-            CallOutcome::Fail(code) => Err(errno(code)),
-            _ => Ok(state.inode(self.id).size()),
-        }
+        state.begin_call(&self.call_info(Call::Size))?.check()?;
+        Ok(state.inode(self.id).size())
     }
 
     fn set_size(&self, size: u64) -> io::Result<()> {

@@ -142,7 +142,7 @@ impl State {
         let names_model = model.resolve(&mut random);
         let mut names_random = random.clone();
         self.crash_image(
-            &mut |sequence, _| cut.keeps(names_model, sequence, &mut names_random),
+            &mut |sequence| cut.keeps(names_model, sequence, &mut names_random),
             &mut |inode| {
                 let model = model.resolve(&mut random);
                 let map_survival = cut.map_survival(model, &mut random);
@@ -156,7 +156,7 @@ impl State {
 
     pub(super) fn after_power_cut_keeping(&self, keep: &dyn Fn(u64) -> bool) -> State {
         let mut unused_random = Random::new(0);
-        self.crash_image(&mut |sequence, _| keep(sequence), &mut |inode| {
+        self.crash_image(&mut |sequence| keep(sequence), &mut |inode| {
             let kept_map = inode.map.as_ref().is_some_and(|map| keep(map.sequence));
             let map_survival = if kept_map { MapSurvival::Kept } else { MapSurvival::Lost };
             let mut decide =
@@ -216,12 +216,12 @@ impl State {
     /// dropped.
     fn crash_image(
         &self,
-        keep_name: &mut dyn FnMut(u64, &NameChange) -> bool,
+        keep_name: &mut dyn FnMut(u64) -> bool,
         contents: &mut dyn FnMut(&Inode) -> Vec<u8>,
     ) -> State {
         let mut names = self.durable_names.clone();
         for (sequence, change) in &self.name_changes {
-            if keep_name(*sequence, change) {
+            if keep_name(*sequence) {
                 names.apply(change);
             }
         }

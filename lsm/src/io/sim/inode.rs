@@ -186,6 +186,7 @@ impl Image {
     }
 }
 
+#[derive(Clone, Default)]
 pub(super) struct Inode {
     contents: Arc<Vec<u8>>,
     durable: Arc<Vec<u8>>,
@@ -198,22 +199,10 @@ pub(super) struct Inode {
 }
 
 impl Inode {
-    pub(super) fn new() -> Inode {
-        Inode::with_durable_contents(Vec::new())
-    }
-
     /// Creates a file whose contents are entirely durable.
     pub(super) fn with_durable_contents(bytes: Vec<u8>) -> Inode {
         let contents = Arc::new(bytes);
-        let durable = contents.clone();
-        Inode {
-            contents,
-            durable,
-            changes: VecDeque::new(),
-            map: None,
-            handle_count: 0,
-            freed: false,
-        }
+        Inode { durable: contents.clone(), contents, ..Inode::default() }
     }
 
     /// Returns the file as the next process sees it after a crash. The copy shares no mutable state
@@ -223,14 +212,7 @@ impl Inode {
             memory: Arc::new(MapMemory::new(&map.memory.to_vec())),
             ..map.clone()
         });
-        Inode {
-            contents: self.contents.clone(),
-            durable: self.durable.clone(),
-            changes: self.changes.clone(),
-            map,
-            handle_count: 0,
-            freed: self.freed,
-        }
+        Inode { map, handle_count: 0, ..self.clone() }
     }
 
     pub(super) fn size(&self) -> u64 {
@@ -301,11 +283,7 @@ impl Inode {
 
     /// Makes all pending changes and the contents of the mapping durable.
     pub(super) fn sync(&mut self, sequence: u64) {
-        for change in &mut self.changes {
-            if change.sync_state == SyncState::Pending {
-                change.sync_state = SyncState::Durable;
-            }
-        }
+        self.settle_pending(SyncState::Durable);
         if let Some(map) = &mut self.map {
             let mut bytes = map.memory.to_vec();
             bytes.truncate(self.contents.len());
@@ -321,11 +299,12 @@ impl Inode {
 
     /// Records a failed sync. No later sync covers the changes that are pending now.
     pub(super) fn abandon_pending(&mut self) {
-        for change in &mut self.changes {
-            if change.sync_state == SyncState::Pending {
-                change.sync_state = SyncState::Abandoned;
-            }
-        }
+        self.settle_pending(SyncState::Abandoned);
+    }
+
+    fn settle_pending(&mut self, sync_state: SyncState) {
+        let pending = self.changes.iter_mut().filter(|it| it.sync_state == SyncState::Pending);
+        pending.for_each(|change| change.sync_state = sync_state);
     }
 
     /// Maps the first `length` bytes, which must exist. Returns `None` if a shorter mapping is

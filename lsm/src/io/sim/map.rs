@@ -74,14 +74,8 @@ impl MapMemory {
 
 /// A handle to a simulated mapping.
 pub(super) struct SimMap {
-    memory: Arc<MapMemory>,
-    length: usize,
-}
-
-impl SimMap {
-    pub(super) fn new(memory: Arc<MapMemory>, length: usize) -> SimMap {
-        SimMap { memory, length }
-    }
+    pub(super) memory: Arc<MapMemory>,
+    pub(super) length: usize,
 }
 
 impl SharedMap for SimMap {

@@ -265,7 +265,8 @@ impl Disk for SimDisk {
             state.inode(id).handle_count += 1;
             Ok(id)
         })?;
-        Ok(Arc::new(SimFile::new(self.state.clone(), id, path.to_owned(), normalized_path, mode)))
+        let (state, path) = (self.state.clone(), path.to_owned());
+        Ok(Arc::new(SimFile { state, id, path, normalized_path, mode }))
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {
@@ -306,9 +307,10 @@ impl Disk for SimDisk {
     fn sync_directory(&self, path: &Path) -> io::Result<()> {
         let path = normalize(path);
         let mut state = self.state.lock();
-        match state.begin_call(&CallInfo::new(CallTarget::new(Call::SyncDirectory, &path)))? {
-            CallOutcome::PowerCut => Err(errno(libc::EIO)),
-            CallOutcome::Fail(code) => Err(errno(code)),
+        match state
+            .begin_call(&CallInfo::new(CallTarget::new(Call::SyncDirectory, &path)))?
+            .check()?
+        {
             CallOutcome::IgnoreSync => Ok(()),
             _ => state.sync_directory(&path),
         }
@@ -317,10 +319,7 @@ impl Disk for SimDisk {
     fn lock(&self, path: &Path) -> io::Result<Box<dyn Lock>> {
         let path = normalize(path);
         let file = self.run_metadata_call(Call::Lock, &path, |state| {
-            let file = match state.names.lookup(&path)? {
-                Some(file) => file,
-                None => state.create_file(&path),
-            };
+            let file = state.find_or_create(&path)?;
             if state.locks.contains_key(&file) {
                 return Err(errno(libc::EWOULDBLOCK));
             }
@@ -347,13 +346,10 @@ impl Disk for SimDisk {
     fn map_shared(&self, path: &Path, length: usize) -> io::Result<Box<dyn SharedMap>> {
         let path = normalize(path);
         let memory = self.run_metadata_call(Call::Map, &path, |state| {
-            let id = match state.names.lookup(&path)? {
-                Some(id) => id,
-                None => state.create_file(&path),
-            };
+            let id = state.find_or_create(&path)?;
             state.map(id, length)
         })?;
-        Ok(Box::new(SimMap::new(memory, length)))
+        Ok(Box::new(SimMap { memory, length }))
     }
 
     fn queue(&self, depth: usize) -> Box<dyn Queue> {

@@ -33,6 +33,7 @@ impl<'a> CallInfo<'a> {
 }
 
 /// The outcome that fault injection selects for a call.
+#[derive(Clone, Copy)]
 pub(super) enum CallOutcome {
     Proceed,
     /// The power cut occurs during this call.
@@ -42,6 +43,22 @@ pub(super) enum CallOutcome {
     Flip,
     /// The call returns `Ok` but makes nothing durable.
     IgnoreSync,
+}
+
+impl CallOutcome {
+    /// Returns the error of a call that fails.
+    pub(super) fn check(self) -> io::Result<CallOutcome> {
+        match self {
+            CallOutcome::PowerCut => Err(errno(libc::EIO)),
+            CallOutcome::Fail(code) => Err(errno(code)),
+            _ => Ok(self),
+        }
+    }
+
+    /// Returns how many of the `requested` bytes are transferred.
+    pub(super) fn length(self, requested: usize) -> usize {
+        if let CallOutcome::Short(length) = self { length } else { requested }
+    }
 }
 
 pub(super) struct State {
@@ -163,6 +180,10 @@ impl State {
         self.names.lookup(path)?.ok_or_else(|| errno(libc::ENOENT))
     }
 
+    pub(super) fn find_or_create(&mut self, path: &Path) -> io::Result<FileId> {
+        Ok(self.names.lookup(path)?.unwrap_or_else(|| self.create_file(path)))
+    }
+
     pub(super) fn inode(&mut self, id: FileId) -> &mut Inode {
         self.inodes.get_mut(&id).expect("an inode exists while a name or handle refers to it")
     }
@@ -175,7 +196,7 @@ impl State {
     pub(super) fn create_file(&mut self, path: &Path) -> FileId {
         let file = self.next_file;
         self.next_file += 1;
-        self.inodes.insert(file, Inode::new());
+        self.inodes.insert(file, Inode::default());
         self.change_names(NameChange::Create { path: path.to_owned(), file });
         file
     }

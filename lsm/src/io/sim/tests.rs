@@ -30,6 +30,11 @@ fn durable_file(disk: &SimDisk, path: &str, bytes: &[u8]) -> Arc<dyn File> {
     file
 }
 
+fn disk_with(path: &str, bytes: &[u8]) -> (SimDisk, Arc<dyn File>) {
+    let disk = SimDisk::new(1);
+    (disk.clone(), durable_file(&disk, path, bytes))
+}
+
 /// Returns the distinct contents of `path` across all loss models and seeds. `None` means that the
 /// file is missing.
 fn possible_contents(disk: &SimDisk, path: &str) -> BTreeSet<Option<Vec<u8>>> {
@@ -38,8 +43,7 @@ fn possible_contents(disk: &SimDisk, path: &str) -> BTreeSet<Option<Vec<u8>>> {
 
 #[test]
 fn synced_data_and_name_survive_every_power_cut() {
-    let disk = SimDisk::new(1);
-    let file = durable_file(&disk, "/f", b"synced");
+    let (disk, file) = disk_with("/f", b"synced");
     write_full(&*file, 6, b" pending", false).unwrap();
     for (model, image) in images(&disk) {
         let bytes = read(&image, "/f").unwrap();
@@ -67,8 +71,7 @@ fn unsynced_data_can_be_missing_zeroed_or_intact() {
 
 #[test]
 fn renames_and_unlinks_are_lost_independently() {
-    let disk = SimDisk::new(1);
-    durable_file(&disk, "/old", b"old");
+    let (disk, _) = disk_with("/old", b"old");
     durable_file(&disk, "/tmp", b"new");
     durable_file(&disk, "/x", b"x");
     disk.rename(Path::new("/tmp"), Path::new("/old")).unwrap();
@@ -91,8 +94,7 @@ fn renames_and_unlinks_are_lost_independently() {
 
 #[test]
 fn durable_write_syncs_only_its_own_bytes() {
-    let disk = SimDisk::new(1);
-    let file = durable_file(&disk, "/f", &[b'a'; 8]);
+    let (disk, file) = disk_with("/f", &[b'a'; 8]);
     write_full(&*file, 0, b"bb", false).unwrap();
     write_full(&*file, 4, b"cc", true).unwrap();
     write_full(&*file, 10, b"dd", true).unwrap();
@@ -103,8 +105,7 @@ fn durable_write_syncs_only_its_own_bytes() {
 
 #[test]
 fn a_durable_write_is_not_undone_by_an_older_pending_one() {
-    let disk = SimDisk::new(1);
-    let file = durable_file(&disk, "/f", b"aaaa");
+    let (disk, file) = disk_with("/f", b"aaaa");
     write_full(&*file, 0, b"bbbb", false).unwrap();
     file.set_size(0).unwrap();
     write_full(&*file, 0, b"cc", true).unwrap();
@@ -117,8 +118,7 @@ fn a_durable_write_is_not_undone_by_an_older_pending_one() {
 #[test]
 fn writes_tear_at_sectors_and_show_old_bytes_or_zeros() {
     for (model, sector) in [(LossModel::Tear512, 512), (LossModel::Tear4096, 4096)] {
-        let disk = SimDisk::new(1);
-        let file = durable_file(&disk, "/f", &[1; 8192]);
+        let (disk, file) = disk_with("/f", &[1; 8192]);
         write_full(&*file, 0, &[2; 16384], false).unwrap();
         let (mut torn, mut holes, mut mixed_pairs, mut partial) = (0, 0, 0, 0);
         for seed in 0..SEEDS {
@@ -150,8 +150,7 @@ fn writes_tear_at_sectors_and_show_old_bytes_or_zeros() {
 
 #[test]
 fn later_writes_can_survive_without_earlier_ones_except_in_a_prefix() {
-    let disk = SimDisk::new(1);
-    let file = durable_file(&disk, "/f", &[0; 2]);
+    let (disk, file) = disk_with("/f", &[0; 2]);
     write_full(&*file, 0, b"1", false).unwrap();
     write_full(&*file, 1, b"2", false).unwrap();
     let observed = |model| -> BTreeSet<Vec<u8>> {
@@ -284,8 +283,7 @@ fn syncing_one_directory_does_not_cover_another() {
 
 #[test]
 fn later_sync_does_not_cover_data_of_failed_sync() {
-    let disk = SimDisk::new(1);
-    let file = durable_file(&disk, "/f", b"old");
+    let (disk, file) = disk_with("/f", b"old");
     write_full(&*file, 0, b"new", false).unwrap();
     disk.fail_matching(|call, _| call == Call::Sync, libc::EIO, true);
     assert!(file.sync_data().is_err());
@@ -299,8 +297,7 @@ fn later_sync_does_not_cover_data_of_failed_sync() {
 
 #[test]
 fn durable_write_survives_loss_of_earlier_size_change() {
-    let disk = SimDisk::new(1);
-    let file = durable_file(&disk, "/f", b"");
+    let (disk, file) = disk_with("/f", b"");
     file.set_size(100).unwrap();
     write_full(&*file, 10, b"here", true).unwrap();
     let mut full_contents = vec![0; 100];
@@ -343,8 +340,7 @@ fn two_renames_to_one_name_leave_any_of_three_files() {
 
 #[test]
 fn file_renamed_twice_has_one_name_after_power_cut() {
-    let disk = SimDisk::new(1);
-    durable_file(&disk, "/a", b"1");
+    let (disk, _) = disk_with("/a", b"1");
     disk.rename(Path::new("/a"), Path::new("/b")).unwrap();
     disk.rename(Path::new("/b"), Path::new("/c")).unwrap();
     let observed: BTreeSet<_> =
@@ -355,8 +351,7 @@ fn file_renamed_twice_has_one_name_after_power_cut() {
 
 #[test]
 fn unlink_removes_only_its_own_file() {
-    let disk = SimDisk::new(1);
-    durable_file(&disk, "/f", b"1");
+    let (disk, _) = disk_with("/f", b"1");
     disk.rename(Path::new("/f"), Path::new("/g")).unwrap();
     write(&disk, "/f", b"2").sync_data().unwrap();
     disk.remove(Path::new("/f")).unwrap();
@@ -380,8 +375,7 @@ fn unlink_removes_only_its_own_file() {
 
 #[test]
 fn a_sync_covers_the_data_of_a_file_whose_rename_is_lost() {
-    let disk = SimDisk::new(1);
-    let file = durable_file(&disk, "/a", b"old");
+    let (disk, file) = disk_with("/a", b"old");
     disk.rename(Path::new("/a"), Path::new("/b")).unwrap();
     write_full(&*file, 0, b"new", false).unwrap();
     file.sync_data().unwrap();
@@ -393,8 +387,7 @@ fn a_sync_covers_the_data_of_a_file_whose_rename_is_lost() {
 
 #[test]
 fn truncated_bytes_can_reappear_only_until_synced() {
-    let disk = SimDisk::new(1);
-    let file = durable_file(&disk, "/f", b"abcd");
+    let (disk, file) = disk_with("/f", b"abcd");
     file.set_size(2).unwrap();
     file.set_size(4).unwrap();
     assert_eq!(read(&disk, "/f").unwrap(), b"ab\0\0");
@@ -411,8 +404,7 @@ fn truncated_bytes_can_reappear_only_until_synced() {
 
 #[test]
 fn unlinked_open_file_keeps_its_data_and_space() {
-    let disk = SimDisk::new(1);
-    let file = durable_file(&disk, "/f", b"old!");
+    let (disk, file) = disk_with("/f", b"old!");
     disk.set_free_bytes(Some(10));
     disk.remove(Path::new("/f")).unwrap();
     write_full(&*file, 0, b"newest", false).unwrap();
@@ -469,8 +461,7 @@ fn files_take_whole_blocks() {
 
 #[test]
 fn direct_write_needs_a_sync() {
-    let disk = SimDisk::new(1);
-    durable_file(&disk, "/f", &[1; 4096]);
+    let (disk, _) = disk_with("/f", &[1; 4096]);
     let mode = OpenMode { write: true, ..OpenMode::READ_DIRECT };
     let file = disk.open(Path::new("/f"), mode).unwrap();
     write_full(&*file, 0, &AlignedBuffer::copy_of(&[2; 4096]), false).unwrap();

@@ -29,11 +29,12 @@ mod ring;
 mod tests;
 
 use super::posix::PosixDisk;
-use super::{Disk, File, Lock, OpenMode, Queue, SharedMap};
+use super::{Disk, File, OpenMode, Queue};
+use crate::io::forward_path_calls;
 use queue::UringQueue;
 use ring::{Kernel, Ring};
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 
 /// A [`Disk`] that accesses real files and uses io_uring for queued requests.
@@ -62,48 +63,8 @@ impl Disk for UringDisk {
         "uring"
     }
 
-    fn resolve(&self, path: &Path) -> io::Result<PathBuf> {
-        self.posix.resolve(path)
-    }
-
-    fn create_directory(&self, path: &Path) -> io::Result<()> {
-        self.posix.create_directory(path)
-    }
-
-    fn list(&self, path: &Path) -> io::Result<Vec<String>> {
-        self.posix.list(path)
-    }
-
     fn open(&self, path: &Path, mode: OpenMode) -> io::Result<Arc<dyn File>> {
         self.posix.open(path, mode)
-    }
-
-    fn remove(&self, path: &Path) -> io::Result<()> {
-        self.posix.remove(path)
-    }
-
-    fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        self.posix.rename(from, to)
-    }
-
-    fn hard_link(&self, from: &Path, to: &Path) -> io::Result<()> {
-        self.posix.hard_link(from, to)
-    }
-
-    fn sync_directory(&self, path: &Path) -> io::Result<()> {
-        self.posix.sync_directory(path)
-    }
-
-    fn lock(&self, path: &Path) -> io::Result<Box<dyn Lock>> {
-        self.posix.lock(path)
-    }
-
-    fn lock_shared(&self, path: &Path) -> io::Result<Box<dyn Lock>> {
-        self.posix.lock_shared(path)
-    }
-
-    fn map_shared(&self, path: &Path, length: usize) -> io::Result<Box<dyn SharedMap>> {
-        self.posix.map_shared(path, length)
     }
 
     fn queue(&self, depth: usize) -> Box<dyn Queue> {
@@ -117,11 +78,5 @@ impl Disk for UringDisk {
         Ring::take(depth).ok().map(|ring| Box::new(UringQueue::new(ring, depth)) as Box<dyn Queue>)
     }
 
-    fn link_count(&self, path: &Path) -> io::Result<u64> {
-        self.posix.link_count(path)
-    }
-
-    fn free_bytes(&self, path: &Path) -> io::Result<u64> {
-        self.posix.free_bytes(path)
-    }
+    forward_path_calls!(posix);
 }

@@ -13,7 +13,6 @@ use std::sync::atomic::{AtomicU16, Ordering};
 const BYTES_PER_SLOT: usize = 4 << 10;
 
 /// Fingerprints of the keys that recently missed the cache.
-#[derive(Debug)]
 pub(super) struct Doorkeeper {
     /// Allocated when the cache first fills up.
     slots: OnceLock<Box<[AtomicU16]>>,

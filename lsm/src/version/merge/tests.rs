@@ -58,20 +58,16 @@ impl EntryCursor for VecCursor {
     fn pin_value(&self) -> PinnedSlice {
         PinnedSlice::from(self.value().to_vec())
     }
-    fn seek_to_first(&mut self) -> Result<()> {
-        self.move_to(Some(0))
-    }
-    fn seek_to_last(&mut self) -> Result<()> {
-        self.move_to(self.entries.len().checked_sub(1))
-    }
-    fn seek(&mut self, key: &[u8], tag: Tag) -> Result<()> {
-        let index =
-            self.entries.partition_point(|entry| (&entry.0[..], entry.1) < (key, Reverse(tag)));
-        self.move_to(Some(index))
-    }
-    fn seek_before(&mut self, key: &[u8]) -> Result<()> {
-        let index = self.entries.partition_point(|entry| &entry.0[..] < key);
-        self.move_to(index.checked_sub(1))
+    fn seek_to(&mut self, target: SeekTarget<'_>) -> Result<()> {
+        let entries = &self.entries;
+        self.move_to(match target {
+            SeekTarget::First => Some(0),
+            SeekTarget::Last => entries.len().checked_sub(1),
+            SeekTarget::At(key, tag) => {
+                Some(entries.partition_point(|it| (&it.0[..], it.1) < (key, Reverse(tag))))
+            }
+            SeekTarget::Before(key) => entries.partition_point(|it| &it.0[..] < key).checked_sub(1),
+        })
     }
     fn next(&mut self) -> Result<()> {
         self.move_to(Some(self.position.unwrap() + 1))

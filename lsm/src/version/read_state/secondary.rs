@@ -23,7 +23,6 @@ pub(super) struct SecondaryStates {
 }
 
 /// Keeps a read state of a secondary available until it is dropped.
-#[derive(Debug)]
 pub(crate) struct StatePin {
     /// The pin number, which is larger than any sequence number.
     pub(crate) number: u64,

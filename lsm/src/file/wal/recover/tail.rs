@@ -12,7 +12,7 @@
 
 use super::FRAME;
 use super::walk::WalkedRecord;
-use crate::base::error::{Error, Result};
+use crate::base::error::{Error, IoContext, Result};
 use crate::base::limits::IO_ALIGN;
 use crate::file::name::{self, FileKind};
 use crate::file::wal::WalStart;
@@ -21,7 +21,7 @@ use crate::format::log::{
     SegmentHeader, WAL_HEADER_BYTES, decode_durable_lsn, decode_fragment, frame_ceil,
     frame_remaining,
 };
-use crate::io::{AlignedBuffer, Disk, File, OpenMode, read_full};
+use crate::io::{AlignedBuffer, Disk, File, OpenMode, read_at};
 use std::io::ErrorKind;
 use std::ops::ControlFlow;
 use std::path::Path;
@@ -189,7 +189,7 @@ impl<'a> LiveFiles<'a> {
     fn load_frame(&mut self, lsn: Lsn) -> Result<Option<(FragmentKind, usize)>> {
         let frame_lsn = lsn - lsn % FRAME;
         if let Some((file, capacity)) = &self.ring {
-            read(&**file, WAL_HEADER_BYTES as u64 + frame_lsn % capacity, &mut self.frame)?;
+            read_at(&**file, WAL_HEADER_BYTES as u64 + frame_lsn % capacity, &mut self.frame)?;
             if let Some(found) = self.decode(&self.frame, lsn) {
                 return Ok(Some(found));
             }
@@ -231,14 +231,14 @@ impl<'a> LiveFiles<'a> {
         };
         self.window = AlignedBuffer::zeroed(bytes.max(1).next_multiple_of(FRAME_BYTES));
         let offset = WAL_HEADER_BYTES as u64 + (frame_lsn - header.base);
-        let bytes_read = read(&**file, offset, &mut self.window)?;
+        let bytes_read = read_at(&**file, offset, &mut self.window)?;
         self.window.set_length(bytes_read);
         Ok(())
     }
 
     fn list_segments(&mut self) -> Result<()> {
         let (disk, directory) = (self.disk, self.directory);
-        let names = disk.list(directory).map_err(|error| Error::io("list", directory, error))?;
+        let names = disk.list(directory).context("list", directory)?;
         self.segments.clear();
         for name in names {
             // The writer may use direct I/O, with which the page cache is not coherent.
@@ -263,13 +263,9 @@ fn open_with_header(
 ) -> Result<Option<(Arc<dyn File>, AlignedBuffer)>> {
     let file = match disk.open(path, mode) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
-        opened => opened.map_err(|error| Error::io("open", path, error))?,
+        opened => opened.context("open", path)?,
     };
     let mut block = AlignedBuffer::zeroed(WAL_HEADER_BYTES);
-    read(&*file, 0, &mut block)?;
+    read_at(&*file, 0, &mut block)?;
     Ok(Some((file, block)))
-}
-
-fn read(file: &dyn File, offset: u64, buffer: &mut [u8]) -> Result<usize> {
-    read_full(file, offset, buffer).map_err(|error| Error::io("read", file.path(), error))
 }

@@ -18,20 +18,12 @@ pub(super) fn descriptor_to_request(descriptor: RawFd) -> usize {
 }
 
 pub(super) struct FakeFile {
-    scenario: Arc<Mutex<Scenario>>,
-    request_index: usize,
-    alignment: usize,
+    pub(super) scenario: Arc<Mutex<Scenario>>,
+    pub(super) request_index: usize,
+    pub(super) alignment: usize,
 }
 
 impl FakeFile {
-    pub(super) fn new(
-        scenario: Arc<Mutex<Scenario>>,
-        request_index: usize,
-        alignment: usize,
-    ) -> FakeFile {
-        FakeFile { scenario, request_index, alignment }
-    }
-
     /// Simulates a blocking call and returns the number of bytes that it transfers.
     fn transfer(
         &self,
@@ -70,13 +62,10 @@ impl File for FakeFile {
         let scenario = &mut *self.scenario.lock();
         let (pointer, length) = (bytes.as_ptr(), bytes.len());
         let count = self.transfer(scenario, Operation::Write, offset, pointer, length)?;
-        if durable
-            || bytes
-                != pattern(scenario.requests[self.request_index].pattern_offset, offset, length)
-        {
+        let index = self.request_index;
+        if durable || bytes != pattern(scenario.requests[index].pattern_offset, offset, length) {
             scenario.report_violation(format!(
-                "request {}: wrong data or durability flag in a write",
-                self.request_index
+                "request {index}: wrong data or durability flag in a write"
             ));
         }
         Ok(count)
@@ -116,10 +105,8 @@ impl Drop for FakeFile {
         let request = &mut scenario.requests[self.request_index];
         request.is_file_closed = true;
         if request.in_ring {
-            scenario.report_violation(format!(
-                "request {}: file closed while in the ring",
-                self.request_index
-            ));
+            let index = self.request_index;
+            scenario.report_violation(format!("request {index}: file closed while in the ring"));
         }
     }
 }

@@ -172,7 +172,7 @@ impl Driver {
         let request_count = 1 + random.below(REQUEST_COUNT_MAX) as usize;
         let scenario =
             Arc::new(Mutex::new(Scenario::new(random.next_u64(), ring_entries as usize)));
-        let queue = UringQueue::new(FakeRing::new(scenario.clone()), depth as usize);
+        let queue = UringQueue::new(FakeRing { scenario: scenario.clone() }, depth as usize);
         let files = Vec::with_capacity(request_count);
         Driver { scenario, queue: Some(queue), random, request_count, files, completed_count: 0 }
     }
@@ -269,7 +269,8 @@ impl Driver {
         scenario.requests.push(request);
         scenario.counts.requests += 1;
         drop(scenario);
-        let file = Arc::new(FakeFile::new(self.scenario.clone(), index, alignment));
+        let scenario = self.scenario.clone();
+        let file = Arc::new(FakeFile { scenario, request_index: index, alignment });
         self.files.push(Arc::downgrade(&file));
         let token = index as u64 ^ TOKEN_MASK;
         self.queue()?.push(Request { token, file, operation, offset, buffer });

@@ -52,13 +52,7 @@ impl Entry {
 }
 
 pub(super) struct FakeRing {
-    scenario: Arc<Mutex<Scenario>>,
-}
-
-impl FakeRing {
-    pub(super) fn new(scenario: Arc<Mutex<Scenario>>) -> FakeRing {
-        FakeRing { scenario }
-    }
+    pub(super) scenario: Arc<Mutex<Scenario>>,
 }
 
 impl Kernel for FakeRing {
@@ -73,15 +67,12 @@ impl Kernel for FakeRing {
         let mut scenario = self.scenario.lock();
         let Transfer { slot, operation, descriptor, offset, pointer, length } = *transfer;
         let (request_index, length) = (descriptor_to_request(descriptor), length as usize);
-        let in_flight = scenario.submission_queue.len()
-            + scenario.in_kernel.len()
-            + scenario.completion_queue.len();
         let mut in_use =
             scenario.submission_queue.iter().chain(&scenario.in_kernel).map(|entry| entry.slot);
         let mut completed_slots = scenario.completion_queue.iter().map(|(slot, _, _)| *slot);
         let violation = if scenario.failure_errno.is_some() {
             "push into a failed ring"
-        } else if in_flight >= scenario.ring_entries {
+        } else if scenario.in_ring_count() >= scenario.ring_entries {
             "push into a full ring"
         } else if in_use.any(|in_use| in_use == slot)
             || completed_slots.any(|in_use| in_use == slot)
@@ -189,11 +180,7 @@ impl Kernel for FakeRing {
 
     fn recycle(self) {
         let mut scenario = self.scenario.lock();
-        if scenario.submission_queue.len()
-            + scenario.in_kernel.len()
-            + scenario.completion_queue.len()
-            > 0
-        {
+        if scenario.in_ring_count() > 0 {
             scenario.report_violation("ring recycled with requests in flight");
         }
         if scenario.failure_errno.is_some() {

@@ -133,6 +133,7 @@ pub(super) enum TransferResult {
 }
 
 /// The probability of each fault in one scenario, out of `ODDS_DENOMINATOR`.
+#[derive(Default)]
 struct FaultOdds {
     short: u64,
     zero_length: u64,
@@ -154,28 +155,7 @@ impl FaultOdds {
         let late = [0, 64, 160, 240][random.below(4) as usize];
         let holds_back_completions = random.one_in(4);
         if random.one_in(8) {
-            let (
-                short,
-                zero_length,
-                transient_error,
-                permanent_error,
-                transient_enter_error,
-                partial_submit,
-                ring_failure,
-            ) = (0, 0, 0, 0, 0, 0, 0);
-            let busy_after = None;
-            return FaultOdds {
-                short,
-                zero_length,
-                transient_error,
-                permanent_error,
-                transient_enter_error,
-                partial_submit,
-                ring_failure,
-                late,
-                holds_back_completions,
-                busy_after,
-            };
+            return FaultOdds { late, holds_back_completions, ..FaultOdds::default() };
         }
         let mut odds = |odds_max: u64| if random.one_in(2) { 0 } else { random.below(odds_max) };
         FaultOdds {
@@ -248,8 +228,7 @@ impl Scenario {
     }
 
     pub(super) fn is_late(&mut self) -> bool {
-        let odds = self.fault_odds.late;
-        self.should_inject(odds)
+        self.should_inject(self.fault_odds.late)
     }
 
     pub(super) fn holds_back_completions(&self) -> bool {
@@ -263,8 +242,7 @@ impl Scenario {
     /// Returns how many of the pushed entries this enter submits.
     pub(super) fn submit_count(&mut self) -> usize {
         let count = self.submission_queue.len();
-        let odds = self.fault_odds.partial_submit;
-        if count > 1 && self.should_inject(odds) {
+        if count > 1 && self.should_inject(self.fault_odds.partial_submit) {
             self.counts.partial_submits += 1;
             return 1 + self.random.below(count as u64 - 1) as usize;
         }
@@ -273,17 +251,20 @@ impl Scenario {
 
     /// Returns the errno of this enter if it fails, and whether the failure is permanent.
     pub(super) fn enter_error(&mut self) -> Option<(i32, bool)> {
-        let odds = self.fault_odds.ring_failure;
-        if self.should_inject(odds) {
+        if self.should_inject(self.fault_odds.ring_failure) {
             let code = [libc::EBADF, libc::ENXIO, libc::EFAULT, libc::ENOMEM];
             return Some((code[self.random.below(4) as usize], true));
         }
-        let odds = self.fault_odds.transient_enter_error;
-        self.should_inject(odds).then(|| {
+        self.should_inject(self.fault_odds.transient_enter_error).then(|| {
             self.counts.transient_enter_errors += 1;
             let code = [libc::EINTR, libc::EBUSY, libc::EAGAIN];
             (code[self.random.below(3) as usize], false)
         })
+    }
+
+    /// Returns the number of requests that the ring holds.
+    pub(super) fn in_ring_count(&self) -> usize {
+        self.submission_queue.len() + self.in_kernel.len() + self.completion_queue.len()
     }
 
     pub(super) fn random_index(&mut self, count: usize) -> usize {
@@ -298,9 +279,8 @@ impl Scenario {
         length: usize,
         is_blocking: bool,
     ) -> TransferResult {
-        let (short, zero_length) = (self.fault_odds.short, self.fault_odds.zero_length);
-        let (transient_error, permanent_error) =
-            (self.fault_odds.transient_error, self.fault_odds.permanent_error);
+        let FaultOdds { short, zero_length, transient_error, permanent_error, .. } =
+            self.fault_odds;
         if self.should_inject(permanent_error) {
             self.counts.request_errors += 1;
             // From a blocking call, EAGAIN and ECANCELED reach the caller like any other error.
