@@ -67,7 +67,6 @@ fn missing_as_corruption(error: Error) -> Error {
 }
 
 /// A value that was read through a blob pointer.
-#[derive(Debug)]
 pub(crate) struct BlobValue<'a> {
     pub(crate) pointer: BlobPointer,
     /// The start of the value, as stored with the pointer.
@@ -76,7 +75,6 @@ pub(crate) struct BlobValue<'a> {
 }
 
 /// Reads the values that blob pointers locate.
-#[derive(Debug)]
 pub(crate) struct ValueReader<'a> {
     database: &'a Database,
     readers: BTreeMap<u64, BlobReader>,

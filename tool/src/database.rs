@@ -4,9 +4,10 @@
 //! I/O goes through the engine's `Disk` trait with the POSIX backend. The tool does not need
 //! io_uring.
 
-use crate::error::CommandError;
+use crate::error::{CommandError, CommandResult};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use treering_lsm::base::error::IoContext;
 use treering_lsm::base::key::FileNumber;
 use treering_lsm::file::blob::{BlobReader, BlobWriter};
 use treering_lsm::file::database_copy::check_finished;
@@ -23,7 +24,6 @@ use treering_lsm::{Compression, Error, Result};
 const CACHE_BYTES: u64 = 16 << 20;
 
 /// A database directory.
-#[derive(Debug)]
 pub(crate) struct Database {
     pub(crate) disk: Arc<dyn Disk>,
     pub(crate) path: PathBuf,
@@ -42,7 +42,7 @@ pub(crate) struct DirectoryEntry {
 
 impl Database {
     /// Creates a handle for the directory `path`, which must exist. Opens no files.
-    pub(crate) fn from_directory(path: &Path) -> std::result::Result<Database, CommandError> {
+    pub(crate) fn from_directory(path: &Path) -> CommandResult<Database> {
         if !path.is_dir() {
             let problem = if path.exists() { "is not a directory" } else { "does not exist" };
             return CommandError::usage(format!(
@@ -58,9 +58,7 @@ impl Database {
 
     /// Returns the directory that contains `file`, and the file's kind as parsed from its name. The
     /// file must exist.
-    pub(crate) fn from_file(
-        file: &Path,
-    ) -> std::result::Result<(Database, Option<FileKind>), CommandError> {
+    pub(crate) fn from_file(file: &Path) -> CommandResult<(Database, Option<FileKind>)> {
         if !file.is_file() {
             let problem = match file.is_dir() {
                 true => "is a directory; pass one of its files, or `check` the whole database",
@@ -77,41 +75,36 @@ impl Database {
     ///
     /// A directory without a `LOCK` file, such as a checkpoint that was never opened, cannot be in
     /// use. In that case no lock is taken and no file is created.
-    pub(crate) fn lock(&mut self) -> std::result::Result<(), CommandError> {
+    pub(crate) fn lock(&mut self) -> CommandResult<()> {
         let path = self.path.join(name::LOCK);
         if !path.exists() {
             return Ok(());
         }
         match self.disk.lock(&path) {
-            Ok(lock) => {
-                self.lock = Some(lock);
-                Ok(())
-            }
             Err(error) if error.kind() == std::io::ErrorKind::WouldBlock => {
-                Err(Error::Locked { path: self.path.clone() }.into())
+                return Err(Error::Locked { path: self.path.clone() }.into());
             }
-            Err(error) => Err(Error::io("lock", &path, error).into()),
+            lock => self.lock = Some(lock.context("lock", &path)?),
         }
+        Ok(())
     }
 
-    /// Lists the directory, and fails if it contains no database files.
-    pub(crate) fn require_database_files(
-        &self,
-    ) -> std::result::Result<Vec<DirectoryEntry>, CommandError> {
-        let entries = self.entries()?;
+    /// Like `from_directory`, but fails if the directory contains no database files.
+    pub(crate) fn open(path: &Path) -> CommandResult<Database> {
+        let database = Database::from_directory(path)?;
+        let entries = database.entries()?;
         if entries.iter().all(|entry| entry.kind.is_none()) {
             let detail = "it contains no database files".to_owned();
-            return Err(Error::NotADatabase { path: self.path.clone(), detail }.into());
+            return Err(Error::NotADatabase { path: database.path, detail }.into());
         }
         let names: Vec<String> = entries.iter().map(|entry| entry.name.clone()).collect();
-        check_finished(&self.path, &names)?;
-        Ok(entries)
+        check_finished(path, &names)?;
+        Ok(database)
     }
 
     /// Lists the directory, sorted by name.
     pub(crate) fn entries(&self) -> Result<Vec<DirectoryEntry>> {
-        let names =
-            self.disk.list(&self.path).map_err(|error| Error::io("list", &self.path, error))?;
+        let names = self.disk.list(&self.path).context("list", &self.path)?;
         Ok(names
             .into_iter()
             .filter(|name| !name::is_ignored(name))
@@ -159,13 +152,8 @@ impl Database {
     /// Opens blob file `number` without reading from it.
     pub(crate) fn open_blob_file(&self, number: u64) -> Result<BlobReader> {
         let path = name::blob(&self.path, FileNumber(number));
-        BlobReader::open(
-            &self.disk,
-            &path,
-            number,
-            /* direct */ false,
-            Arc::clone(&self.cache),
-        )
+        let direct = false;
+        BlobReader::open(&self.disk, &path, number, direct, Arc::clone(&self.cache))
     }
 
     /// Creates blob file `number`, which must not exist.
@@ -175,14 +163,8 @@ impl Database {
         compression: Compression,
     ) -> Result<BlobWriter> {
         let path = name::blob(&self.path, FileNumber(number));
-        BlobWriter::create(
-            &self.disk,
-            &path,
-            number,
-            compression,
-            /* direct */ false,
-            &self.budget,
-        )
+        let direct = false;
+        BlobWriter::create(&self.disk, &path, number, compression, direct, &self.budget)
     }
 }
 
@@ -192,4 +174,10 @@ pub(crate) fn file_name(path: &Path) -> String {
         Some(name) => name.to_string_lossy().into_owned(),
         None => path.display().to_string(),
     }
+}
+
+/// Returns the usage error for a `path` that is not named like a file of the given `kind`.
+pub(crate) fn wrong_name<T>(path: &Path, kind: &str, example: &str) -> CommandResult<T> {
+    let name = file_name(path);
+    CommandError::usage(format!("{name} is not a {kind} file name; expected a name like {example}"))
 }

@@ -31,9 +31,11 @@ pub(crate) enum CommandError {
     Output(io::Error),
 }
 
+pub(crate) type CommandResult<T = Verdict> = Result<T, CommandError>;
+
 impl CommandError {
     /// Returns a [`CommandError::Usage`] error with the message `text`.
-    pub(crate) fn usage<T>(text: impl Into<String>) -> Result<T, CommandError> {
+    pub(crate) fn usage<T>(text: impl Into<String>) -> CommandResult<T> {
         Err(CommandError::Usage(text.into()))
     }
 

@@ -4,7 +4,7 @@
 //! retries races and keeps deleted files open.
 
 use crate::database::Database;
-use crate::error::{CommandError, Verdict};
+use crate::error::{CommandResult, Verdict};
 use crate::manifest::Manifest;
 use crate::report::{self, format_bytes, format_count};
 use serde_json::json;
@@ -64,11 +64,7 @@ fn open_for_check(directory: &Path, database: &Database) -> Result<Db, Error> {
 }
 
 /// Runs the `check` command on a database that is open. Stops at the first corruption.
-pub(crate) fn check(
-    directory: &Path,
-    json: bool,
-    out: &mut dyn Write,
-) -> Result<Verdict, CommandError> {
+pub(crate) fn check(directory: &Path, json: bool, out: &mut dyn Write) -> CommandResult {
     let database = Database::from_directory(directory)?;
     let (mut tables, mut blob_files, mut bytes) = (0, 0, 0);
     let result = open_for_check(directory, &database).and_then(|db| {

@@ -29,6 +29,7 @@ mod table;
 mod verify;
 mod wal;
 
+use crate::error::CommandResult;
 use arguments::{Arguments, Command};
 use clap::Parser;
 use error::{CommandError, Verdict};
@@ -59,7 +60,7 @@ fn main() -> ExitCode {
     }
 }
 
-fn run(arguments: &Arguments, out: &mut dyn Write) -> Result<Verdict, CommandError> {
+fn run(arguments: &Arguments, out: &mut dyn Write) -> CommandResult {
     let json = arguments.json;
     match &arguments.command {
         Command::Manifest { target } => manifest::run(target, json, out),

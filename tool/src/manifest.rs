@@ -2,8 +2,8 @@
 //! Other commands read manifests through this module's [`Manifest`] type.
 
 use crate::blobs::blob_name;
-use crate::database::{Database, file_name};
-use crate::error::{CommandError, Verdict};
+use crate::database::{Database, wrong_name};
+use crate::error::{CommandResult, Verdict};
 use crate::key_text::escape;
 use crate::report::{self, format_count};
 use crate::state::ManifestState;
@@ -33,15 +33,16 @@ pub(crate) struct Manifest {
 
 impl Manifest {
     /// Reads as much of manifest `number` as possible. Corruption after the header is reported in
-    /// `contents`, not as an error.
+    /// `contents`, not as an error. `current` is what `CURRENT` records, if that is known.
     ///
     /// # Errors
     /// The same as [`walk::walk`].
     pub(crate) fn read(
         database: &Database,
         number: FileNumber,
-        durable_bytes: Option<u64>,
+        current: Option<(FileNumber, u64)>,
     ) -> Result<Manifest, Error> {
+        let durable_bytes = current.filter(|it| it.0 == number).map(|(_, bytes)| bytes);
         let mut contents =
             walk::walk(&database.disk, &database.path, number, durable_bytes.unwrap_or(0))?;
         let mut state = ManifestState::default();
@@ -74,7 +75,7 @@ impl Manifest {
         };
         loop {
             let (number, durable_length) = read_current()?;
-            let manifest = Manifest::read(database, number, Some(durable_length));
+            let manifest = Manifest::read(database, number, Some((number, durable_length)));
             // A writer may have replaced the manifest and deleted this one.
             if manifest.is_ok() || read_current()?.0 == number {
                 return manifest;
@@ -88,47 +89,32 @@ impl Manifest {
     /// Any corruption in the manifest, and the errors of [`Manifest::read_current`].
     pub(crate) fn read_intact(database: &Database) -> Result<Manifest, Error> {
         let manifest = Manifest::read_current(database)?;
-        match &manifest.contents.corruption {
-            Some(error) => Err(error.clone()),
-            None => Ok(manifest),
-        }
+        manifest.contents.corruption.clone().map_or(Ok(manifest), Err)
     }
 }
 
 /// Runs the `manifest` command.
-pub(crate) fn run(target: &Path, json: bool, out: &mut dyn Write) -> Result<Verdict, CommandError> {
+pub(crate) fn run(target: &Path, json: bool, out: &mut dyn Write) -> CommandResult {
     let manifest = read_target(target)?;
     if json {
-        let json_document = json_document(&manifest);
-        serde_json::to_writer(&mut *out, &json_document).map_err(std::io::Error::from)?;
-        writeln!(out)?;
+        writeln!(out, "{}", json_document(&manifest))?;
     } else {
         print(&manifest, out)?;
     }
     Ok(Verdict::intact_if(manifest.contents.corruption.is_none()))
 }
 
-fn read_target(target: &Path) -> Result<Manifest, CommandError> {
+fn read_target(target: &Path) -> CommandResult<Manifest> {
     if target.is_dir() {
-        let database = Database::from_directory(target)?;
-        database.require_database_files()?;
-        return Ok(Manifest::read_current(&database)?);
+        return Ok(Manifest::read_current(&Database::open(target)?)?);
     }
     match Database::from_file(target)? {
         (database, Some(FileKind::Manifest(number))) => {
             // Ignore errors from `CURRENT`. Only this manifest was requested.
             let current = walk::read_current(&database.disk, &database.path).unwrap_or(None);
-            let durable_bytes = current
-                .filter(|(current_number, _)| *current_number == number)
-                .map(|(_, durable_length)| durable_length);
-            Ok(Manifest::read(&database, number, durable_bytes)?)
+            Ok(Manifest::read(&database, number, current)?)
         }
-        _ => {
-            let name = file_name(target);
-            CommandError::usage(format!(
-                "{name} is not a manifest file name; expected a name like MANIFEST-000012"
-            ))
-        }
+        _ => wrong_name(target, "manifest", "MANIFEST-000012"),
     }
 }
 
@@ -299,14 +285,8 @@ fn json_document(manifest: &Manifest) -> Value {
                 "last_sequence": edit.last_sequence,
                 "log": edit.wal_start.map(|wal| json!({ "epoch": wal.epoch, "lsn": wal.lsn })),
                 "promised": edit.durable_lsn,
-                "keyspaces": edit.keyspaces.iter()
-                    .map(|record| json!({ "id": record.id.0, "name": record.name }))
-                    .collect::<Vec<_>>(),
-                "added": edit.added_tables.iter()
-                    .map(|(keyspace, level, info)| json!({
-                        "keyspace": keyspace.0, "level": level, "table": report::table_json(info)
-                    }))
-                    .collect::<Vec<_>>(),
+                "keyspaces": report::keyspaces_json(&edit.keyspaces),
+                "added": report::placed_tables_json(&edit.added_tables),
                 "removed": edit.removed_tables.iter()
                     .map(|(keyspace, level, number)| json!({
                         "keyspace": keyspace.0, "level": level, "number": number.0

@@ -3,7 +3,6 @@
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 
 /// A progress bar that counts bytes. It is drawn on stderr, and only if stderr is a terminal.
-#[derive(Debug)]
 pub(crate) struct Progress(ProgressBar);
 
 impl Progress {

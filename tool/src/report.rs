@@ -4,9 +4,10 @@
 use crate::database::file_name;
 use crate::key_text::{escape, escape_short};
 use serde_json::{Value, json};
-use treering_lsm::base::key::Kind;
+use std::fmt::Debug;
+use treering_lsm::format::edit::KeyspaceRecord;
 use treering_lsm::format::table_info::TableInfo;
-use treering_lsm::{Error, FilterPolicy, KeyspaceOptions};
+use treering_lsm::{Error, FilterPolicy, KeyspaceId, KeyspaceOptions};
 
 /// Formats a size in the largest binary unit for which the number is at least 1.
 pub(crate) fn format_bytes(byte_count: u64) -> String {
@@ -98,8 +99,7 @@ pub(crate) fn format_filter(policy: FilterPolicy) -> String {
 
 /// Formats a keyspace's options on one line.
 pub(crate) fn options_line(options: &KeyspaceOptions) -> String {
-    let compression: Vec<String> =
-        options.compression.iter().map(|kind| format!("{kind:?}").to_lowercase()).collect();
+    let compression = options.compression.map(lowercase);
     let mut line = format!(
         "block size {}, compression {}, filter {}, table size {}, level base {}, fanout {}, L0 \
          trigger {}",
@@ -133,8 +133,7 @@ pub(crate) fn options_line(options: &KeyspaceOptions) -> String {
 
 /// Formats a keyspace's options as JSON.
 pub(crate) fn options_json(options: &KeyspaceOptions) -> Value {
-    let compression: Vec<String> =
-        options.compression.iter().map(|kind| format!("{kind:?}").to_lowercase()).collect();
+    let compression = options.compression.map(lowercase);
     json!({
         "block_bytes": options.block_bytes,
         "compression": compression,
@@ -151,9 +150,9 @@ pub(crate) fn options_json(options: &KeyspaceOptions) -> Value {
     })
 }
 
-/// Returns the lowercase name of an entry or operation kind.
-pub(crate) fn kind(kind: Kind) -> String {
-    format!("{kind:?}").to_lowercase()
+/// Returns the lowercase name of an enum variant, such as an entry kind or a codec.
+pub(crate) fn lowercase(variant: impl Debug) -> String {
+    format!("{variant:?}").to_lowercase()
 }
 
 /// Formats an error on one line. For corruption, the line starts with the file name and offset.
@@ -174,4 +173,15 @@ pub(crate) fn error_json(error: &Error) -> Value {
         }
         other => json!({ "reason": other.to_string() }),
     }
+}
+
+pub(crate) fn keyspaces_json(records: &[KeyspaceRecord]) -> Value {
+    records.iter().map(|record| json!({ "id": record.id.0, "name": record.name })).collect()
+}
+
+pub(crate) fn placed_tables_json(tables: &[(KeyspaceId, u8, TableInfo)]) -> Value {
+    let placed = tables.iter().map(|(id, level, info)| (id.0, level, table_json(info)));
+    placed
+        .map(|(id, level, table)| json!({ "keyspace": id, "level": level, "table": table }))
+        .collect()
 }

@@ -4,19 +4,16 @@
 
 use crate::arguments::Scan;
 use crate::database::Database;
-use crate::error::{CommandError, Verdict};
+use crate::error::{CommandError, CommandResult, Verdict};
 use crate::key_text::{Key, escape, hexadecimal};
 use crate::live;
 use serde_json::json;
 use std::io::Write;
+use treering_lsm::base::key_range::prefix_end;
 use treering_lsm::{Cursor, Error, Keyspace, ReadOptions};
 
 /// Runs the `scan` command.
-pub(crate) fn run(
-    arguments: &Scan,
-    json: bool,
-    out: &mut dyn Write,
-) -> Result<Verdict, CommandError> {
+pub(crate) fn run(arguments: &Scan, json: bool, out: &mut dyn Write) -> CommandResult {
     Database::from_directory(&arguments.directory)?;
     let db = live::open(&arguments.directory)?;
     let keyspace = match db.keyspace(&arguments.keyspace) {
@@ -77,12 +74,6 @@ fn open_cursor(keyspace: &Keyspace, arguments: &Scan) -> Result<Cursor, Error> {
         true => keyspace.inline_only().cursor(&options),
         false => keyspace.cursor(&options),
     }
-}
-
-/// Returns the smallest key above all keys that start with `prefix`, if there is one.
-fn prefix_end(prefix: &[u8]) -> Option<Vec<u8>> {
-    let last = prefix.iter().rposition(|&byte| byte < 0xff)?;
-    Some([&prefix[..last], &[prefix[last] + 1]].concat())
 }
 
 fn print(

@@ -116,12 +116,9 @@ impl ManifestState {
                 .ok_or_else(|| format!("the edit drops keyspace {}, which does not exist", id.0))?;
             let tables = state.levels.iter_mut().flat_map(std::mem::take);
             next.removed_tables.extend(tables.map(|table| table.table_id));
-            state.range_tombstones = RangeTombstones::default();
-            state.expiry_sequence = 0;
-            state.guard_keys = GuardKeys::default();
             state.record.options = KeyspaceOptions::default();
             state.record.expires_from = 0;
-            state.is_dropped = true;
+            *state = KeyspaceState { is_dropped: true, ..KeyspaceState::new(state.record.clone()) };
         }
         for (keyspace, level, number) in &edit.removed_tables {
             let tables = next.level_mut(keyspace.0, *level)?;
@@ -159,28 +156,19 @@ impl ManifestState {
             next.added_tables.insert(info.table_id);
         }
         for (keyspace, RangeTombstone { start, end, sequence }) in &edit.removed_range_deletes {
-            next.range_tombstones_mut(keyspace.0)?.remove_up_to(start, end, *sequence);
+            let state = next.keyspace_mut(keyspace.0, "has a range delete for")?;
+            state.range_tombstones.remove_up_to(start, end, *sequence);
         }
         for (keyspace, RangeTombstone { start, end, sequence }) in &edit.range_deletes {
-            next.range_tombstones_mut(keyspace.0)?.add_superseding(start, end, *sequence, 0);
+            let state = next.keyspace_mut(keyspace.0, "has a range delete for")?;
+            state.range_tombstones.add_superseding(start, end, *sequence, 0);
         }
         for (keyspace, sequence) in &edit.expiry_sequences {
-            let state = next.keyspaces.get_mut(&keyspace.0);
-            let unknown_keyspace_error = || {
-                format!("the edit expires entries in keyspace {}, which does not exist", keyspace.0)
-            };
-            let state = state.ok_or_else(unknown_keyspace_error)?;
+            let state = next.keyspace_mut(keyspace.0, "expires entries in")?;
             state.expiry_sequence = state.expiry_sequence.max(*sequence);
         }
         for (keyspace, guards) in &edit.guard_keys {
-            let state = next.keyspaces.get_mut(&keyspace.0);
-            let unknown_keyspace_error = || {
-                format!(
-                    "the edit sets guard keys for keyspace {}, which does not exist",
-                    keyspace.0
-                )
-            };
-            state.ok_or_else(unknown_keyspace_error)?.guard_keys = guards.clone();
+            next.keyspace_mut(keyspace.0, "sets guard keys for")?.guard_keys = guards.clone();
         }
         next.time_marks.extend(&edit.time_marks);
         next.next_file = next.next_file.max(edit.next_file_number.unwrap_or(0));
@@ -203,11 +191,10 @@ impl ManifestState {
         self.keyspaces.get(&id).map_or(u64::from(id) < self.id_count(), |state| state.is_dropped)
     }
 
-    fn range_tombstones_mut(&mut self, keyspace: u32) -> Result<&mut RangeTombstones, String> {
-        let state = self.keyspaces.get_mut(&keyspace);
-        state.map(|state| &mut state.range_tombstones).ok_or_else(|| {
-            format!("the edit has a range delete for keyspace {keyspace}, which does not exist")
-        })
+    /// Returns keyspace `id`, or an error that names the edit's `action` on it.
+    fn keyspace_mut(&mut self, id: u32, action: &str) -> Result<&mut KeyspaceState, String> {
+        let state = self.keyspaces.get_mut(&id);
+        state.ok_or_else(|| format!("the edit {action} keyspace {id}, which does not exist"))
     }
 
     fn level_mut(&mut self, keyspace: u32, level: u8) -> Result<&mut Vec<TableInfo>, String> {

@@ -1,7 +1,7 @@
 //! The `stats` command: prints per-level statistics from the manifest and the table properties.
 
 use crate::database::Database;
-use crate::error::{CommandError, Verdict};
+use crate::error::{CommandResult, Verdict};
 use crate::manifest::Manifest;
 use crate::report::{format_bytes, format_count};
 use crate::table::compression_ratio;
@@ -47,13 +47,8 @@ impl LevelTotals {
 }
 
 /// Runs the `stats` command.
-pub(crate) fn run(
-    directory: &Path,
-    json: bool,
-    out: &mut dyn Write,
-) -> Result<Verdict, CommandError> {
-    let database = Database::from_directory(directory)?;
-    database.require_database_files()?;
+pub(crate) fn run(directory: &Path, json: bool, out: &mut dyn Write) -> CommandResult {
+    let database = Database::open(directory)?;
     let (manifest, table_properties) = read_properties(&database)?;
     let mut documents: Vec<Value> = Vec::new();
     for keyspace in manifest.state.keyspaces.values().filter(|keyspace| !keyspace.is_dropped) {

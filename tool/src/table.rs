@@ -3,8 +3,8 @@
 
 use crate::arguments::Table;
 use crate::blobs::blob_name;
-use crate::database::{Database, file_name};
-use crate::error::{CommandError, Verdict};
+use crate::database::{Database, file_name, wrong_name};
+use crate::error::{CommandResult, Verdict};
 use crate::key_text::{escape, escape_short};
 use crate::progress::Progress;
 use crate::report;
@@ -26,17 +26,10 @@ pub(crate) const SCAN_OPTIONS: TableCursorOptions = TableCursorOptions {
 };
 
 /// Runs the `table` command.
-pub(crate) fn run(
-    arguments: &Table,
-    json: bool,
-    out: &mut dyn Write,
-) -> Result<Verdict, CommandError> {
+pub(crate) fn run(arguments: &Table, json: bool, out: &mut dyn Write) -> CommandResult {
     let (database, kind) = Database::from_file(&arguments.file)?;
     let Some(FileKind::Table(number)) = kind else {
-        let name = file_name(&arguments.file);
-        return CommandError::usage(format!(
-            "{name} is not a table file name; expected a name like 000012.sst"
-        ));
+        return wrong_name(&arguments.file, "table", "000012.sst");
     };
     let table = match database.open_table(number) {
         Err(error @ Error::Corruption { .. }) => return print_corruption(&error, json, out),
@@ -78,11 +71,7 @@ pub(crate) fn check_line(check: &TableCheck) -> String {
     )
 }
 
-fn print_corruption(
-    error: &Error,
-    json: bool,
-    out: &mut dyn Write,
-) -> Result<Verdict, CommandError> {
+fn print_corruption(error: &Error, json: bool, out: &mut dyn Write) -> CommandResult {
     if json {
         writeln!(out, "{}", json!({ "damage": report::error_json(error) }))?;
     } else {
@@ -174,16 +163,13 @@ fn print_json(
     verify_result: Option<&Result<TableCheck, Error>>,
     out: &mut dyn Write,
 ) -> std::io::Result<()> {
-    let corruption = match verify_result {
-        Some(Err(error)) => report::error_json(error),
-        _ => serde_json::Value::Null,
-    };
+    let corruption = verify_result.and_then(|it| it.as_ref().err()).map(report::error_json);
     let document = json!({
         "table": report::table_json(&properties.info),
         "format_version": properties.creation_version,
         "keyspace": properties.keyspace,
         "level": properties.level,
-        "compression": format!("{:?}", properties.compression).to_lowercase(),
+        "compression": report::lowercase(properties.compression),
         "filter": report::format_filter(properties.filter),
         "prefix_bytes": properties.prefix_bytes,
         "block_bytes": properties.block_bytes,
@@ -199,18 +185,14 @@ fn print_json(
     writeln!(out, "{document}")
 }
 
-fn print_entries(
-    table: &Arc<TableReader>,
-    json: bool,
-    out: &mut dyn Write,
-) -> Result<(), CommandError> {
+fn print_entries(table: &Arc<TableReader>, json: bool, out: &mut dyn Write) -> CommandResult<()> {
     let mut cursor = table.cursor(SCAN_OPTIONS);
     cursor.seek_to_first()?;
     while cursor.valid() {
         let (key, tag) = (cursor.key(), cursor.tag());
         let blob = tag.is_blob_pointer().then(|| BlobPointer::decode(cursor.value())).flatten();
         let length = blob.map_or(cursor.value().len(), |(pointer, _)| pointer.value_bytes as usize);
-        let kind = report::kind(tag.kind());
+        let kind = report::lowercase(tag.kind());
         if json {
             let mut line = json!({
                 "key": escape(key), "sequence": tag.sequence(), "kind": kind, "value_bytes": length

@@ -2,7 +2,7 @@
 
 use crate::blobs;
 use crate::database::Database;
-use crate::error::{CommandError, Verdict};
+use crate::error::{CommandError, CommandResult, Verdict};
 use crate::manifest::Manifest;
 use crate::progress::Progress;
 use crate::report::{self, format_bytes, format_count};
@@ -12,6 +12,7 @@ use serde_json::json;
 use std::io::Write;
 use std::path::{Path, PathBuf};
 use treering_lsm::Error;
+use treering_lsm::base::key::FileNumber;
 use treering_lsm::file::change_file::ChangeReader;
 use treering_lsm::file::manifest::walk as manifest_walk;
 use treering_lsm::file::name::{self, FileKind};
@@ -19,11 +20,7 @@ use treering_lsm::file::wal::WalStart;
 use treering_lsm::file::wal::walk;
 
 /// Runs the `verify` command.
-pub(crate) fn run(
-    files: &[PathBuf],
-    json: bool,
-    out: &mut dyn Write,
-) -> Result<Verdict, CommandError> {
+pub(crate) fn run(files: &[PathBuf], json: bool, out: &mut dyn Write) -> CommandResult {
     let total_bytes =
         files.iter().filter_map(|file| file.metadata().ok()).map(|metadata| metadata.len()).sum();
     let progress = Progress::new("verifying", total_bytes);
@@ -32,24 +29,18 @@ pub(crate) fn run(
         progress.set_file(&file.display().to_string());
         let result = verify_file(file);
         progress.add(file.metadata().map_or(0, |metadata| metadata.len()));
-        let (json_verdict, detail, corruption) = match &result {
-            Ok(detail) => ("sound", detail.clone(), None),
+        let (json_verdict, detail, corruption) = match result {
+            Ok(detail) => ("sound", detail, None),
             Err(CommandError::Engine(
                 error @ (Error::Corruption { .. } | Error::NewerFormat { .. }),
-            )) => ("damaged", report::error_line(error), Some(report::error_json(error))),
-            Err(_) => {
-                result?;
-                continue;
-            }
+            )) => ("damaged", report::error_line(&error), Some(report::error_json(&error))),
+            Err(error) => return Err(error),
         };
         is_intact &= corruption.is_none();
         if json {
             let file = file.display().to_string();
-            writeln!(
-                out,
-                "{}",
-                json!({ "file": file, "verdict": json_verdict, "damage": corruption })
-            )?;
+            let line = json!({ "file": file, "verdict": json_verdict, "damage": corruption });
+            writeln!(out, "{line}")?;
         } else {
             let status = if corruption.is_none() { "OK" } else { "corrupt" };
             writeln!(out, "{}: {status}: {detail}", file.display())?;
@@ -59,7 +50,7 @@ pub(crate) fn run(
 }
 
 /// Verifies one file and returns a one-line summary of it.
-fn verify_file(file: &Path) -> Result<String, CommandError> {
+fn verify_file(file: &Path) -> CommandResult<String> {
     let (database, kind) = Database::from_file(file)?;
     match kind {
         Some(FileKind::Table(number)) => Ok(check_line(&database.open_table(number)?.verify()?)),
@@ -107,15 +98,9 @@ fn verify_file(file: &Path) -> Result<String, CommandError> {
     }
 }
 
-fn verify_manifest(
-    database: &Database,
-    number: treering_lsm::base::key::FileNumber,
-) -> Result<String, CommandError> {
+fn verify_manifest(database: &Database, number: FileNumber) -> CommandResult<String> {
     let current = manifest_walk::read_current(&database.disk, &database.path).unwrap_or(None);
-    let durable_bytes = current
-        .filter(|(current_number, _)| *current_number == number)
-        .map(|(_, durable_length)| durable_length);
-    let manifest = Manifest::read(database, number, durable_bytes)?;
+    let manifest = Manifest::read(database, number, current)?;
     match manifest.contents.corruption {
         Some(corruption) => Err(corruption.into()),
         None => {
@@ -128,7 +113,7 @@ fn verify_manifest(
 
 /// Verifies the header of a WAL segment, and its fragments up to the end of the segment or of the
 /// WAL.
-fn verify_segment(database: &Database, slot: u64) -> Result<String, CommandError> {
+fn verify_segment(database: &Database, slot: u64) -> CommandResult<String> {
     let path = name::wal(&database.path, slot);
     let files = WalFiles::read(database)?;
     let Some(segment) = files.segments.iter().find(|segment| segment.slot == slot) else {

@@ -5,8 +5,8 @@
 //! that LSN is corruption, while a gap at or after it is only a torn tail.
 
 use crate::arguments;
-use crate::database::{Database, file_name};
-use crate::error::{CommandError, Verdict};
+use crate::database::{Database, file_name, wrong_name};
+use crate::error::{CommandResult, Verdict};
 use crate::key_text::escape;
 use crate::live;
 use crate::manifest::Manifest;
@@ -14,6 +14,7 @@ use crate::report::{self, format_count};
 use serde_json::{Value, json};
 use std::io::Write;
 use std::ops::ControlFlow;
+use std::path::Path;
 use treering_lsm::Error;
 use treering_lsm::file::name::{self, FileKind};
 use treering_lsm::file::wal::walk::{self, WalkResult};
@@ -69,22 +70,11 @@ impl WalFiles {
         let mut files = WalFiles::default();
         for entry in database.entries()? {
             let path = database.path.join(&entry.name);
-            let newer_format_error = |error| match error {
-                HeaderError::NewerFormat(version) => Some(Error::NewerFormat {
-                    path: path.clone(),
-                    found: version,
-                    supported: FORMAT_VERSION,
-                }),
-                HeaderError::Invalid => None,
-            };
-            let file = match entry.kind {
-                Some(FileKind::Wal(_) | FileKind::Ring) => {
-                    database.disk.open(&path, OpenMode::READ)
-                }
-                _ => continue,
-            };
+            if !matches!(entry.kind, Some(FileKind::Wal(_) | FileKind::Ring)) {
+                continue;
+            }
             let read_error = |error| Error::io("read", &path, error);
-            let file = match file {
+            let file = match database.disk.open(&path, OpenMode::READ) {
                 // A writer has deleted the segment since the listing.
                 Err(error) if error.kind() == std::io::ErrorKind::NotFound => continue,
                 file => file.map_err(read_error)?,
@@ -94,19 +84,14 @@ impl WalFiles {
             let file_bytes = file.size().map_err(read_error)?;
             match entry.kind {
                 Some(FileKind::Wal(slot)) => {
-                    let header = match SegmentHeader::decode(slot, &block[..length]) {
-                        Ok(header) => Some(header),
-                        Err(error) => newer_format_error(error).map_or(Ok(None), Err)?,
-                    };
+                    let header =
+                        valid_header(&path, SegmentHeader::decode(slot, &block[..length]))?;
                     let is_spare = block.iter().all(|&byte| byte == 0);
                     files.segments.push(Segment { slot, header, is_spare, file_bytes });
                 }
                 _ => {
                     files.has_ring = true;
-                    files.ring = match RingHeader::decode(&block[..length]) {
-                        Ok(header) => Some(header),
-                        Err(error) => newer_format_error(error).map_or(Ok(None), Err)?,
-                    };
+                    files.ring = valid_header(&path, RingHeader::decode(&block[..length]))?;
                     let Some(header) = files.ring else { continue };
                     files.ring_durable_lsn = decode_durable_lsn(header.epoch, &block);
                     if header.capacity <= RING_BYTES_MAX.min(file_bytes) {
@@ -137,12 +122,7 @@ impl WalFiles {
 
     /// Returns the lowest LSN at which `epoch` may have data.
     pub(crate) fn lowest_lsn(&self, epoch: u64) -> Option<u64> {
-        self.base_lsns(epoch)
-            .first()
-            .copied()
-            .into_iter()
-            .chain(self.lowest_lsn_in_ring(epoch))
-            .min()
+        self.base_lsns(epoch).into_iter().chain(self.lowest_lsn_in_ring(epoch)).min()
     }
 
     /// Returns the lowest LSN of a frame of `epoch` in the ring buffer.
@@ -183,20 +163,13 @@ impl WalFiles {
 }
 
 /// Runs the `wal` command.
-pub(crate) fn run(
-    arguments: &arguments::Wal,
-    json: bool,
-    out: &mut dyn Write,
-) -> Result<Verdict, CommandError> {
+pub(crate) fn run(arguments: &arguments::Wal, json: bool, out: &mut dyn Write) -> CommandResult {
     let (database, lsn_range) = target(arguments)?;
     let files = WalFiles::read(&database)?;
     // Without an intact manifest the start of the WAL is unknown, so use its lowest LSN.
     let manifest = Manifest::read_intact(&database);
     let (start, durable_lsn) = match &manifest {
-        Ok(manifest) => {
-            let wal_start = manifest.state.wal_start;
-            (WalStart { epoch: wal_start.epoch, lsn: wal_start.lsn }, manifest.state.durable_lsn)
-        }
+        Ok(manifest) => (manifest.state.wal_start, manifest.state.durable_lsn),
         Err(_) => {
             let epoch = files.epoch().unwrap_or(0);
             (WalStart { epoch, lsn: files.lowest_lsn(epoch).unwrap_or(0) }, 0)
@@ -227,11 +200,8 @@ pub(crate) fn run(
         output_error.map_or(Ok(()), Err)?;
         if json {
             let end = json!({ "why": "open", "lsn": end.lsn, "promised": end.durable_lsn });
-            writeln!(
-                out,
-                "{}",
-                json!({ "end": end, "records": records, "operations": operations })
-            )?;
+            let line = json!({ "end": end, "records": records, "operations": operations });
+            writeln!(out, "{line}")?;
         } else {
             print_counts(records, operations, out)?;
             writeln!(out, "read up to LSN {}; the database is open, so more may follow", end.lsn)?;
@@ -264,14 +234,10 @@ fn print_counts(records: u64, operations: u64, out: &mut dyn Write) -> std::io::
 }
 
 /// Returns the database, and the LSN range to print if the argument is a single segment.
-fn target(
-    arguments: &arguments::Wal,
-) -> Result<(Database, Option<std::ops::Range<u64>>), CommandError> {
+fn target(arguments: &arguments::Wal) -> CommandResult<(Database, Option<std::ops::Range<u64>>)> {
     let target = &arguments.target;
     if target.is_dir() {
-        let database = Database::from_directory(target)?;
-        database.require_database_files()?;
-        return Ok((database, None));
+        return Ok((Database::open(target)?, None));
     }
     match Database::from_file(target)? {
         (database, Some(FileKind::Wal(slot))) => {
@@ -289,12 +255,7 @@ fn target(
         // Records that are only in the ring buffer cannot be distinguished from those also in
         // segments, so print them all.
         (database, Some(FileKind::Ring)) => Ok((database, None)),
-        _ => {
-            let name = file_name(target);
-            CommandError::usage(format!(
-                "{name} is not a WAL file name; expected a name like 000003.wal"
-            ))
-        }
+        _ => wrong_name(target, "WAL", "000003.wal"),
     }
 }
 
@@ -391,7 +352,7 @@ fn print_record(
     for item in BatchReader::new(record.batch, record.count) {
         match item {
             Ok(operation) => {
-                let kind = report::kind(operation.kind);
+                let kind = report::lowercase(operation.kind);
                 let (keyspace, key) = (operation.keyspace.0, escape(operation.key));
                 write!(out, "  {kind} keyspace {keyspace} \"{key}\"")?;
                 match arguments.values {
@@ -420,7 +381,7 @@ fn print_record_json(
         let operations = BatchReader::new(record.batch, record.count).map(|item| match item {
             Ok(operation) => {
                 let mut value = json!({
-                    "kind": report::kind(operation.kind), "keyspace": operation.keyspace.0,
+                    "kind": report::lowercase(operation.kind), "keyspace": operation.keyspace.0,
                     "key": escape(operation.key), "value_bytes": operation.value.len(),
                 });
                 if arguments.values {
@@ -495,4 +456,10 @@ fn ending_json(walk_result: &WalkResult, durable_lsn: u64, intact: bool) -> Valu
         "promised": durable_lsn,
         "reason": first_gap.invalid_content,
     })
+}
+
+/// Returns `None` for an invalid header. A header of a newer format is an error.
+fn valid_header<T>(path: &Path, decoded: Result<T, HeaderError>) -> Result<Option<T>, Error> {
+    let Err(HeaderError::NewerFormat(found)) = decoded else { return Ok(decoded.ok()) };
+    Err(Error::NewerFormat { path: path.to_owned(), found, supported: FORMAT_VERSION })
 }

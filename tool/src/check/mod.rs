@@ -6,7 +6,7 @@ mod blob_files;
 
 use crate::blobs::referenced_files;
 use crate::database::{Database, DirectoryEntry};
-use crate::error::{CommandError, Verdict};
+use crate::error::{CommandResult, Verdict};
 use crate::manifest::Manifest;
 use crate::progress::Progress;
 use crate::repair::execute::find_interrupted_repair;
@@ -20,7 +20,7 @@ use std::path::Path;
 use treering_lsm::Error;
 use treering_lsm::base::key::FileNumber;
 use treering_lsm::file::name::{self, FileKind};
-use treering_lsm::file::wal::{self, RecordOrder, Recovered, WalStart};
+use treering_lsm::file::wal::{self, RecordOrder, Recovered};
 use treering_lsm::format::batch::BatchReader;
 use treering_lsm::format::table_info::TableInfo;
 
@@ -40,11 +40,7 @@ pub(crate) struct Findings {
 }
 
 /// Runs the `check` command.
-pub(crate) fn run(
-    directory: &Path,
-    json: bool,
-    out: &mut dyn Write,
-) -> Result<Verdict, CommandError> {
+pub(crate) fn run(directory: &Path, json: bool, out: &mut dyn Write) -> CommandResult {
     let database = lock_database(directory)?;
     let findings = check(&database)?;
     let is_intact = findings.errors.is_empty();
@@ -105,15 +101,14 @@ pub(crate) fn run(
 
 /// Locks the database in `directory` for a check or a repair. Fails for an unfinished restore or
 /// checkpoint, which a repair would turn into a database that lacks most of its data.
-pub(crate) fn lock_database(directory: &Path) -> Result<Database, CommandError> {
-    let mut database = Database::from_directory(directory)?;
-    database.require_database_files()?;
+pub(crate) fn lock_database(directory: &Path) -> CommandResult<Database> {
+    let mut database = Database::open(directory)?;
     database.lock()?;
     Ok(database)
 }
 
 /// Checks the whole database. Corruption is returned in the findings, not as an error.
-pub(crate) fn check(database: &Database) -> Result<Findings, CommandError> {
+pub(crate) fn check(database: &Database) -> CommandResult<Findings> {
     let mut findings = Findings::default();
     if let Some((lost_directory, _)) = find_interrupted_repair(database)? {
         let detail = "a repair was interrupted and the original WAL is in this directory; run \
@@ -122,12 +117,8 @@ pub(crate) fn check(database: &Database) -> Result<Findings, CommandError> {
     }
     let manifest = match Manifest::read_current(database) {
         Ok(manifest) => manifest,
-        Err(error @ Error::NotADatabase { .. }) => {
+        Err(Error::NotADatabase { detail, .. }) => {
             let path = database.path.join(name::CURRENT);
-            let detail = match error {
-                Error::NotADatabase { detail, .. } => detail,
-                other => other.to_string(),
-            };
             findings.errors.push(Error::corruption(&path, 0, detail));
             return Ok(findings);
         }
@@ -241,9 +232,8 @@ fn check_wal(
     database: &Database,
     manifest: &Manifest,
     findings: &mut Findings,
-) -> Result<(), CommandError> {
-    let wal_start = manifest.state.wal_start;
-    let start = WalStart { epoch: wal_start.epoch, lsn: wal_start.lsn };
+) -> CommandResult<()> {
+    let start = manifest.state.wal_start;
     let keyspace_count = manifest.state.id_count();
     let path = &database.path;
     let mut order = RecordOrder::default();

@@ -19,12 +19,13 @@ use super::rewrite::Rewriter;
 use super::wal_plan::WalAction;
 use crate::blobs::{blob_name, referenced_files};
 use crate::database::Database;
-use crate::error::CommandError;
+use crate::error::{CommandError, CommandResult};
 use std::collections::BTreeSet;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use treering_lsm::base::clock::SystemClock;
+use treering_lsm::base::error::IoContext;
 use treering_lsm::file::manifest::{ManifestWriter, walk as walk_manifest};
 use treering_lsm::file::name::{self, FileKind};
 use treering_lsm::file::wal::walk;
@@ -42,10 +43,7 @@ const WAL_STAGING_PREFIX: &str = "new-log-";
 const WRITE_BUFFER_BYTES: u64 = 16 << 20;
 
 /// Executes `plan` and returns the path of the new `lost-<n>` directory.
-pub(super) fn execute_plan(
-    database: &Database,
-    mut plan: Plan,
-) -> std::result::Result<PathBuf, CommandError> {
+pub(super) fn execute_plan(database: &Database, mut plan: Plan) -> CommandResult<PathBuf> {
     let lost_directory = create_lost_directory(database)?;
     let mut removed_names: BTreeSet<String> =
         plan.lost_files.iter().map(|(name, _)| name.clone()).collect();
@@ -60,7 +58,7 @@ pub(super) fn execute_plan(
     removed_names.extend(unreferenced.map(|&number| blob_name(number)));
     for name in &removed_names {
         let (from, to) = (database.path.join(name), lost_directory.join(name));
-        database.disk.hard_link(&from, &to).map_err(|error| Error::io("link", &to, error))?;
+        database.disk.hard_link(&from, &to).context("link", &to)?;
     }
     sync(database, &lost_directory)?;
     sync(database, &database.path)?;
@@ -99,10 +97,7 @@ pub(crate) fn find_interrupted_repair(database: &Database) -> Result<Option<(Pat
         walk_manifest::read_current(&database.disk, &database.path).ok().flatten();
     for entry in database.entries()?.iter().filter(|entry| entry.name.starts_with("lost-")) {
         let lost_directory = database.path.join(&entry.name);
-        let names = database
-            .disk
-            .list(&lost_directory)
-            .map_err(|error| Error::io("list", &lost_directory, error))?;
+        let names = database.disk.list(&lost_directory).context("list", &lost_directory)?;
         let staging_directory = names.iter().find_map(|name| {
             let number: u64 = name.strip_prefix(WAL_STAGING_PREFIX)?.parse().ok()?;
             current_manifest
@@ -125,21 +120,20 @@ pub(super) fn restore_old_wal(
 ) -> Result<()> {
     let disk = &database.disk;
     let list_wal_files = |directory: &Path| -> Result<Vec<String>> {
-        let mut names =
-            disk.list(directory).map_err(|error| Error::io("list", directory, error))?;
+        let mut names = disk.list(directory).context("list", directory)?;
         names.retain(|name| matches!(name::parse(name), Some(FileKind::Wal(_) | FileKind::Ring)));
         Ok(names)
     };
     let remove_wal_files = |directory: &Path| -> Result<()> {
         list_wal_files(directory)?.into_iter().try_for_each(|name| {
             let path = directory.join(name);
-            disk.remove(&path).map_err(|error| Error::io("remove", &path, error))
+            disk.remove(&path).context("remove", &path)
         })
     };
     remove_wal_files(&database.path)?;
     for name in list_wal_files(lost_directory)? {
         let (from, to) = (lost_directory.join(&name), database.path.join(&name));
-        disk.hard_link(&from, &to).map_err(|error| Error::io("link", &to, error))?;
+        disk.hard_link(&from, &to).context("link", &to)?;
     }
     sync(database, &database.path)?;
     remove_wal_files(staging_directory)?;
@@ -157,11 +151,11 @@ fn remove_directory(path: &Path) -> Result<()> {
 }
 
 fn sync(database: &Database, directory: &Path) -> Result<()> {
-    database.disk.sync_directory(directory).map_err(|error| Error::io("sync", directory, error))
+    database.disk.sync_directory(directory).context("sync", directory)
 }
 
 /// Creates `lost-<n>` with the smallest unused number.
-fn create_lost_directory(database: &Database) -> std::result::Result<PathBuf, CommandError> {
+fn create_lost_directory(database: &Database) -> CommandResult<PathBuf> {
     let existing_entries = database.entries()?;
     let unused_name = (1..=LOST_DIRECTORIES_MAX)
         .map(|number| format!("lost-{number}"))
@@ -173,7 +167,7 @@ fn create_lost_directory(database: &Database) -> std::result::Result<PathBuf, Co
         ));
     };
     let path = database.path.join(name);
-    database.disk.create_directory(&path).map_err(|error| Error::io("create", &path, error))?;
+    database.disk.create_directory(&path).context("create", &path)?;
     Ok(path)
 }
 
@@ -209,14 +203,10 @@ fn rewrite_wal(
 ) -> Result<()> {
     let staging_directory =
         lost_directory.join(format!("{WAL_STAGING_PREFIX}{}", plan.manifest_number.0));
-    database
-        .disk
-        .create_directory(&staging_directory)
-        .map_err(|error| Error::io("create", &staging_directory, error))?;
+    database.disk.create_directory(&staging_directory).context("create", &staging_directory)?;
     sync(database, lost_directory)?;
-    let start = WalStart { epoch: plan.wal.start.epoch, lsn: plan.wal.start.lsn };
     let options = WalOptions::for_write_buffer(WRITE_BUFFER_BYTES, Arc::new(SystemClock::new()));
-    let wal = Wal::create(&database.disk, &staging_directory, options, start, &[])?;
+    let wal = Wal::create(&database.disk, &staging_directory, options, plan.wal.start, &[])?;
     let append_record =
         |(sequence, count, batch): (u64, u32, Vec<u8>)| wal.append(sequence, count, &[&batch]);
     // Hold each record, as (sequence number, operation count, batch), back until the next one is
@@ -237,16 +227,13 @@ fn rewrite_wal(
     drop(wal);
     for name in &plan.wal.files {
         let path = database.path.join(name);
-        database.disk.remove(&path).map_err(|error| Error::io("remove", &path, error))?;
+        database.disk.remove(&path).context("remove", &path)?;
     }
-    let names = database
-        .disk
-        .list(&staging_directory)
-        .map_err(|error| Error::io("list", &staging_directory, error))?;
+    let names = database.disk.list(&staging_directory).context("list", &staging_directory)?;
     for name in names {
         if let Some(FileKind::Wal(_) | FileKind::Ring) = name::parse(&name) {
             let (from, to) = (staging_directory.join(&name), database.path.join(&name));
-            database.disk.rename(&from, &to).map_err(|error| Error::io("rename", &from, error))?;
+            database.disk.rename(&from, &to).context("rename", &from)?;
         }
     }
     sync(database, &database.path)

@@ -52,7 +52,7 @@ fn loaded_info(properties: &Properties) -> Option<TableInfo> {
 }
 
 /// The usable and corrupt files found in a database directory.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Inventory {
     /// The base manifest: the best one available, which may be only partly readable.
     pub(super) base: Option<Manifest>,
@@ -77,19 +77,8 @@ pub(super) struct Inventory {
 impl Inventory {
     /// Reads and classifies the files in the directory.
     pub(super) fn collect(database: &Database) -> Result<Inventory> {
-        let mut inventory = Inventory {
-            base: None,
-            base_is_complete: false,
-            tables: Vec::new(),
-            corrupt_tables: Vec::new(),
-            unlisted_tables: Vec::new(),
-            blobs: BlobInventory::default(),
-            corrupt_change_files: Vec::new(),
-            wal_files: WalFiles::read(database)?,
-            file_number_max: 0,
-            replaced_files: Vec::new(),
-            notes: Vec::new(),
-        };
+        let mut inventory =
+            Inventory { wal_files: WalFiles::read(database)?, ..Inventory::default() };
         let current = match walk::read_current(&database.disk, &database.path) {
             Ok(None) => {
                 inventory.notes.push("CURRENT is missing".to_owned());
@@ -188,10 +177,7 @@ impl Inventory {
         number: FileNumber,
         current: Option<(FileNumber, u64)>,
     ) -> Result<()> {
-        let durable_bytes = current
-            .filter(|(current_number, _)| *current_number == number)
-            .map(|(_, durable)| durable);
-        let manifest = match Manifest::read(database, number, durable_bytes) {
+        let manifest = match Manifest::read(database, number, current) {
             Ok(manifest) => manifest,
             Err(error @ Error::Corruption { .. }) => {
                 self.notes.push(report::error_line(&error));

@@ -31,7 +31,7 @@ mod wal_plan;
 use crate::arguments::Repair;
 use crate::check;
 use crate::database::Database;
-use crate::error::{CommandError, Verdict};
+use crate::error::{CommandError, CommandResult, Verdict};
 use crate::key_text::escape;
 use crate::report::{self, format_count};
 use blob_inventory::{BlobInventory, LostValues};
@@ -48,7 +48,6 @@ use treering_lsm::format::table_info::TableInfo;
 use wal_plan::{WalAction, WalPlan};
 
 /// The changes that a repair will make.
-#[derive(Debug)]
 struct Plan {
     /// The first edit of the new manifest. New tables are added to it after they are written.
     edit: VersionEdit,
@@ -65,11 +64,7 @@ struct Plan {
 }
 
 /// Runs the `repair` command.
-pub(crate) fn run(
-    arguments: &Repair,
-    json: bool,
-    out: &mut dyn Write,
-) -> Result<Verdict, CommandError> {
+pub(crate) fn run(arguments: &Repair, json: bool, out: &mut dyn Write) -> CommandResult {
     let database = check::lock_database(&arguments.directory)?;
     if let Some((lost_directory, staging_directory)) = execute::find_interrupted_repair(&database)?
     {
@@ -113,7 +108,7 @@ pub(crate) fn run(
     Ok(Verdict::Intact)
 }
 
-fn create_plan(database: &Database, inventory: &Inventory) -> Result<Plan, CommandError> {
+fn create_plan(database: &Database, inventory: &Inventory) -> CommandResult<Plan> {
     let mut notes = inventory.notes.clone();
     let placement = place_tables(database, inventory, &mut notes)?;
     let wal = WalPlan::new(database, inventory, &mut notes)?;
@@ -244,15 +239,11 @@ fn print(plan: &Plan, out: &mut dyn Write) -> std::io::Result<()> {
     }
     for record in &edit.keyspaces {
         writeln!(out, "keyspace {} \"{}\"", record.id.0, record.name.escape_debug())?;
-        for (_, level, info) in
-            edit.added_tables.iter().filter(|(keyspace, _, _)| *keyspace == record.id)
+        for (tables, verb) in [(&edit.added_tables, ""), (&plan.placement.rewrites, "rewrite of ")]
         {
-            writeln!(out, "  L{level} {}", report::table_line(info))?;
-        }
-        for (_, level, info) in
-            plan.placement.rewrites.iter().filter(|(keyspace, _, _)| *keyspace == record.id)
-        {
-            writeln!(out, "  L{level} rewrite of {}", report::table_line(info))?;
+            for (_, level, info) in tables.iter().filter(|table| table.0 == record.id) {
+                writeln!(out, "  L{level} {verb}{}", report::table_line(info))?;
+            }
         }
         for merge in plan.placement.merges.iter().filter(|merge| merge.keyspace == record.id) {
             let input_count = format_count(merge.inputs.len() as u64, "table");
@@ -281,23 +272,13 @@ fn json_document(plan: &Plan, dry_run: bool) -> serde_json::Value {
         "log": {
             "epoch": epoch, "lsn": lsn, "records": plan.wal.records, "fate": plan.wal.describe()
         },
-        "keyspaces": plan.edit.keyspaces.iter()
-            .map(|record| json!({ "id": record.id.0, "name": record.name }))
-            .collect::<Vec<_>>(),
-        "tables": plan.edit.added_tables.iter()
-            .map(|(keyspace, level, info)| json!({
-                "keyspace": keyspace.0, "level": level, "table": report::table_json(info)
-            }))
-            .collect::<Vec<_>>(),
+        "keyspaces": report::keyspaces_json(&plan.edit.keyspaces),
+        "tables": report::placed_tables_json(&plan.edit.added_tables),
         "merges": merges.collect::<Vec<_>>(),
         "lost": plan.lost_files.iter()
             .map(|(name, reason)| json!({ "file": name, "why": reason }))
             .collect::<Vec<_>>(),
-        "rewrites": plan.placement.rewrites.iter()
-            .map(|(keyspace, level, info)| json!({
-                "keyspace": keyspace.0, "level": level, "table": report::table_json(info)
-            }))
-            .collect::<Vec<_>>(),
+        "rewrites": report::placed_tables_json(&plan.placement.rewrites),
         "lost_value_count": plan.blobs.lost_values.count,
         "lost_values": plan.blobs.lost_values.listed.iter()
             .map(|value| json!({

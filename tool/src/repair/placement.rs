@@ -221,7 +221,6 @@ fn levels(group: &[&IntactTable], order_constraints: &TablePairs) -> Option<Vec<
 }
 
 /// An iterator that merges several tables and returns one user key at a time.
-#[derive(Debug)]
 pub(super) struct MergingIterator {
     cursors: Vec<TableCursor>,
     /// The current key and index of each cursor that is not exhausted.

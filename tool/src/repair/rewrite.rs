@@ -64,7 +64,6 @@ impl Output<'_> {
 }
 
 /// Copies entries from old tables to new ones.
-#[derive(Debug)]
 pub(super) struct Rewriter<'a> {
     database: &'a Database,
     values: ValueReader<'a>,
@@ -163,7 +162,7 @@ impl<'a> Rewriter<'a> {
     pub(super) fn copy_with_values(&mut self, info: &TableInfo) -> Result<()> {
         let input = self.database.open_table_with_info(info)?;
         let keyspace = KeyspaceId(input.properties().keyspace);
-        let spec = table_spec(info.table_id, keyspace, 0, 0, &KeyspaceOptions::default());
+        let spec = TableSpec::new(info.table_id, keyspace, 0, &KeyspaceOptions::default());
         let path = self.lost_directory.join(self_contained_name(info));
         let mut table = TableWriter::create(&self.database.disk, &path, spec)?;
         for_each_entry(&input, |key, tag, stored| {
@@ -200,7 +199,7 @@ impl<'a> Rewriter<'a> {
     ) -> Result<Output<'o>> {
         let number = self.new_file_number();
         let path = name::table(&self.database.path, FileNumber(number));
-        let spec = table_spec(number, keyspace, level, applied, options);
+        let spec = TableSpec { applied, ..TableSpec::new(number, keyspace, level, options) };
         let table = TableWriter::create(&self.database.disk, &path, spec)?;
         Ok(Output { keyspace, options, table, blob_file: None, references: BTreeMap::new() })
     }
@@ -254,25 +253,5 @@ impl<'a> Rewriter<'a> {
         write_full(&**list, *length, line.as_bytes(), /* durable */ false).map_err(to_error)?;
         *length += line.len() as u64;
         Ok(None)
-    }
-}
-
-fn table_spec(
-    table_id: u64,
-    keyspace: KeyspaceId,
-    level: u8,
-    applied: u64,
-    options: &KeyspaceOptions,
-) -> TableSpec {
-    TableSpec {
-        table_id,
-        block_bytes: options.block_bytes,
-        compression: options.compression[usize::from(level)],
-        filter: options.filter,
-        prefix_bytes: options.prefix_bytes,
-        keyspace,
-        level,
-        direct: false,
-        applied,
     }
 }
