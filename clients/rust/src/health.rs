@@ -56,12 +56,14 @@ pub(crate) struct HealthCheck {
     due_at_us: AtomicU64,
 }
 
-impl HealthCheck {
-    pub(crate) fn new() -> HealthCheck {
+impl Default for HealthCheck {
+    fn default() -> HealthCheck {
         let status = AtomicU8::new(HealthStatus::Healthy as u8);
         HealthCheck { status, due_at_us: AtomicU64::new(CHECK_INTERVAL.as_micros() as u64) }
     }
+}
 
+impl HealthCheck {
     pub(crate) fn status(&self) -> HealthStatus {
         use HealthStatus::{Healthy, Impaired, Suspect, Unresponsive};
         [Healthy, Suspect, Impaired, Unresponsive][usize::from(self.status.load(Relaxed))]
@@ -131,7 +133,7 @@ mod tests {
 
     #[test]
     fn checks_start_late_and_do_not_overlap() {
-        let check = HealthCheck::new();
+        let check = HealthCheck::default();
         assert!(!check.try_claim(CHECK_INTERVAL / 2), "a short-lived client sends no check");
         assert!(check.try_claim(CHECK_INTERVAL));
         let timed_out_at = CHECK_INTERVAL + CHECK_TIMEOUT;

@@ -41,7 +41,7 @@ const SLOW_RESPONSE_THRESHOLD: Duration = Duration::from_millis(300);
 type Opening = JoinHandle<Result<Arc<Pipe>, AttemptError>>;
 
 /// The load and health of a node, as observed by this client.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct NodeHealth {
     pub(super) address: String,
     /// The node's position in this client's order of preference; lower is better.
@@ -265,7 +265,6 @@ fn claim_first(nodes: &mut [&Arc<NodeHealth>], now: Duration) {
 }
 
 /// All nodes that this client knows, by address.
-#[derive(Debug)]
 pub(super) struct Nodes {
     seed: u64,
     by_address: Mutex<HashMap<String, Arc<NodeHealth>>>,
@@ -285,21 +284,8 @@ impl Nodes {
         }
         let mut hasher = DefaultHasher::new();
         (self.seed, address).hash(&mut hasher);
-        let node = Arc::new(NodeHealth {
-            address: address.to_owned(),
-            rank: hasher.finish(),
-            in_flight_count: AtomicUsize::new(0),
-            avoided_until_us: AtomicU64::new(0),
-            failure_count: AtomicU32::new(0),
-            has_failed_write: AtomicBool::new(false),
-            check: HealthCheck::new(),
-            version: VersionCheck::default(),
-            pipes: Mutex::default(),
-            pipe_flight: SingleFlight::default(),
-            opening: <_>::default(),
-            watches: SharedWatches::default(),
-            backlog_head: Mutex::default(),
-        });
+        let rank = hasher.finish();
+        let node = Arc::new(NodeHealth { address: address.to_owned(), rank, ..Default::default() });
         by_address.insert(address.to_owned(), Arc::clone(&node));
         node
     }

@@ -15,7 +15,6 @@ pub(crate) fn due_seconds(now_ms: u64) -> Range<u64> {
 }
 
 /// One state of an item, in both of its forms.
-#[derive(Debug)]
 pub(crate) struct Image {
     pub(crate) item: Item,
     pub(crate) stored: StoredItem,

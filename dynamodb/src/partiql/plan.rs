@@ -21,7 +21,6 @@ pub(crate) enum Access {
     Scan,
 }
 
-#[derive(Debug)]
 pub(crate) struct ReadPlan<'a> {
     pub(crate) access: Access,
     /// The whole WHERE clause, unless it holds for every item that is read.
