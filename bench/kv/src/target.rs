@@ -14,7 +14,7 @@ use treering_client::{Client, Expected, Keyspace, Level, Mutation, Options, Scan
 
 #[allow(missing_docs, unreachable_pub, clippy::all, reason = "generated from etcd.proto")]
 mod etcd {
-    tonic::include_proto!("etcdserverpb");
+    include!("../generated/etcdserverpb.rs");
 }
 
 use etcd::kv_client::KvClient;

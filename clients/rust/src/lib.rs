@@ -98,7 +98,7 @@ pub mod wire;
 /// The generated messages and gRPC client stubs of the `treering.v1` package.
 #[allow(missing_docs, unreachable_pub, clippy::all, reason = "generated from the .proto files")]
 pub mod proto {
-    tonic::include_proto!("treering.v1");
+    include!("../generated/treering.v1.rs");
 }
 
 pub use crate::changes::{ChangePage, ChangePages, ChangeStream, StreamChange};

@@ -13,17 +13,17 @@ pub use treering_client::wire::{PREFIX_BYTES, REQUEST_ID_TAG, parse_prefix, pref
 pub mod v1 {
     pub use treering_client::proto::*;
 
-    tonic::include_proto!("treering.v1");
+    include!("../../generated/treering.v1.rs");
 }
 
 /// The API between nodes.
 #[allow(missing_docs, unreachable_pub, clippy::all, reason = "generated from the .proto files")]
 pub mod peer {
-    tonic::include_proto!("treering.peer.v1");
+    include!("../../generated/treering.peer.v1.rs");
 }
 
 /// The encoded descriptors of the `.proto` files, for gRPC reflection.
-pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));
+pub const DESCRIPTORS: &[u8] = include_bytes!("../../generated/descriptors.bin");
 
 /// The maximum number of concurrent calls on one connection. Clients queue further calls.
 pub(crate) const CALL_COUNT_MAX: u32 = 1024;
