@@ -45,7 +45,11 @@ pub(super) struct Node {
 }
 
 impl Connection {
-    fn new(target: &Target, cluster_id: u64, retry_for_s: Option<u32>) -> Result<Connection> {
+    pub(super) fn new(
+        target: &Target,
+        cluster_id: u64,
+        retry_for_s: Option<u32>,
+    ) -> Result<Connection> {
         let retry_for = retry_for_s.map_or(RETRY_TIMEOUT, |it| Duration::from_secs(it.into()));
         let (target, client) = (target.clone(), target.client(cluster_id, retry_for)?);
         let (status, nodes, turn) = Default::default();

@@ -91,11 +91,12 @@ impl<'a> Writer<'a> {
 
     /// Writes all values of `job`, unless it is stopped. Returns the failures of the last round.
     pub(crate) async fn write(&self, job: &Job, rows: Rows<'_>) -> Vec<Failure> {
-        loop {
+        // A call that is dropped unsent would record its writes as certainly not applied.
+        while !job.is_stopped.get() {
             let routes = self.routes.latest();
             let calls = self.plan_round(job, rows, &routes);
-            if calls.is_empty() || job.is_stopped.get() {
-                return Vec::new();
+            if calls.is_empty() {
+                break;
             }
             let calls = calls.into_iter().map(Call::run);
             let failures = if self.import.is_some() {
@@ -109,6 +110,7 @@ impl<'a> Writer<'a> {
                 return failures;
             }
         }
+        Vec::new()
     }
 
     /// Divides the next value of each entry among calls.
@@ -207,5 +209,28 @@ impl<'a> Writer<'a> {
     fn next_operation(&self) -> u64 {
         self.last_operation.set(self.last_operation.get() + 1);
         self.last_operation.get()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::job::Progress;
+    use super::*;
+    use crate::connection::cluster::Connection;
+    use clap::{Args, Command, FromArgMatches};
+
+    #[tokio::test]
+    async fn stopped_job_keeps_its_uncertain_writes() {
+        let arguments = crate::connection::Target::augment_args(Command::new("import"));
+        let arguments = arguments.get_matches_from(["import", "--node", "127.0.0.1:1"]);
+        let target = FromArgMatches::from_arg_matches(&arguments).unwrap();
+        let connection = Connection::new(&target, 0, Some(1)).unwrap();
+        let routes = RouteResponse { tablets: vec![Default::default()], ..Default::default() };
+        let writer = Writer::new(connection.session("a"), routes, Default::default()).unwrap();
+        let job = Job::new(None, [(0, 1, false)].into_iter());
+        job.entries[0].set(Progress { is_uncertain: true, ..job.entries[0].get() });
+        job.is_stopped.set(true);
+        assert!(writer.write(&job, &|_, _| Row::default()).await.is_empty());
+        assert!(job.entries[0].get().is_uncertain);
     }
 }
