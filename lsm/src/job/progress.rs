@@ -10,7 +10,8 @@
 //!    released snapshots.** No rewrite yields such a table, because the picker and the job use the
 //!    same list of snapshots.
 //! 3. **Entries minus the tables that [end at a split](record_splits).** Any rewrite with several
-//!    outputs reduces it, such as one that divides a compaction to fit the disk.
+//!    outputs reduces it, such as one that divides a compaction to fit the disk. A split lapses once
+//!    free space has doubled the table size, which its option bounds.
 //! 4. **Bytes referenced in blob files that are corrupt, or not wholly used by one table.** Garbage
 //!    collection moves them to files of the table's own.
 //! 5. **Tables.** A merge of small tables has one output, or else reduces measure 3.
@@ -25,7 +26,7 @@
 //! batch of blob files. TTL expiry adds a range tombstone only for newly expired entries, and a
 //! flush needs a memtable with writes.
 
-use crate::job::pick::CompactionPlan;
+use crate::job::pick::{CompactionAction, CompactionPlan};
 use crate::version::table::Table;
 use crate::version::tables::Version;
 use std::sync::Arc;
@@ -33,14 +34,16 @@ use std::sync::Arc;
 /// Marks the outputs of `plan` that end where a rewrite within the level has split the same
 /// entries. A merge would only split them again. `version` is the result of the plan.
 pub(crate) fn record_splits(plan: &CompactionPlan, version: &Version) {
-    let Some((smallest, largest)) = plan.key_range().filter(|_| plan.is_in_place()) else { return };
+    let is_rewrite = plan.action == CompactionAction::Merge && plan.is_in_place();
+    let Some((smallest, largest)) = plan.key_range().filter(|_| is_rewrite) else { return };
     let outputs: Vec<_> =
         version.level(plan.output_level).overlapping_tables(smallest, largest).collect();
     let entry_count = |table: &Arc<Table>| table.info().entry_count;
     let input_count: u64 = plan.inputs.iter().map(|(_, table)| entry_count(table)).sum();
     if input_count == outputs.iter().copied().map(entry_count).sum() {
-        let keeps_split = plan.inputs.last().is_some_and(|(_, table)| table.ends_at_split());
+        let table_bytes = plan.options.table_bytes;
+        let keeps_split = plan.inputs.last().is_some_and(|(_, it)| it.ends_at_split(table_bytes));
         let split_tables = outputs.iter().rev().skip(usize::from(!keeps_split));
-        split_tables.for_each(|table| table.set_ends_at_split(true));
+        split_tables.for_each(|table| table.record_split(table_bytes));
     }
 }

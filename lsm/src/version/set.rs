@@ -669,7 +669,7 @@ impl VersionSet {
         let guarded_ids = edit.guard_keys.iter().map(|(id, _)| *id);
         let changed_ids = edit.keyspaces.iter().map(|record| record.id).chain(guarded_ids);
         for state in changed_ids.filter_map(|id| self.keyspaces.get(id)) {
-            state.version.tables().for_each(|(_, table)| table.set_ends_at_split(false));
+            state.version.tables().for_each(|(_, table)| table.record_split(0));
         }
         for (id, sequence) in &edit.expiry_sequences {
             let state = self.validated_keyspace(*id);

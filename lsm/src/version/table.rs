@@ -116,7 +116,7 @@ pub struct Table {
     open_lock: Mutex<()>,
     drop_behind: Arc<DropBehind>,
     busy: AtomicBool,
-    ends_at_split: AtomicBool,
+    split_limit_bytes: AtomicU64,
     obsolete: AtomicBool,
     /// Opening the file has failed because it is corrupt.
     is_unreadable: AtomicBool,
@@ -144,7 +144,7 @@ impl Table {
             open_lock: Mutex::new(()),
             drop_behind: Arc::default(),
             busy: AtomicBool::new(false),
-            ends_at_split: AtomicBool::new(false),
+            split_limit_bytes: AtomicU64::new(0),
             obsolete: AtomicBool::new(false),
             is_unreadable: AtomicBool::new(false),
             hidden_bytes: OnceLock::new(),
@@ -332,14 +332,15 @@ impl Table {
         self.deleted_bytes.load(Ordering::Relaxed)
     }
 
-    /// Records whether a rewrite within the level has split its output after this table.
-    pub(crate) fn set_ends_at_split(&self, is_split: bool) {
-        self.ends_at_split.store(is_split, Ordering::Relaxed);
+    /// Records that a rewrite within the level has split its output after this table, when tables
+    /// were limited to `table_bytes`. 0 removes the record.
+    pub(crate) fn record_split(&self, table_bytes: u64) {
+        self.split_limit_bytes.store(table_bytes, Ordering::Relaxed);
     }
 
-    /// Returns the value from the last call of [`Table::set_ends_at_split`], or false.
-    pub(crate) fn ends_at_split(&self) -> bool {
-        self.ends_at_split.load(Ordering::Relaxed)
+    /// Returns true if a split was recorded, unless the limit has since doubled to `table_bytes`.
+    pub(crate) fn ends_at_split(&self, table_bytes: u64) -> bool {
+        table_bytes / 2 < self.split_limit_bytes.load(Ordering::Relaxed)
     }
 
     /// Reserves the table for a compaction. Returns false if it is already reserved.

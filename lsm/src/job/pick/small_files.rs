@@ -91,7 +91,9 @@ impl Picker<'_> {
         let spans_boundary = overlapping.is_some_and(|mut tables| tables.nth(1).is_some());
         has_similar_sizes
             && !spans_boundary
-            && run.iter().all(|table| !table.is_busy() && !table.ends_at_split())
+            && run
+                .iter()
+                .all(|table| !table.is_busy() && !table.ends_at_split(self.options.table_bytes))
             && metadata_bytes.fold(0, u64::saturating_add) <= self.context.table_metadata_bytes_max
             && !self.version.guard_keys().splits(smallest, largest)
     }

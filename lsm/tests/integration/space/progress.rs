@@ -126,6 +126,21 @@ fn split_tables_are_merged_once_the_reason_for_the_split_is_gone() {
 }
 
 #[test]
+fn tables_that_were_split_on_a_small_disk_are_merged_once_it_has_grown() {
+    let fixture = open(&options(), 50);
+    fixture.fill(0..3200, 500);
+    fixture.db.compact().unwrap();
+    fixture.disk.set_free_bytes(Some(5 << 20));
+    fixture.db.delete_range([&key(7)[..], &[0]].concat()..key(8).to_vec()).unwrap();
+    fixture.db.compact().unwrap();
+    assert!(fixture.paths(".sst").len() >= 10, "{}", fixture.db.stats());
+    fixture.disk.set_free_bytes(None);
+    fixture.db.compact().unwrap();
+    settle(&fixture);
+    assert!(fixture.paths(".sst").len() <= 4, "{}", fixture.db.stats());
+}
+
+#[test]
 fn blocks_that_exceed_a_table_until_they_are_compressed_do_not_end_it() {
     for (block_bytes, value_bytes, count) in [(4 << 10, 32 << 10, 40), (1 << 20, 500, 2000)] {
         let mut options = options();
