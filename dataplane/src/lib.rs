@@ -12,6 +12,7 @@
 pub mod admission;
 pub mod base;
 mod compat;
+pub mod copies;
 pub mod driver;
 #[cfg(feature = "dynamodb")]
 pub mod dynamodb;

@@ -1,6 +1,6 @@
 //! The serving threads. Each runs its own runtime and owns the connections assigned to it.
 
-use crate::admission::{Admission, MeteredConnection};
+use crate::admission::{Admission, MeteredConnection, ResponseMemory};
 use crate::base::error::{Error, Result};
 use crate::base::wire::{CALL_COUNT_MAX, CONNECTION_WINDOW_BYTES, FRAME_BYTES_MAX};
 use crate::net::accept::{self, Connection, SocketSender};
@@ -9,9 +9,9 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::runtime::Handle;
-use tokio::sync::{oneshot, watch};
+use tokio::sync::{mpsc, oneshot, watch};
+use tokio_stream::StreamExt;
 use tokio_stream::wrappers::ReceiverStream;
-use tokio_stream::{Stream, StreamExt};
 use tonic::service::Routes;
 use tonic::transport::Server;
 use tonic::transport::server::Connected;
@@ -78,16 +78,25 @@ impl Threads {
                         .max_frame_size(plan.frame_bytes as u32);
                     let admit = move |connection: Connection| {
                         let is_trusted = connection.trust_check(client_certificates.clone());
-                        MeteredConnection::new(connection, &admission, is_trusted)
+                        Some(Box::new(MeteredConnection::new(connection, &admission, is_trusted)?)
+                            as _)
                     };
-                    let admit =
-                        move |accepted: std::io::Result<_>| accepted.map(&admit).transpose();
-                    let clients = ReceiverStream::new(client_connections).filter_map(admit);
-                    let peers = ReceiverStream::new(peer_connections);
                     let peer_server = server().http2_keepalive_interval(Some(PEER_PING_INTERVAL));
                     tokio::join!(
-                        serve_connections(client_server, client_routes, clients, shutdown.clone()),
-                        serve_connections(peer_server, peer_routes, peers, shutdown),
+                        serve_connections(
+                            client_server,
+                            client_routes,
+                            client_connections,
+                            &admit,
+                            shutdown.clone()
+                        ),
+                        serve_connections(
+                            peer_server,
+                            peer_routes,
+                            peer_connections,
+                            &|it| Some(Box::new(it)),
+                            shutdown
+                        ),
                     );
                 });
                 let _ = exit_sender.send(());
@@ -157,15 +166,41 @@ fn server() -> Server {
         .max_concurrent_streams(CALL_COUNT_MAX)
 }
 
-async fn serve_connections<C: AsyncRead + AsyncWrite + Connected + Unpin + Send + 'static>(
+/// A connection of either port. With a single type, the HTTP server is compiled once.
+trait Socket: AsyncRead + AsyncWrite + Unpin + Send {
+    fn response_memory(&self) -> Option<Arc<ResponseMemory>> {
+        None
+    }
+}
+
+impl Socket for Connection {}
+
+impl Socket for MeteredConnection<Connection> {
+    fn response_memory(&self) -> Option<Arc<ResponseMemory>> {
+        Some(Arc::clone(&self.response_memory))
+    }
+}
+
+impl Connected for Box<dyn Socket> {
+    type ConnectInfo = Option<Arc<ResponseMemory>>;
+
+    fn connect_info(&self) -> Self::ConnectInfo {
+        self.response_memory()
+    }
+}
+
+/// Serves the connections for which `admit` returns a socket.
+async fn serve_connections(
     mut server: Server,
     routes: Routes,
-    connections: impl Stream<Item = std::io::Result<C>>,
+    accepted: mpsc::Receiver<std::io::Result<Connection>>,
+    admit: &dyn Fn(Connection) -> Option<Box<dyn Socket>>,
     mut shutdown: watch::Receiver<bool>,
 ) {
     let signal = async move {
         let _ = shutdown.wait_for(|is_shutting_down| *is_shutting_down).await;
     };
+    let connections = ReceiverStream::new(accepted).filter_map(|it| it.map(admit).transpose());
     let served = server.add_routes(routes).serve_with_incoming_shutdown(connections, signal);
     if let Err(error) = served.await {
         tracing::error!(%error, "the gRPC server of a serving thread failed");

@@ -12,7 +12,6 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tonic::transport::server::Connected;
 
 /// Bytes of unsent responses that every connection may hold, even if the node's limit is reached.
 const ALLOWANCE_BYTES: usize = 32 << 10;
@@ -99,7 +98,7 @@ impl Reservation {
 pub(crate) struct MeteredConnection<C> {
     inner: C,
     admission: Arc<Admission>,
-    response_memory: Arc<ResponseMemory>,
+    pub(crate) response_memory: Arc<ResponseMemory>,
     /// Bytes read since the connection's task last yielded.
     read_bytes: usize,
     /// Bytes written since `stalled_since`.
@@ -152,14 +151,6 @@ impl<C> MeteredConnection<C> {
             "closing a client connection that is not reading its responses"
         );
         Err(io::ErrorKind::TimedOut.into())
-    }
-}
-
-impl<C> Connected for MeteredConnection<C> {
-    type ConnectInfo = Arc<ResponseMemory>;
-
-    fn connect_info(&self) -> Arc<ResponseMemory> {
-        Arc::clone(&self.response_memory)
     }
 }
 

@@ -4,12 +4,16 @@ use super::runner::Driver;
 use crate::base::stall::CallTracker;
 use parking_lot::MutexGuard;
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 use treering_replication::balance::Rates;
-use treering_replication::base::ids::NodeId;
+use treering_replication::base::ids::{KeyspaceId, NodeId};
+use treering_replication::cluster::Keyspace;
 use treering_replication::node::{Gauges, Node, combine_gauges};
 use treering_replication::protocol::Now;
+use treering_replication::quorum::leaves::{self, Leaves};
+use treering_replication::storage::StoreError;
 
 /// A node has an estimate within about 2 s of its first heartbeat, even if no peer responds.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(5);
@@ -32,6 +36,21 @@ impl Driver {
     pub fn gauges(&self) -> Gauges {
         let of_shard = |index| self.with_shard(index, |state| state.shard.gauges());
         combine_gauges((0..self.shards.len()).map(of_shard))
+    }
+
+    /// Returns the stored Merkle leaves that cover `tokens`. Blocks on the disk.
+    pub fn leaves(
+        &self,
+        id: KeyspaceId,
+        keyspace: &Keyspace,
+        tokens: RangeInclusive<u64>,
+    ) -> Result<Option<Leaves>, StoreError> {
+        leaves::read(&**self.store(), id, keyspace, tokens)
+    }
+
+    /// Returns the Merkle root of each tablet, if they can be read. Blocks on the disk.
+    pub fn roots(&self, id: KeyspaceId, keyspace: &Keyspace) -> Option<Vec<u64>> {
+        leaves::roots(&**self.store(), id, keyspace).ok()?
     }
 
     /// Returns the trackers of the calls that can block on the disk.

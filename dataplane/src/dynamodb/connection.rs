@@ -13,7 +13,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 use tokio::sync::watch;
-use tonic::transport::server::Connected;
 
 /// The limit on the request line and the headers, as in DynamoDB.
 const HTTP_HEAD_BYTES_MAX: usize = 16 << 10;
@@ -46,7 +45,7 @@ async fn serve(
     endpoint: Arc<Endpoint>,
     mut is_stopping: watch::Receiver<bool>,
 ) {
-    let (memory, phase) = (socket.connect_info(), AtomicU64::new(0));
+    let (memory, phase) = (Arc::clone(&socket.response_memory), AtomicU64::new(0));
     let service = service_fn(|request| async {
         phase.fetch_add(1, Relaxed);
         let response = endpoint.handle(request, &memory).await;

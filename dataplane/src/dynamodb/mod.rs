@@ -10,3 +10,8 @@ mod endpoint;
 
 pub use connection::spawn_server;
 pub use endpoint::Endpoint;
+
+/// Returns a random number. Each hasher has its own random key, which costs no system call.
+pub fn random() -> u64 {
+    std::hash::BuildHasher::hash_one(&std::hash::RandomState::new(), ())
+}

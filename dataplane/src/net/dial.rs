@@ -60,6 +60,7 @@ impl Dialer {
 
     /// Like [`Dialer::dial`], but connects to `socket`, one of the addresses that the name in
     /// `address` resolves to. TLS still verifies the name.
+    #[inline] // Only a join uses this second HTTP/2 client, so its caller compiles it.
     pub fn dial_socket(&self, address: &str, socket: SocketAddr) -> Result<Channel> {
         let connect = move |_| async move {
             let stream = TcpStream::connect(socket).await?;

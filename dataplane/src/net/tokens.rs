@@ -135,6 +135,8 @@ fn sha256(token: &str) -> [u8; 32] {
     hash
 }
 
+// This and its callers are inline, so that the unoptimized server compiles the parser.
+#[inline]
 fn parse(path: &Path) -> Result<Entries> {
     let invalid = |detail: String| Error::setting(path.display().to_string(), detail);
     let file: TokenFile = crate::base::toml_file::parse_secret(path, &read(path)?)?;
@@ -177,6 +179,7 @@ fn parse(path: &Path) -> Result<Entries> {
 
 impl Tokens {
     /// Loads the token file at `path`.
+    #[inline]
     pub fn load(path: &Path) -> Result<Tokens> {
         let entries = RwLock::new(parse(path)?);
         let is_public = path.metadata().is_ok_and(|it| it.mode() & 0o004 != 0);
@@ -188,6 +191,7 @@ impl Tokens {
     }
 
     /// Reloads the token file. On an error, the previous tokens stay in effect.
+    #[inline]
     pub fn reload(&self) -> Result<()> {
         *self.entries.write() = parse(&self.path)?;
         self.version.fetch_add(1, Ordering::Release);

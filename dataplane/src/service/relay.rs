@@ -52,11 +52,11 @@ impl Relay {
 
     fn channel(&self, target: NodeId) -> Option<Channel> {
         let mut channels = self.channels.lock();
-        channels.retain(|node, _| (self.member_address)(*node).is_some());
         let address = (self.member_address)(target)?;
         if let Some((_, channel)) = channels.get(&target).filter(|(used, _)| *used == address) {
             return Some(channel.clone());
         }
+        channels.retain(|node, _| (self.member_address)(*node).is_some());
         let channel = self.dialer.dial(&address).ok()?;
         channels.insert(target, (address, channel.clone()));
         Some(channel)

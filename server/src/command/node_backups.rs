@@ -1,5 +1,5 @@
 //! A set of node backups as the source of a restore. The databases are opened read-only, and
-//! [`offline::merge`] combines their records. A tablet of a raft keyspace comes from one of them.
+//! their records are merged. A tablet of a raft keyspace comes from one of them.
 
 use crate::meta::StoredMeta;
 use crate::node::backup::checkpoint;
@@ -11,16 +11,14 @@ use std::sync::Arc;
 use treering_cli::base::exit::{CommandError, Exit, Result};
 use treering_cli::restore::{Contents, Definition, Retention, Source, Visitor};
 use treering_dataplane::base::clock::Clock;
-use treering_dataplane::base::wire::v1::Value;
-use treering_dataplane::base::wire::v1::scan_response::Entry;
+use treering_dataplane::copies::{BackupVisitor, Visited};
 use treering_lsm::{Db, Options};
 use treering_replication::base::ids::{KeyspaceId, NodeId, TabletId};
 use treering_replication::base::token::Tablets;
 use treering_replication::cluster::{Cluster, Keyspace};
 use treering_replication::placement::ReplicationFactor;
-use treering_replication::quorum::offline::{self, NodeStore, ReadError};
+use treering_replication::quorum::offline::{NodeStore, ReadError};
 use treering_replication::raft::offline::{StoredReplica, Transactions};
-use treering_replication::storage::Key;
 use treering_replication::version::Conflict;
 
 struct NodeBackup {
@@ -48,15 +46,6 @@ fn unreadable(cause: impl Display) -> CommandError {
     Exit::Failed.with_message(format!(
         "cannot read a node backup: {cause}; copy it again, or restore without it"
     ))
-}
-
-/// The error of reading entries, which comes from the backup or from the visitor.
-struct Aborted(CommandError);
-
-impl From<ReadError> for Aborted {
-    fn from(error: ReadError) -> Aborted {
-        Aborted(unreadable(error))
-    }
 }
 
 /// Opens one or more backups. Fails if they belong to different clusters.
@@ -236,6 +225,32 @@ impl NodeBackups {
         times_us.sort_unstable();
         Ok(best.map(|replica| (replica, times_us.get(voters.len() / 2).copied().unwrap_or(0))))
     }
+
+    fn read_entries(
+        &self,
+        id: KeyspaceId,
+        keyspace: &Keyspace,
+        node: Option<u64>,
+        mut visitor: BackupVisitor<'_>,
+    ) -> Visited {
+        if let Some(backup) = self.latest().find(|it| Some(it.identity.node.0) == node) {
+            return visitor.read_local(&backup.store, id);
+        }
+        if keyspace.settings().uses_consensus() {
+            let tablets = self.tablets[&id];
+            return tablets.all().try_for_each(|tablet| {
+                // A missing tablet has been reported as a loss.
+                let Some((mut replica, _)) = self.raft_replica(id, tablet)? else { return Ok(()) };
+                self.transactions.complete(&mut replica);
+                visitor.read_raft(replica, tablets)
+            });
+        }
+        let mut sources = Vec::new();
+        for backup in &self.backups {
+            sources.extend(backup.store.sources(id, backup.is_latest)?);
+        }
+        visitor.read_quorum(sources, keyspace.settings())
+    }
 }
 
 fn definition(keyspace: &Keyspace, tablets: Tablets) -> Definition {
@@ -257,12 +272,6 @@ fn definition(keyspace: &Keyspace, tablets: Tablets) -> Definition {
         }
     }
     definition
-}
-
-fn entry(key: &Key, values: Vec<Value>) -> Entry {
-    let (partition, sort) = key.parts().unwrap_or_default();
-    let [key, sort] = [partition, sort].map(|part| key.stored().slice_ref(part));
-    Entry { key, sort, values, ..Entry::default() }
 }
 
 impl Source for NodeBackups {
@@ -292,44 +301,15 @@ impl Source for NodeBackups {
 
     fn read(&self, keyspace: &str, node: Option<u64>, visit: &mut Visitor<'_>) -> Result<()> {
         let id = self.cluster.find_keyspace(keyspace).map_err(unreadable)?;
-        if let Some(backup) = self.latest().find(|it| Some(it.identity.node.0) == node) {
-            return backup.store.entries(id).map_err(unreadable)?.try_for_each(|stored| {
-                let (key, value) = stored.map_err(unreadable)?;
-                visit(entry(&key, vec![Value { value, ..Value::default() }]))
-            });
+        let keyspace = self.cluster.keyspace(id).map_err(unreadable)?;
+        let mut result = Ok(());
+        let mut visit = |entry| {
+            result = visit(entry);
+            result.is_ok()
+        };
+        match self.read_entries(id, keyspace, node, BackupVisitor(&mut visit)) {
+            Err(Some(error)) => Err(unreadable(error)),
+            Err(None) | Ok(()) => result,
         }
-        let settings = self.cluster.keyspace(id).map_err(unreadable)?.settings();
-        if settings.uses_consensus() {
-            let tablets = self.tablets[&id];
-            return tablets.all().try_for_each(|tablet| {
-                // A missing tablet has been reported as a loss.
-                let Some((mut replica, _)) = self.raft_replica(id, tablet).map_err(unreadable)?
-                else {
-                    return Ok(());
-                };
-                self.transactions.complete(&mut replica);
-                let read = replica.read(tablets, |key, stored| {
-                    let (value, expires_ms) = (stored.value, stored.expires.unwrap_or(0));
-                    visit(entry(&key, vec![Value { value, expires_ms, ..Value::default() }]))
-                        .map_err(Aborted)
-                });
-                read.map_err(|Aborted(error)| error)
-            });
-        }
-        let mut sources = Vec::new();
-        for backup in &self.backups {
-            sources.extend(backup.store.sources(id, backup.is_latest).map_err(unreadable)?);
-        }
-        let merged = offline::merge(sources, settings, |key, record| {
-            // At time 0 nothing has expired. The caller counts the expired values.
-            let values = record.live(0).into_iter().map(|sibling| Value {
-                value: sibling.value.clone().unwrap_or_default(),
-                written_ms: sibling.time.millis(),
-                expires_ms: sibling.expires.unwrap_or(0),
-                version: 0,
-            });
-            visit(entry(&key, values.collect())).map_err(Aborted)
-        });
-        merged.map_err(|Aborted(error)| error)
     }
 }

@@ -124,8 +124,7 @@ impl Pipe {
         clock: Clock,
     ) -> Result<Pipe, Status> {
         let pipe = Pipe::default();
-        let connector = Connector(Arc::clone(&pipe.0.traffic), clock);
-        let mut channel = endpoint.connect_with_connector_lazy(connector);
+        let mut channel = Connector(Arc::clone(&pipe.0.traffic), clock).dial(&endpoint);
         let mut request = http::Request::new(Body::new(RequestBody(Arc::clone(&pipe.0))));
         *request.method_mut() = http::Method::POST;
         *request.version_mut() = http::Version::HTTP_2;

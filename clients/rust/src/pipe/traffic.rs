@@ -13,6 +13,7 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tonic::codegen::{BoxFuture, Service, StdError, http::Uri};
+use tonic::transport::{Channel, Endpoint};
 
 /// Smaller reads and writes may consist of pings and window updates.
 const PAYLOAD_BYTES_MIN: usize = 256;
@@ -69,6 +70,13 @@ impl Traffic {
 
 /// Opens TCP connections that update a [`Traffic`].
 pub(super) struct Connector(pub(super) Arc<Traffic>, pub(super) Clock);
+
+impl Connector {
+    /// Returns a lazy channel. In an `async fn`, each caller would compile the HTTP/2 client.
+    pub(super) fn dial(self, endpoint: &Endpoint) -> Channel {
+        endpoint.connect_with_connector_lazy(self)
+    }
+}
 
 impl Service<Uri> for Connector {
     type Response = TokioIo<Socket>;

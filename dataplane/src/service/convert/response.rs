@@ -190,7 +190,7 @@ pub(crate) fn to_proto_value(value: request::Value, has_version: bool) -> Value 
 
 /// Converts an entry without its context. Its key and its values are not copied.
 #[inline]
-pub fn to_scan_entry(
+pub(crate) fn to_scan_entry(
     key: &Key,
     values: impl IntoIterator<Item = request::Value>,
     has_version: bool,

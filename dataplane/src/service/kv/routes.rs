@@ -111,7 +111,8 @@ impl KvService {
         let admission = self.admission();
         let slot = admission.calls.try_acquire(bytes + Admission::header_bytes(&head.headers));
         let slot = slot.ok_or_else(|| to_status(reject_overloaded(admission, "open calls")))?;
-        let response_memory = head.extensions.get().cloned();
+        let response_memory =
+            head.extensions.get::<Option<Arc<ResponseMemory>>>().cloned().flatten();
         Ok((slot, response_memory.unwrap_or_else(|| admission.new_response_memory())))
     }
 

@@ -10,7 +10,6 @@ use treering_dataplane::driver::Driver;
 use treering_replication::base::ids::KeyspaceId;
 use treering_replication::base::token::Token;
 use treering_replication::cluster::Cluster;
-use treering_replication::quorum::leaves;
 
 /// Returns the leaves that cover `tokens`, if those are in one tablet. Blocks on the disk.
 pub(super) fn read(
@@ -27,7 +26,7 @@ pub(super) fn read(
     } else if first != last {
         return Err(has_split());
     }
-    let read = || leaves::read(&**driver.store(), id, keyspace, tokens);
+    let read = || driver.leaves(id, keyspace, tokens);
     let leaves = driver
         .read_complete_tablet(id, keyspace.settings().tablets, first, read)
         .ok_or_else(|| ErrorKind::Unavailable.with_message("it has no complete replica"))?

@@ -4,12 +4,12 @@ use std::sync::Arc;
 use std::time::Duration;
 use treering_archive::cluster::{ChangePage, ScanPage};
 use treering_archive::{Error, ErrorKind, Result};
+use treering_dataplane::copies::{changed_entries, scanned_entries};
 use treering_dataplane::driver::Driver;
-use treering_dataplane::service::convert::response::to_scan_entry;
 use treering_replication::base::ids::KeyspaceId;
 use treering_replication::request::{
-    BoundsRequest, ChangesRequest, FeedPage, FeedRequest, KeyChange, Level, QuorumMode, Read,
-    ReadTarget, Request, RequestError, Response, StreamBounds, Value, Version,
+    BoundsRequest, ChangesRequest, FeedPage, FeedRequest, Level, QuorumMode, Read, ReadTarget,
+    Request, RequestError, Response, StreamBounds, Version,
 };
 use treering_replication::storage::{PageLimits, Span};
 
@@ -88,13 +88,8 @@ impl Reader<'_> {
                 feed = self.feed(&span, after, CATCH_UP_MS).await?;
             }
         }
-        let changes = feed.changes.into_iter().map(|it| {
-            let KeyChange { key, version, value, expires } = it.change;
-            let value = value.map(|value| Value { value, time: version.to_timestamp(), expires });
-            (version.0, to_scan_entry(&key, value, true))
-        });
         let mut page = ChangePage::default();
-        (page.changes, page.position) = (changes.collect(), feed.position.0);
+        (page.position, page.changes) = (feed.position.0, changed_entries(feed));
         Ok(page)
     }
 
@@ -102,15 +97,14 @@ impl Reader<'_> {
         let target = ReadTarget::Span { span: span.clone(), limits: PageLimits::bytes(PAGE_BYTES) };
         let mut request = Read::new(target, level);
         (request.mode, request.timeout_ms) = (QuorumMode::Strict, SCAN_TIMEOUT_MS);
-        let read = match self.execute(request.into()).await {
+        let mut read = match self.execute(request.into()).await {
             Response::Read(read) => read,
             response => return Err(error_of(response)),
         };
-        let (entries, has_version) = (read.entries.into_iter(), read.version.is_some());
         let mut page = ScanPage::default();
-        page.entries = entries.map(|it| to_scan_entry(&it.key, it.values, has_version)).collect();
-        page.next = read.next.filter(|next| span.end.as_ref().is_none_or(|end| next < end));
+        page.next = read.next.take().filter(|next| span.end.as_ref().is_none_or(|end| next < end));
         page.version = read.version.unwrap_or_default().0;
+        page.entries = scanned_entries(read);
         Ok(page)
     }
 }

@@ -4,7 +4,6 @@ use super::archive::NodeArchive;
 use crate::meta::{Meta, MetaError, default_settings};
 use crate::service::AdminService;
 use futures_util::future::BoxFuture;
-use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;
 use tokio::sync::Mutex;
 use treering_dataplane::base::wire::is_dynamodb_name;
@@ -148,8 +147,7 @@ impl Host for NodeHost {
     }
 
     fn random(&self) -> u64 {
-        // Each hasher has its own random key, which costs no system call.
-        RandomState::new().hash_one(())
+        treering_dataplane::dynamodb::random()
     }
 
     fn archive(&self) -> Option<&dyn Archive> {

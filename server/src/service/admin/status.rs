@@ -25,7 +25,7 @@ use treering_dataplane::net::status::fetch_status;
 use treering_replication::base::ids::{KeyspaceId, NodeId};
 use treering_replication::cluster::{Keyspace, Phase};
 use treering_replication::placement::ReplicationFactor;
-use treering_replication::quorum::{SLOPPY_QUORUM, leaves};
+use treering_replication::quorum::SLOPPY_QUORUM;
 use treering_replication::version::Conflict;
 
 /// The timeout for a peer's status. It covers a new TLS connection at 500 ms round trips.
@@ -133,10 +133,10 @@ impl AdminService {
                 .await;
         let mut status = local_status.unwrap_or_default();
         if request.with_roots {
-            let (state, store) = (self.meta.state(), Arc::clone(self.driver.store()));
+            let (state, driver) = (self.meta.state(), Arc::clone(&self.driver));
             let reading = tokio::task::spawn_blocking(move || {
                 let read_roots = |(id, keyspace): (KeyspaceId, &Keyspace)| {
-                    let by_tablet = leaves::roots(&*store, id, keyspace).ok()??;
+                    let by_tablet = driver.roots(id, keyspace)?;
                     Some(Roots { keyspace: keyspace.settings().name.clone(), by_tablet })
                 };
                 let keyspaces = state.cluster.keyspaces();

@@ -11,7 +11,7 @@ const LAYERS: [(&str, &str); 6] = [
     ),
     (
         "dataplane",
-        "base admission net driver keyspace_names metrics service dynamodb threads compat",
+        "base admission net driver keyspace_names metrics service copies dynamodb threads compat",
     ),
     (
         "dynamodb",
