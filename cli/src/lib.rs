@@ -3,6 +3,9 @@
 //! The API of this crate serves only that program. It is unstable, and may change in any release.
 //! Doc comments on the clap types are the text of `--help`.
 //!
+//! Rust compiles an `async fn` in the crate that awaits it, and the release build does not optimize
+//! `treering-server`. A loop over entries therefore returns a boxed future, which is compiled here.
+//!
 //! | module | purpose |
 //! | --- | --- |
 //! | [`base`] | Exit codes, output, escaping and limits. |
@@ -36,7 +39,6 @@ pub mod fuzz {
 
 use base::exit::Result;
 use clap::Subcommand;
-use futures_util::future::LocalBoxFuture;
 use restore::OpenNodeBackups;
 
 /// The commands that act on a running cluster.
@@ -68,15 +70,14 @@ pub enum ClientCommand {
 
 impl ClientCommand {
     /// Runs the command and prints its result. Only a restore calls `open_node_backups`.
-    pub fn run(self, open_node_backups: OpenNodeBackups) -> LocalBoxFuture<'static, Result<()>> {
-        // Boxed, so that the futures are compiled with the optimization level of this crate.
+    pub async fn run(self, open_node_backups: OpenNodeBackups) -> Result<()> {
         match self {
-            ClientCommand::Kv(command) => Box::pin(command.run()),
-            ClientCommand::Cluster(command) => Box::pin(command.run()),
-            ClientCommand::Autoscale(command) => Box::pin(command.run()),
-            ClientCommand::Archive(command) => Box::pin(command.run()),
-            ClientCommand::Restore(command) => Box::pin(command.run(open_node_backups)),
-            ClientCommand::Interchange(command) => Box::pin(command.run()),
+            ClientCommand::Kv(command) => Box::pin(command.run()).await,
+            ClientCommand::Cluster(command) => Box::pin(command.run()).await,
+            ClientCommand::Autoscale(command) => Box::pin(command.run()).await,
+            ClientCommand::Archive(command) => Box::pin(command.run()).await,
+            ClientCommand::Restore(command) => Box::pin(command.run(open_node_backups)).await,
+            ClientCommand::Interchange(command) => Box::pin(command.run()).await,
         }
     }
 }

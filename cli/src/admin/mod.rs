@@ -283,7 +283,9 @@ impl KeyspaceCommand {
         match self {
             KeyspaceCommand::List { target } => {
                 let mut status = fetch_status(&target, false, false).await?;
-                status.keyspaces.sort_by(|one, other| one.name.cmp(&other.name));
+                tiny_sort::stable::sort_by(&mut status.keyspaces, |one, other| {
+                    one.name.cmp(&other.name)
+                });
                 match target.json {
                     true => output::print(keyspaces::json_lines(&status))?,
                     false => output::print(keyspaces::table(&status))?,

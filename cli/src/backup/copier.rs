@@ -10,6 +10,7 @@ use crate::base::exit::{Exit, Result};
 use crate::base::system::run_blocking;
 use crate::connection::cluster::Connection;
 use crate::connection::session::{Session, strict_quorum};
+use futures_util::future::LocalBoxFuture;
 use futures_util::stream::{self, StreamExt};
 use indicatif::{HumanBytes, ProgressBar};
 use prost::Message;
@@ -139,42 +140,47 @@ impl<'a> Copier<'a> {
     }
 
     /// Appends a tablet's entries.
-    async fn copy_tablet(
-        &self,
-        session: Session<'_>,
+    fn copy_tablet<'b>(
+        &'b self,
+        session: Session<'b>,
         tablet: Segment,
         mut writer: DataWriter,
-        is_cancelled: &dyn Fn() -> bool,
-    ) -> Result<DataWriter> {
-        let (keyspace, options) = (session.keyspace.to_owned(), strict_quorum());
-        let scan = ScanRequest { keyspace, segment: Some(tablet), options, ..Default::default() };
-        let (mut pages, explain) = (Pages::new(session.failover(), scan), |it| session.explain(it));
-        let mut next_page = async || {
-            let Some(page) = pages.next().await.map_err(explain)? else { return Ok(None) };
-            if is_cancelled() {
-                return Err(Exit::Failed.with_message("the scan was cancelled"));
-            }
-            Ok(Some(page.entries))
-        };
-        loop {
-            let entries = match next_page().await {
-                Ok(Some(entries)) => entries,
-                Ok(None) => return Ok(writer),
-                Err(error) => {
-                    // Aborting an upload blocks.
-                    return run_blocking(|| {
-                        drop(writer);
-                        Err(error)
-                    })
-                    .await;
+        is_cancelled: &'b dyn Fn() -> bool,
+    ) -> LocalBoxFuture<'b, Result<DataWriter>> {
+        Box::pin(async move {
+            let (keyspace, options) = (session.keyspace.to_owned(), strict_quorum());
+            let scan =
+                ScanRequest { keyspace, segment: Some(tablet), options, ..Default::default() };
+            let (mut pages, explain) =
+                (Pages::new(session.failover(), scan), |it| session.explain(it));
+            let mut next_page = async || {
+                let Some(page) = pages.next().await.map_err(explain)? else { return Ok(None) };
+                if is_cancelled() {
+                    return Err(Exit::Failed.with_message("the scan was cancelled"));
                 }
+                Ok(Some(page.entries))
             };
-            if !entries.is_empty() {
-                let bytes: usize = entries.iter().map(Entry::encoded_len).sum();
-                self.received_bytes.set(self.received_bytes.get() + bytes as u64);
-                self.progress.set_message(format!(", {}", HumanBytes(self.received_bytes.get())));
-                writer = run_blocking(|| writer.append(entries).map(|()| writer)).await?;
+            loop {
+                let entries = match next_page().await {
+                    Ok(Some(entries)) => entries,
+                    Ok(None) => return Ok(writer),
+                    Err(error) => {
+                        // Aborting an upload blocks.
+                        return run_blocking(|| {
+                            drop(writer);
+                            Err(error)
+                        })
+                        .await;
+                    }
+                };
+                if !entries.is_empty() {
+                    let bytes: usize = entries.iter().map(Entry::encoded_len).sum();
+                    self.received_bytes.set(self.received_bytes.get() + bytes as u64);
+                    self.progress
+                        .set_message(format!(", {}", HumanBytes(self.received_bytes.get())));
+                    writer = run_blocking(|| writer.append(entries).map(|()| writer)).await?;
+                }
             }
-        }
+        })
     }
 }

@@ -5,7 +5,7 @@ use super::merge::Merger;
 use crate::base::exit::CommandError;
 use crate::base::system::run_blocking;
 use crate::connection::cluster::Connection;
-use futures_util::future::join_all;
+use futures_util::future::{LocalBoxFuture, join_all};
 use std::cell::OnceCell;
 use std::convert::Infallible;
 use std::time::Duration;
@@ -132,33 +132,37 @@ impl Hold {
     }
 
     /// Adds the changes of a keyspace up to `version` to `merger`.
-    pub(super) async fn read_changes(
-        &self,
-        connection: &Connection,
-        name: &str,
+    pub(super) fn read_changes<'a>(
+        &'a self,
+        connection: &'a Connection,
+        name: &'a str,
         version: u64,
         mut merger: Merger,
-    ) -> Result<Merger> {
-        let request = ChangesRequest { until_version: Some(version), ..self.request(name, None) };
-        let session = connection.session(name);
-        let mut pages = Pages::new(session.failover(), request);
-        let explain = |error| {
-            if let CallError::Failed(failure) = &error
-                && let Some(gap @ HoldError::Gap(_)) = classify(name, &failure.status)
-            {
-                return gap;
+    ) -> LocalBoxFuture<'a, Result<Merger>> {
+        Box::pin(async move {
+            let request =
+                ChangesRequest { until_version: Some(version), ..self.request(name, None) };
+            let session = connection.session(name);
+            let mut pages = Pages::new(session.failover(), request);
+            let explain = |error| {
+                if let CallError::Failed(failure) = &error
+                    && let Some(gap @ HoldError::Gap(_)) = classify(name, &failure.status)
+                {
+                    return gap;
+                }
+                session.explain(error).into()
+            };
+            while let Some(page) = pages.next().await.map_err(explain)? {
+                let changes =
+                    page.changes.into_iter().map(|Change { key, sort, value, .. }| Entry {
+                        key,
+                        sort,
+                        values: Vec::from_iter(value),
+                        ..Entry::default()
+                    });
+                merger = run_blocking(|| merger.extend(changes).map(|()| merger)).await?;
             }
-            session.explain(error).into()
-        };
-        while let Some(page) = pages.next().await.map_err(explain)? {
-            let changes = page.changes.into_iter().map(|Change { key, sort, value, .. }| Entry {
-                key,
-                sort,
-                values: Vec::from_iter(value),
-                ..Entry::default()
-            });
-            merger = run_blocking(|| merger.extend(changes).map(|()| merger)).await?;
-        }
-        Ok(merger)
+            Ok(merger)
+        })
     }
 }

@@ -78,7 +78,7 @@ impl<'a> Session<'a> {
         let (mut nodes, turn): (Vec<&Node>, _) = (nodes.iter().collect(), turn.get());
         self.connection.turn.set(turn + 1);
         match self.destination {
-            Destination::Prefer(ids) => nodes.sort_by_key(|node| {
+            Destination::Prefer(ids) => tiny_sort::stable::sort_by_key(&mut nodes, |node| {
                 let position = ids.iter().position(|id| Some(*id) == node.id);
                 (node.is_last, position.map_or(usize::MAX, |it| (it + turn) % ids.len()))
             }),

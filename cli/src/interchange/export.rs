@@ -17,6 +17,7 @@ use crate::connection::dynamodb::{Catalog, Tables};
 use crate::connection::session::Destination;
 use crate::options::level::Consistency;
 use crate::options::segment::parse_segment;
+use futures_util::future::LocalBoxFuture;
 use futures_util::stream::{self, TryStreamExt};
 use serde_json::json;
 use std::io::IsTerminal;
@@ -82,7 +83,7 @@ impl Export {
         let totals = match path {
             Some(path) => {
                 let mut file = PartialFile::create(path, self.force)?;
-                let write = |bytes: &[u8]| file.write(bytes).map(|()| true);
+                let write = &mut |bytes: &[u8]| file.write(bytes).map(|()| true);
                 let totals = until_interrupted(self.copy(encoder, true, write)).await;
                 let totals = totals.map_err(|error| {
                     let (cause, path) = (error.message, path.display());
@@ -91,7 +92,7 @@ impl Export {
                 file.finish()?;
                 totals
             }
-            None => self.copy(encoder, false, output::write).await?,
+            None => self.copy(encoder, false, &mut output::write).await?,
         };
         let Some(Totals { entry_count, row_count, bytes }) = totals else { return Ok(()) };
         let keyspace = &self.session.keyspace;
@@ -144,72 +145,76 @@ impl Export {
     }
 
     /// Passes all rows to `write`. Returns `None` if that returns false because of a closed pipe.
-    async fn copy(
-        &self,
+    fn copy<'a>(
+        &'a self,
         encoder: Encoder,
         shows_progress: bool,
-        mut write: impl FnMut(&[u8]) -> Result<bool>,
-    ) -> Result<Option<Totals>> {
-        let (segments, (connection, routes)) = (self.segments()?, self.session.connect().await?);
-        let session = connection.session(&self.session.keyspace);
-        let Consistency { level, replicas } = self.session.level;
-        // An export at a lower level must work without the leader that this check needs.
-        if let Some(catalog) = Catalog::of(session, &routes).filter(|_| level == Level::Quorum)
-            && catalog.tables().await? == Tables::Live
-        {
-            output::print_stderr(
-                "warning: an export is not a snapshot, so DynamoDB tables that change meanwhile \
+        write: &'a mut dyn FnMut(&[u8]) -> Result<bool>,
+    ) -> LocalBoxFuture<'a, Result<Option<Totals>>> {
+        Box::pin(async move {
+            let (segments, (connection, routes)) =
+                (self.segments()?, self.session.connect().await?);
+            let session = connection.session(&self.session.keyspace);
+            let Consistency { level, replicas } = self.session.level;
+            // An export at a lower level must work without the leader that this check needs.
+            if let Some(catalog) = Catalog::of(session, &routes).filter(|_| level == Level::Quorum)
+                && catalog.tables().await? == Tables::Live
+            {
+                output::print_stderr(
+                    "warning: an export is not a snapshot, so DynamoDB tables that change meanwhile \
                  may disagree with their indexes and streams; prefer `treering backup --cluster`",
-            );
-        }
-        let options =
-            ReadOptions { level: level.into(), replicas, strict: true, ..Default::default() };
-        let mut pages = stream::select_all(segments.enumerate().map(|(number, segment)| {
-            let (keyspace, segment) = (session.keyspace.to_owned(), Some(segment));
-            let scan = ScanRequest { keyspace, segment, options: Some(options), ..<_>::default() };
-            let pages = Pages::new(session.at(Destination::Nth(number)).failover(), scan);
-            Box::pin(stream::try_unfold(pages, async |mut pages| {
-                pages.next().await.map(|page| page.map(|page| (page.entries, pages)))
-            }))
-        }));
-        let progress = progress_counter(shows_progress && !self.session.is_json());
-        let mut totals = Totals::default();
-        let mut rows = if self.bom { "\u{feff}".into() } else { Vec::new() };
-        let mut table = TableWriter::open(&self.table, encoder)?;
-        if table.is_none() {
-            encoder.put_header(&mut rows);
-        }
-        let mut write = |rows: &[u8]| {
-            totals.bytes += rows.len() as u64;
-            write(rows)
-        };
-        loop {
-            if !write(&rows)? {
-                return Ok(None);
+                );
             }
-            rows.clear();
-            let page = pages.try_next().await.map_err(|error| {
-                let rows = counted(totals.row_count, "row");
-                session.explain(error).after(format!("the export stopped after {rows}"))
-            })?;
-            let Some(entries) = page else { break };
-            for entry in entries.iter().filter(|entry| !entry.values.is_empty()) {
-                if let Some(table) = &mut table {
-                    table.put_entry(entry, &mut rows)?;
-                } else {
-                    warn_if_too_large(entry);
-                    encoder.put_entry(entry, &mut rows);
+            let options =
+                ReadOptions { level: level.into(), replicas, strict: true, ..Default::default() };
+            let mut pages = stream::select_all(segments.enumerate().map(|(number, segment)| {
+                let (keyspace, segment) = (session.keyspace.to_owned(), Some(segment));
+                let scan =
+                    ScanRequest { keyspace, segment, options: Some(options), ..<_>::default() };
+                let pages = Pages::new(session.at(Destination::Nth(number)).failover(), scan);
+                Box::pin(stream::try_unfold(pages, async |mut pages| {
+                    pages.next().await.map(|page| page.map(|page| (page.entries, pages)))
+                }))
+            }));
+            let progress = progress_counter(shows_progress && !self.session.is_json());
+            let mut totals = Totals::default();
+            let mut rows = if self.bom { "\u{feff}".into() } else { Vec::new() };
+            let mut table = TableWriter::open(&self.table, encoder)?;
+            if table.is_none() {
+                encoder.put_header(&mut rows);
+            }
+            let mut write = |rows: &[u8]| {
+                totals.bytes += rows.len() as u64;
+                write(rows)
+            };
+            loop {
+                if !write(&rows)? {
+                    return Ok(None);
                 }
-                totals.entry_count += 1;
-                totals.row_count += entry.values.len() as u64;
+                rows.clear();
+                let page = pages.try_next().await.map_err(|error| {
+                    let rows = counted(totals.row_count, "row");
+                    session.explain(error).after(format!("the export stopped after {rows}"))
+                })?;
+                let Some(entries) = page else { break };
+                for entry in entries.iter().filter(|entry| !entry.values.is_empty()) {
+                    if let Some(table) = &mut table {
+                        table.put_entry(entry, &mut rows)?;
+                    } else {
+                        warn_if_too_large(entry);
+                        encoder.put_entry(entry, &mut rows);
+                    }
+                    totals.entry_count += 1;
+                    totals.row_count += entry.values.len() as u64;
+                }
+                progress.set_position(totals.row_count);
             }
-            progress.set_position(totals.row_count);
-        }
-        let Some(table) = table else { return Ok(Some(totals)) };
-        progress.finish_and_clear();
-        table.notices().for_each(output::print_stderr);
-        let is_complete = table.finish(write).await?;
-        Ok(is_complete.then_some(totals))
+            let Some(table) = table else { return Ok(Some(totals)) };
+            progress.finish_and_clear();
+            table.notices().for_each(output::print_stderr);
+            let is_complete = table.finish(write).await?;
+            Ok(is_complete.then_some(totals))
+        })
     }
 }
 

@@ -13,6 +13,7 @@ use crate::connection::bulk_loads::has_loads;
 use crate::connection::dynamodb::Catalog;
 use crate::connection::routes::TabletCount;
 use crate::connection::writer::Writer;
+use futures_util::future::LocalBoxFuture;
 use indicatif::ProgressBar;
 use serde_json::json;
 use std::collections::VecDeque;
@@ -134,60 +135,62 @@ impl Import {
     }
 
     /// Writes all entries, up to the first error in the input.
-    async fn copy(
+    fn copy<'a>(
         mut parsed: mpsc::Receiver<Parsed>,
         order: Order,
-        mut scheduler: Option<Scheduler<'_>>,
-        progress: &ProgressBar,
-        state: &mut State,
-    ) -> Result<()> {
-        let (mut messages, mut end) = (Vec::new(), None);
-        let (tallies, error) = loop {
-            let is_done =
-                |it: &Rc<Batch>| scheduler.is_none() || matches!(it.result.get(), Some(Ok(())));
-            while state.batches.front().is_some_and(is_done) {
-                state.pop_batch();
-                progress.set_position(state.row_count + state.unsettled.0);
+        mut scheduler: Option<Scheduler<'a>>,
+        progress: &'a ProgressBar,
+        state: &'a mut State,
+    ) -> LocalBoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            let (mut messages, mut end) = (Vec::new(), None);
+            let (tallies, error) = loop {
+                let is_done =
+                    |it: &Rc<Batch>| scheduler.is_none() || matches!(it.result.get(), Some(Ok(())));
+                while state.batches.front().is_some_and(is_done) {
+                    state.pop_batch();
+                    progress.set_position(state.row_count + state.unsettled.0);
+                }
+                if let Some(end) = end.take_if(|_| state.batches.is_empty()) {
+                    break end;
+                }
+                if let Some(scheduler) = &mut scheduler {
+                    scheduler.start_due(&state.batches)?;
+                }
+                let has_room = end.is_none() && state.batches.len() < order.batch_count_max();
+                tokio::select! {
+                    biased;
+                    Some(()) = async { scheduler.as_mut()?.next().await } => continue,
+                    () = receive_batch(&mut parsed, &mut messages), if has_room => {}
+                }
+                if messages.is_empty() {
+                    let message = "internal error: the thread that reads the input failed";
+                    return Err(Exit::Failed.with_message(message));
+                }
+                let index = state.batches.len();
+                end = state.add_batch(messages.drain(..));
+                if let (Some(scheduler), Some(batch)) = (&mut scheduler, state.batches.get(index)) {
+                    scheduler.admit(batch).await?;
+                }
+            };
+            state.tallies = tallies;
+            if let (None, Some(scheduler)) = (&error, scheduler) {
+                scheduler.complete().await?;
             }
-            if let Some(end) = end.take_if(|_| state.batches.is_empty()) {
-                break end;
-            }
-            if let Some(scheduler) = &mut scheduler {
-                scheduler.start_due(&state.batches)?;
-            }
-            let has_room = end.is_none() && state.batches.len() < order.batch_count_max();
-            tokio::select! {
-                biased;
-                Some(()) = async { scheduler.as_mut()?.next().await } => continue,
-                () = receive_batch(&mut parsed, &mut messages), if has_room => {}
-            }
-            if messages.is_empty() {
-                let message = "internal error: the thread that reads the input failed";
-                return Err(Exit::Failed.with_message(message));
-            }
-            let index = state.batches.len();
-            end = state.add_batch(messages.drain(..));
-            if let (Some(scheduler), Some(batch)) = (&mut scheduler, state.batches.get(index)) {
-                scheduler.admit(batch).await?;
-            }
-        };
-        state.tallies = tallies;
-        if let (None, Some(scheduler)) = (&error, scheduler) {
-            scheduler.complete().await?;
-        }
-        let message = match error {
-            None | Some(ReadError::Stopped) => return Ok(()),
-            Some(ReadError::Input(InputError { line, message })) => {
-                state.next_line = state.next_line.max(line);
-                format!("line {line}: {message}")
-            }
-            Some(ReadError::TemporaryFile(error)) => format!(
-                "cannot sort the rows in {}: {error}; set TMPDIR to a directory with space for the \
+            let message = match error {
+                None | Some(ReadError::Stopped) => return Ok(()),
+                Some(ReadError::Input(InputError { line, message })) => {
+                    state.next_line = state.next_line.max(line);
+                    format!("line {line}: {message}")
+                }
+                Some(ReadError::TemporaryFile(error)) => format!(
+                    "cannot sort the rows in {}: {error}; set TMPDIR to a directory with space for the \
                  whole input, or pipe the input in without --presort",
-                std::env::temp_dir().display()
-            ),
-        };
-        Err(Exit::Failed.with_message(message))
+                    std::env::temp_dir().display()
+                ),
+            };
+            Err(Exit::Failed.with_message(message))
+        })
     }
 
     /// Accounts for unfinished batches, and adds to `error` what was written and how to continue.

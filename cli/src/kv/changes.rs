@@ -7,6 +7,7 @@ use crate::connection::errors::explain_or_upgrade;
 use crate::options::encoding::from_hex;
 use crate::options::segment::parse_segment;
 use bytes::Bytes;
+use futures_util::future::LocalBoxFuture;
 use std::ffi::OsString;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -98,24 +99,29 @@ impl Changes {
         })
     }
 
-    async fn print_all(&self, pages: &mut Pages<ChangesRequest>) -> Result<()> {
-        let mut cursor = Bytes::new();
-        while let Some(page) =
-            pages.next().await.map_err(|it| explain_or_upgrade(it, UNSUPPORTED))?
-        {
-            let lines: String = page.changes.iter().map(|change| self.line(change)).collect();
-            if !output::write(lines.as_bytes())? {
-                break;
+    fn print_all<'a>(
+        &'a self,
+        pages: &'a mut Pages<ChangesRequest>,
+    ) -> LocalBoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            let mut cursor = Bytes::new();
+            while let Some(page) =
+                pages.next().await.map_err(|it| explain_or_upgrade(it, UNSUPPORTED))?
+            {
+                let lines: String = page.changes.iter().map(|change| self.line(change)).collect();
+                if !output::write(lines.as_bytes())? {
+                    break;
+                }
+                if let Some(path) = self.cursor_file.as_deref().filter(|_| page.cursor != cursor) {
+                    cursor_file::store(path, &page.cursor)?;
+                }
+                cursor = page.cursor;
             }
-            if let Some(path) = self.cursor_file.as_deref().filter(|_| page.cursor != cursor) {
-                cursor_file::store(path, &page.cursor)?;
+            if self.print_cursor {
+                output::print_stderr(&hex::encode(cursor));
             }
-            cursor = page.cursor;
-        }
-        if self.print_cursor {
-            output::print_stderr(&hex::encode(cursor));
-        }
-        Ok(())
+            Ok(())
+        })
     }
 
     /// Formats a change, including the newline.

@@ -8,6 +8,7 @@ use crate::connection::errors::{explain, explain_or_upgrade};
 use crate::options::encoding::from_hex;
 use crate::options::segment::parse_segment;
 use bytes::Bytes;
+use futures_util::future::LocalBoxFuture;
 use std::ffi::OsString;
 use std::time::Duration;
 use treering_client::proto::scan_response::Entry;
@@ -87,31 +88,37 @@ impl Scan {
     }
 
     /// Prints all pages, and keeps the `cursor` of the last one that was printed.
-    async fn print_all(&self, mut pages: Pages<ScanRequest>, cursor: &mut Bytes) -> Result<()> {
-        let mut has_warned = false;
-        let to_error = |error| match &error {
-            // Every version has scans, so only another service fails without a message.
-            CallError::Failed(failure) if failure.status.message().is_empty() => explain(error),
-            _ => explain_or_upgrade(error, NO_CURSORS),
-        };
-        while let Some(page) = pages.next().await.map_err(to_error)? {
-            if self.print_cursor && page.cursor.is_empty() {
-                return Err(Exit::Failed.with_message(NO_CURSORS));
+    fn print_all<'a>(
+        &'a self,
+        mut pages: Pages<ScanRequest>,
+        cursor: &'a mut Bytes,
+    ) -> LocalBoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            let mut has_warned = false;
+            let to_error = |error| match &error {
+                // Every version has scans, so only another service fails without a message.
+                CallError::Failed(failure) if failure.status.message().is_empty() => explain(error),
+                _ => explain_or_upgrade(error, NO_CURSORS),
+            };
+            while let Some(page) = pages.next().await.map_err(to_error)? {
+                if self.print_cursor && page.cursor.is_empty() {
+                    return Err(Exit::Failed.with_message(NO_CURSORS));
+                }
+                if page.substitutes > 0 && !std::mem::replace(&mut has_warned, true) {
+                    output::print_stderr(SUBSTITUTES_WARNING);
+                }
+                let lines: Vec<_> = page.entries.iter().map(|entry| self.line(entry)).collect();
+                if !output::write(&lines.concat())? {
+                    break;
+                }
+                let is_at_limit = self.limit > 0 && pages.request().limit == 0;
+                if self.print_cursor && is_at_limit && !page.is_last {
+                    output::print_stderr(&hex::encode(&page.cursor));
+                }
+                *cursor = page.cursor;
             }
-            if page.substitutes > 0 && !std::mem::replace(&mut has_warned, true) {
-                output::print_stderr(SUBSTITUTES_WARNING);
-            }
-            let lines: Vec<_> = page.entries.iter().map(|entry| self.line(entry)).collect();
-            if !output::write(&lines.concat())? {
-                break;
-            }
-            let is_at_limit = self.limit > 0 && pages.request().limit == 0;
-            if self.print_cursor && is_at_limit && !page.is_last {
-                output::print_stderr(&hex::encode(&page.cursor));
-            }
-            *cursor = page.cursor;
-        }
-        Ok(())
+            Ok(())
+        })
     }
 
     /// Formats an entry, including the newline.

@@ -11,7 +11,7 @@ pub(crate) type Factor = (u32, HashMap<String, u32>);
 pub(crate) fn format_factor((replicas, datacenters): &Factor) -> String {
     let parts = datacenters.iter().map(|(name, count)| format!("{}={count}", escape(name)));
     let mut parts = Vec::from_iter(parts);
-    parts.sort();
+    tiny_sort::stable::sort(&mut parts);
     if parts.is_empty() { replicas.to_string() } else { parts.join(",") }
 }
 

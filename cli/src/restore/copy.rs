@@ -16,6 +16,7 @@ use crate::connection::bulk_loads::has_loads;
 use crate::connection::cluster::Connection;
 use crate::connection::session::OPERATION_TIMEOUT_MS;
 use crate::connection::writer::{Job, Row, Writer};
+use futures_util::future::LocalBoxFuture;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use indicatif::ProgressBar;
 use std::sync::Arc;
@@ -35,73 +36,77 @@ const TARGET_LATENCY: Duration = Duration::from_secs(1);
 
 /// Writes the entries of a keyspace that follow `start`, and passes each later checkpoint to
 /// `record`. A merge skips the entries that have a value in the cluster.
-pub(super) async fn keyspace(
-    connection: &Connection,
-    source: &Arc<dyn Source>,
-    plan: &Plan,
+pub(super) fn keyspace<'a>(
+    connection: &'a Connection,
+    source: &'a Arc<dyn Source>,
+    plan: &'a Plan,
     is_merge: bool,
-    bar: &ProgressBar,
+    bar: &'a ProgressBar,
     start: Checkpoint,
-    mut record: impl FnMut(&Checkpoint),
-) -> Result<()> {
-    let (level, timeout_ms) = (Level::Quorum.into(), OPERATION_TIMEOUT_MS);
-    let options = WriteOptions { level, timeout_ms, strict: true, ..WriteOptions::default() };
-    let session = connection.session(&plan.name).awaiting_keyspace();
-    let writer = Writer::new(session, session.routes().await?.0, options)?;
-    let tablet_count = has_loads(&writer.routes.latest()).then(|| writer.routes.tablet_count());
-    let (sender, mut receiver) = mpsc::channel::<Batch>(1);
-    let (mut frontier, mut batch_count) = (Frontier::new(start.clone()), 0);
-    let (source, name, parts) = (Arc::clone(source), plan.source_name.clone(), plan.parts.clone());
-    // A source may skip or sort for a long time, and a signal must end the process meanwhile.
-    let reading = run_detached(move || {
-        // The channel closes only if a write has failed, and that error is reported instead.
-        let send =
-            |batch| sender.blocking_send(batch).map_err(|_| Exit::Failed.with_message("aborted"));
-        batches::read(&*source, &name, &parts, start, tablet_count.as_ref(), send)
-    });
-    let write = async |number: u64, batch: Batch| -> Result<(u64, Checkpoint, u64, Duration)> {
-        let Batch { node, mut entries, weight, mut end } = batch;
-        let (started, bytes) = (Instant::now(), end.counts.bytes);
-        let routes = writer.routes.latest();
-        let token = entries.first().map_or(0, |entry| token_of(&entry.key));
-        let tablet = routes.tablets.get(tablet_of(token, routes.tablets.len()));
-        let session = session.at_node_or(node, tablet.map_or(&[], |it| &it.members));
-        if is_merge {
-            end.counts.keep(existing::remove(session, &mut entries).await?);
-        }
-        if is_merge && routes.is_raft {
-            conditional::put_if_absent(session, &entries, options).await?;
-        } else {
-            // A merge keeps a concurrent write as a sibling, except with the `local` engine.
-            write_entries(&writer, node, &entries, is_merge && node.is_none()).await?;
-        }
-        bar.inc(bytes);
-        Ok((number, end, weight, started.elapsed()))
-    };
-    let writing = async {
-        let (mut in_flight, mut bytes, mut window) = (FuturesUnordered::new(), 0, 1);
-        loop {
-            let has_room = in_flight.len() < window && bytes < IN_FLIGHT_BYTES_MAX;
-            tokio::select! {
-                Some(batch) = receiver.recv(), if has_room => {
-                    bytes += batch.weight;
-                    in_flight.push(write(batch_count, batch));
-                    batch_count += 1;
-                }
-                Some(written) = in_flight.next() => {
-                    let (number, end, written_bytes, latency) = written?;
-                    if let Some(checkpoint) = frontier.acknowledge(number, end) {
-                        record(checkpoint);
-                    }
-                    bytes -= written_bytes;
-                    window = if latency <= TARGET_LATENCY { window + 1 } else { window / 2 };
-                    window = window.clamp(1, WINDOW_COUNT_MAX);
-                }
-                else => return Ok(()),
+    record: &'a mut dyn FnMut(&Checkpoint),
+) -> LocalBoxFuture<'a, Result<()>> {
+    Box::pin(async move {
+        let (level, timeout_ms) = (Level::Quorum.into(), OPERATION_TIMEOUT_MS);
+        let options = WriteOptions { level, timeout_ms, strict: true, ..WriteOptions::default() };
+        let session = connection.session(&plan.name).awaiting_keyspace();
+        let writer = Writer::new(session, session.routes().await?.0, options)?;
+        let tablet_count = has_loads(&writer.routes.latest()).then(|| writer.routes.tablet_count());
+        let (sender, mut receiver) = mpsc::channel::<Batch>(1);
+        let (mut frontier, mut batch_count) = (Frontier::new(start.clone()), 0);
+        let (source, name, parts) =
+            (Arc::clone(source), plan.source_name.clone(), plan.parts.clone());
+        // A source may skip or sort for a long time, and a signal must end the process meanwhile.
+        let reading = run_detached(move || {
+            // The channel closes only if a write has failed, and that error is reported instead.
+            let send = |batch| {
+                sender.blocking_send(batch).map_err(|_| Exit::Failed.with_message("aborted"))
+            };
+            batches::read(&*source, &name, &parts, start, tablet_count.as_ref(), send)
+        });
+        let write = async |number: u64, batch: Batch| -> Result<(u64, Checkpoint, u64, Duration)> {
+            let Batch { node, mut entries, weight, mut end } = batch;
+            let (started, bytes) = (Instant::now(), end.counts.bytes);
+            let routes = writer.routes.latest();
+            let token = entries.first().map_or(0, |entry| token_of(&entry.key));
+            let tablet = routes.tablets.get(tablet_of(token, routes.tablets.len()));
+            let session = session.at_node_or(node, tablet.map_or(&[], |it| &it.members));
+            if is_merge {
+                end.counts.keep(existing::remove(session, &mut entries).await?);
             }
-        }
-    };
-    tokio::try_join!(reading, writing).map(drop)
+            if is_merge && routes.is_raft {
+                conditional::put_if_absent(session, &entries, options).await?;
+            } else {
+                // A merge keeps a concurrent write as a sibling, except with the `local` engine.
+                write_entries(&writer, node, &entries, is_merge && node.is_none()).await?;
+            }
+            bar.inc(bytes);
+            Ok((number, end, weight, started.elapsed()))
+        };
+        let writing = async {
+            let (mut in_flight, mut bytes, mut window) = (FuturesUnordered::new(), 0, 1);
+            loop {
+                let has_room = in_flight.len() < window && bytes < IN_FLIGHT_BYTES_MAX;
+                tokio::select! {
+                    Some(batch) = receiver.recv(), if has_room => {
+                        bytes += batch.weight;
+                        in_flight.push(write(batch_count, batch));
+                        batch_count += 1;
+                    }
+                    Some(written) = in_flight.next() => {
+                        let (number, end, written_bytes, latency) = written?;
+                        if let Some(checkpoint) = frontier.acknowledge(number, end) {
+                            record(checkpoint);
+                        }
+                        bytes -= written_bytes;
+                        window = if latency <= TARGET_LATENCY { window + 1 } else { window / 2 };
+                        window = window.clamp(1, WINDOW_COUNT_MAX);
+                    }
+                    else => return Ok(()),
+                }
+            }
+        };
+        tokio::try_join!(reading, writing).map(drop)
+    })
 }
 
 async fn write_entries(

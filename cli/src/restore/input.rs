@@ -135,7 +135,7 @@ enum Kind {
 fn list(directory: &Path) -> Result<Vec<PathBuf>> {
     let paths = directory.read_dir().and_then(|files| files.map(|it| Ok(it?.path())).collect());
     let mut paths: Vec<_> = paths.map_err(CommandError::file(directory))?;
-    paths.sort();
+    tiny_sort::stable::sort(&mut paths);
     Ok(paths)
 }
 

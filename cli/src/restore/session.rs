@@ -215,7 +215,7 @@ impl Session<'_> {
         let mut next_save = Instant::now();
         for (index, plan) in plans.iter().enumerate() {
             let start = progress.keyspaces[index].checkpoint.clone();
-            let record = |checkpoint: &Checkpoint| {
+            let record = &mut |checkpoint: &Checkpoint| {
                 progress.keyspaces[index].checkpoint.clone_from(checkpoint);
                 if !arguments.is_in_place()
                     && checkpoint.counts != Default::default()

@@ -72,7 +72,7 @@ pub(crate) fn stored_heading(status: &ArchiveStatus, is_encrypted: bool) -> Stri
 /// Returns a table with one row for each window, and the problems.
 pub(crate) fn details(status: &ArchiveStatus) -> String {
     let mut keyspaces = Vec::from_iter(&status.keyspaces);
-    keyspaces.sort_by_key(|&it| (&it.name, it.id));
+    tiny_sort::stable::sort_by_key(&mut keyspaces, |&it| (&it.name, it.id));
     let mut table = vec![["KEYSPACE", "RESTORABLE FROM", "TO", "BASE", "STATE"].map(str::to_owned)];
     table.extend(keyspaces.iter().flat_map(|keyspace| rows(status, keyspace)));
     let table = if keyspaces.is_empty() { String::new() } else { align_columns(&table) };

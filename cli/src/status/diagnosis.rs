@@ -152,7 +152,7 @@ pub fn diagnose(status: &StatusResponse) -> Vec<Problem> {
         archive,
     ];
     let mut problems: Vec<Problem> = checks.iter().filter_map(|check| check(status)).collect();
-    problems.sort_by_key(|problem| problem.severity);
+    tiny_sort::stable::sort_by_key(&mut problems, |problem| problem.severity);
     problems
 }
 

@@ -50,6 +50,8 @@ fn busiest<'a, T, Id: Ord>(
         }
     }
     let mut spots: Vec<_> = spots.into_values().collect();
-    spots.sort_by(|one, other| other.requests_per_s.total_cmp(&one.requests_per_s));
+    tiny_sort::stable::sort_by(&mut spots, |one, other| {
+        other.requests_per_s.total_cmp(&one.requests_per_s)
+    });
     spots
 }
