@@ -153,9 +153,7 @@ impl Autoscaler {
                 .map(|keyspace| keyspace.settings())
                 .find(|settings| settings.engine == "local")
                 .map(|settings| settings.name.clone()),
-            // A Raft group may be unable to split until a node has returned.
-            is_moving: keyspaces()
-                .any(|it| it.moves_left() > 0 || it.is_splitting() && down.is_empty()),
+            is_moving: state.delays_scaling(!down.is_empty()),
         }
     }
 

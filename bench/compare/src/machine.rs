@@ -78,20 +78,17 @@ pub(crate) fn peak_rss_bytes() -> u64 {
 /// Returns the sum of `visit` over the files under `directory`. Skips the files that a running
 /// engine deletes meanwhile.
 fn sum_over_files(directory: &Path, visit: fn(&Path) -> io::Result<u64>) -> Result<u64, String> {
-    let describe = |path: &Path, error| format!("{}: {error}", path.display());
-    let entries = std::fs::read_dir(directory).map_err(|error| describe(directory, error))?;
-    let visit_entry = |entry: io::Result<std::fs::DirEntry>| {
-        let path = entry.map_err(|error| describe(directory, error))?.path();
-        if path.is_dir() {
-            let sum = sum_over_files(&path, visit);
-            return if path.exists() { sum } else { sum.or(Ok(0)) };
+    fn sum(path: &Path, visit: fn(&Path) -> io::Result<u64>) -> io::Result<u64> {
+        if !path.is_dir() {
+            return visit(path);
         }
-        match visit(&path) {
+        let visit_entry = |entry: io::Result<std::fs::DirEntry>| match sum(&entry?.path(), visit) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(0),
-            result => result.map_err(|error| describe(&path, error)),
-        }
-    };
-    entries.map(visit_entry).sum()
+            result => result,
+        };
+        std::fs::read_dir(path)?.map(visit_entry).sum()
+    }
+    sum(directory, visit).map_err(|error| format!("{}: {error}", directory.display()))
 }
 
 /// Returns the disk space allocated to the files under `directory`.
@@ -99,12 +96,13 @@ pub(crate) fn allocated_bytes(directory: &Path) -> Result<u64, String> {
     sum_over_files(directory, |path| Ok(path.metadata()?.blocks() * 512))
 }
 
-/// Reads the files under `directory` into the page cache, and returns their size.
-pub(crate) fn fill_page_cache(directory: &Path) -> Result<u64, String> {
+/// Reads the files under `directory` into the page cache.
+pub(crate) fn fill_page_cache(directory: &Path) -> Result<(), String> {
     sum_over_files(directory, |path| {
         let mut reader = io::BufReader::with_capacity(1 << 20, std::fs::File::open(path)?);
         io::copy(&mut reader, &mut io::sink())
     })
+    .map(drop)
 }
 
 /// Writes all pending changes of the file system that holds `directory` to disk.

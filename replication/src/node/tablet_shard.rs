@@ -146,7 +146,8 @@ impl TabletShard {
             self.handle_alone(first);
             return rest.next();
         };
-        deliver(engine, &mut cx, first);
+        let other = deliver(engine, &mut cx, first);
+        debug_assert!(other.is_none(), "the first input has selected the engine");
         for input in rest {
             if let Some(other) = deliver(engine, &mut cx, input) {
                 return Some(other);
@@ -200,7 +201,10 @@ impl TabletShard {
             Input::Corruption { family, span } => host.report_corruption(node, family, &span),
             input => {
                 if let Some(id) = keyspace_of(&input) {
-                    host.with_engine(node, id, |engine, cx| drop(deliver(engine, cx, input)));
+                    host.with_engine(node, id, |engine, cx| {
+                        let other = deliver(engine, cx, input);
+                        debug_assert!(other.is_none(), "the input has selected the engine");
+                    });
                 }
             }
         }

@@ -68,7 +68,7 @@ impl Placement {
             if let Some(index) = (1..list.len()).find(is_duplicate) {
                 return invalid(format!(
                     "node {} appears twice in the list of t{tablet}",
-                    list[index]
+                    list[index].0
                 ));
             }
         }

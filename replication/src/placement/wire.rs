@@ -171,7 +171,7 @@ fn decode_lists(bytes: &[u8], nodes: &[NodeId]) -> Result<Vec<NodeId>> {
     if let Some(unused_index) = used.iter().position(|used| !used) {
         return Err(malformed(format!(
             "node {} is listed but holds no replica",
-            nodes[unused_index]
+            nodes[unused_index].0
         )));
     }
     Ok(replicas)

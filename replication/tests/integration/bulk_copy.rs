@@ -192,3 +192,17 @@ fn records_of_a_failed_load_are_not_lost() {
         assert!(LOADS_UNTIL_FAILURE.load(Ordering::Relaxed) <= 0, "{engine}: no load has failed");
     }
 }
+
+#[test]
+fn raft_copy_that_a_full_disk_suspends_fetches_its_collected_records_again() {
+    static LOAD_COUNT: AtomicIsize = AtomicIsize::new(0);
+    let (mut mini, keyspace, records) = loaded("raft", 1, 1000, 3900);
+    // A full buffer keeps some records when it starts a load.
+    mini.failing.insert(TARGET, |request| {
+        let is_first = || LOAD_COUNT.fetch_add(1, Ordering::Relaxed) == 0;
+        (is_load(request) && is_first()).then_some(StoreError::NoSpace)
+    });
+    start_move(&mut mini, MoveLimit::None);
+    assert_copied_in_bulk(&mut mini, keyspace, &records);
+    assert!(LOAD_COUNT.load(Ordering::Relaxed) > 1, "no load has followed the failed one");
+}

@@ -180,6 +180,13 @@ impl MetaState {
         self.cluster.keyspaces().any(|(_, it)| it.moves_left() > 0 || it.is_splitting())
     }
 
+    /// Returns true if the autoscaler must wait for moves or splits. A Raft group may be unable to
+    /// split until a node has returned, so splits count only while all nodes are up.
+    pub(crate) fn delays_scaling(&self, has_down_nodes: bool) -> bool {
+        let mut keyspaces = self.cluster.keyspaces();
+        keyspaces.any(|(_, it)| it.moves_left() > 0 || it.is_splitting() && !has_down_nodes)
+    }
+
     /// Applies `change` atomically. A rejected change leaves the state unmodified.
     pub fn apply(&mut self, change: &Change) -> Outcome {
         self.apply_with(change, released_tablets())
@@ -434,5 +441,21 @@ mod tests {
         // Two nodes may swap addresses.
         assert_eq!(move_to(2, address(30, 2)), address(30, 2));
         assert_eq!(move_to(1, address(20, 4)), address(20, 4));
+    }
+
+    #[test]
+    fn split_delays_the_autoscaler_only_while_all_nodes_are_up() {
+        use treering_replication::base::{ids::KeyspaceId, token::Tablets};
+        let (datacenter, rack) = ("dc1".to_owned(), "r".to_owned());
+        let settings = Settings { engine: "raft".to_owned(), ..default_settings("oak", 1) };
+        let count = Tablets::new(2 * settings.tablets.count()).unwrap();
+        let mut state = MetaState::default();
+        state.apply(&Change::Command(Command::AddNode { weight: 100, datacenter, rack }));
+        state.apply(&Change::Command(Command::CreateKeyspace(settings)));
+        assert!(!state.delays_scaling(false));
+        // The groups never report, so the split stays pending.
+        let split = FeatureCommand::SetTablets { id: KeyspaceId(1), count, is_fixed: None };
+        assert_eq!(state.apply_feature(&split), Outcome::Done);
+        assert_eq!([false, true].map(|it| state.delays_scaling(it)), [true, false]);
     }
 }

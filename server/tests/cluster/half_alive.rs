@@ -271,3 +271,19 @@ fn stopping_leader_hands_over_before_it_exits() {
         transcripts[0].expect(&format!("node {successor} is the metadata leader"));
     }
 }
+
+#[test]
+#[ignore = "ci"]
+fn voter_with_a_cut_link_does_not_depose_the_metadata_leader() {
+    let Some((network, _first, others)) = start_on_network() else { return };
+    // Node 3 reaches both ends of the link.
+    let relayed_under_same_leader = || {
+        let status = status(&others[1]);
+        assert_eq!(status["leader"], 1, "{status}");
+        [0, 1, 2].map(|it| status["nodes"][it]["relayed"].to_string())
+    };
+    network.cut_link(0, 1);
+    wait_until("both ends use the relay", || relayed_under_same_leader() == ["[2]", "[1]", "[]"]);
+    network.accept_peer_packets(0);
+    wait_until("the link is direct again", || relayed_under_same_leader() == ["[]"; 3]);
+}

@@ -209,3 +209,22 @@ async fn groups_in_flight_succeed_during_splits() {
     tokio::join!(futures_util::future::join_all((0..4).map(write)), split);
     assert_eq!(receive(it.scan(None).await.unwrap()).await.len() as u64, 64 * batch_count.get());
 }
+
+#[tokio::test]
+#[ignore = "ci"]
+async fn streams_reserve_only_their_growth_after_a_split() {
+    let mut it =
+        Fixture::new(&["--tablets", "128", "--engine", "raft", "--keep-changes", "1h"]).await;
+    // With 256 tablets, these streams take 97% of the memory for polls.
+    let mut streams = Vec::new();
+    for _ in 0..30 {
+        let request =
+            ChangesRequest { keyspace: KEYSPACE.into(), follow: true, ..Default::default() };
+        streams.push(it.kv.changes(request).await.unwrap().into_inner());
+    }
+    it.split("256");
+    it.connect().await.put("oak", "leaf").await.unwrap();
+    for mut pages in streams {
+        while pages.message().await.unwrap().unwrap().changes.is_empty() {}
+    }
+}

@@ -68,9 +68,9 @@ impl DbInner {
         } else {
             0.0
         });
-        self.wal.set_space_tight(!space.allows_preallocation());
         // A segment also holds the write that fills the memtables, and preallocated space.
-        self.wal.limit_spares(usage.blob_memtable_bytes().map_or(u64::MAX, |bytes| bytes / 2 * 3));
+        let spare_bytes_max = usage.blob_memtable_bytes().map_or(u64::MAX, |bytes| bytes / 2 * 3);
+        self.wal.limit_space(!space.allows_preallocation(), spare_bytes_max);
         space
     }
 

@@ -344,14 +344,11 @@ impl Wal {
         self.appended_lsn().saturating_sub(self.drained.0.load(Ordering::Relaxed))
     }
 
-    /// Sets whether disk space is too short for spare segments and preallocation.
-    pub fn set_space_tight(&self, is_tight: bool) {
+    /// Sets whether disk space is too short for spare segments and preallocation, and the size of
+    /// the largest segment file that is otherwise kept for reuse.
+    pub fn limit_space(&self, is_tight: bool, spare_bytes_max: u64) {
         self.is_space_tight.store(is_tight, Ordering::Relaxed);
-    }
-
-    /// Sets the size of the largest segment file that is kept for reuse.
-    pub fn limit_spares(&self, bytes_max: u64) {
-        self.spare_bytes_max.store(bytes_max, Ordering::Relaxed);
+        self.spare_bytes_max.store(spare_bytes_max, Ordering::Relaxed);
     }
 
     /// Returns the current statistics.

@@ -223,7 +223,7 @@ fn released_segment_is_kept_only_within_the_limit_on_spares() {
     for (bytes_max, is_kept) in [(200_000, true), (50_000, false)] {
         let (_, disk, directory) = simulated();
         let wal = Wal::create(&disk, directory, options(256 << 10), START, &[]).unwrap();
-        wal.limit_spares(bytes_max);
+        wal.limit_space(false, bytes_max);
         wal.append(1, 1, &[&[7; 100_000]]).unwrap();
         let start = wal.rotate().unwrap();
         wal.append(2, 1, &[&[7; 100_000]]).unwrap();

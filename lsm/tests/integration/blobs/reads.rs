@@ -269,3 +269,24 @@ fn values_of_10_kb_span_3_pages_for_little_padding() {
         fixture.db.verify().unwrap();
     }
 }
+
+#[test]
+fn bulk_scans_do_not_make_flushes_cache_values() {
+    let mut options = options();
+    options.default_keyspace.blob_inline_bytes = 5;
+    for fill_cache in [false, true] {
+        let fixture = Fixture::new(&options);
+        let keyspace = fixture.db.default_keyspace();
+        let read = ReadOptions { fill_cache, ..Default::default() };
+        fixture.fill(0..1, 5000);
+        for _ in 0..5000 {
+            // This keeps the reads of tables active, so only the lookups of values decide.
+            assert!(keyspace.inline_only().get(&key(0)).unwrap().is_some());
+            let mut cursor = keyspace.cursor(&read).unwrap();
+            assert!(cursor.seek_to_first().unwrap() && cursor.value().len() == 5000);
+        }
+        fixture.fill(1..2, 5000);
+        let value = keyspace.get_cached(&key(1), &ReadOptions::default()).unwrap();
+        assert_eq!(matches!(value, Cached::Value(_)), fill_cache);
+    }
+}

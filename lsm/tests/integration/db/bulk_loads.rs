@@ -1,8 +1,9 @@
 //! Tests loads, which write sorted entries straight to a deep level without a flush.
 
-use crate::common::{Random, open, open_threaded, tiny_options};
+use crate::common::{Random, calls_on, open, open_threaded, tiny_options};
 use std::collections::BTreeMap;
-use treering_lsm::io::sim::{LossModel, SimDisk};
+use std::sync::{Mutex, mpsc};
+use treering_lsm::io::sim::{Call, LossModel, SimDisk};
 use treering_lsm::{Db, Error, ReadOptions, Result, WriteBatch};
 
 type Map = BTreeMap<Vec<u8>, Vec<u8>>;
@@ -250,4 +251,32 @@ fn readers_and_checkpoints_see_a_prefix_of_the_loads_and_writes() {
         }
     });
     assert!(db.stats().ingested_files > 0);
+}
+
+#[test]
+fn load_declines_while_a_checkpoint_flushes() {
+    let disk = SimDisk::new(1);
+    let db = open(&disk, &tiny_options()).unwrap();
+    db.put(b"other", b"").unwrap();
+    let ((report, flush_started), (resume, resumed)) = (mpsc::channel(), mpsc::channel());
+    let gate = Mutex::new(Some((report, resumed)));
+    // Injects no fault, but blocks the disk when the flush creates its table.
+    let block_flush = move |call, path: &std::path::Path| {
+        let is_table = calls_on(Call::Open, "sst")(call, path);
+        if let Some((report, resumed)) = gate.lock().unwrap().take_if(|_| is_table) {
+            report.send(()).unwrap();
+            // After a timeout the receiver is dropped, which fails the test below.
+            let _ = resumed.recv_timeout(std::time::Duration::from_secs(10));
+        }
+        false
+    };
+    disk.fail_matching(block_flush, libc::EIO, false);
+    let loaded = entries(0..10, "loaded");
+    std::thread::scope(|scope| {
+        scope.spawn(|| db.checkpoint("/checkpoint").unwrap());
+        flush_started.recv().unwrap();
+        assert!(!load(&db, &loaded));
+        resume.send(()).expect("the load declines before it writes a table");
+    });
+    assert!(load(&db, &loaded));
 }

@@ -35,7 +35,7 @@ enum BatchKind {
 impl BatchKind {
     /// Returns the kind of `request` if it fits in `room_bytes`, and takes its share of them.
     #[inline(always)]
-    fn of(request: &StoreRequest, room_bytes: &mut usize) -> Option<BatchKind> {
+    fn admit(request: &StoreRequest, room_bytes: &mut usize) -> Option<BatchKind> {
         let mut fits = |changes: &[Change]| {
             let add = |total, change| Some(total + change_bytes(change)? + CHANGE_OVERHEAD_BYTES);
             let bytes =
@@ -71,9 +71,9 @@ impl BatchKind {
 #[inline]
 fn plan_batch(first: &StoreRequest, later: &[StoreRequest]) -> (Option<BatchKind>, usize) {
     let mut room_bytes = BATCH_BYTES_MAX;
-    let kind = BatchKind::of(first, &mut room_bytes);
+    let kind = BatchKind::admit(first, &mut room_bytes);
     let is_same_kind =
-        |it: &&StoreRequest| kind.is_some() && BatchKind::of(it, &mut room_bytes) == kind;
+        |it: &&StoreRequest| kind.is_some() && BatchKind::admit(it, &mut room_bytes) == kind;
     (kind, 1 + later.iter().take(BATCH_REQUEST_COUNT_MAX - 1).take_while(is_same_kind).count())
 }
 

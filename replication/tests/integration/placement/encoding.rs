@@ -132,7 +132,9 @@ fn invalid_replica_lists_are_rejected() {
         let ids = ids.iter().map(|&id| NodeId(id)).collect();
         Placement::from_lists(tablets, count, ids).map_err(|error| error.to_string())
     };
-    assert!(build(2, &[1, 2, 3, 3]).unwrap_err().contains("n3 appears twice in the list of t1"));
+    assert!(
+        build(2, &[1, 2, 3, 3]).unwrap_err().contains("node 3 appears twice in the list of t1")
+    );
     assert!(build(2, &[1, 2, 3]).unwrap_err().contains("expected 4 node ids, got 3"));
     assert!(build(0, &[]).unwrap_err().contains("replicas per tablet, got 0"));
     assert!(build(17, &[]).unwrap_err().contains("replicas per tablet, got 17"));

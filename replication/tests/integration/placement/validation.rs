@@ -100,7 +100,7 @@ fn invalid_node_list_is_rejected() {
     heavy[1].weight = WEIGHT_MAX + 1;
     assert!(
         setting_error(&heavy, &ReplicationFactor::Total(2))
-            .contains("n1 has weight 1000001, but the range is 0 to 1000000")
+            .contains("node 1 has weight 1000001, but the range is 0 to 1000000")
     );
     let mut empty = nodes(3);
     empty.iter_mut().for_each(|node| node.weight = 0);

@@ -10,7 +10,7 @@ use treering_replication::request::{
     ChangePage, ChangesRequest, Condition, Expectation, Level, Request, RequestError, Response,
     Step, Transaction, VALUE_BYTES_MAX, Verdict, Version, VersionedValue,
 };
-use treering_replication::storage::{ColumnFamily, Span};
+use treering_replication::storage::{ColumnFamily, Span, StoreRequest};
 use treering_replication::version::OperationId;
 
 fn watch(after: Option<Version>) -> Request {
@@ -206,4 +206,31 @@ fn follower_of_a_busy_tablet_needs_a_snapshot_only_after_a_long_outage_or_a_huge
         let entry_count = state.iter().filter(|(_, value)| value.len() > 1000).count();
         assert!(entry_count < 5, "the leader still has {entry_count} entries");
     }
+}
+
+#[test]
+fn leader_repeats_a_read_of_its_log_that_has_no_result() {
+    let mut it = Fixture::new(3);
+    let [leader, other, follower] = it.replicas()[..] else { unreachable!() };
+    it.mini.stop(NodeId(follower), false, 0);
+    for _ in 0..100 {
+        it.put(leader, &oak(), "leaf").unwrap();
+    }
+    // New processes have the old entries only in their stores.
+    for node in [other, leader] {
+        it.restart(node);
+    }
+    it.wait_until(|it| it.gauge("raft leaders") == 1);
+    it.mini.advance_time(5 * SECOND_US);
+    for node in [other, leader] {
+        it.mini.stuck.insert(NodeId(node), |request| {
+            matches!(request, StoreRequest::Scan(ColumnFamily::EngineState(_), ..))
+        });
+    }
+    it.mini.start(NodeId(follower));
+    it.mini.advance_time(3 * SECOND_US);
+    assert!(it.records(follower).is_empty(), "no read of the log was lost");
+    it.mini.stuck.clear();
+    it.wait_until(|it| it.records(follower) == it.records(leader));
+    assert_eq!(it.gauge("raft snapshots"), 0);
 }

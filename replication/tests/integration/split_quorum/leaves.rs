@@ -168,3 +168,26 @@ fn read_of_one_token_returns_its_whole_coarse_leaf() {
     let leaves = leaves::read(&*it.mini.nodes[&NodeId(1)].1, it.id, it.keyspace(), token..=token);
     assert_eq!(leaves.unwrap().unwrap().digests, sums(&it, 1, FIRST_SHIFT)[..1]);
 }
+
+#[test]
+#[ignore = "ci"]
+fn exchange_finds_differences_if_a_coarse_leaf_covers_the_whole_tablet() {
+    let (mut it, keys) = (Fixture::new(3), keys("oak", 30));
+    it.write(&keys[..20], Some("leaf"));
+    let old_store = snapshot(&it.mini, 3, it.id);
+    it.write(&keys[10..], Some("bud"));
+    (1..=3).for_each(|node| block_refinement(&mut it, node));
+    it.mini.partition(&[3], &[1, 2]);
+    restore(&mut it.mini, NodeId(3), old_store);
+    it.split(4096);
+    it.mini.cut.clear();
+    for second in 0.. {
+        if sums(&it, 3, 0) == sums(&it, 1, 0) {
+            break;
+        }
+        assert!(second < 1800, "the replicas still differ");
+        it.mini.advance_time(1_000_000);
+    }
+    assert!(it.gauge(ENTRIES_EXCHANGED) >= 20);
+    assert_eq!([1, 2, 3].map(|node| check_leaves(&it, node)), [FIRST_SHIFT; 3]);
+}

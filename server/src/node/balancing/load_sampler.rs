@@ -128,14 +128,34 @@ impl LoadSampler {
         let live = others.filter(|id| !down.contains(id)).chain([node.id()]);
         let loads: Vec<_> = live.map(|id| node.load(id)).collect();
         let automatic = MoveLimit::automatic(&loads, self.cores);
-        let is_busy = loads.iter().flatten().any(|load| load.requests_per_s >= BUSY_PER_S);
-        *driver.archive_rate_max() = match automatic {
-            MoveLimit::Work(rate) if is_busy => Some(rate / ARCHIVE_RATE_DIVISOR),
-            _ => None,
-        };
+        *driver.archive_rate_max() = archive_rate_max(&loads, automatic);
         node.limit_moves(match self.move_bandwidth {
             MoveBandwidth::Fixed(bytes_per_s) => MoveLimit::Bytes(bytes_per_s),
             MoveBandwidth::Auto => automatic,
         });
+    }
+}
+
+/// Returns the limit on archive scans, which applies only while a node is busy.
+fn archive_rate_max(loads: &[Option<NodeLoad>], automatic: MoveLimit) -> Option<u64> {
+    let is_busy = loads.iter().flatten().any(|load| load.requests_per_s >= BUSY_PER_S);
+    match automatic {
+        MoveLimit::Work(rate) if is_busy => Some(rate / ARCHIVE_RATE_DIVISOR),
+        _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn archive_scans_are_limited_only_while_a_node_is_busy() {
+        for (requests_per_s, expected) in [(0, None), (999, None), (1000, Some(2 << 20))] {
+            let mut load = NodeLoad::default();
+            load.requests_per_s = requests_per_s;
+            let loads = [Some(NodeLoad::default()), None, Some(load)];
+            assert_eq!(archive_rate_max(&loads, MoveLimit::automatic(&loads, 2.0)), expected);
+        }
     }
 }
