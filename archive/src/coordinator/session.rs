@@ -95,7 +95,9 @@ async fn take_over(context: &Context<'_>, id: u64) -> Result<Catalog> {
 
 fn limited_reports(catalog: &Catalog) -> Vec<KeyspaceReport> {
     let mut reports = catalog.reports();
-    reports.sort_by_key(|it| it.is_dropped.then_some(std::cmp::Reverse(it.protected_ms)));
+    tiny_sort::stable::sort_by_key(&mut reports, |it| {
+        it.is_dropped.then_some(std::cmp::Reverse(it.protected_ms))
+    });
     reports.truncate(reports.partition_point(|it| !it.is_dropped) + DROPPED_COUNT_MAX);
     for KeyspaceReport { windows, .. } in &mut reports {
         windows.drain(..windows.len().saturating_sub(WINDOW_COUNT_MAX));

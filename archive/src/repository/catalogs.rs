@@ -17,7 +17,7 @@ const KEPT_COUNT: usize = 4;
 pub(crate) async fn list(repository: &Repository) -> Result<Vec<u64>> {
     let names: Vec<_> = repository.store.list(CATALOGS).try_collect().await?;
     let mut sequences = Vec::from_iter(names.iter().filter_map(|(name, _)| parse_number(name)));
-    sequences.sort_unstable_by(|one, other| other.cmp(one));
+    tiny_sort::unstable::sort_by(&mut sequences, |one, other| other.cmp(one));
     Ok(sequences)
 }
 

@@ -70,7 +70,7 @@ fn check_order(select: &Select, key: &KeySchema, has_hash_keys: bool) -> Result<
 type Direction = (usize, bool);
 
 fn sort(spans: &mut [Span], directions: impl Iterator<Item = Direction> + Clone) {
-    spans.sort_unstable_by(|a, b| {
+    tiny_sort::unstable::sort_by(spans, |a, b| {
         let mut orders = directions.clone().map(|(position, ascends)| {
             let order = a.0[position].compare_start(&b.0[position]);
             if ascends { order } else { order.reverse() }

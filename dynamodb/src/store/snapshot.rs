@@ -30,7 +30,7 @@ impl Snapshot {
             let end = Some([&key.stored()[..], &[0]].concat().into());
             Span { start: key.into(), end }
         }));
-        spans.sort_by(|left, right| left.start.cmp(&right.start));
+        tiny_sort::stable::sort_by(&mut spans, |left, right| left.start.cmp(&right.start));
         let batches = archive.read(keyspace, at_ms, spans, purpose);
         Snapshot { batches, definition_key, definition: None }
     }

@@ -43,7 +43,7 @@ impl GuardKeys {
             }
             sorted.push(key.to_vec());
         }
-        sorted.sort_unstable();
+        tiny_sort::unstable::sort(&mut sorted);
         sorted.dedup();
         Ok(GuardKeys { keys: sorted })
     }

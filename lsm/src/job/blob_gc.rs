@@ -118,7 +118,7 @@ impl<'a> Collection<'a> {
             self.holds_chosen_file(table) || self.has_too_many_references(table)
         };
         let mut rewrites: Vec<_> = self.version.tables().filter(is_due).collect();
-        rewrites.sort_by_key(|(_, table)| table.number());
+        tiny_sort::stable::sort_by_key(&mut rewrites, |(_, table)| table.number());
         rewrites
     }
 
@@ -137,7 +137,7 @@ impl<'a> Collection<'a> {
 /// Returns the files behind all but the largest references of a table.
 fn smallest_references(info: &TableInfo) -> impl Iterator<Item = u64> {
     let mut references = info.blob_references.clone();
-    references.sort_by_key(|reference| std::cmp::Reverse(reference.bytes));
+    tiny_sort::stable::sort_by_key(&mut references, |reference| std::cmp::Reverse(reference.bytes));
     references.into_iter().skip(REFERENCES_MAX / 2).map(|reference| reference.number)
 }
 
@@ -147,7 +147,9 @@ fn smallest_references(info: &TableInfo) -> impl Iterator<Item = u64> {
 /// No file is freed until all its values have moved. The emptiest files go first, and make room for
 /// the others.
 pub(super) fn batch(mut files: Vec<&BlobUsage>, bytes_max: u64) -> Vec<u64> {
-    files.sort_by_key(|usage| (usage.live_bytes << 20) / usage.file.file_bytes());
+    tiny_sort::stable::sort_by_key(&mut files, |usage| {
+        (usage.live_bytes << 20) / usage.file.file_bytes()
+    });
     let mut spare_bytes =
         bytes_max.max(files.iter().map(|usage| usage.live_bytes).min().unwrap_or(0));
     files.retain(|usage| {

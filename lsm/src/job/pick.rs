@@ -134,7 +134,7 @@ impl<'a> Picker<'a> {
         }
         let mut levels_by_score: Vec<usize> =
             (0..LEVEL_COUNT - 1).filter(|&level| scores[level] >= 1.0).collect();
-        levels_by_score.sort_by(|&a, &b| scores[b].total_cmp(&scores[a]));
+        tiny_sort::stable::sort_by(&mut levels_by_score, |&a, &b| scores[b].total_cmp(&scores[a]));
         levels_by_score
             .into_iter()
             .find_map(|level| Some((scores[level], self.compact_level(level)?)))

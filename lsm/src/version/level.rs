@@ -22,7 +22,9 @@ pub struct Level {
 impl Level {
     /// Creates L0 from tables that may overlap, ordering them newest first.
     pub fn from_overlapping(mut tables: Vec<Arc<Table>>) -> Level {
-        tables.sort_by_key(|table| std::cmp::Reverse((table.info().sequence_max, table.number())));
+        tiny_sort::stable::sort_by_key(&mut tables, |table| {
+            std::cmp::Reverse((table.info().sequence_max, table.number()))
+        });
         let bytes = tables.iter().map(|table| table.info().total_bytes()).sum();
         let blob_bytes = tables.iter().map(|table| table.info().blob_bytes).sum();
         Level { tables, bytes, blob_bytes, ..Level::default() }

@@ -219,7 +219,7 @@ impl Version {
                 (overlaps, level, table)
             });
             let mut overlaps: Vec<_> = overlaps.filter(|(overlaps, ..)| *overlaps > 0).collect();
-            overlaps.sort_by_key(|(overlaps, level, table)| {
+            tiny_sort::stable::sort_by_key(&mut overlaps, |(overlaps, level, table)| {
                 std::cmp::Reverse((*overlaps, *level, table.number()))
             });
             overlaps.into_iter().map(|(_, level, table)| (level, table)).collect()

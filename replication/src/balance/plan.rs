@@ -11,6 +11,7 @@
 
 use super::spread::{Level, Resource, levels};
 use crate::base::ids::{KeyspaceId, NodeId, TabletId};
+use crate::base::into_map::IntoMap;
 use crate::cluster::{Cluster, ReplicaSwap};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -140,7 +141,7 @@ struct Candidate {
 
 /// Returns the load of a tablet on each of its `replicas`: their mean rate and their median size.
 fn tablet_amounts(replicas: &mut [TabletReport]) -> Amounts {
-    replicas.sort_by_key(|replica| replica.disk_bytes);
+    tiny_sort::stable::sort_by_key(replicas, |replica| replica.disk_bytes);
     let requests_per_s: f64 = replicas.iter().map(|replica| replica.requests_per_s).sum();
     [requests_per_s / replicas.len() as f64, replicas[(replicas.len() - 1) / 2].disk_bytes as f64]
 }
@@ -215,7 +216,7 @@ impl<'a> Model<'a> {
             };
             (id, node)
         });
-        Model { cluster, nodes: nodes.collect(), moved: BTreeSet::new() }
+        Model { cluster, nodes: nodes.into_map(), moved: BTreeSet::new() }
     }
 
     fn level(&self, node: NodeId, resource: Resource) -> Level {
@@ -226,7 +227,7 @@ impl<'a> Model<'a> {
     fn ranking(&self, resource: Resource) -> Vec<(NodeId, f64)> {
         let deviation = |node: &NodeId| (*node, self.level(*node, resource).deviation(0.0));
         let mut ranking: Vec<_> = self.nodes.keys().map(deviation).collect();
-        ranking.sort_by(|one, other| other.1.total_cmp(&one.1));
+        tiny_sort::stable::sort_by(&mut ranking, |one, other| other.1.total_cmp(&one.1));
         ranking
     }
 
@@ -311,7 +312,9 @@ impl<'a> Model<'a> {
         let mut best: Option<Candidate> = None;
         for &keyspace in self.nodes[&from].replicas.keys() {
             let mut lights = self.movable(keyspace, to, from);
-            lights.sort_by(|one, other| amount(one).total_cmp(&amount(other)));
+            tiny_sort::stable::sort_by(&mut lights, |one, other| {
+                amount(one).total_cmp(&amount(other))
+            });
             for heavy in self.movable(keyspace, from, to) {
                 // The other resource may rule out the nearest tablets, so try several.
                 let nearest = lights.partition_point(|it| amount(it) < amount(&heavy) - ideal);

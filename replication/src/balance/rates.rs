@@ -169,7 +169,7 @@ impl Rates {
                     && *rate >= HOT_TABLET_FACTOR * (sum - rate) / other_count as f64
             }));
         }
-        hot.sort_by(|one, other| other.1.total_cmp(&one.1));
+        tiny_sort::stable::sort_by(&mut hot, |one, other| other.1.total_cmp(&one.1));
         hot.into_iter().take(HOT_COUNT_MAX).map(|(id, _)| id).collect()
     }
 
@@ -202,7 +202,9 @@ impl Rates {
             requests_per_s: self.per_s(request_count).min(total),
         });
         let mut hot: Vec<HotKey> = hot.collect();
-        hot.sort_by(|one, other| other.requests_per_s.total_cmp(&one.requests_per_s));
+        tiny_sort::stable::sort_by(&mut hot, |one, other| {
+            other.requests_per_s.total_cmp(&one.requests_per_s)
+        });
         hot.truncate(HOT_COUNT_MAX);
         hot
     }

@@ -6,6 +6,7 @@
 use super::plan::{NodeReport, TabletReport};
 use super::rates::HOT_COUNT_MAX;
 use crate::base::ids::{KeyspaceId, NodeId, TabletId};
+use crate::base::into_map::IntoMap;
 use crate::base::token::{TABLET_COUNT_MAX, Tablets, Token};
 use crate::cluster::{Cluster, FeatureCommand, Keyspace};
 use crate::membership::NodeLoad;
@@ -163,7 +164,7 @@ impl SplitPolicy {
             streaks.median_bytes[0] = lower_median(tablets.all().map(|it| sample.bytes(it)));
             let hot = tablets.all().filter(|it| may_balance && sample.is_hot(*it, self.hot_share));
             let hot = hot.map(|it| (it, *streaks.hot_since_us.get(&it).unwrap_or(&now_us)));
-            streaks.hot_since_us = hot.collect();
+            streaks.hot_since_us = hot.into_map();
             self.streaks.insert((id, tablets), streaks);
         }
     }

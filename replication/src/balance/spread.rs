@@ -1,6 +1,7 @@
 //! How one resource is spread over the nodes, compared with the shares that their weights warrant.
 
 use crate::base::ids::NodeId;
+use crate::base::into_map::IntoMap;
 use crate::cluster::Cluster;
 use std::collections::BTreeMap;
 use std::fmt;
@@ -93,5 +94,5 @@ pub(super) fn levels(
         };
         (node.id, Level { amount, share, tolerance: tolerance_min.max(TOLERANCE * share) })
     });
-    levels.collect()
+    levels.into_map()
 }

@@ -11,6 +11,7 @@ pub mod id_map;
 #[doc(hidden)]
 pub mod id_table;
 pub mod ids;
+pub(crate) mod into_map;
 pub mod planted;
 #[doc(hidden)]
 pub mod slice_writer;

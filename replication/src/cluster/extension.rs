@@ -6,6 +6,7 @@
 use super::split::Splits;
 use super::{ChangeRetention, Cluster, Keyspace};
 use crate::base::ids::{KeyspaceId, NodeId};
+use crate::base::into_map::IntoMap;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,11 +24,14 @@ impl Cluster {
         let excluding = self.keyspaces().filter(|(_, keyspace)| !keyspace.excluded.is_empty());
         let split = self.keyspaces().filter(|(_, it)| it.splits != Splits::default());
         let extension = Extension {
-            excluded: excluding.map(|(id, keyspace)| (id, keyspace.excluded.clone())).collect(),
+            excluded: excluding.map(|(id, keyspace)| (id, keyspace.excluded.clone())).into_map(),
             maintenance: self.maintenance.clone(),
             has_extended_raft: self.has_extended_raft,
-            retentions: self.keyspaces().filter_map(|(id, it)| Some((id, it.retention?))).collect(),
-            splits: split.map(|(id, it)| (id, it.splits.clone())).collect(),
+            retentions: self
+                .keyspaces()
+                .filter_map(|(id, it)| Some((id, it.retention?)))
+                .into_map(),
+            splits: split.map(|(id, it)| (id, it.splits.clone())).into_map(),
         };
         (extension != Extension::default()).then_some(extension)
     }

@@ -7,6 +7,7 @@ use crate::balance::Traffic;
 use crate::base::arena::BytesArena;
 use crate::base::budget::Budgets;
 use crate::base::ids::{Epoch, KeyspaceId, NodeId};
+use crate::base::into_map::IntoMap;
 use crate::cluster::{Cluster, Keyspace};
 use crate::membership::{CounterHistory, Peers};
 use crate::protocol::{
@@ -229,7 +230,7 @@ impl EngineHost {
 
     pub(super) fn direct_reads(&self) -> BTreeMap<KeyspaceId, Arc<dyn DirectReads>> {
         let reads = self.engines.iter().map(|(id, it)| Some((*id, it.engine.direct_reads()?)));
-        reads.flatten().collect()
+        reads.flatten().into_map()
     }
 
     pub(super) fn gauges(&self) -> Gauges {

@@ -16,6 +16,7 @@ use super::state_transfer::{StateTransfer, apply_deltas};
 use crate::balance::{MoveLimit, Traffic};
 use crate::base::budget::Budgets;
 use crate::base::ids::{Epoch, KeyspaceId, NodeId};
+use crate::base::into_map::IntoMap;
 use crate::cluster::Cluster;
 use crate::membership::{HEARTBEAT_US, Heartbeat, NodeLoad, Peers};
 use crate::protocol::{DirectReads, Engine, Now, Output, Outputs, Ticket};
@@ -177,7 +178,7 @@ impl Node {
     /// Returns the read fast path of each keyspace that has one. Without resharding, the result
     /// changes only when the cluster state or [`Node::adopted_epoch`] does.
     pub fn direct_reads(&self) -> BTreeMap<KeyspaceId, Arc<dyn DirectReads>> {
-        self.host.direct_reads().into_iter().chain(self.shards.direct_reads()).collect()
+        self.host.direct_reads().into_iter().chain(self.shards.direct_reads()).into_map()
     }
 
     /// Returns the monotonic time of the next timer. The driver must pass [`Input::Time`] at

@@ -6,6 +6,7 @@ use super::host::{EngineHost, NewEngines, NodeState};
 use super::reshard::Schedule;
 use super::routes::{KeyspaceRoute, Routes};
 use crate::base::ids::{Epoch, KeyspaceId, NodeId};
+use crate::base::into_map::IntoMap;
 use crate::base::token::Tablets;
 use crate::cluster::Cluster;
 use crate::protocol::{DirectReads, Identity, Output, shard_of_tablet};
@@ -162,7 +163,7 @@ impl ShardControl {
             let reads = ShardedReads { keyspace, tablets, shards, owners: OnceLock::new() };
             (keyspace, Arc::new(reads) as Arc<dyn DirectReads>)
         };
-        self.routes.keyspaces.iter().map(combine).collect()
+        self.routes.keyspaces.iter().map(combine).into_map()
     }
 }
 

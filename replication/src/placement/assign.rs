@@ -59,7 +59,7 @@ pub(super) fn tablet_hash(tablet: TabletId, salt: u64) -> u64 {
 /// Returns all tablets in a deterministic pseudorandom order.
 pub(super) fn shuffled_tablets(tablets: Tablets) -> Vec<TabletId> {
     let mut order: Vec<TabletId> = tablets.all().collect();
-    order.sort_by_cached_key(|&tablet| tablet_hash(tablet, u64::MAX));
+    tiny_sort::stable::sort_by_key(&mut order, |&tablet| tablet_hash(tablet, u64::MAX));
     order
 }
 

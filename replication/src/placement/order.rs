@@ -61,7 +61,7 @@ fn choose_for_position(
         network.add_edge(SOURCE, first_tablet + index, 1, 0);
         let previous = previous(tablet);
         let mut candidates = holders[index].clone();
-        candidates.sort_by_cached_key(|&node| {
+        tiny_sort::stable::sort_by_key(&mut candidates, |&node| {
             // Use a different salt than `assign`, so that the order is independent of the
             // assignment.
             tablet_hash(tablet, !zones.nodes[usize::from(node)].id.0)

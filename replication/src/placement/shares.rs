@@ -99,7 +99,7 @@ impl Shares {
             ideal: 0.0,
             by_weight: 0.0,
         }));
-        shares.sort_by(|a, b| {
+        tiny_sort::stable::sort_by(&mut shares, |a, b| {
             let key = |share: &Share| share.node.id;
             (&a.node.datacenter, &a.node.rack, key(a)).cmp(&(
                 &b.node.datacenter,

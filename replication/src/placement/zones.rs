@@ -143,7 +143,7 @@ impl Zones {
         let sizes: Vec<u32> = racks.values().map(|nodes| nodes.len() as u32).collect();
         let first_rack = self.racks.len();
         for (mut nodes, bounds) in racks.into_values().zip(even_bounds(&sizes, bounds)) {
-            nodes.sort_by_key(|node| node.id);
+            tiny_sort::stable::sort_by_key(&mut nodes, |node| node.id);
             let first = self.nodes.len();
             self.nodes
                 .extend(nodes.iter().map(|node| WeightedNode { id: node.id, weight: node.weight }));
@@ -247,7 +247,7 @@ fn check_nodes(nodes: &[NodeSpec]) -> Result<()> {
     if let Some(node) = nodes.iter().find(|node| node.weight > WEIGHT_MAX) {
         let detail = format!(
             "node {} has weight {}, but the range is 0 to {WEIGHT_MAX}",
-            node.id, node.weight
+            node.id.0, node.weight
         );
         return Err(Error::invalid_setting("weight", detail));
     }

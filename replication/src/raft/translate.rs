@@ -50,9 +50,9 @@ pub(super) fn min_rack_count(cx: &EngineContext<'_>, tablet: TabletId) -> u8 {
     let count = replicas.len() / 2 + 1;
     let rack = |node: &NodeId| cx.cluster.node(*node).map(|it| (&it.datacenter, &it.rack));
     let mut racks: SmallVec<[_; 5]> = replicas.iter().map(rack).collect();
-    racks.sort_unstable();
+    tiny_sort::unstable::sort(&mut racks);
     let mut sizes: SmallVec<[usize; 5]> = racks.chunk_by(PartialEq::eq).map(<[_]>::len).collect();
-    sizes.sort_unstable_by(|one, other| other.cmp(one));
+    tiny_sort::unstable::sort_by(&mut sizes, |one, other| other.cmp(one));
     let is_enough = |rack_count: &usize| sizes[..*rack_count].iter().sum::<usize>() >= count;
     (1..=sizes.len()).find(is_enough).unwrap_or(1) as u8
 }

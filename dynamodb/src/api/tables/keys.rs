@@ -74,7 +74,7 @@ impl Attributes {
         let keys = indexes.iter().map(|it| &it.key).chain([key]);
         let mut used: Vec<_> =
             keys.flat_map(KeySchema::attributes).map(|it| it.0.clone()).collect();
-        used.sort_by(|left, right| left.name.cmp(&right.name));
+        tiny_sort::stable::sort_by(&mut used, |left, right| left.name.cmp(&right.name));
         used.dedup();
         Attributes(used)
     }

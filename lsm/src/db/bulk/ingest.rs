@@ -133,7 +133,7 @@ impl DbInner {
             Ok(SourceFile { path: path.clone(), info })
         };
         let mut sources = paths.iter().map(read_source).collect::<Result<Vec<_>>>()?;
-        sources.sort_by(|a, b| a.info.smallest.cmp(&b.info.smallest));
+        tiny_sort::stable::sort_by(&mut sources, |a, b| a.info.smallest.cmp(&b.info.smallest));
         match sources.windows(2).find(|pair| pair[0].info.largest >= pair[1].info.smallest) {
             None => Ok(sources),
             Some(pair) => {

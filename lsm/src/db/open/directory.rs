@@ -128,7 +128,7 @@ pub(crate) fn destroy(directory: &Path) -> Result<()> {
     }
     // Remove CURRENT and then the lock file last. A crash partway through leaves a database that
     // reports missing tables when it is opened.
-    names.sort_by_key(|name| (name == name::LOCK, name == name::CURRENT));
+    tiny_sort::stable::sort_by_key(&mut names, |name| (name == name::LOCK, name == name::CURRENT));
     for file in names {
         let path = directory.join(file);
         disk.remove(&path).context("remove", &path)?;

@@ -263,7 +263,7 @@ impl FragmentReader {
                 _ => {}
             }
         }
-        reader.segments.sort_by_key(|segment| segment.header.base);
+        tiny_sort::stable::sort_by_key(&mut reader.segments, |segment| segment.header.base);
         if let Some(capacity_max) =
             reader.segments.iter().map(|segment| segment.header.capacity).max()
         {

@@ -114,7 +114,7 @@ impl Disk for PosixDisk {
         for entry in retry(|| std::fs::read_dir(path))? {
             names.push(entry?.file_name().to_string_lossy().into_owned());
         }
-        names.sort();
+        tiny_sort::stable::sort(&mut names);
         Ok(names)
     }
 

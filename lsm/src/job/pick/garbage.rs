@@ -116,6 +116,8 @@ fn best_first<'t>(
     candidates: impl Iterator<Item = (u64, usize, &'t Arc<Table>)>,
 ) -> impl Iterator<Item = (usize, &'t Arc<Table>)> {
     let mut candidates: Vec<_> = candidates.collect();
-    candidates.sort_by_key(|(freed_percent, ..)| std::cmp::Reverse(*freed_percent));
+    tiny_sort::stable::sort_by_key(&mut candidates, |(freed_percent, ..)| {
+        std::cmp::Reverse(*freed_percent)
+    });
     candidates.into_iter().map(|(_, level, table)| (level, table))
 }

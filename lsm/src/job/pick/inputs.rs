@@ -72,7 +72,7 @@ pub(super) fn pick_sorted_level(version: &Version, level: usize) -> Option<(usiz
     };
     let mut candidates: Vec<_> =
         unreserved_tables(version, level).map(|table| (cost(table), table)).collect();
-    candidates.sort_by_key(|(cost, _)| *cost);
+    tiny_sort::stable::sort_by_key(&mut candidates, |(cost, _)| *cost);
     candidates.into_iter().find_map(|(_, table)| {
         let info = table.info();
         let inputs = vec![(level, Arc::clone(table))];
@@ -128,7 +128,7 @@ pub(super) fn can_trivially_move(
     }
     let mut ranges: Vec<_> =
         inputs.iter().map(|(_, t)| (&t.info().smallest, &t.info().largest)).collect();
-    ranges.sort();
+    tiny_sort::stable::sort(&mut ranges);
     if ranges.windows(2).any(|pair| pair[0].1 >= pair[1].0) {
         return false;
     }

@@ -330,7 +330,7 @@ impl PendingWrite {
             return false;
         }
         let (write, mut is_changed) = (&self.write, false);
-        siblings.sort_by(|a, b| a.0.cmp(&b.0));
+        tiny_sort::stable::sort_by(&mut siblings, |a, b| a.0.cmp(&b.0));
         for (index, entry) in write.entries.iter().enumerate().filter(|it| it.1.seen.is_none()) {
             let key = entry.key.stored();
             let Some(position) = index_of_key(&self.prepared.records, key) else { continue };

@@ -125,6 +125,8 @@ fn is_per_datacenter(level: Level) -> bool {
 fn replicas_by_priority(cx: &EngineContext<'_>, tablet: TabletId) -> Vec<NodeId> {
     let replicas = cx.members(tablet);
     let mut nodes: Vec<NodeId> = replicas.all().collect();
-    nodes.sort_by_key(|node| !replicas.write_sets().all(|set| set.contains(node)));
+    tiny_sort::stable::sort_by_key(&mut nodes, |node| {
+        !replicas.write_sets().all(|set| set.contains(node))
+    });
     nodes
 }

@@ -25,6 +25,7 @@ use super::pace::{Pace, Workload};
 use super::purge::{FinishedPurge, PurgeRequest, Purges};
 use super::sloppy_dots::SloppyDots;
 use crate::base::ids::{Epoch, NodeId, TabletId};
+use crate::base::into_map::IntoMap;
 use crate::cluster::Phase;
 use crate::membership::SKEW_MAX_MS;
 use crate::protocol::EngineContext;
@@ -149,7 +150,7 @@ impl Rounds {
         let owned = led_tablets.iter().filter(|id| io.cx.owns(**id));
         if !owned.clone().eq(self.verified_us.keys()) {
             let verified_us = |id| self.verified_us.get(id).copied().unwrap_or(now_us);
-            self.verified_us = owned.map(|id| (*id, verified_us(id))).collect();
+            self.verified_us = owned.map(|id| (*id, verified_us(id))).into_map();
         }
         let workload = Workload {
             tablets: io.cx.keyspace().settings().tablets,

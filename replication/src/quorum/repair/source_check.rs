@@ -6,6 +6,7 @@
 //! a corrupt block on its source.
 
 use crate::base::ids::{NodeId, TabletId};
+use crate::base::into_map::IntoMap;
 use crate::protocol::EngineContext;
 use crate::quorum::io::Io;
 use crate::quorum::message::Message;
@@ -81,7 +82,7 @@ impl SourceChecks {
     /// Starts again for the children of each tablet, any of which may be the corrupt one.
     pub(super) fn on_split(&mut self, split: Split) {
         let children = self.waiting.keys().flat_map(|parent| split.children(*parent));
-        self.waiting = children.map(|child| (child, Check::default())).collect();
+        self.waiting = children.map(|child| (child, Check::default())).into_map();
     }
 
     /// Starts checking the sources of a corrupt tablet, unless that is under way.

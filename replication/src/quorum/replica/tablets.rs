@@ -8,6 +8,7 @@ use super::direct::{Access, DirectReadState};
 use super::unsynced::SharedCounts;
 use crate::base::id_table::IdTable;
 use crate::base::ids::{Epoch, TabletId};
+use crate::base::into_map::IntoMap;
 use crate::base::planted::{Bug, planted};
 use crate::protocol::{DirectReads, EngineContext};
 use crate::quorum::leaves::LeafState;
@@ -140,7 +141,8 @@ impl TabletStates {
 
     /// Resumes the rebuilds that a restart interrupted. Only valid before [`Self::set_loaded`].
     pub(crate) fn restore_rebuilds(&mut self, tablets: BTreeSet<TabletId>) {
-        self.rebuilds = tablets.into_iter().map(|tablet| (tablet, RebuildStage::Copying)).collect();
+        self.rebuilds =
+            tablets.into_iter().map(|tablet| (tablet, RebuildStage::Copying)).into_map();
     }
 
     /// Returns true if this node may answer a repair request sent in `epoch`: it is a replica, the

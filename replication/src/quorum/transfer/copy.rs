@@ -96,7 +96,7 @@ impl TabletCopy {
         let is_own_source = sources.contains(&cx.node) && !is_rebuild;
         let mut others: Vec<NodeId> =
             sources.iter().copied().filter(|node| *node != cx.node).collect();
-        others.sort_by_key(|node| !cx.is_in_same_datacenter(*node));
+        tiny_sort::stable::sort_by_key(&mut others, |node| !cx.is_in_same_datacenter(*node));
         let local_count = sources.iter().filter(|node| cx.is_in_same_datacenter(**node)).count();
         let required = |count: usize| match is_rebuild {
             _ if planted(Bug::CopiedFromOneReplica) => 1,

@@ -178,7 +178,7 @@ impl Decide {
         let (mut remote, mut writes) = (remote.collect::<Vec<_>>(), Writes::new());
         // During a split, the addresses are not in the order of their tokens.
         if !planted(Bug::SplitVotesUnsorted) {
-            remote.sort_unstable_by_key(|(name, _)| *name);
+            tiny_sort::unstable::sort_by_key(&mut remote, |(name, _)| *name);
         }
         let DistributedTransaction { transaction, keyspaces } = distributed(&self.request);
         let (values, now) = (&*draft.values, (version, draft.wall_us / 1000));
