@@ -253,9 +253,10 @@ impl Keyspace {
     /// with the weights that the placement uses.
     fn apply_exclusions(&mut self, nodes: &[NodeSpec]) -> Vec<NodeSpec> {
         let members = nodes.iter().map(|node| node.id).filter(|id| self.excluded.contains(id));
-        let mut candidates: Vec<NodeId> = members.collect();
         // A node that still has replicas is the better one to keep.
-        candidates.sort_by_cached_key(|node| self.is_held_by(*node));
+        let (mut holders, mut candidates): (Vec<_>, _) =
+            members.partition(|it| self.is_held_by(*it));
+        candidates.append(&mut holders);
         let fits =
             |excluded: &_| Spread::of(&without(nodes, excluded), &self.settings.factor).is_ok();
         self.excluded = take_allowed(candidates, fits);

@@ -131,10 +131,10 @@ fn rank(tablet: TabletId, node: &WeightedNode) -> (u64, NodeId) {
     (tablet_hash(tablet, node.id.0) / u64::from(node.weight), node.id)
 }
 
-fn sorted<K: Ord>(indices: Range<usize>, key: impl FnMut(&usize) -> K) -> Vec<usize> {
-    let mut sorted: Vec<usize> = indices.collect();
-    sorted.sort_by_cached_key(key);
-    sorted
+fn sorted<K: Ord>(indices: Range<usize>, key: impl Fn(&usize) -> K) -> Vec<usize> {
+    let mut sorted: Vec<_> = indices.map(|index| (key(&index), index)).collect();
+    tiny_sort::unstable::sort(&mut sorted);
+    sorted.into_iter().map(|(_, index)| index).collect()
 }
 
 /// Adds the edges of one tablet, whose block starts at `tablet_vertex`. Returns (edge, node index)

@@ -162,6 +162,17 @@ fn balance_skewed_load(node_count: usize, factor: &str) {
 }
 
 #[test]
+fn node_with_all_requests_gives_away_hot_tablets() {
+    let nodes = start_cluster(2, "1", NodeProcess::start);
+    let (hot_keys, _) = keys_by_holder(&status(&nodes[0]), 1);
+    let _readers = Readers::start(&nodes[0], hot_keys.clone(), Level::All);
+    poll("node 2 has a third of the hot tablets", || {
+        let (held, _) = keys_by_holder(&nodes[0].wait_for_rebalancing(), 2);
+        (3 * hot_keys.iter().filter(|it| held.contains(it)).count() >= hot_keys.len()).then_some(())
+    });
+}
+
+#[test]
 fn status_names_the_hot_key_and_its_tablet() {
     let nodes = start_cluster(1, "1", NodeProcess::start);
     let hot_key = format!("hot\x1b[2J{}", "x".repeat(100));
