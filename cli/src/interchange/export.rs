@@ -161,8 +161,9 @@ impl Export {
                 && catalog.tables().await? == Tables::Live
             {
                 output::print_stderr(
-                    "warning: an export is not a snapshot, so DynamoDB tables that change meanwhile \
-                 may disagree with their indexes and streams; prefer `treering backup --cluster`",
+                    "warning: an export is not a snapshot, so DynamoDB tables that change \
+                     meanwhile may disagree with their indexes and streams; prefer `treering \
+                     backup --cluster`",
                 );
             }
             let options =

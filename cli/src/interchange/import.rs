@@ -115,7 +115,7 @@ impl Import {
         } else if result.is_ok() {
             let (rows, rate) = (counted(row_count, "row"), describe_rate(row_count, start));
             output::print_line(&match self.dry_run {
-                true => format!("{rows} can be imported; nothing was written (--dry-run)"),
+                true => format!("checked the format of {rows}; nothing was written (--dry-run)"),
                 false => format!("imported {rows} into keyspace {keyspace:?} {rate}"),
             })?;
         }
@@ -184,8 +184,8 @@ impl Import {
                     format!("line {line}: {message}")
                 }
                 Some(ReadError::TemporaryFile(error)) => format!(
-                    "cannot sort the rows in {}: {error}; set TMPDIR to a directory with space for the \
-                 whole input, or pipe the input in without --presort",
+                    "cannot sort the rows in {}: {error}; set TMPDIR to a directory with space for \
+                     the whole input, or pipe the input in without --presort",
                     std::env::temp_dir().display()
                 ),
             };

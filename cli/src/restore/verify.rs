@@ -91,10 +91,10 @@ pub(super) fn read_entries<'a>(
         let (counts, surveys) = results?;
         for (contents, counts) in keyspaces.iter().zip(&counts).filter(|it| it.1.excess > 0) {
             findings.losses.push(format!(
-            "keyspace {:?} has entries that exceed the limits on siblings, so their oldest values \
-             ({} in all) cannot be restored",
-            contents.definition.name, counts.excess
-        ));
+                "keyspace {:?} has entries that exceed the limits on siblings, so their oldest \
+                 values ({} in all) cannot be restored",
+                contents.definition.name, counts.excess
+            ));
         }
         let surveys = surveys.into_iter().zip(keyspaces);
         let markers =

@@ -20,7 +20,7 @@ pub(super) fn summary(status: &ArchiveStatus) -> String {
     if status.is_running {
         parts.push(format!("updated {} ago", age(status, status.committed_ms)));
         if status.keyspaces.is_empty() {
-            parts.push("nothing is restorable yet".to_owned());
+            parts.push("no window is listed yet".to_owned());
         } else if status.keyspaces.iter().any(|it| it.windows.is_empty()) {
             parts.push("some keyspaces are not restorable yet".to_owned());
         }

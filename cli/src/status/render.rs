@@ -411,9 +411,7 @@ mod tests {
     fn problem_of_the_archive_is_shown_but_leaves_the_cluster_healthy() {
         let archive = ArchiveStatus { is_running: true, target: "/a".to_owned(), ..<_>::default() };
         let mut cluster = StatusResponse { archive: Some(archive), ..healthy() };
-        assert!(
-            status(&cluster).ends_with("running, updated 0 s ago, nothing is restorable yet\n")
-        );
+        assert!(status(&cluster).ends_with("running, updated 0 s ago, no window is listed yet\n"));
         cluster.archive.as_mut().unwrap().problems.push("disk\nfull".to_owned());
         let (text, document) = (status(&cluster), json(&cluster));
         assert!(text.contains("The archive needs attention.\n  disk\\nfull\n"), "{text}");

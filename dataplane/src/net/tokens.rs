@@ -87,6 +87,7 @@ struct Entries {
     by_hash: HashMap<[u8; 32], Grant>,
     /// The secret and the permissions of each access key.
     by_key_id: HashMap<String, (Arc<str>, Grant)>,
+    file_hash: [u8; 32],
 }
 
 /// The reason why a call was denied.
@@ -126,12 +127,12 @@ pub struct Grant(Arc<Permissions>);
 
 /// Returns the SHA-256 hash of `token` in hexadecimal, as the token file stores it.
 pub fn hash(token: &str) -> String {
-    hex::encode(sha256(token))
+    hex::encode(sha256(token.as_bytes()))
 }
 
-fn sha256(token: &str) -> [u8; 32] {
+fn sha256(bytes: &[u8]) -> [u8; 32] {
     let mut hash = [0; 32];
-    hash.copy_from_slice(digest(&SHA256, token.as_bytes()).as_ref());
+    hash.copy_from_slice(digest(&SHA256, bytes).as_ref());
     hash
 }
 
@@ -139,7 +140,8 @@ fn sha256(token: &str) -> [u8; 32] {
 #[inline]
 fn parse(path: &Path) -> Result<Entries> {
     let invalid = |detail: String| Error::setting(path.display().to_string(), detail);
-    let file: TokenFile = crate::base::toml_file::parse_secret(path, &read(path)?)?;
+    let contents = read(path)?;
+    let file: TokenFile = crate::base::toml_file::parse_secret(path, &contents)?;
     let entries = file.token.into_iter().map(|token| {
         let hex_byte =
             |offset: usize| u8::from_str_radix(token.sha256.get(offset..offset + 2)?, 16).ok();
@@ -174,7 +176,11 @@ fn parse(path: &Path) -> Result<Entries> {
         let remedy = "generate one with `treering token --access-key`";
         return Err(invalid(format!("access key {name:?} {problem}; {remedy}")));
     }
-    Ok(Entries { by_hash: entries.collect::<Result<_>>()?, by_key_id })
+    Ok(Entries {
+        by_hash: entries.collect::<Result<_>>()?,
+        by_key_id,
+        file_hash: sha256(&contents),
+    })
 }
 
 impl Tokens {
@@ -193,7 +199,11 @@ impl Tokens {
     /// Reloads the token file. On an error, the previous tokens stay in effect.
     #[inline]
     pub fn reload(&self) -> Result<()> {
-        *self.entries.write() = parse(&self.path)?;
+        let entries = parse(&self.path)?;
+        let (file_hash, tokens) = (entries.file_hash, entries.by_hash.len());
+        if std::mem::replace(&mut *self.entries.write(), entries).file_hash != file_hash {
+            tracing::info!(tokens, "reloaded the token file");
+        }
         self.version.fetch_add(1, Ordering::Release);
         self.reloaded.notify_waiters();
         Ok(())
@@ -242,7 +252,7 @@ impl Tokens {
         let token =
             header.and_then(|value| value.strip_prefix("Bearer ")).ok_or(Denial::Unknown)?;
         // The lookup is by hash, so its timing reveals nothing about valid tokens.
-        let hash = sha256(token.trim());
+        let hash = sha256(token.trim().as_bytes());
         self.entries.read().by_hash.get(&hash).cloned().ok_or(Denial::Unknown)
     }
 
@@ -273,8 +283,11 @@ impl Grant {
             return Ok(());
         }
         // Truncate the name, which comes from the caller and may have any length.
-        let scope =
-            keyspace.map(|name| format!(" in {:?}", format!("{name:.256}"))).unwrap_or_default();
+        let scope = match keyspace {
+            Some(name) => format!(" in {:?}", format!("{name:.256}")),
+            None if token.keyspaces.is_some() => " without a restriction to keyspaces".to_owned(),
+            None => String::new(),
+        };
         let required = format!("{}{scope}", format!("{right:?}").to_lowercase());
         Err(Denial::NotAllowed { name: token.name.clone(), wanted: required })
     }

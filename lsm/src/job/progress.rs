@@ -10,8 +10,8 @@
 //!    released snapshots.** No rewrite yields such a table, because the picker and the job use the
 //!    same list of snapshots.
 //! 3. **Entries minus the tables that [end at a split](record_splits).** Any rewrite with several
-//!    outputs reduces it, such as one that divides a compaction to fit the disk. A split lapses once
-//!    free space has doubled the table size, which its option bounds.
+//!    outputs reduces it, such as one that divides a compaction to fit the disk. A split lapses
+//!    once free space has doubled the table size, which its option bounds.
 //! 4. **Bytes referenced in blob files that are corrupt, or not wholly used by one table.** Garbage
 //!    collection moves them to files of the table's own.
 //! 5. **Tables.** A merge of small tables has one output, or else reduces measure 3.

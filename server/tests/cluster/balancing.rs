@@ -203,7 +203,7 @@ fn token_for_one_keyspace_cannot_see_hot_keys() {
     let message = String::from_utf8(output.stderr).unwrap();
     let node = NodeProcess::start(&["--tokens", path.to_str().unwrap()]);
     let error = node.cli_err(&["status", "--token", message.trim().rsplit(' ').next().unwrap()]);
-    assert!(error.contains("lacks the required permission"), "{error}");
+    assert!(error.contains("permission (read without a restriction to keyspaces)"), "{error}");
 }
 
 /// Returns 10,000 incompressible bytes.

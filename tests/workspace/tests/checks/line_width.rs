@@ -17,7 +17,7 @@ fn lines_fit_in_100_columns() {
     let mut wide = Vec::new();
     for path in paths {
         let text = read(&path);
-        if text.starts_with("// @generated") {
+        if text.lines().next().is_some_and(|first| first.contains("@generated")) {
             continue;
         }
         let extension = path.extension().unwrap().to_string_lossy();
