@@ -26,7 +26,9 @@ async fn scans_and_pipes_end_when_their_permission_is_revoked() {
     let file = tempfile::NamedTempFile::new().unwrap();
     let entries = ["kept", "removed", "narrowed"].map(|secret| token_entry(secret, "default"));
     std::fs::write(&file, entries.concat()).unwrap();
-    let node = NodeProcess::start(&["--tokens", file.path().to_str().unwrap()]);
+    let mut node = NodeProcess::new(&["--tokens", file.path().to_str().unwrap(), "--log", "info"]);
+    let transcript = node.launch_in_background();
+    transcript.expect_serving();
     let endpoint = Endpoint::from_shared(format!("http://{}", node.client_address)).unwrap();
     let channel = endpoint.initial_stream_window_size(64 << 10).connect().await.unwrap();
     let mut client = KvClient::new(channel);
@@ -48,6 +50,7 @@ async fn scans_and_pipes_end_when_their_permission_is_revoked() {
     std::fs::write(&file, token_entry("kept", "default") + &token_entry("narrowed", "other"))
         .unwrap();
     node.signal(libc::SIGHUP);
+    transcript.expect("reloaded the token file");
 
     assert_eq!(pipe.message().await.unwrap_err().code(), Code::Unauthenticated);
     for (mut scan, expected) in
