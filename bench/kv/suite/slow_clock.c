@@ -3,11 +3,13 @@
 
 #define _GNU_SOURCE
 #include <dlfcn.h>
+#include <errno.h>
 #include <fcntl.h>
 #include <linux/futex.h>
 #include <stdint.h>
 #include <stdlib.h>
 #include <sys/epoll.h>
+#include <sys/eventfd.h>
 #include <sys/mman.h>
 #include <sys/syscall.h>
 #include <time.h>
@@ -83,4 +85,13 @@ long syscall(long number, long a, long b, long c, long d, long e, long f) {
     int64_t start_ns = operation == FUTEX_WAIT ? 0 : control->start_ns[!(b & FUTEX_CLOCK_REALTIME)];
     struct timespec real = stretch((const struct timespec *)d, start_ns);
     return next(number, a, b, c, (long)&real, e, f);
+}
+
+// Valgrind stops all threads while one waits in io_uring_enter(2), so the engine's reactor would
+// wait forever for its doorbell. That is the only blocking eventfd, and the reactor can do without.
+int eventfd(unsigned count, int flags) {
+    NEXT(eventfd);
+    if (flags & EFD_NONBLOCK) return next(count, flags);
+    errno = ENOSYS;
+    return -1;
 }
