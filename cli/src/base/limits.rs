@@ -9,6 +9,7 @@ pub(crate) const SIBLING_COUNT_MAX: usize = 100;
 /// The maximum number of writes in a batch.
 pub(crate) const ENTRY_COUNT_MAX: usize = 1024;
 /// The maximum number of rows in a load.
+#[allow(dead_code, reason = "Rust 1.88 does not count its use in an assertion")]
 pub(crate) const LOAD_ROW_COUNT_MAX: usize = 16_384;
 
 #[cfg(test)]

@@ -121,6 +121,7 @@ impl Admission {
 
     /// Grows `permit` to `bytes`, the size of the buffer of an incomplete HTTP body. Returns `None`
     /// instead of waiting, because bodies that already hold memory could wait for each other.
+    #[cfg_attr(not(feature = "dynamodb"), allow(dead_code, reason = "for the DynamoDB port"))]
     pub(crate) fn reserve_for_upload(
         &self,
         bytes: usize,

@@ -84,6 +84,7 @@ impl Certificates {
     }
 
     /// Like [`Certificates::acceptor`], for a port without HTTP/2.
+    #[cfg_attr(not(feature = "dynamodb"), allow(dead_code, reason = "for the DynamoDB port"))]
     pub(crate) fn http1_acceptor(&self) -> TlsAcceptor {
         self.current.read().http1_acceptor.clone()
     }
