@@ -40,6 +40,7 @@ mod dispatcher;
 mod inspect;
 mod job;
 mod load;
+mod published;
 mod requests;
 mod results;
 mod runner;

@@ -4,6 +4,7 @@ use super::blocking_pool::BlockingJob;
 use super::cluster_time::AtomicClusterTime;
 use super::job::Job;
 use super::load::LoadMeter;
+use super::published::PublishedRoutes;
 use super::results::Inboxes;
 use super::shard::{ShardRunner, ShardState};
 use super::sync_queue::SyncSender;
@@ -17,15 +18,13 @@ use crate::net::links::Transport;
 use arc_swap::ArcSwap;
 use parking_lot::Mutex;
 use smallvec::SmallVec;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::ops::DerefMut;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, mpsc};
-use treering_replication::base::ids::KeyspaceId;
-use treering_replication::base::token::Tablets;
-use treering_replication::cluster::{Cluster, Command};
-use treering_replication::node::{Input, Node, Routes};
-use treering_replication::protocol::{DirectReads, Now, Output};
+use treering_replication::cluster::Command;
+use treering_replication::node::Input;
+use treering_replication::protocol::{Now, Output};
 use treering_replication::storage::{LsmStore, Progress, StoreResponse};
 
 /// New requests and messages are rejected once the inbox of their shard holds this many inputs,
@@ -40,20 +39,6 @@ const BATCH_COUNT_MAX: usize = 64;
 /// shard for a while. A serving thread would delay its connections, including the heartbeats.
 const SLOW_STEP_US: u64 = 50_000;
 const WORKER_ONLY_US: u64 = 1_000_000;
-
-/// The direct read handle of a keyspace, and its division into tablets.
-type KeyspaceReads = (Arc<dyn DirectReads>, Tablets);
-
-/// The state that request threads need from the control shard. It is replaced when the cluster
-/// state changes, and after resharding.
-#[derive(Default)]
-pub(super) struct PublishedRoutes {
-    /// See [`Node::routes_version`].
-    version: u64,
-    pub(super) cluster: Arc<Cluster>,
-    pub(super) shards: Arc<Routes>,
-    pub(super) direct_reads: BTreeMap<KeyspaceId, KeyspaceReads>,
-}
 
 /// Owns a node's replication state machine and connects it to the store, the peer links and the
 /// clock.
@@ -137,26 +122,6 @@ impl Driver {
         let result = self.shards[index].lock.update(update);
         self.process_shard(index);
         result
-    }
-
-    /// Makes the changes of the control shard visible to request threads.
-    fn publish(&self, node: &Node) {
-        let version = node.routes_version();
-        if version != self.routes.load().version {
-            let with_tablets = |(id, reads)| {
-                Some((id, (reads, node.cluster().keyspace(id).ok()?.settings().tablets)))
-            };
-            let direct_reads = node.direct_reads().into_iter().filter_map(with_tablets).collect();
-            let (cluster, shards) = (Arc::new(node.cluster().clone()), Arc::clone(node.routes()));
-            self.routes.store(Arc::new(PublishedRoutes { version, cluster, shards, direct_reads }));
-        }
-        let peers = node.peers();
-        self.cluster_time.store(peers.cluster_time(), peers.time_uncertainty_ms());
-    }
-
-    /// Returns the state of the node's current epoch, without taking a lock.
-    pub fn cluster(&self) -> Arc<Cluster> {
-        Arc::clone(&self.routes.load().cluster)
     }
 
     pub fn admission(&self) -> &Arc<Admission> {
@@ -291,9 +256,7 @@ impl Driver {
             );
         }
         // A client that receives a response must find the state that has caused it.
-        if let Some(node) = state.shard.node() {
-            self.publish(node);
-        }
+        self.publish(state);
         if !state.holds_outputs {
             self.send_outputs(&mut [state]);
         }

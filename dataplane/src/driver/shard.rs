@@ -9,6 +9,7 @@ use crate::base::semaphore::Permit;
 use crate::base::stall::CallTracker;
 use std::sync::Arc;
 use tokio::runtime::Handle;
+use treering_replication::base::ids::Epoch;
 use treering_replication::node::Shard;
 use treering_replication::protocol::Ticket;
 
@@ -42,6 +43,8 @@ pub(super) struct ShardState {
     pub(super) permits: Vec<Permit>,
     /// Batches leave their outputs in the buffers. See `Driver::process_together`.
     pub(super) holds_outputs: bool,
+    /// An epoch that request threads are known to see.
+    pub(super) published_epoch: Epoch,
     /// Until when serving threads leave the shard to its worker, because a step was slow.
     pub(super) worker_only_until_us: Option<u64>,
 }
@@ -59,6 +62,7 @@ impl ShardState {
             write_count: 0,
             permits: Vec::new(),
             holds_outputs: false,
+            published_epoch: Epoch(0),
             worker_only_until_us: None,
         }
     }

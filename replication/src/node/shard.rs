@@ -7,6 +7,7 @@ use super::router::Node;
 use super::tablet_shard::TabletShard;
 use crate::balance::Traffic;
 use crate::base::ids::KeyspaceId;
+use crate::cluster::Cluster;
 use crate::protocol::{Now, Outputs, SHARD_COUNT_MAX, ShardPosition};
 use crate::quorum::metrics::OLDEST_UNVERIFIED_MS;
 use std::collections::BTreeMap;
@@ -64,6 +65,14 @@ impl Shard {
     /// Like [`Shard::node`], with mutable access.
     pub fn node_mut(&mut self) -> Option<&mut Node> {
         if let Role::Control(node) = &mut self.0 { Some(node) } else { None }
+    }
+
+    /// Returns the cluster state of a tablet shard's last step. The control shard passes it on
+    /// before the end of the step in which it has changed.
+    #[doc(hidden)]
+    #[inline]
+    pub fn adopted_cluster(&self) -> Option<&Arc<Cluster>> {
+        if let Role::Tablets(shard) = &self.0 { Some(&shard.view.cluster) } else { None }
     }
 
     fn host(&self) -> &EngineHost {

@@ -18,7 +18,7 @@ pub(super) struct TabletShard {
     pub(super) host: EngineHost,
     node: NodeId,
     board: Arc<Board>,
-    view: Arc<View>,
+    pub(super) view: Arc<View>,
     view_version: u64,
     /// The number of the latest incarnation that this shard has begun, and of the latest that it
     /// has reported as ended.
