@@ -113,7 +113,7 @@ impl Local {
         if self.is_disk_full && self.probe_token.is_none() {
             self.last_token += 1;
             self.probe_token = Some(self.last_token);
-            cx.request_store(self.last_token, StoreRequest::probe_disk());
+            cx.request_store(self.last_token, StoreRequest::probe_disk(0));
         }
     }
 }

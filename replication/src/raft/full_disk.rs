@@ -6,41 +6,47 @@
 //! one has, it marks its appends as optional, and the replica skips them until it has room too.
 
 use crate::request::{Request, Step};
+use crate::storage::{Change, StoreRequest};
 
 const PROBE_INTERVAL_US: u64 = 500_000;
+const PROBE_BYTES_MAX: usize = 256 << 10;
 
 #[derive(Debug, Default)]
-pub(super) enum Disk {
-    #[default]
-    HasRoom,
-    /// An ordinary write has failed for lack of space. The next probe is due at this time.
-    Full(u64),
-    Probing,
+pub(super) struct Disk {
+    /// The size of a probe, if an ordinary write has failed for lack of space. A small probe would
+    /// succeed while large entries do not fit, and each that it let in would use the reserve.
+    probe_bytes: Option<usize>,
+    /// When the next probe is due, unless one is in flight.
+    probe_due_us: Option<u64>,
 }
 
 impl Disk {
     pub(super) fn is_full(&self) -> bool {
-        !matches!(self, Disk::HasRoom)
+        self.probe_bytes.is_some()
     }
 
-    /// Records that an ordinary write has failed for lack of space.
-    pub(super) fn set_full(&mut self, now_us: u64) {
+    /// Records that an ordinary write of `changes` has failed for lack of space.
+    pub(super) fn set_full(&mut self, now_us: u64, changes: &[Change]) {
         if !self.is_full() {
-            *self = Disk::Full(now_us + PROBE_INTERVAL_US);
+            self.probe_due_us = Some(now_us + PROBE_INTERVAL_US);
         }
+        let value_bytes = |it: &Change| if let Change::Put(.., it) = it { it.len() } else { 0 };
+        // A value is stored in the log and as a record.
+        let bytes = 2 * changes.iter().map(value_bytes).sum::<usize>();
+        self.probe_bytes = self.probe_bytes.max(Some(bytes.min(PROBE_BYTES_MAX)));
     }
 
-    /// Returns whether the caller must send a probe now.
-    pub(super) fn start_probe(&mut self, now_us: u64) -> bool {
-        let is_due = matches!(*self, Disk::Full(due_us) if due_us <= now_us);
-        if is_due {
-            *self = Disk::Probing;
-        }
-        is_due
+    /// Returns the probe that the caller must send now, if any.
+    pub(super) fn start_probe(&mut self, now_us: u64) -> Option<StoreRequest> {
+        self.probe_due_us.take_if(|due_us| *due_us <= now_us)?;
+        self.probe_bytes.map(StoreRequest::probe_disk)
     }
 
     pub(super) fn on_probe(&mut self, now_us: u64, is_full: bool) {
-        *self = if is_full { Disk::Full(now_us + PROBE_INTERVAL_US) } else { Disk::HasRoom };
+        match is_full {
+            true => self.probe_due_us = Some(now_us + PROBE_INTERVAL_US),
+            false => self.probe_bytes = None,
+        }
     }
 }
 
@@ -51,4 +57,28 @@ pub(super) fn adds_data(request: &Request) -> bool {
         _ => !matches!(step, Step::Get(_) | Step::Delete(_) | Step::Input { .. }),
     };
     request.transaction().is_some_and(|it| it.steps.iter().any(stores))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::storage::ColumnFamily;
+
+    #[test]
+    fn disk_has_room_again_only_if_the_largest_rejected_write_fits_twice() {
+        let (mut disk, due_us) = (Disk::default(), PROBE_INTERVAL_US);
+        for bytes in [10, 60_000, 10] {
+            disk.set_full(
+                0,
+                &[Change::Put(ColumnFamily::System, "".into(), vec![1; bytes].into())],
+            );
+        }
+        for (now_us, is_full) in [(due_us, true), (2 * due_us, false)] {
+            assert!(disk.start_probe(now_us - 1).is_none() && disk.is_full());
+            assert_eq!(disk.start_probe(now_us), Some(StoreRequest::probe_disk(120_000)));
+            assert!(disk.start_probe(now_us).is_none());
+            disk.on_probe(now_us, is_full);
+        }
+        assert!(!disk.is_full());
+    }
 }

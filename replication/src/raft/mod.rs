@@ -60,7 +60,7 @@ use crate::base::ids::{Epoch, NodeId, RangeId, TabletId};
 use crate::protocol::{Capabilities, Engine, EngineContext, MessageClassifier, RequestId};
 use crate::request::Request;
 use crate::request::program::Interpreter;
-use crate::storage::{ColumnFamily, Span, StoreError, StoreRequest, StoreResult};
+use crate::storage::{ColumnFamily, Span, StoreError, StoreResult};
 use bytes::Bytes;
 use confirmation::Claims;
 use group::Group;
@@ -274,10 +274,10 @@ impl Raft {
     fn tick(&mut self, cx: &mut EngineContext<'_>) {
         cx.wake_after(until_next_us(cx, TICK_US), TICK_TOKEN);
         self.shared.ending_count = 0;
-        if self.shared.disk.start_probe(cx.now.steady_us) {
+        if let Some(probe) = self.shared.disk.start_probe(cx.now.steady_us) {
             let io =
                 &mut Io { cx, shared: &mut self.shared, range: RangeId(0), tablet: TabletId(0) };
-            io.store(Purpose::DiskProbe, StoreRequest::probe_disk());
+            io.store(Purpose::DiskProbe, probe);
         }
         let suspects = cx.cluster.nodes().filter(|node| is_suspect(cx, node.id));
         let suspects: Vec<_> = suspects.map(|it| (it.id, !cx.is_reachable(it.id))).collect();

@@ -150,7 +150,7 @@ impl Writer {
             self.in_flight = load.changes().into();
         }
         if error == Some(StoreError::NoSpace) && !self.uses_reserve {
-            io.shared.disk.set_full(io.now_us());
+            io.shared.disk.set_full(io.now_us(), &self.in_flight);
             self.attempt(io);
             return false;
         }

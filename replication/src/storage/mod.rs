@@ -214,11 +214,11 @@ impl StoreRequest {
         StoreRequest::write(Vec::new(), true)
     }
 
-    /// Returns a synced write that succeeds only if the disk has room for ordinary writes. An empty
-    /// one may use the reserve, because it syncs the writes that have.
-    pub(crate) fn probe_disk() -> StoreRequest {
-        let changes = vec![Change::Put(ColumnFamily::System, SYNC_KEY.into(), Bytes::new())];
-        StoreRequest::write(changes, true)
+    /// Returns a synced write that succeeds only if the disk has room for ordinary writes of
+    /// `bytes`, and keeps nothing. An empty write may use the reserve, to sync those that have.
+    pub(crate) fn probe_disk(bytes: usize) -> StoreRequest {
+        let put = |bytes| Change::Put(ColumnFamily::System, SYNC_KEY.into(), vec![0; bytes].into());
+        StoreRequest::write(vec![put(bytes), put(0)], true)
     }
 
     /// Returns a scan of leaf digests within one tablet, which the store may add up.

@@ -155,8 +155,10 @@ fn fill_cluster(engine: &str) -> Option<Vec<(Volume, NodeProcess)>> {
         node.cli_ok(&["put", "oak", "600", "-k", name]);
     }
     let mut keys = (0..).map(|number| format!("big{number}"));
+    // Each Raft tablet can have an entry in flight. Together they must fit in 1/8 of the reserve.
+    let large_bytes = if engine == "raft" { 10_000 } else { 60_000 };
     // A disk that rejects large values still has room for some small ones.
-    for value_bytes in [60_000, 4000, 200] {
+    for value_bytes in [large_bytes, 4000, 200] {
         let mut failure_count = 0;
         wait_until("the disks stay full", || {
             let is_full = |key: String| put_sized(node, "bulk", &key, value_bytes).is_err();

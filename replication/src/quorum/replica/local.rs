@@ -381,7 +381,7 @@ impl Replica {
         let call = match running.owner {
             JobOwner::DiskProbe(_)
             | JobOwner::Peer(Sender { is_blind: true, tablet: None, .. }) => {
-                StoreRequest::probe_disk()
+                StoreRequest::probe_disk(0)
             }
             _ if is_unchanged => StoreRequest::write(changes, true),
             _ => write_request(cx, running.owner, &keys, values, changes),
