@@ -24,6 +24,8 @@ pub mod serve;
 #[doc(hidden)]
 pub mod service;
 pub mod settings;
+#[doc(hidden)]
+pub mod status;
 
 pub use command::run_command_line;
 #[doc(hidden)]

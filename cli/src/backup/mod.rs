@@ -29,7 +29,8 @@ use std::path::{Path, PathBuf};
 pub(crate) const CURRENT: &str = "CURRENT";
 
 #[derive(Args, Debug)]
-pub(crate) struct Backup {
+#[allow(missing_docs, reason = "clap would print it as help")]
+pub struct Backup {
     #[command(flatten)]
     target: Target,
     /// A new directory, which appears once the backup is complete and synced. With --cluster also
@@ -52,7 +53,7 @@ pub(crate) struct Backup {
 
 impl Backup {
     /// Runs the command and prints its result.
-    pub(crate) async fn run(self) -> Result<()> {
+    pub async fn run(self) -> Result<()> {
         if self.archive_key.is_some() {
             return Err(CommandError::setting(
                 "--archive-key",

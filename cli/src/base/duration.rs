@@ -11,14 +11,14 @@ pub fn parse_seconds(text: &str) -> Result<u32, &'static str> {
 }
 
 /// Formats a duration without rounding, as [`parse_seconds`] accepts it.
-pub(crate) fn format_exact(seconds: u64) -> String {
+pub fn format_exact(seconds: u64) -> String {
     let mut units = UNITS.into_iter().map(|(unit, size)| (unit, u64::from(size)));
     let (unit, size) = units.rfind(|it| seconds.is_multiple_of(it.1)).unwrap_or(("s", 1));
     format!("{}{unit}", seconds / size)
 }
 
 /// Formats a duration in its largest fitting unit, such as "5 min".
-pub(crate) fn format_duration(seconds: u64) -> String {
+pub fn format_duration(seconds: u64) -> String {
     match seconds {
         0..=119 => format!("{seconds} s"),
         120..=7199 => format!("{} min", seconds / 60),

@@ -4,5 +4,5 @@ pub mod duration;
 pub mod exit;
 pub(crate) mod limits;
 pub mod output;
-pub(crate) mod system;
+pub mod system;
 pub mod text;

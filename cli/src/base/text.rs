@@ -18,14 +18,14 @@ pub fn escape<T: AsRef<[u8]> + ?Sized>(text: &T) -> Escaped<'_> {
 ///
 /// A slash in the partition key becomes `\/`, so the first bare slash starts the sort key. The
 /// result never contains " =", so the first " = " of a line ends it.
-pub(crate) fn escape_key(key: &[u8], sort: &[u8]) -> String {
+pub fn escape_key(key: &[u8], sort: &[u8]) -> String {
     let key = escape(key).to_string().replace('/', r"\/");
     let separator = if sort.is_empty() { "" } else { "/" };
     format!("{key}{separator}{}", escape(sort)).replace(" =", r" \x3d")
 }
 
 /// Returns a count with its noun, such as "1 row" or "2 entries".
-pub(crate) fn counted(count: u64, noun: &str) -> String {
+pub fn counted(count: u64, noun: &str) -> String {
     match noun {
         _ if count == 1 => format!("1 {noun}"),
         "entry" => format!("{count} entries"),
@@ -92,7 +92,7 @@ fn replace_unprintable(text: &str, replacement: impl Fn(char) -> String) -> Stri
 }
 
 /// Returns one line for each row of escaped cells, with 2 spaces between the columns.
-pub(crate) fn align_columns<const N: usize>(rows: &[[String; N]]) -> String {
+pub fn align_columns<const N: usize>(rows: &[[String; N]]) -> String {
     let widths: [usize; N] = std::array::from_fn(|column| {
         rows.iter().map(|row| row[column].chars().count()).max().unwrap_or(0)
     });

@@ -133,7 +133,7 @@ pub(crate) fn classify_status(status: &Status, effect: Effect) -> CommandError {
 
 /// Returns a function that replaces the message of `UNIMPLEMENTED`, with which an earlier version
 /// rejects the calls of `features`.
-pub(crate) fn requires_upgrade(features: &'static str) -> impl Fn(Status) -> Status {
+pub fn requires_upgrade(features: &'static str) -> impl Fn(Status) -> Status {
     move |status| match status.code() {
         Code::Unimplemented => Status::unimplemented(format!(
             "{features} require every node to run a version later than 0.2.0; upgrade the nodes, \

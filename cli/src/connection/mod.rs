@@ -10,9 +10,9 @@ pub(crate) mod dynamodb;
 pub(crate) mod errors;
 pub(crate) mod routes;
 pub(crate) mod session;
-pub(crate) mod target;
+pub mod target;
 pub(crate) mod writer;
 pub(crate) mod writes;
 
-pub use errors::Effect;
+pub use errors::{Effect, requires_upgrade};
 pub use target::Target;

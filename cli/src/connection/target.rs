@@ -69,16 +69,17 @@ pub struct Target {
 
 /// Calls a unary method with [`Target::call`], and returns its response. The last argument names
 /// the features that nodes of earlier versions lack, if they lack the method.
+#[macro_export]
 macro_rules! call {
     ($target:expr, $effect:ident, $client:path, $method:ident($message:expr) $(, $new:expr)?) => {{
         let send = async |channel, request| {
             let response = $client(channel).$method(request).await.map(tonic::Response::into_inner);
-            response$(.map_err($crate::connection::errors::requires_upgrade($new)))?
+            response$(.map_err($crate::connection::requires_upgrade($new)))?
         };
         $target.call($crate::connection::Effect::$effect, $message, send).await
     }};
 }
-pub(crate) use call;
+pub use call;
 
 impl Target {
     /// Returns the addresses given with `--node`.
@@ -94,7 +95,7 @@ impl Target {
     }
 
     /// Fails if several nodes were given to `command`, whose result depends on the node.
-    pub(crate) fn require_one_node(&self, command: &str) -> Result<()> {
+    pub fn require_one_node(&self, command: &str) -> Result<()> {
         match self.addresses().count() {
             0 | 1 => Ok(()),
             count => Err(Exit::Usage.with_message(format!(
@@ -104,12 +105,12 @@ impl Target {
     }
 
     /// Prints the result of a command: `document` with `--json`, and otherwise the escaped `text`.
-    pub(crate) fn print(&self, document: &serde_json::Value, text: impl Display) -> Result<()> {
+    pub fn print(&self, document: &serde_json::Value, text: impl Display) -> Result<()> {
         if self.json { output::print_json(document) } else { output::print(text) }
     }
 
     /// Like [`Target::print`], for a text of one line that is not escaped yet.
-    pub(crate) fn print_line(&self, document: &serde_json::Value, line: &str) -> Result<()> {
+    pub fn print_line(&self, document: &serde_json::Value, line: &str) -> Result<()> {
         if self.json { output::print_json(document) } else { output::print_line(line) }
     }
 
@@ -164,17 +165,18 @@ impl Target {
     }
 
     /// Fetches the status of the cluster.
-    pub(crate) async fn status(&self, request: StatusRequest) -> Result<StatusResponse> {
+    pub async fn status(&self, request: StatusRequest) -> Result<StatusResponse> {
         let request = StatusRequest { knows_splits: true, ..request };
         call!(self, Read, admin_client, status(request))
     }
 
     /// Fetches the routing table of a keyspace.
-    pub(crate) async fn route(&self, keyspace: &str) -> Result<RouteResponse> {
+    pub async fn route(&self, keyspace: &str) -> Result<RouteResponse> {
         call!(self, Read, kv_client, route(route_request(keyspace)))
     }
 }
 
-pub(crate) fn admin_client(channel: Channel) -> AdminClient<Channel> {
+/// Returns a client that accepts the status of the largest cluster.
+pub fn admin_client(channel: Channel) -> AdminClient<Channel> {
     AdminClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX)
 }

@@ -27,7 +27,8 @@ use treering_client::proto::{Level, RouteResponse};
 
 /// The commands that move entries between a keyspace and a file.
 #[derive(Debug, clap::Subcommand)]
-pub(crate) enum InterchangeCommand {
+#[allow(private_interfaces, missing_docs, reason = "only clap constructs the variants")]
+pub enum InterchangeCommand {
     /// Write the entries of a keyspace as JSON Lines or CSV
     ///
     /// Keys, values, siblings and expiry times are exported exactly, including binary data. The
@@ -45,7 +46,7 @@ pub(crate) enum InterchangeCommand {
 
 impl InterchangeCommand {
     /// Runs the command and prints its summary.
-    pub(crate) async fn run(self) -> Result<()> {
+    pub async fn run(self) -> Result<()> {
         match self {
             InterchangeCommand::Export(export) => export.run().await,
             InterchangeCommand::Import(import) => import.run().await,

@@ -81,7 +81,8 @@ pub(crate) struct EntryOptions {
 
 /// The key-value commands.
 #[derive(Debug, Subcommand)]
-pub(crate) enum KvCommand {
+#[allow(private_interfaces, missing_docs, reason = "only clap constructs the variants")]
+pub enum KvCommand {
     /// Print the value of a key
     ///
     /// The value is followed by a newline, and is escaped if the output is a terminal. If
@@ -185,7 +186,7 @@ pub(crate) enum KvCommand {
 
 impl KvCommand {
     /// Runs the command and prints its result.
-    pub(crate) async fn run(self) -> Result<()> {
+    pub async fn run(self) -> Result<()> {
         match self {
             KvCommand::Get { entry, raw, min_version } => {
                 get(entry, raw, min_version.unwrap_or(0)).await

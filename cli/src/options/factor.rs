@@ -5,10 +5,10 @@ use crate::base::text::escape;
 use std::collections::HashMap;
 
 /// The `replicas` and `datacenters` of a request: a total, or 0 and a count for each datacenter.
-pub(crate) type Factor = (u32, HashMap<String, u32>);
+pub type Factor = (u32, HashMap<String, u32>);
 
 /// Formats a factor as [`parse_factor`] accepts it, with escaped names.
-pub(crate) fn format_factor((replicas, datacenters): &Factor) -> String {
+pub fn format_factor((replicas, datacenters): &Factor) -> String {
     let parts = datacenters.iter().map(|(name, count)| format!("{}={count}", escape(name)));
     let mut parts = Vec::from_iter(parts);
     tiny_sort::stable::sort(&mut parts);
@@ -16,7 +16,7 @@ pub(crate) fn format_factor((replicas, datacenters): &Factor) -> String {
 }
 
 /// Parses a replication factor, such as `3` or `dc1=3,dc2=2`.
-pub(crate) fn parse_factor(text: &str) -> Result<Factor> {
+pub fn parse_factor(text: &str) -> Result<Factor> {
     if let Ok(replicas) = text.parse() {
         return Ok((replicas, HashMap::new()));
     }

@@ -1,7 +1,7 @@
 //! The flags that several commands share.
 
 pub(crate) mod encoding;
-pub(crate) mod factor;
+pub mod factor;
 pub(crate) mod level;
 pub(crate) mod segment;
-pub(crate) mod storage;
+pub mod storage;

@@ -8,7 +8,8 @@ use treering_archive::Key;
 use treering_archive::storage::{Location, Store};
 
 #[derive(Args, Clone, Debug, Default)]
-pub(crate) struct StorageFlags {
+#[allow(missing_docs, reason = "clap would print it as help")]
+pub struct StorageFlags {
     /// TOML file with the endpoint, region and credentials for an s3:// target [default: the AWS_*
     /// environment variables]
     #[arg(long, env = "TREERING_S3_CONFIG", value_name = "FILE")]
@@ -20,12 +21,12 @@ pub(crate) struct StorageFlags {
 
 impl StorageFlags {
     /// Opens a target, without network I/O.
-    pub(crate) fn store(&self, location: &Location) -> Result<Arc<dyn Store>> {
+    pub fn store(&self, location: &Location) -> Result<Arc<dyn Store>> {
         Ok(location.open(self.s3_config.as_deref())?)
     }
 
     /// Reads the key file, if there is one.
-    pub(crate) fn key(&self) -> Result<Option<Key>> {
+    pub fn key(&self) -> Result<Option<Key>> {
         Ok(self.archive_key.as_deref().map(Key::read).transpose()?)
     }
 }
@@ -33,7 +34,7 @@ impl StorageFlags {
 /// Parses a target, and makes a directory absolute.
 ///
 /// This must not be a clap parser, because clap's error would print a secret in the URL.
-pub(crate) fn parse_location(text: &str) -> Result<Location> {
+pub fn parse_location(text: &str) -> Result<Location> {
     let parse =
         |text: &str| text.parse::<Location>().map_err(|it| Exit::Usage.with_message(it.message));
     let directory = Path::new(text);

@@ -32,7 +32,8 @@ use clap::Subcommand;
 use input::Input;
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum RestoreCommand {
+#[allow(private_interfaces, missing_docs, reason = "only clap constructs the variants")]
+pub enum RestoreCommand {
     /// Load an archive or a backup into a running cluster of any size
     ///
     /// Takes an archive (`treering archive`), one cluster backup (`treering backup --cluster`), or
@@ -48,7 +49,7 @@ pub(crate) enum RestoreCommand {
 
 impl RestoreCommand {
     /// Runs the command and prints its result.
-    pub(crate) async fn run(self, open_node_backups: OpenNodeBackups) -> Result<()> {
+    pub async fn run(self, open_node_backups: OpenNodeBackups) -> Result<()> {
         let RestoreCommand::Restore(arguments) = self;
         let at_ms = arguments.at.unwrap_or_default().resolve_ms(wall_ms());
         let factor = arguments.factor.as_deref().map(parse_factor).transpose()?;

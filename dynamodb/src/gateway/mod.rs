@@ -27,12 +27,14 @@ use std::sync::Arc;
 /// The DynamoDB API of one node.
 pub struct Gateway {
     stores: Stores,
+    start_rare: api::Start,
 }
 
 impl Gateway {
     /// Creates the gateway. It does nothing in the background until [`Gateway::maintain`] runs.
+    #[inline]
     pub fn new(host: Arc<dyn Host>) -> Gateway {
-        Gateway { stores: Stores::new(host) }
+        Gateway { stores: Stores::new(host), start_rare: api::start_rare }
     }
 
     /// Does this node's share of the background work, and never returns. Every node must run it.
@@ -68,7 +70,7 @@ impl Gateway {
         let request_id = call.retry_id(body).unwrap_or_else(|| self.stores.host.random());
         let caller =
             Caller { keyspace: &call.keyspace, region: call.region(), right, request_id, meter };
-        api::execute(&self.stores, caller, operation, body).await
+        api::execute(&self.stores, caller, (operation, self.start_rare), body).await
     }
 
     /// Adds the headers to a reply.

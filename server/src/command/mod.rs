@@ -1,11 +1,14 @@
 //! The `treering` command line: parses the arguments, then runs a node or another command.
 //!
-//! The client commands are in `treering-cli`. The ones here need the internals of the server.
+//! The commands that read and write entries are in `treering-cli`, which is optimized.
 //!
 //! Doc comments on the clap types in this module and its children are the text of `--help`.
 
+mod admin;
+mod client;
 mod demo;
 mod log;
+mod manual;
 mod node_backups;
 mod recover;
 mod resources;
@@ -15,14 +18,14 @@ use crate::node::identity::Identity;
 use crate::serve;
 use crate::settings::{PartialScaling, PartialSettings, Scaling, Settings};
 use clap::{Args, CommandFactory, Parser, Subcommand};
+use client::ClientCommand;
+use manual::ManualCommand;
 use std::net::SocketAddr;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
-use treering_cli::ClientCommand;
 use treering_cli::base::exit::{self, CommandError, Exit, Result};
 use treering_cli::base::output;
-use treering_cli::manual::ManualCommand;
 use treering_dataplane::base::error::Error;
 
 /// Server, client and administration tool for the Treering distributed key-value database
@@ -138,7 +141,7 @@ impl Program {
             Some(Command::Token { name, rights, access_key }) => {
                 generate_token(&name, &rights, access_key)
             }
-            Some(Command::Client(command)) => block_on(command.run(node_backups::open)),
+            Some(Command::Client(command)) => block_on(command.run()),
             Some(Command::Recover(command)) => block_on(command.run()),
         };
         match result {

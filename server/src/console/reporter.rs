@@ -3,11 +3,11 @@
 use super::traffic::{History, SLOT_MS, Totals};
 use crate::node::monitoring::metrics::Metrics;
 use crate::service::{AdminService, AutoscaleService};
+use crate::status::health::RAFT_LEADERS;
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 use tonic::{Request, Response, Status};
-use treering_cli::status::health::RAFT_LEADERS;
 use treering_dataplane::base::wire::peer::storage_report::Level;
 use treering_dataplane::base::wire::peer::telemetry_server::Telemetry;
 use treering_dataplane::base::wire::peer::{NodeReport, ReportRequest, StorageReport};

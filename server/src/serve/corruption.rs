@@ -10,12 +10,12 @@ use crate::node::monitoring::health::{
     RAFT_UNLOADABLE, corrupt_keyspaces, describe_corruption, holds_tablets,
 };
 use crate::service::AdminService;
+use crate::status::diagnosis::fold_gauge;
+use crate::status::health::{DISK_FULL, RAFT_COPYING};
 use std::path::Path;
 use std::time::Duration;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
-use treering_cli::status::diagnosis::fold_gauge;
-use treering_cli::status::health::{DISK_FULL, RAFT_COPYING};
 use treering_dataplane::base::error::{Error, Result};
 use treering_dataplane::base::wire::v1::{StatusRequest, StatusResponse};
 use treering_lsm::Db;

@@ -1,5 +1,6 @@
 //! The process of one demo node.
 
+use crate::status::diagnosis::DEMO_CLUSTER;
 use std::fs::File;
 use std::io;
 use std::net::SocketAddr;
@@ -9,7 +10,6 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use tokio::io::AsyncReadExt;
 use tokio::process::{Child, ChildStdout, Command};
-use treering_cli::status::diagnosis::DEMO_CLUSTER;
 
 /// A node of the demo, which may or may not be running.
 pub(super) struct DemoNode {

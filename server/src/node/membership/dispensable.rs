@@ -4,8 +4,8 @@
 //! and intact. A node evaluates this again after it has stopped responding. Of two corrupt nodes
 //! that share a tablet, at most one can therefore discard its data.
 
-use treering_cli::status::availability::{sets_with_data, unfitness};
-use treering_cli::status::diagnosis::fold_gauge;
+use crate::status::availability::{sets_with_data, unfitness};
+use crate::status::diagnosis::fold_gauge;
 use treering_dataplane::base::wire::v1::{KeyspaceStatus, NodeStatus, StatusResponse};
 use treering_replication::cluster::RAFT;
 use treering_replication::quorum::metrics::TABLETS_REBUILDING;
@@ -64,7 +64,7 @@ fn fault(node: Option<&NodeStatus>) -> Option<&'static str> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use treering_cli::status::health::RAFT_COPYING;
+    use crate::status::health::RAFT_COPYING;
     use treering_dataplane::base::wire::v1::{Gauge, TabletStatus};
 
     fn gauge(name: &str) -> Gauge {

@@ -2,8 +2,8 @@
 
 use crate::meta;
 use crate::node::identity;
+use crate::status::health::{DISK_FULL, LEADERLESS, STORAGE_FAILED};
 use std::collections::BTreeSet;
-use treering_cli::status::health::{DISK_FULL, LEADERLESS, STORAGE_FAILED};
 use treering_lsm::{Db, Degradation, HealthReport, HealthState};
 
 // The gauges of the `raft` engine that indicate a fault.

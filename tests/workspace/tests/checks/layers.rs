@@ -24,7 +24,10 @@ const LAYERS: [(&str, &str); 6] = [
         "base version placement cluster storage membership balance autoscale healing request \
          protocol bulk quorum raft local node sim compat",
     ),
-    ("server", "base client settings meta node autoscale service console serve command compat"),
+    (
+        "server",
+        "base client status settings meta node autoscale service console serve command compat",
+    ),
 ];
 
 /// The layers whose own modules must not depend on each other in a cycle, at any depth.

@@ -3,8 +3,8 @@
 use crate::node::monitoring::health::{
     RAFT_LEADERLESS, RAFT_MOVABLE_LEADERS, RAFT_UNLOADABLE, RAFT_UNUSABLE,
 };
+use crate::status::health::{RAFT_CHANGE_BYTES, RAFT_COPYING, RAFT_LEADERS};
 use prometheus_client::metrics::MetricType;
-use treering_cli::status::health::{RAFT_CHANGE_BYTES, RAFT_COPYING, RAFT_LEADERS};
 use treering_replication::quorum::metrics as quorum;
 
 /// How a value that a replication engine reports is exported to Prometheus.

@@ -1,8 +1,8 @@
 //! Renders the recent events of the cluster, as the responding node has logged them.
 
-use crate::base::text::escape_message;
 use chrono::DateTime;
 use serde_json::{Value, json};
+use treering_cli::base::text::escape_message;
 use treering_client::proto::{ClusterEvent, StatusResponse};
 
 /// Returns a paragraph with the latest `count` events, or nothing if there are none.

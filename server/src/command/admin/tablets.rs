@@ -1,8 +1,8 @@
 //! `keyspace set-tablets`.
 
-use crate::base::exit::Result;
-use crate::connection::Target;
-use crate::connection::target::call;
+use treering_cli::base::exit::Result;
+use treering_cli::connection::Target;
+use treering_cli::connection::target::call;
 use treering_client::proto::SetTabletsRequest;
 use treering_client::proto::tablet_admin_client::TabletAdminClient;
 

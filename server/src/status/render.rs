@@ -11,9 +11,6 @@ mod events;
 mod load;
 mod problems;
 
-use crate::base::duration::format_duration;
-use crate::base::text::{counted, escape, escape_message};
-use crate::options::factor::format_factor;
 use crate::status::availability::Availability;
 use crate::status::diagnosis::{
     describe_absence, describe_links, fold_gauge, is_degraded, node_state,
@@ -26,6 +23,9 @@ use crate::status::size::format_bytes;
 use crate::status::{archive, retention, tablets};
 use serde_json::{Value, json};
 use std::fmt::Write;
+use treering_cli::base::duration::format_duration;
+use treering_cli::base::text::{counted, escape, escape_message};
+use treering_cli::options::factor::format_factor;
 use treering_client::proto::{KeyspaceStatus, NodeLoad, NodeStatus, StatusResponse};
 
 /// The maximum number of columns in the diagram of `treering ring`.

@@ -1,13 +1,13 @@
 //! The subcommands of `treering node`.
 
 use super::{POLL_INTERVAL, fetch_status};
-use crate::base::exit::{Exit, Result};
-use crate::base::output;
-use crate::connection::Target;
-use crate::connection::target::{admin_client, call};
 use crate::status::availability::stop_obstacles;
 use clap::{Subcommand, ValueEnum};
 use serde_json::json;
+use treering_cli::base::exit::{Exit, Result};
+use treering_cli::base::output;
+use treering_cli::connection::Target;
+use treering_cli::connection::target::{admin_client, call};
 use treering_client::proto::{ChangeNodeRequest, RemoveNodeRequest, StopMovesRequest};
 
 #[derive(Clone, Copy, Debug, Eq, PartialEq, ValueEnum)]

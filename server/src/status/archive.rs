@@ -1,10 +1,10 @@
 //! Renders the state of the archive as text and as JSON.
 
 use super::size::format_bytes;
-use crate::base::duration::{format_duration, format_exact};
-use crate::base::text::{align_columns, escape, escape_message};
 use serde_json::{Value, json};
 use treering_archive::base::time::format_time;
+use treering_cli::base::duration::{format_duration, format_exact};
+use treering_cli::base::text::{align_columns, escape, escape_message};
 use treering_client::proto::{ArchiveStatus, ArchivedKeyspace};
 
 /// A running archive is updated about every 15 s, even without writes.
@@ -72,7 +72,7 @@ pub(crate) fn stored_heading(status: &ArchiveStatus, is_encrypted: bool) -> Stri
 /// Returns a table with one row for each window, and the problems.
 pub(crate) fn details(status: &ArchiveStatus) -> String {
     let mut keyspaces = Vec::from_iter(&status.keyspaces);
-    tiny_sort::stable::sort_by_key(&mut keyspaces, |&it| (&it.name, it.id));
+    keyspaces.sort_by_key(|&it| (&it.name, it.id));
     let mut table = vec![["KEYSPACE", "RESTORABLE FROM", "TO", "BASE", "STATE"].map(str::to_owned)];
     table.extend(keyspaces.iter().flat_map(|keyspace| rows(status, keyspace)));
     let table = if keyspaces.is_empty() { String::new() } else { align_columns(&table) };

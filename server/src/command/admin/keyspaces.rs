@@ -1,10 +1,10 @@
 //! The output of `keyspace list`.
 
-use crate::base::output::json_line;
-use crate::base::text::{align_columns, escape};
-use crate::options::factor::format_factor;
 use crate::status::render::settings_json;
 use crate::status::{retention, tablets};
+use treering_cli::base::output::json_line;
+use treering_cli::base::text::{align_columns, escape};
+use treering_cli::options::factor::format_factor;
 use treering_client::proto::{KeyspaceStatus, StatusResponse};
 
 /// Returns a table with a heading and one line per keyspace. The last column appears only if a

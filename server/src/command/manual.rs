@@ -1,17 +1,17 @@
 //! The `completions` and `man` commands, which are generated from the definitions behind `--help`.
 
-use crate::base::exit::{Exit, Result};
-use crate::base::output;
 use clap::{Command, Subcommand};
 use clap_complete::Shell;
 use clap_mangen::Man;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
+use treering_cli::base::exit::{Exit, Result};
+use treering_cli::base::output;
 
 /// The commands that describe the program itself.
 #[derive(Debug, Subcommand)]
 #[non_exhaustive]
-pub enum ManualCommand {
+pub(super) enum ManualCommand {
     /// Print a completion script for a shell
     ///
     /// To enable completion in the current bash session, run `source <(treering completions bash)`.
@@ -32,7 +32,7 @@ pub enum ManualCommand {
 
 impl ManualCommand {
     /// Runs the command. `program` is the definition of the whole command line.
-    pub fn run(self, mut program: Command) -> Result<()> {
+    pub(super) fn run(self, mut program: Command) -> Result<()> {
         // The output is buffered, because clap_complete panics if a write fails.
         let mut text = Vec::new();
         match self {

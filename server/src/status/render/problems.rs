@@ -1,7 +1,7 @@
 //! Renders the problems of the cluster and their remedies, as the web console also shows them.
 
-use crate::base::text::escape_message;
 use crate::status::diagnosis::diagnose;
+use treering_cli::base::text::escape_message;
 use treering_client::proto::StatusResponse;
 
 /// Returns a paragraph for each problem.

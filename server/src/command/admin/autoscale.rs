@@ -1,12 +1,12 @@
 //! `treering autoscale`: configures the autoscaler and explains its decisions.
 
-use crate::base::duration::parse_seconds;
-use crate::base::exit::Result;
-use crate::base::text::escape_message;
-use crate::connection::Target;
-use crate::connection::target::call;
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
+use treering_cli::base::duration::parse_seconds;
+use treering_cli::base::exit::Result;
+use treering_cli::base::text::escape_message;
+use treering_cli::connection::Target;
+use treering_cli::connection::target::call;
 use treering_client::proto::autoscale_client::AutoscaleClient;
 use treering_client::proto::autoscale_settings::Mode;
 use treering_client::proto::{AutoscaleSettings, AutoscaleStatus, GetAutoscaleRequest};

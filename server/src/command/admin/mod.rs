@@ -13,12 +13,6 @@ mod keyspaces;
 mod nodes;
 mod tablets;
 
-use crate::backup;
-use crate::base::exit::{Exit, Result};
-use crate::base::output;
-use crate::connection::Target;
-use crate::connection::target::{admin_client, call};
-use crate::options::factor::parse_factor;
 use crate::status::render;
 use changes::{RetentionOptions, parse_keep_s};
 use clap::Subcommand;
@@ -26,6 +20,12 @@ use compare::Comparison;
 use nodes::NodeCommand;
 use serde_json::json;
 use std::time::Duration;
+use treering_cli::backup;
+use treering_cli::base::exit::{Exit, Result};
+use treering_cli::base::output;
+use treering_cli::connection::Target;
+use treering_cli::connection::target::{admin_client, call};
+use treering_cli::options::factor::parse_factor;
 use treering_client::proto::{
     CheckpointRequest, CreateKeyspaceRequest, DropKeyspaceRequest, SetFactorRequest, StatusRequest,
     StatusResponse,
@@ -283,9 +283,7 @@ impl KeyspaceCommand {
         match self {
             KeyspaceCommand::List { target } => {
                 let mut status = fetch_status(&target, false, false).await?;
-                tiny_sort::stable::sort_by(&mut status.keyspaces, |one, other| {
-                    one.name.cmp(&other.name)
-                });
+                status.keyspaces.sort_by(|one, other| one.name.cmp(&other.name));
                 match target.json {
                     true => output::print(keyspaces::json_lines(&status))?,
                     false => output::print(keyspaces::table(&status))?,

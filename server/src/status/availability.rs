@@ -6,25 +6,25 @@ use std::collections::BTreeSet;
 use treering_client::proto::{KeyspaceStatus, NodeStatus, StatusResponse, TabletStatus};
 
 /// Counts the tablets that lack replicas, given the nodes that are live.
-pub struct Availability {
+pub(crate) struct Availability {
     live: BTreeSet<u64>,
 }
 
 impl Availability {
     /// Counts all nodes of `status` as live that are not down. A removed node is not in the status.
-    pub fn of(status: &StatusResponse) -> Availability {
+    pub(crate) fn of(status: &StatusResponse) -> Availability {
         Availability {
             live: status.nodes.iter().filter(|it| !it.is_down).map(|it| it.id).collect(),
         }
     }
 
     /// Counts the tablets of `keyspace` that have a replica that is not live.
-    pub fn under_replicated(&self, keyspace: &KeyspaceStatus) -> usize {
+    pub(crate) fn under_replicated(&self, keyspace: &KeyspaceStatus) -> usize {
         self.count(keyspace, false, |live_count, count| live_count < count)
     }
 
     /// Counts the tablets of `keyspace` that have no majority of live replicas.
-    pub fn unavailable(&self, keyspace: &KeyspaceStatus) -> usize {
+    pub(crate) fn unavailable(&self, keyspace: &KeyspaceStatus) -> usize {
         // A Raft group needs a majority of its old replicas until its move ends.
         self.count(keyspace, keyspace.engine == "raft", |live_count, count| 2 * live_count <= count)
     }
@@ -50,7 +50,10 @@ impl Availability {
 
 /// Returns the replica sets that have the data of `tablet`. Replicas that are still copying are in
 /// none, and the old replicas of a switched tablet count only `with_old`.
-pub fn sets_with_data(tablet: &TabletStatus, with_old: bool) -> impl Iterator<Item = &[u64]> {
+pub(crate) fn sets_with_data(
+    tablet: &TabletStatus,
+    with_old: bool,
+) -> impl Iterator<Item = &[u64]> {
     let old = (with_old || !tablet.is_switched).then_some(&tablet.members[..]);
     old.into_iter().chain(tablet.is_switched.then_some(&tablet.moves_to[..]))
 }
@@ -61,7 +64,7 @@ fn replicated_tablets(keyspace: &KeyspaceStatus) -> &[TabletStatus] {
 }
 
 /// Returns why the other nodes cannot rely on `node` for a majority, if they cannot.
-pub fn unfitness(node: &NodeStatus) -> Option<&'static str> {
+pub(crate) fn unfitness(node: &NodeStatus) -> Option<&'static str> {
     let reasons = [
         (node.is_down, "is down"),
         (node.is_starting, "is starting"),

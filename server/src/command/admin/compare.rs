@@ -1,9 +1,9 @@
 //! The report of `treering compare`: checks that the replicas of each tablet (a token range of a
 //! keyspace) have the same Merkle root, and renders the result as text or JSON.
 
-use crate::base::text::escape;
 use serde_json::{Value, json};
 use std::fmt;
+use treering_cli::base::text::escape;
 use treering_client::proto::{KeyspaceStatus, StatusResponse};
 
 /// The maximum number of tablets that the text output lists for one keyspace.

@@ -5,17 +5,17 @@ use treering_client::proto::{HotKey, NodeLoad, StatusResponse, TabletLoad};
 
 /// A hot tablet or key, summed over the nodes that report it.
 #[non_exhaustive]
-pub struct HotSpot<'a, T> {
+pub(crate) struct HotSpot<'a, T> {
     /// The report of the first node.
-    pub first: &'a T,
+    pub(crate) first: &'a T,
     /// The sum of the rates.
-    pub requests_per_s: f64,
+    pub(crate) requests_per_s: f64,
     /// The IDs of the nodes that report it.
-    pub nodes: Vec<u64>,
+    pub(crate) nodes: Vec<u64>,
 }
 
 /// Returns the hot tablets, the busiest first.
-pub fn hot_tablets(status: &StatusResponse) -> Vec<HotSpot<'_, TabletLoad>> {
+pub(crate) fn hot_tablets(status: &StatusResponse) -> Vec<HotSpot<'_, TabletLoad>> {
     busiest(
         status,
         |load| &load.hot_tablets,
@@ -24,12 +24,12 @@ pub fn hot_tablets(status: &StatusResponse) -> Vec<HotSpot<'_, TabletLoad>> {
 }
 
 /// Returns the hot keys, the busiest first.
-pub fn hot_keys(status: &StatusResponse) -> Vec<HotSpot<'_, HotKey>> {
+pub(crate) fn hot_keys(status: &StatusResponse) -> Vec<HotSpot<'_, HotKey>> {
     busiest(status, |load| &load.hot_keys, |key| ((&key.keyspace, key.token), key.requests_per_s))
 }
 
 /// Returns true if the report holds only a prefix of the key.
-pub fn is_truncated(key: &HotKey) -> bool {
+pub(crate) fn is_truncated(key: &HotKey) -> bool {
     key.key_bytes as usize > key.key_prefix.len()
 }
 
@@ -50,8 +50,6 @@ fn busiest<'a, T, Id: Ord>(
         }
     }
     let mut spots: Vec<_> = spots.into_values().collect();
-    tiny_sort::stable::sort_by(&mut spots, |one, other| {
-        other.requests_per_s.total_cmp(&one.requests_per_s)
-    });
+    spots.sort_by(|one, other| other.requests_per_s.total_cmp(&one.requests_per_s));
     spots
 }

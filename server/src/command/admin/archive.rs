@@ -1,17 +1,17 @@
 //! `treering archive`: starts, inspects and stops the continuous backup.
 
-use crate::base::duration::parse_seconds;
-use crate::base::exit::{Exit, Result};
-use crate::base::output;
-use crate::base::system::wall_ms;
-use crate::connection::Target;
-use crate::connection::target::call;
-use crate::options::storage::{StorageFlags, parse_location};
 use crate::status::archive as render;
 use crate::status::size::parse_size;
 use clap::{Args, Subcommand};
 use std::time::Duration;
 use treering_archive::restore::Archive;
+use treering_cli::base::duration::parse_seconds;
+use treering_cli::base::exit::{Exit, Result};
+use treering_cli::base::output;
+use treering_cli::base::system::wall_ms;
+use treering_cli::connection::Target;
+use treering_cli::connection::target::call;
+use treering_cli::options::storage::{StorageFlags, parse_location};
 use treering_client::proto::archive_client::ArchiveClient;
 use treering_client::proto::{
     ArchiveStatus, GetArchiveRequest, StartArchiveRequest, StopArchiveRequest,

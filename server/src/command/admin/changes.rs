@@ -1,10 +1,10 @@
 //! `keyspace keep-changes`, and `keyspace create --keep-changes`.
 
-use crate::base::duration::parse_seconds;
-use crate::base::exit::{Exit, Result};
-use crate::connection::Target;
-use crate::connection::target::call;
 use crate::status::size::parse_size;
+use treering_cli::base::duration::parse_seconds;
+use treering_cli::base::exit::{Exit, Result};
+use treering_cli::connection::Target;
+use treering_cli::connection::target::call;
 use treering_client::proto::change_admin_client::ChangeAdminClient;
 use treering_client::proto::{
     ChangeRetention, CreateKeyspaceRequest, CreateKeyspaceResponse,

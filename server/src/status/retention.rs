@@ -2,8 +2,8 @@
 
 use super::health::RAFT_CHANGE_BYTES;
 use super::size::format_bytes;
-use crate::base::duration::format_duration;
 use serde_json::{Value, json};
+use treering_cli::base::duration::format_duration;
 use treering_client::proto::{KeyspaceStatus, StatusResponse};
 
 /// Returns the size of one copy of the retained changes, which the tablets' leaders report.

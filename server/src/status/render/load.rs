@@ -1,9 +1,9 @@
 //! Renders the load of the nodes, and their hot tablets and hot keys.
 
 use super::format_bytes;
-use crate::base::text::{escape, escape_key};
 use crate::status::hot_spots::{HotSpot, hot_keys, hot_tablets, is_truncated};
 use serde_json::{Value, json};
+use treering_cli::base::text::{escape, escape_key};
 use treering_client::proto::{HotKey, NodeLoad, StatusResponse, TabletLoad};
 
 /// The maximum number of hot tablets, and of hot keys, in the text form.

@@ -9,10 +9,10 @@ use super::health::{
     DISK_FULL, HELD_RECORDS, LEADERLESS, STORAGE_FAILED, describe_certificate, describe_skew,
     is_skewed,
 };
-use crate::base::duration::format_duration;
 use serde::Serialize;
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
+use treering_cli::base::duration::format_duration;
 use treering_client::proto::{AutoscaleStatus, KeyspaceStatus, NodeStatus, StatusResponse};
 
 /// A disk counts as nearly full once this percentage of the available space is used.
@@ -152,7 +152,7 @@ pub fn diagnose(status: &StatusResponse) -> Vec<Problem> {
         archive,
     ];
     let mut problems: Vec<Problem> = checks.iter().filter_map(|check| check(status)).collect();
-    tiny_sort::stable::sort_by_key(&mut problems, |problem| problem.severity);
+    problems.sort_by_key(|problem| problem.severity);
     problems
 }
 
