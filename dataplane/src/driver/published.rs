@@ -1,7 +1,7 @@
 //! Makes the state of the shards visible to request threads.
 
-use super::runner::Driver;
 use super::shard::ShardState;
+use arc_swap::ArcSwap;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use treering_replication::base::ids::KeyspaceId;
@@ -20,49 +20,36 @@ pub(super) struct PublishedRoutes {
     /// See [`Node::routes_version`].
     version: u64,
     /// May be newer than the other fields.
-    cluster: Arc<Cluster>,
+    pub(super) cluster: Arc<Cluster>,
     pub(super) shards: Arc<Routes>,
     pub(super) direct_reads: BTreeMap<KeyspaceId, KeyspaceReads>,
 }
 
-impl Driver {
-    /// Returns the cluster state, without taking a lock. It is at least as new as the state in
-    /// which any shard has responded.
-    pub fn cluster(&self) -> Arc<Cluster> {
-        Arc::clone(&self.routes.load().cluster)
+/// Publishes the state of a shard. Call it before the shard's outputs leave.
+#[inline]
+pub(super) fn publish(routes: &ArcSwap<PublishedRoutes>, state: &mut ShardState) {
+    if let Some(node) = state.shard.node() {
+        publish_node(routes, node);
+    } else if let Some(cluster) = state.shard.adopted_cluster()
+        && cluster.epoch() > state.published_epoch
+    {
+        // The control shard may still be in the batch that has changed the state.
+        state.published_epoch = cluster.epoch();
+        routes.rcu(|old| match cluster.epoch() > old.cluster.epoch() {
+            true => PublishedRoutes { cluster: Arc::clone(cluster), ..(**old).clone() }.into(),
+            false => Arc::clone(old),
+        });
     }
+}
 
-    /// Publishes the state of a shard. Call it before the shard's outputs leave.
-    #[inline]
-    pub(super) fn publish(&self, state: &mut ShardState) {
-        if let Some(node) = state.shard.node() {
-            self.publish_node(node);
-        } else if let Some(cluster) = state.shard.adopted_cluster()
-            && cluster.epoch() > state.published_epoch
-        {
-            // The control shard may still be in the batch that has changed the state.
-            state.published_epoch = cluster.epoch();
-            self.routes.rcu(|routes| match cluster.epoch() > routes.cluster.epoch() {
-                true => {
-                    PublishedRoutes { cluster: Arc::clone(cluster), ..(**routes).clone() }.into()
-                }
-                false => Arc::clone(routes),
-            });
-        }
-    }
-
-    fn publish_node(&self, node: &Node) {
-        let version = node.routes_version();
-        if version != self.routes.load().version {
-            let with_tablets = |(id, reads)| {
-                Some((id, (reads, node.cluster().keyspace(id).ok()?.settings().tablets)))
-            };
-            let direct_reads = node.direct_reads().into_iter().filter_map(with_tablets).collect();
-            let (cluster, shards) = (Arc::new(node.cluster().clone()), Arc::clone(node.routes()));
-            self.routes.store(Arc::new(PublishedRoutes { version, cluster, shards, direct_reads }));
-        }
-        let peers = node.peers();
-        self.cluster_time.store(peers.cluster_time(), peers.time_uncertainty_ms());
+fn publish_node(routes: &ArcSwap<PublishedRoutes>, node: &Node) {
+    let version = node.routes_version();
+    if version != routes.load().version {
+        let with_tablets =
+            |(id, reads)| Some((id, (reads, node.cluster().keyspace(id).ok()?.settings().tablets)));
+        let direct_reads = node.direct_reads().into_iter().filter_map(with_tablets).collect();
+        let (cluster, shards) = (Arc::new(node.cluster().clone()), Arc::clone(node.routes()));
+        routes.store(Arc::new(PublishedRoutes { version, cluster, shards, direct_reads }));
     }
 }
 
@@ -70,7 +57,7 @@ impl Driver {
 mod tests {
     use super::*;
     use crate::base::clock::Clock;
-    use crate::driver::job::Job;
+    use crate::driver::{Driver, job::Job};
     use crate::net::links::Transport;
     use bytes::Bytes;
     use treering_lsm::{Db, Options};

@@ -4,7 +4,7 @@ use super::blocking_pool::BlockingJob;
 use super::cluster_time::AtomicClusterTime;
 use super::job::Job;
 use super::load::LoadMeter;
-use super::published::PublishedRoutes;
+use super::published::{PublishedRoutes, publish};
 use super::results::Inboxes;
 use super::shard::{ShardRunner, ShardState};
 use super::sync_queue::SyncSender;
@@ -22,7 +22,7 @@ use std::collections::VecDeque;
 use std::ops::DerefMut;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, mpsc};
-use treering_replication::cluster::Command;
+use treering_replication::cluster::{Cluster, Command};
 use treering_replication::node::Input;
 use treering_replication::protocol::{Now, Output};
 use treering_replication::storage::{LsmStore, Progress, StoreResponse};
@@ -122,6 +122,12 @@ impl Driver {
         let result = self.shards[index].lock.update(update);
         self.process_shard(index);
         result
+    }
+
+    /// Returns the cluster state, without taking a lock. It is at least as new as the state in
+    /// which any shard has responded.
+    pub fn cluster(&self) -> Arc<Cluster> {
+        Arc::clone(&self.routes.load().cluster)
     }
 
     pub fn admission(&self) -> &Arc<Admission> {
@@ -256,7 +262,10 @@ impl Driver {
             );
         }
         // A client that receives a response must find the state that has caused it.
-        self.publish(state);
+        publish(&self.routes, state);
+        if let Some(peers) = state.shard.node().map(|node| node.peers()) {
+            self.cluster_time.store(peers.cluster_time(), peers.time_uncertainty_ms());
+        }
         if !state.holds_outputs {
             self.send_outputs(&mut [state]);
         }
