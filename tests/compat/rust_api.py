@@ -23,6 +23,8 @@ UNSTABLE_MODULES = {
     f"treering_lsm::{it}" for it in ("base", "db", "file", "format", "io", "job", "mem", "version")
 }
 UNSTABLE_MODULES |= {"treering_client::unstable", "treering_server::client::unstable"}
+# It is public only for a test.
+UNSTABLE_MODULES |= {"treering_server::status"}
 # It exists only with the feature `fuzz`, which is not part of the API.
 UNSTABLE_MODULES |= {"treering_server::service::fuzz"}
 CHECK = ["check", "--workspace", "--lib"]

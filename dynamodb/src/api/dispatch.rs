@@ -49,7 +49,7 @@ macro_rules! operations {
             }
         }
 
-        /// Its handlers are compiled in the crate that takes its address, without optimization.
+        /// Its handlers are compiled in the crate that takes its address, which may be unoptimized.
         #[inline]
         pub(crate) fn start_rare<'a>(
             operation: Operation,

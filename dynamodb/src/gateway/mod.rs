@@ -32,6 +32,7 @@ pub struct Gateway {
 
 impl Gateway {
     /// Creates the gateway. It does nothing in the background until [`Gateway::maintain`] runs.
+    // Inline, so that the caller compiles the rare operations.
     #[inline]
     pub fn new(host: Arc<dyn Host>) -> Gateway {
         Gateway { stores: Stores::new(host), start_rare: api::start_rare }

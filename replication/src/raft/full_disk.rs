@@ -9,6 +9,7 @@ use crate::request::{Request, Step};
 use crate::storage::{Change, StoreRequest};
 
 const PROBE_INTERVAL_US: u64 = 500_000;
+/// Larger probes could fail forever on the smallest volumes.
 const PROBE_BYTES_MAX: usize = 256 << 10;
 
 #[derive(Debug, Default)]
@@ -25,7 +26,7 @@ impl Disk {
         self.probe_bytes.is_some()
     }
 
-    /// Records that an ordinary write of `changes` has failed for lack of space.
+    /// Records that `changes` have failed for lack of space, or are about to use the reserve.
     pub(super) fn set_full(&mut self, now_us: u64, changes: &[Change]) {
         if !self.is_full() {
             self.probe_due_us = Some(now_us + PROBE_INTERVAL_US);

@@ -138,6 +138,7 @@ impl Writer {
         let mut changes = Arc::clone(&self.in_flight);
         self.uses_reserve = io.shared.disk.is_full();
         if self.uses_reserve {
+            io.shared.disk.set_full(io.now_us(), &changes);
             Arc::make_mut(&mut changes).push(Change::AllowReserve);
         }
         self.attempt_number =

@@ -1,4 +1,4 @@
-//! Interprets the status of a cluster, for `treering status` and the web console.
+//! Interprets the status of a cluster, for `treering status` and the web console. Unstable.
 
 pub(crate) mod archive;
 pub(crate) mod availability;
