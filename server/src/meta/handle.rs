@@ -36,7 +36,7 @@ use treering_replication::base::ids::{Epoch, NodeId};
 use treering_replication::storage::open_without_blobs;
 
 /// Timeout of a metadata change.
-pub(super) const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
+pub(crate) const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Interval between two checks of the voters.
 const MEMBERSHIP_INTERVAL: Duration = Duration::from_millis(500);
 /// Timeout for shutting down Raft.

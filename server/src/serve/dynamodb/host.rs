@@ -1,21 +1,24 @@
 //! This node, as the DynamoDB gateway uses it.
 
 use super::archive::NodeArchive;
-use crate::meta::{Meta, MetaError, default_settings};
+use crate::meta::{CHANGE_TIMEOUT, Meta, MetaError, default_settings};
 use crate::service::AdminService;
 use futures_util::future::BoxFuture;
 use std::sync::Arc;
+use std::time::Duration;
 use tokio::sync::Mutex;
+use treering_dataplane::base::poll::poll_until;
 use treering_dataplane::base::wire::is_dynamodb_name;
 use treering_dataplane::driver::Driver;
 use treering_dataplane::keyspace_names::KeyspaceNames;
 use treering_dynamodb::{Archive, Host, Keyspace};
-use treering_replication::base::ids::{KeyspaceId, NodeId};
+use treering_replication::base::ids::{Epoch, KeyspaceId, NodeId};
 use treering_replication::base::token::{Tablets, Token};
 use treering_replication::cluster::{FeatureCommand, RAFT, Settings};
 use treering_replication::request::{Request, RequestError, Response};
 
 const TABLET_COUNT_MIN: u32 = 16;
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 pub(super) struct NodeHost {
     node: NodeId,
@@ -51,18 +54,25 @@ impl NodeHost {
     fn unavailable(&self) -> RequestError {
         let ((_, voters), unreachable) = (self.meta.leader_and_voters(), self.meta.unreachable());
         let reachable = voters.iter().filter(|it| !unreachable.contains(it)).count() as u8;
-        RequestError::Unavailable { reachable, members: voters.len() as u8 }
+        match usize::from(reachable) > voters.len() / 2 {
+            true => RequestError::TimedOut { heard: reachable },
+            false => RequestError::Unavailable { reachable, members: voters.len() as u8 },
+        }
     }
 
-    /// Waits briefly for the cluster state of the metadata leader. Returns `None` if that fails.
-    async fn catch_up(&self) -> Option<()> {
-        let leader = self.meta.leader_and_voters().0?;
-        if leader == self.node {
-            return Some(());
+    /// Returns the epoch of the metadata leader, if it responds.
+    async fn leader_epoch(&self) -> Option<Epoch> {
+        match self.meta.leader_and_voters().0? {
+            leader if leader == self.node => Some(self.meta.state().cluster.epoch()),
+            leader => self.meta.epoch_of(&self.meta.greet(leader).await?).await,
         }
-        let epoch = self.meta.epoch_of(&self.meta.greet(leader).await?).await?;
-        self.meta.await_served(epoch).await;
-        (self.meta.state().cluster.epoch() >= epoch).then_some(())
+    }
+
+    /// Waits for a keyspace that another request has created, as long as that request would.
+    async fn wait_until(&self, is_ready: impl Fn() -> bool) -> Result<(), RequestError> {
+        let is_over = || is_ready() || self.meta.is_isolated();
+        let _ = tokio::time::timeout(CHANGE_TIMEOUT, poll_until(POLL_INTERVAL, is_over)).await;
+        if is_ready() { Ok(()) } else { Err(self.unavailable()) }
     }
 
     /// Creates a keyspace, and waits until all live nodes serve it. The command also extends Raft.
@@ -80,7 +90,9 @@ impl NodeHost {
             Err(MetaError::NoLeader) => Err(self.unavailable()),
             Err(MetaError::Refused(reason)) => {
                 // Another node may have been first.
-                self.catch_up().await.ok_or_else(|| self.unavailable())?;
+                let epoch = self.leader_epoch().await;
+                let is_current = || epoch.is_some_and(|it| self.meta.state().cluster.epoch() >= it);
+                self.wait_until(|| self.exists(name) || is_current()).await?;
                 match self.exists(name) {
                     true => Ok(()),
                     false => Err(RequestError::invalid(format!(
@@ -100,7 +112,7 @@ impl NodeHost {
                 false => return Ok(None),
             }
         }
-        self.names.await_name(name).await.ok_or_else(|| self.unavailable())?;
+        self.wait_until(|| self.names.resolve(name).is_some()).await?;
         // This waits for the replication engine of a keyspace that another request has created.
         self.meta.await_served(self.meta.state().cluster.epoch()).await;
         self.keyspace(name).map(Some).ok_or_else(|| {
