@@ -11,54 +11,40 @@ use futures_util::future::BoxFuture;
 const ATTEMPT_COUNT_MAX: usize = 8;
 const TARGET_PREFIXES: [&str; 2] = ["DynamoDB_20120810.", "DynamoDBStreams_20120810."];
 
-/// A handler is boxed, so that a request does not pay for the largest one's future.
-type Handler<'a> = BoxFuture<'a, Result<Vec<u8>>>;
-pub(crate) type Start = for<'a> fn(Operation, &'a Session<'_>, &'a Object<'_>) -> Handler<'a>;
-
-/// Each line has an operation, the highest permission that it can require, and its handler. The
-/// rare operations follow the slash.
+/// Each line has an operation, the highest permission that it can require, and its handler.
 macro_rules! operations {
-    ($($name:ident: $right:ident, $handler:path;)* / $($rare:ident: $need:ident, $slow:path;)*) => {
+    ($($name:ident: $right:ident, $handler:path;)*) => {
         #[derive(Clone, Copy, Debug, Eq, PartialEq)]
         pub(crate) enum Operation {
-            $($name,)* $($rare,)*
+            $($name,)*
         }
 
         impl Operation {
             /// All operations, in the order of their discriminants.
-            pub(crate) const ALL: [Operation; [$(Self::$name,)* $(Self::$rare,)*].len()] =
-                [$(Self::$name,)* $(Self::$rare,)*];
+            pub(crate) const ALL: [Operation; [$(Operation::$name),*].len()] =
+                [$(Operation::$name),*];
 
             pub(crate) fn name(self) -> &'static str {
-                [$(stringify!($name),)* $(stringify!($rare),)*][self as usize]
+                match self {
+                    $(Operation::$name => stringify!($name),)*
+                }
             }
 
             pub(crate) fn may_write(self) -> bool {
-                Right::Read < [$(Right::$right,)* $(Right::$need,)*][self as usize]
+                Right::Read < match self {
+                    $(Operation::$name => Right::$right,)*
+                }
             }
-        }
 
-        fn start<'a>(
-            (operation, start_rare): (Operation, Start),
-            session: &'a Session<'_>,
-            input: &'a Object<'_>,
-        ) -> Handler<'a> {
-            match operation {
-                $(Operation::$name => Box::pin($handler(session, input)),)*
-                _ => start_rare(operation, session, input),
-            }
-        }
-
-        /// Its handlers are compiled in the crate that takes its address, which may be unoptimized.
-        #[inline]
-        pub(crate) fn start_rare<'a>(
-            operation: Operation,
-            session: &'a Session<'_>,
-            input: &'a Object<'_>,
-        ) -> Handler<'a> {
-            match operation {
-                $(Operation::$rare => Box::pin($slow(session, input)),)*
-                _ => unreachable!("{operation:?} is not rare"),
+            /// Boxes the handler, so that a request does not pay for the largest one's future.
+            fn start<'a>(
+                self,
+                session: &'a Session<'_>,
+                input: &'a Object<'_>,
+            ) -> BoxFuture<'a, Result<Vec<u8>>> {
+                match self {
+                    $(Operation::$name => Box::pin($handler(session, input)),)*
+                }
             }
         }
     };
@@ -78,10 +64,6 @@ operations! {
     ExecuteStatement: Write, statements::execute_statement;
     BatchExecuteStatement: Write, statements::batch_execute_statement;
     ExecuteTransaction: Write, statements::execute_transaction;
-    DescribeStream: Read, streams::describe_stream;
-    GetShardIterator: Read, streams::get_shard_iterator;
-    GetRecords: Read, streams::get_records;
-    /
     CreateTable: Admin, tables::create_table;
     DescribeTable: Read, tables::describe_table;
     ListTables: Read, tables::list_tables;
@@ -98,6 +80,9 @@ operations! {
     DescribeContributorInsights: Read, tables::describe_contributor_insights;
     DescribeKinesisStreamingDestination: Read, tables::describe_kinesis_streaming_destination;
     ListStreams: Read, streams::list_streams;
+    DescribeStream: Read, streams::describe_stream;
+    GetShardIterator: Read, streams::get_shard_iterator;
+    GetRecords: Read, streams::get_records;
 }
 
 impl Operation {
@@ -116,14 +101,14 @@ impl Operation {
 pub(crate) async fn execute(
     stores: &Stores,
     caller: Caller<'_>,
-    operation: (Operation, Start),
+    operation: Operation,
     body: &[u8],
 ) -> Result<Vec<u8>> {
     let not_text = |_| Error::new(ErrorKind::Serialization, "The request is not valid UTF-8");
     let input = Json(str::from_utf8(body).map_err(not_text)?).object()?;
     let session = Session::open(stores, caller).await?;
     for _ in 0..ATTEMPT_COUNT_MAX {
-        match start(operation, &session, &input).await {
+        match operation.start(&session, &input).await {
             Err(error) if error.kind == ErrorKind::StaleSchema => {}
             Err(error) if may_depend_on_schema(&error) && session.has_stale_tables().await? => {}
             result => return result,

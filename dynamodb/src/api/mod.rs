@@ -11,4 +11,4 @@ mod statements;
 mod streams;
 mod tables;
 
-pub(crate) use dispatch::{Operation, Start, execute, start_rare};
+pub(crate) use dispatch::{Operation, execute};

@@ -27,15 +27,12 @@ use std::sync::Arc;
 /// The DynamoDB API of one node.
 pub struct Gateway {
     stores: Stores,
-    start_rare: api::Start,
 }
 
 impl Gateway {
     /// Creates the gateway. It does nothing in the background until [`Gateway::maintain`] runs.
-    // Inline, so that the caller compiles the rare operations.
-    #[inline]
     pub fn new(host: Arc<dyn Host>) -> Gateway {
-        Gateway { stores: Stores::new(host), start_rare: api::start_rare }
+        Gateway { stores: Stores::new(host) }
     }
 
     /// Does this node's share of the background work, and never returns. Every node must run it.
@@ -71,7 +68,7 @@ impl Gateway {
         let request_id = call.retry_id(body).unwrap_or_else(|| self.stores.host.random());
         let caller =
             Caller { keyspace: &call.keyspace, region: call.region(), right, request_id, meter };
-        api::execute(&self.stores, caller, (operation, self.start_rare), body).await
+        api::execute(&self.stores, caller, operation, body).await
     }
 
     /// Adds the headers to a reply.

@@ -61,7 +61,7 @@ impl Fixture {
         input: Value,
     ) -> Result<Value> {
         let operation = Operation::parse(&format!("DynamoDB_20120810.{operation}"))?;
-        let (operation, body) = ((operation, api::start_rare as _), input.to_string());
+        let body = input.to_string();
         let output = Box::pin(api::execute(&self.stores, caller, operation, body.as_bytes())).await;
         tokio::time::sleep(Duration::from_millis(1)).await;
         assert!(!HAS_PANICKED.take(), "a background task has panicked");
