@@ -7,6 +7,7 @@ use futures_util::future::BoxFuture;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Mutex;
+use tokio::time::{sleep, timeout};
 use treering_dataplane::base::poll::poll_until;
 use treering_dataplane::base::wire::is_dynamodb_name;
 use treering_dataplane::driver::Driver;
@@ -68,11 +69,28 @@ impl NodeHost {
         }
     }
 
-    /// Waits for a keyspace that another request has created, as long as that request would.
-    async fn wait_until(&self, is_ready: impl Fn() -> bool) -> Result<(), RequestError> {
-        let is_over = || is_ready() || self.meta.is_isolated();
-        let _ = tokio::time::timeout(CHANGE_TIMEOUT, poll_until(POLL_INTERVAL, is_over)).await;
-        if is_ready() { Ok(()) } else { Err(self.unavailable()) }
+    /// Waits for `event` as long as a metadata change may take, unless this node is isolated.
+    async fn wait_for(&self, event: impl Future<Output = ()>) -> Result<(), RequestError> {
+        let isolation = poll_until(POLL_INTERVAL, || self.meta.is_isolated());
+        tokio::select! {
+            biased;
+            () = event => Ok(()),
+            _ = timeout(CHANGE_TIMEOUT, isolation) => Err(self.unavailable()),
+        }
+    }
+
+    /// Returns when this node knows the keyspace, or has the cluster state of the metadata leader.
+    async fn catch_up(&self, name: &str) {
+        let is_behind = |epoch: Epoch| self.meta.state().cluster.epoch() < epoch;
+        while !self.exists(name) && self.leader_epoch().await.is_none_or(is_behind) {
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Waits for a creation or drop of the keyspace that this node has applied only in part.
+    async fn settle(&self, name: &str) -> Result<(), RequestError> {
+        let is_settled = || self.names.resolve(name).is_some() || !self.exists(name);
+        self.wait_for(poll_until(POLL_INTERVAL, is_settled)).await
     }
 
     /// Creates a keyspace, and waits until all live nodes serve it. The command also extends Raft.
@@ -90,9 +108,7 @@ impl NodeHost {
             Err(MetaError::NoLeader) => Err(self.unavailable()),
             Err(MetaError::Refused(reason)) => {
                 // Another node may have been first.
-                let epoch = self.leader_epoch().await;
-                let is_current = || epoch.is_some_and(|it| self.meta.state().cluster.epoch() >= it);
-                self.wait_until(|| self.exists(name) || is_current()).await?;
+                self.wait_for(self.catch_up(name)).await?;
                 match self.exists(name) {
                     true => Ok(()),
                     false => Err(RequestError::invalid(format!(
@@ -104,6 +120,7 @@ impl NodeHost {
     }
 
     async fn open(&self, name: &str, creates: bool) -> Result<Option<Keyspace>, RequestError> {
+        self.settle(name).await?;
         if !self.exists(name) {
             match creates {
                 true => self.create(name).await?,
@@ -112,7 +129,7 @@ impl NodeHost {
                 false => return Ok(None),
             }
         }
-        self.wait_until(|| self.names.resolve(name).is_some()).await?;
+        self.settle(name).await?;
         // This waits for the replication engine of a keyspace that another request has created.
         self.meta.await_served(self.meta.state().cluster.epoch()).await;
         self.keyspace(name).map(Some).ok_or_else(|| {
