@@ -176,7 +176,12 @@ fn mute_node_is_not_ready_but_the_last_survivor_is() {
 fn nodes_with_a_cut_link_work_through_the_third_until_it_is_repaired() {
     let Some((network, first, others)) = start_on_network() else { return };
     let relayed = || [0, 1, 2].map(|it| status(&others[1])["nodes"][it]["relayed"].to_string());
+    // A relay needs a new connection. Without it, node 2 misses the heartbeats for longer than the
+    // leader's lease and its own election timeout, which take 4 s at most.
+    network.drop_new_connections(2, 0);
     network.cut_link(0, 1);
+    std::thread::sleep(Duration::from_secs(5));
+    network.accept_peer_packets(2);
     wait_until("both ends use the relay", || relayed() == ["[2]", "[1]", "[]"]);
     for (node, name) in [(&first, "ash"), (&others[0], "elm")] {
         let create = |_| node.cli(&["keyspace", "create", name, "--tablets", "1"]).status.success();
@@ -282,7 +287,12 @@ fn voter_with_a_cut_link_does_not_depose_the_metadata_leader() {
         assert_eq!(status["leader"], 1, "{status}");
         [0, 1, 2].map(|it| status["nodes"][it]["relayed"].to_string())
     };
+    // A relay needs a new connection. Without it, node 2 misses the heartbeats for longer than the
+    // leader's lease and its own election timeout, which take 4 s at most.
+    network.drop_new_connections(2, 0);
     network.cut_link(0, 1);
+    std::thread::sleep(Duration::from_secs(5));
+    network.accept_peer_packets(2);
     wait_until("both ends use the relay", || relayed_under_same_leader() == ["[2]", "[1]", "[]"]);
     network.accept_peer_packets(0);
     wait_until("the link is direct again", || relayed_under_same_leader() == ["[]"; 3]);

@@ -78,6 +78,12 @@ impl Network {
         self.drop_packets(index, "input", &format!("ip saddr {}", self.machines[other].address));
     }
 
+    /// Keeps machine `other` from opening connections to machine `index`.
+    pub(crate) fn drop_new_connections(&self, index: usize, other: usize) {
+        let source = &self.machines[other].address;
+        self.drop_packets(index, "input", &format!("ip saddr {source} tcp flags == syn"));
+    }
+
     fn drop_packets(&self, index: usize, direction: &str, filter: &str) {
         let nft = format!("netns exec {} nft add", self.machines[index].namespace);
         for rule in [
