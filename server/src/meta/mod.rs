@@ -56,6 +56,7 @@ pub use state::{Address, Change, MetaState, Outcome, default_settings};
 pub use treering_dataplane::keyspace_names::{DEFAULT_KEYSPACE, keyspace_name};
 
 pub(crate) use codec::{decode, encode};
+#[cfg(feature = "dynamodb")]
 pub(crate) use handle::CHANGE_TIMEOUT;
 pub(crate) use limits::automatic_max;
 pub(crate) use observations::{Latencies, Outage};
