@@ -10,7 +10,6 @@
 pub(crate) mod provisioner;
 
 use crate::base::text::escape_message;
-use crate::meta::{Change, Meta, MetaError};
 use provisioner::Provisioner;
 use std::collections::BTreeSet;
 use std::convert::Infallible;
@@ -22,6 +21,7 @@ use treering_dataplane::base::clock::Clock;
 use treering_dataplane::base::wire::v1::StatusRequest;
 use treering_dataplane::driver::Driver;
 use treering_dataplane::net::status::fetch_status;
+use treering_meta::{Change, Meta, MetaError};
 use treering_replication::autoscale::{
     Action, Controller, Inventory, Mode, NodeView, Record, Time, Update, View,
 };

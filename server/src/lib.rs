@@ -17,8 +17,6 @@ pub mod command;
 mod compat;
 mod console;
 #[doc(hidden)]
-pub mod meta;
-#[doc(hidden)]
 pub mod node;
 pub mod serve;
 #[doc(hidden)]
@@ -29,7 +27,7 @@ pub mod status;
 
 pub use command::run_command_line;
 #[doc(hidden)]
-pub use compat::moved::{driver, net};
+pub use compat::moved::{driver, meta, net};
 #[doc(hidden)]
 pub use compat::register_engine;
 pub use node::engines::register_replication_engine;

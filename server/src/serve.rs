@@ -15,7 +15,6 @@ mod state_sync;
 
 use crate::autoscale::{Activity, Autoscaler, provisioner};
 use crate::console::Console;
-use crate::meta::{Address, Change, Meta, MetaState, metadata_source};
 use crate::node::backup::streamer::BackupStreamer;
 use crate::node::balancing::rebalance_progress::RebalanceProgress;
 use crate::node::identity::{self, Identity};
@@ -45,6 +44,7 @@ use treering_dataplane::net::accept;
 use treering_dataplane::net::links::Links;
 use treering_dataplane::net::tokens::Tokens;
 use treering_dataplane::threads::Threads;
+use treering_meta::{Address, Change, Meta, MetaState, metadata_source};
 use treering_replication::base::ids::NodeId;
 use treering_replication::node::Node;
 use treering_replication::storage::{LsmStore, record_options};
@@ -328,7 +328,7 @@ async fn bootstrap_or_register(
     settings: &Settings,
     address: &Address,
 ) -> Result<()> {
-    let to_error = |error: crate::meta::MetaError| Error::Refused(error.to_string());
+    let to_error = |error: treering_meta::MetaError| Error::Refused(error.to_string());
     let state = meta.state();
     if identity.is_founder && state.addresses.is_empty() {
         // An interrupted earlier start may have completed any of these steps.

@@ -7,9 +7,9 @@ mod none;
 
 pub(crate) use treering_replication::autoscale::{Inventory, Machine};
 
-use crate::meta::Meta;
 use crate::settings::{Scaling, Settings};
 use treering_dataplane::base::error::{Error, Result as SetupResult};
+use treering_meta::Meta;
 
 /// Creates and destroys machines. Every call is idempotent, and may be cancelled at any point.
 /// Errors are messages for the operator.

@@ -1,7 +1,6 @@
 //! A set of node backups as the source of a restore. The databases are opened read-only, and
 //! their records are merged. A tablet of a raft keyspace comes from one of them.
 
-use crate::meta::StoredMeta;
 use crate::node::backup::checkpoint;
 use crate::node::identity::{self, Identity};
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,6 +12,7 @@ use treering_cli::restore::{Contents, Definition, Retention, Source, Visitor};
 use treering_dataplane::base::clock::Clock;
 use treering_dataplane::copies::{BackupVisitor, Visited};
 use treering_lsm::{Db, Options};
+use treering_meta::StoredMeta;
 use treering_replication::base::ids::{KeyspaceId, NodeId, TabletId};
 use treering_replication::base::token::Tablets;
 use treering_replication::cluster::{Cluster, Keyspace};

@@ -2,10 +2,10 @@
 
 pub use self::KeyspaceNames as Names;
 
-use crate::meta::{MetaState, metadata_source};
 use std::sync::Arc;
 use tokio::sync::watch;
 use treering_dataplane::keyspace_names::KeyspaceNames as Cache;
+use treering_meta::{MetaState, metadata_source};
 use treering_replication::base::ids::KeyspaceId;
 use treering_replication::base::token::Tablets;
 

@@ -1,8 +1,16 @@
-//! The released paths of items that are now in `treering-dataplane`.
+//! The released paths of items that are now in other crates.
 
 pub mod driver {
     pub use treering_dataplane::driver::{
         DIRECT_BYTES_MAX, Driver, Get, Reaction, ResponseCallback,
+    };
+}
+
+pub mod meta {
+    pub use treering_dataplane::keyspace_names::{DEFAULT_KEYSPACE, keyspace_name};
+    pub use treering_meta::{
+        Address, Change, Meta, MetaError, MetaState, Outcome, TypeConfig, default_settings,
+        default_settings as usual_settings,
     };
 }
 

@@ -3,7 +3,6 @@
 use super::collector::Feed;
 use super::guard::{self, Guard};
 use super::ring;
-use crate::meta::Meta;
 use axum::Router;
 use axum::body::Body;
 use axum::extract::{Path, State};
@@ -15,6 +14,7 @@ use serde_json::Value;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::timeout;
+use treering_meta::Meta;
 use treering_replication::base::ids::KeyspaceId;
 use treering_replication::cluster::Keyspace;
 use treering_replication::storage::KEY_BYTES_MAX;

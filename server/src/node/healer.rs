@@ -3,11 +3,11 @@
 //! The decisions come from [`Plan`]. Every node derives one, so that it can explain an outage in
 //! its status, and so that a new leader knows for how long a node has been down.
 
-use crate::meta::{Meta, MetaError, Outage};
 use std::sync::Weak;
 use std::time::Duration;
 use treering_dataplane::base::clock::Clock;
 use treering_dataplane::driver::Driver;
+use treering_meta::{Meta, MetaError, Outage};
 use treering_replication::healing::{Outages, Plan};
 
 const INTERVAL: Duration = Duration::from_millis(500);

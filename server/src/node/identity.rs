@@ -22,7 +22,6 @@ pub use join::joining;
 
 pub(crate) use applicant::Applicant;
 
-use crate::meta::{Address, decode, encode};
 use crate::settings::Settings;
 use applicant::Admission;
 use serde::{Deserialize, Serialize};
@@ -31,6 +30,7 @@ use treering_dataplane::base::wire::peer::HelloRequest;
 use treering_dataplane::net::dial::Dialer;
 use treering_dataplane::net::hello::hello;
 use treering_lsm::{Db, Keyspace, ReadOptions, WriteOptions};
+use treering_meta::{Address, decode, encode};
 use treering_replication::base::ids::NodeId;
 use treering_replication::storage::open_without_blobs;
 

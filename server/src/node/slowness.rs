@@ -9,7 +9,6 @@
 //! carries the round-trip time of the previous one.
 
 use super::watchdog::Watchdog;
-use crate::meta::{Latencies, Meta};
 use futures_util::future::join_all;
 use std::collections::BTreeMap;
 use std::sync::Weak;
@@ -20,6 +19,7 @@ use treering_dataplane::base::clock::Clock;
 use treering_dataplane::base::wire::peer::HelloRequest;
 use treering_dataplane::driver::Driver;
 use treering_dataplane::net::hello::hello_on;
+use treering_meta::{Latencies, Meta};
 use treering_replication::base::ids::NodeId;
 use treering_replication::placement::NodeSpec;
 

@@ -5,7 +5,6 @@
 //! thread that takes no lock.
 
 use super::monitoring::health::RAFT_MOVABLE_LEADERS;
-use crate::meta::Meta;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering::Relaxed};
 use std::sync::{Arc, Weak};
@@ -15,6 +14,7 @@ use treering_dataplane::base::poll::poll_until;
 use treering_dataplane::base::stall::{CallTracker, StallDetector};
 use treering_dataplane::base::task;
 use treering_dataplane::driver::Driver;
+use treering_meta::Meta;
 use treering_replication::membership::HEARTBEAT_US;
 
 const INTERVAL: Duration = Duration::from_millis(100);

@@ -17,7 +17,6 @@ mod targets;
 
 pub(super) use targets::Targets;
 
-use crate::meta::Meta;
 use crate::service::AdminService;
 use calls::Calls;
 use host::NodeHost;
@@ -30,6 +29,7 @@ use tokio::task::{LocalSet, spawn_local};
 use treering_archive::cluster::Host;
 use treering_archive::{Worker, coordinate};
 use treering_dataplane::base::poll::poll_until;
+use treering_meta::Meta;
 
 const TERM_POLL_INTERVAL: Duration = Duration::from_millis(250);
 const RESTART_DELAY: Duration = Duration::from_secs(5);

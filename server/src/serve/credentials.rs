@@ -1,7 +1,6 @@
 //! Loads and reloads the TLS certificates and the tokens, and logs failed handshakes.
 
 use crate::base::text::escape_message;
-use crate::meta::Meta;
 use crate::settings::Settings;
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,6 +9,7 @@ use treering_dataplane::base::error::Result;
 use treering_dataplane::net::tls::PortCertificates;
 use treering_dataplane::net::tls::{Callers, Certificates};
 use treering_dataplane::net::tokens::Tokens;
+use treering_meta::Meta;
 
 /// The interval between reloads of the TLS certificates and the token file.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(10);

@@ -7,7 +7,6 @@
 //! The status of the name [`PREFERRED`] is stricter. It is only advice for clients, which use the
 //! other nodes while they have a choice.
 
-use crate::meta::Meta;
 use crate::node::watchdog::Watchdog;
 use crate::service::KvService;
 use futures_util::future::join_all;
@@ -19,6 +18,7 @@ use tonic_health::server::HealthReporter;
 use treering_dataplane::base::poll::poll_until;
 use treering_dataplane::base::wire::v1::kv_server::KvServer;
 use treering_dataplane::driver::Driver;
+use treering_meta::Meta;
 
 const READY_INTERVAL: Duration = Duration::from_millis(500);
 const PREFERRED_INTERVAL: Duration = Duration::from_millis(100);

@@ -1,6 +1,5 @@
 //! Maintains the files that a node needs to rejoin after corruption, and those that it leaves.
 
-use crate::meta::{Meta, MetaState};
 use crate::node::identity::Identity;
 use crate::node::membership::member_file::Member;
 use crate::node::membership::set_aside::SetAside;
@@ -10,6 +9,7 @@ use std::time::Duration;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 use treering_dataplane::base::error::{Error, Result};
+use treering_meta::{Meta, MetaState};
 
 const INTERVAL: Duration = Duration::from_secs(1);
 

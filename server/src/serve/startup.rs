@@ -2,7 +2,6 @@
 
 use super::corruption;
 use crate::base::directory::create_private;
-use crate::meta::{Address, StoredMeta};
 use crate::node::backup::checkpoint;
 use crate::node::identity::{self, Applicant, Identity};
 use crate::node::membership::copy_check::CopyCheck;
@@ -23,6 +22,7 @@ use treering_dataplane::base::error::{Error, Result};
 use treering_dataplane::net::dial::Dialer;
 use treering_dataplane::net::tls::Certificates;
 use treering_lsm::{Db, Options};
+use treering_meta::{Address, StoredMeta};
 use treering_replication::version::Record;
 
 /// The pause between two attempts to rejoin after corruption.

@@ -2,7 +2,6 @@
 //! the keyspace name cache. The epoch is the version of that metadata.
 
 use super::RunState;
-use crate::meta::Meta;
 use crate::node::membership::peer_discovery::{Eviction, PeerDiscovery};
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,6 +11,7 @@ use treering_dataplane::base::poll::poll_until;
 use treering_dataplane::driver::Driver;
 use treering_dataplane::keyspace_names::KeyspaceNames;
 use treering_dataplane::net::links::Links;
+use treering_meta::Meta;
 use treering_replication::base::ids::{Epoch, NodeId};
 use treering_replication::node::Input;
 

@@ -16,7 +16,6 @@ mod process;
 
 use super::{Inventory, Machine, Provisioner};
 use crate::base::directory::{create_private, replace_file};
-use crate::meta::{Meta, MetaState};
 use crate::settings::{Scaling, Settings};
 use rustix::fs::{FlockOperation, flock};
 use serde::{Deserialize, Serialize};
@@ -28,6 +27,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
+use treering_meta::{Meta, MetaState};
 
 /// These ports are below Linux's ephemeral range, so outgoing connections do not take them.
 const PORTS: Range<u16> = 20_000..32_000;
@@ -91,7 +91,7 @@ impl Directory {
     }
 
     async fn save(&self) -> Result<(), String> {
-        let (bytes, path) = (crate::meta::encode(&self.slots), self.path.join("slots.json"));
+        let (bytes, path) = (treering_meta::encode(&self.slots), self.path.join("slots.json"));
         // The duplicate keeps the lock until the write ends, even if the call is cancelled.
         let lock = self.lock.try_clone().map_err(at(&path))?;
         run_blocking(move || {

@@ -6,7 +6,6 @@
 use super::load_sampler::LoadSampler;
 use super::splitter::Splitter;
 use super::{reports, space_reclaimer, tablet_sizes};
-use crate::meta::Meta;
 use crate::settings::{Scaling, Settings};
 use futures_util::{StreamExt, TryStreamExt};
 use std::collections::BTreeMap;
@@ -15,6 +14,7 @@ use std::time::Duration;
 use treering_dataplane::base::clock::Clock;
 use treering_dataplane::base::task;
 use treering_dataplane::driver::Driver;
+use treering_meta::Meta;
 use treering_replication::balance::{self, Plan, Schedule};
 use treering_replication::base::ids::NodeId;
 use treering_replication::cluster::Cluster;

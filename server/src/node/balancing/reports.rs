@@ -1,11 +1,11 @@
 //! Fetches the load of every tablet from the nodes, for the balancer and the splitter.
 
-use crate::meta::Meta;
 use futures_util::{Stream, StreamExt, stream};
 use std::collections::BTreeMap;
 use std::time::Duration;
 use treering_dataplane::base::wire::v1::{NodeLoad, StatusRequest, StatusResponse};
 use treering_dataplane::net::status::fetch_status;
+use treering_meta::Meta;
 use treering_replication::balance::{NodeReport, SplitLoad, TabletReport};
 use treering_replication::base::ids::{NodeId, TabletId};
 use treering_replication::base::token::Token;

@@ -3,11 +3,11 @@
 //! Both are deleted with range tombstones, whose space the storage engine would otherwise free only
 //! when new writes cause flushes and compactions.
 
-use crate::meta::Meta;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 use treering_dataplane::base::clock::Clock;
 use treering_dataplane::driver::Driver;
+use treering_meta::Meta;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// Neighbouring tablets share SST files, so reclaiming waits for the end of a series of moves, but

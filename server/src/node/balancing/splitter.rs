@@ -2,7 +2,6 @@
 
 use super::pacing::{PAUSE_MIN, pause_after};
 use super::reports::{self, Report};
-use crate::meta::{Meta, automatic_max};
 use crate::node::monitoring::events::{Event, publish};
 use crate::node::monitoring::outage::can_finish_split;
 use futures_util::StreamExt;
@@ -12,6 +11,7 @@ use std::sync::Weak;
 use std::time::Duration;
 use treering_dataplane::base::clock::Clock;
 use treering_dataplane::driver::Driver;
+use treering_meta::{Meta, automatic_max};
 use treering_replication::balance::{Split, SplitPolicy};
 use treering_replication::cluster::Keyspace;
 use treering_replication::node::Node;

@@ -3,11 +3,11 @@
 //! That can read the indexes of many tables, so a status call does not wait for it.
 
 use super::pacing::pause_after;
-use crate::meta::Meta;
 use std::sync::Weak;
 use treering_dataplane::base::clock::Clock;
 use treering_dataplane::base::wire::v1::TabletSizes;
 use treering_dataplane::driver::Driver;
+use treering_meta::Meta;
 use treering_replication::cluster::Cluster;
 
 const IDLE_FACTOR: u32 = 200;

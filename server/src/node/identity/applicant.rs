@@ -5,7 +5,6 @@ use super::join::{Join, JoinError, check_version};
 use super::survey::{Reply, Seed, survey};
 use super::{founding, responder};
 use crate::base::text::escape_message;
-use crate::meta::Address;
 use crate::settings::Settings;
 use std::convert::Infallible;
 use std::time::Duration;
@@ -16,6 +15,7 @@ use treering_dataplane::base::error::{Error, Result};
 use treering_dataplane::base::wire::peer::Newcomer;
 use treering_dataplane::net::dial::Dialer;
 use treering_dataplane::net::tls::Certificates;
+use treering_meta::Address;
 
 /// The delay between attempts doubles from the first value to the second.
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(50);

@@ -1,7 +1,6 @@
 //! The request with which a new node joins a cluster through one of its members.
 
 use super::ids::Identity;
-use crate::meta::{Address, Change, Outcome, PROTOCOL, decode, encode};
 use crate::settings::Settings;
 use bytes::Bytes;
 use std::ops::RangeInclusive;
@@ -15,6 +14,7 @@ use treering_dataplane::base::wire::peer::{HelloResponse, ProposeRequest};
 use treering_dataplane::base::wire::v1::{StatusRequest, StatusResponse};
 use treering_dataplane::net::hello::describe_failure;
 use treering_dataplane::net::status::fetch_status;
+use treering_meta::{Address, Change, Outcome, PROTOCOL, decode, encode};
 use treering_replication::base::ids::NodeId;
 
 /// It exceeds the time for which a member tries to commit a change.

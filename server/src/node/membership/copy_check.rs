@@ -8,7 +8,6 @@ use super::dispensable;
 use super::member_file::Member;
 use super::peer_discovery::Eviction;
 use super::rebuild::Rebuild;
-use crate::meta::StoredMeta;
 use crate::settings::Settings;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -20,6 +19,7 @@ use treering_dataplane::base::wire::v1::{StatusRequest, StatusResponse, TabletSt
 use treering_dataplane::net::dial::Dialer;
 use treering_dataplane::net::hello::hello;
 use treering_dataplane::net::status::fetch_status;
+use treering_meta::StoredMeta;
 use treering_replication::cluster::RAFT;
 
 /// Once a peer has accepted this node, the check waits this long for each further response.

@@ -3,7 +3,6 @@
 //! Gossip also probes indirectly, so a peer that is up although its link is broken has a path
 //! through another node. That node relays all calls to the peer until a direct one succeeds again.
 
-use crate::meta::Meta;
 use futures_util::future::join_all;
 use std::collections::BTreeSet;
 use std::sync::Weak;
@@ -13,6 +12,7 @@ use treering_dataplane::base::wire::peer::HelloRequest;
 use treering_dataplane::driver::Driver;
 use treering_dataplane::net::dial::{Dialer, Route};
 use treering_dataplane::net::hello::hello_on;
+use treering_meta::Meta;
 use treering_replication::base::ids::NodeId;
 
 const INTERVAL: Duration = Duration::from_millis(200);

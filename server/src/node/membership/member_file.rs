@@ -4,13 +4,13 @@
 //! its name. It is only a copy, which the running node keeps up to date.
 
 use crate::base::directory::replace_file;
-use crate::meta::{MetaState, decode, encode};
 use crate::node::identity::Identity;
 use serde::{Deserialize, Serialize};
 use std::io::ErrorKind;
 use std::path::Path;
 use treering_dataplane::base::error::{Error, Result};
 use treering_dataplane::net::tokens::hash;
+use treering_meta::{MetaState, decode, encode};
 
 const NAME: &str = ".member";
 

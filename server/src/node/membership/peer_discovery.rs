@@ -8,7 +8,6 @@
 //! A node that has a leader still greets a few peers every second, because that leader may be an
 //! old voter that a recovery has removed. The greetings also spread its progress mark.
 
-use crate::meta::Meta;
 use futures_util::future::join_all;
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -18,6 +17,7 @@ use treering_dataplane::base::error::Error;
 use treering_dataplane::base::wire::peer::HelloResponse;
 use treering_dataplane::net::dial::Dialer;
 use treering_dataplane::net::hello::hello;
+use treering_meta::Meta;
 use treering_replication::base::ids::{Epoch, NodeId};
 
 // Former names, kept so that existing programs still compile.

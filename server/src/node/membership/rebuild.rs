@@ -14,7 +14,6 @@
 use super::member_file::Member;
 use super::set_aside::{CORRUPT_PREFIX, SetAside};
 use crate::base::directory::{create_private, replace_file};
-use crate::meta::{decode, encode};
 use crate::node::backup::checkpoint;
 use crate::settings::Settings;
 use serde::{Deserialize, Serialize};
@@ -24,6 +23,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use treering_dataplane::base::error::{Error, Result};
 use treering_lsm::file::name::{BALLAST, is_ignored};
+use treering_meta::{decode, encode};
 
 const INTENT_FILE: &str = ".rebuild";
 /// The free space that a new database may need for its reserve and the metadata.

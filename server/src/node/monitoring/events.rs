@@ -9,7 +9,6 @@ mod event;
 mod health;
 mod metadata;
 
-use crate::meta::Meta;
 use archive::ArchiveLog;
 pub(crate) use event::Event;
 use health::{Health, HealthLog};
@@ -18,6 +17,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use treering_dataplane::base::clock::Clock;
 use treering_dataplane::driver::Driver;
+use treering_meta::Meta;
 use treering_replication::base::ids::NodeId;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);

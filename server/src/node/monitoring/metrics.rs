@@ -14,7 +14,6 @@ mod replication;
 mod resources;
 mod topology;
 
-use crate::meta::Meta;
 use label::label_value;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric, text::encode};
@@ -29,6 +28,7 @@ use treering_archive::Worker;
 use treering_dataplane::base::clock::Clock;
 use treering_dataplane::driver::Driver;
 use treering_dataplane::metrics::CallMetrics;
+use treering_meta::Meta;
 use treering_replication::membership::NodeLoad;
 use treering_replication::quorum::metrics::OLDEST_UNVERIFIED_MS;
 

@@ -4,7 +4,6 @@ use super::calls::Calls;
 use super::digests;
 use super::reads::Reader;
 use super::targets::Targets;
-use crate::meta::{Meta, MetaError};
 use crate::node::engines::is_archived;
 use crate::service::{AdminService, keyspace_status};
 use bytes::Bytes;
@@ -18,6 +17,7 @@ use treering_archive::cluster::{
 use treering_archive::storage::Store;
 use treering_archive::{Definition, ErrorKind, Key, Result};
 use treering_dataplane::driver::Driver;
+use treering_meta::{Meta, MetaError};
 use treering_replication::base::ids::{Epoch, KeyspaceId, NodeId};
 use treering_replication::base::token::Token;
 use treering_replication::cluster::Settings;

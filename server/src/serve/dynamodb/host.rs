@@ -1,7 +1,6 @@
 //! This node, as the DynamoDB gateway uses it.
 
 use super::archive::NodeArchive;
-use crate::meta::{CHANGE_TIMEOUT, Meta, MetaError, default_settings};
 use crate::service::AdminService;
 use futures_util::future::BoxFuture;
 use std::sync::Arc;
@@ -13,6 +12,7 @@ use treering_dataplane::base::wire::is_dynamodb_name;
 use treering_dataplane::driver::Driver;
 use treering_dataplane::keyspace_names::KeyspaceNames;
 use treering_dynamodb::{Archive, Host, Keyspace};
+use treering_meta::{CHANGE_TIMEOUT, Meta, MetaError, default_settings};
 use treering_replication::base::ids::{Epoch, KeyspaceId, NodeId};
 use treering_replication::base::token::{Tablets, Token};
 use treering_replication::cluster::{FeatureCommand, RAFT, Settings};

@@ -2,7 +2,6 @@
 
 use super::authorize::authorize_cluster_call;
 use crate::autoscale::Activity;
-use crate::meta::{Meta, MetaError};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
@@ -15,6 +14,7 @@ use treering_dataplane::base::wire::v1::{
 };
 use treering_dataplane::net::tokens::{Right, Tokens};
 use treering_dataplane::service::convert::response::{new_error, to_status};
+use treering_meta::{Meta, MetaError};
 use treering_replication::autoscale::{Config, ConfigChange, Mode, Phase, Step};
 use treering_replication::base::ids::NodeId;
 

@@ -3,7 +3,6 @@
 use super::authorize::authorize_cluster_call;
 use super::first_tablets::hide_splits;
 use super::until_revoked::UntilRevoked;
-use crate::meta::{Change, Meta, MetaError};
 use crate::node::backup::checkpoint;
 use crate::node::backup::streamer::BackupStreamer;
 use crate::node::balancing::rebalance_progress::RebalanceProgress;
@@ -30,6 +29,7 @@ use treering_dataplane::driver::Driver;
 use treering_dataplane::net::dial::Dialer;
 use treering_dataplane::net::tokens::{Right, Tokens};
 use treering_dataplane::service::convert::response::{denial_error, new_error, to_status};
+use treering_meta::{Change, Meta, MetaError};
 use treering_replication::base::ids::{KeyspaceId, NodeId};
 use treering_replication::base::token::Tablets;
 use treering_replication::cluster::{Command, HealingCommand, Settings};

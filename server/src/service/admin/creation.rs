@@ -2,10 +2,10 @@
 
 use super::changes::require_raft;
 use super::cluster::{AdminService, invalid_argument, parse_factor, parse_tablets};
-use crate::meta::default_settings;
 use crate::node::engines;
 use tonic::Status;
 use treering_dataplane::base::wire::v1::{CreateKeyspaceRequest, CreateKeyspaceResponse};
+use treering_meta::default_settings;
 use treering_replication::cluster::{ChangeRetention, Settings};
 use treering_replication::quorum::SLOPPY_QUORUM;
 use treering_replication::version::Conflict;

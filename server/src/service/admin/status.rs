@@ -6,7 +6,6 @@
 use super::cluster::AdminService;
 use super::load::local_load;
 use super::load_summary::reconcile;
-use crate::meta::MetaState;
 use crate::node::monitoring::health::{
     StorageFault, corrupt_keyspaces, describe_corruption, describe_raft_fault,
 };
@@ -22,6 +21,7 @@ use treering_dataplane::base::wire::v1::{
     StatusResponse, TabletStatus,
 };
 use treering_dataplane::net::status::fetch_status;
+use treering_meta::MetaState;
 use treering_replication::base::ids::{KeyspaceId, NodeId};
 use treering_replication::cluster::{Keyspace, Phase};
 use treering_replication::placement::ReplicationFactor;

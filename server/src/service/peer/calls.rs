@@ -1,6 +1,5 @@
 //! The `Peer` gRPC service, which other nodes call for Raft RPCs, forwarded proposals and `Hello`.
 
-use crate::meta::{Meta, PROTOCOL};
 use std::sync::Arc;
 use tonic::metadata::MetadataMap;
 use tonic::{Request, Response, Status};
@@ -12,6 +11,7 @@ use treering_dataplane::driver::Driver;
 use treering_dataplane::net::links::{CLUSTER_HEADER, NODE_HEADER, TARGET_HEADER};
 use treering_dataplane::service::LinkGuard;
 use treering_dataplane::service::stream::framing::header_u64;
+use treering_meta::{Meta, PROTOCOL};
 use treering_replication::base::ids::{Epoch, NodeId};
 
 /// The `version` in a `Hello` response, from which a new node decides whether it may join.

@@ -1,7 +1,6 @@
 //! The `Recovery` gRPC service, which `treering recover` calls.
 
 use super::calls::PeerService;
-use crate::meta::MetaError;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -14,6 +13,7 @@ use treering_dataplane::base::wire::v1::ErrorReason;
 use treering_dataplane::net::dial::Dialer;
 use treering_dataplane::net::tokens::{Right, Tokens};
 use treering_dataplane::service::convert::response::{denial_error, new_error, to_status};
+use treering_meta::MetaError;
 
 /// How long a recovery of raft tablets waits for a metadata leader. It covers several split votes.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(20);
@@ -48,27 +48,28 @@ impl RecoveryService {
     async fn run(self, request: RecoverRequest) -> Result<RecoveryPlan, Status> {
         let meta = &self.peer.meta;
         let deadline = Instant::now() + ELECTION_TIMEOUT;
-        let (cluster, survivors, own_id) = loop {
+        let (cluster, recovery, own_id) = loop {
             let cluster = self.peer.driver.inspect(|node| node.cluster().clone());
             let mut own = self.peer.answer_hello(HelloRequest::default()).await;
             own.epoch = own.epoch.max(cluster.epoch().0);
             let own_id = own.node;
-            let survivors = meta.survey(&cluster, own).await.map_err(meta_status)?;
+            let recovery =
+                treering_meta::Recovery::survey(meta, &cluster, own).await.map_err(meta_status)?;
             // Only the first node waits, because only it can forward the call to the winner.
             let may_wait = !self.is_for_nodes && Instant::now() < deadline;
-            if !may_wait || !meta.needs_election(&cluster, &survivors, &request) {
-                break (cluster, survivors, own_id);
+            if !may_wait || !recovery.needs_election(&cluster, &request) {
+                break (cluster, recovery, own_id);
             }
             tokio::time::sleep(SURVEY_INTERVAL).await;
         };
-        let source = survivors.most_advanced().filter(|node| node.0 != own_id);
+        let source = recovery.most_advanced().filter(|node| node.0 != own_id);
         match source.and_then(|node| meta.peer_address(node)) {
             Some(address) if !self.is_for_nodes => {
                 let channel = self.dialer.dial(&address);
                 let channel = channel.map_err(|error| Status::internal(error.to_string()))?;
                 Ok(RecoveryClient::new(channel).recover(request).await?.into_inner())
             }
-            _ => meta.recover(cluster, &survivors, &request).await.map_err(meta_status),
+            _ => recovery.run(cluster, &request).await.map_err(meta_status),
         }
     }
 }

@@ -4,7 +4,7 @@ use treering_workspace_tests::imports::{Imports, ItemPath};
 use treering_workspace_tests::{files, read, repository};
 
 /// The top-level modules of each crate, from the bottom layer to the top.
-const LAYERS: [(&str, &str); 6] = [
+const LAYERS: [(&str, &str); 7] = [
     (
         "archive",
         "base storage format repository cluster worker coordinator control restore testing fuzz",
@@ -19,6 +19,7 @@ const LAYERS: [(&str, &str); 6] = [
          testing fuzz",
     ),
     ("lsm", "base io format mem file version job db compat"),
+    ("meta", "base state storage net leader group recovery compat"),
     (
         "replication",
         "base version placement cluster storage membership balance autoscale healing request \
@@ -26,18 +27,19 @@ const LAYERS: [(&str, &str); 6] = [
     ),
     (
         "server",
-        "base client status settings meta node autoscale service console serve command compat",
+        "base client status settings node autoscale service console serve command compat",
     ),
 ];
 
 /// The layers whose own modules must not depend on each other in a cycle, at any depth.
-const ACYCLIC: [(&str, &[&str]); 6] = [
+const ACYCLIC: [(&str, &[&str]); 7] = [
     ("archive", &["storage", "format", "repository", "worker", "coordinator"]),
     ("dataplane", &["driver", "service"]),
     ("dynamodb", &["model", "program", "store", "maintenance", "session", "api", "gateway"]),
     ("lsm", &["db"]),
+    ("meta", &["storage", "net", "group"]),
     ("replication", &["quorum", "raft"]),
-    ("server", &["meta", "node", "service"]),
+    ("server", &["node", "service"]),
 ];
 
 fn imports_of(package: &str) -> Imports {

@@ -2,13 +2,13 @@
 
 use super::event::{Event, format_ids};
 use crate::base::text::escape;
-use crate::meta::Meta;
 use crate::node::monitoring::health::StorageFault;
 use crate::status::health::{describe_certificate, describe_skew, is_skewed};
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem::discriminant;
 use std::time::Duration;
 use treering_dataplane::driver::Driver;
+use treering_meta::Meta;
 use treering_replication::base::ids::NodeId;
 use treering_replication::membership::SKEW_MAX_MS;
 

@@ -2,10 +2,10 @@
 
 use super::event::{Event, format_ids};
 use crate::base::text::escape;
-use crate::meta::MetaState;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
+use treering_meta::MetaState;
 use treering_replication::base::ids::{KeyspaceId, NodeId};
 use treering_replication::cluster::Cluster;
 use treering_replication::placement::{NodeSpec, ReplicationFactor};

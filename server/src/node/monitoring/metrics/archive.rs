@@ -1,7 +1,6 @@
 //! The metrics of the archive. All but the uploads come from the metadata, so the nodes agree.
 
 use super::label::label_value;
-use crate::meta::Meta;
 use crate::node::engines::is_archived;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
 use prometheus_client::metrics::MetricType::{Counter, Gauge};
@@ -9,6 +8,7 @@ use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
 use std::collections::BTreeMap;
 use std::fmt;
+use treering_meta::Meta;
 
 pub(super) fn encode(
     encoder: &mut DescriptorEncoder<'_>,

@@ -1,7 +1,6 @@
 //! The metrics of outages as this node observes them, and of their effect on the keyspaces.
 
 use super::label::label_value;
-use crate::meta::Meta;
 use crate::node::monitoring::outage::{count_unavailable, count_under_replicated};
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
 use prometheus_client::metrics::MetricType;
@@ -9,6 +8,7 @@ use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
 use std::collections::BTreeSet;
 use std::fmt;
+use treering_meta::Meta;
 use treering_replication::base::ids::NodeId;
 use treering_replication::cluster::Keyspace;
 

@@ -2,11 +2,11 @@
 
 use super::availability::encode_family;
 use super::label::label_value;
-use crate::meta::MetaState;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
 use prometheus_client::metrics::MetricType::Gauge;
 use prometheus_client::metrics::gauge::ConstGauge;
 use std::fmt;
+use treering_meta::MetaState;
 use treering_replication::base::ids::NodeId;
 use treering_replication::cluster::Keyspace;
 

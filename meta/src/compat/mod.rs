@@ -1,0 +1,3 @@
+//! Adapters for released programs.
+
+mod renamed;

@@ -1,0 +1,80 @@
+//! Keeps processes out of the cluster that have a valid node ID but must not act under it:
+//!
+//! - old voters, whose [`Generation`] a recovery has ended;
+//! - stale copies, whose disk lacks a progress mark (see [`Marks`]);
+//! - duplicates, which are not at the node's address. That address changes only after the old one
+//!   has stopped responding.
+//!
+//! Every Raft message, proposal, link and `Hello` carries a [`Stamp`] that describes the sending
+//! process. Nodes of the first release send none.
+
+use crate::net::addresses::Addresses;
+use crate::state::MetaState;
+use crate::state::generation::Generation;
+use crate::storage::marks::Marks;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use tokio::sync::watch;
+use treering_dataplane::base::wire::peer::Stamp;
+use treering_replication::base::ids::NodeId;
+
+/// Stamps this node's messages, and checks the stamps of its peers.
+pub struct Fence {
+    node: NodeId,
+    /// The peer address of this process, or empty if it is unknown.
+    address: String,
+    addresses: Arc<Addresses>,
+    pub(crate) marks: Marks,
+    state: watch::Receiver<Arc<MetaState>>,
+    /// The highest generation of any admitted peer. It may not have reached the state yet.
+    seen_generation: AtomicU64,
+}
+
+impl Fence {
+    pub(crate) fn new(
+        node: NodeId,
+        address: String,
+        addresses: Arc<Addresses>,
+        marks: Marks,
+        state: watch::Receiver<Arc<MetaState>>,
+    ) -> Fence {
+        Fence { node, address, addresses, marks, state, seen_generation: AtomicU64::new(0) }
+    }
+
+    fn generation(&self) -> u64 {
+        Generation::of(self.state.borrow().cluster.epoch()).0
+    }
+
+    /// Returns the stamp for this node's next message.
+    pub fn stamp(&self) -> Stamp {
+        Stamp {
+            node: self.node.0,
+            generation: self.generation(),
+            run: self.marks.run,
+            history: self.marks.history(),
+            address: self.address.clone(),
+        }
+    }
+
+    /// Returns true if the sender has missed a recovery. It is either an old voter, or a survivor
+    /// that has yet to receive the recovered state.
+    pub fn is_outdated(&self, stamp: Option<&Stamp>) -> bool {
+        let generation = stamp.map_or(0, |stamp| stamp.generation);
+        generation < self.generation().max(self.seen_generation.load(Ordering::Relaxed))
+    }
+
+    /// Returns true if messages with this stamp may take effect, and if so records its progress.
+    pub fn admit(&self, stamp: Option<&Stamp>) -> bool {
+        if self.is_outdated(stamp) || self.marks.is_stale(stamp) {
+            return false;
+        }
+        let Some(stamp) = stamp else { return true };
+        let known = self.addresses.get(NodeId(stamp.node)).filter(|_| !stamp.address.is_empty());
+        if known.is_some_and(|known| known.peer != stamp.address) {
+            return false;
+        }
+        self.seen_generation.fetch_max(stamp.generation, Ordering::Relaxed);
+        self.marks.record(stamp);
+        true
+    }
+}
