@@ -1,17 +1,17 @@
 //! Lets the simulator aim its faults at commits and splits, and find what those leave behind.
 
-use super::batch::Batch;
-use super::commit::{Body, Vote};
 use super::consensus::Entry;
-use super::layout::{self, Slot, StoredGroup, resident_span, slot_key};
-use super::message::{self, Incoming, Message};
+use super::io::message::{self, Incoming, Message};
+use super::state::batch::Batch;
+use super::state::commit::{Body, Vote};
+use super::state::layout::{self, Slot, StoredGroup, resident_span, slot_key};
 use crate::base::coding::take_varint;
 use crate::base::ids::RangeId;
 use crate::storage::Span;
 use crate::version::OperationId;
 use bytes::Bytes;
 
-/// The kinds of messages of the [`commit`](super::commit) protocol that faults distinguish.
+/// The kinds of messages of the [`commit`](super::state::commit) protocol that faults distinguish.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(crate) enum CommitStep {
     Prepare,

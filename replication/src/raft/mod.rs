@@ -6,55 +6,35 @@
 //! [`Level::ONE`](crate::request::Level::ONE) from what it has applied.
 //! `docs/internals/raft.md` describes the protocol.
 //!
-//! | part | job |
+//! Each folder uses only those above it in this table.
+//!
+//! | folder | job |
 //! | --- | --- |
-//! | `requests` | routes and retries the requests of this node's clients |
-//! | `group` | creates, recovers, splits and deletes this node's replica of one tablet |
-//! | `loading`, `opening` | read a stored replica, and determine how far it has applied its log |
+//! | `consensus` | the Raft protocol, from raft-rs, and the members of a group |
+//! | `state` | the replicated state and its stored formats |
+//! | `io` | access to the store, the peers and the cluster state, and the wire format |
+//! | `requests` | validates, routes, retries and evaluates client requests |
+//! | `split` | ends the group of a tablet that has split, and passes its state to the children |
+//! | `leader` | proposes writes, commits across tablets, confirms reads and changes members |
 //! | `replica` | elections, applying the log, truncation, snapshots and watches |
-//! | `leader` | evaluates writes, confirms reads, changes members and expires keys |
-//! | `lineage`, `ancestor`, `layers` | the groups of a split tablet, and the state they share |
-//! | `confirmation` | confirms the leaders of many groups with one message to each peer |
-//! | `commit` | the protocol of transactions across tablets |
-//! | `resident`, `stream`, `history` | the replicated state that replicas also keep in memory |
-//! | `full_disk` | keeps groups working on the reserve of a full disk |
-//! | `consensus` | the Raft protocol, from raft-rs |
-//! | `layout`, `batch`, `message` | the stored formats and the wire format |
+//! | `group` | loads, creates, recovers and deletes this node's replica of one tablet |
+//! | `offline` | reads tablets from the databases of nodes that are not running |
 
-mod ancestor;
-mod batch;
-mod commit;
-mod config;
-mod confirmation;
 mod consensus;
-mod evaluate;
-mod full_disk;
 mod group;
-mod history;
 #[cfg(feature = "sim")]
 pub(crate) mod inspect;
-mod interpret;
 mod io;
-mod layers;
-mod layout;
 mod leader;
-mod lineage;
-mod loading;
-mod message;
 #[cfg(feature = "lsm")]
 pub mod offline;
-mod opening;
-mod reads;
-mod recovery;
 mod replica;
 mod requests;
-mod resident;
-mod stream;
-mod translate;
-mod writer;
+mod split;
+mod state;
 
 pub use io::RaftLimits;
-pub use layout::decode_record;
+pub use state::layout::decode_record;
 
 use crate::base::ids::{Epoch, NodeId, RangeId, TabletId};
 use crate::protocol::{Capabilities, Engine, EngineContext, MessageClassifier, RequestId};
@@ -62,12 +42,14 @@ use crate::request::Request;
 use crate::request::program::Interpreter;
 use crate::storage::{ColumnFamily, Span, StoreError, StoreResult};
 use bytes::Bytes;
-use confirmation::Claims;
 use group::Group;
+use io::confirmation::Claims;
+use io::lineage::{self, Stage};
+use io::message::{self, Incoming, Message};
 use io::{Call, Caller, GROUP_TOKEN_BASE, Io, Purpose, ROUND_TOKEN, Shared, is_suspect};
-use lineage::Stage;
-use message::{Incoming, Message};
-use requests::{LocalAttempt, Requests};
+use requests::routing::{self, LocalAttempt, Requests};
+use requests::translate;
+use state::{layout, resident};
 use xxhash_rust::xxh3::xxh3_64;
 
 const TICK_TOKEN: u64 = 0;
@@ -249,7 +231,7 @@ impl Raft {
             self.deliver_replies(cx);
         }
         if self.requests.len() > 0 && !std::mem::replace(&mut self.has_request_timer, true) {
-            cx.wake_after(requests::TICK_US, REQUESTS_TOKEN);
+            cx.wake_after(routing::TICK_US, REQUESTS_TOKEN);
         }
     }
 
@@ -388,8 +370,8 @@ impl Engine for Raft {
                 let caller = Caller { node: from, id };
                 let is_valid = translate::check(cx, &request)
                     .is_ok_and(|tablet| lineage::covers(cx.keyspace(), range, tablet));
-                let charge = is_valid.then(|| requests::charge_replica(cx, &request)).flatten();
-                let deadline_us = requests::deadline_us(cx, &request, timeout_ms);
+                let charge = is_valid.then(|| routing::charge_replica(cx, &request)).flatten();
+                let deadline_us = routing::deadline_us(cx, &request, timeout_ms);
                 match charge {
                     Some(_charge) => {
                         let call = Call { caller, request, deadline_us, _charge };

@@ -4,15 +4,16 @@
 //! consensus. Its clock never ticks: the engine decides when to campaign and to send heartbeats. An
 //! idle group therefore costs nothing, and no random timeout affects a simulation.
 
+pub(super) mod config;
 mod log;
 mod wire;
 
 pub(super) use log::{Entry, Position, StoredLog};
 pub(super) use wire::{Class, RaftMessage};
 
-use super::config::{Config, Member};
 use crate::base::planted::{Bug, planted};
 use bytes::Bytes;
+use config::{Config, Member};
 use log::Log;
 use raft_rs::eraftpb::{
     ConfChangeSingle, ConfChangeTransition, ConfChangeType, ConfChangeV2, ConfState, Message,

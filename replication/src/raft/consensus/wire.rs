@@ -7,10 +7,10 @@
 //!         | context | entries, each with its length
 //! ```
 
+use super::config::Member;
 use super::log::{Entry, Position};
 use crate::base::coding::{put_bytes, put_varint, take_bytes, take_u8, take_varint};
 use crate::base::slice_writer::SliceWriter;
-use crate::raft::config::Member;
 use bytes::Bytes;
 use raft_rs::eraftpb::{self, MessageType};
 

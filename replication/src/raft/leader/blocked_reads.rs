@@ -8,10 +8,10 @@
 use super::outcome::Outcome;
 use super::upkeep::part_count;
 use super::view::ReplicaView;
-use crate::raft::commit::Vote;
 use crate::raft::io::{Call, Io};
-use crate::raft::layout::Slot;
-use crate::raft::reads;
+use crate::raft::requests::reads;
+use crate::raft::state::commit::Vote;
+use crate::raft::state::layout::Slot;
 use crate::request::{ReadTarget, Request, Response, StreamBounds, Version};
 
 /// How long a read withholds votes. The transactions that it awaits may depend on them.

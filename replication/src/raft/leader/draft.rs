@@ -2,9 +2,9 @@
 
 use super::outcome::Outcome;
 use crate::base::planted::{Bug, planted};
-use crate::raft::batch::Effect;
-use crate::raft::evaluate::{Inputs, value_bytes};
 use crate::raft::io::Io;
+use crate::raft::requests::evaluate::{Inputs, value_bytes};
+use crate::raft::state::batch::Effect;
 use crate::request::{Version, VersionedValue};
 use bytes::Bytes;
 use smallvec::SmallVec;

@@ -1,9 +1,9 @@
 //! The records and receipts that a batch reads from the store before it is evaluated.
 
-use crate::raft::evaluate::Inputs;
 use crate::raft::io::{Input, Io, Purpose};
-use crate::raft::layout::decode_record;
-use crate::raft::reads;
+use crate::raft::requests::evaluate::Inputs;
+use crate::raft::requests::reads;
+use crate::raft::state::layout::decode_record;
 use crate::request::Step;
 use crate::storage::{self, Keys, ReadLimit, StoreError, StoreRequest, bounded_read};
 use bytes::Bytes;

@@ -2,7 +2,6 @@
 
 mod blocked_reads;
 mod draft;
-mod ending;
 mod evaluation;
 mod outcome;
 mod proposer;
@@ -19,13 +18,14 @@ pub(super) use steward::FollowerStatus;
 pub(super) use transactions::{answer_for_ended, answer_for_newborn};
 pub(super) use view::ReplicaView;
 
-use super::commit::CommitMessage;
-use super::config::{Config, Member};
 use super::consensus::Consensus;
+use super::consensus::config::{Config, Member};
+use super::io::lineage::Stage;
 use super::io::{Call, Input, Io, Purpose};
-use super::layout::{expiry_span, split_key};
-use super::lineage::Stage;
-use super::reads;
+use super::requests::reads;
+use super::split::ending::Ending;
+use super::state::commit::CommitMessage;
+use super::state::layout::{expiry_span, split_key};
 use crate::base::ids::NodeId;
 use crate::base::planted::{Bug, planted};
 use crate::request::Request;
@@ -33,7 +33,6 @@ use crate::storage::{PageLimits, StoreError, StoreRequest, Values};
 use blocked_reads::BlockedReads;
 use bytes::Bytes;
 use draft::earliest;
-use ending::Ending;
 use proposer::Proposer;
 use read_barrier::ReadBarrier;
 use steward::Steward;
@@ -225,7 +224,16 @@ impl Leadership {
         else {
             return false;
         };
-        let epoch = ending.advance(io, (consensus, config), (transactions, &mut self.proposer));
+        if !ending.is_draining() {
+            return false;
+        }
+        // A queued resolution no longer holds its locks.
+        let is_drained = transactions.is_idle() && !self.proposer.has_tasks()
+            || planted(Bug::SplitEndsBeforeResolve);
+        let epoch = ending.advance(io, (consensus, config), is_drained);
+        if !ending.is_draining() {
+            transactions.set_draining(io, &mut self.proposer, false);
+        }
         epoch.inspect(|epoch| self.proposer.end(io, consensus, upkeep, *epoch)).is_some()
     }
 
@@ -383,7 +391,9 @@ impl Leadership {
             if let Some(epoch) = io.split_epoch().filter(|_| io.stage() == Stage::Pending) {
                 let Serving { transactions, ending, .. } = &mut **serving;
                 let ending = ending.get_or_insert_with(|| Box::new(Ending::new(epoch, now_us)));
-                ending.tick(io, (consensus, replica.config), (transactions, &mut self.proposer));
+                ending.tick(io, (consensus, replica.config), |io| {
+                    transactions.set_draining(io, &mut self.proposer, true);
+                });
             }
             if is_idle_check {
                 serving.upkeep.schedule(self.steward.lacks_room(

@@ -1,6 +1,6 @@
 //! The results that the proposer returns for the steps of transactions across tablets.
 
-use crate::raft::commit::{AttemptId, Decision, Peer, Vote};
+use crate::raft::state::commit::{AttemptId, Decision, Peer, Vote};
 use crate::request::TransactionResult;
 use crate::storage::StoreError;
 use crate::version::OperationId;

@@ -14,14 +14,14 @@ use super::work::{Work, transaction};
 use crate::base::id_table::IdTable;
 use crate::base::ids::{Epoch, RangeId};
 use crate::base::planted::{Bug, planted};
-use crate::raft::batch::{BatchBuilder, Effect};
 use crate::raft::consensus::Consensus;
-use crate::raft::evaluate::{Inputs, Writes, evaluate, value_bytes};
-use crate::raft::interpret::{collect, interpret};
+use crate::raft::io::message::Reply;
 use crate::raft::io::{Call, Input, Io};
-use crate::raft::layout::{Applied, Layer, Slot, receipt_key};
-use crate::raft::message::Reply;
-use crate::raft::reads;
+use crate::raft::requests::evaluate::{Inputs, Writes, evaluate, value_bytes};
+use crate::raft::requests::interpret::{collect, interpret};
+use crate::raft::requests::reads;
+use crate::raft::state::batch::{BatchBuilder, Effect};
+use crate::raft::state::layout::{Applied, Layer, Slot, receipt_key};
 use crate::request::{
     RESULT_BYTES_MAX, Response, TRANSACTION_BYTES_MAX, Transaction, TransactionResult, Verdict,
     VersionedValue,

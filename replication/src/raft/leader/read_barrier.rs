@@ -2,14 +2,14 @@
 //! section 6.4). One round confirms the leadership for all reads that preceded it. There are no
 //! leases, so no read depends on a clock.
 //!
-//! A round normally consists of [claims](crate::raft::confirmation), which many groups send
+//! A round normally consists of [claims](crate::raft::io::confirmation), which many groups send
 //! together. It uses the group's own heartbeats if a live voter runs 0.2.0, or if it is slow:
 //! heartbeats are repeated, and make a deposed leader step down.
 
 use crate::base::planted::{Bug, planted};
-use crate::raft::config::{Config, Member};
-use crate::raft::confirmation::Claim;
 use crate::raft::consensus::Consensus;
+use crate::raft::consensus::config::{Config, Member};
+use crate::raft::io::confirmation::Claim;
 use crate::raft::io::{Call, Io, ROUND_TOKEN};
 use smallvec::SmallVec;
 use std::collections::VecDeque;

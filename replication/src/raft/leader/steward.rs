@@ -3,10 +3,10 @@
 
 use crate::base::planted::{Bug, planted};
 use crate::cluster::{GROUP, Phase};
-use crate::raft::config::{Config, Member};
 use crate::raft::consensus::Consensus;
+use crate::raft::consensus::config::{Config, Member};
 use crate::raft::io::Io;
-use crate::raft::layout::encode_state;
+use crate::raft::state::layout::encode_state;
 use std::collections::BTreeMap;
 
 /// A follower counts as responsive for this long after its last response.

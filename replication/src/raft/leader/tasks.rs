@@ -4,14 +4,14 @@ use super::draft::Draft;
 use super::evaluation::Use;
 use super::outcome::{Decided, Outcome};
 use crate::base::planted::{Bug, planted};
-use crate::raft::batch::Effect;
-use crate::raft::commit::{
+use crate::raft::io::Io;
+use crate::raft::requests::evaluate::{Writes, evaluate_with, value_bytes};
+use crate::raft::requests::interpret::{collect, interpret};
+use crate::raft::state::batch::Effect;
+use crate::raft::state::commit::{
     Access, Address, AttemptId, Commit, Decision, Intent, Peer, Prepared, Vote,
 };
-use crate::raft::evaluate::{Writes, evaluate_with, value_bytes};
-use crate::raft::interpret::{collect, interpret};
-use crate::raft::io::Io;
-use crate::raft::layout::Slot;
+use crate::raft::state::layout::Slot;
 use crate::request::{
     DistributedTransaction, RESULT_BYTES_MAX, Request, TRANSACTION_BYTES_MAX, TransactionResult,
     Verdict, Version,

@@ -4,13 +4,13 @@ use super::draft::Tail;
 use crate::base::ids::Epoch;
 use crate::base::planted::{Bug, planted};
 use crate::cluster::ChangeRetention;
-use crate::raft::batch::Effect;
 use crate::raft::consensus::Consensus;
-use crate::raft::history::History;
 use crate::raft::io::{Call, Io};
-use crate::raft::layout::Slot;
-use crate::raft::resident::Resident;
-use crate::raft::stream::Stream;
+use crate::raft::state::batch::Effect;
+use crate::raft::state::history::History;
+use crate::raft::state::layout::Slot;
+use crate::raft::state::resident::Resident;
+use crate::raft::state::stream::Stream;
 use crate::request::{BoundsRequest, Request, RequestError, Response, Version};
 use std::collections::VecDeque;
 

@@ -1,8 +1,8 @@
 //! The state of a replica that its leadership reads.
 
-use crate::raft::config::Config;
-use crate::raft::layout::{Applied, Inherited};
-use crate::raft::resident::Resident;
+use crate::raft::consensus::config::Config;
+use crate::raft::state::layout::{Applied, Inherited};
+use crate::raft::state::resident::Resident;
 
 #[derive(Clone, Copy, Debug)]
 pub(in crate::raft) struct ReplicaView<'a> {

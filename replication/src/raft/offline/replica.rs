@@ -3,10 +3,10 @@
 use crate::base::ids::{KeyspaceId, RangeId, TabletId};
 use crate::base::token::{Ranges, Tablets};
 use crate::quorum::offline::{NodeStore, ReadError};
-use crate::raft::batch::{Batch, Effect};
-use crate::raft::commit::Address;
 use crate::raft::consensus::{Entry, Position};
-use crate::raft::layout::{self, Applied, Slot, StoredGroup, decode_record};
+use crate::raft::state::batch::{Batch, Effect};
+use crate::raft::state::commit::Address;
+use crate::raft::state::layout::{self, Applied, Slot, StoredGroup, decode_record};
 use crate::request::{Version, VersionedValue};
 use crate::storage::{Key, Span};
 use bytes::Bytes;
@@ -262,8 +262,8 @@ impl<'a> StoredReplica<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::raft::batch::BatchBuilder;
-    use crate::raft::layout::ReplicaState;
+    use crate::raft::state::batch::BatchBuilder;
+    use crate::raft::state::layout::ReplicaState;
     use treering_lsm::{Db, KeyspaceOptions, Options};
 
     const KEYSPACE: KeyspaceId = KeyspaceId(1);

@@ -6,13 +6,13 @@
 use super::events::{Replica, save_entry};
 use crate::base::ids::NodeId;
 use crate::cluster::Phase;
-use crate::raft::batch::Batch;
 use crate::raft::consensus::Position;
+use crate::raft::io::message::{LogPage, Message};
+use crate::raft::io::writer::Writer;
 use crate::raft::io::{Io, Purpose};
-use crate::raft::layers::Stack;
-use crate::raft::layout::{decode_entries, log_span, split_key};
-use crate::raft::message::{LogPage, Message};
-use crate::raft::writer::Writer;
+use crate::raft::split::layers::Stack;
+use crate::raft::state::batch::Batch;
+use crate::raft::state::layout::{decode_entries, log_span, split_key};
 use crate::storage::PageLimits;
 use bytes::Bytes;
 

@@ -3,13 +3,13 @@
 use super::snapshot;
 use crate::base::ids::NodeId;
 use crate::cluster::Phase;
-use crate::raft::config::Member;
+use crate::raft::consensus::config::Member;
 use crate::raft::consensus::{Consensus, Entry};
+use crate::raft::io::message::PageRequest;
 use crate::raft::io::{Io, Purpose};
-use crate::raft::layers::Stack;
-use crate::raft::layout::{Applied, ReplicaState, log_span};
 use crate::raft::leader::Leadership;
-use crate::raft::message::PageRequest;
+use crate::raft::split::layers::Stack;
+use crate::raft::state::layout::{Applied, ReplicaState, log_span};
 use crate::storage::{PageLimits, StoreError};
 use std::collections::BTreeMap;
 

@@ -4,10 +4,10 @@
 //! failure detector, and probe the leader when a request or another replica casts doubt on it.
 //! Timing affects only availability, never safety.
 
-use crate::raft::config::{Config, Member};
 use crate::raft::consensus::Consensus;
+use crate::raft::consensus::config::{Config, Member};
+use crate::raft::io::message::Message;
 use crate::raft::io::{Io, is_suspect};
-use crate::raft::message::Message;
 use xxhash_rust::xxh3::xxh3_64;
 
 /// A leader that was heard this recently is alive, whatever the failure detector reports.

@@ -2,32 +2,32 @@
 
 use super::catch_up::CatchUp;
 use super::election::Election;
-use super::layer_copy::LayerCopy;
 use super::links;
 use super::repair_backoff::RepairBackoff;
 use super::retention::Retention;
 use super::snapshot::{Backfill, Download, keep_own_changes};
-use super::tail::TailFetch;
 use super::watch::{self, Retained, Watchers};
 use crate::base::ids::{Epoch, NodeId};
 use crate::base::planted::{Bug, planted};
 use crate::cluster::Phase;
-use crate::raft::commit::{Body, CommitMessage};
-use crate::raft::config::{Config, Member};
-use crate::raft::confirmation::Claim;
+use crate::raft::consensus::config::{Config, Member};
 use crate::raft::consensus::{Class, Consensus, Entry, Position, RaftMessage};
-use crate::raft::full_disk::adds_data;
+use crate::raft::io::confirmation::Claim;
+use crate::raft::io::full_disk::adds_data;
+use crate::raft::io::message::{Message, PageRequest, Reply};
+use crate::raft::io::writer::Writer;
 use crate::raft::io::{Call, Input, Io, Purpose, timeline_version};
-use crate::raft::layers::Stack;
-use crate::raft::layout::{
+use crate::raft::leader::{FollowerStatus, Leadership, ReplicaView, answer_for_newborn};
+use crate::raft::requests::reads;
+use crate::raft::split::layer_copy::LayerCopy;
+use crate::raft::split::layers::Stack;
+use crate::raft::split::tail::TailFetch;
+use crate::raft::state::commit::{Body, CommitMessage};
+use crate::raft::state::layout::{
     self, Applied, Inherited, Recency, ReplicaState, StoredGroup, decode_entries,
 };
-use crate::raft::leader::{FollowerStatus, Leadership, ReplicaView, answer_for_newborn};
-use crate::raft::message::{Message, PageRequest, Reply};
-use crate::raft::opening::{Opening, UnsavedEntries};
-use crate::raft::reads;
-use crate::raft::resident::Resident;
-use crate::raft::writer::Writer;
+use crate::raft::state::opening::{Opening, UnsavedEntries};
+use crate::raft::state::resident::Resident;
 use crate::request::{RequestError, Response};
 use crate::storage::{Change, StoreError, StoreResponse, StoreResult};
 

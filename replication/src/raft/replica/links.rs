@@ -4,10 +4,10 @@
 //! replica therefore stores the index of each batch instead of a second copy, and keeps that part
 //! of its log. Links are local to a replica: consumers and snapshots receive the batches.
 
-use crate::raft::batch::Batch;
 use crate::raft::io::{Io, Purpose};
-use crate::raft::layers::{Page, Stack};
-use crate::raft::layout::{Link, changes_key, decode_entries, log_span};
+use crate::raft::split::layers::{Page, Stack};
+use crate::raft::state::batch::Batch;
+use crate::raft::state::layout::{Link, changes_key, decode_entries, log_span};
 use crate::storage::{PageLimits, Span, StoreError};
 use bytes::Bytes;
 

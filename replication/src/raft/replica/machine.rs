@@ -1,14 +1,14 @@
 //! The replicated state machine: turns committed batches into changes of the store.
 
 use super::watch::Watchers;
-use crate::raft::batch::{Batch, Effect};
 use crate::raft::io::Io;
-use crate::raft::layout::{
+use crate::raft::io::writer::Writer;
+use crate::raft::state::batch::{Batch, Effect};
+use crate::raft::state::layout::{
     Applied, Link, Slot, changes_key, changes_span, expiry_key, expiry_of, receipt_key,
     receipts_before, slot_key,
 };
-use crate::raft::resident::Resident;
-use crate::raft::writer::Writer;
+use crate::raft::state::resident::Resident;
 use crate::request::Version;
 use crate::storage::Change;
 use bytes::Bytes;

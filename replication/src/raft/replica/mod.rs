@@ -4,7 +4,6 @@ mod backfill;
 mod catch_up;
 mod election;
 mod events;
-mod layer_copy;
 mod links;
 mod machine;
 mod ready;
@@ -13,7 +12,6 @@ mod restart;
 mod retention;
 mod snapshot;
 mod split;
-mod tail;
 mod watch;
 
 pub(super) use events::Replica;

@@ -4,12 +4,12 @@
 use super::events::{Replica, save_entry};
 use super::machine;
 use crate::base::planted::{Bug, planted};
-use crate::raft::batch::Batch;
-use crate::raft::config::Config;
+use crate::raft::consensus::config::Config;
 use crate::raft::consensus::{Entry, Position, Ready};
 use crate::raft::io::Io;
-use crate::raft::layout;
-use crate::raft::writer::Writer;
+use crate::raft::io::writer::Writer;
+use crate::raft::state::batch::Batch;
+use crate::raft::state::layout;
 use crate::request::Version;
 use crate::storage::Change;
 use std::ops::Range;

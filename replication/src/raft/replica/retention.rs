@@ -6,7 +6,7 @@
 use crate::base::ids::NodeId;
 use crate::raft::consensus::{Consensus, Position};
 use crate::raft::io::RaftLimits;
-use crate::raft::layout::Applied;
+use crate::raft::state::layout::Applied;
 use crate::request::Version;
 use std::collections::{BTreeMap, VecDeque};
 

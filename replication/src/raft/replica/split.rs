@@ -1,19 +1,21 @@
 //! A replica's part in a split: its end as a parent, and its start and its layers as a child.
 
 use super::events::Replica;
-use super::layer_copy;
-use super::tail::TailFetch;
 use crate::base::ids::NodeId;
 use crate::base::planted::{Bug, planted};
-use crate::raft::ancestor::Succession;
-use crate::raft::config::Config;
 use crate::raft::consensus::Position;
+use crate::raft::consensus::config::Config;
 use crate::raft::io::Io;
-use crate::raft::layers::{self, Page};
-use crate::raft::layout::{self, Applied, Ended, Inherited, Layer, ReplicaState, StoredGroup};
+use crate::raft::io::message::{Birth, Message, Tail};
+use crate::raft::io::writer::Writer;
 use crate::raft::leader::Leadership;
-use crate::raft::message::{Birth, Message, Tail};
-use crate::raft::writer::Writer;
+use crate::raft::split::ancestor::Succession;
+use crate::raft::split::layer_copy;
+use crate::raft::split::layers::{self, Page};
+use crate::raft::split::tail::TailFetch;
+use crate::raft::state::layout::{
+    self, Applied, Ended, Inherited, Layer, ReplicaState, StoredGroup,
+};
 use std::ops::Range;
 
 impl Replica {

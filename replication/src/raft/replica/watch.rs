@@ -4,13 +4,13 @@
 use super::links;
 use super::retention::Retention;
 use crate::base::planted::{Bug, planted};
-use crate::raft::batch::Batch;
 use crate::raft::consensus::{Consensus, Position};
 use crate::raft::io::{Call, Io, Purpose};
-use crate::raft::layers::Stack;
-use crate::raft::layout::{Applied, changes_span, decode_entries, log_span};
-use crate::raft::reads;
-use crate::raft::resident::Resident;
+use crate::raft::requests::reads;
+use crate::raft::split::layers::Stack;
+use crate::raft::state::batch::Batch;
+use crate::raft::state::layout::{Applied, changes_span, decode_entries, log_span};
+use crate::raft::state::resident::Resident;
 use crate::request::{
     ChangesRequest, FeedChange, FeedPage, FeedRequest, LogHint, Request, Response, Version,
 };

@@ -4,13 +4,15 @@ use super::routing;
 use super::scheduler::{Scheduler, Waiter, merge_accesses};
 use crate::base::budget::Charge;
 use crate::base::planted::{Bug, planted};
-use crate::raft::commit::{Access, Address, AttemptId, Body, Commit, Decision, Peer, Prepared};
-use crate::raft::evaluate::{accesses, value_bytes};
-use crate::raft::full_disk::adds_data;
+use crate::raft::io::full_disk::adds_data;
+use crate::raft::io::lineage::Stage;
 use crate::raft::io::{Call, Io, request_bytes};
-use crate::raft::layout::Slot;
 use crate::raft::leader::tasks::{Decide, Task, distributed};
-use crate::raft::lineage::Stage;
+use crate::raft::requests::evaluate::{accesses, value_bytes};
+use crate::raft::state::commit::{
+    Access, Address, AttemptId, Body, Commit, Decision, Peer, Prepared,
+};
+use crate::raft::state::layout::Slot;
 use crate::request::{AbortCause, Request, Response, TransactionResult, Verdict};
 use crate::storage::bounded_read::READ_BYTES_MAX;
 use crate::storage::token_of;

@@ -5,7 +5,7 @@
 //! TODS 1978).
 
 use crate::base::planted::{Bug, planted};
-use crate::raft::commit::{Access, AttemptId};
+use crate::raft::state::commit::{Access, AttemptId};
 use bytes::Bytes;
 use std::collections::BTreeMap;
 

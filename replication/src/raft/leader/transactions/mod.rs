@@ -1,4 +1,4 @@
-//! A leader's part in transactions across tablets; see [`commit`](crate::raft::commit).
+//! A leader's part in transactions across tablets; see [`commit`](crate::raft::state::commit).
 //!
 //! Every write passes the lock table before it enters the proposer's queue, which keeps its order.
 //! Only a participant holds locks. A write within this tablet, and a coordinator's own keys, merely
@@ -20,10 +20,10 @@ use super::proposer::Proposer;
 use super::work::Work;
 use crate::base::ids::Epoch;
 use crate::base::planted::{Bug, planted};
-use crate::raft::commit::{Access, Body, CommitMessage, Vote};
-use crate::raft::evaluate::accesses;
 use crate::raft::io::{Call, Io};
-use crate::raft::resident::Resident;
+use crate::raft::requests::evaluate::accesses;
+use crate::raft::state::commit::{Access, Body, CommitMessage, Vote};
+use crate::raft::state::resident::Resident;
 use crate::request::{AbortCause, Request, Verdict};
 use crate::storage::Key;
 use coordinator::Coordinator;

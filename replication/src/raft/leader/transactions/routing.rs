@@ -3,10 +3,10 @@
 use crate::base::ids::{KeyspaceId, NodeId, TabletId};
 use crate::base::token::Token;
 use crate::cluster::Keyspace;
-use crate::raft::commit::{Address, AttemptId, Body, CommitMessage, Peer};
+use crate::raft::io::lineage::{self, Stage};
+use crate::raft::io::message::{self, Message};
 use crate::raft::io::{Io, is_suspect};
-use crate::raft::lineage::{self, Stage};
-use crate::raft::message::{self, Message};
+use crate::raft::state::commit::{Address, AttemptId, Body, CommitMessage, Peer};
 use crate::request::AbortCause;
 
 fn keyspace<'a>(io: &Io<'_, 'a>, id: KeyspaceId) -> Option<&'a Keyspace> {

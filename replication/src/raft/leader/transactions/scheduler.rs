@@ -2,11 +2,11 @@
 
 use super::locks::Locks;
 use crate::base::budget::Charge;
-use crate::raft::commit::{Access, AttemptId, Peer};
 use crate::raft::io::{Call, Io};
 use crate::raft::leader::proposer::Proposer;
 use crate::raft::leader::tasks::Task;
 use crate::raft::leader::work::Work;
+use crate::raft::state::commit::{Access, AttemptId, Peer};
 
 /// A request that waits for locks.
 #[derive(Debug)]

@@ -8,14 +8,14 @@
 //!   claim: range varint | term varint | epoch of the member's id varint
 //! ```
 
-use super::commit::CommitMessage;
-use super::config::Config;
 use super::confirmation::Claims;
-use super::consensus::{Position, RaftMessage};
-use super::layout::{Applied, Recency};
 use crate::base::coding::{put_postcard, put_varint, take_u8, take_varint};
 use crate::base::ids::{Epoch, NodeId, RangeId};
 use crate::protocol::MessageSubject;
+use crate::raft::consensus::config::Config;
+use crate::raft::consensus::{Position, RaftMessage};
+use crate::raft::state::commit::CommitMessage;
+use crate::raft::state::layout::{Applied, Recency};
 use crate::request::codec::{RaftRequestFormat, RaftResponseFormat};
 use crate::request::{Request, Response, Version};
 use bytes::Bytes;
@@ -24,14 +24,14 @@ use std::sync::Arc;
 
 const RAFT: u8 = 0;
 const OTHER: u8 = 1;
-pub(super) const CLAIMS: u8 = 2;
-pub(super) const HELD_CLAIMS: u8 = 3;
+pub(crate) const CLAIMS: u8 = 2;
+pub(crate) const HELD_CLAIMS: u8 = 3;
 /// The tag of [`Message::Reply`].
 const REPLY: u8 = 1;
 
 /// A replica's response to a client request.
 #[derive(Clone, Debug, Deserialize, Serialize)]
-pub(super) enum Reply {
+pub(crate) enum Reply {
     Done(#[serde(with = "RaftResponseFormat")] Response),
     /// The replica cannot serve the request now.
     Retry {
@@ -45,68 +45,68 @@ pub(super) enum Reply {
 
 /// Where a snapshot continues: in the records, or in the rest of the data.
 #[derive(Clone, Debug, Deserialize, Serialize)]
-pub(super) struct SnapshotCursor {
-    pub(super) is_in_records: bool,
-    pub(super) start: Bytes,
+pub(crate) struct SnapshotCursor {
+    pub(crate) is_in_records: bool,
+    pub(crate) start: Bytes,
 }
 
 #[derive(Clone, Debug, Deserialize, Serialize)]
-pub(super) struct PageRequest {
-    pub(super) id: u64,
-    pub(super) cursor: SnapshotCursor,
+pub(crate) struct PageRequest {
+    pub(crate) id: u64,
+    pub(crate) cursor: SnapshotCursor,
     /// The source must have applied this entry, which is committed.
-    pub(super) min_position: Position,
-    pub(super) bytes_max: u32,
+    pub(crate) min_position: Position,
+    pub(crate) bytes_max: u32,
     /// The sender still has most of its data, and will delete it when the page arrives.
-    pub(super) is_repair: bool,
+    pub(crate) is_repair: bool,
 }
 
 #[derive(Clone, Debug, Deserialize, Serialize)]
-pub(super) struct SnapshotPage {
-    pub(super) id: u64,
+pub(crate) struct SnapshotPage {
+    pub(crate) id: u64,
     /// The state of the source when it read the page.
-    pub(super) applied: Applied,
-    pub(super) config: Config,
+    pub(crate) applied: Applied,
+    pub(crate) config: Config,
     /// The page has no write after this index. The source may be replaying a snapshot itself.
-    pub(super) end_index: u64,
-    pub(super) entries: Vec<(Bytes, Bytes)>,
+    pub(crate) end_index: u64,
+    pub(crate) entries: Vec<(Bytes, Bytes)>,
     /// The page ends the part of the data that its cursor selects.
-    pub(super) is_last: bool,
+    pub(crate) is_last: bool,
 }
 
 /// Committed entries from before a replica's snapshot.
 #[derive(Debug, Deserialize, Serialize)]
-pub(super) struct LogPage {
+pub(crate) struct LogPage {
     /// The last entry.
-    pub(super) end: Position,
-    pub(super) entries: Vec<(Bytes, Bytes)>,
+    pub(crate) end: Position,
+    pub(crate) entries: Vec<(Bytes, Bytes)>,
     /// The entry before the first, or `None` if the sender has no more entries.
-    pub(super) base: Option<Position>,
+    pub(crate) base: Option<Position>,
     /// The tablet's version at `base`, if the sender knows it.
-    pub(super) version: Option<Version>,
+    pub(crate) version: Option<Version>,
 }
 
 /// The response of a group that has split on the sender.
 #[derive(Debug, Deserialize, Serialize)]
-pub(super) struct Tail {
-    pub(super) term: u64,
+pub(crate) struct Tail {
+    pub(crate) term: u64,
     /// The last entry, if the sender knows that one was committed.
-    pub(super) end: Option<Position>,
+    pub(crate) end: Option<Position>,
     /// Committed entries, or `None` if the sender lacks the requested ones.
-    pub(super) entries: Option<Vec<(Bytes, Bytes)>>,
+    pub(crate) entries: Option<Vec<(Bytes, Bytes)>>,
 }
 
 /// The state in memory that a child takes over from a parent that has ended in this process.
 #[derive(Clone, Copy, Debug, Deserialize, Serialize)]
-pub(super) struct Birth {
+pub(crate) struct Birth {
     /// The parent's term and last entry, if it has ended as the leader.
-    pub(super) leader: Option<(u64, Position)>,
+    pub(crate) leader: Option<(u64, Position)>,
     /// When the parent's replica was opened or founded.
-    pub(super) started_us: Option<u64>,
+    pub(crate) started_us: Option<u64>,
 }
 
 #[derive(Debug, Deserialize, Serialize)]
-pub(super) enum Message {
+pub(crate) enum Message {
     Forward {
         id: u64,
         timeout_ms: u32,
@@ -151,7 +151,7 @@ pub(super) enum Message {
 }
 
 #[derive(Debug)]
-pub(super) enum Incoming {
+pub(crate) enum Incoming {
     Raft(RaftMessage),
     Other(Message),
     /// Encoded [`Claims`] about this node.
@@ -160,19 +160,19 @@ pub(super) enum Incoming {
     HeldClaims(Bytes),
 }
 
-pub(super) fn encode_claims(bytes: &mut Vec<u8>, kind: u8, claims: &Claims) {
+pub(crate) fn encode_claims(bytes: &mut Vec<u8>, kind: u8, claims: &Claims) {
     put_varint(bytes, claims.claims.first().map_or(0, |claim| claim.range.0.into()));
     bytes.push(kind);
     claims.encode(bytes);
 }
 
-pub(super) fn encode_raft(bytes: &mut Vec<u8>, range: RangeId, message: &RaftMessage) {
+pub(crate) fn encode_raft(bytes: &mut Vec<u8>, range: RangeId, message: &RaftMessage) {
     put_varint(bytes, range.0.into());
     bytes.push(RAFT);
     message.encode(bytes);
 }
 
-pub(super) fn encode(bytes: &mut Vec<u8>, range: RangeId, message: &Message) {
+pub(crate) fn encode(bytes: &mut Vec<u8>, range: RangeId, message: &Message) {
     put_varint(bytes, range.0.into());
     bytes.push(OTHER);
     put_postcard(bytes, message);
@@ -189,7 +189,7 @@ fn take_range(bytes: &mut &[u8]) -> Option<RangeId> {
 
 /// Returns `None` if the message is malformed.
 #[inline(always)]
-pub(super) fn decode(bytes: &Bytes) -> Option<(RangeId, Incoming)> {
+pub(crate) fn decode(bytes: &Bytes) -> Option<(RangeId, Incoming)> {
     let mut rest = &bytes[..];
     let range = take_range(&mut rest)?;
     match take_u8(&mut rest)? {
@@ -201,7 +201,7 @@ pub(super) fn decode(bytes: &Bytes) -> Option<(RangeId, Incoming)> {
     }
 }
 
-pub(super) fn subject(bytes: &Bytes) -> MessageSubject {
+pub(crate) fn subject(bytes: &Bytes) -> MessageSubject {
     let mut rest = &bytes[..];
     let Some(range) = take_range(&mut rest) else { return MessageSubject::Any };
     // After a split, a request may wait on another shard than that of the group which serves it.

@@ -11,81 +11,81 @@ const EPOCH_BITS: u32 = 40;
 ///
 /// A node that leaves a group deletes its log and its votes. If it returns, it is a new member.
 #[derive(Clone, Copy, Debug, Deserialize, Eq, Ord, PartialEq, PartialOrd, Serialize)]
-pub(super) struct Member(pub(super) u64);
+pub(crate) struct Member(pub(crate) u64);
 
 impl Member {
-    pub(super) fn new(node: NodeId, created: Epoch) -> Member {
+    pub(crate) fn new(node: NodeId, created: Epoch) -> Member {
         Member(node.0 << EPOCH_BITS | created.0 & ((1 << EPOCH_BITS) - 1))
     }
 
-    pub(super) fn node(self) -> NodeId {
+    pub(crate) fn node(self) -> NodeId {
         NodeId(self.0 >> EPOCH_BITS)
     }
 
     /// Returns the bits of the epoch.
-    pub(super) fn created(self) -> u64 {
+    pub(crate) fn created(self) -> u64 {
         self.0 & ((1 << EPOCH_BITS) - 1)
     }
 }
 
 /// The members of a group. A configuration entry of the log holds the whole new value.
 #[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
-pub(super) struct Config {
+pub(crate) struct Config {
     /// The `since` epoch of the tablet state that led to this configuration. A leader with an older
     /// cluster state must not change it.
-    pub(super) epoch: Epoch,
-    pub(super) voters: BTreeSet<Member>,
+    pub(crate) epoch: Epoch,
+    pub(crate) voters: BTreeSet<Member>,
     /// The previous voters during joint consensus, and otherwise empty.
-    pub(super) outgoing: BTreeSet<Member>,
-    pub(super) learners: BTreeSet<Member>,
+    pub(crate) outgoing: BTreeSet<Member>,
+    pub(crate) learners: BTreeSet<Member>,
 }
 
 impl Config {
-    pub(super) fn of_voters(epoch: Epoch, voters: impl IntoIterator<Item = Member>) -> Config {
+    pub(crate) fn of_voters(epoch: Epoch, voters: impl IntoIterator<Item = Member>) -> Config {
         Config { epoch, voters: voters.into_iter().collect(), ..Config::default() }
     }
 
     /// Returns whether a group could have this configuration. Used to validate decoded data.
-    pub(super) fn is_valid(&self) -> bool {
+    pub(crate) fn is_valid(&self) -> bool {
         !self.voters.is_empty()
             && !self.contains(Member(0))
             && !self.learners.iter().any(|learner| self.is_voter(*learner))
     }
 
-    pub(super) fn is_joint(&self) -> bool {
+    pub(crate) fn is_joint(&self) -> bool {
         !self.outgoing.is_empty()
     }
 
-    pub(super) fn is_voter(&self, member: Member) -> bool {
+    pub(crate) fn is_voter(&self, member: Member) -> bool {
         self.voters.contains(&member) || self.outgoing.contains(&member)
     }
 
     /// Returns the voters, and the outgoing ones that are no longer among them.
-    pub(super) fn all_voters(&self) -> impl Iterator<Item = Member> {
+    pub(crate) fn all_voters(&self) -> impl Iterator<Item = Member> {
         let leaving = self.outgoing.iter().filter(|member| !self.voters.contains(member));
         self.voters.iter().chain(leaving).copied()
     }
 
-    pub(super) fn contains(&self, member: Member) -> bool {
+    pub(crate) fn contains(&self, member: Member) -> bool {
         self.is_voter(member) || self.learners.contains(&member)
     }
 
     /// Returns whether the members for which `counts` holds can elect a leader and commit.
-    pub(super) fn has_majority(&self, counts: impl Fn(Member) -> bool) -> bool {
+    pub(crate) fn has_majority(&self, counts: impl Fn(Member) -> bool) -> bool {
         let is_majority =
             |set: &BTreeSet<Member>| 2 * set.iter().filter(|it| counts(**it)).count() > set.len();
         is_majority(&self.voters) && (!self.is_joint() || is_majority(&self.outgoing))
     }
 
     /// Returns whether `nodes` are the only voters.
-    pub(super) fn has_voters(&self, nodes: &[NodeId]) -> bool {
+    pub(crate) fn has_voters(&self, nodes: &[NodeId]) -> bool {
         !self.is_joint()
             && self.voters.len() == nodes.len()
             && self.voters.iter().all(|voter| nodes.contains(&voter.node()))
     }
 
     /// Returns the next configuration on the way to `tablet`, or `None` if no change is due.
-    pub(super) fn next(&self, tablet: &Tablet) -> Option<Config> {
+    pub(crate) fn next(&self, tablet: &Tablet) -> Option<Config> {
         let replicas = tablet.members();
         let ([old, new], epoch) = (replicas.write, replicas.since);
         if self.is_joint() {

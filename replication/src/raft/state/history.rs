@@ -8,7 +8,7 @@ use crate::request::Version;
 use serde::{Deserialize, Serialize};
 
 /// A recovery skips this many terms, which the lost replicas may have used.
-pub(super) const SKIPPED_TERM_COUNT: u64 = 1 << 20;
+pub(crate) const SKIPPED_TERM_COUNT: u64 = 1 << 20;
 /// A recovery skips the versions of this much time, in case the lost leader's clock was ahead.
 const SKIPPED_US: u64 = 1_000_000;
 const UNUSED_COUNT_MAX: usize = 64;
@@ -18,29 +18,29 @@ const VERSION_MIN: Version = Version(1_000_000_000_000_000);
 
 /// This is a stored format.
 #[derive(Clone, Debug, Default, Deserialize, PartialEq, Serialize)]
-pub(super) struct History {
+pub(crate) struct History {
     recovery_count: u64,
     /// Earlier versions precede the last recovery, or a range that `unused` has no room for.
-    pub(super) start: Version,
+    pub(crate) start: Version,
     /// The latest ranges of versions that were never assigned, with exclusive bounds.
     unused: Vec<(Version, Version)>,
 }
 
 impl History {
     /// Returns the next position from which a consumer can continue, unless it can from `after`.
-    pub(super) fn gap(&self, after: Version) -> Option<Version> {
+    pub(crate) fn gap(&self, after: Version) -> Option<Version> {
         let is_inside = |it: &&(Version, Version)| it.0.max(VERSION_MIN) < after && after < it.1;
         let end = self.unused.iter().find(is_inside).map(|range| range.1);
         end.or((after < self.start).then_some(self.start))
     }
 
     /// Returns a version that all further ones must exceed.
-    pub(super) fn end(&self) -> Version {
+    pub(crate) fn end(&self) -> Version {
         self.unused.last().map_or(self.start, |range| range.1)
     }
 
     /// Starts a new history if `term` follows a recovery. `latest` is at least the current time.
-    pub(super) fn note_term(&mut self, term: u64, latest: Version) {
+    pub(crate) fn note_term(&mut self, term: u64, latest: Version) {
         let recovery_count = term / SKIPPED_TERM_COUNT;
         if recovery_count != self.recovery_count {
             let start = Version(latest.max(self.end()).0.saturating_add(SKIPPED_US));
@@ -49,7 +49,7 @@ impl History {
     }
 
     /// Records that the tablet is at `version`, and that its leader's replica started at `started`.
-    pub(super) fn note_start(&mut self, version: Version, started: Version) {
+    pub(crate) fn note_start(&mut self, version: Version, started: Version) {
         if started > version.max(self.end()) {
             self.unused.pop_if(|range| range.0 == version);
             self.unused.push((version, started));

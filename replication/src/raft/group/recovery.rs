@@ -4,10 +4,10 @@
 //! itself, and the cluster state makes it the only replica. The metadata log accepts one report, so
 //! a wrong choice could lose more writes but never divide the group.
 
-use super::io::Io;
-use super::layout::Recency;
-use super::message::Message;
 use crate::base::ids::{Epoch, NodeId};
+use crate::raft::io::Io;
+use crate::raft::io::message::Message;
+use crate::raft::state::layout::Recency;
 use std::collections::BTreeMap;
 
 const INTERVAL_US: u64 = 500_000;

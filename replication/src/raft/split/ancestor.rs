@@ -1,15 +1,15 @@
 //! A group that has split on this node. It creates its two children, sends the end of its log to
 //! lagging replicas, and deletes its state as its descendants release it.
 
-use super::config::Config;
-use super::consensus::Position;
-use super::io::{Io, Purpose};
 use super::layers;
-use super::layout::{self, Applied, Ended, Layer, Slot, StoredGroup};
-use super::message::{Birth, Message, Tail};
-use super::writer::Writer;
 use crate::base::ids::NodeId;
 use crate::base::planted::{Bug, planted};
+use crate::raft::consensus::Position;
+use crate::raft::consensus::config::Config;
+use crate::raft::io::message::{Birth, Message, Tail};
+use crate::raft::io::writer::Writer;
+use crate::raft::io::{Io, Purpose};
+use crate::raft::state::layout::{self, Applied, Ended, Layer, Slot, StoredGroup};
 use crate::storage::{
     Change, PageLimits, Span, StoreError, StoreRequest, StoreResponse, StoreResult,
 };
@@ -17,19 +17,19 @@ use bytes::Bytes;
 
 /// The state with which a group ends, and that with which each of its children starts.
 #[derive(Debug)]
-pub(super) struct Succession {
-    pub(super) ended: Ended,
-    pub(super) child: StoredGroup,
-    pub(super) applied: Option<Applied>,
-    pub(super) resident: Vec<(Slot, Bytes)>,
-    pub(super) birth: Option<Birth>,
+pub(crate) struct Succession {
+    pub(crate) ended: Ended,
+    pub(crate) child: StoredGroup,
+    pub(crate) applied: Option<Applied>,
+    pub(crate) resident: Vec<(Slot, Bytes)>,
+    pub(crate) birth: Option<Birth>,
     /// The group may have keys that only an orderly end would have deleted.
-    pub(super) is_forced: bool,
+    pub(crate) is_forced: bool,
 }
 
 impl Succession {
     /// Returns the succession of a node that has no usable replica.
-    pub(super) fn without_replica(child: StoredGroup) -> Succession {
+    pub(crate) fn without_replica(child: StoredGroup) -> Succession {
         Succession {
             is_forced: matches!(child, StoredGroup::Unloadable),
             ended: Ended::default(),
@@ -42,7 +42,7 @@ impl Succession {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Ancestor {
+pub(crate) struct Ancestor {
     ended: Ended,
     birth: Option<Birth>,
     /// The children get `birth` once their state is in the store.
@@ -53,7 +53,7 @@ pub(super) struct Ancestor {
 }
 
 /// Starts reading the group keys of both children.
-pub(super) fn read_children(io: &mut Io<'_, '_>, purpose: Purpose) {
+pub(crate) fn read_children(io: &mut Io<'_, '_>, purpose: Purpose) {
     let keys = io.children().map(layout::group_key).collect();
     io.store(purpose, StoreRequest::read(io.state(), keys));
 }
@@ -74,12 +74,12 @@ fn used_layers(children: &[Option<Bytes>]) -> Option<Vec<Layer>> {
 }
 
 impl Ancestor {
-    pub(super) fn open(ended: Ended) -> Ancestor {
+    pub(crate) fn open(ended: Ended) -> Ancestor {
         Ancestor { ended, ..Ancestor::default() }
     }
 
     /// Ends the group and creates its children, in one atomic write.
-    pub(super) fn create(io: &mut Io<'_, '_>, writer: &mut Writer, from: Succession) -> Ancestor {
+    pub(crate) fn create(io: &mut Io<'_, '_>, writer: &mut Writer, from: Succession) -> Ancestor {
         let (state, stored) = (io.state(), layout::encode_state(&from.child));
         for child in io.children() {
             writer.push(Change::Put(state, layout::group_key(child), stored.clone()));
@@ -100,39 +100,39 @@ impl Ancestor {
     }
 
     /// Returns the last entry of the group, if this node knows that one was committed.
-    pub(super) fn end(&self) -> Option<Position> {
+    pub(crate) fn end(&self) -> Option<Position> {
         self.ended.end
     }
 
-    pub(super) fn has_layers(&self) -> bool {
+    pub(crate) fn has_layers(&self) -> bool {
         !self.ended.layers.is_empty()
     }
 
-    pub(super) fn mark_corrupt(&mut self) {
+    pub(crate) fn mark_corrupt(&mut self) {
         self.is_corrupt = true;
     }
 
-    pub(super) fn repeat_birth(&mut self) {
+    pub(crate) fn repeat_birth(&mut self) {
         self.is_birth_due = true;
     }
 
     /// Notifies the children if that is due.
     #[cold]
-    pub(super) fn step(&mut self, io: &mut Io<'_, '_>, writer: &Writer) {
+    pub(crate) fn step(&mut self, io: &mut Io<'_, '_>, writer: &Writer) {
         if !writer.is_busy() && std::mem::take(&mut self.is_birth_due) {
             io.children().for_each(|child| io.send_locally(child, &Message::Born(self.birth)));
         }
     }
 
     /// Reports the end of the group to a replica that has not reached it.
-    pub(super) fn send_end(&self, io: &mut Io<'_, '_>, to: NodeId) {
+    pub(crate) fn send_end(&self, io: &mut Io<'_, '_>, to: NodeId) {
         if self.ended.end.is_some() {
             self.send_tail(io, to, Some(Vec::new()));
         }
     }
 
     /// Reports the end to all voters. No further append would carry its commit.
-    pub(super) fn broadcast_end(&self, io: &mut Io<'_, '_>, config: &Config) {
+    pub(crate) fn broadcast_end(&self, io: &mut Io<'_, '_>, config: &Config) {
         config.all_voters().for_each(|voter| self.send_end(io, voter.node()));
     }
 
@@ -142,7 +142,7 @@ impl Ancestor {
     }
 
     /// Starts reading the page of the log that begins at the index `first`.
-    pub(super) fn on_tail_request(&self, io: &mut Io<'_, '_>, from: NodeId, first: u64) {
+    pub(crate) fn on_tail_request(&self, io: &mut Io<'_, '_>, from: NodeId, first: u64) {
         match self.ended.layers.iter().find(|layer| layer.log.contains(&first)) {
             Some(layer) => {
                 let span = layout::log_span(layer.range, first, layer.log.end);
@@ -154,7 +154,7 @@ impl Ancestor {
     }
 
     /// Starts checking which layers the children still use.
-    pub(super) fn check_children(&mut self, io: &mut Io<'_, '_>, writer: &Writer) {
+    pub(crate) fn check_children(&mut self, io: &mut Io<'_, '_>, writer: &Writer) {
         if (self.has_layers() || self.is_corrupt) && !writer.is_busy() && !self.is_reading_children
         {
             self.is_reading_children = true;
@@ -163,7 +163,7 @@ impl Ancestor {
     }
 
     /// Handles the result of a read. One that has failed is repeated by its requester.
-    pub(super) fn on_read(
+    pub(crate) fn on_read(
         &mut self,
         io: &mut Io<'_, '_>,
         writer: &mut Writer,

@@ -16,12 +16,12 @@
 //! The records and the kinds from 3 on are the group's *data*, which a snapshot copies.
 //! The stored applied position may be behind the data; see [`opening`](super::opening).
 
-use super::config::Config;
-use super::consensus::{Entry, Position, StoredLog};
 use crate::base::coding::{put_postcard, put_varint, take_u64, take_varint};
 use crate::base::ids::{Epoch, RangeId};
 use crate::base::planted::{Bug, planted};
 use crate::base::token::TABLET_COUNT_MAX;
+use crate::raft::consensus::config::Config;
+use crate::raft::consensus::{Entry, Position, StoredLog};
 use crate::request::{Version, VersionedValue};
 use crate::storage::Span;
 use crate::version::OperationId;
@@ -32,7 +32,7 @@ use std::ops::Range;
 
 const FORMAT: u8 = 1;
 /// No group has this id or a larger one.
-pub(super) const RANGE_END: RangeId = RangeId(2 * TABLET_COUNT_MAX);
+pub(crate) const RANGE_END: RangeId = RangeId(2 * TABLET_COUNT_MAX);
 
 const GROUP: u8 = 0;
 const APPLIED: u8 = 1;
@@ -46,22 +46,22 @@ const PREFIX_BYTES: usize = 5;
 
 /// Identifies an item of the [`resident`](super::resident) data. The high 32 bits are its kind.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
-pub(super) struct Slot(pub(super) u64);
+pub(crate) struct Slot(pub(crate) u64);
 
 impl Slot {
-    pub(super) const HISTORY: Slot = Slot(0);
-    pub(super) const STREAM: Slot = Slot(1);
+    pub(crate) const HISTORY: Slot = Slot(0);
+    pub(crate) const STREAM: Slot = Slot(1);
     /// A version after which no batch has changed an intent or a decision. Absent if none has.
-    pub(super) const TRANSACTED_UNTIL: Slot = Slot(2);
+    pub(crate) const TRANSACTED_UNTIL: Slot = Slot(2);
     /// The first slot of an [`Intent`](super::commit::Intent).
-    pub(super) const INTENTS: Slot = Slot(1 << 32);
+    pub(crate) const INTENTS: Slot = Slot(1 << 32);
     /// The first slot of a [`Decision`](super::commit::Decision).
-    pub(super) const DECISIONS: Slot = Slot(2 << 32);
+    pub(crate) const DECISIONS: Slot = Slot(2 << 32);
 }
 
 /// What a node stores about its part in a group.
 #[derive(Clone, Debug, Deserialize, Serialize)]
-pub(super) enum StoredGroup {
+pub(crate) enum StoredGroup {
     Replica(ReplicaState, StoredLog),
     /// The node deleted its replica because of the tablet state of this epoch. The marker keeps it
     /// from recreating that replica, without its votes, from an older cluster state.
@@ -79,18 +79,19 @@ pub(super) enum StoredGroup {
 
 /// How much of a tablet a survivor has: whether its data is complete, whether it is intact, and the
 /// end of its log.
-pub(super) type Recency = (bool, bool, Position);
+pub(crate) type Recency = (bool, bool, Position);
 
-/// The parts of an ended group's state that are still in use; see [`layers`](super::layers).
+/// The parts of an ended group's state that are still in use; see
+/// [`layers`](crate::raft::split::layers).
 #[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
-pub(super) struct Layer {
-    pub(super) range: RangeId,
+pub(crate) struct Layer {
+    pub(crate) range: RangeId,
     /// The indexes of the entries, the generations of the receipts and the versions of the changes.
-    pub(super) log: Range<u64>,
-    pub(super) generations: Range<u64>,
-    pub(super) changes: Range<u64>,
+    pub(crate) log: Range<u64>,
+    pub(crate) generations: Range<u64>,
+    pub(crate) changes: Range<u64>,
     /// The key from which the expiry index has yet to be copied.
-    pub(super) expiries_from: Option<Bytes>,
+    pub(crate) expiries_from: Option<Bytes>,
 }
 
 impl Layer {
@@ -99,24 +100,24 @@ impl Layer {
         (!numbers.is_empty()).then(|| span(at(numbers.start), at(numbers.end)))
     }
 
-    pub(super) fn log_span(&self) -> Option<Span> {
+    pub(crate) fn log_span(&self) -> Option<Span> {
         self.span_of(LOG, &self.log)
     }
 
-    pub(super) fn receipt_span(&self) -> Option<Span> {
+    pub(crate) fn receipt_span(&self) -> Option<Span> {
         self.span_of(RECEIPT, &self.generations)
     }
 
-    pub(super) fn expiry_span(&self) -> Option<Span> {
+    pub(crate) fn expiry_span(&self) -> Option<Span> {
         Some(Span { start: self.expiries_from.clone()?, ..expiry_span(self.range) })
     }
 
-    pub(super) fn changes_span(&self) -> Option<Span> {
+    pub(crate) fn changes_span(&self) -> Option<Span> {
         self.span_of(CHANGES, &self.changes)
     }
 
     /// Returns the spans of all parts, in ascending order.
-    pub(super) fn spans(&self) -> impl Iterator<Item = Span> + use<> {
+    pub(crate) fn spans(&self) -> impl Iterator<Item = Span> + use<> {
         let spans = [self.log_span(), self.receipt_span(), self.expiry_span(), self.changes_span()];
         spans.into_iter().flatten()
     }
@@ -124,85 +125,85 @@ impl Layer {
 
 /// The state that a replica has from its ancestors on this node.
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
-pub(super) struct Inherited {
+pub(crate) struct Inherited {
     /// The oldest comes first.
-    pub(super) layers: Vec<Layer>,
+    pub(crate) layers: Vec<Layer>,
     /// Set if the records are those of an ancestor that did not reach its end.
-    pub(super) stale: Option<Recency>,
+    pub(crate) stale: Option<Recency>,
     /// The version at the split.
-    pub(super) version: Version,
+    pub(crate) version: Version,
 }
 
 impl Inherited {
-    pub(super) fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.layers.is_empty() && self.stale.is_none()
     }
 }
 
 /// The state of a group that has split.
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
-pub(super) struct Ended {
+pub(crate) struct Ended {
     /// Its last entry, if this node knows that one was committed.
-    pub(super) end: Option<Position>,
-    pub(super) term: u64,
+    pub(crate) end: Option<Position>,
+    pub(crate) term: u64,
     /// The layers that its descendants use, which may include its own.
-    pub(super) layers: Vec<Layer>,
+    pub(crate) layers: Vec<Layer>,
 }
 
 /// The state of a replica that changes rarely.
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
-pub(super) struct ReplicaState {
-    /// The epoch in its [`Member`](super::config::Member) id.
-    pub(super) created: Epoch,
-    pub(super) config: Config,
+pub(crate) struct ReplicaState {
+    /// The epoch in its [`Member`](crate::raft::consensus::config::Member) id.
+    pub(crate) created: Epoch,
+    pub(crate) config: Config,
     /// The data is incomplete, and only a snapshot can replace it.
-    pub(super) lacks_data: bool,
+    pub(crate) lacks_data: bool,
     /// The data of a snapshot is consistent once the log is applied up to this index.
-    pub(super) consistent_index: u64,
+    pub(crate) consistent_index: u64,
     /// The version at which the retained log starts.
-    pub(super) truncated_version: Version,
+    pub(crate) truncated_version: Version,
 }
 
 /// How far a replica has applied its log.
 #[derive(Clone, Copy, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
-pub(super) struct Applied {
-    pub(super) position: Position,
-    pub(super) version: Version,
+pub(crate) struct Applied {
+    pub(crate) position: Position,
+    pub(crate) version: Version,
     /// The generation that receives new receipts. The one before it is also retained.
-    pub(super) generation: u64,
+    pub(crate) generation: u64,
     /// There are no receipts once `generation` has reached this number.
-    pub(super) empty_generation: u64,
+    pub(crate) empty_generation: u64,
 }
 
 impl Applied {
     /// Records that the current generation has a receipt.
-    pub(super) fn note_receipt(&mut self) {
+    pub(crate) fn note_receipt(&mut self) {
         self.empty_generation = self.generation.saturating_add(2);
     }
 }
 
-pub(super) fn put_state(bytes: &mut Vec<u8>, state: &impl Serialize) {
+pub(crate) fn put_state(bytes: &mut Vec<u8>, state: &impl Serialize) {
     bytes.push(FORMAT);
     put_postcard(bytes, state);
 }
 
-pub(super) fn encode_state(state: &impl Serialize) -> Bytes {
+pub(crate) fn encode_state(state: &impl Serialize) -> Bytes {
     let mut bytes = Vec::new();
     put_state(&mut bytes, state);
     bytes.into()
 }
 
-pub(super) fn decode_state<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
+pub(crate) fn decode_state<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
     postcard::from_bytes(bytes.strip_prefix(&[FORMAT])?).ok()
 }
 
-pub(super) fn put_record_head(bytes: &mut Vec<u8>, value: &VersionedValue) {
+pub(crate) fn put_record_head(bytes: &mut Vec<u8>, value: &VersionedValue) {
     bytes.extend_from_slice(&value.version.0.to_le_bytes());
     put_varint(bytes, value.expires.map_or(0, |expires| expires.max(1)));
 }
 
 /// Returns the expiry time of a record, if it has one.
-pub(super) fn expiry_of(record: &[u8]) -> Option<u64> {
+pub(crate) fn expiry_of(record: &[u8]) -> Option<u64> {
     take_varint(&mut record.get(size_of::<Version>()..)?).filter(|expires| *expires > 0)
 }
 
@@ -224,7 +225,7 @@ fn span(start: Bytes, end: Bytes) -> Span {
     Span { start, end: Some(end) }
 }
 
-pub(super) fn group_key(range: RangeId) -> Bytes {
+pub(crate) fn group_key(range: RangeId) -> Bytes {
     key(range, GROUP, &[], &[])
 }
 
@@ -239,15 +240,15 @@ fn short_key<const BYTES: usize>(range: RangeId, kind: u8, numbers: &[u64]) -> [
     key
 }
 
-pub(super) fn applied_key(range: RangeId) -> [u8; PREFIX_BYTES] {
+pub(crate) fn applied_key(range: RangeId) -> [u8; PREFIX_BYTES] {
     short_key(range, APPLIED, &[])
 }
 
-pub(super) fn log_key(range: RangeId, index: u64) -> [u8; PREFIX_BYTES + 8] {
+pub(crate) fn log_key(range: RangeId, index: u64) -> [u8; PREFIX_BYTES + 8] {
     short_key(range, LOG, &[index])
 }
 
-pub(super) fn receipt_key(
+pub(crate) fn receipt_key(
     range: RangeId,
     generation: u64,
     operation: OperationId,
@@ -255,18 +256,18 @@ pub(super) fn receipt_key(
     short_key(range, RECEIPT, &[generation, operation.0])
 }
 
-pub(super) fn expiry_key(range: RangeId, expires_ms: u64, record_key: &[u8]) -> Bytes {
+pub(crate) fn expiry_key(range: RangeId, expires_ms: u64, record_key: &[u8]) -> Bytes {
     key(range, EXPIRY, &[expires_ms], record_key)
 }
 
 /// Splits a key of the log or the expiry index into its number and the bytes that follow.
-pub(super) fn split_key(key: &Bytes) -> Option<(u64, Bytes)> {
+pub(crate) fn split_key(key: &Bytes) -> Option<(u64, Bytes)> {
     let number = u64::from_be_bytes(*key.get(PREFIX_BYTES..)?.first_chunk()?);
     Some((number, key.slice(PREFIX_BYTES + 8..)))
 }
 
 /// Decodes the result of a scan of the log. Returns `None` if an entry is malformed or missing.
-pub(super) fn decode_entries(stored: &[(Bytes, Bytes)]) -> Option<Vec<Entry>> {
+pub(crate) fn decode_entries(stored: &[(Bytes, Bytes)]) -> Option<Vec<Entry>> {
     let entries = stored.iter().map(|(key, entry)| Entry::decode(split_key(key)?.0, entry));
     let entries: Vec<Entry> = entries.collect::<Option<_>>()?;
     let follows = |pair: &[Entry]| pair[0].position.index + 1 == pair[1].position.index;
@@ -274,49 +275,49 @@ pub(super) fn decode_entries(stored: &[(Bytes, Bytes)]) -> Option<Vec<Entry>> {
 }
 
 /// Returns the span of all state keys of the groups from `first` to `last`.
-pub(super) fn groups_span(first: RangeId, last: RangeId) -> Span {
+pub(crate) fn groups_span(first: RangeId, last: RangeId) -> Span {
     let prefix = |id: u32| Bytes::copy_from_slice(&id.to_be_bytes());
     span(prefix(first.0), prefix(last.0 + 1))
 }
 
-pub(super) fn group_span(range: RangeId) -> Span {
+pub(crate) fn group_span(range: RangeId) -> Span {
     groups_span(range, range)
 }
 
 /// Returns the key of the group `range` that corresponds to a key of another group.
-pub(super) fn rekey(range: RangeId, key: &[u8]) -> Bytes {
+pub(crate) fn rekey(range: RangeId, key: &[u8]) -> Bytes {
     [&range.0.to_be_bytes()[..], &key[size_of::<RangeId>()..]].concat().into()
 }
 
-pub(super) fn is_changes_key(key: &[u8]) -> bool {
+pub(crate) fn is_changes_key(key: &[u8]) -> bool {
     number_of(key, CHANGES).is_some()
 }
 
 /// Returns the part of [`group_span`] before the data: votes, applied position and log.
-pub(super) fn consensus_span(range: RangeId) -> Span {
+pub(crate) fn consensus_span(range: RangeId) -> Span {
     span(Bytes::copy_from_slice(&range.0.to_be_bytes()), data_span(range).start)
 }
 
 /// Returns the span of the log entries from `first` up to but excluding `end`.
-pub(super) fn log_span(range: RangeId, first: u64, end: u64) -> Span {
+pub(crate) fn log_span(range: RangeId, first: u64, end: u64) -> Span {
     span(key(range, LOG, &[first], &[]), key(range, LOG, &[end], &[]))
 }
 
 /// Returns the span of the receipts of all generations before `end`.
-pub(super) fn receipts_before(range: RangeId, end: u64) -> Span {
+pub(crate) fn receipts_before(range: RangeId, end: u64) -> Span {
     span(key(range, RECEIPT, &[], &[]), key(range, RECEIPT, &[end], &[]))
 }
 
-pub(super) fn expiry_span(range: RangeId) -> Span {
+pub(crate) fn expiry_span(range: RangeId) -> Span {
     Span::prefix(&key(range, EXPIRY, &[], &[]))
 }
 
-pub(super) fn slot_key(range: RangeId, slot: Slot) -> [u8; PREFIX_BYTES + 8] {
+pub(crate) fn slot_key(range: RangeId, slot: Slot) -> [u8; PREFIX_BYTES + 8] {
     short_key(range, RESIDENT, &[slot.0])
 }
 
 /// Returns the slot of a key, if it belongs to the resident data.
-pub(super) fn split_slot_key(key: &[u8]) -> Option<Slot> {
+pub(crate) fn split_slot_key(key: &[u8]) -> Option<Slot> {
     number_of(key, RESIDENT).map(Slot)
 }
 
@@ -325,42 +326,42 @@ fn number_of(key: &[u8], kind: u8) -> Option<u64> {
     Some(u64::from_be_bytes(number.try_into().ok()?))
 }
 
-pub(super) fn resident_span(range: RangeId) -> Span {
+pub(crate) fn resident_span(range: RangeId) -> Span {
     Span::prefix(&key(range, RESIDENT, &[], &[]))
 }
 
-pub(super) fn changes_key(range: RangeId, version: Version) -> [u8; PREFIX_BYTES + 8] {
+pub(crate) fn changes_key(range: RangeId, version: Version) -> [u8; PREFIX_BYTES + 8] {
     short_key(range, CHANGES, &[version.0])
 }
 
 /// Stands for the changes of a batch that is in the replica's log. It is stored as the index, in 8
 /// little-endian bytes, which is shorter than any batch.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Link {
-    pub(super) version: Version,
-    pub(super) index: u64,
+pub(crate) struct Link {
+    pub(crate) version: Version,
+    pub(crate) index: u64,
 }
 
 impl Link {
     /// Returns the stored value of a link to the entry at `index`.
-    pub(super) fn encode(index: u64) -> [u8; 8] {
+    pub(crate) fn encode(index: u64) -> [u8; 8] {
         index.to_le_bytes()
     }
 
     /// Decodes an entry of the engine's state, if it is a link.
-    pub(super) fn decode((key, value): &(Bytes, Bytes)) -> Option<Link> {
+    pub(crate) fn decode((key, value): &(Bytes, Bytes)) -> Option<Link> {
         let index = u64::from_le_bytes(value[..].try_into().ok()?);
         Some(Link { version: Version(number_of(key, CHANGES)?), index })
     }
 }
 
 /// Returns the span of the changes of the batches after `after`, up to and including `last`.
-pub(super) fn changes_span(range: RangeId, after: Version, last: Version) -> Span {
+pub(crate) fn changes_span(range: RangeId, after: Version, last: Version) -> Span {
     span(key(range, CHANGES, &[after.0], &[0]), key(range, CHANGES, &[last.0], &[1]))
 }
 
 /// Returns the span of the group's data, apart from its records.
-pub(super) fn data_span(range: RangeId) -> Span {
+pub(crate) fn data_span(range: RangeId) -> Span {
     let end = if planted(Bug::StreamNotInSnapshot) { CHANGES } else { CHANGES + 1 };
     span(key(range, RECEIPT, &[], &[]), key(range, end, &[], &[]))
 }

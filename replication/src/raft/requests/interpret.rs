@@ -11,7 +11,7 @@ use smallvec::SmallVec;
 /// Returns the effects of a program, or `None` if it is refused. `read` returns the current value
 /// of a stored key.
 #[inline(never)]
-pub(super) fn interpret<'a>(
+pub(crate) fn interpret<'a>(
     interpreter: Option<Interpreter>,
     transaction: &'a Transaction,
     read: &dyn Fn(&'a Bytes) -> Option<&'a VersionedValue>,
@@ -36,7 +36,7 @@ pub(super) fn interpret<'a>(
 }
 
 /// Like [`evaluate`](super::evaluate::evaluate), for the result of [`interpret`].
-pub(super) fn collect<'a, K: Copy + Ord>(
+pub(crate) fn collect<'a, K: Copy + Ord>(
     effects: Option<&'a Effects>,
     name: impl Fn(&'a Bytes) -> K,
     version: Version,

@@ -1,11 +1,11 @@
 //! Reads the stored state of a group, one store request at a time.
 
-use super::ancestor::{Ancestor, read_children};
-use super::io::{Io, Purpose};
-use super::layout::{self, Applied, Inherited, StoredGroup, decode_entries};
-use super::lineage::Stage;
-use super::opening::Opening;
 use crate::base::ids::Epoch;
+use crate::raft::io::lineage::Stage;
+use crate::raft::io::{Io, Purpose};
+use crate::raft::split::ancestor::{Ancestor, read_children};
+use crate::raft::state::layout::{self, Applied, Inherited, StoredGroup, decode_entries};
+use crate::raft::state::opening::Opening;
 use crate::storage::{PageLimits, Span, StoreError, StoreRequest, StoreResponse, StoreResult};
 use bytes::Bytes;
 

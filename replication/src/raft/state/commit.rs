@@ -21,65 +21,65 @@ use serde::{Deserialize, Serialize};
 
 /// Names a Raft group.
 #[derive(Clone, Copy, Debug, Deserialize, Eq, Ord, PartialEq, PartialOrd, Serialize)]
-pub(super) struct Address {
-    pub(super) keyspace: KeyspaceId,
-    pub(super) range: RangeId,
+pub(crate) struct Address {
+    pub(crate) keyspace: KeyspaceId,
+    pub(crate) range: RangeId,
 }
 
 /// Identifies one attempt to lock the keys of a transaction.
 #[derive(Clone, Copy, Debug, Deserialize, Eq, Ord, PartialEq, PartialOrd, Serialize)]
-pub(super) struct AttemptId {
+pub(crate) struct AttemptId {
     /// When the transaction started. In a conflict, the smaller id wins.
-    pub(super) started_us: u64,
-    pub(super) operation: OperationId,
+    pub(crate) started_us: u64,
+    pub(crate) operation: OperationId,
     /// The coordinator's group, its term, and the epoch of its configuration.
-    pub(super) home: Address,
-    pub(super) term: u64,
-    pub(super) epoch: Epoch,
+    pub(crate) home: Address,
+    pub(crate) term: u64,
+    pub(crate) epoch: Epoch,
     /// It is unique within the term.
-    pub(super) number: u64,
+    pub(crate) number: u64,
 }
 
 /// How a transaction uses a stored key.
 #[derive(Clone, Debug, Deserialize, Serialize)]
-pub(super) struct Access<K = Bytes> {
-    pub(super) key: K,
-    pub(super) reads: bool,
-    pub(super) writes: bool,
+pub(crate) struct Access<K = Bytes> {
+    pub(crate) key: K,
+    pub(crate) reads: bool,
+    pub(crate) writes: bool,
 }
 
 /// The locks that a participant has promised to hold until it learns the outcome.
 #[derive(Debug, Deserialize, Serialize)]
-pub(super) struct Intent<K = Bytes> {
+pub(crate) struct Intent<K = Bytes> {
     /// The *prepare version*. It is the first field, so that it can be decoded alone.
-    pub(super) version: Version,
-    pub(super) attempt: AttemptId,
-    pub(super) keys: Vec<Access<K>>,
+    pub(crate) version: Version,
+    pub(crate) attempt: AttemptId,
+    pub(crate) keys: Vec<Access<K>>,
 }
 
 /// One participant's part of a committed transaction.
 #[derive(Clone, Debug, Deserialize, Serialize)]
-pub(super) struct Commit {
+pub(crate) struct Commit {
     /// It applies only to the intent with this version. A late `Prepare` can create another.
-    pub(super) prepared: Version,
+    pub(crate) prepared: Version,
     /// The version of the transaction, which exceeds all its prepare versions.
-    pub(super) version: Version,
-    pub(super) writes: Vec<(Bytes, Option<VersionedValue>)>,
+    pub(crate) version: Version,
+    pub(crate) writes: Vec<(Bytes, Option<VersionedValue>)>,
 }
 
 /// A committed transaction that some participants may not have applied yet.
 #[derive(Debug, Deserialize, Serialize)]
-pub(super) struct Decision {
-    pub(super) attempt: AttemptId,
+pub(crate) struct Decision {
+    pub(crate) attempt: AttemptId,
     /// In the order of their addresses.
-    pub(super) commits: Vec<(Address, Commit)>,
+    pub(crate) commits: Vec<(Address, Commit)>,
 }
 
 /// The prepare version, and for each key of the `Prepare` its value if the transaction reads it.
-pub(super) type Prepared = (Version, Vec<Option<VersionedValue>>);
+pub(crate) type Prepared = (Version, Vec<Option<VersionedValue>>);
 
 #[derive(Debug, Deserialize, Serialize)]
-pub(super) enum Vote {
+pub(crate) enum Vote {
     Prepared(Prepared),
     /// Another transaction has locked a key. A further vote follows.
     Waiting,
@@ -87,7 +87,7 @@ pub(super) enum Vote {
 }
 
 #[derive(Debug, Deserialize, Serialize)]
-pub(super) enum Body {
+pub(crate) enum Body {
     /// The keys are sorted and distinct.
     Prepare {
         keys: Vec<Access>,
@@ -111,17 +111,17 @@ pub(super) enum Body {
 
 /// A group, and the node that last acted as its leader.
 #[derive(Clone, Copy, Debug, Deserialize, Serialize)]
-pub(super) struct Peer {
-    pub(super) address: Address,
-    pub(super) node: Option<NodeId>,
+pub(crate) struct Peer {
+    pub(crate) address: Address,
+    pub(crate) node: Option<NodeId>,
 }
 
 /// A message for the leader of a group.
 #[derive(Debug, Deserialize, Serialize)]
-pub(super) struct CommitMessage {
-    pub(super) from: Peer,
-    pub(super) attempt: AttemptId,
+pub(crate) struct CommitMessage {
+    pub(crate) from: Peer,
+    pub(crate) attempt: AttemptId,
     /// A follower has passed it on, which happens at most once.
-    pub(super) is_relayed: bool,
-    pub(super) body: Body,
+    pub(crate) is_relayed: bool,
+    pub(crate) body: Body,
 }

@@ -8,11 +8,11 @@
 //! - with any deletion of applied entries or of receipts.
 
 use super::batch::Batch;
-use super::consensus::{Entry, StoredLog};
 use super::layout::{Applied, Inherited, ReplicaState, receipt_key};
 use super::resident::Resident;
 use crate::base::ids::RangeId;
 use crate::base::planted::{Bug, planted};
+use crate::raft::consensus::{Entry, StoredLog};
 use crate::storage::Keys;
 use bytes::Bytes;
 
@@ -22,49 +22,49 @@ const UNSAVED_BYTES_MAX: usize = 64 << 10;
 
 /// Counts the applied entries after the stored position, to bound the reads of a restart.
 #[derive(Debug, Default)]
-pub(super) struct UnsavedEntries {
+pub(crate) struct UnsavedEntries {
     count: u64,
     bytes: usize,
 }
 
 impl UnsavedEntries {
     /// Counts an entry. Returns false if the position must be stored with it.
-    pub(super) fn add(&mut self, entry: &Entry) -> bool {
+    pub(crate) fn add(&mut self, entry: &Entry) -> bool {
         (self.count, self.bytes) = (self.count + 1, self.bytes + entry.data.len());
         self.count <= UNSAVED_COUNT_MAX && self.bytes <= UNSAVED_BYTES_MAX
     }
 
-    pub(super) fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.count == 0
     }
 }
 
 /// A replica that is being read from the store.
 #[derive(Debug, Default)]
-pub(super) struct Opening {
-    pub(super) state: ReplicaState,
-    pub(super) log: StoredLog,
-    pub(super) inherited: Inherited,
-    pub(super) applied: Applied,
-    pub(super) resident: Resident,
+pub(crate) struct Opening {
+    pub(crate) state: ReplicaState,
+    pub(crate) log: StoredLog,
+    pub(crate) inherited: Inherited,
+    pub(crate) applied: Applied,
+    pub(crate) resident: Resident,
     /// The entries after `applied`.
-    pub(super) entries: Vec<Entry>,
-    pub(super) unsaved: UnsavedEntries,
-    pub(super) is_corrupt: bool,
+    pub(crate) entries: Vec<Entry>,
+    pub(crate) unsaved: UnsavedEntries,
+    pub(crate) is_corrupt: bool,
     /// Those of the first entries, while their receipts are being read.
-    pub(super) proofs: Vec<Proof>,
+    pub(crate) proofs: Vec<Proof>,
 }
 
 /// The last receipt of an entry, and the state after that entry.
 #[derive(Debug)]
-pub(super) struct Proof {
+pub(crate) struct Proof {
     key: Bytes,
     result: Bytes,
     applied: Applied,
 }
 
 impl Opening {
-    pub(super) fn next_index(&self) -> u64 {
+    pub(crate) fn next_index(&self) -> u64 {
         self.applied.position.index + self.entries.len() as u64 + 1
     }
 
@@ -90,13 +90,13 @@ impl Opening {
     }
 
     /// Returns the keys whose values [`Opening::on_receipts`] needs.
-    pub(super) fn receipt_keys(&mut self, range: RangeId) -> Keys {
+    pub(crate) fn receipt_keys(&mut self, range: RangeId) -> Keys {
         self.proofs = self.find_proofs(range);
         self.proofs.iter().map(|proof| proof.key.clone()).collect()
     }
 
     /// Advances past the entries whose receipts are stored.
-    pub(super) fn on_receipts(&mut self, stored: &[Option<Bytes>]) {
+    pub(crate) fn on_receipts(&mut self, stored: &[Option<Bytes>]) {
         // After a recovery, a lost attempt of the operation may have left another result.
         let is_proven =
             |(proof, stored): &(Proof, &Option<Bytes>)| stored.as_ref() == Some(&proof.result);
@@ -107,7 +107,7 @@ impl Opening {
     }
 
     /// Treats the data like a snapshot that may include any of the entries in question.
-    pub(super) fn on_corrupt_receipts(&mut self) {
+    pub(crate) fn on_corrupt_receipts(&mut self) {
         self.state.consistent_index = self.applied.position.index + self.proofs.len() as u64;
         self.is_corrupt = true;
     }

@@ -13,7 +13,7 @@ const PROBE_INTERVAL_US: u64 = 500_000;
 const PROBE_BYTES_MAX: usize = 256 << 10;
 
 #[derive(Debug, Default)]
-pub(super) struct Disk {
+pub(crate) struct Disk {
     /// The size of a probe, if an ordinary write has failed for lack of space. A small probe would
     /// succeed while large entries do not fit, and each that it let in would use the reserve.
     probe_bytes: Option<usize>,
@@ -22,12 +22,12 @@ pub(super) struct Disk {
 }
 
 impl Disk {
-    pub(super) fn is_full(&self) -> bool {
+    pub(crate) fn is_full(&self) -> bool {
         self.probe_bytes.is_some()
     }
 
     /// Records that `changes` have failed for lack of space, or are about to use the reserve.
-    pub(super) fn set_full(&mut self, now_us: u64, changes: &[Change]) {
+    pub(crate) fn set_full(&mut self, now_us: u64, changes: &[Change]) {
         if !self.is_full() {
             self.probe_due_us = Some(now_us + PROBE_INTERVAL_US);
         }
@@ -38,12 +38,12 @@ impl Disk {
     }
 
     /// Returns the probe that the caller must send now, if any.
-    pub(super) fn start_probe(&mut self, now_us: u64) -> Option<StoreRequest> {
+    pub(crate) fn start_probe(&mut self, now_us: u64) -> Option<StoreRequest> {
         self.probe_due_us.take_if(|due_us| *due_us <= now_us)?;
         self.probe_bytes.map(StoreRequest::probe_disk)
     }
 
-    pub(super) fn on_probe(&mut self, now_us: u64, is_full: bool) {
+    pub(crate) fn on_probe(&mut self, now_us: u64, is_full: bool) {
         match is_full {
             true => self.probe_due_us = Some(now_us + PROBE_INTERVAL_US),
             false => self.probe_bytes = None,
@@ -52,7 +52,7 @@ impl Disk {
 }
 
 /// Returns whether `request` can store a value. The engine turns every write into a transaction.
-pub(super) fn adds_data(request: &Request) -> bool {
+pub(crate) fn adds_data(request: &Request) -> bool {
     let stores = |step: &Step| match step {
         Step::Run { adds_data, .. } => *adds_data,
         _ => !matches!(step, Step::Get(_) | Step::Delete(_) | Step::Input { .. }),

@@ -4,9 +4,9 @@
 //! therefore never succeed in place of an earlier one. The sync is a separate request, which does
 //! not delay the next write and which the groups share.
 
-use super::consensus::{Position, RaftMessage};
-use super::io::Io;
+use super::context::Io;
 use crate::protocol::WriteNumber;
+use crate::raft::consensus::{Position, RaftMessage};
 use crate::storage::{BulkLoad, Change, StoreError, StoreRequest};
 use bytes::Bytes;
 use std::collections::VecDeque;
@@ -19,7 +19,7 @@ const KEPT_COUNT: usize = 4;
 
 /// Writes are numbered from 1.
 #[derive(Debug, Default)]
-pub(super) struct Writer {
+pub(crate) struct Writer {
     queued: Vec<Change>,
     /// The changes of the write in flight, if `is_writing`. The store request shares them.
     in_flight: Arc<Vec<Change>>,
@@ -46,37 +46,37 @@ pub(super) struct Writer {
 }
 
 impl Writer {
-    pub(super) fn error(&self) -> Option<StoreError> {
+    pub(crate) fn error(&self) -> Option<StoreError> {
         self.error
     }
 
     /// Returns whether the last write has failed, and has not been repeated yet.
-    pub(super) fn has_failed_write(&self) -> bool {
+    pub(crate) fn has_failed_write(&self) -> bool {
         self.write_retry_us.is_some()
     }
 
     /// Returns whether a change has yet to be written.
-    pub(super) fn is_busy(&self) -> bool {
+    pub(crate) fn is_busy(&self) -> bool {
         self.is_writing || !self.queued.is_empty() || self.sync_needed > self.last_started
     }
 
     /// Returns whether everything is written, and synced if it has to be.
-    pub(super) fn is_idle(&self) -> bool {
+    pub(crate) fn is_idle(&self) -> bool {
         !self.is_busy() && self.synced >= self.sync_needed
     }
 
     /// Returns whether the write with this number is durable.
-    pub(super) fn is_durable(&self, write: u64) -> bool {
+    pub(crate) fn is_durable(&self, write: u64) -> bool {
         self.synced >= write
     }
 
     #[inline]
-    pub(super) fn push(&mut self, change: Change) {
+    pub(crate) fn push(&mut self, change: Change) {
         self.queued.push(change);
     }
 
     /// Writes records, in key order, whose keys have no value. No other write may be pending.
-    pub(super) fn add_records(&mut self, io: &mut Io<'_, '_>, records: Vec<(Bytes, Bytes)>) {
+    pub(crate) fn add_records(&mut self, io: &mut Io<'_, '_>, records: Vec<(Bytes, Bytes)>) {
         let sizes = records.iter().map(|(key, value)| key.len() + value.len());
         debug_assert!(records.is_empty() || !self.is_busy(), "a load must not overtake a change");
         if !io.cx.budgets.bulk_loads.is_worthwhile(sizes, true) {
@@ -91,42 +91,42 @@ impl Writer {
     }
 
     /// Requires a sync of all changes so far. Returns the number of their write.
-    pub(super) fn require_sync(&mut self) -> u64 {
+    pub(crate) fn require_sync(&mut self) -> u64 {
         self.sync_needed = self.last_started + 1;
         self.sync_needed
     }
 
     /// Holds the new end of the log until every sync that has been required is complete.
-    pub(super) fn hold_end(&mut self, end: Position) {
+    pub(crate) fn hold_end(&mut self, end: Position) {
         self.held_ends.push_back((self.sync_needed, end));
     }
 
     /// Like [`Writer::hold_end`], for a message.
-    pub(super) fn hold_message(&mut self, message: RaftMessage) {
+    pub(crate) fn hold_message(&mut self, message: RaftMessage) {
         self.held_messages.push_back((self.sync_needed, message));
     }
 
     #[inline]
-    pub(super) fn release_end(&mut self) -> Option<Position> {
+    pub(crate) fn release_end(&mut self) -> Option<Position> {
         self.held_ends.front().filter(|(write, _)| *write <= self.synced)?;
         self.held_ends.pop_front().map(|(_, end)| end)
     }
 
     #[inline]
-    pub(super) fn release_message(&mut self) -> Option<RaftMessage> {
+    pub(crate) fn release_message(&mut self) -> Option<RaftMessage> {
         self.held_messages.front().filter(|(write, _)| *write <= self.synced)?;
         self.held_messages.pop_front().map(|(_, message)| message)
     }
 
     /// Drops the held outputs, because their Raft state machine is gone.
-    pub(super) fn drop_held(&mut self) {
+    pub(crate) fn drop_held(&mut self) {
         self.held_ends.clear();
         self.held_messages.clear();
     }
 
     /// Starts writing the queued changes, unless a write is in flight.
     #[inline]
-    pub(super) fn start(&mut self, io: &mut Io<'_, '_>) {
+    pub(crate) fn start(&mut self, io: &mut Io<'_, '_>) {
         if !self.is_writing && self.is_busy() {
             (self.last_started, self.is_writing) = (self.last_started + 1, true);
             std::mem::swap(Arc::make_mut(&mut self.in_flight), &mut self.queued);
@@ -146,7 +146,7 @@ impl Writer {
     }
 
     /// Handles the result of an attempt. Returns false if it has started the next one already.
-    pub(super) fn on_written(&mut self, io: &mut Io<'_, '_>, error: Option<StoreError>) -> bool {
+    pub(crate) fn on_written(&mut self, io: &mut Io<'_, '_>, error: Option<StoreError>) -> bool {
         if let Some(load) = self.load.take().filter(|_| error.is_some()) {
             self.in_flight = load.changes().into();
         }
@@ -174,7 +174,7 @@ impl Writer {
         true
     }
 
-    pub(super) fn on_synced(&mut self, io: &Io<'_, '_>, write: u64, error: Option<StoreError>) {
+    pub(crate) fn on_synced(&mut self, io: &Io<'_, '_>, write: u64, error: Option<StoreError>) {
         if error.is_some() {
             (self.error, self.sync_retry_us) = (error, Some(io.now_us() + RETRY_US));
             return;
@@ -195,7 +195,7 @@ impl Writer {
     }
 
     /// Repeats failed requests that are due.
-    pub(super) fn tick(&mut self, io: &mut Io<'_, '_>) {
+    pub(crate) fn tick(&mut self, io: &mut Io<'_, '_>) {
         let now_us = io.now_us();
         if self.held_messages.is_empty() {
             self.held_messages.shrink_to(KEPT_COUNT);

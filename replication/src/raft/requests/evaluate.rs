@@ -1,6 +1,6 @@
 //! Runs a transaction against the current values of its keys. This does no I/O.
 
-use super::commit::Access;
+use crate::raft::state::commit::Access;
 use crate::request::{
     Expectation, RESULT_BYTES_MAX, Step, Transaction, Verdict, Version, VersionedValue,
 };
@@ -9,20 +9,20 @@ use smallvec::SmallVec;
 use std::collections::BTreeMap;
 
 /// Values by stored key. `None` is an absent or deleted key.
-pub(super) type Inputs = BTreeMap<Bytes, Option<VersionedValue>>;
+pub(crate) type Inputs = BTreeMap<Bytes, Option<VersionedValue>>;
 
 /// The new values of a transaction, sorted by key. `None` is a deletion.
-pub(super) type Writes<K> = SmallVec<[(K, Option<VersionedValue>); 1]>;
+pub(crate) type Writes<K> = SmallVec<[(K, Option<VersionedValue>); 1]>;
 
 /// Returns the stored keys whose current values [`evaluate`] needs, with repetitions.
-pub(super) fn read_set(transaction: &Transaction) -> impl Iterator<Item = &Bytes> {
+pub(crate) fn read_set(transaction: &Transaction) -> impl Iterator<Item = &Bytes> {
     let reads = transaction.steps.iter().filter(|step| step.reads());
     let conditions = transaction.conditions.iter().map(|condition| &condition.key);
     conditions.chain(reads.map(Step::key)).map(|key| key.stored())
 }
 
 /// Returns the use of each of [`Transaction::keys`].
-pub(super) fn accesses(transaction: &Transaction) -> impl Iterator<Item = Access> {
+pub(crate) fn accesses(transaction: &Transaction) -> impl Iterator<Item = Access> {
     let conditions = transaction.conditions.iter().map(|it| (&it.key, true, false));
     let steps = transaction.steps.iter();
     let all = conditions.chain(steps.map(|it| (it.key(), it.reads(), it.writes())));
@@ -30,20 +30,20 @@ pub(super) fn accesses(transaction: &Transaction) -> impl Iterator<Item = Access
 }
 
 #[inline]
-pub(super) fn value_bytes<'a>(
+pub(crate) fn value_bytes<'a>(
     values: impl IntoIterator<Item = &'a Option<VersionedValue>>,
 ) -> usize {
     values.into_iter().flatten().map(|it| it.value.len()).sum()
 }
 
-pub(super) fn is_live(value: &VersionedValue, now_ms: u64) -> bool {
+pub(crate) fn is_live(value: &VersionedValue, now_ms: u64) -> bool {
     value.expires.is_none_or(|expires| now_ms < expires)
 }
 
 /// Returns the verdict of `transaction`. If it commits, the empty `writes` receives its writes,
 /// which get `version`.
 #[inline]
-pub(super) fn evaluate<'a>(
+pub(crate) fn evaluate<'a>(
     transaction: &'a Transaction,
     values: &Inputs,
     now: (Version, u64),
@@ -55,7 +55,7 @@ pub(super) fn evaluate<'a>(
 /// Like [`evaluate`], for keys in several keyspaces. `name` identifies the key with an index in
 /// [`Transaction::keys`], and `read` returns the current value for such a name.
 #[inline]
-pub(super) fn evaluate_with<'a, 'v, K: Copy + Ord>(
+pub(crate) fn evaluate_with<'a, 'v, K: Copy + Ord>(
     transaction: &'a Transaction,
     name: impl Fn(usize, &'a Bytes) -> K,
     read: impl Fn(K) -> Option<&'v VersionedValue>,

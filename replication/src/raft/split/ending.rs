@@ -1,13 +1,10 @@
 //! Decides when the leader of a tablet that has split proposes the last entry of its group.
 
-use super::proposer::Proposer;
-use super::transactions::Transactions;
 use crate::base::ids::{Epoch, NodeId};
-use crate::base::planted::{Bug, planted};
-use crate::raft::config::{Config, Member};
 use crate::raft::consensus::Consensus;
+use crate::raft::consensus::config::{Config, Member};
 use crate::raft::io::Io;
-use crate::raft::message::Message;
+use crate::raft::io::message::Message;
 use std::collections::BTreeSet;
 
 /// The number of groups of one engine that start to end in one tick.
@@ -22,7 +19,7 @@ const DRAIN_US_MAX: u64 = 4_000_000;
 const PAUSE_FACTOR: u64 = 10;
 
 #[derive(Debug)]
-pub(super) struct Ending {
+pub(crate) struct Ending {
     /// The epoch of the split.
     epoch: Epoch,
     started_us: u64,
@@ -42,7 +39,7 @@ fn is_settled(io: &Io<'_, '_>, consensus: &Consensus, config: &Config) -> bool {
 }
 
 impl Ending {
-    pub(super) fn new(epoch: Epoch, now_us: u64) -> Ending {
+    pub(crate) fn new(epoch: Epoch, now_us: u64) -> Ending {
         Ending {
             epoch,
             started_us: now_us,
@@ -53,16 +50,21 @@ impl Ending {
         }
     }
 
-    pub(super) fn on_ready(&mut self, node: NodeId) {
+    /// Returns whether new transactions across tablets are declined.
+    pub(crate) fn is_draining(&self) -> bool {
+        self.is_draining
+    }
+
+    pub(crate) fn on_ready(&mut self, node: NodeId) {
         self.ready.insert(node);
     }
 
     /// Asks the voters whether they are ready, and starts a drain once they are.
-    pub(super) fn tick(
+    pub(crate) fn tick(
         &mut self,
         io: &mut Io<'_, '_>,
         (consensus, config): (&Consensus, &Config),
-        (transactions, proposer): (&mut Transactions, &mut Proposer),
+        start_drain: impl FnOnce(&mut Io<'_, '_>),
     ) {
         self.ready.extend(io.has_saved_split().then_some(io.cx.node));
         let (now_us, is_ready) = (io.now_us(), |it: Member| self.ready.contains(&it.node()));
@@ -81,29 +83,25 @@ impl Ending {
         {
             io.shared.ending_count += 1;
             (self.is_draining, self.until_us) = (true, now_us + self.drain_us);
-            transactions.set_draining(io, proposer, true);
+            start_drain(io);
             io.wake_after(self.drain_us);
         }
     }
 
-    /// Returns the epoch of the split if the caller must propose the end now.
-    pub(super) fn advance(
+    /// Continues a drain, which may time out. Returns the epoch of the split if the caller must
+    /// propose the end now.
+    pub(crate) fn advance(
         &mut self,
         io: &mut Io<'_, '_>,
         (consensus, config): (&Consensus, &Config),
-        (transactions, proposer): (&mut Transactions, &mut Proposer),
+        is_drained: bool,
     ) -> Option<Epoch> {
-        self.is_draining.then_some(())?;
-        // A queued resolution no longer holds its locks.
-        let is_drained =
-            transactions.is_idle() && !proposer.has_tasks() || planted(Bug::SplitEndsBeforeResolve);
         if is_drained && is_settled(io, consensus, config) {
             return Some(self.epoch);
         }
         if io.now_us() >= self.until_us {
             (self.is_draining, self.until_us) = (false, io.now_us() + PAUSE_FACTOR * self.drain_us);
             self.drain_us = (2 * self.drain_us).min(DRAIN_US_MAX);
-            transactions.set_draining(io, proposer, false);
         }
         None
     }

@@ -21,45 +21,45 @@ fn encode(value: &impl serde::Serialize) -> Bytes {
 
 /// Assigns the slots of one kind. It reuses them, so that they leave few tombstones in the store.
 #[derive(Debug)]
-pub(super) struct FreeSlots {
+pub(crate) struct FreeSlots {
     released: Vec<Slot>,
     next: Slot,
 }
 
 impl FreeSlots {
-    pub(super) fn new(resident: &Resident, first: Slot) -> FreeSlots {
+    pub(crate) fn new(resident: &Resident, first: Slot) -> FreeSlots {
         let next = resident.of_kind(first).last().map_or(first, |(last, _)| Slot(last.0 + 1));
         FreeSlots { released: Vec::new(), next }
     }
 
-    pub(super) fn take(&mut self) -> Slot {
+    pub(crate) fn take(&mut self) -> Slot {
         self.released.pop().unwrap_or_else(|| {
             self.next.0 += 1;
             Slot(self.next.0 - 1)
         })
     }
 
-    pub(super) fn release(&mut self, slot: Slot) {
+    pub(crate) fn release(&mut self, slot: Slot) {
         self.released.push(slot);
     }
 }
 
 /// A copy of the items in the store, including those whose write has been queued.
 #[derive(Debug, Default)]
-pub(super) struct Resident {
-    pub(super) history: History,
-    pub(super) stream: Stream,
+pub(crate) struct Resident {
+    pub(crate) history: History,
+    pub(crate) stream: Stream,
     /// Followers rarely read these, so they stay encoded.
     transactions: BTreeMap<Slot, Bytes>,
     transacted_until: Version,
     /// The version of the last batch that has deleted an item since the replica was opened.
-    pub(super) cleared_version: Version,
+    pub(crate) cleared_version: Version,
     /// Some items are unreadable, so any key may be locked.
-    pub(super) is_corrupt: bool,
+    pub(crate) is_corrupt: bool,
 }
 
 impl Resident {
-    pub(super) fn set(&mut self, slot: Slot, value: &Bytes) {
+    pub(crate) fn set(&mut self, slot: Slot, value: &Bytes) {
         let decoded = match slot {
             Slot::HISTORY => postcard::from_bytes(value).map(|it| self.history = it),
             Slot::STREAM => postcard::from_bytes(value).map(|it| self.stream = it),
@@ -72,13 +72,13 @@ impl Resident {
         self.is_corrupt |= decoded.is_err();
     }
 
-    pub(super) fn clear(&mut self, slot: Slot) {
+    pub(crate) fn clear(&mut self, slot: Slot) {
         self.transactions.remove(&slot);
     }
 
     /// Records that a batch with `version` changes an intent or a decision. Returns the new item of
     /// [`Slot::TRANSACTED_UNTIL`], which is rounded up so that there rarely is one.
-    pub(super) fn note_transaction(&mut self, version: Version) -> Option<Bytes> {
+    pub(crate) fn note_transaction(&mut self, version: Version) -> Option<Bytes> {
         (version > self.transacted_until).then(|| {
             self.transacted_until = Version(version.0 | ((1 << 20) - 1));
             encode(&self.transacted_until)
@@ -87,7 +87,7 @@ impl Resident {
 
     /// Returns the items with which the children of a group start, if it ends at `version`. The
     /// last entry has set the history and the stream.
-    pub(super) fn bequeath(&self, version: Version) -> Vec<(Slot, Bytes)> {
+    pub(crate) fn bequeath(&self, version: Version) -> Vec<(Slot, Bytes)> {
         let mut items =
             vec![(Slot::HISTORY, encode(&self.history)), (Slot::STREAM, encode(&self.stream))];
         let until = if self.is_corrupt { version } else { self.transacted_until };
@@ -96,7 +96,7 @@ impl Resident {
     }
 
     /// Adds the items among these entries of the group's state.
-    pub(super) fn load(&mut self, entries: &[(Bytes, Bytes)]) {
+    pub(crate) fn load(&mut self, entries: &[(Bytes, Bytes)]) {
         for (key, value) in entries {
             let is_kept = |it: &Slot| *it < Slot::INTENTS || !planted(Bug::TxnStateNotLoaded);
             if let Some(slot) = split_slot_key(key).filter(is_kept) {
@@ -106,18 +106,18 @@ impl Resident {
     }
 
     /// Returns the items of the kind that starts at `first`.
-    pub(super) fn of_kind(&self, first: Slot) -> impl Iterator<Item = (Slot, &Bytes)> {
+    pub(crate) fn of_kind(&self, first: Slot) -> impl Iterator<Item = (Slot, &Bytes)> {
         self.transactions.range(first..Slot(first.0 + (1 << 32))).map(|(slot, it)| (*slot, it))
     }
 
     #[inline]
-    pub(super) fn has_transactions(&self) -> bool {
+    pub(crate) fn has_transactions(&self) -> bool {
         !self.transactions.is_empty()
     }
 
     /// Returns the slot and the version of an intent up to `horizon` that may write a key for which
     /// `is_read` holds.
-    pub(super) fn find_intent(
+    pub(crate) fn find_intent(
         &self,
         horizon: Version,
         is_read: impl Fn(&[u8]) -> bool,
@@ -130,7 +130,7 @@ impl Resident {
     }
 
     /// Returns whether a result of [`Resident::find_intent`] is still unresolved.
-    pub(super) fn has_intent(&self, (slot, version): (Slot, Version)) -> bool {
+    pub(crate) fn has_intent(&self, (slot, version): (Slot, Version)) -> bool {
         self.transactions.get(&slot).is_some_and(|it| postcard::from_bytes(it) == Ok(version))
     }
 }

@@ -49,7 +49,7 @@ const KEPT_BYTES_MAX: usize = 2 << 10;
 
 /// `B` is the type of the byte strings.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub(super) enum Effect<B = Bytes> {
+pub(crate) enum Effect<B = Bytes> {
     Put { key: B, record: B },
     Delete { key: B, version: Version },
     Receipt { operation: OperationId, result: B },
@@ -92,11 +92,11 @@ impl<B> Effect<B> {
 
 /// An encoded batch that is known to be valid.
 #[derive(Debug)]
-pub(super) struct Batch<'a> {
+pub(crate) struct Batch<'a> {
     /// The tablet's version after this batch.
-    pub(super) version: Version,
+    pub(crate) version: Version,
     /// The generation of its receipts.
-    pub(super) generation: u64,
+    pub(crate) generation: u64,
     data: &'a Bytes,
     effects: &'a [u8],
     last_effect: Option<Effect<&'a [u8]>>,
@@ -105,7 +105,7 @@ pub(super) struct Batch<'a> {
 impl<'a> Batch<'a> {
     /// Checks a batch. Returns `None` if it is malformed.
     #[inline]
-    pub(super) fn decode(data: &'a Bytes) -> Option<Batch<'a>> {
+    pub(crate) fn decode(data: &'a Bytes) -> Option<Batch<'a>> {
         let rest = &mut &data[..];
         let (version, generation) = (Version(take_u64(rest)?), take_varint(rest)?);
         let (effects, mut last_effect) = (*rest, None);
@@ -117,13 +117,13 @@ impl<'a> Batch<'a> {
 
     /// Returns the effects, without copying their keys and values.
     #[inline(always)]
-    pub(super) fn effects(&self) -> impl Iterator<Item = Effect> + use<'a> {
+    pub(crate) fn effects(&self) -> impl Iterator<Item = Effect> + use<'a> {
         let (data, mut rest) = (self.data, self.effects);
         std::iter::from_fn(move || Effect::take(&mut rest, |bytes| data.slice_ref(bytes)))
     }
 
     /// Appends the encoding that the change stream stores.
-    pub(super) fn put_changes(&self, bytes: &mut Vec<u8>) {
+    pub(crate) fn put_changes(&self, bytes: &mut Vec<u8>) {
         bytes.extend_from_slice(&self.data[..self.data.len() - self.effects.len()]);
         let (mut start, mut rest) = (self.effects, self.effects);
         while Effect::take(&mut rest, |_| ()).is_some() {
@@ -136,7 +136,7 @@ impl<'a> Batch<'a> {
 
     /// Like [`Batch::put_changes`], for the writes of the stored keys for which `is_wanted` holds.
     /// Returns whether there are any.
-    pub(super) fn put_some_changes(
+    pub(crate) fn put_some_changes(
         &self,
         bytes: &mut Vec<u8>,
         is_wanted: impl Fn(&[u8]) -> bool,
@@ -163,13 +163,13 @@ impl<'a> Batch<'a> {
 
     /// Returns the epoch of the split, if this is the last batch of its group.
     #[inline]
-    pub(super) fn end(&self) -> Option<Epoch> {
+    pub(crate) fn end(&self) -> Option<Epoch> {
         if let Effect::End { epoch } = self.last_effect? { Some(epoch) } else { None }
     }
 
     /// Visits the writes of the stored keys for which `is_wanted` holds. Returns `None` if one is
     /// malformed.
-    pub(super) fn for_each_change(
+    pub(crate) fn for_each_change(
         &self,
         is_wanted: impl Fn(&[u8]) -> bool,
         mut visit: impl FnMut(FeedChange),
@@ -205,7 +205,7 @@ impl<'a> Batch<'a> {
 
     /// Returns the receipt that ends the batch, if that continues `generation`. Such a receipt
     /// proves that the batch was applied; see [`opening`](super::opening).
-    pub(super) fn proof(&self, generation: u64) -> Option<(OperationId, &'a [u8])> {
+    pub(crate) fn proof(&self, generation: u64) -> Option<(OperationId, &'a [u8])> {
         let Effect::Receipt { operation, result } = self.last_effect? else { return None };
         (self.generation == generation).then_some((operation, result))
     }
@@ -213,31 +213,31 @@ impl<'a> Batch<'a> {
 
 /// Encodes one batch after another, in the same buffers.
 #[derive(Debug, Default)]
-pub(super) struct BatchBuilder {
+pub(crate) struct BatchBuilder {
     bytes: Vec<u8>,
     scratch: Vec<u8>,
 }
 
 impl BatchBuilder {
-    pub(super) fn new(generation: u64) -> BatchBuilder {
+    pub(crate) fn new(generation: u64) -> BatchBuilder {
         let mut builder = BatchBuilder::default();
         builder.start(generation);
         builder
     }
 
     /// Discards the batch, and starts the next.
-    pub(super) fn start(&mut self, generation: u64) {
+    pub(crate) fn start(&mut self, generation: u64) {
         self.bytes.clear();
         self.bytes.extend_from_slice(&[0; 8]);
         put_varint(&mut self.bytes, generation);
     }
 
-    pub(super) fn byte_count(&self) -> usize {
+    pub(crate) fn byte_count(&self) -> usize {
         self.bytes.len()
     }
 
     /// Adds a put of `value`, or for `None` a deletion at `version`.
-    pub(super) fn write(&mut self, key: &[u8], value: Option<&VersionedValue>, version: Version) {
+    pub(crate) fn write(&mut self, key: &[u8], value: Option<&VersionedValue>, version: Version) {
         self.bytes.push(if value.is_some() { PUT } else { DELETE });
         put_bytes(&mut self.bytes, key);
         match value {
@@ -247,7 +247,7 @@ impl BatchBuilder {
     }
 
     /// Adds the value that the next write replaces.
-    pub(super) fn old_value(&mut self, value: Option<&VersionedValue>) {
+    pub(crate) fn old_value(&mut self, value: Option<&VersionedValue>) {
         self.bytes.push(OLD);
         match value {
             Some(value) => self.put_record(value),
@@ -266,13 +266,13 @@ impl BatchBuilder {
         self.bytes.extend_from_slice(&value.value);
     }
 
-    pub(super) fn receipt(&mut self, operation: OperationId, result: &TransactionResult) {
+    pub(crate) fn receipt(&mut self, operation: OperationId, result: &TransactionResult) {
         self.bytes.push(RECEIPT);
         self.bytes.extend_from_slice(&operation.0.to_le_bytes());
         self.put_encoded(result);
     }
 
-    pub(super) fn set(&mut self, slot: Slot, item: &impl serde::Serialize) {
+    pub(crate) fn set(&mut self, slot: Slot, item: &impl serde::Serialize) {
         self.bytes.push(SET);
         put_varint(&mut self.bytes, slot.0);
         self.put_encoded(item);
@@ -289,7 +289,7 @@ impl BatchBuilder {
     }
 
     /// Adds an effect whose byte strings are already encoded.
-    pub(super) fn push(&mut self, effect: Effect<&[u8]>) {
+    pub(crate) fn push(&mut self, effect: Effect<&[u8]>) {
         let mut put = |kind, slot: Option<Slot>, before: &[&[u8]], numbers: &[u64]| {
             self.bytes.push(kind);
             slot.into_iter().for_each(|slot| put_varint(&mut self.bytes, slot.0));
@@ -314,7 +314,7 @@ impl BatchBuilder {
         }
     }
 
-    pub(super) fn finish(&mut self, version: Version, arena: &mut BytesArena) -> Bytes {
+    pub(crate) fn finish(&mut self, version: Version, arena: &mut BytesArena) -> Bytes {
         self.bytes[..8].copy_from_slice(&version.0.to_le_bytes());
         match self.bytes.capacity() > KEPT_BYTES_MAX {
             true => std::mem::take(&mut self.bytes).into(),
@@ -328,9 +328,10 @@ impl crate::base::coding::Reencode {
     /// Re-encodes a stored log entry, including the records and receipts of its batch.
     pub fn raft_log_entry(bytes: &Bytes) -> Option<Vec<u8>> {
         use super::layout::{decode_state, encode_state};
-        let mut entry = super::consensus::Entry::decode(1, bytes)?;
+        let mut entry = crate::raft::consensus::Entry::decode(1, bytes)?;
         if entry.is_config {
-            entry.data = encode_state(&decode_state::<super::config::Config>(&entry.data)?);
+            entry.data =
+                encode_state(&decode_state::<crate::raft::consensus::config::Config>(&entry.data)?);
         } else if !entry.data.is_empty() {
             let batch = Batch::decode(&entry.data)?;
             let mut builder = BatchBuilder::new(batch.generation);

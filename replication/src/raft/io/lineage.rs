@@ -5,7 +5,7 @@ use crate::cluster::Keyspace;
 
 /// How far a range has split, according to a cluster state.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub(super) enum Stage {
+pub(crate) enum Stage {
     /// The state does not have the split that creates the range.
     Future,
     /// The range is a tablet.
@@ -16,7 +16,7 @@ pub(super) enum Stage {
     Superseded,
 }
 
-pub(super) fn stage(keyspace: &Keyspace, range: RangeId) -> Stage {
+pub(crate) fn stage(keyspace: &Keyspace, range: RangeId) -> Stage {
     let mut tablets = tablets_of(keyspace, range);
     match tablets.len() {
         0 => Stage::Future,
@@ -27,7 +27,7 @@ pub(super) fn stage(keyspace: &Keyspace, range: RangeId) -> Stage {
 }
 
 /// Returns the tablets within `range`.
-pub(super) fn tablets_of(
+pub(crate) fn tablets_of(
     keyspace: &Keyspace,
     range: RangeId,
 ) -> impl ExactSizeIterator<Item = TabletId> + use<> {
@@ -37,18 +37,18 @@ pub(super) fn tablets_of(
 }
 
 /// Returns the first tablet within `range`, or `None` for a future range.
-pub(super) fn first_tablet(keyspace: &Keyspace, range: RangeId) -> Option<TabletId> {
+pub(crate) fn first_tablet(keyspace: &Keyspace, range: RangeId) -> Option<TabletId> {
     tablets_of(keyspace, range).next()
 }
 
 #[inline]
-pub(super) fn range_of(keyspace: &Keyspace, tablet: TabletId) -> RangeId {
+pub(crate) fn range_of(keyspace: &Keyspace, tablet: TabletId) -> RangeId {
     keyspace.ranges().id(keyspace.settings().tablets, tablet)
 }
 
 /// Returns whether `tablet` is within `range`.
 #[inline]
-pub(super) fn covers(keyspace: &Keyspace, range: RangeId, tablet: TabletId) -> bool {
+pub(crate) fn covers(keyspace: &Keyspace, range: RangeId, tablet: TabletId) -> bool {
     let parent = |range: &RangeId| keyspace.ranges().parent(*range);
     let own = range_of(keyspace, tablet);
     own == range || std::iter::successors(parent(&own), parent).any(|it| it == range)

@@ -39,44 +39,44 @@ struct Hold {
 
 /// This is a stored format.
 #[derive(Clone, Debug, Default, Deserialize, PartialEq, Serialize)]
-pub(super) struct Stream {
+pub(crate) struct Stream {
     /// The keyspace's settings in `epoch`, with this tablet's share of the size.
     retention: Option<ChangeRetention>,
     epoch: Epoch,
     holds: Vec<Hold>,
     /// All changes after this position are stored. `None` while the stream is off.
-    pub(super) since: Option<Version>,
+    pub(crate) since: Option<Version>,
     segments: Vec<Segment>,
     /// The changes up to this position precede `retention`, which does not apply to them.
     held_until: Version,
 }
 
 impl Stream {
-    pub(super) fn has_old_values(&self) -> bool {
+    pub(crate) fn has_old_values(&self) -> bool {
         self.retention.is_some_and(|it| it.has_old_values)
     }
 
-    pub(super) fn has_only_holds(&self) -> bool {
+    pub(crate) fn has_only_holds(&self) -> bool {
         self.retention.is_none() && self.since.is_some()
     }
 
     /// Returns the position after which a replica must keep its log, because it may have links.
-    pub(super) fn log_needed_after(&self) -> Option<Version> {
+    pub(crate) fn log_needed_after(&self) -> Option<Version> {
         self.since.filter(|since| self.retention.is_none() || *since < self.held_until)
     }
 
-    pub(super) fn byte_count(&self) -> u64 {
+    pub(crate) fn byte_count(&self) -> u64 {
         total_bytes(self.segments.iter())
     }
 
     /// Returns the size at which a segment ends.
-    pub(super) fn segment_bytes(&self) -> u64 {
+    pub(crate) fn segment_bytes(&self) -> u64 {
         self.retention.map_or(HOLD_ONLY_BYTES, |it| it.bytes_max) / SEGMENT_DIVISOR
     }
 
     /// Adopts the settings of `epoch`, unless those of a later one are in effect. All changes must
     /// have been appended.
-    pub(super) fn configure(&mut self, retention: Option<ChangeRetention>, epoch: Epoch) {
+    pub(crate) fn configure(&mut self, retention: Option<ChangeRetention>, epoch: Epoch) {
         if retention != self.retention && epoch > self.epoch {
             if let Some(last) = self.segments.last().filter(|_| self.retention.is_none()) {
                 self.held_until = last.end;
@@ -86,7 +86,7 @@ impl Stream {
     }
 
     /// Starts, extends or releases a hold. Returns false if there are too many.
-    pub(super) fn hold(&mut self, hold: ChangeHold, latest: Version, now_ms: u64) -> bool {
+    pub(crate) fn hold(&mut self, hold: ChangeHold, latest: Version, now_ms: u64) -> bool {
         let (id, until_ms) = (hold.id, now_ms + u64::from(hold.ttl_ms));
         let has_room = self.holds.len() < HOLD_COUNT_MAX;
         match self.holds.iter_mut().find(|it| it.id == id) {
@@ -103,7 +103,7 @@ impl Stream {
 
     /// Like [`Stream::hold`], on behalf of only some keys. The others may still need the hold, so
     /// it neither advances nor gets shorter.
-    pub(super) fn hold_part(&mut self, hold: ChangeHold, latest: Version, now_ms: u64) -> bool {
+    pub(crate) fn hold_part(&mut self, hold: ChangeHold, latest: Version, now_ms: u64) -> bool {
         let Some(known) = self.holds.iter_mut().find(|it| it.id == hold.id) else {
             return self.hold(hold, latest, now_ms);
         };
@@ -112,20 +112,20 @@ impl Stream {
     }
 
     /// Halves the sizes and their limit, so that each half of a split tablet retains the same.
-    pub(super) fn halve(&mut self) {
+    pub(crate) fn halve(&mut self) {
         self.retention.iter_mut().for_each(|retention| retention.bytes_max /= 2);
         self.segments.iter_mut().for_each(|segment| segment.bytes /= 2);
     }
 
     /// Returns the size of the expired segments that start within a hold.
-    pub(super) fn held_bytes(&self, id: u64, now_ms: u64) -> u64 {
+    pub(crate) fn held_bytes(&self, id: u64, now_ms: u64) -> u64 {
         let Some(hold) = self.holds.iter().find(|it| it.id == id) else { return 0 };
         let pairs = self.expired(now_ms).windows(2);
         total_bytes(pairs.filter(|pair| pair[0].end >= hold.since).map(|pair| &pair[1]))
     }
 
     /// Ends the holds that retain `bytes_max` or more.
-    pub(super) fn limit_holds(&mut self, bytes_max: u64, now_ms: u64) {
+    pub(crate) fn limit_holds(&mut self, bytes_max: u64, now_ms: u64) {
         let mut holds = std::mem::take(&mut self.holds);
         holds.retain(|hold| {
             let held = self.expired(now_ms).iter().filter(|it| it.end > hold.since);
@@ -135,7 +135,7 @@ impl Stream {
     }
 
     /// Records that the changes since the last call end at `latest` and `end_ms`, and take `bytes`.
-    pub(super) fn append(&mut self, latest: Version, bytes: u64, end_ms: u64) {
+    pub(crate) fn append(&mut self, latest: Version, bytes: u64, end_ms: u64) {
         let end = self.segments.last().map(|it| it.end).or(self.since);
         if end.is_none_or(|end| end >= latest && bytes == 0) {
             return;
@@ -191,7 +191,7 @@ impl Stream {
 
     /// Turns the stream on or off, and drops its old segments. Returns the position up to which
     /// the stored changes must be deleted, if any.
-    pub(super) fn trim(&mut self, latest: Version, now_ms: u64) -> Option<Version> {
+    pub(crate) fn trim(&mut self, latest: Version, now_ms: u64) -> Option<Version> {
         self.holds.retain(|hold| now_ms < hold.until_ms);
         if self.retention.is_none() && self.holds.is_empty() {
             self.segments = Vec::new();
@@ -205,7 +205,7 @@ impl Stream {
     }
 
     /// Returns the position after which a new consumer should start.
-    pub(super) fn oldest(&self, now_ms: u64) -> Option<Version> {
+    pub(crate) fn oldest(&self, now_ms: u64) -> Option<Version> {
         let excess = self.retention.and_then(|ChangeRetention { keep_ms, bytes_max, .. }| {
             self.excess(now_ms, keep_ms, bytes_max - bytes_max / GRACE_DIVISOR).last()
         });

@@ -3,13 +3,13 @@
 //! Those interleave with the replica's own keys, so a scan cannot read them in place. An expiry is
 //! copied shortly before it is due. The rest is copied only before a snapshot needs it.
 //!
-//! [layers]: crate::raft::layers
+//! [layers]: super::layers
 
+use super::layers::Page;
 use crate::base::ids::RangeId;
+use crate::raft::io::writer::Writer;
 use crate::raft::io::{Io, Purpose};
-use crate::raft::layers::Page;
-use crate::raft::layout::{self, Layer};
-use crate::raft::writer::Writer;
+use crate::raft::state::layout::{self, Layer};
 use crate::storage::{Change, PageLimits, StoreRequest};
 use bytes::Bytes;
 
@@ -23,23 +23,23 @@ enum Part {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct LayerCopy {
+pub(crate) struct LayerCopy {
     /// The id of the read in flight, and its source.
     reading: Option<(u64, RangeId, Part)>,
     /// The key of the last receipt that was copied.
     last_receipt: Bytes,
     /// The leader has yet to look at the copied expiries.
-    pub(super) has_new_expiries: bool,
+    pub(crate) has_new_expiries: bool,
 }
 
 /// Returns whether a scan of the group's data finds all that it has inherited.
-pub(super) fn is_complete(layers: &[Layer]) -> bool {
+pub(crate) fn is_complete(layers: &[Layer]) -> bool {
     layers.iter().all(|layer| layer.generations.is_empty() && layer.expiries_from.is_none())
 }
 
 impl LayerCopy {
     /// Starts reading the next page that is due, or any if a snapshot `needs_all`.
-    pub(super) fn advance(&mut self, io: &mut Io<'_, '_>, layers: &[Layer], needs_all: bool) {
+    pub(crate) fn advance(&mut self, io: &mut Io<'_, '_>, layers: &[Layer], needs_all: bool) {
         let horizon_ms = if needs_all { u64::MAX } else { io.wall_us() / 1000 + LEAD_MS };
         let expiries = layers.iter().find_map(|layer| {
             let span = layer.expiry_span()?;
@@ -65,7 +65,7 @@ impl LayerCopy {
 
     /// Handles the result of the read `id`. Returns `None` if that has failed or is obsolete.
     /// Otherwise the caller must save `layers` in the same write.
-    pub(super) fn on_page(
+    pub(crate) fn on_page(
         &mut self,
         io: &Io<'_, '_>,
         (writer, layers): (&mut Writer, &mut [Layer]),

@@ -9,7 +9,7 @@ use crate::request::{
 };
 use smallvec::SmallVec;
 
-pub(super) fn to_transaction(write: Write) -> Transaction {
+pub(crate) fn to_transaction(write: Write) -> Transaction {
     let step = |Entry { key, value, expires, .. }| match value {
         Some(value) => Step::Put { key, value, expires },
         None => Step::Delete(key),
@@ -27,7 +27,7 @@ pub(super) fn to_transaction(write: Write) -> Transaction {
 }
 
 /// Returns the receipt of a write whose transaction has committed at `version`.
-pub(super) fn to_receipt(
+pub(crate) fn to_receipt(
     cx: &EngineContext<'_>,
     tablet: TabletId,
     version: Version,
@@ -45,7 +45,7 @@ pub(super) fn to_receipt(
 }
 
 /// Returns the least number of racks that a majority of the tablet's replicas can be in.
-pub(super) fn min_rack_count(cx: &EngineContext<'_>, tablet: TabletId) -> u8 {
+pub(crate) fn min_rack_count(cx: &EngineContext<'_>, tablet: TabletId) -> u8 {
     let replicas = cx.members(tablet).read;
     let count = replicas.len() / 2 + 1;
     let rack = |node: &NodeId| cx.cluster.node(*node).map(|it| (&it.datacenter, &it.rack));
@@ -97,7 +97,7 @@ fn check_keyspaces(
 }
 
 /// Returns the tablet of a request that this engine can serve.
-pub(super) fn check(cx: &EngineContext<'_>, request: &Request) -> Result<TabletId, RequestError> {
+pub(crate) fn check(cx: &EngineContext<'_>, request: &Request) -> Result<TabletId, RequestError> {
     let keyspace = cx.keyspace();
     request.check(keyspace.settings().tablets)?;
     if !cx.cluster.has_extended_raft() {

@@ -1,10 +1,10 @@
 //! Reads a replica's records for a client. The caller has decided that the replica may serve them.
 
 use super::evaluate::{Inputs, Writes, evaluate, is_live, read_set};
-use super::io::{Call, Io, Purpose, timeline_version};
-use super::layout::{Slot, decode_record};
-use super::resident::Resident;
 use crate::base::planted::{Bug, planted};
+use crate::raft::io::{Call, Io, Purpose, timeline_version};
+use crate::raft::state::layout::{Slot, decode_record};
+use crate::raft::state::resident::Resident;
 use crate::request::{
     Page, Read, ReadEntry, ReadTarget, Request, RequestError, Response, Transaction,
     TransactionResult, Value, Verdict, Version, VersionedValue,
@@ -29,7 +29,7 @@ fn distinct_keys(transaction: &Transaction) -> Keys {
 
 /// Returns an intent up to `horizon` that may change the result of `request`.
 #[inline]
-pub(super) fn find_intent(
+pub(crate) fn find_intent(
     resident: &Resident,
     request: &Request,
     horizon: Version,
@@ -52,7 +52,7 @@ pub(super) fn find_intent(
 
 /// Starts a read or a transaction without writes. The store must have the data of exactly
 /// `version`, so no write that applies entries may be in flight.
-pub(super) fn start(io: &mut Io<'_, '_>, call: Call, version: Version) {
+pub(crate) fn start(io: &mut Io<'_, '_>, call: Call, version: Version) {
     let request = match &*call.request {
         Request::Read(read) => match &read.target {
             ReadTarget::Keys(_) => bounded_read::request(io.records(), read.target.stored_keys()),
@@ -69,12 +69,12 @@ pub(super) fn start(io: &mut Io<'_, '_>, call: Call, version: Version) {
 }
 
 /// Decodes the result of a point read.
-pub(super) fn decode(record: Option<Bytes>) -> Result<Option<VersionedValue>, StoreError> {
+pub(crate) fn decode(record: Option<Bytes>) -> Result<Option<VersionedValue>, StoreError> {
     record.map(|record| decode_record(record).ok_or(StoreError::Corruption)).transpose()
 }
 
 /// Builds the response from the result of the store request.
-pub(super) fn finish(
+pub(crate) fn finish(
     io: &mut Io<'_, '_>,
     request: &Request,
     version: Version,
@@ -151,7 +151,7 @@ pub(super) fn finish(
 }
 
 /// Fails a call after a store error, or returns it if another replica may succeed.
-pub(super) fn fail(io: &mut Io<'_, '_>, call: Call, error: StoreError) {
+pub(crate) fn fail(io: &mut Io<'_, '_>, call: Call, error: StoreError) {
     if io.placement().members().all().count() > 1 {
         return io.decline(call.caller);
     }

@@ -5,12 +5,12 @@
 
 use crate::base::ids::NodeId;
 use crate::cluster::Tablet;
-use crate::raft::config::Member;
+use crate::raft::consensus::config::Member;
 use crate::raft::consensus::{Consensus, Position};
+use crate::raft::io::lineage::{Stage, tablets_of};
+use crate::raft::io::message::{Message, Tail};
 use crate::raft::io::{Io, is_suspect};
-use crate::raft::layout::{ReplicaState, decode_entries};
-use crate::raft::lineage::{Stage, tablets_of};
-use crate::raft::message::{Message, Tail};
+use crate::raft::state::layout::{ReplicaState, decode_entries};
 use std::collections::BTreeSet;
 
 const RESEND_US: u64 = 200_000;
@@ -20,9 +20,9 @@ const STALL_US_MAX: u64 = 10_000_000;
 const FULL_DISK_COUNT_MAX: u64 = 64;
 
 #[derive(Debug)]
-pub(super) struct TailFetch {
+pub(crate) struct TailFetch {
     /// The last entry of the group, once another node has reported it.
-    pub(super) end: Option<Position>,
+    pub(crate) end: Option<Position>,
     /// The nodes that have ended without the next entry.
     lacking: BTreeSet<NodeId>,
     /// The node that has sent the last page. Without one, the sources are asked in turn.
@@ -46,7 +46,7 @@ fn voting_in<'a>(io: &Io<'_, 'a>, node: NodeId) -> impl Iterator<Item = &'a Tabl
 }
 
 impl TailFetch {
-    pub(super) fn new(now_us: u64) -> TailFetch {
+    pub(crate) fn new(now_us: u64) -> TailFetch {
         TailFetch {
             end: None,
             lacking: BTreeSet::new(),
@@ -58,7 +58,7 @@ impl TailFetch {
     }
 
     /// Handles a page, or the mere report of the end.
-    pub(super) fn on_tail(
+    pub(crate) fn on_tail(
         &mut self,
         io: &mut Io<'_, '_>,
         (consensus, state): (&mut Consensus, &ReplicaState),
@@ -87,7 +87,7 @@ impl TailFetch {
 
     /// Requests the next page if that is due. The last one must be applied.
     #[cold]
-    pub(super) fn advance(&mut self, io: &mut Io<'_, '_>, committed: u64, state: &ReplicaState) {
+    pub(crate) fn advance(&mut self, io: &mut Io<'_, '_>, committed: u64, state: &ReplicaState) {
         if io.now_us() < self.next_us {
             return;
         }
@@ -106,7 +106,7 @@ impl TailFetch {
     }
 
     /// Returns whether the replica must split without reaching the end.
-    pub(super) fn is_futile(&self, io: &Io<'_, '_>, committed: u64, state: &ReplicaState) -> bool {
+    pub(crate) fn is_futile(&self, io: &Io<'_, '_>, committed: u64, state: &ReplicaState) -> bool {
         let (node, keyspace) = (io.cx.node, io.cx.keyspace());
         let remains = |node| io.cx.cluster.node(node).is_some();
         if !state.lacks_data && self.end.is_some_and(|end| end.index <= committed) {

@@ -1,24 +1,27 @@
 //! This node's part in the group of one tablet: creates, recovers, splits or deletes its replica as
 //! the cluster state requires.
 
-use super::ancestor::{Ancestor, Succession};
-use super::commit::CommitMessage;
-use super::config::{Config, Member};
-use super::confirmation::Claim;
+mod loading;
+mod recovery;
+
 use super::consensus::RaftMessage;
+use super::consensus::config::{Config, Member};
+use super::io::confirmation::Claim;
+use super::io::lineage::Stage;
+use super::io::message::{Birth, Message};
+use super::io::writer::Writer;
 use super::io::{Call, Io, Purpose};
-use super::layout::{self, ReplicaState, StoredGroup};
 use super::leader::{answer_for_ended, answer_for_newborn};
-use super::lineage::Stage;
-use super::loading::{Loaded, Loading};
-use super::message::{Birth, Message};
-use super::reads;
-use super::recovery::Survey;
 use super::replica::Replica;
-use super::writer::Writer;
+use super::requests::reads;
+use super::split::ancestor::{Ancestor, Succession};
+use super::state::commit::CommitMessage;
+use super::state::layout::{self, ReplicaState, StoredGroup};
 use crate::base::ids::{Epoch, NodeId, TabletId};
 use crate::cluster::{FOUNDING_EPOCH, Phase};
 use crate::storage::{Change, ColumnFamily, Span, StoreError, StoreResponse, StoreResult};
+use loading::{Loaded, Loading};
+use recovery::Survey;
 
 /// After this time, a corrupt range that is still reported may be a new one with the same bounds.
 const REPAIR_INTERVAL_US: u64 = 3_600_000_000;

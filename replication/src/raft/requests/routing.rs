@@ -4,14 +4,14 @@
 //! to the leader, or to each replica in turn. Every write has an operation id, so repeating it is
 //! safe. A write that may have reached a log fails only with an unknown outcome.
 
-use super::io::{Call, Caller, Shared, is_suspect, request_bytes, timeline_version};
-use super::lineage::range_of;
-use super::message::{self, Message, Reply};
 use super::translate;
 use crate::base::budget::Charge;
 use crate::base::id_table::IdTable;
 use crate::base::ids::{NodeId, RangeId, TabletId};
 use crate::protocol::{EngineContext, RequestId};
+use crate::raft::io::lineage::range_of;
+use crate::raft::io::message::{self, Message, Reply};
+use crate::raft::io::{Call, Caller, Shared, is_suspect, request_bytes, timeline_version};
 use crate::request::{Request, RequestError, Response, TRANSACTION_BYTES_MAX, Verdict};
 use crate::version::OperationId;
 use std::collections::BTreeMap;
@@ -19,7 +19,7 @@ use std::sync::Arc;
 use xxhash_rust::xxh3::xxh3_64;
 
 /// The interval of [`Requests::tick`] while requests are pending.
-pub(super) const TICK_US: u64 = 20_000;
+pub(crate) const TICK_US: u64 = 20_000;
 /// The time after which a forwarded request is repeated. It doubles up to 3 times.
 const RESEND_US: u64 = 300_000;
 /// The longest pause between attempts that replicas have returned, in ticks.
@@ -61,7 +61,7 @@ struct Pending {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Requests {
+pub(crate) struct Requests {
     pending: IdTable<Pending>,
     /// The number of racks in the receipts of each tablet, until the cluster changes.
     rack_counts: IdTable<u8>,
@@ -70,7 +70,7 @@ pub(super) struct Requests {
 }
 
 /// An attempt for the local replica of a tablet, and whether it is the request's first.
-pub(super) type LocalAttempt = (RangeId, Call, bool);
+pub(crate) type LocalAttempt = (RangeId, Call, bool);
 
 /// Returns how long a request may wait at a replica by design.
 fn wait_us(request: &Request) -> u64 {
@@ -78,13 +78,13 @@ fn wait_us(request: &Request) -> u64 {
 }
 
 /// Returns the deadline of a request that arrives now with this timeout.
-pub(super) fn deadline_us(cx: &EngineContext<'_>, request: &Request, timeout_ms: u32) -> u64 {
+pub(crate) fn deadline_us(cx: &EngineContext<'_>, request: &Request, timeout_ms: u32) -> u64 {
     let timeout_ms = timeout_ms.min(cx.keyspace().settings().retry_ms);
     cx.now.steady_us + 1000 * u64::from(timeout_ms) + wait_us(request)
 }
 
 /// Reserves the memory of a request at a replica.
-pub(super) fn charge_replica(cx: &EngineContext<'_>, request: &Request) -> Option<Charge> {
+pub(crate) fn charge_replica(cx: &EngineContext<'_>, request: &Request) -> Option<Charge> {
     let page_bytes = match request {
         Request::Read(read) => read.target.page_limits().filter(|it| !it.is_short()),
         _ => None,
@@ -151,12 +151,12 @@ impl Pending {
 }
 
 impl Requests {
-    pub(super) fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.pending.len()
     }
 
     /// Accepts a request, or responds with an error. Returns its first attempt.
-    pub(super) fn submit(
+    pub(crate) fn submit(
         &mut self,
         cx: &mut EngineContext<'_>,
         shared: &mut Shared,
@@ -244,7 +244,7 @@ impl Requests {
 
     /// Handles the reply of the replica on `from`, which may be this node.
     #[inline]
-    pub(super) fn on_reply(
+    pub(crate) fn on_reply(
         &mut self,
         cx: &mut EngineContext<'_>,
         from: NodeId,
@@ -320,7 +320,7 @@ impl Requests {
     }
 
     /// Fails the requests that are out of time, and returns the next attempts of others.
-    pub(super) fn tick(&mut self, cx: &mut EngineContext<'_>) -> Vec<LocalAttempt> {
+    pub(crate) fn tick(&mut self, cx: &mut EngineContext<'_>) -> Vec<LocalAttempt> {
         let (now_us, mut attempts, mut expired) = (cx.now.steady_us, Vec::new(), Vec::new());
         let is_due =
             |pending: &Pending| pending.attempt != Attempt::Local || now_us >= pending.deadline_us;
@@ -357,7 +357,7 @@ impl Requests {
     }
 
     /// Fails all requests, because the keyspace is dropped.
-    pub(super) fn drop_all(&mut self, cx: &mut EngineContext<'_>) {
+    pub(crate) fn drop_all(&mut self, cx: &mut EngineContext<'_>) {
         for id in self.pending.matching_ids(|_| true) {
             let client = self.pending.remove(&id).map(|pending| pending.client);
             client.into_iter().for_each(|it| cx.respond_error(it, RequestError::dropped()));
@@ -365,7 +365,7 @@ impl Requests {
     }
 
     /// Passes a call of any node to a group on another shard.
-    pub(super) fn relay(&mut self, cx: &mut EngineContext<'_>, range: RangeId, call: Call) {
+    pub(crate) fn relay(&mut self, cx: &mut EngineContext<'_>, range: RangeId, call: Call) {
         let Call { caller: Caller { node, id }, request, deadline_us, .. } = call;
         if let Some(pending) =
             self.pending.get_mut(&id).filter(|it| node == cx.node && it.attempt == Attempt::Local)
@@ -380,7 +380,7 @@ impl Requests {
     }
 
     /// Renumbers the tablets of all requests, and fails those that now cover several.
-    pub(super) fn on_split(&mut self, cx: &mut EngineContext<'_>) {
+    pub(crate) fn on_split(&mut self, cx: &mut EngineContext<'_>) {
         self.leaders.clear();
         for id in self.pending.matching_ids(|_| true) {
             let Some(pending) = self.pending.get_mut(&id) else { continue };
@@ -391,7 +391,7 @@ impl Requests {
         }
     }
 
-    pub(super) fn on_cluster_changed(&mut self) {
+    pub(crate) fn on_cluster_changed(&mut self) {
         self.rack_counts = IdTable::default();
     }
 }

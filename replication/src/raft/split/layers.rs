@@ -3,21 +3,21 @@
 //! A split copies no log, receipts, changes or expiry index. They stay under the key prefix of the
 //! ended group, as an immutable [`Layer`] that its descendants on this node share.
 
-use super::io::{Io, Purpose};
-use super::layout::{self, Applied, Inherited, Layer};
-use super::resident::Resident;
-use super::stream::Stream;
 use crate::base::ids::RangeId;
+use crate::raft::io::{Io, Purpose};
+use crate::raft::state::layout::{self, Applied, Inherited, Layer};
+use crate::raft::state::resident::Resident;
+use crate::raft::state::stream::Stream;
 use crate::storage::{PageLimits, Span, StoreError, StoreRequest};
 use bytes::Bytes;
 use std::ops::Range;
 
 /// The entries of a scan, and whether they end it.
-pub(super) type Page = (Vec<(Bytes, Bytes)>, bool);
+pub(crate) type Page = (Vec<(Bytes, Bytes)>, bool);
 
 /// Drops the parts of `layers` that a replica no longer needs if its log starts after `base`.
 /// Returns whether there were any.
-pub(super) fn narrow(
+pub(crate) fn narrow(
     layers: &mut Vec<Layer>,
     base: u64,
     (applied, resident): (&Applied, &Resident),
@@ -40,7 +40,7 @@ pub(super) fn narrow(
 }
 
 /// Adds the parts of `other` to `layers`. A forced split empties parts that a sibling still has.
-pub(super) fn merge(layers: &mut Vec<Layer>, other: Layer) {
+pub(crate) fn merge(layers: &mut Vec<Layer>, other: Layer) {
     let layer = match layers.binary_search_by_key(&other.range, |layer| layer.range) {
         Ok(index) => &mut layers[index],
         Err(index) => return layers.insert(index, other),
@@ -87,20 +87,20 @@ fn locate(
 
 /// The log and the changes of a group, including those in its layers.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Stack<'a> {
+pub(crate) struct Stack<'a> {
     inherited: &'a Inherited,
-    pub(super) stream: &'a Stream,
+    pub(crate) stream: &'a Stream,
 }
 
 impl<'a> Stack<'a> {
     #[inline]
-    pub(super) fn new(inherited: &'a Inherited, resident: &'a Resident) -> Stack<'a> {
+    pub(crate) fn new(inherited: &'a Inherited, resident: &'a Resident) -> Stack<'a> {
         Stack { inherited, stream: &resident.stream }
     }
 
     /// Starts a scan of the group's state, whose result must pass through [`Stack::follow`]. It
     /// does not find the receipts and expiries of the layers.
-    pub(super) fn scan(
+    pub(crate) fn scan(
         self,
         io: &mut Io<'_, '_>,
         purpose: Purpose,
@@ -123,7 +123,7 @@ impl<'a> Stack<'a> {
 
     /// Returns the result of a scan with the group's own keys, or `None` if that takes a further
     /// read.
-    pub(super) fn follow(
+    pub(crate) fn follow(
         self,
         io: &mut Io<'_, '_>,
         purpose: Purpose,

@@ -1,12 +1,7 @@
 //! The environment of one group: the state that all groups of an engine share, and their outputs.
 
-use super::batch::BatchBuilder;
-use super::commit::{Address, CommitMessage};
-use super::config::Member;
 use super::confirmation::OpenRound;
-use super::consensus::{Position, RaftMessage};
 use super::full_disk::Disk;
-use super::layout;
 use super::lineage::{self, Stage};
 use super::message::{self, Message, Reply, SnapshotPage};
 use crate::base::budget::Charge;
@@ -17,6 +12,11 @@ use crate::base::token::Tablets;
 use crate::cluster::{Command, Tablet};
 use crate::membership::ClusterTime;
 use crate::protocol::{EngineContext, SharedSyncs, WriteNumber, shard_of_id};
+use crate::raft::consensus::config::Member;
+use crate::raft::consensus::{Position, RaftMessage};
+use crate::raft::state::batch::BatchBuilder;
+use crate::raft::state::commit::{Address, CommitMessage};
+use crate::raft::state::layout;
 use crate::request::program::Interpreter;
 use crate::request::{Level, Request, Response, Version};
 use crate::storage::{ColumnFamily, PageLimits, Span, StoreRequest};
@@ -26,9 +26,9 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 /// The timer that sends the claims of the open round.
-pub(super) const ROUND_TOKEN: u64 = 2;
+pub(crate) const ROUND_TOKEN: u64 = 2;
 /// The timer token of group 0. Lower tokens belong to the engine.
-pub(super) const GROUP_TOKEN_BASE: u64 = 3;
+pub(crate) const GROUP_TOKEN_BASE: u64 = 3;
 /// The memory of a request in addition to its keys and values.
 const CALL_OVERHEAD_BYTES: usize = 512;
 
@@ -47,7 +47,7 @@ pub struct RaftLimits {
 impl RaftLimits {
     /// Returns `page_bytes`, rounded down to a power of 2. The released store interface can combine
     /// only such a size with a count limit or a reverse scan.
-    pub(super) fn rounded_page_bytes(&self) -> usize {
+    pub(crate) fn rounded_page_bytes(&self) -> usize {
         1 << self.page_bytes.max(1).ilog2()
     }
 }
@@ -64,22 +64,22 @@ impl Default for RaftLimits {
 
 /// The node that received a request from its client, and that node's id for the request.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub(super) struct Caller {
-    pub(super) node: NodeId,
-    pub(super) id: u64,
+pub(crate) struct Caller {
+    pub(crate) node: NodeId,
+    pub(crate) id: u64,
 }
 
 /// One attempt of a client request at a replica. It may be dropped after its deadline.
 #[derive(Debug)]
-pub(super) struct Call {
-    pub(super) caller: Caller,
-    pub(super) request: Arc<Request>,
-    pub(super) deadline_us: u64,
-    pub(super) _charge: Charge,
+pub(crate) struct Call {
+    pub(crate) caller: Caller,
+    pub(crate) request: Arc<Request>,
+    pub(crate) deadline_us: u64,
+    pub(crate) _charge: Charge,
 }
 
 /// Returns the memory that a request takes.
-pub(super) fn request_bytes(request: &Request) -> usize {
+pub(crate) fn request_bytes(request: &Request) -> usize {
     CALL_OVERHEAD_BYTES
         + match request {
             Request::Transaction(transaction) => transaction.byte_count(),
@@ -94,7 +94,7 @@ pub(super) fn request_bytes(request: &Request) -> usize {
 
 /// Returns the version that a replica must have applied if any replica can serve `request`, or
 /// `None` if only the leader can.
-pub(super) fn timeline_version(request: &Request) -> Option<Version> {
+pub(crate) fn timeline_version(request: &Request) -> Option<Version> {
     match request {
         Request::Read(read) => (read.level == Level::ONE).then(|| read.session.unwrap_or_default()),
         Request::Transaction(it) => {
@@ -109,7 +109,7 @@ pub(super) fn timeline_version(request: &Request) -> Option<Version> {
 
 /// The reads that precede the evaluation of a batch.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Input {
+pub(crate) enum Input {
     Receipts,
     Records,
     /// The starts of the records of which only the expiry time is needed.
@@ -118,8 +118,8 @@ pub(super) enum Input {
 
 /// The continuation of a store request.
 #[derive(Debug)]
-pub(super) enum Purpose {
-    /// A step of [loading](super::loading) the group.
+pub(crate) enum Purpose {
+    /// A step of [loading](crate::raft::group::loading) the group.
     Load,
     /// Checks whether a full disk has room again. It belongs to no tablet.
     DiskProbe,
@@ -154,7 +154,7 @@ pub(super) enum Purpose {
 
 impl Purpose {
     /// Drops a scan without its result. Its requester tries again.
-    pub(super) fn abandon(self, io: &mut Io<'_, '_>) {
+    pub(crate) fn abandon(self, io: &mut Io<'_, '_>) {
         match self {
             Purpose::Changes(call, _) => io.decline(call.caller),
             Purpose::Data(purpose, _)
@@ -166,171 +166,171 @@ impl Purpose {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Counters {
-    pub(super) elections: u64,
-    pub(super) snapshots: u64,
-    pub(super) truncations: u64,
-    pub(super) deduplicated: u64,
-    pub(super) config_changes: u64,
-    pub(super) recoveries: u64,
-    pub(super) expired: u64,
-    pub(super) transactions: u64,
-    pub(super) aborted: u64,
-    pub(super) lock_waits: u64,
-    pub(super) withdrawn: u64,
-    pub(super) splits: u64,
-    pub(super) forced_splits: u64,
-    pub(super) tails: u64,
+pub(crate) struct Counters {
+    pub(crate) elections: u64,
+    pub(crate) snapshots: u64,
+    pub(crate) truncations: u64,
+    pub(crate) deduplicated: u64,
+    pub(crate) config_changes: u64,
+    pub(crate) recoveries: u64,
+    pub(crate) expired: u64,
+    pub(crate) transactions: u64,
+    pub(crate) aborted: u64,
+    pub(crate) lock_waits: u64,
+    pub(crate) withdrawn: u64,
+    pub(crate) splits: u64,
+    pub(crate) forced_splits: u64,
+    pub(crate) tails: u64,
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Shared {
-    pub(super) limits: RaftLimits,
-    pub(super) interpreter: Option<Interpreter>,
-    pub(super) last_id: u64,
+pub(crate) struct Shared {
+    pub(crate) limits: RaftLimits,
+    pub(crate) interpreter: Option<Interpreter>,
+    pub(crate) last_id: u64,
     /// The reads and disk probes in flight. The token of a group's only write is its range.
-    pub(super) store_requests: IdTable<(RangeId, Purpose)>,
+    pub(crate) store_requests: IdTable<(RangeId, Purpose)>,
     /// The groups that wait for a sync, each with the number of its own last write.
-    pub(super) syncs: SharedSyncs<(RangeId, u64)>,
-    pub(super) round: OpenRound,
+    pub(crate) syncs: SharedSyncs<(RangeId, u64)>,
+    pub(crate) round: OpenRound,
     /// One group at a time uses its buffers.
-    pub(super) builder: BatchBuilder,
+    pub(crate) builder: BatchBuilder,
     /// Replies to the requests of this node's own clients.
-    pub(super) replies: VecDeque<(u64, Reply)>,
+    pub(crate) replies: VecDeque<(u64, Reply)>,
     /// Messages between the groups of this engine.
-    pub(super) commit_messages: VecDeque<(RangeId, CommitMessage)>,
+    pub(crate) commit_messages: VecDeque<(RangeId, CommitMessage)>,
     /// The groups that have a request for a page of a snapshot in flight, or are about to.
-    pub(super) copying: BTreeSet<RangeId>,
+    pub(crate) copying: BTreeSet<RangeId>,
     /// The groups that have ended, although the cluster state does not show that yet.
-    pub(super) ended: BTreeSet<Address>,
+    pub(crate) ended: BTreeSet<Address>,
     /// The number of groups that have started to end in this tick.
-    pub(super) ending_count: u32,
-    pub(super) counters: Counters,
-    pub(super) disk: Disk,
+    pub(crate) ending_count: u32,
+    pub(crate) counters: Counters,
+    pub(crate) disk: Disk,
 }
 
 impl Shared {
     /// Returns an id that no engine of this node has used for this keyspace.
-    pub(super) fn next_id(&mut self) -> u64 {
+    pub(crate) fn next_id(&mut self) -> u64 {
         self.last_id += 1;
         self.last_id
     }
 }
 
 /// Returns whether `node` is unreachable, or has not answered probes for about 1 s.
-pub(super) fn is_suspect(cx: &EngineContext<'_>, node: NodeId) -> bool {
+pub(crate) fn is_suspect(cx: &EngineContext<'_>, node: NodeId) -> bool {
     node != cx.node && (!cx.is_reachable(node) || cx.peers.has_failed_probes(node))
 }
 
 #[derive(Debug)]
-pub(super) struct Io<'a, 'b> {
-    pub(super) cx: &'a mut EngineContext<'b>,
-    pub(super) shared: &'a mut Shared,
-    pub(super) range: RangeId,
+pub(crate) struct Io<'a, 'b> {
+    pub(crate) cx: &'a mut EngineContext<'b>,
+    pub(crate) shared: &'a mut Shared,
+    pub(crate) range: RangeId,
     /// The first tablet within the range. A group that has not split has no other.
-    pub(super) tablet: TabletId,
+    pub(crate) tablet: TabletId,
 }
 
 impl<'b> Io<'_, 'b> {
-    pub(super) fn now_us(&self) -> u64 {
+    pub(crate) fn now_us(&self) -> u64 {
         self.cx.now.steady_us
     }
 
     /// Returns the cluster time in microseconds.
-    pub(super) fn wall_us(&self) -> u64 {
+    pub(crate) fn wall_us(&self) -> u64 {
         self.cx.peers.wall_us(self.cx.now.steady_us, self.cx.now.wall_us)
     }
 
     /// Returns whether [`Io::wall_us`] is valid, which versions and expiry require.
-    pub(super) fn knows_time(&self) -> bool {
+    pub(crate) fn knows_time(&self) -> bool {
         self.cx.peers.cluster_time() != ClusterTime::Unknown
     }
 
-    pub(super) fn address(&self) -> Address {
+    pub(crate) fn address(&self) -> Address {
         Address { keyspace: self.cx.id, range: self.range }
     }
 
     /// Returns the tablet count at which the group was created, and its index at that count.
-    pub(super) fn origin(&self) -> (Tablets, TabletId) {
+    pub(crate) fn origin(&self) -> (Tablets, TabletId) {
         self.cx.keyspace().ranges().locate(self.range).expect("a group has a valid id")
     }
 
-    pub(super) fn tokens(&self) -> RangeInclusive<u64> {
+    pub(crate) fn tokens(&self) -> RangeInclusive<u64> {
         let (tablets, tablet) = self.origin();
         tablets.tokens(tablet)
     }
 
-    pub(super) fn stage(&self) -> Stage {
+    pub(crate) fn stage(&self) -> Stage {
         lineage::stage(self.cx.keyspace(), self.range)
     }
 
-    pub(super) fn parent(&self) -> Option<RangeId> {
+    pub(crate) fn parent(&self) -> Option<RangeId> {
         self.cx.keyspace().ranges().parent(self.range)
     }
 
-    pub(super) fn children(&self) -> impl Iterator<Item = RangeId> + use<> {
+    pub(crate) fn children(&self) -> impl Iterator<Item = RangeId> + use<> {
         self.cx.keyspace().ranges().children(self.range).into_iter().flatten()
     }
 
     /// Returns the epoch in which the group's tablet has split, if it has.
-    pub(super) fn split_epoch(&self) -> Option<Epoch> {
+    pub(crate) fn split_epoch(&self) -> Option<Epoch> {
         self.cx.keyspace().split_epoch(self.origin().0.doubled()?)
     }
 
-    pub(super) fn has_saved_split(&self) -> bool {
+    pub(crate) fn has_saved_split(&self) -> bool {
         self.split_epoch().is_some_and(|epoch| epoch <= self.cx.saved_epoch)
     }
 
     /// Returns the tablet's replicas according to the cluster state.
-    pub(super) fn placement(&self) -> &'b Tablet {
+    pub(crate) fn placement(&self) -> &'b Tablet {
         self.cx.keyspace().tablet(self.tablet)
     }
 
-    pub(super) fn has_lost_majority(&self) -> bool {
+    pub(crate) fn has_lost_majority(&self) -> bool {
         self.placement().has_lost_majority(|node| self.cx.cluster.node(node).is_some())
     }
 
-    pub(super) fn is_suspect(&self, member: Member) -> bool {
+    pub(crate) fn is_suspect(&self, member: Member) -> bool {
         is_suspect(self.cx, member.node())
     }
 
     /// Returns whether this node should lead only the groups that have no other suitable replica.
-    pub(super) fn is_impaired(&self) -> bool {
+    pub(crate) fn is_impaired(&self) -> bool {
         self.cx.is_impaired(self.cx.node) || self.shared.disk.is_full()
     }
 
-    pub(super) fn records(&self) -> ColumnFamily {
+    pub(crate) fn records(&self) -> ColumnFamily {
         ColumnFamily::Records(self.cx.id)
     }
 
-    pub(super) fn state(&self) -> ColumnFamily {
+    pub(crate) fn state(&self) -> ColumnFamily {
         ColumnFamily::EngineState(self.cx.id)
     }
 
-    pub(super) fn record_span(&self) -> Span {
+    pub(crate) fn record_span(&self) -> Span {
         let (tablets, tablet) = self.origin();
         Span::tablet(tablets, tablet)
     }
 
-    pub(super) fn state_span(&self) -> Span {
+    pub(crate) fn state_span(&self) -> Span {
         layout::group_span(self.range)
     }
 
     /// Returns a copy of a key for a store request.
     #[inline]
-    pub(super) fn key(&mut self, key: &[u8]) -> Bytes {
+    pub(crate) fn key(&mut self, key: &[u8]) -> Bytes {
         self.cx.arena.copy(key)
     }
 
     /// Issues the group's write.
     #[inline(always)]
-    pub(super) fn write(&mut self, request: StoreRequest) -> WriteNumber {
+    pub(crate) fn write(&mut self, request: StoreRequest) -> WriteNumber {
         self.cx.request_store(self.range.0.into(), request);
         self.shared.syncs.count_write()
     }
 
     /// Waits for a sync after the write `number`, which the group knows as `write`.
-    pub(super) fn sync(&mut self, number: WriteNumber, write: u64) {
+    pub(crate) fn sync(&mut self, number: WriteNumber, write: u64) {
         let token = self.shared.next_id();
         self.shared.syncs.join(number, (self.range, write), || {
             let is_synced = !planted(Bug::RaftAckBeforeSync);
@@ -340,14 +340,14 @@ impl<'b> Io<'_, 'b> {
     }
 
     #[inline]
-    pub(super) fn store(&mut self, purpose: Purpose, request: StoreRequest) {
+    pub(crate) fn store(&mut self, purpose: Purpose, request: StoreRequest) {
         let token = self.shared.next_id();
         self.shared.store_requests.insert(token, (self.range, purpose));
         self.cx.request_store(token, request);
     }
 
     /// Makes the engine advance this group after `after_us`.
-    pub(super) fn wake_after(&mut self, after_us: u64) {
+    pub(crate) fn wake_after(&mut self, after_us: u64) {
         self.cx.wake_after(after_us, GROUP_TOKEN_BASE + u64::from(self.range.0));
     }
 
@@ -355,19 +355,19 @@ impl<'b> Io<'_, 'b> {
         (node != self.cx.node && self.cx.cluster.node(node).is_some()).then_some(node)
     }
 
-    pub(super) fn send(&mut self, to: NodeId, message: &Message) {
+    pub(crate) fn send(&mut self, to: NodeId, message: &Message) {
         let (to, range) = (self.recipient(to), self.range);
         self.cx.send_all(to, |bytes| message::encode(bytes, range, message));
     }
 
     /// Sends a message to another group of this node. It can be lost.
-    pub(super) fn send_locally(&mut self, to: RangeId, message: &Message) {
+    pub(crate) fn send_locally(&mut self, to: RangeId, message: &Message) {
         let (node, keyspace) = (self.cx.node, self.cx.id);
         self.cx.send_to_range(node, (keyspace, to), |bytes| message::encode(bytes, to, message));
     }
 
     /// Asks the parent on this node to repeat the report of its split, if it has split.
-    pub(super) fn query_birth(&mut self) {
+    pub(crate) fn query_birth(&mut self) {
         if let Some(parent) = self.parent() {
             self.send_locally(parent, &Message::BirthQuery);
         }
@@ -384,13 +384,13 @@ impl<'b> Io<'_, 'b> {
         self.cx.pass_on_to_shard(shard_of_id(id), (node, self.cx.cluster.epoch()), &bytes);
     }
 
-    pub(super) fn send_raft(&mut self, message: &RaftMessage) {
+    pub(crate) fn send_raft(&mut self, message: &RaftMessage) {
         let (to, range) = (self.recipient(message.recipient().node()), self.range);
         self.cx.send_all(to, |bytes| message::encode_raft(bytes, range, message));
     }
 
     #[inline(always)]
-    pub(super) fn reply(&mut self, Caller { node, id }: Caller, reply: Reply) {
+    pub(crate) fn reply(&mut self, Caller { node, id }: Caller, reply: Reply) {
         match node == self.cx.node && shard_of_id(id) == self.cx.shard.index {
             true => self.shared.replies.push_back((id, reply)),
             false => self.send_reply(Caller { node, id }, reply),
@@ -398,22 +398,22 @@ impl<'b> Io<'_, 'b> {
     }
 
     #[inline(always)]
-    pub(super) fn respond(&mut self, call: Call, response: Response) {
+    pub(crate) fn respond(&mut self, call: Call, response: Response) {
         self.reply(call.caller, Reply::Done(response));
     }
 
     /// Returns a request that has had no effect here, for a retry elsewhere or later.
-    pub(super) fn decline(&mut self, caller: Caller) {
+    pub(crate) fn decline(&mut self, caller: Caller) {
         self.reply(caller, Reply::Retry { leader: None, was_proposed: false, is_disk_full: false });
     }
 
     /// Like [`Io::decline`], for a request that may still take effect.
-    pub(super) fn return_proposed(&mut self, caller: Caller) {
+    pub(crate) fn return_proposed(&mut self, caller: Caller) {
         self.reply(caller, Reply::Retry { leader: None, was_proposed: true, is_disk_full: false });
     }
 
     /// Reports the end of the tablet's phase that began in `since`; see `cluster::consensus`.
-    pub(super) fn report(&mut self, node: NodeId, since: Epoch) {
+    pub(crate) fn report(&mut self, node: NodeId, since: Epoch) {
         if self.stage() == Stage::Current {
             let (keyspace, tablet) = (self.cx.id, self.tablet);
             self.cx.propose(Command::Copied { keyspace, tablet, node, since });
