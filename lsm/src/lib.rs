@@ -39,6 +39,7 @@
 //! | Change the options of an open keyspace | [`Keyspace::options`], [`Keyspace::set_options`] |
 //! | Create a hard-linked copy; back up and restore | [`Db::checkpoint`], [`BackupEngine`] |
 //! | Read while another process writes | [`Db::open_secondary`], [`Db::catch_up`] |
+//! | Upgrade with a way back | [`FormatVersion`], [`Db::raise_format_version`] |
 //! | Limit disk usage; write on a full disk | [`Options::disk_quota`], [`WriteBatch::allow_reserve`] |
 //! | Subscribe to committed writes | [`Db::changes`], [`Db::changes_from`], [`ChangeFeed`] |
 //! | Export and ingest SST files | [`Keyspace::export`], [`Keyspace::ingest`], [`SstFileWriter`] |
@@ -110,6 +111,7 @@ pub use base::cache_only::scan_cached;
 pub use base::clock::{Clock, ManualClock, SystemClock};
 pub use base::compaction_filter::{CompactionFilter, FilterDecision, FilterEntry};
 pub use base::error::{Error, Result};
+pub use base::format_version::FormatVersion;
 pub use base::histogram::Latency;
 pub use base::key::KeyspaceId;
 pub use base::key_range::KeyRange;

@@ -1,5 +1,7 @@
 //! The fixed limits of the storage engine.
 
+use crate::base::format_version::FormatVersion;
+
 /// Maximum key length in bytes (64 KiB).
 pub const KEY_BYTES_MAX: usize = 64 << 10;
 
@@ -18,8 +20,8 @@ pub const KEYSPACE_COUNT_MAX: usize = 1 << 16;
 /// Number of levels in a keyspace, including L0.
 pub const LEVEL_COUNT: usize = 7;
 
-/// The on-disk format version that this release writes, which is also the newest one it can read.
-pub const FORMAT_VERSION: u32 = 3;
+/// The number of [`FormatVersion::NEWEST`], the newest on-disk format that this release can read.
+pub const FORMAT_VERSION: u32 = FormatVersion::NEWEST.number();
 
 /// Maximum file number, WAL epoch, or item count within one file. No database reaches this value,
 /// so a larger one indicates corruption.

@@ -8,6 +8,7 @@ pub mod coding;
 pub mod compaction_filter;
 pub mod cursor;
 pub mod error;
+pub(crate) mod format_version;
 pub mod guard_keys;
 pub mod hash;
 pub mod histogram;

@@ -5,6 +5,7 @@
 
 use crate::base::compaction_filter::CompactionFilter;
 use crate::base::error::{Error, Result};
+use crate::base::format_version::FormatVersion;
 use crate::base::limits::LEVEL_COUNT;
 use crate::base::merge::MergeOperator;
 use crate::base::shared_resources::SharedResources;
@@ -178,6 +179,15 @@ pub struct Options {
     ///
     /// Default: false.
     pub error_if_exists: bool,
+    /// The format version of a new database, and the minimum for an existing one.
+    ///
+    /// Opening a database of a lower version for writing raises it, which older releases cannot
+    /// undo. If a full disk defers the recovery, it defers the raise too. A database of a higher
+    /// version keeps it. Read-only opens and secondaries ignore the option.
+    ///
+    /// Default: `None`. A new database gets [`FormatVersion::NEWEST`], and an existing one keeps
+    /// its version, or gets version 3 if it is older.
+    pub format_version: Option<FormatVersion>,
     /// Number of background threads for flushes and compactions, from 1 to 64.
     ///
     /// The threads run at low priority. See also
@@ -273,6 +283,7 @@ impl Default for Options {
             durability: Durability::Buffered,
             create_if_missing: true,
             error_if_exists: false,
+            format_version: None,
             background_jobs: None,
             throttle_background_cpu: None,
             io: IoBackend::Auto,

@@ -131,6 +131,8 @@ bugs! {
         "a compaction filter is applied to entries that a snapshot can see";
     BatchPublishedEarly = "batch-published-early":
         "a commit becomes visible before all of it is in the memtable";
+    FormatRaisedEarly = "format-raised-early":
+        "a manifest is written in the newest format although the database was not raised to it";
 }
 
 /// The enabled bug's index in `BUGS` plus 1, or 0 if no bug is enabled.

@@ -7,6 +7,7 @@
 //! record  | crc u32 | length u32 | type u8 | durable u64 | payload: length bytes |
 //!           crc over all that follows it, with the context (number, offset of the record);
 //!           durable = offset below which the manifest was durable when the record was written
+//! version = the format version of the database, which is raised by writing a new manifest
 //! type 1 = version edit; type 2 = mark: no payload, only updates `durable`
 //! CURRENT   "MANIFEST-000012 durable=4711 crc32c=xxxxxxxx\n"
 //! ```
@@ -92,7 +93,7 @@ impl ManifestWriter {
             durable_length: 0,
             poison_error: None,
         };
-        let header = encode_header(number, FORMAT_VERSION);
+        let header = encode_header(number, snapshot.header_version());
         io::write_full(&*writer.file, 0, &header, false).context("write", &path)?;
         writer.append(snapshot)?;
         disk.sync_directory(directory).context("sync", directory)?;
@@ -224,18 +225,21 @@ pub(crate) fn read_after(
         None => None,
     };
     let position = position.filter(|_| rest.is_some());
-    let (bytes, start) = match rest {
-        Some(bytes) => (bytes, 0),
+    let (bytes, start, version) = match rest {
+        Some(bytes) => (bytes, 0, None),
         None => {
             let bytes = read_file(disk, &path, MANIFEST_BYTES_MAX)?.ok_or_else(|| {
                 Error::corruption(&path, 0, "the manifest named by CURRENT does not exist")
             })?;
-            check_header(&path, number, &bytes)?;
-            (bytes, HEADER_BYTES)
+            let version = check_header(&path, number, &bytes)?;
+            (bytes, HEADER_BYTES, Some(version))
         }
     };
     let base = position.map_or(HEADER_BYTES, |position| position.end as usize);
-    let (edits, last, end) = read_records(&path, number, base, &bytes[start..])?;
+    let (mut edits, last, end) = read_records(&path, number, base, &bytes[start..])?;
+    if let (Some(first), Some(version)) = (edits.first_mut(), version) {
+        first.set_header_version(version);
+    }
     let Some(last) = last.or(position).filter(|_| end >= durable_length) else {
         let detail = format!(
             "the manifest ends here, but CURRENT records that it was durable up to offset \
@@ -368,7 +372,8 @@ fn encode_header(number: FileNumber, version: u32) -> [u8; HEADER_BYTES] {
     header
 }
 
-fn check_header(path: &Path, number: FileNumber, bytes: &[u8]) -> Result<()> {
+/// Validates the header, and returns its format version.
+fn check_header(path: &Path, number: FileNumber, bytes: &[u8]) -> Result<u32> {
     let Some(header) = bytes.first_chunk::<HEADER_BYTES>() else {
         let detail = format!("manifest of {} bytes is too short for its header", bytes.len());
         return Err(Error::corruption(path, 0, detail));
@@ -385,7 +390,7 @@ fn check_header(path: &Path, number: FileNumber, bytes: &[u8]) -> Result<()> {
         let detail = "manifest header is corrupt or belongs to another file";
         return Err(Error::corruption(path, 0, detail));
     }
-    Ok(())
+    Ok(version)
 }
 
 /// The contents of `CURRENT`.

@@ -21,9 +21,9 @@ mod huge;
 pub(in crate::file) mod output;
 
 use crate::base::error::{Error, Result};
+use crate::base::format_version::DATA_FILE_VERSION;
 use crate::base::hash::{key_hash, prefix_hash};
 use crate::base::key::{KeyspaceId, Kind, SequenceNumber, Tag, common_prefix_len};
-use crate::base::limits::FORMAT_VERSION;
 use crate::base::options::{Compression, FilterPolicy, KeyspaceOptions};
 use crate::base::planted::{Bug, planted};
 use crate::format::blob::BlobPointer;
@@ -444,7 +444,7 @@ impl TableWriter {
         self.info.largest = std::mem::take(&mut self.last_key);
         let properties = Properties {
             info: self.info.clone(),
-            creation_version: FORMAT_VERSION,
+            creation_version: DATA_FILE_VERSION,
             compression: self.spec.compression,
             filter: self.spec.filter,
             block_bytes: self.spec.block_bytes,

@@ -18,8 +18,9 @@ pub mod dictionary;
 
 use crate::base::checksum::context_checksum;
 use crate::base::coding::{put_varint, take_long_varint};
+use crate::base::format_version::DATA_FILE_VERSION;
 use crate::base::limits::IO_ALIGN;
-use crate::base::limits::{FORMAT_VERSION, VALUE_BYTES_MAX};
+use crate::base::limits::VALUE_BYTES_MAX;
 use crate::format::block::frame::TRAILER_BYTES;
 use crate::format::index::BlockHandle;
 use std::ops::RangeInclusive;
@@ -56,7 +57,7 @@ pub fn padding_bytes(end: u64, record_bytes: usize) -> usize {
 pub fn header(number: u64) -> [u8; HEADER_BYTES] {
     let mut header = [0; HEADER_BYTES];
     header[..8].copy_from_slice(&MAGIC);
-    header[8..12].copy_from_slice(&FORMAT_VERSION.to_le_bytes());
+    header[8..12].copy_from_slice(&DATA_FILE_VERSION.to_le_bytes());
     let crc = context_checksum(number, 0, &header[..12]);
     header[12..].copy_from_slice(&crc.to_le_bytes());
     header
@@ -134,7 +135,7 @@ mod tests {
 
     #[test]
     fn a_header_belongs_to_one_file() {
-        assert_eq!(header_version(7, &header(7)), Some(FORMAT_VERSION));
+        assert_eq!(header_version(7, &header(7)), Some(DATA_FILE_VERSION));
         assert_eq!(header_version(8, &header(7)), None);
     }
 }

@@ -22,6 +22,7 @@
 
 use crate::base::checksum::{context_checksum, context_seed, extend};
 use crate::base::coding::{put_prefixed, put_varint, take_prefixed, take_varint32};
+use crate::base::format_version::DATA_FILE_VERSION;
 use crate::base::key::{KeyspaceId, SEQUENCE_MAX, SequenceNumber};
 use crate::base::limits::{BATCH_BYTES_MAX, FORMAT_VERSION};
 
@@ -92,7 +93,7 @@ pub enum ChangeFileError {
 pub fn encode_header(first: SequenceNumber) -> [u8; HEADER_BYTES] {
     let mut out = [0; HEADER_BYTES];
     out[..8].copy_from_slice(&MAGIC);
-    out[8..12].copy_from_slice(&FORMAT_VERSION.to_le_bytes());
+    out[8..12].copy_from_slice(&DATA_FILE_VERSION.to_le_bytes());
     out[16..24].copy_from_slice(&first.to_le_bytes());
     let crc = context_checksum(first, 0, &out[..24]);
     out[24..28].copy_from_slice(&crc.to_le_bytes());

@@ -27,6 +27,7 @@
 use crate::base::coding::{
     put_prefixed, put_varint, take_bytes, take_prefixed, take_varint, take_varint32,
 };
+use crate::base::format_version::FormatVersion;
 use crate::base::guard_keys::GuardKeys;
 use crate::base::key::{FileNumber, KeyspaceId, SEQUENCE_MAX, SequenceNumber};
 use crate::base::limits::{KEYSPACE_NAME_BYTES_MAX, LEVEL_COUNT, NUMBER_MAX};
@@ -66,6 +67,9 @@ pub struct WalPosition {
 /// One atomic change to the state recorded in the manifest.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct VersionEdit {
+    /// The database's format version. It is not an item: the header of a manifest or a backup
+    /// catalog stores it, so only the first edit in a file can have one.
+    pub format_version: Option<FormatVersion>,
     /// The next unused file number.
     pub next_file_number: Option<u64>,
     /// Upper bound on the sequence numbers in tables.
@@ -125,6 +129,17 @@ const TAG_CHANGES: u64 = 13;
 const TAG_EXPIRED: u64 = 14;
 
 impl VersionEdit {
+    /// Returns the version for the header of a file that starts with this edit.
+    pub(crate) fn header_version(&self) -> u32 {
+        self.format_version.unwrap_or(FormatVersion::OLDEST).number()
+    }
+
+    /// Adopts the supported version in the header of the file that starts with this edit. A version
+    /// that can no longer be written becomes the oldest one that can.
+    pub(crate) fn set_header_version(&mut self, number: u32) {
+        self.format_version = FormatVersion::from_number(number).or(Some(FormatVersion::OLDEST));
+    }
+
     /// Appends the encoded edit to `out`.
     pub fn encode(&self, out: &mut Vec<u8>) {
         let mut body = Vec::new();
@@ -395,6 +410,7 @@ mod tests {
             sequence,
         };
         VersionEdit {
+            format_version: None,
             next_file_number: Some(10),
             last_sequence: Some(7),
             wal_start: Some(WalPosition { epoch: 2, lsn: 65_536 }),

@@ -24,6 +24,7 @@
 //! one.
 
 use crate::base::checksum::context_checksum;
+use crate::base::format_version::DATA_FILE_VERSION;
 use crate::base::limits::FORMAT_VERSION;
 use std::ops::Range;
 
@@ -73,7 +74,7 @@ impl Footer {
             debug_assert!(value <= TABLE_BYTES_MAX);
             out[field_offset..field_offset + 4].copy_from_slice(&(value as u32).to_le_bytes());
         };
-        word(8, u64::from(FORMAT_VERSION));
+        word(8, u64::from(DATA_FILE_VERSION));
         word(12, 1 + u64::from(self.partitioned));
         for (field_offset, part) in [(24, &self.filter), (32, &self.index), (40, &self.properties)]
         {

@@ -49,6 +49,7 @@
 
 use crate::base::checksum::context_checksum;
 use crate::base::coding::{take_u32, take_u64};
+use crate::base::format_version::DATA_FILE_VERSION;
 use crate::base::limits::{BATCH_BYTES_MAX, FORMAT_VERSION, IO_ALIGN};
 use crate::base::planted::{Bug, planted};
 
@@ -422,7 +423,7 @@ const WORDS_OFFSET: usize = 16;
 fn encode_block(magic: &[u8; 8], checksum_context: u64, words: [u64; 5]) -> [u8; WAL_HEADER_BYTES] {
     let mut block = [0; WAL_HEADER_BYTES];
     block[..8].copy_from_slice(magic);
-    block[VERSION_OFFSET..CRC_OFFSET].copy_from_slice(&FORMAT_VERSION.to_le_bytes());
+    block[VERSION_OFFSET..CRC_OFFSET].copy_from_slice(&DATA_FILE_VERSION.to_le_bytes());
     for (field, word) in block[WORDS_OFFSET..].chunks_exact_mut(8).zip(words) {
         field.copy_from_slice(&word.to_le_bytes());
     }

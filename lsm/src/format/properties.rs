@@ -6,7 +6,7 @@
 //! ```
 
 use crate::base::coding::{put_prefixed, put_varint, take_prefixed, take_varint};
-use crate::base::limits::FORMAT_VERSION;
+use crate::base::format_version::DATA_FILE_VERSION;
 use crate::base::options::{Compression, FilterPolicy, PREFIX_BYTES_MAX};
 use crate::format::compression;
 use crate::format::table_info::TableInfo;
@@ -134,7 +134,7 @@ impl Properties {
         let mut largest_block = None;
         let mut properties = Properties {
             info: TableInfo::default(),
-            creation_version: FORMAT_VERSION,
+            creation_version: DATA_FILE_VERSION,
             compression: Compression::None,
             filter: FilterPolicy::None,
             block_bytes: 0,

@@ -13,6 +13,7 @@ mod follow;
 
 use crate::base::compaction_filter::CompactionFilters;
 use crate::base::error::{Error, Result};
+use crate::base::format_version::FormatVersion;
 use crate::base::key::{FileNumber, KeyspaceId, SEQUENCE_MAX, SequenceNumber};
 use crate::base::keyspace_map::KeyspaceMap;
 use crate::base::limits::{NUMBER_MAX, NUMBER_SHARE_MAX};
@@ -47,6 +48,7 @@ pub struct VersionSet {
     context: Arc<TableContext>,
     operators: MergeOperators,
     filters: CompactionFilters,
+    format_version: FormatVersion,
     /// The live keyspaces.
     keyspaces: KeyspaceMap<KeyspaceState>,
     /// The name and id of each live keyspace. While an edit is applied, a name can occur twice.
@@ -113,6 +115,7 @@ impl VersionSet {
             context,
             operators: MergeOperators::default(),
             filters: CompactionFilters::default(),
+            format_version: FormatVersion::OLDEST,
             keyspaces: KeyspaceMap::default(),
             names: BTreeSet::new(),
             dropped_names: VecDeque::new(),
@@ -259,6 +262,11 @@ impl VersionSet {
         &self.operators
     }
 
+    /// Returns the format version, which decides what may be written to the database's files.
+    pub fn format_version(&self) -> FormatVersion {
+        self.format_version
+    }
+
     /// Returns the live keyspaces. The map is cheap to clone.
     pub fn keyspaces(&self) -> &KeyspaceMap<KeyspaceState> {
         &self.keyspaces
@@ -376,6 +384,7 @@ impl VersionSet {
         VersionSet {
             operators: self.operators.clone(),
             filters: self.filters.clone(),
+            format_version: self.format_version,
             keyspaces: self.keyspaces.clone(),
             names: self.names.clone(),
             dropped_names: self.dropped_names.clone(),
@@ -391,7 +400,8 @@ impl VersionSet {
     }
 
     /// Durably applies `edit` by writing a new manifest with file number `number` and making it
-    /// current. The new manifest starts with a snapshot of the resulting state.
+    /// current. The new manifest starts with a snapshot of the resulting state. This is the only
+    /// way to raise the format version.
     ///
     /// # Errors
     /// Same as [`ManifestWriter::create`]. The set is then unchanged, and it rejects further edits
@@ -426,6 +436,7 @@ impl VersionSet {
     /// # Errors
     /// Same as [`ManifestWriter::append`]. The set is then unchanged.
     pub fn apply(&mut self, edit: &VersionEdit) -> Result<()> {
+        assert!(edit.format_version.is_none(), "only a new manifest can raise the format version");
         let mut edit = Cow::Borrowed(edit);
         let has_ttl = self.timeline.interval().is_some()
             || edit.keyspaces.iter().any(|record| record.options.ttl.is_some());
@@ -605,6 +616,9 @@ impl VersionSet {
         edit: &VersionEdit,
         versions: BTreeMap<KeyspaceId, Arc<Version>>,
     ) -> ObsoleteFiles {
+        if let Some(version) = edit.format_version {
+            self.format_version = self.format_version.max(version);
+        }
         for record in &edit.keyspaces {
             if let Some(mut state) = self.keyspaces.get(record.id).cloned() {
                 if Retention::of(&state.record) != Retention::of(record) {
@@ -705,7 +719,13 @@ impl VersionSet {
 
     /// Returns the complete state as a single edit.
     fn snapshot(&self) -> VersionEdit {
+        let is_early = planted(Bug::FormatRaisedEarly);
         let mut edit = VersionEdit {
+            format_version: Some(if is_early {
+                FormatVersion::NEWEST
+            } else {
+                self.format_version
+            }),
             next_file_number: Some(self.next_file_number),
             last_sequence: Some(self.last_sequence),
             wal_start: Some(self.wal_start),

@@ -2,6 +2,7 @@
 //! span all keyspaces.
 
 use crate::base::error::{Error, Result};
+use crate::base::format_version::FormatVersion;
 use crate::base::key::KeyspaceId;
 use crate::base::options::Options;
 use crate::db::api::keyspace::Keyspace;
@@ -412,6 +413,47 @@ impl Db {
             version.verify_blob_files()?;
         }
         Ok(())
+    }
+
+    /// Returns the database's [`FormatVersion`].
+    ///
+    /// A secondary returns the version as of its last catch-up. A database of version 1 or 2 that
+    /// is not open for writing reports version 3. The call waits if the manifest is being written.
+    pub fn format_version(&self) -> FormatVersion {
+        self.inner().format_version()
+    }
+
+    /// Durably raises the database's format version to at least `version`. This cannot be undone:
+    /// releases that lack `version` can no longer open the database, or its later checkpoints and
+    /// backups. Does nothing if the database already has that version or a higher one.
+    ///
+    /// After a crash during the call, the database has either the old version or the new one.
+    ///
+    /// # Errors
+    /// - [`Error::NoSpace`] if a new manifest does not fit, even in the reserve, or if a full disk
+    ///   has deferred the recovery. The version is unchanged, and the call can be repeated.
+    /// - [`Error::ReadOnly`] for a read-only database or a secondary, whatever its version.
+    /// - [`Error::Poisoned`] or [`Error::Closed`]. If the call itself fails to write, it poisons
+    ///   the database, which has either version when it is reopened.
+    ///
+    /// # Cost
+    /// One rewrite of the manifest. No data is converted, and reads and writes continue.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// use treering_lsm::{Db, FormatVersion, Options};
+    /// # let directory = tempfile::tempdir()?;
+    /// let mut options = Options::default();
+    /// options.format_version = Some(FormatVersion::V3);
+    /// let db = Db::open(directory.path(), options)?;
+    /// assert_eq!(db.format_version(), FormatVersion::V3);
+    /// db.raise_format_version(FormatVersion::V4)?;
+    /// assert_eq!(db.format_version(), FormatVersion::V4);
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    pub fn raise_format_version(&self, version: FormatVersion) -> Result<()> {
+        self.inner().raise_format_version(version)
     }
 
     /// Returns the largest value ever passed to [`Db::raise_high_water_mark`], or 0 if there is

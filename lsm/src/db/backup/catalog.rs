@@ -43,7 +43,7 @@ impl Catalog {
     pub(super) fn encode(&self, id: u64) -> Vec<u8> {
         let mut out = MAGIC.to_le_bytes().to_vec();
         out.extend(CATALOG_VERSION.to_le_bytes());
-        out.extend(FORMAT_VERSION.to_le_bytes());
+        out.extend(self.manifest_edit.header_version().to_le_bytes());
         for number in [self.sequence, self.created_ms, self.manifest_number.0] {
             out.extend(number.to_le_bytes());
         }
@@ -72,13 +72,18 @@ impl Catalog {
         if take_u64(&mut body) != Some(MAGIC) {
             return Err(corrupt("has the wrong magic number"));
         }
-        for supported in [CATALOG_VERSION, FORMAT_VERSION] {
+        let mut take_version = |supported| {
             let found = take_u32(&mut body).ok_or_else(|| corrupt("is truncated"))?;
             if found > supported {
                 return Err(Error::NewerFormat { path: path.to_owned(), found, supported });
             }
-        }
-        decode_body(body).ok_or_else(|| corrupt("is malformed"))
+            Ok(found)
+        };
+        take_version(CATALOG_VERSION)?;
+        let format_version = take_version(FORMAT_VERSION)?;
+        let mut catalog = decode_body(body).ok_or_else(|| corrupt("is malformed"))?;
+        catalog.manifest_edit.set_header_version(format_version);
+        Ok(catalog)
     }
 }
 

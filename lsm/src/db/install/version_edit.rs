@@ -1,6 +1,7 @@
 //! Applies a version edit: writes it to the manifest, then publishes the new tables to readers.
 
 use crate::base::error::{Error, Result};
+use crate::base::format_version::FormatVersion;
 use crate::base::key::SequenceNumber;
 use crate::base::sync::MutexGuard;
 use crate::base::sync::atomic::Ordering;
@@ -63,30 +64,42 @@ impl DbInner {
         self.current.update(|read_state| build_read_state(read_state, keyspace_versions));
         self.update_write_throttle(versions);
         if versions.needs_rewrite(self.space.manifest_spare_bytes()) {
-            self.rewrite_manifest(versions)?;
+            match self.rewrite_manifest(versions, None) {
+                // The edit is already durable, so its job has succeeded.
+                Err(Error::NoSpace { .. }) => {}
+                result => result?,
+            }
         }
         Ok(())
     }
 
-    fn rewrite_manifest(&self, versions: &mut VersionSet) -> Result<()> {
+    /// Replaces the manifest with a snapshot of the state, which has at least `format_version`.
+    ///
+    /// # Errors
+    /// After [`Error::NoSpace`], the old manifest is still current and stays in use. Any other
+    /// error poisons the database.
+    pub(crate) fn rewrite_manifest(
+        &self,
+        versions: &mut VersionSet,
+        format_version: Option<FormatVersion>,
+    ) -> Result<()> {
         let old_number = versions.manifest_number();
         let number = self.jobs.new_file_number();
         let next_file_number = Some(self.jobs.next_file_number.load(Ordering::Relaxed));
-        let edit = VersionEdit { next_file_number, ..VersionEdit::default() };
-        let obsolete_manifest = match versions.rewrite(number, &edit) {
+        let edit = VersionEdit { format_version, next_file_number, ..VersionEdit::default() };
+        let result = versions.rewrite(number, &edit);
+        let obsolete_manifest = match &result {
             Ok(()) => old_number,
-            // The old manifest is still current and stays in use. The edit that triggered the
-            // rewrite is already durable, so its job has succeeded.
             Err(error @ Error::NoSpace { .. }) => {
-                self.record_job_error(&error);
+                self.record_job_error(error);
                 Some(number)
             }
-            Err(error) => return Err(self.record_failure(error)),
+            Err(error) => return Err(self.record_failure(error.clone())),
         };
         let obsolete_manifest =
             obsolete_manifest.map(|number| name::manifest(&self.directory, number));
         remove_files(&*self.environment.disk, obsolete_manifest.as_slice());
-        Ok(())
+        result
     }
 
     /// Deletes the files of the tables that a failed `edit` created. Keeps trivially moved tables.

@@ -5,6 +5,7 @@
 
 use crate::base::clock::Clock;
 use crate::base::error::{Error, Result};
+use crate::base::format_version::FormatVersion;
 use crate::base::key::{FileNumber, SequenceNumber};
 use crate::base::limits::NUMBER_SHARE_MAX;
 use crate::base::options::{Options, WRITE_BUFFER_BYTES_MIN};
@@ -230,6 +231,7 @@ fn replay_into_tables(
     let start = WalStart { epoch: old_start.epoch + 1, lsn: recovered.max_lsn.max(old_start.lsn) };
     let reuse_epoch = planted(Bug::WalEpochReused) && !is_new;
     let wal_start = if reuse_epoch { old_start } else { start };
+    edit.format_version = options.format_version.or(is_new.then_some(FormatVersion::NEWEST));
     edit.wal_start = Some(wal_start);
     edit.last_sequence = Some(last_sequence);
     if options.change_log_bytes == 0 && versions.change_log_sequence() > 0 {

@@ -33,6 +33,8 @@ pub struct WalkedRecord {
 /// The readable contents of a manifest.
 #[derive(Clone, Debug)]
 pub struct WalkResult {
+    /// The format version in the header.
+    pub format_version: u32,
     /// The records, oldest first.
     pub records: Vec<WalkedRecord>,
     /// End offset of the last record.
@@ -58,7 +60,7 @@ pub fn walk(
     let path = name::manifest(directory, number);
     let bytes = read_file(disk, &path, MANIFEST_BYTES_MAX)?
         .ok_or_else(|| Error::corruption(&path, 0, "the manifest does not exist"))?;
-    check_header(&path, number, &bytes)?;
+    let format_version = check_header(&path, number, &bytes)?;
     let mut records = Vec::new();
     let mut offset = HEADER_BYTES;
     let mut corruption = None;
@@ -85,7 +87,7 @@ pub fn walk(
     if corruption.is_none() && records.iter().all(|record| record.edit.is_none()) {
         corruption = Some(Error::corruption(&path, end, "the manifest has no readable edit"));
     }
-    Ok(WalkResult { records, end, file_bytes: bytes.len() as u64, corruption })
+    Ok(WalkResult { format_version, records, end, file_bytes: bytes.len() as u64, corruption })
 }
 
 /// Returns the manifest number and durable length stored in `CURRENT`, or `None` if `CURRENT` does

@@ -14,6 +14,7 @@ mod corruption;
 mod drop_keyspace;
 mod events;
 mod faults;
+mod format_versions;
 mod get_async;
 mod idle_compaction;
 mod indexed_batch;

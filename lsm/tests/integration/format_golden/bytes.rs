@@ -37,7 +37,7 @@ impl<'a> Reader<'a> {
         u32::from_le_bytes(self.take(4).try_into().unwrap())
     }
 
-    /// Reads a format version.
+    /// Reads the format version of a file other than the manifest.
     pub fn version(&mut self) -> u32 {
         let version = self.u32();
         assert!((1..=3).contains(&version), "{}: unknown version {version}", self.label);

@@ -151,7 +151,8 @@ pub fn decode_current(bytes: &[u8]) -> u64 {
 pub fn decode(number: u64, bytes: &[u8]) -> Manifest {
     let mut reader = Reader::new("MANIFEST", bytes);
     assert_eq!(reader.take(8), b"TreeMANI");
-    let version = reader.version();
+    let version = reader.u32();
+    assert!((1..=4).contains(&version), "MANIFEST: unknown version {version}");
     reader.expect_zeros(4);
     assert_eq!(reader.u64(), number);
     let covered = &bytes[..reader.position];

@@ -18,6 +18,7 @@ mod table;
 mod upgrade;
 mod v2;
 mod v3;
+mod v4;
 mod wal;
 
 use crate::common::{self, Random, other_options, tiny_options};
@@ -310,7 +311,7 @@ fn save_golden_if_requested(variable: &str, generator: &str, files: &Files, cont
 /// Every release must be able to read the files written by earlier releases.
 #[test]
 fn engine_reads_the_golden_databases() {
-    assert_eq!(versions(), ["v1", "v1-later", "v2", "v3"]);
+    assert_eq!(versions(), ["v1", "v1-later", "v2", "v3", "v4"]);
     for version in versions() {
         for io in [IoBackend::Posix, IoBackend::Auto] {
             let directory = tempfile::tempdir().unwrap();

@@ -1,14 +1,13 @@
-//! Upgrades the golden databases of older format versions to the current version.
+//! Upgrades the golden databases of older format versions to version 3, and beyond it on request.
 
 use super::{
     Files, assert_matches_golden_text, decode_database, engine_contents, files_of, golden_files,
 };
 use crate::common::{open, tiny_options};
 use std::path::Path;
-use treering_lsm::KeyspaceOptions;
 use treering_lsm::io::sim::{LossModel, SimDisk};
 use treering_lsm::io::{Disk, OpenMode, write_full};
-use treering_lsm::limits::FORMAT_VERSION;
+use treering_lsm::{FormatVersion, KeyspaceOptions};
 
 const VERSION_1: [&str; 2] = ["v1", "v1-later"];
 
@@ -28,6 +27,20 @@ fn disk_with(files: &Files) -> SimDisk {
 }
 
 #[test]
+fn an_open_raises_a_released_format_beyond_version_3_only_on_request() {
+    for name in ["v1", "v2", "v3"] {
+        for (requested, expected) in [(None, 3), (Some(FormatVersion::V4), 4)] {
+            let (disk, mut options) = (disk_with(&golden_files(name)), tiny_options());
+            options.format_version = requested;
+            let _db = open(&disk, &options).unwrap();
+            let upgraded = decode_database(&files_of(&disk.after_kill()), true);
+            assert_eq!(upgraded.manifest.version, expected, "{name}");
+            assert_matches_golden_text(name, &upgraded.contents);
+        }
+    }
+}
+
+#[test]
 fn version_1_keyspaces_get_the_default_threshold_and_move_values_to_blob_files() {
     for version in VERSION_1 {
         let original = golden_files(version);
@@ -35,7 +48,7 @@ fn version_1_keyspaces_get_the_default_threshold_and_move_values_to_blob_files()
         let db = open(&disk, &tiny_options()).unwrap();
         let mut model = engine_contents(&db);
         let upgraded = decode_database(&files_of(&disk.after_kill()), true);
-        assert_eq!((upgraded.manifest.version, &upgraded.contents), (FORMAT_VERSION, &model));
+        assert_eq!((upgraded.manifest.version, &upgraded.contents), (3, &model));
         let keeps_old_table = |id| original.contains_key(&format!("{id:06}.sst"));
         assert!(upgraded.manifest.tables.keys().any(keeps_old_table), "the open converts no table");
 
