@@ -122,6 +122,7 @@ fn print(manifest: &Manifest, out: &mut dyn Write) -> std::io::Result<()> {
     let Manifest { number, contents, state, durable_bytes } = manifest;
     let edit_count = contents.records.iter().filter(|record| record.edit.is_some()).count();
     write!(out, "MANIFEST-{:06}: {}, ", number.0, format_count(edit_count as u64, "edit"))?;
+    write!(out, "format version {}, ", contents.format_version)?;
     write!(out, "{} of {} bytes valid; ", contents.end, contents.file_bytes)?;
     match durable_bytes {
         Some(durable_length) => {
@@ -338,6 +339,7 @@ fn json_document(manifest: &Manifest) -> Value {
         .collect();
     json!({
         "number": number.0,
+        "format_version": contents.format_version,
         "in_force": durable_bytes.is_some(),
         "vouched_bytes": durable_bytes,
         "record_bytes": contents.end,

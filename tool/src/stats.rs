@@ -50,6 +50,10 @@ impl LevelTotals {
 pub(crate) fn run(directory: &Path, json: bool, out: &mut dyn Write) -> CommandResult {
     let database = Database::open(directory)?;
     let (manifest, table_properties) = read_properties(&database)?;
+    let format_version = manifest.contents.format_version;
+    if !json {
+        writeln!(out, "format version {format_version}")?;
+    }
     let mut documents: Vec<Value> = Vec::new();
     for keyspace in manifest.state.keyspaces.values().filter(|keyspace| !keyspace.is_dropped) {
         let mut levels = [LevelTotals::default(); LEVEL_COUNT];
@@ -97,7 +101,7 @@ pub(crate) fn run(directory: &Path, json: bool, out: &mut dyn Write) -> CommandR
         }
     }
     if json {
-        writeln!(out, "{}", json!({ "keyspaces": documents }))?;
+        writeln!(out, "{}", json!({ "format_version": format_version, "keyspaces": documents }))?;
     }
     Ok(Verdict::Intact)
 }

@@ -18,7 +18,7 @@ use treering_lsm::file::manifest::walk;
 use treering_lsm::file::name::{self, FileKind};
 use treering_lsm::format::properties::Properties;
 use treering_lsm::format::table_info::TableInfo;
-use treering_lsm::{Error, Result};
+use treering_lsm::{Error, FormatVersion, Result};
 
 /// A table that passed full verification.
 #[derive(Clone, Debug)]
@@ -58,6 +58,8 @@ pub(super) struct Inventory {
     pub(super) base: Option<Manifest>,
     /// Whether `base` is intact and up to date, so that repair only has to remove corrupt files.
     pub(super) base_is_complete: bool,
+    /// For each manifest with an intact header: whether it is current, its number and its version.
+    manifest_versions: Vec<(bool, FileNumber, u32)>,
     pub(super) tables: Vec<IntactTable>,
     pub(super) corrupt_tables: Vec<(FileNumber, Error)>,
     /// The tables among `corrupt_tables` that are intact, but that no manifest describes and that
@@ -139,6 +141,13 @@ impl Inventory {
         Ok(inventory)
     }
 
+    /// Returns the format version of the current manifest, or else of the newest one. Returns
+    /// `None` if no manifest has an intact header.
+    pub(super) fn format_version(&self) -> Option<FormatVersion> {
+        let &(_, _, number) = self.manifest_versions.iter().max()?;
+        FormatVersion::from_number(number).or(Some(FormatVersion::V3))
+    }
+
     /// Returns the intact tables whose entries belong in the repaired database.
     fn live_tables(&self) -> Vec<&IntactTable> {
         let base = self.base.as_ref().filter(|_| self.base_is_complete);
@@ -185,6 +194,8 @@ impl Inventory {
             }
             Err(error) => return Err(error),
         };
+        let is_current = manifest.durable_bytes.is_some();
+        self.manifest_versions.push((is_current, number, manifest.contents.format_version));
         if let Some(corruption) = &manifest.contents.corruption {
             self.notes.push(report::error_line(corruption));
         }

@@ -41,6 +41,7 @@ use rewrite::LOST_VALUES_FILE;
 use serde_json::json;
 use std::collections::BTreeSet;
 use std::io::Write;
+use treering_lsm::FormatVersion;
 use treering_lsm::base::key::{FileNumber, KeyspaceId};
 use treering_lsm::base::options::KeyspaceOptions;
 use treering_lsm::format::edit::{KeyspaceRecord, VersionEdit, WalPosition};
@@ -112,7 +113,15 @@ fn create_plan(database: &Database, inventory: &Inventory) -> CommandResult<Plan
     let mut notes = inventory.notes.clone();
     let placement = place_tables(database, inventory, &mut notes)?;
     let wal = WalPlan::new(database, inventory, &mut notes)?;
+    let format_version = inventory.format_version().unwrap_or_else(|| {
+        // No later version changes a file other than the manifest.
+        let note = "no manifest records the format version, so the database gets version 3; if it \
+            had a higher one, raise it again";
+        notes.push(note.to_owned());
+        FormatVersion::V3
+    });
     let mut edit = VersionEdit {
+        format_version: Some(format_version),
         last_sequence: Some(inventory.last_sequence()),
         wal_start: Some(wal.start),
         keyspaces: keyspaces(inventory, &wal, &mut notes),

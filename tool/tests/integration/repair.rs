@@ -14,8 +14,8 @@ use treering_lsm::format::edit::VersionEdit;
 use treering_lsm::io::Disk;
 use treering_lsm::io::posix::PosixDisk;
 use treering_lsm::{
-    Compression, Db, Durability, Environment, Error, FilterPolicy, IngestOptions, Options,
-    SstFileWriter, WriteBatch, WriteOptions,
+    Compression, Db, Durability, Environment, Error, FilterPolicy, FormatVersion, IngestOptions,
+    Options, SstFileWriter, WriteBatch, WriteOptions,
 };
 
 /// Returns the seeds to run: `TREERING_SEEDS` of them if that variable is set, or else
@@ -44,6 +44,32 @@ fn repair(fixture: &Fixture) -> String {
     let stdout = run(0, &["repair", path]);
     run(0, &["check", path]);
     stdout
+}
+
+#[test]
+fn repair_keeps_the_format_version_of_any_intact_manifest_header() {
+    for version in [FormatVersion::V3, FormatVersion::V4] {
+        // No manifest bytes, only its header, and all of them.
+        for (kept_bytes, expected) in [(0, 3), (32, version.number()), (1 << 20, version.number())]
+        {
+            let (fixture, mut options) = (Fixture::new(1), options());
+            options.format_version = Some(version);
+            Db::open(fixture.path(), options).unwrap().put(b"oak", b"600 years").unwrap();
+            fs::remove_file(fixture.path().join("CURRENT")).unwrap();
+            let manifest = fixture.files(|name| name.starts_with("MANIFEST")).remove(0);
+            let mut bytes = fs::read(&manifest).unwrap();
+            bytes.truncate(kept_bytes);
+            fs::write(manifest, bytes).unwrap();
+            assert_eq!(repair(&fixture).contains("gets version 3"), kept_bytes == 0);
+            let path = fixture.path().display().to_string();
+            for command in ["manifest", "stats"] {
+                assert!(run(0, &[command, &path]).contains(&format!("format version {expected}")));
+                let json = run(0, &[command, &path, "--json"]);
+                assert!(json.contains(&format!("\"format_version\":{expected}")), "{json}");
+            }
+            assert_eq!(fixture.open().format_version().number(), expected);
+        }
+    }
 }
 
 #[test]
