@@ -275,7 +275,7 @@ mod instrumented {
             "operands-reversed" | "ingest-skips-flush" | "ingest-too-deep" => 9,
             "dropped-keyspace-writable" | "checkpoint-unflushed" => 9,
             "phantoms-ignored" | "ttl-expires-early" | "filter-ignores-snapshots" => 9,
-            "blob-reference-omitted" | "blob-inline-bytes-wrong" => 9,
+            "blob-reference-omitted" | "blob-inline-bytes-wrong" | "format-raised-early" => 9,
             "cancelled-io-succeeds" => 12,
             "batch-published-early" => 11,
             "wal-epoch-reused" | "wal-write-not-durable" | "wal-starts-too-late" => 2,

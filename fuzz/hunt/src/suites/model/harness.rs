@@ -19,8 +19,8 @@ use std::time::Duration;
 use treering_lsm::base::clock::Clock as _;
 use treering_lsm::io::sim::SimDisk;
 use treering_lsm::{
-    Db, Environment, Error, Keyspace, KeyspaceOptions, Options, PinnedSlice, ReadOptions, Snapshot,
-    WriteBatch,
+    Db, Environment, Error, FormatVersion, Keyspace, KeyspaceOptions, Options, PinnedSlice,
+    ReadOptions, Snapshot, WriteBatch,
 };
 
 /// The maximum number of keyspaces.
@@ -38,6 +38,8 @@ const TICK: Duration = Duration::from_millis(250);
 const TICKS_MAX: u64 = 8;
 /// The limit on the simulated time that passes while the database is closed.
 const CLOSED_SECONDS_MAX: u64 = 20;
+/// The database starts with format version 3, and is raised after this many opens.
+const OPENS_BEFORE_RAISE: u64 = 3;
 
 /// A pinned value and a copy of it. The two must stay equal for as long as the pin is held.
 pub(super) type PinnedValue = (PinnedSlice, Vec<u8>);
@@ -68,6 +70,7 @@ pub(super) struct Harness {
     pins: Vec<PinnedValue>,
     pub(super) disk: SimDisk,
     db: Option<Db>,
+    open_count: u64,
     options: Options,
     /// Only one in this many `BackgroundStep` operations does any work, so that a backlog can build
     /// up.
@@ -90,6 +93,7 @@ impl Harness {
                 .compaction_filters
                 .push((keyspace_name(keyspace_index), Arc::<MarkFilter>::clone(filter)));
         }
+        options.format_version = Some(FormatVersion::V3);
         options.change_log_bytes = *random.pick(&CHANGE_LOG_SIZES);
         let mut harness = Harness {
             keys: KeyGenerator::new(
@@ -114,6 +118,7 @@ impl Harness {
             key: Vec::new(),
             pins: Vec::new(),
             db: None,
+            open_count: 0,
             options,
         };
         harness.options.default_keyspace = harness.random_options(0);
@@ -154,6 +159,15 @@ impl Harness {
         self.options.memory_limit = *random.pick(&[4 << 20, 5 << 20, 16 << 20]);
         self.options.direct_io = random.one_in(4);
         let db = self.try_open().map_err(unexpected_error)?;
+        let is_raised = self.open_count >= OPENS_BEFORE_RAISE;
+        let expected = if is_raised { FormatVersion::NEWEST } else { FormatVersion::V3 };
+        if db.format_version() != expected {
+            return Err(format!("the format version is {}, not {expected}", db.format_version()));
+        }
+        self.open_count += 1;
+        if self.open_count == OPENS_BEFORE_RAISE {
+            db.raise_format_version(FormatVersion::NEWEST).map_err(unexpected_error)?;
+        }
         self.keyspaces.clear();
         for name in db.keyspace_names() {
             self.keyspaces.push(db.keyspace(&name).map_err(unexpected_error)?);

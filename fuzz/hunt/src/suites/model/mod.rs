@@ -8,6 +8,7 @@
 //! - TTL expiry, compaction filters, option changes and a change feed consumer.
 //! - Blob files, changes of their options, and reads of inline values.
 //! - Clean closes and process crashes, some followed by a read-only open.
+//! - A raise of the format version, which nothing else may change.
 //!
 //! Size limits are small enough to fill up to 7 levels. The suite also reports its coverage, such
 //! as the levels that served reads, compactions, dropped tombstones and versions kept for
