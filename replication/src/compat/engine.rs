@@ -179,7 +179,7 @@ impl protocol::Engine for ReleasedEngine {
             sloppy_quorums,
             groups,
             versions,
-            extended_raft: false,
+            distributed_transactions_and_feeds: false,
         }
     }
 

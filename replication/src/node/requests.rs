@@ -59,7 +59,7 @@ fn admit(
         if !capabilities.versions {
             return Err(RequestError::no_versions(&settings.name, engine));
         }
-        if !capabilities.extended_raft
+        if !capabilities.distributed_transactions_and_feeds
             && matches!(request, Request::Distributed(_) | Request::Feed(_) | Request::Bounds(_))
         {
             let feature = "transactions across partitions or change streams";

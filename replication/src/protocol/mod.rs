@@ -77,7 +77,7 @@ pub struct Capabilities {
     pub versions: bool,
     /// [`Request::Distributed`], [`Request::Feed`] and [`Request::Bounds`]. Only the `raft` engine
     /// has them.
-    pub(crate) extended_raft: bool,
+    pub(crate) distributed_transactions_and_feeds: bool,
 }
 
 /// A fast path for point reads that bypasses the node's state machine. Any number of threads can

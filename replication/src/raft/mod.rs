@@ -314,7 +314,7 @@ impl Engine for Raft {
             sloppy_quorums: false,
             groups: false,
             versions: true,
-            extended_raft: true,
+            distributed_transactions_and_feeds: true,
         }
     }
 

@@ -382,7 +382,7 @@ impl Engine for Quorum {
             sloppy_quorums: true,
             groups: true,
             versions: false,
-            extended_raft: false,
+            distributed_transactions_and_feeds: false,
         }
     }
 
