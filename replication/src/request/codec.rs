@@ -111,6 +111,27 @@ pub(crate) enum RaftRequestFormat {
     Group(Write),
 }
 
+/// [`RaftRequestFormat`], in which `Changes` encodes a [legacy](FeedRequest::is_legacy) `Feed`.
+pub(crate) mod raft_request {
+    use super::{FeedRequest, RaftRequestFormat, Request};
+    use serde::{Deserializer, Serializer};
+    use std::sync::Arc;
+
+    pub(crate) fn serialize<S: Serializer>(it: &Request, to: S) -> Result<S::Ok, S::Error> {
+        match it.feed().filter(|feed| feed.is_legacy) {
+            Some(feed) => RaftRequestFormat::serialize(&feed.poll.clone().into(), to),
+            None => RaftRequestFormat::serialize(it, to),
+        }
+    }
+
+    pub(crate) fn deserialize<'a, D: Deserializer<'a>>(from: D) -> Result<Arc<Request>, D::Error> {
+        RaftRequestFormat::deserialize(from).map(|request| match request {
+            Request::Changes(poll) => Arc::new(FeedRequest::of_legacy(poll).into()),
+            request => Arc::new(request),
+        })
+    }
+}
+
 #[derive(Deserialize, Serialize)]
 #[serde(remote = "Read")]
 struct SessionReadFormat {

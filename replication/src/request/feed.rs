@@ -5,7 +5,7 @@
 //! tablet while it holds its locks. Its position there is then larger than its version. The
 //! changes of one key ascend in both.
 
-use super::{ChangePage, ChangesRequest, KeyChange, LogHint, Version, VersionedValue};
+use super::{ChangePage, ChangesRequest, KeyChange, LogHint, Response, Version, VersionedValue};
 use crate::base::token::Token;
 use crate::storage::Key;
 use bytes::Bytes;
@@ -27,17 +27,37 @@ pub struct FeedRequest {
     /// Whether the response only reports the stream's [`FeedPage::latest`] position. A consumer can
     /// thus wait for many tablets without having memory for a page of each.
     pub is_probe: bool,
+    /// Whether it arrived as a [`Request::Changes`](super::Request::Changes). It is then forwarded
+    /// in that form, and its response is a [`ChangePage`].
+    #[serde(skip)]
+    pub(crate) is_legacy: bool,
 }
 
 impl FeedRequest {
     /// Creates the request of a watch.
     pub fn of_log(poll: ChangesRequest) -> FeedRequest {
-        FeedRequest { poll, is_stream: false, prefix: Bytes::new(), is_probe: false }
+        FeedRequest {
+            poll,
+            is_stream: false,
+            prefix: Bytes::new(),
+            is_probe: false,
+            is_legacy: false,
+        }
     }
 
     /// Creates a request for the change stream.
     pub fn of_stream(poll: ChangesRequest) -> FeedRequest {
         FeedRequest { is_stream: true, ..FeedRequest::of_log(poll) }
+    }
+
+    /// Converts a [`Request::Changes`](super::Request::Changes).
+    pub(crate) fn of_legacy(poll: ChangesRequest) -> FeedRequest {
+        FeedRequest { is_legacy: true, ..FeedRequest::of_log(poll) }
+    }
+
+    /// Returns `page` in the form that the sender of the request expects.
+    pub(crate) fn response(&self, page: FeedPage) -> Response {
+        if self.is_legacy { Response::Changes(page.into()) } else { Response::Feed(page) }
     }
 
     /// Advances the request past `page`.

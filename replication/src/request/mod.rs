@@ -60,7 +60,8 @@ pub enum Request {
     Group(Write),
     /// Conditions, reads and writes within one partition. Returns [`Response::Transaction`].
     Transaction(Transaction),
-    /// One poll of a watch. Returns [`Response::Changes`] or [`Response::Gap`].
+    /// One poll of a watch, for engines that lack [`Request::Feed`]. The `raft` engine converts it
+    /// to one. Returns [`Response::Changes`] or [`Response::Gap`].
     Changes(ChangesRequest),
     /// A transaction across partitions. Returns [`Response::Transaction`].
     Distributed(Box<DistributedTransaction>),
@@ -105,14 +106,10 @@ impl Request {
         }
     }
 
-    /// Returns the range and the position of either kind of request for changes.
+    /// Returns the content of a [`Request::Feed`].
     #[inline]
-    pub(crate) fn poll(&self) -> Option<&ChangesRequest> {
-        match self {
-            Request::Changes(poll) => Some(poll),
-            Request::Feed(request) => Some(&request.poll),
-            _ => None,
-        }
+    pub(crate) fn feed(&self) -> Option<&FeedRequest> {
+        if let Request::Feed(request) = self { Some(request) } else { None }
     }
 
     /// Returns the operation id if the request can change data, and otherwise `None`.

@@ -83,7 +83,6 @@ pub(crate) fn request_bytes(request: &Request) -> usize {
     CALL_OVERHEAD_BYTES
         + match request {
             Request::Transaction(transaction) => transaction.byte_count(),
-            Request::Changes(request) => 2 * request.span.start.len(),
             Request::Feed(it) => 2 * it.poll.span.start.len() + it.prefix.len(),
             Request::Distributed(it) => {
                 it.transaction.byte_count() + it.keyspaces.len() * CALL_OVERHEAD_BYTES
@@ -100,10 +99,8 @@ pub(crate) fn timeline_version(request: &Request) -> Option<Version> {
         Request::Transaction(it) => {
             (it.level == Level::ONE && !it.has_writes()).then_some(it.min_version)
         }
-        Request::Changes(_) | Request::Feed(_) => Some(Version(0)),
-        Request::Write(_) | Request::Group(_) | Request::Distributed(_) | Request::Bounds(_) => {
-            None
-        }
+        Request::Feed(_) => Some(Version(0)),
+        _ => None,
     }
 }
 

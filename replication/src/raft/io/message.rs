@@ -16,10 +16,10 @@ use crate::raft::consensus::config::Config;
 use crate::raft::consensus::{Position, RaftMessage};
 use crate::raft::state::commit::CommitMessage;
 use crate::raft::state::layout::{Applied, Recency};
-use crate::request::codec::{RaftRequestFormat, RaftResponseFormat};
+use crate::request::codec::{RaftResponseFormat, raft_request};
 use crate::request::{Request, Response, Version};
 use bytes::Bytes;
-use serde::{Deserialize, Deserializer, Serialize};
+use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
 const RAFT: u8 = 0;
@@ -110,10 +110,7 @@ pub(crate) enum Message {
     Forward {
         id: u64,
         timeout_ms: u32,
-        #[serde(
-            serialize_with = "RaftRequestFormat::serialize",
-            deserialize_with = "take_request"
-        )]
+        #[serde(with = "raft_request")]
         request: Arc<Request>,
     },
     Reply {
@@ -176,10 +173,6 @@ pub(crate) fn encode(bytes: &mut Vec<u8>, range: RangeId, message: &Message) {
     put_varint(bytes, range.0.into());
     bytes.push(OTHER);
     put_postcard(bytes, message);
-}
-
-fn take_request<'a, D: Deserializer<'a>>(from: D) -> Result<Arc<Request>, D::Error> {
-    RaftRequestFormat::deserialize(from).map(Arc::new)
 }
 
 #[inline(always)]
@@ -246,6 +239,18 @@ mod tests {
         let reply = encoded(Message::Reply { id: u64::MAX, reply });
         assert_eq!(subject(&reply), MessageSubject::Response(u64::MAX));
         assert_eq!(subject(&encoded(Message::Probe)), MessageSubject::Range(7));
+    }
+
+    #[test]
+    fn both_forms_of_a_watch_decode_as_a_feed_and_keep_their_bytes() {
+        let changes = &b"\x07\x01\x00\x01\x02\x02\x01k\x00\x01\x03\x04\x05\x06\x07"[..];
+        let feed = [&changes[..5], b"\x04", &changes[6..], b"\x00\x00\x00"].concat();
+        for (bytes, is_legacy) in [(Bytes::from(changes), true), (feed.into(), false)] {
+            let Some((_, Incoming::Other(message))) = decode(&bytes) else { panic!("malformed") };
+            let Message::Forward { request, .. } = &message else { panic!("{message:?}") };
+            assert_eq!(request.feed().map(|it| it.is_legacy), Some(is_legacy));
+            assert_eq!(encoded(message), bytes);
+        }
     }
 
     #[test]

@@ -264,7 +264,7 @@ impl Replica {
         let knows_time = io.knows_time();
         let leader = if self.is_leader() { None } else { self.remote_leader(io) };
         let min_version = timeline_version(&call.request);
-        let is_watch = call.request.poll().is_some();
+        let is_watch = call.request.feed().is_some();
         if self.applied != self.visible
             && !writer.has_failed_write()
             && !is_watch
@@ -310,7 +310,7 @@ impl Replica {
     }
 
     fn has_history_for(&self, call: &Call) -> bool {
-        let after = call.request.poll().and_then(|poll| poll.after);
+        let after = watch::request(call).poll.after;
         let is_copying = self.backfill.as_ref().zip(after).is_some_and(|(it, at)| at < it.version);
         self.is_consistent() && !self.resident.is_corrupt && !is_copying
     }
@@ -509,7 +509,7 @@ impl Replica {
                 self.send_log_page(io, (to, end), page.map(|page| page.0).unwrap_or_default());
             }
             Purpose::Changes(call, range) => {
-                let is_stream = watch::stream_request(&call).is_some();
+                let is_stream = watch::request(&call).is_stream;
                 let error = watch::on_read(io, call, range, page).err();
                 *(if is_stream { &mut data_error } else { &mut log_error }) = error;
             }

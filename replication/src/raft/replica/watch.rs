@@ -12,7 +12,7 @@ use crate::raft::state::batch::Batch;
 use crate::raft::state::layout::{Applied, changes_span, decode_entries, log_span};
 use crate::raft::state::resident::Resident;
 use crate::request::{
-    ChangesRequest, FeedChange, FeedPage, FeedRequest, LogHint, Request, Response, Version,
+    ChangesRequest, FeedChange, FeedPage, FeedRequest, LogHint, Response, Version,
 };
 use crate::storage::{PageLimits, StoreError};
 use bytes::Bytes;
@@ -48,15 +48,8 @@ pub(super) struct Watchers {
     waiting: Vec<Watcher>,
 }
 
-fn request(call: &Call) -> &ChangesRequest {
-    call.request.poll().expect("only requests for changes are watchers")
-}
-
-pub(super) fn stream_request(call: &Call) -> Option<&FeedRequest> {
-    match &*call.request {
-        Request::Feed(request) if request.is_stream => Some(request),
-        _ => None,
-    }
+pub(super) fn request(call: &Call) -> &FeedRequest {
+    call.request.feed().expect("only requests for changes are watchers")
 }
 
 fn hint_at(Position { term, index }: Position) -> LogHint {
@@ -64,10 +57,8 @@ fn hint_at(Position { term, index }: Position) -> LogHint {
 }
 
 fn respond(io: &mut Io<'_, '_>, call: Call, page: FeedPage) {
-    match *call.request {
-        Request::Feed(_) => io.respond(call, Response::Feed(page)),
-        _ => io.respond(call, Response::Changes(page.into())),
-    }
+    let response = request(&call).response(page);
+    io.respond(call, response);
 }
 
 fn empty_page(position: Version, hint: LogHint) -> FeedPage {
@@ -80,7 +71,7 @@ impl Watchers {
     }
 
     pub(super) fn submit(&mut self, io: &mut Io<'_, '_>, history: Retained<'_>, call: Call) {
-        let ChangesRequest { after, hint, wait_ms, .. } = *request(&call);
+        let ChangesRequest { after, hint, wait_ms, .. } = request(&call).poll;
         let Some(after) = after else {
             let Applied { position, version, .. } = *history.visible;
             return respond(io, call, empty_page(version, hint_at(position)));
@@ -92,10 +83,11 @@ impl Watchers {
     fn serve(&mut self, io: &mut Io<'_, '_>, history: Retained<'_>, watcher: Watcher) {
         let Watcher { after, hint: LogHint { term, index }, .. } = watcher;
         let Retained { consensus, visible, resident, .. } = history;
-        let (stream, latest) = (stream_request(&watcher.call), visible.version);
-        let oldest = match stream {
-            Some(_) => resident.stream.since.unwrap_or(latest),
-            None => history.truncated_version,
+        let FeedRequest { is_stream, is_probe, .. } = *request(&watcher.call);
+        let latest = visible.version;
+        let oldest = match is_stream {
+            true => resident.stream.since.unwrap_or(latest),
+            false => history.truncated_version,
         };
         let gap = resident.history.gap(after).max((after < oldest).then_some(oldest));
         if let Some(oldest) = gap.filter(|_| !planted(Bug::RaftWatchGapIgnored)) {
@@ -105,28 +97,24 @@ impl Watchers {
             let (hint, is_touched) = (hint_at(visible.position), history.is_applying);
             return self.waiting.push(Watcher { hint, is_touched, ..watcher });
         }
-        if stream.is_some_and(|request| request.is_probe) {
-            return respond(
-                io,
-                watcher.call,
-                FeedPage { latest, ..empty_page(after, watcher.hint) },
-            );
+        if is_stream && is_probe {
+            let page = FeedPage { latest, ..empty_page(after, watcher.hint) };
+            return respond(io, watcher.call, page);
         }
         let is_hint_valid =
             index < visible.position.index && consensus.contains(Position { term, index });
         let known = history.retention.index_before(after).max(consensus.base().index);
         let known = if is_hint_valid { known.max(index) } else { known };
-        let span = match stream {
-            Some(_) => changes_span(io.range, after, latest),
-            None => log_span(io.range, known + 1, visible.position.index + 1),
+        let span = match is_stream {
+            true => changes_span(io.range, after, latest),
+            false => log_span(io.range, known + 1, visible.position.index + 1),
         };
         let bytes = PageLimits::bytes(io.shared.limits.rounded_page_bytes());
         // Other consumers keep polling the same blocks, so the store should cache those.
-        let is_bulk = stream.is_some() && resident.stream.has_only_holds();
+        let is_bulk = is_stream && resident.stream.has_only_holds();
         let count_max = if is_bulk { LINK_COUNT_MAX } else { PageLimits::SHORT_COUNT_MAX };
         let limits = PageLimits { count_max, is_bulk, ..bytes };
-        let (is_stream, purpose) =
-            (stream.is_some(), Purpose::Changes(watcher.call, (after, latest)));
+        let purpose = Purpose::Changes(watcher.call, (after, latest));
         match is_stream {
             true => links::scan(io, history.stack, purpose, span, limits),
             false => history.stack.scan(io, purpose, span, limits),
@@ -136,7 +124,7 @@ impl Watchers {
     /// Records that an entry that is being applied changes `key`.
     pub(super) fn note_change(&mut self, key: &[u8]) {
         for watcher in &mut self.waiting {
-            watcher.is_touched |= request(&watcher.call).span.contains(key);
+            watcher.is_touched |= request(&watcher.call).poll.span.contains(key);
         }
     }
 
@@ -193,8 +181,8 @@ fn decode_page(
     (after, latest): (Version, Version),
     (stored, is_last): (Vec<(Bytes, Bytes)>, bool),
 ) -> Option<FeedPage> {
-    let (stream, mut page) = (stream_request(call), empty_page(after, LogHint::default()));
-    let batches: Vec<Bytes> = if stream.is_some() {
+    let (request, mut page) = (request(call), empty_page(after, LogHint::default()));
+    let batches: Vec<Bytes> = if request.is_stream {
         page.position = if is_last { latest } else { after };
         stored.into_iter().map(|(_, batch)| batch).collect()
     } else {
@@ -203,17 +191,17 @@ fn decode_page(
         let batches = entries.into_iter().filter(|it| !it.is_config && !it.data.is_empty());
         batches.map(|entry| entry.data).collect()
     };
-    let prefix = stream.map_or(&[][..], |request| &request.prefix);
+    let prefix = if request.is_stream { &request.prefix[..] } else { &[] };
     for batch in &batches {
         let batch = Batch::decode(batch)?;
         page.position = page.position.max(batch.version);
         let add = |it: FeedChange| {
             if it.position > after && it.key().partition().is_some_and(|it| it.starts_with(prefix))
             {
-                page.changes.push(FeedChange { old: stream.and(it.old), ..it });
+                page.changes.push(FeedChange { old: it.old.filter(|_| request.is_stream), ..it });
             }
         };
-        batch.for_each_change(|key| request(call).span.contains(key), add)?;
+        batch.for_each_change(|key| request.poll.span.contains(key), add)?;
     }
     Some(FeedPage { latest, ..page })
 }

@@ -12,7 +12,9 @@ use crate::protocol::{EngineContext, RequestId};
 use crate::raft::io::lineage::range_of;
 use crate::raft::io::message::{self, Message, Reply};
 use crate::raft::io::{Call, Caller, Shared, is_suspect, request_bytes, timeline_version};
-use crate::request::{Request, RequestError, Response, TRANSACTION_BYTES_MAX, Verdict};
+use crate::request::{
+    FeedRequest, Request, RequestError, Response, TRANSACTION_BYTES_MAX, Verdict,
+};
 use crate::version::OperationId;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -74,7 +76,7 @@ pub(crate) type LocalAttempt = (RangeId, Call, bool);
 
 /// Returns how long a request may wait at a replica by design.
 fn wait_us(request: &Request) -> u64 {
-    request.poll().map_or(0, |poll| 1000 * u64::from(poll.wait_ms))
+    request.feed().map_or(0, |it| 1000 * u64::from(it.poll.wait_ms))
 }
 
 /// Returns the deadline of a request that arrives now with this timeout.
@@ -166,6 +168,7 @@ impl Requests {
         let id = shared.next_id();
         let (is_write, mut request) = match request {
             Request::Write(write) => (true, translate::to_transaction(write).into()),
+            Request::Changes(poll) => (false, FeedRequest::of_legacy(poll).into()),
             request => (false, request),
         };
         let (timeout_ms, mut age_ms) = (*request.timeout_ms_mut(), None);
@@ -218,7 +221,7 @@ impl Requests {
         let (client, tablet) = (pending.client, pending.tablet);
         match response {
             Response::Error(error) => cx.respond_error(client, pending.honest_error(error)),
-            Response::Changes(page) if matches!(*pending.request, Request::Feed(_)) => {
+            Response::Changes(page) if pending.request.feed().is_some_and(|it| !it.is_legacy) => {
                 cx.send_response(client, Response::Feed(page.into()));
             }
             Response::Transaction(it)

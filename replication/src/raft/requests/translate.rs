@@ -103,13 +103,6 @@ pub(crate) fn check(cx: &EngineContext<'_>, request: &Request) -> Result<TabletI
     if !cx.cluster.has_extended_raft() {
         check_released(request)?;
     }
-    if let Some(wait_ms) =
-        request.poll().map(|it| it.wait_ms).filter(|it| *it > CHANGES_WAIT_MS_MAX)
-    {
-        let detail =
-            format!("the request would wait {wait_ms} ms; the limit is {CHANGES_WAIT_MS_MAX}");
-        return Err(RequestError::invalid(detail));
-    }
     let token = request.token().ok_or_else(|| RequestError::invalid("the read has no keys"))?;
     let tablet = keyspace.tablet_of(token);
     let (mut first, mut last) = (token, token);
@@ -128,11 +121,18 @@ pub(crate) fn check(cx: &EngineContext<'_>, request: &Request) -> Result<TabletI
             cover(Token(request.last_token));
             Level::Linearizable
         }
-        Request::Feed(_) | Request::Changes(_) => {
-            request.poll().into_iter().for_each(|poll| cover(poll.span.last_token().max(token)));
+        Request::Feed(it) if it.poll.wait_ms > CHANGES_WAIT_MS_MAX => {
+            return Err(RequestError::invalid(format!(
+                "the request would wait {} ms; the limit is {CHANGES_WAIT_MS_MAX}",
+                it.poll.wait_ms
+            )));
+        }
+        Request::Feed(it) => {
+            cover(it.poll.span.last_token().max(token));
             Level::ONE
         }
         Request::Write(_) | Request::Group(_) => unreachable!("a write becomes a transaction"),
+        Request::Changes(_) => unreachable!("a watch becomes a feed"),
     };
     if first != last && keyspace.tablet_of(first) != keyspace.tablet_of(last) {
         return Err(keyspace.too_wide(first, last));

@@ -16,8 +16,8 @@ use crate::base::ids::NodeId;
 use crate::node::Input;
 use crate::protocol::RequestId;
 use crate::request::{
-    AbortCause, ChangesRequest, Expectation, Request, RequestError, Response, Step, Verdict,
-    Version,
+    AbortCause, ChangesRequest, Expectation, FeedRequest, Request, RequestError, Response, Step,
+    Verdict, Version,
 };
 use crate::sim::run::{SimEvent, Simulation};
 use crate::version::OperationId;
@@ -37,7 +37,7 @@ enum Role {
     /// Runs random operations.
     Worker,
     /// Follows the changes of a partition. Holds its next request.
-    Watcher(Partition, ChangesRequest),
+    Watcher(Partition, FeedRequest),
     /// Runs a single operation for a targeted fault or a final check.
     Witness,
     /// Repeats a write that has ended, which must return the same result.
@@ -137,7 +137,7 @@ impl Clients {
         let watcher = |partition, prefix, after| {
             let mut request = ChangesRequest::new(span(partition, prefix), after);
             (request.wait_ms, request.timeout_ms) = (WATCH_WAIT_MS, TIMEOUT_MS);
-            Role::Watcher(partition, request)
+            Role::Watcher(partition, FeedRequest::of_log(request))
         };
         let watchers =
             [watcher(PARTITIONS[0], "", Some(Version(0))), watcher(PARTITIONS[1], "r0", None)];
@@ -160,7 +160,7 @@ impl Clients {
     /// Returns each watcher, with its partition and the version that it has reached.
     pub(super) fn watchers(&self) -> Vec<(usize, Partition, Option<Version>)> {
         let watchers = self.clients.iter().enumerate().filter_map(|(index, it)| match &it.role {
-            Role::Watcher(partition, request) => Some((index, *partition, request.after)),
+            Role::Watcher(partition, request) => Some((index, *partition, request.poll.after)),
             _ => None,
         });
         watchers.collect()
@@ -171,7 +171,7 @@ impl Clients {
         self.last_id += 1;
         self.workload.is_extended = sim.cluster.has_extended_raft();
         let (partition, request) = match &self.clients[client].role {
-            Role::Watcher(partition, it) => (*partition, Request::Changes(it.clone())),
+            Role::Watcher(partition, it) => (*partition, it.clone().into()),
             _ => self.workload.next(self.last_id, sim.wall_ms()),
         };
         self.begin(sim, client, (partition, request), Vec::new());
@@ -410,13 +410,13 @@ impl Clients {
             *token = call.reported_version().unwrap_or_default().max(*token);
         }
         match (call.response(), &mut client.role) {
-            (Some(Response::Changes(page)), Role::Watcher(_, request)) => {
+            (Some(Response::Feed(page)), Role::Watcher(_, request)) => {
                 count("watched changes", page.changes.len() as u64);
                 request.continue_after(page);
             }
             (Some(Response::Gap { oldest }), Role::Watcher(_, request)) => {
                 count("watch gaps", 1);
-                (request.after, request.hint) = (Some(*oldest), Default::default());
+                (request.poll.after, request.poll.hint) = (Some(*oldest), Default::default());
             }
             _ => {}
         }

@@ -2,7 +2,8 @@
 
 use super::keys::partition_of;
 use crate::request::{
-    KeyChange, Level, ReadEntry, Request, Response, Step, Verdict, Version, VersionedValue,
+    FeedChange, KeyChange, Level, ReadEntry, Request, Response, Step, Verdict, Version,
+    VersionedValue,
 };
 use crate::sim::WorkloadKind;
 use crate::storage::Key;
@@ -125,7 +126,12 @@ impl Call {
             (_, Some(Response::Read(page))) => {
                 page.entries.iter().map(|entry| (entry.key.clone(), value_of(entry))).collect()
             }
-            (_, Some(Response::Changes(page))) => page.changes.iter().map(state_of).collect(),
+            (_, Some(Response::Feed(page))) => {
+                let state = |it: &FeedChange| {
+                    state_of(&KeyChange { version: it.position, ..it.change.clone() })
+                };
+                page.changes.iter().map(state).collect()
+            }
             (Some(request), Some(Response::Transaction(result))) => {
                 let state_after = |(step, found): (&Step, &Option<VersionedValue>)| match step {
                     Step::Put { key, value, expires } => {

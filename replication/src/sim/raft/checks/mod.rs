@@ -50,7 +50,7 @@ pub(super) fn check(history: &[Call], feeds: &[&Feed], rules: &Rules) -> Result<
 /// Checks the total of each bank of which a response has all accounts.
 fn check_totals(call: &Call, rules: &Rules) -> Result<(), String> {
     let scanned = match (&call.request, call.response()) {
-        (Request::Changes(_), _) => return Ok(()),
+        (Request::Feed(_), _) => return Ok(()),
         (
             Request::Read(Read { target: ReadTarget::Span { span, .. }, .. }),
             Some(Response::Read(page)),

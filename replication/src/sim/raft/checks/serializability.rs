@@ -191,7 +191,7 @@ fn check_versions(calls: &[Call]) -> Result<Vec<Version>, String> {
 fn facts<'a>(model: &Model<'_>, call: &'a Call) -> Result<BTreeMap<Key, Vec<Fact<'a>>>, String> {
     let mut facts: BTreeMap<Key, Vec<Fact<'a>>> = BTreeMap::new();
     let mut add = |key: &Key, fact| facts.entry(key.clone()).or_default().push(fact);
-    let found = if call.request.poll().is_some() { Vec::new() } else { call.observations() };
+    let found = if call.request.feed().is_some() { Vec::new() } else { call.observations() };
     found.iter().for_each(|(key, value)| add(key, Fact::Is(value.clone())));
     let mut is_well_formed = true;
     if let (Request::Read(read), Some(Response::Read(page))) = (&call.request, call.response()) {

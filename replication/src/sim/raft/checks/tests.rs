@@ -3,8 +3,9 @@
 use super::{Clock, Losses, Rules};
 use crate::bulk::{StreamChange, StreamOptions, StreamStart};
 use crate::request::{
-    AbortCause, ChangePage, ChangesRequest, Condition, Expectation, KeyChange, Level, LogHint,
-    Request, Response, Step, Transaction, TransactionResult, Verdict, Version, VersionedValue,
+    AbortCause, ChangePage, ChangesRequest, Condition, Expectation, FeedRequest, KeyChange, Level,
+    LogHint, Request, Response, Step, Transaction, TransactionResult, Verdict, Version,
+    VersionedValue,
 };
 use crate::sim::raft::feed::{Feed, GapRule, ReceivedPage};
 use crate::sim::raft::history::{Call, Outcome, unique_value};
@@ -142,8 +143,12 @@ fn watch_that_omits_or_repeats_a_change_fails() {
         let changes = ids.iter().map(change).collect();
         let page = ChangePage { changes, version: Version(20), hint: LogHint::default() };
         let request = ChangesRequest::new(Span::prefix(register().stored()), Some(Version(0)));
-        let outcome = Outcome::Done(Response::Changes(page));
-        [put(10), put(20), Call { request: Request::Changes(request), outcome, ..put(30) }]
+        let outcome = Outcome::Done(Response::Feed(page.into()));
+        [
+            put(10),
+            put(20),
+            Call { request: FeedRequest::of_log(request).into(), outcome, ..put(30) },
+        ]
     };
     check(&history(&[10, 20])).unwrap();
     assert_fails(&history(&[20]), "does not return");

@@ -2,16 +2,16 @@
 
 use super::expiry::Clock;
 use super::model::Model;
-use crate::request::{Response, Version};
+use crate::request::{FeedChange, Response, Version};
 use crate::sim::raft::history::Call;
 use std::collections::{BTreeMap, BTreeSet};
 
 pub(super) fn check(model: &Model<'_>, clock: Clock) -> Result<(), String> {
     let mut watchers: BTreeMap<usize, Vec<&Call>> = BTreeMap::new();
     for call in model.calls.iter().filter(|it| it.response().is_some()) {
-        let Some(request) = call.request.poll() else { continue };
+        let Some(request) = call.request.feed() else { continue };
         if let Some(Response::Gap { oldest }) = call.response()
-            && request.after.is_none_or(|after| after >= *oldest)
+            && request.poll.after.is_none_or(|after| after >= *oldest)
         {
             return Err(call.failure("a watch reports a gap before its start"));
         }
@@ -28,25 +28,25 @@ pub(super) fn check(model: &Model<'_>, clock: Clock) -> Result<(), String> {
 fn check_polls(model: &Model<'_>, polls: &[&Call], clock: Clock) -> Result<(), String> {
     let (mut received, mut start, mut last) = (BTreeSet::new(), None, None);
     for call in polls {
-        let (Some(request), Some(Response::Changes(page))) = (call.request.poll(), call.response())
+        let (Some(request), Some(Response::Feed(page))) = (call.request.feed(), call.response())
         else {
             continue;
         };
-        let after = request.after.unwrap_or(page.version);
-        let positions = page.changes.iter().map(|change| change.version);
-        if !([after].into_iter().chain(positions).chain([page.version])).is_sorted() {
+        let after = request.poll.after.unwrap_or(page.position);
+        let positions = page.changes.iter().map(|change| change.position);
+        if !([after].into_iter().chain(positions).chain([page.position])).is_sorted() {
             return Err(call.failure("a watch goes backwards"));
         }
-        for change in &page.changes {
-            let index = model.state_at(&change.key, change.version);
+        for &FeedChange { ref change, position, .. } in &page.changes {
+            let index = model.state_at(&change.key, position);
             let state = &model.states(&change.key)[index];
-            let is_late = state.version < change.version;
+            let is_late = state.version < position;
             let is_purge = is_late
                 && change.value.is_none()
                 && clock.may_expire(state.value.as_ref(), call.end_us);
             let is_write = state.has_value_of(change)
                 && model.call(&change.key, index).is_some_and(|it| !is_late || it.is_distributed());
-            let is_requested = change.version > after && request.span.contains(change.key.stored());
+            let is_requested = position > after && request.poll.span.contains(change.key.stored());
             if !((is_purge || is_write)
                 && is_requested
                 && received.insert((&change.key, index, is_purge)))
@@ -54,7 +54,7 @@ fn check_polls(model: &Model<'_>, polls: &[&Call], clock: Clock) -> Result<(), S
                 return Err(call.failure(format!("a watch invents or repeats {change:?}")));
             }
         }
-        (start, last) = (start.or(Some(after)), Some((call, &request.span, page.version)));
+        (start, last) = (start.or(Some(after)), Some((call, &request.poll.span, page.position)));
     }
     let Some((start, (call, span, end))) = start.zip(last) else { return Ok(()) };
     let is_passed = |it: &&Call| {
